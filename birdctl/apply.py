@@ -14,7 +14,7 @@ from pathlib import Path
 
 from birdctl import names
 from birdctl.commands import Bird, BirdStatus, Network, ProtocolState
-from birdctl.errors import BirdError, BirdFileUnwritable, BirdRefused, BirdUnsettled
+from birdctl.errors import BirdError, BirdFileUnwritable, BirdNotConverged, BirdRefused
 from birdctl.render import Announcements, announcements_text
 from birdctl.replies import Code
 from fsm.ports import Clock
@@ -129,7 +129,7 @@ class Applier:
                 return ()
             return tuple(peer for peer, was_off in zip(peers, changed, strict=True) if was_off)
 
-    async def announce(self, wanted: Announcements) -> Applied:
+    async def announce(self, desired: Announcements) -> Applied:
         """Make BIRD announce exactly these pools, and read back what each session was sent.
 
         A pool with protocols of its own is withdrawn by command first, so an invalid configuration cannot block that.
@@ -138,27 +138,27 @@ class Applier:
         changed).
         """
         async with self._lock:
-            text = announcements_text(wanted)
+            text = announcements_text(desired)
             before = _read(self._announce_file)
             changed = text != before
-            known, self._announced, self._last_status = self._announced, None, None
+            previous, self._announced, self._last_status = self._announced, None, None
             if changed:
                 self._write(self._announce_file, text)
-            reloaded = not (known is not None and await self._switch(known, wanted))
+            reloaded = not (previous is not None and await self._switch(previous, desired))
             if reloaded:
-                await self._reload(wanted, before)
-            snapshot = await self._settled(wanted)
+                await self._reload(desired, before)
+            snapshot = await self._wait_converged(desired)
             if snapshot is None and not reloaded:
                 # Something else changed BIRD's state; reload it from the file.
                 reloaded = True
-                await self._reload(wanted, before)
-                snapshot = await self._settled(wanted)
+                await self._reload(desired, before)
+                snapshot = await self._wait_converged(desired)
             if snapshot is None:
-                raise await self._unsettled(wanted)
-            self._announced, self._last_status = wanted, snapshot.status
-            return Applied(changed=changed, reloaded=reloaded, pools=_exports(wanted, snapshot))
+                raise await self._unsettled(desired)
+            self._announced, self._last_status = desired, snapshot.status
+            return Applied(changed=changed, reloaded=reloaded, pools=_exports(desired, snapshot))
 
-    async def undisturbed(self) -> bool:
+    async def is_unchanged(self) -> bool:
         """Check with one cheap command that BIRD was neither restarted nor reconfigured since the last read-back.
 
         A manual `enable` or `disable` is not detected. Raises as `announce` does.
@@ -169,12 +169,12 @@ class Applier:
         """Return, for each pool, the BGP sessions to which BIRD currently exports its prefixes."""
         return _exports(pools, await self._snapshot())
 
-    async def _switch(self, known: Announcements, wanted: Announcements) -> bool:
+    async def _switch(self, previous: Announcements, desired: Announcements) -> bool:
         """Change the announced pools by enabling or disabling BIRD protocols. Returns False if a reload is needed."""
-        if _prepared(known) != _prepared(wanted):
+        if _prepared(previous) != _prepared(desired):
             return False
-        was = {pool.pool: pool.announced for pool in known.pools}
-        toggled = [pool for pool in wanted.pools if pool.announced != was[pool.pool]]
+        was_announced = {pool.pool: pool.announced for pool in previous.pools}
+        toggled = [pool for pool in desired.pools if pool.announced != was_announced[pool.pool]]
         if any(pool.shared for pool in toggled):
             return False
         try:
@@ -188,9 +188,9 @@ class Applier:
             return False
         return True
 
-    async def _reload(self, wanted: Announcements, before: str | None) -> None:
+    async def _reload(self, desired: Announcements, before: str | None) -> None:
         rows = await self._bird.protocols()
-        await self._bird.disable(*_withdrawn(wanted, rows))
+        await self._bird.disable(*_withdrawn(desired, rows))
         try:
             await self._bird.check()
             await self._bird.configure_soft()
@@ -199,22 +199,22 @@ class Applier:
                 self._restore(self._announce_file, before)
             raise
 
-    async def _settled(self, wanted: Announcements) -> _Snapshot | None:
-        """Poll until BIRD exports the `wanted` announcements and return its state, or None after `settle_s`."""
+    async def _wait_converged(self, desired: Announcements) -> _Snapshot | None:
+        """Poll until BIRD exports the `desired` announcements and return its state, or None after `settle_s`."""
         deadline = self._clock.now() + self._settle_s
         pause_s = _MIN_POLL_S
         while True:
             snapshot = await self._snapshot()
-            if not _differences(wanted, snapshot):
+            if not _differences(desired, snapshot):
                 return snapshot
             if self._clock.now() >= deadline:
                 return None
             await self._clock.sleep(pause_s)
             pause_s = min(pause_s * 2, _MAX_POLL_S)
 
-    async def _unsettled(self, wanted: Announcements) -> BirdUnsettled:
-        differences = _differences(wanted, await self._snapshot()) or ("it converged just after the deadline",)
-        return BirdUnsettled(self._bird.client.socket_path, tuple(differences), self._settle_s)
+    async def _unsettled(self, desired: Announcements) -> BirdNotConverged:
+        differences = _differences(desired, await self._snapshot()) or ("it converged just after the deadline",)
+        return BirdNotConverged(self._bird.client.socket_path, tuple(differences), self._settle_s)
 
     def _write(self, path: Path, text: str) -> None:
         try:
@@ -229,13 +229,13 @@ class Applier:
             self._write(path, text)
 
     async def _snapshot(self) -> _Snapshot:
-        status = await self._bird.status()  # first, so that `undisturbed` detects a change during this read
+        status = await self._bird.status()  # first, so that `is_unchanged` detects a change during this read
         rows = await self._bird.protocols()
-        sessions = [row.name for row in rows if row.up and row.kind == _SESSION_KIND and _is_ours(row.name)]
+        sessions = [row.name for row in rows if row.up and row.kind == _SESSION_KIND and _is_managed(row.name)]
         return _Snapshot(status, rows, {name: frozenset(await self._bird.exported(name)) for name in sessions})
 
 
-def _is_ours(name: str) -> bool:
+def _is_managed(name: str) -> bool:
     return name.startswith(names.PREFIX) and name != names.FABRIC
 
 
@@ -243,21 +243,21 @@ def _is_pool(row: ProtocolState) -> bool:
     return row.kind == "Static" and row.name.startswith(f"{names.PREFIX}pool")
 
 
-def _up_names(wanted: Announcements) -> frozenset[str]:
-    own = (name for pool in wanted.pools if pool.announced for name in pool.protocols())
-    return frozenset((*own, *wanted.shared_protocols()))
+def _up_names(desired: Announcements) -> frozenset[str]:
+    own = (name for pool in desired.pools if pool.announced for name in pool.protocols())
+    return frozenset((*own, *desired.shared_protocols()))
 
 
-def _withdrawn(wanted: Announcements, rows: tuple[ProtocolState, ...]) -> list[str]:
+def _withdrawn(desired: Announcements, rows: tuple[ProtocolState, ...]) -> list[str]:
     """Return the pools' protocols to disable ahead of a reload: all but those whose routes may still be wanted.
 
     When pools begin or cease to share protocols, the reload itself replaces the old ones, without a withdrawal.
     """
-    present, staying = [row.name for row in rows if _is_pool(row)], _up_names(wanted)
-    if bool(wanted.shared_protocols()) == (names.shared_protocol(4) in present):
-        return [name for name in present if name not in staying]
-    silent = {name for pool in wanted.pools if not pool.announced for name in pool.protocols()}
-    return [name for name in present if name in silent]
+    present, retained = [row.name for row in rows if _is_pool(row)], _up_names(desired)
+    if bool(desired.shared_protocols()) == (names.shared_protocol(4) in present):
+        return [name for name in present if name not in retained]
+    unannounced = {name for pool in desired.pools if not pool.announced for name in pool.protocols()}
+    return [name for name in present if name in unannounced]
 
 
 def _prepared(announcements: Announcements) -> dict[str, object]:
@@ -266,32 +266,33 @@ def _prepared(announcements: Announcements) -> dict[str, object]:
     While these are unchanged, BIRD needs only `enable` and `disable` commands, not a reload.
     """
     return {
-        pool.pool: (pool.prefixes, pool.locator, pool.turn, pool.serves, pool.shared) for pool in announcements.pools
+        pool.pool: (pool.prefixes, pool.locator, pool.rank, pool.egress_epoch, pool.shared)
+        for pool in announcements.pools
     }
 
 
-def _differences(wanted: Announcements, snapshot: _Snapshot) -> list[str]:
-    prepared = frozenset(name for pool in wanted.pools for name in pool.protocols()).union(wanted.shared_protocols())
-    wanted_up = _up_names(wanted)
+def _differences(desired: Announcements, snapshot: _Snapshot) -> list[str]:
+    prepared = frozenset(name for pool in desired.pools for name in pool.protocols()).union(desired.shared_protocols())
+    desired_up = _up_names(desired)
     up = {row.name for row in snapshot.rows if _is_pool(row) and row.up}
     present = {row.name for row in snapshot.rows if _is_pool(row)}
-    found = [f"{name} should be up" for name in sorted(wanted_up - up)]
-    found += [f"{name} should be down" for name in sorted((up & prepared) - wanted_up)]
-    found += [f"{name} should not exist" for name in sorted(present - prepared)]
+    differences = [f"{name} should be up" for name in sorted(desired_up - up)]
+    differences += [f"{name} should be down" for name in sorted((up & prepared) - desired_up)]
+    differences += [f"{name} should not exist" for name in sorted(present - prepared)]
     for session, sent in snapshot.exported.items():
-        for pool in wanted.pools:
+        for pool in desired.pools:
             if sent.issuperset(pool.prefixes) if pool.announced else sent.isdisjoint(pool.prefixes):
                 continue
             prefixes = frozenset(pool.prefixes)
             wrong = prefixes - sent if pool.announced else prefixes & sent
             verb = "lacks" if pool.announced else "still has"
-            found += [f"{session} {verb} {prefix} of pool {pool.pool}" for prefix in sorted(wrong, key=str)]
-    return found
+            differences += [f"{session} {verb} {prefix} of pool {pool.pool}" for prefix in sorted(wrong, key=str)]
+    return differences
 
 
-def _exports(wanted: Announcements, snapshot: _Snapshot) -> tuple[PoolExport, ...]:
+def _exports(desired: Announcements, snapshot: _Snapshot) -> tuple[PoolExport, ...]:
     exports: list[PoolExport] = []
-    for pool in wanted.pools:
+    for pool in desired.pools:
         complete: tuple[str, ...] = ()
         partial: tuple[str, ...] = ()
         for name, sent in snapshot.exported.items():

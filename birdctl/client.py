@@ -12,7 +12,7 @@ from birdctl.replies import Code
 
 DEFAULT_TIMEOUT_S = 2.0
 _READ_BYTES = 256 * 1024
-PORTION_BYTES = 1000
+MAX_PIPELINE_BYTES = 1000
 """Maximum bytes of pipelined commands. BIRD 2.0.12 closes the connection when its 1 kB read buffer fills (measured)."""
 
 
@@ -141,9 +141,9 @@ class BirdClient:
                 raise ProtocolError(f"{self.socket_path} greeted with {greeting.code:04d} {greeting.text!r}, not 0001")
             if self.read_only:
                 writer.write(b"restrict\n")
-                answer = await connection.reply()
-                if answer.code != Code.RESTRICTED:
-                    raise BirdRefused(answer.code, answer.text, "restrict")
+                reply = await connection.reply()
+                if reply.code != Code.RESTRICTED:
+                    raise BirdRefused(reply.code, reply.text, "restrict")
         except BaseException:
             writer.transport.abort()
             raise
@@ -160,7 +160,7 @@ def _batches(lines: Sequence[bytes]) -> Iterator[list[bytes]]:
     """Split lines, in order, into batches that fit BIRD's buffer. An oversized line is a batch of its own."""
     group: list[bytes] = []
     for line in lines:
-        if group and sum(map(len, group)) + len(line) > PORTION_BYTES:
+        if group and sum(map(len, group)) + len(line) > MAX_PIPELINE_BYTES:
             yield group
             group = []
         group.append(line)
@@ -181,5 +181,5 @@ def _process_id(socket_path: Path) -> str:
     "Last reboot" in `show status` is unsuitable. BIRD recomputes it from two clocks, so it jitters by a microsecond and
     shifts when the wall clock is set (measured with 2.0.12).
     """
-    found = socket_path.stat()
-    return f"{found.st_dev}.{found.st_ino}.{found.st_ctime_ns}"
+    stat = socket_path.stat()
+    return f"{stat.st_dev}.{stat.st_ino}.{stat.st_ctime_ns}"

@@ -109,7 +109,7 @@ class Bird:
         Raises BirdRefused (8002) with BIRD's FILE:LINE:COLUMN text when it is wrong.
         """
         command = "configure check" if path is None else f"configure check {_quoted(str(path))}"
-        _accepted(command, await self.client.command(command))
+        _raise_if_refused(command, await self.client.command(command))
 
     async def configure(self) -> Reconfigure:
         """Make BIRD reload its configuration file and re-import or re-export the routes of changed filters.
@@ -124,7 +124,7 @@ class Bird:
         return await self._configure("configure soft")
 
     async def _configure(self, command: str) -> Reconfigure:
-        reply = _accepted(command, await self.client.command(command))
+        reply = _raise_if_refused(command, await self.client.command(command))
         if reply.has(Code.RECONFIGURATION_QUEUED):
             return Reconfigure.QUEUED
         return Reconfigure.IN_PROGRESS if reply.has(Code.RECONFIGURATION_IN_PROGRESS) else Reconfigure.DONE
@@ -146,12 +146,12 @@ class Bird:
         commands = [f"disable {_quoted(name)}" for name in disable] + [f"enable {_quoted(name)}" for name in enable]
         replies = await self.client.commands(commands)
         for command, reply in zip(commands, replies, strict=True):
-            _accepted(command, reply)
+            _raise_if_refused(command, reply)
         return tuple(reply.has(Code.ENABLED) or reply.has(Code.DISABLED) for reply in replies)
 
     async def status(self) -> BirdStatus:
         """Return the version, router id, process id and time of the last reconfiguration."""
-        reply = _accepted("show status", await self.client.command("show status"))
+        reply = _raise_if_refused("show status", await self.client.command("show status"))
         facts = reply.texts(Code.UPTIME)
         return BirdStatus(
             version=" ".join(reply.texts(Code.VERSION)).removeprefix("BIRD").strip(),
@@ -162,7 +162,7 @@ class Bird:
 
     async def protocols(self) -> tuple[ProtocolState, ...]:
         """Return the state of every BIRD protocol instance, in the order of `show protocols`."""
-        reply = _accepted("show protocols", await self.client.command("show protocols"))
+        reply = _raise_if_refused("show protocols", await self.client.command("show protocols"))
         return tuple(_protocol_row(text) for text in reply.texts(Code.PROTOCOL_ROW))
 
     async def bfd_sessions(self) -> tuple[BfdSession, ...]:
@@ -171,7 +171,7 @@ class Bird:
         if reply.code == Code.PARSE_ERROR:
             # 2.0.12 answers 9001 "There is no BFD protocol running" to a command that has no other fault.
             return ()
-        rows = _accepted("show bfd sessions", reply).texts(Code.BFD_ROW)
+        rows = _raise_if_refused("show bfd sessions", reply).texts(Code.BFD_ROW)
         return tuple(session for row in rows if (session := _bfd_row(row)) is not None)
 
     async def exported(self, protocol: str) -> tuple[Network, ...]:
@@ -203,7 +203,7 @@ class Bird:
         They are empty while it is down. Raises BirdRefused (8003) if it does not exist.
         """
         command = f"show protocols all {_quoted(protocol)}"
-        details = _accepted(command, await self.client.command(command)).texts(Code.PROTOCOL_DETAILS)
+        details = _raise_if_refused(command, await self.client.command(command)).texts(Code.PROTOCOL_DETAILS)
         return tuple(line for line in details if line.lstrip().startswith(_IMPORT_COUNTERS))
 
     async def _exists(self, protocol: str) -> bool:
@@ -211,7 +211,7 @@ class Bird:
         return any(row.name == protocol for row in await self.protocols())
 
 
-def _accepted(command: str, reply: Reply) -> Reply:
+def _raise_if_refused(command: str, reply: Reply) -> Reply:
     if reply.refused:
         raise BirdRefused(reply.code, reply.text, command)
     return reply
@@ -223,8 +223,8 @@ def _quoted(text: str) -> str:
     return f'"{text}"'
 
 
-def _after(beginning: str, texts: tuple[str, ...]) -> str:
-    return next((text.removeprefix(beginning) for text in texts if text.startswith(beginning)), "")
+def _after(prefix: str, texts: tuple[str, ...]) -> str:
+    return next((text.removeprefix(prefix) for text in texts if text.startswith(prefix)), "")
 
 
 def _protocol_row(text: str) -> ProtocolState:
@@ -282,12 +282,12 @@ class _Network6(IPv6Network):
 
 
 @lru_cache(maxsize=65536)
-def network(word: str) -> Network:
+def network(text: str) -> Network:
     """Parse an IP prefix into a network object, with a cache because the same ones recur. Raises ValueError."""
-    return _Network6(word) if ":" in word else _Network4(word)
+    return _Network6(text) if ":" in text else _Network4(text)
 
 
 def _prefixes(command: str, reply: Reply) -> tuple[str, ...]:
     if reply.code == Code.ROUTE_NOT_FOUND:
         return ()
-    return tuple(dict.fromkeys(_PREFIX.findall("\n".join(_accepted(command, reply).texts(Code.ROUTE_ROW)))))
+    return tuple(dict.fromkeys(_PREFIX.findall("\n".join(_raise_if_refused(command, reply).texts(Code.ROUTE_ROW)))))

@@ -29,8 +29,8 @@ class BirdUnreachable(BirdError):
         self.path = path
         self.reason = reason
         self.sent = sent
-        doubt = "; the command may have been executed" if sent else ""
-        super().__init__(f"BIRD at {path} is unreachable: {reason}{doubt}; check that its service is running")
+        caveat = "; the command may have been executed" if sent else ""
+        super().__init__(f"BIRD at {path} is unreachable: {reason}{caveat}; check that its service is running")
 
 
 class BirdTimeout(BirdError):
@@ -40,13 +40,13 @@ class BirdTimeout(BirdError):
     never sent.
     """
 
-    def __init__(self, path: Path, doing: str, timeout_s: float, *, sent: bool) -> None:
+    def __init__(self, path: Path, command: str, timeout_s: float, *, sent: bool) -> None:
         self.path = path
-        self.doing = doing
+        self.command = command
         self.timeout_s = timeout_s
         self.sent = sent
         outcome = "it may have been executed" if sent else "it was not sent"
-        super().__init__(f"BIRD at {path} did not answer {doing!r} within {timeout_s:g} s: {outcome}")
+        super().__init__(f"BIRD at {path} did not answer {command!r} within {timeout_s:g} s: {outcome}")
 
 
 class BirdRefused(BirdError):
@@ -62,7 +62,7 @@ class BirdRefused(BirdError):
         super().__init__(f"BIRD refused {command!r}: {code:04d} {text}")
 
 
-class BirdUnsettled(BirdError):
+class BirdNotConverged(BirdError):
     """BIRD accepted the configuration, but its exports did not converge within `settle_s`.
 
     `differences` lists the missing and surplus protocols, and prefixes per session.

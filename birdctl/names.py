@@ -32,13 +32,13 @@ def symbol(kind: str, name: str) -> str:
     """Return the BIRD symbol `bgplb_KIND_NAME`, with NAME escaped. Raises ValueError for an empty name."""
     if not name:
         raise ValueError(f"a {kind} without a name cannot be named in BIRD")
-    mapped = "".join(_mapped(char) for char in name)
+    escaped = "".join(_escape(char) for char in name)
     head = f"{PREFIX}{kind}_"
-    if len(head) + len(mapped) <= MAX_SYMBOL:
-        return head + mapped
+    if len(head) + len(escaped) <= MAX_SYMBOL:
+        return head + escaped
     digest = hashlib.sha256(name.encode()).hexdigest()[:_DIGEST_CHARS]
-    room = MAX_SYMBOL - len(head) - len(digest) - 1
-    return f"{head}{mapped[:room]}H{digest}"
+    available = MAX_SYMBOL - len(head) - len(digest) - 1
+    return f"{head}{escaped[:available]}H{digest}"
 
 
 def pool_protocol(pool: str, version: int) -> str:
@@ -51,9 +51,9 @@ def shared_protocol(version: int) -> str:
     return pool_protocol("-shared", version)
 
 
-def segment_protocol(pool: str, turn: int = 0) -> str:
-    """Name the static protocol for a pool's SRv6 locator. `turn` is the standby rank, or 0 for the owner."""
-    return symbol(f"seg{turn}" if turn else "poolseg", pool)
+def segment_protocol(pool: str, rank: int = 0) -> str:
+    """Name the static protocol for a pool's SRv6 locator. `rank` is the standby rank, or 0 for the owner."""
+    return symbol(f"seg{rank}" if rank else "poolseg", pool)
 
 
 def session_protocol(peer: str) -> str:
@@ -91,7 +91,7 @@ def _by_version(kind: str, version: int) -> str:
     return kind if version == 4 else f"{kind}6"
 
 
-def _mapped(char: str) -> str:
+def _escape(char: str) -> str:
     if char in _PLAIN:
         return char
     if char == "-":

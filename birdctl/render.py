@@ -20,7 +20,7 @@ SIGNAL_TABLE = 10177
 """The kernel table to which the edge's BIRD exports routes. No ip rule uses it; it exists for its netlink events."""
 
 _HEADER = "# Written by bgplb; changes made here are lost. The operator's own parts belong in the included files.\n"
-_FIXED = """\
+_PREAMBLE = """\
 log stderr { info, remote, warning, error, auth, fatal, bug };
 timeformat base "%FT%T.%3f";
 timeformat protocol "%FT%T.%3f";
@@ -47,14 +47,14 @@ class Bfd:
     idle_interval_ms: int = 300
 
     def __post_init__(self) -> None:
-        _within("BFD interval_ms", self.interval_ms, 10, 10_000)
-        _within("BFD multiplier", self.multiplier, 2, 255)
-        _within("BFD idle_interval_ms", self.idle_interval_ms, 10, 10_000)
+        _check_range("BFD interval_ms", self.interval_ms, 10, 10_000)
+        _check_range("BFD multiplier", self.multiplier, 2, 255)
+        _check_range("BFD idle_interval_ms", self.idle_interval_ms, 10, 10_000)
 
 
 @dataclass(frozen=True, slots=True)
 class BgpSession:
-    """A BGP session between an edge and a gateway. `name` and `far_asn` are the peer's.
+    """A BGP session between an edge and a gateway. `name` and `peer_asn` are the peer's.
 
     `accept` is used only on the edge: the exact probe and pool prefixes imported from this gateway. Its IP versions
     determine the channels. Adding a channel restarts the session, so include a probe prefix of each version in use from
@@ -65,7 +65,7 @@ class BgpSession:
     interface: str
     local: Address
     neighbor: Address
-    far_asn: int
+    peer_asn: int
     accept: tuple[Network, ...] = ()
 
     def __post_init__(self) -> None:
@@ -96,12 +96,12 @@ class EdgeConfig:
 
     def __post_init__(self) -> None:
         _check_bgp(self.asn, self.bgp_port, self.hold_time_s, self.sessions)
-        _within("signal_table", self.signal_table, 256, 0xFFFF_FFFF)
+        _check_range("signal_table", self.signal_table, 256, 0xFFFF_FFFF)
 
 
-LAST_TURN = 3
+LAST_RANK = 3
 """The last standby rank, which is the number of AS path prepends. Gateways without a rank use it too."""
-_WORST_MED = 0xFFFF_FFFF
+_MAX_MED = 0xFFFF_FFFF
 """The highest MED. Among equally long paths from one AS, the lowest MED wins (RFC 4271 section 9.1.2.2)."""
 
 
@@ -116,7 +116,7 @@ class Fabric:
     interface: str
     local: Address
     neighbor: Address
-    far_asn: int
+    peer_asn: int
     locator: Network
 
 
@@ -156,9 +156,9 @@ class PoolAnnouncement:
     announced: bool
     locator: Network | None = None
     """The pool's SRv6 locator, announced to the fabric."""
-    turn: int = 0
+    rank: int = 0
     """This gateway's rank among the pool's standbys; 0 if it has none."""
-    serves: int = 0
+    egress_epoch: int = 0
     """The epoch under which this gateway carries the pool's egress traffic; 0 if it does not."""
     shared: bool = False
     """The pool has no protocols of its own: while it is announced, its routes are in `names.shared_protocol`."""
@@ -177,7 +177,7 @@ class PoolAnnouncement:
         """
         if self.shared:
             return ()
-        segments = (names.segment_protocol(self.pool),) if self.locator is not None and self.serves else ()
+        segments = (names.segment_protocol(self.pool),) if self.locator is not None and self.egress_epoch else ()
         return (*(names.pool_protocol(self.pool, version) for version in _versions(self.prefixes)), *segments)
 
 
@@ -204,7 +204,7 @@ def edge_text(config: EdgeConfig) -> str:
     """Render the complete bird.conf of an edge."""
     versions = _versions(prefix for session in config.sessions for prefix in session.accept)
     parts = [
-        _HEADER + _FIXED + f"router id {config.router_id};\n",
+        _HEADER + _PREAMBLE + f"router id {config.router_id};\n",
         _DEVICE,
         *(_signal(version, config) for version in versions),
         _bfd(config.bfd, config.sessions),
@@ -230,7 +230,7 @@ def gateway_text(config: GatewayConfig) -> str:
     """Render the complete bird.conf of a gateway."""
     versions = _versions(config.probe_prefixes)
     parts = [
-        _HEADER + _FIXED + f"router id {config.router_id};\n",
+        _HEADER + _PREAMBLE + f"router id {config.router_id};\n",
         _DEVICE,
         _bfd(config.bfd, config.sessions, *([config.fabric.interface] if config.fabric else [])),
         *(
@@ -248,7 +248,7 @@ def gateway_text(config: GatewayConfig) -> str:
         parts.append(head + channels + "}\n")
     if config.fabric is not None:
         parts.append(_fabric(config, config.fabric))
-    parts.append(f'include "{_optional(config.announce_file)}";\n')
+    parts.append(f'include "{_optional_include_path(config.announce_file)}";\n')
     parts += _included(config.local_include)
     return "\n".join(parts)
 
@@ -275,19 +275,19 @@ def _pool_text(pool: PoolAnnouncement) -> str:
         for version in _versions(pool.prefixes)
     ]
     if pool.locator is not None:
-        if pool.serves:
-            med = max(_WORST_MED - pool.serves, 0)
+        if pool.egress_epoch:
+            med = max(_MAX_MED - pool.egress_epoch, 0)
             own = names.segment_protocol(pool.pool)
             parts.append(_static(own, 6, [pool.locator], disabled=not pool.announced, med=med))
-        standby = names.segment_protocol(pool.pool, min(pool.turn or LAST_TURN, LAST_TURN))
+        standby = names.segment_protocol(pool.pool, min(pool.rank or LAST_RANK, LAST_RANK))
         parts.append(_static(standby, 6, [pool.locator], disabled=False, preference=100))
     return "\n".join(parts)
 
 
 def _fabric(config: GatewayConfig, fabric: Fabric) -> str:
     prepends = "".join(
-        f'\tif proto ~ "{names.PREFIX}seg{turn}_*" then {{ {f"bgp_path.prepend({config.asn}); " * turn}accept; }}\n'
-        for turn in range(1, LAST_TURN + 1)
+        f'\tif proto ~ "{names.PREFIX}seg{rank}_*" then {{ {f"bgp_path.prepend({config.asn}); " * rank}accept; }}\n'
+        for rank in range(1, LAST_RANK + 1)
     )
     return (
         _static(names.LOCATOR, 6, [fabric.locator], disabled=False) + f"filter {names.FABRIC}_out {{\n"
@@ -296,7 +296,7 @@ def _fabric(config: GatewayConfig, fabric: Fabric) -> str:
         f'\tif proto = "{names.LOCATOR}" || proto ~ "{names.PREFIX}poolseg_*" then accept;\n{prepends}\treject;\n}}\n'
         f"protocol bgp {names.FABRIC} {{\n"
         f"\tlocal {fabric.local} port {config.bgp_port} as {config.asn};\n"
-        f"\tneighbor {fabric.neighbor} as {fabric.far_asn};\n"
+        f"\tneighbor {fabric.neighbor} as {fabric.peer_asn};\n"
         f'\tinterface "{_checked_interface(fabric.interface)}";\n'
         f"\tdirect;\n\tstrict bind on;\n\tbfd on;\n\thold time {config.hold_time_s};\n"
         "\tconnect delay time 1;\n\tconnect retry time 1;\n\terror wait time 1, 2;\n"
@@ -333,7 +333,7 @@ def _bfd(bfd: Bfd, sessions: Sequence[BgpSession], *others: str) -> str:
 
 def _filter(name: str, prefixes: Iterable[Network], version: int, extra: Path | None) -> str:
     accept = ", ".join(str(prefix) for prefix in _of_version(prefixes, version))
-    hook = f'\tinclude "{_existing(extra)}";\n' if extra is not None else ""
+    hook = f'\tinclude "{_include_path(extra)}";\n' if extra is not None else ""
     return f"filter {name} {{\n\tif net ~ [ {accept} ] then accept;\n{hook}\treject;\n}}\n"
 
 
@@ -342,7 +342,7 @@ def _bgp_head(session: BgpSession, asn: int, port: int, hold_time_s: int, *, pas
     return (
         f"protocol bgp {names.session_protocol(session.name)} {{\n"
         f"\tlocal {session.local} port {port} as {asn};\n"
-        f"\tneighbor {session.neighbor} port {port} as {session.far_asn};\n"
+        f"\tneighbor {session.neighbor} port {port} as {session.peer_asn};\n"
         f'\tinterface "{_checked_interface(session.interface)}";\n'
         f"\tdirect;\n\tstrict bind on;\n{passive_line}"
         f"\tbfd on;\n\tgraceful restart off;\n\tlong lived graceful restart off;\n"
@@ -370,19 +370,19 @@ def _static(
 
 
 def _included(path: Path | None) -> list[str]:
-    return [] if path is None else [f'include "{_existing(path)}";\n']
+    return [] if path is None else [f'include "{_include_path(path)}";\n']
 
 
-def _existing(path: Path) -> str:
+def _include_path(path: Path) -> str:
     text = str(path)
     if not path.is_absolute() or any(char in text for char in '"' + _GLOB_CHARS) or not text.isprintable():
         raise ValueError(f"BIRD can include only an absolute path without quotes and wildcards, not {text!r}")
     return text
 
 
-def _optional(path: Path) -> str:
+def _optional_include_path(path: Path) -> str:
     # Turn the path into a glob: BIRD accepts one that matches nothing, but not a missing file.
-    text = _existing(path)
+    text = _include_path(path)
     return f"{text[:-1]}[{text[-1]}]"
 
 
@@ -404,17 +404,17 @@ def _checked_interface(name: str) -> str:
     return name
 
 
-def _within(what: str, value: int, low: int, high: int) -> None:
+def _check_range(what: str, value: int, low: int, high: int) -> None:
     if not low <= value <= high:
         raise ValueError(f"{what} must be {low}..{high}, not {value}")
 
 
 def _check_bgp(asn: int, port: int, hold_time_s: int, sessions: Sequence[BgpSession]) -> None:
-    _within("asn", asn, 1, 0xFFFF_FFFF)
+    _check_range("asn", asn, 1, 0xFFFF_FFFF)
     for session in sessions:
-        _within("the neighbour's asn", session.far_asn, 1, 0xFFFF_FFFF)
-    _within("bgp_port", port, 1, 0xFFFF)
-    _within("hold_time_s", hold_time_s, 3, 0xFFFF)
+        _check_range("the neighbour's asn", session.peer_asn, 1, 0xFFFF_FFFF)
+    _check_range("bgp_port", port, 1, 0xFFFF)
+    _check_range("hold_time_s", hold_time_s, 3, 0xFFFF)
     taken = [names.session_protocol(session.name) for session in sessions]
     if len(set(taken)) != len(taken):
         raise ValueError("two sessions have the same name")

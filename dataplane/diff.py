@@ -142,7 +142,7 @@ def diff(actual: KernelState, desired: KernelState) -> tuple[Op, ...]:
     )
 
 
-def missing(actual: KernelState, desired: KernelState) -> tuple[Op, ...]:
+def restore_ops(actual: KernelState, desired: KernelState) -> tuple[Op, ...]:
     """Return the operations that restore the parts of `desired` missing from `actual`, without removing anything.
 
     Interfaces that do not exist are skipped, along with their addresses and routes.
@@ -171,8 +171,8 @@ def _lost_defaults(rules: frozenset[Rule]) -> frozenset[Rule]:
     """
     lost: set[Rule] = set()
     for family in ("ipv4", "ipv6"):
-        left = [rule for rule in rules if rule.family == family and not rule.ours]
-        if left and all(rule.priority == 0 for rule in left):
+        remaining = [rule for rule in rules if rule.family == family and not rule.ours]
+        if remaining and all(rule.priority == 0 for rule in remaining):
             lost |= {rule for rule in DEFAULT_RULES if rule.family == family}
     return frozenset(lost)
 
@@ -213,8 +213,8 @@ def _settable(link: Link) -> tuple[int, str, bool]:
 
 
 def _address_ops(actual: KernelState, desired: KernelState) -> tuple[list[Op], list[Op]]:
-    kept = {link.name for link in desired.links}
-    surplus = [a for a in actual.addresses - desired.addresses if a.device in kept]
+    retained = {link.name for link in desired.links}
+    surplus = [a for a in actual.addresses - desired.addresses if a.device in retained]
     missing = desired.addresses - actual.addresses
     return (
         [AddAddress(a) for a in sorted(missing, key=_address_order)],
@@ -227,9 +227,9 @@ def _route_ops(actual: KernelState, desired: KernelState, obsolete: frozenset[st
     surplus = sorted((route for route in actual.routes - desired.routes if route.ours), key=_route_order)
     # In the steady state both lists are empty, which saves indexing thousands of routes.
     present = {route.key for route in actual.routes if route.ours} if missing else set()
-    wanted = {route.key for route in desired.routes} if surplus else set()
+    desired_keys = {route.key for route in desired.routes} if surplus else set()
     additions: list[Op] = [ReplaceRoute(r) if r.key in present else AddRoute(r) for r in missing]
-    return additions, [DeleteRoute(r) for r in surplus if r.key not in wanted and r.device not in obsolete]
+    return additions, [DeleteRoute(r) for r in surplus if r.key not in desired_keys and r.device not in obsolete]
 
 
 def _sysctl_ops(actual: KernelState, desired: KernelState) -> list[Op]:

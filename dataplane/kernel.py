@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 
-from dataplane.diff import Op, ReplaceNft, RouteOp, SetSysctl, missing
+from dataplane.diff import Op, ReplaceNft, RouteOp, SetSysctl, restore_ops
 from dataplane.host.sysctl import Sysctls
 from dataplane.model import KernelState, Link
 from dataplane.nft.table import Nft
@@ -52,7 +52,7 @@ class LinuxKernel:
                     await self.netlink.apply((op,))
         await self.netlink.change_routes(batch)
 
-    async def put_back(self, desired: KernelState, tables: Iterable[int]) -> bool:
+    async def restore(self, desired: KernelState, tables: Iterable[int]) -> bool:
         """Restore the parts of `desired` that the kernel has lost, and return whether anything was missing.
 
         Nothing is removed. Raises KernelError.
@@ -62,7 +62,7 @@ class LinuxKernel:
         """
         actual = await self.netlink.read(tables)
         actual = replace(actual, sysctls=self.sysctls.read(desired.sysctls))
-        ops = missing(actual, desired)
+        ops = restore_ops(actual, desired)
         await self.apply(ops)
         lost_links = {link.name for link in desired.links} - {link.name for link in actual.links if link.ours}
         return bool(ops or lost_links)

@@ -125,8 +125,8 @@ class Rule:
     fwmark: int | None = None
     fwmask: int | None = None
     to: str | None = None
-    came_in: str | None = None
-    shortest: int = 0
+    iif: str | None = None
+    min_prefix_length: int = 0
     protocol: int = ROUTE_PROTOCOL
     goto: int = 0
     """The priority at which a matching packet continues. `table` is then 0; a rule with neither does nothing."""

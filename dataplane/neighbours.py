@@ -48,13 +48,13 @@ def advertisement(mac: bytes, address: IPv6Address) -> bytes:
     return _ALL_IPV6_NODES + mac + struct.pack("!H", _IPV6) + header + message
 
 
-def _send(link: socket.socket, address: str) -> None:
-    mac, parsed = link.getsockname()[4], ip_address(address)
-    link.send(arp(mac, parsed) if isinstance(parsed, IPv4Address) else advertisement(mac, parsed))
+def _send(sock: socket.socket, address: str) -> None:
+    mac, parsed = sock.getsockname()[4], ip_address(address)
+    sock.send(arp(mac, parsed) if isinstance(parsed, IPv4Address) else advertisement(mac, parsed))
 
 
 class Announcer:
-    """Sends gratuitous ARP and unsolicited NA on one interface, and calls `on_claim(address, mac)` on receiving one.
+    """Sends gratuitous ARP and unsolicited NA on one interface, and calls `on_announcement(address, mac)` on receiving one.
 
     Announcements with the interface's own MAC are ignored.
     """
@@ -62,20 +62,20 @@ class Announcer:
     def __init__(
         self,
         interface: str,
-        on_claim: Callable[[str, str], None],
-        on_answer: Callable[[str, str], None] = lambda address, mac: None,
+        on_announcement: Callable[[str, str], None],
+        on_reply: Callable[[str, str], None] = lambda address, mac: None,
     ) -> None:
         """Open raw ARP and ICMPv6 sockets on `interface` and start listening. Raises KernelRefused.
 
-        `on_answer(address, mac)` is called for each answer to `probe`.
+        `on_reply(address, mac)` is called for each answer to `probe`.
         """
-        self._interface, self._on_claim, self._on_answer = interface, on_claim, on_answer
+        self._interface, self._on_announcement, self._on_reply = interface, on_announcement, on_reply
         try:
             with ExitStack() as stack:
-                self._link = stack.enter_context(socket.socket(socket.AF_PACKET, socket.SOCK_RAW))
-                self._link.setblocking(False)
-                self._link.bind((interface, _ARP))
-                stack.callback(Readable(self._link.fileno(), self._read_arp).close)
+                self._arp_socket = stack.enter_context(socket.socket(socket.AF_PACKET, socket.SOCK_RAW))
+                self._arp_socket.setblocking(False)
+                self._arp_socket.bind((interface, _ARP))
+                stack.callback(Readable(self._arp_socket.fileno(), self._read_arp).close)
                 with suppress(OSError):  # a host without IPv6
                     self._icmp = stack.enter_context(socket.socket(socket.AF_INET6, socket.SOCK_RAW, _ICMPV6))
                     self._icmp.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
@@ -88,20 +88,20 @@ class Announcer:
         except OSError as error:
             raise KernelRefused(error.errno or 0, f"open an AF_PACKET socket on {interface}") from error
 
-    def is_on(self, interface: str) -> bool:
+    def is_bound_to(self, interface: str) -> bool:
         """Return whether the ARP socket is bound to `interface`; False if the interface has since been recreated."""
-        return bool(self._link.getsockname()[0] == interface)
+        return bool(self._arp_socket.getsockname()[0] == interface)
 
     def announce(self, address: str) -> None:
         """Send one gratuitous ARP or unsolicited NA for `address`. Raises KernelRefused."""
         try:
-            _send(self._link, address)
+            _send(self._arp_socket, address)
         except OSError as error:
             raise KernelRefused(error.errno or 0, f"announce {address} on {self._interface}") from error
 
     def probe(self, address: str) -> None:
         """Ask who has `address`, by an ARP probe (RFC 5227) or a neighbour solicitation. A failure is ignored."""
-        mac, packed = self._link.getsockname()[4], ip_address(address).packed
+        mac, packed = self._arp_socket.getsockname()[4], ip_address(address).packed
         with suppress(OSError, AttributeError):  # the link is down, or has no IPv6
             if ":" in address:
                 solicitation = struct.pack("!B7x", _SOLICITATION) + packed + b"\x01\x01" + mac
@@ -109,24 +109,24 @@ class Announcer:
                 self._icmp.sendto(solicitation, socket.MSG_DONTWAIT, (group, 0))
             else:
                 header = _BROADCAST + mac + struct.pack("!HHHBBH", _ARP, 1, 0x0800, 6, 4, _REQUEST)
-                self._link.send(header + mac + _NO_ADDRESS + bytes(6) + packed)
+                self._arp_socket.send(header + mac + _NO_ADDRESS + bytes(6) + packed)
 
     def _read_arp(self) -> None:
-        for mac, sender, target in map(_ARP_FRAME.unpack, _pending(self._link, _ARP_FRAME.size)):
+        for mac, sender, target in map(_ARP_FRAME.unpack, _pending(self._arp_socket, _ARP_FRAME.size)):
             if sender == target:
-                self._report(self._on_claim, sender, mac)
+                self._report(self._on_announcement, sender, mac)
             elif target == _NO_ADDRESS:
-                self._report(self._on_answer, sender, mac)
+                self._report(self._on_reply, sender, mac)
 
     def _read_advertisements(self) -> None:
         for kind, flags, target, mac in map(_ADVERTISEMENT_BODY.unpack, _pending(self._icmp, _ADVERTISEMENT_BODY.size)):
             if (kind, flags) == (_ADVERTISEMENT, _OVERRIDE):
-                self._report(self._on_claim, target, mac)
+                self._report(self._on_announcement, target, mac)
             elif flags & _SOLICITED:
-                self._report(self._on_answer, target, mac)
+                self._report(self._on_reply, target, mac)
 
     def _report(self, callback: Callable[[str, str], None], address: bytes, mac: bytes) -> None:
-        if mac != self._link.getsockname()[4]:
+        if mac != self._arp_socket.getsockname()[4]:
             callback(str(ip_address(address)), mac.hex(":"))
 
 

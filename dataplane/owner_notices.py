@@ -57,10 +57,10 @@ class Channel:
         Errors are treated as packet loss and not raised: the gateway reports when notices stop arriving.
         """
         try:
-            link = self._socket or self._open()
-            link.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)  # a pending ICMP error would fail this send
+            sock = self._socket or self._open()
+            sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)  # a pending ICMP error would fail this send
             for first in range(0, len(notices) or 1, _PER_DATAGRAM):
-                link.send(_MAGIC + b"".join(_RECORD.pack(*each) for each in notices[first : first + _PER_DATAGRAM]))
+                sock.send(_MAGIC + b"".join(_RECORD.pack(*notice) for notice in notices[first : first + _PER_DATAGRAM]))
         except (OSError, KernelRefused):
             self.close()
 
@@ -71,20 +71,20 @@ class Channel:
 
     def _open(self) -> socket.socket:
         device, local, remote = self.ends
-        link = self._socket = self._cleanup.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
-        link.setblocking(False)
-        link.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())
-        link.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, _TTL)
-        link.setsockopt(socket.IPPROTO_IP, _IP_RECVTTL, 1)
-        link.bind((local, PORT))
-        link.connect((remote, PORT))
-        self._cleanup.callback(Readable(link.fileno(), lambda: self._read(link)).close)
-        return link
+        sock = self._socket = self._cleanup.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+        sock.setblocking(False)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())
+        sock.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, _TTL)
+        sock.setsockopt(socket.IPPROTO_IP, _IP_RECVTTL, 1)
+        sock.bind((local, PORT))
+        sock.connect((remote, PORT))
+        self._cleanup.callback(Readable(sock.fileno(), lambda: self._read(sock)).close)
+        return sock
 
-    def _read(self, link: socket.socket) -> None:
+    def _read(self, sock: socket.socket) -> None:
         for _ in range(_READ_LIMIT):
             try:
-                data, ttl, _flags, _sender = link.recvmsg(2048, socket.CMSG_SPACE(4))
+                data, ttl, _flags, _sender = sock.recvmsg(2048, socket.CMSG_SPACE(4))
             except OSError as error:
                 self.refused |= isinstance(error, ConnectionRefusedError)
                 return

@@ -8,9 +8,9 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.core import Metric
 
 from fsm.ports import Clock
-from orchestrator.agents.metrics import EdgeSource, NodeSource, edge_metrics, node_metrics
+from orchestrator.agents.metrics import EdgeSnapshot, NodeSnapshot, edge_metrics, node_metrics
 from orchestrator.daemon.registry import common_metrics, conntrack_metrics
-from orchestrator.leader.metrics import MeasuredInterpreter, ReplicaSource, replica_metrics
+from orchestrator.leader.metrics import InstrumentedWriter, ReplicaSnapshot, replica_metrics
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Store
 
@@ -31,12 +31,12 @@ measuring while etcd is down.
 def families() -> dict[str, list[Metric]]:
     """Every family, by the daemon that has it."""
     registry = CollectorRegistry()
-    MeasuredInterpreter(cast("Store", None), Keys(), cast("Clock", None), registry)
+    InstrumentedWriter(cast("Store", None), Keys(), cast("Clock", None), registry)
     return {
         "Every daemon": list(common_metrics()),
-        "Orchestrator": [*replica_metrics(ReplicaSource()), *registry.collect()],
-        "Edge agent": [*edge_metrics(EdgeSource()), *conntrack_metrics()],
-        "Node agent": [*node_metrics(NodeSource()), *conntrack_metrics()],
+        "Orchestrator": [*replica_metrics(ReplicaSnapshot()), *registry.collect()],
+        "Edge agent": [*edge_metrics(EdgeSnapshot()), *conntrack_metrics()],
+        "Node agent": [*node_metrics(NodeSnapshot()), *conntrack_metrics()],
     }
 
 

@@ -12,8 +12,8 @@ from orchestrator.config.cli import CliConfig
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.orchestrator import OrchestratorConfig
-from orchestrator.config.problems import allowed_of, inner_models
-from orchestrator.config.sections import Agent, Root
+from orchestrator.config.problems import allowed_values, inner_models
+from orchestrator.config.sections import AgentConfig, DaemonConfig
 from orchestrator.intent.egress import NetworkEgressPolicyManifestSpec, NetworkGatewayManifestSpec
 from orchestrator.intent.groups import EdgeGatewayManifestSpec
 from orchestrator.intent.manifests import KINDS as WRITTEN_BY_PEOPLE
@@ -219,11 +219,11 @@ def configuration() -> str:
     """The page on the daemons' files."""
     parts = [CONFIGURATION]
     for title, sentence, rows in (
-        ("All daemons", "In the files of the three daemons.", list(_rows(Root, ""))),
+        ("All daemons", "In the files of the three daemons.", list(_rows(DaemonConfig, ""))),
         ("Orchestrator", "`orchestrator.yaml`", _own(OrchestratorConfig)),
-        ("Both agents", "`edge-agent.yaml` and `node-agent.yaml`", _own(Agent)),
-        ("Node agent", "`node-agent.yaml`", _own(NodeAgentConfig, Agent)),
-        ("Edge agent", "`edge-agent.yaml`", _own(EdgeAgentConfig, Agent)),
+        ("Both agents", "`edge-agent.yaml` and `node-agent.yaml`", _own(AgentConfig)),
+        ("Node agent", "`node-agent.yaml`", _own(NodeAgentConfig, AgentConfig)),
+        ("Edge agent", "`edge-agent.yaml`", _own(EdgeAgentConfig, AgentConfig)),
         (
             "Command line",
             "`cli.yaml`. The section `etcd` is the same as above.",
@@ -242,7 +242,7 @@ Row = tuple[str, str, str, str]
 
 def _own(model: type[BaseModel], beyond: type[BaseModel] | None = None) -> list[Row]:
     """Rows of the fields that `model` has beyond what is described already."""
-    known = {row[0] for row in _rows(beyond or Root, "")}
+    known = {row[0] for row in _rows(beyond or DaemonConfig, "")}
     return [row for row in _rows(model, "") if row[0] not in known]
 
 
@@ -255,7 +255,7 @@ def _rows(model: type[BaseModel], prefix: str) -> Iterator[Row]:
         if inner and not _is_list(field):
             yield from _rows(inner[0], f"{path}.")
             continue
-        yield path, f"{field.description}.", allowed_of(field), _default(path, field)
+        yield path, f"{field.description}.", allowed_values(field), _default(path, field)
         if inner:
             yield from _rows(inner[0], f"{path}[].")
 

@@ -17,7 +17,7 @@ from fsm.types import EDGE_DOWN, FAMILY_DOWN, NOT_MAPPED, PATH_BLOCKED, NotReady
 from fsm.witness import GatewayView
 
 
-def for_pool(
+def health_for_pool(
     gateways: Mapping[str, GatewayView], spec: PoolSpec, reports: Mapping[str, NodePoolReport]
 ) -> Mapping[str, GatewayView]:
     """Return each gateway's health, adjusted for the pool's health check results and for forwarding faults.
@@ -30,8 +30,10 @@ def for_pool(
     if len(faulty) in (0, len(gateways)):
         return gateways
     text = "it does not forward the pool's traffic"
-    unfit = (replace(x.not_ready_because(NotReady.NOT_FORWARDING, text), usable=False, blocked=True) for x in faulty)
-    return {**gateways, **{view.name: view for view in unfit}}
+    ineligible = (
+        replace(x.not_ready_because(NotReady.NOT_FORWARDING, text), usable=False, blocked=True) for x in faulty
+    )
+    return {**gateways, **{view.name: view for view in ineligible}}
 
 
 def path_conditions(
@@ -45,10 +47,10 @@ def path_conditions(
     unmapped = [edge for edge, report in reports.items() if report.mapped != expected] if expected and reports else []
     if not (unmapped or owner.dead_edges or owner.faults or owner.edge_faults or owner.lost_family):
         return []
-    found = []
+    conditions = []
     if set(edges) <= set(owner.dead_edges):
         text = f"{', '.join(edges)}: no heartbeat from the agent, and {owner.name} receives nothing through the tunnel"
-        found.append(Condition(EDGE_DOWN, "NoEdgeAlive", text))
+        conditions.append(Condition(EDGE_DOWN, "NoEdgeAlive", text))
     declined = [fault for _, _, fault in claim_faults(spec, owner.edge_faults)]  # these affect only one Service
     blocking = {edge: f for edge, f in owner.edge_faults if blocks(f, spec.addresses) and f not in declined}
     if not set(edges) <= {*blocking, *owner.dead_edges}:
@@ -57,14 +59,14 @@ def path_conditions(
         blocking[owner.name] = own
     if blocking:
         text = "; ".join(f"{host}: {fault.detail}" for host, fault in blocking.items())
-        found.append(Condition(PATH_BLOCKED, "NotForwarded", text))
+        conditions.append(Condition(PATH_BLOCKED, "NotForwarded", text))
     elif unmapped:
         text = f"{', '.join(unmapped)} has not applied portMappings or proxyNeighbors; if this lasts, upgrade its agent"
-        found.append(Condition(PATH_BLOCKED, NOT_MAPPED, text))
+        conditions.append(Condition(PATH_BLOCKED, NOT_MAPPED, text))
     if owner.lost_family:
         text = f"{owner.lost_family} is down on {owner.name} and on every standby; the other family works"
-        found.append(Condition(FAMILY_DOWN, "NoGatewayServesIt", text))
-    return found
+        conditions.append(Condition(FAMILY_DOWN, "NoGatewayServesIt", text))
+    return conditions
 
 
 def kubernetes_conditions(spec: PoolSpec, owner: GatewayView) -> list[Condition]:

@@ -7,7 +7,7 @@ kube-proxy affect all gateways alike, so they move nothing.
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from fsm.listing import few
+from fsm.listing import name_list
 from fsm.records.cluster import ClusterReport, PodTarget
 from fsm.types import Feature
 
@@ -26,63 +26,65 @@ def _family(address: str) -> str:
     return Feature.IPV6 if ":" in address else Feature.IPV4
 
 
-def paths(pods: Iterable[PodTarget]) -> dict[Path, set[str]]:
+def addresses_by_path(pods: Iterable[PodTarget]) -> dict[Path, set[str]]:
     """Group the addresses of `pods` by node and address family."""
-    found: dict[Path, set[str]] = {}
+    by_path: dict[Path, set[str]] = {}
     for pod in pods:
-        found.setdefault(path_of(pod), set()).add(pod.address)
-    return found
+        by_path.setdefault(path_of(pod), set()).add(pod.address)
+    return by_path
 
 
-def over(report: ClusterReport, family: str) -> ClusterReport:
+def for_family(report: ClusterReport, family: str) -> ClusterReport:
     """Return the report without what concerns the other address family."""
     reached, missed = (tuple(pod for pod in pods if _family(pod) == family) for pods in (report.reached, report.missed))
     return replace(report, reached=reached, missed=missed, unsynced=(family,) * (family in report.unsynced))
 
 
 def impairments(
-    name: str, pods: Sequence[PodTarget], reports: Mapping[str, ClusterReport], witnesses: Iterable[str]
+    name: str, pods: Sequence[PodTarget], reports: Mapping[str, ClusterReport], observers: Iterable[str]
 ) -> tuple[str, ...]:
     """Return a message for each way in which the gateway `name` serves Services worse than another gateway.
 
-    `witnesses` are the live gateways. A dead one's last report still shows that the cluster uses kube-proxy, but not
+    `observers` are the live gateways. A dead one's last report still shows that the cluster uses kube-proxy, but not
     that a pod is alive.
     """
     own = reports.get(name)
     if own is None:
         return ()
-    found = []
+    messages = []
     synced = [report for report in reports.values() if report.kube_proxy]
     if any(own.kube_proxy is False or {*own.unsynced} > {*other.unsynced} for other in synced):
-        found.append(NO_KUBE_PROXY)
+        messages.append(NO_KUBE_PROXY)
     if own.missed:
-        addresses, lost = paths(pods), set[Path]()
-        for other in (each for each in witnesses if each in reports):
+        addresses, lost = addresses_by_path(pods), set[Path]()
+        for other in (peer for peer in observers if peer in reports):
             if own.kube_proxy and reports[other].kube_proxy is False:
                 continue  # it serves nothing, whatever it reaches
-            worse = _lost(own, other, reports[other], addresses)
+            worse = _lost_paths(own, other, reports[other], addresses)
             # A broken overlay cuts both ways: each of two gateways may miss the other's pods, and one reports it first.
-            better = _lost(_at_worst(reports[other], pods), name, own, addresses)
+            better = _lost_paths(_worst_case(reports[other], pods), name, own, addresses)
             if _severity(worse, other) > _severity(better, name):
                 lost |= worse
         if lost:
-            found.append(f"it cannot reach the pods on {few({node for node, _ in lost})}")
-    return tuple(found)
+            messages.append(f"it cannot reach the pods on {name_list({node for node, _ in lost})}")
+    return tuple(messages)
 
 
-def _severity(lost: set[Path], witness: str) -> tuple[int, int]:
+def _severity(lost: set[Path], observer: str) -> tuple[int, int]:
     """Return a sort key for lost paths. Those to third nodes break a tie: they show whose side is broken."""
-    return len(lost), sum(node != witness for node, _ in lost)
+    return len(lost), sum(node != observer for node, _ in lost)
 
 
-def _at_worst(report: ClusterReport, pods: Iterable[PodTarget]) -> ClusterReport:
+def _worst_case(report: ClusterReport, pods: Iterable[PodTarget]) -> ClusterReport:
     """Return the report as it will be if every pod with an unsteady result turns out to be lost."""
     unsteady = tuple(pod.address for pod in pods if pod.address not in (*report.reached, *report.missed))
     return replace(report, missed=report.missed + unsteady, expected=report.expected + unsteady)
 
 
-def _lost(own: ClusterReport, witness: str, seen: ClusterReport, addresses: Mapping[Path, set[str]]) -> set[Path]:
-    """Return the paths on which one gateway misses every pod while the gateway `witness` reaches one.
+def _lost_paths(
+    own: ClusterReport, observer: str, seen: ClusterReport, addresses: Mapping[Path, set[str]]
+) -> set[Path]:
+    """Return the paths on which one gateway misses every pod while the gateway `observer` reaches one.
 
     A NetworkPolicy never blocks a pod's own node, so that node's success counts only for a pod that should answer.
     """
@@ -90,5 +92,5 @@ def _lost(own: ClusterReport, witness: str, seen: ClusterReport, addresses: Mapp
         path
         for path, pods in addresses.items()
         if pods.issubset(own.missed)
-        and any(pod in seen.reached and (path[0] != witness or pod in own.expected) for pod in pods)
+        and any(pod in seen.reached and (path[0] != observer or pod in own.expected) for pod in pods)
     }

@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 
-from fsm.features import needs_of
-from fsm.records import AgentBase, Condition, PoolSpec, SyncPeer
+from fsm.features import requirements_of
+from fsm.records import Condition, PoolSpec, SyncPeer, TunnelConfig
 from fsm.types import SyncState
 from fsm.witness import GatewayView
 
@@ -18,12 +18,16 @@ _FAULTS: Mapping[str, tuple[str, str]] = {
 """Reason and message by state. Causes come before their symptoms."""
 
 
-def peers_of(base: AgentBase) -> tuple[SyncPeer, ...]:
+def sync_peers(tunnel_config: TunnelConfig) -> tuple[SyncPeer, ...]:
     """Return the conntrack sync peers from a gateway's desired configuration.
 
     A leader that predates TLS sync lists only LAN addresses, so the peers then have no certificate.
     """
-    return tuple(SyncPeer(each, each) for each in base.lan_peers) if base.sync_peers is None else base.sync_peers
+    return (
+        tuple(SyncPeer(each, each) for each in tunnel_config.lan_peers)
+        if tunnel_config.sync_peers is None
+        else tunnel_config.sync_peers
+    )
 
 
 def sync_conditions(spec: PoolSpec, owner: GatewayView, gateways: Mapping[str, GatewayView]) -> list[Condition]:
@@ -31,9 +35,9 @@ def sync_conditions(spec: PoolSpec, owner: GatewayView, gateways: Mapping[str, G
 
     The condition never moves a pool or disqualifies a standby: a move that resets flows is better than an outage.
     """
-    if not needs_of(spec).conntrack_sync:
+    if not requirements_of(spec).conntrack_sync:
         return []
-    others = (each for each in gateways.values() if each.name != owner.name and (each.ready or each.answers))
+    others = (each for each in gateways.values() if each.name != owner.name and (each.ready or each.reachable))
     faults = {each.name: fault for each in others if not each.leaving and (fault := _fault(owner, each))}
     if not faults:
         return []

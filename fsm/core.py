@@ -8,12 +8,12 @@ from dataclasses import dataclass, replace
 
 from fsm.effects import Write
 from fsm.events import Event, PoolEvent
-from fsm.places import CounterPlace, HistoryPlace, MachineId, MachinePlace
+from fsm.places import CounterKey, HistoryKey, MachineId, MachineKey
 from fsm.pool import DEADLINES_MS, MOVING, POOL
 from fsm.pool_acts import PoolDraft
 from fsm.records import EdgeView, HistoryEntry, PoolRecord
 from fsm.types import Instant, PoolState
-from fsm.wording import shown
+from fsm.wording import printable
 
 MAX_EVENTS_PER_SETTLE = 16
 """More events than this from one set of observations indicate a cycle in the transition table."""
@@ -26,7 +26,7 @@ MAX_DOUBLINGS = 5
 class Step:
     """The result of applying events to a pool: its new record, the store writes and the history entries.
 
-    `epoch_counter` is the last allocated epoch. `forgotten` means that the record is deleted. `ignored` says why the
+    `epoch_counter` is the last allocated epoch. `deleted` means that the record is deleted. `ignored` says why the
     event had no effect.
     """
 
@@ -34,7 +34,7 @@ class Step:
     epoch_counter: int
     effects: tuple[Write, ...] = ()
     entries: tuple[HistoryEntry, ...] = ()
-    forgotten: bool = False
+    deleted: bool = False
     ignored: str = ""
 
 
@@ -52,32 +52,32 @@ def handle(record: PoolRecord, event: Event, instant: Instant, epoch_counter: in
     event = _sanitised(event)
     draft = PoolDraft(record.state, record, event, instant, epoch_counter)
     if not POOL.fire(draft, event.name):
-        return Step(record, epoch_counter, ignored=POOL.reason(record.state, event.name))
-    changed = _enter(draft, record)
-    entry = _entry(record, changed, event, instant)
+        return Step(record, epoch_counter, ignored=POOL.ignore_reason(record.state, event.name))
+    changed = _enter_state(draft, record)
+    entry = _history_entry(record, changed, event, instant)
     effects = _counter_write(draft.epoch_counter, epoch_counter)
-    if draft.forgotten:
-        effects.append(_record(record.id, None))
+    if draft.deleted:
+        effects.append(_record_write(record.id, None))
     else:
-        effects += [_record(record.id, changed), _transition(record.id, entry)]
-    return Step(changed, draft.epoch_counter, tuple(effects), (entry,), draft.forgotten)
+        effects += [_record_write(record.id, changed), _history_write(record.id, entry)]
+    return Step(changed, draft.epoch_counter, tuple(effects), (entry,), draft.deleted)
 
 
 def _counter_write(counter: int, before: int) -> list[Write]:
-    return [Write(CounterPlace(), counter)] if counter > before else []
+    return [Write(CounterKey(), counter)] if counter > before else []
 
 
-def _record(machine: MachineId, record: PoolRecord | None) -> Write:
-    return Write(MachinePlace(*machine), record)
+def _record_write(machine: MachineId, record: PoolRecord | None) -> Write:
+    return Write(MachineKey(*machine), record)
 
 
-def _transition(machine: MachineId, entry: HistoryEntry) -> Write:
-    return Write(HistoryPlace(*machine, entry.seq), entry)
+def _history_write(machine: MachineId, entry: HistoryEntry) -> Write:
+    return Write(HistoryKey(*machine, entry.seq), entry)
 
 
 def _sanitised(event: Event) -> Event:
     """Sanitise and truncate the event's cause and evidence, which may come from agents or operators, for storage."""
-    cause, evidence = shown(event.cause), {key: shown(text) for key, text in event.evidence.items()}
+    cause, evidence = printable(event.cause), {key: printable(text) for key, text in event.evidence.items()}
     if cause == event.cause and evidence == event.evidence:
         return event
     return replace(event, cause=cause, evidence=evidence)
@@ -105,14 +105,14 @@ def settle(
             break
         counter, current = step.epoch_counter, step.record
         entries += step.entries
-        if step.forgotten:
-            return Step(current, counter, (_record(record.id, None),), tuple(entries), forgotten=True)
+        if step.deleted:
+            return Step(current, counter, (_record_write(record.id, None),), tuple(entries), deleted=True)
     else:
         raise AssertionError(f"{record.id}: events without end, last in state {current.state}")
     effects = _counter_write(counter, epoch_counter)
     if entries:
-        effects.append(_record(record.id, current))
-    effects += [_transition(record.id, entry) for entry in entries]
+        effects.append(_record_write(record.id, current))
+    effects += [_history_write(record.id, entry) for entry in entries]
     return Step(current, counter, tuple(effects), tuple(entries))
 
 
@@ -138,37 +138,37 @@ def _deadline(state: str, retries: int, instant: Instant) -> float | None:
     return None if limit_ms is None else instant.now_s + limit_ms * factor / 1000
 
 
-def _enter(draft: PoolDraft, before: PoolRecord) -> PoolRecord:
+def _enter_state(draft: PoolDraft, before: PoolRecord) -> PoolRecord:
     """Return the pool's record after a transition, with the new state, deadline, cause and move details filled in."""
     event = draft.event
-    moved = draft.state != before.state
-    same_move = not moved or {draft.state, before.state} <= set(MOVING)
+    state_changed = draft.state != before.state
+    same_move = not state_changed or {draft.state, before.state} <= set(MOVING)
     record, retries = draft.record, draft.record.retries if same_move else 0
-    moved_on = moved or record.epoch != before.epoch
-    last_move, makeshift, reason = dict(record.last_move), record.makeshift, record.move_reason
+    advanced = state_changed or record.epoch != before.epoch
+    last_move, last_resort, reason = dict(record.last_move), record.makeshift, record.move_reason
     if record.epoch != before.epoch and record.target is not None:
         last_move = {"from": before.owner or "", "to": record.target, "epoch": record.epoch, "event": event.name}
         last_move |= {"cause": event.cause, "evidence": dict(event.evidence), "started_ms": draft.instant.wall_ms}
-        makeshift = record.target if event.makeshift else makeshift
+        last_resort = record.target if event.degraded else last_resort
         reason = event.reason
     for phase, value in event.phases_ms.items():
         last_move[f"{phase}_ms"] = value
     return record.updated(
         state=draft.state,
         retries=retries,
-        makeshift=makeshift,
-        since_ms=draft.instant.wall_ms if moved else record.since_ms,
+        makeshift=last_resort,
+        since_ms=draft.instant.wall_ms if state_changed else record.since_ms,
         deadline_s=_deadline(draft.state, retries, draft.instant),
-        cause=event.cause if moved_on else record.cause,
-        evidence=dict(event.evidence) if event.evidence and moved_on else record.evidence,
+        cause=event.cause if advanced else record.cause,
+        evidence=dict(event.evidence) if event.evidence and advanced else record.evidence,
         last_move=last_move,
         move_reason=reason,
-        edges=_edges(record, before, event),
+        edges=_edge_views(record, before, event),
         seq=before.seq + 1,
     )
 
 
-def _edges(record: PoolRecord, before: PoolRecord, event: Event) -> Mapping[str, EdgeView]:
+def _edge_views(record: PoolRecord, before: PoolRecord, event: Event) -> Mapping[str, EdgeView]:
     """Return the pool's per-edge status after a transition, noting whether its epoch survives an edge's state loss.
 
     A newly allocated epoch is valid even for an edge agent that has lost its saved state.
@@ -177,12 +177,12 @@ def _edges(record: PoolRecord, before: PoolRecord, event: Event) -> Mapping[str,
     from_plan = event.name == PoolEvent.PLAN_EXECUTED or record.epoch in {plan.epoch for plan in before.plan}
     if record.epoch == before.epoch or from_plan:
         return record.edges
-    named = event.targets if event.name == PoolEvent.EDGE_RENEWED else ()
-    views = {**{name: EdgeView() for name in named}, **record.edges}
+    renewed_edges = event.targets if event.name == PoolEvent.EDGE_RENEWED else ()
+    views = {**{name: EdgeView() for name in renewed_edges}, **record.edges}
     return {name: replace(view, any_incarnation=True) for name, view in views.items()}
 
 
-def _entry(before: PoolRecord, after: PoolRecord, event: Event, instant: Instant) -> HistoryEntry:
+def _history_entry(before: PoolRecord, after: PoolRecord, event: Event, instant: Instant) -> HistoryEntry:
     return HistoryEntry(
         seq=after.seq,
         from_state=before.state,

@@ -8,10 +8,9 @@ from dataclasses import replace
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_network
 
-from fsm.features import needs_of
+from fsm.features import requirements_of
 from fsm.local_traffic import local_services
 from fsm.records import (
-    AgentBase,
     EdgeGatewaySpec,
     EdgePool,
     EdgeSpec,
@@ -21,6 +20,7 @@ from fsm.records import (
     PoolSpec,
     SyncPeer,
     Tunnel,
+    TunnelConfig,
 )
 from fsm.types import PROFILES, PoolState
 
@@ -30,7 +30,7 @@ ARMED = (S.ACTIVE_HEALTHY, S.IDLE, S.STRANDED)
 """States in which the edge is given the failover plans."""
 
 EDGE, NODE = "edge", "node"
-Key = tuple[str, str]
+AgentId = tuple[str, str]
 """(role, agent)"""
 
 
@@ -86,7 +86,7 @@ def _session_address_holder(record: PoolRecord) -> str | None:
     return None if record.state == S.TERMINATING else record.owner
 
 
-def served(record: PoolRecord, spec: PoolSpec, gateway: str | None) -> int:
+def egress_epoch(record: PoolRecord, spec: PoolSpec, gateway: str | None) -> int:
     """Return the pool's epoch on `gateway` if that gateway may carry tenant egress traffic, else 0.
 
     In a planned move the old owner keeps the traffic until the last edge has switched. An edge accepts the old owner's
@@ -101,10 +101,10 @@ def served(record: PoolRecord, spec: PoolSpec, gateway: str | None) -> int:
     return record.base_epoch if gateway == _outgoing_owner(record) else 0
 
 
-def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> dict[Key, EdgePool | NodePool]:
+def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> dict[AgentId, EdgePool | NodePool]:
     """Return the pool's desired state by (role, agent). Every gateway, owner or not, sets up the return path."""
     announcing = announcers(record)
-    wanted: dict[Key, EdgePool | NodePool] = {}
+    desired: dict[AgentId, EdgePool | NodePool] = {}
     if record.epoch:
         command = edge_pool(record, spec)
         if len(group.edges) > 1 and not spec.may_split:
@@ -112,27 +112,27 @@ def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> 
         elif spec.session_addresses:
             command = replace(command, notify=True)
         for edge in group.edges:
-            wanted[EDGE, edge.name] = command
+            desired[EDGE, edge.name] = command
     holder = _session_address_holder(record)
-    direct = tuple(sorted({each.address for each in local_services(spec)})) if spec.session_addresses else ()
+    direct = tuple(sorted({service.address for service in local_services(spec)})) if spec.session_addresses else ()
     standbys = [plan.target for plan in record.plan] if spec.locator else []
     for gateway in group.gateways:
         position = standbys.index(gateway) + 1 if gateway in standbys else 0
         holds = bool(spec.session_addresses) and gateway == holder
-        wanted[NODE, gateway] = NodePool(
+        desired[NODE, gateway] = NodePool(
             spec.addresses,
             gateway in announcing,
             record.epoch,
             spec.locator,
             position,
-            served(record, spec, gateway),
+            egress_epoch(record, spec, gateway),
             spec.session_addresses,
             holds,
             health_check=None if spec.empty else spec.health_check,
             forwards=spec.forwards,
             direct=direct,
         )
-    return wanted
+    return desired
 
 
 MAX_GATEWAYS = 255
@@ -141,21 +141,21 @@ MAX_EDGES = 64
 """An edge's index is its routing table's offset from `tables.first`; twice the index ends its tunnel address."""
 
 
-def allocate(known: Mapping[str, int], names: Iterable[str], limit: int) -> dict[str, int]:
-    """Assign each name an index below `limit`: its index in `known`, or else the lowest free one.
+def allocate_indices(assigned: Mapping[str, int], names: Iterable[str], limit: int) -> dict[str, int]:
+    """Assign each name an index below `limit`: its index in `assigned`, or else the lowest free one.
 
     Raises ValueError if none is free.
     """
-    wanted = list(names)
-    numbers = {name: known[name] for name in wanted if name in known}
-    free = (n for n in range(limit) if n not in set(numbers.values()))
-    for name in wanted:
-        if name not in numbers:
-            number = next(free, None)
-            if number is None:
+    requested = list(names)
+    indices = {name: assigned[name] for name in requested if name in assigned}
+    free = (n for n in range(limit) if n not in set(indices.values()))
+    for name in requested:
+        if name not in indices:
+            index = next(free, None)
+            if index is None:
                 raise ValueError(f"more than {limit} are listed: no index is free for {name}")
-            numbers[name] = number
-    return numbers
+            indices[name] = index
+    return indices
 
 
 def tunnel_addresses(group: EdgeGatewaySpec, slot: int, edge_index: int) -> tuple[str, str, str]:
@@ -183,11 +183,11 @@ def needs_ipv6(pools: Iterable[PoolSpec]) -> bool:
     return any(":" in prefix for pool in pools for prefix in pool.addresses)
 
 
-def agent_bases(
+def tunnel_configs(
     group: EdgeGatewaySpec,
     pools: Iterable[PoolSpec],
-    agents: Mapping[Key, Identity],
-) -> dict[Key, AgentBase]:
+    agents: Mapping[AgentId, Identity],
+) -> dict[AgentId, TunnelConfig]:
     """Return the tunnel, BGP and BFD configuration of each edge and gateway in `group`, by (role, agent).
 
     A tunnel is included once both ends have published their WireGuard public key.
@@ -198,24 +198,24 @@ def agent_bases(
     at_edge: dict[str, list[Tunnel]] = {edge.name: [] for edge in group.edges}
     at_node: dict[str, list[Tunnel]] = {gateway: [] for gateway in group.gateways}
     for edge in group.edges:
-        index = group.edge_number(edge.name)
+        index = group.edge_index(edge.name)
         for gateway in group.gateways:
             ends = agents.get((EDGE, edge.name)), agents.get((NODE, gateway))
             if ends[0] is None or ends[1] is None or not ends[0].public_key or not ends[1].public_key:
                 continue
             at_edge[edge.name].append(_tunnel(group, edge, index, gateway, gateway, ends[1].public_key, ipv6))
             at_node[gateway].append(_tunnel(group, edge, index, gateway, edge.name, ends[0].public_key, ipv6))
-    bases: dict[Key, AgentBase] = {}
+    configs: dict[AgentId, TunnelConfig] = {}
     for name, tunnels in at_edge.items():
-        bases[EDGE, name] = _base(group, tunnels, accept, ())
+        configs[EDGE, name] = _tunnel_config(group, tunnels, accept, ())
     known = filter(None, (agents.get((NODE, name)) for name in sorted(group.gateways)))
     on_lan = [SyncPeer(each.name, each.lan_address, each.sync_certificate) for each in known if each.lan_address]
-    synced = any(needs_of(pool).conntrack_sync for pool in pools)
+    synced = any(requirements_of(pool).conntrack_sync for pool in pools)
     for name, tunnels in at_node.items():
         peers = tuple(peer for peer in on_lan if peer.name != name)
-        base = _base(group, tunnels, accept, tuple(sorted(peer.address for peer in peers)))
-        bases[NODE, name] = replace(base, sync_peers=peers if synced else (), pods=group.pods)
-    return bases
+        config = _tunnel_config(group, tunnels, accept, tuple(sorted(peer.address for peer in peers)))
+        configs[NODE, name] = replace(config, sync_peers=peers if synced else (), pods=group.pods)
+    return configs
 
 
 def _tunnel(
@@ -242,11 +242,11 @@ def _tunnel(
     )
 
 
-def _base(
+def _tunnel_config(
     group: EdgeGatewaySpec, tunnels: list[Tunnel], accept: tuple[str, ...], lan_peers: tuple[str, ...]
-) -> AgentBase:
+) -> TunnelConfig:
     profile = PROFILES[group.profile]
-    return AgentBase(
+    return TunnelConfig(
         tunnels=tuple(tunnels),
         mtu=group.mtu,
         keepalive_s=group.keepalive_s,

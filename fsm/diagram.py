@@ -8,13 +8,13 @@ from fsm.table import Row, Table
 
 def arrows(table: Table[Any]) -> dict[tuple[str, str], list[str]]:
     """Map each (source state, destination state) pair to the events that cause that transition, in table order."""
-    found: dict[tuple[str, str], list[str]] = {}
+    events_by_arrow: dict[tuple[str, str], list[str]] = {}
     for row in table.rows:
         for source in row.sources:
-            events = found.setdefault((source, row.dest), [])
+            events = events_by_arrow.setdefault((source, row.dest), [])
             if row.event not in events:
                 events.append(row.event)
-    return found
+    return events_by_arrow
 
 
 def ordered_arrows(table: Table[Any]) -> Iterator[tuple[str, str, list[str]]]:
@@ -44,7 +44,7 @@ def dot(table: Table[Any], highlight: Iterable[str] = ()) -> str:
     ]
     for name, state in table.states.items():
         fill = ', fillcolor="#ffd54d"' if name in marked else ""
-        lines.append(f'    {name} [tooltip="{_quoted(state.meaning)}"{fill}];')
+        lines.append(f'    {name} [tooltip="{_quoted(state.description)}"{fill}];')
     for source, dest, events in ordered_arrows(table):
         label = "\\n".join(events)
         lines.append(f'    {source} -> {dest} [label="{label}"];')
@@ -61,7 +61,7 @@ def markdown_table(table: Table[Any]) -> str:
     lines += ["## States", "", "| state | meaning | deadline |", "| --- | --- | --- |"]
     for state in table.states.values():
         limit = "none" if state.deadline_ms is None else f"{state.deadline_ms / 1000:g} s"
-        lines.append(f"| `{state.name}` | {state.meaning} | {limit} |")
+        lines.append(f"| `{state.name}` | {state.description} | {limit} |")
     lines += ["", "## Rows", "", "The first row whose guard holds is taken.", ""]
     lines += ["| event | in | leads to | if | acts | why |", "| --- | --- | --- | --- | --- | --- |"]
     lines += [_row(row) for row in table.rows]
@@ -73,8 +73,8 @@ def markdown_table(table: Table[Any]) -> str:
 
 def _row(row: Row[Any]) -> str:
     guard = row.guard.__name__.replace("_", " ") if row.guard else ""
-    acts = ", then ".join(act.__name__.replace("_", " ") for act in row.acts)
-    return f"| `{row.event}` | {_names(row.sources)} | `{row.dest}` | {guard} | {acts} | {row.why} |"
+    actions = ", then ".join(act.__name__.replace("_", " ") for act in row.actions)
+    return f"| `{row.event}` | {_names(row.sources)} | `{row.dest}` | {guard} | {actions} | {row.reason} |"
 
 
 def _names(names: Iterable[str]) -> str:

@@ -2,22 +2,22 @@
 
 from fsm import split
 from fsm.events import Event, PoolEvent
-from fsm.fence import REMEMBERED
-from fsm.pool_view import PoolView, all_edges_fresh, fresh_edges, may_split, phases
+from fsm.fence import MAX_EXECUTED_PLANS
+from fsm.pool_view import PoolView, all_edges_fresh, fresh_edges, may_split, phase_durations
 from fsm.records import EdgePoolReport, EdgeView, Plan, PoolRecord
 from fsm.types import PoolState
-from fsm.witness import Sight, evidence_of
+from fsm.witness import Liveness, evidence_of
 
 S, E = PoolState, PoolEvent
 
 
-def told(record: PoolRecord, view: PoolView) -> Event | None:
+def edge_event(record: PoolRecord, view: PoolView) -> Event | None:
     """Return the most urgent pool event that follows from the epochs reported by the edges, or None."""
     return (
         _executed_plan(record, view)
         or _superseded_plan(record, view)
         or _edge_renewed(record, view)
-        or _number_refused(record, view)
+        or _epoch_refused(record, view)
     )
 
 
@@ -42,7 +42,9 @@ def _executed_plan(record: PoolRecord, view: PoolView) -> Event | None:
         (_failover_evidence(edge, r) for edge, r in view.edge_reports.items() if r.executed_plan == epoch), None
     )
     cause = "the edge is ahead of the store" if evidence is None else "executed by the edge"
-    return Event(E.PLAN_EXECUTED, cause, owner, epoch, evidence=evidence or {}, phases_ms=phases(reports, "detect"))
+    return Event(
+        E.PLAN_EXECUTED, cause, owner, epoch, evidence=evidence or {}, phases_ms=phase_durations(reports, "detect")
+    )
 
 
 def _reached_by_all(view: PoolView) -> tuple[int, str | None]:
@@ -82,16 +84,16 @@ def _superseded_plan(record: PoolRecord, view: PoolView) -> Event | None:
     an edge's report cannot cause endless events.
     """
     oldest = min(record.plans_told, default=0)
-    done = {
+    executed = {
         plan.epoch: (plan, edge)
         for edge, report in view.edge_reports.items()
         for plan in _chain_ends(report.carried_out)
         if oldest < plan.epoch < record.epoch
     }
-    unrecorded = [epoch for epoch in sorted(done)[-REMEMBERED:] if epoch not in record.plans_told]
+    unrecorded = [epoch for epoch in sorted(executed)[-MAX_EXECUTED_PLANS:] if epoch not in record.plans_told]
     if not unrecorded or record.state == S.PENDING:
         return None
-    plan, edge = done[unrecorded[0]]
+    plan, edge = executed[unrecorded[0]]
     evidence = {"plan": str(plan.epoch), "target": plan.target, "edge": edge}
     cause = f"{edge} executed plan {plan.epoch} for {plan.target}"
     return Event(E.PLAN_SUPERSEDED, cause, plan.target, plan.epoch, evidence=evidence)
@@ -102,30 +104,32 @@ def _chain_ends(plans: tuple[Plan, ...]) -> list[Plan]:
 
     Two plans are chained if the `base` of one is the `epoch` of the other.
     """
-    left = {plan.base for plan in plans}
-    return [plan for plan in plans if plan.epoch not in left]
+    bases = {plan.base for plan in plans}
+    return [plan for plan in plans if plan.epoch not in bases]
 
 
-def _number_refused(record: PoolRecord, view: PoolView) -> Event | None:
+def _epoch_refused(record: PoolRecord, view: PoolView) -> Event | None:
     """Return a NumberRefused event if an edge rejects the pool's epoch as too low, otherwise None.
 
     That happens when another pool held one of this pool's prefixes under a higher epoch.
     """
     if not record.epoch or record.state == S.TERMINATING or view.contested:
         return None
-    wanted = {report.needs_above: name for name, report in view.edge_reports.items()}
-    above = max(wanted, default=0)
+    edge_by_epoch = {report.needs_above: name for name, report in view.edge_reports.items()}
+    above = max(edge_by_epoch, default=0)
     if above <= record.epoch:
         return None
-    return Event(E.NUMBER_REFUSED, f"{wanted[above]} has accepted epoch {above} for one of its prefixes", record.target)
+    return Event(
+        E.NUMBER_REFUSED, f"{edge_by_epoch[above]} has accepted epoch {above} for one of its prefixes", record.target
+    )
 
 
-def incarnation_of(sight: Sight) -> str:
+def incarnation_of(liveness: Liveness) -> str:
     """Return an edge agent's incarnation, an ID that changes when it loses its saved state; empty if unregistered."""
-    return sight.record.incarnation if sight.record is not None else ""
+    return liveness.record.incarnation if liveness.record is not None else ""
 
 
-def kept_state(liveness: Sight) -> bool:
+def kept_state(liveness: Liveness) -> bool:
     """Return whether an edge agent is registered, and has the saved state of its whole past."""
     return liveness.record is not None and liveness.record.kept_state
 
@@ -140,10 +144,10 @@ def _edge_renewed(record: PoolRecord, view: PoolView) -> Event | None:
     """
     if not record.epoch or record.state not in (S.ACTIVE_HEALTHY, S.IDLE, S.STRANDED, S.HELD, S.TERMINATING):
         return None
-    if names := renewed(record, view):
+    if names := renewed_edges(record, view):
         return Event(E.EDGE_RENEWED, f"{', '.join(names)}: new edge or state lost", record.owner, targets=names)
     if may_split(view) and record.state != S.TERMINATING:
-        names = split.needing_command(record, view)
+        names = split.edges_needing_command(record, view)
         return Event(E.EDGE_RENEWED, f"{', '.join(names)} must accept commands again", targets=names) if names else None
     ahead = tuple(name for name, report in view.edge_reports.items() if report.epoch > record.epoch)
     if ahead and (record.state == S.TERMINATING or all_edges_fresh(view)):
@@ -151,15 +155,15 @@ def _edge_renewed(record: PoolRecord, view: PoolView) -> Event | None:
     return None
 
 
-def renewed(record: PoolRecord, view: PoolView) -> tuple[str, ...]:
+def renewed_edges(record: PoolRecord, view: PoolView) -> tuple[str, ...]:
     """Return the live edges that were added, or lost their saved state, after the pool's epoch was allocated."""
     return tuple(name for name in fresh_edges(view) if _is_new(view.edges[name], record.edges.get(name, EdgeView())))
 
 
-def _is_new(liveness: Sight, known: EdgeView) -> bool:
-    if known.any_incarnation or incarnation_of(liveness) in ("", known.incarnation):
+def _is_new(liveness: Liveness, stored: EdgeView) -> bool:
+    if stored.any_incarnation or incarnation_of(liveness) in ("", stored.incarnation):
         return False
-    return bool(known.incarnation) or not kept_state(liveness)
+    return bool(stored.incarnation) or not kept_state(liveness)
 
 
 def outage_measured(record: PoolRecord, view: PoolView) -> Event | None:
@@ -168,7 +172,7 @@ def outage_measured(record: PoolRecord, view: PoolView) -> Event | None:
         return None  # the pool never moved, or the move was aborted
     current = (r for r in view.edge_reports.values() if (r.epoch, r.owner) == (record.epoch, record.owner))
     longest_ms = max((report.outage_estimate_ms or 0.0 for report in current), default=0.0)
-    known_ms = record.last_move.get("outage_estimate_ms", 0.0)
-    if isinstance(known_ms, float | int) and longest_ms <= known_ms:
+    recorded_ms = record.last_move.get("outage_estimate_ms", 0.0)
+    if isinstance(recorded_ms, float | int) and longest_ms <= recorded_ms:
         return None
     return Event(E.OUTAGE_MEASURED, "traffic resumed", record.owner, phases_ms={"outage_estimate": longest_ms})

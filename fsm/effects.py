@@ -3,14 +3,14 @@
 from dataclasses import dataclass
 from enum import StrEnum
 
-from fsm.places import Place
+from fsm.places import Key
 
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Set the key at `place` to `value`. None deletes the key."""
+    """Set the key at `key` to `value`. None deletes the key."""
 
-    place: Place
+    key: Key
     value: object | None
 
 
@@ -22,7 +22,7 @@ class FailureKind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
+class Committed:
     """All writes of a step were committed to etcd at `revision`."""
 
     machine: str
@@ -42,4 +42,4 @@ class Failed:
     reason: str
 
 
-Outcome = Done | Failed
+Outcome = Committed | Failed

@@ -6,14 +6,14 @@ from dataclasses import dataclass, replace
 from fsm import cluster
 from fsm.records import NodeReport, PoolSpec
 from fsm.types import Feature, family_of
-from fsm.witness import GatewayView, World
+from fsm.witness import GatewayView, HealthSnapshot
 
 PER_FAMILY_HEALTH = "per-family-health"
 """The capability of an edge agent that reports each address family separately."""
 
 
 @dataclass(frozen=True, slots=True)
-class Needs:
+class Requirements:
     """The address families and features that a pool requires of a gateway. By default it requires all of them."""
 
     family: str = ""
@@ -30,52 +30,56 @@ class Needs:
         return self.conntrack_sync or feature != Feature.CONNTRACK_SYNC
 
 
-def needs_of(spec: PoolSpec) -> Needs:
+def requirements_of(spec: PoolSpec) -> Requirements:
     """Return the address family and features (egress, conntrack sync) that the pool requires of a gateway."""
-    return Needs(family_of(spec.addresses), bool(spec.locator), bool(spec.locator or spec.session_addresses))
+    return Requirements(family_of(spec.addresses), bool(spec.locator), bool(spec.locator or spec.session_addresses))
 
 
-def restricted(world: World, needs: Needs) -> World:
-    """Return a copy of `world` whose agent reports omit faults in address families and features outside `needs`."""
-    edges = world.edge_reports
-    if needs.family:
+def filter_snapshot(snapshot: HealthSnapshot, required: Requirements) -> HealthSnapshot:
+    """Return a copy of `snapshot` whose agent reports omit faults in address families and features outside `required`."""
+    edges = snapshot.edge_reports
+    if required.family:
         edges = {
-            edge: replace(report, gateways={name: seen.over(needs.family) for name, seen in report.gateways.items()})
+            edge: replace(
+                report, gateways={name: seen.for_family(required.family) for name, seen in report.gateways.items()}
+            )
             for edge, report in edges.items()
         }
-    nodes = {name: _relevant(report, needs) for name, report in world.node_reports.items()}
-    return replace(world, edge_reports=edges, node_reports=nodes)
+    nodes = {name: _filter_report(report, required) for name, report in snapshot.node_reports.items()}
+    return replace(snapshot, edge_reports=edges, node_reports=nodes)
 
 
-def _relevant(report: NodeReport, needs: Needs) -> NodeReport:
-    if needs.family and report.cluster is not None:
-        report = replace(report, cluster=cluster.over(report.cluster, needs.family))
+def _filter_report(report: NodeReport, required: Requirements) -> NodeReport:
+    if required.family and report.cluster is not None:
+        report = replace(report, cluster=cluster.for_family(report.cluster, required.family))
     failed = [each for each in report.preconditions if not each.ok]
     if not failed and not report.lacking:
         return report
     return replace(
         report,
-        ready=not any(needs.includes(each.feature) for each in failed) if failed else report.ready,
-        preconditions=tuple(each for each in report.preconditions if needs.includes(each.feature)),
-        lacking=tuple(what for what in report.lacking if needs.includes(report.lacking_features.get(what, ""))),
+        ready=not any(required.includes(each.feature) for each in failed) if failed else report.ready,
+        preconditions=tuple(each for each in report.preconditions if required.includes(each.feature)),
+        lacking=tuple(what for what in report.lacking if required.includes(report.lacking_features.get(what, ""))),
     )
 
 
 def gateways_for(
-    needs: Needs, views: Callable[[Needs], Mapping[str, GatewayView]], owner: str | None
-) -> tuple[Needs, Mapping[str, GatewayView]]:
-    """Return (the requirements applied, each gateway's health), counting only faults that affect the pool's `needs`.
+    required: Requirements, views: Callable[[Requirements], Mapping[str, GatewayView]], owner: str | None
+) -> tuple[Requirements, Mapping[str, GatewayView]]:
+    """Return (the requirements applied, each gateway's health), counting only faults that affect the pool's `required`.
 
     If one address family is down on every gateway in service, a dual-stack pool uses only the other family's health.
     """
-    whole = views(needs)
-    if needs.family:
-        return needs, whole
-    dual = {name: view for name, view in whole.items() if view.answers or view.usable}
+    whole = views(required)
+    if required.family:
+        return required, whole
+    dual = {name: view for name, view in whole.items() if view.reachable or view.usable}
     if owner not in dual and all(view.drained or view.blocked for view in dual.values()):
         for family, lost in ((Feature.IPV4, "IPv6"), (Feature.IPV6, "IPv4")):
-            partial = views(less := replace(needs, family=family))
+            single_stack = views(narrowed := replace(required, family=family))
             # Use `ready` because, unlike `answers`, it does not depend on which family's reply arrived first.
-            if any(view.ready and not (dual and view.blocked) for name, view in partial.items() if name not in dual):
-                return less, {name: replace(view, lost_family=lost) for name, view in partial.items()}
-    return needs, whole
+            if any(
+                view.ready and not (dual and view.blocked) for name, view in single_stack.items() if name not in dual
+            ):
+                return narrowed, {name: replace(view, lost_family=lost) for name, view in single_stack.items()}
+    return required, whole

@@ -12,14 +12,14 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from ipaddress import ip_network
 
-from fsm.records import EdgePool, GatewayWitness, Plan
+from fsm.records import EdgePool, GatewayObservation, Plan
 
-REMEMBERED = 4
+MAX_EXECUTED_PLANS = 4
 """How many executed failover plans are kept per pool: two chains of two."""
 
 
 @dataclass(frozen=True, slots=True)
-class Accepted:
+class AcceptedCommand:
     """The latest routing command that the edge accepted from the leader for one pool, with its etcd revision."""
 
     command: EdgePool
@@ -28,7 +28,7 @@ class Accepted:
     """The command results from a failover plan that the edge executed, and the leader has sent no newer one."""
     carried_out: tuple[Plan, ...] = ()
     """The latest plans that the edge executed on its own, newest last. New commands do not clear them."""
-    left: GatewayWitness | None = None
+    left: GatewayObservation | None = None
     """The old owner's health when the edge last executed a plan."""
     outbid: int = 0
     """The highest epoch under which another pool took a prefix of this command; 0 while it has all of them."""
@@ -41,7 +41,7 @@ class FenceState:
     `floor` is the highest epoch accepted per prefix, and outlives deleted pools.
     """
 
-    pools: Mapping[str, Accepted] = field(default_factory=dict)
+    pools: Mapping[str, AcceptedCommand] = field(default_factory=dict)
     floor: Mapping[str, int] = field(default_factory=dict)
     schema: int = 1
 
@@ -92,13 +92,13 @@ def accept_all(
 
     Each command is (pool, command, mod_revision), at most one per pool. A refusal does not affect the other commands.
     """
-    pools, floor = dict(state.pools), dict(state.floor)
-    overlaps = overlapping((prefix for _, command, _ in commands for prefix in command.prefixes), floor)
-    holders = {prefix: pool for pool, known in pools.items() for prefix in known.command.prefixes}
+    pools, min_epochs = dict(state.pools), dict(state.floor)
+    overlaps = overlapping((prefix for _, command, _ in commands for prefix in command.prefixes), min_epochs)
+    holders = {prefix: pool for pool, current in pools.items() for prefix in current.command.prefixes}
     refused: dict[str, Refusal] = {}
     for pool, sent, mod_revision in commands:
-        known = pools.get(pool)
-        refusal = _refusal(known, floor, overlaps, pool, sent, mod_revision)
+        current = pools.get(pool)
+        refusal = _refusal(current, min_epochs, overlaps, pool, sent, mod_revision)
         if refusal is not None:
             refused[pool] = refusal
             continue
@@ -106,18 +106,18 @@ def accept_all(
         if sent.deleted:
             free = (p for p in sent.prefixes if all(holders.get(other, pool) == pool for other in overlaps[p]))
             command = replace(sent, prefixes=tuple(free))
-        for prefix in known.command.prefixes if known else ():
+        for prefix in current.command.prefixes if current else ():
             holders.pop(prefix, None)
-        accepted = Accepted(command, mod_revision)
-        pools[pool] = replace(accepted, carried_out=known.carried_out, left=known.left) if known else accepted
+        accepted = AcceptedCommand(command, mod_revision)
+        pools[pool] = replace(accepted, carried_out=current.carried_out, left=current.left) if current else accepted
         _claim_prefixes(pools, holders, overlaps, pool)
         for prefix in command.prefixes:
-            floor[prefix] = max(command.epoch, floor.get(prefix, 0))
-    return replace(state, pools=pools, floor=floor), refused
+            min_epochs[prefix] = max(command.epoch, min_epochs.get(prefix, 0))
+    return replace(state, pools=pools, floor=min_epochs), refused
 
 
 def _claim_prefixes(
-    pools: dict[str, Accepted], holders: dict[str, str], overlaps: Mapping[str, Sequence[str]], pool: str
+    pools: dict[str, AcceptedCommand], holders: dict[str, str], overlaps: Mapping[str, Sequence[str]], pool: str
 ) -> None:
     """Record `pool` in `holders` as the holder of its prefixes, and remove overlapping ones from the other `pools`."""
     command = pools[pool].command
@@ -125,27 +125,27 @@ def _claim_prefixes(
         loser = holders.pop(other, pool)
         if loser != pool:
             lost = pools[loser]
-            left = tuple(prefix for prefix in lost.command.prefixes if prefix != other)
-            outbid = max(lost.outbid, command.epoch)
-            pools[loser] = replace(lost, command=replace(lost.command, prefixes=left), outbid=outbid)
+            remaining = tuple(prefix for prefix in lost.command.prefixes if prefix != other)
+            superseded_by = max(lost.outbid, command.epoch)
+            pools[loser] = replace(lost, command=replace(lost.command, prefixes=remaining), outbid=superseded_by)
     holders |= dict.fromkeys(command.prefixes, pool)
 
 
-def apart(state: FenceState) -> FenceState:
+def resolve_overlaps(state: FenceState) -> FenceState:
     """Return the fencing state with overlapping prefixes kept only by the pool that has the highest epoch.
 
     State saved by older versions may have such overlaps.
     """
     pools, holders = dict(state.pools), dict[str, str]()
-    overlaps = overlapping((prefix for known in pools.values() for prefix in known.command.prefixes), ())
+    overlaps = overlapping((prefix for current in pools.values() for prefix in current.command.prefixes), ())
     for pool in sorted(pools, key=lambda name: pools[name].command.epoch):
         _claim_prefixes(pools, holders, overlaps, pool)
     return replace(state, pools=pools)
 
 
 def _refusal(
-    before: Accepted | None,
-    floor: Mapping[str, int],
+    before: AcceptedCommand | None,
+    min_epochs: Mapping[str, int],
     overlaps: Mapping[str, Sequence[str]],
     pool: str,
     command: EdgePool,
@@ -156,21 +156,21 @@ def _refusal(
         return Refusal(f"pool {pool}: epoch {command.epoch} at revision {mod_revision} is older than {held}")
     if command.deleted:
         return None
-    above, other, prefix = max(
-        ((floor.get(other, 0), other, prefix) for prefix in command.prefixes for other in overlaps[prefix]),
+    min_epoch, other, prefix = max(
+        ((min_epochs.get(other, 0), other, prefix) for prefix in command.prefixes for other in overlaps[prefix]),
         default=(0, "", ""),
     )
-    if command.epoch >= above:
+    if command.epoch >= min_epoch:
         return None
-    return Refusal(f"pool {pool}: epoch {command.epoch} for {prefix} is below {above} for {other}", above)
+    return Refusal(f"pool {pool}: epoch {command.epoch} for {prefix} is below {min_epoch} for {other}", min_epoch)
 
 
-def forget(state: FenceState, *pools: str) -> FenceState:
+def remove_pools(state: FenceState, *pools: str) -> FenceState:
     """Return the fencing state without these deleted pools, keeping the highest epoch accepted for their prefixes."""
     return replace(state, pools={name: a for name, a in state.pools.items() if name not in pools})
 
 
-def standing(plans: Iterable[Plan], epoch: int) -> tuple[Plan, ...]:
+def plan_chain(plans: Iterable[Plan], epoch: int) -> tuple[Plan, ...]:
     """Return the pre-authorised failovers in `plans` that an edge can execute one after another, in order.
 
     The first must start from `epoch`, and each later one from the epoch that the previous one sets.
@@ -183,8 +183,8 @@ def standing(plans: Iterable[Plan], epoch: int) -> tuple[Plan, ...]:
     return tuple(chain)
 
 
-def execute_all(
-    state: FenceState, plans: Mapping[str, int], seen: Mapping[str, GatewayWitness] | None = None
+def execute_plans(
+    state: FenceState, plans: Mapping[str, int], seen: Mapping[str, GatewayObservation] | None = None
 ) -> tuple[FenceState, Mapping[str, str]]:
     """Record in the fencing state that the edge fails pools over by itself; return (new state, errors by pool).
 
@@ -194,13 +194,13 @@ def execute_all(
     """
     reasons: dict[str, str] = {}
     steps: list[tuple[str, EdgePool, int]] = []
-    done: dict[str, tuple[tuple[Plan, ...], GatewayWitness | None]] = {}
+    done: dict[str, tuple[tuple[Plan, ...], GatewayObservation | None]] = {}
     for pool, epoch in plans.items():
         before = state.pools[pool]
         if not before.command.prefixes:
             reasons[pool] = f"pool {pool}: another pool took its prefixes under epoch {before.outbid}"
             continue
-        chain = tuple(p for p in standing(before.command.plan, before.command.epoch) if p.epoch <= epoch)
+        chain = tuple(p for p in plan_chain(before.command.plan, before.command.epoch) if p.epoch <= epoch)
         if not chain:
             reasons[pool] = f"pool {pool}: no failover plan is based on epoch {before.command.epoch}"
             continue
@@ -208,11 +208,11 @@ def execute_all(
         rest = tuple(p for p in before.command.plan if p.epoch > last.epoch)
         command = replace(before.command, owner=last.target, epoch=last.epoch, planned=False, plan=rest)
         steps.append((pool, command, before.mod_revision))
-        done[pool] = (*before.carried_out, *chain)[-REMEMBERED:], (seen or {}).get(before.command.owner or "")
+        done[pool] = (*before.carried_out, *chain)[-MAX_EXECUTED_PLANS:], (seen or {}).get(before.command.owner or "")
     after, refused = accept_all(state, steps)
     reasons |= {pool: refusal.reason for pool, refusal in refused.items()}
     moved = {
-        pool: Accepted(command, revision, True, *done[pool], state.pools[pool].outbid)
+        pool: AcceptedCommand(command, revision, True, *done[pool], state.pools[pool].outbid)
         for pool, command, revision in steps
         if pool not in refused
     }
@@ -225,21 +225,21 @@ def overlapping(prefixes: Iterable[str], others: Iterable[str]) -> dict[str, lis
     Prefixes are either disjoint or nested, so one sweep in address order with a stack of enclosing prefixes suffices.
     Comparing a thousand with a thousand takes a few milliseconds.
     """
-    wanted = dict.fromkeys(prefixes)
-    found: dict[str, list[str]] = {prefix: [] for prefix in wanted}
-    open_: list[tuple[int, int, str]] = []
-    for version, first, last, text in sorted(map(_span, {**wanted, **dict.fromkeys(others)})):
-        while open_ and (open_[-1][0] != version or -open_[-1][1] < first):
-            open_.pop()
-        for _, _, outer in open_:
-            if outer in wanted:
-                found[outer].append(text)
-            if text in wanted:
-                found[text].append(outer)
-        if text in wanted:
-            found[text].append(text)
-        open_.append((version, last, text))
-    return found
+    queried = dict.fromkeys(prefixes)
+    overlaps: dict[str, list[str]] = {prefix: [] for prefix in queried}
+    enclosing: list[tuple[int, int, str]] = []
+    for version, first, last, text in sorted(map(_span, {**queried, **dict.fromkeys(others)})):
+        while enclosing and (enclosing[-1][0] != version or -enclosing[-1][1] < first):
+            enclosing.pop()
+        for _, _, outer in enclosing:
+            if outer in queried:
+                overlaps[outer].append(text)
+            if text in queried:
+                overlaps[text].append(outer)
+        if text in queried:
+            overlaps[text].append(text)
+        enclosing.append((version, last, text))
+    return overlaps
 
 
 @lru_cache(maxsize=65536)

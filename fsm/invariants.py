@@ -56,7 +56,7 @@ class EdgeSnapshot:
     prefixes: Mapping[str, PrefixSnapshot] = field(default_factory=dict)
 
 
-def one_path(edge: EdgeSnapshot) -> list[str]:
+def check_single_path(edge: EdgeSnapshot) -> list[str]:
     """Return violations of S1: an edge routes each prefix to, and accepts it from, its owning gateway only.
 
     The previous owner is still accepted briefly after a planned move. A missing route is an outage, not a violation.
@@ -68,21 +68,21 @@ def one_path(edge: EdgeSnapshot) -> list[str]:
             found.append(f"{where} is sent to {', '.join(sorted(set(at.sends_to)))}")
         found += [f"{where} is sent to {g}" for g in sorted(set(at.sends_to) - {at.owner}) if len(at.sends_to) == 1]
         lingering = {at.predecessor} if at.linger_left_ms > 0 else set()
-        strangers = set(at.accepts_from) - {at.owner} - lingering
-        found += [f"{where} is accepted from {g}" for g in sorted(strangers)]
+        unexpected = set(at.accepts_from) - {at.owner} - lingering
+        found += [f"{where} is accepted from {g}" for g in sorted(unexpected)]
     return found
 
 
-def one_command(commands: Mapping[str, EdgePool]) -> list[str]:
+def check_single_command(commands: Mapping[str, EdgePool]) -> list[str]:
     """Return violations of S1: one pool's routing commands, keyed by edge, name only one owner per epoch."""
     owners: dict[int, dict[str, str]] = {}
     for edge, command in commands.items():
         if command.owner is not None:
             owners.setdefault(command.epoch, {})[command.owner] = edge
     return [
-        f"S1: epoch {epoch} is commanded for {' and '.join(sorted(said))}"
-        for epoch, said in sorted(owners.items())
-        if len(said) > 1
+        f"S1: epoch {epoch} is commanded for {' and '.join(sorted(claimants))}"
+        for epoch, claimants in sorted(owners.items())
+        if len(claimants) > 1
     ]
 
 
@@ -92,7 +92,7 @@ TARGET_STATES = (PoolState.FAILURE_DETECTED, PoolState.WITHDRAWN, PoolState.DRAI
 """States in which the newest epoch belongs to the target, not the owner."""
 
 
-def epochs_have_one_owner(histories: Mapping[str, Sequence[HistoryEntry]]) -> list[str]:
+def check_epoch_owners(histories: Mapping[str, Sequence[HistoryEntry]]) -> list[str]:
     """Return violations of S2: across all pools' histories, each epoch belongs to one pool and one gateway."""
     holders: dict[int, dict[tuple[str, str], None]] = {}
     for machine, entries in histories.items():
@@ -101,13 +101,14 @@ def epochs_have_one_owner(histories: Mapping[str, Sequence[HistoryEntry]]) -> li
             if gateway is not None and entry.epoch:
                 holders.setdefault(entry.epoch, {})[machine, gateway] = None
     return [
-        f"S2: epoch {epoch} stands for " + " and ".join(f"{gateway} of {machine}" for machine, gateway in sorted(said))
-        for epoch, said in sorted(holders.items())
-        if len(said) > 1
+        f"S2: epoch {epoch} stands for "
+        + " and ".join(f"{gateway} of {machine}" for machine, gateway in sorted(claimants))
+        for epoch, claimants in sorted(holders.items())
+        if len(claimants) > 1
     ]
 
 
-def epochs_rise(machine: str, entries: Sequence[HistoryEntry]) -> list[str]:
+def check_epochs_increase(machine: str, entries: Sequence[HistoryEntry]) -> list[str]:
     """Return violations of S2 in one pool's history.
 
     Sequence numbers must rise, the epoch must never fall, and each change of owner must raise the epoch.
@@ -124,7 +125,7 @@ def epochs_rise(machine: str, entries: Sequence[HistoryEntry]) -> list[str]:
     return found
 
 
-def follows_the_table(machine: str, entries: Sequence[HistoryEntry], steps: Collection[Step]) -> list[str]:
+def check_transitions(machine: str, entries: Sequence[HistoryEntry], steps: Collection[Step]) -> list[str]:
     """Return a violation for each history entry that is not in `steps` or does not start where the previous ended."""
     found: list[str] = []
     for entry in entries:
@@ -148,27 +149,27 @@ def _holder(entry: HistoryEntry) -> str | None:
     return entry.target if entry.to_state in TARGET_STATES else entry.owner
 
 
-def plan_faults(command: EdgePool) -> list[str]:
+def check_plan_chain(command: EdgePool) -> list[str]:
     """Check the pre-authorised failovers in an edge's routing command, and return the violations of invariant S2.
 
     Each must start from the preceding epoch, set a higher one, and target a gateway that is neither the owner nor an
     earlier target.
     """
     found: list[str] = []
-    base, named = command.epoch, {command.owner}
+    base, used = command.epoch, {command.owner}
     for plan in command.plan:
         where = f"S2: plan {plan.epoch} for {plan.target}"
         if plan.base != base:
             found.append(f"{where} stands on {plan.base}, the number before it is {base}")
         if plan.epoch <= plan.base:
             found.append(f"{where} is not above {plan.base}")
-        if plan.target in named:
+        if plan.target in used:
             found.append(f"{where} names a gateway that had its turn")
-        base, named = plan.epoch, named | {plan.target}
+        base, used = plan.epoch, used | {plan.target}
     return found
 
 
-def plans_keep_their_numbers(plans: Iterable[Plan], entries: Sequence[HistoryEntry]) -> list[str]:
+def check_reserved_epochs(plans: Iterable[Plan], entries: Sequence[HistoryEntry]) -> list[str]:
     """Return violations of S2: an epoch reserved for a failover plan is only used for that plan's target gateway."""
     targets: dict[int, set[str]] = {}
     for plan in plans:
@@ -182,7 +183,7 @@ def plans_keep_their_numbers(plans: Iterable[Plan], entries: Sequence[HistoryEnt
 
 
 @dataclass(frozen=True, slots=True)
-class Obeyed:
+class AppliedEpoch:
     """A log entry: `agent` applied the desired state of `prefix` that carried `epoch`."""
 
     agent: str
@@ -190,7 +191,7 @@ class Obeyed:
     epoch: int
 
 
-def never_backwards(log: Iterable[Obeyed]) -> list[str]:
+def check_applied_epochs(log: Iterable[AppliedEpoch]) -> list[str]:
     """Return violations of S2: no agent applies a lower epoch to a prefix than it has applied before."""
     highest: dict[tuple[str, str], int] = {}
     found: list[str] = []
@@ -205,7 +206,7 @@ def never_backwards(log: Iterable[Obeyed]) -> list[str]:
 # ---- S3, S4: nothing foreign touched, nothing left over ----------------------------------------------------------
 
 
-def foreign_untouched(before: Mapping[str, str], after: Mapping[str, str]) -> list[str]:
+def check_foreign_untouched(before: Mapping[str, str], after: Mapping[str, str]) -> list[str]:
     """Return violations of S3: no object that bgplb does not own is changed or deleted.
 
     Both arguments map the name of such an object to its full text.
@@ -218,7 +219,7 @@ def foreign_untouched(before: Mapping[str, str], after: Mapping[str, str]) -> li
     ]
 
 
-def converged(desired: Mapping[str, object], actual: Mapping[str, object]) -> list[str]:
+def check_converged(desired: Mapping[str, object], actual: Mapping[str, object]) -> list[str]:
     """Return violations of S4: the actual state equals the desired state. Valid only once the system is quiescent."""
     found = [f"S4: {name} is missing" for name in desired if name not in actual]
     found += [f"S4: {name} is left over" for name in actual if name not in desired]
@@ -233,7 +234,7 @@ def converged(desired: Mapping[str, object], actual: Mapping[str, object]) -> li
 
 
 @dataclass(frozen=True, slots=True)
-class Written:
+class CommittedWrite:
     """A log entry for a committed etcd write, used to check that only the leader writes.
 
     A leadership term is identified by the create revision of the election key. `term` is the writer's term.
@@ -248,7 +249,7 @@ class Written:
 
 
 @dataclass(frozen=True, slots=True)
-class Projection:
+class KubernetesWrite:
     """A write to Kubernetes.
 
     `shows_revision` is the etcd revision that it reflects, `committed_revision` etcd's revision at that time, and
@@ -262,10 +263,10 @@ class Projection:
     resource_version: str
 
 
-def only_the_leader_writes(log: Iterable[Written], projections: Iterable[Projection] = ()) -> list[str]:
+def check_leader_writes(log: Iterable[CommittedWrite], kube_writes: Iterable[KubernetesWrite] = ()) -> list[str]:
     """Return violations of S5: every etcd write was made in the current leader's term.
 
-    `log` must hold leader-owned keys only. Each Kubernetes write in `projections` must have a precondition and reflect
+    `log` must hold leader-owned keys only. Each Kubernetes write in `kube_writes` must have a precondition and reflect
     a committed etcd revision.
     """
     found = [
@@ -273,7 +274,7 @@ def only_the_leader_writes(log: Iterable[Written], projections: Iterable[Project
         for w in log
         if w.term != w.leader_term
     ]
-    for p in projections:
+    for p in kube_writes:
         if not p.resource_version:
             found.append(f"S5: {p.writer} wrote {p.object} without a precondition")
         if p.shows_revision > p.committed_revision:
@@ -292,7 +293,7 @@ class Assignment:
     holder: str
 
 
-def changes_are_recorded(observed: Sequence[Assignment], recorded: Iterable[tuple[str, str, str]]) -> list[str]:
+def check_changes_recorded(observed: Sequence[Assignment], recorded: Iterable[tuple[str, str, str]]) -> list[str]:
     """Return violations of S6: each change of an egress assignment has its own recorded transition.
 
     `observed` is ordered oldest first; `recorded` holds (subject, old holder, new holder).
@@ -312,7 +313,7 @@ def changes_are_recorded(observed: Sequence[Assignment], recorded: Iterable[tupl
     return found
 
 
-def one_translator(translators: Mapping[str, Iterable[str]]) -> list[str]:
+def check_single_translator(translators: Mapping[str, Iterable[str]]) -> list[str]:
     """Return violations of S6: at most one node source-NATs new flows. `translators` lists nodes by egress address."""
     return [
         f"S6: {pair} is translated on {', '.join(sorted(set(nodes)))}"

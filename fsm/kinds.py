@@ -6,22 +6,22 @@ To add a type, add an entry to `KINDS`: the leader, the store and `fsm dump` rea
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from fsm.desired import Key, pool_desired
+from fsm.desired import AgentId, pool_desired
 from fsm.places import MachineId
 from fsm.pool_view import PoolView
 from fsm.records import EdgeGatewaySpec, EdgePool, NodePool, PoolRecord, PoolSpec
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class MachineType:
     """A type of state machine: its manifest kind, its input class, and how agents' desired state is derived."""
 
     spec_kind: str
     view: type[PoolView]
-    desired: Callable[[PoolRecord, PoolSpec, EdgeGatewaySpec], Mapping[Key, EdgePool | NodePool]]
+    desired: Callable[[PoolRecord, PoolSpec, EdgeGatewaySpec], Mapping[AgentId, EdgePool | NodePool]]
 
 
-KINDS = {"pool": Kind("EIPPool", PoolView, pool_desired)}
+KINDS = {"pool": MachineType("EIPPool", PoolView, pool_desired)}
 """By the type name used in etcd keys."""
 
 

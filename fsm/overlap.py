@@ -19,15 +19,15 @@ class PrefixIndex(Generic[T]):
     """
 
     def __init__(self, holders: Mapping[str, Set[T]]) -> None:
-        self._holders: dict[Span, Set[T]] = {span(prefix): found for prefix, found in holders.items()}
-        self._order = sorted(self._holders)
-        self._sizes = {last - first + 1 for _, first, last in self._order}
+        self._holders: dict[Span, Set[T]] = {span(prefix): values for prefix, values in holders.items()}
+        self._sorted_spans = sorted(self._holders)
+        self._sizes = {last - first + 1 for _, first, last in self._sorted_spans}
 
     def add(self, prefix: str, holder: T) -> None:
         """Index `holder` under `prefix` as well."""
         key = span(prefix)
         if key not in self._holders:
-            insort(self._order, key)
+            insort(self._sorted_spans, key)
             self._sizes.add(key[2] - key[1] + 1)
         self._holders[key] = {holder, *self._holders.get(key, ())}
 
@@ -35,9 +35,13 @@ class PrefixIndex(Generic[T]):
         """Return all values that are indexed under `prefix`, its supernets or its subnets."""
         version, first, last = span(prefix)
         found: set[T] = set()
-        at = bisect_left(self._order, (version, first, first))
-        while at < len(self._order) and self._order[at][:1] == (version,) and self._order[at][1] <= last:
-            found |= self._holders[self._order[at]]
+        at = bisect_left(self._sorted_spans, (version, first, first))
+        while (
+            at < len(self._sorted_spans)
+            and self._sorted_spans[at][:1] == (version,)
+            and self._sorted_spans[at][1] <= last
+        ):
+            found |= self._holders[self._sorted_spans[at]]
             at += 1
         for size in self._sizes:
             if size > last - first:
@@ -54,18 +58,18 @@ def aggregate(prefixes: Iterable[str]) -> tuple[str, ...]:
             ranges[-1][2] = max(ranges[-1][2], last)
         else:
             ranges.append([version, first, last])
-    found = []
+    aggregated = []
     for version, first, last in ranges:
         width, start = 32 if version == 4 else 128, first
         while start <= last:
             aligned = (start & -start).bit_length() - 1 if start else width
             bits = min(aligned, (last - start + 1).bit_length() - 1)
-            found.append(f"{IPv4Address(start) if version == 4 else IPv6Address(start)}/{width - bits}")
+            aggregated.append(f"{IPv4Address(start) if version == 4 else IPv6Address(start)}/{width - bits}")
             start += 1 << bits
-    return tuple(found)
+    return tuple(aggregated)
 
 
-def meet(one: Span, other: Span) -> bool:
+def intersects(one: Span, other: Span) -> bool:
     """Return whether two IP address ranges, as produced by `span`, overlap."""
     return one[0] == other[0] and one[1] <= other[2] and other[1] <= one[2]
 

@@ -15,22 +15,22 @@ class MachineId(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class MetaPlace:
+class MetaKey:
     """The etcd key that holds the store's identifying UUID and its schema version."""
 
 
 @dataclass(frozen=True, slots=True)
-class LeaderPlace:
+class LeaderKey:
     """The election key, which holds the leader's name."""
 
 
 @dataclass(frozen=True, slots=True)
-class CounterPlace:
+class CounterKey:
     """The etcd key of the counter from which epochs are allocated."""
 
 
 @dataclass(frozen=True, slots=True)
-class AgentPlace:
+class AgentKey:
     """The key of an agent's or orchestrator's registration."""
 
     role: str
@@ -38,7 +38,7 @@ class AgentPlace:
 
 
 @dataclass(frozen=True, slots=True)
-class HeartbeatPlace:
+class HeartbeatKey:
     """The key of an agent's or orchestrator's heartbeat."""
 
     role: str
@@ -46,7 +46,7 @@ class HeartbeatPlace:
 
 
 @dataclass(frozen=True, slots=True)
-class SpecPlace:
+class SpecKey:
     """The etcd key of one object's validated manifest spec, such as an EIPPool's."""
 
     kind: str
@@ -54,7 +54,7 @@ class SpecPlace:
 
 
 @dataclass(frozen=True, slots=True)
-class MachinePlace:
+class MachineKey:
     """The key of one state machine's record."""
 
     type: str
@@ -62,7 +62,7 @@ class MachinePlace:
 
 
 @dataclass(frozen=True, slots=True)
-class HistoryPlace:
+class HistoryKey:
     """The key of one entry in a state machine's history."""
 
     type: str
@@ -71,7 +71,7 @@ class HistoryPlace:
 
 
 @dataclass(frozen=True, slots=True)
-class DesiredPlace:
+class DesiredKey:
     """The key of an agent's desired state for one object, such as a pool or a group."""
 
     role: str
@@ -81,7 +81,7 @@ class DesiredPlace:
 
 
 @dataclass(frozen=True, slots=True)
-class ReportPlace:
+class ReportKey:
     """The key of an agent's host-level report."""
 
     role: str
@@ -89,7 +89,7 @@ class ReportPlace:
 
 
 @dataclass(frozen=True, slots=True)
-class ObservedPlace:
+class ObservedKey:
     """The key of an agent's observed state for one object, such as a pool."""
 
     role: str
@@ -99,23 +99,23 @@ class ObservedPlace:
 
 
 @dataclass(frozen=True, slots=True)
-class RequestPlace:
+class RequestKey:
     """The key of an operator's request and the leader's reply."""
 
     id: str
 
 
-Place = (
-    MetaPlace
-    | LeaderPlace
-    | CounterPlace
-    | AgentPlace
-    | HeartbeatPlace
-    | SpecPlace
-    | MachinePlace
-    | HistoryPlace
-    | DesiredPlace
-    | ReportPlace
-    | ObservedPlace
-    | RequestPlace
+Key = (
+    MetaKey
+    | LeaderKey
+    | CounterKey
+    | AgentKey
+    | HeartbeatKey
+    | SpecKey
+    | MachineKey
+    | HistoryKey
+    | DesiredKey
+    | ReportKey
+    | ObservedKey
+    | RequestKey
 )

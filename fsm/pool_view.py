@@ -3,12 +3,12 @@
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from fsm.desired import served
+from fsm.desired import egress_epoch
 from fsm.records import EdgeGatewaySpec, EdgePool, EdgePoolReport, NodePoolReport, PoolRecord, PoolSpec
 from fsm.types import Heartbeat
-from fsm.witness import GatewayView, Sight
+from fsm.witness import GatewayView, Liveness
 
-WAITED_FOR_GATEWAYS = 2
+MAX_WITHDRAWAL_WAITS = 2
 """How many deadlines (30 s, then 60 s) a deletion waits for gateways that still announce the pool."""
 
 
@@ -20,15 +20,15 @@ class PoolView:
     spec: PoolSpec | None
     group: EdgeGatewaySpec | None
     gateways: Mapping[str, GatewayView] = field(default_factory=dict)
-    edges: Mapping[str, Sight] = field(default_factory=dict)
+    edges: Mapping[str, Liveness] = field(default_factory=dict)
     edge_reports: Mapping[str, EdgePoolReport] = field(default_factory=dict)
     node_reports: Mapping[str, NodePoolReport] = field(default_factory=dict)
-    orders: Mapping[str, tuple[EdgePool, int]] = field(default_factory=dict)
+    commands: Mapping[str, tuple[EdgePool, int]] = field(default_factory=dict)
     """Each edge's current command for the pool, with its etcd revision."""
     ready_since_s: Mapping[str, float] = field(default_factory=dict)
-    answering_since_s: Mapping[str, float] = field(default_factory=dict)
+    reachable_since_s: Mapping[str, float] = field(default_factory=dict)
     """When each gateway started answering probes after it was last down."""
-    control_trouble: bool = False
+    control_plane_degraded: bool = False
     """Most agents look stale at once, or the leader's own writes fail, so a stale heartbeat is not evidence."""
     intent_missing: bool = False
     """The pool was accepted earlier but is missing from the leader's current manifests."""
@@ -39,49 +39,51 @@ class PoolView:
 
     # These methods are all that the state machine knows about the data plane.
 
-    def left(self, record: PoolRecord) -> Mapping[str, float] | None:
+    def withdrawal_phases(self, record: PoolRecord) -> Mapping[str, float] | None:
         """Return the move's phase durations in ms once no live edge routes to the old owner; otherwise None."""
         reports = self._confirmed(record, lambda r: r.withdrawn)
-        return None if reports is None else phases(reports, "detect", "order", "withdraw")
+        return None if reports is None else phase_durations(reports, "detect", "order", "withdraw")
 
-    def arrived(self, record: PoolRecord, owner: str | None) -> Mapping[str, float] | None:
+    def install_phases(self, record: PoolRecord, owner: str | None) -> Mapping[str, float] | None:
         """Return the move's phase durations in ms once every live edge routes the pool to `owner`; otherwise None."""
         reports = self._confirmed(record, lambda r: r.installed and r.owner == owner)
-        return None if reports is None else phases(reports, "peer_move")
+        return None if reports is None else phase_durations(reports, "peer_move")
 
-    def sent(self, record: PoolRecord) -> bool:
+    def command_sent(self, record: PoolRecord) -> bool:
         """Return whether an edge may already route the pool to the gateway that it is moving to.
 
         This is always True, because the leader writes the edges' routing command as soon as it chooses that gateway.
         """
         return True
 
-    def prepared(self, record: PoolRecord, gateway: str | None) -> bool:
+    def is_prepared(self, record: PoolRecord, gateway: str | None) -> bool:
         """Return whether `gateway` reports the pool's current epoch, with its return path and BGP export as desired."""
         report = self.node_reports.get(gateway or "")
         if report is None or report.epoch != record.epoch or not report.answers:
             return False
-        wanted = served(record, self.spec, gateway) if self.spec else 0
-        return report.announcing == record.announce and report.serves in (None, wanted)
+        egress = egress_epoch(record, self.spec, gateway) if self.spec else 0
+        return report.announcing == record.announce and report.serves in (None, egress)
 
-    def announced(self, record: PoolRecord) -> bool:
+    def is_announced(self, record: PoolRecord) -> bool:
         """Whether every live edge receives the owner's BGP announcement."""
         return self._confirmed(record, lambda r: record.owner in r.announced_by) is not None
 
-    def removed(self, record: PoolRecord) -> bool:
+    def is_removed(self, record: PoolRecord) -> bool:
         """Return whether every edge has removed the deleted pool and no gateway's BGP withdrawal is still awaited."""
         edges = [self.edge_reports.get(name) for name in self.edges]
-        return bool(edges) and all(r is not None and r.removed for r in edges) and not announced_still(record, self)
+        return bool(edges) and all(r is not None and r.removed for r in edges) and not still_announcing(record, self)
 
-    def _confirmed(self, record: PoolRecord, holds: Callable[[EdgePoolReport], bool]) -> list[EdgePoolReport] | None:
-        """Return the live edges' reports on the pool if every one has its epoch and satisfies the predicate `holds`.
+    def _confirmed(
+        self, record: PoolRecord, predicate: Callable[[EdgePoolReport], bool]
+    ) -> list[EdgePoolReport] | None:
+        """Return the live edges' reports on the pool if every one has its epoch and satisfies the predicate `predicate`.
 
         Returns None otherwise, and if no edge is live or a live edge has not reported. An edge with a higher epoch, as
         after executing a later plan, is not waited for: it will never accept this one.
         """
         live = (self.edge_reports.get(name) for name in fresh_edges(self))
         reports = [r for r in live if r is None or r.epoch <= record.epoch]
-        known = [r for r in reports if r is not None and r.epoch == record.epoch and holds(r)]
+        known = [r for r in reports if r is not None and r.epoch == record.epoch and predicate(r)]
         return known if known and len(known) == len(reports) else None
 
 
@@ -99,7 +101,7 @@ def all_edges_fresh(view: PoolView) -> bool:
     return bool(view.edges) and len(fresh_edges(view)) == len(view.edges)
 
 
-def phases(reports: Iterable[EdgePoolReport], *names: str) -> dict[str, float]:
+def phase_durations(reports: Iterable[EdgePoolReport], *names: str) -> dict[str, float]:
     """Return the longest duration in ms that any edge reports for each named failover phase, such as `detect`."""
     times: dict[str, float] = {}
     for report in reports:
@@ -109,17 +111,17 @@ def phases(reports: Iterable[EdgePoolReport], *names: str) -> dict[str, float]:
     return times
 
 
-def announced_still(record: PoolRecord, view: PoolView) -> tuple[str, ...]:
+def still_announcing(record: PoolRecord, view: PoolView) -> tuple[str, ...]:
     """Return the gateways that still announce a deleted pool over BGP, according to an edge or their own live agent.
 
     The result is empty once the deletion has timed out twice; the first timeout may fire as soon as an edge reconnects.
     An announcement attracts no traffic once every edge has removed the pool, and a stuck gateway must not block the
     deletion forever.
     """
-    if record.retries >= WAITED_FOR_GATEWAYS:
+    if record.retries >= MAX_WITHDRAWAL_WAITS:
         return ()
     announcing = {gateway for report in view.edge_reports.values() for gateway in report.announced_by}
-    alive = {gateway.name for gateway in view.gateways.values() if gateway.heard}
+    alive = {gateway.name for gateway in view.gateways.values() if gateway.heartbeat_fresh}
     return tuple(
         sorted(announcing | {name for name in alive & view.node_reports.keys() if view.node_reports[name].announcing})
     )

@@ -17,11 +17,11 @@ Gateways = Mapping[str, GatewayView]
 _NOT_PASSING = (Probe.FAILING, Probe.DOUBTFUL)
 
 
-def remember(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec, gateways: Gateways) -> PoolRecord:
+def record_redundancy(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec, gateways: Gateways) -> PoolRecord:
     """Return the record with the redundancy that the pool has now added to what it has had."""
     if group.pods is not None and len(group.gateways) > 1 and not record.had_second_node:
         record = replace(record, had_second_node=True)
-    service = _service_id(spec) if spec.checked and not spec.check_disabled else ""
+    service = _service_id(spec) if spec.has_service_check and not spec.check_disabled else ""
     passed = expected_on(record, spec, gateways) if service else ()
     if (service, passed) == (record.service_id, record.service_passed_on):
         return record
@@ -49,7 +49,7 @@ def lost_on(record: PoolRecord, spec: PoolSpec, gateways: Gateways) -> tuple[str
     if owner is None or owner.service != Probe.PASSING:
         return ()
     expected = expected_on(record, spec, gateways)
-    return tuple(name for name in _not_passing(record, gateways) if name in expected and gateways[name].heard)
+    return tuple(name for name in _not_passing(record, gateways) if name in expected and gateways[name].heartbeat_fresh)
 
 
 def lost_node(record: PoolRecord, group: EdgeGatewaySpec) -> bool:

@@ -6,7 +6,7 @@
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
-from fsm.types import UNSERVED_CONDITIONS, Judgement, PoolState
+from fsm.types import UNSERVED_CONDITIONS, Health, PoolState
 
 if TYPE_CHECKING:
     from fsm.records import PoolRecord
@@ -28,7 +28,7 @@ class Availability(NamedTuple):
 def availability(state: str, owner: str | None, conditions: Mapping[str, str], owner_health: str = "") -> Availability:
     """Return whether a pool is served, and why. `conditions` maps the type of each of its conditions to the message.
 
-    `owner_health` is the owner's current `Judgement`, if the caller has the agents' reports. It overrides what the
+    `owner_health` is the owner's current `Health`, if the caller has the agents' reports. It overrides what the
     leader recorded about the owner, so that the answer is also correct without a leader.
     """
     state = str(state)
@@ -54,4 +54,4 @@ def availability_of(record: "PoolRecord | None", ignoring: str = "") -> Availabi
 
 def owner_is_down(health: str, last_resort: bool) -> bool:
     """Return whether an owner with this health carries nothing. One chosen as a last resort counts until it is dead."""
-    return health == Judgement.DEAD or (health == Judgement.UNFIT and not last_resort)
+    return health == Health.DEAD or (health == Health.UNFIT and not last_resort)

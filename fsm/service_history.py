@@ -6,10 +6,10 @@ These are no transitions of the pool's state machine. They are kept in its recor
 from fsm.pool_view import PoolView
 from fsm.records import PoolRecord, ServiceChange
 from fsm.types import SERVICE_DOWN, Probe
-from fsm.wording import shown
+from fsm.wording import printable
 
-CHANGES_KEPT = 20
-CAUSE_LENGTH = 160
+MAX_SERVICE_CHANGES = 20
+MAX_CAUSE_LENGTH = 160
 """Both are small because every step of a failover rewrites the record."""
 
 
@@ -19,13 +19,13 @@ def with_service_change(record: PoolRecord, view: PoolView, wall_ms: int) -> Poo
     A check that is unstable or has no result changes nothing.
     """
     was_down = bool(record.service_changes) and not record.service_changes[-1].up
-    down = next((each for each in record.conditions if each.type == SERVICE_DOWN), None)
+    down = next((condition for condition in record.conditions if condition.type == SERVICE_DOWN), None)
     owner = view.gateways.get(record.owner or "")
     if down is not None and not was_down:
-        change = ServiceChange(False, wall_ms, shown(down.message, CAUSE_LENGTH))
+        change = ServiceChange(False, wall_ms, printable(down.message, MAX_CAUSE_LENGTH))
     elif down is None and was_down and owner is not None and owner.service in (Probe.PASSING, ""):
         cause = f"the health check passes on {owner.name}" if owner.service else "it is no longer checked"
         change = ServiceChange(True, wall_ms, cause)
     else:
         return record
-    return record.updated(service_changes=(*record.service_changes, change)[-CHANGES_KEPT:])
+    return record.updated(service_changes=(*record.service_changes, change)[-MAX_SERVICE_CHANGES:])

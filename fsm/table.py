@@ -25,7 +25,7 @@ class State:
     """A state, its meaning, and how long it may last (`deadline_ms`; None for no limit)."""
 
     name: str
-    meaning: str
+    description: str
     deadline_ms: int | None = None
 
 
@@ -33,15 +33,15 @@ class State:
 class Row(Generic[D]):
     """One state machine transition: in any state of `sources`, `event` leads to `dest` if `guard` holds.
 
-    The actions in `acts` then run in order.
+    The actions in `actions` then run in order.
     """
 
     event: str
     sources: tuple[str, ...]
     dest: str
-    why: str
+    reason: str
     guard: Callable[[D], bool] | None = None
-    acts: tuple[Callable[[D], None], ...] = ()
+    actions: tuple[Callable[[D], None], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,11 +72,11 @@ class Table(Generic[D]):
         self.name, self.initial = name, initial
         self.states = {state.name: state for state in states}
         self.events, self.rows, self.ignores = tuple(events), tuple(rows), tuple(ignores)
-        faults = lint(self)
-        if faults:
-            raise TableError(f"table {name}: " + "; ".join(faults))
+        errors = lint(self)
+        if errors:
+            raise TableError(f"table {name}: " + "; ".join(errors))
         self._reasons = {(e, s): i.reason for i in self.ignores for e in i.events for s in i.states}
-        self._handled = {(event, source) for event, source, _ in self.steps}
+        self._handled = {(event, source) for event, source, _ in self.transitions}
         self._machine = Machine(
             model=None,
             states=[str(name) for name in self.states],
@@ -87,7 +87,7 @@ class Table(Generic[D]):
         )
 
     @property
-    def steps(self) -> frozenset[tuple[str, str, str]]:
+    def transitions(self) -> frozenset[tuple[str, str, str]]:
         """The set of transitions that the table allows, each as (event, source state, destination state)."""
         return frozenset((str(row.event), str(source), str(row.dest)) for row in self.rows for source in row.sources)
 
@@ -103,20 +103,20 @@ class Table(Generic[D]):
         draft.state = str(draft.state)
         return bool(self._machine.events[event].trigger(draft))
 
-    def reason(self, state: str, event: str) -> str:
+    def ignore_reason(self, state: str, event: str) -> str:
         """Why the table ignores this event in this state."""
         return self._reasons.get((event, state), "no guard of its rows holds")
 
 
 def _as_transition(row: Row[Any]) -> dict[str, Any]:
-    guard, acts = row.guard, row.acts
+    guard, actions = row.guard, row.actions
 
-    def holds(data: EventData) -> bool:
+    def guard_holds(data: EventData) -> bool:
         return guard is None or guard(data.model)
 
-    def act(data: EventData) -> None:
-        for one in acts:
-            one(data.model)
+    def run_actions(data: EventData) -> None:
+        for action in actions:
+            action(data.model)
 
     # Acts run before the state changes: an act that raises then leaves the old state in place. Names are plain text
     # here and in the draft, since `transitions` would know an enum's member by its Python name, and a record that was
@@ -125,61 +125,61 @@ def _as_transition(row: Row[Any]) -> dict[str, Any]:
         "trigger": str(row.event),
         "source": [str(source) for source in row.sources],
         "dest": str(row.dest),
-        "conditions": [holds],
-        "before": [act],
+        "conditions": [guard_holds],
+        "before": [run_actions],
     }
 
 
 def lint(table: Table[Any]) -> list[str]:
     """All errors of a table: unknown names, unreachable states, unhandled (state, event) pairs and dead rows."""
-    faults: list[str] = []
+    errors: list[str] = []
     states, events = set(table.states), set(table.events)
     if table.initial not in states:
-        faults.append(f"initial state {table.initial} is unknown")
+        errors.append(f"initial state {table.initial} is unknown")
     for row in table.rows:
-        faults += [f"{row.event}: unknown source {s}" for s in row.sources if s not in states]
+        errors += [f"{row.event}: unknown source {s}" for s in row.sources if s not in states]
         if row.dest not in states:
-            faults.append(f"{row.event}: unknown destination {row.dest}")
+            errors.append(f"{row.event}: unknown destination {row.dest}")
         if row.event not in events:
-            faults.append(f"unknown event {row.event}")
-        if not row.why:
-            faults.append(f"{row.event} -> {row.dest} has no reason")
+            errors.append(f"unknown event {row.event}")
+        if not row.reason:
+            errors.append(f"{row.event} -> {row.dest} has no reason")
     for ignore in table.ignores:
-        faults += [f"ignore: unknown event {e}" for e in ignore.events if e not in events]
-        faults += [f"ignore: unknown state {s}" for s in ignore.states if s not in states]
+        errors += [f"ignore: unknown event {e}" for e in ignore.events if e not in events]
+        errors += [f"ignore: unknown state {s}" for s in ignore.states if s not in states]
         if not ignore.reason:
-            faults.append(f"ignore of {', '.join(ignore.events)} has no reason")
-    faults += [f"state {name} has no meaning" for name, state in table.states.items() if not state.meaning]
-    return faults + _unreachable(table) + _partial(table)
+            errors.append(f"ignore of {', '.join(ignore.events)} has no reason")
+    errors += [f"state {name} has no meaning" for name, state in table.states.items() if not state.description]
+    return errors + _unreachable(table) + _coverage_errors(table)
 
 
 def _unreachable(table: Table[Any]) -> list[str]:
-    seen, front = {table.initial}, [table.initial]
-    while front:
-        state = front.pop()
+    seen, frontier = {table.initial}, [table.initial]
+    while frontier:
+        state = frontier.pop()
         for row in table.rows:
             if state in row.sources and row.dest not in seen:
                 seen.add(row.dest)
-                front.append(row.dest)
+                frontier.append(row.dest)
     return [f"state {s} cannot be reached" for s in table.states if s not in seen]
 
 
-def _partial(table: Table[Any]) -> list[str]:
+def _coverage_errors(table: Table[Any]) -> list[str]:
     """Return an error for each (state, event) pair that is not fully handled, or is handled ambiguously.
 
     Each pair needs either an unguarded row as its last row, or exactly one `Ignore`.
     """
-    faults: list[str] = []
+    errors: list[str] = []
     ignored = [(e, s) for i in table.ignores for e in i.events for s in i.states]
-    faults += [f"({s}, {e}) is ignored twice" for e, s in sorted(set(ignored)) if ignored.count((e, s)) > 1]
+    errors += [f"({s}, {e}) is ignored twice" for e, s in sorted(set(ignored)) if ignored.count((e, s)) > 1]
     for state in table.states:
         for event in table.events:
             rows = [r for r in table.rows if r.event == event and state in r.sources]
-            closed = [i for i, r in enumerate(rows) if r.guard is None]
-            if closed and closed[0] != len(rows) - 1:
-                faults.append(f"({state}, {event}): a row after an unguarded one never fires")
-            if not closed and (event, state) not in ignored:
-                faults.append(f"({state}, {event}) is neither a row nor a reasoned ignore")
-            if closed and (event, state) in ignored:
-                faults.append(f"({state}, {event}) is both a row and an ignore")
-    return faults
+            unguarded = [i for i, r in enumerate(rows) if r.guard is None]
+            if unguarded and unguarded[0] != len(rows) - 1:
+                errors.append(f"({state}, {event}): a row after an unguarded one never fires")
+            if not unguarded and (event, state) not in ignored:
+                errors.append(f"({state}, {event}) is neither a row nor a reasoned ignore")
+            if unguarded and (event, state) in ignored:
+                errors.append(f"({state}, {event}) is both a row and an ignore")
+    return errors

@@ -124,7 +124,7 @@ GATEWAY_VERBS = ("gateway-drain", "gateway-undrain", "gateway-silence")
 """The operator's requests whose subject is a pool, and those whose subject is a gateway."""
 
 
-class Judgement(StrEnum):
+class Health(StrEnum):
     """A gateway's health, combined from sessions, probes and heartbeats (docs/architecture.md)."""
 
     HEALTHY = "healthy"
@@ -166,7 +166,7 @@ STALE_AFTER_MS = 1000
 PROBE_SETTLED_AFTER = 50
 """Replies, since the last outage or heavy loss, after which a gateway's path is good enough to be ready."""
 
-FIRST_LAME_AFTER_MS = 10_000
+ACCEPT_DEGRADED_AFTER_MS = 10_000
 """How long a new pool waits for a ready gateway, beyond the probes' settling time, before accepting a degraded one."""
 
 SUSPECT_MOVE_AFTER_MS = 5000
@@ -191,13 +191,13 @@ PARTIAL_MOVE_AFTER_MS = 2000
 The move resets the connections through the other edges too, so it must be worth more than waiting out a short outage.
 """
 
-REPORTS_AGREE_AFTER_MS = 2000
+MAX_REPORT_LAG_MS = 2000
 """How far an edge's report on its gateways may lag behind its reports on pools, when a write has to be repeated."""
 
 DAMPING_WINDOW_MS = 60_000
 DAMPING_FREE_MOVES = 3
-DAMPING_FIRST_MS = 1000
-DAMPING_LONGEST_MS = 300_000
+DAMPING_INITIAL_MS = 1000
+DAMPING_MAX_MS = 300_000
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
 """Evaluates each gateway's health from the reports of edges and node agents.
 
-`judge` implements the decision table in docs/architecture.md; `view_gateway` applies it across all edges.
+`assess` implements the decision table in docs/architecture.md; `assess_gateway` applies it across all edges.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -12,14 +12,14 @@ from fsm.records import (
     EdgeGatewaySpec,
     EdgeReport,
     GatewayDrain,
-    GatewayWitness,
+    GatewayObservation,
     NodeReport,
     PathFault,
     SyncReport,
 )
-from fsm.types import PROBE_UNFIT_AFTER, Feature, Heartbeat, Impairment, Judgement, NotReady, Probe, Session
+from fsm.types import PROBE_UNFIT_AFTER, Feature, Health, Heartbeat, Impairment, NotReady, Probe, Session
 
-UNSEEN = GatewayWitness()
+NO_OBSERVATION = GatewayObservation()
 _PATH_MESSAGES = {
     Impairment.PACKET_LOSS: "10% or more of the packets are lost",
     Impairment.CONGESTION: "10% or more of the packets are lost to congestion",
@@ -29,7 +29,7 @@ _PATH_MESSAGES = {
 
 
 @dataclass(frozen=True, slots=True)
-class Sight:
+class Liveness:
     """An agent's liveness as seen by the leader.
 
     `age_s` is the age of its last committed heartbeat; `fresh_since_s` is when its heartbeats last became fresh.
@@ -42,11 +42,11 @@ class Sight:
 
 
 @dataclass(frozen=True, slots=True)
-class World:
+class HealthSnapshot:
     """The leader's snapshot of all agents' liveness and reports, and of gateway drains."""
 
-    edges: Mapping[str, Sight] = field(default_factory=dict)
-    nodes: Mapping[str, Sight] = field(default_factory=dict)
+    edges: Mapping[str, Liveness] = field(default_factory=dict)
+    nodes: Mapping[str, Liveness] = field(default_factory=dict)
     edge_reports: Mapping[str, EdgeReport] = field(default_factory=dict)
     node_reports: Mapping[str, NodeReport] = field(default_factory=dict)
     drains: Mapping[str, GatewayDrain] = field(default_factory=dict)
@@ -57,28 +57,28 @@ class GatewayView:
     """A gateway's evaluated health. `ready` means that it can take a pool now; `not_ready` lists the reasons if not."""
 
     name: str
-    judgement: Judgement
+    health: Health
     ready: bool
     drained: bool = False
-    drained_why: str = ""
+    drain_reason: str = ""
     """Who requested the drain and why, if an operator or Kubernetes did."""
     leaving: bool = False
-    answers: bool = False
+    reachable: bool = False
     """At least some probes are answered, so the gateway can serve as a last resort."""
-    heard: bool = False
+    heartbeat_fresh: bool = False
     """Its agent's heartbeat is fresh."""
     usable: bool = False
     """Ready, except perhaps for a late heartbeat or a lost probe; enough to remain a failover plan's target."""
     suspect_s: float = 0.0
-    lacking: tuple[str, ...] = ()
+    impairments: tuple[str, ...] = ()
     """Impairments that affect clients although small probes pass."""
     down_at: tuple[str, ...] = ()
     """The edges that see the gateway as down, if only some do."""
-    by_edge: Mapping[str, Judgement] = field(default_factory=dict)
+    by_edge: Mapping[str, Health] = field(default_factory=dict)
     """The gateway's health according to each live edge."""
     evidence: Mapping[str, str] = field(default_factory=dict)
     not_ready: tuple[str, ...] = ()
-    awaited: bool = False
+    in_grace_period: bool = False
     """It may be about to return from an outage of all gateways: its pools wait for it."""
     service: str = ""
     """In the view of a pool with a health check, the check's result on this gateway."""
@@ -97,7 +97,7 @@ class GatewayView:
     @property
     def only_drained(self) -> bool:
         """Whether it would be ready if it were not drained."""
-        return self.judgement is Judgement.HEALTHY and self.not_ready_codes == (NotReady.DRAINED,) and not self.blocked
+        return self.health is Health.HEALTHY and self.not_ready_codes == (NotReady.DRAINED,) and not self.blocked
 
     unreachable_from: tuple[str, ...] = ()
     """The edges that get no packets through it, if only some. Edges that reach no gateway are left out."""
@@ -106,7 +106,7 @@ class GatewayView:
     not_ready_codes: tuple[NotReady, ...] = ()
     """The code of each message in `not_ready`."""
     impairment_codes: frozenset[str] = frozenset()
-    """Each `Impairment` or `Feature` behind `lacking`, whose wording depends on the agent's version."""
+    """Each `Impairment` or `Feature` behind `impairments`, whose wording depends on the agent's version."""
 
     def not_ready_because(self, code: NotReady, message: str) -> "GatewayView":
         """Return a copy that is not ready, with one more reason."""
@@ -114,83 +114,86 @@ class GatewayView:
         return replace(self, ready=False, not_ready=(*self.not_ready, message), not_ready_codes=codes)
 
 
-def lacking(seen: GatewayWitness) -> tuple[str, ...]:
+def path_impairments(seen: GatewayObservation) -> tuple[str, ...]:
     """Return a message for each impairment, such as packet loss, that an edge observes on a reachable gateway."""
     return tuple(_PATH_MESSAGES[code] for code in _path_impairments(seen))
 
 
-def _path_impairments(seen: GatewayWitness) -> tuple[Impairment, ...]:
-    if seen.lossy:
-        return (Impairment.CONGESTION if seen.congested else Impairment.PACKET_LOSS,)
-    if seen.probe == Probe.FAILING:
+def _path_impairments(observations: GatewayObservation) -> tuple[Impairment, ...]:
+    if observations.lossy:
+        return (Impairment.CONGESTION if observations.congested else Impairment.PACKET_LOSS,)
+    if observations.probe == Probe.FAILING:
         return ()
-    found = {Impairment.LARGE_PACKETS: seen.full_size, Impairment.NEW_CONNECTIONS: seen.new_connections}
-    return tuple(code for code, value in found.items() if value == Probe.FAILING)
+    results = {
+        Impairment.LARGE_PACKETS: observations.full_size,
+        Impairment.NEW_CONNECTIONS: observations.new_connections,
+    }
+    return tuple(code for code, value in results.items() if value == Probe.FAILING)
 
 
-def answers(seen: GatewayWitness) -> bool:
+def is_reachable(observation: GatewayObservation) -> bool:
     """Return whether the gateway replies to at least some of the edge's data path probes."""
-    return seen.lossy or seen.probe == Probe.PASSING
+    return observation.lossy or observation.probe == Probe.PASSING
 
 
-def judge(seen: GatewayWitness, heartbeat: str) -> Judgement:
+def assess(observation: GatewayObservation, heartbeat: str) -> Health:
     """Return a gateway's health verdict from its heartbeat and from one edge's BGP session and probe results.
 
     On a lossy path, sessions and probes fail briefly all the time, so the gateway is impaired rather than dead. A
     `doubtful` probe counts as passing while the session is up; otherwise the next probe decides, within one interval.
     Congestion is never a reason to move: the load would follow the pool.
     """
-    if seen.lossy:
-        return Judgement.NONE if seen.congested else Judgement.IMPAIRED
-    unfit_by_probe = seen.probe == Probe.FAILING and seen.missed >= PROBE_UNFIT_AFTER
-    if seen.session == Session.DOWN:
-        if seen.probe == Probe.FAILING:
-            return Judgement.DEAD
-        return Judgement.FLAP if seen.probe == Probe.PASSING and not seen.congested else Judgement.NONE
-    if seen.session == Session.UNKNOWN:
-        return Judgement.UNFIT if unfit_by_probe else Judgement.NONE
+    if observation.lossy:
+        return Health.NONE if observation.congested else Health.IMPAIRED
+    unfit_by_probe = observation.probe == Probe.FAILING and observation.missed >= PROBE_UNFIT_AFTER
+    if observation.session == Session.DOWN:
+        if observation.probe == Probe.FAILING:
+            return Health.DEAD
+        return Health.FLAP if observation.probe == Probe.PASSING and not observation.congested else Health.NONE
+    if observation.session == Session.UNKNOWN:
+        return Health.UNFIT if unfit_by_probe else Health.NONE
     if unfit_by_probe:
-        return Judgement.UNFIT
-    if seen.probe == Probe.UNKNOWN:
-        return Judgement.NONE
-    if _path_impairments(seen):
-        return Judgement.IMPAIRED
-    return Judgement.HEALTHY if heartbeat == Heartbeat.FRESH else Judgement.SUSPECT
+        return Health.UNFIT
+    if observation.probe == Probe.UNKNOWN:
+        return Health.NONE
+    if _path_impairments(observation):
+        return Health.IMPAIRED
+    return Health.HEALTHY if heartbeat == Heartbeat.FRESH else Health.SUSPECT
 
 
-IS_DOWN = (Judgement.DEAD, Judgement.UNFIT, Judgement.FLAP)
-UNREACHABLE = (Judgement.DEAD, Judgement.UNFIT)
-CARRIES = (Judgement.HEALTHY, Judgement.SUSPECT, Judgement.IMPAIRED)
+DOWN = (Health.DEAD, Health.UNFIT, Health.FLAP)
+UNREACHABLE = (Health.DEAD, Health.UNFIT)
+FORWARDING = (Health.HEALTHY, Health.SUSPECT, Health.IMPAIRED)
 """Verdicts of one edge under which its packets get through the gateway."""
 
 
-def combine(words: Sequence[Judgement]) -> Judgement:
+def combine(verdicts: Sequence[Health]) -> Health:
     """Return one health verdict for a gateway from those of several edges: down or impaired only if all agree.
 
     If it is down at every edge but in different ways, it is unfit, because at least one edge gets no packets through.
     """
-    if not words:
-        return Judgement.NONE
-    down = {w for w in words if w in IS_DOWN}
-    if down and any(w not in down for w in words):
-        return Judgement.NONE
+    if not verdicts:
+        return Health.NONE
+    down = {verdict for verdict in verdicts if verdict in DOWN}
+    if down and any(verdict not in down for verdict in verdicts):
+        return Health.NONE
     if down:
-        return down.pop() if len(down) == 1 else Judgement.UNFIT
-    for value in (Judgement.NONE, Judgement.SUSPECT):
-        if value in words:
+        return down.pop() if len(down) == 1 else Health.UNFIT
+    for value in (Health.NONE, Health.SUSPECT):
+        if value in verdicts:
             return value
-    return Judgement.IMPAIRED if set(words) == {Judgement.IMPAIRED} else Judgement.HEALTHY
+    return Health.IMPAIRED if set(verdicts) == {Health.IMPAIRED} else Health.HEALTHY
 
 
-def seeing_edges(group: EdgeGatewaySpec, world: World) -> tuple[str, ...]:
+def voting_edges(group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> tuple[str, ...]:
     """Return the edges that decide gateway health: those with a fresh heartbeat, except isolated ones unless all are.
 
     If an edge reaches no gateway while another edge does, the fault is that edge's and not the gateways'.
     """
-    fresh = tuple(e.name for e in group.edges if _heartbeat(world.edges.get(e.name)) is Heartbeat.FRESH)
+    fresh = tuple(e.name for e in group.edges if _heartbeat(snapshot.edges.get(e.name)) is Heartbeat.FRESH)
     if len(fresh) < 2:
         return fresh
-    return tuple(name for name in fresh if not _is_cut_off(world.edge_reports.get(name), group.gateways)) or fresh
+    return tuple(name for name in fresh if not _is_cut_off(snapshot.edge_reports.get(name), group.gateways)) or fresh
 
 
 def _is_cut_off(report: EdgeReport | None, gateways: Iterable[str]) -> bool:
@@ -198,53 +201,57 @@ def _is_cut_off(report: EdgeReport | None, gateways: Iterable[str]) -> bool:
     if report is None:
         return False
     observations = (report.gateways[name] for name in gateways if name in report.gateways)
-    return all(w.session != Session.UP and w.probe == Probe.FAILING for w in observations)
+    return all(obs.session != Session.UP and obs.probe == Probe.FAILING for obs in observations)
 
 
-def lan_is_lost(name: str, group: EdgeGatewaySpec, world: World) -> bool:
+def lan_is_lost(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> bool:
     """Whether the gateway reaches no node on the cluster LAN while other gateways confirm that the LAN works.
 
     Either two other gateways must reach some node besides this one, or one must reach a configured probe target that
     this gateway misses. A single faulty or lying standby thus cannot force a move. A neighbour's report of reaching
     this gateway is ignored, because the neighbour may have died since.
     """
-    report = world.node_reports.get(name)
+    report = snapshot.node_reports.get(name)
     if report is None or not report.lan_targets or report.lan_reached:
         return False
-    if _heartbeat(world.nodes.get(name)) is not Heartbeat.FRESH:
+    if _heartbeat(snapshot.nodes.get(name)) is not Heartbeat.FRESH:
         return False
-    record = world.nodes[name].record
+    record = snapshot.nodes[name].record
     own = record.lan_address if record is not None else ""
-    others = [_reached_by(other, own, group, world) for other in group.gateways if other != name]
+    others = [_reached_by(other, own, group, snapshot) for other in group.gateways if other != name]
     observations = [reached for reached in others if reached]
     return len(observations) > 1 or any(reached & set(report.lan_missed) for reached in observations)
 
 
-def _reached_by(name: str, but: str, group: EdgeGatewaySpec, world: World) -> set[str]:
-    """The LAN addresses, except `but`, that a live gateway reports reaching."""
-    return set(world.node_reports[name].lan_answering) - {but} if _is_witness(name, group, world) else set()
+def _reached_by(name: str, exclude: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> set[str]:
+    """The LAN addresses, except `exclude`, that a live gateway reports reaching."""
+    return (
+        set(snapshot.node_reports[name].lan_answering) - {exclude}
+        if _is_live_observer(name, group, snapshot)
+        else set()
+    )
 
 
-def _is_witness(name: str, group: EdgeGatewaySpec, world: World) -> bool:
+def _is_live_observer(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> bool:
     """Whether the gateway's report is current: its heartbeat is fresh, and no edge sees it as down."""
-    if name not in world.node_reports or _heartbeat(world.nodes.get(name)) is not Heartbeat.FRESH:
+    if name not in snapshot.node_reports or _heartbeat(snapshot.nodes.get(name)) is not Heartbeat.FRESH:
         return False
-    seen = [_observation(world.edge_reports.get(edge), name) for edge in seeing_edges(group, world)]
-    return not any(w.session == Session.DOWN or w.probe == Probe.FAILING for w in seen)
+    observations = [_observation(snapshot.edge_reports.get(edge), name) for edge in voting_edges(group, snapshot)]
+    return not any(obs.session == Session.DOWN or obs.probe == Probe.FAILING for obs in observations)
 
 
-def _kubernetes_impairments(name: str, group: EdgeGatewaySpec, world: World) -> dict[str, str]:
+def _kubernetes_impairments(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> dict[str, str]:
     """Return its faults as a Kubernetes node, message to code. A late heartbeat does not clear one that it reported."""
-    found: dict[str, str] = {}
+    impairments: dict[str, str] = {}
     if name in group.nodes_not_ready:
-        found["its Kubernetes Node is NotReady"] = Impairment.NODE_NOT_READY
+        impairments["its Kubernetes Node is NotReady"] = Impairment.NODE_NOT_READY
     if group.pods is None:
-        return found
-    reports = {n: r.cluster for n in group.gateways if (r := world.node_reports.get(n)) and r.cluster is not None}
-    witnesses = (other for other in reports if other != name and _is_witness(other, group, world))
-    for text in cluster.impairments(name, group.pods, reports, witnesses):
-        found[text] = Impairment.NO_KUBE_PROXY if text == cluster.NO_KUBE_PROXY else Impairment.PODS_UNREACHABLE
-    return found
+        return impairments
+    reports = {n: r.cluster for n in group.gateways if (r := snapshot.node_reports.get(n)) and r.cluster is not None}
+    observers = (other for other in reports if other != name and _is_live_observer(other, group, snapshot))
+    for text in cluster.impairments(name, group.pods, reports, observers):
+        impairments[text] = Impairment.NO_KUBE_PROXY if text == cluster.NO_KUBE_PROXY else Impairment.PODS_UNREACHABLE
+    return impairments
 
 
 def _reported_impairments(report: NodeReport | None) -> dict[str, str]:
@@ -252,88 +259,90 @@ def _reported_impairments(report: NodeReport | None) -> dict[str, str]:
     return {text: report.lacking_features.get(text, Feature.EGRESS) for text in report.lacking} if report else {}
 
 
-def view_gateway(name: str, group: EdgeGatewaySpec, world: World) -> GatewayView:
+def assess_gateway(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> GatewayView:
     """Return a gateway's health verdict, whether it can take a pool, and if not why, from edge and node reports."""
-    liveness = world.nodes.get(name, Sight())
-    report = world.node_reports.get(name)
-    everywhere = {
-        e.name: _observation(world.edge_reports.get(e.name), name)
+    liveness = snapshot.nodes.get(name, Liveness())
+    report = snapshot.node_reports.get(name)
+    edge_observations = {
+        e.name: _observation(snapshot.edge_reports.get(e.name), name)
         for e in group.edges
-        if _heartbeat(world.edges.get(e.name)) is Heartbeat.FRESH
+        if _heartbeat(snapshot.edges.get(e.name)) is Heartbeat.FRESH
     }
-    by_edge = {e: judge(w, liveness.heartbeat) for e, w in everywhere.items()}
-    seeing = seeing_edges(group, world)
-    judgement, seen = combine([by_edge[e] for e in seeing]), [everywhere[e] for e in seeing]
-    down_at = tuple(edge for edge, value in by_edge.items() if value in IS_DOWN)
-    lan_lost = lan_is_lost(name, group, world)
-    if lan_lost and judgement not in IS_DOWN:
-        judgement = Judgement.UNFIT
-    disputing = () if judgement in (*IS_DOWN, Judgement.IMPAIRED) else seeing
+    by_edge = {e: assess(w, liveness.heartbeat) for e, w in edge_observations.items()}
+    voters = voting_edges(group, snapshot)
+    health, seen = combine([by_edge[e] for e in voters]), [edge_observations[e] for e in voters]
+    down_at = tuple(edge for edge, value in by_edge.items() if value in DOWN)
+    lan_lost = lan_is_lost(name, group, snapshot)
+    if lan_lost and health not in DOWN:
+        health = Health.UNFIT
+    dissenting = () if health in (*DOWN, Health.IMPAIRED) else voters
     current = report if liveness.heartbeat is Heartbeat.FRESH else None
-    impairments = _reported_impairments(current) | _kubernetes_impairments(name, group, world)
-    if impairments and judgement is Judgement.HEALTHY:
-        judgement = Judgement.IMPAIRED
-    drain, cordon = world.drains.get(name), group.cordoned.get(name)
-    drained_why = f" by {drain.by}: {drain.reason}" if drain else f" by Kubernetes: {cordon}" if cordon else ""
-    drained, leaving = bool(drained_why) or name in group.leaving, bool(report and report.leaving)
+    impairments = _reported_impairments(current) | _kubernetes_impairments(name, group, snapshot)
+    if impairments and health is Health.HEALTHY:
+        health = Health.IMPAIRED
+    drain, cordon = snapshot.drains.get(name), group.cordoned.get(name)
+    drain_reason = f" by {drain.by}: {drain.reason}" if drain else f" by Kubernetes: {cordon}" if cordon else ""
+    drained, leaving = bool(drain_reason) or name in group.leaving, bool(report and report.leaving)
     persistent = tuple(_persistent_reasons(report, seen, lan_lost, drained, leaving))
     not_ready = (*_transient_reasons(liveness, seen), *persistent, *((NotReady.IMPAIRED, x) for x in impairments))
     return GatewayView(
         name=name,
-        judgement=judgement,
-        ready=judgement is Judgement.HEALTHY and not not_ready,
+        health=health,
+        ready=health is Health.HEALTHY and not not_ready,
         drained=drained,
-        drained_why=drained_why,
+        drain_reason=drain_reason,
         leaving=leaving,
-        answers=bool(seen) and not lan_lost and all(answers(w) for w in seen),
-        heard=liveness.heartbeat is Heartbeat.FRESH,
-        usable=judgement in (Judgement.HEALTHY, Judgement.SUSPECT)
+        reachable=bool(seen) and not lan_lost and all(is_reachable(w) for w in seen),
+        heartbeat_fresh=liveness.heartbeat is Heartbeat.FRESH,
+        usable=health in (Health.HEALTHY, Health.SUSPECT)
         and not persistent
         and liveness.heartbeat is not Heartbeat.EXPIRED,
-        suspect_s=liveness.age_s if judgement is Judgement.SUSPECT else 0.0,
-        lacking=tuple(dict.fromkeys([*(what for w in seen for what in lacking(w)), *impairments])),
+        suspect_s=liveness.age_s if health is Health.SUSPECT else 0.0,
+        impairments=tuple(dict.fromkeys([*(what for w in seen for what in path_impairments(w)), *impairments])),
         impairment_codes=frozenset(impairments.values()).union(*map(_path_impairments, seen)),
         down_at=down_at if len(down_at) < len(by_edge) else (),
-        unreachable_from=tuple(edge for edge in disputing if by_edge[edge] in UNREACHABLE),
-        failing_at=tuple(edge for edge in disputing if by_edge[edge] in (*UNREACHABLE, Judgement.IMPAIRED)),
+        unreachable_from=tuple(edge for edge in dissenting if by_edge[edge] in UNREACHABLE),
+        failing_at=tuple(edge for edge in dissenting if by_edge[edge] in (*UNREACHABLE, Health.IMPAIRED)),
         by_edge=by_edge,
-        evidence=_evidence(liveness, everywhere, lan_lost),
+        evidence=_evidence(liveness, edge_observations, lan_lost),
         not_ready=tuple(message for _, message in not_ready),
         not_ready_codes=tuple(code for code, _ in not_ready),
-        awaited=any(w.awaited for w in seen),
-        dead_edges=tuple(edge for edge in current.silent_edges if edge not in everywhere) if current else (),
+        in_grace_period=any(w.awaited for w in seen),
+        dead_edges=tuple(edge for edge in current.silent_edges if edge not in edge_observations) if current else (),
         sync=current.sync if current else None,
         faults=report.faults if report else (),
-        edge_faults=tuple((e, f) for e in everywhere if e in world.edge_reports for f in world.edge_reports[e].faults),
+        edge_faults=tuple(
+            (e, f) for e in edge_observations if e in snapshot.edge_reports for f in snapshot.edge_reports[e].faults
+        ),
     )
 
 
-def restless(view: GatewayView) -> GatewayView:
+def mark_flapping(view: GatewayView) -> GatewayView:
     """Mark a gateway as not ready and not usable because its self-reported readiness is flapping."""
     return replace(view.not_ready_because(NotReady.FLAPPING, "flapping"), usable=False)
 
 
-def _observation(report: EdgeReport | None, gateway: str) -> GatewayWitness:
-    return report.gateways.get(gateway, UNSEEN) if report is not None else UNSEEN
+def _observation(report: EdgeReport | None, gateway: str) -> GatewayObservation:
+    return report.gateways.get(gateway, NO_OBSERVATION) if report is not None else NO_OBSERVATION
 
 
-def _heartbeat(liveness: Sight | None) -> Heartbeat:
+def _heartbeat(liveness: Liveness | None) -> Heartbeat:
     return liveness.heartbeat if liveness else Heartbeat.EXPIRED
 
 
-def _transient_reasons(liveness: Sight, seen: list[GatewayWitness]) -> Iterator[tuple[NotReady, str]]:
+def _transient_reasons(liveness: Liveness, observations: list[GatewayObservation]) -> Iterator[tuple[NotReady, str]]:
     """Yield the short-lived reasons why a gateway is not ready; these alone do not remove it from failover plans."""
     if liveness.heartbeat is not Heartbeat.FRESH:
         yield NotReady.HEARTBEAT_LATE, f"heartbeat {liveness.heartbeat}"
-    if failing := sorted({w.family for w in seen if w.family and w.probe == Probe.FAILING}):
+    if failing := sorted({obs.family for obs in observations if obs.family and obs.probe == Probe.FAILING}):
         yield NotReady.PROBES_FAILING, f"{' and '.join(failing)} probes fail"
-    elif any(not w.settled for w in seen):
+    elif any(not obs.settled for obs in observations):
         yield NotReady.PROBES_SETTLING, "probes not settled"
 
 
 def _persistent_reasons(
     report: NodeReport | None,
-    seen: list[GatewayWitness],
+    observations: list[GatewayObservation],
     lan_lost: bool,
     drained: bool,
     leaving: bool,
@@ -344,11 +353,11 @@ def _persistent_reasons(
     elif not report.ready:
         failed = [f"{p.name} ({p.detail})" if p.feature else p.name for p in report.preconditions if not p.ok]
         yield NotReady.PRECONDITIONS, f"preconditions: {', '.join(failed) or 'not all checked'}"
-    if not seen:
+    if not observations:
         yield NotReady.NO_EDGE, "no edge agent is sending heartbeats"
-    if not_up := sorted({w.reason or w.session for w in seen if w.session != Session.UP}):
+    if not_up := sorted({obs.reason or obs.session for obs in observations if obs.session != Session.UP}):
         yield NotReady.SESSION_DOWN, f"session not up ({', '.join(not_up)})"
-    yield from dict.fromkeys((NotReady.IMPAIRED, what) for w in seen for what in lacking(w))
+    yield from dict.fromkeys((NotReady.IMPAIRED, message) for obs in observations for message in path_impairments(obs))
     if lan_lost:
         yield NotReady.LAN_LOST, "cluster LAN lost"
     if drained:
@@ -357,20 +366,20 @@ def _persistent_reasons(
         yield NotReady.SHUTTING_DOWN, "shutting down"
 
 
-def evidence_of(seen: GatewayWitness) -> dict[str, str]:
+def evidence_of(seen: GatewayObservation) -> dict[str, str]:
     """Return a gateway's BGP session and probe status at one edge as text fields, stored to explain a pool's move."""
     values = {"session": seen.session, "probe": seen.probe, "probe_family": seen.family, "session_reason": seen.reason}
     return {name: str(value) for name, value in values.items() if value}
 
 
-def _evidence(liveness: Sight, seen: Mapping[str, GatewayWitness], lan_lost: bool) -> Mapping[str, str]:
+def _evidence(liveness: Liveness, observations: Mapping[str, GatewayObservation], lan_lost: bool) -> Mapping[str, str]:
     return {
-        "session": _per_edge({e: w.session for e, w in seen.items()}) or "unseen",
-        "probe": _per_edge({e: w.probe for e, w in seen.items()}) or "unseen",
+        "session": _per_edge({e: obs.session for e, obs in observations.items()}) or "unseen",
+        "probe": _per_edge({e: obs.probe for e, obs in observations.items()}) or "unseen",
         "heartbeat": str(liveness.heartbeat),
-        **({"probe_family": f} if (f := _per_edge({e: w.family for e, w in seen.items()})) else {}),
+        **({"probe_family": f} if (f := _per_edge({e: obs.family for e, obs in observations.items()})) else {}),
         **({"lan": "lost"} if lan_lost else {}),
-        **({"session_reason": r} if (r := _per_edge({e: w.reason for e, w in seen.items()})) else {}),
+        **({"session_reason": r} if (r := _per_edge({e: obs.reason for e, obs in observations.items()})) else {}),
     }
 
 

@@ -15,8 +15,8 @@ from fsm.types import PoolState
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.history import whole_history
-from orchestrator.client.requests import ask_leader
-from orchestrator.client.status import status_now, wait_for_pool
+from orchestrator.client.requests import send_request
+from orchestrator.client.status import fetch_status, wait_for_pool
 from orchestrator.status.document import EdgeStatus, GatewayStatus, PoolStatus, ReasonCode, Status, Transition, Verdict
 
 __all__ = [
@@ -54,11 +54,11 @@ class Client:
 
     def status(self, pool: str | None = None) -> Status:
         """Return the status of the site, or of one pool with its gateways and edges."""
-        return status_now(self._env, pool, self._config, None)
+        return fetch_status(self._env, pool, self._config, None)
 
     def move(self, pool: str, *, to: str, reason: str, timeout_s: float = 60.0) -> PoolStatus:
         """Move a pool to the gateway `to`, and return its status once it is there. A timeout does not stop the move."""
-        ask_leader(self._env, self._config, "move", pool, reason, to)
+        send_request(self._env, self._config, "move", pool, reason, to)
 
         def arrived(status: PoolStatus) -> bool:
             return status["owner"] == to and status["state"] in (PoolState.ACTIVE_HEALTHY, PoolState.HELD)
@@ -105,8 +105,8 @@ class StateMachine(NamedTuple):
 
 
 def _describe(table: Table[Any]) -> StateMachine:
-    meanings = {str(name): state.meaning for name, state in table.states.items()}
-    return StateMachine(str(table.initial), meanings, table.steps)
+    meanings = {str(name): state.description for name, state in table.states.items()}
+    return StateMachine(str(table.initial), meanings, table.transitions)
 
 
 POOL_FSM = _describe(POOL)

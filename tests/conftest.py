@@ -23,7 +23,7 @@ from xdist.workermanage import WorkerController
 
 from fsm._compat import members
 from tests import pinned
-from tests.turns import ALONE, TOGETHER, Turns
+from tests.turns import EXCLUSIVE, SCHEDULED_PER_FOLDER, TierScheduler
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 
@@ -63,7 +63,7 @@ SYSTEM = (
     "tests/kubernetes/test_metallb.py",
     "tests/lab/test_lab_",
     "tests/packages/",
-    "tests/sim/test_planted.py::test_a_planted_fault_is_found",
+    "tests/sim/test_planted.py::test_simulation_finds_each_planted_fault",
     "tests/style/test_from_nothing.py",
     "tests/trust/",
     "tests/vm/test_lab_kernel.py",
@@ -130,9 +130,9 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     return (os.cpu_count() or 1) * (1 if config.option.numprocesses == "logical" else 2)
 
 
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Turns:
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> TierScheduler:
     """With `-n`: who runs what, and when."""
-    return Turns(config, log)
+    return TierScheduler(config, log)
 
 
 def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
@@ -237,9 +237,13 @@ def lab_programs() -> Iterator[None]:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Order the tiers, give labs and system tests their time, and skip by name what this user may not do."""
     # One worker has all of these, and mostly waits: with others beside it, the sooner it begins the better.
-    soon = TOGETHER if hasattr(config, "workerinput") else ()
+    soon = SCHEDULED_PER_FOLDER if hasattr(config, "workerinput") else ()
     items.sort(
-        key=lambda item: (item.nodeid.startswith(ALONE), not item.nodeid.startswith(soon), rank_of(tier_of(item.path)))
+        key=lambda item: (
+            item.nodeid.startswith(EXCLUSIVE),
+            not item.nodeid.startswith(soon),
+            rank_of(tier_of(item.path)),
+        )
     )
     no_root = pytest.mark.skip(reason="needs root")
     for item in items:

@@ -11,7 +11,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.pinned import made
+from tests.pinned import ensure_built
 from tests.style.sources import REPOSITORY
 
 INSTALL = "apt-get install -qq -o Dpkg::Use-Pty=0 --no-install-recommends"
@@ -105,7 +105,7 @@ def main() -> int:
     if os.geteuid() != 0:
         parser.error("run it as root")
     print("debian13: preparing the system", flush=True)
-    bootstrap = made("debian13")
+    bootstrap = ensure_built("debian13")
     if bootstrap.returncode != 0:
         sys.exit(bootstrap.stderr)
     minimal = Path(bootstrap.stdout.splitlines()[-1])

@@ -59,7 +59,7 @@ def git(*words):
     return subprocess.run(["git", *words], cwd=REPOSITORY, capture_output=True, text=True, check=True).stdout.strip()
 
 
-def machine():
+def describe_host():
     model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     memory_gib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
     return f"{os.cpu_count()} x {model[1] if model else os.uname().machine}, {memory_gib:.0f} GiB, {os.uname().release}"
@@ -90,8 +90,8 @@ def main():
         parser.error("commit your changes first: the figures are filed under the commit")
     folder = REPOSITORY / "build/measurements" / git("rev-parse", "--short", "HEAD")
     folder.mkdir(parents=True, exist_ok=True)
-    (folder / "machine.txt").write_text(machine() + "\n")
-    print(f"{machine()}; writing to {folder}", flush=True)
+    (folder / "machine.txt").write_text(describe_host() + "\n")
+    print(f"{describe_host()}; writing to {folder}", flush=True)
     due = names or [name for name in MEASUREMENTS if not (folder / f"{name}.log").exists()]
     return int(any([measure(name, folder / f"{name}.log") for name in due]))  # noqa: C419 - run them all
 

@@ -8,38 +8,38 @@ core's own effects (`tests/fsm/world.py`), through a store in memory (`tests/lea
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-from fsm.fence import FenceState, Refusal, accept_all, execute_all, forget
-from fsm.records import EdgePool, EdgePoolReport, GatewayWitness, NodePool, NodePoolReport
+from fsm.fence import FenceState, Refusal, accept_all, execute_plans, remove_pools
+from fsm.records import EdgePool, EdgePoolReport, GatewayObservation, NodePool, NodePoolReport
 from fsm.types import PROBE_UNFIT_AFTER
 from orchestrator.agents.edge.plans import due_plans, next_plans
 
 SETTLE_S = 2.5
 """Fifty answered probes, 50 ms apart."""
-UNREACHED = GatewayWitness("down", "failing", PROBE_UNFIT_AFTER)
+UNREACHABLE = GatewayObservation("down", "failing", PROBE_UNFIT_AFTER)
 
 
 @dataclass
-class PaperGateway:
+class FakeGateway:
     """A gateway: what works of it, and what its agent has done."""
 
     name: str
     powered: bool = True
     bird: bool = True
     path: bool = True
-    large: bool = True
+    passes_large_packets: bool = True
     """Large packets pass."""
     lossy: bool = False
     """A third of the packets is lost: its session does not stay, its probes are answered now and then."""
     agent: bool = True
-    obedient: bool = True
+    applies_commands: bool = True
     """Its agent does what it is told; if not, it only lives."""
     leaving: bool = False
-    good_since_s: float = 0.0
+    healthy_since_s: float = 0.0
     ipv6: bool = True
     """IPv6 passes if IPv4 does."""
     service: str = "passing"
     """The result of every health check that it runs."""
-    orders: dict[str, NodePool] = field(default_factory=dict)
+    commands: dict[str, NodePool] = field(default_factory=dict)
     """What it carries out, by pool."""
     announcing: set[str] = field(default_factory=set)
     """Pools that edges hear of it."""
@@ -52,61 +52,61 @@ class PaperGateway:
     def passes(self) -> bool:
         return self.powered and self.path
 
-    def obey(self, orders: Mapping[str, NodePool]) -> None:
+    def apply(self, commands: Mapping[str, NodePool]) -> None:
         """These are all that it is told."""
-        for pool in {*self.orders, *orders}:
-            self.told(pool, orders.get(pool))
+        for pool in {*self.commands, *commands}:
+            self.apply_pool(pool, commands.get(pool))
 
-    def told(self, pool: str, order: NodePool | None) -> None:
+    def apply_pool(self, pool: str, command: NodePool | None) -> None:
         """Do this with one pool; None: nothing any more."""
-        if order is None:
-            self.orders.pop(pool, None)
+        if command is None:
+            self.commands.pop(pool, None)
         else:
-            self.orders[pool] = order
-        (self.announcing.add if order is not None and order.announce else self.announcing.discard)(pool)
+            self.commands[pool] = command
+        (self.announcing.add if command is not None and command.announce else self.announcing.discard)(pool)
 
-    def tells(self, pool: str) -> NodePoolReport | None:
-        order = self.orders.get(pool)
-        if order is None:
+    def pool_report(self, pool: str) -> NodePoolReport | None:
+        command = self.commands.get(pool)
+        if command is None:
             return None
-        service = self.service if order.health_check else "unknown"
-        return NodePoolReport(order.epoch, order.announce, True, serves=order.serves, service=service)
+        service = self.service if command.health_check else "unknown"
+        return NodePoolReport(command.epoch, command.announce, True, serves=command.serves, service=service)
 
     def die(self) -> None:
         """Its power goes, and its announcement file with it: that lived on tmpfs."""
-        self.powered, self.orders, self.announcing = False, {}, set()
+        self.powered, self.commands, self.announcing = False, {}, set()
 
-    def witness(self, now_s: float) -> GatewayWitness:
+    def observation(self, now_s: float) -> GatewayObservation:
         """What an edge sees of it whose own link is well."""
         session = "up" if self.powered and self.bird and not self.lossy else "down"
-        seen = GatewayWitness(
+        observed = GatewayObservation(
             session=session,
             probe="passing" if self.passes else "failing",
             missed=0 if self.passes else PROBE_UNFIT_AFTER,
-            settled=session == "up" and self.passes and now_s >= self.good_since_s + SETTLE_S,
-            full_size="passing" if self.passes and self.large else "failing",
+            settled=session == "up" and self.passes and now_s >= self.healthy_since_s + SETTLE_S,
+            full_size="passing" if self.passes and self.passes_large_packets else "failing",
             new_connections="passing" if self.passes else "unknown",
             lossy=self.lossy and self.passes,
         )
         if self.passes and not self.ipv6:
-            return GatewayWitness(session, "failing", PROBE_UNFIT_AFTER, family="IPv6", ipv4=seen)
-        return seen
+            return GatewayObservation(session, "failing", PROBE_UNFIT_AFTER, family="IPv6", ipv4=observed)
+        return observed
 
 
 @dataclass
-class PaperEdge:
+class FakeEdge:
     """An edge with the real fence. `routes` is its kernel: the gateway that each pool is sent to."""
 
     name: str
-    at_once: bool = True
+    moves_in_one_step: bool = True
     """It withdraws and installs in one go."""
     stuck: bool = False
     """Its agent lives and reports, but the kernel refuses what it asks."""
     failed: set[str] = field(default_factory=set)
     """Pools for which it did so when they were last turned."""
-    taken: set[str] = field(default_factory=set)
+    foreign_prefixes: set[str] = field(default_factory=set)
     """Prefixes for which the kernel has somebody else's route: nothing can be confirmed for them."""
-    born_revision: int = 0
+    first_revision: int = 0
     """It came without a past when the store stood there: what was written before is not meant for it."""
     cut_off: set[str] = field(default_factory=set)
     """Gateways to which its own link is cut; others may reach them."""
@@ -119,106 +119,106 @@ class PaperEdge:
     """Pools whose newest order the fence did not let pass."""
     refusals: list[Refusal] = field(default_factory=list)
     """Each of them once."""
-    left_s: dict[str, float] = field(default_factory=dict)
+    outage_began_s: dict[str, float] = field(default_factory=dict)
     """When a pool turned away from a gateway that did not answer, until the next one does."""
     outage_ms: dict[str, float | None] = field(default_factory=dict)
 
-    def look(self, gateways: Iterable[PaperGateway], now_s: float) -> dict[str, GatewayWitness]:
+    def observe(self, gateways: Iterable[FakeGateway], now_s: float) -> dict[str, GatewayObservation]:
         """What it sees of these gateways through its own links."""
-        return {gateway.name: self.witness(gateway, now_s) for gateway in gateways}
+        return {gateway.name: self.observation(gateway, now_s) for gateway in gateways}
 
-    def witness(self, gateway: PaperGateway, now_s: float) -> GatewayWitness:
+    def observation(self, gateway: FakeGateway, now_s: float) -> GatewayObservation:
         if gateway.name in self.cut_off:
-            return UNREACHED
-        seen = gateway.witness(now_s)
-        return replace(seen, settled=seen.settled and now_s >= self.healed_s.get(gateway.name, 0.0) + SETTLE_S)
+            return UNREACHABLE
+        observed = gateway.observation(now_s)
+        return replace(observed, settled=observed.settled and now_s >= self.healed_s.get(gateway.name, 0.0) + SETTLE_S)
 
     # ---- orders ----------------------------------------------------------------------------------------------------
 
-    def obey(
-        self, orders: Mapping[str, tuple[EdgePool, int]], seen: Mapping[str, GatewayWitness], now_s: float
+    def apply(
+        self, commands: Mapping[str, tuple[EdgePool, int]], observed: Mapping[str, GatewayObservation], now_s: float
     ) -> list[str]:
         """Take these orders, each with the revision that it was written at; answers the pools that it acted for."""
-        meant = {p: order for p, order in orders.items() if self.fence.floor or order[1] > self.born_revision}
-        self.fence, refused = accept_all(self.fence, [(pool, *order) for pool, order in meant.items()])
-        for pool in meant:
+        applicable = {p: order for p, order in commands.items() if self.fence.floor or order[1] > self.first_revision}
+        self.fence, refused = accept_all(self.fence, [(pool, *order) for pool, order in applicable.items()])
+        for pool in applicable:
             refusal = refused.get(pool)
             if refusal is None or (refusal.stale and self.fence.pools[pool].executed):
                 self.refused.pop(pool, None)
-                self._turn(pool, seen, now_s)
+                self._switch_route(pool, observed, now_s)
             elif self.refused.get(pool) != refusal:
                 self.refused[pool] = refusal
                 self.refusals.append(refusal)
-        return [pool for pool in meant if pool not in self.refused]
+        return [pool for pool in applicable if pool not in self.refused]
 
-    def act(self, seen: Mapping[str, GatewayWitness], now_s: float) -> list[str]:
+    def execute_plans(self, observed: Mapping[str, GatewayObservation], now_s: float) -> list[str]:
         """Carry out what plans say, one after the other, as long as an owner is dead and a target answers."""
         acted: list[str] = []
-        while due := due_plans(self.fence.pools, seen):
-            self.fence, reasons = execute_all(self.fence, due, seen)
+        while due := due_plans(self.fence.pools, observed):
+            self.fence, reasons = execute_plans(self.fence, due, observed)
             assert not reasons, reasons
             self.executed += due.values()
             for pool in due:
-                self._turn(pool, seen, now_s)
+                self._switch_route(pool, observed, now_s)
             acted += due
         return acted
 
-    def drop(self, told: Iterable[str]) -> None:
+    def drop(self, commanded: Iterable[str]) -> None:
         """Forget the pools that it removed and is told of no more."""
-        gone = [pool for pool, a in self.fence.pools.items() if a.command.deleted and pool not in set(told)]
-        self.fence = forget(self.fence, *gone)
+        gone = [pool for pool, a in self.fence.pools.items() if a.command.deleted and pool not in set(commanded)]
+        self.fence = remove_pools(self.fence, *gone)
 
-    def _turn(self, pool: str, seen: Mapping[str, GatewayWitness], now_s: float) -> None:
+    def _switch_route(self, pool: str, observed: Mapping[str, GatewayObservation], now_s: float) -> None:
         """Make the kernel what the fence accepted last. From a gateway that does not answer there is an outage."""
         if self.stuck:
             self.failed.add(pool)
             return
         self.failed.discard(pool)
-        taken, before = self.fence.pools[pool], self.routes.get(pool)
-        owner = taken.command.owner
+        accepted, before = self.fence.pools[pool], self.routes.get(pool)
+        owner = accepted.command.owner
         if before not in (None, owner):
-            if pool not in self.left_s and seen.get(before or "", UNREACHED).probe == "passing":
+            if pool not in self.outage_began_s and observed.get(before or "", UNREACHABLE).probe == "passing":
                 self.outage_ms[pool] = 0.0
             else:
                 self.outage_ms[pool] = None
-                self.left_s.setdefault(pool, now_s)
-            if not (self.at_once or taken.executed or taken.command.planned):
+                self.outage_began_s.setdefault(pool, now_s)
+            if not (self.moves_in_one_step or accepted.executed or accepted.command.planned):
                 owner = None
         self.routes[pool] = owner
 
-    def answered(self, seen: Mapping[str, GatewayWitness], now_s: float) -> None:
+    def end_outages(self, observed: Mapping[str, GatewayObservation], now_s: float) -> None:
         """Time has passed: an outage is over if the owner answers, and only now it is known how long it was."""
-        for pool, left_s in list(self.left_s.items()):
-            if seen.get(self.routes[pool] or "", UNREACHED).probe == "passing":
+        for pool, left_s in list(self.outage_began_s.items()):
+            if observed.get(self.routes[pool] or "", UNREACHABLE).probe == "passing":
                 self.outage_ms[pool] = round((now_s - left_s) * 1000, 1)
-                del self.left_s[pool]
+                del self.outage_began_s[pool]
 
     # ---- reports ---------------------------------------------------------------------------------------------------
 
-    def tells(
-        self, pool: str, gateways: Iterable[PaperGateway], seen: Mapping[str, GatewayWitness]
+    def pool_report(
+        self, pool: str, gateways: Iterable[FakeGateway], observed: Mapping[str, GatewayObservation]
     ) -> EdgePoolReport | None:
         """What it says of a pool; None of one that it knows nothing of."""
-        taken, refused = self.fence.pools.get(pool), self.refused.get(pool)
+        accepted, refused = self.fence.pools.get(pool), self.refused.get(pool)
         needs_above = refused.above if refused else 0
-        if taken is None:
+        if accepted is None:
             return EdgePoolReport(0, None, needs_above=needs_above) if needs_above else None
-        command, owner, done = taken.command, self.routes.get(pool), pool not in self.failed
-        own = not taken.outbid and self.taken.isdisjoint(command.prefixes)
+        command, owner, done = accepted.command, self.routes.get(pool), pool not in self.failed
+        own = not accepted.outbid and self.foreign_prefixes.isdisjoint(command.prefixes)
         return EdgePoolReport(
             epoch=command.epoch,
             owner=command.owner,
             withdrawn=done,
             installed=done and own and command.owner is not None and owner == command.owner,
             removed=done and command.deleted,
-            needs_above=max(taken.outbid, needs_above),
-            announced_by=tuple(g.name for g in gateways if pool in g.announcing and seen[g.name].session == "up"),
-            executed_plan=command.epoch if taken.executed else None,
+            needs_above=max(accepted.outbid, needs_above),
+            announced_by=tuple(g.name for g in gateways if pool in g.announcing and observed[g.name].session == "up"),
+            executed_plan=command.epoch if accepted.executed else None,
             armed_plan=next((plan.epoch for plan in next_plans(command)), None),
-            carried_out=taken.carried_out,
-            left=taken.left,
+            carried_out=accepted.carried_out,
+            left=accepted.left,
             outage_estimate_ms=self.outage_ms.get(pool),
-            revision=taken.mod_revision,
-            phases_ms={"detect": 1.0} if taken.executed else {},
+            revision=accepted.mod_revision,
+            phases_ms={"detect": 1.0} if accepted.executed else {},
             error="the kernel refuses" if not done else "",
         )

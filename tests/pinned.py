@@ -13,7 +13,7 @@ from typing import NoReturn
 import pytest
 
 MAKER = Path(__file__).resolve().parents[1] / "deploy/setup/pinned.py"
-MAKING_S = 3600
+BUILD_TIMEOUT_S = 3600
 """The limit of one download or build, so that a hung one still ends the run."""
 BUILT = frozenset({"etcd", "lab-kernel", "debian", "debian13", "metallb-controller"})
 """Components that take a build. The others are only downloaded."""
@@ -39,9 +39,9 @@ def unavailable(reason: str) -> NoReturn:
 
 
 @functools.cache
-def made(name: str) -> subprocess.CompletedProcess[str]:
+def ensure_built(name: str) -> subprocess.CompletedProcess[str]:
     """Make the component unless it is cached. The make targets do that before they start pytest."""
-    command = ["timeout", str(MAKING_S), sys.executable, str(MAKER), "--wait", name]
+    command = ["timeout", str(BUILD_TIMEOUT_S), sys.executable, str(MAKER), "--wait", name]
     with outside_time_limit():
         return subprocess.run(command, capture_output=True, text=True, check=False)
 
@@ -50,7 +50,7 @@ def pinned(name: str) -> str:
     """The component's path."""
     # Checked even when it is cached: otherwise only a fresh machine would show the mistake.
     assert may_build or name not in BUILT, f"{name} takes a build: add this test to SYSTEM in tests/conftest.py"
-    done = made(name)
+    done = ensure_built(name)
     if done.returncode != 0:
-        unavailable(f"needs {name}: {done.stderr.strip()[-300:] or f'not made within {MAKING_S} s'}")
+        unavailable(f"needs {name}: {done.stderr.strip()[-300:] or f'not made within {BUILD_TIMEOUT_S} s'}")
     return done.stdout.splitlines()[-1]

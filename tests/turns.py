@@ -5,19 +5,19 @@ from xdist.remote import Producer
 from xdist.scheduler import LoadScopeScheduling
 from xdist.workermanage import WorkerController
 
-ALONE = ("tests/dataplane/test_loop_thread.py", "tests/lab/test_lab_")
+EXCLUSIVE = ("tests/dataplane/test_loop_thread.py", "tests/lab/test_lab_")
 """Where packets are counted or milliseconds judged: they come last, and nothing else runs meanwhile."""
-ONE_BY_ONE = tuple(
+SCHEDULED_PER_TEST = tuple(
     f"tests/{folder}/" for folder in ("agents", "contract/bird", "contract/kernel", "fsm", "leader", "sim", "wiring")
 )
 """Where each test has all for itself; elsewhere a file stays together, since its tests may share a server."""
 
 
-TOGETHER = ("tests/egress/", "tests/kubernetes/", "tests/packages/", "tests/vm/")
+SCHEDULED_PER_FOLDER = ("tests/egress/", "tests/kubernetes/", "tests/packages/", "tests/vm/")
 """Folders whose tests share what is started or built once for all of them: one worker has them, and begins early."""
 
 
-class Turns(LoadScopeScheduling):
+class TierScheduler(LoadScopeScheduling):
     """Gives out the tests in the order in which they were collected; those that need the machine for themselves come
     last, to one worker, when the others are done."""
 
@@ -26,12 +26,12 @@ class Turns(LoadScopeScheduling):
         config.option.loadscopereorder = False  # as it would: the largest files first
 
     def _split_scope(self, nodeid: str) -> str:
-        if folder := next((each for each in TOGETHER if nodeid.startswith(each)), None):
+        if folder := next((each for each in SCHEDULED_PER_FOLDER if nodeid.startswith(each)), None):
             return folder
-        return nodeid if nodeid.startswith(ONE_BY_ONE) else nodeid.split("::", 1)[0]
+        return nodeid if nodeid.startswith(SCHEDULED_PER_TEST) else nodeid.split("::", 1)[0]
 
     def _assign_work_unit(self, node: WorkerController) -> None:
-        if next(iter(self.workqueue)).startswith(ALONE) and len(self.nodes) > 1:
+        if next(iter(self.workqueue)).startswith(EXCLUSIVE) and len(self.nodes) > 1:
             # The first worker waits for the others, which end after what they have.
             if node is not self.nodes[0]:
                 node.shutdown()

@@ -8,7 +8,7 @@ import struct
 from collections.abc import Callable
 from contextlib import suppress
 
-Watch = tuple[socket.socket, int, Callable[[], None]]
+PollEntry = tuple[socket.socket, int, Callable[[], None]]
 """A socket, the poll events to wait for, and their handler."""
 FRAME = struct.Struct("!BH")
 """The header of a frame: its kind, and the length of its payload."""

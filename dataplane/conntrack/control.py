@@ -16,9 +16,9 @@ PORT = 3780
 """TCP for TLS; UDP for the legacy transport."""
 GROUP = "239.192.0.77"
 """The multicast group of the legacy transport."""
-WANTED, STATUS = "sharing.json", "status.json"
+CONFIG_FILE, STATUS_FILE = "sharing.json", "status.json"
 """The process reads the first and writes the second once a second."""
-HEARTBEAT = "heartbeat"
+HEARTBEAT_FILE = "heartbeat"
 """Holds the CLOCK_BOOTTIME at which the agent last decided which session addresses to hold."""
 SYSCTLS = {"net.netfilter.nf_conntrack_tcp_be_liberal": "1", "net.netfilter.nf_conntrack_events": "1"}
 """Without the first, a gateway that gets a flow back would reject its packets by an outdated TCP window. Without the
@@ -26,7 +26,7 @@ second, flows that started before the sync process would raise no events."""
 
 
 @dataclass(frozen=True)
-class Sharing:
+class SyncConfig:
     """The configuration of conntrack sync. `interface` and `address` are this gateway's on the cluster LAN."""
 
     interface: str
@@ -50,16 +50,20 @@ class Sharing:
     """The certificate that the agent has published; it changes with the key."""
 
     @property
-    def fixed(self) -> tuple[str, str, int, str]:
+    def restart_settings(self) -> tuple[str, str, int, str]:
         """The interface, address, mark mask and version; changing any of them requires restarting the sync process."""
         return self.interface, self.address, self.mask, self.version
 
-    def needs_restart(self, running: "Sharing") -> bool:
+    def needs_restart(self, running: "SyncConfig") -> bool:
         """Return whether applying this configuration requires restarting a sync process started with `running`."""
-        return (self.fixed, self.key_file, self.certificate) != (running.fixed, running.key_file, running.certificate)
+        return (self.restart_settings, self.key_file, self.certificate) != (
+            running.restart_settings,
+            running.key_file,
+            running.certificate,
+        )
 
 
-class Prefixes:
+class PrefixSet:
     """A set of IP prefixes that is searched by packed address, with one lookup per prefix length."""
 
     def __init__(self, prefixes: Iterable[str]) -> None:
@@ -75,17 +79,17 @@ class Prefixes:
         return False
 
 
-class Filter:
+class FlowFilter:
     """Selects the conntrack entries to replicate: flows that another gateway can continue after a failover.
 
     It applies to sent and received entries. A flow's replies must go to an address that moves with the pool. A replica
     of any other flow would send them to the former owner, and so hang a flow that would otherwise start afresh.
     """
 
-    def __init__(self, wanted: Sharing) -> None:
-        self._ignored = frozenset(ip_address(each).packed for each in wanted.ignored)
-        self._sessions = frozenset(ip_address(each).packed for each in wanted.session_addresses)
-        self._blocks = Prefixes(wanted.blocks)
+    def __init__(self, config: SyncConfig) -> None:
+        self._ignored = frozenset(ip_address(address).packed for address in config.ignored)
+        self._sessions = frozenset(ip_address(address).packed for address in config.session_addresses)
+        self._tenant_prefixes = PrefixSet(config.blocks)
 
     def __contains__(self, one: object) -> bool:
         assert isinstance(one, Connection)
@@ -95,11 +99,13 @@ class Filter:
             return one.source not in self._ignored
         # An agent from before TLS lists no session addresses, and its host's own addresses as `ignored`.
         unlisted = bool(self._ignored) and not self._sessions
-        return self.of_tenant(one) or (unlisted and self._ignored.isdisjoint((one.source, one.answering, one.answered)))
+        return self.is_tenant_flow(one) or (
+            unlisted and self._ignored.isdisjoint((one.source, one.answering, one.answered))
+        )
 
-    def of_tenant(self, one: Connection) -> bool:
+    def is_tenant_flow(self, flow: Connection) -> bool:
         """Return whether the flow is a tenant network's outbound traffic, judged by its source address."""
-        return one.source in self._blocks
+        return flow.source in self._tenant_prefixes
 
 
 @dataclass(frozen=True)
@@ -117,7 +123,7 @@ class PeerStatus:
 
 
 @dataclass
-class Status:
+class SyncStatus:
     """The state of the sync process, with counters since its start."""
 
     told: int = 0
@@ -149,19 +155,19 @@ class Status:
     """Session addresses that were removed because another gateway took them while the agent was hung or dead."""
 
 
-def read(folder: Path) -> Sharing | None:
+def read(folder: Path) -> SyncConfig | None:
     """Read the conntrack sync configuration from `folder`. Returns None if the file is missing or damaged."""
-    return _decoded(folder / WANTED, Sharing)
+    return _decoded(folder / CONFIG_FILE, SyncConfig)
 
 
-def read_status(folder: Path) -> Status | None:
+def read_status(folder: Path) -> SyncStatus | None:
     """Read the sync process's status file, possibly of another version. Returns None if it is missing or damaged."""
-    return _decoded(folder / STATUS, Status)
+    return _decoded(folder / STATUS_FILE, SyncStatus)
 
 
 def read_heartbeat(folder: Path) -> float | None:
     """Read the time of the agent's last heartbeat. Returns None if there is none, as with an older agent."""
-    return _decoded(folder / HEARTBEAT, float)
+    return _decoded(folder / HEARTBEAT_FILE, float)
 
 
 def _decoded(path: Path, type_: type[T]) -> T | None:

@@ -13,14 +13,14 @@ from contextlib import closing, suppress
 from ipaddress import ip_address
 from pathlib import Path
 
-from dataplane.conntrack.control import Sharing, read_heartbeat
+from dataplane.conntrack.control import SyncConfig, read_heartbeat
 from dataplane.errors import KernelRefused
 from dataplane.neighbours import Announcer
 from dataplane.rtnetlink.transport import NetlinkSocket
 from dataplane.rtnetlink.wire import ACK
 from fsm.ports import Clock
 
-HUNG_S = 0.75
+HUNG_AFTER_S = 0.75
 """An agent counts as hung after three missed heartbeats."""
 _RTM_DELADDR, _IFA_ADDRESS, _IFA_LOCAL = 21, 1, 2
 
@@ -37,27 +37,27 @@ class AddressFence:
         self.removed = 0
         """The number of addresses removed so far."""
 
-    def ensure(self, wanted: Sharing) -> None:
-        """Watch for other gateways announcing the floating SNAT addresses in `wanted`.
+    def ensure(self, config: SyncConfig) -> None:
+        """Watch for other gateways announcing the floating SNAT addresses in `config`.
 
         Starts the listener thread when first needed, and again if it has failed.
         """
-        self._wanted = wanted
-        if wanted.session_addresses and not (self._thread and self._thread.is_alive()):
+        self._config = config
+        if config.session_addresses and not (self._thread and self._thread.is_alive()):
             self._thread = threading.Thread(target=lambda: asyncio.run(self._listen()), name="fence", daemon=True)
             self._thread.start()
 
     async def _listen(self) -> None:
-        with closing(Announcer(self._wanted.interface, self._on_announcement)):
+        with closing(Announcer(self._config.interface, self._on_announcement)):
             await asyncio.Event().wait()
 
     def _on_announcement(self, address: str, _mac: str) -> None:
-        if address not in self._wanted.session_addresses:
+        if address not in self._config.session_addresses:
             return
         now, heartbeat_s = self._clock.now(), read_heartbeat(self._folder)
-        if heartbeat_s is not None and now - heartbeat_s > HUNG_S:
+        if heartbeat_s is not None and now - heartbeat_s > HUNG_AFTER_S:
             with suppress(KernelRefused):  # usually it is gone already; otherwise the next announcement retries
-                _delete(self._wanted.interface, address)
+                _delete(self._config.interface, address)
                 self.removed += 1
 
 

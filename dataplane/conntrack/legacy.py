@@ -13,15 +13,15 @@ from dataclasses import dataclass
 from functools import partial
 
 from dataplane.conntrack import wire
-from dataplane.conntrack.channel import Watch
-from dataplane.conntrack.control import GROUP, PORT, PeerStatus, Sharing, Status
+from dataplane.conntrack.channel import PollEntry
+from dataplane.conntrack.control import GROUP, PORT, PeerStatus, SyncConfig, SyncStatus
 from dataplane.conntrack.replication import Replicator
-from dataplane.conntrack.session import SILENT_S
+from dataplane.conntrack.session import PEER_TIMEOUT_S
 from dataplane.host.sockets import set_receive_buffer
 from fsm.ports import Clock
 from fsm.types import SyncState
 
-LEAST_S = 60
+MIN_UDP_TIMEOUT_S = 60
 """The shortest timeout that a legacy peer gives to the replica of a live UDP flow."""
 _HEADER = struct.Struct("!4sBBHI8s")
 """Magic, version, kind, padding, sequence number, and the sender's process ID."""
@@ -43,10 +43,10 @@ class _Sender:
     """Whether it is sending its whole table, of which we have missed nothing so far."""
 
 
-class Legacy:
+class LegacyTransport:
     """Exchanges conntrack entries by UDP multicast with peers without a certificate. Counts failures in `status`."""
 
-    def __init__(self, replicator: Replicator, status: Status, clock: Clock) -> None:
+    def __init__(self, replicator: Replicator, status: SyncStatus, clock: Clock) -> None:
         self._replicator, self._status, self._clock = replicator, status, clock
         self._socket: socket.socket | None = None
         self._names: dict[str, str] = {}
@@ -54,18 +54,18 @@ class Legacy:
         self._senders: dict[str, _Sender] = {}
         self._process, self._sequence = os.urandom(8), 0
         self._next_request_s = 0.0
-        self.requested = False
+        self.resync_requested = False
         """Whether a peer waits for a full resync."""
 
-    def configure(self, wanted: Sharing) -> None:
+    def configure(self, config: SyncConfig) -> None:
         """Open the multicast socket if this gateway or a configured peer lacks TLS, and close it otherwise."""
-        self._names = {peer.address: peer.name for peer in wanted.peers if not peer.certificate}
+        self._names = {peer.address: peer.name for peer in config.peers if not peer.certificate}
         # Between a package upgrade and its restart, an agent from before TLS may start this code. It lists no peers.
-        self._any_sender = not wanted.key_file
+        self._any_sender = not config.key_file
         if not (self._names or self._any_sender):
             self.close()
-        elif self._socket is None and ":" not in wanted.address:
-            self._socket, self.requested = _join(wanted), True
+        elif self._socket is None and ":" not in config.address:
+            self._socket, self.resync_requested = _join(config), True
 
     def close(self) -> None:
         """Close the socket, which discards queued datagrams."""
@@ -73,27 +73,29 @@ class Legacy:
             self._socket.close()
         self._socket, self._senders = None, {}
 
-    def watches(self) -> Iterator[Watch]:
+    def watches(self) -> Iterator[PollEntry]:
         """Yield (socket, poll events, handler) for the multicast socket, if it is open."""
         if self._socket is not None:
             yield self._socket, select.POLLIN, partial(self._receive, self._socket)
 
     def tick(self, now: float) -> None:
         """Multicast a keepalive, and request the peers' conntrack tables until all arrive. Called every second."""
-        self._senders = {address: each for address, each in self._senders.items() if now - each.received_s < SILENT_S}
+        self._senders = {
+            address: each for address, each in self._senders.items() if now - each.received_s < PEER_TIMEOUT_S
+        }
         if now >= self._next_request_s and not all(each.complete for each in self._senders.values()):
             self.request_resync(now)
         self._send(_KEEPALIVE)
 
     def peers(self) -> dict[str, PeerStatus]:
         """Return the sync status of each peer gateway that uses multicast, by name."""
-        found = {}
+        statuses = {}
         for address in self._senders if self._any_sender else self._names:
             state, error = SyncState.SILENT, f"nothing received on {GROUP}, UDP port {PORT}"
             if sender := self._senders.get(address):
                 state, error = SyncState.OK if sender.complete else SyncState.SYNCING, ""
-            found[self._names.get(address, address)] = PeerStatus(address, state, encrypted=False, error=error)
-        return found
+            statuses[self._names.get(address, address)] = PeerStatus(address, state, encrypted=False, error=error)
+        return statuses
 
     def send(self, records: Sequence[bytes]) -> None:
         """Multicast encoded conntrack entries to the peers. The legacy protocol cannot carry deletions."""
@@ -108,7 +110,7 @@ class Legacy:
 
     def begin_resync(self) -> None:
         """Tell the multicast peers that a full dump of the local conntrack table is starting."""
-        self.requested = False
+        self.resync_requested = False
         self._send(_RESYNC_BEGIN)
 
     def end_resync(self) -> None:
@@ -149,21 +151,21 @@ class Legacy:
             sender.complete = sender.resyncing = False
         sender.sequence, sender.received_s = sequence, now
         if kind == _RESYNC_REQUEST:
-            self.requested = True
+            self.resync_requested = True
         elif kind == _RESYNC_BEGIN:
             sender.resyncing = True
         elif kind == _RESYNC_DONE:
             sender.complete, sender.resyncing = sender.complete or sender.resyncing, False
 
 
-def _join(wanted: Sharing) -> socket.socket:
-    opened = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    opened.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, wanted.interface.encode())
-    set_receive_buffer(opened, _BUFFER_BYTES)
-    member = struct.pack("=4s4si", *map(socket.inet_aton, (GROUP, wanted.address)), 0)
-    opened.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, member)
-    opened.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(wanted.address))
-    opened.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_LOOP, 0)
-    opened.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 1)
-    opened.bind((GROUP, PORT))
-    return opened
+def _join(config: SyncConfig) -> socket.socket:
+    sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, config.interface.encode())
+    set_receive_buffer(sock, _BUFFER_BYTES)
+    member = struct.pack("=4s4si", *map(socket.inet_aton, (GROUP, config.address)), 0)
+    sock.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, member)
+    sock.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(config.address))
+    sock.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_LOOP, 0)
+    sock.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 1)
+    sock.bind((GROUP, PORT))
+    return sock

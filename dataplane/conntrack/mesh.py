@@ -12,11 +12,11 @@ from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 
-from dataplane.conntrack.channel import Channel, Watch
-from dataplane.conntrack.control import PORT, PeerStatus, Sharing, Status
+from dataplane.conntrack.channel import Channel, PollEntry
+from dataplane.conntrack.control import PORT, PeerStatus, SyncConfig, SyncStatus
 from dataplane.conntrack.identity import TlsIdentity
 from dataplane.conntrack.replication import Replicator
-from dataplane.conntrack.session import SILENT_S, Session
+from dataplane.conntrack.session import PEER_TIMEOUT_S, Session
 from dataplane.wireguard.keys import read_private_key
 from fsm.ports import Clock
 from fsm.records import SyncPeer
@@ -41,13 +41,13 @@ class _Peer:
 class Mesh:
     """Manages the TLS listener and the conntrack sync connections to peer gateways.
 
-    It opens no socket if `wanted.key_file` is empty, and counts failures in `status`.
+    It opens no socket if `config.key_file` is empty, and counts failures in `status`.
     """
 
-    def __init__(self, wanted: Sharing, replicator: Replicator, status: Status, clock: Clock) -> None:
-        self._wanted, self._replicator, self._status, self._clock = wanted, replicator, status, clock
+    def __init__(self, config: SyncConfig, replicator: Replicator, status: SyncStatus, clock: Clock) -> None:
+        self._config, self._replicator, self._status, self._clock = config, replicator, status, clock
         self._peers: dict[SyncPeer, _Peer] = {}
-        self._identity = TlsIdentity(read_private_key(Path(wanted.key_file))) if wanted.key_file else None
+        self._identity = TlsIdentity(read_private_key(Path(config.key_file))) if config.key_file else None
         self._listener = self._socket(PORT) if self._identity else None
         if self._listener is not None:
             self._listener.listen()
@@ -59,8 +59,8 @@ class Mesh:
 
     def configure(self, peers: Iterable[SyncPeer]) -> None:
         """Set the gateways to sync with, disconnecting any that was removed or changed its address or certificate."""
-        before, secured = self._peers, dict.fromkeys(each for each in peers if each.certificate)
-        self._peers = {each: before.pop(each) if each in before else self._new_peer(each) for each in secured}
+        before, secured = self._peers, dict.fromkeys(spec for spec in peers if spec.certificate)
+        self._peers = {spec: before.pop(spec) if spec in before else self._new_peer(spec) for spec in secured}
         for peer in before.values():
             self._disconnect(peer, "removed")
             for channel in peer.handshakes:
@@ -70,7 +70,7 @@ class Mesh:
         if self._identity is None:
             return _Peer(error="this gateway has no key")
         try:
-            ours, theirs = ip_address(self._wanted.address), ip_address(peer.address)
+            ours, theirs = ip_address(self._config.address), ip_address(peer.address)
             if ours.version != theirs.version:
                 return _Peer(error=f"its lan.address {theirs} is not an IPv{ours.version} address")
             dial = int(ours) < int(theirs)
@@ -85,14 +85,14 @@ class Mesh:
 
     def tick(self, now: float) -> None:
         """Send keepalives, close timed-out TLS connections and redial disconnected peers. Called once a second."""
-        for known, peer in self._peers.items():
-            for channel in [each for each in peer.handshakes if now - each.opened_s > SILENT_S]:
+        for spec, peer in self._peers.items():
+            for channel in [pending for pending in peer.handshakes if now - pending.opened_s > PEER_TIMEOUT_S]:
                 self._abandon(peer, channel, f"no reply on TCP port {PORT}")
             try:
                 if peer.session is not None:
                     peer.session.keep_alive(now)
                 elif peer.dial and not peer.handshakes:
-                    self._connect(peer, known.address)
+                    self._connect(peer, spec.address)
             except OSError as error:
                 self._disconnect(peer, str(error))
 
@@ -108,13 +108,13 @@ class Mesh:
     def peers(self, now: float) -> dict[str, PeerStatus]:
         """Return the sync status of each peer gateway that uses TLS, by name."""
         return {
-            known.name: PeerStatus(known.address, peer.session.state(now), round(peer.session.lag_s(now), 4))
+            spec.name: PeerStatus(spec.address, peer.session.state(now), round(peer.session.lag_s(now), 4))
             if peer.session is not None
-            else PeerStatus(known.address, SyncState.SILENT, error=peer.error)
-            for known, peer in self._peers.items()
+            else PeerStatus(spec.address, SyncState.SILENT, error=peer.error)
+            for spec, peer in self._peers.items()
         }
 
-    def watches(self) -> Iterator[Watch]:
+    def watches(self) -> Iterator[PollEntry]:
         """Yield (socket, poll events, handler) for each session, each unfinished TLS handshake and the listener."""
         for peer in self._peers.values():
             if peer.session is not None:
@@ -126,20 +126,20 @@ class Mesh:
             yield self._listener, select.POLLIN, partial(self._accept, self._listener)
 
     def _socket(self, port: int) -> socket.socket:
-        address = self._wanted.address
-        opened = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
+        address = self._config.address
+        sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
         try:
-            opened.setblocking(False)
-            opened.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, self._wanted.interface.encode())
-            opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            opened.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BUFFER_BYTES)
-            opened.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _SOCKET_BUFFER_BYTES)
-            opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            opened.bind((address, port))
+            sock.setblocking(False)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, self._config.interface.encode())
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BUFFER_BYTES)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _SOCKET_BUFFER_BYTES)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            sock.bind((address, port))
         except OSError as error:
-            opened.close()
+            sock.close()
             raise OSError(error.errno, f"cannot bind TCP port {port} on {address}: {error.strerror}") from error
-        return opened
+        return sock
 
     def _connect(self, peer: _Peer, address: str) -> None:
         assert peer.context is not None
@@ -154,7 +154,7 @@ class Mesh:
             connection, (address, *_) = listener.accept()
         except (BlockingIOError, ConnectionError):
             return
-        peer = next((peer for known, peer in self._peers.items() if known.address == address), None)
+        peer = next((peer for spec, peer in self._peers.items() if spec.address == address), None)
         if peer is None or peer.context is None or peer.dial:
             self._status.strange += 1
             connection.close()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from dataplane.conntrack import wire
 from dataplane.conntrack.wire import Connection
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from dataplane.rtnetlink.wire import attribute
 
@@ -21,9 +21,9 @@ def entries(status: int, mask: int, namespace: str | None = None) -> Iterator[Co
     body = attribute(_CTA_STATUS, status.to_bytes(4)) + attribute(_CTA_STATUS_MASK, mask.to_bytes(4))
     with closing(NetlinkSocket(NETLINK_NETFILTER, namespace)) as sock:
         # Streamed, since the table may be huge. The kernel never marks a conntrack dump as interrupted.
-        for found in map(wire.decode, sock.stream(wire.dumping(body))):
-            if found is not None and found.status & mask == status:  # older kernels ignore the filter
-                yield found
+        for content in map(wire.decode, sock.stream(wire.dumping(body))):
+            if content is not None and content.status & mask == status:  # older kernels ignore the filter
+                yield content
 
 
 def destination(protocol: int, source: tuple[str, int], target: tuple[str, int]) -> tuple[str, int]:
@@ -31,20 +31,20 @@ def destination(protocol: int, source: tuple[str, int], target: tuple[str, int])
     ends = [part for address, port in (source, target) for part in (ip_address(address).packed, port.to_bytes(2))]
     flow = Connection(protocol, ends[0], ends[1], ends[2], ends[3], b"", b"", b"", b"", 0, 0, 0)
     with closing(NetlinkSocket(NETLINK_NETFILTER)) as sock:
-        (reply,) = sock.batch([wire.reading(flow)], wire.numbered)
-    if isinstance(reply, bytes) and (found := wire.decode(reply)):
-        return str(ip_address(found.answering)), int.from_bytes(found.answering_port)
+        (reply,) = sock.batch([wire.get_request(flow)], wire.with_sequence)
+    if isinstance(reply, bytes) and (content := wire.decode(reply)):
+        return str(ip_address(content.answering)), int.from_bytes(content.answering_port)
     return target
 
 
-def delete(doomed: Iterable[Connection], namespace: str | None = None) -> None:
+def delete(flows: Iterable[Connection], namespace: str | None = None) -> None:
     """Delete these conntrack entries, ignoring any that are already gone.
 
     They are matched by reply tuple, so a newer flow with the same original tuple but another NAT mapping survives.
     """
     with closing(NetlinkSocket(NETLINK_NETFILTER, namespace)) as sock:
-        for entry in doomed:
-            sock.batch([wire.deleting(entry)[1]], wire.numbered)
+        for entry in flows:
+            sock.batch([wire.delete_requests(entry)[1]], wire.with_sequence)
 
 
 def active(found: Iterable[Connection], within_s: float, namespace: str | None = None) -> list[Connection]:
@@ -52,7 +52,7 @@ def active(found: Iterable[Connection], within_s: float, namespace: str | None =
 
     The time of the last packet is inferred from the entry's remaining timeout.
     """
-    with entered(namespace):
+    with in_namespace(namespace):
         timeouts = [
             int(Path(f"/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_{name}").read_text())
             for name in ("established", "unacknowledged")

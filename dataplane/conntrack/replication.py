@@ -14,12 +14,12 @@ from ipaddress import ip_address
 from itertools import compress
 
 from dataplane.conntrack import wire
-from dataplane.conntrack.control import Filter, Prefixes, Sharing, Status
-from dataplane.conntrack.table import STICKY, TOLERANCE_S, Events, Table
+from dataplane.conntrack.control import FlowFilter, PrefixSet, SyncConfig, SyncStatus
+from dataplane.conntrack.table import STICKY_BITS, TOLERANCE_S, Events, Table
 from dataplane.conntrack.wire import Connection
 from fsm.ports import Clock
 
-LIST_EVERY_S, ALL_EVERY_S = 20.0, 120.0
+SCAN_INTERVAL_S, FULL_RESYNC_INTERVAL_S = 20.0, 120.0
 """The longest time between two scans, and between two full resyncs, which repair whatever was missed."""
 _REFRESH_BELOW_S = 3600
 """A replica with more time left than this is extended only by the next full resync."""
@@ -36,9 +36,9 @@ class _Scan:
     ports: Counter[tuple[int, bytes, bytes, bytes]] = field(default_factory=Counter)
 
 
-def _fingerprint(one: Connection) -> int:
+def _fingerprint(flow: Connection) -> int:
     """Return a hash of what an update cannot change, the NAT, with the status bits that it cannot clear."""
-    return hash(one[5:9]) & ~STICKY | one.status & STICKY
+    return hash(flow[5:9]) & ~STICKY_BITS | flow.status & STICKY_BITS
 
 
 class Replicator:
@@ -47,8 +47,8 @@ class Replicator:
     Methods return encoded records for the caller to send, and update the counters in `status`.
     """
 
-    def __init__(self, table: Table, wanted: Sharing, status: Status, clock: Clock) -> None:
-        self._table, self._status, self._clock, self.mask = table, status, clock, wanted.mask
+    def __init__(self, table: Table, config: SyncConfig, status: SyncStatus, clock: Clock) -> None:
+        self._table, self._status, self._clock, self.mask = table, status, clock, config.mask
         self._expiry_s: dict[object, float] = {}
         """By key, when the entry expires as it was last sent or received."""
         self._replicas: dict[object, int] = {}
@@ -56,11 +56,11 @@ class Replicator:
         self._scan: _Scan | None = None
         self.lost_replicas = False
         """Set when something else has deleted entries that another gateway serves."""
-        self.configure(wanted)
+        self.configure(config)
 
-    def configure(self, wanted: Sharing) -> None:
+    def configure(self, config: SyncConfig) -> None:
         """Set which flows are replicated, and which of them this gateway serves."""
-        self._filter, self._active = Filter(wanted), Prefixes(wanted.active)
+        self._filter, self._active = FlowFilter(config), PrefixSet(config.active)
 
     @property
     def scanning(self) -> bool:
@@ -70,21 +70,21 @@ class Replicator:
     def on_events(self, events: Events) -> tuple[list[bytes], list[bytes]]:
         """Convert kernel conntrack events into the encoded (entries, deletions) to send to peer gateways."""
         now, entries, deletions = self._clock.now(), [], []
-        for one in events.changed:
-            if one in self._filter:
-                self._remember(one[:5], now + self._table.replica_timeout_s(wire.NEWS, one))
-                entries.append(wire.pack(wire.NEWS, one, self.mask))
+        for flow in events.changed:
+            if flow in self._filter:
+                self._track(flow[:5], now + self._table.replica_timeout_s(wire.AGE_LIVE, flow))
+                entries.append(wire.pack(wire.AGE_LIVE, flow, self.mask))
         early = []
-        for one in events.destroyed:
-            if self._expiry_s.get(key := one[:5], 0.0) - now > TOLERANCE_S:
-                early.append(one)
+        for flow in events.destroyed:
+            if self._expiry_s.get(key := flow[:5], 0.0) - now > TOLERANCE_S:
+                early.append(flow)
             else:
-                self._forget(key)
+                self._untrack(key)
         # We may have written a new entry with the same tuple since, and our own writes raise no event.
-        for one in self._table.missing(early):
-            left_s = self._forget(one.key) - now
-            if one.answered in self._active:
-                deletions.append(self._deletion(one, int(left_s)))
+        for flow in self._table.missing(early):
+            left_s = self._untrack(flow.key) - now
+            if flow.answered in self._active:
+                deletions.append(self._deletion(flow, int(left_s)))
             else:
                 self.lost_replicas = True
         return entries, deletions
@@ -92,48 +92,49 @@ class Replicator:
     def begin_scan(self, *, full: bool) -> None:
         """Start scanning the conntrack table for entries to send: all if `full`, else those with a changed timeout."""
         self._scan = _Scan(full, set(self._expiry_s))
-        self._table.begin_list()
+        self._table.begin_dump()
 
     def continue_scan(self) -> list[bytes]:
         """Read the next part of the conntrack table dump, and return the encoded entries to send to peers."""
         scan, now, records = self._scan, self._clock.now(), []
         assert scan is not None
-        entries, complete = self._table.listed()
-        for one in entries:
-            if one not in self._filter:
+        entries, complete = self._table.read_dump()
+        for flow in entries:
+            if flow not in self._filter:
                 continue
-            scan.unseen.discard(key := one[:5])
-            if self._filter.of_tenant(one):
-                scan.tenants[one.source] += 1
-                scan.ports[one.protocol, one.answered, one.answering, one.answering_port] += 1
-            if key not in scan.outdated and (age_s := self._age_to_send(key, one, now, scan.full)) is not None:
-                records.append(wire.pack(age_s, one, self.mask))
+            scan.unseen.discard(key := flow[:5])
+            if self._filter.is_tenant_flow(flow):
+                scan.tenants[flow.source] += 1
+                scan.ports[flow.protocol, flow.answered, flow.answering, flow.answering_port] += 1
+            if key not in scan.outdated and (age_s := self._age_to_send(key, flow, now, scan.full)) is not None:
+                records.append(wire.pack(age_s, flow, self.mask))
         scan.outdated.clear()
         if complete:
             self._scan = None
             for gone in scan.unseen:
-                self._forget(gone)
+                self._untrack(gone)
             self._count_tenants(scan)
         return records
 
-    def _age_to_send(self, key: object, one: Connection, now: float, full: bool) -> int | None:
+    def _age_to_send(self, key: object, flow: Connection, now: float, full: bool) -> int | None:
         """Return the age to send to peers with a conntrack entry, or None if their replicas need no refresh.
 
-        The age is the seconds since the entry's last packet, or `wire.COPY` for an unused replica. In a resync, a busy
-        flow that this gateway serves is `wire.NEWS`: a peer's entry of the port's previous use may look just as recent.
+        The age is the seconds since the entry's last packet, or `wire.AGE_REPLICA` for an unused replica. In a resync,
+        a busy flow that this gateway serves is `wire.AGE_LIVE`: a peer's entry of the port's previous use may look just
+        as recent.
         """
         left_s = self._expiry_s.get(key, 0.0) - now
-        if abs(one.timeout_s - left_s) <= TOLERANCE_S:
+        if abs(flow.timeout_s - left_s) <= TOLERANCE_S:
             if key in self._replicas:
-                return wire.COPY if full else None
-            if not full and one.state != wire.ESTABLISHED:
+                return wire.AGE_REPLICA if full else None
+            if not full and flow.state != wire.ESTABLISHED:
                 return None
-        age_s = self._table.age_s(one)
-        timeout_s = self._table.replica_timeout_s(age_s, one)
+        age_s = self._table.age_s(flow)
+        timeout_s = self._table.replica_timeout_s(age_s, flow)
         if not full and (abs(timeout_s - left_s) <= TOLERANCE_S or timeout_s > left_s > _REFRESH_BELOW_S):
             return None
-        self._remember(key, now + timeout_s)
-        return wire.NEWS if full and age_s <= TOLERANCE_S and one.answered in self._active else age_s
+        self._track(key, now + timeout_s)
+        return wire.AGE_LIVE if full and age_s <= TOLERANCE_S and flow.answered in self._active else age_s
 
     def install(self, received: Iterable[tuple[int, Connection]]) -> list[bytes]:
         """Write a peer's (age, entry) pairs to the local conntrack table.
@@ -142,34 +143,34 @@ class Replicator:
         """
         accepted: dict[object, tuple[int, Connection]] = {}
         unknown = []
-        for age_s, one in received:
-            if one not in self._filter:
+        for age_s, flow in received:
+            if flow not in self._filter:
                 continue
             self._status.taken += 1
             # Live events always count: during a move, the last packets still pass the former owner.
-            if age_s != wire.NEWS and one.answered in self._active:
-                if one.key not in self._expiry_s:
-                    unknown.append(one)
-            elif timeout_s := self._table.replica_timeout_s(age_s, one):
-                live = (key := one[:5]) in accepted and accepted[key][0] == wire.NEWS
-                entry = one if timeout_s == one.timeout_s else one._replace(timeout_s=timeout_s)
-                accepted[key] = wire.NEWS if live else age_s, entry
+            if age_s != wire.AGE_LIVE and flow.answered in self._active:
+                if flow.key not in self._expiry_s:
+                    unknown.append(flow)
+            elif timeout_s := self._table.replica_timeout_s(age_s, flow):
+                live = (key := flow[:5]) in accepted and accepted[key][0] == wire.AGE_LIVE
+                entry = flow if timeout_s == flow.timeout_s else flow._replace(timeout_s=timeout_s)
+                accepted[key] = wire.AGE_LIVE if live else age_s, entry
         now = self._clock.now()
-        for one in self._write(accepted):
-            self._remember(one[:5], now + one.timeout_s, _fingerprint(one))
-        return [self._deletion(one, 0) for one in self._table.missing(unknown)]
+        for flow in self._write(accepted):
+            self._track(flow[:5], now + flow.timeout_s, _fingerprint(flow))
+        return [self._deletion(flow, 0) for flow in self._table.missing(unknown)]
 
     def _write(self, accepted: dict[object, tuple[int, Connection]]) -> list[Connection]:
         """Write (age, entry) pairs by key, and return the entries written. Known replicas are updated directly."""
         changes, written = [], []
         for key in accepted.keys() & self._replicas.keys():
-            age_s, one = accepted[key]
-            if age_s == wire.NEWS and self._replicas[key] | one.status & STICKY == _fingerprint(one):
-                changes.append(one)
+            age_s, flow = accepted[key]
+            if age_s == wire.AGE_LIVE and self._replicas[key] | flow.status & STICKY_BITS == _fingerprint(flow):
+                changes.append(flow)
         if changes:
             written = list(compress(changes, self._table.update(changes)))
-            for one in written:
-                del accepted[one[:5]]
+            for flow in written:
+                del accepted[flow[:5]]
         return written + self._table.put(tuple(accepted.values()), self._is_unused_replica)
 
     def delete(self, received: Iterable[Connection]) -> None:
@@ -178,27 +179,27 @@ class Replicator:
         An entry also counts as unused if its timeout matches the peer's. That covers replicas installed before this
         process started, and flows that have been idle since their pool moved.
         """
-        entries = [one for one in received if one in self._filter and one.answered not in self._active]
+        entries = [flow for flow in received if flow in self._filter and flow.answered not in self._active]
         ended = [
-            ours
-            for one, ours in zip(entries, self._table.get(entries), strict=True)
-            if ours is not None and ours.translated == one.translated
-            if self._is_unused_replica(ours) or abs(ours.timeout_s - one.timeout_s) <= TOLERANCE_S
+            local
+            for flow, local in zip(entries, self._table.get(entries), strict=True)
+            if local is not None and local.translated == flow.translated
+            if self._is_unused_replica(local) or abs(local.timeout_s - flow.timeout_s) <= TOLERANCE_S
         ]
         self._table.delete(ended)
-        for one in ended:
-            self._forget(one.key)
+        for flow in ended:
+            self._untrack(flow.key)
 
-    def _deletion(self, one: Connection, left_s: int) -> bytes:
-        state = wire.CLOSED if one.protocol == wire.TCP else 0  # DESTROY events may have none
-        return wire.pack(wire.NEWS, one._replace(state=state, timeout_s=left_s), self.mask)
+    def _deletion(self, flow: Connection, left_s: int) -> bytes:
+        state = wire.CLOSED if flow.protocol == wire.TCP else 0  # DESTROY events may have none
+        return wire.pack(wire.AGE_LIVE, flow._replace(state=state, timeout_s=left_s), self.mask)
 
-    def _is_unused_replica(self, one: Connection) -> bool:
+    def _is_unused_replica(self, flow: Connection) -> bool:
         """Return whether the entry came from a peer and no local packet has changed its timeout since."""
-        key = one.key
-        return key in self._replicas and abs(self._clock.now() + one.timeout_s - self._expiry_s[key]) <= TOLERANCE_S
+        key = flow.key
+        return key in self._replicas and abs(self._clock.now() + flow.timeout_s - self._expiry_s[key]) <= TOLERANCE_S
 
-    def _remember(self, key: object, expiry_s: float, replica: int | None = None) -> None:
+    def _track(self, key: object, expiry_s: float, replica: int | None = None) -> None:
         """Track the flow `key`. `replica` is its fingerprint if it was written for a peer."""
         self._expiry_s[key] = expiry_s
         if replica is None:
@@ -209,7 +210,7 @@ class Replicator:
             self._scan.outdated.add(key)
             self._scan.unseen.discard(key)
 
-    def _forget(self, key: object) -> float:
+    def _untrack(self, key: object) -> float:
         """Stop tracking the flow `key`, and return its recorded expiry time, or 0 if it was not tracked."""
         self._replicas.pop(key, None)
         if self._scan is not None:

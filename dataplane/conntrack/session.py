@@ -10,11 +10,11 @@ from dataplane.conntrack.channel import Channel
 from dataplane.conntrack.replication import Replicator
 from fsm.types import SyncState
 
-SILENT_S = 3.0
+PEER_TIMEOUT_S = 3.0
 """A peer that sends nothing for this long is disconnected. Keepalives are sent every second."""
 LAGGING_S, _MAX_LAG_S, _MAX_BACKLOG_BYTES = 2.0, 10.0, 32 << 20
 """The lag from which a peer is reported, and the lag and backlog at which a full resync replaces the queue."""
-_RESYNC_WITHIN_S = 30.0
+_RESYNC_TIMEOUT_S = 30.0
 _RECORDS_PER_FRAME = 180
 _SERIAL = struct.Struct("!Q")
 
@@ -40,9 +40,9 @@ class Session:
         self._round_trip_s = 0.0
         self._serial = 0
         self._waiting_since_s: float | None = None
-        self.requested: bytes | None = None
+        self.resync_request: bytes | None = None
         """The peer's latest resync request that no table dump has started to answer."""
-        self._answering: bytes | None = None
+        self._request_in_progress: bytes | None = None
         self.request_resync(now)
 
     def send(self, kind: Frame, records: Sequence[bytes]) -> None:
@@ -58,18 +58,18 @@ class Session:
 
     def begin_resync(self) -> None:
         """Record that a full dump of the local conntrack table is starting, to answer the peer's resync request."""
-        self._answering, self.requested = self.requested, None
+        self._request_in_progress, self.resync_request = self.resync_request, None
 
     def end_resync(self) -> None:
         """Queue RESYNC_DONE for the peer if it had requested the conntrack table dump that just finished."""
-        if self._answering is not None:
-            self.channel.queue(Frame.RESYNC_DONE, self._answering)
-            self._answering = None
+        if self._request_in_progress is not None:
+            self.channel.queue(Frame.RESYNC_DONE, self._request_in_progress)
+            self._request_in_progress = None
 
     def keep_alive(self, now: float) -> None:
         """Queue a ping to the peer gateway. Raises TimeoutError if it is silent or its replication lag is too high."""
-        if now - self._received_s > SILENT_S:
-            raise TimeoutError(f"nothing received for {SILENT_S:.0f} s")
+        if now - self._received_s > PEER_TIMEOUT_S:
+            raise TimeoutError(f"nothing received for {PEER_TIMEOUT_S:.0f} s")
         if self.lag_s(now) > _MAX_LAG_S or self.channel.backlog > _MAX_BACKLOG_BYTES:
             raise TimeoutError("the peer is too far behind")
         self._pings_s.append(now)
@@ -81,7 +81,7 @@ class Session:
 
     def state(self, now: float) -> SyncState:
         """Return whether conntrack sync with this peer is silent, in its first resync, up to date or lagging."""
-        overdue = now - (self._waiting_since_s or now) > _RESYNC_WITHIN_S
+        overdue = now - (self._waiting_since_s or now) > _RESYNC_TIMEOUT_S
         if self._state is SyncState.OK and (overdue or self.lag_s(now) > LAGGING_S):
             return SyncState.LAGGING
         return self._state
@@ -109,13 +109,13 @@ class Session:
 
     def _handle(self, kind: int, payload: bytes, now: float) -> None:
         if kind == Frame.DELETIONS:
-            self._replicator.delete(one for _, one in wire.unpack(payload, self._replicator.mask))
+            self._replicator.delete(flow for _, flow in wire.unpack(payload, self._replicator.mask))
         elif kind == Frame.PING:
             self.channel.queue(Frame.PONG, b"")
         elif kind == Frame.PONG and self._pings_s:
             self._round_trip_s = now - self._pings_s.popleft()
         elif kind == Frame.RESYNC_REQUEST:
-            self.requested = payload
+            self.resync_request = payload
         elif kind == Frame.RESYNC_DONE:
             latest = payload == _SERIAL.pack(self._serial)
             self._state, self._waiting_since_s = SyncState.OK, None if latest else now

@@ -10,7 +10,7 @@ from dataplane.conntrack import query, wire
 from dataplane.conntrack.wire import Connection
 from fsm.records.forwarding import Forward, PortRule
 
-_NUMBERS = {"tcp": wire.TCP, "udp": wire.UDP}
+_PROTOCOL_NUMBERS = {"tcp": wire.TCP, "udp": wire.UDP}
 
 
 def delete_outdated(before: Sequence[PortRule], now: Sequence[PortRule], own: Collection[str] = ()) -> None:
@@ -25,8 +25,8 @@ def delete_outdated(before: Sequence[PortRule], now: Sequence[PortRule], own: Co
         # A forward owns its address, so the flow is ours even if a container's rule gave it another destination.
         if former is None or (former != actual and not isinstance(before[0], Forward)):
             return False
-        wanted = _target(now, flow, own)
-        return wanted is None or (wanted not in (former, actual) and flow.protocol == wire.UDP)
+        desired = _target(now, flow, own)
+        return desired is None or (desired not in (former, actual) and flow.protocol == wire.UDP)
 
     if set(before) - set(now):
         query.delete(list(filter(outdated, query.entries(query.DESTINATION_NAT, query.DESTINATION_NAT))))
@@ -43,11 +43,11 @@ def delete_untranslated(rules: Sequence[PortRule], own: Collection[str]) -> None
         query.delete([flow for flow in unanswered if _target(rules, flow, own)])
 
 
-def _target(rules: Iterable[PortRule], flow: Connection, own: Collection[str]) -> tuple[str, int] | None:
+def _target(rules: Iterable[PortRule], flow: Connection, own_addresses: Collection[str]) -> tuple[str, int] | None:
     port = int.from_bytes(flow.target_port)
     for rule in rules:
-        if rule.port <= port <= rule.end_port and _NUMBERS[rule.protocol] == flow.protocol:
+        if rule.port <= port <= rule.end_port and _PROTOCOL_NUMBERS[rule.protocol] == flow.protocol:
             address = ip_address(flow.target)
-            if address.version == rule.version and str(address) in ((rule.address,) if rule.address else own):
+            if address.version == rule.version and str(address) in ((rule.address,) if rule.address else own_addresses):
                 return rule.to, rule.translated(port)
     return None

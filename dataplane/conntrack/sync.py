@@ -9,19 +9,19 @@ from pathlib import Path
 
 import msgspec
 
-from dataplane.conntrack.channel import Watch
-from dataplane.conntrack.control import STATUS, Sharing, Status, read
+from dataplane.conntrack.channel import PollEntry
+from dataplane.conntrack.control import STATUS_FILE, SyncConfig, SyncStatus, read
 from dataplane.conntrack.fence import AddressFence
-from dataplane.conntrack.legacy import Legacy
+from dataplane.conntrack.legacy import LegacyTransport
 from dataplane.conntrack.mesh import Mesh
-from dataplane.conntrack.replication import ALL_EVERY_S, LIST_EVERY_S, Replicator
-from dataplane.conntrack.session import LAGGING_S, SILENT_S, Frame
+from dataplane.conntrack.replication import FULL_RESYNC_INTERVAL_S, SCAN_INTERVAL_S, Replicator
+from dataplane.conntrack.session import LAGGING_S, PEER_TIMEOUT_S, Frame
 from dataplane.conntrack.table import Table
 from dataplane.host import atomic_file
 from fsm.ports import Clock
 from fsm.types import SyncState
 
-STOOD_STILL_S = 2.0
+STALL_S = 2.0
 """After a stall of this length, queued updates are discarded: the pool may have moved meanwhile."""
 _TICK_S = 1.0
 _BATCH_S = 0.005
@@ -37,16 +37,16 @@ _RACES = frozenset({"EEXIST", "EBUSY", "ETIME"})
 class Sync:
     """Replicates the conntrack table of this network namespace. `folder` holds the configuration and the status."""
 
-    def __init__(self, folder: Path, wanted: Sharing, clock: Clock) -> None:
-        self._folder, self._wanted, self._clock = folder, wanted, clock
-        self.status = Status()
-        self._interface = socket.if_nametoindex(wanted.interface)
-        self._table = Table(wanted.mask)
-        self._replicator = Replicator(self._table, wanted, self.status, clock)
-        self._mesh = Mesh(wanted, self._replicator, self.status, clock)
-        self._legacy = Legacy(self._replicator, self.status, clock)
-        self._mesh.configure(wanted.peers)
-        self._legacy.configure(wanted)
+    def __init__(self, folder: Path, config: SyncConfig, clock: Clock) -> None:
+        self._folder, self._config, self._clock = folder, config, clock
+        self.status = SyncStatus()
+        self._interface = socket.if_nametoindex(config.interface)
+        self._table = Table(config.mask)
+        self._replicator = Replicator(self._table, config, self.status, clock)
+        self._mesh = Mesh(config, self._replicator, self.status, clock)
+        self._legacy = LegacyTransport(self._replicator, self.status, clock)
+        self._mesh.configure(config.peers)
+        self._legacy.configure(config)
         self._fence = AddressFence(folder, clock)
         self._started_s = clock.now()
         self._next_tick_s = self._next_events_s = self._next_full_s = self._scanned_s = self._failing_until_s = 0.0
@@ -66,7 +66,7 @@ class Sync:
         while True:
             ready = self._poll()
             before, now = now, self._clock.now()
-            if now - before > _TICK_S + STOOD_STILL_S:
+            if now - before > _TICK_S + STALL_S:
                 self._recover_from_stall()
                 continue
             for source, _, handle in ready:
@@ -84,26 +84,26 @@ class Sync:
         """Start a requested resync and report a finished one at once: a starting gateway is not ready until then."""
         sessions = self._mesh.sessions
         may_scan = not self._replicator.scanning and now >= self._scanned_s + _TICK_S
-        if may_scan and any(each.requested is not None for each in sessions):
+        if may_scan and any(session.resync_request is not None for session in sessions):
             self._scan_if_due(now)
-        if not self.status.whole and sum(each.state(now) is SyncState.OK for each in sessions) != self._in_sync:
+        if not self.status.whole and sum(session.state(now) is SyncState.OK for session in sessions) != self._in_sync:
             self._write_status(now)
 
-    def _poll(self) -> list[Watch]:
+    def _poll(self) -> list[PollEntry]:
         now, poll = self._clock.now(), select.poll()
         watches = {watch[0].fileno(): watch for watch in self._watches(now)}
         for descriptor, (_, events, _) in watches.items():
             poll.register(descriptor, events)
-        until_s = self._next_events_s if now < self._next_events_s else self._next_tick_s
-        return [watches[descriptor] for descriptor, _ in poll.poll(max(0, math.ceil((until_s - now) * 1000)))]
+        deadline_s = self._next_events_s if now < self._next_events_s else self._next_tick_s
+        return [watches[descriptor] for descriptor, _ in poll.poll(max(0, math.ceil((deadline_s - now) * 1000)))]
 
-    def _watches(self, now: float) -> Iterator[Watch]:
+    def _watches(self, now: float) -> Iterator[PollEntry]:
         if now >= self._next_events_s:
-            yield self._table.news, select.POLLIN, self._send_events
+            yield self._table.event_socket, select.POLLIN, self._send_events
         if self._replicator.scanning:
-            healthy = (each for each in self._mesh.sessions if each.lag_s(now) <= LAGGING_S)
-            if all(each.channel.backlog < _SCAN_BACKLOG_BYTES for each in healthy):
-                yield self._table.listing, select.POLLIN, self._send_scanned
+            healthy = (session for session in self._mesh.sessions if session.lag_s(now) <= LAGGING_S)
+            if all(session.channel.backlog < _SCAN_BACKLOG_BYTES for session in healthy):
+                yield self._table.dump_socket, select.POLLIN, self._send_scanned
         yield from self._mesh.watches()
         yield from self._legacy.watches()
 
@@ -118,21 +118,21 @@ class Sync:
         if self._replicator.scanning:
             self._replicator.continue_scan()  # the part that the kernel prepared before the stall
         self._full_scan, self._next_full_s = False, 0.0
-        self._legacy.configure(self._wanted)
+        self._legacy.configure(self._config)
 
     def _reload(self, now: float) -> bool:
         """Reread and apply the conntrack sync configuration. Returns False if it is gone or needs a process restart."""
-        wanted, before = read(self._folder), self._wanted
-        if wanted is None or wanted.needs_restart(before) or socket.if_nametoindex(wanted.interface) != self._interface:
+        config, before = read(self._folder), self._config
+        if config is None or config.needs_restart(before) or socket.if_nametoindex(config.interface) != self._interface:
             return False
-        if wanted != before:
-            self._wanted = wanted
-            self._replicator.configure(wanted)
-            self._mesh.configure(wanted.peers)
-            self._legacy.configure(wanted)
-            if replace(wanted, peers=before.peers, active=before.active) != before:
+        if config != before:
+            self._config = config
+            self._replicator.configure(config)
+            self._mesh.configure(config.peers)
+            self._legacy.configure(config)
+            if replace(config, peers=before.peers, active=before.active) != before:
                 self._next_full_s = self._refetch_s = now
-            elif set(before.active) - set(wanted.active):  # until now we ignored the new owner's scans
+            elif set(before.active) - set(config.active):  # until now we ignored the new owner's scans
                 self._refetch_s = now
         return True
 
@@ -144,7 +144,7 @@ class Sync:
             self._legacy.request_resync(now)
             for session in self._mesh.sessions:
                 session.request_resync(now)
-        self._fence.ensure(self._wanted)
+        self._fence.ensure(self._config)
         self._mesh.tick(now)
         self._legacy.tick(now)
         if not self._replicator.scanning:
@@ -153,14 +153,16 @@ class Sync:
 
     def _scan_if_due(self, now: float) -> None:
         self._table.read_timeouts()
-        requested = self._legacy.requested or any(each.requested is not None for each in self._mesh.sessions)
+        requested = self._legacy.resync_requested or any(
+            each.resync_request is not None for each in self._mesh.sessions
+        )
         self._full_scan = requested or self._scans_behind > 0 or now >= self._next_full_s
         if self._full_scan:
-            self._next_full_s = now + ALL_EVERY_S
+            self._next_full_s = now + FULL_RESYNC_INTERVAL_S
             self._legacy.begin_resync()
             for session in self._mesh.sessions:
                 session.begin_resync()
-        elif now < self._scanned_s + min(LIST_EVERY_S, self._table.shortest_timeout_s * 2 / 3) - _TICK_S:
+        elif now < self._scanned_s + min(SCAN_INTERVAL_S, self._table.shortest_timeout_s * 2 / 3) - _TICK_S:
             return
         self._scanned_s = now
         self._replicator.begin_scan(full=self._full_scan)
@@ -195,7 +197,9 @@ class Sync:
     def _write_status(self, now: float) -> None:
         status, refused = self.status, dict(self._table.refused)
         if any(count != status.refused.get(code) for code, count in refused.items() if code not in _RACES):
-            self._failing_until_s = now + ALL_EVERY_S + LIST_EVERY_S  # until a full resync has passed without one
+            self._failing_until_s = (
+                now + FULL_RESYNC_INTERVAL_S + SCAN_INTERVAL_S
+            )  # until a full resync has passed without one
         best = SyncState.LAGGING if self._scans_behind else SyncState.OK
         if now < self._failing_until_s:
             best = SyncState.FAILING
@@ -205,7 +209,7 @@ class Sync:
             n: replace(each, state=best) if each.state == SyncState.OK else each for n, each in peers.items()
         }
         status.others = tuple(sorted(each.address for each in peers.values() if each.state != SyncState.SILENT))
-        peers_known = bool(self._wanted.key_file) or now - self._started_s > SILENT_S
+        peers_known = bool(self._config.key_file) or now - self._started_s > PEER_TIMEOUT_S
         status.whole = peers_known and all(each.state == SyncState.OK for each in status.peers.values())
         status.refused, status.updated_s, status.fenced = refused, now, self._fence.removed
-        atomic_file.write(self._folder / STATUS, msgspec.json.encode(status), mode=0o644, durable=False)
+        atomic_file.write(self._folder / STATUS_FILE, msgspec.json.encode(status), mode=0o644, durable=False)

@@ -23,7 +23,7 @@ _PORT_ID_OFFSET = 12
 _EVENTS_PER_READ, _REQUESTS_PER_SEND = 4000, 200
 TOLERANCE_S = 2
 """Timeouts that differ by no more than this count as equal: the kernel reports whole seconds."""
-STICKY = wire.SEEN_REPLY | wire.ASSURED
+STICKY_BITS = wire.SEEN_REPLY | wire.ASSURED
 """The kernel never clears these bits, so an update without them is a new flow with the same tuple."""
 _TIMEOUTS = Path("/proc/sys/net/netfilter")
 _STATES = ("syn_sent", "syn_recv", "established", "fin_wait", "close_wait", "last_ack", "time_wait", "close")
@@ -49,13 +49,13 @@ class Table:
         self._mask = mask
         self._requests = NetlinkSocket(NETLINK_NETFILTER, buffer_bytes=_BUFFER_BYTES)
         # Reading the events of our own writes would cost a standby as much as the writes.
-        own = socket.htonl(self._requests.open().getsockname()[0])
-        others = (LOAD_4, 0, 0, _PORT_ID_OFFSET), (IS, 0, 1, own), (RETURN, 0, 0, NOTHING), (RETURN, 0, 0, ALL)
-        self.news = open_socket(
+        port_id = socket.htonl(self._requests.open().getsockname()[0])
+        others = (LOAD_4, 0, 0, _PORT_ID_OFFSET), (IS, 0, 1, port_id), (RETURN, 0, 0, NOTHING), (RETURN, 0, 0, ALL)
+        self.event_socket = open_socket(
             NETLINK_NETFILTER, buffer_bytes=_BUFFER_BYTES, groups=_EVENT_GROUPS, packet_filter=others
         )
-        self.listing = open_socket(NETLINK_NETFILTER, buffer_bytes=_BUFFER_BYTES)
-        """`news` is readable when `events` has something, and `listing` when `listed` has."""
+        self.dump_socket = open_socket(NETLINK_NETFILTER, buffer_bytes=_BUFFER_BYTES)
+        """`event_socket` is readable when `events` has something, and `dump_socket` when `read_dump` has."""
         self.refused: Counter[str] = Counter()
         """Writes that the kernel rejected, by errno name."""
         self.read_timeouts()
@@ -74,7 +74,7 @@ class Table:
     def events(self) -> Events:
         """Return a bounded batch of queued conntrack events, omitting those caused by this process's own writes."""
         latest: dict[bytes, bytes] = {}
-        overrun, receive, key_of = False, self.news.recv, wire.event_key
+        overrun, receive, key_of = False, self.event_socket.recv, wire.event_key
         try:
             for _ in range(_EVENTS_PER_READ):
                 data = receive(_MESSAGE_BYTES)
@@ -82,19 +82,19 @@ class Table:
         except OSError as error:
             if not (overrun := error.errno == errno.ENOBUFS) and error.errno != errno.EAGAIN:
                 raise
-        found, stateless = Events([], [], overrun), []
+        batch, stateless = Events([], [], overrun), []
         for data in latest.values():
-            if (one := wire.event(data)) is None:
+            if (flow := wire.event(data)) is None:
                 continue
             if HEADER.unpack_from(data)[1] == wire.DELETE:
-                found.destroyed.append(one)
-            elif one.protocol == wire.TCP and not one.state:
-                stateless.append(one)
+                batch.destroyed.append(flow)
+            elif flow.protocol == wire.TCP and not flow.state:
+                stateless.append(flow)
             else:
-                found.changed.append(one)
+                batch.changed.append(flow)
         if stateless:
-            found.changed.extend(filter(None, self.get(stateless)))
-        return found
+            batch.changed.extend(filter(None, self.get(stateless)))
+        return batch
 
     def changes(self) -> tuple[list[Connection], bool]:
         """Read a batch of conntrack events, and return (new or changed entries, whether the kernel dropped events)."""
@@ -105,36 +105,36 @@ class Table:
         """Discard queued conntrack events, up to a limit because a busy gateway keeps producing them."""
         for _ in range(_BUFFER_BYTES // 256):
             try:
-                self.news.recv(1)
+                self.event_socket.recv(1)
             except OSError as error:
                 if error.errno != errno.ENOBUFS:
                     return
 
-    def begin_list(self) -> None:
-        """Ask the kernel to dump the whole conntrack table; `listed` then returns the entries in batches."""
-        self.listing.send(wire.dumping())
+    def begin_dump(self) -> None:
+        """Ask the kernel to dump the whole conntrack table; `read_dump` then returns the entries in batches."""
+        self.dump_socket.send(wire.dumping())
 
-    def listed(self) -> tuple[Sequence[Connection], bool]:
-        """Return the next entries of the conntrack dump started by `begin_list`, and whether the dump is complete.
+    def read_dump(self) -> tuple[Sequence[Connection], bool]:
+        """Return the next entries of the conntrack dump started by `begin_dump`, and whether the dump is complete.
 
         The kernel prepares the following part during this read.
         """
-        found, complete = [], False
-        for kind, _, one in wire.parse(self.listing.recv(_DUMP_BYTES)):
-            if isinstance(one, Connection):
-                found.append(one)
+        flows, complete = [], False
+        for kind, _, flow in wire.parse(self.dump_socket.recv(_DUMP_BYTES)):
+            if isinstance(flow, Connection):
+                flows.append(flow)
             complete = complete or kind in (wire.DONE, wire.ERROR)
-        return found, complete
+        return flows, complete
 
     def age_s(self, one: Connection) -> int:
         """Estimate the seconds since a conntrack entry's last packet from its remaining timeout.
 
-        Returns `wire.COPY` if the timeout exceeds this host's sysctl, so that no local packet can have set it.
+        Returns `wire.AGE_REPLICA` if the timeout exceeds this host's sysctl, so that no local packet can have set it.
         """
         full_s = self._timeouts_s[one.protocol, one.status & wire.ASSURED if one.protocol != wire.TCP else one.state]
         if one.state == wire.ESTABLISHED and one.timeout_s <= self._unacknowledged_s:
             full_s = self._unacknowledged_s
-        return full_s - one.timeout_s if one.timeout_s <= full_s else wire.COPY
+        return full_s - one.timeout_s if one.timeout_s <= full_s else wire.AGE_REPLICA
 
     def replica_timeout_s(self, age_s: int, one: Connection) -> int:
         """Return the timeout with which to install a peer's conntrack entry, normally its remaining timeout.
@@ -145,7 +145,7 @@ class Table:
         """
         if one.state != wire.ESTABLISHED:
             return one.timeout_s
-        if age_s == wire.NEWS or (
+        if age_s == wire.AGE_LIVE or (
             age_s <= TOLERANCE_S and one.timeout_s <= self._unacknowledged_s < self._established_s
         ):
             return self._established_s
@@ -153,47 +153,62 @@ class Table:
 
     def get(self, entries: Sequence[Connection]) -> list[Connection | None]:
         """Look up each flow by its original tuple, and return the kernel's entries in order, None where absent."""
-        replies = self._send([wire.reading(one) for one in entries])
+        replies = self._send([wire.get_request(flow) for flow in entries])
         return [reply if isinstance(reply, Connection) else None for reply in replies]
 
     def missing(self, entries: Sequence[Connection]) -> list[Connection]:
         """Return the given entries whose original tuple is not in the kernel's conntrack table."""
         if not entries:
             return []
-        replies = self._send([wire.reading(one) for one in entries])
-        return [one for one, reply in zip(entries, replies, strict=True) if reply == errno.ENOENT]
+        replies = self._send([wire.get_request(flow) for flow in entries])
+        return [flow for flow, reply in zip(entries, replies, strict=True) if reply == errno.ENOENT]
 
     def delete(self, entries: Iterable[Connection]) -> None:
         """Delete these conntrack entries by their original tuple, ignoring any that are already gone."""
-        self._write([wire.deleting(one)[0] for one in entries], errno.ENOENT)
+        self._write([wire.delete_requests(flow)[0] for flow in entries], errno.ENOENT)
 
     def update(self, entries: Sequence[Connection]) -> list[bool]:
         """Set the state and timeout of entries that are known to exist with the same NAT, and return which succeeded.
 
         This takes one request per entry, where `put` needs three.
         """
-        return [code == 0 for code in self._send([wire.changing(one, self._mask) for one in entries])]
+        return [code == 0 for code in self._send([wire.update_request(flow, self._mask) for flow in entries])]
 
-    def put(self, told: Sequence[tuple[int, Connection]], copied: Callable[[Connection], bool]) -> list[Connection]:
+    def put(
+        self, received: Sequence[tuple[int, Connection]], is_unused_replica: Callable[[Connection], bool]
+    ) -> list[Connection]:
         """Write a peer's (age in seconds, entry) pairs to the conntrack table, and return the entries written.
 
-        An existing entry is replaced only by one with a later packet. `copied` tests whether a local entry is a
-        replica that no packet has used.
+        An existing entry is replaced only by one with a later packet. `is_unused_replica` tests whether a local entry
+        is a replica that no packet has used.
         """
-        codes = self._write([wire.creating(one) for _, one in told], errno.EEXIST)
-        done = [one for (_, one), code in zip(told, codes, strict=True) if code == 0]
-        if len(done) == len(told):
+        codes = self._write([wire.create_request(one) for _, one in received], errno.EEXIST)
+        done = [one for (_, one), code in zip(received, codes, strict=True) if code == 0]
+        if len(done) == len(received):
             return done
-        clashes = [
-            pair for pair, code in zip(told, codes, strict=True) if code == errno.EEXIST and pair[0] != wire.COPY
+        conflicts = [
+            pair
+            for pair, code in zip(received, codes, strict=True)
+            if code == errno.EEXIST and pair[0] != wire.AGE_REPLICA
         ]
         updates: list[bytes] = []
-        for (age_s, one), ours in zip(clashes, self.get([one for _, one in clashes]), strict=True):
-            if age_s != wire.NEWS and ours is not None and not copied(ours) and age_s + 1 >= self.age_s(ours):
+        for (age_s, one), ours in zip(conflicts, self.get([one for _, one in conflicts]), strict=True):
+            if (
+                age_s != wire.AGE_LIVE
+                and ours is not None
+                and not is_unused_replica(ours)
+                and age_s + 1 >= self.age_s(ours)
+            ):
                 continue
             done.append(one)
-            same = ours is not None and ours.translated == one.translated and not ours.status & STICKY & ~one.status
-            updates += [wire.changing(one, self._mask)] if same else [*wire.deleting(one), wire.creating(one)]
+            same = (
+                ours is not None and ours.translated == one.translated and not ours.status & STICKY_BITS & ~one.status
+            )
+            updates += (
+                [wire.update_request(one, self._mask)]
+                if same
+                else [*wire.delete_requests(one), wire.create_request(one)]
+            )
         self._write(updates, errno.ENOENT)
         return done
 
@@ -210,12 +225,12 @@ class Table:
         replies: list[bytes | int | None] = []
         try:
             for first in range(0, len(requests), _REQUESTS_PER_SEND):
-                replies += self._requests.batch(requests[first : first + _REQUESTS_PER_SEND], wire.numbered)
+                replies += self._requests.batch(requests[first : first + _REQUESTS_PER_SEND], wire.with_sequence)
         except OSError as error:
             raise KernelRefused(error.errno or 0, "access the conntrack table") from error
         return [wire.decode(reply) if isinstance(reply, bytes) else reply or 0 for reply in replies]
 
     def close(self) -> None:
         """Close all sockets."""
-        for each in (self.news, self.listing, self._requests):
-            each.close()
+        for sock in (self.event_socket, self.dump_socket, self._requests):
+            sock.close()

@@ -42,9 +42,9 @@ _NUMBER_FIELDS = {_STATUS: "status", _TIMEOUT: "timeout_s", _MARK: "mark"}
 _MAX_LAYOUTS = 64
 _VERSIONS = {4: 4, 16: 6}
 """The IP version by the length of an address."""
-_HOLE = b"\xfe\xfe"
+_PLACEHOLDER = b"\xfe\xfe"
 """The placeholder for two bytes of a request's template. No header or constant contains the pair."""
-_made = tuple.__new__
+_new_tuple = tuple.__new__
 """Builds a Connection from a tuple of its fields, at a third of the cost of its constructor."""
 _BE_LIBERAL, _SACK, _CLOSES = 0x8, 0x2, 0x4
 
@@ -54,7 +54,7 @@ RECORD = struct.Struct("!BBBBIII16s2s16s2s16s2s16s2s")
 `edge` is the number of the edge that replies go to, counted from 1; 0 if there is none.
 """
 _RECORD_IPV4 = struct.Struct("!BBBBIII" + "4s12x2s" * 4)
-NEWS, COPY = 0xFFFFFFFE, 0xFFFFFFFF
+AGE_LIVE, AGE_REPLICA = 0xFFFFFFFE, 0xFFFFFFFF
 """Special ages: a packet has just changed the entry; the sender has only a replica that no packet has used."""
 
 
@@ -107,8 +107,8 @@ def parse(data: bytes) -> Iterator[tuple[int, int, Connection | int | None]]:
 
 def decode(body: bytes) -> Connection | None:
     """Parse the body of a ctnetlink reply into an entry, or return None if the flow is unsupported."""
-    one = _connection(body, _FAMILY.size, len(body))
-    return one if one is not None and (one.protocol == TCP) == (one.state > 0) else None
+    flow = _connection(body, _FAMILY.size, len(body))
+    return flow if flow is not None and (flow.protocol == TCP) == (flow.state > 0) else None
 
 
 def event_key(data: bytes) -> bytes:
@@ -138,7 +138,7 @@ def _connection(data: bytes, offset: int, end: int) -> Connection | None:
     if layout.ordered is None:
         return None
     fields = layout.ordered((*layout.values.unpack_from(data, offset), 0))
-    return _made(Connection, fields) if fields[0] in (TCP, UDP) else None
+    return _new_tuple(Connection, fields) if fields[0] in (TCP, UDP) else None
 
 
 class _Layout(NamedTuple):
@@ -199,7 +199,7 @@ def _translation(kind: int, address: bytes, port: bytes) -> bytes:
     return attribute(_NESTED | kind, attribute(lowest, address) + attribute(highest, address) + ports)
 
 
-def numbered(request: bytes, sequence: int) -> bytes:
+def with_sequence(request: bytes, sequence: int) -> bytes:
     """Return a netlink request with `sequence` set and ACK cleared, so the kernel sends only data or an error."""
     length, kind, flags, _, port = HEADER.unpack_from(request)
     return HEADER.pack(length, kind, flags & ~ACK, sequence, port) + request[HEADER.size :]
@@ -216,11 +216,11 @@ def _template(request: bytes) -> bytes:
 
     Filling it in costs a fifth of encoding the request.
     """
-    return re.sub(b"(?:%b)+" % re.escape(_HOLE), b"%b", request.replace(b"%", b"%%"))
+    return re.sub(b"(?:%b)+" % re.escape(_PLACEHOLDER), b"%b", request.replace(b"%", b"%%"))
 
 
 def _placeholders(protocol: int, address_bytes: int) -> tuple[int, bytes, bytes, bytes, bytes]:
-    address, port = _HOLE * (address_bytes // 2), _HOLE
+    address, port = _PLACEHOLDER * (address_bytes // 2), _PLACEHOLDER
     return protocol, address, port, address, port
 
 
@@ -229,32 +229,32 @@ def dumping(filters: bytes = b"") -> bytes:
     return message(GET, DUMP, 0, filters)
 
 
-def reading(one: Connection) -> bytes:
+def get_request(flow: Connection) -> bytes:
     """Encode a ctnetlink request that looks up a conntrack entry by its original tuple."""
-    return _by_tuple(GET, _ORIGINAL, one[0], len(one[1])) % (one[1], one[3], one[2], one[4])
+    return _tuple_template(GET, _ORIGINAL, flow[0], len(flow[1])) % (flow[1], flow[3], flow[2], flow[4])
 
 
-def deleting(one: Connection) -> tuple[bytes, bytes]:
+def delete_requests(flow: Connection) -> tuple[bytes, bytes]:
     """Encode two ctnetlink delete requests for an entry: the first by original tuple, the second by reply tuple."""
     return (
-        _by_tuple(DELETE, _ORIGINAL, one[0], len(one[1])) % (one[1], one[3], one[2], one[4]),
-        _by_tuple(DELETE, _REPLY, one[0], len(one[1])) % (one[5], one[7], one[6], one[8]),
+        _tuple_template(DELETE, _ORIGINAL, flow[0], len(flow[1])) % (flow[1], flow[3], flow[2], flow[4]),
+        _tuple_template(DELETE, _REPLY, flow[0], len(flow[1])) % (flow[5], flow[7], flow[6], flow[8]),
     )
 
 
 @cache
-def _by_tuple(kind: int, direction: int, protocol: int, address_bytes: int) -> bytes:
+def _tuple_template(kind: int, direction: int, protocol: int, address_bytes: int) -> bytes:
     body = _tuple(direction, *_placeholders(protocol, address_bytes))
     return _template(message(kind, ACK, _VERSIONS[address_bytes], body))
 
 
-def creating(one: Connection) -> bytes:
+def create_request(flow: Connection) -> bytes:
     """Encode a ctnetlink request that creates the entry. The kernel returns EEXIST if either tuple is in use.
 
     It sets the mark, or a reply that arrives before any request would leave by the gateway's default route.
     """
-    protocol, source, source_port, target, target_port, backend, backend_port, public, public_port = one[:9]
-    state, status, timeout_s, mark = one[9:]
+    protocol, source, source_port, target, target_port, backend, backend_port, public, public_port = flow[:9]
+    state, status, timeout_s, mark = flow[9:]
     values = [source, target, source_port, target_port, target, source, target_port, source_port, timeout_s.to_bytes(4)]
     if source_nat := public != source or public_port != source_port:
         values += public, public, public_port, public_port
@@ -262,38 +262,38 @@ def creating(one: Connection) -> bytes:
         values += backend, backend, backend_port, backend_port
     if mark:
         values.append(mark.to_bytes(4))
-    return _creating(protocol, len(source), state, status, source_nat, target_nat, mark != 0) % tuple(values)
+    return _create_template(protocol, len(source), state, status, source_nat, target_nat, mark != 0) % tuple(values)
 
 
 @lru_cache(maxsize=1024)
-def _creating(
+def _create_template(
     protocol: int, size: int, state: int, status: int, source_nat: bool, target_nat: bool, mark: bool
 ) -> bytes:
     ends = _placeholders(protocol, size)
     body = _tuple(_ORIGINAL, *ends) + _tuple(_REPLY, *ends) + _state_attributes(state, status)
     body += _translation(_NAT_SOURCE, *ends[1:3]) if source_nat else b""
     body += _translation(_NAT_TARGET, *ends[1:3]) if target_nat else b""
-    body += attribute(_MARK, _HOLE * 2) if mark else b""
+    body += attribute(_MARK, _PLACEHOLDER * 2) if mark else b""
     return _template(message(NEW, ACK | CREATE | EXCLUSIVE, _VERSIONS[size], body))
 
 
-def changing(one: Connection, mask: int) -> bytes:
+def update_request(flow: Connection, mask: int) -> bytes:
     """Encode a ctnetlink request that updates an entry's state, its timeout, and its mark bits under `mask`."""
-    values = (one[1], one[3], one[2], one[4], one.timeout_s.to_bytes(4))
-    marks = (one.mark.to_bytes(4), mask.to_bytes(4)) if one.mark else ()
-    return _changing(one[0], len(one[1]), one.state, one.status, one.mark != 0) % (values + marks)
+    values = (flow[1], flow[3], flow[2], flow[4], flow.timeout_s.to_bytes(4))
+    marks = (flow.mark.to_bytes(4), mask.to_bytes(4)) if flow.mark else ()
+    return _update_template(flow[0], len(flow[1]), flow.state, flow.status, flow.mark != 0) % (values + marks)
 
 
 @lru_cache(maxsize=1024)
-def _changing(protocol: int, size: int, state: int, status: int, mark: bool) -> bytes:
+def _update_template(protocol: int, size: int, state: int, status: int, mark: bool) -> bytes:
     body = _tuple(_ORIGINAL, *_placeholders(protocol, size)) + _state_attributes(state, status)
-    body += attribute(_MARK, _HOLE * 2) + attribute(_MARK_MASK, _HOLE * 2) if mark else b""
+    body += attribute(_MARK, _PLACEHOLDER * 2) + attribute(_MARK_MASK, _PLACEHOLDER * 2) if mark else b""
     return _template(message(NEW, ACK, _VERSIONS[size], body))
 
 
 def _state_attributes(tcp_state: int, status: int) -> bytes:
     body = attribute(_STATUS, struct.pack("!I", status | CONFIRMED))
-    body += attribute(_TIMEOUT, _HOLE * 2)
+    body += attribute(_TIMEOUT, _PLACEHOLDER * 2)
     if not tcp_state:
         return body
     # TCP windows are not replicated, so the kernel must not check them.
@@ -305,15 +305,15 @@ def _state_attributes(tcp_state: int, status: int) -> bytes:
 def pack(age_s: int, one: Connection, mask: int) -> bytes:
     """Encode a conntrack entry as a record for a peer gateway.
 
-    `age_s` is the seconds since its last packet, or NEWS (a packet has just changed it), or COPY (an unused replica).
-    `mask` selects the mark bits that identify the edge that the flow came through.
+    `age_s` is the seconds since its last packet, or AGE_LIVE (a packet has just changed it), or AGE_REPLICA (an unused
+    replica). `mask` selects the mark bits that identify the edge that the flow came through.
     """
     protocol, a, b, c, d, e, f, g, h, state, status, timeout_s, mark = one
-    edge, status = (mark & mask) // _lowest(mask) & 0xFF, status & (SEEN_REPLY | ASSURED)
+    edge, status = (mark & mask) // _lowest_bit(mask) & 0xFF, status & (SEEN_REPLY | ASSURED)
     return RECORD.pack(_VERSIONS[len(a)], protocol, state, edge, status, timeout_s, age_s, a, b, c, d, e, f, g, h)
 
 
-def _lowest(mask: int) -> int:
+def _lowest_bit(mask: int) -> int:
     """Return the lowest set bit of `mask` (1 if none), the factor between an edge's number and its conntrack mark.
 
     Peers exchange edge numbers rather than marks, because their masks may differ.
@@ -325,7 +325,7 @@ def unpack(data: bytes, mask: int) -> Iterable[tuple[int, Connection]]:
     """Decode a peer's records into (age, entry) pairs. Raises ValueError if any is malformed."""
     if len(data) % RECORD.size:
         raise ValueError(f"{len(data)} bytes is not a multiple of the record size, {RECORD.size}")
-    found, lowest = [], _lowest(mask)
+    found, lowest = [], _lowest_bit(mask)
     for offset in range(0, len(data), RECORD.size):
         record = (_RECORD_IPV4 if data[offset] == 4 else RECORD).unpack_from(data, offset)
         version, protocol, state, edge, status, timeout_s, age_s, a, b, c, d, e, f, g, h = record
@@ -335,5 +335,7 @@ def unpack(data: bytes, mask: int) -> Iterable[tuple[int, Connection]]:
             raise ValueError(f"status {status:#x}, state {state} of protocol {protocol}")
         mark = edge * lowest
         mark = mark if mark & mask == mark else 0  # our mask is too narrow for that edge
-        found.append((age_s, _made(Connection, (protocol, a, b, c, d, e, f, g, h, state, status, timeout_s, mark))))
+        found.append(
+            (age_s, _new_tuple(Connection, (protocol, a, b, c, d, e, f, g, h, state, status, timeout_s, mark)))
+        )
     return found

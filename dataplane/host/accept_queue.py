@@ -36,26 +36,26 @@ class AcceptQueue:
         self._address, self._port = ip_address(address), port
         self._queued = self._samples = 0
 
-    async def stalled(self) -> bool:
+    async def is_stalled(self) -> bool:
         """Take a sample, and return whether clients have been waiting while the program serves none.
 
         A server that is merely busy holds connections, or its queue shrinks. False if the kernel does not tell.
         """
-        before, self._queued = self._queued, sum(each.queued for each in self._sockets(_LISTENING))
-        idle = self._queued >= max(before, 1) and not await asyncio.to_thread(self._serving)
+        before, self._queued = self._queued, sum(sock.queued for sock in self._sockets(_LISTENING))
+        idle = self._queued >= max(before, 1) and not await asyncio.to_thread(self._is_serving)
         self._samples = self._samples + 1 if idle else 0
         return self._samples >= STALLED_AFTER
 
-    def _serving(self) -> bool:
-        return any(each.accepted for each in self._sockets(_CONNECTED))
+    def _is_serving(self) -> bool:
+        return any(sock.accepted for sock in self._sockets(_CONNECTED))
 
     def _sockets(self, states: int) -> Iterator[_Socket]:
         own = self._address.packed
         with suppress(KernelRefused), closing(NetlinkSocket(NETLINK_SOCK_DIAG)) as sock:
             for family in (socket.AF_INET, socket.AF_INET6) if self._address.version == 4 else (socket.AF_INET6,):
                 request = _REQUEST.pack(family, socket.IPPROTO_TCP, states, self._port.to_bytes(2))
-                wanted = own.ljust(16, b"\0") if family == socket.AF_INET else (bytes(10) + b"\xff\xff" + own)[-16:]
+                expected = own.ljust(16, b"\0") if family == socket.AF_INET else (bytes(10) + b"\xff\xff" + own)[-16:]
                 for reply in sock.ask(_BY_FAMILY, request, {}, DUMP):
                     port, address, queued, inode = _REPLY.unpack_from(reply)
-                    if int.from_bytes(port) == self._port and address in (wanted, bytes(16)):
+                    if int.from_bytes(port) == self._port and address in (expected, bytes(16)):
                         yield _Socket(queued, inode != 0)

@@ -16,7 +16,7 @@ NO_LINK = os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 
 def read(path: Path) -> bytes:
     """Read a file. Raises OSError, also if it is a symlink."""
-    with _naming(path), os.fdopen(os.open(path, os.O_RDONLY | NO_LINK), "rb") as file:
+    with _with_filename(path), os.fdopen(os.open(path, os.O_RDONLY | NO_LINK), "rb") as file:
         return file.read()
 
 
@@ -28,12 +28,12 @@ def write(
     `owner` is a (uid, gid) pair and needs root. `durable` syncs the file so that it survives a power cut, which takes
     about 0.5 ms on a local disk.
     """
-    with _naming(path):
+    with _with_filename(path):
         _write(path, content, mode, owner, durable)
 
 
 @contextmanager
-def _naming(path: Path) -> Iterator[None]:
+def _with_filename(path: Path) -> Iterator[None]:
     """Set `path` as the filename of any OSError, which otherwise names a descriptor, a temporary file or nothing."""
     try:
         yield

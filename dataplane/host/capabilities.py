@@ -73,20 +73,20 @@ def write(sets: Sets) -> None:
     _check(_libc.capset(ctypes.byref(_Header(_VERSION_3, 0)), data), "to set capabilities")
 
 
-def drop_all_but(kept: Iterable[Capability], at_hand: Iterable[Capability]) -> None:
-    """Permanently drop every capability that is not in `kept`, for this process and its children.
+def drop_all_but(retained: Iterable[Capability], active: Iterable[Capability]) -> None:
+    """Permanently drop every capability that is not in `retained`, for this process and its children.
 
-    Only those in `at_hand` stay effective; `raised` enables the others temporarily. No capability is gained. Without
+    Only those in `active` stay effective; `raised` enables the others temporarily. No capability is gained. Without
     SETPCAP the bounding set is unchanged, which is harmless once no_new_privs is set.
     """
-    keep, effective = _mask(kept), _mask(at_hand)
-    now = read()
+    keep, effective = _mask(retained), _mask(active)
+    current = read()
     _check(_libc.prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0), "to clear ambient capabilities")
-    if now.effective & 1 << Capability.SETPCAP:
+    if current.effective & 1 << Capability.SETPCAP:
         for number in range(int(_LAST.read_text()) + 1):
             if not keep >> number & 1 and _libc.prctl(_PR_CAPBSET_READ, number, 0, 0, 0) == 1:
                 _check(_libc.prctl(_PR_CAPBSET_DROP, number, 0, 0, 0), f"to drop capability {number}")
-    permitted = now.permitted & keep
+    permitted = current.permitted & keep
     write(Sets(permitted & effective, permitted))
 
 

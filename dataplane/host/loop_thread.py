@@ -19,7 +19,7 @@ Python's default of 5 ms is as long as a whole failover decision, and pyroute2 c
 """
 
 
-async def aside(work: Coroutine[Any, Any, _T]) -> _T:
+async def in_side_thread(work: Coroutine[Any, Any, _T]) -> _T:
     """Run a coroutine on the side thread, propagating cancellation. Objects it creates belong to that loop."""
     return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, _loop()))
 

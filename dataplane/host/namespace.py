@@ -26,7 +26,7 @@ def namespace_path(namespace: str) -> Path:
     return Path(namespace) if "/" in namespace else NETNS_DIR / namespace
 
 
-def entered(namespace: str | None) -> AbstractContextManager[None]:
+def in_namespace(namespace: str | None) -> AbstractContextManager[None]:
     """Run the block in a network namespace, given by name or path. None keeps the current one.
 
     Raises KernelRefused if it does not exist or may not be entered.
@@ -38,7 +38,7 @@ def entered(namespace: str | None) -> AbstractContextManager[None]:
 def _entered(namespace: str) -> Iterator[None]:
     original = os.open(_CURRENT, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        with opened(namespace) as target:
+        with open_namespace(namespace) as target:
             _setns(target, namespace)
         try:
             yield
@@ -49,7 +49,7 @@ def _entered(namespace: str) -> Iterator[None]:
 
 
 @contextmanager
-def opened(namespace: str) -> Iterator[int]:
+def open_namespace(namespace: str) -> Iterator[int]:
     """Yield a file descriptor of an existing namespace. Raises KernelRefused if there is none."""
     try:
         descriptor = os.open(namespace_path(namespace), os.O_RDONLY | os.O_CLOEXEC)
@@ -62,18 +62,18 @@ def opened(namespace: str) -> Iterator[int]:
 
 
 @contextmanager
-def unnamed() -> Iterator[int]:
+def anonymous_namespace() -> Iterator[int]:
     """Yield a file descriptor of a new namespace, which ends with its last user. Raises KernelRefused."""
     with ExitStack() as stack:
-        with entered(_CURRENT), raised(Capability.SYS_ADMIN):
+        with in_namespace(_CURRENT), raised(Capability.SYS_ADMIN):
             if _libc.unshare(_CLONE_NEWNET) != 0:
                 raise KernelRefused(ctypes.get_errno(), "to create a network namespace")
-            descriptor = stack.enter_context(opened(_CURRENT))
+            descriptor = stack.enter_context(open_namespace(_CURRENT))
         yield descriptor
 
 
 @contextmanager
-def held_as(name: str) -> Iterator[None]:
+def process_namespace(name: str) -> Iterator[None]:
     """Create a namespace that this process and the children that inherit its descriptors know as `name`.
 
     Unlike `ip netns add` this needs no mount, which a container's AppArmor profile forbids. Raises KernelRefused.
@@ -81,7 +81,7 @@ def held_as(name: str) -> Iterator[None]:
     path = NETNS_DIR / name
     NETNS_DIR.mkdir(exist_ok=True)
     path.unlink(missing_ok=True)  # left by a process that was killed
-    with unnamed() as descriptor:
+    with anonymous_namespace() as descriptor:
         os.set_inheritable(descriptor, True)
         path.symlink_to(f"/proc/self/fd/{descriptor}")
         try:

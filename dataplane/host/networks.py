@@ -7,12 +7,12 @@ from typing import NamedTuple
 
 from dataplane.model import TABLE_MAIN, Address, Link, Route
 from dataplane.rtnetlink.reader import RtnetlinkReader
-from fsm.overlap import meet, span
+from fsm.overlap import intersects, span
 
 _TABLE_LOCAL = 255
 _CONFIGURED = 3, 4, 9, 16
 """The route protocols boot, static, ra and dhcp."""
-_SHORTEST = {4: 8, 6: 16}
+_MIN_PREFIX_LENGTH = {4: 8, 6: 16}
 """Shorter routes lead to the internet: the default route, and the halves into which VPN clients split it."""
 
 
@@ -47,7 +47,7 @@ def foreign_networks(
         HostNetwork(route.prefix, route.device or "", via=route.via or "")
         for route in routes
         if route.kind == "unicast" and not route.ours and (route.prefix, route.device) not in known
-        if (network := ip_network(route.prefix)).prefixlen >= _SHORTEST[network.version]
+        if (network := ip_network(route.prefix)).prefixlen >= _MIN_PREFIX_LENGTH[network.version]
     }
     return [each for each in (*sorted(attached), *sorted(routed)) if each.device not in ours and _routable(each.prefix)]
 
@@ -67,8 +67,8 @@ def host_networks(namespace: str | None = None, *, routes: bool = True, learned:
         links = reader.read_links()
         tables = {TABLE_MAIN, *(rule.table for rule in reader.read_rules())} - {0, _TABLE_LOCAL} if routes else ()
         protocols = (0,) if learned else _CONFIGURED
-        found = [route for table in tables for protocol in protocols for route in reader.read(table, protocol)]
-        return foreign_networks(links.values(), reader.read_addresses(links), found)
+        all_routes = [route for table in tables for protocol in protocols for route in reader.read(table, protocol)]
+        return foreign_networks(links.values(), reader.read_addresses(links), all_routes)
 
 
 def routers(namespace: str | None = None) -> set[str]:
@@ -79,5 +79,5 @@ def routers(namespace: str | None = None) -> set[str]:
 
 def overlapping(prefix: str, networks: Iterable[HostNetwork]) -> list[HostNetwork]:
     """Return those of `networks` that share an address with `prefix`, which may also be a single address."""
-    wanted = span(prefix)
-    return [each for each in networks if meet(wanted, span(each.prefix))]
+    target = span(prefix)
+    return [entry for entry in networks if intersects(target, span(entry.prefix))]

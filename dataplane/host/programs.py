@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import Literal
 
 from dataplane.errors import KernelRefused, KernelTimeout, ProgramMissing
-from dataplane.host.loop_thread import aside
+from dataplane.host.loop_thread import in_side_thread
 
 Program = Literal[
     "nft",
@@ -83,7 +83,9 @@ async def run(
     ProgramMissing if it is not installed.
     """
     what = " ".join([program, *arguments])
-    return await aside(_run(_command(program, arguments, namespace), what, stdin.encode(), deadline_s, warnings))
+    return await in_side_thread(
+        _run(_command(program, arguments, namespace), what, stdin.encode(), deadline_s, warnings)
+    )
 
 
 async def _run(command: list[str], what: str, stdin: bytes, deadline_s: float, warnings: bool) -> str:
@@ -129,13 +131,13 @@ async def start_detached(program: Program, *arguments: str, namespace: str | Non
     It inherits no descriptors: a daemon that kept our pipes open would hang their reader.
     """
     what = " ".join([program, *arguments])
-    await aside(_start_detached(_command(program, arguments, namespace), what, deadline_s))
+    await in_side_thread(_start_detached(_command(program, arguments, namespace), what, deadline_s))
 
 
 async def start_module_detached(module: str, *arguments: str, deadline_s: float) -> None:
     """Like `start_detached`, for one of our Python modules. The module signals readiness by closing stderr."""
     command = [sys.executable, "-I", "-m", module, *arguments]
-    await aside(_start_detached(command, " ".join([module, *arguments]), deadline_s, asyncio.subprocess.PIPE))
+    await in_side_thread(_start_detached(command, " ".join([module, *arguments]), deadline_s, asyncio.subprocess.PIPE))
 
 
 async def start_module(module: str, environment: Mapping[str, str]) -> asyncio.subprocess.Process:
@@ -156,7 +158,7 @@ def start_script(script: ModuleType, *arguments: str, stdout: int) -> subprocess
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=stdout, env=_ENVIRONMENT)
 
 
-def go_to_background() -> None:
+def daemonise() -> None:
     """Daemonise: fork, start a session and detach the standard streams. This lets `start_module_detached` return."""
     if os.fork():
         os._exit(0)

@@ -14,11 +14,13 @@ NETWORK_HEADER = 0xFFF00000
 
 _SO_ATTACH_FILTER = 26
 
-Step = tuple[int, int, int, int]
+Instruction = tuple[int, int, int, int]
 """A BPF instruction: (opcode, jump if true, jump if false, value or offset)."""
 
 
-def attach(sock: socket.socket, steps: Sequence[Step]) -> None:
+def attach(sock: socket.socket, instructions: Sequence[Instruction]) -> None:
     """Attach a filter, which applies to packets that arrive from now on. Raises OSError."""
-    program = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *step) for step in steps))
-    sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(steps), ctypes.addressof(program)))
+    program = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *step) for step in instructions))
+    sock.setsockopt(
+        socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(instructions), ctypes.addressof(program))
+    )

@@ -29,7 +29,7 @@ class Listener(NamedTuple):
 
 def listeners(protocols: Iterable[str]) -> list[Listener]:
     """Return this network namespace's `tcp` or `udp` listeners, except those on loopback. Blocks briefly."""
-    return [each for protocol in protocols for suffix in ("", "6") for each in _read(protocol, suffix)]
+    return [listener for protocol in protocols for suffix in ("", "6") for listener in _read(protocol, suffix)]
 
 
 def _read(protocol: str, suffix: str) -> Iterator[Listener]:

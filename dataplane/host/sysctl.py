@@ -9,7 +9,7 @@ from pathlib import Path
 
 from dataplane.errors import DataplaneError, KernelRefused
 from dataplane.host import atomic_file
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 
 _PROC_SYS = Path("/proc/sys")
 NET = _PROC_SYS / "net"
@@ -47,16 +47,16 @@ class Sysctls:
 
     def read(self, names: Iterable[str]) -> dict[str, str]:
         """Return the values of these sysctls by name, with whitespace collapsed. Nonexistent ones are omitted."""
-        found: dict[str, str] = {}
-        with entered(self._namespace):
+        values: dict[str, str] = {}
+        with in_namespace(self._namespace):
             for name in names:
                 try:
-                    found[name] = " ".join(path_of(name).read_text().split())
+                    values[name] = " ".join(path_of(name).read_text().split())
                 except FileNotFoundError:
                     continue
                 except OSError as error:
                     raise KernelRefused(error.errno or 0, f"read {name}") from error
-        return found
+        return values
 
     def write(self, name: str, value: str) -> bool:
         """Set a sysctl and return whether it changed. Raises KernelRefused.
@@ -76,14 +76,14 @@ class Sysctls:
         self._write(name, value)
         return True
 
-    def remember(self, wanted: Mapping[str, str]) -> None:
-        """Save the current values of the sysctls that `wanted` would change, so that writing them needs no fsync.
+    def save_originals(self, desired: Mapping[str, str]) -> None:
+        """Save the current values of the sysctls that `desired` would change, so that writing them needs no fsync.
 
         Raises as `write` does.
         """
         if self._store is not None:
-            present = self.read(wanted)
-            changing = {name: value for name, value in present.items() if value != wanted[name]}
+            present = self.read(desired)
+            changing = {name: value for name, value in present.items() if value != desired[name]}
             if changing.get(IPV6_FORWARDING) == "0":
                 changing |= dict.fromkeys(self._accept_ra_sysctls(), "1")
             self._store.remember(changing)
@@ -111,7 +111,7 @@ class Sysctls:
 
     def _accept_ra_sysctls(self) -> list[str]:
         """Return the names of the per-interface accept_ra sysctls whose value is 1."""
-        with entered(self._namespace):
+        with in_namespace(self._namespace):
             found = sorted(path.name for path in (_PROC_SYS / "net/ipv6/conf").glob("*"))
         names = [f"net.ipv6.conf.{device.replace('.', '/')}.accept_ra" for device in found]
         values = self.read(name for name, device in zip(names, found, strict=True) if device not in ("all", "default"))
@@ -121,7 +121,7 @@ class Sysctls:
         path = path_of(name)
         if path.is_relative_to(NET):
             path = self._net_dir / path.relative_to(NET)
-        with entered(self._namespace):
+        with in_namespace(self._namespace):
             try:
                 path.write_text(value)
             except OSError as error:
@@ -151,9 +151,9 @@ class SysctlStore:
 
         Existing entries stay, since a later value would be one that bgplb set.
         """
-        known = self.values()
-        if not values.keys() <= known.keys():
-            self._save({**values, **known})
+        saved = self.values()
+        if not values.keys() <= saved.keys():
+            self._save({**values, **saved})
 
     def forget(self, name: str) -> None:
         """Remove one original value from the JSON file."""
@@ -170,5 +170,5 @@ class SysctlStore:
         except OSError as error:
             raise SysctlStoreError(f"{self._path} can't be written ({error}): the old values would be lost") from error
 
-    def _unreadable(self, why: str) -> SysctlStoreError:
-        return SysctlStoreError(f"{self._path} can't be read ({why}): remove it to discard the old values")
+    def _unreadable(self, reason: str) -> SysctlStoreError:
+        return SysctlStoreError(f"{self._path} can't be read ({reason}): remove it to discard the old values")

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dataplane.errors import KernelRefused
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.rtnetlink.transport import NetlinkSocket
 from dataplane.rtnetlink.wire import message
 
@@ -32,13 +32,13 @@ class Traffic(NamedTuple):
 
 def traffic(interfaces: Iterable[str]) -> dict[str, Traffic]:
     """Return the counters of the named interfaces, omitting those that do not exist."""
-    wanted, found = frozenset(interfaces), {}
-    for line in _FILE.read_text().splitlines() if wanted else ():
+    names, by_name = frozenset(interfaces), {}
+    for line in _FILE.read_text().splitlines() if names else ():
         name, colon, counts = line.partition(":")
-        if colon and name.strip() in wanted:
+        if colon and name.strip() in names:
             numbers = [int(each) for each in counts.split()]
-            found[name.strip()] = Traffic(numbers[0], numbers[1], numbers[8], numbers[9])
-    return found
+            by_name[name.strip()] = Traffic(numbers[0], numbers[1], numbers[8], numbers[9])
+    return by_name
 
 
 class Counters:
@@ -53,7 +53,7 @@ class Counters:
         """Return the interface's current byte and packet counters, or None if it does not exist."""
         try:
             if not self._request:
-                with entered(self._namespace):
+                with in_namespace(self._namespace):
                     index = socket.if_nametoindex(self._device)
                 self._request = message(_RTM_GETSTATS, 0, _REQUEST.pack(index, _FILTER_LINK_64))
             received, sent, received_bytes, sent_bytes = _REPLY.unpack_from(self._socket.request(self._request)[0])

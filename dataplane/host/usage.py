@@ -34,9 +34,9 @@ def conntrack(folder: Path = NETFILTER) -> Conntrack | None:
 
 def disk(path: Path) -> Disk | None:
     """Return the usage of the file system of `path`, or of its nearest parent that this process can see."""
-    for each in (path, *path.parents):
+    for folder in (path, *path.parents):
         with suppress(OSError):
-            found = os.statvfs(each)
-            size, free = found.f_blocks * found.f_frsize, found.f_bavail * found.f_frsize
-            return Disk(each.stat().st_dev, size, free, found.f_files, found.f_favail)
+            stats = os.statvfs(folder)
+            size, free = stats.f_blocks * stats.f_frsize, stats.f_bavail * stats.f_frsize
+            return Disk(folder.stat().st_dev, size, free, stats.f_files, stats.f_favail)
     return None

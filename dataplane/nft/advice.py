@@ -30,7 +30,7 @@ def allow_forwarding(drop: Drop, prefix: str) -> str:
     if base.hook != "forward":
         return _remove(drop)
     if program == "ufw":
-        commands = [f"ufw route prepend allow {way} on {prefix}+" for way in ("in", "out")]
+        commands = [f"ufw route prepend allow {direction} on {prefix}+" for direction in ("in", "out")]
     elif program == "firewalld":
         commands = [
             _zone(f"{prefix}+"),
@@ -39,10 +39,10 @@ def allow_forwarding(drop: Drop, prefix: str) -> str:
             _RELOAD,
         ]
     elif program == "nftables":
-        commands = [_insert(base, f'{way}ifname "{prefix}*"') for way in "io"]
+        commands = [_insert(base, f'{direction}ifname "{prefix}*"') for direction in "io"]
     else:
         chain = "DOCKER-USER" if program == "Docker" else base.name
-        commands = [f"{_iptables(base)} -I {chain} -{way} {prefix}+ -j ACCEPT" for way in "io"]
+        commands = [f"{_iptables(base)} -I {chain} -{direction} {prefix}+ -j ACCEPT" for direction in "io"]
     return "; ".join(commands)
 
 

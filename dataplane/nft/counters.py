@@ -40,7 +40,7 @@ _BYTES_AND_PACKETS = [1, 2]
 _LAST = 2_000_000_000
 
 
-class Damaged(KernelError):
+class CountersDamaged(KernelError):
     """The table is not as it was installed: another program has changed or removed it."""
 
 
@@ -64,7 +64,7 @@ def element_of(prefix: str) -> tuple[Group, bytes]:
 
 
 @dataclass(frozen=True, slots=True)
-class Count:
+class CountPoint:
     """Where one point counts: in `hook`, the packets that satisfy `match`, by `address` (`{ip}` is ip or ip6).
 
     `tunnels` is the name pattern of the interfaces that they must pass, if any. It is the same for a whole hook.
@@ -84,39 +84,39 @@ class Count:
         return self.hook.split()[0]
 
 
-def edge_counts(interface_prefix: str) -> tuple[Count, ...]:
+def edge_counts(interface_prefix: str) -> tuple[CountPoint, ...]:
     """Return where an edge counts. It sees packets after the DNAT of port mappings, and needs no conntrack."""
     tunnels = f"{interface_prefix}g*"
     return (
-        Count(IN_SEEN, "prerouting priority -90", "", "{ip} daddr", done=f'iifname != "{tunnels}" accept'),
-        Count(IN_SEEN, "output priority -90", "", "{ip} daddr"),
-        Count(IN_PASSED, f"postrouting priority {_LAST}", tunnels, "{ip} daddr"),
-        Count(OUT_SEEN, "prerouting priority -90", tunnels, "{ip} saddr"),
-        Count(OUT_PASSED, f"forward priority {_LAST}", tunnels, "{ip} saddr"),
-        Count(OUT_PASSED, "input priority 90", tunnels, "{ip} saddr"),
+        CountPoint(IN_SEEN, "prerouting priority -90", "", "{ip} daddr", done=f'iifname != "{tunnels}" accept'),
+        CountPoint(IN_SEEN, "output priority -90", "", "{ip} daddr"),
+        CountPoint(IN_PASSED, f"postrouting priority {_LAST}", tunnels, "{ip} daddr"),
+        CountPoint(OUT_SEEN, "prerouting priority -90", tunnels, "{ip} saddr"),
+        CountPoint(OUT_PASSED, f"forward priority {_LAST}", tunnels, "{ip} saddr"),
+        CountPoint(OUT_PASSED, "input priority 90", tunnels, "{ip} saddr"),
     )
 
 
-def gateway_counts(interface_prefix: str) -> tuple[Count, ...]:
+def gateway_counts(interface_prefix: str) -> tuple[CountPoint, ...]:
     """Return where a gateway counts. Outbound packets get the pool's address last, so they have no `OUT_SEEN`."""
     # Only tunnels: the gateway's own health checks arrive on another interface with this prefix.
     tunnels = f"{interface_prefix}e*"
     # IPVS takes its packets from the input hook at priority 98 or 99.
     exits = f"forward priority {_LAST}", "input priority 90"
     return (
-        Count(IN_SEEN, "prerouting priority -190", tunnels, "{ip} daddr", done="ct direction original accept"),
+        CountPoint(IN_SEEN, "prerouting priority -190", tunnels, "{ip} daddr", done="ct direction original accept"),
         # Replies to tenants are encapsulated in SRv6 before the forward hook, so all replies pass on arrival.
-        Count(IN_PASSED, "prerouting priority -190", tunnels, "{ip} daddr", "ct direction reply"),
-        *(Count(IN_PASSED, hook, tunnels, "ct original {ip} daddr", "ct direction original") for hook in exits),
-        *(Count(IN_PASSED, hook, tunnels, "{ip} daddr", "ct state invalid,untracked") for hook in exits),
-        Count(OUT_PASSED, f"postrouting priority {_LAST}", tunnels, "{ip} saddr"),
+        CountPoint(IN_PASSED, "prerouting priority -190", tunnels, "{ip} daddr", "ct direction reply"),
+        *(CountPoint(IN_PASSED, hook, tunnels, "ct original {ip} daddr", "ct direction original") for hook in exits),
+        *(CountPoint(IN_PASSED, hook, tunnels, "{ip} daddr", "ct state invalid,untracked") for hook in exits),
+        CountPoint(OUT_PASSED, f"postrouting priority {_LAST}", tunnels, "{ip} saddr"),
     )
 
 
 class PrefixCounters:
     """Installs and reads the counter table of one network namespace. Methods raise DataplaneError."""
 
-    def __init__(self, counts: Sequence[Count], namespace: str | None = None) -> None:
+    def __init__(self, counts: Sequence[CountPoint], namespace: str | None = None) -> None:
         self._counts, self._namespace = counts, namespace
         self.points = tuple(p for p in (IN_SEEN, IN_PASSED, OUT_SEEN, OUT_PASSED) if any(c.point == p for c in counts))
         self._groups: Collection[Group] = ()
@@ -162,23 +162,23 @@ class PrefixCounters:
         table = {_IN_TABLE: f"{TABLE}\0".encode()}
         with closing(NetlinkSocket(NETLINK_NETFILTER, self._namespace)) as sock:
             try:
-                found = {
+                messages = {
                     point: sock.ask(_GETSETELEM, _INET, {**table, _IN_SET: f"{group.set_name(point)}\0".encode()}, DUMP)
                     for point in self.points
                 }
             except KernelRefused as error:
                 if error.errno != errno.ENOENT:
                     raise
-                raise Damaged(f"table inet {TABLE} or one of its sets is missing") from None
+                raise CountersDamaged(f"table inet {TABLE} or one of its sets is missing") from None
             if len(sock.ask(_GETRULE, _INET, table, DUMP)) != len(_rules(self._counts, self._groups)):
-                raise Damaged(f"the rules of table inet {TABLE} were changed")
-        return found
+                raise CountersDamaged(f"the rules of table inet {TABLE} were changed")
+        return messages
 
     async def _apply(self, script: str) -> None:
         await run("nft", "-f", "-", stdin=script, namespace=self._namespace, deadline_s=30.0)
 
 
-def _rules(counts: Sequence[Count], groups: Collection[Group]) -> list[str]:
+def _rules(counts: Sequence[CountPoint], groups: Collection[Group]) -> list[str]:
     """Return all rules, each after the name of its chain. Most packets leave a chain at its first interface match."""
     guards = {
         f'{count.chain} {"o" if count.chain == "postrouting" else "i"}ifname != "{count.tunnels}" accept': None
@@ -192,7 +192,7 @@ def _rules(counts: Sequence[Count], groups: Collection[Group]) -> list[str]:
     ]
 
 
-def _rule(count: Count, group: Group) -> str:
+def _rule(count: CountPoint, group: Group) -> str:
     mask = ip_network(f"{'0.0.0.0' if group.version == 4 else '::'}/{group.length}")
     address = count.address.format(ip="ip" if group.version == 4 else "ip6")
     key = address if group.length == mask.max_prefixlen else f"{address} & {mask.netmask}"
@@ -225,4 +225,4 @@ def _element(element: bytes) -> tuple[bytes, int, int]:
         size, packets = (int.from_bytes(part(counter, kind), "big") for kind in _BYTES_AND_PACKETS)
         return part(part(element, _KEY), _VALUE), size, packets
     except KeyError:
-        raise Damaged(f"an element of table inet {TABLE} has no counter") from None
+        raise CountersDamaged(f"an element of table inet {TABLE} has no counter") from None

@@ -31,7 +31,7 @@ def _version(text: str) -> int:
 
 
 @dataclass(frozen=True)
-class Exit:
+class SnatMapping:
     """An SNAT mapping for tenants' outbound traffic: sources in the prefix `inner` become the public `address`."""
 
     inner: str
@@ -42,14 +42,14 @@ class Exit:
 class GatewayEgressRules:
     """A gateway's egress rules.
 
-    `fabric` is its fabric interface, `out` its tunnels, `segments` the prefix of all SIDs, and `closed` the
+    `fabric` is its fabric interface, `tunnels` its tunnels, `segments` the prefix of all SIDs, and `closed` the
     destinations that tenants must not reach.
     """
 
     fabric: str
-    out: tuple[str, ...]
+    tunnels: tuple[str, ...]
     segments: str
-    exits: tuple[Exit, ...]
+    mappings: tuple[SnatMapping, ...]
     closed: tuple[str, ...] = ()
 
     def ruleset(self) -> str:
@@ -63,54 +63,67 @@ class GatewayEgressRules:
                 chain("egress_last", "filter", "postrouting", _LAST),
             ],
             [
-                *rules("egress_first", [untracked(self.segments), *self._intruders()]),
-                *rules("egress_input", [[*self._entering(e), _COUNT, _DROP] for e in self.exits]),
-                *rules("egress_pass", self._forbidden()),
-                *rules("egress_translate", [rule for out in self.out for rule in self._translations(out)]),
-                *rules("egress_last", [rule for out in self.out for rule in self._leaks(out)]),
+                *rules("egress_first", [untracked(self.segments), *self._inbound_drops()]),
+                *rules("egress_input", [[*self._tenant_matches(mapping), _COUNT, _DROP] for mapping in self.mappings]),
+                *rules("egress_pass", self._forward_drops()),
+                *rules("egress_translate", [rule for tunnel in self.tunnels for rule in self._translations(tunnel)]),
+                *rules("egress_last", [rule for tunnel in self.tunnels for rule in self._leak_drops(tunnel)]),
             ],
         )
 
-    def _intruders(self) -> list[list[Json]]:
+    def _inbound_drops(self) -> list[list[Json]]:
         """Build rules that drop packets arriving from the tunnels for a tenant's fabric-internal address."""
         return [
-            [is_(meta("iifname"), out), is_(_address("daddr", _version(e.inner)), prefix_of(e.inner)), _COUNT, _DROP]
-            for out in self.out
-            for e in self.exits
+            [
+                is_(meta("iifname"), out),
+                is_(_address("daddr", _version(mapping.inner)), prefix_of(mapping.inner)),
+                _COUNT,
+                _DROP,
+            ]
+            for out in self.tunnels
+            for mapping in self.mappings
         ]
 
-    def _entering(self, e: Exit) -> list[Json]:
-        """Build the matches for decapsulated tenant packets: from the fabric interface, with a source in `e.inner`."""
-        return [is_(meta("iifname"), self.fabric), is_(_address("saddr", _version(e.inner)), prefix_of(e.inner))]
+    def _tenant_matches(self, mapping: SnatMapping) -> list[Json]:
+        """Build the matches for decapsulated tenant packets: from the fabric interface, with a source in `mapping.inner`."""
+        return [
+            is_(meta("iifname"), self.fabric),
+            is_(_address("saddr", _version(mapping.inner)), prefix_of(mapping.inner)),
+        ]
 
-    def _forbidden(self) -> list[list[Json]]:
+    def _forward_drops(self) -> list[list[Json]]:
         """Build rules that drop tenant packets bound for the fabric, an SRv6 SID or a prefix in `closed`."""
-        found = []
-        for e in self.exits:
-            version = _version(e.inner)
-            found.append([*self._entering(e), is_(meta("oifname"), self.fabric), _COUNT, _DROP])
-            found += [
-                [*self._entering(e), is_(_address("daddr", version), prefix_of(prefix)), _COUNT, _DROP]
+        result = []
+        for mapping in self.mappings:
+            version = _version(mapping.inner)
+            result.append([*self._tenant_matches(mapping), is_(meta("oifname"), self.fabric), _COUNT, _DROP])
+            result += [
+                [*self._tenant_matches(mapping), is_(_address("daddr", version), prefix_of(prefix)), _COUNT, _DROP]
                 for prefix in (*self.closed, self.segments)
                 if _version(prefix) == version
             ]
-        return found
+        return result
 
-    def _translations(self, out: str) -> list[list[Json]]:
-        found = []
-        for e in self.exits:
-            version = _version(e.inner)
-            source = [is_(meta("oifname"), out), is_(_address("saddr", version), prefix_of(e.inner))]
-            to = {"family": _IP[version], "addr": e.address}
+    def _translations(self, tunnel: str) -> list[list[Json]]:
+        result = []
+        for mapping in self.mappings:
+            version = _version(mapping.inner)
+            source = [is_(meta("oifname"), tunnel), is_(_address("saddr", version), prefix_of(mapping.inner))]
+            to = {"family": _IP[version], "addr": mapping.address}
             ports = {"port": {"range": list(PORTS)}}
-            found.append([*source, is_(meta("l4proto"), {"set": _WITH_PORTS[version]}), {"snat": {**to, **ports}}])
-            found.append([*source, {"snat": to}])
-        return found
+            result.append([*source, is_(meta("l4proto"), {"set": _WITH_PORTS[version]}), {"snat": {**to, **ports}}])
+            result.append([*source, {"snat": to}])
+        return result
 
-    def _leaks(self, out: str) -> list[list[Json]]:
+    def _leak_drops(self, out: str) -> list[list[Json]]:
         return [
-            [is_(meta("oifname"), out), is_(_address("saddr", _version(e.inner)), prefix_of(e.inner)), _COUNT, _DROP]
-            for e in self.exits
+            [
+                is_(meta("oifname"), out),
+                is_(_address("saddr", _version(mapping.inner)), prefix_of(mapping.inner)),
+                _COUNT,
+                _DROP,
+            ]
+            for mapping in self.mappings
         ]
 
 

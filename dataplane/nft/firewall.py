@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
 
 from dataplane.nft.listing import Chain, FilterRule, Match, base_chains, port_redirects
-from fsm.overlap import Span, meet, span
+from fsm.overlap import Span, intersects, span
 
 _PRIVATE = tuple(map(span, ("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
 _NO_CLIENTS = tuple(map(span, ("127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "fe80::/10", "ff00::/8")))
@@ -44,9 +44,9 @@ class Packets:
 
     def replies(self) -> "Packets":
         """Return the packet class of the reply direction, with interfaces, addresses and ports swapped."""
-        turned = self.oif, self.iif, self.daddr, self.saddr, self.dport, self.sport
+        swapped = self.oif, self.iif, self.daddr, self.saddr, self.dport, self.sport
         return Packets(
-            self.version, self.protocol, *turned, reply=True, dnat=self.dnat, public=self.public, not_via=self.not_via
+            self.version, self.protocol, *swapped, reply=True, dnat=self.dnat, public=self.public, not_via=self.not_via
         )
 
 
@@ -71,7 +71,7 @@ class Outcome:
     """Set if no packet of the class can pass."""
     drops: list[Drop] = field(default_factory=list)
     """Every place that may drop some of them."""
-    divided: bool = False
+    is_partial: bool = False
     """Whether a rule matched only a part of an address range: narrower ranges may have other outcomes."""
     per_client: bool = False
     """Whether the verdict may depend on the sender, as with allowlists, bans and rate limits."""
@@ -94,7 +94,7 @@ class Firewall:
         for where, rule in self._redirects:
             starts = (value.split("-")[0] for m in rule.matches if m.key.endswith("dport") for value in m.values)
             for port in (max(int(start), ports[0]) for start in starts if start.isdigit() and int(start) <= ports[-1]):
-                if _Walk(replace(packets, dport=port), untracked=False).applies(rule) is not False:
+                if _Evaluator(replace(packets, dport=port), untracked=False).applies(rule) is not False:
                     yield port, where, rule
 
     def distinct_ports(self, first: int, last: int) -> list[int]:
@@ -111,38 +111,38 @@ class Firewall:
 
         A packet passes only if every base chain accepts it.
         """
-        walk = _Walk(packets, self._untracked)
+        evaluator = _Evaluator(packets, self._untracked)
         families = ("inet", "ip" if packets.version == 4 else "ip6")
         for base in (c for hook in hooks for c in self.chains if c.hook == hook and c.family in families):
-            if not walk.passes(base):
-                walk.outcome.blocked = walk.outcome.drops[-1]
+            if not evaluator.passes(base):
+                evaluator.outcome.blocked = evaluator.outcome.drops[-1]
                 break
-        return walk.outcome
+        return evaluator.outcome
 
 
-class _Walk:
+class _Evaluator:
     def __init__(self, packets: Packets, untracked: bool) -> None:
         self._given, self._packets, self.outcome = packets, packets, Outcome()
         self._states = ("established" if packets.reply else "new", *(["untracked"] if untracked else []))
-        self._known: dict[tuple[Chain, Chain], set[str]] = {}
+        self._verdict_cache: dict[tuple[Chain, Chain], set[str]] = {}
 
     def passes(self, base: Chain) -> bool:
         given = self._given
         translated = base.hook == "prerouting" and base.after_dnat and given.dnat is not False
         self._packets = replace(given, daddr=None) if translated else given
-        ends = self._ends(base, base)
-        if "return" in ends and base.policy == "drop":
+        verdicts = self._verdicts(base, base)
+        if "return" in verdicts and base.policy == "drop":
             self.outcome.drops.append(Drop(base, base))
-            return "accept" in ends
-        return bool(ends)
+            return "accept" in verdicts
+        return bool(verdicts)
 
-    def _ends(self, base: Chain, chain: Chain | None) -> set[str]:
+    def _verdicts(self, base: Chain, chain: Chain | None) -> set[str]:
         """Return the verdicts other than drop that the evaluated packets can get from `chain`: `accept`, `return`."""
         if chain is None:
             return {"accept", "return"}
-        if (base, chain) in self._known:
-            return self._known[base, chain]
-        ends = self._known[base, chain] = set()
+        if (base, chain) in self._verdict_cache:
+            return self._verdict_cache[base, chain]
+        verdicts = self._verdict_cache[base, chain] = set()
         for rule in chain.rules:
             matched = self.applies(rule)
             if matched is False:
@@ -150,30 +150,30 @@ class _Walk:
             if rule.verdict == "drop":
                 self.outcome.drops.append(Drop(base, chain, rule))
             elif rule.verdict in ("jump", "goto"):
-                below = self._ends(base, chain.siblings.get(rule.target))
+                below = self._verdicts(base, chain.siblings.get(rule.target))
                 if rule.verdict == "jump" and "return" in below:
-                    ends |= below - {"return"}
+                    verdicts |= below - {"return"}
                     if "accept" not in below and not self.outcome.drops:
                         continue  # it only logs or counts
                     matched = None
                 else:
-                    ends |= below
+                    verdicts |= below
             else:
-                ends.add(rule.verdict)
+                verdicts.add(rule.verdict)
             if matched:
-                return ends
+                return verdicts
             self.outcome.per_client |= bool(_PER_CLIENT.search(rule.text))
-        ends.add("return")
-        return ends
+        verdicts.add("return")
+        return verdicts
 
     def applies(self, rule: FilterRule) -> bool | None:
         """Return True if the rule matches all of the evaluated packets, False if none, otherwise None."""
         certain = not rule.opaque
         for match in rule.matches:
-            found = None if match.values[0].startswith("@") else self._matches(match)
-            if found is match.negated:
+            result = None if match.values[0].startswith("@") else self._matches(match)
+            if result is match.negated:
                 return False
-            certain = certain and found is not None
+            certain = certain and result is not None
         return certain or None
 
     def _matches(self, match: Match) -> bool | None:
@@ -188,7 +188,7 @@ class _Walk:
             return packets.protocol in (_PROTOCOLS.get(value, value) for value in values)
         return {
             "nfproto": f"ipv{packets.version}" in values,
-            "state": _agreed(state in values for state in self._states),
+            "state": _unanimous(state in values for state in self._states),
             "fib": packets.asymmetric,
             "status": packets.dnat if values == ("dnat",) else None,
             "direction": ("reply" if packets.reply else "original") in values,
@@ -199,7 +199,7 @@ class _Walk:
         excluded = self._packets.not_via
         if not devices and excluded and all(value == "lo" or value.startswith(excluded) for value in values):
             return False
-        return _agreed(any(_named(device, value) for value in values) for device in devices)
+        return _unanimous(any(_matches_name(device, value) for value in values) for device in devices)
 
     def _address(self, addresses: Span | None, values: tuple[str, ...]) -> bool | None:
         ranges = _ranges(values)
@@ -210,8 +210,8 @@ class _Walk:
             return False if all(_within(each, excluded) for each in ranges) else None
         if _within(addresses, ranges):
             return True
-        partly = any(meet(addresses, each) for each in ranges)
-        self.outcome.divided |= partly
+        partly = any(intersects(addresses, each) for each in ranges)
+        self.outcome.is_partial |= partly
         return None if partly else False
 
 
@@ -245,10 +245,10 @@ def _port(port: int | None, values: tuple[str, ...]) -> bool | None:
     return any(int(value.split("-")[0]) <= port <= int(value.split("-")[-1]) for value in values)
 
 
-def _named(device: str, pattern: str) -> bool:
+def _matches_name(device: str, pattern: str) -> bool:
     return device.startswith(pattern[:-1]) if pattern.endswith("*") else device == pattern
 
 
-def _agreed(results: Iterable[bool]) -> bool | None:
+def _unanimous(results: Iterable[bool]) -> bool | None:
     found = set(results)
     return found.pop() if len(found) == 1 else None

@@ -26,18 +26,18 @@ Json = dict[str, Any]
 
 @dataclass(frozen=True, order=True)
 class ForeignRule:
-    """Another program's nft rule that conflicts with bgplb's fwmarks. `does` describes its effect, for messages."""
+    """Another program's nft rule that conflicts with bgplb's fwmarks. `effect` describes its effect, for messages."""
 
     family: str
     table: str
     chain: str
     handle: int
-    does: str
+    effect: str
 
     @property
     def certain(self) -> bool:
         """Whether the rule provably affects our mark bits, unlike an iptables rule whose arguments are unknown."""
-        return self.does != _CONNMARK
+        return self.effect != _CONNMARK
 
     @property
     def removal(self) -> str:
@@ -46,7 +46,7 @@ class ForeignRule:
 
 
 @dataclass(frozen=True)
-class Ours:
+class MarkUsage:
     """bgplb's connection marks, their mask and its tunnel interfaces, for finding conflicts with other nft rules."""
 
     marks: frozenset[int]
@@ -54,7 +54,7 @@ class Ours:
     devices: frozenset[str]
 
 
-def rules_in_the_way(listing: str, ours: Ours) -> tuple[ForeignRule, ...]:
+def find_conflicts(listing: str, ours: MarkUsage) -> tuple[ForeignRule, ...]:
     """Return the rules in ``nft -j list ruleset`` that conflict with `ours`, sorted.
 
     It checks foreign prerouting chains, and all regular chains in their tables, since any may be a jump target.
@@ -63,13 +63,13 @@ def rules_in_the_way(listing: str, ours: Ours) -> tuple[ForeignRule, ...]:
         return ()  # skip parsing a ruleset that may be large
     objects = json.loads(listing)["nftables"]
     entered = _entered_chains([item["chain"] for item in objects if "chain" in item])
-    found = []
+    conflicts = []
     for rule in (item["rule"] for item in objects if "rule" in item):
         if (rule["family"], rule["table"], rule["chain"]) in entered:
             conflict = _conflict(rule["expr"], ours)
             if conflict:
-                found.append(ForeignRule(rule["family"], rule["table"], rule["chain"], rule["handle"], conflict))
-    return tuple(sorted(found))
+                conflicts.append(ForeignRule(rule["family"], rule["table"], rule["chain"], rule["handle"], conflict))
+    return tuple(sorted(conflicts))
 
 
 def _entered_chains(chains: list[Json]) -> set[tuple[str, str, str]]:
@@ -81,7 +81,7 @@ def _entered_chains(chains: list[Json]) -> set[tuple[str, str, str]]:
     }
 
 
-def _conflict(expressions: list[Json], ours: Ours) -> str:
+def _conflict(expressions: list[Json], ours: MarkUsage) -> str:
     """Return how another program's nft rule conflicts with bgplb's connection marks, or "" if it does not."""
     matches = [e["match"] for e in expressions if "match" in e]
     if not _matches_tunnels(matches, ours.devices):

@@ -21,7 +21,7 @@ def mapping_rules(mappings: Sequence[PortMapping], interface_prefix: str) -> str
     """
     if not mappings:
         return None
-    given = [[*_matches(each), _dnat(each)] for each in mappings]
+    dnat_rules = [[*_matches(mapping), _dnat(mapping)] for mapping in mappings]
     # BGP, BFD and replies to probes arrive through the tunnels, and belong to the edge whatever is mapped.
     tunnels: list[Json] = [is_(meta("iifname"), f"{interface_prefix}*"), {"accept": None}]
     return ruleset_of(
@@ -29,7 +29,7 @@ def mapping_rules(mappings: Sequence[PortMapping], interface_prefix: str) -> str
             chain("mappings", "nat", "prerouting", _BEFORE_DSTNAT),
             chain("mappings_output", "nat", "output", _BEFORE_DSTNAT),
         ],
-        [*rules("mappings", [tunnels, *given]), *rules("mappings_output", given)],
+        [*rules("mappings", [tunnels, *dnat_rules]), *rules("mappings_output", dnat_rules)],
     )
 
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.host.programs import run
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from dataplane.rtnetlink.wire import DUMP, attributes
@@ -115,7 +115,7 @@ class Handshakes:
 
     async def services(self, version: int) -> list[tuple[str, int]]:
         """Return (address, port) of services that got a SYN in the last 15 s and had replied in the hour before."""
-        return sorted(tuple(each["concat"]) for each in await self._elements(f"asked{version}"))
+        return sorted(tuple(element["concat"]) for element in await self._elements(f"asked{version}"))
 
     async def devices(self) -> list[str]:
         """Return the interfaces on which SYNs recently entered an edge, or SYN-ACKs bypassed a gateway's tunnels."""
@@ -123,7 +123,7 @@ class Handshakes:
 
     async def _elements(self, name: str) -> list[Any]:
         listing = await run("nft", "-j", "list", "set", "inet", TABLE, name, namespace=self._namespace)
-        return [each["elem"]["val"] for each in json.loads(listing)["nftables"][-1]["set"].get("elem", ())]
+        return [element["elem"]["val"] for element in json.loads(listing)["nftables"][-1]["set"].get("elem", ())]
 
     def generation(self) -> bytes:
         """Return the nftables generation ID, which changes with every transaction."""
@@ -131,17 +131,17 @@ class Handshakes:
 
     def counters(self) -> dict[str, int]:
         """Return the SYN and SYN-ACK packet counts by nft counter name; empty if the counter table is not installed."""
-        found = {}
+        counts = {}
         for body in self._socket.ask(_GETOBJ, _INET, {_OBJ_TABLE: f"{TABLE}\0".encode()}, DUMP):
             fields = dict(attributes(body, 4))
             packets = dict(attributes(fields[_OBJ_DATA], 0))[_COUNTER_PACKETS]
-            found[fields[_OBJ_NAME].rstrip(b"\0").decode()] = struct.unpack(">Q", packets)[0]
-        return found
+            counts[fields[_OBJ_NAME].rstrip(b"\0").decode()] = struct.unpack(">Q", packets)[0]
+        return counts
 
-    def legacy(self, version: int) -> bool:
+    def has_legacy_filter(self, version: int) -> bool:
         """Whether iptables-legacy has a filter table, which nft can't list."""
         name = "ip_tables_names" if version == 4 else "ip6_tables_names"
-        with suppress(OSError), entered(self._namespace):
+        with suppress(OSError), in_namespace(self._namespace):
             return "filter" in Path("/proc/thread-self/net", name).read_text().split()
         return False
 

@@ -85,7 +85,7 @@ def base_chains(listing: str) -> tuple[Chain, ...]:
     """Parse `nft list ruleset` output and return the active IP filter base chains outside bgplb's own tables."""
     if _NO_EXTENSION.search(listing):
         listing = _GAP.sub("xt match unknown ", listing)
-    found: list[Chain] = []
+    chains: list[Chain] = []
     siblings: dict[str, Chain] = {}
     family, table, active, chain = "", "", False, None
     for line in listing.splitlines():
@@ -102,10 +102,10 @@ def base_chains(listing: str) -> tuple[Chain, ...]:
         elif chain is not None and line.startswith("\t\ttype filter hook "):
             chain.hook, chain.policy = line.split()[3], "drop" if "policy drop" in line else "accept"
             chain.after_dnat = not re.search(r"priority (raw|mangle|dstnat -|-\d{3})", line)
-            found.append(chain)
+            chains.append(chain)
         elif chain is not None and not line.startswith(("\t\t\t", "\t\ttype ")):  # deeper: an anonymous chain
             chain.lines.append(line)
-    return tuple(found)
+    return tuple(chains)
 
 
 def port_redirects(listing: str) -> Iterator[tuple[str, FilterRule]]:
@@ -163,15 +163,15 @@ def _rules(line: str) -> Iterator[FilterRule]:
 
 def _with_verdict(rule: FilterRule, tokens: list[str]) -> Iterator[FilterRule]:
     """Yield the rule completed with the verdict found in `tokens`, if there is one."""
-    for at, token in enumerate(tokens):
-        extension = tokens[max(at - 2, 0) : at] == ["xt", "target"]
+    for index, token in enumerate(tokens):
+        extension = tokens[max(index - 2, 0) : index] == ["xt", "target"]
         word = token.strip('"') if extension else token
         if word in _ESCAPES:
             yield replace(rule, opaque=True)
             return
         if word in _VERDICTS:
-            target = "".join(tokens[at + 1 : at + 2]).strip('"')
-            yield replace(rule, verdict=_VERDICTS[word], target=target, opaque=at > 2 * extension)
+            target = "".join(tokens[index + 1 : index + 2]).strip('"')
+            yield replace(rule, verdict=_VERDICTS[word], target=target, opaque=index > 2 * extension)
             return
 
 

@@ -11,18 +11,18 @@ from dataplane.nft.rules import chain, is_, meta, parts_of, rules, ruleset_of
 _BEFORE_SESSIONS = 98
 
 
-def with_checks(ruleset: str | None, came_in: str, addresses: Iterable[str]) -> str | None:
-    """Return `ruleset` with added rules that masquerade health checks arriving on `came_in` for `addresses`."""
-    given = [
+def with_checks(ruleset: str | None, iif: str, addresses: Iterable[str]) -> str | None:
+    """Return `ruleset` with added rules that masquerade health checks arriving on `iif` for `addresses`."""
+    bodies = [
         [
-            is_(meta("iifname"), came_in),
+            is_(meta("iifname"), iif),
             is_({"ct": {"key": f"{'ip6' if ':' in address else 'ip'} daddr", "dir": "original"}}, address),
             {"masquerade": None},
         ]
         for address in sorted(addresses)
     ]
-    if not given:
+    if not bodies:
         return ruleset
     chains, present = parts_of(ruleset) if ruleset else ({}, [])
     own = chain("checks", "nat", "postrouting", _BEFORE_SESSIONS)
-    return ruleset_of([*chains.values(), own], [*present, *rules("checks", given)])
+    return ruleset_of([*chains.values(), own], [*present, *rules("checks", bodies)])

@@ -22,7 +22,7 @@ _ACCEPT: Json = {"accept": None}
 
 
 @dataclass(frozen=True, order=True)
-class Kept:
+class SessionNat:
     """A pool prefix and the LAN address, held by the pool's current gateway, to which its clients are source-NATed."""
 
     prefix: str
@@ -38,10 +38,10 @@ class SessionRules:
 
     lan: str
     """The interface of the cluster LAN."""
-    kept: tuple[Kept, ...]
+    translations: tuple[SessionNat, ...]
     mask: int = 0
     """The mark bits of connections from an edge. Others do not move with the pool and are left alone; 0 takes all."""
-    own: tuple[str, ...] = ()
+    own_addresses: tuple[str, ...] = ()
     """This host's LAN addresses. A backend that listens on one can be reached from the next owner too."""
     exempt: tuple[tuple[str, str], ...] = ()
     """(session address, backend) pairs that get no source NAT here, because the backend would not answer."""
@@ -50,7 +50,7 @@ class SessionRules:
 
     def ruleset(self) -> str:
         """Render the source NAT and conntrack zone chains as normalised nftables JSON."""
-        addresses = sorted({each.address for each in self.kept})
+        addresses = sorted({nat.address for nat in self.translations})
         # After a move a backend may send first. That looks like a new connection, which a CNI would masquerade.
         unchanged = [[is_(_field(a, "daddr"), a), _snat(a, _field(a, "saddr"))] for a in addresses]
         not_from_edge = [[is_({"&": [{"ct": {"key": "mark"}}, self.mask]}, 0), _ACCEPT]] if self.mask else []
@@ -78,36 +78,36 @@ class SessionRules:
         )
 
     def _forwarded(self) -> Iterator[list[Json]]:
-        for each in self.kept:
-            destination = _field(each.address, "daddr")
-            if exempt := [backend for address, backend in self.exempt if address == each.address]:
-                yield [_to_pool(each), is_(destination, {"set": exempt}), _ACCEPT]
+        for nat in self.translations:
+            destination = _field(nat.address, "daddr")
+            if exempt := [backend for address, backend in self.exempt if address == nat.address]:
+                yield [_to_pool(nat), is_(destination, {"set": exempt}), _ACCEPT]
             # The pool address itself is routed to a guest of this host, where no other gateway would send it.
-            yield [is_(destination, prefix_of(each.prefix)), is_(meta("oifname"), self.lan, "!="), _ACCEPT]
-            yield from _snat_while_held(each)
+            yield [is_(destination, prefix_of(nat.prefix)), is_(meta("oifname"), self.lan, "!="), _ACCEPT]
+            yield from _snat_while_held(nat)
 
     def _delivered(self) -> Iterator[list[Json]]:
-        for each in self.kept:
-            if own := [address for address in self.own if _family(address) == _family(each.address)]:
-                destination = _field(each.address, "daddr")
-                yield [is_(destination, prefix_of(each.prefix)), _ACCEPT]
-                yield from _snat_while_held(each, is_(destination, {"set": own}))
+        for nat in self.translations:
+            if own := [address for address in self.own_addresses if _family(address) == _family(nat.address)]:
+                destination = _field(nat.address, "daddr")
+                yield [is_(destination, prefix_of(nat.prefix)), _ACCEPT]
+                yield from _snat_while_held(nat, is_(destination, {"set": own}))
 
 
-def _snat_while_held(kept: Kept, *conditions: Json) -> Iterator[list[Json]]:
-    """Yield rules that source-NAT a pool's connections to `kept.address` only while this host has that address.
+def _snat_while_held(nat: SessionNat, *conditions: Json) -> Iterator[list[Json]]:
+    """Yield rules that source-NAT a pool's connections to `nat.address` only while this host has that address.
 
     `fib` can only look up an address in the packet, so the rules write it as the source and then restore the original.
     They restore it even before the NAT: writing an IPv6 address leaves a wrong receive checksum until it is undone.
     """
-    address, source, matches = kept.address, _field(kept.address, "saddr"), (_to_pool(kept), *conditions)
+    address, source, matches = nat.address, _field(nat.address, "saddr"), (_to_pool(nat), *conditions)
     restore = _assign(source, _original(address, "saddr"))
     yield [*matches, _assign(source, address), _is_local("saddr"), restore, _snat(address, address)]
     yield [*matches, restore]
 
 
-def _to_pool(kept: Kept) -> Json:
-    return is_(_original(kept.address, "daddr"), prefix_of(kept.prefix))
+def _to_pool(nat: SessionNat) -> Json:
+    return is_(_original(nat.address, "daddr"), prefix_of(nat.prefix))
 
 
 def _family(address: str) -> str:

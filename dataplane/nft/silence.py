@@ -9,9 +9,9 @@ TABLE = "bgplb_silence"
 _DELETE_TABLE = f"add table inet {TABLE}\ndelete table inet {TABLE}\n"
 
 
-def ruleset(devices: Sequence[str], for_ms: int) -> str:
-    """Render an nft table that drops all traffic on `devices` until their set elements expire after `for_ms`."""
-    elements = ", ".join(f'"{device}" timeout {for_ms}ms' for device in devices)
+def ruleset(devices: Sequence[str], duration_ms: int) -> str:
+    """Render an nft table that drops all traffic on `devices` until their set elements expire after `duration_ms`."""
+    elements = ", ".join(f'"{device}" timeout {duration_ms}ms' for device in devices)
     return (
         f"{_DELETE_TABLE}table inet {TABLE} {{\n"
         f"  set silent {{ type ifname; flags timeout; elements = {{ {elements} }}; }}\n"
@@ -21,11 +21,11 @@ def ruleset(devices: Sequence[str], for_ms: int) -> str:
     )
 
 
-async def silence(devices: Sequence[str], for_ms: int) -> None:
-    """Drop all traffic on these interfaces for `for_ms`. Returns immediately. Raises DataplaneError."""
-    await run("nft", "-f", "-", stdin=ruleset(devices, for_ms))
+async def block(devices: Sequence[str], duration_ms: int) -> None:
+    """Drop all traffic on these interfaces for `duration_ms`. Returns immediately. Raises DataplaneError."""
+    await run("nft", "-f", "-", stdin=ruleset(devices, duration_ms))
 
 
-async def speak() -> None:
+async def unblock() -> None:
     """End a failover drill's traffic block by deleting its nft table, if it exists. Raises DataplaneError."""
     await run("nft", "-f", "-", stdin=_DELETE_TABLE)

@@ -7,7 +7,7 @@ import asyncio
 
 from dataplane.errors import KernelError, KernelRefused
 from dataplane.host.programs import run
-from dataplane.nft.foreign import ForeignRule, Ours, rules_in_the_way
+from dataplane.nft.foreign import ForeignRule, MarkUsage, find_conflicts
 from dataplane.nft.rules import FAMILY, TABLE, normalise, transaction
 
 
@@ -17,7 +17,7 @@ class Nft:
     def __init__(self, namespace: str | None = None, deadline_s: float = 5.0) -> None:
         self._namespace = namespace
         self._deadline_s = deadline_s
-        self._spellings: dict[str, str] = {}
+        self._applied_by_listing: dict[str, str] = {}
         self._lock = asyncio.Lock()
 
     async def read(self) -> str | None:
@@ -32,8 +32,8 @@ class Nft:
             if "No such file or directory" in str(error):
                 return None
             raise
-        found = normalise(listing)
-        return self._spellings.get(found, found)
+        normalised = normalise(listing)
+        return self._applied_by_listing.get(normalised, normalised)
 
     async def apply(self, ruleset: str | None) -> None:
         """Replace the table with `ruleset` (see :mod:`dataplane.nft.rules`) in one transaction; None deletes it.
@@ -43,8 +43,8 @@ class Nft:
         await self._nft("-f", "-", stdin=transaction(ruleset))
         if ruleset is None:
             return
-        found = normalise(await self._nft("list", "table", FAMILY, TABLE))
-        self._spellings = {found: ruleset}
+        normalised = normalise(await self._nft("list", "table", FAMILY, TABLE))
+        self._applied_by_listing = {normalised: ruleset}
 
     async def ensure(self, ruleset: str | None) -> bool:
         """Apply `ruleset` if the table differs from it, and return whether it did."""
@@ -56,9 +56,9 @@ class Nft:
                 raise KernelError(f"table {FAMILY} {TABLE} was changed by another program during the update")
             return True
 
-    async def in_the_way(self, ours: Ours) -> tuple[ForeignRule, ...]:
+    async def conflicts(self, ours: MarkUsage) -> tuple[ForeignRule, ...]:
         """Return the foreign rules that conflict with our marks. Expensive: it lists the whole ruleset."""
-        return rules_in_the_way(await self._nft("--terse", "list", "ruleset"), ours)
+        return find_conflicts(await self._nft("--terse", "list", "ruleset"), ours)
 
     async def _nft(self, *arguments: str, stdin: str = "") -> str:
         return await run("nft", "-j", *arguments, stdin=stdin, namespace=self._namespace, deadline_s=self._deadline_s)

@@ -15,7 +15,7 @@ QUIET_S = 0.3
 """A live gateway sends a packet at least this often: the interval of a BFD session that is down."""
 STREAM_PACKETS_PER_S, STREAM_ENDED_AFTER = 1000, 2.9
 """If packets arrived at this rate and then none for three probe intervals, BFD would have timed out had it been up."""
-LONGEST_SILENCE_S = 3.0
+MAX_SILENCE_S = 3.0
 """The longest that other traffic can stand in for replies. After a one-way failure it may keep arriving forever."""
 HOLD_S = 10.0
 """A path counts as congested for this long after the last sign, so that BGP and the loss rate can recover."""
@@ -39,12 +39,12 @@ class Congestion:
         """Record the tunnel's interface counters, and detect probe loss at a traffic rate near the recent peak."""
         self._arrival_s = self._last_arrival(counters, now)
         if self._samples:
-            then, before = self._samples[-1]
-            if counters.received_packets - before.received_packets > STREAM_PACKETS_PER_S * (now - then):
+            sampled_s, before = self._samples[-1]
+            if counters.received_packets - before.received_packets > STREAM_PACKETS_PER_S * (now - sampled_s):
                 self._streamed_at_s = now
         self._samples.append((now, counters))
-        then, before = self._rate_from = self._rate_from or (now, counters)
-        if (span_s := now - then) < QUIET_S:
+        sampled_s, before = self._rate_from = self._rate_from or (now, counters)
+        if (span_s := now - sampled_s) < QUIET_S:
             return
         self._rate_from = now, counters
         moved = counters.received_bytes - before.received_bytes, counters.sent_bytes - before.sent_bytes
@@ -54,35 +54,37 @@ class Congestion:
             if rate >= max(LOADED_BYTES_PER_S, peak / 2) and self._window.losses >= LOSSES_UNDER_LOAD:
                 self._saturated_at_s = now
 
-    def congested(self, now: float) -> bool:
+    def is_congested(self, now: float) -> bool:
         """Whether the path recently had a standing queue, or lost probes under full load."""
         return now - max(self._window.delay.queued_at_s, self._saturated_at_s) < self._hold_s
 
-    def excuses(self, counters: Traffic, last_reply_s: float, now: float, session_fell_s: float | None = None) -> bool:
+    def shows_liveness(
+        self, counters: Traffic, last_reply_s: float, now: float, session_down_at_s: float | None = None
+    ) -> bool:
         """Return whether the tunnel's counters show that the gateway is alive although probe replies are overdue.
 
         Without congestion, only traffic received in the last two probe intervals counts. BFD takes as long to time out,
         so this does not delay the detection of a power cut. Nor does congestion, if the tunnel's session was still up
-        when the silence began, or the silence ended a dense stream. `session_fell_s` is when it went down, or None.
+        when the silence began, or the silence ended a dense stream. `session_down_at_s` is when it went down, or None.
         """
         older = [sample for sample in self._samples if now - sample[0] >= self._interval_s]
-        if not older or now - last_reply_s >= LONGEST_SILENCE_S:
+        if not older or now - last_reply_s >= MAX_SILENCE_S:
             return False
-        then, before = older[-1]
+        sampled_s, before = older[-1]
         if (
             counters.received_packets - before.received_packets >= BULK_PACKETS
             or counters.received_bytes - before.received_bytes >= BULK_BYTES
         ):
             return True
         earliest_s, latest_s = self._last_arrival(counters, now)
-        if session_fell_s is not None and (
-            session_fell_s - latest_s >= self._interval_s or self._stream_ended(latest_s, now)
+        if session_down_at_s is not None and (
+            session_down_at_s - latest_s >= self._interval_s or self._stream_ended(latest_s, now)
         ):
             return False  # complete silence for BFD's detection time, whereas a congested path keeps delivering
         # A flood towards the gateway drops probes before any reply could show the queue.
-        flooded = counters.sent_bytes - before.sent_bytes >= LOADED_BYTES_PER_S * (now - then)
+        flooded = counters.sent_bytes - before.sent_bytes >= LOADED_BYTES_PER_S * (now - sampled_s)
         outlived_replies = earliest_s > last_reply_s + self._interval_s
-        return now - latest_s < QUIET_S and (self.congested(now) or (flooded and outlived_replies))
+        return now - latest_s < QUIET_S and (self.is_congested(now) or (flooded and outlived_replies))
 
     def _stream_ended(self, latest_s: float, now: float) -> bool:
         streamed = latest_s - self._streamed_at_s < 1.5 * self._interval_s  # its last interval may be almost empty

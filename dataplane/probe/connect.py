@@ -15,24 +15,24 @@ from typing import Literal
 from zlib import crc32
 
 from dataplane.host import socket_filter
-from dataplane.host.namespace import entered
-from dataplane.probe.timer import Due
-from dataplane.probe.window import following
+from dataplane.host.namespace import in_namespace
+from dataplane.probe.timer import Timer
+from dataplane.probe.window import next_probe_time
 from fsm.ports import Clock
 
-EVERY_S, CALM_EVERY_S = 1.0, 2.0
+INTERVAL_S, PASSING_INTERVAL_S = 1.0, 2.0
 """The probe interval, and the longer one used while it passes. One attempt costs as much as a dozen ICMP probes."""
 FAILING_AFTER = 4
 """Misses in a row that mean failing.
 
 That detects a firewall in 5 to 7 s; at 2 % loss each way, it gives a false alarm once in several days.
 """
-KEPT_OPEN = 3
+MAX_OPEN_ATTEMPTS = 3
 """Attempts whose reply is awaited at a time: behind a full queue it may take seconds."""
 PORT = 443
 """The port most clients use. A firewall that admits it for services should admit it for the responder too."""
 
-ConnectWord = Literal["passing", "failing", "unknown"]
+ConnectStatus = Literal["passing", "failing", "unknown"]
 
 _RECVERR = {socket.AF_INET: (socket.IPPROTO_IP, 11), socket.AF_INET6: (socket.IPPROTO_IPV6, 25)}
 """IP_RECVERR and IPV6_RECVERR (ip(7)), which queue ICMP errors so that they can be distinguished from a reset."""
@@ -48,7 +48,7 @@ def half_open_socket(address: str, namespace: str | None = None) -> socket.socke
     The kernel delays the handshake's last ACK by 200 ms. Closing the socket before that sends a reset instead, so the
     server's kernel discards the request and its program has nothing to count or log.
     """
-    with entered(namespace):
+    with in_namespace(namespace):
         sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
@@ -74,7 +74,7 @@ async def handshake(
 
 
 class ConnectProbe:
-    """The TCP probe of one tunnel. `missed` counts misses in a row; `answered` says if any attempt ever succeeded."""
+    """The TCP probe of one tunnel. `missed` counts misses in a row; `has_replied` says if any attempt ever succeeded."""
 
     def __init__(
         self,
@@ -93,18 +93,18 @@ class ConnectProbe:
         self._family = socket.AF_INET6 if ":" in destination else socket.AF_INET
         self._phase = crc32(device.encode()) / 2**32
         self._clock, self._on_change, self._namespace = clock, on_change, namespace
-        self._tick_timer = Due(clock, self._tick)
+        self._tick_timer = Timer(clock, self._tick)
         self._attempts: list[socket.socket] = []
         self.missed = 0
-        self.answered = False
+        self.has_replied = False
 
     @property
-    def word(self) -> ConnectWord:
+    def status(self) -> ConnectStatus:
         """The TCP probe's status: `failing` after FAILING_AFTER consecutive failed connects, otherwise `passing`.
 
         It is `unknown` until the first reply.
         """
-        if not self.answered:
+        if not self.has_replied:
             return "unknown"
         return "failing" if self.missed >= FAILING_AFTER else "passing"
 
@@ -118,23 +118,23 @@ class ConnectProbe:
         self._close_attempts()
 
     def _tick(self) -> None:
-        before = self.missed, self.answered
+        before = self.missed, self.has_replied
         if any(_reached_responder(attempt) for attempt in self._attempts):
-            self.missed, self.answered = 0, True
+            self.missed, self.has_replied = 0, True
             self._close_attempts()
         else:
             self.missed += 1
-            self._close_attempts(keep=KEPT_OPEN - 1)
+            self._close_attempts(keep=MAX_OPEN_ATTEMPTS - 1)
         self._connect()
-        if (self.missed, self.answered) != before and self.missed in (0, FAILING_AFTER):
+        if (self.missed, self.has_replied) != before and self.missed in (0, FAILING_AFTER):
             self._on_change()
 
     def _connect(self) -> None:
         """Start a non-blocking TCP connect through the tunnel, and set the timer that checks its result."""
-        every_s = CALM_EVERY_S if self.word == "passing" and not self.missed else EVERY_S
-        self._tick_timer.at(following(self._clock.now(), every_s, self._phase * every_s))
+        interval_s = PASSING_INTERVAL_S if self.status == "passing" and not self.missed else INTERVAL_S
+        self._tick_timer.schedule(next_probe_time(self._clock.now(), interval_s, self._phase * interval_s))
         with suppress(OSError):  # EINPROGRESS; or there is no such device or address, which counts as a missing reply
-            with entered(self._namespace):
+            with in_namespace(self._namespace):
                 attempt = socket.socket(self._family, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
             self._attempts.append(attempt)
             attempt.setblocking(False)
@@ -149,7 +149,7 @@ class ConnectProbe:
             self._attempts.pop(0).close()
 
 
-def _forwarded(offset: int) -> tuple[socket_filter.Step, ...]:
+def _forwarded(offset: int) -> tuple[socket_filter.Instruction, ...]:
     """Build a BPF filter that accepts only forwarded packets. `offset` locates the hop limit in the IP header."""
     count = len(_INITIAL_HOP_LIMITS)
     return (

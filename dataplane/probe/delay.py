@@ -3,13 +3,13 @@
 from math import inf
 
 QUEUE_MINIMUM_S = 0.02
-QUEUE_STANDS_S = 0.2
+STANDING_QUEUE_S = 0.2
 """A queue is standing if every reply was delayed for this long. The burst of late replies after a stall is shorter."""
 BASE_PERIOD_S = 600.0
 """The base RTT is the minimum of this period and the previous one, so that it follows a change of route."""
 
 
-class Delay:
+class RttEstimator:
     """Tracks a path's smoothed RTT, jitter and queueing from one sample per probe reply. All values are seconds."""
 
     def __init__(self, interval_s: float) -> None:
@@ -38,7 +38,7 @@ class Delay:
         base_s = min(self._minimum_s, self._previous_minimum_s)
         if round_trip_s - base_s <= max(QUEUE_MINIMUM_S, base_s / 4):
             self._delayed_since_s = inf
-        elif now - self._delayed_since_s >= QUEUE_STANDS_S:
+        elif now - self._delayed_since_s >= STANDING_QUEUE_S:
             self.queued_at_s = now
         else:
             self._delayed_since_s = min(self._delayed_since_s, now)

@@ -9,15 +9,15 @@ from ipaddress import ip_address
 from dataplane.conntrack import query, wire
 from dataplane.errors import KernelRefused
 from dataplane.host.accept_queue import AcceptQueue
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.host.readable import Readable
 from dataplane.probe.connect import handshake
 from dataplane.probe.icmp import EchoSocket
 from dataplane.probe.service import path_error
-from fsm.records.forwarding import CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, socket_text
+from fsm.records.forwarding import CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, format_ports
 
 PORTS_PER_ATTEMPT = 32
-_WAIT_SHARE = 1 / 3
+_WAIT_FRACTION = 1 / 3
 """The part of the timeout for which a service that need not reply may still reject a check."""
 _GREETING_BYTES = 4096
 _MAX_FORMER_BACKENDS = 8
@@ -39,7 +39,7 @@ class ForwardProbe:
         self._backends: dict[int, _Endpoint] = {}
         """By UDP port, where the last datagram went after NAT."""
         self._ports = forward.ports if forward.check == EVERY_PORT else forward.ports[:1]
-        self._failed: int | None = None
+        self._failed_port: int | None = None
         self._next = 0
         self._complete = False
         """Whether every port has passed since the last failure."""
@@ -54,11 +54,15 @@ class ForwardProbe:
             return f"the gateway has no IPv{self._forward.version} default route, so its services cannot reply"
         if self._forward.check == NO_CHECK:
             return ""
-        if self._forward.check == HOST and self._forward.protocol == "udp" and await self._host_answers(timeout_s):
+        if self._forward.check == HOST and self._forward.protocol == "udp" and await self._is_host_up(timeout_s):
             return ""  # a datagram would reach the service's program
-        if self._failed is not None and (error := await self._try(range(self._failed, self._failed + 1), timeout_s)):
+        if self._failed_port is not None and (
+            error := await self._check_ports(range(self._failed_port, self._failed_port + 1), timeout_s)
+        ):
             return error
-        while not (error := await self._try(self._ports[self._next : self._next + PORTS_PER_ATTEMPT], timeout_s)):
+        while not (
+            error := await self._check_ports(self._ports[self._next : self._next + PORTS_PER_ATTEMPT], timeout_s)
+        ):
             self._next += PORTS_PER_ATTEMPT
             if self._next >= len(self._ports):
                 self._next, self._complete = 0, True
@@ -66,25 +70,25 @@ class ForwardProbe:
                 break
         return error
 
-    async def _try(self, ports: range, timeout_s: float) -> str:
+    async def _check_ports(self, ports: range, timeout_s: float) -> str:
         forward = self._forward
-        results = await asyncio.gather(*(self._port(port, timeout_s) for port in ports))
+        results = await asyncio.gather(*(self._check_port(port, timeout_s) for port in ports))
         silent = all(result is None for result in results)
-        if silent and (forward.check == HOST or not await self._host_answers(timeout_s)):  # HOST has tried already
+        if silent and (forward.check == HOST or not await self._is_host_up(timeout_s)):  # HOST has tried already
             results[0] = "no reply, and the host answers neither ping nor TCP"
         for port, error in zip(ports, results, strict=True):
             if error:
-                self._failed, self._next, self._complete = port, 0, False
+                self._failed_port, self._next, self._complete = port, 0, False
                 target = forward.translated(port)
-                return f"{socket_text(forward.to, target, target)}/{forward.protocol}: {error}"
-        self._failed = None
+                return f"{format_ports(forward.to, target, target)}/{forward.protocol}: {error}"
+        self._failed_port = None
         return ""
 
-    async def _host_answers(self, timeout_s: float) -> bool:
+    async def _is_host_up(self, timeout_s: float) -> bool:
         async with self._slots:
             return await _is_alive(self._forward.to, self._forward.to_port, timeout_s)
 
-    async def _port(self, port: int, timeout_s: float) -> str | None:
+    async def _check_port(self, port: int, timeout_s: float) -> str | None:
         """Check one forwarded port, and return the reason for a failure, or "" if it passes.
 
         Returns None (inconclusive) if a UDP port is silent and the check does not require a reply.
@@ -93,7 +97,7 @@ class ForwardProbe:
         must_reply = tcp or bool(forward.udp_request)
         try:
             if not tcp:
-                await self._datagram(port, timeout_s if must_reply else timeout_s * _WAIT_SHARE)
+                await self._datagram(port, timeout_s if must_reply else timeout_s * _WAIT_FRACTION)
                 return ""
             async with self._slots:
                 if forward.check == CONNECT:
@@ -116,13 +120,13 @@ class ForwardProbe:
         Raises OSError if the connection fails or is reset.
         """
         loop, forward = asyncio.get_running_loop(), self._forward
-        with entered(self._namespace):
+        with in_namespace(self._namespace):
             sock = socket.socket(socket.AF_INET if forward.version == 4 else socket.AF_INET6)
         with sock:
             sock.setblocking(False)
-            await asyncio.wait_for(loop.sock_connect(sock, (forward.address, port)), timeout_s * (1 - _WAIT_SHARE))
+            await asyncio.wait_for(loop.sock_connect(sock, (forward.address, port)), timeout_s * (1 - _WAIT_FRACTION))
             with suppress(TimeoutError):
-                return bool(await asyncio.wait_for(loop.sock_recv(sock, _GREETING_BYTES), timeout_s * _WAIT_SHARE))
+                return bool(await asyncio.wait_for(loop.sock_recv(sock, _GREETING_BYTES), timeout_s * _WAIT_FRACTION))
         return True
 
     async def _is_stalled(self, source: _Endpoint, port: int) -> bool:
@@ -131,15 +135,15 @@ class ForwardProbe:
         Podman reserves a published port with such a socket, which does no harm while its DNAT rule exists.
         """
         target = self._forward.to, self._forward.translated(port)
-        if not await self._queues.setdefault(port, AcceptQueue(*target)).stalled():
+        if not await self._queues.setdefault(port, AcceptQueue(*target)).is_stalled():
             return False
         return self._backend(wire.TCP, source, port) == target
 
     def _backend(self, protocol: int, source: _Endpoint, port: int) -> _Endpoint:
         """Return where a check from `source` went after NAT, or the forward's target if that is unknown."""
-        asked = self._forward.address, port
+        requested = self._forward.address, port
         with suppress(OSError):
-            if (found := query.destination(protocol, source, asked)) != asked:
+            if (found := query.destination(protocol, source, requested)) != requested:
                 return found
         return self._forward.to, self._forward.translated(port)
 
@@ -148,7 +152,7 @@ class ForwardProbe:
         forward, readable, backend = self._forward, asyncio.Event(), None
         try:
             async with self._slots, asyncio.timeout(timeout_s):
-                with entered(self._namespace):
+                with in_namespace(self._namespace):
                     sock = socket.socket(socket.AF_INET if forward.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM)
                 with sock, closing(Readable(sock.fileno(), readable.set)):
                     sock.setblocking(False)
@@ -160,11 +164,11 @@ class ForwardProbe:
                         backend = self._backend(wire.UDP, sock.getsockname()[:2], port) if self._local else None
                     sock.recv(1)
         except OSError:
-            await self._follow(port, backend, timeout_s)
+            await self._track_backend(port, backend, timeout_s)
             raise
-        await self._follow(port, backend, timeout_s)
+        await self._track_backend(port, backend, timeout_s)
 
-    async def _follow(self, port: int, backend: _Endpoint | None, timeout_s: float) -> None:
+    async def _track_backend(self, port: int, backend: _Endpoint | None, timeout_s: float) -> None:
         """If a local UDP port has a new backend, delete the conntrack entries that hold clients at a dead one.
 
         A container may restart with another address, and a client that keeps sending would keep the old one forever.
@@ -186,9 +190,9 @@ class ForwardProbe:
 def _udp_flows(address: str, port: int) -> dict[_Endpoint, list[wire.Connection]]:
     """Return the translated UDP flows to a port, grouped by their destination after NAT. Blocks."""
     found: dict[_Endpoint, list[wire.Connection]] = {}
-    wanted = wire.UDP, ip_address(address).packed, port.to_bytes(2)
+    target = wire.UDP, ip_address(address).packed, port.to_bytes(2)
     for flow in query.entries(query.DESTINATION_NAT, query.DESTINATION_NAT):
-        if (flow.protocol, flow.target, flow.target_port) == wanted:
+        if (flow.protocol, flow.target, flow.target_port) == target:
             found.setdefault((str(ip_address(flow.answering)), int.from_bytes(flow.answering_port)), []).append(flow)
     return found
 

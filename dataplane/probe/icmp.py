@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 
 from dataplane.errors import KernelRefused
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.host.readable import Readable
 
 _ICMP_FILTER = 1  # linux/icmp.h
@@ -60,7 +60,7 @@ class EchoSocket:
         self._identifier = int.from_bytes(os.urandom(2), "big")
         self._readable: Readable | None = None
         try:
-            with entered(namespace):
+            with in_namespace(namespace):
                 self._socket = self._open(source, device)
         except OSError as error:
             raise KernelRefused(error.errno or 0, f"open an ICMP socket on {device or source}") from error
@@ -117,8 +117,8 @@ class EchoSocket:
             return error.errno or errno.EIO
         return 0
 
-    def receive(self, on_answer: Callable[[int, str], bool | None]) -> None:
-        """Call `on_answer(number, sender)` for each queued reply, until it returns True. Never blocks."""
+    def receive(self, on_reply: Callable[[int, str], bool | None]) -> None:
+        """Call `on_reply(number, sender)` for each queued reply, until it returns True. Never blocks."""
         for _ in range(_LIMIT):
             try:
                 data, address = self._socket.recvfrom(_HEAD_BYTES)
@@ -128,7 +128,7 @@ class EchoSocket:
                 # A one-off ICMP or interface error. The missing reply already accounts for it.
                 continue
             number = self._number_of(data)
-            if number is not None and on_answer(number, address[0]):
+            if number is not None and on_reply(number, address[0]):
                 return
 
     def close(self) -> None:
@@ -182,13 +182,13 @@ class EchoSockets:
 
     def discard(self, destination: str) -> None:
         """Close the socket for `destination`, so that the next request binds to the current interface."""
-        if (found := self._sockets.pop(":" in destination, None)) is not None:
-            found.close()
+        if (sock := self._sockets.pop(":" in destination, None)) is not None:
+            sock.close()
 
-    def receive(self, on_answer: Callable[[int, str], bool | None]) -> None:
+    def receive(self, on_reply: Callable[[int, str], bool | None]) -> None:
         """Call `EchoSocket.receive` on each socket."""
-        for each in self._sockets.values():
-            each.receive(on_answer)
+        for sock in self._sockets.values():
+            sock.receive(on_reply)
 
     def close(self) -> None:
         """Close the sockets."""

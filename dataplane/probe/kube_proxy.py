@@ -12,7 +12,7 @@ from contextlib import closing
 from pathlib import Path
 
 from dataplane.errors import KernelRefused
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.model import KernelState
 from dataplane.probe.service import attempt
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
@@ -52,13 +52,13 @@ class KubeProxy:
         self._legacy_bytes: dict[tuple[int, bytes], int] = {}
         """The size of the iptables-legacy nat table when a text was last found in it, by address family and text."""
 
-    def synced(self, actual: KernelState) -> frozenset[str]:
+    def synced_families(self, actual: KernelState) -> frozenset[str]:
         """Return the address families whose Services are programmed. Blocks; raises KernelRefused."""
         ipvs = any(address.device == IPVS_DEVICE for address in actual.addresses)
         with closing(NetlinkSocket(NETLINK_NETFILTER, self._namespace)) as netlink:
             return frozenset(name for name, family in _FAMILIES.items() if self._has_rules(netlink, family, ipvs))
 
-    async def keeps_up(self) -> bool | None:
+    async def is_current(self) -> bool | None:
         """Return whether kube-proxy says that it applies changes, or None if it does not answer."""
         error = await attempt(LIVENESS, self._namespace, _LIVENESS_TIMEOUT_S)
         return False if error.endswith("HTTP status 503") else None if error else True
@@ -76,7 +76,7 @@ class KubeProxy:
 
     def _in_legacy_table(self, family: socket.AddressFamily, text: bytes) -> bool:
         level, names = _LEGACY[family]
-        with entered(self._namespace):
+        with in_namespace(self._namespace):
             loaded = Path("/proc/thread-self/net", names)
             if not loaded.exists() or "nat" not in loaded.read_text().split():
                 return False  # asking for the table would create it

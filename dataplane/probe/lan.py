@@ -3,20 +3,20 @@
 from collections.abc import Callable, Iterable
 
 from dataplane.probe.icmp import EchoSockets
-from dataplane.probe.timer import Due
+from dataplane.probe.timer import Timer
 from dataplane.probe.window import ProbeWindow
 from fsm.ports import Clock
 
-SHORTEST_INTERVAL_S = 0.02
+MIN_INTERVAL_S = 0.02
 """Other hosts are not pinged faster than this, whatever the profile."""
 LOST_AFTER = 3
 """Rounds in a row without any reply after which the LAN counts as down. It matches BFD's multiplier."""
 
-ASKED_AT_ONCE = 3
+TARGETS_PER_ROUND = 3
 """Addresses probed per round. Larger sets rotate, so the cost does not grow with the number of nodes."""
 
 
-class Reach:
+class LanProbe:
     """Pings other hosts on the LAN and reports changes in their reachability.
 
     It counts requests rather than time and reads queued replies first, so a stall of this process is not mistaken for
@@ -38,9 +38,9 @@ class Reach:
         self._packet_bytes, self._device, self._namespace = packet_bytes, device, namespace
         self._clock = clock
         self.on_change: Callable[[], None] = lambda: None
-        """Called from the event loop when `reached` or `judged` changes. It must not block or raise."""
+        """Called from the event loop when `reached` or `has_result` changes. It must not block or raise."""
         self._addresses: dict[str, None] = {}
-        self._awaited: set[str] = set()
+        self._pending: set[str] = set()
         """Addresses of the current round that have not replied yet."""
         self._dirty = False
         """Whether the result may have changed since the last `on_change`."""
@@ -48,32 +48,32 @@ class Reach:
         self._rounds = ProbeWindow(self._interval_s)
         self._missed: dict[str, int] = {}
         """Requests sent to each address since its last reply. Addresses that never replied are absent."""
-        self._sockets = EchoSockets(self._readable, source, device, namespace)
-        self._tick_timer, self._reply_timer = Due(clock, self._tick), Due(clock, self._notify)
+        self._sockets = EchoSockets(self._on_readable, source, device, namespace)
+        self._tick_timer, self._reply_timer = Timer(clock, self._tick), Timer(clock, self._notify)
         self._next_s = 0.0
         self._round = 0
         self._notified: tuple[bool, frozenset[str]] = (False, frozenset())
 
-    def watch(self, addresses: Iterable[str], interval_ms: int) -> None:
+    def set_targets(self, addresses: Iterable[str], interval_ms: int) -> None:
         """Set the addresses to probe and the interval between rounds. Results for other addresses are discarded."""
         self._addresses = dict.fromkeys(addresses)
         self._missed = {a: missed for a, missed in self._missed.items() if a in self._addresses}
         self._dirty = True
-        if self._interval_s != (interval_s := max(interval_ms / 1000, SHORTEST_INTERVAL_S)):
+        if self._interval_s != (interval_s := max(interval_ms / 1000, MIN_INTERVAL_S)):
             self._interval_s = interval_s
             self._rounds = ProbeWindow(self._interval_s)
 
-    def send_from(self, source: str) -> None:
+    def set_source(self, source: str) -> None:
         """Change the source address of the pings."""
         self._sockets.close()
-        self._sockets = EchoSockets(self._readable, source, self._device, self._namespace)
+        self._sockets = EchoSockets(self._on_readable, source, self._device, self._namespace)
 
     def reached(self) -> frozenset[str]:
         """Return the LAN addresses that answer pings; empty after LOST_AFTER rounds without any reply."""
         self._collect()
         return self._result()[1]
 
-    def judged(self) -> bool:
+    def has_result(self) -> bool:
         """Return whether LAN reachability is known yet: a host has replied, or LOST_AFTER ping rounds have passed."""
         self._collect()
         return self._result()[0]
@@ -99,12 +99,12 @@ class Reach:
     def _tick(self) -> None:
         now = self._clock.now()
         self._next_s = max(self._next_s + self._interval_s, now)
-        self._tick_timer.at(self._next_s)
+        self._tick_timer.schedule(self._next_s)
         # One missed round decides nothing, so the reply timer is only needed from the next round on.
-        missing = self._rounds.unanswered
+        missing = self._rounds.has_pending
         due = self._send_round()
         if missing or self._dirty or not self._notified[1]:
-            self._reply_timer.at(due)
+            self._reply_timer.schedule(due)
 
     def _send_round(self) -> float:
         """Ping the next few LAN addresses in rotation, if any, and return the time at which their replies are due."""
@@ -113,12 +113,12 @@ class Reach:
             return now
         self._collect()
         self._round += 1
-        due = self._rounds.sent(self._round, now)
+        due = self._rounds.record_sent(self._round, now)
         targets = list(self._addresses)
-        if len(targets) > ASKED_AT_ONCE:
-            first = self._round * ASKED_AT_ONCE % len(targets)
-            targets = (targets[first:] + targets[:first])[:ASKED_AT_ONCE]
-        self._awaited = set(targets)
+        if len(targets) > TARGETS_PER_ROUND:
+            first = self._round * TARGETS_PER_ROUND % len(targets)
+            targets = (targets[first:] + targets[:first])[:TARGETS_PER_ROUND]
+        self._pending = set(targets)
         for address in targets:
             if address in self._missed:
                 self._missed[address] += 1
@@ -127,7 +127,7 @@ class Reach:
                 self._sockets.discard(address)
         return due
 
-    def _readable(self) -> None:
+    def _on_readable(self) -> None:
         self._collect()
         if self._dirty:
             self._notify()
@@ -140,15 +140,15 @@ class Reach:
         if sender in self._addresses:
             self._missed[sender] = 0
             if number == self._round:
-                self._awaited.discard(sender)
+                self._pending.discard(sender)
             self._dirty = self._dirty or sender not in self._notified[1]
-            self._rounds.answered(number, self._clock.now())
-        return not self._awaited
+            self._rounds.record_reply(number, self._clock.now())
+        return not self._pending
 
     def _notify(self) -> None:
         self._collect()
         self._dirty = False
-        now = self._result()
-        if now != self._notified:
-            self._notified = now
+        result = self._result()
+        if result != self._notified:
+            self._notified = result
             self.on_change()

@@ -7,17 +7,17 @@ from dataclasses import dataclass
 
 from dataplane.probe.connect import half_open_socket
 from dataplane.probe.icmp import EchoSockets
-from dataplane.probe.timer import Due
+from dataplane.probe.timer import Timer
 from fsm.ports import Clock
 
-EVERY_S = 0.5
+INTERVAL_S = 0.5
 REACHED_AFTER, DOUBTFUL_AFTER, MISSED_AFTER = 3, 2, 5
 """Consecutive answers that make a pod reached, and consecutive misses that end this and that make it missed.
 
 The gaps between them exceed the hosts' difference in phase. So when a pod dies or returns, no host lists it as missed
 while another lists it as reached.
 """
-LASTING_AFTER = 12
+PERSISTENT_AFTER = 12
 """Consecutive misses that outlast the normal removal of a deleted pod from the targets."""
 _RESET_AFTER_S = 0.1
 """When a handshake is reset. Its last ACK is delayed by 200 ms, so the pod's program never sees a connection."""
@@ -26,21 +26,21 @@ _RESET_AFTER_S = 0.1
 @dataclass(slots=True)
 class _Pod:
     port: int
-    answers: int = 0
+    replies: int = 0
     misses: int = 0
     reached: bool = False
-    ever: bool = False
-    asked: bool = False
+    ever_replied: bool = False
+    probed: bool = False
     echoed: bool = False
     connected: bool = False
     attempt: socket.socket | None = None
 
     def end_round(self) -> None:
         if self.echoed or self.connected:
-            self.answers, self.misses, self.ever = self.answers + 1, 0, True
-            self.reached = self.reached or self.answers >= REACHED_AFTER
-        elif self.asked:
-            self.answers, self.misses = 0, self.misses + 1
+            self.replies, self.misses, self.ever_replied = self.replies + 1, 0, True
+            self.reached = self.reached or self.replies >= REACHED_AFTER
+        elif self.probed:
+            self.replies, self.misses = 0, self.misses + 1
             self.reached = self.reached and self.misses < DOUBTFUL_AFTER
 
     def close(self) -> None:
@@ -51,11 +51,11 @@ class _Pod:
 
 @dataclass(frozen=True, slots=True)
 class PodResults:
-    """Pod addresses by result. `lasting` and `lost`, which have answered before, are subsets of `missed`."""
+    """Pod addresses by result. `persistent` and `lost`, which have answered before, are subsets of `missed`."""
 
     reached: frozenset[str] = frozenset()
     missed: frozenset[str] = frozenset()
-    lasting: frozenset[str] = frozenset()
+    persistent: frozenset[str] = frozenset()
     lost: frozenset[str] = frozenset()
 
 
@@ -65,17 +65,17 @@ class PodProbe:
     It counts rounds rather than time and reads queued replies first, so a stall of this process is not an outage.
     """
 
-    def __init__(self, clock: Clock, namespace: str | None = None, every_s: float = EVERY_S) -> None:
-        self._clock, self._namespace, self._every_s = clock, namespace, every_s
+    def __init__(self, clock: Clock, namespace: str | None = None, interval_s: float = INTERVAL_S) -> None:
+        self._clock, self._namespace, self._interval_s = clock, namespace, interval_s
         self.results = PodResults()
         self.on_change: Callable[[], None] = lambda: None
         """Called from the event loop when `results` changes. It must not block or raise."""
         self._pods: dict[str, _Pod] = {}
         self._sockets = EchoSockets(self._read_echoes, namespace=namespace)
-        self._tick_timer, self._reset_timer = Due(clock, self._tick), Due(clock, self._collect)
+        self._tick_timer, self._reset_timer = Timer(clock, self._tick), Timer(clock, self._collect)
         self._round = 0
 
-    def watch(self, ports: Mapping[str, int]) -> None:
+    def set_targets(self, ports: Mapping[str, int]) -> None:
         """Set the addresses to probe, each with a TCP port or 0. Addresses that stay keep their results."""
         before = self._pods
         self._pods = {address: before.get(address) or _Pod(port) for address, port in ports.items()}
@@ -99,18 +99,18 @@ class PodProbe:
         self._sockets.close()
 
     def _tick(self) -> None:
-        self._tick_timer.at(self._clock.now() + self._every_s)
+        self._tick_timer.schedule(self._clock.now() + self._interval_s)
         self._collect()
         self._round += 1
         for address, pod in self._pods.items():
             pod.end_round()
             pod.close()
-            if pod.port and pod.asked and not pod.echoed:
+            if pod.port and pod.probed and not pod.echoed:
                 self._connect(address, pod)
-            pod.asked, pod.echoed, pod.connected = True, False, False
+            pod.probed, pod.echoed, pod.connected = True, False, False
             self._sockets.send(address, self._round)  # an error counts as a miss
         if any(pod.attempt for pod in self._pods.values()):
-            self._reset_timer.at(self._clock.now() + _RESET_AFTER_S)
+            self._reset_timer.schedule(self._clock.now() + _RESET_AFTER_S)
         self._publish()
 
     def _connect(self, address: str, pod: _Pod) -> None:
@@ -139,8 +139,8 @@ class PodProbe:
         results = PodResults(
             frozenset(address for address, pod in self._pods.items() if pod.reached),
             frozenset(missed),
-            frozenset(address for address, pod in missed.items() if pod.misses >= LASTING_AFTER),
-            frozenset(address for address, pod in missed.items() if pod.ever),
+            frozenset(address for address, pod in missed.items() if pod.misses >= PERSISTENT_AFTER),
+            frozenset(address for address, pod in missed.items() if pod.ever_replied),
         )
         if results != self.results:
             self.results = results

@@ -15,20 +15,20 @@ from dataplane.errors import KernelRefused
 from dataplane.host.traffic import Counters
 from dataplane.probe.congestion import Congestion
 from dataplane.probe.icmp import EchoSocket
-from dataplane.probe.timer import Due
-from dataplane.probe.window import ProbeWindow, WindowWord, Word, following
+from dataplane.probe.timer import Timer
+from dataplane.probe.window import ProbeStats, ProbeStatus, ProbeWindow, next_probe_time
 from fsm.ports import Clock
 
 FIRST_REPLY_S = 1.0
 """Timeout while the round-trip time is unknown, as in RFC 6298."""
 FULL_SIZE_INTERVAL_S = 1.0
-FULL_SIZE_DOUBT_S = 0.2
+FULL_SIZE_RETRY_S = 0.2
 """The interval of full-size probes after one was lost."""
 FULL_SIZE_MISSES = 3
 """Full-size losses in a row that mean failing. A steady 2 % loss must not move a pool."""
 FULL_SIZE_MISSES_CONGESTED = 25
 """The limit on a congested path, where a full queue may have room for small packets only."""
-TOLD_MISSES = 5
+MAX_REPORTED_MISSES = 5
 """Each consecutive miss up to this count triggers `on_change`."""
 RENEW_AFTER_MISSED = 10
 """During an outage, the ICMP identifier changes once per this many probes (see EchoSocket.renew_identifier)."""
@@ -36,9 +36,9 @@ RENEW_AFTER_MISSED = 10
 _TRANSIENT_ERRORS = frozenset({errno.EMSGSIZE, errno.ENOBUFS, errno.EAGAIN, errno.EPERM})
 """Send errors after which the socket stays usable and may still receive replies."""
 
-FullSizeWord = Literal["passing", "failing", "unknown"]
+FullSizeStatus = Literal["passing", "failing", "unknown"]
 
-_Summary = tuple[Word, FullSizeWord, int, bool, bool, bool]
+_Summary = tuple[ProbeStatus, FullSizeStatus, int, bool, bool, bool]
 """The values whose change triggers `on_change`: result, full-size result, misses, settled, lossy, congested."""
 _HEALTHY: _Summary = ("passing", "passing", 0, True, False, False)
 
@@ -50,15 +50,15 @@ class ProbeState:
     ``send_errno`` is the error of the last send, or 0.
     """
 
-    judgement: WindowWord
-    full_size: FullSizeWord
+    stats: ProbeStats
+    full_size: FullSizeStatus
     send_errno: int
     congested: bool = False
 
     @property
-    def word(self) -> Word:
+    def status(self) -> ProbeStatus:
         """The path's health according to the small (not MTU-sized) pings: passing, doubtful, failing or unknown."""
-        return self.judgement.word
+        return self.stats.status
 
 
 class Prober:
@@ -77,8 +77,8 @@ class Prober:
     ) -> None:
         """Set up ICMP probing from `source` to `destination` through the tunnel `device`.
 
-        `on_change` is called from the event loop when the path's health or its miss count (up to TOLD_MISSES) changes.
-        It must not block or raise. `mtu` is the IP packet size of a full-size probe.
+        `on_change` is called from the event loop when the path's health or its miss count (up to MAX_REPORTED_MISSES)
+        changes. It must not block or raise. `mtu` is the IP packet size of a full-size probe.
         """
         self._device = device
         self._source = source
@@ -91,22 +91,22 @@ class Prober:
         self._on_change = on_change
         self._mtu = mtu
         self._namespace = namespace
-        self._small = ProbeWindow(self._interval_s, FIRST_REPLY_S)
+        self._window = ProbeWindow(self._interval_s, FIRST_REPLY_S)
         self._counters = Counters(device, namespace)
-        self._congestion = Congestion(self._interval_s, self._small)
+        self._congestion = Congestion(self._interval_s, self._window)
         self._large: deque[int] = deque(maxlen=32)
         """Numbers of the latest full-size probes that have no reply."""
         self._large_lost = 0
-        self.twin: Prober | None = None
+        self.sibling: Prober | None = None
         """The prober of the other address family in the same tunnel."""
-        self.session_fell_s: Callable[[], float | None] = lambda: None
+        self.session_down_at_s: Callable[[], float | None] = lambda: None
         """Returns when the tunnel's BGP session went down, or None if it is up."""
-        self._full_size: FullSizeWord = "unknown"
+        self._full_size: FullSizeStatus = "unknown"
         self._number = 0
         self._send_errno = 0
         self._socket: EchoSocket | None = None
-        self._tick_timer = Due(clock, self._tick)
-        self._reply_timer = Due(clock, self._check_replies)
+        self._tick_timer = Timer(clock, self._tick)
+        self._reply_timer = Timer(clock, self._check_replies)
         self._large_sent_s = float("-inf")
         self._notified: _Summary | None = ("unknown", "unknown", 0, False, False, False)
         """The last state passed to `on_change`. None forces a call, after `evaluate` returned a different state."""
@@ -133,15 +133,17 @@ class Prober:
     def _tick(self) -> None:
         now = self._clock.now()
         # After a stall, skip the missed ticks instead of sending a burst.
-        self._tick_timer.at(following(now, self._interval_s, self._phase_s))
+        self._tick_timer.schedule(next_probe_time(now, self._interval_s, self._phase_s))
         if (counters := self._counters.read()) is not None:
             self._congestion.sample(counters, now)
-        if now >= self._large_sent_s + (FULL_SIZE_DOUBT_S if self._large_lost else FULL_SIZE_INTERVAL_S):
+        if now >= self._large_sent_s + (FULL_SIZE_RETRY_S if self._large_lost else FULL_SIZE_INTERVAL_S):
             self._large_sent_s = now
             self._send(self._mtu)
         self._send(None)
         # A healthy path needs no timer per reply: the first overdue one decides nothing, and is noticed here.
-        degraded = self._small.overdue(now) or self._small.losses or self._large_lost or self._congestion.congested(now)
+        degraded = (
+            self._window.overdue(now) or self._window.losses or self._large_lost or self._congestion.is_congested(now)
+        )
         if degraded or self._notified != _HEALTHY:
             self._check_replies()
 
@@ -153,7 +155,7 @@ class Prober:
     def _send(self, packet_bytes: int | None) -> None:
         self._number += 1
         if packet_bytes is None:
-            self._small.sent(self._number, self._clock.now())
+            self._window.record_sent(self._number, self._clock.now())
         else:
             self._large.append(self._number)
         try:
@@ -170,14 +172,14 @@ class Prober:
 
     def _long_silent(self) -> bool:
         due = self._number % RENEW_AFTER_MISSED == 0
-        return due and self._small.overdue(self._clock.now()) >= RENEW_AFTER_MISSED
+        return due and self._window.overdue(self._clock.now()) >= RENEW_AFTER_MISSED
 
     def _open(self) -> None:
         opened = EchoSocket(self._source, self._destination, self._device, self._namespace)
-        opened.listen(self._readable)
+        opened.listen(self._on_readable)
         self._socket = opened
 
-    def _readable(self) -> None:
+    def _on_readable(self) -> None:
         self._collect()
         if self._notified != _HEALTHY:  # what a reply can make worse is not urgent, and waits for the next probe
             self._notify()
@@ -186,8 +188,8 @@ class Prober:
         self._collect()
         self._notify()
         now = self._clock.now()
-        if 0 < self._small.overdue(now) < TOLD_MISSES and (due := self._small.next_due(now)) is not None:
-            self._reply_timer.at(due)
+        if 0 < self._window.overdue(now) < MAX_REPORTED_MISSES and (due := self._window.next_due(now)) is not None:
+            self._reply_timer.schedule(due)
 
     def _collect(self) -> None:
         if self._socket is not None:
@@ -199,33 +201,33 @@ class Prober:
         if number in self._large:
             self._large.remove(number)
             self._large_lost, self._full_size = 0, "passing"
-        elif self._small.answered(number, now) and number - 1 in self._large:
+        elif self._window.record_reply(number, now) and number - 1 in self._large:
             # Only a full-size probe that was overtaken counts as lost: neither delay nor an outage is an MTU fault.
             self._large_lost += 1
             if self._large_lost >= (
-                FULL_SIZE_MISSES_CONGESTED if self._congestion.congested(now) else FULL_SIZE_MISSES
+                FULL_SIZE_MISSES_CONGESTED if self._congestion.is_congested(now) else FULL_SIZE_MISSES
             ):
                 self._full_size = "failing"
-        return not self._small.unanswered
+        return not self._window.has_pending
 
     def _state(self, now: float) -> ProbeState:
-        result = self._small.evaluate(now)
+        result = self._window.evaluate(now)
         # A full queue may drop a few probes of one IP version and by chance none of the other.
-        alone = result.missed >= TOLD_MISSES and self._twin_is_clear(now)
-        if result.word == "failing" and result.last_answered_s is not None and not alone:
-            counters, fell_s = self._counters.read(), self.session_fell_s()
-            if counters is not None and self._congestion.excuses(counters, result.last_answered_s, now, fell_s):
-                result = replace(result, word="doubtful", missed=1, settled=self._small.steady)
-        return ProbeState(result, self._full_size, self._send_errno, self._congestion.congested(now))
+        alone = result.missed >= MAX_REPORTED_MISSES and self._is_sibling_clear(now)
+        if result.status == "failing" and result.last_reply_s is not None and not alone:
+            counters, down_at_s = self._counters.read(), self.session_down_at_s()
+            if counters is not None and self._congestion.shows_liveness(counters, result.last_reply_s, now, down_at_s):
+                result = replace(result, status="doubtful", missed=1, settled=self._window.is_steady)
+        return ProbeState(result, self._full_size, self._send_errno, self._congestion.is_congested(now))
 
-    def _twin_is_clear(self, now: float) -> bool:
+    def _is_sibling_clear(self, now: float) -> bool:
         """Return whether the other IP version's probes in this tunnel pass without queueing or loss.
 
         If they do, congestion cannot explain this prober's missing replies.
         """
-        twin = self.twin
-        return twin is not None and not (
-            twin._small.overdue(now) or twin._small.losses or twin._congestion.congested(now)
+        sibling = self.sibling
+        return sibling is not None and not (
+            sibling._window.overdue(now) or sibling._window.losses or sibling._congestion.is_congested(now)
         )
 
     def _notify(self) -> None:
@@ -236,6 +238,6 @@ class Prober:
 
 
 def _summary(state: ProbeState) -> _Summary:
-    judgement = state.judgement
-    missed = min(judgement.missed, TOLD_MISSES)
-    return state.word, state.full_size, missed, judgement.settled, judgement.lossy, state.congested
+    stats = state.stats
+    missed = min(stats.missed, MAX_REPORTED_MISSES)
+    return state.status, state.full_size, missed, stats.settled, stats.lossy, state.congested

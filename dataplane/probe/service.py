@@ -15,14 +15,14 @@ from functools import cache
 from http import HTTPStatus
 
 from dataplane.errors import KernelRefused
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.probe.connect import handshake
 from fsm.records import HealthCheck
 
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] (\d{3})\b")
 _MAX_INTERIM, _MAX_INTERIM_FIELDS = 10, 200
 """Limits of the 1xx responses that are skipped, such as 103 Early Hints, and of the header lines of each."""
-_LONGEST_RESPONSE = 1 << 20
+_MAX_RESPONSE_BYTES = 1 << 20
 _DRAIN_S = 0.25
 """How long the rest of a response is read. Closing with unread data sends a reset, which servers log as an error."""
 
@@ -40,7 +40,7 @@ async def attempt(check: HealthCheck, namespace: str | None, timeout_s: float) -
             await handshake(check.address, check.port, timeout_s, namespace=namespace)
             return ""
         context = await asyncio.to_thread(_tls_context, verify=check.verify_certificate) if check.tls else None
-        with entered(namespace):
+        with in_namespace(namespace):
             sock = socket.socket(socket.AF_INET6 if ipv6 else socket.AF_INET)
         with ExitStack() as stack:
             sock.setblocking(False)
@@ -103,7 +103,7 @@ async def _finish(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
     """Read the rest of a response and close the connection in an orderly way, if that is quick."""
     with suppress(OSError):
         async with asyncio.timeout(_DRAIN_S):
-            left = _LONGEST_RESPONSE
+            left = _MAX_RESPONSE_BYTES
             while left > 0 and (data := await reader.read(left)):
                 left -= len(data)
             writer.close()

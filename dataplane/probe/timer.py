@@ -9,7 +9,7 @@ _TICK_S = 0.001
 """Added to each delay: uvloop's timers can fire up to a millisecond early, which would waste a wake-up."""
 
 
-class Due:
+class Timer:
     """Calls `on_due` from the event loop at each scheduled time, never early and up to 2 ms late.
 
     The callback must not block or raise.
@@ -20,16 +20,16 @@ class Due:
         self._on_due = on_due
         self._timers: dict[float, asyncio.TimerHandle] = {}
 
-    def at(self, moment: float) -> None:
-        """Schedule a call at clock time `moment`, in addition to those already scheduled."""
-        if moment not in self._timers:
-            left_s = max(moment - self._clock.now(), 0.0) + _TICK_S
-            self._timers[moment] = asyncio.get_running_loop().call_later(left_s, self._fire, moment)
+    def schedule(self, at_s: float) -> None:
+        """Schedule a call at clock time `at_s`, in addition to those already scheduled."""
+        if at_s not in self._timers:
+            left_s = max(at_s - self._clock.now(), 0.0) + _TICK_S
+            self._timers[at_s] = asyncio.get_running_loop().call_later(left_s, self._fire, at_s)
 
-    def _fire(self, moment: float) -> None:
-        del self._timers[moment]
-        if self._clock.now() < moment:
-            self.at(moment)
+    def _fire(self, at_s: float) -> None:
+        del self._timers[at_s]
+        if self._clock.now() < at_s:
+            self.schedule(at_s)
         else:
             self._on_due()
 

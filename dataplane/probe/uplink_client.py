@@ -18,7 +18,7 @@ from pyroute2 import IPRoute  # type: ignore[import-untyped]
 from pyroute2.netlink.exceptions import NetlinkError  # type: ignore[import-untyped]
 
 from dataplane.errors import KernelRefused
-from dataplane.host.namespace import entered, unnamed
+from dataplane.host.namespace import anonymous_namespace, in_namespace
 
 SOURCES = {4: ip_network("198.18.0.0/15"), 6: ip_network("2001:2::/48")}
 """The benchmarking ranges (RFC 2544, RFC 5180): no real client has these addresses, and they are not private."""
@@ -49,7 +49,7 @@ def uplink_client(version: int) -> Iterator[UplinkClient]:
     family, bits = AF_INET if version == 4 else AF_INET6, SOURCES[version].max_prefixlen
     flags = {"flags": _IFF_UP | _IFF_NOARP, "change": _IFF_UP | _IFF_NOARP, "address": _MAC}
     with ExitStack() as stack:
-        descriptor, host = stack.enter_context(unnamed()), stack.enter_context(IPRoute())
+        descriptor, host = stack.enter_context(anonymous_namespace()), stack.enter_context(IPRoute())
         namespace = f"/proc/self/fd/{descriptor}"
         try:
             (route,) = host.route("get", dst=address)
@@ -59,18 +59,20 @@ def uplink_client(version: int) -> Iterator[UplinkClient]:
             stack.callback(host.link, "del", index=outside)
             host.link("set", index=outside, **flags)
             host.route("add", dst=f"{address}/{bits}", oif=outside)
-            with entered(namespace), IPRoute() as client:
+            with in_namespace(namespace), IPRoute() as client:
                 (inside,) = client.link_lookup(ifname="eth0")
                 client.link("set", index=inside, **flags)
                 client.addr("add", index=inside, address=address, prefixlen=bits, flags=_IFA_F_NODAD)
                 client.route("add", family=family, dst_len=0, oif=inside)
         except NetlinkError as error:
             raise KernelRefused(error.code, f"to set up a test client with the address {address}") from error
-        redirected = not (version == 4 and _strict(uplink.get("ifname"))) and _redirect(host, outside, uplink["index"])
+        redirected = not (version == 4 and _has_strict_rp_filter(uplink.get("ifname"))) and _redirect(
+            host, outside, uplink["index"]
+        )
         yield UplinkClient(namespace, address, uplink.get("ifname") if redirected else "", route.get("prefsrc"))
 
 
-def _strict(device: str) -> bool:
+def _has_strict_rp_filter(device: str) -> bool:
     """Return whether strict IPv4 reverse path filtering (rp_filter = 1) is in effect on this interface."""
     return max(int((_IPV4_SETTINGS / each / "rp_filter").read_text()) for each in ("all", device)) == 1
 

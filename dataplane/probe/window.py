@@ -9,27 +9,27 @@ from dataclasses import dataclass
 from math import floor, inf
 from typing import Literal
 
-from dataplane.probe.delay import Delay
+from dataplane.probe.delay import RttEstimator
 from fsm.types import PROBE_SETTLED_AFTER, PROBE_UNFIT_AFTER
 
-Word = Literal["passing", "doubtful", "failing", "unknown"]
+ProbeStatus = Literal["passing", "doubtful", "failing", "unknown"]
 
 FAILING_AFTER = 2
 """Overdue replies in a row that mean failing. Two, so that the result is there when BFD (3 intervals) expires."""
 
-DUE_MINIMUM_S = 0.005
-DUE_ROUND_TRIPS = 4
-"""A reply may be late by this multiple of the round trips' jitter: at least `DUE_MINIMUM_S`, at most one interval."""
+MIN_TOLERANCE_S = 0.005
+JITTER_FACTOR = 4
+"""A reply may be late by this multiple of the round trips' jitter: at least `MIN_TOLERANCE_S`, at most one interval."""
 
 WINDOW = 128
 LOSSY_AT = 13
 LOSSY_UNTIL = 6
 """A path is lossy from `LOSSY_AT` losses in the window, a tenth of it, until it is back at `LOSSY_UNTIL`."""
 
-SILENCE = 20
+LOSSY_FAILING_AFTER = 20
 """Overdue replies in a row that mean failure even on a lossy path: at 50 % loss, a chance of one in a million."""
 
-OUTAGE = 10
+OUTAGE_MISSES = 10
 """A run of this many lost probes was an outage, and does not count towards the loss rate."""
 
 SILENT_INTERVALS = 10
@@ -40,17 +40,17 @@ _STALL_INTERVALS = 2.5
 
 
 @dataclass(frozen=True)
-class WindowWord:
+class ProbeStats:
     """A path's health, loss and round-trip statistics at one instant, computed from its recent probes."""
 
-    word: Word
+    status: ProbeStatus
     missed: int
     """Overdue replies since the last one that arrived, at most `WINDOW`."""
     good: int
     """Replies in a row, counted up to `PROBE_SETTLED_AFTER`."""
     settled: bool
     """Whether `PROBE_SETTLED_AFTER` replies arrived since the last outage or heavy loss. Light loss is tolerated."""
-    last_answered_s: float | None
+    last_reply_s: float | None
     round_trip_s: float | None
     """Smoothed; None before the first reply."""
     lossy: bool = False
@@ -60,7 +60,7 @@ class WindowWord:
     """Share of the window's probes that were lost, outages excluded."""
 
 
-def following(now: float, interval_s: float, phase_s: float) -> float:
+def next_probe_time(now: float, interval_s: float, phase_s: float) -> float:
     """Return the time of the next probe, at least half an interval from now.
 
     Probers with the same phase send together.
@@ -70,7 +70,7 @@ def following(now: float, interval_s: float, phase_s: float) -> float:
 
 def tolerance_s(jitter_s: float, interval_s: float) -> float:
     """Return the seconds by which a probe's round trip may exceed the previous one before its reply is overdue."""
-    return min(interval_s, max(DUE_MINIMUM_S, DUE_ROUND_TRIPS * jitter_s))
+    return min(interval_s, max(MIN_TOLERANCE_S, JITTER_FACTOR * jitter_s))
 
 
 class ProbeWindow:
@@ -84,17 +84,17 @@ class ProbeWindow:
         """
         self._interval_s = interval_s
         self._timeout_s = max(first_reply_s, interval_s)
-        self.delay = Delay(interval_s)
+        self.delay = RttEstimator(interval_s)
         self._numbers: deque[int] = deque(maxlen=WINDOW)
         self._pending: dict[int, float] = {}
         """Send times of the probes after the newest answered one, in order."""
         self._lost: set[int] = set()
         self._last_sent_s = self._resumed_s = -inf
-        self._last_answered_s: float | None = None
+        self._last_reply_s: float | None = None
         self._good = self._steady = 0
         self._lossy = False
 
-    def sent(self, number: int, now: float) -> float:
+    def record_sent(self, number: int, now: float) -> float:
         """Record probe `number`, even if sending failed, and return when its reply is due. Numbers must increase."""
         if self._numbers and number <= self._numbers[-1]:
             raise ValueError(f"probe {number} after {self._numbers[-1]}: numbers must rise")
@@ -107,7 +107,7 @@ class ProbeWindow:
         self._pending[number] = self._last_sent_s = now
         return now + self._timeout_s
 
-    def answered(self, number: int, now: float) -> bool:
+    def record_reply(self, number: int, now: float) -> bool:
         """Record the reply to probe `number`, however late. Returns False for an unknown or duplicate reply."""
         if number in self._lost:  # reordered, not lost
             self._lost.remove(number)
@@ -118,27 +118,27 @@ class ProbeWindow:
         if skipped := [older for older in self._pending if older < number]:
             for older in skipped:
                 del self._pending[older]
-            if len(skipped) < OUTAGE and self._last_answered_s is not None:
+            if len(skipped) < OUTAGE_MISSES and self._last_reply_s is not None:
                 self._lost.update(skipped)
             self._good = 0
         if len(skipped) >= PROBE_UNFIT_AFTER or len(self._lost) > LOSSY_UNTIL:
             self._steady = 0
         self._good += 1
         self._steady += 1
-        self._last_answered_s = now
+        self._last_reply_s = now
         if sent_s >= self._resumed_s and not self._stalled(now):
             self.delay.sample(now - sent_s, now)
             self._timeout_s = now - sent_s + tolerance_s(self.delay.jitter_s, self._interval_s)
         return True
 
     @property
-    def unanswered(self) -> bool:
+    def has_pending(self) -> bool:
         """Whether the most recently sent probe is still unanswered, even if it has not timed out yet."""
         return bool(self._pending)
 
     @property
     def losses(self) -> int:
-        """The number of lost probes among the last `WINDOW`, excluding runs of `OUTAGE` or more consecutive losses."""
+        """The number of lost probes among the last `WINDOW`, excluding runs of `OUTAGE_MISSES` or more consecutive losses."""
         return len(self._lost)
 
     def overdue(self, now: float) -> int:
@@ -149,27 +149,29 @@ class ProbeWindow:
         """Return when the next outstanding probe times out, or None if no probe is still within its timeout."""
         return next((due for sent_s in self._pending.values() if (due := sent_s + self._timeout_s) > now), None)
 
-    def evaluate(self, now: float) -> WindowWord:
+    def evaluate(self, now: float) -> ProbeStats:
         """Return the path's health and probe statistics at time `now`.
 
         *doubtful*: one reply is overdue; *failing*: two or more are; *unknown*: none was due yet, or this process has
         not sent probes for a while, which is no fault of the path.
         """
         missed = self.overdue(now)
-        word: Word = "passing"
+        status: ProbeStatus = "passing"
         if not (missed or self._good) or now - self._last_sent_s > SILENT_INTERVALS * self._interval_s:
-            word = "unknown"
+            status = "unknown"
         elif missed >= FAILING_AFTER:
-            word = "failing"
+            status = "failing"
         elif missed:
-            word = "doubtful"
-        self._lossy = missed < SILENCE and (self.losses > LOSSY_UNTIL if self._lossy else self.losses >= LOSSY_AT)
-        return WindowWord(
-            word=word,
+            status = "doubtful"
+        self._lossy = missed < LOSSY_FAILING_AFTER and (
+            self.losses > LOSSY_UNTIL if self._lossy else self.losses >= LOSSY_AT
+        )
+        return ProbeStats(
+            status=status,
             missed=missed,
             good=0 if missed else min(self._good, PROBE_SETTLED_AFTER),
-            settled=word in ("passing", "doubtful") and self.steady,
-            last_answered_s=self._last_answered_s,
+            settled=status in ("passing", "doubtful") and self.is_steady,
+            last_reply_s=self._last_reply_s,
             round_trip_s=self.delay.smoothed_s,
             lossy=self._lossy,
             jitter_s=self.delay.jitter_s,
@@ -177,7 +179,7 @@ class ProbeWindow:
         )
 
     @property
-    def steady(self) -> bool:
+    def is_steady(self) -> bool:
         """Whether the path is stable: `PROBE_SETTLED_AFTER` probe replies have arrived without outage or heavy loss.
 
         The value is updated only when a reply arrives.

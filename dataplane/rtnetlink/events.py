@@ -75,7 +75,7 @@ class RouteEvents:
         self._dumped: dict[str, _NextHop] | None = None
         self._dump_again = self._interrupted = False
         self._synced = asyncio.Event()
-        self._broken = asyncio.Event()
+        self._failed = asyncio.Event()
         self._cause: KernelRefused | None = None
         self.overruns = 0
         """How often the kernel dropped messages because we read too slowly."""
@@ -93,9 +93,9 @@ class RouteEvents:
     async def start(self, deadline_s: float = 5.0) -> None:
         """Subscribe to route events and wait for the first table dump. Raises KernelRefused or KernelTimeout."""
         self._open()
-        await self.in_step(deadline_s)
+        await self.wait_synced(deadline_s)
 
-    async def in_step(self, deadline_s: float = 5.0) -> None:
+    async def wait_synced(self, deadline_s: float = 5.0) -> None:
         """Wait until any running dump of the routing table has completed. Raises KernelTimeout."""
         try:
             async with asyncio.timeout(deadline_s):
@@ -103,9 +103,9 @@ class RouteEvents:
         except TimeoutError as error:
             raise KernelTimeout(f"reading routes of table {self._table}", deadline_s) from error
 
-    async def until_broken(self) -> None:
+    async def wait_failed(self) -> None:
         """Wait until the netlink socket fails permanently, then raise that error in the calling task."""
-        await self._broken.wait()
+        await self._failed.wait()
         assert self._cause is not None
         raise self._cause
 
@@ -151,10 +151,10 @@ class RouteEvents:
             self._fail(error)
 
     def _fail(self, cause: KernelRefused) -> None:
-        """Stop monitoring routes and make :meth:`until_broken` raise `cause`, which a reader callback cannot raise."""
+        """Stop monitoring routes and make :meth:`wait_failed` raise `cause`, which a reader callback cannot raise."""
         self.close()
         self._cause = cause
-        self._broken.set()
+        self._failed.set()
 
     def _begin_dump(self) -> None:
         """Start netlink dumps of links, IPv4 routes and IPv6 routes, in turn: a socket serves one dump at a time."""

@@ -52,9 +52,9 @@ class RouteLookup(RtnetlinkReader):
             if error.errno in _NO_ROUTE:
                 return None
             raise
-        found = dict(attributes(body, RTMSG.size))
-        index, table = (_NUMBER.unpack(found.get(key, bytes(4)))[0] for key in (_RTA_OIF, _RTA_TABLE))
-        via = socket.inet_ntop(family, found[_RTA_GATEWAY]) if _RTA_GATEWAY in found else ""
+        attrs = dict(attributes(body, RTMSG.size))
+        index, table = (_NUMBER.unpack(attrs.get(key, bytes(4)))[0] for key in (_RTA_OIF, _RTA_TABLE))
+        via = socket.inet_ntop(family, attrs[_RTA_GATEWAY]) if _RTA_GATEWAY in attrs else ""
         return Hop(index, table, via, RTMSG.unpack_from(body)[7] == _RTN_LOCAL)
 
     def has_carrier(self, index: int) -> bool:
@@ -62,7 +62,7 @@ class RouteLookup(RtnetlinkReader):
         (body,) = self._socket.ask(RTM_GETLINK, IFINFOMSG.pack(0, 0, index, 0, 0), {})
         return bool(IFINFOMSG.unpack_from(body)[3] & _IFF_LOWER_UP)
 
-    def answers(self, hop: Hop) -> bool:
+    def is_reachable(self, hop: Hop) -> bool:
         """Return whether a next hop answers ARP or NDP: False if it is unresolved in this call and the previous one.
 
         An unconfirmed entry is marked as used, as a forwarded packet would mark it, so the kernel also checks the next

@@ -31,8 +31,8 @@ from dataplane.diff import (
     SetLink,
 )
 from dataplane.errors import Conflict, KernelError, KernelRefused, KernelTimeout
-from dataplane.host.loop_thread import aside
-from dataplane.host.namespace import entered, opened
+from dataplane.host.loop_thread import in_side_thread
+from dataplane.host.namespace import in_namespace, open_namespace
 from dataplane.model import ROUTE_PROTOCOL, TABLE_MAIN, Address, KernelState, Link, Route
 from dataplane.rtnetlink.nexthops import Nexthops
 from dataplane.rtnetlink.reader import RtnetlinkReader
@@ -46,8 +46,8 @@ DEADLINE_S = 2.0
 _ABSENT = frozenset({errno.ENOENT, errno.ESRCH, errno.ENODEV, errno.EADDRNOTAVAIL})
 _IFA_F_NODAD = 0x02
 _FOREVER = 0xFFFFFFFF
-_TABLE_LOCAL, _EXPECTED_S = 255, 2
-"""The kernel's local table, and the lifetime of the temporary local route that `expect` adds."""
+_TABLE_LOCAL, _LOCAL_ROUTE_LIFETIME_S = 255, 2
+"""The kernel's local table, and the lifetime of the temporary local route that `add_local_route` adds."""
 _LINK_LOCAL = ip_network("fe80::/10")
 
 
@@ -129,7 +129,7 @@ class Netlink:
     async def delete_link(self, name: str) -> None:
         """Remove an interface; no error when it is gone already."""
         await self._call(
-            f"delete interface {name}", lambda ip: ip.link("del", index=self._index(name)), absent_is_fine=True
+            f"delete interface {name}", lambda ip: ip.link("del", index=self._index(name)), missing_ok=True
         )
 
     async def create_link(self, name: str, kind: str) -> None:
@@ -141,7 +141,7 @@ class Netlink:
         peer_spec: dict[str, object] = {"ifname": peer}
         with ExitStack() as stack:
             if peer_namespace is not None:
-                peer_spec["net_ns_fd"] = stack.enter_context(opened(peer_namespace))
+                peer_spec["net_ns_fd"] = stack.enter_context(open_namespace(peer_namespace))
             await self._call(
                 f"create veth {link.name} with peer {peer}",
                 lambda ip: ip.link("add", ifname=link.name, kind="veth", peer=peer_spec),
@@ -153,7 +153,7 @@ class Netlink:
         self._writer.close()
         self._reader.close()
         self.nexthops.close()
-        await aside(self._close())
+        await in_side_thread(self._close())
 
     async def _close(self) -> None:
         if self._socket is not None:
@@ -191,11 +191,11 @@ class Netlink:
         await self._call(
             f"{verb} {address}",
             lambda ip: ip.addr(verb, index=self._index(address.device), **fields),
-            absent_is_fine=verb == "del",
-            present_is_fine=verb == "add",
+            missing_ok=verb == "del",
+            exist_ok=verb == "add",
         )
 
-    async def lend(self, address: Address, seconds: int | None) -> bool:
+    async def lease_address(self, address: Address, seconds: int | None) -> bool:
         """Add or refresh an address with a lifetime of `seconds`; None makes it permanent.
 
         Returns False if the interface does not exist. Raises KernelRefused or KernelTimeout.
@@ -209,10 +209,10 @@ class Netlink:
         return await self._call(
             f"set lifetime of {address}",
             lambda ip: ip.addr("replace", index=self._index(address.device), **fields),
-            absent_is_fine=True,
+            missing_ok=True,
         )
 
-    async def expect(self, address: Address) -> None:
+    async def add_local_route(self, address: Address) -> None:
         """Add a local route, valid for two seconds, for an IPv6 address that is about to be added while traffic flows.
 
         The kernel sends from a new address immediately, but adds its local route slightly later. Without this route,
@@ -225,9 +225,12 @@ class Netlink:
         await self._call(
             f"add local route for {address}",
             lambda ip: ip.route(
-                "replace", oif=self._index(address.device), RTA_EXPIRES=struct.pack("=I", _EXPECTED_S), **fields
+                "replace",
+                oif=self._index(address.device),
+                RTA_EXPIRES=struct.pack("=I", _LOCAL_ROUTE_LIFETIME_S),
+                **fields,
             ),
-            absent_is_fine=True,
+            missing_ok=True,
         )
 
     async def _set_link(self, link: Link) -> None:
@@ -236,13 +239,13 @@ class Netlink:
 
     def _open(self) -> Any:
         # pyroute2 would fork this process to open a socket elsewhere, and would make a namespace that does not exist.
-        with entered(self._namespace):
+        with in_namespace(self._namespace):
             ip = AsyncIPRoute(rcvbuf=RCVBUF_BYTES, strict_check=True)
             assert ip.socket is not None  # accessing the property opens the socket
         return ip
 
     def _index(self, name: str) -> int:
-        with entered(self._namespace):
+        with in_namespace(self._namespace):
             try:
                 return socket.if_nametoindex(name)
             except OSError as error:
@@ -253,18 +256,18 @@ class Netlink:
         op: object,
         exchange: Callable[[Any], Awaitable[object]],
         *,
-        absent_is_fine: bool = False,
-        present_is_fine: bool = False,
+        missing_ok: bool = False,
+        exist_ok: bool = False,
     ) -> bool:
         """Run one pyroute2 request with a timeout, translate its errors, and reset the socket after an overrun.
 
-        Returns True on success, and False if the object is missing and `absent_is_fine` is set, or already exists and
-        `present_is_fine` is set.
+        Returns True on success, and False if the object is missing and `missing_ok` is set, or already exists and
+        `exist_ok` is set.
         """
         try:
-            await aside(self._exchange(exchange))
+            await in_side_thread(self._exchange(exchange))
         except NetlinkError as error:
-            if (absent_is_fine and error.code in _ABSENT) or (present_is_fine and error.code == errno.EEXIST):
+            if (missing_ok and error.code in _ABSENT) or (exist_ok and error.code == errno.EEXIST):
                 return False
             raise KernelRefused(error.code, op, str(error.args[-1])) from error
         except TimeoutError as error:

@@ -6,7 +6,7 @@ from contextlib import suppress
 from itertools import count
 
 from dataplane.errors import KernelRefused
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.model import ROUTE_PROTOCOL, Family, Nexthop
 from dataplane.rtnetlink.transport import NetlinkSocket
 from dataplane.rtnetlink.wire import (
@@ -43,13 +43,13 @@ class Nexthops:
 
     def read(self) -> list[Nexthop]:
         """Return bgplb's nexthop objects."""
-        found = []
+        nexthops = []
         for family, protocol, fields in self._dump():
             if protocol == ROUTE_PROTOCOL and _NHA_OIF in fields:
-                with suppress(OSError), entered(self._namespace):  # its interface may just have been deleted
+                with suppress(OSError), in_namespace(self._namespace):  # its interface may just have been deleted
                     device = socket.if_indextoname(fields[_NHA_OIF])
-                    found.append(Nexthop(fields[_NHA_ID], "ipv4" if family == socket.AF_INET else "ipv6", device))
-        return found
+                    nexthops.append(Nexthop(fields[_NHA_ID], "ipv4" if family == socket.AF_INET else "ipv6", device))
+        return nexthops
 
     def add(self, family: Family, device: str) -> Nexthop:
         """Create a nexthop object with a free id."""
@@ -72,7 +72,7 @@ class Nexthops:
 
     def _write(self, nexthop: Nexthop, flags: int) -> None:
         try:
-            with entered(self._namespace):
+            with in_namespace(self._namespace):
                 index = socket.if_nametoindex(nexthop.device)
         except OSError as error:
             raise KernelRefused(error.errno or 0, f"set {nexthop}", "no such interface") from error

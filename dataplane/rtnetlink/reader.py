@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Any
 
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.model import Address, Link, Route, RouteKind, Rule
 from dataplane.rtnetlink import srv6
 from dataplane.rtnetlink.nexthops import Nexthops
@@ -65,11 +65,11 @@ class RtnetlinkReader:
         """
         messages = self._dump(f"read routes of table {table}", RTM_GETROUTE, _UNSPECIFIED, table, protocol)
         names: dict[int, str | None] = {}
-        with entered(self._namespace):
+        with in_namespace(self._namespace):
             before, cached_names, routes = self._routes.get((table, protocol), ([], {}, frozenset()))
             if messages != before or any(self._device(index) != name for index, name in cached_names.items()):
-                found = [self._named(body, names) for body in messages]
-                routes = frozenset(route for route in found if route is not None and route.table == table)
+                parsed = [self._named(body, names) for body in messages]
+                routes = frozenset(route for route in parsed if route is not None and route.table == table)
                 self._routes[table, protocol] = messages, names, routes
             return routes
 
@@ -112,8 +112,8 @@ class RtnetlinkReader:
         `links` maps interface indexes to links, and supplies the interface names.
         Raises as `read` does.
         """
-        found = map(_address, self._dump("read addresses", RTM_GETADDR, _UNSPECIFIED))
-        return {Address(links[index].name if index in links else f"#{index}", cidr) for index, cidr in found}
+        parsed = map(_address, self._dump("read addresses", RTM_GETADDR, _UNSPECIFIED))
+        return {Address(links[index].name if index in links else f"#{index}", cidr) for index, cidr in parsed}
 
     def close(self) -> None:
         """Close the sockets; they open again when needed."""
@@ -121,14 +121,14 @@ class RtnetlinkReader:
         self._socket.close()
 
     def _dump(self, op: str, kind: int, families: Iterable[int], table: int = 0, protocol: int = 0) -> list[bytes]:
-        found: list[bytes] = []
+        bodies: list[bytes] = []
         try:
             for family in families:
                 with suppress(FileNotFoundError):  # ENOENT: the table has never had a route
-                    found += self._socket.request(dump_request(kind, family, 0, table, protocol))
+                    bodies += self._socket.request(dump_request(kind, family, 0, table, protocol))
         except OSError as error:
             raise kernel_error(error, op) from error
-        return found
+        return bodies
 
 
 def _split(body: bytes) -> tuple[tuple[int, bytes], bytes]:
@@ -150,10 +150,10 @@ def _interface(body: bytes) -> int:
     With `net.ipv4.nexthop_compat_mode` off, a route may name only its nexthop object. The result is then minus its id.
     """
     _family, _length, _src, _tos, _table, _protocol, _scope, type_, _flags = RTMSG.unpack_from(body)
-    found = dict(attributes(body, RTMSG.size))
+    attrs = dict(attributes(body, RTMSG.size))
     if _KINDS.get(type_) != "unicast":
         return 0  # ignore the `lo` that the kernel reports for IPv6 blackhole routes
-    return _number(found[_RTA_OIF]) if _RTA_OIF in found else -_number(found.get(_RTA_NH_ID, bytes(4)))
+    return _number(attrs[_RTA_OIF]) if _RTA_OIF in attrs else -_number(attrs.get(_RTA_NH_ID, bytes(4)))
 
 
 @lru_cache(maxsize=65536)
@@ -171,21 +171,21 @@ def _route_fields(body: bytes, device: str | None) -> dict[str, Any] | None:
     kind = _KINDS.get(type_)
     if family not in _UNSPECIFIED or kind is None:
         return None
-    found = dict(attributes(body, RTMSG.size))
-    gateway = found.get(_RTA_GATEWAY)
+    attrs = dict(attributes(body, RTMSG.size))
+    gateway = attrs.get(_RTA_GATEWAY)
     if kind == "unicast" and gateway is None and device is None:
         return None
     return {
-        "table": _number(found[_RTA_TABLE]) if _RTA_TABLE in found else table,
+        "table": _number(attrs[_RTA_TABLE]) if _RTA_TABLE in attrs else table,
         "device": device,
         "via": _text(family, gateway),
-        "mtu_lock": _locked_mtu(found[_RTA_METRICS]) if _RTA_METRICS in found else None,
+        "mtu_lock": _locked_mtu(attrs[_RTA_METRICS]) if _RTA_METRICS in attrs else None,
         "protocol": protocol,
         "kind": kind,
-        "source": _text(family, found.get(_RTA_PREFSRC)),
-        "metric": _number(found[_RTA_PRIORITY]) if _RTA_PRIORITY in found else None,
-        "encap": srv6.decode(found),
-        "nexthop": _number(found.get(_RTA_NH_ID, bytes(4))),
+        "source": _text(family, attrs.get(_RTA_PREFSRC)),
+        "metric": _number(attrs[_RTA_PRIORITY]) if _RTA_PRIORITY in attrs else None,
+        "encap": srv6.decode(attrs),
+        "nexthop": _number(attrs.get(_RTA_NH_ID, bytes(4))),
     }
 
 
@@ -193,58 +193,58 @@ def _route_fields(body: bytes, device: str | None) -> dict[str, Any] | None:
 def _rule(body: bytes) -> Rule:
     """Parse a policy rule. Cached, since a gateway has one per prefix and rereads them every few seconds."""
     family, to_length, source_length, _tos, table, _r1, _r2, action, _flags = RTMSG.unpack_from(body)
-    found = dict(attributes(body, RTMSG.size))
-    source, to = _text(family, found.get(_FRA_SRC)), _text(family, found.get(_FRA_DST))
+    attrs = dict(attributes(body, RTMSG.size))
+    source, to = _text(family, attrs.get(_FRA_SRC)), _text(family, attrs.get(_FRA_DST))
     return Rule(
         family="ipv6" if family == socket.AF_INET6 else "ipv4",
-        priority=_number(found[_FRA_PRIORITY]) if _FRA_PRIORITY in found else 0,
-        table=_number(found[_FRA_TABLE]) if _FRA_TABLE in found else table,
+        priority=_number(attrs[_FRA_PRIORITY]) if _FRA_PRIORITY in attrs else 0,
+        table=_number(attrs[_FRA_TABLE]) if _FRA_TABLE in attrs else table,
         source=f"{source}/{source_length}" if source else None,
-        fwmark=_number(found[_FRA_FWMARK]) if _FRA_FWMARK in found else None,
-        fwmask=_number(found[_FRA_FWMASK]) if _FRA_FWMASK in found else None,
+        fwmark=_number(attrs[_FRA_FWMARK]) if _FRA_FWMARK in attrs else None,
+        fwmask=_number(attrs[_FRA_FWMASK]) if _FRA_FWMASK in attrs else None,
         to=f"{to}/{to_length}" if to else None,
-        came_in=_string(found[_FRA_IIFNAME]) if _FRA_IIFNAME in found else None,
-        shortest=_number(length) + 1 if (length := found.get(_FRA_SUPPRESS_PREFIXLEN, _ALL)) != _ALL else 0,
-        protocol=found[_FRA_PROTOCOL][0] if _FRA_PROTOCOL in found else 0,
-        goto=_number(found[_FRA_GOTO]) if _FRA_GOTO in found else 0,
-        tcp=found.get(_FRA_IP_PROTO) == bytes((socket.IPPROTO_TCP,)),
-        source_ports=struct.unpack("=HH", found[_FRA_SPORT_RANGE]) if _FRA_SPORT_RANGE in found else None,
+        iif=_string(attrs[_FRA_IIFNAME]) if _FRA_IIFNAME in attrs else None,
+        min_prefix_length=_number(length) + 1 if (length := attrs.get(_FRA_SUPPRESS_PREFIXLEN, _ALL)) != _ALL else 0,
+        protocol=attrs[_FRA_PROTOCOL][0] if _FRA_PROTOCOL in attrs else 0,
+        goto=_number(attrs[_FRA_GOTO]) if _FRA_GOTO in attrs else 0,
+        tcp=attrs.get(_FRA_IP_PROTO) == bytes((socket.IPPROTO_TCP,)),
+        source_ports=struct.unpack("=HH", attrs[_FRA_SPORT_RANGE]) if _FRA_SPORT_RANGE in attrs else None,
         blackhole=action == _FR_ACT_BLACKHOLE,
-        destination_port=struct.unpack("=HH", found[_FRA_DPORT_RANGE])[0] if _FRA_DPORT_RANGE in found else None,
+        destination_port=struct.unpack("=HH", attrs[_FRA_DPORT_RANGE])[0] if _FRA_DPORT_RANGE in attrs else None,
     )
 
 
 def _link(body: bytes) -> tuple[int, Link, int]:
     """Parse a link message into (index, link, index of its master or 0)."""
     _family, _kind, index, flags, _change = IFINFOMSG.unpack_from(body)
-    found = dict(attributes(body, IFINFOMSG.size))
-    info = dict(attributes(found.get(_IFLA_LINKINFO, b""), 0))
+    attrs = dict(attributes(body, IFINFOMSG.size))
+    info = dict(attributes(attrs.get(_IFLA_LINKINFO, b""), 0))
     kind = _string(info.get(_IFLA_INFO_KIND))
     vrf = dict(attributes(info.get(_IFLA_INFO_DATA, b""), 0)) if kind == "vrf" else {}
     link = Link(
-        name=_string(found.get(_IFLA_IFNAME)),
+        name=_string(attrs.get(_IFLA_IFNAME)),
         kind="wireguard" if kind in _TUN_KINDS else kind,
-        mtu=_number(found[_IFLA_MTU]) if _IFLA_MTU in found else 0,
-        alias=_string(found.get(_IFLA_IFALIAS)),
+        mtu=_number(attrs[_IFLA_MTU]) if _IFLA_MTU in attrs else 0,
+        alias=_string(attrs.get(_IFLA_IFALIAS)),
         up=bool(flags & _IFF_UP),
         vrf_table=_number(vrf[_IFLA_VRF_TABLE]) if _IFLA_VRF_TABLE in vrf else 0,
     )
-    return index, link, _number(found[_IFLA_MASTER]) if _IFLA_MASTER in found else 0
+    return index, link, _number(attrs[_IFLA_MASTER]) if _IFLA_MASTER in attrs else 0
 
 
 def _address(body: bytes) -> tuple[int, str]:
     """Parse an address message into (interface index, CIDR)."""
     family, length, _flags, _scope, index = IFADDRMSG.unpack_from(body)
-    found = dict(attributes(body, IFADDRMSG.size))
-    return index, f"{_text(family, found.get(_IFA_LOCAL, found.get(_IFA_ADDRESS)))}/{length}"
+    attrs = dict(attributes(body, IFADDRMSG.size))
+    return index, f"{_text(family, attrs.get(_IFA_LOCAL, attrs.get(_IFA_ADDRESS)))}/{length}"
 
 
 @lru_cache(maxsize=64)
 def _locked_mtu(metrics: bytes) -> int | None:
-    found = dict(attributes(metrics, 0))
-    if not _number(found.get(_RTAX_LOCK, b"\0\0\0\0")) & 1 << _RTAX_MTU or _RTAX_MTU not in found:
+    attrs = dict(attributes(metrics, 0))
+    if not _number(attrs.get(_RTAX_LOCK, b"\0\0\0\0")) & 1 << _RTAX_MTU or _RTAX_MTU not in attrs:
         return None
-    return _number(found[_RTAX_MTU])
+    return _number(attrs[_RTAX_MTU])
 
 
 def _text(family: int, value: bytes | None) -> str | None:

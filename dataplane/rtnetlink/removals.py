@@ -14,7 +14,7 @@ from pathlib import Path
 
 from dataplane.errors import KernelRefused
 from dataplane.host import socket_filter
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.model import ALIAS_PREFIX, ROUTE_PROTOCOL, TABLE_MAIN
 from dataplane.nft.rules import TABLE
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, Subscription, open_socket
@@ -78,7 +78,7 @@ class Removal:
     by: str = ""
 
 
-class Removals:
+class RemovalMonitor:
     """A subscription to rtnetlink and nftables removal events."""
 
     def __init__(self, interface_prefix: str, namespace: str | None = None) -> None:
@@ -133,21 +133,21 @@ class Removals:
         if kind == RTM_DELRULE:
             return "a policy rule" if _is_needed(body) else ""
         if kind == _RTM_NEWNETCONF:
-            found = dict(attributes(body, 4))
-            off = found.get(_NETCONFA_IFINDEX) == _EVERY_INTERFACE and found.get(_NETCONFA_FORWARDING) == bytes(4)
+            attrs = dict(attributes(body, 4))
+            off = attrs.get(_NETCONFA_IFINDEX) == _EVERY_INTERFACE and attrs.get(_NETCONFA_FORWARDING) == bytes(4)
             return "forwarding" if off else ""
         if kind == RTM_DELADDR:
             index = IFADDRMSG.unpack_from(body)[4]
             return "an address" if self._name(index).startswith(self._prefix) else ""
-        found = dict(attributes(body, IFINFOMSG.size))
-        name = found.get(_IFLA_IFNAME, b"").rstrip(b"\0").decode(errors="replace")
+        attrs = dict(attributes(body, IFINFOMSG.size))
+        name = attrs.get(_IFLA_IFNAME, b"").rstrip(b"\0").decode(errors="replace")
         # An interface without our alias is still being created.
-        ours = name.startswith(self._prefix) and found.get(_IFLA_IFALIAS, b"").startswith(ALIAS_PREFIX.encode())
+        ours = name.startswith(self._prefix) and attrs.get(_IFLA_IFALIAS, b"").startswith(ALIAS_PREFIX.encode())
         return f"interface {name}" if ours else ""
 
     def _name(self, index: int) -> str:
         """Return the name of the interface with this index, or "" if it was deleted (which is reported separately)."""
-        with suppress(OSError), entered(self._namespace):
+        with suppress(OSError), in_namespace(self._namespace):
             return socket.if_indextoname(index)
         return ""
 
@@ -171,10 +171,10 @@ class Removals:
 def _is_needed(rule: bytes) -> bool:
     """Return whether the policy rule in a netlink message is bgplb's own or selects the main table."""
     table = RTMSG.unpack_from(rule)[4]
-    found = dict(attributes(rule, RTMSG.size))
-    if _FRA_TABLE in found:
-        table = struct.unpack("=I", found[_FRA_TABLE])[0]
-    return found.get(_FRA_PROTOCOL) == bytes((ROUTE_PROTOCOL,)) or table == TABLE_MAIN
+    attrs = dict(attributes(rule, RTMSG.size))
+    if _FRA_TABLE in attrs:
+        table = struct.unpack("=I", attrs[_FRA_TABLE])[0]
+    return attrs.get(_FRA_PROTOCOL) == bytes((ROUTE_PROTOCOL,)) or table == TABLE_MAIN
 
 
 def _program(message: bytes) -> str:
@@ -190,8 +190,8 @@ def _program(message: bytes) -> str:
 
 def _author(generation: bytes) -> str:
     """Name the process that committed an nftables transaction, from its NEWGEN message."""
-    found = dict(attributes(generation, _NFGENMSG_BYTES))
-    name, number = found.get(_NFTA_GEN_PROC_NAME), found.get(_NFTA_GEN_PROC_PID)
+    attrs = dict(attributes(generation, _NFGENMSG_BYTES))
+    name, number = attrs.get(_NFTA_GEN_PROC_NAME), attrs.get(_NFTA_GEN_PROC_PID)
     if name is None or number is None:
         return ""
     return f"{name.rstrip(bytes(1)).decode(errors='replace')} (process {struct.unpack('>I', number)[0]})"

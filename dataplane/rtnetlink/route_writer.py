@@ -14,7 +14,7 @@ from ipaddress import ip_address, ip_network
 from typing import Literal
 
 from dataplane.errors import KernelRefused
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.model import Route, Rule
 from dataplane.rtnetlink import srv6, wire
 from dataplane.rtnetlink.transport import NetlinkSocket, kernel_error
@@ -107,16 +107,16 @@ def encode_rule(verb: Verb, rule: Rule, sequence: int) -> bytes:
     body += attribute(_FRA_PROTOCOL, bytes((rule.protocol,)))
     if rule.fwmark is not None:
         body += _number(_FRA_FWMARK, rule.fwmark) + _number(_FRA_FWMASK, rule.fwmask or 0)
-    if rule.came_in is not None:
-        body += attribute(_FRA_IIFNAME, rule.came_in.encode() + b"\0")
+    if rule.iif is not None:
+        body += attribute(_FRA_IIFNAME, rule.iif.encode() + b"\0")
     if rule.tcp:
         body += attribute(_FRA_IP_PROTO, bytes((socket.IPPROTO_TCP,)))
     if rule.source_ports:
         body += attribute(_FRA_SPORT_RANGE, struct.pack("=HH", *rule.source_ports))
     if rule.destination_port:
         body += attribute(_FRA_DPORT_RANGE, struct.pack("=HH", rule.destination_port, rule.destination_port))
-    if rule.shortest:
-        body += _number(_FRA_SUPPRESS_PREFIXLEN, rule.shortest - 1)
+    if rule.min_prefix_length:
+        body += _number(_FRA_SUPPRESS_PREFIXLEN, rule.min_prefix_length - 1)
     return wire.message(wire.RTM_NEWRULE if verb == "add" else wire.RTM_DELRULE, _VERBS[verb][1], body, sequence)
 
 
@@ -159,11 +159,11 @@ class RouteWriter:
         """
         failed: list[tuple[int, Change]] = []
         for start in range(0, len(changes), _BATCH):
-            part = changes[start : start + _BATCH]
+            batch = changes[start : start + _BATCH]
             try:
-                failed += self._exchange(part)
+                failed += self._exchange(batch)
             except OSError as error:
-                raise kernel_error(error, Attempt(*part[0], len(part) - 1)) from error
+                raise kernel_error(error, Attempt(*batch[0], len(batch) - 1)) from error
         if failed:
             code, change = failed[0]
             raise KernelRefused(code, Attempt(*change))
@@ -176,7 +176,7 @@ class RouteWriter:
         """Send one batch of route and rule changes to the kernel, and return (errno, change) for each failure."""
         failed: list[tuple[int, Change]] = []
         requests: list[tuple[Verb, Route | Rule, int]] = []
-        with entered(self._namespace):
+        with in_namespace(self._namespace):
             indexes = _indexes(changes)  # not cached: a recreated interface has a new index
         for verb, what in changes:
             index = indexes.get(what.device, 0) if isinstance(what, Route) and what.kind == "unicast" else 0
@@ -209,19 +209,19 @@ def _harmless(code: int, verb: Verb, what: Route | Rule) -> bool:
 
 def _indexes(changes: Sequence[Change]) -> dict[str | None, int | None]:
     """Map each output interface name in these route changes to its ifindex, or to None if it does not exist."""
-    found: dict[str | None, int | None] = {None: 0}
+    indexes: dict[str | None, int | None] = {None: 0}
     for _verb, route in changes:
         if (
             isinstance(route, Route)
             and route.kind == "unicast"
             and route.device is not None
-            and route.device not in found
+            and route.device not in indexes
         ):
             try:
-                found[route.device] = socket.if_nametoindex(route.device)
+                indexes[route.device] = socket.if_nametoindex(route.device)
             except OSError:
-                found[route.device] = None
-    return found
+                indexes[route.device] = None
+    return indexes
 
 
 def _number(kind: int, value: int) -> bytes:

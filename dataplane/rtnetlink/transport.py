@@ -13,9 +13,9 @@ from functools import partial
 from typing import TypeVar
 
 from dataplane.errors import KernelError, KernelRefused, KernelTimeout
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.host.readable import Readable
-from dataplane.host.socket_filter import Step, attach
+from dataplane.host.socket_filter import Instruction, attach
 from dataplane.host.sockets import set_receive_buffer
 from dataplane.rtnetlink import wire
 
@@ -34,14 +34,14 @@ def open_socket(
     strict: bool = False,
     buffer_bytes: int = 0,
     groups: Iterable[int] = (),
-    packet_filter: Sequence[Step] = (),
+    packet_filter: Sequence[Instruction] = (),
 ) -> socket.socket:
     """Open a non-blocking netlink socket that receives the events of `groups`.
 
     With `strict`, the kernel applies the filters in dump requests. Raises OSError, or KernelRefused for the namespace.
     """
     with ExitStack() as on_error:
-        with entered(namespace):
+        with in_namespace(namespace):
             sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol)
         on_error.callback(sock.close)
         if strict:

@@ -84,12 +84,12 @@ def parse_device(messages: Iterable[bytes]) -> DeviceState:
     allowed: dict[str, list[str]] = {}
     public_key, listen_port = None, 0
     for message in messages:
-        found = dict(attributes(message, len(GET_DEVICE)))
-        if _PUBLIC_KEY in found:
-            public_key = public_key_text(found[_PUBLIC_KEY])
-        if LISTEN_PORT in found:
-            listen_port = struct.unpack("=H", found[LISTEN_PORT])[0]
-        for _, peer in attributes(found.get(PEERS, b""), 0):
+        attrs = dict(attributes(message, len(GET_DEVICE)))
+        if _PUBLIC_KEY in attrs:
+            public_key = public_key_text(attrs[_PUBLIC_KEY])
+        if LISTEN_PORT in attrs:
+            listen_port = struct.unpack("=H", attrs[LISTEN_PORT])[0]
+        for _, peer in attributes(attrs.get(PEERS, b""), 0):
             fields = dict(attributes(peer, 0))
             key = public_key_text(fields[_PEER_KEY])
             if key not in peers:  # a long list of prefixes continues in the next message, with the key alone

@@ -38,7 +38,7 @@ async def kernel_has_wireguard(netlink: Netlink, probe_name: str) -> bool:
     return True
 
 
-async def made_otherwise(netlink: Netlink, wireguard: "KernelWireGuard", prefix: str) -> bool:
+async def has_userspace_tunnels(netlink: Netlink, wireguard: "KernelWireGuard", prefix: str) -> bool:
     """Whether any existing bgplb tunnel with this name prefix is run by wireguard-go rather than the kernel."""
     for link in (await netlink.read(())).links:
         if link.ours and link.kind == "wireguard" and link.name.startswith(prefix):
@@ -75,9 +75,9 @@ class KernelWireGuard:
             link = Link(name, "wireguard", 0, "", up=False)
         else:
             await refuse_foreign(self, link)
-        wanted = Link(name, "wireguard", mtu, alias, up=True)
-        if replace(link, kind=wanted.kind) != wanted:
-            await self._netlink.apply([SetLink(wanted)])
+        desired = Link(name, "wireguard", mtu, alias, up=True)
+        if replace(link, kind=desired.kind) != desired:
+            await self._netlink.apply([SetLink(desired)])
         device = await self._read_kernel_device(name)
         fields: dict[int, bytes] = {}
         if device.public_key != key.public:

@@ -57,13 +57,13 @@ def public_key_bytes(public_key: str) -> bytes:
     try:
         raw = base64.b64decode(public_key, validate=True)
     except (binascii.Error, ValueError) as error:
-        raise NoPublicKey(f"{_shown(public_key)} is not a WireGuard public key: not base64") from error
+        raise NoPublicKey(f"{_abbreviate(public_key)} is not a WireGuard public key: not base64") from error
     if len(raw) != KEY_BYTES:
-        raise NoPublicKey(f"{_shown(public_key)} is not a WireGuard public key: {len(raw)} bytes, not {KEY_BYTES}")
+        raise NoPublicKey(f"{_abbreviate(public_key)} is not a WireGuard public key: {len(raw)} bytes, not {KEY_BYTES}")
     return raw
 
 
-def _shown(text: str) -> str:
+def _abbreviate(text: str) -> str:
     return repr(text) if len(text) <= 2 * KEY_BYTES else f"{text[: 2 * KEY_BYTES]!r}..."
 
 

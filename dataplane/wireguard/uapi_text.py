@@ -15,7 +15,7 @@ from dataplane.wireguard.port import DeviceState, PeerState, PeerUpdate
 GET = "get=1\n\n"
 _LINES = re.compile(r"allowed_ip=.*(?:\nallowed_ip=.*)*+|.+")
 """Matches a line, or a whole run of the thousands of `allowed_ip` lines."""
-_SORTED_UP_TO = 100
+_MAX_SORTED = 100
 """The order of prefixes does not matter to WireGuard, and sorting thousands would delay a failover."""
 
 
@@ -51,15 +51,15 @@ def _peer_lines(update: PeerUpdate) -> Iterator[str]:
     if update.replace_allowed_ips is not None:
         yield "replace_allowed_ips=true"
     prefixes = [*update.add_allowed_ips, *(update.replace_allowed_ips or ())]
-    if len(prefixes) <= _SORTED_UP_TO:
+    if len(prefixes) <= _MAX_SORTED:
         prefixes.sort()
     if prefixes:
         yield "allowed_ip=" + "\nallowed_ip=".join(map(itemgetter(0), map(canonical, prefixes)))
 
 
-def answer_errno(answer: str) -> int:
+def reply_errno(reply: str) -> int:
     """Return the positive errno in a wireguard-go reply, or 0 for success. Raises ValueError if it has none."""
-    for line in reversed(answer[answer.rfind("\nerrno=") + 1 :].splitlines()):
+    for line in reversed(reply[reply.rfind("\nerrno=") + 1 :].splitlines()):
         name, _, value = line.partition("=")
         if name == "errno":
             return abs(int(value))

@@ -59,7 +59,7 @@ class _Control:
             raise KernelRefused(errno.ENODEV, op, detail) from error
         self._timeout_s = self._deadline_s
         try:
-            code = uapi_text.answer_errno(reply)
+            code = uapi_text.reply_errno(reply)
         except ValueError as error:
             raise KernelError(f"{op}: {error}") from error
         if code:
@@ -119,9 +119,9 @@ class UserspaceWireGuard:
                 raise KernelError(f"wireguard-go started but there is no interface {name}: see its log")
         else:
             await refuse_foreign(self, link)
-        wanted = Link(name, link.kind, mtu, alias, up=True)
-        if link != wanted:
-            await self._netlink.apply([SetLink(wanted)])
+        desired = Link(name, link.kind, mtu, alias, up=True)
+        if link != desired:
+            await self._netlink.apply([SetLink(desired)])
         await self._set_key_and_port(name, key, listen_port)
 
     async def read(self, name: str) -> DeviceState:

@@ -11,8 +11,8 @@ import contents
 from contents import ROOT
 from typer.completion import get_completion_script
 
-from orchestrator.cli.config import model_of
-from orchestrator.cli.main import COMPLETE, HELP
+from orchestrator.cli.config import config_model
+from orchestrator.cli.main import COMPLETE_VAR, HELP
 from orchestrator.config.example import example_text
 
 PLACE = Path("usr/lib/bgplb")
@@ -29,7 +29,7 @@ main()
 
 def example(role: str) -> str:
     """A role's example configuration, as printed by `bgplb config example`."""
-    return example_text(model_of(role), role)
+    return example_text(config_model(role), role)
 
 
 def install(root: Path, folder: Path) -> None:
@@ -52,7 +52,7 @@ def install(root: Path, folder: Path) -> None:
 
 def _install_docs(root: Path) -> None:
     """Install bash completion, the man page, the changelog and the monitoring examples."""
-    words = {"prog_name": "bgplb", "complete_var": COMPLETE, "shell": "bash"}
+    words = {"prog_name": "bgplb", "complete_var": COMPLETE_VAR, "shell": "bash"}
     put(root / "usr/share/bash-completion/completions/bgplb").write_text(get_completion_script(**words) + "\n")
     pressed(root / "usr/share/man/man1/bgplb.1.gz", manual((ROOT / "docs/reference/cli.md").read_text()))
     documents = root / "usr/share/doc/bgplb"

@@ -10,7 +10,7 @@ AGGREGATE, AGGREGATE_IPV6 = "192.0.2.0/24", "2001:db8:2::/48"
 POOL_PREFIXES = ("192.0.2.0/26", "2001:db8:2::/64")
 UPPER_HALF = ("192.0.2.32/27", "2001:db8:2:0:8000::/65")
 """The more specific prefixes that the second edge announces to transit."""
-FLOOR_PREFIX = "192.0.2.240/28"
+BASELINE_PREFIX = "192.0.2.240/28"
 SERVICE, SERVICE_IPV6 = "192.0.2.10", "2001:db8:2::10"
 SECOND_SERVICE, SECOND_SERVICE_IPV6 = "192.0.2.42", "2001:db8:2:0:8000::10"
 """The service's addresses in the upper half of the pool."""
@@ -27,7 +27,7 @@ EDGE_ASN, TRANSIT_ASN, GATEWAY_ASN = 64512, 64601, 64513
 GATEWAYS = {"gw-a": "10.10.0.11", "gw-b": "10.10.0.12", "gw-c": "10.10.0.14"}
 """Cluster LAN address of each gateway. A lab has the first two, or all three."""
 WORKER = "10.10.0.13"
-PROBED = dict(zip(GATEWAYS, ("10.78.0.1/32", "10.78.0.2/32", "10.78.0.3/32"), strict=True))
+PROBE_PREFIXES = dict(zip(GATEWAYS, ("10.78.0.1/32", "10.78.0.2/32", "10.78.0.3/32"), strict=True))
 """Probe prefix of each gateway, announced while its BGP session is up, whether or not it owns a pool."""
 ETCD = {"etcd-1": "10.99.0.11", "etcd-2": "10.99.0.12", "etcd-3": "10.99.0.13"}
 CONTROL_PLANE, WORKER_MANAGEMENT = "10.99.0.51", "10.99.0.61"
@@ -38,11 +38,11 @@ ORCHESTRATORS = {"orch-1": "10.99.0.21", "orch-2": "10.99.0.22", "orch-3": "10.9
 
 
 @dataclass(frozen=True)
-class Site:
+class EdgeSite:
     """The links and addresses of one edge.
 
     `underlay`: per NAT box, the edge's and the box's address in a /30. `underlay_ipv6`: that link's IPv6 prefix, with a
-    placeholder for the box's number. `attracts`: prefixes announced to transit in addition to the aggregates.
+    placeholder for the box's number. `more_specifics`: prefixes announced to transit in addition to the aggregates.
     """
 
     name: str
@@ -55,11 +55,11 @@ class Site:
     underlay_ipv6: str
     tag: str = "edge"
     """Identifies the edge in bridge names."""
-    attracts: tuple[str, ...] = ()
+    more_specifics: tuple[str, ...] = ()
 
 
 SITES = (
-    Site(
+    EdgeSite(
         "edge-1",
         "203.0.113.1",
         "2001:db8:113::1",
@@ -73,7 +73,7 @@ SITES = (
         },
         "2001:db8:a{}",
     ),
-    Site(
+    EdgeSite(
         "edge-2",
         "203.0.113.17",
         "2001:db8:114::1",
@@ -87,7 +87,7 @@ SITES = (
         },
         "2001:db8:c{}",
         tag="edge-2",
-        attracts=UPPER_HALF,
+        more_specifics=UPPER_HALF,
     ),
 )
 """The available edges; a lab with N edges uses the first N."""

@@ -9,12 +9,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from bgplb_lab.conditions import IDEAL, Conditions
-from bgplb_lab.counting import Counts
+from bgplb_lab.counting import ProbeStats
 from bgplb_lab.observe import Steering
 from bgplb_lab.topology import Profile
 
-UNPLANNED = ("FailureDetected", "Withdrawn", "PeerUpdated", "StandbyAdvertising", "ActiveHealthy")
-PLANNED = ("Draining", "PeerUpdated", "StandbyAdvertising", "ActiveHealthy")
+UNPLANNED_STATES = ("FailureDetected", "Withdrawn", "PeerUpdated", "StandbyAdvertising", "ActiveHealthy")
+PLANNED_STATES = ("Draining", "PeerUpdated", "StandbyAdvertising", "ActiveHealthy")
 DRAIN_PROBES = 10_000
 DRAIN_WINDOW = (2_000, 8_000)
 RETURN_LIMIT_S = 10.0
@@ -23,12 +23,12 @@ NODE_RETURN_LIMIT_S = 60.0
 
 
 @dataclass(frozen=True)
-class Facts:
+class Measurements:
     """The measurements of one failover demo, which the checks evaluate.
 
-    `baseline`: probe counts before the fault. `floor_ms`: the time that BIRD and BFD alone took to withdraw the failed
-    gateway's route. `moved_first`, `moved_last`: probe numbers at the start and end of the planned move, or None if it
-    was not observed.
+    `pre_cut`: probe counts before the fault. `baseline_ms`: the time that BIRD and BFD alone took to withdraw the
+    failed gateway's route. `moved_first`, `moved_last`: probe numbers at the start and end of the planned move, or None
+    if it was not observed.
     """
 
     owner: str
@@ -37,21 +37,21 @@ class Facts:
     epoch_before: int
     epoch_after: int
     after_cut: Steering
-    baseline: Counts
-    outage: Counts
-    floor_ms: float | None
+    pre_cut: ProbeStats
+    outage: ProbeStats
+    baseline_ms: float | None
     return_s: float
     return_states: tuple[str, ...]
-    return_probe: Counts
-    drain: Counts
+    return_probe: ProbeStats
+    drain: ProbeStats
     moved_first: int | None
     moved_last: int | None
-    left_over: tuple[str, ...]
+    leftovers: tuple[str, ...]
     foreign_before: Mapping[str, str]
     foreign_after: Mapping[str, str]
-    given_before: Mapping[str, str]
+    service_ips_before: Mapping[str, str]
     """Addresses assigned to the Kubernetes Services; empty without a cluster."""
-    given_after: Mapping[str, str]
+    service_ips_after: Mapping[str, str]
     network: Conditions = IDEAL
     return_limit_s: float = RETURN_LIMIT_S
 
@@ -65,109 +65,115 @@ class Check:
     detail: str
 
 
-Verdict = tuple[bool, str]
+CheckResult = tuple[bool, str]
 
 
-def baseline_is_clean(facts: Facts) -> Verdict:
+def baseline_is_clean(measured: Measurements) -> CheckResult:
     """Check that no probe was lost before the power cut, so that later loss can be attributed to the cut."""
-    return facts.baseline.sent > 0 and facts.baseline.lost == 0, lost_text(facts.baseline)
+    return measured.pre_cut.sent > 0 and measured.pre_cut.lost == 0, lost_text(measured.pre_cut)
 
 
-def fault_was_felt(facts: Facts) -> Verdict:
+def fault_was_felt(measured: Measurements) -> CheckResult:
     """Check that the power cut caused an outage, which proves that it took effect."""
-    return facts.outage.outage_ms > 0, f"outage {facts.outage.outage_ms:.0f} ms"
+    return measured.outage.outage_ms > 0, f"outage {measured.outage.outage_ms:.0f} ms"
 
 
-def states_in_order(facts: Facts) -> Verdict:
+def states_in_order(measured: Measurements) -> CheckResult:
     """Check that the pool passed through each failover state once, in order."""
-    return facts.states == UNPLANNED, " > ".join(facts.states) or "no transition"
+    return measured.states == UNPLANNED_STATES, " > ".join(measured.states) or "no transition"
 
 
-def epoch_is_higher(facts: Facts) -> Verdict:
+def epoch_is_higher(measured: Measurements) -> CheckResult:
     """Check that the failover raised the pool's epoch, the counter used to reject outdated gateway assignments."""
-    return facts.epoch_after > facts.epoch_before, f"{facts.epoch_before} -> {facts.epoch_after}"
+    return measured.epoch_after > measured.epoch_before, f"{measured.epoch_before} -> {measured.epoch_after}"
 
 
-def edge_steers_to_target_only(facts: Facts) -> Verdict:
+def edge_steers_to_target_only(measured: Measurements) -> CheckResult:
     """Check that after the failover the edge routes the pool to the new owner only."""
-    return facts.after_cut.routes == (facts.target,), f"route to {', '.join(facts.after_cut.routes) or 'nobody'}"
+    return measured.after_cut.routes == (
+        measured.target,
+    ), f"route to {', '.join(measured.after_cut.routes) or 'nobody'}"
 
 
-def edge_believes_target_only(facts: Facts) -> Verdict:
+def edge_believes_target_only(measured: Measurements) -> CheckResult:
     """Check that on the edge only the new owner's WireGuard peer has the pool's prefixes in its AllowedIPs."""
-    return facts.after_cut.allowed == (facts.target,), f"AllowedIPs of {', '.join(facts.after_cut.allowed) or 'nobody'}"
+    return measured.after_cut.allowed == (
+        measured.target,
+    ), f"AllowedIPs of {', '.join(measured.after_cut.allowed) or 'nobody'}"
 
 
-def floor_is_bfd(facts: Facts) -> Verdict:
+def floor_is_bfd(measured: Measurements) -> CheckResult:
     """Check that the time from power cut to route withdrawal matches BFD's detection time.
 
     This rules out the other causes of a withdrawal: a TCP close takes 3 ms, and the BGP hold timer 15 s.
     """
-    if facts.floor_ms is None:
+    if measured.baseline_ms is None:
         return False, "the unmanaged prefix was never withdrawn"
     bfd = Profile.FAST
-    expected, margin = bfd.notice_ms + facts.network.rtt_ms / 2, bfd.interval_ms + facts.network.jitter_ms / 2
+    expected, margin = bfd.detection_ms + measured.network.rtt_ms / 2, bfd.interval_ms + measured.network.jitter_ms / 2
     low, high = expected - margin, expected + margin
-    return low <= facts.floor_ms <= high, f"{facts.floor_ms:.1f} ms, BFD allows {low:g} to {high:g}"
+    return low <= measured.baseline_ms <= high, f"{measured.baseline_ms:.1f} ms, BFD allows {low:g} to {high:g}"
 
 
-def return_moves_nothing(facts: Facts) -> Verdict:
+def return_moves_nothing(measured: Measurements) -> CheckResult:
     """Check that the pool did not change state when its former owner was powered on again."""
-    return facts.return_states == (), f"transitions: {', '.join(facts.return_states) or 'none'}"
+    return measured.return_states == (), f"transitions: {', '.join(measured.return_states) or 'none'}"
 
 
-def return_loses_nothing(facts: Facts) -> Verdict:
+def return_loses_nothing(measured: Measurements) -> CheckResult:
     """Check that no probe was lost when the pool's former owner was powered on again."""
-    return facts.return_probe.sent > 0 and facts.return_probe.lost == 0, lost_text(facts.return_probe)
+    return measured.return_probe.sent > 0 and measured.return_probe.lost == 0, lost_text(measured.return_probe)
 
 
-def return_is_quick(facts: Facts) -> Verdict:
+def return_is_quick(measured: Measurements) -> CheckResult:
     """Check that the pool's former owner was a ready standby soon after power-on."""
-    limit_s = facts.return_limit_s
-    return facts.return_s <= limit_s, f"ready after {facts.return_s:.1f} s, at most {limit_s:g}"
+    limit_s = measured.return_limit_s
+    return measured.return_s <= limit_s, f"ready after {measured.return_s:.1f} s, at most {limit_s:g}"
 
 
-def drain_moves_in_the_window(facts: Facts) -> Verdict:
+def drain_moves_in_the_window(measured: Measurements) -> CheckResult:
     """Check that the planned pool move started and ended between the probe numbers in DRAIN_WINDOW."""
     low, high = DRAIN_WINDOW
-    first, last = facts.moved_first, facts.moved_last
+    first, last = measured.moved_first, measured.moved_last
     inside = first is not None and last is not None and low <= first <= last <= high
     return inside, f"requested at probe {first}, settled at probe {last}, allowed {low} to {high}"
 
 
-def drain_loses_nothing(facts: Facts) -> Verdict:
+def drain_loses_nothing(measured: Measurements) -> CheckResult:
     """Check that all probes were sent and answered during the planned pool move."""
-    return facts.drain.sent == DRAIN_PROBES and facts.drain.lost == 0, lost_text(facts.drain)
+    return measured.drain.sent == DRAIN_PROBES and measured.drain.lost == 0, lost_text(measured.drain)
 
 
-def nothing_is_left(facts: Facts) -> Verdict:
+def nothing_is_left(measured: Measurements) -> CheckResult:
     """Check that after a link cut and recovery the former owner keeps no route, rule or AllowedIP of the pool."""
-    return not facts.left_over, "; ".join(facts.left_over) or "nothing left"
+    return not measured.leftovers, "; ".join(measured.leftovers) or "nothing left"
 
 
-def foreign_is_untouched(facts: Facts) -> Verdict:
+def foreign_is_untouched(measured: Measurements) -> CheckResult:
     """Check that bgplb left third-party rules, routes, nft tables and BIRD protocols resembling its own unchanged."""
-    changed = [name for name, text in facts.foreign_before.items() if facts.foreign_after.get(name) != text or not text]
-    planted = bool(facts.foreign_before)
+    changed = [
+        name for name, text in measured.foreign_before.items() if measured.foreign_after.get(name) != text or not text
+    ]
+    planted = bool(measured.foreign_before)
     return (
         planted and not changed,
-        f"changed: {', '.join(changed)}" if changed else f"{len(facts.foreign_before)} unchanged",
+        f"changed: {', '.join(changed)}" if changed else f"{len(measured.foreign_before)} unchanged",
     )
 
 
-def services_keep_their_addresses(facts: Facts) -> Verdict:
+def services_keep_their_addresses(measured: Measurements) -> CheckResult:
     """Check that each Kubernetes Service has the same load balancer addresses as before the failover."""
-    details = [f"{name} {facts.given_after.get(name) or 'none'}" for name in facts.given_before]
-    return facts.given_after == facts.given_before, "; ".join(details)
+    details = [f"{name} {measured.service_ips_after.get(name) or 'none'}" for name in measured.service_ips_before]
+    return measured.service_ips_after == measured.service_ips_before, "; ".join(details)
 
 
-def lost_text(counts: Counts) -> str:
+def lost_text(counts: ProbeStats) -> str:
     """Summarize a probe run in one line."""
     pause = f"sender's longest pause {counts.sched_gap_ms:.1f} ms"
     return f"{counts.sent} sent, {counts.lost} lost, {counts.late} late, {pause}"
 
 
-CHECKS: tuple[Callable[[Facts], Verdict], ...] = (
+CHECKS: tuple[Callable[[Measurements], CheckResult], ...] = (
     baseline_is_clean,
     fault_was_felt,
     states_in_order,
@@ -186,7 +192,9 @@ CHECKS: tuple[Callable[[Facts], Verdict], ...] = (
 )
 
 
-def checked(facts: Facts) -> tuple[Check, ...]:
+def run_checks(measured: Measurements) -> tuple[Check, ...]:
     """Run all applicable checks. A check's name is its function's name with spaces."""
-    applicable = [check for check in CHECKS if facts.given_before or check is not services_keep_their_addresses]
-    return tuple(Check(check.__name__.replace("_", " "), *check(facts)) for check in applicable)
+    applicable = [
+        check for check in CHECKS if measured.service_ips_before or check is not services_keep_their_addresses
+    ]
+    return tuple(Check(check.__name__.replace("_", " "), *check(measured)) for check in applicable)

@@ -14,7 +14,7 @@ from bgplb_lab import demo as failover_demo
 from bgplb_lab.benchmarks import cli as benchmarks_cli
 from bgplb_lab.conditions import IDEAL, Conditions, Preset
 from bgplb_lab.egress import demo as egress_demo
-from bgplb_lab.errors import NotFound, RefusedByState
+from bgplb_lab.errors import InvalidState, NotFound
 from bgplb_lab.faults import catalog
 from bgplb_lab.lab import Lab, existing_labs, new_lab_id
 from bgplb_lab.options import (
@@ -39,17 +39,17 @@ from bgplb_lab.options import (
     SharedNatOption,
     check_writable,
     conditions_of,
+    lab_errors,
     new_lab,
     out,
-    say,
-    telling_errors,
+    print_progress,
     write,
 )
 from bgplb_lab.standard import Family, Options
 from bgplb_lab.topology import Auth, ProxyMode
 from rich.table import Table
 
-from orchestrator.cli.verify.datapath import Row
+from orchestrator.cli.verify.datapath import ResultRow
 
 app = typer.Typer(
     name="lab",
@@ -85,7 +85,7 @@ IdOption = Annotated[
 OnOption = Annotated[str, typer.Option("--on", help="Target host, or `all` for lab-wide faults.", show_default=True)]
 
 
-def the_lab(lab_id: str | None) -> Lab:
+def resolve_lab(lab_id: str | None) -> Lab:
     """Return the named lab, or the only existing one if no name is given."""
     labs = existing_labs()
     if lab_id is None:
@@ -94,10 +94,10 @@ def the_lab(lab_id: str | None) -> Lab:
         if len(labs) > 1:
             raise NotFound(f"several labs are up ({', '.join(labs)}): select one with --id")
         lab_id = labs[0]
-    return Lab(lab_id, say)
+    return Lab(lab_id, print_progress)
 
 
-class Outside(StrEnum):
+class Underlay(StrEnum):
     """IP version of the tunnel underlay."""
 
     IPV4 = "4"
@@ -108,7 +108,7 @@ class Outside(StrEnum):
 def up(
     lab_id: Annotated[str, typer.Option("--id", help="Name of the lab; several labs can run at once.")] = "lab",
     daemons: Annotated[bool, typer.Option(help="Start orchestrators, agents and their BIRD too.")] = True,
-    outside: Annotated[Outside, typer.Option("--outside", help="IP version of the tunnel underlay.")] = Outside.IPV4,
+    outside: Annotated[Underlay, typer.Option("--outside", help="IP version of the tunnel underlay.")] = Underlay.IPV4,
     auth: AuthOption = Auth.NONE,
     edges: EdgesOption = 1,
     kubernetes: KubernetesOption = False,
@@ -149,21 +149,23 @@ def up(
         raise typer.BadParameter("--per-edge cannot be combined with --egress")
     if tenants and health_check:
         raise typer.BadParameter("--health-check cannot be combined with --egress")
-    with telling_errors():
+    with lab_errors():
         options = Options(
             edges, auth, outside=Family(outside), kubernetes=kubernetes, network=conditions, health_check=health_check
         )
         options = replace(options, pods=pods, proxy_mode=proxy_mode, per_edge=per_edge)
         if home:
-            options = _at_home(options, tenants)
+            options = _home_options(options, tenants)
         if tenants and not usermode.has_srv6():
-            raise RefusedByState(f"this kernel lacks {usermode.LACKING}: 'make demo-egress' boots a guest kernel")
-        lab = Lab(lab_id, say, egress_demo.topology()) if tenants else new_lab(lab_id, options)
+            raise InvalidState(
+                f"this kernel lacks {usermode.REQUIRED_FEATURES}: 'make demo-egress' boots a guest kernel"
+            )
+        lab = Lab(lab_id, print_progress, egress_demo.topology()) if tenants else new_lab(lab_id, options)
         lab.up(daemons)
-        say(f"lab {lab_id} is up; `bgplb lab down --id {lab_id}` removes it")
+        print_progress(f"lab {lab_id} is up; `bgplb lab down --id {lab_id}` removes it")
 
 
-def _at_home(options: Options, tenants: bool) -> Options:
+def _home_options(options: Options, tenants: bool) -> Options:
     """Return the home preset with the options that it supports; raises BadParameter for any other."""
     network = replace(options.network, firewalls=False)
     if tenants or options != Options(auth=options.auth, network=network):
@@ -177,11 +179,11 @@ def down(
     every: Annotated[bool, typer.Option("--all", help="Remove all labs.")] = False,
 ) -> None:
     """Remove a lab, also after a crash."""
-    with telling_errors():
-        labs = [Lab(name, say) for name in existing_labs()] if every else [the_lab(lab_id)]
+    with lab_errors():
+        labs = [Lab(name, print_progress) for name in existing_labs()] if every else [resolve_lab(lab_id)]
         for lab in labs:
             lab.down()
-            say(f"lab {lab.lab_id} removed")
+            print_progress(f"lab {lab.lab_id} removed")
 
 
 @app.command()
@@ -190,40 +192,40 @@ def status(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
     """Show hosts, services and active faults."""
-    with telling_errors():
-        lab = the_lab(lab_id)
-        found = describe(lab)
+    with lab_errors():
+        lab = resolve_lab(lab_id)
+        document = describe(lab)
         if as_json:
-            out.print_json(json.dumps(found))
+            out.print_json(json.dumps(document))
             return
         table = Table(title=f"lab {lab.lab_id}", title_justify="left")
         for column in ("host", "PID", "services"):
             table.add_column(column)
-        for name, machine in found["machines"].items():
-            table.add_row(name, str(machine["pid"] or "off"), ", ".join(machine["services"]))
+        for name, host in document["machines"].items():
+            table.add_row(name, str(host["pid"] or "off"), ", ".join(host["services"]))
         out.print(table)
-        for name, node, *value in found["faults"]:
+        for name, node, *value in document["faults"]:
             out.print(f"active fault: {' '.join((name, *value))} on {node}")
 
 
 def describe(lab: Lab) -> dict[str, Any]:
     """Collect the JSON document of `bgplb lab status`."""
     pids = lab.pids()
-    machines: dict[str, object] = {}
+    hosts: dict[str, object] = {}
     for name in lab.machines:
         services = []
         if name in pids:
             for service in control.command(pids[name], {"cmd": "status"})["services"]:
                 service_state = "up" if service["pid"] else ("held" if service["held"] else "down")
                 services.append(f"{service['name']} {service_state}")
-        machines[name] = {"pid": pids.get(name), "services": services}
+        hosts[name] = {"pid": pids.get(name), "services": services}
     with lab.state() as state:
-        return {"schema": 1, "id": lab.lab_id, "machines": machines, "faults": state["faults"]}
+        return {"schema": 1, "id": lab.lab_id, "machines": hosts, "faults": state["faults"]}
 
 
-def become(lab: Lab, node: str, argv: list[str]) -> None:
+def exec_on_host(lab: Lab, node: str, argv: list[str]) -> None:
     """Replace this process with a program on a lab host, with `bgplb` on its PATH."""
-    command = control.enter(lab.pid(node), argv, whole=True)
+    command = control.nsenter(lab.pid(node), argv, all_namespaces=True)
     programs = Path(lab.programs.bgplb).parent
     environment = {**os.environ, **lab.environment}
     environment["PATH"] = f"{programs}:{environment['PATH']}"
@@ -239,10 +241,10 @@ def shell(node: Annotated[str, typer.Argument(help="Host, e.g. gw-a.")], lab_id:
     Example:
       bgplb lab shell gw-a
     """
-    with telling_errors():
-        lab = the_lab(lab_id)
+    with lab_errors():
+        lab = resolve_lab(lab_id)
         os.environ["PS1"] = f"{node}:\\w# "
-        become(lab, node, ["bash", "--norc", "--noprofile"])
+        exec_on_host(lab, node, ["bash", "--norc", "--noprofile"])
 
 
 @app.command("exec", context_settings={"ignore_unknown_options": True})
@@ -259,8 +261,8 @@ def execute(
       bgplb lab exec edge-1 -- ip route
       bgplb lab exec gw-a -- birdc -s /run/bgplb/bird.ctl show protocols
     """
-    with telling_errors():
-        become(the_lab(lab_id), node, argv)
+    with lab_errors():
+        exec_on_host(resolve_lab(lab_id), node, argv)
 
 
 @app.command()
@@ -278,9 +280,9 @@ def logs(
       bgplb lab logs orch-1
       bgplb lab logs gw-a node-agent --follow
     """
-    with telling_errors():
-        lab = the_lab(lab_id)
-        lab.machine(node)
+    with lab_errors():
+        lab = resolve_lab(lab_id)
+        lab.host(node)
         files = sorted(lab.log_folder(node).glob(f"{service or '*'}.log"))
         if not files:
             raise NotFound(f"no log of {service or 'any service'} on {node} in {lab.log_folder(node)}")
@@ -290,15 +292,15 @@ def logs(
 
 def fault_list() -> str:
     """Format the fault catalog for the help text."""
-    names = {each.name: f"{each.name} {each.value.name.upper() if each.value else ''}" for each in catalog.EVERY_FAULT}
+    names = {each.name: f"{each.name} {each.value.name.upper() if each.value else ''}" for each in catalog.ALL_FAULTS}
     width = max(len(text) for text in names.values())
-    return "\n".join(f"  {names[each.name]:{width}}  {each.teaches}" for each in catalog.EVERY_FAULT)
+    return "\n".join(f"  {names[each.name]:{width}}  {each.description}" for each in catalog.ALL_FAULTS)
 
 
-def act_on(lab_id: str | None, act: Callable[[Lab], object]) -> None:
+def act_on(lab_id: str | None, action: Callable[[Lab], object]) -> None:
     """Run an action on a lab and turn its errors into a message and an exit code."""
-    with telling_errors():
-        act(the_lab(lab_id))
+    with lab_errors():
+        action(resolve_lab(lab_id))
 
 
 FAULT_HELP = f"""Inject a fault. Most faults last until they are healed.
@@ -327,7 +329,7 @@ def fault(
     lab_id: IdOption = None,
 ) -> None:
     """See FAULT_HELP."""
-    act_on(lab_id, lambda lab: catalog.strike(lab, name, roles.resolve(lab, on), value))
+    act_on(lab_id, lambda lab: catalog.inject(lab, name, roles.resolve(lab, on), value))
 
 
 @app.command()
@@ -347,7 +349,10 @@ def heal(
     """
     if every == (name is not None):
         raise typer.BadParameter("give either a fault name or --all")
-    act_on(lab_id, lambda lab: catalog.heal_all(lab, say) if name is None else catalog.heal(lab, name, on, value))
+    act_on(
+        lab_id,
+        lambda lab: catalog.heal_all(lab, print_progress) if name is None else catalog.heal(lab, name, on, value),
+    )
 
 
 @app.command()
@@ -387,7 +392,7 @@ def demo(
     if tenants:
         _demo_egress(json_file, picture_file, lab_id)
         return
-    with telling_errors():
+    with lab_errors():
         options = Options(
             edges, auth, family, kubernetes=kubernetes, network=conditions, pods=pods, proxy_mode=proxy_mode
         )
@@ -406,16 +411,16 @@ def _check_egress(tenants: bool, conditions: Conditions) -> None:
 
 def _demo_egress(json_file: Path | None, picture_file: Path | None, lab_id: str | None) -> None:
     """Run the egress demo, under User-Mode Linux if this kernel lacks SRv6."""
-    with telling_errors():
+    with lab_errors():
         if usermode.has_srv6():
-            lab = Lab(lab_id or new_lab_id(), say, egress_demo.topology())
+            lab = Lab(lab_id or new_lab_id(), print_progress, egress_demo.topology())
             try:
-                document, svg = egress_demo.play(lab, say)
+                document, svg = egress_demo.run_demo(lab, print_progress)
             finally:
                 lab.down()
             write(picture_file, svg)
         else:
-            document = egress_demo.elsewhere(say, "demo", "--egress", picture=picture_file)
+            document = egress_demo.run_in_guest(print_progress, "demo", "--egress", picture=picture_file)
         write(json_file, json.dumps(document, indent=2) + "\n")
         out.print(report.check_table(document["checks"]))
         if not all(check["ok"] for check in document["checks"]):
@@ -441,18 +446,18 @@ def play(
       bgplb lab scenario my-worst-night.yaml --json night.json
     """
     check_writable(json_file)
-    with telling_errors():
-        found = scenario_file.load(scenario_file.find(file), standard.topology())
-        document = scenario_runner.play(new_lab(lab_id, found.options), found, keep)
+    with lab_errors():
+        script = scenario_file.load(scenario_file.find(file), standard.topology())
+        document = scenario_runner.run_scenario(new_lab(lab_id, script.options), script, keep)
         write(json_file, json.dumps(document, indent=2) + "\n")
         out.print(report.scenario_tables(document))
         if not all(check["ok"] for check in document["checks"]):
             raise typer.Exit(1)
 
 
-def verify_datapath(lab_id: str | None, keep: bool) -> list[Row]:
+def verify_datapath(lab_id: str | None, keep: bool) -> list[ResultRow]:
     """Run the data path tests in a new lab and return their results, for `bgplb verify datapath` with no address."""
-    with telling_errors():
+    with lab_errors():
         lab = new_lab(lab_id)
-        with failover_demo.standing(lab, keep):
-            return verify.in_lab(lab)
+        with failover_demo.running_lab(lab, keep):
+            return verify.run_all_tests(lab)

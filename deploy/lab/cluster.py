@@ -13,7 +13,7 @@ from typing import Any
 
 from bgplb_lab import addresses, configs
 from bgplb_lab.credentials import VALID_DAYS
-from bgplb_lab.topology import LAN, MANAGEMENT, Machine, Port, ProxyMode, Role, Service, Topology
+from bgplb_lab.topology import LAN, MANAGEMENT, Host, Port, ProxyMode, Role, Service, Topology
 from cryptography import x509
 
 from orchestrator.pki.authority import Authority
@@ -54,39 +54,41 @@ them the permissions that the manifests grant.
 """
 
 
-def joined(lab: Topology) -> Topology:
+def with_cluster(topology: Topology) -> Topology:
     """Add a cluster to the topology and make the orchestrators read their manifests from it."""
-    machines = {name: _member(machine, lab) for name, machine in lab.machines.items()}
+    hosts = {name: _adapt_host(host, topology) for name, host in topology.machines.items()}
     # The control plane starts before its clients.
-    order = [name for name in machines if machines[name].role in (Role.FABRIC, Role.ETCD)]
-    plane = Machine("kube-1", Role.CONTROL_PLANE, (_management(addresses.CONTROL_PLANE),), services=_servers())
-    first = {name: machines.pop(name) for name in order} | {plane.name: plane}
-    requested = [pair for pair in (addresses.SERVICES, addresses.SECOND_SERVICES) if {*pair} & {*lab.services.values()}]
+    order = [name for name in hosts if hosts[name].role in (Role.FABRIC, Role.ETCD)]
+    control_plane = Host("kube-1", Role.CONTROL_PLANE, (_management(addresses.CONTROL_PLANE),), services=_servers())
+    first = {name: hosts.pop(name) for name in order} | {control_plane.name: control_plane}
+    requested = [
+        pair for pair in (addresses.SERVICES, addresses.SECOND_SERVICES) if {*pair} & {*topology.services.values()}
+    ]
     manifests = {f"{service(n, pair)['metadata']['name']}.yaml": service(n, pair) for n, pair in enumerate(requested)}
     texts = {name: configs.to_yaml(each) for name, each in manifests.items()}
-    return replace(lab, machines=first | machines, manifests=lab.manifests | texts, pinned=PINNED)
+    return replace(topology, machines=first | hosts, manifests=topology.manifests | texts, pinned=PINNED)
 
 
 def _management(address: str) -> Port:
     return Port("mgmt0", MANAGEMENT, (f"{address}/24",))
 
 
-def _member(machine: Machine, lab: Topology) -> Machine:
+def _adapt_host(host: Host, topology: Topology) -> Host:
     """Adapt a host to the cluster: orchestrators get a kubeconfig, nodes run kube-proxy."""
-    if machine.role is Role.ORCHESTRATOR:
-        own = configs.orchestrator(
-            machine.name, lab.auth, {"kubernetes": {"kubeconfig": f"{FOLDER}/orchestrator.yaml"}}
+    if host.role is Role.ORCHESTRATOR:
+        config_files = configs.orchestrator(
+            host.name, topology.auth, {"kubernetes": {"kubeconfig": f"{FOLDER}/orchestrator.yaml"}}
         )
-        return replace(machine, files=own)
-    if machine.role not in NODES:
-        return machine
-    services = (*machine.services, Service(PROXY, (PROXY, f"--config={FOLDER}/proxy.yaml")))
-    ports = machine.ports
-    if machine.role is Role.WORKER:
+        return replace(host, files=config_files)
+    if host.role not in NODES:
+        return host
+    services = (*host.services, Service(PROXY, (PROXY, f"--config={FOLDER}/proxy.yaml")))
+    ports = host.ports
+    if host.role is Role.WORKER:
         ports, services = (*ports, _management(addresses.WORKER_MANAGEMENT)), (*services, METALLB)
-    files = machine.files | {"kubernetes/proxy.yaml": configs.to_yaml(_proxy(machine.name, lab.proxy_mode))}
+    files = host.files | {"kubernetes/proxy.yaml": configs.to_yaml(_proxy(host.name, topology.proxy_mode))}
     # kube-proxy replaces the lab's static DNAT rules.
-    return replace(machine, ports=ports, nft="", files=files, services=services)
+    return replace(host, ports=ports, nft="", files=files, services=services)
 
 
 def _proxy(node: str, mode: ProxyMode) -> dict[str, Any]:
@@ -142,18 +144,18 @@ class ClusterIssuer:
     def __init__(self) -> None:
         self._authority = Authority("bgplb-lab-cluster-ca", datetime.now(UTC), VALID_DAYS)
 
-    def files(self, machine: Machine) -> Iterator[tuple[str, str]]:
+    def files(self, host: Host) -> Iterator[tuple[str, str]]:
         """Yield (relative path, content) of a host's files in /etc/kubernetes."""
-        for stem, (user, group) in USERS.get(machine.role, {}).items():
+        for stem, (user, group) in USERS.get(host.role, {}).items():
             yield f"{stem}.yaml", configs.to_yaml(_kubeconfig(stem))
             yield from self._authority.issue(user, stem, group=group).items()
-        if machine.role in USERS:
+        if host.role in USERS:
             yield "ca.pem", self._authority.pem
-        if machine.role in NODES:
+        if host.role in NODES:
             yield "kubelet.yaml", configs.to_yaml(_kubeconfig("kubelet"))
-            yield from self._authority.issue(f"system:node:{machine.name}", "kubelet", group="system:nodes").items()
-        if machine.role is Role.CONTROL_PLANE:
-            ips = (x509.IPAddress(ip_address(each)) for each in (machine.management, API_SERVICE))
+            yield from self._authority.issue(f"system:node:{host.name}", "kubelet", group="system:nodes").items()
+        if host.role is Role.CONTROL_PLANE:
+            ips = (x509.IPAddress(ip_address(each)) for each in (host.management, API_SERVICE))
             names = [*ips, x509.DNSName("kubernetes.default.svc")]
             yield from self._authority.issue("kube-apiserver", "server", names).items()
             yield from self._authority.issue("accounts", "accounts").items()
@@ -171,15 +173,15 @@ def _kubeconfig(stem: str) -> dict[str, Any]:
     }
 
 
-def nodes(lab: Topology) -> list[dict[str, Any]]:
+def nodes(topology: Topology) -> list[dict[str, Any]]:
     """Return the Node objects, with the status that a kubelet would report."""
-    found = []
-    for name in lab.having(*NODES):
-        lan = next(port for port in lab.machines[name].ports if port.bridge == LAN)
+    objects = []
+    for name in topology.with_role(*NODES):
+        lan = next(port for port in topology.machines[name].ports if port.bridge == LAN)
         address = {"type": "InternalIP", "address": lan.addresses[0].split("/")[0]}
         status = {"addresses": [address], "conditions": [_true("Ready")]}
-        found.append({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "status": status})
-    return found
+        objects.append({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "status": status})
+    return objects
 
 
 def pod(worker: str) -> dict[str, Any]:
@@ -203,12 +205,12 @@ def _true(condition: str) -> dict[str, str]:
     return {"type": condition, "status": "True"}
 
 
-def service(number: int, wanted: tuple[str, ...]) -> dict[str, Any]:
-    """Return a LoadBalancer Service that requests the pool addresses `wanted`; `number` makes its name unique."""
+def service(number: int, requested: tuple[str, ...]) -> dict[str, Any]:
+    """Return a LoadBalancer Service that requests the pool addresses `requested`; `number` makes its name unique."""
     name = SERVICE if number == 0 else f"{SERVICE}-{number + 1}"
     annotations = {
         "networking.example.net/eip-pool": addresses.POOL,
-        "metallb.io/loadBalancerIPs": ",".join(wanted),
+        "metallb.io/loadBalancerIPs": ",".join(requested),
     }
     ports = (("udp", addresses.UDP_PORT), ("tcp", addresses.TCP_PORT))
     return {
@@ -226,6 +228,6 @@ def service(number: int, wanted: tuple[str, ...]) -> dict[str, Any]:
     }
 
 
-def stated(objects: list[dict[str, Any]]) -> str:
+def serialise(objects: list[dict[str, Any]]) -> str:
     """Serialize objects for `kubectl apply -f -`."""
-    return "\n---\n".join(json.dumps(each) for each in objects)
+    return "\n---\n".join(json.dumps(obj) for obj in objects)

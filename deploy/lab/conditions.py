@@ -29,10 +29,10 @@ class Conditions:
 
     def override(self, values: Mapping[str, Any]) -> "Conditions":
         """Return a copy with the non-None `values` applied; raises ValueError for a queue without a rate limit."""
-        found = replace(self, **{name: value for name, value in values.items() if value is not None})
-        if values.get("queue_ms") and not found.rate_mbit:
+        result = replace(self, **{name: value for name, value in values.items() if value is not None})
+        if values.get("queue_ms") and not result.rate_mbit:
             raise ValueError("a queue only together with a rate limit")
-        return found
+        return result
 
     @property
     def emulated(self) -> bool:
@@ -48,13 +48,13 @@ class Conditions:
         """Return the RTT above which a probe reply counts as late. `loaded` allows for full uplink queues."""
         return LATE_AFTER_MS + self.rtt_ms + self.jitter_ms + (2 * self.queue_ms if loaded and self.rate_mbit else 0)
 
-    def bfd_ms(self, floor_ms: float) -> float:
-        """Return BFD's detection time: `floor_ms` (fault to route withdrawal) minus the path's one-way delay."""
-        return floor_ms - self.rtt_ms / 2
+    def bfd_ms(self, baseline_ms: float) -> float:
+        """Return BFD's detection time: `baseline_ms` (fault to route withdrawal) minus the path's one-way delay."""
+        return baseline_ms - self.rtt_ms / 2
 
-    def ratio(self, outage_ms: float, floor_ms: float) -> float:
+    def ratio(self, outage_ms: float, baseline_ms: float) -> float:
         """Return (outage - RTT) / BFD detection time. No failover can save the packets of that one round trip."""
-        return (outage_ms - self.rtt_ms) / self.bfd_ms(floor_ms)
+        return (outage_ms - self.rtt_ms) / self.bfd_ms(baseline_ms)
 
     def __str__(self) -> str:
         parts = (

@@ -6,7 +6,7 @@ from typing import Any
 
 import yaml
 from bgplb_lab import addresses, credentials
-from bgplb_lab.addresses import Site
+from bgplb_lab.addresses import EdgeSite
 from bgplb_lab.topology import Auth, Role
 
 # One second of scan time: BIRD 2.0.12 may sleep for 3 s with the first UPDATE of a session still to be sent, see
@@ -28,7 +28,7 @@ protocol kernel {{ ipv6 {{ import none; export {0}; }}; }}
 NEIGHBOR_TIMERS = "connect delay time 1; connect retry time 1; error wait time 1, 1;"
 
 
-def transit_bird(sites: Sequence[Site]) -> str:
+def transit_bird(sites: Sequence[EdgeSite]) -> str:
     """The transit router's bird.conf: one session per edge and address family, each exporting a default route."""
     text = BIRD_COMMON.format(router_id=sites[0].transit) + OPERATOR_KERNEL.format("all")
     text += "protocol static announced { ipv4; route 0.0.0.0/0 unreachable; }\n"
@@ -38,20 +38,20 @@ def transit_bird(sites: Sequence[Site]) -> str:
             ("", site.transit, site.address, "ipv4", f"{addresses.AGGREGATE}{{24,32}}", "announced"),
             ("v6", site.transit_ipv6, site.address_ipv6, "ipv6", f"{addresses.AGGREGATE_IPV6}{{48,128}}", "announced6"),
         )
-        for tail, own, neighbor, channel, taken, given in sessions:
+        for suffix, local, neighbor, channel, imported, exported in sessions:
             text += f"""\
-protocol bgp customer{number}{tail} {{
-  local {own} as {addresses.TRANSIT_ASN};
+protocol bgp customer{number}{suffix} {{
+  local {local} as {addresses.TRANSIT_ASN};
   neighbor {neighbor} as {addresses.EDGE_ASN};
   bfd on;
   {NEIGHBOR_TIMERS}
-  {channel} {{ import where net ~ [ {taken} ]; export where proto = "{given}"; }};
+  {channel} {{ import where net ~ [ {imported} ]; export where proto = "{exported}"; }};
 }}
 """
     return text
 
 
-def edge_bird(site: Site) -> str:
+def edge_bird(site: EdgeSite) -> str:
     """Return the bird.conf of an edge's transit-facing BIRD, which bgplb does not manage.
 
     It announces the aggregates and the more specific prefixes in `site.attracts`. The latter are not exported to the
@@ -62,7 +62,7 @@ def edge_bird(site: Site) -> str:
     )
     text += f"protocol static aggregate4 {{ ipv4; route {addresses.AGGREGATE} blackhole; }}\n"
     text += f"protocol static aggregate6 {{ ipv6; route {addresses.AGGREGATE_IPV6} blackhole; }}\n"
-    for prefix in site.attracts:
+    for prefix in site.more_specifics:
         name, channel = ("part6", "ipv6") if ":" in prefix else ("part", "ipv4")
         text += f"protocol static {name} {{ {channel}; route {prefix} blackhole; }}\n"
     text += "protocol static foreign_static { ipv4; route 198.18.7.0/24 blackhole; }\n"
@@ -70,28 +70,28 @@ def edge_bird(site: Site) -> str:
         ("transit4", site.address, site.transit, "ipv4", 'proto = "aggregate4" || proto = "part"'),
         ("transit6", site.address_ipv6, site.transit_ipv6, "ipv6", 'proto = "aggregate6" || proto = "part6"'),
     )
-    for name, own, neighbor, channel, given in sessions:
+    for name, local, neighbor, channel, exported in sessions:
         text += f"""\
 protocol bgp {name} {{
-  local {own} as {addresses.EDGE_ASN};
+  local {local} as {addresses.EDGE_ASN};
   neighbor {neighbor} as {addresses.TRANSIT_ASN};
   bfd on;
   {NEIGHBOR_TIMERS}
-  {channel} {{ import all; export where {given}; }};
+  {channel} {{ import all; export where {exported}; }};
 }}
 """
     return text
 
 
 BIRD_LOCAL = f"""\
-protocol static local_floor {{ ipv4; route {addresses.FLOOR_PREFIX} unreachable; }}
+protocol static local_floor {{ ipv4; route {addresses.BASELINE_PREFIX} unreachable; }}
 """
 
 BIRD_IMPORT_EXTRA = f"""\
-if net = {addresses.FLOOR_PREFIX} then accept;
+if net = {addresses.BASELINE_PREFIX} then accept;
 """
 
-FROM_FOLDER = {"manifests": "/etc/bgplb/manifests"}
+FOLDER_SOURCE = {"manifests": "/etc/bgplb/manifests"}
 EDGE_GATEWAY: dict[str, Any] = {
     "apiVersion": "networking.example.net/v1alpha1",
     "kind": "EdgeGateway",
@@ -127,7 +127,7 @@ def etcd(auth: Auth, user: str | None, stem: str = "etcd") -> dict[str, object]:
     return credentials.section(auth, addresses.ETCD.values(), user or "", stem)
 
 
-def edge(site: Site, auth: Auth) -> dict[str, str]:
+def edge(site: EdgeSite, auth: Auth) -> dict[str, str]:
     """Return an edge's files in /etc: relative path -> content."""
     section = etcd(auth, credentials.daemon_user(site.name, Role.EDGE))
     agent = {"name": site.name, "etcd": section, "bird": {"import_extra": "/etc/bgplb/bird-import-extra.conf"}}
@@ -155,7 +155,7 @@ def gateway(name: str, auth: Auth) -> dict[str, str]:
     return {"bgplb/node-agent.yaml": to_yaml(agent), "bgplb/bird-local.conf": BIRD_LOCAL}
 
 
-def orchestrator(name: str, auth: Auth, source: Mapping[str, object] = FROM_FOLDER) -> dict[str, str]:
+def orchestrator(name: str, auth: Auth, source: Mapping[str, object] = FOLDER_SOURCE) -> dict[str, str]:
     """An orchestrator's daemon and CLI configuration files. `source`: the settings for its manifest source."""
     section = etcd(auth, credentials.daemon_user(name, Role.ORCHESTRATOR))
     return {
@@ -166,7 +166,7 @@ def orchestrator(name: str, auth: Auth, source: Mapping[str, object] = FROM_FOLD
 
 
 def manifests(
-    sites: Sequence[Site],
+    sites: Sequence[EdgeSite],
     gateways: Iterable[str],
     outside_ipv6: bool,
     profile: str,

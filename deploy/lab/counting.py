@@ -11,12 +11,12 @@ LATE_AFTER_MS = 20.0
 class SchedulingGap:
     """A stall of the probe sender: its offset from the start of the run, and the time between the two sends."""
 
-    at_ms: float
+    offset_ms: float
     gap_ms: float
 
 
 @dataclass(frozen=True)
-class Counts:
+class ProbeStats:
     """Loss statistics of a probe run.
 
     `lost` probes got no reply; `late` ones got it after `late_after_ms`. The outage is the longest sequence of lost or
@@ -31,7 +31,7 @@ class Counts:
     outage_ms: float
     outage_first: int | None
     sched_gaps: tuple[SchedulingGap, ...]
-    families: Mapping[str, "Counts"] = field(default_factory=dict)
+    families: Mapping[str, "ProbeStats"] = field(default_factory=dict)
 
     @property
     def sched_gap_ms(self) -> float:
@@ -45,16 +45,18 @@ class Counts:
             return 0.0
         begin_ms = self.outage_first * self.interval_ms
         end_ms = begin_ms + self.outage_ms
-        touching = (g.gap_ms for g in self.sched_gaps if g.at_ms <= end_ms and g.at_ms + g.gap_ms >= begin_ms)
-        return max(touching, default=0.0)
+        overlapping = (
+            g.gap_ms for g in self.sched_gaps if g.offset_ms <= end_ms and g.offset_ms + g.gap_ms >= begin_ms
+        )
+        return max(overlapping, default=0.0)
 
 
-def arrivals(sent: int, answers: Iterable[tuple[int, int]]) -> list[int | None]:
+def arrivals(sent: int, replies: Iterable[tuple[int, int]]) -> list[int | None]:
     """Return each probe's first reply time in ns, or None. Replies to sequence numbers never sent are ignored."""
     first: list[int | None] = [None] * sent
-    for number, stamp_ns in answers:
-        if 0 <= number < sent and first[number] is None:
-            first[number] = stamp_ns
+    for index, stamp_ns in replies:
+        if 0 <= index < sent and first[index] is None:
+            first[index] = stamp_ns
     return first
 
 
@@ -83,21 +85,21 @@ def longest_run(good: Sequence[bool]) -> tuple[int | None, int]:
     """Start index and length of the longest run of False, the earliest on a tie; (None, 0) if there is none."""
     best_first: int | None = None
     best_length = length = 0
-    for number, ok in enumerate(good):
+    for index, ok in enumerate(good):
         length = 0 if ok else length + 1
         if length > best_length:
-            best_first, best_length = number - length + 1, length
+            best_first, best_length = index - length + 1, length
     return best_first, best_length
 
 
 def scheduling_gaps(sent_ns: Sequence[int], interval_ms: float) -> tuple[SchedulingGap, ...]:
     """Return the gaps between consecutive probe sends that exceed twice the probe interval."""
-    found = []
+    gaps = []
     for earlier, later in pairwise(sent_ns):
         gap_ms = (later - earlier) / 1e6
         if gap_ms > 2 * interval_ms:
-            found.append(SchedulingGap((earlier - sent_ns[0]) / 1e6, gap_ms))
-    return tuple(found)
+            gaps.append(SchedulingGap((earlier - sent_ns[0]) / 1e6, gap_ms))
+    return tuple(gaps)
 
 
 def count(
@@ -105,13 +107,13 @@ def count(
     arrived_ns: Sequence[int | None],
     interval_ms: float,
     late_after_ms: float = LATE_AFTER_MS,
-) -> Counts:
+) -> ProbeStats:
     """Compute a run's statistics from per-probe send and reply times. Raises ValueError if the lengths differ."""
-    good = answered_in_time(sent_ns, arrived_ns, late_after_ms)
+    in_time = answered_in_time(sent_ns, arrived_ns, late_after_ms)
     lost = sum(1 for arrived in arrived_ns if arrived is None)
-    first, length = longest_run(good)
-    late = len(good) - sum(good) - lost
-    return Counts(
+    first, length = longest_run(in_time)
+    late = len(in_time) - sum(in_time) - lost
+    return ProbeStats(
         interval_ms, len(sent_ns), lost, late, length * interval_ms, first, scheduling_gaps(sent_ns, interval_ms)
     )
 

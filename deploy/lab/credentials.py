@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from ipaddress import ip_address
 from pathlib import Path
 
-from bgplb_lab.topology import Auth, Machine, Role, Topology
+from bgplb_lab.topology import Auth, Host, Role, Topology
 from cryptography import x509
 
 from orchestrator.pki.authority import Authority
@@ -28,36 +28,36 @@ DAEMONS = {Role.ORCHESTRATOR: "orchestrator", Role.EDGE: "edge", Role.GATEWAY: "
 """Roles whose daemon logs in to etcd, and their label in user names and `bootstrap-auth` options."""
 
 
-def daemon_user(machine: str, role: Role) -> str | None:
+def daemon_user(host: str, role: Role) -> str | None:
     """Return the etcd user of a host's daemon, or None if it has no daemon."""
-    return f"bgplb-{DAEMONS[role]}-{machine}" if role in DAEMONS else None
+    return f"bgplb-{DAEMONS[role]}-{host}" if role in DAEMONS else None
 
 
 def users(topology: Topology) -> list[str]:
     """Return all etcd users of the lab."""
-    daemons = (f"bgplb-{word}-{name}" for role, word in DAEMONS.items() for name in topology.having(role))
+    daemons = (f"bgplb-{label}-{name}" for role, label in DAEMONS.items() for name in topology.with_role(role))
     return [ROOT, OPERATOR, *daemons]
 
 
-def bootstrap_words(topology: Topology) -> list[str]:
+def bootstrap_args(topology: Topology) -> list[str]:
     """The `bgplb` arguments that create all etcd users and roles. The host must have root's credentials."""
-    words = ["etcd", "bootstrap-auth", "--operator", OPERATOR.removeprefix("bgplb-operator-"), "--enable"]
+    args = ["etcd", "bootstrap-auth", "--operator", OPERATOR.removeprefix("bgplb-operator-"), "--enable"]
     for role, kind in DAEMONS.items():
-        words += [word for name in topology.having(role) for word in (f"--{kind}", name)]
+        args += [arg for name in topology.with_role(role) for arg in (f"--{kind}", name)]
     if topology.auth is Auth.PASSWORD:
-        words += ["--passwords", f"{_FOLDER}/{PASSWORDS}"]
-    return [*words, "--config", f"{_FOLDER}/root.yaml"]
+        args += ["--passwords", f"{_FOLDER}/{PASSWORDS}"]
+    return [*args, "--config", f"{_FOLDER}/root.yaml"]
 
 
 def section(auth: Auth, members: Iterable[str], user: str, stem: str = "etcd") -> dict[str, object]:
     """Return the `etcd` section of a configuration file; `stem` is the base name of the user's credential files."""
-    found: dict[str, object] = {"endpoints": [auth.url(address, 2379) for address in members]}
+    settings: dict[str, object] = {"endpoints": [auth.url(address, 2379) for address in members]}
     if auth is Auth.NONE:
-        return found
-    found["ca"] = f"{_FOLDER}/ca.pem"
+        return settings
+    settings["ca"] = f"{_FOLDER}/ca.pem"
     if auth is Auth.CERTIFICATE:
-        return {**found, "cert": f"{_FOLDER}/{stem}.pem", "key": f"{_FOLDER}/{stem}.key"}
-    return {**found, "username": user, "password_file": f"{_FOLDER}/{stem}.password"}
+        return {**settings, "cert": f"{_FOLDER}/{stem}.pem", "key": f"{_FOLDER}/{stem}.key"}
+    return {**settings, "username": user, "password_file": f"{_FOLDER}/{stem}.password"}
 
 
 class Issuer:
@@ -77,32 +77,32 @@ class Issuer:
 
     def _for_chart(self) -> dict[str, str]:
         """Return the credential files from which the chart's Secrets are made: name -> content."""
-        found = {"ca.pem": self._authority.pem, "ca.key": self._authority.key, **self._login(ROOT, ROOT)}
+        files = {"ca.pem": self._authority.pem, "ca.key": self._authority.key, **self._login(ROOT, ROOT)}
         for name in self._orchestrators:
-            found |= self._login(f"bgplb-orchestrator-{name}", name)
-        return found
+            files |= self._login(f"bgplb-orchestrator-{name}", name)
+        return files
 
-    def files(self, machine: Machine) -> Iterator[tuple[str, str]]:
+    def files(self, host: Host) -> Iterator[tuple[str, str]]:
         """Yield (relative path, content) of a host's credential files in /etc/bgplb."""
         if self.auth is Auth.NONE:
             return
-        user = daemon_user(machine.name, machine.role)
-        if machine.name in self._enrolled:
+        user = daemon_user(host.name, host.role)
+        if host.name in self._enrolled:
             return
-        if machine.role is Role.CONTROL_PLANE and self._enrolled:
+        if host.role is Role.CONTROL_PLANE and self._enrolled:
             yield from ((f"pki/{name}", text) for name, text in self._for_chart().items())
-        if machine.role is Role.ETCD or user is not None:
+        if host.role is Role.ETCD or user is not None:
             yield "ca.pem", self._authority.pem
-        if machine.role is Role.ETCD:
-            names = [x509.IPAddress(ip_address(machine.management))]
-            yield from self._authority.issue(machine.name, "member", names).items()
+        if host.role is Role.ETCD:
+            names = [x509.IPAddress(ip_address(host.management))]
+            yield from self._authority.issue(host.name, "member", names).items()
         if user is not None:
             yield from self._login(user, "etcd").items()
-        if machine.role is Role.ORCHESTRATOR:
+        if host.role is Role.ORCHESTRATOR:
             yield from self._login(OPERATOR, "operator").items()
             yield from self._login(ROOT, ROOT).items()
             if self.auth is Auth.PASSWORD:
-                yield from ((f"{PASSWORDS}/{user}", f"{word}\n") for user, word in self._passwords.items())
+                yield from ((f"{PASSWORDS}/{user}", f"{password}\n") for user, password in self._passwords.items())
 
 
 def write(folder: Path, relative: str, text: str) -> None:

@@ -7,7 +7,7 @@ class LabError(Exception):
     exit_code = 1
 
 
-class Usage(LabError):
+class UsageError(LabError):
     """Invalid command-line arguments."""
 
     exit_code = 2
@@ -37,7 +37,7 @@ class Unreachable(LabError):
     exit_code = 5
 
 
-class RefusedByState(LabError):
+class InvalidState(LabError):
     """The operation is not possible in the lab's current state."""
 
     exit_code = 6

@@ -18,12 +18,12 @@ def etcdctl(lab: Lab, *argv: str, members: Sequence[str] = ()) -> str:
 
     `members`: the endpoints to use, by default all.
     """
-    machine = root_machine(lab)
+    host = root_host(lab)
     command, environment = etcdctl_command(lab, *argv, members=members)
-    return lab.inside(machine, *command, environment=environment)
+    return lab.run_on(host, *command, environment=environment)
 
 
-def root_machine(lab: Lab) -> str:
+def root_host(lab: Lab) -> str:
     """Pick a running host that has the credentials of etcd's root user."""
     names = lab.topology.orchestrators
     return next((name for name in names if name in lab.pids()), names[0])
@@ -31,7 +31,7 @@ def root_machine(lab: Lab) -> str:
 
 def etcdctl_command(lab: Lab, *argv: str, members: Sequence[str] = ()) -> tuple[list[str], dict[str, str]]:
     """Return the command line and environment that run `etcdctl` as etcd's root user on an orchestrator host."""
-    auth, store = lab.topology.auth, lab.topology.store
+    auth, store = lab.topology.auth, lab.topology.etcd_urls
     command = ["etcdctl", f"--endpoints={','.join(store[name] for name in members or store)}"]
     environment = {"ETCDCTL_API": "3"}
     if auth is not Auth.NONE:
@@ -39,7 +39,7 @@ def etcdctl_command(lab: Lab, *argv: str, members: Sequence[str] = ()) -> tuple[
     if auth is Auth.CERTIFICATE:
         command += ["--cert=/etc/bgplb/root.pem", "--key=/etc/bgplb/root.key"]
     elif auth is Auth.PASSWORD:
-        secret = lab.path_in(root_machine(lab), "/etc/bgplb/root.password")
+        secret = lab.path_in(root_host(lab), "/etc/bgplb/root.password")
         environment |= {"ETCDCTL_USER": "root", "ETCDCTL_PASSWORD": secret.read_text(encoding="utf-8").strip()}
     return [*command, *argv], environment
 
@@ -49,7 +49,7 @@ class EtcdWatch(ABC):
 
     def __init__(self, lab: Lab, *argv: str, nice: int = 0) -> None:
         command, environment = etcdctl_command(lab, "watch", *argv)
-        entered = ["nice", "-n", str(nice), *control.enter(lab.pid(root_machine(lab)), command, whole=True)]
+        entered = ["nice", "-n", str(nice), *control.nsenter(lab.pid(root_host(lab)), command, all_namespaces=True)]
         environment |= {"PATH": control.SERVICE_PATH}
         # nsenter forks to enter a PID namespace; a separate process group lets us kill both processes.
         self.process = subprocess.Popen(

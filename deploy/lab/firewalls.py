@@ -55,8 +55,8 @@ def ruleset(role: Role) -> str:
     return TEMPLATE.format(**chains)
 
 
-def install(lab: Topology) -> Topology:
+def install(topology: Topology) -> Topology:
     """Give edges and gateways a firewall, which they load at every boot."""
-    hosts = (lab.machines[name] for name in lab.having(*RULES))
+    hosts = (topology.machines[name] for name in topology.with_role(*RULES))
     changed = {host.name: replace(host, nft=host.nft + ruleset(host.role)) for host in hosts}
-    return replace(lab, machines=lab.machines | changed)
+    return replace(topology, machines=topology.machines | changed)

@@ -13,7 +13,7 @@ from dataclasses import replace
 import yaml
 from bgplb_lab import configs, minimal
 from bgplb_lab.addresses import SITES, TCP_PORT, UDP_PORT
-from bgplb_lab.topology import LAN, MANAGEMENT, Machine, Port, Programs, Role, Topology
+from bgplb_lab.topology import LAN, MANAGEMENT, Host, Port, Programs, Role, Topology
 
 ROUTER, SERVICE_HOST = "nat-a", "worker-1"
 NETWORK = "192.168.1"
@@ -41,52 +41,52 @@ table ip nat {{
 """No new flow enters, and only the LAN's own source addresses leave."""
 
 
-def reshape(lab: Topology, programs: Programs) -> Topology:
+def reshape(topology: Topology, programs: Programs) -> Topology:
     """Put the gateways and the worker of a standard lab with one edge on one LAN behind one router."""
-    lab = minimal.alone(lab)
-    spare_routers = set(lab.having(Role.NAT_BOX)) - {ROUTER}
-    machines = {name: machine for name, machine in lab.machines.items() if name not in spare_routers}
-    machines |= {name: _gateway(machines[name]) for name in lab.gateways}
-    machines |= {name: _server(machines[name]) for name in lab.edges}
-    machines |= {name: replace(machines[name], services=()) for name in lab.having(Role.TRANSIT)}
-    machines |= {name: replace(machines[name], routes=(f"default via {SITES[0].management}",)) for name in lab.members}
-    machines[SERVICE_HOST] = _service_host(machines[SERVICE_HOST], programs)
-    machines[ROUTER] = _router(machines[ROUTER])
-    manifests = {"edge-gateway.yaml": lab.manifests["edge-gateway.yaml"]}
-    return replace(lab, machines=machines, manifests=manifests, services={}, pool="", prefixes=(), unmanaged="")
+    topology = minimal.single_replica(topology)
+    spare_routers = set(topology.with_role(Role.NAT_BOX)) - {ROUTER}
+    hosts = {name: host for name, host in topology.machines.items() if name not in spare_routers}
+    hosts |= {name: _gateway(hosts[name]) for name in topology.gateways}
+    hosts |= {name: _server(hosts[name]) for name in topology.edges}
+    hosts |= {name: replace(hosts[name], services=()) for name in topology.with_role(Role.TRANSIT)}
+    hosts |= {name: replace(hosts[name], routes=(f"default via {SITES[0].management}",)) for name in topology.members}
+    hosts[SERVICE_HOST] = _service_host(hosts[SERVICE_HOST], programs)
+    hosts[ROUTER] = _router(hosts[ROUTER])
+    manifests = {"edge-gateway.yaml": topology.manifests["edge-gateway.yaml"]}
+    return replace(topology, machines=hosts, manifests=manifests, services={}, pool="", prefixes=(), unmanaged="")
 
 
-def _on_lan(machine: Machine) -> Machine:
-    port = Port("lan0", LAN, (f"{ADDRESSES[machine.name]}/24",), underlay=True)
-    return replace(machine, ports=(port,), routes=(f"default via {ROUTER_ADDRESS}",), nft="", extra_addresses=())
+def _on_lan(host: Host) -> Host:
+    port = Port("lan0", LAN, (f"{ADDRESSES[host.name]}/24",), underlay=True)
+    return replace(host, ports=(port,), routes=(f"default via {ROUTER_ADDRESS}",), nft="", extra_addresses=())
 
 
-def _gateway(machine: Machine) -> Machine:
-    config = yaml.safe_load(machine.files["bgplb/node-agent.yaml"])
+def _gateway(host: Host) -> Host:
+    config = yaml.safe_load(host.files["bgplb/node-agent.yaml"])
     config.pop("bird", None)
-    config["lan"] = {"address": ADDRESSES[machine.name], "targets": [ROUTER_ADDRESS]}
-    return replace(_on_lan(machine), files={"bgplb/node-agent.yaml": configs.to_yaml(config)})
+    config["lan"] = {"address": ADDRESSES[host.name], "targets": [ROUTER_ADDRESS]}
+    return replace(_on_lan(host), files={"bgplb/node-agent.yaml": configs.to_yaml(config)})
 
 
-def _service_host(machine: Machine, programs: Programs) -> Machine:
+def _service_host(host: Host, programs: Programs) -> Host:
     echo = (
-        replace(service, argv=programs.script("echo", protocol, str(port), ADDRESSES[machine.name]))
-        for service, (protocol, port) in zip(machine.services, (("udp", UDP_PORT), ("tcp", TCP_PORT)), strict=True)
+        replace(service, argv=programs.script("echo", protocol, str(port), ADDRESSES[host.name]))
+        for service, (protocol, port) in zip(host.services, (("udp", UDP_PORT), ("tcp", TCP_PORT)), strict=True)
     )
-    return replace(_on_lan(machine), services=tuple(echo))
+    return replace(_on_lan(host), services=tuple(echo))
 
 
-def _router(machine: Machine) -> Machine:
+def _router(host: Host) -> Host:
     outer = Port("out0", "edge-nat-a", (f"{ISP}.2/24",), underlay=True)
     inner = Port("in0", LAN, (f"{ROUTER_ADDRESS}/24",), underlay=True)
-    return replace(machine, ports=(outer, inner), routes=(f"default via {ISP}.1",), nft=ROUTER_NFT)
+    return replace(host, ports=(outer, inner), routes=(f"default via {ISP}.1",), nft=ROUTER_NFT)
 
 
-def _server(edge: Machine) -> Machine:
+def _server(edge: Host) -> Host:
     """Give the edge a default route in place of its transit session."""
     uplink = Port("nat-a0", "edge-nat-a", (f"{ISP}.1/25",), underlay=True)
-    kept = (port for port in edge.ports if port.name == "up0" or port.bridge == MANAGEMENT)
+    retained = (port for port in edge.ports if port.name == "up0" or port.bridge == MANAGEMENT)
     # Debian 13's wireguard-go replies from the route's source address; NAT passes only the endpoint address.
     routes = (f"default via {SITES[0].transit}", f"{ISP}.0/26 dev nat-a0 src {PUBLIC}")
     services = tuple(service for service in edge.services if service.daemon_of_ours)
-    return replace(edge, ports=(uplink, *kept), routes=routes, services=services)
+    return replace(edge, ports=(uplink, *retained), routes=routes, services=services)

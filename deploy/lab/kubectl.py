@@ -15,30 +15,30 @@ from bgplb_lab.topology import ProxyMode, Role
 if TYPE_CHECKING:
     from bgplb_lab.lab import Lab
 
-PLANE = "kube-1"
+CONTROL_PLANE = "kube-1"
 START_TIMEOUT_S = 120.0
 """The API server starts in 5 s on an idle machine, but can take over a minute under load."""
 TIMEOUT_S = 60.0
 MANIFESTS = "/etc/bgplb/manifests"
-OURS = DEPLOY / "kubernetes" / "base"
-PODS = ("DaemonSet", "Deployment", "PodDisruptionBudget", "StatefulSet")
+BASE_MANIFESTS = DEPLOY / "kubernetes" / "base"
+WORKLOAD_KINDS = ("DaemonSet", "Deployment", "PodDisruptionBudget", "StatefulSet")
 """Workload kinds, skipped because there is no kubelet. The controllers run as plain processes."""
-OF_METALLB = (
+METALLB_KINDS = (
     *("Namespace", "CustomResourceDefinition", "ServiceAccount"),
     *("Role", "RoleBinding", "ClusterRole", "ClusterRoleBinding"),
 )
 """The kinds applied from MetalLB's manifest. Its speakers and webhook do not run."""
 
 
-def kubectl(lab: "Lab", *words: str, given: str = "", timeout_s: float = TIMEOUT_S) -> str:
+def kubectl(lab: "Lab", *args: str, given: str = "", timeout_s: float = TIMEOUT_S) -> str:
     """Run kubectl as administrator with `given` on stdin and return its output. Raises LabError if it fails."""
     program = str(lab.programs_folder / "kubectl")
-    return lab.inside(PLANE, program, *words, stdin=given, timeout_s=timeout_s, environment=lab.environment)
+    return lab.run_on(CONTROL_PLANE, program, *args, stdin=given, timeout_s=timeout_s, environment=lab.environment)
 
 
-def apply(lab: "Lab", text: str, *words: str) -> None:
-    """Apply YAML or JSON manifests with `kubectl apply --server-side`; `words` are extra kubectl arguments."""
-    kubectl(lab, "apply", "--server-side", "--filename=-", *words, given=text)
+def apply(lab: "Lab", text: str, *args: str) -> None:
+    """Apply YAML or JSON manifests with `kubectl apply --server-side`; `args` are extra kubectl arguments."""
+    kubectl(lab, "apply", "--server-side", "--filename=-", *args, given=text)
 
 
 def install(lab: "Lab") -> None:
@@ -46,23 +46,23 @@ def install(lab: "Lab") -> None:
 
     With kubelets, only MetalLB and the Service's namespace are installed.
     """
-    began = time.monotonic()
+    started = time.monotonic()
     control.wait_for("the API server to be ready", lambda: is_ready(lab), START_TIMEOUT_S, 0.2)
-    lab.say(f"API server ready after {time.monotonic() - began:.1f} s; installing CRDs")
-    found = [each for each in objects(lab.programs_folder / "metallb-manifest") if kind_of(each) in OF_METALLB]
+    lab.log(f"API server ready after {time.monotonic() - started:.1f} s; installing CRDs")
+    documents = [obj for obj in objects(lab.programs_folder / "metallb-manifest") if kind_of(obj) in METALLB_KINDS]
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": cluster.NAMESPACE}}
     if lab.topology.kubelets:
-        apply(lab, "\n---\n".join([*found, cluster.stated([namespace])]))
+        apply(lab, "\n---\n".join([*documents, cluster.serialise([namespace])]))
         return
     for name in ("namespace.yaml", "objects.yaml"):
-        found += [each for each in objects(OURS / name) if kind_of(each) not in PODS]
+        documents += [obj for obj in objects(BASE_MANIFESTS / name) if kind_of(obj) not in WORKLOAD_KINDS]
     nodes = cluster.nodes(lab.topology)
-    apply(lab, "\n---\n".join([*found, cluster.stated([namespace, *nodes])]))
+    apply(lab, "\n---\n".join([*documents, cluster.serialise([namespace, *nodes])]))
     kubectl(lab, "wait", "--for=condition=Established", "--timeout=60s", "crd", "--all")
     kubectl(lab, "wait", "--for=create", "--timeout=60s", f"--namespace={cluster.NAMESPACE}", "serviceaccount/default")
-    pod = cluster.pod(lab.topology.having(Role.WORKER)[0])
-    apply(lab, cluster.stated([pod]))
-    apply(lab, cluster.stated([pod, *nodes]), "--subresource=status")
+    pod = cluster.pod(lab.topology.with_role(Role.WORKER)[0])
+    apply(lab, cluster.serialise([pod]))
+    apply(lab, cluster.serialise([pod, *nodes]), "--subresource=status")
 
 
 def is_ready(lab: "Lab") -> bool | None:
@@ -80,42 +80,42 @@ def objects(path: Path) -> list[str]:
 
 def kind_of(text: str) -> str:
     """Return the `kind` of a Kubernetes object given as YAML text, or an empty string if it has none."""
-    found = re.search(r"^kind: (\w+)$", text, re.MULTILINE)
-    return found[1] if found else ""
+    match = re.search(r"^kind: (\w+)$", text, re.MULTILINE)
+    return match[1] if match else ""
 
 
-def serve(lab: "Lab") -> None:
+def apply_services(lab: "Lab") -> None:
     """Apply the pool and Service manifests, and wait until the lab's client host can reach every Service address."""
-    lab.say("waiting for both gateways to be ready")
+    lab.log("waiting for both gateways to be ready")
     if group := lab.topology.manifests.get("edge-gateway.yaml"):
         apply(lab, group)
     kubectl(lab, "wait", "--for=condition=Degraded=false", "--timeout=60s", "edgegateways", "--all")
-    began = time.monotonic()
+    started = time.monotonic()
     kubectl(lab, "apply", "--server-side", f"--filename={MANIFESTS}")
-    given = "--for=jsonpath={.status.loadBalancer.ingress[0].ip}"
-    kubectl(lab, "wait", given, "--timeout=60s", f"--namespace={cluster.NAMESPACE}", "services", "--all")
-    address_s = time.monotonic() - began
-    answer_s = reached_ns(lab, *lab.topology.services.values()) / 1e9 - began
+    condition = "--for=jsonpath={.status.loadBalancer.ingress[0].ip}"
+    kubectl(lab, "wait", condition, "--timeout=60s", f"--namespace={cluster.NAMESPACE}", "services", "--all")
+    address_s = time.monotonic() - started
+    answer_s = wait_reachable(lab, *lab.topology.services.values()) / 1e9 - started
     targets = ", ".join(lab.topology.services.values())
-    lab.say(f"address assigned {address_s:.2f} s after kubectl apply; {targets} reachable after {answer_s:.2f} s")
+    lab.log(f"address assigned {address_s:.2f} s after kubectl apply; {targets} reachable after {answer_s:.2f} s")
 
 
-def reached_ns(lab: "Lab", *addresses: str) -> int:
+def wait_reachable(lab: "Lab", *addresses: str) -> int:
     """Probe `addresses` from the client host until each has replied, and return that time (CLOCK_MONOTONIC, ns)."""
     script = lab.programs.script("wait_reachable", str(UDP_PORT), str(TIMEOUT_S), *addresses)
-    return int(lab.inside("client", *script, timeout_s=TIMEOUT_S + control.COMMAND_TIMEOUT_S))
+    return int(lab.run_on("client", *script, timeout_s=TIMEOUT_S + control.COMMAND_TIMEOUT_S))
 
 
-def get(lab: "Lab", *words: str) -> Any:
+def get(lab: "Lab", *args: str) -> Any:
     """Run `kubectl get` and parse its JSON output."""
-    return json.loads(kubectl(lab, "get", *words, "--output=json"))
+    return json.loads(kubectl(lab, "get", *args, "--output=json"))
 
 
 def addresses(lab: "Lab") -> dict[str, str]:
     """Return the load balancer addresses in each Service's status, by Service name."""
-    found = get(lab, "services", f"--namespace={cluster.NAMESPACE}")["items"]
-    given = {each["metadata"]["name"]: each["status"]["loadBalancer"].get("ingress", ()) for each in found}
-    return {name: " and ".join(each["ip"] for each in ingress) for name, ingress in given.items()}
+    services = get(lab, "services", f"--namespace={cluster.NAMESPACE}")["items"]
+    ingresses = {each["metadata"]["name"]: each["status"]["loadBalancer"].get("ingress", ()) for each in services}
+    return {name: " and ".join(each["ip"] for each in ingress) for name, ingress in ingresses.items()}
 
 
 def wait_for_proxy(lab: "Lab", node: str) -> None:
@@ -128,9 +128,9 @@ def wait_for_proxy(lab: "Lab", node: str) -> None:
 
     def serves() -> bool | None:
         try:
-            known = lab.inside(node, *listing)
+            rules = lab.run_on(node, *listing)
         except LabError:
             return None
-        return SERVICE in known or None
+        return SERVICE in rules or None
 
     control.wait_for(f"kube-proxy on {node} to program {SERVICE}", serves, TIMEOUT_S, 0.2)

@@ -16,22 +16,22 @@ from typing import Any
 from bgplb_lab import control, credentials, kubectl, programs, standard
 from bgplb_lab.cluster import ClusterIssuer
 from bgplb_lab.conditions import IDEAL
-from bgplb_lab.errors import LabError, MissingPrerequisite, NotFound, RefusedByState
+from bgplb_lab.errors import InvalidState, LabError, MissingPrerequisite, NotFound
 from bgplb_lab.pods import cgroups, chart, images, nodes
-from bgplb_lab.topology import FABRIC, OWN_PROGRAMS, Auth, Machine, Port, Role, Topology
+from bgplb_lab.topology import FABRIC, LOCAL_PROGRAMS, Auth, Host, Port, Role, Topology
 from pydantic import TypeAdapter
 
 RUN_ROOT = Path("/run/bgplb-lab")
 DISK_ROOT = Path("/var/lib/bgplb-lab")
-NEEDED_PROGRAMS = ("ip", "nft", "nsenter", "bird", "birdc", "etcd", "wireguard-go", "wg")
-OWN_FOLDERS = ["bgplb", "bird", "keepalived", "kubernetes"]
+REQUIRED_PROGRAMS = ("ip", "nft", "nsenter", "bird", "birdc", "etcd", "wireguard-go", "wg")
+PRIVATE_ETC_FOLDERS = ["bgplb", "bird", "keepalived", "kubernetes"]
 """Directories in /etc that are private to each host."""
 BOOT_TIMEOUT_S = 60.0
 BOOTSTRAP_TIMEOUT_S = 60.0
 """Time to create etcd's users and roles; includes an election and slow password hashing."""
 
-Say = Callable[[str], None]
-WRITTEN = TypeAdapter(Topology)
+LogFn = Callable[[str], None]
+TOPOLOGY_ADAPTER = TypeAdapter(Topology)
 """Serializes the topology of a running lab."""
 
 
@@ -39,16 +39,16 @@ def check_prerequisites() -> None:
     """Raise MissingPrerequisite unless root, all required programs and /dev/net/tun are available."""
     if os.geteuid() != 0:
         raise MissingPrerequisite("the lab creates network namespaces and needs root: run it with sudo")
-    missing = [name for name in NEEDED_PROGRAMS if shutil.which(name, path=control.SERVICE_PATH) is None]
+    missing = [name for name in REQUIRED_PROGRAMS if shutil.which(name, path=control.SERVICE_PATH) is None]
     if missing:
         raise MissingPrerequisite(f"programs are missing: {', '.join(missing)}; `make setup` installs them")
     if not Path("/dev/net/tun").exists():
         raise MissingPrerequisite("/dev/net/tun is missing: user-space WireGuard needs it (modprobe tun)")
 
 
-def port_name(machine: str, port: Port) -> str:
+def port_name(host: str, port: Port) -> str:
     """Return the name of a host interface's veth peer, which is a bridge port. It must fit in 15 characters."""
-    return f"{machine}.{port.name}"
+    return f"{host}.{port.name}"
 
 
 class Lab:
@@ -57,27 +57,27 @@ class Lab:
     `topology` is what `up` builds. It defaults to that of the existing lab with this id, then to the standard one.
     """
 
-    def __init__(self, lab_id: str, say: Say, topology: Topology | None = None) -> None:
+    def __init__(self, lab_id: str, log: LogFn, topology: Topology | None = None) -> None:
         self.lab_id = lab_id
-        self.say = say
+        self.log = log
         self.run_folder = RUN_ROOT / lab_id
         self.disk_folder = DISK_ROOT / lab_id
         self.specs_folder = self.run_folder / "nodes"
-        self.programs = OWN_PROGRAMS
+        self.programs = LOCAL_PROGRAMS
         self.programs_folder = self.disk_folder / "bin"
-        self.note = self.run_folder / "topology.json"
-        self.topology = topology or self.standing() or standard.topology()
+        self.topology_file = self.run_folder / "topology.json"
+        self.topology = topology or self.saved_topology() or standard.topology()
 
     @property
-    def machines(self) -> dict[str, Machine]:
+    def machines(self) -> dict[str, Host]:
         """Host definitions by name."""
         return self.topology.machines
 
     # Queries and commands
 
-    def standing(self) -> Topology | None:
+    def saved_topology(self) -> Topology | None:
         """Load the saved topology, or return None if the lab does not exist."""
-        return WRITTEN.validate_json(self.note.read_bytes()) if self.note.exists() else None
+        return TOPOLOGY_ADAPTER.validate_json(self.topology_file.read_bytes()) if self.topology_file.exists() else None
 
     def exists(self) -> bool:
         """Return whether this lab still has a directory or a running host."""
@@ -85,9 +85,9 @@ class Lab:
 
     def pids(self) -> dict[str, int]:
         """Return the PID of each running host's init process, by host name."""
-        return control.machine_pids(self.specs_folder)
+        return control.host_pids(self.specs_folder)
 
-    def machine(self, name: str) -> Machine:
+    def host(self, name: str) -> Host:
         """Look up a host's definition; raises NotFound listing the valid names."""
         if name not in self.machines:
             raise NotFound(f"no host {name} in the lab; available: {', '.join(self.machines)}")
@@ -95,18 +95,18 @@ class Lab:
 
     def pid(self, name: str) -> int:
         """Return the PID of a running host's init; raises NotFound or RefusedByState."""
-        self.machine(name)
+        self.host(name)
         pid = self.pids().get(name)
         if pid is None:
             hint = "heal its power cut" if self.run_folder.exists() else f"`bgplb lab up --id {self.lab_id}` first"
-            raise RefusedByState(f"host {name} of lab {self.lab_id} is not running: {hint}")
+            raise InvalidState(f"host {name} of lab {self.lab_id} is not running: {hint}")
         return pid
 
     def command(self, name: str, request: dict[str, Any]) -> dict[str, Any]:
         """Send a command to a host's init."""
         return control.command(self.pid(name), request)
 
-    def inside(
+    def run_on(
         self,
         name: str,
         *argv: str,
@@ -115,7 +115,7 @@ class Lab:
         environment: Mapping[str, str] | None = None,
     ) -> str:
         """Run a program on a host and return its stdout; raises LabError if it fails."""
-        return control.run(control.enter(self.pid(name), argv, whole=True), stdin, timeout_s, environment)
+        return control.run(control.nsenter(self.pid(name), argv, all_namespaces=True), stdin, timeout_s, environment)
 
     def path_in(self, name: str, path: str) -> Path:
         """Translate a path on a running host to one that is valid outside the lab."""
@@ -124,7 +124,7 @@ class Lab:
     def socket_in(self, name: str, path: str) -> str | None:
         """Find a Unix socket on a host or in one of its pods, and return a path that is valid outside the lab."""
         pids = cgroups.processes(self.disk_folder / name) if name in self.topology.kubelets else [self.pid(name)]
-        return next((found for pid in pids if os.path.exists(found := f"/proc/{pid}/root{path}")), None)  # noqa: PTH110
+        return next((candidate for pid in pids if os.path.exists(candidate := f"/proc/{pid}/root{path}")), None)  # noqa: PTH110
 
     def log_folder(self, name: str) -> Path:
         """The directory of a host's service logs, which survives power cuts."""
@@ -165,16 +165,16 @@ class Lab:
         """
         check_prerequisites()
         if self.exists():
-            raise RefusedByState(f"lab {self.lab_id} already exists: `bgplb lab down --id {self.lab_id}` removes it")
-        found = programs.find(self.topology.pinned, self.say)
+            raise InvalidState(f"lab {self.lab_id} already exists: `bgplb lab down --id {self.lab_id}` removes it")
+        pinned = programs.find(self.topology.pinned, self.log)
         members = len(self.topology.members)
-        self.say(f"lab {self.lab_id}: {len(self.machines) - 1} hosts, including {members} etcd members")
+        self.log(f"lab {self.lab_id}: {len(self.machines) - 1} hosts, including {members} etcd members")
         if self.topology.network != IDEAL:
-            self.say(f"network: {self.topology.network}")
+            self.log(f"network: {self.topology.network}")
         try:
-            self.build(daemons, found)
+            self.build(daemons, pinned)
         except BaseException:
-            self.say(f"lab {self.lab_id} failed to start; cleaning up")
+            self.log(f"lab {self.lab_id} failed to start; cleaning up")
             self.down()
             raise
 
@@ -184,7 +184,7 @@ class Lab:
             folder.mkdir(parents=True, mode=0o750)
         with self.state() as state:
             state["daemons"] = daemons
-        self.note.write_bytes(WRITTEN.dump_json(self.topology))
+        self.topology_file.write_bytes(TOPOLOGY_ADAPTER.dump_json(self.topology))
         self.write_manifests()
         self.programs_folder.mkdir()
         for name, path in pinned.items():
@@ -192,32 +192,32 @@ class Lab:
         if self.topology.kubelets:
             images.prepare(self)
         issuer, cluster_issuer = credentials.Issuer(self.topology), ClusterIssuer()
-        for machine in self.machines.values():
-            self.make_disk(machine, issuer, cluster_issuer)
-        began = time.monotonic()
-        launched = [self.launch(machine) for machine in self.machines.values()]
-        for machine, process in launched:
-            self.finish_launch(machine, process)
+        for host in self.machines.values():
+            self.make_disk(host, issuer, cluster_issuer)
+        started = time.monotonic()
+        launched = [self.launch(host) for host in self.machines.values()]
+        for host, process in launched:
+            self.finish_launch(host, process)
         self.make_bridges()
-        for machine in self.machines.values():
-            self.wire(machine)
-        self.say(f"namespaces and links ready after {time.monotonic() - began:.1f} s; starting services")
-        servers = [machine for machine in self.machines.values() if machine.role in (Role.ETCD, Role.CONTROL_PLANE)]
-        for machine in servers:
-            self.start_services(machine, daemons)
+        for host in self.machines.values():
+            self.configure_network(host)
+        self.log(f"namespaces and links ready after {time.monotonic() - started:.1f} s; starting services")
+        servers = [host for host in self.machines.values() if host.role in (Role.ETCD, Role.CONTROL_PLANE)]
+        for host in servers:
+            self.start_services(host, daemons)
         if self.topology.auth is not Auth.NONE:
-            words = credentials.bootstrap_words(self.topology)
-            self.inside(self.topology.orchestrators[0], self.programs.bgplb, *words, timeout_s=BOOTSTRAP_TIMEOUT_S)
-            self.say(f"etcd now requires {self.topology.auth} authentication")
-        cluster = bool(self.topology.having(Role.CONTROL_PLANE))
+            args = credentials.bootstrap_args(self.topology)
+            self.run_on(self.topology.orchestrators[0], self.programs.bgplb, *args, timeout_s=BOOTSTRAP_TIMEOUT_S)
+            self.log(f"etcd now requires {self.topology.auth} authentication")
+        cluster = bool(self.topology.with_role(Role.CONTROL_PLANE))
         if cluster:
             kubectl.install(self)
-        for machine in self.machines.values():
-            if machine not in servers:
-                self.start_services(machine, daemons)
+        for host in self.machines.values():
+            if host not in servers:
+                self.start_services(host, daemons)
         if cluster and daemons:
             self.install_chart() if self.topology.kubelets else None
-            kubectl.serve(self)
+            kubectl.apply_services(self)
 
     def install_chart(self) -> None:
         """Start the orchestrators, the gateways and the echo server as pods."""
@@ -228,9 +228,9 @@ class Lab:
         if not self.exists():
             raise NotFound(f"no lab {self.lab_id}")
         # Repeat until none is left: a killed `up` may have left hosts that are still starting.
-        while found := control.processes_of(self.specs_folder):
-            for pid, name in found.items():
-                control.kill_machine(name, pid)
+        while processes := control.processes_of(self.specs_folder):
+            for pid, name in processes.items():
+                control.kill_host(name, pid)
         for name in self.topology.kubelets:
             cgroups.remove(self.disk_folder / name)
         for folder in (self.run_folder, self.disk_folder):
@@ -250,57 +250,60 @@ class Lab:
 
     def power_on(self, name: str) -> None:
         """Boot a powered-off host with its old disk and an empty /run, connect it and start its services."""
-        machine = self.machine(name)
+        host = self.host(name)
         if name in self.pids():
-            raise RefusedByState(f"host {name} is already running")
+            raise InvalidState(f"host {name} is already running")
         with self.state() as state:
             daemons = bool(state["daemons"])
-        self.remove_ports(machine)
-        self.finish_launch(*self.launch(machine))
-        self.wire(machine)
-        self.start_services(machine, daemons)
+        self.remove_ports(host)
+        self.finish_launch(*self.launch(host))
+        self.configure_network(host)
+        self.start_services(host, daemons)
 
-    def launch(self, machine: Machine) -> tuple[Machine, "subprocess.Popen[str]"]:
+    def launch(self, host: Host) -> tuple[Host, "subprocess.Popen[str]"]:
         """Start a host's init; `finish_launch` waits for it."""
-        spec = self.specs_folder / f"{machine.name}.json"
-        spec.write_text(json.dumps(self.machine_spec(machine)), encoding="utf-8")
+        spec = self.specs_folder / f"{host.name}.json"
+        spec.write_text(json.dumps(self.host_spec(host)), encoding="utf-8")
         argv = [*self.programs.script("machine"), str(spec)]
-        return machine, subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
+        return host, subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
 
-    def finish_launch(self, machine: Machine, process: "subprocess.Popen[str]") -> None:
+    def finish_launch(self, host: Host, process: "subprocess.Popen[str]") -> None:
         """Wait until the host has booted; raises LabError naming its log if it failed."""
         try:
             process.communicate(timeout=BOOT_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             process.kill()
         if process.returncode != 0:
-            log = self.log_folder(machine.name) / "machine.log"
+            log = self.log_folder(host.name) / "machine.log"
             tail = log.read_text(encoding="utf-8").strip().splitlines()[-1:] if log.exists() else []
-            raise LabError(f"host {machine.name} failed to start: {' '.join(tail) or 'no output'} (log: {log})")
-        if machine.name in self.topology.kubelets:
-            group = f"bgplb-lab-{self.lab_id}-{machine.name}"
-            cgroups.create(self.disk_folder / machine.name, group, self.pid(machine.name))
+            raise LabError(f"host {host.name} failed to start: {' '.join(tail) or 'no output'} (log: {log})")
+        if host.name in self.topology.kubelets:
+            group = f"bgplb-lab-{self.lab_id}-{host.name}"
+            cgroups.create(self.disk_folder / host.name, group, self.pid(host.name))
 
-    def make_disk(self, machine: Machine, issuer: credentials.Issuer, of_cluster: ClusterIssuer) -> None:
+    def make_disk(self, host: Host, issuer: credentials.Issuer, cluster_issuer: ClusterIssuer) -> None:
         """Create a host's persistent directories, configuration files and credentials."""
-        disk = self.disk_folder / machine.name
-        for folder in ("lib", "log", *(f"etc/{name}" for name in OWN_FOLDERS)):
+        disk = self.disk_folder / host.name
+        for folder in ("lib", "log", *(f"etc/{name}" for name in PRIVATE_ETC_FOLDERS)):
             (disk / folder).mkdir(parents=True)
-        for relative, text in machine.files.items():
+        for relative, text in host.files.items():
             (disk / "etc" / relative).write_text(text, encoding="utf-8")
-        for relative, text in issuer.files(machine):
+        for relative, text in issuer.files(host):
             credentials.write(disk / "etc/bgplb", relative, text)
-        for relative, text in of_cluster.files(machine):
+        for relative, text in cluster_issuer.files(host):
             credentials.write(disk / "etc/kubernetes", relative, text)
 
-    def machine_spec(self, machine: Machine) -> dict[str, Any]:
+    def host_spec(self, host: Host) -> dict[str, Any]:
         """Build the spec that the host's init reads, see `guest/machine.py`."""
-        disk = self.disk_folder / machine.name
-        binds = [[str(disk / "lib"), "/var/lib/bgplb"], *([str(disk / f"etc/{n}"), f"/etc/{n}"] for n in OWN_FOLDERS)]
-        if machine.role in (Role.ORCHESTRATOR, Role.CONTROL_PLANE):
+        disk = self.disk_folder / host.name
+        binds = [
+            [str(disk / "lib"), "/var/lib/bgplb"],
+            *([str(disk / f"etc/{n}"), f"/etc/{n}"] for n in PRIVATE_ETC_FOLDERS),
+        ]
+        if host.role in (Role.ORCHESTRATOR, Role.CONTROL_PLANE):
             binds.append([str(self.disk_folder / "manifests"), "/etc/bgplb/manifests"])
         private = ["bgplb"]
-        if machine.name in self.topology.kubelets:
+        if host.name in self.topology.kubelets:
             private += nodes.PRIVATE
             for target in nodes.ON_DISK:
                 source = disk / target.strip("/").replace("/", "-")
@@ -308,28 +311,28 @@ class Lab:
                 binds.append([str(source), target])
             binds.append([str(self.disk_folder / images.FOLDER), nodes.IMAGES])
         return {
-            "name": machine.name,
-            "log_folder": str(self.log_folder(machine.name)),
+            "name": host.name,
+            "log_folder": str(self.log_folder(host.name)),
             "environment": {
                 **self.environment,
                 "LC_ALL": "C.UTF-8",
                 "HOME": "/root",
                 "PYTHONUNBUFFERED": "1",
             },
-            "private_folders": {"/etc": OWN_FOLDERS, "/var/lib": private},
+            "private_folders": {"/etc": PRIVATE_ETC_FOLDERS, "/var/lib": private},
             "binds": binds,
             "run_folders": ["/run/bird", "/run/lock", "/run/lab"],
-            "sysctls": machine.sysctls,
+            "sysctls": host.sysctls,
             "services": [
                 {"name": service.name, "argv": service.command, "restart_after_s": service.restart_after_s}
-                for service in machine.services
+                for service in host.services
             ],
         }
 
-    def batch(self, name: str, lines: list[str]) -> None:
+    def ip_batch(self, name: str, lines: list[str]) -> None:
         """Run commands with `ip -batch` in a host's network namespace."""
         if lines:
-            argv = control.enter(self.pid(name), ["ip", "-batch", "-"], whole=False)
+            argv = control.nsenter(self.pid(name), ["ip", "-batch", "-"], all_namespaces=False)
             control.run(argv, "".join(f"{line}\n" for line in lines))
 
     def make_bridges(self) -> None:
@@ -340,38 +343,38 @@ class Lab:
             lines.append(f"link set {bridge} up")
         for tap, bridge in self.topology.taps.items():
             lines += [f"tuntap add {tap} mode tap", f"link set {tap} master {bridge} up"]
-        self.batch(FABRIC, lines)
+        self.ip_batch(FABRIC, lines)
 
-    def wire(self, machine: Machine) -> None:
+    def configure_network(self, host: Host) -> None:
         """Configure a running host's interfaces, addresses, routes and nftables rules."""
-        pid = self.pid(machine.name)
+        pid = self.pid(host.name)
         fabric, inside = [], []
-        for port in machine.ports:
-            end = port_name(machine.name, port)
+        for port in host.ports:
+            end = port_name(host.name, port)
             peer = f"name {port.name} address {_mac(end)} mtu {port.mtu} netns {pid}"
             fabric.append(f"link add {end} mtu {port.mtu} type veth peer {peer}")
             fabric.append(f"link set {end} master {port.segment or port.bridge} up")
             inside.append(f"link set {port.name} up")
             inside += [f"addr add {address} dev {port.name}" for address in port.addresses]
-        inside += [f"addr add {address} dev lo" for address in machine.extra_addresses]
-        inside += [f"route add {route}" for route in machine.routes]
-        self.batch(FABRIC, fabric)
-        self.batch(machine.name, inside)
-        if machine.nft:
-            control.run(control.enter(pid, ["nft", "-f", "-"], whole=False), machine.nft)
+        inside += [f"addr add {address} dev lo" for address in host.extra_addresses]
+        inside += [f"route add {route}" for route in host.routes]
+        self.ip_batch(FABRIC, fabric)
+        self.ip_batch(host.name, inside)
+        if host.nft:
+            control.run(control.nsenter(pid, ["nft", "-f", "-"], all_namespaces=False), host.nft)
 
-    def remove_ports(self, machine: Machine) -> None:
+    def remove_ports(self, host: Host) -> None:
         """Delete a host's bridge-side veth ends; the kernel removes those of a dead host only asynchronously."""
-        names = {port_name(machine.name, port) for port in machine.ports}
-        argv = control.enter(self.pid(FABRIC), ["ip", "-j", "link"], whole=False)
+        names = {port_name(host.name, port) for port in host.ports}
+        argv = control.nsenter(self.pid(FABRIC), ["ip", "-j", "link"], all_namespaces=False)
         present = {link["ifname"] for link in json.loads(control.run(argv))}
-        self.batch(FABRIC, [f"link del {name}" for name in sorted(names & present)])
+        self.ip_batch(FABRIC, [f"link del {name}" for name in sorted(names & present)])
 
-    def start_services(self, machine: Machine, daemons: bool) -> None:
+    def start_services(self, host: Host, daemons: bool) -> None:
         """Start a host's services; bgplb's own only if `daemons` is set."""
-        for service in machine.services:
+        for service in host.services:
             if daemons or not service.daemon_of_ours:
-                self.command(machine.name, {"cmd": "start", "name": service.name})
+                self.command(host.name, {"cmd": "start", "name": service.name})
 
 
 def _mac(port: str) -> str:

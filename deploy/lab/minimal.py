@@ -4,29 +4,30 @@ from dataclasses import replace
 
 import yaml
 from bgplb_lab import configs
-from bgplb_lab.topology import Machine, Role, Service, Topology
+from bgplb_lab.topology import Host, Role, Service, Topology
 
 
-def alone(lab: Topology) -> Topology:
+def single_replica(topology: Topology) -> Topology:
     """Remove all but the first etcd member and orchestrator, and update the configuration files to match."""
-    gone = {*lab.members[1:], *lab.orchestrators[1:]}
+    gone = {*topology.members[1:], *topology.orchestrators[1:]}
     return replace(
-        lab, machines={name: _with_single_etcd(machine) for name, machine in lab.machines.items() if name not in gone}
+        topology,
+        machines={name: _with_single_etcd(host) for name, host in topology.machines.items() if name not in gone},
     )
 
 
-def _with_single_etcd(machine: Machine) -> Machine:
-    files = {path: _one_endpoint(text) if path.endswith(".yaml") else text for path, text in machine.files.items()}
-    services = tuple(_only_member(each) for each in machine.services) if machine.role is Role.ETCD else machine.services
-    return replace(machine, files=files, services=services)
+def _with_single_etcd(host: Host) -> Host:
+    files = {path: _one_endpoint(text) if path.endswith(".yaml") else text for path, text in host.files.items()}
+    services = tuple(_only_member(service) for service in host.services) if host.role is Role.ETCD else host.services
+    return replace(host, files=files, services=services)
 
 
 def _one_endpoint(text: str) -> str:
-    found = yaml.safe_load(text)
-    if not isinstance(found, dict) or "etcd" not in found:
+    config = yaml.safe_load(text)
+    if not isinstance(config, dict) or "etcd" not in config:
         return text
-    section = {**found["etcd"], "endpoints": found["etcd"]["endpoints"][:1]}
-    return configs.to_yaml({**found, "etcd": section})
+    section = {**config["etcd"], "endpoints": config["etcd"]["endpoints"][:1]}
+    return configs.to_yaml({**config, "etcd": section})
 
 
 def _only_member(service: Service) -> Service:

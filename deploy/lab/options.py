@@ -10,7 +10,7 @@ from bgplb_lab.addresses import SITES
 from bgplb_lab.conditions import RANGES, SWITCHES, WAN, Conditions, Preset
 from bgplb_lab.errors import LabError
 from bgplb_lab.lab import Lab, new_lab_id
-from bgplb_lab.standard import PLAIN, Family, Options
+from bgplb_lab.standard import DEFAULT_OPTIONS, Family, Options
 from bgplb_lab.topology import Auth, ProxyMode
 
 from orchestrator.cli.verify.reports import JsonOption as JsonOption
@@ -20,7 +20,7 @@ from orchestrator.cli.verify.reports import PictureOption as PictureOption
 from orchestrator.cli.verify.reports import check_writable as check_writable
 from orchestrator.cli.verify.reports import err as err
 from orchestrator.cli.verify.reports import out as out
-from orchestrator.cli.verify.reports import say as say
+from orchestrator.cli.verify.reports import print_progress as print_progress
 from orchestrator.cli.verify.reports import write as write
 
 FamilyOption = Annotated[
@@ -55,7 +55,7 @@ EgressOption = Annotated[
 ]
 
 
-def ranged(flag: str, field: str, text: str) -> Any:
+def ranged_option(flag: str, field: str, text: str) -> Any:
     """Return a command-line option for a numeric field of `Conditions`, limited to that field's allowed range."""
     low, high = RANGES[field]
     return typer.Option(flag, min=low, max=high, help=text, show_default=False)
@@ -64,10 +64,14 @@ def ranged(flag: str, field: str, text: str) -> Any:
 NetworkOption = Annotated[
     Preset, typer.Option("--network", help=f"Preset of network conditions, which other options override. wan: {WAN}.")
 ]
-RttOption = Annotated[int | None, ranged("--rtt", "rtt_ms", "Round trip from gateways to edges and etcd, in ms.")]
-JitterOption = Annotated[int | None, ranged("--jitter", "jitter_percent", "Jitter in percent of the delay.")]
-RateOption = Annotated[int | None, ranged("--rate", "rate_mbit", "Uplink rate in each direction, in Mbit/s.")]
-QueueOption = Annotated[int | None, ranged("--queue", "queue_ms", "Queue of the rate limit, in ms. Default: 400.")]
+RttOption = Annotated[
+    int | None, ranged_option("--rtt", "rtt_ms", "Round trip from gateways to edges and etcd, in ms.")
+]
+JitterOption = Annotated[int | None, ranged_option("--jitter", "jitter_percent", "Jitter in percent of the delay.")]
+RateOption = Annotated[int | None, ranged_option("--rate", "rate_mbit", "Uplink rate in each direction, in Mbit/s.")]
+QueueOption = Annotated[
+    int | None, ranged_option("--queue", "queue_ms", "Queue of the rate limit, in ms. Default: 400.")
+]
 SharedNatOption = Annotated[
     bool | None,
     typer.Option("--shared-nat/--no-shared-nat", help="All gateways share one NAT and uplink.", show_default=False),
@@ -89,7 +93,7 @@ def conditions_of(preset: Preset, *values: int | None) -> Conditions:
 
 
 @contextmanager
-def telling_errors() -> Iterator[None]:
+def lab_errors() -> Iterator[None]:
     """Turn a LabError into a one-line message and its exit code."""
     try:
         yield
@@ -100,6 +104,6 @@ def telling_errors() -> Iterator[None]:
         raise typer.Exit(problem.exit_code) from problem
 
 
-def new_lab(lab_id: str | None, options: Options = PLAIN) -> Lab:
+def new_lab(lab_id: str | None, options: Options = DEFAULT_OPTIONS) -> Lab:
     """Return a standard lab, not yet started, with a random id unless one is given."""
-    return Lab(lab_id or new_lab_id(), say, standard.topology(options))
+    return Lab(lab_id or new_lab_id(), print_progress, standard.topology(options))

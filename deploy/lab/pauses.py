@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import TypeVar
 
 from bgplb_lab.errors import LabError
-from bgplb_lab.lab import Say
+from bgplb_lab.lab import LogFn
 from bgplb_lab.topology import Profile
 
-ATTEMPTS = 8
+MAX_ATTEMPTS = 8
 T = TypeVar("T")
 
 
@@ -20,21 +20,21 @@ def stolen_ms() -> int:
 
 
 @dataclass
-class Repeats:
+class PauseRetrier:
     """Repeats and counts benchmark runs with the profile `lan` that fail while the hypervisor withholds CPU time."""
 
     profile: Profile
-    say: Say
+    say: LogFn
     count: int = 0
 
     def run(self, attempt: Callable[[], T]) -> T:
         """Return the result of `attempt`. Its LabError propagates unless a pause may explain it."""
-        for _ in range(ATTEMPTS - 1 if self.profile is Profile.LAN else 0):
+        for _ in range(MAX_ATTEMPTS - 1 if self.profile is Profile.LAN else 0):
             before_ms = stolen_ms()
             try:
                 return attempt()
             except LabError as error:
-                if (paused_ms := stolen_ms() - before_ms) < self.profile.notice_ms:
+                if (paused_ms := stolen_ms() - before_ms) < self.profile.detection_ms:
                     raise
                 self.count += 1
                 self.say(f"repeating a run in which the hypervisor withheld {paused_ms} ms of CPU time: {error}")

@@ -20,11 +20,11 @@ from bgplb_lab.lab import Lab
 
 from birdctl.render import SIGNAL_TABLE
 
-PROBE_MACHINE = "client"
+PROBE_HOST = "client"
 INTERVAL_US = 2000
 FOLDER = "/run/lab"
 START_TIMEOUT_S = 10.0
-END_TIMEOUT_S = 10.0
+EXIT_TIMEOUT_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -43,20 +43,20 @@ class ProbeRun:
         return counting.answered_by_all(self.arrived_by.values())
 
     @property
-    def counts(self) -> counting.Counts:
+    def counts(self) -> counting.ProbeStats:
         """The run's loss statistics."""
-        whole = counting.count(self.sent_ns, self.arrived_ns, self.interval_ms, self.late_after_ms)
+        overall = counting.count(self.sent_ns, self.arrived_ns, self.interval_ms, self.late_after_ms)
         if len(self.arrived_by) == 1:
-            return whole
+            return overall
         return replace(
-            whole,
+            overall,
             families={
                 version: counting.count(self.sent_ns, arrived, self.interval_ms, self.late_after_ms)
                 for version, arrived in self.arrived_by.items()
             },
         )
 
-    def cut(self, first: int, last: int) -> "ProbeRun":
+    def subrange(self, first: int, last: int) -> "ProbeRun":
         """Return the probes with sequence numbers first <= n < last as a new run, renumbered from 0."""
         sent = self.sent_ns[first:last]
         arrived = {version: arrived[first:last] for version, arrived in self.arrived_by.items()}
@@ -70,7 +70,7 @@ class Prober:
         self,
         lab: Lab,
         count: int = 0,
-        machine: str = PROBE_MACHINE,
+        host: str = PROBE_HOST,
         services: Mapping[str, str] | None = None,
         interval_us: int = INTERVAL_US,
         loaded: bool = False,
@@ -79,30 +79,30 @@ class Prober:
 
         Returns once it is sending. `loaded`: time in the uplink's queues does not make a reply late.
         """
-        self.lab, self.machine, self.count, self.interval_us = lab, machine, count, interval_us
+        self.lab, self.host, self.count, self.interval_us = lab, host, count, interval_us
         self.services = services or lab.topology.services
         self.name = f"prober-{secrets.token_hex(3)}"
-        self.out = lab.path_in(machine, FOLDER) / self.name
+        self.out = lab.path_in(host, FOLDER) / self.name
         numbers = (str(UDP_PORT), str(interval_us), str(count))
         arguments = (*numbers, f"{FOLDER}/{self.name}", *self.services.values())
         self.late_after_ms = lab.topology.network.late_after_ms(loaded)
         delay = f"PATH_DELAY_S={(self.late_after_ms - counting.LATE_AFTER_MS) / 1000}"
         argv = ("env", delay, "nice", "-n", "-10", *lab.programs.script("prober", *arguments))
         service = {"name": self.name, "argv": argv, "restart_after_s": None}
-        lab.command(machine, {"cmd": "add", "service": service})
-        start = self.file(".start", "the prober to start", START_TIMEOUT_S)
+        lab.command(host, {"cmd": "add", "service": service})
+        start = self.read_file(".start", "the prober to start", START_TIMEOUT_S)
         self.start_ns = int(start)
 
-    def file(self, suffix: str, what: str, timeout_s: float) -> bytes:
-        """Wait for one of the prober's files and read it; raises TimedOut naming `what`."""
+    def read_file(self, suffix: str, description: str, timeout_s: float) -> bytes:
+        """Wait for one of the prober's files and read it; raises TimedOut naming `description`."""
         path = Path(f"{self.out}{suffix}")
-        return control.wait_for(what, lambda: path.read_bytes() if path.exists() else None, timeout_s)
+        return control.wait_for(description, lambda: path.read_bytes() if path.exists() else None, timeout_s)
 
-    def wait_until(self, number: int) -> None:
-        """Sleep until probe `number` is due."""
-        time.sleep(max(0.0, (self.start_ns + number * self.interval_us * 1000 - time.monotonic_ns()) / 1e9))
+    def wait_until(self, seq: int) -> None:
+        """Sleep until probe `seq` is due."""
+        time.sleep(max(0.0, (self.start_ns + seq * self.interval_us * 1000 - time.monotonic_ns()) / 1e9))
 
-    def due_now(self) -> int:
+    def current_seq(self) -> int:
         """The sequence number of the probe that is due now."""
         return (time.monotonic_ns() - self.start_ns) // (self.interval_us * 1000)
 
@@ -117,20 +117,20 @@ class Prober:
 
     def stop(self) -> ProbeRun:
         """Stop the prober and return its result."""
-        self.lab.command(self.machine, {"cmd": "stop", "name": self.name})
+        self.lab.command(self.host, {"cmd": "stop", "name": self.name})
         return self.result()
 
     def result(self) -> ProbeRun:
         """Wait for the prober to finish and return its result."""
-        remaining_s = max(0.0, (self.count - self.due_now()) * self.interval_us / 1e6) if self.count else 0.0
+        remaining_s = max(0.0, (self.count - self.current_seq()) * self.interval_us / 1e6) if self.count else 0.0
         answers, sent = array.array("q"), array.array("q")
-        answers.frombytes(self.file(".answers", "the prober to end", remaining_s + END_TIMEOUT_S))
-        sent.frombytes(self.file(".sent", "the prober's record", END_TIMEOUT_S))
+        answers.frombytes(self.read_file(".answers", "the prober to end", remaining_s + EXIT_TIMEOUT_S))
+        sent.frombytes(self.read_file(".sent", "the prober's record", EXIT_TIMEOUT_S))
         arrived: dict[str, Sequence[int | None]] = {}
         for index, version in enumerate(self.services):
             triples = zip(answers[0::3], answers[1::3], answers[2::3], strict=True)
-            own = ((number, stamp) for address, number, stamp in triples if address == index)
-            arrived[version] = counting.arrivals(len(sent), own)
+            replies = ((number, stamp) for address, number, stamp in triples if address == index)
+            arrived[version] = counting.arrivals(len(sent), replies)
         return ProbeRun(self.start_ns, self.interval_us / 1000, sent, arrived, self.late_after_ms)
 
 
@@ -162,15 +162,15 @@ class RouteWatch:
 
     def stamps(self, t0_ns: int, event: str, table: int, prefix: str) -> list[int]:
         """Return the timestamps in ns, from `t0_ns` on, of each `event` ("new" or "del") for `prefix` in `table`."""
-        wanted = (event, table, prefix)
-        same = (e for e in self.events() if (e["event"], e.get("table"), e.get("prefix")) == wanted)
-        return [int(event["t_ns"]) for event in same if event["t_ns"] >= t0_ns]
+        expected = (event, table, prefix)
+        matching = (e for e in self.events() if (e["event"], e.get("table"), e.get("prefix")) == expected)
+        return [int(event["t_ns"]) for event in matching if event["t_ns"] >= t0_ns]
 
     def first_after(self, t0_ns: int, event: str, table: int, prefix: str) -> int | None:
         """Return when `prefix` was first added to ("new") or left ("del") `table` since `t0_ns`, or None."""
         return next(iter(self.stamps(t0_ns, event, table, prefix)), None)
 
-    def floor_after(self, t0_ns: int) -> int | None:
+    def baseline_after(self, t0_ns: int) -> int | None:
         """Return when the edge first withdrew the prefix used to time BFD detection, from `t0_ns` on, or None."""
         return self.first_after(t0_ns, "del", SIGNAL_TABLE, self.lab.topology.unmanaged)
 
@@ -193,7 +193,7 @@ class RouteWatches:
         known = [stamp for stamp in stamps if stamp is not None]
         return max(known) if len(known) == len(stamps) else None
 
-    def floor_after(self, t0_ns: int) -> int | None:
+    def baseline_after(self, t0_ns: int) -> int | None:
         """Return when the slowest edge withdrew the prefix used to time BFD detection; None unless all edges did."""
         return self.first_after(t0_ns, "del", SIGNAL_TABLE, self.lab.topology.unmanaged)
 

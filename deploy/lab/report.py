@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from bgplb_lab.checks import Check, Facts
+from bgplb_lab.checks import Check, Measurements
 from bgplb_lab.conditions import IDEAL, Conditions
-from bgplb_lab.counting import Counts, median, nearest_rank
+from bgplb_lab.counting import ProbeStats, median, nearest_rank
 from rich.console import Group
 from rich.table import Table
 from rich.text import Text
@@ -18,12 +18,12 @@ SCHEMA = 1
 TARGET_RATIO, TARGET_RATIO_WITH_DELAY = 1.05, 1.15
 
 
-def ratio(outage_ms: float, floor_ms: float | None, network: Conditions = IDEAL) -> float | None:
-    """Return (outage - RTT) / BFD detection time; None if `floor_ms`, the time until route withdrawal, is unknown."""
-    return round(network.ratio(outage_ms, floor_ms), 3) if floor_ms else None
+def ratio(outage_ms: float, baseline_ms: float | None, network: Conditions = IDEAL) -> float | None:
+    """Return (outage - RTT) / BFD detection time; None if `baseline_ms`, the time until route withdrawal, is unknown."""
+    return round(network.ratio(outage_ms, baseline_ms), 3) if baseline_ms else None
 
 
-def probe_json(counts: Counts) -> dict[str, Any]:
+def probe_json(counts: ProbeStats) -> dict[str, Any]:
     """Return a probe run's statistics as JSON."""
     return {
         "interval_ms": counts.interval_ms,
@@ -36,37 +36,39 @@ def probe_json(counts: Counts) -> dict[str, Any]:
     }
 
 
-def families_json(counts: Counts) -> dict[str, Any]:
+def families_json(counts: ProbeStats) -> dict[str, Any]:
     """Loss per IP version. The overall figures count a probe as lost if it was lost over any version."""
     return {
-        version: {"lost": own.lost, "late": own.late, "outage_ms": own.outage_ms}
-        for version, own in counts.families.items()
+        version: {"lost": family.lost, "late": family.late, "outage_ms": family.outage_ms}
+        for version, family in counts.families.items()
     }
 
 
-def demo_json(facts: Facts, checks: Sequence[Check], phases_ms: Mapping[str, float], took_s: float) -> dict[str, Any]:
+def demo_json(
+    measured: Measurements, checks: Sequence[Check], phases_ms: Mapping[str, float], took_s: float
+) -> dict[str, Any]:
     """Return the failover demo's measurements and check results as JSON."""
     return {
         "schema": SCHEMA,
         "scenario": "power-cut",
-        "from": facts.owner,
-        "to": facts.target,
-        "probe": probe_json(facts.outage),
-        "floor_ms": facts.floor_ms,
-        "ratio": ratio(facts.outage.outage_ms, facts.floor_ms, facts.network),
-        "network": asdict(facts.network),
+        "from": measured.owner,
+        "to": measured.target,
+        "probe": probe_json(measured.outage),
+        "floor_ms": measured.baseline_ms,
+        "ratio": ratio(measured.outage.outage_ms, measured.baseline_ms, measured.network),
+        "network": asdict(measured.network),
         "phases_ms": dict(phases_ms),
-        "states": list(facts.states),
-        "epoch": {"before": facts.epoch_before, "after": facts.epoch_after},
-        "baseline": probe_json(facts.baseline),
-        "return": {"ready_after_s": round(facts.return_s, 3), **probe_json(facts.return_probe)},
-        "drain": {**probe_json(facts.drain), "moved_first": facts.moved_first, "moved_last": facts.moved_last},
+        "states": list(measured.states),
+        "epoch": {"before": measured.epoch_before, "after": measured.epoch_after},
+        "baseline": probe_json(measured.pre_cut),
+        "return": {"ready_after_s": round(measured.return_s, 3), **probe_json(measured.return_probe)},
+        "drain": {**probe_json(measured.drain), "moved_first": measured.moved_first, "moved_last": measured.moved_last},
         "checks": [{"name": check.name, "ok": check.ok, "detail": check.detail} for check in checks],
         "took_s": round(took_s, 1),
     }
 
 
-def numbers(title: str, *columns: str) -> Table:
+def numeric_table(title: str, *columns: str) -> Table:
     """Return an empty table with a label column followed by right-aligned numeric columns."""
     table = Table(title=title, title_justify="left")
     for column in columns:
@@ -74,9 +76,9 @@ def numbers(title: str, *columns: str) -> Table:
     return table
 
 
-def medians(title: str, rows: Mapping[str, Sequence[float]]) -> Table:
+def median_table(title: str, rows: Mapping[str, Sequence[float]]) -> Table:
     """Return a table with the median and maximum of each row; empty rows are omitted."""
-    table = numbers(title, "figure", "median", "worst")
+    table = numeric_table(title, "figure", "median", "worst")
     for name, values in rows.items():
         if values:
             table.add_row(name, f"{median(values):.4g}", f"{max(values):.4g}")
@@ -131,8 +133,8 @@ def delay_rows(document: Mapping[str, Any]) -> list[tuple[str, str, str]]:
 def family_rows(probe: Mapping[str, Any]) -> list[tuple[str, str, str]]:
     """Return table rows with the outage per IP version, for a dual-stack run."""
     return [
-        (f"outage, IPv{version}", f"{own['outage_ms']:.0f} ms", f"{own['lost']} lost, {own['late']} late")
-        for version, own in probe.get("families", {}).items()
+        (f"outage, IPv{version}", f"{family['outage_ms']:.0f} ms", f"{family['lost']} lost, {family['late']} late")
+        for version, family in probe.get("families", {}).items()
     ]
 
 
@@ -164,10 +166,10 @@ def scenario_tables(document: Mapping[str, Any]) -> Group:
 
 
 @dataclass(frozen=True)
-class Cut:
+class CutResult:
     """Measurements of one power cut in the failover benchmark."""
 
-    floor_ms: float
+    baseline_ms: float
     outage_ms: float
     lost: int
     late: int
@@ -184,18 +186,21 @@ class Cut:
 
 
 def outage_target(
-    cuts: Sequence[Cut], network: Conditions, pods: bool = False, edges: int = 1, profile: str = "fast"
+    cuts: Sequence[CutResult], network: Conditions, pods: bool = False, edges: int = 1, profile: str = "fast"
 ) -> Check:
     """Check that the median outage is within its target: a multiple of BFD's detection time, plus one round trip."""
     factor = TARGET_RATIO_WITH_DELAY if network.rtt_ms or pods or edges > 1 or profile == "lan" else TARGET_RATIO
-    outage_ms, bfd_ms = median([cut.outage_ms for cut in cuts]), network.bfd_ms(median([cut.floor_ms for cut in cuts]))
+    outage_ms, bfd_ms = (
+        median([cut.outage_ms for cut in cuts]),
+        network.bfd_ms(median([cut.baseline_ms for cut in cuts])),
+    )
     limit_ms = factor * bfd_ms + network.rtt_ms
     target = f"{factor} x {bfd_ms:.1f} ms (BFD) + {network.rtt_ms} ms (RTT) = {limit_ms:.1f} ms"
     return Check("median outage", outage_ms <= limit_ms, f"{outage_ms:.0f} ms, target at most {target}")
 
 
 def bench_json(
-    cuts: Sequence[Cut],
+    cuts: Sequence[CutResult],
     without: str | None = None,
     profile: str = "fast",
     network: Conditions = IDEAL,
@@ -208,14 +213,14 @@ def bench_json(
     `plan_executed`: failovers that the edge executed itself. `adopted_s`: time from that component's restart until the
     pool was reported healthy on its new owner. `flaps`: BGP sessions lost with the healthy gateway.
     """
-    ratios = [network.ratio(cut.outage_ms, cut.floor_ms) for cut in cuts]
+    ratios = [network.ratio(cut.outage_ms, cut.baseline_ms) for cut in cuts]
     return {
         "schema": SCHEMA,
         "bench": "failover",
         "profile": profile,
         "without": without,
         "runs": len(cuts),
-        "floor_ms": [round(cut.floor_ms, 3) for cut in cuts],
+        "floor_ms": [round(cut.baseline_ms, 3) for cut in cuts],
         "outage_ms": [cut.outage_ms for cut in cuts],
         "outage_ms_by_family": {
             version: [cut.outage_by_family[version] for cut in cuts]
@@ -237,7 +242,7 @@ def bench_json(
         "adopted_s": [None if cut.adopted_s is None else round(cut.adopted_s, 3) for cut in cuts],
         "phases_ms": [dict(cut.phases_ms) for cut in cuts],
         "network": asdict(network),
-        "bfd_ms": [round(network.bfd_ms(cut.floor_ms), 3) for cut in cuts],
+        "bfd_ms": [round(network.bfd_ms(cut.baseline_ms), 3) for cut in cuts],
         "checks": [asdict(outage_target(cuts, network, pods, edges, profile))],
     }
 
@@ -246,7 +251,7 @@ def bench_table(document: Mapping[str, Any]) -> Table:
     """Render the failover benchmark's JSON result as a table."""
     missing = f" without {document['without']}" if document["without"] else ""
     title = f"failover{missing}, profile {document['profile']}, {document['runs']} power cuts"
-    named = {
+    columns = {
         "baseline (ms)": "floor_ms",
         "outage (ms)": "outage_ms",
         ratio_name(document): "ratio",
@@ -260,8 +265,8 @@ def bench_table(document: Mapping[str, Any]) -> Table:
         "BGP flaps of the healthy gateway": "flaps",
         "adopted after (s)": "adopted_s",
     }
-    rows = {name: [value for value in document[key] if value is not None] for name, key in named.items()}
+    rows = {name: [value for value in document[key] if value is not None] for name, key in columns.items()}
     rows |= {f"outage, IPv{version} (ms)": values for version, values in document["outage_ms_by_family"].items()}
     for phase in sorted({name for phases in document["phases_ms"] for name in phases}):
         rows[f"phase: {phase} (ms)"] = [phases[phase] for phases in document["phases_ms"] if phase in phases]
-    return medians(title, rows)
+    return median_table(title, rows)

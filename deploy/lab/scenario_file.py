@@ -1,6 +1,7 @@
 """Parses and validates scenario files: a sequence of steps and the expected results.
 
-A file is one YAML mapping: `scenario` (its name), `teaches` (a description), `steps` and `expect`. A step has one verb:
+A file is one YAML mapping: `scenario` (its name), `description` (a description), `steps` and `expect`. A step has one
+verb:
 
 | verb | more fields | action |
 |---|---|---|
@@ -50,10 +51,10 @@ FIELDS = {
     "settled": ("with_standby", "within_s"),
     "repeat": ("steps",),
 }
-LONGEST_PAUSE_MS = 600_000
-LONGEST_WAIT_S = 120
-MOST_STEPS = 500
-EXPECT = (
+MAX_PAUSE_MS = 600_000
+MAX_WAIT_S = 120
+MAX_STEPS = 500
+EXPECT_FIELDS = (
     "owner",
     "moves",
     "moves_max",
@@ -80,11 +81,11 @@ Loader.add_implicit_resolver("tag:yaml.org,2002:bool", re.compile("^(?:true|fals
 
 @dataclass(frozen=True)
 class Step:
-    """One scenario step. `where` is its path in the file, for messages. Unused fields keep their defaults."""
+    """One scenario step. `path` is its path in the file, for messages. Unused fields keep their defaults."""
 
-    where: str
+    path: str
     verb: str
-    what: str = ""
+    fault: str = ""
     on: str = ""
     value: str | None = None
     pause_ms: int = 0
@@ -116,61 +117,61 @@ class Expect:
 
 
 @dataclass(frozen=True)
-class Script:
+class Scenario:
     """A validated scenario, with `repeat` steps expanded."""
 
     name: str
-    teaches: str
+    description: str
     steps: tuple[Step, ...]
     expect: Expect
-    options: standard.Options = standard.PLAIN
+    options: standard.Options = standard.DEFAULT_OPTIONS
     """Options for the lab that the scenario runs in."""
 
 
-class Reader:
+class ScenarioParser:
     """Validates a YAML document and builds a Script. Errors name file, field, value and what is allowed."""
 
     def __init__(self, file: str, topology: Topology) -> None:
         self.file, self.topology = file, topology
         self.gateways = ("active", "standby", *topology.gateways)
-        self.broken: list[tuple[str, str, str | None]] = []
+        self.active_faults: list[tuple[str, str, str | None]] = []
         """Faults that the steps so far have injected and not healed."""
 
-    def complain(self, field: str, value: object, allowed: str) -> BadInput:
+    def error(self, field: str, value: object, allowed: str) -> BadInput:
         """Build the error for an invalid value."""
         return BadInput(f"{self.file}: {field}: {value!r} is invalid; allowed: {allowed}")
 
     def mapping(self, field: str, value: object, fields: Sequence[str]) -> Mapping[str, Any]:
         """Return `value` if it is a mapping with no keys other than `fields`; otherwise raise BadInput."""
         if not isinstance(value, dict):
-            raise self.complain(field, value, f"a mapping with {', '.join(fields)}")
+            raise self.error(field, value, f"a mapping with {', '.join(fields)}")
         for key in value:
             if key not in fields:
-                raise self.complain(field, key, ", ".join(fields))
+                raise self.error(field, key, ", ".join(fields))
         return value
 
-    def word(self, field: str, value: object, words: Sequence[str]) -> str:
-        """Return `value` if it is one of `words`; otherwise raise BadInput naming `field`."""
-        if not isinstance(value, str) or value not in words:
-            raise self.complain(field, value, ", ".join(words))
+    def choice(self, field: str, value: object, choices: Sequence[str]) -> str:
+        """Return `value` if it is one of `choices`; otherwise raise BadInput naming `field`."""
+        if not isinstance(value, str) or value not in choices:
+            raise self.error(field, value, ", ".join(choices))
         return value
 
     def text(self, field: str, value: object) -> str:
         """Return `value` stripped if it is a non-blank string; otherwise raise BadInput naming `field`."""
         if not isinstance(value, str) or not value.strip():
-            raise self.complain(field, value, "a non-empty string")
+            raise self.error(field, value, "a non-empty string")
         return value.strip()
 
-    def whole(self, field: str, value: object, low: int, high: int) -> int:
+    def integer(self, field: str, value: object, low: int, high: int) -> int:
         """Return `value` if it is an integer from `low` to `high`; otherwise raise BadInput naming `field`."""
         if not isinstance(value, int) or isinstance(value, bool) or not low <= value <= high:
-            raise self.complain(field, value, f"a whole number from {low} to {high}" + type_hint("int_type", value))
+            raise self.error(field, value, f"a whole number from {low} to {high}" + type_hint("int_type", value))
         return value
 
     def boolean(self, field: str, value: object) -> bool:
         """Return `value` if it is a boolean; otherwise raise BadInput naming `field`."""
         if not isinstance(value, bool):
-            raise self.complain(
+            raise self.error(
                 field, value, "true, false" + (type_hint("bool_type", value) if value in ("true", "false") else "")
             )
         return value
@@ -178,121 +179,123 @@ class Reader:
     def number(self, field: str, value: object) -> float:
         """Return `value` as a float if it is a positive number; otherwise raise BadInput naming `field`."""
         if not isinstance(value, int | float) or isinstance(value, bool) or value <= 0:
-            raise self.complain(field, value, "a number above 0" + type_hint("float_type", value))
+            raise self.error(field, value, "a number above 0" + type_hint("float_type", value))
         return float(value)
 
-    def script(self, document: object) -> Script:
+    def scenario(self, document: object) -> Scenario:
         """Parse the top-level document."""
         top = self.mapping("the file", document, ("scenario", "teaches", "steps", "expect", "network", "health_check"))
-        name, teaches = self.text("scenario", top.get("scenario")), self.text("teaches", top.get("teaches"))
+        name, description = self.text("scenario", top.get("scenario")), self.text("teaches", top.get("teaches"))
         options = standard.Options(
             network=self.network(top.get("network", {})),
             health_check=self.boolean("health_check", top.get("health_check", False)),
         )
-        if options != standard.PLAIN:
+        if options != standard.DEFAULT_OPTIONS:
             self.topology = standard.topology(options)
         steps = tuple(self.steps("steps", top.get("steps")))
-        return Script(name, teaches, steps, self.expect(top.get("expect")), options)
+        return Scenario(name, description, steps, self.expect(top.get("expect")), options)
 
     def network(self, value: object) -> Conditions:
         """Parse `network`: a preset's name or a mapping."""
         if isinstance(value, str):
-            return Preset(self.word("network", value, tuple(Preset))).conditions
-        found = dict(self.mapping("network", value, ("preset", *RANGES, *SWITCHES)))
-        preset = Preset(self.word("network.preset", found.pop("preset", Preset.IDEAL), tuple(Preset)))
-        for key, given in found.items():
+            return Preset(self.choice("network", value, tuple(Preset))).conditions
+        fields = dict(self.mapping("network", value, ("preset", *RANGES, *SWITCHES)))
+        preset = Preset(self.choice("network.preset", fields.pop("preset", Preset.IDEAL), tuple(Preset)))
+        for key, raw in fields.items():
             if key in RANGES:
-                self.whole(f"network.{key}", given, *RANGES[key])
+                self.integer(f"network.{key}", raw, *RANGES[key])
             else:
-                self.boolean(f"network.{key}", given)
+                self.boolean(f"network.{key}", raw)
         try:
-            return preset.conditions.override(found)
+            return preset.conditions.override(fields)
         except ValueError as problem:
-            raise self.complain("network", value, str(problem)) from problem
+            raise self.error("network", value, str(problem)) from problem
 
     def expect(self, value: object) -> Expect:
         """Validate and return a scenario file's expected results (`expect`); raises BadInput if empty or invalid."""
-        found = self.mapping("expect", value, EXPECT)
-        if not found:
-            raise self.complain("expect", value, f"at least one of {', '.join(EXPECT)}")
-        read: dict[str, Any] = {}
-        for key, wanted in found.items():
+        fields = self.mapping("expect", value, EXPECT_FIELDS)
+        if not fields:
+            raise self.error("expect", value, f"at least one of {', '.join(EXPECT_FIELDS)}")
+        values: dict[str, Any] = {}
+        for key, raw in fields.items():
             field = f"expect.{key}"
             if key == "owner":
-                read[key] = self.word(field, wanted, self.gateways)
+                values[key] = self.choice(field, raw, self.gateways)
             elif key.startswith("outage"):
-                read[key] = self.number(field, wanted)
+                values[key] = self.number(field, raw)
             else:
-                read[key] = self.whole(field, wanted, 0, 1_000_000)
-        return Expect(**read)
+                values[key] = self.integer(field, raw, 0, 1_000_000)
+        return Expect(**values)
 
     def steps(self, field: str, value: object) -> Iterator[Step]:
         """Parse a list of steps, expanding `repeat`."""
         if not isinstance(value, list) or not value:
-            raise self.complain(field, value, "a list of steps")
+            raise self.error(field, value, "a list of steps")
         count = 0
         for number, item in enumerate(value):
             for step in self.step(f"{field}[{number}]", item):
                 count += 1
-                if count > MOST_STEPS:
-                    raise self.complain(field, f"more than {MOST_STEPS} steps", f"{MOST_STEPS} steps at most")
+                if count > MAX_STEPS:
+                    raise self.error(field, f"more than {MAX_STEPS} steps", f"{MAX_STEPS} steps at most")
                 yield step
 
     def step(self, field: str, item: object) -> Iterator[Step]:
         """Parse one list item into a step, or into several for `repeat`."""
         verbs = [key for key in item if key in FIELDS] if isinstance(item, dict) else []
         if len(verbs) != 1:
-            raise self.complain(field, item, f"a mapping with one of {', '.join(FIELDS)}")
+            raise self.error(field, item, f"a mapping with one of {', '.join(FIELDS)}")
         verb = verbs[0]
-        found = self.mapping(field, item, (verb, *FIELDS[verb]))
-        where = f"{field}.{verb}"
+        fields = self.mapping(field, item, (verb, *FIELDS[verb]))
+        path = f"{field}.{verb}"
         if verb == "repeat":
-            for _ in range(self.whole(where, found[verb], 1, 100)):
-                yield from self.steps(f"{field}.steps", found.get("steps"))
+            for _ in range(self.integer(path, fields[verb], 1, 100)):
+                yield from self.steps(f"{field}.steps", fields.get("steps"))
         elif verb == "pause_ms":
-            yield Step(where, verb, pause_ms=self.whole(where, found[verb], 0, LONGEST_PAUSE_MS))
+            yield Step(path, verb, pause_ms=self.integer(path, fields[verb], 0, MAX_PAUSE_MS))
         elif verb == "move":
-            yield Step(where, verb, on=self.word(where, found[verb], self.gateways))
+            yield Step(path, verb, on=self.choice(path, fields[verb], self.gateways))
         elif verb == "settled":
-            yield self.settled(field, where, found)
+            yield self.settled(field, path, fields)
         else:
-            yield self.fault(field, verb, found)
+            yield self.fault(field, verb, fields)
 
     def settled(self, field: str, where: str, found: Mapping[str, Any]) -> Step:
         """Parse a `settled` step."""
         with_standby = self.boolean(f"{field}.with_standby", found.get("with_standby", False))
-        within_s = self.whole(f"{field}.within_s", found.get("within_s", 20), 1, LONGEST_WAIT_S)
-        on = self.word(where, found["settled"], ("any", *self.gateways))
-        return Step(where, "settled", on=on, within_s=within_s, with_standby=with_standby)
+        timeout_s = self.integer(f"{field}.within_s", found.get("within_s", 20), 1, MAX_WAIT_S)
+        on = self.choice(where, found["settled"], ("any", *self.gateways))
+        return Step(where, "settled", on=on, within_s=timeout_s, with_standby=with_standby)
 
     def fault(self, field: str, verb: str, found: Mapping[str, Any]) -> Step:
         """Parse a `fault` or `heal` step. A `heal` must match an earlier fault."""
-        fault = FAULTS[self.word(f"{field}.{verb}", found[verb], tuple(FAULTS))]
-        if not fault.works_in(self.topology):
-            raise self.complain(f"{field}.{verb}", fault.name, f"this fault only in {fault.needs}")
-        on = self.word(f"{field}.on", found.get("on", "all"), places(fault, self.topology))
+        fault = FAULTS[self.choice(f"{field}.{verb}", found[verb], tuple(FAULTS))]
+        if not fault.is_supported_by(self.topology):
+            raise self.error(f"{field}.{verb}", fault.name, f"this fault only in {fault.needs}")
+        on = self.choice(f"{field}.on", found.get("on", "all"), valid_targets(fault, self.topology))
         value = found.get("value")
         text = None if value is None else str(value)
         if fault.value is None and text is not None:
-            raise self.complain(f"{field}.value", value, f"none: {fault.name} takes no value")
-        if fault.value is not None and (text is None or not fault.value.fits(text, self.topology)):
-            raise self.complain(f"{field}.value", value, fault.value.allowed(self.topology))
+            raise self.error(f"{field}.value", value, f"none: {fault.name} takes no value")
+        if fault.value is not None and (text is None or not fault.value.accepts(text, self.topology)):
+            raise self.error(f"{field}.value", value, fault.value.allowed(self.topology))
         key = (fault.name, on, text)
-        if verb == "fault" and fault.lasts:
-            if key in self.broken:
-                raise self.complain(f"{field}.fault", fault.name, "a fault that is not already active: heal it first")
-            self.broken.append(key)
+        if verb == "fault" and fault.is_persistent:
+            if key in self.active_faults:
+                raise self.error(f"{field}.fault", fault.name, "a fault that is not already active: heal it first")
+            self.active_faults.append(key)
         if verb == "heal":
-            if key not in self.broken:
-                active = ", ".join(f"{name} on {node}" for name, node, _ in self.broken) or "none: no fault is active"
-                raise self.complain(f"{field}.heal", f"{fault.name} on {on}", active)
-            self.broken.remove(key)
+            if key not in self.active_faults:
+                active = (
+                    ", ".join(f"{name} on {node}" for name, node, _ in self.active_faults) or "none: no fault is active"
+                )
+                raise self.error(f"{field}.heal", f"{fault.name} on {on}", active)
+            self.active_faults.remove(key)
         return Step(f"{field}.{verb}", verb, fault.name, on, text)
 
 
-def places(fault: Fault, topology: Topology) -> tuple[str, ...]:
+def valid_targets(fault: Fault, topology: Topology) -> tuple[str, ...]:
     """Return the roles and host names on which a scenario step may inject this fault."""
-    return (*(word for word, role in ROLES.items() if role in fault.roles), *fault.targets(topology))
+    return (*(name for name, role in ROLES.items() if role in fault.roles), *fault.targets(topology))
 
 
 def find(name: str) -> Path:
@@ -306,14 +309,14 @@ def find(name: str) -> Path:
     raise BadInput(f"{name}: no such file, and not in the library; allowed: a file, or {', '.join(built_in)}")
 
 
-def load(path: Path, topology: Topology) -> Script:
+def load(path: Path, topology: Topology) -> Scenario:
     """Read a scenario and validate it against `topology`; raises BadInput."""
     try:
-        found = documents(path.read_bytes(), yes_no=False)
+        parsed = documents(path.read_bytes(), yes_no=False)
     except OSError as error:
         raise BadInput(f"{path}: can't be read: {error}") from error
     except YamlError as error:
         raise BadInput(f"{path}: {error}") from error
-    if len(found) > 1:
-        raise BadInput(f"{path}: line {found[1].line}: a second document; one is allowed")
-    return Reader(str(path), topology).script(found[0].value if found else None)
+    if len(parsed) > 1:
+        raise BadInput(f"{path}: line {parsed[1].line}: a second document; one is allowed")
+    return ScenarioParser(str(path), topology).scenario(parsed[0].value if parsed else None)

@@ -16,19 +16,19 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from bgplb_lab import addresses, cluster, configs, home, uplinks
-from bgplb_lab.addresses import ETCD, NAT_BOXES, OUTSIDE_IPV6, SITES, TCP_PORT, UDP_PORT, Site
+from bgplb_lab.addresses import ETCD, NAT_BOXES, OUTSIDE_IPV6, SITES, TCP_PORT, UDP_PORT, EdgeSite
 from bgplb_lab.conditions import IDEAL, Conditions
 from bgplb_lab.pods import nodes
 from bgplb_lab.topology import (
+    BGPLB_BIRD_FOLDER,
+    BGPLB_BIRD_SOCKET,
     FABRIC,
     LAN,
+    LOCAL_PROGRAMS,
     MANAGEMENT,
     OPERATOR_BIRD_SOCKET,
-    OUR_BIRD_FOLDER,
-    OUR_BIRD_SOCKET,
-    OWN_PROGRAMS,
     Auth,
-    Machine,
+    Host,
     Port,
     Profile,
     Programs,
@@ -48,9 +48,9 @@ class Family(StrEnum):
 
     def services(self, edges: int = 1) -> dict[str, str]:
         """Return the service addresses to probe, by IP version. With two edges, add those that enter via edge-2."""
-        every = {"4": addresses.SERVICE, "6": addresses.SERVICE_IPV6}
+        first = {"4": addresses.SERVICE, "6": addresses.SERVICE_IPV6}
         second = {"4": addresses.SECOND_SERVICE, "6": addresses.SECOND_SERVICE_IPV6}
-        selected = {version: address for version, address in every.items() if self in (Family.BOTH, version)}
+        selected = {version: address for version, address in first.items() if self in (Family.BOTH, version)}
         return selected if edges == 1 else selected | {f"{v} by {SITES[1].name}": second[v] for v in selected}
 
 
@@ -77,26 +77,29 @@ class Options:
     home: bool = False
 
 
-PLAIN = Options()
+DEFAULT_OPTIONS = Options()
 HOME = Options(home=True, profile=Profile.WAN)
 """The site of `bgplb init`, with its timers."""
 
 
-QUIET = {
+HOST_SYSCTLS = {
     "net.ipv4.conf.all.rp_filter": "0",
     "net.ipv4.conf.default.rp_filter": "0",
     "net.ipv6.conf.default.accept_dad": "0",
     "net.ipv6.conf.default.accept_ra": "0",
 }
-ROUTER = QUIET | {"net.ipv4.ip_forward": "1", "net.ipv6.conf.all.forwarding": "1"}
+ROUTER_SYSCTLS = HOST_SYSCTLS | {"net.ipv4.ip_forward": "1", "net.ipv6.conf.all.forwarding": "1"}
 
 OPERATOR_BIRD = Service("operator-bird", ("bird", "-f", "-c", "/etc/bird/bird.conf", "-s", OPERATOR_BIRD_SOCKET))
-FIRST = -15
+FAILOVER_NICE = -15
 """Nice value of the processes on the failover path: bgplb's BIRD, the agents and their tunnels."""
-MEASURING = -10
+MEASUREMENT_NICE = -10
 """Nice value of the echo server, equal to the prober's: scheduling delay would look like network delay."""
-OUR_BIRD = Service(
-    "bird", ("bird", "-f", "-c", f"{OUR_BIRD_FOLDER}/bird.conf", "-s", OUR_BIRD_SOCKET), daemon_of_ours=True, nice=FIRST
+BGPLB_BIRD = Service(
+    "bird",
+    ("bird", "-f", "-c", f"{BGPLB_BIRD_FOLDER}/bird.conf", "-s", BGPLB_BIRD_SOCKET),
+    daemon_of_ours=True,
+    nice=FAILOVER_NICE,
 )
 
 OUTER_PORTS = "out*"
@@ -142,7 +145,7 @@ table ip6 service {{
 
 def agent(name: str, programs: Programs) -> Service:
     """Return the service definition of a bgplb agent."""
-    return Service(name, (programs.bgplb, name), daemon_of_ours=True, nice=FIRST)
+    return Service(name, (programs.bgplb, name), daemon_of_ours=True, nice=FAILOVER_NICE)
 
 
 def management(address: str) -> Port:
@@ -150,12 +153,12 @@ def management(address: str) -> Port:
     return Port("mgmt0", MANAGEMENT, (f"{address}/24",))
 
 
-def gateway(letter: str, auth: Auth, programs: Programs) -> Machine:
+def gateway(letter: str, auth: Auth, programs: Programs) -> Host:
     """Return a gateway behind its own NAT box, with the service's DNAT as kube-proxy would write it."""
     name, network = f"gw-{letter}", NAT_BOXES[letter]
     host, outside = addresses.GATEWAYS[name].rpartition(".")[2], OUTSIDE_IPV6.format(network)
     under = (f"10.0.{network}.{host}/24", f"{outside}::{host}/64")
-    return Machine(
+    return Host(
         name,
         Role.GATEWAY,
         (
@@ -169,14 +172,14 @@ def gateway(letter: str, auth: Auth, programs: Programs) -> Machine:
             f"10.244.1.0/24 via {addresses.WORKER}",
             "fd10:244:1::/64 via fd10::13",
         ),
-        ROUTER,
-        (OUR_BIRD, agent("node-agent", programs)),
+        ROUTER_SYSCTLS,
+        (BGPLB_BIRD, agent("node-agent", programs)),
         SERVICE_NFT,
         files=configs.gateway(name, auth),
     )
 
 
-def nat_box(letter: str, sites: Sequence[Site]) -> Machine:
+def nat_box(letter: str, sites: Sequence[EdgeSite]) -> Host:
     """Return a NAT box between the edges and one gateway. It masquerades IPv4 and routes IPv6.
 
     Its default route points to the first edge.
@@ -185,29 +188,29 @@ def nat_box(letter: str, sites: Sequence[Site]) -> Machine:
     outer, routes = [], []
     for number, site in enumerate(sites):
         (edge_side, own_side), ipv6 = site.underlay[letter], site.underlay_ipv6.format(network)
-        wire = f"{site.tag}-nat-{letter}"
-        outer.append(Port(f"out{number}", wire, (f"{own_side}/30", f"{ipv6}::2/64"), underlay=True))
+        bridge = f"{site.tag}-nat-{letter}"
+        outer.append(Port(f"out{number}", bridge, (f"{own_side}/30", f"{ipv6}::2/64"), underlay=True))
         targets = ("default", "default") if number == 0 else (f"{site.address}/32", f"{site.address_ipv6}/128")
         routes += [f"{targets[0]} via {edge_side}", f"{targets[1]} via {ipv6}::1"]
     inner = (f"10.0.{network}.1/24", f"{OUTSIDE_IPV6.format(network)}::1/64")
     ports = (*outer, Port("in0", f"nat-{letter}-gw-{letter}", inner, underlay=True))
-    return Machine(f"nat-{letter}", Role.NAT_BOX, ports, tuple(routes), ROUTER, (), MASQUERADE)
+    return Host(f"nat-{letter}", Role.NAT_BOX, ports, tuple(routes), ROUTER_SYSCTLS, (), MASQUERADE)
 
 
 def etcd_tls(auth: Auth) -> tuple[str, ...]:
     """etcd's TLS arguments. The client CA is set only for certificate auth, as etcd then requires certificates."""
     if auth is Auth.NONE:
         return ()
-    own = ("/etc/bgplb/member.pem", "/etc/bgplb/member.key")
+    key_pair = ("/etc/bgplb/member.pem", "/etc/bgplb/member.key")
     client_auth = ("--trusted-ca-file", "/etc/bgplb/ca.pem", "--client-cert-auth") if auth is Auth.CERTIFICATE else ()
     return (
-        *("--cert-file", own[0], "--key-file", own[1], *client_auth),
-        *("--peer-cert-file", own[0], "--peer-key-file", own[1]),
+        *("--cert-file", key_pair[0], "--key-file", key_pair[1], *client_auth),
+        *("--peer-cert-file", key_pair[0], "--peer-key-file", key_pair[1]),
         *("--peer-trusted-ca-file", "/etc/bgplb/ca.pem", "--peer-client-cert-auth"),
     )
 
 
-def etcd_member(name: str, auth: Auth) -> Machine:
+def etcd_member(name: str, auth: Auth) -> Host:
     """Define a lab host that runs one of three etcd members. Its data is on the lab's disk, with fsync enabled."""
     peers = {member: auth.url(address, 2380) for member, address in ETCD.items()}
     client = auth.url(ETCD[name], 2379)
@@ -220,19 +223,19 @@ def etcd_member(name: str, auth: Auth) -> Machine:
         *("--initial-cluster", cluster, "--initial-cluster-state", "new", "--initial-cluster-token", "lab"),
         *etcd_tls(auth),
     )
-    return Machine(name, Role.ETCD, (management(ETCD[name]),), (), QUIET, (Service("etcd", argv),))
+    return Host(name, Role.ETCD, (management(ETCD[name]),), (), HOST_SYSCTLS, (Service("etcd", argv),))
 
 
-def orchestrator(name: str, auth: Auth, programs: Programs) -> Machine:
+def orchestrator(name: str, auth: Auth, programs: Programs) -> Host:
     """Define a lab host that runs one orchestrator replica."""
     service = Service("orchestrator", (programs.bgplb, "orchestrator"), daemon_of_ours=True, nice=-5)
     ports = (management(addresses.ORCHESTRATORS[name]),)
-    return Machine(name, Role.ORCHESTRATOR, ports, (), QUIET, (service,), files=configs.orchestrator(name, auth))
+    return Host(name, Role.ORCHESTRATOR, ports, (), HOST_SYSCTLS, (service,), files=configs.orchestrator(name, auth))
 
 
-def edge(site: Site, nat_boxes: Mapping[str, int], auth: Auth, programs: Programs) -> Machine:
+def edge(site: EdgeSite, nat_boxes: Mapping[str, int], auth: Auth, programs: Programs) -> Host:
     """Return an edge host: the operator's BIRD for the transit session, bgplb's BIRD and the edge agent."""
-    wires = tuple(
+    links = tuple(
         Port(
             f"nat-{letter}0",
             f"{site.tag}-nat-{letter}",
@@ -241,11 +244,11 @@ def edge(site: Site, nat_boxes: Mapping[str, int], auth: Auth, programs: Program
         )
         for letter, number in nat_boxes.items()
     )
-    return Machine(
+    return Host(
         site.name,
         Role.EDGE,
         (
-            *wires,
+            *links,
             Port("up0", f"transit-{site.tag}", (f"{site.address}/30", f"{site.address_ipv6}/64")),
             management(site.management),
         ),
@@ -254,55 +257,55 @@ def edge(site: Site, nat_boxes: Mapping[str, int], auth: Auth, programs: Program
             # Debian 13's wireguard-go replies from the route's source address; NAT passes only the endpoint address.
             *(f"{site.underlay[letter][1]}/32 dev nat-{letter}0 src {site.address}" for letter in nat_boxes),
         ),
-        ROUTER,
-        (OPERATOR_BIRD, OUR_BIRD, agent("edge-agent", programs)),
+        ROUTER_SYSCTLS,
+        (OPERATOR_BIRD, BGPLB_BIRD, agent("edge-agent", programs)),
         files=configs.edge(site, auth),
         endpoints=(site.address, site.address_ipv6),
     )
 
 
-def transit(sites: Sequence[Site]) -> Machine:
+def transit(sites: Sequence[EdgeSite]) -> Host:
     """Return the transit router: a separate AS that connects the client to each edge."""
-    wires = (
+    links = (
         Port(f"edge{number}", f"transit-{site.tag}", (f"{site.transit}/30", f"{site.transit_ipv6}/64"))
         for number, site in enumerate(sites)
     )
     client = Port("client0", "client-tr", ("198.51.100.1/24", "2001:db8:51::1/64"))
     files = {"bird/bird.conf": configs.transit_bird(sites)}
-    return Machine("transit", Role.TRANSIT, (client, *wires), (), ROUTER, (OPERATOR_BIRD,), files=files)
+    return Host("transit", Role.TRANSIT, (client, *links), (), ROUTER_SYSCTLS, (OPERATOR_BIRD,), files=files)
 
 
-def worker(programs: Programs) -> Machine:
+def worker(programs: Programs) -> Host:
     """Return the worker host, which runs the service's echo servers."""
     pod = (addresses.POD, addresses.POD_IPV6)
-    return Machine(
+    return Host(
         "worker-1",
         Role.WORKER,
         (Port("lan0", LAN, (f"{addresses.WORKER}/24", "fd10::13/64")),),
         (),
-        QUIET,
+        HOST_SYSCTLS,
         (
-            Service("echo-udp", programs.script("echo", "udp", str(UDP_PORT), *pod), nice=MEASURING),
+            Service("echo-udp", programs.script("echo", "udp", str(UDP_PORT), *pod), nice=MEASUREMENT_NICE),
             Service("echo-tcp", programs.script("echo", "tcp", str(TCP_PORT), *pod)),
         ),
         extra_addresses=(f"{addresses.POD}/32", f"{addresses.POD_IPV6}/128"),
     )
 
 
-def topology(options: Options = PLAIN, programs: Programs = OWN_PROGRAMS) -> Topology:
+def topology(options: Options = DEFAULT_OPTIONS, programs: Programs = LOCAL_PROGRAMS) -> Topology:
     """Build the standard topology for these options."""
     auth, sites = Auth.CERTIFICATE if options.pods else options.auth, SITES[: options.edges]
     nat_boxes = dict(list(NAT_BOXES.items())[: options.gateways])
     gateways = [gateway(letter, auth, programs) for letter in nat_boxes]
-    client = Machine(
+    client = Host(
         "client",
         Role.CLIENT,
         (Port("eth0", "client-tr", (f"{addresses.CLIENT}/24", "2001:db8:51::10/64")),),
         ("default via 198.51.100.1", "default via 2001:db8:51::1"),
-        QUIET,
+        HOST_SYSCTLS,
     )
-    every = (
-        Machine(FABRIC, Role.FABRIC),
+    hosts = (
+        Host(FABRIC, Role.FABRIC),
         *(etcd_member(name, auth) for name in ETCD),
         client,
         transit(sites),
@@ -312,8 +315,8 @@ def topology(options: Options = PLAIN, programs: Programs = OWN_PROGRAMS) -> Top
         *gateways,
         *(orchestrator(name, auth, programs) for name in addresses.ORCHESTRATORS),
     )
-    found = Topology(
-        {machine.name: machine for machine in every},
+    result = Topology(
+        {host.name: host for host in hosts},
         auth,
         options.profile,
         manifests=configs.manifests(
@@ -327,15 +330,15 @@ def topology(options: Options = PLAIN, programs: Programs = OWN_PROGRAMS) -> Top
         services=options.family.services(options.edges),
         pool=addresses.POOL,
         prefixes=addresses.POOL_PREFIXES,
-        unmanaged=addresses.FLOOR_PREFIX,
-        probed={gateway.name: addresses.PROBED[gateway.name] for gateway in gateways},
+        unmanaged=addresses.BASELINE_PREFIX,
+        probed={gateway.name: addresses.PROBE_PREFIXES[gateway.name] for gateway in gateways},
         proxy_mode=options.proxy_mode,
         per_edge=options.per_edge,
     )
     if options.home:
-        found = home.reshape(found, programs)
+        result = home.reshape(result, programs)
     if options.kubernetes or options.pods:
-        found = cluster.joined(found)
+        result = cluster.with_cluster(result)
     if options.pods:
-        found = nodes.with_kubelets(found, programs)
-    return uplinks.apply(found, options.network, programs)
+        result = nodes.with_kubelets(result, programs)
+    return uplinks.apply(result, options.network, programs)

@@ -15,19 +15,19 @@ LIMIT_NS = LIMIT_S * 10**9
 
 @dataclass(frozen=True)
 class Sample:
-    """The overall health that `bgplb status` reported at one time: its severity (`word`) and the reasons for it.
+    """The overall health that `bgplb status` reported at one time: its severity (`level`) and the reasons for it.
 
     `reasons` omit the forecast ("If gw-a fails ..."), which names healthy hosts.
     """
 
     t_ns: int
-    word: str
+    level: str
     reasons: tuple[str, ...] = ()
 
     def blames(self, hosts: Sequence[str]) -> bool:
         """Return whether this status sample is not OK and its reasons name one of `hosts`, if any are given."""
         words = set(re.findall(r"[\w-]+", " ".join(self.reasons)))
-        return self.word != "OK" and (not hosts or not words.isdisjoint(hosts))
+        return self.level != "OK" and (not hosts or not words.isdisjoint(hosts))
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ def long_losses(attempts: Iterable[tuple[int, bool]]) -> list[tuple[int, int]]:
     return [(run[0], run[-1]) for run in runs if run[-1] - run[0] > LIMIT_NS]
 
 
-def at_fault(injections: Sequence[Injection], begin_ns: int, now_ns: int) -> tuple[str, ...]:
+def suspect_hosts(injections: Sequence[Injection], begin_ns: int, now_ns: int) -> tuple[str, ...]:
     """Return the hosts to blame for a traffic loss: those of the last fault before `begin_ns` and of faults since."""
     earlier = [each for each in injections if each.begin_ns <= begin_ns]
     active = [each for each in earlier if each.end_ns is None or each.end_ns >= begin_ns]
@@ -58,12 +58,12 @@ def check(losses: Sequence[tuple[int, int]], samples: Sequence[Sample], injectio
     name, delays = "status reports loss", []
     for begin, end in losses:
         during = [sample for sample in samples if begin <= sample.t_ns <= end]
-        alarms = [sample.t_ns for sample in during if sample.blames(at_fault(injections, begin, sample.t_ns))]
+        alarms = [sample.t_ns for sample in during if sample.blames(suspect_hosts(injections, begin, sample.t_ns))]
         for previous, following in pairwise((begin, *alarms, end)):
             if following - previous > LIMIT_NS:
                 seen = [sample for sample in during if previous < sample.t_ns <= previous + LIMIT_NS]
-                shown = f"{seen[-1].word}: {'; '.join(seen[-1].reasons)}" if seen else "no answer"
-                hosts = " or ".join(at_fault(injections, begin, begin)) or "a fault"
+                shown = f"{seen[-1].level}: {'; '.join(seen[-1].reasons)}" if seen else "no answer"
+                hosts = " or ".join(suspect_hosts(injections, begin, begin)) or "a fault"
                 seconds = (following - previous) / 1e9
                 return Check(name, False, f"traffic lost and {hosts} not reported for {seconds:.1f} s; status: {shown}")
         delays.append((alarms[0] - begin) / 1e9)
@@ -73,6 +73,6 @@ def check(losses: Sequence[tuple[int, int]], samples: Sequence[Sample], injectio
 
 def summary(samples: Sequence[Sample]) -> dict[str, Any]:
     """Count all `bgplb status` samples, those that are OK, and how often each reason occurs in the others."""
-    bad = [sample for sample in samples if sample.word != "OK"]
-    reasons = Counter(f"{sample.word}: {reason}" for sample in bad for reason in sample.reasons)
+    bad = [sample for sample in samples if sample.level != "OK"]
+    reasons = Counter(f"{sample.level}: {reason}" for sample in bad for reason in sample.reasons)
     return {"samples": len(samples), "ok": len(samples) - len(bad), "reasons": dict(reasons.most_common())}

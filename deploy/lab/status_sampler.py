@@ -9,9 +9,9 @@ from collections.abc import Mapping
 
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError
-from orchestrator.client.status import status_now
+from orchestrator.client.status import fetch_status
 
-EVERY_S = 0.5
+SAMPLE_INTERVAL_S = 0.5
 
 
 def main() -> None:
@@ -19,11 +19,11 @@ def main() -> None:
     environment = Environment()
     while True:
         try:
-            verdict: Mapping[str, object] = status_now(environment, None, None, None)["verdict"]
+            verdict: Mapping[str, object] = fetch_status(environment, None, None, None)["verdict"]
         except BgplbError as error:
             verdict = {"word": "UNKNOWN", "text": str(error), "reasons": []}
         print(json.dumps({"t_ns": time.monotonic_ns(), **verdict}), flush=True)
-        time.sleep(EVERY_S)
+        time.sleep(SAMPLE_INTERVAL_S)
 
 
 if __name__ == "__main__":

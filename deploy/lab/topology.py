@@ -20,8 +20,8 @@ FABRIC = "fabric"
 MANAGEMENT, LAN = "mgmt", "cluster-lan"
 """Bridges that faults refer to by name: the management network (etcd) and the LAN of gateways and workers."""
 
-OUR_BIRD_FOLDER = "/run/bgplb/bird"
-OUR_BIRD_SOCKET = "/run/bgplb/bird.ctl"
+BGPLB_BIRD_FOLDER = "/run/bgplb/bird"
+BGPLB_BIRD_SOCKET = "/run/bgplb/bird.ctl"
 OPERATOR_BIRD_SOCKET = "/run/bird/bird.ctl"
 
 
@@ -56,7 +56,7 @@ class Profile(StrEnum):
         return PROFILES[self.value].interval_ms
 
     @property
-    def notice_ms(self) -> int:
+    def detection_ms(self) -> int:
         """BFD's detection time: interval times multiplier, in milliseconds (RFC 5880 section 6.8.4)."""
         return self.interval_ms * PROFILES[self.value].multiplier
 
@@ -117,7 +117,7 @@ class Service:
 
 
 @dataclass(frozen=True)
-class Machine:
+class Host:
     """A lab host. A power cut takes `ports` down in order, so the underlay comes first.
 
     `files`: configuration in /etc by relative path, without secrets. `endpoints`: an edge's WireGuard endpoint
@@ -152,7 +152,7 @@ class Topology:
     `kubelets`: the hosts that are real Kubernetes nodes. With any, orchestrators and node agents run in pods.
     """
 
-    machines: dict[str, Machine]
+    machines: dict[str, Host]
     auth: Auth = Auth.NONE
     profile: Profile = Profile.FAST
     manifests: dict[str, str] = field(default_factory=dict)
@@ -169,40 +169,40 @@ class Topology:
     per_edge: bool = False
     """Whether the pool has `failover: PerEdge`."""
 
-    def having(self, *roles: Role) -> tuple[str, ...]:
+    def with_role(self, *roles: Role) -> tuple[str, ...]:
         """Names of the hosts with these roles, grouped in the order of `roles`."""
-        return tuple(name for role in roles for name, machine in self.machines.items() if machine.role is role)
+        return tuple(name for role in roles for name, host in self.machines.items() if host.role is role)
 
     @property
     def edges(self) -> tuple[str, ...]:
         """Names of the edges."""
-        return self.having(Role.EDGE)
+        return self.with_role(Role.EDGE)
 
     @property
     def gateways(self) -> tuple[str, ...]:
         """Names of the gateways."""
-        return self.having(Role.GATEWAY)
+        return self.with_role(Role.GATEWAY)
 
     @property
     def orchestrators(self) -> tuple[str, ...]:
         """Names of the orchestrator hosts."""
-        return self.having(Role.ORCHESTRATOR)
+        return self.with_role(Role.ORCHESTRATOR)
 
     @property
     def members(self) -> tuple[str, ...]:
         """Names of etcd's members."""
-        return self.having(Role.ETCD)
+        return self.with_role(Role.ETCD)
 
     @property
-    def store(self) -> dict[str, str]:
+    def etcd_urls(self) -> dict[str, str]:
         """The client URL of each etcd member."""
         return {name: self.auth.url(self.machines[name].management, 2379) for name in self.members}
 
     @property
     def bridges(self) -> tuple[str, ...]:
         """Names of the bridges that connect the hosts, one per link."""
-        wires = (port.bridge for machine in self.machines.values() for port in machine.ports)
-        return tuple(dict.fromkeys((*wires, *self.taps.values())))
+        names = (port.bridge for host in self.machines.values() for port in host.ports)
+        return tuple(dict.fromkeys((*names, *self.taps.values())))
 
 
 @dataclass(frozen=True)
@@ -221,5 +221,5 @@ class Programs:
         return (self.python, "-I", "-S", f"{folder}/{current}.py", *arguments)
 
 
-OWN_PROGRAMS = Programs(sys.executable, str(Path(sys.executable).parent / "bgplb"), str(Path(__file__).parent))
+LOCAL_PROGRAMS = Programs(sys.executable, str(Path(sys.executable).parent / "bgplb"), str(Path(__file__).parent))
 """The program paths of the current Python environment."""

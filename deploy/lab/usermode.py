@@ -16,18 +16,18 @@ from pathlib import Path
 
 from bgplb_lab import programs
 from bgplb_lab.errors import LabError
-from bgplb_lab.lab import Say
+from bgplb_lab.lab import LogFn
 
 KERNEL = "lab-kernel"
 """The guest kernel's name in `deploy/setup/pinned.py`."""
-FIRST = Path(__file__).resolve().parent / "usermode.sh"
-LACKING = "SRv6 and VRF (CONFIG_IPV6_SEG6_LWTUNNEL, CONFIG_NET_VRF)"
+INIT_SCRIPT = Path(__file__).resolve().parent / "usermode.sh"
+REQUIRED_FEATURES = "SRv6 and VRF (CONFIG_IPV6_SEG6_LWTUNNEL, CONFIG_NET_VRF)"
 VIRTUAL_TIME = "time-travel=inf-cpu"
 MEMORY = "4G"
 NICE = "-15"
 SHARED_MEMORY = "/dev/shm"  # noqa: S108 (the guest kernel creates its file with mkstemp)
 PATH = f"{Path(sys.executable).parent}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-ENDS_WITH_US = ("setpriv", "--pdeathsig", "KILL")
+DIE_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
 """Command prefix that kills the guest kernel when its parent dies."""
 
 
@@ -42,26 +42,26 @@ def clock() -> str:
     return "virtual time" if VIRTUAL_TIME in Path("/proc/cmdline").read_text() else "wall clock"
 
 
-def run(argv: Sequence[str], results: Path, say: Say, within_s: float, real_time: bool = False) -> int:
-    """Run a program in the guest kernel, forward its output to `say`, and return its exit code.
+def run(argv: Sequence[str], results: Path, log: LogFn, timeout_s: float, real_time: bool = False) -> int:
+    """Run a program in the guest kernel, forward its output to `log`, and return its exit code.
 
     Only files in `results` persist. Raises LabError on a timeout or if the kernel exits early.
     """
-    kernel = programs.find((KERNEL,), say)[KERNEL]
+    kernel = programs.find((KERNEL,), log)[KERNEL]
     results.mkdir(parents=True, exist_ok=True)
     (results / "job").write_text(f"exec {shlex.join(argv)}\n")
     output, code = results / "said", results / "code"
     for stale in (output, code):
         stale.unlink(missing_ok=True)
     options = [f"mem={MEMORY}", "root=/dev/root", "rootfstype=hostfs", "rootflags=/", "ro", "quiet"]
-    options += ["con=null", "con0=null,fd:1", *(() if real_time else (VIRTUAL_TIME,)), f"init={FIRST}"]
+    options += ["con=null", "con0=null,fd:1", *(() if real_time else (VIRTUAL_TIME,)), f"init={INIT_SCRIPT}"]
     options += [f"BGPLB_RESULTS={results}", f"BGPLB_FOLDER={Path.cwd()}", f"BGPLB_PATH={PATH}"]
-    scheduling = _own_cpu() if real_time else ()
-    began, offset = time.monotonic(), 0
+    scheduling = _pin_to_cpu() if real_time else ()
+    started, offset = time.monotonic(), 0
     with tempfile.TemporaryDirectory(prefix="bgplb-kernel-") as folder, (results / "console").open("wb") as console:
         environment = {**os.environ, "TMPDIR": _memory_folder(folder) if real_time else folder, "HOME": folder}
         process = subprocess.Popen(
-            [*ENDS_WITH_US, *scheduling, str(kernel), *options], cwd=folder, env=environment, start_new_session=True,
+            [*DIE_WITH_PARENT, *scheduling, str(kernel), *options], cwd=folder, env=environment, start_new_session=True,
             stdin=subprocess.DEVNULL, stdout=console, stderr=console,
         )  # fmt: skip
         try:
@@ -69,15 +69,15 @@ def run(argv: Sequence[str], results: Path, say: Say, within_s: float, real_time
                 with suppress(OSError):  # with autogroups, a nice value counts only within its session (sched(7))
                     Path(f"/proc/{process.pid}/autogroup").write_text(NICE)
             while process.poll() is None:
-                offset = _print_new_lines(output, offset, say)
-                if time.monotonic() - began > within_s:
-                    raise LabError(f"the guest kernel timed out after {within_s:.0f} s; see {output}")
+                offset = _print_new_lines(output, offset, log)
+                if time.monotonic() - started > timeout_s:
+                    raise LabError(f"the guest kernel timed out after {timeout_s:.0f} s; see {output}")
                 time.sleep(0.2)
         finally:
             if process.poll() is None:
                 os.killpg(process.pid, 9)
                 process.wait()
-        _print_new_lines(output, offset, say)
+        _print_new_lines(output, offset, log)
     if not code.exists():
         last = (results / "console").read_text(errors="replace").strip().splitlines()[-1:]
         raise LabError(f"the guest kernel exited before its program finished: {last}")
@@ -87,13 +87,13 @@ def run(argv: Sequence[str], results: Path, say: Say, within_s: float, real_time
 def _memory_folder(fallback: str) -> str:
     """Return /dev/shm if it can hold the file behind the guest's memory. On a disk, writeback would stall the guest."""
     with suppress(OSError):
-        found = os.statvfs(SHARED_MEMORY)
-        if not found.f_flag & os.ST_NOEXEC and found.f_bavail * found.f_frsize >= int(MEMORY.removesuffix("G")) << 30:
+        stats = os.statvfs(SHARED_MEMORY)
+        if not stats.f_flag & os.ST_NOEXEC and stats.f_bavail * stats.f_frsize >= int(MEMORY.removesuffix("G")) << 30:
             return SHARED_MEMORY
     return fallback
 
 
-def _own_cpu() -> tuple[str, ...]:
+def _pin_to_cpu() -> tuple[str, ...]:
     """Return a command prefix that runs the guest kernel on one CPU, ahead of other work.
 
     Each guest system call switches between two host processes. Waking the other one on another CPU, or behind other
@@ -102,12 +102,12 @@ def _own_cpu() -> tuple[str, ...]:
     return "taskset", "--cpu-list", str(max(os.sched_getaffinity(0))), "nice", "-n", NICE
 
 
-def _print_new_lines(output: Path, offset: int, say: Say) -> int:
+def _print_new_lines(output: Path, offset: int, log: LogFn) -> int:
     """Print the complete lines after byte `offset`, and return the new offset."""
     if not output.exists():
         return offset
     text = output.read_bytes()[offset:]
     complete = text[: text.rfind(b"\n") + 1]
     for line in complete.decode(errors="replace").splitlines():
-        say(line)
+        log(line)
     return offset + len(complete)

@@ -6,15 +6,15 @@ it is recorded only in the pool's record and history, and rewrites no policy; se
 
 from dataclasses import replace
 
-from fsm.listing import few
+from fsm.listing import name_list
 from fsm.policy.failover import state_after
 from fsm.policy.table import CONFIRMED, POLICY, ROUTED, E, PolicyDraft, S, Trigger, latest_event
-from fsm.policy.view import InnerAddresses, PolicyView, belongs_to, display_name, route_id
+from fsm.policy.view import InnerAddressAllocator, PolicyView, belongs_to, display_name, route_id
 from fsm.records import EgressPolicySpec, PolicyTransition, RetiredRoute
 from fsm.served import availability_of
-from fsm.wording import shown
+from fsm.wording import printable
 
-HISTORY_KEPT = 16
+MAX_HISTORY_ENTRIES = 16
 """A policy's own transitions that its record holds."""
 
 
@@ -22,8 +22,8 @@ def handle(policy: EgressPolicySpec, trigger: Trigger | None, view: PolicyView, 
     """Apply one event to the egress policy and return the result; the same object if the event is None or ignored."""
     if trigger is None:
         return policy
-    left = view.pools.get(policy.pool)
-    before = state_after(policy.state, latest_event(left))
+    previous_pool = view.pools.get(policy.pool)
+    before = state_after(policy.state, latest_event(previous_pool))
     draft = PolicyDraft(before, policy, trigger, view)
     if not POLICY.fire(draft, trigger.event):
         return policy
@@ -33,47 +33,51 @@ def handle(policy: EgressPolicySpec, trigger: Trigger | None, view: PolicyView, 
         from_state=str(before),
         to_state=draft.state,
         event=str(trigger.event),
-        cause=shown(trigger.cause),
+        cause=printable(trigger.cause),
         at_ms=now_ms,
         gateway=after.gateway,
         pool=after.pool,
         pool_seq=pool.seq if pool else 0,
-        previous_pool_seq=left.seq if left else 0,
+        previous_pool_seq=previous_pool.seq if previous_pool else 0,
     )
-    return replace(after, state=draft.state, history=(*policy.history, entry)[-HISTORY_KEPT:])
+    return replace(after, state=draft.state, history=(*policy.history, entry)[-MAX_HISTORY_ENTRIES:])
 
 
 def settle(
-    policy: EgressPolicySpec, wanted: EgressPolicySpec | None, view: PolicyView, addresses: InnerAddresses, now_ms: int
+    policy: EgressPolicySpec,
+    desired: EgressPolicySpec | None,
+    view: PolicyView,
+    addresses: InnerAddressAllocator,
+    now_ms: int,
 ) -> EgressPolicySpec:
-    """Reconcile an egress policy with its manifest `wanted` and the cluster state `view`, and return the result."""
-    policy = handle(policy, _adoption(policy), view, now_ms)
-    if wanted is not None:
+    """Reconcile an egress policy with its manifest `desired` and the cluster state `view`, and return the result."""
+    policy = handle(policy, _adoption_event(policy), view, now_ms)
+    if desired is not None:
         if policy.state == S.TERMINATING:
             policy = handle(policy, Trigger(E.RECREATED, "the manifest is back"), view, now_ms)
-        if (network := (wanted.vpc, wanted.attachment)) != (policy.vpc, policy.attachment):
+        if (network := (desired.vpc, desired.attachment)) != (policy.vpc, policy.attachment):
             policy = handle(policy, Trigger(E.SPEC_CHANGED, f"now {'/'.join(network)}", network=network), view, now_ms)
-    policy = handle(policy, _assignment(policy, view), view, now_ms)
-    policy = handle(policy, _placement(policy, view, addresses), view, now_ms)
-    for derive in (_rebinding, _removal, _confirmation):
+    policy = handle(policy, _assignment_event(policy, view), view, now_ms)
+    policy = handle(policy, _placement_event(policy, view, addresses), view, now_ms)
+    for derive in (_rebinding_event, _removal_event, _confirmation_event):
         policy = handle(policy, derive(policy, view), view, now_ms)
     return policy
 
 
-def finished(policy: EgressPolicySpec) -> bool:
+def is_finished(policy: EgressPolicySpec) -> bool:
     """Return whether the egress policy is deleted and no compute node has its route, so its record can be removed."""
     return policy.state == S.TERMINATING and not policy.retired
 
 
-def current(policy: EgressPolicySpec, view: PolicyView) -> tuple[str, str]:
+def current_state(policy: EgressPolicySpec, view: PolicyView) -> tuple[str, str]:
     """Return the egress policy's current state and a sentence that explains it.
 
     It includes agent reports that the leader has not processed yet, so the result is correct even without a leader.
     """
-    policy = handle(policy, _adoption(policy), view, 0)
+    policy = handle(policy, _adoption_event(policy), view, 0)
     if policy.gateway and policy.gateway not in view.gateways:
-        policy = handle(policy, _assignment(policy, view), view, 0)
-    policy = handle(policy, _confirmation(policy, view), view, 0)
+        policy = handle(policy, _assignment_event(policy, view), view, 0)
+    policy = handle(policy, _confirmation_event(policy, view), view, 0)
     if policy.state not in CONFIRMED:
         return policy.state, _explanation(policy, view)
     pool = view.pools.get(policy.pool)
@@ -93,26 +97,26 @@ def _explanation(policy: EgressPolicySpec, view: PolicyView) -> str:
                 f"'bgplb egress reassign {display_name(policy.name)} --to NETWORKGATEWAY --reason TEXT'"
             )
         case S.TERMINATING:
-            nodes = {each.node for each in policy.retired}
+            nodes = {route.node for route in policy.retired}
             silent = nodes - view.attachments.reports.keys()
-            return _silent(silent) if silent else f"waiting for {few(nodes)} to remove the route"
+            return _no_report_message(silent) if silent else f"waiting for {name_list(nodes)} to remove the route"
     if not policy.places and not view.attachments.of(policy.vpc, policy.attachment):
         return f"no node has the attachment {policy.attachment} of VPC {policy.vpc}"
-    return _route_health(policy, view).cause
+    return _route_health_event(policy, view).cause
 
 
-def _silent(nodes: set[str]) -> str:
-    return f"no report from {few(nodes)}; start the node agent, or run 'bgplb egress forget' for a decommissioned node"
+def _no_report_message(nodes: set[str]) -> str:
+    return f"no report from {name_list(nodes)}; start the node agent, or run 'bgplb egress forget' for a decommissioned node"
 
 
-def _adoption(policy: EgressPolicySpec) -> Trigger | None:
+def _adoption_event(policy: EgressPolicySpec) -> Trigger | None:
     """Return an Adopted event if an older release assigned the egress policy but stored no state for it, else None."""
     if policy.state == S.PENDING and policy.gateway:
-        return Trigger(E.ADOPTED, "assigned by an older version", places=policy.places)
+        return Trigger(E.ADOPTED, "assigned by an older version", slots=policy.places)
     return None
 
 
-def _assignment(policy: EgressPolicySpec, view: PolicyView) -> Trigger | None:
+def _assignment_event(policy: EgressPolicySpec, view: PolicyView) -> Trigger | None:
     if policy.gateway and policy.gateway not in view.gateways:
         return Trigger(E.GATEWAY_DELETED, f"NetworkGateway {policy.gateway} is gone")
     if view.gateways and policy.state in (S.PENDING, S.ORPHANED):
@@ -120,31 +124,33 @@ def _assignment(policy: EgressPolicySpec, view: PolicyView) -> Trigger | None:
     return None
 
 
-def _placement(policy: EgressPolicySpec, view: PolicyView, addresses: InnerAddresses) -> Trigger | None:
+def _placement_event(policy: EgressPolicySpec, view: PolicyView, addresses: InnerAddressAllocator) -> Trigger | None:
     routed = policy.state in ROUTED
     if not routed and policy.state != S.UNATTACHED:
         return None
-    places = addresses.places(policy, view)
-    if places == policy.places and bool(places) == routed:
+    slots = addresses.allocate_slots(policy, view)
+    if slots == policy.places and bool(slots) == routed:
         return None
-    return Trigger(E.ATTACHMENTS_CHANGED, f"attached on {few(places, 'no node')}", places=places)
+    return Trigger(E.ATTACHMENTS_CHANGED, f"attached on {name_list(slots, 'no node')}", slots=slots)
 
 
-def _rebinding(policy: EgressPolicySpec, view: PolicyView) -> Trigger | None:
+def _rebinding_event(policy: EgressPolicySpec, view: PolicyView) -> Trigger | None:
     if policy.state in ROUTED and (pool := view.gateways[policy.gateway].pool) != policy.pool:
         return Trigger(E.ROUTE_OUTDATED, f"NetworkGateway {policy.gateway} now uses pool {pool}")
     return None
 
 
-def _removal(policy: EgressPolicySpec, view: PolicyView) -> Trigger | None:
+def _removal_event(policy: EgressPolicySpec, view: PolicyView) -> Trigger | None:
     removed = tuple(each for each in policy.retired if _is_removed(each, policy, view))
     if not removed:
         return None
-    return Trigger(E.ROUTE_REMOVED, f"old route removed on {few({each.node for each in removed})}", removed=removed)
+    return Trigger(
+        E.ROUTE_REMOVED, f"old route removed on {name_list({each.node for each in removed})}", removed=removed
+    )
 
 
 def _is_removed(retired: RetiredRoute, policy: EgressPolicySpec, view: PolicyView) -> bool:
-    if retired.node not in view.attachments.reports or not view.published(policy, retired.node):
+    if retired.node not in view.attachments.reports or not view.is_published(policy, retired.node):
         return False
     attachment = view.attachments.of(retired.vpc, retired.attachment).get(retired.node)
     if attachment is None or not belongs_to(attachment.route or "", policy.name):
@@ -153,14 +159,14 @@ def _is_removed(retired: RetiredRoute, policy: EgressPolicySpec, view: PolicyVie
     return successor is not None and attachment.route == route_id(policy.name, successor)
 
 
-def _confirmation(policy: EgressPolicySpec, view: PolicyView) -> Trigger | None:
+def _confirmation_event(policy: EgressPolicySpec, view: PolicyView) -> Trigger | None:
     if policy.state not in ROUTED:
         return None
-    health = _route_health(policy, view)
+    health = _route_health_event(policy, view)
     return None if (policy.state, health.event) == (S.INSTALLING, E.ROUTE_OUTDATED) else health
 
 
-def _route_health(policy: EgressPolicySpec, view: PolicyView) -> Trigger:
+def _route_health_event(policy: EgressPolicySpec, view: PolicyView) -> Trigger:
     """Return the event for the worst status of the policy's route across its compute nodes.
 
     From worst to best, these are RouteError, NodeLost, RouteOutdated and RouteConfirmed.
@@ -175,11 +181,11 @@ def _route_health(policy: EgressPolicySpec, view: PolicyView) -> Trigger:
             return Trigger(E.ROUTE_ERROR, f"{node}: {error}")
         if not confirmed:
             waiting.add(node)
-    if unplaced := view.attachments.of(policy.vpc, policy.attachment).keys() - policy.places.keys():
-        text = f"{few(unplaced)}: no inner address yet; if this lasts, enlarge spec.inner of {policy.gateway}"
+    if unallocated := view.attachments.of(policy.vpc, policy.attachment).keys() - policy.places.keys():
+        text = f"{name_list(unallocated)}: no inner address yet; if this lasts, enlarge spec.inner of {policy.gateway}"
         return Trigger(E.ROUTE_ERROR, text)
     if silent:
-        return Trigger(E.NODE_LOST, _silent(silent))
+        return Trigger(E.NODE_LOST, _no_report_message(silent))
     if waiting or not policy.places:
-        return Trigger(E.ROUTE_OUTDATED, f"waiting for {few(waiting)} to confirm the route")
-    return Trigger(E.ROUTE_CONFIRMED, f"confirmed by {few(policy.places)}")
+        return Trigger(E.ROUTE_OUTDATED, f"waiting for {name_list(waiting)} to confirm the route")
+    return Trigger(E.ROUTE_CONFIRMED, f"confirmed by {name_list(policy.places)}")

@@ -1,6 +1,6 @@
 """The transition table of an egress policy, which routes a tenant network's outbound traffic through a pool.
 
-Its actions are the only code that changes a policy's NetworkGateway (`gateway`) and its routes (`places`). The desired
+Its actions are the only code that changes a policy's NetworkGateway (`gateway`) and its routes (`slots`). The desired
 state of compute nodes and gateways is derived from these two fields.
 """
 
@@ -10,7 +10,7 @@ from enum import StrEnum
 
 from fsm.placement import rank
 from fsm.policy.view import PolicyView
-from fsm.records import EgressPolicySpec, PoolRecord, RetiredRoute, TenantPlace
+from fsm.records import EgressPolicySpec, PoolRecord, RetiredRoute, TenantSlot
 from fsm.served import availability_of
 from fsm.table import Ignore, Row, State, Table
 from fsm.types import PoolState
@@ -128,7 +128,7 @@ class Trigger:
     event: PolicyEvent
     cause: str
     target: str = ""
-    places: Mapping[str, TenantPlace] = field(default_factory=dict)
+    slots: Mapping[str, TenantSlot] = field(default_factory=dict)
     removed: tuple[RetiredRoute, ...] = ()
     network: tuple[str, str] = ("", "")
     """(VPC, attachment) from the manifest."""
@@ -166,35 +166,35 @@ def bind_pool(draft: PolicyDraft) -> None:
 
 def install_routes(draft: PolicyDraft) -> None:
     """Set the compute nodes that need the policy's egress route to those in the event, and retire its other routes."""
-    _set_places(draft, draft.trigger.places)
+    _set_slots(draft, draft.trigger.slots)
 
 
 def remove_routes(draft: PolicyDraft) -> None:
     """Mark the policy's egress route for removal from every compute node."""
-    _set_places(draft, {})
+    _set_slots(draft, {})
 
 
-def _set_places(draft: PolicyDraft, places: Mapping[str, TenantPlace]) -> None:
+def _set_slots(draft: PolicyDraft, slots: Mapping[str, TenantSlot]) -> None:
     policy = draft.policy
     retired = (
         RetiredRoute(node, policy.gateway, old.number, policy.vpc, policy.attachment)
         for node, old in policy.places.items()
-        if node not in places or places[node].number != old.number
+        if node not in slots or slots[node].number != old.number
     )
-    draft.policy = replace(policy, places=places, retired=(*policy.retired, *retired))
+    draft.policy = replace(policy, places=slots, retired=(*policy.retired, *retired))
 
 
 def release_addresses(draft: PolicyDraft) -> None:
     """Free the tenant source addresses of the egress routes that compute nodes have confirmed removing."""
-    left = tuple(each for each in draft.policy.retired if each not in draft.trigger.removed)
-    draft.policy = replace(draft.policy, retired=left)
+    remaining = tuple(route for route in draft.policy.retired if route not in draft.trigger.removed)
+    draft.policy = replace(draft.policy, retired=remaining)
 
 
 def forget_node(draft: PolicyDraft) -> None:
     """Drop a compute node's egress route and tenant source addresses from the policy, without the node confirming."""
     policy, node = draft.policy, draft.trigger.target
-    places = {name: place for name, place in policy.places.items() if name != node}
-    draft.policy = replace(policy, places=places, retired=tuple(each for each in policy.retired if each.node != node))
+    slots = {name: slot for name, slot in policy.places.items() if name != node}
+    draft.policy = replace(policy, places=slots, retired=tuple(route for route in policy.retired if route.node != node))
 
 
 def update_spec(draft: PolicyDraft) -> None:
@@ -205,7 +205,7 @@ def update_spec(draft: PolicyDraft) -> None:
 
 def has_nodes(draft: PolicyDraft) -> bool:
     """Return whether the event lists at least one compute node that needs the policy's egress route."""
-    return bool(draft.trigger.places)
+    return bool(draft.trigger.slots)
 
 
 def _pool_is(state: str) -> Callable[[PolicyDraft], bool]:
@@ -216,8 +216,8 @@ def _pool_is(state: str) -> Callable[[PolicyDraft], bool]:
     return guard
 
 
-def _except(states: tuple[str, ...], *left_out: str) -> tuple[str, ...]:
-    return tuple(state for state in states if state not in left_out)
+def _except(states: tuple[str, ...], *excluded: str) -> tuple[str, ...]:
+    return tuple(state for state in states if state not in excluded)
 
 
 _FAILOVER_SOURCES: Mapping[str, tuple[str, ...]] = {

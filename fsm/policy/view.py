@@ -6,16 +6,16 @@ from functools import lru_cache
 from hashlib import blake2b
 
 from fsm import segments
-from fsm.places import DesiredPlace
+from fsm.places import DesiredKey
 from fsm.records import (
     Attachment,
     EgressPolicySpec,
     EgressReport,
+    EgressRoute,
     NetworkGatewaySpec,
     NodeReport,
     PoolRecord,
-    TenantPlace,
-    WayOut,
+    TenantSlot,
 )
 
 
@@ -24,7 +24,7 @@ def display_name(key: str) -> str:
     return key.replace(".", "/", 1)
 
 
-def route_id(policy: str, route: WayOut) -> str:
+def route_id(policy: str, route: EgressRoute) -> str:
     """Return the hash by which a compute node reports an egress route as installed.
 
     It is short because one status report can hold thousands.
@@ -43,8 +43,8 @@ def _digest(text: str) -> str:
 
 
 @lru_cache(maxsize=65536)
-def _host_prefixes(blocks: tuple[str, ...], number: int) -> tuple[str, ...]:
-    return tuple(f"{each}/{128 if ':' in each else 32}" for each in segments.inner_addresses(blocks, number))
+def _host_prefixes(blocks: tuple[str, ...], index: int) -> tuple[str, ...]:
+    return tuple(f"{address}/{128 if ':' in address else 32}" for address in segments.inner_addresses(blocks, index))
 
 
 class Attachments:
@@ -57,8 +57,8 @@ class Attachments:
         self.reports = dict(reports)
         self._nodes: dict[tuple[str, str], dict[str, Attachment]] = {}
         for node, report in sorted(reports.items()):
-            for each in report.attachments:
-                self._nodes.setdefault((each.vpc, each.name), {})[node] = each
+            for attachment in report.attachments:
+                self._nodes.setdefault((attachment.vpc, attachment.name), {})[node] = attachment
 
     def of(self, vpc: str, name: str) -> Mapping[str, Attachment]:
         """Return, by compute node, the reported connection (attachment) of the tenant network `name` in `vpc`."""
@@ -75,19 +75,19 @@ class PolicyView:
     gateways: Mapping[str, NetworkGatewaySpec]
     pools: Mapping[str, PoolRecord]
     attachments: Attachments
-    desired: Mapping[DesiredPlace, object]
+    desired: Mapping[DesiredKey, object]
     agent_reports: Mapping[tuple[str, str], object]
 
-    def route(self, policy: EgressPolicySpec, node: str) -> WayOut | None:
+    def route(self, policy: EgressPolicySpec, node: str) -> EgressRoute | None:
         """Return the egress route that the policy needs on `node`; None if the tenant has no source address there."""
-        gateway, place = self.gateways.get(policy.gateway), policy.places.get(node)
-        if gateway is None or place is None or not (inner := _host_prefixes(gateway.inner, place.number)):
+        gateway, slot = self.gateways.get(policy.gateway), policy.places.get(node)
+        if gateway is None or slot is None or not (inner := _host_prefixes(gateway.inner, slot.number)):
             return None
-        return WayOut(policy.vpc, policy.attachment, gateway.locator, inner)
+        return EgressRoute(policy.vpc, policy.attachment, gateway.locator, inner)
 
-    def published(self, policy: EgressPolicySpec, node: str) -> bool:
+    def is_published(self, policy: EgressPolicySpec, node: str) -> bool:
         """Return whether the egress route stored in etcd for `node` equals the one that the policy now needs there."""
-        return self.desired.get(DesiredPlace("node", node, "tenant", policy.name)) == self.route(policy, node)
+        return self.desired.get(DesiredKey("node", node, "tenant", policy.name)) == self.route(policy, node)
 
     def confirmation(self, policy: EgressPolicySpec, node: str) -> tuple[bool, str]:
         """Return (confirmed, error): whether `node` reports the policy's route, and why it cannot install or use it."""
@@ -98,7 +98,7 @@ class PolicyView:
         if attachment.route is None:  # an older agent, which checks all of its routes in one precondition
             report = self.agent_reports.get(("node", node))
             checks = [p for p in report.preconditions if p.name == "egress"] if isinstance(report, NodeReport) else []
-            return (checks[0].ok and self.published(policy, node), checks[0].detail) if checks else (False, "")
+            return (checks[0].ok and self.is_published(policy, node), checks[0].detail) if checks else (False, "")
         if error := attachment.error or self.attachments.reports[node].error:
             return False, error
         if attachment.route and not belongs_to(attachment.route, policy.name):
@@ -106,7 +106,7 @@ class PolicyView:
         return attachment.route == route_id(policy.name, route), ""
 
 
-class InnerAddresses:
+class InnerAddressAllocator:
     """Allocates the source addresses that tenants' outbound packets use between compute node and gateway.
 
     Each is an index into the CIDR blocks in `NetworkGatewaySpec.inner`. An instance is valid for one reconcile pass
@@ -117,33 +117,33 @@ class InnerAddresses:
         self._holders: dict[tuple[str, int], tuple[str, str] | None] = {}
         self._next: dict[str, int] = {}
         for policy in policies:
-            for node, place in policy.places.items():
-                self._holders[policy.gateway, place.number] = policy.name, node
+            for node, slot in policy.places.items():
+                self._holders[policy.gateway, slot.number] = policy.name, node
             for retired in policy.retired:
                 self._holders.setdefault((retired.gateway, retired.number), None)
 
-    def places(self, policy: EgressPolicySpec, view: PolicyView) -> dict[str, TenantPlace]:
+    def allocate_slots(self, policy: EgressPolicySpec, view: PolicyView) -> dict[str, TenantSlot]:
         """Map each compute node that hosts the policy's tenant network to its source address index and reply SRv6 SID.
 
         Missing addresses are allocated; a node is omitted if none is free. A node whose agent has stopped reporting
         keeps its address, because tenant traffic does not depend on the agent.
         """
         gateway = view.gateways[policy.gateway]
-        found = {node: place for node, place in policy.places.items() if node not in view.attachments.reports}
+        slots = {node: slot for node, slot in policy.places.items() if node not in view.attachments.reports}
         for node, attachment in view.attachments.of(policy.vpc, policy.attachment).items():
-            holder, place = (policy.name, node), policy.places.get(node)
-            if place and view.route(policy, node) and self._holders.get((gateway.name, place.number)) == holder:
-                found[node] = TenantPlace(place.number, attachment.sid)
-            elif (number := self._allocate(gateway, holder)) is not None:
-                found[node] = TenantPlace(number, attachment.sid)
-        return found
+            holder, slot = (policy.name, node), policy.places.get(node)
+            if slot and view.route(policy, node) and self._holders.get((gateway.name, slot.number)) == holder:
+                slots[node] = TenantSlot(slot.number, attachment.sid)
+            elif (index := self._allocate(gateway, holder)) is not None:
+                slots[node] = TenantSlot(index, attachment.sid)
+        return slots
 
     def _allocate(self, gateway: NetworkGatewaySpec, holder: tuple[str, str]) -> int | None:
-        number = self._next.get(gateway.name, 0)
-        while (gateway.name, number) in self._holders:
-            number += 1
-        self._next[gateway.name] = number
-        if not _host_prefixes(gateway.inner, number):
+        index = self._next.get(gateway.name, 0)
+        while (gateway.name, index) in self._holders:
+            index += 1
+        self._next[gateway.name] = index
+        if not _host_prefixes(gateway.inner, index):
             return None
-        self._holders[gateway.name, number] = holder
-        return number
+        self._holders[gateway.name, index] = holder
+        return index

@@ -6,17 +6,17 @@ state, and `machine` the leader's own state.
 """
 
 from fsm.records.deleted import DeletedPool
-from fsm.records.machine import Condition, EdgeView, HistoryEntry, Identity, Notes, PoolRecord, ServiceChange
+from fsm.records.machine import Condition, EdgeView, HistoryEntry, Identity, LeaderStatus, PoolRecord, ServiceChange
 from fsm.records.orders import (
-    AgentBase,
     EdgePool,
+    EgressRoute,
+    FailureDrill,
     GatewayEgress,
     NodePool,
     Plan,
-    Silence,
     StandbyAnswer,
     Tunnel,
-    WayOut,
+    TunnelConfig,
 )
 from fsm.records.policy import PolicyTransition, RetiredRoute
 from fsm.records.reports import (
@@ -26,7 +26,7 @@ from fsm.records.reports import (
     EdgePoolReport,
     EdgeReport,
     EgressReport,
-    GatewayWitness,
+    GatewayObservation,
     NodePoolReport,
     NodeReport,
     PathFault,
@@ -44,6 +44,6 @@ from fsm.records.specs import (
     PoolSpec,
     Request,
     Reservation,
-    TenantPlace,
+    TenantSlot,
 )
 from fsm.records.sync import SyncPeer, SyncReport

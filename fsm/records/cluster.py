@@ -10,11 +10,11 @@ MAX_PODS = 64
 def is_pod_address(text: str) -> bool:
     """Return whether `text` is a unicast address in canonical form that a pod can have, so neither local nor scoped."""
     try:
-        found = ip_address(text)
+        address = ip_address(text)
     except ValueError:
         return False
-    special = found.is_loopback or found.is_link_local or found.is_multicast or found.is_unspecified
-    return str(found) == text and "%" not in text and not (special or found.is_reserved)
+    special = address.is_loopback or address.is_link_local or address.is_multicast or address.is_unspecified
+    return str(address) == text and "%" not in text and not (special or address.is_reserved)
 
 
 @dataclass(frozen=True, slots=True, order=True)

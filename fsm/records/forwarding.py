@@ -8,13 +8,13 @@ EVERY_PORT, FIRST_PORT, CONNECT, HOST, NO_CHECK = "EveryPort", "FirstPort", "Con
 """The values of `Forward.check`."""
 CHECK_INTERVAL_S, MAX_CHECK_INTERVAL_S = 2, 60
 """The default and the longest time between two attempts of a health check."""
-MAX_SHIFTED = 1024
+MAX_REMAPPED_PORTS = 1024
 """The longest range that can be forwarded to other port numbers, since each port takes an entry in an nftables map."""
-MAX_PROXIED = 256
+MAX_PROXIED_ADDRESSES = 256
 """The most addresses of one pool for which an edge answers ARP and NDP; each takes a neighbour entry."""
 
 
-def socket_text(host: str, first: int, last: int) -> str:
+def format_ports(host: str, first: int, last: int) -> str:
     """Format ports as HOST:FIRST-LAST, leaving out an empty host and a last port that equals the first."""
     ports = str(first) if first == last else f"{first}-{last}"
     return f"[{host}]:{ports}" if ":" in host else f"{host}:{ports}" if host else ports
@@ -43,7 +43,7 @@ class PortRule:
     @property
     def label(self) -> str:
         """What clients connect to, such as `443/tcp` or `192.0.2.7:5000-5010/udp`."""
-        return f"{socket_text(self.address, self.port, self.end_port)}/{self.protocol}"
+        return f"{format_ports(self.address, self.port, self.end_port)}/{self.protocol}"
 
     def translated(self, port: int) -> int:
         """Return the destination port that `port` has after the NAT."""
@@ -59,9 +59,9 @@ class PortRule:
 class PortMapping(PortRule):
     """On an edge: sends ports of `address` to the pool address `to`. An empty `address` means all of the edge's own."""
 
-    def declined(self, why: str) -> str:
+    def decline_message(self, reason: str) -> str:
         """Return the text of the fault by which an edge declines this mapping. Released leaders match its beginning."""
-        return f"{self.label} is not forwarded: {why}"
+        return f"{self.label} is not forwarded: {reason}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ class Forward(PortRule):
     @property
     def target(self) -> str:
         """The service's address and ports, such as `192.168.1.20:443` or `gateway:8080`."""
-        return socket_text(self.to or "gateway", self.to_port, self.translated(self.end_port))
+        return format_ports(self.to or "gateway", self.to_port, self.translated(self.end_port))
 
 
 @lru_cache(maxsize=4096)
@@ -93,10 +93,10 @@ def digest(rules: tuple[PortRule, ...], proxy_neighbors: bool = False) -> str:
     """
     if not rules and not proxy_neighbors:
         return ""
-    return sha256(repr(([_hashed(rule) for rule in rules], proxy_neighbors)).encode()).hexdigest()[:16]
+    return sha256(repr(([_hashed_fields(rule) for rule in rules], proxy_neighbors)).encode()).hexdigest()[:16]
 
 
-def _hashed(rule: PortRule) -> tuple[object, ...]:
+def _hashed_fields(rule: PortRule) -> tuple[object, ...]:
     """Return a rule's fields without a default check interval, so that releases that lack the field agree."""
     default = isinstance(rule, Forward) and rule.check_interval_s == CHECK_INTERVAL_S
     return astuple(rule)[:-1] if default else astuple(rule)

@@ -22,7 +22,7 @@ class Identity:
 
 
 @dataclass(frozen=True, slots=True)
-class Notes:
+class LeaderStatus:
     """The leader's in-memory status, published for other readers of the store.
 
     `problems`: rejected manifests and unreadable records.
@@ -44,7 +44,7 @@ class EdgeView:
 
     `incarnation` is an ID that changes when the edge loses its saved state; this is the value for which the pool's
     current epoch was issued. `any_incarnation` marks an epoch that was just allocated and so is valid for whichever
-    the edge has now. `fsm.conditions.observe` records that one and clears the mark before the record is stored.
+    the edge has now. `fsm.conditions.update_status` records that one and clears the mark before the record is stored.
     """
 
     epoch: int = 0

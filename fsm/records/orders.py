@@ -44,7 +44,7 @@ class Tunnel:
 
 
 @dataclass(frozen=True, slots=True)
-class AgentBase:
+class TunnelConfig:
     """An agent's tunnel, BGP and BFD configuration for one group of edges and gateways (an EdgeGateway).
 
     Stored in etcd under `desired/ROLE/AGENT/group/GROUP`.
@@ -137,7 +137,7 @@ class GatewayEgress:
 
 
 @dataclass(frozen=True, slots=True)
-class WayOut:
+class EgressRoute:
     """A tenant's egress route on a compute node.
 
     `inner` holds the tenant's source addresses between that node and the gateway, one per address family.
@@ -165,7 +165,7 @@ class StandbyAnswer:
 
 
 @dataclass(frozen=True, slots=True)
-class Silence:
+class FailureDrill:
     """A one-shot command for a gateway to simulate failure for `for_ms`.
 
     The leader deletes the command right after writing it.

@@ -60,7 +60,7 @@ class DuplicateReport:
 
 
 @dataclass(frozen=True, slots=True)
-class GatewayWitness:
+class GatewayObservation:
     """One gateway's health as observed by an edge.
 
     `missed` counts lost probes, but stays 0 until there are enough to make the gateway unfit. Probe results are the
@@ -82,11 +82,11 @@ class GatewayWitness:
     """The path is saturated, which explains packet loss and a dropped session."""
     awaited: bool = False
     """The gateway went silent together with all others and has a grace period to return with them."""
-    ipv4: "GatewayWitness | None" = None
-    ipv6: "GatewayWitness | None" = None
+    ipv4: "GatewayObservation | None" = None
+    ipv6: "GatewayObservation | None" = None
     """The observation for a single address family, where it differs from the combined one."""
 
-    def over(self, family: str) -> "GatewayWitness":
+    def for_family(self, family: str) -> "GatewayObservation":
         """Return the gateway's observed health for `family` (`ipv4` or `ipv6`); for both if `family` is empty."""
         return {"ipv4": self.ipv4, "ipv6": self.ipv6}.get(family) or self
 
@@ -127,7 +127,7 @@ class EdgeReport:
     """
 
     instance: str
-    gateways: Mapping[str, GatewayWitness] = field(default_factory=dict)
+    gateways: Mapping[str, GatewayObservation] = field(default_factory=dict)
     bird: str = "unknown"
     highest_epoch: int = 0
     problems: tuple[str, ...] = ()
@@ -161,7 +161,7 @@ class EdgePoolReport:
     """The etcd revision of the command in force, which distinguishes commands with the same epoch."""
     carried_out: tuple[Plan, ...] = ()
     """The latest plans that the edge executed on its own, newest last. New commands do not clear them."""
-    left: GatewayWitness | None = None
+    left: GatewayObservation | None = None
     """The old owner's health when the edge last executed a plan: the evidence for that failover."""
     phases_ms: Mapping[str, float] = field(default_factory=dict)
     outage_estimate_ms: float | None = None

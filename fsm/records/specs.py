@@ -60,13 +60,13 @@ class EdgeGatewaySpec:
     pods: tuple[PodTarget, ...] | None = None
     """A sample of ready pods for the gateways to probe; None unless the gateways are Kubernetes Nodes."""
 
-    def stated(self) -> "EdgeGatewaySpec":
+    def as_declared(self) -> "EdgeGatewaySpec":
         """Return the spec as its manifest states it, without what the leader added, such as tunnel indices."""
-        named = tuple(gateway for gateway in self.gateways if gateway not in self.leaving)
+        declared = tuple(gateway for gateway in self.gateways if gateway not in self.leaving)
         spec = replace(self, cordoned={}, nodes_not_ready=(), pods=None)
-        return replace(spec, gateways=named, leaving=(), slots={}, edge_numbers={}, deleted=False, ipv6=False)
+        return replace(spec, gateways=declared, leaving=(), slots={}, edge_numbers={}, deleted=False, ipv6=False)
 
-    def edge_number(self, edge: str) -> int:
+    def edge_index(self, edge: str) -> int:
         """Return the index that determines the edge's tunnel addresses, fwmark and return routing table.
 
         Specs stored before edges had indices have a single edge, with index 0.
@@ -162,14 +162,14 @@ class PoolSpec:
     per_edge: bool = False
     """`failover: PerEdge`: each of several edges executes the failover plans on its own observations."""
 
-    def stated(self) -> "PoolSpec":
+    def as_declared(self) -> "PoolSpec":
         """Return the spec without `services` and the port mappings that were derived from them."""
         if self.services is None:
             return self
         derived = {claim.mapping for claim in self.services.claims}
         return replace(self, services=None, port_mappings=tuple(m for m in self.port_mappings if m not in derived))
 
-    def serving(self, services: PoolServices | None) -> "PoolSpec":
+    def with_services(self, services: PoolServices | None) -> "PoolSpec":
         """Return this stated spec with `services` and the port mappings of their claims."""
         if services is None or services == PoolServices():
             return self
@@ -186,7 +186,7 @@ class PoolSpec:
         return self.per_edge and not self.session_addresses and not self.locator
 
     @property
-    def checked(self) -> bool:
+    def has_service_check(self) -> bool:
         """Whether gateways check a service of this pool: by its health check, or because they forward to one."""
         return self.health_check is not None or bool(self.forwards)
 
@@ -212,7 +212,7 @@ class NetworkGatewaySpec:
 
 
 @dataclass(frozen=True, slots=True)
-class TenantPlace:
+class TenantSlot:
     """A tenant's egress addressing on one compute node: its source address index and the SID for return traffic."""
 
     number: int
@@ -230,11 +230,11 @@ class EgressPolicySpec:
     vpc: str
     attachment: str
     gateway: str = ""
-    places: Mapping[str, TenantPlace] = field(default_factory=dict)
+    places: Mapping[str, TenantSlot] = field(default_factory=dict)
     """The tenant's attachments, by compute node name."""
     schema: int = SCHEMA
     state: str = "Pending"
-    """The state after its last own transition. Use `fsm.policy.core.current`, which adds the pool's failovers."""
+    """The state after its last own transition. Use `fsm.policy.core.current_state`, which adds the pool's failovers."""
     pool: str = ""
     """The pool whose failovers it follows."""
     retired: tuple[RetiredRoute, ...] = ()

@@ -11,7 +11,7 @@ MAX_POOLS = 50
 
 
 @dataclass(frozen=True, slots=True)
-class Flow:
+class FlowStats:
     """Traffic in one direction: totals since the agent started, and mean rates since its previous report.
 
     `bytes` and `packets` count what the host passed on. The drops are None where they are not measured.
@@ -29,8 +29,8 @@ class Flow:
 class PoolTraffic:
     """Traffic to (`inbound`) and from (`outbound`) a pool's addresses, IPv4 and IPv6 together."""
 
-    inbound: Flow
-    outbound: Flow
+    inbound: FlowStats
+    outbound: FlowStats
 
 
 @dataclass(frozen=True, slots=True)

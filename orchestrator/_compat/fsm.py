@@ -4,7 +4,7 @@ from ipaddress import IPv6Address, ip_address
 
 from fsm.policy.table import CONFIRMED, PolicyState
 from fsm.records import PoolRecord
-from fsm.segments import FUNCTIONS, LONGEST, _network, locator, room, sid
+from fsm.segments import FUNCTIONS, MAX_LOCATOR_BITS, _network, capacity, locator, sid
 from fsm.served import OWNER_UNFIT, UNSERVED
 from fsm.types import UNSERVED_CONDITIONS, PoolState
 
@@ -35,7 +35,7 @@ def failover_state(pool: PoolRecord | None) -> str:
 def function_of(within: str, segment: str) -> int:
     """Extract the function from a SID; the inverse of `sid`. Raises ValueError if the SID is not of this locator."""
     net, address = locator(within), IPv6Address(segment)
-    shift = LONGEST - net.prefixlen
+    shift = MAX_LOCATOR_BITS - net.prefixlen
     function = (int(address) - int(net.network_address)) >> shift if address in net else 0
     if "%" in segment or function not in FUNCTIONS or sid(within, function) != str(address):
         raise ValueError(f"{segment} is not a segment of {within}")
@@ -46,6 +46,6 @@ def number_of(block: str, address: str) -> int:
     """Return the index of a tenant source address in a CIDR block. Raises ValueError if it is not of this block."""
     net, found = _network(block), ip_address(address)
     number = int(found) - int(net.network_address) - 1
-    if found.version != net.version or not 0 <= number < room(block):
+    if found.version != net.version or not 0 <= number < capacity(block):
         raise ValueError(f"{address} is not an inner address of {block}")
     return number

@@ -5,7 +5,7 @@ from ipaddress import ip_address
 from typing import Annotated
 
 from orchestrator.intent.addresses import POOL_LENGTHS, PREFIX_RULE
-from orchestrator.intent.fields import LONGEST_PREFIX, Check, network, prefix
+from orchestrator.intent.fields import MAX_PREFIX_LENGTH, Check, network, prefix
 
 PART_RULE = "an IP address or a prefix without host bits, such as 192.0.2.10 or 192.0.2.0/29"
 
@@ -19,5 +19,5 @@ def _address_or_prefix(text: str) -> str:
 
 
 _CEL = "isIP(self) || (isCIDR(self) && cidr(self) == cidr(self).masked())"
-AddressOrPrefix = Annotated[str, Check(_address_or_prefix, _CEL, PART_RULE, longest=LONGEST_PREFIX)]
+AddressOrPrefix = Annotated[str, Check(_address_or_prefix, _CEL, PART_RULE, max_length=MAX_PREFIX_LENGTH)]
 PoolPrefix = Annotated[str, prefix(PREFIX_RULE, POOL_LENGTHS)]

@@ -7,7 +7,7 @@ from typing import Any
 from fsm.records import PoolSpec
 from orchestrator.cli.expose.progress import Outcome, await_outcomes
 from orchestrator.client.environment import Environment
-from orchestrator.client.history import history_now
+from orchestrator.client.history import fetch_dump
 
 Json = dict[str, Any]
 Entry = Mapping[str, Any]
@@ -20,4 +20,4 @@ def await_outcome(env: Environment, config: Path | None, spec: PoolSpec, wait_s:
 
 def read_dump(env: Environment, config: Path | None, history: int) -> Json:
     """Fetch the `fsm dump` document for all pools, with the last `history` moves of each."""
-    return history_now(env, history, None, config)
+    return fetch_dump(env, history, None, config)

@@ -1,22 +1,22 @@
 """Batches the updates of a mass move. An update costs an agent time for every pool that it has, changed or not."""
 
-BURST = 10
+BURST_MIN_POOLS = 10
 """An update of more pools than this is likely to be followed by others."""
-PAUSE_FACTOR, LONGEST_PAUSE_S = 4, 2.0
+PAUSE_FACTOR, MAX_PAUSE_S = 4, 2.0
 PAUSE_PER_POOL_S = 0.0006
 """Less than the time per pool by which the leader extends its deadlines."""
-FEW_RECORDS, REST_PER_RECORD_S = 200, 0.0008
+COOLDOWN_MIN_RECORDS, COOLDOWN_PER_RECORD_S = 200, 0.0008
 
 
-def pause_after_s(changed: int, took_s: float, pools: int = 0) -> float:
-    """Return how long an agent with so many `pools` collects changes after an update of `changed` took `took_s`."""
-    longest_s = max(LONGEST_PAUSE_S, pools * PAUSE_PER_POOL_S)
-    return min(PAUSE_FACTOR * took_s, longest_s) if changed > BURST else 0.0
+def batch_delay_s(changed: int, elapsed_s: float, pools: int = 0) -> float:
+    """Return how long an agent with so many `pools` collects changes after an update of `changed` took `elapsed_s`."""
+    max_s = max(MAX_PAUSE_S, pools * PAUSE_PER_POOL_S)
+    return min(PAUSE_FACTOR * elapsed_s, max_s) if changed > BURST_MIN_POOLS else 0.0
 
 
-def rest_after_s(records: int, took_s: float) -> float:
-    """Return how long no reconcile pass follows one that took `took_s`, on an agent with so many desired records.
+def cooldown_s(records: int, elapsed_s: float) -> float:
+    """Return how long no reconcile pass follows one that took `elapsed_s`, on an agent with so many desired records.
 
     The number of records bounds it, because a pass can also be slow for waiting on a disk or on BIRD.
     """
-    return min(PAUSE_FACTOR * took_s, max(records - FEW_RECORDS, 0) * REST_PER_RECORD_S)
+    return min(PAUSE_FACTOR * elapsed_s, max(records - COOLDOWN_MIN_RECORDS, 0) * COOLDOWN_PER_RECORD_S)

@@ -1,7 +1,7 @@
-"""The controller interface (`Duty`) and the desired host state that a controller produces (`Wanted`).
+"""The controller interface (`Controller`) and the desired host state that a controller produces (`DesiredState`).
 
-Each controller handles one type of resource, such as pools. The agent runtime (`Shell`) merges the desired state of all
-its controllers and applies it to the kernel and BIRD.
+Each controller handles one type of resource, such as pools. The agent runtime (`AgentRuntime`) merges the desired state
+of all its controllers and applies it to the kernel and BIRD.
 """
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
@@ -10,15 +10,15 @@ from typing import TypeVar
 
 from dataplane.model import Address, KernelState
 from dataplane.nft.rules import parts_of, ruleset_of
-from fsm.places import DesiredPlace
-from fsm.records import AgentBase, PathFault, Precondition
+from fsm.places import DesiredKey
+from fsm.records import PathFault, Precondition, TunnelConfig
 from orchestrator.store.port import Change
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class BirdPart:
+class BirdFragment:
     """A fragment of BIRD configuration. `peers` names the peers of the BGP sessions that it defines."""
 
     name: str
@@ -27,59 +27,59 @@ class BirdPart:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class DesiredState:
     """A controller's desired state for the kernel and BIRD."""
 
     kernel: KernelState = field(default_factory=KernelState)
     tables: frozenset[int] = frozenset()
     """Routing tables in which the controller has routes."""
-    bird: tuple[BirdPart, ...] = ()
-    lent: frozenset[Address] = frozenset()
+    bird: tuple[BirdFragment, ...] = ()
+    leased: frozenset[Address] = frozenset()
     """Addresses with a lifetime, managed by self-fencing. The reconciler neither adds nor removes them."""
-    awaited: frozenset[str] = frozenset()
+    pending_prefixes: frozenset[str] = frozenset()
     """Prefixes whose existing routes are kept although they are not in the desired state yet."""
-    whole: bool = True
+    is_complete: bool = True
     """False while the desired state is incomplete. No interface, route or rule is removed in that case."""
 
 
-class Duty:
-    """Base class of agent controllers. Every hook defaults to a no-op; most subclasses set `types` and `wanted`."""
+class Controller:
+    """Base class of agent controllers. Every hook defaults to a no-op; most subclasses set `types` and `desired_state`."""
 
     types: frozenset[str] = frozenset()
     """The record types that this controller handles: TYPE in the store key `desired/ROLE/AGENT/TYPE/NAME`."""
     feature = ""
     """The `Feature` that its failed preconditions and impairments affect; empty if they affect every pool."""
-    beats = 10
+    resync_interval_s = 10
     """Maximum number of seconds between reconcile passes."""
 
     @property
-    def turns(self) -> int:
+    def progress(self) -> int:
         """A progress counter for the liveness check. It increases while the controller's loops run."""
         return 0
 
-    def told(self, place: DesiredPlace, change: Change) -> None:
+    def on_update(self, key: DesiredKey, change: Change) -> None:
         """Record an update of desired state without applying it. Raises ValueError or RecordError if it is invalid."""
 
-    def heard(self, base: AgentBase | None) -> None:
+    def on_batch_end(self, tunnel_config: TunnelConfig | None) -> None:
         """Handle the end of a batch of desired state updates from etcd.
 
-        If the batch changed the agent's tunnel config, `base` is the new config. Otherwise it is None.
+        If the batch changed the agent's tunnel config, `tunnel_config` is the new config. Otherwise it is None.
         """
 
-    async def begin(self) -> None:
+    async def setup(self) -> None:
         """Initialise the controller. Called once, before the first reconcile pass."""
 
     async def prepare(self) -> None:
         """At the start of each pass, create what the reconciler cannot, such as tunnel interfaces."""
 
-    def wanted(self) -> Wanted:
+    def desired_state(self) -> DesiredState:
         """Return the desired state. If it is large and unchanged, return the same object, which compares faster."""
-        return Wanted()
+        return DesiredState()
 
-    async def act(self) -> None:
+    async def after_apply(self) -> None:
         """Do the controller's remaining work in a reconcile pass, after the kernel and BIRD have been updated."""
 
-    def lacking(self) -> Sequence[str]:
+    def impairments(self) -> Sequence[str]:
         """Return a message for each defect of this gateway that affects clients; empty if there is none.
 
         Such defects make pools move to a healthier gateway, if there is one.
@@ -87,7 +87,7 @@ class Duty:
         return ()
 
     def faults(self) -> Sequence[PathFault]:
-        """Return the faults in the host's forwarding path. Set `Shell.wake` on a change to have them reported."""
+        """Return the faults in the host's forwarding path. Set `AgentRuntime.wake` on a change to have them reported."""
         return ()
 
     async def check(self, found: KernelState | None) -> Sequence[Precondition]:
@@ -114,65 +114,67 @@ class Duty:
         """Stop the controller, leaving the host's network configuration in place."""
 
 
-def together(wanted: Mapping[str, Wanted]) -> tuple[Wanted, dict[str, str]]:
-    """Merge the desired states in `wanted`, keyed by controller name, and return the result and conflict messages.
+def merge_desired(states: Mapping[str, DesiredState]) -> tuple[DesiredState, dict[str, str]]:
+    """Merge the desired states in `states`, keyed by controller name, and return the result and conflict messages.
 
     If two controllers define the same object, such as a route, differently, the first one wins.
     """
-    wanted = {controller: part for controller, part in wanted.items() if part != Wanted()} or wanted
-    if len(wanted) == 1:
-        return next(iter(wanted.values())), {}
-    claims = _Claims()
-    kernels = {controller: part.kernel for controller, part in wanted.items()}
-    rules = claims.of("rule", {d: ((replace(r, table=0), r) for r in k.rules) for d, k in kernels.items()})
+    states = {controller: part for controller, part in states.items() if part != DesiredState()} or states
+    if len(states) == 1:
+        return next(iter(states.values())), {}
+    resolver = _ConflictResolver()
+    kernels = {controller: part.kernel for controller, part in states.items()}
+    rules = resolver.resolve("rule", {d: ((replace(r, table=0), r) for r in k.rules) for d, k in kernels.items()})
     kernel = KernelState(
-        links=frozenset(claims.of("interface", {d: ((x.name, x) for x in k.links) for d, k in kernels.items()})),
+        links=frozenset(resolver.resolve("interface", {d: ((x.name, x) for x in k.links) for d, k in kernels.items()})),
         addresses=frozenset(address for kernel in kernels.values() for address in kernel.addresses),
-        routes=frozenset(claims.of("route", {d: ((r.key, r) for r in k.routes) for d, k in kernels.items()})),
+        routes=frozenset(resolver.resolve("route", {d: ((r.key, r) for r in k.routes) for d, k in kernels.items()})),
         rules=frozenset(rules),
-        sysctls=dict(claims.of("sysctl", {d: ((i[0], i) for i in k.sysctls.items()) for d, k in kernels.items()})),
-        nft=_merge_rulesets(claims, {controller: k.nft for controller, k in kernels.items() if k.nft is not None}),
+        sysctls=dict(
+            resolver.resolve("sysctl", {d: ((i[0], i) for i in k.sysctls.items()) for d, k in kernels.items()})
+        ),
+        nft=_merge_rulesets(resolver, {controller: k.nft for controller, k in kernels.items() if k.nft is not None}),
     )
-    parts = wanted.values()
-    merged = Wanted(
+    parts = states.values()
+    merged = DesiredState(
         kernel,
         tables=frozenset(table for part in parts for table in part.tables),
-        bird=tuple(claims.of("BIRD fragment", {d: ((b.name, b) for b in p.bird) for d, p in wanted.items()})),
-        lent=frozenset(address for part in parts for address in part.lent),
-        awaited=frozenset(prefix for part in parts for prefix in part.awaited),
-        whole=all(part.whole for part in parts),
+        bird=tuple(resolver.resolve("BIRD fragment", {d: ((b.name, b) for b in p.bird) for d, p in states.items()})),
+        leased=frozenset(address for part in parts for address in part.leased),
+        pending_prefixes=frozenset(prefix for part in parts for prefix in part.pending_prefixes),
+        is_complete=all(part.is_complete for part in parts),
     )
-    return merged, claims.disputed
+    return merged, resolver.conflicts
 
 
-def _merge_rulesets(claims: "_Claims", rulesets: Mapping[str, str]) -> str | None:
+def _merge_rulesets(resolver: "_ConflictResolver", rulesets: Mapping[str, str]) -> str | None:
     """Merge the controllers' nftables rulesets into one table; rules in a shared chain keep the controllers' order."""
     if len(rulesets) < 2:
         return next(iter(rulesets.values()), None)
     parts = {controller: parts_of(ruleset) for controller, ruleset in rulesets.items()}
-    chains = claims.of("nft chain", {controller: found[0].items() for controller, found in parts.items()})
+    chains = resolver.resolve("nft chain", {controller: parsed[0].items() for controller, parsed in parts.items()})
     return ruleset_of(chains, [rule for _, rules in parts.values() for rule in rules])
 
 
-class _Claims:
+class _ConflictResolver:
     """Resolves conflicts between controllers that define the same kernel or BIRD object differently.
 
-    `disputed` maps each such object to a message that names both controllers.
+    `conflicts` maps each such object to a message that names both controllers.
     """
 
     def __init__(self) -> None:
-        self.disputed: dict[str, str] = {}
+        self.conflicts: dict[str, str] = {}
 
-    def of(self, kind: str, claimed: Mapping[str, Iterable[tuple[Hashable, T]]]) -> list[T]:
-        """Return one definition per object from `claimed`, which maps controllers to (object key, definition) pairs.
+    def resolve(self, kind: str, definitions: Mapping[str, Iterable[tuple[Hashable, T]]]) -> list[T]:
+        """Return one definition per object from `definitions`, which maps controllers to (object key, definition) pairs.
 
-        The first definition wins. A later one that differs is recorded in `disputed`.
+        The first definition wins. A later one that differs is recorded in `conflicts`.
         """
         winners: dict[Hashable, tuple[str, T]] = {}
-        for controller, pairs in claimed.items():
+        for controller, pairs in definitions.items():
             for key, value in pairs:
                 owner, first = winners.setdefault(key, (controller, value))
                 if first != value:
                     text = f"{owner} and {controller} conflict: {first} versus {value}; {owner} takes precedence"
-                    self.disputed[f"{kind} {key}"] = text
+                    self.conflicts[f"{kind} {key}"] = text
         return [value for _, value in winners.values()]

@@ -8,7 +8,7 @@ from fsm.records import Precondition
 from fsm.types import Feature
 
 
-def scoped(result: Precondition, for_ipv4: Callable[[], Precondition]) -> Precondition:
+def scope_to_family(result: Precondition, for_ipv4: Callable[[], Precondition]) -> Precondition:
     """Return the readiness check `result`, marked as IPv6-only if it failed but its variant `for_ipv4` passes."""
     return replace(result, feature=Feature.IPV6) if not result.ok and for_ipv4().ok else result
 

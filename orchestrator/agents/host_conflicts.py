@@ -17,12 +17,12 @@ _SPARE_ADDRESS = "127.77.0.1"
 _RTPROT_BIRD = 12
 
 
-def foreign_user(protocol: str, port: int, address: str = "", *, shared: bool = False) -> str:
+def foreign_port_owner(protocol: str, port: int, address: str = "", *, shared: bool = False) -> str:
     """Return the name of the program that keeps bgplb from binding a port, or "" if it is free or bgplb has it."""
     if not ports.is_taken(protocol, port, address, shared=shared):
         return ""
     command = ports.command_on(protocol, port)
-    if any("bgplb" in word or word.startswith(("orchestrator.", "dataplane.")) for word in command):
+    if any("bgplb" in arg or arg.startswith(("orchestrator.", "dataplane.")) for arg in command):
         return ""
     return Path(command[0]).name if command else "another program or a WireGuard interface"
 
@@ -30,15 +30,15 @@ def foreign_user(protocol: str, port: int, address: str = "", *, shared: bool = 
 def routing_port_conflicts(*, edge: bool) -> Iterator[str]:
     """Yield a message for each port of bgplb's BIRD that another program has. A gateway does not listen for BGP."""
     for protocol, port, purpose in (("udp", BFD_PORT, "BFD"), *[("tcp", BGP_PORT, "BGP")] * edge):
-        if user := foreign_user(protocol, port, _SPARE_ADDRESS, shared=True):
-            yield f"{user} has {protocol.upper()} port {port} on all addresses, which bgplb needs for {purpose}"
+        if owner := foreign_port_owner(protocol, port, _SPARE_ADDRESS, shared=True):
+            yield f"{owner} has {protocol.upper()} port {port} on all addresses, which bgplb needs for {purpose}"
 
 
 def session_port_conflicts() -> Iterator[str]:
     """Yield a message for each of SESSION_PORTS that another program has."""
     for protocol, port, purpose in SESSION_PORTS:
-        if user := foreign_user(protocol, port):
-            yield f"{user} has {protocol.upper()} port {port}, which pools with sessionAddresses need for {purpose}"
+        if owner := foreign_port_owner(protocol, port):
+            yield f"{owner} has {protocol.upper()} port {port}, which pools with sessionAddresses need for {purpose}"
 
 
 def responder_conflicts() -> Iterator[str]:

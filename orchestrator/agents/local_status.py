@@ -9,10 +9,10 @@ from typing import Any
 from msgspec import to_builtins
 
 from fsm.availability import blocks
-from fsm.fence import Accepted
-from fsm.records import EdgePoolReport, EdgeReport, GatewayWitness, NodePoolReport, NodeReport
-from fsm.types import PATH_BLOCKED, Heartbeat, Judgement, NotReady, Probe, Session, family_of
-from fsm.witness import evidence_of, judge, lacking
+from fsm.fence import AcceptedCommand
+from fsm.records import EdgePoolReport, EdgeReport, GatewayObservation, NodePoolReport, NodeReport
+from fsm.types import PATH_BLOCKED, Health, Heartbeat, NotReady, Probe, Session, family_of
+from fsm.witness import assess, evidence_of, path_impairments
 from orchestrator.agents.edge.plans import next_plans
 from orchestrator.status.document import SCHEMA, EdgeStatus, GatewayStatus, MoveStatus, PoolStatus, RawStatus
 
@@ -21,7 +21,7 @@ def edge_status(
     name: str,
     seen: EdgeReport | None,
     pools: Mapping[str, EdgePoolReport],
-    held: Mapping[str, Accepted],
+    held: Mapping[str, AcceptedCommand],
     problems: Sequence[str],
 ) -> RawStatus:
     """Build an edge's local status: each pool's owner and each gateway's health.
@@ -60,7 +60,9 @@ def _with_health(pool: PoolStatus, observed: EdgeReport | None) -> PoolStatus:
     if observed is None or pool["owner"] is None or pool["owner"] not in observed.gateways:
         return pool
     prefixes = tuple(pool["prefixes"])
-    pool["owner_judgement"] = str(judge(observed.gateways[pool["owner"]].over(family_of(prefixes)), Heartbeat.FRESH))
+    pool["owner_judgement"] = str(
+        assess(observed.gateways[pool["owner"]].for_family(family_of(prefixes)), Heartbeat.FRESH)
+    )
     blocking = (fault.detail for fault in observed.faults if blocks(fault, prefixes))
     pool["conditions"][:0] = [{"type": PATH_BLOCKED, "reason": "NotForwarded", "message": text} for text in blocking]
     return pool
@@ -79,7 +81,7 @@ def _envelope(role: str, name: str, problems: Sequence[str]) -> RawStatus:
     }
 
 
-def _edge_pool(edge: str, pool: str, accepted: Accepted, report: EdgePoolReport | None) -> PoolStatus:
+def _edge_pool(edge: str, pool: str, accepted: AcceptedCommand, report: EdgePoolReport | None) -> PoolStatus:
     command, plan = accepted.command, next(iter(next_plans(accepted.command)), None)
     state = "installed" if report is not None and report.installed else "not installed"
     move: MoveStatus | None = None
@@ -117,14 +119,14 @@ def _pool(name: str, state: str, owner: str | None, epoch: int, error: str) -> P
     }
 
 
-def _gateway(name: str, observed: GatewayWitness, carries: Sequence[str]) -> GatewayStatus:
+def _gateway(name: str, observed: GatewayObservation, owned_pools: Sequence[str]) -> GatewayStatus:
     not_ready: dict[str, NotReady] = {}
     if observed.session != Session.UP:
         not_ready[f"session not up ({observed.reason or observed.session})"] = NotReady.SESSION_DOWN
     if observed.probe != Probe.PASSING:
         code = NotReady.PROBES_FAILING if observed.probe == Probe.FAILING else NotReady.PROBES_SETTLING
         not_ready[f"probe {observed.probe}"] = code
-    not_ready |= dict.fromkeys(lacking(observed), NotReady.IMPAIRED)
+    not_ready |= dict.fromkeys(path_impairments(observed), NotReady.IMPAIRED)
     return {
         "name": name,
         "group": None,
@@ -134,12 +136,12 @@ def _gateway(name: str, observed: GatewayWitness, carries: Sequence[str]) -> Gat
         "not_ready_codes": list(map(str, not_ready.values())),
         "session": observed.session,
         "probe": observed.probe,
-        "judgement": str(judge(observed, Heartbeat.FRESH)),
+        "judgement": str(assess(observed, Heartbeat.FRESH)),
         "edges": {},
         "evidence": evidence_of(observed),
         "drained": False,
         "leaving": False,
-        "carries": list(carries),
+        "carries": list(owned_pools),
     }
 
 
@@ -155,9 +157,9 @@ def gateway_status(
     if not failed and not ready:
         failed["checks incomplete"] = str(NotReady.PRECONDITIONS)
     announced = [pool for pool, report in sorted(pools.items()) if report.announcing]
-    own = _gateway(name, GatewayWitness(), announced)
+    own = _gateway(name, GatewayObservation(), announced)
     own |= {"agent": str(Heartbeat.FRESH), "ready": ready, "leaving": bool(seen and seen.leaving)}
-    own |= {"judgement": str(Judgement.NONE), "not_ready": list(failed), "not_ready_codes": list(failed.values())}
+    own |= {"judgement": str(Health.NONE), "not_ready": list(failed), "not_ready_codes": list(failed.values())}
     own["faults"] = to_builtins(list(seen.faults)) if seen else []
     own["unproven"] = [f"nothing arrives from {edge}" for edge in seen.silent_edges] if seen else []
     own["unproven"] += [f"health check of {pool}: {r.service_error}" for pool, r in pools.items() if r.service_error]
@@ -187,5 +189,5 @@ def dump(status: RawStatus) -> dict[str, Any]:
         }
         for pool in status["pools"]
     ]
-    found = {key: value for key, value in status.items() if key in ("schema", "machine", "problems")}
-    return {**found, "revision": None, "age_ms": 0, "machines": machines}
+    envelope = {key: value for key, value in status.items() if key in ("schema", "machine", "problems")}
+    return {**envelope, "revision": None, "age_ms": 0, "machines": machines}

@@ -12,29 +12,29 @@ from typing import TypeVar
 
 from prometheus_client.core import Metric
 
-from dataplane.conntrack.control import Status
+from dataplane.conntrack.control import SyncStatus
 from dataplane.host.traffic import Traffic
 from fsm.fence import FenceState
 from fsm.records import EdgePoolReport, EdgeReport, NodePoolReport, NodeReport
 from fsm.records.telemetry import BfdState, BgpState, TunnelTelemetry
 from fsm.types import family_of
-from orchestrator.agents.node.egress_state import MOST_PORTS
-from orchestrator.agents.readings import EdgeReadings, NodeReadings, TrafficReadings, measured
+from orchestrator.agents.node.egress_state import MAX_SNAT_PORTS
+from orchestrator.agents.readings import EdgeReadings, NodeReadings, TrafficReadings, has_measurements
 from orchestrator.daemon.metric_families import Labels, Samples, Series, counter, gauge
 
-SESSION_WORDS = ("up", "down", "unknown")
-PROBE_WORDS = ("passing", "doubtful", "failing", "unknown")
+SESSION_STATES = ("up", "down", "unknown")
+PROBE_STATES = ("passing", "doubtful", "failing", "unknown")
 PHASES = ("detect", "order", "withdraw", "peer_move")
 
-IN_A_PIECE = 50
+POOL_BATCH_SIZE = 50
 """Pools per batch. Metrics are built in batches so that thousands of pools do not block the event loop."""
 
 T = TypeVar("T")
-Piece = Sequence[tuple[str, T]]
+Batch = Sequence[tuple[str, T]]
 """A batch of (pool name, report) pairs."""
 
 
-class CountedLog:
+class CountingLog:
     """Wraps a log function and counts its calls by event name, for use in metrics."""
 
     def __init__(self, log: Callable[..., None]) -> None:
@@ -47,43 +47,43 @@ class CountedLog:
 
 
 @dataclass(frozen=True, slots=True)
-class LinkSource:
-    """State of an agent's store session. `silent_s` is the age of the last written heartbeat, None without one."""
+class StoreSessionStats:
+    """State of an agent's store session. `heartbeat_age_s` is the age of the last written heartbeat, None without one."""
 
-    silent_s: float | None = None
+    heartbeat_age_s: float | None = None
     refused: bool = False
-    gaps: int = 0
+    stalls: int = 0
     problems: int = 0
 
 
 @dataclass(frozen=True, slots=True)
-class EdgeSource:
+class EdgeSnapshot:
     """The snapshot of an edge agent's state from which one Prometheus scrape is built."""
 
-    link: LinkSource = LinkSource()
+    store_session: StoreSessionStats = StoreSessionStats()
     readings: EdgeReadings = field(default_factory=lambda: EdgeReadings(FenceState(), {}, 0))
     report: EdgeReport | None = None
-    pools: Iterable[Piece[EdgePoolReport]] = ((),)
-    counts: Mapping[str, int] = field(default_factory=dict)
+    pools: Iterable[Batch[EdgePoolReport]] = ((),)
+    event_counts: Mapping[str, int] = field(default_factory=dict)
     traffic: TrafficReadings = field(default_factory=TrafficReadings)
     tunnels: Mapping[str, TunnelTelemetry] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
-class NodeSource:
+class NodeSnapshot:
     """The snapshot of a node agent's state from which one Prometheus scrape is built."""
 
-    link: LinkSource = LinkSource()
+    store_session: StoreSessionStats = StoreSessionStats()
     report: NodeReport | None = None
-    pools: Iterable[Piece[NodePoolReport]] = ((),)
+    pools: Iterable[Batch[NodePoolReport]] = ((),)
     readings: NodeReadings = field(default_factory=lambda: NodeReadings({}, 0))
-    sharing: Status | None = None
+    conntrack_sync: SyncStatus | None = None
     tenants: Mapping[Labels, Traffic] = field(default_factory=dict)
     """Counters of each tenant-facing interface, keyed by (VPC, attachment)."""
     traffic: TrafficReadings = field(default_factory=TrafficReadings)
 
 
-def words(found: Mapping[str, str], known: Labels) -> Samples:
+def one_hot(found: Mapping[str, str], known: Labels) -> Samples:
     """Return one-hot Prometheus samples, labelled (name, state), for `found`, which maps names to current states.
 
     Each name gets one sample per state in `known`: 1 for its current state and 0 for the others.
@@ -91,27 +91,31 @@ def words(found: Mapping[str, str], known: Labels) -> Samples:
     return [((name, state), float(state == current)) for name, current in sorted(found.items()) for state in known]
 
 
-def link_metrics(link: LinkSource) -> Iterator[Metric]:
+def store_session_metrics(stats: StoreSessionStats) -> Iterator[Metric]:
     """Yield the metrics that both agents have: etcd session health, process stalls and the number of problems."""
-    yield gauge("store_silent_seconds", "Time since this agent last wrote its heartbeat to etcd", value=link.silent_s)
+    yield gauge(
+        "store_silent_seconds", "Time since this agent last wrote its heartbeat to etcd", value=stats.heartbeat_age_s
+    )
     yield gauge(
         "store_refused",
         "1 while this daemon refuses etcd because it was restored, emptied or replaced",
-        value=link.refused,
+        value=stats.refused,
     )
     yield counter(
-        "standstills", "Times this process detected that it had stalled and reloaded its desired state", value=link.gaps
+        "standstills",
+        "Times this process detected that it had stalled and reloaded its desired state",
+        value=stats.stalls,
     )
-    yield gauge("problems", "Number of active problems on this agent; its log has the details", value=link.problems)
+    yield gauge("problems", "Number of active problems on this agent; its log has the details", value=stats.problems)
 
 
-def edge_metrics(source: EdgeSource) -> Iterator[Metric]:
+def edge_metrics(snapshot: EdgeSnapshot) -> Iterator[Metric]:
     """Yield an edge agent's Prometheus metrics: etcd session, gateway health, epoch fencing and pools."""
-    yield from link_metrics(source.link)
-    yield from _gateway_health_metrics(source)
-    yield from _tunnel_metrics(source.tunnels)
-    yield from _traffic_metrics("edge", source.traffic)
-    fence, counts = source.readings.fence, source.counts
+    yield from store_session_metrics(snapshot.store_session)
+    yield from _gateway_health_metrics(snapshot)
+    yield from _tunnel_metrics(snapshot.tunnels)
+    yield from _traffic_metrics("edge", snapshot.traffic)
+    fence, counts = snapshot.readings.fence, snapshot.event_counts
     yield gauge("fence_highest_epoch", "Highest epoch that this edge has accepted", value=fence.highest_epoch)
     yield counter(
         "commands_refused",
@@ -126,27 +130,27 @@ def edge_metrics(source: EdgeSource) -> Iterator[Metric]:
     yield counter(
         "route_event_overruns",
         "Times the kernel dropped route events, so that the whole table was read again",
-        value=source.readings.overruns,
+        value=snapshot.readings.overruns,
     )
-    for pools in source.pools:
+    for pools in snapshot.pools:
         yield from _edge_pool_metrics(pools)
         yield gauge(
             "edge_pool_reachable",
             "0 if the probes through the pool's owner fail for an address family that the pool uses",
             ("pool",),
-            _reachable(source, pools),
+            _reachable(snapshot, pools),
         )
 
 
-def _reachable(source: EdgeSource, pools: Piece[EdgePoolReport]) -> Samples:
-    gateways = source.report.gateways if source.report else {}
+def _reachable(snapshot: EdgeSnapshot, pools: Batch[EdgePoolReport]) -> Samples:
+    gateways = snapshot.report.gateways if snapshot.report else {}
     for name, report in pools:
-        observed, accepted = gateways.get(report.owner or ""), source.readings.fence.pools.get(name)
+        observed, accepted = gateways.get(report.owner or ""), snapshot.readings.fence.pools.get(name)
         if observed is not None and accepted is not None:
-            yield (name,), observed.over(family_of(accepted.command.prefixes)).probe != "failing"
+            yield (name,), observed.for_family(family_of(accepted.command.prefixes)).probe != "failing"
 
 
-def _edge_pool_metrics(pools: Piece[EdgePoolReport]) -> Iterator[Metric]:
+def _edge_pool_metrics(pools: Batch[EdgePoolReport]) -> Iterator[Metric]:
     per_pool = Series("pool", pools).gauge
     yield per_pool("edge_pool_epoch", "Epoch of the command that this edge follows for the pool", lambda r: r.epoch)
     yield gauge(
@@ -172,36 +176,36 @@ def _edge_pool_metrics(pools: Piece[EdgePoolReport]) -> Iterator[Metric]:
     )
 
 
-def _gateway_health_metrics(source: EdgeSource) -> Iterator[Metric]:
-    report = source.report or EdgeReport("")
-    observed, probes = sorted(report.gateways.items()), sorted(source.readings.probes.items())
-    known = [(name, probe) for name, probe in probes if probe is not None]
-    per_probe = Series("gateway", known).gauge
-    per_window = Series("gateway", ((name, probe.judgement) for name, probe in known if measured(probe))).gauge
+def _gateway_health_metrics(snapshot: EdgeSnapshot) -> Iterator[Metric]:
+    report = snapshot.report or EdgeReport("")
+    observed, probes = sorted(report.gateways.items()), sorted(snapshot.readings.probes.items())
+    probed = [(name, probe) for name, probe in probes if probe is not None]
+    per_probe = Series("gateway", probed).gauge
+    per_window = Series("gateway", ((name, probe.stats) for name, probe in probed if has_measurements(probe))).gauge
     yield gauge("bird_up", "1 if bgplb's BIRD responds", value=report.bird == "up")
     yield gauge(
         "session",
         "1 for the current state of the session with a gateway (up: BGP Established and BFD Up)",
         ("gateway", "word"),
-        words({name: observation.session for name, observation in observed}, SESSION_WORDS),
+        one_hot({name: observation.session for name, observation in observed}, SESSION_STATES),
     )
     yield gauge(
         "probe",
         "1 for the current result of the probes through a gateway's forwarding path",
         ("gateway", "word"),
-        words({name: probe.word for name, probe in known}, PROBE_WORDS),
+        one_hot({name: probe.status for name, probe in probed}, PROBE_STATES),
     )
     yield gauge(
         "probe_full_size",
         "1 for the current result of the full-size probes, which must not be fragmented",
         ("gateway", "word"),
-        words({name: probe.full_size for name, probe in known}, PROBE_WORDS),
+        one_hot({name: probe.full_size for name, probe in probed}, PROBE_STATES),
     )
     yield gauge(
         "probe_new_connections",
         "1 for the current result of the probes that each open a new connection",
         ("gateway", "word"),
-        words({name: observation.new_connections for name, observation in observed}, PROBE_WORDS),
+        one_hot({name: observation.new_connections for name, observation in observed}, PROBE_STATES),
     )
     yield per_window(
         "probe_jitter_seconds",
@@ -216,7 +220,7 @@ def _gateway_health_metrics(source: EdgeSource) -> Iterator[Metric]:
         "1 while the path to a gateway has a standing queue, or loses packets under full load",
         lambda p: p.congested,
     )
-    yield per_probe("probe_missed", "Number of unanswered probes in a row", lambda p: p.judgement.missed)
+    yield per_probe("probe_missed", "Number of unanswered probes in a row", lambda p: p.stats.missed)
     yield per_window("probe_round_trip_seconds", "Smoothed round-trip time of the probes", lambda w: w.round_trip_s)
 
 
@@ -230,13 +234,13 @@ def _tunnel_metrics(tunnels: Mapping[str, TunnelTelemetry]) -> Iterator[Metric]:
         "tunnel_bgp_state",
         "1 for the state of the BGP session with a gateway, as BIRD reports it",
         ("gateway", "state"),
-        words({name: each.bgp for name, each in tunnels.items() if each.bgp}, tuple(map(str, BgpState))),
+        one_hot({name: tunnel.bgp for name, tunnel in tunnels.items() if tunnel.bgp}, tuple(map(str, BgpState))),
     )
     yield gauge(
         "tunnel_bfd_state",
         "1 for the state of the BFD session with a gateway, as BIRD reports it",
         ("gateway", "state"),
-        words({name: each.bfd for name, each in tunnels.items() if each.bfd}, tuple(map(str, BfdState))),
+        one_hot({name: tunnel.bfd for name, tunnel in tunnels.items() if tunnel.bfd}, tuple(map(str, BfdState))),
     )
 
 
@@ -255,45 +259,47 @@ def _traffic_metrics(host: str, traffic: TrafficReadings) -> Iterator[Metric]:
         for direction, totals, has_drops in zip(("in", "out"), both, traffic.measures_drops, strict=True)
     )
     while True:
-        some = list(islice(series, 2 * IN_A_PIECE))
+        batch = list(islice(series, 2 * POOL_BATCH_SIZE))
         for unit in ("bytes", "packets"):
-            text = f"{unit.capitalize()} to (in) and from (out) a pool's addresses that this {host} passed on"
-            yield counter(f"{host}_pool_{unit}", text, labels, [(key, getattr(each, unit)) for key, each, _ in some])
+            help_text = f"{unit.capitalize()} to (in) and from (out) a pool's addresses that this {host} passed on"
+            yield counter(
+                f"{host}_pool_{unit}", help_text, labels, [(key, getattr(each, unit)) for key, each, _ in batch]
+            )
         yield counter(
             f"{host}_pool_dropped_packets",
             f"Packets of a pool that entered this {host} and were neither forwarded nor delivered",
             labels,
-            [(key, each.drops) for key, each, has_drops in some if has_drops],
+            [(key, each.drops) for key, each, has_drops in batch if has_drops],
         )
-        if len(some) < 2 * IN_A_PIECE:
+        if len(batch) < 2 * POOL_BATCH_SIZE:
             return
 
 
-def node_metrics(source: NodeSource) -> Iterator[Metric]:
+def node_metrics(snapshot: NodeSnapshot) -> Iterator[Metric]:
     """Yield a node agent's Prometheus metrics: etcd session, readiness, pools, tunnels, conntrack and tenants."""
-    yield from link_metrics(source.link)
-    report = source.report or NodeReport("", False)
+    yield from store_session_metrics(snapshot.store_session)
+    report = snapshot.report or NodeReport("", False)
     yield gauge("gateway_ready", "1 if this gateway meets all preconditions", value=report.ready)
     checks = [((p.name,), p.ok) for p in report.preconditions]
     yield gauge("precondition", "1 for each precondition that is met", ("name",), checks)
     yield gauge("lan_targets", "Nodes on the cluster LAN that this gateway probes", value=report.lan_targets)
     yield gauge("lan_reached", "Nodes on the cluster LAN that reply to this gateway's probes", value=report.lan_reached)
-    for pools in source.pools:
+    for pools in snapshot.pools:
         per_pool = Series("pool", pools).gauge
         yield per_pool("announcing", "1 for each pool that BIRD announces to the edges", lambda r: r.announcing)
         yield per_pool("answers", "1 for each pool whose return path is set up on this gateway", lambda r: r.answers)
-    handshakes = [((edge,), stamp) for edge, stamp in sorted(source.readings.handshakes.items()) if stamp is not None]
+    handshakes = [((edge,), at_s) for edge, at_s in sorted(snapshot.readings.handshakes.items()) if at_s is not None]
     yield gauge(
         "tunnel_last_handshake_timestamp_seconds", "Unix time of the last WireGuard handshake", ("edge",), handshakes
     )
-    yield counter("tunnels_revived", "Times a silent tunnel was restarted", value=source.readings.revived)
-    yield from _traffic_metrics("gateway", source.traffic)
-    yield from _conntrack_sync_metrics(source.sharing)
-    yield from _tenant_metrics(source.tenants)
+    yield counter("tunnels_revived", "Times a silent tunnel was restarted", value=snapshot.readings.tunnel_resets)
+    yield from _traffic_metrics("gateway", snapshot.traffic)
+    yield from _conntrack_sync_metrics(snapshot.conntrack_sync)
+    yield from _tenant_metrics(snapshot.tenants)
 
 
-def _conntrack_sync_metrics(status: Status | None) -> Iterator[Metric]:
-    sync = status or Status()
+def _conntrack_sync_metrics(status: SyncStatus | None) -> Iterator[Metric]:
+    sync = status or SyncStatus()
     per_peer = Series("peer", sync.peers.items()).gauge
     yield counter(
         "connections_shared",
@@ -341,7 +347,7 @@ def _conntrack_sync_metrics(status: Status | None) -> Iterator[Metric]:
     )
     yield gauge(
         "egress_ports_used",
-        f"Ports in use by the busiest pair of public address and remote service, of {MOST_PORTS}",
+        f"Ports in use by the busiest pair of public address and remote service, of {MAX_SNAT_PORTS}",
         value=sync.ports,
     )
 

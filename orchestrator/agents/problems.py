@@ -15,15 +15,15 @@ class NoRetry(str):
     """The key, or the category, of problems that another reconcile pass cannot fix."""
 
 
-SET_ASIDE = NoRetry("rejected")
+REJECTED = NoRetry("rejected")
 """Category for invalid desired state that the agent rejected."""
-ON_DISK = NoRetry(f"{SET_ASIDE}, in the state file:")
+REJECTED_ON_DISK = NoRetry(f"{REJECTED}, in the state file:")
 """Category for invalid entries in the state file. They are cleared by the first update from the store."""
 
-MEMORY = NoRetry("store identity")
+STORE_IDENTITY = NoRetry("store identity")
 """Key for a failure to save the store's identity and revision. That is written often, so it shows a full disk first."""
 
-PORTS, NARROW = NoRetry("ports"), NoRetry("mtu")
+PORTS, FABRIC_MTU = NoRetry("ports"), NoRetry("mtu")
 """Keys for SNAT port exhaustion and for a fabric MTU that is too small. Only an operator can fix these."""
 
 ENDPOINT = NoRetry("endpoint")
@@ -33,12 +33,12 @@ _EXPECTED = (BirdError, DataplaneError, StateFileError, ValueError)
 """Expected errors, whose messages need no source location."""
 
 
-def brief(error: object) -> str:
+def format_error(error: object) -> str:
     """Format an error, truncated to MAX_CHARS. An unexpected one also gets its type and source location."""
     text = str(error)
     if isinstance(error, Exception) and not isinstance(error, _EXPECTED) and error.__traceback__ is not None:
-        at = extract_tb(error.__traceback__)[-1]
-        text = f"{type(error).__name__} in {at.name}, line {at.lineno}: {text}"
+        frame = extract_tb(error.__traceback__)[-1]
+        text = f"{type(error).__name__} in {frame.name}, line {frame.lineno}: {text}"
     return text if len(text) <= MAX_CHARS else f"{text[:MAX_CHARS]}..."
 
 
@@ -47,75 +47,75 @@ class Problems:
 
     def __init__(self, log: Callable[..., None]) -> None:
         self._log = log
-        self._texts: dict[str, str] = {}
+        self._messages: dict[str, str] = {}
 
-    def __contains__(self, where: str) -> bool:
-        return where in self._texts
+    def __contains__(self, component: str) -> bool:
+        return component in self._messages
 
     def __bool__(self) -> bool:
-        return bool(self._texts)
+        return bool(self._messages)
 
     @property
-    def pressing(self) -> bool:
+    def has_retryable(self) -> bool:
         """Whether any active problem might be fixed by another reconcile pass."""
-        return any(not isinstance(key, NoRetry) for key in self._texts)
+        return any(not isinstance(key, NoRetry) for key in self._messages)
 
     def set(self, where: str, error: object) -> None:
         """Record a problem, and log it if the message is new."""
-        text = brief(error)
-        if self._texts.get(where) != text:
+        text = format_error(error)
+        if self._messages.get(where) != text:
             self._log("problem", where=where, what=text)
-        self._texts[where] = text
+        self._messages[where] = text
 
-    def say(self, where: str, text: str) -> None:
+    def set_or_clear(self, component: str, text: str) -> None:
         """Set a component's problem, or clear it if `text` is empty."""
         if text:
-            self.set(where, text)
+            self.set(component, text)
         else:
-            self.clear(where)
+            self.clear(component)
 
-    def contained(self, where: str) -> "Contained":
+    def capture(self, component: str) -> "ErrorCapture":
         """Return a context manager that records an exception as a problem and clears the problem on success.
 
         Exiting instead would not help: the daemon would hit the same error after its restart, and do no other work.
         """
-        return Contained(self, where)
+        return ErrorCapture(self, component)
 
     def clear(self, *where: str) -> None:
         for key in where:
-            self._texts.pop(key, None)
+            self._messages.pop(key, None)
 
-    def exactly(self, kind: str, texts: Mapping[str, str]) -> None:
-        """Replace all problems of the category `kind` with `texts`, which maps object names to messages.
+    def replace_all(self, kind: str, messages: Mapping[str, str]) -> None:
+        """Replace all problems of the category `kind` with `messages`, which maps object names to messages.
 
         Each problem is stored under the key `KIND NAME`, which is `NoRetry` if `kind` is.
         """
-        present = {type(kind)(f"{kind} {name}"): text for name, text in texts.items()}
-        self.clear(*(key for key in self._texts.copy() if key.startswith(f"{kind} ") and key not in present))
+        present = {type(kind)(f"{kind} {name}"): text for name, text in messages.items()}
+        self.clear(*(key for key in self._messages.copy() if key.startswith(f"{kind} ") and key not in present))
         for key, text in present.items():
             self.set(key, text)
 
     def get(self, where: str) -> str:
-        return self._texts.get(where, "")
+        return self._messages.get(where, "")
 
-    def told(self) -> tuple[str, ...]:
+    def messages(self) -> tuple[str, ...]:
         """Return all problems as sorted `component: message` lines."""
-        return tuple(f"{where}: {text}" for where, text in sorted(self._texts.items()))
+        return tuple(f"{component}: {text}" for component, text in sorted(self._messages.items()))
 
 
-class Contained:
+class ErrorCapture:
     """A context manager that suppresses any `Exception` and records it as a problem. Cancellation propagates."""
 
-    def __init__(self, problems: Problems, where: str) -> None:
-        self._problems, self._where = problems, where
+    def __init__(self, problems: Problems, component: str) -> None:
+        self._problems, self._component = problems, component
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
         if error is None:
-            self._problems.clear(self._where)
+            self._problems.clear(self._component)
         elif isinstance(error, Exception):
-            self._problems.set(self._where, error)
+            self._problems.set(self._component, error)
             return True
         return False

@@ -21,11 +21,11 @@ class EdgeReadings:
 class NodeReadings:
     """A gateway's tunnel measurements, for metrics.
 
-    `handshakes` maps each edge to the Unix time of its last WireGuard handshake. `revived` counts tunnel resets.
+    `handshakes` maps each edge to the Unix time of its last WireGuard handshake. `tunnel_resets` counts tunnel resets.
     """
 
     handshakes: Mapping[str, float | None]
-    revived: int
+    tunnel_resets: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +37,7 @@ class TrafficReadings:
     failing: bool = False
 
 
-def measured(probe: ProbeState) -> bool:
+def has_measurements(probe: ProbeState) -> bool:
     """Whether a tunnel's RTT, jitter and loss are current. They stand still while it is silent."""
-    window = probe.judgement
-    return window.round_trip_s is not None and probe.word != "unknown" and (probe.word != "failing" or window.lossy)
+    window = probe.stats
+    return window.round_trip_s is not None and probe.status != "unknown" and (probe.status != "failing" or window.lossy)

@@ -8,20 +8,24 @@ from dataplane.diff import DeleteLink, DeleteRoute, DeleteRule, Op, diff
 from dataplane.errors import Conflict, DataplaneError
 from dataplane.kernel import LinuxKernel
 from dataplane.model import KernelState
-from orchestrator.agents.controller import Wanted
-from orchestrator.agents.persistence import PATIENCE_S
+from orchestrator.agents.controller import DesiredState
+from orchestrator.agents.persistence import DISK_TIMEOUT_S
 
 
 class Reconciler:
     """Brings the kernel's network configuration in line with the controllers' desired state.
 
-    It shares the lock `turn` with pool moves, so it never applies stale desired state.
+    It shares the lock `kernel_lock` with pool moves, so it never applies stale desired state.
     """
 
     def __init__(
-        self, kernel: LinuxKernel, turn: asyncio.Lock, wanted: Callable[[], Wanted], log: Callable[..., None]
+        self,
+        kernel: LinuxKernel,
+        kernel_lock: asyncio.Lock,
+        desired_state: Callable[[], DesiredState],
+        log: Callable[..., None],
     ) -> None:
-        self._kernel, self._lock, self._wanted, self._log = kernel, turn, wanted, log
+        self._kernel, self._kernel_lock, self._desired_state, self._log = kernel, kernel_lock, desired_state, log
         self._saved_sysctls: set[str] = set()
         """Sysctls whose original values are saved on disk."""
         self._nft_done = False
@@ -34,9 +38,9 @@ class Reconciler:
         It does not take the kernel lock: it starts a subprocess, and a pool move must not wait for that.
         """
         self._nft_done = True
-        wanted = self._wanted()
-        if wanted.kernel.nft is not None or wanted.whole:
-            await self._kernel.nft.ensure(wanted.kernel.nft)
+        desired = self._desired_state()
+        if desired.kernel.nft is not None or desired.is_complete:
+            await self._kernel.nft.ensure(desired.kernel.nft)
 
     async def converge(self) -> KernelState | None:
         """Change the kernel's network configuration to match the controllers' desired state.
@@ -46,27 +50,27 @@ class Reconciler:
         """
         nft_done, self._nft_done = self._nft_done, False
         errors = await self._save_sysctls()
-        async with self._lock:
-            wanted = self._wanted()
-            actual = await self.read(wanted)
+        async with self._kernel_lock:
+            desired = self._desired_state()
+            actual = await self.read(desired)
             try:
-                ops = self._ops(actual, wanted)
+                ops = self._ops(actual, desired)
             except Conflict as conflict:
                 errors.append(conflict)
-                wanted = _without_contested(wanted, actual)
-                ops = self._ops(actual, wanted)
+                desired = _without_conflicts(desired, actual)
+                ops = self._ops(actual, desired)
             try:
                 await self._kernel.apply(ops)
             except DataplaneError:
-                errors += await self._one_by_one(self._ops(await self.read(wanted), wanted))
+                errors += await self._apply_each(self._ops(await self.read(desired), desired))
         if not nft_done:
             await self.ensure_rules()
             self._nft_done = False
         if errors:
             raise errors[0]
-        return None if ops or not wanted.whole else replace(actual, nft=wanted.kernel.nft)
+        return None if ops or not desired.is_complete else replace(actual, nft=desired.kernel.nft)
 
-    async def _one_by_one(self, ops: Iterable[Op]) -> list[DataplaneError]:
+    async def _apply_each(self, ops: Iterable[Op]) -> list[DataplaneError]:
         errors: list[DataplaneError] = []
         for op in ops:
             try:
@@ -75,37 +79,37 @@ class Reconciler:
                 errors.append(error)
         return errors
 
-    async def put_back(self) -> bool:
+    async def restore(self) -> bool:
         """Restore kernel state that another program removed; return whether any was missing. Raises KernelError."""
         errors = await self._save_sysctls()
-        async with self._lock:
-            wanted = self._wanted()
-            if not wanted.kernel.links:
+        async with self._kernel_lock:
+            desired = self._desired_state()
+            if not desired.kernel.links:
                 return False
-            settable = replace(wanted.kernel, sysctls=self._settable(wanted.kernel.sysctls))
-            missing = await self._kernel.put_back(settable, wanted.tables)
-        if wanted.kernel.nft is not None:
-            missing = await self._kernel.nft.ensure(wanted.kernel.nft) or missing
+            settable = replace(desired.kernel, sysctls=self._settable(desired.kernel.sysctls))
+            missing = await self._kernel.restore(settable, desired.tables)
+        if desired.kernel.nft is not None:
+            missing = await self._kernel.nft.ensure(desired.kernel.nft) or missing
         return missing or bool(errors)
 
-    async def read(self, wanted: Wanted) -> KernelState:
+    async def read(self, desired: DesiredState) -> KernelState:
         """Read the managed kernel state, except the nft table."""
-        actual = await self._kernel.netlink.read(wanted.tables)
-        sysctls = self._kernel.sysctls.read(wanted.kernel.sysctls)
-        return replace(actual, addresses=actual.addresses - wanted.lent, sysctls=sysctls)
+        actual = await self._kernel.netlink.read(desired.tables)
+        sysctls = self._kernel.sysctls.read(desired.kernel.sysctls)
+        return replace(actual, addresses=actual.addresses - desired.leased, sysctls=sysctls)
 
     async def read_all(self) -> KernelState:
         """Read the managed kernel state, including the nft table."""
-        return replace(await self.read(self._wanted()), nft=await self._kernel.nft.read())
+        return replace(await self.read(self._desired_state()), nft=await self._kernel.nft.read())
 
-    def _ops(self, actual: KernelState, wanted: Wanted) -> tuple[Op, ...]:
-        """Return the kernel operations that turn `actual` into `wanted`.
+    def _ops(self, actual: KernelState, state: DesiredState) -> tuple[Op, ...]:
+        """Return the kernel operations that turn `actual` into `state`.
 
         Operations on missing interfaces are left out, as are deletions of objects whose desired state may still arrive.
         """
         present = {link.name for link in actual.links}
-        desired = wanted.kernel
-        complete = wanted.whole and all(link.name in present for link in desired.links)
+        desired = state.kernel
+        complete = state.is_complete and all(link.name in present for link in desired.links)
         if not complete:  # missing interfaces are created by their controllers
             desired = replace(
                 desired,
@@ -118,20 +122,20 @@ class Reconciler:
         for op in ops if complete else ():
             if isinstance(op, DeleteLink):
                 self._log("tunnel removed", device=op.name)
-        return tuple(op for op in ops if not _is_premature(op, wanted.awaited, complete))
+        return tuple(op for op in ops if not _is_premature(op, state.pending_prefixes, complete))
 
     # ---- sysctls -----------------------------------------------------------------------------------------------------
 
     async def release_sysctl(self, name: str) -> None:
         """Restore the original value of a sysctl that no controller needs any more. Raises DataplaneError."""
         self._saved_sysctls.discard(name)
-        await asyncio.wait_for(asyncio.to_thread(self._kernel.sysctls.release, name), PATIENCE_S)
+        await asyncio.wait_for(asyncio.to_thread(self._kernel.sysctls.release, name), DISK_TIMEOUT_S)
 
-    def _settable(self, wanted: Mapping[str, str]) -> dict[str, str]:
-        """Return the `wanted` sysctls that are safe to set: already correct, or with their original value saved."""
-        actual = self._kernel.sysctls.read(wanted)
-        unsaved = {name for name in actual if actual[name] != wanted[name]} - self._saved_sysctls
-        return {name: value for name, value in wanted.items() if name not in unsaved}
+    def _settable(self, desired: Mapping[str, str]) -> dict[str, str]:
+        """Return the `desired` sysctls that are safe to set: already correct, or with their original value saved."""
+        actual = self._kernel.sysctls.read(desired)
+        unsaved = {name for name in actual if actual[name] != desired[name]} - self._saved_sysctls
+        return {name: value for name, value in desired.items() if name not in unsaved}
 
     async def _save_sysctls(self) -> list[DataplaneError]:
         """Save the original values of the sysctls about to change, and return any errors.
@@ -139,42 +143,47 @@ class Reconciler:
         Runs outside the kernel lock and with a timeout, so that a hung disk delays only sysctls, never a failover.
         """
         if self._saving is None:
-            wanted = self._wanted().kernel.sysctls
-            actual = self._kernel.sysctls.read(wanted)
-            names = {name for name in actual if actual[name] != wanted[name]}
+            desired = self._desired_state().kernel.sysctls
+            actual = self._kernel.sysctls.read(desired)
+            names = {name for name in actual if actual[name] != desired[name]}
             if names <= self._saved_sysctls:
                 return []
-            writing = asyncio.create_task(asyncio.to_thread(self._kernel.sysctls.remember, wanted), name="old sysctls")
-            self._saving = writing, names
-        writing, names = self._saving
-        if not (await asyncio.wait({writing}, timeout=PATIENCE_S))[0]:
+            save_task = asyncio.create_task(
+                asyncio.to_thread(self._kernel.sysctls.save_originals, desired), name="old sysctls"
+            )
+            self._saving = save_task, names
+        save_task, names = self._saving
+        if not (await asyncio.wait({save_task}, timeout=DISK_TIMEOUT_S))[0]:
             return [DataplaneError(f"{', '.join(sorted(names))} not set: timed out saving the original values")]
         self._saving = None
         try:
-            writing.result()
+            save_task.result()
         except DataplaneError as error:
             return [error]
         self._saved_sysctls |= names
         return []
 
 
-def _without_contested(wanted: Wanted, actual: KernelState) -> Wanted:
-    """Return `wanted` without routes that collide with another program's, so that one pool cannot block the rest.
+def _without_conflicts(desired: DesiredState, actual: KernelState) -> DesiredState:
+    """Return `desired` without routes that collide with another program's, so that one pool cannot block the rest.
 
     A conflict in a table that our rules select stays fatal: they would send packets along the foreign route.
     """
-    selected = {rule.table for rule in wanted.kernel.rules}
+    selected = {rule.table for rule in desired.kernel.rules}
     taken = {route.key for route in actual.routes if not route.ours and route.table not in selected}
-    contested = {route for route in wanted.kernel.routes if route.key in taken}
-    kernel = replace(wanted.kernel, routes=wanted.kernel.routes - contested)
-    return replace(wanted, kernel=kernel, awaited=wanted.awaited | {route.prefix for route in contested})
+    conflicting = {route for route in desired.kernel.routes if route.key in taken}
+    kernel = replace(desired.kernel, routes=desired.kernel.routes - conflicting)
+    return replace(
+        desired, kernel=kernel, pending_prefixes=desired.pending_prefixes | {route.prefix for route in conflicting}
+    )
 
 
-def _is_premature(op: Op, awaited: frozenset[str], complete: bool) -> bool:
+def _is_premature(op: Op, pending_prefixes: frozenset[str], complete: bool) -> bool:
     """Return whether `op` is a deletion that must wait because the desired state for its object may still arrive.
 
-    That covers routes to the `awaited` prefixes, and any route, link or rule unless the desired state is `complete`.
+    That covers routes to the `pending_prefixes` prefixes, and any route, link or rule unless the desired state is
+    `complete`.
     """
-    if isinstance(op, DeleteRoute) and op.route.prefix in awaited:
+    if isinstance(op, DeleteRoute) and op.route.prefix in pending_prefixes:
         return True
     return not complete and isinstance(op, DeleteRoute | DeleteLink | DeleteRule)

@@ -24,11 +24,11 @@ class _Queue:
         self.wake.set()
 
 
-class Reports:
+class ReportWriter:
     """Writes the latest value of each report key under the session's lease, retrying until the store has it.
 
-    Unchanged values are not rewritten. The key `urgent` never queues behind the others, so an edge's gateway health is
-    not delayed by a thousand pool reports.
+    Unchanged values are not rewritten. The key `urgent_key` never queues behind the others, so an edge's gateway health
+    is not delayed by a thousand pool reports.
 
     A timed-out write may still arrive and overwrite a newer value. So each write is conditional on the agent's current
     registration (`guard`), and after a timeout the agent registers again (`renew`), which makes the late write fail.
@@ -39,46 +39,46 @@ class Reports:
         store: Store,
         session: LeaseSession,
         clock: Clock,
-        urgent: str = "",
+        urgent_key: str = "",
         guard: Callable[[], tuple[Guard, ...]] = tuple,
         renew: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        self._store, self._session, self._clock, self._urgent = store, session, clock, urgent
+        self._store, self._session, self._clock, self._urgent_key = store, session, clock, urgent_key
         self._guard, self._renew = guard, renew
-        self._wanted: dict[str, bytes | None] = {}
+        self._latest: dict[str, bytes | None] = {}
         self._written: dict[str, bytes | None] = {}
-        self._written_at: dict[str, int] = {}
+        self._written_revision: dict[str, int] = {}
         """The revision of each written value. It orders two concurrent writes of the same key."""
-        self._hot, self._rest = _Queue(), _Queue()
+        self._urgent_queue, self._normal_queue = _Queue(), _Queue()
         self._urgent_failed = False
         """The urgent report awaits a retry. The others wait too, or the leader would judge them by outdated health."""
 
     @property
     def count(self) -> int:
-        return len(self._wanted)
+        return len(self._latest)
 
     def set(self, key: str, value: object | None) -> None:
         """Queue a report for writing; None deletes it."""
         data = None if value is None else encode(value)
-        if self._wanted.get(key, b"") != data:
-            self._wanted[key] = data
-            self._queue(key)
+        if self._latest.get(key, b"") != data:
+            self._latest[key] = data
+            self._enqueue(key)
 
-    def last(self, key: str) -> bytes | None:
+    def latest(self, key: str) -> bytes | None:
         """Return the latest encoded report for the etcd key `key`, even if not written yet, or None without one."""
-        return self._wanted.get(key)
+        return self._latest.get(key)
 
-    def below(self, prefix: str) -> dict[str, bytes]:
+    def with_prefix(self, prefix: str) -> dict[str, bytes]:
         """Return the latest encoded reports whose etcd keys start with `prefix`, keyed by the rest of the key."""
-        found = {key: data for key, data in self._wanted.items() if data is not None and key.startswith(prefix)}
-        return {key.removeprefix(prefix): data for key, data in found.items()}
+        matching = {key: data for key, data in self._latest.items() if data is not None and key.startswith(prefix)}
+        return {key.removeprefix(prefix): data for key, data in matching.items()}
 
-    def forget_written(self) -> None:
+    def requeue_all(self) -> None:
         """Queue all reports again after the lease expired, which deleted them from the store."""
         self._written.clear()
-        self._written_at.clear()
-        for key in self._wanted:
-            self._queue(key)
+        self._written_revision.clear()
+        for key in self._latest:
+            self._enqueue(key)
 
     async def verify(self, prefix: str) -> int:
         """Requeue the keys under `prefix` whose stored value is not what was written, and return their number.
@@ -94,57 +94,57 @@ class Reports:
         ]
         for key in changed:
             del self._written[key]
-            self._queue(key)
+            self._enqueue(key)
         return len(changed)
 
-    def _queue(self, key: str) -> None:
-        (self._hot if key == self._urgent else self._rest).add(key)
+    def _enqueue(self, key: str) -> None:
+        (self._urgent_queue if key == self._urgent_key else self._normal_queue).add(key)
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._write_all(self._hot), name="urgent reports")
-            group.create_task(self._write_all(self._rest), name="other reports")
+            group.create_task(self._write_all(self._urgent_queue), name="urgent reports")
+            group.create_task(self._write_all(self._normal_queue), name="other reports")
 
     async def _write_all(self, queue: _Queue) -> None:
         while True:
             await queue.wake.wait()
             queue.wake.clear()
             while queue.keys:
-                if queue is self._rest and self._urgent_failed:
+                if queue is self._normal_queue and self._urgent_failed:
                     break
-                keys = self._next(queue)
-                batch = {key: self._wanted[key] for key in keys if key in self._wanted}
-                due = {key: data for key, data in batch.items() if self._written.get(key, b"") != data}
-                failed = bool(due) and not await self._write(due)
-                if queue is self._hot and failed != self._urgent_failed:
+                keys = self._next_batch(queue)
+                batch = {key: self._latest[key] for key in keys if key in self._latest}
+                unwritten = {key: data for key, data in batch.items() if self._written.get(key, b"") != data}
+                failed = bool(unwritten) and not await self._write(unwritten)
+                if queue is self._urgent_queue and failed != self._urgent_failed:
                     self._urgent_failed = failed
-                    self._rest.wake.set()
+                    self._normal_queue.wake.set()
                 if failed:
                     await self._clock.sleep(RETRY_S)
                     continue
                 for key in keys:
-                    self._hot.keys.pop(key, None)
-                    self._rest.keys.pop(key, None)
-                    if key in batch and self._wanted.get(key, b"") != self._written.get(key, b""):
-                        self._queue(key)  # changed meanwhile: it waits behind the keys that were not written yet
+                    self._urgent_queue.keys.pop(key, None)
+                    self._normal_queue.keys.pop(key, None)
+                    if key in batch and self._latest.get(key, b"") != self._written.get(key, b""):
+                        self._enqueue(key)  # changed meanwhile: it waits behind the keys that were not written yet
                 self._forget_deleted(batch)
 
-    def _next(self, queue: _Queue) -> list[str]:
+    def _next_batch(self, queue: _Queue) -> list[str]:
         """Return the report keys for the next etcd transaction. An urgent report is sent with other queued ones.
 
         After a store outage, the leader thus sees an owner's failure and the edge's failover in the same revision.
         """
         keys = list(islice(queue.keys, MAX_TXN_OPS))
-        if queue is self._hot:
-            keys += islice(self._rest.keys, MAX_TXN_OPS - len(keys))
+        if queue is self._urgent_queue:
+            keys += islice(self._normal_queue.keys, MAX_TXN_OPS - len(keys))
         return keys
 
-    async def _write(self, due: Mapping[str, bytes | None]) -> bool:
-        """Write the reports in `due` in one idempotent etcd transaction. Returns False if it must be retried."""
+    async def _write(self, unwritten: Mapping[str, bytes | None]) -> bool:
+        """Write the reports in `unwritten` in one idempotent etcd transaction. Returns False if it must be retried."""
         lease_id, guards = self._session.lease_id, self._guard()
         if lease_id == 0:
             return False
-        ops: list[Op] = [Delete(key) if data is None else Put(key, data, lease_id) for key, data in due.items()]
+        ops: list[Op] = [Delete(key) if data is None else Put(key, data, lease_id) for key, data in unwritten.items()]
         try:
             result = await self._store.txn(guards, ops)
         except LeaseLost:
@@ -159,9 +159,9 @@ class Reports:
             await self._fence(guards)
             return False
         if self._session.lease_id == lease_id:
-            for key, data in due.items():
-                if self._written_at.get(key, 0) <= result.revision:
-                    self._written[key], self._written_at[key] = data, result.revision
+            for key, data in unwritten.items():
+                if self._written_revision.get(key, 0) <= result.revision:
+                    self._written[key], self._written_revision[key] = data, result.revision
         return True
 
     async def _fence(self, guards: tuple[Guard, ...]) -> None:
@@ -174,7 +174,7 @@ class Reports:
 
     def _forget_deleted(self, batch: Mapping[str, bytes | None]) -> None:
         for key, data in batch.items():
-            if data is None and self._wanted.get(key, b"") is None and self._written.get(key, b"") is None:
-                self._wanted.pop(key, None)
+            if data is None and self._latest.get(key, b"") is None and self._written.get(key, b"") is None:
+                self._latest.pop(key, None)
                 self._written.pop(key, None)
-                self._written_at.pop(key, None)
+                self._written_revision.pop(key, None)

@@ -7,24 +7,24 @@ import asyncio
 from collections.abc import Callable
 
 from fsm.ports import Clock
-from orchestrator.agents.problems import brief
-from orchestrator.agents.reports import Reports
-from orchestrator.agents.update_gate import Gate
+from orchestrator.agents.problems import format_error
+from orchestrator.agents.reports import ReportWriter
+from orchestrator.agents.update_gate import UpdateGate
 from orchestrator.store.generation import REPLACED
 from orchestrator.store.heartbeat import HeartbeatWriter
 from orchestrator.store.keys import Keys
 from orchestrator.store.lease import LeaseSession
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import Change, Refused, Store, StoreChanged, Unavailable
-from orchestrator.store.registration import VERIFY_EVERY_S, NameTaken, Registration, until_obeyed
+from orchestrator.store.registration import VERIFY_INTERVAL_S, NameTaken, Registration, wait_until_accepted
 
-REPAIR_EVERY_S = 10.0
-REFUSED_PAUSE_S = 2.0
-REPORTS_A_PERIOD = 2000
+REPAIR_INTERVAL_S = 10.0
+REFUSED_RETRY_S = 2.0
+REPORTS_PER_VERIFY_INTERVAL = 2000
 """Above this many reports they are verified less often, to keep that share of CPU time constant."""
 
 
-class AgentLink:
+class StoreSession:
     """Runs an agent's etcd session in the background, and passes desired state changes to `on_desired`."""
 
     def __init__(
@@ -33,7 +33,7 @@ class AgentLink:
         store: Store,
         keys: Keys,
         clock: Clock,
-        session: LeaseSession,
+        lease: LeaseSession,
         heartbeat: HeartbeatWriter,
         registration: Registration,
         role: str,
@@ -41,48 +41,48 @@ class AgentLink:
         on_desired: Callable[[tuple[Change, ...]], None],
     ) -> None:
         self._store, self._keys, self._role, self._name = store, keys, role, name
-        self._session, self._heartbeat, self._registration = session, heartbeat, registration
+        self._lease, self._heartbeat, self._registration = lease, heartbeat, registration
         self._clock, self._log, self._on_desired = clock, registration.log, on_desired
-        self._recollection = registration.recollection
+        self._store_identity = registration.store_identity
         self._confirmed_s = clock.now()
-        self._refused = ""
-        self._beat_revision = 0
+        self._last_error = ""
+        self._heartbeat_revision = 0
         heartbeat.on_commit = self._on_heartbeat
-        self.reports = Reports(
+        self.reports = ReportWriter(
             store,
-            session,
+            lease,
             clock,
-            urgent=keys.observed_base(role, name),
+            urgent_key=keys.host_report(role, name),
             guard=registration.guard,
-            renew=self._register_anew,
+            renew=self._reregister,
         )
-        self._listen()
+        self._reset_cache()
 
-    def _listen(self) -> None:
+    def _reset_cache(self) -> None:
         """Create an empty local cache of the agent's desired state in etcd, and the filter for its stale updates."""
         prefix = self._keys.desired_prefix(self._role, self._name)
-        self.gate = Gate(self._store, self._keys, prefix, self._clock, self._on_desired, self._log)
-        self.mirror = Mirror(self._store, prefix, self._clock, REPAIR_EVERY_S, self.gate.on_changes)
-        self._adoptions = self._recollection.adoptions
+        self.gate = UpdateGate(self._store, self._keys, prefix, self._clock, self._on_desired, self._log)
+        self.mirror = Mirror(self._store, prefix, self._clock, REPAIR_INTERVAL_S, self.gate.on_changes)
+        self._adoptions = self._store_identity.adoptions
 
     @property
-    def _outdated(self) -> bool:
+    def _is_cache_outdated(self) -> bool:
         """Whether the local cache is of a store that another has replaced since."""
-        return self._adoptions != self._recollection.adoptions
+        return self._adoptions != self._store_identity.adoptions
 
     @property
     def refusal(self) -> str:
         """Why the agent distrusts the etcd cluster, as after a restore; empty if it is accepted or not reached yet."""
-        return self._recollection.refusal
+        return self._store_identity.refusal
 
     @property
-    def unsaved(self) -> str:
+    def save_error(self) -> str:
         """The error from saving the etcd store's generation ID and revision to local disk; empty if there is none."""
-        return self._recollection.unsaved
+        return self._store_identity.save_error
 
     def defer_to_registrant(self) -> None:
         """Make `run` raise NameTaken instead of replacing a registration that is being kept alive."""
-        self._registration.defers = True
+        self._registration.waits_for_expiry = True
 
     async def run(self) -> None:
         """Maintain the agent's etcd session until cancelled.
@@ -97,96 +97,96 @@ class AgentLink:
             try:
                 await self._registration.register()
                 if self.refusal:
-                    await until_obeyed(self._registration, self._session, self._store, self._clock, self._log)
+                    await wait_until_accepted(self._registration, self._lease, self._store, self._clock, self._log)
                 else:
-                    await self._linked()
+                    await self._run_registered()
             except Exception as error:
-                if _is_taken(error):
+                if _is_name_taken(error):
                     raise
                 reason = _reason(error)
-                if not self._outdated:
-                    self._recollection.saw(self.mirror.revision)
-                if reason != self._refused:
+                if not self._is_cache_outdated:
+                    self._store_identity.observe_revision(self.mirror.revision)
+                if reason != self._last_error:
                     self._log("the store refuses", reason=reason)
-                self._refused = reason
-            await self._clock.sleep(REFUSED_PAUSE_S)
+                self._last_error = reason
+            await self._clock.sleep(REFUSED_RETRY_S)
 
-    async def _linked(self) -> None:
-        if self._outdated:
-            self._listen()
-        self._beat_revision = 0
-        self.gate.born_revision = self._recollection.memory.born_revision
-        self.reports.forget_written()
+    async def _run_registered(self) -> None:
+        if self._is_cache_outdated:
+            self._reset_cache()
+        self._heartbeat_revision = 0
+        self.gate.born_revision = self._store_identity.current.born_revision
+        self.reports.requeue_all()
         async with asyncio.TaskGroup() as group:
             group.create_task(self.gate.run(), name="gaps")
-            group.create_task(self._session.run(), name="lease")
+            group.create_task(self._lease.run(), name="lease")
             group.create_task(self._heartbeat.run(), name="heartbeat")
-            group.create_task(self._heartbeat.keep_pace(), name="extra heartbeats")
+            group.create_task(self._heartbeat.run_extra_beats(), name="extra heartbeats")
             group.create_task(self.mirror.run(), name="desired")
             group.create_task(self.reports.run(), name="reports")
-            group.create_task(self._registration.keep(self._registered_again), name="registration")
+            group.create_task(self._registration.maintain(self._on_reregistered), name="registration")
             group.create_task(self._registration.verify(), name="registration check")
             group.create_task(self._verify_reports(), name="reports check")
-            group.create_task(self._recollection.keep(self._store, self._clock), name="store memory")
-            group.create_task(self._heartbeat.notice(self._log), name="silence")
+            group.create_task(self._store_identity.maintain(self._store, self._clock), name="store memory")
+            group.create_task(self._heartbeat.log_outages(self._log), name="silence")
 
-    def _registered_again(self) -> None:
+    def _on_reregistered(self) -> None:
         self._require_accepted()
-        self.reports.forget_written()
+        self.reports.requeue_all()
 
-    async def _register_anew(self) -> None:
+    async def _reregister(self) -> None:
         await self._registration.register()
         self._require_accepted()
 
     def _require_accepted(self) -> None:
         """Raise StoreChanged if, at its last registration, the agent found etcd to be replaced or restored."""
-        if self.refusal or self._outdated:
+        if self.refusal or self._is_cache_outdated:
             raise StoreChanged(self.refusal or REPLACED)
 
     async def _verify_reports(self) -> None:
         """Periodically rewrite reports that someone else changed or deleted, which would otherwise stay wrong."""
         prefix = self._keys.observed_prefix(self._role, self._name)
         while True:
-            await self._clock.sleep(VERIFY_EVERY_S * max(1, self.reports.count / REPORTS_A_PERIOD))
+            await self._clock.sleep(VERIFY_INTERVAL_S * max(1, self.reports.count / REPORTS_PER_VERIFY_INTERVAL))
             try:
-                found = await self.reports.verify(prefix)
+                changed = await self.reports.verify(prefix)
             except Unavailable:
                 continue
             except Refused as error:
                 self._log("reports cannot be verified; 'bgplb etcd bootstrap-auth' allows it", reason=str(error))
                 await asyncio.Event().wait()
                 continue
-            if found:
-                self._log("reports were changed externally; rewriting them", keys=found)
+            if changed:
+                self._log("reports were changed externally; rewriting them", keys=changed)
 
-    def lease_left_s(self) -> float:
+    def lease_remaining_s(self) -> float:
         """Return the seconds for which the agent's etcd lease is guaranteed valid; 0 or less if it may have expired."""
-        return self._session.deadline(self._clock.now())
+        return self._lease.remaining_s(self._clock.now())
 
-    def silent_s(self) -> float | None:
+    def heartbeat_age_s(self) -> float | None:
         """Seconds since etcd last confirmed a heartbeat; None if it never did."""
-        return self._clock.now() - self._confirmed_s if self._beat_revision else None
+        return self._clock.now() - self._confirmed_s if self._heartbeat_revision else None
 
     def _on_heartbeat(self, revision: int) -> None:
         """Record a committed heartbeat. Raises StoreChanged if its revision did not increase.
 
         The watch may be idle for days, whereas heartbeats check for a restore four times a second.
         """
-        before, self._beat_revision = self._beat_revision, revision
+        before, self._heartbeat_revision = self._heartbeat_revision, revision
         if revision <= before:
             raise StoreChanged(f"the store went back: a heartbeat at revision {revision}, the last was at {before}")
         self._confirmed_s = self._clock.now()
-        self._recollection.saw(revision)
-        if self._refused:
-            self._refused = ""
+        self._store_identity.observe_revision(revision)
+        if self._last_error:
+            self._last_error = ""
             self._log("the store answers again")
 
 
-def _is_taken(error: Exception) -> bool:
+def _is_name_taken(error: Exception) -> bool:
     return isinstance(error, NameTaken) or (isinstance(error, ExceptionGroup) and error.subgroup(NameTaken) is not None)
 
 
 def _reason(error: BaseException) -> str:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
-    return brief(error)
+    return format_error(error)

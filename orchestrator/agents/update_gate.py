@@ -8,23 +8,23 @@ it also withholds pool commands written before the edge first connected.
 import asyncio
 from collections.abc import Callable, Iterable
 
-from fsm.places import DesiredPlace
+from fsm.places import DesiredKey
 from fsm.ports import Clock
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Change, Store, Unavailable
 
-BEAT_S = 0.25
-GAP_S = 1.0
+TICK_S = 0.25
+STALL_S = 1.0
 """A pause this long is a stall: four heartbeats, after which the leader considers the agent stale."""
 RETRY_S = 0.2
-MOST_REPEATED = 200
+MAX_REDELIVERED = 200
 """Beyond this many keys a reread delivers only the changed ones: applying thousands again causes the next stall."""
 
 Log = Callable[..., None]
 Deliver = Callable[[tuple[Change, ...]], None]
 
 
-class Gate:
+class UpdateGate:
     """Passes desired state changes from the etcd watch to the agent, dropping those made stale by a process stall.
 
     `run` must be running for as long as the watch is.
@@ -35,14 +35,14 @@ class Gate:
         self._deliver, self._log = deliver, log
         self.born_revision = 0
         """Desired pool state written up to this revision is withheld."""
-        self._beat_s = clock.now()
-        self._floor = 0
-        self._known: dict[str, int] = {}
+        self._last_tick_s = clock.now()
+        self._resync_revision = 0
+        self._delivered: dict[str, int] = {}
         """The revision at which each key was last passed on."""
         self._resync_due = asyncio.Event()
         self._withheld: dict[str, Change] = {}
         """The latest watch event per key received during a resync. The resync's read may be older."""
-        self.gaps = 0
+        self.stalls = 0
         """The number of stalls detected."""
 
     def on_changes(self, changes: tuple[Change, ...]) -> None:
@@ -51,7 +51,7 @@ class Gate:
         if self._resync_due.is_set():
             self._withheld |= {change.key: change for change in changes}
         else:
-            self._pass(self._newer(changes))
+            self._forward(self._newer(changes))
 
     async def run(self) -> None:
         """Detect stalls of this process and reread the desired state from etcd after each, until cancelled.
@@ -59,24 +59,24 @@ class Gate:
         Each call resets the lowest accepted revision: the watch rereads everything, and a restored etcd has lower
         revisions.
         """
-        self._beat_s, self._floor = self._clock.now(), 0
+        self._last_tick_s, self._resync_revision = self._clock.now(), 0
         while True:
-            await self._clock.sleep(BEAT_S)
+            await self._clock.sleep(TICK_S)
             self._detect_stall()
             if self._resync_due.is_set():
                 await self._resync()
 
     def _detect_stall(self) -> None:
-        """Schedule a reread of etcd if this process has been paused for more than GAP_S.
+        """Schedule a reread of etcd if this process has been paused for more than STALL_S.
 
         This also runs before each delivery, since a watch event may arrive before the timer fires.
         """
         now = self._clock.now()
-        if now - self._beat_s > BEAT_S + GAP_S and not self._resync_due.is_set():
-            self.gaps += 1
-            self._log("process stalled; rereading desired state", gap_s=round(now - self._beat_s, 2))
+        if now - self._last_tick_s > TICK_S + STALL_S and not self._resync_due.is_set():
+            self.stalls += 1
+            self._log("process stalled; rereading desired state", gap_s=round(now - self._last_tick_s, 2))
             self._resync_due.set()
-        self._beat_s = now
+        self._last_tick_s = now
 
     async def _resync(self) -> None:
         """Reread and deliver the desired state. Nothing is delivered until etcd responds."""
@@ -86,35 +86,35 @@ class Gate:
                 snapshot = await self._store.list(self._prefix)
             except Unavailable:
                 await self._clock.sleep(RETRY_S)
-                self._beat_s = self._clock.now()
+                self._last_tick_s = self._clock.now()
                 continue
-            if self._clock.now() - began_s <= GAP_S:  # otherwise we stalled again, and the response is stale too
+            if self._clock.now() - began_s <= STALL_S:  # otherwise we stalled again, and the response is stale too
                 break
-        self._floor = max(self._floor, snapshot.revision)
+        self._resync_revision = max(self._resync_revision, snapshot.revision)
         self._resync_due.clear()
-        self._beat_s = self._clock.now()
+        self._last_tick_s = self._clock.now()
         present = {kv.key for kv in snapshot.items}
-        gone = [Change(key, None, 0, snapshot.revision, 0) for key in sorted(self._known.keys() - present)]
-        now = [Change(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.lease) for kv in snapshot.items]
-        if len(now) > MOST_REPEATED:
-            now = [change for change in now if self._known.get(change.key) != change.mod_revision]
+        deleted = [Change(key, None, 0, snapshot.revision, 0) for key in sorted(self._delivered.keys() - present)]
+        current = [Change(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.lease) for kv in snapshot.items]
+        if len(current) > MAX_REDELIVERED:
+            current = [change for change in current if self._delivered.get(change.key) != change.mod_revision]
         withheld, self._withheld = self._withheld, {}
-        self._pass((*gone, *now))
+        self._forward((*deleted, *current))
         if later := self._newer(withheld.values()):
-            self._pass(later)
+            self._forward(later)
 
     def _newer(self, changes: Iterable[Change]) -> tuple[Change, ...]:
-        return tuple(change for change in changes if change.mod_revision > self._floor)
+        return tuple(change for change in changes if change.mod_revision > self._resync_revision)
 
-    def _pass(self, changes: tuple[Change, ...]) -> None:
+    def _forward(self, changes: tuple[Change, ...]) -> None:
         for change in changes:
             if change.value is None:
-                self._known.pop(change.key, None)
+                self._delivered.pop(change.key, None)
             else:
-                self._known[change.key] = change.mod_revision
-        meant = tuple(change for change in changes if not self._predates_edge(change))
-        if meant or not changes:
-            self._deliver(meant)
+                self._delivered[change.key] = change.mod_revision
+        allowed = tuple(change for change in changes if not self._predates_edge(change))
+        if allowed or not changes:
+            self._deliver(allowed)
 
     def _predates_edge(self, change: Change) -> bool:
         """Return whether `change` is a pool command written before this edge first connected to etcd.
@@ -124,7 +124,7 @@ class Gate:
         if change.value is None or change.mod_revision > self.born_revision:
             return False
         try:
-            place = self._keys.parse(change.key)
+            key_ref = self._keys.parse(change.key)
         except ValueError:
             return False  # the agent reports the unknown key
-        return isinstance(place, DesiredPlace) and place.type == "pool"
+        return isinstance(key_ref, DesiredKey) and key_ref.type == "pool"

@@ -12,15 +12,15 @@ from dataplane.model import canonical
 from dataplane.wireguard.keys import public_key_bytes
 from fsm import segments
 from fsm.desired import MAX_EDGES, MAX_GATEWAYS
-from fsm.fence import FenceState, apart
-from fsm.records import AgentBase, EdgePool, HealthCheck, NodePool, Tunnel
+from fsm.fence import FenceState, resolve_overlaps
+from fsm.records import EdgePool, HealthCheck, NodePool, Tunnel, TunnelConfig
 from fsm.records.cluster import MAX_PODS, PodTarget, is_pod_address
-from fsm.records.forwarding import MAX_CHECK_INTERVAL_S, MAX_PROXIED, MAX_SHIFTED, Forward, PortRule
+from fsm.records.forwarding import MAX_CHECK_INTERVAL_S, MAX_PROXIED_ADDRESSES, MAX_REMAPPED_PORTS, Forward, PortRule
 
 MAX_EPOCH = 2**63 - 1
 _MAX_NAME = 200
 
-_NUMBERS = {
+_NUMERIC_RANGES = {
     "mtu": (1280, 65535),
     "keepalive_s": (0, 65535),
     "hold_time_s": (3, 65535),
@@ -29,10 +29,10 @@ _NUMBERS = {
     "probe_interval_ms": (10, 10_000),
     "drain_linger_ms": (0, 600_000),
 }
-"""The allowed range of each numeric field of `AgentBase`."""
+"""The allowed range of each numeric field of `TunnelConfig`."""
 
 
-def _within(low: int, high: int) -> Callable[[int], None]:
+def _range_check(low: int, high: int) -> Callable[[int], None]:
     def check(value: int) -> None:
         if not low <= value <= high:
             raise ValueError(f"{value} is not within {low} to {high}")
@@ -40,72 +40,82 @@ def _within(low: int, high: int) -> Callable[[int], None]:
     return check
 
 
-def _name(value: str) -> None:
+def _check_name(value: str) -> None:
     if not 0 < len(value) <= _MAX_NAME or not value.isprintable():
         raise ValueError(f"{value!r} is not a name of 1 to {_MAX_NAME} characters")
 
 
-def _ipv6(value: str) -> None:
+def _check_ipv6(value: str) -> None:
     if value:
         IPv6Address(value)
 
 
-_TUNNEL: Mapping[str, Callable[..., object]] = {
-    "name": _name,
-    "slot": _within(0, MAX_GATEWAYS - 1),
+_TUNNEL_CHECKS: Mapping[str, Callable[..., object]] = {
+    "name": _check_name,
+    "slot": _range_check(0, MAX_GATEWAYS - 1),
     "public_key": public_key_bytes,
-    "port": _within(1, 65535),
+    "port": _range_check(1, 65535),
     "edge_ipv4": IPv4Address,
     "gateway_ipv4": IPv4Address,
     "probe_ipv4": IPv4Address,
-    "edge_asn": _within(1, 2**32 - 1),
-    "gateway_asn": _within(1, 2**32 - 1),
-    "edge_index": _within(0, MAX_EDGES - 1),
-    "edge_ipv6": _ipv6,
-    "gateway_ipv6": _ipv6,
-    "probe_ipv6": _ipv6,
+    "edge_asn": _range_check(1, 2**32 - 1),
+    "gateway_asn": _range_check(1, 2**32 - 1),
+    "edge_index": _range_check(0, MAX_EDGES - 1),
+    "edge_ipv6": _check_ipv6,
+    "gateway_ipv6": _check_ipv6,
+    "probe_ipv6": _check_ipv6,
 }
 """A validator for each tunnel field. It raises ValueError for an invalid value."""
 
 
-def sound_base(told: AgentBase, before: AgentBase, device: Callable[[Tunnel], str]) -> tuple[AgentBase, dict[str, str]]:
-    """Validate the tunnel config `told`. Returns its valid part, and an error message for each rejected item.
+def validate_tunnel_config(
+    received: TunnelConfig, before: TunnelConfig, device: Callable[[Tunnel], str]
+) -> tuple[TunnelConfig, dict[str, str]]:
+    """Validate the tunnel config `received`. Returns its valid part, and an error message for each rejected item.
 
     An invalid number keeps its value from `before`. Invalid tunnels, prefixes and addresses are dropped. `device`
     returns a tunnel's interface name, which must be unique.
     """
     faults: dict[str, str] = {}
-    numbers = {name: getattr(told, name) for name in _NUMBERS}
-    for name, (low, high) in _NUMBERS.items():
-        if _fault(faults, name, _within(low, high), numbers[name]):
+    numbers = {name: getattr(received, name) for name in _NUMERIC_RANGES}
+    for name, (low, high) in _NUMERIC_RANGES.items():
+        if _is_rejected(faults, name, _range_check(low, high), numbers[name]):
             numbers[name] = getattr(before, name)
-    tunnels = _valid_tunnels(faults, told.tunnels, before.tunnels, device)
-    accept = (prefix for prefix in told.accept if not _fault(faults, f"prefix {_short(prefix)}", canonical, prefix))
-    peers = (peer for peer in told.lan_peers if not _fault(faults, f"LAN address {_short(peer)}", _host, peer))
+    tunnels = _valid_tunnels(faults, received.tunnels, before.tunnels, device)
+    accept = (
+        prefix
+        for prefix in received.accept
+        if not _is_rejected(faults, f"prefix {_truncate(prefix)}", canonical, prefix)
+    )
+    peers = (
+        peer
+        for peer in received.lan_peers
+        if not _is_rejected(faults, f"LAN address {_truncate(peer)}", _check_host, peer)
+    )
     lan_peers = tuple(str(ip_address(peer)) for peer in peers)
-    return replace(told, tunnels=tunnels, accept=tuple(accept), lan_peers=lan_peers, **numbers), faults
+    return replace(received, tunnels=tunnels, accept=tuple(accept), lan_peers=lan_peers, **numbers), faults
 
 
 def _valid_tunnels(
-    faults: dict[str, str], received: Iterable[Tunnel], before: Iterable[Tunnel], device: Callable[[Tunnel], str]
+    errors: dict[str, str], received: Iterable[Tunnel], previous: Iterable[Tunnel], device: Callable[[Tunnel], str]
 ) -> tuple[Tunnel, ...]:
     """Return the valid tunnels with unique names and interfaces. In a conflict, the existing tunnel wins.
 
     That happens when a host moves between groups, since both number their tunnels from 0. The old group must release
     the host first, because pools may still use its tunnel.
     """
-    positions = {(device(tunnel), tunnel.name): item for item, tunnel in enumerate(before)}
+    positions = {(device(tunnel), tunnel.name): position for position, tunnel in enumerate(previous)}
     taken: dict[str, str] = {}
     names: set[str] = set()
     valid: list[Tunnel] = []
     for tunnel in sorted(received, key=lambda tunnel: positions.get((device(tunnel), tunnel.name), len(positions))):
         interface = device(tunnel)
         if interface in taken:
-            text = f"its interface {interface} is still in use by the tunnel to {_short(taken[interface])}"
-            faults[f"tunnel {_short(tunnel.name)}"] = text
+            text = f"its interface {interface} is still in use by the tunnel to {_truncate(taken[interface])}"
+            errors[f"tunnel {_truncate(tunnel.name)}"] = text
         elif tunnel.name in names:
-            faults[f"tunnel {_short(tunnel.name)}"] = "duplicate tunnel name"
-        elif not _tunnel_fault(faults, tunnel):
+            errors[f"tunnel {_truncate(tunnel.name)}"] = "duplicate tunnel name"
+        elif not _is_tunnel_rejected(errors, tunnel):
             taken[interface] = tunnel.name
             names.add(tunnel.name)
             valid.append(tunnel)
@@ -134,30 +144,30 @@ def _check_values(pool: EdgePool | NodePool) -> None:
         _check_port_rule(rule)
     for address in pool.direct if isinstance(pool, NodePool) else ():
         if "%" in address or str(ip_address(address)) != address:
-            raise ValueError(f"{_short(address)} is not a plain IP address")
+            raise ValueError(f"{_truncate(address)} is not a plain IP address")
     if isinstance(pool, EdgePool) and pool.proxy_neighbors:
-        _within(0, MAX_PROXIED)(sum(ip_network(prefix).num_addresses for prefix in pool.prefixes))
+        _range_check(0, MAX_PROXIED_ADDRESSES)(sum(ip_network(prefix).num_addresses for prefix in pool.prefixes))
     plans = pool.plan if isinstance(pool, EdgePool) else ()
     serves = (pool.serves,) if isinstance(pool, NodePool) else ()
     for epoch in (pool.epoch, *serves, *(number for plan in plans for number in (plan.epoch, plan.base))):
-        _within(0, MAX_EPOCH)(epoch)
+        _range_check(0, MAX_EPOCH)(epoch)
 
 
 def _check_port_rule(rule: PortRule) -> None:
     """Raise ValueError for a port mapping or forward that would make nftables reject the whole table."""
     if rule.protocol not in ("tcp", "udp"):
-        raise ValueError(f"protocol {_short(rule.protocol)!r} is neither tcp nor udp")
+        raise ValueError(f"protocol {_truncate(rule.protocol)!r} is neither tcp nor udp")
     for address in filter(None, (rule.address, rule.to)):
-        _host(address)
+        _check_host(address)
         if "%" in address or ip_address(address).version != rule.version:
             raise ValueError(f"{address} is not a plain IPv{rule.version} address")
     for port in (rule.port, rule.translated(rule.port), rule.translated(rule.end_port)):
-        _within(1, 65535)(port)
-    _within(rule.port, 65535)(rule.end_port)
+        _range_check(1, 65535)(port)
+    _range_check(rule.port, 65535)(rule.end_port)
     if isinstance(rule, Forward):
         bytes.fromhex(rule.udp_request)
-        _within(1, MAX_CHECK_INTERVAL_S)(rule.check_interval_s)
-        _within(1, 65535 if rule.to_port == rule.port else MAX_SHIFTED)(len(rule.ports))
+        _range_check(1, MAX_CHECK_INTERVAL_S)(rule.check_interval_s)
+        _range_check(1, 65535 if rule.to_port == rule.port else MAX_REMAPPED_PORTS)(len(rule.ports))
 
 
 def _check_health_check(check: HealthCheck, prefixes: tuple[str, ...]) -> None:
@@ -167,69 +177,77 @@ def _check_health_check(check: HealthCheck, prefixes: tuple[str, ...]) -> None:
     """
     if not any(ip_address(check.address) in ip_network(prefix) for prefix in prefixes):
         raise ValueError(f"health check address {check.address} is not in the pool")
-    _within(1, 65535)(check.port)
-    _within(1, MAX_CHECK_INTERVAL_S)(check.interval_s)
+    _range_check(1, 65535)(check.port)
+    _range_check(1, MAX_CHECK_INTERVAL_S)(check.interval_s)
     if not all("!" <= character <= "~" for character in check.path + check.host):
         raise ValueError("health check path and host must be printable ASCII without spaces")
 
 
-def sound_pools(pools: Mapping[str, NodePool]) -> tuple[dict[str, NodePool], dict[str, str]]:
+def validate_pools(pools: Mapping[str, NodePool]) -> tuple[dict[str, NodePool], dict[str, str]]:
     """Return the valid pools, and an error message for each invalid one."""
     faults: dict[str, str] = {}
-    return {n: pool for n, pool in pools.items() if not _fault(faults, f"pool {_short(n)}", check_pool, pool)}, faults
+    return {
+        n: pool for n, pool in pools.items() if not _is_rejected(faults, f"pool {_truncate(n)}", check_pool, pool)
+    }, faults
 
 
-def sound_pods(pods: Iterable[PodTarget]) -> tuple[tuple[PodTarget, ...], dict[str, str]]:
+def validate_pods(pods: Iterable[PodTarget]) -> tuple[tuple[PodTarget, ...], dict[str, str]]:
     """Return the first MAX_PODS valid pods to probe, and an error message for each invalid one."""
-    faults: dict[str, str] = {}
-    valid = [pod for pod in pods if not _fault(faults, f"pod {_short(pod.address)}", _check_pod, pod)]
-    return tuple(valid[:MAX_PODS]), faults
+    errors: dict[str, str] = {}
+    valid = [pod for pod in pods if not _is_rejected(errors, f"pod {_truncate(pod.address)}", _check_pod, pod)]
+    return tuple(valid[:MAX_PODS]), errors
 
 
 def _check_pod(pod: PodTarget) -> None:
     if not is_pod_address(pod.address):
         raise ValueError("its address must be a unicast IP address that is not loopback or link-local")
-    _within(0, 65535)(pod.port)
+    _range_check(0, 65535)(pod.port)
 
 
-def sound_fence(fence: FenceState) -> tuple[FenceState, dict[str, str]]:
+def validate_fence(fence: FenceState) -> tuple[FenceState, dict[str, str]]:
     """Validate the edge's saved pool routing commands. Returns the valid part, and an error for each rejected item.
 
     A pool may have lost all its prefixes to other pools, and an older bgplb version may have left one prefix in several
     pools.
     """
     faults: dict[str, str] = {}
-    pools = {n: a for n, a in fence.pools.items() if not _fault(faults, f"pool {_short(n)}", _check_values, a.command)}
-    floor = {p: epoch for p, epoch in fence.floor.items() if not _fault(faults, f"prefix {_short(p)}", canonical, p)}
-    return apart(replace(fence, pools=pools, floor=floor)), faults
+    pools = {
+        n: a
+        for n, a in fence.pools.items()
+        if not _is_rejected(faults, f"pool {_truncate(n)}", _check_values, a.command)
+    }
+    floor = {
+        p: epoch for p, epoch in fence.floor.items() if not _is_rejected(faults, f"prefix {_truncate(p)}", canonical, p)
+    }
+    return resolve_overlaps(replace(fence, pools=pools, floor=floor)), faults
 
 
-def _tunnel_fault(faults: dict[str, str], tunnel: Tunnel) -> bool:
-    item = f"tunnel {_short(tunnel.name)}"
-    for field, check in _TUNNEL.items():
+def _is_tunnel_rejected(errors: dict[str, str], tunnel: Tunnel) -> bool:
+    item = f"tunnel {_truncate(tunnel.name)}"
+    for field, check in _TUNNEL_CHECKS.items():
         try:
             check(getattr(tunnel, field))
         except ValueError as error:
-            faults[item] = f"{field}: {error}"
+            errors[item] = f"{field}: {error}"
             return True
     return False
 
 
-def _fault(faults: dict[str, str], item: str, check: Callable[..., object], value: object) -> bool:
+def _is_rejected(errors: dict[str, str], item: str, check: Callable[..., object], value: object) -> bool:
     try:
         check(value)
     except ValueError as error:
-        faults[item] = str(error)
+        errors[item] = str(error)
         return True
     return False
 
 
-def _host(text: str) -> None:
+def _check_host(text: str) -> None:
     """Raise ValueError unless this can be the address of another host on the LAN."""
     address = ip_address(text)
     if address.is_loopback or address.is_multicast or address.is_unspecified:
         raise ValueError(f"{text} is not an address of another host")
 
 
-def _short(text: str) -> str:
+def _truncate(text: str) -> str:
     return text if len(text) <= _MAX_NAME else f"{text[:_MAX_NAME]}..."

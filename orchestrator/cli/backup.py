@@ -59,14 +59,14 @@ def _save(path: Path, data: bytes) -> None:
 
 
 def _check_destination(env: Environment, file: str) -> None:
-    path, wrong = Path(file), ""
+    path, problem = Path(file), ""
     if file == STANDARD_STREAM:
-        wrong = "standard output is a terminal; redirect it" if sys.stdout.isatty() else ""
+        problem = "standard output is a terminal; redirect it" if sys.stdout.isatty() else ""
     elif path.is_symlink() or (path.exists() and not path.is_file()):
-        wrong = "must be a plain file or a new one, because it is replaced; - is standard output"
+        problem = "must be a plain file or a new one, because it is replaced; - is standard output"
     elif not path.absolute().parent.is_dir():
-        wrong = "its directory does not exist"
+        problem = "its directory does not exist"
     elif path.resolve().is_relative_to(env.etc.resolve()):
-        wrong = f"must be outside {env.etc}, which is what is saved"
-    if wrong:
-        raise BgplbError(ExitCode.BAD_INPUT, f"FILE {file!r}: {wrong}")
+        problem = f"must be outside {env.etc}, which is what is saved"
+    if problem:
+        raise BgplbError(ExitCode.BAD_INPUT, f"FILE {file!r}: {problem}")

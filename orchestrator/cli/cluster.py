@@ -64,7 +64,7 @@ def enroller(
     from orchestrator.site.join.cluster import ClusterMember
     from orchestrator.site.join.protocol import Token
     from orchestrator.store.secret_files import read_secret
-    from orchestrator.wiring.enrolment import serve, today
+    from orchestrator.wiring.enrolment import serve, utc_now
 
     client = parse_server(server)
     try:
@@ -76,7 +76,7 @@ def enroller(
 
     async def main() -> int:
         api, clock = Api(kubeconfig, group), BootClock()
-        member = ClusterMember(api, namespace, client, token, clock, today)
+        member = ClusterMember(api, namespace, client, token, clock, utc_now)
         relay = Approver(api, clock, member.issue, nodes)
         return await serve(api, asyncio.create_task(member.run()), asyncio.create_task(relay.run()))
 

@@ -31,7 +31,7 @@ RoleArgument = Annotated[
 ]
 
 
-def model_of(role: str) -> "type[BaseModel]":
+def config_model(role: str) -> "type[BaseModel]":
     """Return the pydantic model that validates the configuration file of `role`, such as "edge-agent"."""
     from orchestrator.config.roles import MODELS
 
@@ -59,7 +59,7 @@ def check(
     if role == Role.MANIFESTS:
         raise typer.BadParameter("use 'bgplb manifests check' for manifests")
     try:
-        load(file, model_of(role))
+        load(file, config_model(role))
     except ConfigError as error:
         raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
     print(f"{file}: good")
@@ -81,4 +81,4 @@ def example(role: RoleArgument) -> None:
 
         print(example_manifests(), end="")
         return
-    print(example_text(model_of(role), role.value), end="")
+    print(example_text(config_model(role), role.value), end="")

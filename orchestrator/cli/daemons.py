@@ -13,17 +13,17 @@ from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 
 if TYPE_CHECKING:
-    from orchestrator.config.sections import Root
+    from orchestrator.config.sections import DaemonConfig
 
-CONFIG = "bgplb.config"
+CONFIG_META_KEY = "bgplb.config"
 """Key in `ctx.meta` under which an agent command passes its --config path to a subcommand."""
 
 
 def _file_option(name: str) -> typer.models.OptionInfo:
-    found: typer.models.OptionInfo = typer.Option(
+    option: typer.models.OptionInfo = typer.Option(
         "--config", metavar="FILE", help=f"Configuration file. Default: /etc/bgplb/{name}.yaml."
     )
-    return found
+    return option
 
 
 edge_app = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
@@ -69,7 +69,7 @@ def edge_agent(ctx: typer.Context, config: Annotated[Path | None, _file_option("
       bgplb edge-agent cleanup
     """
     if ctx.invoked_subcommand is not None:
-        ctx.meta[CONFIG] = config  # not read yet: `cleanup --help` needs neither root nor a file
+        ctx.meta[CONFIG_META_KEY] = config  # not read yet: `cleanup --help` needs neither root nor a file
         return
     loaded = _load(environment(ctx), config, "edge-agent")
     from orchestrator import wiring
@@ -87,7 +87,7 @@ def cleanup_edge(ctx: typer.Context) -> None:
     Example:
       systemctl stop bgplb-edge-agent && bgplb edge-agent cleanup
     """
-    loaded = _load(environment(ctx), ctx.meta[CONFIG], "edge-agent")
+    loaded = _load(environment(ctx), ctx.meta[CONFIG_META_KEY], "edge-agent")
     from orchestrator import wiring
 
     _run(wiring.cleanup_edge, loaded)
@@ -107,7 +107,7 @@ def node_agent(ctx: typer.Context, config: Annotated[Path | None, _file_option("
       bgplb node-agent cleanup
     """
     if ctx.invoked_subcommand is not None:
-        ctx.meta[CONFIG] = config  # not read yet: `cleanup --help` needs neither root nor a file
+        ctx.meta[CONFIG_META_KEY] = config  # not read yet: `cleanup --help` needs neither root nor a file
         return
     loaded = _load(environment(ctx), config, "node-agent")
     from orchestrator import wiring
@@ -125,7 +125,7 @@ def cleanup_node(ctx: typer.Context) -> None:
     Example:
       systemctl stop bgplb-node-agent && bgplb node-agent cleanup
     """
-    loaded = _load(environment(ctx), ctx.meta[CONFIG], "node-agent")
+    loaded = _load(environment(ctx), ctx.meta[CONFIG_META_KEY], "node-agent")
     from orchestrator import wiring
 
     _run(wiring.cleanup_node, loaded)
@@ -135,7 +135,7 @@ node_app.command("enrol")(enrol)
 node_app.add_typer(pod.app, name="pod")
 
 
-def _run(daemon: Callable[..., int], config: "Root", *arguments: object) -> NoReturn:
+def _run(daemon: Callable[..., int], config: "DaemonConfig", *arguments: object) -> NoReturn:
     """Run a daemon and exit with its code. An unexpected exception is logged with its traceback and exits with 1."""
     from orchestrator.daemon import log
 
@@ -145,12 +145,12 @@ def _run(daemon: Callable[..., int], config: "Root", *arguments: object) -> NoRe
     except BgplbError:
         raise
     except Exception:  # noqa: BLE001 - logged with its traceback; the service manager restarts the daemon
-        log.failed()
+        log.log_internal_error()
         code = ExitCode.CHECK_FAILED
     raise typer.Exit(code)
 
 
-def _load(env: Environment, path: Path | None, role: str) -> "Root":
+def _load(env: Environment, path: Path | None, role: str) -> "DaemonConfig":
     """Load a daemon's configuration. Raises BgplbError, also for an agent without root."""
     if role != "orchestrator" and not env.is_root():
         text = f"{role} needs root: it creates interfaces, routes and rules; use sudo or its systemd unit"
@@ -159,9 +159,9 @@ def _load(env: Environment, path: Path | None, role: str) -> "Root":
     from orchestrator.config.problems import ConfigError
     from orchestrator.config.roles import DAEMON_MODELS
 
-    where = path if path is not None else env.etc / f"{role}.yaml"
+    file = path if path is not None else env.etc / f"{role}.yaml"
     try:
-        return load(where, DAEMON_MODELS[role])
+        return load(file, DAEMON_MODELS[role])
     except ConfigError as error:
-        hint = "" if where.exists() else f"\n'bgplb config example {role}' prints a template"
+        hint = "" if file.exists() else f"\n'bgplb config example {role}' prints a template"
         raise BgplbError(ExitCode.BAD_INPUT, f"{error}{hint}") from error

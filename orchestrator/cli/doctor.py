@@ -11,15 +11,15 @@ import typer
 
 from dataplane.host import atomic_file
 from orchestrator.cli.environment import environment
-from orchestrator.cli.output import Format, OutputOption, mark, structured
+from orchestrator.cli.output import Format, OutputOption, print_finding, print_structured
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.history import WHOLE_HISTORY, history_now
-from orchestrator.client.status import status_now
+from orchestrator.client.history import MAX_HISTORY, fetch_dump
+from orchestrator.client.status import fetch_status
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.orchestrator import Kubernetes, OrchestratorConfig
-from orchestrator.config.sections import Agent, Root
-from orchestrator.doctor.finding import Finding, Word, fail, skipped
+from orchestrator.config.sections import AgentConfig, DaemonConfig
+from orchestrator.doctor.finding import Finding, Severity, fail, skipped
 
 COLOURS = {"ok": "green", "skipped": "dim", "warn": "yellow", "FAIL": "bold red"}
 
@@ -69,51 +69,51 @@ def doctor(
         raise BgplbError(ExitCode.BAD_INPUT, f"--kubeconfig {kubeconfig}: no such file")
     if bundle is not None and not bundle.parent.is_dir():
         raise BgplbError(ExitCode.BAD_INPUT, f"--bundle {bundle}: there is no folder {bundle.parent}")
-    found = look(env, kubeconfig, everywhere=everywhere, aloud=output in (Format.TABLE, Format.WIDE))
+    found = run_doctor(env, kubeconfig, everywhere=everywhere, verbose=output in (Format.TABLE, Format.WIDE))
     failed = sum(finding.word == "FAIL" for finding in found)
     report = {"schema": 1, "failed": failed, "findings": [asdict(finding) for finding in found]}
     if bundle is not None:
         _write_bundle(env, bundle, report)
-    if not structured(report, output):
+    if not print_structured(report, output):
         print(f"\n{failed} of {len(found)} checks failed." if failed else f"\nNone of {len(found)} checks failed.")
     if failed:
         raise typer.Exit(ExitCode.CHECK_FAILED)
 
 
-def look(env: Environment, kubeconfig: Path | None, *, everywhere: bool, aloud: bool) -> list[Finding]:
+def run_doctor(env: Environment, kubeconfig: Path | None, *, everywhere: bool, verbose: bool) -> list[Finding]:
     """Run the checks of `bgplb doctor` and return their findings.
 
-    With `everywhere`, the site's other hosts are checked too. With `aloud`, each finding is printed as it arrives.
+    With `everywhere`, the site's other hosts are checked too. With `verbose`, each finding is printed as it arrives.
     """
-    found: list[Finding] = []
+    findings: list[Finding] = []
 
-    def collect(part: Iterable[Finding]) -> None:
-        for finding in (each for each in part if each not in found):  # several files can have the same problem
-            found.append(finding)
-            if aloud:
-                mark(finding.word, COLOURS[finding.word], f"{finding.part}: {finding.text}", finding.cure)
+    def collect(batch: Iterable[Finding]) -> None:
+        for finding in (item for item in batch if item not in findings):  # several files can have the same problem
+            findings.append(finding)
+            if verbose:
+                print_finding(finding.word, COLOURS[finding.word], f"{finding.part}: {finding.text}", finding.cure)
 
-    async def look() -> None:
-        async for part in _run_checks(env, kubeconfig):
-            collect(part)
+    async def run_all() -> None:
+        async for batch in _run_checks(env, kubeconfig):
+            collect(batch)
 
-    asyncio.run(look())
+    asyncio.run(run_all())
     if everywhere:
         collect(_check_all_hosts(env))
-    return found
+    return findings
 
 
 def _check_all_hosts(env: Environment) -> Iterable[Finding]:
-    from orchestrator.doctor.members import check_others
+    from orchestrator.doctor.members import check_all_hosts
 
     try:
-        status = status_now(env, None, None, None)
+        status = fetch_status(env, None, None, None)
     except BgplbError as error:
         return [skipped("all", str(error), "run this on a host with cli.yaml when etcd is reachable")]
     if "machine" in status:
         text = f"{status['instead']}, which covers this host only"
         return [skipped("all", text, "run this on an orchestrator host, or with an operator's cli.yaml")]
-    return check_others(status, env.wall_ms())
+    return check_all_hosts(status, env.wall_ms())
 
 
 def _write_bundle(env: Environment, path: Path, report: dict[str, Any]) -> None:
@@ -123,27 +123,27 @@ def _write_bundle(env: Environment, path: Path, report: dict[str, Any]) -> None:
     from orchestrator.doctor import bundle, files
 
     print("collecting status, history, routes, rules and journals", file=sys.stderr, flush=True)
-    packed = {"findings.json": bundle.as_json({"version": VERSION, **report})}
+    contents = {"findings.json": bundle.as_json({"version": VERSION, **report})}
     views: dict[str, Callable[[], object]] = {
-        "status.json": lambda: status_now(env, None, None, None),
-        "history.json": lambda: history_now(env, WHOLE_HISTORY),
+        "status.json": lambda: fetch_status(env, None, None, None),
+        "history.json": lambda: fetch_dump(env, MAX_HISTORY),
     }
     for name, view in views.items():
         try:
-            packed[name] = bundle.as_json(view())
+            contents[name] = bundle.as_json(view())
         except BgplbError as error:
-            packed[name] = bundle.as_json({"error": str(error)})
+            contents[name] = bundle.as_json({"error": str(error)})
 
     async def collect() -> None:
-        packed.update([each async for each in bundle.machine_files(files.read_configurations(env.etc)[0])])
+        contents.update([item async for item in bundle.host_files(files.read_configurations(env.etc)[0])])
 
     asyncio.run(collect())
     name = path.name.removesuffix(".gz").removesuffix(".tar").removesuffix(".tgz")
     try:
-        atomic_file.write(path, bundle.archive(name, packed, env.wall_ms() // 1000), durable=False)
+        atomic_file.write(path, bundle.archive(name, contents, env.wall_ms() // 1000), durable=False)
     except OSError as error:
         raise BgplbError(ExitCode.BAD_INPUT, f"--bundle {path}: {error.strerror}") from error
-    print(f"{path} has {len(packed)} files; check it before you send it", file=sys.stderr)
+    print(f"{path} has {len(contents)} files; check it before you send it", file=sys.stderr)
 
 
 async def _run_checks(env: Environment, kubeconfig: Path | None) -> AsyncIterator[Iterable[Finding]]:
@@ -164,20 +164,22 @@ async def _run_checks(env: Environment, kubeconfig: Path | None) -> AsyncIterato
     for role, config in configurations.items():
         login = list(files.check_login(role, config, env.wall_ms()))
         yield login
-        if config.etcd not in checked and not any(finding.word in (Word.FAIL, Word.SKIPPED) for finding in login):
+        if config.etcd not in checked and not any(
+            finding.word in (Severity.FAIL, Severity.SKIPPED) for finding in login
+        ):
             checked.append(config.etcd)
             health = await store.check_etcd(config.etcd, env.open_store, env.clock, env.wall_ms())
             # Each login is tested, but a healthy cluster is reported once.
             repeated = config.etcd.endpoints in checked
             checked.append(config.etcd.endpoints)
-            yield [each for each in health if not repeated or each.word != Word.OK]
-            if config.etcd.endpoints[0].startswith("https:") and all(each.word != Word.FAIL for each in health):
+            yield [each for each in health if not repeated or each.word != Severity.OK]
+            if config.etcd.endpoints[0].startswith("https:") and all(each.word != Severity.FAIL for each in health):
                 yield await etcd_exposure.check_exposure(role, config.etcd, env.clock)
             yield await network.check_etcd_ports(config.etcd)
-        if isinstance(config, Root):
+        if isinstance(config, DaemonConfig):
             async for part in _check_daemon(role, config):
                 yield part
-            reachable = not any(each.word in (Word.FAIL, Word.SKIPPED) for each in (*login, *health))
+            reachable = not any(each.word in (Severity.FAIL, Severity.SKIPPED) for each in (*login, *health))
             open_store = env.open_store if reachable else None
             yield await conflicts.check_headroom(config, open_store, env.clock, env.wall_ms)
     orchestrator = configurations.get("orchestrator")
@@ -186,12 +188,12 @@ async def _run_checks(env: Environment, kubeconfig: Path | None) -> AsyncIterato
         yield await _check_cluster(env, kubeconfig, cluster or Kubernetes())
 
 
-async def _check_daemon(role: str, config: Root) -> AsyncIterator[Iterable[Finding]]:
+async def _check_daemon(role: str, config: DaemonConfig) -> AsyncIterator[Iterable[Finding]]:
     from orchestrator.doctor import conflicts, daemons, host, network
     from orchestrator.doctor.notifications import check_notifications
 
     yield host.check_disk(config)
-    if isinstance(config, Agent):
+    if isinstance(config, AgentConfig):
         yield host.check_programs(config)
         yield await daemons.check_bird(config)
         yield network.check_networkd()
@@ -201,7 +203,7 @@ async def _check_daemon(role: str, config: Root) -> AsyncIterator[Iterable[Findi
     if isinstance(config, NodeAgentConfig):
         yield await host.check_gateway(config)
     yield await daemons.check_daemon(role, config)
-    if not isinstance(config, Agent):
+    if not isinstance(config, AgentConfig):
         yield await check_notifications(config)
 
 

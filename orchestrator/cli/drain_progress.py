@@ -4,18 +4,18 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from orchestrator.client.drain_progress import wait_until_empty
+from orchestrator.client.drain_progress import wait_until_drained
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.config.cli import CliConfig
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Store
 
 
-def await_empty(env: Environment, config: Path | None, gateway: str, timeout_s: float) -> None:
+def await_drained(env: Environment, config: Path | None, gateway: str, timeout_s: float) -> None:
     """Wait until a drained gateway carries no pool. Raises BgplbError on timeout."""
 
-    async def empty(store: Store, cli: CliConfig) -> None:
+    async def wait(store: Store, cli: CliConfig) -> None:
         progress = partial(print, file=sys.stderr, flush=True)
-        await wait_until_empty(env, store, Keys(cli.etcd.prefix), gateway, timeout_s, progress)
+        await wait_until_drained(env, store, Keys(cli.etcd.prefix), gateway, timeout_s, progress)
 
-    with_store(env, config, empty)
+    with_store(env, config, wait)

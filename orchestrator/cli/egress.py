@@ -6,15 +6,15 @@ from typing import Annotated, Any
 import typer
 
 from orchestrator.cli.environment import ConfigOption, command_group, environment
-from orchestrator.cli.output import Format, structured, table
+from orchestrator.cli.output import Format, print_structured, table
 from orchestrator.cli.pool import ReasonOption
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.requests import ask_leader
+from orchestrator.client.requests import send_request
 from orchestrator.client.sources import read_keys
 from orchestrator.config.cli import CliConfig
-from orchestrator.status.egress import leaving, node_prefixes
-from orchestrator.status.history import day
+from orchestrator.status.egress import dump_egress, node_prefixes
+from orchestrator.status.history import format_time
 from orchestrator.status.records import Reader
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Store
@@ -37,11 +37,11 @@ def status(
       bgplb egress status
       bgplb egress status -o json
     """
-    found = _read(environment(ctx), config)
-    if structured(found, output):
+    document = _read_status(environment(ctx), config)
+    if print_structured(document, output):
         return
-    show(found)
-    for problem in found.get("problems", []):
+    show(document)
+    for problem in document.get("problems", []):
         print(f"problem: {problem}")
 
 
@@ -70,7 +70,7 @@ def reassign(
     if dry_run:
         _show_impact(environment(ctx), config, policy, to)
         return
-    print(ask_leader(environment(ctx), config, "egress-reassign", f"{namespace}.{name}", reason, to))
+    print(send_request(environment(ctx), config, "egress-reassign", f"{namespace}.{name}", reason, to))
 
 
 @app.command()
@@ -89,29 +89,31 @@ def forget(
     Example:
       bgplb egress forget node-7 --reason "decommissioned"
     """
-    print(ask_leader(environment(ctx), config, "egress-forget", node, reason))
+    print(send_request(environment(ctx), config, "egress-forget", node, reason))
 
 
 def _show_impact(env: Environment, config: Path | None, policy: str, to: str) -> None:
-    found = _read(env, config)
-    ours = next((each for each in found["policies"] if each["policy"] == policy), None)
-    if ours is None:
+    document = _read_status(env, config)
+    entry = next((each for each in document["policies"] if each["policy"] == policy), None)
+    if entry is None:
         raise BgplbError(ExitCode.NOT_FOUND, f"there is no policy {policy}; 'bgplb egress status' lists all")
-    gateways = [each["way_out"] for each in found["ways_out"]]
+    gateways = [each["way_out"] for each in document["ways_out"]]
     if to not in gateways:
         raise BgplbError(
             ExitCode.NOT_FOUND, f"there is no NetworkGateway {to}; there is {', '.join(gateways) or 'none'}"
         )
-    nodes = ours["nodes"] if ours["way_out"] != to else []
+    nodes = entry["nodes"] if entry["way_out"] != to else []
     print(f"breaks the connections of tenants on {len(nodes)} nodes{': ' if nodes else ''}{', '.join(nodes)}")
 
 
 def show(found: dict[str, Any], *, wide: bool = False) -> None:
     """Print tables of the NetworkGateways and egress policies, then the reason for each policy not ActiveHealthy."""
-    _show(found["ways_out"], "way_out address state gateway standby policies", "no NetworkGateway with egress")
+    _show_table(found["ways_out"], "way_out address state gateway standby policies", "no NetworkGateway with egress")
     print()
     rows = [each | {"inner": [a for found in each["inner"].values() for a in found]} for each in found["policies"]]
-    _show(rows, "policy vpc attachment way_out nodes state" + (" pool gateway inner" if wide else ""), "no policies")
+    _show_table(
+        rows, "policy vpc attachment way_out nodes state" + (" pool gateway inner" if wide else ""), "no policies"
+    )
     for each in rows:
         if each.get("state") not in (None, "ActiveHealthy"):
             print(f"{each['policy']}: {each['message']}")
@@ -119,21 +121,21 @@ def show(found: dict[str, Any], *, wide: bool = False) -> None:
 
 def show_history(entries: list[dict[str, Any]]) -> None:
     """Print a policy's transitions, one per line."""
-    rows = [[e["at"] and day(e), e["to"], e["event"], e["network_gateway"], e["cause"]] for e in entries]
+    rows = [[e["at"] and format_time(e), e["to"], e["event"], e["network_gateway"], e["cause"]] for e in entries]
     table(["WHEN (UTC)", "STATE", "EVENT", "NETWORKGATEWAY", "WHY"], rows, "no transitions yet")
 
 
-def _show(found: list[dict[str, Any]], columns: str, empty: str) -> None:
+def _show_table(rows: list[dict[str, Any]], columns: str, empty: str) -> None:
     names = columns.split()
     headings = ["NETWORKGATEWAY" if name == "way_out" else name.upper() for name in names]
-    table(headings, [[each.get(name) for name in names] for each in found], empty)
+    table(headings, [[row.get(name) for name in names] for row in rows], empty)
 
 
-def _read(env: Environment, config: Path | None) -> dict[str, Any]:
+def _read_status(env: Environment, config: Path | None) -> dict[str, Any]:
     async def read(store: Store, cli: CliConfig) -> dict[str, Any]:
         keys = Keys(cli.etcd.prefix)
         reader = Reader(await read_keys(store, keys.specs_prefix, keys.machines_prefix, *node_prefixes(keys)), keys)
-        found = leaving(reader)
-        return found | ({"problems": reader.problems} if reader.problems else {})
+        document = dump_egress(reader)
+        return document | ({"problems": reader.problems} if reader.problems else {})
 
     return with_store(env, config, read)

@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.client.environment import DEFAULT_FILES, Environment
+from orchestrator.client.environment import DEFAULT_CONFIG_FILES, Environment
 
 
 def command_group(description: str) -> typer.Typer:
@@ -15,8 +15,8 @@ def command_group(description: str) -> typer.Typer:
 
 def environment(ctx: typer.Context) -> Environment:
     """Return the `Environment` that a test passed as `obj`, or the real one."""
-    found = ctx.find_object(Environment)
-    return found if found is not None else Environment()
+    env = ctx.find_object(Environment)
+    return env if env is not None else Environment()
 
 
 ConfigOption = Annotated[
@@ -26,7 +26,7 @@ ConfigOption = Annotated[
         envvar="BGPLB_CONFIG",
         metavar="FILE",
         help="Configuration with the address of etcd. Default: the first of "
-        + ", ".join(DEFAULT_FILES)
+        + ", ".join(DEFAULT_CONFIG_FILES)
         + " in /etc/bgplb.",
     ),
 ]

@@ -27,7 +27,7 @@ app = typer.Typer(
 
 
 @dataclass(frozen=True, slots=True)
-class Names:
+class PrincipalNames:
     """The daemons and operators that need an etcd user."""
 
     orchestrators: Sequence[str]
@@ -38,8 +38,8 @@ class Names:
 
 def names_option(option: str, who: str) -> typer.models.OptionInfo:
     """Build a repeatable NAME option; `who` is its help text."""
-    found: typer.models.OptionInfo = typer.Option(option, metavar="NAME", help=f"{who}. May be repeated.")
-    return found
+    info: typer.models.OptionInfo = typer.Option(option, metavar="NAME", help=f"{who}. May be repeated.")
+    return info
 
 
 @app.command("bootstrap-auth")
@@ -76,14 +76,14 @@ def bootstrap_auth(
       bgplb etcd bootstrap-auth --orchestrator orch-1 --edge edge-1 --node gw-a --node gw-b --passwords DIR --enable
     """
     env = environment(ctx)
-    names = Names(orchestrators or (), edges or (), nodes or (), operators or ())
+    names = PrincipalNames(orchestrators or (), edges or (), nodes or (), operators or ())
     section = cli_config(env, config).etcd
-    wanted = principals(section.prefix, names)
+    desired = principals(section.prefix, names)
     silence_grpc()
     from orchestrator.site.etcd.users import bootstrap
 
-    done = asyncio.run(bootstrap(env, section, wanted, _passwords(passwords), enable))
-    print(*done, f"{count(len(done), 'change')} applied" if done else "nothing to do", sep="\n")
+    changes = asyncio.run(bootstrap(env, section, desired, _passwords(passwords), enable))
+    print(*changes, f"{count(len(changes), 'change')} applied" if changes else "nothing to do", sep="\n")
     if section.endpoints[0].startswith("http:"):
         print("warning: the endpoints are http: passwords cross the network unencrypted")
 
@@ -92,31 +92,31 @@ app.command("enroller")(enroller)
 app.command("prepare")(prepare)
 
 
-def principals(prefix: str, names: Names) -> "list[Principal]":
+def principals(prefix: str, names: PrincipalNames) -> "list[Principal]":
     """Return the etcd users and their permissions for `names`. Raises BgplbError for an invalid name."""
     from orchestrator.config.sections import DNS_LABEL, NAME_RULE, NODE_NAME, NODE_NAME_RULE
     from orchestrator.store import auth
     from orchestrator.store.keys import Keys
 
     roles = {"orchestrator": names.orchestrators, "edge": names.edges, "node": names.nodes, "operator": names.operators}
-    for role, given in roles.items():
-        form, rule = (NODE_NAME, NODE_NAME_RULE) if role == "node" else (DNS_LABEL, NAME_RULE)
-        if wrong := [f"--{role} {name!r}" for name in given if len(name) > 63 or not re.match(form, name)]:
-            raise BgplbError(ExitCode.BAD_INPUT, f"{', '.join(wrong)}: not a name; allowed is {rule}")
-    users = (f"{auth.OWN}{role}-{name}" for role, given in roles.items() for name in given)
+    for role, values in roles.items():
+        pattern, rule = (NODE_NAME, NODE_NAME_RULE) if role == "node" else (DNS_LABEL, NAME_RULE)
+        if invalid := [f"--{role} {name!r}" for name in values if len(name) > 63 or not re.match(pattern, name)]:
+            raise BgplbError(ExitCode.BAD_INPUT, f"{', '.join(invalid)}: not a name; allowed is {rule}")
+    users = (f"{auth.NAME_PREFIX}{role}-{name}" for role, values in roles.items() for name in values)
     return [auth.principal_of(Keys(prefix), user) for user in dict.fromkeys(users)]
 
 
 def _passwords(folder: Path | None) -> dict[str, str]:
     """Read one password file per user. Raises BgplbError if a file is empty, readable by others, or misnamed."""
-    from orchestrator.store.auth import OWN, ROOT
+    from orchestrator.store.auth import NAME_PREFIX, ROOT
     from orchestrator.store.secret_files import read_password
 
     if folder is None:
         return {}
     try:
         files = sorted(path for path in folder.iterdir() if not path.name.startswith("."))
-        unknown = [path.name for path in files if path.name != ROOT and not path.name.startswith(OWN)]
+        unknown = [path.name for path in files if path.name != ROOT and not path.name.startswith(NAME_PREFIX)]
         if unknown:
             text = f"{folder}: {', '.join(unknown)}: no user has this name; name each file after its user"
             raise BgplbError(ExitCode.BAD_INPUT, text)

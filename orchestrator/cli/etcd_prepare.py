@@ -9,7 +9,7 @@ import typer
 from orchestrator.cli.environment import environment
 from orchestrator.cli.host_setup import reporting
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.site.etcd.data_dir import is_prepared, scratch_of
+from orchestrator.site.etcd.data_dir import is_prepared, scratch_dir
 
 
 def prepare(ctx: typer.Context) -> None:
@@ -30,7 +30,7 @@ def prepare(ctx: typer.Context) -> None:
     from orchestrator.wiring.etcd_first_start import EtcdExited, FirstStart
 
     try:
-        start = FirstStart(os.environ, scratch_of(data_dir), env.clock, env.report)
+        start = FirstStart(os.environ, scratch_dir(data_dir), env.clock, env.report)
         asyncio.run(start.run([user for user in users.split(",") if user]))
     except KeyError as error:
         raise BgplbError(ExitCode.BAD_INPUT, f"{error.args[0]} is not set; see /etc/bgplb/etcd.env") from error

@@ -30,10 +30,10 @@ def close(ctx: typer.Context) -> None:
     Example:
       bgplb firewall close
     """
-    from orchestrator.site.setup.host import exclusive
+    from orchestrator.site.setup.host import setup_lock
 
-    with as_root(environment(ctx)) as env, exclusive(env):
-        if not (env.etc / firewall.ADDED).exists():
+    with as_root(environment(ctx)) as env, setup_lock(env):
+        if not (env.etc / firewall.ADDED_FILE).exists():
             print("this host has no rules of --open-firewall")
         elif errors := asyncio.run(firewall_service.while_paused(env.etc, firewall.close)):
             raise BgplbError(ExitCode.CHECK_FAILED, "\n".join(["remove these firewall rules by hand:", *errors]))
@@ -49,9 +49,9 @@ def open_(ctx: typer.Context) -> None:
     Example:
       bgplb firewall open
     """
-    from orchestrator.site.setup.host import exclusive
+    from orchestrator.site.setup.host import setup_lock
 
-    with as_root(environment(ctx)) as env, exclusive(env):
+    with as_root(environment(ctx)) as env, setup_lock(env):
         rules = asyncio.run(firewall_service.while_paused(env.etc, firewall.reopen))
     print("firewall rules added:" if rules else "no firewall rule was closed", *rules, sep="\n    ")
 

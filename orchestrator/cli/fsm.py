@@ -12,13 +12,13 @@ from fsm.pool import POOL
 from fsm.table import Table
 from orchestrator.cli import egress
 from orchestrator.cli.environment import ConfigOption, SocketOption, command_group, environment
-from orchestrator.cli.output import age, edge_texts, structured, table
+from orchestrator.cli.output import edge_texts, format_age, print_structured, table
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.history import WHOLE_HISTORY, history_now
+from orchestrator.client.history import MAX_HISTORY, fetch_dump
 from orchestrator.client.sources import require_readable
-from orchestrator.status.egress_history import merged
-from orchestrator.status.history import order, told
+from orchestrator.status.egress_history import merged_history
+from orchestrator.status.history import format_history, format_request
 
 app = command_group("Show the state machines of pools and egress policies, their history, and their tables.")
 
@@ -85,52 +85,52 @@ def dump(
     if pool is not None and "/" in pool:
         _dump_policy(read_policy(env, pool, history, config, socket), output)
         return
-    found = require_readable(history_now(env, history, pool, config, socket), pool)
-    machines: list[dict[str, Any]] = found["machines"]
+    document = require_readable(fetch_dump(env, history, pool, config, socket), pool)
+    machines: list[dict[str, Any]] = document["machines"]
     if pool is not None:
-        machines = found["machines"] = [machine for machine in machines if machine["name"] == pool]
-        if "deleted" in found:
-            found["deleted"] = [each for each in found["deleted"] if each["name"] == pool]
-    if pool is not None and not machines and not found.get("deleted"):
+        machines = document["machines"] = [machine for machine in machines if machine["name"] == pool]
+        if "deleted" in document:
+            document["deleted"] = [each for each in document["deleted"] if each["name"] == pool]
+    if pool is not None and not machines and not document.get("deleted"):
         raise BgplbError(ExitCode.NOT_FOUND, f"there is no pool '{pool}'; 'bgplb fsm dump' lists all")
     if output in (DumpFormat.MERMAID, DumpFormat.DOT):
         _draw(output, MachineKind.POOL, machines)
-    elif not structured(found, output):
-        _show(found, wide=output is DumpFormat.WIDE)
+    elif not print_structured(document, output):
+        _show(document, wide=output is DumpFormat.WIDE)
 
 
 def read_policy(
-    env: Environment, name: str, newest: int, config: Path | None = None, socket: Path | None = None
+    env: Environment, name: str, limit: int, config: Path | None = None, socket: Path | None = None
 ) -> dict[str, Any]:
     """Return the `fsm dump` document reduced to one egress policy, named as NAMESPACE/NAME. Raises BgplbError.
 
-    The policy's history has its last `newest` transitions, including those caused by failovers of its pool.
+    The policy's history has its last `limit` transitions, including those caused by failovers of its pool.
     """
-    found = history_now(env, WHOLE_HISTORY if newest else 0, None, config, socket)
-    if "machine" in found:
+    document = fetch_dump(env, MAX_HISTORY if limit else 0, None, config, socket)
+    if "machine" in document:
         raise BgplbError(
             ExitCode.UNREACHABLE, "an agent does not know the state of policies; ask etcd or an orchestrator"
         )
-    policy = next((each for each in found.get("policies", ()) if each["policy"] == name), None)
+    policy = next((each for each in document.get("policies", ()) if each["policy"] == name), None)
     if policy is None:
         raise BgplbError(ExitCode.NOT_FOUND, f"there is no policy '{name}'; 'bgplb egress status' lists all")
     if "state" not in policy:
         raise BgplbError(
             ExitCode.UNREACHABLE, "this orchestrator is too old to report the state of policies; upgrade it"
         )
-    policy["history"] = merged(policy, found["machines"])[-newest:]
-    found.pop("orders", None)
-    gateways = [each for each in found["ways_out"] if each["way_out"] == policy["way_out"]]
-    return found | {"machines": [], "ways_out": gateways, "policies": [policy]}
+    policy["history"] = merged_history(policy, document["machines"])[-limit:]
+    document.pop("orders", None)
+    gateways = [each for each in document["ways_out"] if each["way_out"] == policy["way_out"]]
+    return document | {"machines": [], "ways_out": gateways, "policies": [policy]}
 
 
-def _dump_policy(found: dict[str, Any], output: DumpFormat) -> None:
+def _dump_policy(document: dict[str, Any], output: DumpFormat) -> None:
     if output in (DumpFormat.MERMAID, DumpFormat.DOT):
-        _draw(output, MachineKind.EGRESS_POLICY, found["policies"])
-    elif not structured(found, output):
-        _show_source(found)
-        egress.show(found, wide=output is DumpFormat.WIDE)
-        if history := found["policies"][0]["history"]:
+        _draw(output, MachineKind.EGRESS_POLICY, document["policies"])
+    elif not print_structured(document, output):
+        _show_source(document)
+        egress.show(document, wide=output is DumpFormat.WIDE)
+        if history := document["policies"][0]["history"]:
             print()
             egress.show_history(history)
 
@@ -161,11 +161,11 @@ def _draw(output: DumpFormat, kind: MachineKind, machines: list[dict[str, Any]])
     print(draw(_table(kind), states), end="")
 
 
-def _show_source(found: dict[str, Any]) -> None:
-    if "instead" in found:
-        print(f"{found['instead']}\n")
-    if "machine" not in found:
-        print(f"store revision {found['revision']}, seen {age(found['age_ms'])} ago\n")
+def _show_source(document: dict[str, Any]) -> None:
+    if "instead" in document:
+        print(f"{document['instead']}\n")
+    if "machine" not in document:
+        print(f"store revision {document['revision']}, seen {format_age(document['age_ms'])} ago\n")
 
 
 def _show(found: dict[str, Any], *, wide: bool) -> None:
@@ -191,12 +191,15 @@ def _show(found: dict[str, Any], *, wide: bool) -> None:
     for machine in found["machines"]:
         if machine["history"]:
             print(
-                "", f"{machine['type']}/{machine['name']}, times in UTC", *told(machine["history"], wide=wide), sep="\n"
+                "",
+                f"{machine['type']}/{machine['name']}, times in UTC",
+                *format_history(machine["history"], wide=wide),
+                sep="\n",
             )
     for pool in found.get("deleted", ()):
         title = f"pool/{pool['name']} (deleted, history kept until {pool['kept_until'][:10]}), times in UTC"
-        print("", title, *told(pool["history"], wide=wide), sep="\n")
+        print("", title, *format_history(pool["history"], wide=wide), sep="\n")
     if found.get("orders"):
-        print("\nrequests, times in UTC", *map(order, found["orders"]), sep="\n")
+        print("\nrequests, times in UTC", *map(format_request, found["orders"]), sep="\n")
     for problem in found.get("problems", []):
         print(f"problem: {problem}")

@@ -4,11 +4,11 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.drain_progress import await_empty
+from orchestrator.cli.drain_progress import await_drained
 from orchestrator.cli.environment import ConfigOption, command_group, environment
 from orchestrator.cli.gateway_remove import remove
 from orchestrator.cli.pool import ReasonOption
-from orchestrator.client.requests import ask_leader
+from orchestrator.client.requests import send_request
 
 app = command_group("Take a gateway out of service for maintenance, or remove it.")
 
@@ -42,9 +42,9 @@ def drain(
       bgplb gateway drain gw-a --reason "new kernel" --timeout 300 && ssh gw-a reboot
     """
     env = environment(ctx)
-    print(ask_leader(env, config, "gateway-drain", gateway, reason), flush=True)
+    print(send_request(env, config, "gateway-drain", gateway, reason), flush=True)
     if wait:
-        await_empty(env, config, gateway, timeout_s)
+        await_drained(env, config, gateway, timeout_s)
         print(f"{gateway} carries nothing: safe to reboot")
 
 
@@ -56,7 +56,7 @@ def undrain(ctx: typer.Context, gateway: Gateway, reason: ReasonOption, config: 
     Example:
       bgplb gateway undrain gw-a --reason "disks are in"
     """
-    print(ask_leader(environment(ctx), config, "gateway-undrain", gateway, reason))
+    print(send_request(environment(ctx), config, "gateway-undrain", gateway, reason))
 
 
 app.command()(remove)

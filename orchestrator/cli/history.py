@@ -10,19 +10,19 @@ from pydantic import ValidationError
 from orchestrator.cli.egress import show_history
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.fsm import read_policy
-from orchestrator.cli.output import Format, OutputOption, structured, table
+from orchestrator.cli.output import Format, OutputOption, print_structured, table
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.history import WHOLE_HISTORY, whole_history
-from orchestrator.client.status import status_now
+from orchestrator.client.history import MAX_HISTORY, whole_history
+from orchestrator.client.status import fetch_status
 from orchestrator.config.problems import problems_of
 from orchestrator.status import history_check
-from orchestrator.status.history import day, summaries
+from orchestrator.status.history import format_time, summaries
 from orchestrator.status.units import duration
 
 app = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
-SHOWN = 20
-LONG_MS = 10_000
+DEFAULT_ENTRIES = 20
+LONG_OUTAGE_MS = 10_000
 """Shorter outages are shown in milliseconds."""
 
 
@@ -30,8 +30,8 @@ LONG_MS = 10_000
 def recent(
     ctx: typer.Context,
     newest: Annotated[
-        int, typer.Option("--newest", "-n", metavar="N", min=1, max=WHOLE_HISTORY, help="Number of lines.")
-    ] = SHOWN,
+        int, typer.Option("--newest", "-n", metavar="N", min=1, max=MAX_HISTORY, help="Number of lines.")
+    ] = DEFAULT_ENTRIES,
     output: OutputOption = Format.TABLE,
     config: ConfigOption = None,
     policy: Annotated[
@@ -53,12 +53,15 @@ def recent(
         return
     if policy is not None:
         entries = read_policy(environment(ctx), policy, newest, config)["policies"][0]["history"]
-        if not structured({"schema": 1, "policy": policy, "transitions": entries}, output):
+        if not print_structured({"schema": 1, "policy": policy, "transitions": entries}, output):
             show_history(entries)
         return
     found = _summaries(environment(ctx), config)[-newest:]
-    if not structured({"schema": 1, "stories": found}, output):
-        rows = [[day(each), each["machine"], each["what"], _outage(each["outage_ms"]), each["why"]] for each in found]
+    if not print_structured({"schema": 1, "stories": found}, output):
+        rows = [
+            [format_time(each), each["machine"], each["what"], _outage(each["outage_ms"]), each["why"]]
+            for each in found
+        ]
         table(["WHEN (UTC)", "POOL", "WHAT", "OUT", "WHY"], rows, "nothing has happened yet")
 
 
@@ -78,20 +81,20 @@ def explain(
     """
     moves = [each for each in _summaries(environment(ctx), config) if each["moved"] and pool in (None, each["machine"])]
     if not moves:
-        who = "no pool has" if pool is None else f"pool {pool!r} has not"
-        raise BgplbError(ExitCode.NOT_FOUND, f"{who} moved yet")
+        subject = "no pool has" if pool is None else f"pool {pool!r} has not"
+        raise BgplbError(ExitCode.NOT_FOUND, f"{subject} moved yet")
     last = moves[-1]
-    out = _outage(last["outage_ms"])
-    print(f"{last['machine']} moved from {last['what'].replace(' -> ', ' to ')} on {day(last)} UTC.")
-    print(f"Clients got no replies for {out}." if out else "No outage was observed.")
+    outage = _outage(last["outage_ms"])
+    print(f"{last['machine']} moved from {last['what'].replace(' -> ', ' to ')} on {format_time(last)} UTC.")
+    print(f"Clients got no replies for {outage}." if outage else "No outage was observed.")
     print(f"Why    {last['why']}")
-    steps = [f"{name.replace('_', ' ')} {ms:.1f} ms" for name, ms in last["phases_ms"].items() if name != OUTAGE]
+    steps = [f"{name.replace('_', ' ')} {ms:.1f} ms" for name, ms in last["phases_ms"].items() if name != OUTAGE_PHASE]
     print(f"Steps  {' | '.join(steps) or 'not measured'}")
-    now = status_now(environment(ctx), None, config, None)["verdict"]
-    print(f"Now    {now['word']}: {now['text']}")
+    verdict = fetch_status(environment(ctx), None, config, None)["verdict"]
+    print(f"Now    {verdict['word']}: {verdict['text']}")
 
 
-OUTAGE = "outage_estimate"
+OUTAGE_PHASE = "outage_estimate"
 
 
 def _summaries(env: Environment, config: Path | None) -> list[dict[str, Any]]:
@@ -102,7 +105,7 @@ def _summaries(env: Environment, config: Path | None) -> list[dict[str, Any]]:
 def _outage(outage_ms: float | None) -> str:
     if not outage_ms:
         return ""
-    return f"about {outage_ms:.0f} ms" if outage_ms < LONG_MS else f"about {duration(round(outage_ms, -3))}"
+    return f"about {outage_ms:.0f} ms" if outage_ms < LONG_OUTAGE_MS else f"about {duration(round(outage_ms, -3))}"
 
 
 @app.command()
@@ -126,7 +129,7 @@ def check(
     """
     if live == (file is not None):
         raise typer.BadParameter("give either a FILE or --live")
-    dump, where = (whole_history(environment(ctx), config), "etcd") if file is None else (_parsed(file), str(file))
+    dump, where = (whole_history(environment(ctx), config), "etcd") if file is None else (_load_json(file), str(file))
     try:
         histories = history_check.read(dump)
     except ValidationError as error:
@@ -135,17 +138,17 @@ def check(
     violations = history_check.violations(histories)
     steps = sum(len(entries) for entries in histories.values())
     result = {"schema": 1, "machines": len(histories), "transitions": steps, "violations": violations}
-    if not structured(result, output):
+    if not print_structured(result, output):
         print(*violations, f"machines {len(histories)}, transitions {steps}, violations {len(violations)}", sep="\n")
     if violations:
         raise typer.Exit(ExitCode.CHECK_FAILED)
 
 
-def _parsed(file: Path) -> Any:
+def _load_json(file: Path) -> Any:
     try:
         return json.loads(file.read_bytes())
     except OSError as error:
         raise BgplbError(ExitCode.BAD_INPUT, f"{file}: cannot be read: {error.strerror}") from error
     except (ValueError, RecursionError) as error:
-        text = f"{file}: is no JSON ({error}); write it with `bgplb fsm dump -o json --history {WHOLE_HISTORY}`"
+        text = f"{file}: is no JSON ({error}); write it with `bgplb fsm dump -o json --history {MAX_HISTORY}`"
         raise BgplbError(ExitCode.BAD_INPUT, text) from error

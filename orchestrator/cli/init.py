@@ -15,9 +15,9 @@ from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.fields import ENDPOINT_RULE, Endpoint
 from orchestrator.site.firewall import Opening
-from orchestrator.site.join.client import Client
+from orchestrator.site.join.client import JoinClient
 from orchestrator.site.server import LABEL_COMMAND, Server
-from orchestrator.site.setup.host import unicast
+from orchestrator.site.setup.host import parse_unicast
 from orchestrator.site.setup.tokens import has_cluster
 
 HELM_UPGRADE = "helm upgrade bgplb deploy/kubernetes/chart --namespace bgplb-system --reuse-values"
@@ -66,8 +66,8 @@ def init(
 
         public = address and parse_endpoint(address)
         done = init_server(env, ServerOptions(public, local_address, open_firewall, name, port, kubernetes))
-        print(running_at(done.server, done.openings))
-        print(after_move(done.before, done.server) or _next_steps(env, done.server, open_firewall))
+        print(running_message(done.server, done.openings))
+        print(move_instructions(done.before, done.server) or _next_steps(env, done.server, open_firewall))
 
 
 def _next_steps(env: Environment, server: Server, open_firewall: bool) -> str:
@@ -84,24 +84,24 @@ def _next_steps(env: Environment, server: Server, open_firewall: bool) -> str:
 def parse_endpoint(address: str) -> str:
     """Return the value of --address in canonical form."""
     with suppress(ValueError):
-        return unicast("--address", str(ip_address(address)))
+        return parse_unicast("--address", str(ip_address(address)))
     try:
         return TypeAdapter(Endpoint).validate_python(address.lower())
     except ValueError:
         raise BgplbError(ExitCode.BAD_INPUT, f"--address {address!r}: must be {ENDPOINT_RULE}") from None
 
 
-def running_at(server: Server, openings: Sequence[Opening]) -> str:
+def running_message(server: Server, openings: Sequence[Opening]) -> str:
     """Return the closing message, with the ports that must be reachable from the internet."""
     public = ", ".join(f"{each.protocol.upper()} {each.ports('-')}" for each in openings if not each.in_tunnel)
     return f"\n{server.name} is running at {server.endpoint}. A provider's firewall must allow {public}."
 
 
-def after_move(before: Server, server: Server) -> str:
+def move_instructions(before: Server, server: Server) -> str:
     """Return what to run for the gateways or the cluster if the server's public address has changed, or else ""."""
     if server.endpoint == before.endpoint:
         return ""
-    target = Client(server.endpoint, server.port)
+    target = JoinClient(server.endpoint, server.port)
     if not server.kubernetes:
         return f"The address was {before.endpoint}. Run this on each gateway:\n\n    bgplb join {target}"
     patch = f'''[{{"op": "replace", "path": "/spec/edges/0/endpoint", "value": "{server.endpoint}"}}]'''

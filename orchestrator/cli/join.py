@@ -9,9 +9,9 @@ from orchestrator.cli.environment import environment
 from orchestrator.cli.host_setup import OpenFirewallOption, as_root
 from orchestrator.cli.site_join import failed_checks
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.site.join.client import Client
+from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.protocol import Token
-from orchestrator.site.setup.host import unicast
+from orchestrator.site.setup.host import parse_unicast
 
 
 def join(
@@ -52,17 +52,17 @@ def join(
         from orchestrator.site.setup.gateway import GatewayOptions, join_with_token
 
         client, secret = parse_server(server), None if token is None else _parse_token(token)
-        address = lan_address and unicast("--lan-address", lan_address, local=True)
-        pinged = tuple(unicast("--target", each) for each in targets or ())
-        options = GatewayOptions(client, secret, name, address, pinged, open_firewall)
+        address = lan_address and parse_unicast("--lan-address", lan_address, local=True)
+        ping_targets = tuple(parse_unicast("--target", each) for each in targets or ())
+        options = GatewayOptions(client, secret, name, address, ping_targets, open_firewall)
         name = join_with_token(env, options, partial(failed_checks, env))
     print(f"{name} has joined {client}. When all gateways have, run 'bgplb expose' on the server.")
 
 
-def parse_server(server: str) -> Client:
+def parse_server(server: str) -> JoinClient:
     """Parse the argument SERVER. Raises BgplbError."""
     try:
-        return Client.parse(server)
+        return JoinClient.parse(server)
     except ValueError:
         text = f"SERVER {server[:24]!r}: must be an IP address or a host name, with an optional :PORT"
         raise BgplbError(ExitCode.BAD_INPUT, text) from None

@@ -32,16 +32,16 @@ def serve(ctx: typer.Context) -> None:
     from orchestrator.daemon import hardening, log
     from orchestrator.site.join.admission import Admission
     from orchestrator.site.join.endpoint import Endpoint, server_context
-    from orchestrator.site.setup.host import today
+    from orchestrator.site.setup.host import utc_now
 
     env = environment(ctx)
     hardening.harden(hardening.Privileges())
     log.configure("info", "json", role="join", name=os.uname().nodename)
     try:
         ca, key = (env.etc / "ca.pem").read_bytes(), sys.stdin.buffer.read()
-        tls = server_context(ca, key, today(env))
+        tls = server_context(ca, key, utc_now(env))
     except (OSError, ValueError) as error:
         raise BgplbError(ExitCode.BAD_INPUT, f"cannot load the site's CA: {error}") from error
-    admission = Admission(env.etc, ca, key, env.clock, partial(today, env))
+    admission = Admission(env.etc, ca, key, env.clock, partial(utc_now, env))
     with socket.socket(fileno=LISTEN_FD) as listener:
         uvloop.run(Endpoint(admission.process, ca, tls, env.clock).serve(listener))

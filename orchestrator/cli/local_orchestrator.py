@@ -15,7 +15,7 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.files import load
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.problems import ConfigError
-from orchestrator.daemon.admin_client import AdminError, CommandRefused, ask
+from orchestrator.daemon.admin_client import AdminError, CommandRefused, query_admin
 
 OrchestratorOption = Annotated[
     Path | None,
@@ -36,10 +36,10 @@ class LocalOrchestrator:
     config: OrchestratorConfig
     folder: Path
 
-    def ask(self, request: dict[str, object]) -> dict[str, Any] | None:
+    def query(self, request: dict[str, object]) -> dict[str, Any] | None:
         """Send a request to the orchestrator. Returns None if it is not running. Raises BgplbError."""
         try:
-            return dict(ask(self.config.admin_socket, request, TIMEOUT_S))
+            return dict(query_admin(self.config.admin_socket, request, TIMEOUT_S))
         except AdminError as error:
             if isinstance(error.__cause__, FileNotFoundError | ConnectionRefusedError):
                 return None
@@ -54,17 +54,17 @@ class LocalOrchestrator:
 
 
 @contextmanager
-def local_orchestrator(env: Environment, path: Path | None, in_kubernetes: str) -> Iterator[LocalOrchestrator]:
+def local_orchestrator(env: Environment, path: Path | None, kubernetes_hint: str) -> Iterator[LocalOrchestrator]:
     """Load the orchestrator's configuration, and turn file errors in the block into BgplbError.
 
-    `in_kubernetes` says what to do instead if the orchestrators run in a cluster.
+    `kubernetes_hint` says what to do instead if the orchestrators run in a cluster.
     """
     file = path or env.etc / "orchestrator.yaml"
     if file.name == "cli.yaml":  # BGPLB_CONFIG serves all commands
         file = file.with_name("orchestrator.yaml")
     try:
         if not file.exists():
-            text = f"{file} does not exist: run this on the server, or give --config. In Kubernetes, {in_kubernetes}"
+            text = f"{file} does not exist: run this on the server, or give --config. In Kubernetes, {kubernetes_hint}"
             raise BgplbError(ExitCode.NOT_FOUND, text)
         yield LocalOrchestrator(load(file, OrchestratorConfig), file.absolute().parent)
     except ConfigError as error:
@@ -72,5 +72,5 @@ def local_orchestrator(env: Environment, path: Path | None, in_kubernetes: str) 
     except PermissionError as error:
         raise BgplbError(ExitCode.PREREQUISITE, f"{error.filename}: {error.strerror}; use sudo") from error
     except OSError as error:
-        hint = f"; in Kubernetes, {in_kubernetes}" if error.errno == errno.EROFS else ""
+        hint = f"; in Kubernetes, {kubernetes_hint}" if error.errno == errno.EROFS else ""
         raise BgplbError(ExitCode.CHECK_FAILED, f"{error.filename}: {error.strerror}{hint}") from error

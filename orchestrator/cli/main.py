@@ -46,13 +46,13 @@ COMMANDS = {
 }
 """Built-in commands in help order, as "module:attribute"."""
 
-PLUGINS = "bgplb.cli"
+PLUGIN_GROUP = "bgplb.cli"
 """Entry point group for extra commands. Each entry maps a command name to a typer application."""
 
-COMPLETE = "_BGPLB_COMPLETE"
+COMPLETE_VAR = "_BGPLB_COMPLETE"
 """Environment variable that the shell sets to request completions."""
 
-SHORT = {
+SHORT_HELP = {
     "init": "Make this host the server of a new site.",
     "join": "Make this host a gateway of a server.",
     "orchestrator": "Run an orchestrator: it decides which gateway owns each pool.",
@@ -120,10 +120,10 @@ def _plugins() -> dict[str, str]:
     from configparser import RawConfigParser
 
     files = (file for folder in reversed(sys.path) for file in Path(folder).glob("*.dist-info/entry_points.txt"))
-    found = RawConfigParser(delimiters="=", strict=False, allow_no_value=True)
-    found.optionxform = str  # type: ignore[assignment,method-assign]
-    found.read(files, encoding="utf-8")
-    return dict(found[PLUGINS]) if PLUGINS in found else {}
+    parser = RawConfigParser(delimiters="=", strict=False, allow_no_value=True)
+    parser.optionxform = str  # type: ignore[assignment,method-assign]
+    parser.read(files, encoding="utf-8")
+    return dict(parser[PLUGIN_GROUP]) if PLUGIN_GROUP in parser else {}
 
 
 def _load(target: str) -> Any:
@@ -158,7 +158,7 @@ def _command(name: str) -> Any:
     return typer.main.get_group(parent).commands[name]
 
 
-SELECTORS = frozenset(
+SELECTOR_OPTIONS = frozenset(
     [
         "--to",
         "--address",
@@ -205,13 +205,13 @@ def _check_repeated_options(command: Any) -> Any:
 
 
 def _report_repeated(ctx: Any, option: str, values: int) -> None:
-    if values > 1 and option in SELECTORS:
+    if values > 1 and option in SELECTOR_OPTIONS:
         ctx.fail(f"Option '{option}' takes one value, but is given {values}.")
     if values > 1:
         print(f"warning: {option} is given {values} values; only the last is used", file=sys.stderr)
 
 
-class Commands(Mapping[str, Any]):
+class LazyCommands(Mapping[str, Any]):
     """Lazy mapping of the built-in commands. Importing all of them would take longer than most take to run."""
 
     def __getitem__(self, name: str) -> Any:
@@ -224,12 +224,12 @@ class Commands(Mapping[str, Any]):
         return len(COMMANDS)
 
 
-class Root(TyperGroup):
+class RootGroup(TyperGroup):
     """The top-level command group, with lazy loading and plug-ins."""
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
-        self.commands = Commands()  # type: ignore[assignment]
+        self.commands = LazyCommands()  # type: ignore[assignment]
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command. On BgplbError, print the message to stderr and exit with its code."""
@@ -242,19 +242,19 @@ class Root(TyperGroup):
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         """Look up a built-in command, then a plug-in."""
-        found = super().get_command(ctx, cmd_name)
-        if found is None:
-            found = self._plugin(cmd_name)
-        return found and _check_repeated_options(found)
+        command = super().get_command(ctx, cmd_name)
+        if command is None:
+            command = self._plugin(cmd_name)
+        return command and _check_repeated_options(command)
 
     def list_commands(self, ctx: Any) -> list[str]:
         """Return the names of all subcommands: the built-in ones first, then those from plug-ins."""
         return [*COMMANDS, *sorted(_plugins().keys() - COMMANDS.keys())]
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """Write the command list of --help. Only plug-ins missing from SHORT are imported."""
+        """Write the command list of --help. Only plug-ins missing from SHORT_HELP are imported."""
         names = self.list_commands(ctx)
-        rows = [(name, SHORT.get(name) or self.get_command(ctx, name).get_short_help_str(60)) for name in names]
+        rows = [(name, SHORT_HELP.get(name) or self.get_command(ctx, name).get_short_help_str(60)) for name in names]
         with formatter.section("Commands"):
             formatter.write_dl(rows)
 
@@ -268,7 +268,7 @@ class Root(TyperGroup):
 
 
 app = typer.Typer(
-    cls=Root,
+    cls=RootGroup,
     help=HELP,
     no_args_is_help=True,
     add_completion=False,
@@ -298,7 +298,7 @@ def _root(
 def main() -> None:
     """Run the CLI. Unexpected errors print one line, or a traceback with BGPLB_TRACEBACK=1."""
     os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "__all__")  # none are used, and discovery is slow
-    if COMPLETE in os.environ:
+    if COMPLETE_VAR in os.environ:
         from typer.completion import get_completion_inspect_parameters
 
         get_completion_inspect_parameters()  # registers the shells without the options of `add_completion`

@@ -10,24 +10,24 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from fsm.listing import few
+from fsm.listing import name_list
 from fsm.policy.table import PolicyState
 from fsm.records import EdgeGatewaySpec, EgressPolicySpec, Identity, NetworkGatewaySpec, PoolSpec
-from fsm.wording import shown
+from fsm.wording import printable
 from orchestrator.cli.environment import ConfigOption, command_group, environment
-from orchestrator.client.environment import Environment, default_file, with_store
+from orchestrator.client.environment import Environment, default_config_file, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.requests import ask_leader
+from orchestrator.client.requests import send_request
 from orchestrator.config.cli import CliConfig
-from orchestrator.config.problems import capped
+from orchestrator.config.problems import cap_problems
 from orchestrator.config.yaml_text import escaped
-from orchestrator.intent.folder import read_now
+from orchestrator.intent.folder import read_folder
 from orchestrator.intent.limits import MAX_FILE_BYTES
 from orchestrator.intent.loader import Intent, read_single
 from orchestrator.intent.session_addresses import conflicts
-from orchestrator.intent.skipped import RETAINED
+from orchestrator.intent.skipped import RETAINED_MESSAGE
 from orchestrator.store import keys
-from orchestrator.store.cache import Stated
+from orchestrator.store.cache import ManifestSpec
 from orchestrator.store.port import Store
 from orchestrator.store.records import decode
 
@@ -42,7 +42,7 @@ Folder = Annotated[Path, typer.Argument(metavar="DIR", help="The folder.")]
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
+class ManifestDiff:
     """The differences between a manifest folder and the objects that the leader has stored in etcd.
 
     Objects are named KIND/NAME. `changed` also lists the differing fields, and `missing` objects are only in etcd.
@@ -86,32 +86,32 @@ def check(
       bgplb manifests check pool.yaml
       bgplb config example manifests | bgplb manifests check -
     """
-    whole = directory != STDIN and os.path.isdir(directory)  # noqa: PTH112 - Path.is_dir raises if access is denied
+    is_folder = directory != STDIN and os.path.isdir(directory)  # noqa: PTH112 - Path.is_dir raises if access is denied
     name = "standard input" if directory == STDIN else escaped(str(directory))
-    env, intent = environment(ctx), _read(directory) if whole else _read_file(directory, name)
+    env, intent = environment(ctx), _read(directory) if is_folder else _read_file(directory, name)
     counts = f"{len(intent.pools)} EIPPool, {len(intent.edge_gateways)} EdgeGateway"
     if intent.network_gateways or intent.egress_policies:
         counts += f", {len(intent.network_gateways)} NetworkGateway, {len(intent.egress_policies)} NetworkEgressPolicy"
     unapplied = [
-        escaped(f"{'/'.join(who)} is not applied, because {file} is skipped")
-        for who, file in sorted(intent.retained().items())
+        escaped(f"{'/'.join(ref)} is not applied, because {file} is skipped")
+        for ref, file in sorted(intent.retained().items())
     ]
     if strict:
-        _refuse(unapplied)
+        _raise_if_errors(unapplied)
     for line in unapplied:
         print(f"warning: {line}", file=sys.stderr)
-    difference, unreachable = None, None
-    if config is not None or default_file(env) is not None:
+    diff, unreachable = None, None
+    if config is not None or default_config_file(env) is not None:
         try:
-            difference = with_store(env, config, lambda store, cli: compare(store, cli, intent))
+            diff = with_store(env, config, lambda store, cli: compare(store, cli, intent))
         except BgplbError as error:
             if error.code != ExitCode.UNREACHABLE:
                 raise
             unreachable = error
-    _refuse(difference.conflicts if difference else _conflicts(intent, {}, ()))
+    _raise_if_errors(diff.conflicts if diff else _conflicts(intent, {}, ()))
     print(f"{name}: good: {counts}", flush=True)
-    if difference:
-        (difference if whole else replace(difference, missing=())).show()
+    if diff:
+        (diff if is_folder else replace(diff, missing=())).show()
     if unreachable:
         print(f"not compared with what is in force: {unreachable}", file=sys.stderr)
 
@@ -141,19 +141,19 @@ def apply(
     env = environment(ctx)
     intent = _read(directory)
     before = with_store(env, config, lambda store, cli: compare(store, cli, intent))
-    _refuse(before.conflicts)
+    _raise_if_errors(before.conflicts)
     before.show()
     if before.missing and prune:
-        print(ask_leader(env, config, "prune", "intent", reason))
-    left = with_store(env, config, lambda store, cli: _wait(env, store, cli, intent, pruned=prune))
-    if left.retained:
-        raise BgplbError(ExitCode.REFUSED, "\n".join(left.retained))
-    if left.new or left.changed:
-        names = few((*left.new, *left.changed))
+        print(send_request(env, config, "prune", "intent", reason))
+    remaining = with_store(env, config, lambda store, cli: _wait(env, store, cli, intent, pruned=prune))
+    if remaining.retained:
+        raise BgplbError(ExitCode.REFUSED, "\n".join(remaining.retained))
+    if remaining.new or remaining.changed:
+        names = name_list((*remaining.new, *remaining.changed))
         text = f"not accepted within 10 s: {names}; is a leader running, and is {directory} the folder that it reads?"
         raise BgplbError(ExitCode.TIMED_OUT, text)
-    if left.missing:
-        names = few(left.missing)
+    if remaining.missing:
+        names = name_list(remaining.missing)
         if prune:
             raise BgplbError(
                 ExitCode.TIMED_OUT, f"not deleted within 10 s: {names}; does the leader's folder hold them?"
@@ -163,7 +163,7 @@ def apply(
 
 
 def _read(directory: Path) -> Intent:
-    return _valid(read_now(directory))
+    return _require_valid(read_folder(directory))
 
 
 def _read_file(path: Path, name: str) -> Intent:
@@ -172,10 +172,10 @@ def _read_file(path: Path, name: str) -> Intent:
             data = stream.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         raise BgplbError(ExitCode.BAD_INPUT, f"{name}: cannot be read: {error.strerror}") from error
-    return _valid(read_single(name, data))
+    return _require_valid(read_single(name, data))
 
 
-def _valid(intent: Intent) -> Intent:
+def _require_valid(intent: Intent) -> Intent:
     """Print the manifest loader's non-fatal warnings and return the parsed manifests. Raises BgplbError if invalid."""
     for note in intent.notes:
         print(f"note: {note}", flush=True)
@@ -189,15 +189,15 @@ def _conflicts(intent: Intent, stored: Mapping[str, PoolSpec], identities: Colle
     stated = {pool.name: pool for pool in intent.pools}
     found = conflicts({**stored, **stated}.values(), intent.edge_gateways, stored, identities)
     problems = [each.problem(intent.origins.get(("EIPPool", each.pool), "")) for each in found if each.pool in stated]
-    return tuple(map(str, capped(problems)))
+    return tuple(map(str, cap_problems(problems)))
 
 
-def _refuse(errors: Collection[str]) -> None:
+def _raise_if_errors(errors: Collection[str]) -> None:
     if errors:
         raise BgplbError(ExitCode.BAD_INPUT, "\n".join(errors))
 
 
-async def compare(store: Store, cli: CliConfig, intent: Intent) -> Difference:
+async def compare(store: Store, cli: CliConfig, intent: Intent) -> ManifestDiff:
     """Return how the parsed manifests (`intent`) differ from the specs in etcd. Deleted specs count as absent."""
     prefix = keys.Keys(cli.etcd.prefix).specs_prefix
     stored = {kv.key.removeprefix(prefix): kv for kv in (await store.list(prefix)).items}
@@ -206,57 +206,62 @@ async def compare(store: Store, cli: CliConfig, intent: Intent) -> Difference:
         return [decode(kv.value, record, kv.key) for name, kv in stored.items() if name.startswith(f"{kind}/")]
 
     pools = {pool.name: pool for pool in specs(keys.POOL_KIND, PoolSpec) if not pool.deleted}
-    groups = [group.stated() for group in specs(keys.EDGE_GATEWAY_KIND, EdgeGatewaySpec) if not group.deleted]
+    groups = [group.as_declared() for group in specs(keys.EDGE_GATEWAY_KIND, EdgeGatewaySpec) if not group.deleted]
     policies = [
         EgressPolicySpec(policy.name, policy.vpc, policy.attachment)
         for policy in specs(keys.EGRESS_POLICY_KIND, EgressPolicySpec)
         if policy.state != PolicyState.TERMINATING
     ]
     gateways = specs(keys.NETWORK_GATEWAY_KIND, NetworkGatewaySpec)
-    in_force: tuple[Iterable[Stated], ...] = (pools.values(), groups, gateways, policies)
+    applied: tuple[Iterable[ManifestSpec], ...] = (pools.values(), groups, gateways, policies)
     with_egress = [each for each in intent.network_gateways if each.locator]  # the others are not stored
-    stated: tuple[Iterable[Stated], ...] = (intent.pools, intent.edge_gateways, with_egress, intent.egress_policies)
+    stated: tuple[Iterable[ManifestSpec], ...] = (
+        intent.pools,
+        intent.edge_gateways,
+        with_egress,
+        intent.egress_policies,
+    )
     kinds = keys.POOL_KIND, keys.EDGE_GATEWAY_KIND, keys.NETWORK_GATEWAY_KIND, keys.EGRESS_POLICY_KIND
-    accepted, wanted = (
+    accepted, desired = (
         {f"{kind}/{spec.name}": spec for kind, found in zip(kinds, side, strict=True) for spec in found}
-        for side in (in_force, stated)
+        for side in (applied, stated)
     )
     for each in intent.network_gateways:
         if (name := f"{keys.NETWORK_GATEWAY_KIND}/{each.name}") in accepted:
-            wanted[name] = each
+            desired[name] = each
     retained = {name: file for who, file in intent.retained().items() if (name := "/".join(who)) in stored}
     # A folder's pool may take over the session address of one that it deletes.
-    kept = {*wanted, *retained}
-    staying = {name: pool for name, pool in pools.items() if f"{keys.POOL_KIND}/{name}" in kept}
-    return Difference(
-        new=tuple(sorted(set(wanted) - set(accepted))),
+    surviving = {*desired, *retained}
+    remaining_pools = {name: pool for name, pool in pools.items() if f"{keys.POOL_KIND}/{name}" in surviving}
+    return ManifestDiff(
+        new=tuple(sorted(set(desired) - set(accepted))),
         changed={
-            name: _fields(accepted[name], wanted[name])
-            for name in sorted(set(wanted) & set(accepted))
-            if wanted[name] != accepted[name]
+            name: _field_changes(accepted[name], desired[name])
+            for name in sorted(set(desired) & set(accepted))
+            if desired[name] != accepted[name]
         },
-        missing=tuple(sorted(set(accepted) - set(wanted) - set(retained))),
-        retained=tuple(escaped(f"{file}: {name}: {RETAINED}") for name, file in sorted(retained.items())),
-        conflicts=_conflicts(intent, staying, specs(keys.IDENTITY_KIND, Identity)),
+        missing=tuple(sorted(set(accepted) - set(desired) - set(retained))),
+        retained=tuple(escaped(f"{file}: {name}: {RETAINED_MESSAGE}") for name, file in sorted(retained.items())),
+        conflicts=_conflicts(intent, remaining_pools, specs(keys.IDENTITY_KIND, Identity)),
     )
 
 
-def _fields(before: object, after: object) -> tuple[str, ...]:
+def _field_changes(before: object, after: object) -> tuple[str, ...]:
     """Return a `field: old -> new` line for each field that differs between two versions of a spec."""
-    there, wanted = asdict(before), asdict(after)  # type: ignore[call-overload]
+    current, desired = asdict(before), asdict(after)  # type: ignore[call-overload]
     return tuple(
-        f"{name}: {shown(str(there[name]), 60)} -> {shown(str(value), 60)}"
-        for name, value in wanted.items()
-        if there[name] != value
+        f"{name}: {printable(str(current[name]), 60)} -> {printable(str(value), 60)}"
+        for name, value in desired.items()
+        if current[name] != value
     )
 
 
-async def _wait(env: Environment, store: Store, cli: CliConfig, intent: Intent, *, pruned: bool) -> Difference:
+async def _wait(env: Environment, store: Store, cli: CliConfig, intent: Intent, *, pruned: bool) -> ManifestDiff:
     """Poll until the specs in etcd match the manifests or ACCEPT_TIMEOUT_S passes, and return what still differs."""
-    until = env.clock.now() + ACCEPT_TIMEOUT_S
+    deadline_s = env.clock.now() + ACCEPT_TIMEOUT_S
     while True:
-        left = await compare(store, cli, intent)
-        done = not left.new and not left.changed and (not pruned or not left.missing)
-        if done or env.clock.now() >= until:
-            return left
+        remaining = await compare(store, cli, intent)
+        done = not remaining.new and not remaining.changed and (not pruned or not remaining.missing)
+        if done or env.clock.now() >= deadline_s:
+            return remaining
         await env.clock.sleep(POLL_S)

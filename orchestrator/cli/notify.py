@@ -12,12 +12,12 @@ import typer
 
 from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.local_orchestrator import LocalOrchestrator, OrchestratorOption, local_orchestrator
-from orchestrator.cli.output import Format, OutputOption, structured, table
+from orchestrator.cli.output import Format, OutputOption, print_structured, table
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.sections import DNS_LABEL, NAME_RULE
-from orchestrator.notify.events import trial
+from orchestrator.notify.events import build_test_event
 from orchestrator.notify.jobs import TIMEOUT_S, Job, Result, is_http
-from orchestrator.notify.receivers import FILE, MAX_RECEIVERS, MAX_URL, URL_RULE, Receiver, is_url, scheme_of
+from orchestrator.notify.receivers import FILE, MAX_RECEIVERS, MAX_URL_LENGTH, URL_RULE, Receiver, is_url, scheme_of
 from orchestrator.site import receivers
 
 app = command_group(
@@ -32,7 +32,7 @@ app = command_group(
       bgplb notify test
     """
 )
-IN_KUBERNETES = "put notifications.yaml into a Secret, and name it in the chart's value notificationsSecret"
+KUBERNETES_HINT = "put notifications.yaml into a Secret, and name it in the chart's value notificationsSecret"
 NOT_RUNNING = "the orchestrator is not running"
 DEFAULT_INTERVAL_S = 60
 
@@ -74,27 +74,27 @@ def add(
     if name is not None and not re.fullmatch(DNS_LABEL, name):
         raise BgplbError(ExitCode.BAD_INPUT, f"--name must be {NAME_RULE}")
     interval_s = (interval or DEFAULT_INTERVAL_S) if heartbeat else None
-    with local_orchestrator(environment(ctx), config, IN_KUBERNETES) as local:
+    with local_orchestrator(environment(ctx), config, KUBERNETES_HINT) as local:
         url = _read_url() if url == "-" else url
         service = _service(url, interval_s)
         with local.locked():
-            present = receivers.read(local.folder / FILE)
-            if same := next((each for each in present if each.url == url), None):
-                if same.heartbeat_s != interval_s or name not in (None, same.name):
-                    text = f"receiver {same.name} has this URL; to change it, first: bgplb notify remove {same.name}"
+            existing = receivers.read(local.folder / FILE)
+            if duplicate := next((receiver for receiver in existing if receiver.url == url), None):
+                if duplicate.heartbeat_s != interval_s or name not in (None, duplicate.name):
+                    text = f"receiver {duplicate.name} has this URL; to change it, first: bgplb notify remove {duplicate.name}"
                     raise BgplbError(ExitCode.REFUSED, text)
-                print(f"receiver {same.name} already has this URL")
+                print(f"receiver {duplicate.name} already has this URL")
                 return
-            taken = [each.name for each in present]
+            taken = [receiver.name for receiver in existing]
             if name in taken:
                 raise BgplbError(
                     ExitCode.REFUSED, f"the name {name} is taken; choose another, or: bgplb notify remove {name}"
                 )
-            if len(present) >= MAX_RECEIVERS:
+            if len(existing) >= MAX_RECEIVERS:
                 raise BgplbError(ExitCode.REFUSED, f"at most {MAX_RECEIVERS} receivers are allowed; remove one first")
             name = name or receivers.default_name(url, taken, heartbeat=heartbeat)
             added = Receiver(name=name, url=url, heartbeat_s=interval_s)
-            receivers.write(local.folder / FILE, [*present, added], local.config)
+            receivers.write(local.folder / FILE, [*existing, added], local.config)
         print(f"added receiver {name}: {service}")
         _check_applied(local)
         print(f"next: bgplb notify test {name}")
@@ -103,7 +103,7 @@ def add(
 def _read_url() -> str:
     if sys.stdin.isatty():
         return str(typer.prompt("URL", hide_input=True, err=True)).strip()
-    return sys.stdin.buffer.read(2 * MAX_URL).decode(errors="replace").strip()
+    return sys.stdin.buffer.read(2 * MAX_URL_LENGTH).decode(errors="replace").strip()
 
 
 def _service(url: str, interval_s: int | None) -> str:
@@ -131,7 +131,7 @@ def _run(jobs: Sequence[Job]) -> list[Result]:
 
 
 def _check_applied(local: LocalOrchestrator) -> None:
-    report = local.ask({"cmd": "notify"})
+    report = local.query({"cmd": "notify"})
     if report is None:
         print(f"{NOT_RUNNING}; the change applies when it starts")
     elif report["problem"]:
@@ -152,20 +152,20 @@ def list_receivers(
     Example:
       bgplb notify list
     """
-    with local_orchestrator(environment(ctx), config, IN_KUBERNETES) as local:
-        present, report = receivers.read(local.folder / FILE), local.ask({"cmd": "notify"})
+    with local_orchestrator(environment(ctx), config, KUBERNETES_HINT) as local:
+        existing, report = receivers.read(local.folder / FILE), local.query({"cmd": "notify"})
     problem = NOT_RUNNING if report is None else report["problem"]
-    deliveries = {each["name"]: each for each in (report or {}).get("receivers", ())}
+    deliveries = {receiver["name"]: receiver for receiver in (report or {}).get("receivers", ())}
     unknown = dict.fromkeys(("last_delivered", "queued", "dropped", "error"))
-    found = [
-        {"name": each.name, "url": f"{scheme_of(each.url)}://***", "heartbeat_s": each.heartbeat_s}
-        | deliveries.get(each.name, unknown)
-        for each in present
+    rows = [
+        {"name": receiver.name, "url": f"{scheme_of(receiver.url)}://***", "heartbeat_s": receiver.heartbeat_s}
+        | deliveries.get(receiver.name, unknown)
+        for receiver in existing
     ]
-    if not structured({"schema": 1, "receivers": found, "problem": problem}, output):
+    if not print_structured({"schema": 1, "receivers": rows, "problem": problem}, output):
         columns = ["NAME", "URL", "GETS", "LAST DELIVERY (UTC)", "QUEUED", "DROPPED", "ERROR"]
-        table(columns, list(map(_row, found)), "no receivers; add one with 'bgplb notify add URL'")
-        if problem and found:
+        table(columns, list(map(_row, rows)), "no receivers; add one with 'bgplb notify add URL'")
+        if problem and rows:
             print(f"warning: {problem}", file=sys.stderr)
 
 
@@ -189,15 +189,17 @@ def test(
       bgplb notify test ntfys
     """
 
-    from orchestrator.notify.notifier import trial_jobs
+    from orchestrator.notify.notifier import build_test_jobs
 
     env = environment(ctx)
-    with local_orchestrator(env, config, IN_KUBERNETES) as local:
+    with local_orchestrator(env, config, KUBERNETES_HINT) as local:
         chosen = _select(receivers.read(local.folder / FILE), name)
-        report = local.ask({"cmd": "notify", "test": name})
+        report = local.query({"cmd": "notify", "test": name})
     if report is None:
         print(f"warning: {NOT_RUNNING}, so this command sends the test itself", file=sys.stderr)
-        results = list(map(asdict, _run(trial_jobs(chosen, trial(str(uuid4()), local.config.name, env.wall_ms())))))
+        results = list(
+            map(asdict, _run(build_test_jobs(chosen, build_test_event(str(uuid4()), local.config.name, env.wall_ms()))))
+        )
     elif report["problem"]:
         raise BgplbError(ExitCode.CHECK_FAILED, f"the orchestrator cannot use the file: {report['problem']}")
     else:
@@ -220,7 +222,7 @@ def remove(
     Example:
       bgplb notify remove ntfys
     """
-    with local_orchestrator(environment(ctx), config, IN_KUBERNETES) as local:
+    with local_orchestrator(environment(ctx), config, KUBERNETES_HINT) as local:
         with local.locked():
             present = receivers.read(local.folder / FILE)
             (removed,) = _select(present, next((each.name for each in present if each.url == name), name))

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from fsm.wording import shown
+from fsm.wording import printable
 from orchestrator.status.document import RouteStatus
 from orchestrator.status.units import duration
 
@@ -25,7 +25,7 @@ class Format(enum.StrEnum):
 OutputOption = Annotated[Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json, yaml or wide.")]
 
 
-def structured(data: Any, format_: str) -> bool:
+def print_structured(data: Any, format_: str) -> bool:
     """Print `data` and return True if the format is JSON or YAML; otherwise return False."""
     if format_ == "json":
         print(json.dumps(data, indent=2, ensure_ascii=False))
@@ -43,17 +43,18 @@ def table(columns: Sequence[str], rows: Sequence[Sequence[object]], empty: str) 
     if not rows:
         print(empty)
         return
-    cells = [[(word(value), _style(value)) for value in row] for row in rows]
+    cells = [[(format_cell(value), _style(value)) for value in row] for row in rows]
     lines = [[(column, "bold") for column in columns], *cells]
     widths = [max(len(text) for text, _ in column) for column in zip(*lines, strict=True)]
     for line in lines:
         padded = (
-            paint(text, style) + " " * (width - len(text)) for (text, style), width in zip(line, widths, strict=True)
+            colourise(text, style) + " " * (width - len(text))
+            for (text, style), width in zip(line, widths, strict=True)
         )
         print("  ".join(padded).rstrip())
 
 
-def paint(text: str, style: str) -> str:
+def colourise(text: str, style: str) -> str:
     """Style text if stdout is a terminal. `style` is a colour, "bold", "dim" or "bold COLOUR"."""
     if not style or not sys.stdout.isatty():
         return text
@@ -63,7 +64,7 @@ def paint(text: str, style: str) -> str:
     )
 
 
-def word(value: object) -> str:
+def format_cell(value: object) -> str:
     """Format a value for a table cell."""
     if value is None or value == "" or value == []:
         return "-"
@@ -74,52 +75,52 @@ def word(value: object) -> str:
     return str(value)
 
 
-GOOD = frozenset({"ActiveHealthy", "fresh", "up", "passing", "healthy", "Established", "Up"})
-BAD = frozenset({"Stranded", "FailureDetected", "expired", "down", "failing", "unfit", "dead", "Down"})
+HEALTHY_VALUES = frozenset({"ActiveHealthy", "fresh", "up", "passing", "healthy", "Established", "Up"})
+UNHEALTHY_VALUES = frozenset({"Stranded", "FailureDetected", "expired", "down", "failing", "unfit", "dead", "Down"})
 
 
 COLOURS = {"OK": "green", "DEGRADED": "yellow", "UNKNOWN": "yellow", "OUTAGE": "red"}
 
 
 def _style(value: object) -> str:
-    if value is True or (isinstance(value, str) and value in GOOD):
+    if value is True or (isinstance(value, str) and value in HEALTHY_VALUES):
         return "green"
-    if isinstance(value, str) and value in BAD:
+    if isinstance(value, str) and value in UNHEALTHY_VALUES:
         return "red"
     return ""
 
 
-def age(age_ms: int) -> str:
+def format_age(age_ms: int) -> str:
     """Format the age of data read from etcd. A negative age, from a daemon that has not read etcd yet, is unknown."""
     if age_ms < 0:
         return "an unknown time"
     return duration(age_ms)
 
 
-def ago(passed_ms: int) -> str:
+def format_ago(elapsed_ms: int) -> str:
     """Format elapsed time coarsely, such as "5 min ago"."""
-    seconds = max(passed_ms, 0) // 1000
+    seconds = max(elapsed_ms, 0) // 1000
     for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * length:
             return f"{seconds // length} {unit} ago"
     return f"{seconds} s ago"
 
 
-def headline(word: str, text: str) -> None:
-    """Print the first line of `bgplb status`: the severity (`word`, such as OK) in colour, then the summary."""
-    print(paint(word, f"bold {COLOURS.get(word, 'red')}") + f": {text}")
+def print_headline(level: str, text: str) -> None:
+    """Print the first line of `bgplb status`: the severity (`level`, such as OK) in colour, then the summary."""
+    print(colourise(level, f"bold {COLOURS.get(level, 'red')}") + f": {text}")
 
 
-LONGEST = 1000
+MAX_FINDING_CHARS = 1000
 """Maximum length of a finding's text, in characters."""
 
 
-def mark(word: str, colour: str, text: str, cure: str) -> None:
-    """Print a doctor finding with its fix (`cure`) below it. Both texts are untrusted and are sanitised."""
-    text, cure = shown(text, LONGEST), shown(cure, LONGEST)
-    print(paint(f"{word:<8}", colour) + text)
-    if cure:
-        print(f"{'':<8}-> {cure}", flush=True)
+def print_finding(level: str, colour: str, text: str, fix: str) -> None:
+    """Print a doctor finding with its fix (`fix`) below it. Both texts are untrusted and are sanitised."""
+    text, fix = printable(text, MAX_FINDING_CHARS), printable(fix, MAX_FINDING_CHARS)
+    print(colourise(f"{level:<8}", colour) + text)
+    if fix:
+        print(f"{'':<8}-> {fix}", flush=True)
 
 
 def edge_texts(edges: dict[str, RouteStatus]) -> list[str]:

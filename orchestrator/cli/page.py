@@ -25,7 +25,7 @@ app = typer.Typer(
       bgplb page on
     """,
 )
-IN_KUBERNETES = "set the chart's value orchestratorConfig.http.page"
+KUBERNETES_HINT = "set the chart's value orchestratorConfig.http.page"
 HEADER = b"# Written by 'bgplb page'. It overrides http.page in the configuration.\n"
 
 
@@ -49,11 +49,11 @@ def on(
       bgplb page on
       bgplb page on --listen 10.8.0.1:8080 --name status.example.net
     """
-    with local_orchestrator(environment(ctx), config, IN_KUBERNETES) as local:
+    with local_orchestrator(environment(ctx), config, KUBERNETES_HINT) as local:
         addresses = list(dict.fromkeys(filter(None, (listen, local.config.http.listen))))
         if not addresses:
             raise BgplbError(ExitCode.BAD_INPUT, "the orchestrator's http.listen is null: give --listen ADDRESS:PORT")
-        _switch(local, {"enabled": True, "listen": listen, "names": names or []})
+        _apply_settings(local, {"enabled": True, "listen": listen, "names": names or []})
     for address in addresses:
         host, _, port = address.rpartition(":")
         print(f"the live page is on: http://{address}/")
@@ -71,19 +71,19 @@ def off(ctx: typer.Context, config: OrchestratorOption = None) -> None:
     Example:
       bgplb page off
     """
-    with local_orchestrator(environment(ctx), config, IN_KUBERNETES) as local:
-        _switch(local, {"enabled": False})
+    with local_orchestrator(environment(ctx), config, KUBERNETES_HINT) as local:
+        _apply_settings(local, {"enabled": False})
     print("the live page is off")
 
 
-def _switch(local: LocalOrchestrator, settings: dict[str, Any]) -> None:
+def _apply_settings(local: LocalOrchestrator, settings: dict[str, Any]) -> None:
     """Write the settings, and restore the previous ones if the orchestrator cannot apply them."""
     file, content = local.folder / FILE, yaml.safe_dump(settings, sort_keys=False).encode()
     parse(content, PageSettings, "bgplb page on")
     with local.locked():
         before = file.read_bytes() if file.exists() else None
         atomic_file.write(file, HEADER + content, mode=0o644)
-        answer = local.ask({"cmd": "page"})
+        answer = local.query({"cmd": "page"})
         if answer is None:
             print("the orchestrator is not running; the change applies when it starts")
         elif answer["problem"]:
@@ -91,6 +91,6 @@ def _switch(local: LocalOrchestrator, settings: dict[str, Any]) -> None:
                 file.unlink()
             else:
                 atomic_file.write(file, before, mode=0o644)
-            local.ask({"cmd": "page"})
+            local.query({"cmd": "page"})
             text = f"{settings.get('listen') or file}: {answer['problem']}; nothing was changed"
             raise BgplbError(ExitCode.REFUSED, text)

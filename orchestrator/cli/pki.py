@@ -7,17 +7,17 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.etcd import Names, names_option, principals
+from orchestrator.cli.etcd import PrincipalNames, names_option, principals
 from orchestrator.cli.host_setup import FormatOption
-from orchestrator.cli.output import Format, structured, table
+from orchestrator.cli.output import Format, print_structured, table
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.pki.authority import AUTHORITY_DAYS, CA, OTHERS_DAYS
+from orchestrator.pki.authority import CA, CA_DAYS, LEAF_DAYS
 from orchestrator.pki.folder import Folder
 from orchestrator.site.errors import folder_errors
 from orchestrator.status.units import count
 from orchestrator.store.auth import ROOT
 
-SOON_DAYS, PREFIX = 30, "/bgplb/"
+EXPIRY_WARNING_DAYS, PREFIX = 30, "/bgplb/"
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -32,7 +32,7 @@ DaysOption = Annotated[int, typer.Option("--days", min=1, max=36500, help="How l
 
 
 @app.command()
-def init(folder: FolderOption = Path("pki"), days: DaysOption = AUTHORITY_DAYS) -> None:
+def init(folder: FolderOption = Path("pki"), days: DaysOption = CA_DAYS) -> None:
     """Create a certificate authority. Copy `ca.pem` to every host; keep `ca.key` secret.
 
     \b
@@ -55,7 +55,7 @@ def issue(
     nodes: Annotated[list[str] | None, names_option("--node", "A node agent, by its `name`")] = None,
     operators: Annotated[list[str] | None, names_option("--operator", "An operator who uses the CLI")] = None,
     folder: FolderOption = Path("pki"),
-    days: DaysOption = OTHERS_DAYS,
+    days: DaysOption = LEAF_DAYS,
 ) -> None:
     """Create a certificate for each name, and one for etcd's user root. Existing ones are kept.
 
@@ -65,18 +65,18 @@ def issue(
     Example:
       bgplb pki issue --member etcd-1=10.99.0.11 --orchestrator orch-1 --edge edge-1 --node gw-a --operator alice
     """
-    named = Names(orchestrators or (), edges or (), nodes or (), operators or ())
-    wanted: dict[str, tuple[str, ...]] = dict([_member(text) for text in members or ()])
-    wanted |= dict.fromkeys((ROOT, *(each.user for each in principals(PREFIX, named))), ())
+    names = PrincipalNames(orchestrators or (), edges or (), nodes or (), operators or ())
+    desired: dict[str, tuple[str, ...]] = dict([_parse_member(text) for text in members or ()])
+    desired |= dict.fromkeys((ROOT, *(each.user for each in principals(PREFIX, names))), ())
     with folder_errors(folder):
-        for name in Folder(folder).complete(wanted, datetime.now(UTC), days):
+        for name in Folder(folder).complete(desired, datetime.now(UTC), days):
             print(f"{folder}/{name}.pem and .key")
 
 
-def _member(text: str) -> tuple[str, tuple[str, ...]]:
+def _parse_member(text: str) -> tuple[str, tuple[str, ...]]:
     """Parse a --member value, NAME=ADDRESS. Raises BgplbError."""
     name, _, address = text.partition("=")
-    principals(PREFIX, Names((name,), (), (), ()))  # validates the name
+    principals(PREFIX, PrincipalNames((name,), (), (), ()))  # validates the name
     try:
         return name, (str(ip_address(address)),)
     except ValueError as error:
@@ -90,7 +90,7 @@ def renew(
         int, typer.Option("--within", metavar="DAYS", min=0, help="Renew certificates that expire within this time.")
     ] = 90,
     folder: FolderOption = Path("pki"),
-    days: DaysOption = OTHERS_DAYS,
+    days: DaysOption = LEAF_DAYS,
     members: Annotated[
         bool, typer.Option("--members", help="Also renew etcd members that lack the common name bgplb-etcd-member.")
     ] = False,
@@ -124,13 +124,13 @@ def status(ctx: typer.Context, output: FormatOption = Format.TABLE, folder: Fold
     """
     now = datetime.now(UTC)
     with folder_errors(folder):
-        found = [
-            {"name": each.name, "ends": f"{each.ends:%Y-%m-%d}", "days": (each.ends - now).days}
-            for each in Folder(folder).issued()
+        rows = [
+            {"name": entry.name, "ends": f"{entry.ends:%Y-%m-%d}", "days": (entry.ends - now).days}
+            for entry in Folder(folder).issued()
         ]
-    if not structured({"certificates": found}, output):
-        table(["NAME", "EXPIRES", "DAYS"], [list(each.values()) for each in found], f"{folder} has no certificates")
-    if not found:
+    if not print_structured({"certificates": rows}, output):
+        table(["NAME", "EXPIRES", "DAYS"], [list(entry.values()) for entry in rows], f"{folder} has no certificates")
+    if not rows:
         raise typer.Exit(ExitCode.NOT_FOUND)
-    if any(int(str(each["days"])) < SOON_DAYS for each in found):
+    if any(int(str(entry["days"])) < EXPIRY_WARNING_DAYS for entry in rows):
         raise typer.Exit(ExitCode.CHECK_FAILED)

@@ -38,7 +38,7 @@ def run(
     """
     import asyncio
 
-    from orchestrator.config.pod import NodeFiles, for_node
+    from orchestrator.config.pod import NodeFiles, node_config
     from orchestrator.site.local_network import INTERNET, uplink
     from orchestrator.wiring import pod
 
@@ -46,7 +46,7 @@ def run(
         pod.prepare_agent()
         node, route = NodeFiles(host.absolute()), asyncio.run(uplink(INTERNET[6 if ":" in address else 4]))
         routers = route.routers if route is not None and route.address == address else ()
-        text, config = for_node(shared, node, name, address, routers, public=public)
+        text, config = node_config(shared, node, name, address, routers, public=public)
         raise typer.Exit(pod.run_agent(config, text, environment(ctx).etc / "node-agent.yaml", node))
 
 
@@ -133,12 +133,12 @@ def _logged(role: str, name: str) -> Iterator[None]:
     """Set up the log, and turn expected errors into one line and an exit code."""
     from orchestrator.config.problems import ConfigError
     from orchestrator.daemon import log
-    from orchestrator.daemon.process import EXPECTED, ended
+    from orchestrator.daemon.process import EXPECTED_ERRORS, exit_code_for
 
     log.configure("info", "json", role=role, name=name)
     try:
         yield
     except ConfigError as error:
         raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
-    except EXPECTED as error:
-        raise typer.Exit(ended(error)) from error
+    except EXPECTED_ERRORS as error:
+        raise typer.Exit(exit_code_for(error)) from error

@@ -6,10 +6,10 @@ from typing import Annotated, Any
 import typer
 
 from orchestrator.cli.environment import ConfigOption, SocketOption, command_group, environment
-from orchestrator.cli.output import Format, structured, table
-from orchestrator.client.environment import Environment, ask_socket
+from orchestrator.cli.output import Format, print_structured, table
+from orchestrator.client.environment import Environment, query_daemon
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.requests import ask_leader
+from orchestrator.client.requests import send_request
 
 app = command_group(
     "Move a pool to another gateway without packet loss, pause its failover, or list its addresses.\n\n"
@@ -40,7 +40,7 @@ def drain(
       bgplb pool drain external-ip-pool-1 --reason "kernel update on gw-a"
       bgplb pool drain external-ip-pool-1 --to gw-b --reason "kernel update on gw-a"
     """
-    print(ask_leader(environment(ctx), config, "drain", pool, reason, to))
+    print(send_request(environment(ctx), config, "drain", pool, reason, to))
 
 
 @app.command()
@@ -57,7 +57,7 @@ def move(
     Example:
       bgplb pool move external-ip-pool-1 --to gw-b --reason "gw-b has the bigger link"
     """
-    print(ask_leader(environment(ctx), config, "move", pool, reason, to))
+    print(send_request(environment(ctx), config, "move", pool, reason, to))
 
 
 @app.command()
@@ -70,7 +70,7 @@ def hold(ctx: typer.Context, pool: Pool, reason: ReasonOption, config: ConfigOpt
     Example:
       bgplb pool hold external-ip-pool-1 --reason "fibre work until noon"
     """
-    print(ask_leader(environment(ctx), config, "hold", pool, reason))
+    print(send_request(environment(ctx), config, "hold", pool, reason))
 
 
 @app.command()
@@ -81,7 +81,7 @@ def release(ctx: typer.Context, pool: Pool, reason: ReasonOption, config: Config
     Example:
       bgplb pool release external-ip-pool-1 --reason "fibre work done"
     """
-    print(ask_leader(environment(ctx), config, "release", pool, reason))
+    print(send_request(environment(ctx), config, "release", pool, reason))
 
 
 @app.command()
@@ -95,7 +95,7 @@ def accept(ctx: typer.Context, pool: Pool, reason: ReasonOption, config: ConfigO
     Example:
       bgplb pool accept expose-tcp-443 --reason "nginx runs only on gw-a now"
     """
-    print(ask_leader(environment(ctx), config, "accept", pool, reason))
+    print(send_request(environment(ctx), config, "accept", pool, reason))
 
 
 @app.command()
@@ -114,25 +114,27 @@ def addresses(
       bgplb pool addresses external-ip-pool-1
       kubectl exec -n bgplb-system orch-1 -- bgplb pool addresses external-ip-pool-1 -o json
     """
-    found = _ask_orchestrator(environment(ctx), socket, {"cmd": "addresses", "pool": pool})
-    if structured(found, output):
+    found = _query_orchestrator(environment(ctx), socket, {"cmd": "addresses", "pool": pool})
+    if print_structured(found, output):
         return
     counts = ", ".join(f"{free} of {found['of'][kind]} {kind} addresses free" for kind, free in found["free"].items())
     print(f"{found['pool']}: {counts}")
     rows = [(each["address"], each["services"], each["reserved"]) for each in found["addresses"]]
     table(("ADDRESS", "SERVICE", "RESERVED FOR"), rows, "No addresses are allocated.")
-    for what, word in (("excluded", "Excluded"), ("leaving", "Pending removal (still in use)")):
+    for what, label in (("excluded", "Excluded"), ("leaving", "Pending removal (still in use)")):
         if found[what]:
-            print(f"{word}: {', '.join(found[what])}")
+            print(f"{label}: {', '.join(found[what])}")
 
 
-def _ask_orchestrator(env: Environment, socket: Path | None, request: dict[str, object]) -> dict[str, Any]:
+def _query_orchestrator(env: Environment, socket: Path | None, request: dict[str, object]) -> dict[str, Any]:
     """Query the orchestrator at `socket`, or else the first local one that responds. Raises BgplbError."""
     paths = [socket] if socket is not None else sorted(set(env.run.glob("*.sock")) - set(env.run.glob("*.agent.sock")))
-    refusal = BgplbError(ExitCode.UNREACHABLE, f"no orchestrator runs here: no admin socket in {env.run}; try --socket")
+    last_error = BgplbError(
+        ExitCode.UNREACHABLE, f"no orchestrator runs here: no admin socket in {env.run}; try --socket"
+    )
     for path in paths:
         try:
-            return ask_socket(path, request)
+            return query_daemon(path, request)
         except BgplbError as error:
-            refusal = error
-    raise refusal
+            last_error = error
+    raise last_error

@@ -10,7 +10,7 @@ import typer
 from orchestrator.cli.backup import STANDARD_STREAM
 from orchestrator.cli.environment import environment
 from orchestrator.cli.host_setup import OpenFirewallOption, as_root
-from orchestrator.cli.init import LocalAddressOption, after_move, parse_endpoint, running_at
+from orchestrator.cli.init import LocalAddressOption, move_instructions, parse_endpoint, running_message
 from orchestrator.cli.reset import reset
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.site.server import Server
@@ -53,13 +53,13 @@ def restore(
         options = ServerOptions(address and parse_endpoint(address), local_address, open_firewall)
         reset_first = partial(reset, ctx, yes=True) if force else None
         done = restore_server(env, backup, digest, options, str(uuid.uuid4()), reset_first)
-        print(running_at(done.server, done.openings), *notes_after_restore(env, done.server), sep="\n")
-    print(after_move(done.before, done.server) or _gateways_return(done.server))
+        print(running_message(done.server, done.openings), *notes_after_restore(env, done.server), sep="\n")
+    print(move_instructions(done.before, done.server) or _reconnect_message(done.server))
     if not done.passable:
         text = "restored, but no client is served until you add the firewall rules above"
         raise BgplbError(ExitCode.CHECK_FAILED, text)
 
 
-def _gateways_return(server: Server) -> str:
+def _reconnect_message(server: Server) -> str:
     when = "" if server.endpoint == server.address else f" once {server.endpoint} leads to this host"
     return f"The gateways return by themselves{when}. To wait for them: bgplb status --wait 60"

@@ -12,14 +12,14 @@ from orchestrator.cli.environment import environment
 from orchestrator.cli.host_setup import reporting
 from orchestrator.cli.join_endpoint import serve
 from orchestrator.cli.site_join import join
-from orchestrator.cli.status import when_well
+from orchestrator.cli.status import wait_until_ok
 from orchestrator.cli.status_tables import show
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.status import status_now
-from orchestrator.status.verdict import Word
+from orchestrator.client.status import fetch_status
+from orchestrator.status.verdict import Level
 
-WELL_WITHIN_S = 60
+HEALTHY_TIMEOUT_S = 60
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -58,12 +58,12 @@ def apply(
         _await_site(env, description.with_name(ROOT_LOGIN))
 
 
-def _await_site(env: Environment, login: Path) -> None:
+def _await_site(env: Environment, root_config: Path) -> None:
     """Wait until `bgplb status` is OK, and print it. Raises BgplbError on timeout."""
-    found = when_well(env, lambda: status_now(env, None, login, None), WELL_WITHIN_S)
-    show(found, env.wall_ms(), wide=False)
-    if found["verdict"]["word"] != Word.OK:
-        text = f"not healthy after {WELL_WITHIN_S} s: 'bgplb doctor --all' says what to do"
+    status = wait_until_ok(env, lambda: fetch_status(env, None, root_config, None), HEALTHY_TIMEOUT_S)
+    show(status, env.wall_ms(), wide=False)
+    if status["verdict"]["word"] != Level.OK:
+        text = f"not healthy after {HEALTHY_TIMEOUT_S} s: 'bgplb doctor --all' says what to do"
         raise BgplbError(ExitCode.TIMED_OUT, text)
-    pool = found["pools"][0]["name"] if found["pools"] else "POOL"
+    pool = status["pools"][0]["name"] if status["pools"] else "POOL"
     print(f"\nnext: bgplb verify failover {pool} --connect ADDRESS:PORT")

@@ -6,11 +6,11 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.doctor import look
+from orchestrator.cli.doctor import run_doctor
 from orchestrator.cli.environment import environment
 from orchestrator.cli.host_setup import as_root
 from orchestrator.client.environment import Environment
-from orchestrator.doctor.finding import Word
+from orchestrator.doctor.finding import Severity
 
 
 def join(
@@ -36,5 +36,5 @@ def join(
 
 def failed_checks(env: Environment) -> list[tuple[str, str, str]]:
     """Return the part, the text and the fix of each check of `bgplb doctor` that fails on this host."""
-    findings = look(env, None, everywhere=False, aloud=False)
-    return [(each.part, each.text, each.cure) for each in findings if each.word == Word.FAIL]
+    findings = run_doctor(env, None, everywhere=False, verbose=False)
+    return [(each.part, each.text, each.cure) for each in findings if each.word == Severity.FAIL]

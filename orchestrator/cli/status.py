@@ -8,16 +8,16 @@ from typing import Annotated
 import typer
 
 from orchestrator.cli.environment import ConfigOption, SocketOption, environment
-from orchestrator.cli.output import Format, OutputOption, structured
+from orchestrator.cli.output import Format, OutputOption, print_structured
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.status import status_now
+from orchestrator.client.status import fetch_status
 from orchestrator.status.document import Status
-from orchestrator.status.verdict import Word
+from orchestrator.status.verdict import Level
 
-AGAIN_S = 1.0
+REFRESH_INTERVAL_S = 1.0
 """Polling interval of --watch and --wait."""
-ANEW = "\x1b[H\x1b[2J"
+CLEAR_SCREEN = "\x1b[H\x1b[2J"
 """ANSI sequence that clears the screen and moves the cursor home."""
 
 
@@ -59,46 +59,46 @@ def status(
     """
     env = environment(ctx)
 
-    def seen() -> Status:
-        return status_now(env, pool, config, socket)
+    def fetch() -> Status:
+        return fetch_status(env, pool, config, socket)
 
     if watch:
-        _watch(env, seen, wide=output is Format.WIDE)
+        _watch(env, fetch, wide=output is Format.WIDE)
         return
-    found = seen() if wait is None else when_well(env, seen, wait)
-    if not structured(found, output):
+    document = fetch() if wait is None else wait_until_ok(env, fetch, wait)
+    if not print_structured(document, output):
         from orchestrator.cli.status_tables import show
 
-        show(found, env.wall_ms(), wide=output is Format.WIDE)
-    if found["verdict"]["word"] != Word.OK:
+        show(document, env.wall_ms(), wide=output is Format.WIDE)
+    if document["verdict"]["word"] != Level.OK:
         raise typer.Exit(ExitCode.CHECK_FAILED if wait is None else ExitCode.TIMED_OUT)
 
 
-def when_well(env: Environment, seen: Callable[[], Status], wait_s: int) -> Status:
-    """Fetch the site's status with `seen` until its health is OK or `wait_s` has passed, and return the last status.
+def wait_until_ok(env: Environment, fetch: Callable[[], Status], wait_s: int) -> Status:
+    """Fetch the site's status with `fetch` until its health is OK or `wait_s` has passed, and return the last status.
 
     Logs progress to stderr.
     """
     import asyncio
 
-    until_s, last_message = env.clock.now() + wait_s, ""
+    deadline_s, last_message = env.clock.now() + wait_s, ""
     while True:
         try:
-            found = seen()
-            why = "; ".join(found["verdict"]["reasons"]) or found["verdict"]["text"]
-            if found["verdict"]["word"] == Word.OK or env.clock.now() >= until_s:
-                return found
+            document = fetch()
+            reason = "; ".join(document["verdict"]["reasons"]) or document["verdict"]["text"]
+            if document["verdict"]["word"] == Level.OK or env.clock.now() >= deadline_s:
+                return document
         except BgplbError as error:
-            if error.code != ExitCode.UNREACHABLE or env.clock.now() >= until_s:
+            if error.code != ExitCode.UNREACHABLE or env.clock.now() >= deadline_s:
                 raise
-            why = str(error)
-        if why != last_message:
-            last_message = why
-            print(f"waiting: {why}", file=sys.stderr, flush=True)
-        asyncio.run(env.clock.sleep(AGAIN_S))
+            reason = str(error)
+        if reason != last_message:
+            last_message = reason
+            print(f"waiting: {reason}", file=sys.stderr, flush=True)
+        asyncio.run(env.clock.sleep(REFRESH_INTERVAL_S))
 
 
-def _watch(env: Environment, seen: Callable[[], Status], *, wide: bool) -> None:
+def _watch(env: Environment, fetch: Callable[[], Status], *, wide: bool) -> None:
     """Redraw the status until Ctrl-C. If stdout is not a terminal, print the verdict only when it changes."""
     import asyncio
 
@@ -109,19 +109,19 @@ def _watch(env: Environment, seen: Callable[[], Status], *, wide: bool) -> None:
     with suppress(KeyboardInterrupt):
         while True:
             try:
-                found = seen()
-                now = f"{found['verdict']['word']}: {found['verdict']['text']}"
+                document = fetch()
+                summary = f"{document['verdict']['word']}: {document['verdict']['text']}"
             except BgplbError as error:
                 if error.code != ExitCode.UNREACHABLE:
                     raise
-                found, now = None, f"UNKNOWN: {error}"
+                document, summary = None, f"UNKNOWN: {error}"
             if sys.stdout.isatty():
-                print(ANEW, end="")
-                if found is not None:
-                    show(found, env.wall_ms(), wide=wide)
+                print(CLEAR_SCREEN, end="")
+                if document is not None:
+                    show(document, env.wall_ms(), wide=wide)
                 else:
-                    print(now)
-            elif now != last_message:
-                print(f"{iso(env.wall_ms())} {now}", flush=True)
-            last_message = now
-            asyncio.run(env.clock.sleep(AGAIN_S))
+                    print(summary)
+            elif summary != last_message:
+                print(f"{iso(env.wall_ms())} {summary}", flush=True)
+            last_message = summary
+            asyncio.run(env.clock.sleep(REFRESH_INTERVAL_S))

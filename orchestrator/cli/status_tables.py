@@ -5,8 +5,8 @@ import sys
 import textwrap
 from collections.abc import Iterable, Sequence
 
-from fsm.listing import few
-from orchestrator.cli.output import age, ago, edge_texts, headline, table
+from fsm.listing import name_list
+from orchestrator.cli.output import edge_texts, format_age, format_ago, print_headline, table
 from orchestrator.cli.status_telemetry import UNKNOWN, show_traffic, show_tunnels
 from orchestrator.status.document import (
     DaemonStatus,
@@ -18,21 +18,21 @@ from orchestrator.status.document import (
     Status,
     SupersededPlan,
 )
-from orchestrator.status.history import reason
+from orchestrator.status.history import format_reason
 from orchestrator.status.units import duration
 from orchestrator.status.verdict import displayed_states, on_gateway
 
-REASONS = 12
+MAX_REASONS = 12
 """Maximum number of reasons shown, and of notes. `-o wide`, JSON and YAML show all."""
 
 
 def show(found: Status, now_ms: int, *, wide: bool) -> None:
     """Print a status as tables. `now_ms` is the wall time, used to show ages."""
-    _verdict(found, wide=wide)
+    _print_verdict(found, wide=wide)
     print()
-    _pools(found, now_ms, wide=wide)
+    _print_pools(found, now_ms, wide=wide)
     print()
-    _gateways(found["gateways"], wide=wide)
+    _print_gateways(found["gateways"], wide=wide)
     print()
     if wide:
         edges = [[edge["name"], edge["agent"], edge["bird"], edge["highest_epoch"]] for edge in found["edges"]]
@@ -40,113 +40,113 @@ def show(found: Status, now_ms: int, *, wide: bool) -> None:
         print()
         show_tunnels(found["edges"])
         show_traffic(found)
-    _members(found)
+    _print_members(found)
 
 
-def _verdict(found: Status, *, wide: bool) -> None:
-    verdict = found["verdict"]
-    headline(verdict["word"], verdict["text"])
-    _lines([found["instead"]] if "instead" in found else [])
-    _lines(_capped(verdict["reasons"], wide=wide))
-    _lines(f"note: {note}" for note in _capped(verdict["notes"], wide=wide))
+def _print_verdict(status: Status, *, wide: bool) -> None:
+    verdict = status["verdict"]
+    print_headline(verdict["word"], verdict["text"])
+    _print_lines([status["instead"]] if "instead" in status else [])
+    _print_lines(_capped(verdict["reasons"], wide=wide))
+    _print_lines(f"note: {note}" for note in _capped(verdict["notes"], wide=wide))
 
 
 def _capped(texts: Sequence[str], *, wide: bool) -> Sequence[str]:
-    if wide or len(texts) <= REASONS:
+    if wide or len(texts) <= MAX_REASONS:
         return texts
-    return [*texts[:REASONS], f"and {len(texts) - REASONS} more: 'bgplb status -o wide'"]
+    return [*texts[:MAX_REASONS], f"and {len(texts) - MAX_REASONS} more: 'bgplb status -o wide'"]
 
 
-def _lines(texts: Iterable[str]) -> None:
+def _print_lines(texts: Iterable[str]) -> None:
     """Print indented lines, word-wrapped only on a terminal."""
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else 0
     for text in texts:
         print(textwrap.fill(text, width, initial_indent="  ", subsequent_indent="    ") if width > 20 else f"  {text}")
 
 
-def _pools(found: Status, now_ms: int, *, wide: bool) -> None:
-    states, no_standby = displayed_states(found), UNKNOWN if on_gateway(found) else "none"
+def _print_pools(status: Status, now_ms: int, *, wide: bool) -> None:
+    states, no_standby = displayed_states(status), UNKNOWN if on_gateway(status) else "none"
     columns = ["POOL", "STATE", "OWNER", "STANDBY", "LAST MOVE"]
     if wide:
         columns[4:4] = ["EPOCH", "PREFIXES", "EDGES"]
         columns += ["FROM", "CAUSE", "SUPERSEDED PLAN"]
     rows = []
-    for pool in found["pools"]:
+    for pool in status["pools"]:
         row: list[object] = [pool["name"], states[pool["name"]], pool["owner"], pool["standby"] or no_standby]
         if wide:
             row += [pool["epoch"], pool["prefixes"], edge_texts(pool["edges"])]
         row.append(move_text(pool["last_move"], now_ms))
         if wide:
             move = pool["last_move"] or {}
-            row += [move.get("from"), reason(move.get("cause", ""), move.get("evidence", {}))]
+            row += [move.get("from"), format_reason(move.get("cause", ""), move.get("evidence", {}))]
             row.append(plan_text(pool["superseded"]))
         rows.append(row)
     table(columns, rows, "no pools")
 
 
-def _gateways(gateways: Sequence[GatewayStatus], *, wide: bool) -> None:
+def _print_gateways(gateways: Sequence[GatewayStatus], *, wide: bool) -> None:
     columns = ["GATEWAY", "READY", "AGENT", "SESSION", "PROBE", "CARRIES"]
     if wide:
         columns += ["GROUP", "HEALTH", "WHY NOT READY"]
     rows = []
     for gateway in gateways:
         row = [gateway["name"], gateway["ready"], gateway["agent"], gateway["session"], gateway["probe"]]
-        more = [gateway["carries"], gateway["group"], gateway["judgement"], gateway["not_ready"]]
-        rows.append([*row, *more] if wide else [*row, _carried(gateway)])
+        extra = [gateway["carries"], gateway["group"], gateway["judgement"], gateway["not_ready"]]
+        rows.append([*row, *extra] if wide else [*row, _pools_cell(gateway)])
     table(columns, rows, "no gateways")
 
 
-def _carried(gateway: GatewayStatus) -> str:
-    out = "drained" if gateway["drained"] else "shutting down" if gateway["leaving"] else ""
+def _pools_cell(gateway: GatewayStatus) -> str:
+    state = "drained" if gateway["drained"] else "shutting down" if gateway["leaving"] else ""
     names = gateway["carries"]
-    carried = f"{len(names)} pools" if len(names) > 2 else ", ".join(names)
-    return ", ".join(filter(None, (out, carried)))
+    served = f"{len(names)} pools" if len(names) > 2 else ", ".join(names)
+    return ", ".join(filter(None, (state, served)))
 
 
-def _members(found: Status) -> None:
+def _print_members(status: Status) -> None:
     """Print a status line each for orchestrators, etcd members, edges, certificates, egress and the data's age."""
-    if "orchestrators" in found:
-        leader = f"leader {found['leader']['name']}" if found["leader"] else "no leader"
-        _count("orchestrators", found["orchestrators"], leader)
-    if "etcd" in found:
-        silent, members = found["etcd"]["silent"], found["etcd"]["members"]
-        lost = f"; {few(silent)} unreachable" if silent else ""
+    if "orchestrators" in status:
+        leader = f"leader {status['leader']['name']}" if status["leader"] else "no leader"
+        _print_count("orchestrators", status["orchestrators"], leader)
+    if "etcd" in status:
+        silent, members = status["etcd"]["silent"], status["etcd"]["members"]
+        lost = f"; {name_list(silent)} unreachable" if silent else ""
         print(f"{'etcd':<15}{members - len(silent)} of {members}{lost}")
-    if "machine" not in found:
-        _count("edges", found["edges"], "")
-        _certificates(found.get("agents", []))
-        _tenants(found.get("tenants"))
-        store = found["store"]
-        print(f"{'store':<15}revision {store['revision']}, seen {age(store['age_ms'])} ago")
+    if "machine" not in status:
+        _print_count("edges", status["edges"], "")
+        _print_certificates(status.get("agents", []))
+        _print_tenants(status.get("tenants"))
+        store = status["store"]
+        print(f"{'store':<15}revision {store['revision']}, seen {format_age(store['age_ms'])} ago")
 
 
-def _tenants(tenants: EgressStatus | None) -> None:
+def _print_tenants(tenants: EgressStatus | None) -> None:
     """Print how many egress policies are active, if any exist."""
     if tenants and (count := tenants["policies"]):
-        out = tenants.get("served", count - len(tenants["no_way_out"]) - len(tenants["no_node"]))
-        print(f"{'egress':<15}{out} of {count} policies active")
+        active = tenants.get("served", count - len(tenants["no_way_out"]) - len(tenants["no_node"]))
+        print(f"{'egress':<15}{active} of {count} policies active")
 
 
-def _certificates(agents: Sequence[DaemonStatus]) -> None:
+def _print_certificates(agents: Sequence[DaemonStatus]) -> None:
     """Print the earliest expiry of the daemons' etcd certificates."""
-    ends = [(agent["certificate_ends"], agent["name"]) for agent in agents if agent["certificate_ends"]]
-    if ends:
-        first, name = min(ends)
+    expiries = [(agent["certificate_ends"], agent["name"]) for agent in agents if agent["certificate_ends"]]
+    if expiries:
+        first, name = min(expiries)
         print(f"{'certificates':<15}next expiry {first[:10]} ({name})")
 
 
-def _count(what: str, agents: Sequence[OrchestratorStatus | EdgeStatus], more: str) -> None:
+def _print_count(label: str, agents: Sequence[OrchestratorStatus | EdgeStatus], extra: str) -> None:
     silent = [agent["name"] for agent in agents if agent["agent"] != "fresh"]
-    notes = [f"{few(silent)} not reporting"] if silent else []
-    rest = "".join(f"; {text}" for text in [*notes, *filter(None, [more])])
-    print(f"{what:<15}{len(agents) - len(silent)} of {len(agents)}{rest}")
+    notes = [f"{name_list(silent)} not reporting"] if silent else []
+    rest = "".join(f"; {text}" for text in [*notes, *filter(None, [extra])])
+    print(f"{label:<15}{len(agents) - len(silent)} of {len(agents)}{rest}")
 
 
 def move_text(move: MoveStatus | None, now_ms: int) -> str:
     """Format a pool's last move for the status table: how long ago it began, and the estimated outage."""
     if not move:
         return ""
-    when = ago(now_ms - move["started_ms"]) if move.get("started_ms") else "by the edge's plan"
+    when = format_ago(now_ms - move["started_ms"]) if move.get("started_ms") else "by the edge's plan"
     return f"{when}, outage ~{duration(move['outage_estimate_ms'])}" if "outage_estimate_ms" in move else when
 
 

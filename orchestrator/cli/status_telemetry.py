@@ -43,21 +43,21 @@ def show_traffic(status: RawStatus) -> None:
         owner, at_least = traffic.get("owner") or _NO_TRAFFIC, ">=" if traffic.get("partial") else ""
         shown = owner if local else traffic
         for direction, flow in (("in", shown["inbound"]), ("out", shown["outbound"])):
-            drops = UNKNOWN if local else _drops(flow, at_least)
-            owner_drops = _drops(owner["inbound"], "") if direction == "in" else None
-            rows.append([pool["name"], direction, *_passed(flow, at_least), drops, owner_drops])
+            drops = UNKNOWN if local else _drops_cell(flow, at_least)
+            owner_drops = _drops_cell(owner["inbound"], "") if direction == "in" else None
+            rows.append([pool["name"], direction, *_traffic_cells(flow, at_least), drops, owner_drops])
     if rows:
         table(["TRAFFIC", "DIR", "BIT/S", "PACKETS/S", "BYTES", "PACKETS", "EDGE DROPS", "OWNER DROPS"], rows, "")
         print()
 
 
-def _passed(flow: FlowStatus | None, at_least: str) -> list[str]:
+def _traffic_cells(flow: FlowStatus | None, at_least: str) -> list[str]:
     if flow is None:
         return [UNKNOWN] * 4
     return [at_least + scaled(n) for n in (flow["bits_per_s"], flow["packets_per_s"], flow["bytes"], flow["packets"])]
 
 
-def _drops(flow: FlowStatus | None, at_least: str) -> str:
+def _drops_cell(flow: FlowStatus | None, at_least: str) -> str:
     if flow is None or flow["drops"] is None:
         return UNKNOWN
     return at_least + scaled(flow["drops"]) + (f" ({scaled(flow['drops_per_s'])}/s)" if flow["drops_per_s"] else "")

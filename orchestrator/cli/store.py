@@ -12,7 +12,7 @@ from orchestrator.cli.host_setup import reporting
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.site.etcd import generation
 
-WRITERS = ("orchestrator.yaml", "site/etcd-root.yaml")
+WRITER_CONFIGS = ("orchestrator.yaml", "site/etcd-root.yaml")
 """A cluster's server has only the second."""
 
 app = typer.Typer(
@@ -72,4 +72,4 @@ def accept(
 
 def _writer_config(env: Environment) -> Path | None:
     """Return this host's configuration that may write the store's identity, as cli.yaml's operator may not."""
-    return next((file for name in WRITERS if env.is_root() and (file := env.etc / name).is_file()), None)
+    return next((file for name in WRITER_CONFIGS if env.is_root() and (file := env.etc / name).is_file()), None)

@@ -9,11 +9,11 @@ import typer
 
 from orchestrator.cli.environment import environment
 from orchestrator.cli.host_setup import FormatOption, as_root
-from orchestrator.cli.output import Format, structured, table
+from orchestrator.cli.output import Format, print_structured, table
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.site.join.client import Client
-from orchestrator.site.setup.host import host_name, require_server, today
+from orchestrator.site.join.client import JoinClient
+from orchestrator.site.setup.host import host_name, require_server, utc_now
 from orchestrator.site.setup.tokens import create_token, has_cluster, revoke_token, server_registry
 
 DEFAULT_TTL, MAX_TTL = "24h", timedelta(days=365)
@@ -63,15 +63,15 @@ def list_tokens(ctx: typer.Context, output: FormatOption = Format.TABLE) -> None
         rows = [
             {
                 "id": id_,
-                "state": each.state(today(env)),
-                "expires": f"{each.expires:%Y-%m-%dT%H:%M:%SZ}",
-                "max_uses": each.uses or None,
-                "name": each.name or None,
-                "used_by": each.used_by,
+                "state": token.state(utc_now(env)),
+                "expires": f"{token.expires:%Y-%m-%dT%H:%M:%SZ}",
+                "max_uses": token.uses or None,
+                "name": token.name or None,
+                "used_by": token.used_by,
             }
-            for id_, each in server_registry(env).read().tokens.items()
+            for id_, token in server_registry(env).read().tokens.items()
         ]
-    if not structured({"tokens": rows}, output):
+    if not print_structured({"tokens": rows}, output):
         table(["ID", "STATE", "EXPIRES", "MAX USES", "NAME", "USED BY"], [[*row.values()] for row in rows], "no tokens")
 
 
@@ -92,8 +92,8 @@ def revoke(
 
 def parse_ttl(text: str) -> timedelta:
     """Parse the value of --ttl. Raises BgplbError."""
-    if found := re.fullmatch(r"([1-9][0-9]{0,7})([smhd])", text):
-        ttl = timedelta(seconds=int(found[1]) * {"s": 1, "m": 60, "h": 3600, "d": 86_400}[found[2]])
+    if match := re.fullmatch(r"([1-9][0-9]{0,7})([smhd])", text):
+        ttl = timedelta(seconds=int(match[1]) * {"s": 1, "m": 60, "h": 3600, "d": 86_400}[match[2]])
         if ttl <= MAX_TTL:
             return ttl
     raise BgplbError(ExitCode.BAD_INPUT, f"--ttl {text!r}: must be 1s to {MAX_TTL.days}d, in whole s, m, h or d")
@@ -103,7 +103,7 @@ def join_command(env: Environment, ttl: timedelta, uses: int = 0, name: str = ""
     """Record a new token and return the command line that uses it."""
     server, token = require_server(env), create_token(env, ttl, uses, name)
     if server.kubernetes:
-        values = f"server={Client(server.endpoint, server.port)}", f"token={token.text()}"
+        values = f"server={JoinClient(server.endpoint, server.port)}", f"token={token.text()}"
         return " ".join([HELM, *(f"--set {shlex.quote(value)}" for value in values)])
-    words = ["bgplb", "join", str(Client(server.endpoint, server.port)), "--token", token.text()]
-    return shlex.join([*words, "--name", name] if name else words)
+    argv = ["bgplb", "join", str(JoinClient(server.endpoint, server.port)), "--token", token.text()]
+    return shlex.join([*argv, "--name", name] if name else argv)

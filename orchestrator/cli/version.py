@@ -3,17 +3,17 @@
 import platform
 import sys
 
-from orchestrator.cli.output import Format, OutputOption, structured
+from orchestrator.cli.output import Format, OutputOption, print_structured
 from orchestrator.version import build_version
 
 
 def version(output: OutputOption = Format.TABLE) -> None:
     """Print the version of bgplb, of Python and of the kernel."""
-    found = {
+    versions = {
         "schema": 1,
         "bgplb": build_version(),
         "python": sys.version.split()[0],
         "kernel": f"{platform.system()} {platform.release()}",
     }
-    if not structured(found, output):
-        print(f"bgplb {found['bgplb']}, Python {found['python']}, {found['kernel']}")
+    if not print_structured(versions, output):
+        print(f"bgplb {versions['bgplb']}, Python {versions['python']}, {versions['kernel']}")

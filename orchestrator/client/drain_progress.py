@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import TypeVar
 
-from fsm.listing import few
-from fsm.places import ObservedPlace
+from fsm.listing import name_list
+from fsm.places import ObservedKey
 from fsm.records import EdgeGatewaySpec, EdgePoolReport, PoolRecord, PoolSpec
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -21,39 +21,39 @@ QUIET_S = 2.0
 """Progress messages start after this many seconds."""
 
 
-async def wait_until_empty(
-    env: Environment, store: Store, keys: Keys, gateway: str, timeout_s: float, say: Callable[[str], None]
+async def wait_until_drained(
+    env: Environment, store: Store, keys: Keys, gateway: str, timeout_s: float, report: Callable[[str], None]
 ) -> None:
-    """Wait until no edge routes traffic to the gateway, passing progress messages to `say`.
+    """Wait until no edge routes traffic to the gateway, passing progress messages to `report`.
 
     Raises BgplbError: TIMED_OUT with the remaining pools, or REFUSED if the gateway is undrained in the meantime.
     """
-    began, last_message = env.clock.now(), ""
+    started, last_message = env.clock.now(), ""
     while True:
         if await store.get(keys.spec(DRAIN_KIND, gateway)) is None:
             text = f"NOT SAFE: {gateway} was undrained meanwhile, and may get pools at any moment"
             raise BgplbError(ExitCode.REFUSED, text)
-        left = in_words(await carried(store, keys, gateway))
-        waited_s = env.clock.now() - began
-        if not left:
+        remaining = format_remaining(await remaining_pools(store, keys, gateway))
+        waited_s = env.clock.now() - started
+        if not remaining:
             return
         if waited_s >= timeout_s:
-            raise BgplbError(ExitCode.TIMED_OUT, f"NOT SAFE: still carries {left}")
-        if waited_s >= QUIET_S and left != last_message:
-            say(f"{gateway} still carries {left}")
-            last_message = left
+            raise BgplbError(ExitCode.TIMED_OUT, f"NOT SAFE: still carries {remaining}")
+        if waited_s >= QUIET_S and remaining != last_message:
+            report(f"{gateway} still carries {remaining}")
+            last_message = remaining
         await env.clock.sleep(POLL_S)
 
 
-def in_words(found: Mapping[str, str]) -> str:
+def format_remaining(reasons: Mapping[str, str]) -> str:
     """Format the pools still on a draining gateway (pool name to reason) as one line, grouped by reason."""
     pools: dict[str, list[str]] = {}
-    for name, reason in found.items():
+    for name, reason in reasons.items():
         pools.setdefault(reason, []).append(name)
-    return "; ".join(f"{few(names)}, because {reason}" for reason, names in pools.items())
+    return "; ".join(f"{name_list(names)}, because {reason}" for reason, names in pools.items())
 
 
-async def carried(store: Store, keys: Keys, gateway: str) -> dict[str, str]:
+async def remaining_pools(store: Store, keys: Keys, gateway: str) -> dict[str, str]:
     """Return the pools whose traffic may still pass through `gateway`, each mapped to the reason why.
 
     A pool is also included if an edge has not reported where it routes that pool.
@@ -64,17 +64,17 @@ async def carried(store: Store, keys: Keys, gateway: str) -> dict[str, str]:
     records = await _records(store, f"{keys.machines_prefix}pool/", PoolRecord)
     edges = {edge.name for group in groups.values() for edge in group.edges}
     edge_reports = {edge: await _reports(store, keys, edge) for edge in sorted(edges)}
-    found: dict[str, str] = {}
+    remaining: dict[str, str] = {}
     for name, pool in sorted(pools.items()):
         group, record = groups.get(pool.gateway_ref), records.get(name)
         if group is None or record is None or not record.epoch:
             continue  # never assigned to a gateway
         reports = {edge.name: edge_reports[edge.name].get(name) for edge in group.edges}
-        silent = [edge for edge, report in reports.items() if report is None]
+        unreported = [edge for edge, report in reports.items() if report is None]
         in_use = gateway in (record.owner, record.target) or any(r and _sends_to(r, gateway) for r in reports.values())
-        if in_use or silent:
-            found[name] = _reason(record, silent)
-    return found
+        if in_use or unreported:
+            remaining[name] = _reason(record, unreported)
+    return remaining
 
 
 async def _records(store: Store, prefix: str, type_: type[T]) -> dict[str, T]:
@@ -83,14 +83,14 @@ async def _records(store: Store, prefix: str, type_: type[T]) -> dict[str, T]:
 
 async def _reports(store: Store, keys: Keys, edge: str) -> dict[str, EdgePoolReport]:
     """Read from etcd an edge's report on how it routes each pool, keyed by pool name. Invalid reports are skipped."""
-    found: dict[str, EdgePoolReport] = {}
+    reports: dict[str, EdgePoolReport] = {}
     for kv in (await store.list(f"{keys.observed_prefix('edge', edge)}pool/")).items:
         with suppress(ValueError, RecordError):
-            place = keys.parse(kv.key)
-            report = admit(place, kv.key, kv.value)
-            if isinstance(place, ObservedPlace) and isinstance(report, EdgePoolReport):
-                found[place.name] = report
-    return found
+            key_ref = keys.parse(kv.key)
+            report = admit(key_ref, kv.key, kv.value)
+            if isinstance(key_ref, ObservedKey) and isinstance(report, EdgePoolReport):
+                reports[key_ref.name] = report
+    return reports
 
 
 def _sends_to(report: EdgePoolReport, gateway: str) -> bool:
@@ -107,7 +107,7 @@ def _reason(record: PoolRecord, silent: list[str]) -> str:
     if record.state == "Held":
         return f"it is held ('bgplb pool release {record.name}' ends the hold)"
     if silent:
-        return f"{few(silent)} does not report where it sends the pool"
+        return f"{name_list(silent)} does not report where it sends the pool"
     causes = ("NoStandby", "DrainPending", "SingleGateway", "ServiceAbsent")
     no_standby = next((c.message for c in record.conditions if c.type in causes), "")
     return no_standby or "its move has not finished"

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 ETC = Path("/etc/bgplb")
 RUN = Path("/run/bgplb")
-DEFAULT_FILES = ("cli.yaml", "orchestrator.yaml", "edge-agent.yaml", "node-agent.yaml")
+DEFAULT_CONFIG_FILES = ("cli.yaml", "orchestrator.yaml", "edge-agent.yaml", "node-agent.yaml")
 """Configuration files searched, in order, for the etcd settings when --config is not given."""
 
 
@@ -75,9 +75,9 @@ class Environment:
     run: Path = field(default_factory=lambda: Path(os.environ.get("BGPLB_RUN_DIR") or RUN))
 
 
-def default_file(env: Environment) -> Path | None:
-    """Return the configuration file to use without --config: the first of DEFAULT_FILES in `env.etc`, or None."""
-    return next((env.etc / name for name in DEFAULT_FILES if (env.etc / name).is_file()), None)
+def default_config_file(env: Environment) -> Path | None:
+    """Return the configuration file to use without --config: the first of DEFAULT_CONFIG_FILES in `env.etc`, or None."""
+    return next((env.etc / name for name in DEFAULT_CONFIG_FILES if (env.etc / name).is_file()), None)
 
 
 def cli_config(env: Environment, path: Path | None) -> "CliConfig":
@@ -87,12 +87,12 @@ def cli_config(env: Environment, path: Path | None) -> "CliConfig":
     from orchestrator.config.problems import ConfigError
 
     if path is None:
-        path = default_file(env)
+        path = default_config_file(env)
     if path is None:
         text = (
             "no configuration: this host is not set up yet. Run 'bgplb init' on the server, or on a gateway the "
             f"'bgplb join' command that it prints. To manage an existing site, write {env.etc}/cli.yaml "
-            f"('bgplb config example cli' shows one) or give --config; none of {', '.join(DEFAULT_FILES)} is there"
+            f"('bgplb config example cli' shows one) or give --config; none of {', '.join(DEFAULT_CONFIG_FILES)} is there"
         )
         raise BgplbError(ExitCode.BAD_INPUT, text)
     try:
@@ -147,16 +147,16 @@ def with_store(
         raise BgplbError(ExitCode.CHECK_FAILED, f"etcd has data that this version can't read: {error}") from error
 
 
-def ask_socket(path: Path, request: dict[str, object], timeout_s: float = 5.0) -> dict[str, Any]:
+def query_daemon(path: Path, request: dict[str, object], timeout_s: float = 5.0) -> dict[str, Any]:
     """Send a request to a daemon's admin socket and return the response. Raises BgplbError."""
-    from orchestrator.daemon.admin_client import AdminError, CommandRefused, ask
+    from orchestrator.daemon.admin_client import AdminError, CommandRefused, query_admin
 
     try:
-        answer = ask(path, request, timeout_s)
+        response = query_admin(path, request, timeout_s)
     except AdminError as error:
         raise BgplbError(ExitCode.UNREACHABLE, str(error)) from error
     except CommandRefused as error:
         raise BgplbError(ExitCode.REFUSED, f"{path}: {error}") from error
-    if not isinstance(answer, dict):
+    if not isinstance(response, dict):
         raise BgplbError(ExitCode.UNREACHABLE, f"{path}: the response is not a JSON object; is this a bgplb socket?")
-    return answer
+    return response

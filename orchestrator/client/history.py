@@ -5,37 +5,37 @@ from typing import TYPE_CHECKING, Any
 
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.sources import look, read_keys
+from orchestrator.client.sources import fetch_document, read_keys
 
 if TYPE_CHECKING:
     from orchestrator.config.cli import CliConfig
     from orchestrator.store.port import KeyValue, Store
 
-WHOLE_HISTORY = 200
+MAX_HISTORY = 200
 """History entries that etcd keeps per pool."""
 
 
-def history_now(
-    env: Environment, newest: int, pool: str | None = None, config: Path | None = None, socket: Path | None = None
+def fetch_dump(
+    env: Environment, limit: int, pool: str | None = None, config: Path | None = None, socket: Path | None = None
 ) -> dict[str, Any]:
     """Fetch the `fsm dump` document from etcd or a local daemon. Raises BgplbError.
 
-    It has each pool's state and last `newest` moves, and the last `newest` operator requests.
+    It has each pool's state and last `limit` moves, and the last `limit` operator requests.
     """
-    request = {"cmd": "dump", "history": newest}
-    return look(env, config, socket, request, lambda store, cli: _read(env, store, cli, pool, newest))
+    request = {"cmd": "dump", "history": limit}
+    return fetch_document(env, config, socket, request, lambda store, cli: _read(env, store, cli, pool, limit))
 
 
 def whole_history(env: Environment, config: Path | None, pool: str | None = None) -> dict[str, Any]:
     """Fetch the `fsm dump` document with all stored history. Raises BgplbError, also if only an agent answers."""
-    dump = history_now(env, WHOLE_HISTORY, pool, config)
+    dump = fetch_dump(env, MAX_HISTORY, pool, config)
     if "machine" in dump:
         raise BgplbError(ExitCode.UNREACHABLE, f"{dump['instead']}; only etcd has the history")
     return dump
 
 
 async def _read(env: Environment, store: "Store", cli: "CliConfig", pool: str | None, history: int) -> dict[str, Any]:
-    from fsm.places import MachinePlace, SpecPlace
+    from fsm.places import MachineKey, SpecKey
     from orchestrator.status import view
     from orchestrator.status.egress import node_prefixes
     from orchestrator.store.keys import DELETED_POOL_KIND, EGRESS_POLICY_KIND, Keys
@@ -46,12 +46,12 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig", pool: str | 
     items: dict[str, KeyValue] = {kv.key: kv for kv in snapshot.items}
     for key in list(items) if history else ():
         parsed = keys.parse(key)
-        if isinstance(parsed, MachinePlace) and pool in (None, parsed.name):
+        if isinstance(parsed, MachineKey) and pool in (None, parsed.name):
             items |= await read_keys(store, keys.history_prefix(parsed.type, parsed.name))
     items |= await read_keys(store, keys.specs_prefix, *([keys.requests_prefix] if history else []))
     if any(key.startswith(f"{keys.specs_prefix}{EGRESS_POLICY_KIND}/") for key in items):
         items |= await read_keys(store, *node_prefixes(keys))
-    tombstones = keys.below(SpecPlace, DELETED_POOL_KIND)
+    tombstones = keys.prefix_of(SpecKey, DELETED_POOL_KIND)
     deleted = {key.removeprefix(tombstones).rpartition(".")[0] for key in items if key.startswith(tombstones)}
     for name in deleted if history else ():
         if name and pool in (None, name):

@@ -3,7 +3,7 @@
 import uuid
 from pathlib import Path
 
-from fsm.listing import few
+from fsm.listing import name_list
 from fsm.records import EdgeGatewaySpec, Request
 from fsm.types import GATEWAY_VERBS, POOL_VERBS
 from orchestrator.client.environment import Environment, with_store
@@ -13,11 +13,11 @@ from orchestrator.store.keys import EDGE_GATEWAY_KIND, POOL_KIND, Keys
 from orchestrator.store.port import CreatedAt, Delete, Indeterminate, ModifiedAt, Put, Store
 from orchestrator.store.records import decode, encode
 
-ANSWER_TIMEOUT_S = 10.0
+RESPONSE_TIMEOUT_S = 10.0
 POLL_S = 0.05
 
 
-def ask_leader(
+def send_request(
     env: Environment, config: Path | None, verb: str, subject: str, reason: str, target: str | None = None
 ) -> str:
     """Send an operator request, such as a pool move, to the leading orchestrator through etcd and return its reply.
@@ -42,10 +42,10 @@ def ask_leader(
         )
         return await _put_and_wait(env, store, keys, request)
 
-    answered = with_store(env, config, run)
-    if not answered.accepted:
-        raise BgplbError(ExitCode.REFUSED, answered.answer)
-    return answered.answer
+    response = with_store(env, config, run)
+    if not response.accepted:
+        raise BgplbError(ExitCode.REFUSED, response.answer)
+    return response.answer
 
 
 async def _check_names(store: Store, keys: Keys, verb: str, subject: str, target: str | None) -> None:
@@ -65,14 +65,14 @@ async def _check_names(store: Store, keys: Keys, verb: str, subject: str, target
         _require_known(target, gateways, "gateway")
 
 
-def _require_known(name: str, known: set[str], what: str) -> None:
+def _require_known(name: str, known: set[str], kind: str) -> None:
     if name not in known:
-        raise BgplbError(ExitCode.NOT_FOUND, f"there is no {what} '{name}'; known {what}s: {few(known)}")
+        raise BgplbError(ExitCode.NOT_FOUND, f"there is no {kind} '{name}'; known {kind}s: {name_list(known)}")
 
 
 async def _put_and_wait(env: Environment, store: Store, keys: Keys, request: Request) -> Request:
     key = keys.request(request.id)
-    deadline = env.clock.now() + ANSWER_TIMEOUT_S
+    deadline = env.clock.now() + RESPONSE_TIMEOUT_S
     try:
         await store.txn([CreatedAt(key, 0)], [Put(key, encode(request))])
     except Indeterminate:
@@ -84,9 +84,9 @@ async def _put_and_wait(env: Environment, store: Store, keys: Keys, request: Req
             raise BgplbError(
                 ExitCode.REFUSED, f"the request {request.id} was removed from the store before it was answered"
             )
-        answer = decode(kv.value, Request, key)
-        if answer.answer:
-            return answer
+        response = decode(kv.value, Request, key)
+        if response.answer:
+            return response
         if env.clock.now() >= deadline:
             cancelled = await store.txn([ModifiedAt(key, kv.mod_revision)], [Delete(key)])
             if cancelled.succeeded:

@@ -4,25 +4,25 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fsm.listing import few
-from orchestrator.client.environment import Environment, ask_socket, default_file, with_store
+from fsm.listing import name_list
+from orchestrator.client.environment import Environment, default_config_file, query_daemon, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.status.document import SCHEMA
-from orchestrator.status.verdict import OLD_MS
+from orchestrator.status.verdict import STALE_CACHE_MS
 
 if TYPE_CHECKING:
     from orchestrator.config.cli import CliConfig
     from orchestrator.store.port import KeyValue, Store
 
 Json = dict[str, Any]
-CURRENT_MS = 1000
+MAX_CACHE_AGE_MS = 1000
 """Maximum age of an orchestrator's cache for it to replace a direct etcd read, which takes about 300 ms."""
-PATIENCE_S = 2.0
+LOCAL_TIMEOUT_S = 2.0
 """Timeout for the local orchestrator. It is short because etcd is the fallback."""
 Read = Callable[["Store", "CliConfig"], Awaitable[Json]]
 
 
-def look(
+def fetch_document(
     env: Environment, config: Path | None, socket: Path | None, request: Json, read: Read, *, prefer_cache: bool = False
 ) -> Json:
     """Fetch a status or `fsm dump` document from `socket`, etcd or a local daemon. Raises BgplbError if all fail.
@@ -32,7 +32,7 @@ def look(
     """
     if socket is not None:
         return _require_data(_query_socket(socket, request), socket)
-    if prefer_cache and (cached := by_orchestrator(env, config, request)) is not None:
+    if prefer_cache and (cached := query_local_orchestrator(env, config, request)) is not None:
         return cached
     health: Json = {}  # of etcd's members; recorded even if the read fails
 
@@ -77,7 +77,7 @@ def _any_local_daemon(env: Environment, request: Json, etcd_error: BgplbError) -
         except BgplbError as error:
             errors.append(error)
         else:
-            responses.append((_age_ms(document) > OLD_MS, "machine" in document, path, document))
+            responses.append((_age_ms(document) > STALE_CACHE_MS, "machine" in document, path, document))
     if not responses:
         raise BgplbError(ExitCode.UNREACHABLE, "\n".join(map(str, errors)))
     stale, _, path, document = min(responses, key=lambda response: response[:3])
@@ -85,22 +85,25 @@ def _any_local_daemon(env: Environment, request: Json, etcd_error: BgplbError) -
     return {**document, "instead": f"{_reason(etcd_error)}; source: {path}{hint}"}
 
 
-def by_orchestrator(env: Environment, config: Path | None, request: Json) -> Json | None:
+def query_local_orchestrator(env: Environment, config: Path | None, request: Json) -> Json | None:
     """Query the local orchestrator. Returns None unless it uses the same etcd as `config` and is up to date.
 
     This is the fastest source: it already tracks heartbeats, and the etcd client does not have to be imported.
     """
-    own, named = _store(env.etc / "orchestrator.yaml"), _store(default_file(env) if config is None else config)
+    own, named = (
+        _etcd_settings(env.etc / "orchestrator.yaml"),
+        _etcd_settings(default_config_file(env) if config is None else config),
+    )
     if own is None or named is None or own[1:] != named[1:]:
         return None
     paths = [folder / f"{own[0]}.sock" for folder in _run_folders(env)]
     path = next(filter(Path.exists, paths), paths[-1])
     try:
-        members = ask_socket(path, {"cmd": "etcd"}, PATIENCE_S)
-        found = _query_socket(path, request, PATIENCE_S)
+        members = query_daemon(path, {"cmd": "etcd"}, LOCAL_TIMEOUT_S)
+        found = _query_socket(path, request, LOCAL_TIMEOUT_S)
     except BgplbError:
         return None
-    return {**found, "etcd": members} if 0 <= _age_ms(found) <= CURRENT_MS else None
+    return {**found, "etcd": members} if 0 <= _age_ms(found) <= MAX_CACHE_AGE_MS else None
 
 
 def _run_folders(env: Environment) -> tuple[Path, Path]:
@@ -108,7 +111,7 @@ def _run_folders(env: Environment) -> tuple[Path, Path]:
     return Path(f"{env.run}-orchestrator"), env.run
 
 
-def _store(path: Path | None) -> tuple[Any, ...] | None:
+def _etcd_settings(path: Path | None) -> tuple[Any, ...] | None:
     """Return (daemon name, etcd endpoints, etcd key prefix) from a configuration file, or None if they can't be read.
 
     The file is not validated here; the full configuration loader reports its errors.
@@ -116,8 +119,8 @@ def _store(path: Path | None) -> tuple[Any, ...] | None:
     from orchestrator.config.yaml_text import YamlError, documents
 
     try:
-        found = documents(path.read_bytes())[0].value if path is not None else {}
-        return found.get("name"), set(found["etcd"]["endpoints"]), found["etcd"].get("prefix")
+        settings = documents(path.read_bytes())[0].value if path is not None else {}
+        return settings.get("name"), set(settings["etcd"]["endpoints"]), settings["etcd"].get("prefix")
     except (OSError, YamlError, LookupError, TypeError, AttributeError):
         return None
 
@@ -132,12 +135,12 @@ def _reason(why: BgplbError) -> str:
 
 def _query_socket(path: Path, request: Json, timeout_s: float = 5.0) -> Json:
     """Query a daemon's socket and check the response's schema. Raises BgplbError."""
-    found = ask_socket(path, request, timeout_s)
-    store = found.get("store", found)
-    if found.get("schema") != SCHEMA or not isinstance(store, dict) or not isinstance(store.get("age_ms"), int):
+    document = query_daemon(path, request, timeout_s)
+    store = document.get("store", document)
+    if document.get("schema") != SCHEMA or not isinstance(store, dict) or not isinstance(store.get("age_ms"), int):
         text = f"{path}: unsupported response; is this the socket of a bgplb daemon of the same version?"
         raise BgplbError(ExitCode.UNREACHABLE, text)
-    return require_readable(found)
+    return require_readable(document)
 
 
 def require_readable(found: Json, pool: str | None = None) -> Json:
@@ -147,18 +150,18 @@ def require_readable(found: Json, pool: str | None = None) -> Json:
     """
     unreadable = found.get("unreadable_pools", ())
     if pool in unreadable or (unreadable and not (found.get("pools") or found.get("machines"))):
-        text = f"this version can't read pool {pool or few(unreadable)}"
+        text = f"this version can't read pool {pool or name_list(unreadable)}"
         raise BgplbError(ExitCode.CHECK_FAILED, "\n".join([text, *found.get("problems", ())]))
     return found
 
 
-def _age_ms(found: Json) -> int:
-    return int(found.get("store", found)["age_ms"])
+def _age_ms(document: Json) -> int:
+    return int(document.get("store", document)["age_ms"])
 
 
-def _require_data(found: Json, path: Path) -> Json:
+def _require_data(document: Json, path: Path) -> Json:
     """Reject the response of a daemon that has not read etcd yet, which would look like a site without pools."""
-    if _age_ms(found) < 0:
+    if _age_ms(document) < 0:
         text = f"{path}: no data yet: the daemon has not read etcd since startup; retry when etcd is reachable"
         raise BgplbError(ExitCode.UNREACHABLE, text)
-    return found
+    return document

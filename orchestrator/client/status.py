@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.sources import look, read_keys, require_readable
+from orchestrator.client.sources import fetch_document, read_keys, require_readable
 from orchestrator.status.document import PoolStatus, RawStatus, Status
 from orchestrator.status.legacy import upgraded
 from orchestrator.status.verdict import with_verdict
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 POLL_S = 0.05
 
 
-def status_now(env: Environment, pool: str | None, config: Path | None, socket: Path | None) -> Status:
+def fetch_status(env: Environment, pool: str | None, config: Path | None, socket: Path | None) -> Status:
     """Fetch the site's status from etcd or a daemon, and add its overall health as `verdict`. Raises BgplbError."""
-    found = look(env, config, socket, {"cmd": "status"}, partial(_read, env), prefer_cache=True)
-    status = upgraded(require_readable(found, pool))
+    document = fetch_document(env, config, socket, {"cmd": "status"}, partial(_read, env), prefer_cache=True)
+    status = upgraded(require_readable(document, pool))
     if pool is not None:
         _filter_to_pool(status, pool)
     return with_verdict(status)
@@ -36,7 +36,7 @@ def wait_for_pool(
     import asyncio
 
     until_s = env.clock.now() + timeout_s
-    while not done(pool := status_now(env, name, config, None)["pools"][0]):
+    while not done(pool := fetch_status(env, name, config, None)["pools"][0]):
         if env.clock.now() > until_s:
             now = f"it is {pool['state']} at {pool['owner']}, standby {pool['standby'] or 'none'}"
             raise BgplbError(ExitCode.TIMED_OUT, f"pool {name}: {what} took over {timeout_s:.0f} s; {now}")
@@ -44,14 +44,14 @@ def wait_for_pool(
     return pool
 
 
-def _filter_to_pool(found: RawStatus, name: str) -> None:
+def _filter_to_pool(document: RawStatus, name: str) -> None:
     """Filter the status in place to one pool and its edges and gateways. Raises BgplbError for an unknown pool."""
-    pools = [pool for pool in found["pools"] if pool["name"] == name]
+    pools = [pool for pool in document["pools"] if pool["name"] == name]
     if not pools:
         raise BgplbError(ExitCode.NOT_FOUND, f"there is no pool '{name}'; 'bgplb status' lists all")
-    found["pools"] = pools
-    found["gateways"] = [each for each in found["gateways"] if each["group"] == pools[0]["group"]]
-    found["edges"] = [each for each in found["edges"] if each["group"] == pools[0]["group"]]
+    document["pools"] = pools
+    document["gateways"] = [each for each in document["gateways"] if each["group"] == pools[0]["group"]]
+    document["edges"] = [each for each in document["edges"] if each["group"] == pools[0]["group"]]
 
 
 async def _read(env: Environment, store: "Store", cli: "CliConfig") -> dict[str, Any]:
@@ -77,7 +77,9 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig") -> dict[str,
         items |= {kv.key: kv for kv in snapshot.items}
     age_ms = round((env.clock.now() - began) * 1000)
     items |= await _await_heartbeats(env, store, keys, earlier)
-    return {**view.status(items, keys, view.known_from(earlier, items, keys), revision=revision, age_ms=age_ms)}
+    return {
+        **view.status(items, keys, view.cache_from_snapshots(earlier, items, keys), revision=revision, age_ms=age_ms)
+    }
 
 
 async def _await_heartbeats(
@@ -89,10 +91,10 @@ async def _await_heartbeats(
     """
     from fsm.types import STALE_AFTER_MS
 
-    until = env.clock.now() + STALE_AFTER_MS / 1000
+    deadline_s = env.clock.now() + STALE_AFTER_MS / 1000
     while True:
         await env.clock.sleep(POLL_S)
         later = await read_keys(store, keys.heartbeats_prefix)
-        moved = all(key not in later or later[key].mod_revision != kv.mod_revision for key, kv in earlier.items())
-        if moved or env.clock.now() >= until:
+        advanced = all(key not in later or later[key].mod_revision != kv.mod_revision for key, kv in earlier.items())
+        if advanced or env.clock.now() >= deadline_s:
             return later

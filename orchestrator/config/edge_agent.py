@@ -2,10 +2,10 @@
 
 from typing import ClassVar
 
-from orchestrator.config.sections import Agent
+from orchestrator.config.sections import AgentConfig
 
 
-class EdgeAgentConfig(Agent):
+class EdgeAgentConfig(AgentConfig):
     """An edge agent steers each pool to one gateway."""
 
     LISTEN: ClassVar[str] = "127.0.0.1:9178"

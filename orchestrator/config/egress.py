@@ -10,7 +10,7 @@ from typing import Annotated, Self
 from pydantic import AfterValidator, Field, model_validator
 
 from fsm import segments
-from orchestrator.config.problems import ranged, refuse, setting
+from orchestrator.config.problems import raise_if_invalid, ranged, setting
 from orchestrator.config.sections import DNS_LABEL, NAME_RULE, RESERVED_TABLES, Interface, Ipv6Address, Section
 
 LOCATOR_RULE = "an IPv6 prefix of /32 to /112 without host bits, such as 2001:db8:c1::/48"
@@ -32,7 +32,7 @@ def _prefix(text: str) -> str:
 
 Prefix = Annotated[str, AfterValidator(_prefix)]
 Locator = Annotated[str, AfterValidator(_locator)]
-PRIVATE = (
+PRIVATE_RANGES = (
     *("0.0.0.0/8", "10.0.0.0/8", "100.64.0.0/10", "127.0.0.0/8", "169.254.0.0/16", "172.16.0.0/12", "192.168.0.0/16"),
     *("224.0.0.0/3", "::/16", "fc00::/7", "fe80::/10", "ff00::/8"),
 )
@@ -71,7 +71,7 @@ class Egress(Section):
     router_asn: int = setting(64512, "The router's AS number", allowed="1 to 4294967294", ge=1, lt=2**32 - 1)
     mtu: int = setting(1500, "MTU of the fabric, in bytes", allowed="1320 to 65535", ge=1320)
     closed: Annotated[tuple[Prefix, ...], Field(strict=False)] = setting(
-        PRIVATE,
+        PRIVATE_RANGES,
         "On a gateway: networks that tenants must not reach. Default: all that are not part of the internet",
         allowed="a list of IPv4 and IPv6 prefixes",
     )
@@ -83,7 +83,7 @@ class Egress(Section):
     )
 
     @model_validator(mode="after")
-    def _fits(self) -> Self:
+    def _check_relations(self) -> Self:
         broken = []
         around, own = segments.locator(self.segments), segments.locator(self.locator)
         if not own.subnet_of(around):
@@ -95,16 +95,19 @@ class Egress(Section):
                 for index, value in enumerate(given)
                 if value in given[:index]
             ]
-        kernels = RESERVED_TABLES | {254: "main"}
+        reserved = RESERVED_TABLES | {254: "main"}
         broken += [
-            (f"tenants.{index}.table", f"another table than {tenant.table}, the kernel's own '{kernels[tenant.table]}'")
+            (
+                f"tenants.{index}.table",
+                f"another table than {tenant.table}, the kernel's own '{reserved[tenant.table]}'",
+            )
             for index, tenant in enumerate(self.tenants)
-            if tenant.table in kernels
+            if tenant.table in reserved
         ]
         broken += [
             (f"tenants.{index}.interface", "another one than that towards the fabric")
             for index, tenant in enumerate(self.tenants)
             if tenant.interface == self.interface
         ]
-        refuse(broken)
+        raise_if_invalid(broken)
         return self

@@ -9,7 +9,7 @@ import yaml
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from orchestrator.config.problems import allowed_of, inner_models
+from orchestrator.config.problems import allowed_values, inner_models
 
 WIDTH = 100
 _NAMES = {"OrchestratorConfig": "orch-1", "EdgeAgentConfig": "edge-1", "NodeAgentConfig": "gw-a"}
@@ -18,13 +18,13 @@ _NAMES = {"OrchestratorConfig": "orch-1", "EdgeAgentConfig": "edge-1", "NodeAgen
 def example_text(model: type[BaseModel], role: str) -> str:
     """Return an example YAML configuration for `role`, with required fields set and all others commented out."""
     folder = "" if role == "site" else "/etc/bgplb/"
-    head = [
+    header = [
         f"# {folder}{role}.yaml: {(model.__doc__ or '').strip().splitlines()[0]}",
         f"# Check it with: bgplb config check {role} FILE",
         "# Lines that are commented out show the default, or an example.",
         "",
     ]
-    return "\n".join([*head, *field_lines(model, 0, {}, required=True)]).rstrip() + "\n"
+    return "\n".join([*header, *field_lines(model, 0, {}, required=True)]).rstrip() + "\n"
 
 
 def field_lines(model: type[BaseModel], depth: int, given: Mapping[str, Any], *, required: bool) -> Iterator[str]:
@@ -42,22 +42,22 @@ def field_lines(model: type[BaseModel], depth: int, given: Mapping[str, Any], *,
         inner = () if get_origin(field.annotation) is tuple else inner_models(field.annotation)
         needed = required and (field.is_required() or (name in given and not inner))
         yield from _comment(field, pad, describe=not inner)
-        mark = "" if needed else "# "
+        comment_mark = "" if needed else "# "
         if inner:
-            yield f"{pad}{mark}{name}:"
+            yield f"{pad}{comment_mark}{name}:"
             lines = list(field_lines(inner[0], depth + 1, given.get(name, {}), required=needed))
             if name == "http" and listen:
                 lines = [line.replace("listen: null", f"listen: {listen}") for line in lines]
             yield from lines
         else:
             value = given[name] if name in given else _example(field, defaults.get(name))
-            yield from (f"{pad}{mark}{line}" for line in _lines(name, value, needed))
+            yield from (f"{pad}{comment_mark}{line}" for line in _lines(name, value, needed))
         if depth == 0:
             yield ""
 
 
 def _comment(field: FieldInfo, pad: str, *, describe: bool) -> Iterator[str]:
-    text = f"{field.description}. Allowed: {allowed_of(field)}." if describe else f"{field.description}."
+    text = f"{field.description}. Allowed: {allowed_values(field)}." if describe else f"{field.description}."
     for line in textwrap.wrap(text, WIDTH - len(pad) - 2):
         yield f"{pad}# {line}"
 

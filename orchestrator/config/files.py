@@ -25,12 +25,12 @@ def load(path: Path, model: type[Model]) -> Model:
 def parse(data: bytes, model: type[Model], file: str) -> Model:
     """Parse and validate YAML configuration as `model`. `file` is the name used in errors. Raises ConfigError."""
     try:
-        found = documents(data, keep_ambiguous=True)
+        parsed = documents(data, keep_ambiguous=True)
     except YamlError as error:
-        raise ConfigError([Problem(f"{file}:{error.line}", "", "", "", error.what)]) from error
-    if len(found) > 1:
-        raise ConfigError([Problem(f"{file}:{found[1].line}", "", "", "", "a second document; one is allowed")])
+        raise ConfigError([Problem(f"{file}:{error.line}", "", "", "", error.reason)]) from error
+    if len(parsed) > 1:
+        raise ConfigError([Problem(f"{file}:{parsed[1].line}", "", "", "", "a second document; one is allowed")])
     try:
-        return model.model_validate(found[0].value if found else {})
+        return model.model_validate(parsed[0].value if parsed else {})
     except ValidationError as error:
         raise ConfigError(problems_of(error, model, file)) from error

@@ -6,8 +6,8 @@ from typing import Annotated, ClassVar, Literal, Self
 from pydantic import Field, model_validator
 
 from orchestrator.config.egress import Egress
-from orchestrator.config.problems import ranged, refuse, setting
-from orchestrator.config.sections import NODE_NAME, NODE_NAME_RULE, AbsolutePath, Agent, IpAddress, Section
+from orchestrator.config.problems import raise_if_invalid, ranged, setting
+from orchestrator.config.sections import NODE_NAME, NODE_NAME_RULE, AbsolutePath, AgentConfig, IpAddress, Section
 
 
 class Lan(Section):
@@ -31,7 +31,7 @@ class Lan(Section):
     )
 
 
-class NodeAgentConfig(Agent):
+class NodeAgentConfig(AgentConfig):
     """A node agent runs a gateway: tunnels, BGP announcements and the return path."""
 
     LISTEN: ClassVar[str] = "127.0.0.1:9179"
@@ -70,10 +70,10 @@ class NodeAgentConfig(Agent):
     )
 
     @model_validator(mode="after")
-    def _tables_apart(self) -> Self:
+    def _check_tenant_tables(self) -> Self:
         """Reject a tenant VRF whose routing table is one of those that the gateway reserves for return traffic."""
-        reserved = self.tables.of_gateway
-        refuse(
+        reserved = self.tables.gateway_tables
+        raise_if_invalid(
             [
                 (f"egress.tenants.{index}.table", f"none of {reserved[0]} to {reserved[-1]}, the return-path tables")
                 for index, tenant in enumerate(self.egress.tenants if self.egress else ())

@@ -4,8 +4,8 @@ from typing import Annotated, ClassVar, Self
 
 from pydantic import Field, model_validator
 
-from orchestrator.config.problems import flag, ranged, refuse, setting
-from orchestrator.config.sections import DNS_LABEL, NAME_RULE, AbsolutePath, Http, Root, Section
+from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting
+from orchestrator.config.sections import DNS_LABEL, NAME_RULE, AbsolutePath, DaemonConfig, Http, Section
 
 HostName = Annotated[str, Field(pattern=r"^[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?$")]
 
@@ -51,7 +51,7 @@ class Kubernetes(Section):
         return self.vpc_label if "vpc_label" in self.model_fields_set else f"vpc.{self.api_group}/"
 
 
-class Served(Http):
+class OrchestratorHttp(Http):
     """The orchestrator's HTTP server: metrics, health checks and the status page."""
 
     page: bool = flag(False, "Also serve the live page at /, read-only and without a log-in")
@@ -62,18 +62,18 @@ class Served(Http):
     )
 
     @model_validator(mode="after")
-    def _reachable(self) -> Self:
+    def _check_page_listener(self) -> Self:
         if self.page and self.listen is None:
-            refuse([("page", "false where listen is null: nobody could open it")])
+            raise_if_invalid([("page", "false where listen is null: nobody could open it")])
         return self
 
 
-class OrchestratorConfig(Root):
+class OrchestratorConfig(DaemonConfig):
     """An orchestrator assigns pools to gateways. Replicas elect one leader."""
 
     LISTEN: ClassVar[str] = "127.0.0.1:9177"
 
-    http: Served = setting(Served(), "Metrics, health and the live page", allowed="a mapping")
+    http: OrchestratorHttp = setting(OrchestratorHttp(), "Metrics, health and the live page", allowed="a mapping")
     manifests: AbsolutePath | None = setting(
         None,
         "Folder of manifests; must be the same on every orchestrator",
@@ -94,7 +94,7 @@ class OrchestratorConfig(Root):
     )
 
     @model_validator(mode="after")
-    def _one_source(self) -> Self:
+    def _check_single_source(self) -> Self:
         if self.manifests is not None and self.kubernetes is not None:
-            refuse([("kubernetes", "left out where manifests is given: pools can have only one source")])
+            raise_if_invalid([("kubernetes", "left out where manifests is given: pools can have only one source")])
         return self

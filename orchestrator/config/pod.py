@@ -14,7 +14,7 @@ from orchestrator.config.problems import ConfigError, Problem
 PORT = 9179
 LINGER_MS = 3000
 """Covers replies under way, and lets the leader's word arrive that the node is no longer a gateway."""
-FIXED = (
+FIXED_FIELDS = (
     *("name", "state_dir", "run_dir", "net_sysctl_dir", "http.listen", "lan.address"),
     *("bird.socket", "bird.config_dir", "wireguard.private_key_file"),
 )
@@ -58,15 +58,15 @@ class NodeFiles:
         return next((path for path in paths if path.exists()), None)
 
 
-def for_node(
+def node_config(
     shared: Path, node: NodeFiles, name: str, address: str, routers: tuple[str, ...], *, public: bool
 ) -> tuple[bytes, NodeAgentConfig]:
     """Return one node's configuration, as a file and parsed. Raises ConfigError.
 
     `routers` is the default of `lan.targets`. With `public`, HTTP is served on `address` instead of loopback.
     """
-    given = files.load(shared, RootModel[dict[str, Any]]).root
-    if fixed := [field for field in FIXED if _has(given, field)]:
+    settings = files.load(shared, RootModel[dict[str, Any]]).root
+    if fixed := [field for field in FIXED_FIELDS if _has(settings, field)]:
         raise ConfigError([Problem(str(shared), "", "", "", f"{', '.join(fixed)}: set by the pod; leave it out")])
     host = "127.0.0.1" if not public else f"[{address}]" if ":" in address else address
     login = {"ca": "ca.pem", "cert": "etcd.pem", "key": "etcd.key"}
@@ -79,12 +79,14 @@ def for_node(
         "http": {"listen": f"{host}:{PORT}"},
         "lan": {"address": address, "targets": list(routers)},
     }
-    sections = {key: defaults[key] | given[key] for key in ("etcd", "http", "lan") if isinstance(given.get(key), dict)}
-    data = json.dumps(defaults | given | sections, indent=1, default=str).encode()
+    sections = {
+        key: defaults[key] | settings[key] for key in ("etcd", "http", "lan") if isinstance(settings.get(key), dict)
+    }
+    data = json.dumps(defaults | settings | sections, indent=1, default=str).encode()
     return data, files.parse(data, NodeAgentConfig, str(shared))
 
 
 def _has(settings: dict[str, Any], field: str) -> bool:
     section, _, name = field.rpartition(".")
-    within = settings.get(section) if section else settings
-    return isinstance(within, dict) and name in within
+    mapping = settings.get(section) if section else settings
+    return isinstance(mapping, dict) and name in mapping

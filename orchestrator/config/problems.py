@@ -17,7 +17,7 @@ NO_VALUE = object()
 MAX_PROBLEMS = 40
 """Errors that are listed; the rest are counted."""
 
-SENTENCES = ("host bits are set", "unknown field", "ambiguous")
+VERBATIM_PREFIXES = ("host bits are set", "unknown field", "ambiguous")
 """Messages that start like this are printed as they are; all others follow "must be"."""
 
 
@@ -33,11 +33,13 @@ class Problem:
 
     def __str__(self) -> str:
         """Format the error on one line, as `FILE: [OBJECT: ][FIELD: ][value VALUE: must be ]ALLOWED`."""
-        text = f"must be {self.allowed}" if self.value and not self.allowed.startswith(SENTENCES) else self.allowed
+        text = (
+            f"must be {self.allowed}" if self.value and not self.allowed.startswith(VERBATIM_PREFIXES) else self.allowed
+        )
         return escaped(": ".join(part for part in (self.file, self.object, self.field, self.value, text) if part))
 
 
-def capped(problems: Sequence[Problem]) -> tuple[Problem, ...]:
+def cap_problems(problems: Sequence[Problem]) -> tuple[Problem, ...]:
     """Return the first MAX_PROBLEMS errors, and one more that counts the rest. A capped list is returned unchanged."""
     if len(problems) <= MAX_PROBLEMS + 1:
         return tuple(problems)
@@ -45,28 +47,28 @@ def capped(problems: Sequence[Problem]) -> tuple[Problem, ...]:
 
 
 class ConfigError(Exception):
-    """Raised for an invalid configuration. `problems` has all its errors, and the message those that `capped` keeps."""
+    """Raised for an invalid configuration. `problems` has all its errors, and the message those that `cap_problems` keeps."""
 
     def __init__(self, problems: Sequence[Problem]) -> None:
         self.problems = tuple(problems)
-        super().__init__("\n".join(str(problem) for problem in capped(self.problems)))
+        super().__init__("\n".join(str(problem) for problem in cap_problems(self.problems)))
 
 
-class Relations(ValueError):
-    """Raised when fields are valid individually but not together. `broken` lists (field, allowed values) pairs."""
+class CrossFieldError(ValueError):
+    """Raised when fields are valid individually but not together. `errors` lists (field, allowed values) pairs."""
 
-    def __init__(self, broken: Sequence[tuple[str, str]]) -> None:
-        self.broken = tuple(broken)
-        super().__init__("; ".join(f"{field}: {allowed}" for field, allowed in self.broken))
+    def __init__(self, errors: Sequence[tuple[str, str]]) -> None:
+        self.errors = tuple(errors)
+        super().__init__("; ".join(f"{field}: {allowed}" for field, allowed in self.errors))
 
 
-def refuse(broken: Sequence[tuple[str, str]]) -> None:
-    """Raise the cross-field validation error `Relations` if `broken` has any (field, allowed values) pairs.
+def raise_if_invalid(errors: Sequence[tuple[str, str]]) -> None:
+    """Raise the cross-field validation error `CrossFieldError` if `errors` has any (field, allowed values) pairs.
 
     A field may be a dotted path, relative to the model that is being validated.
     """
-    if broken:
-        raise Relations(broken)
+    if errors:
+        raise CrossFieldError(errors)
 
 
 def setting(default: Any, description: str, *, allowed: str, example: Any = NO_VALUE, **constraints: Any) -> Any:
@@ -94,14 +96,14 @@ def quoted(value: Any) -> str:
     """Format a value for an error as `value 'X'`, shortened and on one line. A private key is hidden."""
     if value is NO_VALUE:
         return "missing"
-    text = value if isinstance(value, str) else _yaml_word(value)
+    text = value if isinstance(value, str) else _yaml_repr(value)
     if "PRIVATE KEY" in text:
         return "value hidden"
     text = escaped(text)
     return f"value '{text if len(text) <= 60 else text[:57] + '...'}'"
 
 
-def _yaml_word(value: Any) -> str:
+def _yaml_repr(value: Any) -> str:
     if value is None:
         return "null"
     if isinstance(value, bool):
@@ -113,7 +115,7 @@ def _yaml_word(value: Any) -> str:
     return str(value)
 
 
-def allowed_of(field: FieldInfo | None) -> str:
+def allowed_values(field: FieldInfo | None) -> str:
     """Return the description of a configuration field's valid values, or "" if the field declares none."""
     extra = field.json_schema_extra if field is not None else None
     return str(extra["allowed"]) if isinstance(extra, dict) and "allowed" in extra else ""
@@ -144,7 +146,7 @@ def problems_of(
 
     `hint` returns text to append for a field path and its invalid value.
     """
-    found: list[Problem] = []
+    problems: list[Problem] = []
     details = error.errors(include_url=False)
     for detail in details:
         loc = detail["loc"]
@@ -152,14 +154,14 @@ def problems_of(
             continue  # follows from invalid items, which are reported themselves
         owner, field = _find(model, loc)
         cause = detail.get("ctx", {}).get("error")
-        if isinstance(cause, Relations):
-            for name, allowed in cause.broken:
-                where = (*loc, *steps(name))
-                shown = _given_or_default(_value_at(detail["input"], name), _find(model, where)[1])
-                found.append(Problem(file, obj, path_text(where), shown, allowed))
+        if isinstance(cause, CrossFieldError):
+            for name, allowed in cause.errors:
+                path = (*loc, *split_path(name))
+                display = _given_or_default(_value_at(detail["input"], name), _find(model, path)[1])
+                problems.append(Problem(file, obj, path_text(path), display, allowed))
             continue
         if detail["type"] == "missing":
-            value, allowed = NO_VALUE, allowed_of(field)
+            value, allowed = NO_VALUE, allowed_values(field)
         elif detail["type"] == "extra_forbidden":
             value = detail["input"]
             allowed = "unknown field; known here: " + ", ".join(field_names(owner))
@@ -170,33 +172,33 @@ def problems_of(
         elif detail["type"] in ("model_type", "model_attributes_type"):
             value, allowed = detail["input"], _section_text(model, loc)
         else:
-            value, allowed = detail["input"], _typed(detail["type"], allowed_of(field) or detail["msg"])
+            value, allowed = detail["input"], _with_type(detail["type"], allowed_values(field) or detail["msg"])
             allowed += type_hint(detail["type"], value)
-        found.append(Problem(file, obj, path_text(loc), _shown(loc, value), allowed + hint(loc, value)))
-    return found
+        problems.append(Problem(file, obj, path_text(loc), _display_value(loc, value), allowed + hint(loc, value)))
+    return problems
 
 
 _SECRET = re.compile(r"password|secret|token|private|(^|_)key(_|$)", re.IGNORECASE)
 """Fields that a person may have typed a secret into, though none of ours takes one."""
 
 
-def _shown(loc: tuple[int | str, ...], value: Any) -> str:
+def _display_value(loc: tuple[int | str, ...], value: Any) -> str:
     """Format a field's value for an error message, hiding it if the field path `loc` suggests that it is a secret."""
     if value is not NO_VALUE and any(isinstance(part, str) and _SECRET.search(part) for part in loc):
         return "value hidden"
     return quoted(value)
 
 
-TYPE_WORDS = {"int_type": "a whole number", "string_type": "a string", "bool_type": "true or false"}
+TYPE_NAMES = {"int_type": "a whole number", "string_type": "a string", "bool_type": "true or false"}
 
 
-def _typed(kind: str, allowed: str) -> str:
+def _with_type(kind: str, allowed: str) -> str:
     """Return the description `allowed`, prefixed with the expected type if the pydantic error `kind` is a type error.
 
     Without the type, the error for a quoted number such as `'254'` would seem to reject a valid value.
     """
-    word = TYPE_WORDS.get(kind)
-    return allowed if word is None or allowed.startswith(word) else f"{word}: {allowed}"
+    type_name = TYPE_NAMES.get(kind)
+    return allowed if type_name is None or allowed.startswith(type_name) else f"{type_name}: {allowed}"
 
 
 def type_hint(kind: str, value: Any) -> str:
@@ -258,13 +260,13 @@ def _find(model: type[BaseModel], loc: tuple[int | str, ...]) -> tuple[type[Base
     return owner, field
 
 
-def steps(path: str) -> tuple[int | str, ...]:
+def split_path(path: str) -> tuple[int | str, ...]:
     """Split a dotted path such as `spec.edges.0.name` into keys and indices."""
     return tuple(int(part) if part.isdigit() else part for part in path.split("."))
 
 
 def _value_at(value: Any, name: str) -> Any:
-    for part in steps(name):
+    for part in split_path(name):
         if isinstance(part, int):
             value = value[part] if isinstance(value, list | tuple) and part < len(value) else NO_VALUE
         elif isinstance(value, BaseModel):

@@ -9,7 +9,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 
 from fsm.desired import MAX_EDGES
-from orchestrator.config.problems import flag, ranged, refuse, setting
+from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting
 
 DNS_LABEL = r"^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$"
 NAME_RULE = "a DNS label: 1 to 63 of a-z, 0-9 and '-', not beginning or ending with '-' (RFC 1123)"
@@ -104,17 +104,17 @@ class Etcd(Section):
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
-        broken = []
+        errors = []
         if (self.cert is None) != (self.key is None):
-            broken.append(("key", "given with cert") if self.key is None else ("cert", "given with key"))
+            errors.append(("key", "given with cert") if self.key is None else ("cert", "given with key"))
         if (self.username is None) != (self.password_file is None):
             field = "username" if self.username is None else "password_file"
-            broken.append((field, "given with username" if self.username else "given with password_file"))
+            errors.append((field, "given with username" if self.username else "given with password_file"))
         if len({endpoint.split(":")[0] for endpoint in self.endpoints}) > 1:
-            broken.append(("endpoints", "all with http:// or all with https://"))
+            errors.append(("endpoints", "all with http:// or all with https://"))
         elif (self.ca or self.cert) and self.endpoints[0].startswith("http:"):
-            broken.append(("endpoints", "https:// as ca or cert is given"))
-        refuse(broken)
+            errors.append(("endpoints", "https:// as ca or cert is given"))
+        raise_if_invalid(errors)
         return self
 
 
@@ -143,15 +143,15 @@ class Lease(Section):
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
-        broken = []
+        errors = []
         if self.renew_every_ms * 3 > self.ttl_ms:
-            broken.append(("renew_every_ms", f"at most a third of ttl_ms, {self.ttl_ms // 3} milliseconds"))
+            errors.append(("renew_every_ms", f"at most a third of ttl_ms, {self.ttl_ms // 3} milliseconds"))
         if self.stale_after_ms >= self.ttl_ms:
-            broken.append(("stale_after_ms", f"less than ttl_ms, {self.ttl_ms} milliseconds"))
+            errors.append(("stale_after_ms", f"less than ttl_ms, {self.ttl_ms} milliseconds"))
         if self.stale_after_ms < 2 * self.heartbeat_every_ms:
-            least = 2 * self.heartbeat_every_ms
-            broken.append(("stale_after_ms", f"at least twice heartbeat_every_ms, {least} milliseconds"))
-        refuse(broken)
+            minimum_ms = 2 * self.heartbeat_every_ms
+            errors.append(("stale_after_ms", f"at least twice heartbeat_every_ms, {minimum_ms} milliseconds"))
+        raise_if_invalid(errors)
         return self
 
 
@@ -241,9 +241,9 @@ class Marks(Section):
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
-        ours = self.mask >> self.shift
-        if ours & (ours + 1) or ours.bit_length() > 16:
-            refuse([("mask", "1 to 16 bits in a row within 32 bits, such as 0xff000000")])
+        bits = self.mask >> self.shift
+        if bits & (bits + 1) or bits.bit_length() > 16:
+            raise_if_invalid([("mask", "1 to 16 bits in a row within 32 bits, such as 0xff000000")])
         return self
 
     @property
@@ -287,28 +287,28 @@ class Tables(Section):
     )
 
     @property
-    def of_gateway(self) -> range:
+    def gateway_tables(self) -> range:
         """A gateway's routing table ids: one per edge router, then one for pool addresses that have no service."""
         return range(self.first, self.first + MAX_EDGES + 1)
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
-        broken = []
+        errors = []
         for field, number in (("main", self.main), ("signal", self.signal), ("first", self.first)):
             if number in RESERVED_TABLES:
-                broken.append((field, f"another table than {number}, the kernel's own '{RESERVED_TABLES[number]}'"))
+                errors.append((field, f"another table than {number}, the kernel's own '{RESERVED_TABLES[number]}'"))
         if self.signal == self.main:
-            broken.append(("signal", f"another table than main, {self.main}"))
+            errors.append(("signal", f"another table than main, {self.main}"))
         for field, number in (("main", self.main), ("signal", self.signal), ("kernel", 254)):
-            if number in self.of_gateway:
+            if number in self.gateway_tables:
                 text = "the kernel's main table" if field == "kernel" else field
-                broken.append(("first", f"a number with {MAX_EDGES + 1} free tables from there on: {text} is {number}"))
+                errors.append(("first", f"a number with {MAX_EDGES + 1} free tables from there on: {text} is {number}"))
                 break
-        refuse(broken)
+        raise_if_invalid(errors)
         return self
 
 
-class Root(Section):
+class DaemonConfig(Section):
     """Base model with the configuration fields that all daemons share."""
 
     LISTEN: ClassVar[str] = ""
@@ -346,7 +346,7 @@ class Root(Section):
         return self.run_dir / f"{self.name}.sock"
 
 
-class Agent(Root):
+class AgentConfig(DaemonConfig):
     """Base model with the configuration fields that edge agents and node (gateway) agents share."""
 
     bird: Bird = setting(Bird(), "The BIRD that bgplb uses", allowed="a mapping")
@@ -373,6 +373,6 @@ class Agent(Root):
 
 def _set_default(data: dict[str, Any], section: str, field: str, value: str) -> None:
     """Set a default for `section.field`. A section that is not a mapping is left for validation to reject."""
-    given = data.get(section, {})
-    if isinstance(given, dict):
-        data[section] = {field: value, **given}
+    values = data.get(section, {})
+    if isinstance(values, dict):
+        data[section] = {field: value, **values}

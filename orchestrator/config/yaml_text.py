@@ -43,10 +43,10 @@ def escaped(text: str) -> str:
 class YamlError(Exception):
     """Raised for YAML or JSON input that cannot be parsed. `line` is the error's line number, counted from 1."""
 
-    def __init__(self, line: int, what: str) -> None:
+    def __init__(self, line: int, reason: str) -> None:
         self.line = line
-        self.what = escaped(what)
-        super().__init__(f"line {line}: {self.what}")
+        self.reason = escaped(reason)
+        super().__init__(f"line {line}: {self.reason}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,11 +96,11 @@ def documents(
     text = decode(data)
     if text.lstrip().startswith("{"):
         with suppress(ValueError, RecursionError):  # YAML in flow style, or an error that the YAML parser locates
-            return _up_to(list(_json_documents(text)), until)
+            return _take_until(list(_json_documents(text)), until)
     if control := yaml.reader.Reader.NON_PRINTABLE.search(text):
         raise YamlError(text.count("\n", 0, control.start()) + 1, f"not valid YAML: control character {control[0]}")
     try:
-        return _up_to(_Builder(text, keep_ambiguous, yes_no).documents(), until)
+        return _take_until(_Builder(text, keep_ambiguous, yes_no).documents(), until)
     except yaml.MarkedYAMLError as error:
         raise _syntax_error(error, text) from error
     except (yaml.YAMLError, ValueError) as error:
@@ -109,9 +109,9 @@ def documents(
         raise YamlError(1, "nested too deeply") from error
 
 
-def _up_to(found: Iterable[Document], until: Callable[[Document], bool] | None) -> list[Document]:
+def _take_until(parsed: Iterable[Document], until: Callable[[Document], bool] | None) -> list[Document]:
     taken = []
-    for document in found:
+    for document in parsed:
         taken.append(document)
         if until is not None and until(document):
             break
@@ -138,9 +138,9 @@ def _syntax_error(error: yaml.MarkedYAMLError, text: str) -> YamlError:
     else:
         # The parser notices these only on a later line.
         for number, earlier in enumerate(text.splitlines()[: index + 1]):
-            for pattern, what in _PASTE_ERRORS:
+            for pattern, reason in _PASTE_ERRORS:
                 if pattern.match(earlier):
-                    return YamlError(index + 1, f"not valid YAML: {cause}; line {number + 1} has {what}")
+                    return YamlError(index + 1, f"not valid YAML: {cause}; line {number + 1} has {reason}")
     return YamlError(index + 1, f"not valid YAML: {cause}")
 
 
@@ -164,8 +164,8 @@ def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return mapping
 
 
-def _error(node: yaml.Node, what: str) -> YamlError:
-    return YamlError(node.start_mark.line + 1, what)
+def _error(node: yaml.Node, reason: str) -> YamlError:
+    return YamlError(node.start_mark.line + 1, reason)
 
 
 class _Builder:
@@ -220,12 +220,12 @@ class _Builder:
         return str(node.value)
 
     def _mapping(self, node: yaml.Node, depth: int) -> dict[str, Any]:
-        own: dict[str, Any] = {}
+        explicit: dict[str, Any] = {}
         merged: dict[str, Any] = {}
         for key, item in node.value:
             if not isinstance(key, yaml.ScalarNode) or not key.tag.startswith(_TAG):
                 raise _error(key, "a key must be a plain word; is this a template that was not rendered?")
-            if key.value in own:
+            if key.value in explicit:
                 separate = depth == 1 and key.value in ("apiVersion", "kind")
                 hint = "; separate objects with a line '---'" if separate else ""
                 raise _error(key, f"the key '{key.value:.60}' is given twice{hint}")
@@ -234,17 +234,17 @@ class _Builder:
             value = self._value(item, depth)
             self._in_annotations = outer
             if key.tag != f"{_TAG}merge":
-                own[key.value] = value
+                explicit[key.value] = value
                 continue
             for source in reversed(value) if isinstance(value, list) else [value]:
                 if not isinstance(source, dict):
                     raise _error(key, "'<<' must merge a mapping or a list of mappings")
-                if both := own.keys() & source.keys():
+                if overlap := explicit.keys() & source.keys():
                     raise _error(
-                        key, f"ambiguous: parsers differ on whether '<<' overrides '{min(both):.60}'; put '<<' first"
+                        key, f"ambiguous: parsers differ on whether '<<' overrides '{min(overlap):.60}'; put '<<' first"
                     )
                 merged |= source
-        return merged | own
+        return merged | explicit
 
     def _scalar(self, node: yaml.Node, tag: str) -> Any:
         text = node.value

@@ -30,22 +30,22 @@ class AdminServer:
         self._path = path
         self._commands = dict(commands)
         self._server: asyncio.Server | None = None
-        self._open = 0
+        self._connections = 0
 
     async def start(self) -> None:
         """Start listening. Raises AdminError if the directory is not writable or another process serves the socket.
 
         The socket is bound under a temporary name and renamed once its mode is set.
         """
-        if self._path.is_socket() and await _answers(self._path):
+        if self._path.is_socket() and await _is_served(self._path):
             raise AdminError(f"{self._path}: another process serves this socket; stop it, or use another name")
-        draft = self._path.with_name(f".{self._path.name}.new")
+        temporary = self._path.with_name(f".{self._path.name}.new")
         try:
             self._path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-            draft.unlink(missing_ok=True)
-            self._server = await asyncio.start_unix_server(self._serve, draft, limit=MAX_REQUEST_BYTES)
-            draft.chmod(SOCKET_MODE)
-            draft.rename(self._path)
+            temporary.unlink(missing_ok=True)
+            self._server = await asyncio.start_unix_server(self._serve, temporary, limit=MAX_REQUEST_BYTES)
+            temporary.chmod(SOCKET_MODE)
+            temporary.rename(self._path)
         except OSError as error:
             raise AdminError(f"{self._path}: {error.strerror}; check run_dir and its owner") from error
 
@@ -56,25 +56,25 @@ class AdminServer:
             self._path.unlink(missing_ok=True)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._open += 1
+        self._connections += 1
         try:
             while True:
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                    answer = await self._answer(await reader.readuntil(b"\n"))
+                    reply = await self._handle(await reader.readuntil(b"\n"))
                     if writer.is_closing():
                         return  # the client is gone, and uvloop would raise RuntimeError on write
-                    writer.write(answer + b"\n")
+                    writer.write(reply + b"\n")
                     await writer.drain()
         except (TimeoutError, ConnectionError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
             pass  # the client timed out, disconnected or sent too long a line
         finally:
-            self._open -= 1
+            self._connections -= 1
             writer.close()
             with contextlib.suppress(ConnectionError):
                 await writer.wait_closed()
 
-    async def _answer(self, line: bytes) -> bytes:
-        if self._open > MAX_CONNECTIONS:
+    async def _handle(self, line: bytes) -> bytes:
+        if self._connections > MAX_CONNECTIONS:
             return _error(f"more than {MAX_CONNECTIONS} connections; ask again later")
         try:
             request = json.loads(line)
@@ -91,15 +91,15 @@ class AdminServer:
             return _error(str(error))
 
 
-def history_asked(request: Mapping[str, Any], most: int = 200) -> int:
+def requested_history(request: Mapping[str, Any], limit: int = 200) -> int:
     """Return the number of history entries that a dump request asks for. Raises CommandRefused outside 0..most."""
-    wanted = request.get("history", 0)
-    if not isinstance(wanted, int) or isinstance(wanted, bool) or not 0 <= wanted <= most:
-        raise CommandRefused(f"history is a whole number of 0 to {most}")
-    return wanted
+    count = request.get("history", 0)
+    if not isinstance(count, int) or isinstance(count, bool) or not 0 <= count <= limit:
+        raise CommandRefused(f"history is a whole number of 0 to {limit}")
+    return count
 
 
-async def _answers(path: Path) -> bool:
+async def _is_served(path: Path) -> bool:
     """Whether a process accepts connections on the socket, as opposed to a stale socket file."""
     try:
         async with asyncio.timeout(1.0):

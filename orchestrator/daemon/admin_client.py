@@ -11,10 +11,10 @@ from typing import Any
 
 from orchestrator.daemon.clock import BootClock
 
-MAX_ANSWER_BYTES = 64 * 1024 * 1024
+MAX_REPLY_BYTES = 64 * 1024 * 1024
 """A dump of 1000 state machines with 200 transitions each is about 60 MB."""
 
-PART_BYTES = 256 * 1024
+CHUNK_BYTES = 256 * 1024
 CLOCK = BootClock()
 
 
@@ -26,17 +26,17 @@ class CommandRefused(Exception):
     """The daemon rejects a request. The message is sent to the client."""
 
 
-def ask(path: Path, request: Mapping[str, Any], timeout_s: float = 5.0) -> Any:
+def query_admin(path: Path, request: Mapping[str, Any], timeout_s: float = 5.0) -> Any:
     """Send one request to a daemon's admin socket and return the decoded JSON reply.
 
     Raises AdminError if no valid reply arrives within `timeout_s`, and CommandRefused if the reply is an error.
     """
     try:
-        with socket.socket(socket.AF_UNIX) as link:
-            link.settimeout(timeout_s)
-            link.connect(str(path))
-            link.sendall(json.dumps(request).encode() + b"\n")
-            line = _line(link, CLOCK.now() + timeout_s)
+        with socket.socket(socket.AF_UNIX) as sock:
+            sock.settimeout(timeout_s)
+            sock.connect(str(path))
+            sock.sendall(json.dumps(request).encode() + b"\n")
+            line = _read_line(sock, CLOCK.now() + timeout_s)
     except TimeoutError as error:
         raise AdminError(f"{path}: no answer within {timeout_s:.0f} s; look at the daemon's log") from error
     except OSError as error:
@@ -44,22 +44,22 @@ def ask(path: Path, request: Mapping[str, Any], timeout_s: float = 5.0) -> Any:
     if not line.endswith(b"\n"):
         raise AdminError(f"{path}: closed without an answer; look at the daemon's log")
     try:
-        answer = json.loads(line)
+        reply = json.loads(line)
     except (ValueError, RecursionError) as error:
         raise AdminError(f"{path}: the answer is not JSON; is it a socket of bgplb?") from error
-    if isinstance(answer, dict) and set(answer) == {"error"}:
-        raise CommandRefused(str(answer["error"]))
-    return answer
+    if isinstance(reply, dict) and set(reply) == {"error"}:
+        raise CommandRefused(str(reply["error"]))
+    return reply
 
 
-def _line(link: socket.socket, until_s: float) -> bytes:
-    """Read up to a newline or EOF. Raises TimeoutError at `until_s`, even if data is still trickling in."""
-    found = bytearray()
-    while not found.endswith(b"\n") and len(found) < MAX_ANSWER_BYTES:
-        if (left_s := until_s - CLOCK.now()) <= 0:
+def _read_line(sock: socket.socket, deadline_s: float) -> bytes:
+    """Read up to a newline or EOF. Raises TimeoutError at `deadline_s`, even if data is still trickling in."""
+    buffer = bytearray()
+    while not buffer.endswith(b"\n") and len(buffer) < MAX_REPLY_BYTES:
+        if (left_s := deadline_s - CLOCK.now()) <= 0:
             raise TimeoutError
-        link.settimeout(left_s)
-        if not (part := link.recv(PART_BYTES)):
+        sock.settimeout(left_s)
+        if not (chunk := sock.recv(CHUNK_BYTES)):
             break
-        found += part
-    return bytes(found)
+        buffer += chunk
+    return bytes(buffer)

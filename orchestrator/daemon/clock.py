@@ -18,10 +18,10 @@ class BootClock:
         """Sleep for at least `seconds`, and up to two milliseconds more."""
         import asyncio  # imported late: it would dominate the start-up time of most CLI commands
 
-        until = self.now() + seconds
+        deadline_s = self.now() + seconds
         await asyncio.sleep(seconds + _TICK_S if seconds > 0 else 0)
-        while (left := until - self.now()) > 0:  # noqa: ASYNC110 - there is nothing to wait for but time
-            await asyncio.sleep(left + _TICK_S)
+        while (left_s := deadline_s - self.now()) > 0:  # noqa: ASYNC110 - there is nothing to wait for but time
+            await asyncio.sleep(left_s + _TICK_S)
 
 
 def wall_ms() -> int:

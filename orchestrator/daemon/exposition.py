@@ -13,10 +13,10 @@ from prometheus_client.exposition import generate_latest
 from prometheus_client.samples import Sample
 
 from fsm.ports import Clock
-from orchestrator.daemon.metric_families import Collected, in_batches
-from orchestrator.daemon.response_cache import Fresh
+from orchestrator.daemon.metric_families import CallbackCollector, in_batches
+from orchestrator.daemon.response_cache import ResponseCache
 
-AT_ONCE = 50
+SAMPLE_BATCH_SIZE = 50
 """Samples per batch: less than a millisecond of work."""
 PAUSE_S = 0.002
 """Pause between batches, in which the daemon's other tasks run."""
@@ -27,31 +27,31 @@ class Exposition:
 
     def __init__(self, registry: CollectorRegistry, clock: Clock) -> None:
         self._registry, self._clock = registry, clock
-        self._fresh = Fresh(self._make, clock)
+        self._cache = ResponseCache(self._render, clock)
 
     async def text(self) -> bytes:
         """Return all metrics in Prometheus text format, from a cache that is at most a second old."""
-        return await self._fresh.text()
+        return await self._cache.body()
 
-    async def _make(self) -> bytes:
+    async def _render(self) -> bytes:
         families: dict[str, list[bytes]] = {}
         for metric in self._registry.collect():
             family = families.setdefault(metric.name, [])
-            for samples in _pieces(metric):
-                text = _text(metric, samples)
+            for samples in _batches(metric):
+                text = _render_batch(metric, samples)
                 # Only a family's first batch keeps the HELP and TYPE lines.
                 family.append(text.split(b"\n", 2)[2] if family else text)
                 await self._clock.sleep(PAUSE_S)
         # With thousands of pools this copies megabytes, which `join` does without the GIL.
-        return await asyncio.to_thread(b"".join, [piece for family in families.values() for piece in family])
+        return await asyncio.to_thread(b"".join, [batch for family in families.values() for batch in family])
 
 
-def _pieces(metric: Metric) -> Iterable[Sequence[Sample]]:
+def _batches(metric: Metric) -> Iterable[Sequence[Sample]]:
     """Split a gauge's samples into batches. Other types stay whole: their samples are few and interdependent."""
-    return in_batches(metric.samples, AT_ONCE) if metric.type == "gauge" else (metric.samples,)
+    return in_batches(metric.samples, SAMPLE_BATCH_SIZE) if metric.type == "gauge" else (metric.samples,)
 
 
-def _text(metric: Metric, samples: Sequence[Sample]) -> bytes:
-    piece = Metric(metric.name, metric.documentation, metric.type)
-    piece.samples = list(samples)
-    return generate_latest(Collected(lambda: [piece]))
+def _render_batch(metric: Metric, samples: Sequence[Sample]) -> bytes:
+    batch = Metric(metric.name, metric.documentation, metric.type)
+    batch.samples = list(samples)
+    return generate_latest(CallbackCollector(lambda: [batch]))

@@ -15,10 +15,10 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 @dataclass(frozen=True, slots=True)
 class Privileges:
-    """Capabilities that a daemon keeps: `always` are effective, `at_times` are raised only to enter a namespace."""
+    """Capabilities that a daemon keeps: `always` are effective, `on_demand` are raised only to enter a namespace."""
 
     always: frozenset[Capability] = frozenset()
-    at_times: frozenset[Capability] = frozenset()
+    on_demand: frozenset[Capability] = frozenset()
 
 
 ORCHESTRATOR = Privileges()
@@ -44,7 +44,7 @@ def harden(privileges: Privileges) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     os.umask(0o077)
     _prctl(_PR_SET_NO_NEW_PRIVS, 1, "to set no_new_privs")
-    drop_all_but(privileges.always | privileges.at_times, privileges.always)
+    drop_all_but(privileges.always | privileges.on_demand, privileges.always)
     _prctl(_PR_SET_DUMPABLE, 0, "to forbid core files")  # last: a change of capabilities may reset it
 
 

@@ -16,15 +16,15 @@ from dataplane.host import usage
 from dataplane.host.programs import run
 from fsm.ports import Clock
 from fsm.records.host import MAX_WARNINGS, HostWarning
-from orchestrator.config.sections import Root
+from orchestrator.config.sections import DaemonConfig
 from orchestrator.store.port import Status, StoreError
 
-EVERY_S, RENEWAL_EVERY_S = 10.0, 60.0
-SOON, IMMINENT = timedelta(days=30), timedelta(days=14)
+CHECK_INTERVAL_S, RENEWAL_INTERVAL_S = 10.0, 60.0
+EXPIRY_WARNING, EXPIRY_URGENT = timedelta(days=30), timedelta(days=14)
 """For short-lived certificates these shrink to a third and a sixth of the lifetime."""
-CONNTRACK, QUOTA = (0.75, 0.9), (0.7, 0.9)
+CONNTRACK_THRESHOLDS, QUOTA_THRESHOLDS = (0.75, 0.9), (0.7, 0.9)
 """The used shares at which a warning begins, and at which it becomes urgent."""
-MARGIN = 0.8
+HYSTERESIS = 0.8
 """A level ends when the reading is back at this share of its threshold."""
 LOW_BYTES, CRITICAL_BYTES, LOW_INODES = 2**30, 256 * 2**20, 1000
 """On small file systems these shrink to 10 % and 5 % of the size. etcd allocates its log in files of 64 MB."""
@@ -40,7 +40,7 @@ class HostMonitor:
 
     def __init__(
         self,
-        config: Root,
+        config: DaemonConfig,
         wall_ms: Callable[[], int],
         etcd_status: Callable[[], Awaitable[Status]] | None = None,
         *,
@@ -60,12 +60,12 @@ class HostMonitor:
 
     async def run(self, clock: Clock) -> None:
         """Keep `warnings` current until cancelled."""
-        renewal_due_s = clock.now() + RENEWAL_EVERY_S  # `bgplb init` starts the agent before the timer
+        renewal_due_s = clock.now() + RENEWAL_INTERVAL_S  # `bgplb init` starts the agent before the timer
         while True:
             if due := clock.now() >= renewal_due_s:
-                renewal_due_s = clock.now() + RENEWAL_EVERY_S
+                renewal_due_s = clock.now() + RENEWAL_INTERVAL_S
             await self.check(renewal=due or bool(self._renewal))
-            await clock.sleep(EVERY_S)
+            await clock.sleep(CHECK_INTERVAL_S)
 
     async def check(self, *, renewal: bool = True) -> tuple[HostWarning, ...]:
         """Check the host once. A reading that is unavailable gives no new warning."""
@@ -78,10 +78,10 @@ class HostMonitor:
         return self.warnings
 
     def _update(self) -> None:
-        found = [*self._certificates(), *self._conntrack(), *self._disks(), *self._renewal, *self._quota]
-        self.warnings = tuple(sorted(found, key=lambda each: not each.urgent)[:MAX_WARNINGS])
+        warnings = [*self._certificates(), *self._conntrack(), *self._disks(), *self._renewal, *self._quota]
+        self.warnings = tuple(sorted(warnings, key=lambda warning: not warning.urgent)[:MAX_WARNINGS])
 
-    def _has(self, name: str) -> bool:
+    def _has_file(self, name: str) -> bool:
         with suppress(OSError):
             return self._etc is not None and (self._etc / name).exists()
         return False
@@ -89,13 +89,15 @@ class HostMonitor:
     def _level(self, key: str, reading: float, thresholds: tuple[float, float]) -> int:
         """Return how many of the rising `thresholds` the reading has passed, with hysteresis."""
         before = self._levels.get(key, 0)
-        self._levels[key] = sum(reading >= each * (MARGIN if at < before else 1) for at, each in enumerate(thresholds))
+        self._levels[key] = sum(
+            reading >= each * (HYSTERESIS if at < before else 1) for at, each in enumerate(thresholds)
+        )
         return self._levels[key]
 
     def _certificates(self) -> Iterator[HostWarning]:
         etcd = self._config.etcd
         paths = {path for path in (etcd.ca, etcd.cert) if path is not None}
-        if self._etc is not None and self._has("joined.json"):
+        if self._etc is not None and self._has_file("joined.json"):
             paths.update(self._etc.glob("*.pem"))
         for path in sorted(paths.difference(self._ignored)):
             with suppress(OSError, ValueError):  # connecting reports an unusable file
@@ -110,7 +112,7 @@ class HostMonitor:
         certificate = max(found, key=lambda each: each.not_valid_after_utc) if is_ca else found[0]
         end = certificate.not_valid_after_utc
         lifetime = end - certificate.not_valid_before_utc
-        if end - now > min(SOON, lifetime / 3):
+        if end - now > min(EXPIRY_WARNING, lifetime / 3):
             return
         if is_ca:
             fix = "a CA is not renewed: issue all certificates from a new one, or set the site up again"
@@ -119,26 +121,30 @@ class HostMonitor:
         else:
             fix = "issue a new one, as with 'bgplb pki renew', and copy it over the old one"
         detail = f"the certificate {path} {'expires' if now < end else 'expired'} on {end:%Y-%m-%d}"
-        yield HostWarning("certificate", detail, fix, end - now <= min(IMMINENT, lifetime / 6))
+        yield HostWarning("certificate", detail, fix, end - now <= min(EXPIRY_URGENT, lifetime / 6))
 
     def _renewal_units(self) -> tuple[str, ...]:
-        if self._has("join"):
+        if self._has_file("join"):
             return "bgplb-renew.timer", "bgplb-join.socket"
-        return ("bgplb-renew.timer",) if self._has("membership.yaml") else ()
+        return ("bgplb-renew.timer",) if self._has_file("membership.yaml") else ()
 
     async def _check_renewal(self) -> list[HostWarning]:
-        found = []
+        warnings = []
         for unit in self._renewal_units():
             states = (await run("systemctl", "show", "--value", "--property=ActiveState,UnitFileState", unit)).split()
             if not {"active", "enabled"} <= set(states):
                 whose = "this host's" if unit.endswith(".timer") else "the gateways'"
                 detail = f"{unit} is off, so {whose} certificates are not renewed"
-                found.append(HostWarning("renewal", detail, f"systemctl enable --now {unit}"))
-        return found
+                warnings.append(HostWarning("renewal", detail, f"systemctl enable --now {unit}"))
+        return warnings
 
     def _conntrack(self) -> Iterator[HostWarning]:
         table = usage.conntrack() if self._forwards else None
-        if table and table.limit and (level := self._level("conntrack", table.entries / table.limit, CONNTRACK)):
+        if (
+            table
+            and table.limit
+            and (level := self._level("conntrack", table.entries / table.limit, CONNTRACK_THRESHOLDS))
+        ):
             detail = f"the conntrack table is {'nearly full' if level > 1 else 'filling up'} ({table.limit} at most)"
             fix = f"sysctl net.netfilter.nf_conntrack_max={table.limit * 4}, also in /etc/sysctl.d"
             yield HostWarning("conntrack", detail, fix, level > 1)
@@ -146,7 +152,7 @@ class HostMonitor:
     def _etcd_setting(self, name: str) -> str:
         """Return a setting of the etcd member that bgplb runs on this host, or "" if there is none."""
         value = ""
-        for path in (ETCD_DEFAULTS, self._etc / "etcd.env") if self._etc and self._has("etcd.env") else ():
+        for path in (ETCD_DEFAULTS, self._etc / "etcd.env") if self._etc and self._has_file("etcd.env") else ():
             with suppress(OSError, ValueError):
                 value = [value, *re.findall(rf"(?m)^ETCD_{name}=[\"']?([^\"'\s]+)", path.read_text())][-1]
         return value
@@ -161,16 +167,16 @@ class HostMonitor:
             if level := self._level(folder, 1 / max(disk.free_bytes, 1), (1 / limits[0], 1 / limits[1])):
                 detail = f"the disk of {folder} is {'nearly full' if level > 1 else 'filling up'}"
                 yield HostWarning("disk", detail, "free up space, as with 'journalctl --vacuum-size=100M'", level > 1)
-            few = min(LOW_INODES, disk.inodes / 20)
-            if few and self._level(f"inodes {folder}", few / max(disk.free_inodes, 1), (1, 1)):
+            min_inodes = min(LOW_INODES, disk.inodes / 20)
+            if min_inodes and self._level(f"inodes {folder}", min_inodes / max(disk.free_inodes, 1), (1, 1)):
                 yield HostWarning("disk", f"the disk of {folder} is running out of inodes", "delete small files", True)
 
     async def _check_quota(self) -> list[HostWarning]:
-        if self._etcd_status is None or not self._has("etcd.env"):
+        if self._etcd_status is None or not self._has_file("etcd.env"):
             return []
         configured = self._etcd_setting("QUOTA_BACKEND_BYTES")
         quota = (int(configured) if configured.isdecimal() else 0) or DEFAULT_QUOTA_BYTES
-        if not (level := self._level("quota", (await self._etcd_status()).db_size_bytes / quota, QUOTA)):
+        if not (level := self._level("quota", (await self._etcd_status()).db_size_bytes / quota, QUOTA_THRESHOLDS)):
             return []
         detail = f"etcd's database {'has nearly reached' if level > 1 else 'is approaching'} its {quota >> 20} MB quota"
         fix = f"run 'etcdctl defrag', or raise ETCD_QUOTA_BACKEND_BYTES in {ETCD_DEFAULTS} and restart etcd"

@@ -26,9 +26,9 @@ class Reply(NamedTuple):
     fields: Mapping[str, str] = {}
 
 
-NO_HTTP = Reply(400, TEXT, b"expected an HTTP/1.1 request\n")
+BAD_REQUEST = Reply(400, TEXT, b"expected an HTTP/1.1 request\n")
 
-Site = Callable[[str, Mapping[str, str]], Awaitable[Reply | None]]
+RouteHandler = Callable[[str, Mapping[str, str]], Awaitable[Reply | None]]
 """Handler for additional routes. Takes the path and the headers (lower-case names); returns None for a 404."""
 
 
@@ -40,11 +40,16 @@ class HttpServer:
     """Serves HTTP on one address until closed.
 
     `ready` is called for each /readyz request and returns why the daemon is not ready, or "". /healthz succeeds as long
-    as the event loop runs. `site` handles all other paths.
+    as the event loop runs. `handler` handles all other paths.
     """
 
     def __init__(
-        self, listen: str, registry: CollectorRegistry, ready: Callable[[], str], clock: Clock, site: Site | None = None
+        self,
+        listen: str,
+        registry: CollectorRegistry,
+        ready: Callable[[], str],
+        clock: Clock,
+        handler: RouteHandler | None = None,
     ) -> None:
         """Set up a server for `listen`: ADDRESS:PORT, with IPv6 in brackets. Port 0 lets the kernel choose."""
         host, _, port = listen.rpartition(":")
@@ -52,10 +57,10 @@ class HttpServer:
         self._port = int(port)
         self._listen = listen
         self._metrics = Exposition(registry, clock)
-        self._ready = ready
-        self._site = site
+        self._unready_reason = ready
+        self._handler = handler
         self._server: asyncio.Server | None = None
-        self._open: dict[asyncio.StreamWriter, None] = {}
+        self._connections: dict[asyncio.StreamWriter, None] = {}
         """Open connections, oldest first."""
 
     @property
@@ -77,9 +82,9 @@ class HttpServer:
             self._server = None
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self._open) >= MAX_CONNECTIONS:
+        if len(self._connections) >= MAX_CONNECTIONS:
             self._abort_oldest()
-        self._open[writer] = None
+        self._connections[writer] = None
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 reply, head_only = await self._reply(reader)
@@ -91,7 +96,7 @@ class HttpServer:
         except (TimeoutError, ConnectionError):
             pass  # the client timed out or disconnected
         finally:
-            self._open.pop(writer, None)
+            self._connections.pop(writer, None)
             writer.transport.abort()  # discard any unsent data
 
     def _abort_oldest(self) -> None:
@@ -100,34 +105,34 @@ class HttpServer:
         Real requests take milliseconds. Refusing new connections instead would let idle clients fail the liveness probe
         of a healthy daemon.
         """
-        oldest = next(iter(self._open))
-        del self._open[oldest]
+        oldest = next(iter(self._connections))
+        del self._connections[oldest]
         oldest.transport.abort()
 
     async def _reply(self, reader: asyncio.StreamReader) -> tuple[Reply, bool]:
         """Read one request. Returns the response, and whether the method was HEAD."""
         try:
-            first, *others = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
+            request_line, *header_lines = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
         except (asyncio.LimitOverrunError, asyncio.IncompleteReadError):
-            return NO_HTTP, False
-        words = first.split(" ")
-        if len(words) != 3 or not words[2].startswith("HTTP/1."):
-            return NO_HTTP, False
-        if words[0] not in ("GET", "HEAD"):
+            return BAD_REQUEST, False
+        parts = request_line.split(" ")
+        if len(parts) != 3 or not parts[2].startswith("HTTP/1."):
+            return BAD_REQUEST, False
+        if parts[0] not in ("GET", "HEAD"):
             return Reply(405, TEXT, b"GET or HEAD\n"), False
-        fields = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in others)}
-        return await self._answer(words[1].split("?", 1)[0], fields), words[0] == "HEAD"
+        fields = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in header_lines)}
+        return await self._route(parts[1].split("?", 1)[0], fields), parts[0] == "HEAD"
 
-    async def _answer(self, path: str, fields: Mapping[str, str]) -> Reply:
+    async def _route(self, path: str, fields: Mapping[str, str]) -> Reply:
         if path == "/metrics":
             return Reply(200, CONTENT_TYPE_LATEST, await self._metrics.text())
         if path == "/healthz":
             return Reply(200, TEXT, b"ok\n")
         if path == "/readyz":
-            missing = self._ready()
-            return Reply(503, TEXT, f"{missing}\n".encode()) if missing else Reply(200, TEXT, b"ready\n")
-        found = await self._site(path, fields) if self._site is not None else None
-        return found or Reply(404, TEXT, b"/metrics, /healthz or /readyz\n")
+            reason = self._unready_reason()
+            return Reply(503, TEXT, f"{reason}\n".encode()) if reason else Reply(200, TEXT, b"ready\n")
+        reply = await self._handler(path, fields) if self._handler is not None else None
+        return reply or Reply(404, TEXT, b"/metrics, /healthz or /readyz\n")
 
 
 def _head(reply: Reply) -> bytes:

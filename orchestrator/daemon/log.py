@@ -96,7 +96,7 @@ def configure(level: str, format_: str, *, role: str, name: str, stream: TextIO 
     logging.basicConfig(level=max(LEVELS[level], logging.WARNING), handlers=[handler], force=True)
 
 
-def failed() -> None:
+def log_internal_error() -> None:
     """Log the exception being handled as an internal error, with its traceback."""
     structlog.get_logger().error("internal error", exc_info=True)
 
@@ -121,7 +121,7 @@ def _renderer(format_: str, out: TextIO) -> Any:
 
 def redact(logger: Any, method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
     """Return the log event with the values of secret-named fields redacted, at any depth. A structlog processor."""
-    return {name: _clean(str(name), value) for name, value in event.items()}
+    return {name: _redact_value(str(name), value) for name, value in event.items()}
 
 
 @lru_cache(maxsize=1024)
@@ -133,15 +133,15 @@ def is_secret(name: str) -> bool:
     return any(word in _SECRET_WORDS for word in re.split(r"[^a-z0-9]+", words))
 
 
-def _clean(name: str, value: Any) -> Any:
+def _redact_value(name: str, value: Any) -> Any:
     if is_secret(name) and value not in (None, ""):
         return REDACTED
     if type(value) is str:
         return value
     if isinstance(value, dict):
-        return {key: _clean(str(key), inner) for key, inner in value.items()}
+        return {key: _redact_value(str(key), inner) for key, inner in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_clean(name, inner) for inner in value]
+        return [_redact_value(name, inner) for inner in value]
     return value
 
 

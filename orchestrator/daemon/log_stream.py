@@ -9,7 +9,7 @@ import json
 import os
 import select
 
-AT_ONCE = select.PIPE_BUF
+MAX_WRITE_BYTES = select.PIPE_BUF
 """Bytes that a writable pipe accepts without blocking: 4096 on Linux."""
 
 
@@ -18,18 +18,18 @@ class LossyStream(io.TextIOBase):
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
-        self._ready = select.poll()
-        self._ready.register(descriptor, select.POLLOUT)
-        self._torn = False
+        self._poll = select.poll()
+        self._poll.register(descriptor, select.POLLOUT)
+        self._is_mid_line = False
         """Whether the last line was only partly written."""
         self.lost = 0
         """Dropped lines that have not been reported yet."""
 
     def write(self, text: str) -> int:
         """Write the text or drop it. Never blocks or raises OSError."""
-        if self.lost and self._put(self._notice()):
+        if self.lost and self._try_write(self._notice()):
             self.lost = 0
-        if self.lost or not self._put(text):
+        if self.lost or not self._try_write(text):
             self.lost += 1
         return len(text)
 
@@ -40,18 +40,18 @@ class LossyStream(io.TextIOBase):
         notice = {"event": "lines of the log were lost", "lines": self.lost, "level": "warning"}
         return json.dumps(notice, separators=(",", ":")) + "\n"
 
-    def _put(self, text: str) -> bool:
+    def _try_write(self, text: str) -> bool:
         """Write as much as possible without blocking. Returns whether everything was written."""
-        data = (("\n" if self._torn else "") + text).encode("utf-8", "replace")
+        data = (("\n" if self._is_mid_line else "") + text).encode("utf-8", "replace")
         written = 0
         try:
             while written < len(data) and self._writable():
-                written += os.write(self._descriptor, data[written : written + AT_ONCE])
+                written += os.write(self._descriptor, data[written : written + MAX_WRITE_BYTES])
         except OSError:
             pass  # a closed pipe or a full disk is treated like a stalled reader
-        self._torn = (self._torn and written == 0) or 0 < written < len(data)
+        self._is_mid_line = (self._is_mid_line and written == 0) or 0 < written < len(data)
         return written == len(data)
 
     def _writable(self) -> bool:
         """Whether the descriptor is writable without blocking. A regular file always is."""
-        return any(event & select.POLLOUT for _, event in self._ready.poll(0))
+        return any(event & select.POLLOUT for _, event in self._poll.poll(0))

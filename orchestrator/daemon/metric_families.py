@@ -10,14 +10,14 @@ Labels = tuple[str, ...]
 Samples = Iterable[tuple[Labels, float]]
 
 
-class Collected:
-    """A collector that calls `make` on each scrape."""
+class CallbackCollector:
+    """A collector that calls `callback` on each scrape."""
 
-    def __init__(self, make: Callable[[], Iterable[Metric]]) -> None:
-        self._make = make
+    def __init__(self, callback: Callable[[], Iterable[Metric]]) -> None:
+        self._callback = callback
 
     def collect(self) -> Iterable[Metric]:
-        return self._make()
+        return self._callback()
 
 
 class Series(Generic[T]):
@@ -37,14 +37,16 @@ def in_batches(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
     return (items[start : start + size] for start in range(0, max(len(items), 1), size))
 
 
-def gauge(name: str, text: str, labels: Labels = (), samples: Samples = (), value: float | None = None) -> Metric:
-    """Build the gauge `bgplb_NAME` with the help text `text`, from `samples` or, without labels, from a `value`."""
-    return _filled(GaugeMetricFamily(f"bgplb_{name}", text, labels=labels), samples, value)
+def gauge(name: str, help_text: str, labels: Labels = (), samples: Samples = (), value: float | None = None) -> Metric:
+    """Build the gauge `bgplb_NAME` with the help text `help_text`, from `samples` or, without labels, from a `value`."""
+    return _filled(GaugeMetricFamily(f"bgplb_{name}", help_text, labels=labels), samples, value)
 
 
-def counter(name: str, text: str, labels: Labels = (), samples: Samples = (), value: float | None = None) -> Metric:
+def counter(
+    name: str, help_text: str, labels: Labels = (), samples: Samples = (), value: float | None = None
+) -> Metric:
     """Build the counter `bgplb_NAME_total` in the same way."""
-    return _filled(CounterMetricFamily(f"bgplb_{name}", text, labels=labels), samples, value)
+    return _filled(CounterMetricFamily(f"bgplb_{name}", help_text, labels=labels), samples, value)
 
 
 def _filled(family: GaugeMetricFamily | CounterMetricFamily, samples: Samples, value: float | None) -> Metric:

@@ -11,7 +11,7 @@ LOCK_FILE = Path("/run/bgplb-network.lock")
 """A fixed path, independent of configuration. Only root can open it, so no other user can hold the lock."""
 
 
-def take_network(path: Path = LOCK_FILE) -> int:
+def lock_network(path: Path = LOCK_FILE) -> int:
     """Lock this network namespace. Returns a descriptor that holds the lock until it is closed or the process ends.
 
     It is a record lock (fcntl(2)) on one byte, at the namespace's inode number. Namespaces that share `/run` therefore
@@ -19,15 +19,15 @@ def take_network(path: Path = LOCK_FILE) -> int:
 
     Raises InstanceError if any other agent holds it.
     """
-    number = Path("/proc/self/ns/net").stat().st_ino
-    held = -1
+    inode = Path("/proc/self/ns/net").stat().st_ino
+    descriptor = -1
     try:
-        held = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-        fcntl.lockf(held, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, number)
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, inode)
     except OSError as error:
-        if held >= 0:
-            os.close(held)
-        if error.errno not in (errno.EACCES, errno.EAGAIN) or held < 0:
+        if descriptor >= 0:
+            os.close(descriptor)
+        if error.errno not in (errno.EACCES, errno.EAGAIN) or descriptor < 0:
             raise InstanceError(
                 f"{path}: {error.strerror}: the agent must run as root, and root must own /run"
             ) from error
@@ -35,4 +35,4 @@ def take_network(path: Path = LOCK_FILE) -> int:
             "another agent of bgplb manages this host's network (a host runs only one agent, "
             "edge or node): stop it, or start this one on another host"
         ) from error
-    return held
+    return descriptor

@@ -27,12 +27,12 @@ from orchestrator.version import build_version
 
 VERSION = build_version()
 
-SWITCH_S = 0.0005
+GIL_SWITCH_INTERVAL_S = 0.0005
 """How long a worker thread, such as the one that parses manifests, can keep the event loop waiting."""
 
 DONE, BAD_INPUT, UNREACHABLE, REFUSED, PREREQUISITE = 0, 3, 5, 6, 8
 
-_CODES: tuple[tuple[type[Exception], int], ...] = (
+_EXIT_CODES: tuple[tuple[type[Exception], int], ...] = (
     (NameTaken, REFUSED),
     (InstanceError, REFUSED),
     (KeyFileError, BAD_INPUT),
@@ -48,10 +48,10 @@ _CODES: tuple[tuple[type[Exception], int], ...] = (
     (DataplaneError, REFUSED),
 )
 """Exit codes of expected errors, which are logged without a traceback. The first match applies."""
-EXPECTED = tuple(kind for kind, _ in _CODES)
+EXPECTED_ERRORS = tuple(kind for kind, _ in _EXIT_CODES)
 
 
-def stamp() -> str:
+def utc_timestamp() -> str:
     """Return the current UTC time in RFC 3339 format, for display in records."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
 
@@ -70,28 +70,28 @@ def run(main: Coroutine[Any, Any, int], privileges: Privileges | None = None) ->
     try:
         if privileges is not None:
             harden(privileges)
-        sys.setswitchinterval(SWITCH_S)
+        sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(main)
-    except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001 - `ended` raises again what it does not know
-        return ended(error)
+    except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001 - `exit_code_for` raises again what it does not know
+        return exit_code_for(error)
     finally:
         main.close()  # avoids a warning if it was never started
 
 
-def ended(error: BaseException) -> int:
+def exit_code_for(error: BaseException) -> int:
     """Log an expected fatal error and return its exit code. Any other is raised again."""
     leaf = error
     while isinstance(leaf, BaseExceptionGroup):
         leaf = leaf.exceptions[0]
-    for kind, code in _CODES:
+    for kind, code in _EXIT_CODES:
         if isinstance(leaf, kind):
-            structlog.get_logger().error("ended", error=_sentence(leaf))
+            structlog.get_logger().error("ended", error=_format_fatal(leaf))
             return code
     raise error
 
 
-def _sentence(error: BaseException) -> str:
+def _format_fatal(error: BaseException) -> str:
     """Format a fatal error as one line, naming the file if there is one."""
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS):
         return f"{error.filename}: can't be written: {error.strerror}; make room for it, or correct the mount"
@@ -100,16 +100,16 @@ def _sentence(error: BaseException) -> str:
     return str(error)
 
 
-def until_signalled() -> asyncio.Event:
+def shutdown_event() -> asyncio.Event:
     """Install handlers for SIGTERM and SIGINT, and return an event that either signal sets."""
-    asked = asyncio.Event()
+    event = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, asked.set)
-    return asked
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signum, event.set)
+    return event
 
 
-def settle_memory() -> None:
+def tune_gc() -> None:
     """Exclude start-up objects from garbage collection, and make collections rare.
 
     A full collection of a started daemon takes several milliseconds, which is as long as a whole failover's decision.
@@ -119,7 +119,7 @@ def settle_memory() -> None:
     gc.set_threshold(50_000, 50, 100)
 
 
-async def first_end(*tasks: asyncio.Task[Any]) -> None:
+async def wait_first(*tasks: asyncio.Task[Any]) -> None:
     """Wait until one task ends, cancel the others, and propagate that task's exception."""
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

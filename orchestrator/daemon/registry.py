@@ -8,29 +8,29 @@ from prometheus_client.core import Metric
 
 from dataplane.host import usage
 from orchestrator.config.sections import Etcd
-from orchestrator.daemon.metric_families import Collected, gauge
+from orchestrator.daemon.metric_families import CallbackCollector, gauge
 from orchestrator.daemon.process import VERSION
 
 
-def registry_of(make: Callable[[], Iterable[Metric]]) -> CollectorRegistry:
-    """Return a Prometheus registry that exposes only the metrics that `make` produces on each scrape."""
+def registry_of(callback: Callable[[], Iterable[Metric]]) -> CollectorRegistry:
+    """Return a Prometheus registry that exposes only the metrics that `callback` produces on each scrape."""
     registry = CollectorRegistry()
-    registry.register(Collected(make))
+    registry.register(CallbackCollector(callback))
     return registry
 
 
 def common_metrics(etcd: Etcd | None = None) -> Iterator[Metric]:
     """Yield the build version and the expiry times of the daemon's etcd certificates."""
     yield gauge("build_info", "Always 1; the label has the running version", ("version",), [((VERSION,), 1)])
-    ends = []
+    expiry = []
     for path in (etcd.ca, etcd.cert) if etcd is not None else ():
         from orchestrator.store.certificates import first_end  # import cryptography only on a scrape
 
         with suppress(OSError, ValueError):  # an unreadable file is reported elsewhere
             if path is not None:
-                ends.append(((str(path),), first_end(path).timestamp()))
+                expiry.append(((str(path),), first_end(path).timestamp()))
     text = "Unix time at which a certificate for etcd expires, by its file"
-    yield gauge("certificate_expires_timestamp_seconds", text, ("file",), ends)
+    yield gauge("certificate_expires_timestamp_seconds", text, ("file",), expiry)
 
 
 def conntrack_metrics() -> Iterator[Metric]:

@@ -5,30 +5,30 @@ from collections.abc import Awaitable, Callable
 
 from fsm.ports import Clock
 
-FRESH_S = 1.0
+CACHE_TTL_S = 1.0
 """How long a cached body is served."""
 
 
-class Fresh:
-    """Caches the result of `make` for `FRESH_S` seconds."""
+class ResponseCache:
+    """Caches the result of `build` for `CACHE_TTL_S` seconds."""
 
-    def __init__(self, make: Callable[[], Awaitable[bytes]], clock: Clock) -> None:
-        self._make, self._clock = make, clock
-        self._text = b""
-        self._made_s: float | None = None
-        self._making: asyncio.Task[None] | None = None
+    def __init__(self, build: Callable[[], Awaitable[bytes]], clock: Clock) -> None:
+        self._build, self._clock = build, clock
+        self._body = b""
+        self._built_s: float | None = None
+        self._build_task: asyncio.Task[None] | None = None
 
-    async def text(self) -> bytes:
-        """Return the cached response body, rebuilding it once it is `FRESH_S` old. Propagates errors from `make`."""
-        if self._making is None and (self._made_s is None or self._clock.now() - self._made_s >= FRESH_S):
-            self._making = asyncio.create_task(self._renew(), name="cached response")
-        if self._making is not None:
-            await asyncio.shield(self._making)  # one cancelled request must not cancel it for the others
-        return self._text
+    async def body(self) -> bytes:
+        """Return the cached response body, rebuilding it once it is `CACHE_TTL_S` old. Propagates errors from `build`."""
+        if self._build_task is None and (self._built_s is None or self._clock.now() - self._built_s >= CACHE_TTL_S):
+            self._build_task = asyncio.create_task(self._refresh(), name="cached response")
+        if self._build_task is not None:
+            await asyncio.shield(self._build_task)  # one cancelled request must not cancel it for the others
+        return self._body
 
-    async def _renew(self) -> None:
+    async def _refresh(self) -> None:
         try:
-            self._text = await self._make()
-            self._made_s = self._clock.now()
+            self._body = await self._build()
+            self._built_s = self._clock.now()
         finally:
-            self._making = None
+            self._build_task = None

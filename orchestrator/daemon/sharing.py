@@ -13,21 +13,29 @@ from pathlib import Path
 
 import msgspec
 
-from dataplane.conntrack.control import HEARTBEAT, STATUS, WANTED, Sharing, Status, read, read_status
+from dataplane.conntrack.control import (
+    CONFIG_FILE,
+    HEARTBEAT_FILE,
+    STATUS_FILE,
+    SyncConfig,
+    SyncStatus,
+    read,
+    read_status,
+)
 from dataplane.conntrack.sync import Sync
 from dataplane.errors import DataplaneError, KernelRefused, KernelTimeout
 from dataplane.host import atomic_file
 from dataplane.host.capabilities import Capability
-from dataplane.host.programs import go_to_background, start_module_detached
+from dataplane.host.programs import daemonise, start_module_detached
 from fsm.ports import Clock
 from orchestrator.daemon.clock import BootClock
 from orchestrator.daemon.hardening import Privileges, harden
 
 LOCK = "lock"
-_START_DEADLINE_S, _END_DEADLINE_S, _POLL_S = 10.0, 5.0, 0.05
+_START_DEADLINE_S, _STOP_DEADLINE_S, _POLL_S = 10.0, 5.0, 0.05
 
 
-class SessionSync:
+class SyncSupervisor:
     """Starts, reconfigures and stops the conntrack sync process, whose control files are in `folder`.
 
     A process of another bgplb `version` is replaced. `key_file` is the WireGuard key from which its TLS key is derived,
@@ -38,30 +46,30 @@ class SessionSync:
         self._folder, self._clock, self._lock = folder, clock, asyncio.Lock()
         self._version, self._key_file, self._certificate = version, key_file, certificate
 
-    async def ensure(self, wanted: Sharing | None) -> bool:
-        """Run the conntrack sync process with the configuration `wanted`, or stop it if that is None.
+    async def ensure(self, config: SyncConfig | None) -> bool:
+        """Run the conntrack sync process with the configuration `config`, or stop it if that is None.
 
         Returns whether a new process was started. Raises DataplaneError.
         """
-        if wanted is not None:
-            wanted = replace(wanted, version=self._version, key_file=self._key_file, certificate=self._certificate)
+        if config is not None:
+            config = replace(config, version=self._version, key_file=self._key_file, certificate=self._certificate)
         async with self._lock:
-            return await self._ensure(wanted)
+            return await self._ensure(config)
 
-    async def _ensure(self, wanted: Sharing | None) -> bool:
-        file = self._folder / WANTED
-        if wanted is None:
+    async def _ensure(self, config: SyncConfig | None) -> bool:
+        file = self._folder / CONFIG_FILE
+        if config is None:
             file.unlink(missing_ok=True)
             await self._wait_for_exit()
             return False
         try:
             self._folder.mkdir(parents=True, exist_ok=True)
-            before = read(self._folder)
-            if before is None or wanted.needs_restart(before):
+            running = read(self._folder)
+            if running is None or config.needs_restart(running):
                 file.unlink(missing_ok=True)
                 await self._wait_for_exit()
-            if wanted != before:
-                atomic_file.write(file, msgspec.json.encode(wanted))
+            if config != running:
+                atomic_file.write(file, msgspec.json.encode(config))
         except OSError as error:
             raise KernelRefused(error.errno or 0, f"write {file}") from error
         if self._is_running():
@@ -69,14 +77,14 @@ class SessionSync:
         await start_module_detached(__name__, str(self._folder), deadline_s=_START_DEADLINE_S)
         return True
 
-    def status(self) -> Status | None:
+    def status(self) -> SyncStatus | None:
         """Return the conntrack sync process's last status, or None before it starts and after a clean exit."""
         return read_status(self._folder)
 
     def heartbeat(self) -> None:
         """Tell the sync process that the agent is managing the session addresses (see `dataplane.conntrack.fence`)."""
         with suppress(OSError):  # no directory yet, or it is full; the addresses still expire
-            atomic_file.write(self._folder / HEARTBEAT, msgspec.json.encode(self._clock.now()), durable=False)
+            atomic_file.write(self._folder / HEARTBEAT_FILE, msgspec.json.encode(self._clock.now()), durable=False)
 
     def _is_running(self) -> bool:
         try:
@@ -92,12 +100,12 @@ class SessionSync:
         return False
 
     async def _wait_for_exit(self) -> None:
-        until = self._clock.now() + _END_DEADLINE_S
+        deadline_s = self._clock.now() + _STOP_DEADLINE_S
         while self._is_running():
-            if self._clock.now() > until:
-                raise KernelTimeout("stop the conntrack sync process", _END_DEADLINE_S)
+            if self._clock.now() > deadline_s:
+                raise KernelTimeout("stop the conntrack sync process", _STOP_DEADLINE_S)
             await self._clock.sleep(_POLL_S)
-        for name in (LOCK, HEARTBEAT):
+        for name in (LOCK, HEARTBEAT_FILE):
             (self._folder / name).unlink(missing_ok=True)
 
 
@@ -110,22 +118,22 @@ def main(arguments: list[str]) -> int:
     lock = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT, 0o600)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        wanted = read(folder)
-        if wanted is None:
+        config = read(folder)
+        if config is None:
             return 0
         harden(Privileges(frozenset({Capability.NET_ADMIN, Capability.NET_RAW})))
-        sync = Sync(folder, wanted, BootClock())
+        sync = Sync(folder, config, BootClock())
     except (OSError, ValueError, DataplaneError) as error:
         sys.stderr.write(f"{error}\n")
         return 1
-    (folder / STATUS).unlink(missing_ok=True)  # left by a process that was killed
-    go_to_background()
+    (folder / STATUS_FILE).unlink(missing_ok=True)  # left by a process that was killed
+    daemonise()
     try:
         sync.run()
     except (OSError, DataplaneError):
         return 1  # the agent starts a new process
     finally:
-        (folder / STATUS).unlink(missing_ok=True)
+        (folder / STATUS_FILE).unlink(missing_ok=True)
     return 0
 
 

@@ -51,7 +51,7 @@ def parse(data: bytes, type_: type[T], where: str) -> T:
         raise DamagedStateError(str(error)) from error
 
 
-def load_or_begin(load: Callable[[], T], default: T, *files: Path) -> tuple[T, str]:
+def load_or_reset(load: Callable[[], T], default: T, *files: Path) -> tuple[T, str]:
     """Call `load` to read a daemon's saved state and return `(state, "")`, or `(default, reason)` if it is corrupt.
 
     In that case `files` are renamed to `*.damaged`. This is for daemons that can start without saved state; an edge

@@ -9,26 +9,28 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from orchestrator.daemon.state_file import StateFileError, load, save
-from orchestrator.store.generation import Memory, Recollection
+from orchestrator.store.generation import SavedIdentity, StoreIdentity
 from orchestrator.store.keys import Keys
 
 STORE_STATE = "store.json"
 
 
-def recollection(state_dir: Path, keys: Keys, ground: str, blank: Callable[[], bool] = lambda: False) -> Recollection:
+def load_store_identity(
+    state_dir: Path, keys: Keys, readable_prefix: str, is_stateless: Callable[[], bool] = lambda: False
+) -> StoreIdentity:
     """Return the object that detects a replaced or restored etcd cluster, with its state in `state_dir/store.json`.
 
     Writes use a dedicated thread: a slow disk must not delay a failover, and hung DNS lookups in the default executor
     must not delay registration. Raises StateFileError if the file is unreadable.
     """
     path = state_dir / STORE_STATE
-    newest = [Memory()]
+    newest = [SavedIdentity()]
     writer = ThreadPoolExecutor(1, "memory")  # serialises writes, which outlive a cancelled task
 
     def write() -> None:
         save(path, newest[0])
 
-    async def remember(memory: Memory) -> str:
+    async def persist(memory: SavedIdentity) -> str:
         newest[0] = memory
         try:
             await asyncio.get_running_loop().run_in_executor(writer, write)
@@ -36,4 +38,4 @@ def recollection(state_dir: Path, keys: Keys, ground: str, blank: Callable[[], b
             return str(error)
         return ""
 
-    return Recollection(keys, ground, load(path, Memory, Memory()), remember, blank)
+    return StoreIdentity(keys, readable_prefix, load(path, SavedIdentity, SavedIdentity()), persist, is_stateless)

@@ -14,9 +14,9 @@ from dataplane.errors import KernelError
 from dataplane.host.programs import Program, run
 from orchestrator.doctor.files import Config
 
-LONGEST_S = 20.0
+COMMAND_TIMEOUT_S = 20.0
 """Timeout per command, sized for reading a journal from a slow disk."""
-ASKED: Mapping[str, tuple[Program, tuple[str, ...]]] = {
+KERNEL_COMMANDS: Mapping[str, tuple[Program, tuple[str, ...]]] = {
     "kernel/links.json": ("ip", ("-json", "-details", "-statistics", "link")),
     "kernel/addresses.json": ("ip", ("-json", "address")),
     "kernel/rules-ipv4.json": ("ip", ("-json", "-4", "rule")),
@@ -26,22 +26,22 @@ ASKED: Mapping[str, tuple[Program, tuple[str, ...]]] = {
     "kernel/nftables.txt": ("nft", ("list", "table", "inet", "bgplb")),
 }
 """Commands that dump kernel state, by file name in the bundle. Only bgplb's own nftables table is included."""
-LINES = "5000"
+JOURNAL_LINES = "5000"
 """Journal lines per daemon: several hours, or a day on a quiet system."""
 
 
-async def machine_files(configurations: Mapping[str, Config]) -> AsyncIterator[tuple[str, str]]:
+async def host_files(configurations: Mapping[str, Config]) -> AsyncIterator[tuple[str, str]]:
     """Yield (file name, content) for this host's configuration, kernel state and daemon journals."""
     for role, config in configurations.items():
         yield f"configuration/{role}.json", config.model_dump_json(indent=2)
     journals = {f"journal/bgplb-{role}.txt": f"bgplb-{role}" for role in (*configurations, "bird") if role != "cli"}
-    arguments = ("--no-pager", "--output=short-iso-precise", f"--lines={LINES}")
+    arguments = ("--no-pager", "--output=short-iso-precise", f"--lines={JOURNAL_LINES}")
     journal_commands: dict[str, tuple[Program, tuple[str, ...]]] = {
         name: ("journalctl", (*arguments, f"--unit={unit}")) for name, unit in journals.items()
     }
-    for name, (program, argv) in {**ASKED, **journal_commands}.items():
+    for name, (program, argv) in {**KERNEL_COMMANDS, **journal_commands}.items():
         try:
-            yield name, await run(program, *argv, deadline_s=LONGEST_S)
+            yield name, await run(program, *argv, deadline_s=COMMAND_TIMEOUT_S)
         except KernelError as error:
             yield name, f"unavailable: {error}\n"
 

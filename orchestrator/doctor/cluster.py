@@ -4,16 +4,16 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.json import Decoder
 
-from fsm.listing import few
+from fsm.listing import name_list
 from fsm.overlap import Span, span
 from fsm.ports import Clock
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
-from orchestrator.kube.address_ranges import joined, without
-from orchestrator.kube.advertisements import KINDS, LEAVE_OUT, METALLB, takes
+from orchestrator.kube.address_ranges import merge, subtract
+from orchestrator.kube.advertisements import EXCLUDE_SELECTOR, KINDS, METALLB, selects_any
 from orchestrator.kube.client import Api, ApiError
-from orchestrator.kube.informer import Followed
+from orchestrator.kube.informer import Informer
 from orchestrator.kube.resources import GROUPS, PEERS, POOLS, ROUTES, Object, Resource
-from orchestrator.kube.status import RESERVED
+from orchestrator.kube.status import RESERVED_SUFFIX
 
 Objects = Mapping[str, Object]
 """Kubernetes objects by name."""
@@ -23,9 +23,9 @@ async def check_cluster(api: Api, clock: Clock, metallb_namespace: str) -> list[
     """Run all checks that can be made through the Kubernetes API."""
 
     async def read(resource: Resource) -> Objects:
-        informer = Followed(api, resource, Decoder(Object).decode, clock, lambda _before, _now: None)
-        await informer.read()
-        return {name: each for (_, name), each in informer.objects.items()}
+        informer = Informer(api, resource, Decoder(Object).decode, clock, lambda _before, _now: None)
+        await informer.relist()
+        return {name: obj for (_, name), obj in informer.objects.items()}
 
     async def read_metallb(kind: str) -> Objects:
         return await read(Resource(METALLB, kind, f"{kind.lower()}s", metallb_namespace))
@@ -34,14 +34,14 @@ async def check_cluster(api: Api, clock: Clock, metallb_namespace: str) -> list[
         groups, pools, routes, peers = [await read(kind) for kind in (GROUPS, POOLS, ROUTES, PEERS)]
     except ApiError as error:
         return [_api_failure("cluster", error)]
-    found = [*check_ready(groups, pools, routes), *check_peers(routes, peers)]
+    findings = [*check_ready(groups, pools, routes), *check_peers(routes, peers)]
     try:
-        found.append(check_addresses(pools, await read_metallb("IPAddressPool")))
+        findings.append(check_addresses(pools, await read_metallb("IPAddressPool")))
         for kind in KINDS:
-            found.append(check_advertisements(kind, await read_metallb(kind), pools))
+            findings.append(check_advertisements(kind, await read_metallb(kind), pools))
     except ApiError as error:
-        found.append(_api_failure("metallb", error))
-    return found
+        findings.append(_api_failure("metallb", error))
+    return findings
 
 
 def _api_failure(part: str, error: ApiError) -> Finding:
@@ -56,21 +56,21 @@ def _api_failure(part: str, error: ApiError) -> Finding:
 
 def check_ready(groups: Objects, pools: Objects, routes: Objects) -> Iterator[Finding]:
     """Check that the current generation of every EdgeGateway, EIPPool and RouteAdvertisement is Ready."""
-    for kind, found in (("EdgeGateway", groups), ("EIPPool", pools), ("RouteAdvertisement", routes)):
-        wrong = {name: why for name, each in found.items() if (why := _not_ready(each))}
-        for name, why in sorted(wrong.items()):
-            yield fail(kind, f"{name} is not ready: {why}", f"kubectl describe {kind.lower()} {name}")
-        if not found:
+    for kind, objects in (("EdgeGateway", groups), ("EIPPool", pools), ("RouteAdvertisement", routes)):
+        not_ready = {name: reason for name, each in objects.items() if (reason := _not_ready_reason(each))}
+        for name, reason in sorted(not_ready.items()):
+            yield fail(kind, f"{name} is not ready: {reason}", f"kubectl describe {kind.lower()} {name}")
+        if not objects:
             yield warn(kind, "there is none", "apply one, see docs/kubernetes.md")
-        elif not wrong:
-            yield ok(kind, f"{few(found)} ready")
+        elif not not_ready:
+            yield ok(kind, f"{name_list(objects)} ready")
 
 
-def _not_ready(found: Object) -> str:
+def _not_ready_reason(obj: Object) -> str:
     """Return why an object is not Ready, or an empty string. A status for an older generation does not count."""
-    if found.status.get("observedGeneration", found.metadata.generation) != found.metadata.generation:
+    if obj.status.get("observedGeneration", obj.metadata.generation) != obj.metadata.generation:
         return "no orchestrator has seen its last change"
-    conditions = {each["type"]: each for each in found.status.get("conditions", ())}
+    conditions = {condition["type"]: condition for condition in obj.status.get("conditions", ())}
     ready = conditions.get("Ready", {"status": "", "message": "no orchestrator has reported its status"})
     return "" if ready["status"] == "True" else str(ready["message"])
 
@@ -92,20 +92,22 @@ def check_peers(routes: Objects, peers: Objects) -> Iterator[Finding]:
             yield ok("TunnelPeer", f"{name}: handshake fresh, BGP established")
 
 
-def check_addresses(pools: Objects, told: Objects) -> Finding:
-    """Check that MetalLB's IPAddressPools (`told`) contain exactly the addresses of the EIPPools."""
+def check_addresses(pools: Objects, metallb_pools: Objects) -> Finding:
+    """Check that MetalLB's IPAddressPools (`metallb_pools`) contain exactly the addresses of the EIPPools."""
     wrong = [
         name
         for name, pool in sorted(pools.items())
-        if _differ(pool, [told[each] for each in (name, name + RESERVED) if each in told])
+        if _addresses_differ(
+            pool, [metallb_pools[each] for each in (name, name + RESERVED_SUFFIX) if each in metallb_pools]
+        )
     ]
     if wrong:
-        text = f"MetalLB's IPAddressPools do not match {few(wrong)}"
+        text = f"MetalLB's IPAddressPools do not match {name_list(wrong)}"
         return fail("metallb", text, f"kubectl describe eippool {wrong[0]} shows why")
     return ok("metallb", "its IPAddressPools have the same addresses as our pools")
 
 
-def _differ(pool: Object, metallb_pools: Iterable[Object]) -> bool:
+def _addresses_differ(pool: Object, metallb_pools: Iterable[Object]) -> bool:
     """Return True if an EIPPool's addresses differ from those of its MetalLB IPAddressPools.
 
     Addresses that the EIPPool excludes are ignored, because they may still be in use.
@@ -114,10 +116,10 @@ def _differ(pool: Object, metallb_pools: Iterable[Object]) -> bool:
         return False  # removed addresses stay until their last Service is gone
     excluded = [*map(_span, pool.spec.get("excluded", ()))]
     try:
-        given = [_span(each) for one in metallb_pools for each in one.spec.get("addresses", ())]
+        actual = [_span(each) for metallb_pool in metallb_pools for each in metallb_pool.spec.get("addresses", ())]
     except ValueError:  # a malformed address, which MetalLB cannot parse either
         return True
-    return joined(without(given, excluded)) != joined(without(map(_span, pool.spec.get("addresses", ())), excluded))
+    return merge(subtract(actual, excluded)) != merge(subtract(map(_span, pool.spec.get("addresses", ())), excluded))
 
 
 def _span(text: str) -> Span:
@@ -128,8 +130,8 @@ def _span(text: str) -> Span:
 
 def check_advertisements(kind: str, found: Objects, pools: Objects) -> Finding:
     """Check that no MetalLB advertisement selects bgplb's pools, which would announce them twice."""
-    selecting = [name for name, each in found.items() if takes(each.spec, pools)]
+    selecting = [name for name, each in found.items() if selects_any(each.spec, pools)]
     if not selecting:
         return ok("metallb", f"no {kind} selects bgplb's pools")
-    fix = f"kubectl edit {kind.lower()} {selecting[0]}: list its pools in ipAddressPools, or exclude ours: {LEAVE_OUT}"
-    return fail("metallb", f"{kind} {few(selecting)} also announces bgplb's pools", fix)
+    fix = f"kubectl edit {kind.lower()} {selecting[0]}: list its pools in ipAddressPools, or exclude ours: {EXCLUDE_SELECTOR}"
+    return fail("metallb", f"{kind} {name_list(selecting)} also announces bgplb's pools", fix)

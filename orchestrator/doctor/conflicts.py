@@ -16,7 +16,7 @@ from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.node.state import NODE_STATE, NodeState
 from orchestrator.agents.tunnel_guard import FIX, addresses_of
 from orchestrator.config.node_agent import NodeAgentConfig
-from orchestrator.config.sections import Agent, Etcd, Root
+from orchestrator.config.sections import AgentConfig, DaemonConfig, Etcd
 from orchestrator.daemon.host_warnings import HostMonitor
 from orchestrator.daemon.state_file import StateFileError, load
 from orchestrator.doctor.finding import Finding, ok, warn
@@ -24,7 +24,7 @@ from orchestrator.store.port import Store
 
 
 async def check_headroom(
-    config: Root, open_store: Callable[[Etcd, Clock], Store] | None, clock: Clock, wall_ms: Callable[[], int]
+    config: DaemonConfig, open_store: Callable[[Etcd, Clock], Store] | None, clock: Clock, wall_ms: Callable[[], int]
 ) -> list[Finding]:
     """Run the checks that the daemon reports to `bgplb status`: certificates, renewal, conntrack, disk and quota.
 
@@ -33,7 +33,7 @@ async def check_headroom(
     store = open_store(config.etcd, clock) if open_store is not None else None
     try:
         login = config.etcd.ca, config.etcd.cert  # checked with the log-in
-        status, forwards = store.status if store else None, isinstance(config, Agent)
+        status, forwards = store.status if store else None, isinstance(config, AgentConfig)
         warnings = await HostMonitor(config, wall_ms, status, forwards=forwards, ignored=login).check()
     finally:
         if store is not None:
@@ -41,18 +41,18 @@ async def check_headroom(
     return [warn(each.kind, each.detail, each.fix) for each in warnings]
 
 
-def check_conflicts(config: Agent) -> list[Finding]:
+def check_conflicts(config: AgentConfig) -> list[Finding]:
     """Check an agent's tunnel addresses, ports and routing tables against the host's. Needs root."""
     if os.geteuid() != 0:
         return []
-    found = list[Finding]()
+    findings = list[Finding]()
     with suppress(DataplaneError, StateFileError, ValueError):  # the agent reports these
-        found += _conflicts(config)
-        return found or [ok("conflicts", "no other program uses bgplb's addresses, ports or routing tables")]
-    return found
+        findings += _conflicts(config)
+        return findings or [ok("conflicts", "no other program uses bgplb's addresses, ports or routing tables")]
+    return findings
 
 
-def _conflicts(config: Agent) -> Iterator[Finding]:
+def _conflicts(config: AgentConfig) -> Iterator[Finding]:
     edge = not isinstance(config, NodeAgentConfig)
     tunnels, networks = _tunnels(config), host_networks(learned=False)
     hidden = {
@@ -73,15 +73,15 @@ def _conflicts(config: Agent) -> Iterator[Finding]:
         yield warn("conflicts", text, "give that interface another address")
     if edge and tunnels:
         port = max(tunnel.port for tunnel in tunnels) + 1
-        if user := host_conflicts.foreign_user("udp", port):
+        if user := host_conflicts.foreign_port_owner("udp", port):
             text = f"{user} has UDP port {port}, which the next gateway would get"
             yield warn("conflicts", text, "set a free tunnel.portBase in the EdgeGateway before you add a gateway")
-    if taken := host_conflicts.foreign_tables([config.tables.signal] if edge else config.tables.of_gateway):
+    if taken := host_conflicts.foreign_tables([config.tables.signal] if edge else config.tables.gateway_tables):
         fix = f"set tables.{'signal' if edge else 'first'} in the agent's configuration, and restart it"
         yield warn("conflicts", f"another program uses routing table {taken[0]}", fix)
 
 
-def _tunnels(config: Agent) -> tuple[Tunnel, ...]:
+def _tunnels(config: AgentConfig) -> tuple[Tunnel, ...]:
     if isinstance(config, NodeAgentConfig):
         return load(config.state_dir / NODE_STATE, NodeState, NodeState()).base.tunnels
     return EdgeJournal(config.state_dir / "edge.json").load(EdgeState("")).base.tunnels

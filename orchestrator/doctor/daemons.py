@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from birdctl.client import BirdClient
 from birdctl.commands import Bird
 from birdctl.errors import BirdError
-from orchestrator.config.sections import Agent, Root
-from orchestrator.daemon.admin_client import AdminError, CommandRefused, ask
+from orchestrator.config.sections import AgentConfig, DaemonConfig
+from orchestrator.daemon.admin_client import AdminError, CommandRefused, query_admin
 from orchestrator.daemon.clock import wall_ms
 from orchestrator.daemon.process import VERSION
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
@@ -16,7 +16,7 @@ from orchestrator.status.document import RawStatus, ReasonCode
 from orchestrator.status.legacy import upgraded
 from orchestrator.status.verdict import problem_reasons
 
-CURES = {
+FIXES = {
     "tunnel-known": "check that an EdgeGateway selects this gateway, and that 'bgplb status' on the edge lists it",
     "marks": "give marks.mask more bits, on edge and gateways alike",
     "forwarding": "find what turns it off (grep -r forward /etc/sysctl.d); the agent turns it on again",
@@ -39,7 +39,7 @@ CURES = {
 """Suggested fix for each gateway precondition."""
 
 
-async def check_bird(config: Agent) -> list[Finding]:
+async def check_bird(config: AgentConfig) -> list[Finding]:
     """Check that bgplb's BIRD instance responds and is a supported version."""
     client = BirdClient(config.bird.socket, timeout_s=1.0, read_only=True)
     try:
@@ -56,18 +56,23 @@ async def check_bird(config: Agent) -> list[Finding]:
     return [fail("bird", f"{config.bird.socket} belongs to BIRD {status.version}", "upgrade to BIRD 2 or 3")]
 
 
-async def check_daemon(role: str, config: Root) -> list[Finding]:
+async def check_daemon(role: str, config: DaemonConfig) -> list[Finding]:
     """Check that a daemon is running, matches the installed version and reports no problems."""
-    path = config.agent_socket if isinstance(config, Agent) else config.admin_socket
+    path = config.agent_socket if isinstance(config, AgentConfig) else config.admin_socket
     unit = f"bgplb-{role}"
     try:
-        version, received = [await asyncio.to_thread(ask, path, {"cmd": about}) for about in ("version", "status")]
+        version, received = [await asyncio.to_thread(query_admin, path, {"cmd": cmd}) for cmd in ("version", "status")]
     except (AdminError, CommandRefused) as error:
         return [fail(role, str(error), f"systemctl enable --now {unit}; journalctl -u {unit} shows why it exited")]
     try:
         status, running = upgraded(received), version["version"]
-        found = [*_problems(role, status), *_gateway(role, status), *_edge(role, status), *path_faults(status)]
-        found += await _tunnels(role, status)
+        found = [
+            *_problem_findings(role, status),
+            *_gateway_findings(role, status),
+            *_edge_findings(role, status),
+            *path_faults(status),
+        ]
+        found += await _tunnel_findings(role, status)
     except (KeyError, TypeError, AttributeError):  # another version's response format
         found, running = [], "another version"
     if running != VERSION:
@@ -76,22 +81,22 @@ async def check_daemon(role: str, config: Root) -> list[Finding]:
     return [ok(role, f"{config.name} is running"), *found]
 
 
-def _problems(role: str, status: RawStatus) -> Iterator[Finding]:
+def _problem_findings(role: str, status: RawStatus) -> Iterator[Finding]:
     for reason in problem_reasons(status):
         if reason.code != ReasonCode.HOST_WARNING:  # doctor checks the host itself
             yield fail(role, reason.text, f"journalctl -u bgplb-{role} shows more")
 
 
-def _gateway(role: str, status: RawStatus) -> Iterator[Finding]:
+def _gateway_findings(role: str, status: RawStatus) -> Iterator[Finding]:
     """Yield a finding, with a suggested fix, for each failed readiness check in a node agent's status."""
     if role != "node-agent":
         return
     for gateway in status["gateways"]:
         for code, text in zip(gateway["not_ready_codes"], gateway["not_ready"], strict=True):
-            yield fail("gateway", text, CURES.get(code, "the agent is still checking: run this again in a moment"))
+            yield fail("gateway", text, FIXES.get(code, "the agent is still checking: run this again in a moment"))
 
 
-def _edge(role: str, status: RawStatus) -> Iterator[Finding]:
+def _edge_findings(role: str, status: RawStatus) -> Iterator[Finding]:
     """Check in an edge agent's status that the kernel routes every pool to the gateway that owns it."""
     if role != "edge-agent":
         return
@@ -104,9 +109,9 @@ def _edge(role: str, status: RawStatus) -> Iterator[Finding]:
         yield ok("routes", f"{len(pools)} of {len(pools)} pools routed to their owner")
 
 
-async def _tunnels(role: str, status: RawStatus) -> list[Finding]:
+async def _tunnel_findings(role: str, status: RawStatus) -> list[Finding]:
     """Return a warning with a fix for each unusable gateway in an edge agent's status; none for other roles."""
-    found = []
+    findings = []
     for gateway in status["gateways"] if role == "edge-agent" else ():
         name, up = gateway["name"], gateway["session"] == "up"
         if up and not gateway["not_ready"]:
@@ -115,5 +120,5 @@ async def _tunnels(role: str, status: RawStatus) -> list[Finding]:
             fix = f"the tunnel works: run 'bgplb doctor' on {name}"
         else:
             fix = await tunnel_advice(name, wall_ms() / 1000)
-        found.append(warn("gateways", f"gateway {name}: {', '.join(gateway['not_ready'])}", fix))
-    return found
+        findings.append(warn("gateways", f"gateway {name}: {', '.join(gateway['not_ready'])}", fix))
+    return findings

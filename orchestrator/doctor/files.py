@@ -11,34 +11,34 @@ from orchestrator.config.cli import CliConfig
 from orchestrator.config.files import load
 from orchestrator.config.problems import ConfigError
 from orchestrator.config.roles import MODELS
-from orchestrator.config.sections import Etcd, Root
+from orchestrator.config.sections import DaemonConfig, Etcd
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
-from orchestrator.store.auth import OWN
+from orchestrator.store.auth import NAME_PREFIX
 from orchestrator.store.connect import as_daemon
 from orchestrator.store.secret_files import SecretFileError
 
-Config = CliConfig | Root
+Config = CliConfig | DaemonConfig
 USERS = {"orchestrator": "orchestrator", "edge-agent": "edge", "node-agent": "node", "cli": "operator"}
 """The ROLE part of the etcd user name bgplb-ROLE-NAME."""
-SOON_DAYS = 30
+EXPIRY_WARNING_DAYS = 30
 """Warn about certificates that expire within this many days."""
 
 
 def read_configurations(folder: Path) -> tuple[dict[str, Config], list[Finding]]:
     """Load the configuration files in `folder`; return the valid ones by file stem, and a check result per file."""
-    found: dict[str, Config] = {}
+    configs: dict[str, Config] = {}
     findings: list[Finding] = []
     for role, model in MODELS.items():
         path = folder / f"{role}.yaml"
         if not path.exists():
             continue
         try:
-            found[role] = load(path, model)
+            configs[role] = load(path, model)
         except ConfigError as error:
             findings.append(fail("configuration", str(error), f"correct it, then: bgplb config check {role} {path}"))
         else:
             findings.append(ok("configuration", str(path)))
-    return found, findings
+    return configs, findings
 
 
 def check_login(role: str, config: Config, now_ms: int) -> Iterator[Finding]:
@@ -60,12 +60,12 @@ def check_login(role: str, config: Config, now_ms: int) -> Iterator[Finding]:
     except OSError as error:
         yield fail("log-in", f"{error.filename}: {error.strerror}", f"put it there, or change etcd in {role}.yaml")
         return
-    yield from _dates(etcd, now_ms)
+    yield from _check_expiry(etcd, now_ms)
     if etcd.cert is not None:
-        yield from _user(role, config, etcd.cert)
+        yield from _check_user(role, config, etcd.cert)
 
 
-def _dates(etcd: Etcd, now_ms: int) -> Iterator[Finding]:
+def _check_expiry(etcd: Etcd, now_ms: int) -> Iterator[Finding]:
     now = datetime.fromtimestamp(now_ms / 1000, UTC)
     for path in (path for path in (etcd.ca, etcd.cert) if path is not None):
         found = load_pem_x509_certificates(path.read_bytes())
@@ -76,19 +76,19 @@ def _dates(etcd: Etcd, now_ms: int) -> Iterator[Finding]:
             yield fail("certificates", f"{path} is not valid until {begin:%Y-%m-%d}", "check the system clock")
         elif end <= now:
             yield fail("certificates", f"{path} expired on {end:%Y-%m-%d}", renew)
-        elif days < SOON_DAYS:
+        elif days < EXPIRY_WARNING_DAYS:
             yield warn("certificates", f"{path} expires on {end:%Y-%m-%d}", renew)
         else:
             yield ok("certificates", f"{path} valid until {end:%Y-%m-%d}")
 
 
-def _user(role: str, config: Config, cert: Path) -> Iterator[Finding]:
+def _check_user(role: str, config: Config, cert: Path) -> Iterator[Finding]:
     """Check the certificate's common name, which etcd uses as the user name for access control."""
-    named = load_pem_x509_certificate(cert.read_bytes()).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-    user = str(named[0].value) if named else ""
-    expected = f"{OWN}{USERS[role]}-" + (str(config.name) if isinstance(config, Root) else "")
+    common_names = load_pem_x509_certificate(cert.read_bytes()).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    user = str(common_names[0].value) if common_names else ""
+    expected = f"{NAME_PREFIX}{USERS[role]}-" + (str(config.name) if isinstance(config, DaemonConfig) else "")
     # A gateway that joined by token has "_" and a digest of its key after the name.
-    good = user.partition("_")[0] == expected if isinstance(config, Root) else bool(user)
-    if not good:
+    matches = user.partition("_")[0] == expected if isinstance(config, DaemonConfig) else bool(user)
+    if not matches:
         text = f"{cert} is for the user {user or '(none)'}, and {role} has to be {expected}"
         yield fail("log-in", text, f"issue one with the common name {expected}")

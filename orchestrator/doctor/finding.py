@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 
-class Word(StrEnum):
+class Severity(StrEnum):
     """Severity, from best to worst. SKIPPED means that the check could not run."""
 
     OK = "ok"
@@ -18,26 +18,26 @@ class Finding:
     """The result of one check. `part` is the component, `word` the severity, and `cure` the suggested fix, if any."""
 
     part: str
-    word: Word
+    word: Severity
     text: str
     cure: str = ""
 
 
 def ok(part: str, text: str) -> Finding:
     """Report a check that passed."""
-    return Finding(part, Word.OK, text)
+    return Finding(part, Severity.OK, text)
 
 
-def fail(part: str, text: str, cure: str) -> Finding:
-    """Report a check that failed; `cure` is the suggested fix."""
-    return Finding(part, Word.FAIL, text, cure)
+def fail(part: str, text: str, fix: str) -> Finding:
+    """Report a check that failed; `fix` is the suggested fix."""
+    return Finding(part, Severity.FAIL, text, fix)
 
 
-def warn(part: str, text: str, cure: str) -> Finding:
-    """Report a risk that has not caused a failure yet; `cure` is the suggested fix."""
-    return Finding(part, Word.WARN, text, cure)
+def warn(part: str, text: str, fix: str) -> Finding:
+    """Report a risk that has not caused a failure yet; `fix` is the suggested fix."""
+    return Finding(part, Severity.WARN, text, fix)
 
 
-def skipped(part: str, text: str, cure: str) -> Finding:
-    """Report a check that could not run; `cure` says how to enable it."""
-    return Finding(part, Word.SKIPPED, text, cure)
+def skipped(part: str, text: str, fix: str) -> Finding:
+    """Report a check that could not run; `fix` says how to enable it."""
+    return Finding(part, Severity.SKIPPED, text, fix)

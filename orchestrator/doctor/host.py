@@ -12,20 +12,20 @@ from dataplane.rtnetlink.netlink import Netlink
 from orchestrator.agents.node import lan_address
 from orchestrator.agents.node.state import NODE_STATE, NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
-from orchestrator.config.sections import Agent, Root
+from orchestrator.config.sections import AgentConfig, DaemonConfig
 from orchestrator.daemon.state_file import StateFileError, load
 from orchestrator.doctor.finding import Finding, fail, ok, warn
 
 UNSYNCHRONISED = 5
 """TIME_ERROR, which adjtimex(2) returns when the clock is not synchronised."""
-LEAST_FREE = 64 * 2**20
+MIN_FREE_BYTES = 64 * 2**20
 """Minimum free bytes. The state is only kilobytes, but an edge cannot accept commands on a full disk."""
-ROOMY_SOCKET = 8 * 2**20
+MIN_RCVBUF_BYTES = 8 * 2**20
 """Receive buffer, in bytes, that wireguard-go needs for bursts. It uses the kernel's default (docs/install.md)."""
-NEEDED: tuple[Program, ...] = ("nft", "ip", "wireguard-go")
+REQUIRED_PROGRAMS: tuple[Program, ...] = ("nft", "ip", "wireguard-go")
 """Programs that an agent starts."""
 MODULES = Path("/lib/modules")
-BIRD = ("/usr/sbin/bird", "/usr/local/sbin/bird", "/sbin/bird")
+BIRD_PATHS = ("/usr/sbin/bird", "/usr/local/sbin/bird", "/sbin/bird")
 
 
 def check_clock() -> Iterator[Finding]:
@@ -38,14 +38,14 @@ def check_clock() -> Iterator[Finding]:
         yield ok("clock", "synchronised")
 
 
-def check_disk(config: Root) -> Iterator[Finding]:
+def check_disk(config: DaemonConfig) -> Iterator[Finding]:
     """Check that the state directory is writable, has free space and survives a reboot."""
     existing = next(path for path in (config.state_dir, *config.state_dir.parents) if path.exists())
-    found = os.statvfs(existing)
-    free = found.f_bavail * found.f_frsize
-    if found.f_flag & os.ST_RDONLY:
+    stats = os.statvfs(existing)
+    free = stats.f_bavail * stats.f_frsize
+    if stats.f_flag & os.ST_RDONLY:
         yield fail("disk", f"{config.state_dir} can't be written", "make it writable, or change state_dir")
-    elif free < LEAST_FREE or (found.f_files and not found.f_favail):
+    elif free < MIN_FREE_BYTES or (stats.f_files and not stats.f_favail):
         yield fail("disk", f"{config.state_dir} has {free >> 20} MB free", "free up disk space")
     elif _filesystem_type(existing) in ("tmpfs", "ramfs"):
         text = f"{config.state_dir} is in memory: a reboot would delete the daemon's state"
@@ -56,38 +56,38 @@ def check_disk(config: Root) -> Iterator[Finding]:
 
 def _filesystem_type(path: Path) -> str:
     """Return the type of the file system that contains `path`, such as "ext4" or "tmpfs"."""
-    where, kind = "", ""
+    mount_point, kind = "", ""
     for line in Path("/proc/self/mounts").read_text().splitlines():
         _, folder, type_, *_ = line.split()
-        if len(folder) >= len(where) and path.resolve().is_relative_to(folder):
-            where, kind = folder, type_
+        if len(folder) >= len(mount_point) and path.resolve().is_relative_to(folder):
+            mount_point, kind = folder, type_
     return kind
 
 
-def check_programs(config: Agent) -> Iterator[Finding]:
+def check_programs(config: AgentConfig) -> Iterator[Finding]:
     """Check that the agent's helper programs, BIRD and a WireGuard backend are installed."""
     missing: dict[str, str] = {}
-    for program in NEEDED:
+    for program in REQUIRED_PROGRAMS:
         try:
             path_of(program)
         except ProgramMissing as error:
             missing[program] = error.package
-    if not any(map(os.path.exists, BIRD)):
+    if not any(map(os.path.exists, BIRD_PATHS)):
         missing["bird"] = "bird2"
-    by_kernel = config.wireguard.backend != "userspace" and kernel_has_wireguard()
-    if by_kernel or config.wireguard.backend == "kernel":
+    in_kernel = config.wireguard.backend != "userspace" and kernel_has_wireguard()
+    if in_kernel or config.wireguard.backend == "kernel":
         missing.pop("wireguard-go", None)
     if missing:
         yield fail("programs", f"missing: {', '.join(missing)}", f"apt-get install {' '.join(missing.values())}")
     else:
         yield ok("programs", "all installed")
-    if config.wireguard.backend == "kernel" and not by_kernel:
+    if config.wireguard.backend == "kernel" and not in_kernel:
         text = "this kernel has no WireGuard, and wireguard.backend is kernel"
         yield fail("wireguard", text, "load the module, or set wireguard.backend to auto")
-    elif by_kernel:
+    elif in_kernel:
         yield ok("wireguard", "using the kernel module")
     else:
-        yield from _userspace()
+        yield from _check_userspace()
 
 
 def kernel_has_wireguard() -> bool:
@@ -97,11 +97,11 @@ def kernel_has_wireguard() -> bool:
     return Path("/sys/module/wireguard").exists() or any("/wireguard.ko" in path.read_text() for path in lists)
 
 
-def _userspace() -> Iterator[Finding]:
+def _check_userspace() -> Iterator[Finding]:
     buffer = int(Path("/proc/sys/net/core/rmem_default").read_text())
-    if buffer < ROOMY_SOCKET:
+    if buffer < MIN_RCVBUF_BYTES:
         text = f"using wireguard-go, which may drop packets in a burst: net.core.rmem_default = {buffer}"
-        yield warn("wireguard", text, f"net.core.rmem_default = {ROOMY_SOCKET} in /etc/sysctl.d, then restart")
+        yield warn("wireguard", text, f"net.core.rmem_default = {MIN_RCVBUF_BYTES} in /etc/sysctl.d, then restart")
     else:
         yield ok("wireguard", "using wireguard-go")
 

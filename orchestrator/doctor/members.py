@@ -4,8 +4,8 @@ from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
-from fsm.listing import few
-from orchestrator.doctor.files import SOON_DAYS
+from fsm.listing import name_list
+from orchestrator.doctor.files import EXPIRY_WARNING_DAYS
 from orchestrator.doctor.finding import Finding, fail, ok, warn
 from orchestrator.doctor.network import path_faults
 from orchestrator.status.document import DaemonStatus, ReasonCode, Status
@@ -14,8 +14,8 @@ from orchestrator.status.verdict import Layer, Reason, pool_notes, ranked_reason
 from orchestrator.store.election import ROLE
 
 UNITS = {ROLE: "bgplb-orchestrator", "edge": "bgplb-edge-agent", "node": "bgplb-node-agent"}
-UNPROVEN = "that gateway must forward ICMP and TCP 443 from its tunnels to bgplb-p0: see docs/firewall.md"
-RENEW = "bgplb pki renew; copy the new files to that host, no restart needed"
+PROBE_FIX = "that gateway must forward ICMP and TCP 443 from its tunnels to bgplb-p0: see docs/firewall.md"
+RENEW_FIX = "bgplb pki renew; copy the new files to that host, no restart needed"
 MIN_MTU = 1280
 WIREGUARD_OVERHEAD = {4: 60, 6: 80}
 """Bytes that a tunnel adds to a packet, by the IP version of the path."""
@@ -34,14 +34,14 @@ LAYER_FIXES = {
     Layer.CONFIGURATION: "correct what the message names; on a host that it names, 'bgplb doctor' says more",
     Layer.ETCD: "on that host: systemctl status etcd",
     Layer.ORCHESTRATOR: f"on each orchestrator's host: systemctl status {UNITS[ROLE]}",
-    Layer.PROBE: UNPROVEN,
+    Layer.PROBE: PROBE_FIX,
     Layer.POOL: "'bgplb status -o wide' and 'bgplb history' show the details",
     Layer.EGRESS: "'bgplb egress status' shows the details",
     Layer.CONSEQUENCE: "this follows from a fault above, and ends with it",
 }
 
 
-def check_others(found: Status, now_ms: int) -> Iterator[Finding]:
+def check_all_hosts(found: Status, now_ms: int) -> Iterator[Finding]:
     """Yield site-wide findings from the status JSON: overall health, daemons, versions, manifests and tunnel MTU."""
     verdict = found["verdict"]
     if verdict["word"] == "OK":
@@ -55,9 +55,11 @@ def check_others(found: Status, now_ms: int) -> Iterator[Finding]:
     yield from (ok("note", note) for note in pool_notes(found))
     agents = found.get("agents", [])  # absent in the status of older daemons
     for agent in agents:
-        yield from _agent(agent, datetime.fromtimestamp(now_ms / 1000, UTC))
-    yield from _versions(agents)
-    yield from _manifests([agent for agent in agents if agent["role"] == ROLE], (found["leader"] or {}).get("name"))
+        yield from _check_agent(agent, datetime.fromtimestamp(now_ms / 1000, UTC))
+    yield from _check_versions(agents)
+    yield from _check_manifests(
+        [agent for agent in agents if agent["role"] == ROLE], (found["leader"] or {}).get("name")
+    )
     for edge in found["edges"]:
         small = [
             name
@@ -65,7 +67,7 @@ def check_others(found: Status, now_ms: int) -> Iterator[Finding]:
             if (seen["probe"], seen["full_size"]) == ("passing", "failing")
         ]
         if small:
-            text = f"large packets from {edge['name']} to {few(small)} are lost, small ones arrive"
+            text = f"large packets from {edge['name']} to {name_list(small)} are lost, small ones arrive"
             yield warn("mtu", text, _mtu_fix(edge.get("mtu")))
 
 
@@ -91,48 +93,48 @@ def _mtu_fix(mtu: int | None) -> str:
     )
 
 
-def _agent(agent: DaemonStatus, now: datetime) -> Iterator[Finding]:
+def _check_agent(agent: DaemonStatus, now: datetime) -> Iterator[Finding]:
     """Check that a daemon is reporting and that its certificate is not about to expire."""
-    where, unit = f"{agent['role']} {agent['name']}", UNITS.get(agent["role"], "bgplb")
+    part, unit = f"{agent['role']} {agent['name']}", UNITS.get(agent["role"], "bgplb")
     if agent["agent"] != "fresh":
         yield fail(
-            where,
+            part,
             "is not reporting",
             f"on that host: systemctl status {unit}; journalctl -u {unit} shows why it exited",
         )
         return
-    ends = agent["certificate_ends"]
-    if not ends or (left := datetime.fromisoformat(ends) - now) > timedelta(days=SOON_DAYS):
-        until = f", certificate valid until {ends[:10]}" if ends else ""
-        yield ok(where, f"version {agent['version']}{until}")
-    elif left > timedelta(0):
-        yield warn(where, f"its certificate expires in {count(left.days, 'day')}, on {ends[:10]}", RENEW)
+    expiry = agent["certificate_ends"]
+    if not expiry or (remaining := datetime.fromisoformat(expiry) - now) > timedelta(days=EXPIRY_WARNING_DAYS):
+        until = f", certificate valid until {expiry[:10]}" if expiry else ""
+        yield ok(part, f"version {agent['version']}{until}")
+    elif remaining > timedelta(0):
+        yield warn(part, f"its certificate expires in {count(remaining.days, 'day')}, on {expiry[:10]}", RENEW_FIX)
     else:
-        yield fail(where, f"its certificate expired on {ends[:10]}: it cannot reconnect to etcd", RENEW)
+        yield fail(part, f"its certificate expired on {expiry[:10]}: it cannot reconnect to etcd", RENEW_FIX)
 
 
-def _versions(agents: list[DaemonStatus]) -> Iterator[Finding]:
+def _check_versions(agents: list[DaemonStatus]) -> Iterator[Finding]:
     """Yield a warning for each bgplb version other than the daemons' most common one (an unfinished upgrade)."""
     versions = Counter(agent["version"] for agent in agents)
-    for version in sorted(versions.keys() - {most for most, _ in versions.most_common(1)}):
-        names = few(agent["name"] for agent in agents if agent["version"] == version)
+    for version in sorted(versions.keys() - {common for common, _ in versions.most_common(1)}):
+        names = name_list(agent["name"] for agent in agents if agent["version"] == version)
         text = f"{names}: {version}, most have {versions.most_common(1)[0][0]}"
         yield warn("versions", text, "finish the upgrade: docs/upgrades.md")
 
 
-def _manifests(orchestrators: list[DaemonStatus], leader: str | None) -> Iterator[Finding]:
+def _check_manifests(orchestrators: list[DaemonStatus], leader: str | None) -> Iterator[Finding]:
     """Check that all orchestrators have the leader's manifests. Yields nothing in Kubernetes mode."""
     digests = {one["name"]: one["manifests"] for one in orchestrators if one["agent"] == "fresh"}
     if not any(digests.values()):
         return
     invalid = [name for name, digest in digests.items() if digest is None]
     if invalid:
-        text = f"{few(invalid)} can't use its folder: as leader it would change nothing"
+        text = f"{name_list(invalid)} can't use its folder: as leader it would change nothing"
         yield fail("manifests", text, "on that host: bgplb manifests check /etc/bgplb/manifests")
     expected = digests.get(leader or "") or Counter(filter(None, digests.values())).most_common(1)[0][0]
     others = [name for name, digest in digests.items() if digest not in (None, expected)]
     if others:
-        text = f"{few(others)} has different manifests from {leader or 'most'}: they take effect if it is elected"
+        text = f"{name_list(others)} has different manifests from {leader or 'most'}: they take effect if it is elected"
         yield fail("manifests", text, "copy the right folder to all orchestrators")
     elif not invalid:
         yield ok("manifests", f"identical on {len(digests)} of {len(digests)} orchestrators")

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from dataplane.errors import DataplaneError
 from dataplane.model import ALIAS_PREFIX
 from dataplane.nft.firewall import Firewall
-from dataplane.nft.foreign import Ours
+from dataplane.nft.foreign import MarkUsage
 from dataplane.nft.handshakes import Handshakes
 from dataplane.nft.table import Nft
 from dataplane.rtnetlink.netlink import Netlink
@@ -21,7 +21,7 @@ from orchestrator.agents.node.state import NODE_STATE, NodeState
 from orchestrator.agents.path.filters import closed_ports
 from orchestrator.agents.path.layout import Port
 from orchestrator.config.node_agent import NodeAgentConfig
-from orchestrator.config.sections import Agent, Etcd
+from orchestrator.config.sections import AgentConfig, Etcd
 from orchestrator.daemon.state_file import StateFileError, load
 from orchestrator.doctor.finding import Finding, fail, skipped, warn
 from orchestrator.status.document import RawStatus
@@ -58,23 +58,23 @@ async def check_etcd_ports(etcd: Etcd, namespace: str | None = None) -> list[Fin
     return [fail("firewall", fault.detail, fault.fix + note) for fault in closed_ports(firewall, ports)]
 
 
-async def check_unreadable_rules(config: Agent, namespace: str | None = None) -> list[Finding]:
+async def check_unreadable_rules(config: AgentConfig, namespace: str | None = None) -> list[Finding]:
     """Warn about third-party firewall rules whose effect the agent cannot evaluate."""
-    found = []
-    if any(map(Handshakes(namespace).legacy, (4, 6))):
+    findings = []
+    if any(map(Handshakes(namespace).has_legacy_filter, (4, 6))):
         text = "iptables-legacy is in use: a rule of it that blocks pools is found only under traffic"
-        found.append(warn("firewall", text, "compare 'iptables-legacy -S' with docs/firewall.md"))
+        findings.append(warn("firewall", text, "compare 'iptables-legacy -S' with docs/firewall.md"))
     if isinstance(config, NodeAgentConfig):
         with suppress(StateFileError):  # the agent reports a damaged file
             config = with_mask(config, load(config.state_dir / NODE_STATE, NodeState, NodeState()).mask)
         mask, device = config.marks.mask, f"{config.wireguard.interface_prefix}e0"
         fix = f"if probes fail, remove the bits {mask:#x} from its --nfmask; otherwise it is harmless"
         with suppress(DataplaneError):  # other checks report a missing nft
-            rules = await Nft(namespace).in_the_way(Ours(frozenset(), mask, frozenset({device})))
+            rules = await Nft(namespace).conflicts(MarkUsage(frozenset(), mask, frozenset({device})))
             for rule in (rule for rule in rules if not rule.certain):
-                text = f"rule {rule.handle} of chain {rule.chain} in table {rule.family} {rule.table} {rule.does}"
-                found.append(warn("marks", text, fix))
-    return found
+                text = f"rule {rule.handle} of chain {rule.chain} in table {rule.family} {rule.table} {rule.effect}"
+                findings.append(warn("marks", text, fix))
+    return findings
 
 
 def check_networkd(root: Path = Path("/")) -> Iterator[Finding]:

@@ -2,25 +2,25 @@
 
 import asyncio
 
-from orchestrator.config.sections import Root
-from orchestrator.daemon.admin_client import AdminError, CommandRefused, ask
+from orchestrator.config.sections import DaemonConfig
+from orchestrator.daemon.admin_client import AdminError, CommandRefused, query_admin
 from orchestrator.doctor.finding import Finding, ok, warn
 from orchestrator.status.units import count
 
 PART = "notifications"
 
 
-async def check_notifications(config: Root) -> list[Finding]:
+async def check_notifications(config: DaemonConfig) -> list[Finding]:
     """Warn of a rejected receivers file and of failing receivers. A site without receivers has no finding."""
     try:
-        report = await asyncio.to_thread(ask, config.admin_socket, {"cmd": "notify"})
+        report = await asyncio.to_thread(query_admin, config.admin_socket, {"cmd": "notify"})
     except (AdminError, CommandRefused):
         return []  # the check of the daemon reports that it is stopped or outdated
-    found = [warn(PART, report["problem"], "correct the file")] if report["problem"] else []
-    for each in report["receivers"]:
-        if each["error"]:
-            text = f"receiver {each['name']}: {each['error']} ({each['queued']} queued, {each['dropped']} dropped)"
-            found.append(warn(PART, text, f"correct the cause, then run 'bgplb notify test {each['name']}'"))
-    if report["receivers"] and not found:
+    findings = [warn(PART, report["problem"], "correct the file")] if report["problem"] else []
+    for receiver in report["receivers"]:
+        if receiver["error"]:
+            text = f"receiver {receiver['name']}: {receiver['error']} ({receiver['queued']} queued, {receiver['dropped']} dropped)"
+            findings.append(warn(PART, text, f"correct the cause, then run 'bgplb notify test {receiver['name']}'"))
+    if report["receivers"] and not findings:
         return [ok(PART, f"{count(len(report['receivers']), 'receiver')}, no failed delivery")]
-    return found
+    return findings

@@ -11,7 +11,7 @@ from orchestrator.store.keys import Keys
 from orchestrator.store.port import Store, StoreError, Unavailable
 from orchestrator.store.records import UnsupportedFormat
 
-SLOW_MS = 100
+SLOW_READ_MS = 100
 """Read latency that triggers a warning. At a few hundred ms, renewals of a 3 s lease start to be late."""
 
 
@@ -25,23 +25,25 @@ async def check_etcd(
         began_s = clock.now()
         found = await store.get(keys.meta)
         took_ms = round((clock.now() - began_s) * 1000)
-        silent = await store.silent_members()
+        unreachable = await store.silent_members()
         if found is not None:
             require_format(found.value, found.key)
     except UnsupportedFormat as error:
         return [fail("etcd", str(error), "install the version that last led this site, or a newer one")]
     except Unavailable as error:
-        why = await tls_fault(etcd, now_ms)
-        return [fail("etcd", why or str(error), "start a majority of its members; pools stay where they are meanwhile")]
+        reason = await tls_fault(etcd, now_ms)
+        return [
+            fail("etcd", reason or str(error), "start a majority of its members; pools stay where they are meanwhile")
+        ]
     except StoreError as error:
         return [fail("etcd", str(error), "create its user: bgplb site apply, or bgplb etcd bootstrap-auth")]
     finally:
         await store.close()
     count = len(etcd.endpoints)
-    if silent:
-        text = f"{', '.join(silent)} does not answer, {count - len(silent)} of {count} do"
+    if unreachable:
+        text = f"{', '.join(unreachable)} does not answer, {count - len(unreachable)} of {count} do"
         findings = [warn("etcd", text, "repair it: the next failure may stop etcd")]
-    elif took_ms > SLOW_MS:
+    elif took_ms > SLOW_READ_MS:
         findings = [warn("etcd", f"a read took {took_ms} ms", "check its disks and the network")]
     else:
         findings = [ok("etcd", f"{count} of {count} members answer, a read took {took_ms} ms")]

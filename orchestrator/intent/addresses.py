@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from ipaddress import ip_address, ip_network, summarize_address_range
 from typing import Annotated
 
-from orchestrator.intent.fields import Check, cel_text, network, prefix, within
+from orchestrator.intent.fields import Check, cel_text, is_subnet, network, prefix
 
-LONGEST_ENTRY = 81
+MAX_ENTRY_LENGTH = 81
 """Two full IPv6 addresses around ' - '."""
 POOL_LENGTHS = {4: (16, 32), 6: (32, 128)}
 PREFIX_RULE = (
@@ -39,7 +39,7 @@ def prefixes_of(entry: str) -> tuple[str, ...]:
     return tuple(map(str, summarize_address_range(ip_address(first), ip_address(last or first))))
 
 
-def cel_ends(entry: str) -> tuple[str, str]:
+def cel_range_bounds(entry: str) -> tuple[str, str]:
     """Return CEL expressions for the first and last address of the FIRST-LAST range in the CEL variable `entry`.
 
     They avoid split(), because the Kubernetes API server cannot bound its cost.
@@ -78,14 +78,14 @@ def _entry() -> Check:
             return str(cidr.check(text))
         return str(network(f"{text}/{128 if ':' in text else 32}", ENTRY_RULE).network_address)
 
-    first, last = cel_ends("self")
+    first, last = cel_range_bounds("self")
     is_range = (
         f"isIP({first}) && isIP({last}) && ip({first}).family() == ip({last}).family() && "
         f"(self.contains(':') || {_cel_ipv4_number(first)} <= {_cel_ipv4_number(last)})"
     )
     rule = f"self.contains('-') ? ({is_range}) : (isIP(self) || ({cidr.rule}))"
     message = f"self.contains('-') ? {cel_text(RANGE_RULE)} : {cidr.expression}"
-    return Check(check, rule, ENTRY_RULE, message, LONGEST_ENTRY)
+    return Check(check, rule, ENTRY_RULE, message, MAX_ENTRY_LENGTH)
 
 
 def _outside(blocks: Mapping[str, str]) -> Check:
@@ -98,7 +98,7 @@ def _outside(blocks: Mapping[str, str]) -> Check:
     def check(text: str) -> str:
         for net in map(ip_network, prefixes_of(text)):
             for block, message in messages.items():
-                if within(net, block):
+                if is_subnet(net, block):
                     raise ValueError(message)
         return text
 

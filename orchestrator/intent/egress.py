@@ -6,31 +6,40 @@ from typing import Annotated, Self
 from pydantic import ConfigDict, Field, model_validator
 
 from fsm import segments
-from orchestrator.config.problems import refuse, setting
+from orchestrator.config.problems import raise_if_invalid, setting
 from orchestrator.config.sections import NAME_RULE
 from orchestrator.intent.addresses import ROUTABLE
 from orchestrator.intent.fields import RULES, Check, Manifest, Name, cel_text, prefix
 
 LOCATOR_RULE = "an IPv6 prefix of /32 to /112 without host bits, such as 2001:db8:5000::/48"
-_within = prefix(LOCATOR_RULE, {6: (segments.SHORTEST, segments.LONGEST)})
+_locator_prefix = prefix(LOCATOR_RULE, {6: (segments.MIN_LOCATOR_BITS, segments.MAX_LOCATOR_BITS)})
 PAIR_RULE = "poolRef and egressSID together, or neither for a gateway without egress"
 INNER_RULE = "an IPv4 prefix of /10 to /30 or an IPv6 prefix of /32 to /112 without host bits"
 
 
 def _locator(text: str) -> str:
-    found: str = _within.check(text)
+    normalised: str = _locator_prefix.check(text)
     try:
-        segments.locator(found)
+        segments.locator(normalised)
     except ValueError as error:
         raise ValueError(f"{LOCATOR_RULE}; {error}") from None
-    return found
+    return normalised
 
 
 _UNUSABLE = " && ".join(f"!cidr({cel_text(str(net))}).containsIP(cidr(self).ip())" for net in segments.UNUSABLE)
 Locator = Annotated[
-    str, Check(_locator, f"{_within.rule} && {_UNUSABLE}", LOCATOR_RULE, _within.expression, _within.longest)
+    str,
+    Check(
+        _locator,
+        f"{_locator_prefix.rule} && {_UNUSABLE}",
+        LOCATOR_RULE,
+        _locator_prefix.expression,
+        _locator_prefix.max_length,
+    ),
 ]
-Inner = Annotated[str, prefix(INNER_RULE, {4: (10, 30), 6: (segments.SHORTEST, segments.LONGEST)}), ROUTABLE]
+Inner = Annotated[
+    str, prefix(INNER_RULE, {4: (10, 30), 6: (segments.MIN_LOCATOR_BITS, segments.MAX_LOCATOR_BITS)}), ROUTABLE
+]
 
 
 class NetworkGatewayManifestSpec(Manifest):
@@ -60,12 +69,12 @@ class NetworkGatewayManifestSpec(Manifest):
     )
 
     @model_validator(mode="after")
-    def _fits(self) -> Self:
+    def _check_relations(self) -> Self:
         if bool(self.pool_ref) != bool(self.egress_sid):
-            refuse([("egressSID" if self.pool_ref else "poolRef", PAIR_RULE)])
+            raise_if_invalid([("egressSID" if self.pool_ref else "poolRef", PAIR_RULE)])
         versions = [ipaddress.ip_network(text).version for text in self.inner]
         if len(set(versions)) < len(versions):
-            refuse([("inner", "one prefix for each family")])
+            raise_if_invalid([("inner", "one prefix for each family")])
         return self
 
 

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 from typing import Any
 
-from fsm.overlap import meet, span
+from fsm.overlap import intersects, span
 from fsm.records import PoolSpec
-from fsm.records.forwarding import HOST, NO_CHECK, PortMapping, socket_text
+from fsm.records.forwarding import HOST, NO_CHECK, PortMapping, format_ports
 from orchestrator.config.problems import quoted
 from orchestrator.intent.forwarding import unicast
 from orchestrator.intent.loader import Intent
@@ -46,7 +46,7 @@ class Ports:
     @property
     def label(self) -> str:
         """The range as it is typed, such as `5000-5010/udp`."""
-        return f"{socket_text('', self.first, self.last)}/{self.protocol}"
+        return f"{format_ports('', self.first, self.last)}/{self.protocol}"
 
     def overlaps(self, first: int, last: int) -> bool:
         """Return whether one of the port numbers `first` to `last` is in this range."""
@@ -108,7 +108,7 @@ def parse_target(text: str, first: int, last: int) -> tuple[str, int]:
         hint = f"let the service listen on all addresses, and give --to {GATEWAY}:{port}"
         raise ValueError(f"{wrong} clients cannot be forwarded to loopback; {hint}")
     if not 1 <= port <= 65535 - (last - first) or (end and int(end) - port != last - first):
-        raise ValueError(f"{wrong} must have as many ports as {socket_text('', first, last)}, within 1 to 65535")
+        raise ValueError(f"{wrong} must have as many ports as {format_ports('', first, last)}, within 1 to 65535")
     try:
         return "" if host == GATEWAY else unicast(host), port
     except ValueError:
@@ -125,13 +125,13 @@ def parse_targets(text: str, ranges: Sequence[Ports]) -> list[tuple[str, int]]:
     match = re.fullmatch(r"(\[[^]]+\]|[^:]+):([0-9][-0-9,]*)", text)
     texts = [f"{match[1]}:{port}" for port in match[2].split(",")] if match else [text] * len(numbers)
     if len(texts) != len(numbers):
-        public = ",".join(socket_text("", *each) for each in numbers)
+        public = ",".join(format_ports("", *each) for each in numbers)
         raise ValueError(f"--to: {quoted(text)}: must have no port, or one for each of {public}, separated by commas")
     targets = {each: parse_target(one, *each) for each, one in zip(numbers, texts, strict=True)}
     return [targets[each.first, each.last] for each in ranges]
 
 
-def bracketed(text: str) -> str:
+def bracketed_form(text: str) -> str:
     """Return [ADDRESS]:PORT if the IPv6 address `text` can also be read as an address and a port, otherwise ""."""
     host, _, port = text.rpartition(":")
     try:
@@ -151,7 +151,7 @@ def free_address(intent: Intent, version: int, reserved: Iterable[str]) -> str:
         first = int(network.network_address)
         free = first + 1
         for each in spans:
-            if meet((version, free, free), each):
+            if intersects((version, free, free), each):
                 free = each[2] + 1
         if free < int(network.broadcast_address):
             return str(network[free - first])
@@ -161,7 +161,7 @@ def free_address(intent: Intent, version: int, reserved: Iterable[str]) -> str:
 def pool_name(mapping: PortMapping) -> str:
     """Return the default name of a pool that `bgplb expose` creates, such as `expose-tcp-443`."""
     where = re.sub("[.:]", "-", mapping.address) if mapping.address else "ipv6" if mapping.version == 6 else ""
-    return "-".join(filter(None, ("expose", where, mapping.protocol, socket_text("", mapping.port, mapping.end_port))))
+    return "-".join(filter(None, ("expose", where, mapping.protocol, format_ports("", mapping.port, mapping.end_port))))
 
 
 def ports_in_name(name: str) -> Ports | None:
@@ -170,7 +170,7 @@ def ports_in_name(name: str) -> Ports | None:
     return Ports(match[1], int(match[2]), int(match[3] or match[2])) if match else None
 
 
-def is_single(pool: PoolSpec) -> bool:
+def is_single_forward(pool: PoolSpec) -> bool:
     """Return whether the pool has one address and one forwarded port range, so that `bgplb expose` may edit it."""
     if not len(pool.port_mappings) == len(pool.forwards) == 1:
         return False
@@ -193,7 +193,7 @@ def manifest(name: str, group: str, mapping: PortMapping) -> Json:
     return {"apiVersion": API_VERSION, "kind": "EIPPool", "metadata": {"name": name}, "spec": spec}
 
 
-def configured(
+def with_target(
     document: Json, target: tuple[str, int], settings: Json, http_path: str | None, http: Json | None = None
 ) -> Json:
     """Return a copy of a `bgplb expose` manifest that forwards to `target`, an (address, port) pair.
@@ -202,13 +202,13 @@ def configured(
     earlier HTTP check. `http_path` sets an HTTP health check, and values in `http` other than None override its fields.
     Raises ValueError if there is no such check for them.
     """
-    spec, settings, http = dict(document["spec"]), _given(settings), _given(http or {})
+    spec, settings, http = dict(document["spec"]), _drop_none(settings), _drop_none(http or {})
     forward = spec["forwards"][0] | {"to": target[0] or None, "toPort": target[1]}
     if settings.get("check") in (HOST, NO_CHECK):
         forward["udpRequest"] = None
     if settings.get("check") == NO_CHECK:
         spec.pop("healthCheck", None)
-    spec["forwards"] = [_given(forward | settings)]
+    spec["forwards"] = [_drop_none(forward | settings)]
     check = spec.get("healthCheck") or {}
     if http_path is not None:
         check = check | {"address": forward["address"], "port": forward["port"], "path": http_path}
@@ -219,17 +219,17 @@ def configured(
     if check:
         before_s = check.get("intervalSeconds", forward.get("checkIntervalSeconds"))
         interval_s = settings.get("checkIntervalSeconds", before_s)
-        spec["healthCheck"] = _given(check | http | {"intervalSeconds": interval_s})
+        spec["healthCheck"] = _drop_none(check | http | {"intervalSeconds": interval_s})
     return document | {"spec": spec}
 
 
-def _given(fields: Json) -> Json:
+def _drop_none(fields: Json) -> Json:
     return {key: value for key, value in fields.items() if value is not None}
 
 
 def ip_version(addresses: Iterable[str], *, ipv6: bool) -> int:
     """Return the IP version implied by `addresses` and --ipv6, by default 4. Raises ValueError if they disagree."""
-    versions = {ip_address(each).version for each in addresses if each} | ({6} if ipv6 else set())
+    versions = {ip_address(address).version for address in addresses if address} | ({6} if ipv6 else set())
     if len(versions) > 1:
         raise ValueError("--to, --address, --pool-address and --ipv6 must agree: IPv4 is not translated to IPv6")
     return max(versions, default=4)

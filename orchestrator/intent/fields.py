@@ -19,7 +19,7 @@ from orchestrator.config.sections import DNS_LABEL, NAME_RULE, NODE_NAME, NODE_N
 
 RULES = "x-kubernetes-validations"
 """Schema key that holds the CEL rules."""
-LONGEST_PREFIX = 43
+MAX_PREFIX_LENGTH = 43
 """Characters of the longest IPv6 prefix."""
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -50,7 +50,7 @@ class Check:
     """Pydantic annotation that validates one value, in Python and in CEL.
 
     `check` returns the normalised value or raises ValueError. `rule` is the same condition in CEL. `message` says what
-    is allowed; `expression` is a CEL messageExpression for messages that depend on the value. `longest` becomes
+    is allowed; `expression` is a CEL messageExpression for messages that depend on the value. `max_length` becomes
     maxLength, because the API server rejects rules of unbounded cost.
     """
 
@@ -58,7 +58,7 @@ class Check:
     rule: str
     message: str
     expression: str = ""
-    longest: int = 0
+    max_length: int = 0
 
     def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
         """Run `check` after the validation of the annotated type."""
@@ -66,15 +66,15 @@ class Check:
 
     def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
         """Add the CEL rule to the JSON schema."""
-        found = dict(handler(schema))
+        result = dict(handler(schema))
         rule = {"rule": self.rule, "message": self.message}
-        found[RULES] = [
-            *found.get(RULES, ()),
+        result[RULES] = [
+            *result.get(RULES, ()),
             rule | ({"messageExpression": self.expression} if self.expression else {}),
         ]
-        if self.longest:
-            found["maxLength"] = self.longest
-        return found
+        if self.max_length:
+            result["maxLength"] = self.max_length
+        return result
 
 
 @dataclass(frozen=True)
@@ -93,21 +93,21 @@ def network(text: str, rule: str) -> Network:
     """Parse a CIDR prefix without host bits. Raises ValueError with the message `rule` or a suggested correction."""
     address, slash, length = text.partition("/")
     try:
-        meant = ipaddress.ip_network(text, strict=False)
+        parsed = ipaddress.ip_network(text, strict=False)
         if "%" in text or (slash and not (length.isascii() and length.isdigit())):
             raise ValueError(text)  # a zone or a netmask, which Kubernetes does not accept
     except ValueError:
         raise ValueError(rule) from None
     if not slash:
-        raise ValueError(f"{rule}; a single address is {meant}")
-    if meant.network_address != ipaddress.ip_address(address):
-        raise ValueError(f"host bits are set; the prefix is {meant}")
-    return meant
+        raise ValueError(f"{rule}; a single address is {parsed}")
+    if parsed.network_address != ipaddress.ip_address(address):
+        raise ValueError(f"host bits are set; the prefix is {parsed}")
+    return parsed
 
 
-def within(net: Network, around: Network) -> bool:
-    """Return True if `net` is a subnet of `around`. Prefixes of different IP versions give False."""
-    return net.version == around.version and net.subnet_of(around)  # type: ignore[arg-type]
+def is_subnet(net: Network, supernet: Network) -> bool:
+    """Return True if `net` is a subnet of `supernet`. Prefixes of different IP versions give False."""
+    return net.version == supernet.version and net.subnet_of(supernet)  # type: ignore[arg-type]
 
 
 def prefix(rule: str, lengths: dict[int, tuple[int, int]]) -> Check:
@@ -123,19 +123,19 @@ def prefix(rule: str, lengths: dict[int, tuple[int, int]]) -> Check:
             raise ValueError(rule)
         return str(net)
 
-    own = "cidr(self) == cidr(self).masked()"
-    fits = " || ".join(
+    is_masked = "cidr(self) == cidr(self).masked()"
+    length_ok = " || ".join(
         f"(cidr(self).ip().family() == {version} && cidr(self).prefixLength() >= {shortest} && "
         f"cidr(self).prefixLength() <= {longest})"
         for version, (shortest, longest) in lengths.items()
     )
-    sentence = (
-        f"isCIDR(self) && !({own}) ? 'host bits are set; the prefix is %s'.format([string(cidr(self).masked())]) : "
+    message = (
+        f"isCIDR(self) && !({is_masked}) ? 'host bits are set; the prefix is %s'.format([string(cidr(self).masked())]) : "
         f"isIP(self) ? {cel_text(rule + '; a single address is %s/%d')}"
         ".format([self, ip(self).family() == 4 ? 32 : 128]) : "
         f"{cel_text(rule)}"
     )
-    return Check(check, f"isCIDR(self) && {own} && ({fits})", rule, sentence, LONGEST_PREFIX)
+    return Check(check, f"isCIDR(self) && {is_masked} && ({length_ok})", rule, message, MAX_PREFIX_LENGTH)
 
 
 def range_of(version: int, longest: int, example: str) -> Check:
@@ -144,20 +144,20 @@ def range_of(version: int, longest: int, example: str) -> Check:
     return prefix(rule, {version: (0, longest)})
 
 
-def matching(pattern: str, rule: str, longest: int) -> Check:
-    """Build a field validator that accepts a string of at most `longest` characters that matches `pattern`."""
+def matching(pattern: str, rule: str, max_length: int) -> Check:
+    """Build a field validator that accepts a string of at most `max_length` characters that matches `pattern`."""
 
     def check(text: str) -> str:
-        if len(text) > longest or re.fullmatch(pattern, text) is None:
+        if len(text) > max_length or re.fullmatch(pattern, text) is None:
             raise ValueError(rule)
         return text
 
-    return Check(check, f"self.matches({cel_text(pattern)})", rule, longest=longest)
+    return Check(check, f"self.matches({cel_text(pattern)})", rule, max_length=max_length)
 
 
 ADDRESS_RULE = "an IP address, such as 192.0.2.10"
 _address = canonical(ipaddress.ip_address, ADDRESS_RULE)
-Address = Annotated[str, Check(_address, "isIP(self)", ADDRESS_RULE, longest=LONGEST_PREFIX)]
+Address = Annotated[str, Check(_address, "isIP(self)", ADDRESS_RULE, max_length=MAX_PREFIX_LENGTH)]
 ASN_RULE = "1 to 4294967294, but not 23456 or 65535 (RFC 6793, RFC 7300)"
 ENDPOINT_RULE = "an IP address or a host name, without a port (ports follow from tunnel.portBase)"
 HOST_NAME = r"^[A-Za-z0-9]([-A-Za-z0-9]{0,61}[A-Za-z0-9])?(\.[A-Za-z0-9]([-A-Za-z0-9]{0,61}[A-Za-z0-9])?)*$"
@@ -187,7 +187,7 @@ Endpoint = Annotated[
         _endpoint,
         f"isIP(self) || (self.matches({cel_text(HOST_NAME)}) && !self.matches('^[0-9.]+$'))",
         ENDPOINT_RULE,
-        longest=253,
+        max_length=253,
     ),
 ]
 LABEL_KEY_RULE = "a label's key: 1 to 63 of A-Z, a-z, 0-9, '-', '_' and '.', maybe after a DNS name and '/'"

@@ -13,10 +13,10 @@ from orchestrator.intent import skipped
 from orchestrator.intent.limits import MAX_FILE_BYTES
 from orchestrator.intent.loader import Intent, ParseCache, read_intent
 
-QUIET_MS = 200
+DEBOUNCE_MS = 200
 """How long a folder must not have changed before it is read: an editor writes a file in several steps."""
 MAX_TRIES = 50
-"""Number of QUIET_MS intervals (10 s) after which a folder that keeps changing is reported."""
+"""Number of DEBOUNCE_MS intervals (10 s) after which a folder that keeps changing is reported."""
 POLL_MS = 1000
 READ_TIMEOUT_S = 10.0
 SUFFIXES = (".yaml", ".yml")
@@ -53,7 +53,7 @@ def fingerprint(folder: Path) -> Fingerprint:
 
     Of files that are unlikely to be manifests, only the name is recorded. Raises FolderUnreadable.
     """
-    marks = []
+    entries = []
     for path in manifest_files(folder):
         try:
             stat = path.stat()
@@ -61,15 +61,15 @@ def fingerprint(folder: Path) -> Fingerprint:
             continue  # it went between the listing and now: the next look will differ
         except OSError as error:
             raise FolderUnreadable(f"{path.name}: cannot be read: {error.strerror}; make it readable") from error
-        marks.append((path.name, stat.st_ino, stat.st_size, stat.st_mtime_ns))
-    for other, searched in skipped.listing(folder, {mark[0] for mark in marks}):
+        entries.append((path.name, stat.st_ino, stat.st_size, stat.st_mtime_ns))
+    for other, searched in skipped.list_skipped(folder, {entry[0] for entry in entries}):
         version = (0, 0, 0)  # only the name counts, so that a growing log does not keep the folder from being read
         if searched and other.file.lower().endswith((*SUFFIXES, ".json")):
             with suppress(OSError):
                 stat = (folder / other.file).stat()
                 version = (stat.st_ino, stat.st_size, stat.st_ctime_ns)
-        marks.append((other.file, *version))
-    return tuple(marks)
+        entries.append((other.file, *version))
+    return tuple(entries)
 
 
 def read_files(folder: Path) -> dict[str, bytes]:
@@ -84,7 +84,7 @@ def read_files(folder: Path) -> dict[str, bytes]:
     return files
 
 
-def read_now(folder: Path, lease_ttl_ms: int = 3000) -> Intent:
+def read_folder(folder: Path, lease_ttl_ms: int = 3000) -> Intent:
     """Read and validate a manifest folder and return its desired state, with any I/O error listed in `problems`."""
     try:
         files = read_files(folder)
@@ -109,31 +109,31 @@ class IntentFolder:
         """Yield the desired state parsed from the manifest folder, at the start and again whenever it changes."""
         last: Intent | None = None
         while True:
-            intent, mark = await self._settled()
+            intent, snapshot = await self._read_when_stable()
             if intent != last:
                 yield intent
                 last = intent
-            while await self._poll() == mark:
+            while await self._poll() == snapshot:
                 await self.clock.sleep(POLL_MS / 1000)
 
-    async def _settled(self) -> tuple[Intent, Fingerprint | str]:
-        """Read the manifest folder once it has not changed for QUIET_MS, and return its desired state and fingerprint.
+    async def _read_when_stable(self) -> tuple[Intent, Fingerprint | str]:
+        """Read the manifest folder once it has not changed for DEBOUNCE_MS, and return its desired state and fingerprint.
 
         A change during the read causes a retry. After MAX_TRIES, the returned Intent holds only an error.
         """
-        mark: Fingerprint | str = ()
+        snapshot: Fingerprint | str = ()
         for _ in range(MAX_TRIES):
-            mark = await self._poll()
-            if isinstance(mark, str):
-                return Intent(problems=(Problem(str(self.folder), "", "", "", mark),)), mark
-            await self.clock.sleep(QUIET_MS / 1000)
-            if await self._poll() != mark:
+            snapshot = await self._poll()
+            if isinstance(snapshot, str):
+                return Intent(problems=(Problem(str(self.folder), "", "", "", snapshot),)), snapshot
+            await self.clock.sleep(DEBOUNCE_MS / 1000)
+            if await self._poll() != snapshot:
                 continue
-            intent = await self._off_loop_read()
-            if await self._poll() == mark:
-                return intent, mark
-        text = f"keeps changing: was never quiet for {QUIET_MS} ms; the last good state stays in force until it is"
-        return Intent(problems=(Problem(str(self.folder), "", "", "", text),)), mark
+            intent = await self._read_in_thread()
+            if await self._poll() == snapshot:
+                return intent, snapshot
+        text = f"keeps changing: was never quiet for {DEBOUNCE_MS} ms; the last good state stays in force until it is"
+        return Intent(problems=(Problem(str(self.folder), "", "", "", text),)), snapshot
 
     async def _poll(self) -> Fingerprint | str:
         """Return the metadata of the manifest folder's files for change detection, or a message if it can't be read."""
@@ -145,7 +145,7 @@ class IntentFolder:
         except TimeoutError:
             return f"did not answer within {READ_TIMEOUT_S:.0f} s; check the file system it is on"
 
-    async def _off_loop_read(self) -> Intent:
+    async def _read_in_thread(self) -> Intent:
         """Read and validate the manifest folder in a thread, so that a large one does not stall the event loop.
 
         Only reading has a time limit: parsing thousands of pools takes many seconds, but it always ends.

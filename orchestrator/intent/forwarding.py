@@ -10,22 +10,22 @@ from fsm.records.forwarding import (
     CHECK_INTERVAL_S,
     HOST,
     MAX_CHECK_INTERVAL_S,
-    MAX_SHIFTED,
+    MAX_REMAPPED_PORTS,
     NO_CHECK,
     Forward,
     PortMapping,
     PortRule,
 )
 from fsm.records.services import PortRange
-from orchestrator.config.problems import flag, ranged, refuse, setting
-from orchestrator.intent.fields import LONGEST_PREFIX, RULES, Check, Manifest, matching
+from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting
+from orchestrator.intent.fields import MAX_PREFIX_LENGTH, RULES, Check, Manifest, matching
 
 UNICAST_RULE = "a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20"
 REQUEST_RULE = "1 to 512 bytes in hexadecimal, such as 70696e67"
-ASCENDING = "at least port"
-SAME_FAMILY = "of the same IP version as address"
-SHIFTED = f"equal to port, or the start of at most {MAX_SHIFTED} ports that end at or below 65535"
-UDP_ONLY = "left out unless protocol is UDP and check is neither Host nor None"
+ASCENDING_RULE = "at least port"
+SAME_FAMILY_RULE = "of the same IP version as address"
+SHIFTED_RULE = f"equal to port, or the start of at most {MAX_REMAPPED_PORTS} ports that end at or below 65535"
+UDP_ONLY_RULE = "left out unless protocol is UDP and check is neither Host nor None"
 
 
 def unicast(text: str) -> str:
@@ -41,29 +41,29 @@ def unicast(text: str) -> str:
 
 
 Unicast = Annotated[
-    str, Check(unicast, "isIP(self) && ip(self).isGlobalUnicast()", UNICAST_RULE, longest=LONGEST_PREFIX)
+    str, Check(unicast, "isIP(self) && ip(self).isGlobalUnicast()", UNICAST_RULE, max_length=MAX_PREFIX_LENGTH)
 ]
 Request = Annotated[str, matching(r"^([0-9A-Fa-f]{2})+$", REQUEST_RULE, 1024)]
 
 _RELATIONS: list[JsonValue] = [
-    {"rule": "!has(self.endPort) || self.endPort >= self.port", "message": ASCENDING, "fieldPath": ".endPort"},
+    {"rule": "!has(self.endPort) || self.endPort >= self.port", "message": ASCENDING_RULE, "fieldPath": ".endPort"},
     {
         "rule": "!has(self.address) || !has(self.to) || self.address.contains(':') == self.to.contains(':')",
-        "message": SAME_FAMILY,
+        "message": SAME_FAMILY_RULE,
         "fieldPath": ".to",
     },
 ]
 _FORWARD_RELATIONS: list[JsonValue] = [
     {
         "rule": "!has(self.toPort) || !has(self.endPort) || self.toPort == self.port || "
-        f"(self.endPort - self.port < {MAX_SHIFTED} && self.toPort + self.endPort - self.port <= 65535)",
-        "message": SHIFTED,
+        f"(self.endPort - self.port < {MAX_REMAPPED_PORTS} && self.toPort + self.endPort - self.port <= 65535)",
+        "message": SHIFTED_RULE,
         "fieldPath": ".toPort",
     },
     {
         "rule": "!has(self.udpRequest) || (self.protocol == 'UDP' && (!has(self.check) || "
         "!(self.check in ['Host', 'None'])))",
-        "message": UDP_ONLY,
+        "message": UDP_ONLY_RULE,
         "fieldPath": ".udpRequest",
     },
 ]
@@ -96,7 +96,7 @@ class PortMappingSpec(_Ports):
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
-        refuse(list(_errors(self.record())))
+        raise_if_invalid(list(_errors(self.record())))
         return self
 
 
@@ -111,7 +111,7 @@ class SharedPortsSpec(_Ports):
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
-        refuse([("endPort", ASCENDING)] if self.record().end_port < self.port else [])
+        raise_if_invalid([("endPort", ASCENDING_RULE)] if self.record().end_port < self.port else [])
         return self
 
 
@@ -153,19 +153,21 @@ class ForwardSpec(_Ports):
     def _check_relations(self) -> Self:
         rule = self.record()
         broken = list(_errors(rule))
-        if rule.to_port != rule.port and (len(rule.ports) > MAX_SHIFTED or rule.translated(rule.end_port) > 65535):
-            broken.append(("toPort", SHIFTED))
+        if rule.to_port != rule.port and (
+            len(rule.ports) > MAX_REMAPPED_PORTS or rule.translated(rule.end_port) > 65535
+        ):
+            broken.append(("toPort", SHIFTED_RULE))
         if self.udp_request and (self.protocol != "UDP" or self.check in (HOST, NO_CHECK)):
-            broken.append(("udpRequest", UDP_ONLY))
-        refuse(broken)
+            broken.append(("udpRequest", UDP_ONLY_RULE))
+        raise_if_invalid(broken)
         return self
 
 
 def _errors(rule: PortRule) -> Iterator[tuple[str, str]]:
     if rule.end_port < rule.port:
-        yield "endPort", ASCENDING
+        yield "endPort", ASCENDING_RULE
     if rule.address and rule.to and (":" in rule.address) != (":" in rule.to):
-        yield "to", SAME_FAMILY
+        yield "to", SAME_FAMILY_RULE
 
 
 def overlap_errors(field: str, rules: Sequence[PortRule]) -> Iterator[tuple[str, str]]:

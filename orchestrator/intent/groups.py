@@ -7,7 +7,7 @@ from typing import Annotated, Literal, Self
 from pydantic import ConfigDict, Field, JsonValue, model_validator
 
 from fsm.desired import MAX_EDGES, MAX_GATEWAYS
-from orchestrator.config.problems import flag, ranged, refuse, setting
+from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting
 from orchestrator.config.sections import NAME_RULE
 from orchestrator.intent.addresses import ROUTABLE
 from orchestrator.intent.fields import (
@@ -60,12 +60,12 @@ def _no_overlap_rules(family: str) -> Iterator[JsonValue]:
 
     There is one rule for each combination of explicit and default ranges.
     """
-    ours, probes = f"self.{family}", f"self.probe.{family}"
-    named = f"has(self.probe) && has({probes})"
+    tunnels, probes = f"self.{family}", f"self.probe.{family}"
+    has_probe = f"has(self.probe) && has({probes})"
     for guard, one, other in (
-        (f"has({ours}) && {named}", ours, probes),
-        (f"has({ours}) && !({named})", ours, cel_text(PROBE_RANGES[family])),
-        (f"!has({ours}) && {named}", cel_text(TUNNEL_RANGES[family]), probes),
+        (f"has({tunnels}) && {has_probe}", tunnels, probes),
+        (f"has({tunnels}) && !({has_probe})", tunnels, cel_text(PROBE_RANGES[family])),
+        (f"!has({tunnels}) && {has_probe}", cel_text(TUNNEL_RANGES[family]), probes),
     ):
         overlap = f"cidr({one}).containsCIDR({other}) || cidr({other}).containsCIDR({one})"
         yield {
@@ -101,12 +101,12 @@ class TunnelSettings(Manifest):
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
-        broken = []
+        errors = []
         for family in ("ipv4", "ipv6"):
             probes, tunnels = (ipaddress.ip_network(getattr(part, family)) for part in (self.probe, self))
             if probes.overlaps(tunnels):
-                broken.append((f"probe.{family}", f"a prefix that does not overlap tunnel.{family}, {tunnels}"))
-        refuse(broken)
+                errors.append((f"probe.{family}", f"a prefix that does not overlap tunnel.{family}, {tunnels}"))
+        raise_if_invalid(errors)
         return self
 
 
@@ -150,9 +150,13 @@ class Failover(Manifest):
     )
 
 
-EITHER = "either gateways or nodeSelector, not both and not none"
+GATEWAYS_OR_SELECTOR_RULE = "either gateways or nodeSelector, not both and not none"
 RELATIONS: JsonValue = [
-    {"rule": "has(self.gateways) != has(self.nodeSelector)", "message": EITHER, "fieldPath": ".gateways"},
+    {
+        "rule": "has(self.gateways) != has(self.nodeSelector)",
+        "message": GATEWAYS_OR_SELECTOR_RULE,
+        "fieldPath": ".gateways",
+    },
     {
         "rule": "self.edges.all(e, e.asn != self.gatewayASN)",
         "messageExpression": "'another number than gatewayASN, %d'.format([self.gatewayASN])",
@@ -202,20 +206,20 @@ class EdgeGatewayManifestSpec(Manifest):
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
-        broken = []
-        broken += _repeated("edges", [edge.name for edge in self.edges], ".name", "a name")
-        broken += _repeated("edges", [edge.endpoint for edge in self.edges], ".endpoint", "an endpoint")
-        broken += _repeated("gateways", self.gateways or (), "", "a name")
+        errors = []
+        errors += _duplicate_errors("edges", [edge.name for edge in self.edges], ".name", "a name")
+        errors += _duplicate_errors("edges", [edge.endpoint for edge in self.edges], ".endpoint", "an endpoint")
+        errors += _duplicate_errors("gateways", self.gateways or (), "", "a name")
         if (self.gateways is None) == (self.node_selector is None):
-            broken.append(("gateways", EITHER))
+            errors.append(("gateways", GATEWAYS_OR_SELECTOR_RULE))
         for index, edge in enumerate(self.edges):
             if edge.asn == self.gateway_asn:
-                broken.append((f"edges.{index}.asn", f"another number than gatewayASN, {self.gateway_asn}"))
-        refuse(broken)
+                errors.append((f"edges.{index}.asn", f"another number than gatewayASN, {self.gateway_asn}"))
+        raise_if_invalid(errors)
         return self
 
 
-def _repeated(field: str, values: Sequence[str], tail: str, what: str) -> list[tuple[str, str]]:
+def _duplicate_errors(field: str, values: Sequence[str], tail: str, what: str) -> list[tuple[str, str]]:
     return [
         (f"{field}.{index}{tail}", f"{what} that is not in the list already, as number {values.index(value) + 1}")
         for index, value in enumerate(values)

@@ -7,7 +7,7 @@ from typing import Any
 from orchestrator.intent.manifests import EIPPool, Object
 from orchestrator.intent.objects import name_of
 from orchestrator.intent.pools import MAX_PREFIXES
-from orchestrator.intent.rules import Broken
+from orchestrator.intent.rules import Violation
 
 MAX_POOLS = 15_000
 """Pools per installation. With full histories, more would leave etcd's default quota no room for failovers."""
@@ -23,19 +23,19 @@ class Quota:
     def __init__(self) -> None:
         self._pools, self._prefixes = 0, Counter[str]()
 
-    def take(self, name: str, group: str, prefixes: int) -> Broken | None:
+    def take(self, name: str, group: str, prefixes: int) -> Violation | None:
         """Count a pool of the EdgeGateway `group`, or return the violation if it does not fit."""
         if self._pools == MAX_POOLS:
             text = f"at most {MAX_POOLS} pools in an installation; put addresses that may move together into one pool"
-            return Broken(("EIPPool", name), "metadata.name", name, text)
+            return Violation(("EIPPool", name), "metadata.name", name, text)
         if self._prefixes[group] + prefixes > MAX_GROUP_PREFIXES:
             text = f"an EdgeGateway whose pools have at most {MAX_GROUP_PREFIXES} prefixes, including this pool's"
-            return Broken(("EIPPool", name), "spec.gatewayRef", group, f"{text} {prefixes}")
+            return Violation(("EIPPool", name), "spec.gatewayRef", group, f"{text} {prefixes}")
         self._pools += 1
         self._prefixes[group] += prefixes
         return None
 
-    def take_unvalidated(self, manifest: Any) -> Broken | None:
+    def take_unvalidated(self, manifest: Any) -> Violation | None:
         """Like `take` for any parsed document, before the costly validation. A range counts as only one prefix."""
         match manifest:
             case {"kind": "EIPPool", "spec": {"gatewayRef": str(group), "addresses": list(addresses)}}:
@@ -45,9 +45,9 @@ class Quota:
         return None
 
 
-def exceeded(objects: Iterable[Object]) -> Iterator[Broken]:
+def quota_violations(objects: Iterable[Object]) -> Iterator[Violation]:
     """Yield a violation for each pool that does not fit beside the older ones. `objects` are given oldest first."""
     quota = Quota()
-    for pool in (each for each in objects if isinstance(each, EIPPool)):
+    for pool in (obj for obj in objects if isinstance(obj, EIPPool)):
         if violation := quota.take(pool.metadata.name, pool.spec.gateway_ref, len(pool.spec.prefixes)):
             yield violation

@@ -17,7 +17,7 @@ import msgspec
 from pydantic import ValidationError
 
 from fsm.records import EdgeGatewaySpec, EgressPolicySpec, NetworkGatewaySpec, PoolSpec
-from orchestrator.config.problems import NO_VALUE, Problem, capped, path_text, problems_of, quoted, steps
+from orchestrator.config.problems import NO_VALUE, Problem, cap_problems, path_text, problems_of, quoted, split_path
 from orchestrator.config.yaml_text import Document, YamlError, documents, escaped
 from orchestrator.intent import limits, rules
 from orchestrator.intent.hints import hint
@@ -31,11 +31,11 @@ from orchestrator.intent.manifests import (
     NetworkGateway,
     Object,
 )
-from orchestrator.intent.objects import UNNAMED, has_misspelt_group, is_foreign, name_of, unpacked
-from orchestrator.intent.rules import Named
+from orchestrator.intent.objects import UNNAMED, flatten_lists, has_misspelt_group, is_foreign, name_of
+from orchestrator.intent.rules import ObjectRef
 from orchestrator.intent.skipped import Skipped, objects_in
 
-NO_NODES = "left out: it works only in Kubernetes; list the names of the gateways under gateways"
+NODE_SELECTOR_RULE = "left out: it works only in Kubernetes; list the names of the gateways under gateways"
 """The Kubernetes source resolves nodeSelector into `gateways` before validation."""
 _BACKUP_NAME = re.compile(r"(^|[-_. ])(bak|backup|old|orig|copy)[-_. 0-9]", re.IGNORECASE)
 _KUSTOMIZATIONS = ("kustomization.yaml", "kustomization.yml")
@@ -56,20 +56,20 @@ class Intent:
     network_gateways: tuple[NetworkGatewaySpec, ...] = ()
     egress_policies: tuple[EgressPolicySpec, ...] = ()
     problems: tuple[Problem, ...] = ()
-    refused: Mapping[Named, tuple[Problem, ...]] = field(default_factory=dict)
-    deleting: frozenset[Named] | None = None
-    origins: Mapping[Named, str] = field(default_factory=dict)
+    refused: Mapping[ObjectRef, tuple[Problem, ...]] = field(default_factory=dict)
+    deleting: frozenset[ObjectRef] | None = None
+    origins: Mapping[ObjectRef, str] = field(default_factory=dict)
     """The file that each object was read from."""
     skipped: tuple[Skipped, ...] = ()
     notes: tuple[str, ...] = field(default=(), compare=False)
     """One line for each skipped file or object."""
 
-    def retained(self) -> dict[Named, str]:
+    def retained(self) -> dict[ObjectRef, str]:
         """Map each object that is defined only in a skipped manifest file to that file's name.
 
         The leader does not create, change or delete such objects.
         """
-        return {who: each.file for each in self.skipped for who in each.objects or () if who not in self.origins}
+        return {ref: entry.file for entry in self.skipped for ref in entry.objects or () if ref not in self.origins}
 
     @property
     def ok(self) -> bool:
@@ -92,7 +92,7 @@ class Intent:
         return sha256(encoded.replace(b',"deleted_by":""', b"")).hexdigest()[:12]
 
 
-Before = dict[str, tuple[Mapping[str, Any], Object]]
+ValidationCache = dict[str, tuple[Mapping[str, Any], Object]]
 """Validation cache: KIND/NAME to (raw manifest, parsed object)."""
 
 
@@ -101,18 +101,18 @@ class ParseCache:
     """What `read_intent` has parsed, so that its next call parses only the files and objects that changed."""
 
     files: dict[str, tuple[bytes, list[Document]]] = field(default_factory=dict)
-    objects: Before = field(default_factory=dict)
+    objects: ValidationCache = field(default_factory=dict)
 
 
 @dataclass(slots=True)
-class _Reading:
+class _ParseState:
     """Collects the objects and errors found while parsing manifests. `origins` maps each object to its file."""
 
     objects: list[Object] = field(default_factory=list)
-    origins: dict[Named, str] = field(default_factory=dict)
+    origins: dict[ObjectRef, str] = field(default_factory=dict)
     seen: dict[str, str] = field(default_factory=dict)
     problems: list[Problem] = field(default_factory=list)
-    before: "Before" = field(default_factory=dict)
+    validated: "ValidationCache" = field(default_factory=dict)
     skipped: list[Skipped] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     parsed: dict[str, tuple[bytes, list[Document]]] = field(default_factory=dict)
@@ -122,16 +122,16 @@ class _Reading:
 
     def is_full(self, file: str, document: Document) -> bool:
         """Count the pools of a parsed document, and return whether one of them exceeds a limit."""
-        for each in unpacked([document]):
+        for each in flatten_lists([document]):
             if violation := self.quota.take_unvalidated(each.value):
-                self.excess = violation.problem({violation.who: file})
+                self.excess = violation.problem({violation.ref: file})
                 return True
         return False
 
-    def refuse(self, file: str, obj: str, path: str, value: Any, allowed: str) -> None:
+    def add_problem(self, file: str, obj: str, path: str, value: Any, allowed: str) -> None:
         """Record a validation error for a manifest field. `path` indexes lists from 0, as in `spec.edges.0.name`."""
         shown = "" if value is NO_VALUE else quoted(value)
-        self.problems.append(Problem(file, obj, path_text(steps(path)) if path else "", shown, allowed))
+        self.problems.append(Problem(file, obj, path_text(split_path(path)) if path else "", shown, allowed))
 
 
 def read_intent(
@@ -147,56 +147,56 @@ def read_intent(
     are the folder's files that are not applied. `cache` is updated in place.
     """
     cache = cache or ParseCache()
-    cache.files = {file: found for file, found in cache.files.items() if file in files}
-    reading = _Reading(skipped=list(skipped), before=cache.objects, parsed=cache.files)
+    cache.files = {file: cached for file, cached in cache.files.items() if file in files}
+    state = _ParseState(skipped=list(skipped), validated=cache.objects, parsed=cache.files)
     json_files = {file: data for file, data in sorted(files.items()) if file.endswith(".json")}
-    _read_files(reading, {file: files[file] for file in sorted(files.keys() - json_files.keys())})
-    unused = _unused_json(reading, json_files, lease_ttl_ms)
-    reading.skipped += [
+    _read_files(state, {file: files[file] for file in sorted(files.keys() - json_files.keys())})
+    unused = _unused_json(state, json_files, lease_ttl_ms)
+    state.skipped += [
         Skipped(file, unused[file], objects_in(data)) for file, data in json_files.items() if file in unused
     ]
-    _read_files(reading, {file: data for file, data in json_files.items() if file not in unused})
-    if reading.excess:
-        return Intent(problems=(reading.excess,))
-    if not reading.objects and not reading.problems:
-        what = "bgplb object" if files else "*.yaml, *.yml or *.json file"
-        reading.refuse(folder, "", "", NO_VALUE, f"holds no {what}; an empty folder deletes nothing")
-    reading.problems += [each.problem(reading.origins) for each in _violations([reading], lease_ttl_ms)]
-    cache.objects = {obj: found for obj, found in cache.objects.items() if obj in reading.seen}
-    return _result(reading)
+    _read_files(state, {file: data for file, data in json_files.items() if file not in unused})
+    if state.excess:
+        return Intent(problems=(state.excess,))
+    if not state.objects and not state.problems:
+        expected = "bgplb object" if files else "*.yaml, *.yml or *.json file"
+        state.add_problem(folder, "", "", NO_VALUE, f"holds no {expected}; an empty folder deletes nothing")
+    state.problems += [each.problem(state.origins) for each in _violations([state], lease_ttl_ms)]
+    cache.objects = {obj: cached for obj, cached in cache.objects.items() if obj in state.seen}
+    return _result(state)
 
 
 def read_single(file: str, data: bytes, lease_ttl_ms: int = 3000) -> Intent:
     """Parse one manifest file into a desired state. A reference to an object outside it is a note, not an error."""
-    reading = _Reading()
-    _read_files(reading, {file: data})
-    if not reading.objects and not reading.problems:
-        reading.refuse(file, "", "", NO_VALUE, "holds no bgplb object")
-    for violation in _violations([reading], lease_ttl_ms):
+    state = _ParseState()
+    _read_files(state, {file: data})
+    if not state.objects and not state.problems:
+        state.add_problem(file, "", "", NO_VALUE, "holds no bgplb object")
+    for violation in _violations([state], lease_ttl_ms):
         kind = {"spec.gatewayRef": "EdgeGateway", "spec.poolRef": "EIPPool"}.get(violation.path)
-        if kind and violation.other is None and (target := f"{kind}/{violation.value}") not in reading.seen:
-            reading.notes.append(f"{file}: {'/'.join(violation.who)} needs {target}, which is not in this file")
+        if kind and violation.other is None and (target := f"{kind}/{violation.value}") not in state.seen:
+            state.notes.append(f"{file}: {'/'.join(violation.ref)} needs {target}, which is not in this file")
         else:
-            reading.problems.append(violation.problem(reading.origins))
-    return _result(reading)
+            state.problems.append(violation.problem(state.origins))
+    return _result(state)
 
 
-def _result(reading: _Reading) -> Intent:
-    intent = Intent(problems=capped(reading.problems)) if reading.problems else _accepted(reading.objects)
-    notes = sorted((*reading.notes, *(f"{each.file}: skipped: {each.reason}" for each in reading.skipped)))
-    return replace(intent, origins=reading.origins, skipped=tuple(reading.skipped), notes=tuple(map(escaped, notes)))
+def _result(state: _ParseState) -> Intent:
+    intent = Intent(problems=cap_problems(state.problems)) if state.problems else _build_intent(state.objects)
+    notes = sorted((*state.notes, *(f"{entry.file}: skipped: {entry.reason}" for entry in state.skipped)))
+    return replace(intent, origins=state.origins, skipped=tuple(state.skipped), notes=tuple(map(escaped, notes)))
 
 
-def _violations(readings: Sequence[_Reading], lease_ttl_ms: int) -> list[rules.Broken]:
+def _violations(states: Sequence[_ParseState], lease_ttl_ms: int) -> list[rules.Violation]:
     # An invalid EdgeGateway counts as known, so that its pools get no follow-up error.
-    seen = (obj.partition("/") for reading in readings for obj in reading.seen)
+    seen = (obj.partition("/") for state in states for obj in state.seen)
     known = {name for kind, _, name in seen if kind == "EdgeGateway"}
-    objects = [obj for reading in readings for obj in reading.objects]
+    objects = [obj for state in states for obj in state.objects]
     objects.sort(key=lambda obj: isinstance(obj, EdgeGateway))  # pools win an overlap
-    return [*islice(limits.exceeded(objects), 1), *rules.broken(objects, known, lease_ttl_ms)]
+    return [*islice(limits.quota_violations(objects), 1), *rules.find_violations(objects, known, lease_ttl_ms)]
 
 
-def _unused_json(from_yaml: _Reading, files: Mapping[str, bytes], lease_ttl_ms: int) -> dict[str, str]:
+def _unused_json(from_yaml: _ParseState, files: Mapping[str, bytes], lease_ttl_ms: int) -> dict[str, str]:
     """Return the JSON files of a manifest folder that must not be applied, each mapped to the reason.
 
     Earlier versions ignored JSON, so a folder of YAML manifests may hold JSON exports and unrelated files. There, a
@@ -205,24 +205,24 @@ def _unused_json(from_yaml: _Reading, files: Mapping[str, bytes], lease_ttl_ms: 
     unused = {file: "named like a backup" for file in files if _BACKUP_NAME.search(file)}
     if not from_yaml.seen:
         return unused
-    readings = {file: _Reading() for file in files if file not in unused}
-    for file, reading in readings.items():
-        _read_files(reading, {file: files[file]})
-        if repeated := reading.seen.keys() & from_yaml.seen.keys():
+    states = {file: _ParseState() for file in files if file not in unused}
+    for file, state in states.items():
+        _read_files(state, {file: files[file]})
+        if repeated := state.seen.keys() & from_yaml.seen.keys():
             unused[file] = f"{min(repeated)} is read from {from_yaml.seen[min(repeated)]}"
-        elif reading.problems:
-            unused[file] = f"not a valid manifest: {replace(reading.problems[0], file='')}"
-    counts = Counter(obj for file, reading in readings.items() if file not in unused for obj in reading.seen)
-    for file, reading in readings.items():
-        if repeated := {obj for obj in reading.seen if counts[obj] > 1}:
+        elif state.problems:
+            unused[file] = f"not a valid manifest: {replace(state.problems[0], file='')}"
+    counts = Counter(obj for file, state in states.items() if file not in unused for obj in state.seen)
+    for file, state in states.items():
+        if repeated := {obj for obj in state.seen if counts[obj] > 1}:
             unused.setdefault(file, f"{min(repeated)} is in another JSON file too")
-    while left := [reading for file, reading in readings.items() if file not in unused]:
-        origins = {who: file for reading in left for who, file in reading.origins.items()}
+    while remaining := [state for file, state in states.items() if file not in unused]:
+        origins = {ref: file for state in remaining for ref, file in state.origins.items()}
         conflicts = {
-            origins[who]: str(violation.problem({}))
-            for violation in _violations([from_yaml, *left], lease_ttl_ms)
-            for who in (violation.who, violation.other)
-            if who is not None and who in origins
+            origins[ref]: str(violation.problem({}))
+            for violation in _violations([from_yaml, *remaining], lease_ttl_ms)
+            for ref in (violation.ref, violation.other)
+            if ref is not None and ref in origins
         }
         if not conflicts:
             break
@@ -231,35 +231,37 @@ def _unused_json(from_yaml: _Reading, files: Mapping[str, bytes], lease_ttl_ms: 
 
 
 def read_objects(
-    objects: Sequence[tuple[str, Mapping[str, Any]]], lease_ttl_ms: int = 3000, before: Before | None = None
+    objects: Sequence[tuple[str, Mapping[str, Any]]], lease_ttl_ms: int = 3000, before: ValidationCache | None = None
 ) -> Intent:
     """Build the desired state from (source name, manifest) pairs, given oldest first, rejecting only the invalid ones.
 
     Use it for a source that is never half written, such as the Kubernetes API, where one bad object must not block the
     others. The cache `before` is updated in place; unchanged objects are not parsed again.
     """
-    reading = _Reading(before=before if before is not None else {})
+    state = _ParseState(validated=before if before is not None else {})
     for origin, value in objects:
-        _read_object(reading, origin, Document(0, dict(value)))
-    for gone in reading.before.keys() - reading.seen.keys():
-        del reading.before[gone]
+        _read_object(state, origin, Document(0, dict(value)))
+    for gone in state.validated.keys() - state.seen.keys():
+        del state.validated[gone]
     declared = [(kind, name_of(value)) for _, value in objects if (kind := str(value.get("kind"))) in KINDS]
     wrong: dict[str, list[Problem]] = defaultdict(list)
-    for problem in reading.problems:
+    for problem in state.problems:
         wrong[problem.object].append(problem)
     refused = {who: tuple(wrong["/".join(who)]) for who in declared if "/".join(who) in wrong}
     known = {name for kind, name in declared if kind == "EdgeGateway"}
-    admitted = rules.admit(reading.objects, known, lease_ttl_ms)
-    refused |= {who: tuple(b.problem(reading.origins) for b in broken) for who, broken in admitted.refused.items()}
-    excess = {broken.who: (broken.problem(reading.origins),) for broken in limits.exceeded(admitted.objects)}
+    admitted = rules.admit(state.objects, known, lease_ttl_ms)
+    refused |= {who: tuple(b.problem(state.origins) for b in broken) for who, broken in admitted.refused.items()}
+    excess = {broken.ref: (broken.problem(state.origins),) for broken in limits.quota_violations(admitted.objects)}
     refused |= excess
-    fitting = (obj for obj in admitted.objects if rules.named(obj) not in excess)
-    listed = {who: tuple(replace(each, object="/".join(who)) for each in capped(all_)) for who, all_ in refused.items()}
-    return replace(_accepted(fitting), refused=listed)
+    within_quota = (obj for obj in admitted.objects if rules.object_ref(obj) not in excess)
+    listed = {
+        who: tuple(replace(each, object="/".join(who)) for each in cap_problems(all_)) for who, all_ in refused.items()
+    }
+    return replace(_build_intent(within_quota), refused=listed)
 
 
-def _accepted(objects: Iterable[Object]) -> Intent:
-    ordered = sorted(objects, key=rules.named)
+def _build_intent(objects: Iterable[Object]) -> Intent:
+    ordered = sorted(objects, key=rules.object_ref)
     network_gateways = tuple(obj.record() for obj in ordered if isinstance(obj, NetworkGateway))
     locators = {gateway.pool: gateway.locator for gateway in network_gateways}
     pools = (obj.record() for obj in ordered if isinstance(obj, EIPPool))
@@ -271,86 +273,88 @@ def _accepted(objects: Iterable[Object]) -> Intent:
     )
 
 
-def _read_files(reading: _Reading, files: Mapping[str, bytes]) -> None:
+def _read_files(state: _ParseState, files: Mapping[str, bytes]) -> None:
     """Parse all files and then validate their objects, unless they exceed a limit: validation takes far longer."""
     parsed: dict[str, list[Document] | YamlError] = {}
     for file, data in files.items():
-        if reading.excess is None:
-            parsed[file] = _parse(reading, file, data)
-    if reading.excess is not None:
-        reading.problems.append(reading.excess)
+        if state.excess is None:
+            parsed[file] = _parse(state, file, data)
+    if state.excess is not None:
+        state.problems.append(state.excess)
         return
-    for file, found in parsed.items():
-        if isinstance(found, YamlError):
-            reading.refuse(f"{file}:{found.line}", "", "", NO_VALUE, found.what)
+    for file, parsed_docs in parsed.items():
+        if isinstance(parsed_docs, YamlError):
+            state.add_problem(f"{file}:{parsed_docs.line}", "", "", NO_VALUE, parsed_docs.reason)
         else:
-            _read_documents(reading, file, found)
+            _read_documents(state, file, parsed_docs)
 
 
-def _parse(reading: _Reading, file: str, data: bytes) -> list[Document] | YamlError:
+def _parse(state: _ParseState, file: str, data: bytes) -> list[Document] | YamlError:
     """Return a file's documents or syntax error, and count its pools. Stops at the first pool beyond a limit."""
-    is_full = partial(reading.is_full, file)
-    before, found = reading.parsed.get(file, (None, []))
+    is_full = partial(state.is_full, file)
+    before, found = state.parsed.get(file, (None, []))
     if before == data:
         return [] if any(map(is_full, found)) else found
     try:
-        found = list(unpacked(documents(data, keep_ambiguous=True, max_bytes=limits.MAX_FILE_BYTES, until=is_full)))
+        found = list(
+            flatten_lists(documents(data, keep_ambiguous=True, max_bytes=limits.MAX_FILE_BYTES, until=is_full))
+        )
     except YamlError as error:
         return error
-    if reading.excess is None:
-        reading.parsed[file] = data, found
+    if state.excess is None:
+        state.parsed[file] = data, found
     return found
 
 
-def _read_documents(reading: _Reading, file: str, found: Sequence[Document]) -> None:
-    if not found:
-        reading.skipped.append(Skipped(file, "holds no object", empty=True))
-    for document in found:
+def _read_documents(state: _ParseState, file: str, parsed_docs: Sequence[Document]) -> None:
+    if not parsed_docs:
+        state.skipped.append(Skipped(file, "holds no object", empty=True))
+    for document in parsed_docs:
         value = document.value if isinstance(document.value, dict) else {}
         if PurePath(file).name in _KUSTOMIZATIONS and not value.keys() & {"spec", "items"}:
-            reading.notes.append(f"{file}: skipped: a Kustomization; its resources and patches are not applied")
+            state.notes.append(f"{file}: skipped: a Kustomization; its resources and patches are not applied")
         elif is_foreign(value):
-            reading.notes.append(
+            state.notes.append(
                 f"{file}:{document.line}: skipped: {value['kind']}/{name_of(value)} is not a bgplb object"
             )
         elif has_misspelt_group(value):
-            reading.refuse(f"{file}:{document.line}", "", "apiVersion", value["apiVersion"], API_VERSION)
+            state.add_problem(f"{file}:{document.line}", "", "apiVersion", value["apiVersion"], API_VERSION)
         else:
-            _read_object(reading, file, document)
+            _read_object(state, file, document)
 
 
-def _read_object(reading: _Reading, file: str, document: Document) -> None:
+def _read_object(state: _ParseState, file: str, document: Document) -> None:
     value = document.value
-    where = f"{file}:{document.line}"
+    location = f"{file}:{document.line}"
     if not isinstance(value, dict):
-        reading.refuse(where, "", "", value, "an object with apiVersion, kind, metadata and spec")
+        state.add_problem(location, "", "", value, "an object with apiVersion, kind, metadata and spec")
         return
     kind, name = value.get("kind", NO_VALUE), name_of(value)
     if kind in OUTPUT_KINDS:
         text = "another kind: bgplb writes this one itself; remove it from the folder"
-        reading.refuse(file, f"{kind}/{name}", "kind", kind, text)
+        state.add_problem(file, f"{kind}/{name}", "kind", kind, text)
         return
     model = KINDS.get(kind) if isinstance(kind, str) else None
     if model is None:
-        reading.problems.append(Problem(where, "", "kind", quoted(kind), f"one of {', '.join(KINDS)} ({API_VERSION})"))
+        state.problems.append(Problem(location, "", "kind", quoted(kind), f"one of {', '.join(KINDS)} ({API_VERSION})"))
         return
     obj = f"{kind}/{name}"
-    if obj in reading.seen:
-        text = f"another name: {reading.seen[obj]} has this one already"
-        reading.refuse(where, obj, "metadata.name", name, text)
+    if obj in state.seen:
+        text = f"another name: {state.seen[obj]} has this one already"
+        state.add_problem(location, obj, "metadata.name", name, text)
         return
     if name != UNNAMED:
-        reading.seen[obj] = where
-    written, parsed = reading.before.get(obj, (None, None))
-    if parsed is None or written != value:
+        state.seen[obj] = location
+    cached_value, parsed = state.validated.get(obj, (None, None))
+    if parsed is None or cached_value != value:
         try:
             parsed = model.model_validate(value)
         except ValidationError as error:
-            reading.problems += problems_of(error, model, file, obj, hint)
+            state.problems += problems_of(error, model, file, obj, hint)
             return
-        reading.before[obj] = value, parsed
+        state.validated[obj] = value, parsed
     if isinstance(parsed, EdgeGateway) and parsed.spec.gateways is None:
-        reading.refuse(file, obj, "spec.nodeSelector", parsed.spec.node_selector, NO_NODES)
+        state.add_problem(file, obj, "spec.nodeSelector", parsed.spec.node_selector, NODE_SELECTOR_RULE)
         return
-    reading.objects.append(parsed)
-    reading.origins[rules.named(parsed)] = file
+    state.objects.append(parsed)
+    state.origins[rules.object_ref(parsed)] = file

@@ -11,7 +11,7 @@ from orchestrator.intent.manifests import DEFAULT_NAMESPACE, GROUP, KINDS, OUTPU
 UNNAMED = "?"
 """Placeholder in error messages for an object without a name."""
 _OUR_KINDS = [kind.lower() for kind in (*KINDS, *OUTPUT_KINDS)]
-_OUR_FIELDS = (
+_IDENTIFYING_FIELDS = (
     {"aggregate", "gatewayRef"},
     {"addresses", "gatewayRef"},
     {"gatewayASN"},
@@ -21,7 +21,7 @@ _OUR_FIELDS = (
 """The `spec` fields that identify each of our kinds, however its kind and group are spelt."""
 
 
-def unpacked(documents: Iterable[Document]) -> Iterator[Document]:
+def flatten_lists(documents: Iterable[Document]) -> Iterator[Document]:
     """Yield the manifest documents, replacing each Kubernetes list (`List`, `EIPPoolList`, ...) with its items."""
     stack = list(documents)[::-1]
     while stack:
@@ -65,7 +65,7 @@ def is_foreign(value: Mapping[Any, Any]) -> bool:
         return False
     if kind.lower() in (*_OUR_KINDS, "list") or "items" in value or _group(value) == GROUP or has_misspelt_group(value):
         return False
-    if isinstance(spec, dict) and any(fields <= spec.keys() for fields in _OUR_FIELDS):
+    if isinstance(spec, dict) and any(fields <= spec.keys() for fields in _IDENTIFYING_FIELDS):
         return False
     similar = kind != "IPPool" and get_close_matches(kind.lower(), _OUR_KINDS, cutoff=0.85)  # CNI plugins have IPPools
     return not (similar and version.endswith(VERSION))

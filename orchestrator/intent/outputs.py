@@ -12,7 +12,7 @@ from orchestrator.config.problems import setting
 from orchestrator.config.sections import NAME_RULE, NODE_NAME_RULE
 from orchestrator.intent.fields import Keyed, Manifest, Name, NodeName
 
-Moment = Annotated[str, Field(json_schema_extra={"format": "date-time"})]
+Timestamp = Annotated[str, Field(json_schema_extra={"format": "date-time"})]
 """An instant as RFC 3339 writes it, in UTC: 2026-03-04T05:06:07Z."""
 
 
@@ -36,7 +36,7 @@ class StatedCondition(Manifest):
     observed_generation: int | None = setting(
         None, "Generation of the object that this condition describes", allowed="a number"
     )
-    last_transition_time: Moment = setting(..., "Time of the last change of `status`", allowed="a date and time")
+    last_transition_time: Timestamp = setting(..., "Time of the last change of `status`", allowed="a date and time")
     reason: str = setting(..., "Machine-readable reason", allowed="a word in CamelCase", max_length=1024)
     message: str = setting("", "Human-readable reason", allowed="a string", max_length=32768)
 
@@ -200,7 +200,7 @@ class LastMove(Manifest):
 
     from_: NodeName | None = setting(None, "Previous gateway", allowed=NODE_NAME_RULE, alias="from")
     to: NodeName | None = setting(None, "New gateway", allowed=NODE_NAME_RULE)
-    at: Moment | None = setting(None, "Time at which the move finished", allowed="a date and time")
+    at: Timestamp | None = setting(None, "Time at which the move finished", allowed="a date and time")
     cause: str | None = setting(None, "Cause, as one word", allowed="a word", max_length=64)
     phases_milliseconds: dict[str, int] = setting(
         {}, "Duration of each phase", allowed="a mapping of numbers", max_length=16

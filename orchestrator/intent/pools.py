@@ -6,10 +6,10 @@ from typing import Annotated, Literal, Self
 from pydantic import ConfigDict, Field, JsonValue, model_validator
 
 from fsm.records import HealthCheck, LabelRequirement
-from fsm.records.forwarding import MAX_PROXIED
-from orchestrator.config.problems import flag, ranged, refuse, setting
+from fsm.records.forwarding import MAX_PROXIED_ADDRESSES
+from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting
 from orchestrator.config.sections import NAME_RULE
-from orchestrator.intent.addresses import Entry, PoolEntry, cel_ends, prefixes_of
+from orchestrator.intent.addresses import Entry, PoolEntry, cel_range_bounds, prefixes_of
 from orchestrator.intent.fields import (
     RULES,
     Address,
@@ -21,9 +21,9 @@ from orchestrator.intent.fields import (
     Name,
     Names,
     Network,
+    is_subnet,
     matching,
     prefix,
-    within,
 )
 from orchestrator.intent.forwarding import ForwardSpec, PortMappingSpec, SharedPortsSpec, overlap_errors
 
@@ -36,7 +36,7 @@ AggregateIPv6 = Annotated[
 ]
 
 
-VALUED = "at least one value with In and NotIn, and none with Exists and DoesNotExist"
+VALUES_RULE = "at least one value with In and NotIn, and none with Exists and DoesNotExist"
 """One invalid selector makes MetalLB reject changes to all pools."""
 
 
@@ -49,7 +49,7 @@ class Requirement(Manifest):
                 {
                     "rule": "!(self.operator in ['In', 'NotIn', 'Exists', 'DoesNotExist']) || "
                     "(self.operator in ['In', 'NotIn']) == (has(self.values) && size(self.values) > 0)",
-                    "message": VALUED,
+                    "message": VALUES_RULE,
                     "fieldPath": ".values",
                 }
             ]
@@ -66,7 +66,7 @@ class Requirement(Manifest):
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
-        refuse([("values", VALUED)] if (self.operator in ("In", "NotIn")) != bool(self.values) else [])
+        raise_if_invalid([("values", VALUES_RULE)] if (self.operator in ("In", "NotIn")) != bool(self.values) else [])
         return self
 
 
@@ -160,13 +160,13 @@ def _family(net: str) -> str:
     return f"cidr({net}).ip().family()"
 
 
-def _unlike(around: str, *given: str) -> str:
-    """Return a CEL expression for the error message that a pool's prefix (CEL variable `a`) is not within `around`."""
-    return f"'a prefix within {around}, unlike %s'.format([{', '.join((*given, 'a'))}])"
+def _outside_message(supernet: str, *values: str) -> str:
+    """Return a CEL expression for the error message that a pool's prefix (CEL variable `a`) is not within `supernet`."""
+    return f"'a prefix within {supernet}, unlike %s'.format([{', '.join((*values, 'a'))}])"
 
 
-FAMILY = "an aggregate of its family"
-VALID = (
+FAMILY_RULE = "an aggregate of its family"
+_CEL_VALID = (
     "(!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && "
     f"(!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6) && {_family('self.aggregateIPv6')} == 6))"
 )
@@ -174,26 +174,30 @@ VALID = (
 
 For a pool with ranges or single addresses, CEL checks only the aggregate. The orchestrator checks the rest.
 """
-INSIDE = (
+_CEL_INSIDE = (
     "(cidr(self.aggregate).containsCIDR(a) || (has(self.aggregateIPv6) && cidr(self.aggregateIPv6).containsCIDR(a)))"
 )
 IN_AGGREGATE = "within aggregate or aggregateIPv6"
-OF_POOL = "an address within spec.addresses"
+IN_POOL_RULE = "an address within spec.addresses"
 WITH_AGGREGATE = "given together with aggregate; an IPv6-only pool has its prefix there"
 WITH_PATH = "given together with path: a TCP check sends no Host header"
 HTTPS_WITH_PATH = "HTTP unless path is given: a TCP check does not use TLS"
 WITH_HTTPS_AND_HOST = "false unless scheme is HTTPS and host names the certificate's subject"
-ONE_OWNER = "Automatic or Manual in a pool with sessionAddresses, which need all edges to use the same gateway"
-MEETS = "(a != b && (cidr(a).containsCIDR(b) || cidr(b).containsCIDR(a)))"
+SINGLE_OWNER_RULE = "Automatic or Manual in a pool with sessionAddresses, which need all edges to use the same gateway"
+_CEL_OVERLAPS = "(a != b && (cidr(a).containsCIDR(b) || cidr(b).containsCIDR(a)))"
 
 
-def _of_pool(field: str, valid: str, inside: str) -> JsonValue:
+def _in_pool_rule(field: str, valid: str, inside: str) -> JsonValue:
     """Return a CEL rule that requires every well-formed item of the list `field` to be within the pool's addresses.
 
     `valid` is the CEL test that the item `e` is well-formed, and `inside` the test that it lies in the pool prefix `a`.
     """
     entries = f"self.{field}.all(e, !{valid} || self.addresses.exists(a, {inside}))"
-    return {"rule": f"!({VALID}) || !has(self.{field}) || {entries}", "message": OF_POOL, "fieldPath": f".{field}"}
+    return {
+        "rule": f"!({_CEL_VALID}) || !has(self.{field}) || {entries}",
+        "message": IN_POOL_RULE,
+        "fieldPath": f".{field}",
+    }
 
 
 def _ranges_in_aggregate() -> JsonValue:
@@ -201,7 +205,7 @@ def _ranges_in_aggregate() -> JsonValue:
     first, last, single = (
         f"(!isIP({end}) || cidr(self.aggregate).containsIP({end}) || (has(self.aggregateIPv6) && "
         f"(!isCIDR(self.aggregateIPv6) || cidr(self.aggregateIPv6).containsIP({end}))))"
-        for end in (*cel_ends("a"), "a")
+        for end in (*cel_range_bounds("a"), "a")
     )
     inside = f"self.addresses.all(a, a.contains('-') ? {first} && {last} : {single})"
     rule = f"!has(self.aggregate) || !isCIDR(self.aggregate) || {inside}"
@@ -216,37 +220,37 @@ RELATIONS: JsonValue = [
         "fieldPath": ".aggregateIPv6",
     },
     {
-        "rule": f"!has(self.aggregate) || !({VALID}) || !has(self.aggregateIPv6) || {_family('self.aggregate')} == 4",
+        "rule": f"!has(self.aggregate) || !({_CEL_VALID}) || !has(self.aggregateIPv6) || {_family('self.aggregate')} == 4",
         "messageExpression": "'left out, as aggregate is an IPv6 prefix already, ' + self.aggregate",
         "fieldPath": ".aggregateIPv6",
     },
     {
-        "rule": f"!has(self.aggregate) || !({VALID}) || self.addresses.all(a, {INSIDE})",
+        "rule": f"!has(self.aggregate) || !({_CEL_VALID}) || self.addresses.all(a, {_CEL_INSIDE})",
         "messageExpression": (
-            f"self.addresses.filter(a, !{INSIDE}).map(a, "
-            f"{_family('a')} == {_family('self.aggregate')} ? {_unlike('the aggregate %s', 'self.aggregate')} : "
-            f"{_family('a')} == 4 ? {_unlike(f'{FAMILY}: the aggregate is %s', 'self.aggregate')} : "
-            f"has(self.aggregateIPv6) ? {_unlike('the aggregate %s', 'self.aggregateIPv6')} : "
-            f"{_unlike(f'{FAMILY}: give aggregateIPv6 as well')})[0]"
+            f"self.addresses.filter(a, !{_CEL_INSIDE}).map(a, "
+            f"{_family('a')} == {_family('self.aggregate')} ? {_outside_message('the aggregate %s', 'self.aggregate')} : "
+            f"{_family('a')} == 4 ? {_outside_message(f'{FAMILY_RULE}: the aggregate is %s', 'self.aggregate')} : "
+            f"has(self.aggregateIPv6) ? {_outside_message('the aggregate %s', 'self.aggregateIPv6')} : "
+            f"{_outside_message(f'{FAMILY_RULE}: give aggregateIPv6 as well')})[0]"
         ),
         "fieldPath": ".addresses",
     },
     {
-        "rule": f"!({VALID}) || !self.addresses.exists(a, self.addresses.exists(b, {MEETS}))",
+        "rule": f"!({_CEL_VALID}) || !self.addresses.exists(a, self.addresses.exists(b, {_CEL_OVERLAPS}))",
         "messageExpression": (
-            f"self.addresses.filter(a, self.addresses.exists(b, {MEETS})).map(a, "
+            f"self.addresses.filter(a, self.addresses.exists(b, {_CEL_OVERLAPS})).map(a, "
             "'a prefix that does not overlap %s of the same pool'.format([a]))[0]"
         ),
         "fieldPath": ".addresses",
     },
-    _of_pool("reservations", "isIP(e.address)", "cidr(a).containsIP(e.address)"),
-    _of_pool("portMappings", "isIP(e.to)", "cidr(a).containsIP(e.to)"),
-    _of_pool("forwards", "isIP(e.address)", "cidr(a).containsIP(e.address)"),
-    _of_pool("excluded", "(isIP(e) || isCIDR(e))", "isIP(e) ? cidr(a).containsIP(e) : cidr(a).containsCIDR(e)"),
+    _in_pool_rule("reservations", "isIP(e.address)", "cidr(a).containsIP(e.address)"),
+    _in_pool_rule("portMappings", "isIP(e.to)", "cidr(a).containsIP(e.to)"),
+    _in_pool_rule("forwards", "isIP(e.address)", "cidr(a).containsIP(e.address)"),
+    _in_pool_rule("excluded", "(isIP(e) || isCIDR(e))", "isIP(e) ? cidr(a).containsIP(e) : cidr(a).containsCIDR(e)"),
     {
-        "rule": f"!({VALID}) || !has(self.healthCheck) || !isIP(self.healthCheck.address) || "
+        "rule": f"!({_CEL_VALID}) || !has(self.healthCheck) || !isIP(self.healthCheck.address) || "
         "self.addresses.exists(a, cidr(a).containsIP(self.healthCheck.address))",
-        "message": OF_POOL,
+        "message": IN_POOL_RULE,
         "fieldPath": ".healthCheck.address",
     },
     {
@@ -270,7 +274,7 @@ RELATIONS: JsonValue = [
     {
         "rule": "!has(self.failover) || self.failover != 'PerEdge' || !has(self.sessionAddresses) || "
         "size(self.sessionAddresses) == 0",
-        "message": ONE_OWNER,
+        "message": SINGLE_OWNER_RULE,
         "fieldPath": ".failover",
     },
     {
@@ -353,7 +357,8 @@ class EIPPoolSpec(Manifest):
         max_length=64,
     )
     proxy_neighbors: bool = flag(
-        False, f"The edges answer ARP and NDP for the pool's addresses (at most {MAX_PROXIED}), which are on their link"
+        False,
+        f"The edges answer ARP and NDP for the pool's addresses (at most {MAX_PROXIED_ADDRESSES}), which are on their link",
     )
     keep_addresses: bool = flag(
         True, "A service keeps its first address: bgplb writes it into the service, for MetalLB"
@@ -380,44 +385,46 @@ class EIPPoolSpec(Manifest):
         """Return (field, allowed values) errors for pool prefixes that lie outside the pool's aggregates."""
         if self.aggregate is None:
             return [("aggregateIPv6", WITH_AGGREGATE)] if self.aggregate_ipv6 else []
-        broken = []
+        errors = []
         aggregate = ipaddress.ip_network(self.aggregate)
         aggregates = {aggregate.version: aggregate}
         if self.aggregate_ipv6 is not None and aggregate.version == 6:
-            broken.append(("aggregateIPv6", f"left out, as aggregate is an IPv6 prefix already, {aggregate}"))
+            errors.append(("aggregateIPv6", f"left out, as aggregate is an IPv6 prefix already, {aggregate}"))
         elif self.aggregate_ipv6 is not None:
             aggregates[6] = ipaddress.IPv6Network(self.aggregate_ipv6)
         for index, net in nets:
-            around = aggregates.get(net.version)
-            if "/" not in self.addresses[index] and (around is None or not within(net, around)):
-                broken.append((f"addresses.{index}", IN_AGGREGATE))
-            elif around is None:
+            supernet = aggregates.get(net.version)
+            if "/" not in self.addresses[index] and (supernet is None or not is_subnet(net, supernet)):
+                errors.append((f"addresses.{index}", IN_AGGREGATE))
+            elif supernet is None:
                 missing = "give aggregateIPv6 as well" if net.version == 6 else f"the aggregate is {aggregate}"
-                broken.append((f"addresses.{index}", f"a prefix within an aggregate of its family: {missing}"))
-            elif not within(net, around):
-                broken.append((f"addresses.{index}", f"a prefix within the aggregate {around}"))
-        return broken
+                errors.append((f"addresses.{index}", f"a prefix within an aggregate of its family: {missing}"))
+            elif not is_subnet(net, supernet):
+                errors.append((f"addresses.{index}", f"a prefix within the aggregate {supernet}"))
+        return errors
 
     def _address_errors(self, nets: list[tuple[int, Network]]) -> list[tuple[str, str]]:
         """Return (field, allowed values) errors if the pool's prefixes overlap or lie outside its BGP aggregates.
 
         Having too many addresses for `proxyNeighbors` is an error as well.
         """
-        broken = self._aggregate_errors(nets)
-        if self.proxy_neighbors and sum(net.num_addresses for _, net in nets) > MAX_PROXIED:
-            broken.append(("proxyNeighbors", f"false for a pool of more than {MAX_PROXIED} addresses"))
+        errors = self._aggregate_errors(nets)
+        if self.proxy_neighbors and sum(net.num_addresses for _, net in nets) > MAX_PROXIED_ADDRESSES:
+            errors.append(("proxyNeighbors", f"false for a pool of more than {MAX_PROXIED_ADDRESSES} addresses"))
         for position, (index, net) in enumerate(nets):
             for earlier, other in nets[:position]:
                 if net.overlaps(other):
                     text = f"a prefix that does not overlap {self.addresses[earlier]} of the same pool"
-                    broken.append((f"addresses.{index}", text))
-        return list(dict.fromkeys(broken))
+                    errors.append((f"addresses.{index}", text))
+        return list(dict.fromkeys(errors))
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
         nets = [(index, ipaddress.ip_network(text)) for index, text in self.prefixes]
         if len(nets) > MAX_PREFIXES:
-            refuse([("addresses", f"at most {MAX_PREFIXES} prefixes, but it takes {len(nets)} to cover its ranges")])
+            raise_if_invalid(
+                [("addresses", f"at most {MAX_PREFIXES} prefixes, but it takes {len(nets)} to cover its ranges")]
+            )
         broken, check = self._address_errors(nets), self.health_check
         reserved = [each.address for each in self.reservations]
         broken += overlap_errors("portMappings", [each.record() for each in self.port_mappings])
@@ -431,8 +438,8 @@ class EIPPoolSpec(Manifest):
         ):
             for index, text in enumerate(given):
                 parts = map(ipaddress.ip_network, prefixes_of(text))
-                if not all(any(within(part, net) for _, net in nets) for part in parts):
-                    broken.append((field.format(index), OF_POOL))
+                if not all(any(is_subnet(part, net) for _, net in nets) for part in parts):
+                    broken.append((field.format(index), IN_POOL_RULE))
         if check and "%" in check.address:
             broken.append(("healthCheck.address", "an address without a zone"))
         if check and check.host and not check.path:
@@ -442,9 +449,9 @@ class EIPPoolSpec(Manifest):
         if check and check.verify_certificate and not (check.scheme == "HTTPS" and check.host):
             broken.append(("healthCheck.verifyCertificate", WITH_HTTPS_AND_HOST))
         if self.failover == "PerEdge" and self.session_addresses:
-            broken.append(("failover", ONE_OWNER))
+            broken.append(("failover", SINGLE_OWNER_RULE))
         for index, address in enumerate(reserved):
             if address in reserved[:index]:
                 broken.append((f"reservations.{index}.address", "an address that is not in the list already"))
-        refuse(broken)
+        raise_if_invalid(broken)
         return self

@@ -9,35 +9,35 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import itemgetter
 
-from fsm.listing import few
-from fsm.overlap import PrefixIndex, Span, meet, span
+from fsm.listing import name_list
+from fsm.overlap import PrefixIndex, Span, intersects, span
 from fsm.types import PROFILES
-from orchestrator.config.problems import Problem, path_text, quoted, steps
+from orchestrator.config.problems import Problem, path_text, quoted, split_path
 from orchestrator.intent.manifests import EdgeGateway, EIPPool, NamespacedMetadata, NetworkGateway, Object
 
-Named = tuple[str, str]
+ObjectRef = tuple[str, str]
 """(kind, name), as in a manifest."""
 
 
 @dataclass(frozen=True, slots=True)
-class Broken:
-    """A validation error found by checking the manifest object `who` against the other objects.
+class Violation:
+    """A validation error found by checking the manifest object `ref` against the other objects.
 
-    `path` is the field, with lists indexed from 0 as in `spec.edges.0.name`. `other` is the older object that `who`
+    `path` is the field, with lists indexed from 0 as in `spec.edges.0.name`. `other` is the older object that `ref`
     conflicts with, if any; the message `allowed` then names that object.
     """
 
-    who: Named
+    ref: ObjectRef
     path: str
     value: str
     allowed: str
-    other: Named | None = None
+    other: ObjectRef | None = None
 
-    def problem(self, origins: Mapping[Named, str]) -> Problem:
+    def problem(self, origins: Mapping[ObjectRef, str]) -> Problem:
         """Convert this violation to a printable error. `origins` supplies the file names of the objects involved."""
-        there = f" in {origins[self.other]}" if self.other is not None and origins.get(self.other) else ""
-        origin, field = origins.get(self.who, ""), path_text(steps(self.path))
-        return Problem(origin, "/".join(self.who), field, quoted(self.value), self.allowed + there)
+        location = f" in {origins[self.other]}" if self.other is not None and origins.get(self.other) else ""
+        origin, field = origins.get(self.ref, ""), path_text(split_path(self.path))
+        return Problem(origin, "/".join(self.ref), field, quoted(self.value), self.allowed + location)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class Admitted:
     """The manifest objects that passed cross-object validation, and the violations of those that were rejected."""
 
     objects: tuple[Object, ...]
-    refused: Mapping[Named, tuple[Broken, ...]] = field(default_factory=dict)
+    refused: Mapping[ObjectRef, tuple[Violation, ...]] = field(default_factory=dict)
 
 
 class _Claims:
@@ -54,26 +54,28 @@ class _Claims:
     def __init__(self) -> None:
         self._sorted: list[tuple[Span, str, Object]] = []
 
-    def conflict(self, wanted: Span) -> tuple[str, Object] | None:
-        """Return the label and holder of a claim that overlaps `wanted`, if there is one."""
-        at = bisect_right(self._sorted, wanted, key=itemgetter(0))
-        return next((each[1:] for each in self._sorted[max(at - 1, 0) : at + 1] if meet(each[0], wanted)), None)
+    def conflict(self, requested: Span) -> tuple[str, Object] | None:
+        """Return the label and holder of a claim that overlaps `requested`, if there is one."""
+        at = bisect_right(self._sorted, requested, key=itemgetter(0))
+        return next(
+            (each[1:] for each in self._sorted[max(at - 1, 0) : at + 1] if intersects(each[0], requested)), None
+        )
 
-    def add(self, wanted: Span, label: str, holder: Object) -> None:
+    def add(self, requested: Span, label: str, holder: Object) -> None:
         """Claim a range that has no conflict."""
-        self._sorted.insert(bisect_right(self._sorted, wanted, key=itemgetter(0)), (wanted, label, holder))
+        self._sorted.insert(bisect_right(self._sorted, requested, key=itemgetter(0)), (requested, label, holder))
 
 
-def named(obj: Object) -> Named:
+def object_ref(obj: Object) -> ObjectRef:
     """Return a manifest object's (kind, name). The name of a namespaced object is NAMESPACE.NAME."""
     metadata = obj.metadata
-    within = f"{metadata.namespace}." if isinstance(metadata, NamespacedMetadata) else ""
-    return obj.kind, within + metadata.name
+    namespace = f"{metadata.namespace}." if isinstance(metadata, NamespacedMetadata) else ""
+    return obj.kind, namespace + metadata.name
 
 
-def title(obj: Object) -> str:
+def display_name(obj: Object) -> str:
     """Return a manifest object's identifier for messages, as KIND/NAME."""
-    return "/".join(named(obj))
+    return "/".join(object_ref(obj))
 
 
 def admit(objects: Sequence[Object], known: Collection[str], lease_ttl_ms: int) -> Admitted:
@@ -81,29 +83,29 @@ def admit(objects: Sequence[Object], known: Collection[str], lease_ttl_ms: int) 
 
     Validation repeats without the rejected objects, because one conflict can hide another.
     """
-    left, refused = list(objects), dict[Named, tuple[Broken, ...]]()
-    while found := list(broken(left, known, lease_ttl_ms)):
-        going = {each.who for each in found}
+    remaining, refused = list(objects), dict[ObjectRef, tuple[Violation, ...]]()
+    while found := list(find_violations(remaining, known, lease_ttl_ms)):
+        rejected = {each.ref for each in found}
         for each in found:
-            if each.other not in going:  # ignore conflicts with rejected objects
-                refused[each.who] = (*refused.get(each.who, ()), each)
-        left = [obj for obj in left if named(obj) not in refused]
-    return Admitted(tuple(left), refused)
+            if each.other not in rejected:  # ignore conflicts with rejected objects
+                refused[each.ref] = (*refused.get(each.ref, ()), each)
+        remaining = [obj for obj in remaining if object_ref(obj) not in refused]
+    return Admitted(tuple(remaining), refused)
 
 
-def broken(objects: Sequence[Object], known: Collection[str], lease_ttl_ms: int) -> Iterator[Broken]:
+def find_violations(objects: Sequence[Object], group_names: Collection[str], lease_ttl_ms: int) -> Iterator[Violation]:
     """Yield the conflicts, broken references and timing errors among manifest objects, which are given oldest first.
 
-    `known` names the EdgeGateways that pools may refer to, including invalid ones. BFD detection must be faster than
-    `lease_ttl_ms`, the orchestrator's lease.
+    `group_names` names the EdgeGateways that pools may refer to, including invalid ones. BFD detection must be faster
+    than `lease_ttl_ms`, the orchestrator's lease.
     """
     pools = [obj for obj in objects if isinstance(obj, EIPPool)]
     groups = [obj for obj in objects if isinstance(obj, EdgeGateway)]
-    yield from _references(pools, known)
-    yield from _overlaps(pools)
-    yield from _mapped_ports(pools)
-    yield from _ranges(objects)
-    yield from _members(groups)
+    yield from _reference_violations(pools, group_names)
+    yield from _overlap_violations(pools)
+    yield from _port_violations(pools)
+    yield from _range_violations(objects)
+    yield from _member_violations(groups)
     yield from _egress_gateways(
         [obj for obj in objects if isinstance(obj, NetworkGateway) and obj.spec.pool_ref], pools
     )
@@ -113,10 +115,10 @@ def broken(objects: Sequence[Object], known: Collection[str], lease_ttl_ms: int)
         detection_ms = profile.interval_ms * profile.multiplier
         if detection_ms >= lease_ttl_ms:
             text = f"a profile whose detection time, here {detection_ms} ms, is below lease.ttl_ms, {lease_ttl_ms} ms"
-            yield Broken(named(group), "spec.failover.profile", group.spec.failover.profile, text)
+            yield Violation(object_ref(group), "spec.failover.profile", group.spec.failover.profile, text)
 
 
-def _egress_gateways(gateways: Sequence[NetworkGateway], pools: Sequence[EIPPool]) -> Iterator[Broken]:
+def _egress_gateways(gateways: Sequence[NetworkGateway], pools: Sequence[EIPPool]) -> Iterator[Violation]:
     """Yield an error for each NetworkGateway that shares its pool, SRv6 locator or tenant prefixes with an older one.
 
     It is also an error if the pool is missing or has more than one address per IP version.
@@ -131,61 +133,63 @@ def _egress_gateways(gateways: Sequence[NetworkGateway], pools: Sequence[EIPPool
         families = {":" in text for text in addresses if text.endswith("/128" if ":" in text else "/32")}
         if not addresses or len(families) < len(addresses):
             text = "the name of an EIPPool with one address, or one of each family, and nothing else"
-            yield Broken(named(gateway), "spec.poolRef", spec.pool_ref, text)
+            yield Violation(object_ref(gateway), "spec.poolRef", spec.pool_ref, text)
         if (older := users.setdefault(spec.pool_ref, gateway)) is not gateway:
-            text = f"a pool that {title(older)} has not taken"
-            yield Broken(named(gateway), "spec.poolRef", spec.pool_ref, text, named(older))
+            text = f"a pool that {display_name(older)} has not taken"
+            yield Violation(object_ref(gateway), "spec.poolRef", spec.pool_ref, text, object_ref(older))
         blocks = [(inner, f"spec.inner.{index}", block) for index, block in enumerate(spec.inner)]
         for claims, path, prefix in ((locators, "spec.egressSID", spec.egress_sid), *blocks):
             if other := claims.conflict(span(prefix)):
-                text = f"a prefix that does not overlap {other[0]} of {title(other[1])}"
-                yield Broken(named(gateway), path, prefix, text, named(other[1]))
+                text = f"a prefix that does not overlap {other[0]} of {display_name(other[1])}"
+                yield Violation(object_ref(gateway), path, prefix, text, object_ref(other[1]))
             else:
                 claims.add(span(prefix), prefix, gateway)
 
 
-def _egress_failover(objects: Sequence[Object]) -> Iterator[Broken]:
+def _egress_failover(objects: Sequence[Object]) -> Iterator[Violation]:
     """Yield a violation for the newer of a NetworkGateway and its pool, if the pool has `failover: PerEdge`."""
     pools = {
         obj.metadata.name: (age, obj)
         for age, obj in enumerate(objects)
         if isinstance(obj, EIPPool) and obj.spec.failover == "PerEdge"
     }
-    why = "egress needs all edges to use the same gateway"
+    reason = "egress needs all edges to use the same gateway"
     for age, gateway in enumerate(objects):
         if isinstance(gateway, NetworkGateway) and gateway.spec.pool_ref in pools:
             pool_age, pool = pools[gateway.spec.pool_ref]
             if pool_age > age:
-                text = f"Automatic or Manual, because {why} and this is the pool of {title(gateway)}"
-                yield Broken(named(pool), "spec.failover", pool.spec.failover, text, named(gateway))
+                text = f"Automatic or Manual, because {reason} and this is the pool of {display_name(gateway)}"
+                yield Violation(object_ref(pool), "spec.failover", pool.spec.failover, text, object_ref(gateway))
             else:
-                text = f"a pool without failover: PerEdge, because {why}, unlike {title(pool)}"
-                yield Broken(named(gateway), "spec.poolRef", gateway.spec.pool_ref, text, named(pool))
+                text = f"a pool without failover: PerEdge, because {reason}, unlike {display_name(pool)}"
+                yield Violation(object_ref(gateway), "spec.poolRef", gateway.spec.pool_ref, text, object_ref(pool))
 
 
-def _references(pools: Sequence[EIPPool], known: Collection[str]) -> Iterator[Broken]:
-    text = f"the name of an EdgeGateway ({few(known, 'there is none')})"
+def _reference_violations(pools: Sequence[EIPPool], group_names: Collection[str]) -> Iterator[Violation]:
+    text = f"the name of an EdgeGateway ({name_list(group_names, 'there is none')})"
     for pool in pools:
-        if pool.spec.gateway_ref not in known:
-            yield Broken(named(pool), "spec.gatewayRef", pool.spec.gateway_ref, text)
+        if pool.spec.gateway_ref not in group_names:
+            yield Violation(object_ref(pool), "spec.gatewayRef", pool.spec.gateway_ref, text)
 
 
-def _overlaps(pools: Sequence[EIPPool]) -> Iterator[Broken]:
+def _overlap_violations(pools: Sequence[EIPPool]) -> Iterator[Violation]:
     """Yield a violation for the later-created of two EIPPools whose addresses overlap. Runs in O(n log n)."""
     entries = [(span(text), age, index, text) for age, pool in enumerate(pools) for index, text in pool.spec.prefixes]
     entries.sort(key=lambda e: (e[0][0], e[0][1], -e[0][2], e[1]))
     widest: tuple[Span, int, int, str] | None = None
     for entry in entries:
-        if widest is None or not meet(entry[0], widest[0]):
+        if widest is None or not intersects(entry[0], widest[0]):
             widest = entry
         elif entry[1] != widest[1]:
             older, newer = sorted((entry, widest), key=lambda e: e[1])
             _, age, index, prefix = newer
-            text = f"a prefix that does not overlap {older[3]} of {title(pools[older[1]])}"
-            yield Broken(named(pools[age]), f"spec.addresses.{index}", prefix, text, named(pools[older[1]]))
+            text = f"a prefix that does not overlap {older[3]} of {display_name(pools[older[1]])}"
+            yield Violation(
+                object_ref(pools[age]), f"spec.addresses.{index}", prefix, text, object_ref(pools[older[1]])
+            )
 
 
-def _mapped_ports(pools: Sequence[EIPPool]) -> Iterator[Broken]:
+def _port_violations(pools: Sequence[EIPPool]) -> Iterator[Violation]:
     """Yield a violation for each port mapping that claims a port which an older pool maps on the same edges."""
     taken: defaultdict[tuple[str, str, str], _Claims] = defaultdict(_Claims)
     for pool in pools:
@@ -194,8 +198,10 @@ def _mapped_ports(pools: Sequence[EIPPool]) -> Iterator[Broken]:
             claims = taken[pool.spec.gateway_ref, mapping.address, mapping.protocol]
             ports = mapping.version, mapping.port, mapping.end_port
             if other := claims.conflict(ports):
-                text = f"ports that do not overlap {other[0]} of {title(other[1])}"
-                yield Broken(named(pool), f"spec.portMappings.{index}.port", str(mapping.port), text, named(other[1]))
+                text = f"ports that do not overlap {other[0]} of {display_name(other[1])}"
+                yield Violation(
+                    object_ref(pool), f"spec.portMappings.{index}.port", str(mapping.port), text, object_ref(other[1])
+                )
             else:
                 free.append((claims, ports, mapping.label))
         if len(free) == len(pool.spec.port_mappings):  # a rejected pool takes no port from a later one
@@ -203,7 +209,7 @@ def _mapped_ports(pools: Sequence[EIPPool]) -> Iterator[Broken]:
                 claims.add(ports, label, pool)
 
 
-def _ranges(objects: Sequence[Object]) -> Iterator[Broken]:
+def _range_violations(objects: Sequence[Object]) -> Iterator[Violation]:
     """Yield a violation for the newer of an EdgeGateway and a pool with addresses in its tunnel or probe range."""
     ranges = [
         (age, group, label, text)
@@ -227,15 +233,15 @@ def _ranges(objects: Sequence[Object]) -> Iterator[Broken]:
                 oldest_pool.setdefault(text, (age, pool, address))
                 group_age, group, label = oldest_group[text]
                 if group_age < age:
-                    allowed = f"a prefix that does not overlap {text}, spec.{label} of {title(group)}"
-                    yield Broken(named(pool), f"spec.addresses.{position}", address, allowed, named(group))
+                    allowed = f"a prefix that does not overlap {text}, spec.{label} of {display_name(group)}"
+                    yield Violation(object_ref(pool), f"spec.addresses.{position}", address, allowed, object_ref(group))
     for age, group, label, text in ranges:
         if (older := oldest_pool.get(text)) and older[0] < age:
-            allowed = f"a prefix that does not overlap {older[2]} of {title(older[1])}"
-            yield Broken(named(group), f"spec.{label}", text, allowed, named(older[1]))
+            allowed = f"a prefix that does not overlap {older[2]} of {display_name(older[1])}"
+            yield Violation(object_ref(group), f"spec.{label}", text, allowed, object_ref(older[1]))
 
 
-def _members(groups: Sequence[EdgeGateway]) -> Iterator[Broken]:
+def _member_violations(groups: Sequence[EdgeGateway]) -> Iterator[Violation]:
     """Yield a violation for each edge or gateway that is listed in more than one EdgeGateway.
 
     A host can belong to only one, because its tunnels are numbered per EdgeGateway.
@@ -247,6 +253,10 @@ def _members(groups: Sequence[EdgeGateway]) -> Iterator[Broken]:
         for role, path, name in names:
             owner = owners.setdefault((role, name), group)
             if owner is not group:
-                yield Broken(
-                    named(group), path, name, f"a name that is not taken already by {title(owner)}", named(owner)
+                yield Violation(
+                    object_ref(group),
+                    path,
+                    name,
+                    f"a name that is not taken already by {display_name(owner)}",
+                    object_ref(owner),
                 )

@@ -8,23 +8,23 @@ from bisect import bisect_left
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from fsm.overlap import Span, meet, span
+from fsm.overlap import Span, intersects, span
 from fsm.records import EdgeGatewaySpec, Identity, PoolSpec
 from orchestrator.config.problems import Problem, quoted
 
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """Entry `index` of a pool's `sessionAddresses` is not free: it is `what`."""
+    """Entry `index` of a pool's `sessionAddresses` is not free: it is `used_as`."""
 
     pool: str
     index: int
     address: str
-    what: str
+    used_as: str
 
     def problem(self, file: str = "") -> Problem:
         """Return the printable error. `file` is the pool's manifest."""
-        text = f"an unused address of the gateways' LAN, but it is {self.what}; the pool is served without it"
+        text = f"an unused address of the gateways' LAN, but it is {self.used_as}; the pool is served without it"
         return Problem(file, f"EIPPool/{self.pool}", f"spec.sessionAddresses[{self.index}]", quoted(self.address), text)
 
 
@@ -42,29 +42,29 @@ def conflicts(
     users = sorted((pool for pool in pools if pool.session_addresses), key=lambda pool: pool.name)
     if not users:
         return []
-    wanted = sorted({(pool.gateway_ref, span(each)) for pool in users for each in pool.session_addresses})
+    requested = sorted({(pool.gateway_ref, span(each)) for pool in users for each in pool.session_addresses})
     taken: dict[tuple[str, Span], str] = {}
-    for group, prefix, what in _in_use(pools, groups, identities):
+    for group, prefix, used_as in _in_use(pools, groups, identities):
         version, first, _ = used = span(prefix)
-        at = bisect_left(wanted, (group, (version, first, first)))
-        while at < len(wanted) and wanted[at][0] == group and meet(wanted[at][1], used):
-            taken.setdefault(wanted[at], what)
+        at = bisect_left(requested, (group, (version, first, first)))
+        while at < len(requested) and requested[at][0] == group and intersects(requested[at][1], used):
+            taken.setdefault(requested[at], used_as)
             at += 1
     holders: dict[tuple[str, Span], str] = {}
     for pool in users:
         before = set(map(span, stored[pool.name].session_addresses)) if pool.name in stored else ()
         for address in (each for each in map(span, pool.session_addresses) if each in before):
             holders.setdefault((pool.gateway_ref, address), pool.name)
-    found = []
+    result = []
     for pool in users:
         for index, text in enumerate(pool.session_addresses):
             key = pool.gateway_ref, span(text)
             if key in taken:
-                found.append(Conflict(pool.name, index, text, taken[key]))
+                result.append(Conflict(pool.name, index, text, taken[key]))
             elif (holder := holders.setdefault(key, pool.name)) != pool.name:
-                what = f"the session address of EIPPool/{holder}, and each pool needs its own"
-                found.append(Conflict(pool.name, index, text, what))
-    return found
+                used_as = f"the session address of EIPPool/{holder}, and each pool needs its own"
+                result.append(Conflict(pool.name, index, text, used_as))
+    return result
 
 
 def _in_use(
@@ -84,10 +84,10 @@ def _in_use(
             yield pool.gateway_ref, target, f"the target of a forward of EIPPool/{pool.name}"
 
 
-def without(pools: Iterable[PoolSpec], found: Iterable[Conflict]) -> list[PoolSpec]:
+def without_conflicts(pools: Iterable[PoolSpec], clashes: Iterable[Conflict]) -> list[PoolSpec]:
     """Return the pools without the session addresses that are in conflict."""
     dropped: dict[str, set[str]] = {}
-    for each in found:
+    for each in clashes:
         dropped.setdefault(each.pool, set()).add(each.address)
     return [
         replace(pool, session_addresses=tuple(x for x in pool.session_addresses if x not in dropped[pool.name]))

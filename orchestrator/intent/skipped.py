@@ -14,15 +14,15 @@ from pathlib import Path
 from orchestrator.config.yaml_text import MAX_BYTES, YamlError, decode, documents
 from orchestrator.intent.limits import MAX_FILE_BYTES
 from orchestrator.intent.manifests import DEFAULT_NAMESPACE, KINDS
-from orchestrator.intent.objects import name_of, unpacked
-from orchestrator.intent.rules import Named
+from orchestrator.intent.objects import flatten_lists, name_of
+from orchestrator.intent.rules import ObjectRef
 
 MAX_ENTRIES = 5000
 """Directory entries that are listed on each poll."""
 MAX_SEARCHED_BYTES = 32 * MAX_BYTES
 MAX_PARSED_BYTES = MAX_BYTES
 """Beyond this total, files are searched as plain text, which is much faster."""
-RETAINED = (
+RETAINED_MESSAGE = (
     "kept unchanged, because this file is skipped; make it a top-level *.yaml file, or remove it to delete the object"
 )
 
@@ -41,11 +41,11 @@ class Skipped:
 
     file: str
     reason: str
-    objects: frozenset[Named] | None = frozenset()
+    objects: frozenset[ObjectRef] | None = frozenset()
     empty: bool = False
 
 
-def listing(folder: Path, read: Container[str]) -> Iterator[tuple[Skipped, bool]]:
+def list_skipped(folder: Path, read: Container[str]) -> Iterator[tuple[Skipped, bool]]:
     """Yield each skipped file below the manifest folder, and whether to search it for bgplb objects.
 
     `read` names the files that are loaded as manifests; all others count as skipped.
@@ -96,10 +96,10 @@ def _reason(name: str) -> str:
 def search(folder: Path, read: Container[str]) -> Iterator[Skipped]:
     """Yield each file below `folder` that is not a loaded manifest (`read`), with the bgplb objects that it defines."""
     total = 0
-    for skipped, wanted in listing(folder, read):
+    for skipped, searchable in list_skipped(folder, read):
         path = folder / skipped.file
         try:
-            if not wanted or not path.is_file():  # opening a FIFO would block
+            if not searchable or not path.is_file():  # opening a FIFO would block
                 yield skipped
             elif total > MAX_SEARCHED_BYTES:
                 yield Skipped(skipped.file, f"more than {MAX_SEARCHED_BYTES} bytes to search", None)
@@ -115,7 +115,7 @@ def search(folder: Path, read: Container[str]) -> Iterator[Skipped]:
             yield Skipped(skipped.file, f"cannot be read: {error.strerror}", None)
 
 
-def objects_in(data: bytes, *, parse: bool = True) -> frozenset[Named] | None:
+def objects_in(data: bytes, *, parse: bool = True) -> frozenset[ObjectRef] | None:
     """Return the (kind, name) of each bgplb object, valid or not, in a file's content, or None if it is too large.
 
     A file that does not parse is searched as text, which may find too many objects.
@@ -128,19 +128,19 @@ def objects_in(data: bytes, *, parse: bool = True) -> frozenset[Named] | None:
         return None
     if parse:
         with suppress(YamlError):
-            values = [each.value for each in unpacked(documents(data, keep_ambiguous=True))]
+            values = [document.value for document in flatten_lists(documents(data, keep_ambiguous=True))]
             if all(isinstance(value, dict) for value in values):
                 return frozenset(
                     (kind, name_of(value)) for value in values if (kind := str(value.get("kind"))) in KINDS
                 )
     names = _values_of("name", text)
-    found = {(kind, name) for kind in kinds - {"NetworkEgressPolicy"} for name in names}
+    refs = {(kind, name) for kind in kinds - {"NetworkEgressPolicy"} for name in names}
     if "NetworkEgressPolicy" in kinds:
         namespaces = {DEFAULT_NAMESPACE, *_values_of("namespace", text)}
         if len(namespaces) * len(names) > MAX_ENTRIES:
             return None
-        found |= {("NetworkEgressPolicy", f"{namespace}.{name}") for namespace in namespaces for name in names}
-    return frozenset(found)
+        refs |= {("NetworkEgressPolicy", f"{namespace}.{name}") for namespace in namespaces for name in names}
+    return frozenset(refs)
 
 
 def _values_of(key: str, text: str) -> set[str]:

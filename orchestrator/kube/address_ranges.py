@@ -11,61 +11,61 @@ from ipaddress import ip_network
 from fsm.overlap import Span, span
 from fsm.records import PoolSpec
 from orchestrator.intent.addresses import prefixes_of
-from orchestrator.kube.in_use import AddressesInUse, text
+from orchestrator.kube.in_use import AddressesInUse, format_address
 
-MOST_KEPT = 256
+MAX_LISTED_ADDRESSES = 256
 """The most in-use addresses of an excluded range to list individually. With more, the whole range stays allocatable."""
 
 
-def given_out(pool: PoolSpec, used: AddressesInUse) -> tuple[str, ...]:
+def allocatable_ranges(pool: PoolSpec, used: AddressesInUse) -> tuple[str, ...]:
     """Return the prefixes and ranges for an EIPPool's main MetalLB IPAddressPool.
 
     Addresses that are excluded, reserved or being removed are left out, unless a Service would lose its address.
     """
     if not (pool.excluded or pool.reservations or pool.leaving):
         return pool.addresses
-    kept: list[Span] = []
+    retained: list[Span] = []
     for each in map(span, (*pool.excluded, *pool.leaving)):
         held = used.numbers(each)
-        kept += [each] if len(held) > MOST_KEPT else [(each[0], number, number) for number in held]
-    reserved = set(held_back(pool, used))
-    kept += [
+        retained += [each] if len(held) > MAX_LISTED_ADDRESSES else [(each[0], number, number) for number in held]
+    reserved = set(reserved_addresses(pool, used))
+    retained += [
         span(each.address) for each in pool.reservations if used.holder(each.address) and each.address not in reserved
     ]
-    kept = without(kept, [span(address) for address in reserved])
-    return tuple(_text(each) for each in joined((*_assignable(pool.addresses, _withheld(pool)), *kept)))
+    retained = subtract(retained, [span(address) for address in reserved])
+    return tuple(_text(each) for each in merge((*_assignable(pool.addresses, _withheld(pool)), *retained)))
 
 
-def held_back(pool: PoolSpec, used: AddressesInUse) -> tuple[str, ...]:
+def reserved_addresses(pool: PoolSpec, used: AddressesInUse) -> tuple[str, ...]:
     """Return the pool's reserved addresses, except those in use by a Service that they are not reserved for."""
     return tuple(
         each.address for each in pool.reservations if used.holder(each.address) in ("", f"{each.namespace}/{each.name}")
     )
 
 
-def held_out(pool: PoolSpec, used: AddressesInUse) -> tuple[str, ...]:
-    """Return the pool's reserved addresses (see `held_back`) as /32 or /128 prefixes for a MetalLB IPAddressPool.
+def reserved_prefixes(pool: PoolSpec, used: AddressesInUse) -> tuple[str, ...]:
+    """Return the pool's reserved addresses (see `reserved_addresses`) as /32 or /128 prefixes for a MetalLB IPAddressPool.
 
     One entry that MetalLB cannot parse makes it reject all pools.
     """
-    return tuple(_text(span(address)) for address in held_back(pool, used))
+    return tuple(_text(span(address)) for address in reserved_addresses(pool, used))
 
 
-def left(pool: PoolSpec, used: AddressesInUse, version: int) -> int:
+def free_count(pool: PoolSpec, used: AddressesInUse, version: int) -> int:
     """The number of free addresses of one IP version that MetalLB can assign automatically."""
-    return room(pool, version) - sum(
+    return capacity(pool, version) - sum(
         used.count(each) - (_count_buggy(used.numbers(each)) if pool.avoid_buggy_ips and version == 4 else 0)
         for each in _assignable(pool.addresses, _withheld(pool))
         if each[0] == version
     )
 
 
-def room(pool: PoolSpec, version: int) -> int:
+def capacity(pool: PoolSpec, version: int) -> int:
     """The pool's capacity: automatically assignable addresses of one IP version, whether in use or not."""
     return _capacity(pool.addresses, _withheld(pool), version, pool.avoid_buggy_ips)
 
 
-def is_open(pool: PoolSpec, address: str) -> bool:
+def is_assignable(pool: PoolSpec, address: str) -> bool:
     """Whether the address is in the pool and is not excluded, reserved or being removed."""
     return any(_within(span(address), each) for each in _assignable(pool.addresses, _withheld(pool)))
 
@@ -76,13 +76,13 @@ def _withheld(pool: PoolSpec) -> tuple[str, ...]:
 
 
 @lru_cache(maxsize=4096)
-def _assignable(prefixes: tuple[str, ...], out: tuple[str, ...]) -> tuple[Span, ...]:
-    return tuple(without(map(span, prefixes), map(span, out)))
+def _assignable(prefixes: tuple[str, ...], excluded: tuple[str, ...]) -> tuple[Span, ...]:
+    return tuple(subtract(map(span, prefixes), map(span, excluded)))
 
 
 @lru_cache(maxsize=4096)
-def _capacity(prefixes: tuple[str, ...], out: tuple[str, ...], version: int, avoid_buggy: bool) -> int:
-    spans = [each for each in _assignable(prefixes, out) if each[0] == version]
+def _capacity(prefixes: tuple[str, ...], excluded: tuple[str, ...], version: int, avoid_buggy: bool) -> int:
+    spans = [each for each in _assignable(prefixes, excluded) if each[0] == version]
     count = sum(last - first + 1 for _, first, last in spans)
     if avoid_buggy and version == 4:
         count -= sum(_buggy_below(last + 1) - _buggy_below(first) for _, first, last in spans)
@@ -99,29 +99,29 @@ def _count_buggy(numbers: Iterable[int]) -> int:
     return sum(number % 256 in (0, 255) for number in numbers)
 
 
-def without(spans: Iterable[Span], out: Iterable[Span]) -> list[Span]:
-    """Subtract the ranges in `out` from `spans`; the result is sorted."""
-    found, gone = [], joined(out)
-    for version, first, last in joined(spans):
-        for other, begin, end in gone:
+def subtract(spans: Iterable[Span], excluded: Iterable[Span]) -> list[Span]:
+    """Subtract the ranges in `excluded` from `spans`; the result is sorted."""
+    result, removed = [], merge(excluded)
+    for version, first, last in merge(spans):
+        for other, begin, end in removed:
             if other == version and begin <= last and end >= first:
                 if begin > first:
-                    found.append((version, first, begin - 1))
+                    result.append((version, first, begin - 1))
                 first = end + 1
         if first <= last:
-            found.append((version, first, last))
-    return found
+            result.append((version, first, last))
+    return result
 
 
-def joined(spans: Iterable[Span]) -> list[Span]:
+def merge(spans: Iterable[Span]) -> list[Span]:
     """Sort ranges and merge those that overlap or are adjacent."""
-    found: list[Span] = []
+    result: list[Span] = []
     for version, first, last in sorted(spans):
-        if found and found[-1][0] == version and first <= found[-1][2] + 1:
-            found[-1] = version, found[-1][1], max(last, found[-1][2])
+        if result and result[-1][0] == version and first <= result[-1][2] + 1:
+            result[-1] = version, result[-1][1], max(last, result[-1][2])
         else:
-            found.append((version, first, last))
-    return found
+            result.append((version, first, last))
+    return result
 
 
 def _text(each: Span) -> str:
@@ -129,21 +129,25 @@ def _text(each: Span) -> str:
     version, first, last = each
     size = last - first + 1
     if size & (size - 1) == 0 and first % size == 0:
-        return str(ip_network(f"{text(version, first)}/{(32 if version == 4 else 128) + 1 - size.bit_length()}"))
-    return f"{text(version, first)}-{text(version, last)}"
+        return str(
+            ip_network(f"{format_address(version, first)}/{(32 if version == 4 else 128) + 1 - size.bit_length()}")
+        )
+    return f"{format_address(version, first)}-{format_address(version, last)}"
 
 
-def shrunk(before: tuple[str, ...], now: tuple[str, ...], used: AddressesInUse | None) -> tuple[tuple[str, ...], ...]:
-    """Return (effective prefixes, parts pending removal) for a pool whose prefixes change from `before` to `now`.
+def shrink(old: tuple[str, ...], new: tuple[str, ...], used: AddressesInUse | None) -> tuple[tuple[str, ...], ...]:
+    """Return (effective prefixes, parts pending removal) for a pool whose prefixes change from `old` to `new`.
 
     An old prefix is kept whole while a Service uses an address in its removed part, or while `used` is unknown (None).
     """
-    wanted = [*map(span, now)]
-    lost = {prefix: without([span(prefix)], wanted) for prefix in before if prefix not in now}
+    desired = [*map(span, new)]
+    lost = {prefix: subtract([span(prefix)], desired) for prefix in old if prefix not in new}
     held = [prefix for prefix, parts in lost.items() if parts and (used is None or any(map(used.count, parts)))]
-    around = [*map(span, held)]
-    kept = [prefix for prefix in now if not any(_within(span(prefix), each) for each in around)]
-    return (*kept, *held), tuple(net for prefix in held for part in lost[prefix] for net in prefixes_of(_text(part)))
+    held_spans = [*map(span, held)]
+    retained = [prefix for prefix in new if not any(_within(span(prefix), each) for each in held_spans)]
+    return (*retained, *held), tuple(
+        net for prefix in held for part in lost[prefix] for net in prefixes_of(_text(part))
+    )
 
 
 def _within(inner: Span, outer: Span) -> bool:

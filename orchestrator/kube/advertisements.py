@@ -2,13 +2,13 @@
 
 from collections.abc import Iterable, Mapping
 
-from orchestrator.kube.patches import OURS
+from orchestrator.kube.patches import MANAGED_LABELS
 from orchestrator.kube.resources import Json, Object, Resource
-from orchestrator.kube.status import RESERVED
+from orchestrator.kube.status import RESERVED_SUFFIX
 
 METALLB = "metallb.io/v1beta1"
 KINDS = ("L2Advertisement", "BGPAdvertisement")
-LEAVE_OUT = (
+EXCLUDE_SELECTOR = (
     "ipAddressPoolSelectors: "
     "[{matchExpressions: [{key: app.kubernetes.io/managed-by, operator: NotIn, values: [bgplb]}]}]"
 )
@@ -20,29 +20,31 @@ def resources(namespace: str) -> tuple[Resource, ...]:
     return tuple(Resource(METALLB, kind, f"{kind.lower()}s", namespace) for kind in KINDS)
 
 
-def taking(pool: str, found: Mapping[str, Iterable[Object]]) -> tuple[str, ...]:
+def selecting(pool: str, found: Mapping[str, Iterable[Object]]) -> tuple[str, ...]:
     """Return KIND/NAME of each MetalLB advertisement that selects the pool. `found` lists them all by kind."""
-    taken = (f"{kind}/{each.metadata.name}" for kind in found for each in found[kind] if takes(each.spec, (pool,)))
+    taken = (
+        f"{kind}/{each.metadata.name}" for kind in found for each in found[kind] if selects_any(each.spec, (pool,))
+    )
     return tuple(sorted(taken))
 
 
-def takes(spec: Json, pools: Iterable[str]) -> bool:
+def selects_any(spec: Json, pools: Iterable[str]) -> bool:
     """Whether an advertisement selects one of these pools. Without pool names or selectors it selects every pool."""
     names, selectors = spec.get("ipAddressPools") or (), spec.get("ipAddressPoolSelectors") or ()
-    return bool(set(names) & {name + end for name in pools for end in ("", RESERVED)}) or any(
+    return bool(set(names) & {name + end for name in pools for end in ("", RESERVED_SUFFIX)}) or any(
         map(_selects, selectors if names or selectors else ({},))
     )
 
 
 def _selects(selector: Json) -> bool:
     """Whether a label selector matches the labels on bgplb's IPAddressPools."""
-    if any(OURS.get(key) != value for key, value in (selector.get("matchLabels") or {}).items()):
+    if any(MANAGED_LABELS.get(key) != value for key, value in (selector.get("matchLabels") or {}).items()):
         return False
-    return all(_holds(each) for each in selector.get("matchExpressions") or ())
+    return all(_matches(each) for each in selector.get("matchExpressions") or ())
 
 
-def _holds(each: Json) -> bool:
-    has, values = OURS.get(each.get("key", "")), each.get("values") or ()
-    return {"In": has in values, "NotIn": has not in values, "Exists": has is not None}.get(
-        each.get("operator", ""), has is None
+def _matches(expression: Json) -> bool:
+    value, values = MANAGED_LABELS.get(expression.get("key", "")), expression.get("values") or ()
+    return {"In": value in values, "NotIn": value not in values, "Exists": value is not None}.get(
+        expression.get("operator", ""), value is None
     )

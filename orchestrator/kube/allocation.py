@@ -12,38 +12,38 @@ from fsm.ports import Clock
 from fsm.records import PoolSpec
 from orchestrator.daemon.clock import iso
 from orchestrator.kube import patches, service_annotations
-from orchestrator.kube.address_ranges import left
+from orchestrator.kube.address_ranges import free_count
 from orchestrator.kube.client import Api, ApiError
 from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.informer import Followed
-from orchestrator.kube.released_addresses import Memory
+from orchestrator.kube.informer import Informer
+from orchestrator.kube.released_addresses import ReleasedAddresses
 from orchestrator.kube.resources import SERVICES
 from orchestrator.kube.service import WAITING as WAITING_CONDITION
 from orchestrator.kube.service import Served, Service, read_service
-from orchestrator.kube.workqueue import Mirror, Subject
+from orchestrator.kube.workqueue import WorkItem, WorkQueue
 
 WAIT_S = 3.0
 """How long a Service may be pending before it gets a Waiting condition. MetalLB normally assigns an address sooner."""
-BALANCERS = "spec.type=LoadBalancer"
+LOAD_BALANCER_SELECTOR = "spec.type=LoadBalancer"
 """The field selector for the Services to watch."""
-TOLD, WAITING, SERVED = "Service", "waiting Service", "served Service"
+ANNOTATE, WAITING, SERVED = "Service", "waiting Service", "served Service"
 """The kinds of work item: update a Service's MetalLB annotations, its Waiting condition, or its Served condition."""
 
 
 @dataclass(frozen=True, slots=True)
-class Pools:
+class PoolLookup:
     """The callbacks and settings through which the Service controller looks up EIPPools and MetalLB's availability."""
 
     accepted: Callable[[str], PoolSpec | None]
-    stated: Callable[[str], bool]
+    is_declared: Callable[[str], bool]
     """Whether an EIPPool of this name may exist, even if pending or rejected, which its own status reports."""
     metallb: Callable[[], service_annotations.Reason]
     """Why MetalLB cannot allocate any address; empty strings if it can."""
-    balancer: str
+    lb_class: str
     """The `loadBalancerClass` that MetalLB serves, or `auto`."""
 
 
-class Allocation:
+class ServiceController:
     """Watches LoadBalancer Services and keeps their MetalLB annotations and Waiting conditions up to date."""
 
     def __init__(
@@ -52,7 +52,7 @@ class Allocation:
         clock: Clock,
         wall_ms: Callable[[], int],
         log: Callable[..., None],
-        pools: Pools,
+        pools: PoolLookup,
         changed: Callable[[Iterable[str]], None],
     ) -> None:
         """Set up the Service informer and work queue.
@@ -67,110 +67,110 @@ class Allocation:
         self._classes: Counter[str] = Counter()
         """The number of Services with an address from MetalLB, by `loadBalancerClass`."""
         read = partial(read_service, group=api.group)
-        self.followed = Followed(api, SERVICES, read, clock, self._on_service, selector=BALANCERS)
-        self.mirror = Mirror(api, self._plan, self._on_response, clock, wall_ms, log)
+        self.informer = Informer(api, SERVICES, read, clock, self._on_service, selector=LOAD_BALANCER_SELECTOR)
+        self.queue = WorkQueue(api, self._plan, self._on_response, clock, wall_ms, log)
         self.used = AddressesInUse()
-        self.memory = Memory()
+        self.released = ReleasedAddresses()
         self._dependents: dict[str, dict[str, None]] = {}
         """Services indexed by the pool they name; pending Services also by each address they request."""
         self._pool_states: dict[str, tuple[object, ...]] = {}
         """Each pool's state when its Services were last queued."""
 
-    def _on_service(self, before: Service | None, now: Service | None) -> None:
-        key = (now or before or Service()).key
-        if before is not None and before.allocated:
-            self._classes -= Counter([before.balancer])
-        if now is not None and now.allocated:
-            self._classes[now.balancer] += 1
-        for dependency in _dependencies(before):
+    def _on_service(self, old: Service | None, new: Service | None) -> None:
+        key = (new or old or Service()).key
+        if old is not None and old.allocated:
+            self._classes -= Counter([old.balancer])
+        if new is not None and new.allocated:
+            self._classes[new.balancer] += 1
+        for dependency in _dependencies(old):
             self._dependents[dependency].pop(key, None)
             if not self._dependents[dependency]:
                 del self._dependents[dependency]
-        for dependency in _dependencies(now):
+        for dependency in _dependencies(new):
             self._dependents.setdefault(dependency, {})[key] = None
-        had, has = (each.addresses if each is not None else frozenset[str]() for each in (before, now))
+        had, has = (each.addresses if each is not None else frozenset[str]() for each in (old, new))
         if had != has:
-            self.used.change(key, had, has)
+            self.used.update(key, had, has)
             for address in had ^ has:
                 self._enqueue_dependents(address)
-        if before is not None and now is None and (pool := self._pools.accepted(before.pool)) and pool.keep_addresses:
-            self.memory.keep(pool.name, key, had)
-        elif now is not None and has:
-            self.memory.forget(now.pool, key)
-        if had != has or (has and _requirements(before) != _requirements(now)):
+        if old is not None and new is None and (pool := self._pools.accepted(old.pool)) and pool.keep_addresses:
+            self.released.remember(pool.name, key, had)
+        elif new is not None and has:
+            self.released.forget(new.pool, key)
+        if had != has or (has and _requirements(old) != _requirements(new)):
             self._changed(had ^ has)
-        if now is None or before is None or before.served != now.served:
+        if new is None or old is None or old.served != new.served:
             self._confirmed.pop(key, None)
-        if now is None:
+        if new is None:
             return
-        if any(patches.for_service(now, self._annotations(key, now))):
-            self.mirror.look((TOLD, key), 0.0)
-        if _is_pending(now):
-            self.mirror.look((WAITING, key), WAIT_S)
-        elif now.waits is not None:
-            self.mirror.look((WAITING, key), 0.0)
+        if any(patches.for_service(new, self._annotations(key, new))):
+            self.queue.add((ANNOTATE, key), 0.0)
+        if _is_pending(new):
+            self.queue.add((WAITING, key), WAIT_S)
+        elif new.waits is not None:
+            self.queue.add((WAITING, key), 0.0)
 
-    def _on_response(self, _write: patches.Write, answer: bytes | ApiError) -> None:
-        if isinstance(answer, bytes):
-            self.followed.learn(answer)
+    def _on_response(self, _write: patches.Write, response: bytes | ApiError) -> None:
+        if isinstance(response, bytes):
+            self.informer.update(response)
 
-    def look_at(self, pool: str) -> None:
+    def enqueue_pool(self, pool: str) -> None:
         """Queue an EIPPool's Services for reconciling if its spec, address exhaustion or MetalLB's status changed."""
         spec = self._pools.accepted(pool)
-        has_free = [left(spec, self.used, version) > 0 for version in (4, 6)] if spec is not None else []
-        now = spec, self._pools.metallb(), *has_free
-        if self._pool_states.get(pool) != now:
-            self._pool_states[pool] = now
+        has_free = [free_count(spec, self.used, version) > 0 for version in (4, 6)] if spec is not None else []
+        state = spec, self._pools.metallb(), *has_free
+        if self._pool_states.get(pool) != state:
+            self._pool_states[pool] = state
             self._enqueue_dependents(pool)
 
-    def report(self, served: Callable[[Service], Served | None]) -> None:
+    def update_served(self, served: Callable[[Service], Served | None]) -> None:
         """Queue the Services whose Served condition differs from `served`, in the same way as at the previous call.
 
         Called periodically, this skips the transient states of a move.
         """
-        wanted = ((service, served(service)) for service in self.followed.objects.values())
-        observed = {service.key: state for service, state in wanted if state != service.served}
+        desired = ((service, served(service)) for service in self.informer.objects.values())
+        observed = {service.key: state for service, state in desired if state != service.served}
         confirmed = {key: state for key, state in observed.items() if (key, state) in self._observed.items()}
         for key, _ in confirmed.items() - self._confirmed.items():
-            self.mirror.look((SERVED, key), 0.0)
+            self.queue.add((SERVED, key), 0.0)
         self._observed, self._confirmed = observed, confirmed
 
     def _enqueue_dependents(self, dependency: str) -> None:
         for key in self._dependents.get(dependency, ()):
-            self.mirror.look((TOLD, key))
-            self.mirror.look((WAITING, key), WAIT_S)
+            self.queue.add((ANNOTATE, key))
+            self.queue.add((WAITING, key), WAIT_S)
 
     def _annotations(self, key: str, service: Service) -> Mapping[str, str]:
         return service_annotations.annotations(
-            service, self._pools.accepted(service.pool), self.used, self.memory.of(service.pool, key)
+            service, self._pools.accepted(service.pool), self.used, self.released.of(service.pool, key)
         )
 
-    def _plan(self, subject: Subject) -> Iterable[patches.Write]:
+    def _plan(self, subject: WorkItem) -> Iterable[patches.Write]:
         """Return the API writes that update the queued Service's MetalLB annotations or one of its conditions."""
         kind, key = subject
         namespace, _, name = key.partition("/")
-        service = self.followed.get(name, namespace)
+        service = self.informer.get(name, namespace)
         if service is None:
             return ()
-        if kind == TOLD:
+        if kind == ANNOTATE:
             return patches.for_service(service, self._annotations(key, service))
         if kind == SERVED:
-            wanted = self._confirmed.get(key, service.served)
-            return patches.for_served(service, wanted, iso(self._wall_ms()) or "", self._in_group)
-        why: service_annotations.Reason | None = None
+            desired = self._confirmed.get(key, service.served)
+            return patches.for_served(service, desired, iso(self._wall_ms()) or "", self._in_group)
+        reason: service_annotations.Reason | None = None
         if _is_pending(service):
             spec = self._pools.accepted(service.pool)
-            if spec is None and self._pools.stated(service.pool):
+            if spec is None and self._pools.is_declared(service.pool):
                 return ()
-            why = service_annotations.why_none(
+            reason = service_annotations.pending_reason(
                 service, spec, self.used, self._pools.metallb(), self._served_class(service)
             )
-        return patches.for_waiting(service, why, iso(self._wall_ms()) or "", self._in_group(WAITING_CONDITION))
+        return patches.for_waiting(service, reason, iso(self._wall_ms()) or "", self._in_group(WAITING_CONDITION))
 
     def _served_class(self, service: Service) -> str | None:
         """MetalLB's `loadBalancerClass`, configured or inferred from Services with addresses; None if unknown."""
-        if self._pools.balancer != "auto":
-            return self._pools.balancer
+        if self._pools.lb_class != "auto":
+            return self._pools.lb_class
         if service.balancer in self._classes:
             return service.balancer
         return max(self._classes, key=self._classes.__getitem__, default=None)

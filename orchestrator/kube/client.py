@@ -12,16 +12,16 @@ from kubernetes.aio.client import Configuration
 from kubernetes.aio.client.rest import RESTClientObject
 from kubernetes.aio.config import ConfigException
 
-from fsm.wording import shown
+from fsm.wording import printable
 from orchestrator.intent.manifests import GROUP
 from orchestrator.kube import credentials
 
-CONNECT_S = 5.0
-CALL_S = 10.0
+CONNECT_TIMEOUT_S = 5.0
+CALL_TIMEOUT_S = 10.0
 """The response timeout. It must tolerate a slow server that takes 5 s to reply."""
-CONNECTIONS = 64
+MAX_CONNECTIONS = 64
 """The connection limit, with room for a dozen watches and the concurrent writes of three work queues."""
-PIECE_BYTES = 2**16
+CHUNK_BYTES = 2**16
 """The read buffer size. Other tasks run between chunks of a response."""
 MANAGER = "bgplb"
 """The default field manager for server-side apply."""
@@ -47,11 +47,11 @@ class ApiError(Exception):
 
         The API server reports this client error with status 500.
         """
-        found = re.search(r"(\.[\w.]+): field not declared in schema", str(self))
-        return found[1].strip(".") if found is not None else ""
+        match = re.search(r"(\.[\w.]+): field not declared in schema", str(self))
+        return match[1].strip(".") if match is not None else ""
 
     @property
-    def is_the_servers(self) -> bool:
+    def is_server_error(self) -> bool:
         """Whether the server is unreachable, failing or overloaded, as opposed to rejecting this request."""
         rejected = self.unknown_field or "failed calling webhook" in str(self)
         return (self.code in (0, 429) or self.code >= 500) and not rejected
@@ -61,10 +61,10 @@ class TooLarge(ApiError):
     """The response exceeded the caller's size limit."""
 
 
-async def _chunks(content: aiohttp.StreamReader, quiet_s: float) -> AsyncIterator[bytes]:
-    """Yield chunks of the response body. Raises TimeoutError after `quiet_s` without data."""
+async def _chunks(content: aiohttp.StreamReader, idle_timeout_s: float) -> AsyncIterator[bytes]:
+    """Yield chunks of the response body. Raises TimeoutError after `idle_timeout_s` without data."""
     while True:
-        async with asyncio.timeout(quiet_s):
+        async with asyncio.timeout(idle_timeout_s):
             chunk = await content.readany()
         if not chunk:
             return
@@ -80,7 +80,7 @@ class Api:
         `group` is the API group of bgplb's CRDs in this cluster. It replaces the default group in request paths.
         """
         self._kubeconfig, self.group = kubeconfig, group
-        self._login = asyncio.Lock()
+        self._login_lock = asyncio.Lock()
         self._configuration: Configuration | None = None
         self._session: aiohttp.ClientSession | None = None
 
@@ -97,16 +97,16 @@ class Api:
         if self._session is not None and self._configuration is not None:
             return self._session, self._configuration
         try:
-            found = await credentials.load(self._kubeconfig)
-            tls = RESTClientObject(found).ssl_context
+            configuration = await credentials.load(self._kubeconfig)
+            tls = RESTClientObject(configuration).ssl_context
         except (ConfigException, OSError, ValueError) as error:
             raise ApiError(
                 0, f"cannot load credentials from {self._kubeconfig or 'the service account'}: {error}"
             ) from None
-        connector = aiohttp.TCPConnector(ssl=tls, limit=CONNECTIONS)
-        self._session = aiohttp.ClientSession(connector=connector, read_bufsize=PIECE_BYTES)
-        self._configuration = found
-        return self._session, found
+        connector = aiohttp.TCPConnector(ssl=tls, limit=MAX_CONNECTIONS)
+        self._session = aiohttp.ClientSession(connector=connector, read_bufsize=CHUNK_BYTES)
+        self._configuration = configuration
+        return self._session, configuration
 
     @asynccontextmanager
     async def open(
@@ -117,17 +117,17 @@ class Api:
         body: object | None = None,
         *,
         content: str = "application/json",
-        quiet_s: float = CALL_S,
+        idle_timeout_s: float = CALL_TIMEOUT_S,
     ) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Send a request and stream the response body, with an idle timeout of `quiet_s`. Raises ApiError.
+        """Send a request and stream the response body, with an idle timeout of `idle_timeout_s`. Raises ApiError.
 
         The timeout is implemented here because aiohttp 3.14's `sock_read` timer keeps running after a large response
         and aborts the next call on that connection (aio-libs/aiohttp#12953, whose fix misses this case).
         """
-        async with self._login:
+        async with self._login_lock:
             session, configuration = await self._log_in()
         headers = {"Accept": "application/json", "Content-Type": content}
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S)
+        timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S)
         data = None if body is None else msgspec.json.encode(body)
         try:
             token = await configuration.get_api_key_with_prefix("BearerToken", alias="authorization")
@@ -144,16 +144,16 @@ class Api:
                 proxy=configuration.proxy,
                 server_hostname=configuration.tls_server_name or None,
             )
-            async with asyncio.timeout(quiet_s):
+            async with asyncio.timeout(idle_timeout_s):
                 response = await request
             async with response:
                 if response.status >= 300:
                     raise await self._error_from(response)
-                yield _chunks(response.content, quiet_s)
+                yield _chunks(response.content, idle_timeout_s)
         except (aiohttp.ClientError, ConfigException, TimeoutError, OSError, ValueError) as error:
             # aiohttp's timeout message includes the URL. Omit it so that one outage is reported only once.
-            why = "time-out" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
-            raise ApiError(0, f"{configuration.host} does not answer: {why}") from None
+            reason = "time-out" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
+            raise ApiError(0, f"{configuration.host} does not answer: {reason}") from None
 
     async def _error_from(self, response: aiohttp.ClientResponse) -> ApiError:
         data = await response.read()
@@ -164,7 +164,7 @@ class Api:
         except msgspec.MsgspecError:
             text = data[:200].decode(errors="replace")
         after = response.headers.get("Retry-After", "")
-        return ApiError(response.status, shown(text), float(after) if after.isdigit() else 0.0)
+        return ApiError(response.status, printable(text), float(after) if after.isdigit() else 0.0)
 
     async def call(
         self,

@@ -13,17 +13,17 @@ from typing import NoReturn
 
 from msgspec.json import Decoder
 
-from fsm.places import Place
+from fsm.places import Key
 from fsm.ports import Clock
 from orchestrator.config.orchestrator import Kubernetes
-from orchestrator.daemon.process import first_end
+from orchestrator.daemon.process import wait_first
 from orchestrator.kube import advertisements
-from orchestrator.kube.allocation import BALANCERS, Allocation, Pools
+from orchestrator.kube.allocation import LOAD_BALANCER_SELECTOR, PoolLookup, ServiceController
 from orchestrator.kube.client import Api
-from orchestrator.kube.egress_controller import Tenancy
+from orchestrator.kube.egress_controller import EgressController
 from orchestrator.kube.endpoints import Endpoints
 from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.informer import Followed
+from orchestrator.kube.informer import Informer
 from orchestrator.kube.intent_feed import IntentFeed
 from orchestrator.kube.node_lifecycle import ClusterNode
 from orchestrator.kube.occupancy import occupancy
@@ -39,10 +39,10 @@ from orchestrator.kube.resources import (
     Resource,
 )
 from orchestrator.kube.service import read_service
-from orchestrator.kube.status import RESERVED
+from orchestrator.kube.status import RESERVED_SUFFIX
 from orchestrator.kube.status_writer import StatusWriter
-from orchestrator.kube.views import LOOK_S, Leader, Watched
-from orchestrator.kube.workqueue import Subject
+from orchestrator.kube.views import POLL_INTERVAL_S, Informers, LeaderHandle
+from orchestrator.kube.workqueue import WorkItem
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Change
 
@@ -55,24 +55,24 @@ class Controller:
 
     settings: Kubernetes
     keys: Keys
-    leader: Leader
+    leader: LeaderHandle
     clock: Clock
     wall_ms: Callable[[], int]
     lease_ttl_ms: int
     log: Callable[..., None]
     term: "Term | None" = field(default=None, init=False)
     """The controller state of the current leadership term; None on a follower."""
-    _touched: set[str] = field(default_factory=set, init=False)
+    _changed: set[str] = field(default_factory=set, init=False)
 
-    def saw(self, changes: Iterable[Change]) -> None:
+    def on_changes(self, changes: Iterable[Change]) -> None:
         """Note which etcd keys changed. The Kubernetes status updates follow later, so that they delay no failover."""
         if self.term is not None:
             ignored = (self.keys.heartbeats_prefix, self.keys.histories_prefix)
-            self._touched |= {change.key for change in changes if not change.key.startswith(ignored)}
+            self._changed |= {change.key for change in changes if not change.key.startswith(ignored)}
 
-    def touched(self) -> Iterator[Place]:
+    def changed_keys(self) -> Iterator[Key]:
         """Yield, in parsed form, the etcd keys that changed since the last call."""
-        keys, self._touched = self._touched, set()
+        keys, self._changed = self._changed, set()
         for key in keys:
             with suppress(ValueError):
                 yield self.keys.parse(key)
@@ -86,17 +86,19 @@ class Controller:
 
         A follower has no Service cache, so it lists the Services for this call.
         """
-        pool = self.leader.knowledge.pool_specs()[name]
+        pool = self.leader.cache.pool_specs()[name]
         used = self.term.used() if self.term is not None else None
         if used is None:
             used, api = AddressesInUse(), Api(self.settings.kubeconfig, self.settings.api_group)
             try:
-                found = Followed(api, SERVICES, read_service, self.clock, lambda *_: None, selector=BALANCERS)
-                await found.read()
+                found = Informer(
+                    api, SERVICES, read_service, self.clock, lambda *_: None, selector=LOAD_BALANCER_SELECTOR
+                )
+                await found.relist()
             finally:
                 await api.close()
             for (namespace, service), each in found.objects.items():
-                used.change(f"{namespace}/{service}", frozenset(), each.addresses)
+                used.update(f"{namespace}/{service}", frozenset(), each.addresses)
         return occupancy(pool, used)
 
     async def run(self) -> NoReturn:
@@ -111,7 +113,7 @@ class Controller:
                     self.log("restarting the Kubernetes controller", reason=f"{type(error).__name__}: {error}")
                 finally:
                     self.term = None
-                    self.leader.offer(None)
+                    self.leader.submit(None)
                     await api.close()
             await self.clock.sleep(RETRY_S)
 
@@ -120,57 +122,61 @@ class Term:
     """Runs the informers and work queues while this replica is the leader, and routes the informers' events."""
 
     def __init__(self, controller: Controller, api: Api) -> None:
-        self._controller, self._cache, self._clock = controller, controller.leader.knowledge, controller.clock
+        self._controller, self._cache, self._clock = controller, controller.leader.cache, controller.clock
         self._watched = self._watch(api)
         self._feed: IntentFeed = IntentFeed(
             self._watched,
             controller.leader,
             self._clock,
-            self._look,
+            self._enqueue,
             lease_ttl_ms=controller.lease_ttl_ms,
             follow_nodes=controller.settings.follow_nodes,
         )
         ports = self._clock, controller.wall_ms, controller.log
         self._writer: StatusWriter = StatusWriter(api, self._watched, self._feed, controller.leader, *ports)
 
-    def _watch(self, api: Api) -> Watched:
+    def _watch(self, api: Api) -> Informers:
         settings, clock, label = self._controller.settings, self._clock, self._controller.settings.vpc_label_prefix
 
-        def follow(resource: Resource) -> Followed[Object]:
+        def follow(resource: Resource) -> Informer[Object]:
             changed = self._input_changed if resource in (POOLS, GROUPS) else self._output_changed
-            return Followed(api, resource, Decoder(Object).decode, clock, partial(changed, resource))
+            return Informer(api, resource, Decoder(Object).decode, clock, partial(changed, resource))
 
         objects = {each: follow(each) for each in (POOLS, GROUPS, PEERS, ROUTES)}
-        pools = Pools(
+        pools = PoolLookup(
             lambda name: self._cache.pool_specs().get(name),
-            lambda name: not objects[POOLS].known or objects[POOLS].get(name) is not None,
-            lambda: self._writer.without_metallb(),
+            lambda name: not objects[POOLS].listed or objects[POOLS].get(name) is not None,
+            lambda: self._writer.metallb_unavailable(),
             settings.load_balancer_class,
         )
-        return Watched(
+        return Informers(
             objects,
             follow(Resource("metallb.io/v1beta1", "IPAddressPool", "ipaddresspools", settings.metallb_namespace)),
             tuple(
-                Followed(api, each, Decoder(Object).decode, clock, self._advertisement_changed)
+                Informer(api, each, Decoder(Object).decode, clock, self._advertisement_changed)
                 for each in advertisements.resources(settings.metallb_namespace)
             ),
-            Followed(api, NODES, Decoder(ClusterNode).decode, clock, self._node_changed),
-            Allocation(api, clock, self._controller.wall_ms, self._controller.log, pools, self._addresses_changed),
+            Informer(api, NODES, Decoder(ClusterNode).decode, clock, self._node_changed),
+            ServiceController(
+                api, clock, self._controller.wall_ms, self._controller.log, pools, self._addresses_changed
+            ),
             Endpoints(api, clock, lambda key: self._feed.endpoints_changed(key)),
-            Tenancy(api, clock, self._cache, label, lambda: self._feed.invalidate(), self._look, self._look_now),
+            EgressController(
+                api, clock, self._cache, label, lambda: self._feed.invalidate(), self._enqueue, self._enqueue_now
+            ),
         )
 
     def problems(self) -> tuple[str, ...]:
         """The distinct errors of the informers and the work queue, ignoring optional CRDs that are not installed."""
         watched, writer = self._watched, self._writer
         errors = [
-            each.trouble
-            for each in watched.informers
-            if each.trouble
-            and not (each.absent and each in (watched.metallb, *watched.advertisements))
-            and not watched.egress.absent(each)
+            informer.error
+            for informer in watched.informers
+            if informer.error
+            and not (informer.absent and informer in (watched.metallb, *watched.advertisements))
+            and not watched.egress.is_absent(informer)
         ]
-        errors += [*writer.address_pools.errors().values(), watched.endpoints.problem(), writer.queue.trouble]
+        errors += [*writer.address_pools.errors().values(), watched.endpoints.problem(), writer.queue.error]
         return tuple(f"Kubernetes: {text}" for text in dict.fromkeys(errors) if text)
 
     def used(self) -> AddressesInUse | None:
@@ -179,63 +185,63 @@ class Term:
 
     async def run(self) -> None:
         """Run the informers and work queues until this replica loses leadership."""
-        await first_end(
+        await wait_first(
             asyncio.create_task(self._until_leadership_lost(), name="leadership"),
             asyncio.create_task(self._feed.run(), name="cluster intent"),
-            asyncio.create_task(self._writer.run(self._controller.touched), name="store changes"),
+            asyncio.create_task(self._writer.run(self._controller.changed_keys), name="store changes"),
             asyncio.create_task(self._writer.queue.run(), name="status work queue"),
             asyncio.create_task(self._writer.address_pools.queue.run(), name="MetalLB work queue"),
-            asyncio.create_task(self._watched.services.mirror.run(), name="Service work queue"),
-            asyncio.create_task(self._watched.endpoints.followed.run(), name="endpointslices"),
+            asyncio.create_task(self._watched.services.queue.run(), name="Service work queue"),
+            asyncio.create_task(self._watched.endpoints.informer.run(), name="endpointslices"),
             *(asyncio.create_task(each.run(), name=each.resource.plural) for each in self._watched.informers),
         )
 
     async def _until_leadership_lost(self) -> None:
         while self._controller.leader.leads():
-            await self._clock.sleep(LOOK_S)
+            await self._clock.sleep(POLL_INTERVAL_S)
 
-    def _look(self, subject: Subject) -> None:
-        self._writer.queue.look(subject)
+    def _enqueue(self, subject: WorkItem) -> None:
+        self._writer.queue.add(subject)
 
-    def _look_now(self, subject: Subject) -> None:
-        self._writer.queue.look(subject, 0.0)
+    def _enqueue_now(self, subject: WorkItem) -> None:
+        self._writer.queue.add(subject, 0.0)
 
-    def _input_changed(self, resource: Resource, before: Object | None, now: Object | None) -> None:
-        if before is None or now is None or _intent_fields(before) != _intent_fields(now):
+    def _input_changed(self, resource: Resource, old: Object | None, new: Object | None) -> None:
+        if old is None or new is None or _intent_fields(old) != _intent_fields(new):
             self._feed.invalidate()
-        if before is None and now is not None:
-            self._watched.services.memory.learn(now.metadata.name, now.status.get("released", ()))
-        self._look_now((resource.kind, _name(before, now)))
+        if old is None and new is not None:
+            self._watched.services.released.load_status(new.metadata.name, new.status.get("released", ()))
+        self._enqueue_now((resource.kind, _name(old, new)))
 
-    def _output_changed(self, resource: Resource, before: Object | None, now: Object | None) -> None:
-        name = _name(before, now)
-        self._look((PEERS.kind, name) if resource is PEERS else (POOLS.kind, name.removesuffix(RESERVED)))
+    def _output_changed(self, resource: Resource, old: Object | None, new: Object | None) -> None:
+        name = _name(old, new)
+        self._enqueue((PEERS.kind, name) if resource is PEERS else (POOLS.kind, name.removesuffix(RESERVED_SUFFIX)))
 
-    def _advertisement_changed(self, before: Object | None, now: Object | None) -> None:
+    def _advertisement_changed(self, old: Object | None, new: Object | None) -> None:
         """Queue every EIPPool for a status update when a MetalLB advertisement is added, changed or deleted."""
-        if before is None or now is None or before.spec != now.spec:
+        if old is None or new is None or old.spec != new.spec:
             for name in self._cache.pools:
-                self._look((POOLS.kind, name))
+                self._enqueue((POOLS.kind, name))
 
-    def _node_changed(self, before: ClusterNode | None, now: ClusterNode | None) -> None:
-        if before is None or now is None or before.metadata.labels != now.metadata.labels:
+    def _node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
+        if old is None or new is None or old.metadata.labels != new.metadata.labels:
             self._feed.invalidate()
-        elif (before.spec, before.not_ready) != (now.spec, now.not_ready):
+        elif (old.spec, old.not_ready) != (new.spec, new.not_ready):
             self._feed.wake.set()
 
     def _addresses_changed(self, addresses: Iterable[str]) -> None:
         """Queue a status update for the EIPPools that contain `addresses`, which Services just gained or released."""
         self._feed.wake.set()
-        prefixes = self._cache.told_prefixes()
+        prefixes = self._cache.prefix_index()
         for address in addresses:
             for machine in prefixes.holders(address):
-                self._look((POOLS.kind, machine.name))
+                self._enqueue((POOLS.kind, machine.name))
 
 
-def _intent_fields(found: Object) -> tuple[object, ...]:
+def _intent_fields(obj: Object) -> tuple[object, ...]:
     """Return the fields of an EIPPool or EdgeGateway whose change requires rebuilding the desired configuration."""
-    return found.spec, found.metadata.finalizers, found.metadata.deletion_timestamp, found.metadata.uid
+    return obj.spec, obj.metadata.finalizers, obj.metadata.deletion_timestamp, obj.metadata.uid
 
 
-def _name(before: Object | None, now: Object | None) -> str:
-    return (now or before or Object()).metadata.name
+def _name(old: Object | None, new: Object | None) -> str:
+    return (new or old or Object()).metadata.name

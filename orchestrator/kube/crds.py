@@ -32,13 +32,13 @@ from orchestrator.intent.pools import EIPPoolSpec
 
 Json = dict[str, Any]
 
-KEPT = ("type", "format", "maxLength", "maxItems", "maxProperties")
+COPIED_KEYWORDS = ("type", "format", "maxLength", "maxItems", "maxProperties")
 """Schema keywords that are copied unchanged.
 
 `default` is omitted: the API server would write it into every object, and orchestrators of the previous version would
 reject them all for an unknown field.
 """
-LONGEST_TEXT, LONGEST_LIST, LARGEST_MAP = 253, 64, 64
+MAX_STRING_LENGTH, MAX_ITEMS, MAX_PROPERTIES = 253, 64, 64
 """Default size limits. The API server rejects CEL rules whose worst-case cost is too high."""
 
 
@@ -66,8 +66,11 @@ class Kind:
 READY = ("Ready", ".status.conditions[?(@.type=='Ready')].status", "string")
 REASON = ("Reason", ".status.conditions[?(@.type=='Ready')].reason", "string")
 AGE = ("Age", ".metadata.creationTimestamp", "date")
-NAMED = {"rule": f"self.metadata.name.matches({cel_text(DNS_LABEL)})", "message": f"metadata.name: {NAME_RULE}"}
-FIXED = {"rule": "self.spec == oldSelf.spec", "message": "this object is managed by bgplb"}
+NAME_VALIDATION = {
+    "rule": f"self.metadata.name.matches({cel_text(DNS_LABEL)})",
+    "message": f"metadata.name: {NAME_RULE}",
+}
+IMMUTABLE_SPEC = {"rule": "self.spec == oldSelf.spec", "message": "this object is managed by bgplb"}
 
 KINDS = (
     Kind(
@@ -87,7 +90,7 @@ KINDS = (
         ),
         (".spec.gatewayRef", ".status.owner"),
         (REASON, ("EdgeGateway", ".spec.gatewayRef", "string"), ("Public", ".status.publicAddress", "string")),
-        (NAMED,),
+        (NAME_VALIDATION,),
     ),
     Kind(
         "EdgeGateway",
@@ -103,7 +106,7 @@ KINDS = (
             AGE,
         ),
         wide=(REASON, ("Edges", ".spec.edges[*].name", "string")),
-        rules=(NAMED,),
+        rules=(NAME_VALIDATION,),
     ),
     Kind(
         "NetworkGateway",
@@ -122,7 +125,7 @@ KINDS = (
         ),
         (".spec.poolRef",),
         (REASON, ("SID", ".status.egressSID", "string")),
-        (NAMED,),
+        (NAME_VALIDATION,),
     ),
     Kind(
         "NetworkEgressPolicy",
@@ -141,7 +144,7 @@ KINDS = (
         ),
         (".spec.vpcRef",),
         (REASON, ("Assigned", ".status.assignedGatewayNode", "string")),
-        (NAMED,),
+        (NAME_VALIDATION,),
         namespaced=True,
     ),
     Kind(
@@ -164,7 +167,7 @@ KINDS = (
             ("LastHandshake", ".status.edges[*].lastHandshakeTime", "string"),
             ("PublicKey", ".status.publicKey", "string"),
         ),
-        (FIXED,),
+        (IMMUTABLE_SPEC,),
     ),
     Kind(
         "RouteAdvertisement",
@@ -183,7 +186,7 @@ KINDS = (
         ),
         (".spec.gatewayRef", ".status.activePeer"),
         (REASON, ("Prefixes", ".status.prefixes", "string"), ("MTU", ".status.mtu", "integer")),
-        (FIXED,),
+        (IMMUTABLE_SPEC,),
     ),
 )
 
@@ -197,21 +200,21 @@ def structural(schema: Json, defs: Mapping[str, Json]) -> Json:
         siblings = {key: value for key, value in schema.items() if key != "anyOf"}
         (only,) = (each for each in schema["anyOf"] if each != {"type": "null"})
         return structural({**only, **siblings}, defs)
-    found: Json = {"description": _description(schema)} if _description(schema) else {}
-    found |= {key: schema[key] for key in KEPT if key in schema}
-    found |= {key: value for key, value in schema.items() if key.startswith("x-kubernetes-") and key != RULES}
+    result: Json = {"description": _description(schema)} if _description(schema) else {}
+    result |= {key: schema[key] for key in COPIED_KEYWORDS if key in schema}
+    result |= {key: value for key, value in schema.items() if key.startswith("x-kubernetes-") and key != RULES}
     match schema.get("type"):
         case "object":
-            _object(schema, found, defs)
+            _object(schema, result, defs)
         case "array":
-            found.setdefault("maxItems", LONGEST_LIST)
-            found["items"] = structural(schema["items"], defs)
+            result.setdefault("maxItems", MAX_ITEMS)
+            result["items"] = structural(schema["items"], defs)
         case "string" if "format" not in schema:
-            found.setdefault("maxLength", LONGEST_TEXT)
+            result.setdefault("maxLength", MAX_STRING_LENGTH)
         case "integer":
-            found["format"] = "int64"
+            result["format"] = "int64"
     rules = [*_rules(schema), *map(_portable, schema.get(RULES, ()))]
-    return found | ({RULES: rules} if rules else {})
+    return result | ({RULES: rules} if rules else {})
 
 
 def _portable(rule: Json) -> Json:
@@ -224,14 +227,14 @@ def _portable(rule: Json) -> Json:
     return rule | {key: re.sub(call, expanded, rule[key]) for key in ("rule", "messageExpression") if key in rule}
 
 
-def _object(schema: Json, found: Json, defs: Mapping[str, Json]) -> None:
+def _object(schema: Json, result: Json, defs: Mapping[str, Json]) -> None:
     if "properties" not in schema:
-        found["additionalProperties"] = structural(schema["additionalProperties"], defs)
-        found.setdefault("maxProperties", LARGEST_MAP)
+        result["additionalProperties"] = structural(schema["additionalProperties"], defs)
+        result.setdefault("maxProperties", MAX_PROPERTIES)
         return
-    found["properties"] = {name: structural(part, defs) for name, part in schema["properties"].items()}
+    result["properties"] = {name: structural(part, defs) for name, part in schema["properties"].items()}
     if "required" in schema:
-        found["required"] = schema["required"]
+        result["required"] = schema["required"]
 
 
 def _rules(schema: Json) -> Iterator[Json]:
@@ -242,8 +245,8 @@ def _rules(schema: Json) -> Iterator[Json]:
         yield {"rule": f"self in [{', '.join(map(cel_text, choices))}]", "message": allowed or " or ".join(choices)}
     if "minimum" in schema:
         yield {"rule": f"self >= {schema['minimum']} && self <= {schema['maximum']}", "message": allowed}
-    if least := schema.get("minItems", schema.get("minProperties")):
-        yield {"rule": f"size(self) >= {least}", "message": allowed}
+    if minimum := schema.get("minItems", schema.get("minProperties")):
+        yield {"rule": f"size(self) >= {minimum}", "message": allowed}
 
 
 def _description(schema: Json) -> str:
@@ -264,8 +267,8 @@ def model_schema(model: type[BaseModel]) -> Json:
 
 def definition(kind: Kind, group: str = GROUP) -> Json:
     """Build the CustomResourceDefinition manifest for `kind` in the API group `group`."""
-    columns: list[Json] = [{"name": name, "type": form, "jsonPath": path} for name, path, form in kind.columns]
-    columns += [{"name": name, "type": form, "jsonPath": path, "priority": 1} for name, path, form in kind.wide]
+    columns: list[Json] = [{"name": name, "type": type_, "jsonPath": path} for name, path, type_ in kind.columns]
+    columns += [{"name": name, "type": type_, "jsonPath": path, "priority": 1} for name, path, type_ in kind.wide]
     schema = {
         "type": "object",
         "description": kind.description,
@@ -310,7 +313,7 @@ def definition(kind: Kind, group: str = GROUP) -> Json:
     }
 
 
-class Plain(yaml.SafeDumper):
+class NoAliasDumper(yaml.SafeDumper):
     """A YAML dumper that emits no anchors or aliases."""
 
     def ignore_aliases(self, data: Any) -> bool:
@@ -321,6 +324,6 @@ def files(group: str = GROUP) -> dict[str, str]:
     """Return the YAML text of each of bgplb's CustomResourceDefinitions, by file name."""
     return {
         f"{kind.plural}.yaml": "# Generated from the models (`make crds`); do not edit.\n"
-        + yaml.dump(definition(kind, group), Dumper=Plain, sort_keys=False, width=120, allow_unicode=True)
+        + yaml.dump(definition(kind, group), Dumper=NoAliasDumper, sort_keys=False, width=120, allow_unicode=True)
         for kind in KINDS
     }

@@ -8,7 +8,7 @@ from kubernetes.aio.client import Configuration
 from kubernetes.aio.config import ConfigException, load_incluster_config
 from kubernetes.aio.config.kube_config import KubeConfigLoader, KubeConfigMerger
 
-LOGIN_S = 30.0
+LOGIN_TIMEOUT_S = 30.0
 """The time limit for an exec plugin or an OIDC token refresh."""
 
 
@@ -27,23 +27,23 @@ class _Loader(KubeConfigLoader):
 
 async def load(kubeconfig: Path | None) -> Configuration:
     """Read a kubeconfig, or the pod's service account if it is None. Raises ConfigException, OSError or ValueError."""
-    found = Configuration()
-    found.retries = False
+    configuration = Configuration()
+    configuration.retries = False
     # Unlike kubectl, Python 3.13 requires X.509 extensions that the CAs of older clusters lack.
-    found.disable_strict_ssl_verification = True
+    configuration.disable_strict_ssl_verification = True
     if kubeconfig is None:
-        load_incluster_config(client_configuration=found)  # type: ignore[no-untyped-call]
-        return found
+        load_incluster_config(client_configuration=configuration)  # type: ignore[no-untyped-call]
+        return configuration
     try:
         merged = KubeConfigMerger(str(Path.cwd() / kubeconfig)).config  # type: ignore[no-untyped-call]
         if merged is None:
             raise ConfigException("no such file")
-        async with asyncio.timeout(LOGIN_S):
-            await _Loader(merged, config_base_path=None).load_and_set(found)  # type: ignore[no-untyped-call]
+        async with asyncio.timeout(LOGIN_TIMEOUT_S):
+            await _Loader(merged, config_base_path=None).load_and_set(configuration)  # type: ignore[no-untyped-call]
     except ConfigException as error:  # the library appends the whole entry, with its token, to the file name
         raise ConfigException(str(error).partition("/{")[0]) from None
     except TimeoutError:
-        raise ConfigException(f"the login took more than {LOGIN_S:g} s") from None
+        raise ConfigException(f"the login took more than {LOGIN_TIMEOUT_S:g} s") from None
     except (yaml.YAMLError, TypeError, KeyError, AttributeError):  # their messages may quote a token
         raise ConfigException("not a kubeconfig with a cluster and a user; check it with kubectl config view") from None
-    return found
+    return configuration

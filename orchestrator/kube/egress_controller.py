@@ -6,88 +6,89 @@ from typing import Any
 
 from msgspec.json import Decoder
 
-from fsm.places import MachinePlace, ObservedPlace, Place, SpecPlace
+from fsm.places import Key, MachineKey, ObservedKey, SpecKey
 from fsm.ports import Clock
 from orchestrator.kube import egress_status, patches
 from orchestrator.kube.client import Api
-from orchestrator.kube.informer import Followed
-from orchestrator.kube.resources import NAMESPACES, POLICIES, WAYS_OUT, Node, Object, Resource
+from orchestrator.kube.informer import Informer
+from orchestrator.kube.resources import NAMESPACES, NETWORK_GATEWAYS, POLICIES, Node, Object, Resource
 from orchestrator.kube.source import key_of
-from orchestrator.kube.status import AT_REST
-from orchestrator.kube.workqueue import Subject
-from orchestrator.store.cache import Knowledge
+from orchestrator.kube.status import STEADY_STATES
+from orchestrator.kube.workqueue import WorkItem
+from orchestrator.store.cache import StoreCache
 
-KINDS = (WAYS_OUT.kind, POLICIES.kind)
+KINDS = (NETWORK_GATEWAYS.kind, POLICIES.kind)
 POLICIES_WAIT_S = 2.0
 """The longest time for which policies wait for a move to finish and for their NetworkGateway's status."""
 OLD_CRD_S = 60.0
 """How long `status.state` is left out after the API server rejected it as unknown."""
 
 
-class Tenancy:
+class EgressController:
     """Watches NetworkGateways, NetworkEgressPolicies and namespaces, and plans the status writes of the first two.
 
-    It calls `changed` when the desired configuration may have changed, and `look` to queue an object's status update.
+    It calls `changed` when the desired configuration may have changed, and `enqueue` to queue an object's status
+    update.
     """
 
     def __init__(
         self,
         api: Api,
         clock: Clock,
-        known: Knowledge,
+        cache: StoreCache,
         vpc_label: str,
         changed: Callable[[], None],
-        look: Callable[[Subject], None],
-        look_now: Callable[[Subject], None] | None = None,
+        enqueue: Callable[[WorkItem], None],
+        enqueue_now: Callable[[WorkItem], None] | None = None,
     ) -> None:
-        self._known, self._vpc_label, self._changed, self._enqueue = known, vpc_label, changed, look
-        self._enqueue_now = look_now or look
+        self._cache, self._vpc_label, self._changed, self._enqueue = cache, vpc_label, changed, enqueue
+        self._enqueue_now = enqueue_now or enqueue
         self._clock, self._old_crd_until_s = clock, float("-inf")
         self._waiting_since_s: dict[str, float] = {}
-        self._namespaces = Followed(api, NAMESPACES, Decoder(Node).decode, clock, self._namespace_changed)
+        self._namespaces = Informer(api, NAMESPACES, Decoder(Node).decode, clock, self._namespace_changed)
         self._informers = {
-            each: Followed(api, each, Decoder(Object).decode, clock, partial(self._object_changed, each))
-            for each in (WAYS_OUT, POLICIES)
+            each: Informer(api, each, Decoder(Object).decode, clock, partial(self._object_changed, each))
+            for each in (NETWORK_GATEWAYS, POLICIES)
         }
 
     @property
-    def followed(self) -> tuple[Followed[Any], ...]:
+    def informers(self) -> tuple[Informer[Any], ...]:
         """The informers for namespaces, NetworkGateways and NetworkEgressPolicies, which the caller must run."""
         return (self._namespaces, *self._informers.values())
 
     @property
-    def known(self) -> bool:
+    def listed(self) -> bool:
         """Whether all informers have synced. A missing CRD counts as synced: Helm does not upgrade CRDs."""
-        return self._namespaces.known and all(each.known or each.absent for each in self._informers.values())
+        return self._namespaces.listed and all(each.listed or each.absent for each in self._informers.values())
 
-    def absent(self, followed: Followed[Any]) -> bool:
+    def is_absent(self, informer: Informer[Any]) -> bool:
         """Whether this informer watches an egress CRD that is not installed."""
-        return followed.absent and followed in self._informers.values()
+        return informer.absent and informer in self._informers.values()
 
-    def stated(self) -> list[tuple[Resource, Object]]:
+    def declared_objects(self) -> list[tuple[Resource, Object]]:
         """Return all cached NetworkGateways, and the NetworkEgressPolicies whose namespace owns the VPC they name."""
         objects = ((resource, each) for resource, found in self._informers.items() for each in found.objects.values())
-        return [(resource, each) for resource, each in objects if resource is WAYS_OUT or self._owns(each)]
+        return [(resource, each) for resource, each in objects if resource is NETWORK_GATEWAYS or self._owns(each)]
 
-    def learn(self, resource: Resource, answer: bytes) -> bool:
+    def on_response(self, resource: Resource, response: bytes) -> bool:
         """Cache the API server's response to a write. Returns False if the resource is not an egress kind."""
-        followed = self._informers.get(resource.within(""))
-        if followed is not None:
-            followed.learn(answer)
-        return followed is not None
+        informer = self._informers.get(resource.in_namespace(""))
+        if informer is not None:
+            informer.update(response)
+        return informer is not None
 
     def crd_outdated(self) -> None:
         """Stop writing NetworkEgressPolicy `status.state` for `OLD_CRD_S` seconds, as the installed CRD rejected it."""
         self._old_crd_until_s = self._clock.now() + OLD_CRD_S
 
     def plan(
-        self, subject: Subject, problems: Mapping[tuple[str, str], tuple[str, ...]], now: str
+        self, subject: WorkItem, problems: Mapping[tuple[str, str], tuple[str, ...]], now: str
     ) -> Iterable[patches.Write]:
         """Return the API writes that update the status of the queued NetworkGateway or NetworkEgressPolicy."""
         kind, name = subject
-        if kind == WAYS_OUT.kind:
-            found = self._informers[WAYS_OUT].get(name)
-            return egress_status.for_way_out(found, self._known, problems, now) if found is not None else ()
+        if kind == NETWORK_GATEWAYS.kind:
+            obj = self._informers[NETWORK_GATEWAYS].get(name)
+            return egress_status.for_network_gateway(obj, self._cache, problems, now) if obj is not None else ()
         namespace, _, own = name.partition(".")
         policy = self._informers[POLICIES].get(own, namespace)
         if policy is None:
@@ -96,7 +97,7 @@ class Tenancy:
             self._enqueue(subject)
             return ()
         with_state = self._clock.now() >= self._old_crd_until_s
-        return egress_status.for_policy(policy, self._known, self._owns(policy), problems, now, with_state)
+        return egress_status.for_policy(policy, self._cache, self._owns(policy), problems, now, with_state)
 
     def _waits_for_gateway(self, name: str) -> bool:
         """Return whether to postpone a NetworkEgressPolicy's status write because its egress address is failing over.
@@ -104,39 +105,43 @@ class Tenancy:
         The write waits up to `POLICIES_WAIT_S` for the NetworkGateway's status to name the new node, so that a failover
         costs only one write per policy.
         """
-        policy = self._known.egress_policies().get(name)
-        gateway = self._known.network_gateways().get(policy.gateway) if policy else None
+        policy = self._cache.egress_policies().get(name)
+        gateway = self._cache.network_gateways().get(policy.gateway) if policy else None
         if gateway is None:
             return False
-        pool, shown = self._known.pools.get(gateway.pool), self._informers[WAYS_OUT].get(gateway.name)
-        if not pool or not shown or (pool.state in AT_REST and shown.status.get("servingGatewayNode") == pool.owner):
+        pool, shown = self._cache.pools.get(gateway.pool), self._informers[NETWORK_GATEWAYS].get(gateway.name)
+        if (
+            not pool
+            or not shown
+            or (pool.state in STEADY_STATES and shown.status.get("servingGatewayNode") == pool.owner)
+        ):
             self._waiting_since_s.pop(gateway.name, None)
             return False
         now = self._clock.now()
         return now - self._waiting_since_s.setdefault(gateway.name, now) < POLICIES_WAIT_S
 
-    def saw(self, place: Place) -> None:
+    def on_key_changed(self, key: Key) -> None:
         """Queue the objects whose status depends on a changed etcd key."""
-        match place:
-            case MachinePlace("pool", name):
-                self._enqueue_gateways({g.name for g in self._known.network_gateways().values() if g.pool == name})
-            case SpecPlace("NetworkGateway", name):
+        match key:
+            case MachineKey("pool", name):
+                self._enqueue_gateways({g.name for g in self._cache.network_gateways().values() if g.pool == name})
+            case SpecKey("NetworkGateway", name):
                 self._enqueue_gateways({name})
-            case ObservedPlace(agent=node, type="egress"):
-                for name in self._known.network_gateways():
-                    self._enqueue((WAYS_OUT.kind, name))
-                for policy in self._known.egress_policies().values():
+            case ObservedKey(agent=node, type="egress"):
+                for name in self._cache.network_gateways():
+                    self._enqueue((NETWORK_GATEWAYS.kind, name))
+                for policy in self._cache.egress_policies().values():
                     if node in policy.places or not policy.places:
                         self._enqueue((POLICIES.kind, policy.name))
-            case SpecPlace("NetworkEgressPolicy"):  # status.policies counts them
-                for name in self._known.network_gateways():
-                    self._enqueue((WAYS_OUT.kind, name))
+            case SpecKey("NetworkEgressPolicy"):  # status.policies counts them
+                for name in self._cache.network_gateways():
+                    self._enqueue((NETWORK_GATEWAYS.kind, name))
 
     def _enqueue_gateways(self, names: set[str]) -> None:
         """Queue immediate status updates for the named NetworkGateways, and delayed ones for their egress policies."""
         for name in names:
-            self._enqueue_now((WAYS_OUT.kind, name))
-        for policy in self._known.egress_policies().values() if names else ():
+            self._enqueue_now((NETWORK_GATEWAYS.kind, name))
+        for policy in self._cache.egress_policies().values() if names else ():
             if policy.gateway in names:
                 self._enqueue((POLICIES.kind, policy.name))
 
@@ -144,20 +149,20 @@ class Tenancy:
         namespace = self._namespaces.get(policy.metadata.namespace)
         return egress_status.owns(namespace, policy.spec.get("vpcRef"), self._vpc_label)
 
-    def _namespace_changed(self, before: Node | None, now: Node | None) -> None:
-        if before is None or now is None or before.metadata.labels != now.metadata.labels:
+    def _namespace_changed(self, old: Node | None, new: Node | None) -> None:
+        if old is None or new is None or old.metadata.labels != new.metadata.labels:
             self._changed()
-            named = (now or before or Node()).metadata.name
+            changed_name = (new or old or Node()).metadata.name
             for namespace, name in self._informers[POLICIES].objects:
-                if namespace == named:
+                if namespace == changed_name:
                     self._enqueue((POLICIES.kind, f"{namespace}.{name}"))
 
-    def _object_changed(self, resource: Resource, before: Object | None, now: Object | None) -> None:
-        if before is None or now is None or before.spec != now.spec or _deleting(before) != _deleting(now):
+    def _object_changed(self, resource: Resource, old: Object | None, new: Object | None) -> None:
+        if old is None or new is None or old.spec != new.spec or _deleting(old) != _deleting(new):
             self._changed()
-        if (found := now or before) is not None:
-            self._enqueue((resource.kind, key_of(found)))
+        if (obj := new or old) is not None:
+            self._enqueue((resource.kind, key_of(obj)))
 
 
-def _deleting(found: Object) -> bool:
-    return found.metadata.deletion_timestamp is not None
+def _deleting(obj: Object) -> bool:
+    return obj.metadata.deletion_timestamp is not None

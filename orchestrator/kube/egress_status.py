@@ -2,15 +2,15 @@
 
 from collections.abc import Iterator, Mapping
 
-from fsm.policy.core import current
+from fsm.policy.core import current_state
 from fsm.policy.table import SERVED, UNCONFIRMED, PolicyState
 from fsm.served import availability_of
 from orchestrator.kube import patches
-from orchestrator.kube.events import news_of_tenants
-from orchestrator.kube.resources import POLICIES, WAYS_OUT, Json, Node, Object
+from orchestrator.kube.events import egress_events
+from orchestrator.kube.resources import NETWORK_GATEWAYS, POLICIES, Json, Node, Object
 from orchestrator.kube.source import key_of
 from orchestrator.kube.status import condition
-from orchestrator.store.cache import Knowledge
+from orchestrator.store.cache import StoreCache
 from orchestrator.store.egress import policy_view
 
 
@@ -19,22 +19,22 @@ def owns(namespace: Node | None, vpc: object, label: str) -> bool:
     return not label or (namespace is not None and f"{label}{vpc}" in namespace.metadata.labels)
 
 
-def for_way_out(
-    found: Object, known: Knowledge, problems: Mapping[tuple[str, str], tuple[str, ...]], now: str
+def for_network_gateway(
+    obj: Object, cache: StoreCache, problems: Mapping[tuple[str, str], tuple[str, ...]], now: str
 ) -> Iterator[patches.Write]:
     """Yield the API write, if any, that updates a NetworkGateway's status.
 
     The status has either both the SNAT address and the SRv6 locator, or neither.
     """
-    name, generation = found.metadata.name, found.metadata.generation
-    spec = known.network_gateways().get(name)
-    pool = known.pool_specs().get(spec.pool) if spec is not None else None
-    record = known.pools.get(spec.pool) if spec is not None else None
+    name, generation = obj.metadata.name, obj.metadata.generation
+    spec = cache.network_gateways().get(name)
+    pool = cache.pool_specs().get(spec.pool) if spec is not None else None
+    record = cache.pools.get(spec.pool) if spec is not None else None
     status: Json = {"observedGeneration": generation}
-    errors = problems.get((WAYS_OUT.kind, name), ())
-    if spec is None and not errors and not found.spec.get("egressSID"):
+    errors = problems.get((NETWORK_GATEWAYS.kind, name), ())
+    if spec is None and not errors and not obj.spec.get("egressSID"):
         status["conditions"] = [condition("Ready", True, "NoEgress", "this gateway offers no egress", generation)]
-        yield from patches.status_of(WAYS_OUT, found, status, now)
+        yield from patches.status_write(NETWORK_GATEWAYS, obj, status, now)
         return
     served, _, message = availability_of(record)
     if spec is not None and pool is not None:
@@ -43,22 +43,22 @@ def for_way_out(
     if record is not None:
         nodes = {"servingGatewayNode": record.owner, "standbyGatewayNode": record.standby}
         status |= {field: node for field, node in nodes.items() if node}  # the API server rejects null
-    status["policies"] = sum(policy.gateway == name for policy in known.egress_policies().values())
+    status["policies"] = sum(policy.gateway == name for policy in cache.egress_policies().values())
     why = "; ".join(errors) or (f"{record.owner} serves it" if served and record else message)
     reason = "Refused" if errors else "Served" if served else "NotServed"
-    report = known.attachments.get(record.owner) if record is not None and record.owner else None
+    report = cache.attachments.get(record.owner) if record is not None and record.owner else None
     crowded = report.crowded if report is not None else ""
     if report is not None and report.srv6_address:
         status["srv6Address"] = report.srv6_address
     ports = condition("PortsAvailable", not crowded, "PortsLow" if crowded else "Enough", crowded, generation)
     status["conditions"] = [condition("Ready", served and not errors, reason, why, generation), ports]
-    news = tuple(news_of_tenants(found, status, WAYS_OUT, ("Ready", "PortsAvailable")))
-    yield from patches.status_of(WAYS_OUT, found, status, now, news)
+    events = tuple(egress_events(obj, status, NETWORK_GATEWAYS, ("Ready", "PortsAvailable")))
+    yield from patches.status_write(NETWORK_GATEWAYS, obj, status, now, events)
 
 
 def for_policy(
     found: Object,
-    known: Knowledge,
+    known: StoreCache,
     owned: bool,
     problems: Mapping[tuple[str, str], tuple[str, ...]],
     now: str,
@@ -78,7 +78,7 @@ def for_policy(
     if record is not None and record.owner:
         status["servingGatewayNode"] = record.owner
     errors = problems.get((POLICIES.kind, key), ())
-    state, message = current(spec, policy_view(known)) if spec else (str(PolicyState.PENDING), "not accepted yet")
+    state, message = current_state(spec, policy_view(known)) if spec else (str(PolicyState.PENDING), "not accepted yet")
     if with_state:
         status["state"] = state
     if not owned:
@@ -93,8 +93,8 @@ def for_policy(
         accepted = True, "GatewayNodesRegistered", f"assigned to NetworkGateway {gateway.name}"
     ready = _readiness(state, message) if accepted[0] else (False, "NotServed", accepted[2])
     status["conditions"] = [condition("Accepted", *accepted, generation), condition("Ready", *ready, generation)]
-    news = tuple(news_of_tenants(found, status, POLICIES, ("Accepted",)))  # failover events go to the NetworkGateway
-    yield from patches.status_of(POLICIES.within(found.metadata.namespace), found, status, now, news)
+    events = tuple(egress_events(found, status, POLICIES, ("Accepted",)))  # failover events go to the NetworkGateway
+    yield from patches.status_write(POLICIES.in_namespace(found.metadata.namespace), found, status, now, events)
 
 
 def _readiness(state: str, message: str) -> tuple[bool, str, str]:

@@ -9,8 +9,8 @@ import msgspec
 
 from fsm.ports import Clock
 from orchestrator.kube.client import Api
-from orchestrator.kube.informer import Followed, Key
-from orchestrator.kube.resources import SLICES, Head
+from orchestrator.kube.informer import Informer, ObjectKey
+from orchestrator.kube.resources import SLICES, BasicMetadata
 
 SERVICE_LABEL = "kubernetes.io/service-name"
 WITH_CLUSTER_IP = f"{SERVICE_LABEL},!service.kubernetes.io/headless"
@@ -40,7 +40,7 @@ class Endpoint(msgspec.Struct, frozen=True, array_like=True, order=True, gc=Fals
 class Slice(msgspec.Struct, frozen=True, gc=False):
     """An EndpointSlice, reduced to its Service's name and its serving endpoints in MessagePack."""
 
-    metadata: Head
+    metadata: BasicMetadata
     service: str
     packed: bytes
 
@@ -66,7 +66,7 @@ class _Labels(msgspec.Struct, frozen=True):
     service: str = msgspec.field(name=SERVICE_LABEL, default="")
 
 
-class _Metadata(Head, frozen=True):
+class _Metadata(BasicMetadata, frozen=True):
     labels: _Labels = _Labels()
 
 
@@ -84,53 +84,53 @@ _unpack = msgspec.msgpack.Decoder(tuple[Endpoint, ...]).decode
 def read_slice(data: bytes | msgspec.Raw) -> Slice:
     """Parse an EndpointSlice from the API server's JSON. Raises msgspec.MsgspecError."""
     raw = _decode(data)
-    head, found = raw.metadata, []
+    head, endpoints = raw.metadata, []
     tcp = (each.port for each in raw.ports or () if each.protocol == "TCP" and each.port)
     port = min((each for each in tcp if 0 < each < 65536), default=0)
     for each in raw.endpoints or () if raw.address_type in VERSIONS else ():
         ready = each.conditions.ready is not False  # the API defines an absent `ready` or `serving` as true
         if each.addresses and (ready or (each.conditions.terminating and each.conditions.serving is not False)):
-            found.append(Endpoint(each.addresses[0], each.node_name or "", ready, port))
-    brief = Head(head.name, head.namespace, head.uid, head.resource_version)
-    return Slice(brief, head.labels.service, msgspec.msgpack.encode(sorted(found)))
+            endpoints.append(Endpoint(each.addresses[0], each.node_name or "", ready, port))
+    brief = BasicMetadata(head.name, head.namespace, head.uid, head.resource_version)
+    return Slice(brief, head.labels.service, msgspec.msgpack.encode(sorted(endpoints)))
 
 
 class Endpoints:
     """The serving endpoints of every Service. They stay as last seen while the API server is unreachable."""
 
-    def __init__(self, api: Api, clock: Clock, changed: Callable[[Key], None]) -> None:
+    def __init__(self, api: Api, clock: Clock, changed: Callable[[ObjectKey], None]) -> None:
         """Set up the informer. `changed` receives the (namespace, name) of a Service whose endpoints changed."""
         self._changed = changed
-        self._slices: dict[Key, dict[str, bytes]] = {}
-        self.followed = Followed(api, SLICES, read_slice, clock, self._on_slice, labels=WITH_CLUSTER_IP)
+        self._slices: dict[ObjectKey, dict[str, bytes]] = {}
+        self.informer = Informer(api, SLICES, read_slice, clock, self._on_slice, labels=WITH_CLUSTER_IP)
 
     @property
-    def known(self) -> bool:
+    def synced(self) -> bool:
         """Whether all slices have been listed and indexed."""
-        return self.followed.synced and not self.followed.absent
+        return self.informer.synced and not self.informer.absent
 
     def problem(self) -> str:
         """Why the slices cannot be read; empty if they can."""
-        trouble = "" if self.followed.absent else self.followed.trouble
-        return NOT_PERMITTED if trouble and self.followed.forbidden else trouble
+        error = "" if self.informer.absent else self.informer.error
+        return NOT_PERMITTED if error and self.informer.forbidden else error
 
-    def of(self, service: Key) -> Iterator[Endpoint]:
+    def of(self, service: ObjectKey) -> Iterator[Endpoint]:
         """Yield the serving endpoints of the Service (namespace, name)."""
         for packed in self._slices.get(service, {}).values():
             yield from _unpack(packed)
 
-    def _on_slice(self, before: Slice | None, now: Slice | None) -> None:
-        if before is not None and now is not None and (before.service, before.packed) == (now.service, now.packed):
+    def _on_slice(self, old: Slice | None, new: Slice | None) -> None:
+        if old is not None and new is not None and (old.service, old.packed) == (new.service, new.packed):
             return
-        if before is not None and (slices := self._slices.get(_service(before))) is not None:
-            slices.pop(before.metadata.name, None)
+        if old is not None and (slices := self._slices.get(_service(old))) is not None:
+            slices.pop(old.metadata.name, None)
             if not slices:
-                del self._slices[_service(before)]
-        if now is not None:
-            self._slices.setdefault(_service(now), {})[now.metadata.name] = now.packed
-        for service in {_service(each) for each in (before, now) if each is not None}:
+                del self._slices[_service(old)]
+        if new is not None:
+            self._slices.setdefault(_service(new), {})[new.metadata.name] = new.packed
+        for service in {_service(each) for each in (old, new) if each is not None}:
             self._changed(service)
 
 
-def _service(found: Slice) -> Key:
-    return found.metadata.namespace, found.service
+def _service(slice_: Slice) -> ObjectKey:
+    return slice_.metadata.namespace, slice_.service

@@ -17,21 +17,21 @@ from msgspec.json import Decoder
 
 from fsm.ports import Clock
 from orchestrator.kube.client import Api, ApiError
-from orchestrator.kube.identity import REQUESTS, SIGNER, Request, judged
-from orchestrator.kube.informer import Followed
+from orchestrator.kube.identity import REQUESTS, SIGNER, Request, validate_request
+from orchestrator.kube.informer import Informer
 from orchestrator.kube.resources import PEERS, Json, Object
 from orchestrator.pki.authority import Authority
-from orchestrator.pki.keys import Unfit
+from orchestrator.pki.keys import InvalidRequest
 from orchestrator.store.port import StoreError
 
-AGAIN_S = 5.0
+RETRY_S = 5.0
 """The retry delay after an error from the API server, etcd or the server."""
 
 Issue = Callable[[str, x509.CertificateSigningRequest], Awaitable[bytes]]
 """Creates a node's etcd user, and returns its certificate followed by the CA's. Raises ApiError, NotNow, StoreError."""
 
 
-class NotNow(Exception):
+class TemporaryFailure(Exception):
     """The server is unreachable or refuses; the request stays pending."""
 
 
@@ -46,8 +46,8 @@ class Approver:
         self._api, self._clock, self._issue, self._namespace = api, clock, issue, namespace
         self._wake = asyncio.Event()
         selector = f"spec.signerName={api.in_group(SIGNER)}"
-        self._requests = Followed(api, REQUESTS, Decoder(Request).decode, clock, self._changed, selector=selector)
-        self._peers = Followed(api, PEERS, Decoder(Object).decode, clock, self._changed)
+        self._requests = Informer(api, REQUESTS, Decoder(Request).decode, clock, self._changed, selector=selector)
+        self._peers = Informer(api, PEERS, Decoder(Object).decode, clock, self._changed)
         self._log = structlog.get_logger()
 
     def _changed(self, _before: object, _now: object) -> None:
@@ -66,36 +66,36 @@ class Approver:
                 for request in list(self._pending()):
                     try:
                         await self._process(request)
-                    except (ApiError, NotNow, StoreError) as error:
+                    except (ApiError, TemporaryFailure, StoreError) as error:
                         name = request.metadata.name
                         failed[name] = str(error)
                         if before.get(name) != failed[name]:
                             self._log.warning("enrolment failed; retrying", request=name, error=str(error))
                 if failed:
                     self._wake.set()
-                    await self._clock.sleep(AGAIN_S)
+                    await self._clock.sleep(RETRY_S)
 
     def _pending(self) -> Iterator[Request]:
         """Yield the CertificateSigningRequests that have no certificate yet and are neither denied nor failed."""
         for request in self._requests.objects.values():
-            if not (request.status.certificate or request.is_said("Denied") or request.is_said("Failed")):
+            if not (request.status.certificate or request.has_condition("Denied") or request.has_condition("Failed")):
                 yield request
 
     async def _process(self, request: Request) -> None:
         name = request.metadata.name
         try:
-            node, csr = judged(request, self._namespace)
+            node, csr = validate_request(request, self._namespace)
             if all(peer.spec.get("nodeName") != node for peer in self._peers.objects.values()):
                 return  # leave it pending until an EdgeGateway selects the node
             if self._is_superseded(request, node):
-                raise Unfit(f"node {node} has made a newer request")
-        except Unfit as why:
-            self._log.warning("denied", request=name, why=str(why))
-            if not request.is_said("Approved"):
-                await self._set_condition(name, "Denied", "Unfit", str(why))
+                raise InvalidRequest(f"node {node} has made a newer request")
+        except InvalidRequest as error:
+            self._log.warning("denied", request=name, why=str(error))
+            if not request.has_condition("Approved"):
+                await self._set_condition(name, "Denied", "Unfit", str(error))
             return
         certificate = base64.b64encode(await self._issue(node, csr)).decode()
-        if not request.is_said("Approved"):
+        if not request.has_condition("Approved"):
             await self._set_condition(name, "Approved", "NodeProven", f"its token is from node {node}")
         await self._patch(f"{name}/status", {"certificate": certificate})
         self._log.info("enrolled", node=node, request=name)
@@ -104,8 +104,8 @@ class Approver:
         """Whether the node has asked again. Issuing for the key it had before a reinstallation would lock it out."""
         for other in self._requests.objects.values():
             if other.metadata.creation_timestamp > request.metadata.creation_timestamp:
-                with suppress(Unfit):
-                    if judged(other, self._namespace)[0] == node:
+                with suppress(InvalidRequest):
+                    if validate_request(other, self._namespace)[0] == node:
                         return True
         return False
 
@@ -115,7 +115,7 @@ class Approver:
 
     async def _patch(self, subpath: str, status: Json) -> None:
         path, content = f"{REQUESTS.path}/{subpath}", "application/merge-patch+json"
-        self._requests.learn(await self._api.call("PATCH", path, body={"status": status}, content=content))
+        self._requests.update(await self._api.call("PATCH", path, body={"status": status}, content=content))
 
 
 class Enroller(Approver):
@@ -127,11 +127,11 @@ class Enroller(Approver):
         clock: Clock,
         authority: Authority,
         admit: Callable[[str], Awaitable[None]],
-        today: Callable[[], datetime],
+        now: Callable[[], datetime],
         namespace: str,
     ) -> None:
         async def issue(node: str, csr: x509.CertificateSigningRequest) -> bytes:
             await admit(node)
-            return authority.sign(csr, today())
+            return authority.sign(csr, now())
 
         super().__init__(api, clock, issue, namespace)

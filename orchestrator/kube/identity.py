@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from orchestrator.intent.manifests import GROUP
-from orchestrator.kube.resources import Head, Resource
-from orchestrator.pki.keys import USER, Unfit
+from orchestrator.kube.resources import BasicMetadata, Resource
+from orchestrator.pki.keys import USER, InvalidRequest
 
 REQUESTS = Resource("certificates.k8s.io/v1", "CertificateSigningRequest", "certificatesigningrequests")
 SIGNER = f"{GROUP}/node-agent"
@@ -25,7 +25,7 @@ NODE_CLAIM = "authentication.kubernetes.io/node-name"
 USAGES = ("client auth", "digital signature")
 
 
-class Verdict(msgspec.Struct, frozen=True):
+class RequestCondition(msgspec.Struct, frozen=True):
     """A CSR condition: Approved, Denied or Failed."""
 
     type: str = ""
@@ -46,41 +46,43 @@ class RequestStatus(msgspec.Struct, frozen=True):
     """A CSR's status: its conditions and the issued certificate."""
 
     certificate: bytes = b""
-    conditions: tuple[Verdict, ...] = ()
+    conditions: tuple[RequestCondition, ...] = ()
 
 
 class Request(msgspec.Struct, frozen=True):
     """A CertificateSigningRequest."""
 
-    metadata: Head = Head()
+    metadata: BasicMetadata = BasicMetadata()
     spec: RequestSpec = RequestSpec()
     status: RequestStatus = RequestStatus()
 
-    def is_said(self, kind: str) -> bool:
+    def has_condition(self, kind: str) -> bool:
         """Whether the request has a condition of this type: `Approved`, `Denied` or `Failed`."""
         return any(each.type == kind for each in self.status.conditions)
 
 
-def judged(request: Request, namespace: str) -> tuple[str, x509.CertificateSigningRequest]:
+def validate_request(request: Request, namespace: str) -> tuple[str, x509.CertificateSigningRequest]:
     """Validate a node's CertificateSigningRequest; return the node name and parsed CSR. Raises Unfit if invalid."""
     spec = request.spec
     account = f"system:serviceaccount:{namespace}:{ACCOUNT}"
     if spec.username != account:
-        raise Unfit(f"the requester must be {account}, not {spec.username}")
+        raise InvalidRequest(f"the requester must be {account}, not {spec.username}")
     nodes = spec.extra.get(NODE_CLAIM, ())
     if len(nodes) != 1:
-        raise Unfit("the requester's token must be bound to a pod on a node")
+        raise InvalidRequest("the requester's token must be bound to a pod on a node")
     if set(spec.usages) != set(USAGES):
-        raise Unfit(f"spec.usages: must be {', '.join(USAGES)}")
+        raise InvalidRequest(f"spec.usages: must be {', '.join(USAGES)}")
     try:
         csr = x509.load_pem_x509_csr(spec.request)
         signed, key, extensions = csr.is_signature_valid, csr.public_key(), len(csr.extensions)
     except (ValueError, UnsupportedAlgorithm, x509.DuplicateExtension, x509.InvalidVersion):
-        raise Unfit("spec.request: must be a request in PEM format") from None
+        raise InvalidRequest("spec.request: must be a request in PEM format") from None
     if not signed:
-        raise Unfit("spec.request: must be signed with its own key")
+        raise InvalidRequest("spec.request: must be signed with its own key")
     if extensions or not isinstance(key, ec.EllipticCurvePublicKey) or key.curve.name != "secp256r1":
-        raise Unfit("spec.request: must have a P-256 key and no extensions")
+        raise InvalidRequest("spec.request: must have a P-256 key and no extensions")
     if [(part.oid, part.value) for part in csr.subject] != [(NameOID.COMMON_NAME, USER + nodes[0])]:
-        raise Unfit(f"spec.request: the subject must be CN={USER}{nodes[0]}, since its token is from node {nodes[0]}")
+        raise InvalidRequest(
+            f"spec.request: the subject must be CN={USER}{nodes[0]}, since its token is from node {nodes[0]}"
+        )
     return nodes[0], csr

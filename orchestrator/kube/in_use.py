@@ -14,14 +14,14 @@ class AddressesInUse:
         self._holders: dict[str, dict[str, None]] = {}
         self._order: list[tuple[int, int]] = []
 
-    def change(self, who: str, before: frozenset[str], now: frozenset[str]) -> None:
-        """Record that the addresses of the Service `who` (NAMESPACE/NAME) changed from `before` to `now`."""
-        for address in now - before:
+    def update(self, service: str, old: frozenset[str], new: frozenset[str]) -> None:
+        """Record that the addresses of the Service `service` (NAMESPACE/NAME) changed from `old` to `new`."""
+        for address in new - old:
             if address not in self._holders:
                 insort(self._order, _number(address))
-            self._holders.setdefault(address, {})[who] = None
-        for address in before - now:
-            del self._holders[address][who]
+            self._holders.setdefault(address, {})[service] = None
+        for address in old - new:
+            del self._holders[address][service]
             if not self._holders[address]:
                 del self._holders[address]
                 del self._order[bisect_left(self._order, _number(address))]
@@ -39,7 +39,7 @@ class AddressesInUse:
     def holders(self, within: Span) -> Iterator[tuple[str, tuple[str, ...]]]:
         """Yield each assigned address in the range `within`, in order, with the Services that use it."""
         for number in self.numbers(within):
-            address = text(within[0], number)
+            address = format_address(within[0], number)
             yield address, tuple(self._holders[address])
 
     def _index_range(self, within: Span) -> tuple[int, int]:
@@ -51,7 +51,7 @@ class AddressesInUse:
         return next(iter(self._holders.get(address, ())), "")
 
 
-def text(version: int, number: int) -> str:
+def format_address(version: int, number: int) -> str:
     """Format an integer as an IP address in canonical form."""
     return str(ip_address(number.to_bytes(4 if version == 4 else 16)))
 

@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterable, Iterator
 from fsm.ports import Clock
 from orchestrator.kube.client import Api, ApiError
 from orchestrator.kube.patches import Write
-from orchestrator.kube.status import RESERVED
-from orchestrator.kube.workqueue import Mirror, Subject
+from orchestrator.kube.status import RESERVED_SUFFIX
+from orchestrator.kube.workqueue import WorkItem, WorkQueue
 
 KIND = "IPAddressPool"
 _OUTDATED_CACHE = (404, 409)
@@ -18,24 +18,24 @@ class MetalLBQueue:
     def __init__(
         self,
         api: Api,
-        plan: Callable[[Subject], Iterable[Write]],
-        learn: Callable[[Write, bytes | ApiError], None],
+        plan: Callable[[WorkItem], Iterable[Write]],
+        on_response: Callable[[Write, bytes | ApiError], None],
         clock: Clock,
         wall_ms: Callable[[], int],
         log: Callable[..., None],
     ) -> None:
-        self._plan, self._learn = plan, learn
+        self._plan, self._forward_response = plan, on_response
         self._failed: dict[str, tuple[Write, str]] = {}
-        self.queue = Mirror(api, self._own_writes, self._on_response, clock, wall_ms, log)
+        self.queue = WorkQueue(api, self._own_writes, self._on_response, clock, wall_ms, log)
 
     def errors(self) -> dict[str, str]:
         """The error of each EIPPool whose IPAddressPool cannot be written, by pool name."""
-        return {name.removesuffix(RESERVED): error for name, (_, error) in self._failed.items()}
+        return {name.removesuffix(RESERVED_SUFFIX): error for name, (_, error) in self._failed.items()}
 
-    def other_writes(self, subject: Subject) -> Iterator[Write]:
+    def other_writes(self, subject: WorkItem) -> Iterator[Write]:
         """Yield the API writes that an EIPPool needs, except those to MetalLB's IPAddressPools, which are queued."""
         writes = list(self._plan(subject))
-        names = (subject[1], subject[1] + RESERVED)
+        names = (subject[1], subject[1] + RESERVED_SUFFIX)
         if obsolete := [name for name in names if name in self._failed and self._failed[name][0] not in writes]:
             for name in obsolete:
                 del self._failed[name]
@@ -44,9 +44,9 @@ class MetalLBQueue:
             if write.resource.kind != KIND:
                 yield write
             elif write.name not in self._failed:  # a failed write keeps its back-off
-                self.queue.look(subject, 0.0)
+                self.queue.add(subject, 0.0)
 
-    def _own_writes(self, subject: Subject) -> Iterator[Write]:
+    def _own_writes(self, subject: WorkItem) -> Iterator[Write]:
         return (write for write in self._plan(subject) if write.resource.kind == KIND)
 
     def _on_response(self, write: Write, response: bytes | ApiError) -> None:
@@ -54,4 +54,4 @@ class MetalLBQueue:
             self._failed[write.name] = write, str(response)
         else:
             self._failed.pop(write.name, None)
-        self._learn(write, response)
+        self._forward_response(write, response)

@@ -21,7 +21,7 @@ NOT_READY_S = 15.0
 
 After a control plane outage all Nodes may be NotReady, and their kubelets report back within 10 s of each other.
 """
-SAMPLE_EVERY_S = 3.0
+SAMPLE_INTERVAL_S = 3.0
 """The shortest time between two changes of the probed pods, however fast pods come and go."""
 
 
@@ -70,7 +70,7 @@ class NodeLifecycle:
     def _sample_pods(self, groups: Collection[EdgeGatewaySpec], now_s: float) -> bool:
         if not (groups and self._sample_stale) or now_s < self._sample_due_s or (ready := self.endpoints()) is None:
             return False
-        self._sample_stale, self._sample_due_s = False, now_s + SAMPLE_EVERY_S
+        self._sample_stale, self._sample_due_s = False, now_s + SAMPLE_INTERVAL_S
         before = self._pods
         self._pods = {g.name: sample(ready, before.get(g.name, g.pods or ()), g.gateways) for g in groups}
         return self._pods != before
@@ -98,17 +98,19 @@ class NodeLifecycle:
         """
         self._sample_stale = True
         groups = {
-            name: group.stated()
+            name: group.as_declared()
             for name, group in stored.items()
             if (GROUPS.kind, name) in intent.refused and not group.deleted
         }
         groups |= {group.name: group for group in intent.edge_gateways}
-        return replace(intent, edge_gateways=tuple(self._marked(g, stored.get(name, g)) for name, g in groups.items()))
+        return replace(
+            intent, edge_gateways=tuple(self._with_node_state(g, stored.get(name, g)) for name, g in groups.items())
+        )
 
     def _nodes(self, group: EdgeGatewaySpec) -> dict[str, ClusterNode]:
         return {name: node for name in group.gateways if (node := self.node(name)) is not None}
 
-    def _marked(self, group: EdgeGatewaySpec, stored: EdgeGatewaySpec) -> EdgeGatewaySpec:
+    def _with_node_state(self, group: EdgeGatewaySpec, stored: EdgeGatewaySpec) -> EdgeGatewaySpec:
         nodes = self._nodes(group)
         deleted = set(group.gateways) - nodes.keys()  # these keep their last state
         cordoned = {name: reason for name, reason in stored.cordoned.items() if name in deleted}

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from fsm.overlap import span
 from fsm.records import PoolSpec
-from orchestrator.kube.address_ranges import left, room
+from orchestrator.kube.address_ranges import capacity, free_count
 from orchestrator.kube.in_use import AddressesInUse
 from orchestrator.kube.resources import Json
 
@@ -17,8 +17,8 @@ def occupancy(pool: PoolSpec, used: AddressesInUse) -> Json:
         "prefixes": list(pool.addresses),
         "leaving": list(pool.leaving),
         "excluded": list(pool.excluded),
-        "free": {f"IPv{version}": max(left(pool, used, version), 0) for version in versions},
-        "of": {f"IPv{version}": room(pool, version) for version in versions},
+        "free": {f"IPv{version}": max(free_count(pool, used, version), 0) for version in versions},
+        "of": {f"IPv{version}": capacity(pool, version) for version in versions},
         "addresses": [entry for _, entry in sorted(_entries(pool, used), key=lambda each: each[0])],
     }
 

@@ -14,8 +14,8 @@ from fsm.records.services import LocalService, PoolServices
 from orchestrator.intent.loader import Intent
 from orchestrator.kube.endpoints import Endpoint
 from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.informer import Key
-from orchestrator.kube.port_claims import Member, assign, excess
+from orchestrator.kube.informer import ObjectKey
+from orchestrator.kube.port_claims import PoolMember, assign, excess_port_reasons
 from orchestrator.kube.resources import POOLS
 from orchestrator.kube.service import Service
 from orchestrator.kube.service_annotations import Reason
@@ -26,18 +26,18 @@ STARTING_S = 0.5
 kube-proxy programs a change at once, or up to 1 s later if it has just synced. A pod that is being replaced may also
 exit at once. Waiting half of that second bounds the outage in both cases.
 """
-MOST_LOCAL = 256
+MAX_LOCAL_ADDRESSES = 256
 """Local Service addresses that one pool follows. This bounds the size of its spec."""
-MOST_REFUSALS = 8
+MAX_REFUSALS = 8
 
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
     """The cached Services, the addresses that they use and their endpoints. `endpoints` is None while unknown."""
 
-    services: Mapping[Key, Service]
+    services: Mapping[ObjectKey, Service]
     used: AddressesInUse
-    endpoints: Callable[[Key], Iterable[Endpoint]] | None
+    endpoints: Callable[[ObjectKey], Iterable[Endpoint]] | None
 
 
 class ServiceTracker:
@@ -67,13 +67,13 @@ class ServiceTracker:
         rejected is updated from its stored spec.
         """
         live = {name: pool for name, pool in stored.items() if not pool.deleted}
-        pools = {name: pool.stated() for name, pool in live.items() if (POOLS.kind, name) in intent.refused}
-        pools |= {pool.name: pool.stated() for pool in intent.pools}
+        pools = {name: pool.as_declared() for name, pool in live.items() if (POOLS.kind, name) in intent.refused}
+        pools |= {pool.name: pool.as_declared() for pool in intent.pools}
         if cluster is None:
-            found = {name: live[name].services for name in pools if name in live}
+            services = {name: live[name].services for name in pools if name in live}
         else:
-            found = dict(self._derive(pools, live, gateways, cluster, now_s))
-        return replace(intent, pools=tuple(pool.serving(found.get(name)) for name, pool in pools.items()))
+            services = dict(self._derive(pools, live, gateways, cluster, now_s))
+        return replace(intent, pools=tuple(pool.with_services(services.get(name)) for name, pool in pools.items()))
 
     def _derive(
         self,
@@ -94,9 +94,14 @@ class ServiceTracker:
             known = {(each.name, each.address): each for each in local_services(stored.get(name))}
             for member in found:
                 key = member.service.key
-                reasons = [*ports.denied.get((name, key), ()), *(excess(member.service) if pool.shared_ports else ())]
-                if member.service.local and len(local) + len(member.addresses) > MOST_LOCAL:
-                    reasons.append(("TooManyServices", f"EIPPool {name} follows only {MOST_LOCAL} Local addresses"))
+                reasons = [
+                    *ports.denied.get((name, key), ()),
+                    *(excess_port_reasons(member.service) if pool.shared_ports else ()),
+                ]
+                if member.service.local and len(local) + len(member.addresses) > MAX_LOCAL_ADDRESSES:
+                    reasons.append(
+                        ("TooManyServices", f"EIPPool {name} follows only {MAX_LOCAL_ADDRESSES} Local addresses")
+                    )
                 elif member.service.local and cluster.endpoints is None:
                     local += (known[key, address] for address in member.addresses if (key, address) in known)
                 elif member.service.local and cluster.endpoints is not None:
@@ -104,14 +109,14 @@ class ServiceTracker:
                     endpoints = [each for each in cluster.endpoints((head.namespace, head.name)) if each.node in nodes]
                     for address in member.addresses:
                         last = known.get((key, address)) or LocalService(key, address)
-                        local.append(self._located(last, endpoints, before, now_s))
+                        local.append(self._with_gateways(last, endpoints, before, now_s))
                 self.pools[key], self.refused[key] = name, reasons
                 refused += (f"{key}: {message}" for _, message in reasons[:1])
-            mixed = bool(local) and _carries_more(pool, local, cluster.used)
+            mixed = bool(local) and _has_other_traffic(pool, local, cluster.used)
             claims = tuple(ports.claims.get(name, ()))
-            yield name, PoolServices(tuple(local), mixed, claims, tuple(refused[:MOST_REFUSALS]))
+            yield name, PoolServices(tuple(local), mixed, claims, tuple(refused[:MAX_REFUSALS]))
 
-    def _located(
+    def _with_gateways(
         self, last: LocalService, endpoints: Sequence[Endpoint], before: Mapping[tuple[str, str], float], now_s: float
     ) -> LocalService:
         """Return the stored entry `last` with the gateways that have `endpoints` now."""
@@ -127,11 +132,11 @@ class ServiceTracker:
         return LocalService(last.name, last.address, *(tuple(sorted(group)) for group in groups))
 
 
-def _members(pools: Collection[PoolSpec], services: Collection[Service]) -> dict[str, list[Member]]:
+def _members(pools: Collection[PoolSpec], services: Collection[Service]) -> dict[str, list[PoolMember]]:
     """Return, by pool and oldest first, the Services that have an address of it and are Local or share its ports."""
     sharing = _index(pool for pool in pools if pool.shared_ports)
     every = _index(pools) if any(service.local for service in services) else None
-    by_name, found = {pool.name: pool for pool in pools}, dict[str, list[Member]]()
+    by_name, by_pool = {pool.name: pool for pool in pools}, dict[str, list[PoolMember]]()
     for service in services:
         index, addresses = every if service.local else sharing, dict[str, dict[int, str]]()
         if index is None:
@@ -140,8 +145,8 @@ def _members(pools: Collection[PoolSpec], services: Collection[Service]) -> dict
             for name in index.holders(address):
                 addresses.setdefault(name, {}).setdefault(span(address)[0], address)
         for name, by_version in addresses.items():
-            found.setdefault(name, []).append(Member(service, by_name[name], tuple(by_version.values())))
-    return {name: sorted(members, key=lambda each: each.seniority) for name, members in found.items()}
+            by_pool.setdefault(name, []).append(PoolMember(service, by_name[name], tuple(by_version.values())))
+    return {name: sorted(members, key=lambda each: each.seniority) for name, members in by_pool.items()}
 
 
 def _index(pools: Iterable[PoolSpec]) -> PrefixIndex[str] | None:
@@ -149,7 +154,7 @@ def _index(pools: Iterable[PoolSpec]) -> PrefixIndex[str] | None:
     return PrefixIndex(holders) if holders else None
 
 
-def _carries_more(pool: PoolSpec, local: Iterable[LocalService], used: AddressesInUse) -> bool:
+def _has_other_traffic(pool: PoolSpec, local: Iterable[LocalService], used: AddressesInUse) -> bool:
     """Return whether the pool has forwards, or addresses in use besides those of the Services `local`."""
     in_use = sum(used.count(span(prefix)) for prefix in pool.addresses)
     return bool(pool.forwards) or in_use > len({each.address for each in local})

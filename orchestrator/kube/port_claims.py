@@ -3,14 +3,14 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from fsm.listing import few
+from fsm.listing import name_list
 from fsm.records import PoolSpec
-from fsm.records.forwarding import PortMapping, socket_text
+from fsm.records.forwarding import PortMapping, format_ports
 from fsm.records.services import PortClaim
-from orchestrator.kube.service import MOST_PORTS, Service
+from orchestrator.kube.service import MAX_PORTS, Service
 from orchestrator.kube.service_annotations import Reason
 
-MOST_CLAIMS = 256
+MAX_CLAIMS = 256
 """Derived mappings per pool. Each is an nftables rule on the edge, and part of every routing command for the pool."""
 
 _Port = tuple[str, str, int]
@@ -18,7 +18,7 @@ _Port = tuple[str, str, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class PoolMember:
     """A Service with its addresses in one pool."""
 
     service: Service
@@ -39,7 +39,7 @@ class Assignment:
     denied: dict[tuple[str, str], list[Reason]] = field(default_factory=dict)
 
 
-def assign(members: Iterable[Member], fixed: Iterable[PoolSpec], stored: Mapping[str, PoolSpec]) -> Assignment:
+def assign(members: Iterable[PoolMember], fixed: Iterable[PoolSpec], stored: Mapping[str, PoolSpec]) -> Assignment:
     """Decide which of their ports the Services `members` get. Each port is decided separately.
 
     The port mappings of the pools `fixed` take precedence. Then a port stays with the Service that has it according to
@@ -75,26 +75,28 @@ def _holdings(pools: Iterable[PoolSpec]) -> Iterator[tuple[str, _Port]]:
             yield claim.service, (pool.gateway_ref, claim.mapping.protocol, claim.mapping.port)
 
 
-def _forbidden(member: Member, port: _Port, mapped: Sequence[tuple[str, PortMapping]]) -> Reason | None:
+def _forbidden(member: PoolMember, port: _Port, mapped: Sequence[tuple[str, PortMapping]]) -> Reason | None:
     """Return why the administrator's manifests deny the Service this port, or None."""
     (_, protocol, number), pool = port, member.pool
     if not any(each.includes(protocol, number) for each in pool.shared_ports):
-        allowed = few(f"{socket_text('', each.port, each.end_port)}/{each.protocol}" for each in pool.shared_ports)
+        allowed = name_list(
+            f"{format_ports('', each.port, each.end_port)}/{each.protocol}" for each in pool.shared_ports
+        )
         return "PortNotAllowed", f"port {number}/{protocol} is not in sharedPorts of EIPPool {pool.name} ({allowed})"
     holder = next((name for name, each in mapped if each.protocol == protocol and number in each.ports), None)
     return ("PortTaken", f"port {number}/{protocol} is in portMappings of EIPPool {holder}") if holder else None
 
 
-def _unavailable(member: Member, port: _Port, holders: Mapping[_Port, str], claims: int) -> Reason | None:
+def _unavailable(member: PoolMember, port: _Port, holders: Mapping[_Port, str], claims: int) -> Reason | None:
     """Return why other Services leave no room for this port, or None. The pool has `claims` mappings so far."""
     label = f"port {port[2]}/{port[1]}"
     if holders.get(port, member.service.key) != member.service.key:
         return "PortTaken", f"{label} belongs to the Service {holders[port]}"
-    if claims + len(member.addresses) > MOST_CLAIMS:
-        return "TooManyPorts", f"{label} exceeds the {MOST_CLAIMS} shared ports of EIPPool {member.pool.name}"
+    if claims + len(member.addresses) > MAX_CLAIMS:
+        return "TooManyPorts", f"{label} exceeds the {MAX_CLAIMS} shared ports of EIPPool {member.pool.name}"
     return None
 
 
-def excess(service: Service) -> list[Reason]:
+def excess_port_reasons(service: Service) -> list[Reason]:
     """Return a reason if the Service has more ports than were read."""
-    return [("TooManyPorts", f"only its first {MOST_PORTS} ports can be shared")] if service.more_ports else []
+    return [("TooManyPorts", f"only its first {MAX_PORTS} ports can be shared")] if service.more_ports else []

@@ -26,7 +26,7 @@ class Resource:
         within = f"/namespaces/{self.namespace}" if self.namespace else ""
         return f"{root}{self.api_version}{within}/{self.plural}"
 
-    def within(self, namespace: str) -> "Resource":
+    def in_namespace(self, namespace: str) -> "Resource":
         """This resource type restricted to one namespace."""
         return replace(self, namespace=namespace)
 
@@ -35,7 +35,7 @@ POOLS = Resource(API_VERSION, "EIPPool", "eippools")
 GROUPS = Resource(API_VERSION, "EdgeGateway", "edgegateways")
 PEERS = Resource(API_VERSION, "TunnelPeer", "tunnelpeers")
 ROUTES = Resource(API_VERSION, "RouteAdvertisement", "routeadvertisements")
-WAYS_OUT = Resource(API_VERSION, "NetworkGateway", "networkgateways")
+NETWORK_GATEWAYS = Resource(API_VERSION, "NetworkGateway", "networkgateways")
 POLICIES = Resource(API_VERSION, "NetworkEgressPolicy", "networkegresspolicies")
 NODES = Resource("v1", "Node", "nodes")
 NAMESPACES = Resource("v1", "Namespace", "namespaces")
@@ -45,7 +45,7 @@ EVENTS = Resource("events.k8s.io/v1", "Event", "events", "default")
 """Events about cluster-scoped objects go in the `default` namespace."""
 
 
-class Head(msgspec.Struct, rename="camel", frozen=True):
+class BasicMetadata(msgspec.Struct, rename="camel", frozen=True):
     """Basic object metadata, without labels, annotations or finalizers."""
 
     name: str = ""
@@ -57,7 +57,7 @@ class Head(msgspec.Struct, rename="camel", frozen=True):
     deletion_timestamp: str | None = None
 
 
-class Metadata(Head, frozen=True):
+class Metadata(BasicMetadata, frozen=True):
     """Object metadata including labels and finalizers."""
 
     labels: dict[str, str] = {}

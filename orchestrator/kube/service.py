@@ -11,11 +11,11 @@ from ipaddress import ip_address
 import msgspec
 
 from orchestrator.intent.manifests import GROUP
-from orchestrator.kube.resources import Head
+from orchestrator.kube.resources import BasicMetadata
 
 POOL_ANNOTATION, METALLB_ANNOTATION = f"{GROUP}/eip-pool", "metallb.io/address-pool"
 ADDRESSES_ANNOTATION = "metallb.io/loadBalancerIPs"
-TELLER = "bgplb-pool"
+ANNOTATION_MANAGER = "bgplb-pool"
 """The field manager of the annotations that pass a Service's pool and address to MetalLB."""
 VERSIONS = {"IPv4": 4, "IPv6": 6}
 WAITING = f"{GROUP}/Waiting"
@@ -25,16 +25,16 @@ SERVED = f"{GROUP}/Served"
 PUBLIC_ANNOTATION = f"{GROUP}/public-address"
 """Where clients reach a port-sharing Service. `status.loadBalancer` belongs to MetalLB."""
 
-LONGEST_NAME = 64
+MAX_NAME_LENGTH = 64
 """Pool names are cut to this length, one above the maximum, so that a truncated name never matches a real pool."""
-LONGEST_ADDRESSES = 100
+MAX_ADDRESSES_LENGTH = 100
 """The maximum length read from a list of requested addresses, which has at most one per family."""
-LONGEST_BALANCER = 320
+MAX_CLASS_LENGTH = 320
 """The maximum length read from a `loadBalancerClass`, which has the format of a label key."""
-LONGEST_SENTENCE = 1000
-MOST_GIVEN = 8
+MAX_MESSAGE_LENGTH = 1000
+MAX_ASSIGNED = 8
 """The maximum number of assigned addresses read per Service. MetalLB assigns one per family."""
-MOST_PORTS = 64
+MAX_PORTS = 64
 """The maximum number of ports read per Service."""
 
 
@@ -49,7 +49,7 @@ class Served(msgspec.Struct, frozen=True):
 class Service(msgspec.Struct, frozen=True):
     """A Service of type LoadBalancer."""
 
-    metadata: Head = Head()
+    metadata: BasicMetadata = BasicMetadata()
     pool: str = ""
     """The EIPPool named in the Service's annotation."""
     metallb_pool: str | None = None
@@ -93,7 +93,7 @@ class _Annotations(msgspec.Struct, frozen=True):
     allocated_from: str = msgspec.field(name="metallb.io/ip-allocated-from-pool", default="")
 
 
-class _Metadata(Head, rename="camel", frozen=True):
+class _Metadata(BasicMetadata, rename="camel", frozen=True):
     annotations: _Annotations = _Annotations()
     managed_fields: msgspec.Raw = msgspec.Raw()
 
@@ -136,7 +136,7 @@ class _RawService(msgspec.Struct, frozen=True):
     status: _Status = _Status()
 
 
-_OURS, _NEXT = f'"manager":"{TELLER}"'.encode(), b'{"manager":'
+_OURS, _NEXT = f'"manager":"{ANNOTATION_MANAGER}"'.encode(), b'{"manager":'
 
 
 @cache
@@ -160,32 +160,32 @@ def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
     """Parse a Service from the API server's JSON. Raises msgspec.MsgspecError."""
     raw = _decoder(group)(data)
     head, annotations, spec = raw.metadata, raw.metadata.annotations, raw.spec
-    assigned = raw.status.load_balancer.ingress[:MOST_GIVEN]
+    assigned = raw.status.load_balancer.ingress[:MAX_ASSIGNED]
     ours = bytes(head.managed_fields).partition(_OURS)[2].partition(_NEXT)[0]
     other = annotations.legacy_addresses or spec.load_balancer_ip
     overrides_pin = bool(other) and (not annotations.addresses or ADDRESSES_ANNOTATION.encode() in ours)
-    requested = (other if overrides_pin else annotations.addresses)[:LONGEST_ADDRESSES].split(",", 2)[:2]
+    requested = (other if overrides_pin else annotations.addresses)[:MAX_ADDRESSES_LENGTH].split(",", 2)[:2]
     waiting_type = WAITING.replace(GROUP, group)
     waiting = next((each for each in raw.status.conditions if each.type == waiting_type), None)
-    served_type, public = SERVED.replace(GROUP, group), annotations.public[:LONGEST_SENTENCE]
+    served_type, public = SERVED.replace(GROUP, group), annotations.public[:MAX_MESSAGE_LENGTH]
     served = next((each for each in raw.status.conditions if each.type == served_type), None)
     return Service(
-        metadata=Head(head.name, head.namespace, head.uid, head.resource_version),
-        pool=annotations.pool[:LONGEST_NAME],
-        metallb_pool=annotations.metallb_pool[:LONGEST_NAME] if annotations.metallb_pool is not None else None,
+        metadata=BasicMetadata(head.name, head.namespace, head.uid, head.resource_version),
+        pool=annotations.pool[:MAX_NAME_LENGTH],
+        metallb_pool=annotations.metallb_pool[:MAX_NAME_LENGTH] if annotations.metallb_pool is not None else None,
         asked=tuple(_addresses(requested)),
         ours=frozenset(each for each in (METALLB_ANNOTATION, ADDRESSES_ANNOTATION) if each.encode() in ours),
         versions=tuple(VERSIONS[each] for each in spec.ip_families[:2] if each in VERSIONS) or (4,),
-        balancer=spec.load_balancer_class[:LONGEST_BALANCER],
+        balancer=spec.load_balancer_class[:MAX_CLASS_LENGTH],
         addresses=frozenset(_addresses(each.ip for each in assigned)),
-        waits=(waiting.reason, waiting.message[:LONGEST_SENTENCE]) if waiting is not None else None,
+        waits=(waiting.reason, waiting.message[:MAX_MESSAGE_LENGTH]) if waiting is not None else None,
         overrides_pin=overrides_pin,
         allocated=bool(annotations.allocated_from and assigned),
         created=head.creation_timestamp,
         local=spec.external_traffic_policy == "Local",
-        ports=tuple(dict.fromkeys((each.protocol.lower(), each.port) for each in spec.ports[:MOST_PORTS])),
-        more_ports=len(spec.ports) > MOST_PORTS,
-        served=Served(served.reason, served.message[:LONGEST_SENTENCE], public) if served is not None else None,
+        ports=tuple(dict.fromkeys((each.protocol.lower(), each.port) for each in spec.ports[:MAX_PORTS])),
+        more_ports=len(spec.ports) > MAX_PORTS,
+        served=Served(served.reason, served.message[:MAX_MESSAGE_LENGTH], public) if served is not None else None,
     )
 
 

@@ -5,11 +5,11 @@ MetalLB does the allocation and is the authority on which addresses are free.
 
 from collections.abc import Iterable, Mapping
 
-from fsm.listing import few
-from fsm.overlap import meet, span
+from fsm.listing import name_list
+from fsm.overlap import intersects, span
 from fsm.records import PoolSpec
-from fsm.wording import shown
-from orchestrator.kube.address_ranges import is_open, left, room
+from fsm.wording import printable
+from orchestrator.kube.address_ranges import capacity, free_count, is_assignable
 from orchestrator.kube.in_use import AddressesInUse
 from orchestrator.kube.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, Service
 
@@ -38,10 +38,10 @@ def annotations(
         return {METALLB_ANNOTATION: ""} | ({} if user_requested else _requesting(reserved))
     if user_requested or not pool.keep_addresses:
         return by_pool
-    kept = [address for address in service.addresses if _inside(pool, address)]
-    if not kept:
-        kept = [each for each in service.asked or before if is_open(pool, each) and not used.holder(each)]
-    return by_pool | (_requesting(kept) if len(kept) == len(service.versions) else {})
+    retained = [address for address in service.addresses if _in_pool(pool, address)]
+    if not retained:
+        retained = [each for each in service.asked or before if is_assignable(pool, each) and not used.holder(each)]
+    return by_pool | (_requesting(retained) if len(retained) == len(service.versions) else {})
 
 
 def _requesting(addresses: Iterable[str]) -> dict[str, str]:
@@ -53,31 +53,31 @@ def _reserved(service: Service, pool: PoolSpec) -> list[str]:
     return [each.address for each in pool.reservations if (each.namespace, each.name) == key]
 
 
-def _inside(pool: PoolSpec, address: str) -> bool:
-    return any(meet(span(address), span(prefix)) for prefix in pool.addresses)
+def _in_pool(pool: PoolSpec, address: str) -> bool:
+    return any(intersects(span(address), span(prefix)) for prefix in pool.addresses)
 
 
-def why_none(
-    service: Service, pool: PoolSpec | None, used: AddressesInUse, metallb: Reason, balancer: str | None
+def pending_reason(
+    service: Service, pool: PoolSpec | None, used: AddressesInUse, metallb: Reason, lb_class: str | None
 ) -> Reason | None:
     """Return the (reason, message) why MetalLB cannot assign the Service an address, or None if no cause is known.
 
-    `pool` is None if it does not exist. `metallb` says why MetalLB is unavailable, and `balancer` is the
+    `pool` is None if it does not exist. `metallb` says why MetalLB is unavailable, and `lb_class` is the
     `loadBalancerClass` that it serves, or None if that is unknown.
     """
     if pool is None:
-        return "NoSuchPool", f"there is no EIPPool {shown(service.pool)}"
+        return "NoSuchPool", f"there is no EIPPool {printable(service.pool)}"
     if pool.locator:
         return "EgressPool", f"a NetworkGateway uses EIPPool {pool.name} for SNAT; choose another pool"
     if metallb[0]:
         return metallb
     has, wants = (
-        f"loadBalancerClass {name}" if name else "no loadBalancerClass" for name in (service.balancer, balancer)
+        f"loadBalancerClass {name}" if name else "no loadBalancerClass" for name in (service.balancer, lb_class)
     )
-    if balancer not in (None, service.balancer):
+    if lb_class not in (None, service.balancer):
         return "OtherLoadBalancerClass", f"the Service has {has}; recreate it with {wants}, as MetalLB expects"
     reason = _refused(service, pool) or _not_free(service, pool, used)
-    if reason is None and balancer is None:
+    if reason is None and lb_class is None:
         return "NotAssigned", f"check that MetalLB's controller runs and serves Services with {has}"
     return reason
 
@@ -85,32 +85,32 @@ def why_none(
 def _refused(service: Service, pool: PoolSpec) -> Reason | None:
     """Return why the pool's prefixes, allowed namespaces or reservations deny the Service an address, or None."""
     name, namespace = f"EIPPool {pool.name}", service.metadata.namespace
-    outside = next((address for address in service.asked if not _inside(pool, address)), None)
+    outside = next((address for address in service.asked if not _in_pool(pool, address)), None)
     if outside:
-        return "OutsidePool", f"{outside} is not in {name}, which has {few(pool.addresses)}"
+        return "OutsidePool", f"{outside} is not in {name}, which has {name_list(pool.addresses)}"
     if pool.namespaces and not pool.namespace_selectors and namespace not in pool.namespaces:
-        return "NamespaceNotAllowed", f"{name} is only for the namespaces {few(pool.namespaces)}"
+        return "NamespaceNotAllowed", f"{name} is only for the namespaces {name_list(pool.namespaces)}"
     reserved = _reserved(service, pool)
-    kept = next(
+    conflict = next(
         (each for each in pool.reservations if each.address in service.asked and each.address not in reserved), None
     )
-    if kept:
-        return "AddressReserved", f"{kept.address} is reserved for the Service {kept.namespace}/{kept.name}"
+    if conflict:
+        return "AddressReserved", f"{conflict.address} is reserved for the Service {conflict.namespace}/{conflict.name}"
     return None
 
 
 def _not_free(service: Service, pool: PoolSpec, used: AddressesInUse) -> Reason | None:
     """Return why the pool has no address for the Service (taken, excluded or none free), or None if it has one."""
-    wanted = service.asked or _reserved(service, pool)
-    for address in wanted:
+    requested = service.asked or _reserved(service, pool)
+    for address in requested:
         if used.holder(address) not in ("", service.key):
             return "AddressTaken", f"{address} is in use by the Service {used.holder(address)}"
-        if address not in _reserved(service, pool) and not is_open(pool, address):
+        if address not in _reserved(service, pool) and not is_assignable(pool, address):
             return "AddressExcluded", f"{address} is in spec.excluded, or its prefix is being removed"
-    for version in () if wanted else service.versions:
-        count = room(pool, version)
+    for version in () if requested else service.versions:
+        count = capacity(pool, version)
         if not count:
             return "NoSuchFamily", f"EIPPool {pool.name} has no IPv{version} addresses to assign"
-        if left(pool, used, version) <= 0:
+        if free_count(pool, used, version) <= 0:
             return "PoolFull", f"all {count} assignable IPv{version} addresses of EIPPool {pool.name} are in use"
     return None

@@ -2,17 +2,17 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from fsm.listing import few
-from fsm.local_traffic import NOT_ON_OWNER, ON_NO_GATEWAY, local_services, unserved
+from fsm.listing import name_list
+from fsm.local_traffic import NOT_ON_OWNER, ON_NO_GATEWAY, local_services, unserved_services
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
 from fsm.served import availability_of
 from fsm.shared_ports import claim_faults
 from fsm.types import NO_ENDPOINTS, PoolState
-from orchestrator.kube.service import LONGEST_SENTENCE, Served, Service
+from orchestrator.kube.service import MAX_MESSAGE_LENGTH, Served, Service
 from orchestrator.kube.service_annotations import Reason
-from orchestrator.store.cache import Knowledge
+from orchestrator.store.cache import StoreCache
 
-REACHED = "Served"
+SERVED_REASON = "Served"
 """The reason of a condition that is true."""
 _DECLINED = {"in-use": "PortInUse", "uplink": "NoPublicAddress"}
 
@@ -20,10 +20,10 @@ _DECLINED = {"in-use": "PortInUse", "uplink": "NoPublicAddress"}
 def public_address(pool: PoolSpec | None, group: EdgeGatewaySpec | None) -> str:
     """Return the edges' endpoints, separated by commas, if the pool shares ports of their addresses; otherwise ""."""
     shares = pool is not None and bool(pool.shared_ports)
-    return ",".join(edge.endpoint for edge in group.edges)[:LONGEST_SENTENCE] if shares and group is not None else ""
+    return ",".join(edge.endpoint for edge in group.edges)[:MAX_MESSAGE_LENGTH] if shares and group is not None else ""
 
 
-def served(service: Service, pool: str, refused: Sequence[Reason], known: Knowledge) -> Served | None:
+def served_condition(service: Service, pool: str, refused: Sequence[Reason], known: StoreCache) -> Served | None:
     """Return whether clients reach a Service of `pool`, or None if unknown. `refused` is what it was denied."""
     spec, record = known.pool_specs().get(pool), known.pools.get(pool)
     group = known.groups().get(spec.gateway_ref) if spec is not None else None
@@ -44,26 +44,26 @@ def served(service: Service, pool: str, refused: Sequence[Reason], known: Knowle
     ]
     if reasons:
         message = "; ".join(dict.fromkeys(message for _, message in reasons))
-        return Served(reasons[0][0], message[:LONGEST_SENTENCE], address)
+        return Served(reasons[0][0], message[:MAX_MESSAGE_LENGTH], address)
     if service.local and not any(each.name == key for each in local_services(spec)):
         return Served("EndpointsUnknown", "bgplb cannot read its EndpointSlices; see 'bgplb status'", address)
-    text = f"clients connect to {address} on {few(ports)}" if ports else "the gateway of its pool has an endpoint"
-    return Served(REACHED, text[:LONGEST_SENTENCE], address) if ports or service.local else None
+    text = f"clients connect to {address} on {name_list(ports)}" if ports else "the gateway of its pool has an endpoint"
+    return Served(SERVED_REASON, text[:MAX_MESSAGE_LENGTH], address) if ports or service.local else None
 
 
 def _without_endpoint(key: str, spec: PoolSpec, record: PoolRecord) -> Iterator[Reason]:
-    for each in unserved(spec, record.owner) if record.owner else ():
+    for each in unserved_services(spec, record.owner) if record.owner else ():
         if each.name != key:
             continue
         start = f"externalTrafficPolicy is Local, and {each.address} has"
         if not each.gateways:
             yield ON_NO_GATEWAY, f"{start} no ready endpoint on any gateway; run a pod on a gateway node"
             continue
-        why = "no ready gateway serves more of its Services"
+        reason = "no ready gateway serves more of its Services"
         if record.state == PoolState.HELD or spec.manual:
-            why = "it is held" if record.state == PoolState.HELD else "its failover is Manual"
-        stays = f"EIPPool {spec.name} stays on {record.owner} because {why}"
-        yield NOT_ON_OWNER, f"{start} endpoints only on {few(each.gateways)}; {stays}"
+            reason = "it is held" if record.state == PoolState.HELD else "its failover is Manual"
+        stays = f"EIPPool {spec.name} stays on {record.owner} because {reason}"
+        yield NOT_ON_OWNER, f"{start} endpoints only on {name_list(each.gateways)}; {stays}"
 
 
 def _pool_down(record: PoolRecord) -> Iterable[Reason]:

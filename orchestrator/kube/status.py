@@ -6,39 +6,39 @@ with a new WireGuard handshake.
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from fsm.listing import few
+from fsm.listing import name_list
 from fsm.overlap import span
-from fsm.places import DesiredPlace
-from fsm.records import EdgeGatewaySpec, GatewayWitness, LabelRequirement, PoolRecord, PoolSpec, Tunnel
+from fsm.places import DesiredKey
+from fsm.records import EdgeGatewaySpec, GatewayObservation, LabelRequirement, PoolRecord, PoolSpec, Tunnel
 from fsm.redundancy import lost_node
 from fsm.served import availability_of
 from fsm.types import INFORMATIONAL_CONDITIONS, UNSERVED_CONDITIONS, NotReady, PoolState, Probe, Session
-from fsm.witness import GatewayView, view_gateway
+from fsm.witness import GatewayView, assess_gateway
 from orchestrator.daemon.clock import iso
-from orchestrator.kube.address_ranges import given_out, held_out, left
+from orchestrator.kube.address_ranges import allocatable_ranges, free_count, reserved_prefixes
 from orchestrator.kube.in_use import AddressesInUse
 from orchestrator.kube.resources import Json
-from orchestrator.store.cache import Knowledge
+from orchestrator.store.cache import StoreCache
 
 S = PoolState
-AT_REST = frozenset({S.ACTIVE_HEALTHY, S.IDLE, S.HELD, S.STRANDED})
+STEADY_STATES = frozenset({S.ACTIVE_HEALTHY, S.IDLE, S.HELD, S.STRANDED})
 NOT_ANNOUNCED = "AdvertisementPending"
-MOST_FREE = 2**53
+MAX_FREE = 2**53
 """The cap on `addressesFree`, which would overflow for a large IPv6 prefix."""
-RESERVED = ".reserved"
+RESERVED_SUFFIX = ".reserved"
 """The name suffix of the IPAddressPool for reserved addresses. EIPPool names have no dots, so it cannot collide."""
 HANDSHAKE_TIME = "lastHandshakeTime"
 SESSIONS = {Session.UP: "ESTABLISHED", Session.DOWN: "DOWN", Session.UNKNOWN: "UNKNOWN"}
 
-Views = Mapping[str, GatewayView]
+GatewayViews = Mapping[str, GatewayView]
 """Gateway health by gateway name."""
 
 
-def views(known: Knowledge, now_s: float) -> Views:
+def gateway_views(cache: StoreCache, now_s: float) -> GatewayViews:
     """Return the health of every gateway by name, computed from the cached heartbeats and agent reports."""
-    world = known.world(now_s)
-    groups = known.groups().values()
-    return {name: view_gateway(name, group, world) for group in groups for name in group.gateways}
+    snapshot = cache.health_snapshot(now_s)
+    groups = cache.groups().values()
+    return {name: assess_gateway(name, group, snapshot) for group in groups for name in group.gateways}
 
 
 def condition(type_: str, holds: bool, reason: str, message: str, generation: int = 0) -> Json:
@@ -49,19 +49,19 @@ def condition(type_: str, holds: bool, reason: str, message: str, generation: in
 
 def _pool_conditions(record: PoolRecord, generation: int) -> list[Json]:
     """Return the Kubernetes conditions Ready, Advertised, Progressing and Degraded for a pool's failover state."""
-    state, found = PoolState(record.state), record.conditions
+    state, active = PoolState(record.state), record.conditions
     served, reason, message = availability_of(record)
     carried = served or reason in UNSERVED_CONDITIONS  # such a fault does not stop the owner's announcement
-    pending = next((c for c in found if c.type == NOT_ANNOUNCED), None)
+    pending = next((c for c in active if c.type == NOT_ANNOUNCED), None)
     announced = carried and record.announce and state != S.IDLE and pending is None
     why = (str(state), f"{record.owner} carries it") if carried else (reason, message)
     # `Advertised` covers NOT_ANNOUNCED.
-    faults = [c for c in found if c.type not in (NOT_ANNOUNCED, *INFORMATIONAL_CONDITIONS)]
+    faults = [c for c in active if c.type not in (NOT_ANNOUNCED, *INFORMATIONAL_CONDITIONS)]
     text = "; ".join(f"{c.type}: {c.message or c.reason}" for c in faults) or "no problems"
     return [
         condition("Ready", served, reason, message, generation),
         condition("Advertised", announced, *((pending.reason, pending.message) if pending else why), generation),
-        condition("Progressing", state not in AT_REST, str(state), record.cause or message, generation),
+        condition("Progressing", state not in STEADY_STATES, str(state), record.cause or message, generation),
         condition("Degraded", bool(faults), faults[0].type if faults else str(state), text, generation),
     ]
 
@@ -74,22 +74,22 @@ def _with_problems(conditions: list[Json], problems: Sequence[str], generation: 
     if not problems:
         return conditions
     text = "; ".join(problems)
-    kept = [each for each in conditions if each["type"] != "Degraded"]
-    if not kept:
-        kept = [condition("Ready", False, "Refused", text, generation)]
-    return [*kept, condition("Degraded", True, "Refused", text, generation)]
+    retained = [each for each in conditions if each["type"] != "Degraded"]
+    if not retained:
+        retained = [condition("Ready", False, "Refused", text, generation)]
+    return [*retained, condition("Degraded", True, "Refused", text, generation)]
 
 
 def degrade(status: Json, reason: str, message: str) -> None:
     """Set the status's Degraded condition, putting `message` before any existing fault message."""
-    found = next((each for each in status["conditions"] if each["type"] == "Degraded"), None)
-    if found is not None:
-        more = f"; {found['message']}" if found["status"] == "True" else ""
-        found |= {"status": "True", "reason": reason, "message": message + more}
+    degraded = next((each for each in status["conditions"] if each["type"] == "Degraded"), None)
+    if degraded is not None:
+        more = f"; {degraded['message']}" if degraded["status"] == "True" else ""
+        degraded |= {"status": "True", "reason": reason, "message": message + more}
 
 
 def pool_status(
-    known: Knowledge, name: str, generation: int, problems: Sequence[str], used: AddressesInUse | None, metallb: Json
+    known: StoreCache, name: str, generation: int, problems: Sequence[str], used: AddressesInUse | None, metallb: Json
 ) -> Json:
     """Build an EIPPool's `status`. `used` is None until Services are listed; `metallb` is the Allocatable condition."""
     record, spec = known.pools.get(name), known.pool_specs().get(name)
@@ -102,7 +102,7 @@ def pool_status(
         status["owner"] = record.owner
     if spec is not None and used is not None:
         status["addressesUsed"] = sum(used.count(span(prefix)) for prefix in spec.addresses)
-        status["addressesFree"] = min(left(spec, used, 4) + left(spec, used, 6), MOST_FREE)
+        status["addressesFree"] = min(free_count(spec, used, 4) + free_count(spec, used, 6), MAX_FREE)
         if spec.leaving:
             conditions.append(_shrinking(spec, used, generation))
     if metallb["status"] == "True":
@@ -113,11 +113,11 @@ def pool_status(
 def _shrinking(spec: PoolSpec, used: AddressesInUse, generation: int) -> Json:
     """The Shrinking condition: the prefixes pending removal and the Services that still use them."""
     holders = {service for prefix in spec.leaving for _, held in used.holders(span(prefix)) for service in held}
-    text = f"{few(spec.leaving)} will be removed once no Service uses it; used by: {few(holders)}"
+    text = f"{name_list(spec.leaving)} will be removed once no Service uses it; used by: {name_list(holders)}"
     return condition("Shrinking", True, "AddressesInUse", text, generation)
 
 
-def group_status(known: Knowledge, name: str, generation: int, problems: Sequence[str], seen: Views) -> Json:
+def group_status(known: StoreCache, name: str, generation: int, problems: Sequence[str], seen: GatewayViews) -> Json:
     """Build an EdgeGateway's `status`: its total and ready gateway counts, and its Ready and Degraded conditions."""
     group = known.groups().get(name)
     named = group.gateways if group is not None else ()
@@ -126,7 +126,7 @@ def group_status(known: Knowledge, name: str, generation: int, problems: Sequenc
         conditions = [] if problems else [condition("Ready", False, "Pending", "waiting for the leader", generation)]
     else:
         not_ready = [gateway for gateway in named if gateway not in ready]
-        text = f"not ready: {few(not_ready)}" if not_ready else "all gateways are ready"
+        text = f"not ready: {name_list(not_ready)}" if not_ready else "all gateways are ready"
         pools = (known.pools.get(pool) for pool, spec in known.pool_specs().items() if spec.gateway_ref == name)
         single = len(named) == 1 == group.standbys and not any(pool and lost_node(pool, group) for pool in pools)
         few_left = len(ready) < (1 if single else 1 + group.standbys)
@@ -138,7 +138,9 @@ def group_status(known: Knowledge, name: str, generation: int, problems: Sequenc
     return {"observedGeneration": generation, **counts, "conditions": _with_problems(conditions, problems, generation)}
 
 
-def peer(known: Knowledge, group: EdgeGatewaySpec, seen: GatewayView, shown: Sequence[Json] = ()) -> tuple[Json, Json]:
+def tunnel_peer(
+    known: StoreCache, group: EdgeGatewaySpec, seen: GatewayView, shown: Sequence[Json] = ()
+) -> tuple[Json, Json]:
     """Return the `spec` and `status` of the TunnelPeer that shows a gateway's WireGuard and BGP state at each edge.
 
     `shown` is its current `status.edges`, which preserves the last handshake of a gateway that no longer reports one.
@@ -148,7 +150,7 @@ def peer(known: Knowledge, group: EdgeGatewaySpec, seen: GatewayView, shown: Seq
     edges = []
     for edge in group.edges:
         report, tunnel = known.reports.get(("edge", edge.name)), _tunnel(known, group, edge.name, seen.name)
-        observed = getattr(report, "gateways", {}).get(seen.name, GatewayWitness())
+        observed = getattr(report, "gateways", {}).get(seen.name, GatewayObservation())
         before = next((each for each in shown if each.get("name") == edge.name), {})
         last = iso(handshakes_ms.get(edge.name, 0)) or before.get(HANDSHAKE_TIME)
         entry = {
@@ -159,38 +161,38 @@ def peer(known: Knowledge, group: EdgeGatewaySpec, seen: GatewayView, shown: Seq
         }
         edges.append(entry | ({"address": tunnel.gateway_ipv4} if tunnel is not None else {}))
     reasons = () if seen.usable else zip(seen.not_ready_codes, seen.not_ready, strict=True)
-    lasting = [
-        why + seen.drained_why if code is NotReady.DRAINED else why
-        for code, why in reasons
+    persistent = [
+        cause + seen.drain_reason if code is NotReady.DRAINED else cause
+        for code, cause in reasons
         if code is not NotReady.PROBES_SETTLING
     ]
-    text = "; ".join(lasting) or ("ready to take a pool" if seen.usable else f"health: {seen.judgement}")
-    reason = "Drained" if seen.drained else str(seen.judgement).capitalize()
+    text = "; ".join(persistent) or ("ready to take a pool" if seen.usable else f"health: {seen.health}")
+    reason = "Drained" if seen.drained else str(seen.health).capitalize()
     status: Json = {"edges": edges, "conditions": [condition("Ready", seen.usable, reason, text)]}
     if identity is not None and identity.public_key:
         status["publicKey"] = identity.public_key
     return {"gatewayRef": group.name, "nodeName": seen.name}, status
 
 
-def _handshake(seen: GatewayWitness, tunnel: Tunnel | None, had_one: bool) -> str:
+def _handshake(observation: GatewayObservation, tunnel: Tunnel | None, had_one: bool) -> str:
     """Classify the WireGuard handshake of a gateway's tunnel as "Fresh", "Stale" or "Never".
 
     It is fresh if BGP or health probes get replies. Its age is not used, because the gateway's clock may be wrong.
     """
     if tunnel is None:
         return "Never"
-    answering = seen.session == Session.UP or seen.probe in (Probe.PASSING, Probe.DOUBTFUL)
+    answering = observation.session == Session.UP or observation.probe in (Probe.PASSING, Probe.DOUBTFUL)
     return "Fresh" if answering else "Stale" if had_one else "Never"
 
 
-def _tunnel(known: Knowledge, group: EdgeGatewaySpec, edge: str, gateway: str) -> Tunnel | None:
-    base = known.bases.get(DesiredPlace("edge", edge, "group", group.name))
-    return next((each for each in base.tunnels if each.name == gateway), None) if base is not None else None
+def _tunnel(cache: StoreCache, group: EdgeGatewaySpec, edge: str, gateway: str) -> Tunnel | None:
+    config = cache.tunnel_configs.get(DesiredKey("edge", edge, "group", group.name))
+    return next((each for each in config.tunnels if each.name == gateway), None) if config is not None else None
 
 
-def route(known: Knowledge, record: PoolRecord, spec: PoolSpec) -> tuple[Json, Json]:
+def route_advertisement(cache: StoreCache, record: PoolRecord, spec: PoolSpec) -> tuple[Json, Json]:
     """Return the `spec` and `status` of the RouteAdvertisement that shows a pool's gateways, prefixes and next hops."""
-    group = known.groups().get(spec.gateway_ref)
+    group = cache.groups().get(spec.gateway_ref)
     status: Json = {"state": record.state, "epoch": record.epoch, "conditions": _pool_conditions(record, 0)}
     status["prefixes"] = list(record.addresses or spec.addresses)
     if record.owner:
@@ -199,7 +201,7 @@ def route(known: Knowledge, record: PoolRecord, spec: PoolSpec) -> tuple[Json, J
         status["standbyPeer"] = record.standby
     if group is not None:
         status["mtu"] = group.mtu
-        tunnels = {edge.name: _tunnel(known, group, edge.name, record.owner or "") for edge in group.edges}
+        tunnels = {edge.name: _tunnel(cache, group, edge.name, record.owner or "") for edge in group.edges}
         hops = [
             {"edge": name, "address": tunnel.gateway_ipv4} for name, tunnel in tunnels.items() if tunnel is not None
         ]
@@ -211,15 +213,15 @@ def route(known: Knowledge, record: PoolRecord, spec: PoolSpec) -> tuple[Json, J
 
 def _last_move(record: PoolRecord) -> Json:
     move = record.last_move
-    found = {"from": move.get("from"), "to": move.get("to"), "cause": move.get("event")}
+    fields = {"from": move.get("from"), "to": move.get("to"), "cause": move.get("event")}
     started_ms = move.get("started_ms", 0)
-    found["at"] = iso(started_ms) if isinstance(started_ms, int) else None
+    fields["at"] = iso(started_ms) if isinstance(started_ms, int) else None
     phases = {
         name.removesuffix("_ms"): round(value)
         for name, value in move.items()
         if name.endswith("_ms") and name != "started_ms" and isinstance(value, int | float)
     }
-    return {name: value for name, value in found.items() if value} | ({"phasesMilliseconds": phases} if phases else {})
+    return {name: value for name, value in fields.items() if value} | ({"phasesMilliseconds": phases} if phases else {})
 
 
 def address_pools(spec: PoolSpec, used: AddressesInUse) -> dict[str, Json]:
@@ -239,7 +241,10 @@ def address_pools(spec: PoolSpec, used: AddressesInUse) -> dict[str, Json]:
         ),
     }
     reserved = {"autoAssign": False, "avoidBuggyIPs": False, "serviceAllocation": _allocation(namespaces)}
-    found = {spec.name: (given_out(spec, used), main), spec.name + RESERVED: (held_out(spec, used), reserved)}
+    found = {
+        spec.name: (allocatable_ranges(spec, used), main),
+        spec.name + RESERVED_SUFFIX: (reserved_prefixes(spec, used), reserved),
+    }
     # An IPAddressPool without addresses would make MetalLB reject all pools.
     return {name: {"addresses": list(addresses), **rest} for name, (addresses, rest) in found.items() if addresses}
 

@@ -7,7 +7,7 @@ import structlog
 
 from fsm.ports import Clock
 from orchestrator.kube.client import Api, ApiError
-from orchestrator.kube.resources import Head
+from orchestrator.kube.resources import BasicMetadata
 
 POLL_S = 0.5
 CLEANUP = "cleanup"
@@ -39,7 +39,7 @@ class _Spec(msgspec.Struct, frozen=True, rename="camel"):
 class _Object(msgspec.Struct, frozen=True):
     """A Pod or a DaemonSet."""
 
-    metadata: Head = Head()
+    metadata: BasicMetadata = BasicMetadata()
     spec: _Spec = _Spec()
     status: _Status = _Status()
 
@@ -55,25 +55,25 @@ class _List(msgspec.Struct, frozen=True):
 
 
 class Uninstall:
-    """Ends the DaemonSets in `namespace`, waiting at most `patience_s` for the nodes. Methods raise ApiError."""
+    """Ends the DaemonSets in `namespace`, waiting at most `timeout_s` for the nodes. Methods raise ApiError."""
 
-    def __init__(self, api: Api, clock: Clock, namespace: str, patience_s: float) -> None:
-        self._api, self._clock, self._patience_s = api, clock, patience_s
+    def __init__(self, api: Api, clock: Clock, namespace: str, timeout_s: float) -> None:
+        self._api, self._clock, self._timeout_s = api, clock, timeout_s
         self._sets = f"/apis/apps/v1/namespaces/{namespace}/daemonsets"
         self._pods = f"/api/v1/namespaces/{namespace}/pods"
         self._log = structlog.get_logger()
 
     async def stop(self) -> None:
         """End the agents, and the enrolment pods, which would write the certificates again."""
-        await self._remove(("gateway", "enrolment"), self._patience_s)
+        await self._remove(("gateway", "enrolment"), self._timeout_s)
 
     async def finish(self) -> None:
         """Wait until the clean-up has succeeded on every node, name those where it has not, and end it."""
-        await self._until(self._cleaned, self._patience_s)
+        await self._until(self._cleaned, self._timeout_s)
         for pod in await self._pods_of((CLEANUP,)):
             if not pod.succeeded:
                 self._log.warning("node not cleaned", node=pod.spec.node_name, pod=pod.metadata.name)
-        await self._remove((CLEANUP,), self._patience_s / 10)
+        await self._remove((CLEANUP,), self._timeout_s / 10)
 
     async def _cleaned(self) -> bool:
         status = msgspec.json.decode(await self._api.call("GET", f"{self._sets}/{CLEANUP}"), type=_Object).status
@@ -81,7 +81,7 @@ class Uninstall:
         all_created = status.observed_generation > 0 and len(pods) >= status.desired_number_scheduled
         return all_created and all(pod.succeeded for pod in pods)
 
-    async def _remove(self, sets: tuple[str, ...], patience_s: float) -> None:
+    async def _remove(self, sets: tuple[str, ...], timeout_s: float) -> None:
         """Delete DaemonSets and their pods. A pod that no kubelet confirms would block the namespace's deletion."""
 
         async def gone() -> bool:
@@ -89,15 +89,15 @@ class Uninstall:
 
         for name in sets:
             await self._delete(f"{self._sets}/{name}", {"propagationPolicy": "Background"})
-        await self._until(gone, patience_s)
+        await self._until(gone, timeout_s)
         for pod in await self._pods_of(sets):
             self._log.warning("pod did not end; deleting it by force", node=pod.spec.node_name, pod=pod.metadata.name)
             await self._delete(f"{self._pods}/{pod.metadata.name}", {"gracePeriodSeconds": "0"})
 
     async def _pods_of(self, sets: tuple[str, ...]) -> tuple[_Object, ...]:
         selector = f"app.kubernetes.io/name in ({','.join(f'bgplb-{name}' for name in sets)})"
-        answer = await self._api.call("GET", self._pods, {"labelSelector": selector})
-        return msgspec.json.decode(answer, type=_List).items
+        response = await self._api.call("GET", self._pods, {"labelSelector": selector})
+        return msgspec.json.decode(response, type=_List).items
 
     async def _delete(self, path: str, options: dict[str, str]) -> None:
         try:
@@ -106,7 +106,7 @@ class Uninstall:
             if error.code != 404:
                 raise
 
-    async def _until(self, condition: Callable[[], Awaitable[bool]], patience_s: float) -> None:
-        deadline_s = self._clock.now() + patience_s
+    async def _until(self, condition: Callable[[], Awaitable[bool]], timeout_s: float) -> None:
+        deadline_s = self._clock.now() + timeout_s
         while not await condition() and self._clock.now() < deadline_s:
             await self._clock.sleep(POLL_S)

@@ -6,7 +6,7 @@ from enum import IntEnum
 
 from fsm.places import MachineId
 
-AGAINST_STARVATION = 4
+LOW_PRIORITY_QUOTA = 4
 """Pools taken in each pass from every priority below the highest one that has any."""
 
 
@@ -57,7 +57,7 @@ class Backlog:
         for queues in self._queues.values():
             top, *lower = filter(None, queues)
             fits = sum(map(len, queues)) <= share
-            limits = [min(len(queue), share if fits else AGAINST_STARVATION) for queue in lower]
+            limits = [min(len(queue), share if fits else LOW_PRIORITY_QUOTA) for queue in lower]
             for queue, limit in zip((top, *lower), (max(share - sum(limits), 1), *limits), strict=True):
                 taken += [queue.popitem(last=False)[0] for _ in range(min(limit, len(queue)))]
         for machine in taken:

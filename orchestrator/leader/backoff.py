@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from orchestrator.leader.writes import Batch
 from orchestrator.store.cache import Job
 
-ASIDE_S = 1.0
+RETRY_DELAY_S = 1.0
 """The retry delay in seconds. It is short because the cause may be transient and a retry is cheap."""
 
 
@@ -17,7 +17,7 @@ class _Failure:
     retried: bool = False
 
 
-class Setbacks:
+class Backoff:
     """Tracks failures and retry times per subject: a pool, or another store key (see `subject_of`)."""
 
     def __init__(self, log: Callable[..., None]) -> None:
@@ -26,24 +26,24 @@ class Setbacks:
         self._logged: dict[Hashable, str] = {}
         """The last failure logged for each subject, until it succeeds."""
 
-    def note(self, subject: Hashable, reason: str, now: float, *, internal: bool = False) -> None:
+    def record_failure(self, subject: Hashable, reason: str, now: float, *, internal: bool = False) -> None:
         """Record that reconciling `subject`, a pool or store key, has failed, and delay its retry.
 
         A repeated failure is not logged again. With `internal`, the current traceback is logged.
         """
         if self._logged.get(subject) != reason:
-            more = {"exc_info": True} if internal else {}
-            self._log("reconcile failed; retrying every second", subject=str(subject), reason=reason, **more)
+            extra = {"exc_info": True} if internal else {}
+            self._log("reconcile failed; retrying every second", subject=str(subject), reason=reason, **extra)
         self._logged[subject] = reason
-        self._failures[subject] = _Failure(reason, now + ASIDE_S)
+        self._failures[subject] = _Failure(reason, now + RETRY_DELAY_S)
 
-    def worked(self, subject: Hashable) -> None:
+    def record_success(self, subject: Hashable) -> None:
         """Clear the recorded failure of `subject`, a pool or store key, after it was reconciled successfully."""
         if self._logged.pop(subject, None) is not None:
             self._failures.pop(subject, None)
             self._log("reconcile succeeded again", subject=str(subject))
 
-    def waits(self, subject: Hashable, now: float) -> bool:
+    def is_waiting(self, subject: Hashable, now: float) -> bool:
         """Return whether `subject`, a pool or store key, has failed and its retry delay is still running."""
         failure = self._failures.get(subject)
         return failure is not None and now < failure.until_s
@@ -58,7 +58,7 @@ class Setbacks:
         for subject, failure in ended.items():
             if not failure.retried:
                 self._failures[subject] = replace(failure, retried=True)  # reported until it succeeds
-            elif failure.until_s + ASIDE_S <= now:
+            elif failure.until_s + RETRY_DELAY_S <= now:
                 del self._failures[subject]  # no retry followed, so the work is no longer needed
                 self._logged.pop(subject, None)
         return {*subjects, Job.CONFIG, Job.REQUESTS} if subjects else set()
@@ -72,5 +72,5 @@ def subject_of(batch: Batch) -> Hashable:
     """Return the name under which a batch's failures are tracked: its state machine, or else its first write's key."""
     if batch.machine or not batch.writes:
         return batch.machine
-    place = batch.writes[0].place
-    return "/".join(str(getattr(place, field)) for field in place.__slots__) or type(place).__name__
+    key = batch.writes[0].key
+    return "/".join(str(getattr(key, field)) for field in key.__slots__) or type(key).__name__

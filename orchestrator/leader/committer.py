@@ -8,23 +8,23 @@ from itertools import groupby
 from operator import attrgetter
 
 from fsm.effects import Failed, FailureKind
-from fsm.places import HistoryPlace, MachineId
+from fsm.places import HistoryKey, MachineId
 from fsm.ports import Clock
 from fsm.records import EgressPolicySpec, HistoryEntry
 from orchestrator.daemon.log import transition
 from orchestrator.leader import egress
-from orchestrator.leader.backoff import Setbacks, subject_of
+from orchestrator.leader.backoff import Backoff, subject_of
 from orchestrator.leader.pacing import Pacer
-from orchestrator.leader.transactions import GUARD_FAILED, Interpreter, chunks
-from orchestrator.leader.work import EVERYTHING, RESYNC
+from orchestrator.leader.transactions import GUARD_FAILED, TransactionWriter, chunks
+from orchestrator.leader.work import ALL_WORK, RESYNC
 from orchestrator.leader.writes import Batch
-from orchestrator.store.cache import Job, Knowledge, Touched
+from orchestrator.store.cache import Job, StoreCache, WorkItems
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Change, Guard
 
 POOLS_PER_COMMIT = 50
 """Pools reconciled between commits: a few milliseconds of work."""
-REFUSED_IN_A_ROW = 3
+MAX_CONSECUTIVE_REFUSALS = 3
 """After this many consecutive rejected batches, the store is assumed to be rejecting all writes."""
 
 Evaluate = Callable[[list[MachineId], int], Awaitable[tuple[list[Batch], int]]]
@@ -35,18 +35,18 @@ Evaluate = Callable[[list[MachineId], int], Awaitable[tuple[list[Batch], int]]]
 class Committer:
     """Writes to etcd while `leads()` is true. `guard()` proves that to etcd in every transaction."""
 
-    interpreter: Interpreter
-    cache: Knowledge
+    interpreter: TransactionWriter
+    cache: StoreCache
     keys: Keys
     clock: Clock
     pacer: Pacer
-    backoff: Setbacks
+    backoff: Backoff
     leads: Callable[[], bool]
     guard: Callable[[], Guard]
     log: Callable[..., None]
     failing: bool = field(default=False, init=False)
     """Whether a write has failed and none has succeeded since."""
-    _watched: dict[int, Touched] | None = field(default=None, init=False)
+    _watched: dict[int, WorkItems] | None = field(default=None, init=False)
     """While transactions are in flight, the work that each watched revision caused; otherwise None."""
     _busy_since_s: float = field(default=0.0, init=False)
 
@@ -70,8 +70,8 @@ class Committer:
         Handling a thousand pools at once would delay heartbeats, and the first pool would have to wait for the last.
         A chunk is computed while the previous one is being committed, and is dropped if that fails.
         """
-        batches = [egress.guarded(batch, self.cache, self.keys) for batch in batches]
-        counter = max((batch.last_number for batch in batches), default=0)
+        batches = [egress.with_policy_guards(batch, self.cache, self.keys) for batch in batches]
+        counter = max((batch.last_epoch for batch in batches), default=0)
         previous: asyncio.Task[bool] | None = None
         try:
             for start in range(0, max(len(pools), 1), POOLS_PER_COMMIT):
@@ -96,7 +96,7 @@ class Committer:
         """Commit the batches and schedule the work that they leave; returns False if the pass must end."""
         ok = await self._commit(batches)
         self.pacer.schedule([batch.machine for batch in batches if batch.machine and batch.more])
-        if any(batch.forgets for batch in batches):
+        if any(batch.deletes_record for batch in batches):
             self.pacer.schedule(RESYNC)  # its spec must go, and another pool may wait for its prefixes
         return ok and self.leads()
 
@@ -107,7 +107,7 @@ class Committer:
         the others. Several rejections in a row are treated as a failure of the store.
         """
         ok, refused, now = True, 0, self.clock.now()
-        groups = deque(chunks(batch for batch in batches if not self.backoff.waits(subject_of(batch), now)))
+        groups = deque(chunks(batch for batch in batches if not self.backoff.is_waiting(subject_of(batch), now)))
         while groups:
             sent = [groups.popleft()]
             while groups and _is_independent(sent[-1]) and _is_independent(groups[0]) and not refused:
@@ -124,13 +124,13 @@ class Committer:
                     continue
                 if permanent:
                     refused += 1
-                    self.backoff.note(subject_of(group[0]), failed.reason, now)
-                    if refused < REFUSED_IN_A_ROW:
+                    self.backoff.record_failure(subject_of(group[0]), failed.reason, now)
+                    if refused < MAX_CONSECUTIVE_REFUSALS:
                         continue
                 if not self.failing:
                     self.log("etcd write failed", machine=failed.machine, kind=failed.kind, reason=failed.reason)
                 ok, self.failing = False, True
-                self.pacer.work.add(EVERYTHING)
+                self.pacer.work.add(ALL_WORK)
                 hopeless |= not conflict
             if hopeless:
                 break
@@ -140,7 +140,7 @@ class Committer:
     async def _send(self, groups: list[list[Batch]]) -> list[Failed | None]:
         """Commit each group in one transaction, all at the same time; returns the failure of each, or None."""
         self.pacer.progress += 1
-        watched = self._watched = dict[int, Touched]()
+        watched = self._watched = dict[int, WorkItems]()
         try:
             if len(groups) == 1:
                 return [await self._transact(groups[0], watched)]
@@ -150,7 +150,7 @@ class Committer:
             for touched in watched.values():
                 self.pacer.schedule(touched)
 
-    async def _transact(self, group: list[Batch], watched: dict[int, Touched]) -> Failed | None:
+    async def _transact(self, group: list[Batch], watched: dict[int, WorkItems]) -> Failed | None:
         """Commit the batches in one transaction and remove their echo from `watched`; returns the failure, or None."""
         counter = self.keys.epoch_counter
         # For a corrupt counter the guard must fail, so that it is never overwritten.
@@ -161,8 +161,8 @@ class Committer:
                 return outcome
             if batch.machine and outcome.revision in watched:
                 watched[outcome.revision].discard(batch.machine)
-            self.backoff.worked(subject_of(batch))
-            touched = self.cache.committed(batch.writes, outcome.revision)
+            self.backoff.record_success(subject_of(batch))
+            touched = self.cache.apply_committed(batch.writes, outcome.revision)
             if not batch.machine:  # a new spec or agent needs follow-up work: pool records, tunnel configuration
                 self.pacer.work.add(touched - {Job.REQUESTS, Job.HEALTH})
             self._log_transitions(batch, outcome.revision)
@@ -174,8 +174,8 @@ class Committer:
     def _log_transitions(self, batch: Batch, revision: int) -> None:
         decide_ms = round((self.clock.now() - self._busy_since_s) * 1000, 1)
         for write in batch.writes:
-            if isinstance(write.place, HistoryPlace) and isinstance(write.value, HistoryEntry):
-                fields = transition(write.place.type, write.place.name, write.value)
+            if isinstance(write.key, HistoryKey) and isinstance(write.value, HistoryEntry):
+                fields = transition(write.key.type, write.key.name, write.value)
                 self.log("transition", **fields, revision=revision, decide_ms=decide_ms)
             elif isinstance(write.value, EgressPolicySpec):
                 for fields in egress.log_fields(write.value):
@@ -189,4 +189,4 @@ def _is_independent(group: list[Batch]) -> bool:
 
     A pool is in only one transaction, and pools share only the epoch counter. A single batch may be a retry, and waits.
     """
-    return len(group) > 1 and all(batch.machine and not batch.last_number for batch in group)
+    return len(group) > 1 and all(batch.machine and not batch.last_epoch for batch in group)

@@ -6,11 +6,11 @@ sequence numbers beyond the old pool's, so the two histories neither mix nor ove
 
 from fsm.core import Step
 from fsm.effects import Write
-from fsm.places import HistoryPlace, SpecPlace
+from fsm.places import HistoryKey, SpecKey
 from fsm.records import DeletedPool
-from orchestrator.leader.transactions import HISTORY_KEPT
+from orchestrator.leader.transactions import MAX_HISTORY_ENTRIES
 from orchestrator.leader.writes import Batch
-from orchestrator.store.cache import Knowledge
+from orchestrator.store.cache import StoreCache
 from orchestrator.store.keys import DELETED_POOL_KIND
 
 RETENTION_MS = 30 * 24 * 3600 * 1000
@@ -27,17 +27,19 @@ def final_writes(step: Step, wall_ms: int) -> list[Write]:
     record = step.record
     if record.type != "pool":
         return []
-    entries = [Write(HistoryPlace(*record.id, entry.seq), entry) for entry in step.entries]
+    entries = [Write(HistoryKey(*record.id, entry.seq), entry) for entry in step.entries]
     tombstone = DeletedPool(record.name, record.seq, wall_ms + RETENTION_MS)
-    return [*entries, Write(SpecPlace(DELETED_POOL_KIND, f"{record.name}.{record.seq}"), tombstone)]
+    return [*entries, Write(SpecKey(DELETED_POOL_KIND, f"{record.name}.{record.seq}"), tombstone)]
 
 
-def initial_seq(cache: Knowledge, name: str) -> int:
+def initial_seq(cache: StoreCache, name: str) -> int:
     """Return a new pool's starting history sequence number: beyond any deleted pool of the same name, or else 0."""
-    return max((each.seq + HISTORY_KEPT for each in cache.deleted_pools().values() if each.name == name), default=0)
+    return max(
+        (each.seq + MAX_HISTORY_ENTRIES for each in cache.deleted_pools().values() if each.name == name), default=0
+    )
 
 
-def expire(cache: Knowledge, wall_ms: int) -> list[Batch]:
+def expire(cache: StoreCache, wall_ms: int) -> list[Batch]:
     """Return batches that remove the oldest deleted pool's history, then its tombstone, if it is due for removal.
 
     It is due after RETENTION_MS or beyond MAX_DELETED_POOLS. Removing one history per pass avoids delaying failovers.
@@ -49,14 +51,14 @@ def expire(cache: Knowledge, wall_ms: int) -> list[Batch]:
     if oldest.expires_ms > wall_ms and len(tombstones) <= MAX_DELETED_POOLS:
         return []
     # During a rollback, an earlier version may have recreated the pool and reused these numbers.
-    in_use = [each.seq for each in tombstones.values() if each.name == oldest.name and each is not oldest]
+    in_use = [other.seq for other in tombstones.values() if other.name == oldest.name and other is not oldest]
     if live := cache.pools.get(oldest.name):
         in_use.append(live.seq)
-    unused = set(_ring(oldest.seq)).difference(*map(_ring, in_use))
-    writes = [Write(HistoryPlace("pool", oldest.name, seq), None) for seq in sorted(unused)]
-    writes.append(Write(SpecPlace(DELETED_POOL_KIND, key), None))
+    unused = set(_retained_seqs(oldest.seq)).difference(*map(_retained_seqs, in_use))
+    writes = [Write(HistoryKey("pool", oldest.name, seq), None) for seq in sorted(unused)]
+    writes.append(Write(SpecKey(DELETED_POOL_KIND, key), None))
     return [Batch(tuple(writes[start : start + WRITES_PER_BATCH])) for start in range(0, len(writes), WRITES_PER_BATCH)]
 
 
-def _ring(last: int) -> range:
-    return range(max(1, last - HISTORY_KEPT + 1), last + 1)
+def _retained_seqs(last: int) -> range:
+    return range(max(1, last - MAX_HISTORY_ENTRIES + 1), last + 1)

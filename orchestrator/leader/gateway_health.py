@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
 
-from fsm.features import Needs, restricted
+from fsm.features import Requirements, filter_snapshot
 from fsm.records import EdgeGatewaySpec
 from fsm.types import (
     FLAP_MOVE_AFTER_MS,
@@ -15,48 +15,48 @@ from fsm.types import (
     PARTIAL_MOVE_AFTER_MS,
     SHARED_FAULT_GRACE_MS,
     SUSPECT_MOVE_AFTER_MS,
-    Judgement,
+    Health,
 )
-from fsm.witness import IS_DOWN, GatewayView, World, restless, view_gateway
-from orchestrator.store.rate_limit import Pace
+from fsm.witness import DOWN, GatewayView, HealthSnapshot, assess_gateway, mark_flapping
+from orchestrator.store.rate_limit import RateLimiter
 
 _NO_EVIDENCE: Mapping[str, str] = {}
 
 
-class GatewayHealth:
+class HealthTracker:
     """Adds hold-down timers and flap damping to the instantaneous gateway health from `fsm.witness`."""
 
-    def __init__(self, needs: Needs) -> None:
-        self._needs = needs
+    def __init__(self, required: Requirements) -> None:
+        self._required = required
         self.views: dict[str, GatewayView] = {}
         self.ready_since_s: dict[str, float] = {}
-        self.answering_since_s: dict[str, float] = {}
-        self.restless: set[str] = set()
+        self.reachable_since_s: dict[str, float] = {}
+        self.flapping: set[str] = set()
         """Gateways that could take pools, but whose readiness changes too often."""
         self._evaluated: tuple[tuple[object, ...], dict[str, GatewayView]] = (), {}
         """The inputs of the last evaluation, without heartbeat ages, and its result."""
         self._summaries: dict[str, GatewayView] = {}
-        self._answering: set[str] = set()
+        self._reachable: set[str] = set()
         self._partial_since_s: dict[str, float] = {}
         self._failing_since_s: dict[str, float] = {}
         self._flap_since_s: dict[str, float] = {}
-        self._shared: dict[str, tuple[float, frozenset[str]]] = {}
+        self._shared_faults: dict[str, tuple[float, frozenset[str]]] = {}
         """For each gateway, when it last had the same impairments as another while none was ready, and which."""
-        self._rate_limit = Pace()
+        self._rate_limit = RateLimiter()
         self._usable: set[str] = set()
 
-    def update(self, group: EdgeGatewaySpec, world: World, now: float) -> tuple[bool, bool]:
+    def update(self, group: EdgeGatewaySpec, snapshot: HealthSnapshot, now: float) -> tuple[bool, bool]:
         """Re-evaluate the health of the gateways in `group`, and return two flags that say what changed.
 
         The first is True if any gateway's health changed, so all the group's pools need reconciling. The second is True
         if the set of gateways that answer probes changed, which affects only pools that are being moved.
         """
-        self.restless = set()
-        evaluated = self._evaluate(group, world)
-        standby = any(view.ready for view in evaluated.values())
-        evaluated = self._await_shared_recovery(evaluated, now, standby)
+        self.flapping = set()
+        evaluated = self._evaluate(group, snapshot)
+        has_standby = any(view.ready for view in evaluated.values())
+        evaluated = self._await_shared_recovery(evaluated, now, has_standby)
         views = {
-            name: self._damp_flapping(self._hold_down(view, now, standby), now) for name, view in evaluated.items()
+            name: self._damp_flapping(self._hold_down(view, now, has_standby), now) for name, view in evaluated.items()
         }
         summaries = {
             n: self._summaries[n] if view is self.views.get(n) else _summary(view) for n, view in views.items()
@@ -66,49 +66,51 @@ class GatewayHealth:
                 self.ready_since_s.setdefault(view.name, now)
             else:
                 self.ready_since_s.pop(view.name, None)
-            if view.answers:
-                self.answering_since_s.setdefault(view.name, now)
-            elif view.judgement in IS_DOWN:
-                self.answering_since_s.pop(view.name, None)
-        answering = {name for name, view in views.items() if view.answers}
-        changed = summaries != self._summaries, answering != self._answering
-        self.views, self._summaries, self._answering = views, summaries, answering
+            if view.reachable:
+                self.reachable_since_s.setdefault(view.name, now)
+            elif view.health in DOWN:
+                self.reachable_since_s.pop(view.name, None)
+        reachable = {name for name, view in views.items() if view.reachable}
+        changed = summaries != self._summaries, reachable != self._reachable
+        self.views, self._summaries, self._reachable = views, summaries, reachable
         return changed
 
-    def _evaluate(self, group: EdgeGatewaySpec, world: World) -> dict[str, GatewayView]:
+    def _evaluate(self, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> dict[str, GatewayView]:
         """Each gateway's instantaneous health, cached while only heartbeat ages change."""
-        edges, nodes = [edge.name for edge in group.edges], [world.nodes[name] for name in group.gateways]
+        edges, nodes = [edge.name for edge in group.edges], [snapshot.nodes[name] for name in group.gateways]
         inputs = (
             group,
-            world.drains,
-            [world.edges[name].heartbeat for name in edges],
-            [world.edge_reports.get(name) for name in edges],
-            [(sight.heartbeat, sight.record) for sight in nodes],
-            [world.node_reports.get(name) for name in group.gateways],
+            snapshot.drains,
+            [snapshot.edges[name].heartbeat for name in edges],
+            [snapshot.edge_reports.get(name) for name in edges],
+            [(liveness.heartbeat, liveness.record) for liveness in nodes],
+            [snapshot.node_reports.get(name) for name in group.gateways],
         )
         before, views = self._evaluated
         if inputs != before:
-            relevant = restricted(world, self._needs)
-            views = {name: view_gateway(name, group, relevant) for name in group.gateways}
+            relevant = filter_snapshot(snapshot, self._required)
+            views = {name: assess_gateway(name, group, relevant) for name in group.gateways}
             self._evaluated = inputs, views
-        aged = ((name, sight.age_s) for name, sight in zip(group.gateways, nodes, strict=True))
+        aged = ((name, liveness.age_s) for name, liveness in zip(group.gateways, nodes, strict=True))
         return {n: replace(views[n], suspect_s=age_s) if views[n].suspect_s else views[n] for n, age_s in aged}
 
     def _await_shared_recovery(
-        self, views: dict[str, GatewayView], now: float, standby: bool
+        self, views: dict[str, GatewayView], now: float, has_standby: bool
     ) -> dict[str, GatewayView]:
         """Return the gateways' health, with an impairment hidden for a while after it has ended on another gateway.
 
         When a shared fault ends, the probes notice that one by one, and a move would reset connections needlessly.
         """
-        impaired = {n: view.impairment_codes for n, view in views.items() if view.judgement is Judgement.IMPAIRED}
-        self._shared = {name: shared for name, shared in self._shared.items() if shared[1] == impaired.get(name)}
-        if not standby:
+        impaired = {n: view.impairment_codes for n, view in views.items() if view.health is Health.IMPAIRED}
+        self._shared_faults = {
+            name: shared for name, shared in self._shared_faults.items() if shared[1] == impaired.get(name)
+        }
+        if not has_standby:
             counts = Counter(impaired.values())
-            self._shared |= {name: (now, codes) for name, codes in impaired.items() if counts[codes] > 1}
+            self._shared_faults |= {name: (now, codes) for name, codes in impaired.items() if counts[codes] > 1}
             return views
-        waiting = (name for name, (at_s, _) in self._shared.items() if now - at_s < SHARED_FAULT_GRACE_MS / 1000)
-        return views | {name: replace(views[name], judgement=Judgement.NONE) for name in waiting}
+        waiting = (name for name, (at_s, _) in self._shared_faults.items() if now - at_s < SHARED_FAULT_GRACE_MS / 1000)
+        return views | {name: replace(views[name], health=Health.NONE) for name in waiting}
 
     def _damp_flapping(self, view: GatewayView, now: float) -> GatewayView:
         """Return a gateway's health, marked unusable while the readiness that the gateway reports is flapping.
@@ -117,34 +119,37 @@ class GatewayHealth:
         a gateway that recovers from being dead becomes a standby again without delay.
         """
         if not view.usable:
-            if view.judgement in (Judgement.HEALTHY, Judgement.SUSPECT):
+            if view.health in (Health.HEALTHY, Health.SUSPECT):
                 self._usable.discard(view.name)
         elif view.name not in self._usable:
             if not self._rate_limit.allows(view.name, now):
-                self.restless.add(view.name)
-                return restless(view)
+                self.flapping.add(view.name)
+                return mark_flapping(view)
             self._usable.add(view.name)
         return view
 
-    def _hold_down(self, view: GatewayView, now: float, standby: bool) -> GatewayView:
+    def _hold_down(self, view: GatewayView, now: float, has_standby: bool) -> GatewayView:
         """Return a gateway's health, hiding BGP flaps and failures seen by only some edges for a hold-down time.
 
         Edges disagree briefly in every power cut, and reporting that would delay the failover. A session that drops
         while packets pass usually returns soon, so a move would reset connections needlessly. The timers for a move run
-        only while there is a ready `standby`: after a shared outage, paths and sessions return one by one.
+        only while there is a ready `has_standby`: after a shared outage, paths and sessions return one by one.
         """
-        partly, flaps = bool(view.down_at), view.judgement is Judgement.FLAP
-        if not _lasts(self._partial_since_s, view.name, partly, now, PARTIAL_AFTER_MS) and partly:
+        partly_down, flaps = bool(view.down_at), view.health is Health.FLAP
+        if not _has_lasted(self._partial_since_s, view.name, partly_down, now, PARTIAL_AFTER_MS) and partly_down:
             view = replace(view, down_at=())
         fails = bool(view.failing_at)
-        if not _lasts(self._failing_since_s, view.name, fails and standby, now, PARTIAL_MOVE_AFTER_MS) and fails:
+        if (
+            not _has_lasted(self._failing_since_s, view.name, fails and has_standby, now, PARTIAL_MOVE_AFTER_MS)
+            and fails
+        ):
             view = replace(view, failing_at=())
-        if not _lasts(self._flap_since_s, view.name, flaps and standby, now, FLAP_MOVE_AFTER_MS) and flaps:
-            view = replace(view, judgement=Judgement.NONE)
+        if not _has_lasted(self._flap_since_s, view.name, flaps and has_standby, now, FLAP_MOVE_AFTER_MS) and flaps:
+            view = replace(view, health=Health.NONE)
         return view
 
 
-def _lasts(since_s: dict[str, float], name: str, holds: bool, now: float, after_ms: int) -> bool:
+def _has_lasted(since_s: dict[str, float], name: str, holds: bool, now: float, after_ms: int) -> bool:
     """Whether `holds` has been continuously true for `after_ms`. Start times are kept in `since_s` under `name`."""
     if not holds:
         since_s.pop(name, None)
@@ -160,6 +165,6 @@ def _summary(view: GatewayView) -> GatewayView:
     return replace(
         view,
         suspect_s=float(view.suspect_s * 1000 >= SUSPECT_MOVE_AFTER_MS),
-        answers=view.answers or view.ready,
+        reachable=view.reachable or view.ready,
         evidence=_NO_EVIDENCE,
     )

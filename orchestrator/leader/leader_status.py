@@ -6,24 +6,26 @@ A registration expires with its lease, so without this list a dead orchestrator 
 from collections.abc import Collection, Sequence
 
 from fsm.effects import Write
-from fsm.listing import listed
-from fsm.places import SpecPlace
-from fsm.records import Notes
-from fsm.wording import shown
-from orchestrator.store.cache import Knowledge
+from fsm.listing import limit_problems
+from fsm.places import SpecKey
+from fsm.records import LeaderStatus
+from fsm.wording import printable
+from orchestrator.store.cache import StoreCache
 from orchestrator.store.election import ROLE
-from orchestrator.store.keys import NOTES_KIND
+from orchestrator.store.keys import LEADER_STATUS_KIND
 
-FORGOTTEN_AFTER_MS = 24 * 3600 * 1000
+ORCHESTRATOR_EXPIRY_MS = 24 * 3600 * 1000
 """An orchestrator that is absent for this long is considered decommissioned."""
 
 
-def notes(known: Knowledge, problems: Sequence[str], restless: Collection[str], wall_ms: int) -> tuple[Write, ...]:
+def status_writes(
+    known: StoreCache, problems: Sequence[str], flapping: Collection[str], wall_ms: int
+) -> tuple[Write, ...]:
     """The write that updates the leader's status record; empty if the record is current."""
-    before = known.notes()
+    before = known.leader_status()
     gone = {name: since_ms or wall_ms for name, since_ms in before.orchestrators.items()}
-    silent = {name: since_ms for name, since_ms in gone.items() if wall_ms - since_ms < FORGOTTEN_AFTER_MS}
+    absent = {name: since_ms for name, since_ms in gone.items() if wall_ms - since_ms < ORCHESTRATOR_EXPIRY_MS}
     present = {name: 0 for role, name in known.agents if role == ROLE}
-    orchestrators = dict(sorted({**silent, **present}.items()))
-    now = Notes(tuple(map(shown, listed(problems))), orchestrators, tuple(sorted(restless)))
-    return (Write(SpecPlace(NOTES_KIND, "leader"), now),) if now != before else ()
+    orchestrators = dict(sorted({**absent, **present}.items()))
+    now = LeaderStatus(tuple(map(printable, limit_problems(problems))), orchestrators, tuple(sorted(flapping)))
+    return (Write(SpecKey(LEADER_STATUS_KIND, "leader"), now),) if now != before else ()

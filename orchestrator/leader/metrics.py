@@ -8,24 +8,24 @@ from functools import partial
 from prometheus_client import CollectorRegistry, Counter, Histogram
 from prometheus_client.core import Metric
 
-from fsm.effects import Done, Outcome
+from fsm.effects import Committed, Outcome
 from fsm.policy.table import PolicyState
 from fsm.ports import Clock
 from fsm.records import HistoryEntry, PoolRecord, Request
 from fsm.served import availability_of
 from fsm.types import PoolState
 from orchestrator.daemon.metric_families import counter, gauge, in_batches
-from orchestrator.leader.transactions import Interpreter
+from orchestrator.leader.transactions import TransactionWriter
 from orchestrator.leader.writes import Batch
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Guard, Store
 
-IN_A_PIECE = 50
+CHUNK_SIZE = 50
 """Pools per chunk of metrics, so that a scrape of thousands of pools does not block the leader."""
 COMMIT_BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 
 
-class MeasuredInterpreter(Interpreter):
+class InstrumentedWriter(TransactionWriter):
     """Commits the leader's writes to etcd, with metrics on latency, failures, transitions and answered requests."""
 
     def __init__(self, store: Store, keys: Keys, clock: Clock, registry: CollectorRegistry) -> None:
@@ -47,10 +47,10 @@ class MeasuredInterpreter(Interpreter):
         )
 
     async def commit(self, batches: Sequence[Batch], guard: Guard, counter_revision: int) -> tuple[Outcome, ...]:
-        began_s = self._time.now()
+        started_s = self._time.now()
         outcomes = await super().commit(batches, guard, counter_revision)
-        self._commit_s.observe(self._time.now() - began_s)
-        failed = next((outcome for outcome in outcomes if not isinstance(outcome, Done)), None)
+        self._commit_s.observe(self._time.now() - started_s)
+        failed = next((outcome for outcome in outcomes if not isinstance(outcome, Committed)), None)
         if failed is not None:
             self._failed.labels(failed.kind).inc()
             return outcomes
@@ -64,10 +64,10 @@ class MeasuredInterpreter(Interpreter):
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaSource:
+class ReplicaSnapshot:
     """The replica state that `replica_metrics` exports. `store_age_s` is None before the first read of etcd."""
 
-    leads: bool = False
+    is_leader: bool = False
     takeovers: int = 0
     store_age_s: float | None = None
     refused: bool = False
@@ -83,9 +83,9 @@ class ReplicaSource:
     policy_states: Mapping[str, int] = field(default_factory=dict)
 
 
-def replica_metrics(source: ReplicaSource) -> Iterator[Metric]:
+def replica_metrics(source: ReplicaSnapshot) -> Iterator[Metric]:
     """Yield this orchestrator's Prometheus metrics on leadership, etcd, pools and egress, in a fixed order."""
-    yield gauge("leader", "1 if this orchestrator believes that it is the leader", value=source.leads)
+    yield gauge("leader", "1 if this orchestrator believes that it is the leader", value=source.is_leader)
     yield gauge("store_age_seconds", "Age of this orchestrator's copy of etcd", value=source.store_age_s)
     text = "1 while this daemon refuses etcd because it was restored, emptied or replaced"
     yield gauge("store_refused", text, value=source.refused)
@@ -100,7 +100,7 @@ def replica_metrics(source: ReplicaSource) -> Iterator[Metric]:
     yield from _pools(source)
     states = [((str(state),), source.policy_states.get(state, 0)) for state in PolicyState]
     yield gauge("egress_policies", "Number of egress policies in each state", ("state",), states)
-    for tenants in in_batches(source.tenants, IN_A_PIECE):
+    for tenants in in_batches(source.tenants, CHUNK_SIZE):
         yield gauge(
             "tenant_info",
             "Always 1; the labels name the tenant of each inner address in bgplb_tenant_connections",
@@ -109,11 +109,11 @@ def replica_metrics(source: ReplicaSource) -> Iterator[Metric]:
         )
 
 
-def _pools(source: ReplicaSource) -> Iterator[Metric]:
+def _pools(source: ReplicaSnapshot) -> Iterator[Metric]:
     counts = Counted(record.state for record in source.pools.values())
     states = [*map(str, PoolState), *sorted(counts.keys() - set(PoolState))]
     yield gauge("pools", "Number of pools in each state", ("state",), [((state,), counts[state]) for state in states])
-    for pools in in_batches(sorted(source.pools.items()), IN_A_PIECE):
+    for pools in in_batches(sorted(source.pools.items()), CHUNK_SIZE):
         yield from _pool_metrics(pools, source.wall_ms())
 
 

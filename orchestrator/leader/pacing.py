@@ -7,7 +7,7 @@ from fsm.places import MachineId
 from fsm.ports import Clock
 from orchestrator.leader.work import RESYNC, WorkSet
 from orchestrator.leader.writes import Batch
-from orchestrator.store.cache import Job, Knowledge
+from orchestrator.store.cache import Job, StoreCache
 from orchestrator.store.tasks import wait_for_event
 
 TICK_S = 0.2
@@ -16,18 +16,18 @@ RETRY_S = 0.05
 """The delay after a failed commit. An incoming change cuts it short."""
 POOLS_PER_PERIOD = 2000
 """Above this many pools the reconcile period grows in proportion, to keep its share of CPU time constant."""
-SLOW_S, SLOW_PAUSE = 0.02, 4
-"""A CONFIG job that takes longer than SLOW_S is not repeated for SLOW_PAUSE times its duration."""
+SLOW_PASS_S, SLOW_PAUSE_FACTOR = 0.02, 4
+"""A CONFIG job that takes longer than SLOW_PASS_S is not repeated for SLOW_PAUSE_FACTOR times its duration."""
 DECODED_PER_YIELD = 200
 """Records decoded before yielding to the event loop, mainly for heartbeats: a few milliseconds of work."""
-DECODED_AT_MOST = 2000
+MAX_SYNC_DECODES = 2000
 """Records that a follower decodes for a query that cannot wait: few enough not to miss a heartbeat."""
 
 
 class Pacer:
     """Holds the `work` for the next pass and starts that pass. `backlog` has the pools that earlier passes left."""
 
-    def __init__(self, clock: Clock, cache: Knowledge, backlog: Sized, period_s: float) -> None:
+    def __init__(self, clock: Clock, cache: StoreCache, backlog: Sized, period_s: float) -> None:
         self._clock, self._cache, self._backlog, self._period_s = clock, cache, backlog, period_s
         self.work = WorkSet()
         self.progress = 0
@@ -73,7 +73,7 @@ class Pacer:
             return []
         batches = job()
         took_s = self._clock.now() - now
-        self._config_due_s = now + (1 + SLOW_PAUSE) * took_s if took_s > SLOW_S else 0.0
+        self._config_due_s = now + (1 + SLOW_PAUSE_FACTOR) * took_s if took_s > SLOW_PASS_S else 0.0
         return batches
 
     async def let_others_run(self) -> None:
@@ -82,17 +82,17 @@ class Pacer:
         await self._clock.sleep(0)
 
     def decode_some(self) -> None:
-        """Decode up to DECODED_AT_MOST of the watch events that were deferred while this replica was a follower."""
-        self.work.add(self._cache.catch_up(self._clock.now(), DECODED_AT_MOST))
+        """Decode up to MAX_SYNC_DECODES of the watch events that were deferred while this replica was a follower."""
+        self.work.add(self._cache.catch_up(self._clock.now(), MAX_SYNC_DECODES))
 
     async def decode_all(self) -> None:
         """Decode all deferred watch events, letting other tasks run in between."""
-        while self._cache.behind:
+        while self._cache.has_deferred:
             self.work.add(self._cache.catch_up(self._clock.now(), DECODED_PER_YIELD))
             await self.let_others_run()
 
     async def decode_after_burst(self) -> None:
         """Decode a follower's deferred events once a burst of them is over, so that it can take over quickly."""
         before, self._deferred_before = self._deferred_before, self._cache.deferred
-        if self._cache.deferred == before > DECODED_AT_MOST:
+        if self._cache.deferred == before > MAX_SYNC_DECODES:
             await self.decode_all()

@@ -4,38 +4,38 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from fsm import core
-from fsm.conditions import observe
+from fsm.conditions import update_status
 from fsm.effects import Write
 from fsm.evaluate import next_event
 from fsm.events import Event, PoolEvent
 from fsm.kinds import KINDS
-from fsm.places import DesiredPlace, MachineId, MachinePlace
+from fsm.places import DesiredKey, MachineId, MachineKey
 from fsm.pool_view import PoolView
 from fsm.records import EdgePool, NodePool, PoolRecord
 from fsm.service_history import with_service_change
 from fsm.types import Instant, PoolState
 from orchestrator.leader import deleted_pools
 from orchestrator.leader.writes import Batch
-from orchestrator.store.cache import Knowledge
+from orchestrator.store.cache import StoreCache
 from orchestrator.store.keys import Keys
 
-TOLD_AT_ONCE = 80
+MAX_DESIRED_WRITES = 80
 """Desired-state writes per pool and transaction, below etcd's limit of 128 operations. The rest follow in the next."""
 _ADOPTION = [PoolEvent.PLAN_EXECUTED, PoolEvent.OLD_PATH_REMOVED, PoolEvent.NEW_PATH_INSTALLED]
 
 
-class Settler:
+class PoolReconciler:
     """Runs pool state machines and builds the resulting etcd writes for the orchestrator `name`.
 
     `term` returns the creation revision of that orchestrator's leader key.
     """
 
     def __init__(
-        self, name: str, keys: Keys, knowledge: Knowledge, wall_ms: Callable[[], int], term: Callable[[], int]
+        self, name: str, keys: Keys, cache: StoreCache, wall_ms: Callable[[], int], term: Callable[[], int]
     ) -> None:
-        self._name, self._keys, self._cache, self.wall_ms, self._term = name, keys, knowledge, wall_ms, term
+        self._name, self._keys, self._cache, self.wall_ms, self._term = name, keys, cache, wall_ms, term
 
-    def settle(
+    def reconcile(
         self,
         machine: MachineId,
         view: PoolView,
@@ -43,12 +43,12 @@ class Settler:
         counter: int,
         first: Event | None = None,
         changed: PoolRecord | None = None,
-        behind: bool = False,
+        backlogged: bool = False,
     ) -> tuple[Batch | None, int]:
         """Run a pool's state machine; returns the writes (None if there are none) and the new epoch counter.
 
         For an operator's request, `first` is an event to apply first and `changed` a modified record to start from.
-        `behind` means that many other pools are waiting.
+        `backlogged` means that many other pools are waiting.
         """
         key = self._keys.machine(*machine)
         if key in self._cache.problems:
@@ -65,31 +65,33 @@ class Settler:
             view = replace(view, contested=self._overlaps_other_pool(machine, view))
         requested = iter([first] if first is not None else [])
 
-        def following(current: PoolRecord) -> Event | None:
+        def event_source(current: PoolRecord) -> Event | None:
             return next(requested, None) or next_event(current, view)
 
-        step = core.settle(record, following, instant, counter)
-        after = with_service_change(observe(step.record, view), view, instant.wall_ms)
+        step = core.settle(record, event_source, instant, counter)
+        after = with_service_change(update_status(step.record, view), view, instant.wall_ms)
         change = after.service_changes[-1] if after.service_changes != record.service_changes else None
-        place = MachinePlace(*machine)
-        writes = [write for write in step.effects if write.place != place or step.forgotten]
-        if step.forgotten:
+        key_ref = MachineKey(*machine)
+        writes = [write for write in step.effects if write.key != key_ref or step.deleted]
+        if step.deleted:
             writes = [*deleted_pools.final_writes(step, instant.wall_ms), *writes]
         elif after != before:
-            writes.append(Write(place, after))
-        base = self._cache.mod_revision(key)
-        if behind and _only_records_a_failover(step, view):
-            batch = Batch(tuple(writes), machine, base, after.epoch, after.seq, more=True, service_change=change)
+            writes.append(Write(key_ref, after))
+        base_revision = self._cache.mod_revision(key)
+        if backlogged and _only_records_a_failover(step, view):
+            batch = Batch(
+                tuple(writes), machine, base_revision, after.epoch, after.seq, more=True, service_change=change
+            )
             return batch, step.epoch_counter
-        desired = self._desired(machine, None if step.forgotten else after, view)
-        if len(desired) > TOLD_AT_ONCE and step.forgotten:
+        desired = self._desired_writes(machine, None if step.deleted else after, view)
+        if len(desired) > MAX_DESIRED_WRITES and step.deleted:
             # Delete the record last: without it the remaining desired-state keys would be orphaned.
-            return Batch(tuple(desired[:TOLD_AT_ONCE]), machine, base, more=True), counter
-        writes += desired[:TOLD_AT_ONCE]
+            return Batch(tuple(desired[:MAX_DESIRED_WRITES]), machine, base_revision, more=True), counter
+        writes += desired[:MAX_DESIRED_WRITES]
         if not writes:
             return None, counter
-        more = len(desired) > TOLD_AT_ONCE
-        batch = Batch(tuple(writes), machine, base, after.epoch, after.seq, more=more, service_change=change)
+        more = len(desired) > MAX_DESIRED_WRITES
+        batch = Batch(tuple(writes), machine, base_revision, after.epoch, after.seq, more=more, service_change=change)
         return batch, step.epoch_counter
 
     def _overlaps_other_pool(self, machine: MachineId, view: PoolView) -> bool:
@@ -99,25 +101,23 @@ class Settler:
         """
         if view.spec is None:
             return False
-        index = self._cache.told_prefixes()
+        index = self._cache.prefix_index()
         return any(index.holders(prefix) - {machine} for prefix in view.spec.addresses)
 
-    def _desired(self, machine: MachineId, record: PoolRecord | None, view: PoolView) -> list[Write]:
+    def _desired_writes(self, machine: MachineId, record: PoolRecord | None, view: PoolView) -> list[Write]:
         """Return the etcd writes that update the agents' desired state for a pool.
 
-        If they exceed the per-transaction limit TOLD_AT_ONCE, they are sorted with the most urgent first.
+        If they exceed the per-transaction limit MAX_DESIRED_WRITES, they are sorted with the most urgent first.
         """
         stored = self._cache.desired(machine)
-        wanted = (
+        desired = (
             KINDS[machine.type].desired(record, view.spec, view.group) if record and view.spec and view.group else {}
         )
         writes = [
-            Write(DesiredPlace(*agent, *machine), value)
-            for agent, value in wanted.items()
-            if stored.get(agent) != value
+            Write(DesiredKey(*agent, *machine), value) for agent, value in desired.items() if stored.get(agent) != value
         ]
-        writes += [Write(DesiredPlace(*agent, *machine), None) for agent in stored if agent not in wanted]
-        return writes if len(writes) <= TOLD_AT_ONCE else sorted(writes, key=_urgency)
+        writes += [Write(DesiredKey(*agent, *machine), None) for agent in stored if agent not in desired]
+        return writes if len(writes) <= MAX_DESIRED_WRITES else sorted(writes, key=_urgency)
 
 
 def _only_records_a_failover(step: core.Step, view: PoolView) -> bool:
@@ -142,6 +142,6 @@ def _urgency(write: Write) -> int:
             return 1
         case Write(value=NodePool()):
             return 2
-        case Write(place=DesiredPlace(role="node")):
+        case Write(key=DesiredKey(role="node")):
             return 3
     return 4

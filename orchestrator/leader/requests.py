@@ -3,25 +3,25 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from fsm.choice import answering, candidates, moves_itself
+from fsm.choice import candidates, is_automatic, reachable_gateways
 from fsm.effects import Write
 from fsm.events import Event, PoolEvent
-from fsm.listing import few
-from fsm.local_traffic import gained, gains, names, unserved
-from fsm.places import DesiredPlace, MachineId, SpecPlace
+from fsm.listing import name_list
+from fsm.local_traffic import gained_services, gains_endpoints, service_names, unserved_services
+from fsm.places import DesiredKey, MachineId, SpecKey
 from fsm.policy.table import PolicyEvent, PolicyState, Trigger
 from fsm.pool_view import PoolView
-from fsm.records import GatewayDrain, PoolRecord, Request, Silence
+from fsm.records import FailureDrill, GatewayDrain, PoolRecord, Request
 from fsm.redundancy import lost_node, lost_on
 from fsm.types import MANUAL, POOL_VERBS, PoolState, Probe
 from orchestrator.leader import egress
-from orchestrator.store.cache import Knowledge
+from orchestrator.store.cache import StoreCache
 from orchestrator.store.keys import DRAIN_KIND
 
-RESTING = (PoolState.ACTIVE_HEALTHY, PoolState.IDLE)
+STABLE = (PoolState.ACTIVE_HEALTHY, PoolState.IDLE)
 PRUNE = "prune"
-_FORGET_BATCH = 100
-SILENT_MS = 5000
+_FORGET_BATCH_SIZE = 100
+DRILL_DURATION_MS = 5000
 """How long a drill silences a gateway: well above any profile's detection time, yet only a brief disruption."""
 
 
@@ -46,21 +46,21 @@ def refuse(answer: str) -> Decision:
     return Decision(False, answer)
 
 
-def decide(request: Request, known: Knowledge, views: Mapping[MachineId, PoolView]) -> Decision:
+def decide(request: Request, known: StoreCache, views: Mapping[MachineId, PoolView]) -> Decision:
     """Accept or reject an operator's request for a pool, a gateway or an egress policy."""
     if request.verb in ("gateway-drain", "gateway-undrain"):
-        return _gateway(request, known)
+        return _drain_or_undrain(request, known)
     if request.verb == "gateway-silence":
-        return _silence(request, known)
+        return _drill(request, known)
     if request.verb == "egress-reassign":
         return _reassign(request, known)
     if request.verb == "egress-forget":
-        return _forget(request, known)
+        return _forget_node(request, known)
     if request.verb not in POOL_VERBS:
         return refuse(f"unknown request {request.verb!r}")
     record, view = known.pools.get(request.subject), views.get(MachineId("pool", request.subject))
     if record is None or view is None:
-        return refuse(f"no pool {request.subject}; there are: {few(known.pools)}")
+        return refuse(f"no pool {request.subject}; there are: {name_list(known.pools)}")
     if record.state == PoolState.TERMINATING:
         return refuse(f"pool {record.name} is being deleted")
     if request.verb in ("drain", "move"):
@@ -68,38 +68,43 @@ def decide(request: Request, known: Knowledge, views: Mapping[MachineId, PoolVie
     if request.verb == "hold":
         return _hold(request, record)
     if request.verb == "accept":
-        return _accept(record, view)
+        return _accept_loss(record, view)
     return _release(request, record, view)
 
 
 def _move(request: Request, record: PoolRecord, view: PoolView) -> Decision:
-    awaited = record.state == PoolState.STRANDED and not moves_itself(record, view)
-    if record.state not in RESTING and not awaited:
+    manual_failover = record.state == PoolState.STRANDED and not is_automatic(record, view)
+    if record.state not in STABLE and not manual_failover:
         hint = {PoolState.HELD: "release it first", PoolState.STRANDED: "it fails over once a gateway is ready"}
         return refuse(
             f"pool {record.name} is {record.state}: {hint.get(PoolState(record.state), 'wait for it to settle')}"
         )
     # If the owner is dead, allow every target that automatic failover would, including degraded ones.
-    ready = (answering if awaited else candidates)(record, view, (record.owner,))
+    ready = (reachable_gateways if manual_failover else candidates)(record, view, (record.owner,))
     if request.target == record.owner:
         return refuse(f"pool {record.name} is on {record.owner} already")
     if request.target is not None and request.target not in view.gateways:
-        return refuse(f"no gateway {request.target}; there are: {few(view.gateways)}")
+        return refuse(f"no gateway {request.target}; there are: {name_list(view.gateways)}")
     if request.target is not None and request.target not in ready:
         reasons = ", ".join(view.gateways[request.target].not_ready)
-        return refuse(f"{request.target} is not ready: {reasons or view.gateways[request.target].judgement}")
+        return refuse(f"{request.target} is not ready: {reasons or view.gateways[request.target].health}")
     if not ready:
         return refuse(f"no other gateway is ready to take pool {record.name}; see 'bgplb status'")
     target = request.target or ready[0]
-    owner, missing = view.gateways.get(record.owner or ""), unserved(view.spec, target)
-    if owner is not None and owner.ready and gains(view.spec, target, owner.name):
-        lacks = f"{target} has no ready endpoint of {gained(view.spec, target, owner.name)}"
+    owner, missing = view.gateways.get(record.owner or ""), unserved_services(view.spec, target)
+    if owner is not None and owner.ready and gains_endpoints(view.spec, target, owner.name):
+        lacks = f"{target} has no ready endpoint of {gained_services(view.spec, target, owner.name)}"
         return refuse(f"{lacks} (externalTrafficPolicy: Local); run a pod there, or drain {owner.name} first")
     warning = (
-        f"; warning: {target} has no ready endpoint of {names(missing)}, so clients get nothing" if missing else ""
+        f"; warning: {target} has no ready endpoint of {service_names(missing)}, so clients get nothing"
+        if missing
+        else ""
     )
-    name, makeshift = PoolEvent.CANDIDATE_READY if awaited else PoolEvent.MOVE_WANTED, not view.gateways[target].usable
-    event = Event(name, _cause(request), target=target, makeshift=makeshift)
+    name, degraded = (
+        PoolEvent.CANDIDATE_READY if manual_failover else PoolEvent.MOVE_WANTED,
+        not view.gateways[target].usable,
+    )
+    event = Event(name, _cause(request), target=target, degraded=degraded)
     return Decision(True, f"pool {record.name} moves from {record.owner} to {target}{warning}", event)
 
 
@@ -107,8 +112,8 @@ def _hold(request: Request, record: PoolRecord) -> Decision:
     if record.hold_request or record.state == PoolState.HELD:
         return refuse(f"pool {record.name} is held already: {record.hold_request or 'by its manifest'}")
     held = replace(record, hold_request=_cause(request))
-    resting = record.state in (*RESTING, PoolState.PENDING, PoolState.STRANDED)
-    when = "now" if resting else "at the end of the move that is under way"
+    stable = record.state in (*STABLE, PoolState.PENDING, PoolState.STRANDED)
+    when = "now" if stable else "at the end of the move that is under way"
     return Decision(True, f"pool {record.name} is held {when}", record=held)
 
 
@@ -118,99 +123,99 @@ def _release(request: Request, record: PoolRecord, view: PoolView) -> Decision:
             return refuse(f"pool {record.name} is held by its manifest: set hold to false there")
         return refuse(f"pool {record.name} is not held")
     by_manifest = view.spec is not None and view.spec.hold
-    rest = "; its manifest still holds it" if by_manifest else ""
+    suffix = "; its manifest still holds it" if by_manifest else ""
     ends = record.state == PoolState.HELD and not by_manifest
     event = Event(PoolEvent.HOLD_RELEASED, _cause(request)) if ends else None
-    return Decision(True, f"pool {record.name} is released{rest}", event, replace(record, hold_request=""))
+    return Decision(True, f"pool {record.name} is released{suffix}", event, replace(record, hold_request=""))
 
 
-def _accept(record: PoolRecord, view: PoolView) -> Decision:
+def _accept_loss(record: PoolRecord, view: PoolView) -> Decision:
     """Stop expecting the standbys that the pool has lost. One that returns is expected again."""
     if view.group is not None and lost_node(record, view.group):
         answer = f"pool {record.name} no longer expects a second gateway"
         return Decision(True, answer, record=replace(record, had_second_node=False))
     lost = lost_on(record, view.spec, view.gateways) if view.spec is not None else ()
     if lost:
-        kept = tuple(name for name in record.service_passed_on if name not in lost)
-        answer = f"pool {record.name} no longer expects its service on {few(lost)}"
-        return Decision(True, answer, record=replace(record, service_passed_on=kept))
+        remaining = tuple(name for name in record.service_passed_on if name not in lost)
+        answer = f"pool {record.name} no longer expects its service on {name_list(lost)}"
+        return Decision(True, answer, record=replace(record, service_passed_on=remaining))
     owner = view.gateways.get(record.owner or "")
     if owner is None or owner.service in (Probe.FAILING, Probe.DOUBTFUL, Probe.UNKNOWN):
         return refuse(f"pool {record.name} has no owner on which its health check passes; see 'bgplb status'")
-    if gone := [name for name, gateway in view.gateways.items() if not gateway.heard]:
-        return refuse(f"{few(gone)} is not reporting; if it is gone for good, see 'bgplb gateway remove --help'")
+    if gone := [name for name, gateway in view.gateways.items() if not gateway.heartbeat_fresh]:
+        return refuse(f"{name_list(gone)} is not reporting; if it is gone for good, see 'bgplb gateway remove --help'")
     return Decision(True, f"pool {record.name} has not lost its service on any gateway; nothing changed")
 
 
-def _gateway(request: Request, known: Knowledge) -> Decision:
-    gateways = {name for group in known.groups().values() for name in group.gateways}
-    place, drained = SpecPlace(DRAIN_KIND, request.subject), request.subject in known.drains()
+def _drain_or_undrain(request: Request, cache: StoreCache) -> Decision:
+    gateways = {name for group in cache.groups().values() for name in group.gateways}
+    key, drained = SpecKey(DRAIN_KIND, request.subject), request.subject in cache.drains()
     if request.subject not in gateways:
-        return refuse(f"no gateway {request.subject}; there are: {few(gateways)}")
+        return refuse(f"no gateway {request.subject}; there are: {name_list(gateways)}")
     if request.verb == "gateway-drain":
         drain = GatewayDrain(request.subject, request.reason, request.by)
-        owned = few((r.name for r in known.pools.values() if r.owner == request.subject), "no pool")
+        owned = name_list((r.name for r in cache.pools.values() if r.owner == request.subject), "no pool")
         answer = f"gateway {request.subject} takes no new pools; it has {owned} to hand over"
-        return Decision(True, answer, writes=() if drained else (Write(place, drain),))
-    cordon = next(filter(None, (group.cordoned.get(request.subject) for group in known.groups().values())), "")
+        return Decision(True, answer, writes=() if drained else (Write(key, drain),))
+    cordon = next(filter(None, (group.cordoned.get(request.subject) for group in cache.groups().values())), "")
     if cordon:
         answer = f"gateway {request.subject} stays drained while {cordon}"
-        return Decision(True, answer, writes=(Write(place, None),)) if drained else refuse(answer)
+        return Decision(True, answer, writes=(Write(key, None),)) if drained else refuse(answer)
     if not drained:
         return refuse(f"gateway {request.subject} is not drained")
-    return Decision(True, f"gateway {request.subject} may carry pools again", writes=(Write(place, None),))
+    return Decision(True, f"gateway {request.subject} may carry pools again", writes=(Write(key, None),))
 
 
-def _silence(request: Request, known: Knowledge) -> Decision:
+def _drill(request: Request, cache: StoreCache) -> Decision:
     """Accept a request to simulate a gateway's failure, provided it carries pools, all healthy and with a standby."""
     gateway = request.subject
-    carried = [record for record in known.pools.values() if gateway in (record.owner, record.target)]
-    if not carried:
+    owned = [record for record in cache.pools.values() if gateway in (record.owner, record.target)]
+    if not owned:
         return refuse(f"gateway {gateway} carries no pool, so a drill would test nothing")
-    for record in carried:
+    for record in owned:
         if record.state != PoolState.ACTIVE_HEALTHY or record.standby is None:
             state = "has no standby" if record.state == PoolState.ACTIVE_HEALTHY else f"is {record.state}"
             if any(condition.type == MANUAL for condition in record.conditions):
                 state = "has no automatic failover (failover: Manual)"
             return refuse(f"pool {record.name} {state}: a drill would cause an outage; see 'bgplb status'")
-    place = DesiredPlace("node", gateway, "drill", "silence")
-    names, seconds = few(record.name for record in carried), SILENT_MS // 1000
+    key = DesiredKey("node", gateway, "drill", "silence")
+    names, seconds = name_list(record.name for record in owned), DRILL_DURATION_MS // 1000
     answer = f"gateway {gateway} simulates a failure for {seconds} s; it carries {names}"
-    return Decision(True, answer, writes=(Write(place, Silence(SILENT_MS)),))
+    return Decision(True, answer, writes=(Write(key, FailureDrill(DRILL_DURATION_MS)),))
 
 
-def _reassign(request: Request, known: Knowledge) -> Decision:
+def _reassign(request: Request, cache: StoreCache) -> Decision:
     """Accept or reject an operator's request to move an egress policy to another NetworkGateway.
 
     Such a request is the only way to change an existing assignment.
     """
-    policies, gateways = known.egress_policies(), known.network_gateways()
-    policy, shown = policies.get(request.subject), request.subject.replace(".", "/", 1)
+    policies, gateways = cache.egress_policies(), cache.network_gateways()
+    policy, label = policies.get(request.subject), request.subject.replace(".", "/", 1)
     if policy is None:
-        return refuse(f"no policy {shown}; there are: {few(name.replace('.', '/', 1) for name in policies)}")
+        return refuse(f"no policy {label}; there are: {name_list(name.replace('.', '/', 1) for name in policies)}")
     if request.target is None or request.target not in gateways:
-        return refuse(f"no NetworkGateway {request.target}; there are: {few(gateways)}")
+        return refuse(f"no NetworkGateway {request.target}; there are: {name_list(gateways)}")
     if request.target == policy.gateway:
-        return refuse(f"policy {shown} is already assigned to {request.target}")
+        return refuse(f"policy {label} is already assigned to {request.target}")
     if policy.state == PolicyState.TERMINATING:
-        return refuse(f"policy {shown} is being deleted")
+        return refuse(f"policy {label} is being deleted")
     trigger = Trigger(PolicyEvent.REASSIGNED, _cause(request), request.target)
-    write = egress.transition(known, policy, trigger, request.at_ms)
+    write = egress.transition(cache, policy, trigger, request.at_ms)
     before = f" instead of {policy.gateway}: its connections break" if policy.gateway else ""
-    return Decision(True, f"policy {shown} is assigned to {request.target}{before}", writes=(write,))
+    return Decision(True, f"policy {label} is assigned to {request.target}{before}", writes=(write,))
 
 
-def _forget(request: Request, known: Knowledge) -> Decision:
+def _forget_node(request: Request, cache: StoreCache) -> Decision:
     """Accept or reject an operator's request to remove a decommissioned compute node from all egress policies."""
     node = request.subject
-    if node in known.attachments:
+    if node in cache.attachments:
         return refuse(f"node {node} still reports; remove its attachments from egress.tenants instead")
-    policies = known.egress_policies().values()
-    affected = [p for p in policies if node in p.places or any(each.node == node for each in p.retired)]
+    policies = cache.egress_policies().values()
+    affected = [p for p in policies if node in p.places or any(item.node == node for item in p.retired)]
     if not affected:
         return refuse(f"no policy has a route on {node}; see 'bgplb egress status'")
     trigger = Trigger(PolicyEvent.NODE_FORGOTTEN, f"{node}: {_cause(request)}", node)
-    writes = tuple(egress.transition(known, each, trigger, request.at_ms) for each in affected[:_FORGET_BATCH])
+    writes = tuple(egress.transition(cache, item, trigger, request.at_ms) for item in affected[:_FORGET_BATCH_SIZE])
     return Decision(True, f"node {node} is removed from all policies", writes=writes, more=len(affected) > len(writes))
 
 

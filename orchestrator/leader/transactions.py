@@ -1,13 +1,13 @@
 """Commits the leader's writes as etcd transactions, each guarded by its leadership.
 
-A batch is atomic. Its outcome is either `Done`, with the revision, or `Failed`.
+A batch is atomic. Its outcome is either `Committed`, with the revision, or `Failed`.
 """
 
 from collections.abc import Iterable, Sequence
 
-from fsm.effects import Done, Failed, FailureKind, Outcome, Write
-from fsm.places import CounterPlace, HistoryPlace, MachinePlace
-from fsm.records import AgentBase
+from fsm.effects import Committed, Failed, FailureKind, Outcome, Write
+from fsm.places import CounterKey, HistoryKey, MachineKey
+from fsm.records import TunnelConfig
 from orchestrator.leader.writes import Batch
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import (
@@ -25,7 +25,7 @@ from orchestrator.store.port import (
 )
 from orchestrator.store.records import encode
 
-HISTORY_KEPT = 200
+MAX_HISTORY_ENTRIES = 200
 """History entries kept per state machine."""
 
 PREFIXES_PER_OP = 200
@@ -37,18 +37,18 @@ GUARD_FAILED = "transaction conflict: concurrent write or leadership lost"
 
 def operations(keys: Keys, write: Write) -> list[Op]:
     """Return the etcd put or delete for a write, plus the deletion of the history that it rotates out or ends."""
-    key = keys.at(write.place)
+    key = keys.path(write.key)
     op = Delete(key) if write.value is None else Put(key, encode(write.value))
-    if isinstance(place := write.place, HistoryPlace) and place.seq > HISTORY_KEPT and write.value is not None:
-        return [op, Delete(keys.history(place.type, place.name, place.seq - HISTORY_KEPT))]
-    if isinstance(place, MachinePlace) and _ends_history(write):
-        return [op, DeletePrefix(keys.history_prefix(place.type, place.name))]
+    if isinstance(key_ref := write.key, HistoryKey) and key_ref.seq > MAX_HISTORY_ENTRIES and write.value is not None:
+        return [op, Delete(keys.history(key_ref.type, key_ref.name, key_ref.seq - MAX_HISTORY_ENTRIES))]
+    if isinstance(key_ref, MachineKey) and _ends_history(write):
+        return [op, DeletePrefix(keys.history_prefix(key_ref.type, key_ref.name))]
     return [op]
 
 
 def _ends_history(write: Write) -> bool:
     """Whether a write deletes a state machine whose history is not retained, as that of a pool is."""
-    return write.value is None and isinstance(write.place, MachinePlace) and write.place.type != "pool"
+    return write.value is None and isinstance(write.key, MachineKey) and write.key.type != "pool"
 
 
 def chunks(batches: Iterable[Batch]) -> list[list[Batch]]:
@@ -56,7 +56,7 @@ def chunks(batches: Iterable[Batch]) -> list[list[Batch]]:
     groups: list[list[Batch]] = []
     remaining = 0
     for batch in batches:
-        need = max(sum(map(_size, batch.writes)), len(batch.unchanged) + 1)
+        need = max(sum(map(_op_count, batch.writes)), len(batch.unchanged) + 1)
         if not groups or need > remaining:
             groups.append([])
             remaining = MAX_TXN_OPS - 2  # the guards on the leader key and the epoch counter
@@ -65,16 +65,16 @@ def chunks(batches: Iterable[Batch]) -> list[list[Batch]]:
     return groups
 
 
-def _size(write: Write) -> int:
+def _op_count(write: Write) -> int:
     """How many store operations a write consists of, or counts as because of its length."""
-    if isinstance(write.place, HistoryPlace):
-        return 2 if write.place.seq > HISTORY_KEPT and write.value is not None else 1
-    if isinstance(write.value, AgentBase):
+    if isinstance(write.key, HistoryKey):
+        return 2 if write.key.seq > MAX_HISTORY_ENTRIES and write.value is not None else 1
+    if isinstance(write.value, TunnelConfig):
         return 1 + len(write.value.accept) // PREFIXES_PER_OP
     return 2 if _ends_history(write) else 1
 
 
-class Interpreter:
+class TransactionWriter:
     """Commits batches of writes to the store."""
 
     def __init__(self, store: Store, keys: Keys) -> None:
@@ -82,7 +82,7 @@ class Interpreter:
         self._keys = keys
 
     async def commit(self, batches: Sequence[Batch], guard: Guard, counter_revision: int) -> tuple[Outcome, ...]:
-        """Commit the batches in one transaction; returns one outcome per batch, either all `Done` or all `Failed`.
+        """Commit the batches in one transaction; returns one outcome per batch, either all `Committed` or all `Failed`.
 
         `guard` proves leadership. If epochs are allocated, the counter's mod_revision must still be `counter_revision`.
         """
@@ -100,7 +100,7 @@ class Interpreter:
             return _failed(batches, FailureKind.RETRYABLE, str(error))
         if not result.succeeded:
             return _failed(batches, FailureKind.RETRYABLE, GUARD_FAILED)
-        return _done(batches, result.revision)
+        return _committed(batches, result.revision)
 
     def _transaction(
         self, batches: Sequence[Batch], guard: Guard, counter_revision: int
@@ -114,7 +114,7 @@ class Interpreter:
                 guards.append(ModifiedAt(self._keys.machine(*batch.machine), batch.base_revision))
             guards += [ModifiedAt(key, revision) for key, revision in batch.unchanged]
             for write in batch.writes:
-                if isinstance(write.place, CounterPlace):
+                if isinstance(write.key, CounterKey):
                     epochs = operations(self._keys, write)
                 else:
                     ops += operations(self._keys, write)
@@ -137,12 +137,12 @@ class Interpreter:
         except StoreError as error:
             return _failed(batches, FailureKind.RETRYABLE, f"{reason}; reading back: {error}")
         if kv is not None and kv.value == sample.value:
-            return _done(batches, kv.mod_revision)
+            return _committed(batches, kv.mod_revision)
         return _failed(batches, FailureKind.RETRYABLE, reason)
 
 
-def _done(batches: Sequence[Batch], revision: int) -> tuple[Outcome, ...]:
-    return tuple(Done(str(b.machine or ""), b.epoch, b.seq, revision) for b in batches)
+def _committed(batches: Sequence[Batch], revision: int) -> tuple[Outcome, ...]:
+    return tuple(Committed(str(b.machine or ""), b.epoch, b.seq, revision) for b in batches)
 
 
 def _failed(batches: Sequence[Batch], kind: FailureKind, reason: str) -> tuple[Outcome, ...]:

@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from fsm.places import MachineId
 from orchestrator.store.cache import Job
 
-EVERYTHING = frozenset({Job.CONFIG, Job.REQUESTS, Job.ALL_POOLS})
+ALL_WORK = frozenset({Job.CONFIG, Job.REQUESTS, Job.ALL_POOLS})
 RESYNC = frozenset({Job.CONFIG, Job.REQUESTS, Job.PERIODIC})
-"""Like EVERYTHING, but pools that have changed go first."""
+"""Like ALL_WORK, but pools that have changed go first."""
 
 
 @dataclass(slots=True)

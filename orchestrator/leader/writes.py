@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from fsm.effects import Write
-from fsm.places import CounterPlace, MachineId, MachinePlace
+from fsm.places import CounterKey, MachineId, MachineKey
 from fsm.records import ServiceChange
 
 
@@ -27,11 +27,11 @@ class Batch:
     """What the batch adds to the history of the pool's service, to be logged once it is committed."""
 
     @property
-    def last_number(self) -> int:
+    def last_epoch(self) -> int:
         """The highest epoch that the batch allocates or reserves for failovers; 0 if none."""
-        taken = (write.value for write in self.writes if isinstance(write.place, CounterPlace))
-        return max((number for number in taken if isinstance(number, int)), default=0)
+        allocated = (write.value for write in self.writes if isinstance(write.key, CounterKey))
+        return max((epoch for epoch in allocated if isinstance(epoch, int)), default=0)
 
     @property
-    def forgets(self) -> bool:
-        return any(isinstance(write.place, MachinePlace) and write.value is None for write in self.writes)
+    def deletes_record(self) -> bool:
+        return any(isinstance(write.key, MachineKey) and write.value is None for write in self.writes)

@@ -6,13 +6,13 @@ from dataclasses import dataclass, field, replace
 from fsm.service import SERVICE_DEGRADED
 from fsm.types import PoolState
 from orchestrator.status.document import Status
-from orchestrator.status.verdict import OLD_MS, Word, lost_pools, trouble
+from orchestrator.status.verdict import STALE_CACHE_MS, Level, gateway_problem, unserved_pools
 
 SETTLE_S = 4.0
 """How long a new state must last. Anything shorter is part of a move, a restart or a glitch."""
 SLOW_SETTLE_S = 15.0
 """The same for a DEGRADED that is usually on its way to OUTAGE or OK, such as while health checks disagree."""
-UNSETTLED_S = 30.0
+MAX_UNSETTLED_S = 30.0
 """A site that keeps changing for this long is reported in its worst state."""
 GRACE_S = 45.0
 """How long agents get to come back after the orchestrator or etcd has started, as after a reboot."""
@@ -25,7 +25,7 @@ HOLD_DOWN_S, MAX_HOLD_DOWN_S = 60.0, 900.0
 class Snapshot:
     """The facts whose change is reported. It has no message texts, which contain ages and counters."""
 
-    verdict: str = str(Word.OK)
+    verdict: str = str(Level.OK)
     owners: Mapping[str, str] = field(default_factory=dict)
     unserved: tuple[str, ...] = ()
     failed_gateways: tuple[str, ...] = ()
@@ -46,7 +46,7 @@ class Snapshot:
         return _RANK.get(self.verdict, 0), len(self.unserved), len(self.failed_gateways)
 
 
-_RANK = {str(word): rank for rank, word in enumerate(Word)}
+_RANK = {str(level): rank for rank, level in enumerate(Level)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,21 +60,21 @@ class Observation:
 
 def observe(status: Status, reported: Snapshot, at_ms: int) -> Observation:
     """Reduce the status JSON to a snapshot. Stale data shows nothing new, so it keeps the facts last `reported`."""
-    word = status["verdict"]["word"]
-    if not 0 <= status["store"]["age_ms"] <= OLD_MS:
-        return Observation(replace(reported, verdict=word, store_down=True), status, at_ms)
-    failed = () if word == Word.OK else sorted({each["name"] for each in status["gateways"] if trouble(each)})
+    level = status["verdict"]["word"]
+    if not 0 <= status["store"]["age_ms"] <= STALE_CACHE_MS:
+        return Observation(replace(reported, verdict=level, store_down=True), status, at_ms)
+    failed = () if level == Level.OK else sorted({each["name"] for each in status["gateways"] if gateway_problem(each)})
     owners = {
         pool["name"]: pool["owner"]
         for pool in status["pools"]
         if pool["owner"] and pool["state"] != PoolState.TERMINATING
     }
-    return Observation(Snapshot(word, owners, tuple(sorted(lost_pools(status))), tuple(failed)), status, at_ms)
+    return Observation(Snapshot(level, owners, tuple(sorted(unserved_pools(status))), tuple(failed)), status, at_ms)
 
 
 def hold_down_s(sent_ms: Sequence[int], now_ms: int) -> float:
     """Return how long news that is not worse must last, given the times of earlier messages; usually 0."""
-    excess = sum(0 <= now_ms - each < FLAP_WINDOW_MS for each in sent_ms) - FLAP_MESSAGES
+    excess = sum(0 <= now_ms - at_ms < FLAP_WINDOW_MS for at_ms in sent_ms) - FLAP_MESSAGES
     return 0.0 if excess < 0 else min(HOLD_DOWN_S * 2.0 ** min(excess, 10), MAX_HOLD_DOWN_S)
 
 
@@ -86,23 +86,23 @@ class Debouncer:
         self._last: Snapshot | None = None
         self._stable_since_s = started_s
         self._worst: Observation | None = None
-        """The worst observation since the site left the reported state, which it did at `_left_s`."""
-        self._left_s = started_s
+        """The worst observation since the site left the reported state, which it did at `_diverged_s`."""
+        self._diverged_s = started_s
 
     def reset(self) -> None:
         """Forget the observations, because another orchestrator is reporting. A takeover needs no grace period."""
         self._last = self._worst = None
 
-    def settled(self, seen: Observation, reported: Snapshot, now_s: float, hold_s: float) -> Observation | None:
+    def update(self, observation: Observation, reported: Snapshot, now_s: float, hold_s: float) -> Observation | None:
         """Take one observation, and return the one to report now, if any. `hold_s` comes from `hold_down_s`."""
-        current = seen.snapshot
+        current = observation.snapshot
         if self._last is not None and self._last.store_down and not current.store_down:
             self._grace_until_s = now_s + GRACE_S
         if self._last is None or current.differs_from(self._last):
             self._stable_since_s = now_s
         self._last = current
         stable_s = now_s - self._stable_since_s
-        if current.verdict == Word.OK:
+        if current.verdict == Level.OK:
             self._grace_until_s = now_s
         if not current.differs_from(reported):
             if stable_s >= SETTLE_S:
@@ -112,22 +112,22 @@ class Debouncer:
             self._worst = None
             return None
         if self._worst is None:
-            self._left_s = now_s
+            self._diverged_s = now_s
         if self._worst is None or current.severity >= self._worst.snapshot.severity:
-            self._worst = seen
+            self._worst = observation
         worst = self._worst
-        if stable_s >= max(_settle_s(seen, reported), 0.0 if current.severity > reported.severity else hold_s):
+        if stable_s >= max(_settle_s(observation, reported), 0.0 if current.severity > reported.severity else hold_s):
             self._worst = None
-            return seen
-        if now_s - self._left_s >= UNSETTLED_S and worst.snapshot.severity > reported.severity:
+            return observation
+        if now_s - self._diverged_s >= MAX_UNSETTLED_S and worst.snapshot.severity > reported.severity:
             self._worst = None
             return worst
         return None
 
 
-def _settle_s(seen: Observation, reported: Snapshot) -> float:
-    current = seen.snapshot
-    if current.verdict != Word.DEGRADED or set(current.failed_gateways) - set(reported.failed_gateways):
+def _settle_s(observation: Observation, reported: Snapshot) -> float:
+    current = observation.snapshot
+    if current.verdict != Level.DEGRADED or set(current.failed_gateways) - set(reported.failed_gateways):
         return SETTLE_S
-    conditions = (each["type"] for pool in seen.status["pools"] for each in pool["conditions"])
+    conditions = (condition["type"] for pool in observation.status["pools"] for condition in pool["conditions"])
     return SLOW_SETTLE_S if current.severity < reported.severity or SERVICE_DEGRADED in conditions else SETTLE_S

@@ -5,19 +5,19 @@ from typing import Any
 
 import msgspec
 
-from fsm.listing import few
-from fsm.wording import shown
+from fsm.listing import name_list
+from fsm.wording import printable
 from orchestrator.daemon.clock import iso
 from orchestrator.notify.changes import Observation, Snapshot
 from orchestrator.status.document import MoveStatus
-from orchestrator.status.history import reason
+from orchestrator.status.history import format_reason
 from orchestrator.status.units import count, duration
-from orchestrator.status.verdict import Word
+from orchestrator.status.verdict import Level
 
 MAX_REASONS, MAX_MOVES_SHOWN, MAX_TITLE = 8, 5, 150
-STORE_DOWN = "etcd does not answer; traffic may still flow, and the edges can fail over by their armed plans"
-FLAPPING = "The status keeps changing. A recovery or another move is reported only after it has lasted {}."
-_TYPES = {str(Word.OK): "success", str(Word.OUTAGE): "failure"}
+STORE_DOWN_MESSAGE = "etcd does not answer; traffic may still flow, and the edges can fail over by their armed plans"
+FLAPPING_MESSAGE = "The status keeps changing. A recovery or another move is reported only after it has lasted {}."
+_TYPES = {str(Level.OK): "success", str(Level.OUTAGE): "failure"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,10 +51,10 @@ class Event:
     schema: int = 1
 
 
-def describe(seen: Observation, before: Snapshot, id_: str, orchestrator: str, hold_down_s: float) -> Event:
+def change_event(seen: Observation, before: Snapshot, id_: str, orchestrator: str, hold_down_s: float) -> Event:
     """Return the event for the change from `before` to `seen`."""
     now, verdict = seen.snapshot, seen.status["verdict"]
-    reasons = [STORE_DOWN] if now.store_down else verdict["reasons"]
+    reasons = [STORE_DOWN_MESSAGE] if now.store_down else verdict["reasons"]
     more = [f"and {len(reasons) - MAX_REASONS} more: 'bgplb status -o wide'"] * (len(reasons) > MAX_REASONS)
     groups: dict[tuple[str, str], list[str]] = {}
     for pool, owners in sorted(now.moves_since(before).items()):
@@ -67,8 +67,8 @@ def describe(seen: Observation, before: Snapshot, id_: str, orchestrator: str, h
         orchestrator=orchestrator,
         verdict=now.verdict,
         previous_verdict=before.verdict,
-        summary=shown(verdict["text"]),
-        reasons=(*map(shown, reasons[:MAX_REASONS]), *more),
+        summary=printable(verdict["text"]),
+        reasons=(*map(printable, reasons[:MAX_REASONS]), *more),
         moves=tuple(Move(*owners, _cause(last_moves[pools[0]]), tuple(pools)) for owners, pools in groups.items()),
         unserved_pools=now.unserved,
         failed_gateways=now.failed_gateways,
@@ -83,10 +83,10 @@ def describe(seen: Observation, before: Snapshot, id_: str, orchestrator: str, h
 
 
 def _cause(last_move: MoveStatus) -> str:
-    return shown(reason(last_move.get("cause", "cause unknown"), last_move.get("evidence", {})))
+    return printable(format_reason(last_move.get("cause", "cause unknown"), last_move.get("evidence", {})))
 
 
-def trial(id_: str, orchestrator: str, now_ms: int) -> Event:
+def build_test_event(id_: str, orchestrator: str, now_ms: int) -> Event:
     """Return the event that `bgplb notify test` sends."""
     return Event(id_, "test", iso(now_ms) or "", orchestrator, "", "", "This receiver works.")
 
@@ -94,18 +94,19 @@ def trial(id_: str, orchestrator: str, now_ms: int) -> Event:
 def message(event: Event) -> dict[str, Any]:
     """Return what a receiver gets: a one-line `title`, a plain-text `message`, Apprise's `type`, and the `event`."""
     moves = [
-        f"{few(each.pools)} moved from {each.previous_owner} to {each.owner}: {each.cause}" for each in event.moves
+        f"{name_list(each.pools)} moved from {each.previous_owner} to {each.owner}: {each.cause}"
+        for each in event.moves
     ]
     if len(moves) > MAX_MOVES_SHOWN:
         moves[MAX_MOVES_SHOWN:] = [f"and {len(moves) - MAX_MOVES_SHOWN} more moves: 'bgplb history'"]
     lines = [*event.reasons, *moves, *_recoveries(event), event.summary]
     if event.hold_down_s:
-        lines.append(FLAPPING.format(duration(event.hold_down_s * 1000)))
+        lines.append(FLAPPING_MESSAGE.format(duration(event.hold_down_s * 1000)))
     was = f", was {event.previous_verdict}" if event.previous_verdict != event.verdict else ""
     lines.append(f"{event.time[:19].replace('T', ' ')} UTC on {event.orchestrator}{was}")
     return {
-        "title": shown(f"bgplb {event.verdict or 'test'}: {_headline(event)}", MAX_TITLE),
-        "message": "\n".join(shown(line, 1000) for line in lines),
+        "title": printable(f"bgplb {event.verdict or 'test'}: {_headline(event)}", MAX_TITLE),
+        "message": "\n".join(printable(line, 1000) for line in lines),
         "type": "info" if event.kind == "test" else _TYPES.get(event.verdict, "warning"),
         "event": msgspec.to_builtins(event),
     }
@@ -113,14 +114,14 @@ def message(event: Event) -> dict[str, Any]:
 
 def _recoveries(event: Event) -> list[str]:
     kinds = {"served again": event.recovered_pools, "ready again": event.recovered_gateways}
-    return [f"{few(names)} {'is' if len(names) == 1 else 'are'} {what}" for what, names in kinds.items() if names]
+    return [f"{name_list(names)} {'is' if len(names) == 1 else 'are'} {what}" for what, names in kinds.items() if names]
 
 
 def _headline(event: Event) -> str:
     if event.unserved_pools:
-        return f"nobody serves {few(event.unserved_pools)}"
+        return f"nobody serves {name_list(event.unserved_pools)}"
     if event.moves:
         pools = [pool for move in event.moves for pool in move.pools]
-        what = pools[0] if len(pools) == 1 else count(len(pools), "pool")
-        return f"{what} moved to {few({move.owner for move in event.moves})}"
+        subject = pools[0] if len(pools) == 1 else count(len(pools), "pool")
+        return f"{subject} moved to {name_list({move.owner for move in event.moves})}"
     return next(iter([*event.reasons, *_recoveries(event), event.summary]))

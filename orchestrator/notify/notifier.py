@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 import structlog
 
-from fsm.listing import few
+from fsm.listing import name_list
 from fsm.ports import Clock
 from orchestrator.config.problems import ConfigError
 from orchestrator.config.yaml_text import MAX_BYTES
@@ -21,9 +21,9 @@ from orchestrator.notify import events, receivers
 from orchestrator.notify.changes import FLAP_WINDOW_MS, SETTLE_S, Debouncer, Observation, hold_down_s, observe
 from orchestrator.notify.jobs import TIMEOUT_S, Job, Result, Transport
 from orchestrator.notify.receivers import Receiver
-from orchestrator.notify.state import Delivery, Queued, SharedState
+from orchestrator.notify.state import Delivery, QueuedEvent, SharedState
 from orchestrator.status.document import Status
-from orchestrator.status.verdict import Word
+from orchestrator.status.verdict import Level
 from orchestrator.store.secret_files import read_secret
 
 TICK_S = 1.0
@@ -37,7 +37,7 @@ RETRY_S, MAX_RETRY_S = 5.0, 600.0
 TEST_TIMEOUT_S = 8.0
 """Below the admin socket's request timeout."""
 DRAIN_S = 3.0
-_LEVELS = {str(Word.OK): "info", str(Word.OUTAGE): "error"}
+_LEVELS = {str(Level.OK): "info", str(Level.OUTAGE): "error"}
 
 
 class Site(Protocol):
@@ -87,9 +87,9 @@ class Notifier:
         self._problem = ""
         """Why the receivers file was rejected. The last good one stays in force."""
         self._debouncer = Debouncer(clock.now())
-        self._leader_seen_s = self._examine_s = clock.now()
+        self._leader_seen_s = self._next_poll_s = clock.now()
         self._healthy = self._stopping = False
-        self._busy: set[str] = set()
+        self._in_flight: set[str] = set()
         self._batches: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
@@ -120,19 +120,19 @@ class Notifier:
         self._reload()
         if self._site.store_is_current():
             self._state.refresh()
-        if reports := self._reports():
-            await self._examine()
+        if is_reporter := self._is_reporter():
+            await self._poll_site()
         else:
             self._debouncer.reset()
             self._healthy = False
         await self._state.save(etcd=self._site.store_is_current())
-        if reports and not self._stopping and (jobs := list(self._due_jobs())):
-            self._busy.update(job.receiver for job in jobs)
+        if is_reporter and not self._stopping and (jobs := list(self._due_jobs())):
+            self._in_flight.update(job.receiver for job in jobs)
             batch = asyncio.create_task(self._deliver(jobs), name="notifications")
             self._batches.add(batch)
             batch.add_done_callback(self._batches.discard)
 
-    def _reports(self) -> bool:
+    def _is_reporter(self) -> bool:
         if self._site.leads() or self._site.follows():
             self._leader_seen_s = self._clock.now()
             return self._site.leads()
@@ -142,7 +142,7 @@ class Notifier:
         problem = ""
         try:
             try:
-                content = read_secret(self._file, most_bytes=MAX_BYTES + 1)
+                content = read_secret(self._file, max_bytes=MAX_BYTES + 1)
             except FileNotFoundError:
                 content = b""
             if content == self._content:
@@ -158,50 +158,50 @@ class Notifier:
             self._log.warning("receivers refused", problem=problem)
         self._problem = problem
 
-    async def _examine(self) -> None:
+    async def _poll_site(self) -> None:
         """Queue a message if a change has settled. A site without receivers only logs it, and stores nothing."""
-        seen = None
-        if self._clock.now() >= self._examine_s:
+        observation = None
+        if self._clock.now() >= self._next_poll_s:
             status = await self._site.assessed()
-            seen = observe(status, self._state.value.reported, self._wall_ms())
-            self._examine_s = self._clock.now() + self._pause_s(seen)
-            self._healthy = seen.snapshot.verdict == Word.OK
+            observation = observe(status, self._state.value.reported, self._wall_ms())
+            self._next_poll_s = self._clock.now() + self._poll_delay_s(observation)
+            self._healthy = observation.snapshot.verdict == Level.OK
         state, now_ms = replace(self._state.value, sender=self._name), self._wall_ms()
         names = tuple(each.name for each in self._receivers if each.heartbeat_s is None)
-        if seen is not None:
+        if observation is not None:
             hold_s = hold_down_s(state.sent_ms, now_ms)
-            if (change := self._debouncer.settled(seen, state.reported, self._clock.now(), hold_s)) is not None:
+            if (change := self._debouncer.update(observation, state.reported, self._clock.now(), hold_s)) is not None:
                 sent_ms = (*(each for each in state.sent_ms if 0 <= now_ms - each < FLAP_WINDOW_MS), now_ms)
                 sent_ms = sent_ms if names else ()  # the log is not damped
-                queued = Queued(self._announce(change, hold_down_s(sent_ms, now_ms)), now_ms, names)
+                queued = QueuedEvent(self._log_change(change, hold_down_s(sent_ms, now_ms)), now_ms, names)
                 state = replace(state, reported=change.snapshot, sent_ms=sent_ms, queue=(*state.queue, queued))
-            elif not seen.snapshot.differs_from(state.reported):
-                state = replace(state, reported=seen.snapshot)  # pools were added or deleted
-        known = {name for each in state.queue for name in each.receivers} if self._problem else set()
-        self._state.update(state.pruned({*names, *known}, now_ms), durable=bool(names or state.version))
+            elif not observation.snapshot.differs_from(state.reported):
+                state = replace(state, reported=observation.snapshot)  # pools were added or deleted
+        still_queued = {name for each in state.queue for name in each.receivers} if self._problem else set()
+        self._state.update(state.pruned({*names, *still_queued}, now_ms), durable=bool(names or state.version))
 
-    def _pause_s(self, seen: Observation) -> float:
+    def _poll_delay_s(self, observation: Observation) -> float:
         """Return how long the next examination can wait beyond a tick."""
-        pause_s = TICK_S * (len(seen.status["pools"]) // POOLS_PER_TICK)
+        pause_s = TICK_S * (len(observation.status["pools"]) // POOLS_PER_TICK)
         if not self._receivers:
             return pause_s * LOG_ONLY_SLOWDOWN
-        return min(pause_s, SETTLE_S) if seen.snapshot.differs_from(self._state.value.reported) else pause_s
+        return min(pause_s, SETTLE_S) if observation.snapshot.differs_from(self._state.value.reported) else pause_s
 
-    def _announce(self, change: Observation, hold_s: float) -> events.Event:
-        event = events.describe(change, self._state.value.reported, self._new_id(), self._name, hold_s)
+    def _log_change(self, change: Observation, hold_s: float) -> events.Event:
+        event = events.change_event(change, self._state.value.reported, self._new_id(), self._name, hold_s)
         getattr(self._log, _LEVELS.get(event.verdict, "warning"))(
             "status changed",
             verdict=event.verdict,
             previous=event.previous_verdict,
             summary=event.summary,
             reasons=event.reasons,
-            moves=[f"{few(each.pools)}: {each.previous_owner} -> {each.owner}" for each in event.moves],
+            moves=[f"{name_list(move.pools)}: {move.previous_owner} -> {move.owner}" for move in event.moves],
         )
         return event
 
     def _due_jobs(self) -> Iterator[Job]:
         for receiver, schedule in self._receivers.items():
-            if receiver.name in self._busy or self._clock.now() < schedule.due_s:
+            if receiver.name in self._in_flight or self._clock.now() < schedule.due_s:
                 continue
             if receiver.heartbeat_s is not None:
                 if self._healthy:
@@ -215,14 +215,14 @@ class Notifier:
         try:
             async for result in self._transport(jobs, TIMEOUT_S):
                 self._record(pending.pop(result.receiver), result)
-                self._busy.discard(result.receiver)
+                self._in_flight.discard(result.receiver)
                 await self._state.save(etcd=self._site.store_is_current())
         finally:
-            self._busy.difference_update(pending)
+            self._in_flight.difference_update(pending)
 
     def _record(self, job: Job, result: Result) -> None:
-        found = (item for item in self._receivers.items() if (item[0].name, item[0].url) == (job.receiver, job.url))
-        receiver, schedule = next(found, (None, None))
+        matches = (item for item in self._receivers.items() if (item[0].name, item[0].url) == (job.receiver, job.url))
+        receiver, schedule = next(matches, (None, None))
         if receiver is None or schedule is None:
             return  # removed meanwhile
         error, retry = result.error, bool(result.error) and not result.rejected
@@ -267,7 +267,9 @@ class Notifier:
         """Send a test message or a ping to one receiver or all. Messages that wait for a working one are retried."""
         self._reload()
         chosen = {each.name: each for each in self._receivers if name in (None, each.name)}
-        jobs = trial_jobs(list(chosen.values()), events.trial(self._new_id(), self._name, self._wall_ms()))
+        jobs = build_test_jobs(
+            list(chosen.values()), events.build_test_event(self._new_id(), self._name, self._wall_ms())
+        )
         results = [result async for result in self._transport(jobs, TEST_TIMEOUT_S)]
         for result in results:
             with suppress(KeyError):  # removed meanwhile
@@ -276,6 +278,6 @@ class Notifier:
         return results
 
 
-def trial_jobs(chosen: Sequence[Receiver], event: events.Event) -> list[Job]:
+def build_test_jobs(chosen: Sequence[Receiver], event: events.Event) -> list[Job]:
     """Return the jobs of `bgplb notify test`."""
     return [Job("ping" if each.heartbeat_s else "send", each.name, each.url, events.message(event)) for each in chosen]

@@ -8,23 +8,23 @@ from typing import Annotated, Self
 import yaml
 from pydantic import Field, ValidationError, model_validator
 
-from orchestrator.config.problems import ConfigError, Problem, refuse, setting
+from orchestrator.config.problems import ConfigError, Problem, raise_if_invalid, setting
 from orchestrator.config.sections import DNS_LABEL, NAME_RULE, Section
 from orchestrator.config.yaml_text import YamlError, documents
 from orchestrator.notify.jobs import is_http
 
 FILE = "notifications.yaml"
 """The file is in the same folder as the orchestrator's configuration."""
-MAX_RECEIVERS, MAX_URL = 16, 4096
+MAX_RECEIVERS, MAX_URL_LENGTH = 16, 4096
 MIN_INTERVAL_S, MAX_INTERVAL_S = 10, 86_400
-URL_RULE = f"SCHEME://..., without spaces and at most {MAX_URL} characters"
+URL_RULE = f"SCHEME://..., without spaces and at most {MAX_URL_LENGTH} characters"
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9]{1,31}://[^\s\x00-\x1f\x7f]*")
 _HEADER = "# Changed by 'bgplb notify'. Edits apply at once. The URLs are secrets.\n"
 
 
 def is_url(text: str) -> bool:
     """Whether `text` has the form of a receiver's URL. Only Apprise knows whether it names a service."""
-    return len(text) <= MAX_URL and _URL.fullmatch(text) is not None
+    return len(text) <= MAX_URL_LENGTH and _URL.fullmatch(text) is not None
 
 
 def scheme_of(url: str) -> str:
@@ -48,9 +48,9 @@ class Receiver(Section):
     @model_validator(mode="after")
     def _check_url(self) -> Self:
         if not is_url(self.url):
-            refuse([("url", URL_RULE)])
+            raise_if_invalid([("url", URL_RULE)])
         if self.heartbeat_s is not None and not is_http(self.url):
-            refuse([("url", "an http:// or https:// URL for a heartbeat")])
+            raise_if_invalid([("url", "an http:// or https:// URL for a heartbeat")])
         return self
 
 
@@ -63,20 +63,20 @@ class ReceiversFile(Section):
 
     @model_validator(mode="after")
     def _check_names(self) -> Self:
-        if len({each.name for each in self.receivers}) < len(self.receivers):
-            refuse([("receivers", "a list in which each name is unique")])
+        if len({receiver.name for receiver in self.receivers}) < len(self.receivers):
+            raise_if_invalid([("receivers", "a list in which each name is unique")])
         return self
 
 
 def parse(data: bytes, file: Path) -> tuple[Receiver, ...]:
     """Parse the receivers file. Raises ConfigError, which quotes nothing from it: a URL may be in any field."""
     try:
-        found = documents(data, yes_no=False)
+        parsed = documents(data, yes_no=False)
     except YamlError as error:
         raise ConfigError([Problem(f"{file}:{error.line}", "", "", "", "not valid YAML")]) from None
-    if len(found) > 1:
-        raise ConfigError([Problem(f"{file}:{found[1].line}", "", "", "", "a second document; one is allowed")])
-    return validate(found[0].value if found else {}, file)
+    if len(parsed) > 1:
+        raise ConfigError([Problem(f"{file}:{parsed[1].line}", "", "", "", "a second document; one is allowed")])
+    return validate(parsed[0].value if parsed else {}, file)
 
 
 def validate(content: object, file: Path) -> tuple[Receiver, ...]:
@@ -93,8 +93,8 @@ def _without_values(error: ValidationError, file: Path) -> list[Problem]:
     fields = Receiver.model_fields | ReceiversFile.model_fields
     path = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"] if _is_safe(part))
     last = first["loc"][-1] if first["loc"] else ""
-    if broken := getattr(first.get("ctx", {}).get("error"), "broken", None):
-        path, allowed = f"{path}.{broken[0][0]}", broken[0][1]
+    if errors := getattr(first.get("ctx", {}).get("error"), "errors", None):
+        path, allowed = f"{path}.{errors[0][0]}", errors[0][1]
     elif first["type"] != "extra_forbidden" and isinstance(last, str) and last in fields:
         allowed = dict(fields[last].json_schema_extra)["allowed"]  # type: ignore[arg-type]
     else:
@@ -108,5 +108,5 @@ def _is_safe(part: str | int) -> bool:
 
 def as_text(receivers: Sequence[Receiver]) -> str:
     """Serialise the receivers file."""
-    entries = [each.model_dump(exclude_defaults=True) for each in receivers]
-    return _HEADER + yaml.safe_dump({"receivers": entries}, sort_keys=False, width=2 * MAX_URL)
+    entries = [receiver.model_dump(exclude_defaults=True) for receiver in receivers]
+    return _HEADER + yaml.safe_dump({"receivers": entries}, sort_keys=False, width=2 * MAX_URL_LENGTH)

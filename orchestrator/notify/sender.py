@@ -28,7 +28,7 @@ DEBIAN_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 WEBHOOK = "JSON webhook"
 _SEPARATOR_LENGTH = 2
 """Of the line break between the title and the body, where a service takes them as one text."""
-REJECTIONS = (400, 413, 422)
+REJECTION_STATUSES = (400, 413, 422)
 """HTTP statuses that blame the request's content."""
 
 
@@ -49,7 +49,7 @@ def run(job: Job) -> Result:
             return Result(job.receiver, _request("GET", job.url, None).error, "heartbeat")
         return _send(job)
     except Exception as error:  # noqa: BLE001 - one receiver must not fail the others
-        return Result(job.receiver, explain(error))
+        return Result(job.receiver, describe_error(error))
 
 
 def _send(job: Job) -> Result:
@@ -73,7 +73,7 @@ def _send(job: Job) -> Result:
     elif name != "E-Mail":
         title, body = _without_mentions(title), _without_mentions(body)
     if service.overflow_mode == apprise.OverflowMode.UPSTREAM:
-        body = _shortened(body, service.body_maxlen - len(title) - _SEPARATOR_LENGTH)
+        body = _truncate(body, service.body_maxlen - len(title) - _SEPARATOR_LENGTH)
     errors: list[_Failure] = []
     _errors.set(errors)
     if apprise.Apprise(service, asset=asset).notify(body, title, job.message["type"], apprise.NotifyFormat.TEXT):
@@ -81,9 +81,9 @@ def _send(job: Job) -> Result:
     return replace(result, **next(iter(errors), _Failure("the service did not accept the message"))._asdict())
 
 
-def _shortened(text: str, most: int) -> str:
+def _truncate(text: str, limit: int) -> str:
     """Cut the text to a service's limit. Apprise would cut it after adding markup, and so perhaps within a tag."""
-    return text if len(text) <= most else f"{text[: max(most - 3, 0)]}..."
+    return text if len(text) <= limit else f"{text[: max(limit - 3, 0)]}..."
 
 
 def _without_mentions(text: str) -> str:
@@ -106,10 +106,10 @@ def _request(method: str, url: str, document: dict[str, Any] | None) -> _Failure
 
 
 def _http_failure(status: int) -> _Failure:
-    return _Failure(f"HTTP status {status}", status in REJECTIONS)
+    return _Failure(f"HTTP status {status}", status in REJECTION_STATUSES)
 
 
-def explain(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Describe a failure by its root cause. The text of an exception is not used, because it may contain the URL."""
     for _ in range(20):
         if isinstance(error, ssl.SSLCertVerificationError):
@@ -134,7 +134,7 @@ class _ErrorCollector(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         if (error := sys.exception()) is not None:
             rejected = isinstance(error, smtplib.SMTPDataError) and error.smtp_code >= 500
-            _errors.get([]).append(_Failure(explain(error), rejected))
+            _errors.get([]).append(_Failure(describe_error(error), rejected))
         elif status := re.search(r"\berror=(\d{3})\b", record.getMessage()):
             _errors.get([]).append(_http_failure(int(status[1])))
 

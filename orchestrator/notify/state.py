@@ -15,7 +15,7 @@ import structlog
 from orchestrator.daemon import state_file
 from orchestrator.notify.changes import Snapshot
 from orchestrator.notify.events import Event
-from orchestrator.store.key_text import LARGEST_BYTES
+from orchestrator.store.key_text import MAX_VALUE_BYTES
 from orchestrator.store.port import KeyValue, ModifiedAt, Put, Store, StoreError
 from orchestrator.store.records import RecordError, decode, encode
 
@@ -27,7 +27,7 @@ WRITE_TIMEOUT_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Queued:
+class QueuedEvent:
     """A message and the receivers that have not got it yet."""
 
     event: Event
@@ -52,13 +52,13 @@ class State:
     sender: str = ""
     reported: Snapshot = field(default_factory=Snapshot)
     sent_ms: tuple[int, ...] = ()
-    queue: tuple[Queued, ...] = ()
+    queue: tuple[QueuedEvent, ...] = ()
     deliveries: Mapping[str, Delivery] = field(default_factory=dict)
     schema: int = 1
 
     def waiting_for(self, receiver: str) -> list[Event]:
         """Return the messages that a receiver has not got, oldest first."""
-        return [each.event for each in self.queue if receiver in each.receivers]
+        return [queued.event for queued in self.queue if receiver in queued.receivers]
 
     def after_attempt(self, receiver: str, event_id: str, error: str, now_ms: int, *, drop: bool = False) -> "State":
         """Return the state after a delivery, which succeeded if `error` is empty. `drop` gives a failed one up."""
@@ -68,12 +68,12 @@ class State:
         if error and not drop:
             return replace(self, deliveries=deliveries)
         queue = (
-            replace(each, receivers=tuple(name for name in each.receivers if name != receiver))
-            if each.event.id == event_id
-            else each
-            for each in self.queue
+            replace(queued, receivers=tuple(name for name in queued.receivers if name != receiver))
+            if queued.event.id == event_id
+            else queued
+            for queued in self.queue
         )
-        return replace(self, queue=tuple(each for each in queue if each.receivers), deliveries=deliveries)
+        return replace(self, queue=tuple(queued for queued in queue if queued.receivers), deliveries=deliveries)
 
     def pruned(self, receivers: Collection[str], now_ms: int) -> "State":
         """Return the state without removed receivers, and without the messages that are too old or too many."""
@@ -83,7 +83,7 @@ class State:
         while queue and (
             now_ms - queue[0].at_ms > MAX_AGE_MS
             or len(queue) > MAX_QUEUED
-            or (len(queue) > 1 and len(encode(queue)) > LARGEST_BYTES // 4)
+            or (len(queue) > 1 and len(encode(queue)) > MAX_VALUE_BYTES // 4)
         ):
             for name in queue.pop(0).receivers:
                 before = deliveries.get(name, Delivery())
@@ -114,10 +114,10 @@ class SharedState:
         elif stored.mod_revision != self._revision:
             self._revision, self._stored_version = stored.mod_revision, 0
             with suppress(RecordError):
-                found = decode(stored.value, State, self._key)
-                self._stored_version = found.version
-                if found.version >= self.value.version:
-                    self.value = found
+                remote = decode(stored.value, State, self._key)
+                self._stored_version = remote.version
+                if remote.version >= self.value.version:
+                    self.value = remote
 
     def update(self, state: State, *, durable: bool = True) -> None:
         """Replace the state. Unless it is `durable`, the change is not worth a write."""
@@ -134,7 +134,7 @@ class SharedState:
                     await asyncio.to_thread(state_file.save, self._file, state)
                 except state_file.StateFileError as error:
                     self._log.warning("notification state not saved", reason=str(error))
-            if etcd and state.version > self._stored_version and len(data := encode(state)) <= LARGEST_BYTES:
+            if etcd and state.version > self._stored_version and len(data := encode(state)) <= MAX_VALUE_BYTES:
                 with suppress(StoreError, TimeoutError):
                     async with asyncio.timeout(WRITE_TIMEOUT_S):
                         result = await self._store.txn([ModifiedAt(self._key, self._revision)], [Put(self._key, data)])

@@ -14,12 +14,12 @@ from orchestrator.pki.keys import MEMBER, key_pem, new_key, subject_of
 
 CA = "ca"
 """File stem of the CA. `ca.pem` is copied to every host, `ca.key` to none."""
-AUTHORITY_DAYS, OTHERS_DAYS = 3650, 825
+CA_DAYS, LEAF_DAYS = 3650, 825
 """Default lifetimes of the CA, and of the certificates in its folder."""
 LIFETIME = timedelta(days=90)
 """The lifetime of a certificate that its holder requests, and renews by itself."""
-CLOCKS_DIFFER = timedelta(minutes=5)
-SIGNS, SPEAKS = (
+CLOCK_SKEW = timedelta(minutes=5)
+CA_KEY_USAGE, LEAF_KEY_USAGE = (
     x509.KeyUsage(
         digital_signature=not authority,
         content_commitment=False,
@@ -42,13 +42,15 @@ _Extension = tuple[x509.ExtensionType, bool]
 class Authority:
     """A CA. The certificates that it signs are valid for `days` days from `now`."""
 
-    def __init__(self, name: str, now: datetime, days: float, known: tuple[bytes | None, bytes] | None = None) -> None:
-        """Create a CA, or load the PEM certificate and key in `known`. Raises ValueError if they are invalid.
+    def __init__(
+        self, name: str, now: datetime, days: float, existing: tuple[bytes | None, bytes] | None = None
+    ) -> None:
+        """Create a CA, or load the PEM certificate and key in `existing`. Raises ValueError if they are invalid.
 
         Given only a key, it issues itself a new certificate, and the certificates that it signed stay valid.
         """
         self._now, self._lifetime = now, timedelta(days=days)
-        pem, key = known or (None, new_key())
+        pem, key = existing or (None, new_key())
         if not isinstance(private := load_pem_private_key(key, None), ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
             raise ValueError("the CA key must be an EC or RSA key")
         self._key = private
@@ -84,13 +86,13 @@ class Authority:
         """Return a PEM client certificate for a key that was made on another host."""
         return self._certify(subject_of(common_name), key)
 
-    def sign(self, asked: x509.CertificateSigningRequest, now: datetime) -> bytes:
+    def sign(self, csr: x509.CertificateSigningRequest, now: datetime) -> bytes:
         """Answer a Kubernetes node's CSR with a PEM client certificate valid from `now`, followed by the CA's."""
         extensions = [
             (x509.BasicConstraints(ca=False, path_length=None), True),
             (x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), False),
         ]
-        pem = self._sign(asked.subject, asked.public_key(), extensions, now)
+        pem = self._sign(csr.subject, csr.public_key(), extensions, now)
         return pem.encode() + self._certificate.public_bytes(Encoding.PEM)
 
     def renew(self, old: x509.Certificate) -> str:
@@ -105,7 +107,7 @@ class Authority:
             (x509.BasicConstraints(ca=is_ca, path_length=None), True),
             (x509.SubjectKeyIdentifier.from_public_key(key), False),
             (x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), False),
-            (SIGNS if is_ca else SPEAKS, True),
+            (CA_KEY_USAGE if is_ca else LEAF_KEY_USAGE, True),
         ]
         if names:
             extensions.append((x509.SubjectAlternativeName(names), False))
@@ -118,7 +120,7 @@ class Authority:
             .issuer_name(self._name)
             .public_key(key)
             .serial_number(x509.random_serial_number())
-            .not_valid_before(now - CLOCKS_DIFFER)
+            .not_valid_before(now - CLOCK_SKEW)
             .not_valid_after(now + self._lifetime)
         )
         for extension, critical in extensions:

@@ -14,7 +14,7 @@ from dataplane.host import atomic_file
 from dataplane.host.folder_lock import locked_folder
 from orchestrator.pki.authority import CA, Authority
 from orchestrator.pki.keys import MEMBER, is_member, renewal_time
-from orchestrator.store.auth import OWN
+from orchestrator.store.auth import NAME_PREFIX
 
 
 class Issued(NamedTuple):
@@ -112,7 +112,7 @@ def _alternative_name(address: str) -> x509.GeneralName:
 
 
 def _names_a_member(name: str, addresses: Sequence[str]) -> bool:
-    return bool(addresses) and not name.startswith(OWN)
+    return bool(addresses) and not name.startswith(NAME_PREFIX)
 
 
 def read_certificate(path: Path) -> x509.Certificate:
@@ -125,9 +125,9 @@ def renew_folder(pki: Path, now: datetime, days: int, *, force: bool = False) ->
 
     Keys are kept, so a crash never leaves a mismatched pair. Raises OSError and ValueError.
     """
-    found = {path: read_certificate(path) for path in sorted(pki.glob("*.pem"))}
-    authorities = {each.subject: path for path, each in found.items() if each.subject == each.issuer}
-    for path, old in found.items():
+    certificates = {path: read_certificate(path) for path in sorted(pki.glob("*.pem"))}
+    authorities = {each.subject: path for path, each in certificates.items() if each.subject == each.issuer}
+    for path, old in certificates.items():
         due = force or not old.not_valid_before_utc <= now < renewal_time(old)
         if due and old.subject not in authorities and (ca := authorities.get(old.issuer)):
             authority = Authority(CA, now, days, (atomic_file.read(ca), atomic_file.read(ca.with_suffix(".key"))))

@@ -18,7 +18,7 @@ USER = "bgplb-node-"
 MAX_COMMON_NAME = 64
 
 
-class Unfit(Exception):
+class InvalidRequest(Exception):
     """A certificate request or key is invalid, or the request was denied."""
 
 
@@ -38,7 +38,7 @@ def _load_key(key: bytes) -> ec.EllipticCurvePrivateKey:
     except (ValueError, TypeError, UnsupportedAlgorithm):
         found = None
     if not isinstance(found, ec.EllipticCurvePrivateKey):
-        raise Unfit("etcd.key: not an EC private key in PEM format; move the file away to generate a new one")
+        raise InvalidRequest("etcd.key: not an EC private key in PEM format; move the file away to generate a new one")
     return found
 
 
@@ -47,17 +47,17 @@ def subject_of(common_name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
-def request_for(common_name: str, key: bytes) -> bytes:
+def build_csr(common_name: str, key: bytes) -> bytes:
     """Build a CSR in PEM format. Raises Unfit if `key` is not an EC private key."""
     builder = x509.CertificateSigningRequestBuilder().subject_name(subject_of(common_name))
     return builder.sign(_load_key(key), hashes.SHA256()).public_bytes(Encoding.PEM)
 
 
-def asked_by(node: str, key: bytes) -> bytes:
+def node_csr(node: str, key: bytes) -> bytes:
     """Build the node's CSR in PEM format. Raises Unfit if `key` is not an EC private key, or the name is too long."""
     if len(USER + node) > MAX_COMMON_NAME:
-        raise Unfit(f"the node's name {node}: must have at most {MAX_COMMON_NAME - len(USER)} characters")
-    return request_for(USER + node, key)
+        raise InvalidRequest(f"the node's name {node}: must have at most {MAX_COMMON_NAME - len(USER)} characters")
+    return build_csr(USER + node, key)
 
 
 def renewal_time(certificate: x509.Certificate) -> datetime:
@@ -66,16 +66,16 @@ def renewal_time(certificate: x509.Certificate) -> datetime:
     return begin + (certificate.not_valid_after_utc - begin) / 2
 
 
-def is_due(certificate: bytes, key: bytes, now: datetime) -> bool:
+def needs_renewal(certificate: bytes, key: bytes, now: datetime) -> bool:
     """Whether the certificate needs renewal: it is unreadable, does not match the key, or is past `renewal_time`."""
     try:
-        found = x509.load_pem_x509_certificate(certificate)
-        return found.public_key() != _load_key(key).public_key() or now >= renewal_time(found)
-    except (ValueError, Unfit):
+        parsed = x509.load_pem_x509_certificate(certificate)
+        return parsed.public_key() != _load_key(key).public_key() or now >= renewal_time(parsed)
+    except (ValueError, InvalidRequest):
         return True
 
 
-def end_of(cert: str) -> datetime:
+def expiry_of(cert: str) -> datetime:
     """Return a PEM certificate's expiry time. Raises ValueError if it cannot be parsed."""
     return x509.load_pem_x509_certificate(cert.encode()).not_valid_after_utc
 
@@ -90,10 +90,10 @@ def check_pair(cert: str, key: str, ca: str, common_name: str) -> None:
     """Raise ValueError unless `cert` matches `key`, names `common_name` and is signed by `ca`."""
     try:
         certificate, authority = (x509.load_pem_x509_certificate(text.encode()) for text in (cert, ca))
-        found = load_pem_private_key(key.encode(), None)
+        private_key = load_pem_private_key(key.encode(), None)
     except (ValueError, TypeError, UnsupportedAlgorithm):
         raise ValueError("a certificate and its key in PEM, without a password") from None  # hide key material
-    if found.public_key() != certificate.public_key():
+    if private_key.public_key() != certificate.public_key():
         raise ValueError("a certificate with its own key")
     field = NameOID.ORGANIZATIONAL_UNIT_NAME if is_member(cert) else NameOID.COMMON_NAME
     if common_name not in [name.value for name in certificate.subject.get_attributes_for_oid(field)]:

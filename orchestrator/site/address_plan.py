@@ -7,9 +7,9 @@ from typing import Any
 from dataplane.errors import KernelError
 from dataplane.host.networks import HostNetwork, host_networks, overlapping
 from dataplane.nft.firewall import redirected_port
-from fsm.overlap import aggregate, meet, span
+from fsm.overlap import aggregate, intersects, span
 from fsm.records import EdgeGatewaySpec
-from orchestrator.agents.host_conflicts import foreign_user
+from orchestrator.agents.host_conflicts import foreign_port_owner
 from orchestrator.agents.tunnel_guard import is_narrow
 from orchestrator.intent.groups import PROBE_RANGES, TUNNEL_RANGES, TunnelSettings
 
@@ -42,20 +42,24 @@ def ranges_of(group: EdgeGatewaySpec) -> dict[str, str]:
     )
 
 
-def avoiding(ranges: Ranges, prefixes: Collection[str]) -> dict[str, str]:
+def avoid_overlaps(ranges: Ranges, prefixes: Collection[str]) -> dict[str, str]:
     """Replace each range that overlaps one of `prefixes` with a free candidate, if there is one.
 
     A range that is no candidate was chosen by the operator, and stays.
     """
 
     def is_free(candidate: str) -> bool:
-        return not any(meet(span(candidate), span(prefix)) for prefix in prefixes)
+        return not any(intersects(span(candidate), span(prefix)) for prefix in prefixes)
 
     chosen = dict(ranges)
     for path, current in ranges.items():
         if current in CANDIDATES[path] and not is_free(current):
             others = [span(prefix) for other, prefix in chosen.items() if other != path]
-            free = (each for each in CANDIDATES[path] if is_free(each) and not any(meet(span(each), o) for o in others))
+            free = (
+                each
+                for each in CANDIDATES[path]
+                if is_free(each) and not any(intersects(span(each), o) for o in others)
+            )
             chosen[path] = next(free, current)
     return chosen
 
@@ -67,18 +71,18 @@ def _blocks(network: HostNetwork) -> bool:
 
 def free_ranges(networks: Collection[HostNetwork]) -> dict[str, str]:
     """Return the ranges for a new site whose server has these networks."""
-    usable = avoiding(DEFAULTS, [each.prefix for each in networks if _blocks(each)])
-    return avoiding(usable, [each.prefix for each in networks])
+    usable = avoid_overlaps(DEFAULTS, [network.prefix for network in networks if _blocks(network)])
+    return avoid_overlaps(usable, [network.prefix for network in networks])
 
 
 def overlaps(ranges: Ranges, networks: Collection[HostNetwork]) -> Iterator[str]:
     """Yield a message for each of the ranges that a host with these networks cannot use."""
     for path, prefix in ranges.items():
-        if found := next(filter(_blocks, overlapping(prefix, networks)), None):
-            yield f"the range {prefix} (tunnel.{path}) overlaps {found}"
+        if network := next(filter(_blocks, overlapping(prefix, networks)), None):
+            yield f"the range {prefix} (tunnel.{path}) overlaps {network}"
 
 
-def in_the_way(networks: Collection[HostNetwork]) -> list[str]:
+def conflicting_candidates(networks: Collection[HostNetwork]) -> list[str]:
     """Return the candidates that overlap these networks. That is all that a server needs to know about a gateway's."""
     found = (each for candidates in CANDIDATES.values() for each in candidates if overlapping(each, networks))
     return list(aggregate(found))
@@ -93,7 +97,7 @@ def as_manifest(ranges: Ranges) -> dict[str, Any]:
     return fields
 
 
-def changed(ranges: Ranges, before: Ranges = DEFAULTS) -> dict[str, str]:
+def changed_ranges(ranges: Ranges, before: Ranges = DEFAULTS) -> dict[str, str]:
     """Return those of `ranges` that differ from `before`."""
     return {path: prefix for path, prefix in ranges.items() if prefix != before[path]}
 
@@ -102,7 +106,7 @@ def new_tunnel(port_base: int) -> dict[str, Any]:
     """Return the fields of `spec.tunnel` in which a new site on this host differs from the defaults."""
     port = {} if port_base == PORT_BASE else {"portBase": port_base}
     with suppress(KernelError):  # the edge agent checks the ranges again
-        return as_manifest(changed(free_ranges(host_networks()))) | port
+        return as_manifest(changed_ranges(free_ranges(host_networks()))) | port
     return port
 
 
@@ -111,6 +115,8 @@ def free_port_base(ruleset: str, addresses: Iterable[str]) -> int | None:
     own = list(addresses)
     for first in range(PORT_BASE, PORT_BASE + 2000, 100):
         block = range(first, first + PORT_BLOCK)
-        if not any(foreign_user("udp", port) for port in block) and not redirected_port(ruleset, own, "udp", block):
+        if not any(foreign_port_owner("udp", port) for port in block) and not redirected_port(
+            ruleset, own, "udp", block
+        ):
             return first
     return None

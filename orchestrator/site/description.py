@@ -6,17 +6,17 @@ from typing import Annotated, Self
 from pydantic import Field, model_validator
 
 from orchestrator.config.node_agent import Lan
-from orchestrator.config.problems import refuse, setting
+from orchestrator.config.problems import raise_if_invalid, setting
 from orchestrator.config.sections import DNS_LABEL, NAME_RULE, NODE_NAME, NODE_NAME_RULE, IpAddress, Section
 from orchestrator.intent.fields import ENDPOINT_RULE, Endpoint
 
 Name = Annotated[str, Field(pattern=DNS_LABEL)]
 JOIN_PORT = 7443
-MOST_MEMBERS = 7
+MAX_MEMBERS = 7
 """Maximum size of the etcd cluster. More members make it slower without a useful gain in availability."""
 
 
-class Decider(Section):
+class ControlHost(Section):
     """A control plane host, which runs an etcd member and an orchestrator."""
 
     name: Name = setting(..., "Name of the host and its orchestrator", allowed=NAME_RULE)
@@ -72,12 +72,12 @@ class Join(Section):
 class Site(Section):
     """The hosts and operators of an installation."""
 
-    orchestrators: Annotated[tuple[Decider, ...], Field(strict=False)] = setting(
+    orchestrators: Annotated[tuple[ControlHost, ...], Field(strict=False)] = setting(
         ...,
         "Control plane hosts. Three tolerate one failure, five tolerate two. Each may also be an edge or a gateway",
-        allowed=f"a list of 1, 3, 5 or {MOST_MEMBERS} machines with name and address",
+        allowed=f"a list of 1, 3, 5 or {MAX_MEMBERS} machines with name and address",
         example=[{"name": f"orch-{number}", "address": f"10.99.0.1{number}"} for number in (1, 2, 3)],
-        max_length=MOST_MEMBERS,
+        max_length=MAX_MEMBERS,
     )
     edges: Annotated[tuple[Name, ...], Field(strict=False)] = setting(
         ...,
@@ -121,11 +121,11 @@ class Site(Section):
         orchestrators = [each.name for each in self.orchestrators]
         names = {f"orchestrators.{index}.name": name for index, name in enumerate(orchestrators)}
         errors += _duplicates(names, "a unique name")
-        machines = {
+        hosts = {
             **{f"edges.{index}": name for index, name in enumerate(self.edges)},
             **{f"gateways.{index}.name": each.name for index, each in enumerate(self.gateways)},
         }
-        errors += _duplicates(machines, "a unique name: a host is either one edge or one gateway")
+        errors += _duplicates(hosts, "a unique name: a host is either one edge or one gateway")
         addresses = {f"orchestrators.{index}.address": each.address for index, each in enumerate(self.orchestrators)}
         errors += _duplicates(addresses, "a unique address")
         addresses = {f"gateways.{index}.address": each.address for index, each in enumerate(self.gateways)}
@@ -141,7 +141,7 @@ class Site(Section):
         errors += _duplicates(names, "a unique name")
         if self.join is not None and self.join.host not in orchestrators:
             errors.append(("join.host", f"one of {', '.join(orchestrators)}"))
-        refuse(errors)
+        raise_if_invalid(errors)
         return self
 
 

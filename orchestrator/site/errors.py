@@ -8,7 +8,7 @@ from dataplane.errors import DataplaneError, ProgramMissing
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.problems import ConfigError
 from orchestrator.daemon.instance import InstanceError
-from orchestrator.site.install import Foreign
+from orchestrator.site.install import InstallConflict
 from orchestrator.site.join.protocol import Denied, Unreachable
 from orchestrator.store.port import StoreError
 
@@ -20,7 +20,7 @@ def expected_errors() -> Iterator[None]:
         yield
     except ConfigError as error:
         raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
-    except (Denied, Foreign, InstanceError) as error:
+    except (Denied, InstallConflict, InstanceError) as error:
         raise BgplbError(ExitCode.REFUSED, str(error)) from error
     except (Unreachable, StoreError) as error:
         raise BgplbError(ExitCode.UNREACHABLE, str(error)) from error
@@ -42,12 +42,12 @@ def folder_errors(folder: Path) -> Iterator[None]:
         text = f"{error}: a new CA would invalidate all its certificates; use 'bgplb pki renew' instead"
         raise BgplbError(ExitCode.REFUSED, text) from error
     except FileNotFoundError as error:
-        raise BgplbError(ExitCode.NOT_FOUND, _missing(folder, Path(error.filename or folder))) from error
+        raise BgplbError(ExitCode.NOT_FOUND, _missing_file_message(folder, Path(error.filename or folder))) from error
     except (OSError, ValueError) as error:
         raise BgplbError(ExitCode.BAD_INPUT, f"{folder}: {error}") from error
 
 
-def _missing(folder: Path, file: Path) -> str:
+def _missing_file_message(folder: Path, file: Path) -> str:
     """Return the error message for a missing PKI file, with the fix."""
     if file.name == "ca.key":
         return f"{file} is missing and is needed to sign certificates: restore it and try again"

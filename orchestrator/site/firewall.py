@@ -19,13 +19,13 @@ from dataplane.nft.firewall import Drop, Firewall, Packets
 from dataplane.nft.listing import Chain
 from fsm.overlap import span
 
-ADDED = "firewall.json"
+ADDED_FILE = "firewall.json"
 """The file in the configuration directory that lists the added rules."""
-CLOSED = "firewall.closed.json"
-"""Takes the place of ADDED while the rules are withdrawn."""
-TUNNELS = "bgplb-"
+CLOSED_FILE = "firewall.closed.json"
+"""Takes the place of ADDED_FILE while the rules are withdrawn."""
+TUNNEL_PREFIX = "bgplb-"
 UFW = Path("/etc/ufw")
-_TIMEOUT_S, _MOST_RULES = 60.0, 100
+_TIMEOUT_S, _MAX_RULES = 60.0, 100
 _COMMENT = 'comment "added by bgplb"'
 _IPTABLES_COMMENT = "-m", "comment", "--comment", "added-by-bgplb"
 
@@ -72,13 +72,13 @@ class Rule:
 _RELOAD = Rule("firewall-cmd", ("--reload",), ("--reload",))
 
 
-async def listing(namespace: str | None = None) -> str:
+async def list_ruleset(namespace: str | None = None) -> str:
     """Return the host's rule set. Raises DataplaneError."""
     options = "--handle", "--stateless", "--terse"
     return await run("nft", *options, "list", "ruleset", namespace=namespace, deadline_s=_TIMEOUT_S, warnings=True)
 
 
-def needed(
+def missing_rules(
     ruleset: str, openings: Sequence[Opening], *, forwarding: bool = True, ufw_folder: Path | None = None
 ) -> list[Rule]:
     """Return the commands that make each blocking chain accept `openings` and forward to and from the tunnels.
@@ -87,11 +87,11 @@ def needed(
     """
     from orchestrator.intent.groups import TUNNEL_RANGES  # loads pydantic, which bgplb-firewall.service does not need
 
-    firewall, rules, tunnel = Firewall(ruleset), list[Rule](), (f"{TUNNELS}0",)
+    firewall, rules, tunnel = Firewall(ruleset), list[Rule](), (f"{TUNNEL_PREFIX}0",)
     for base in firewall.chains:
         firewall.chains = (base,)
         for opening in openings:
-            packets = Packets(opening.version, opening.protocol, dnat=False, public=True, not_via=TUNNELS)
+            packets = Packets(opening.version, opening.protocol, dnat=False, public=True, not_via=TUNNEL_PREFIX)
             if opening.in_tunnel:
                 packets = replace(
                     packets, iif=tunnel, saddr=span(opening.tunnel_range or TUNNEL_RANGES["ipv4"]), public=False
@@ -99,8 +99,8 @@ def needed(
             ports = range(opening.port, opening.port + opening.count)
             if drops := _drops(firewall, (replace(packets, dport=port) for port in ports), "input"):
                 rules += _allow_input(base, opening, _by_ufw_rule(drops))
-        ways = ((tunnel, ()), ((), tunnel), (tunnel, tunnel)) if forwarding else ()
-        forwarded = (Packets(version, "tcp", i, o, not_via=TUNNELS) for version in (4, 6) for i, o in ways)
+        directions = ((tunnel, ()), ((), tunnel), (tunnel, tunnel)) if forwarding else ()
+        forwarded = (Packets(version, "tcp", i, o, not_via=TUNNEL_PREFIX) for version in (4, 6) for i, o in directions)
         if drops := _drops(firewall, forwarded, "forward"):
             rules += _allow_forwarding(base, _by_ufw_rule(drops), ufw_folder)
     return _with_reload(rules)
@@ -121,50 +121,54 @@ def _with_reload(rules: Iterable[Rule]) -> list[Rule]:
 
 
 def _allow_input(base: Chain, opening: Opening, first: bool) -> Iterator[Rule]:
-    protocol, inside = opening.protocol, opening.in_tunnel
+    protocol, in_tunnel = opening.protocol, opening.in_tunnel
     match manager(base):
         case "ufw":
-            where = f"on {TUNNELS}+" if inside else ""
+            where = f"on {TUNNEL_PREFIX}+" if in_tunnel else ""
             yield _ufw("", f"allow in {where} to any port {opening.ports(':')} proto {protocol}", first)
-        case "firewalld" if inside:
+        case "firewalld" if in_tunnel:
             yield from _zone()
             yield _firewalld(f"--zone=bgplb --add-port={opening.ports('-')}/{protocol}")
         case "firewalld":
             yield _firewalld(*(f"--{verb}-port={opening.ports('-')}/{protocol}" for verb in ("add", "remove")))
         case "nftables":
-            yield _nft(base, (f'iifname "{TUNNELS}*" ' if inside else "") + f"{protocol} dport {opening.ports('-')}")
+            yield _nft(
+                base, (f'iifname "{TUNNEL_PREFIX}*" ' if in_tunnel else "") + f"{protocol} dport {opening.ports('-')}"
+            )
         case _:
-            where = f"-i {TUNNELS}+" if inside else ""
+            where = f"-i {TUNNEL_PREFIX}+" if in_tunnel else ""
             yield _iptables(base, f"{base.name} {where} -p {protocol} --dport {opening.ports(':')}")
 
 
 def _allow_forwarding(base: Chain, first: bool, ufw_folder: Path | None) -> Iterator[Rule]:
-    for way, ingress, egress in (("in", "bgplb", "ANY"), ("out", "ANY", "bgplb")):
+    for direction, ingress, egress in (("in", "bgplb", "ANY"), ("out", "ANY", "bgplb")):
         match manager(base):
             case "ufw" if ufw_folder is not None and not first:
-                yield _ufw_after(ufw_folder, way, ipv6=base.family == "ip6")
+                yield _ufw_after(ufw_folder, direction, ipv6=base.family == "ip6")
             case "ufw":
-                yield _ufw("route", f"allow {way} on {TUNNELS}+", first)
+                yield _ufw("route", f"allow {direction} on {TUNNEL_PREFIX}+", first)
             case "firewalld":
                 yield from _zone()
-                yield _firewalld(f"--new-policy=bgplb-{way}", f"--delete-policy=bgplb-{way}")
+                yield _firewalld(f"--new-policy=bgplb-{direction}", f"--delete-policy=bgplb-{direction}")
                 for option in ("set-target=ACCEPT", f"add-ingress-zone={ingress}", f"add-egress-zone={egress}"):
-                    yield _firewalld(f"--policy=bgplb-{way} --{option}")
+                    yield _firewalld(f"--policy=bgplb-{direction} --{option}")
             case "nftables":
-                yield _nft(base, f'{way[0]}ifname "{TUNNELS}*"')
+                yield _nft(base, f'{direction[0]}ifname "{TUNNEL_PREFIX}*"')
             case other:
-                yield _iptables(base, f"{'DOCKER-USER' if other == 'Docker' else base.name} -{way[0]} {TUNNELS}+")
+                yield _iptables(
+                    base, f"{'DOCKER-USER' if other == 'Docker' else base.name} -{direction[0]} {TUNNEL_PREFIX}+"
+                )
 
 
-def _ufw(kind: str, rule: str, first: bool) -> Rule:
-    add, undo = (tuple(f"{kind} {verb} {rule}".split()) for verb in ("prepend" if first else "", "delete"))
+def _ufw(kind: str, rule: str, prepend: bool) -> Rule:
+    add, undo = (tuple(f"{kind} {verb} {rule}".split()) for verb in ("prepend" if prepend else "", "delete"))
     return Rule("ufw", add, undo)
 
 
-def _ufw_after(folder: Path, way: str, *, ipv6: bool) -> Rule:
-    six = "6" if ipv6 else ""
-    rule = f"ufw{six}-after-forward", f"-{way[0]}", f"{TUNNELS}+", *_IPTABLES_COMMENT, "-j", "ACCEPT"
-    return Rule("ip6tables" if ipv6 else "iptables", ("-A", *rule), ("-D", *rule), str(folder / f"after{six}.rules"))
+def _ufw_after(folder: Path, direction: str, *, ipv6: bool) -> Rule:
+    suffix = "6" if ipv6 else ""
+    rule = f"ufw{suffix}-after-forward", f"-{direction[0]}", f"{TUNNEL_PREFIX}+", *_IPTABLES_COMMENT, "-j", "ACCEPT"
+    return Rule("ip6tables" if ipv6 else "iptables", ("-A", *rule), ("-D", *rule), str(folder / f"after{suffix}.rules"))
 
 
 def _firewalld(add: str, undo: str = "") -> Rule:
@@ -173,7 +177,7 @@ def _firewalld(add: str, undo: str = "") -> Rule:
 
 def _zone() -> Iterator[Rule]:
     yield _firewalld("--new-zone=bgplb", "--delete-zone=bgplb")
-    yield _firewalld(f"--zone=bgplb --add-interface={TUNNELS}+")
+    yield _firewalld(f"--zone=bgplb --add-interface={TUNNEL_PREFIX}+")
 
 
 def _nft(base: Chain, match: str) -> Rule:
@@ -186,24 +190,24 @@ def _iptables(base: Chain, rule: str) -> Rule:
     return Rule("iptables" if base.family == "ip" else "ip6tables", add, undo)
 
 
-def _added(etc: Path, name: str = ADDED) -> list[Rule]:
+def _load_rules(etc: Path, name: str = ADDED_FILE) -> list[Rule]:
     with suppress(FileNotFoundError, msgspec.DecodeError):
         return msgspec.json.decode(atomic_file.read(etc / name), type=list[Rule])
     return []
 
 
-def _save(etc: Path, rules: Iterable[Rule], name: str = ADDED) -> None:
+def _save_rules(etc: Path, rules: Iterable[Rule], name: str = ADDED_FILE) -> None:
     atomic_file.write(etc / name, msgspec.json.encode(list(dict.fromkeys(rules))))
 
 
 def has_volatile_rules(etc: Path) -> bool:
     """Return whether a reboot or a reload of the firewall clears any of the added rules."""
-    return not all(rule.persistent for rule in _added(etc))
+    return not all(rule.persistent for rule in _load_rules(etc))
 
 
 async def add(etc: Path, rules: Sequence[Rule], namespace: str | None = None) -> None:
     """Add firewall rules, first saving them in `etc` for later removal. Raises DataplaneError and OSError."""
-    _save(etc, (*_added(etc), *rules))
+    _save_rules(etc, (*_load_rules(etc), *rules))
     for rule in rules:
         await _add(rule, namespace)
 
@@ -236,7 +240,7 @@ def _edit_file(rule: Rule, *, present: bool) -> None:
 
 async def _is_missing(rule: Rule, namespace: str | None) -> bool:
     """Whether the chain of an nft or iptables rule exists and lacks it. A firewall that is not loaded needs no rule."""
-    check = tuple("-C" if word == "-D" else word for word in rule.undo)
+    check = tuple("-C" if arg == "-D" else arg for arg in rule.undo)
     if rule.program == "nft":
         chain = rule.undo
     else:
@@ -246,7 +250,7 @@ async def _is_missing(rule: Rule, namespace: str | None) -> bool:
         listed = await run("nft", "list", "chain", *chain, namespace=namespace, deadline_s=_TIMEOUT_S)
     except KernelRefused:
         return False
-    if listed.count("bgplb") > _MOST_RULES:  # a rule that is listed in another spelling must not be added for ever
+    if listed.count("bgplb") > _MAX_RULES:  # a rule that is listed in another spelling must not be added for ever
         return False
     if rule.program == "nft":
         return rule.add[0].removeprefix(f"insert rule {' '.join(chain)} ") not in map(str.strip, listed.splitlines())
@@ -260,7 +264,7 @@ async def _is_missing(rule: Rule, namespace: str | None) -> bool:
 async def restore(etc: Path, namespace: str | None = None) -> list[Rule]:
     """Add those of the saved rules that the firewall has lost, and return them. Raises DataplaneError and OSError."""
     restored = []
-    for rule in _added(etc):
+    for rule in _load_rules(etc):
         if not rule.persistent and await _is_missing(rule, namespace):
             await run(rule.program, *rule.add, namespace=namespace, deadline_s=_TIMEOUT_S)
             restored.append(rule)
@@ -272,31 +276,31 @@ async def move_behind_ufw_rules(etc: Path, ufw_folder: Path = UFW, namespace: st
 
     The new rules are in place before the old ones go, so no packet is dropped.
     """
-    old = [rule for rule in _added(etc) if rule.program == "ufw" and rule.add[0] == "route"]
-    ruleset = await listing(namespace) if old else ""
-    without = re.sub(rf'(?m)^\s*[io]ifname "{TUNNELS}\*" counter accept.*\n', "", ruleset)
-    new = [rule for rule in needed(without, (), ufw_folder=ufw_folder) if rule.file or rule.program == "ufw"]
+    old = [rule for rule in _load_rules(etc) if rule.program == "ufw" and rule.add[0] == "route"]
+    ruleset = await list_ruleset(namespace) if old else ""
+    without = re.sub(rf'(?m)^\s*[io]ifname "{TUNNEL_PREFIX}\*" counter accept.*\n', "", ruleset)
+    new = [rule for rule in missing_rules(without, (), ufw_folder=ufw_folder) if rule.file or rule.program == "ufw"]
     if not new or not all(rule.file for rule in new):  # an operator's rule would block everything
         return []
     await add(etc, new, namespace)
     for rule in old:
         await run(rule.program, *rule.undo, namespace=namespace, deadline_s=_TIMEOUT_S)
-    _save(etc, (rule for rule in _added(etc) if rule not in old))
+    _save_rules(etc, (rule for rule in _load_rules(etc) if rule not in old))
     return new
 
 
 async def remove_added(etc: Path, namespace: str | None = None) -> list[str]:
     """Remove the rules that `add` has added, and return the errors. Rules that a reboot has cleared are no error."""
     errors = await close(etc, namespace)
-    (etc / CLOSED).unlink(missing_ok=True)
+    (etc / CLOSED_FILE).unlink(missing_ok=True)
     return errors
 
 
 async def close(etc: Path, namespace: str | None = None) -> list[str]:
     """Like `remove_added`, but keep a list of the rules for `reopen`."""
-    errors, rules = [], _added(etc)
+    errors, rules = [], _load_rules(etc)
     if rules:
-        _save(etc, (*_added(etc, CLOSED), *rules), CLOSED)
+        _save_rules(etc, (*_load_rules(etc, CLOSED_FILE), *rules), CLOSED_FILE)
     for rule in _with_reload(reversed(rules)):
         try:
             await _remove(rule, namespace)
@@ -304,7 +308,7 @@ async def close(etc: Path, namespace: str | None = None) -> list[str]:
             pass  # the firewall was uninstalled
         except (DataplaneError, OSError) as error:
             errors.append(str(error))
-    (etc / ADDED).unlink(missing_ok=True)
+    (etc / ADDED_FILE).unlink(missing_ok=True)
     return errors
 
 
@@ -325,7 +329,7 @@ async def _remove(rule: Rule, namespace: str | None) -> None:
 
 async def reopen(etc: Path, namespace: str | None = None) -> list[Rule]:
     """Add the rules that `close` has removed, and return them. Raises as `add` does."""
-    if rules := _with_reload(_added(etc, CLOSED)):
+    if rules := _with_reload(_load_rules(etc, CLOSED_FILE)):
         await add(etc, rules, namespace)
-    (etc / CLOSED).unlink(missing_ok=True)
+    (etc / CLOSED_FILE).unlink(missing_ok=True)
     return rules

@@ -39,7 +39,7 @@ async def while_paused(etc: Path, change: Callable[[Path], Awaitable[T]]) -> T:
     from orchestrator.site import systemd  # not needed by `watch`, which stays in memory
 
     unit = systemd.FIREWALL_SERVICE
-    if systemd.is_running() and firewall.has_volatile_rules(etc) and await systemd.loaded([unit]):
+    if systemd.is_running() and firewall.has_volatile_rules(etc) and await systemd.loaded_units([unit]):
         await systemd.systemctl("disable", "--quiet", "--now", unit)
     try:
         return await change(etc)

@@ -10,14 +10,14 @@ import yaml
 from dataplane.host import atomic_file
 from orchestrator.config.problems import ConfigError, Problem
 from orchestrator.config.yaml_text import decode
-from orchestrator.intent.folder import read_files, read_now
+from orchestrator.intent.folder import read_files, read_folder
 from orchestrator.intent.loader import Intent, read_intent
 from orchestrator.store.keys import EDGE_GATEWAY_KIND
 
 
 def valid_manifests(folder: Path) -> Intent:
     """Read a manifest folder. Raises ConfigError if the orchestrator would reject it."""
-    intent = read_now(folder)
+    intent = read_folder(folder)
     if not intent.ok:
         raise ConfigError(intent.problems)
     return intent
@@ -28,7 +28,9 @@ def edit_group(folder: Path, group: str, gateway: str, *, member: bool, dry_run:
 
     Raises OSError, and ConfigError if the result is invalid.
     """
-    _edit_spec(folder, group, lambda text, spec, quote: _edited(text, spec, gateway, member, quote=quote), dry_run)
+    _edit_spec(
+        folder, group, lambda text, spec, quote: _edit_gateway_list(text, spec, gateway, member, quote=quote), dry_run
+    )
 
 
 def set_tunnel(folder: Path, group: str, fields: Mapping[str, Any]) -> None:
@@ -75,7 +77,9 @@ def remove_from_site(file: Path, gateway: str) -> None:
     """Remove a gateway from a valid site file. Raises OSError."""
     text = decode(file.read_bytes())
     root = next(node for node in compose(text) if isinstance(node, yaml.MappingNode))
-    atomic_file.write(file.resolve(), _edited(text, root, gateway, False).encode(), mode=file.stat().st_mode & 0o777)
+    atomic_file.write(
+        file.resolve(), _edit_gateway_list(text, root, gateway, False).encode(), mode=file.stat().st_mode & 0o777
+    )
 
 
 def compose(text: str) -> Iterator[yaml.Node]:
@@ -100,21 +104,21 @@ def _specs(objects: Iterable[yaml.Node], group: str) -> Iterator[yaml.Node]:
             yield from _specs(items.value, group)
 
 
-def _edited(text: str, parent: yaml.Node, name: str, member: bool, *, quote: bool = False) -> str:
+def _edit_gateway_list(text: str, parent: yaml.Node, name: str, member: bool, *, quote: bool = False) -> str:
     """Return `text` with `name` present in, or absent from, the list `gateways` of the mapping `parent`."""
     key, items = next((key, value) for key, value in parent.value if key.value == "gateways")
-    found = next((item for item in items.value if name in (item.value, _field(item, "name").value)), None)
-    if member == (found is not None):
+    existing = next((item for item in items.value if name in (item.value, _field(item, "name").value)), None)
+    if member == (existing is not None):
         return text
     plain = name[0].isalpha() and len(name) > 1 and yaml.safe_load(name) == name  # not a number, date or boolean
     new = name if plain and not quote else json.dumps(name)
-    kept = [text[item.start_mark.index : _end(item)] for item in items.value if item is not found]
-    if items.flow_style or not kept:
-        return f"{text[: key.end_mark.index]}: [{', '.join([*kept, new] if member else kept)}]{text[_end(items) :]}"
+    remaining = [text[item.start_mark.index : _end(item)] for item in items.value if item is not existing]
+    if items.flow_style or not remaining:
+        return f"{text[: key.end_mark.index]}: [{', '.join([*remaining, new] if member else remaining)}]{text[_end(items) :]}"
     text = text.removesuffix("\n") + "\n"
-    after = text.index("\n", _end(found or items)) + 1
-    if found is not None:
-        dash = text.rindex("-", 0, found.start_mark.index)
+    after = text.index("\n", _end(existing or items)) + 1
+    if existing is not None:
+        dash = text.rindex("-", 0, existing.start_mark.index)
         return text[: text.rindex("\n", 0, dash) + 1] + text[after:]
     line = text[text.rindex("\n", 0, items.start_mark.index) + 1 :]
     return f"{text[:after]}{line[: line.index('-')]}- {new}\n{text[after:]}"

@@ -9,7 +9,7 @@ from dataplane.host import atomic_file
 from orchestrator.config.files import load
 from orchestrator.config.problems import ConfigError, Problem, quoted
 from orchestrator.config.yaml_text import MAX_BYTES, decode, escaped
-from orchestrator.intent.folder import read_files, read_now
+from orchestrator.intent.folder import read_files, read_folder
 from orchestrator.intent.loader import Intent
 from orchestrator.pki.authority import CA
 from orchestrator.site.description import Site
@@ -19,22 +19,22 @@ from orchestrator.site.host_bundle import (
     MANIFEST_NAME,
     RETAINED_FILE,
     USERS,
-    Machine,
-    Pair,
-    Person,
+    HostBundle,
+    KeyPair,
+    OperatorLogin,
     Role,
     as_yaml,
 )
-from orchestrator.store.auth import OWN, ROOT
+from orchestrator.store.auth import NAME_PREFIX, ROOT
 
 
 @dataclass(frozen=True)
-class Plan:
+class SitePlan:
     """A validated site with its manifests, from which certificates and host bundles are generated."""
 
     site: Site
     manifests: Mapping[str, str]
-    idle: tuple[str, ...]
+    unused_hosts: tuple[str, ...]
     """Edges and gateways that no manifest names yet."""
     notes: tuple[str, ...] = ()
     """Files and objects in the manifest folder that are skipped."""
@@ -47,22 +47,22 @@ class Plan:
 
     def hosts(self) -> dict[str, list[Role]]:
         """Map each host's name to its roles, in the order of `roles`."""
-        found: dict[str, list[Role]] = {}
+        result: dict[str, list[Role]] = {}
         for name, role in self.roles():
-            found.setdefault(name, []).append(role)
-        return found
+            result.setdefault(name, []).append(role)
+        return result
 
     def certificates(self) -> dict[str, tuple[str, ...]]:
         """Map the name of each required certificate to its subject alternative names."""
-        found = {
+        result = {
             member_name(each.name): tuple(dict.fromkeys((each.address, each.public)))
             for each in self.site.orchestrators
         }
-        users = [f"{OWN}{USERS[role]}-{name}" for name, role in self.roles()]
-        users += [f"{OWN}operator-{each.name}" for each in self.site.operators]
-        return found | dict.fromkeys((ROOT, *users), ())
+        users = [f"{NAME_PREFIX}{USERS[role]}-{name}" for name, role in self.roles()]
+        users += [f"{NAME_PREFIX}operator-{each.name}" for each in self.site.operators]
+        return result | dict.fromkeys((ROOT, *users), ())
 
-    def machine(self, name: str, role: Role, pki: Path) -> Machine:
+    def bundle(self, name: str, role: Role, pki: Path) -> HostBundle:
         """Build a host's bundle with its certificates from the `pki` folder. Raises OSError."""
 
         def text(file: str) -> str:
@@ -76,18 +76,20 @@ class Plan:
         lans = [each for each in self.site.gateways if each.name == name]
         agents = self.hosts()[name][1:] if is_orchestrator else []
         has_folder = self.site.join is not None and self.site.join.host == name
-        return Machine.model_validate(
+        return HostBundle.model_validate(
             {
                 "schema": 1,
                 "name": name,
                 "role": role,
                 "orchestrators": self.site.orchestrators,
                 "ca": text(f"{CA}.pem"),
-                "login": Pair(**pair(f"{OWN}{USERS[role]}-{name}")),
-                "member": Pair(**pair(member_name(name))) if is_orchestrator else None,
+                "login": KeyPair(**pair(f"{NAME_PREFIX}{USERS[role]}-{name}")),
+                "member": KeyPair(**pair(member_name(name))) if is_orchestrator else None,
                 "etcd": member_options(pki, name) if is_orchestrator else None,
-                "operator": Person(name=operators[0], **pair(f"{OWN}operator-{operators[0]}")) if operators else None,
-                "agent": {"role": agents[0], **pair(f"{OWN}{USERS[agents[0]]}-{name}")} if agents else None,
+                "operator": OperatorLogin(name=operators[0], **pair(f"{NAME_PREFIX}operator-{operators[0]}"))
+                if operators
+                else None,
+                "agent": {"role": agents[0], **pair(f"{NAME_PREFIX}{USERS[agents[0]]}-{name}")} if agents else None,
                 "lan": lans[0].model_dump(exclude={"name"}) if lans else None,
                 "manifests": self.manifests if is_orchestrator and not has_folder else {},
                 "kubernetes": is_orchestrator and self.site.kubernetes,
@@ -95,25 +97,25 @@ class Plan:
         )
 
 
-def read(file: Path) -> Plan:
+def read(file: Path) -> SitePlan:
     """Load and validate a site file and its manifests. Raises ConfigError listing every problem."""
     site = load(file, Site)
     if site.kubernetes:
-        return Plan(site, {}, ())
+        return SitePlan(site, {}, ())
     folder = file.parent / site.manifests
-    intent = read_now(folder)
+    intent = read_folder(folder)
     if not intent.ok:
         raise ConfigError(intent.problems)
-    named: dict[str, list[tuple[str, str]]] = {"edges": [], "gateways": []}
+    referenced: dict[str, list[tuple[str, str]]] = {"edges": [], "gateways": []}
     for group in intent.edge_gateways:
-        named["edges"] += [(edge.name, group.name) for edge in group.edges]
-        named["gateways"] += [(gateway, group.name) for gateway in group.gateways]
+        referenced["edges"] += [(edge.name, group.name) for edge in group.edges]
+        referenced["gateways"] += [(gateway, group.name) for gateway in group.gateways]
     declared = {"edges": site.edges, "gateways": tuple(each.name for each in site.gateways)}
     problems = [
         Problem(
             str(file), "", field, quoted(", ".join(declared[field])), f"a list with {name}: EdgeGateway/{group} has it"
         )
-        for field, pairs in named.items()
+        for field, pairs in referenced.items()
         for name, group in pairs
         if name not in declared[field] and not (site.join and field == "gateways")  # those may have joined by token
     ]
@@ -133,13 +135,13 @@ def read(file: Path) -> Plan:
     problems += [Problem(str(file), "", "manifests", quoted(name), allowed) for name in misnamed]
     if problems:
         raise ConfigError(problems)
-    idle = [name for field, names in declared.items() for name in names if name not in dict(named[field])]
-    return Plan(site, {name: decode(data) for name, data in files.items()}, tuple(idle), intent.notes)
+    idle = [name for field, names in declared.items() for name in names if name not in dict(referenced[field])]
+    return SitePlan(site, {name: decode(data) for name, data in files.items()}, tuple(idle), intent.notes)
 
 
 def revoked_certificate(file: Path, gateway: str) -> Path:
     """Return where `gateway remove` keeps the certificate of a gateway that was in the site file `file`."""
-    return file.parent / "pki" / f"{OWN}node-{gateway}.revoked"
+    return file.parent / "pki" / f"{NAME_PREFIX}node-{gateway}.revoked"
 
 
 def _files_to_ship(folder: Path, intent: Intent) -> dict[str, bytes]:
@@ -149,7 +151,7 @@ def _files_to_ship(folder: Path, intent: Intent) -> dict[str, bytes]:
     instead, which keeps the leader from deleting them. It comes first, so that it is installed before any manifest
     changes.
     """
-    unused = {each.file for each in intent.skipped if not each.empty}
+    unused = {entry.file for entry in intent.skipped if not entry.empty}
     files = {name: data for name, data in read_files(folder).items() if name not in unused}
     stubs = []
     for (kind, full_name), file in sorted(intent.retained().items()):

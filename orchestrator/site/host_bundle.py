@@ -12,11 +12,11 @@ import yaml
 from pydantic import Field, model_validator
 
 from orchestrator.config.node_agent import Lan
-from orchestrator.config.problems import refuse, setting
+from orchestrator.config.problems import raise_if_invalid, setting
 from orchestrator.config.sections import NODE_NAME, NODE_NAME_RULE, Section
-from orchestrator.site.description import Decider, Name
+from orchestrator.site.description import ControlHost, Name
 from orchestrator.site.etcd.settings import MemberOptions, etcd_section, member_environment, member_name
-from orchestrator.store.auth import OWN
+from orchestrator.store.auth import NAME_PREFIX
 
 Role = Literal["orchestrator", "edge-agent", "node-agent"]
 USERS: Mapping[Role, str] = {"orchestrator": "orchestrator", "edge-agent": "edge", "node-agent": "node"}
@@ -28,10 +28,10 @@ UNITS: Mapping[Role, Mapping[str, str]] = {
 }
 """The systemd units of each role, mapped to the package that provides them."""
 MANIFESTS = "manifests"
-OWN_DIRECTORY = "bgplb-orchestrator"
+ORCHESTRATOR_DIRECTORY = "bgplb-orchestrator"
 """The orchestrator's folder in /run and /var/lib on a host where an agent has the default one."""
 PEM = "PEM-encoded text"
-HEAD = """\
+HEADER = """\
 # {name}, a machine of a site. There, as root: bgplb site join FILE
 # It holds keys: who has read it can be {name}. Remove it when the machine has joined.
 """
@@ -41,26 +41,26 @@ MANIFEST_NAME = rf"^([A-Za-z0-9_][-A-Za-z0-9_.]{{0,200}}\.(ya?ml|json)|{re.escap
 ManifestName = Annotated[str, Field(pattern=MANIFEST_NAME)]
 
 
-class Pair(Section):
+class KeyPair(Section):
     """A certificate and its key."""
 
     cert: str = setting(..., "The certificate", allowed=PEM)
     key: str = setting(..., "Its key", allowed=PEM)
 
 
-class Person(Pair):
+class OperatorLogin(KeyPair):
     """An operator's name and client certificate."""
 
     name: Name = setting(..., "Operator name", allowed="a name")
 
 
-class AgentLogin(Pair):
+class AgentLogin(KeyPair):
     """The role and client certificate of an agent that shares an orchestrator's host."""
 
     role: Literal["edge-agent", "node-agent"] = setting(..., "The agent", allowed="edge-agent or node-agent")
 
 
-class Machine(Section):
+class HostBundle(Section):
     """A host bundle: everything that one host needs to join the site."""
 
     schema_number: Literal[1] = setting(
@@ -71,14 +71,14 @@ class Machine(Section):
     )
     name: str = setting(..., "Name of the machine", allowed=NODE_NAME_RULE, pattern=NODE_NAME, max_length=63)
     role: Role = setting(..., "Daemon that the host runs", allowed="orchestrator, edge-agent or node-agent")
-    orchestrators: Annotated[tuple[Decider, ...], Field(strict=False)] = setting(
+    orchestrators: Annotated[tuple[ControlHost, ...], Field(strict=False)] = setting(
         ..., "Hosts that run etcd", allowed="a list of machines with name and address", min_length=1
     )
     ca: str = setting(..., "The site's CA certificate", allowed=PEM)
-    login: Pair = setting(..., "The daemon's etcd client certificate", allowed="a mapping with cert and key")
-    member: Pair | None = setting(None, "The etcd member's certificate", allowed="a mapping with cert and key")
+    login: KeyPair = setting(..., "The daemon's etcd client certificate", allowed="a mapping with cert and key")
+    member: KeyPair | None = setting(None, "The etcd member's certificate", allowed="a mapping with cert and key")
     etcd: MemberOptions | None = setting(None, "How the etcd member starts", allowed="a mapping")
-    operator: Person | None = setting(None, "Operator credentials", allowed="a mapping with name, cert and key")
+    operator: OperatorLogin | None = setting(None, "Operator credentials", allowed="a mapping with name, cert and key")
     agent: AgentLogin | None = setting(None, "An agent on the same host", allowed="a mapping with role, cert and key")
     lan: Lan | None = setting(None, "A gateway's cluster LAN", allowed="a mapping with at least address")
     manifests: dict[ManifestName, str] = setting(
@@ -89,10 +89,10 @@ class Machine(Section):
     @model_validator(mode="after")
     def _check_role_fields(self) -> Self:
         is_orchestrator, is_gateway = self.role == "orchestrator", "node-agent" in self.roles
-        wanted = {"member": is_orchestrator, "lan": is_gateway}
+        required = {"member": is_orchestrator, "lan": is_gateway}
         errors = [
             (field, f"{'given' if needed else 'left out'} where role is {self.role}")
-            for field, needed in wanted.items()
+            for field, needed in required.items()
             if (getattr(self, field) is not None) != needed
         ]
         if not is_orchestrator:
@@ -103,7 +103,7 @@ class Machine(Section):
             ]
         elif self.name not in {each.name for each in self.orchestrators}:
             errors.append(("name", "one of the orchestrators"))
-        refuse(errors)
+        raise_if_invalid(errors)
         return self
 
     @property
@@ -113,13 +113,13 @@ class Machine(Section):
 
     def user_for(self, role: Role) -> str:
         """Return the etcd user name of this host's daemon in `role`."""
-        return f"{OWN}{USERS[role]}-{self.name}"
+        return f"{NAME_PREFIX}{USERS[role]}-{self.name}"
 
     @property
     def roles(self) -> tuple[Role, ...]:
         """The daemons that the host runs."""
-        own = () if self.kubernetes else (self.role,)
-        return own if self.agent is None else (*own, self.agent.role)
+        primary = () if self.kubernetes else (self.role,)
+        return primary if self.agent is None else (*primary, self.agent.role)
 
     @property
     def units(self) -> dict[str, str]:
@@ -130,10 +130,10 @@ class Machine(Section):
     @property
     def address(self) -> str | None:
         """The IP address that must be configured on this host, or None for an edge, which may be behind NAT."""
-        own = {each.name: each.address for each in self.orchestrators} if self.role == "orchestrator" else {}
-        return own.get(self.name, self.lan.address if self.lan is not None else None)
+        addresses = {host.name: host.address for host in self.orchestrators} if self.role == "orchestrator" else {}
+        return addresses.get(self.name, self.lan.address if self.lan is not None else None)
 
-    def pairs(self) -> Iterator[tuple[str, str, Pair]]:
+    def pairs(self) -> Iterator[tuple[str, str, KeyPair]]:
         """Yield (bundle field, expected common name, certificate and key) for each non-CA certificate in the bundle."""
         yield "login", self.user, self.login
         if self.agent is not None:
@@ -141,23 +141,23 @@ class Machine(Section):
         if self.member is not None:
             yield "member", member_name(self.name), self.member
         if self.operator is not None:
-            yield "operator", f"{OWN}operator-{self.operator.name}", self.operator
+            yield "operator", f"{NAME_PREFIX}operator-{self.operator.name}", self.operator
 
     def text(self) -> str:
         """Serialise the bundle as YAML."""
         fields = self.model_dump(mode="json", by_alias=True, exclude_defaults=True)
-        return HEAD.format(name=self.name) + yaml.dump(fields, Dumper=_Readable, sort_keys=False, width=1000)
+        return HEADER.format(name=self.name) + yaml.dump(fields, Dumper=_LiteralDumper, sort_keys=False, width=1000)
 
 
-class _Readable(yaml.SafeDumper):
+class _LiteralDumper(yaml.SafeDumper):
     """YAML dumper that writes multi-line strings as literal blocks."""
 
 
-def _text(dumper: yaml.SafeDumper, text: str) -> yaml.ScalarNode:
+def _represent_str(dumper: yaml.SafeDumper, text: str) -> yaml.ScalarNode:
     return dumper.represent_scalar("tag:yaml.org,2002:str", text, style="|" if "\n" in text else None)
 
 
-_Readable.add_representer(str, _text)
+_LiteralDumper.add_representer(str, _represent_str)
 
 
 class File(NamedTuple):
@@ -169,36 +169,34 @@ class File(NamedTuple):
     unit: str = ""
 
 
-def files_of(machine: Machine, etc: Path) -> dict[str, File]:
+def bundle_files(bundle: HostBundle, etc: Path) -> dict[str, File]:
     """Return the files to install for a bundle, by path relative to `etc`."""
-    owners = {"login": "bgplb" if machine.role == "orchestrator" else "root", "member": "etcd"}
-    found = {"ca.pem": File(machine.ca)}
-    for field, name, pair in machine.pairs():
-        found[f"{name}.pem"] = File(pair.cert)
-        found[f"{name}.key"] = File(pair.key, owners.get(field, "root"), secret=True)
-    if machine.role == "orchestrator":
-        found["etcd.env"] = File(
-            member_environment(machine.name, machine.orchestrators, etc, machine.etcd), unit="etcd"
-        )
-        found |= {f"{MANIFESTS}/{name}": File(text) for name, text in machine.manifests.items()}
-    if machine.operator is not None:
-        user = f"{OWN}operator-{machine.operator.name}"
-        found["cli.yaml"] = File(as_yaml({"etcd": etcd_section(machine.orchestrators, etc, user, machine.name)}))
-    for role in machine.roles:
-        found[f"{role}.yaml"] = File(as_yaml(_configuration(machine, role, etc)), unit=f"bgplb-{role}")
-    return found
+    owners = {"login": "bgplb" if bundle.role == "orchestrator" else "root", "member": "etcd"}
+    files = {"ca.pem": File(bundle.ca)}
+    for field, name, pair in bundle.pairs():
+        files[f"{name}.pem"] = File(pair.cert)
+        files[f"{name}.key"] = File(pair.key, owners.get(field, "root"), secret=True)
+    if bundle.role == "orchestrator":
+        files["etcd.env"] = File(member_environment(bundle.name, bundle.orchestrators, etc, bundle.etcd), unit="etcd")
+        files |= {f"{MANIFESTS}/{name}": File(text) for name, text in bundle.manifests.items()}
+    if bundle.operator is not None:
+        user = f"{NAME_PREFIX}operator-{bundle.operator.name}"
+        files["cli.yaml"] = File(as_yaml({"etcd": etcd_section(bundle.orchestrators, etc, user, bundle.name)}))
+    for role in bundle.roles:
+        files[f"{role}.yaml"] = File(as_yaml(_configuration(bundle, role, etc)), unit=f"bgplb-{role}")
+    return files
 
 
-def _configuration(machine: Machine, role: Role, etc: Path) -> dict[str, Any]:
-    etcd = etcd_section(machine.orchestrators, etc, machine.user_for(role), machine.name)
-    own: dict[str, Any] = {"name": machine.name, "etcd": etcd}
-    if role == "node-agent" and machine.lan is not None:
-        own["lan"] = machine.lan.model_dump(mode="json", exclude_defaults=True)
+def _configuration(bundle: HostBundle, role: Role, etc: Path) -> dict[str, Any]:
+    etcd = etcd_section(bundle.orchestrators, etc, bundle.user_for(role), bundle.name)
+    config: dict[str, Any] = {"name": bundle.name, "etcd": etcd}
+    if role == "node-agent" and bundle.lan is not None:
+        config["lan"] = bundle.lan.model_dump(mode="json", exclude_defaults=True)
     if role == "orchestrator":
-        own["manifests"] = str(etc / MANIFESTS)
-        if machine.agent is not None:
-            own |= {"run_dir": f"/run/{OWN_DIRECTORY}", "state_dir": f"/var/lib/{OWN_DIRECTORY}"}
-    return own
+        config["manifests"] = str(etc / MANIFESTS)
+        if bundle.agent is not None:
+            config |= {"run_dir": f"/run/{ORCHESTRATOR_DIRECTORY}", "state_dir": f"/var/lib/{ORCHESTRATOR_DIRECTORY}"}
+    return config
 
 
 def as_yaml(settings: Mapping[str, Any]) -> str:

@@ -13,16 +13,16 @@ import msgspec
 from dataplane.host import atomic_file
 from orchestrator.site.host_bundle import File
 
-RECORD = "joined.json"
+RECORD_FILE = "joined.json"
 """Name of the install record. Only root may access it, because it determines which files may be overwritten."""
 
 
-class Foreign(Exception):
+class InstallConflict(Exception):
     """The installed files belong to another host or site, or the install record is corrupt."""
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class InstallRecord:
     """The install record: the host's name, the digest of each installed file, and pending service restarts.
 
     `coming` holds the digests of files about to be written, so that an interrupted install is not mistaken for a local
@@ -43,7 +43,7 @@ class Change:
     remove: tuple[str, ...]
     changed: tuple[str, ...]
     """Files that an operator modified or created; they are left alone."""
-    record: Record
+    record: InstallRecord
     """The install record to write afterwards."""
 
 
@@ -55,67 +55,71 @@ def digest(path: Path) -> str | None:
         return None
 
 
-def read_record(etc: Path) -> Record | None:
+def read_record(etc: Path) -> InstallRecord | None:
     """Read the record of the files that `site join` installed in `etc`, or return None if the host has not joined.
 
     Raises OSError, or Foreign if the record is corrupt.
     """
     try:
-        return msgspec.json.decode(atomic_file.read(etc / RECORD), type=Record)
+        return msgspec.json.decode(atomic_file.read(etc / RECORD_FILE), type=InstallRecord)
     except FileNotFoundError:
         return None
     except msgspec.DecodeError as error:
-        raise Foreign(f"{etc / RECORD} is damaged; remove it") from error
+        raise InstallConflict(f"{etc / RECORD_FILE} is damaged; remove it") from error
 
 
-def compare(etc: Path, machine: str, wanted: Mapping[str, File]) -> Change:
-    """Compare the `wanted` files with the directory `etc`, and return which to write, remove or leave alone.
+def plan_change(etc: Path, host: str, desired: Mapping[str, File]) -> Change:
+    """Compare the `desired` files with the directory `etc`, and return which to write, remove or leave alone.
 
     Raises OSError, or Foreign if `etc` was set up for another host or site or its install record is corrupt.
     """
-    before = read_record(etc) or Record(machine)
-    if before.machine != machine:
-        raise Foreign(f"this host has already joined as {before.machine}, but the file is for {machine}")
-    new = {name: sha256(file.text.encode()).hexdigest() for name, file in wanted.items()}
+    before = read_record(etc) or InstallRecord(host)
+    if before.machine != host:
+        raise InstallConflict(f"this host has already joined as {before.machine}, but the file is for {host}")
+    new = {name: sha256(file.text.encode()).hexdigest() for name, file in desired.items()}
     on_disk = {name: digest(etc / name) for name in {*new, *before.files, *before.coming}}
     ours = {
         name
         for name, found in on_disk.items()
         if found is None or found in (before.files.get(name), *before.coming.get(name, ()))
     }
-    write = {name: wanted[name] for name in new if on_disk[name] != new[name] and name in ours}
-    write |= {name: wanted[name] for name in new if on_disk[name] == new[name] and _misowned(etc / name, wanted[name])}
+    write = {name: desired[name] for name in new if on_disk[name] != new[name] and name in ours}
+    write |= {
+        name: desired[name]
+        for name in new
+        if on_disk[name] == new[name] and _has_wrong_owner(etc / name, desired[name])
+    }
     changed = [name for name in new if on_disk[name] != new[name] and name not in ours]
     if "ca.pem" in changed:
-        raise Foreign(f"{etc}/ca.pem is a different CA: this host belongs to another site")
+        raise InstallConflict(f"{etc}/ca.pem is a different CA: this host belongs to another site")
     gone = [name for name in {**before.files, **before.coming} if name not in new and on_disk[name] is not None]
     restart = {*before.restart, *(file.unit for file in write.values() if file.unit)}
-    kept = {name: before.files[name] for name in changed if name in before.files}
-    files = {name: value for name, value in new.items() if name not in changed} | kept
+    retained = {name: before.files[name] for name in changed if name in before.files}
+    files = {name: value for name, value in new.items() if name not in changed} | retained
     return Change(
         write=write,
         remove=tuple(name for name in gone if name in ours),
         changed=(*changed, *(name for name in gone if name not in ours)),
-        record=Record(machine, files, tuple(sorted(restart))),
+        record=InstallRecord(host, files, tuple(sorted(restart))),
     )
 
 
-def _misowned(path: Path, file: File) -> bool:
+def _has_wrong_owner(path: Path, file: File) -> bool:
     """Whether a key has the wrong owner, as after it was copied from a host with other user IDs."""
     with suppress(FileNotFoundError):
         return file.secret and path.stat().st_uid != _user(file.owner)[0]
     return False
 
 
-def carry_out(etc: Path, change: Change) -> None:
+def apply_change(etc: Path, change: Change) -> None:
     """Write and remove the files listed in `change` under `etc`, and update the record of installed files.
 
     It is safe to repeat after an interruption. Raises OSError, also if a file's owner does not exist.
     """
     users = {name: _user(name) for name in {file.owner for file in change.write.values()}}
-    before = read_record(etc) or Record(change.record.machine)
-    coming = {name: (*before.coming.get(name, ()), change.record.files[name]) for name in change.write}
-    write_record(etc, replace(before, restart=change.record.restart, coming={**before.coming, **coming}))
+    before = read_record(etc) or InstallRecord(change.record.machine)
+    pending = {name: (*before.coming.get(name, ()), change.record.files[name]) for name in change.write}
+    write_record(etc, replace(before, restart=change.record.restart, coming={**before.coming, **pending}))
     for name, file in change.write.items():
         path = etc / name
         path.parent.mkdir(mode=0o755, exist_ok=True)
@@ -130,27 +134,27 @@ def replace_files(etc: Path, files: Mapping[str, File]) -> None:
     if not files:
         return
     if (record := read_record(etc)) is None:
-        raise Foreign(f"{etc / RECORD} is missing; repeat 'bgplb init' or 'bgplb join' to restore it")
+        raise InstallConflict(f"{etc / RECORD_FILE} is missing; repeat 'bgplb init' or 'bgplb join' to restore it")
     digests = {name: sha256(file.text.encode()).hexdigest() for name, file in files.items()}
-    carry_out(etc, Change(files, (), (), replace(record, files=record.files | digests)))
+    apply_change(etc, Change(files, (), (), replace(record, files=record.files | digests)))
 
 
 def uninstall(etc: Path) -> None:
     """Remove all installed files, also modified ones, and then the install record. Raises OSError and Foreign."""
     if (record := read_record(etc)) is not None:
-        for name in (*reversed({**record.files, **record.coming}), RECORD):
+        for name in (*reversed({**record.files, **record.coming}), RECORD_FILE):
             (etc / name).unlink(missing_ok=True)
 
 
 def _user(name: str) -> tuple[int, int]:
     """Return a user's UID and GID."""
     try:
-        found = pwd.getpwnam(name)
+        entry = pwd.getpwnam(name)
     except KeyError:
         raise FileNotFoundError(errno.ENOENT, "no such user: the package that creates it is missing", name) from None
-    return found.pw_uid, found.pw_gid
+    return entry.pw_uid, entry.pw_gid
 
 
-def write_record(etc: Path, record: Record) -> None:
+def write_record(etc: Path, record: InstallRecord) -> None:
     """Atomically save the record of installed files and pending restarts in `etc`. Raises OSError."""
-    atomic_file.write(etc / RECORD, msgspec.json.encode(record) + b"\n")
+    atomic_file.write(etc / RECORD_FILE, msgspec.json.encode(record) + b"\n")

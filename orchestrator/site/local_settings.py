@@ -6,7 +6,7 @@ from typing import Any
 
 import yaml
 
-from orchestrator.agents.host_conflicts import foreign_tables, foreign_user
+from orchestrator.agents.host_conflicts import foreign_port_owner, foreign_tables
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.orchestrator import OrchestratorConfig
@@ -31,9 +31,9 @@ def with_local_settings(etc: Path, files: Mapping[str, File]) -> tuple[dict[str,
     result, messages, record = dict(files), list[str](), read_record(etc)
     for name in (name for name in _LISTEN if name in files):
         chosen: dict[str, Any] = {}
-        if (found := digest(etc / name)) is None:
+        if (current := digest(etc / name)) is None:
             chosen = _choose(name, messages)
-        elif record is not None and found in (record.files.get(name), *record.coming.get(name, ())):
+        elif record is not None and current in (record.files.get(name), *record.coming.get(name, ())):
             chosen = {key: value for key, value in yaml.safe_load((etc / name).read_text()).items() if key in _SECTIONS}
         settings = yaml.safe_load(files[name].text)
         if extra := {key: value for key, value in chosen.items() if key not in settings}:
@@ -44,9 +44,9 @@ def with_local_settings(etc: Path, files: Mapping[str, File]) -> tuple[dict[str,
 def _choose(name: str, messages: list[str]) -> dict[str, Any]:
     chosen: dict[str, Any] = {}
     address, _, default = _LISTEN[name].rpartition(":")
-    if user := foreign_user("tcp", int(default), address):
+    if user := foreign_port_owner("tcp", int(default), address):
         others = (int(default) + 10 * step for step in range(1, _ATTEMPTS))
-        port = next((port for port in others if not foreign_user("tcp", port, address)), None)
+        port = next((port for port in others if not foreign_port_owner("tcp", port, address)), None)
         chosen["http"] = {"listen": port and f"{address}:{port}"}
         messages.append(f"{name}: {user} has TCP port {default}, so http.listen is {chosen['http']['listen']}")
     field = {"edge-agent.yaml": "signal", "node-agent.yaml": "first"}.get(name)
@@ -59,4 +59,4 @@ def _choose(name: str, messages: list[str]) -> dict[str, Any]:
 
 
 def _tables(field: str, number: int) -> range:
-    return Tables(first=number).of_gateway if field == "first" else range(number, number + 1)
+    return Tables(first=number).gateway_tables if field == "first" else range(number, number + 1)

@@ -84,10 +84,10 @@ async def plan_tunnels(env: SetupEnv) -> int:
         fix = "so does every alternative. Nothing was changed: see docs/install-manual.md"
         raise BgplbError(ExitCode.REFUSED, f"{'; '.join(found)} of this host, and {fix}")
     _refuse(*host_conflicts.routing_port_conflicts(edge=True))
-    if (port := address_plan.free_port_base(await firewall.listing(), local_network.addresses())) is None:
+    if (port := address_plan.free_port_base(await firewall.list_ruleset(), local_network.addresses())) is None:
         text = f"WireGuard needs {address_plan.PORT_BLOCK} free UDP ports in a row above {address_plan.PORT_BASE}"
         raise BgplbError(ExitCode.REFUSED, f"{text}. Nothing was changed: free them, and run this again")
-    for path, prefix in address_plan.changed(ranges).items():
+    for path, prefix in address_plan.changed_ranges(ranges).items():
         env.report(f"this host uses a part of {address_plan.DEFAULTS[path]}, so tunnel.{path} is {prefix}")
     if port != address_plan.PORT_BASE:
         env.report(f"this host uses UDP ports from {address_plan.PORT_BASE} on, so tunnel.portBase is {port}")

@@ -26,7 +26,7 @@ def write(file: Path, receivers: Sequence[Receiver], config: OrchestratorConfig)
     if not receivers:
         file.unlink(missing_ok=True)
         return
-    validate({"receivers": [each.model_dump() for each in receivers]}, file)
+    validate({"receivers": [receiver.model_dump() for receiver in receivers]}, file)
     atomic_file.write(file, as_text(receivers).encode(), owner=_owner(config) if os.geteuid() == 0 else None)
 
 

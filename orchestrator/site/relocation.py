@@ -15,7 +15,7 @@ from orchestrator.intent.folder import read_files
 from orchestrator.intent.loader import read_intent
 from orchestrator.pki.folder import Folder
 from orchestrator.site import install
-from orchestrator.site.description import Decider
+from orchestrator.site.description import ControlHost
 from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT, member_name, url
 from orchestrator.site.gateway_lists import compose
 from orchestrator.site.server import PKI, SITE_FILE, Server
@@ -26,7 +26,7 @@ Edit = tuple[int, int, str]
 """The start and end offsets of some text, and its replacement."""
 
 
-def relocate(etc: Path, old: Server, new: Decider, now: datetime, days: int) -> list[Path]:
+def relocate(etc: Path, old: Server, new: ControlHost, now: datetime, days: int) -> list[Path]:
     """Put the new addresses into the server's files, and return the user's files that changed. `init` applies them.
 
     The site file changes last, so an interrupted move can be repeated. Raises OSError and ValueError, and ConfigError,
@@ -45,7 +45,7 @@ def relocate(etc: Path, old: Server, new: Decider, now: datetime, days: int) -> 
     return list(texts)
 
 
-def _site_text(file: Path, new: Decider) -> str:
+def _site_text(file: Path, new: ControlHost) -> str:
     text = decode(file.read_bytes())
     (host,) = next(_lists(next(compose(text)), "orchestrators")).value
     fields = new.model_dump(exclude_defaults=True)
@@ -54,7 +54,7 @@ def _site_text(file: Path, new: Decider) -> str:
     return _apply(text, [(host.start_mark.index, end, entry.replace("\n", "\n" + " " * host.start_mark.column))])
 
 
-def _manifests(old: Server, new: Decider) -> dict[Path, str]:
+def _manifests(old: Server, new: ControlHost) -> dict[Path, str]:
     """Return the new text of each manifest that has the old address as an edge's endpoint or in a port mapping."""
     if old.kubernetes:
         return {}
@@ -88,7 +88,7 @@ def _lists(node: yaml.Node, name: str) -> Iterator[yaml.SequenceNode]:
         elif key.value == name and isinstance(value, yaml.SequenceNode):
             yield value
         elif key.value == "items" and isinstance(value, yaml.SequenceNode):
-            yield from (found for item in value.value for found in _lists(item, name))
+            yield from (sequence for item in value.value for sequence in _lists(item, name))
 
 
 def _edits(document: yaml.Node, changes: Mapping[tuple[str, str], Mapping[str, str]]) -> Iterator[Edit]:
@@ -109,7 +109,7 @@ def _apply(text: str, edits: list[Edit]) -> str:
     return text
 
 
-def _edited_configuration(etc: Path, old: Server, new: Decider) -> dict[Path, str]:
+def _edited_configuration(etc: Path, old: Server, new: ControlHost) -> dict[Path, str]:
     """Return the new text of the installed files that the operator has edited, which `init` does not replace."""
     record, texts = install.read_record(etc), {}
     for name in (*_RESTARTS, "cli.yaml"):
@@ -117,12 +117,14 @@ def _edited_configuration(etc: Path, old: Server, new: Decider) -> dict[Path, st
         if record is None or install.digest(path) in (None, "", record.files.get(name)):
             continue
         before = atomic_file.read(path).decode()
-        if (after := "".join(_moved(line, old, new) for line in before.splitlines(keepends=True))) != before:
+        if (
+            after := "".join(_rewrite_addresses(line, old, new) for line in before.splitlines(keepends=True))
+        ) != before:
             texts[path] = after
     return texts
 
 
-def _moved(line: str, old: Server, new: Decider) -> str:
+def _rewrite_addresses(line: str, old: Server, new: ControlHost) -> str:
     """Replace the old address in a line's URLs and listen addresses. What etcd advertises is the public address."""
     if re.match(r"ETCD_(\w*ADVERTISE_\w+|INITIAL_CLUSTER)=", line):
         for port in (CLIENT_PORT, PEER_PORT):

@@ -6,16 +6,16 @@ from pathlib import Path
 from dataplane.host import atomic_file
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.daemon import state_file
-from orchestrator.pki.authority import OTHERS_DAYS
+from orchestrator.pki.authority import LEAF_DAYS
 from orchestrator.pki.folder import Folder, read_certificate, renew_folder
-from orchestrator.pki.keys import end_of, is_due
+from orchestrator.pki.keys import expiry_of, needs_renewal
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors, folder_errors
 from orchestrator.site.host_bundle import File
 from orchestrator.site.install import replace_files
 from orchestrator.site.join.membership import FILE, Membership
 from orchestrator.site.server import PKI, SITE_FILE
-from orchestrator.site.setup.host import exclusive, today
+from orchestrator.site.setup.host import setup_lock, utc_now
 from orchestrator.store.auth import ROOT
 
 
@@ -25,11 +25,11 @@ def renew_host(env: SetupEnv, force: bool) -> None:
     if not (is_gateway := (env.etc / FILE).exists()) and not (env.etc / SITE_FILE).exists():
         text = "this host was not set up by 'bgplb init' or 'bgplb join'; use 'bgplb pki renew' where its CA is"
         raise BgplbError(ExitCode.NOT_FOUND, text)
-    with exclusive(env):
+    with setup_lock(env):
         files = _from_server(env, force) if is_gateway else _from_own_ca(env, force)
         replace_files(env.etc, files)
     for name, file in sorted(files.items()):
-        env.report(f"{env.etc / name}: renewed until {end_of(file.text):%Y-%m-%d}")
+        env.report(f"{env.etc / name}: renewed until {expiry_of(file.text):%Y-%m-%d}")
     if not files:
         env.report("no certificate is due")
 
@@ -38,13 +38,13 @@ def _from_server(env: SetupEnv, force: bool) -> dict[str, File]:
     if (member := Membership.read(env.etc)) is None:
         return {}
     name = member.certificate_file
-    due = force or is_due(state_file.read(env.etc / name) or b"", member.key.encode(), today(env))
+    due = force or needs_renewal(state_file.read(env.etc / name) or b"", member.key.encode(), utc_now(env))
     return {name: File(asyncio.run(member.request()).certificate)} if due else {}
 
 
 def _from_own_ca(env: SetupEnv, force: bool) -> dict[str, File]:
     with folder_errors(pki := env.etc / PKI), Folder(pki).alone():
-        for name in renew_folder(pki, today(env), OTHERS_DAYS, force=force):
+        for name in renew_folder(pki, utc_now(env), LEAF_DAYS, force=force):
             if name != f"{ROOT}.pem" and not (env.etc / name).exists():
                 env.report(f"{pki / name}: renewed; 'bgplb site apply' and 'bgplb site join' bring it to its host")
         return outdated_copies(pki, env.etc)

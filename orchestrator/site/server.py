@@ -7,10 +7,10 @@ from typing import Any
 
 from orchestrator.config.files import load
 from orchestrator.intent.manifests import GROUP
-from orchestrator.site.description import Decider, Join, Site
+from orchestrator.site.description import ControlHost, Join, Site
 from orchestrator.site.host_bundle import MANIFESTS, as_yaml
 
-SITE_FILE, RECORDS, GROUP_FILE = "site/site.yaml", "join", f"{MANIFESTS}/gateways.yaml"
+SITE_FILE, REGISTRY_DIR, GROUP_FILE = "site/site.yaml", "join", f"{MANIFESTS}/gateways.yaml"
 PKI = "site/pki"
 """Paths within the configuration directory."""
 ROOT_LOGIN = "etcd-root.yaml"
@@ -63,7 +63,7 @@ def server_of(etc: Path, site: Site) -> Server:
     return Server(host.name, host.address, host.public, join.port, join.group, manifests, site)
 
 
-def site_text(host: Decider, join: Join) -> str:
+def site_text(host: ControlHost, join: Join) -> str:
     """Return the site file of a new server."""
     site = {
         "orchestrators": [host.model_dump(exclude_defaults=True)],
@@ -93,5 +93,5 @@ def group_manifest(server: Server, tunnel: dict[str, Any] | None = None) -> dict
 
 def group_text(server: Server, tunnel: dict[str, Any] | None = None) -> str:
     """Return the first file in a new server's manifest folder."""
-    head = "# Edits apply at once. 'bgplb join' and 'bgplb gateway remove' change only its gateways and ranges."
-    return f"{head}\n{as_yaml(group_manifest(server, tunnel))}"
+    header = "# Edits apply at once. 'bgplb join' and 'bgplb gateway remove' change only its gateways and ranges."
+    return f"{header}\n{as_yaml(group_manifest(server, tunnel))}"

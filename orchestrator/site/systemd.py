@@ -10,7 +10,7 @@ from pathlib import Path
 from dataplane.host import atomic_file
 from dataplane.host.programs import run
 from orchestrator.resources import resource_directory
-from orchestrator.site.host_bundle import OWN_DIRECTORY
+from orchestrator.site.host_bundle import ORCHESTRATOR_DIRECTORY
 
 UNIT_FOLDER = Path("/etc/systemd/system")
 HEADER = "# Installed by bgplb, which may replace or remove this file. Use 'systemctl edit' for changes.\n"
@@ -20,7 +20,7 @@ RENEW_TIMER, RENEW_SERVICE = "bgplb-renew.timer", "bgplb-renew.service"
 FIREWALL_SERVICE = "bgplb-firewall.service"
 AGENT_UNITS = ("bgplb-node-agent", "bgplb-edge-agent", "bgplb-bird")
 TIMEOUT_S = 60.0
-_HIDDEN = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108
+_HIDDEN_DIRS = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108
 """Directories that ProtectHome= and PrivateTmp= hide from the services."""
 
 
@@ -49,7 +49,7 @@ async def missing_units(units: Iterable[str]) -> dict[str, str]:
             absent = name not in await show(unit, "DropInPaths")
         else:
             absent = await show(unit, "LoadState") == "not-found"
-        if absent or _is_ours(UNIT_FOLDER / name):
+        if absent or _is_managed(UNIT_FOLDER / name):
             names.append(name)
     command = f'"{_program()}"'.replace("%", "%%") if names else ""
     texts = {name: (resource_directory("systemd") / name).read_text() for name in names}
@@ -63,13 +63,13 @@ def _program() -> Path:
     if program.suffix == ".py":
         program = Path(sys.executable).with_name("bgplb")
     for path in (program, Path(sys.executable).resolve(), Path(__file__).resolve()):
-        if any(map(path.is_relative_to, _HIDDEN)) or not all(each.stat().st_mode & 0o001 for each in path.parents):
+        if any(map(path.is_relative_to, _HIDDEN_DIRS)) or not all(each.stat().st_mode & 0o001 for each in path.parents):
             text = "bgplb's services cannot read it; install bgplb for all users, for example in /opt/bgplb"
             raise OSError(errno.EACCES, text, str(path))
     return program
 
 
-def _is_ours(path: Path) -> bool:
+def _is_managed(path: Path) -> bool:
     return path.is_file() and not path.is_symlink() and path.read_bytes().startswith(HEADER.encode())
 
 
@@ -83,28 +83,30 @@ async def install_units(files: dict[str, str]) -> None:
         await systemctl("daemon-reload")
 
 
-async def separate_orchestrator(wanted: bool) -> None:
+async def separate_orchestrator(enabled: bool) -> None:
     """Install a drop-in that gives the orchestrator runtime and state directories separate from a local agent's.
 
-    If `wanted` is False and the drop-in is installed, remove it, and stop and disable the agent services.
+    If `enabled` is False and the drop-in is installed, remove it, and stop and disable the agent services.
     """
     name = f"bgplb-orchestrator.service.d/{DROP_IN}"
-    if wanted:
-        lines = (f"{kind}Directory=\n{kind}Directory={OWN_DIRECTORY}\n" for kind in ("Runtime", "State"))
+    if enabled:
+        lines = (f"{kind}Directory=\n{kind}Directory={ORCHESTRATOR_DIRECTORY}\n" for kind in ("Runtime", "State"))
         await install_units({name: "[Service]\n" + "".join(lines)})
-    elif _is_ours(UNIT_FOLDER / name):
+    elif _is_managed(UNIT_FOLDER / name):
         (UNIT_FOLDER / name).unlink()
-        await systemctl("disable", "--quiet", "--now", *await loaded(AGENT_UNITS))  # they share its directories now
+        await systemctl(
+            "disable", "--quiet", "--now", *await loaded_units(AGENT_UNITS)
+        )  # they share its directories now
 
 
-async def loaded(units: Iterable[str]) -> list[str]:
+async def loaded_units(units: Iterable[str]) -> list[str]:
     """Return those of the units that are installed."""
     return [unit for unit in units if await show(unit, "LoadState") == "loaded"]
 
 
 async def remove_units() -> None:
     """Remove all that `install_units` has written."""
-    for path in filter(_is_ours, [*UNIT_FOLDER.glob("bgplb-*"), *UNIT_FOLDER.glob("*.d/bgplb*.conf")]):
+    for path in filter(_is_managed, [*UNIT_FOLDER.glob("bgplb-*"), *UNIT_FOLDER.glob("*.d/bgplb*.conf")]):
         path.unlink()
         if path.parent != UNIT_FOLDER:
             with suppress(OSError):  # it has other drop-ins

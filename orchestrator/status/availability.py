@@ -4,30 +4,30 @@ from collections.abc import Mapping
 
 from msgspec import to_builtins
 
-from fsm.availability import for_pool, kubernetes_conditions, path_conditions
+from fsm.availability import health_for_pool, kubernetes_conditions, path_conditions
 from fsm.desired import NODE
-from fsm.features import Needs, gateways_for, needs_of, restricted
+from fsm.features import Requirements, filter_snapshot, gateways_for, requirements_of
 from fsm.local_traffic import ENDPOINTS_MISSING
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
 from fsm.redundancy import absent_on, expected_on, lost_on
 from fsm.service import SERVICE_DEGRADED, service_conditions
 from fsm.shared_ports import SERVICE_REFUSED
-from fsm.split import SPLIT, split_conditions
+from fsm.split import EDGES_SPLIT, split_conditions
 from fsm.types import SERVICE_ABSENT, UNSERVED_CONDITIONS, Heartbeat, Probe
-from fsm.witness import GatewayView, World, view_gateway
+from fsm.witness import GatewayView, HealthSnapshot, assess_gateway
 from orchestrator.status.document import PoolHealth
 from orchestrator.status.verdict import UNCHECKED
-from orchestrator.store.cache import Knowledge
+from orchestrator.store.cache import StoreCache
 
-_DERIVED = UNSERVED_CONDITIONS | {SERVICE_DEGRADED, SERVICE_ABSENT, ENDPOINTS_MISSING, SERVICE_REFUSED, SPLIT}
+_DERIVED = UNSERVED_CONDITIONS | {SERVICE_DEGRADED, SERVICE_ABSENT, ENDPOINTS_MISSING, SERVICE_REFUSED, EDGES_SPLIT}
 
 
 class Availability:
     """Evaluates the health of pools and gateways from one snapshot of the edge and node agents' reports."""
 
-    def __init__(self, known: Knowledge, world: World) -> None:
-        self._known, self._world = known, world
-        self._views: dict[tuple[str, Needs], dict[str, GatewayView]] = {}
+    def __init__(self, cache: StoreCache, snapshot: HealthSnapshot) -> None:
+        self._cache, self._snapshot = cache, snapshot
+        self._views: dict[tuple[str, Requirements], dict[str, GatewayView]] = {}
 
     def of_pool(self, record: PoolRecord) -> PoolHealth:
         """Return a pool's conditions and its serving gateway's health as status JSON, from the agents' reports.
@@ -37,27 +37,29 @@ class Availability:
         one. The service is expected on the gateways in `service_expected_on`, and has stopped working on the standbys
         in `service_lost_on`. It sees clients' addresses only if the pool moves to `client_address_needs`.
         """
-        spec = self._known.pool_specs().get(record.name)
-        group = self._known.groups().get(spec.gateway_ref) if spec is not None else None
+        spec = self._cache.pool_specs().get(record.name)
+        group = self._cache.groups().get(spec.gateway_ref) if spec is not None else None
         if spec is None or group is None or record.owner is None or record.owner not in group.gateways:
             return {"conditions": to_builtins(list(record.conditions)), "owner_judgement": None, "observed": True}
-        reports = self._known.said_by_gateways(record.id, group.gateways) if spec.checked else {}
+        reports = self._cache.gateway_pool_reports(record.id, group.gateways) if spec.has_service_check else {}
         _, gateways = gateways_for(
-            needs_of(spec), lambda needs: for_pool(self._gateways(group, needs), spec, reports), record.owner
+            requirements_of(spec),
+            lambda required: health_for_pool(self._gateways(group, required), spec, reports),
+            record.owner,
         )
         owner = gateways[record.owner]
         edges = [edge.name for edge in group.edges]
         conditions = [
-            *path_conditions(spec, owner, edges, self._known.said_by_edges(record.id, edges)),
+            *path_conditions(spec, owner, edges, self._cache.edge_pool_reports(record.id, edges)),
             *service_conditions(record.owner, gateways, reports, absent_on(record, spec, gateways)),
             *kubernetes_conditions(spec, owner),
-            *split_conditions(record, spec, self._known.said_by_edges(record.id, edges)),
+            *split_conditions(record, spec, self._cache.edge_pool_reports(record.id, edges)),
             *(each for each in record.conditions if each.type not in _DERIVED),
         ]
         found: PoolHealth = {
             "conditions": to_builtins(conditions),
-            "owner_judgement": str(owner.judgement),
-            "observed": bool(owner.by_edge) or owner.heard,
+            "owner_judgement": str(owner.health),
+            "observed": bool(owner.by_edge) or owner.heartbeat_fresh,
         }
         if spec.session_addresses:
             found["session_addresses"] = list(spec.session_addresses)
@@ -77,10 +79,10 @@ class Availability:
         targets = {each.to for each in spec.forwards if each.to and each.masquerade}
         if not targets or spec.session_addresses:
             return None
-        agents = (self._known.agents.get((NODE, name)) for name, view in gateways.items() if view.ready)
+        agents = (self._cache.agents.get((NODE, name)) for name, view in gateways.items() if view.ready)
         return next((agent.name for agent in agents if agent and agent.lan_address in targets), None)
 
-    def unproven(self, gateway: GatewayView, group: EdgeGatewaySpec) -> list[str]:
+    def unconfirmed_probes(self, gateway: GatewayView, group: EdgeGatewaySpec) -> list[str]:
         """Return warnings about a gateway that is ready but whose connectivity is not fully confirmed.
 
         Either an edge's TCP probe or MTU-sized probe has never passed, or no host on the gateway's LAN replies. None of
@@ -88,30 +90,30 @@ class Availability:
         """
         if not gateway.ready:
             return []
-        found = []
+        warnings = []
         for edge in gateway.by_edge:
-            report = self._world.edge_reports.get(edge)
-            seen = report.gateways.get(gateway.name) if report is not None else None
-            if seen is not None and seen.settled:
-                probes = {"TCP probe (port 443)": seen.new_connections, "full-size probe": seen.full_size}
-                found += [
+            report = self._snapshot.edge_reports.get(edge)
+            observation = report.gateways.get(gateway.name) if report is not None else None
+            if observation is not None and observation.settled:
+                probes = {"TCP probe (port 443)": observation.new_connections, "full-size probe": observation.full_size}
+                warnings += [
                     f"the {what} from {edge} has never passed" for what, r in probes.items() if r == Probe.UNKNOWN
                 ]
         if self._alone_on_lan(gateway.name, group):
-            found.append("no host on its LAN answers; set lan.targets, or give every pool a healthCheck")
-        return found
+            warnings.append("no host on its LAN answers; set lan.targets, or give every pool a healthCheck")
+        return warnings
 
     def _alone_on_lan(self, name: str, group: EdgeGatewaySpec) -> bool:
-        report = self._world.node_reports.get(name)
+        report = self._snapshot.node_reports.get(name)
         if report is None or not report.lan_targets or report.lan_reached:
             return False
-        peers = (self._world.nodes[other] for other in group.gateways if other != name)
+        peers = (self._snapshot.nodes[other] for other in group.gateways if other != name)
         expected = bool(report.lan_missed) or any(peer.heartbeat is Heartbeat.FRESH for peer in peers)
-        pools = (spec for spec in self._known.pool_specs().values() if spec.gateway_ref == group.name)
-        return expected and not all(spec.checked for spec in pools)
+        pools = (spec for spec in self._cache.pool_specs().values() if spec.gateway_ref == group.name)
+        return expected and not all(spec.has_service_check for spec in pools)
 
-    def _gateways(self, group: EdgeGatewaySpec, needs: Needs) -> Mapping[str, GatewayView]:
-        if (group.name, needs) not in self._views:
-            world = restricted(self._world, needs)
-            self._views[group.name, needs] = {name: view_gateway(name, group, world) for name in group.gateways}
-        return self._views[group.name, needs]
+    def _gateways(self, group: EdgeGatewaySpec, required: Requirements) -> Mapping[str, GatewayView]:
+        if (group.name, required) not in self._views:
+            snapshot = filter_snapshot(self._snapshot, required)
+            self._views[group.name, required] = {name: assess_gateway(name, group, snapshot) for name in group.gateways}
+        return self._views[group.name, required]

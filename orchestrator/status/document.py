@@ -38,7 +38,7 @@ class ConditionStatus(TypedDict):
 
 
 class FlowStatus(TypedDict):
-    """A `Flow`."""
+    """A `FlowStats`."""
 
     bytes: int
     packets: int
@@ -200,7 +200,7 @@ class GatewayStatus(HostStatus):
 
 
 class ObservationStatus(TypedDict):
-    """A `GatewayWitness`: one gateway as one edge sees it."""
+    """A `GatewayObservation`: one gateway as one edge sees it."""
 
     session: str
     probe: str

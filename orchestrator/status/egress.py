@@ -5,14 +5,14 @@ from collections.abc import Mapping
 from typing import Any
 
 from fsm import segments
-from fsm.policy.core import current
+from fsm.policy.core import current_state
 from fsm.policy.table import CONFIRMED, SERVED
 from fsm.policy.view import PolicyView, display_name
 from fsm.records import EgressPolicySpec, NetworkGatewaySpec, PolicyTransition, PoolRecord, PoolSpec
 from orchestrator.daemon.clock import iso
 from orchestrator.status.document import EgressStatus, PolicyGroup
 from orchestrator.status.records import Reader
-from orchestrator.store.cache import Knowledge
+from orchestrator.store.cache import StoreCache
 from orchestrator.store.egress import policy_view
 from orchestrator.store.keys import EGRESS_POLICY_KIND, NETWORK_GATEWAY_KIND, Keys
 from orchestrator.store.port import Change
@@ -25,7 +25,7 @@ def node_prefixes(keys: Keys) -> tuple[str, str]:
     return f"{keys.observed_all_prefix}node/", f"{keys.desired_all_prefix}node/"
 
 
-def leaving(reader: Reader, pool: str | None = None, history: int = 0) -> Json:
+def dump_egress(reader: Reader, pool: str | None = None, history: int = 0) -> Json:
     """Return the egress part of `fsm dump`: NetworkGateways under `ways_out`, and egress policies under `policies`.
 
     Each policy includes its last `history` transitions, without its pool's failovers. If `pool` is given, only the
@@ -39,13 +39,13 @@ def leaving(reader: Reader, pool: str | None = None, history: int = 0) -> Json:
         policies = {name: policy for name, policy in policies.items() if policy.gateway in gateways}
     needed = (keys.specs_prefix, keys.machines_prefix, *node_prefixes(keys)) if gateways or policies else ()
     items = (kv for key, kv in reader.items.items() if key.startswith(needed))
-    known = Knowledge(keys, 0.0)
-    known.apply((Change(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.lease) for kv in items), 0.0)
-    reader.problems += known.problems.values()
-    view, count = policy_view(known), Counter(policy.gateway for policy in policies.values())
+    cache = StoreCache(keys, 0.0)
+    cache.apply((Change(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.lease) for kv in items), 0.0)
+    reader.problems += cache.problems.values()
+    view, count = policy_view(cache), Counter(policy.gateway for policy in policies.values())
     return {
         "ways_out": [
-            _gateway(gateway, known.pool_specs().get(gateway.pool), known.pools.get(gateway.pool), count[name])
+            _gateway(gateway, cache.pool_specs().get(gateway.pool), cache.pools.get(gateway.pool), count[name])
             for name, gateway in gateways.items()
         ],
         "policies": [_machine(policy, view, history) for policy in policies.values()],
@@ -53,10 +53,10 @@ def leaving(reader: Reader, pool: str | None = None, history: int = 0) -> Json:
 
 
 def _machine(policy: EgressPolicySpec, view: PolicyView, history: int) -> Json:
-    state, message = current(policy, view)
+    state, message = current_state(policy, view)
     gateway = view.gateways.get(policy.gateway)
     pool = view.pools.get(gateway.pool) if gateway else None
-    return shown_policy(policy, gateway) | {
+    return policy_json(policy, gateway) | {
         "state": state,
         "message": message,
         "pool": gateway.pool if gateway else None,
@@ -80,19 +80,19 @@ def _transition(entry: PolicyTransition) -> Json:
     }
 
 
-def policy_states(known: Knowledge) -> Counter[str]:
+def policy_states(known: StoreCache) -> Counter[str]:
     """Count the egress policies in each state."""
     view = policy_view(known)
-    return Counter(current(policy, view)[0] for policy in known.egress_policies().values())
+    return Counter(current_state(policy, view)[0] for policy in known.egress_policies().values())
 
 
-def summary(known: Knowledge) -> EgressStatus:
+def summary(known: StoreCache) -> EgressStatus:
     """Summarise the egress policies for the `tenants` section of `bgplb status`."""
     policies = {display_name(name): policy for name, policy in sorted(known.egress_policies().items())}
     view, served = policy_view(known), 0
     unconfirmed: dict[str, PolicyGroup] = {}
     for name, policy in policies.items():
-        state, message = current(policy, view)
+        state, message = current_state(policy, view)
         served += state in SERVED
         if state not in CONFIRMED:
             unconfirmed.setdefault(state, {"policies": [], "message": message})["policies"].append(name)
@@ -105,15 +105,15 @@ def summary(known: Knowledge) -> EgressStatus:
     }
 
 
-def inner_addresses(known: Knowledge) -> list[tuple[str, ...]]:
+def inner_addresses(known: StoreCache) -> list[tuple[str, ...]]:
     """List (inner address, policy, VPC, attachment, node) for every egress policy on each of its compute nodes."""
     gateways = known.network_gateways()
     return [
         (inner, display_name(policy.name), policy.vpc, policy.attachment, node)
         for policy in known.egress_policies().values()
         if policy.gateway in gateways
-        for node, place in policy.places.items()
-        for inner in segments.inner_addresses(gateways[policy.gateway].inner, place.number)
+        for node, slot in policy.places.items()
+        for inner in segments.inner_addresses(gateways[policy.gateway].inner, slot.number)
     ]
 
 
@@ -129,11 +129,11 @@ def _gateway(gateway: NetworkGatewaySpec, pool: PoolSpec | None, record: PoolRec
     }
 
 
-def shown_policy(policy: EgressPolicySpec, gateway: NetworkGatewaySpec | None) -> Json:
+def policy_json(policy: EgressPolicySpec, gateway: NetworkGatewaySpec | None) -> Json:
     """Serialise an egress policy. `inner` maps each compute node to its packets' source addresses at the gateway."""
     blocks = gateway.inner if gateway is not None else ()
     inner: Mapping[str, list[str]] = {
-        node: list(segments.inner_addresses(blocks, place.number)) for node, place in sorted(policy.places.items())
+        node: list(segments.inner_addresses(blocks, slot.number)) for node, slot in sorted(policy.places.items())
     }
     return {
         "policy": display_name(policy.name),

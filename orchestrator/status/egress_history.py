@@ -8,7 +8,7 @@ from fsm.events import PoolEvent
 from fsm.policy.failover import follow
 from fsm.policy.table import FAILOVER_EVENTS, PolicyEvent, event_for
 from fsm.served import availability
-from orchestrator.status.history import reason
+from orchestrator.status.history import format_reason
 
 Json = dict[str, Any]
 
@@ -16,23 +16,23 @@ _HOLDS = (PoolEvent.HOLD_REQUESTED, PoolEvent.HOLD_RELEASED)
 _UNRECORDED = {"seq": None, "at": None, "cause": "not in the pool's history"}
 
 
-def merged(policy: Json, machines: Iterable[Mapping[str, Any]]) -> list[Json]:
+def merged_history(policy: Json, machines: Iterable[Mapping[str, Any]]) -> list[Json]:
     """Return an egress policy's own transitions merged with those caused by its pool, oldest first.
 
     `policy` and `machines` (the pools) are from `fsm dump`. The pool's transitions have no `seq`. They have no time
     either if its history lacks them: it is limited in length, and omits an outage during which the pool did not move.
     """
     pools = {machine["name"]: machine["history"] for machine in machines}
-    found: list[Json] = []
+    entries: list[Json] = []
     for entry, successor in zip_longest(policy["history"], policy["history"][1:]):
-        found.append(entry)
+        entries.append(entry)
         last = successor["previous_pool_seq"] if successor else float("inf")
         for step in pools.get(entry["pool"], ()):
             if entry["pool_seq"] < step["seq"] <= last and step["from"] != step["to"] and step["event"] not in _HOLDS:
-                found += _fire(found[-1], _event_of(step), _details(step))
+                entries += _fire(entries[-1], _event_of(step), _details(step))
         if latest := FAILOVER_EVENTS.get(successor["from"] if successor else policy["state"]):
-            found += _fire(found[-1], latest, {} if successor else {"cause": policy["message"]})
-    return found
+            entries += _fire(entries[-1], latest, {} if successor else {"cause": policy["message"]})
+    return entries
 
 
 def _fire(previous: Json, event: PolicyEvent, details: Json) -> list[Json]:
@@ -51,5 +51,5 @@ def _event_of(step: Json) -> PolicyEvent:
 
 
 def _details(step: Json) -> Json:
-    cause = f"{step['owner'] or 'no owner'}: {reason(step['cause'], step['evidence'])}"
+    cause = f"{step['owner'] or 'no owner'}: {format_reason(step['cause'], step['evidence'])}"
     return {"cause": cause, "at": step["at"], "pool_seq": step["seq"], "previous_pool_seq": step["seq"] - 1}

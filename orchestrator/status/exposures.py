@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
-from fsm.records.forwarding import socket_text
+from fsm.records.forwarding import format_ports
 from orchestrator.status.document import ForwardStatus, PortRuleStatus, RawStatus
 
 
@@ -24,7 +24,7 @@ def _paths(mappings: Sequence[PortRuleStatus], forwards: Sequence[ForwardStatus]
             yield _public(mapping, first, last), _target(forward, first, last)
         if not followed:
             ports = mapping["port"], mapping["end_port"]
-            yield _public(mapping, *ports), socket_text(mapping["to"], *ports)
+            yield _public(mapping, *ports), format_ports(mapping["to"], *ports)
     for forward in forwards:
         if not any(_leads_to(mapping, forward) for mapping in mappings):
             ports = forward["port"], forward["end_port"]
@@ -37,9 +37,9 @@ def _leads_to(mapping: PortRuleStatus, forward: ForwardStatus) -> bool:
 
 
 def _public(rule: PortRuleStatus, first: int, last: int) -> str:
-    return f"{socket_text(rule['address'] or 'edge', first, last)}/{rule['protocol']}"
+    return f"{format_ports(rule['address'] or 'edge', first, last)}/{rule['protocol']}"
 
 
 def _target(forward: ForwardStatus, first: int, last: int) -> str:
     shift = forward["to_port"] - forward["port"]
-    return socket_text(forward["to"] or "gateway", first + shift, last + shift)
+    return format_ports(forward["to"] or "gateway", first + shift, last + shift)

@@ -5,55 +5,57 @@ from typing import Any
 
 from orchestrator.status.document import Transition
 from orchestrator.status.units import duration
-from orchestrator.status.verdict import unwell
+from orchestrator.status.verdict import failing_signals
 
 BOOKKEEPING = frozenset({"PlanOutdated"})
 """Events that only update an edge's failover plan and do not affect traffic."""
 
 
-def reason(cause: str, evidence: Mapping[str, str]) -> str:
+def format_reason(cause: str, evidence: Mapping[str, str]) -> str:
     """Format why a pool changed state: the failing gateway health signals, such as "bfd down", then `cause`."""
-    bad = unwell(evidence)
+    failing = failing_signals(evidence)
     seen = [f"seen by {evidence['edge']}"] if "edge" in evidence else []
-    return f"{', '.join([*bad, *seen])} ({cause})" if bad else cause
+    return f"{', '.join([*failing, *seen])} ({cause})" if failing else cause
 
 
-def told(history: Sequence[Transition], *, wide: bool) -> list[str]:
+def format_history(history: Sequence[Transition], *, wide: bool) -> list[str]:
     """Format a pool's state transitions as lines, oldest first, with a heading for each move or failover pause.
 
     `wide` adds sequence numbers, epochs, etcd revisions and failover plan updates.
     """
     lines: list[str] = []
-    for story in _group_transitions(history):
-        first = story[0]
-        lines.append(f"{day(first)}  {_headline(story)}{_outage(story)}: {reason(first['cause'], first['evidence'])}")
-        steps = story if wide else [entry for entry in story if entry["event"] not in BOOKKEEPING]
-        lines += [_step(entry, first=entry is first, wide=wide) for entry in steps]
+    for episode in _group_transitions(history):
+        first = episode[0]
+        lines.append(
+            f"{format_time(first)}  {_headline(episode)}{_outage(episode)}: {format_reason(first['cause'], first['evidence'])}"
+        )
+        steps = episode if wide else [entry for entry in episode if entry["event"] not in BOOKKEEPING]
+        lines += [_format_step(entry, first=entry is first, wide=wide) for entry in steps]
     return lines
 
 
 def summaries(machines: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Summarise the moves, failover pauses, deletions and service changes in `machines` (`fsm dump`), oldest first."""
-    found: list[dict[str, Any]] = []
+    rows: list[dict[str, Any]] = []
     for machine in machines:
-        found += _service_summaries(machine["name"], machine.get("service_changes", ()), machine.get("state", ""))
-        for story in _group_transitions(machine["history"]):
-            first, last = story[0], story[-1]
-            if all(entry["event"] in BOOKKEEPING for entry in story):
+        rows += _service_summaries(machine["name"], machine.get("service_changes", ()), machine.get("state", ""))
+        for episode in _group_transitions(machine["history"]):
+            first, last = episode[0], episode[-1]
+            if all(entry["event"] in BOOKKEEPING for entry in episode):
                 continue
-            found.append(
+            rows.append(
                 {
                     "at": first["at"],
                     "machine": machine["name"],
-                    "what": _headline(story),
-                    "moved": bool(first["owner"]) and _destination(story) not in (None, first["owner"]),
-                    "outage_ms": _longest_ms(story) or None,
-                    "why": reason(first["cause"], first["evidence"]),
+                    "what": _headline(episode),
+                    "moved": bool(first["owner"]) and _destination(episode) not in (None, first["owner"]),
+                    "outage_ms": _longest_ms(episode) or None,
+                    "why": format_reason(first["cause"], first["evidence"]),
                     "state": last["to"],
-                    "phases_ms": {name: ms for entry in story for name, ms in entry["phases_ms"].items()},
+                    "phases_ms": {name: ms for entry in episode for name, ms in entry["phases_ms"].items()},
                 }
             )
-    return sorted(found, key=lambda story: story["at"] or "")
+    return sorted(rows, key=lambda episode: episode["at"] or "")
 
 
 def _service_summaries(pool: str, changes: Iterable[Mapping[str, Any]], state: str) -> Iterator[dict[str, Any]]:
@@ -70,13 +72,17 @@ def _service_summaries(pool: str, changes: Iterable[Mapping[str, Any]], state: s
         }
 
 
-def order(asked: Mapping[str, Any]) -> str:
+def format_request(request: Mapping[str, Any]) -> str:
     """Format an operator request as one line, noting if it was refused or is still pending."""
-    what = f"{asked['verb']} {asked['subject']}" + (f" to {asked['target']}" if asked["target"] else "")
+    what = f"{request['verb']} {request['subject']}" + (f" to {request['target']}" if request["target"] else "")
     outcome = (
-        "" if asked["accepted"] else f" -> refused: {asked['answer']}" if asked["answer"] else " -> not answered yet"
+        ""
+        if request["accepted"]
+        else f" -> refused: {request['answer']}"
+        if request["answer"]
+        else " -> not answered yet"
     )
-    return f"{day(asked)}  {what} by {asked['by'] or 'unknown'}: {asked['reason']}{outcome}"
+    return f"{format_time(request)}  {what} by {request['by'] or 'unknown'}: {request['reason']}{outcome}"
 
 
 def _group_transitions(history: Sequence[Transition]) -> Iterable[list[Transition]]:
@@ -84,51 +90,53 @@ def _group_transitions(history: Sequence[Transition]) -> Iterable[list[Transitio
 
     A list starts when the pool leaves a stable state, or starts another move before settling.
     """
-    story: list[Transition] = []
+    episode: list[Transition] = []
     for entry in history:
-        moves_on = bool(story) and entry["owner"] != story[0]["owner"] and entry["target"] not in (None, entry["owner"])
-        if story and (entry["begins"] or moves_on):
-            yield story
-            story = []
-        story.append(entry)
-    if story:
-        yield story
+        moves_on = (
+            bool(episode) and entry["owner"] != episode[0]["owner"] and entry["target"] not in (None, entry["owner"])
+        )
+        if episode and (entry["begins"] or moves_on):
+            yield episode
+            episode = []
+        episode.append(entry)
+    if episode:
+        yield episode
 
 
-def _destination(story: Sequence[Transition]) -> str | None:
-    """Return the gateway to which the transitions in `story` move the pool, or None if its owner stays the same."""
-    last = story[-1]
+def _destination(episode: Sequence[Transition]) -> str | None:
+    """Return the gateway to which the transitions in `episode` move the pool, or None if its owner stays the same."""
+    last = episode[-1]
     gateway = last["target"] or last["owner"]
-    return gateway if gateway != story[0]["owner"] else None
+    return gateway if gateway != episode[0]["owner"] else None
 
 
-def _headline(story: Sequence[Transition]) -> str:
-    owner = story[0]["owner"] or "nobody"
-    if story[0]["event"] == "DeleteRequested":
-        return "deleted" if story[-1]["event"] == "PathsRemoved" else f"Terminating, owner {owner}"
-    if destination := _destination(story):
+def _headline(episode: Sequence[Transition]) -> str:
+    owner = episode[0]["owner"] or "nobody"
+    if episode[0]["event"] == "DeleteRequested":
+        return "deleted" if episode[-1]["event"] == "PathsRemoved" else f"Terminating, owner {owner}"
+    if destination := _destination(episode):
         return f"{owner} -> {destination}"
-    return f"{story[0]['to']}, owner {owner}"
+    return f"{episode[0]['to']}, owner {owner}"
 
 
-def _outage(story: Iterable[Transition]) -> str:
-    longest_ms = _longest_ms(story)
+def _outage(episode: Iterable[Transition]) -> str:
+    longest_ms = _longest_ms(episode)
     return f", outage about {duration(longest_ms)}" if longest_ms else ""
 
 
-def _longest_ms(story: Iterable[Transition]) -> float:
-    return max((entry["phases_ms"].get("outage_estimate", 0.0) for entry in story), default=0.0)
+def _longest_ms(episode: Iterable[Transition]) -> float:
+    return max((entry["phases_ms"].get("outage_estimate", 0.0) for entry in episode), default=0.0)
 
 
-def day(entry: Mapping[str, Any]) -> str:
+def format_time(entry: Mapping[str, Any]) -> str:
     """Format the timestamp of a transition or operator request as "YYYY-MM-DD HH:MM:SS" in UTC."""
     return str(entry["at"] or "at an unknown time")[:19].replace("T", " ")
 
 
-def _step(entry: Transition, *, first: bool, wide: bool) -> str:
+def _format_step(entry: Transition, *, first: bool, wide: bool) -> str:
     """Format one transition as a line, aiming for 80 columns."""
     phases = [f"{name.replace('_', ' ')} {value:.1f} ms" for name, value in entry["phases_ms"].items()]
-    details = [] if first else [reason(entry["cause"], entry["evidence"])]
+    details = [] if first else [format_reason(entry["cause"], entry["evidence"])]
     if wide:
         details.append(f"seq {entry['seq']}, epoch {entry['epoch']}, revision {entry['revision']}")
     time = (entry["at"] or "")[11:23]

@@ -5,7 +5,7 @@ from typing import Any
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from fsm.invariants import epochs_have_one_owner, epochs_rise, follows_the_table
+from fsm.invariants import check_epoch_owners, check_epochs_increase, check_transitions
 from fsm.places import MachineId
 from fsm.pool import POOL
 from fsm.records import HistoryEntry
@@ -35,7 +35,7 @@ class Transition(BaseModel):
         return HistoryEntry(self.seq, *states, self.event, "", {}, self.epoch, *holders, at_ms=0)
 
 
-class Past(BaseModel):
+class MachineHistory(BaseModel):
     """One state machine and its history."""
 
     type: str = setting(..., "State machine type", allowed="a string, such as pool")
@@ -46,13 +46,15 @@ class Past(BaseModel):
 class Dump(BaseModel):
     """Output of `bgplb fsm dump -o json --history N`."""
 
-    machines: list[Past] = Field(json_schema_extra={"allowed": "a list of machines, each with type, name and history"})
+    machines: list[MachineHistory] = Field(
+        json_schema_extra={"allowed": "a list of machines, each with type, name and history"}
+    )
 
     def histories(self) -> Histories:
         """Return the transitions keyed by state machine ID."""
         return {
-            str(MachineId(past.type, past.name)): [transition.entry() for transition in past.history]
-            for past in self.machines
+            str(MachineId(machine.type, machine.name)): [transition.entry() for transition in machine.history]
+            for machine in self.machines
         }
 
 
@@ -67,7 +69,7 @@ def violations(histories: Histories) -> list[str]:
     Each epoch must have one owner, epochs must increase, and every transition must be in the pool's
     transition table.
     """
-    found = epochs_have_one_owner(histories)
+    messages = check_epoch_owners(histories)
     for name, entries in histories.items():
-        found += [*epochs_rise(name, entries), *follows_the_table(name, entries, POOL.steps)]
-    return found
+        messages += [*check_epochs_increase(name, entries), *check_transitions(name, entries, POOL.transitions)]
+    return messages

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from fsm.listing import listed
+from fsm.listing import limit_problems
 from fsm.records.host import HostWarning
 from orchestrator.status.document import RawStatus, ReasonCode, WarningStatus
 
@@ -12,7 +12,7 @@ def add_host_warnings(found: RawStatus, reported: Iterable[tuple[str, Iterable[H
 
     Two daemons on one host report the same warning; it is listed once. This also sets `problem_codes`.
     """
-    unique = list(dict.fromkeys((host, each) for host, warnings in reported for each in warnings))
+    unique = list(dict.fromkeys((host, warning) for host, warnings in reported for warning in warnings))
     problems = dict.fromkeys(found.get("problems", ()), str(ReasonCode.PROBLEM))
     problems |= dict.fromkeys(_texts(unique, urgent=True), str(ReasonCode.HOST_WARNING))
     if problems:
@@ -21,11 +21,13 @@ def add_host_warnings(found: RawStatus, reported: Iterable[tuple[str, Iterable[H
         found["notes"] = notes
     if unique:
         found["warnings"] = [
-            WarningStatus(host=host, kind=each.kind, detail=each.detail, fix=each.fix, urgent=each.urgent)
-            for host, each in unique
+            WarningStatus(host=host, kind=warning.kind, detail=warning.detail, fix=warning.fix, urgent=warning.urgent)
+            for host, warning in unique
         ]
     return found
 
 
 def _texts(warnings: Iterable[tuple[str, HostWarning]], *, urgent: bool) -> list[str]:
-    return listed([f"{host}: {each.detail}; {each.fix}" for host, each in warnings if each.urgent == urgent])
+    return limit_problems(
+        [f"{host}: {warning.detail}; {warning.fix}" for host, warning in warnings if warning.urgent == urgent]
+    )

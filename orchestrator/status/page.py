@@ -22,50 +22,53 @@ from fsm.ports import Clock
 from fsm.records import PoolRecord
 from orchestrator.daemon.clock import iso
 from orchestrator.daemon.http import TEXT, Reply
-from orchestrator.daemon.response_cache import Fresh
+from orchestrator.daemon.response_cache import ResponseCache
 from orchestrator.status.document import RawStatus
 from orchestrator.status.exposures import exposures
 from orchestrator.status.history import summaries
 from orchestrator.status.records import Reader
 from orchestrator.status.service_history import service_changes
-from orchestrator.status.verdict import displayed_states, lost_pools, trouble, unconfirmed_pools, verdict
-from orchestrator.status.view import stories
+from orchestrator.status.verdict import displayed_states, gateway_problem, unconfirmed_pools, unserved_pools, verdict
+from orchestrator.status.view import episodes
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import KeyValue
 
 Json = dict[str, Any]
 
 FILE = Path(__file__).with_name("page.html")
-STORIES = 50
+MAX_EPISODES = 50
 """Number of history items sent. The page shows ten rows, but merges simultaneous moves of many pools into one."""
-DATA = "/status.json"
-ANOTHER_NAME = b"Host not allowed. Use an IP address, a name without a dot, or a name in http.page_names.\n"
+STATUS_PATH = "/status.json"
+HOST_NOT_ALLOWED = b"Host not allowed. Use an IP address, a name without a dot, or a name in http.page_names.\n"
 
 
-class Past:
+class HistoryCache:
     """Cache of the latest moves, failover pauses and service changes of all pools, as in `bgplb history -o json`."""
 
     def __init__(self, keys: Keys) -> None:
         self._keys = keys
         self._seen: list[tuple[MachineId, int, int]] = []
-        self._stories: list[Json] = []
+        self._episodes: list[Json] = []
 
-    def stories(self, items: Mapping[str, KeyValue], records: Iterable[PoolRecord]) -> list[Json]:
+    def episodes(self, items: Mapping[str, KeyValue], records: Iterable[PoolRecord]) -> list[Json]:
         """Summarise the latest pool moves, failover pauses and deletions in the etcd snapshot `items`, oldest first.
 
         The result is cached until a pool changes. Only the histories of the most recently changed pools are read.
         """
-        last = nlargest(STORIES, records, key=_changed_ms)
+        last = nlargest(MAX_EPISODES, records, key=_changed_ms)
         seen = [(record.id, _changed_ms(record), record.seq) for record in last]
         if seen != self._seen:
             reader = Reader(items, self._keys)
             newest_first = merge(*(_dump_entries(reader, record) for record in last), key=_revision, reverse=True)
             services = (
-                {"name": record.name, "state": record.state, "history": (), **service_changes(record, STORIES)}
+                {"name": record.name, "state": record.state, "history": (), **service_changes(record, MAX_EPISODES)}
                 for record in last
             )
-            self._stories, self._seen = summaries([*islice(newest_first, STORIES), *services])[-STORIES:], seen
-        return self._stories
+            self._episodes, self._seen = (
+                summaries([*islice(newest_first, MAX_EPISODES), *services])[-MAX_EPISODES:],
+                seen,
+            )
+        return self._episodes
 
 
 def _changed_ms(record: PoolRecord) -> int:
@@ -74,56 +77,56 @@ def _changed_ms(record: PoolRecord) -> int:
 
 def _dump_entries(reader: Reader, record: PoolRecord) -> Iterator[Json]:
     """Yield {"name": pool name, "history": transitions} for each move or failover pause of a pool, newest first."""
-    return ({"name": record.name, "history": story} for story in stories(reader, record))
+    return ({"name": record.name, "history": episode} for episode in episodes(reader, record))
 
 
 def _revision(entry: Json) -> int:
     return int(entry["history"][0]["revision"])
 
 
-def told(status: RawStatus, happened: list[Json], by: str, now_ms: int) -> bytes:
+def encode_status(status: RawStatus, episodes: list[Json], served_by: str, now_ms: int) -> bytes:
     """Encode the page's data as gzipped JSON: `bgplb status -o json` plus history and display hints.
 
     `told_by` in the result names the orchestrator that serves it, and `at` is that host's time.
     """
-    found = {
+    payload = {
         **status,
         "verdict": verdict(status),
-        "stories": happened,
+        "stories": episodes,
         "states": displayed_states(status),
         "exposures": exposures(status),
-        "lost": lost_pools(status),
+        "lost": unserved_pools(status),
         "unconfirmed": list(unconfirmed_pools(status)),
-        "troubles": {gateway["name"]: why for gateway in status["gateways"] if (why := trouble(gateway))},
-        "told_by": by,
+        "troubles": {gateway["name"]: reason for gateway in status["gateways"] if (reason := gateway_problem(gateway))},
+        "told_by": served_by,
         "at": iso(now_ms),
     }
-    return gzip.compress(msgspec.json.encode(found), compresslevel=1, mtime=0)
+    return gzip.compress(msgspec.json.encode(payload), compresslevel=1, mtime=0)
 
 
 class LivePage:
     """HTTP handler for the live status page.
 
-    `tell` produces the gzipped status JSON, and `names` lists additional names to accept in the Host header.
+    `render` produces the gzipped status JSON, and `names` lists additional names to accept in the Host header.
     """
 
-    def __init__(self, tell: Callable[[], Awaitable[bytes]], names: Collection[str], clock: Clock) -> None:
-        self._data, self._names = Fresh(tell, clock), names
+    def __init__(self, render: Callable[[], Awaitable[bytes]], names: Collection[str], clock: Clock) -> None:
+        self._data, self._names = ResponseCache(render, clock), names
         self._html = FILE.read_bytes()
-        self._fields = {**PRIVATE, "Content-Security-Policy": policy(self._html.decode())}
+        self._headers = {**SECURITY_HEADERS, "Content-Security-Policy": content_security_policy(self._html.decode())}
 
-    async def reply(self, path: str, fields: Mapping[str, str]) -> Reply | None:
+    async def reply(self, path: str, headers: Mapping[str, str]) -> Reply | None:
         """Answer an HTTP request for the status page or its JSON, given the headers. Return None for other paths."""
-        if path not in ("/", DATA):
+        if path not in ("/", STATUS_PATH):
             return None
-        if not self._is_allowed_host(fields.get("host", "")):
-            return Reply(421, TEXT, ANOTHER_NAME)
+        if not self._is_allowed_host(headers.get("host", "")):
+            return Reply(421, TEXT, HOST_NOT_ALLOWED)
         if path == "/":
-            return Reply(200, "text/html; charset=utf-8", self._html, self._fields)
-        data = await self._data.text()
-        if "gzip" in fields.get("accept-encoding", ""):
-            return Reply(200, "application/json", data, {**PRIVATE, "Content-Encoding": "gzip"})
-        return Reply(200, "application/json", gzip.decompress(data), PRIVATE)
+            return Reply(200, "text/html; charset=utf-8", self._html, self._headers)
+        data = await self._data.body()
+        if "gzip" in headers.get("accept-encoding", ""):
+            return Reply(200, "application/json", data, {**SECURITY_HEADERS, "Content-Encoding": "gzip"})
+        return Reply(200, "application/json", gzip.decompress(data), SECURITY_HEADERS)
 
     def _is_allowed_host(self, host: str) -> bool:
         """Check the Host header to prevent DNS rebinding.
@@ -138,7 +141,7 @@ class LivePage:
         return True
 
 
-PRIVATE = {
+SECURITY_HEADERS = {
     "Cache-Control": "no-store",
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "no-referrer",
@@ -146,12 +149,12 @@ PRIVATE = {
 }
 
 
-def policy(html: str) -> str:
+def content_security_policy(html: str) -> str:
     """Build a Content-Security-Policy that allows only the page's inline script and style, and same-origin requests."""
     allowed = [f"{kind}-src 'sha256-{_digest(html, kind)}'" for kind in ("script", "style")]
-    never = ["default-src 'none'", "base-uri 'none'", "form-action 'none'", "frame-ancestors 'none'"]
+    denied = ["default-src 'none'", "base-uri 'none'", "form-action 'none'", "frame-ancestors 'none'"]
     as_text = ["require-trusted-types-for 'script'", "trusted-types 'none'"]
-    return "; ".join([*never, *allowed, "connect-src 'self'", *as_text])
+    return "; ".join([*denied, *allowed, "connect-src 'self'", *as_text])
 
 
 def _digest(html: str, tag: str) -> str:

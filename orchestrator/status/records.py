@@ -22,12 +22,12 @@ class Reader:
 
     def all(self, prefix: str, type_: type[T]) -> dict[str, T]:
         """Return all records under a prefix, keyed and sorted by the rest of their key."""
-        found: dict[str, T] = {}
+        records: dict[str, T] = {}
         for key in sorted(key for key in self.items if key.startswith(prefix)):
             record = self.one(key, type_)
             if record is not None:
-                found[key[len(prefix) :]] = record
-        return found
+                records[key[len(prefix) :]] = record
+        return records
 
     def one(self, key: str, type_: type[T]) -> T | None:
         """Return the record at `key`, or None if it is missing or invalid."""
@@ -35,8 +35,8 @@ class Reader:
         if kv is None:
             return None
         try:
-            found = admit(self.keys.parse(key), key, kv.value)
-            return found if isinstance(found, type_) else decode(kv.value, type_, key)
+            record = admit(self.keys.parse(key), key, kv.value)
+            return record if isinstance(record, type_) else decode(kv.value, type_, key)
         except (RecordError, ValueError) as error:
             self.problems.append(str(error))
             return None

@@ -5,11 +5,11 @@ from typing import TypeVar, cast
 
 from msgspec import to_builtins
 
-from fsm.records.telemetry import Flow, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
+from fsm.records.telemetry import FlowStats, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
 from fsm.types import Heartbeat
 from orchestrator.status.document import FlowStatus, HostStatus, RawStatus, TrafficStatus
 from orchestrator.status.records import Reader
-from orchestrator.status.verdict import OLD_MS
+from orchestrator.status.verdict import STALE_CACHE_MS
 from orchestrator.store.admission import admit_as
 from orchestrator.store.records import RecordError
 
@@ -22,7 +22,7 @@ def add_telemetry(status: RawStatus, reader: Reader) -> None:
     Reports count only while their agent's heartbeat is fresh and the snapshot of etcd is current. Invalid ones are
     added to `reader.problems`.
     """
-    keys, current = reader.keys, 0 <= status["store"]["age_ms"] <= OLD_MS
+    keys, current = reader.keys, 0 <= status["store"]["age_ms"] <= STALE_CACHE_MS
 
     def report(host: HostStatus, key: str, type_: type[T]) -> T | None:
         return _report(reader, key, type_) if current and host["agent"] == Heartbeat.FRESH else None
@@ -65,21 +65,21 @@ def add_local_telemetry(
 
 def _pool_traffic(edges: Sequence[PoolTraffic | None], owner: PoolTraffic | None) -> TrafficStatus | None:
     """Serialise a pool's traffic as the sum over its edges, with what its owner counts; None if nobody reports it."""
-    known = [each for each in edges if each is not None]
-    if not known and owner is None:
+    reported = [each for each in edges if each is not None]
+    if not reported and owner is None:
         return None
     return {
-        "inbound": _sum([each.inbound for each in known]),
-        "outbound": _sum([each.outbound for each in known]),
-        "partial": 0 < len(known) < len(edges),
+        "inbound": _sum([each.inbound for each in reported]),
+        "outbound": _sum([each.outbound for each in reported]),
+        "partial": 0 < len(reported) < len(edges),
         "owner": to_builtins(owner),
     }
 
 
-def _sum(flows: Sequence[Flow]) -> FlowStatus | None:
+def _sum(flows: Sequence[FlowStats]) -> FlowStatus | None:
     if not flows:
         return None
-    columns = {name: [getattr(flow, name) for flow in flows] for name in Flow.__slots__}
+    columns = {name: [getattr(flow, name) for flow in flows] for name in FlowStats.__slots__}
     return cast(FlowStatus, {name: None if None in each else round(sum(each), 2) for name, each in columns.items()})
 
 

@@ -8,7 +8,7 @@ from enum import IntEnum, StrEnum, auto
 from itertools import zip_longest
 from typing import NamedTuple
 
-from fsm.listing import few
+from fsm.listing import name_list
 from fsm.served import OWNER_DOWN, OWNER_UNFIT, UNSERVED, Availability, availability
 from fsm.types import (
     EDGE_DOWN,
@@ -19,7 +19,7 @@ from fsm.types import (
     SERVICE_DOWN,
     SINGLE_GATEWAY,
     UNSERVED_CONDITIONS,
-    Judgement,
+    Health,
     PoolState,
     Probe,
     family_of,
@@ -28,7 +28,7 @@ from orchestrator.status.document import EgressStatus, GatewayStatus, PoolStatus
 from orchestrator.status.units import count, duration
 
 
-class Word(StrEnum):
+class Level(StrEnum):
     """Verdict severity, from best to worst."""
 
     OK = "OK"
@@ -74,13 +74,13 @@ class Reason(NamedTuple):
 
 UNCHECKED = "unchecked"
 """A pool's `health_check` in the status JSON if its gateway forwards to a service whose check is turned off."""
-OLD_MS = 5000
+STALE_CACHE_MS = 5000
 """Age beyond which a cached copy of the store is stale."""
 
-WELL = frozenset({"up", "passing", "fresh", "unseen"})
-DOWN = frozenset({Judgement.DEAD, Judgement.UNFIT})
+HEALTHY_SIGNALS = frozenset({"up", "passing", "fresh", "unseen"})
+DOWN = frozenset({Health.DEAD, Health.UNFIT})
 NO_EVIDENCE = "and no healthCheck is known to pass"
-CAUSE_LENGTH = 100
+MAX_CAUSE_LENGTH = 100
 """The most characters of the summary line that its cause may take."""
 
 _OWNER_FAULTS = (OWNER_UNFIT, OWNER_DOWN)
@@ -103,32 +103,32 @@ def with_verdict(found: RawStatus) -> Status:
 
 
 def verdict(found: RawStatus) -> Verdict:
-    """Return the site's overall health from its status JSON: severity (`word`), summary (`text`), `reasons`, `notes`.
+    """Return the site's overall health from its status JSON: severity (`level`), summary (`text`), `reasons`, `notes`.
 
     A reason says why the severity is not OK, and the root cause comes first. `cause` is its short form, with which the
     summary begins. A note is worth knowing but never changes the severity.
     """
     if found["store"]["age_ms"] < 0:
-        word, text, cause, notes = Word.UNKNOWN, "No data yet: etcd has not been read since startup.", "", []
+        level, text, cause, notes = Level.UNKNOWN, "No data yet: etcd has not been read since startup.", "", []
         reasons = problem_reasons(found)
     else:
         reasons, notes = ranked_reasons(found), [*found.get("notes", ()), *pool_notes(found)]
-        word, text = _summary(found, Word.DEGRADED if reasons else Word.OK)
+        level, text = _summary(found, Level.DEGRADED if reasons else Level.OK)
         cause = _shortened(reasons[0].brief or reasons[0].text) if reasons else ""
         text = f"{cause}; {text}" if cause else text
     if _is_stale(found):
-        word = max(word, Word.UNKNOWN, key=list(Word).index)
+        level = max(level, Level.UNKNOWN, key=list(Level).index)
         text = f"As of {duration(found['store']['age_ms'] // 1000 * 1000)} ago: {text}"
     texts, codes = [reason.text for reason in reasons], [str(reason.code) for reason in reasons]
-    return {"word": str(word), "text": text, "cause": cause, "reasons": texts, "reason_codes": codes, "notes": notes}
+    return {"word": str(level), "text": text, "cause": cause, "reasons": texts, "reason_codes": codes, "notes": notes}
 
 
 def _shortened(text: str) -> str:
-    return text if len(text) <= CAUSE_LENGTH else f"{text[: CAUSE_LENGTH - 3].rpartition(' ')[0]}..."
+    return text if len(text) <= MAX_CAUSE_LENGTH else f"{text[: MAX_CAUSE_LENGTH - 3].rpartition(' ')[0]}..."
 
 
-def _is_stale(found: RawStatus) -> bool:
-    return found["store"]["age_ms"] > OLD_MS
+def _is_stale(status: RawStatus) -> bool:
+    return status["store"]["age_ms"] > STALE_CACHE_MS
 
 
 def on_gateway(found: RawStatus) -> bool:
@@ -136,32 +136,32 @@ def on_gateway(found: RawStatus) -> bool:
     return found.get("machine", {}).get("role") == "node"
 
 
-def _pools(found: RawStatus) -> list[PoolStatus]:
-    return [pool for pool in found["pools"] if pool["state"] != PoolState.TERMINATING]
+def _pools(status: RawStatus) -> list[PoolStatus]:
+    return [pool for pool in status["pools"] if pool["state"] != PoolState.TERMINATING]
 
 
-def _summary(found: RawStatus, word: Word) -> tuple[Word, str]:
-    """Return the severity, at least `word`, and sentences on which pools are served and what a failure would do."""
-    pools = _pools(found)
-    if on_gateway(found):
+def _summary(status: RawStatus, level: Level) -> tuple[Level, str]:
+    """Return the severity, at least `level`, and sentences on which pools are served and what a failure would do."""
+    pools = _pools(status)
+    if on_gateway(status):
         announced = sum(pool["owner"] is not None for pool in pools)
-        return word, f"{found['machine']['name']} announces {announced} of {count(len(pools), 'pool')}."
-    lost = lost_pools(found)
-    unseen = {pool["name"] for pool in pools if not (pool.get("observed", True) or _is_stale(found))} - set(lost)
-    unconfirmed = unconfirmed_pools(found)
-    unreadable = found.get("unreadable_pools", ())
+        return level, f"{status['machine']['name']} announces {announced} of {count(len(pools), 'pool')}."
+    lost = unserved_pools(status)
+    unseen = {pool["name"] for pool in pools if not (pool.get("observed", True) or _is_stale(status))} - set(lost)
+    unconfirmed = unconfirmed_pools(status)
+    unreadable = status.get("unreadable_pools", ())
     text = f"{len(pools) - len({*lost, *unseen, *unconfirmed})} of {len(pools) + len(unreadable)} pools served"
     if unreadable:
-        word, text = Word.UNKNOWN, f"{text}, this version can't read {few(unreadable)}"
+        level, text = Level.UNKNOWN, f"{text}, this version can't read {name_list(unreadable)}"
     if unconfirmed:
-        word, text = Word.UNKNOWN, f"{text}, cannot confirm that clients can connect to {few(unconfirmed)}"
+        level, text = Level.UNKNOWN, f"{text}, cannot confirm that clients can connect to {name_list(unconfirmed)}"
     if unseen:
-        word, text = Word.UNKNOWN, f"{text}, neither an edge nor the owner reports on {few(unseen)}"
+        level, text = Level.UNKNOWN, f"{text}, neither an edge nor the owner reports on {name_list(unseen)}"
     if lost:
-        word, text = Word.OUTAGE, f"{text}, nobody serves {few(lost)}"
+        level, text = Level.OUTAGE, f"{text}, nobody serves {name_list(lost)}"
     down = unseen | set(unconfirmed) | {pool["name"] for pool in pools if _is_cut_off(pool)}
-    ahead = _outlook([pool for pool in pools if pool["name"] not in down], found)
-    return word, ". ".join([text, *ahead, *_legacy_sync(found)]) + "."
+    outlook = _failover_outlook([pool for pool in pools if pool["name"] not in down], status)
+    return level, ". ".join([text, *outlook, *_legacy_sync(status)]) + "."
 
 
 def pool_notes(found: RawStatus) -> list[str]:
@@ -185,8 +185,8 @@ def pool_notes(found: RawStatus) -> list[str]:
             )
         if gone := pool.get("service_lost_on"):
             command = f"bgplb pool accept {pool['name']} --reason TEXT"
-            notes.append(f"if the service was removed from {few(gone)} on purpose, run: {command}")
-    return [*dict.fromkeys(notes), *(f"{few(pools)}: {text}" for text, pools in names.items())]
+            notes.append(f"if the service was removed from {name_list(gone)} on purpose, run: {command}")
+    return [*dict.fromkeys(notes), *(f"{name_list(pools)}: {text}" for text, pools in names.items())]
 
 
 def problem_reasons(found: RawStatus) -> list[Reason]:
@@ -197,7 +197,7 @@ def problem_reasons(found: RawStatus) -> list[Reason]:
 
 def ranked_reasons(found: RawStatus) -> list[Reason]:
     """Return the reasons why the site is not OK: first those that explain an outage, and causes before consequences."""
-    unserved = set() if on_gateway(found) else set(lost_pools(found))
+    unserved = set() if on_gateway(found) else set(unserved_pools(found))
     lost = [pool for pool in found["pools"] if pool["name"] in unserved]
     reasons = problem_reasons(found)
     if not _is_stale(found):  # in a stale cache every heartbeat looks overdue
@@ -209,8 +209,8 @@ def ranked_reasons(found: RawStatus) -> list[Reason]:
     if "tenants" in found:
         reasons += [Reason(Layer.EGRESS, ReasonCode.EGRESS_UNCONFIRMED, x) for x in _egress_reasons(found["tenants"])]
     if unconfirmed := unconfirmed_pools(found):
-        brief = f"the TCP probe (port 443) does not pass through {few(set(unconfirmed.values()))}"
-        text = f"{few(unconfirmed)}: {brief}, {NO_EVIDENCE}"
+        brief = f"the TCP probe (port 443) does not pass through {name_list(set(unconfirmed.values()))}"
+        text = f"{name_list(unconfirmed)}: {brief}, {NO_EVIDENCE}"
         reasons.append(Reason(Layer.PROBE, ReasonCode.TCP_PROBE_FAILING, text, brief, decisive=not lost))
     return sorted(reasons, key=lambda reason: (not reason.decisive, reason.layer))
 
@@ -222,16 +222,16 @@ def displayed_states(found: RawStatus) -> dict[str, str]:
     return states | {name: each.reason for name, each in answers.items() if states[name] == PoolState.ACTIVE_HEALTHY}
 
 
-def lost_pools(found: RawStatus) -> list[str]:
+def unserved_pools(status: RawStatus) -> list[str]:
     """Return the names of the pools that are not served."""
-    return [name for name, answer in _availabilities(found).items() if not answer.served]
+    return [name for name, answer in _availabilities(status).items() if not answer.served]
 
 
-def _availabilities(found: RawStatus) -> dict[str, Availability]:
+def _availabilities(status: RawStatus) -> dict[str, Availability]:
     """Return whether each pool is served, by name. Pools that are being deleted are left out."""
-    health = {gateway["name"]: gateway["judgement"] for gateway in found["gateways"]}
+    health = {gateway["name"]: gateway["judgement"] for gateway in status["gateways"]}
     answers = {}
-    for pool in _pools(found):
+    for pool in _pools(status):
         conditions = {each["type"]: each["message"] for each in pool["conditions"]}
         owner_health = pool.get("owner_judgement") or health.get(pool["owner"] or "", "")
         answers[pool["name"]] = availability(pool["state"], pool["owner"], conditions, owner_health)
@@ -246,7 +246,7 @@ def unconfirmed_pools(found: RawStatus) -> dict[str, str]:
     that has never passed counts as failing, because that is how a restarted edge agent reports the same fault.
     """
     edges = [edge["gateways"] for edge in found["edges"] if edge["agent"] == "fresh"]
-    lost, unconfirmed = set(lost_pools(found)), {}
+    lost, unconfirmed = set(unserved_pools(found)), {}
     for pool in found["pools"]:
         if pool["name"] in lost or pool["state"] == PoolState.TERMINATING or pool.get("health_check") == Probe.PASSING:
             continue
@@ -267,100 +267,102 @@ def _is_cut_off(pool: PoolStatus) -> bool:
     return any(condition["type"] in UNSERVED_CONDITIONS for condition in pool["conditions"])
 
 
-def _outlook(pools: Sequence[PoolStatus], found: RawStatus) -> list[str]:
+def _failover_outlook(pools: Sequence[PoolStatus], status: RawStatus) -> list[str]:
     """Return sentences that say whether the given pools would fail over if their current gateway failed."""
     served = [pool for pool in pools if pool["owner"] and pool["state"] not in UNSERVED]
     held = [pool["name"] for pool in served if pool["state"] == PoolState.HELD]
-    manual = [pool["name"] for pool in served if _has(pool, MANUAL)]
+    manual = [pool["name"] for pool in served if _has_condition(pool, MANUAL)]
     unprotected = {str(pool["owner"]) for pool in served if pool["standby"] is None and pool["name"] not in manual}
-    ahead = f"he next failure of {few(unprotected)} is an outage"
+    outlook = f"he next failure of {name_list(unprotected)} is an outage"
     # An edge's local status knows only its own failover plans, not what a leader would do.
-    messages = [f"Without a leader t{ahead}" if "machine" in found else f"T{ahead}"] if unprotected else []
-    if not unprotected and not held and not manual and "machine" not in found:
+    messages = [f"Without a leader t{outlook}" if "machine" in status else f"T{outlook}"] if unprotected else []
+    if not unprotected and not held and not manual and "machine" not in status:
         pairs = {(str(pool["owner"]), str(pool["standby"])) for pool in served}
         messages = (
             [f"If {owner} fails, {standby} takes over" for owner, standby in pairs] if len(pairs) == 1 else messages
         )
     if held:
-        messages.append(f"No failover of {few(held)} until 'bgplb pool release'")
+        messages.append(f"No failover of {name_list(held)} until 'bgplb pool release'")
     if manual:
-        messages.append(f"No failover of {few(manual)} except by 'bgplb pool move'")
+        messages.append(f"No failover of {name_list(manual)} except by 'bgplb pool move'")
     return messages
 
 
-def unwell(evidence: Mapping[str, str]) -> list[str]:
+def failing_signals(evidence: Mapping[str, str]) -> list[str]:
     """Return the failing signals in `evidence` (a gateway's health signal -> state) as text, such as "bfd down"."""
     return [
-        f"{name.replace('_', ' ')} {word}" for name, word in evidence.items() if name != "edge" and word not in WELL
+        f"{name.replace('_', ' ')} {value}"
+        for name, value in evidence.items()
+        if name != "edge" and value not in HEALTHY_SIGNALS
     ]
 
 
-def _legacy_sync(found: RawStatus) -> list[str]:
+def _legacy_sync(status: RawStatus) -> list[str]:
     """Return a message naming the gateways whose older version needs unencrypted conntrack sync, if there are any.
 
     This does not make the status DEGRADED, because a rolling upgrade waits for OK before it continues.
     """
-    reports = filter(None, (gateway.get("conntrack_sync") for gateway in found["gateways"]))
+    reports = filter(None, (gateway.get("conntrack_sync") for gateway in status["gateways"]))
     peers = {peer for report in reports for peer in report["unencrypted"]}
-    return [f"Conntrack sync with {few(peers)} is unencrypted until the upgrade is complete"] if peers else []
+    return [f"Conntrack sync with {name_list(peers)} is unencrypted until the upgrade is complete"] if peers else []
 
 
-def _pool_reasons(found: RawStatus) -> list[Reason]:
+def _pool_reasons(status: RawStatus) -> list[Reason]:
     """Return one reason for each distinct pool problem, such as a missing standby, naming the affected pools.
 
     Conditions that the verdict explains elsewhere are omitted: informational ones, a blocked path (listed under its
     host), and a missing standby when the unready gateways are listed.
     """
     names: dict[tuple[str, str], list[str]] = {}
-    unready = any(map(trouble, found["gateways"]))
+    unready = any(map(gateway_problem, status["gateways"]))
     omitted = {*INFORMATIONAL_CONDITIONS, PATH_BLOCKED} | ({"NoStandby"} if unready else set())
-    for pool in _pools(found):
+    for pool in _pools(status):
         for condition in pool["conditions"]:
             if condition["type"] not in omitted or condition["reason"] == NOT_MAPPED:
                 key = condition["type"], condition["message"] or condition["reason"]
                 names.setdefault(key, []).append(pool["name"])
         if pool["state"] == PoolState.HELD:
             names.setdefault((ReasonCode.POOL_HELD, pool["cause"]), []).append(pool["name"])
-    drained = [gateway["name"] for gateway in found["gateways"] if gateway["drained"]]
-    briefs = _BRIEF | ({"NoStandby": f"gateway {few(drained)} is drained"} if drained else {})
+    drained = [gateway["name"] for gateway in status["gateways"] if gateway["drained"]]
+    briefs = _BRIEF | ({"NoStandby": f"gateway {name_list(drained)} is drained"} if drained else {})
     return [
         Reason(
             Layer.CONSEQUENCE if kind in _CONSEQUENCES else Layer.POOL,
             kind,
-            f"{few(pools)}: {'held' if kind == ReasonCode.POOL_HELD else kind}: {message}",
-            briefs.get(kind, "").replace("{}", few(pools)),
+            f"{name_list(pools)}: {'held' if kind == ReasonCode.POOL_HELD else kind}: {message}",
+            briefs.get(kind, "").replace("{}", name_list(pools)),
             decisive=kind in UNSERVED_CONDITIONS or kind in (*_OWNER_FAULTS, "OrderAwaited"),
         )
         for (kind, message), pools in names.items()
     ]
 
 
-def _has(pool: PoolStatus, condition: str) -> bool:
+def _has_condition(pool: PoolStatus, condition: str) -> bool:
     return any(each["type"] == condition for each in pool["conditions"])
 
 
-def trouble(gateway: GatewayStatus) -> str:
+def gateway_problem(gateway: GatewayStatus) -> str:
     """Return why a gateway cannot take over a pool, or "" if it can or an operator took it out of service."""
     if gateway["ready"] or gateway["drained"] or gateway["leaving"]:
         return ""
-    if gateway["judgement"] == Judgement.DEAD:
-        return f"dead: {', '.join(unwell(gateway['evidence']))}"
+    if gateway["judgement"] == Health.DEAD:
+        return f"dead: {', '.join(failing_signals(gateway['evidence']))}"
     return f"not ready: {', '.join(gateway['not_ready']) or gateway['judgement']}"
 
 
-def _gateway_reasons(found: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
+def _gateway_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
     """Yield a reason for each in-service gateway that is dead or not ready. `lost` are the unserved pools."""
-    for gateway in found["gateways"]:
-        if why := trouble(gateway):
-            name, dead = gateway["name"], gateway["judgement"] == Judgement.DEAD
+    for gateway in status["gateways"]:
+        if reason := gateway_problem(gateway):
+            name, dead = gateway["name"], gateway["judgement"] == Health.DEAD
             layer = Layer.DEAD_GATEWAY if dead else Layer.GATEWAY
             code = ReasonCode.GATEWAY_DEAD if dead else ReasonCode.GATEWAY_NOT_READY
             brief = f"gateway {name} is {'dead' if dead else 'not ready'}"
-            decisive = any(_is_missed_by(pool, gateway) for pool in lost)
-            yield Reason(layer, code, f"gateway {name} is {why}", brief, name, decisive)
+            decisive = any(_explains_outage(pool, gateway) for pool in lost)
+            yield Reason(layer, code, f"gateway {name} is {reason}", brief, name, decisive)
 
 
-def _is_missed_by(pool: PoolStatus, gateway: GatewayStatus) -> bool:
+def _explains_outage(pool: PoolStatus, gateway: GatewayStatus) -> bool:
     """Return whether the trouble of `gateway` is why `pool` is not served."""
     if pool["group"] != gateway["group"]:
         return False
@@ -371,14 +373,14 @@ def _is_missed_by(pool: PoolStatus, gateway: GatewayStatus) -> bool:
     return gateway["judgement"] in DOWN and (only_copy or gateway["name"] == pool["owner"])
 
 
-def _path_reasons(found: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
+def _path_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
     """Yield a reason for each forwarding fault of an edge or gateway, and each gateway probe that has not passed."""
-    for role, hosts in (("edge", found["edges"]), ("gateway", found["gateways"])):
+    for role, hosts in (("edge", status["edges"]), ("gateway", status["gateways"])):
         for host in hosts:
             name, layer = host["name"], Layer.EDGE if role == "edge" else Layer.GATEWAY_PATH
             behind = [p for p in lost if (p["group"] == host["group"] if role == "edge" else p["owner"] == name)]
             for fault in host.get("faults", []):
-                blocks = fault["certain"] and any(_has(pool, PATH_BLOCKED) for pool in behind)
+                blocks = fault["certain"] and any(_has_condition(pool, PATH_BLOCKED) for pool in behind)
                 no_tunnel = fault["kind"] == "closed" and not all(map(_is_cut_off, behind))
                 text = f"{role} {name}: {fault['detail']}"
                 yield Reason(layer, ReasonCode.PATH_FAULT, text, host=name, decisive=blocks or no_tunnel)
@@ -390,23 +392,23 @@ def _egress_reasons(tenants: EgressStatus) -> list[str]:
     """List the egress policies that have no working egress path."""
     if "unconfirmed" in tenants:  # an older orchestrator reports no policy states
         groups = tenants["unconfirmed"].items()
-        return [f"policy {few(group['policies'])} is {state}: {group['message']}" for state, group in groups]
+        return [f"policy {name_list(group['policies'])} is {state}: {group['message']}" for state, group in groups]
     causes = {"there is no NetworkGateway for it": tenants["no_way_out"], "no node has its network": tenants["no_node"]}
-    return [f"policy {few(policies)} has no egress: {why}" for why, policies in causes.items() if policies]
+    return [f"policy {name_list(policies)} has no egress: {reason}" for reason, policies in causes.items() if policies]
 
 
-def _daemon_reasons(found: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
+def _daemon_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
     """Yield edge problems, a missing leader, and edges and orchestrators that have stopped reporting."""
-    for edge in found["edges"]:
+    for edge in status["edges"]:
         name = edge["name"]
         if edge["agent"] != "fresh":
-            decisive = any(pool["group"] == edge["group"] and _has(pool, EDGE_DOWN) for pool in lost)
+            decisive = any(pool["group"] == edge["group"] and _has_condition(pool, EDGE_DOWN) for pool in lost)
             text = f"edge {name}: its agent is {edge['agent']}"
             yield Reason(Layer.EDGE, ReasonCode.EDGE_NOT_REPORTING, text, host=name, decisive=decisive)
         for problem in edge["problems"]:
             yield Reason(Layer.EDGE, ReasonCode.EDGE_PROBLEM, f"edge {name}: {problem}", host=name)
-    for name in (each["name"] for each in found.get("orchestrators", []) if each["agent"] != "fresh"):
+    for name in (each["name"] for each in status.get("orchestrators", []) if each["agent"] != "fresh"):
         yield Reason(Layer.ORCHESTRATOR, ReasonCode.ORCHESTRATOR_NOT_REPORTING, f"orchestrator {name} is not reporting")
-    if found["leader"] is None and "machine" not in found:
+    if status["leader"] is None and "machine" not in status:
         text = "no leader: edges can fail over only by their armed plans"
         yield Reason(Layer.ORCHESTRATOR, ReasonCode.NO_LEADER, text, "no leader")

@@ -12,8 +12,8 @@ from msgspec import to_builtins
 
 from fsm.events import PoolEvent
 from fsm.kinds import KINDS
-from fsm.listing import few, listed
-from fsm.places import MachinePlace, SpecPlace
+from fsm.listing import limit_problems, name_list
+from fsm.places import MachineKey, SpecKey
 from fsm.records import (
     AgentRecord,
     DeletedPool,
@@ -26,7 +26,7 @@ from fsm.records import (
     Request,
 )
 from fsm.types import GATEWAY_VERBS, PROFILES, STALE_AFTER_MS, PoolState
-from fsm.witness import GatewayView, World, restless, view_gateway
+from fsm.witness import GatewayView, HealthSnapshot, assess_gateway, mark_flapping
 from orchestrator.daemon.clock import iso
 from orchestrator.status.availability import Availability
 from orchestrator.status.document import (
@@ -44,12 +44,12 @@ from orchestrator.status.document import (
     Transition,
 )
 from orchestrator.status.duplicates import duplicate_problems
-from orchestrator.status.egress import leaving, summary
+from orchestrator.status.egress import dump_egress, summary
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.records import Reader
 from orchestrator.status.service_history import service_changes
 from orchestrator.status.telemetry import add_telemetry
-from orchestrator.store.cache import Knowledge
+from orchestrator.store.cache import StoreCache
 from orchestrator.store.election import ROLE
 from orchestrator.store.generation import Meta
 from orchestrator.store.keys import DELETED_POOL_KIND, Keys
@@ -58,18 +58,18 @@ from orchestrator.store.port import Change, KeyValue
 Json = dict[str, Any]
 
 
-def known_from(earlier: Mapping[str, KeyValue], later: Mapping[str, KeyValue], keys: Keys) -> Knowledge:
+def cache_from_snapshots(earlier: Mapping[str, KeyValue], later: Mapping[str, KeyValue], keys: Keys) -> StoreCache:
     """Decode two etcd snapshots, taken STALE_AFTER_MS apart, into a cache that shows which agents are alive.
 
     `later` is at time 0 on the cache's clock. An agent is fresh if its heartbeat changed between them, stale if it did
     not, and expired if it has none. This relies only on etcd revisions, never on another host's clock.
     """
     stale_after_s = STALE_AFTER_MS / 1000
-    known = Knowledge(keys, stale_after_s)
+    cache = StoreCache(keys, stale_after_s)
     for items, at_s in (({key: earlier[key] for key in earlier if key in later}, -stale_after_s), (later, 0.0)):
         changes = (Change(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.lease) for kv in items.values())
-        known.apply(changes, at_s)
-    return known
+        cache.apply(changes, at_s)
+    return cache
 
 
 def dump(
@@ -81,26 +81,26 @@ def dump(
     `age_ms` describe the snapshot. `pool` restricts the dump to one pool.
     """
     reader = Reader(items, keys)
-    found = (record for type_ in KINDS for record in reader.all(keys.below(MachinePlace, type_), PoolRecord).values())
+    found = (record for type_ in KINDS for record in reader.all(keys.prefix_of(MachineKey, type_), PoolRecord).values())
     records = [record for record in found if pool in (None, record.name)]
     machines = [
-        {**machine(record), "history": _history(reader, record, history), **service_changes(record, history)}
+        {**machine_json(record), "history": _history(reader, record, history), **service_changes(record, history)}
         for record in records
     ]
     dumped: Json = {"schema": SCHEMA, "revision": revision, "age_ms": age_ms, "machines": machines}
-    dumped |= leaving(reader, pool, history)
+    dumped |= dump_egress(reader, pool, history)
     if history:
         dumped["orders"] = _requests(reader, pool)[-history:]
         if deleted := list(_deleted_pools(reader, pool, history)):
             dumped["deleted"] = deleted
     if reader.problems:
-        dumped["problems"] = listed(reader.problems)
+        dumped["problems"] = limit_problems(reader.problems)
         if unreadable := _unreadable_pools(items, keys, pool):
             dumped["unreadable_pools"] = unreadable
     return dumped
 
 
-def machine(record: PoolRecord) -> Json:
+def machine_json(record: PoolRecord) -> Json:
     """Serialise a pool's state machine for `fsm dump`, without its history.
 
     `deadline` in the result is in seconds on the monotonic clock of the orchestrator named in `leader`.
@@ -157,28 +157,28 @@ def _requests(reader: Reader, pool: str | None) -> list[Json]:
     ]
 
 
-AT_REST = frozenset({PoolState.PENDING, PoolState.ACTIVE_HEALTHY, PoolState.IDLE, PoolState.HELD})
+STEADY_STATES = frozenset({PoolState.PENDING, PoolState.ACTIVE_HEALTHY, PoolState.IDLE, PoolState.HELD})
 
 
-def _begins(entry: HistoryEntry) -> bool:
+def _starts_episode(entry: HistoryEntry) -> bool:
     """Return whether `entry` is the first transition of a pool's move, failover pause or deletion.
 
     That transition records the cause of the whole sequence.
     """
     if entry.event == PoolEvent.DELETE_REQUESTED:
         return True  # also in the middle of a move
-    return entry.from_state in AT_REST and entry.to_state != entry.from_state
+    return entry.from_state in STEADY_STATES and entry.to_state != entry.from_state
 
 
 def _history(reader: Reader, record: PoolRecord, limit: int) -> list[Transition]:
     """Return all state transitions of a pool's last `limit` moves or failover pauses, oldest first."""
-    newest = list(islice(stories(reader, record), limit))
-    return [entry for story in reversed(newest) for entry in story]
+    newest = list(islice(episodes(reader, record), limit))
+    return [entry for episode in reversed(newest) for entry in episode]
 
 
 def _deleted_pools(reader: Reader, pool: str | None, limit: int) -> Iterator[Json]:
     """Yield the histories of deleted pools, or only those of the pools that were named `pool`."""
-    prefix = reader.keys.below(SpecPlace, DELETED_POOL_KIND)
+    prefix = reader.keys.prefix_of(SpecKey, DELETED_POOL_KIND)
     for key, tombstone in reader.all(prefix, DeletedPool).items():
         if pool in (None, tombstone.name):
             entries = _history(reader, PoolRecord(tombstone.name, PoolState.TERMINATING, seq=tombstone.seq), limit)
@@ -187,7 +187,7 @@ def _deleted_pools(reader: Reader, pool: str | None, limit: int) -> Iterator[Jso
             yield {"type": "pool", "name": tombstone.name, "kept_until": iso(tombstone.expires_ms), "history": own}
 
 
-def stories(reader: Reader, record: PoolRecord) -> Iterator[list[Transition]]:
+def episodes(reader: Reader, record: PoolRecord) -> Iterator[list[Transition]]:
     """Yield a pool's moves and failover pauses, newest first, each as a chronological list of transitions.
 
     History keys are numbered by `seq`, so no key scan is needed.
@@ -202,7 +202,7 @@ def stories(reader: Reader, record: PoolRecord) -> Iterator[list[Transition]]:
         entry = reader.one(key, HistoryEntry)
         if entry is not None:
             steps.append(history_entry(entry, reader.items[key].mod_revision))
-            if _begins(entry):
+            if _starts_episode(entry):
                 yield steps[::-1]
                 steps = []
     if steps:
@@ -215,7 +215,7 @@ def history_entry(entry: HistoryEntry, revision: int) -> Transition:
         "seq": entry.seq,
         "from": entry.from_state,
         "to": entry.to_state,
-        "begins": _begins(entry),
+        "begins": _starts_episode(entry),
         "event": entry.event,
         "cause": entry.cause,
         "evidence": dict(entry.evidence),
@@ -231,7 +231,7 @@ def history_entry(entry: HistoryEntry, revision: int) -> Transition:
 def status(
     items: Mapping[str, KeyValue],
     keys: Keys,
-    known: Knowledge,
+    known: StoreCache,
     *,
     now_s: float = 0.0,
     revision: int,
@@ -243,9 +243,9 @@ def status(
     `known` is the decoded form of `items`, and `now_s` the time on its clock up to which it is current. `problems` adds
     errors that are not in the store, such as rejected manifests.
     """
-    reader, notes, world = Reader(items, keys), known.notes(), known.world(now_s)
+    reader, leader_status, snapshot = Reader(items, keys), known.leader_status(), known.health_snapshot(now_s)
     groups, specs = sorted(known.groups().values(), key=lambda group: group.name), known.pool_specs()
-    records, availability = dict(sorted(known.pools.items())), Availability(known, world)
+    records, availability = dict(sorted(known.pools.items())), Availability(known, snapshot)
     found: RawStatus = {
         "schema": SCHEMA,
         "store": {"revision": revision, "age_ms": age_ms, "generation": _generation(reader)},
@@ -255,72 +255,72 @@ def status(
         "pools": [_pool(record, specs.get(name), known.groups(), availability) for name, record in records.items()],
         "gateways": [
             _gateway(
-                restless(seen) if name in notes.restless and seen.usable else seen,
+                mark_flapping(seen) if name in leader_status.restless and seen.usable else seen,
                 group,
-                world,
+                snapshot,
                 records,
-                availability.unproven(seen, group),
+                availability.unconfirmed_probes(seen, group),
             )
             for group in groups
             for name in sorted(group.gateways)
-            for seen in (view_gateway(name, group, world),)
+            for seen in (assess_gateway(name, group, snapshot),)
         ],
         "edges": [
-            _edge(edge.name, group, world) for group in groups for edge in sorted(group.edges, key=lambda e: e.name)
+            _edge(edge.name, group, snapshot) for group in groups for edge in sorted(group.edges, key=lambda e: e.name)
         ],
         "tenants": summary(known),
     }
     add_telemetry(found, reader)
-    all_problems = [*problems, *reader.problems, *known.problems.values(), *notes.problems]
+    all_problems = [*problems, *reader.problems, *known.problems.values(), *leader_status.problems]
     refusing = ((role, name, agent.refuses) for (role, name), agent in sorted(known.agents.items()) if agent.refuses)
-    all_problems += [f"{role} {name} rejects this store: {why}" for role, name, why in refusing]
-    reports = ((name, world.node_reports.get(name)) for name in sorted(world.nodes))
+    all_problems += [f"{role} {name} rejects this store: {reason}" for role, name, reason in refusing]
+    reports = ((name, snapshot.node_reports.get(name)) for name in sorted(snapshot.nodes))
     all_problems += [f"gateway {name}: {problem}" for name, report in reports if report for problem in report.problems]
     all_problems += duplicate_problems(reader, known.agents)
     if unreadable := _unreadable_pools({key: items[key] for key in known.problems if key in items}, keys):
         found["unreadable_pools"] = unreadable
     if waiting := specs.keys() - records.keys() - set(unreadable):
-        all_problems.append(f"accepted, waiting for a leader: pool {few(waiting)}")
+        all_problems.append(f"accepted, waiting for a leader: pool {name_list(waiting)}")
     if all_problems:
-        found["problems"] = listed(all_problems)
+        found["problems"] = limit_problems(all_problems)
     return add_host_warnings(found, ((name, agent.warnings) for (_, name), agent in sorted(known.agents.items())))
 
 
 def _unreadable_pools(items: Mapping[str, KeyValue], keys: Keys, pool: str | None = None) -> list[str]:
     """Return the names of the pools whose record cannot be decoded."""
-    reader, prefix = Reader(items, keys), keys.below(MachinePlace, "pool")
+    reader, prefix = Reader(items, keys), keys.prefix_of(MachineKey, "pool")
     stored = {key.removeprefix(prefix) for key in items if key.startswith(prefix)}
     return sorted(name for name in stored - reader.all(prefix, PoolRecord).keys() if pool in (None, name))
 
 
-def _orchestrators(known: Knowledge, now_s: float) -> list[OrchestratorStatus]:
+def _orchestrators(cache: StoreCache, now_s: float) -> list[OrchestratorStatus]:
     """List orchestrators, including those that disappeared without being removed by an operator."""
-    registered = {name: 0 for role, name in known.agents if role == ROLE}
+    registered = {name: 0 for role, name in cache.agents if role == ROLE}
     return [
-        {"name": name, "agent": str(known.sight(ROLE, name, now_s).heartbeat), "gone_since": iso(since_ms)}
-        for name, since_ms in sorted({**known.notes().orchestrators, **registered}.items())
+        {"name": name, "agent": str(cache.liveness(ROLE, name, now_s).heartbeat), "gone_since": iso(since_ms)}
+        for name, since_ms in sorted({**cache.leader_status().orchestrators, **registered}.items())
     ]
 
 
-def _agent(agent: AgentRecord, known: Knowledge, now_s: float) -> DaemonStatus:
-    found: DaemonStatus = {
+def _agent(agent: AgentRecord, cache: StoreCache, now_s: float) -> DaemonStatus:
+    result: DaemonStatus = {
         "role": agent.role,
         "name": agent.name,
-        "agent": str(known.sight(agent.role, agent.name, now_s).heartbeat),
+        "agent": str(cache.liveness(agent.role, agent.name, now_s).heartbeat),
         "version": agent.version,
         "certificate_ends": iso(agent.certificate_ends_ms) if agent.certificate_ends_ms else None,
         "manifests": agent.manifests or None,
     }
     if agent.refuses:
-        found["refuses"] = agent.refuses
-    return found
+        result["refuses"] = agent.refuses
+    return result
 
 
 def _pool(
     record: PoolRecord, spec: PoolSpec | None, groups: Mapping[str, EdgeGatewaySpec], availability: Availability
 ) -> PoolStatus:
     group = groups.get(spec.gateway_ref) if spec is not None else None
-    found: PoolStatus = {
+    result: PoolStatus = {
         "name": record.name,
         "group": spec.gateway_ref if spec is not None else None,
         "state": record.state,
@@ -339,11 +339,11 @@ def _pool(
         "traffic": None,
         **availability.of_pool(record),
     }
-    if not found["port_mappings"]:
-        del found["port_mappings"]
-    if not found["forwards"]:
-        del found["forwards"]
-    return found
+    if not result["port_mappings"]:
+        del result["port_mappings"]
+    if not result["forwards"]:
+        del result["forwards"]
+    return result
 
 
 def last_move(record: PoolRecord, group: EdgeGatewaySpec | None) -> MoveStatus | None:
@@ -364,42 +364,46 @@ def superseded(record: PoolRecord) -> SupersededPlan | None:
     """Return the pool's last failover that conflicted with a newer decision of the leader, or None."""
     if not record.superseded:
         return None
-    found: Json = dict(record.superseded)
-    found["at"] = iso(found.pop("at_ms", 0))
-    return cast(SupersededPlan, found)
+    result: Json = dict(record.superseded)
+    result["at"] = iso(result.pop("at_ms", 0))
+    return cast(SupersededPlan, result)
 
 
 def _gateway(
-    view: GatewayView, group: EdgeGatewaySpec, world: World, records: Mapping[str, PoolRecord], unproven: list[str]
+    view: GatewayView,
+    group: EdgeGatewaySpec,
+    snapshot: HealthSnapshot,
+    records: Mapping[str, PoolRecord],
+    unproven: list[str],
 ) -> GatewayStatus:
     sync = view.sync
     return {
         "name": view.name,
         "group": group.name,
-        "agent": str(world.nodes[view.name].heartbeat),
+        "agent": str(snapshot.nodes[view.name].heartbeat),
         "ready": view.ready,
         "not_ready": list(view.not_ready),
         "not_ready_codes": list(map(str, view.not_ready_codes)),
         "session": view.evidence.get("session", "unseen"),
         "probe": view.evidence.get("probe", "unseen"),
-        "judgement": str(view.judgement),
+        "judgement": str(view.health),
         "edges": {edge: str(health) for edge, health in view.by_edge.items()},
         "evidence": dict(view.evidence),
         "drained": view.drained,
         "leaving": view.leaving,
-        "faults": _faults(world.node_reports.get(view.name)),
+        "faults": _faults(snapshot.node_reports.get(view.name)),
         "conntrack_sync": {"peers": dict(sync.peers), "unencrypted": list(sync.unencrypted)} if sync else None,
         "carries": sorted(name for name, record in records.items() if record.owner == view.name),
         "unproven": unproven,
     }
 
 
-def _edge(name: str, group: EdgeGatewaySpec, world: World) -> EdgeStatus:
-    report = world.edge_reports.get(name)
+def _edge(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> EdgeStatus:
+    report = snapshot.edge_reports.get(name)
     return {
         "name": name,
         "group": group.name,
-        "agent": str(world.edges[name].heartbeat),
+        "agent": str(snapshot.edges[name].heartbeat),
         "bird": report.bird if report is not None else "unseen",
         "highest_epoch": report.highest_epoch if report is not None else None,
         "mtu": group.mtu,

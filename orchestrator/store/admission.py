@@ -14,14 +14,14 @@ from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from typing import Any, TypeVar, cast
 
-from fsm.places import AgentPlace, MachinePlace, Place, RequestPlace
+from fsm.places import AgentKey, Key, MachineKey, RequestKey
 from fsm.records import (
     AgentRecord,
     Attachment,
     EdgePoolReport,
     EdgeReport,
     EgressReport,
-    GatewayWitness,
+    GatewayObservation,
     Identity,
     NodePoolReport,
     NodeReport,
@@ -39,67 +39,67 @@ from fsm.records.telemetry import (
     MAX_POOLS,
     BfdState,
     BgpState,
-    Flow,
+    FlowStats,
     PoolTraffic,
     TrafficReport,
     TunnelsReport,
     TunnelTelemetry,
 )
-from fsm.segments import LONGEST, locator
+from fsm.segments import MAX_LOCATOR_BITS, locator
 from fsm.types import PoolState, Probe, Session
-from fsm.wording import shown
-from orchestrator.store.key_text import LARGEST_BYTES, TOO_LARGE
-from orchestrator.store.keys import LONGEST_PART, record_at
+from fsm.wording import printable
+from orchestrator.store.key_text import MAX_VALUE_BYTES, TOO_LARGE
+from orchestrator.store.keys import MAX_SEGMENT_LENGTH, record_type
 from orchestrator.store.records import RecordError, decode
 
 T = TypeVar("T")
 Rule = Callable[[Any], Any]
 """A field validator. Returns the value, possibly truncated or normalised, or raises ValueError with what is allowed."""
 
-LATEST_MS = 253_402_300_799_999
+MAX_TIMESTAMP_MS = 253_402_300_799_999
 """The end of the year 9999."""
-HIGHEST = 2**62
+MAX_NUMBER = 2**62
 """Upper bound for numeric fields: above any real epoch or revision, and within a signed 64-bit integer."""
 
 
-MOST_AHEAD = 10**9
+MAX_EPOCH_LEAD = 10**9
 """How far an edge's epoch may be ahead of a wiped or restored store. More than is allocated in decades."""
 
 
-def believed(last: int, told: Iterable[int]) -> int:
-    """Return the highest epoch (sequence number of routing changes) in etcd's counter `last` or edge reports `told`.
+def highest_plausible_epoch(last: int, reported: Iterable[int]) -> int:
+    """Return the highest epoch (sequence number of routing changes) in etcd's counter `last` or edge reports `reported`.
 
-    After a restore, edges are legitimately ahead of the counter. Reports more than `MOST_AHEAD` above it are ignored,
-    so that a faulty edge cannot exhaust the epoch range.
+    After a restore, edges are legitimately ahead of the counter. Reports more than `MAX_EPOCH_LEAD` above it are
+    ignored, so that a faulty edge cannot exhaust the epoch range.
     """
-    return max(last, *(number for number in told if number <= last + MOST_AHEAD), 0)
+    return max(last, *(epoch for epoch in reported if epoch <= last + MAX_EPOCH_LEAD), 0)
 
 
 # ---- what may be in a field --------------------------------------------------------------------------------------
 
 
-def anything(value: Any) -> Any:
+def unchecked(value: Any) -> Any:
     """Return a record field's value unchanged: this validator is for fields that need only the type check."""
     return value
 
 
 def text(value: str) -> str:
     """Return a record's free-text field truncated and escaped, so that it is safe to display."""
-    return shown(value)
+    return printable(value)
 
 
 def name(value: str | None) -> str | None:
     """Return a record's name field if it is None, or printable and not too long. Raises ValueError otherwise."""
-    if value is None or (len(value) <= LONGEST_PART and value.isprintable()):
+    if value is None or (len(value) <= MAX_SEGMENT_LENGTH and value.isprintable()):
         return value
-    raise ValueError(f"must be one line of at most {LONGEST_PART} characters")
+    raise ValueError(f"must be one line of at most {MAX_SEGMENT_LENGTH} characters")
 
 
 def number(value: float | None) -> float | None:
-    """Return a record's numeric field if it is None or from 0 to `HIGHEST`. Raises ValueError otherwise."""
-    if value is None or 0 <= value <= HIGHEST:
+    """Return a record's numeric field if it is None or from 0 to `MAX_NUMBER`. Raises ValueError otherwise."""
+    if value is None or 0 <= value <= MAX_NUMBER:
         return value
-    raise ValueError(f"must be from 0 to {HIGHEST}")
+    raise ValueError(f"must be from 0 to {MAX_NUMBER}")
 
 
 def percentage(value: float | None) -> float | None:
@@ -109,18 +109,18 @@ def percentage(value: float | None) -> float | None:
     raise ValueError(f"{value} must be from 0 to 100")
 
 
-def moment(value: float) -> float:
+def timestamp(value: float) -> float:
     """Accept a Unix time in milliseconds that can be formatted as a date."""
-    if 0 <= value <= LATEST_MS:
+    if 0 <= value <= MAX_TIMESTAMP_MS:
         return value
-    raise ValueError(f"must be from 0 to {LATEST_MS}")
+    raise ValueError(f"must be from 0 to {MAX_TIMESTAMP_MS}")
 
 
-def measured(value: float | None) -> float | None:
+def duration(value: float | None) -> float | None:
     """Accept a duration, or None. Clock skew may make it slightly negative."""
-    if value is None or abs(value) <= HIGHEST:
+    if value is None or abs(value) <= MAX_NUMBER:
         return value
-    raise ValueError(f"must be at most {HIGHEST}")
+    raise ValueError(f"must be at most {MAX_NUMBER}")
 
 
 def public_key(value: str) -> str:
@@ -128,7 +128,7 @@ def public_key(value: str) -> str:
     with suppress(ValueError):
         if not value or (len(value) == 44 and len(binascii.a2b_base64(value, strict_mode=True)) == 32):
             return value
-    raise ValueError(f"{shown(value, 50)!r} is not a public key: expected 32 bytes in base64, 44 characters")
+    raise ValueError(f"{printable(value, 50)!r} is not a public key: expected 32 bytes in base64, 44 characters")
 
 
 def certificate(value: str) -> str:
@@ -136,22 +136,22 @@ def certificate(value: str) -> str:
     with suppress(ValueError):
         if not value or (len(value) <= 1024 and binascii.a2b_base64(value, strict_mode=True)):
             return value
-    raise ValueError(f"{shown(value, 50)!r} is not a certificate: expected at most 1024 characters of base64")
+    raise ValueError(f"{printable(value, 50)!r} is not a certificate: expected at most 1024 characters of base64")
 
 
 @lru_cache(maxsize=4096)
 def address(value: str) -> str:
     """Return a unicast host IP address in canonical form, or "" for "". Raises ValueError for anything else."""
     try:
-        found = ip_address(value) if value else None
+        parsed = ip_address(value) if value else None
     except ValueError:
-        raise ValueError(f"{shown(value, 50)!r} is not an IP address") from None
-    if found is None:
+        raise ValueError(f"{printable(value, 50)!r} is not an IP address") from None
+    if parsed is None:
         return value
-    if found.is_multicast or found.is_unspecified or found.is_loopback or found.is_reserved or "%" in value:
+    if parsed.is_multicast or parsed.is_unspecified or parsed.is_loopback or parsed.is_reserved or "%" in value:
         raise ValueError(f"{value} is not the address of a machine on a LAN")
-    spelled = str(found)
-    return value if spelled == value else spelled
+    canonical = str(parsed)
+    return value if canonical == value else canonical
 
 
 def prefix(value: str) -> str:
@@ -159,53 +159,53 @@ def prefix(value: str) -> str:
     try:
         ip_network(value)
     except ValueError:
-        raise ValueError(f"{shown(value, 50)!r} is not an IP prefix") from None
+        raise ValueError(f"{printable(value, 50)!r} is not an IP prefix") from None
     return value
 
 
 @lru_cache(maxsize=4096)
 def segment(value: str) -> str:
     """Accept an SRv6 segment identifier (SID)."""
-    locator(f"{value}/{LONGEST}")
+    locator(f"{value}/{MAX_LOCATOR_BITS}")
     return value
 
 
-def one_of(words: type[StrEnum]) -> Rule:
-    """Build a field validator that accepts None or a value of the enum `words`."""
-    known = frozenset(map(str, words))
+def one_of(enum: type[StrEnum]) -> Rule:
+    """Build a field validator that accepts None or a value of the enum `enum`."""
+    allowed = frozenset(map(str, enum))
 
     def rule(value: str | None) -> str | None:
-        if value is None or value in known:
+        if value is None or value in allowed:
             return value
-        raise ValueError(f"{shown(value, 50)!r} is unknown here; update bgplb")
+        raise ValueError(f"{printable(value, 50)!r} is unknown here; update bgplb")
 
     return rule
 
 
-def each(rule: Rule, most: int) -> Rule:
-    """Build a field validator for a tuple of at most `most` items, each checked by the validator `rule`."""
+def tuple_of(rule: Rule, limit: int) -> Rule:
+    """Build a field validator for a tuple of at most `limit` items, each checked by the validator `rule`."""
 
     def rules(values: tuple[Any, ...]) -> tuple[Any, ...]:
         if not values:
             return values
-        if len(values) > most:
-            raise ValueError(f"has {len(values)} entries, at most {most} are allowed")
+        if len(values) > limit:
+            raise ValueError(f"has {len(values)} entries, at most {limit} are allowed")
         return _same(values, tuple(map(rule, values)))
 
     return rules
 
 
-def first(most: int) -> Rule:
-    """Build a field validator that keeps only the first `most` strings of a tuple of display texts."""
-    return lambda values: _same(values, tuple(map(shown, values[:most]))) if values else values
+def first_texts(limit: int) -> Rule:
+    """Build a field validator that keeps only the first `limit` strings of a tuple of display texts."""
+    return lambda values: _same(values, tuple(map(printable, values[:limit]))) if values else values
 
 
-def by_name(rule: Rule, most: int) -> Rule:
-    """Build a field validator for a mapping of at most `most` names to values, each checked by the validator `rule`."""
+def mapping_of(rule: Rule, limit: int) -> Rule:
+    """Build a field validator for a mapping of at most `limit` names to values, each checked by the validator `rule`."""
 
     def rules(values: Mapping[str, Any]) -> Mapping[str, Any]:
-        if len(values) > most:
-            raise ValueError(f"has {len(values)} entries, at most {most} are allowed")
+        if len(values) > limit:
+            raise ValueError(f"has {len(values)} entries, at most {limit} are allowed")
         for key in values:
             name(key)
         validated = {key: rule(value) for key, value in values.items()}
@@ -214,16 +214,16 @@ def by_name(rule: Rule, most: int) -> Rule:
     return rules
 
 
-def whole(type_: type) -> Rule:
+def nested(type_: type) -> Rule:
     """Build a field validator that checks a nested record of `type_` against `RULES`, and accepts None."""
     return lambda value: value if value is None else _validate(type_, value)
 
 
-def one_family(value: GatewayWitness | None) -> object:
+def one_family(value: GatewayObservation | None) -> object:
     """Validate the `ipv4` or `ipv6` part of an edge's report on a gateway. It must not contain such parts itself."""
     if value is not None and (value.ipv4 or value.ipv6):
         raise ValueError("must not be split by address family again")
-    return whole(GatewayWitness)(value)
+    return nested(GatewayObservation)(value)
 
 
 def _same(before: tuple[Any, ...], after: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -241,27 +241,27 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "version": text,
         "public_key": public_key,
         "lan_address": address,
-        "capabilities": first(32),
+        "capabilities": first_texts(32),
         "generation": name,
         "refuses": text,
         "highest_epoch": number,
         "incarnation": name,
-        "certificate_ends_ms": moment,
+        "certificate_ends_ms": timestamp,
         "manifests": name,
         "sync_certificate": certificate,
-        "warnings": each(whole(HostWarning), MAX_WARNINGS),
+        "warnings": tuple_of(nested(HostWarning), MAX_WARNINGS),
     },
-    HostWarning: {"kind": name, "detail": text, "fix": text, "urgent": anything},
+    HostWarning: {"kind": name, "detail": text, "fix": text, "urgent": unchecked},
     DuplicateReport: {"hostname": name, "address": address},
     EdgeReport: {
         "instance": name,
-        "gateways": by_name(whole(GatewayWitness), 255),
+        "gateways": mapping_of(nested(GatewayObservation), 255),
         "bird": name,
         "highest_epoch": number,
-        "problems": first(20),
-        "faults": each(whole(PathFault), 16),
+        "problems": first_texts(20),
+        "faults": tuple_of(nested(PathFault), 16),
     },
-    TunnelsReport: {"tunnels": by_name(whole(TunnelTelemetry), 255)},
+    TunnelsReport: {"tunnels": mapping_of(nested(TunnelTelemetry), 255)},
     TunnelTelemetry: {
         "rtt_ms": number,
         "jitter_ms": number,
@@ -270,48 +270,48 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "bgp": one_of(BgpState),
         "bfd": one_of(BfdState),
     },
-    TrafficReport: {"total": whole(PoolTraffic), "pools": by_name(whole(PoolTraffic), MAX_POOLS)},
-    PoolTraffic: {"inbound": whole(Flow), "outbound": whole(Flow)},
-    Flow: dict.fromkeys(("bytes", "packets", "drops", "bits_per_s", "packets_per_s", "drops_per_s"), number),
+    TrafficReport: {"total": nested(PoolTraffic), "pools": mapping_of(nested(PoolTraffic), MAX_POOLS)},
+    PoolTraffic: {"inbound": nested(FlowStats), "outbound": nested(FlowStats)},
+    FlowStats: dict.fromkeys(("bytes", "packets", "drops", "bits_per_s", "packets_per_s", "drops_per_s"), number),
     PathFault: {
         "kind": name,
         "detail": text,
-        "prefixes": each(prefix, 64),
-        "certain": anything,
+        "prefixes": tuple_of(prefix, 64),
+        "certain": unchecked,
         "fix": text,
         "mapping": text,
         "subject": text,
     },
-    GatewayWitness: {
+    GatewayObservation: {
         "session": one_of(Session),
         "probe": one_of(Probe),
         "missed": number,
-        "settled": anything,
+        "settled": unchecked,
         "full_size": one_of(Probe),
         "new_connections": one_of(Probe),
-        "lossy": anything,
+        "lossy": unchecked,
         "reason": text,
         "family": name,
-        "congested": anything,
-        "awaited": anything,
+        "congested": unchecked,
+        "awaited": unchecked,
         "ipv4": one_family,
         "ipv6": one_family,
     },
     EdgePoolReport: {
         "epoch": number,
         "owner": name,
-        "withdrawn": anything,
-        "installed": anything,
-        "removed": anything,
-        "lingering": anything,
-        "announced_by": each(name, 255),
+        "withdrawn": unchecked,
+        "installed": unchecked,
+        "removed": unchecked,
+        "lingering": unchecked,
+        "announced_by": tuple_of(name, 255),
         "executed_plan": number,
         "armed_plan": number,
         "revision": number,
-        "carried_out": each(whole(Plan), 16),
-        "left": whole(GatewayWitness),
-        "phases_ms": by_name(measured, 16),
-        "outage_estimate_ms": measured,
+        "carried_out": tuple_of(nested(Plan), 16),
+        "left": nested(GatewayObservation),
+        "phases_ms": mapping_of(duration, 16),
+        "outage_estimate_ms": duration,
         "needs_above": number,
         "mapped": name,
         "error": text,
@@ -319,34 +319,34 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
     Plan: {"target": name, "epoch": number, "base": number},
     NodeReport: {
         "instance": name,
-        "ready": anything,
-        "preconditions": each(whole(Precondition), 64),
+        "ready": unchecked,
+        "preconditions": tuple_of(nested(Precondition), 64),
         "lan_targets": number,
         "lan_reached": number,
-        "leaving": anything,
-        "problems": first(20),
-        "lan_answering": each(address, 64),
-        "lan_missed": each(address, 64),
-        "lacking": first(8),
-        "lacking_features": by_name(name, 8),
-        "sync": whole(SyncReport),
+        "leaving": unchecked,
+        "problems": first_texts(20),
+        "lan_answering": tuple_of(address, 64),
+        "lan_missed": tuple_of(address, 64),
+        "lacking": first_texts(8),
+        "lacking_features": mapping_of(name, 8),
+        "sync": nested(SyncReport),
         "standby_query": name,
-        "cluster": whole(ClusterReport),
-        "handshakes_ms": by_name(moment, 64),
-        "silent_edges": each(name, 64),
-        "faults": each(whole(PathFault), 16),
+        "cluster": nested(ClusterReport),
+        "handshakes_ms": mapping_of(timestamp, 64),
+        "silent_edges": tuple_of(name, 64),
+        "faults": tuple_of(nested(PathFault), 16),
     },
     ClusterReport: {
-        "kube_proxy": anything,
-        "reached": each(address, MAX_PODS),
-        "missed": each(address, MAX_PODS),
-        "expected": each(address, MAX_PODS),
-        "unsynced": each(name, 2),
+        "kube_proxy": unchecked,
+        "reached": tuple_of(address, MAX_PODS),
+        "missed": tuple_of(address, MAX_PODS),
+        "expected": tuple_of(address, MAX_PODS),
+        "unsynced": tuple_of(name, 2),
     },
-    SyncReport: {"peers": by_name(name, 255), "unencrypted": each(name, 255)},
-    Precondition: {"name": name, "ok": anything, "detail": text, "feature": name},
+    SyncReport: {"peers": mapping_of(name, 255), "unencrypted": tuple_of(name, 255)},
+    Precondition: {"name": name, "ok": unchecked, "detail": text, "feature": name},
     EgressReport: {
-        "attachments": each(whole(Attachment), 4096),
+        "attachments": tuple_of(nested(Attachment), 4096),
         "crowded": text,
         "srv6_address": address,
         "error": text,
@@ -354,8 +354,8 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
     Attachment: {"vpc": name, "name": name, "sid": segment, "route": name, "error": text},
     NodePoolReport: {
         "epoch": number,
-        "announcing": anything,
-        "answers": anything,
+        "announcing": unchecked,
+        "answers": unchecked,
         "error": text,
         "serves": number,
         "service": one_of(Probe),
@@ -370,8 +370,8 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "reason": text,
         "by": text,
         "answer": text,
-        "accepted": anything,
-        "at_ms": moment,
+        "accepted": unchecked,
+        "at_ms": timestamp,
     },
     Identity: {"public_key": public_key, "lan_address": address, "sync_certificate": certificate},
     PoolRecord: {"state": one_of(PoolState), "held_from": one_of(PoolState)},
@@ -382,10 +382,10 @@ Records from agents and operators list every field. Records from the leader list
 agent (an identity) or that another version may fill with unknown values.
 """
 
-MOST_BYTES = {AgentRecord: 16_384, EdgeReport: 262_144, EgressReport: 524_288, Request: 16_384}
-"""Size limits for the `SPOKEN` record types; the default is 65,536 bytes."""
+MAX_RECORD_BYTES = {AgentRecord: 16_384, EdgeReport: 262_144, EgressReport: 524_288, Request: 16_384}
+"""Size limits for the `UNTRUSTED_TYPES` record types; the default is 65,536 bytes."""
 
-SPOKEN = (
+UNTRUSTED_TYPES = (
     AgentRecord,
     DuplicateReport,
     EdgeReport,
@@ -400,27 +400,29 @@ SPOKEN = (
 """Record types that agents and operators write, as opposed to the leader."""
 
 
-def admit(place: Place, where: str, data: bytes) -> object | None:
+def admit(key_ref: Key, where: str, data: bytes) -> object | None:
     """Return the validated record in `data`, read from the etcd key `where`; None if such keys hold no record.
 
     Raises RecordError, with a message suitable for `bgplb status`.
     """
-    type_ = record_at(place)
-    return None if type_ is None else admit_as(type_, where, data, place)
+    type_ = record_type(key_ref)
+    return None if type_ is None else admit_as(type_, where, data, key_ref)
 
 
-def admit_as(type_: type[T], where: str, data: bytes, place: Place | None = None) -> T:
-    """Like `admit`, for a record of a known type. Telemetry keys have no `place`, so that the leader skips them."""
-    where = shown(where)
+def admit_as(type_: type[T], where: str, data: bytes, key_ref: Key | None = None) -> T:
+    """Like `admit`, for a record of a known type. Telemetry keys have no `key_ref`, so that the leader skips them."""
+    where = printable(where)
     if data == TOO_LARGE:
-        raise RecordError(where, f"rejected: more than {LARGEST_BYTES} bytes")
-    most = MOST_BYTES.get(type_, 65_536)
-    if type_ in SPOKEN and len(data) > most:
-        raise RecordError(where, f"rejected: {len(data)} bytes, at most {most} are allowed")
+        raise RecordError(where, f"rejected: more than {MAX_VALUE_BYTES} bytes")
+    limit = MAX_RECORD_BYTES.get(type_, 65_536)
+    if type_ in UNTRUSTED_TYPES and len(data) > limit:
+        raise RecordError(where, f"rejected: {len(data)} bytes, at most {limit} are allowed")
     value: object = decode(data, type_, where)
-    for field, expected in _by_key(place).items():
+    for field, expected in _fields_from_key(key_ref).items():
         if (actual := getattr(value, field)) != expected:
-            raise RecordError(where, f"rejected: its {field} is {shown(actual, 50)!r}, but its key says {expected!r}")
+            raise RecordError(
+                where, f"rejected: its {field} is {printable(actual, 50)!r}, but its key says {expected!r}"
+            )
     if isinstance(value, AgentRecord) and value.role != "edge" and value.highest_epoch:
         raise RecordError(where, "rejected: highest_epoch: only edges report an epoch")
     try:
@@ -429,19 +431,19 @@ def admit_as(type_: type[T], where: str, data: bytes, place: Place | None = None
         raise RecordError(where, f"rejected: {error}") from None
 
 
-def _by_key(place: Place | None) -> Mapping[str, str]:
-    """Return the field values that a record must have to match its etcd key (`place`), by field name."""
-    match place:
-        case AgentPlace(role, agent):
+def _fields_from_key(key_ref: Key | None) -> Mapping[str, str]:
+    """Return the field values that a record must have to match its etcd key (`key_ref`), by field name."""
+    match key_ref:
+        case AgentKey(role, agent):
             return {"role": role, "name": agent}
-        case RequestPlace(id_):
+        case RequestKey(id_):
             return {"id": id_}
-        case MachinePlace(type_, subject):
+        case MachineKey(type_, subject):
             return {"type": type_, "name": subject}
     return {}
 
 
-_CHECKED = {type_: [(f, rule) for f, rule in rules.items() if rule is not anything] for type_, rules in RULES.items()}
+_CHECKED = {type_: [(f, rule) for f, rule in rules.items() if rule is not unchecked] for type_, rules in RULES.items()}
 
 
 def _validate(type_: type, value: object) -> object:

@@ -14,7 +14,7 @@ from orchestrator.store.keys import Keys
 ROOT = "root"
 """etcd's superuser and its role. Both must exist before access control is enabled."""
 
-OWN = "bgplb-"
+NAME_PREFIX = "bgplb-"
 """Name prefix of bgplb's users and roles. Others are never read, changed or removed."""
 
 
@@ -36,10 +36,10 @@ class Range:
     def __str__(self) -> str:
         if not self.end:
             return self.key
-        return f"{self.key}*" if self == below(self.key) else f"{self.key} to {self.end}"
+        return f"{self.key}*" if self == prefix_range(self.key) else f"{self.key} to {self.end}"
 
 
-def below(prefix: str) -> Range:
+def prefix_range(prefix: str) -> Range:
     """Return the range of all keys under `prefix`, which must end with '/'. The range ends at '0', the next byte."""
     return Range(prefix, prefix.removesuffix("/") + "0")
 
@@ -60,7 +60,7 @@ class Principal:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class AuthState:
     """The bgplb and root users and roles that exist in etcd, and whether access control is enabled."""
 
     users: Mapping[str, frozenset[str]] = field(default_factory=dict)
@@ -81,7 +81,7 @@ class AddRole:
 
 
 @dataclass(frozen=True, slots=True)
-class Allow:
+class GrantPermission:
     """Grant a role access to a key range, replacing any earlier grant for the same range."""
 
     role: str
@@ -93,7 +93,7 @@ class Allow:
 
 
 @dataclass(frozen=True, slots=True)
-class Disallow:
+class RevokePermission:
     """Revoke a role's access to a key range."""
 
     role: str
@@ -124,7 +124,7 @@ class SetPassword:
 
 
 @dataclass(frozen=True, slots=True)
-class GiveRole:
+class GrantRole:
     user: str
     role: str
 
@@ -133,7 +133,7 @@ class GiveRole:
 
 
 @dataclass(frozen=True, slots=True)
-class TakeRole:
+class RevokeRole:
     user: str
     role: str
 
@@ -167,7 +167,18 @@ class Enable:
         return "access control: on"
 
 
-Step = AddRole | Allow | Disallow | AddUser | SetPassword | GiveRole | TakeRole | DeleteUser | DeleteRole | Enable
+Step = (
+    AddRole
+    | GrantPermission
+    | RevokePermission
+    | AddUser
+    | SetPassword
+    | GrantRole
+    | RevokeRole
+    | DeleteUser
+    | DeleteRole
+    | Enable
+)
 
 
 def orchestrator(keys: Keys, name: str) -> Principal:
@@ -181,16 +192,16 @@ def orchestrator(keys: Keys, name: str) -> Principal:
         Range(keys.meta),
         Range(keys.leader),
         Range(keys.epoch_counter),
-        below(keys.specs_prefix),
-        below(keys.machines_prefix),
-        below(keys.histories_prefix),
-        below(keys.desired_all_prefix),
-        below(keys.requests_prefix),
-        below(f"{keys.agents_prefix}{own}/"),
-        below(keys.heartbeats(own)),
+        prefix_range(keys.specs_prefix),
+        prefix_range(keys.machines_prefix),
+        prefix_range(keys.histories_prefix),
+        prefix_range(keys.desired_all_prefix),
+        prefix_range(keys.requests_prefix),
+        prefix_range(f"{keys.agents_prefix}{own}/"),
+        prefix_range(keys.heartbeats(own)),
     )
-    permissions = {below(keys.prefix): Access.READ, **dict.fromkeys(written, Access.WRITE)}
-    return Principal(f"{OWN}{own}-{name}", f"{OWN}{own}", permissions)
+    permissions = {prefix_range(keys.prefix): Access.READ, **dict.fromkeys(written, Access.WRITE)}
+    return Principal(f"{NAME_PREFIX}{own}-{name}", f"{NAME_PREFIX}{own}", permissions)
 
 
 def agent(keys: Keys, role: str, name: str) -> Principal:
@@ -203,20 +214,20 @@ def agent(keys: Keys, role: str, name: str) -> Principal:
         Range(keys.meta): Access.READ,
         Range(keys.agent(role, name)): Access.BOTH,
         Range(keys.heartbeat(role, name)): Access.WRITE,
-        below(keys.observed_prefix(role, name)): Access.BOTH,
-        below(keys.desired_prefix(role, name)): Access.READ,
+        prefix_range(keys.observed_prefix(role, name)): Access.BOTH,
+        prefix_range(keys.desired_prefix(role, name)): Access.READ,
     }
-    own = f"{OWN}{role}-{name}"
+    own = f"{NAME_PREFIX}{role}-{name}"
     return Principal(own, own, permissions)
 
 
 def operator(keys: Keys, name: str) -> Principal:
     """Return a CLI operator's etcd user and role, which may read all bgplb keys and write only operator requests."""
     permissions = {
-        below(keys.prefix): Access.READ,
-        below(keys.requests_prefix): Access.WRITE,
+        prefix_range(keys.prefix): Access.READ,
+        prefix_range(keys.requests_prefix): Access.WRITE,
     }
-    return Principal(f"{OWN}operator-{name}", f"{OWN}operator", permissions)
+    return Principal(f"{NAME_PREFIX}operator-{name}", f"{NAME_PREFIX}operator", permissions)
 
 
 def principal_of(keys: Keys, user: str) -> Principal:
@@ -228,45 +239,51 @@ def principal_of(keys: Keys, user: str) -> Principal:
             return operator(keys, name)
         case ["bgplb", "edge" | "node" as role, name]:
             return agent(keys, role, name)
-    raise ValueError(f"user {user!r}: must be {OWN}ROLE-NAME with the role orchestrator, edge, node or operator")
+    raise ValueError(
+        f"user {user!r}: must be {NAME_PREFIX}ROLE-NAME with the role orchestrator, edge, node or operator"
+    )
 
 
-def steps(found: Found, wanted: Iterable[Principal], passwords: Iterable[str], *, enable: bool = False) -> list[Step]:
-    """Return the ordered changes that turn etcd's existing users and roles (`found`) into those in `wanted`.
+def plan_steps(
+    found: AuthState, desired: Iterable[Principal], passwords: Iterable[str], *, enable: bool = False
+) -> list[Step]:
+    """Return the ordered changes that turn etcd's existing users and roles (`found`) into those in `desired`.
 
     `passwords` names the users for which a password was supplied. Passwords cannot be compared, so they are always set.
-    Users and roles missing from `wanted` are kept: omitting a name must not lock out a running daemon.
+    Users and roles missing from `desired` are kept: omitting a name must not lock out a running daemon.
     """
     with_password = set(passwords)
-    todo: list[Step] = []
-    principals = list(wanted)
+    changes: list[Step] = []
+    principals = list(desired)
     roles = {principal.role: principal.permissions for principal in principals}
     for role, permissions in sorted(roles.items()):
-        todo += _role_steps(role, found.roles.get(role), permissions)
+        changes += _role_steps(role, found.roles.get(role), permissions)
     if ROOT not in found.roles:
-        todo.append(AddRole(ROOT))
+        changes.append(AddRole(ROOT))
     for user, role in [*sorted((principal.user, principal.role) for principal in principals), (ROOT, ROOT)]:
-        todo += _user_steps(user, role, found.users.get(user), user in with_password)
+        changes += _user_steps(user, role, found.users.get(user), user in with_password)
     if enable and not found.enabled:
-        todo.append(Enable())
-    return todo
+        changes.append(Enable())
+    return changes
 
 
-def _role_steps(role: str, there: Permissions | None, wanted: Permissions) -> list[Step]:
-    todo: list[Step] = [] if there is not None else [AddRole(role)]
+def _role_steps(role: str, there: Permissions | None, desired: Permissions) -> list[Step]:
+    changes: list[Step] = [] if there is not None else [AddRole(role)]
     has = there or {}
-    todo += [Allow(role, range_, access) for range_, access in sorted(wanted.items()) if has.get(range_) != access]
-    return todo + [Disallow(role, range_) for range_ in sorted(has) if range_ not in wanted]
+    changes += [
+        GrantPermission(role, range_, access) for range_, access in sorted(desired.items()) if has.get(range_) != access
+    ]
+    return changes + [RevokePermission(role, range_) for range_ in sorted(has) if range_ not in desired]
 
 
-def _user_steps(user: str, role: str, there: frozenset[str] | None, with_password: bool) -> list[Step]:
-    todo: list[Step] = []
-    if there is None:
-        todo.append(AddUser(user))
+def _user_steps(user: str, role: str, existing: frozenset[str] | None, with_password: bool) -> list[Step]:
+    changes: list[Step] = []
+    if existing is None:
+        changes.append(AddUser(user))
     elif with_password:
-        todo.append(SetPassword(user))
-    has = there or frozenset()
-    if role not in has:
-        todo.append(GiveRole(user, role))
-    surplus = sorted(has - {role}) if user != ROOT else []
-    return todo + [TakeRole(user, other) for other in surplus]
+        changes.append(SetPassword(user))
+    granted = existing or frozenset()
+    if role not in granted:
+        changes.append(GrantRole(user, role))
+    surplus = sorted(granted - {role}) if user != ROOT else []
+    return changes + [RevokeRole(user, other) for other in surplus]

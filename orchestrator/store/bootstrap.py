@@ -3,15 +3,15 @@
 from collections.abc import Callable
 
 from fsm.ports import Clock
-from orchestrator.store.generation import Meta, Recollection
+from orchestrator.store.generation import Meta, StoreIdentity
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import CreatedAt, Guard, Indeterminate, Put, Store, Unavailable
 from orchestrator.store.records import encode
 
-LOOK_EVERY_S = 0.05
+POLL_INTERVAL_S = 0.05
 
 
-class Founder:
+class StoreInitialiser:
     """Initialises a new etcd store by writing its generation (the UUID that identifies it) to the `meta` key.
 
     `leads` returns whether this orchestrator is the leader, and `guard` makes the write conditional on that. `used_by`
@@ -23,33 +23,33 @@ class Founder:
         store: Store,
         keys: Keys,
         clock: Clock,
-        recollection: Recollection,
+        store_identity: StoreIdentity,
         leads: Callable[[], bool],
         guard: Callable[[], Guard],
         used_by: Callable[[], tuple[str, ...]],
         new_meta: Callable[[], Meta],
         log: Callable[..., None],
     ) -> None:
-        self._store, self._keys, self._clock, self._recollection = store, keys, clock, recollection
+        self._store, self._keys, self._clock, self._store_identity = store, keys, clock, store_identity
         self._leads, self._guard, self._used_by, self._new_meta = leads, guard, used_by, new_meta
         self._log = log
         self._logged: tuple[str, ...] = ()
 
     @property
-    def founded(self) -> bool:
+    def is_initialised(self) -> bool:
         """Whether the store is known to be initialised: this daemon has read its generation UUID."""
-        return bool(self._recollection.generation)
+        return bool(self._store_identity.generation)
 
     async def run(self) -> None:
         """Wait until the store is initialised, initialising it if this replica leads. Raises Refused, RecordError."""
-        while not self.founded:
+        while not self.is_initialised:
             try:
-                if not await self._recollection.learn(self._store) and self._leads():
+                if not await self._store_identity.load_generation(self._store) and self._leads():
                     await self._initialise()
             except (Unavailable, Indeterminate):
                 pass  # the next read shows whether the write was applied
-            await self._clock.sleep(LOOK_EVERY_S)
-        await self._recollection.write()
+            await self._clock.sleep(POLL_INTERVAL_S)
+        await self._store_identity.persist()
 
     async def _initialise(self) -> None:
         users = self._used_by()

@@ -12,21 +12,20 @@ from fsm.effects import Write
 from fsm.kinds import KINDS, machine_of
 from fsm.overlap import PrefixIndex
 from fsm.places import (
-    AgentPlace,
-    CounterPlace,
-    DesiredPlace,
-    HeartbeatPlace,
-    HistoryPlace,
+    AgentKey,
+    CounterKey,
+    DesiredKey,
+    HeartbeatKey,
+    HistoryKey,
+    Key,
     MachineId,
-    MachinePlace,
-    ObservedPlace,
-    Place,
-    ReportPlace,
-    RequestPlace,
-    SpecPlace,
+    MachineKey,
+    ObservedKey,
+    ReportKey,
+    RequestKey,
+    SpecKey,
 )
 from fsm.records import (
-    AgentBase,
     AgentRecord,
     DeletedPool,
     EdgeGatewaySpec,
@@ -35,23 +34,24 @@ from fsm.records import (
     EdgeReport,
     EgressPolicySpec,
     EgressReport,
+    EgressRoute,
+    FailureDrill,
     GatewayDrain,
     GatewayEgress,
     Identity,
+    LeaderStatus,
     NetworkGatewaySpec,
     NodePool,
     NodePoolReport,
     NodeReport,
-    Notes,
     PoolRecord,
     PoolSpec,
     Request,
-    Silence,
     StandbyAnswer,
-    WayOut,
+    TunnelConfig,
 )
 from fsm.types import Heartbeat
-from fsm.witness import Sight, World
+from fsm.witness import HealthSnapshot, Liveness
 from orchestrator.store.admission import admit
 from orchestrator.store.keys import (
     DELETED_POOL_KIND,
@@ -59,20 +59,20 @@ from orchestrator.store.keys import (
     EDGE_GATEWAY_KIND,
     EGRESS_POLICY_KIND,
     IDENTITY_KIND,
+    LEADER_STATUS_KIND,
     NETWORK_GATEWAY_KIND,
-    NOTES_KIND,
     POOL_KIND,
     Keys,
 )
 from orchestrator.store.port import Change
-from orchestrator.store.rate_limit import Pace
+from orchestrator.store.rate_limit import RateLimiter
 from orchestrator.store.records import RecordError
 
 V = TypeVar("V")
-Stated = PoolSpec | EdgeGatewaySpec | NetworkGatewaySpec | EgressPolicySpec
+ManifestSpec = PoolSpec | EdgeGatewaySpec | NetworkGatewaySpec | EgressPolicySpec
 """The specs that come from users' manifests."""
 
-DELETED_KEPT = 10_000
+MAX_TOMBSTONES = 10_000
 
 
 class Job(StrEnum):
@@ -85,16 +85,16 @@ class Job(StrEnum):
     PERIODIC = "periodic"  # reconcile all pools, but after those that have changed
 
 
-Touched = set[MachineId | Job]
+WorkItems = set[MachineId | Job]
 """The state machines and jobs that a change makes due."""
 
 
-class Knowledge:
+class StoreCache:
     """Cache of the decoded records under the store prefix. Unreadable values are omitted and listed in `problems`."""
 
     def __init__(self, keys: Keys, stale_after_s: float) -> None:
         self._keys = keys
-        self._beats, self._histories = keys.heartbeats_prefix, keys.histories_prefix
+        self._heartbeats_prefix, self._histories_prefix = keys.heartbeats_prefix, keys.histories_prefix
         self._stale_after_s = stale_after_s
         self.specs: dict[tuple[str, str], object] = {}
         self.records: defaultdict[str, dict[str, PoolRecord]] = defaultdict(dict)
@@ -103,7 +103,7 @@ class Knowledge:
         """The records with a deadline or back-off, indexed separately because they are scanned on every pass."""
         self.agents: dict[tuple[str, str], AgentRecord] = {}
         self.reports: dict[tuple[str, str], EdgeReport | NodeReport] = {}
-        self.told_of: dict[tuple[str, str, MachineId], EdgePoolReport | NodePoolReport] = {}
+        self.pool_reports: dict[tuple[str, str, MachineId], EdgePoolReport | NodePoolReport] = {}
         """Per-pool agent reports, by role, agent and state machine."""
         self.requests: dict[str, Request] = {}
         self.epoch_counter = 0
@@ -114,29 +114,29 @@ class Knowledge:
         self._deleted: dict[str, None] = {}
         """The deleted keys in `revisions`, oldest first."""
         self.problems: dict[str, str] = {}
-        self._of_kind: dict[str, Mapping[str, object]] = {}
+        self._specs_by_kind: dict[str, Mapping[str, object]] = {}
         """Specs by kind and name, built on demand and invalidated when one of that kind changes."""
-        self.bases: dict[DesiredPlace, AgentBase] = {}
+        self.tunnel_configs: dict[DesiredKey, TunnelConfig] = {}
         """Each agent's tunnel and BGP configuration, per EdgeGateway."""
-        self.egress: dict[DesiredPlace, GatewayEgress | WayOut] = {}
+        self.egress: dict[DesiredKey, GatewayEgress | EgressRoute] = {}
         """Desired egress state of gateways and compute nodes."""
-        self.drills: dict[DesiredPlace, Silence] = {}
+        self.drills: dict[DesiredKey, FailureDrill] = {}
         """Pending requests for gateways to simulate a failure."""
-        self.standby_answers: dict[DesiredPlace, StandbyAnswer] = {}
+        self.standby_answers: dict[DesiredKey, StandbyAnswer] = {}
         self.attachments: dict[str, EgressReport] = {}
         """Tenant network attachments by compute node."""
         self._desired: dict[MachineId, dict[tuple[str, str], EdgePool | NodePool]] = {}
         """Desired state by state machine, then by agent role and name."""
         self._prefix_index: PrefixIndex[MachineId] | None = None
         self._deferred: dict[str, Change] = {}
-        self._rate_limit = Pace()
-        self._throttled: dict[AgentPlace, Change] = {}
+        self._rate_limit = RateLimiter()
+        self._throttled: dict[AgentKey, Change] = {}
         """Registration changes delayed by the rate limit."""
         self._registered: dict[str, bytes | None] = {}
         """The last applied value of each registration key."""
         self._rejected_reports: set[tuple[str, str]] = set()
         """Agents whose report was rejected. They count as down, since no report would look like no faults."""
-        self._beat_s: dict[tuple[str, str], float] = {}
+        self._last_seen_s: dict[tuple[str, str], float] = {}
         self._fresh_since_s: dict[tuple[str, str], float] = {}
 
     # ---- feeding ---------------------------------------------------------------------------------------------------
@@ -147,13 +147,13 @@ class Knowledge:
         Heartbeats are applied immediately, because their arrival time matters. State transition history is not cached.
         """
         for change in changes:
-            if change.key.startswith(self._beats):
+            if change.key.startswith(self._heartbeats_prefix):
                 self.apply((change,), now_s)
-            elif not change.key.startswith(self._histories):
+            elif not change.key.startswith(self._histories_prefix):
                 self._deferred[change.key] = change
 
     @property
-    def behind(self) -> bool:
+    def has_deferred(self) -> bool:
         """Whether deferred changes are waiting for `catch_up`."""
         return bool(self._deferred)
 
@@ -167,7 +167,7 @@ class Knowledge:
         """The number of changes that are waiting for `catch_up`."""
         return len(self._deferred)
 
-    def catch_up(self, now_s: float, most: int | None = None) -> Touched:
+    def catch_up(self, now_s: float, most: int | None = None) -> WorkItems:
         """Apply queued etcd changes to the cache, up to `most` if given. Returns the work items to reconcile."""
         if most is None or most >= len(self._deferred):
             taken, self._deferred = self._deferred, {}
@@ -175,76 +175,76 @@ class Knowledge:
             taken = {key: self._deferred.pop(key) for key in list(islice(self._deferred, most))}
         return self.apply(taken.values(), now_s)
 
-    def apply(self, changes: Iterable[Change], now_s: float) -> Touched:
+    def apply(self, changes: Iterable[Change], now_s: float) -> WorkItems:
         """Apply etcd watch events to the cache. Returns the state machines and other work items to reconcile."""
         touched = self._late_registrations(now_s) if self._throttled else set()
         for change in changes:
-            if change.key.startswith(self._histories):
+            if change.key.startswith(self._histories_prefix):
                 continue  # not cached: every entry has a new key, so `revisions` would grow without bound
             if change.mod_revision <= self.revisions.get(change.key, 0):
                 continue  # our own commit, known already
             try:
-                place = self._keys.parse(change.key)
+                key = self._keys.parse(change.key)
             except ValueError:
                 continue
-            self._seen(change.key, change.mod_revision, gone=change.value is None)
-            if isinstance(place, HeartbeatPlace):
-                self._beat(place, change.value is not None, now_s)
+            self._record_revision(change.key, change.mod_revision, deleted=change.value is None)
+            if isinstance(key, HeartbeatKey):
+                self._apply_heartbeat(key, change.value is not None, now_s)
                 continue
-            if isinstance(place, AgentPlace) and self._throttle(place, change, now_s):
+            if isinstance(key, AgentKey) and self._throttle(key, change, now_s):
                 continue
-            touched |= self._take(place, change)
+            touched |= self._decode_and_store(key, change)
         return touched
 
-    def _throttle(self, place: AgentPlace, change: Change, now_s: float) -> bool:
+    def _throttle(self, key: AgentKey, change: Change, now_s: float) -> bool:
         """Hold back an agent's registration update if it exceeds the rate limit; return True if so. Deletions pass."""
-        self._throttled.pop(place, None)
+        self._throttled.pop(key, None)
         if (
             change.value is None
             or self._registered.get(change.key) == change.value
-            or self._rate_limit.allows(place, now_s)
+            or self._rate_limit.allows(key, now_s)
         ):
             self._registered[change.key] = change.value
             return False
-        self._throttled[place] = change
+        self._throttled[key] = change
         return True
 
-    def _late_registrations(self, now_s: float) -> Touched:
+    def _late_registrations(self, now_s: float) -> WorkItems:
         """Apply held-back agent registrations that the rate limit now allows. Returns the work items to reconcile."""
-        due = [(place, change) for place, change in self._throttled.items() if self._rate_limit.allows(place, now_s)]
-        touched: Touched = set()
-        for place, change in due:
-            del self._throttled[place]
+        due = [(key, change) for key, change in self._throttled.items() if self._rate_limit.allows(key, now_s)]
+        touched: WorkItems = set()
+        for key, change in due:
+            del self._throttled[key]
             self._registered[change.key] = change.value
-            touched |= self._take(place, change)
+            touched |= self._decode_and_store(key, change)
         return touched
 
-    def _beat(self, place: HeartbeatPlace, alive: bool, now_s: float) -> None:
-        who = (place.role, place.name)
+    def _apply_heartbeat(self, key: HeartbeatKey, alive: bool, now_s: float) -> None:
+        agent_id = (key.role, key.name)
         if not alive:
-            self._beat_s.pop(who, None)
+            self._last_seen_s.pop(agent_id, None)
             return
-        if now_s - self._beat_s.get(who, float("-inf")) >= self._stale_after_s:
-            self._fresh_since_s[who] = now_s
-        self._beat_s[who] = now_s
+        if now_s - self._last_seen_s.get(agent_id, float("-inf")) >= self._stale_after_s:
+            self._fresh_since_s[agent_id] = now_s
+        self._last_seen_s[agent_id] = now_s
 
-    def _take(self, place: Place, change: Change) -> Touched:
+    def _decode_and_store(self, key: Key, change: Change) -> WorkItems:
         self.problems.pop(change.key, None)
-        if isinstance(place, CounterPlace):
-            self._count(change)
+        if isinstance(key, CounterKey):
+            self._apply_counter(change)
             return set()
         value: object | None = None
         if change.value is not None:
             try:
-                value = admit(place, change.key, change.value)
+                value = admit(key, change.key, change.value)
             except RecordError as error:
                 self.problems[change.key] = str(error)
-        if isinstance(place, ReportPlace):
-            refused = {(place.role, place.agent)} if change.key in self.problems else set()
-            self._rejected_reports = (self._rejected_reports - {(place.role, place.agent)}) | refused
-        return self._store(place, value)
+        if isinstance(key, ReportKey):
+            refused = {(key.role, key.agent)} if change.key in self.problems else set()
+            self._rejected_reports = (self._rejected_reports - {(key.role, key.agent)}) | refused
+        return self._store(key, value)
 
-    def _count(self, change: Change) -> None:
+    def _apply_counter(self, change: Change) -> None:
         """Cache the epoch counter from etcd. A corrupt value is reported, and blocks allocating new epochs."""
         try:
             self.epoch_counter = int(change.value or b"0")
@@ -253,40 +253,40 @@ class Knowledge:
             hint = "delete it, and allocation resumes above the highest epoch in use"
             self.problems[change.key] = f"{change.key}: not a number, so no epoch can be allocated: {hint}"
 
-    def _store(self, place: Place, value: object | None) -> Touched:
-        match place:
-            case SpecPlace(kind, name):
-                self._of_kind.pop(kind, None)
-                if kind == NOTES_KIND:
+    def _store(self, key: Key, value: object | None) -> WorkItems:
+        match key:
+            case SpecKey(kind, name):
+                self._specs_by_kind.pop(kind, None)
+                if kind == LEADER_STATUS_KIND:
                     return _put(self.specs, (kind, name), value, set())  # informational only
                 if kind in (NETWORK_GATEWAY_KIND, EGRESS_POLICY_KIND, DELETED_POOL_KIND):
                     return _put(self.specs, (kind, name), value, {Job.CONFIG})
                 return _put(self.specs, (kind, name), value, {Job.CONFIG, machine_of(kind, name) or Job.ALL_POOLS})
-            case CounterPlace():
+            case CounterKey():
                 self.epoch_counter = value if isinstance(value, int) else 0
-            case AgentPlace(role, name) if value is None and (role, name) not in self.agents:
+            case AgentKey(role, name) if value is None and (role, name) not in self.agents:
                 return set()  # never applied, because of the rate limit
-            case AgentPlace(role, name):
+            case AgentKey(role, name):
                 fields = _significant_fields(value)
                 same = fields is not None and fields == _significant_fields(self.agents.get((role, name)))
                 return _put(self.agents, (role, name), value, set() if same else {Job.CONFIG, Job.ALL_POOLS})
-            case MachinePlace(type_, name):
+            case MachineKey(type_, name):
                 machine = MachineId(type_, name)
                 if isinstance(value, PoolRecord):
-                    held = (value.epoch, *(plan.epoch for plan in value.plan))
-                    self.highest_recorded = max(self.highest_recorded, *held)
+                    epochs = (value.epoch, *(plan.epoch for plan in value.plan))
+                    self.highest_recorded = max(self.highest_recorded, *epochs)
                 timed = isinstance(value, PoolRecord) and (value.deadline_s is not None or value.backoff_ms)
                 _put(self.timed, machine, value if timed else None, set())
                 return _put(self.records[type_], name, value, {machine})
-            case DesiredPlace(type="group"):
-                return _put(self.bases, place, value, {Job.CONFIG})
-            case DesiredPlace(type="egress" | "tenant"):
-                return _put(self.egress, place, value, {Job.CONFIG})
-            case DesiredPlace(type="drill"):
-                return _put(self.drills, place, value, {Job.CONFIG})
-            case DesiredPlace(type="standby"):
-                return _put(self.standby_answers, place, value, set())
-            case DesiredPlace(role, agent, type_, name):
+            case DesiredKey(type="group"):
+                return _put(self.tunnel_configs, key, value, {Job.CONFIG})
+            case DesiredKey(type="egress" | "tenant"):
+                return _put(self.egress, key, value, {Job.CONFIG})
+            case DesiredKey(type="drill"):
+                return _put(self.drills, key, value, {Job.CONFIG})
+            case DesiredKey(type="standby"):
+                return _put(self.standby_answers, key, value, set())
+            case DesiredKey(role, agent, type_, name):
                 machine = MachineId(type_, name)
                 desired = self._desired.setdefault(machine, {})
                 self._reindex(machine, desired.get((role, agent)), value)
@@ -294,19 +294,19 @@ class Knowledge:
                 if not desired:
                     del self._desired[machine]
                 return touched
-            case ReportPlace(role, agent):
+            case ReportKey(role, agent):
                 return _put(self.reports, (role, agent), value, {Job.HEALTH})
-            case ObservedPlace(agent=agent, type="egress"):
+            case ObservedKey(agent=agent, type="egress"):
                 return _put(self.attachments, agent, value, {Job.CONFIG})
-            case ObservedPlace(role, agent, type_, name):
+            case ObservedKey(role, agent, type_, name):
                 machine = MachineId(type_, name)
-                return _put(self.told_of, (role, agent, machine), value, {machine})
-            case RequestPlace(id_):
+                return _put(self.pool_reports, (role, agent, machine), value, {machine})
+            case RequestKey(id_):
                 return _put(self.requests, id_, value, {Job.REQUESTS})
         return set()
 
     def _reindex(self, machine: MachineId, before: object | None, after: object | None) -> None:
-        """Update `told_prefixes` for a changed desired state. Only the loss of a prefix forces a rebuild."""
+        """Update `prefix_index` for a changed desired state. Only the loss of a prefix forces a rebuild."""
         old, new = (value.prefixes if isinstance(value, EdgePool) else () for value in (before, after))
         if self._prefix_index is None or old == new:
             return
@@ -316,30 +316,30 @@ class Knowledge:
         for prefix in new:
             self._prefix_index.add(prefix, machine)
 
-    def committed(self, writes: Iterable[Write], revision: int) -> Touched:
+    def apply_committed(self, writes: Iterable[Write], revision: int) -> WorkItems:
         """Cache the leader's own committed writes ahead of the etcd watch. Returns the work items to reconcile.
 
         Keys for which the watch has already delivered a later revision are skipped.
         """
-        touched: Touched = set()
+        touched: WorkItems = set()
         for write in writes:
-            if isinstance(write.place, HistoryPlace):
+            if isinstance(write.key, HistoryKey):
                 continue
-            key = self._keys.at(write.place)
+            key = self._keys.path(write.key)
             if revision < self.revisions.get(key, 0):
                 continue
-            self._seen(key, revision, gone=write.value is None)
+            self._record_revision(key, revision, deleted=write.value is None)
             self.problems.pop(key, None)
-            touched |= self._store(write.place, write.value)
+            touched |= self._store(write.key, write.value)
         return touched
 
-    def _seen(self, key: str, revision: int, *, gone: bool) -> None:
+    def _record_revision(self, key: str, revision: int, *, deleted: bool) -> None:
         """Record an etcd key's latest revision. Old deletions are forgotten, as no earlier event can still arrive."""
         self.revisions[key] = revision
         self._deleted.pop(key, None)
-        if gone:
+        if deleted:
             self._deleted[key] = None
-            if len(self._deleted) > DELETED_KEPT:
+            if len(self._deleted) > MAX_TOMBSTONES:
                 oldest = next(iter(self._deleted))
                 del self._deleted[oldest], self.revisions[oldest]
 
@@ -349,14 +349,14 @@ class Knowledge:
         """Return the revision for a `ModifiedAt` guard on `key`: 0 if the key is absent, whatever value it holds."""
         return 0 if key in self._deleted else self.revisions.get(key, 0)
 
-    def snapshot(self) -> "Knowledge":
+    def snapshot(self) -> "StoreCache":
         """Return a point-in-time copy that another thread can read safely. Only immutable values are shared."""
-        found = copy(self)
-        vars(found).update({name: copy(field) for name, field in vars(self).items() if isinstance(field, dict | set)})
-        found.records = defaultdict(dict, {type_: dict(records) for type_, records in self.records.items()})
-        found._desired = {machine: dict(desired) for machine, desired in self._desired.items()}
-        found._prefix_index, found._rate_limit = None, Pace()
-        return found
+        clone = copy(self)
+        vars(clone).update({name: copy(field) for name, field in vars(self).items() if isinstance(field, dict | set)})
+        clone.records = defaultdict(dict, {type_: dict(records) for type_, records in self.records.items()})
+        clone._desired = {machine: dict(desired) for machine, desired in self._desired.items()}
+        clone._prefix_index, clone._rate_limit = None, RateLimiter()
+        return clone
 
     @property
     def pools(self) -> Mapping[str, PoolRecord]:
@@ -388,7 +388,7 @@ class Knowledge:
         """Return the accepted NetworkEgressPolicy specs by NAMESPACE.NAME."""
         return self._specs(EGRESS_POLICY_KIND, EgressPolicySpec)
 
-    def accepted(self) -> Mapping[str, Mapping[str, Stated]]:
+    def accepted_specs(self) -> Mapping[str, Mapping[str, ManifestSpec]]:
         """Return the specs accepted from manifests, by kind and name."""
         return {
             POOL_KIND: self.pool_specs(),
@@ -401,9 +401,9 @@ class Knowledge:
         """Return the drain record of each gateway that an operator has drained, by gateway name."""
         return self._specs(DRAIN_KIND, GatewayDrain)
 
-    def notes(self) -> Notes:
+    def leader_status(self) -> LeaderStatus:
         """Return the leader's last published status: configuration errors, orchestrator liveness, flapping gateways."""
-        return next(iter(self._specs(NOTES_KIND, Notes).values()), Notes())
+        return next(iter(self._specs(LEADER_STATUS_KIND, LeaderStatus).values()), LeaderStatus())
 
     def identities(self) -> dict[tuple[str, str], Identity]:
         """Return the saved public key and LAN address of every agent ever seen with a key, by role and name."""
@@ -411,49 +411,49 @@ class Knowledge:
 
     def _specs(self, kind: str, type_: type[V]) -> Mapping[str, V]:
         """Return the specs of one kind by name. The same read-only mapping is returned until one of them changes."""
-        found = self._of_kind.get(kind)
-        if found is None:
+        specs = self._specs_by_kind.get(kind)
+        if specs is None:
             named = {n: spec for (k_, n), spec in self.specs.items() if k_ == kind and isinstance(spec, type_)}
-            found = self._of_kind[kind] = MappingProxyType(named)
-        return cast(Mapping[str, V], found)
+            specs = self._specs_by_kind[kind] = MappingProxyType(named)
+        return cast(Mapping[str, V], specs)
 
-    def sight(self, role: str, name: str, now_s: float) -> Sight:
+    def liveness(self, role: str, name: str, now_s: float) -> Liveness:
         """Return the age and state (fresh, stale or expired) of an agent's heartbeat, and its registration.
 
         `now_s` is the time at which the cache was last known to be in sync with etcd.
         """
-        who = (role, name)
-        record, beat_s = self.agents.get(who), self._beat_s.get(who)
-        if record is None or beat_s is None or who in self._rejected_reports:
-            return Sight(Heartbeat.EXPIRED, record=record)
-        age_s = max(0.0, now_s - beat_s)
+        agent_id = (role, name)
+        record, last_seen_s = self.agents.get(agent_id), self._last_seen_s.get(agent_id)
+        if record is None or last_seen_s is None or agent_id in self._rejected_reports:
+            return Liveness(Heartbeat.EXPIRED, record=record)
+        age_s = max(0.0, now_s - last_seen_s)
         state = Heartbeat.FRESH if age_s < self._stale_after_s else Heartbeat.STALE
-        return Sight(state, age_s, self._fresh_since_s.get(who, 0.0), record)
+        return Liveness(state, age_s, self._fresh_since_s.get(agent_id, 0.0), record)
 
-    def world(self, now_s: float) -> World:
+    def health_snapshot(self, now_s: float) -> HealthSnapshot:
         """Collect the inputs for judging gateway health: agents' heartbeats and reports, and the drained gateways."""
         names: dict[str, set[str]] = {"edge": set(), "node": set()}
         for group in self.groups().values():
             names["edge"] |= {edge.name for edge in group.edges}
             names["node"] |= set(group.gateways)
-        return World(
-            edges={name: self.sight("edge", name, now_s) for name in names["edge"]},
-            nodes={name: self.sight("node", name, now_s) for name in names["node"]},
+        return HealthSnapshot(
+            edges={name: self.liveness("edge", name, now_s) for name in names["edge"]},
+            nodes={name: self.liveness("node", name, now_s) for name in names["node"]},
             edge_reports={n: r for (_, n), r in self.reports.items() if isinstance(r, EdgeReport)},
             node_reports={n: r for (_, n), r in self.reports.items() if isinstance(r, NodeReport)},
             drains=self.drains(),
         )
 
-    def stale_share(self, now_s: float) -> tuple[int, int]:
+    def stale_counts(self, now_s: float) -> tuple[int, int]:
         """Return the number of agents without a fresh heartbeat, and the number of registered agents."""
-        states = [self.sight(role, name, now_s).heartbeat for role, name in self.agents if role != "orchestrator"]
+        states = [self.liveness(role, name, now_s).heartbeat for role, name in self.agents if role != "orchestrator"]
         return sum(state is not Heartbeat.FRESH for state in states), len(states)
 
     def desired(self, machine: MachineId) -> Mapping[tuple[str, str], EdgePool | NodePool]:
         """Return the desired state that the leader published to each agent for the pool `machine`, by (role, name)."""
         return self._desired.get(machine, {})
 
-    def orders(self, machine: MachineId, edges: Iterable[str]) -> dict[str, tuple[EdgePool, int]]:
+    def edge_commands(self, machine: MachineId, edges: Iterable[str]) -> dict[str, tuple[EdgePool, int]]:
         """Return the desired state published to each of `edges` for the pool `machine`, with its etcd revision."""
         desired = self.desired(machine)
         return {
@@ -462,17 +462,17 @@ class Knowledge:
             if isinstance(command := desired.get(("edge", edge)), EdgePool)
         }
 
-    def said_by_edges(self, machine: MachineId, edges: Iterable[str]) -> dict[str, EdgePoolReport]:
+    def edge_pool_reports(self, machine: MachineId, edges: Iterable[str]) -> dict[str, EdgePoolReport]:
         """Return the latest report of each of `edges` on the pool `machine`, omitting edges that have none."""
-        found = {edge: self.told_of.get(("edge", edge, machine)) for edge in edges}
-        return {edge: report for edge, report in found.items() if isinstance(report, EdgePoolReport)}
+        reports = {edge: self.pool_reports.get(("edge", edge, machine)) for edge in edges}
+        return {edge: report for edge, report in reports.items() if isinstance(report, EdgePoolReport)}
 
-    def said_by_gateways(self, machine: MachineId, gateways: Iterable[str]) -> dict[str, NodePoolReport]:
+    def gateway_pool_reports(self, machine: MachineId, gateways: Iterable[str]) -> dict[str, NodePoolReport]:
         """Return the latest report of each of `gateways` on the pool `machine`, omitting gateways that have none."""
-        found = {gateway: self.told_of.get(("node", gateway, machine)) for gateway in gateways}
-        return {gateway: report for gateway, report in found.items() if isinstance(report, NodePoolReport)}
+        reports = {gateway: self.pool_reports.get(("node", gateway, machine)) for gateway in gateways}
+        return {gateway: report for gateway, report in reports.items() if isinstance(report, NodePoolReport)}
 
-    def told_prefixes(self) -> PrefixIndex[MachineId]:
+    def prefix_index(self) -> PrefixIndex[MachineId]:
         """Return an index from each IP prefix in the edge routers' desired state to the pools that list it."""
         if self._prefix_index is None:
             prefixes: dict[str, set[MachineId]] = {}
@@ -489,7 +489,7 @@ def _significant_fields(agent: object | None) -> tuple[str, ...] | None:
     return (agent.public_key, agent.lan_address, agent.incarnation) if isinstance(agent, AgentRecord) else None
 
 
-def _put(into: dict, key: object, value: object | None, touched: Touched) -> Touched:  # type: ignore[type-arg]
+def _put(into: dict, key: object, value: object | None, touched: WorkItems) -> WorkItems:  # type: ignore[type-arg]
     if value is None:
         into.pop(key, None)
     else:

@@ -11,7 +11,7 @@ from pathlib import Path
 from fsm.ports import Clock
 from orchestrator.config.sections import Etcd
 from orchestrator.store.etcd import EtcdStore
-from orchestrator.store.etcd_login import Login, Tls
+from orchestrator.store.etcd_login import Credentials, Tls
 from orchestrator.store.secret_files import SecretFileError, read_password, read_secret
 
 UNIT_USER = "bgplb"
@@ -23,42 +23,42 @@ def read_tls(etcd: Etcd) -> Tls | None:
 
     Raises OSError naming an unreadable or invalid file; gRPC would report only a connection failure.
     """
-    tls = _texts(etcd)
+    tls = _read_tls_files(etcd)
     _check(etcd, tls)
     return tls
 
 
-def read_login(etcd: Etcd, known: Login | None = None) -> Login:
-    """Read the configured etcd credentials, validating them unless they equal `known`. Raises as `open_store` does."""
+def read_credentials(etcd: Etcd, previous: Credentials | None = None) -> Credentials:
+    """Read the configured etcd credentials, validating them unless they equal `previous`. Raises as `open_store` does."""
     password = read_password(etcd.password_file) if etcd.password_file is not None else None
-    login = Login(_texts(etcd), etcd.username, password)
-    if login != known:
-        _check(etcd, login.tls)
-    return login
+    credentials = Credentials(_read_tls_files(etcd), etcd.username, password)
+    if credentials != previous:
+        _check(etcd, credentials.tls)
+    return credentials
 
 
 @contextmanager
 def as_daemon(role: str, etcd: Etcd) -> Iterator[None]:
     """Temporarily switch from root to the orchestrator's service user, if needed to read its etcd credentials.
 
-    Raises as `read_login` does.
+    Raises as `read_credentials` does.
     """
     before = os.geteuid()
     try:
-        read_login(etcd)
+        read_credentials(etcd)
     except SecretFileError:
-        if role != "orchestrator" or before != 0 or UNIT_USER not in (each.pw_name for each in pwd.getpwall()):
+        if role != "orchestrator" or before != 0 or UNIT_USER not in (user.pw_name for user in pwd.getpwall()):
             raise
         os.seteuid(pwd.getpwnam(UNIT_USER).pw_uid)
     try:
         if os.geteuid() != before:
-            read_login(etcd)
+            read_credentials(etcd)
         yield
     finally:
         os.seteuid(before)
 
 
-def _texts(etcd: Etcd) -> Tls | None:
+def _read_tls_files(etcd: Etcd) -> Tls | None:
     if not etcd.endpoints[0].startswith("https:"):
         return None
     key = read_secret(etcd.key) if etcd.key is not None else None
@@ -73,32 +73,32 @@ def _check(etcd: Etcd, tls: Tls | None) -> None:
         return
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if etcd.ca is not None:
-        _must_be_usable(lambda: context.load_verify_locations(etcd.ca), etcd.ca, "no certificates in PEM")
+        _require_loadable(lambda: context.load_verify_locations(etcd.ca), etcd.ca, "no certificates in PEM")
     if etcd.cert is not None and etcd.key is not None:
         # Without a password for it OpenSSL would ask for one at the terminal: an empty one is refused at once.
-        what = f"no private key in PEM that belongs to {etcd.cert} and needs no password"
-        _must_be_usable(lambda: context.load_cert_chain(str(etcd.cert), etcd.key, password=""), etcd.key, what)
+        message = f"no private key in PEM that belongs to {etcd.cert} and needs no password"
+        _require_loadable(lambda: context.load_cert_chain(str(etcd.cert), etcd.key, password=""), etcd.key, message)
 
 
-def login_ends_ms(etcd: Etcd) -> int:
+def certificate_expiry_ms(etcd: Etcd) -> int:
     """Return the earliest expiry of the configured certificates in Unix milliseconds; 0 if absent or unreadable."""
-    shown = [path for path in (etcd.ca, etcd.cert) if path is not None]
-    if not shown:
+    paths = [path for path in (etcd.ca, etcd.cert) if path is not None]
+    if not paths:
         return 0
     from orchestrator.store.certificates import first_end  # import cryptography only when TLS is used
 
     try:
-        return round(min(first_end(path).timestamp() for path in shown) * 1000)
+        return round(min(first_end(path).timestamp() for path in paths) * 1000)
     except (OSError, ValueError):  # connecting reports the problem
         return 0
 
 
-def _must_be_usable(load: Callable[[], None], path: Path, wrong: str) -> None:
-    """Call `load`; on failure raise SecretFileError with the message `wrong`, never with file content."""
+def _require_loadable(load: Callable[[], None], path: Path, message: str) -> None:
+    """Call `load`; on failure raise SecretFileError with the message `message`, never with file content."""
     try:
         load()
     except (ssl.SSLError, ValueError):
-        raise SecretFileError(path, wrong) from None
+        raise SecretFileError(path, message) from None
 
 
 def open_store(etcd: Etcd, clock: Clock) -> EtcdStore:
@@ -107,5 +107,5 @@ def open_store(etcd: Etcd, clock: Clock) -> EtcdStore:
     Raises OSError, with its file name, when a certificate, key or password can't be read, or when others may read a
     key or password too.
     """
-    login, again = read_login(etcd), partial(read_login, etcd)
-    return EtcdStore(etcd.endpoints, clock, login.tls, login.username, login.password, read_again=again)
+    credentials, reload = read_credentials(etcd), partial(read_credentials, etcd)
+    return EtcdStore(etcd.endpoints, clock, credentials.tls, credentials.username, credentials.password, reload=reload)

@@ -31,9 +31,9 @@ async def follow_members(store: EtcdStore, state_dir: Path, clock: Clock, log: C
     use(saved)
     while True:
         try:
-            voters = [each for each in await store.cluster.members() if not each.learner]
+            voters = [member for member in await store.cluster.members() if not member.learner]
             # A sole member is the configured one. Behind NAT, its advertised URL may not work from its own host.
-            urls = sorted(url for each in voters for url in each.client_urls) if len(voters) > 1 else []
+            urls = sorted(url for member in voters for url in member.client_urls) if len(voters) > 1 else []
             if urls != saved:
                 use(urls)
                 atomic_file.write(path, "".join(f"{url}\n" for url in urls).encode())

@@ -15,7 +15,7 @@ from orchestrator.store.port import LeaseLost, Store, StoreError
 from orchestrator.store.records import encode
 
 POLL_S, WAITING_POLL_S = 0.25, 2.0
-RENEWALS = 2
+RENEWALS_TO_CONFIRM = 2
 """Extensions of a lease that prove a live holder. etcd itself grants one after each of its elections."""
 FREE_FOR_S = 30.0
 """How long the name must be free before a duplicate takes it, so that the other host can restart its agent."""
@@ -32,16 +32,16 @@ async def is_renewed(store: Store, key: str, clock: Clock) -> bool:
     kv = await store.get(key)
     if kv is None or kv.lease == 0:
         return False
-    ends_by_s, renewals = math.inf, 0
+    expiry_s, renewals = math.inf, 0
     with suppress(LeaseLost):
-        while renewals < RENEWALS:
-            asked_s = clock.now()
-            left_s = await store.time_to_live(kv.lease)  # rounded down
-            if asked_s + left_s > ends_by_s and left_s:
-                ends_by_s, renewals = math.inf, renewals + 1
-            ends_by_s = min(ends_by_s, clock.now() + left_s + 1)
+        while renewals < RENEWALS_TO_CONFIRM:
+            queried_s = clock.now()
+            remaining_s = await store.time_to_live(kv.lease)  # rounded down
+            if queried_s + remaining_s > expiry_s and remaining_s:
+                expiry_s, renewals = math.inf, renewals + 1
+            expiry_s = min(expiry_s, clock.now() + remaining_s + 1)
             await clock.sleep(POLL_S)
-    return renewals == RENEWALS
+    return renewals == RENEWALS_TO_CONFIRM
 
 
 async def wait_until_free(

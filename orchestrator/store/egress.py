@@ -3,12 +3,12 @@
 from weakref import WeakKeyDictionary
 
 from fsm.policy.view import Attachments, PolicyView
-from orchestrator.store.cache import Knowledge
+from orchestrator.store.cache import StoreCache
 
-_indexes: WeakKeyDictionary[Knowledge, Attachments] = WeakKeyDictionary()
+_indexes: WeakKeyDictionary[StoreCache, Attachments] = WeakKeyDictionary()
 
 
-def policy_view(known: Knowledge) -> PolicyView:
+def policy_view(known: StoreCache) -> PolicyView:
     """Return the input for evaluating egress policies: cached NetworkGateways, pools, tenant networks and agent state.
 
     It is cheap enough to call for each policy: the attachment index is rebuilt only after a node's report changes.
@@ -19,6 +19,6 @@ def policy_view(known: Knowledge) -> PolicyView:
     return PolicyView(known.network_gateways(), known.pools, index, known.egress, known.reports)
 
 
-def _is_current(index: Attachments, known: Knowledge) -> bool:
-    reports = known.attachments
-    return len(reports) == len(index.reports) and all(index.reports.get(n) is each for n, each in reports.items())
+def _is_current(index: Attachments, cache: StoreCache) -> bool:
+    reports = cache.attachments
+    return len(reports) == len(index.reports) and all(index.reports.get(n) is report for n, report in reports.items())

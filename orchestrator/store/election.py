@@ -26,7 +26,7 @@ from orchestrator.store.port import (
     StoreError,
     Unavailable,
 )
-from orchestrator.store.tasks import until_one_ends
+from orchestrator.store.tasks import run_until_first_exit
 
 ROLE = "orchestrator"
 SCHEMA = 1
@@ -81,12 +81,12 @@ class Election:
         instance: str,
         session: LeaseSession,
         heartbeat: HeartbeatWriter,
-        beats: Mirror,
-        stamp: Callable[[], str],
+        heartbeats: Mirror,
+        timestamp: Callable[[], str],
         on_change: Callable[[int], None] | None = None,
         takeover_beats: int = 3,
         tick_ms: int = 250,
-        repair_every_s: float = 10.0,
+        repair_interval_s: float = 10.0,
         extra_beats: Callable[[], int] = int,
     ) -> None:
         """Set up the election. ``beats`` mirrors all orchestrators' heartbeats; the caller runs it, and it may lag.
@@ -101,18 +101,18 @@ class Election:
         self._instance = instance
         self._session = session
         self._heartbeat = heartbeat
-        self._stamp = stamp
+        self._timestamp = timestamp
         self._on_change = on_change
         self._takeover_beats, self._extra_beats = takeover_beats, extra_beats
         self._tick_s = tick_ms / 1000
         self._create_revision = 0
-        self._announced = 0
-        self._acted_at = 0
+        self._notified_term = 0
+        self._last_write_revision = 0
         self._resigned = False
         self._wake = asyncio.Event()
         self._key = keys.leader
-        self._leaders = Mirror(store, self._key, clock, repair_every_s, lambda _changes: self._wake.set())
-        self._beats = beats
+        self._leaders = Mirror(store, self._key, clock, repair_interval_s, lambda _changes: self._wake.set())
+        self._heartbeats = heartbeats
         heartbeat.on_commit = lambda _revision: self._wake.set()
         self.takeovers = 0
         """Leaders that this follower declared dead."""
@@ -124,7 +124,7 @@ class Election:
 
     def leads(self, now: float) -> bool:
         """Return whether this orchestrator holds the leader key under a lease that is certain to be valid at `now`."""
-        return self._create_revision != 0 and self._session.deadline(now) > 0
+        return self._create_revision != 0 and self._session.remaining_s(now) > 0
 
     @property
     def leader(self) -> Leader | None:
@@ -138,7 +138,7 @@ class Election:
 
     async def run(self) -> None:
         """Campaign for leadership until cancelled. Raises `StoreChanged`, `Refused` or `BadLeaderRecord`."""
-        await until_one_ends(
+        await run_until_first_exit(
             {"leader key": self._leaders.run(), "election tick": self._ticks(), "campaign": self._campaign()}
         )
 
@@ -149,7 +149,7 @@ class Election:
         """
         self._resigned = True
         revision = self._create_revision
-        self._set(0)
+        self._set_term(0)
         if revision == 0:
             return
         with suppress(Unavailable, Indeterminate):
@@ -162,34 +162,34 @@ class Election:
 
     async def _campaign(self) -> None:
         await self._leaders.ready.wait()
-        await self._beats.ready.wait()
+        await self._heartbeats.ready.wait()
         while True:
             # The outcome is unknown: the next tick rechecks, and any claim expires with the lease.
             with suppress(Unavailable, Indeterminate):
                 await self._step()
-            self._announce()
+            self._notify()
             await self._wake.wait()
             self._wake.clear()
 
     async def _step(self) -> None:
         """Run one election step: claim a vacant leader key, confirm ours, or check that its holder is alive."""
         if self._session.lease_id == 0:
-            self._set(0)
+            self._set_term(0)
             return
-        if self._leaders.revision < self._acted_at:
+        if self._leaders.revision < self._last_write_revision:
             return  # the watch has not delivered our own write yet
         kv = self._leaders.get(self._key)
         if kv is None:
-            self._set(0)
+            self._set_term(0)
             if not self._resigned:
                 await self._claim()
             return
         record = decode_leader(kv)
         ours = record.instance == self._instance
         if ours and kv.lease == self._session.lease_id and not self._resigned:
-            self._set(kv.create_revision)
+            self._set_term(kv.create_revision)
             return
-        self._set(0)
+        self._set_term(0)
         if ours:  # left by our previous process, or by a claim or resignation whose reply was lost
             await self._remove(kv, [CreatedAt(kv.key, kv.create_revision)])
         elif not self._resigned:
@@ -197,7 +197,7 @@ class Election:
 
     async def _claim(self) -> None:
         lease_id = self._session.lease_id
-        record = Leader(SCHEMA, self._name, self._instance, self._stamp())
+        record = Leader(SCHEMA, self._name, self._instance, self._timestamp())
         put = Put(self._key, msgspec.json.encode(record), lease_id)
         try:
             result = await self._store.txn([CreatedAt(self._key, 0)], [put])
@@ -207,26 +207,26 @@ class Election:
         # After a failed or unanswered claim the watch shows who leads; repeating the claim is harmless.
         if not result.succeeded:
             return
-        self._acted_at = result.revision
+        self._last_write_revision = result.revision
         if self._resigned:
             await self._store.txn([CreatedAt(self._key, result.revision)], [Delete(self._key)])
         else:
-            self._set(result.revision)
+            self._set_term(result.revision)
 
     async def _check_leader(self, kv: KeyValue, record: Leader) -> None:
         """Take over leadership if etcd committed `takeover_beats` of our heartbeats since the leader's last one."""
         beat_key = self._keys.heartbeat(ROLE, record.name)
-        beat = self._beats.get(beat_key)
+        beat = self._heartbeats.get(beat_key)
         beat_revision = 0 if beat is None else beat.mod_revision
-        last_sign = max(kv.create_revision, beat_revision)
-        if self._heartbeat.committed_since(last_sign) < self._takeover_beats + self._extra_beats():
+        last_seen_revision = max(kv.create_revision, beat_revision)
+        if self._heartbeat.committed_since(last_seen_revision) < self._takeover_beats + self._extra_beats():
             return
         guards: list[Guard] = [CreatedAt(kv.key, kv.create_revision), ModifiedAt(beat_key, beat_revision)]
         if not await self._remove(kv, guards):
             return
         self.takeovers += 1
         await self._claim()
-        self._announce()
+        self._notify()
         # Revoking deletes the old leader's other keys, and notifies it if it was only stalled. etcd 3.4 lets other
         # users attach keys to the lease, in which case revoking is refused and the lease expires on its own.
         if kv.lease != 0:
@@ -237,17 +237,17 @@ class Election:
         """Delete the leader key if the transaction guards hold, and return whether they did."""
         result = await self._store.txn(guards, [Delete(kv.key)])
         if result.succeeded:
-            self._acted_at = max(self._acted_at, result.revision)
+            self._last_write_revision = max(self._last_write_revision, result.revision)
         return result.succeeded
 
-    def _set(self, create_revision: int) -> None:
+    def _set_term(self, create_revision: int) -> None:
         self._create_revision = create_revision
         if create_revision == 0:
-            self._announce()
+            self._notify()
 
-    def _announce(self) -> None:
+    def _notify(self) -> None:
         revision = self.leader_create_revision
-        if revision != self._announced:
-            self._announced = revision
+        if revision != self._notified_term:
+            self._notified_term = revision
             if self._on_change is not None:
                 self._on_change(revision)

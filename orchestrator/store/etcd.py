@@ -8,10 +8,10 @@ from os.path import commonprefix
 from fsm.ports import Clock
 from orchestrator.store.etcd_cluster import EtcdCluster
 from orchestrator.store.etcd_keepalive import EtcdKeepalive
-from orchestrator.store.etcd_login import Login, ReadAgain, Tls
-from orchestrator.store.etcd_members import AnswerTooLarge, Member, Members, Metadata
+from orchestrator.store.etcd_login import Credentials, ReloadCredentials, Tls
+from orchestrator.store.etcd_members import Member, MemberPool, Metadata, ResponseTooLarge
 from orchestrator.store.etcd_watch import EtcdWatch, Head
-from orchestrator.store.key_text import key_text, value_kept
+from orchestrator.store.key_text import capped_value, key_text
 from orchestrator.store.port import (
     Change,
     Compacted,
@@ -31,7 +31,7 @@ from orchestrator.store.port import (
 )
 from orchestrator.store.stubs import etcd_pb2 as pb
 
-__all__ = ["EtcdStore", "Login", "Tls"]
+__all__ = ["Credentials", "EtcdStore", "Tls"]
 
 PAGE_KEYS = 1000
 """Keys per range response. Decoding a page takes a few milliseconds."""
@@ -41,7 +41,7 @@ PAGE_BYTES = 2 << 20
 
 PAGES_IN_RANGE = 16
 """etcd counts a range's keys for every page, so a range with more pages than this is narrowed."""
-_LONGEST_STEM = 100
+_MAX_STEM_LENGTH = 100
 
 
 class EtcdStore:
@@ -60,16 +60,16 @@ class EtcdStore:
         password: str | None = None,
         attempt_timeout_s: float = 0.7,
         call_timeout_s: float = 2.0,
-        read_again: ReadAgain | None = None,
+        reload: ReloadCredentials | None = None,
     ) -> None:
         """Create a client for ``http://HOST:PORT`` or, with ``tls``, ``https://`` endpoints. Others raise ValueError.
 
-        ``read_again`` reloads the credential files; see `LogIn`.
+        ``read_again`` reloads the credential files; see `Authenticator`.
 
         Must be made inside a running event loop.
         """
-        login = Login(tls, username, password)
-        self._members = Members(endpoints, clock, login, attempt_timeout_s, call_timeout_s, read_again)
+        credentials = Credentials(tls, username, password)
+        self._members = MemberPool(endpoints, clock, credentials, attempt_timeout_s, call_timeout_s, reload)
         self._keepalive = EtcdKeepalive(self._members)
         self.cluster = EtcdCluster(self._members)
 
@@ -97,7 +97,7 @@ class EtcdStore:
             request = pb.RangeRequest(key=start, range_end=end, limit=limit, revision=head.revision if head else 0)
             try:
                 response = await self._range(f"list of {prefix}", request)
-            except (AnswerTooLarge, Unavailable):
+            except (ResponseTooLarge, Unavailable):
                 if limit == 1:
                     raise
                 await self._head(prefix)  # raises if etcd is unreachable, rather than the page too large
@@ -111,7 +111,7 @@ class EtcdStore:
                 start = response.kvs[-1].key + b"\0"
                 if response.count > PAGES_IN_RANGE * PAGE_KEYS:
                     shared = bytes(commonprefix([response.kvs[0].key, response.kvs[-1].key]) or root)  # noqa: RUF071
-                    stem = max(stem, shared[:-1][: len(root) + _LONGEST_STEM], key=len)
+                    stem = max(stem, shared[:-1][: len(root) + _MAX_STEM_LENGTH], key=len)
             elif end == prefix_end(root):
                 return Snapshot(head.revision, head.cluster_id, tuple(items))
             else:
@@ -133,8 +133,8 @@ class EtcdStore:
         check_txn(guards, ops)
         request = pb.TxnRequest(compare=[_compare(guard) for guard in guards], success=[_request_op(op) for op in ops])
         lease_id = next((op.lease for op in ops if isinstance(op, Put) and op.lease), 0)
-        what = f"transaction of {len(ops)} operations{_about(ops)}"
-        response = await self._members.send(what, lambda m: m.kv.Txn, request, write=True, lease_id=lease_id)
+        operation = f"transaction of {len(ops)} operations{_first_key_suffix(ops)}"
+        response = await self._members.send(operation, lambda m: m.kv.Txn, request, write=True, lease_id=lease_id)
         return TxnResult(response.succeeded, response.header.revision)
 
     def watch(self, prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...], None]:
@@ -153,35 +153,35 @@ class EtcdStore:
 
     async def revoke(self, lease_id: int) -> None:
         """Revoke a lease if it exists, deleting its keys. Retries are safe, so it never raises `Indeterminate`."""
-        what, request = f"end of lease {lease_id:x}", pb.LeaseRevokeRequest(ID=lease_id)
+        operation, request = f"end of lease {lease_id:x}", pb.LeaseRevokeRequest(ID=lease_id)
         with suppress(LeaseLost):
-            await self._members.send(what, lambda m: m.lease.LeaseRevoke, request, lease_id=lease_id)
+            await self._members.send(operation, lambda m: m.lease.LeaseRevoke, request, lease_id=lease_id)
 
     async def time_to_live(self, lease_id: int) -> int:
-        what, request = f"age of lease {lease_id:x}", pb.LeaseTimeToLiveRequest(ID=lease_id)
-        response = await self._members.send(what, lambda m: m.lease.LeaseTimeToLive, request, lease_id=lease_id)
+        operation, request = f"age of lease {lease_id:x}", pb.LeaseTimeToLiveRequest(ID=lease_id)
+        response = await self._members.send(operation, lambda m: m.lease.LeaseTimeToLive, request, lease_id=lease_id)
         if response.TTL < 0:
             raise LeaseLost(lease_id)
         return response.TTL
 
     async def status(self) -> Status:
         async def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Status:
-            answer = await member.maintenance.Status(pb.StatusRequest(), metadata=metadata, timeout=timeout_s)
-            head = answer.header
+            response = await member.maintenance.Status(pb.StatusRequest(), metadata=metadata, timeout=timeout_s)
+            head = response.header
             return Status(
                 member.endpoint,
-                answer.version,
+                response.version,
                 head.cluster_id,
                 head.member_id,
-                answer.leader,
+                response.leader,
                 head.revision,
-                answer.dbSize,
+                response.dbSize,
             )
 
         return await self._members.call("status", invoke, write=False)
 
     async def silent_members(self) -> tuple[str, ...]:
-        return await self._members.silent()
+        return await self._members.unreachable()
 
     async def close(self) -> None:
         await self._keepalive.close()
@@ -189,8 +189,8 @@ class EtcdStore:
 
     aclose = close  # for contextlib.aclosing
 
-    async def _range(self, what: str, request: pb.RangeRequest) -> pb.RangeResponse:
-        return await self._members.send(what, lambda m: m.kv.Range, request)
+    async def _range(self, operation: str, request: pb.RangeRequest) -> pb.RangeResponse:
+        return await self._members.send(operation, lambda m: m.kv.Range, request)
 
     async def _head(self, prefix: str) -> Head:
         """Return etcd's cluster id and current revision, by querying `prefix`, which this client may read."""
@@ -204,7 +204,7 @@ def prefix_end(prefix: bytes) -> bytes:
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"
 
 
-def _about(ops: Sequence[Op]) -> str:
+def _first_key_suffix(ops: Sequence[Op]) -> str:
     """Return an error message suffix that names a transaction's first key, or "" if it has no operations."""
     if not ops:
         return ""
@@ -213,7 +213,7 @@ def _about(ops: Sequence[Op]) -> str:
 
 
 def _key_value(kv: pb.KeyValue) -> KeyValue:
-    return KeyValue(key_text(kv.key), value_kept(kv.value, kv.key), kv.create_revision, kv.mod_revision, kv.lease)
+    return KeyValue(key_text(kv.key), capped_value(kv.value, kv.key), kv.create_revision, kv.mod_revision, kv.lease)
 
 
 def _compare(guard: Guard) -> pb.Compare:

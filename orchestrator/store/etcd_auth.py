@@ -7,25 +7,25 @@ import grpc.aio
 
 from fsm.ports import Clock
 from orchestrator.store.auth import (
-    OWN,
+    NAME_PREFIX,
     ROOT,
     Access,
     AddRole,
     AddUser,
-    Allow,
+    AuthState,
     DeleteRole,
     DeleteUser,
-    Disallow,
     Enable,
-    Found,
-    GiveRole,
+    GrantPermission,
+    GrantRole,
     Range,
+    RevokePermission,
+    RevokeRole,
     SetPassword,
     Step,
-    TakeRole,
 )
-from orchestrator.store.etcd_login import Login, NotConnected, Tls
-from orchestrator.store.etcd_members import Member, Members, Metadata
+from orchestrator.store.etcd_login import Credentials, NotConnected, Tls
+from orchestrator.store.etcd_members import Member, MemberPool, Metadata
 from orchestrator.store.port import Refused
 from orchestrator.store.stubs import etcd_pb2 as pb
 from orchestrator.store.stubs import etcd_pb2_grpc as rpc
@@ -43,7 +43,7 @@ _CALL_S, _ATTEMPT_S = 10.0, 5.0
 class EtcdAuth:
     """Manages etcd's users and roles. Create it with `connect`. Its StoreError messages never contain a password."""
 
-    def __init__(self, members: Members, enabled: bool) -> None:
+    def __init__(self, members: MemberPool, enabled: bool) -> None:
         self._members = members
         self.enabled = enabled
         """Whether access control is on."""
@@ -58,17 +58,17 @@ class EtcdAuth:
         password: str | None = None,
     ) -> "EtcdAuth":
         """Return a client that uses the password only if etcd has auth enabled. Raises `Unavailable`, `Refused`."""
-        probe = Members(endpoints, clock, Login(tls), _ATTEMPT_S, _CALL_S)
+        probe = MemberPool(endpoints, clock, Credentials(tls), _ATTEMPT_S, _CALL_S)
         try:
             enabled = await _is_enabled(probe)
         finally:
             await probe.close()
         if not enabled:
             username = password = None
-        login = Login(tls, username, password)
-        return cls(Members(endpoints, clock, login, _ATTEMPT_S, _CALL_S), enabled)
+        credentials = Credentials(tls, username, password)
+        return cls(MemberPool(endpoints, clock, credentials, _ATTEMPT_S, _CALL_S), enabled)
 
-    async def read(self) -> Found:
+    async def read(self) -> AuthState:
         """Read bgplb's users and roles from etcd, along with the root user and role."""
         send = self._members.send
         users: dict[str, frozenset[str]] = {}
@@ -78,27 +78,27 @@ class EtcdAuth:
             users[name] = frozenset(user.roles)
         for name in _ours((await send("list of roles", lambda m: m.auth.RoleList, pb.AuthRoleListRequest())).roles):
             roles[name] = await self._permissions_of(name) if name != ROOT else {}
-        return Found(users, roles, self.enabled)
+        return AuthState(users, roles, self.enabled)
 
     async def _permissions_of(self, role: str) -> dict[Range, Access]:
         request = pb.AuthRoleGetRequest(role=role)
-        answer = await self._members.send(f"read of role {role}", lambda m: m.auth.RoleGet, request)
-        return {_range(perm): _ACCESS[perm.permType] for perm in answer.perm}
+        response = await self._members.send(f"read of role {role}", lambda m: m.auth.RoleGet, request)
+        return {_range(perm): _ACCESS[perm.permType] for perm in response.perm}
 
-    async def accepts(self, user: str, password: str) -> bool:
+    async def check_password(self, user: str, password: str) -> bool:
         """Whether the password is correct. False while access control is off, because it cannot be checked."""
         if not self.enabled:
             return False
         request = pb.AuthenticateRequest(name=user, password=password)
         member = self._members.current
         try:
-            await member.connected(_ATTEMPT_S)
+            await member.wait_connected(_ATTEMPT_S)
             await member.auth.Authenticate(request, timeout=_ATTEMPT_S)
         except (grpc.aio.AioRpcError, NotConnected):
             return False  # in doubt it is set again, which does no harm
         return True
 
-    async def do(self, step: Step, passwords: Mapping[str, str]) -> None:
+    async def apply(self, step: Step, passwords: Mapping[str, str]) -> None:
         """Apply one change to etcd's users or roles. Creating an existing one or deleting a missing one succeeds."""
 
         def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Awaitable[object]:
@@ -126,11 +126,11 @@ def _send(
     match step:
         case AddRole(role):
             return auth.RoleAdd(pb.AuthRoleAddRequest(name=role), metadata=metadata, timeout=timeout_s)
-        case Allow(role, range_, access):
+        case GrantPermission(role, range_, access):
             perm = pb.Permission(permType=_TYPES[access], key=_raw(range_.key), range_end=_raw(range_.end))
             allow = pb.AuthRoleGrantPermissionRequest(name=role, perm=perm)
             return auth.RoleGrantPermission(allow, metadata=metadata, timeout=timeout_s)
-        case Disallow(role, range_):
+        case RevokePermission(role, range_):
             forbid = pb.AuthRoleRevokePermissionRequest(role=role, key=_raw(range_.key), range_end=_raw(range_.end))
             return auth.RoleRevokePermission(forbid, metadata=metadata, timeout=timeout_s)
         case AddUser(user):
@@ -143,10 +143,10 @@ def _send(
         case SetPassword(user):
             change = pb.AuthUserChangePasswordRequest(name=user, password=passwords[user])
             return auth.UserChangePassword(change, metadata=metadata, timeout=timeout_s)
-        case GiveRole(user, role):
+        case GrantRole(user, role):
             give = pb.AuthUserGrantRoleRequest(user=user, role=role)
             return auth.UserGrantRole(give, metadata=metadata, timeout=timeout_s)
-        case TakeRole(user, role):
+        case RevokeRole(user, role):
             take = pb.AuthUserRevokeRoleRequest(name=user, role=role)
             return auth.UserRevokeRole(take, metadata=metadata, timeout=timeout_s)
         case DeleteUser(user):
@@ -157,7 +157,7 @@ def _send(
             return auth.AuthEnable(pb.AuthEnableRequest(), metadata=metadata, timeout=timeout_s)
 
 
-async def _is_enabled(members: Members) -> bool:
+async def _is_enabled(members: MemberPool) -> bool:
     """Return whether etcd's access control is on, by trying a login without a password: etcd 3.4 has no status call."""
 
     async def invoke(member: Member, _metadata: Metadata, timeout_s: float) -> bool:
@@ -176,7 +176,7 @@ async def _is_enabled(members: Members) -> bool:
 
 
 def _ours(names: Sequence[str]) -> list[str]:
-    return [name for name in names if name == ROOT or name.startswith(OWN)]
+    return [name for name in names if name == ROOT or name.startswith(NAME_PREFIX)]
 
 
 def _range(perm: pb.Permission) -> Range:

@@ -5,8 +5,8 @@ from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 from fsm.ports import Clock
-from orchestrator.store.etcd_login import Login
-from orchestrator.store.etcd_members import Members
+from orchestrator.store.etcd_login import Credentials
+from orchestrator.store.etcd_members import MemberPool
 from orchestrator.store.port import Refused, StoreError
 from orchestrator.store.stubs import etcd_pb2 as pb
 
@@ -27,13 +27,13 @@ class ClusterMember(NamedTuple):
 class EtcdCluster:
     """A client of etcd's membership API. Changes need the root user. Methods raise StoreError."""
 
-    def __init__(self, members: Members) -> None:
+    def __init__(self, members: MemberPool) -> None:
         self._members = members
 
     async def members(self) -> list[ClusterMember]:
         request = pb.MemberListRequest()
-        found = (await self._members.send("member list", lambda m: m.cluster.MemberList, request)).members
-        return [ClusterMember(m.ID, m.name, tuple(m.peerURLs), tuple(m.clientURLs), m.isLearner) for m in found]
+        listed = (await self._members.send("member list", lambda m: m.cluster.MemberList, request)).members
+        return [ClusterMember(m.ID, m.name, tuple(m.peerURLs), tuple(m.clientURLs), m.isLearner) for m in listed]
 
     async def is_leader(self) -> bool:
         """Return whether the member that answers leads the cluster. Learners answer this too."""
@@ -68,19 +68,19 @@ class EtcdCluster:
 
 
 @asynccontextmanager
-async def open_cluster(endpoints: Sequence[str], clock: Clock, login: Login) -> AsyncIterator[EtcdCluster]:
+async def open_cluster(endpoints: Sequence[str], clock: Clock, credentials: Credentials) -> AsyncIterator[EtcdCluster]:
     """Yield a membership client, and close its connections afterwards."""
-    members = Members(endpoints, clock, login, _ATTEMPT_S, _CALL_S)
+    members = MemberPool(endpoints, clock, credentials, _ATTEMPT_S, _CALL_S)
     try:
         yield EtcdCluster(members)
     finally:
         await members.close()
 
 
-async def serves(endpoint: str, clock: Clock, login: Login) -> bool:
+async def is_healthy(endpoint: str, clock: Clock, credentials: Credentials) -> bool:
     """Return whether the member at `endpoint` votes, has a quorum and is up to date."""
     try:
-        async with open_cluster([endpoint], clock, login) as cluster:
+        async with open_cluster([endpoint], clock, credentials) as cluster:
             await cluster.may_read("health")  # etcd confirms the quorum before it checks the permission
     except StoreError:
         return False

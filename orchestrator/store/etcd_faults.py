@@ -16,13 +16,13 @@ async def tls_fault(etcd: Etcd, now_ms: int) -> str:
 
     `now_ms` is the wall time, for the expiry check.
     """
-    found = await asyncio.gather(*(_fault_of(etcd, endpoint, now_ms) for endpoint in etcd.endpoints))
-    return next(filter(None, found), "")
+    faults = await asyncio.gather(*(_fault_of(etcd, endpoint, now_ms) for endpoint in etcd.endpoints))
+    return next(filter(None, faults), "")
 
 
 async def _fault_of(etcd: Etcd, endpoint: str, now_ms: int) -> str:
-    scheme, _, place = endpoint.partition("://")
-    host, _, port = place.rpartition(":")
+    scheme, _, authority = endpoint.partition("://")
+    host, _, port = authority.rpartition(":")
     try:
         async with asyncio.timeout(TRY_S):
             fault = await _shake_hands(etcd, now_ms, scheme, host.strip("[]"), int(port))
@@ -33,10 +33,10 @@ async def _fault_of(etcd: Etcd, endpoint: str, now_ms: int) -> str:
 
 async def _shake_hands(etcd: Etcd, now_ms: int, scheme: str, host: str, port: int) -> str:
     if scheme == "http":
-        anybody = ssl.create_default_context()
-        anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
+        unverified = ssl.create_default_context()
+        unverified.check_hostname, unverified.verify_mode = False, ssl.CERT_NONE
         try:
-            await _talk(anybody, host, port)
+            await _talk(unverified, host, port)
         except ssl.SSLError as error:
             if ALERT not in str(error.reason):
                 return ""
@@ -61,9 +61,9 @@ def _refused(cert: Path | None, now_ms: int) -> str:
         return "it requires a client certificate: set cert and key"
     from cryptography.x509 import load_pem_x509_certificate
 
-    end = load_pem_x509_certificate(cert.read_bytes()).not_valid_after_utc
-    if end.timestamp() * 1000 < now_ms:
-        return f"our certificate {cert} expired on {end:%Y-%m-%d}: issue a new one"
+    expiry = load_pem_x509_certificate(cert.read_bytes()).not_valid_after_utc
+    if expiry.timestamp() * 1000 < now_ms:
+        return f"our certificate {cert} expired on {expiry:%Y-%m-%d}: issue a new one"
     return f"it rejects our certificate {cert}: was it signed by a CA that etcd trusts?"
 
 

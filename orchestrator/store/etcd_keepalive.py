@@ -7,7 +7,7 @@ import grpc
 import grpc.aio
 
 from orchestrator.store.etcd_login import NotConnected
-from orchestrator.store.etcd_members import Member, Members, wants_new_token
+from orchestrator.store.etcd_members import Member, MemberPool, needs_new_token
 from orchestrator.store.port import LeaseLost, Refused, StoreError, Unavailable
 from orchestrator.store.stubs import etcd_pb2 as pb
 
@@ -17,7 +17,7 @@ Call = grpc.aio.StreamStreamCall[pb.LeaseKeepAliveRequest, pb.LeaseKeepAliveResp
 class EtcdKeepalive:
     """Renews etcd leases over one gRPC stream. Any error discards the stream and fails the attempts pending on it."""
 
-    def __init__(self, members: Members) -> None:
+    def __init__(self, members: MemberPool) -> None:
         self._members = members
         self._call: Call | None = None
         self._member: Member | None = None
@@ -33,35 +33,35 @@ class EtcdKeepalive:
 
         Raises `LeaseLost`, `Unavailable`, `Refused`.
         """
-        end = self._members.clock.now() + self._members.call_timeout_s
-        last = "no try was made"
-        while self._members.clock.now() < end:
+        deadline = self._members.clock.now() + self._members.call_timeout_s
+        last_error = "no try was made"
+        while self._members.clock.now() < deadline:
             try:
                 ttl_s = await self._attempt(lease_id)
             except Unavailable as error:
-                last = str(error)
+                last_error = str(error)
                 await self._members.clock.sleep(0.02)
                 continue
             if ttl_s <= 0:
                 raise LeaseLost(lease_id)
             return ttl_s
-        raise Unavailable(f"renewal of lease {lease_id:x}: no etcd member answered, last {last}; is etcd up?")
+        raise Unavailable(f"renewal of lease {lease_id:x}: no etcd member answered, last {last_error}; is etcd up?")
 
     async def _attempt(self, lease_id: int) -> int:
-        limit_s = self._members.attempt_timeout_s
+        timeout_s = self._members.attempt_timeout_s
         call: Call | None = None
         try:
             call = await self._open()
-            answer: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-            async with asyncio.timeout(limit_s):
+            reply: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+            async with asyncio.timeout(timeout_s):
                 async with self._write_lock:  # gRPC allows one write at a time on a stream
-                    self._waiting.setdefault(lease_id, deque()).append(answer)
+                    self._waiting.setdefault(lease_id, deque()).append(reply)
                     await call.write(pb.LeaseKeepAliveRequest(ID=lease_id))
-                return await answer
+                return await reply
         except (TimeoutError, NotConnected, grpc.aio.AioRpcError, asyncio.InvalidStateError) as error:
             # InvalidStateError: the stream had ended before the write
-            if isinstance(error, grpc.aio.AioRpcError) and wants_new_token(error):
-                self._members.forget_token()
+            if isinstance(error, grpc.aio.AioRpcError) and needs_new_token(error):
+                self._members.discard_token()
             if call is not None:
                 self._drop(call)
             raise Unavailable(f"keepalive stream: {error!r}") from error
@@ -71,7 +71,7 @@ class EtcdKeepalive:
             if self._call is None:
                 member = self._members.current
                 try:
-                    await self._members.ready(member, self._members.attempt_timeout_s)
+                    await self._members.wait_ready(member, self._members.attempt_timeout_s)
                     metadata = await self._members.metadata(member)
                 except (NotConnected, grpc.aio.AioRpcError):
                     self._members.rotate(member)
@@ -91,14 +91,14 @@ class EtcdKeepalive:
         try:
             while isinstance(response := await call.read(), pb.LeaseKeepAliveResponse):
                 if waiting := self._waiting.get(response.ID):
-                    answer = waiting.popleft()
+                    reply = waiting.popleft()
                     if not waiting:
                         del self._waiting[response.ID]
-                    if not answer.done():
-                        answer.set_result(response.TTL)
+                    if not reply.done():
+                        reply.set_result(response.TTL)
         except grpc.aio.AioRpcError as error:
-            if wants_new_token(error):
-                self._members.forget_token()
+            if needs_new_token(error):
+                self._members.discard_token()
             elif error.code() is grpc.StatusCode.PERMISSION_DENIED:
                 failure = Refused(f"renewal of a lease: {error.details()}; it has keys that this user may not write")
         self._drop(call, failure)
@@ -111,11 +111,11 @@ class EtcdKeepalive:
             self._members.rotate(self._member)
         call.cancel()
         waiting, self._waiting = self._waiting, {}
-        for answers in waiting.values():
-            for answer in answers:
-                if not answer.done():
-                    answer.set_exception(failure or Unavailable("keepalive stream lost"))
-                    answer.exception()  # mark it retrieved, since the waiter may be gone
+        for replies in waiting.values():
+            for reply in replies:
+                if not reply.done():
+                    reply.set_exception(failure or Unavailable("keepalive stream lost"))
+                    reply.exception()  # mark it retrieved, since the waiter may be gone
 
     async def close(self) -> None:
         """Close the keepalive stream to etcd. The leases stay valid until they expire."""

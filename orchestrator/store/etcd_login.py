@@ -13,9 +13,9 @@ from orchestrator.store.port import Refused
 from orchestrator.store.stubs import etcd_pb2 as pb
 from orchestrator.store.stubs import etcd_pb2_grpc as rpc
 
-_READ_AGAIN_S = 1.0
+_RELOAD_INTERVAL_S = 1.0
 """Minimum interval between reloads of the credential files."""
-LONGEST_S = 5.0
+MAX_LOGIN_TIMEOUT_S = 5.0
 """Maximum login timeout. etcd hashes the password on each login, which can take seconds on a busy host."""
 
 
@@ -31,7 +31,7 @@ class Tls:
 
 
 @dataclass(frozen=True, slots=True)
-class Login:
+class Credentials:
     """Client credentials: TLS material for https, and a user and password unless the certificate identifies us."""
 
     tls: Tls | None = None
@@ -39,7 +39,7 @@ class Login:
     password: str | None = field(default=None, repr=False)
 
 
-ReadAgain = Callable[[Login], Login]
+ReloadCredentials = Callable[[Credentials], Credentials]
 """Takes the credentials in use and returns those now on disk. Raises OSError for unusable files."""
 
 
@@ -47,11 +47,11 @@ class NotConnected(Exception):
     """A request was not sent because the etcd member is not connected. Handled inside the etcd client."""
 
 
-class LogInUnderWay(NotConnected):
+class LoginInProgress(NotConnected):
     """The login outlasted one attempt's timeout and continues in the background."""
 
 
-class LogIn:
+class Authenticator:
     """Holds the current credentials and auth token. Concurrent calls share one login.
 
     ``read_again`` is called before each login and after each failed connection, at most once a second, so replacing a
@@ -59,51 +59,53 @@ class LogIn:
     credentials stay in use.
     """
 
-    def __init__(self, login: Login, clock: Clock, attempt_timeout_s: float, read_again: ReadAgain | None) -> None:
-        if (login.username is None) != (login.password is None):
+    def __init__(
+        self, credentials: Credentials, clock: Clock, attempt_timeout_s: float, reload: ReloadCredentials | None
+    ) -> None:
+        if (credentials.username is None) != (credentials.password is None):
             raise ValueError("etcd user name and password go together")
-        self.login = login
-        self.unreadable = ""
+        self.credentials = credentials
+        self.reload_error = ""
         """The last reload error, as a suffix for connection errors; empty if there was none."""
         self._clock = clock
-        self._read = read_again
-        self._read_at_s = clock.now()
-        self._attempt_timeout_s = self._limit_s = attempt_timeout_s
+        self._reload = reload
+        self._reloaded_s = clock.now()
+        self._attempt_timeout_s = self._timeout_s = attempt_timeout_s
         self._token: str | None = None
-        self._open_to_all = False
+        self._auth_disabled = False
         self._task: asyncio.Task[None] | None = None
 
-    def look_again(self) -> None:
+    def reload(self) -> None:
         """Reload the credential files, at most once a second."""
         now_s = self._clock.now()
-        if self._read is None or now_s < self._read_at_s + _READ_AGAIN_S:
+        if self._reload is None or now_s < self._reloaded_s + _RELOAD_INTERVAL_S:
             return
-        self._read_at_s = now_s
+        self._reloaded_s = now_s
         try:
-            self.login = self._read(self.login)
-            self.unreadable = ""
+            self.credentials = self._reload(self.credentials)
+            self.reload_error = ""
         except OSError as error:
-            self.unreadable = f"; {error.filename}: {error.strerror}"
+            self.reload_error = f"; {error.filename}: {error.strerror}"
 
-    def forget(self) -> None:
+    def discard_token(self) -> None:
         """Discard the etcd auth token, so that the next request logs in again."""
         self._token = None
-        self._open_to_all = False
+        self._auth_disabled = False
 
     async def token(self, auth: "rpc.AuthAsyncStub", endpoint: str) -> str | None:
         """Return the etcd auth token, logging in at `endpoint` if needed. Returns None if no token is required.
 
         While access control is off, no further login is tried until etcd demands one, so it can be enabled under
-        running daemons. Raises AioRpcError, `Refused`, `LogInUnderWay`.
+        running daemons. Raises AioRpcError, `Refused`, `LoginInProgress`.
         """
-        if self.login.username is None or self._token is not None or self._open_to_all:
+        if self.credentials.username is None or self._token is not None or self._auth_disabled:
             return self._token
         if self._task is None:
             self._task = asyncio.create_task(self._log_in(auth, endpoint), name="log-in to etcd")
         task = self._task
         await asyncio.wait({task}, timeout=self._attempt_timeout_s)
         if not task.done():
-            raise LogInUnderWay(f"{endpoint}: logging in as {self.login.username!r} takes long")
+            raise LoginInProgress(f"{endpoint}: logging in as {self.credentials.username!r} takes long")
         if self._task is task:
             self._task = None
         task.result()
@@ -111,23 +113,23 @@ class LogIn:
 
     async def _log_in(self, auth: "rpc.AuthAsyncStub", endpoint: str) -> None:
         """Make one attempt to obtain an etcd auth token. A timeout doubles the time limit of the next attempt."""
-        self.look_again()
-        name = self.login.username or ""
-        request = pb.AuthenticateRequest(name=name, password=self.login.password or "")
+        self.reload()
+        name = self.credentials.username or ""
+        request = pb.AuthenticateRequest(name=name, password=self.credentials.password or "")
         try:
-            self._token = (await auth.Authenticate(request, timeout=self._limit_s)).token
-            self._limit_s = self._attempt_timeout_s
+            self._token = (await auth.Authenticate(request, timeout=self._timeout_s)).token
+            self._timeout_s = self._attempt_timeout_s
         except grpc.aio.AioRpcError as error:
             text = error.details() or ""
             if error.code() is grpc.StatusCode.INVALID_ARGUMENT:
                 raise Refused(
-                    f"log-in of {name!r} at {endpoint}: {text}; check user and password{self.unreadable}"
+                    f"log-in of {name!r} at {endpoint}: {text}; check user and password{self.reload_error}"
                 ) from error
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-                self._limit_s = min(2 * self._limit_s, LONGEST_S)
+                self._timeout_s = min(2 * self._timeout_s, MAX_LOGIN_TIMEOUT_S)
             if "authentication is not enabled" not in text:
                 raise
-            self._open_to_all = True
+            self._auth_disabled = True
 
     async def close(self) -> None:
         """Cancel the etcd login that is in progress, if any."""

@@ -8,7 +8,15 @@ import grpc
 import grpc.aio
 
 from fsm.ports import Clock
-from orchestrator.store.etcd_login import LONGEST_S, LogIn, Login, LogInUnderWay, NotConnected, ReadAgain, Tls
+from orchestrator.store.etcd_login import (
+    MAX_LOGIN_TIMEOUT_S,
+    Authenticator,
+    Credentials,
+    LoginInProgress,
+    NotConnected,
+    ReloadCredentials,
+    Tls,
+)
 from orchestrator.store.port import Compacted, Indeterminate, LeaseLost, Refused, StoreError, Unavailable
 from orchestrator.store.stubs import etcd_pb2_grpc as rpc
 
@@ -34,11 +42,11 @@ _CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_receive_message_length", 8 << 20),
 )
 
-_FIRST_PAUSE_S = 0.01
-_LONGEST_PAUSE_S = 0.1
+_MIN_BACKOFF_S = 0.01
+_MAX_BACKOFF_S = 0.1
 
 _ROUND_TRIPS = 4
-_MOST_PATIENCE = 5.0
+_MAX_TIMEOUT_SCALE = 5.0
 """Timeouts grow until a try may take `_ROUND_TRIPS` times the measured latency, but by no more than this factor."""
 
 _TOKEN_TEXTS = ("invalid auth token", "revision of auth store is old", "user name is empty")
@@ -46,7 +54,7 @@ _LEARNER_TEXT = "not supported for learner"
 _NOT_APPLIED_TEXTS = ("etcdserver: no leader", "etcdserver: too many requests", _LEARNER_TEXT)
 
 
-class AnswerTooLarge(Refused):
+class ResponseTooLarge(Refused):
     """The response exceeds the gRPC message limit. Request fewer keys."""
 
 
@@ -60,7 +68,7 @@ class Member:
         if separator and (scheme == "https") != (tls is not None):
             raise ValueError(f"etcd endpoint {endpoint!r}: https needs a CA, and a CA needs https")
         self.endpoint = rest.rstrip("/")
-        self._former: grpc.aio.Channel | None = None
+        self._previous_channel: grpc.aio.Channel | None = None
         self._connect(tls)
 
     def _connect(self, tls: Tls | None) -> None:
@@ -81,47 +89,49 @@ class Member:
         self.cluster = rpc.ClusterStub(self.channel)
         self.maintenance = rpc.MaintenanceStub(self.channel)
 
-    async def renew(self, tls: Tls | None) -> None:
+    async def reconnect(self, tls: Tls | None) -> None:
         """Replace this member's gRPC channel with one that uses the certificates in `tls`.
 
         The old channel stays open until the next renewal or `close`, so that requests in flight are not cancelled.
         """
-        former, self._former = self._former, self.channel
+        previous, self._previous_channel = self._previous_channel, self.channel
         self._connect(tls)
-        if former is not None:
-            await former.close()
+        if previous is not None:
+            await previous.close()
 
     async def close(self) -> None:
         """Close this member's current and previous gRPC channels. Requests in flight fail."""
-        await asyncio.gather(*(channel.close() for channel in (self.channel, self._former) if channel is not None))
+        await asyncio.gather(
+            *(channel.close() for channel in (self.channel, self._previous_channel) if channel is not None)
+        )
 
-    async def connected(self, limit_s: float) -> None:
-        """Wait for the gRPC channel to connect. Raises `NotConnected` on the first failure or after `limit_s`.
+    async def wait_connected(self, timeout_s: float) -> None:
+        """Wait for the gRPC channel to connect. Raises `NotConnected` on the first failure or after `timeout_s`.
 
         Call it before a write: if it fails, the write was never sent and is safe to retry.
         """
         if self.channel.get_state() is grpc.ChannelConnectivity.READY:
             return  # the common case needs no timer
         try:
-            async with asyncio.timeout(limit_s):
+            async with asyncio.timeout(timeout_s):
                 while (state := self.channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
                     if state in (grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN):
                         raise NotConnected(f"{self.endpoint}: connection refused or lost")
                     await self.channel.wait_for_state_change(state)
         except TimeoutError as error:
-            raise NotConnected(f"{self.endpoint}: no connection after {limit_s:.1f} s") from error
+            raise NotConnected(f"{self.endpoint}: no connection after {timeout_s:.1f} s") from error
 
 
-def wants_new_token(error: grpc.aio.AioRpcError) -> bool:
+def needs_new_token(error: grpc.aio.AioRpcError) -> bool:
     """Return whether an etcd request failed only because its auth token is missing or has expired."""
     details = error.details() or ""
     return error.code() is grpc.StatusCode.UNAUTHENTICATED or any(text in details for text in _TOKEN_TEXTS)
 
 
-def final_error(error: grpc.aio.AioRpcError, what: str, endpoint: str, lease_id: int) -> StoreError | None:
+def permanent_error(error: grpc.aio.AioRpcError, operation: str, endpoint: str, lease_id: int) -> StoreError | None:
     """Map a permanent gRPC failure to a StoreError. Returns None if a retry could succeed."""
     code, details = error.code(), error.details() or ""
-    text = f"{what} at {endpoint}: {details} ({code.name})"
+    text = f"{operation} at {endpoint}: {details} ({code.name})"
     if _LEARNER_TEXT in details:  # a member that is being added; another one can answer
         return None
     match code:
@@ -130,7 +140,7 @@ def final_error(error: grpc.aio.AioRpcError, what: str, endpoint: str, lease_id:
         case grpc.StatusCode.RESOURCE_EXHAUSTED if "space exceeded" in details:
             return Refused(f"{text}; compact and defragment etcd, then disarm its NOSPACE alarm")
         case grpc.StatusCode.RESOURCE_EXHAUSTED if "larger than max" in details:
-            return AnswerTooLarge(text)
+            return ResponseTooLarge(text)
         case grpc.StatusCode.OUT_OF_RANGE:  # the revision is compacted or in the future
             return Compacted(0)
         case grpc.StatusCode.PERMISSION_DENIED:
@@ -151,7 +161,7 @@ def surely_not_applied(error: grpc.aio.AioRpcError) -> bool:
     return any(text in details for text in _NOT_APPLIED_TEXTS)
 
 
-class Members:
+class MemberPool:
     """Sends calls to the current etcd member, and rotates to the next on failure.
 
     ``attempt_timeout_s`` limits each attempt, and ``call_timeout_s`` the call including retries; both increase when
@@ -162,23 +172,23 @@ class Members:
         self,
         endpoints: Sequence[str],
         clock: Clock,
-        login: Login,
+        credentials: Credentials,
         attempt_timeout_s: float,
         call_timeout_s: float,
-        read_again: ReadAgain | None = None,
+        reload: ReloadCredentials | None = None,
     ) -> None:
         if not endpoints:
             raise ValueError("the store needs at least one etcd endpoint")
         self.attempt_timeout_s = attempt_timeout_s
         self.call_timeout_s = call_timeout_s
-        self.patience = 1.0
+        self.timeout_scale = 1.0
         """The factor by which timeouts exceed the configured ones at present."""
         self._timed_out: set[Member] = set()
         """Members at which a try has timed out since the last reply."""
         self.clock = clock
-        self._members = [Member(endpoint, login.tls) for endpoint in endpoints]
+        self._members = [Member(endpoint, credentials.tls) for endpoint in endpoints]
         self._current = 0
-        self._log_in = LogIn(login, clock, attempt_timeout_s, read_again)
+        self._authenticator = Authenticator(credentials, clock, attempt_timeout_s, reload)
 
     @property
     def current(self) -> Member:
@@ -187,56 +197,56 @@ class Members:
 
     def add(self, endpoint: str) -> None:
         """Add an endpoint to the rotation, unless it is known. Raises ValueError if it is invalid."""
-        if all(each.endpoint != endpoint.rpartition("://")[2].rstrip("/") for each in self._members):
-            self._members.append(Member(endpoint, self._log_in.login.tls))
+        if all(member.endpoint != endpoint.rpartition("://")[2].rstrip("/") for member in self._members):
+            self._members.append(Member(endpoint, self._authenticator.credentials.tls))
 
-    def _scale(self, patience: float) -> None:
-        patience = min(max(patience, 1.0), _MOST_PATIENCE)
-        self.attempt_timeout_s *= patience / self.patience
-        self.call_timeout_s *= patience / self.patience
-        self.patience = patience
+    def _scale(self, scale: float) -> None:
+        scale = min(max(scale, 1.0), _MAX_TIMEOUT_SCALE)
+        self.attempt_timeout_s *= scale / self.timeout_scale
+        self.call_timeout_s *= scale / self.timeout_scale
+        self.timeout_scale = scale
         self._timed_out.clear()
 
-    def _replied(self, latency_s: float) -> None:
+    def _record_latency(self, latency_s: float) -> None:
         """Scale the request timeouts to a reply's latency. They can rise in one step, but fall by at most 20%."""
-        self._scale(self.patience * max(_ROUND_TRIPS * latency_s / self.attempt_timeout_s, 0.8))
+        self._scale(self.timeout_scale * max(_ROUND_TRIPS * latency_s / self.attempt_timeout_s, 0.8))
 
     def _back_off(self, member: Member) -> None:
         """Record a timeout. Once every member has timed out, assume a slow path and double the timeouts."""
         self._timed_out.add(member)
         if len(self._timed_out) == len(self._members):
-            self._scale(2 * self.patience)
+            self._scale(2 * self.timeout_scale)
 
     def rotate(self, failed: Member) -> None:
         """Switch to the next etcd member, unless a concurrent request has already switched away from `failed`."""
         if self.current is failed:
             self._current = (self._current + 1) % len(self._members)
 
-    def forget_token(self) -> None:
+    def discard_token(self) -> None:
         """Discard the etcd auth token, so that the next request logs in again."""
-        self._log_in.forget()
+        self._authenticator.discard_token()
 
-    async def ready(self, member: Member, limit_s: float) -> None:
-        """Wait up to `limit_s` for an etcd member to connect. Otherwise reload credentials and raise `NotConnected`."""
+    async def wait_ready(self, member: Member, timeout_s: float) -> None:
+        """Wait up to `timeout_s` for an etcd member to connect. Otherwise reload credentials and raise `NotConnected`."""
         try:
-            await member.connected(limit_s)
+            await member.wait_connected(timeout_s)
         except NotConnected as error:
             await self._reload(member)
-            raise NotConnected(f"{error}{self._log_in.unreadable}") from error
+            raise NotConnected(f"{error}{self._authenticator.reload_error}") from error
 
     async def _reload(self, member: Member) -> None:
         """Read the credential files again, and reconnect to the member if its certificates have changed."""
-        self._log_in.look_again()
-        tls = self._log_in.login.tls
+        self._authenticator.reload()
+        tls = self._authenticator.credentials.tls
         if member.tls != tls:
-            await member.renew(tls)
+            await member.reconnect(tls)
 
     async def metadata(self, member: Member) -> Metadata:
         """Return a request's gRPC metadata, logging in first if needed. Raises AioRpcError, `Refused`, `NotConnected`.
 
         The ``hasleader`` header makes an etcd member without quorum return an error instead of hanging.
         """
-        token = await self._log_in.token(member.auth, member.endpoint)
+        token = await self._authenticator.token(member.auth, member.endpoint)
         leader: Metadata = (("hasleader", "true"),)
         return leader if token is None else (*leader, ("token", token))
 
@@ -256,8 +266,8 @@ class Members:
         """
         limit_s = self.call_timeout_s
         end = self.clock.now() + limit_s
-        longest = end + LONGEST_S
-        pause_s = _FIRST_PAUSE_S
+        max_deadline = end + MAX_LOGIN_TIMEOUT_S
+        pause_s = _MIN_BACKOFF_S
         last = "no try was made"
         connecting: list[Member] = []
         while (left_s := end - self.clock.now()) > 0:
@@ -267,17 +277,17 @@ class Members:
             member = self.current
             sent = False
             try:
-                await self.ready(member, min(left_s, self.attempt_timeout_s))
+                await self.wait_ready(member, min(left_s, self.attempt_timeout_s))
                 metadata = await self.metadata(member)
                 sent = True
                 # gRPC itself ends the call at this deadline, so no other time limit is needed around it.
                 sent_s = self.clock.now()
                 result = await invoke(member, metadata, min(max(end - sent_s, 0.001), self.attempt_timeout_s))
-                self._replied(self.clock.now() - sent_s)
+                self._record_latency(self.clock.now() - sent_s)
                 return result
-            except LogInUnderWay as error:
+            except LoginInProgress as error:
                 last = str(error)
-                end = min(self.clock.now() + self.call_timeout_s, longest)
+                end = min(self.clock.now() + self.call_timeout_s, max_deadline)
             except NotConnected as error:
                 last = str(error)
                 connecting.append(member)
@@ -285,12 +295,12 @@ class Members:
                 last = f"{member.endpoint}: {error.details()} ({error.code().name})"
                 if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                     self._back_off(member)
-                if wants_new_token(error) and self._log_in.login.username is not None:
-                    self.forget_token()
-                elif (final := final_error(error, what, member.endpoint, lease_id)) is not None:
-                    if isinstance(final, Refused):  # a revoked certificate may have been replaced
+                if needs_new_token(error) and self._authenticator.credentials.username is not None:
+                    self.discard_token()
+                elif (permanent := permanent_error(error, what, member.endpoint, lease_id)) is not None:
+                    if isinstance(permanent, Refused):  # a revoked certificate may have been replaced
                         await self._reload(member)
-                    raise final from error
+                    raise permanent from error
                 elif write and sent and not surely_not_applied(error):
                     self.rotate(member)
                     raise Indeterminate(
@@ -298,7 +308,7 @@ class Members:
                     ) from error
             self.rotate(member)
             await self.clock.sleep(pause_s)
-            pause_s = min(pause_s * 2, _LONGEST_PAUSE_S)
+            pause_s = min(pause_s * 2, _MAX_BACKOFF_S)
         raise Unavailable(f"{what}: no etcd member answered within {round(limit_s, 2)} s, last {last}; is etcd up?")
 
     async def send(
@@ -317,21 +327,21 @@ class Members:
 
         return await self.call(what, invoke, write=write, lease_id=lease_id)
 
-    async def silent(self) -> tuple[str, ...]:
+    async def unreachable(self) -> tuple[str, ...]:
         """Return the endpoints that do not connect within one attempt's timeout. All are tried concurrently."""
 
-        async def is_silent(member: Member) -> bool:
+        async def is_unreachable(member: Member) -> bool:
             try:
-                await member.connected(self.attempt_timeout_s)
+                await member.wait_connected(self.attempt_timeout_s)
             except NotConnected:
                 return True
             return False
 
         members = list(self._members)
-        results = await asyncio.gather(*map(is_silent, members))
-        return tuple(member.endpoint for member, silent in zip(members, results, strict=True) if silent)
+        results = await asyncio.gather(*map(is_unreachable, members))
+        return tuple(member.endpoint for member, down in zip(members, results, strict=True) if down)
 
     async def close(self) -> None:
         """Close all channels; calls under way end with an error."""
-        await self._log_in.close()
+        await self._authenticator.close()
         await asyncio.gather(*(member.close() for member in self._members))

@@ -55,4 +55,4 @@ def members_at_peer_port(url: str, context: ssl.SSLContext) -> list[ClusterMembe
             entries = msgspec.json.decode(connection.getresponse().read(_MAX_BYTES), type=list[_Entry])
     except (OSError, http.client.HTTPException, msgspec.DecodeError):
         return None
-    return [ClusterMember(each.id, each.name, each.peer_urls, (), each.learner) for each in entries]
+    return [ClusterMember(entry.id, entry.name, entry.peer_urls, (), entry.learner) for entry in entries]

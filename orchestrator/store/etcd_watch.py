@@ -7,17 +7,17 @@ import grpc
 import grpc.aio
 
 from orchestrator.store.etcd_login import NotConnected
-from orchestrator.store.etcd_members import Member, Members, wants_new_token
-from orchestrator.store.key_text import key_text, value_kept
+from orchestrator.store.etcd_members import Member, MemberPool, needs_new_token
+from orchestrator.store.key_text import capped_value, key_text
 from orchestrator.store.port import Change, Compacted, Refused, StoreChanged, Unavailable
 from orchestrator.store.stubs import etcd_pb2 as pb
 
 _IDLE_S = 0.5
 """Idle time after which a progress notification is requested. gRPC's pings need 2.5 s or more to detect a hang."""
-_DEAD_S = 1.0
+_PROGRESS_TIMEOUT_S = 1.0
 """Timeout for that progress notification."""
-_FIRST_PAUSE_S = 0.02
-_LONGEST_PAUSE_S = 0.5
+_MIN_BACKOFF_S = 0.02
+_MAX_BACKOFF_S = 0.5
 
 Call = grpc.aio.StreamStreamCall[pb.WatchRequest, pb.WatchResponse]
 Head = tuple[int, int]
@@ -37,7 +37,7 @@ class EtcdWatch:
 
     def __init__(
         self,
-        members: Members,
+        members: MemberPool,
         read_head: Callable[[], Awaitable[Head]],
         key: bytes,
         range_end: bytes,
@@ -47,7 +47,7 @@ class EtcdWatch:
         self._read_head = read_head
         self._key = key
         self._range_end = range_end
-        self._next = start_revision
+        self._next_revision = start_revision
         self._cluster_id: int | None = None
         self._call: Call | None = None
         self._fragments: list[Change] = []
@@ -55,7 +55,7 @@ class EtcdWatch:
 
     async def changes(self) -> AsyncGenerator[tuple[Change, ...], None]:
         """Yield the key changes of each etcd watch response. Raises `Compacted`, `StoreChanged`, `Refused`."""
-        pause_s = _FIRST_PAUSE_S
+        pause_s = _MIN_BACKOFF_S
         while True:
             member = self._members.current
             try:
@@ -63,35 +63,35 @@ class EtcdWatch:
                 while True:
                     self._fragments += map(_change, response.events)
                     if not response.created and not response.fragment:
-                        pause_s = _FIRST_PAUSE_S
-                        yield self._take()
+                        pause_s = _MIN_BACKOFF_S
+                        yield self._new_changes()
                     response = await self._next_response()
             except (NotConnected, _StreamEnded, TimeoutError, Unavailable):
                 pass
             except grpc.aio.AioRpcError as error:
-                self._check_final(error, member)
+                self._raise_if_permanent(error, member)
             finally:
                 call, self._call = self._call, None
                 if call is not None:
                     call.cancel()
             self._members.rotate(member)
             await self._members.clock.sleep(pause_s)
-            pause_s = min(pause_s * 2, _LONGEST_PAUSE_S)
+            pause_s = min(pause_s * 2, _MAX_BACKOFF_S)
 
     async def _open(self, member: Member) -> pb.WatchResponse:
         """Open an etcd watch stream to `member`, resuming after the last event if any; return its first response."""
-        await self._members.ready(member, self._members.attempt_timeout_s)
+        await self._members.wait_ready(member, self._members.attempt_timeout_s)
         call = member.watch.Watch(metadata=await self._members.metadata(member))
         self._call = call
         self._fragments.clear()
         create = pb.WatchCreateRequest(
-            key=self._key, range_end=self._range_end, start_revision=self._next, fragment=True
+            key=self._key, range_end=self._range_end, start_revision=self._next_revision, fragment=True
         )
         async with asyncio.timeout(self._members.attempt_timeout_s):
             await _write(call, pb.WatchRequest(create_request=create))
             response = self._check(await call.read())
-        if self._next == 0:
-            self._next = response.header.revision + 1
+        if self._next_revision == 0:
+            self._next_revision = response.header.revision + 1
         await self._check_store(response.header)
         return response
 
@@ -101,10 +101,10 @@ class EtcdWatch:
             self._cluster_id = header.cluster_id
             return
         cluster_id, revision = await self._read_head()
-        if cluster_id != self._cluster_id or revision < self._next - 1:
+        if cluster_id != self._cluster_id or revision < self._next_revision - 1:
             raise StoreChanged(
                 f"watch of {self._key.decode()}: cluster {cluster_id:x} at revision {revision} answers, it was "
-                f"{self._cluster_id:x} at {self._next - 1}; if that is intended, run 'bgplb store accept'"
+                f"{self._cluster_id:x} at {self._next_revision - 1}; if that is intended, run 'bgplb store accept'"
             )
 
     async def _next_response(self) -> pb.WatchResponse:
@@ -118,7 +118,7 @@ class EtcdWatch:
         try:
             done, _ = await asyncio.wait({read}, timeout=_IDLE_S)
             if not done:
-                async with asyncio.timeout(_DEAD_S * self._members.patience):
+                async with asyncio.timeout(_PROGRESS_TIMEOUT_S * self._members.timeout_scale):
                     await _write(call, pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
                     await asyncio.wait({read})
             response = read.result()
@@ -139,20 +139,20 @@ class EtcdWatch:
                     f"watch of {self._key.decode()}: {response.cancel_reason}; grant this user the key range in etcd"
                 )
             if "auth" in response.cancel_reason:
-                self._members.forget_token()
+                self._members.discard_token()
             raise _StreamEnded
         return response
 
-    def _take(self) -> tuple[Change, ...]:
-        changes = tuple(change for change in self._fragments if change.mod_revision >= self._next)
+    def _new_changes(self) -> tuple[Change, ...]:
+        changes = tuple(change for change in self._fragments if change.mod_revision >= self._next_revision)
         self._fragments.clear()
         if changes:
-            self._next = changes[-1].mod_revision + 1
+            self._next_revision = changes[-1].mod_revision + 1
         return changes
 
-    def _check_final(self, error: grpc.aio.AioRpcError, member: Member) -> None:
-        if wants_new_token(error):
-            self._members.forget_token()
+    def _raise_if_permanent(self, error: grpc.aio.AioRpcError, member: Member) -> None:
+        if needs_new_token(error):
+            self._members.discard_token()
         elif error.code() in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.INVALID_ARGUMENT):
             raise Refused(
                 f"watch of {self._key.decode()} at {member.endpoint}: {error.details()}; check the configuration"
@@ -172,4 +172,4 @@ def _change(event: pb.Event) -> Change:
     if event.type == pb.Event.DELETE:
         return Change(key_text(kv.key), None, 0, kv.mod_revision, 0)
     key = kv.key
-    return Change(key_text(key), value_kept(kv.value, key), kv.create_revision, kv.mod_revision, kv.lease)
+    return Change(key_text(key), capped_value(kv.value, key), kv.create_revision, kv.mod_revision, kv.lease)

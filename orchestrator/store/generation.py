@@ -21,10 +21,10 @@ from orchestrator.store.records import RecordError, UnsupportedFormat, decode, r
 FORMAT = 2
 """The version of the key layout, as `SCHEMA` is of each record. See `orchestrator.store.migrations`."""
 
-REMEMBER_EVERY_S = 10.0
+SAVE_INTERVAL_S = 10.0
 """Interval for saving the revision. After a restart, a restore of a backup younger than this goes unnoticed."""
 
-ACCEPT = "'bgplb store accept' on the server or an orchestrator makes it usable, if this is intended"
+ACCEPT_HINT = "'bgplb store accept' on the server or an orchestrator makes it usable, if this is intended"
 REPLACED = "the store was replaced by an accepted one; reading it again"
 
 
@@ -69,12 +69,12 @@ def require_format(data: bytes, key: str) -> None:
     """
     require_supported(data, key)
     try:
-        found = decode(data, _Format, key).format
+        version = decode(data, _Format, key).format
     except RecordError:
         return
-    if found > FORMAT:
-        what = f"the store has format {found}, this version reads formats up to {FORMAT}; update bgplb"
-        raise UnsupportedFormat(key, what)
+    if version > FORMAT:
+        reason = f"the store has format {version}, this version reads formats up to {FORMAT}; update bgplb"
+        raise UnsupportedFormat(key, reason)
 
 
 async def check_format(store: Store, keys: Keys) -> None:
@@ -84,7 +84,7 @@ async def check_format(store: Store, keys: Keys) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Memory:
+class SavedIdentity:
     """What a daemon saves on disk about its etcd store, to detect that the store was replaced or restored.
 
     `cluster_id` is 0 before first contact. `generation` is the store's UUID, empty until a leader has assigned one.
@@ -103,106 +103,106 @@ class Memory:
     """That of the store's `Meta`."""
 
 
-def compare(memory: Memory, meta: Meta | None, cluster_id: int, revision: int) -> Memory | str:
-    """Check the etcd store's UUID, cluster id and revision against those that the daemon saved (`memory`).
+def compare(saved: SavedIdentity, meta: Meta | None, cluster_id: int, revision: int) -> SavedIdentity | str:
+    """Check the etcd store's UUID, cluster id and revision against those that the daemon saved (`saved`).
 
     Returns the updated values to save, or the reason to reject the store.
     """
     generation, restored_ms = (meta.generation, meta.restored_ms) if meta else ("", 0)
-    adopted = Memory(cluster_id, generation, revision, restored_ms=restored_ms)
-    if not memory.cluster_id:
+    adopted = SavedIdentity(cluster_id, generation, revision, restored_ms=restored_ms)
+    if not saved.cluster_id:
         return adopted
-    succeeds = meta is not None and (memory.generation in meta.accepts or restored_ms > memory.restored_ms)
-    if succeeds and generation != memory.generation:
+    succeeds = meta is not None and (saved.generation in meta.accepts or restored_ms > saved.restored_ms)
+    if succeeds and generation != saved.generation:
         return adopted
-    if memory.generation and generation != memory.generation:
-        what = f"is of generation {generation}" if meta else "has no generation: it is new, or was emptied"
-        return f"the store {what}; expected generation {memory.generation}; {ACCEPT}"
-    if cluster_id != memory.cluster_id:
-        return f"the store is cluster {cluster_id:x}; expected cluster {memory.cluster_id:x}; {ACCEPT}"
-    if revision < memory.revision or memory.went_back:
-        return f"the store went back; it is at revision {revision}, and was at {memory.revision} before; {ACCEPT}"
-    return replace(memory, generation=generation, revision=revision, restored_ms=restored_ms)
+    if saved.generation and generation != saved.generation:
+        reason = f"is of generation {generation}" if meta else "has no generation: it is new, or was emptied"
+        return f"the store {reason}; expected generation {saved.generation}; {ACCEPT_HINT}"
+    if cluster_id != saved.cluster_id:
+        return f"the store is cluster {cluster_id:x}; expected cluster {saved.cluster_id:x}; {ACCEPT_HINT}"
+    if revision < saved.revision or saved.went_back:
+        return f"the store went back; it is at revision {revision}, and was at {saved.revision} before; {ACCEPT_HINT}"
+    return replace(saved, generation=generation, revision=revision, restored_ms=restored_ms)
 
 
-class Recollection:
+class StoreIdentity:
     """Tracks the etcd store's cluster id, UUID and revision, so that a daemon rejects a replaced or restored store.
 
-    `save` persists these and returns an error message or "". `ground` is any key prefix that the daemon may read.
-    `blank` returns True if the daemon lacks the saved state with which it rejects stale routing changes.
+    `save` persists these and returns an error message or "". `readable_prefix` is any key prefix that the daemon may
+    read. `is_stateless` returns True if the daemon lacks the saved state with which it rejects stale routing changes.
     """
 
     def __init__(
         self,
         keys: Keys,
-        ground: str,
-        memory: Memory | None = None,
-        save: Callable[[Memory], Awaitable[str]] | None = None,
-        blank: Callable[[], bool] = lambda: False,
+        readable_prefix: str,
+        saved: SavedIdentity | None = None,
+        save: Callable[[SavedIdentity], Awaitable[str]] | None = None,
+        is_stateless: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._keys, self._readable_prefix, self._save, self._blank = keys, ground, save, blank
-        self._memory = memory or Memory()
-        if blank():  # the fencing state is gone, so the saved first-contact revision no longer applies
-            self._memory = replace(self._memory, born_revision=0)
-        self._reached = self._memory.revision
-        self._saved = self.memory
+        self._keys, self._readable_prefix, self._save, self._is_stateless = keys, readable_prefix, save, is_stateless
+        self._current = saved or SavedIdentity()
+        if is_stateless():  # the fencing state is gone, so the saved first-contact revision no longer applies
+            self._current = replace(self._current, born_revision=0)
+        self._highest_revision = self._current.revision
+        self._saved = self.current
         self.refusal = ""
         """Why the connected store is rejected; empty if it is accepted."""
         self.unsupported: UnsupportedFormat | None = None
         """Set while the reason for `refusal` is data of a newer version."""
         self._meta_key = keys.meta
         self._leader_prefixes = keys.specs_prefix, keys.machines_prefix, keys.desired_all_prefix
-        self.unsaved = ""
+        self.save_error = ""
         """Why the identity could not be saved; empty if it was."""
         self.adoptions = 0
         """How often a replacement store was accepted. Each time invalidates everything cached from the old one."""
-        self.looks = 0
+        self.checks = 0
         """The number of completed identity checks."""
 
     @property
-    def memory(self) -> Memory:
+    def current(self) -> SavedIdentity:
         """The etcd store's cluster id, UUID and highest seen revision. Built on demand: every heartbeat changes it."""
-        if self._reached != self._memory.revision:
-            self._memory = replace(self._memory, revision=self._reached)
-        return self._memory
+        if self._highest_revision != self._current.revision:
+            self._current = replace(self._current, revision=self._highest_revision)
+        return self._current
 
-    @memory.setter
-    def memory(self, memory: Memory) -> None:
-        self._memory, self._reached = memory, memory.revision
+    @current.setter
+    def current(self, saved: SavedIdentity) -> None:
+        self._current, self._highest_revision = saved, saved.revision
 
     @property
     def generation(self) -> str:
         """The UUID that identifies the etcd store this daemon uses; empty until a leader has initialised the store."""
-        return self._memory.generation
+        return self._current.generation
 
-    async def recognise(self, store: Store) -> bool:
+    async def verify(self, store: Store) -> bool:
         """Check that etcd was not replaced or restored and has a supported format; return whether it may be used.
 
         If so, save its cluster id, UUID and revision; otherwise put the reason in `refusal`. A daemon trusts the first
         store that it sees, and a replacement approved with `bgplb store accept`. Raises StoreError, RecordError.
         """
-        before = self.memory  # `saw` may record a newer revision while the reads are in flight
+        before = self.current  # `observe_revision` may record a newer revision while the reads are in flight
         kv = await store.get(self._keys.meta)
         try:
             meta = read_meta(kv.value, kv.key) if kv is not None else None
             if self.unsupported is not None and (record := await store.get(self.unsupported.key)):
                 require_supported(record.value, record.key)
         except UnsupportedFormat as error:
-            self.looks += 1
+            self.checks += 1
             self._reject(error)
             return False
         snapshot = await store.list(self._readable_prefix)
-        self.looks += 1
+        self.checks += 1
         self.unsupported = None
         verdict = compare(before, meta, snapshot.cluster_id, snapshot.revision)
         if isinstance(verdict, str):
             self.refusal = verdict
             if snapshot.cluster_id == before.cluster_id and snapshot.revision < before.revision:
-                self.memory = replace(self.memory, went_back=True)
-            await self.write()
+                self.current = replace(self.current, went_back=True)
+            await self.persist()
             return False
         self.refusal = ""
-        if self._blank() and not verdict.born_revision:
+        if self._is_stateless() and not verdict.born_revision:
             verdict = replace(verdict, born_revision=snapshot.revision)
         if before.cluster_id and (
             verdict.cluster_id != before.cluster_id
@@ -211,12 +211,12 @@ class Recollection:
         ):
             self.adoptions += 1
         else:
-            verdict = replace(verdict, revision=max(verdict.revision, self.memory.revision))
-        self.memory = verdict
-        await self.write()
+            verdict = replace(verdict, revision=max(verdict.revision, self.current.revision))
+        self.current = verdict
+        await self.persist()
         return True
 
-    def screen(self, changes: Iterable[Change]) -> None:
+    def check_changes(self, changes: Iterable[Change]) -> None:
         """Reject the store and raise StoreChanged if a watch event holds data in a format too new for this release.
 
         Keys that agents and operators can write are exempt: they must not be able to stop the orchestrators.
@@ -235,40 +235,40 @@ class Recollection:
         self.unsupported, self.refusal = error, str(error)
         return StoreChanged(self.refusal)
 
-    def saw(self, revision: int) -> None:
+    def observe_revision(self, revision: int) -> None:
         """Update the highest etcd revision seen, used to detect a restore. Does nothing while the store is rejected."""
-        if revision > self._reached and not self.refusal:
-            self._reached = revision
+        if revision > self._highest_revision and not self.refusal:
+            self._highest_revision = revision
 
-    async def write(self) -> None:
+    async def persist(self) -> None:
         """Save the store's cluster id, UUID and revision to disk if they changed. The next call retries a failure.
 
         Until then, a restarted daemon could miss a restore from backup.
         """
-        memory = self.memory
-        if self._save is not None and memory != self._saved:
-            self.unsaved = await self._save(memory)
-            if not self.unsaved:
-                self._saved = memory
+        saved = self.current
+        if self._save is not None and saved != self._saved:
+            self.save_error = await self._save(saved)
+            if not self.save_error:
+                self._saved = saved
 
-    async def keep(self, store: Store, clock: Clock) -> None:
+    async def maintain(self, store: Store, clock: Clock) -> None:
         """Periodically check the store's format and save its latest revision to disk. Raises Refused, StoreChanged."""
         while True:
-            await clock.sleep(REMEMBER_EVERY_S)
+            await clock.sleep(SAVE_INTERVAL_S)
             try:
                 with suppress(Unavailable):
                     await check_format(store, self._keys)
-                    await self.learn(store)
+                    await self.load_generation(store)
             except UnsupportedFormat as error:
                 raise self._reject(error) from error
-            await self.write()
+            await self.persist()
 
-    async def learn(self, store: Store) -> bool:
+    async def load_generation(self, store: Store) -> bool:
         """Read the store's generation UUID from the `meta` key if it is unknown. Returns whether it is known now."""
         if not self.generation:
             kv = await store.get(self._keys.meta)
             if kv is None:
                 return False
             meta = decode(kv.value, Meta, kv.key)
-            self.memory = replace(self.memory, generation=meta.generation, restored_ms=meta.restored_ms)
+            self.current = replace(self.current, generation=meta.generation, restored_ms=meta.restored_ms)
         return True

@@ -12,9 +12,9 @@ from orchestrator.store.lease import LeaseSession
 from orchestrator.store.port import Indeterminate, LeaseLost, Store, StoreError, Unavailable
 
 SCHEMA = 1
-_REMEMBERED = 64
-_LOOK_EVERY_S = 0.5
-_SILENT_AFTER_S = 3.0
+_MAX_TRACKED_COMMITS = 64
+_CHECK_INTERVAL_S = 0.5
+_UNREACHABLE_AFTER_S = 3.0
 """Time without a confirmed heartbeat after which etcd is logged as unreachable."""
 
 
@@ -46,7 +46,7 @@ class HeartbeatWriter:
         self._interval_s = interval_ms / 1000
         self._session = session
         self._progress = progress
-        self._commits: deque[int] = deque(maxlen=_REMEMBERED)
+        self._commits: deque[int] = deque(maxlen=_MAX_TRACKED_COMMITS)
         self.on_commit = on_commit
         self._sent_s: float | None = None
         """When the beat that awaits its confirmation was sent."""
@@ -55,7 +55,7 @@ class HeartbeatWriter:
         self.failures = 0
         """Beats that the store did not confirm."""
         self._confirmed_s = clock.now()
-        self.failure = ""
+        self.last_error = ""
         """The error of the last failed beat."""
 
     def committed_since(self, revision: int) -> int:
@@ -70,7 +70,7 @@ class HeartbeatWriter:
             due = max(due + self._interval_s, self._clock.now())
             await self._clock.sleep(due - self._clock.now())
 
-    async def keep_pace(self) -> None:
+    async def run_extra_beats(self) -> None:
         """Send extra heartbeats while etcd is slow to confirm a regular one. Runs alongside `run` until cancelled.
 
         On a congested link a round trip is longer than the time after which others consider this daemon stale.
@@ -90,18 +90,18 @@ class HeartbeatWriter:
         self.seq += 1
         return msgspec.json.encode({"schema": SCHEMA, "seq": self.seq, "progress": self._progress()})
 
-    async def notice(self, log: Callable[..., object]) -> None:
+    async def log_outages(self, log: Callable[..., object]) -> None:
         """Log when etcd stops confirming heartbeats and when it recovers. Runs until cancelled."""
         self._confirmed_s = self._clock.now()
         silent = False
         while True:
-            await self._clock.sleep(_LOOK_EVERY_S)
+            await self._clock.sleep(_CHECK_INTERVAL_S)
             silent_s = self._clock.now() - self._confirmed_s
-            if not silent and silent_s > _SILENT_AFTER_S:
-                log("the store does not answer", silent_s=round(silent_s, 1), reason=self.failure)
-            elif silent and silent_s <= _SILENT_AFTER_S:
+            if not silent and silent_s > _UNREACHABLE_AFTER_S:
+                log("the store does not answer", silent_s=round(silent_s, 1), reason=self.last_error)
+            elif silent and silent_s <= _UNREACHABLE_AFTER_S:
                 log("the store answers again")
-            silent = silent_s > _SILENT_AFTER_S
+            silent = silent_s > _UNREACHABLE_AFTER_S
 
     async def beat(self) -> bool:
         """Write one heartbeat and return whether etcd confirmed it. Without a lease nothing is written."""
@@ -117,7 +117,7 @@ class HeartbeatWriter:
             return False
         except (Unavailable, Indeterminate) as error:
             self.failures += 1
-            self.failure = str(error)
+            self.last_error = str(error)
             return False
         finally:
             self._sent_s = None

@@ -2,7 +2,7 @@
 
 import re
 
-LARGEST_BYTES = 1 << 19
+MAX_VALUE_BYTES = 1 << 19
 """Value size limit, except for desired state: only the leader writes that, and it can list 30,000 prefixes."""
 
 _SECTION = re.compile(rb"/(desired|observed|agents|heartbeats|requests)/")
@@ -19,9 +19,9 @@ def key_text(key: bytes) -> str:
     return key.decode(errors="backslashreplace")
 
 
-def value_kept(value: bytes, key: bytes = b"") -> bytes:
-    """Return the etcd value at `key` unchanged, or the placeholder `TOO_LARGE` if it exceeds `LARGEST_BYTES`."""
-    if len(value) <= LARGEST_BYTES:
+def capped_value(value: bytes, key: bytes = b"") -> bytes:
+    """Return the etcd value at `key` unchanged, or the placeholder `TOO_LARGE` if it exceeds `MAX_VALUE_BYTES`."""
+    if len(value) <= MAX_VALUE_BYTES:
         return value
     section = _SECTION.search(key)  # the first one: an agent chooses the rest of its keys
     return value if section is not None and section[1] == b"desired" else TOO_LARGE

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from fsm.ports import Clock
 from orchestrator.store.port import Indeterminate, LeaseLost, Refused, Store, Unavailable
 
-_RETRY_SHARE = 0.25
+_RETRY_FRACTION = 0.25
 """After a renewal that failed or was withheld, the next try comes after this share of the renewal interval."""
 
 
@@ -18,8 +18,8 @@ class LeaseSession:
       than etcd's, even without synchronised clocks.
     - The lease is renewed only if the counter ``progress()`` has changed, so it expires if the main loop hangs.
     - The ``lost`` event means that etcd no longer has the lease. Passing the deadline while etcd is unreachable does
-      not set it: etcd extends leases after its own elections, so a later renewal may succeed. Use `deadline` to check
-      that the lease is certainly valid.
+      not set it: etcd extends leases after its own elections, so a later renewal may succeed. Use `remaining_s` to
+      check that the lease is certainly valid.
     """
 
     lease_id: int = 0
@@ -32,7 +32,7 @@ class LeaseSession:
         store: Store,
         clock: Clock,
         ttl_ms: int,
-        renew_every_ms: int,
+        renew_interval_ms: int,
         progress: Callable[[], int],
         on_renewed: Callable[[float], None] | None = None,
     ) -> None:
@@ -40,12 +40,12 @@ class LeaseSession:
 
         ``ttl_ms`` is rounded up to seconds. ``on_renewed`` receives the seconds left after each grant and renewal.
         """
-        if not 0 < renew_every_ms * 3 <= ttl_ms:
-            raise ValueError(f"renewal every {renew_every_ms} ms must be at most a third of the lease's {ttl_ms} ms")
+        if not 0 < renew_interval_ms * 3 <= ttl_ms:
+            raise ValueError(f"renewal every {renew_interval_ms} ms must be at most a third of the lease's {ttl_ms} ms")
         self._store = store
         self._clock = clock
         self._ttl_s = math.ceil(ttl_ms / 1000)
-        self._renew_every_s = renew_every_ms / 1000
+        self._renew_interval_s = renew_interval_ms / 1000
         self._progress = progress
         self._on_renewed = on_renewed
         self._valid_until = -math.inf
@@ -59,30 +59,30 @@ class LeaseSession:
         self.failures = 0
         """Renewals that got no answer."""
 
-    def deadline(self, now: float) -> float:
+    def remaining_s(self, now: float) -> float:
         """Return for how many seconds after `now` the lease is certainly valid; zero or less if it may have expired."""
         return self._valid_until - now
 
     async def open(self) -> int:
         """Obtain a new lease from etcd and return its id. Raises as `Store.grant` does."""
-        sent = self._clock.now()
+        sent_s = self._clock.now()
         progress = self._progress()
         grant = await self._store.grant(self._ttl_s)
         self.lease_id = grant.lease_id
         self.granted_ttl_s = grant.ttl_s
         self._renewed_progress = progress
         self.lost.clear()
-        self._extend(sent, grant.ttl_s)
+        self._extend(sent_s, grant.ttl_s)
         return grant.lease_id
 
     async def run(self) -> None:
         """Renew the lease periodically until cancelled. Does nothing while there is no lease."""
-        delay_s = self._renew_every_s
+        delay_s = self._renew_interval_s
         while True:
             await self._clock.sleep(delay_s)
-            due = self._clock.now() + self._renew_every_s  # a long round trip must not stretch the period
+            due = self._clock.now() + self._renew_interval_s  # a long round trip must not stretch the period
             ok = await self.renew()
-            delay_s = max(due - self._clock.now(), 0.0) if ok else self._renew_every_s * _RETRY_SHARE
+            delay_s = max(due - self._clock.now(), 0.0) if ok else self._renew_interval_s * _RETRY_FRACTION
 
     async def renew(self) -> bool:
         """Renew the lease if the daemon's progress counter changed since the last renewal. Returns True if renewed."""
@@ -93,7 +93,7 @@ class LeaseSession:
         if progress == self._renewed_progress:
             self.withheld += 1
             return False
-        sent = self._clock.now()
+        sent_s = self._clock.now()
         try:
             ttl_s = await self._store.keepalive(lease_id)
         except LeaseLost:
@@ -106,7 +106,7 @@ class LeaseSession:
             return False
         self._renewed_progress = progress
         self.renewals += 1
-        self._extend(sent, ttl_s)
+        self._extend(sent_s, ttl_s)
         return True
 
     def report_lost(self, lease_id: int) -> None:
@@ -130,7 +130,7 @@ class LeaseSession:
         except (Unavailable, Indeterminate, Refused):
             self.failures += 1
 
-    def _extend(self, sent: float, ttl_s: int) -> None:
-        self._valid_until = max(self._valid_until, sent + ttl_s)
+    def _extend(self, sent_s: float, ttl_s: int) -> None:
+        self._valid_until = max(self._valid_until, sent_s + ttl_s)
         if self._on_renewed is not None:
-            self._on_renewed(self.deadline(self._clock.now()))
+            self._on_renewed(self.remaining_s(self._clock.now()))

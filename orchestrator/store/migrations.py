@@ -14,13 +14,13 @@ from contextlib import suppress
 from dataclasses import replace
 
 from fsm.ports import Clock
-from orchestrator.store.cache import Knowledge
+from orchestrator.store.cache import StoreCache
 from orchestrator.store.generation import FORMAT, read_meta
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Change, CreatedAt, Delete, Guard, ModifiedAt, Op, Put, Store, StoreError
 from orchestrator.store.records import RecordError, encode
 
-STEP_EVERY_S = 0.5
+STEP_INTERVAL_S = 0.5
 FORMAT_1_VERSION = "0.1.0.dev0"
 """The version that format 1 agents register with. Release 0.3.0 adds a source digest, and later ones count up."""
 NO_GROUP = "removed"
@@ -48,12 +48,12 @@ class Migrator:
         self,
         store: Store,
         keys: Keys,
-        known: Knowledge,
+        cache: StoreCache,
         leads: Callable[[], bool],
         guard: Callable[[], Guard],
         log: Callable[..., object],
     ) -> None:
-        self._store, self._keys, self._known = store, keys, known
+        self._store, self._keys, self._cache = store, keys, cache
         self._leads, self._guard, self._log = leads, guard, log
         self._meta_key = keys.meta
         self._outdated_meta: Change | None = None
@@ -85,14 +85,14 @@ class Migrator:
                 if not failing:
                     self._log("store migration interrupted; retrying", reason=str(error))
                 failing = True
-            await clock.sleep(STEP_EVERY_S)
+            await clock.sleep(STEP_INTERVAL_S)
 
     async def step(self) -> None:
         """As leader, update or remove each old-format key, and raise the store's format version once none is left.
 
         Raises StoreError.
         """
-        if not self._leads() or self._known.behind:
+        if not self._leads() or self._cache.has_deferred:
             return
         for agent, old in list(self._legacy.items()):
             await self._migrate_config(agent, old)
@@ -102,8 +102,8 @@ class Migrator:
                 self._log("store migrated", format=FORMAT)
 
     async def _migrate_config(self, agent: tuple[str, str], old: Change) -> None:
-        configs = {at.name: config for at, config in self._known.bases.items() if (at.role, at.agent) == agent}
-        registration = self._known.agents.get(agent)
+        configs = {at.name: config for at, config in self._cache.tunnel_configs.items() if (at.role, at.agent) == agent}
+        registration = self._cache.agents.get(agent)
         if registration is None or registration.version == FORMAT_1_VERSION:
             if configs:  # a format 1 agent serves one group
                 value = encode(configs[min(configs, key=lambda group: (not configs[group].tunnels, group))])
@@ -118,7 +118,7 @@ class Migrator:
     def _is_member(self, role: str, name: str) -> bool:
         return any(
             name in (group.gateways if role == "node" else [edge.name for edge in group.edges])
-            for group in self._known.groups().values()
+            for group in self._cache.groups().values()
         )
 
     async def _commit(self, old: Change, ops: list[Op], *guards: Guard) -> bool:

@@ -8,19 +8,19 @@ from itertools import cycle
 
 from fsm.ports import Clock
 from orchestrator.store.port import Change, Compacted, KeyValue, Snapshot, Store, StoreChanged, Unavailable
-from orchestrator.store.tasks import until_one_ends
+from orchestrator.store.tasks import run_until_first_exit
 
 _RETRY_S = 0.2
 """Retry delay after a failed read."""
-_KEYS_A_PERIOD = 2000
+_KEYS_PER_PERIOD = 2000
 """Above this many keys the audit period grows in proportion, to keep its share of CPU time constant."""
-_REST = 20
+_AUDIT_PAUSE_FACTOR = 20
 """Minimum pause between full reads, as a multiple of the last read's duration."""
 _CATCH_UP_S = 1.0
 """How long a watch may lag behind a full read before it counts as stalled."""
-_KEYS_A_SLICE = 10_000
+_KEYS_PER_SLICE = 10_000
 """Keys handled before yielding to the event loop: with their histories, 10,000 pools have hundreds of thousands."""
-_BETWEEN_SLICES_S = 0.005
+_SLICE_PAUSE_S = 0.005
 
 
 class Mirror:
@@ -36,7 +36,7 @@ class Mirror:
         store: Store,
         prefix: str,
         clock: Clock,
-        repair_every_s: float,
+        repair_interval_s: float,
         on_changes: Callable[[tuple[Change, ...]], None] | None = None,
         sliced: bool = False,
         parts: Sequence[str] = (),
@@ -46,18 +46,18 @@ class Mirror:
         With `sliced`, a large first read is delivered in several calls, in key order, before `ready` is set. If the
         copy is large, each check reads only one of the prefixes in `parts`: etcd delays writes during a long read.
         """
-        if repair_every_s <= 0:
-            raise ValueError(f"repair period {repair_every_s} s must be positive")
+        if repair_interval_s <= 0:
+            raise ValueError(f"repair period {repair_interval_s} s must be positive")
         self._store = store
         self._prefix = prefix
         self._clock = clock
-        self._repair_every_s = repair_every_s
+        self._repair_interval_s = repair_interval_s
         self._on_changes, self._sliced = on_changes, sliced
         self._parts = cycle(parts or (prefix,))
         self._items: dict[str, KeyValue] = {}
         self._deleted_at: dict[str, int] = {}
         self._cluster_id: int | None = None
-        self._current_at = -math.inf
+        self._synced_s = -math.inf
         self.revision = 0
         """Everything up to this revision is in the copy."""
         self.ready = asyncio.Event()
@@ -73,7 +73,7 @@ class Mirror:
         An idle watch is confirmed by progress notifications, so about 0.5 s is normal. A member that has lost quorum
         may keep sending them until it notices (about 4 s with etcd's default timers).
         """
-        return now - self._current_at
+        return now - self._synced_s
 
     def get(self, key: str) -> KeyValue | None:
         return self._items.get(key)
@@ -92,12 +92,12 @@ class Mirror:
             await self._reload()
             watch, audit = self._follow(self.revision + 1), self._audit()
             with suppress(Compacted):
-                await until_one_ends({f"watch {self._prefix}": watch, f"audit {self._prefix}": audit})
+                await run_until_first_exit({f"watch {self._prefix}": watch, f"audit {self._prefix}": audit})
 
     async def _read(self, prefix: str) -> Snapshot:
         """List `prefix`, retrying until etcd responds. Raises StoreChanged for a different or restored cluster."""
         while True:
-            known = self.revision  # the watch may advance while the read is in flight
+            known_revision = self.revision  # the watch may advance while the read is in flight
             try:
                 snapshot = await self._store.list(prefix)
             except Unavailable:
@@ -111,17 +111,17 @@ class Mirror:
                 f"{self._prefix}: cluster {snapshot.cluster_id:x} answers, it was {self._cluster_id:x}; "
                 "if that is intended, run 'bgplb store accept'"
             )
-        if snapshot.revision < known:
+        if snapshot.revision < known_revision:
             raise StoreChanged(
-                f"{self._prefix}: the store is at revision {snapshot.revision}, it was at {known} before; "
+                f"{self._prefix}: the store is at revision {snapshot.revision}, it was at {known_revision} before; "
                 "if it was restored from a backup, run 'bgplb store accept'"
             )
         return snapshot
 
     async def _reload(self) -> None:
-        asked = self._clock.now()
+        requested_s = self._clock.now()
         snapshot = await self._read(self._prefix)
-        if self._sliced and not self.ready.is_set() and len(snapshot.items) > _KEYS_A_SLICE:
+        if self._sliced and not self.ready.is_set() and len(snapshot.items) > _KEYS_PER_SLICE:
             changes: tuple[Change, ...] = ()
             async for part in self._slices(snapshot.items):
                 self._apply(tuple(map(_as_change, part)))
@@ -129,21 +129,21 @@ class Mirror:
             changes = _difference(self._items, snapshot)
         self.reloads += 1
         self.revision = snapshot.revision
-        self._current_at = asked
+        self._synced_s = requested_s
         self._apply(changes)
         self.ready.set()
 
     async def _slices(self, items: Sequence[KeyValue]) -> AsyncIterator[Sequence[KeyValue]]:
         """Yield `items` in parts, and let other tasks run in between, above all the heartbeat."""
-        for start in range(0, len(items), _KEYS_A_SLICE):
+        for start in range(0, len(items), _KEYS_PER_SLICE):
             if start:
-                await self._clock.sleep(_BETWEEN_SLICES_S)
-            yield items[start : start + _KEYS_A_SLICE]
+                await self._clock.sleep(_SLICE_PAUSE_S)
+            yield items[start : start + _KEYS_PER_SLICE]
 
     async def _follow(self, start_revision: int) -> None:
         async with aclosing(self._store.watch(self._prefix, start_revision)) as stream:
             async for changes in stream:
-                self._current_at = self._clock.now()
+                self._synced_s = self._clock.now()
                 fresh = tuple(change for change in changes if change.mod_revision > self.revision)
                 if fresh:
                     self.revision = max(change.mod_revision for change in fresh)
@@ -154,10 +154,12 @@ class Mirror:
         """Periodically compare the copy, or one part of it, with etcd. Returns when the watch has stalled."""
         took_s, size = 0.0, len(self._items)
         while True:
-            await self._clock.sleep(max(self._repair_every_s * max(1.0, size / _KEYS_A_PERIOD), _REST * took_s))
+            await self._clock.sleep(
+                max(self._repair_interval_s * max(1.0, size / _KEYS_PER_PERIOD), _AUDIT_PAUSE_FACTOR * took_s)
+            )
             self._deleted_at.clear()
             began_s = self._clock.now()
-            prefix = next(self._parts) if len(self._items) > _KEYS_A_SLICE else self._prefix
+            prefix = next(self._parts) if len(self._items) > _KEYS_PER_SLICE else self._prefix
             snapshot = await self._read(prefix)
             took_s, size = self._clock.now() - began_s, len(snapshot.items)
             if not await self._lags(snapshot, prefix):
@@ -176,8 +178,8 @@ class Mirror:
         present: set[str] = set()
         async for part in self._slices(snapshot.items):
             for kv in part:
-                mine = self._items.get(kv.key)
-                known_revision = self._deleted_at.get(kv.key, 0) if mine is None else mine.mod_revision
+                cached = self._items.get(kv.key)
+                known_revision = self._deleted_at.get(kv.key, 0) if cached is None else cached.mod_revision
                 if known_revision < kv.mod_revision or kv.mod_revision < known_revision <= snapshot.revision:
                     return True
                 present.add(kv.key)

@@ -1,10 +1,10 @@
 """Rate limit for changes to agents' registrations."""
 
-AT_ONCE = 10
-AGAIN_AFTER_S = 20.0
+BURST_SIZE = 10
+REFILL_INTERVAL_S = 20.0
 
 
-class Pace:
+class RateLimiter:
     """A token bucket per writer: a burst of ten changes, then one every 20 s.
 
     One registration change may rewrite every agent's configuration or re-evaluate a thousand pools.
@@ -16,9 +16,9 @@ class Pace:
 
     def allows(self, who: object, now: float) -> bool:
         """Take a token from the bucket of the writer `who` if it has one, and return whether it did."""
-        spent, at = self._spent.get(who, (0.0, now))
-        spent = max(spent - (now - at) / AGAIN_AFTER_S, 0.0)
-        if spent > AT_ONCE - 1:
+        spent, updated_s = self._spent.get(who, (0.0, now))
+        spent = max(spent - (now - updated_s) / REFILL_INTERVAL_S, 0.0)
+        if spent > BURST_SIZE - 1:
             return False
         self._spent[who] = (spent + 1, now)
         return True

@@ -7,30 +7,30 @@ from typing import Any, TypeVar
 import msgspec
 
 from fsm import records
-from fsm.wording import shown
+from fsm.wording import printable
 
 T = TypeVar("T")
 
 
-def _plain(value: object) -> object:
+def _encode_hook(value: object) -> object:
     """Encoder hook that converts other mappings, such as read-only views, to dicts."""
     if isinstance(value, Mapping):
         return dict(value)
     raise TypeError(f"a record cannot hold a {type(value).__name__}")
 
 
-_encoder = msgspec.json.Encoder(enc_hook=_plain)
+_encoder = msgspec.json.Encoder(enc_hook=_encode_hook)
 _decoder: Callable[[type], msgspec.json.Decoder[Any]] = cache(msgspec.json.Decoder)
 """Cached, because building a decoder costs more than decoding a hundred records."""
 
 
 class RecordError(Exception):
-    """The stored value at `key` is not a valid record. `what` gives the reason."""
+    """The stored value at `key` is not a valid record. `reason` gives the reason."""
 
-    def __init__(self, key: str, what: str) -> None:
+    def __init__(self, key: str, reason: str) -> None:
         self.key = key
-        self.what = what
-        super().__init__(f"{key or 'record'}: {what}")
+        self.reason = reason
+        super().__init__(f"{key or 'record'}: {reason}")
 
 
 class UnsupportedFormat(RecordError):
@@ -54,34 +54,34 @@ def decode(data: bytes, type_: type[T], key: str = "") -> T:
     try:
         value: T = _decoder(type_).decode(data)
     except msgspec.MsgspecError as error:
-        _refuse_schema(data, key)
+        _check_schema(data, key)
         raise RecordError(key, f"not a {type_.__name__}: {error}") from error
     except UnicodeDecodeError as error:
         raise RecordError(key, f"not a {type_.__name__}: the text is not UTF-8") from error
     except RecursionError:
         raise RecordError(key, f"not a {type_.__name__}: nested too deeply") from None
     if getattr(value, "schema", records.SCHEMA) != records.SCHEMA:
-        _refuse_schema(data, key)
+        _check_schema(data, key)
     return value
 
 
 def require_supported(data: bytes, key: str) -> None:
     """Raise UnsupportedFormat if the record has a newer schema. Much cheaper than decoding; corrupt data passes."""
     try:
-        _refuse_schema(data, key)
+        _check_schema(data, key)
     except UnsupportedFormat:
         raise
     except RecordError:
         return
 
 
-def _refuse_schema(data: bytes, key: str) -> None:
+def _check_schema(data: bytes, key: str) -> None:
     try:
         schema = _decoder(_Schema).decode(data).schema
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return
     if schema is not None and schema != records.SCHEMA:
-        found = shown(repr(schema), 50)
-        what = f"schema {found} is unknown here, this version reads schema {records.SCHEMA}; update bgplb"
+        found = printable(repr(schema), 50)
+        reason = f"schema {found} is unknown here, this version reads schema {records.SCHEMA}; update bgplb"
         newer = isinstance(schema, int) and schema > records.SCHEMA
-        raise (UnsupportedFormat if newer else RecordError)(key, what)
+        raise (UnsupportedFormat if newer else RecordError)(key, reason)

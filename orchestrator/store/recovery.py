@@ -10,20 +10,20 @@ from dataclasses import dataclass, replace
 
 from fsm.ports import Clock
 from fsm.records import AgentRecord, EdgeGatewaySpec
-from orchestrator.store.admission import admit, believed
+from orchestrator.store.admission import admit, highest_plausible_epoch
 from orchestrator.store.generation import Meta, read_meta
 from orchestrator.store.keys import EDGE_GATEWAY_KIND, Keys
 from orchestrator.store.port import KeyValue, LeaseLost, ModifiedAt, Put, Store
 from orchestrator.store.records import RecordError, decode, encode
 
-LONGEST_TERM_S = 60
-"""The longest configurable lease TTL, which caps the wait in `outlast`."""
-SPARE_S = 2.0
+MAX_LEASE_TTL_S = 60
+"""The longest configurable lease TTL, which caps the wait in `wait_out_leases`."""
+MARGIN_S = 2.0
 """Extra wait, because TTLs are reported in whole seconds and etcd expires leases slightly late."""
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class RecoveryState:
     """A snapshot of an etcd store's UUID, fencing epoch counter and registered daemons, read before recovery."""
 
     meta: Meta | None
@@ -36,18 +36,18 @@ class Standing:
     problems: tuple[str, ...] = ()
     """Errors of rejected registrations. Their daemons count as unregistered."""
 
-    def refusing(self) -> tuple[AgentRecord, ...]:
+    def refusing_agents(self) -> tuple[AgentRecord, ...]:
         """Return the registrations of the daemons that refuse to use this etcd store, for example after a restore."""
         return tuple(agent for agent in self.agents if agent.refuses)
 
-    def silent(self, expected: Iterable[str]) -> tuple[str, ...]:
+    def missing_edges(self, expected: Iterable[str]) -> tuple[str, ...]:
         """Return the known or `expected` edges that have not registered in etcd to report their fencing epoch."""
         present = {agent.name for agent in self.agents if agent.role == "edge"}
         return tuple(sorted((self.edges | set(expected)) - present))
 
     def highest_epoch(self) -> int:
         """Return the highest fencing epoch found in etcd's epoch counter or in an edge router's registration."""
-        return believed(self.counter, (agent.highest_epoch for agent in self.agents))
+        return highest_plausible_epoch(self.counter, (agent.highest_epoch for agent in self.agents))
 
     def next_meta(self, generation: str, created: str) -> Meta:
         """Build the metadata record that gives the etcd store the new UUID `generation`.
@@ -55,7 +55,7 @@ class Standing:
         The record lists the UUIDs that it replaces: the store's current and earlier ones, and those saved by daemons
         that now reject the store.
         """
-        before = [agent.generation for agent in self.refusing()]
+        before = [agent.generation for agent in self.refusing_agents()]
         if self.meta is not None:
             before += [self.meta.generation, *self.meta.accepts]
         return replace(
@@ -63,40 +63,40 @@ class Standing:
         )
 
 
-async def outlast(store: Store, keys: Keys, clock: Clock) -> None:
+async def wait_out_leases(store: Store, keys: Keys, clock: Clock) -> None:
     """Wait until every daemon registration now in etcd has been renewed or has expired. Raises StoreError.
 
     A backup contains the edges' registrations, and etcd keeps their leases for one more TTL after a restore. Their
     outdated epochs must not be taken for current ones.
     """
-    left_s = 0
+    remaining_s = 0
     for lease in {kv.lease for kv in (await store.list(keys.agents_prefix)).items} - {0}:
         with suppress(LeaseLost):
-            left_s = max(left_s, await store.time_to_live(lease))
-    if left_s:
-        await clock.sleep(min(left_s, LONGEST_TERM_S) + SPARE_S)
+            remaining_s = max(remaining_s, await store.time_to_live(lease))
+    if remaining_s:
+        await clock.sleep(min(remaining_s, MAX_LEASE_TTL_S) + MARGIN_S)
 
 
-async def look(store: Store, keys: Keys) -> Standing:
+async def read_state(store: Store, keys: Keys) -> RecoveryState:
     """Read the store's UUID, routing change counter, registered daemons and edges. Raises StoreError, RecordError."""
     meta, counter = await store.get(keys.meta), await store.get(keys.epoch_counter)
-    agents, problems = registered(keys, (await store.list(keys.agents_prefix)).items)
-    named: set[str] = {agent.name for agent in agents if agent.role == "edge"}
+    agents, problems = decode_registrations(keys, (await store.list(keys.agents_prefix)).items)
+    edges: set[str] = {agent.name for agent in agents if agent.role == "edge"}
     for kv in (await store.list(f"{keys.specs_prefix}{EDGE_GATEWAY_KIND}/")).items:
         group = decode(kv.value, EdgeGatewaySpec, kv.key)
-        named |= {edge.name for edge in group.edges} if not group.deleted else set()
-    return Standing(
+        edges |= {edge.name for edge in group.edges} if not group.deleted else set()
+    return RecoveryState(
         read_meta(meta.value, meta.key) if meta else None,
         meta.mod_revision if meta else 0,
         decode(counter.value, int, counter.key) if counter else 0,
         counter.mod_revision if counter else 0,
         agents,
-        frozenset(named),
+        frozenset(edges),
         problems,
     )
 
 
-def registered(keys: Keys, items: Iterable[KeyValue]) -> tuple[tuple[AgentRecord, ...], tuple[str, ...]]:
+def decode_registrations(keys: Keys, items: Iterable[KeyValue]) -> tuple[tuple[AgentRecord, ...], tuple[str, ...]]:
     """Decode daemons' registrations from etcd entries. Returns the valid records and an error for each invalid one."""
     agents: list[AgentRecord] = []
     problems: list[str] = []
@@ -111,19 +111,21 @@ def registered(keys: Keys, items: Iterable[KeyValue]) -> tuple[tuple[AgentRecord
     return tuple(agents), tuple(problems)
 
 
-async def establish(store: Store, keys: Keys, standing: Standing, meta: Meta, without: Collection[str] = ()) -> bool:
+async def write_generation(
+    store: Store, keys: Keys, state: RecoveryState, meta: Meta, without: Collection[str] = ()
+) -> bool:
     """Atomically write the store's new identity (`meta`) and raise its fencing epoch counter to the highest in use.
 
     Raises ValueError if an edge has not registered and is not listed in `without`.
 
-    Returns False, writing nothing, if either key changed after the snapshot `standing` was read.
+    Returns False, writing nothing, if either key changed after the snapshot `state` was read.
     """
-    silent = [name for name in standing.silent(()) if name not in without]
-    if silent:
-        raise ValueError(f"the highest epoch of {', '.join(silent)} is not known")
+    missing = [name for name in state.missing_edges(()) if name not in without]
+    if missing:
+        raise ValueError(f"the highest epoch of {', '.join(missing)} is not known")
     guards = [
-        ModifiedAt(keys.meta, standing.meta_revision),
-        ModifiedAt(keys.epoch_counter, standing.counter_revision),
+        ModifiedAt(keys.meta, state.meta_revision),
+        ModifiedAt(keys.epoch_counter, state.counter_revision),
     ]
-    ops = [Put(keys.meta, encode(meta)), Put(keys.epoch_counter, encode(standing.highest_epoch()))]
+    ops = [Put(keys.meta, encode(meta)), Put(keys.epoch_counter, encode(state.highest_epoch()))]
     return (await store.txn(guards, ops)).succeeded

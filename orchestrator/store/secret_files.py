@@ -9,16 +9,16 @@ from pathlib import Path
 class SecretFileError(OSError):
     """A secret file has an unsafe mode or owner, or unusable content. `filename` names it and `strerror` says why."""
 
-    def __init__(self, path: Path, why: str, fix: str = "") -> None:
-        super().__init__(errno.EPERM, f"{why}: {fix}" if fix else why, str(path))
-        self.why, self.fix = why, fix
+    def __init__(self, path: Path, reason: str, fix: str = "") -> None:
+        super().__init__(errno.EPERM, f"{reason}: {fix}" if fix else reason, str(path))
+        self.why, self.fix = reason, fix
 
 
-def read_secret(path: Path, *, follow: bool = True, most_bytes: int = -1) -> bytes:
+def read_secret(path: Path, *, follow: bool = True, max_bytes: int = -1) -> bytes:
     """Read a file that only its owner (we or root) can access, or that root shares read-only with our group.
 
     Raises OSError if it cannot be opened, and SecretFileError for an unsafe mode or owner; neither includes file
-    content. Symbolic links are refused unless `follow` is set. At most `most_bytes` are read.
+    content. Symbolic links are refused unless `follow` is set. At most `max_bytes` are read.
     """
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | (0 if follow else os.O_NOFOLLOW))
     with os.fdopen(descriptor, "rb") as file:
@@ -31,7 +31,7 @@ def read_secret(path: Path, *, follow: bool = True, most_bytes: int = -1) -> byt
             raise SecretFileError(path, text, "chmod 600 it, and treat the secret as leaked")
         if status.st_uid not in (0, os.geteuid()):
             raise SecretFileError(path, f"it belongs to user {status.st_uid}, neither to us nor to root", "chown it")
-        return file.read(most_bytes)
+        return file.read(max_bytes)
 
 
 def _is_group_secret(status: os.stat_result) -> bool:

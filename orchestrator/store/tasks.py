@@ -13,9 +13,9 @@ async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> bool:
         return False
 
 
-async def until_one_ends(works: Mapping[str, Coroutine[None, None, object]]) -> None:
+async def run_until_first_exit(coroutines: Mapping[str, Coroutine[None, None, object]]) -> None:
     """Run the coroutines as named tasks until one ends, then cancel the rest. Propagates that task's exception."""
-    tasks = [asyncio.create_task(work, name=name) for name, work in works.items()]
+    tasks = [asyncio.create_task(coroutine, name=name) for name, coroutine in coroutines.items()]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in tasks:

@@ -23,27 +23,27 @@ from dataplane.nft import silence
 from dataplane.nft.counters import PrefixCounters, edge_counts, gateway_counts
 from dataplane.nft.table import Nft
 from dataplane.probe.kube_proxy import KubeProxy
-from dataplane.probe.lan import Reach
+from dataplane.probe.lan import LanProbe
 from dataplane.probe.pods import PodProbe
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.netlink import Netlink
-from dataplane.rtnetlink.removals import Removals
-from dataplane.wireguard.kernel import KernelWireGuard, kernel_has_wireguard, made_otherwise
+from dataplane.rtnetlink.removals import RemovalMonitor
+from dataplane.wireguard.kernel import KernelWireGuard, has_userspace_tunnels, kernel_has_wireguard
 from dataplane.wireguard.keys import ensure_private_key, parking_key, read_private_key
 from dataplane.wireguard.port import WireGuard
 from dataplane.wireguard.userspace import UserspaceWireGuard
 from fsm.features import PER_FAMILY_HEALTH
 from fsm.records import AgentRecord
-from orchestrator.agents.controller import Duty
-from orchestrator.agents.edge.controller import PoolSteering
-from orchestrator.agents.edge.journal import EdgeJournal, journal_of
+from orchestrator.agents.controller import Controller
+from orchestrator.agents.edge.controller import EdgePoolController
+from orchestrator.agents.edge.journal import EdgeJournal, journal_path
 from orchestrator.agents.edge.owner_notices import OwnerNotices
 from orchestrator.agents.edge.port_mappings import PortMappings
 from orchestrator.agents.edge.state import EdgeState
-from orchestrator.agents.metrics import CountedLog
+from orchestrator.agents.metrics import CountingLog
 from orchestrator.agents.node.cluster import ClusterChecks
-from orchestrator.agents.node.conntrack_sync import Connections
-from orchestrator.agents.node.controller import PoolAnswers
+from orchestrator.agents.node.conntrack_sync import ConntrackSyncController
+from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.drill import Drill
 from orchestrator.agents.node.egress import TenantEgress
 from orchestrator.agents.node.egress_reload import AttachmentReloader
@@ -54,10 +54,10 @@ from orchestrator.agents.node.session_addresses import SessionAddresses
 from orchestrator.agents.node.standby import StandbyQuery
 from orchestrator.agents.node.state import NODE_STATE, NodeState
 from orchestrator.agents.path import layout
-from orchestrator.agents.path.controller import ForwardPath
+from orchestrator.agents.path.controller import PathController
 from orchestrator.agents.path.inspector import Inspector
-from orchestrator.agents.runtime import Shell
-from orchestrator.agents.store_session import AgentLink
+from orchestrator.agents.runtime import AgentRuntime
+from orchestrator.agents.store_session import StoreSession
 from orchestrator.agents.telemetry.meter import Meter
 from orchestrator.agents.telemetry.traffic import TrafficCounters
 from orchestrator.agents.telemetry.tunnels import TunnelMonitor
@@ -65,22 +65,22 @@ from orchestrator.agents.tunnel_guard import TunnelGuard
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.egress import Egress
 from orchestrator.config.node_agent import NodeAgentConfig
-from orchestrator.config.sections import Agent, Etcd
+from orchestrator.config.sections import AgentConfig, Etcd
 from orchestrator.daemon.admin_client import AdminError
 from orchestrator.daemon.clock import BootClock, wall_ms
 from orchestrator.daemon.hardening import make_folder
 from orchestrator.daemon.host_warnings import HostMonitor
-from orchestrator.daemon.http import TEXT, HttpServer, Reply, Site
+from orchestrator.daemon.http import TEXT, HttpServer, Reply, RouteHandler
 from orchestrator.daemon.instance import Instance
 from orchestrator.daemon.log import log_event
-from orchestrator.daemon.metric_families import Collected
-from orchestrator.daemon.network_lock import take_network
-from orchestrator.daemon.process import DONE, VERSION, first_end, new_id, settle_memory, until_signalled
+from orchestrator.daemon.metric_families import CallbackCollector
+from orchestrator.daemon.network_lock import lock_network
+from orchestrator.daemon.process import DONE, VERSION, new_id, shutdown_event, tune_gc, wait_first
 from orchestrator.daemon.registry import common_metrics, conntrack_metrics, registry_of
-from orchestrator.daemon.sharing import SessionSync
-from orchestrator.daemon.state_file import load, load_or_begin, save
-from orchestrator.daemon.store_identity import STORE_STATE, recollection
-from orchestrator.store.connect import login_ends_ms, open_store
+from orchestrator.daemon.sharing import SyncSupervisor
+from orchestrator.daemon.state_file import load, load_or_reset, save
+from orchestrator.daemon.store_identity import STORE_STATE, load_store_identity
+from orchestrator.store.connect import certificate_expiry_ms, open_store
 from orchestrator.store.discovery import follow_members
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.heartbeat import HeartbeatWriter
@@ -96,16 +96,16 @@ T = TypeVar("T")
 EDGE_STATE, EGRESS_STATE = "edge.json", "egress.json"
 CERTIFICATE_POLL_S = 0.25
 BIRD_TIMEOUT_S, ROUTE_LISTING_TIMEOUT_S = 1.0, 5.0
-BEGUN_ANEW = "the state on disk was damaged: leaving the kernel and BIRD unchanged until desired state arrives"
+STATE_LOST = "the state on disk was damaged: leaving the kernel and BIRD unchanged until desired state arrives"
 """Logged after losing the state file. Nothing is pruned, and an edge waits for the leader to issue a higher epoch."""
 
 
 @dataclass(slots=True)
-class Host:
+class HostResources:
     """The local resources an agent manages: identity, kernel, WireGuard and BIRD."""
 
     instance: Instance
-    network: int
+    network_lock: int
     """File descriptor that holds the network namespace lock."""
     public_key: str
     kernel: LinuxKernel
@@ -114,13 +114,13 @@ class Host:
     applier: Applier
 
 
-def sysctls(config: Agent) -> Sysctls:
+def sysctls(config: AgentConfig) -> Sysctls:
     """Return a sysctl writer that saves the original values, so that cleanup can restore them."""
     net_dir = config.net_sysctl_dir if isinstance(config, NodeAgentConfig) else NET
     return Sysctls(store=SysctlStore(config.state_dir / "sysctls.json"), net_dir=net_dir)
 
 
-async def wireguard_for(config: Agent, netlink: Netlink, namespace: str | None = None) -> WireGuard:
+async def wireguard_for(config: AgentConfig, netlink: Netlink, namespace: str | None = None) -> WireGuard:
     """Return the configured WireGuard backend. `netlink` must be bound to `namespace`.
 
     `auto` prefers the kernel, unless wireguard-go tunnels already exist: loading the module later must not destroy
@@ -131,7 +131,7 @@ async def wireguard_for(config: Agent, netlink: Netlink, namespace: str | None =
         return UserspaceWireGuard(netlink, namespace)
     if await kernel_has_wireguard(netlink, f"{prefix}test"):
         kernel = KernelWireGuard(netlink, namespace)
-        if backend == "kernel" or not await made_otherwise(netlink, kernel, prefix):
+        if backend == "kernel" or not await has_userspace_tunnels(netlink, kernel, prefix):
             return kernel
         await kernel.close()
     if backend == "kernel":
@@ -139,12 +139,12 @@ async def wireguard_for(config: Agent, netlink: Netlink, namespace: str | None =
     return UserspaceWireGuard(netlink, namespace)
 
 
-async def machine(config: Agent, clock: BootClock) -> Host:
+async def acquire_host(config: AgentConfig, clock: BootClock) -> HostResources:
     """Lock the state directory and network namespace against a second agent, and return the host's resources.
 
     This loads or creates the WireGuard key, and creates the kernel, WireGuard and BIRD clients.
     """
-    instance, network = Instance(config.state_dir, new_id), take_network()
+    instance, network_lock = Instance(config.state_dir, new_id), lock_network()
     key = ensure_private_key(config.wireguard.private_key_file)
     make_folder(config.bird.config_dir)
     netlink = Netlink()
@@ -157,28 +157,32 @@ async def machine(config: Agent, clock: BootClock) -> Host:
         write=write_for_bird,
     )
     kernel = LinuxKernel(netlink, Nft(), sysctls(config))
-    return Host(instance, network, key.public, kernel, await wireguard_for(config, netlink), bird, applier)
+    return HostResources(
+        instance, network_lock, key.public, kernel, await wireguard_for(config, netlink), bird, applier
+    )
 
 
-def link(
-    config: Agent,
+def attach_store_session(
+    config: AgentConfig,
     store: Store,
     clock: BootClock,
     describe: Callable[[], AgentRecord],
-    agent: Shell,
-    blank: Callable[[], bool] = lambda: False,
+    runtime: AgentRuntime,
+    is_stateless: Callable[[], bool] = lambda: False,
     host: HostMonitor | None = None,
-) -> AgentLink:
+) -> StoreSession:
     """Create the agent's etcd session. Its lease is renewed only while the agent's loop makes progress.
 
-    `blank` returns True if the agent has no persisted state.
+    `is_stateless` returns True if the agent has no persisted state.
     """
     role = describe().role
     keys = Keys(config.etcd.prefix)
     lease = config.lease
-    session = LeaseSession(store, clock, lease.ttl_ms, lease.renew_every_ms, lambda: agent.turns)
-    beat_key = keys.heartbeat(role, config.name)
-    heartbeat = HeartbeatWriter(store, beat_key, clock, lease.heartbeat_every_ms, session, lambda: agent.turns)
+    session = LeaseSession(store, clock, lease.ttl_ms, lease.renew_every_ms, lambda: runtime.progress)
+    heartbeat_key = keys.heartbeat(role, config.name)
+    heartbeat = HeartbeatWriter(
+        store, heartbeat_key, clock, lease.heartbeat_every_ms, session, lambda: runtime.progress
+    )
     registration = Registration(
         store=store,
         keys=keys,
@@ -188,27 +192,31 @@ def link(
         name=config.name,
         describe=describe,
         log=log_event,
-        recollection=recollection(config.state_dir, keys, keys.desired_prefix(role, config.name), blank),
+        store_identity=load_store_identity(
+            config.state_dir, keys, keys.desired_prefix(role, config.name), is_stateless
+        ),
     )
     if host is not None:
         registration.host_warnings = lambda: host.warnings
-    agent.link = AgentLink(
+    runtime.store_session = StoreSession(
         store=store,
         keys=keys,
         clock=clock,
-        session=session,
+        lease=session,
         heartbeat=heartbeat,
         registration=registration,
         role=role,
         name=config.name,
-        on_desired=agent.on_desired,
+        on_desired=runtime.on_desired,
     )
-    return agent.link
+    return runtime.store_session
 
 
-def shell(role: str, config: Agent, parts: Host, clock: BootClock, log: CountedLog) -> Shell:
+def create_runtime(
+    role: str, config: AgentConfig, parts: HostResources, clock: BootClock, log: CountingLog
+) -> AgentRuntime:
     """Create an agent runtime with no controllers attached."""
-    return Shell(
+    return AgentRuntime(
         role=role,
         name=config.name,
         instance=parts.instance.id,
@@ -216,116 +224,122 @@ def shell(role: str, config: Agent, parts: Host, clock: BootClock, log: CountedL
         clock=clock,
         kernel=parts.kernel,
         applier=parts.applier,
-        removals=Removals(config.wireguard.interface_prefix),
+        removals=RemovalMonitor(config.wireguard.interface_prefix),
         log=log,
     )
 
 
-def _saved_state(log: CountedLog, read: Callable[[T], T], default: T, *files: Path) -> T:
+def _saved_state(log: CountingLog, read: Callable[[T], T], default: T, *files: Path) -> T:
     """Return `read(default)`. If the `files` are damaged, set them aside, log that and return `default`."""
-    state, lost = load_or_begin(partial(read, default), default, *files)
+    state, lost = load_or_reset(partial(read, default), default, *files)
     if lost:
-        log(BEGUN_ANEW, lost=lost)
+        log(STATE_LOST, lost=lost)
     return state
 
 
 async def edge_main(config: EdgeAgentConfig) -> int:
     """Run an edge agent until a signal arrives. Routes and tunnels stay installed after it exits."""
-    stop, clock, log = until_signalled(), BootClock(), CountedLog(log_event)
-    parts = await machine(config, clock)
+    stop, clock, log = shutdown_event(), BootClock(), CountingLog(log_event)
+    parts = await acquire_host(config, clock)
     path = config.state_dir / EDGE_STATE
     journal = EdgeJournal(path)
-    state = _saved_state(log, journal.load, EdgeState(""), path, journal_of(path))
+    state = _saved_state(log, journal.load, EdgeState(""), path, journal_path(path))
     if not state.parking_key:
         state = EdgeState(parking_key())
         journal.save(state)
     monitor = Bird(BirdClient(config.bird.socket, timeout_s=BIRD_TIMEOUT_S, read_only=True))
     reader = Bird(BirdClient(config.bird.socket, timeout_s=ROUTE_LISTING_TIMEOUT_S, read_only=True))
-    agent = shell("edge", config, parts, clock, log)
-    agent.tunnel_guard = TunnelGuard(state.base.tunnels, edge=True)
-    steering = PoolSteering(
-        agent, config=config, wireguard=parts.wireguard, monitor=monitor, state=state, save=journal.save,
+    runtime = create_runtime("edge", config, parts, clock, log)
+    runtime.tunnel_guard = TunnelGuard(state.base.tunnels, edge=True)
+    pools = EdgePoolController(
+        runtime, config=config, wireguard=parts.wireguard, session_reader=monitor, state=state, save=journal.save,
         route_reader=reader,
     )  # fmt: skip
-    forward = ForwardPath(agent, Inspector(clock, edge=True), lambda: steering.state, partial(layout.of_edge, config))
-    agent.duties = (steering, OwnerNotices(config, steering), PortMappings(config, steering), forward)
-    agent.duties += _edge_telemetry(config, steering)
+    path_controller = PathController(
+        runtime, Inspector(clock, edge=True), lambda: pools.state, partial(layout.edge_layout, config)
+    )
+    runtime.controllers = (pools, OwnerNotices(config, pools), PortMappings(config, pools), path_controller)
+    runtime.controllers += _edge_telemetry(config, pools)
     store = open_store(config.etcd, clock)
     host = HostMonitor(config, wall_ms, store.status)
 
     def describe() -> AgentRecord:
-        highest = steering.readings().fence.reserved_epoch
+        highest = pools.readings().fence.reserved_epoch
         record = AgentRecord(config.name, "edge", parts.instance.id, VERSION, parts.public_key, highest_epoch=highest)
-        return replace(record, capabilities=(PER_FAMILY_HEALTH,), certificate_ends_ms=login_ends_ms(config.etcd))
+        return replace(
+            record, capabilities=(PER_FAMILY_HEALTH,), certificate_ends_ms=certificate_expiry_ms(config.etcd)
+        )
 
-    link(config, store, clock, describe, agent, blank=lambda: not steering.readings().fence.floor, host=host)
+    attach_store_session(
+        config, store, clock, describe, runtime, is_stateless=lambda: not pools.readings().fence.floor, host=host
+    )
     log("started", version=VERSION, instance=parts.instance.id)
-    await _serve(config, stop, steering, parts, store, host, registry_of(edge_metrics_of(steering, log.counts)))
+    await _serve(config, stop, pools, parts, store, host, registry_of(edge_metrics_of(pools, log.counts)))
     return DONE
 
 
-def _edge_telemetry(config: EdgeAgentConfig, steering: PoolSteering) -> tuple[Duty, ...]:
+def _edge_telemetry(config: EdgeAgentConfig, controller: EdgePoolController) -> tuple[Controller, ...]:
 
     def pools() -> Iterator[tuple[str, Sequence[str]]]:
-        held = dict(steering.state.fence.pools)
-        return ((name, each.command.prefixes) for name, each in held.items() if not each.command.deleted)
+        accepted = dict(controller.state.fence.pools)
+        return ((name, entry.command.prefixes) for name, entry in accepted.items() if not entry.command.deleted)
 
-    meter = Meter(PrefixCounters(edge_counts(config.wireguard.interface_prefix)), steering.shell.clock)
+    meter = Meter(PrefixCounters(edge_counts(config.wireguard.interface_prefix)), controller.runtime.clock)
     bird = Bird(BirdClient(config.bird.socket, timeout_s=BIRD_TIMEOUT_S, read_only=True))
-    return TrafficCounters(steering.shell, meter, pools), TunnelMonitor(steering, bird, wall_ms)
+    return TrafficCounters(controller.runtime, meter, pools), TunnelMonitor(controller, bird, wall_ms)
 
 
-def _gateway_telemetry(config: NodeAgentConfig, answers: PoolAnswers) -> Duty:
-    meter = Meter(PrefixCounters(gateway_counts(config.wireguard.interface_prefix)), answers.shell.clock)
-    return TrafficCounters(answers.shell, meter, lambda: ((n, p.prefixes) for n, p in answers.pools().items()))
+def _gateway_telemetry(config: NodeAgentConfig, pools: GatewayPoolController) -> Controller:
+    meter = Meter(PrefixCounters(gateway_counts(config.wireguard.interface_prefix)), pools.runtime.clock)
+    return TrafficCounters(pools.runtime, meter, lambda: ((n, p.prefixes) for n, p in pools.pools().items()))
 
 
 async def node_main(config: NodeAgentConfig, config_file: Path | None = None) -> int:
     """Run a node agent until a signal arrives. With `shutdown: drain` it hands its pools over before it exits."""
-    stop, clock, log = until_signalled(), BootClock(), CountedLog(log_event)
-    if not await _certificate_arrives(config.etcd, stop, clock):
+    stop, clock, log = shutdown_event(), BootClock(), CountingLog(log_event)
+    if not await _wait_for_certificate(config.etcd, stop, clock):
         return DONE
-    parts = await machine(config, clock)
+    parts = await acquire_host(config, clock)
     path = config.state_dir / NODE_STATE
     state = _saved_state(log, partial(load, path, NodeState), NodeState(), path)
-    agent = shell("node", config, parts, clock, log)
-    agent.tunnel_guard = TunnelGuard(state.base.tunnels, edge=False)
-    answers = PoolAnswers(
-        agent,
+    runtime = create_runtime("node", config, parts, clock, log)
+    runtime.tunnel_guard = TunnelGuard(state.base.tunnels, edge=False)
+    pools = GatewayPoolController(
+        runtime,
         config=config,
         wireguard=parts.wireguard,
-        reach=Reach(clock, source=config.lan.address, device=config.lan.interface),
+        lan_probe=LanProbe(clock, source=config.lan.address, device=config.lan.interface),
         responder=ProbeNamespace(),
         state=state,
         save=lambda value: save(path, value),
     )
     certificate = TlsIdentity(read_private_key(config.wireguard.private_key_file)).certificate
     sync = session_sync(config, certificate)
-    standby = StandbyQuery(agent, new_id())
-    agent.duties = (answers, *_extra_controllers(config, agent, answers, parts.bird, sync, log), standby)
-    agent.duties += (ClusterChecks(agent, KubeProxy(), PodProbe(clock), answers.report),)
-    agent.duties += (_gateway_telemetry(config, answers), OneWayTunnels(agent, answers.tunnels, parts.bird))
+    standby = StandbyQuery(runtime, new_id())
+    runtime.controllers = (pools, *_extra_controllers(config, runtime, pools, parts.bird, sync, log), standby)
+    runtime.controllers += (ClusterChecks(runtime, KubeProxy(), PodProbe(clock), pools.report),)
+    runtime.controllers += (_gateway_telemetry(config, pools), OneWayTunnels(runtime, pools.tunnels, parts.bird))
     store = open_store(config.etcd, clock)
     host = HostMonitor(config, wall_ms, store.status)
 
     def describe() -> AgentRecord:
-        record = AgentRecord(config.name, "node", parts.instance.id, VERSION, parts.public_key, answers.lan_address)
-        return replace(record, sync_certificate=certificate, certificate_ends_ms=login_ends_ms(config.etcd))
+        record = AgentRecord(config.name, "node", parts.instance.id, VERSION, parts.public_key, pools.lan_address)
+        return replace(record, sync_certificate=certificate, certificate_ends_ms=certificate_expiry_ms(config.etcd))
 
-    link(config, store, clock, describe, agent, host=host)
-    egress = next((duty for duty in agent.duties if isinstance(duty, TenantEgress)), None)
+    attach_store_session(config, store, clock, describe, runtime, host=host)
+    egress = next((controller for controller in runtime.controllers if isinstance(controller, TenantEgress)), None)
     if egress is not None and config_file is not None:
-        agent.duties += (AttachmentReloader(agent, config_file, config, egress.set_attachments),)
+        runtime.controllers += (AttachmentReloader(runtime, config_file, config, egress.set_attachments),)
     networks = egress.networks if egress is not None else ()
-    metrics = gateway_metrics_of(answers, sync.status, networks)
+    metrics = gateway_metrics_of(pools, sync.status, networks)
     log("started", version=VERSION, instance=parts.instance.id)
     await _serve(
-        config, stop, answers, parts, store, host, registry_of(metrics), partial(_standby_page, agent, standby)
+        config, stop, pools, parts, store, host, registry_of(metrics), partial(_standby_page, runtime, standby)
     )
     return DONE
 
 
-async def _certificate_arrives(etcd: Etcd, stop: asyncio.Event, clock: BootClock) -> bool:
+async def _wait_for_certificate(etcd: Etcd, stop: asyncio.Event, clock: BootClock) -> bool:
     """Wait for a client certificate that enrolment has yet to write into its folder. Returns False on a signal."""
     if etcd.cert is not None and etcd.cert.parent.is_dir() and not etcd.cert.exists():
         structlog.get_logger().warning("waiting for the certificate", file=str(etcd.cert))
@@ -334,12 +348,12 @@ async def _certificate_arrives(etcd: Etcd, stop: asyncio.Event, clock: BootClock
     return not stop.is_set()
 
 
-async def _standby_page(agent: Shell, standby: StandbyQuery, path: str, _: Mapping[str, str]) -> Reply | None:
+async def _standby_page(runtime: AgentRuntime, standby: StandbyQuery, path: str, _: Mapping[str, str]) -> Reply | None:
     """Serve /standbyz, which succeeds once the leader has counted this process as a standby for all its pools."""
     if path != "/standbyz":
         return None
-    if missing := standby.missing():
-        return Reply(503, TEXT, "; ".join(filter(None, (missing, lacking(agent)))).encode() + b"\n")
+    if reason := standby.pending_reason():
+        return Reply(503, TEXT, "; ".join(filter(None, (reason, unready_reason(runtime)))).encode() + b"\n")
     return Reply(200, TEXT, b"standby\n")
 
 
@@ -349,79 +363,95 @@ async def _fabric_session_up(bird: Bird, config: Egress) -> bool:
 
 
 def _extra_controllers(
-    config: NodeAgentConfig, agent: Shell, answers: PoolAnswers, bird: Bird, sync: SessionSync, log: CountedLog
-) -> tuple[Duty, ...]:
+    config: NodeAgentConfig,
+    runtime: AgentRuntime,
+    pools: GatewayPoolController,
+    bird: Bird,
+    sync: SyncSupervisor,
+    log: CountingLog,
+) -> tuple[Controller, ...]:
     """Create a node's controllers for tenant egress (if configured), conntrack sync, drills and forwarding checks."""
     tenants: tuple[TenantEgress, ...] = ()
     if config.egress is not None:
         path = config.state_dir / EGRESS_STATE
         state = _saved_state(log, partial(load, path, EgressState), EgressState(), path)
         fabric, full_size = (
-            Reach(agent.clock, source=config.egress.address, device=config.egress.interface, packet_bytes=size)
+            LanProbe(runtime.clock, source=config.egress.address, device=config.egress.interface, packet_bytes=size)
             for size in (None, config.egress.mtu)
         )
-        keep, joined = partial(save, path), partial(_fabric_session_up, bird, config.egress)
-        outside = answers.outside
-        tenants = (TenantEgress(agent, config.egress, outside, fabric, full_size, joined, sync.status, state, keep),)
+        save_state, read_session = partial(save, path), partial(_fabric_session_up, bird, config.egress)
+        uplink = pools.uplink
+        tenants = (
+            TenantEgress(
+                runtime, config.egress, uplink, fabric, full_size, read_session, sync.status, state, save_state
+            ),
+        )
 
-    def blocks() -> tuple[str, ...]:
-        return tuple(block for duty in tenants for block in duty.blocks())
+    def tenant_prefixes() -> tuple[str, ...]:
+        return tuple(block for controller in tenants for block in controller.tenant_prefixes())
 
-    connections = Connections(
-        agent,
+    conntrack_sync = ConntrackSyncController(
+        runtime,
         config.lan,
         config.marks.mask,
-        answers.lan_device,
-        answers.own,
-        blocks,
+        pools.lan_device,
+        pools.own_addresses,
+        tenant_prefixes,
         sync,
-        lambda: answers.state,
-        lambda: answers.lan_address,
+        lambda: pools.state,
+        lambda: pools.lan_address,
     )
-    drill = Drill(agent, answers.devices, silence.silence, silence.speak)
-    ports = PortForwards(config, answers)
-    forward = ForwardPath(
-        agent,
-        Inspector(agent.clock, edge=False),
+    drill = Drill(runtime, pools.devices, silence.block, silence.unblock)
+    ports = PortForwards(config, pools)
+    path_controller = PathController(
+        runtime,
+        Inspector(runtime.clock, edge=False),
         lambda: (
-            answers.state,
-            answers.lan_device() if sync.status() else None,
+            pools.state,
+            pools.lan_device() if sync.status() else None,
             ports.active,
-            frozenset(answers.own()),
-            answers.lan_address,
+            frozenset(pools.own_addresses()),
+            pools.lan_address,
         ),
-        lambda state: layout.of_gateway(config, *state),
+        lambda state: layout.gateway_layout(config, *state),
     )
-    return (*tenants, connections, drill, ports, forward, SessionAddresses(agent, config, answers, sync.heartbeat))
+    return (
+        *tenants,
+        conntrack_sync,
+        drill,
+        ports,
+        path_controller,
+        SessionAddresses(runtime, config, pools, sync.heartbeat),
+    )
 
 
-def session_sync(config: NodeAgentConfig, certificate: str = "") -> SessionSync:
+def session_sync(config: NodeAgentConfig, certificate: str = "") -> SyncSupervisor:
     """Return the supervisor of the conntrack sync process."""
     key_file = str(config.wireguard.private_key_file.absolute())
-    return SessionSync(config.run_dir / "sessions", BootClock(), VERSION, key_file, certificate)
+    return SyncSupervisor(config.run_dir / "sessions", BootClock(), VERSION, key_file, certificate)
 
 
 async def _serve(
-    config: Agent,
+    config: AgentConfig,
     stop: asyncio.Event,
-    pools: PoolSteering | PoolAnswers,
-    parts: Host,
+    pools: EdgePoolController | GatewayPoolController,
+    parts: HostResources,
     store: EtcdStore,
     monitor: HostMonitor,
     registry: CollectorRegistry,
-    site: Site | None = None,
+    handler: RouteHandler | None = None,
 ) -> None:
     """Run the agent with its admin socket and HTTP server until `stop` is set or the agent fails."""
-    agent = pools.shell
-    ready = partial(lacking, agent)
-    registry.register(Collected(partial(common_metrics, config.etcd)))
-    registry.register(Collected(conntrack_metrics))
-    http = HttpServer(config.http.listen, registry, ready, BootClock(), site) if config.http.listen else None
-    admin = agent_socket(config, pools, ready, lambda: monitor.warnings)
-    running = [asyncio.create_task(run_unless_duplicate(agent, config, store), name="agent")]
-    running.append(asyncio.create_task(monitor.run(agent.clock), name="host warnings"))
+    runtime = pools.runtime
+    not_ready = partial(unready_reason, runtime)
+    registry.register(CallbackCollector(partial(common_metrics, config.etcd)))
+    registry.register(CallbackCollector(conntrack_metrics))
+    http = HttpServer(config.http.listen, registry, not_ready, BootClock(), handler) if config.http.listen else None
+    admin = agent_socket(config, pools, not_ready, lambda: monitor.warnings)
+    running = [asyncio.create_task(run_unless_duplicate(runtime, config, store), name="agent")]
+    running.append(asyncio.create_task(monitor.run(runtime.clock), name="host warnings"))
     if config.etcd.discover:
-        discovery = follow_members(store, config.state_dir, agent.clock, structlog.get_logger().info)
+        discovery = follow_members(store, config.state_dir, runtime.clock, structlog.get_logger().info)
         running.append(asyncio.create_task(discovery, name="etcd discovery"))
     try:
         try:
@@ -430,8 +460,8 @@ async def _serve(
             structlog.get_logger().warning("admin socket unavailable", reason=str(error))
         if http is not None:
             await http.start()
-        settle_memory()
-        await first_end(asyncio.create_task(_shut_down(config, stop, pools), name="signal"), *running)
+        tune_gc()
+        await wait_first(asyncio.create_task(_shut_down(config, stop, pools), name="signal"), *running)
     finally:
         if http is not None:
             await http.close()
@@ -442,29 +472,31 @@ async def _serve(
         parts.instance.close()
 
 
-def lacking(agent: Shell) -> str:
+def unready_reason(runtime: AgentRuntime) -> str:
     """Return why the agent is not ready, for /readyz, or an empty string if it is."""
-    refusal = agent.link.refusal if agent.link is not None else ""
-    return "; ".join(text for text in (agent.lacking(), refusal) if text)
+    refusal = runtime.store_session.refusal if runtime.store_session is not None else ""
+    return "; ".join(text for text in (runtime.unready_reason(), refusal) if text)
 
 
-async def _shut_down(config: Agent, stop: asyncio.Event, pools: PoolSteering | PoolAnswers) -> None:
+async def _shut_down(
+    config: AgentConfig, stop: asyncio.Event, pools: EdgePoolController | GatewayPoolController
+) -> None:
     await stop.wait()
-    if isinstance(pools, PoolAnswers) and isinstance(config, NodeAgentConfig) and config.shutdown == "drain":
+    if isinstance(pools, GatewayPoolController) and isinstance(config, NodeAgentConfig) and config.shutdown == "drain":
         stop.clear()  # a second signal aborts the handover
         again = asyncio.create_task(stop.wait(), name="second signal")
-        leave = asyncio.create_task(_leave(pools, config.linger_ms), name="leave")
-        await asyncio.wait({again, leave}, return_when=asyncio.FIRST_COMPLETED)
+        drain = asyncio.create_task(_drain(pools, config.linger_ms), name="leave")
+        await asyncio.wait({again, drain}, return_when=asyncio.FIRST_COMPLETED)
         again.cancel()
-        leave.cancel()
+        drain.cancel()
 
 
-async def _leave(pools: PoolAnswers, linger_ms: int) -> None:
-    await pools.leave()
-    await pools.shell.clock.sleep(linger_ms / 1000)
+async def _drain(pools: GatewayPoolController, linger_ms: int) -> None:
+    await pools.drain()
+    await pools.runtime.clock.sleep(linger_ms / 1000)
 
 
-def state_files(config: Agent) -> tuple[Path, ...]:
+def state_files(config: AgentConfig) -> tuple[Path, ...]:
     """Return the agent's own files in the state directory."""
     edge, *others = (config.state_dir / name for name in (EDGE_STATE, NODE_STATE, EGRESS_STATE, STORE_STATE))
-    return edge, journal_of(edge), *others
+    return edge, journal_path(edge), *others

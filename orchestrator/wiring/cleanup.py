@@ -10,7 +10,7 @@ from dataplane.kernel import LinuxKernel
 from dataplane.model import TABLE_MAIN, KernelState
 from dataplane.nft.counters import PrefixCounters
 from dataplane.nft.handshakes import REMOVAL, Handshakes
-from dataplane.nft.silence import speak
+from dataplane.nft.silence import unblock
 from dataplane.nft.table import Nft
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.netlink import Netlink
@@ -19,9 +19,9 @@ from orchestrator.agents.node import egress_state
 from orchestrator.agents.node.egress_state import EgressState
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
-from orchestrator.config.sections import Agent
+from orchestrator.config.sections import AgentConfig
 from orchestrator.daemon.instance import Instance
-from orchestrator.daemon.network_lock import take_network
+from orchestrator.daemon.network_lock import lock_network
 from orchestrator.daemon.process import DONE, new_id
 from orchestrator.daemon.state_file import StateFileError, load
 from orchestrator.wiring.agents import EGRESS_STATE, session_sync, state_files, sysctls
@@ -34,7 +34,7 @@ async def edge(config: EdgeAgentConfig) -> int:
 
 async def node(config: NodeAgentConfig) -> int:
     """Stop conntrack sync, remove a node's tunnels, routes, responder, nft tables and files, and restore sysctls."""
-    tables = {TABLE_MAIN, *config.tables.of_gateway, *(egress_state.tables(config.egress) if config.egress else ())}
+    tables = {TABLE_MAIN, *config.tables.gateway_tables, *(egress_state.tables(config.egress) if config.egress else ())}
     with suppress(StateFileError):  # tables of attachments that were removed while the agent was down
         tables.update(load(config.state_dir / EGRESS_STATE, EgressState, EgressState()).tables)
     code = await _clean(config, tables, ProbeNamespace())
@@ -42,10 +42,10 @@ async def node(config: NodeAgentConfig) -> int:
     return code
 
 
-async def _clean(config: Agent, tables: set[int], responder: ProbeNamespace | None) -> int:
+async def _clean(config: AgentConfig, tables: set[int], responder: ProbeNamespace | None) -> int:
     """Remove the agent's kernel state and files. Raises InstanceError if an agent is still running on this host."""
     log = structlog.get_logger()
-    instance, network = Instance(config.state_dir, new_id), take_network()
+    instance, network_lock = Instance(config.state_dir, new_id), lock_network()
     kernel = LinuxKernel(Netlink(), Nft(), sysctls(config))
     try:
         ops = diff(await kernel.netlink.read(sorted(tables)), KernelState())
@@ -56,7 +56,7 @@ async def _clean(config: Agent, tables: set[int], responder: ProbeNamespace | No
             await responder.remove(kernel.netlink)
         await kernel.nft.ensure(None)
         ensure_proxies(set())
-        await speak()
+        await unblock()
         await Handshakes().apply(REMOVAL)
         await PrefixCounters(()).remove()
         for name, value in kernel.sysctls.restore().items():
@@ -65,6 +65,6 @@ async def _clean(config: Agent, tables: set[int], responder: ProbeNamespace | No
             path.unlink(missing_ok=True)
     finally:
         await kernel.close()
-        os.close(network)
+        os.close(network_lock)
         instance.close()
     return DONE

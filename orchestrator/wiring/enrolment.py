@@ -7,20 +7,20 @@ from pathlib import Path
 
 from orchestrator.config.cli import CliConfig
 from orchestrator.daemon.clock import BootClock, wall_ms
-from orchestrator.daemon.process import DONE, first_end, until_signalled
+from orchestrator.daemon.process import DONE, shutdown_event, wait_first
 from orchestrator.intent.manifests import GROUP
 from orchestrator.kube.client import Api
 from orchestrator.kube.enroller import Enroller
 from orchestrator.kube.enrolment import Enrolment
 from orchestrator.pki.authority import CA, LIFETIME, Authority
 from orchestrator.store import auth
-from orchestrator.store.connect import read_login
+from orchestrator.store.connect import read_credentials
 from orchestrator.store.etcd_auth import EtcdAuth
 from orchestrator.store.keys import Keys
 from orchestrator.store.secret_files import read_secret
 
 
-def today() -> datetime:
+def utc_now() -> datetime:
     """Return the current time in UTC."""
     return datetime.fromtimestamp(wall_ms() / 1000, UTC)
 
@@ -33,27 +33,27 @@ async def enroller(
     assert etcd.ca is not None
 
     async def admit(node: str) -> None:
-        login = read_login(etcd)
+        login = read_credentials(etcd)
         access = await EtcdAuth.connect(etcd.endpoints, clock, login.tls, login.username, login.password)
         async with aclosing(access):
-            for step in auth.steps(await access.read(), [auth.agent(Keys(etcd.prefix), "node", node)], ()):
-                await access.do(step, {})
+            for step in auth.plan_steps(await access.read(), [auth.agent(Keys(etcd.prefix), "node", node)], ()):
+                await access.apply(step, {})
 
-    ca = Authority(CA, today(), LIFETIME.days, (etcd.ca.read_bytes(), read_secret(authority)))
-    signer = Enroller(api, clock, ca, admit, today, namespace)
+    ca = Authority(CA, utc_now(), LIFETIME.days, (etcd.ca.read_bytes(), read_secret(authority)))
+    signer = Enroller(api, clock, ca, admit, utc_now, namespace)
     return await serve(api, asyncio.create_task(signer.run()))
 
 
 async def enrol(node: str, folder: Path, kubeconfig: Path | None, group: str = GROUP, at_start: bool = False) -> int:
     """Obtain and renew this node's certificate in `folder` until SIGTERM."""
     api = Api(kubeconfig, group)
-    return await serve(api, asyncio.create_task(Enrolment(api, BootClock(), node, folder, today).run(at_start)))
+    return await serve(api, asyncio.create_task(Enrolment(api, BootClock(), node, folder, utc_now).run(at_start)))
 
 
 async def serve(api: Api, *tasks: "asyncio.Task[None]") -> int:
     """Wait until SIGTERM or the failure of a task, then cancel the tasks and close `api`."""
     try:
-        await first_end(*tasks, asyncio.create_task(until_signalled().wait()))
+        await wait_first(*tasks, asyncio.create_task(shutdown_event().wait()))
     finally:
         await api.close()
     return DONE

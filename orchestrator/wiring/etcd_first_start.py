@@ -21,7 +21,7 @@ from orchestrator.pki.folder import Folder
 from orchestrator.store import auth
 from orchestrator.store.etcd_auth import EtcdAuth
 from orchestrator.store.etcd_cluster import ClusterMember, open_cluster
-from orchestrator.store.etcd_login import Login, Tls
+from orchestrator.store.etcd_login import Credentials, Tls
 from orchestrator.store.etcd_ports import members_at_peer_port, tls_context
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import StoreError
@@ -42,8 +42,10 @@ class FirstStart:
     `scratch` holds the throwaway certificates. It exists until the work is done, which marks an interrupted attempt.
     """
 
-    def __init__(self, settings: Mapping[str, str], scratch: Path, clock: Clock, say: Callable[[str], None]) -> None:
-        self._settings, self._scratch, self._clock, self._say = dict(settings), scratch, clock, say
+    def __init__(
+        self, settings: Mapping[str, str], scratch: Path, clock: Clock, print_line: Callable[[str], None]
+    ) -> None:
+        self._settings, self._scratch, self._clock, self._print_line = dict(settings), scratch, clock, print_line
         self._peer_url = settings["ETCD_INITIAL_ADVERTISE_PEER_URLS"]
 
     async def run(self, users: Sequence[str]) -> None:
@@ -55,24 +57,24 @@ class FirstStart:
         keys = Keys(Etcd.model_fields["prefix"].default)
         principals = [auth.principal_of(keys, user) for user in users]
         endpoint, private = self._private_port()
-        settings = self._settings | await self._admission() | private
+        settings = self._settings | await self._cluster_settings() | private
         settings.pop("NOTIFY_SOCKET", None)  # only the real member may tell systemd that it is ready
-        self._say("starting etcd without its public client port, until a quorum has enabled access control")
+        self._print_line("starting etcd without its public client port, until a quorum has enabled access control")
         process = await start_child("etcd", settings)
         try:
             last = ""
-            while problem := await self._secure(endpoint, principals):
+            while problem := await self._enable_auth(endpoint, principals):
                 if process.returncode is not None:
                     raise EtcdExited(f"etcd exited with status {process.returncode}")
                 if problem != last:
-                    self._say(f"waiting: {(last := problem)}")
+                    self._print_line(f"waiting: {(last := problem)}")
                 await self._clock.sleep(RETRY_S)
         finally:
             if process.returncode is None:
                 process.terminate()
             await process.wait()
         shutil.rmtree(self._scratch)
-        self._say("access control is on")
+        self._print_line("access control is on")
 
     def _private_port(self) -> tuple[str, dict[str, str]]:
         """Create the throwaway certificates. Returns the private client URL, and the etcd settings for it."""
@@ -100,23 +102,23 @@ class FirstStart:
         ca, cert, key = ((self._scratch / file).read_bytes() for file in ("ca.pem", f"{name}.pem", f"{name}.key"))
         return Tls(ca, cert, key)
 
-    async def _secure(self, endpoint: str, principals: Sequence[auth.Principal]) -> str:
+    async def _enable_auth(self, endpoint: str, principals: Sequence[auth.Principal]) -> str:
         """Enable access control unless it is on. Returns "" once this member enforces it, else what is missing.
 
         Several members may do this at once: every step can be repeated.
         """
         try:
-            async with open_cluster([endpoint], self._clock, Login(self._tls("member"))) as unknown_user:
+            async with open_cluster([endpoint], self._clock, Credentials(self._tls("member"))) as unknown_user:
                 if not await unknown_user.may_read("health", local=True):
                     return ""
             async with aclosing(await EtcdAuth.connect([endpoint], self._clock, self._tls(auth.ROOT))) as access:
-                for step in () if access.enabled else auth.steps(await access.read(), principals, (), enable=True):
-                    await access.do(step, {})
+                for step in () if access.enabled else auth.plan_steps(await access.read(), principals, (), enable=True):
+                    await access.apply(step, {})
         except StoreError as error:
             return str(error)
         return "the users are created"
 
-    async def _admission(self) -> dict[str, str]:
+    async def _cluster_settings(self) -> dict[str, str]:
         """Return the settings for forming a new cluster, or for joining a running one once it lists this member.
 
         While it waits, it accepts and closes connections on the client port. That tells `site apply` that this host is
@@ -125,7 +127,7 @@ class FirstStart:
         joining = self._settings.get("ETCD_INITIAL_CLUSTER_STATE") == "existing"
         announced = False
         if joining:
-            self._say("connecting to the peer ports of the running cluster")
+            self._print_line("connecting to the peer ports of the running cluster")
         async with AsyncExitStack() as stack:
             while True:
                 members = await self._members()
@@ -139,7 +141,7 @@ class FirstStart:
                     listen = urlsplit(self._settings["ETCD_LISTEN_CLIENT_URLS"])
                     server = await asyncio.start_server(lambda _, out: out.close(), listen.hostname, listen.port)
                     stack.callback(server.close)
-                    self._say("waiting for 'bgplb site apply' to add this member to the cluster")
+                    self._print_line("waiting for 'bgplb site apply' to add this member to the cluster")
                     joining = announced = True
                 await self._clock.sleep(RETRY_S)
         names = {each.id: each.name or f"{each.id:x}" for each in members} | {own.id: self._settings["ETCD_NAME"]}
@@ -151,5 +153,5 @@ class FirstStart:
         files = (Path(self._settings[f"ETCD_PEER_{name}_FILE"]) for name in ("TRUSTED_CA", "CERT", "KEY"))
         context = tls_context(*files)
         urls = {each.partition("=")[2] for each in self._settings["ETCD_INITIAL_CLUSTER"].split(",")} - {self._peer_url}
-        answers = await asyncio.gather(*(asyncio.to_thread(members_at_peer_port, url, context) for url in urls))
-        return max((each or [] for each in answers), key=len, default=[])
+        replies = await asyncio.gather(*(asyncio.to_thread(members_at_peer_port, url, context) for url in urls))
+        return max((each or [] for each in replies), key=len, default=[])

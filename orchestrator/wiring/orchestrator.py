@@ -22,15 +22,15 @@ from orchestrator.daemon.hardening import make_folder
 from orchestrator.daemon.host_warnings import HostMonitor
 from orchestrator.daemon.http import HttpServer
 from orchestrator.daemon.instance import Instance
-from orchestrator.daemon.metric_families import Collected
-from orchestrator.daemon.process import DONE, VERSION, first_end, new_id, until_signalled
+from orchestrator.daemon.metric_families import CallbackCollector
+from orchestrator.daemon.process import DONE, VERSION, new_id, shutdown_event, wait_first
 from orchestrator.daemon.registry import common_metrics
-from orchestrator.daemon.store_identity import recollection
-from orchestrator.leader.metrics import MeasuredInterpreter
+from orchestrator.daemon.store_identity import load_store_identity
+from orchestrator.leader.metrics import InstrumentedWriter
 from orchestrator.notify import receivers, state
 from orchestrator.notify.notifier import Notifier
 from orchestrator.status.document import SCHEMA, Status
-from orchestrator.status.verdict import OLD_MS
+from orchestrator.status.verdict import STALE_CACHE_MS
 from orchestrator.store.connect import open_store
 from orchestrator.store.election import ROLE
 from orchestrator.store.keys import Keys
@@ -39,22 +39,22 @@ from orchestrator.wiring.page_switch import PageSwitch
 from orchestrator.wiring.replica import Replica
 from orchestrator.wiring.sender_process import run_jobs
 
-REFUSED_PAUSE_S = 2.0
-MEMBERS_EVERY_S = 3.0
+REFUSED_RETRY_S = 2.0
+MEMBERS_INTERVAL_S = 3.0
 """How often the notifier asks etcd's members while all of them answer."""
 
 
-class Lives:
+class ReplicaSupervisor:
     """Restarts the orchestrator's core (`Replica`) in-process when etcd refuses its requests or was replaced.
 
-    Cached state is valid for one store only, so each replica starts from what is on disk. Until the new one (`living`)
-    has registered, queries are answered by the previous one (`shown`), along with the error.
+    Cached state is valid for one store only, so each replica starts from what is on disk. Until the new one (`current`)
+    has registered, queries are answered by the previous one (`serving`), along with the error.
     """
 
-    def __init__(self, make: Callable[[], Replica]) -> None:
-        self._make = make
-        self.living = self.shown = make()
-        self.trouble = ""
+    def __init__(self, factory: Callable[[], Replica]) -> None:
+        self._factory = factory
+        self.current = self.serving = factory()
+        self.error = ""
         """Why no replica is running; empty while one is."""
 
     async def run(self) -> None:
@@ -62,37 +62,37 @@ class Lives:
 
         An error in the first registration in etcd is raised, so that startup fails.
         """
-        await self.living.register()
+        await self.current.register()
         while True:
             try:
-                self.shown, self.trouble = self.living, ""
-                await self.living.run()
+                self.serving, self.error = self.current, ""
+                await self.current.run()
             except (Refused, StoreChanged) as error:
                 await self._replace_replica(str(error))
 
     async def _replace_replica(self, reason: str) -> None:
         """Create a new replica, retrying until it has registered."""
-        self.living.log.warning("the store refuses", reason=reason)
+        self.current.log.warning("the store refuses", reason=reason)
         while True:
-            self.trouble = reason
-            self.living = self._make()
-            await self.living.clock.sleep(REFUSED_PAUSE_S)
+            self.error = reason
+            self.current = self._factory()
+            await self.current.clock.sleep(REFUSED_RETRY_S)
             try:
-                await self.living.register()
+                await self.current.register()
             except Refused as error:
                 reason = str(error)
             else:
                 return
 
-    def ready(self) -> str:
+    def unready_reason(self) -> str:
         """Return why the daemon is not ready, for /readyz, or an empty string if it is."""
-        return self.trouble or self.shown.ready()
+        return self.error or self.serving.unready_reason()
 
     def _readable(self) -> Replica:
         """Return the replica to query. Raises CommandRefused if a newer version wrote the store."""
-        if error := self.shown.recollection.unsupported:
+        if error := self.serving.store_identity.unsupported:
             raise CommandRefused(f"etcd has data that this version can't read: {error}")
-        return self.shown
+        return self.serving
 
     async def dump(self, request: Mapping[str, Any]) -> object:
         """Answer the admin socket's `dump` command with the state machines and their history."""
@@ -100,11 +100,11 @@ class Lives:
 
     async def status(self, request: Mapping[str, Any]) -> object:
         """Answer the admin socket's `status` command with the cluster status, including any error from etcd."""
-        return await self._readable().status(self.trouble)
+        return await self._readable().status(self.error)
 
     async def page(self) -> bytes:
         """Return the encoded data for the live status web page: the cluster status and recent history."""
-        return await self.shown.page(self.trouble)
+        return await self.serving.page(self.error)
 
     async def addresses(self, request: Mapping[str, Any]) -> object:
         """Answer the admin socket's `addresses` command with the address allocations of the requested pool."""
@@ -115,50 +115,52 @@ class Lives:
 
         This is separate from `status`, because detecting a dead member takes 0.7 s.
         """
-        silent = await self.shown.store.silent_members()
-        return {"members": len(self.shown.config.etcd.endpoints), "silent": list(silent)}
+        silent = await self.serving.store.silent_members()
+        return {"members": len(self.serving.config.etcd.endpoints), "silent": list(silent)}
 
     async def version(self, _request: Mapping[str, Any]) -> object:
         """Answer the admin socket's `version` command with this daemon's version, role, name and output schema."""
-        return {"schema": SCHEMA, "version": VERSION, "role": ROLE, "name": self.shown.config.name}
+        return {"schema": SCHEMA, "version": VERSION, "role": ROLE, "name": self.serving.config.name}
 
     def metrics(self) -> Iterable[Metric]:
-        return self.shown.metrics()
+        return self.serving.metrics()
 
 
 class _WatchedSite:
     """The notifier's view of the site, through whichever replica answers queries."""
 
-    def __init__(self, supervisor: Lives) -> None:
+    def __init__(self, supervisor: ReplicaSupervisor) -> None:
         self._supervisor = supervisor
         self._members_due_s = 0.0
 
     def leads(self) -> bool:
-        replica = self._supervisor.shown
+        replica = self._supervisor.serving
         return self.store_is_current() and replica.election.leads(replica.clock.now())
 
     def follows(self) -> bool:
-        replica = self._supervisor.shown
+        replica = self._supervisor.serving
         return self.store_is_current() and replica.leader_name() not in (None, replica.config.name)
 
     def store_is_current(self) -> bool:
-        replica = self._supervisor.shown
-        usable = not self._supervisor.ready() and replica.recollection.unsupported is None
-        return usable and replica.mirror.age(replica.clock.now()) * 1000 <= OLD_MS
+        replica = self._supervisor.serving
+        usable = not self._supervisor.unready_reason() and replica.store_identity.unsupported is None
+        return usable and replica.mirror.age(replica.clock.now()) * 1000 <= STALE_CACHE_MS
 
     async def assessed(self) -> Status:
-        replica = self._supervisor.shown
+        replica = self._supervisor.serving
         members = len(replica.config.etcd.endpoints)
         silent: tuple[str, ...] = ()
         if members > 1 and replica.clock.now() >= self._members_due_s:
             silent = await replica.store.silent_members()
-            self._members_due_s = 0.0 if silent else replica.clock.now() + MEMBERS_EVERY_S
-        return await replica.assessed(self._supervisor.trouble, {"members": members, "silent": list(silent)})
+            self._members_due_s = 0.0 if silent else replica.clock.now() + MEMBERS_INTERVAL_S
+        return await replica.status_with_verdict(self._supervisor.error, {"members": members, "silent": list(silent)})
 
 
-def _notifier(config: OrchestratorConfig, folder: Path, supervisor: Lives, store: Store, clock: Clock) -> Notifier:
+def _notifier(
+    config: OrchestratorConfig, folder: Path, supervisor: ReplicaSupervisor, store: Store, clock: Clock
+) -> Notifier:
     key = Keys(config.etcd.prefix).notifications
-    shared = state.SharedState(config.state_dir / state.FILE, store, key, lambda: supervisor.shown.mirror.get(key))
+    shared = state.SharedState(config.state_dir / state.FILE, store, key, lambda: supervisor.serving.mirror.get(key))
     site = _WatchedSite(supervisor)
     return Notifier(config.name, folder / receivers.FILE, site, shared, run_jobs, clock, wall_ms, new_id)
 
@@ -180,20 +182,20 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
 
     `folder` holds its configuration file, and with it the receivers of notifications and the live page's switch.
     """
-    stop, clock = until_signalled(), BootClock()
+    stop, clock = shutdown_event(), BootClock()
     instance = Instance(config.state_dir, new_id)
     store, keys, registry = open_store(config.etcd, clock), Keys(config.etcd.prefix), CollectorRegistry()
-    interpreter = MeasuredInterpreter(store, keys, clock, registry)
-    remembered = recollection(config.state_dir, keys, keys.meta)
+    interpreter = InstrumentedWriter(store, keys, clock, registry)
+    store_identity = load_store_identity(config.state_dir, keys, keys.meta)
     host = HostMonitor(config, wall_ms, store.status, forwards=False)
 
     def new_replica() -> Replica:
-        replica = Replica(config, store, clock, instance.id, interpreter, remembered)
+        replica = Replica(config, store, clock, instance.id, interpreter, store_identity)
         replica.registration.host_warnings = lambda: host.warnings
         return replica
 
-    supervisor = Lives(new_replica)
-    site = PageSwitch(config.http, folder and folder / page.FILE, supervisor.page, supervisor.ready, clock)
+    supervisor = ReplicaSupervisor(new_replica)
+    site = PageSwitch(config.http, folder and folder / page.FILE, supervisor.page, supervisor.unready_reason, clock)
     notifier = None if folder is None else _notifier(config, folder, supervisor, store, clock)
     handlers: dict[str, Command] = {
         "dump": supervisor.dump,
@@ -206,9 +208,13 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
     if notifier is not None:
         handlers["notify"] = partial(_notify_command, notifier)
     admin = AdminServer(config.admin_socket, handlers)
-    registry.register(Collected(supervisor.metrics))
-    registry.register(Collected(partial(common_metrics, config.etcd)))
-    http = HttpServer(config.http.listen, registry, supervisor.ready, clock, site.reply) if config.http.listen else None
+    registry.register(CallbackCollector(supervisor.metrics))
+    registry.register(CallbackCollector(partial(common_metrics, config.etcd)))
+    http = (
+        HttpServer(config.http.listen, registry, supervisor.unready_reason, clock, site.reply)
+        if config.http.listen
+        else None
+    )
     try:
         with suppress(OSError):  # on failure, binding the socket reports the error
             make_folder(config.run_dir)
@@ -217,7 +223,7 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
         if http is not None:
             await http.start()
         structlog.get_logger().info("started", version=VERSION, instance=instance.id)
-        await first_end(
+        await wait_first(
             asyncio.create_task(_until_stopped(stop, notifier), name="signal"),
             asyncio.create_task(supervisor.run(), name="replica"),
             asyncio.create_task(host.run(clock), name="host warnings"),
@@ -225,7 +231,7 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
             *([asyncio.create_task(notifier.run(), name="notifier")] if notifier is not None else []),
         )
     finally:
-        await supervisor.living.leave()
+        await supervisor.current.resign()
         await admin.close()
         await site.close()
         if http is not None:

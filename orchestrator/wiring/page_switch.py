@@ -10,11 +10,11 @@ from prometheus_client import CollectorRegistry
 
 from fsm.ports import Clock
 from orchestrator.config.files import load
-from orchestrator.config.orchestrator import Served
+from orchestrator.config.orchestrator import OrchestratorHttp
 from orchestrator.config.page import PageSettings
 from orchestrator.config.problems import ConfigError
 from orchestrator.daemon.http import TEXT, HttpError, HttpServer, Reply
-from orchestrator.status.page import DATA, LivePage
+from orchestrator.status.page import STATUS_PATH, LivePage
 
 RELOAD_S = 5.0
 """Also retries an address that does not exist yet at boot, such as a VPN's."""
@@ -29,7 +29,7 @@ class PageSwitch:
 
     def __init__(
         self,
-        http: Served,
+        http: OrchestratorHttp,
         file: Path | None,
         data: Callable[[], Awaitable[bytes]],
         ready: Callable[[], str],
@@ -46,7 +46,7 @@ class PageSwitch:
         """Answer an HTTP request for the page, or say how to turn it on. Returns None for other paths."""
         if self._page is not None:
             return await self._page.reply(path, fields)
-        return Reply(404, TEXT, OFF) if path in ("/", DATA) else None
+        return Reply(404, TEXT, OFF) if path in ("/", STATUS_PATH) else None
 
     async def run(self) -> None:
         """Follow the file until cancelled."""
@@ -67,7 +67,7 @@ class PageSwitch:
             if problem and problem != self._problem:
                 structlog.get_logger().warning("page settings refused", problem=problem)
             self._problem = problem
-        addresses = [each for each in (*self._servers, self._http.listen) if each and self._page is not None]
+        addresses = [address for address in (*self._servers, self._http.listen) if address and self._page is not None]
         return {"enabled": self._page is not None, "addresses": addresses, "problem": problem or None}
 
     def _read(self) -> PageSettings:

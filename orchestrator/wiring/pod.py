@@ -16,23 +16,23 @@ import structlog
 
 from dataplane.host import atomic_file
 from dataplane.host.capabilities import Capability
-from dataplane.host.namespace import held_as
+from dataplane.host.namespace import process_namespace
 from dataplane.host.programs import path_of
 from dataplane.probe.responder import ProbeNamespace
-from fsm.records import AgentBase
+from fsm.records import TunnelConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.pod import NodeFiles
 from orchestrator.config.sections import Bird
 from orchestrator.daemon.hardening import EDGE, NODE, Privileges, harden
 from orchestrator.daemon.instance import Instance, InstanceError
-from orchestrator.daemon.network_lock import take_network
+from orchestrator.daemon.network_lock import lock_network
 from orchestrator.daemon.process import DONE, new_id
 
 NICE = -15
 """As in the systemd units."""
 STABLE_S = 10.0
 """An agent that fails sooner ends the container, so that Kubernetes shows the failure and backs off."""
-RESTART_EVERY_S = 1.0
+RESTART_INTERVAL_S = 1.0
 REMOVED_WITHIN_S = 15.0
 """A gateway that left its last group at most this long before SIGTERM is taken to have lost its label."""
 BIRD = Privileges(EDGE.always | {Capability.NET_BIND_SERVICE})
@@ -76,13 +76,13 @@ def run_agent(config: NodeAgentConfig, text: bytes, config_file: Path, node: Nod
             f"this node has an agent on the host (/{installed.relative_to(node.root)}): remove that installation, "
             "or set gateways.inPods to false"
         )
-    take_network(node.network_lock)
+    lock_network(node.network_lock)
     Instance(node.state, new_id).close()
     node.network_lock.chmod(0o600)  # the kubelet creates both for everyone to read
     node.state.chmod(0o700)
     for path in (node.saved_config, config_file):
         atomic_file.write(path, text)
-    with held_as(ProbeNamespace().name):
+    with process_namespace(ProbeNamespace().name):
         code, stopped_at = _supervise([*_AGENT, str(config_file)])
     if stopped_at is None or not _was_removed(config, stopped_at - REMOVED_WITHIN_S):
         return code
@@ -98,14 +98,14 @@ def _supervise(command: list[str]) -> tuple[int, float | None]:
         started_s, stopped_at = time.monotonic(), None
         child = os.posix_spawn(command[0], command, os.environ, setsigmask=())
         while (code := dict(_reap()).get(child)) is None:
-            if (number := signal.sigwait({*_STOP, signal.SIGCHLD})) in _STOP:
+            if (signum := signal.sigwait({*_STOP, signal.SIGCHLD})) in _STOP:
                 stopped_at = stopped_at or time.time()
-                os.kill(child, number)
+                os.kill(child, signum)
         ran_s = time.monotonic() - started_s
         if stopped_at is not None or (code > 0 and ran_s < STABLE_S):
             return max(code, DONE), stopped_at
         structlog.get_logger().warning("the agent ended; restarting it", code=code)
-        if signal.sigtimedwait(_STOP, max(RESTART_EVERY_S - ran_s, 0)) is not None:
+        if signal.sigtimedwait(_STOP, max(RESTART_INTERVAL_S - ran_s, 0)) is not None:
             return DONE, time.time()
 
 
@@ -123,6 +123,6 @@ def _was_removed(config: NodeAgentConfig, since: float) -> bool:
 
     path = config.state_dir / NODE_STATE
     try:
-        return path.stat().st_mtime >= since and load(path, NodeState, NodeState()).base == AgentBase()
+        return path.stat().st_mtime >= since and load(path, NodeState, NodeState()).base == TunnelConfig()
     except (OSError, StateFileError):
         return False

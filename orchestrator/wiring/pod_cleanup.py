@@ -8,7 +8,7 @@ import structlog
 from orchestrator.config.files import load
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.pod import NodeFiles
-from orchestrator.daemon.network_lock import take_network
+from orchestrator.daemon.network_lock import lock_network
 from orchestrator.daemon.process import DONE, run
 from orchestrator.store import discovery
 from orchestrator.wiring import cleanup
@@ -22,7 +22,7 @@ def purge(node: NodeFiles) -> int:
     if node.host_agent() or foreign_state:
         structlog.get_logger().info("bgplb is installed on this host; nothing is removed")
         return DONE
-    lock = take_network(node.network_lock)
+    lock = lock_network(node.network_lock)
     try:
         code = remove_all(node)
         node.network_lock.unlink()

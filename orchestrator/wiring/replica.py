@@ -9,45 +9,45 @@ from typing import TYPE_CHECKING, Any
 import structlog
 from prometheus_client.core import Metric
 
-from fsm.listing import listed
+from fsm.listing import limit_problems
 from fsm.ports import Clock
 from fsm.records import AgentRecord
-from fsm.wording import shown
+from fsm.wording import printable
 from orchestrator.config.orchestrator import Kubernetes, OrchestratorConfig
-from orchestrator.daemon.admin import history_asked
+from orchestrator.daemon.admin import requested_history
 from orchestrator.daemon.admin_client import CommandRefused
 from orchestrator.daemon.clock import wall_ms
 from orchestrator.daemon.log import log_event
-from orchestrator.daemon.process import VERSION, first_end, new_id, settle_memory, stamp
+from orchestrator.daemon.process import VERSION, new_id, tune_gc, utc_timestamp, wait_first
 from orchestrator.intent.folder import IntentFolder
 from orchestrator.intent.loader import Intent
 from orchestrator.leader.loop import LeaderLoop
-from orchestrator.leader.metrics import ReplicaSource, replica_metrics
-from orchestrator.leader.transactions import Interpreter
+from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
+from orchestrator.leader.transactions import TransactionWriter
 from orchestrator.status import page, view
 from orchestrator.status.document import EtcdStatus, RawStatus, Status
 from orchestrator.status.egress import inner_addresses, policy_states
 from orchestrator.status.records import Reader
 from orchestrator.status.verdict import with_verdict
-from orchestrator.store.bootstrap import Founder
-from orchestrator.store.cache import Knowledge
-from orchestrator.store.connect import login_ends_ms
+from orchestrator.store.bootstrap import StoreInitialiser
+from orchestrator.store.cache import StoreCache
+from orchestrator.store.connect import certificate_expiry_ms
 from orchestrator.store.election import ROLE, Election
-from orchestrator.store.generation import FORMAT, REPLACED, Meta, Recollection
+from orchestrator.store.generation import FORMAT, REPLACED, Meta, StoreIdentity
 from orchestrator.store.heartbeat import HeartbeatWriter
 from orchestrator.store.keys import Keys
 from orchestrator.store.lease import LeaseSession
 from orchestrator.store.migrations import Migrator
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import Refused, Store, StoreChanged
-from orchestrator.store.recovery import registered
-from orchestrator.store.registration import Registration, until_obeyed
+from orchestrator.store.recovery import decode_registrations
+from orchestrator.store.registration import Registration, wait_until_accepted
 
 if TYPE_CHECKING:
     from orchestrator.kube.controller import Controller
 
-REPAIR_EVERY_S = 10.0
-POOLS_PER_EXTRA_BEAT = 1000
+REPAIR_INTERVAL_S = 10.0
+POOLS_PER_EXTRA_HEARTBEAT = 1000
 KEYS_PER_POOL = 8
 """With two gateways and one edge: its spec, its record, and the desired state and report of each."""
 
@@ -61,22 +61,28 @@ class Replica:
         store: Store,
         clock: Clock,
         instance: str,
-        interpreter: Interpreter,
-        remembered: Recollection,
+        interpreter: TransactionWriter,
+        store_identity: StoreIdentity,
     ) -> None:
         self.config, self.store, self.clock = config, store, clock
         self.log = structlog.get_logger()
         self.keys = Keys(config.etcd.prefix)
-        self.recollection = remembered
-        self.knowledge = Knowledge(self.keys, config.lease.stale_after_ms / 1000)
-        self.past = page.Past(self.keys)
+        self.store_identity = store_identity
+        self.cache = StoreCache(self.keys, config.lease.stale_after_ms / 1000)
+        self.history = page.HistoryCache(self.keys)
         lease, heartbeat_key = config.lease, self.keys.heartbeat(ROLE, config.name)
         self.session = LeaseSession(store, clock, lease.ttl_ms, lease.renew_every_ms, self._progress)
         self.heartbeat = HeartbeatWriter(
             store, heartbeat_key, clock, lease.heartbeat_every_ms, self.session, self._progress
         )
         self.mirror = Mirror(
-            store, self.keys.prefix, clock, REPAIR_EVERY_S, self._on_changes, sliced=True, parts=self.keys.audited
+            store,
+            self.keys.prefix,
+            clock,
+            REPAIR_INTERVAL_S,
+            self._on_changes,
+            sliced=True,
+            parts=self.keys.audit_prefixes,
         )
         self.election = Election(
             store,
@@ -87,23 +93,23 @@ class Replica:
             self.session,
             self.heartbeat,
             self.mirror,
-            stamp,
+            utc_timestamp,
             lambda _revision: self.loop.wake(),
-            extra_beats=self._extra_beats,
+            extra_beats=self._extra_heartbeats,
         )
         self.loop = LeaderLoop(
             name=config.name,
             keys=self.keys,
             clock=clock,
             wall_ms=wall_ms,
-            knowledge=self.knowledge,
-            interpreter=interpreter,
-            leads=lambda: self._leads(),
+            cache=self.cache,
+            writer=interpreter,
+            leads=lambda: self._is_leader(),
             term=lambda: self.election.leader_create_revision,
             guard=self.election.guard,
             mirror_age_s=self.mirror.age,
             log=log_event,
-            reconcile_every_s=config.reconcile_every_ms / 1000,
+            reconcile_interval_s=config.reconcile_every_ms / 1000,
         )
         self.registration = Registration(
             store=store,
@@ -114,61 +120,61 @@ class Replica:
             name=config.name,
             describe=lambda: self._describe(instance),
             log=log_event,
-            recollection=self.recollection,
+            store_identity=self.store_identity,
         )
         self._adoptions = 0
         """The number of stores that had replaced another when this replica began to run."""
         self._pools_in_folder = 0
-        self.manifests = ""  # digest of the manifest folder, to detect replicas that disagree
+        self.manifests_digest = ""  # digest of the manifest folder, to detect replicas that disagree
         self.kubernetes = self._controller(config.kubernetes) if config.kubernetes is not None else None
-        self.migrator = Migrator(store, self.keys, self.knowledge, self._leads, self.election.guard, log_event)
-        self.founder = Founder(
+        self.migrator = Migrator(store, self.keys, self.cache, self._is_leader, self.election.guard, log_event)
+        self.founder = StoreInitialiser(
             store,
             self.keys,
             clock,
-            self.recollection,
-            self._elected,
+            self.store_identity,
+            self._is_elected,
             self.election.guard,
-            self._used_by,
-            lambda: Meta(new_id(), stamp(), format=FORMAT),
+            self._agents_with_generation,
+            lambda: Meta(new_id(), utc_timestamp(), format=FORMAT),
             log_event,
         )
 
     def _describe(self, instance: str) -> AgentRecord:
-        ends_ms = login_ends_ms(self.config.etcd)
-        name, digest = self.config.name, self.manifests
+        ends_ms = certificate_expiry_ms(self.config.etcd)
+        name, digest = self.config.name, self.manifests_digest
         return AgentRecord(name, ROLE, instance, VERSION, certificate_ends_ms=ends_ms, manifests=digest)
 
     def _controller(self, settings: Kubernetes) -> "Controller":
         """Create the Kubernetes controller. The import is lazy because the client costs 50 MB and half a second."""
         from orchestrator.kube.controller import Controller
-        from orchestrator.kube.views import Leader
+        from orchestrator.kube.views import LeaderHandle
 
         def offer(intent: Intent | None) -> None:
             if intent is None:
-                self.loop.intent.withdraw()
+                self.loop.intent.clear()
             else:
-                self.loop.intent.offer(intent)
+                self.loop.intent.submit(intent)
             self.loop.wake()
 
-        conflicts = partial(self.loop.intent.conflicts, self.knowledge)
-        leader = Leader(self._leads, self.knowledge, self._seen_s, conflicts, offer)
+        conflicts = partial(self.loop.intent.conflicts, self.cache)
+        leader = LeaderHandle(self._is_leader, self.cache, self._seen_s, conflicts, offer)
         return Controller(settings, self.keys, leader, self.clock, wall_ms, self.config.lease.ttl_ms, log_event)
 
     def _seen_s(self) -> float:
         """Return when the cached etcd state was last known to be current."""
         return self.clock.now() - max(0.0, min(self.mirror.age(self.clock.now()), 1e9))
 
-    def _leads(self) -> bool:
+    def _is_leader(self) -> bool:
         """Return True if this replica may write: it is the leader, and etcd is initialised with a generation ID."""
-        return self.founder.founded and self._elected()
+        return self.founder.is_initialised and self._is_elected()
 
-    def _extra_beats(self) -> int:
+    def _extra_heartbeats(self) -> int:
         """Return how many more heartbeats the leader may miss, because it has many pools.
 
         A busy leader is sometimes late, and a takeover then costs more than it saves: it rewrites every pool's record.
         """
-        return max(self._pools_in_folder, self.knowledge.size // KEYS_PER_POOL) // POOLS_PER_EXTRA_BEAT
+        return max(self._pools_in_folder, self.cache.size // KEYS_PER_POOL) // POOLS_PER_EXTRA_HEARTBEAT
 
     def _progress(self) -> int:
         """Return a counter that must keep increasing for this replica's etcd lease to be renewed.
@@ -176,75 +182,75 @@ class Replica:
         It counts leader loop passes, plus the polls of etcd made while the replica rejects a restored or replaced
         store.
         """
-        return self.loop.pacer.progress + self.recollection.looks
+        return self.loop.pacer.progress + self.store_identity.checks
 
-    def _elected(self) -> bool:
-        usable = self.mirror.ready.is_set() and self.recollection.unsupported is None
+    def _is_elected(self) -> bool:
+        usable = self.mirror.ready.is_set() and self.store_identity.unsupported is None
         return usable and self.election.leads(self.clock.now())
 
-    def _used_by(self) -> tuple[str, ...]:
+    def _agents_with_generation(self) -> tuple[str, ...]:
         """Return the registered agents that have used an etcd store before, each as "ROLE NAME".
 
         They have saved that store's generation ID, which identifies it. If there are any while the current store has no
         generation ID, the store was replaced.
         """
-        agents, _ = registered(self.keys, self.mirror.items(self.keys.agents_prefix))
+        agents, _ = decode_registrations(self.keys, self.mirror.items(self.keys.agents_prefix))
         return tuple(f"{agent.role} {agent.name}" for agent in agents if agent.generation)
 
     def _on_changes(self, changes: Any) -> None:
-        self.recollection.screen(changes)
-        self.recollection.saw(self.mirror.revision)
+        self.store_identity.check_changes(changes)
+        self.store_identity.observe_revision(self.mirror.revision)
         self.migrator.on_changes(changes)
         self.loop.on_changes(changes)
         if self.kubernetes is not None:
-            self.kubernetes.saw(changes)
+            self.kubernetes.on_changes(changes)
 
     async def run(self) -> None:
         """Run the replica's etcd session, leader election and leader loop until cancelled.
 
         Call `register` first. If this raises StoreChanged or Refused, discard the replica.
         """
-        settle_memory()
-        self._adoptions = self.recollection.adoptions
-        await first_end(
-            asyncio.create_task(self.registration.keep(self.registered_again), name="registration"),
+        tune_gc()
+        self._adoptions = self.store_identity.adoptions
+        await wait_first(
+            asyncio.create_task(self.registration.maintain(self.on_reregistered), name="registration"),
             asyncio.create_task(self.registration.verify(), name="registration check"),
             asyncio.create_task(self.session.run(), name="lease"),
             asyncio.create_task(self.heartbeat.run(), name="heartbeat"),
-            asyncio.create_task(self.heartbeat.notice(self.log.warning), name="silence"),
+            asyncio.create_task(self.heartbeat.log_outages(self.log.warning), name="silence"),
             asyncio.create_task(self.mirror.run(), name="mirror"),
             asyncio.create_task(self.election.run(), name="election"),
             asyncio.create_task(self.loop.run(), name="leader loop"),
-            asyncio.create_task(self.follow_intent(), name="intent"),
+            asyncio.create_task(self.watch_intent(), name="intent"),
             asyncio.create_task(self.migrator.run(self.clock), name="migration"),
-            asyncio.create_task(self.know_the_store(), name="store identity"),
+            asyncio.create_task(self.maintain_store_identity(), name="store identity"),
         )
 
     async def register(self) -> None:
         """Register in etcd. If the store was replaced or restored, wait for `bgplb store accept`."""
         await self.registration.register()
-        if self.recollection.refusal:
-            await until_obeyed(self.registration, self.session, self.store, self.clock, log_event)
+        if self.store_identity.refusal:
+            await wait_until_accepted(self.registration, self.session, self.store, self.clock, log_event)
             await self.registration.register()
 
-    async def leave(self) -> None:
+    async def resign(self) -> None:
         """Save the last seen etcd revision to disk, resign leadership and revoke this replica's etcd lease."""
-        await self.recollection.write()
+        await self.store_identity.persist()
         with suppress(Refused):
             await self.election.resign()
         await self.session.close()
 
-    def registered_again(self) -> None:
+    def on_reregistered(self) -> None:
         """Handle re-registration after a lost lease. Raises StoreChanged if the store was replaced or restored."""
-        if self.recollection.refusal or self.recollection.adoptions != self._adoptions:
-            raise StoreChanged(self.recollection.refusal or REPLACED)
+        if self.store_identity.refusal or self.store_identity.adoptions != self._adoptions:
+            raise StoreChanged(self.store_identity.refusal or REPLACED)
 
-    async def know_the_store(self) -> None:
+    async def maintain_store_identity(self) -> None:
         """Give a new etcd store a generation ID (leader only), then keep saving its latest revision to local disk."""
         await self.founder.run()
-        await self.recollection.keep(self.store, self.clock)
+        await self.store_identity.maintain(self.store, self.clock)
 
-    async def follow_intent(self) -> None:
+    async def watch_intent(self) -> None:
         """Feed the leader loop with desired state from Kubernetes or the manifest folder, if either is configured."""
         if self.kubernetes is not None:
             await self.kubernetes.run()
@@ -255,10 +261,10 @@ class Replica:
             for problem in intent.problems:
                 self.log.warning("manifests refused", problem=str(problem))
             if intent.notes:
-                self.log.info("manifests skipped", notes=listed(intent.notes))
-            self.manifests = intent.digest()
+                self.log.info("manifests skipped", notes=limit_problems(intent.notes))
+            self.manifests_digest = intent.digest()
             self._pools_in_folder = len(intent.pools)
-            self.loop.intent.offer(intent)
+            self.loop.intent.submit(intent)
             self.loop.wake()
             await self.registration.refresh()  # `doctor --all` takes a missing or old digest for a bad folder
 
@@ -279,7 +285,7 @@ class Replica:
             self.keys,
             revision=self.mirror.revision,
             age_ms=self._age_ms(),
-            history=history_asked(request),
+            history=requested_history(request),
         )
         return await asyncio.to_thread(build)
 
@@ -289,24 +295,24 @@ class Replica:
             raise CommandRefused("address allocations exist only in a cluster ('kubernetes' in orchestrator.yaml)")
         from orchestrator.kube.client import ApiError
 
-        await self.loop.caught_up()
+        await self.loop.catch_up_fully()
         name = str(request.get("pool", ""))
-        if name not in self.knowledge.pool_specs():
-            raise CommandRefused(f"there is no EIPPool {shown(name, 70)}; 'bgplb status' lists all")
+        if name not in self.cache.pool_specs():
+            raise CommandRefused(f"there is no EIPPool {printable(name, 70)}; 'bgplb status' lists all")
         try:
             return await self.kubernetes.addresses(name)
         except ApiError as error:
             raise CommandRefused(f"cannot query the API server: {error}") from None
 
-    async def status(self, trouble: str) -> object:
-        """Return the cluster status for `bgplb status`. `trouble` is an extra problem to include, or empty."""
-        await self.loop.caught_up()
-        return await asyncio.to_thread(self._status_builder(trouble))
+    async def status(self, problem: str) -> object:
+        """Return the cluster status for `bgplb status`. `problem` is an extra problem to include, or empty."""
+        await self.loop.catch_up_fully()
+        return await asyncio.to_thread(self._status_builder(problem))
 
-    async def assessed(self, trouble: str, etcd: EtcdStatus) -> Status:
+    async def status_with_verdict(self, problem: str, etcd: EtcdStatus) -> Status:
         """Return the cluster status with its `verdict`. `etcd` is the answer to the admin command of that name."""
-        await self.loop.caught_up()
-        build_status = self._status_builder(trouble)
+        await self.loop.catch_up_fully()
+        build_status = self._status_builder(problem)
         return await asyncio.to_thread(lambda: with_verdict(build_status() | {"etcd": etcd}))
 
     def leader_name(self) -> str | None:
@@ -315,58 +321,60 @@ class Replica:
         leader = Reader({stored.key: stored}, self.keys).one(stored.key, dict) if stored is not None else None
         return None if leader is None else leader.get("name")
 
-    async def page(self, trouble: str) -> bytes:
+    async def page(self, problem: str) -> bytes:
         """Return the encoded data for the live status web page: the cluster status and recent history."""
-        await self.loop.caught_up()
-        build_status, items = self._status_builder(trouble), self.mirror.snapshot()
-        records = [record for records in self.knowledge.records.values() for record in records.values()]
+        await self.loop.catch_up_fully()
+        build_status, items = self._status_builder(problem), self.mirror.snapshot()
+        records = [record for records in self.cache.records.values() for record in records.values()]
 
         def encode() -> bytes:
-            return page.told(build_status(), self.past.stories(items, records), self.config.name, wall_ms())
+            return page.encode_status(
+                build_status(), self.history.episodes(items, records), self.config.name, wall_ms()
+            )
 
         return await asyncio.to_thread(encode)
 
-    def _status_builder(self, trouble: str) -> Callable[[], RawStatus]:
+    def _status_builder(self, problem: str) -> Callable[[], RawStatus]:
         """Snapshot the cached etcd state, and return a thread-safe function that builds the cluster status from it."""
         self.loop.catch_up()
         return partial(
             view.status,
             self.mirror.snapshot(),
             self.keys,
-            self.knowledge.snapshot(),
+            self.cache.snapshot(),
             now_s=self._seen_s(),
             revision=self.mirror.revision,
             age_ms=self._age_ms(),
             problems=(
-                *dict.fromkeys(filter(None, (self.recollection.refusal, trouble, self.recollection.unsaved))),
+                *dict.fromkeys(filter(None, (self.store_identity.refusal, problem, self.store_identity.save_error))),
                 *self.loop.problems(),
                 *(self.kubernetes.problems() if self.kubernetes is not None else ()),
             ),
         )
 
-    def ready(self) -> str:
+    def unready_reason(self) -> str:
         """Return why the replica is not ready, for /readyz, or an empty string if it is."""
         waiting = "" if self.mirror.ready.is_set() else "the store was not read yet"
-        return self.recollection.refusal or waiting
+        return self.store_identity.refusal or waiting
 
     def metrics(self) -> Iterable[Metric]:
         self.loop.catch_up()
         age_s = self.mirror.age(self.clock.now())
-        known = self.knowledge
+        cache = self.cache
         return replica_metrics(
-            ReplicaSource(
-                leads=self.election.leads(self.clock.now()),
+            ReplicaSnapshot(
+                is_leader=self.election.leads(self.clock.now()),
                 takeovers=self.election.takeovers,
                 store_age_s=None if age_s == float("inf") else age_s,
-                refused=bool(self.recollection.refusal),
+                refused=bool(self.store_identity.refusal),
                 repairs=self.mirror.repairs,
                 reloads=self.mirror.reloads,
-                epoch=known.epoch_counter,
-                requests_waiting=sum(not request.answer for request in known.requests.values()),
+                epoch=cache.epoch_counter,
+                requests_waiting=sum(not request.answer for request in cache.requests.values()),
                 problems=len(self.loop.problems()),
                 wall_ms=wall_ms,
-                pools=known.pools,
-                tenants=inner_addresses(known),
-                policy_states=policy_states(known),
+                pools=cache.pools,
+                tenants=inner_addresses(cache),
+                policy_states=policy_states(cache),
             )
         )

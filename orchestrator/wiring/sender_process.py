@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import msgspec
 
-from dataplane.host.loop_thread import aside
+from dataplane.host.loop_thread import in_side_thread
 from dataplane.host.programs import start_module
 from orchestrator.notify.jobs import Job, Result
 
@@ -24,11 +24,11 @@ async def run_jobs(jobs: Sequence[Job], timeout_s: float) -> AsyncIterator[Resul
     if not jobs:
         return
     try:
-        process = await aside(_start(jobs))
+        process = await in_side_thread(_start(jobs))
         assert process.stdout is not None
         while pending:
             async with asyncio.timeout_at(deadline):
-                line = await aside(process.stdout.readline())
+                line = await in_side_thread(process.stdout.readline())
             result = msgspec.json.decode(line, type=Result)
             pending.remove(result.receiver)
             yield result
@@ -40,7 +40,7 @@ async def run_jobs(jobs: Sequence[Job], timeout_s: float) -> AsyncIterator[Resul
         pass  # it ended without an answer
     finally:
         if process is not None:
-            await aside(_stop(process))
+            await in_side_thread(_stop(process))
     for name in pending:
         yield Result(name, error)
 

@@ -4,12 +4,12 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.agents.link_world import Net
+from tests.agents.link_world import SessionWorld
 
 
 @pytest.fixture
-async def net() -> AsyncIterator[Net]:
-    made = Net()
+async def net() -> AsyncIterator[SessionWorld]:
+    made = SessionWorld()
     yield made
     for linked in made.links:
         await made.stop(linked)

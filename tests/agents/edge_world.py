@@ -9,13 +9,13 @@ from typing import Any, ClassVar
 import pytest
 
 from dataplane.probe.prober import ProbeState
-from dataplane.probe.window import WindowWord
+from dataplane.probe.window import ProbeStats
 from dataplane.rtnetlink.events import RouteChange
 from fsm.ports import Clock
-from fsm.records import AgentBase, EdgePool, EdgePoolReport, EdgeReport
+from fsm.records import EdgePool, EdgePoolReport, EdgeReport, TunnelConfig
 from orchestrator.agents.edge import controller as edge_module
 from orchestrator.agents.edge import health, tcp_probe
-from orchestrator.agents.edge.controller import PoolSteering
+from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.journal import EdgeJournal
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.config.edge_agent import EdgeAgentConfig
@@ -26,15 +26,15 @@ from tests.agents.fakes import (
     WEB,
     Event,
     FakeMonitor,
-    base,
     change,
+    command_change,
     eventually,
     key_of,
-    order,
+    make_tunnel_config,
 )
 from tests.agents.world import AgentWorld
 
-BASE_KEY = KEYS.desired("edge", "edge-1", "group", "group")
+TUNNEL_CONFIG_KEY = KEYS.desired("edge", "edge-1", "group", "group")
 
 
 class FakeEvents:
@@ -52,7 +52,7 @@ class FakeEvents:
     def device(self, prefix: str) -> str:
         return self.routes[prefix].device if prefix in self.routes else ""
 
-    async def until_broken(self) -> None:
+    async def wait_failed(self) -> None:
         self.broken = asyncio.get_running_loop().create_future()
         await self.broken
 
@@ -71,9 +71,9 @@ class FakeProber:
 
     def evaluate(self) -> ProbeState:
         if self.destination in self.silent:
-            return ProbeState(WindowWord("failing", 6, 0, False, self.answered_s - 0.3, 0.001), "failing", 0)
+            return ProbeState(ProbeStats("failing", 6, 0, False, self.answered_s - 0.3, 0.001), "failing", 0)
         self.answered_s = self.clock.now()
-        return ProbeState(WindowWord("passing", 0, 60, True, self.answered_s, 0.001), "passing", 0)
+        return ProbeState(ProbeStats("passing", 0, 60, True, self.answered_s, 0.001), "passing", 0)
 
     def start(self) -> None:
         pass
@@ -83,44 +83,44 @@ class FakeProber:
 
 
 class FakeConnectProbe:
-    """Connections that are let in, unless their destination is among the `barred`."""
+    """Connections that are let in, unless their destination is among the `blocked`."""
 
-    barred: ClassVar[set[str]] = set()
-    made: ClassVar[list["FakeConnectProbe"]] = []
+    blocked: ClassVar[set[str]] = set()
+    instances: ClassVar[list["FakeConnectProbe"]] = []
 
     def __init__(
         self, device: str, source: str, destination: str, clock: object, on_change: Callable[[], None]
     ) -> None:
         self.destination, self.on_change = destination, on_change
-        self.made.append(self)
+        self.instances.append(self)
 
     @property
-    def answered(self) -> bool:
-        return self.destination not in self.barred
+    def has_replied(self) -> bool:
+        return self.destination not in self.blocked
 
     @property
     def missed(self) -> int:
-        return 0 if self.answered else 100
+        return 0 if self.has_replied else 100
 
     @property
-    def word(self) -> str:
-        return "passing" if self.answered else "unknown"
+    def status(self) -> str:
+        return "passing" if self.has_replied else "unknown"
 
     def start(self) -> None:
         pass
 
     def close(self) -> None:
-        self.made.remove(self)
+        self.instances.remove(self)
 
 
-class EdgeWorld(AgentWorld[PoolSteering]):
+class EdgeWorld(AgentWorld[EdgePoolController]):
     """The machine, its disk, and the agents that run on it one after the other."""
 
     def __init__(self, tmp_path: Path, taken_ports: tuple[int, ...] = ()) -> None:
         super().__init__(tmp_path, taken_ports)
         self.monitor = FakeMonitor()
         self.config = EdgeAgentConfig.model_validate(self._settings("edge-1"))
-        FakeProber.silent, FakeConnectProbe.barred = set(), set()
+        FakeProber.silent, FakeConnectProbe.blocked = set(), set()
 
     def _load(self) -> EdgeState:
         self.journal = EdgeJournal(self.path / "edge.json")
@@ -128,20 +128,20 @@ class EdgeWorld(AgentWorld[PoolSteering]):
 
     def _save(self, state: EdgeState) -> None:
         self.journal.save(state)
-        self.done.append(("save", state))
+        self.operations.append(("save", state))
 
     @asynccontextmanager
-    async def running(self, link: bool = True) -> AsyncIterator[PoolSteering]:
+    async def running(self, link: bool = True) -> AsyncIterator[EdgePoolController]:
         """An agent from its disk, until the block ends: then it is killed."""
         patch = pytest.MonkeyPatch()
         patch.setattr(edge_module, "RouteEvents", FakeEvents)
         patch.setattr(health, "Prober", FakeProber)
         patch.setattr(tcp_probe, "ConnectProbe", FakeConnectProbe)
-        self.agent = PoolSteering(
-            self._shell("edge", self.config.name),
+        self.agent = EdgePoolController(
+            self._runtime("edge", self.config.name),
             config=self.config,
             wireguard=self.wireguard,
-            monitor=self.monitor,  # type: ignore[arg-type]
+            session_reader=self.monitor,  # type: ignore[arg-type]
             state=self._load(),
             save=self._save,
         )
@@ -155,7 +155,7 @@ class EdgeWorld(AgentWorld[PoolSteering]):
         """Its BGP session comes up, or falls."""
         tunnel = next(t for t in self.agent.state.base.tunnels if t.name == gateway)
         self.monitor.up |= {tunnel.gateway_ipv4}
-        events = self.agent.events
+        events = self.agent.route_events
         events._on_route(RouteChange(f"{tunnel.probe_ipv4}/32", 10177, up, f"bgplb-g{tunnel.slot}", None))
 
     def reply(self, gateway: str, passes: bool) -> None:
@@ -163,24 +163,24 @@ class EdgeWorld(AgentWorld[PoolSteering]):
         tunnel = next(t for t in self.agent.state.base.tunnels if t.name == gateway)
         (FakeProber.silent.discard if passes else FakeProber.silent.add)(tunnel.probe_ipv4)
 
-    def tell(self, *commands: tuple[str, EdgePool | None], base: AgentBase | None = None) -> None:
+    def deliver(self, *commands: tuple[str, EdgePool | None], base: TunnelConfig | None = None) -> None:
         """What the mirror brings in one go."""
         self.revision += 1
-        changes = [change(BASE_KEY, base, self.revision)] if base is not None else []
-        changes += [order(pool, command, self.revision) for pool, command in commands]
+        changes = [change(TUNNEL_CONFIG_KEY, base, self.revision)] if base is not None else []
+        changes += [command_change(pool, command, self.revision) for pool, command in commands]
         for pool, command in commands:
             key = KEYS.desired("edge", "edge-1", "pool", pool)
             (self.link.keys.discard if command is None else self.link.keys.add)(key)
         self.link.ready.set()
-        self.agent.shell.on_desired(tuple(changes))
+        self.agent.runtime.on_desired(tuple(changes))
 
     def report(self, pool: str = "web") -> EdgePoolReport | None:
-        found = self.link.told.get(KEYS.observed("edge", "edge-1", "pool", pool))
+        found = self.link.published.get(KEYS.observed("edge", "edge-1", "pool", pool))
         assert found is None or isinstance(found, EdgePoolReport)
         return found
 
-    def seen(self) -> EdgeReport:
-        found = self.link.told[KEYS.observed_base("edge", "edge-1")]
+    def agent_report(self) -> EdgeReport:
+        found = self.link.published[KEYS.host_report("edge", "edge-1")]
         assert isinstance(found, EdgeReport)
         return found
 
@@ -203,7 +203,7 @@ class EdgeWorld(AgentWorld[PoolSteering]):
         return {name for name, device in lanes.items() if prefix in self.wireguard.allowed(device, key_of(name))}
 
     def since(self, mark: int, *kinds: str) -> list[Event]:
-        return [event for event in self.done[mark:] if not kinds or event[0] in kinds]
+        return [event for event in self.operations[mark:] if not kinds or event[0] in kinds]
 
 
 def command(owner: str | None, epoch: int, prefixes: tuple[str, ...] = WEB, **fields: Any) -> EdgePool:
@@ -211,11 +211,11 @@ def command(owner: str | None, epoch: int, prefixes: tuple[str, ...] = WEB, **fi
 
 
 @asynccontextmanager
-async def serving(world: EdgeWorld, owner: str = "gw-a", epoch: int = 1) -> AsyncIterator[PoolSteering]:
+async def serving(world: EdgeWorld, owner: str = "gw-a", epoch: int = 1) -> AsyncIterator[EdgePoolController]:
     """An agent that has been told of its tunnels and of one pool, and is at rest."""
     async with world.running() as agent:
-        world.tell(("web", command(owner, epoch)), base=base("edge", "edge-1", WEB, MAIL))
+        world.deliver(("web", command(owner, epoch)), base=make_tunnel_config("edge", "edge-1", WEB, MAIL))
         await world.confirmed(command(owner, epoch))
-        await eventually(lambda: "rp_filter" in repr(world.done) or world.kernel.ruleset, "the first reconcile")
+        await eventually(lambda: "rp_filter" in repr(world.operations) or world.kernel.ruleset, "the first reconcile")
         await asyncio.sleep(0.02)
         yield agent

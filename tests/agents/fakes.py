@@ -15,12 +15,12 @@ from birdctl.render import Announcements
 from dataplane.diff import Op
 from dataplane.kernel import LinuxKernel
 from dataplane.model import TABLE_MAIN, Address, KernelState, Nexthop, Route
-from dataplane.nft.foreign import ForeignRule, Ours
+from dataplane.nft.foreign import ForeignRule, MarkUsage
 from dataplane.rtnetlink.removals import Removal
 from dataplane.wireguard.keys import ensure_private_key
 from dataplane.wireguard.port import PeerUpdate
-from fsm.desired import agent_bases
-from fsm.records import AgentBase, EdgeGatewaySpec, EdgePool, EdgeSpec, Identity, PoolSpec
+from fsm.desired import tunnel_configs
+from fsm.records import EdgeGatewaySpec, EdgePool, EdgeSpec, Identity, PoolSpec, TunnelConfig
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Change
 from orchestrator.store.records import encode
@@ -54,12 +54,12 @@ def key_of(name: str) -> str:
     return b64encode(sha256(name.encode()).digest()).decode()
 
 
-def base(role: str, name: str, *pools: tuple[str, ...], **fields: Any) -> AgentBase:
+def make_tunnel_config(role: str, name: str, *pools: tuple[str, ...], **fields: Any) -> TunnelConfig:
     """The base of an agent of that group."""
     identities = {("edge", edge.name): Identity("edge", edge.name, key_of(edge.name)) for edge in EDGES}
     identities |= {("node", n): Identity("node", n, key_of(n), f"10.10.0.{i}") for i, n in enumerate(("gw-a", "gw-b"))}
     specs = [PoolSpec(f"pool-{n}", "192.0.2.0/24", prefixes, "group") for n, prefixes in enumerate(pools)]
-    return agent_bases(group(**fields), specs, identities)[role, name]
+    return tunnel_configs(group(**fields), specs, identities)[role, name]
 
 
 class RealClock:
@@ -125,8 +125,8 @@ class FakeLinux:
         """Called before each change of a route: where a test lets something else happen."""
         self.ruleset: str | None = None
         self.failing: Exception | None = None
-        self.lent: dict[Address, int | None] = {}
-        self.lendings = 0
+        self.lifetimes: dict[Address, int | None] = {}
+        self.renewals = 0
 
     @property
     def state(self) -> KernelState:
@@ -144,7 +144,7 @@ class FakeLinux:
 
     async def apply(self, ops: Iterable[Op]) -> None:
         for op in ops:
-            await self._meanwhile()
+            await self._before_change()
             self.done.append(("kernel", op))
             await self.kernel.apply([op])
 
@@ -156,26 +156,26 @@ class FakeLinux:
         await asyncio.sleep(0)
         return frozenset(r for r in self.state.routes if r.table == table and protocol in (0, r.protocol))
 
-    async def put_back(self, desired: KernelState, tables: Iterable[int]) -> bool:
-        return await LinuxKernel.put_back(self, desired, tables)  # type: ignore[arg-type]
+    async def restore(self, desired: KernelState, tables: Iterable[int]) -> bool:
+        return await LinuxKernel.restore(self, desired, tables)  # type: ignore[arg-type]
 
     async def change_routes(self, ops: Iterable[Op]) -> None:
         await self.apply(ops)
 
-    async def expect(self, address: Address) -> None:
+    async def add_local_route(self, address: Address) -> None:
         """Nothing to see here: such a route ends by itself."""
 
-    async def lend(self, address: Address, seconds: int | None) -> bool:
+    async def lease_address(self, address: Address, seconds: int | None) -> bool:
         """The time that it is lent for is only noted: here no clock takes it away."""
         await asyncio.sleep(0)
         if not any(link.name == address.device for link in self.state.links):
             return False
-        self.lent[address] = seconds
-        self.lendings += 1
+        self.lifetimes[address] = seconds
+        self.renewals += 1
         self.add(addresses=[address])
         return True
 
-    async def _meanwhile(self) -> None:
+    async def _before_change(self) -> None:
         if self.failing is not None:
             raise self.failing
         hook, self.before_write = self.before_write, None
@@ -209,9 +209,9 @@ class FakeNft:
         self._linux = linux
         self.foreign: list[ForeignRule] = []
         self.failing: Exception | None = None
-        self.asked: list[Ours] = []
+        self.asked: list[MarkUsage] = []
 
-    async def in_the_way(self, ours: Ours) -> tuple[ForeignRule, ...]:
+    async def conflicts(self, ours: MarkUsage) -> tuple[ForeignRule, ...]:
         self.asked.append(ours)
         if self.failing is not None:
             raise self.failing
@@ -230,7 +230,7 @@ class FakeSysctls:
     def __init__(self, linux: FakeLinux) -> None:
         self._linux = linux
 
-    def remember(self, wanted: dict[str, str]) -> None:
+    def save_originals(self, wanted: dict[str, str]) -> None:
         """Nothing is to be restored here."""
 
     def read(self, names: Iterable[str]) -> dict[str, str]:
@@ -248,10 +248,10 @@ class FakeRemovals:
     """Tells of a removal when a test says so."""
 
     def __init__(self) -> None:
-        self.tell: Callable[[Removal], None] = lambda removal: None
+        self.notify: Callable[[Removal], None] = lambda removal: None
 
     def start(self, on_removal: Callable[[Removal], None]) -> None:
-        self.tell = on_removal
+        self.notify = on_removal
 
     def close(self) -> None:
         pass
@@ -287,7 +287,7 @@ class RecordingWireGuard(FakeWireGuard):
         device = self._devices.get(name)
         return device.peers[peer].allowed_ips if device and peer in device.peers else frozenset()
 
-    def hear(self, name: str, peer: str) -> None:
+    def receive_from(self, name: str, peer: str) -> None:
         """Something comes from that peer."""
         device = self._devices[name]
         found = device.peers[peer]
@@ -315,9 +315,9 @@ class FakeApplier:
     """How often BIRD was started, or configured by another hand."""
     read_back: int = -1
     """`started` as it was when all was read back last."""
-    given_up: set[str] = field(default_factory=set)
+    disabled_peers: set[str] = field(default_factory=set)
     """Peers with whom it has disabled its session itself."""
-    asked: int = 0
+    announce_calls: int = 0
     """How often it was asked for all that it announces."""
 
     async def configure(self, text: str) -> Applied:
@@ -333,8 +333,8 @@ class FakeApplier:
         await asyncio.sleep(0)
         if self.failing is not None:
             return ()
-        found = tuple(peer for peer in peers if peer in self.given_up)
-        self.given_up -= set(found)
+        found = tuple(peer for peer in peers if peer in self.disabled_peers)
+        self.disabled_peers -= set(found)
         return found
 
     async def announce(self, wanted: Announcements) -> Applied:
@@ -342,7 +342,7 @@ class FakeApplier:
         if self.failing is not None:
             raise self.failing
         self.read_back = self.started
-        self.asked += 1
+        self.announce_calls += 1
         if wanted != self.announced:
             self.done.append(("bird", tuple(p.pool for p in wanted.pools if p.announced)))
         self.announced = wanted
@@ -359,7 +359,7 @@ SINCE = "2001-01-01T00:00:00.000"
 
 @dataclass
 class FakeMonitor:
-    """What `Sessions` asks of BIRD. `silent`: every question fails."""
+    """What `BgpSessions` asks of BIRD. `silent`: every question fails."""
 
     process: str = "first"
     up: set[str] = field(default_factory=set)
@@ -387,25 +387,25 @@ class FakeMonitor:
 
 
 @dataclass
-class FakeLink:
+class FakeStoreSession:
     """The link with the store: what was reported, and a mirror that a test fills."""
 
-    told: dict[str, Any] = field(default_factory=dict)
-    order: list[tuple[str, Any]] = field(default_factory=list)
+    published: dict[str, Any] = field(default_factory=dict)
+    writes: list[tuple[str, Any]] = field(default_factory=list)
     ready: asyncio.Event = field(default_factory=asyncio.Event)
     keys: set[str] = field(default_factory=set)
 
     @property
-    def reports(self) -> "FakeLink":
+    def reports(self) -> "FakeStoreSession":
         return self
 
     @property
-    def mirror(self) -> "FakeLink":
+    def mirror(self) -> "FakeStoreSession":
         return self
 
     def set(self, key: str, value: Any) -> None:
-        self.told[key] = value
-        self.order.append((key, value))
+        self.published[key] = value
+        self.writes.append((key, value))
 
     def get(self, key: str) -> object | None:
         return key if key in self.keys else None
@@ -413,7 +413,7 @@ class FakeLink:
     lease_s: float = 5.0
     unsaved: str = ""
 
-    def lease_left_s(self) -> float:
+    def lease_remaining_s(self) -> float:
         return self.lease_s
 
     async def run(self) -> None:
@@ -425,7 +425,7 @@ def change(key: str, value: object | None, revision: int) -> Change:
     return Change(key, None if value is None else encode(value), 1, revision, 0)
 
 
-def order(pool: str, command: EdgePool | None, revision: int) -> Change:
+def command_change(pool: str, command: EdgePool | None, revision: int) -> Change:
     return change(KEYS.desired("edge", "edge-1", "pool", pool), command, revision)
 
 

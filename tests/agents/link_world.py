@@ -6,8 +6,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from fsm.records import AgentRecord, EdgeReport
-from orchestrator.agents.store_session import AgentLink
-from orchestrator.store.generation import Recollection
+from orchestrator.agents.store_session import StoreSession
+from orchestrator.store.generation import StoreIdentity
 from orchestrator.store.heartbeat import HeartbeatWriter
 from orchestrator.store.lease import LeaseSession
 from orchestrator.store.port import Change
@@ -18,33 +18,33 @@ from tests.contract.store.clocks import VirtualClock
 from tests.contract.store.fake import FakeEtcd, FakeStore
 
 AGENT = KEYS.agent("edge", "edge-1")
-OBSERVED = KEYS.observed_base("edge", "edge-1")
+OBSERVED = KEYS.host_report("edge", "edge-1")
 DESIRED = KEYS.desired("edge", "edge-1", "group", "group")
 
 
 @dataclass
-class Linked:
+class RunningSession:
     """A link, what it was told and what it said."""
 
     store: FakeStore
     session: LeaseSession
-    link: AgentLink
+    link: StoreSession
     task: asyncio.Task[None]
-    told: list[Change] = field(default_factory=list)
-    said: list[str] = field(default_factory=list)
+    delivered: list[Change] = field(default_factory=list)
+    logged: list[str] = field(default_factory=list)
 
     def report(self, value: object | None) -> None:
         self.link.reports.set(OBSERVED, value)
 
 
-class Net:
+class SessionWorld:
     """A store and its clock."""
 
     def __init__(self) -> None:
         self.clock = VirtualClock()
         self.server = FakeEtcd(self.clock)
         self.turns = 0
-        self.links: list[Linked] = []
+        self.links: list[RunningSession] = []
         self.certificate_ends_ms = 0
 
     def progress(self) -> int:
@@ -52,32 +52,32 @@ class Net:
         return self.turns
 
     def start(
-        self, instance: str = "i-1", store: FakeStore | None = None, recollection: Recollection | None = None
-    ) -> Linked:
+        self, instance: str = "i-1", store: FakeStore | None = None, recollection: StoreIdentity | None = None
+    ) -> RunningSession:
         store = store or self.server.client()
-        told: list[Change] = []
-        said: list[str] = []
+        delivered: list[Change] = []
+        logged: list[str] = []
         session = LeaseSession(store, self.clock, 3000, 1000, self.progress)
         beat = HeartbeatWriter(store, KEYS.heartbeat("edge", "edge-1"), self.clock, 250, session, self.progress)
 
         def log(event: str, **_fields: Any) -> None:
-            said.append(event)
+            logged.append(event)
 
         record = AgentRecord("edge-1", "edge", instance, "1", "key")
         registration = Registration(
             store=store, keys=KEYS, clock=self.clock, session=session, role="edge", name="edge-1",
             describe=lambda: replace(record, certificate_ends_ms=self.certificate_ends_ms), log=log,
-            recollection=recollection,
+            store_identity=recollection,
         )  # fmt: skip
-        link = AgentLink(
-            store=store, keys=KEYS, clock=self.clock, session=session, heartbeat=beat, registration=registration,
-            role="edge", name="edge-1", on_desired=told.extend,
+        link = StoreSession(
+            store=store, keys=KEYS, clock=self.clock, lease=session, heartbeat=beat, registration=registration,
+            role="edge", name="edge-1", on_desired=delivered.extend,
         )  # fmt: skip
-        linked = Linked(store, session, link, asyncio.create_task(link.run()), told, said)
+        linked = RunningSession(store, session, link, asyncio.create_task(link.run()), delivered, logged)
         self.links.append(linked)
         return linked
 
-    async def stop(self, linked: Linked) -> None:
+    async def stop(self, linked: RunningSession) -> None:
         linked.task.cancel()
         with suppress(asyncio.CancelledError, ExceptionGroup, NameTaken, RecordError):
             await linked.task

@@ -8,8 +8,8 @@ from typing import Any
 
 from dataplane.model import Address, Link
 from dataplane.probe.responder import ProbeNamespace
-from fsm.records import AgentBase, NodePool, NodePoolReport, NodeReport, Precondition
-from orchestrator.agents.node.controller import PoolAnswers
+from fsm.records import NodePool, NodePoolReport, NodeReport, Precondition, TunnelConfig
+from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.state import NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.daemon.state_file import load, save
@@ -17,38 +17,38 @@ from tests.agents.fakes import (
     KEYS,
     Event,
     Netlink,
-    base,
     change,
     eventually,
+    make_tunnel_config,
 )
 from tests.agents.world import AgentWorld
 
-BASE_KEY = KEYS.desired("node", "gw-a", "group", "group")
+TUNNEL_CONFIG_KEY = KEYS.desired("node", "gw-a", "group", "group")
 
 
 @dataclass
-class FakeReach:
+class FakeLanProbe:
     """Who is reached on the LAN."""
 
     answering: set[str] = field(default_factory=set)
     watched: list[str] = field(default_factory=list)
-    every_ms: int = 0
-    asked_enough: bool = True
+    interval_ms: int = 0
+    has_enough_samples: bool = True
     on_change: Callable[[], None] = lambda: None
-    asking: bool = False
+    is_running: bool = False
     source: str = ""
 
-    def watch(self, targets: Iterable[str], interval_ms: int) -> None:
-        self.watched, self.every_ms = list(targets), interval_ms
+    def set_targets(self, targets: Iterable[str], interval_ms: int) -> None:
+        self.watched, self.interval_ms = list(targets), interval_ms
 
-    def send_from(self, source: str) -> None:
+    def set_source(self, source: str) -> None:
         self.source = source
 
     def reached(self) -> set[str]:
         return self.answering & set(self.watched)
 
-    def judged(self) -> bool:
-        return self.asked_enough
+    def has_result(self) -> bool:
+        return self.has_enough_samples
 
     def now(self, *answering: str) -> None:
         """These answer from now on, and nobody else."""
@@ -56,10 +56,10 @@ class FakeReach:
         self.on_change()
 
     def start(self) -> None:
-        self.asking = True
+        self.is_running = True
 
     def close(self) -> None:
-        self.asking = False
+        self.is_running = False
 
 
 class FakeResponder(ProbeNamespace):
@@ -73,7 +73,7 @@ class FakeResponder(ProbeNamespace):
         pass
 
 
-class NodeWorld(AgentWorld[PoolAnswers]):
+class NodeWorld(AgentWorld[GatewayPoolController]):
     """The machine, its disk, its BIRD, and the agents that run on it one after the other."""
 
     def __init__(self, tmp_path: Path, **settings: Any) -> None:
@@ -82,7 +82,7 @@ class NodeWorld(AgentWorld[PoolAnswers]):
         for name in ("all", "lan0"):
             for what in ("rp_filter", "src_valid_mark"):
                 self.sysctl(f"net.ipv4.conf.{name}.{what}", "0")
-        self.reach = FakeReach()
+        self.lan_probe = FakeLanProbe()
         self.config = NodeAgentConfig.model_validate(
             {**self._settings("gw-a"), "lan": {"address": "10.10.0.11"}, **settings}
         )
@@ -93,16 +93,16 @@ class NodeWorld(AgentWorld[PoolAnswers]):
 
     def _save(self, state: NodeState) -> None:
         save(self.path / "node.json", state)
-        self.done.append(("save", state))
+        self.operations.append(("save", state))
 
     @asynccontextmanager
-    async def running(self, link: bool = True) -> AsyncIterator[PoolAnswers]:
+    async def running(self, link: bool = True) -> AsyncIterator[GatewayPoolController]:
         """An agent from its disk, until the block ends: then it is killed."""
-        self.agent = PoolAnswers(
-            self._shell("node", self.config.name),
+        self.agent = GatewayPoolController(
+            self._runtime("node", self.config.name),
             config=self.config,
             wireguard=self.wireguard,
-            reach=self.reach,  # type: ignore[arg-type]
+            lan_probe=self.lan_probe,  # type: ignore[arg-type]
             responder=FakeResponder(),
             state=load(self.path / "node.json", NodeState, NodeState()),
             save=self._save,
@@ -110,30 +110,30 @@ class NodeWorld(AgentWorld[PoolAnswers]):
         async with self._run_agent(link):
             yield self.agent
 
-    def tell(self, *pools: tuple[str, NodePool | None], base: AgentBase | None = None) -> None:
+    def deliver(self, *pools: tuple[str, NodePool | None], base: TunnelConfig | None = None) -> None:
         """What the mirror brings in one go."""
         self.revision += 1
-        changes = [change(BASE_KEY, base, self.revision)] if base is not None else []
+        changes = [change(TUNNEL_CONFIG_KEY, base, self.revision)] if base is not None else []
         changes += [change(KEYS.desired("node", "gw-a", "pool", n), v, self.revision) for n, v in pools]
-        self.agent.shell.on_desired(tuple(changes))
+        self.agent.runtime.on_desired(tuple(changes))
 
     def report(self, pool: str = "web") -> NodePoolReport | None:
-        found = self.link.told.get(KEYS.observed("node", "gw-a", "pool", pool))
+        found = self.link.published.get(KEYS.observed("node", "gw-a", "pool", pool))
         assert found is None or isinstance(found, NodePoolReport)
         return found
 
-    def seen(self) -> NodeReport | None:
-        found = self.link.told.get(KEYS.observed_base("node", "gw-a"))
+    def agent_report(self) -> NodeReport | None:
+        found = self.link.published.get(KEYS.host_report("node", "gw-a"))
         assert found is None or isinstance(found, NodeReport)
         return found
 
     def failed(self) -> dict[str, str]:
         """Preconditions that do not hold."""
-        report = self.seen()
+        report = self.agent_report()
         return {p.name: p.detail for p in report.preconditions if not p.ok} if report else {}
 
     def precondition(self, name: str) -> Precondition | None:
-        report = self.seen()
+        report = self.agent_report()
         return next((p for p in report.preconditions if p.name == name), None) if report else None
 
     def announced(self) -> set[str]:
@@ -141,7 +141,7 @@ class NodeWorld(AgentWorld[PoolAnswers]):
         return {p.pool for p in wanted.pools if p.announced} if wanted else set()
 
     def since(self, mark: int, *kinds: str) -> list[Event]:
-        return [event for event in self.done[mark:] if not kinds or event[0] in kinds]
+        return [event for event in self.operations[mark:] if not kinds or event[0] in kinds]
 
 
 def node_pool(announce: bool, epoch: int, prefixes: tuple[str, ...] = ("192.0.2.0/26",)) -> NodePool:
@@ -149,12 +149,14 @@ def node_pool(announce: bool, epoch: int, prefixes: tuple[str, ...] = ("192.0.2.
 
 
 @asynccontextmanager
-async def gateway(world: NodeWorld, announce: bool = True) -> AsyncIterator[PoolAnswers]:
+async def gateway(world: NodeWorld, announce: bool = True) -> AsyncIterator[GatewayPoolController]:
     """An agent that has been told of its tunnel and of one pool, and is ready."""
     async with world.running() as agent:
-        world.tell(("web", node_pool(announce, 1)), base=base("node", "gw-a", ("192.0.2.0/26",)))
-        await eventually(lambda: (r := world.seen()) is not None and r.ready, f"ready; lacking {world.failed()}")
+        world.deliver(("web", node_pool(announce, 1)), base=make_tunnel_config("node", "gw-a", ("192.0.2.0/26",)))
+        await eventually(
+            lambda: (r := world.agent_report()) is not None and r.ready, f"ready; lacking {world.failed()}"
+        )
         await eventually(lambda: world.announced() == ({"web"} if announce else set()), "the announcement")
         await eventually(lambda: (r := world.report()) is not None and r.answers, "the report")
-        await agent.kept.settle()
+        await agent.persisted.flush()
         yield agent

@@ -6,9 +6,9 @@ from contextlib import suppress
 
 import pytest
 
-from fsm.fence import Accepted
+from fsm.fence import AcceptedCommand
 from fsm.records import EdgePool
-from orchestrator.agents.edge.announcements import AFTER_S, Heard
+from orchestrator.agents.edge.announcements import BATCH_WINDOW_S, AnnouncementBatcher
 from tests.agents.fakes import MAIL, WEB
 from tests.contract.store.clocks import VirtualClock
 
@@ -18,19 +18,21 @@ class Agent:
 
     def __init__(self) -> None:
         self.clock = VirtualClock()
-        self.pools = {name: Accepted(EdgePool(found, "gw-a", 3), 7) for name, found in (("web", WEB), ("mail", MAIL))}
+        self.pools = {
+            name: AcceptedCommand(EdgePool(found, "gw-a", 3), 7) for name, found in (("web", WEB), ("mail", MAIL))
+        }
         self.busy = False
-        self.told: list[set[str]] = []
-        self.heard = Heard(self.clock, lambda: self.pools, lambda: self.busy, self._report)
+        self.reported: list[set[str]] = []
+        self.batcher = AnnouncementBatcher(self.clock, lambda: self.pools, lambda: self.busy, self._report)
 
     def _report(self, names: Collection[str]) -> None:
-        self.told.append(set(names))
+        self.reported.append(set(names))
 
 
 @pytest.fixture
 async def agent() -> AsyncIterator[Agent]:
     made = Agent()
-    task = asyncio.create_task(made.heard.run())
+    task = asyncio.create_task(made.batcher.run())
     await made.clock.settle()
     yield made
     task.cancel()
@@ -38,32 +40,32 @@ async def agent() -> AsyncIterator[Agent]:
         await task
 
 
-async def test_what_is_heard_within_a_moment_is_reported_together(agent: Agent) -> None:
-    agent.heard.note(WEB[0])
-    await agent.clock.advance(AFTER_S / 2)
-    agent.heard.note(MAIL[0])
-    assert agent.told == []
-    await agent.clock.advance(AFTER_S)
-    assert agent.told == [{"web", "mail"}]
-    await agent.clock.advance(10 * AFTER_S)
-    assert len(agent.told) == 1
+async def test_announcement_changes_close_in_time_are_reported_together(agent: Agent) -> None:
+    agent.batcher.on_change(WEB[0])
+    await agent.clock.advance(BATCH_WINDOW_S / 2)
+    agent.batcher.on_change(MAIL[0])
+    assert agent.reported == []
+    await agent.clock.advance(BATCH_WINDOW_S)
+    assert agent.reported == [{"web", "mail"}]
+    await agent.clock.advance(10 * BATCH_WINDOW_S)
+    assert len(agent.reported) == 1
 
 
-async def test_it_waits_until_nobody_is_busy(agent: Agent) -> None:
+async def test_announcement_reports_wait_while_the_edge_is_busy(agent: Agent) -> None:
     agent.busy = True
-    agent.heard.note(WEB[0])
-    await agent.clock.advance(10 * AFTER_S)
-    assert agent.told == []
+    agent.batcher.on_change(WEB[0])
+    await agent.clock.advance(10 * BATCH_WINDOW_S)
+    assert agent.reported == []
     agent.busy = False
-    await agent.clock.advance(AFTER_S)
-    assert agent.told == [{"web"}]
+    await agent.clock.advance(BATCH_WINDOW_S)
+    assert agent.reported == [{"web"}]
 
 
-async def test_prefixes_are_those_of_the_commands_in_force(agent: Agent) -> None:
-    agent.heard.note(WEB[0])
-    await agent.clock.advance(AFTER_S)
-    agent.pools = {"other": Accepted(EdgePool(WEB, "gw-a", 4), 8)}
+async def test_announced_prefixes_map_to_pools_by_the_current_commands(agent: Agent) -> None:
+    agent.batcher.on_change(WEB[0])
+    await agent.clock.advance(BATCH_WINDOW_S)
+    agent.pools = {"other": AcceptedCommand(EdgePool(WEB, "gw-a", 4), 8)}
     for prefix in (WEB[0], MAIL[0]):
-        agent.heard.note(prefix)
-    await agent.clock.advance(AFTER_S)
-    assert agent.told == [{"web"}, {"other"}]
+        agent.batcher.on_change(prefix)
+    await agent.clock.advance(BATCH_WINDOW_S)
+    assert agent.reported == [{"web"}, {"other"}]

@@ -8,11 +8,11 @@ import pytest
 from birdctl.errors import BirdUnreachable
 from dataplane.rtnetlink.events import RouteChange
 from fsm.types import Session
-from orchestrator.agents.edge.bgp_sessions import TOGETHER_S, Sessions
-from tests.agents.fakes import FakeMonitor, base
+from orchestrator.agents.edge.bgp_sessions import SIMULTANEOUS_S, BgpSessions
+from tests.agents.fakes import FakeMonitor, make_tunnel_config
 
 SILENT = BirdUnreachable(Path("/run/bgplb/bird.ctl"), "no such file")
-TUNNELS = base("edge", "edge-1").tunnels
+TUNNELS = make_tunnel_config("edge", "edge-1").tunnels
 PROBES = {tunnel.name: f"{tunnel.probe_ipv4}/32" for tunnel in TUNNELS}
 
 
@@ -34,51 +34,51 @@ class Wire:
     def __init__(self) -> None:
         self.clock, self.monitor = Clock(), FakeMonitor(up={t.gateway_ipv4 for t in TUNNELS})
         self.changed: list[str] = []
-        self.sessions = Sessions(self.monitor, self.clock, self.changed.append)  # type: ignore[arg-type]
-        self.sessions.follow(TUNNELS, PROBES.values())
+        self.sessions = BgpSessions(self.monitor, self.clock, self.changed.append)  # type: ignore[arg-type]
+        self.sessions.set_tunnels(TUNNELS, PROBES.values())
         self.passing = {"gw-a", "gw-b"}
 
     def route(self, gateway: str, added: bool) -> None:
         self.sessions.on_route(RouteChange(PROBES[gateway], 10177, added, "bgplb-g0", None))
 
-    def word(self, gateway: str = "gw-a") -> Session:
-        return self.sessions.word(gateway, self.passing.__contains__)[0]
+    def state(self, gateway: str = "gw-a") -> Session:
+        return self.sessions.status(gateway, self.passing.__contains__)[0]
 
     def reason(self, gateway: str = "gw-a") -> str:
-        return self.sessions.word(gateway, self.passing.__contains__)[1]
+        return self.sessions.status(gateway, self.passing.__contains__)[1]
 
 
 @pytest.fixture
 async def wire() -> Wire:
     made = Wire()
     await made.sessions.poll()
-    assert made.word("gw-a") == made.word("gw-b") == Session.UP
+    assert made.state("gw-a") == made.state("gw-b") == Session.UP
     return made
 
 
-async def test_a_session_that_falls_is_down_at_once(wire: Wire) -> None:
+async def test_dropped_bgp_session_is_down_immediately(wire: Wire) -> None:
     wire.changed.clear()
     wire.route("gw-a", added=False)
-    assert (wire.word(), wire.changed) == (Session.DOWN, ["gw-a"])
-    assert wire.sessions.fell_s("gw-a") == 50.0
-    assert wire.word("gw-b") == Session.UP
+    assert (wire.state(), wire.changed) == (Session.DOWN, ["gw-a"])
+    assert wire.sessions.down_at_s("gw-a") == 50.0
+    assert wire.state("gw-b") == Session.UP
     wire.route("gw-a", added=True)
-    assert wire.word() == Session.UP
-    assert wire.sessions.fell_s("gw-a") is None
+    assert wire.state() == Session.UP
+    assert wire.sessions.down_at_s("gw-a") is None
 
 
-async def test_a_session_that_was_up_for_less_than_a_look_and_fell_is_down(wire: Wire) -> None:
+async def test_bgp_session_that_flaps_between_polls_is_down(wire: Wire) -> None:
     never_up(wire)
     await wire.sessions.poll()
     wire.route("gw-a", added=True)
-    assert wire.word() == Session.UP
+    assert wire.state() == Session.UP
     wire.route("gw-a", added=False)
-    assert wire.word() == Session.DOWN
+    assert wire.state() == Session.DOWN
 
 
 def never_up(wire: Wire) -> None:
-    wire.sessions = Sessions(wire.monitor, wire.clock, wire.changed.append)  # type: ignore[arg-type]
-    wire.sessions.follow(TUNNELS, [])
+    wire.sessions = BgpSessions(wire.monitor, wire.clock, wire.changed.append)  # type: ignore[arg-type]
+    wire.sessions.set_tunnels(TUNNELS, [])
 
 
 def new_process(wire: Wire) -> None:
@@ -104,51 +104,53 @@ def no_bfd(wire: Wire) -> None:
         (no_bfd, "BFD is not up"),
     ],
 )
-async def test_unknown_is_never_taken_for_down(wire: Wire, happens: Callable[[Wire], None], reason: str) -> None:
+async def test_inconclusive_bgp_session_state_is_unknown_not_down(
+    wire: Wire, happens: Callable[[Wire], None], reason: str
+) -> None:
     happens(wire)
     await wire.sessions.poll()
-    assert (wire.word(), wire.reason()) == (Session.UNKNOWN, reason)
+    assert (wire.state(), wire.reason()) == (Session.UNKNOWN, reason)
 
 
-async def test_all_that_fall_at_once_while_probes_pass_are_unknown(wire: Wire) -> None:
+async def test_simultaneous_session_drops_are_unknown_while_probes_pass(wire: Wire) -> None:
     for gateway in PROBES:
         wire.route(gateway, added=False)
-    assert {wire.word(gateway) for gateway in PROBES} == {Session.UNKNOWN}
+    assert {wire.state(gateway) for gateway in PROBES} == {Session.UNKNOWN}
     wire.passing.clear()
-    assert {wire.word(gateway) for gateway in PROBES} == {Session.DOWN}, "nothing passes: then it is so"
+    assert {wire.state(gateway) for gateway in PROBES} == {Session.DOWN}, "nothing passes: then it is so"
 
 
-async def test_one_after_the_other_is_not_at_once(wire: Wire) -> None:
+async def test_staggered_session_drops_are_down(wire: Wire) -> None:
     wire.route("gw-a", added=False)
-    wire.clock.seconds += TOGETHER_S * 2
+    wire.clock.seconds += SIMULTANEOUS_S * 2
     wire.route("gw-b", added=False)
-    assert {wire.word(gateway) for gateway in PROBES} == {Session.DOWN}
+    assert {wire.state(gateway) for gateway in PROBES} == {Session.DOWN}
 
 
-async def test_after_bird_was_silent_a_session_has_to_come_up_first(wire: Wire) -> None:
+async def test_session_is_unknown_after_a_bird_outage_until_it_comes_up(wire: Wire) -> None:
     wire.monitor.silent = SILENT
     await wire.sessions.poll()
-    assert wire.word() == Session.UNKNOWN
+    assert wire.state() == Session.UNKNOWN
     wire.monitor.silent = None
     wire.route("gw-a", added=False)
     await wire.sessions.poll()
-    assert wire.word() == Session.UNKNOWN, "that it went while nobody could ask says nothing"
+    assert wire.state() == Session.UNKNOWN, "that it went while nobody could ask says nothing"
     wire.route("gw-a", added=True)
     await wire.sessions.poll()
-    assert wire.word() == Session.UP
+    assert wire.state() == Session.UP
     wire.route("gw-a", added=False)
-    assert wire.word() == Session.DOWN
+    assert wire.state() == Session.DOWN
 
 
-async def test_a_tunnel_that_is_made_anew_starts_unknown(wire: Wire) -> None:
-    wire.sessions.follow(TUNNELS[1:], PROBES.values())
-    assert (wire.word("gw-a"), wire.reason("gw-a")) == (Session.UNKNOWN, "no tunnel")
-    wire.sessions.follow(TUNNELS, [PROBES["gw-b"]])
-    assert wire.word("gw-a") == Session.UNKNOWN
-    assert wire.word("gw-b") == Session.UP, "the other is not disturbed"
+async def test_session_of_a_recreated_tunnel_starts_unknown(wire: Wire) -> None:
+    wire.sessions.set_tunnels(TUNNELS[1:], PROBES.values())
+    assert (wire.state("gw-a"), wire.reason("gw-a")) == (Session.UNKNOWN, "no tunnel")
+    wire.sessions.set_tunnels(TUNNELS, [PROBES["gw-b"]])
+    assert wire.state("gw-a") == Session.UNKNOWN
+    assert wire.state("gw-b") == Session.UP, "the other is not disturbed"
 
 
-async def test_foreign_routes_of_the_table_say_nothing(wire: Wire) -> None:
+async def test_unrelated_route_changes_do_not_affect_session_state(wire: Wire) -> None:
     wire.changed.clear()
     wire.sessions.on_route(RouteChange("192.0.2.0/26", 10177, False, "bgplb-g0", None))
-    assert (wire.changed, wire.word()) == ([], Session.UP)
+    assert (wire.changed, wire.state()) == ([], Session.UP)

@@ -5,17 +5,17 @@ from types import SimpleNamespace
 
 import pytest
 
-from dataplane.conntrack.control import PeerStatus, Status
-from fsm.records import AgentBase, NodePool, SyncPeer, SyncReport
+from dataplane.conntrack.control import PeerStatus, SyncStatus
+from fsm.records import NodePool, SyncPeer, SyncReport, TunnelConfig
 from orchestrator.agents.metrics import _conntrack_sync_metrics
-from orchestrator.agents.node.conntrack_sync import Connections
+from orchestrator.agents.node.conntrack_sync import ConntrackSyncController
 from orchestrator.agents.node.state import NodeState
 from orchestrator.agents.problems import Problems
 from orchestrator.config.node_agent import Lan
 
 PEER, SESSION = SyncPeer("gw-b", "10.10.0.12", "AAAA"), "10.10.0.200"
 SAVED = NodeState(
-    base=AgentBase(lan_peers=(PEER.address,), sync_peers=(PEER,)),
+    base=TunnelConfig(lan_peers=(PEER.address,), sync_peers=(PEER,)),
     pools={"web": NodePool(("192.0.2.0/28",), True, 1, session_addresses=(SESSION,))},
 )
 
@@ -27,7 +27,9 @@ class Host:
         self.now_s, self.wanted, self.last_status = 0.0, None, None
         shell = SimpleNamespace(clock=self, problems=Problems(print), log=lambda *_, **__: None)
         lan = Lan(address="10.10.0.11")
-        self.controller = Connections(shell, lan, 0, lambda: "lan0", lambda: [SESSION], tuple, self, lambda: saved)
+        self.controller = ConntrackSyncController(
+            shell, lan, 0, lambda: "lan0", lambda: [SESSION], tuple, self, lambda: saved
+        )
 
     def now(self):
         return self.now_s
@@ -41,50 +43,50 @@ class Host:
     async def ready_at(self, now_s, state=None):
         self.now_s = now_s
         if state:
-            self.last_status = Status(peers={PEER.name: PeerStatus(PEER.address, state)}, updated_s=now_s)
-        await self.controller.act()
+            self.last_status = SyncStatus(peers={PEER.name: PeerStatus(PEER.address, state)}, updated_s=now_s)
+        await self.controller.after_apply()
         return all(each.ok for each in await self.controller.check(None))
 
 
-async def test_saved_peers_and_pools_apply_until_etcd_answers():
+async def test_conntrack_sync_uses_saved_peers_and_pools_until_etcd_answers():
     host = Host()
     assert await host.ready_at(1, "ok")
     assert (host.wanted.peers, host.wanted.session_addresses, host.wanted.active) == ((PEER,), (SESSION,), ())
     await host.ready_at(2, "ok")
     assert host.wanted.active == (SESSION,), "authoritative only once the table is restored"
-    host.controller.heard(None)
+    host.controller.on_batch_end(None)
     await host.ready_at(3)
     assert (host.wanted, host.controller.report_sections()) == (None, [])
 
 
 @pytest.mark.parametrize(("state", "wait_s"), [("silent", 5), ("syncing", 15)])
-async def test_a_peer_delays_readiness_only_for_a_while(state, wait_s):
+async def test_conntrack_peer_delays_readiness_for_a_bounded_time(state, wait_s):
     host = Host()
     assert not await host.ready_at(wait_s - 1, state)
     assert await host.ready_at(wait_s + 1, state)
     assert host.controller.report_sections() == [SyncReport({"gw-b": state})]
 
 
-async def test_the_last_status_of_a_stalled_process_does_not_count():
+async def test_stalled_conntrack_sync_process_is_reported_as_stopped():
     host = Host()
     await host.ready_at(1, "ok")
     assert await host.ready_at(10)
     assert host.controller.report_sections() == [SyncReport({"gw-b": "stopped"})]
 
 
-async def test_under_an_older_leader_all_peers_are_legacy_peers():
+async def test_conntrack_peers_use_the_legacy_transport_under_an_older_leader():
     host = Host(replace(SAVED, base=replace(SAVED.base, sync_peers=None)))
     await host.ready_at(1)
     assert host.wanted.peers == (SyncPeer(PEER.address, PEER.address),)
     assert host.controller.report_sections()[0].unencrypted == (PEER.address,)
 
 
-def test_every_expected_peer_has_metrics():
+def test_every_conntrack_peer_has_metrics():
     peers = {
         "gw-b": PeerStatus("10.10.0.12", "lagging", 2.5),
         "gw-c": PeerStatus("10.10.0.13", "silent", encrypted=False, error="nothing received"),
     }
-    samples = (sample for family in _conntrack_sync_metrics(Status(peers=peers)) for sample in family.samples)
+    samples = (sample for family in _conntrack_sync_metrics(SyncStatus(peers=peers)) for sample in family.samples)
     assert {(each.name, *each.labels.values()): each.value for each in samples if "peer" in each.labels} == {
         ("bgplb_conntrack_peer_state", "gw-b", "lagging"): 1,
         ("bgplb_conntrack_peer_state", "gw-c", "silent"): 1,

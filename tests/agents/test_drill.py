@@ -6,16 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from fsm.places import DesiredPlace
-from fsm.records import Silence
+from fsm.places import DesiredKey
+from fsm.records import FailureDrill
 from orchestrator.agents.node.drill import Drill
 from tests.agents.fakes import KEYS, change
 from tests.agents.node_world import NodeWorld, gateway
 
-PLACE = DesiredPlace("node", "gw-a", "drill", "silence")
+PLACE = DesiredKey("node", "gw-a", "drill", "silence")
 
 
-async def test_it_falls_silent_and_speaks_again(tmp_path: Path) -> None:
+async def test_drill_silences_the_gateway_for_a_bounded_time(tmp_path: Path) -> None:
     world, spoken = NodeWorld(tmp_path), asyncio.Event()
     done: list[tuple[tuple[str, ...], int]] = []
 
@@ -26,13 +26,13 @@ async def test_it_falls_silent_and_speaks_again(tmp_path: Path) -> None:
         spoken.set()
 
     async with gateway(world) as answers:
-        duty = Drill(answers.shell, lambda: ("bgplb-e0",), silence, speak)
+        duty = Drill(answers.runtime, lambda: ("bgplb-e0",), silence, speak)
         running = asyncio.create_task(duty.run())
-        duty.told(PLACE, change(KEYS.at(PLACE), Silence(200), 300))
-        duty.told(PLACE, change(KEYS.at(PLACE), None, 301))  # as the leader does at once
+        duty.on_update(PLACE, change(KEYS.path(PLACE), FailureDrill(200), 300))
+        duty.on_update(PLACE, change(KEYS.path(PLACE), None, 301))  # as the leader does at once
         await asyncio.wait_for(spoken.wait(), 10)
         assert done == [(("bgplb-e0",), 200)]
         for nonsense in (0, -1, 10**9):
             with pytest.raises(ValueError, match="must be 1 to 30000"):
-                duty.told(PLACE, change(KEYS.at(PLACE), Silence(nonsense), 302))
+                duty.on_update(PLACE, change(KEYS.path(PLACE), FailureDrill(nonsense), 302))
         running.cancel()

@@ -17,7 +17,7 @@ from orchestrator.agents.edge import controller as edge_module
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.daemon.state_file import StateFileError
 from tests.agents.edge_world import EdgeWorld, command, serving
-from tests.agents.fakes import KEYS, MAIL, PARKING, WEB, base, eventually, key_of, order
+from tests.agents.fakes import KEYS, MAIL, PARKING, WEB, command_change, eventually, key_of, make_tunnel_config
 
 PREFIX = WEB[0]
 
@@ -31,23 +31,23 @@ def is_route(event: tuple[str, Any], device: str) -> bool:
     return event[0] == "kernel" and isinstance(event[1], AddRoute | ReplaceRoute) and event[1].route.device == device
 
 
-def gives(event: tuple[str, Any], device: str, peer: str) -> bool:
+def is_grant(event: tuple[str, Any], device: str, peer: str) -> bool:
     """Whether it lets this peer send from the pool's prefix."""
     return event[0] == "wireguard" and event[1][0] == device and any(
         update.public_key == peer and PREFIX in update.add_allowed_ips for update in event[1][1]
     )  # fmt: skip
 
 
-async def test_an_unplanned_move_takes_gives_and_turns_the_route_in_this_order(world: EdgeWorld) -> None:
+async def test_unplanned_move_revokes_then_grants_then_switches_the_route(world: EdgeWorld) -> None:
     async with serving(world):
-        mark = len(world.done)
-        world.tell(("web", command("gw-b", 2)))
+        mark = len(world.operations)
+        world.deliver(("web", command("gw-b", 2)))
         report = await world.confirmed(command("gw-b", 2))
         steps = world.since(mark)
         assert steps[0][0] == "save", "on disk before the kernel is touched"
         assert steps[0][1].fence.pools["web"].command.owner == "gw-b"
-        assert gives(steps[1], "bgplb-g0", PARKING)
-        assert gives(steps[2], "bgplb-g1", key_of("gw-b"))
+        assert is_grant(steps[1], "bgplb-g0", PARKING)
+        assert is_grant(steps[2], "bgplb-g1", key_of("gw-b"))
         assert is_route(steps[3], "bgplb-g1")
         assert len(steps) == 4
         assert report.withdrawn
@@ -56,54 +56,54 @@ async def test_an_unplanned_move_takes_gives_and_turns_the_route_in_this_order(w
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g1"]
 
 
-async def test_a_planned_move_gives_turns_waits_and_takes(world: EdgeWorld) -> None:
+async def test_planned_move_grants_then_switches_then_lingers_then_revokes(world: EdgeWorld) -> None:
     async with serving(world):
-        mark = len(world.done)
-        world.tell(("web", command("gw-b", 2, planned=True)))
+        mark = len(world.operations)
+        world.deliver(("web", command("gw-b", 2, planned=True)))
         report = await world.confirmed(command("gw-b", 2))
         assert report.lingering
         assert world.senders(PREFIX) == {"gw-a", "gw-b"}, "answers under way may still come"
         await eventually(lambda: world.senders(PREFIX) == {"gw-b"}, "the linger ends")
         steps = world.since(mark)
         assert [step[0] for step in steps] == ["save", "wireguard", "kernel", "wireguard"]
-        assert gives(steps[1], "bgplb-g1", key_of("gw-b"))
+        assert is_grant(steps[1], "bgplb-g1", key_of("gw-b"))
         assert is_route(steps[2], "bgplb-g1")
-        assert gives(steps[3], "bgplb-g0", PARKING)
+        assert is_grant(steps[3], "bgplb-g0", PARKING)
 
 
-async def test_an_unplanned_move_in_mid_linger_wins(world: EdgeWorld) -> None:
+async def test_unplanned_move_overrides_a_running_linger(world: EdgeWorld) -> None:
     async with serving(world):
-        world.tell(("web", command("gw-b", 2, planned=True)))
+        world.deliver(("web", command("gw-b", 2, planned=True)))
         await world.confirmed(command("gw-b", 2))
-        world.tell(("web", command("gw-a", 3)))
+        world.deliver(("web", command("gw-a", 3)))
         await world.confirmed(command("gw-a", 3))
         assert world.senders(PREFIX) == {"gw-a"}
         await asyncio.sleep(0.06)
         assert world.senders(PREFIX) == {"gw-a"}, "the old linger must not end the new one"
 
 
-async def test_an_old_number_is_refused_and_leaves_the_kernel_alone(world: EdgeWorld) -> None:
+async def test_edge_refuses_an_old_epoch_without_touching_the_kernel(world: EdgeWorld) -> None:
     async with serving(world, epoch=5):
-        mark = len(world.done)
-        world.tell(("other", command("gw-b", 4)))
-        await eventually(lambda: any(event == "command refused" for event, _ in world.said), "a refusal")
-        world.tell(("web", command("gw-b", 4)))
+        mark = len(world.operations)
+        world.deliver(("other", command("gw-b", 4)))
+        await eventually(lambda: any(event == "command refused" for event, _ in world.logged), "a refusal")
+        world.deliver(("web", command("gw-b", 4)))
         await asyncio.sleep(0.05)
         assert world.since(mark) == []
         assert world.senders(PREFIX) == {"gw-a"}
 
 
-async def test_a_restart_with_the_store_dead_starts_from_disk_and_disturbs_nothing(world: EdgeWorld) -> None:
+async def test_edge_restart_without_the_store_changes_nothing(world: EdgeWorld) -> None:
     async with serving(world):
         pass
-    mark = len(world.done)
+    mark = len(world.operations)
     async with world.running(link=False):
         await asyncio.sleep(0.1)
         assert world.since(mark) == [], "all is as it should be: not one operation"
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g0"]
 
 
-async def test_after_a_boot_with_the_store_dead_everything_is_made_from_disk(world: EdgeWorld, tmp_path: Path) -> None:
+async def test_edge_boot_without_the_store_rebuilds_routes_from_disk(world: EdgeWorld, tmp_path: Path) -> None:
     async with serving(world):
         pass
     anew = EdgeWorld(tmp_path)
@@ -116,22 +116,22 @@ async def test_the_fence_outlives_a_restart(world: EdgeWorld) -> None:
     async with serving(world, epoch=7):
         pass
     async with world.running():
-        mark = len(world.done)
-        world.tell(("web", command("gw-b", 6)))
+        mark = len(world.operations)
+        world.deliver(("web", command("gw-b", 6)))
         await asyncio.sleep(0.1)
         assert world.since(mark) == []
-        assert world.seen().highest_epoch == 7
+        assert world.agent_report().highest_epoch == 7
 
 
-async def test_a_lost_state_directory_does_not_tear_down_what_carries_traffic(world: EdgeWorld) -> None:
+async def test_edge_keeps_live_routes_after_losing_its_state_file(world: EdgeWorld) -> None:
     async with serving(world):
         pass
     (world.path / "edge.json").unlink()
-    mark = len(world.done)
+    mark = len(world.operations)
     async with world.running():
         await asyncio.sleep(0.1)
         assert world.since(mark, "kernel", "wireguard", "nft") == [], "it knows nothing yet, so it tidies nothing"
-        world.tell(("web", command("gw-a", 1)), base=base("edge", "edge-1", WEB, MAIL))
+        world.deliver(("web", command("gw-a", 1)), base=make_tunnel_config("edge", "edge-1", WEB, MAIL))
         await world.confirmed(command("gw-a", 1))
         await asyncio.sleep(0.05)
         gone = [op for _, op in world.since(mark, "kernel") if isinstance(op, DeleteRoute | DeleteLink)]
@@ -139,47 +139,49 @@ async def test_a_lost_state_directory_does_not_tear_down_what_carries_traffic(wo
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g0"]
 
 
-async def test_a_key_that_is_gone_without_an_order_changes_nothing(world: EdgeWorld) -> None:
+async def test_deleted_desired_key_without_a_tombstone_changes_nothing_on_the_edge(world: EdgeWorld) -> None:
     async with serving(world) as agent:
-        mark = len(world.done)
-        world.tell(("web", None))
-        agent.shell.on_desired((replace(order("x", None, 200), key=KEYS.desired("edge", "edge-1", "group", "group")),))
+        mark = len(world.operations)
+        world.deliver(("web", None))
+        agent.runtime.on_desired(
+            (replace(command_change("x", None, 200), key=KEYS.desired("edge", "edge-1", "group", "group")),)
+        )
         await asyncio.sleep(0.05)
-        await agent.shell.look()
+        await agent.runtime.reconcile()
         assert world.since(mark) == []
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g0"]
 
 
-async def test_deletion_leaves_nothing_and_keeps_the_number(world: EdgeWorld) -> None:
+async def test_pool_deletion_clears_the_edge_and_keeps_the_epoch(world: EdgeWorld) -> None:
     async with serving(world) as agent:
         gone = command(None, 1, deleted=True)
-        world.tell(("web", gone))
+        world.deliver(("web", gone))
         await world.confirmed(gone)
         assert world.kernel.routes_to(PREFIX) == []
         assert world.senders(PREFIX) == set()
-        world.tell(("web", None))
+        world.deliver(("web", None))
         assert world.report() is None
-        await agent.shell.look()
+        await agent.runtime.reconcile()
         for device in ("bgplb-g0", "bgplb-g1"):
             assert PREFIX not in world.wireguard.allowed(device, PARKING), "nothing left over, parked neither"
         assert agent.state.fence.highest_epoch == 1
 
 
-async def test_a_deletion_that_ended_while_the_agent_was_away_is_not_reported_for_ever(world: EdgeWorld) -> None:
+async def test_edge_forgets_a_deletion_that_finished_while_it_was_down(world: EdgeWorld) -> None:
     async with serving(world):
         gone = command(None, 1, deleted=True)
-        world.tell(("web", gone))
+        world.deliver(("web", gone))
         await world.confirmed(gone)
-    world.link.told.clear()
+    world.link.published.clear()
     async with world.running() as agent:
         world.link.keys.clear()
         world.link.ready.set()
-        await agent.shell.look()
+        await agent.runtime.reconcile()
         assert world.report() is None
         assert "web" not in agent.state.fence.pools
 
 
-async def test_another_hands_changes_are_put_right_and_foreign_things_left_alone(world: EdgeWorld) -> None:
+async def test_edge_repairs_drift_and_leaves_foreign_objects_alone(world: EdgeWorld) -> None:
     async with serving(world) as agent:
         foreign = Route("198.51.100.0/24", TABLE_MAIN, "bgplb-g0", protocol=4)
         world.kernel.add(routes=[foreign], links=[Link("eth0", "ether", 1500)])
@@ -188,7 +190,7 @@ async def test_another_hands_changes_are_put_right_and_foreign_things_left_alone
             "bgplb-g0", [PeerUpdate(key_of("stranger"), add_allowed_ips=frozenset({"10.0.0.0/8"}))]
         )
         await world.kernel.kernel.apply([DeleteRoute(Route(PREFIX, TABLE_MAIN, "bgplb-g0", mtu_lock=1280))])
-        await agent.shell.look()
+        await agent.runtime.reconcile()
         assert world.senders(PREFIX) == {"gw-a"}
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g0"]
         assert foreign in world.kernel.state.routes
@@ -196,89 +198,89 @@ async def test_another_hands_changes_are_put_right_and_foreign_things_left_alone
         assert any(link.name == "eth0" for link in world.kernel.state.links)
 
 
-async def test_a_foreign_route_in_the_pools_place_is_never_replaced(world: EdgeWorld) -> None:
+async def test_foreign_route_for_a_pools_prefix_is_never_replaced(world: EdgeWorld) -> None:
     foreign = Route(MAIL[0], TABLE_MAIN, "bgplb-g0", protocol=4)
     async with serving(world) as agent:
         world.kernel.add(routes=[foreign])
-        world.tell(("mail", command("gw-b", 2, MAIL)))
+        world.deliver(("mail", command("gw-b", 2, MAIL)))
         await eventually(lambda: (r := world.report("mail")) is not None and r.error, "an error is reported")
         assert foreign in world.kernel.state.routes
         report = world.report("mail")
         assert report is not None
         assert not report.installed
         assert "another program" in report.error or "exists" in report.error
-        world.tell(("web", command("gw-b", 3)))
+        world.deliver(("web", command("gw-b", 3)))
         await world.confirmed(command("gw-b", 3))
         probe = Route("10.78.0.1/32", TABLE_MAIN, "bgplb-g0")
         await world.kernel.kernel.apply([DeleteRoute(probe)])
-        await agent.shell.look()
+        await agent.runtime.reconcile()
         assert {probe, foreign} <= world.kernel.state.routes, "one pool's conflict holds up no other repair"
-        assert MAIL[0] in agent.shell.lacking()
+        assert MAIL[0] in agent.runtime.unready_reason()
 
 
-async def test_what_is_taken_from_a_pool_leaves_also_when_the_kernel_failed_meanwhile(world: EdgeWorld) -> None:
+async def test_dropped_prefix_is_removed_after_a_transient_kernel_failure(world: EdgeWorld) -> None:
     both = (PREFIX, "192.0.2.128/26")
     async with serving(world) as agent:
-        world.tell(("web", command("gw-a", 2, both)))
+        world.deliver(("web", command("gw-a", 2, both)))
         await world.confirmed(command("gw-a", 2, both))
         world.wireguard.broken["bgplb-g0"] = KernelTimeout("set peers", 2.0)
-        world.tell(("web", command("gw-a", 3)))
+        world.deliver(("web", command("gw-a", 3)))
         await eventually(lambda: (r := world.report()) is not None and r.error, "an error")
         del world.wireguard.broken["bgplb-g0"]
         await world.confirmed(command("gw-a", 3))
-        await agent.shell.look()
+        await agent.runtime.reconcile()
         assert world.kernel.routes_to(both[1]) == []
         assert world.senders(both[1]) == set()
 
 
-async def test_a_prefix_that_changes_pools_stays_in_place_whichever_comes_first(world: EdgeWorld) -> None:
+async def test_prefix_moved_between_pools_stays_routed_when_the_new_command_comes_first(world: EdgeWorld) -> None:
     both = (PREFIX, "192.0.2.128/26")
     async with serving(world):
-        world.tell(("web", command("gw-a", 2, both)))
+        world.deliver(("web", command("gw-a", 2, both)))
         await world.confirmed(command("gw-a", 2, both))
-        world.tell(("mail", command("gw-b", 3, both[1:])), ("web", command("gw-a", 4)))
+        world.deliver(("mail", command("gw-b", 3, both[1:])), ("web", command("gw-a", 4)))
         await world.confirmed(command("gw-b", 3), "mail")
         await world.confirmed(command("gw-a", 4))
         assert world.kernel.routes_to(both[1]) == ["bgplb-g1"]
         assert world.senders(both[1]) == {"gw-b"}
 
 
-async def test_a_prefix_that_another_pool_took_stays_there_and_the_leader_hears_of_it(
+async def test_edge_reports_that_another_pool_took_a_prefix_with_a_higher_epoch(
     world: EdgeWorld,
 ) -> None:
     both = (PREFIX, "192.0.2.128/26")
     async with serving(world) as agent:
-        world.tell(("web", command("gw-a", 2, both)))
+        world.deliver(("web", command("gw-a", 2, both)))
         await world.confirmed(command("gw-a", 2, both))
-        world.tell(("mail", command("gw-b", 5, both[1:])))
+        world.deliver(("mail", command("gw-b", 5, both[1:])))
         await world.confirmed(command("gw-b", 5), "mail")
-        await agent.shell.look()
+        await agent.runtime.reconcile()
         assert (world.kernel.routes_to(both[1]), world.senders(both[1])) == (["bgplb-g1"], {"gw-b"})
         assert (world.kernel.routes_to(PREFIX), world.senders(PREFIX)) == (["bgplb-g0"], {"gw-a"})
         report = world.report()
         assert report is not None and (report.needs_above, report.installed) == (5, False)
-        world.tell(("web", command("gw-a", 6, both)))
+        world.deliver(("web", command("gw-a", 6, both)))
         assert (await world.confirmed(command("gw-a", 6))).needs_above == 0
         assert world.senders(both[1]) == {"gw-a"}
 
 
-async def test_the_first_command_of_a_pool_is_refused_and_the_leader_hears_of_it(world: EdgeWorld) -> None:
+async def test_edge_reports_the_refusal_of_a_pools_first_command(world: EdgeWorld) -> None:
     async with serving(world, epoch=7):
-        world.tell(("new", command("gw-b", 5)))
+        world.deliver(("new", command("gw-b", 5)))
         await eventually(lambda: (r := world.report("new")) is not None and r.needs_above == 7, "the refusal")
-        world.tell(("new", None))
+        world.deliver(("new", None))
         assert world.report("new") is None
 
 
-async def test_an_audit_that_waited_for_its_turn_does_not_bring_the_old_owner_back(world: EdgeWorld) -> None:
+async def test_audit_racing_with_a_move_does_not_restore_the_old_owner(world: EdgeWorld) -> None:
     async with serving(world) as agent:
-        world.tell(("mail", command("gw-a", 2, MAIL)))
+        world.deliver(("mail", command("gw-a", 2, MAIL)))
         await world.confirmed(command("gw-a", 2), "mail")
         # The audit looks at one pool after the other; a command for a later one comes while it is at the first.
         await world.kernel.kernel.apply([DeleteRoute(Route(PREFIX, TABLE_MAIN, "bgplb-g0", mtu_lock=1280))])
 
         async def meanwhile() -> None:
-            world.tell(("mail", command("gw-b", 3, MAIL)))
+            world.deliver(("mail", command("gw-b", 3, MAIL)))
             for _ in range(50):
                 await asyncio.sleep(0)
 
@@ -290,18 +292,18 @@ async def test_an_audit_that_waited_for_its_turn_does_not_bring_the_old_owner_ba
         assert world.senders(MAIL[0]) == {"gw-b"}
 
 
-async def test_reconciliation_in_mid_command_does_not_turn_the_route_before_the_gateway_may_send(
+async def test_reconcile_during_a_move_does_not_switch_the_route_before_the_grant(
     world: EdgeWorld,
 ) -> None:
     async with serving(world) as agent:
-        mark = len(world.done)
-        reconciling = asyncio.create_task(agent.shell.look())
-        world.tell(("web", command("gw-b", 2, planned=True)))
+        mark = len(world.operations)
+        reconciling = asyncio.create_task(agent.runtime.reconcile())
+        world.deliver(("web", command("gw-b", 2, planned=True)))
         await world.confirmed(command("gw-b", 2))
         await reconciling
         steps = world.since(mark)
         route = next(i for i, step in enumerate(steps) if is_route(step, "bgplb-g1"))
-        given = next(i for i, step in enumerate(steps) if gives(step, "bgplb-g1", key_of("gw-b")))
+        given = next(i for i, step in enumerate(steps) if is_grant(step, "bgplb-g1", key_of("gw-b")))
         assert given < route
 
 
@@ -309,11 +311,11 @@ async def test_one_pool_whose_command_fails_does_not_hold_up_the_others(
     world: EdgeWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with serving(world):
-        world.tell(("mail", command("gw-c", 2, MAIL)))
+        world.deliver(("mail", command("gw-c", 2, MAIL)))
         await eventually(lambda: (r := world.report("mail")) is not None and r.error, "no tunnel to gw-c")
         monkeypatch.setattr(edge_module, "RETRY_S", 30.0)  # were the retry waited for, the next one would be late
         await asyncio.sleep(0.25)
-        world.tell(("web", command("gw-b", 3)))
+        world.deliver(("web", command("gw-b", 3)))
         await world.confirmed(command("gw-b", 3))
         report = world.report("mail")
         assert report is not None
@@ -321,127 +323,129 @@ async def test_one_pool_whose_command_fails_does_not_hold_up_the_others(
 
 
 @pytest.mark.parametrize("killed", ["gone", "hung"])
-async def test_a_move_away_from_a_gateway_whose_tunnel_died_on_the_edge(world: EdgeWorld, killed: str) -> None:
+async def test_move_off_a_broken_tunnel_is_confirmed_only_if_the_tunnel_is_gone(world: EdgeWorld, killed: str) -> None:
     async with serving(world):
         if killed == "gone":
             world.wireguard.vanish("bgplb-g0")
             world.wireguard.broken["bgplb-g0"] = KernelRefused(errno.ENODEV, "get on bgplb-g0")
-            world.tell(("web", command("gw-b", 2)))
+            world.deliver(("web", command("gw-b", 2)))
             await world.confirmed(command("gw-b", 2))
             assert world.kernel.routes_to(PREFIX) == ["bgplb-g1"]
             return
         world.wireguard.broken["bgplb-g0"] = KernelTimeout("get on bgplb-g0", 2.0)
-        world.tell(("web", command("gw-b", 2)))
+        world.deliver(("web", command("gw-b", 2)))
         await eventually(lambda: (r := world.report()) is not None and r.error, "nobody knows who may send: no success")
         report = world.report()
         assert report is not None
         assert not report.installed
 
 
-async def test_a_tunnel_that_was_killed_comes_back(world: EdgeWorld) -> None:
+async def test_edge_recreates_a_killed_tunnel_with_its_routes(world: EdgeWorld) -> None:
     async with serving(world) as agent:
         world.wireguard.vanish("bgplb-g0")
-        await agent.shell.look()
+        await agent.runtime.reconcile()
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g0"]
         assert world.senders(PREFIX) == {"gw-a"}
 
 
-async def test_one_port_that_is_taken_leaves_the_other_tunnels_in_use(tmp_path: Path) -> None:
+async def test_busy_tunnel_port_does_not_affect_the_other_tunnels(tmp_path: Path) -> None:
     world = EdgeWorld(tmp_path, taken_ports=(51821,))
     async with serving(world):
-        world.tell(("mail", command("gw-b", 2, MAIL)))
-        await eventually(lambda: any("51821" in p for p in world.seen().problems), "the problem is told")
-        assert set(world.seen().gateways) == {"gw-a"}
+        world.deliver(("mail", command("gw-b", 2, MAIL)))
+        await eventually(lambda: any("51821" in p for p in world.agent_report().problems), "the problem is told")
+        assert set(world.agent_report().gateways) == {"gw-a"}
         await eventually(lambda: (r := world.report("mail")) is not None and "gw-b" in r.error, "no tunnel to gw-b")
-    lines = [fields for event, fields in world.said if event == "problem" and "51821" in str(fields)]
+    lines = [fields for event, fields in world.logged if event == "problem" and "51821" in str(fields)]
     assert len(lines) == 1, "said once, not at each try"
 
 
-async def test_an_interface_of_our_name_that_is_not_ours(world: EdgeWorld) -> None:
+async def test_edge_reports_and_keeps_a_foreign_interface_with_its_tunnels_name(world: EdgeWorld) -> None:
     stranger = Link("bgplb-g1", "dummy", 1500, "somebody's")
     world.kernel.add(links=[stranger])
     async with serving(world):
-        await eventually(lambda: any("not managed by bgplb" in p for p in world.seen().problems), "the problem is told")
+        await eventually(
+            lambda: any("not managed by bgplb" in p for p in world.agent_report().problems), "the problem is told"
+        )
         assert stranger in world.kernel.state.links
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g0"]
 
 
-async def test_trouble_with_one_tunnel_sweeps_nothing(world: EdgeWorld) -> None:
+async def test_edge_removes_no_routes_while_a_tunnel_is_unreadable(world: EdgeWorld) -> None:
     """At a start nobody knows what the silent tunnel carries: its routes stay."""
     async with serving(world):
         pass
-    mark = len(world.done)
+    mark = len(world.operations)
     world.wireguard.broken["bgplb-g0"] = KernelTimeout("get on bgplb-g0", 2.0)
     async with world.running():
-        await eventually(lambda: world.link.told and world.seen().problems, "the problem is told")
+        await eventually(lambda: world.link.published and world.agent_report().problems, "the problem is told")
         gone = [op for _, op in world.since(mark, "kernel") if isinstance(op, DeleteRoute | DeleteLink)]
         assert gone == []
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g0"]
 
 
-async def test_without_bird_the_edge_steers_all_the_same(world: EdgeWorld) -> None:
+async def test_edge_moves_pools_without_bird(world: EdgeWorld) -> None:
     world.applier.failing = BirdUnreachable(Path("/run/bird.ctl"), "no such file")
     world.monitor.silent = world.applier.failing
     async with serving(world):
-        assert any("bird" in problem for problem in world.seen().problems)
-        assert world.seen().bird == "silent"
-        assert {w.session for w in world.seen().gateways.values()} == {"unknown"}
-        world.tell(("web", command("gw-b", 2)))
+        assert any("bird" in problem for problem in world.agent_report().problems)
+        assert world.agent_report().bird == "silent"
+        assert {w.session for w in world.agent_report().gateways.values()} == {"unknown"}
+        world.deliver(("web", command("gw-b", 2)))
         await world.confirmed(command("gw-b", 2))
 
 
-async def test_a_session_that_bird_gave_up_is_enabled_again(world: EdgeWorld) -> None:
-    world.applier.given_up = {"gw-b"}
+async def test_edge_reenables_a_session_that_bird_disabled(world: EdgeWorld) -> None:
+    world.applier.disabled_peers = {"gw-b"}
     async with serving(world):
-        await eventually(lambda: not world.applier.given_up, "enabled")
+        await eventually(lambda: not world.applier.disabled_peers, "enabled")
 
 
-def full(state: EdgeState) -> None:
+def save_to_full_disk(state: EdgeState) -> None:
     raise StateFileError("edge.json: can't be written: No space left on device; is the disk full?")
 
 
-async def test_what_a_full_disk_does_not_take_is_neither_obeyed_nor_acknowledged(world: EdgeWorld) -> None:
+async def test_command_is_neither_applied_nor_acknowledged_while_the_disk_is_full(world: EdgeWorld) -> None:
     async with serving(world) as agent:
-        mark = len(world.done)
-        agent.kept.save = full
-        world.tell(("web", command("gw-b", 2)))
+        mark = len(world.operations)
+        agent.persisted.save = save_to_full_disk
+        world.deliver(("web", command("gw-b", 2)))
         await eventually(lambda: (r := world.report()) is not None and "disk full" in r.error, "the reason")
         report = world.report()
         assert report is not None
         assert (report.epoch, report.owner) == (1, "gw-a")
         assert world.since(mark, "kernel", "wireguard") == []
-        await eventually(lambda: any("disk full" in p for p in world.seen().problems), "the problem", 5.0)
-        agent.kept.save = world._save
+        await eventually(lambda: any("disk full" in p for p in world.agent_report().problems), "the problem", 5.0)
+        agent.persisted.save = world._save
         report = await world.confirmed(command("gw-b", 2))
         assert report.error == ""
     async with world.running() as again:
         assert again.state.fence.pools["web"].command == command("gw-b", 2)
 
 
-async def test_what_a_full_disk_does_not_take_and_may_be_told_again_is_written_later(world: EdgeWorld) -> None:
+async def test_tunnel_config_applies_on_a_full_disk_and_is_saved_later(world: EdgeWorld) -> None:
     async with serving(world) as agent:
-        agent.kept.save = full
-        world.tell(base=replace(base("edge", "edge-1", WEB, MAIL), mtu=1400))
-        await eventually(lambda: any("disk full" in p for p in world.seen().problems), "the problem")
+        agent.persisted.save = save_to_full_disk
+        world.deliver(base=replace(make_tunnel_config("edge", "edge-1", WEB, MAIL), mtu=1400))
+        await eventually(lambda: any("disk full" in p for p in world.agent_report().problems), "the problem")
         assert agent.state.base.mtu == 1400
-        agent.kept.save = world._save
-        await eventually(lambda: not world.seen().problems, "no problem", 5.0)
+        agent.persisted.save = world._save
+        await eventually(lambda: not world.agent_report().problems, "no problem", 5.0)
     async with world.running() as again:
         assert again.state.base.mtu == 1400
 
 
-async def test_a_record_that_can_not_be_read_is_reported_and_nothing_else_changes(world: EdgeWorld) -> None:
+async def test_edge_reports_an_unreadable_command_and_changes_nothing(world: EdgeWorld) -> None:
     async with serving(world) as agent:
-        mark = len(world.done)
-        agent.shell.on_desired((replace(order("web", command("gw-b", 9), 300), value=b'{"schema": 99}'),))
-        await eventually(lambda: any("schema" in problem for problem in world.seen().problems), "the problem")
+        mark = len(world.operations)
+        agent.runtime.on_desired((replace(command_change("web", command("gw-b", 9), 300), value=b'{"schema": 99}'),))
+        await eventually(lambda: any("schema" in problem for problem in world.agent_report().problems), "the problem")
         assert world.since(mark) == []
 
 
-async def test_a_failed_kernel_call_is_tried_again_until_it_holds(world: EdgeWorld) -> None:
+async def test_failed_kernel_call_is_retried_until_it_succeeds(world: EdgeWorld) -> None:
     async with serving(world):
         world.kernel.failing = KernelRefused(errno.EBUSY, "replace route")
-        world.tell(("web", command("gw-b", 2)))
+        world.deliver(("web", command("gw-b", 2)))
         await eventually(lambda: (r := world.report()) is not None and r.error, "an error")
         world.kernel.failing = None
         report = await world.confirmed(command("gw-b", 2))

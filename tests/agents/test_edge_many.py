@@ -15,14 +15,14 @@ from dataplane.errors import KernelRefused, KernelTimeout
 from dataplane.model import TABLE_MAIN, Route
 from dataplane.rtnetlink.events import RouteChange
 from fsm import fence
-from fsm.fence import Accepted
+from fsm.fence import AcceptedCommand
 from fsm.records import EdgePool, EdgePoolReport, Plan
 from orchestrator.agents.edge import backlog, cohorts, steering
 from orchestrator.agents.edge import state as edge_state
-from orchestrator.agents.edge.controller import PoolSteering
-from orchestrator.agents.edge.pool import PoolAtEdge
+from orchestrator.agents.edge.controller import EdgePoolController
+from orchestrator.agents.edge.pool import PoolEntry
 from tests.agents.edge_world import EdgeWorld, command
-from tests.agents.fakes import KEYS, MAIL, PARKING, WEB, base, eventually, key_of
+from tests.agents.fakes import KEYS, MAIL, PARKING, WEB, eventually, key_of, make_tunnel_config
 
 MANY = 200
 POOLS: dict[str, tuple[str, ...]] = {f"pool-{n:04d}": (f"198.18.{n // 256}.{n % 256}/32",) for n in range(MANY)}
@@ -34,25 +34,29 @@ def world(tmp_path: Path) -> EdgeWorld:
     return EdgeWorld(tmp_path)
 
 
-def orders(pools: dict[str, tuple[str, ...]], owner: str, epoch: int, **fields: Any) -> list[tuple[str, EdgePool]]:
+def commands_for(
+    pools: dict[str, tuple[str, ...]], owner: str, epoch: int, **fields: Any
+) -> list[tuple[str, EdgePool]]:
     return [(name, command(owner, epoch, prefixes, **fields)) for name, prefixes in pools.items()]
 
 
 @asynccontextmanager
-async def carrying(world: EdgeWorld, pools: dict[str, tuple[str, ...]], **fields: Any) -> AsyncIterator[PoolSteering]:
+async def serving_pools(
+    world: EdgeWorld, pools: dict[str, tuple[str, ...]], **fields: Any
+) -> AsyncIterator[EdgePoolController]:
     """An agent at rest that has all these pools on gw-a, with both sessions up."""
     async with world.running() as agent:
-        world.tell(*orders(pools, "gw-a", 3, **fields), base=base("edge", "edge-1", WEB, MAIL))
-        await owned(world, pools, "gw-a", 3)
-        await eventually(lambda: set(agent.tunnels.lanes) == {"gw-a", "gw-b"}, "the tunnels")
-        await agent.shell.look()
+        world.deliver(*commands_for(pools, "gw-a", 3, **fields), base=make_tunnel_config("edge", "edge-1", WEB, MAIL))
+        await wait_until_owned(world, pools, "gw-a", 3)
+        await eventually(lambda: set(agent.tunnels.links) == {"gw-a", "gw-b"}, "the tunnels")
+        await agent.runtime.reconcile()
         for gateway in ("gw-a", "gw-b"):
             world.session(gateway, up=True)
-        await eventually(lambda: agent.watch.witness("gw-b").session == "up", "sessions up")
+        await eventually(lambda: agent.health.observation("gw-b").session == "up", "sessions up")
         yield agent
 
 
-async def owned(world: EdgeWorld, pools: dict[str, tuple[str, ...]], owner: str, epoch: int) -> None:
+async def wait_until_owned(world: EdgeWorld, pools: dict[str, tuple[str, ...]], owner: str, epoch: int) -> None:
     def done() -> bool:
         reports = [world.report(pool) for pool in pools]
         return all(r is not None and r.installed and (r.owner, r.epoch) == (owner, epoch) for r in reports)
@@ -60,7 +64,7 @@ async def owned(world: EdgeWorld, pools: dict[str, tuple[str, ...]], owner: str,
     await eventually(done, f"all on {owner}", within_s=30.0)
 
 
-class Counted:
+class CallCounter:
     """How often the kernel and WireGuard are asked, and told."""
 
     def __init__(self, world: EdgeWorld, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -83,19 +87,19 @@ class Counted:
         monkeypatch.setattr(owner, name, counted)
 
 
-async def only_moves(agent: PoolSteering, monkeypatch: pytest.MonkeyPatch) -> None:
+async def stop_reconciling(agent: EdgePoolController, monkeypatch: pytest.MonkeyPatch) -> None:
     """No reconciliation from now on, and none under way: its calls would be counted as a move's."""
     asked = asyncio.Event()
 
     async def not_now() -> None:
         asked.set()
 
-    monkeypatch.setattr(agent.shell, "look", not_now)
-    agent.shell.wake.set()
+    monkeypatch.setattr(agent.runtime, "reconcile", not_now)
+    agent.runtime.wake.set()
     await asked.wait()
     await agent.failovers.prepare(lambda: False)
     monkeypatch.setattr(agent.failovers, "prepare", lambda _urgent: not_now())
-    async with agent.shell.turn:  # wait for a call that had begun
+    async with agent.runtime.kernel_lock:  # wait for a call that had begun
         await asyncio.sleep(0)
 
 
@@ -104,14 +108,14 @@ def die(world: EdgeWorld) -> None:
     world.session("gw-a", up=False)
 
 
-async def test_hundreds_of_commands_are_one_sync_and_a_handful_of_calls(
+async def test_hundreds_of_commands_need_one_fsync_and_few_kernel_calls(
     world: EdgeWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with carrying(world, POOLS) as agent:
-        await only_moves(agent, monkeypatch)
-        mark, counted = len(world.done), Counted(world, monkeypatch)
-        world.tell(*orders(POOLS, "gw-b", 4))
-        await owned(world, POOLS, "gw-b", 4)
+    async with serving_pools(world, POOLS) as agent:
+        await stop_reconciling(agent, monkeypatch)
+        mark, counted = len(world.operations), CallCounter(world, monkeypatch)
+        world.deliver(*commands_for(POOLS, "gw-b", 4))
+        await wait_until_owned(world, POOLS, "gw-b", 4)
         assert len(world.since(mark, "save")) == 1
         assert counted.calls == {
             "wireguard update": 2,
@@ -126,14 +130,14 @@ async def test_hundreds_of_commands_are_one_sync_and_a_handful_of_calls(
         assert len(parked[1][0].add_allowed_ips) == len(given[1][0].add_allowed_ips) == MANY
 
 
-async def test_hundreds_of_plans_are_as_few_calls_and_the_disk_comes_last(
+async def test_hundreds_of_plans_need_few_kernel_calls_and_are_saved_last(
     world: EdgeWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with carrying(world, POOLS, plan=(Plan("gw-b", 4, 3),)) as agent:
-        await only_moves(agent, monkeypatch)
-        mark, counted = len(world.done), Counted(world, monkeypatch)
+    async with serving_pools(world, POOLS, plan=(Plan("gw-b", 4, 3),)) as agent:
+        await stop_reconciling(agent, monkeypatch)
+        mark, counted = len(world.operations), CallCounter(world, monkeypatch)
         die(world)
-        await owned(world, POOLS, "gw-b", 4)
+        await wait_until_owned(world, POOLS, "gw-b", 4)
         assert counted.calls == {
             "wireguard update": 2,
             "kernel routes": 1,
@@ -144,37 +148,37 @@ async def test_hundreds_of_plans_are_as_few_calls_and_the_disk_comes_last(
         assert {world.report(pool).executed_plan for pool in POOLS} == {4}  # type: ignore[union-attr]
 
 
-async def test_traffic_moves_before_any_work_per_pool(world, monkeypatch):
-    async with carrying(world, POOLS, plan=(Plan("gw-b", 4, 3),)) as agent:
-        await only_moves(agent, monkeypatch)
-        routed, real = [], fence.execute_all
+async def test_mass_failover_moves_traffic_before_any_per_pool_work(world, monkeypatch):
+    async with serving_pools(world, POOLS, plan=(Plan("gw-b", 4, 3),)) as agent:
+        await stop_reconciling(agent, monkeypatch)
+        routed, real = [], fence.execute_plans
 
         def execute_all(*arguments):
             routed.extend(device for (prefix,) in POOLS.values() for device in world.kernel.routes_to(prefix))
             return real(*arguments)
 
-        monkeypatch.setattr(fence, "execute_all", execute_all)
+        monkeypatch.setattr(fence, "execute_plans", execute_all)
         die(world)
-        await owned(world, POOLS, "gw-b", 4)
+        await wait_until_owned(world, POOLS, "gw-b", 4)
         assert routed == ["bgplb-g1"] * MANY
 
 
 @pytest.mark.parametrize("held", [0, 1], ids=["all move", "one is held"])
 async def test_a_failover_fences_the_old_gateway_and_leaves_a_held_pool(world, monkeypatch, held):
     """The hold arrives just before the failure, so its pool still shares the others' nexthop object."""
-    monkeypatch.setattr(steering, "CLEARED_FROM", 10)
+    monkeypatch.setattr(steering, "MIN_CLEAR_PREFIXES", 10)
     staying, moving = dict(list(POOLS.items())[:held]), dict(list(POOLS.items())[held:])
-    async with carrying(world, POOLS, plan=(Plan("gw-b", 4, 3),)) as agent:
-        await only_moves(agent, monkeypatch)
-        world.tell(*orders(staying, "gw-a", 3))
+    async with serving_pools(world, POOLS, plan=(Plan("gw-b", 4, 3),)) as agent:
+        await stop_reconciling(agent, monkeypatch)
+        world.deliver(*commands_for(staying, "gw-a", 3))
         await eventually(lambda: all(world.report(pool).armed_plan is None for pool in staying), "the hold")
         assert all(route.nexthop for route in world.kernel.state.routes if route.prefix.startswith("198.18."))
         die(world)
-        await owned(world, moving, "gw-b", 4)
+        await wait_until_owned(world, moving, "gw-b", 4)
         for pool, (prefix,) in POOLS.items():
             expected = (["bgplb-g0"], {"gw-a"}) if pool in staying else (["bgplb-g1"], {"gw-b"})
             assert (world.kernel.routes_to(prefix), world.senders(prefix)) == expected
-        assert agent.tunnels.lanes["gw-a"].own <= world.wireguard.allowed("bgplb-g0", key_of("gw-a"))
+        assert agent.tunnels.links["gw-a"].permanent_ips <= world.wireguard.allowed("bgplb-g0", key_of("gw-a"))
 
 
 def addresses(prefixes):
@@ -184,31 +188,34 @@ def addresses(prefixes):
 @asynccontextmanager
 async def interleaved(world, monkeypatch):
     """gw-a has the even pools and gw-b the odd ones, except for one that is held on gw-a. Yields those that move."""
-    monkeypatch.setattr(cohorts, "COVERED_FROM", 10)
+    monkeypatch.setattr(cohorts, "MIN_COVER_PREFIXES", 10)
     moving, (held, *others) = dict(list(POOLS.items())[::2]), list(POOLS.items())[1::2]
-    async with carrying(world, moving, plan=(Plan("gw-b", 4, 3),)) as agent:
-        world.tell(*orders(dict([held]), "gw-a", 3), *orders(dict(others), "gw-b", 3))
-        await owned(world, dict(others), "gw-b", 3)
-        await only_moves(agent, monkeypatch)
+    async with serving_pools(world, moving, plan=(Plan("gw-b", 4, 3),)) as agent:
+        world.deliver(*commands_for(dict([held]), "gw-a", 3), *commands_for(dict(others), "gw-b", 3))
+        await wait_until_owned(world, dict(others), "gw-b", 3)
+        await stop_reconciling(agent, monkeypatch)
         yield moving
 
 
 async def test_a_mass_failover_grants_exactly_its_addresses_in_a_few_aggregates_first(world, monkeypatch):
     async with interleaved(world, monkeypatch) as moving:
-        mark = len(world.done)
+        mark = len(world.operations)
         die(world)
-        await owned(world, moving, "gw-b", 4)
+        await wait_until_owned(world, moving, "gw-b", 4)
         steps = world.since(mark, "wireguard", "nexthop")
         assert [kind for kind, _ in steps] == ["wireguard", "wireguard", "nexthop", "wireguard"]
         (revoked_on, _), (granted_on, (unpark, grant)) = steps[0][1], steps[1][1]
         assert (revoked_on, granted_on, unpark.replace_allowed_ips) == ("bgplb-g0", "bgplb-g1", frozenset())
         expected = {prefix for (prefix,) in POOLS.values()} - {"198.18.0.1/32"}
         assert len(grant.add_allowed_ips) < 10 and addresses(grant.add_allowed_ips) == addresses(expected)
-        assert world.wireguard.allowed("bgplb-g1", key_of("gw-b")) == expected | world.agent.tunnels.lanes["gw-b"].own
+        assert (
+            world.wireguard.allowed("bgplb-g1", key_of("gw-b"))
+            == expected | world.agent.tunnels.links["gw-b"].permanent_ips
+        )
         assert world.senders("198.18.0.1/32") == {"gw-a"}
 
 
-async def test_a_cover_that_an_error_left_behind_does_not_outlive_the_next_move(world, monkeypatch):
+async def test_aggregate_grant_left_by_an_error_is_removed_by_the_next_move(world, monkeypatch):
     async def update(name, peers):
         if len(peers) == 2 and peers[0].public_key == key_of("gw-b") and not failed:
             failed.append(name)
@@ -219,22 +226,22 @@ async def test_a_cover_that_an_error_left_behind_does_not_outlive_the_next_move(
     async with interleaved(world, monkeypatch) as moving:
         monkeypatch.setattr(world.wireguard, "update", update)
         die(world)
-        await owned(world, moving, "gw-b", 4)
+        await wait_until_owned(world, moving, "gw-b", 4)
         world.reply("gw-a", passes=True)
         world.session("gw-a", up=True)
-        world.tell(*orders(POOLS, "gw-a", 9))
-        await owned(world, POOLS, "gw-a", 9)
+        world.deliver(*commands_for(POOLS, "gw-a", 9))
+        await wait_until_owned(world, POOLS, "gw-a", 9)
         assert failed and addresses(world.wireguard.allowed("bgplb-g1", key_of("gw-b"))) == []
 
 
-async def test_a_cover_is_not_used_after_the_pools_have_changed(world, monkeypatch):
+async def test_precomputed_aggregates_are_discarded_when_pools_change(world, monkeypatch):
     async with interleaved(world, monkeypatch) as moving:
         lost = {"pool-0003": POOLS["pool-0003"]}
-        world.tell(*orders(lost, "gw-a", 5))
-        await owned(world, lost, "gw-a", 5)
-        mark = len(world.done)
+        world.deliver(*commands_for(lost, "gw-a", 5))
+        await wait_until_owned(world, lost, "gw-a", 5)
+        mark = len(world.operations)
         die(world)
-        await owned(world, moving, "gw-b", 4)
+        await wait_until_owned(world, moving, "gw-b", 4)
         updates = (update for _, (_, sent) in world.since(mark, "wireguard") for update in sent)
         granted = {p for update in updates if update.public_key == key_of("gw-b") for p in update.add_allowed_ips}
         assert granted == {prefix for (prefix,) in moving.values()}
@@ -244,11 +251,11 @@ async def test_a_failover_falls_back_to_single_routes_if_the_nexthop_is_refused(
     def refuse(nexthop):
         raise KernelRefused(errno.ENOENT, nexthop)
 
-    async with carrying(world, POOLS, plan=(Plan("gw-b", 4, 3),)) as agent:
-        await only_moves(agent, monkeypatch)
+    async with serving_pools(world, POOLS, plan=(Plan("gw-b", 4, 3),)) as agent:
+        await stop_reconciling(agent, monkeypatch)
         monkeypatch.setattr(world.kernel.nexthops, "replace", refuse)
         die(world)
-        await owned(world, POOLS, "gw-b", 4)
+        await wait_until_owned(world, POOLS, "gw-b", 4)
 
 
 async def test_the_announcements_of_many_pools_are_polled_and_end_with_the_session(world):
@@ -256,59 +263,59 @@ async def test_the_announcements_of_many_pools_are_polled_and_end_with_the_sessi
         return {world.report(pool).announced_by for pool in POOLS}
 
     def signalled():
-        return "export all" in agent.wanted().bird[0].text
+        return "export all" in agent.desired_state().bird[0].text
 
-    async with carrying(world, POOLS) as agent:
+    async with serving_pools(world, POOLS) as agent:
         assert signalled()
         world.monitor.learned["bgplb_bgp_gw_a"] = tuple(prefix for (prefix,) in POOLS.values())
-        world.tell(base=base("edge", "edge-1", *POOLS.values()))
+        world.deliver(base=make_tunnel_config("edge", "edge-1", *POOLS.values()))
         await eventually(lambda: announcers() == {("gw-a",)}, "the announcements")
         assert not signalled()
         world.session("gw-a", up=False)
         agent.report()
         assert announcers() == {()}
         world.session("gw-a", up=True)
-        world.tell(base=base("edge", "edge-1", *FEW.values()))
-        await agent.shell.look()
+        world.deliver(base=make_tunnel_config("edge", "edge-1", *FEW.values()))
+        await agent.runtime.reconcile()
         agent.report()
         assert signalled() and announcers() == {()}
 
 
 async def test_a_restarted_agent_knows_polled_announcements_before_its_first_report(world):
     world.monitor.learned["bgplb_bgp_gw_a"] = tuple(prefix for (prefix,) in POOLS.values())
-    async with carrying(world, POOLS) as agent:
-        world.tell(base=base("edge", "edge-1", *POOLS.values()))
-        await agent.shell.look()
-    before = len(world.link.order)
+    async with serving_pools(world, POOLS) as agent:
+        world.deliver(base=make_tunnel_config("edge", "edge-1", *POOLS.values()))
+        await agent.runtime.reconcile()
+    before = len(world.link.writes)
     async with world.running():
-        await eventually(lambda: len(world.link.order) > before + MANY, "the reports")
-        reports = [value for _, value in world.link.order[before:] if isinstance(value, EdgePoolReport)]
+        await eventually(lambda: len(world.link.writes) > before + MANY, "the reports")
+        reports = [value for _, value in world.link.writes[before:] if isinstance(value, EdgePoolReport)]
         assert {report.announced_by for report in reports} == {("gw-a",)}
 
 
 async def test_new_epochs_and_plans_alone_cost_the_kernel_nothing(world, monkeypatch):
-    async with carrying(world, FEW) as agent:
-        await only_moves(agent, monkeypatch)
-        counted = Counted(world, monkeypatch)
-        world.tell(*orders(FEW, "gw-a", 4, plan=(Plan("gw-b", 5, 4),)))
-        await owned(world, FEW, "gw-a", 4)
+    async with serving_pools(world, FEW) as agent:
+        await stop_reconciling(agent, monkeypatch)
+        counted = CallCounter(world, monkeypatch)
+        world.deliver(*commands_for(FEW, "gw-a", 4, plan=(Plan("gw-b", 5, 4),)))
+        await wait_until_owned(world, FEW, "gw-a", 4)
         assert not counted.calls and all(world.report(pool).armed_plan == 5 for pool in FEW)
 
 
 async def test_a_stopping_agent_leaves_plain_routes_for_an_older_release(world):
-    async with carrying(world, POOLS) as agent:
-        await only_moves(agent, pytest.MonkeyPatch())
+    async with serving_pools(world, POOLS) as agent:
+        await stop_reconciling(agent, pytest.MonkeyPatch())
         assert world.kernel.nexthops.read()
     assert not world.kernel.nexthops.read()
     assert all(world.kernel.routes_to(prefix) == ["bgplb-g0"] for (prefix,) in POOLS.values())
 
 
-async def test_thousands_of_reports_are_published_in_steps(world, monkeypatch):
-    monkeypatch.setattr(backlog, "AT_ONCE", 2)
-    monkeypatch.setattr(backlog, "PER_STEP", 2)
-    async with carrying(world, FEW) as agent:
-        await only_moves(agent, monkeypatch)
-        world.link.told.clear()
+async def test_edge_publishes_many_reports_in_batches(world, monkeypatch):
+    monkeypatch.setattr(backlog, "MAX_INLINE", 2)
+    monkeypatch.setattr(backlog, "BATCH_SIZE", 2)
+    async with serving_pools(world, FEW) as agent:
+        await stop_reconciling(agent, monkeypatch)
+        world.link.published.clear()
         agent.report()
         counts = set()
         for _ in range(20):
@@ -317,80 +324,84 @@ async def test_thousands_of_reports_are_published_in_steps(world, monkeypatch):
         assert counts == {0, 2, 4, 6}
 
 
-async def test_an_audit_of_hundreds_reads_each_thing_once(world: EdgeWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with carrying(world, POOLS) as agent:
-        await only_moves(agent, monkeypatch)
-        mark, counted = len(world.done), Counted(world, monkeypatch)
+async def test_audit_of_hundreds_of_pools_reads_each_kernel_object_once(
+    world: EdgeWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving_pools(world, POOLS) as agent:
+        await stop_reconciling(agent, monkeypatch)
+        mark, counted = len(world.operations), CallCounter(world, monkeypatch)
         await agent.audit()
         assert counted.calls == {"kernel routes": 1, "wireguard read": 2}
         assert world.since(mark) == []
 
 
-async def test_a_restart_recovers_plans_with_one_reading(world: EdgeWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with carrying(world, FEW, plan=(Plan("gw-b", 4, 3),)) as agent:
-        agent.kept.save = lambda _state: None  # killed before the disk had it
+async def test_edge_restart_recovers_executed_plans_without_per_pool_reads(
+    world: EdgeWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving_pools(world, FEW, plan=(Plan("gw-b", 4, 3),)) as agent:
+        agent.persisted.save = lambda _state: None  # killed before the disk had it
         die(world)
-        await owned(world, FEW, "gw-b", 4)
-    world.link.told.clear()
-    counted = Counted(world, monkeypatch)
+        await wait_until_owned(world, FEW, "gw-b", 4)
+    world.link.published.clear()
+    counted = CallCounter(world, monkeypatch)
     async with world.running() as agent:
-        await owned(world, FEW, "gw-b", 4)
+        await wait_until_owned(world, FEW, "gw-b", 4)
         assert {a.executed for a in agent.state.fence.pools.values()} == {True}
         assert counted.calls["kernel route"] == 0
 
 
-async def test_planned_moves_of_many_linger_and_end_together(world: EdgeWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with carrying(world, FEW):
-        mark = len(world.done)
-        world.tell(*orders(FEW, "gw-b", 4, planned=True))
-        await owned(world, FEW, "gw-b", 4)
+async def test_batched_planned_moves_linger_and_finish_together(
+    world: EdgeWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving_pools(world, FEW):
+        mark = len(world.operations)
+        world.deliver(*commands_for(FEW, "gw-b", 4, planned=True))
+        await wait_until_owned(world, FEW, "gw-b", 4)
         assert all(world.report(pool).lingering for pool in FEW)  # type: ignore[union-attr]
         await eventually(lambda: not any(world.report(pool).lingering for pool in FEW), "the linger ends")  # type: ignore[union-attr]
         kinds = [kind for kind, _ in world.since(mark)]
         assert kinds == ["save", "wireguard", *["kernel"] * len(FEW), "wireguard"]
 
 
-async def test_one_pool_of_a_linger_that_moves_on_is_left_alone_when_the_others_end(world: EdgeWorld) -> None:
-    async with carrying(world, FEW):
-        world.tell(*orders(FEW, "gw-b", 4, planned=True))
-        await owned(world, FEW, "gw-b", 4)
+async def test_ending_a_batched_linger_spares_a_pool_that_moved_again(world: EdgeWorld) -> None:
+    async with serving_pools(world, FEW):
+        world.deliver(*commands_for(FEW, "gw-b", 4, planned=True))
+        await wait_until_owned(world, FEW, "gw-b", 4)
         back = dict(list(FEW.items())[:1])
-        world.tell(*orders(back, "gw-a", 5))
-        await owned(world, back, "gw-a", 5)
+        world.deliver(*commands_for(back, "gw-a", 5))
+        await wait_until_owned(world, back, "gw-a", 5)
         rest = {pool: prefixes for pool, prefixes in FEW.items() if pool not in back}
         await eventually(lambda: not any(world.report(p).lingering for p in rest), "the linger ends")  # type: ignore[union-attr]
         for pool, (prefix,) in FEW.items():
             assert world.senders(prefix) == ({"gw-a"} if pool in back else {"gw-b"})
 
 
-async def test_one_that_the_kernel_refuses_does_not_hold_up_the_rest(world: EdgeWorld) -> None:
+async def test_pool_refused_by_the_kernel_does_not_block_its_batch(world: EdgeWorld) -> None:
     foreign = Route(FEW["pool-0003"][0], TABLE_MAIN, "bgplb-g0", protocol=4)
-    async with carrying(world, {}):
+    async with serving_pools(world, {}):
         world.kernel.add(routes=[foreign])
-        world.tell(*orders(FEW, "gw-b", 4))
+        world.deliver(*commands_for(FEW, "gw-b", 4))
         rest = {pool: prefixes for pool, prefixes in FEW.items() if pool != "pool-0003"}
-        await owned(world, rest, "gw-b", 4)
+        await wait_until_owned(world, rest, "gw-b", 4)
         await eventually(lambda: (r := world.report("pool-0003")) is not None and r.error, "its error")
         report = world.report("pool-0003")
         assert report is not None and not report.installed
         assert foreign in world.kernel.state.routes
 
 
-async def test_a_tunnel_that_hangs_is_waited_for_a_few_times_not_once_a_pool(
-    world: EdgeWorld, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with carrying(world, POOLS):
+async def test_hung_tunnel_is_not_retried_once_per_pool(world: EdgeWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with serving_pools(world, POOLS):
         world.wireguard.broken["bgplb-g0"] = KernelTimeout("set peers", 2.0)
-        counted = Counted(world, monkeypatch)
-        world.tell(*orders(POOLS, "gw-b", 4))
+        counted = CallCounter(world, monkeypatch)
+        world.deliver(*commands_for(POOLS, "gw-b", 4))
         await eventually(lambda: all((r := world.report(p)) is not None and r.error for p in POOLS), "the errors", 20.0)
         assert counted.calls["wireguard update"] < 20
         del world.wireguard.broken["bgplb-g0"]
-        await owned(world, POOLS, "gw-b", 4)
+        await wait_until_owned(world, POOLS, "gw-b", 4)
 
 
 @pytest.mark.parametrize("by_plan", [True, False], ids=["by plan", "by command"])
-async def test_a_tunnel_whose_process_hangs_keeps_no_pool_from_leaving_it(
+async def test_hung_tunnel_does_not_keep_pools_from_moving_off_it(
     world: EdgeWorld, monkeypatch: pytest.MonkeyPatch, by_plan: bool
 ) -> None:
     whole = world.wireguard.update
@@ -400,13 +411,13 @@ async def test_a_tunnel_whose_process_hangs_keeps_no_pool_from_leaving_it(
             await asyncio.sleep(1.0)
         await whole(name, updates)
 
-    async with carrying(world, FEW, plan=(Plan("gw-b", 4, 3),)):
+    async with serving_pools(world, FEW, plan=(Plan("gw-b", 4, 3),)):
         monkeypatch.setattr(world.wireguard, "update", update)
         world.wireguard.broken["bgplb-g0"] = KernelTimeout("set peers", 1.0)
         if by_plan:
             die(world)
         else:
-            world.tell(*orders(FEW, "gw-b", 4))
+            world.deliver(*commands_for(FEW, "gw-b", 4))
         prefixes = [prefix for found in FEW.values() for prefix in found]
         await eventually(
             lambda: all(world.kernel.routes_to(prefix) == ["bgplb-g1"] for prefix in prefixes), "the routes", 0.7
@@ -414,35 +425,35 @@ async def test_a_tunnel_whose_process_hangs_keeps_no_pool_from_leaving_it(
         await eventually(lambda: all((r := world.report(p)) is not None and r.error for p in FEW), "no confirmation")
         assert not any((r := world.report(p)) is not None and r.installed and r.epoch == 4 for p in FEW)
         del world.wireguard.broken["bgplb-g0"]
-        await owned(world, FEW, "gw-b", 4)
+        await wait_until_owned(world, FEW, "gw-b", 4)
 
 
-async def test_a_refused_plan_keeps_none_of_the_others_back(world: EdgeWorld) -> None:
-    async with carrying(world, FEW, plan=(Plan("gw-b", 4, 3),)):
+async def test_refused_plan_does_not_block_the_failover_of_other_pools(world: EdgeWorld) -> None:
+    async with serving_pools(world, FEW, plan=(Plan("gw-b", 4, 3),)):
         taken = FEW["pool-0002"]
-        world.tell(("thief", command("gw-b", 9, taken)))
+        world.deliver(("thief", command("gw-b", 9, taken)))
         await world.confirmed(command("gw-b", 9, taken), "thief")
         die(world)
         rest = {pool: prefixes for pool, prefixes in FEW.items() if prefixes != taken}
-        await owned(world, rest, "gw-b", 4)
+        await wait_until_owned(world, rest, "gw-b", 4)
         report = world.report("pool-0002")
         assert report is not None and report.epoch == 3
 
 
-async def test_two_commands_for_one_prefix_hold_in_their_order(world: EdgeWorld) -> None:
+async def test_two_commands_for_one_prefix_apply_in_order(world: EdgeWorld) -> None:
     prefix = FEW["pool-0001"]
-    async with carrying(world, FEW):
-        world.tell(("pool-0001", command("gw-b", 4, prefix)), ("other", command("gw-a", 5, prefix)))
+    async with serving_pools(world, FEW):
+        world.deliver(("pool-0001", command("gw-b", 4, prefix)), ("other", command("gw-a", 5, prefix)))
         await world.confirmed(command("gw-a", 5, prefix), "other")
         assert world.kernel.routes_to(prefix[0]) == ["bgplb-g0"]
         assert world.senders(prefix[0]) == {"gw-a"}
 
 
-async def test_it_dies_between_the_disk_and_the_kernel(world: EdgeWorld) -> None:
+async def test_saved_commands_are_applied_after_a_crash_before_the_kernel_update(world: EdgeWorld) -> None:
     """All that was fenced together is carried out by the next life, store or not."""
-    async with carrying(world, FEW):
+    async with serving_pools(world, FEW):
         world.kernel.failing = KernelRefused(errno.EBUSY, "replace route")
-        world.tell(*orders(FEW, "gw-b", 4))
+        world.deliver(*commands_for(FEW, "gw-b", 4))
         await eventually(lambda: all((r := world.report(p)) is not None and r.error for p in FEW), "the errors")
     world.kernel.failing = None
     async with world.running(link=False):
@@ -451,26 +462,26 @@ async def test_it_dies_between_the_disk_and_the_kernel(world: EdgeWorld) -> None
 
 
 async def test_a_dead_sessions_routes_are_reported_together(world: EdgeWorld) -> None:
-    async with carrying(world, POOLS) as agent:
-        on_route = agent.events._on_route
+    async with serving_pools(world, POOLS) as agent:
+        on_route = agent.route_events._on_route
         for (prefix,) in POOLS.values():
-            agent.events.routes[prefix] = RouteChange(prefix, 10177, True, "bgplb-g0", None)
-            on_route(agent.events.routes[prefix])
+            agent.route_events.routes[prefix] = RouteChange(prefix, 10177, True, "bgplb-g0", None)
+            on_route(agent.route_events.routes[prefix])
         await eventually(lambda: all(world.report(p).announced_by == ("gw-a",) for p in POOLS), "announced")  # type: ignore[union-attr]
-        before = len(world.link.order)
+        before = len(world.link.writes)
         for (prefix,) in POOLS.values():
             on_route(RouteChange(prefix, 10177, False, "bgplb-g0", None))
-            agent.events.routes.pop(prefix)
+            agent.route_events.routes.pop(prefix)
         pools = {KEYS.observed("edge", "edge-1", "pool", pool) for pool in POOLS}
-        assert pools.isdisjoint(key for key, _ in world.link.order[before:]), "reported from inside the netlink reader"
+        assert pools.isdisjoint(key for key, _ in world.link.writes[before:]), "reported from inside the netlink reader"
         await eventually(lambda: not any(world.report(p).announced_by for p in POOLS), "withdrawn")  # type: ignore[union-attr]
-        assert Counter(key for key, _ in world.link.order[before:] if key in pools).most_common(1)[0][1] <= 2
+        assert Counter(key for key, _ in world.link.writes[before:] if key in pools).most_common(1)[0][1] <= 2
 
 
-async def test_what_is_asked_of_kernel_and_bird_is_worked_out_once(
+async def test_edge_computes_its_desired_kernel_state_once_per_change(
     world: EdgeWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with carrying(world, FEW) as agent:
+    async with serving_pools(world, FEW) as agent:
         worked: list[int] = []
         real = edge_state.kernel_state
         monkeypatch.setattr(edge_state, "bird_config", lambda *_arguments: pytest.fail("the base is as it was"))
@@ -481,36 +492,34 @@ async def test_what_is_asked_of_kernel_and_bird_is_worked_out_once(
 
         monkeypatch.setattr(edge_state, "kernel_state", counted)
         for _ in range(3):
-            await agent.shell.look()
+            await agent.runtime.reconcile()
         assert worked == []
         more: dict[str, tuple[str, ...]] = {"late": ("198.18.9.9/32",)}
-        world.tell(*orders(more, "gw-b", 4))
-        await owned(world, more, "gw-b", 4)
+        world.deliver(*commands_for(more, "gw-b", 4))
+        await wait_until_owned(world, more, "gw-b", 4)
         for _ in range(3):
-            await agent.shell.look()
+            await agent.runtime.reconcile()
         assert worked == [len(FEW) + 1]
         assert world.kernel.routes_to("198.18.9.9/32") == ["bgplb-g1"]
 
 
-async def test_a_pool_of_which_nothing_changed_is_not_put_into_words_again(
-    world: EdgeWorld, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with carrying(world, FEW) as agent:
-        await agent.shell.look()
+async def test_report_of_an_unchanged_pool_is_not_rebuilt(world: EdgeWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with serving_pools(world, FEW) as agent:
+        await agent.runtime.reconcile()
         agent.report()
         made: list[str | None] = []
-        real = PoolAtEdge._report
+        real = PoolEntry._build_report
 
-        def counted(pool: PoolAtEdge, accepted: Accepted, announced_by: tuple[str, ...]) -> EdgePoolReport:
+        def counted(pool: PoolEntry, accepted: AcceptedCommand, announced_by: tuple[str, ...]) -> EdgePoolReport:
             made.append(accepted.command.owner)
             return real(pool, accepted, announced_by)
 
-        monkeypatch.setattr(PoolAtEdge, "_report", counted)
+        monkeypatch.setattr(PoolEntry, "_build_report", counted)
         for _ in range(3):
-            await agent.shell.look()
+            await agent.runtime.reconcile()
             agent.report()
         assert made == []
-        agent.moves.at("pool-0002").error = "refused"
+        agent.moves.entry_for("pool-0002").error = "refused"
         agent.report()
         assert made == ["gw-a"]
         assert (report := world.report("pool-0002")) is not None and report.error == "refused"

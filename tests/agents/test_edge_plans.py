@@ -12,17 +12,17 @@ import pytest
 from birdctl.errors import BirdUnreachable
 from dataplane.diff import ReplaceRoute
 from dataplane.errors import KernelRefused
-from fsm.fence import Accepted
-from fsm.records import EdgePool, GatewayWitness, Plan
+from fsm.fence import AcceptedCommand
+from fsm.records import EdgePool, GatewayObservation, Plan
 from fsm.types import PROBE_UNFIT_AFTER
 from orchestrator.agents.edge import failover
-from orchestrator.agents.edge.controller import PoolSteering
-from orchestrator.agents.edge.health import as_told
-from orchestrator.agents.edge.plans import carried_out, choice, due_plans
+from orchestrator.agents.edge.controller import EdgePoolController
+from orchestrator.agents.edge.health import as_reported
+from orchestrator.agents.edge.plans import choose_plan, due_plans, executed_plans
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.daemon.state_file import StateFileError
 from tests.agents.edge_world import EdgeWorld, command
-from tests.agents.fakes import KEYS, MAIL, WEB, base, eventually, key_of
+from tests.agents.fakes import KEYS, MAIL, WEB, eventually, key_of, make_tunnel_config
 
 PREFIX = WEB[0]
 ARMED = command("gw-a", 3, plan=(Plan("gw-b", 4, 3),))
@@ -34,17 +34,18 @@ def world(tmp_path: Path) -> EdgeWorld:
 
 
 @asynccontextmanager
-async def armed(world: EdgeWorld, told: EdgePool = ARMED, link: bool = True) -> AsyncIterator[PoolSteering]:
+async def armed(world: EdgeWorld, told: EdgePool = ARMED, link: bool = True) -> AsyncIterator[EdgePoolController]:
     """An agent with a plan, whose sessions are both up."""
     async with world.running(link) as agent:
-        world.tell(("web", told), base=base("edge", "edge-1", WEB, MAIL))
+        world.deliver(("web", told), base=make_tunnel_config("edge", "edge-1", WEB, MAIL))
         await eventually(lambda: world.kernel.routes_to(PREFIX), "the route")
-        await eventually(lambda: set(agent.tunnels.lanes) == {"gw-a", "gw-b"}, "the tunnels")
+        await eventually(lambda: set(agent.tunnels.links) == {"gw-a", "gw-b"}, "the tunnels")
         await asyncio.sleep(0.05)
         for gateway in ("gw-a", "gw-b"):
             world.session(gateway, up=True)
         await eventually(
-            lambda: {w.session for w in (agent.watch.witness(g) for g in ("gw-a", "gw-b"))} == {"up"}, "sessions up"
+            lambda: {w.session for w in (agent.health.observation(g) for g in ("gw-a", "gw-b"))} == {"up"},
+            "sessions up",
         )
         yield agent
 
@@ -54,9 +55,9 @@ def die(world: EdgeWorld, gateway: str = "gw-a") -> None:
     world.session(gateway, up=False)
 
 
-async def test_the_edge_moves_at_once_and_reports_it(world: EdgeWorld) -> None:
+async def test_edge_executes_its_plan_immediately_and_reports_it(world: EdgeWorld) -> None:
     async with armed(world) as agent:
-        mark = len(world.done)
+        mark = len(world.operations)
         die(world)
         await eventually(lambda: world.kernel.routes_to(PREFIX) == ["bgplb-g1"], "the move")
         report = await world.confirmed(command("gw-b", 4))
@@ -68,29 +69,27 @@ async def test_the_edge_moves_at_once_and_reports_it(world: EdgeWorld) -> None:
         assert agent.state.fence.highest_epoch == 4
 
 
-async def test_what_it_sees_is_told_together_with_what_it_does(world: EdgeWorld) -> None:
+async def test_executed_plan_is_reported_before_the_owners_failure(world: EdgeWorld) -> None:
     """A leader that heard of the death alone would decide the same once more, and take time from who is doing it."""
     async with armed(world):
         told: list[str] = []
 
         async def meanwhile() -> None:
             world.agent.observe()
-            told.append(world.seen().gateways["gw-a"].session)
+            told.append(world.agent_report().gateways["gw-a"].session)
 
         world.kernel.before_write = meanwhile
-        mark = len(world.link.order)
+        mark = len(world.link.writes)
         die(world)
         await world.confirmed(command("gw-b", 4))
         assert set(told) == {"up"}
-        await eventually(lambda: world.seen().gateways["gw-a"].session == "down", "then it is told")
-        keys = [key for key, _ in world.link.order[mark:]]
-        base_key, pool_key = KEYS.observed_base("edge", "edge-1"), KEYS.observed("edge", "edge-1", "pool", "web")
+        await eventually(lambda: world.agent_report().gateways["gw-a"].session == "down", "then it is told")
+        keys = [key for key, _ in world.link.writes[mark:]]
+        base_key, pool_key = KEYS.host_report("edge", "edge-1"), KEYS.observed("edge", "edge-1", "pool", "web")
         assert keys.index(pool_key) < keys.index(base_key)
 
 
-async def test_a_plan_that_hangs_does_not_keep_back_what_it_sees(
-    world: EdgeWorld, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_hung_plan_does_not_block_the_health_report(world: EdgeWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(failover, "REPORT_DELAY_S", 0.05)
     async with armed(world):
         go = asyncio.Event()
@@ -101,47 +100,47 @@ async def test_a_plan_that_hangs_does_not_keep_back_what_it_sees(
         world.kernel.before_write = hang
         die(world)
         await asyncio.sleep(0.1)
-        assert world.seen().gateways["gw-a"].session == "up"
+        assert world.agent_report().gateways["gw-a"].session == "up"
         world.agent.observe()  # as with each further probe that is not answered
-        assert world.seen().gateways["gw-a"].session == "down"
+        assert world.agent_report().gateways["gw-a"].session == "down"
         go.set()
         await world.confirmed(command("gw-b", 4))
 
 
-async def test_it_needs_no_store(world: EdgeWorld) -> None:
+async def test_edge_executes_its_plan_without_the_store(world: EdgeWorld) -> None:
     async with armed(world):
         pass
     async with world.running(link=False) as agent:
-        await eventually(lambda: set(agent.tunnels.lanes) == {"gw-a", "gw-b"}, "the tunnels")
+        await eventually(lambda: set(agent.tunnels.links) == {"gw-a", "gw-b"}, "the tunnels")
         await asyncio.sleep(0.05)
         for gateway in ("gw-a", "gw-b"):
             world.session(gateway, up=True)
-        await eventually(lambda: agent.watch.witness("gw-a").session == "up", "the session")
+        await eventually(lambda: agent.health.observation("gw-a").session == "up", "the session")
         die(world)
         await eventually(lambda: world.kernel.routes_to(PREFIX) == ["bgplb-g1"], "the move")
 
 
-async def test_what_it_did_outlives_a_restart(world: EdgeWorld) -> None:
+async def test_executed_plan_survives_an_edge_restart(world: EdgeWorld) -> None:
     async with armed(world):
         die(world)
         await world.confirmed(command("gw-b", 4))
-    world.link.told.clear()
+    world.link.published.clear()
     async with world.running():
         report = await world.confirmed(command("gw-b", 4))
         assert report.executed_plan == 4
-        world.tell(("web", ARMED))
+        world.deliver(("web", ARMED))
         await asyncio.sleep(0.1)
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g1"], "the old command is below what it did"
 
 
-async def test_it_died_between_the_kernel_and_the_disk(world: EdgeWorld) -> None:
+async def test_plan_executed_but_not_saved_is_recovered_from_the_kernel(world: EdgeWorld) -> None:
     async with armed(world) as agent:
-        agent.kept.save = lambda _state: None
+        agent.persisted.save = lambda _state: None
         die(world)
         await eventually(lambda: world.kernel.routes_to(PREFIX) == ["bgplb-g1"], "the plan")
     assert world.kernel.routes_to(PREFIX) == ["bgplb-g1"]
-    world.link.told.clear()
-    mark = len(world.done)
+    world.link.published.clear()
+    mark = len(world.operations)
     async with world.running():
         report = await world.confirmed(command("gw-b", 4))
         assert report.executed_plan == 4
@@ -149,42 +148,42 @@ async def test_it_died_between_the_kernel_and_the_disk(world: EdgeWorld) -> None
         assert world.since(mark, "kernel", "wireguard") == []
 
 
-async def test_a_full_disk_keeps_no_plan_from_being_carried_out(world: EdgeWorld) -> None:
+async def test_full_disk_does_not_block_plan_execution(world: EdgeWorld) -> None:
     """The plan is on disk since it was armed, and what was done by it the kernel knows."""
 
     def full(state: EdgeState) -> None:
         raise StateFileError("edge.json: can't be written: is the disk full?")
 
     async with armed(world) as agent:
-        agent.kept.save = full
+        agent.persisted.save = full
         die(world)
         report = await world.confirmed(command("gw-b", 4))
         assert report.executed_plan == 4
-        await eventually(lambda: any("disk full" in p for p in world.seen().problems), "the problem", 5.0)
-    world.link.told.clear()
+        await eventually(lambda: any("disk full" in p for p in world.agent_report().problems), "the problem", 5.0)
+    world.link.published.clear()
     async with world.running() as again:
         await world.confirmed(command("gw-b", 4))
         assert again.state.fence.highest_epoch == 4
 
 
-async def test_the_leaders_next_command_ends_it(world: EdgeWorld) -> None:
+async def test_leaders_next_command_clears_the_executed_plan(world: EdgeWorld) -> None:
     async with armed(world):
         die(world)
         await world.confirmed(command("gw-b", 4))
-        world.tell(("web", command("gw-b", 4)))
+        world.deliver(("web", command("gw-b", 4)))
         await eventually(lambda: (r := world.report()) is not None and r.executed_plan is None, "adopted")
-        world.tell(("web", command("gw-a", 9)))
+        world.deliver(("web", command("gw-a", 9)))
         report = await world.confirmed(command("gw-a", 9))
         assert report.carried_out == ARMED.plan[:1], "it still says what it did, for a leader that looks late"
-    world.link.told.clear()
+    world.link.published.clear()
     async with world.running():
         report = await world.confirmed(command("gw-a", 9))
         assert report.carried_out == ARMED.plan[:1], "over a restart, too"
 
 
-async def test_each_pool_of_a_dead_gateway_moves(world: EdgeWorld) -> None:
+async def test_edge_fails_over_every_pool_of_a_dead_gateway(world: EdgeWorld) -> None:
     async with armed(world):
-        world.tell(("mail", command("gw-a", 5, MAIL, plan=(Plan("gw-b", 6, 5),))))
+        world.deliver(("mail", command("gw-a", 5, MAIL, plan=(Plan("gw-b", 6, 5),))))
         await world.confirmed(command("gw-a", 5), "mail")
         die(world)
         await world.confirmed(command("gw-b", 4))
@@ -212,11 +211,11 @@ def bird_is_silent(world: EdgeWorld) -> None:
 
 
 @pytest.mark.parametrize("happens", [session_only, probe_only, target_too, bird_is_silent])
-async def test_less_than_dead_owner_and_living_target_moves_nothing(
+async def test_plan_is_executed_only_with_a_dead_owner_and_a_live_target(
     world: EdgeWorld, happens: Callable[[EdgeWorld], None]
 ) -> None:
     async with armed(world):
-        mark = len(world.done)
+        mark = len(world.operations)
         happens(world)
         world.agent.observe()
         await asyncio.sleep(0.3)
@@ -227,28 +226,26 @@ async def test_less_than_dead_owner_and_living_target_moves_nothing(
 @pytest.mark.parametrize(
     "told", [replace(ARMED, plan=()), replace(ARMED, plan=(Plan("gw-b", 4, 2),))], ids=["no plan", "another base"]
 )
-async def test_without_a_plan_that_stands_on_its_epoch_it_waits_for_the_leader(
-    world: EdgeWorld, told: EdgePool
-) -> None:
+async def test_edge_without_a_plan_for_its_epoch_waits_for_the_leader(world: EdgeWorld, told: EdgePool) -> None:
     async with armed(world, told):
-        mark = len(world.done)
+        mark = len(world.operations)
         die(world)
         await asyncio.sleep(0.2)
         assert world.since(mark, "kernel", "wireguard") == []
 
 
-async def test_a_target_without_a_session_is_better_than_a_dead_owner(world: EdgeWorld) -> None:
+async def test_edge_fails_over_to_a_target_without_a_bgp_session(world: EdgeWorld) -> None:
     async with armed(world):
         world.session("gw-b", up=False)
         die(world)
         await world.confirmed(command("gw-b", 4))
 
 
-WELL = GatewayWitness("up", "passing", 0, True, "passing")
+WELL = GatewayObservation("up", "passing", 0, True, "passing")
 LATE = replace(WELL, probe="doubtful", missed=1)
-LOSSY = GatewayWitness("down", "failing", 3, lossy=True)
+LOSSY = GatewayObservation("down", "failing", 3, lossy=True)
 NARROW = replace(WELL, full_size="failing")
-DEAD = GatewayWitness("down", "failing", 5)
+DEAD = GatewayObservation("down", "failing", 5)
 
 
 @pytest.mark.parametrize(
@@ -265,12 +262,14 @@ DEAD = GatewayWitness("down", "failing", 5)
         (NARROW, LOSSY, "gw-b"),
         (replace(WELL, session="unknown"), DEAD, "gw-b"),
         (DEAD, DEAD, None),
-        (GatewayWitness(), GatewayWitness(), None),
+        (GatewayObservation(), GatewayObservation(), None),
     ],
 )
-def test_the_best_that_answers_takes_over(first: GatewayWitness, second: GatewayWitness, chosen: str | None) -> None:
+def test_edge_chooses_the_healthiest_reachable_plan_target(
+    first: GatewayObservation, second: GatewayObservation, chosen: str | None
+) -> None:
     chain = (Plan("gw-b", 4, 3), Plan("gw-c", 5, 4))
-    plan = choice(chain, {"gw-b": first, "gw-c": second})
+    plan = choose_plan(chain, {"gw-b": first, "gw-c": second})
     assert (plan.target if plan else None) == chosen
 
 
@@ -284,57 +283,59 @@ def test_the_best_that_answers_takes_over(first: GatewayWitness, second: Gateway
     ],
     ids=["a doubt beside a session", "on the way down", "down", "a doubt that decides"],
 )
-def test_the_leader_is_told_only_what_decides(seen: GatewayWitness, told: GatewayWitness) -> None:
-    assert as_told(seen) == told
+def test_edge_reports_only_health_details_that_affect_decisions(
+    seen: GatewayObservation, told: GatewayObservation
+) -> None:
+    assert as_reported(seen) == told
 
 
 def test_a_lossy_owner_is_not_dead_when_it_is_silent_for_a_moment() -> None:
-    held = {"web": Accepted(replace(ARMED, plan=(Plan("gw-b", 4, 3),)), 101)}
+    held = {"web": AcceptedCommand(replace(ARMED, plan=(Plan("gw-b", 4, 3),)), 101)}
     assert due_plans(held, {"gw-a": LOSSY, "gw-b": WELL}) == {}
     assert due_plans(held, {"gw-a": DEAD, "gw-b": LOSSY}) == {"web": 4}
 
 
 def test_an_owner_is_awaited_after_an_outage_of_all_gateways() -> None:
-    assert due_plans({"web": Accepted(ARMED, 101)}, {"gw-a": replace(DEAD, awaited=True), "gw-b": WELL}) == {}
+    assert due_plans({"web": AcceptedCommand(ARMED, 101)}, {"gw-a": replace(DEAD, awaited=True), "gw-b": WELL}) == {}
 
 
 def test_a_deleted_pool_does_not_fail_over() -> None:
-    assert due_plans({"web": Accepted(replace(ARMED, deleted=True), 101)}, {"gw-a": DEAD, "gw-b": WELL}) == {}
+    assert due_plans({"web": AcceptedCommand(replace(ARMED, deleted=True), 101)}, {"gw-a": DEAD, "gw-b": WELL}) == {}
 
 
 async def test_a_revoked_plan_is_not_carried_out(world: EdgeWorld) -> None:
     async with armed(world):
-        world.tell(("web", replace(ARMED, plan=())))
+        world.deliver(("web", replace(ARMED, plan=())))
         await eventually(lambda: (r := world.report()) is not None and r.armed_plan is None, "revoked")
         die(world)
         await asyncio.sleep(0.2)
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g0"]
 
 
-async def test_an_audit_in_mid_plan_does_not_bring_the_dead_owner_back(world: EdgeWorld) -> None:
+async def test_audit_during_plan_execution_does_not_restore_the_dead_owner(world: EdgeWorld) -> None:
     async with armed(world) as agent:
-        auditing = asyncio.create_task(agent.shell.look())
+        auditing = asyncio.create_task(agent.runtime.reconcile())
         die(world)
         await world.confirmed(command("gw-b", 4))
         await auditing
-        await agent.shell.look()
+        await agent.runtime.reconcile()
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g1"]
         assert world.senders(PREFIX) == {"gw-b"}
 
 
-async def test_a_plan_whose_prefix_went_to_another_pool_is_refused_and_ends_nothing(world: EdgeWorld) -> None:
+async def test_plan_is_refused_harmlessly_after_another_pool_took_its_prefix(world: EdgeWorld) -> None:
     async with armed(world):
-        world.tell(("mail", command("gw-b", 7)))
+        world.deliver(("mail", command("gw-b", 7)))
         await world.confirmed(command("gw-b", 7), "mail")
         die(world)
         await asyncio.sleep(0.1)
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g1"], "as the other pool has it"
-        world.tell(("mail", command("gw-b", 8)))
+        world.deliver(("mail", command("gw-b", 8)))
         await world.confirmed(command("gw-b", 8), "mail")
-        assert not any(event == "plan carried out" for event, _ in world.said)
+        assert not any(event == "plan carried out" for event, _ in world.logged)
 
 
-async def test_a_plan_that_the_kernel_refuses_is_confirmed_only_when_it_holds(world: EdgeWorld) -> None:
+async def test_plan_refused_by_the_kernel_is_confirmed_only_after_a_retry_succeeds(world: EdgeWorld) -> None:
     async with armed(world):
         world.kernel.failing = KernelRefused(errno.EBUSY, "replace route")
         die(world)
@@ -346,19 +347,19 @@ async def test_a_plan_that_the_kernel_refuses_is_confirmed_only_when_it_holds(wo
         await world.confirmed(command("gw-b", 4))
 
 
-async def test_a_chain_of_which_nothing_reached_the_disk_is_found_whole(world: EdgeWorld) -> None:
+async def test_unsaved_chain_of_executed_plans_is_recovered_from_the_kernel(world: EdgeWorld) -> None:
     chain = replace(ARMED, plan=(Plan("gw-b", 4, 3), Plan("gw-c", 5, 4)))
-    three = base("edge", "edge-1", WEB, MAIL)
+    three = make_tunnel_config("edge", "edge-1", WEB, MAIL)
     third = replace(
         three.tunnels[1], name="gw-c", public_key=key_of("gw-c"), slot=2, port=51822,
         edge_ipv4="10.255.0.9", gateway_ipv4="10.255.0.10", probe_ipv4="10.255.64.3",
     )  # fmt: skip
     async with world.running():
-        world.tell(("web", chain), base=replace(three, tunnels=(*three.tunnels, third)))
+        world.deliver(("web", chain), base=replace(three, tunnels=(*three.tunnels, third)))
         await world.confirmed(chain)
     (route,) = (r for r in world.kernel.state.routes if r.prefix == PREFIX)
     await world.kernel.netlink.change_routes([ReplaceRoute(replace(route, device="bgplb-g2"))])
-    world.link.told.clear()
+    world.link.published.clear()
     async with world.running():
         report = await world.confirmed(command("gw-c", 5))
         assert report.executed_plan == 5
@@ -366,41 +367,41 @@ async def test_a_chain_of_which_nothing_reached_the_disk_is_found_whole(world: E
 
 
 @pytest.mark.parametrize("plan", [(Plan("gw-b", 3, 3),), (Plan("gw-b", 4, 3), Plan("gw-a", 3, 4))])
-def test_a_chain_that_bites_its_own_tail_has_an_end(plan: tuple[Plan, ...]) -> None:
-    held = {"web": Accepted(replace(ARMED, plan=plan), 101)}
+def test_plan_recovery_terminates_on_a_cyclic_chain(plan: tuple[Plan, ...]) -> None:
+    held = {"web": AcceptedCommand(replace(ARMED, plan=plan), 101)}
     devices = {"gw-a": "bgplb-g0", "gw-b": "bgplb-g1"}
-    assert carried_out(held, dict.fromkeys(WEB, "bgplb-g2"), devices) == {}
-    assert carried_out(held, dict.fromkeys(WEB, "bgplb-g1"), devices) == {"web": plan[0].epoch}
+    assert executed_plans(held, dict.fromkeys(WEB, "bgplb-g2"), devices) == {}
+    assert executed_plans(held, dict.fromkeys(WEB, "bgplb-g1"), devices) == {"web": plan[0].epoch}
 
 
-async def test_a_plan_that_can_t_be_carried_out_is_not_told_as_done(world: EdgeWorld) -> None:
+async def test_failed_plan_is_not_logged_as_executed(world: EdgeWorld) -> None:
     async with armed(world):
         world.kernel.failing = KernelRefused(errno.ENOSPC, "route")
         die(world)
         await eventually(lambda: (r := world.report()) is not None and r.error, "the error")
-        assert "plan carried out" not in [event for event, _ in world.said]
+        assert "plan carried out" not in [event for event, _ in world.logged]
         assert world.agent.moves._in_outage == set(), "nothing to wait for an answer to"
 
 
-async def test_it_tells_what_it_saw_when_it_acted_and_later_how_long_nothing_answered(world: EdgeWorld) -> None:
+async def test_edge_reports_failover_evidence_and_later_the_outage_duration(world: EdgeWorld) -> None:
     async with armed(world):
         world.reply("gw-a", passes=False)
         await asyncio.sleep(0.02)
         die(world)
         report = await world.confirmed(command("gw-b", 4))
-        assert report.left == GatewayWitness("down", "failing", PROBE_UNFIT_AFTER, full_size="failing")
+        assert report.left == GatewayObservation("down", "failing", PROBE_UNFIT_AFTER, full_size="failing")
         await eventually(lambda: (r := world.report()) is not None and r.outage_estimate_ms, "the outage's length")
-        (plan,) = (fields for event, fields in world.said if event == "plan carried out")
+        (plan,) = (fields for event, fields in world.logged if event == "plan carried out")
         assert plan["evidence"] == {"session": "down", "probe": "failing"}
-        (outage,) = (fields for event, fields in world.said if event == "pool reachable again")
+        (outage,) = (fields for event, fields in world.logged if event == "pool reachable again")
         assert 20 <= outage["outage_estimate_ms"] < 60_000
-    world.link.told.clear()
+    world.link.published.clear()
     async with world.running():
         again = await world.confirmed(command("gw-b", 4))
         assert again.left == report.left, "a leader may ask only after the edge was started again"
 
 
-async def test_a_plan_that_the_kernel_takes_later_ends_its_outage_then(world: EdgeWorld) -> None:
+async def test_outage_ends_when_a_retried_plan_succeeds(world: EdgeWorld) -> None:
     """And not with the next command, which may come hours afterwards."""
     async with armed(world):
         world.kernel.failing = KernelRefused(errno.ENOSPC, "route")
@@ -412,9 +413,11 @@ async def test_a_plan_that_the_kernel_takes_later_ends_its_outage_then(world: Ed
         await eventually(lambda: (r := world.report()) is not None and r.outage_estimate_ms, "the outage's end")
 
 
-async def test_a_base_that_bird_can_t_have_is_a_problem_and_not_the_end(world: EdgeWorld) -> None:
+async def test_invalid_bird_settings_are_reported_and_do_not_block_failover(world: EdgeWorld) -> None:
     async with armed(world):
-        world.tell(base=replace(base("edge", "edge-1", WEB, MAIL), hold_time_s=1))
-        await eventually(lambda: any("hold" in problem for problem in world.seen().problems), "the problem", 5.0)
+        world.deliver(base=replace(make_tunnel_config("edge", "edge-1", WEB, MAIL), hold_time_s=1))
+        await eventually(
+            lambda: any("hold" in problem for problem in world.agent_report().problems), "the problem", 5.0
+        )
         die(world)
         await world.confirmed(command("gw-b", 4))

@@ -8,9 +8,9 @@ import yaml
 
 from dataplane.model import Link
 from fsm.policy.view import route_id
-from fsm.records import WayOut
+from fsm.records import EgressRoute
 from orchestrator.agents.node.egress_reload import PROBLEM, AttachmentReloader
-from orchestrator.agents.node.egress_routes import node_error, verified
+from orchestrator.agents.node.egress_routes import node_error, verify_attachments
 from orchestrator.agents.node.egress_state import DEVICE, EgressState, kernel_state
 from orchestrator.agents.problems import Problems
 from orchestrator.config.files import load
@@ -18,7 +18,7 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from tests.agents.test_egress import FABRIC, LAN
 
 CONFIG = FABRIC.model_copy(update={"tenants": (LAN,)})
-ROUTE = WayOut("vpc-1", "lan", "2001:db8:5001::/48", ("100.64.0.1/32",))
+ROUTE = EgressRoute("vpc-1", "lan", "2001:db8:5001::/48", ("100.64.0.1/32",))
 STATE = EgressState({}, {"team.web": ROUTE})
 VRF, PORT = Link("vrf1", "vrf", 1500, vrf_table=1001), Link("tenant1", "veth", 1500, master="vrf1")
 WANTED = kernel_state(CONFIG, STATE, None)
@@ -38,16 +38,16 @@ ACTUAL = replace(WANTED, links={VRF, PORT})
         ({"nft": None}, "the nftables rules are not installed"),
     ],
 )
-def test_what_the_kernel_lacks_is_named(change, error):
+def test_egress_verification_names_what_the_kernel_lacks(change, error):
     actual = replace(ACTUAL, **change)
-    (found,) = verified(CONFIG, STATE, WANTED, actual, ())
+    (found,) = verify_attachments(CONFIG, STATE, WANTED, actual, ())
     assert (found.error or node_error(CONFIG, WANTED, actual)) == error
 
 
-def test_a_route_is_reported_until_it_has_left_the_kernel():
-    before, empty = verified(CONFIG, STATE, WANTED, ACTUAL, ()), kernel_state(CONFIG, EgressState(), None)
-    assert verified(CONFIG, EgressState(), empty, ACTUAL, before)[0].route == route_id("team.web", ROUTE)
-    assert verified(CONFIG, EgressState(), empty, empty, before)[0].route == ""
+def test_egress_route_is_reported_until_it_has_left_the_kernel():
+    before, empty = verify_attachments(CONFIG, STATE, WANTED, ACTUAL, ()), kernel_state(CONFIG, EgressState(), None)
+    assert verify_attachments(CONFIG, EgressState(), empty, ACTUAL, before)[0].route == route_id("team.web", ROUTE)
+    assert verify_attachments(CONFIG, EgressState(), empty, empty, before)[0].route == ""
 
 
 async def test_only_a_complete_and_valid_file_changes_the_attachments(tmp_path):

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from fsm.fence import FenceState, accept_all, execute_all, forget
+from fsm.fence import FenceState, accept_all, execute_plans, remove_pools
 from fsm.records import EdgePool, Plan
 from orchestrator.agents.edge import journal as journal_module
-from orchestrator.agents.edge.journal import EdgeJournal, applied, difference
+from orchestrator.agents.edge.journal import EdgeJournal, apply_deltas, delta_between
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.daemon.state_file import StateFileError, save, write
-from tests.agents.fakes import WEB, base
+from tests.agents.fakes import WEB, make_tunnel_config
 
 DEFAULT = EdgeState("")
 MANY = 1000
@@ -32,7 +32,7 @@ def fenced(state: EdgeState, epoch: int, *numbers: int) -> EdgeState:
     return replace(state, fence=after)
 
 
-BIG = fenced(EdgeState("parking", base("edge", "edge-1", WEB)), 1, *range(MANY))
+BIG = fenced(EdgeState("parking", make_tunnel_config("edge", "edge-1", WEB)), 1, *range(MANY))
 
 
 @pytest.fixture
@@ -48,11 +48,11 @@ def loaded(journal: EdgeJournal) -> EdgeState:
 
 def changes(state: EdgeState) -> list[EdgeState]:
     """States that follow one another, in every way that a state changes."""
-    moved, refused = execute_all(fenced(state, 2, 5, 6).fence, {"pool-5": 10**9})
+    moved, refused = execute_plans(fenced(state, 2, 5, 6).fence, {"pool-5": 10**9})
     assert not refused
     steps = [fenced(state, 2, 5, 6)]
     steps.append(replace(steps[-1], fence=moved))
-    steps.append(replace(steps[-1], fence=forget(moved, "pool-6", "pool-7")))
+    steps.append(replace(steps[-1], fence=remove_pools(moved, "pool-6", "pool-7")))
     steps.append(replace(steps[-1], base=replace(state.base, mtu=1300)))
     steps.append(replace(steps[-1], endpoints={"gw-a": "203.0.113.9:4242"}))
     steps.append(replace(steps[-1], endpoints={}))
@@ -60,7 +60,7 @@ def changes(state: EdgeState) -> list[EdgeState]:
     return steps
 
 
-def test_a_command_among_a_thousand_is_a_short_line_and_reads_back(journal: EdgeJournal) -> None:
+def test_journal_appends_one_short_line_per_change_and_reads_it_back(journal: EdgeJournal) -> None:
     journal.save(BIG)
     whole = journal.path.read_bytes()
     for state in changes(BIG):
@@ -72,7 +72,7 @@ def test_a_command_among_a_thousand_is_a_short_line_and_reads_back(journal: Edge
     assert journal.path.stat().st_mode & 0o777 == journal.log_path.stat().st_mode & 0o777 == 0o600
 
 
-def test_one_sync_for_a_thousand_commands(journal: EdgeJournal, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_journal_needs_one_fsync_for_a_thousand_commands(journal: EdgeJournal, monkeypatch: pytest.MonkeyPatch) -> None:
     journal.save(BIG)
     synced: list[int] = []
     real = os.fsync
@@ -88,7 +88,7 @@ def test_one_sync_for_a_thousand_commands(journal: EdgeJournal, monkeypatch: pyt
     assert len(synced) == 1, "and none for what is there already"
 
 
-def test_a_state_goes_on_from_what_was_loaded(journal: EdgeJournal) -> None:
+def test_journal_continues_from_the_loaded_state(journal: EdgeJournal) -> None:
     journal.save(BIG)
     *states, last = changes(BIG)
     for state in states:
@@ -102,7 +102,7 @@ def test_a_state_goes_on_from_what_was_loaded(journal: EdgeJournal) -> None:
     assert loaded(journal) == last
 
 
-def test_a_power_cut_at_any_byte_of_a_line_leaves_the_state_before_it(journal: EdgeJournal) -> None:
+def test_torn_journal_line_restores_the_previous_state(journal: EdgeJournal) -> None:
     journal.save(BIG)
     first, second, third = changes(BIG)[:3]
     journal.save(first)
@@ -120,11 +120,13 @@ def test_a_power_cut_at_any_byte_of_a_line_leaves_the_state_before_it(journal: E
         journal.log_path.write_bytes(log)
 
 
-def test_a_power_cut_while_the_whole_file_is_replaced(journal: EdgeJournal, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal_module, "KEPT_BYTES", 100)
-    journal._whole_bytes = 0
+def test_power_cut_during_journal_compaction_keeps_the_new_state(
+    journal: EdgeJournal, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(journal_module, "COMPACT_AFTER_BYTES", 100)
+    journal._snapshot_bytes = 0
     journal.save(BIG)
-    journal._whole_bytes = 0
+    journal._snapshot_bytes = 0
     states = changes(BIG)
     journal.save(states[0])
     real = write
@@ -140,8 +142,8 @@ def test_a_power_cut_while_the_whole_file_is_replaced(journal: EdgeJournal, monk
     assert loaded(journal) == states[1], "the journal of the old file is not applied to the new one"
 
 
-def test_a_journal_does_not_grow_for_ever(journal: EdgeJournal, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal_module, "KEPT_BYTES", 5000)
+def test_journal_size_is_bounded(journal: EdgeJournal, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal_module, "COMPACT_AFTER_BYTES", 5000)
     state = fenced(EdgeState("parking"), 1, 0)
     for epoch in range(2, 200):
         state = fenced(state, epoch, 0)
@@ -150,7 +152,7 @@ def test_a_journal_does_not_grow_for_ever(journal: EdgeJournal, monkeypatch: pyt
     assert loaded(journal) == state
 
 
-def test_an_append_that_failed_is_not_continued(journal: EdgeJournal, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_journal_recovers_from_a_partial_append(journal: EdgeJournal, monkeypatch: pytest.MonkeyPatch) -> None:
     journal.save(BIG)
     first, second = changes(BIG)[:2]
     real = os.write
@@ -169,7 +171,7 @@ def test_an_append_that_failed_is_not_continued(journal: EdgeJournal, monkeypatc
     assert loaded(journal) == second
 
 
-def test_a_file_that_was_moved_away_or_put_there_by_hand_ends_its_journal(journal: EdgeJournal) -> None:
+def test_journal_is_ignored_after_its_state_file_is_moved_or_replaced(journal: EdgeJournal) -> None:
     journal.save(BIG)
     journal.save(changes(BIG)[0])
     journal.path.rename(journal.path.with_name("away.json"))
@@ -179,7 +181,7 @@ def test_a_file_that_was_moved_away_or_put_there_by_hand_ends_its_journal(journa
     assert loaded(journal) == other
 
 
-def test_damage_before_the_last_line_is_named(journal: EdgeJournal) -> None:
+def test_journal_corruption_before_the_last_line_is_reported(journal: EdgeJournal) -> None:
     journal.save(BIG)
     for state in changes(BIG)[:2]:
         journal.save(state)
@@ -188,12 +190,12 @@ def test_damage_before_the_last_line_is_named(journal: EdgeJournal) -> None:
         loaded(journal)
 
 
-def test_a_difference_leads_from_one_state_to_the_other() -> None:
+def test_journal_delta_transforms_one_state_into_the_other() -> None:
     states = [BIG, *changes(BIG)]
     for old in states:
         for new in states:
-            delta = difference(old, new)
+            delta = delta_between(old, new)
             if delta is not None:
-                assert applied(old, [delta]) == new
+                assert apply_deltas(old, [delta]) == new
     lacking = replace(BIG, fence=FenceState(BIG.fence.pools, {}))
-    assert difference(BIG, lacking) is None, "a number that is lost can't be said in a delta"
+    assert delta_between(BIG, lacking) is None, "a number that is lost can't be said in a delta"

@@ -12,12 +12,12 @@ from fsm.records.cluster import ClusterReport, PodTarget
 from orchestrator.agents.node import marks
 from orchestrator.agents.node.cluster import ClusterChecks
 from orchestrator.agents.path import layout
-from tests.agents.fakes import base, eventually
+from tests.agents.fakes import eventually, make_tunnel_config
 from tests.agents.node_world import NodeWorld, gateway
 
 DEFAULT, BESIDE_CNI = {(0x0100_0000, 0xFF00_0000)}, {(0x10, 0x70)}
 CILIUM = Link("cilium_host", "veth", 1500)
-BASE = base("node", "gw-a", ("192.0.2.0/26",))
+BASE = make_tunnel_config("node", "gw-a", ("192.0.2.0/26",))
 
 
 def matched(world: NodeWorld) -> set[tuple[int, int | None]]:
@@ -25,23 +25,23 @@ def matched(world: NodeWorld) -> set[tuple[int, int | None]]:
 
 
 def faults(world: NodeWorld) -> list[str]:
-    report = world.seen()
+    report = world.agent_report()
     assert report is not None and report.ready
     return [fault.kind for fault in report.faults]
 
 
 @pytest.mark.parametrize("interface", ["cilium_host", "bpfin.cali", "vxlan.calico", "cali0123456789a"])
-async def test_an_upgraded_gateway_leaves_the_plugins_bits_and_stays_ready(tmp_path: Path, interface: str) -> None:
+async def test_gateway_moves_its_marks_off_a_cni_plugins_bits_and_stays_ready(tmp_path: Path, interface: str) -> None:
     world = NodeWorld(tmp_path)
     async with gateway(world) as agent:
         assert matched(world) == DEFAULT
         world.kernel.add(links=[Link(interface, "veth", 1500)])
-        await eventually(lambda: agent.shell.wake.set() or matched(world) == BESIDE_CNI, "the other mask")
+        await eventually(lambda: agent.runtime.wake.set() or matched(world) == BESIDE_CNI, "the other mask")
         assert faults(world) == []
-        assert layout.of_gateway(world.config, agent.state, None).tunnels == {"bgplb-e0": 0x10}
+        assert layout.gateway_layout(world.config, agent.state, None).tunnels == {"bgplb-e0": 0x10}
 
 
-async def test_the_choice_outlasts_a_boot_but_not_a_configured_mask(tmp_path: Path) -> None:
+async def test_chosen_mark_mask_survives_a_reboot_but_yields_to_configuration(tmp_path: Path) -> None:
     world = NodeWorld(tmp_path)
     world.kernel.add(links=[CILIUM])
     async with gateway(world):
@@ -65,28 +65,30 @@ async def test_a_configured_mask_is_kept_and_a_certain_overlap_reported(
 def test_no_edge_loses_its_mark_to_a_change_of_mask(tmp_path: Path) -> None:
     config = NodeWorld(tmp_path).config
     seventh, eighth = (replace(BASE, tunnels=(replace(BASE.tunnels[0], edge_index=index),)) for index in (6, 7))
-    assert marks.must_change(config, seventh, [CILIUM]) and not marks.must_change(config, eighth, [CILIUM])
-    assert [fault.kind for fault in marks.overlap(config, [CILIUM])] == ["cni-marks"]
+    assert marks.plugin_forcing_change(config, seventh, [CILIUM]) and not marks.plugin_forcing_change(
+        config, eighth, [CILIUM]
+    )
+    assert [fault.kind for fault in marks.overlap_faults(config, [CILIUM])] == ["cni-marks"]
 
 
-async def test_other_pods_cause_no_write_to_disk_and_no_reconcile_pass(tmp_path: Path) -> None:
+async def test_pod_list_change_causes_no_disk_write_or_reconcile(tmp_path: Path) -> None:
     world = NodeWorld(tmp_path)
     async with gateway(world) as agent:
         before = agent.state
-        agent.shell.wake.clear()
-        world.tell(base=replace(BASE, pods=(PodTarget("10.244.1.5", "worker"),)))
-        assert agent.state is before and not agent.shell.wake.is_set()
+        agent.runtime.wake.clear()
+        world.deliver(base=replace(BASE, pods=(PodTarget("10.244.1.5", "worker"),)))
+        assert agent.state is before and not agent.runtime.wake.is_set()
 
 
 async def test_the_report_follows_kube_proxy_and_the_gateway_keeps_its_own_readiness(tmp_path: Path) -> None:
-    world, kube_proxy = NodeWorld(tmp_path), SimpleNamespace(synced=lambda _: frozenset())
+    world, kube_proxy = NodeWorld(tmp_path), SimpleNamespace(synced_families=lambda _: frozenset())
     async with gateway(world) as agent:
-        shell = agent.shell
-        shell.duties += (ClusterChecks(shell, kube_proxy, PodProbe(shell.clock), agent.report),)  # type: ignore[arg-type]
-        world.tell(base=replace(BASE, pods=()))
-        await eventually(lambda: (r := world.seen()) and r.cluster == ClusterReport(False), "not synced")
+        shell = agent.runtime
+        shell.controllers += (ClusterChecks(shell, kube_proxy, PodProbe(shell.clock), agent.report),)  # type: ignore[arg-type]
+        world.deliver(base=replace(BASE, pods=()))
+        await eventually(lambda: (r := world.agent_report()) and r.cluster == ClusterReport(False), "not synced")
         assert faults(world) == ["kube-proxy"]
-        kube_proxy.synced = lambda _: frozenset({"ipv4"})
+        kube_proxy.synced_families = lambda _: frozenset({"ipv4"})
         shell.wake.set()
-        await eventually(lambda: (r := world.seen()) and r.cluster == ClusterReport(True), "synced")
+        await eventually(lambda: (r := world.agent_report()) and r.cluster == ClusterReport(True), "synced")
         assert faults(world) == []

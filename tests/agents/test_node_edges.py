@@ -14,32 +14,32 @@ from orchestrator.agents import runtime
 from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.node import tunnel_reset
 from orchestrator.agents.node import tunnels as node_tunnels
-from orchestrator.agents.node.state import with_room
+from orchestrator.agents.node.state import limit_to_marks
 from orchestrator.config.edge_agent import EdgeAgentConfig
-from tests.agents.fakes import EDGES, base, eventually, key_of
+from tests.agents.fakes import EDGES, eventually, key_of, make_tunnel_config
 from tests.agents.node_world import NodeWorld, node_pool
 
 WEB = ("192.0.2.0/26",)
-BOTH = base("node", "gw-a", WEB, edges=EDGES)
+BOTH = make_tunnel_config("node", "gw-a", WEB, edges=EDGES)
 DEVICES = {"bgplb-e0": key_of("edge-1"), "bgplb-e1": key_of("edge-2")}
 
 
 @pytest.fixture
 def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> NodeWorld:
-    monkeypatch.setattr(runtime, "BEAT_S", 0.025)
-    monkeypatch.setattr(node_tunnels, "REVIVE_EVERY_S", 0.02)
+    monkeypatch.setattr(runtime, "TICK_S", 0.025)
+    monkeypatch.setattr(node_tunnels, "POLL_INTERVAL_S", 0.02)
     monkeypatch.setattr(tunnel_reset, "SILENT_S", 0.1)
     return NodeWorld(tmp_path)
 
 
 @asynccontextmanager
-async def heard_on(world: NodeWorld, devices: Collection[str]) -> AsyncIterator[None]:
+async def traffic_on(world: NodeWorld, devices: Collection[str]) -> AsyncIterator[None]:
     """For the time of the block something comes in on these devices, whatever becomes of the others."""
 
     async def speak() -> None:
         while True:
             for device in devices:
-                world.wireguard.hear(device, DEVICES[device])
+                world.wireguard.receive_from(device, DEVICES[device])
             await asyncio.sleep(0.01)
 
     speaking = asyncio.create_task(speak())
@@ -54,15 +54,15 @@ async def heard_on(world: NodeWorld, devices: Collection[str]) -> AsyncIterator[
 @asynccontextmanager
 async def two_edges(world: NodeWorld) -> AsyncIterator[None]:
     async with world.running():
-        world.tell(("web", node_pool(True, 1)), base=BOTH)
-        await eventually(lambda: (r := world.seen()) is not None and r.ready, f"ready; lacking {world.failed()}")
+        world.deliver(("web", node_pool(True, 1)), base=BOTH)
+        await eventually(
+            lambda: (r := world.agent_report()) is not None and r.ready, f"ready; lacking {world.failed()}"
+        )
         yield
 
 
 def rules(world: NodeWorld) -> set[tuple[int, str | None, int | None, int]]:
-    return {
-        (rule.priority, rule.source, rule.fwmark, rule.table) for rule in world.kernel.state.rules if not rule.came_in
-    }
+    return {(rule.priority, rule.source, rule.fwmark, rule.table) for rule in world.kernel.state.rules if not rule.iif}
 
 
 async def test_each_edge_has_a_tunnel_a_table_a_mark_and_a_session(world: NodeWorld) -> None:
@@ -86,15 +86,15 @@ async def test_each_edge_has_a_tunnel_a_table_a_mark_and_a_session(world: NodeWo
     ],
 )
 def test_each_edge_has_the_other_end_and_a_source_of_probes_of_its_own(edge: str, own: set[str], gateway: str) -> None:
-    told = base("edge", edge, (*WEB, "2001:db8:2::/64"), edges=EDGES)
+    told = make_tunnel_config("edge", edge, (*WEB, "2001:db8:2::/64"), edges=EDGES)
     config = EdgeAgentConfig.model_validate({"name": edge, "etcd": {"endpoints": ["http://127.0.0.1:1"]}})
     state = edge_state.kernel_state(config, edge_state.EdgeState("parking", told), {})
     assert {address.cidr for address in state.addresses if address.device == "bgplb-g1"} == own
-    assert gateway in edge_state.own_prefixes(told.tunnels[1])
+    assert gateway in edge_state.permanent_allowed_ips(told.tunnels[1])
     assert [tunnel.port for tunnel in told.tunnels] == [51820, 51821], "the same at each edge: it is another machine"
 
 
-async def test_an_answer_follows_its_connections_mark_before_its_source(world: NodeWorld) -> None:
+async def test_replies_are_routed_by_connection_mark_before_source(world: NodeWorld) -> None:
     """The first rule that matches wins: one by source would send everything of the pool to the first edge."""
     async with two_edges(world):
         assert rules(world) == {
@@ -117,24 +117,24 @@ def marks(ruleset: str | None) -> dict[str, int]:
     return found
 
 
-async def test_answers_without_a_connection_take_the_first_edge_that_is_heard(world: NodeWorld) -> None:
+async def test_untracked_replies_use_the_first_live_edge(world: NodeWorld) -> None:
     async with two_edges(world):
-        async with heard_on(world, ["bgplb-e1"]):
+        async with traffic_on(world, ["bgplb-e1"]):
             await eventually(lambda: (10078, WEB[0], None, 10078) in rules(world), "it left the silent edge")
             assert (10078, WEB[0], None, 10077) not in rules(world)
             assert (10077, None, 0x0100_0000, 10077) in rules(world), "what came from the silent edge keeps to it"
-            assert (report := world.seen()) is not None and report.ready, (
+            assert (report := world.agent_report()) is not None and report.ready, (
                 "one edge's silence is not the gateway's fault"
             )
             assert world.announced() == {"web"}
-        async with heard_on(world, DEVICES):
+        async with traffic_on(world, DEVICES):
             await eventually(lambda: (10078, WEB[0], None, 10077) in rules(world), "back at the first")
 
 
-async def test_with_no_edge_heard_the_first_has_them(world: NodeWorld) -> None:
+async def test_untracked_replies_use_the_first_edge_when_all_are_silent(world: NodeWorld) -> None:
     async with two_edges(world):
         await eventually(
-            lambda: ("silent edges changed", {"silent": ["edge-1", "edge-2"], "of": 2}) in world.said, "all silent"
+            lambda: ("silent edges changed", {"silent": ["edge-1", "edge-2"], "of": 2}) in world.logged, "all silent"
         )
         await asyncio.sleep(0.1)
         assert (10078, WEB[0], None, 10077) in rules(world)
@@ -143,7 +143,7 @@ async def test_with_no_edge_heard_the_first_has_them(world: NodeWorld) -> None:
 async def test_the_router_id_stays_when_an_edge_goes_or_is_not_known_yet(world: NodeWorld) -> None:
     async with two_edges(world):
         first = world.applier.text
-        world.tell(base=base("node", "gw-a", WEB, edges=EDGES[1:]))
+        world.deliver(base=make_tunnel_config("node", "gw-a", WEB, edges=EDGES[1:]))
         await eventually(lambda: world.applier.text != first, "told BIRD")
         both, one = (
             [line for line in t.splitlines() if line.startswith("router id")] for t in (first, world.applier.text)
@@ -153,37 +153,35 @@ async def test_the_router_id_stays_when_an_edge_goes_or_is_not_known_yet(world: 
         assert (10078, WEB[0], None, 10078) in rules(world)
 
 
-async def test_more_edges_than_marks_make_it_unready_and_say_so(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_more_edges_than_marks_make_the_gateway_unready(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The agent lives, the edges that fit are served."""
-    monkeypatch.setattr(runtime, "BEAT_S", 0.025)
+    monkeypatch.setattr(runtime, "TICK_S", 0.025)
     narrow = NodeWorld(tmp_path, marks={"mask": 0xF000_0000})
-    told = base("node", "gw-a", WEB, edges=EDGES)
+    told = make_tunnel_config("node", "gw-a", WEB, edges=EDGES)
     crowded = replace(told, tunnels=(told.tunnels[0], replace(told.tunnels[1], edge_index=15)))
     async with narrow.running():
-        narrow.tell(("web", node_pool(True, 1)), base=crowded)
+        narrow.deliver(("web", node_pool(True, 1)), base=crowded)
         await eventually(lambda: "marks" in narrow.failed(), "noticed")
         assert "edge-2" in narrow.failed()["marks"] and "0xf0000000" in narrow.failed()["marks"]
         assert {r.device for r in narrow.kernel.state.routes if r.device} == {"bgplb-e0"}
-    assert with_room(NodeWorld(tmp_path).config, crowded) == (crowded, ""), "a wider mask has room"
+    assert limit_to_marks(NodeWorld(tmp_path).config, crowded) == (crowded, ""), "a wider mask has room"
 
 
-async def test_one_that_no_edge_speaks_to_leaves_tenants_packets_to_others(world: NodeWorld) -> None:
+async def test_gateway_cut_off_from_all_edges_yields_tenant_traffic(world: NodeWorld) -> None:
     """While nobody leads, nobody could tell it that the edges go by another gateway."""
 
     def told() -> list[tuple[int, int]]:
         wanted = world.applier.announced
-        return [(pool.turn, pool.serves) for pool in wanted.pools] if wanted else []
+        return [(pool.rank, pool.egress_epoch) for pool in wanted.pools] if wanted else []
 
     async with two_edges(world):
-        async with heard_on(world, ["bgplb-e1"]):
+        async with traffic_on(world, ["bgplb-e1"]):
             pool = replace(node_pool(True, 7), locator="2001:db8:50a1::/48")
-            world.tell(("web", replace(pool, serves=7)), ("mail", replace(pool, announce=False, turn=1)))
+            world.deliver(("web", replace(pool, serves=7)), ("mail", replace(pool, announce=False, turn=1)))
             await eventually(lambda: told() == [(1, 0), (0, 7)], "it serves by the edge that speaks")
             await asyncio.sleep(0.3)
             assert told() == [(1, 0), (0, 7)]
         await eventually(lambda: told() == [(0, 0), (0, 0)], "none speaks: it is the last, also where it was the next")
         assert world.announced() == {"web"}, "edges may come back to it"
-        async with heard_on(world, DEVICES):
+        async with traffic_on(world, DEVICES):
             await eventually(lambda: told() == [(1, 0), (0, 7)], "they do")

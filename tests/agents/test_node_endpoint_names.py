@@ -8,7 +8,7 @@ import pytest
 from dataplane.wireguard import resolver
 from orchestrator.agents import runtime
 from orchestrator.agents.node import tunnel_reset, tunnels
-from tests.agents.fakes import base, eventually
+from tests.agents.fakes import eventually, make_tunnel_config
 from tests.agents.node_world import NodeWorld, gateway
 from tests.dns import private_dns
 
@@ -17,9 +17,9 @@ NAME = "edge.example"
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runtime, "BEAT_S", 0.025)
-    monkeypatch.setattr(tunnels, "REVIVE_EVERY_S", 0.02)
-    monkeypatch.setattr(tunnel_reset, "RESET_S", 600.0)
+    monkeypatch.setattr(runtime, "TICK_S", 0.025)
+    monkeypatch.setattr(tunnels, "POLL_INTERVAL_S", 0.02)
+    monkeypatch.setattr(tunnel_reset, "RESET_AFTER_S", 600.0)
     for interval in ("REFRESH_S", "RETRY_S", "OVERDUE_S"):
         monkeypatch.setattr(resolver, interval, 0.1)
 
@@ -30,23 +30,25 @@ async def test_an_unresolved_name_is_one_problem_until_it_resolves(tmp_path: Pat
     with private_dns() as dns:
         dns.hanging = hanging
         async with gateway(world):
-            mark = len(world.done)
+            mark = len(world.operations)
 
             def updates() -> list:
                 return [update for call in world.since(mark, "wireguard") for update in call[1][1]]
 
-            numeric = base("node", "gw-a", ("192.0.2.0/26",), keepalive_s=20)
-            world.tell(base=replace(numeric, tunnels=tuple(replace(each, endpoint=NAME) for each in numeric.tunnels)))
-            await eventually(lambda: world.seen().problems, "the problem")
-            (problem,) = world.seen().problems
+            numeric = make_tunnel_config("node", "gw-a", ("192.0.2.0/26",), keepalive_s=20)
+            world.deliver(
+                base=replace(numeric, tunnels=tuple(replace(each, endpoint=NAME) for each in numeric.tunnels))
+            )
+            await eventually(lambda: world.agent_report().problems, "the problem")
+            (problem,) = world.agent_report().problems
             assert problem.startswith(f"endpoint {NAME}: cannot be resolved (")
-            assert world.seen().ready
+            assert world.agent_report().ready
             await eventually(updates, "the new keepalive")
             assert {(each.endpoint, each.keepalive_s) for each in updates()} == {(None, 20)}, "reconciliation goes on"
 
             dns.records[NAME] = ["203.0.113.7"]
             dns.release.set()
-            await eventually(lambda: not world.seen().problems, "the end of the problem")
+            await eventually(lambda: not world.agent_report().problems, "the end of the problem")
             dns.records[NAME] = ["203.0.113.8"]
             await eventually(lambda: updates()[-1].endpoint == "203.0.113.8:51820", "the new address")
             assert [each.endpoint for each in updates() if each.endpoint] == ["203.0.113.7:51820", "203.0.113.8:51820"]

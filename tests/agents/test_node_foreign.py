@@ -7,14 +7,14 @@ import pytest
 from dataplane.errors import KernelTimeout
 from dataplane.host.sysctl import IPVS_REROUTE
 from dataplane.model import Rule
-from dataplane.nft.foreign import ForeignRule, Ours
+from dataplane.nft.foreign import ForeignRule, MarkUsage
 from orchestrator.agents.node import foreign_rules
-from orchestrator.agents.node.foreign_rules import LOOK_EVERY_S, ForeignRules
+from orchestrator.agents.node.foreign_rules import SCAN_INTERVAL_S, ForeignRules
 from tests.agents.fakes import FakeNft, eventually, linux
 from tests.agents.node_world import NodeWorld, gateway
 
 OLD = ForeignRule("inet", "old", "pre", 4, "copies the connection mark to requests too")
-OURS = Ours(frozenset({0x0100_0000}), 0xFF00_0000, frozenset({"bgplb-e0"}))
+OURS = MarkUsage(frozenset({0x0100_0000}), 0xFF00_0000, frozenset({"bgplb-e0"}))
 
 
 @pytest.fixture
@@ -28,14 +28,14 @@ def nft_of(world: NodeWorld) -> FakeNft:
 
 
 def is_ready(world: NodeWorld) -> bool:
-    report = world.seen()
+    report = world.agent_report()
     return report is not None and report.ready
 
 
-async def test_a_foreign_nft_rule_is_named_and_left_until_it_is_gone(
+async def test_conflicting_nft_rule_is_reported_and_not_removed(
     world: NodeWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(foreign_rules, "LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr(foreign_rules, "SCAN_INTERVAL_S", 0.0)
     async with gateway(world):
         nft_of(world).foreign.append(OLD)
         await eventually(lambda: "foreign-marks" in world.failed(), "the precondition failing")
@@ -46,7 +46,7 @@ async def test_a_foreign_nft_rule_is_named_and_left_until_it_is_gone(
         await eventually(lambda: is_ready(world), "ready again")
 
 
-async def test_a_foreign_policy_rule_on_our_mark_is_named_and_left(world: NodeWorld) -> None:
+async def test_conflicting_policy_rule_is_reported_and_not_removed(world: NodeWorld) -> None:
     rule = Rule("ipv4", 900, 100, fwmark=0x0100_0000, fwmask=0xFF00_0000, protocol=0)
     async with gateway(world):
         world.kernel.add(rules=[rule])
@@ -55,7 +55,7 @@ async def test_a_foreign_policy_rule_on_our_mark_is_named_and_left(world: NodeWo
         assert rule in world.kernel.state.rules
 
 
-async def test_all_rules_are_listed_seldom_but_found_ones_are_looked_for_each_time() -> None:
+async def test_nft_conflict_scan_is_infrequent_unless_a_conflict_is_known() -> None:
     class Clock:
         now_s = 100.0
 
@@ -67,24 +67,24 @@ async def test_all_rules_are_listed_seldom_but_found_ones_are_looked_for_each_ti
 
     clock, nft = Clock(), FakeNft(linux([]))
     rules = ForeignRules(nft, clock)  # type: ignore[arg-type]
-    assert await rules.look(OURS) == ()
+    assert await rules.scan(OURS) == ()
     nft.foreign.append(OLD)
-    assert await rules.look(OURS) == ()
-    clock.now_s += LOOK_EVERY_S
-    assert await rules.look(OURS) == (OLD,)
+    assert await rules.scan(OURS) == ()
+    clock.now_s += SCAN_INTERVAL_S
+    assert await rules.scan(OURS) == (OLD,)
     nft.foreign.clear()
-    assert await rules.look(OURS) == ()
+    assert await rules.scan(OURS) == ()
     assert len(nft.asked) == 3
-    await rules.look(Ours(OURS.marks, OURS.mask, frozenset({"bgplb-e0", "bgplb-e1"})))
+    await rules.scan(MarkUsage(OURS.marks, OURS.mask, frozenset({"bgplb-e0", "bgplb-e1"})))
     assert len(nft.asked) == 4, "for what is new it is looked at once"
     nft.foreign.append(OLD)
-    clock.now_s += LOOK_EVERY_S
-    assert await rules.look(OURS) == (OLD,)
+    clock.now_s += SCAN_INTERVAL_S
+    assert await rules.scan(OURS) == (OLD,)
     nft.failing = KernelTimeout("nft", 5.0)
-    assert await rules.look(OURS) == (OLD,), "a listing that fails is no all-clear"
+    assert await rules.scan(OURS) == (OLD,), "a listing that fails is no all-clear"
 
 
-async def test_ipvs_is_made_to_look_for_the_way_of_its_answers(world: NodeWorld) -> None:
+async def test_gateway_enables_ipvs_reply_rerouting(world: NodeWorld) -> None:
     world.sysctl(IPVS_REROUTE, "0")
     async with gateway(world):
         assert world.kernel.state.sysctls[IPVS_REROUTE] == "1"
@@ -94,7 +94,7 @@ async def test_ipvs_is_made_to_look_for_the_way_of_its_answers(world: NodeWorld)
         await eventually(lambda: world.kernel.state.sysctls[IPVS_REROUTE] == "1", "repaired")
 
 
-async def test_a_kernel_without_ipvs_is_asked_for_nothing(world: NodeWorld) -> None:
+async def test_ipvs_sysctl_is_skipped_without_ipvs(world: NodeWorld) -> None:
     async with gateway(world):
         assert world.precondition("ipvs-answers") is None
         assert IPVS_REROUTE not in world.kernel.state.sysctls

@@ -25,7 +25,7 @@ CONFIGURED = "192.168.1.11"
         (["bgplb-e0 192.168.1.10/31"], "", None),
     ],
 )
-def test_the_successor_is_in_the_same_subnet_or_on_the_same_interface(present, last_device, expected):
+def test_new_lan_address_is_found_in_the_same_subnet_or_on_the_same_interface(present, last_device, expected):
     tunnel = Link("bgplb-e0", "wireguard", 1280, "bgplb:edge-1")
     host = KernelState(frozenset({tunnel}), frozenset(Address(*each.split()) for each in present))
     found = find(Lan(address=CONFIGURED), host, LanAddress(CONFIGURED, last_device))
@@ -38,17 +38,17 @@ def renumber(world, *cidrs):
     world.kernel.kernel.state = replace(state, addresses=frozenset(kept | {Address("lan0", each) for each in cidrs}))
 
 
-async def test_a_new_subnet_is_followed_also_after_a_reboot(tmp_path):
+async def test_gateway_follows_a_new_lan_subnet_also_after_a_reboot(tmp_path):
     world = NodeWorld(tmp_path)
     async with gateway(world) as agent:
         renumber(world)
-        agent.shell.wake.set()
+        agent.runtime.wake.set()
         await eventually(lambda: "lan-address" in world.failed(), "the agent's reaction")
         assert not agent.has_lan_address()
         renumber(world, "10.20.0.31/24")
-        agent.shell.wake.set()
+        agent.runtime.wake.set()
         await eventually(lambda: not world.failed(), "the agent's reaction")
-        assert agent.lan_address == world.reach.source == "10.20.0.31"
+        assert agent.lan_address == world.lan_probe.source == "10.20.0.31"
     renumber(world, "10.30.0.7/24")
     async with world.running() as agent:
         await eventually(lambda: agent.lan_address == "10.30.0.7", "the agent's reaction")
@@ -62,7 +62,7 @@ async def test_a_pool_that_contains_the_gateway_or_its_router_is_refused(tmp_pat
         return {rule.source for rule in world.kernel.state.rules}
 
     async with gateway(world) as agent:
-        world.tell(("lan", node_pool(True, 2, (prefix,))), ("other", node_pool(True, 3, ("10.10.0.64/26",))))
+        world.deliver(("lan", node_pool(True, 2, (prefix,))), ("other", node_pool(True, 3, ("10.10.0.64/26",))))
         await eventually(lambda: "10.10.0.64/26" in sources(), "the harmless pool")
         assert sources() == {None, "192.0.2.0/26", "10.10.0.64/26"}
-        assert [problem for problem in agent.shell.problems.told() if f"contains {host}," in problem]
+        assert [problem for problem in agent.runtime.problems.messages() if f"contains {host}," in problem]

@@ -17,17 +17,17 @@ from orchestrator.agents.node import state as node_state
 from tests.agents.fakes import eventually
 from tests.agents.node_world import NodeWorld, gateway, node_pool
 
-POOLS = {f"p{n}": node_pool(False, 1, (f"198.18.0.{n}/32",)) for n in range(node_state.MOST_WITH_OWN_PROTOCOLS + 1)}
+POOLS = {f"p{n}": node_pool(False, 1, (f"198.18.0.{n}/32",)) for n in range(node_state.MAX_DEDICATED_PROTOCOLS + 1)}
 
 
 async def test_a_change_of_owner_touches_only_its_pool(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(announcer, "READ_BACK_EVERY_S", 3600.0)
+    monkeypatch.setattr(announcer, "READ_BACK_INTERVAL_S", 3600.0)
     world = NodeWorld(tmp_path)
     async with gateway(world) as agent:
-        world.tell(*POOLS.items())
+        world.deliver(*POOLS.items())
         await eventually(lambda: all((r := world.report(name)) and r.answers for name in POOLS), "all reports")
         calls, state = Counter[str](), agent.state
-        settings, tell = node_state.host_settings, agent.shell.tell
+        settings, tell = node_state.host_settings, agent.runtime.publish
 
         def compared(pool: NodePool | None) -> tuple[object, ...]:
             calls["compared"] += 1
@@ -38,33 +38,33 @@ async def test_a_change_of_owner_touches_only_its_pool(tmp_path: Path, monkeypat
             tell(value, *where)
 
         monkeypatch.setattr(node_state, "host_settings", compared)
-        monkeypatch.setattr(agent.shell, "tell", reported)
-        world.tell(("p7", replace(POOLS["p7"], announce=True, epoch=2)))
+        monkeypatch.setattr(agent.runtime, "publish", reported)
+        world.deliver(("p7", replace(POOLS["p7"], announce=True, epoch=2)))
         await eventually(lambda: (r := world.report("p7")) is not None and r.announcing, "the announcement")
         assert calls == {"compared": 2, "reported": 1}
         assert agent.state is state
-        asked = world.applier.asked
-        world.tell(("p8", replace(POOLS["p8"], epoch=3)))
+        asked = world.applier.announce_calls
+        world.deliver(("p8", replace(POOLS["p8"], epoch=3)))
         await eventually(lambda: (r := world.report("p8")) is not None and r.epoch == 3, "the new epoch")
-        assert world.applier.asked == asked, "a standby's new epoch is nothing to BIRD"
+        assert world.applier.announce_calls == asked, "a standby's new epoch is nothing to BIRD"
 
 
-async def test_reconcile_passes_do_not_follow_each_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_gateway_pauses_between_reconciles_of_many_pools(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     world = NodeWorld(tmp_path)
     async with gateway(world) as agent:
-        world.tell(*POOLS.items())
+        world.deliver(*POOLS.items())
         await eventually(lambda: any(r.source == "198.18.0.0/26" for r in world.kernel.state.rules), "their rules")
-        for name, value in {"FEW_RECORDS": 50, "REST_PER_RECORD_S": 60.0, "PAUSE_FACTOR": 10**9}.items():
+        for name, value in {"COOLDOWN_MIN_RECORDS": 50, "COOLDOWN_PER_RECORD_S": 60.0, "PAUSE_FACTOR": 10**9}.items():
             monkeypatch.setattr(bursts, name, value)
         # The loop's clock counts whole milliseconds, so a fast pass can take no time and would earn no rest.
-        monkeypatch.setattr(runtime, "rest_after_s", lambda records, _took_s: bursts.rest_after_s(records, 1.0))
-        rest = AsyncMock(wraps=agent.shell._rest)
-        monkeypatch.setattr(agent.shell, "_rest", rest)
-        agent.shell.wake.set()
+        monkeypatch.setattr(runtime, "cooldown_s", lambda records, _took_s: bursts.cooldown_s(records, 1.0))
+        rest = AsyncMock(wraps=agent.runtime._cool_down)
+        monkeypatch.setattr(agent.runtime, "_cool_down", rest)
+        agent.runtime.wake.set()
         await eventually(lambda: rest.await_count, "the end of a pass")
-        agent.shell.wake.set()
+        agent.runtime.wake.set()
         await asyncio.sleep(0.1)
-        assert agent.shell.wake.is_set()
+        assert agent.runtime.wake.is_set()
 
 
 def test_many_pools_share_two_protocols_except_those_with_a_locator() -> None:

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from fsm.records import AgentBase
+from fsm.records import TunnelConfig
 from orchestrator.agents import runtime
 from tests.agents.edge_world import EdgeWorld, command, serving
-from tests.agents.fakes import KEYS, MAIL, WEB, base, change, eventually
+from tests.agents.fakes import KEYS, MAIL, WEB, change, eventually, make_tunnel_config
 from tests.agents.node_world import NodeWorld, gateway, node_pool
 
 
@@ -18,58 +18,60 @@ def shorten_grace(monkeypatch, seconds):
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-async def test_what_was_deleted_while_an_edge_was_let_go_leaves_it_on_its_return(
+async def test_edge_rejoining_its_group_removes_pools_deleted_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restarted: bool
 ) -> None:
     shorten_grace(monkeypatch, 0.1)
     world = EdgeWorld(tmp_path)
-    taken_in = base("edge", "edge-1", MAIL)
+    taken_in = make_tunnel_config("edge", "edge-1", MAIL)
     async with serving(world) as agent:
-        world.tell(("mail", command("gw-b", 2, MAIL)))
+        world.deliver(("mail", command("gw-b", 2, MAIL)))
         await world.confirmed(command("gw-b", 2, MAIL), "mail")
-        world.tell(("web", None), ("mail", None), base=AgentBase())
-        await agent.shell.look()
+        world.deliver(("web", None), ("mail", None), base=TunnelConfig())
+        await agent.runtime.reconcile()
         assert world.kernel.routes_to(WEB[0]) == ["bgplb-g0"], "nothing is withdrawn from an edge that is let go"
         if not restarted:
-            world.tell(("mail", command("gw-a", 3, MAIL)), base=taken_in)
+            world.deliver(("mail", command("gw-a", 3, MAIL)), base=taken_in)
             await deleted(world)
     if restarted:
         async with world.running():
-            world.tell(("mail", command("gw-a", 3, MAIL)), base=taken_in)
+            world.deliver(("mail", command("gw-a", 3, MAIL)), base=taken_in)
             await deleted(world)
 
 
 @pytest.mark.parametrize("back", [False, True])
-async def test_what_was_deleted_while_another_group_had_the_edge_leaves_it_too(
+async def test_edge_changing_groups_removes_pools_deleted_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, back: bool
 ) -> None:
     """It goes to the other group in one edit, so there is no moment at which it belongs to none."""
     shorten_grace(monkeypatch, 0.1)
     world = EdgeWorld(tmp_path)
-    other, mine = KEYS.desired("edge", "edge-1", "group", "other"), base("edge", "edge-1", MAIL)
+    other, mine = KEYS.desired("edge", "edge-1", "group", "other"), make_tunnel_config("edge", "edge-1", MAIL)
     async with serving(world) as agent:
-        agent.shell.on_desired((change(other, mine, 300),))
-        world.tell(("web", None), ("mail", command("gw-a", 3, MAIL)), base=AgentBase())
+        agent.runtime.on_desired((change(other, mine, 300),))
+        world.deliver(("web", None), ("mail", command("gw-a", 3, MAIL)), base=TunnelConfig())
         if back:
-            world.tell(("mail", command("gw-a", 3, MAIL)), base=mine)
-            agent.shell.on_desired((change(other, AgentBase(), 302),))
+            world.deliver(("mail", command("gw-a", 3, MAIL)), base=mine)
+            agent.runtime.on_desired((change(other, TunnelConfig(), 302),))
         await deleted(world)
 
 
-async def test_an_order_that_does_not_come_is_no_deletion(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_edge_keeps_a_groups_pool_whose_command_is_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The store may be gone before it, or a record unreadable: the group still has the pool, and the route stays."""
     shorten_grace(monkeypatch, 0.0)
     world = EdgeWorld(tmp_path)
     async with serving(world) as agent:
-        world.tell(("mail", command("gw-b", 2, MAIL)))
+        world.deliver(("mail", command("gw-b", 2, MAIL)))
         await world.confirmed(command("gw-b", 2, MAIL), "mail")
-        world.tell(("web", None), ("mail", None), base=AgentBase())
-        await agent.shell.look()
-        world.tell(base=base("edge", "edge-1", WEB))
-        await agent.shell.look()
+        world.deliver(("web", None), ("mail", None), base=TunnelConfig())
+        await agent.runtime.reconcile()
+        world.deliver(base=make_tunnel_config("edge", "edge-1", WEB))
+        await agent.runtime.reconcile()
         await eventually(lambda: world.kernel.routes_to(MAIL[0]) == [], "the pool that the group has no more is gone")
-        await agent.shell.look()
-        await eventually(lambda: not agent.orders.waiting, "nothing else to be carried out")
+        await agent.runtime.reconcile()
+        await eventually(lambda: not agent.command_queue.pending, "nothing else to be carried out")
         assert world.kernel.routes_to(WEB[0]) == ["bgplb-g0"]
 
 
@@ -77,7 +79,7 @@ async def deleted(world: EdgeWorld) -> None:
     """Only the pool that it was told of again is left."""
 
     def over() -> bool:
-        world.agent.shell.wake.set()
+        world.agent.runtime.wake.set()
         return world.kernel.routes_to(WEB[0]) == [] and world.senders(WEB[0]) == set()
 
     await eventually(over, "the deleted pool is gone")
@@ -86,12 +88,12 @@ async def deleted(world: EdgeWorld) -> None:
 
 
 @pytest.mark.parametrize("taken_over", [True, False])
-async def test_a_gateway_lets_go_what_a_store_that_was_put_back_does_not_know(
+async def test_gateway_withdraws_pools_unknown_to_a_restored_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, taken_over: bool
 ) -> None:
     """But for a prefix that the group still has, and that no pool which the gateway is told of announces."""
     shorten_grace(monkeypatch, 0.1)
-    monkeypatch.setattr(runtime, "BEAT_S", 0.025)
+    monkeypatch.setattr(runtime, "TICK_S", 0.025)
     world = NodeWorld(tmp_path)
     async with gateway(world):
         world.link.ready.set()
@@ -99,8 +101,8 @@ async def test_a_gateway_lets_go_what_a_store_that_was_put_back_does_not_know(
         assert world.announced() == {"web"}, "the only one that has it"
         if taken_over:
             world.link.keys.add(KEYS.desired("node", "gw-a", "pool", "shop"))
-            world.tell(("shop", node_pool(False, 2)))
+            world.deliver(("shop", node_pool(False, 2)))
         else:
-            world.tell(base=base("node", "gw-a", MAIL))
+            world.deliver(base=make_tunnel_config("node", "gw-a", MAIL))
         await eventually(lambda: world.announced() == set(), "nothing is announced any more")
         await eventually(lambda: world.report() is None, "nor reported")

@@ -4,21 +4,25 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.fence import Accepted
-from fsm.records import EdgePool, GatewayWitness, Plan
-from orchestrator.agents.edge.plans import carried_out, choice, due_plans, next_plans, told_of
+from fsm.fence import AcceptedCommand
+from fsm.records import EdgePool, GatewayObservation, Plan
+from orchestrator.agents.edge.plans import choose_plan, due_plans, executed_plans, failover_log_fields, next_plans
 
 V4, V6 = "192.0.2.0/26", "2001:db8::/64"
 TO_B, TO_C = CHAIN = (Plan("gw-b", 4, 3), Plan("gw-c", 5, 4))
 COMMAND = EdgePool((V4,), "gw-a", 3, plan=CHAIN)
 
-HEALTHY, DEAD, UNKNOWN = GatewayWitness("up", "passing"), GatewayWitness("down", "failing"), GatewayWitness()
-OVERDUE, NO_SESSION = GatewayWitness("up", "doubtful"), GatewayWitness("down", "passing")
+HEALTHY, DEAD, UNKNOWN = (
+    GatewayObservation("up", "passing"),
+    GatewayObservation("down", "failing"),
+    GatewayObservation(),
+)
+OVERDUE, NO_SESSION = GatewayObservation("up", "doubtful"), GatewayObservation("down", "passing")
 LOSSY = replace(HEALTHY, lossy=True)
 
 
 def pools(**changes):
-    return {"web": Accepted(replace(COMMAND, **changes), 100)}
+    return {"web": AcceptedCommand(replace(COMMAND, **changes), 100)}
 
 
 @pytest.mark.parametrize("change", [{"deleted": True}, {"owner": None}, {"epoch": 9}])
@@ -36,17 +40,17 @@ def test_a_deleted_ownerless_or_renumbered_pool_has_no_plan(change):
         (NO_SESSION, HEALTHY, TO_C),
         (OVERDUE, HEALTHY, TO_C),
         (LOSSY, NO_SESSION, TO_B),
-        (GatewayWitness("up", "failing"), LOSSY, TO_C),
+        (GatewayObservation("up", "failing"), LOSSY, TO_C),
         (LOSSY, OVERDUE, None),
         (DEAD, UNKNOWN, None),
     ],
 )
 def test_a_healthy_standby_is_preferred_to_one_that_only_replies(first, second, chosen):
-    assert choice(CHAIN, {"gw-b": first, "gw-c": second}) == chosen
+    assert choose_plan(CHAIN, {"gw-b": first, "gw-c": second}) == chosen
 
 
 def test_a_standby_without_a_tunnel_is_passed_over():
-    assert choice(CHAIN, {"gw-c": HEALTHY}) == TO_C
+    assert choose_plan(CHAIN, {"gw-c": HEALTHY}) == TO_C
 
 
 @pytest.mark.parametrize(
@@ -55,7 +59,7 @@ def test_a_standby_without_a_tunnel_is_passed_over():
         HEALTHY,
         UNKNOWN,
         NO_SESSION,
-        GatewayWitness("up", "failing"),
+        GatewayObservation("up", "failing"),
         replace(DEAD, lossy=True),
         replace(DEAD, awaited=True),
     ],
@@ -101,18 +105,18 @@ DEVICES = {"gw-a": "wg-a", "gw-b": "wg-b", "gw-c": "wg-c"}
     ],
 )
 def test_a_plan_counts_as_executed_if_all_routes_lead_to_its_target(ipv4, ipv6, found):
-    assert carried_out(pools(prefixes=(V4, V6)), {V4: ipv4, V6: ipv6}, DEVICES) == found
+    assert executed_plans(pools(prefixes=(V4, V6)), {V4: ipv4, V6: ipv6}, DEVICES) == found
 
 
 def test_routes_to_the_owner_are_not_taken_for_a_plan_that_returns_to_it():
-    assert carried_out(pools(plan=(TO_B, Plan("gw-a", 5, 4))), {V4: "wg-a"}, DEVICES) == {}
+    assert executed_plans(pools(plan=(TO_B, Plan("gw-a", 5, 4))), {V4: "wg-a"}, DEVICES) == {}
 
 
 def test_a_missing_route_is_not_taken_for_a_failover_to_a_gateway_without_a_tunnel():
-    assert carried_out(pools(), {}, {"gw-a": "wg-a"}) == {}
+    assert executed_plans(pools(), {}, {"gw-a": "wg-a"}) == {}
 
 
 @pytest.mark.parametrize(("health", "evidence"), [(DEAD, {"session": "down", "probe": "failing"}), (None, {})])
 def test_a_failover_is_logged_with_the_health_of_the_old_owner_if_it_is_known(health, evidence):
-    fields = told_of("web", Accepted(EdgePool((V4,), "gw-b", 4), 100, left=health))
+    fields = failover_log_fields("web", AcceptedCommand(EdgePool((V4,), "gw-b", 4), 100, left=health))
     assert fields == {"pool": "web", "owner": "gw-b", "epoch": 4, "evidence": evidence}

@@ -9,13 +9,13 @@ import pytest
 from dataplane.host.sockets import Listener
 from dataplane.nft.forwarding import mapping_rules
 from dataplane.rtnetlink.lookup import Hop
-from fsm.fence import Accepted, FenceState
+from fsm.fence import AcceptedCommand, FenceState
 from fsm.records import EdgePool
 from fsm.records.forwarding import PortMapping
-from orchestrator.agents.edge.port_mappings import PortMappings, _Host
+from orchestrator.agents.edge.port_mappings import PortMappings, _HostNetwork
 from orchestrator.agents.edge.state import EdgeState
 from tests.agents.edge_world import EdgeWorld
-from tests.agents.fakes import EDGES, base
+from tests.agents.fakes import EDGES, make_tunnel_config
 
 OWN, SECOND, EXTRA, ROUTER, POOL = "198.51.100.2", "198.51.100.3", "198.51.100.9", "198.51.100.1", "10.79.0.1"
 OWN6, POOL6 = "2001:db8::2", "fd00::1"
@@ -41,9 +41,11 @@ async def prepared(tmp_path):
 
     async def prepare(command, sshd="0.0.0.0", more=()):
         subnets = dict.fromkeys((f"{OWN}/24", f"{SECOND}/24", *more), 2)
-        host = _Host(subnets, {4: Hop(2, 254, ROUTER)}, [Listener("tcp", sshd, 22)])
+        host = _HostNetwork(subnets, {4: Hop(2, 254, ROUTER)}, [Listener("tcp", sshd, 22)])
         controller._read_host = AsyncMock(return_value=host)
-        steering.state = EdgeState("key", base("edge", "edge-1"), FenceState({"web": Accepted(command, 1)}))
+        steering.state = EdgeState(
+            "key", make_tunnel_config("edge", "edge-1"), FenceState({"web": AcceptedCommand(command, 1)})
+        )
         await controller.prepare()
         return controller
 
@@ -53,16 +55,16 @@ async def prepared(tmp_path):
 
 @pytest.mark.parametrize("address", ["", OWN])
 @pytest.mark.parametrize("sshd", ["0.0.0.0", "::", OWN])
-async def test_a_port_on_which_the_edge_listens_is_left_out(prepared, address, sshd):
+async def test_port_mapping_skips_ports_on_which_the_edge_listens(prepared, address, sshd):
     edge = await prepared(pool(mapping(address, 20, 23)), sshd)
-    assert edge.wanted().kernel.nft == rules(mapping(address, 20, 21), mapping(address, 23))
+    assert edge.desired_state().kernel.nft == rules(mapping(address, 20, 21), mapping(address, 23))
     assert [fault.kind for fault in edge.faults()] == ["in-use"]
 
 
 @pytest.mark.parametrize(("first", "last", "left"), [(22, 22, []), (22, 23, [23]), (21, 22, [21])])
 async def test_a_port_in_use_at_the_end_of_a_range_leaves_no_empty_range(prepared, first, last, left):
     edge = await prepared(pool(mapping("", first, last)))
-    assert edge.wanted().kernel.nft == rules(*(mapping("", port) for port in left))
+    assert edge.desired_state().kernel.nft == rules(*(mapping("", port) for port in left))
     assert "ss -lnp sport = 22" in edge.faults()[0].fix
 
 
@@ -81,22 +83,22 @@ async def test_loopback_and_link_local_addresses_are_no_ipv6_uplink(prepared, ad
 
 
 @pytest.mark.parametrize(("address", "sshd"), [(EXTRA, "0.0.0.0"), (SECOND, OWN)])
-async def test_the_same_port_of_another_address_is_mapped(prepared, address, sshd):
+async def test_port_in_use_on_one_address_is_mapped_on_another(prepared, address, sshd):
     edge = await prepared(pool(mapping(address, 22)), sshd)
-    assert (edge.wanted().kernel.nft, edge.faults()) == (rules(mapping(address, 22)), [])
+    assert (edge.desired_state().kernel.nft, edge.faults()) == (rules(mapping(address, 22)), [])
     assert edge._proxied == {address} - {SECOND}
 
 
 @pytest.mark.parametrize("address", [ROUTER, EDGES[0].endpoint])
-async def test_the_routers_address_and_the_one_before_nat_are_refused(prepared, address):
+async def test_port_mapping_refuses_the_routers_address_and_the_pre_nat_address(prepared, address):
     edge = await prepared(pool(mapping(address, 443)))
-    assert (edge.wanted().kernel.nft, edge._proxied) == (None, set())
+    assert (edge.desired_state().kernel.nft, edge._proxied) == (None, set())
     assert [fault.kind for fault in edge.faults()] == ["in-use"]
 
 
-async def test_a_mapping_of_one_address_precedes_that_of_all(prepared):
+async def test_port_mapping_for_one_address_precedes_the_wildcard(prepared):
     edge = await prepared(pool(mapping("", 443), mapping(OWN, 443)))
-    assert edge.wanted().kernel.nft == rules(mapping(OWN, 443), mapping("", 443))
+    assert edge.desired_state().kernel.nft == rules(mapping(OWN, 443), mapping("", 443))
 
 
 async def test_the_edge_never_answers_arp_for_its_router_or_itself(prepared):
@@ -107,5 +109,5 @@ async def test_the_edge_never_answers_arp_for_its_router_or_itself(prepared):
 @pytest.mark.parametrize("change", [{"deleted": True}, {"owner": None}])
 async def test_a_deleted_or_ownerless_pool_gives_its_ports_back(prepared, change):
     command = pool(mapping("", 443))
-    assert (await prepared(command)).wanted().kernel.nft == rules(mapping("", 443))
-    assert (await prepared(replace(command, **change))).wanted().kernel.nft is None
+    assert (await prepared(command)).desired_state().kernel.nft == rules(mapping("", 443))
+    assert (await prepared(replace(command, **change))).desired_state().kernel.nft is None

@@ -3,9 +3,17 @@
 import pytest
 
 from orchestrator.agents.node.cluster import INVALID_PODS
-from orchestrator.agents.node.egress import ASTRAY, BROKEN_ATTACHMENT
+from orchestrator.agents.node.egress import BROKEN_ATTACHMENT, INVALID_TENANTS
 from orchestrator.agents.node.egress_reload import PROBLEM
-from orchestrator.agents.problems import ENDPOINT, MEMORY, NARROW, ON_DISK, PORTS, SET_ASIDE, Problems
+from orchestrator.agents.problems import (
+    ENDPOINT,
+    FABRIC_MTU,
+    PORTS,
+    REJECTED,
+    REJECTED_ON_DISK,
+    STORE_IDENTITY,
+    Problems,
+)
 
 
 @pytest.fixture
@@ -14,15 +22,15 @@ def problems() -> Problems:
 
 
 def test_problems_that_only_an_operator_can_fix_cause_no_retry(problems: Problems) -> None:
-    for key in (MEMORY, NARROW, PORTS, PROBLEM, BROKEN_ATTACHMENT):
+    for key in (STORE_IDENTITY, FABRIC_MTU, PORTS, PROBLEM, BROKEN_ATTACHMENT):
         problems.set(key, "broken")
-    for category in (SET_ASIDE, ON_DISK, ENDPOINT, INVALID_PODS, ASTRAY):
-        problems.exactly(category, {"web": "broken"})
-    assert len(problems.told()) == 10
-    assert not problems.pressing
+    for category in (REJECTED, REJECTED_ON_DISK, ENDPOINT, INVALID_PODS, INVALID_TENANTS):
+        problems.replace_all(category, {"web": "broken"})
+    assert len(problems.messages()) == 10
+    assert not problems.has_retryable
 
 
 @pytest.mark.parametrize("component", ["kernel", "ports of pods", "endpoint slices", "rejected by BIRD"])
 def test_any_other_problem_causes_a_retry_whatever_its_name(problems: Problems, component: str) -> None:
-    problems.exactly(component, {"web": "broken"})
-    assert problems.pressing
+    problems.replace_all(component, {"web": "broken"})
+    assert problems.has_retryable

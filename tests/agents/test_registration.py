@@ -9,14 +9,14 @@ from fsm.records.reports import DuplicateReport
 from orchestrator.store.duplicates import FREE_FOR_S, is_renewed, report_key, wait_until_free
 from orchestrator.store.port import Delete, Put, Refused, Snapshot
 from orchestrator.store.records import decode, encode
-from orchestrator.store.registration import VERIFY_EVERY_S, NameTaken
+from orchestrator.store.registration import VERIFY_INTERVAL_S, NameTaken
 from tests.agents.fakes import KEYS
-from tests.agents.link_world import AGENT, OBSERVED, Net
+from tests.agents.link_world import AGENT, OBSERVED, SessionWorld
 from tests.contract.store.fake import FakeStore
 
 
 @pytest.mark.parametrize("key", [AGENT, OBSERVED, KEYS.heartbeat("edge", "edge-1")])
-async def test_a_key_that_another_hand_deleted_while_the_lease_lives_is_put_back(net: Net, key: str) -> None:
+async def test_agent_restores_its_externally_deleted_keys(net: SessionWorld, key: str) -> None:
     linked = net.start()
     linked.report(EdgeReport("i-1"))
     await net.clock.advance(1.0)
@@ -27,7 +27,7 @@ async def test_a_key_that_another_hand_deleted_while_the_lease_lives_is_put_back
     assert net.observed() == EdgeReport("i-1")
 
 
-async def test_a_report_that_another_hand_changed_is_put_right(net: Net) -> None:
+async def test_agent_restores_its_externally_changed_report(net: SessionWorld) -> None:
     linked = net.start()
     linked.report(EdgeReport("i-1", bird="up"))
     await net.clock.advance(1.0)
@@ -36,7 +36,7 @@ async def test_a_report_that_another_hand_changed_is_put_right(net: Net) -> None
     assert net.observed() == EdgeReport("i-1", bird="up")
 
 
-async def test_where_reports_may_not_be_read_the_agent_goes_on_without(net: Net) -> None:
+async def test_agent_keeps_reporting_when_it_may_not_read_its_reports(net: SessionWorld) -> None:
     class Confined(FakeStore):
         async def list(self, prefix: str) -> Snapshot:
             if prefix == KEYS.observed_prefix("edge", "edge-1"):
@@ -48,12 +48,12 @@ async def test_where_reports_may_not_be_read_the_agent_goes_on_without(net: Net)
     linked.report(EdgeReport("i-1"))
     await net.clock.advance(1.0)
     assert net.observed() == EdgeReport("i-1")
-    assert [said for said in linked.said if "bootstrap-auth" in said] == [
+    assert [said for said in linked.logged if "bootstrap-auth" in said] == [
         "reports cannot be verified; 'bgplb etcd bootstrap-auth' allows it"
     ]
 
 
-async def test_of_two_copies_of_one_installation_one_ends_and_says_why(net: Net) -> None:
+async def test_one_of_two_cloned_agents_exits_with_a_reason(net: SessionWorld) -> None:
     """A machine was cloned, state directory and all. The one that starts can't tell the other from its former life."""
     first = net.start("i-1")
     first.report(EdgeReport("i-1", bird="up"))
@@ -67,7 +67,7 @@ async def test_of_two_copies_of_one_installation_one_ends_and_says_why(net: Net)
     assert net.server.items[AGENT].lease == second.session.lease_id
 
 
-async def test_a_registration_that_hangs_on_nothing_keeps_nobody_out(net: Net) -> None:
+async def test_registration_without_a_lease_does_not_block_an_agent(net: SessionWorld) -> None:
     """Written by hand, or left by a lease that ended and took no key along: it names somebody who is dead."""
     net.server.commit([Put(AGENT, encode(AgentRecord("edge-1", "edge", "i-dead", "1", "key")))])
     linked = net.start("i-1")
@@ -77,18 +77,18 @@ async def test_a_registration_that_hangs_on_nothing_keeps_nobody_out(net: Net) -
     assert net.server.items[AGENT].lease == linked.session.lease_id
 
 
-async def test_a_renewed_certificate_is_told_soon(net: Net) -> None:
+async def test_renewed_certificate_updates_the_registration(net: SessionWorld) -> None:
     net.start("i-1")
     await net.clock.advance(1.0)
     first = net.server.items[AGENT]
-    await net.clock.advance(3 * VERIFY_EVERY_S)
+    await net.clock.advance(3 * VERIFY_INTERVAL_S)
     assert net.server.items[AGENT] == first  # nothing is written while nothing changes
     net.certificate_ends_ms = 7
-    await net.clock.advance(VERIFY_EVERY_S + 1)
+    await net.clock.advance(VERIFY_INTERVAL_S + 1)
     assert decode(net.server.items[AGENT].value, AgentRecord, AGENT).certificate_ends_ms == 7
 
 
-async def test_a_copy_that_boots_leaves_the_registration_to_the_running_host(net: Net) -> None:
+async def test_booting_clone_leaves_the_registration_to_the_running_host(net: SessionWorld) -> None:
     first = net.start("i-1")
     await net.clock.advance(1.0)
     copy = net.start("i-1")
@@ -96,12 +96,12 @@ async def test_a_copy_that_boots_leaves_the_registration_to_the_running_host(net
     await net.clock.advance(6.0)
     with pytest.raises(NameTaken):
         await copy.task
-    await net.clock.advance(2 * VERIFY_EVERY_S)
+    await net.clock.advance(2 * VERIFY_INTERVAL_S)
     assert not first.task.done()
     assert net.server.items[AGENT].lease == first.session.lease_id
 
 
-async def test_a_host_that_reboots_within_its_lease_is_no_copy_even_if_etcd_extends_that_lease(net: Net) -> None:
+async def test_host_rebooting_within_its_lease_is_not_taken_for_a_clone(net: SessionWorld) -> None:
     first = net.start("i-1")
     await net.clock.advance(1.0)
     await net.stop(first)
@@ -115,7 +115,7 @@ async def test_a_host_that_reboots_within_its_lease_is_no_copy_even_if_etcd_exte
     assert net.server.items[AGENT].lease == again.session.lease_id
 
 
-async def test_a_copy_is_reported_and_outwaits_a_restart_of_the_other_agent(net: Net) -> None:
+async def test_cloned_agent_is_reported_and_waits_through_a_restart_of_the_original(net: SessionWorld) -> None:
     report, key = DuplicateReport("copy", "192.168.1.14"), report_key(KEYS, "edge", "edge-1")
     first = net.start("i-1")
     waiting = asyncio.create_task(

@@ -19,7 +19,7 @@ class Edge:
         self.bird, self.clock = FakeMonitor(learned={SESSION: (FIRST,)}), VirtualClock()
         self.changed, self.errors, self.busy = [], [], False
         self.poller = RoutePoller(self.bird, self.clock, lambda: self.busy, self.changed.append, self.errors.append)
-        self.poller.follow(["gw-a", "gw-b"])
+        self.poller.set_gateways(["gw-a", "gw-b"])
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ async def edge():
     return made
 
 
-async def test_routes_are_listed_only_after_the_counters_changed(edge):
+async def test_route_poller_lists_routes_only_after_counters_change(edge):
     await edge.poller.poll()
     assert (edge.bird.listings, edge.changed) == (1, [])
     edge.bird.learned[SESSION] = (FIRST, "2001:db8:0::/64")
@@ -39,14 +39,14 @@ async def test_routes_are_listed_only_after_the_counters_changed(edge):
     assert (edge.bird.listings, edge.changed) == (2, [SECOND])
 
 
-async def test_a_new_session_with_the_same_counters_is_listed_again(edge):
+async def test_route_poller_relists_a_new_session_with_unchanged_counters(edge):
     edge.bird.learned[SESSION] = (SECOND,)
     edge.poller.session_changed("gw-a")
     await edge.poller.poll()
     assert (edge.poller.announcers(FIRST), edge.poller.announcers(SECOND)) == ([], ["gw-a"])
 
 
-async def test_a_failed_poll_is_reported_until_one_succeeds(edge):
+async def test_failed_route_poll_is_reported_until_one_succeeds(edge):
     edge.bird.silent = BirdUnreachable(Path("/run/bgplb/bird.ctl"), "no such file")
     await edge.poller.poll()
     assert edge.errors[-1].startswith("cannot read the announcements of gw-a: BIRD at /run/bgplb/bird.ctl")
@@ -65,11 +65,11 @@ async def test_announcements_outlast_a_silent_bird_but_not_their_session(edge):
 
 
 async def test_a_removed_gateway_announces_nothing(edge):
-    edge.poller.follow(["gw-b"])
+    edge.poller.set_gateways(["gw-b"])
     assert (edge.poller.announcers(FIRST), edge.changed) == ([], [FIRST])
 
 
-async def test_polls_wait_for_a_failover(edge):
+async def test_route_polling_pauses_during_a_failover(edge):
     edge.busy, edge.bird.learned[SESSION] = True, (FIRST, SECOND)
     task = asyncio.create_task(edge.poller.run())
     await edge.clock.advance(5 * POLL_S)

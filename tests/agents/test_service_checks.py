@@ -40,7 +40,7 @@ HINTS = b"HTTP/1.1 103 Early Hints\r\nLink: </style.css>; rel=preload\r\n\r\n"
     ],
     ids=["200", "302", "503", "hints, 200", "hints, 500", "only hints", "ssh", "endless", "closed", "silent"],
 )
-async def test_http(response, error):
+async def test_http_check_sends_the_request_and_judges_the_response(response, error):
     requests, done = [], asyncio.Event()
 
     async def serve(reader, writer):
@@ -68,7 +68,7 @@ async def test_http(response, error):
         ("www..example.com", False, False, "the host is not a valid TLS server name"),
     ],
 )
-async def test_https(tmp_path, monkeypatch, host, verify, trusted, error):
+async def test_https_check_sends_sni_and_verifies_the_certificate(tmp_path, monkeypatch, host, verify, trusted, error):
     authority, names, requests = Authority("site", datetime.now(UTC), 1), [], []
     for name, text in authority.issue("web", "server", [DNSName("www.example.com")]).items():
         (tmp_path / name).write_text(text)
@@ -102,7 +102,7 @@ async def test_https(tmp_path, monkeypatch, host, verify, trusted, error):
         (None, "no TLS handshake in time"),
     ],
 )
-async def test_https_to_a_port_without_tls(reply, error):
+async def test_https_check_fails_on_a_port_without_tls(reply, error):
     closed = asyncio.Event()
 
     async def serve(reader, writer):
@@ -117,7 +117,7 @@ async def test_https_to_a_port_without_tls(reply, error):
         await closed.wait()
 
 
-async def test_tcp():
+async def test_tcp_check_passes_only_on_a_listening_port():
     async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
         check = HealthCheck("127.0.0.1", server.sockets[0].getsockname()[1])
         assert await attempt(check, None, 20) == ""
@@ -126,7 +126,7 @@ async def test_tcp():
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
-async def test_no_tcp_check_reaches_the_servers_program(address):
+async def test_tcp_checks_are_never_accepted_by_the_server_application(address):
     with socket.create_server((address, 0), family=socket.AF_INET6 if ":" in address else socket.AF_INET) as server:
         port = server.getsockname()[1]
         assert await attempt(HealthCheck(address, port), None, 20) == ""
@@ -148,7 +148,7 @@ class NoWait:
         await asyncio.sleep(0)
 
 
-async def test_three_equal_results_count_and_a_removed_check_leaves_nothing(monkeypatch):
+async def test_health_check_needs_three_equal_results_and_resets_when_removed(monkeypatch):
     script, before, done = iter(["", "", "", "x", "x", "x", "", "", "", "x", *[""] * 26]), [], asyncio.Event()
 
     async def scripted(*_):
@@ -160,7 +160,7 @@ async def test_three_equal_results_count_and_a_removed_check_leaves_nothing(monk
 
     monkeypatch.setattr(service_checks, "attempt", scripted)
     checks = ServiceChecks(NoWait(), None, lambda _: None)
-    checks.follow({"web": HealthCheck("192.0.2.10", 80)})
+    checks.configure({"web": HealthCheck("192.0.2.10", 80)})
     await done.wait()
     await checks.close()
     assert "".join(before) == "uuupddfddp" + "d" * 26 + "p", "after a second breakdown, until the first is forgotten"
@@ -177,7 +177,7 @@ async def test_three_equal_results_count_and_a_removed_check_leaves_nothing(monk
         HealthCheck("192.0.2.1", 80, interval_s=0),
     ],
 )
-def test_an_agent_rejects_an_invalid_check(check):
+def test_agent_rejects_an_invalid_health_check(check):
     with pytest.raises(ValueError):
         check_pool(NodePool(("192.0.2.0/26",), False, 1, health_check=check))
 
@@ -189,7 +189,7 @@ async def test_a_failed_port_of_a_long_range_is_found_and_stays_failed(monkeypat
         tried.append(number)
         return "refused" if number in closed else ""
 
-    monkeypatch.setattr(ForwardProbe, "_port", port)
+    monkeypatch.setattr(ForwardProbe, "_check_port", port)
     probe = ForwardProbe(Forward("10.79.0.1", "tcp", 1000, 1099, "192.0.2.1", 2000), None, asyncio.Semaphore())
     assert [await probe.attempt(1) for _ in range(3)] == 3 * ["192.0.2.1:2090/tcp: refused"]
     closed.clear()
@@ -224,7 +224,7 @@ def test_an_agent_rejects_an_invalid_forward(wrong):
 @pytest.mark.parametrize(
     ("bound", "address"), [("127.0.0.1", "127.0.0.1"), ("::ffff:127.0.0.1", "127.0.0.1"), ("::1", "::1")]
 )
-async def test_a_local_socket_fails_while_clients_wait_and_none_is_served(bound, address):
+async def test_local_socket_check_fails_while_the_accept_queue_is_stuck(bound, address):
     async def failures(count):
         return [bool(await probe.attempt(20)) for _ in range(count)]
 
@@ -240,7 +240,7 @@ async def test_a_local_socket_fails_while_clients_wait_and_none_is_served(bound,
                 assert await failures(5) == 5 * [False], "it serves one client at a time"
 
 
-async def test_a_host_check_and_no_check_send_nothing_to_a_udp_service():
+async def test_host_and_none_checks_send_nothing_to_a_udp_service():
     with socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as server:
         server.bind(("127.0.0.1", 0))
         port = server.getsockname()[1]
@@ -258,11 +258,11 @@ async def test_each_forward_has_its_interval_and_the_first_result_comes_early(mo
         times[number].append(clock.now())
         return "refused" if number == 22 and len(times[22]) > 3 else ""
 
-    monkeypatch.setattr(ForwardProbe, "_port", port)
+    monkeypatch.setattr(ForwardProbe, "_check_port", port)
     changes = []
     checks = ServiceChecks(clock, None, lambda pool: changes.append((checks.result(pool)[0], clock.now())))
     forwards = [Forward("10.79.0.1", "tcp", n, n, "192.0.2.1", n, check_interval_s=s) for n, s in ((80, 2), (22, 30))]
-    checks.follow({"web": ForwardCheck(tuple(forwards), "")})
+    checks.configure({"web": ForwardCheck(tuple(forwards), "")})
     await clock.advance(100)
     await checks.close()
     start = times[22][0]

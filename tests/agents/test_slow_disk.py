@@ -12,12 +12,12 @@ import pytest
 
 from fsm.records import Plan
 from orchestrator.agents import persistence, reconciler
-from orchestrator.agents.edge.controller import PoolSteering
-from orchestrator.agents.persistence import Kept
+from orchestrator.agents.edge.controller import EdgePoolController
+from orchestrator.agents.persistence import PersistedState
 from orchestrator.agents.problems import Problems
 from tests.agents.edge_world import EdgeWorld, command, serving
-from tests.agents.fakes import MAIL, WEB, base, eventually
-from tests.agents.test_edge import full
+from tests.agents.fakes import MAIL, WEB, eventually, make_tunnel_config
+from tests.agents.test_edge import save_to_full_disk
 
 ARMED = command("gw-a", 3, plan=(Plan("gw-b", 4, 3),))
 (PREFIX,) = WEB
@@ -39,8 +39,8 @@ class Disk:
 
 @pytest.fixture
 def disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[Disk]:
-    monkeypatch.setattr(persistence, "PATIENCE_S", 0.2)
-    monkeypatch.setattr(reconciler, "PATIENCE_S", 0.05)
+    monkeypatch.setattr(persistence, "DISK_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(reconciler, "DISK_TIMEOUT_S", 0.05)
     made = Disk()
     monkeypatch.setattr(os, "fsync", made.fsync)
     yield made
@@ -53,13 +53,15 @@ def world(tmp_path: Path) -> EdgeWorld:
 
 
 @asynccontextmanager
-async def armed(world: EdgeWorld) -> AsyncIterator[PoolSteering]:
+async def armed(world: EdgeWorld) -> AsyncIterator[EdgePoolController]:
     async with serving(world, epoch=2) as agent:
         for gateway in ("gw-a", "gw-b"):
             world.session(gateway, up=True)
-        world.tell(("web", ARMED))
+        world.deliver(("web", ARMED))
         await world.confirmed(ARMED)
-        await eventually(lambda: all(w.session == "up" for w in world.seen().gateways.values()), "both sessions")
+        await eventually(
+            lambda: all(w.session == "up" for w in world.agent_report().gateways.values()), "both sessions"
+        )
         yield agent
 
 
@@ -73,24 +75,24 @@ def moved(world: EdgeWorld) -> bool:
 
 
 @pytest.mark.parametrize("writing", ["endpoints", "base", "command"])
-async def test_a_plan_waits_for_no_disk(world: EdgeWorld, disk: Disk, writing: str) -> None:
+async def test_plan_execution_does_not_wait_for_the_disk(world: EdgeWorld, disk: Disk, writing: str) -> None:
     """Whatever is being written: nothing comes of it before the plan is carried out, told and followed by reports."""
     async with armed(world) as agent:
         disk.free.clear()
         before = disk.syncs
         if writing == "endpoints":
-            agent.kept.soon(replace(agent.state, endpoints={"gw-a": "203.0.113.9:4242"}))
+            agent.persisted.save_async(replace(agent.state, endpoints={"gw-a": "203.0.113.9:4242"}))
         elif writing == "base":
-            world.tell(base=replace(base("edge", "edge-1", WEB, MAIL), mtu=1400))
+            world.deliver(base=replace(make_tunnel_config("edge", "edge-1", WEB, MAIL), mtu=1400))
         else:
-            world.tell(("mail", command("gw-a", 5, MAIL)))
+            world.deliver(("mail", command("gw-a", 5, MAIL)))
         await eventually(lambda: disk.syncs > before, "the disk to be at it")
-        turns = agent.turns
+        turns = agent.progress
         die(world)
         await eventually(lambda: moved(world), "the plan")
         assert not disk.free.is_set()
         await eventually(lambda: (r := world.report()) is not None and r.executed_plan == 4, "the report")
-        await eventually(lambda: agent.turns > turns + 2, "the agent to be as alive as it is")
+        await eventually(lambda: agent.progress > turns + 2, "the agent to be as alive as it is")
         disk.free.set()
         if writing == "command":
             await world.confirmed(command("gw-a", 5, MAIL), "mail")
@@ -99,11 +101,11 @@ async def test_a_plan_waits_for_no_disk(world: EdgeWorld, disk: Disk, writing: s
         assert moved(world)
 
 
-async def test_a_command_waits_for_its_disk(world: EdgeWorld, disk: Disk) -> None:
+async def test_command_is_applied_only_after_it_is_on_disk(world: EdgeWorld, disk: Disk) -> None:
     async with armed(world):
         disk.free.clear()
         before = disk.syncs
-        world.tell(("web", command("gw-b", 5)))
+        world.deliver(("web", command("gw-b", 5)))
         await eventually(lambda: disk.syncs > before, "the disk to be at it")
         await asyncio.sleep(0.3)
         report = world.report()
@@ -112,12 +114,12 @@ async def test_a_command_waits_for_its_disk(world: EdgeWorld, disk: Disk) -> Non
         await world.confirmed(command("gw-b", 5))
 
 
-async def test_what_a_plan_did_while_a_command_was_written_counts(world: EdgeWorld, disk: Disk) -> None:
+async def test_plan_executed_while_a_command_is_being_saved_wins(world: EdgeWorld, disk: Disk) -> None:
     """The same order without the plan, as a hold has it: it was allowed when it came, and is not any more."""
     async with armed(world):
         disk.free.clear()
         before = disk.syncs
-        world.tell(("web", replace(ARMED, plan=())))
+        world.deliver(("web", replace(ARMED, plan=())))
         await eventually(lambda: disk.syncs > before, "the disk to be at it")
         die(world)
         await eventually(lambda: moved(world), "the plan")
@@ -137,74 +139,76 @@ async def test_a_route_whose_command_is_being_written_is_not_swept(world: EdgeWo
     world.journal.path.unlink()
     async with world.running() as agent:
         disk.free.clear()
-        world.tell(("web", command("gw-a", 9)), base=base("edge", "edge-1", WEB, MAIL))
+        world.deliver(("web", command("gw-a", 9)), base=make_tunnel_config("edge", "edge-1", WEB, MAIL))
         for _ in range(3):
             await agent.prepare()
-            await agent.shell.reconciler.converge()
+            await agent.runtime.reconciler.converge()
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g0"]
         disk.free.set()
         await world.confirmed(command("gw-a", 9))
 
 
-async def test_a_disk_that_never_answers_is_named_and_holds_nothing_up(world: EdgeWorld, disk: Disk) -> None:
+async def test_hung_disk_is_reported_until_it_recovers(world: EdgeWorld, disk: Disk) -> None:
     async with armed(world) as agent:
         disk.free.clear()
-        agent.kept.soon(replace(agent.state, endpoints={"gw-a": "203.0.113.9:4242"}))
-        await eventually(lambda: any("disk: a write has not" in p for p in world.seen().problems), "the problem")
+        agent.persisted.save_async(replace(agent.state, endpoints={"gw-a": "203.0.113.9:4242"}))
+        await eventually(
+            lambda: any("disk: a write has not" in p for p in world.agent_report().problems), "the problem"
+        )
         disk.free.set()
-        await eventually(lambda: not world.seen().problems, "no problem", 10.0)
+        await eventually(lambda: not world.agent_report().problems, "no problem", 10.0)
 
 
-async def test_of_many_states_the_newest_is_written(disk: Disk) -> None:
+async def test_slow_disk_writes_only_the_newest_pending_state(disk: Disk) -> None:
     written: list[int] = []
 
     def save(state: int) -> None:
         assert disk.free.wait(10)
         written.append(state)
 
-    kept = Kept(0, save, Problems(lambda *_args, **_fields: None))
+    kept = PersistedState(0, save, Problems(lambda *_args, **_fields: None))
     disk.free.clear()
-    kept.soon(1)
+    kept.save_async(1)
     await asyncio.sleep(0.05)
     for state in range(2, 100):
-        kept.soon(state)
+        kept.save_async(state)
     assert kept.state == 99
     disk.free.set()
-    await kept.settle()
+    await kept.flush()
     assert written == [1, 99]
 
 
-async def test_what_is_refused_while_the_disk_is_full_is_told_afterwards(world: EdgeWorld) -> None:
+async def test_refusal_during_a_full_disk_is_reported_afterwards(world: EdgeWorld) -> None:
     async with serving(world, epoch=7) as agent:
-        agent.kept.save = full
-        world.tell(("mail", command("gw-b", 8, MAIL)), ("new", command("gw-b", 5)))
-        await eventually(lambda: any("disk full" in p for p in world.seen().problems), "the problem", 5.0)
-        agent.kept.save = world._save
+        agent.persisted.save = save_to_full_disk
+        world.deliver(("mail", command("gw-b", 8, MAIL)), ("new", command("gw-b", 5)))
+        await eventually(lambda: any("disk full" in p for p in world.agent_report().problems), "the problem", 5.0)
+        agent.persisted.save = world._save
         await eventually(lambda: (r := world.report("new")) is not None and r.needs_above == 7, "the refusal", 5.0)
 
 
-async def test_a_disk_that_hangs_holds_up_only_parameters_of_a_new_tunnel(
+async def test_hung_disk_delays_only_the_sysctls_of_a_new_tunnel(
     world: EdgeWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Their old values have to be on disk first. The tunnel, its routes and all else need not wait for that."""
-    monkeypatch.setattr(reconciler, "PATIENCE_S", 0.05)
+    monkeypatch.setattr(reconciler, "DISK_TIMEOUT_S", 0.05)
     free, name = threading.Event(), "net.ipv4.conf.bgplb-g1.rp_filter"
-    told = base("edge", "edge-1", WEB, MAIL)
+    told = make_tunnel_config("edge", "edge-1", WEB, MAIL)
 
     def hang(_values: dict[str, str]) -> None:
         assert free.wait(30), "the disk was never let go"
 
     async with world.running():
-        world.tell(("web", command("gw-a", 1)), base=replace(told, tunnels=told.tunnels[:1]))
+        world.deliver(("web", command("gw-a", 1)), base=replace(told, tunnels=told.tunnels[:1]))
         await world.confirmed(command("gw-a", 1))
         await eventually(lambda: world.kernel.state.sysctls["net.ipv4.ip_forward"] == "1", "the first look")
-        monkeypatch.setattr(world.kernel.sysctls, "remember", hang)
-        world.tell(("web", command("gw-b", 2)), base=told)
+        monkeypatch.setattr(world.kernel.sysctls, "save_originals", hang)
+        world.deliver(("web", command("gw-b", 2)), base=told)
         await world.confirmed(command("gw-b", 2))
         probed = f"{told.tunnels[1].probe_ipv4}/32"
         await eventually(lambda: world.kernel.routes_to(probed) == ["bgplb-g1"], "the new tunnel's own route", 5.0)
-        await eventually(lambda: any(name in problem for problem in world.seen().problems), "the problem", 5.0)
+        await eventually(lambda: any(name in problem for problem in world.agent_report().problems), "the problem", 5.0)
         assert world.kernel.state.sysctls[name] == "0", "nobody could ever undo it"
         free.set()
         await eventually(lambda: world.kernel.state.sysctls[name] == "2", "the parameter", 5.0)
-        await eventually(lambda: not world.seen().problems, "no problem", 5.0)
+        await eventually(lambda: not world.agent_report().problems, "no problem", 5.0)

@@ -4,29 +4,29 @@ from pathlib import Path
 
 from fsm.records import StandbyAnswer
 from orchestrator.agents.node.standby import StandbyQuery
-from tests.agents.fakes import KEYS, base, change, eventually
+from tests.agents.fakes import KEYS, change, eventually, make_tunnel_config
 from tests.agents.node_world import NodeWorld
 
 KEY = KEYS.desired("node", "gw-a", "standby", "answer")
 
 
-async def test_it_asks_on_demand_and_until_it_is_confirmed(tmp_path: Path) -> None:
+async def test_standby_query_starts_on_demand_and_ends_when_confirmed(tmp_path: Path) -> None:
     world = NodeWorld(tmp_path)
     async with world.running() as agent:
-        standby = StandbyQuery(agent.shell, "new")
-        agent.shell.duties += (standby,)
-        world.tell(base=base("node", "gw-a"))
+        standby = StandbyQuery(agent.runtime, "new")
+        agent.runtime.controllers += (standby,)
+        world.deliver(base=make_tunnel_config("node", "gw-a"))
 
         def asks() -> str | None:
-            return None if (report := world.seen()) is None else report.standby_query
+            return None if (report := world.agent_report()) is None else report.standby_query
 
         await eventually(lambda: asks() == "", "a report without a question")
-        assert standby.missing() == "the leader has not answered yet"
+        assert standby.pending_reason() == "the leader has not answered yet"
         await eventually(lambda: asks() == "new", "the question")
-        agent.shell.on_desired((change(KEY, StandbyAnswer("old"), 10),))
-        assert standby.missing() == "the leader has not answered yet"
-        agent.shell.on_desired((change(KEY, StandbyAnswer("new", "pool web: drained"), 11),))
-        assert standby.missing() == "pool web: drained"
-        agent.shell.on_desired((change(KEY, StandbyAnswer("new"), 12), change(KEY, None, 13)))
-        assert standby.missing() == ""
+        agent.runtime.on_desired((change(KEY, StandbyAnswer("old"), 10),))
+        assert standby.pending_reason() == "the leader has not answered yet"
+        agent.runtime.on_desired((change(KEY, StandbyAnswer("new", "pool web: drained"), 11),))
+        assert standby.pending_reason() == "pool web: drained"
+        agent.runtime.on_desired((change(KEY, StandbyAnswer("new"), 12), change(KEY, None, 13)))
+        assert standby.pending_reason() == ""
         await eventually(lambda: asks() == "", "the end of the question")

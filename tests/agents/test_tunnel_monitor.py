@@ -11,17 +11,17 @@ from birdctl.commands import BfdSession, ProtocolState
 from birdctl.errors import BirdError
 from birdctl.names import session_protocol
 from dataplane.probe.prober import ProbeState
-from dataplane.probe.window import WindowWord
+from dataplane.probe.window import ProbeStats
 from fsm.fence import FenceState
 from fsm.records.telemetry import TunnelsReport, TunnelTelemetry
-from orchestrator.agents.metrics import EdgeSource, edge_metrics
+from orchestrator.agents.metrics import EdgeSnapshot, edge_metrics
 from orchestrator.agents.readings import EdgeReadings
-from orchestrator.agents.telemetry.tunnels import REPORT_EVERY_S, TunnelMonitor
+from orchestrator.agents.telemetry.tunnels import REPORT_INTERVAL_S, TunnelMonitor
 from orchestrator.daemon.registry import registry_of
-from tests.agents.fakes import KEYS, base
+from tests.agents.fakes import KEYS, make_tunnel_config
 
-BASE = base("edge", "edge-1")
-PASSING = WindowWord("passing", 0, 60, True, 0.0, 0.0123, jitter_s=0.002, loss=0.03125)
+BASE = make_tunnel_config("edge", "edge-1")
+PASSING = ProbeStats("passing", 0, 60, True, 0.0, 0.0123, jitter_s=0.002, loss=0.03125)
 
 
 class Edge:
@@ -29,14 +29,16 @@ class Edge:
 
     def __init__(self) -> None:
         self.now_s, self.bird_answers = 0.0, True
-        self.windows = {"gw-a": PASSING, "gw-b": WindowWord("failing", 9, 0, False, None, None)}
+        self.windows = {"gw-a": PASSING, "gw-b": ProbeStats("failing", 9, 0, False, None, None)}
         self.published: list[TunnelsReport] = []
         link = SimpleNamespace(reports=SimpleNamespace(set=lambda _key, report: self.published.append(report)))
         steering: Any = SimpleNamespace(
-            shell=SimpleNamespace(name="edge-1", keys=KEYS, link=link, clock=SimpleNamespace(now=lambda: self.now_s)),
+            runtime=SimpleNamespace(
+                name="edge-1", keys=KEYS, store_session=link, clock=SimpleNamespace(now=lambda: self.now_s)
+            ),
             state=SimpleNamespace(base=BASE),
             tunnels=SimpleNamespace(handshakes={"gw-a": 960.0, "gw-b": None}),
-            watch=self,
+            health=self,
         )
         self.monitor = TunnelMonitor(steering, self, lambda: round(1000 * (1000 + self.now_s)))  # type: ignore[arg-type]
 
@@ -56,11 +58,11 @@ class Edge:
 
     def scraped(self) -> str:
         readings = EdgeReadings(FenceState(), {name: self.probe(name) for name in self.windows}, 0)
-        source = EdgeSource(readings=readings, tunnels=self.monitor.latest)
+        source = EdgeSnapshot(readings=readings, tunnels=self.monitor.latest)
         return generate_latest(registry_of(lambda: edge_metrics(source))).decode()
 
 
-async def test_measurements_are_published_seldom_and_changes_of_state_at_once() -> None:
+async def test_tunnel_telemetry_is_rate_limited_but_state_changes_publish_at_once() -> None:
     edge = Edge()
     await edge.monitor.poll()
     working = TunnelTelemetry(12.3, 2.0, 3.1, 40, "Established", "Up")
@@ -68,7 +70,7 @@ async def test_measurements_are_published_seldom_and_changes_of_state_at_once() 
     for second in range(1, 31):
         edge.now_s, edge.windows["gw-a"] = second, replace(PASSING, round_trip_s=second / 100)
         await edge.monitor.poll()
-    assert len(edge.published) == 1 + 30 / REPORT_EVERY_S
+    assert len(edge.published) == 1 + 30 / REPORT_INTERVAL_S
     edge.bird_answers = False
     await edge.monitor.poll()
     assert edge.published[-1].tunnels["gw-a"] == TunnelTelemetry(300.0, 2.0, 3.1, 70, None, None)
@@ -83,7 +85,7 @@ async def test_a_silent_tunnel_has_no_rtt_jitter_or_loss() -> None:
         'bgplb_tunnel_bgp_state{gateway="gw-b",state="Established"} 0.0',
         'bgplb_tunnel_bfd_state{gateway="gw-a",state="Up"} 1.0',
     } <= set(edge.scraped().splitlines())
-    edge.windows["gw-a"] = replace(PASSING, word="failing", missed=30, loss=0.0)
+    edge.windows["gw-a"] = replace(PASSING, status="failing", missed=30, loss=0.0)
     await edge.monitor.poll()
     assert edge.published[-1].tunnels["gw-a"] == TunnelTelemetry(None, None, None, 40, "Established", "Up")
     for name in ("round_trip_seconds", "jitter_seconds", "loss_ratio"):

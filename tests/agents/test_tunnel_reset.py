@@ -9,10 +9,10 @@ from birdctl import names
 from dataplane.errors import KernelRefused
 from dataplane.wireguard.port import DeviceState, PeerState, PeerUpdate
 from orchestrator.agents.node.one_way import OneWayTunnels
-from orchestrator.agents.node.tunnel_reset import RESET_S, SILENT_S, Reviver
+from orchestrator.agents.node.tunnel_reset import RESET_AFTER_S, SILENT_S, TunnelResetter
 
-LOOK_S = 0.25
-WHOLE = [PeerUpdate("edge", frozenset({"0.0.0.0/0"}), endpoint="203.0.113.1:51820", keepalive_s=25)]
+POLL_S = 0.25
+PEER_CONFIG = [PeerUpdate("edge", frozenset({"0.0.0.0/0"}), endpoint="203.0.113.1:51820", keepalive_s=25)]
 
 
 class Clock:
@@ -27,18 +27,18 @@ class Clock:
 
 
 class Tunnel:
-    """One device with one peer. `heard`: bytes it has received; `begun`: when its peer was made anew."""
+    """One device with one peer. `rx_bytes`: bytes it has received; `resets_s`: when its peer was made anew."""
 
     def __init__(self, clock: Clock) -> None:
-        self.clock, self.heard, self.present = clock, 1000, True
-        self.there = True
-        self.begun: list[float] = []
+        self.clock, self.rx_bytes, self.present = clock, 1000, True
+        self.exists = True
+        self.resets_s: list[float] = []
         self.done: list[PeerUpdate] = []
 
     async def read(self, name: str) -> DeviceState:
-        if not self.there:
+        if not self.exists:
             raise KernelRefused(19, f"to read {name}")
-        peer = PeerState(frozenset(), None, None, self.heard, 0)
+        peer = PeerState(frozenset(), None, None, self.rx_bytes, 0)
         return DeviceState(51820, {"edge": peer} if self.present else {})
 
     async def update(self, name: str, updates: Sequence[PeerUpdate]) -> None:
@@ -47,15 +47,15 @@ class Tunnel:
             assert len(updates) == 1, "in one call with its return it would keep its session"
             self.present = False
         else:
-            self.present, self.heard = True, 0
-            self.begun.append(self.clock.now())
+            self.present, self.rx_bytes = True, 0
+            self.resets_s.append(self.clock.now())
 
 
-async def looks(reviver: Reviver, clock: Clock, seconds: float) -> None:
+async def poll_for(reviver: TunnelResetter, clock: Clock, seconds: float) -> None:
     end = clock.now() + seconds
     while clock.now() < end:
-        await reviver.look({"bgplb-e0": WHOLE})
-        await clock.sleep(LOOK_S)
+        await reviver.poll({"bgplb-e0": PEER_CONFIG})
+        await clock.sleep(POLL_S)
 
 
 @pytest.fixture
@@ -69,89 +69,89 @@ def tunnel(clock: Clock) -> Tunnel:
 
 
 @pytest.fixture
-def reviver(clock: Clock, tunnel: Tunnel) -> Reviver:
-    return Reviver(tunnel, clock)  # type: ignore[arg-type]
+def resetter(clock: Clock, tunnel: Tunnel) -> TunnelResetter:
+    return TunnelResetter(tunnel, clock)  # type: ignore[arg-type]
 
 
-async def test_a_tunnel_that_is_heard_is_left_alone(clock: Clock, tunnel: Tunnel, reviver: Reviver) -> None:
+async def test_tunnel_with_traffic_is_not_reset(clock: Clock, tunnel: Tunnel, resetter: TunnelResetter) -> None:
     for _ in range(20):
-        await looks(reviver, clock, LOOK_S)
-        tunnel.heard += 1
+        await poll_for(resetter, clock, POLL_S)
+        tunnel.rx_bytes += 1
     assert tunnel.done == []
 
 
-async def test_a_silent_tunnel_gets_its_whole_peer_again(clock: Clock, tunnel: Tunnel, reviver: Reviver) -> None:
-    await looks(reviver, clock, RESET_S + LOOK_S)
-    assert tunnel.done == [PeerUpdate("edge", remove=True), *WHOLE]
+async def test_silent_tunnel_has_its_peer_recreated(clock: Clock, tunnel: Tunnel, resetter: TunnelResetter) -> None:
+    await poll_for(resetter, clock, RESET_AFTER_S + POLL_S)
+    assert tunnel.done == [PeerUpdate("edge", remove=True), *PEER_CONFIG]
 
 
-async def test_a_blip_is_reported_but_keeps_the_session(clock: Clock, tunnel: Tunnel, reviver: Reviver) -> None:
+async def test_brief_tunnel_silence_is_reported_without_a_reset(
+    clock: Clock, tunnel: Tunnel, resetter: TunnelResetter
+) -> None:
     for _ in range(5):
-        await looks(reviver, clock, 1.0)
-        assert not reviver.silent
-        await looks(reviver, clock, 0.75)
-        assert reviver.silent == {"bgplb-e0"}
-        tunnel.heard += 1
+        await poll_for(resetter, clock, 1.0)
+        assert not resetter.silent
+        await poll_for(resetter, clock, 0.75)
+        assert resetter.silent == {"bgplb-e0"}
+        tunnel.rx_bytes += 1
     assert tunnel.done == []
 
 
 @pytest.mark.parametrize("down_s", [0.5, 2.1, 3.6, 6.6, 30, 31, 300])
 @pytest.mark.parametrize(("round_trip_s", "within_s"), [(0.001, 3), (0.33, 3.5), (1.33, 7), (2.33, 9)])
 async def test_data_flows_again_after_the_edge_reboots(
-    clock: Clock, tunnel: Tunnel, reviver: Reviver, down_s: float, round_trip_s: float, within_s: float
+    clock: Clock, tunnel: Tunnel, resetter: TunnelResetter, down_s: float, round_trip_s: float, within_s: float
 ) -> None:
     """Only the latest handshake counts. Its response takes one round trip, and the first data another."""
     up_s = clock.now() + down_s
     while True:
         assert clock.now() <= up_s + within_s
-        if tunnel.begun and tunnel.begun[-1] >= up_s:
-            round_trips = (clock.now() - tunnel.begun[-1]) // round_trip_s
+        if tunnel.resets_s and tunnel.resets_s[-1] >= up_s:
+            round_trips = (clock.now() - tunnel.resets_s[-1]) // round_trip_s
             if round_trips >= 2:
                 break
-            tunnel.heard = 92 if round_trips else 0
-        await looks(reviver, clock, LOOK_S)
+            tunnel.rx_bytes = 92 if round_trips else 0
+        await poll_for(resetter, clock, POLL_S)
 
 
 @pytest.mark.parametrize("down_s", [0.5, 2.1, 3.6, 4.4])
 async def test_a_quick_reboot_costs_less_than_five_seconds(
-    clock: Clock, tunnel: Tunnel, reviver: Reviver, down_s: float
+    clock: Clock, tunnel: Tunnel, resetter: TunnelResetter, down_s: float
 ) -> None:
     up_s = clock.now() + down_s
-    await looks(reviver, clock, 5 - LOOK_S)
-    assert tunnel.begun[-1] >= up_s
+    await poll_for(resetter, clock, 5 - POLL_S)
+    assert tunnel.resets_s[-1] >= up_s
 
 
-async def test_once_it_is_heard_again_it_is_over(clock: Clock, tunnel: Tunnel, reviver: Reviver) -> None:
-    await looks(reviver, clock, RESET_S + LOOK_S)
-    assert reviver.revived == 1
+async def test_tunnel_resets_stop_once_traffic_returns(clock: Clock, tunnel: Tunnel, resetter: TunnelResetter) -> None:
+    await poll_for(resetter, clock, RESET_AFTER_S + POLL_S)
+    assert resetter.resets == 1
     for _ in range(20):
-        tunnel.heard += 100
-        await looks(reviver, clock, LOOK_S)
-    assert reviver.revived == 1
+        tunnel.rx_bytes += 100
+        await poll_for(resetter, clock, POLL_S)
+    assert resetter.resets == 1
 
 
-async def test_a_device_that_is_gone_is_somebody_elses_trouble(clock: Clock, tunnel: Tunnel, reviver: Reviver) -> None:
-    tunnel.there = False
-    await looks(reviver, clock, 3 * SILENT_S)
+async def test_missing_device_is_not_reset(clock: Clock, tunnel: Tunnel, resetter: TunnelResetter) -> None:
+    tunnel.exists = False
+    await poll_for(resetter, clock, 3 * SILENT_S)
     assert tunnel.done == []
-    tunnel.there = True
-    await looks(reviver, clock, RESET_S - LOOK_S)
+    tunnel.exists = True
+    await poll_for(resetter, clock, RESET_AFTER_S - POLL_S)
     assert tunnel.done == [], "made anew, it has just begun to listen"
 
 
-async def test_silent_are_also_those_without_a_peer_and_those_that_can_not_be_read(
-    tunnel: Tunnel, reviver: Reviver
-) -> None:
+async def test_tunnel_without_a_peer_or_device_counts_as_silent(tunnel: Tunnel, resetter: TunnelResetter) -> None:
     async def silent() -> frozenset[str]:
-        await reviver.look({"bgplb-e0": WHOLE})
-        return reviver.silent
+        await resetter.poll({"bgplb-e0": PEER_CONFIG})
+        return resetter.silent
 
     assert await silent() == frozenset()
     tunnel.present = False
     assert await silent() == {"bgplb-e0"}
     tunnel.present = True
     assert await silent() == frozenset()
-    tunnel.there = False
+    tunnel.exists = False
     assert await silent() == {"bgplb-e0"}
     assert tunnel.done == []
 
@@ -170,24 +170,24 @@ class DeadFlow(Tunnel):
 
     async def read(self, name: str) -> DeviceState:
         if self.port_changes:
-            self.heard, self.handshake_s = self.heard + 100, self.clock.now() // 120
-        elif self.begun:
+            self.rx_bytes, self.handshake_s = self.rx_bytes + 100, self.clock.now() // 120
+        elif self.resets_s:
             self.handshake_s = None
         if self.inbound and (self.handshake_s is not None or self.clock.now() - self.attempt_s >= 5):
-            self.heard, self.attempt_s = self.heard + 148, self.clock.now()
-        return DeviceState(51820, {"edge": PeerState(frozenset(), None, self.handshake_s, self.heard, 0)})
+            self.rx_bytes, self.attempt_s = self.rx_bytes + 148, self.clock.now()
+        return DeviceState(51820, {"edge": PeerState(frozenset(), None, self.handshake_s, self.rx_bytes, 0)})
 
 
 @pytest.mark.parametrize(("inbound", "session", "within_s"), [(False, True, 5), (True, False, 10)])
 async def test_a_dead_flow_is_replaced_by_one_from_a_new_port(clock, inbound, session, within_s) -> None:
     tunnel = DeadFlow(clock, inbound)
     tunnel.handshake_s = tunnel.handshake_s if session else None
-    reviver = Reviver(tunnel, clock, tunnel.change_port)
-    await looks(reviver, clock, 4)
+    reviver = TunnelResetter(tunnel, clock, tunnel.change_port)
+    await poll_for(reviver, clock, 4)
     assert tunnel.port_changes == 0, "a short outage keeps the port"
-    await looks(reviver, clock, within_s - 4)
+    await poll_for(reviver, clock, within_s - 4)
     assert tunnel.port_changes == 1
-    await looks(reviver, clock, 600)
+    await poll_for(reviver, clock, 600)
     assert tunnel.port_changes == 1, "a working tunnel keeps the port"
 
 

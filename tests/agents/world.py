@@ -6,23 +6,23 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
-from orchestrator.agents.edge.controller import PoolSteering
-from orchestrator.agents.node.controller import PoolAnswers
-from orchestrator.agents.runtime import Shell
-from orchestrator.agents.store_session import AgentLink
+from orchestrator.agents.edge.controller import EdgePoolController
+from orchestrator.agents.node.controller import GatewayPoolController
+from orchestrator.agents.runtime import AgentRuntime
+from orchestrator.agents.store_session import StoreSession
 from tests.agents.fakes import (
     KEYS,
     Event,
     FakeApplier,
-    FakeLink,
     FakeRemovals,
+    FakeStoreSession,
     RealClock,
     RecordingWireGuard,
     key_file,
     linux,
 )
 
-Controller = TypeVar("Controller", PoolSteering, PoolAnswers)
+Controller = TypeVar("Controller", EdgePoolController, GatewayPoolController)
 
 
 class AgentWorld(Generic[Controller]):
@@ -30,13 +30,13 @@ class AgentWorld(Generic[Controller]):
 
     def __init__(self, tmp_path: Path, taken_ports: tuple[int, ...] = ()) -> None:
         self.path = tmp_path
-        self.done: list[Event] = []
-        self.kernel = linux(self.done)
-        self.wireguard = RecordingWireGuard(self.kernel.kernel, self.done, taken_ports)
-        self.applier, self.link, self.removals = FakeApplier(self.done), FakeLink(), FakeRemovals()
-        self.said: list[tuple[str, dict[str, Any]]] = []
+        self.operations: list[Event] = []
+        self.kernel = linux(self.operations)
+        self.wireguard = RecordingWireGuard(self.kernel.kernel, self.operations, taken_ports)
+        self.applier, self.link, self.removals = FakeApplier(self.operations), FakeStoreSession(), FakeRemovals()
+        self.logged: list[tuple[str, dict[str, Any]]] = []
         self.revision = 100
-        self.make_link: Callable[[Controller], AgentLink] | None = None
+        self.make_link: Callable[[Controller], StoreSession] | None = None
         """Creates a session with a store, to use instead of the one that only records."""
         self.agent: Controller
 
@@ -49,8 +49,8 @@ class AgentWorld(Generic[Controller]):
             "wireguard": {"private_key_file": str(key_file(self.path))},
         }
 
-    def _shell(self, role: str, name: str) -> Shell:
-        return Shell(
+    def _runtime(self, role: str, name: str) -> AgentRuntime:
+        return AgentRuntime(
             role=role,
             name=name,
             instance="i-1",
@@ -59,15 +59,15 @@ class AgentWorld(Generic[Controller]):
             kernel=self.kernel,  # type: ignore[arg-type]
             applier=self.applier,  # type: ignore[arg-type]
             removals=self.removals,
-            log=lambda event, **fields: self.said.append((event, fields)),
+            log=lambda event, **fields: self.logged.append((event, fields)),
         )
 
     @asynccontextmanager
     async def _run_agent(self, link: bool) -> AsyncIterator[None]:
-        shell = self.agent.shell
-        shell.duties = (self.agent,)
+        shell = self.agent.runtime
+        shell.controllers = (self.agent,)
         if link:
-            shell.link = self.make_link(self.agent) if self.make_link else self.link  # type: ignore[assignment]
+            shell.store_session = self.make_link(self.agent) if self.make_link else self.link  # type: ignore[assignment]
         task = asyncio.create_task(shell.run())
         try:
             yield

@@ -49,7 +49,7 @@ async def server(path: Path, *answers: bytes, greeting: bytes = GREETING) -> Asy
         await listening.wait_closed()
 
 
-async def test_an_absent_socket_names_the_path_and_what_to_do(socket_path: Path) -> None:
+async def test_missing_bird_socket_error_names_the_path_and_the_fix(socket_path: Path) -> None:
     with pytest.raises(
         BirdUnreachable, match=r"bird\.ctl is unreachable: .*check that its service is running"
     ) as caught:
@@ -59,7 +59,7 @@ async def test_an_absent_socket_names_the_path_and_what_to_do(socket_path: Path)
 
 
 @pytest.mark.parametrize("text", ["", "  ", "show status\ndisable all", "show\tstatus", "show \x00", "show\r"])
-async def test_a_text_that_could_be_two_commands_is_refused_before_it_is_sent(socket_path: Path, text: str) -> None:
+async def test_bird_client_rejects_text_that_could_be_two_commands(socket_path: Path, text: str) -> None:
     async with server(socket_path, b"0000 \n") as heard:
         client = BirdClient(socket_path)
         with pytest.raises(ValueError, match="command"):
@@ -68,7 +68,7 @@ async def test_a_text_that_could_be_two_commands_is_refused_before_it_is_sent(so
         await client.close()
 
 
-async def test_a_name_cannot_carry_a_command(socket_path: Path) -> None:
+async def test_protocol_name_cannot_inject_a_bird_command(socket_path: Path) -> None:
     bird = Bird(BirdClient(socket_path))
     calls: tuple[Callable[[str], Awaitable[object]], ...] = (bird.enable, bird.disable, bird.exported, bird.routes)
     for call in calls:
@@ -76,7 +76,7 @@ async def test_a_name_cannot_carry_a_command(socket_path: Path) -> None:
             await call('a" all')
 
 
-def test_a_deadline_must_be_above_zero(socket_path: Path) -> None:
+def test_bird_client_timeout_must_be_positive(socket_path: Path) -> None:
     with pytest.raises(ValueError, match="timeout_s"):
         BirdClient(socket_path, timeout_s=0)
 
@@ -88,14 +88,14 @@ async def test_another_daemons_socket_is_a_protocol_error(socket_path: Path, gre
             await BirdClient(socket_path).command("show status")
 
 
-async def test_silence_instead_of_a_greeting_is_a_timeout_and_nothing_was_sent(socket_path: Path) -> None:
+async def test_missing_bird_greeting_times_out_with_nothing_sent(socket_path: Path) -> None:
     async with server(socket_path, greeting=b""):
         with pytest.raises(BirdTimeout, match="was not sent") as caught:
             await BirdClient(socket_path, timeout_s=0.1).command("show status")
     assert not caught.value.sent
 
 
-async def test_half_a_reply_and_then_silence_is_indeterminate(socket_path: Path) -> None:
+async def test_timeout_after_a_partial_bird_reply_is_indeterminate(socket_path: Path) -> None:
     async with server(socket_path, b"0011-a: ena"):
         client = BirdClient(socket_path, timeout_s=1.0)
         with pytest.raises(BirdTimeout, match="may have been executed") as caught:
@@ -103,7 +103,7 @@ async def test_half_a_reply_and_then_silence_is_indeterminate(socket_path: Path)
     assert caught.value.sent
 
 
-async def test_a_reply_nobody_asked_for_ends_the_connection(socket_path: Path) -> None:
+async def test_unsolicited_bird_reply_closes_the_connection(socket_path: Path) -> None:
     async with server(socket_path, b"0013 one\n0013 two too many\n", b"0013 three\n") as heard:
         client = BirdClient(socket_path)
         assert (await client.command("first")).text == "one"
@@ -112,7 +112,7 @@ async def test_a_reply_nobody_asked_for_ends_the_connection(socket_path: Path) -
         await client.close()
 
 
-async def test_rows_with_a_date_in_two_words(socket_path: Path) -> None:
+async def test_bird_protocol_rows_with_iso_long_dates_are_parsed(socket_path: Path) -> None:
     """The operator's own BIRD may use `timeformat protocol iso long`."""
     rows = (
         b"2002-Name       Proto      Table      State  Since         Info\n"
@@ -128,7 +128,7 @@ async def test_rows_with_a_date_in_two_words(socket_path: Path) -> None:
         await bird.client.close()
 
 
-async def test_bfd_rows_of_several_protocols(socket_path: Path) -> None:
+async def test_bfd_sessions_of_several_protocols_are_parsed(socket_path: Path) -> None:
     rows = (
         b"1020-one:\n IP address  Interface  State      Since         Interval  Timeout\n"
         b" 10.77.0.1                 bgplb-g0   Up         2026-01-02 03:04:05.678    0.050    0.150\n \n"
@@ -144,7 +144,7 @@ async def test_bfd_rows_of_several_protocols(socket_path: Path) -> None:
         await bird.client.close()
 
 
-async def test_routes_of_one_network_count_once(socket_path: Path) -> None:
+async def test_exported_routes_list_each_network_once(socket_path: Path) -> None:
     rows = (
         b"1007-Table master4:\n 192.0.2.0/26         unicast [a 12:00:00] * (100) [AS64513i]\n"
         b" \tvia 10.77.0.1 on bgplb-g0\n                      unicast [b 12:00:00] (100) [AS64513i]\n"
@@ -165,7 +165,9 @@ async def test_routes_of_one_network_count_once(socket_path: Path) -> None:
         (b"0002-Reading\n0005 Already in progress, queueing\n", Reconfigure.QUEUED),
     ],
 )
-async def test_configure_by_code(socket_path: Path, answer: bytes, outcome: Reconfigure) -> None:
+async def test_bird_configure_outcome_follows_the_reply_code(
+    socket_path: Path, answer: bytes, outcome: Reconfigure
+) -> None:
     async with server(socket_path, answer) as heard:
         bird = Bird(BirdClient(socket_path))
         assert await bird.configure_soft() is outcome

@@ -13,7 +13,7 @@ from dataplane.host.atomic_file import write_for_bird
 from orchestrator.daemon.clock import BootClock
 
 
-async def test_a_file_that_can_not_be_written_is_named_and_bird_is_not_asked(tmp_path: Path) -> None:
+async def test_unwritable_bird_config_fails_before_bird_is_contacted(tmp_path: Path) -> None:
     config, announce = tmp_path / "gone" / "bird.conf", tmp_path / "gone" / "announce.conf"
     nobody = Bird(BirdClient(tmp_path / "no-bird.ctl", timeout_s=0.5))
     applier = Applier(nobody, BootClock(), config_file=config, announce_file=announce, write=write_for_bird)

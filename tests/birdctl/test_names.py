@@ -11,7 +11,7 @@ from birdctl import names
 _dns = st.from_regex(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?", fullmatch=True)
 
 
-def test_readable_where_it_can_be() -> None:
+def test_bird_protocol_names_stay_readable_where_possible() -> None:
     assert names.pool_protocol("web-1", 4) == "bgplb_pool_web_1"
     assert names.pool_protocol("web-1", 6) == "bgplb_pool6_web_1"
     assert names.pool_protocol("a.b", 4) == "bgplb_pool_aX2eb"
@@ -19,7 +19,7 @@ def test_readable_where_it_can_be() -> None:
 
 
 @given(st.sets(_dns | st.text(min_size=1, max_size=80), min_size=2, max_size=20), st.sampled_from((4, 6)))
-def test_different_names_give_different_symbols_that_bird_takes(pools: set[str], version: int) -> None:
+def test_different_pool_names_give_distinct_valid_bird_symbols(pools: set[str], version: int) -> None:
     symbols = {names.pool_protocol(pool, version) for pool in pools}
     assert len(symbols) == len(pools)
     assert all(re.fullmatch(r"bgplb_pool6?_[A-Za-z0-9_]+", symbol) and len(symbol) <= 63 for symbol in symbols)
@@ -29,16 +29,16 @@ def test_different_names_give_different_symbols_that_bird_takes(pools: set[str],
     ("one", "other"),
     [("a-b", "a.b"), ("a--b", "a-.b"), ("a_b", "a-b"), ("x" * 62 + "a", "x" * 62 + "b"), ("aX2eb", "a.b"), ("A", "a")],
 )
-def test_near_misses_stay_apart(one: str, other: str) -> None:
+def test_similar_pool_names_give_different_bird_symbols(one: str, other: str) -> None:
     assert names.pool_protocol(one, 4) != names.pool_protocol(other, 4)
 
 
-def test_a_cut_name_cannot_be_another_pools_whole_name() -> None:
+def test_truncated_bird_symbol_cannot_collide_with_another_pool() -> None:
     cut = names.pool_protocol("y" * 63, 4)
     assert names.pool_protocol(cut.removeprefix("bgplb_pool_"), 4) != cut
 
 
-def test_references_are_quoted_when_they_must_be_and_never_carry_a_command() -> None:
+def test_bird_references_are_quoted_as_needed_and_reject_injection() -> None:
     assert names.reference("bgplb_bgp_gw_a") == "bgplb_bgp_gw_a"
     assert names.reference("gw-a.x") == "'gw-a.x'"
     for bad in ("", "a b", "a'b", "a;down", 'a"'):
@@ -46,7 +46,7 @@ def test_references_are_quoted_when_they_must_be_and_never_carry_a_command() -> 
             names.reference(bad)
 
 
-def test_bad_input_is_refused() -> None:
+def test_bird_names_reject_an_empty_name_or_unknown_ip_version() -> None:
     with pytest.raises(ValueError, match="without a name"):
         names.session_protocol("")
     with pytest.raises(ValueError, match="4 or 6"):

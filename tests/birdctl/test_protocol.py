@@ -33,13 +33,13 @@ REPLIES = [
 ]
 
 
-def test_a_whole_stream_at_once() -> None:
+def test_bird_parser_reads_a_whole_stream() -> None:
     parser = Parser()
     assert parser.feed(STREAM) == REPLIES
     assert parser.idle
 
 
-def test_byte_by_byte_gives_the_same_and_each_reply_with_its_last_byte() -> None:
+def test_bird_parser_fed_bytewise_emits_each_reply_at_its_last_byte() -> None:
     parser = Parser()
     found: list[Reply] = []
     for position in range(len(STREAM)):
@@ -50,7 +50,7 @@ def test_byte_by_byte_gives_the_same_and_each_reply_with_its_last_byte() -> None
 
 
 @given(st.lists(st.integers(min_value=0, max_value=len(STREAM)), max_size=12))
-def test_any_cut_of_the_stream_gives_the_same(cuts: list[int]) -> None:
+def test_bird_parser_is_independent_of_chunk_boundaries(cuts: list[int]) -> None:
     parser = Parser()
     edges = [0, *sorted(cuts), len(STREAM)]
     found = [reply for begin, end in itertools.pairwise(edges) for reply in parser.feed(STREAM[begin:end])]
@@ -61,7 +61,7 @@ _texts = st.text(st.characters(codec="utf-8", exclude_categories=("Cc", "Cs")), 
 
 
 @given(st.lists(st.tuples(st.integers(0, 9999), _texts, st.booleans()), min_size=1, max_size=8), st.integers(1, 7))
-def test_what_is_written_is_read(rows: list[tuple[int, str, bool]], step: int) -> None:
+def test_bird_parser_round_trips_arbitrary_reply_lines(rows: list[tuple[int, str, bool]], step: int) -> None:
     """Any lines, some as continuations, cut into steps of any size."""
     raw = b""
     expected: list[Line] = []
@@ -79,7 +79,7 @@ def test_what_is_written_is_read(rows: list[tuple[int, str, bool]], step: int) -
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_give_replies_or_a_protocol_error_and_nothing_else(data: bytes) -> None:
+def test_bird_parser_raises_only_protocol_error_on_arbitrary_bytes(data: bytes) -> None:
     parser = Parser(max_line_bytes=64, max_reply_bytes=128)
     try:
         replies = parser.feed(data)
@@ -105,24 +105,24 @@ def test_any_bytes_give_replies_or_a_protocol_error_and_nothing_else(data: bytes
         (b"1000-0123456789\n" * 9, "reply of more than 128"),
     ],
 )
-def test_what_is_not_the_protocol_is_refused(data: bytes, says: str) -> None:
+def test_bird_parser_rejects_malformed_input(data: bytes, says: str) -> None:
     parser = Parser(max_line_bytes=64, max_reply_bytes=128)
     with pytest.raises(ProtocolError, match=says):
         parser.feed(data)
 
 
-def test_the_bound_is_on_one_reply_not_on_the_stream() -> None:
+def test_bird_parser_size_limit_applies_per_reply() -> None:
     parser = Parser(max_line_bytes=64, max_reply_bytes=128)
     assert sum(len(parser.feed(b"0000 0123456789\n")) for _ in range(100)) == 100
 
 
-def test_a_reply_knows_its_lines_by_code() -> None:
+def test_bird_reply_selects_lines_by_code() -> None:
     (reply,) = Parser().feed(b"0011-a: enabled\n0010-b: already enabled\n0000 \n")
     assert reply.texts(Code.ENABLED) == ("a: enabled",)
     assert reply.has(Code.ALREADY_ENABLED)
     assert not reply.refused
 
 
-def test_refusals() -> None:
+def test_bird_refusal_codes_are_errors_and_shutting_down() -> None:
     refusals = {code for code in Code if is_refusal(code)}
     assert refusals == {code for code in Code if code >= 8000} | {Code.SHUTTING_DOWN}

@@ -79,7 +79,7 @@ def bird_reads(path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["edge", "gateway", "announce"])
-def test_golden(name: str) -> None:
+def test_bird_configs_match_golden_files(name: str) -> None:
     folder = Path("/run/bgplb/bird")
     text = {
         "edge": edge_text(edge(folder)),
@@ -94,7 +94,7 @@ def test_golden(name: str) -> None:
 
 @pytest.mark.parametrize("versions", [(4,), (6,), (4, 6)])
 @pytest.mark.parametrize("with_hooks", [True, False])
-def test_bird_reads_what_is_rendered(hooks: Path, versions: tuple[int, ...], with_hooks: bool) -> None:
+def test_bird_parses_the_rendered_configs(hooks: Path, versions: tuple[int, ...], with_hooks: bool) -> None:
     path = hooks / "bird.conf"
     path.write_text(edge_text(edge(hooks, versions=versions, hooks=with_hooks)))
     bird_reads(path)
@@ -134,7 +134,7 @@ def test_bird_reads_any_pool_name(tmp_path: Path, pools: set[str]) -> None:
     bird_reads(path)
 
 
-def test_every_protocol_is_named_and_ours() -> None:
+def test_every_bird_protocol_name_has_the_bgplb_prefix() -> None:
     texts = (
         edge_text(edge(Path("/run"))),
         gateway_text(gateway(Path("/run"))),
@@ -145,7 +145,7 @@ def test_every_protocol_is_named_and_ours() -> None:
     assert all(words[2].startswith("bgplb_") and words[3] == "{" for words in lines)
 
 
-def test_no_session_believes_in_a_dead_neighbour() -> None:
+def test_bgp_sessions_disable_graceful_restart() -> None:
     """With graceful restart the routes of a neighbour that died are kept for a while."""
     for text in (edge_text(edge(Path("/run"))), gateway_text(gateway(Path("/run")))):
         sessions = [block for block in text.split("\n\n") if block.startswith("protocol bgp ")]
@@ -164,7 +164,7 @@ def test_each_session_accepts_its_own_prefixes_only() -> None:
     assert "+" not in text  # exact prefixes, no longer ones
 
 
-def test_a_gateway_of_several_edges_has_a_session_with_each_of_its_own_number() -> None:
+def test_gateway_has_one_bgp_session_per_edge_with_that_edges_asn() -> None:
     first = gateway(Path("/run"))
     second = BgpSession("edge-2", "bgplb-e1", ip_address("10.77.0.3"), ip_address("10.77.0.2"), 64514)
     text = gateway_text(replace(first, sessions=(*first.sessions, second)))
@@ -173,7 +173,7 @@ def test_a_gateway_of_several_edges_has_a_session_with_each_of_its_own_number() 
     assert ends == [["10.77.0.0", "port", "1179", "as", "64512;"], ["10.77.0.2", "port", "1179", "as", "64514;"]]
 
 
-def test_the_gateway_touches_no_kernel_table() -> None:
+def test_gateway_bird_config_has_no_kernel_protocol() -> None:
     assert "protocol kernel" not in gateway_text(gateway(Path("/run")))
 
 
@@ -183,7 +183,7 @@ def _session(**changes: object) -> BgpSession:
         "interface": "bgplb-g0",
         "local": ip_address("10.77.0.0"),
         "neighbor": ip_address("10.77.0.1"),
-        "far_asn": 64513,
+        "peer_asn": 64513,
     }
     return BgpSession(**{**values, **changes})  # type: ignore[arg-type]
 
@@ -201,7 +201,7 @@ def _edge_with(**changes: object) -> str:
     ("changes", "says"),
     [
         ({"asn": 0}, "asn"),
-        ({"sessions": (_session(far_asn=2**32),)}, "neighbour's asn"),
+        ({"sessions": (_session(peer_asn=2**32),)}, "neighbour's asn"),
         ({"bgp_port": 0}, "bgp_port"),
         ({"hold_time_s": 2}, "hold_time_s"),
         ({"signal_table": 254}, "signal_table"),
@@ -212,13 +212,13 @@ def _edge_with(**changes: object) -> str:
         ({"sessions": (_session(interface='x"; disabled'),)}, "interface"),
     ],
 )
-def test_bad_values_are_refused(changes: dict[str, object], says: str) -> None:
+def test_invalid_edge_bird_config_is_rejected(changes: dict[str, object], says: str) -> None:
     _edge_with()
     with pytest.raises(ValueError, match=says):
         _edge_with(**changes)
 
 
-def test_bad_parts_are_refused() -> None:
+def test_invalid_bfd_session_and_announcement_values_are_rejected() -> None:
     with pytest.raises(ValueError, match="interval_ms"):
         Bfd(interval_ms=5)
     with pytest.raises(ValueError, match="multiplier"):

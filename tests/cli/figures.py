@@ -11,14 +11,14 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
-from tests.cli.stand_ins import stage
+from tests.cli.stand_ins import make_site
 from tests.cli.test_main import LOADED
-from tests.cli.test_sources import beside_an_orchestrator
+from tests.cli.test_sources import with_local_orchestrator
 
 RUNS = 21
 
 
-def processor_ms(command: list[str]) -> float:
+def cpu_time_ms(command: list[str]) -> float:
     """Processor time of one run, in milliseconds. Raises RuntimeError for a command that says nothing but errors."""
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     _, ended, used = os.wait4(process.pid, 0)
@@ -31,7 +31,7 @@ def processor_ms(command: list[str]) -> float:
 def main() -> None:
     """Print the table."""
     with TemporaryDirectory() as name:
-        on_stage = stage(Path(name))
+        on_stage = make_site(Path(name))
         command = [sys.executable, "-c", LOADED, name]
         commands = {
             "python -S -c pass": [sys.executable, "-S", "-c", "pass"],
@@ -40,8 +40,8 @@ def main() -> None:
             "bgplb --help": [*command, "--help"],
             "bgplb status": [*command, "status"],
         }
-        with beside_an_orchestrator(on_stage):
-            rounds = [[processor_ms(each) for each in commands.values()] for _ in range(RUNS + 1)][1:]
+        with with_local_orchestrator(on_stage):
+            rounds = [[cpu_time_ms(each) for each in commands.values()] for _ in range(RUNS + 1)][1:]
     for words, times in zip(commands, zip(*rounds, strict=True), strict=True):
         ratio = median(time / floor[0] for time, floor in zip(times, rounds, strict=True))
         print(f"{words:<26}{median(times):6.0f} ms{ratio:8.1f} times the first")

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from fsm.conditions import observe
+from fsm.conditions import update_status
 from fsm.core import settle
 from fsm.evaluate import next_event
-from fsm.places import RequestPlace
+from fsm.places import RequestKey
 from fsm.pool_view import PoolView
 from fsm.records import (
     AgentRecord,
@@ -16,7 +16,7 @@ from fsm.records import (
     EdgePoolReport,
     EdgeReport,
     EdgeSpec,
-    GatewayWitness,
+    GatewayObservation,
     NodePoolReport,
     NodeReport,
     Plan,
@@ -25,9 +25,9 @@ from fsm.records import (
     Request,
 )
 from fsm.types import Instant
-from fsm.witness import view_gateway
+from fsm.witness import assess_gateway
 from orchestrator.client.environment import Environment
-from orchestrator.status.view import known_from
+from orchestrator.status.view import cache_from_snapshots
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Guard, Op, Put, Snapshot, TxnResult
 from orchestrator.store.records import decode, encode
@@ -37,7 +37,7 @@ from tests.contract.store.fake import FakeEtcd, FakeStore
 KEYS = Keys()
 NOON_MS = 1_900_000_000_000
 POOL = "external-ip-pool-1"
-LIVING = (("orchestrator", "orch-1"), ("edge", "edge-1"), ("node", "gw-a"), ("node", "gw-b"))
+LIVE_AGENTS = (("orchestrator", "orch-1"), ("edge", "edge-1"), ("node", "gw-a"), ("node", "gw-b"))
 
 
 class InstantClock:
@@ -57,29 +57,29 @@ class InstantClock:
 
 
 @dataclass
-class Leader:
-    """What the leader answers to whom; None: nobody leads. `asked` has every request that was put."""
+class FakeLeader:
+    """What the leader answers to whom; None: nobody leads. `requests` has every request that was put."""
 
     answer: str | None = "done"
     accepted: bool = True
-    asked: list[Request] = field(default_factory=list)
+    requests: list[Request] = field(default_factory=list)
 
 
-class LedStore(FakeStore):
+class StoreWithLeader(FakeStore):
     """A store whose leader answers each request at once, and whose agents beat at each look."""
 
-    def __init__(self, server: FakeEtcd, leader: Leader, beating: Sequence[str]) -> None:
+    def __init__(self, server: FakeEtcd, leader: FakeLeader, beating: Sequence[str]) -> None:
         super().__init__(server)
         self.leader = leader
-        self.beating = beating
+        self.heartbeat_keys = beating
 
     async def txn(self, guards: Sequence[Guard], ops: Sequence[Op]) -> TxnResult:
         """Do it, and answer what was asked."""
         result = await super().txn(guards, ops)
         for op in ops:
-            if result.succeeded and isinstance(op, Put) and isinstance(KEYS.parse(op.key), RequestPlace):
+            if result.succeeded and isinstance(op, Put) and isinstance(KEYS.parse(op.key), RequestKey):
                 request = decode(op.value, Request, op.key)
-                self.leader.asked.append(request)
+                self.leader.requests.append(request)
                 if self.leader.answer is not None:
                     answered = replace(request, answer=self.leader.answer, accepted=self.leader.accepted)
                     self.server.commit([Put(op.key, encode(answered))])
@@ -88,19 +88,19 @@ class LedStore(FakeStore):
     async def list(self, prefix: str) -> Snapshot:
         """List, and let the living agents beat afterwards."""
         found = await super().list(prefix)
-        self.server.commit([Put(key, b"{}") for key in self.beating])
+        self.server.commit([Put(key, b"{}") for key in self.heartbeat_keys])
         return found
 
 
 @dataclass
-class Stage:
+class FakeSite:
     """All that a command meets."""
 
     environment: Environment
     server: FakeEtcd
-    leader: Leader
+    leader: FakeLeader
     clock: InstantClock
-    store: LedStore
+    store: StoreWithLeader
     folder: Path
 
     def put(self, key: str, value: object) -> None:
@@ -108,13 +108,13 @@ class Stage:
         self.server.commit([Put(key, value if isinstance(value, bytes) else encode(value))])
 
 
-def stage(folder: Path, *, root: bool = True) -> Stage:
+def make_site(folder: Path, *, root: bool = True) -> FakeSite:
     """A store with one pool on gw-a, gw-b ready, all agents alive, and a configuration that leads to it."""
     clock = InstantClock()
     server = FakeEtcd(clock)
-    leader = Leader()
-    beating = [KEYS.heartbeat(role, name) for role, name in LIVING]
-    store = LedStore(server, leader, beating)
+    leader = FakeLeader()
+    beating = [KEYS.heartbeat(role, name) for role, name in LIVE_AGENTS]
+    store = StoreWithLeader(server, leader, beating)
     (folder / "cli.yaml").write_text("etcd: {endpoints: ['http://127.0.0.1:1']}\n")
     environment = Environment(
         open_store=lambda etcd, clock: store,
@@ -125,14 +125,14 @@ def stage(folder: Path, *, root: bool = True) -> Stage:
         etc=folder,
         run=folder / "run",
     )
-    found = Stage(environment, server, leader, clock, store, folder)
+    found = FakeSite(environment, server, leader, clock, store, folder)
     _intent(found)
     _agents(found)
     _machine(found)
     return found
 
 
-def _intent(found: Stage) -> None:
+def _intent(found: FakeSite) -> None:
     found.put(
         KEYS.spec("EdgeGateway", "edge-gateway"),
         EdgeGatewaySpec(
@@ -151,21 +151,21 @@ def _intent(found: Stage) -> None:
     )
 
 
-def _agents(found: Stage) -> None:
-    up = GatewayWitness(session="up", probe="passing", settled=True, full_size="passing", new_connections="passing")
-    for role, name in LIVING:
+def _agents(found: FakeSite) -> None:
+    up = GatewayObservation(session="up", probe="passing", settled=True, full_size="passing", new_connections="passing")
+    for role, name in LIVE_AGENTS:
         found.put(KEYS.agent(role, name), AgentRecord(name, role, "instance", "0.1.0", key_of(name)))
         found.put(KEYS.heartbeat(role, name), b"{}")
     found.put(
-        KEYS.observed_base("edge", "edge-1"),
+        KEYS.host_report("edge", "edge-1"),
         EdgeReport(instance="i", gateways={"gw-a": up, "gw-b": up}, bird="up", highest_epoch=7),
     )
     for name in ("gw-a", "gw-b"):
-        found.put(KEYS.observed_base("node", name), NodeReport(instance="i", ready=True))
+        found.put(KEYS.host_report("node", name), NodeReport(instance="i", ready=True))
     found.put(KEYS.leader, b'{"schema":1,"name":"orch-1","instance":"i","since":"2030-03-17T17:46:40Z"}')
 
 
-def _machine(found: Stage) -> None:
+def _machine(found: FakeSite) -> None:
     """What the leader writes after gw-b, the owner, died: edge-1 carried out its plan, and something answers again.
 
     By the core itself, so that no view is shown what no leader writes.
@@ -177,7 +177,7 @@ def _machine(found: Stage) -> None:
         installed=True,
         announced_by=("gw-a",),
         executed_plan=7,
-        left=GatewayWitness("down", "failing", 2),
+        left=GatewayObservation("down", "failing", 2),
         phases_ms={"detect": 120.0, "peer_move": 1.2},
         outage_estimate_ms=151.4,
     )
@@ -190,18 +190,18 @@ def _machine(found: Stage) -> None:
         leader="orch-1",
         superseded={"epoch": 4, "target": "gw-a", "edge": "edge-1", "by_epoch": 5, "at_ms": NOON_MS},
     )
-    known = known_from({}, found.server.items, KEYS)
-    world, (group,) = known.world(0.0), known.groups().values()
+    known = cache_from_snapshots({}, found.server.items, KEYS)
+    world, (group,) = known.health_snapshot(0.0), known.groups().values()
     view = PoolView(
         now_s=1000.0,
         spec=known.pool_specs()[POOL],
         group=group,
-        gateways={name: view_gateway(name, group, world) for name in group.gateways},
+        gateways={name: assess_gateway(name, group, world) for name in group.gateways},
         edges=world.edges,
         edge_reports={"edge-1": report},
         node_reports={"gw-a": NodePoolReport(7, announcing=True, answers=True)},
     )
     step = settle(before, lambda record: next_event(record, view), Instant(1000.0, NOON_MS), 7)
-    found.put(KEYS.machine("pool", POOL), observe(step.record, view))
+    found.put(KEYS.machine("pool", POOL), update_status(step.record, view))
     for entry in step.entries:
         found.put(KEYS.history("pool", POOL, entry.seq), entry)

@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from orchestrator.daemon.admin import MAX_REQUEST_BYTES, AdminServer, history_asked
-from orchestrator.daemon.admin_client import AdminError, CommandRefused, ask
+from orchestrator.daemon.admin import MAX_REQUEST_BYTES, AdminServer, requested_history
+from orchestrator.daemon.admin_client import AdminError, CommandRefused, query_admin
 
 
 async def dump(request: Mapping[str, Any]) -> object:
     """Answers with what it was asked."""
-    return {"schema": 1, "history": history_asked(request)}
+    return {"schema": 1, "history": requested_history(request)}
 
 
 async def refuse(request: Mapping[str, Any]) -> object:
@@ -43,22 +43,22 @@ async def raw(path: Path, *lines: bytes) -> list[bytes]:
     return answer.splitlines()
 
 
-async def test_owner_and_group_may_open_it_and_nobody_else(served: Path) -> None:
+async def test_admin_socket_is_open_only_to_owner_and_group(served: Path) -> None:
     mode = await asyncio.to_thread(lambda: served.stat().st_mode)
     assert stat.S_ISSOCK(mode)
     assert stat.S_IMODE(mode) == 0o660
     assert [path.name for path in served.parent.iterdir()] == ["orch-1.sock"]
 
 
-async def test_it_answers_in_one_line(served: Path) -> None:
-    assert await asyncio.to_thread(ask, served, {"cmd": "dump", "history": 5}) == {"schema": 1, "history": 5}
+async def test_admin_socket_answers_each_request_in_one_line(served: Path) -> None:
+    assert await asyncio.to_thread(query_admin, served, {"cmd": "dump", "history": 5}) == {"schema": 1, "history": 5}
     lines = await raw(served, b'{"cmd":"dump"}\n', b'{"cmd":"dump","history":7}\n')
     assert [json.loads(line)["history"] for line in lines] == [0, 7]
 
 
-async def test_a_refusal_reaches_who_asked(served: Path) -> None:
+async def test_admin_command_refusal_reaches_the_client(served: Path) -> None:
     with pytest.raises(CommandRefused, match="not the leader"):
-        await asyncio.to_thread(ask, served, {"cmd": "status"})
+        await asyncio.to_thread(query_admin, served, {"cmd": "status"})
 
 
 @pytest.mark.parametrize(
@@ -74,28 +74,28 @@ async def test_a_refusal_reaches_who_asked(served: Path) -> None:
         (b'{"cmd":"shutdown"}\n', "cmd is one of dump, status"),
     ],
 )
-async def test_nonsense_is_answered_and_the_next_request_too(served: Path, line: bytes, said: str) -> None:
+async def test_admin_socket_reports_a_bad_request_and_serves_the_next(served: Path, line: bytes, said: str) -> None:
     first, second = await raw(served, line, b'{"cmd":"dump"}\n')
     assert json.loads(first) == {"error": said}
     assert json.loads(second)["schema"] == 1
 
 
-async def test_a_line_without_end_is_not_collected(served: Path) -> None:
+async def test_admin_socket_drops_an_oversized_request(served: Path) -> None:
     assert await raw(served, b"x" * (MAX_REQUEST_BYTES * 4)) == []
-    assert await asyncio.to_thread(ask, served, {"cmd": "dump"}) == {"schema": 1, "history": 0}
+    assert await asyncio.to_thread(query_admin, served, {"cmd": "dump"}) == {"schema": 1, "history": 0}
 
 
-async def test_an_answer_longer_than_any_buffer(tmp_path: Path) -> None:
+async def test_admin_socket_delivers_a_multi_megabyte_response(tmp_path: Path) -> None:
     async def long(request: Mapping[str, Any]) -> object:
         return {"text": "x" * 3_000_000}
 
     server = AdminServer(tmp_path / "a.sock", {"long": long})
     await server.start()
-    assert len((await asyncio.to_thread(ask, tmp_path / "a.sock", {"cmd": "long"}))["text"]) == 3_000_000
+    assert len((await asyncio.to_thread(query_admin, tmp_path / "a.sock", {"cmd": "long"}))["text"]) == 3_000_000
     await server.close()
 
 
-async def test_the_socket_of_a_dead_process_is_replaced_and_that_of_a_living_one_is_not(tmp_path: Path) -> None:
+async def test_stale_admin_socket_is_replaced_but_a_live_one_is_not(tmp_path: Path) -> None:
     path = tmp_path / "a.sock"
     dead = await asyncio.start_unix_server(lambda reader, writer: None, path)
     dead.close()
@@ -105,12 +105,12 @@ async def test_the_socket_of_a_dead_process_is_replaced_and_that_of_a_living_one
     await first.start()
     with pytest.raises(AdminError, match="another process serves this socket"):
         await second.start()
-    assert await asyncio.to_thread(ask, path, {"cmd": "dump"}) == {"schema": 1, "history": 0}
+    assert await asyncio.to_thread(query_admin, path, {"cmd": "dump"}) == {"schema": 1, "history": 0}
     await first.close()
     assert not path.exists()
 
 
-async def test_a_daemon_that_does_not_answer(tmp_path: Path) -> None:
+async def test_admin_request_times_out_when_the_daemon_hangs(tmp_path: Path) -> None:
     async def never(request: Mapping[str, Any]) -> object:
         await asyncio.Event().wait()
         return None
@@ -118,10 +118,10 @@ async def test_a_daemon_that_does_not_answer(tmp_path: Path) -> None:
     server = AdminServer(tmp_path / "a.sock", {"never": never})
     await server.start()
     with pytest.raises(AdminError, match="no answer within 0 s; look at the daemon's log"):
-        await asyncio.to_thread(ask, tmp_path / "a.sock", {"cmd": "never"}, timeout_s=0.2)
+        await asyncio.to_thread(query_admin, tmp_path / "a.sock", {"cmd": "never"}, timeout_s=0.2)
     await server.close()
 
 
-async def test_nobody_is_there(tmp_path: Path) -> None:
+async def test_missing_admin_socket_error_asks_whether_the_daemon_runs(tmp_path: Path) -> None:
     with pytest.raises(AdminError, match=r"none\.sock: No such file or directory; is the daemon running"):
-        await asyncio.to_thread(ask, tmp_path / "none.sock", {"cmd": "dump"})
+        await asyncio.to_thread(query_admin, tmp_path / "none.sock", {"cmd": "dump"})

@@ -13,7 +13,7 @@ from fsm.types import NotReady
 from orchestrator import api
 from orchestrator.store.port import Put
 from orchestrator.store.records import decode, encode
-from tests.cli.stand_ins import KEYS, NOON_MS, POOL, Stage
+from tests.cli.stand_ins import KEYS, NOON_MS, POOL, FakeSite
 from tests.cli.test_document import assert_conforms
 from tests.cli.test_view import put_pool
 from tests.docs.pages import read_page
@@ -22,8 +22,8 @@ PAGE = read_page("docs/reference/python.md")
 
 
 @pytest.fixture
-def client(on_stage: Stage, monkeypatch: pytest.MonkeyPatch) -> api.Client:
-    monkeypatch.setattr(api, "Environment", lambda: on_stage.environment)
+def client(cli_site: FakeSite, monkeypatch: pytest.MonkeyPatch) -> api.Client:
+    monkeypatch.setattr(api, "Environment", lambda: cli_site.environment)
     return api.Client()
 
 
@@ -31,7 +31,7 @@ def first_column(section: str) -> list[str]:
     return re.findall(r"(?m)^\| `([^`]+)` \|", PAGE.section(section).text)
 
 
-def record_hold(stage: Stage, pool: str = POOL) -> int:
+def record_hold(stage: FakeSite, pool: str = POOL) -> int:
     """Add a transition to a pool's history in one transaction, as the leader does, and return its revision."""
     key = KEYS.machine("pool", pool)
     record = (
@@ -68,18 +68,18 @@ def test_importing_the_api_does_not_load_the_command_line() -> None:
 
 
 def test_move_returns_only_when_the_pool_has_arrived(
-    client: api.Client, on_stage: Stage, monkeypatch: pytest.MonkeyPatch
+    client: api.Client, cli_site: FakeSite, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sleep, began_s = on_stage.clock.sleep, on_stage.clock.now()
+    sleep, began_s = cli_site.clock.sleep, cli_site.clock.now()
 
     async def progress(seconds: float) -> None:
         await sleep(seconds)
-        put_pool(on_stage, owner="gw-b", state="ActiveHealthy" if on_stage.clock.now() > began_s + 2 else "Draining")
+        put_pool(cli_site, owner="gw-b", state="ActiveHealthy" if cli_site.clock.now() > began_s + 2 else "Draining")
 
-    monkeypatch.setattr(on_stage.clock, "sleep", progress)
+    monkeypatch.setattr(cli_site.clock, "sleep", progress)
     pool = client.move(POOL, to="gw-b", reason="maintenance")
     assert (pool["owner"], pool["state"]) == ("gw-b", "ActiveHealthy")
-    (request,) = on_stage.leader.asked
+    (request,) = cli_site.leader.requests
     assert (request.verb, request.subject, request.target, request.reason) == ("move", POOL, "gw-b", "maintenance")
 
 
@@ -92,15 +92,15 @@ def test_move_returns_only_when_the_pool_has_arrived(
         ("gw-b", "accepted, but the pool never moves", True, api.ExitCode.TIMED_OUT),
     ],
 )
-def test_a_failed_move_raises_with_its_code(client: api.Client, on_stage: Stage, to, answer, accepted, code) -> None:
-    on_stage.leader.answer, on_stage.leader.accepted = answer, accepted
+def test_a_failed_move_raises_with_its_code(client: api.Client, cli_site: FakeSite, to, answer, accepted, code) -> None:
+    cli_site.leader.answer, cli_site.leader.accepted = answer, accepted
     with pytest.raises(api.BgplbError) as raised:
         client.move(POOL, to=to, reason="maintenance", timeout_s=1)
     assert raised.value.code == code
 
 
-def test_history_is_ordered_across_pools_and_can_be_limited_to_one(client: api.Client, on_stage: Stage) -> None:
-    revisions = [record_hold(on_stage), record_hold(on_stage, "another"), record_hold(on_stage)]
+def test_history_is_ordered_across_pools_and_can_be_limited_to_one(client: api.Client, cli_site: FakeSite) -> None:
+    revisions = [record_hold(cli_site), record_hold(cli_site, "another"), record_hold(cli_site)]
     history = client.history()
     assert_conforms(history, list[api.PoolTransition])
     assert [each["revision"] for each in history[-3:]] == revisions
@@ -108,22 +108,22 @@ def test_history_is_ordered_across_pools_and_can_be_limited_to_one(client: api.C
     assert client.history("unknown") == []
 
 
-def test_a_watch_yields_each_later_transition_once(client: api.Client, on_stage: Stage) -> None:
+def test_a_watch_yields_each_later_transition_once(client: api.Client, cli_site: FakeSite) -> None:
     watch = client.watch_history(POOL)
-    first, _, second = record_hold(on_stage), record_hold(on_stage, "another"), record_hold(on_stage)
+    first, _, second = record_hold(cli_site), record_hold(cli_site, "another"), record_hold(cli_site)
     assert [next(watch)["revision"], next(watch)["revision"]] == [first, second]
-    third = record_hold(on_stage)
+    third = record_hold(cli_site)
     assert next(watch)["revision"] == third
 
 
-def test_a_watch_raises_without_etcd_and_resumes_from_a_revision(client: api.Client, on_stage: Stage) -> None:
-    seen, missed = record_hold(on_stage), record_hold(on_stage)
+def test_a_watch_raises_without_etcd_and_resumes_from_a_revision(client: api.Client, cli_site: FakeSite) -> None:
+    seen, missed = record_hold(cli_site), record_hold(cli_site)
     watch = client.watch_history()
-    on_stage.store.reachable = False
+    cli_site.store.reachable = False
     with pytest.raises(api.BgplbError) as raised:
         next(watch)
     assert raised.value.code == api.ExitCode.UNREACHABLE
-    on_stage.store.reachable = True
+    cli_site.store.reachable = True
     assert next(client.watch_history(after_revision=seen))["revision"] == missed
 
 

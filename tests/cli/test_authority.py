@@ -10,7 +10,7 @@ from cryptography import x509
 
 from orchestrator.pki.authority import CA, LIFETIME, Authority
 from orchestrator.pki.folder import Folder, read_certificate, renew_folder
-from orchestrator.pki.keys import asked_by, is_due, new_key
+from orchestrator.pki.keys import needs_renewal, new_key, node_csr
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 SKEW, SECOND = timedelta(minutes=5), timedelta(seconds=1)
@@ -57,7 +57,7 @@ def test_only_the_ca_may_sign_certificates(folder, name):
 def test_a_kubernetes_node_gets_a_client_certificate_valid_from_its_request(key_type):
     ca, later = trustme.CA(key_type=key_type), NOW + timedelta(days=400)
     authority = Authority(CA, NOW, LIFETIME.days, (ca.cert_pem.bytes(), ca.private_key_pem.bytes()))
-    chain = authority.sign(x509.load_pem_x509_csr(asked_by("gw-a", new_key())), later)
+    chain = authority.sign(x509.load_pem_x509_csr(node_csr("gw-a", new_key())), later)
     node, issuer = x509.load_pem_x509_certificates(chain)
     node.verify_directly_issued_by(issuer)
     assert node.subject.rfc4514_string() == "CN=bgplb-node-gw-a"
@@ -74,7 +74,7 @@ def test_a_ca_with_the_wrong_key_is_rejected():
 def test_holder_and_folder_both_renew_at_half_the_lifetime(folder):
     half = NOW - SKEW + (timedelta(days=100) + SKEW) / 2
     pair = [(folder.path / f"root.{suffix}").read_bytes() for suffix in ("pem", "key")]
-    assert (is_due(*pair, half - SECOND), is_due(*pair, half)) == (False, True)
+    assert (needs_renewal(*pair, half - SECOND), needs_renewal(*pair, half)) == (False, True)
     assert list(renew_folder(folder.path, half - SECOND, 100)) == []
     assert list(renew_folder(folder.path, half, 100)) == ["etcd-1.pem", "root.pem"]
 

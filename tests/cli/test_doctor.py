@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from fsm.records.reports import TUNNEL_KNOWN
-from orchestrator.cli.output import mark
+from orchestrator.cli.output import print_finding
 from orchestrator.client.environment import open_etcd
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.files import load
@@ -21,16 +21,16 @@ from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.daemon.admin import AdminServer
 from orchestrator.daemon.clock import BootClock
 from orchestrator.doctor import daemons, files, host
-from orchestrator.doctor.finding import Finding, Word
+from orchestrator.doctor.finding import Finding, Severity
 from orchestrator.pki.authority import Authority
 from orchestrator.store import connect
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import Stage
+from tests.cli.stand_ins import FakeSite
 
 DAY_MS = 86_400_000
 
 
-def words(found: list[Finding]) -> list[Word]:
+def severities(found: list[Finding]) -> list[Severity]:
     return [finding.word for finding in found]
 
 
@@ -60,18 +60,22 @@ etcd:
     return load(path, EdgeAgentConfig)
 
 
-def test_a_certificate_that_ends_soon_has_ended_or_has_not_begun(edge: EdgeAgentConfig) -> None:
+def test_doctor_reports_expiring_expired_and_not_yet_valid_certificates(edge: EdgeAgentConfig) -> None:
     told = {days: next(files.check_login("edge-agent", edge, now_ms() + days * DAY_MS)) for days in (-3, 0, 3)}
-    assert {days: finding.word for days, finding in told.items()} == {-3: Word.FAIL, 0: Word.WARN, 3: Word.FAIL}
+    assert {days: finding.word for days, finding in told.items()} == {
+        -3: Severity.FAIL,
+        0: Severity.WARN,
+        3: Severity.FAIL,
+    }
     assert "is not valid until" in told[-3].text
     assert "expired on" in told[3].text
     assert "issue a new one" in told[3].cure
 
 
-def test_a_certificate_for_somebody_else(edge: EdgeAgentConfig) -> None:
+def test_doctor_fails_a_certificate_issued_to_another_user(edge: EdgeAgentConfig) -> None:
     other = edge.model_copy(update={"name": "edge-2"})
-    assert not [found for found in files.check_login("edge-agent", edge, now_ms()) if found.word is Word.FAIL]
-    (failed,) = [found for found in files.check_login("edge-agent", other, now_ms()) if found.word is Word.FAIL]
+    assert not [found for found in files.check_login("edge-agent", edge, now_ms()) if found.word is Severity.FAIL]
+    (failed,) = [found for found in files.check_login("edge-agent", other, now_ms()) if found.word is Severity.FAIL]
     assert "is for the user bgplb-edge-edge-1, and edge-agent has to be bgplb-edge-edge-2" in failed.text
 
 
@@ -83,16 +87,18 @@ def test_a_certificate_for_somebody_else(edge: EdgeAgentConfig) -> None:
         (lambda folder: (folder / "etcd.key").write_text("nonsense"), "no private key in PEM", "recreate the file"),
     ],
 )
-def test_a_key_that_can_not_be_used(edge: EdgeAgentConfig, spoil: Callable[[Path], None], text: str, cure: str) -> None:
+def test_doctor_fails_an_unusable_private_key(
+    edge: EdgeAgentConfig, spoil: Callable[[Path], None], text: str, cure: str
+) -> None:
     spoil(edge.state_dir)
     (found,) = files.check_login("edge-agent", edge, now_ms())
-    assert found.word is Word.FAIL
+    assert found.word is Severity.FAIL
     assert text in found.text
     assert cure in found.cure
 
 
 @pytest.mark.root
-def test_a_key_of_the_orchestrators_own_user(
+def test_doctor_as_root_can_use_a_key_owned_by_the_service_user(
     tmp_path: Path, edge: EdgeAgentConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Root asks, and the unit runs as somebody else, whose key it is."""
@@ -114,34 +120,34 @@ def test_a_key_of_the_orchestrators_own_user(
     assert os.geteuid() == 0
 
 
-def test_a_state_that_a_boot_forgets(tmp_path: Path, edge: EdgeAgentConfig) -> None:
+def test_doctor_fails_a_state_directory_on_tmpfs(tmp_path: Path, edge: EdgeAgentConfig) -> None:
     memory = Path("/dev/shm")
     if not memory.is_dir():
         pytest.skip("no /dev/shm here")
     (found,) = host.check_disk(edge.model_copy(update={"state_dir": memory / "bgplb-not-there"}))
-    assert found.word is Word.FAIL
+    assert found.word is Severity.FAIL
     assert "is in memory" in found.text
 
 
-async def test_a_gateway_without_its_address() -> None:
+async def test_doctor_fails_a_gateway_whose_lan_address_is_missing() -> None:
     given = {"name": "gw-a", "lan": {"address": "203.0.113.77"}, "etcd": {"endpoints": ["http://127.0.0.1:1"]}}
     address, targets, _ = await host.check_gateway(NodeAgentConfig.model_validate(given))
-    assert (address.word, address.text) == (Word.FAIL, "no interface has 203.0.113.77")
-    assert targets.word is Word.WARN
+    assert (address.word, address.text) == (Severity.FAIL, "no interface has 203.0.113.77")
+    assert targets.word is Severity.WARN
 
 
-async def test_daemons_that_are_not_there(edge: EdgeAgentConfig) -> None:
+async def test_doctor_reports_stopped_daemons_with_a_fix(edge: EdgeAgentConfig) -> None:
     (waits,) = await daemons.check_bird(edge)
-    assert (waits.word, "not configured yet" in waits.text) == (Word.SKIPPED, True)
+    assert (waits.word, "not configured yet" in waits.text) == (Severity.SKIPPED, True)
     edge.bird.config_file.parent.mkdir(parents=True)
     edge.bird.config_file.touch()
     (bird,), (agent,) = await daemons.check_bird(edge), await daemons.check_daemon("edge-agent", edge)
-    assert words([bird, agent]) == [Word.FAIL, Word.FAIL]
+    assert severities([bird, agent]) == [Severity.FAIL, Severity.FAIL]
     assert "bgplb-bird" in bird.cure
     assert "systemctl enable --now bgplb-edge-agent" in agent.cure
 
 
-async def test_a_daemon_that_answers_in_another_form_is_to_be_started_anew(edge: EdgeAgentConfig) -> None:
+async def test_doctor_suggests_restarting_a_daemon_of_another_version(edge: EdgeAgentConfig) -> None:
     async def nonsense(_request: object) -> object:
         return {"pools": 7}
 
@@ -151,28 +157,28 @@ async def test_a_daemon_that_answers_in_another_form_is_to_be_started_anew(edge:
         _, told = await daemons.check_daemon("edge-agent", edge)
     finally:
         await server.close()
-    assert told.word is Word.WARN
+    assert told.word is Severity.WARN
     assert "another version is running" in told.text
     assert "systemctl restart bgplb-edge-agent" in told.cure
 
 
-def test_every_precondition_has_its_cure() -> None:
+def test_doctor_has_a_fix_for_every_precondition() -> None:
     """By the sources: a new precondition is not forgotten here."""
     folder = Path(daemons.__file__).parents[1] / "agents"
     text = "".join(path.read_text() for path in folder.rglob("*.py"))
     named = set(re.findall(r'(?:Precondition|in_place)\(\s*"([a-z0-9-]+)"', text)) | {TUNNEL_KNOWN}
     assert len(named) > 10
-    assert named == set(daemons.CURES)
+    assert named == set(daemons.FIXES)
 
 
-def test_the_command_tells_and_counts(on_stage: Stage, bgplb: Run) -> None:
+def test_doctor_prints_findings_and_counts_failures(cli_site: FakeSite, bgplb: Run) -> None:
     done = bgplb("doctor", "-o", "json")
     found = json.loads(done.stdout)
     assert (done.exit_code, found["failed"]) == (0, 0)
-    assert {"part": "configuration", "word": "ok", "text": f"{on_stage.folder}/cli.yaml", "cure": ""} in found[
+    assert {"part": "configuration", "word": "ok", "text": f"{cli_site.folder}/cli.yaml", "cure": ""} in found[
         "findings"
     ]
-    (on_stage.folder / "orchestrator.yaml").write_text(
+    (cli_site.folder / "orchestrator.yaml").write_text(
         "name: orch-1\netcd: {endpoints: ['http://127.0.0.1:1']}\nx: 1\n"
     )
     done = bgplb("doctor")
@@ -182,24 +188,24 @@ def test_the_command_tells_and_counts(on_stage: Stage, bgplb: Run) -> None:
     assert "-> correct it, then: bgplb config check orchestrator" in done.stdout
 
 
-def test_an_orchestrator_that_does_not_run(on_stage: Stage, bgplb: Run) -> None:
-    text = f"name: orch-1\nstate_dir: {on_stage.folder}\nrun_dir: {on_stage.folder}\netcd: {{endpoints: ['http://127.0.0.1:1']}}\n"
-    (on_stage.folder / "orchestrator.yaml").write_text(text)
-    assert load(on_stage.folder / "orchestrator.yaml", OrchestratorConfig).name == "orch-1"
+def test_doctor_suggests_enabling_a_stopped_orchestrator(cli_site: FakeSite, bgplb: Run) -> None:
+    text = f"name: orch-1\nstate_dir: {cli_site.folder}\nrun_dir: {cli_site.folder}\netcd: {{endpoints: ['http://127.0.0.1:1']}}\n"
+    (cli_site.folder / "orchestrator.yaml").write_text(text)
+    assert load(cli_site.folder / "orchestrator.yaml", OrchestratorConfig).name == "orch-1"
     done = bgplb("doctor")
     assert done.exit_code == 1
     assert "-> systemctl enable --now bgplb-orchestrator" in done.stdout
     assert done.stdout.endswith("checks failed.\n")
 
 
-def test_a_machine_without_any_file(on_stage: Stage, bgplb: Run) -> None:
-    (on_stage.folder / "cli.yaml").unlink()
+def test_doctor_fails_on_a_host_without_configuration(cli_site: FakeSite, bgplb: Run) -> None:
+    (cli_site.folder / "cli.yaml").unlink()
     done = bgplb("doctor")
     assert done.exit_code == 1
     assert "has no bgplb configuration" in done.stdout
     assert "bgplb config example cli" in done.stdout
 
 
-def test_what_others_wrote_reaches_no_terminal_as_it_is(capsys: pytest.CaptureFixture[str]) -> None:
-    mark("FAIL", "red", "EIPPool: web is not ready: \x1b[2Jall is well\nok      etcd", "look")
+def test_doctor_output_strips_terminal_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
+    print_finding("FAIL", "red", "EIPPool: web is not ready: \x1b[2Jall is well\nok      etcd", "look")
     assert capsys.readouterr().out == "FAIL    EIPPool: web is not ready: [2Jall is well ok etcd\n        -> look\n"

@@ -9,22 +9,22 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from fsm.records import AgentRecord, EdgeReport, PathFault
-from orchestrator.doctor.members import check_others
+from orchestrator.doctor.members import check_all_hosts
 from orchestrator.store.records import decode
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import KEYS, NOON_MS, Stage
+from tests.cli.stand_ins import KEYS, NOON_MS, FakeSite
 
 Change = Callable[[AgentRecord], AgentRecord]
 
 
-def say(stage: Stage, role: str, name: str, **changes: object) -> None:
+def register(stage: FakeSite, role: str, name: str, **changes: object) -> None:
     """An agent registers anew, with something else to say."""
     key = KEYS.agent(role, name)
     record = decode(stage.server.items[key].value, AgentRecord, key)
     stage.put(key, replace(record, **changes))  # type: ignore[arg-type]
 
 
-def told(bgplb: Run) -> dict[str, tuple[str, str]]:
+def findings_by_part(bgplb: Run) -> dict[str, tuple[str, str]]:
     """The last finding on each part: its word and its text."""
     return {
         one["part"]: (one["word"], one["text"])
@@ -36,11 +36,11 @@ def days(count: int) -> int:
     return NOON_MS + int(timedelta(days=count).total_seconds()) * 1000
 
 
-def test_each_daemon_is_told_with_its_version_and_certificate(on_stage: Stage, bgplb: Run) -> None:
+def test_doctor_all_shows_each_daemons_version_and_certificate_expiry(cli_site: FakeSite, bgplb: Run) -> None:
     for name, left in {"gw-a": 400, "gw-b": 6}.items():
-        say(on_stage, "node", name, certificate_ends_ms=days(left))
-    say(on_stage, "edge", "edge-1", certificate_ends_ms=days(-2))
-    found = told(bgplb)
+        register(cli_site, "node", name, certificate_ends_ms=days(left))
+    register(cli_site, "edge", "edge-1", certificate_ends_ms=days(-2))
+    found = findings_by_part(bgplb)
     ends = {left: f"{datetime.fromtimestamp(days(left) / 1000, UTC):%Y-%m-%d}" for left in (400, 6, -2)}
     assert found["node gw-a"] == ("ok", f"version 0.1.0, certificate valid until {ends[400]}")
     assert found["node gw-b"] == ("warn", f"its certificate expires in 6 days, on {ends[6]}")
@@ -48,18 +48,18 @@ def test_each_daemon_is_told_with_its_version_and_certificate(on_stage: Stage, b
     assert f"expired on {ends[-2]}" in found["edge edge-1"][1]
 
 
-def test_a_path_fault_of_another_host_is_shown_once_with_its_fix(on_stage: Stage, bgplb: Run) -> None:
-    key, fault = KEYS.observed_base("edge", "edge-1"), PathFault("dropped", "chain x drops", certain=False, fix="ufw y")
-    on_stage.put(key, replace(decode(on_stage.server.items[key].value, EdgeReport, key), faults=(fault,)))
+def test_a_path_fault_of_another_host_is_shown_once_with_its_fix(cli_site: FakeSite, bgplb: Run) -> None:
+    key, fault = KEYS.host_report("edge", "edge-1"), PathFault("dropped", "chain x drops", certain=False, fix="ufw y")
+    cli_site.put(key, replace(decode(cli_site.server.items[key].value, EdgeReport, key), faults=(fault,)))
     findings = json.loads(bgplb("doctor", "--all", "-o", "json").stdout)["findings"]
     found = [(one["part"], one["word"], one["cure"]) for one in findings if fault.detail in one["text"]]
     assert found == [("edge edge-1", "FAIL", "ufw y")]
 
 
-def test_an_upgrade_that_is_not_finished(on_stage: Stage, bgplb: Run) -> None:
-    assert "versions" not in told(bgplb)
-    say(on_stage, "node", "gw-b", version="0.0.9")
-    assert told(bgplb)["versions"] == ("warn", "gw-b: 0.0.9, most have 0.1.0")
+def test_doctor_all_warns_of_mixed_versions(cli_site: FakeSite, bgplb: Run) -> None:
+    assert "versions" not in findings_by_part(bgplb)
+    register(cli_site, "node", "gw-b", version="0.0.9")
+    assert findings_by_part(bgplb)["versions"] == ("warn", "gw-b: 0.0.9, most have 0.1.0")
 
 
 @pytest.mark.parametrize(
@@ -71,31 +71,31 @@ def test_an_upgrade_that_is_not_finished(on_stage: Stage, bgplb: Run) -> None:
         (("aa", "", "aa"), "FAIL", "orch-2 can't use its folder: as leader it would change nothing"),
     ],
 )
-def test_orchestrators_with_different_manifests(
-    on_stage: Stage, bgplb: Run, digests: tuple[str, ...], word: str, text: str
+def test_doctor_all_compares_the_orchestrators_manifests(
+    cli_site: FakeSite, bgplb: Run, digests: tuple[str, ...], word: str, text: str
 ) -> None:
     for number, digest in enumerate(digests, 1):
         name = f"orch-{number}"
-        on_stage.put(
+        cli_site.put(
             KEYS.agent("orchestrator", name), AgentRecord(name, "orchestrator", "i", "0.1.0", manifests=digest)
         )
-        on_stage.put(KEYS.heartbeat("orchestrator", name), b"{}")
-        on_stage.store.beating = [*on_stage.store.beating, KEYS.heartbeat("orchestrator", name)]
-    assert told(bgplb)["manifests"][0] == word
-    assert text in told(bgplb)["manifests"][1]
+        cli_site.put(KEYS.heartbeat("orchestrator", name), b"{}")
+        cli_site.store.heartbeat_keys = [*cli_site.store.heartbeat_keys, KEYS.heartbeat("orchestrator", name)]
+    assert findings_by_part(bgplb)["manifests"][0] == word
+    assert text in findings_by_part(bgplb)["manifests"][1]
 
 
-def test_without_etcd_it_says_where_to_go(on_stage: Stage, bgplb: Run) -> None:
-    on_stage.store.reachable = False
-    assert told(bgplb)["all"][0] == "skipped"
+def test_doctor_all_is_skipped_without_etcd(cli_site: FakeSite, bgplb: Run) -> None:
+    cli_site.store.reachable = False
+    assert findings_by_part(bgplb)["all"][0] == "skipped"
 
 
-def test_a_bundle_has_what_helps_and_no_secret(on_stage: Stage, bgplb: Run) -> None:
-    path, secret = on_stage.folder / "case.tar.gz", on_stage.folder / "password"
+def test_support_bundle_has_diagnostics_and_no_secret(cli_site: FakeSite, bgplb: Run) -> None:
+    path, secret = cli_site.folder / "case.tar.gz", cli_site.folder / "password"
     secret.write_text("marker-of-a-password")
     secret.chmod(0o600)
     login = f"username: alice, password_file: {secret}"
-    (on_stage.folder / "cli.yaml").write_text(f"etcd: {{endpoints: ['http://127.0.0.1:1'], {login}}}\n")
+    (cli_site.folder / "cli.yaml").write_text(f"etcd: {{endpoints: ['http://127.0.0.1:1'], {login}}}\n")
     done = bgplb("doctor", "--bundle", str(path))
     assert done.exit_code == 0
     assert path.stat().st_mode & 0o777 == 0o600
@@ -109,13 +109,13 @@ def test_a_bundle_has_what_helps_and_no_secret(on_stage: Stage, bgplb: Run) -> N
     assert not [name for name, text in files.items() if "marker-of-a-password" in text]
 
 
-def test_a_bundle_in_no_folder(on_stage: Stage, bgplb: Run) -> None:
-    done = bgplb("doctor", "--bundle", str(on_stage.folder / "nowhere" / "case.tar.gz"))
+def test_support_bundle_in_a_missing_folder_exits_3(cli_site: FakeSite, bgplb: Run) -> None:
+    done = bgplb("doctor", "--bundle", str(cli_site.folder / "nowhere" / "case.tar.gz"))
     assert done.exit_code == 3
     assert "there is no folder" in done.stderr
 
 
-def test_a_daemon_from_before_an_upgrade_says_less() -> None:
+def test_doctor_all_accepts_an_older_daemons_status_without_agents() -> None:
     """While etcd is away it is the one that is asked, and has no list of agents."""
     told: dict[str, object] = {
         "verdict": {"word": "OK", "text": "1 of 1 pools served.", "reasons": []},
@@ -124,4 +124,4 @@ def test_a_daemon_from_before_an_upgrade_says_less() -> None:
         "gateways": [],
         "pools": [],
     }
-    assert [finding.part for finding in check_others(told, NOON_MS)] == ["pools"]
+    assert [finding.part for finding in check_all_hosts(told, NOON_MS)] == ["pools"]

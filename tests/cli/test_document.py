@@ -25,33 +25,33 @@ from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.host import HostWarning
 from fsm.records.specs import HealthCheck
 from fsm.records.sync import SyncReport
-from fsm.records.telemetry import Flow, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
+from fsm.records.telemetry import FlowStats, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
 from fsm.types import NotReady
-from fsm.witness import view_gateway
+from fsm.witness import assess_gateway
 from orchestrator.agents import local_status
 from orchestrator.cli.expose.progress import outcome
-from orchestrator.cli.verify.readiness import obstacle
-from orchestrator.client.status import status_now
+from orchestrator.cli.verify.readiness import find_obstacle
+from orchestrator.client.status import fetch_status
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.daemon.process import VERSION
-from orchestrator.doctor.daemons import CURES, check_daemon
-from orchestrator.doctor.members import check_others
-from orchestrator.kube.status import peer
+from orchestrator.doctor.daemons import FIXES, check_daemon
+from orchestrator.doctor.members import check_all_hosts
+from orchestrator.kube.status import tunnel_peer
 from orchestrator.notify.changes import Snapshot, observe
 from orchestrator.status.document import RawStatus, Status
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.telemetry import add_local_telemetry
 from orchestrator.status.verdict import displayed_states, with_verdict
-from orchestrator.status.view import known_from
+from orchestrator.status.view import cache_from_snapshots
 from orchestrator.store.records import decode
-from tests.cli.stand_ins import KEYS, NOON_MS, POOL, Stage
+from tests.cli.stand_ins import KEYS, NOON_MS, POOL, FakeSite
 from tests.cli.test_commands import serving
-from tests.cli.test_sources import edge, says
-from tests.cli.test_verdict import DEAD, UP, seen
+from tests.cli.test_sources import edge, replying
+from tests.cli.test_verdict import DEAD, UP, set_observations
 from tests.cli.test_view import put_pool, status
 
 MESSAGES = {"not_ready", "problems", "notes", "unproven", "detail", "message", "cause", "refuses"}
-TRAFFIC = PoolTraffic(Flow(1, 2, 3, 4, 5.0, 6.0), Flow(1, 2, None, 4, 5.0, None))
+TRAFFIC = PoolTraffic(FlowStats(1, 2, 3, 4, 5.0, 6.0), FlowStats(1, 2, None, 4, 5.0, None))
 DISK_FULL = HostWarning("disk", "the disk is full", "delete something", urgent=True)
 FAULT = PathFault("dropped", "chain x drops", ("192.0.2.0/26",), fix="ufw allow")
 
@@ -78,39 +78,39 @@ def without_codes(value: Any) -> Any:
     return [without_codes(inner) for inner in value] if isinstance(value, list) else value
 
 
-def pool_spec(stage: Stage) -> PoolSpec:
+def pool_spec(stage: FakeSite) -> PoolSpec:
     return decode(stage.server.items[KEYS.spec("EIPPool", POOL)].value, PoolSpec)
 
 
-def settling(stage: Stage) -> None:
-    seen(stage, gw_a=UP, gw_b=replace(UP, settled=False))
+def settling(stage: FakeSite) -> None:
+    set_observations(stage, gw_a=UP, gw_b=replace(UP, settled=False))
     put_pool(stage, standby=None)
 
 
-def dead_standby(stage: Stage) -> None:
-    seen(stage, gw_a=UP, gw_b=DEAD)
+def dead_standby(stage: FakeSite) -> None:
+    set_observations(stage, gw_a=UP, gw_b=DEAD)
     put_pool(stage, standby=None, conditions=(Condition("NoStandby", "NobodyReady", "gw-b: probes not settled"),))
 
 
-def held(stage: Stage) -> None:
+def held(stage: FakeSite) -> None:
     put_pool(stage, state="Held", cause="hold by root: fibre work")
 
 
-def blocked(stage: Stage) -> None:
-    stage.put(KEYS.observed_base("edge", "edge-1"), EdgeReport("i", {"gw-a": UP, "gw-b": UP}, faults=(FAULT,)))
+def blocked(stage: FakeSite) -> None:
+    stage.put(KEYS.host_report("edge", "edge-1"), EdgeReport("i", {"gw-a": UP, "gw-b": UP}, faults=(FAULT,)))
 
 
-def warned(stage: Stage) -> None:
+def warned(stage: FakeSite) -> None:
     warnings = DISK_FULL, HostWarning("conntrack", "the table is 80 % full", "enlarge it")
     stage.put(KEYS.agent("node", "gw-b"), AgentRecord("gw-b", "node", "i", "0.1.0", warnings=warnings))
-    stage.put(KEYS.observed_base("node", "gw-b"), NodeReport("i", ready=True, problems=("bird: no answer",)))
+    stage.put(KEYS.host_report("node", "gw-b"), NodeReport("i", ready=True, problems=("bird: no answer",)))
 
 
-def unproven(stage: Stage) -> None:
-    seen(stage, gw_a=replace(UP, new_connections="unknown"), gw_b=UP)
+def unproven(stage: FakeSite) -> None:
+    set_observations(stage, gw_a=replace(UP, new_connections="unknown"), gw_b=UP)
 
 
-SITUATIONS: dict[Callable[[Stage], None], list[str]] = {
+SITUATIONS: dict[Callable[[FakeSite], None], list[str]] = {
     settling: ["GatewayNotReady"],
     dead_standby: ["GatewayDead"],
     held: ["PoolHeld"],
@@ -124,8 +124,8 @@ SITUATIONS: dict[Callable[[Stage], None], list[str]] = {
 def decisions(raw: RawStatus, spec: PoolSpec) -> dict[str, object]:
     """What each reader concludes from a status, without the texts that it passes on."""
     found = with_verdict(raw)
-    forward, why = outcome(found, spec), obstacle(found["pools"][0], found["gateways"])
-    findings = list(check_others(found, NOON_MS))
+    forward, why = outcome(found, spec), find_obstacle(found["pools"][0], found["gateways"])
+    findings = list(check_all_hosts(found, NOON_MS))
     return {
         "verdict": (found["verdict"]["word"], found["verdict"]["reason_codes"], displayed_states(found)),
         "expose": (forward.state, forward.settling, forward.service_failing),
@@ -136,18 +136,18 @@ def decisions(raw: RawStatus, spec: PoolSpec) -> dict[str, object]:
 
 
 @pytest.mark.parametrize(("situation", "codes"), SITUATIONS.items())
-def test_each_reason_has_its_code(on_stage: Stage, situation: Callable[[Stage], None], codes: list[str]) -> None:
-    situation(on_stage)
-    found = status_now(on_stage.environment, None, None, None)
+def test_each_reason_has_its_code(cli_site: FakeSite, situation: Callable[[FakeSite], None], codes: list[str]) -> None:
+    situation(cli_site)
+    found = fetch_status(cli_site.environment, None, None, None)
     assert found["verdict"]["reason_codes"] == codes
     assert len(found["verdict"]["reasons"]) == len(codes)
     assert_conforms(found, Status)
 
 
 @pytest.mark.parametrize("situation", SITUATIONS)
-def test_rewording_the_messages_changes_no_decision(on_stage: Stage, situation: Callable[[Stage], None]) -> None:
-    situation(on_stage)
-    original, spec = status(on_stage), pool_spec(on_stage)
+def test_rewording_the_messages_changes_no_decision(cli_site: FakeSite, situation: Callable[[FakeSite], None]) -> None:
+    situation(cli_site)
+    original, spec = status(cli_site), pool_spec(cli_site)
     assert reworded(original) != original
     assert decisions(reworded(original), spec) == decisions(original, spec)
 
@@ -155,25 +155,25 @@ def test_rewording_the_messages_changes_no_decision(on_stage: Stage, situation: 
 @pytest.mark.parametrize("released", [False, True], ids=["current daemon", "released daemon"])
 @pytest.mark.parametrize(("situation", "waits"), [(settling, True), (dead_standby, False)])
 def test_expose_waits_only_for_a_gateway_whose_probes_are_settling(
-    on_stage: Stage, situation: Callable[[Stage], None], waits: bool, released: bool
+    cli_site: FakeSite, situation: Callable[[FakeSite], None], waits: bool, released: bool
 ) -> None:
-    situation(on_stage)
-    sent, socket = (without_codes if released else reworded)(status(on_stage)), on_stage.folder / "orch-1.sock"
-    with serving(socket, says(sent)):
-        assert outcome(status_now(on_stage.environment, None, None, socket), pool_spec(on_stage)).settling == waits
+    situation(cli_site)
+    sent, socket = (without_codes if released else reworded)(status(cli_site)), cli_site.folder / "orch-1.sock"
+    with serving(socket, replying(sent)):
+        assert outcome(fetch_status(cli_site.environment, None, None, socket), pool_spec(cli_site)).settling == waits
 
 
-def test_a_pool_of_a_daemon_that_names_no_group_keeps_its_gateways(on_stage: Stage) -> None:
-    sent, socket = without_codes(status(on_stage)), on_stage.folder / "orch-1.sock"
+def test_a_pool_of_a_daemon_that_names_no_group_keeps_its_gateways(cli_site: FakeSite) -> None:
+    sent, socket = without_codes(status(cli_site)), cli_site.folder / "orch-1.sock"
     del sent["pools"][0]["group"]
-    with serving(socket, says(sent)):
-        found = status_now(on_stage.environment, POOL, None, socket)
+    with serving(socket, replying(sent)):
+        found = fetch_status(cli_site.environment, POOL, None, socket)
     assert [each["name"] for each in found["gateways"]] == ["gw-a", "gw-b"]
 
 
-def test_doctor_lists_a_host_warning_once(on_stage: Stage) -> None:
-    warned(on_stage)
-    texts = [each.text for each in check_others(with_verdict(status(on_stage)), NOON_MS)]
+def test_doctor_lists_a_host_warning_once(cli_site: FakeSite) -> None:
+    warned(cli_site)
+    texts = [each.text for each in check_all_hosts(with_verdict(status(cli_site)), NOON_MS)]
     assert [sum(part in text for text in texts) for part in ("disk is full", "80 % full", "bird: no")] == [1, 1, 1]
 
 
@@ -184,58 +184,58 @@ def local_gateway() -> RawStatus:
 
 
 @pytest.mark.parametrize("released", [False, True], ids=["current daemon", "released daemon"])
-def test_doctor_finds_the_fix_for_a_failed_precondition(on_stage: Stage, released: bool) -> None:
+def test_doctor_finds_the_fix_for_a_failed_precondition(cli_site: FakeSite, released: bool) -> None:
     settings = {"name": "gw-a", "etcd": {"endpoints": ["http://127.0.0.1:1"]}, "lan": {"address": "10.10.0.11"}}
-    config = NodeAgentConfig.model_validate(settings | {"run_dir": str(on_stage.folder)})
+    config = NodeAgentConfig.model_validate(settings | {"run_dir": str(cli_site.folder)})
     warned_gateway = add_host_warnings(local_gateway(), [("gw-a", [DISK_FULL])])
     sent = without_codes(local_gateway()) if released else reworded(warned_gateway)
 
     async def version(_request: object) -> object:
         return {"version": VERSION}
 
-    with serving(config.agent_socket, says(sent) | {"version": version}):
+    with serving(config.agent_socket, replying(sent) | {"version": version}):
         findings = asyncio.run(check_daemon("node-agent", config))
-    assert [each.cure for each in findings] == ["", CURES["bird"], FAULT.fix]
+    assert [each.cure for each in findings] == ["", FIXES["bird"], FAULT.fix]
 
 
-def test_kubernetes_and_the_leader_decide_on_a_gateways_codes(on_stage: Stage) -> None:
-    on_stage.put(KEYS.spec("GatewayDrain", "gw-b"), GatewayDrain("gw-b", "new disks", "root"))
+def test_kubernetes_and_the_leader_decide_on_a_gateways_codes(cli_site: FakeSite) -> None:
+    cli_site.put(KEYS.spec("GatewayDrain", "gw-b"), GatewayDrain("gw-b", "new disks", "root"))
 
     def drained_gateway():
-        known = known_from({}, on_stage.server.items, KEYS)
+        known = cache_from_snapshots({}, cli_site.server.items, KEYS)
         (group,) = known.groups().values()
-        view = view_gateway("gw-b", group, known.world(0.0))
+        view = assess_gateway("gw-b", group, known.health_snapshot(0.0))
         return known, group, replace(view, not_ready=tuple(f"<{code}>" for code in view.not_ready_codes))
 
     assert drained_gateway()[2].only_drained
-    settling(on_stage)
+    settling(cli_site)
     known, group, view = drained_gateway()
     assert view.not_ready_codes == (NotReady.PROBES_SETTLING, NotReady.DRAINED)
     assert not view.only_drained
-    (ready,) = peer(known, group, view)[1]["conditions"]
+    (ready,) = tunnel_peer(known, group, view)[1]["conditions"]
     assert ready["message"] == "<Drained> by root: new disks"
 
 
-def test_a_status_with_every_optional_part_matches_its_type(on_stage: Stage) -> None:
+def test_a_status_with_every_optional_part_matches_its_type(cli_site: FakeSite) -> None:
     rule = "tcp", 443, 443
     spec = replace(
-        pool_spec(on_stage),
+        pool_spec(cli_site),
         port_mappings=(PortMapping("", *rule, "192.0.2.1"),),
         forwards=(Forward("192.0.2.1", *rule, "10.10.0.20", 8443),),
         health_check=HealthCheck("192.0.2.1", 443, "/"),
         session_addresses=("10.10.0.99",),
     )
-    on_stage.put(KEYS.spec("EIPPool", POOL), spec)
-    on_stage.put(KEYS.machine("pool", "unreadable"), b"{")
-    on_stage.put(KEYS.observed_base("node", "gw-a"), NodeReport("i", True, sync=SyncReport({"gw-b": "ok"}, ("gw-b",))))
-    on_stage.put(
+    cli_site.put(KEYS.spec("EIPPool", POOL), spec)
+    cli_site.put(KEYS.machine("pool", "unreadable"), b"{")
+    cli_site.put(KEYS.host_report("node", "gw-a"), NodeReport("i", True, sync=SyncReport({"gw-b": "ok"}, ("gw-b",))))
+    cli_site.put(
         KEYS.tunnels("edge-1"), TunnelsReport({"gw-a": TunnelTelemetry(1.0, 2.0, 3.0, 4, "Established", "Up")})
     )
     for role, name in (("edge", "edge-1"), ("node", "gw-a")):
-        on_stage.put(KEYS.traffic(role, name), TrafficReport(TRAFFIC, {POOL: TRAFFIC}))
-    seen(on_stage, gw_a=replace(UP, ipv6=DEAD), gw_b=UP)
-    warned(on_stage)
-    found = status_now(on_stage.environment, None, None, None)
+        cli_site.put(KEYS.traffic(role, name), TrafficReport(TRAFFIC, {POOL: TRAFFIC}))
+    set_observations(cli_site, gw_a=replace(UP, ipv6=DEAD), gw_b=UP)
+    warned(cli_site)
+    found = fetch_status(cli_site.environment, None, None, None)
     assert Status.__optional_keys__ - found.keys() == {"machine", "instead"}
     assert found["pools"][0]["traffic"]["owner"]
     assert found["gateways"][0]["conntrack_sync"]
@@ -250,8 +250,8 @@ def test_an_agents_own_status_matches_its_type() -> None:
 
 
 @pytest.mark.parametrize("change", [{"undeclared": 1}, {"epoch": "7"}])
-def test_the_conformance_check_rejects_a_wrong_pool(on_stage: Stage, change: dict[str, object]) -> None:
-    found = status(on_stage)
+def test_the_conformance_check_rejects_a_wrong_pool(cli_site: FakeSite, change: dict[str, object]) -> None:
+    found = status(cli_site)
     found["pools"][0] |= change
     with pytest.raises((AssertionError, msgspec.ValidationError)):
         assert_conforms(found, RawStatus)

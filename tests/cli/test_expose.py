@@ -16,7 +16,7 @@ from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.cli.main import app
 from orchestrator.client.environment import Environment
 from orchestrator.intent.example import example_manifests
-from orchestrator.intent.folder import read_now
+from orchestrator.intent.folder import read_folder
 from orchestrator.site.expose import networks, server
 from orchestrator.store.port import Put
 from orchestrator.store.records import encode
@@ -54,12 +54,12 @@ def files(folder):
     return {file.name: file.read_text() for file in folder.iterdir()}
 
 
-def test_add_repeat_change_and_remove(folder):
+def test_expose_adds_changes_and_removes_a_port_idempotently(folder):
     before = files(folder)
     assert "portMappings" in expose(folder, f"{WEB} --dry-run")
     assert files(folder) == before
     assert "created" in expose(folder, WEB)
-    pool = read_now(folder).pools[0]
+    pool = read_folder(folder).pools[0]
     assert pool.port_mappings == (PortMapping("", "tcp", 443, 443, "10.79.0.1"),)
     assert pool.forwards == (Forward("10.79.0.1", "tcp", 443, 443, "192.168.1.20", 8443),)
 
@@ -68,7 +68,7 @@ def test_add_repeat_change_and_remove(folder):
     assert "unchanged" in expose(folder, WEB)
     assert "# mine" in file.read_text()
     assert "updated" in expose(folder, "--to gateway 443 --http-path /up")
-    pool = read_now(folder).pools[0]
+    pool = read_folder(folder).pools[0]
     assert (pool.manual, pool.forwards[0].target) == (True, "gateway:443")
     assert pool.health_check == HealthCheck("10.79.0.1", 443, "/up")
 
@@ -78,10 +78,10 @@ def test_add_repeat_change_and_remove(folder):
         assert files(folder) == before
 
 
-def test_checks_are_slowed_secured_and_turned_off(folder):
+def test_expose_options_configure_or_disable_the_health_check(folder):
     def pool(options):
         expose(folder, f"{WEB} {options}")
-        return read_now(folder).pools[0]
+        return read_folder(folder).pools[0]
 
     assert pool("--check-interval 30").forwards[0].check_interval_s == 30
     https = HealthCheck("10.79.0.1", 443, "/up", "www.example.com", 30, tls=True)
@@ -148,7 +148,7 @@ def test_exposing_ssh_on_another_host_warns_of_the_shared_address(folder, words,
         ("remove web", 6, "edit it by hand"),
     ],
 )
-def test_a_refusal_changes_nothing(folder, words, code, message):
+def test_refused_expose_changes_no_manifest(folder, words, code, message):
     expose(folder, WEB)
     before = files(folder)
     assert message in expose(folder, words, code)
@@ -156,11 +156,11 @@ def test_a_refusal_changes_nothing(folder, words, code, message):
 
 
 def routes(folder):
-    pools = [pool for pool in read_now(folder).pools if pool.port_mappings]
+    pools = [pool for pool in read_folder(folder).pools if pool.port_mappings]
     return {pool.port_mappings[0].label: pool.forwards[0].target for pool in pools}
 
 
-def test_a_replaced_target_is_named(folder):
+def test_expose_reports_the_target_that_it_replaces(folder):
     expose(folder, WEB)
     assert "443/tcp goes to gateway:443, no longer to 192.168.1.20:8443" in expose(folder, "443 --to gateway")
 
@@ -174,7 +174,7 @@ def test_a_replaced_target_is_named(folder):
         ("80/tcp,53,54/udp", "gateway", {"80/tcp": "gateway:80", "53/udp": "gateway:53", "54/udp": "gateway:54"}),
     ],
 )
-def test_several_ports_in_one_command(folder, ports, target, expected):
+def test_expose_adds_and_removes_several_ports_in_one_command(folder, ports, target, expected):
     before = files(folder)
     assert expose(folder, f"{ports} --to {target} --dry-run").count("\n---\n") == len(expected) - 1
     expose(folder, f"{ports} --to {target}")
@@ -185,7 +185,7 @@ def test_several_ports_in_one_command(folder, ports, target, expected):
 
 def test_each_check_option_applies_to_its_protocol(folder):
     expose(folder, "443/tcp+udp --to gateway --http-path /up --udp-request 00")
-    tcp, udp = read_now(folder).pools[:2]
+    tcp, udp = read_folder(folder).pools[:2]
     assert (tcp.health_check.path, tcp.forwards[0].udp_request) == ("/up", "")
     assert (udp.health_check, udp.forwards[0].udp_request) == (None, "00")
 
@@ -215,7 +215,7 @@ def on_edge(monkeypatch):
     found = [HostNetwork("203.0.113.0/24", "eth0", "203.0.113.1")]
     monkeypatch.setattr(server, "edge_addresses", lambda _: {each.address for each in found if each.address})
     monkeypatch.setattr(server, "listeners", lambda _: [Listener("tcp", "0.0.0.0", 22)])
-    monkeypatch.setattr(server.firewall, "listing", AsyncMock(return_value='{"nftables": []}'))
+    monkeypatch.setattr(server.firewall, "list_ruleset", AsyncMock(return_value='{"nftables": []}'))
     monkeypatch.setattr(networks, "host_networks", lambda **_: found)
     return found
 
@@ -241,7 +241,7 @@ def test_a_port_in_use_on_the_server_stops_the_whole_command(folder, on_edge, ad
 def test_the_pool_address_avoids_the_sites_networks(folder, on_edge, network, target, lan_address, chosen):
     on_edge += filter(None, [network])
     expose(folder, f"443 --to {target}", lan_address=lan_address)
-    assert read_now(folder).pools[0].port_mappings[0].to == chosen
+    assert read_folder(folder).pools[0].port_mappings[0].to == chosen
 
 
 def test_a_requested_pool_address_must_be_outside_the_sites_networks(folder, on_edge):
@@ -252,14 +252,14 @@ def test_a_requested_pool_address_must_be_outside_the_sites_networks(folder, on_
     expose(folder, f"{words} 10.1.2.9", lan_address="10.1.1.11")
 
 
-def test_a_session_address_is_no_target(folder):
+def test_expose_rejects_a_session_address_as_target(folder):
     expose(folder, WEB)
     with (folder / "expose-tcp-443.yaml").open("a") as file:
         file.write("  sessionAddresses: [192.168.1.200]\n")
     assert "a session address of expose-tcp-443" in expose(folder, "80 --to 192.168.1.200", 3)
 
 
-def test_concurrent_commands_get_different_addresses(folder):
+def test_concurrent_expose_commands_get_different_addresses(folder):
     command, env = typer.main.get_command(app), environment(folder)
 
     def run(port):
@@ -268,12 +268,12 @@ def test_concurrent_commands_get_different_addresses(folder):
     run(80)
     with ThreadPoolExecutor() as threads:
         list(threads.map(run, range(81, 85)))
-    assert len({pool.addresses for pool in read_now(folder).pools if pool.forwards}) == 5
+    assert len({pool.addresses for pool in read_folder(folder).pools if pool.forwards}) == 5
 
 
 def test_two_manifests_cannot_map_the_same_port(folder):
     expose(folder, WEB)
     text = (folder / "expose-tcp-443.yaml").read_text()
     (folder / "second.yaml").write_text(text.replace("expose-tcp-443", "second").replace("10.79.0.1", "10.79.0.2"))
-    (problem,) = read_now(folder).problems
+    (problem,) = read_folder(folder).problems
     assert "spec.portMappings[0].port: value '443': must be ports that do not overlap 443/tcp" in str(problem)

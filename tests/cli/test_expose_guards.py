@@ -15,7 +15,7 @@ from orchestrator.intent.exposures import Ports
 from orchestrator.intent.loader import Intent
 from orchestrator.intent.skipped import Skipped
 from orchestrator.site.expose import removal
-from orchestrator.site.expose.selection import Request, by_name
+from orchestrator.site.expose.selection import RemovalRequest, by_name
 
 OWN, EXTRA, FOLDER = "203.0.113.1", "203.0.113.11", Path("manifests")
 HTTPS = Ports("tcp", 443, 443)
@@ -28,7 +28,7 @@ def exposure(name="shop", address="", protocol="tcp", first=443, last=443, to="1
 
 
 def request(ports=HTTPS, address="", versions=(4, 6)):
-    return Request([ports], "group", address, versions, {OWN})
+    return RemovalRequest([ports], "group", address, versions, {OWN})
 
 
 SHOP, UDP, IPV6 = exposure(), exposure("game", protocol="udp"), exposure("six", to="fd00::1")
@@ -132,8 +132,8 @@ def site(monkeypatch):
         return asyncio.run(action(Mock(list=AsyncMock(side_effect=listing)), cli))
 
     monkeypatch.setattr(removal, "with_store", with_store)
-    monkeypatch.setattr(removal, "read_now", lambda path: {FOLDER: site.intent}[path])
-    monkeypatch.setattr(removal, "ask_leader", lambda *arguments: site.asked.append(arguments[:4]))
+    monkeypatch.setattr(removal, "read_folder", lambda path: {FOLDER: site.intent}[path])
+    monkeypatch.setattr(removal, "send_request", lambda *arguments: site.asked.append(arguments[:4]))
     return site
 
 

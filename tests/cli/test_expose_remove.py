@@ -7,7 +7,7 @@ import pytest
 from fsm.records import AgentRecord, Condition, PathFault, PoolRecord
 from orchestrator.cli.expose import command
 from orchestrator.cli.expose.progress import Outcome, State
-from orchestrator.intent.folder import read_now
+from orchestrator.intent.folder import read_folder
 from orchestrator.intent.manifests import API_VERSION
 from orchestrator.store.port import Delete
 from tests.cli.stand_ins import KEYS, POOL
@@ -52,7 +52,7 @@ spec:
         ([], "22 --address 192.0.2.5", 6, "the pool web"),
     ],
 )
-def test_a_near_miss_is_refused_and_changes_nothing(folder, exposed, words, code, message):
+def test_expose_remove_refuses_an_inexact_match_and_changes_nothing(folder, exposed, words, code, message):
     (folder / "mail.yaml").write_text(BY_HAND)
     for each in exposed:
         expose(folder, f"{each} --to gateway")
@@ -65,7 +65,7 @@ def test_a_near_miss_is_refused_and_changes_nothing(folder, exposed, words, code
     ("other", "words"),
     [("53/udp", "53/tcp"), ("53/udp", "expose-tcp-53"), (f"53/udp --address {EXTRA}", "53/tcp")],
 )
-def test_an_exact_removal_can_be_repeated_and_names_what_stays(folder, other, words):
+def test_expose_remove_is_idempotent_and_lists_ports_still_exposed(folder, other, words):
     expose(folder, "53/tcp --to gateway")
     expose(folder, f"{other} --to gateway")
     assert "still exposed: " in expose(folder, f"remove {words}")
@@ -73,7 +73,7 @@ def test_an_exact_removal_can_be_repeated_and_names_what_stays(folder, other, wo
     assert [label[-6:] for label in routes(folder)] == ["53/udp"]
 
 
-def test_a_copy_that_would_keep_the_pool_in_force_is_named(folder):
+def test_expose_remove_refuses_if_another_file_also_defines_the_pool(folder):
     expose(folder, "80,443 --to gateway")
     (folder / "saved.txt").write_text((folder / "expose-tcp-443.yaml").read_text())
     before = files(folder)
@@ -82,22 +82,22 @@ def test_a_copy_that_would_keep_the_pool_in_force_is_named(folder):
 
 
 @pytest.fixture
-def running(folder, on_stage):
+def running(folder, cli_site):
     """A site whose store holds an exposure of 443/tcp named `shop`, of which the leader has no manifest."""
     expose(folder, "443 --to gateway")
-    spec = replace(read_now(folder).pools[0], name="shop")
+    spec = replace(read_folder(folder).pools[0], name="shop")
     (folder / "expose-tcp-443.yaml").unlink()
     (folder / "pool.yaml").write_text(POOL_MANIFEST.replace("192.0.2.", "198.51.100."))
-    on_stage.put(KEYS.spec("EIPPool", "shop"), spec)
+    cli_site.put(KEYS.spec("EIPPool", "shop"), spec)
     missing = Condition("IntentMissing", "NotInManifests", "")
-    on_stage.put(KEYS.machine("pool", "shop"), PoolRecord("shop", "Pending", conditions=(missing,)))
-    return on_stage
+    cli_site.put(KEYS.machine("pool", "shop"), PoolRecord("shop", "Pending", conditions=(missing,)))
+    return cli_site
 
 
 @pytest.mark.parametrize("what", ["443/tcp", "shop"])
-def test_a_pool_that_outlived_its_manifest_is_pruned_and_awaited(running, bgplb, what):
+def test_expose_remove_prunes_a_pool_whose_manifest_is_already_gone(running, bgplb, what):
     result = bgplb("expose", "remove", what, "--wait=2")
-    assert (result.exit_code, {each.verb for each in running.leader.asked}) == (7, {"prune"})
+    assert (result.exit_code, {each.verb for each in running.leader.requests}) == (7, {"prune"})
     assert "the pool shop remains" in result.stderr
     running.server.commit([Delete(KEYS.spec("EIPPool", "shop")), Delete(KEYS.machine("pool", "shop"))])
     assert bgplb("expose", "remove", what, "--wait=2").exit_code == 0
@@ -106,11 +106,11 @@ def test_a_pool_that_outlived_its_manifest_is_pruned_and_awaited(running, bgplb,
 def test_nothing_is_pruned_while_other_manifests_are_missing_too(running, folder, bgplb):
     (folder / "pool.yaml").unlink()
     result = bgplb("expose", "remove", "443/tcp", "--wait=2")
-    assert (result.exit_code, running.leader.asked) == (7, [])
+    assert (result.exit_code, running.leader.requests) == (7, [])
     assert f"also lacks EIPPool/{POOL}" in result.stderr
 
 
-def test_a_port_that_an_edited_manifest_has_not_yet_closed_is_awaited(running, folder, bgplb):
+def test_expose_remove_fails_while_the_port_is_still_forwarded(running, folder, bgplb):
     text = expose(folder, "8443 --to gateway --dry-run")
     (folder / "shop.yaml").write_text(text.replace("expose-tcp-8443", "shop"))
     running.put(KEYS.machine("pool", "shop"), PoolRecord("shop", "Pending"))
@@ -119,12 +119,12 @@ def test_a_port_that_an_edited_manifest_has_not_yet_closed_is_awaited(running, f
 
 
 @pytest.mark.parametrize("fault", ["silent", "rejects the store"])
-def test_an_edge_that_does_not_follow_the_store_may_still_forward(folder, on_stage, bgplb, fault):
+def test_expose_remove_fails_until_the_edge_confirms(folder, cli_site, bgplb, fault):
     assert bgplb("expose", "remove", "443/tcp", "--wait=2").exit_code == 0
     if fault == "silent":
-        on_stage.store.beating.remove(KEYS.heartbeat("edge", "edge-1"))
+        cli_site.store.heartbeat_keys.remove(KEYS.heartbeat("edge", "edge-1"))
     else:
-        on_stage.put(KEYS.agent("edge", "edge-1"), AgentRecord("edge-1", "edge", "i", "0.1.0", refuses="emptied"))
+        cli_site.put(KEYS.agent("edge", "edge-1"), AgentRecord("edge-1", "edge", "i", "0.1.0", refuses="emptied"))
     result = bgplb("expose", "remove", "443/tcp", "--wait=2")
     assert result.exit_code == 7 and "the edge edge-1 has not confirmed it" in result.stderr
 

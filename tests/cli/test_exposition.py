@@ -10,13 +10,13 @@ from prometheus_client.core import Metric
 from prometheus_client.exposition import generate_latest
 
 from fsm.records import EdgePoolReport, PoolRecord
-from orchestrator.agents.metrics import IN_A_PIECE, EdgeSource, edge_metrics
+from orchestrator.agents.metrics import POOL_BATCH_SIZE, EdgeSnapshot, edge_metrics
 from orchestrator.daemon import exposition
 from orchestrator.daemon.clock import BootClock
-from orchestrator.daemon.exposition import AT_ONCE, Exposition
+from orchestrator.daemon.exposition import SAMPLE_BATCH_SIZE, Exposition
 from orchestrator.daemon.http import HttpServer
 from orchestrator.daemon.registry import registry_of
-from orchestrator.leader.metrics import ReplicaSource, replica_metrics
+from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
 
 MANY = 1000
 REPORT = EdgePoolReport(1, "gw-a", True, True, phases_ms={"detect": 150.0, "peer_move": 2.0})
@@ -27,12 +27,12 @@ TOO_MUCH = 20_000_000
 
 def edge() -> Iterable[Metric]:
     names = [f"pool-{n}" for n in range(MANY)]
-    pieces = ([(name, REPORT) for name in names[at : at + IN_A_PIECE]] for at in range(0, MANY, IN_A_PIECE))
-    return edge_metrics(EdgeSource(pools=pieces))
+    pieces = ([(name, REPORT) for name in names[at : at + POOL_BATCH_SIZE]] for at in range(0, MANY, POOL_BATCH_SIZE))
+    return edge_metrics(EdgeSnapshot(pools=pieces))
 
 
 def replica() -> Iterable[Metric]:
-    return replica_metrics(ReplicaSource(pools={f"pool-{n}": PoolRecord(f"pool-{n}", "Idle") for n in range(MANY)}))
+    return replica_metrics(ReplicaSnapshot(pools={f"pool-{n}": PoolRecord(f"pool-{n}", "Idle") for n in range(MANY)}))
 
 
 def samples(text: bytes) -> list[bytes]:
@@ -40,7 +40,7 @@ def samples(text: bytes) -> list[bytes]:
 
 
 @pytest.mark.parametrize("make", [edge, replica])
-async def test_it_says_all_and_each_heading_once(make: object) -> None:
+async def test_metrics_exposition_has_all_samples_and_each_header_once(make: object) -> None:
     registry = registry_of(make)  # type: ignore[arg-type]
     text = await Exposition(registry, BootClock()).text()
     assert samples(text) == samples(generate_latest(registry))
@@ -50,14 +50,14 @@ async def test_it_says_all_and_each_heading_once(make: object) -> None:
     assert len([n for at, n in enumerate(names) if at == 0 or names[at - 1] != n]) == len(set(names)), "one place each"
 
 
-async def test_other_types_are_as_prometheus_client_writes_them() -> None:
+async def test_histograms_and_counters_render_as_in_prometheus_client() -> None:
     registry = CollectorRegistry()
     Histogram("bgplb_commit_seconds", "Time", registry=registry).observe(0.1)
     Counter("bgplb_moves", "Moves", ["event"], registry=registry).labels("x").inc()
     assert await Exposition(registry, BootClock()).text() == generate_latest(registry)
 
 
-async def test_whoever_asks_the_daemon_goes_on_in_between(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_scrapes_share_one_render_and_do_not_block_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """32 at once cost one text, and no turn of the loop more than a few samples of it."""
     turn, made, written = 0, 0, {0: 0}
 
@@ -68,7 +68,7 @@ async def test_whoever_asks_the_daemon_goes_on_in_between(monkeypatch: pytest.Mo
             written[turn] = written.get(turn, 0) + len(metric.samples)
             yield metric
 
-    real = exposition._text
+    real = exposition._render_batch
 
     def text(metric: Metric, some: list[object]) -> bytes:
         written[turn] = written.get(turn, 0) + len(some)
@@ -80,17 +80,17 @@ async def test_whoever_asks_the_daemon_goes_on_in_between(monkeypatch: pytest.Mo
             await asyncio.sleep(0)
             turn += 1
 
-    monkeypatch.setattr(exposition, "_text", text)
+    monkeypatch.setattr(exposition, "_render_batch", text)
     shown = Exposition(registry_of(counted), BootClock())
     beside = asyncio.create_task(others())
     found = await asyncio.gather(*(shown.text() for _ in range(32)))
     beside.cancel()
     assert made == 1 and len({id(one) for one in found}) == 1
-    assert max(written.values()) <= AT_ONCE + PHASES * IN_A_PIECE
+    assert max(written.values()) <= SAMPLE_BATCH_SIZE + PHASES * POOL_BATCH_SIZE
     assert sum(written.values()) > 2 * 5 * MANY
 
 
-async def test_who_asks_and_does_not_listen_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_scraper_that_does_not_read_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orchestrator.daemon.http.READ_TIMEOUT_S", 0.5)
     server = HttpServer("127.0.0.1:0", CollectorRegistry(), lambda: "", BootClock())
     monkeypatch.setattr(server._metrics, "text", lambda: asyncio.sleep(0, b"x" * TOO_MUCH))
@@ -98,7 +98,7 @@ async def test_who_asks_and_does_not_listen_is_left(monkeypatch: pytest.MonkeyPa
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port, limit=1024)
     writer.write(b"GET /metrics HTTP/1.1\r\n\r\n")
     await asyncio.sleep(1.0)
-    assert not server._open
+    assert not server._connections
     taken = 0
     with suppress(ConnectionError):
         while some := await reader.read(1 << 20):

@@ -29,7 +29,7 @@ FORMS = {
 
 
 @pytest.mark.parametrize("file", FORMS)
-def test_adding_and_removing_restores_the_text(tmp_path: Path, file: str) -> None:
+def test_adding_and_removing_a_gateway_restores_the_manifest_text(tmp_path: Path, file: str) -> None:
     (tmp_path / file).write_bytes(FORMS[file].encode())
     names = "gw-b", "no", "010", "null"
     for name in (*names, "gw-b"):
@@ -42,7 +42,7 @@ def test_adding_and_removing_restores_the_text(tmp_path: Path, file: str) -> Non
     assert valid_manifests(tmp_path).edge_gateways[0].gateways == ()
 
 
-def test_an_invalid_result_is_not_written(tmp_path: Path) -> None:
+def test_gateway_list_edit_that_is_invalid_is_not_written(tmp_path: Path) -> None:
     full = FLOW.replace("gw-a", ", ".join(f"gw-{number}" for number in range(255)))
     (tmp_path / "group.yaml").write_text(full)
     with pytest.raises(ConfigError, match="up to 255 names"):

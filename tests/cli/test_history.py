@@ -17,7 +17,7 @@ def dumped(bgplb: Run) -> dict[str, Any]:
     return found
 
 
-def test_the_history_in_the_store_keeps_to_the_rules(bgplb: Run) -> None:
+def test_history_check_finds_no_violation_in_a_valid_store(bgplb: Run) -> None:
     result = bgplb(*CHECK, "--live")
     assert (result.exit_code, result.stdout) == (0, "machines 1, transitions 7, violations 0\n")
 
@@ -33,7 +33,9 @@ def test_the_history_in_the_store_keeps_to_the_rules(bgplb: Run) -> None:
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
 )
-def test_a_broken_rule_has_a_line(bgplb: Run, tmp_path: Path, change: dict[str, object], said: str) -> None:
+def test_history_check_reports_each_violated_rule(
+    bgplb: Run, tmp_path: Path, change: dict[str, object], said: str
+) -> None:
     dump = dumped(bgplb)
     dump["machines"][0]["history"][3].update(change)
     file = tmp_path / "case.json"
@@ -56,7 +58,7 @@ def test_a_broken_rule_has_a_line(bgplb: Run, tmp_path: Path, change: dict[str, 
         ),
     ],
 )
-def test_what_is_no_history_is_refused(bgplb: Run, tmp_path: Path, text: str, said: str) -> None:
+def test_history_check_rejects_a_file_that_is_not_a_dump(bgplb: Run, tmp_path: Path, text: str, said: str) -> None:
     file = tmp_path / "case.json"
     file.write_text(text)
     result = bgplb(*CHECK, str(file))
@@ -65,14 +67,14 @@ def test_what_is_no_history_is_refused(bgplb: Run, tmp_path: Path, text: str, sa
     assert said in result.stderr
 
 
-def test_one_source_is_asked_for(bgplb: Run, tmp_path: Path) -> None:
+def test_history_check_requires_exactly_one_source(bgplb: Run, tmp_path: Path) -> None:
     assert bgplb(*CHECK).exit_code == 2
     assert bgplb(*CHECK, "--live", str(tmp_path)).exit_code == 2
     missing = bgplb(*CHECK, str(tmp_path / "none"))
     assert (missing.exit_code, missing.stderr.count("\n")) == (3, 1)
 
 
-def test_what_happened_is_a_line_each_and_the_last_move_a_report(bgplb: Run) -> None:
+def test_history_lists_events_and_explains_the_last_move(bgplb: Run) -> None:
     found = json.loads(bgplb("history", "-o", "json").stdout)["stories"]
     (last,) = [story for story in found if story["moved"]]
     assert (last["machine"], last["what"], round(last["outage_ms"])) == (POOL, "gw-b -> gw-a", 151)

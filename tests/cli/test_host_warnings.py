@@ -63,7 +63,7 @@ def host(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["bgplb-edge-a", "etcd-a", "bgplb-operator-admin"])
-async def test_every_certificate_is_noted_a_month_ahead_and_urgent_in_its_last_two_weeks(host, name):
+async def test_certificate_expiry_warns_a_month_ahead_and_is_urgent_at_two_weeks(host, name):
     host.issue(name, 90)
     assert await host.levels("day", [59, 61, 75, 77, 91]) == [None, False, False, True, True]
     assert host.monitor.warnings[0].detail == f"the certificate {host.etc / name}.pem expired on 2030-04-01"
@@ -71,7 +71,7 @@ async def test_every_certificate_is_noted_a_month_ahead_and_urgent_in_its_last_t
     assert await host.monitor.check() == ()
 
 
-async def test_the_ca_counts_and_is_not_said_to_be_renewable(host):
+async def test_ca_expiry_warns_without_suggesting_renewal(host):
     host.issue("bgplb-edge-a", 5000)
     assert await host.levels("day", [3600, 3640]) == [None, True]
     assert "not renewed" in host.monitor.warnings[0].fix
@@ -82,14 +82,14 @@ async def test_a_short_lived_certificate_is_no_permanent_warning(host):
     assert await host.levels("day", [0, 4, 6.5]) == [None, None, True]
 
 
-async def test_readings_have_hysteresis(host):
+async def test_resource_warnings_have_hysteresis(host):
     rising_and_falling = [None, False, False, True, True, False, None]
     assert await host.levels("entries", [6000, 6200, 5500, 7400, 6500, 5500, 4800]) == rising_and_falling
     assert await host.levels("free_mb", [1100, 1000, 1200, 200, 300, 400, 1400]) == rising_and_falling
     assert await host.levels("db_mb", [1400, 1500, 1300, 1900, 1600, 1300, 1000]) == rising_and_falling
 
 
-async def test_texts_do_not_follow_the_readings(host):
+async def test_warning_texts_stay_the_same_as_readings_change(host):
     host.entries, host.free_mb, host.db_mb = 7500, 200, 1900
     before = await host.monitor.check()
     assert [each.kind for each in before] == ["conntrack", "disk", "etcd-quota"]
@@ -97,7 +97,7 @@ async def test_texts_do_not_follow_the_readings(host):
     assert await host.monitor.check() == before
 
 
-async def test_a_raised_quota_counts(host):
+async def test_etcd_quota_warning_uses_the_configured_quota(host):
     (host.etc / "defaults").write_text(f"ETCD_QUOTA_BACKEND_BYTES={8 * 2**30}\n")
     assert await host.levels("db_mb", [2000, 7500]) == [None, True]
 
@@ -119,7 +119,7 @@ def test_status_lists_a_hosts_warning_once_with_its_fix():
     assert add_host_warnings({}, [("a", ())]) == {}
 
 
-def test_the_real_readings(tmp_path):
+def test_disk_and_conntrack_usage_are_read_from_the_host(tmp_path):
     assert 0 < usage.disk(tmp_path / "not" / "yet").free_bytes <= usage.disk(tmp_path).size_bytes
     assert usage.conntrack(tmp_path) is None
     (tmp_path / "nf_conntrack_count").write_text("5\n")

@@ -10,7 +10,7 @@ from orchestrator.daemon.clock import BootClock
 from orchestrator.daemon.http import MAX_CONNECTIONS, MAX_HEAD_BYTES, HttpError, HttpServer
 
 
-class Served:
+class RunningServer:
     """A running server, and what it says of itself."""
 
     def __init__(self) -> None:
@@ -34,15 +34,15 @@ class Served:
 
 
 @pytest.fixture
-async def served() -> AsyncIterator[Served]:
+async def served() -> AsyncIterator[RunningServer]:
     """A server on a port that the kernel chose."""
-    found = Served()
+    found = RunningServer()
     await found.server.start()
     yield found
     await found.server.close()
 
 
-async def test_health_and_readiness(served: Served) -> None:
+async def test_healthz_and_readyz_report_liveness_and_readiness(served: RunningServer) -> None:
     assert await served.get("/healthz") == (200, b"ok\n")
     assert await served.get("/readyz") == (200, b"ready\n")
     served.missing = "etcd unreachable for 4 s"
@@ -50,7 +50,7 @@ async def test_health_and_readiness(served: Served) -> None:
     assert await served.get("/healthz?verbose") == (200, b"ok\n")
 
 
-async def test_metrics(served: Served) -> None:
+async def test_metrics_endpoint_serves_the_registry(served: RunningServer) -> None:
     Counter("bgplb_moves", "Moves", registry=served.registry).inc()
     status, body = await served.get("/metrics")
     assert status == 200
@@ -68,25 +68,27 @@ async def test_metrics(served: Served) -> None:
         (b"GET /" + b"x" * (MAX_HEAD_BYTES * 2) + b" HTTP/1.1\r\n\r\n", 400),
     ],
 )
-async def test_nothing_else_is_served(served: Served, data: bytes, status: int) -> None:
+async def test_http_server_rejects_other_requests_and_keeps_serving(
+    served: RunningServer, data: bytes, status: int
+) -> None:
     assert (await served.send(data))[0] == status
     assert (await served.get("/healthz"))[0] == 200
 
 
-async def test_who_holds_all_connections_keeps_nobody_from_asking(served: Served) -> None:
+async def test_idle_http_connections_do_not_block_health_checks(served: RunningServer) -> None:
     """A daemon that does not answer /healthz is taken for dead, and started anew."""
     silent = [await asyncio.open_connection("127.0.0.1", served.server.port) for _ in range(2 * MAX_CONNECTIONS)]
     assert await served.get("/healthz") == (200, b"ok\n")
-    assert len(served.server._open) <= MAX_CONNECTIONS
+    assert len(served.server._connections) <= MAX_CONNECTIONS
     for _, writer in silent:
         writer.close()
 
 
-async def test_head_has_no_body(served: Served) -> None:
+async def test_http_head_response_has_no_body(served: RunningServer) -> None:
     assert await served.send(b"HEAD /healthz HTTP/1.1\r\n\r\n") == (200, b"")
 
 
-async def test_a_port_that_is_taken_is_named(served: Served) -> None:
+async def test_http_port_in_use_is_reported_with_a_fix(served: RunningServer) -> None:
     address = f"127.0.0.1:{served.server.port}"
     second = HttpServer(address, served.registry, lambda: "", BootClock())
     with pytest.raises(

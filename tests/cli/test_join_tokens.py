@@ -25,7 +25,7 @@ def use(records, name="gw-a", at=NOW, secret=TOKEN.secret, **options):
     return records.authorise(TOKEN.id, secret, name, at, **options)
 
 
-def test_a_token_ends_with_its_lifetime():
+def test_join_token_expires_after_its_ttl():
     assert use(issued(), at=NOW + TTL - timedelta(seconds=1))
     with pytest.raises(Denied, match="has expired"):
         use(issued(), at=NOW + TTL)

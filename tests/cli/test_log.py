@@ -27,7 +27,7 @@ def stream() -> Iterator[io.StringIO]:
     logging.root.setLevel(level)
 
 
-def test_one_json_object_a_line_with_role_and_name(stream: io.StringIO) -> None:
+def test_json_log_has_one_object_per_line_with_role_and_name(stream: io.StringIO) -> None:
     log.configure("info", "json", role="node_agent", name="gw-a", stream=stream)
     structlog.get_logger().debug("nothing")
     structlog.get_logger().info("announced", prefixes=["192.0.2.0/26"])
@@ -39,24 +39,24 @@ def test_one_json_object_a_line_with_role_and_name(stream: io.StringIO) -> None:
     assert (second["event"], second["name"], second["level"]) == ("a library speaks: 5", "gw-a", "warning")
 
 
-def test_console_lines_carry_the_event(stream: io.StringIO) -> None:
+def test_console_log_shows_the_event_without_escape_codes(stream: io.StringIO) -> None:
     log.configure("info", "console", role="edge_agent", name="edge-1", stream=stream)
     structlog.get_logger().info("steered", pool="p")
     assert "steered" in stream.getvalue()
     assert "\x1b" not in stream.getvalue()
 
 
-def test_an_error_that_nobody_foresaw_is_written_with_its_place(stream: io.StringIO) -> None:
+def test_unexpected_exception_is_logged_with_its_traceback(stream: io.StringIO) -> None:
     log.configure("info", "json", role="edge_agent", name="edge-1", stream=stream)
     try:
         raise RuntimeError("here")
     except RuntimeError:
-        log.failed()
+        log.log_internal_error()
     [line] = [json.loads(line) for line in stream.getvalue().splitlines()]
-    assert "test_an_error_that_nobody_foresaw_is_written_with_its_place" in line["exception"]
+    assert "test_unexpected_exception_is_logged_with_its_traceback" in line["exception"]
 
 
-def test_secrets_are_hidden_at_any_depth(stream: io.StringIO) -> None:
+def test_log_redacts_secrets_at_any_depth(stream: io.StringIO) -> None:
     log.configure("info", "json", role="r", name="n", stream=stream)
     structlog.get_logger().info(
         "x",
@@ -87,11 +87,11 @@ def test_secrets_are_hidden_at_any_depth(stream: io.StringIO) -> None:
         ("name", False),
     ],
 )
-def test_what_counts_as_a_secret(name: str, secret: bool) -> None:
+def test_secret_log_fields_are_recognised_by_name(name: str, secret: bool) -> None:
     assert log.is_secret(name) is secret
 
 
-def test_the_line_of_a_transition() -> None:
+def test_transition_log_line_has_states_trigger_and_epoch() -> None:
     entry = HistoryEntry(3, "ActiveHealthy", "FailureDetected", "OwnerUnfit", "session down", {}, 8, "gw-a", "gw-b", 1)
     assert log.transition("pool", "p", entry) == {
         "machine": "pool/p",
@@ -125,7 +125,9 @@ def test_every_event_with_a_level_is_logged_somewhere() -> None:
 
 
 @pytest.mark.parametrize(("is_journal", "expected"), [(True, ["<6>{", "<4>{", "<3>{"]), (False, ['{"ev'] * 3)])
-def test_lines_have_a_priority_only_in_the_journal(tmp_path: Path, is_journal: bool, expected: list[str]) -> None:
+def test_log_lines_have_a_priority_prefix_only_under_journald(
+    tmp_path: Path, is_journal: bool, expected: list[str]
+) -> None:
     script = (
         "from orchestrator.daemon.log import *; configure('info', 'json', role='r', name='n')\n"
         "log_event('started'); log_event('lease lost'); logging.error('from a library')"

@@ -27,7 +27,7 @@ def drained(reader: FileIO) -> list[str]:
     return (reader.read(1 << 20) or b"").decode().splitlines()
 
 
-def test_lines_pass_as_they_come(pipe: tuple[FileIO, int]) -> None:
+def test_log_stream_passes_lines_through_unchanged(pipe: tuple[FileIO, int]) -> None:
     reader, writer = pipe
     stream = LossyStream(writer)
     assert stream.write("one\n") == 4
@@ -36,7 +36,7 @@ def test_lines_pass_as_they_come(pipe: tuple[FileIO, int]) -> None:
     assert stream.lost == 0
 
 
-def test_what_nobody_reads_is_dropped_and_told_once_somebody_does(pipe: tuple[FileIO, int]) -> None:
+def test_log_stream_drops_lines_when_full_and_reports_the_count(pipe: tuple[FileIO, int]) -> None:
     reader, writer = pipe
     stream = LossyStream(writer)
     for number in range(100):
@@ -51,7 +51,7 @@ def test_what_nobody_reads_is_dropped_and_told_once_somebody_does(pipe: tuple[Fi
     assert (line, stream.lost) == ("again", 0)
 
 
-def test_a_line_longer_than_the_pipe_is_cut_and_the_next_one_begins_anew(pipe: tuple[FileIO, int]) -> None:
+def test_log_line_longer_than_the_pipe_is_cut_and_the_next_is_intact(pipe: tuple[FileIO, int]) -> None:
     reader, writer = pipe
     stream = LossyStream(writer)
     stream.write("x" * (3 * SMALL) + "\n")
@@ -63,7 +63,7 @@ def test_a_line_longer_than_the_pipe_is_cut_and_the_next_one_begins_anew(pipe: t
     assert drained(reader) == ["", '{"event":"lines of the log were lost","lines":2,"level":"warning"}', "next"]
 
 
-def test_a_reader_that_is_gone_is_no_error(pipe: tuple[FileIO, int]) -> None:
+def test_log_stream_tolerates_a_closed_reader(pipe: tuple[FileIO, int]) -> None:
     reader, writer = pipe
     reader.close()
     stream = LossyStream(writer)
@@ -72,7 +72,7 @@ def test_a_reader_that_is_gone_is_no_error(pipe: tuple[FileIO, int]) -> None:
     assert stream.lost == 2
 
 
-def test_a_file_without_space_is_no_error() -> None:
+def test_log_stream_tolerates_a_full_disk() -> None:
     with open("/dev/full", "wb", buffering=0) as full:
         stream = LossyStream(full.fileno())
         stream.write("nothing fits\n")

@@ -12,8 +12,8 @@ import pytest
 from docs import generate_cli
 from orchestrator.cli import main
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import Stage
-from tests.cli.test_sources import beside_an_orchestrator
+from tests.cli.stand_ins import FakeSite
+from tests.cli.test_sources import with_local_orchestrator
 
 
 def python(code: str, **environment: str) -> subprocess.CompletedProcess[str]:
@@ -24,7 +24,7 @@ def python(code: str, **environment: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_the_page_is_what_the_commands_say() -> None:
+def test_generated_cli_reference_is_up_to_date() -> None:
     for path, text in generate_cli.generated().items():
         assert path.read_text(encoding="utf-8") == text, f"{path.name} is stale: run `python docs/generate_cli.py`"
 
@@ -68,7 +68,7 @@ def loaded(folder: Path, *words: str) -> tuple[str, set[str]]:
     return found.stdout, set(json.loads(found.stderr))
 
 
-def test_help_loads_no_command_and_nothing_heavy(tmp_path: Path) -> None:
+def test_help_imports_no_subcommand_or_heavy_module(tmp_path: Path) -> None:
     text, modules = loaded(tmp_path, "--help")
     assert "First steps:" in text
     assert modules & {*HEAVY, "yaml", "socket"} == set()
@@ -78,14 +78,14 @@ def test_help_loads_no_command_and_nothing_heavy(tmp_path: Path) -> None:
     }
 
 
-def test_status_beside_an_orchestrator_loads_nothing_heavy(on_stage: Stage) -> None:
-    with beside_an_orchestrator(on_stage):
-        text, modules = loaded(on_stage.folder, "status")
+def test_status_via_the_local_orchestrator_imports_no_heavy_module(cli_site: FakeSite) -> None:
+    with with_local_orchestrator(cli_site):
+        text, modules = loaded(cli_site.folder, "status")
     assert "orchestrators  1 of 1; leader orch-1" in text
     assert modules & set(HEAVY) == set()
 
 
-def test_help_teaches(bgplb: Run) -> None:
+def test_help_shows_first_steps_exit_codes_and_examples(bgplb: Run) -> None:
     root = bgplb("--help").stdout
     assert "First steps:" in root
     assert "5 store or daemon unreachable" in root
@@ -99,19 +99,21 @@ def plugin(monkeypatch: pytest.MonkeyPatch, folder: Path, value: str) -> None:
     package = folder / "extra-1.0.dist-info"
     package.mkdir()
     (package / "entry_points.txt").write_text(
-        f"[console_scripts]\nextra = extra:main\n\n[{main.PLUGINS}]\nextra = {value}\n"
+        f"[console_scripts]\nextra = extra:main\n\n[{main.PLUGIN_GROUP}]\nextra = {value}\n"
     )
     monkeypatch.syspath_prepend(folder)
 
 
-def test_a_plugin_is_a_command(bgplb: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_plugin_entry_point_adds_a_subcommand(bgplb: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     plugin(monkeypatch, tmp_path, "orchestrator.cli.gateway:app")
     assert "extra" in bgplb("--help").stdout
     assert "undrain" in bgplb("extra", "--help").stdout
-    assert [point.value for point in entry_points(group=main.PLUGINS, name="extra")] == ["orchestrator.cli.gateway:app"]
+    assert [point.value for point in entry_points(group=main.PLUGIN_GROUP, name="extra")] == [
+        "orchestrator.cli.gateway:app"
+    ]
 
 
-def test_a_plugin_that_cannot_be_loaded_is_code_8(bgplb: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_plugin_that_cannot_be_loaded_exits_8(bgplb: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     plugin(monkeypatch, tmp_path, "no_such_package:app")
     result = bgplb("extra")
     assert result.exit_code == 8
@@ -124,7 +126,7 @@ def test_a_plugin_that_cannot_be_loaded_is_code_8(bgplb: Run, monkeypatch: pytes
 BROKEN = "import orchestrator.cli.main as m, sys; sys.argv = ['bgplb', 'version']; m.app = lambda **k: 1 / 0; m.main()"
 
 
-def test_an_error_that_nobody_foresaw_is_a_sentence() -> None:
+def test_internal_error_prints_one_line_unless_traceback_is_requested() -> None:
     found = python(BROKEN, BGPLB_TRACEBACK="")
     assert found.returncode == 1
     assert found.stderr == (
@@ -134,7 +136,7 @@ def test_an_error_that_nobody_foresaw_is_a_sentence() -> None:
     assert "Traceback" in python(BROKEN, BGPLB_TRACEBACK="1").stderr
 
 
-def test_the_command_is_installed() -> None:
+def test_bgplb_executable_is_installed() -> None:
     command = Path(sys.executable).parent / "bgplb"
     if not command.exists():
         pytest.skip("needs the bgplb command beside this Python (make setup)")
@@ -143,13 +145,13 @@ def test_the_command_is_installed() -> None:
 
 
 @pytest.mark.parametrize("words", ["pool move web --to gw-a --to=gw-b", "expose --to 10.0.0.1 443 --to 10.0.0.2"])
-def test_two_targets_are_a_usage_error(bgplb: Run, on_stage: Stage, words: str) -> None:
+def test_repeated_to_option_is_a_usage_error(bgplb: Run, cli_site: FakeSite, words: str) -> None:
     result = bgplb(*words.split())
-    assert (result.exit_code, on_stage.leader.asked) == (2, [])
+    assert (result.exit_code, cli_site.leader.requests) == (2, [])
     assert "'--to' takes one value, but is given 2" in result.stderr
 
 
-def test_another_repeated_option_keeps_its_last_value_and_says_so(bgplb: Run) -> None:
+def test_repeated_output_option_uses_the_last_value_and_warns(bgplb: Run) -> None:
     result = bgplb("fsm", "dump", "-o", "yaml", "--output", "json")
     assert json.loads(result.stdout)["machines"]
     assert result.stderr == "warning: --output is given 2 values; only the last is used\n"

@@ -7,7 +7,7 @@ from typer.testing import CliRunner
 from fsm.records import EgressPolicySpec, Identity
 from orchestrator.cli.main import app
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import KEYS, Stage
+from tests.cli.stand_ins import KEYS, FakeSite
 from tests.config import texts
 from tests.config.texts import EDGE_GATEWAY
 
@@ -15,7 +15,7 @@ POOL = texts.POOL.replace("    namespaces:\n      - ingress-system\n", "")
 """The pool that the stage's store holds."""
 
 
-def test_check_takes_a_file_that_refers_to_another(bgplb: Run, tmp_path: Path) -> None:
+def test_manifests_check_accepts_a_file_that_refers_to_another(bgplb: Run, tmp_path: Path) -> None:
     path = tmp_path / "pool.yaml"
     path.write_text(POOL)
     assert bgplb("manifests", "check", str(path)).stdout.splitlines() == [
@@ -24,20 +24,20 @@ def test_check_takes_a_file_that_refers_to_another(bgplb: Run, tmp_path: Path) -
     ]
 
 
-def test_check_takes_standard_input(on_stage: Stage) -> None:
+def test_manifests_check_reads_standard_input(cli_site: FakeSite) -> None:
     for text, code in ((EDGE_GATEWAY, 0), (EDGE_GATEWAY.replace("64512", "064512"), 3), ("", 3)):
-        result = CliRunner().invoke(app, ["manifests", "check", "-"], input=text, obj=on_stage.environment)
+        result = CliRunner().invoke(app, ["manifests", "check", "-"], input=text, obj=cli_site.environment)
         assert result.exit_code == code and "standard input: " in result.output
 
 
-def test_prune_spares_a_pool_in_a_subfolder(bgplb: Run, on_stage: Stage, tmp_path: Path) -> None:
+def test_prune_spares_a_pool_in_a_subfolder(bgplb: Run, cli_site: FakeSite, tmp_path: Path) -> None:
     folder = tmp_path / "manifests"
     (folder / "pools").mkdir(parents=True)
     (folder / "gateway.yaml").write_text(EDGE_GATEWAY)
     (folder / "pools/pool.yaml").write_text(POOL)
     (folder / "pools/retired.yaml").write_text(POOL.replace("pool-1", "pool-0"))
     result = bgplb("manifests", "apply", str(folder), "--prune")
-    assert (result.exit_code, on_stage.leader.asked) == (6, [])
+    assert (result.exit_code, cli_site.leader.requests) == (6, [])
     assert "pools/pool.yaml: EIPPool/external-ip-pool-1: kept unchanged" in result.stderr
 
     (folder / "pool.yaml").write_text(POOL)
@@ -61,24 +61,24 @@ def test_an_object_only_in_a_skipped_file_is_a_warning_or_with_strict_an_error(b
         assert "EIPPool/typo is not applied, because p.json is skipped" in result.stderr
 
 
-def test_apply_does_not_overlook_an_egress_policy(bgplb, on_stage, tmp_path):
+def test_apply_does_not_overlook_an_egress_policy(bgplb, cli_site, tmp_path):
     folder = tmp_path / "manifests"
     folder.mkdir()
     (folder / "all.yaml").write_text(f"{EDGE_GATEWAY}---\n{POOL}")
-    on_stage.put(KEYS.spec("NetworkEgressPolicy", "default.old"), EgressPolicySpec("default.old", "vpc", "eth"))
+    cli_site.put(KEYS.spec("NetworkEgressPolicy", "default.old"), EgressPolicySpec("default.old", "vpc", "eth"))
     result = bgplb("manifests", "apply", str(folder), "--prune")
-    assert (result.exit_code, [each.verb for each in on_stage.leader.asked]) == (7, ["prune"])
+    assert (result.exit_code, [each.verb for each in cli_site.leader.requests]) == (7, ["prune"])
     assert "not deleted within 10 s: NetworkEgressPolicy/default.old" in result.stderr
 
 
-def test_a_session_address_in_use_is_an_error(bgplb, on_stage, tmp_path):
+def test_a_session_address_in_use_is_an_error(bgplb, cli_site, tmp_path):
     folder = tmp_path / "manifests"
     folder.mkdir()
     pool = f"{POOL}  sessionAddresses: [10.10.0.200]\n"
     (folder / "all.yaml").write_text(f"{EDGE_GATEWAY}---\n{pool}")
     assert bgplb("manifests", "check", str(folder)).exit_code == 0
 
-    on_stage.put(KEYS.spec("Identity", "node.gw-b"), Identity("node", "gw-b", "key", "10.10.0.200"))
+    cli_site.put(KEYS.spec("Identity", "node.gw-b"), Identity("node", "gw-b", "key", "10.10.0.200"))
     for command in ("check", "apply"):
         result = bgplb("manifests", command, str(folder))
         assert result.exit_code == 3 and "the LAN address of the gateway gw-b" in result.stderr

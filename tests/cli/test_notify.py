@@ -30,7 +30,7 @@ def bgplb(tmp_path, monkeypatch):
     return run
 
 
-def test_add_list_test_and_remove(bgplb, tmp_path):
+def test_notify_adds_lists_tests_and_removes_receivers(bgplb, tmp_path):
     with HttpReceiver() as web:
         url = f"ntfy://127.0.0.1:{web.port}/hunter2?mode=private"
         assert "added receiver ntfy: ntfy" in bgplb("notify", "add", url)
@@ -62,12 +62,12 @@ def test_add_list_test_and_remove(bgplb, tmp_path):
         ("page", "on", "--name", "no name"),
     ],
 )
-def test_bad_input_changes_nothing(bgplb, tmp_path, words):
+def test_notify_with_bad_input_changes_no_file(bgplb, tmp_path, words):
     assert len(bgplb(*words, code=ExitCode.BAD_INPUT).splitlines()) == 1
     assert [each.name for each in tmp_path.iterdir()] == ["orchestrator.yaml"]
 
 
-def test_a_host_without_an_orchestrator_is_told_where_to_go(bgplb, tmp_path):
+def test_notify_without_a_local_orchestrator_points_to_the_chart_value(bgplb, tmp_path):
     (tmp_path / "orchestrator.yaml").unlink()
     assert "notificationsSecret" in bgplb("notify", "add", URL, code=ExitCode.NOT_FOUND)
 
@@ -85,7 +85,7 @@ def test_a_host_without_an_orchestrator_is_told_where_to_go(bgplb, tmp_path):
         ("receivers:\n- url: *hunter2", "file:2: not valid YAML"),
     ],
 )
-def test_an_error_in_the_file_names_the_field_and_shows_no_value(text, expected):
+def test_receivers_file_error_names_the_field_and_hides_the_value(text, expected):
     with pytest.raises(ConfigError) as raised:
         parse(text.encode(), Path("file"))
     assert expected in str(raised.value) and "hunter2" not in str(raised.value)

@@ -13,30 +13,30 @@ from prometheus_client import CollectorRegistry
 from fsm.records import PoolRecord
 from orchestrator.daemon.clock import BootClock
 from orchestrator.daemon.http import HttpServer
-from orchestrator.status.page import STORIES, LivePage, Past, told
+from orchestrator.status.page import MAX_EPISODES, HistoryCache, LivePage, encode_status
 from orchestrator.status.records import Reader
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import KEYS, NOON_MS, POOL, Stage
+from tests.cli.stand_ins import KEYS, NOON_MS, POOL, FakeSite
 from tests.cli.test_view import items, status
 
 Answer = tuple[int, dict[str, str], bytes]
 
 
-class Served:
-    """The page of the stage on a port that the kernel chose; `made` counts how often its data was put together."""
+class PageServer:
+    """The page of the stage on a port that the kernel chose; `renders` counts how often its data was put together."""
 
-    def __init__(self, on_stage: Stage) -> None:
-        self.made, self._stage, self._past = 0, on_stage, Past(KEYS)
+    def __init__(self, on_stage: FakeSite) -> None:
+        self.renders, self._stage, self._past = 0, on_stage, HistoryCache(KEYS)
         clock = BootClock()
-        page = LivePage(self._tell, ("status.example.net",), clock)
+        page = LivePage(self._render, ("status.example.net",), clock)
         self.server = HttpServer("127.0.0.1:0", CollectorRegistry(), lambda: "", clock, page.reply)
 
-    async def _tell(self) -> bytes:
-        self.made += 1
+    async def _render(self) -> bytes:
+        self.renders += 1
         await asyncio.sleep(0.05)
         found = items(self._stage)
         records = Reader(found, KEYS).all(KEYS.machines_prefix, PoolRecord).values()
-        return told(status(self._stage), self._past.stories(found, records), "orch-1", NOON_MS)
+        return encode_status(status(self._stage), self._past.episodes(found, records), "orch-1", NOON_MS)
 
     async def get(self, path: str, host: str = "127.0.0.1:9177", more: str = "") -> Answer:
         """Status, head and body of the answer."""
@@ -50,14 +50,14 @@ class Served:
 
 
 @pytest.fixture
-async def served(on_stage: Stage) -> AsyncIterator[Served]:
-    found = Served(on_stage)
+async def served(cli_site: FakeSite) -> AsyncIterator[PageServer]:
+    found = PageServer(cli_site)
     await found.server.start()
     yield found
     await found.server.close()
 
 
-async def test_the_browser_is_told_to_run_and_ask_nothing_else(served: Served) -> None:
+async def test_status_page_sends_restrictive_security_headers(served: PageServer) -> None:
     code, head, body = await served.get("/")
     assert (code, head["Content-Type"]) == (200, "text/html; charset=utf-8")
     policy = dict(part.split(" ", 1) for part in head["Content-Security-Policy"].split("; "))
@@ -71,7 +71,7 @@ async def test_the_browser_is_told_to_run_and_ask_nothing_else(served: Served) -
         assert (head["Referrer-Policy"], "Access-Control-Allow-Origin" in head) == ("no-referrer", False)
 
 
-async def test_it_says_what_the_commands_say(served: Served, bgplb: Run) -> None:
+async def test_status_page_json_matches_the_cli_output(served: PageServer, bgplb: Run) -> None:
     _, head, body = await served.get("/status.json", more="Accept-Encoding: gzip, br\r\n")
     assert head["Content-Encoding"] == "gzip"
     found = json.loads(gzip.decompress(body))
@@ -87,9 +87,9 @@ async def test_it_says_what_the_commands_say(served: Served, bgplb: Run) -> None
     assert found["stories"] == (await asyncio.to_thread(said, "history"))["stories"] != []
 
 
-async def test_many_who_ask_cost_one_answer(served: Served) -> None:
+async def test_concurrent_status_page_requests_share_one_response(served: PageServer) -> None:
     found = await asyncio.gather(*(served.get("/status.json") for _ in range(10)))
-    assert served.made == 1
+    assert served.renders == 1
     assert len({body for _, _, body in found}) == 1
 
 
@@ -106,17 +106,17 @@ async def test_many_who_ask_cost_one_answer(served: Served) -> None:
         ("", 421),
     ],
 )
-async def test_a_strangers_name_for_our_address_gets_nothing(served: Served, host: str, code: int) -> None:
+async def test_status_page_rejects_unknown_host_headers(served: PageServer, host: str, code: int) -> None:
     """His page in an operator's browser could read ours under such a name (DNS rebinding)."""
     assert [(await served.get(path, host))[0] for path in ("/", "/status.json")] == [code, code]
     assert (await served.get("/healthz", host))[0] == 200
 
 
-def test_the_past_is_read_again_when_something_has_happened(on_stage: Stage) -> None:
-    past, found = Past(KEYS), dict(items(on_stage))
+def test_status_page_history_is_cached_until_records_change(cli_site: FakeSite) -> None:
+    past, found = HistoryCache(KEYS), dict(items(cli_site))
     records = list(Reader(found, KEYS).all(KEYS.machines_prefix, PoolRecord).values())
-    first = past.stories(found, records)
+    first = past.episodes(found, records)
     assert [story["machine"] for story in first] == [POOL]
-    assert past.stories({}, records) is first
-    assert past.stories({}, []) == []
-    assert len(first) <= STORIES
+    assert past.episodes({}, records) is first
+    assert past.episodes({}, []) == []
+    assert len(first) <= MAX_EPISODES

@@ -6,7 +6,7 @@ from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.status.exposures import exposures
 
 
-def test_each_port_range_leads_to_its_own_target():
+def test_status_page_lists_each_port_range_with_its_target():
     mappings = [
         PortMapping("", "tcp", 80, 80, "10.79.0.1"),
         PortMapping("2001:db8::1", "udp", 5001, 5002, "fd00::1"),

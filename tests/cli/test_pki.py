@@ -18,7 +18,7 @@ from orchestrator.daemon.registry import common_metrics
 from orchestrator.pki.folder import Folder
 
 MEMBER, AGENTS = ("--member", "etcd-1=10.99.0.11"), ("--edge", "edge-1", "--node", "gw-a")
-EVERYBODY = (*MEMBER, *AGENTS, "--orchestrator", "orch-1", "--operator", "alice")
+ALL_PRINCIPALS = (*MEMBER, *AGENTS, "--orchestrator", "orch-1", "--operator", "alice")
 USERS = ["bgplb-edge-edge-1", "bgplb-node-gw-a", "bgplb-operator-alice", "bgplb-orchestrator-orch-1"]
 FILES = [*USERS, "ca", "etcd-1", "root"]
 
@@ -36,11 +36,11 @@ def openssl(*words: str) -> str:
 def folder(tmp_path: Path) -> Path:
     made = tmp_path / "pki"
     assert pki("init", folder=made)[0] == 0
-    assert pki("issue", *EVERYBODY, folder=made)[0] == 0
+    assert pki("issue", *ALL_PRINCIPALS, folder=made)[0] == 0
     return made
 
 
-def test_everybody_gets_a_certificate_that_others_believe(folder: Path) -> None:
+def test_pki_issues_certificates_that_openssl_verifies(folder: Path) -> None:
     assert sorted(path.stem for path in folder.glob("*.pem")) == FILES
     assert {path.stat().st_mode & 0o777 for path in folder.glob("*.key")} == {0o600}
     assert folder.stat().st_mode & 0o777 == 0o700
@@ -62,16 +62,19 @@ def test_renew_members_gives_only_members_the_shared_common_name(folder: Path) -
     assert [name for name, subject in subjects.items() if "bgplb-etcd-member" in subject] == ["etcd-1"]
 
 
-def test_what_is_there_stays(folder: Path) -> None:
+def test_pki_keeps_existing_keys_and_certificates(folder: Path) -> None:
     before = {path.name: path.read_bytes() for path in folder.iterdir()}
     code, said = pki("init", folder=folder)
     assert code == ExitCode.REFUSED
     assert "invalidate" in said
-    assert pki("issue", *EVERYBODY, "--node", "gw-b", folder=folder) == (0, f"{folder}/bgplb-node-gw-b.pem and .key\n")
+    assert pki("issue", *ALL_PRINCIPALS, "--node", "gw-b", folder=folder) == (
+        0,
+        f"{folder}/bgplb-node-gw-b.pem and .key\n",
+    )
     assert {name: (folder / name).read_bytes() for name in before} == before
 
 
-def test_what_ends_soon_is_told_and_renewed(folder: Path) -> None:
+def test_pki_reports_and_renews_expiring_certificates(folder: Path) -> None:
     assert pki("status", folder=folder)[0] == 0
     assert pki("renew", folder=folder) == (0, "no certificate expires within 90 days\n")
     assert pki("renew", "--within", "900", "--days", "20", folder=folder)[0] == 0
@@ -92,19 +95,19 @@ def test_what_ends_soon_is_told_and_renewed(folder: Path) -> None:
         (["issue", "--member", "../x=10.0.0.1"], ExitCode.BAD_INPUT, "not a name"),
     ],
 )
-def test_bad_words_are_refused(folder: Path, words: list[str], code: int, text: str) -> None:
+def test_pki_rejects_invalid_arguments(folder: Path, words: list[str], code: int, text: str) -> None:
     found, said = pki(*words, folder=folder)
     assert (found, text in said) == (code, True), said
 
 
-def test_without_an_authority_there_is_a_way_on(tmp_path: Path) -> None:
+def test_pki_without_a_ca_suggests_pki_init(tmp_path: Path) -> None:
     for word in ("issue", "renew"):
         code, said = pki(word, folder=tmp_path)
         assert code == ExitCode.NOT_FOUND
         assert "'bgplb pki init' creates one" in said
 
 
-def test_daemons_say_when_their_certificates_end(folder: Path) -> None:
+def test_certificate_expiry_is_exported_as_a_metric(folder: Path) -> None:
     section = Etcd(
         endpoints=("https://10.99.0.11:2379",),
         ca=folder / "ca.pem",
@@ -118,7 +121,7 @@ def test_daemons_say_when_their_certificates_end(folder: Path) -> None:
     assert len([s for m in common_metrics(section) for s in m.samples]) == len(samples) - 1
 
 
-def test_a_file_that_is_no_certificate_is_named(folder: Path) -> None:
+def test_pki_status_reports_a_file_that_is_not_a_certificate(folder: Path) -> None:
     (folder / "old.pem").write_text("nonsense")
     code, said = pki("status", folder=folder)
     assert (code, "old.pem is not a PEM certificate" in said) == (ExitCode.BAD_INPUT, True), said

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fsm import records
-from orchestrator.store.keys import record_at
+from orchestrator.store.keys import record_type
 from orchestrator.store.records import RecordError, decode, encode
 from tests.cli.stand_ins import KEYS
 from tests.record_values import Plain, values
@@ -32,7 +32,7 @@ PLAIN: Plain = {
 
 @settings(deadline=None, max_examples=200)
 @given(st.data())
-def test_every_record_survives_the_way_through_its_bytes(data: st.DataObject) -> None:
+def test_every_record_round_trips_through_its_encoding(data: st.DataObject) -> None:
     type_: Any = data.draw(st.sampled_from(RECORDS))
     value = data.draw(values(type_, PLAIN))
     value = dataclasses.replace(value, schema=1) if hasattr(value, "schema") else value
@@ -41,7 +41,7 @@ def test_every_record_survives_the_way_through_its_bytes(data: st.DataObject) ->
     assert encode(again) == encode(value)
 
 
-def test_a_field_of_a_later_version_is_passed_over() -> None:
+def test_unknown_record_field_is_ignored() -> None:
     found = decode(b'{"name":"gw-a","reason":"r","by":"b","schema":1,"colour":"red"}', records.GatewayDrain)
     assert found == records.GatewayDrain("gw-a", "r", "b")
 
@@ -60,7 +60,7 @@ BAD = [
 
 
 @pytest.mark.parametrize(("data", "said"), BAD)
-def test_what_is_no_record(data: bytes, said: str) -> None:
+def test_undecodable_record_raises_an_error_with_its_key(data: bytes, said: str) -> None:
     with pytest.raises(RecordError) as caught:
         decode(data, records.GatewayDrain, "/k")
     assert str(caught.value).startswith(f"/k: {said}")
@@ -78,16 +78,16 @@ def test_what_is_no_record(data: bytes, said: str) -> None:
         (KEYS.machine("pool", "p"), records.PoolRecord),
         (KEYS.machine("egress", "p"), None),
         (KEYS.history("pool", "p", 1), records.HistoryEntry),
-        (KEYS.desired("edge", "e", "group", "group"), records.AgentBase),
+        (KEYS.desired("edge", "e", "group", "group"), records.TunnelConfig),
         (KEYS.desired("edge", "e", "pool", "p"), records.EdgePool),
         (KEYS.desired("node", "n", "pool", "p"), records.NodePool),
-        (KEYS.observed_base("edge", "e"), records.EdgeReport),
-        (KEYS.observed_base("node", "n"), records.NodeReport),
+        (KEYS.host_report("edge", "e"), records.EdgeReport),
+        (KEYS.host_report("node", "n"), records.NodeReport),
         (KEYS.observed("edge", "e", "pool", "p"), records.EdgePoolReport),
         (KEYS.observed("node", "n", "pool", "p"), records.NodePoolReport),
         (KEYS.request("1"), records.Request),
         (KEYS.meta, None),
     ],
 )
-def test_which_key_holds_which_record(key: str, type_: type | None) -> None:
-    assert record_at(KEYS.parse(key)) is type_
+def test_each_store_key_maps_to_its_record_type(key: str, type_: type | None) -> None:
+    assert record_type(KEYS.parse(key)) is type_

@@ -15,10 +15,10 @@ from orchestrator.client.errors import ExitCode
 from orchestrator.site.backup import archive
 from orchestrator.site.backup.archive import ETCD, HEADER, pack, unpack
 from orchestrator.site.backup.restore import next_counter, next_meta
-from orchestrator.store.generation import Memory, Meta, compare
+from orchestrator.store.generation import Meta, SavedIdentity, compare
 from orchestrator.store.keys import Keys
 from orchestrator.store.records import encode
-from orchestrator.store.recovery import Standing
+from orchestrator.store.recovery import RecoveryState
 from tests.compat.backup_samples import CURRENT
 
 KEYS = Keys()
@@ -116,12 +116,12 @@ def test_a_bad_backup_gets_one_error_and_changes_nothing(case, restore, tmp_path
     assert not (tmp_path / "etc").exists()
 
 
-def test_decompression_is_bounded(restore, monkeypatch):
+def test_backup_decompression_is_bounded(restore, monkeypatch):
     monkeypatch.setattr(archive, "MAX_BYTES", 1 << 20)
     assert "too large" in restore(gzip.compress(bytes(2 << 20))).output
 
 
-def test_a_configured_host_needs_force(restore, tmp_path):
+def test_restore_on_a_configured_host_needs_force(restore, tmp_path):
     (tmp_path / "etc").mkdir()
     (tmp_path / "etc/joined.json").write_text('{"machine": "other"}')
     result = restore(GOOD)
@@ -144,12 +144,12 @@ def test_a_daemon_follows_the_latest_restore_and_rejects_earlier_servers():
     original, created = BACKUP.etcd.meta(), BACKUP.header.created
     first, second = (next_meta(BACKUP, f"restore-{n}", created + timedelta(hours=n)) for n in (1, 2))
     assert original.generation in first.accepts, "for daemons that do not know the time of a restore"
-    memory = Memory(1, original.generation, 9000)
+    memory = SavedIdentity(1, original.generation, 9000)
     for meta in (first, second):
         memory = compare(memory, meta, 2, 10)
         assert memory.generation == meta.generation
     for meta in (original, first):
         assert "expected generation restore-2" in compare(memory, meta, 2, 10**6)
     assert "went back" in compare(memory, second, 2, 5)
-    accepted = Standing(second, 1, 0, 0, (), frozenset()).next_meta("accepted", "")
+    accepted = RecoveryState(second, 1, 0, 0, (), frozenset()).next_meta("accepted", "")
     assert "expected generation accepted" in compare(compare(memory, accepted, 2, 5), first, 2, 10)

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.cli.init import after_move
+from orchestrator.cli.init import move_instructions
 from orchestrator.client.errors import BgplbError
 from orchestrator.config.problems import ConfigError
 from orchestrator.pki.folder import Folder
 from orchestrator.site.backup.archive import unpack
-from orchestrator.site.description import Decider, Join, Site
+from orchestrator.site.description import ControlHost, Join, Site
 from orchestrator.site.gateway_lists import valid_manifests
 from orchestrator.site.local_network import Uplink
 from orchestrator.site.relocation import relocate
@@ -25,7 +25,7 @@ NEW, NAME = "203.0.113.20", "edge.example.net"
 
 
 def server(address, endpoint=None, **join):
-    host = Decider(name="server", address=address, endpoint=endpoint)
+    host = ControlHost(name="server", address=address, endpoint=endpoint)
     return server_of(
         Path("/etc/bgplb"), Site(orchestrators=[host], edges=[], gateways=[], join=Join(host="server", **join))
     )
@@ -58,7 +58,7 @@ def host_has(monkeypatch):
         (("10.0.0.4", OLD), NEW, None, (NEW, NEW)),
     ],
 )
-def test_the_address_on_a_new_host(host_has, before, own, option, after):
+def test_restored_server_chooses_its_address_on_a_new_host(host_has, before, own, option, after):
     host_has(own)
     found = new_location(server(*before), option, None)
     assert (found and (found.address, found.public)) == after
@@ -71,9 +71,9 @@ def test_a_private_address_is_not_taken_for_the_public_one(host_has):
 
 
 def test_gateways_need_a_command_only_for_a_new_public_address():
-    assert after_move(server(OLD, NAME), server(NEW, NAME)) == ""
-    assert after_move(server(OLD), server(NEW, port=8443)).endswith(f"bgplb join {NEW}:8443")
-    for_cluster = after_move(server(OLD, kubernetes=True), server(NEW, kubernetes=True))
+    assert move_instructions(server(OLD, NAME), server(NEW, NAME)) == ""
+    assert move_instructions(server(OLD), server(NEW, port=8443)).endswith(f"bgplb join {NEW}:8443")
+    for_cluster = move_instructions(server(OLD, kubernetes=True), server(NEW, kubernetes=True))
     assert f"--set server={NEW}\n" in for_cluster
     assert f'"value": "{NEW}"' in for_cluster
 
@@ -86,11 +86,11 @@ def etc(tmp_path):
 
 
 def move(etc, address, endpoint=None):
-    new = Decider(name="server", address=address, endpoint=endpoint)
+    new = ControlHost(name="server", address=address, endpoint=endpoint)
     return {os.path.relpath(path, etc) for path in relocate(etc, read_server(etc), new, datetime.now(UTC), 10)}
 
 
-def test_a_move_changes_the_address_and_keeps_the_rest(etc):
+def test_server_address_change_leaves_other_settings_unchanged(etc):
     for name in ("site/site.yaml", "manifests/gateways.yaml", "etcd.env"):
         (etc / name).write_text((etc / name).read_text() + f"# mine: {OLD}\n")
     (etc / "orchestrator.yaml").write_text((etc / "orchestrator.yaml").read_text() + f"http: {{listen: {OLD}:9177}}\n")
@@ -111,7 +111,7 @@ def test_a_move_changes_the_address_and_keeps_the_rest(etc):
     assert "endpoint" not in (etc / "site/site.yaml").read_text()
 
 
-def test_a_move_that_breaks_a_manifest_changes_nothing(etc):
+def test_server_address_change_that_breaks_a_manifest_changes_nothing(etc):
     before = {path: path.read_bytes() for path in etc.rglob("*") if path.is_file()}
     with pytest.raises(ConfigError, match="portMappings"):
         move(etc, "2001:db8::1")

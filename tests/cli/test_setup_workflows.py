@@ -10,7 +10,7 @@ import pytest
 
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.site.environment import SetupEnv
-from orchestrator.site.install import RECORD, Record, write_record
+from orchestrator.site.install import RECORD_FILE, InstallRecord, write_record
 from orchestrator.site.setup import bundle
 from orchestrator.site.setup.reset import reset_host
 from orchestrator.site.waiting import wait_until
@@ -63,7 +63,7 @@ def test_a_health_check_may_run_its_own_event_loop_and_each_reason_is_reported_o
 def test_a_host_that_stays_unhealthy_times_out_with_the_fix(env):
     with pytest.raises(BgplbError, match="tunnel: it is down\n  -> open the port\ngw-a is not healthy") as raised:
         bundle.wait_until_healthy(env, "gw-a", lambda: [("tunnel", "it is down", "open the port")])
-    assert (raised.value.code, env.clock.now()) == (ExitCode.TIMED_OUT, bundle.WELL_WITHIN_S)
+    assert (raised.value.code, env.clock.now()) == (ExitCode.TIMED_OUT, bundle.HEALTHY_TIMEOUT_S)
 
 
 def test_a_workflow_reports_through_its_callback_and_prints_nothing(env, messages, capsys):
@@ -73,15 +73,15 @@ def test_a_workflow_reports_through_its_callback_and_prints_nothing(env, message
 
 
 def test_a_declined_reset_keeps_the_files(env, monkeypatch):
-    monkeypatch.setattr("orchestrator.site.setup.reset.exclusive", lambda _: pytest.fail("it would change this host"))
-    write_record(env.etc, Record("gw-a"))
+    monkeypatch.setattr("orchestrator.site.setup.reset.setup_lock", lambda _: pytest.fail("it would change this host"))
+    write_record(env.etc, InstallRecord("gw-a"))
     with pytest.raises(BgplbError, match="deletes its keys; confirm with --yes"):
         reset_host(env, confirm=lambda _: False, cleanup=None)
-    assert (env.etc / RECORD).exists()
+    assert (env.etc / RECORD_FILE).exists()
 
 
 def test_a_workflow_raises_the_errors_of_lower_layers_as_its_own(env):
-    (env.etc / RECORD).write_text("{")
+    (env.etc / RECORD_FILE).write_text("{")
     with pytest.raises(BgplbError, match="is damaged") as raised:
         reset_host(env, confirm=pytest.fail, cleanup=None)
     assert raised.value.code == ExitCode.REFUSED

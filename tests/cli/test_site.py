@@ -19,17 +19,17 @@ from bgplb_lab.control import wait_for
 from typer.testing import CliRunner
 
 from dataplane.host import atomic_file
-from orchestrator.cli.config import model_of
+from orchestrator.cli.config import config_model
 from orchestrator.cli.main import app
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.files import load, parse
 from orchestrator.daemon.clock import wall_ms
-from orchestrator.intent.folder import read_now
+from orchestrator.intent.folder import read_folder
 from orchestrator.pki.folder import Folder
-from orchestrator.site.host_bundle import File, Machine, files_of
-from orchestrator.site.install import RECORD, Change, Foreign, carry_out, compare
-from orchestrator.site.setup.bundle import read_machine
+from orchestrator.site.host_bundle import File, HostBundle, bundle_files
+from orchestrator.site.install import RECORD_FILE, Change, InstallConflict, apply_change, plan_change
+from orchestrator.site.setup.bundle import read_bundle
 from tests.docs.pages import read_page
 
 ETC = Path("/etc/bgplb")
@@ -62,7 +62,7 @@ def keys(text: str) -> set[str]:
     return set(re.findall(r"BEGIN PRIVATE KEY-----\s+(\S+)", text))
 
 
-def test_each_machine_gets_a_file_with_its_own_keys_alone(site: Path) -> None:
+def test_site_apply_gives_each_host_a_bundle_with_only_its_own_keys(site: Path) -> None:
     code, said = apply(site)
     assert code == ExitCode.DONE, said
     made, folder = machines(site), site.parent
@@ -87,10 +87,10 @@ def test_orchestrators_keep_a_pool_that_moved_to_a_subfolder(site: Path, tmp_pat
     code, output = apply(site)
     assert code == ExitCode.DONE and "note: pools/web.yaml: skipped" in output
     copy.mkdir()
-    for name, text in parse(machines(site)["orch-1"].encode(), Machine, "bundle").manifests.items():
+    for name, text in parse(machines(site)["orch-1"].encode(), HostBundle, "bundle").manifests.items():
         (copy / name).write_text(text)
-    shipped = read_now(copy)
-    assert shipped.digest() == read_now(folder).digest() != ""
+    shipped = read_folder(copy)
+    assert shipped.digest() == read_folder(folder).digest() != ""
     assert list(shipped.retained()) == [("EIPPool", objects["EIPPool"]["metadata"]["name"])]
 
 
@@ -101,7 +101,7 @@ def test_the_example_manifests_fit_the_example_site(site: Path) -> None:
     assert code == ExitCode.DONE and "note:" not in output
 
 
-def test_two_at_once_make_one_authority(site: Path) -> None:
+def test_concurrent_site_applies_create_one_ca(site: Path) -> None:
     """Each would sign with its own, and half of the machines would refuse the other half."""
     place = Folder(site.parent / "pki")
     command = (str(Path(sys.executable).parent / "bgplb"), "site", "apply", str(site))
@@ -120,7 +120,7 @@ def waits_for_a_lock(pid: int) -> bool:
     return any("->" in row and str(pid) in row for row in rows)
 
 
-def test_another_run_changes_nothing_and_a_new_machine_nothing_of_the_others(site: Path) -> None:
+def test_site_apply_is_idempotent_and_a_new_host_changes_no_other_bundle(site: Path) -> None:
     apply(site)
     before = {path: path.read_bytes() for path in site.parent.rglob("*") if path.is_file()}
     code, said = apply(site)
@@ -135,10 +135,10 @@ def test_another_run_changes_nothing_and_a_new_machine_nothing_of_the_others(sit
     assert set(machines(site)) == {*MACHINES, "gw-c"}
 
 
-def test_the_example_is_the_pages_site() -> None:
+def test_example_site_file_matches_the_install_guide() -> None:
     said = CliRunner().invoke(app, ["config", "example", "site"]).output
     every = said.replace("# operators:", "operators:")
-    assert parse(every.encode(), model_of("site"), "example") == parse(SITE.encode(), model_of("site"), "page")
+    assert parse(every.encode(), config_model("site"), "example") == parse(SITE.encode(), config_model("site"), "page")
 
 
 BAD = {
@@ -160,7 +160,7 @@ BAD = {
 
 
 @pytest.mark.parametrize(("old", "new", "said"), [(old, *case) for old, cases in BAD.items() for case in cases])
-def test_a_bad_description_is_one_sentence_and_makes_nothing(site: Path, old: str, new: str, said: str) -> None:
+def test_invalid_site_file_gives_one_error_and_creates_nothing(site: Path, old: str, new: str, said: str) -> None:
     assert old in SITE
     site.write_text(SITE.replace(old, new))
     code, found = apply(site)
@@ -168,7 +168,7 @@ def test_a_bad_description_is_one_sentence_and_makes_nothing(site: Path, old: st
     assert not (site.parent / "pki").exists()
 
 
-def test_etcd_keeps_its_members(site: Path) -> None:
+def test_site_apply_rejects_a_changed_etcd_member_address(site: Path) -> None:
     apply(site)
     site.write_text(SITE.replace("10.99.0.13", "10.99.0.14"))
     code, said = apply(site)
@@ -179,7 +179,7 @@ def test_etcd_keeps_its_members(site: Path) -> None:
     )
 
 
-def test_an_authority_whose_key_is_kept_elsewhere_stays_the_sites(site: Path) -> None:
+def test_site_apply_does_not_replace_a_ca_whose_key_is_missing(site: Path) -> None:
     apply(site)
     pki = site.parent / "pki"
     before = {path: path.read_bytes() for path in site.parent.rglob("*") if path.is_file()}
@@ -198,7 +198,7 @@ def test_an_authority_whose_key_is_kept_elsewhere_stays_the_sites(site: Path) ->
     assert (code, "has an authority" in said) == (ExitCode.REFUSED, True), said
 
 
-def test_an_authority_without_its_certificate_gets_one_and_what_it_has_signed_stays(site: Path) -> None:
+def test_missing_ca_certificate_is_recreated_and_issued_ones_are_kept(site: Path) -> None:
     apply(site)
     pki = site.parent / "pki"
     (pki / "ca.pem").unlink()  # as after an early end; 'ca.key' is written first
@@ -206,24 +206,24 @@ def test_an_authority_without_its_certificate_gets_one_and_what_it_has_signed_st
     code, said = apply(site)
     assert code == ExitCode.DONE, said
     assert {path: path.read_bytes() for path in before} == before
-    assert read_machine(site.parent / "machines" / "gw-a.yaml").name == "gw-a"
+    assert read_bundle(site.parent / "machines" / "gw-a.yaml").name == "gw-a"
 
 
-def test_a_key_that_lost_its_certificate_by_an_early_end_gets_another(site: Path) -> None:
+def test_site_apply_repairs_a_key_that_does_not_match_its_certificate(site: Path) -> None:
     apply(site)
     pki = site.parent / "pki"
     (pki / "bgplb-node-gw-a.key").write_bytes((pki / "bgplb-node-gw-b.key").read_bytes())  # as an early end of renew
     apply(site)
-    assert read_machine(site.parent / "machines" / "gw-a.yaml").name == "gw-a"
+    assert read_bundle(site.parent / "machines" / "gw-a.yaml").name == "gw-a"
 
 
-def test_who_was_taken_out_and_may_still_log_in_is_named(site: Path) -> None:
+def test_site_apply_warns_that_a_removed_user_can_still_log_in(site: Path) -> None:
     assert "may still log in" not in apply(site)[1]
     site.write_text(SITE.replace("name: alice", "name: bob"))
     assert "note: bgplb-operator-alice may still log in to etcd" in apply(site)[1]
 
 
-def test_what_is_in_the_way_is_named_with_the_next_step(site: Path) -> None:
+def test_site_apply_names_an_obstructing_file_and_the_fix(site: Path) -> None:
     manifest = site.parent / "manifests" / "web.yaml"
     odd = manifest.rename(manifest.with_name("my web.yaml"))
     code, said = apply(site)
@@ -240,18 +240,18 @@ def test_what_is_in_the_way_is_named_with_the_next_step(site: Path) -> None:
     assert apply(site)[0] == ExitCode.DONE
 
 
-def test_both_setups_lead_to_the_same_configuration(site: Path) -> None:
+def test_site_apply_and_manual_setup_give_the_same_configuration(site: Path) -> None:
     apply(site)
     by_hand = read_page("docs/install-manual.md")
     roles = {"orch-1": "orchestrator", "edge-1": "edge-agent", "gw-a": "node-agent"}
     for section, (name, role) in zip(("Orchestrators", "Edge", "Gateways"), roles.items(), strict=True):
-        made = files_of(read_machine(site.parent / "machines" / f"{name}.yaml"), ETC)
-        said = parse(by_hand.section(section).blocks("yaml")[0].encode(), model_of(role), "by hand")
-        assert parse(made[f"{role}.yaml"].text.encode(), model_of(role), "made") == said
+        made = bundle_files(read_bundle(site.parent / "machines" / f"{name}.yaml"), ETC)
+        said = parse(by_hand.section(section).blocks("yaml")[0].encode(), config_model(role), "by hand")
+        assert parse(made[f"{role}.yaml"].text.encode(), config_model(role), "made") == said
     settings = set(by_hand.blocks("ini")[0].replace("/etc/etcd", str(ETC)).splitlines())
-    made = files_of(read_machine(site.parent / "machines" / "orch-1.yaml"), ETC)
+    made = bundle_files(read_bundle(site.parent / "machines" / "orch-1.yaml"), ETC)
     assert {line for line in made["etcd.env"].text.splitlines() if line.startswith("ETCD_")} == settings
-    load(site.parent / "etcd-root.yaml", model_of("cli"))
+    load(site.parent / "etcd-root.yaml", config_model("cli"))
     assert made["manifests/web.yaml"].text == MANIFESTS
 
 
@@ -259,8 +259,8 @@ def test_both_setups_lead_to_the_same_configuration(site: Path) -> None:
 def test_an_orchestrator_behind_nat_may_also_run_an_agent(site: Path, name: str, role: str) -> None:
     site.write_text(SITE.replace("name: orch-3,", f"name: {name}, endpoint: three.example.net,"))
     assert apply(site)[0] == ExitCode.DONE
-    shared, other = (files_of(read_machine(site.parent / f"machines/{each}.yaml"), ETC) for each in (name, "gw-b"))
-    agent, orchestrator = (parse(shared[f"{r}.yaml"].text.encode(), model_of(r), r) for r in (role, "orchestrator"))
+    shared, other = (bundle_files(read_bundle(site.parent / f"machines/{each}.yaml"), ETC) for each in (name, "gw-b"))
+    agent, orchestrator = (parse(shared[f"{r}.yaml"].text.encode(), config_model(r), r) for r in (role, "orchestrator"))
     assert len({agent.run_dir, agent.state_dir, orchestrator.run_dir, orchestrator.state_dir}) == 4
     assert [shared[each.etcd.key.name].owner for each in (agent, orchestrator)] == ["root", "bgplb"]
     assert "https://10.99.0.13:2379" in agent.etcd.endpoints
@@ -293,7 +293,7 @@ def tampered(text: str) -> Iterator[tuple[str, str]]:
     yield text + "#" * 2**20, "larger than 1048576 bytes"
 
 
-def test_a_file_that_was_changed_on_its_way_is_refused_and_shows_no_key(site: Path) -> None:
+def test_tampered_host_bundle_is_rejected_without_showing_its_key(site: Path) -> None:
     apply(site)
     file = site.parent / "machines" / "gw-a.yaml"
     good = file.read_text()
@@ -301,29 +301,29 @@ def test_a_file_that_was_changed_on_its_way_is_refused_and_shows_no_key(site: Pa
     for text, said in tampered(good):
         file.write_text(text)
         with pytest.raises(BgplbError) as caught:
-            read_machine(file)
+            read_bundle(file)
         assert said in str(caught.value), (said, str(caught.value))
         assert secret[:12] not in str(caught.value)
 
 
-def test_a_link_or_a_file_that_others_may_read_is_refused(site: Path, tmp_path: Path) -> None:
+def test_symlinked_or_group_readable_host_bundle_is_rejected(site: Path, tmp_path: Path) -> None:
     apply(site)
     file, link = site.parent / "machines" / "gw-a.yaml", tmp_path / "link.yaml"
     link.symlink_to(file)
     with pytest.raises(BgplbError, match=r"link\.yaml: "):
-        read_machine(link)
+        read_bundle(link)
     file.chmod(0o640)
     with pytest.raises(BgplbError, match="chmod 600"):
-        read_machine(file)
+        read_bundle(file)
 
 
-def test_only_root_joins(site: Path, tmp_path: Path) -> None:
+def test_site_join_requires_root(site: Path, tmp_path: Path) -> None:
     nobody = Environment(etc=tmp_path / "etc", is_root=lambda: False)
     done = CliRunner().invoke(app, ["site", "join", str(site)], obj=nobody)
     assert (done.exit_code, "use sudo" in done.output) == (ExitCode.PREREQUISITE, True)
 
 
-def test_a_file_whose_certificates_have_ended_replaces_nothing(site: Path, tmp_path: Path) -> None:
+def test_site_join_rejects_a_bundle_with_expired_certificates(site: Path, tmp_path: Path) -> None:
     apply(site)
     late = Environment(etc=tmp_path / "etc", is_root=lambda: True, wall_ms=lambda: wall_ms() + 900 * 86_400_000)
     done = CliRunner().invoke(app, ["site", "join", str(site.parent / "machines" / "gw-a.yaml")], obj=late)
@@ -336,12 +336,12 @@ def test_a_file_whose_certificates_have_ended_replaces_nothing(site: Path, tmp_p
 def gateway(site: Path) -> dict[str, File]:
     """The files of gw-a, which belong to whoever runs this."""
     apply(site)
-    return own(read_machine(site.parent / "machines" / "gw-a.yaml"))
+    return own(read_bundle(site.parent / "machines" / "gw-a.yaml"))
 
 
-def own(machine: Machine) -> dict[str, File]:
+def own(machine: HostBundle) -> dict[str, File]:
     me = pwd.getpwuid(os.getuid()).pw_name
-    return {name: replace_owner(file, me) for name, file in files_of(machine, ETC).items()}
+    return {name: replace_owner(file, me) for name, file in bundle_files(machine, ETC).items()}
 
 
 def replace_owner(file: File, name: str) -> File:
@@ -349,20 +349,20 @@ def replace_owner(file: File, name: str) -> File:
 
 
 def put(etc: Path, files: Mapping[str, File], name: str = "gw-a") -> Change:
-    change = compare(etc, name, files)
-    carry_out(etc, change)
+    change = plan_change(etc, name, files)
+    apply_change(etc, change)
     return change
 
 
-def test_files_are_put_once_and_those_of_an_operator_stay(gateway: dict[str, File], tmp_path: Path) -> None:
+def test_site_join_writes_files_once_and_keeps_operator_edits(gateway: dict[str, File], tmp_path: Path) -> None:
     etc = tmp_path / "etc"
     etc.mkdir()
     first = put(etc, gateway)
-    assert set(first.write) == set(gateway) == {path.name for path in etc.iterdir()} - {RECORD}
+    assert set(first.write) == set(gateway) == {path.name for path in etc.iterdir()} - {RECORD_FILE}
     assert first.record.restart == ("bgplb-node-agent",)
     modes = {path.name: path.stat().st_mode & 0o777 for path in etc.iterdir()}
     assert [name for name, mode in modes.items() if mode != 0o644] == [
-        name for name in modes if name in (RECORD, "bgplb-node-gw-a.key")
+        name for name in modes if name in (RECORD_FILE, "bgplb-node-gw-a.key")
     ]
     assert put(etc, gateway).write == {}
 
@@ -377,12 +377,12 @@ def test_files_are_put_once_and_those_of_an_operator_stay(gateway: dict[str, Fil
     assert set(put(etc, gateway).write) == {"node-agent.yaml"}, "ours, so it may be replaced"
 
 
-def test_a_restart_that_did_not_come_is_not_forgotten(gateway: dict[str, File], tmp_path: Path) -> None:
+def test_pending_restart_is_remembered_by_the_next_site_join(gateway: dict[str, File], tmp_path: Path) -> None:
     put(tmp_path, gateway)
     assert put(tmp_path, gateway).record.restart == ("bgplb-node-agent",)
 
 
-def test_files_of_a_join_that_ended_early_are_not_taken_for_an_operators(
+def test_files_of_an_interrupted_join_are_not_taken_for_operator_edits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     me = pwd.getpwuid(os.getuid()).pw_name
@@ -390,7 +390,7 @@ def test_files_of_a_join_that_ended_early_are_not_taken_for_an_operators(
     def ends_early(text: str) -> None:
         """Put the first of two files in place, and then find the disk full."""
         files = {name: File(text, me) for name in ("manifests/a.yaml", "manifests/b.yaml")}
-        change = compare(tmp_path, "orch-1", files)
+        change = plan_change(tmp_path, "orch-1", files)
         write, done = atomic_file.write, []
 
         def some(path: Path, *args: Any, **named: Any) -> None:
@@ -401,7 +401,7 @@ def test_files_of_a_join_that_ended_early_are_not_taken_for_an_operators(
 
         with monkeypatch.context() as patched, pytest.raises(OSError, match="No space"):
             patched.setattr(atomic_file, "write", some)
-            carry_out(tmp_path, change)
+            apply_change(tmp_path, change)
         assert "a.yaml" in done
 
     ends_early("first")
@@ -411,12 +411,12 @@ def test_files_of_a_join_that_ended_early_are_not_taken_for_an_operators(
     assert [path.name for path in (tmp_path / "manifests").iterdir()] == ["b.yaml"]
 
 
-def test_an_owner_who_is_no_user_here_is_named(tmp_path: Path) -> None:
+def test_site_join_reports_an_unknown_file_owner(tmp_path: Path) -> None:
     with pytest.raises(OSError, match=r"no such user.*'nobody-at-all'"):
         put(tmp_path, {"x.yaml": File("x", "nobody-at-all")})
 
 
-def test_a_link_in_the_way_stays_and_is_not_followed(gateway: dict[str, File], tmp_path: Path) -> None:
+def test_site_join_neither_replaces_nor_follows_a_symlink(gateway: dict[str, File], tmp_path: Path) -> None:
     etc, shadow = tmp_path / "etc", tmp_path / "shadow"
     etc.mkdir()
     shadow.write_text("root:*:")
@@ -425,7 +425,7 @@ def test_a_link_in_the_way_stays_and_is_not_followed(gateway: dict[str, File], t
     assert shadow.read_text() == "root:*:"
 
 
-def test_a_manifest_that_is_gone_goes_unless_somebody_changed_it(tmp_path: Path) -> None:
+def test_site_join_deletes_a_removed_manifest_unless_it_was_edited(tmp_path: Path) -> None:
     me = pwd.getpwuid(os.getuid()).pw_name
     files = {f"manifests/{name}.yaml": File(name, me) for name in ("a", "b", "c")}
     put(tmp_path, files)
@@ -435,10 +435,10 @@ def test_a_manifest_that_is_gone_goes_unless_somebody_changed_it(tmp_path: Path)
     assert {path.name for path in (tmp_path / "manifests").iterdir()} == {"b.yaml", "c.yaml"}
 
 
-def test_a_machine_stays_the_one_that_it_is(gateway: dict[str, File], tmp_path: Path) -> None:
+def test_joined_host_rejects_a_bundle_of_another_host_or_site(gateway: dict[str, File], tmp_path: Path) -> None:
     put(tmp_path, gateway)
-    with pytest.raises(Foreign, match="this host has already joined as gw-a, but the file is for gw-b"):
+    with pytest.raises(InstallConflict, match="this host has already joined as gw-a, but the file is for gw-b"):
         put(tmp_path, gateway, "gw-b")
-    (tmp_path / RECORD).unlink()
-    with pytest.raises(Foreign, match="belongs to another site"):
+    (tmp_path / RECORD_FILE).unlink()
+    with pytest.raises(InstallConflict, match="belongs to another site"):
         put(tmp_path, gateway | {"ca.pem": gateway["ca.pem"]._replace(text="another")})

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from fsm.fence import Accepted
+from fsm.fence import AcceptedCommand
 from fsm.records import (
     EdgePool,
     EdgePoolReport,
     EdgeReport,
-    GatewayWitness,
+    GatewayObservation,
     NodePoolReport,
     NodeReport,
     Plan,
@@ -29,16 +29,16 @@ from orchestrator.status import view
 from orchestrator.status.verdict import verdict
 from orchestrator.store.port import Refused
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import KEYS, POOL, Stage
+from tests.cli.stand_ins import KEYS, POOL, FakeSite
 from tests.cli.test_commands import serving
 from tests.cli.test_view import status
 
-UP = GatewayWitness("up", "passing", settled=True, new_connections="passing")
-DEAD = GatewayWitness("down", "failing", PROBE_UNFIT_AFTER)
-ETCD_IS_AWAY = "etcd has not answered for 63 s"
+UP = GatewayObservation("up", "passing", settled=True, new_connections="passing")
+DEAD = GatewayObservation("down", "failing", PROBE_UNFIT_AFTER)
+ETCD_UNREACHABLE = "etcd has not answered for 63 s"
 
 
-def says(status: Any) -> dict[str, Command]:
+def replying(status: Any) -> dict[str, Command]:
     """A daemon that answers so."""
 
     async def tell(request: Mapping[str, Any]) -> object:
@@ -47,94 +47,94 @@ def says(status: Any) -> dict[str, Command]:
     return {"status": tell, "dump": tell}
 
 
-def edge(owner: GatewayWitness = UP, standby: GatewayWitness = UP) -> dict[str, Any]:
+def edge(owner: GatewayObservation = UP, standby: GatewayObservation = UP) -> dict[str, Any]:
     """What edge-1 shows. It has moved the pool from gw-a to gw-b by itself."""
     command = EdgePool(("192.0.2.0/26",), "gw-b", 4, plan=(Plan("gw-a", 5, 4),))
-    held = {POOL: Accepted(command, 7, True, (Plan("gw-b", 4, 3),), DEAD)}
+    held = {POOL: AcceptedCommand(command, 7, True, (Plan("gw-b", 4, 3),), DEAD)}
     report = EdgePoolReport(4, "gw-b", True, True, executed_plan=4, outage_estimate_ms=151.4)
     seen = EdgeReport("i", {"gw-a": standby, "gw-b": owner}, "up", 4)
-    return local_status.edge_status("edge-1", seen, {POOL: report}, held, [ETCD_IS_AWAY])
+    return local_status.edge_status("edge-1", seen, {POOL: report}, held, [ETCD_UNREACHABLE])
 
 
-def test_on_the_edge_its_agent_tells_how_packets_go_now(bgplb: Run, on_stage: Stage) -> None:
-    on_stage.store.reachable = False
-    socket = on_stage.environment.run / "edge-1.agent.sock"
-    with serving(socket, says(edge())):
+def test_status_without_etcd_on_an_edge_comes_from_its_agent(bgplb: Run, cli_site: FakeSite) -> None:
+    cli_site.store.reachable = False
+    socket = cli_site.environment.run / "edge-1.agent.sock"
+    with serving(socket, replying(edge())):
         result = bgplb("status")
         assert result.exit_code == 1
         shown = result.stdout.splitlines()
         assert shown[0] == "DEGRADED: etcd has not answered for 63 s; 1 of 1 pools served."
-        assert shown[1:3] == [f"  etcd does not answer; source: {socket}", f"  {ETCD_IS_AWAY}"]
+        assert shown[1:3] == [f"  etcd does not answer; source: {socket}", f"  {ETCD_UNREACHABLE}"]
         assert f"{POOL}  installed  gw-b   gw-a     by the edge's plan, outage ~151 ms" in shown
         assert "session down, probe failing, seen by edge-1" in bgplb("status", "-o", "wide").stdout
         dumped = bgplb("fsm", "dump")
         assert (dumped.exit_code, str(socket) in dumped.stdout, "gw-b" in dumped.stdout) == (0, True, True)
-    with serving(socket, says(edge(owner=DEAD, standby=DEAD))):
+    with serving(socket, replying(edge(owner=DEAD, standby=DEAD))):
         assert bgplb("status").stdout.startswith(
             f"OUTAGE: gateway gw-b is dead; 0 of 1 pools served, nobody serves {POOL}."
         )
 
 
 def test_an_edge_does_not_count_a_pool_as_served_without_a_passing_tcp_probe() -> None:
-    blocked = GatewayWitness("up", "passing", settled=True)
+    blocked = GatewayObservation("up", "passing", settled=True)
     found = verdict({**edge(blocked, blocked), "problems": []})
     assert found["word"] == "UNKNOWN" and "; 0 of 1 pools served" in found["text"]
 
 
-def test_on_a_gateway_its_agent_tells_what_it_announces_and_lacks(bgplb: Run, on_stage: Stage) -> None:
-    on_stage.store.reachable = False
+def test_status_without_etcd_on_a_gateway_comes_from_its_agent(bgplb: Run, cli_site: FakeSite) -> None:
+    cli_site.store.reachable = False
     seen = NodeReport("i", False, (Precondition("forwarding", False, "net.ipv4.ip_forward is 0"),))
     status = local_status.gateway_status("gw-a", seen, {POOL: NodePoolReport(4, True, True)}, [])
-    with serving(on_stage.environment.run / "gw-a.agent.sock", says(status)):
+    with serving(cli_site.environment.run / "gw-a.agent.sock", replying(status)):
         shown = bgplb("status").stdout.splitlines()
     assert shown[0] == "DEGRADED: gateway gw-a is not ready; gw-a announces 1 of 1 pool."
     assert next(line for line in shown if line.startswith(POOL)).split()[3] == "?", "it does not know the standby"
     assert shown[2] == "  gateway gw-a is not ready: forwarding: net.ipv4.ip_forward is 0"
 
 
-def test_a_user_who_may_read_only_his_own_is_told_so_and_all_can_be_well(
-    bgplb: Run, on_stage: Stage, monkeypatch: pytest.MonkeyPatch
+def test_status_with_restricted_etcd_access_uses_the_local_agent(
+    bgplb: Run, cli_site: FakeSite, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def refused(prefix: str) -> None:
         raise Refused("list: permission denied")
 
-    monkeypatch.setattr(on_stage.store, "list", refused)
-    with serving(on_stage.environment.run / "edge-1.agent.sock", says({**edge(), "problems": []})):
+    monkeypatch.setattr(cli_site.store, "list", refused)
+    with serving(cli_site.environment.run / "edge-1.agent.sock", replying({**edge(), "problems": []})):
         result = bgplb("status")
     assert result.exit_code == 0
     assert "this host may read only its own data in etcd; source: " in result.stdout
 
 
-def orchestrator(on_stage: Stage, age_ms: int) -> dict[str, Any]:
+def orchestrator(on_stage: FakeSite, age_ms: int) -> dict[str, Any]:
     return status(on_stage, age_ms=age_ms)
 
 
-def test_an_orchestrator_that_has_read_nothing_yet_does_not_say_that_there_is_nothing(
-    bgplb: Run, on_stage: Stage
-) -> None:
-    on_stage.store.reachable = False
-    socket = on_stage.environment.run / "orch-1.sock"
-    with serving(socket, says(view.status({}, KEYS, view.known_from({}, {}, KEYS), revision=0, age_ms=-1))):
+def test_orchestrator_without_data_reports_an_error_not_an_empty_site(bgplb: Run, cli_site: FakeSite) -> None:
+    cli_site.store.reachable = False
+    socket = cli_site.environment.run / "orch-1.sock"
+    with serving(
+        socket, replying(view.status({}, KEYS, view.cache_from_snapshots({}, {}, KEYS), revision=0, age_ms=-1))
+    ):
         for words in (["status"], ["status", "-o", "json"], ["status", "--socket", str(socket)]):
             result = bgplb(*words)
             assert (result.exit_code, result.stdout) == (5, "")
             assert f"{socket}: no data yet: the daemon has not read etcd since startup" in result.stderr
 
 
-def test_who_knows_best_is_believed_and_an_old_copy_is_not_called_well(bgplb: Run, on_stage: Stage) -> None:
-    on_stage.store.reachable = False
-    run = on_stage.environment.run
-    with serving(run / "orch-1.sock", says(orchestrator(on_stage, 63_000))):
+def test_status_prefers_the_freshest_source_and_stale_data_is_not_ok(bgplb: Run, cli_site: FakeSite) -> None:
+    cli_site.store.reachable = False
+    run = cli_site.environment.run
+    with serving(run / "orch-1.sock", replying(orchestrator(cli_site, 63_000))):
         assert bgplb("status").stdout.startswith("UNKNOWN: As of 1 min 3 s ago: etcd fake does not answer; 1 of 1")
-        with serving(run / "edge-1.agent.sock", says(edge())):
+        with serving(run / "edge-1.agent.sock", replying(edge())):
             assert json.loads(bgplb("status", "-o", "json").stdout)["machine"] == {"role": "edge", "name": "edge-1"}
-            with serving(run / "orch-2.sock", says(orchestrator(on_stage, 900))):
+            with serving(run / "orch-2.sock", replying(orchestrator(cli_site, 900))):
                 assert "machine" not in json.loads(bgplb("status", "-o", "json").stdout)
 
 
 @contextmanager
-def beside_an_orchestrator(
-    on_stage: Stage, age_ms: int = 900, endpoint: str = "http://127.0.0.1:1", without: str = ""
+def with_local_orchestrator(
+    on_stage: FakeSite, age_ms: int = 900, endpoint: str = "http://127.0.0.1:1", without: str = ""
 ) -> Iterator[None]:
     """The stage as the machine of orch-1, which follows the store at `endpoint`."""
 
@@ -142,16 +142,16 @@ def beside_an_orchestrator(
         return {"members": 1, "silent": []}
 
     (on_stage.folder / "orchestrator.yaml").write_text(f"name: orch-1\netcd: {{endpoints: ['{endpoint}']}}\n")
-    commands = {**says(orchestrator(on_stage, age_ms)), "etcd": etcd}
+    commands = {**replying(orchestrator(on_stage, age_ms)), "etcd": etcd}
     commands.pop(without, None)
     with serving(on_stage.environment.run / "orch-1.sock", commands):
         yield
 
 
-def test_the_orchestrator_of_this_machine_says_what_etcd_says(bgplb: Run, on_stage: Stage) -> None:
+def test_status_from_the_local_orchestrator_equals_status_from_etcd(bgplb: Run, cli_site: FakeSite) -> None:
     by_etcd = json.loads(bgplb("status", "-o", "json").stdout)
-    with beside_an_orchestrator(on_stage):
-        on_stage.store.reachable = False
+    with with_local_orchestrator(cli_site):
+        cli_site.store.reachable = False
         by_orchestrator = json.loads(bgplb("status", "-o", "json").stdout)
     assert by_orchestrator.pop("store")["age_ms"] == 900
     assert by_etcd.pop("store")["age_ms"] < 900
@@ -167,21 +167,23 @@ def test_the_orchestrator_of_this_machine_says_what_etcd_says(bgplb: Run, on_sta
         pytest.param({"without": "etcd"}, id="from before an upgrade"),
     ],
 )
-def test_etcd_is_asked_beside_an_orchestrator_that_is(bgplb: Run, on_stage: Stage, how: dict[str, Any]) -> None:
-    with beside_an_orchestrator(on_stage, **how):
+def test_status_queries_etcd_if_the_local_orchestrator_is_stale_old_or_foreign(
+    bgplb: Run, cli_site: FakeSite, how: dict[str, Any]
+) -> None:
+    with with_local_orchestrator(cli_site, **how):
         found = json.loads(bgplb("status", "-o", "json").stdout)
     assert (found["store"]["revision"] != 42, "instead" in found) == (True, False)
 
 
-def by_drops(link: socket.socket) -> None:
+def trickle(link: socket.socket) -> None:
     """Answers a byte every tenth of a second, which is never silent and not done for long."""
     for _ in range(50):
         link.sendall(b" ")
         time.sleep(0.1)
 
 
-ODD = {
-    "by drops": by_drops,
+BAD_RESPONDERS = {
+    "by drops": trickle,
     "no end": lambda link: [link.sendall(bytes(2**20)) for _ in range(2**10)],
     "the question": lambda link: link.sendall(b'{"cmd": "status"}\n'),
     "another version's": lambda link: link.sendall(b'{"schema": 2, "store": {"age_ms": 5}}\n'),
@@ -190,13 +192,13 @@ ODD = {
 }
 
 
-@pytest.mark.parametrize("answer", ODD.values(), ids=ODD)
-def test_etcd_is_asked_beside_a_socket_that_answers_oddly(
-    bgplb: Run, on_stage: Stage, answer: Callable[[socket.socket], object], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("answer", BAD_RESPONDERS.values(), ids=BAD_RESPONDERS)
+def test_status_queries_etcd_when_the_local_socket_misbehaves(
+    bgplb: Run, cli_site: FakeSite, answer: Callable[[socket.socket], object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each question gets the answer, also the one for etcd's members."""
-    monkeypatch.setattr(sources, "PATIENCE_S", 0.5)
-    (on_stage.folder / "orchestrator.yaml").write_text("name: orch-1\netcd: {endpoints: ['http://127.0.0.1:1']}\n")
+    monkeypatch.setattr(sources, "LOCAL_TIMEOUT_S", 0.5)
+    (cli_site.folder / "orchestrator.yaml").write_text("name: orch-1\netcd: {endpoints: ['http://127.0.0.1:1']}\n")
 
     heard_out = []
 
@@ -207,11 +209,11 @@ def test_etcd_is_asked_beside_a_socket_that_answers_oddly(
                 with link, suppress(OSError):
                     link.recv(4096)
                     answer(link)
-                    heard_out.append(answer is by_drops)
+                    heard_out.append(answer is trickle)
 
-    on_stage.environment.run.mkdir(exist_ok=True)
+    cli_site.environment.run.mkdir(exist_ok=True)
     with socket.socket(socket.AF_UNIX) as server:
-        server.bind(str(on_stage.environment.run / "orch-1.sock"))
+        server.bind(str(cli_site.environment.run / "orch-1.sock"))
         server.listen()
         threading.Thread(target=serve, args=(server,), daemon=True).start()
         found = json.loads(bgplb("status", "-o", "json").stdout)

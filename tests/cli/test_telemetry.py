@@ -6,31 +6,31 @@ from typing import Any
 import pytest
 
 from fsm.records import AgentRecord, EdgeGatewaySpec
-from fsm.records.telemetry import MAX_POOLS, Flow, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
+from fsm.records.telemetry import MAX_POOLS, FlowStats, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
 from orchestrator.cli.status_telemetry import show_traffic, show_tunnels
 from orchestrator.status.units import scaled
-from orchestrator.store.cache import Knowledge
+from orchestrator.store.cache import StoreCache
 from orchestrator.store.keys import EDGE_GATEWAY_KIND
 from orchestrator.store.port import Change
 from orchestrator.store.records import decode, encode
-from tests.cli.stand_ins import KEYS, POOL, Stage
+from tests.cli.stand_ins import KEYS, POOL, FakeSite
 from tests.cli.test_view import status
 
-INBOUND = Flow(2_500_000, 2000, 30, 800_000, 80.5, 1.5)
-TRAFFIC = PoolTraffic(INBOUND, Flow(9000, 10, 0, 0, 0, 0))
+INBOUND = FlowStats(2_500_000, 2000, 30, 800_000, 80.5, 1.5)
+TRAFFIC = PoolTraffic(INBOUND, FlowStats(9000, 10, 0, 0, 0, 0))
 REPORT = TrafficReport(TRAFFIC, {POOL: TRAFFIC})
 TUNNEL = TunnelTelemetry(12.34, 0.5, 2.3, 75, "Established", "Up")
 EDGE_KEY, TUNNELS_KEY = KEYS.traffic("edge", "edge-1"), KEYS.tunnels("edge-1")
 
 
 @pytest.fixture
-def reporting(on_stage: Stage) -> Stage:
-    owner = status(on_stage)["pools"][0]["owner"]
+def reporting(cli_site: FakeSite) -> FakeSite:
+    owner = status(cli_site)["pools"][0]["owner"]
     at_owner = replace(TRAFFIC, inbound=replace(INBOUND, drops=7, drops_per_s=0))
-    on_stage.put(EDGE_KEY, REPORT)
-    on_stage.put(KEYS.traffic("node", owner), TrafficReport(at_owner, {POOL: at_owner}))
-    on_stage.put(TUNNELS_KEY, TunnelsReport({"gw-a": TUNNEL}))
-    return on_stage
+    cli_site.put(EDGE_KEY, REPORT)
+    cli_site.put(KEYS.traffic("node", owner), TrafficReport(at_owner, {POOL: at_owner}))
+    cli_site.put(TUNNELS_KEY, TunnelsReport({"gw-a": TUNNEL}))
+    return cli_site
 
 
 def rows(found: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> list[str]:
@@ -39,7 +39,7 @@ def rows(found: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> list[str]
     return [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
 
 
-def test_the_wide_status_has_traffic_and_tunnels(reporting: Stage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_wide_status_has_traffic_and_tunnels(reporting: FakeSite, capsys: pytest.CaptureFixture[str]) -> None:
     assert {
         "edge-1 to gw-a Established Up 12.3 ms 0.5 ms 2.3 % 1 min 15 s ago no",
         "edge-1 to gw-b ? ? ? ? ? ? ?",
@@ -48,7 +48,9 @@ def test_the_wide_status_has_traffic_and_tunnels(reporting: Stage, capsys: pytes
     } <= set(rows(status(reporting), capsys))
 
 
-def test_what_is_stale_or_missing_is_unknown(reporting: Stage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_stale_or_missing_telemetry_is_shown_as_unknown(
+    reporting: FakeSite, capsys: pytest.CaptureFixture[str]
+) -> None:
     unknown = {"edge-1 to gw-a ? ? ? ? ? ? ?", f"{POOL} in ? ? ? ? ? ?"}
     assert unknown <= set(rows(status(reporting, age_ms=6000), capsys)), "an old copy of etcd"
     assert unknown <= set(rows(status(reporting, now_s=60), capsys)), "agents without a heartbeat"
@@ -56,7 +58,9 @@ def test_what_is_stale_or_missing_is_unknown(reporting: Stage, capsys: pytest.Ca
     assert f"{POOL} in ? ? ? ? ? 7" in rows(status(reporting), capsys)
 
 
-def test_edges_are_summed_and_a_missing_one_is_marked(reporting: Stage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_traffic_is_summed_over_edges_and_a_missing_edge_is_marked(
+    reporting: FakeSite, capsys: pytest.CaptureFixture[str]
+) -> None:
     items = reporting.server.items
     key = next(key for key in items if key.startswith(KEYS.specs_prefix + EDGE_GATEWAY_KIND))
     group = decode(items[key].value, EdgeGatewaySpec)
@@ -79,7 +83,9 @@ def test_edges_are_summed_and_a_missing_one_is_marked(reporting: Stage, capsys: 
         (TUNNELS_KEY, TunnelsReport({"gw-a": replace(TUNNEL, bgp="\x1b[2J")}), "bgp: "),
     ],
 )
-def test_an_invalid_report_is_named_and_not_shown(reporting: Stage, key: str, report: object, why: str) -> None:
+def test_invalid_telemetry_report_is_listed_as_a_problem_and_not_shown(
+    reporting: FakeSite, key: str, report: object, why: str
+) -> None:
     reporting.put(key, report)
     found = status(reporting)
     (problem,), (edge,) = found["problems"], found["edges"]
@@ -89,9 +95,9 @@ def test_an_invalid_report_is_named_and_not_shown(reporting: Stage, key: str, re
 
 
 @pytest.mark.parametrize("key", [EDGE_KEY, TUNNELS_KEY, KEYS.traffic("node", "gw-a")])
-def test_a_report_gives_the_leader_no_work(key: str) -> None:
-    assert not Knowledge(KEYS, 1.0).apply([Change(key, encode(REPORT), 1, 1, 0)], 0.0)
+def test_telemetry_report_triggers_no_reconciliation(key: str) -> None:
+    assert not StoreCache(KEYS, 1.0).apply([Change(key, encode(REPORT), 1, 1, 0)], 0.0)
 
 
-def test_quantities_have_three_digits() -> None:
+def test_quantities_are_scaled_to_three_digits() -> None:
     assert list(map(scaled, (0, 0.25, 999, 999.6, 12_345, 2**62))) == ["0", "0.25", "999", "1k", "12.3k", "4.61E"]

@@ -20,10 +20,10 @@ from orchestrator.status.units import count, duration
         (180_000_000, "2 days 2 h"),
     ],
 )
-def test_duration(ms, text):
+def test_durations_are_formatted_in_readable_units(ms, text):
     assert duration(ms) == text
 
 
-def test_only_one_is_singular():
+def test_count_uses_the_singular_only_for_one():
     assert [count(n, "day") for n in (0, 1, 2)] == ["0 days", "1 day", "2 days"]
     assert [count(n, "policy", "policies") for n in (1, 2)] == ["1 policy", "2 policies"]

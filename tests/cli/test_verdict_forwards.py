@@ -9,7 +9,7 @@ from fsm.records.forwarding import Forward, digest
 from orchestrator.status.records import Reader
 from orchestrator.status.verdict import verdict
 from tests.cli.stand_ins import KEYS, POOL
-from tests.cli.test_verdict import seen
+from tests.cli.test_verdict import set_observations
 from tests.cli.test_verdict_tcp_probe import NO_TCP, change_spec
 from tests.cli.test_view import items, status
 
@@ -25,15 +25,15 @@ def forward(on_stage, to, **settings):
     return verdict(status(on_stage))
 
 
-def test_an_unchecked_service_is_ok_with_a_note_and_proves_nothing(on_stage):
-    found = forward(on_stage, "192.168.1.20", check="None")
+def test_unchecked_service_gets_a_note_and_does_not_replace_the_tcp_probe(cli_site):
+    found = forward(cli_site, "192.168.1.20", check="None")
     assert (found["word"], found["notes"]) == ("OK", [f"{POOL}: the service is not checked"])
-    seen(on_stage, gw_a=NO_TCP, gw_b=NO_TCP)
-    assert verdict(status(on_stage))["word"] == "UNKNOWN"
+    set_observations(cli_site, gw_a=NO_TCP, gw_b=NO_TCP)
+    assert verdict(status(cli_site))["word"] == "UNKNOWN"
 
 
 @pytest.mark.parametrize(("to", "noted"), [("192.168.1.12", True), ("192.168.1.11", False), ("192.168.1.20", False)])
-def test_a_service_on_the_standby_is_noted_to_miss_client_addresses(on_stage, to, noted):
-    found = forward(on_stage, to)
+def test_a_service_on_the_standby_is_noted_to_miss_client_addresses(cli_site, to, noted):
+    found = forward(cli_site, to)
     assert found["word"] == "OK"
     assert [f"pool move {POOL} --to gw-b" in note for note in found["notes"]] == [True] * noted

@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.records import GatewayWitness, HealthCheck, NodePoolReport, PoolSpec
+from fsm.records import GatewayObservation, HealthCheck, NodePoolReport, PoolSpec
 from orchestrator.status.records import Reader
 from orchestrator.status.verdict import verdict
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import KEYS, POOL, Stage
-from tests.cli.test_verdict import UP, lines, seen
+from tests.cli.stand_ins import KEYS, POOL, FakeSite
+from tests.cli.test_verdict import UP, lines, set_observations
 from tests.cli.test_view import items, status
 
 NO_TCP = replace(UP, new_connections="failing")
@@ -17,10 +17,10 @@ NO_TCP = replace(UP, new_connections="failing")
 
 @pytest.mark.parametrize("result", ["failing", "unknown"], ids=["stopped passing", "never passed"])
 def test_a_pool_is_not_counted_as_served_when_the_tcp_probe_fails_everywhere(
-    bgplb: Run, on_stage: Stage, result: str
+    bgplb: Run, cli_site: FakeSite, result: str
 ) -> None:
     blocked = replace(UP, new_connections=result)
-    seen(on_stage, gw_a=blocked, gw_b=blocked)
+    set_observations(cli_site, gw_a=blocked, gw_b=blocked)
     assert lines(bgplb)[:2] == [
         "UNKNOWN: the TCP probe (port 443) does not pass through gw-a; "
         f"0 of 1 pools served, cannot confirm that clients can connect to {POOL}.",
@@ -28,17 +28,17 @@ def test_a_pool_is_not_counted_as_served_when_the_tcp_probe_fails_everywhere(
     ]
 
 
-def change_spec(on_stage: Stage, **changes: object) -> None:
+def change_spec(on_stage: FakeSite, **changes: object) -> None:
     key = KEYS.spec("EIPPool", POOL)
     on_stage.put(key, replace(Reader(items(on_stage), KEYS).one(key, PoolSpec), **changes))
 
 
 @pytest.mark.parametrize(("check", "word"), [("passing", "DEGRADED"), ("unknown", "UNKNOWN"), ("failing", "OUTAGE")])
-def test_the_health_check_decides_when_the_tcp_probe_fails(on_stage: Stage, check: str, word: str) -> None:
-    seen(on_stage, gw_a=NO_TCP, gw_b=NO_TCP)
-    change_spec(on_stage, health_check=HealthCheck("192.0.2.10", 80))
-    on_stage.put(KEYS.observed("node", "gw-a", "pool", POOL), NodePoolReport(7, True, True, service=check))
-    assert verdict(status(on_stage))["word"] == word
+def test_the_health_check_decides_when_the_tcp_probe_fails(cli_site: FakeSite, check: str, word: str) -> None:
+    set_observations(cli_site, gw_a=NO_TCP, gw_b=NO_TCP)
+    change_spec(cli_site, health_check=HealthCheck("192.0.2.10", 80))
+    cli_site.put(KEYS.observed("node", "gw-a", "pool", POOL), NodePoolReport(7, True, True, service=check))
+    assert verdict(status(cli_site))["word"] == word
 
 
 @pytest.mark.parametrize(
@@ -47,12 +47,12 @@ def test_the_health_check_decides_when_the_tcp_probe_fails(on_stage: Stage, chec
         pytest.param(NO_TCP, UP, 0, id="owner only"),
         pytest.param(UP, NO_TCP, 1, id="standby only"),
         pytest.param(replace(NO_TCP, ipv4=UP, ipv6=NO_TCP), UP, 1, id="other family"),
-        pytest.param(GatewayWitness("up", "passing"), UP, 1, id="not settled"),
+        pytest.param(GatewayObservation("up", "passing"), UP, 1, id="not settled"),
     ],
 )
 def test_only_the_tcp_probe_on_the_pools_own_path_counts(
-    on_stage: Stage, owner: GatewayWitness, standby: GatewayWitness, served: int
+    cli_site: FakeSite, owner: GatewayObservation, standby: GatewayObservation, served: int
 ) -> None:
-    change_spec(on_stage, addresses=("192.0.2.0/26",))
-    seen(on_stage, gw_a=owner, gw_b=standby)
-    assert f"{served} of 1 pools served" in verdict(status(on_stage))["text"]
+    change_spec(cli_site, addresses=("192.0.2.0/26",))
+    set_observations(cli_site, gw_a=owner, gw_b=standby)
+    assert f"{served} of 1 pools served" in verdict(status(cli_site))["text"]

@@ -13,12 +13,12 @@ import typer
 
 from orchestrator.cli import main
 from orchestrator.cli.verify import clients, datapath, echo_client, tcp_connect
-from orchestrator.cli.verify.drill import Step, junit, outage_ms, settled
+from orchestrator.cli.verify.drill import Step, is_settled, junit, outage_ms
 from orchestrator.cli.verify.picture import Point
 from orchestrator.client.errors import BgplbError
 
 
-def test_an_outage_is_from_the_first_that_failed_to_the_first_that_stood_again() -> None:
+def test_outage_lasts_from_first_failed_to_next_successful_connection() -> None:
     well = [Point(float(at), 1.0) for at in range(0, 1000, 10)]
     assert outage_ms(well) == 0
     cut = [Point(p.at_ms, None if 200 <= p.at_ms < 340 else 1.0) for p in well]
@@ -27,27 +27,27 @@ def test_an_outage_is_from_the_first_that_failed_to_the_first_that_stood_again()
     assert outage_ms(for_good) == 790
 
 
-def test_a_pool_that_could_be_lost_is_left_alone() -> None:
-    assert settled({"state": "ActiveHealthy", "standby": "gw-b"})
-    assert not settled({"state": "ActiveHealthy", "standby": None})
-    assert not settled({"state": "Held", "standby": "gw-b"})
+def test_failover_drill_needs_a_healthy_pool_with_a_standby() -> None:
+    assert is_settled({"state": "ActiveHealthy", "standby": "gw-b"})
+    assert not is_settled({"state": "ActiveHealthy", "standby": None})
+    assert not is_settled({"state": "Held", "standby": "gw-b"})
 
 
-def test_a_report_names_what_failed() -> None:
+def test_junit_report_lists_failed_steps() -> None:
     suite = ElementTree.fromstring(junit([Step("planned", "0 lost"), Step("unplanned", "<9 s>", ok=False)], 17.0))
     assert (suite.get("tests"), suite.get("failures")) == ("2", "1")
     assert [case.findtext("failure") for case in suite] == [None, "<9 s>"]
 
 
 @pytest.mark.parametrize("turns", range(1, 5))
-def test_a_connection_is_not_lost_because_we_stood_still(turns: int, capsys: pytest.CaptureFixture[str]) -> None:
+def test_client_stall_is_not_counted_as_a_lost_connection(turns: int, capsys: pytest.CaptureFixture[str]) -> None:
     """On a busy machine the process that knocks may have to wait for longer than it has patience."""
 
     async def stand_still(port: int) -> None:
-        knocking = asyncio.create_task(tcp_connect.knock(socket.AF_INET, ("127.0.0.1", port)))
+        knocking = asyncio.create_task(tcp_connect.connect_once(socket.AF_INET, ("127.0.0.1", port)))
         for _ in range(turns):
             await asyncio.sleep(0)
-        time.sleep(tcp_connect.PATIENCE_S + 0.1)  # noqa: ASYNC251 - that is what is tried
+        time.sleep(tcp_connect.CONNECT_TIMEOUT_S + 0.1)  # noqa: ASYNC251 - that is what is tried
         await knocking
 
     with socket.create_server(("127.0.0.1", 0)) as service:
@@ -56,10 +56,10 @@ def test_a_connection_is_not_lost_because_we_stood_still(turns: int, capsys: pyt
     assert took_ms != "-"
 
 
-def test_a_connection_that_nobody_takes_is_lost(capsys: pytest.CaptureFixture[str]) -> None:
+def test_refused_connection_is_counted_as_lost(capsys: pytest.CaptureFixture[str]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as service:
         place = service.getsockname()
-    asyncio.run(tcp_connect.knock(socket.AF_INET, place))
+    asyncio.run(tcp_connect.connect_once(socket.AF_INET, place))
     assert capsys.readouterr().out.split()[1] == "-"
 
 
@@ -69,7 +69,7 @@ class Echo(socketserver.BaseRequestHandler):
             self.request.sendall(data)
 
 
-def test_an_address_is_tested_without_the_lab_plugin(bgplb, monkeypatch, tmp_path):
+def test_verify_datapath_tests_an_address_without_the_lab_plugin(bgplb, monkeypatch, tmp_path):
     monkeypatch.setattr(main, "_plugins", dict)
     with socketserver.TCPServer(("127.0.0.1", 0), Echo) as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
         udp.bind(("127.0.0.1", 0))
@@ -83,8 +83,8 @@ def test_an_address_is_tested_without_the_lab_plugin(bgplb, monkeypatch, tmp_pat
     assert (result.exit_code, rows["UDP"]["found"], rows["failover"]["ok"]) == (1, "0 / 150", None)
 
 
-def test_a_test_that_hangs_is_ended(bgplb, monkeypatch):
-    monkeypatch.setattr(datapath, "ASK_TIMEOUT_S", 0.05)
+def test_verify_datapath_times_out_on_a_silent_service(bgplb, monkeypatch):
+    monkeypatch.setattr(datapath, "CLIENT_TIMEOUT_S", 0.05)
     with socket.socket(type=socket.SOCK_DGRAM) as udp, socket.create_server(("127.0.0.1", 0)) as tcp:
         udp.bind(("127.0.0.1", 0))
         ports = "--tcp-port", str(tcp.getsockname()[1]), "--udp-port", str(udp.getsockname()[1])
@@ -107,7 +107,7 @@ FORWARD = {"address": "10.79.0.1", "protocol": "tcp", "port": 443, "end_port": 4
 MAPPING = {"address": "", "protocol": "tcp", "port": 400, "end_port": 500, "to": "10.79.0.1"}
 
 
-def test_without_a_name_only_exposed_services_or_a_single_pool_are_moved():
+def test_verify_failover_defaults_to_exposed_services_or_the_only_pool():
     web, mail, exposed = {"name": "web"}, {"name": "mail"}, {"name": "expose-tcp-443", "forwards": [FORWARD]}
     assert clients.default_pools([web]) == [web]
     assert clients.default_pools([web, exposed, exposed]) == [exposed, exposed]
@@ -132,7 +132,11 @@ def test_the_client_connects_to_the_public_side_of_a_port(forward, mapping, serv
 
 
 def test_echo_requests_overlap_on_a_slow_path_and_stop_at_a_dead_service() -> None:
-    full, asked = threading.Barrier(echo_client.IN_FLIGHT, timeout=30), []
-    assert echo_client.count_answers(lambda _: full.wait() >= 0, 20) == 20
-    assert echo_client.count_answers(lambda number: bool(asked.append(number)), 150) == 0
-    assert echo_client.GIVE_UP <= len(asked) <= echo_client.GIVE_UP + echo_client.IN_FLIGHT
+    full, asked = threading.Barrier(echo_client.MAX_IN_FLIGHT, timeout=30), []
+    assert echo_client.count_replies(lambda _: full.wait() >= 0, 20) == 20
+    assert echo_client.count_replies(lambda number: bool(asked.append(number)), 150) == 0
+    assert (
+        echo_client.MAX_CONSECUTIVE_FAILURES
+        <= len(asked)
+        <= echo_client.MAX_CONSECUTIVE_FAILURES + echo_client.MAX_IN_FLIGHT
+    )

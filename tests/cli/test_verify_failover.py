@@ -39,13 +39,13 @@ def site(monkeypatch):
         pools = [each for each in site.pools() if name in (None, each["name"])]
         return {"pools": pools, "edges": [], "gateways": [site.gateway]}
 
-    monkeypatch.setattr(command, "AGAIN_S", 0)
-    monkeypatch.setattr(command, "status_now", status_now)
+    monkeypatch.setattr(command, "REFRESH_INTERVAL_S", 0)
+    monkeypatch.setattr(command, "fetch_status", status_now)
     monkeypatch.setattr(drill.Drill, "run", lambda run, **_: site.tested.append(run.pool))
     return site
 
 
-def test_it_waits_for_a_gateway_that_is_starting(bgplb, site):
+def test_verify_failover_waits_for_a_starting_gateway(bgplb, site):
     site.pools = lambda: [pool(name, "NoStandby" if site.polls < 4 else None) for name in ("dns", "game")]
     assert "PARTLY TESTED (no connections to dns; no connections to game)" in bgplb("verify", "failover").stdout
     assert site.tested == ["dns", "game"]
@@ -62,21 +62,21 @@ def test_it_waits_for_a_gateway_that_is_starting(bgplb, site):
         (pool(condition="NoStandby", service_lost_on=["gw-b"]), {}, "has no standby"),
     ],
 )
-def test_it_refuses_at_once_if_waiting_cannot_help(bgplb, site, found, gateway, message):
+def test_verify_failover_refuses_at_once_if_waiting_cannot_help(bgplb, site, found, gateway, message):
     site.pools, site.gateway = lambda: [found], GATEWAY | gateway
     result = bgplb("verify", "failover")
     assert (result.exit_code, site.polls, site.tested) == (command.Exit.REFUSED, 1, [])
     assert message in result.stderr
 
 
-def test_a_pool_that_was_set_up_without_a_standby_is_skipped(bgplb, site):
+def test_verify_failover_skips_a_pool_set_up_without_a_standby(bgplb, site):
     site.pools = lambda: [pool(condition="ServiceAbsent"), pool("game")]
     result = bgplb("verify", "failover")
     assert (result.exit_code, site.tested) == (0, ["game"])
     assert "PARTLY TESTED (no failover of dns; " in result.stdout
 
 
-def test_without_a_terminal_it_warns_and_goes_on(bgplb, site):
+def test_verify_failover_without_a_terminal_warns_and_continues(bgplb, site):
     assert "resets open connections to dns" in bgplb("verify", "failover").stderr
     assert site.tested == ["dns"]
 
@@ -90,7 +90,7 @@ def test_without_a_terminal_it_warns_and_goes_on(bgplb, site):
         (pool(condition="FlowsUnprotected", session_addresses=["10.10.0.200"]), False, True),
     ],
 )
-def test_on_a_terminal_it_asks_before_it_resets_connections(monkeypatch, capsys, found, yes, asks):
+def test_verify_failover_on_a_terminal_asks_before_resetting_connections(monkeypatch, capsys, found, yes, asks):
     questions = []
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
@@ -106,9 +106,9 @@ class Path:
 
     def __init__(self, monkeypatch, loses):
         self.loses, self.now_s, self.moved_s, self.owner, self.attempts = loses, 0.0, -100.0, "gw-a", []
-        monkeypatch.setattr(drill, "ask_leader", self.move)
-        monkeypatch.setattr(drill, "status_now", self.status)
-        monkeypatch.setattr("orchestrator.client.status.status_now", self.status)
+        monkeypatch.setattr(drill, "send_request", self.move)
+        monkeypatch.setattr(drill, "fetch_status", self.status)
+        monkeypatch.setattr("orchestrator.client.status.fetch_status", self.status)
 
     def now(self):
         return self.now_s
@@ -133,7 +133,7 @@ class Path:
         return {"pools": [pool(owner=self.owner, standby=self.standby(), last_move=None)]}
 
     def drill(self, ask=None, unplanned=False):
-        run = drill.Drill(SimpleNamespace(clock=self), None, "dns", self, print, ask=ask)
+        run = drill.Drill(SimpleNamespace(clock=self), None, "dns", self, print, probe_application=ask)
         run.run(unplanned=unplanned)
         assert self.owner == "gw-a"
         return [step.name for step in run.steps if not step.ok], run.gaps
@@ -148,13 +148,13 @@ def test_background_loss_is_not_blamed_on_a_move(monkeypatch, rate, seed):
 
 
 @pytest.mark.parametrize(("rate", "outage_s"), [(0, 0.015), (0.03, 0.3)])
-def test_loss_beyond_the_background_fails(monkeypatch, rate, outage_s):
+def test_verify_failover_fails_on_loss_above_the_background(monkeypatch, rate, outage_s):
     random = Random(1)
     failed, _ = Path(monkeypatch, lambda since_s, _: since_s < outage_s or random.random() < rate).drill()
     assert failed == ["planned", "planned"]
 
 
-def test_a_standby_that_loses_everything_is_no_background(monkeypatch):
+def test_total_loss_on_the_standby_is_not_taken_for_background_loss(monkeypatch):
     assert Path(monkeypatch, lambda _, owner: owner == "gw-b").drill()[0] == ["planned"]
 
 
@@ -179,7 +179,7 @@ def test_the_application_is_asked_once_through_each_gateway(monkeypatch, results
     assert (found, bool(gaps), replies) == (failed, partly, {})
 
 
-def test_nothing_moves_if_the_application_fails_at_first(monkeypatch):
+def test_verify_failover_moves_nothing_if_the_application_is_already_down(monkeypatch):
     path = Path(monkeypatch, lambda *_: False)
     with pytest.raises(BgplbError, match="test not started"):
         path.drill(lambda: Reply(Result.FAILED, "no application answers"))
@@ -188,7 +188,7 @@ def test_nothing_moves_if_the_application_fails_at_first(monkeypatch):
 
 def test_the_service_accepts_none_of_the_handshakes_that_measure_loss():
     with socket.create_server(("127.0.0.1", 0)) as service:
-        with drill.knocking(*service.getsockname()) as attempts:
+        with drill.connect_attempts(*service.getsockname()) as attempts:
             until_s = time.monotonic() + 30
             while len(points := attempts.points(0)) < 20 and time.monotonic() < until_s:
                 time.sleep(0.02)
@@ -236,28 +236,28 @@ def hang_up(_connection):
         (hang_up, Protocol.AUTO, Result.UNPROVEN, "closed without an answer"),
     ],
 )
-def test_what_counts_as_an_answer(handle, protocol, result, text):
+def test_application_probe_classifies_each_kind_of_reply(handle, protocol, result, text):
     with serving(handle) as service:
-        reply = application.ask(*service, protocol)
+        reply = application.probe(*service, protocol)
     assert reply.result is result and reply.text.endswith(text)
 
 
 @pytest.mark.parametrize(("protocol", "result"), [(Protocol.AUTO, Result.UNPROVEN), (Protocol.TLS, Result.FAILED)])
-def test_a_socket_that_nobody_accepts_is_no_answer(monkeypatch, protocol, result):
+def test_application_probe_counts_an_unaccepted_connection_as_no_answer(monkeypatch, protocol, result):
     """Podman reserves a published port with such a socket."""
     monkeypatch.setattr(application, "TIMEOUT_S", 0.2)
     with serving(None) as service:
-        assert application.ask(*service, protocol, guessed=True).result is result
+        assert application.probe(*service, protocol, guessed=True).result is result
 
 
-def test_an_unknown_protocol_is_sent_no_data():
+def test_application_probe_sends_no_data_for_an_unknown_protocol():
     received = []
     with serving(lambda connection: received.append(connection.recv(99))) as service:
-        assert application.ask(*service, Protocol.AUTO).result is Result.ANSWERED
+        assert application.probe(*service, Protocol.AUTO).result is Result.ANSWERED
     assert received == [b""]
 
 
-def test_the_tls_handshake_is_completed(tmp_path):
+def test_application_probe_completes_the_tls_handshake(tmp_path):
     key, certificate, versions = tmp_path / "key", tmp_path / "certificate", []
     request = ["openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=test"]
     subprocess.run([*request, "-keyout", key, "-out", certificate], check=True, capture_output=True)
@@ -270,7 +270,7 @@ def test_the_tls_handshake_is_completed(tmp_path):
             versions.append(session.version())
 
     with serving(tls) as service:
-        assert application.ask(*service, Protocol.TLS) == Reply(Result.ANSWERED, "the application answers with TLS")
+        assert application.probe(*service, Protocol.TLS) == Reply(Result.ANSWERED, "the application answers with TLS")
     assert versions == ["TLSv1.3"]
 
 
@@ -280,13 +280,19 @@ def test_the_configured_check_is_run_at_the_public_address(path, result):
         forward = UDP | {"protocol": "tcp", "port": port, "end_port": port}
         check = {"address": UDP["address"], "port": port, "path": path, "of_a_later_version": 1}
         found = pool(forwards=[forward], health_check_spec=check)
-        assert clients.application_probe(found, drill.Knocks(None, (address, port)), Protocol.AUTO)().result is result
+        assert (
+            clients.application_probe(found, drill.ConnectAttempts(None, (address, port)), Protocol.AUTO)().result
+            is result
+        )
 
 
 @pytest.mark.parametrize(
     ("port", "target", "protocol"),
     [(443, 22, Protocol.AUTO), (443, 9443, Protocol.TLS), (8443, 80, Protocol.HTTP), (9100, 9100, Protocol.AUTO)],
 )
-def test_the_protocol_is_guessed_from_the_ports(port, target, protocol):
+def test_application_protocol_is_guessed_from_the_ports(port, target, protocol):
     found = pool(forwards=[UDP | {"protocol": "tcp", "port": port, "end_port": port, "to_port": target}])
-    assert protocol in clients.application_probe(found, drill.Knocks(None, ("192.0.2.1", port)), Protocol.AUTO).args
+    assert (
+        protocol
+        in clients.application_probe(found, drill.ConnectAttempts(None, ("192.0.2.1", port)), Protocol.AUTO).args
+    )

@@ -8,8 +8,8 @@ import structlog
 from fsm.records import AgentRecord
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.daemon.process import VERSION
-from orchestrator.leader.transactions import Interpreter
-from orchestrator.store.generation import Recollection
+from orchestrator.leader.transactions import TransactionWriter
+from orchestrator.store.generation import StoreIdentity
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Put
 from orchestrator.store.records import encode
@@ -29,16 +29,16 @@ class ControlPlane:
     async def start(self, store=None):
         """Kill the orchestrator if there is one, and start another."""
         await self.kill()
-        store, identity = store or self.server.client(), Recollection(KEYS, KEYS.meta)
+        store, identity = store or self.server.client(), StoreIdentity(KEYS, KEYS.meta)
         config = OrchestratorConfig.model_validate({"name": "orch-1", "etcd": {"endpoints": ["http://127.0.0.1:1"]}})
-        self.lives = orchestrator.Lives(
-            lambda: orchestrator.Replica(config, store, self.clock, "i-1", Interpreter(store, KEYS), identity)
+        self.lives = orchestrator.ReplicaSupervisor(
+            lambda: orchestrator.Replica(config, store, self.clock, "i-1", TransactionWriter(store, KEYS), identity)
         )
         self.task = asyncio.create_task(self.lives.run())
 
     async def run(self, seconds):
         for _ in range(4 * seconds):
-            self.lives.living.loop.wake()  # its idle timer runs in real time
+            self.lives.current.loop.wake()  # its idle timer runs in real time
             await self.clock.advance(0.25)
         assert not self.task.done(), self.task.exception()
 
@@ -57,7 +57,7 @@ class ControlPlane:
 
 @pytest.fixture
 async def plane(monkeypatch):
-    monkeypatch.setattr("orchestrator.wiring.replica.settle_memory", lambda: None)
+    monkeypatch.setattr("orchestrator.wiring.replica.tune_gc", lambda: None)
     made = ControlPlane()
     with structlog.testing.capture_logs():
         yield made

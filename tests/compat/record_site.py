@@ -15,12 +15,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from bgplb_lab import observe, standard, usermode
-from bgplb_lab.demo import READY_TIMEOUT_S, move_pool, standing
+from bgplb_lab.demo import READY_TIMEOUT_S, move_pool, running_lab
 from bgplb_lab.egress import demo as egress
 from bgplb_lab.etcdctl import etcdctl
 from bgplb_lab.faults import catalog
 from bgplb_lab.lab import Lab
-from bgplb_lab.topology import OWN_PROGRAMS
+from bgplb_lab.topology import LOCAL_PROGRAMS
 
 from tests.compat.releases import install
 
@@ -29,19 +29,19 @@ SITES = Path(__file__).with_name("sites")
 
 def record(bgplb: str, tenants: bool, target: Path) -> None:
     """Record a planned move and, without tenants, also a failover and a gateway drain."""
-    programs = replace(OWN_PROGRAMS, bgplb=bgplb)
+    programs = replace(LOCAL_PROGRAMS, bgplb=bgplb)
     options = standard.Options(gateways=3, profile=standard.Profile.WAN)
     lab = Lab("record", print, egress.topology(programs) if tenants else standard.topology(options, programs))
     lab.programs = programs
-    with standing(lab):
+    with running_lab(lab):
         observe.wait_ready(lab, 3 * READY_TIMEOUT_S)
         owner = observe.wait_settled(lab, READY_TIMEOUT_S)["standby"]
         move_pool(lab, owner, "maintenance")
         standby = observe.wait_armed(lab, READY_TIMEOUT_S, owner)["standby"]
         if not tenants:
-            catalog.strike(lab, "power-cut", owner, None)
+            catalog.inject(lab, "power-cut", owner, None)
             observe.wait_armed(lab, READY_TIMEOUT_S, standby)
-            lab.inside(lab.topology.orchestrators[0], bgplb, "gateway", "drain", owner, "--reason", "power supply")
+            lab.run_on(lab.topology.orchestrators[0], bgplb, "gateway", "drain", owner, "--reason", "power supply")
         target.write_text(json.dumps(stored(lab), indent=1, sort_keys=True) + "\n")
 
 

@@ -22,7 +22,7 @@ import typer.main
 import yaml
 from typer.testing import CliRunner
 
-from orchestrator.cli.config import model_of
+from orchestrator.cli.config import config_model
 from orchestrator.cli.main import app
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import ExitCode
@@ -78,7 +78,7 @@ def json_keys(value, path):
 
 def files(source):
     for role in ("orchestrator", "edge-agent", "node-agent", "cli"):
-        yield from fields(model_of(role).model_json_schema(), f"config {role}")
+        yield from fields(config_model(role).model_json_schema(), f"config {role}")
     package = "intent" if (source / "orchestrator/intent").exists() else "config"
     for kind, model in import_module(f"orchestrator.{package}.manifests").KINDS.items():
         yield from fields(model.model_json_schema(), f"manifest {kind}")
@@ -145,7 +145,7 @@ def served(folder, endpoint, port):
     """Yield the HTTP routes and admin socket commands of a running orchestrator."""
     config = {"name": "orch", "state_dir": str(folder), "run_dir": str(folder)}
     config |= {"etcd": {"endpoints": [endpoint], "prefix": "/empty/"}, "http": {"listen": f"127.0.0.1:{port}"}}
-    if "page" in model_of("orchestrator").model_fields["http"].annotation.model_fields:
+    if "page" in config_model("orchestrator").model_fields["http"].annotation.model_fields:
         config["http"]["page"] = True
     (folder / "daemon.yaml").write_text(json.dumps(config))
     argv = [Path(sys.executable).with_name("bgplb"), "orchestrator", "--config", folder / "daemon.yaml"]

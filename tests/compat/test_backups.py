@@ -4,7 +4,7 @@ import pytest
 
 from fsm.records import HistoryEntry
 from orchestrator.site.backup.archive import unpack
-from orchestrator.store.cache import Knowledge
+from orchestrator.store.cache import StoreCache
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Change
 from orchestrator.store.records import decode
@@ -14,11 +14,11 @@ KEYS = Keys()
 
 
 @pytest.mark.parametrize("number", SAMPLES)
-def test_a_backup_of_each_format_opens_whole(number):
+def test_backup_of_each_format_is_read_completely(number):
     backup = unpack(SAMPLES[number].read_bytes())
     assert backup.header.format == number
     assert backup.site().orchestrators[0].address == ADDRESS
-    known = Knowledge(KEYS, 1.0)
+    known = StoreCache(KEYS, 1.0)
     known.apply([Change(key, value, 1, 1, 0) for key, value in backup.etcd.keys.items()], 0.0)
     assert not known.problems
     assert set(known.groups()["default"].gateways) == {"gw-a", "gw-b"}

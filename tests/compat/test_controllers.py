@@ -6,8 +6,8 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from fsm.fence import Accepted, FenceState
-from fsm.records import EdgePool, GatewayWitness, Plan, SyncReport
+from fsm.fence import AcceptedCommand, FenceState
+from fsm.records import EdgePool, GatewayObservation, Plan, SyncReport
 from fsm.records.cluster import ClusterReport
 from orchestrator.agents import controller
 from orchestrator.agents.edge import failover
@@ -20,14 +20,14 @@ SECTIONS = {"sync": SyncReport({"gw-b": "ok"}), "cluster": ClusterReport(True)}
 @pytest.mark.parametrize("fields", [["sync"], ["cluster"], ["sync", "cluster"]])
 def test_released_report_hooks_fill_their_fields(fields):
     hooks = {f"{field}_report": lambda _self, field=field: SECTIONS[field] for field in fields}
-    released = type("Released", (controller.Duty,), hooks)
-    shell = Mock(duties=(controller.Duty(), released()), preconditions=(), faults=tuple)
+    released = type("Released", (controller.Controller,), hooks)
+    shell = Mock(duties=(controller.Controller(), released()), preconditions=(), faults=tuple)
     report = node_report(shell, Mock(reached=tuple), 0, (), (), leaving=False, handshakes_s={})
     assert [report.sync, report.cluster] == [SECTIONS[field] if field in fields else None for field in SECTIONS]
 
 
 def test_a_released_report_hook_returns_only_its_own_section():
-    class Syncing(controller.Duty):
+    class Syncing(controller.Controller):
         def report_sections(self):
             return [SECTIONS["sync"]]
 
@@ -41,8 +41,8 @@ def test_a_released_report_hook_returns_only_its_own_section():
 
 async def test_failovers_calls_its_released_hooks():
     command = EdgePool(("192.0.2.0/28",), "gw-a", 1, plan=(Plan("gw-b", 2, 1),))
-    kept = Mock(state=EdgeState("key", fence=FenceState({"web": Accepted(command, 1)})))
-    seen = {"gw-a": GatewayWitness("down", "failing", missed=5), "gw-b": GatewayWitness("up", "passing")}
+    kept = Mock(state=EdgeState("key", fence=FenceState({"web": AcceptedCommand(command, 1)})))
+    seen = {"gw-a": GatewayObservation("down", "failing", missed=5), "gw-b": GatewayObservation("up", "passing")}
     hooks = failover.Hooks(lambda: seen, Mock(), Mock(), Mock())
     shell = Mock(turn=asyncio.Lock(), clock=SimpleNamespace(now=float))
     moves = Mock(carry_out=AsyncMock(return_value=set()))

@@ -44,17 +44,17 @@ def test_released_names_import_and_take_their_released_arguments():
     assert [f"{path}.{each}" for path, module, entries in modules for each in entries if breaks(module, each)] == []
 
 
-def test_a_released_path_gives_the_same_module_object():
+def test_released_import_path_gives_the_same_module_object():
     for old, new in MODULES.items():
         assert import_module(old) is import_module(new) or new.startswith(f"{old}.")
 
 
 @pytest.mark.parametrize("path", ["dataplane.keys", "orchestrator.clock", "bgplb_lab.echo"])
-def test_a_released_path_works_as_the_first_import(path):
+def test_released_module_path_works_as_the_first_import(path):
     subprocess.run([sys.executable, "-I", "-c", f"import {path}"], check=True)
 
 
-def test_a_released_path_runs_as_a_program():
+def test_released_module_path_runs_as_a_program():
     old, new = (
         subprocess.run([sys.executable, "-m", path], capture_output=True, text=True, check=False)
         for path in ("bgplb_lab.echo", "bgplb_lab.guest.echo")

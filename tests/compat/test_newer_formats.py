@@ -12,15 +12,15 @@ from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.node.state import NodeState
 from orchestrator.cli.main import app
 from orchestrator.daemon.admin_client import CommandRefused
-from orchestrator.daemon.state_file import StateFileError, load, load_or_begin
-from orchestrator.daemon.store_identity import recollection
-from orchestrator.intent.folder import read_now
-from orchestrator.store.generation import FORMAT, REMEMBER_EVERY_S, Meta
+from orchestrator.daemon.state_file import StateFileError, load, load_or_reset
+from orchestrator.daemon.store_identity import load_store_identity
+from orchestrator.intent.folder import read_folder
+from orchestrator.store.generation import FORMAT, SAVE_INTERVAL_S, Meta
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Put
 from orchestrator.store.records import encode
-from tests.agents.link_world import AGENT, DESIRED, Net
-from tests.cli.stand_ins import POOL, stage
+from tests.agents.link_world import AGENT, DESIRED, SessionWorld
+from tests.cli.stand_ins import POOL, make_site
 from tests.compat.stored import SITES
 
 KEYS = Keys()
@@ -49,7 +49,7 @@ async def test_an_orchestrator_stands_down_until_it_can_read_the_store(plane, ne
     before = plane.durable()
     await plane.run(8)
     assert plane.durable() == before and KEYS.leader not in plane.server.items
-    assert newer.key in plane.lives.ready() and "update bgplb" in plane.lives.ready()
+    assert newer.key in plane.lives.unready_reason() and "update bgplb" in plane.lives.unready_reason()
     assert b"update bgplb" in plane.server.items[KEYS.agent("orchestrator", "orch-1")].value
     for command in (plane.lives.status, plane.lives.dump):
         with pytest.raises(CommandRefused, match="update bgplb"):
@@ -59,32 +59,32 @@ async def test_an_orchestrator_stands_down_until_it_can_read_the_store(plane, ne
 
     plane.server.commit([Put(newer.key, SITE.store[newer.key].encode())])
     await plane.run(3)
-    assert plane.lives.ready() == "" and KEYS.leader in plane.server.items
+    assert plane.lives.unready_reason() == "" and KEYS.leader in plane.server.items
 
 
 async def test_keys_of_agents_and_operators_cannot_stop_an_orchestrator(plane):
-    keys = (KEYS.agent("node", "gw-a"), KEYS.observed_base("node", "gw-a"), KEYS.request("1"))
+    keys = (KEYS.agent("node", "gw-a"), KEYS.host_report("node", "gw-a"), KEYS.request("1"))
     plane.server.commit([*SITE.puts(), *(Put(key, NEWER_RECORD) for key in keys)])
     await plane.start()
     await plane.run(2)
-    assert plane.lives.ready() == "" and KEYS.leader in plane.server.items
+    assert plane.lives.unready_reason() == "" and KEYS.leader in plane.server.items
 
 
 @pytest.mark.parametrize("running", [False, True], ids=["at start", "while running"])
-async def test_an_agent_takes_no_desired_state_from_it(running):
-    net = Net()
+async def test_agent_takes_no_desired_state_from_a_newer_store_format(running):
+    net = SessionWorld()
     net.server.commit([Put(KEYS.meta, encode(Meta("one")) if running else NEWER_STORE)])
     agent = net.start()
     await net.clock.advance(1)
     net.server.commit([Put(KEYS.meta, NEWER_STORE)])
-    await net.clock.advance(REMEMBER_EVERY_S if running else 0)
+    await net.clock.advance(SAVE_INTERVAL_S if running else 0)
     net.server.commit([Put(DESIRED, b"{}")])
     await net.clock.advance(5)
-    assert agent.told == [] and f"has format {FORMAT + 1}" in agent.link.refusal
+    assert agent.delivered == [] and f"has format {FORMAT + 1}" in agent.link.refusal
     assert json.loads(net.server.items[AGENT].value)["refuses"] == agent.link.refusal
     net.server.commit([Put(KEYS.meta, encode(Meta("one")))])
     await net.clock.advance(5)
-    assert [change.key for change in agent.told] == [DESIRED]
+    assert [change.key for change in agent.delivered] == [DESIRED]
     await net.stop(agent)
     await net.server.close()
 
@@ -92,8 +92,8 @@ async def test_an_agent_takes_no_desired_state_from_it(running):
 @pytest.mark.parametrize(
     "line", [*VIEWS, "doctor", "egress status", f"pool hold {POOL} --reason test", "store accept", "store init"]
 )
-def test_commands_refuse_it(tmp_path, line):
-    site = stage(tmp_path)
+def test_commands_refuse_a_newer_store_format(tmp_path, line):
+    site = make_site(tmp_path)
     site.put(KEYS.meta, NEWER_STORE)
     revision = site.server.revision
     result = run(site, line)
@@ -104,7 +104,7 @@ def test_commands_refuse_it(tmp_path, line):
 @pytest.mark.parametrize("record", [NEWER_RECORD, b'{"name": "x", "state": "Idle", "last_move": []}'])
 @pytest.mark.parametrize("line", VIEWS)
 def test_unreadable_pools_are_not_shown_as_an_empty_site(tmp_path, line, record):
-    site = stage(tmp_path)
+    site = make_site(tmp_path)
     site.put(KEYS.machine("pool", POOL), record)
     result = run(site, line)
     assert (result.exit_code, result.stdout) == (1, "")
@@ -112,7 +112,7 @@ def test_unreadable_pools_are_not_shown_as_an_empty_site(tmp_path, line, record)
 
 
 def test_one_unreadable_pool_among_others_is_counted_and_named(tmp_path):
-    site = stage(tmp_path)
+    site = make_site(tmp_path)
     site.put(KEYS.machine("pool", "later"), NEWER_RECORD)
     summary = run(site, "status").stdout.splitlines()[0]
     assert summary.startswith("UNKNOWN: ") and "; 1 of 2 pools served, this version can't read later" in summary
@@ -130,10 +130,10 @@ def test_a_newer_state_file_is_not_moved_aside_as_damaged(tmp_path, name):
     loaders = {
         "edge": lambda: EdgeJournal(path.with_suffix(".json")).load(EdgeState("")),
         "node": lambda: load(path, NodeState, NodeState()),
-        "store": lambda: recollection(path.parent, KEYS, KEYS.meta),
+        "store": lambda: load_store_identity(path.parent, KEYS, KEYS.meta),
     }
     with pytest.raises(StateFileError, match=f"{name}.*schema 2.*left unchanged"):
-        load_or_begin(loaders[path.stem], None, path)
+        load_or_reset(loaders[path.stem], None, path)
     assert {each: each.read_bytes() for each in path.parent.iterdir()} == before
 
 
@@ -147,11 +147,11 @@ async def test_a_spec_that_cannot_be_decoded_is_not_taken_for_deleted(plane, tmp
     await plane.run(4)
     changed = {key for key, kv in before.items() if plane.durable().get(key) != kv}
     assert changed <= {KEYS.spec("Notes", "leader"), NEWER["pool"].key}  # which gains a condition
-    assert plane.lives.living.knowledge.pools["external-ip-pool-1"].state == "ActiveHealthy"
+    assert plane.lives.current.cache.pools["external-ip-pool-1"].state == "ActiveHealthy"
     assert key in str((await plane.lives.status({}))["problems"])
 
     SITE.unpack(tmp_path)
-    plane.lives.living.loop.intent.offer(read_now(tmp_path / "manifests"))
+    plane.lives.current.loop.intent.submit(read_folder(tmp_path / "manifests"))
     await plane.run(2)
     assert json.loads(plane.server.items[KEYS.prefix + key].value)["name"] == key.rpartition("/")[2]
     assert all(plane.durable()[key] == kv for key, kv in before.items() if "/group/" in key)

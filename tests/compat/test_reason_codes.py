@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from fsm.core import resume
-from fsm.evaluate import damped
+from fsm.evaluate import is_damped
 from fsm.events import MoveReason
 from fsm.records import AgentRecord, EdgeView, PathFault, Plan, PoolRecord
 from fsm.records.forwarding import PortMapping
@@ -40,12 +40,12 @@ def test_a_released_pool_record_needs_neither_a_move_reason_nor_an_incarnation_m
     assert {edge.incarnation for record in records for edge in record.edges.values()} == incarnations
     for record in records:
         damped_by_endpoints = replace(record, moves_s=(1.0,), backoff_ms=4000)
-        assert not damped(resume(damped_by_endpoints, Instant(1.0, 0), "ours", record.term + 1), 1.0)
+        assert not is_damped(resume(damped_by_endpoints, Instant(1.0, 0), "ours", record.term + 1), 1.0)
 
 
 async def test_the_incarnation_mark_is_never_stored():
     world, leader = await settled()
-    world.ask("move", "web", other(world.machine().owner))
+    world.submit("move", "web", other(world.machine().owner))
     await world.round(leader, ticks=4)
     writes = [c.value for _, changes in world.server.log for c in changes if c.key == KEYS.machine("pool", "web")]
     records = [decode(value, PoolRecord) for value in writes]
@@ -78,4 +78,4 @@ def test_the_fault_of_a_released_edge_names_its_port_mapping():
 
 
 def test_our_fault_begins_with_the_words_that_released_leaders_match():
-    assert PortMapping("", "tcp", 111, 111, "192.0.2.12").declined("why") == "111/tcp is not forwarded: why"
+    assert PortMapping("", "tcp", 111, 111, "192.0.2.12").decline_message("why") == "111/tcp is not forwarded: why"

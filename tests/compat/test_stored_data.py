@@ -5,17 +5,17 @@ from itertools import count
 
 import pytest
 
-from fsm.records import AgentBase
+from fsm.records import TunnelConfig
 from fsm.records.telemetry import TrafficReport, TunnelsReport
 from orchestrator.agents.edge.journal import Delta, EdgeJournal
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.node.egress_state import EgressState
 from orchestrator.agents.node.state import NodeState
-from orchestrator.agents.validation import sound_fence, sound_pools
+from orchestrator.agents.validation import validate_fence, validate_pools
 from orchestrator.daemon.state_file import load
-from orchestrator.intent.folder import read_now
+from orchestrator.intent.folder import read_folder
 from orchestrator.store.admission import admit, admit_as
-from orchestrator.store.generation import FORMAT, Memory
+from orchestrator.store.generation import FORMAT, SavedIdentity
 from orchestrator.store.keys import Keys
 from orchestrator.store.migrations import FORMAT_1_VERSION, NO_GROUP, legacy_config_owner
 from orchestrator.store.port import DeletePrefix, Indeterminate, Put
@@ -27,7 +27,7 @@ from tests.contract.store.fake import FakeStore
 KEYS = Keys()
 OLDEST = SITES["0.1.0"]
 LEGACY = {key: agent for key in OLDEST.store if (agent := legacy_config_owner(KEYS, key))}
-STATE_FILES = {"edge.json": EdgeState, "node.json": NodeState, "egress.json": EgressState, "store.json": Memory}
+STATE_FILES = {"edge.json": EdgeState, "node.json": NodeState, "egress.json": EgressState, "store.json": SavedIdentity}
 TELEMETRY = {"traffic": TrafficReport, "tunnels": TunnelsReport}
 each_site = pytest.mark.parametrize("site", SITES.values(), ids=SITES)
 
@@ -75,7 +75,7 @@ def test_every_release_has_a_fixture():
 
 
 @each_site
-def test_every_record_is_read_with_all_its_fields(site):
+def test_every_released_record_is_read_with_all_its_fields(site):
     for key in site.store.keys() - LEGACY.keys():
         if key.startswith(KEYS.observed_all_prefix) and (type_ := TELEMETRY.get(key.rpartition("/")[2])):
             assert_whole(admit_as(type_, key, site.store[key].encode()), site.store[key])
@@ -86,17 +86,17 @@ def test_every_record_is_read_with_all_its_fields(site):
 
 
 @each_site
-def test_state_files_and_manifests_are_read_whole(site, tmp_path):
+def test_released_state_files_and_manifests_are_read_completely(site, tmp_path):
     site.unpack(tmp_path)
-    assert not read_now(tmp_path / "manifests").problems
+    assert not read_folder(tmp_path / "manifests").problems
     for name, type_ in STATE_FILES.items():
         for path in tmp_path.glob(f"*/{name}"):
             assert_whole(state := load(path, type_, None), path.read_text())
-            assert type_ is not NodeState or sound_pools(state.pools) == (state.pools, {})
+            assert type_ is not NodeState or validate_pools(state.pools) == (state.pools, {})
     for line in site.files["edge-1/edge.journal"].splitlines()[1:]:
         assert_whole(decode(line[9:].encode(), Delta), line[9:])
     edge = EdgeJournal(tmp_path / "edge-1/edge.json").load(EdgeState(""))
-    assert len(edge.base.tunnels) == 3 and edge.fence.pools and sound_fence(edge.fence) == (edge.fence, {})
+    assert len(edge.base.tunnels) == 3 and edge.fence.pools and validate_fence(edge.fence) == (edge.fence, {})
     for pool, accepted in edge.fence.pools.items():
         record = json.loads(site.store[KEYS.machine("pool", pool)])
         assert (accepted.command.owner, accepted.command.epoch) == (record["owner"], record["epoch"])
@@ -111,7 +111,7 @@ async def test_the_leader_migrates_the_store_once(plane, site):
     before = {key: kv for key, kv in plane.durable().items() if key == KEYS.meta or "/group/" in key}
     await plane.start()
     await plane.run(2)
-    assert plane.lives.living.election.leader_create_revision
+    assert plane.lives.current.election.leader_create_revision
     assert plane.durable().items() >= before.items()
 
 
@@ -165,11 +165,11 @@ async def test_agents_that_are_old_or_offline_keep_a_current_key_until_they_are_
 
 async def test_a_gateway_that_was_removed_while_offline_still_has_its_tunnels_removed(plane):
     restore_with_upgraded_agents(plane, OLDEST)
-    plane.server.commit([Put(f"{KEYS.desired_prefix('node', 'gw-x')}base", encode(AgentBase()))])
+    plane.server.commit([Put(f"{KEYS.desired_prefix('node', 'gw-x')}base", encode(TunnelConfig()))])
     await plane.start()
     await plane.run(2)
     plane.register("node", "gw-x")
     await plane.run(2)
     key = KEYS.desired("node", "gw-x", "group", NO_GROUP)
     assert plane.server.below(KEYS.desired_prefix("node", "gw-x")) == [key]
-    assert (plane.server.items[key].value, stored_format(plane)) == (encode(AgentBase()), FORMAT)
+    assert (plane.server.items[key].value, stored_format(plane)) == (encode(TunnelConfig()), FORMAT)

@@ -15,7 +15,7 @@ from tests.compat.releases import RELEASES, REPOSITORY
 from tests.docs.pages import read_page
 
 
-def test_the_command_line_and_the_package_metadata_report_it():
+def test_cli_and_package_metadata_report_the_build_version():
     version = build_version()
     assert CliRunner().invoke(app, ["--version"]).stdout == f"bgplb {version}\n"
     assert CliRunner().invoke(app, ["version"]).stdout.startswith(f"bgplb {version},")
@@ -34,7 +34,7 @@ def test_the_changelog_and_the_upgrade_page_name_every_release():
     assert dict(re.findall(r"^\| (\S+) \| ([0-9a-f]{7}) \|", table, re.MULTILINE)) == RELEASES
 
 
-def test_it_changes_with_the_source_and_with_nothing_else(tmp_path):
+def test_build_version_depends_only_on_the_source(tmp_path):
     for package in ("birdctl", "dataplane", "fsm", "orchestrator", "deploy/lab"):
         shutil.copytree(REPOSITORY / package, tmp_path / package, ignore=shutil.ignore_patterns("__pycache__"))
     (tmp_path / "fsm/.#core.py").symlink_to("an editor's lock")

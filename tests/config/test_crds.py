@@ -11,16 +11,16 @@ from tests.style.sources import REPOSITORY
 
 
 @pytest.mark.parametrize("name", files())
-def test_what_is_committed_is_what_the_models_say(name: str) -> None:
+def test_committed_crds_match_the_models(name: str) -> None:
     path = REPOSITORY / "deploy" / "kubernetes" / "chart" / "crds" / name
     assert path.read_text() == files()[name], "run `make crds`"
 
 
-def test_nothing_else_is_committed() -> None:
+def test_crd_folder_has_only_generated_files() -> None:
     assert {path.name for path in (REPOSITORY / "deploy" / "kubernetes" / "chart" / "crds").iterdir()} == set(files())
 
 
-def test_another_group_is_in_all_of_it() -> None:
+def test_custom_api_group_replaces_the_default_in_every_crd() -> None:
     for text in files("net.example.com").values():
         assert "networking.example.net" not in text
         found = yaml.safe_load(text)
@@ -40,7 +40,7 @@ def levels(schema: Any) -> Iterator[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
-def test_every_field_is_explained(kind: Any) -> None:
+def test_every_crd_field_has_a_description(kind: Any) -> None:
     schema = definition(kind)["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]
     for part in ("spec", "status"):
         for level in levels(schema[part]):
@@ -49,6 +49,6 @@ def test_every_field_is_explained(kind: Any) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
-def test_an_api_server_writes_nothing_into_an_object_by_itself(kind: Any) -> None:
+def test_crds_define_no_defaults(kind: Any) -> None:
     """An orchestrator of the version before would refuse a field that it does not know, and with it the object."""
     assert not [level for level in levels(definition(kind)) if "default" in level]

@@ -23,7 +23,7 @@ def read(**fields: Any) -> NodeAgentConfig:
     return parse(yaml.safe_dump(HEAD | {"egress": FABRIC | fields}).encode(), NodeAgentConfig, "f")
 
 
-def test_a_good_one_is_read() -> None:
+def test_valid_egress_config_is_parsed() -> None:
     egress = read(tenants=[LAN], closed=["10.0.0.0/8"]).egress
     assert egress is not None
     assert egress.closed == ("10.0.0.0/8",)
@@ -42,6 +42,6 @@ def test_a_good_one_is_read() -> None:
         ({"locator": "2001:db8:9::/48"}, r"egress.locator: .* a prefix within segments"),
     ],
 )
-def test_what_would_harm_the_machine_is_refused(fields: dict[str, Any], said: str) -> None:
+def test_egress_config_that_would_harm_the_host_is_rejected(fields: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         read(**fields)

@@ -24,7 +24,7 @@ def problems(text: str, model: type[BaseModel] = NodeAgentConfig) -> list[str]:
     return str(caught.value).splitlines()
 
 
-def test_defaults_are_those_that_are_documented() -> None:
+def test_config_defaults_match_the_documentation() -> None:
     config = parse(NODE_AGENT.encode(), NodeAgentConfig, "f.yaml")
     assert (config.lease.ttl_ms, config.lease.renew_every_ms) == (3000, 1000)
     assert (config.lease.heartbeat_every_ms, config.lease.stale_after_ms) == (250, 1000)
@@ -39,7 +39,7 @@ def test_defaults_are_those_that_are_documented() -> None:
     assert config.shutdown == "drain"
 
 
-def test_places_follow_run_dir_and_state_dir_unless_given() -> None:
+def test_default_paths_follow_run_dir_and_state_dir() -> None:
     text = NODE_AGENT + "run_dir: /run/x/\nstate_dir: /var/x\nbird: {socket: /run/other.ctl}\n"
     config = parse(text.encode(), NodeAgentConfig, "f.yaml")
     assert config.bird.socket == Path("/run/other.ctl")
@@ -60,7 +60,7 @@ def test_each_role_listens_on_a_port_of_its_own() -> None:
     assert silent.http.listen is None
 
 
-def test_only_an_orchestrator_has_a_page_and_only_if_told() -> None:
+def test_status_page_is_opt_in_and_only_for_orchestrators() -> None:
     assert parse(ORCHESTRATOR.encode(), OrchestratorConfig, "f").http.page is False
     told = ORCHESTRATOR + "http: {page: true, page_names: [status.example.net]}\n"
     assert parse(told.encode(), OrchestratorConfig, "f").http.page_names == ("status.example.net",)
@@ -73,7 +73,7 @@ def test_only_an_orchestrator_has_a_page_and_only_if_told() -> None:
             parse(text.encode(), model, "f")
 
 
-def test_a_member_without_a_scheme_is_http() -> None:
+def test_etcd_endpoint_without_a_scheme_defaults_to_http() -> None:
     config = parse(b"etcd: {endpoints: ['10.99.0.1:2379']}", CliConfig, "f")
     assert config.etcd.endpoints == ("http://10.99.0.1:2379",)
 
@@ -152,7 +152,7 @@ BAD = [
 
 
 @pytest.mark.parametrize(("line", "said"), [case[1:] for case in BAD], ids=[case[0] for case in BAD])
-def test_a_bad_value_is_named_with_what_is_allowed(line: str, said: str) -> None:
+def test_invalid_config_value_error_says_what_is_allowed(line: str, said: str) -> None:
     found = problems(NODE_AGENT + line)
     assert len(found) == 1
     assert found[0].startswith(said)
@@ -189,20 +189,20 @@ BAD_ETCD = [
 
 
 @pytest.mark.parametrize(("section", "said"), BAD_ETCD)
-def test_a_bad_etcd_section(section: str, said: str) -> None:
+def test_invalid_etcd_section_is_rejected(section: str, said: str) -> None:
     with pytest.raises(ConfigError) as caught:
         parse(f"etcd: {section}".encode(), CliConfig, "f")
     assert str(caught.value).startswith(said)
     assert len(caught.value.problems) == 1
 
 
-def test_all_problems_come_at_once() -> None:
+def test_all_config_errors_are_reported_together() -> None:
     found = problems("name: GW\nlan: {address: x, targets: [10.0.0.1, y]}\nlog: {level: loud}\nfoo: 1\n")
     fields = [line.split(": ")[1] for line in found]
     assert fields == ["name", "etcd", "log.level", "lan.address", "lan.targets[1]", "foo"]
 
 
-def test_only_a_gateway_may_be_called_as_a_node_is() -> None:
+def test_only_gateway_names_may_contain_dots() -> None:
     """Its machine can be a node of Kubernetes, whose names have dots."""
     assert parse(NODE_AGENT.replace("gw-a", "worker-1.example.com").encode(), NodeAgentConfig, "f").name
     with pytest.raises(ConfigError, match=r"value 'orch-1\.example\.com': must be a DNS label"):
@@ -222,18 +222,18 @@ BROKEN = [
 
 
 @pytest.mark.parametrize(("text", "said"), BROKEN)
-def test_a_text_that_is_no_configuration(text: str, said: str) -> None:
+def test_malformed_config_file_is_rejected(text: str, said: str) -> None:
     assert problems(text)[0].startswith(said)
 
 
-def test_a_text_that_is_not_utf8_or_too_long() -> None:
+def test_non_utf8_or_oversized_config_is_rejected() -> None:
     with pytest.raises(ConfigError, match="f:2: the text is not UTF-8"):
         parse(b"a: 1\nb: \xff\xfe\n", CliConfig, "f")
     with pytest.raises(ConfigError, match=r"the file is larger than 1048576 bytes"):
         parse(b"#" * 1_048_577, CliConfig, "f")
 
 
-def test_an_absent_file(tmp_path: Path) -> None:
+def test_missing_config_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"absent\.yaml: cannot be read: No such file or directory"):
         load(tmp_path / "absent.yaml", CliConfig)
 
@@ -251,7 +251,7 @@ ABSENT = {"egress", "lan", "manifests"}
         (CliConfig, "cli"),
     ],
 )
-def test_an_example_is_good_also_with_every_comment_taken_away(model: type[BaseModel], role: str) -> None:
+def test_example_config_is_valid_with_every_option_uncommented(model: type[BaseModel], role: str) -> None:
     text = example_text(model, role)
     as_printed = parse(text.encode(), model, "example")
     settings = [line for line in text.splitlines() if re.match(r" *(# )?[a-z_]+:( |$)", line)]
@@ -270,7 +270,7 @@ def test_marks_are_within_the_mask_and_differ_per_edge() -> None:
         marks.value(255)
 
 
-def test_intent_has_one_source() -> None:
+def test_manifests_and_kubernetes_cannot_both_be_configured() -> None:
     head = {"name": "orch-1", "etcd": {"endpoints": ["http://127.0.0.1:2379"]}, "kubernetes": {}}
     assert OrchestratorConfig.model_validate(head).kubernetes is not None
     with pytest.raises(

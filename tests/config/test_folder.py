@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from orchestrator.intent.folder import (
-    QUIET_MS,
+    DEBOUNCE_MS,
     FolderUnreadable,
     IntentFolder,
     fingerprint,
     manifest_files,
     read_files,
-    read_now,
+    read_folder,
 )
 from orchestrator.intent.loader import Intent
 from tests.config.texts import EDGE_GATEWAY, POOL
@@ -39,7 +39,7 @@ class SteppedClock:
         """Do what was planned for this sleep, and let others run."""
         self.seconds += seconds
         self.slept.append(seconds)
-        if self.texts and seconds == QUIET_MS / 1000:
+        if self.texts and seconds == DEBOUNCE_MS / 1000:
             self.meanwhile[0].write_text(self.texts.pop(0))
         await asyncio.sleep(0)
 
@@ -52,36 +52,36 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-async def following(stream: AsyncIterator[Intent]) -> Intent:
+async def next_intent(stream: AsyncIterator[Intent]) -> Intent:
     """The next intent."""
     async with asyncio.timeout(20):
         return await anext(stream)
 
 
-def test_which_files_are_read(folder: Path) -> None:
+def test_only_manifest_files_are_read_from_the_folder(folder: Path) -> None:
     for name in (".hidden.yaml", "notes.txt", "pool.yaml.bak", "pool.yaml~", "POOL.YAML"):
         (folder / name).write_text("kind: Foo\n")
     (folder / "deeper").mkdir()
     (folder / "deeper" / "pool.yaml").write_text("kind: Foo\n")
     assert [path.name for path in manifest_files(folder)] == ["gateway.yaml", "pool.yml"]
-    assert read_now(folder).ok
+    assert read_folder(folder).ok
 
 
-def test_an_absent_folder_is_a_problem(tmp_path: Path) -> None:
-    intent = read_now(tmp_path / "absent")
+def test_missing_manifest_folder_is_reported(tmp_path: Path) -> None:
+    intent = read_folder(tmp_path / "absent")
     assert [str(problem) for problem in intent.problems] == [
         f"{tmp_path}/absent: cannot be read: No such file or directory; the last good state stays in force until it can"
     ]
 
 
-def test_a_file_that_cannot_be_read_is_a_problem(folder: Path) -> None:
+def test_unreadable_manifest_file_is_reported(folder: Path) -> None:
     (folder / "locked.yaml").mkdir()
     with pytest.raises(FolderUnreadable, match=r"locked\.yaml: cannot be read: Is a directory; make it readable"):
         read_files(folder)
-    assert not read_now(folder).ok
+    assert not read_folder(folder).ok
 
 
-def test_a_dangling_link_shows_once_it_matters(folder: Path) -> None:
+def test_dangling_manifest_symlink_is_reported_as_unreadable(folder: Path) -> None:
     (folder / "link.yaml").symlink_to(folder / "nowhere")
     with pytest.raises(FolderUnreadable, match=r"link\.yaml: cannot be read"):
         read_files(folder)
@@ -98,36 +98,36 @@ def test_the_fingerprint_sees_a_change_of_equal_size_and_time(folder: Path) -> N
     assert fingerprint(folder) != before
 
 
-async def test_a_folder_is_read_only_after_it_was_quiet(folder: Path) -> None:
+async def test_manifest_folder_is_read_only_after_writes_settle(folder: Path) -> None:
     clock = SteppedClock()
     half = EDGE_GATEWAY[: len(EDGE_GATEWAY) // 2]
     clock.meanwhile, clock.texts = [folder / "gateway.yaml"], [half, half + "\n", EDGE_GATEWAY]
     async with aclosing(IntentFolder(folder, clock).changes()) as stream:
-        intent = await following(stream)
+        intent = await next_intent(stream)
     assert intent.ok
     assert clock.texts == []
-    assert clock.slept == [QUIET_MS / 1000] * 4
+    assert clock.slept == [DEBOUNCE_MS / 1000] * 4
 
 
-async def test_a_folder_that_never_rests_is_reported_and_read_once_it_does(folder: Path) -> None:
+async def test_constantly_changing_folder_is_reported_and_read_once_it_settles(folder: Path) -> None:
     clock = SteppedClock()
     clock.meanwhile, clock.texts = [folder / "gateway.yaml"], [f"# {number}" * number for number in range(1, 52)]
     async with aclosing(IntentFolder(folder, clock).changes()) as stream:
-        intent = await following(stream)
+        intent = await next_intent(stream)
         assert "keeps changing: was never quiet for 200 ms" in str(intent.problems[0])
         (folder / "gateway.yaml").write_text(EDGE_GATEWAY)
         clock.texts.clear()
-        assert (await following(stream)).ok
+        assert (await next_intent(stream)).ok
 
 
-async def test_changes_come_one_by_one_and_only_when_something_changed(folder: Path) -> None:
+async def test_folder_watcher_yields_intent_only_on_changes(folder: Path) -> None:
     clock = SteppedClock()
     async with aclosing(IntentFolder(folder, clock).changes()) as stream:
-        first = await following(stream)
+        first = await next_intent(stream)
         assert [pool.name for pool in first.pools] == ["external-ip-pool-1"]
 
         (folder / "pool.yml").write_text(POOL + "# only a comment\n")
-        waiting = asyncio.create_task(following(stream))
+        waiting = asyncio.create_task(next_intent(stream))
         for _ in range(200):
             await asyncio.sleep(0.001)
         assert not waiting.done()
@@ -138,20 +138,20 @@ async def test_changes_come_one_by_one_and_only_when_something_changed(folder: P
         assert refused.pools == ()
 
         (folder / "pool.yml").write_text(POOL)
-        assert (await following(stream)).pools == first.pools
+        assert (await next_intent(stream)).pools == first.pools
 
         (folder / "pool.yml").unlink()
-        gone = await following(stream)
+        gone = await next_intent(stream)
         assert gone.ok
         assert gone.pools == ()
 
         for path in manifest_files(folder):
             path.unlink()
-        assert "an empty folder deletes nothing" in str((await following(stream)).problems[0])
+        assert "an empty folder deletes nothing" in str((await next_intent(stream)).problems[0])
 
         await asyncio.to_thread(shutil.rmtree, folder)
-        assert "cannot be read" in str((await following(stream)).problems[0])
+        assert "cannot be read" in str((await next_intent(stream)).problems[0])
 
         await asyncio.to_thread(folder.mkdir)
         (folder / "gateway.yaml").write_text(EDGE_GATEWAY)
-        assert (await following(stream)).ok
+        assert (await next_intent(stream)).ok

@@ -8,7 +8,7 @@ import yaml
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from orchestrator.cli.config import model_of
+from orchestrator.cli.config import config_model
 from orchestrator.config.example import example_text
 from orchestrator.config.files import parse
 from orchestrator.config.problems import ConfigError
@@ -25,7 +25,7 @@ ROLES = ("orchestrator", "edge-agent", "node-agent", "cli", "site")
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
-def test_every_form_gives_the_same_specs(form: str, encoding: str) -> None:
+def test_every_manifest_format_and_encoding_gives_the_same_specs(form: str, encoding: str) -> None:
     intent = read_intent({"a.json" if "json" in form else "a.yaml": FORMS[form].encode(encoding)}, "folder")
     assert intent.problems == ()
     assert intent.digest() == read({"a.yaml": PLAIN}).digest()
@@ -98,17 +98,17 @@ def test_a_misspelt_kind_or_group_is_an_error(kind: str, group: str) -> None:
     ],
     ids=lambda value: value[:20],
 )
-def test_the_error_names_the_cause(old: str, new: str, cause: str) -> None:
+def test_manifest_error_names_the_cause(old: str, new: str, cause: str) -> None:
     assert cause in refusal({"a.yaml": PLAIN.replace(old, new)})[0]
 
 
 @pytest.mark.parametrize("role", ROLES)
 def test_configuration_files_reject_octal(role: str) -> None:
     with pytest.raises(ConfigError, match="value '010': ambiguous: a leading zero"):
-        parse(b"name: 010\nmanifests: 010\n", model_of(role), "f.yaml")
+        parse(b"name: 010\nmanifests: 010\n", config_model(role), "f.yaml")
 
 
-def test_alias_expansion_is_bounded() -> None:
+def test_yaml_alias_expansion_is_bounded() -> None:
     text = "a0: &a0 x\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}]\n" for n in range(20))
     with pytest.raises(YamlError, match="expand to too much"):
         documents(text.encode())
@@ -168,7 +168,7 @@ DAMAGE = st.sampled_from(
 
 @pytest.mark.parametrize("role", ["manifests", "node-agent", "site"])
 def test_damaged_files_give_printable_errors_and_never_crash(role: str) -> None:
-    example = example_manifests() if role == "manifests" else example_text(model_of(role), role)
+    example = example_manifests() if role == "manifests" else example_text(config_model(role), role)
     text = re.sub(r"(?m)^ *#.*\n", "", uncommented(example))
 
     @seed(4)
@@ -188,7 +188,7 @@ def test_damaged_files_give_printable_errors_and_never_crash(role: str) -> None:
 
 def config_errors(data: bytes, role: str) -> list[str]:
     try:
-        parse(data, model_of(role), "f.yaml")
+        parse(data, config_model(role), "f.yaml")
     except ConfigError as error:
         return [str(problem) for problem in error.problems]
     return []
@@ -204,7 +204,7 @@ def test_a_misindented_list_item_does_not_make_a_range(second, newline):
 
 def test_a_misindented_list_item_is_rejected_in_every_file():
     with pytest.raises(ConfigError, match=r"etcd\.ca: .* line 4 looks like a list item"):
-        parse(b"etcd:\n  endpoints: ['https://10.0.0.1:1']\n  ca: /a\n    - /b\n", model_of("cli"), "cli.yaml")
+        parse(b"etcd:\n  endpoints: ['https://10.0.0.1:1']\n  ca: /a\n    - /b\n", config_model("cli"), "cli.yaml")
     with pytest.raises(YamlError, match="line 2 looks like a list item"):
         documents(b"- a\n  - b\n")
 
@@ -232,7 +232,7 @@ def forward(fields):
         (forward("port: 80, to: gateway"), "leave out to"),
     ],
 )
-def test_a_common_mistake_gets_its_fix(text, advice):
+def test_common_manifest_mistake_gets_a_suggested_fix(text, advice):
     assert advice in refusal({"a.yaml": EDGE_GATEWAY, "b.yaml": text})[0]
 
 

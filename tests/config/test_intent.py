@@ -87,7 +87,7 @@ def test_every_field_of_an_edge_gateway_reaches_the_record() -> None:
 
 
 @pytest.mark.parametrize("count", [2, 64])
-def test_a_group_of_several_edges_each_with_a_number_of_its_own(count: int) -> None:
+def test_edge_gateway_accepts_several_edges_with_their_own_asns(count: int) -> None:
     intent = read({"a.yaml": EDGE_GATEWAY.replace(ONE_EDGE, edges_text(count)), "b.yaml": POOL})
     assert intent.problems == ()
     edges = intent.edge_gateways[0].edges
@@ -100,12 +100,12 @@ def test_gateways_may_have_the_names_of_nodes() -> None:
     assert intent.edge_gateways[0].gateways == ("gw-a", "worker-1.example.com")
 
 
-def test_an_address_is_given_out_only_to_who_asks_for_it() -> None:
+def test_pool_auto_assign_defaults_to_false() -> None:
     intent = read({"a.yaml": EDGE_GATEWAY, "b.yaml": POOL.replace("  autoAssign: false\n", "")})
     assert not intent.pools[0].auto_assign
 
 
-def test_who_may_use_a_pool_reaches_the_record_in_one_form() -> None:
+def test_pool_namespace_and_service_selectors_are_normalised() -> None:
     selectors = (
         "    namespaceSelectors: [{matchLabels: {team: web}, matchExpressions: [{key: env, operator: Exists}]}]\n"
         "    serviceSelectors: [{matchExpressions: [{key: tier, operator: NotIn, values: [test]}]}]\n"
@@ -118,20 +118,20 @@ def test_who_may_use_a_pool_reaches_the_record_in_one_form() -> None:
     assert pool.avoid_buggy_ips
 
 
-def test_several_documents_in_a_file_and_what_kubernetes_adds() -> None:
+def test_multi_document_file_with_kubernetes_metadata_is_accepted() -> None:
     pool = POOL.replace("metadata:\n", "metadata:\n  uid: abc\n  generation: 2\n  labels: {a: b}\n")
     assert read({"all.yaml": f"---\n{EDGE_GATEWAY}---\n# nothing\n---\n{pool}"}).ok
 
 
 @pytest.mark.parametrize(("text", "said"), [case[1:] for case in ONE], ids=[case[0] for case in ONE])
-def test_a_pool_that_is_refused(text: str, said: str) -> None:
+def test_invalid_pool_is_rejected_with_one_error(text: str, said: str) -> None:
     found = refusal({"a.yaml": EDGE_GATEWAY, "b.yaml": text})
     assert len(found) == 1
     assert found[0].startswith(f"b.yaml: {said}")
 
 
 @pytest.mark.parametrize(("text", "said"), [case[1:] for case in GROUPS], ids=[case[0] for case in GROUPS])
-def test_an_edge_gateway_that_is_refused(text: str, said: str) -> None:
+def test_invalid_edge_gateway_is_rejected_with_one_error(text: str, said: str) -> None:
     found = refusal({"a.yaml": text, "b.yaml": POOL})
     assert len(found) == 1
     assert found[0].startswith(f"a.yaml: {GROUP}: {said}")
@@ -140,7 +140,7 @@ def test_an_edge_gateway_that_is_refused(text: str, said: str) -> None:
 SECOND = POOL.replace("pool-1", "pool-2")
 
 
-def test_pools_that_overlap() -> None:
+def test_overlapping_pools_are_rejected() -> None:
     second = SECOND.replace("192.0.2.0/26", "192.0.2.32/28")
     third = POOL.replace("pool-1", "pool-3").replace("192.0.2.0/26", "192.0.2.48/28")
     found = refusal({"a.yaml": EDGE_GATEWAY, "b.yaml": POOL, "c.yaml": second, "d.yaml": third})
@@ -154,11 +154,11 @@ def test_pools_that_overlap() -> None:
     ]
 
 
-def test_pools_side_by_side_are_fine() -> None:
+def test_adjacent_pools_are_accepted() -> None:
     assert read({"a.yaml": EDGE_GATEWAY, "b.yaml": POOL, "c.yaml": SECOND.replace(".0/26", ".64/26")}).ok
 
 
-def test_one_object_in_two_files() -> None:
+def test_object_defined_in_two_files_is_rejected() -> None:
     found = refusal({"a.yaml": EDGE_GATEWAY, "b.yaml": POOL, "c.yaml": f"\n{POOL}"})
     assert found == [
         f"c.yaml:2: {FIRST}: metadata.name: value 'external-ip-pool-1': must be another name: "
@@ -166,7 +166,7 @@ def test_one_object_in_two_files() -> None:
     ]
 
 
-def test_a_gateway_or_an_edge_in_two_groups() -> None:
+def test_gateway_or_edge_in_two_groups_is_rejected() -> None:
     other = EDGE_GATEWAY.replace("name: edge-gateway", "name: other").replace("[gw-a, gw-b]", "[gw-c, gw-b]")
     found = refusal({"a.yaml": EDGE_GATEWAY, "b.yaml": other, "c.yaml": POOL})
     assert found == [
@@ -178,7 +178,7 @@ def test_a_gateway_or_an_edge_in_two_groups() -> None:
 
 
 @pytest.mark.parametrize("kind", ["TunnelPeer", "RouteAdvertisement"])
-def test_an_output_in_the_folder(kind: str) -> None:
+def test_manifest_of_a_kind_that_bgplb_writes_is_rejected(kind: str) -> None:
     output = f"apiVersion: networking.example.net/v1alpha1\nkind: {kind}\nmetadata: {{name: x}}\n"
     found = refusal({"a.yaml": EDGE_GATEWAY, "b.yaml": POOL, "c.yaml": output})
     assert found == [
@@ -213,7 +213,7 @@ def test_one_bad_file_refuses_the_whole_folder(text: str, said: str) -> None:
 
 
 @pytest.mark.parametrize("cut", range(30, len(EDGE_GATEWAY) - 20, 7))
-def test_a_half_written_file_is_never_taken_for_less(cut: int) -> None:
+def test_truncated_manifest_is_rejected(cut: int) -> None:
     assert refusal({"a.yaml": EDGE_GATEWAY[:cut], "b.yaml": POOL})
 
 
@@ -221,7 +221,7 @@ def test_an_empty_folder_is_a_problem_and_no_deletion() -> None:
     assert refusal({}) == ["/etc/intent: holds no *.yaml, *.yml or *.json file; an empty folder deletes nothing"]
 
 
-def test_all_problems_of_all_files_come_at_once() -> None:
+def test_errors_of_all_manifest_files_are_reported_together() -> None:
     found = refusal(
         {
             "a.yaml": EDGE_GATEWAY + "  tunnel: {mtu: 9000}\n  failover: {profile: slow}\n",

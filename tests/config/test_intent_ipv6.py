@@ -7,7 +7,7 @@ from tests.config.test_intent import GROUP, read, refusal
 from tests.config.texts import BOTH, EDGE_GATEWAY, POOL
 
 
-def test_a_pool_of_both_families() -> None:
+def test_dual_stack_pool_is_accepted() -> None:
     intent = read({"a.yaml": EDGE_GATEWAY, "b.yaml": BOTH})
     assert intent.problems == ()
     pool = intent.pools[0]
@@ -16,7 +16,7 @@ def test_a_pool_of_both_families() -> None:
 
 
 @pytest.mark.parametrize("prefix", ["2001:db8::/32", "2001:db8:2::/64", "2001:db8:2::10/128"])
-def test_a_pool_of_ipv6_alone(prefix: str) -> None:
+def test_ipv6_only_pool_is_accepted(prefix: str) -> None:
     text = POOL.replace("192.0.2.0/24", "2001:db8::/32").replace("192.0.2.0/26", prefix)
     intent = read({"a.yaml": EDGE_GATEWAY, "b.yaml": text})
     assert intent.problems == ()
@@ -24,12 +24,12 @@ def test_a_pool_of_ipv6_alone(prefix: str) -> None:
     assert intent.pools[0].addresses == (prefix,)
 
 
-def test_prefixes_are_kept_in_one_spelling() -> None:
+def test_ipv6_prefixes_are_normalised() -> None:
     text = POOL.replace("192.0.2.0/24", "2001:0DB8::/32").replace("192.0.2.0/26", "2001:db8:0002:0::/64")
     assert read({"a.yaml": EDGE_GATEWAY, "b.yaml": text}).pools[0].addresses == ("2001:db8:2::/64",)
 
 
-def test_pools_of_ipv6_that_overlap() -> None:
+def test_overlapping_ipv6_pools_are_rejected() -> None:
     other = BOTH.replace("pool-1", "pool-2").replace("192.0.2.0/26", "192.0.2.64/26").replace("2::/64", "2::/48")
     assert refusal({"a.yaml": EDGE_GATEWAY, "b.yaml": BOTH, "c.yaml": other}) == [
         "c.yaml: EIPPool/external-ip-pool-2: spec.addresses[1]: value '2001:db8:2::/48': must be a prefix that does "
@@ -38,7 +38,7 @@ def test_pools_of_ipv6_that_overlap() -> None:
     ]
 
 
-def test_a_pool_in_the_ipv6_ranges_of_tunnels_and_probes() -> None:
+def test_pool_overlapping_ipv6_tunnel_or_probe_ranges_is_rejected() -> None:
     text = BOTH.replace("2001:db8::/32", "fd00::/8").replace("2001:db8:2::/64", "fd77::/48")
     probes = EDGE_GATEWAY + "  tunnel: {probe: {ipv6: 'fd77:1::/64'}}\n"
     assert refusal({"a.yaml": EDGE_GATEWAY, "b.yaml": text}) == [
@@ -53,7 +53,7 @@ def test_a_pool_in_the_ipv6_ranges_of_tunnels_and_probes() -> None:
     )
 
 
-def test_probe_and_tunnel_ranges_of_ipv6_that_overlap() -> None:
+def test_overlapping_ipv6_probe_and_tunnel_ranges_are_rejected() -> None:
     text = EDGE_GATEWAY + "  tunnel: {probe: {ipv6: 'fd77::/64'}}\n"
     assert refusal({"a.yaml": text, "b.yaml": POOL}) == [
         f"a.yaml: {GROUP}: spec.tunnel.probe.ipv6: value 'fd77::/64': must be a prefix that does not overlap "

@@ -9,7 +9,7 @@ import yaml
 from orchestrator.config.problems import MAX_PROBLEMS
 from orchestrator.config.yaml_text import MAX_BYTES, documents
 from orchestrator.intent import limits, loader
-from orchestrator.intent.folder import read_now
+from orchestrator.intent.folder import read_folder
 from orchestrator.intent.loader import ParseCache, read_intent, read_objects
 from orchestrator.intent.manifests import API_VERSION, EIPPool
 from tests.config.texts import EDGE_GATEWAY
@@ -38,7 +38,9 @@ def test_the_documented_limits_hold_ten_thousand_dual_stack_pools() -> None:
     ("limit", "most", "error"),
     [("MAX_POOLS", 3, "at most 3 pools in an installation"), ("MAX_GROUP_PREFIXES", 7, "at most 7 prefixes")],
 )
-def test_pools_beyond_a_limit(monkeypatch: pytest.MonkeyPatch, limit: str, most: int, error: str) -> None:
+def test_pools_beyond_a_limit_are_rejected_newest_first(
+    monkeypatch: pytest.MonkeyPatch, limit: str, most: int, error: str
+) -> None:
     monkeypatch.setattr(limits, limit, most)
     assert read_intent(files(3), "folder").ok
     (problem,) = read_intent(files(6), "folder").problems
@@ -53,11 +55,11 @@ def test_pools_beyond_a_limit(monkeypatch: pytest.MonkeyPatch, limit: str, most:
 def test_a_manifest_may_be_larger_than_a_configuration_file(tmp_path: Path) -> None:
     path = tmp_path / "group.yaml"
     path.write_text(EDGE_GATEWAY + "#" * MAX_BYTES + "\n---\n" + yaml.safe_dump(pool(1)))
-    assert len(read_now(tmp_path).pools) == 1
+    assert len(read_folder(tmp_path).pools) == 1
     (tmp_path / ".hidden.yaml").write_text("#" * MAX_BYTES + "\n" + yaml.safe_dump(pool(2)))
-    assert [each.objects for each in read_now(tmp_path).skipped] == [None], "it may hold a pool, so none is deleted"
+    assert [each.objects for each in read_folder(tmp_path).skipped] == [None], "it may hold a pool, so none is deleted"
     path.write_text(EDGE_GATEWAY + "#" * limits.MAX_FILE_BYTES)
-    (problem,) = read_now(tmp_path).problems
+    (problem,) = read_folder(tmp_path).problems
     assert "larger than 16777216 bytes; split it" in str(problem)
 
 

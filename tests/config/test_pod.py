@@ -7,16 +7,16 @@ from typing import Any
 import pytest
 
 from orchestrator.config.node_agent import NodeAgentConfig
-from orchestrator.config.pod import NodeFiles, for_node
+from orchestrator.config.pod import NodeFiles, node_config
 from orchestrator.config.problems import ConfigError
 
 
 def configured(folder: Path, address: str = "10.10.0.11", *, public: bool = False, **given: Any) -> NodeAgentConfig:
     (shared := folder / "shared.yaml").write_text(json.dumps({"etcd": {"endpoints": ["https://a:2379"]}, **given}))
-    return for_node(shared, NodeFiles(Path("/host")), "gw-a", address, ("10.10.0.1",), public=public)[1]
+    return node_config(shared, NodeFiles(Path("/host")), "gw-a", address, ("10.10.0.1",), public=public)[1]
 
 
-def test_the_node_fills_in_what_is_not_shared(tmp_path: Path) -> None:
+def test_gateway_pod_config_takes_name_and_address_from_its_node(tmp_path: Path) -> None:
     config = configured(tmp_path, lan={"interface": "eth1"})
     assert (config.name, config.lan.address, config.lan.interface) == ("gw-a", "10.10.0.11", "eth1")
     assert (config.lan.targets, config.http.listen) == (("10.10.0.1",), "127.0.0.1:9179")
@@ -34,6 +34,6 @@ def test_the_node_fills_in_what_is_not_shared(tmp_path: Path) -> None:
         ({"lan": 5}, "lan"),
     ],
 )
-def test_a_wrong_setting_is_named(tmp_path: Path, given: dict[str, Any], said: str) -> None:
+def test_invalid_gateway_pod_setting_is_reported(tmp_path: Path, given: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         configured(tmp_path, **given)

@@ -31,7 +31,7 @@ def names(intent: Intent) -> list[str]:
     return [spec.name for spec in intent.pools]
 
 
-def test_one_bad_object_is_refused_alone() -> None:
+def test_invalid_object_is_rejected_without_affecting_the_others() -> None:
     found = read(GROUP, pool("good", "192.0.2.0/26"), pool("bad", "192.0.2.65/26"), pool("lost", group="other"))
     assert found.ok
     assert names(found) == ["good"]
@@ -39,7 +39,7 @@ def test_one_bad_object_is_refused_alone() -> None:
     assert "host bits" in str(found.refused["EIPPool", "bad"][0])
 
 
-def test_the_younger_gives_way_and_what_it_hid_is_seen() -> None:
+def test_overlaps_are_resolved_by_rejecting_the_newer_pool_in_turn() -> None:
     """The wide one covers two that overlap each other: it goes first, and then the younger of those."""
     narrow, inner = pool("a-narrow", "192.0.2.0/27"), pool("b-inner", "192.0.2.0/28")
     found = read(GROUP, narrow, inner, pool("c-wide", "192.0.2.0/25"))
@@ -47,13 +47,13 @@ def test_the_younger_gives_way_and_what_it_hid_is_seen() -> None:
     assert "192.0.2.0/27 of EIPPool/a-narrow" in str(found.refused["EIPPool", "b-inner"][0])
 
 
-def test_who_clashes_only_with_one_that_gives_way_stays() -> None:
+def test_pool_that_overlaps_only_a_rejected_pool_is_accepted() -> None:
     """Else a tenant could freeze the changes of others by an object that is refused itself."""
     found = read(GROUP, pool("old", "192.0.2.0/26"), pool("wide", "192.0.2.0/24"), pool("young", "192.0.2.128/25"))
     assert names(found) == ["old", "young"]
 
 
-def test_a_pool_gives_way_to_the_tunnels_of_an_elder_group() -> None:
+def test_newer_of_a_pool_and_an_overlapping_tunnel_range_is_rejected() -> None:
     tunnels = {**GROUP, "spec": {**GROUP["spec"], "tunnel": {"ipv4": "192.0.0.0/16"}}}
     assert names(read(tunnels, pool("web", "192.0.2.0/26"))) == []
     found = read(pool("web", "192.0.2.0/26"), tunnels)
@@ -62,7 +62,7 @@ def test_a_pool_gives_way_to_the_tunnels_of_an_elder_group() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 15), st.integers(26, 30)), max_size=8))
-def test_what_is_accepted_never_overlaps_and_the_eldest_stays(blocks: list[tuple[int, int]]) -> None:
+def test_accepted_pools_never_overlap_and_the_oldest_is_kept(blocks: list[tuple[int, int]]) -> None:
     nets = [ipaddress.ip_network(f"192.0.2.{16 * start}/{bits}", strict=False) for start, bits in blocks]
     pools = [pool(f"pool-{number}", str(net)) for number, net in enumerate(nets)]
     found = read(GROUP, *pools)

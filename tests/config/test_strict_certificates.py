@@ -10,7 +10,7 @@ from cryptography.x509 import DNSName
 from orchestrator.pki.authority import Authority
 
 
-def test_mutual_tls_with_strict_verification(tmp_path: Path) -> None:
+def test_issued_certificates_pass_strict_mutual_tls_verification(tmp_path: Path) -> None:
     authority = Authority("site", datetime.now(UTC), 1)
     files = authority.issue("etcd", "server", [DNSName("etcd.example")]) | authority.issue("gw-a", "client")
     for name, text in files.items():

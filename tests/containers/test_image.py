@@ -14,7 +14,7 @@ import yaml
 from cyclonedx.model.bom import Bom
 
 from tests.containers.archive import IMAGE, Archive
-from tests.pinned import MAKING_S, outside_time_limit
+from tests.pinned import BUILD_TIMEOUT_S, outside_time_limit
 from tests.style.sources import REPOSITORY
 from tests.wiring.box import Box
 
@@ -22,13 +22,13 @@ pytestmark = [pytest.mark.containers, pytest.mark.timeout(600)]
 AS_USER = ("chroot", "--userspec=10077:10077")
 
 
-def test_an_engine_can_read_it(archive: Archive) -> None:
+def test_image_config_has_the_right_user_and_layer_digests(archive: Archive) -> None:
     assert archive.image["config"]["User"] == "10077:10077"
     contents = [hashlib.sha256(gzip.decompress(layer.read())).hexdigest() for layer in archive.layers]
     assert archive.image["rootfs"]["diff_ids"] == [f"sha256:{each}" for each in contents]
 
 
-def test_its_packages_are_listed(unpacked: Path) -> None:
+def test_image_sbom_lists_its_packages(unpacked: Path) -> None:
     listed = json.loads(IMAGE.with_suffix(".cdx.json").read_text())
     found = {each.name: each.version for each in Bom.from_json(listed).components}  # type: ignore[attr-defined]
     locked = re.findall(r"^([\w.-]+)==(\S+)", (REPOSITORY / "requirements-run.lock").read_text(), re.MULTILINE)
@@ -40,7 +40,7 @@ def test_its_packages_are_listed(unpacked: Path) -> None:
     assert {"libc6", "libssl3", "python3.11-minimal"} <= debian <= set(found)
 
 
-def test_nobody_finds_a_shell_in_it(unpacked: Path) -> None:
+def test_image_has_only_the_expected_programs_and_no_shell(unpacked: Path) -> None:
     programs = {
         path.name for folder in ("bin", "sbin", "usr/bin", "usr/sbin") for path in (unpacked / folder).glob("*")
     }
@@ -48,23 +48,23 @@ def test_nobody_finds_a_shell_in_it(unpacked: Path) -> None:
 
 
 @pytest.mark.parametrize("command", ["bird --version", "nft describe meta l4proto", "ip -V", "wireguard-go --version"])
-def test_a_gateways_programs_run(unpacked: Path, command: str) -> None:
+def test_gateway_programs_run_in_the_image(unpacked: Path, command: str) -> None:
     done = subprocess.run(["chroot", str(unpacked), *command.split()], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
 
 
-def test_containerd_finds_it_under_the_charts_name(archive: Archive) -> None:
+def test_image_name_matches_the_charts(archive: Archive) -> None:
     values = yaml.safe_load((REPOSITORY / "deploy/kubernetes/chart/values.yaml").read_text())
     assert archive.names["io.containerd.image.name"] == f"docker.io/library/{values['image']}"
 
 
-def test_commands_run(unpacked: Path) -> None:
+def test_bgplb_runs_unprivileged_in_the_image(unpacked: Path) -> None:
     done = subprocess.run([*AS_USER, str(unpacked), "/usr/bin/bgplb", "--help"], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert "orchestrator" in done.stdout
 
 
-def test_an_orchestrator_begins_to_lead(unpacked: Path, box: Box) -> None:
+def test_orchestrator_from_the_image_becomes_leader(unpacked: Path, box: Box) -> None:
     box.etcd()
     config = {
         "name": "orch-1",
@@ -79,9 +79,9 @@ def test_an_orchestrator_begins_to_lead(unpacked: Path, box: Box) -> None:
     assert daemon.terminate()[0] == 0, daemon.log.read_text()
 
 
-def test_the_same_input_gives_the_same_digest(archive: Archive, tmp_path: Path) -> None:
+def test_image_build_is_reproducible(archive: Archive, tmp_path: Path) -> None:
     command = [sys.executable, str(REPOSITORY / "deploy/image/build.py"), str(tmp_path / "image.tar")]
     empty_cache = {**os.environ, "XDG_CACHE_HOME": str(tmp_path)}
     with outside_time_limit():
-        subprocess.run(command, timeout=MAKING_S, check=True, capture_output=True, env=empty_cache)
+        subprocess.run(command, timeout=BUILD_TIMEOUT_S, check=True, capture_output=True, env=empty_cache)
     assert Archive(tmp_path / "image.tar").digest == archive.digest

@@ -52,7 +52,7 @@ def leader(containers: dict[str, DockerContainer]) -> str | None:
     return found["name"] if found and found["name"] in containers else None
 
 
-def test_the_leader_is_killed_and_another_leads(engine: docker.DockerClient, tmp_path: Path) -> None:
+def test_killed_leader_container_is_replaced_by_another(engine: docker.DockerClient, tmp_path: Path) -> None:
     need("etcd")
     folder = tmp_path / "etc"
     (folder / "manifests").mkdir(parents=True)

@@ -43,7 +43,7 @@ WRITERS: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.mark.parametrize("name", WRITERS)
-def test_nothing_is_written_through_a_link(folder: Path, victim: Path, name: str) -> None:
+def test_atomic_write_does_not_follow_a_symlinked_temp_file(folder: Path, victim: Path, name: str) -> None:
     for draft in (f".{name}.new", f"{name}.new"):
         (folder / draft).symlink_to(victim)
     WRITERS[name](folder / name)
@@ -52,14 +52,14 @@ def test_nothing_is_written_through_a_link(folder: Path, victim: Path, name: str
     assert (folder / name).read_text()
 
 
-def test_a_link_in_the_place_of_a_file_is_replaced(folder: Path, victim: Path) -> None:
+def test_atomic_write_replaces_a_symlink(folder: Path, victim: Path) -> None:
     (folder / "edge.json").symlink_to(victim)
     atomic_file.write(folder / "edge.json", b"state")
     assert (victim.read_text(), (folder / "edge.json").read_text()) == (OWN, "state")
     assert not (folder / "edge.json").is_symlink()
 
 
-def test_no_journal_and_no_name_is_written_through_a_link(folder: Path, victim: Path) -> None:
+def test_journal_and_instance_id_are_not_written_through_symlinks(folder: Path, victim: Path) -> None:
     journal = EdgeJournal(folder / "edge.json")
     journal.load(EdgeState(""))
     journal.save(EdgeState("parking"))
@@ -73,13 +73,13 @@ def test_no_journal_and_no_name_is_written_through_a_link(folder: Path, victim: 
     assert victim.read_text() == OWN
 
 
-def test_a_pipe_in_the_place_of_a_file_keeps_nobody_waiting(folder: Path) -> None:
+def test_fifo_in_place_of_a_state_file_fails_without_blocking(folder: Path) -> None:
     os.mkfifo(folder / "edge.json")
     with pytest.raises(StateFileError, match="move the file away"):
         EdgeJournal(folder / "edge.json").load(EdgeState(""))
 
 
-def test_modes_are_those_asked_for_whatever_the_umask(folder: Path) -> None:
+def test_file_modes_ignore_the_umask(folder: Path) -> None:
     before = os.umask(0o077)
     try:
         atomic_file.write_for_bird(folder / "bird.conf", "")
@@ -89,7 +89,7 @@ def test_modes_are_those_asked_for_whatever_the_umask(folder: Path) -> None:
     assert [stat.S_IMODE((folder / name).stat().st_mode) for name in ("bird.conf", "edge.json")] == [0o640, 0o600]
 
 
-def test_what_can_t_be_written_leaves_the_old_file_and_no_draft(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_atomic_write_keeps_the_old_file_and_no_temp_file(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     atomic_file.write(folder / "edge.json", b"old")
 
     def full(_descriptor: int, _data: bytes) -> int:
@@ -102,7 +102,7 @@ def test_what_can_t_be_written_leaves_the_old_file_and_no_draft(folder: Path, mo
     assert (folder / "edge.json").read_text() == "old"
 
 
-def test_an_error_names_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_atomic_file_error_names_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_args: object) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -116,7 +116,7 @@ def test_an_error_names_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert not list(tmp_path.iterdir())
 
 
-def test_a_daemon_that_ends_by_a_full_disk_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_daemon_exiting_on_a_full_disk_logs_the_cause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_args: object) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
 

@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from dataplane.host.traffic import Counters, Traffic
-from dataplane.probe.congestion import LONGEST_SILENCE_S, QUIET_S, Congestion
+from dataplane.probe.congestion import MAX_SILENCE_S, QUIET_S, Congestion
 from dataplane.probe.window import ProbeWindow
 
 INTERVAL, LAST_REPLY = 0.05, 5.0
@@ -24,22 +24,22 @@ def excused_for(packets_per_s, size, until, queued=False, session_falls=99.0):
         if tick % 10 == 0:
             congestion.sample(counters, now)
         fell = session_falls if now >= session_falls else None
-        if now > LAST_REPLY + 2 * INTERVAL and not congestion.excuses(counters, LAST_REPLY, now, fell):
+        if now > LAST_REPLY + 2 * INTERVAL and not congestion.shows_liveness(counters, LAST_REPLY, now, fell):
             return now - LAST_REPLY
     return float("inf")
 
 
-def test_a_power_cut_of_a_busy_gateway_is_detected_as_fast_as_ever():
+def test_power_cut_of_a_busy_gateway_is_detected_without_extra_delay():
     assert excused_for(100_000, 1280, until=LAST_REPLY + 0.04) < 2 * INTERVAL + 0.011
 
 
-def test_bfd_alone_does_not_excuse_a_one_way_cut():
+def test_bfd_traffic_alone_does_not_excuse_missing_probe_replies():
     assert excused_for(20, 52, until=99) < 2 * INTERVAL + 0.011
 
 
 @pytest.mark.parametrize(("rate", "size", "queued"), [(100, 1280, False), (400, 52, False), (5, 52, True)])
-def test_traffic_excuses_silence_for_a_bounded_time(rate, size, queued):
-    assert excused_for(rate, size, 99, queued) == pytest.approx(LONGEST_SILENCE_S, abs=0.011)
+def test_traffic_excuses_missing_probe_replies_for_a_bounded_time(rate, size, queued):
+    assert excused_for(rate, size, 99, queued) == pytest.approx(MAX_SILENCE_S, abs=0.011)
 
 
 def test_a_congested_tunnel_is_dead_once_nothing_arrives():
@@ -54,7 +54,7 @@ def test_congestion_does_not_delay_a_session_that_times_out_in_silence(falls_aft
 
 
 @pytest.mark.parametrize(("ends_after", "dead_after"), [(0.0, 0.15), (0.002, 0.195), (0.049, 0.195)])
-def test_a_stream_that_stops_takes_the_place_of_a_session_that_the_load_had_dropped(ends_after, dead_after):
+def test_stopped_traffic_marks_a_tunnel_dead_if_load_already_dropped_its_session(ends_after, dead_after):
     arguments = 5000, 1280, LAST_REPLY + ends_after
     assert excused_for(*arguments, queued=True, session_falls=1.0) == pytest.approx(dead_after, abs=0.011)
     assert excused_for(*arguments, queued=True) >= QUIET_S - 0.011, "a session that is up decides by itself"
@@ -68,14 +68,14 @@ def test_loss_is_congestion_near_the_peak_rate_and_a_bad_line_far_below_it(rate_
         now = number * INTERVAL
         received += int((5_000_000 if number < 100 else rate_after) * INTERVAL)
         congestion.sample(Traffic(received, received // 1280, 0, 0), now)
-        window.sent(number, now)
+        window.record_sent(number, now)
         if number < 100 or number % 5:
-            window.answered(number, now + 0.001)
+            window.record_reply(number, now + 0.001)
     assert window.evaluate(now).lossy
-    assert congestion.congested(now) == congested
+    assert congestion.is_congested(now) == congested
 
 
-def test_counters_are_the_kernels():
+def test_interface_counters_come_from_the_kernel():
     counters = Counters("lo")
     before = counters.read()
     with socket.socket(type=socket.SOCK_DGRAM) as sock:

@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dataplane.conntrack import wire
-from dataplane.conntrack.control import Filter, Sharing
+from dataplane.conntrack.control import FlowFilter, SyncConfig
 from dataplane.conntrack.identity import TlsIdentity
 from dataplane.conntrack.session import Frame, Session
-from dataplane.conntrack.wire import COPY, NEWS, TCP, UDP, Connection
+from dataplane.conntrack.wire import AGE_LIVE, AGE_REPLICA, TCP, UDP, Connection
 from dataplane.wireguard.keys import PrivateKey
 
 PORTS = st.binary(min_size=2, max_size=2)
@@ -32,49 +32,49 @@ def connections(draw: Any) -> Connection:
     return Connection._make((protocol, *ends, state, status, timeout_s, edge << 24))
 
 
-@given(st.lists(connections(), max_size=15), st.sampled_from([NEWS, COPY, 0, 17]))
-def test_records_round_trip(told: list[Connection], age_s: int) -> None:
+@given(st.lists(connections(), max_size=15), st.sampled_from([AGE_LIVE, AGE_REPLICA, 0, 17]))
+def test_conntrack_records_round_trip(told: list[Connection], age_s: int) -> None:
     records = b"".join(wire.pack(age_s, one, MASK) for one in told)
     assert list(wire.unpack(records, MASK)) == [(age_s, one) for one in told]
 
 
 @given(connections())
-def test_a_create_request_carries_the_entry(one: Connection) -> None:
-    ((_, _, asked),) = wire.parse(wire.creating(one))
+def test_conntrack_create_request_encodes_the_entry(one: Connection) -> None:
+    ((_, _, asked),) = wire.parse(wire.create_request(one))
     assert isinstance(asked, Connection)
     assert (asked.key, asked.state, asked.timeout_s, asked.mark) == (one.key, one.state, one.timeout_s, one.mark)
     assert asked.translated == (one.target, one.target_port, one.source, one.source_port), "its translation comes extra"
 
 
-def test_messages_of_one_length_may_differ_in_layout() -> None:
-    marked = wire.creating(connection()._replace(mark=7))
+def test_conntrack_messages_of_equal_length_are_parsed_by_their_own_layout() -> None:
+    marked = wire.create_request(connection()._replace(mark=7))
     zoned = marked[:-8] + struct.pack("=HHI", 6, 18, 7)  # CTA_ZONE in place of the mark
     labelled = marked[:-8] + struct.pack("=HHI", 8, 22, 7)
     found = [wire.event(each) for each in (marked, zoned, labelled) * 2]
     assert [one and one.mark for one in found] == [7, None, 0] * 2
 
 
-def test_gateways_may_keep_a_connections_edge_in_other_bits() -> None:
+def test_conntrack_marks_are_translated_between_mark_masks() -> None:
     third = connection()._replace(mark=0x0300_0000 | 0x17)
-    record = wire.pack(NEWS, third, MASK)
+    record = wire.pack(AGE_LIVE, third, MASK)
     marks = {mask: [one.mark for _, one in wire.unpack(record, mask)] for mask in (MASK, 0xF0, 0x3000, 0)}
     assert marks == {MASK: [0x0300_0000], 0xF0: [0x30], 0x3000: [0x3000], 0: [0]}
-    assert [one.mark for _, one in wire.unpack(wire.pack(NEWS, third, 0xFF), 0xF0)] == [0], "no room for the 23rd"
+    assert [one.mark for _, one in wire.unpack(wire.pack(AGE_LIVE, third, 0xFF), 0xF0)] == [0], "no room for the 23rd"
 
 
-def test_a_tcp_entry_without_a_state_is_skipped() -> None:
+def test_tcp_conntrack_entry_without_a_state_is_skipped() -> None:
     """A record of it would spoil the datagram for the others."""
-    ((_, _, asked),) = wire.parse(wire.creating(connection(protocol=TCP)._replace(state=0)))
+    ((_, _, asked),) = wire.parse(wire.create_request(connection(protocol=TCP)._replace(state=0)))
     assert asked is None
 
 
 @given(st.binary(max_size=300), connections())
-def test_malformed_input_raises_only_value_error(data: bytes, one: Connection) -> None:
+def test_malformed_conntrack_input_raises_only_value_error(data: bytes, one: Connection) -> None:
     list(wire.parse(data))
     wire.decode(data)
-    whole = wire.creating(one)
+    whole = wire.create_request(one)
     list(wire.parse(whole[: len(data)] + data))
-    for text in (data, wire.pack(NEWS, one, MASK)[: len(data)] + data):
+    for text in (data, wire.pack(AGE_LIVE, one, MASK)[: len(data)] + data):
         try:
             wire.unpack(text, MASK)
         except ValueError:
@@ -88,17 +88,17 @@ def connection(source: str = "10.0.0.2", port: int = 20_000, protocol: int = UDP
     return Connection(protocol, *ends, 3 if protocol == TCP else 0, wire.SEEN_REPLY | wire.ASSURED, timeout_s)
 
 
-def test_blocks_and_own_addresses_say_what_is_shared() -> None:
-    of_tenants = Filter(Sharing("lan0", "10.10.0.1", blocks=("10.0.0.0/24", "fd00::/64")))
+def test_flow_filter_selects_by_blocks_and_ignores_own_addresses() -> None:
+    of_tenants = FlowFilter(SyncConfig("lan0", "10.10.0.1", blocks=("10.0.0.0/24", "fd00::/64")))
     assert connection() in of_tenants
     assert connection("10.0.1.2") not in of_tenants
-    all_but_own = Filter(Sharing("lan0", "10.10.0.1", ignored=("10.10.0.1",)))
+    all_but_own = FlowFilter(SyncConfig("lan0", "10.10.0.1", ignored=("10.10.0.1",)))
     assert connection() in all_but_own
     assert connection("10.10.0.1") not in all_but_own
 
 
 def test_only_flows_whose_replies_follow_the_pool_are_replicated() -> None:
-    wanted = Filter(Sharing("lan0", "10.10.0.1", ignored=("10.10.0.1",), session_addresses=("192.0.2.200",)))
+    wanted = FlowFilter(SyncConfig("lan0", "10.10.0.1", ignored=("10.10.0.1",), session_addresses=("192.0.2.200",)))
     flow = connection()
     assert flow in wanted
     assert flow._replace(answered=socket.inet_aton("10.244.0.0")) not in wanted, "masqueraded to an overlay address"
@@ -107,7 +107,7 @@ def test_only_flows_whose_replies_follow_the_pool_are_replicated() -> None:
     assert flow._replace(status=wire.SEQ_ADJUST) not in wanted, "sequence offsets are not replicated"
 
 
-def test_the_certificate_depends_only_on_the_wireguard_key() -> None:
+def test_sync_certificate_depends_only_on_the_wireguard_key() -> None:
     key = PrivateKey.generate()
     assert TlsIdentity(key).certificate == TlsIdentity(key).certificate
     assert TlsIdentity(key).certificate != TlsIdentity(PrivateKey.generate()).certificate
@@ -156,7 +156,7 @@ class Frames:
         pass
 
 
-def test_a_peer_that_is_alive_but_behind_is_lagging_and_then_disconnected() -> None:
+def test_slow_conntrack_peer_is_marked_lagging_and_then_disconnected() -> None:
     channel = Frames()
     session = Session(cast("Any", channel), cast("Any", None), 100.0)
 

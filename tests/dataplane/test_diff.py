@@ -21,7 +21,7 @@ from dataplane.diff import (
     SetLink,
     SetSysctl,
     diff,
-    missing,
+    restore_ops,
 )
 from dataplane.errors import Conflict
 from dataplane.model import Address, KernelState, Link, Route, Rule
@@ -41,7 +41,7 @@ def our_links() -> st.SearchStrategy[frozenset[Link]]:
 
 
 @st.composite
-def wishes(draw: st.DrawFn) -> KernelState:
+def desired_states(draw: st.DrawFn) -> KernelState:
     """A state that could be asked for: addresses and routes only on interfaces that it names."""
     links = draw(our_links())
     names = sorted(link.name for link in links)
@@ -71,7 +71,7 @@ def wishes(draw: st.DrawFn) -> KernelState:
 
 
 @st.composite
-def surroundings(draw: st.DrawFn) -> KernelState:
+def foreign_states(draw: st.DrawFn) -> KernelState:
     """What others keep in the same kernel: nothing in it is in our way, all of it looks like ours in something."""
     links = frozenset(Link(name, "veth", 1500) for name in FOREIGN)
     addresses = frozenset(draw(st.sets(st.sampled_from([Address(name, "10.77.0.0/31") for name in FOREIGN]))))
@@ -95,7 +95,7 @@ def surroundings(draw: st.DrawFn) -> KernelState:
     )
 
 
-def together(one: KernelState, other: KernelState) -> KernelState:
+def merged(one: KernelState, other: KernelState) -> KernelState:
     return KernelState(
         links=one.links | other.links,
         addresses=one.addresses | other.addresses,
@@ -112,16 +112,16 @@ def applied(state: KernelState, ops: tuple[Op, ...]) -> KernelState:
     return kernel.state
 
 
-@given(wishes())
-def test_a_state_differs_from_itself_in_nothing(state: KernelState) -> None:
+@given(desired_states())
+def test_diff_of_identical_kernel_states_is_empty(state: KernelState) -> None:
     assert diff(state, state) == ()
 
 
-@given(wishes(), wishes(), surroundings())
-def test_what_it_asks_for_leads_there_and_leaves_the_surroundings(
+@given(desired_states(), desired_states(), foreign_states())
+def test_applying_a_diff_converges_and_keeps_foreign_objects(
     before: KernelState, wanted: KernelState, around: KernelState
 ) -> None:
-    start = together(around, before)
+    start = merged(around, before)
     end = applied(start, diff(start, wanted))
     assert diff(end, wanted) == ()
     assert around.links <= end.links
@@ -135,7 +135,7 @@ def test_what_it_asks_for_leads_there_and_leaves_the_surroundings(
     assert end.nft == wanted.nft
 
 
-@given(wishes(), wishes())
+@given(desired_states(), desired_states())
 def test_a_rule_never_selects_a_table_before_its_routes_are_there(before: KernelState, wanted: KernelState) -> None:
     kinds = [type(op) for op in diff(before, wanted)]
     order = [SetLink, AddAddress, ReplaceNft, (AddRoute, ReplaceRoute), AddRule, DeleteRule, DeleteRoute,
@@ -153,7 +153,7 @@ def test_a_moved_route_is_one_replace_without_a_gap() -> None:
     assert diff(before, replace(before, routes=frozenset({new}))) == (ReplaceRoute(new),)
 
 
-def test_a_route_moves_off_an_interface_that_goes_before_it_goes() -> None:
+def test_route_is_moved_before_its_old_interface_is_deleted() -> None:
     stays, goes = Link("bgplb-g0", "wireguard", 1280, "bgplb:a"), Link("bgplb-g1", "wireguard", 1280, "bgplb:b")
     old = Route("192.0.2.0/26", 254, "bgplb-g1")
     new = replace(old, device="bgplb-g0")
@@ -162,7 +162,7 @@ def test_a_route_moves_off_an_interface_that_goes_before_it_goes() -> None:
     assert diff(before, wanted) == (ReplaceRoute(new), DeleteLink("bgplb-g1"))
 
 
-def test_all_conflicts_are_named_at_once() -> None:
+def test_diff_reports_all_conflicts_at_once() -> None:
     actual = KernelState(
         links=frozenset({Link("bgplb-g0", "veth", 1500, "somebody")}),
         routes=frozenset({Route("192.0.2.0/26", 10077, "eth0", protocol=4)}),
@@ -177,12 +177,12 @@ def test_all_conflicts_are_named_at_once() -> None:
     assert "bgplb-g0" in caught.value.problems[0] and "192.0.2.0/26" in caught.value.problems[1]
 
 
-def test_host_bits_are_refused() -> None:
+def test_route_prefix_with_host_bits_is_rejected() -> None:
     with pytest.raises(ValueError, match="host bits"):
         Route("192.0.2.1/26", 254, "bgplb-g0")
 
 
-def test_an_interface_that_is_just_being_made_is_left_to_who_makes_it() -> None:
+def test_drift_repair_skips_an_interface_that_is_being_created() -> None:
     """It has no alias and no parameters of its own yet: neither is a conflict, nor something to put back."""
     link, rule = Link("bgplb-e0", "wireguard", 1280, "bgplb:edge-1"), Rule("ipv4", 10077, 10077, fwmark=1)
     wanted = KernelState(
@@ -193,4 +193,4 @@ def test_an_interface_that_is_just_being_made_is_left_to_who_makes_it() -> None:
         sysctls={"net.ipv4.conf.bgplb-e0.rp_filter": "2", "net.ipv4.ip_forward": "1"},
     )
     born = KernelState(links=frozenset({replace(link, alias="", up=False)}), sysctls={"net.ipv4.ip_forward": "0"})
-    assert missing(born, wanted) == (SetSysctl("net.ipv4.ip_forward", "1"), AddRule(rule))
+    assert restore_ops(born, wanted) == (SetSysctl("net.ipv4.ip_forward", "1"), AddRule(rule))

@@ -15,11 +15,11 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "wireguard" / "private.key"
 
 
-def test_the_public_key_is_what_wg_pubkey_says() -> None:
+def test_public_key_matches_wg_pubkey() -> None:
     assert PrivateKey(bytes(range(32))).public == "j0DFrbaPJWJK5bIU6nZ6bslNgp09e14a0bpvPiE4KF8="
 
 
-def test_it_is_made_once_and_only_we_may_read_it(path: Path) -> None:
+def test_private_key_is_created_once_with_mode_0600(path: Path) -> None:
     first = ensure_private_key(path)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert ensure_private_key(path).public == first.public == read_private_key(path).public
@@ -27,7 +27,7 @@ def test_it_is_made_once_and_only_we_may_read_it(path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o660, 0o620])
-def test_a_file_that_others_may_read_or_write_is_refused(path: Path, mode: int) -> None:
+def test_key_file_accessible_to_others_is_rejected(path: Path, mode: int) -> None:
     ensure_private_key(path)
     path.chmod(mode)
     with pytest.raises(KeyFileError) as caught:
@@ -35,7 +35,7 @@ def test_a_file_that_others_may_read_or_write_is_refused(path: Path, mode: int) 
     assert str(path) in str(caught.value) and f"{mode:04o}" in str(caught.value) and "0600" in str(caught.value)
 
 
-def test_no_error_and_no_text_shows_the_key(path: Path) -> None:
+def test_private_key_never_appears_in_errors_or_repr(path: Path) -> None:
     key = ensure_private_key(path)
     secret = path.read_text().strip()
     path.write_text(secret + "x")
@@ -50,13 +50,13 @@ def test_no_error_and_no_text_shows_the_key(path: Path) -> None:
     assert base64.b64decode(secret).hex()[:10] not in shown
 
 
-def test_what_is_no_file_is_refused(path: Path) -> None:
+def test_key_path_that_is_not_a_regular_file_is_rejected(path: Path) -> None:
     path.mkdir(parents=True)
     with pytest.raises(KeyFileError, match="not a plain file"):
         ensure_private_key(path)
 
 
-def test_a_link_is_not_followed(path: Path, tmp_path: Path) -> None:
+def test_symlinked_key_file_is_rejected(path: Path, tmp_path: Path) -> None:
     ensure_private_key(tmp_path / "other")
     path.parent.mkdir()
     path.symlink_to(tmp_path / "other")
@@ -64,12 +64,12 @@ def test_a_link_is_not_followed(path: Path, tmp_path: Path) -> None:
         ensure_private_key(path)
 
 
-def test_an_absent_file_is_named(path: Path) -> None:
+def test_missing_key_file_is_reported(path: Path) -> None:
     with pytest.raises(KeyFileError, match="No such file"):
         read_private_key(path)
 
 
-def test_a_folder_that_can_t_be_made_is_named(tmp_path: Path) -> None:
+def test_uncreatable_key_folder_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(KeyFileError, match="can't be written"):
         ensure_private_key(tmp_path / "file" / "private.key")
@@ -80,6 +80,6 @@ def test_two_parking_keys_differ() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "abc", "A" * 44, base64.b64encode(bytes(range(31))).decode()])
-def test_a_bad_public_key_is_named(text: str) -> None:
+def test_invalid_public_key_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="is not a WireGuard public key"):
         public_key_bytes(text)

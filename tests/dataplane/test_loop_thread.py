@@ -4,7 +4,7 @@ import asyncio
 import sys
 import time
 
-from dataplane.host.loop_thread import aside
+from dataplane.host.loop_thread import in_side_thread
 
 PYTHONS_OWN_S = 0.005
 """The interval of a Python that is left as it comes."""
@@ -20,7 +20,7 @@ async def wait_beside_work() -> float:
         while time.monotonic() < until:
             sum(range(100))
 
-    work = asyncio.create_task(aside(compute(time.monotonic() + 0.4)))
+    work = asyncio.create_task(in_side_thread(compute(time.monotonic() + 0.4)))
     await asyncio.sleep(0.01)
     waits = []
     while not work.done():
@@ -30,7 +30,7 @@ async def wait_beside_work() -> float:
     return sorted(waits)[len(waits) // 4]
 
 
-async def test_who_computes_there_keeps_nobody_here_waiting_long() -> None:
+async def test_busy_worker_thread_barely_delays_the_main_loop() -> None:
     waited = await wait_beside_work()
     assert waited < 0.004
     ours_s = sys.getswitchinterval()

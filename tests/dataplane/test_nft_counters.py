@@ -4,7 +4,7 @@ import struct
 
 import pytest
 
-from dataplane.nft.counters import Damaged, Group, decode
+from dataplane.nft.counters import CountersDamaged, Group, decode
 
 KEYS = bytes([192, 0, 2, 0]), bytes([192, 0, 2, 64])
 
@@ -24,11 +24,11 @@ def decoded(*elements: bytes) -> list[tuple[bytes, int, int]]:
 
 
 @pytest.mark.parametrize("pad", [b"", attribute(3)])
-def test_counters_are_read_with_and_without_padding(pad: bytes) -> None:
+def test_nft_counters_are_read_with_and_without_padding(pad: bytes) -> None:
     found = decoded(element(KEYS[0], 2**40, 7, pad, pad), element(KEYS[1], 99, 1, between=pad))
     assert found == [(KEYS[0], 2**40, 7), (KEYS[1], 99, 1)]
 
 
-def test_an_element_without_a_counter_is_damage() -> None:
-    with pytest.raises(Damaged):
+def test_nft_set_element_without_a_counter_is_an_error() -> None:
+    with pytest.raises(CountersDamaged):
         decoded(attribute(1, attribute(1, attribute(1, KEYS[0]))))

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from dataplane.nft.egress import ComputeEgressRules, Exit, GatewayEgressRules
+from dataplane.nft.egress import ComputeEgressRules, GatewayEgressRules, SnatMapping
 from dataplane.nft.rules import parts_of
 
 SEGMENTS = "2001:db8:5000::/36"
@@ -15,7 +15,7 @@ def rules(ruleset: str, chain: str) -> list[list[dict[str, Any]]]:
     return [item["rule"]["expr"] for item in parts_of(ruleset)[1] if item["rule"]["chain"] == chain]
 
 
-def test_a_tenant_writes_no_segment_itself() -> None:
+def test_nft_drops_tenant_packets_addressed_to_segments() -> None:
     text = ComputeEgressRules("out0", SEGMENTS, {"tenant1": 1001, "tenant2": 1002}, {}).ruleset()
     first = rules(text, "egress_first")
     assert [rule[0]["match"]["right"] for rule in first[:2]] == ["tenant1", "tenant2"]
@@ -41,7 +41,7 @@ def test_only_inner_addresses_leave_a_node(inner: dict[int, tuple[str, ...]], al
 
 
 def test_a_gateway_keeps_tenants_out_of_itself_and_of_closed_networks() -> None:
-    exits = (Exit("100.64.0.0/18", "192.0.2.200"), Exit("fd64::/64", "2001:db8:2::1"))
+    exits = (SnatMapping("100.64.0.0/18", "192.0.2.200"), SnatMapping("fd64::/64", "2001:db8:2::1"))
     text = GatewayEgressRules("fab0", ("tun0",), SEGMENTS, exits, ("10.0.0.0/8", "fc00::/7")).ruleset()
     assert len(rules(text, "egress_input")) == 2
     closed = json.dumps(rules(text, "egress_pass"))

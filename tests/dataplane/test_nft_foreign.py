@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from dataplane.nft.foreign import ForeignRule, Ours, rules_in_the_way
+from dataplane.nft.foreign import ForeignRule, MarkUsage, find_conflicts
 from orchestrator.agents.node.preconditions import foreign_marks
 
-OURS = Ours(frozenset({0x0100_0000}), 0xFF00_0000, frozenset({"bgplb-e0"}))
+OURS = MarkUsage(frozenset({0x0100_0000}), 0xFF00_0000, frozenset({"bgplb-e0"}))
 CONNMARK = {"xt": {"type": "target", "name": "CONNMARK"}}
 COUNTER = {"counter": {"packets": 0, "bytes": 0}}
 
@@ -20,9 +20,9 @@ def listing(*expressions: dict[str, Any], hook: str = "prerouting") -> str:
     return json.dumps({"nftables": [{"metainfo": {}}, {"chain": chain}, {"rule": rule}]})
 
 
-def test_connmark_without_a_direction_is_in_the_way() -> None:
+def test_iptables_connmark_without_a_direction_is_a_conflict() -> None:
     does = "is an iptables -j CONNMARK rule that applies to requests as well as replies"
-    assert rules_in_the_way(listing(CONNMARK), OURS) == (ForeignRule("ip", "mangle", "PREROUTING", 2, does),)
+    assert find_conflicts(listing(CONNMARK), OURS) == (ForeignRule("ip", "mangle", "PREROUTING", 2, does),)
 
 
 @pytest.mark.parametrize(
@@ -34,22 +34,24 @@ def test_connmark_without_a_direction_is_in_the_way() -> None:
         ({"xt": None},),
     ],
 )
-def test_others_of_iptables_are_not(expressions: tuple[dict[str, Any], ...]) -> None:
-    assert rules_in_the_way(listing(*expressions), OURS) == ()
+def test_other_iptables_rules_are_no_conflict(expressions: tuple[dict[str, Any], ...]) -> None:
+    assert find_conflicts(listing(*expressions), OURS) == ()
 
 
 def test_connmark_with_an_unknown_mask_leaves_the_gateway_ready() -> None:
-    assert foreign_marks(OURS, (), rules_in_the_way(listing(CONNMARK), OURS)).ok
+    assert foreign_marks(OURS, (), find_conflicts(listing(CONNMARK), OURS)).ok
 
 
 @pytest.mark.parametrize(
     ("key", "operator", "last", "found"),
     [("meta", "|", 0x10, 1), ("meta", "&", 0x10, 0), ("ct", "|", 0x0100_0000, 1), ("ct", "|", 0x10, 0)],
 )
-def test_three_operands_as_nft_1_1_lists_them(key: str, operator: str, last: int, found: int) -> None:
+def test_conflict_scan_handles_three_operand_expressions_of_nft_1_1(
+    key: str, operator: str, last: int, found: int
+) -> None:
     value = {operator: [{"ct": {"key": "mark"}}, {"meta": {"key": "mark"}}, last]}
-    assert len(rules_in_the_way(listing({"mangle": {"key": {key: {"key": "mark"}}, "value": value}}), OURS)) == found
+    assert len(find_conflicts(listing({"mangle": {"key": {key: {"key": "mark"}}, "value": value}}), OURS)) == found
 
 
-def test_after_routing_a_mark_leads_nobody_astray() -> None:
-    assert rules_in_the_way(listing(CONNMARK, hook="postrouting"), OURS) == ()
+def test_connmark_in_postrouting_is_no_conflict() -> None:
+    assert find_conflicts(listing(CONNMARK, hook="postrouting"), OURS) == ()

@@ -26,7 +26,7 @@ def expressions(ruleset: str, chain: str) -> list[list[dict[str, Any]]]:
 
 
 @pytest.mark.parametrize("name", sorted(SETS))
-def test_golden(name: str) -> None:
+def test_nft_rule_sets_match_golden_files(name: str) -> None:
     """Rewrite with BGPLB_REWRITE_GOLDEN=1, and commit only what can be explained."""
     path = GOLDEN / f"nft-{name}.json"
     if os.environ.get("BGPLB_REWRITE_GOLDEN"):
@@ -36,14 +36,14 @@ def test_golden(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(SETS))
-def test_nothing_is_ever_dropped(name: str) -> None:
+def test_nft_rule_sets_never_drop_packets(name: str) -> None:
     text = SETS[name]
     assert '"drop"' not in text and '"reject"' not in text
     chains = [item["chain"] for item in json.loads(text)["nftables"] if "chain" in item]
     assert chains and all(chain["policy"] == "accept" for chain in chains if "hook" in chain)
 
 
-def test_the_packet_mark_is_set_only_on_answers() -> None:
+def test_packet_mark_is_set_only_on_replies() -> None:
     """In the original direction it would send the request back into the tunnel."""
     for chain in ("prerouting", "output"):
         marking = [rule for rule in expressions(GATEWAY.ruleset(), chain) if '{"meta": {"key": "mark"}}' in keys(rule)]
@@ -56,7 +56,7 @@ def keys(rule: list[dict[str, Any]]) -> list[str]:
     return [json.dumps(part["mangle"]["key"]) for part in rule if "mangle" in part]
 
 
-def test_every_mark_keeps_the_bits_of_others() -> None:
+def test_nft_marks_preserve_bits_outside_the_mask() -> None:
     for chain in ("prerouting", "output"):
         for rule in expressions(GATEWAY.ruleset(), chain):
             for part in rule:
@@ -75,12 +75,12 @@ def test_every_mark_keeps_the_bits_of_others() -> None:
         ((MarkedTunnel("a", 0x1000), MarkedTunnel("b", 0x1000)), "differ"),
     ],
 )
-def test_bad_marks_are_refused(tunnels: tuple[MarkedTunnel, ...], message: str) -> None:
+def test_invalid_tunnel_marks_are_rejected(tunnels: tuple[MarkedTunnel, ...], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         GatewayRules(tunnels, 0xF000, 1280)
 
 
-def test_a_listing_without_what_the_kernel_adds_is_the_rule_set() -> None:
+def test_normalised_nft_listing_equals_the_rule_set() -> None:
     objects = json.loads(EDGE.ruleset())["nftables"]
     listed = [
         {"metainfo": {"version": "1.0.6"}},
@@ -90,7 +90,7 @@ def test_a_listing_without_what_the_kernel_adds_is_the_rule_set() -> None:
     assert normalise(json.dumps({"nftables": listed})) == EDGE.ruleset()
 
 
-def test_one_transaction_adds_deletes_and_adds() -> None:
+def test_nft_transaction_replaces_the_table_atomically() -> None:
     commands = json.loads(transaction(EDGE.ruleset()))["nftables"]
     table = {"table": {"family": "inet", "name": "bgplb"}}
     assert commands[:3] == [{"add": table}, {"delete": table}, {"add": table}]

@@ -17,7 +17,7 @@ from tests.contract.store.clocks import VirtualClock
 INTERVAL_MS = 20
 
 
-class Wire:
+class FakeEchoSocket:
     """The socket of a prober: keeps what is asked, and has the answers that a test put there."""
 
     def __init__(self) -> None:
@@ -48,8 +48,8 @@ class Wire:
 
 
 @pytest.fixture
-def wire(monkeypatch: pytest.MonkeyPatch) -> Iterator[Wire]:
-    made = Wire()
+def wire(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeEchoSocket]:
+    made = FakeEchoSocket()
     monkeypatch.setattr(probe_module, "EchoSocket", lambda *_: made)
     yield made
 
@@ -58,7 +58,7 @@ def a_prober(clock: Clock, hear: Callable[[ProbeState], None]) -> Prober:
     return Prober("wg0", "10.0.0.1", "10.0.0.2", INTERVAL_MS, clock, hear)
 
 
-async def well(prober: Prober, wire: Wire, clock: VirtualClock, told: list[ProbeState]) -> None:
+async def run_until_settled(prober: Prober, wire: FakeEchoSocket, clock: VirtualClock, told: list[ProbeState]) -> None:
     """Every question is answered until nothing more can be said."""
     prober.start()
     for _ in range(2 * PROBE_SETTLED_AFTER):
@@ -67,17 +67,17 @@ async def well(prober: Prober, wire: Wire, clock: VirtualClock, told: list[Probe
         wire.readable()
         clock._now += INTERVAL_MS / 1000
         prober._tick()
-    assert told[-1].judgement.settled and told[-1].full_size == "passing"
+    assert told[-1].stats.settled and told[-1].full_size == "passing"
     wire.answers.extend(wire.asked)
     wire.readable()
     wire.asked.clear()
 
 
-async def test_after_standing_still_all_answers_are_taken_in_first(wire: Wire) -> None:
+async def test_prober_reads_pending_replies_before_evaluating_after_a_stall(wire: FakeEchoSocket) -> None:
     """Whoever asks for the word then must not hear of answers that lie in the socket as of lost ones."""
     clock, told = VirtualClock(), list[ProbeState]()
     prober = a_prober(clock, told.append)
-    await well(prober, wire, clock, told)
+    await run_until_settled(prober, wire, clock, told)
     for _ in range(3):
         clock._now += INTERVAL_MS / 1000
         prober._tick()
@@ -85,25 +85,25 @@ async def test_after_standing_still_all_answers_are_taken_in_first(wire: Wire) -
     clock._now += 5 * INTERVAL_MS / 1000
     state = prober.evaluate()
     prober.close()
-    assert (state.word, state.judgement.missed, list(wire.answers)) == ("passing", 0, [])
+    assert (state.status, state.stats.missed, list(wire.answers)) == ("passing", 0, [])
 
 
-async def test_who_heard_of_a_doubt_hears_that_it_is_over(wire: Wire) -> None:
+async def test_prober_notifies_when_a_doubtful_path_passes_again(wire: FakeEchoSocket) -> None:
     clock, told = VirtualClock(), list[ProbeState]()
     prober = a_prober(clock, told.append)
-    await well(prober, wire, clock, told)
+    await run_until_settled(prober, wire, clock, told)
     clock._now += INTERVAL_MS / 1000
     prober._tick()
     clock._now += INTERVAL_MS / 2000
-    assert prober.evaluate().word == "doubtful", "its answer is due, and somebody asked just then"
+    assert prober.evaluate().status == "doubtful", "its answer is due, and somebody asked just then"
     before = len(told)
     wire.answers.extend(wire.asked)
     wire.readable()
     prober.close()
-    assert [state.word for state in told[before:]] == ["passing"]
+    assert [state.status for state in told[before:]] == ["passing"]
 
 
-async def test_a_path_that_dies_is_told_at_the_second_missing_answer_however_long_it_is(wire: Wire) -> None:
+async def test_dead_path_is_reported_after_two_missed_probes_at_any_rtt(wire: FakeEchoSocket) -> None:
     """Where an answer takes half an interval it is due when the next question goes, to within what timers are late."""
     told = list[ProbeState]()
     answered = asked = 0
@@ -135,9 +135,9 @@ async def test_a_path_that_dies_is_told_at_the_second_missing_answer_however_lon
     in_vain: list[int] = []
     for _ in range(8):
         answering = asyncio.create_task(answer())
-        await until(lambda: bool(told) and told[-1].word == "passing" and told[-1].judgement.settled)
+        await until(lambda: bool(told) and told[-1].status == "passing" and told[-1].stats.settled)
         answering.cancel()
-        await until(lambda: told[-1].word == "failing")
+        await until(lambda: told[-1].status == "failing")
         in_vain.append(asked - answered)
         wire.asked.clear()
     prober.close()
@@ -145,7 +145,7 @@ async def test_a_path_that_dies_is_told_at_the_second_missing_answer_however_lon
 
 
 async def test_under_load_one_ip_version_fails_alone_only_after_five_misses(
-    wire: Wire, monkeypatch: pytest.MonkeyPatch
+    wire: FakeEchoSocket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two probes lost in a full queue, with the session down, would move the pools of a busy gateway."""
     clock, told = VirtualClock(), list[ProbeState]()
@@ -155,12 +155,12 @@ async def test_under_load_one_ip_version_fails_alone_only_after_five_misses(
 
     monkeypatch.setattr(probe_module.Counters, "read", bulk)
     prober = a_prober(clock, told.append)
-    await well(prober, wire, clock, told)
-    prober.twin = a_prober(clock, lambda _: None)  # misses nothing
+    await run_until_settled(prober, wire, clock, told)
+    prober.sibling = a_prober(clock, lambda _: None)  # misses nothing
     words = []
     for _ in range(6):
         clock._now += INTERVAL_MS / 1000
         prober._tick()
-        words.append(prober.evaluate().word)
+        words.append(prober.evaluate().status)
     prober.close()
     assert words == ["passing", *["doubtful"] * 4, "failing"]

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from dataplane.probe.window import SILENCE, SILENT_INTERVALS, WINDOW, ProbeWindow, following
+from dataplane.probe.window import LOSSY_FAILING_AFTER, SILENT_INTERVALS, WINDOW, ProbeWindow, next_probe_time
 from fsm.types import PROBE_SETTLED_AFTER
 
 INTERVAL = 0.050
@@ -18,33 +18,33 @@ def answered(count: int, start: float = 0.0, first: int = 1) -> ProbeWindow:
     """A window with `count` questions, an interval apart, each answered after a round trip."""
     window = ProbeWindow(INTERVAL)
     for n in range(count):
-        window.sent(first + n, start + n * INTERVAL)
-        window.answered(first + n, start + n * INTERVAL + ROUND_TRIP)
+        window.record_sent(first + n, start + n * INTERVAL)
+        window.record_reply(first + n, start + n * INTERVAL + ROUND_TRIP)
     return window
 
 
-def test_nothing_is_known_before_the_first_is_due() -> None:
+def test_probe_status_is_unknown_before_the_first_reply_is_due() -> None:
     window = ProbeWindow(INTERVAL)
-    assert window.evaluate(0.0).word == "unknown"
-    due = window.sent(1, 0.0)
+    assert window.evaluate(0.0).status == "unknown"
+    due = window.record_sent(1, 0.0)
     assert due == INTERVAL
-    assert window.evaluate(due - 0.001).word == "unknown"
-    assert window.evaluate(due).word == "doubtful"
+    assert window.evaluate(due - 0.001).status == "unknown"
+    assert window.evaluate(due).status == "doubtful"
 
 
-def test_two_due_without_an_answer_are_failing() -> None:
+def test_two_missed_probes_mean_failing() -> None:
     window = answered(10)
-    first = window.sent(11, 0.500)
+    first = window.record_sent(11, 0.500)
     assert first == pytest.approx(0.506)
-    assert window.evaluate(0.5049).word == "passing"
-    assert window.evaluate(first).word == "doubtful"
-    second = window.sent(12, 0.550)
-    assert window.evaluate(0.5549).word == "doubtful"
+    assert window.evaluate(0.5049).status == "passing"
+    assert window.evaluate(first).status == "doubtful"
+    second = window.record_sent(12, 0.550)
+    assert window.evaluate(0.5549).status == "doubtful"
     judgement = window.evaluate(second)
-    assert (judgement.word, judgement.missed, judgement.good) == ("failing", 2, 0)
+    assert (judgement.status, judgement.missed, judgement.good) == ("failing", 2, 0)
 
 
-def test_failing_is_said_before_bfd_speaks() -> None:
+def test_probe_fails_before_bfd_does() -> None:
     """BFD, 3 x 50 ms, says down at the earliest 100 ms after the last packet that passed."""
     for phase in range(50):
         window = answered(20)
@@ -52,27 +52,27 @@ def test_failing_is_said_before_bfd_speaks() -> None:
         numbers = [(21 + n, (20 + n) * INTERVAL) for n in range(3)]
         for number, sent in numbers:
             if sent <= cut + 0.100:
-                window.sent(number, sent)
-        assert window.evaluate(cut + 0.110).word == "failing", phase
+                window.record_sent(number, sent)
+        assert window.evaluate(cut + 0.110).status == "failing", phase
 
 
-def test_a_late_answer_counts_when_it_comes() -> None:
+def test_late_probe_reply_restores_passing() -> None:
     window = answered(10)
-    window.sent(11, 0.500)
-    window.sent(12, 0.550)
-    assert window.evaluate(0.560).word == "failing"
-    assert window.answered(12, 0.561)
+    window.record_sent(11, 0.500)
+    window.record_sent(12, 0.550)
+    assert window.evaluate(0.560).status == "failing"
+    assert window.record_reply(12, 0.561)
     judgement = window.evaluate(0.561)
-    assert (judgement.word, judgement.missed, judgement.good) == ("passing", 0, 1)
-    assert judgement.last_answered_s == 0.561
+    assert (judgement.status, judgement.missed, judgement.good) == ("passing", 0, 1)
+    assert judgement.last_reply_s == 0.561
 
 
-def test_an_answer_out_of_order_is_enough() -> None:
+def test_reply_to_the_newest_probe_is_enough_to_pass() -> None:
     window = answered(10)
-    window.sent(11, 0.500)
-    window.sent(12, 0.550)
-    window.answered(12, 0.551)
-    assert window.evaluate(0.556).word == "passing"
+    window.record_sent(11, 0.500)
+    window.record_sent(12, 0.550)
+    window.record_reply(12, 0.551)
+    assert window.evaluate(0.556).status == "passing"
 
 
 def play(round_trip, count, cut=10**9, lost=lambda n: False):
@@ -97,32 +97,32 @@ def play(round_trip, count, cut=10**9, lost=lambda n: False):
 def test_detection_does_not_depend_on_the_round_trip(round_trip):
     random, jitter = Random(1), min(round_trip / 10, 0.03)
     _, results = play(lambda n: round_trip + random.uniform(-jitter, jitter), 440, cut=400)
-    failed_at, result = next((now, r) for now, r in results if r.word == "failing")
-    assert result.last_answered_s > 399 * INTERVAL, "never before the cut"
-    assert 2 * INTERVAL < failed_at - result.last_answered_s < 3 * INTERVAL + 0.006
+    failed_at, result = next((now, r) for now, r in results if r.status == "failing")
+    assert result.last_reply_s > 399 * INTERVAL, "never before the cut"
+    assert 2 * INTERVAL < failed_at - result.last_reply_s < 3 * INTERVAL + 0.006
     assert all(r.settled for now, r in results if 4 < now < failed_at)
     assert result.round_trip_s == pytest.approx(round_trip, rel=0.1)
     assert jitter / 3 < result.jitter_s < jitter
     assert result.loss == 0
 
 
-def test_a_growing_queue_is_seen_and_is_no_failure():
+def test_growing_queue_is_detected_without_failing_the_probe():
     window, results = play(lambda n: 0.01 + min(max(n - 100, 0) * 0.04, 1.0), 200)
-    assert not any(r.word == "failing" for _, r in results)
+    assert not any(r.status == "failing" for _, r in results)
     assert window.delay.queued_at_s > 9
 
 
-def test_a_burst_of_late_replies_is_no_queue():
+def test_burst_of_late_replies_is_not_taken_for_a_queue():
     window, _ = play(lambda n: 0.5 if n == 100 else 0.001, 200)
     assert window.delay.queued_at_s < 0
 
 
-def test_a_stall_of_this_process_does_not_lengthen_the_timeout():
+def test_process_stall_does_not_lengthen_the_probe_timeout():
     window = answered(10)
-    window.sent(11, 0.5)
-    window.sent(12, 5.0)
-    window.answered(11, 5.0)
-    assert window.sent(13, 5.05) == pytest.approx(5.056)
+    window.record_sent(11, 0.5)
+    window.record_sent(12, 5.0)
+    window.record_reply(11, 5.0)
+    assert window.record_sent(13, 5.05) == pytest.approx(5.056)
 
 
 def test_occasional_loss_leaves_a_path_settled():
@@ -137,16 +137,16 @@ def test_a_path_settles_fifty_replies_after_an_outage():
     assert settled_at == pytest.approx((104 + PROBE_SETTLED_AFTER) * INTERVAL, abs=0.01)
 
 
-def test_what_is_failing_is_not_settled_also_before_anything_is_lost() -> None:
+def test_failing_path_is_unsettled_even_before_a_probe_counts_as_lost() -> None:
     """After a delay the next question goes half an interval later: then two are due before one is lost."""
     window = answered(PROBE_SETTLED_AFTER)
     first = PROBE_SETTLED_AFTER * INTERVAL
-    window.sent(PROBE_SETTLED_AFTER + 1, first)
+    window.record_sent(PROBE_SETTLED_AFTER + 1, first)
     second = first + INTERVAL / 2
-    judgement = window.evaluate(window.sent(PROBE_SETTLED_AFTER + 2, second))
-    assert (judgement.word, judgement.settled) == ("failing", False)
-    window.answered(PROBE_SETTLED_AFTER + 1, second + 0.01)
-    window.answered(PROBE_SETTLED_AFTER + 2, second + 0.01)
+    judgement = window.evaluate(window.record_sent(PROBE_SETTLED_AFTER + 2, second))
+    assert (judgement.status, judgement.settled) == ("failing", False)
+    window.record_reply(PROBE_SETTLED_AFTER + 1, second + 0.01)
+    window.record_reply(PROBE_SETTLED_AFTER + 2, second + 0.01)
     assert window.evaluate(second + 0.01).settled
 
 
@@ -154,14 +154,14 @@ def lossy(window: ProbeWindow, lost: Callable[[int], bool], first: int, count: i
     """What a window says of itself after each further question, of which `lost` ones have no answer."""
     said: list[bool] = []
     for number in range(first, first + count):
-        window.sent(number, number * INTERVAL)
+        window.record_sent(number, number * INTERVAL)
         if not lost(number):
-            window.answered(number, number * INTERVAL + ROUND_TRIP)
+            window.record_reply(number, number * INTERVAL + ROUND_TRIP)
         said.append(window.evaluate(number * INTERVAL + 0.04).lossy)
     return said
 
 
-def test_a_path_that_loses_a_tenth_is_lossy_until_it_loses_half_of_that() -> None:
+def test_lossy_flag_is_set_at_ten_percent_loss_and_cleared_at_five() -> None:
     window = answered(WINDOW, start=INTERVAL)
     assert not any(lossy(window, lambda n: n % 50 == 0, WINDOW + 1, 500)), "one in fifty"
     third = lossy(window, lambda n: n % 3 == 0, 1000, 200)
@@ -170,73 +170,73 @@ def test_a_path_that_loses_a_tenth_is_lossy_until_it_loses_half_of_that() -> Non
     assert healed[60] and not any(healed[WINDOW:]), "and forgotten when the last of it has left the window"
 
 
-def test_an_outage_is_no_loss_here_and_there_and_silence_ends_a_lossy_path() -> None:
+def test_full_outage_does_not_count_as_a_lossy_path() -> None:
     window = answered(WINDOW, start=INTERVAL)
     assert not any(lossy(window, lambda n: n < 200, WINDOW + 1, 300)), "dead, and back"
     assert lossy(window, lambda n: n % 2 == 0, 1000, 100)[-1]
-    silent = lossy(window, lambda _: True, 1100, SILENCE + 5)
-    assert silent[SILENCE - 3] and not any(silent[SILENCE:]), "dead for good"
+    silent = lossy(window, lambda _: True, 1100, LOSSY_FAILING_AFTER + 5)
+    assert silent[LOSSY_FAILING_AFTER - 3] and not any(silent[LOSSY_FAILING_AFTER:]), "dead for good"
 
 
-def test_when_nobody_asked_for_long_nothing_is_known() -> None:
+def test_probe_status_is_unknown_after_a_long_gap_in_probing() -> None:
     window = answered(PROBE_SETTLED_AFTER)
     last = (PROBE_SETTLED_AFTER - 1) * INTERVAL
     before, after = (window.evaluate(last + SILENT_INTERVALS * INTERVAL + late) for late in (-0.001, 0.001))
-    assert (before.word, before.settled) == ("passing", True)
-    assert (after.word, after.settled) == ("unknown", False)
+    assert (before.status, before.settled) == ("passing", True)
+    assert (after.status, after.settled) == ("unknown", False)
 
 
-def test_whether_the_newest_has_an_answer_does_not_depend_on_time_nor_on_older_ones() -> None:
+def test_unanswered_flag_depends_only_on_the_newest_probe() -> None:
     window = ProbeWindow(INTERVAL)
-    said = [window.unanswered]
+    said = [window.has_pending]
     for number in (1, 2, 3):
-        window.sent(number, number * INTERVAL)
-        said.append(window.unanswered)
+        window.record_sent(number, number * INTERVAL)
+        said.append(window.has_pending)
     for number in (1, 3):  # the second is lost
-        window.answered(number, 9.9)
-        said.append(window.unanswered)
+        window.record_reply(number, 9.9)
+        said.append(window.has_pending)
     assert said == [False, True, True, True, True, False]
 
 
-def test_repeated_and_unknown_answers_are_told_apart() -> None:
+def test_duplicate_and_unknown_probe_replies_are_ignored() -> None:
     window = answered(3)
-    assert not window.answered(3, 0.2)
-    assert not window.answered(4, 0.2)
-    assert not window.answered(0, 0.2)
+    assert not window.record_reply(3, 0.2)
+    assert not window.record_reply(4, 0.2)
+    assert not window.record_reply(0, 0.2)
     with pytest.raises(ValueError, match="must rise"):
-        window.sent(3, 0.3)
+        window.record_sent(3, 0.3)
 
 
-def test_the_window_is_bounded() -> None:
+def test_probe_window_is_bounded() -> None:
     window = ProbeWindow(INTERVAL)
     for n in range(WINDOW * 3):
-        window.sent(n, n * INTERVAL)
+        window.record_sent(n, n * INTERVAL)
     now = WINDOW * 3 * INTERVAL
     assert window.evaluate(now).missed == WINDOW
-    assert not window.answered(WINDOW * 2 - 1, now), "forgotten"
-    assert window.answered(WINDOW * 2, now), "the oldest that is known"
+    assert not window.record_reply(WINDOW * 2 - 1, now), "forgotten"
+    assert window.record_reply(WINDOW * 2, now), "the oldest that is known"
 
 
-def test_a_full_window_forgets_the_oldest_and_no_younger_one() -> None:
+def test_full_probe_window_evicts_only_the_oldest_probe() -> None:
     window = answered(WINDOW)
     late = WINDOW * INTERVAL
-    window.sent(WINDOW + 1, late)
-    window.sent(WINDOW + 2, late + INTERVAL)
-    assert window.answered(WINDOW + 1, late + INTERVAL)
+    window.record_sent(WINDOW + 1, late)
+    window.record_sent(WINDOW + 2, late + INTERVAL)
+    assert window.record_reply(WINDOW + 1, late + INTERVAL)
 
 
 @example([(False, 1), (True, PROBE_SETTLED_AFTER), (False, 1), (True, 9)])
 @given(st.lists(st.tuples(st.booleans(), st.integers(1, WINDOW + 10)), min_size=1, max_size=6))
-def test_word_and_counts_agree_with_a_plain_reading(runs: list[tuple[bool, int]]) -> None:
+def test_probe_status_and_counts_match_a_reference_model(runs: list[tuple[bool, int]]) -> None:
     outcomes = [outcome for outcome, times in runs for _ in range(times)]
     window = ProbeWindow(INTERVAL)
     for n, outcome in enumerate(outcomes):
-        window.sent(n, n * INTERVAL)
+        window.record_sent(n, n * INTERVAL)
         if outcome:
-            window.answered(n, n * INTERVAL + ROUND_TRIP)
+            window.record_reply(n, n * INTERVAL + ROUND_TRIP)
     judgement = window.evaluate(len(outcomes) * INTERVAL + ROUND_TRIP)
     expected = "passing" if outcomes[-1] else "failing" if outcomes[-2:] == [False, False] else "doubtful"
-    assert judgement.word == expected
+    assert judgement.status == expected
     run = next((n for n, outcome in enumerate(reversed(outcomes)) if outcome != outcomes[-1]), len(outcomes))
     assert judgement.missed == (0 if outcomes[-1] else min(run, WINDOW))
     assert judgement.good == (min(run, PROBE_SETTLED_AFTER) if outcomes[-1] else 0)
@@ -247,9 +247,12 @@ def test_word_and_counts_agree_with_a_plain_reading(runs: list[tuple[bool, int]]
 
 
 @given(st.floats(0, 1e7), st.floats(0, 0.999), st.sampled_from((0.02, 0.05, 0.3)))
-def test_questions_of_one_phase_go_together_however_late_each_was(now: float, share: float, interval_s: float) -> None:
+def test_probe_schedule_keeps_its_phase_after_late_sends(now: float, share: float, interval_s: float) -> None:
     phase_s = share * interval_s
-    first = following(now, interval_s, phase_s)
+    first = next_probe_time(now, interval_s, phase_s)
     assert 0.499 * interval_s <= first - now <= 1.501 * interval_s
-    on_time, late = following(first, interval_s, phase_s), following(first + 0.4 * interval_s, interval_s, phase_s)
+    on_time, late = (
+        next_probe_time(first, interval_s, phase_s),
+        next_probe_time(first + 0.4 * interval_s, interval_s, phase_s),
+    )
     assert on_time == late == pytest.approx(first + interval_s, abs=1e-6)

@@ -22,7 +22,7 @@ def script(folder: Path, name: str, body: str) -> None:
     path.chmod(0o755)
 
 
-def test_what_is_not_on_the_list_is_not_started() -> None:
+def test_program_outside_the_allowlist_is_refused() -> None:
     with pytest.raises(ValueError, match="not among the programs"):
         programs.path_of("sh")  # type: ignore[arg-type]
 
@@ -32,7 +32,9 @@ def test_a_missing_program_names_its_package(folder: Path) -> None:
         programs.path_of("nft")
 
 
-def test_path_is_not_asked(folder: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_program_lookup_ignores_the_path_variable(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     other = tmp_path / "elsewhere"
     other.mkdir()
     script(other, "nft", "exit 0")
@@ -41,25 +43,25 @@ def test_path_is_not_asked(folder: Path, monkeypatch: pytest.MonkeyPatch, tmp_pa
         programs.path_of("nft")
 
 
-async def test_its_own_words_are_in_the_error(folder: Path) -> None:
+async def test_program_error_includes_its_stderr(folder: Path) -> None:
     script(folder, "nft", "echo no such chain >&2; exit 3")
     with pytest.raises(KernelRefused, match=r"nft list: .*no such chain"):
         await programs.run("nft", "list")
 
 
-async def test_input_and_output_pass(folder: Path) -> None:
+async def test_program_gets_stdin_and_returns_stdout(folder: Path) -> None:
     script(folder, "nft", 'while read line; do echo "got $line"; done')
     assert await programs.run("nft", stdin="one\ntwo\n") == "got one\ngot two\n"
 
 
-async def test_what_does_not_end_is_killed_and_raised(folder: Path) -> None:
+async def test_program_past_its_deadline_is_killed(folder: Path) -> None:
     script(folder, "nft", f"echo $$ > {folder}/pid; while :; do read x < {folder}/pid; done")
     with pytest.raises(KernelTimeout, match="may still have been applied"):
         await programs.run("nft", deadline_s=0.3)
     assert not os.path.exists(f"/proc/{(folder / 'pid').read_text().strip()}")  # noqa: ASYNC240
 
 
-async def test_a_detached_program_gets_nothing_of_ours(folder: Path) -> None:
+async def test_detached_program_inherits_no_sockets_or_pipes(folder: Path) -> None:
     script(folder, "wireguard-go", f"ls -l /proc/$$/fd > {folder}/fds; exit 0")
     await programs.start_detached("wireguard-go", "wg0", deadline_s=5)
     listing = (folder / "fds").read_text()

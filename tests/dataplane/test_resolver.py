@@ -29,7 +29,7 @@ def answer(resolver: Resolver, urgent: bool = False) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize(("urgent", "interval_s"), [(False, REFRESH_S), (True, RETRY_S)])
-def test_a_name_is_resolved_again(dns: Dns, urgent: bool, interval_s: float) -> None:
+def test_resolver_refreshes_a_name_after_its_interval(dns: Dns, urgent: bool, interval_s: float) -> None:
     resolver = Resolver(clock := Clock())
     answer(resolver)
     dns.records[NAME] = ["2001:db8::1", "2001:db8::1"]
@@ -39,7 +39,7 @@ def test_a_name_is_resolved_again(dns: Dns, urgent: bool, interval_s: float) -> 
     assert answer(resolver, urgent) == ("[2001:db8::1]:1",)
 
 
-def test_a_shuffled_answer_keeps_its_order(dns: Dns) -> None:
+def test_resolver_keeps_its_order_when_dns_shuffles_addresses(dns: Dns) -> None:
     resolver = Resolver(clock := Clock())
     dns.records[NAME].append("203.0.113.2")
     for _ in range(2):
@@ -48,7 +48,7 @@ def test_a_shuffled_answer_keeps_its_order(dns: Dns) -> None:
         clock.s += REFRESH_S
 
 
-def test_a_failure_is_reported_while_it_lasts_and_keeps_the_last_answer(dns: Dns) -> None:
+def test_dns_failure_is_reported_and_keeps_the_last_addresses(dns: Dns) -> None:
     resolver = Resolver(clock := Clock())
     answer(resolver)
     dns.records.clear()

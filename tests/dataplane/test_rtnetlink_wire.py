@@ -38,18 +38,18 @@ def route(kind: int, *, table: int = 10177, what: int = 1, family: int = socket.
 EXPECTED = RouteMessage(True, "10.78.0.1/32", 10177, 7, "10.77.0.1", 0)
 
 
-def test_several_messages_of_one_datagram_in_order() -> None:
+def test_netlink_messages_of_one_datagram_are_parsed_in_order() -> None:
     removed = RouteMessage(False, "10.78.0.1/32", 10177, 7, "10.77.0.1", 0)
     assert list(parse(route(RTM_NEWROUTE) + route(RTM_DELROUTE))) == [EXPECTED, removed]
 
 
-def test_a_blackhole_in_a_route_s_place_is_its_end() -> None:
+def test_blackhole_route_is_parsed_as_a_route_removal() -> None:
     (found,) = parse(route(RTM_NEWROUTE, what=6))
     assert isinstance(found, RouteMessage) and not found.added
     assert list(parse(route(RTM_DELROUTE, what=6))) == []
 
 
-def test_links_addresses_and_ends_of_dumps() -> None:
+def test_link_address_and_dump_done_messages_are_parsed() -> None:
     up = message(16, struct.pack("=BxHiII", 0, 1, 7, 1, 0) + attribute(3, b"bgplb-g0\0"))
     down = message(16, struct.pack("=BxHiII", 0, 1, 7, 0, 0) + attribute(3, b"bgplb-g0\0"))
     gone = message(17, struct.pack("=BxHiII", 0, 1, 7, 1, 0) + attribute(3, b"bgplb-g0\0"))
@@ -66,17 +66,17 @@ def test_links_addresses_and_ends_of_dumps() -> None:
 
 
 @pytest.mark.parametrize("cut", range(len(route(RTM_NEWROUTE))))
-def test_a_torn_message_is_no_message(cut: int) -> None:
+def test_truncated_netlink_message_is_ignored(cut: int) -> None:
     whole = route(RTM_NEWROUTE)
     assert list(parse(whole[:cut])) == []
     assert list(parse(whole + whole[:cut])) == [EXPECTED]
 
 
-def test_a_message_without_length_ends_the_datagram() -> None:
+def test_zero_length_netlink_message_ends_parsing() -> None:
     assert list(parse(b"\0" * 32)) == []
 
 
-def test_a_dump_of_one_table_names_it() -> None:
+def test_route_dump_request_names_its_table() -> None:
     request = dump_request(RTM_GETROUTE, socket.AF_INET, 9, 10177)
     assert struct.unpack_from("=IHHII", request) == (len(request), RTM_GETROUTE, 0x301, 9, 0)
     assert request[-4:] == struct.pack("=I", 10177)

@@ -20,18 +20,18 @@ def attributes(text: str) -> dict[int, bytes]:
     "text",
     ["seg6 2001:db8:c1:1::", "seg6local End.DX4", "seg6local End.DX6", "seg6local End.DT46 1001"],
 )
-def test_it_is_read_as_it_was_written(text: str) -> None:
+def test_srv6_encapsulation_round_trips(text: str) -> None:
     assert decode(attributes(text)) == text
 
 
-def test_what_we_never_make_is_told_from_ours() -> None:
+def test_unsupported_encapsulation_decodes_as_other_and_cannot_be_encoded() -> None:
     assert decode({}) is None
     assert decode({RTA_ENCAP_TYPE: struct.pack("=H", 1)}) == "other"
     with pytest.raises(ValueError, match="not a supported encapsulation"):
         encode("mpls 100")
 
 
-def test_the_kernel_is_told_what_is_meant() -> None:
+def test_srv6_encoding_matches_the_kernel_headers() -> None:
     """Numbers as in linux/seg6_iptunnel.h (encap.red is 3) and linux/seg6_local.h."""
     kind, ((name, tunnel),) = encode("seg6 2001:db8:c1:1::")
     assert (kind, name) == (5, 1)

@@ -28,12 +28,12 @@ def store(tmp_path: Path) -> SysctlStore:
     return SysctlStore(tmp_path / "sysctls.json")
 
 
-def test_values_are_read_in_one_spelling_and_absent_ones_left_out(tree: Path) -> None:
+def test_sysctl_read_normalises_whitespace_and_omits_missing_names(tree: Path) -> None:
     found = Sysctls().read([FORWARD, "net.ipv4.tcp_rmem", "net.ipv4.conf.eth0/1.rp_filter", "net.none"])
     assert found == {FORWARD: "0", "net.ipv4.tcp_rmem": "4096 131072 6291456", "net.ipv4.conf.eth0/1.rp_filter": "2"}
 
 
-def test_the_first_old_value_comes_back(tree: Path, store: SysctlStore) -> None:
+def test_sysctl_restore_returns_the_original_value(tree: Path, store: SysctlStore) -> None:
     sysctls = Sysctls(store=store)
     assert sysctls.write(FORWARD, "1")
     assert sysctls.write(FORWARD, "2")
@@ -44,7 +44,7 @@ def test_the_first_old_value_comes_back(tree: Path, store: SysctlStore) -> None:
     assert restarted.restore() == {}
 
 
-def test_the_old_value_is_on_disk_before_the_change(tree: Path, store: SysctlStore) -> None:
+def test_original_sysctl_value_is_saved_before_the_change(tree: Path, store: SysctlStore) -> None:
     (tree / "net/ipv4/ip_forward").unlink()
     (tree / "net/ipv4/ip_forward").symlink_to("/proc/self/statm")  # readable, but not to be written
     with pytest.raises(KernelRefused, match=FORWARD):
@@ -52,7 +52,7 @@ def test_the_old_value_is_on_disk_before_the_change(tree: Path, store: SysctlSto
     assert FORWARD in store.values()
 
 
-def test_a_parameter_whose_interface_is_gone_is_forgotten(tree: Path, store: SysctlStore) -> None:
+def test_sysctl_restore_drops_parameters_of_removed_interfaces(tree: Path, store: SysctlStore) -> None:
     sysctls = Sysctls(store=store)
     sysctls.write("net.ipv4.conf.eth0/1.rp_filter", "0")
     (tree / "net/ipv4/conf/eth0.1/rp_filter").unlink()
@@ -85,12 +85,12 @@ def test_forwarding_ipv6_keeps_listening_to_router_advertisements(ipv6: Path, st
     assert Sysctls().read([IPV6_FORWARDING]) == {IPV6_FORWARDING: "0"}
 
 
-def test_what_forwarding_ipv6_changes_besides_is_remembered_beforehand_too(
+def test_accept_ra_originals_are_saved_ahead_with_ipv6_forwarding(
     ipv6: Path, store: SysctlStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = listening(ipv6)
     sysctls = Sysctls(store=store)
-    sysctls.remember({IPV6_FORWARDING: "1"})
+    sysctls.save_originals({IPV6_FORWARDING: "1"})
     with monkeypatch.context() as patch:
         patch.setattr(store, "_save", lambda _values: pytest.fail("a machine's move waits for the disk"))
         assert sysctls.write(IPV6_FORWARDING, "1")
@@ -98,7 +98,7 @@ def test_what_forwarding_ipv6_changes_besides_is_remembered_beforehand_too(
     assert listening(ipv6) == before
 
 
-def test_listening_is_made_sure_of_before_forwarding(ipv6: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_accept_ra_is_set_before_ipv6_forwarding(ipv6: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The other way round the kernel drops the default route that it learnt."""
     written: list[str] = []
     monkeypatch.setattr(Sysctls, "_write", lambda _self, name, _value: written.append(name))
@@ -106,14 +106,14 @@ def test_listening_is_made_sure_of_before_forwarding(ipv6: Path, monkeypatch: py
     assert written == ["net.ipv6.conf.eth0.accept_ra", "net.ipv6.conf.eth0/1.accept_ra", IPV6_FORWARDING]
 
 
-def test_a_machine_that_forwards_ipv6_already_listens_as_it_did(ipv6: Path, store: SysctlStore) -> None:
+def test_accept_ra_is_untouched_if_ipv6_forwarding_is_already_on(ipv6: Path, store: SysctlStore) -> None:
     (ipv6 / "all/forwarding").write_text("1\n")
     before = listening(ipv6)
     assert not Sysctls(store=store).write(IPV6_FORWARDING, "1")
     assert (listening(ipv6), store.values()) == (before, {})
 
 
-def test_what_will_be_changed_is_remembered_beforehand_in_one_write(
+def test_original_sysctl_values_are_saved_ahead_in_one_write(
     tree: Path, store: SysctlStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     saved: list[object] = []
@@ -126,15 +126,15 @@ def test_what_will_be_changed_is_remembered_beforehand_in_one_write(
     monkeypatch.setattr(store, "_save", save)
     sysctls = Sysctls(store=store)
     wanted = {FORWARD: "1", "net.ipv4.nowhere": "1"}
-    sysctls.remember(wanted)
+    sysctls.save_originals(wanted)
     assert saved == [{FORWARD: "0"}]
     assert sysctls.write(FORWARD, "1")
     assert len(saved) == 1, "and nothing waits for the disk when it is changed"
-    sysctls.remember(wanted)
+    sysctls.save_originals(wanted)
     assert sysctls.restore() == {FORWARD: "0"}
 
 
-def test_a_damaged_store_is_named_and_kept(tree: Path, store: SysctlStore, tmp_path: Path) -> None:
+def test_corrupt_sysctl_store_is_reported_and_blocks_changes(tree: Path, store: SysctlStore, tmp_path: Path) -> None:
     (tmp_path / "sysctls.json").write_text("{")
     with pytest.raises(SysctlStoreError, match=r"sysctls\.json"):
         Sysctls(store=store).write(FORWARD, "1")
@@ -142,6 +142,6 @@ def test_a_damaged_store_is_named_and_kept(tree: Path, store: SysctlStore, tmp_p
 
 
 @pytest.mark.parametrize("name", ["", "net..ipv4", "net.ipv4./../x", "net.//."])
-def test_a_name_that_leaves_the_tree_is_refused(name: str) -> None:
+def test_sysctl_name_with_path_traversal_is_rejected(name: str) -> None:
     with pytest.raises(ValueError, match="not the name of a sysctl"):
         sysctl.path_of(name)

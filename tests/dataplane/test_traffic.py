@@ -3,7 +3,7 @@
 from dataplane.host.traffic import traffic
 
 
-def test_only_what_is_asked_for_and_exists_is_counted() -> None:
+def test_traffic_counts_only_requested_existing_interfaces() -> None:
     found = traffic(["lo", "no-such-one"])
     assert found.keys() == {"lo"}
     assert found["lo"].received_packets == found["lo"].sent_packets

@@ -4,7 +4,7 @@ import pytest
 
 from dataplane.wireguard.keys import PrivateKey, public_key_bytes
 from dataplane.wireguard.port import DeviceState, PeerState, PeerUpdate
-from dataplane.wireguard.uapi_text import answer_errno, parse_device, set_device, set_peers
+from dataplane.wireguard.uapi_text import parse_device, reply_errno, set_device, set_peers
 
 KEY = PrivateKey(bytes(range(32))).public
 OTHER = PrivateKey(bytes(range(1, 33))).public
@@ -34,12 +34,12 @@ errno=0
 """
 
 
-def test_a_prefix_moves_by_adding_it_and_nothing_else_is_written() -> None:
+def test_uapi_request_to_move_a_prefix_only_adds_it() -> None:
     request = set_peers([PeerUpdate(KEY, frozenset({"192.0.2.0/26"}))])
     assert request == f"set=1\npublic_key={HEX}\nallowed_ip=192.0.2.0/26\n\n"
 
 
-def test_everything_that_was_given_is_written_in_one_request() -> None:
+def test_uapi_request_holds_all_peer_updates() -> None:
     request = set_peers(
         [
             PeerUpdate(KEY, replace_allowed_ips=frozenset({"10.77.0.1/32"}), endpoint="203.0.113.1:1", keepalive_s=0),
@@ -61,22 +61,22 @@ def test_everything_that_was_given_is_written_in_one_request() -> None:
 
 
 @pytest.mark.parametrize("text", ["x\nprivate_key=0", "192.0.2.1/26"])
-def test_a_bad_prefix_never_reaches_the_socket(text: str) -> None:
+def test_uapi_request_rejects_an_invalid_prefix(text: str) -> None:
     with pytest.raises(ValueError):
         set_peers([PeerUpdate(KEY, frozenset({text}))])
 
 
-def test_removing_and_changing_at_once_is_refused() -> None:
+def test_uapi_request_rejects_removing_and_changing_one_peer() -> None:
     with pytest.raises(ValueError, match="removed and changed"):
         set_peers([PeerUpdate(KEY, frozenset({"10.0.0.0/8"}), remove=True)])
 
 
-def test_a_device_is_written_only_where_it_changes() -> None:
+def test_uapi_device_request_holds_only_the_given_fields() -> None:
     assert set_device(listen_port=5) == "set=1\nlisten_port=5\n\n"
     assert set_device(PrivateKey(bytes(range(32)))) == f"set=1\nprivate_key={bytes(range(32)).hex()}\n\n"
 
 
-def test_a_device_is_read_whole() -> None:
+def test_uapi_device_reply_is_parsed_completely() -> None:
     assert parse_device(ANSWER) == DeviceState(
         listen_port=51820,
         public_key=KEY,
@@ -89,8 +89,8 @@ def test_a_device_is_read_whole() -> None:
     )
 
 
-def test_the_errno_is_the_last_line() -> None:
-    assert answer_errno(ANSWER) == 0
-    assert answer_errno("errno=-98\n\n") == 98
+def test_uapi_errno_is_read_from_the_last_line() -> None:
+    assert reply_errno(ANSWER) == 0
+    assert reply_errno("errno=-98\n\n") == 98
     with pytest.raises(ValueError, match="no errno"):
-        answer_errno("public_key=1\n\n")
+        reply_errno("public_key=1\n\n")

@@ -50,19 +50,19 @@ def fault(words: list[str]) -> str:
 @pytest.mark.parametrize(
     "page", [page for page in ALL if page.name != "docs/reference/cli.md"], ids=lambda page: page.name
 )
-def test_commands_exist(page: Page) -> None:
+def test_documented_commands_and_options_exist(page: Page) -> None:
     found = {" ".join(words): fault(words) for code in page.commands() for words in calls(code)}
     assert {call: wrong for call, wrong in found.items() if wrong} == {}
 
 
 @pytest.mark.parametrize("page", ALL, ids=lambda page: page.name)
-def test_make_targets_exist(page: Page) -> None:
+def test_documented_make_targets_exist(page: Page) -> None:
     named = {word for code in page.commands() for match in MAKE.finditer(code.split(" #")[0].strip())
              for word in match[1].split()}  # fmt: skip
     assert named - TARGETS == set()
 
 
-def test_the_pages_name_commands() -> None:
+def test_docs_scan_finds_the_main_commands() -> None:
     """The look must see something, or it proves nothing."""
     seen = {words[0] for page in ALL for code in page.commands() for words in calls(code) if words}
     assert {"status", "fsm", "pool", "gateway", "manifests", "config", "lab", "orchestrator", "edge-agent"} <= seen
@@ -81,7 +81,7 @@ def test_the_pages_name_commands() -> None:
         ("bgplb_lab", ""),
     ],
 )
-def test_a_wrong_command_is_found(code: str, wrong: str) -> None:
+def test_docs_check_detects_an_invalid_command(code: str, wrong: str) -> None:
     faults = [fault(words) for words in calls(code)]
     assert [text for text in faults if text] == ([wrong] if wrong else [])
 
@@ -102,10 +102,10 @@ def empty_selections(code: str) -> list[str]:
 
 
 @pytest.mark.parametrize("page", ALL, ids=lambda page: page.name)
-def test_selections_of_tests_select_something(page: Page) -> None:
+def test_documented_pytest_selections_match_tests(page: Page) -> None:
     assert [term for code in page.commands() for term in empty_selections(code)] == []
 
 
-def test_an_empty_selection_is_found() -> None:
+def test_docs_check_detects_an_empty_pytest_selection() -> None:
     assert empty_selections("pytest tests/fsm/test_fence.py -k first_command") == []
     assert empty_selections('pytest tests/fsm -k "first_command or no_such_thing"') == ["no_such_thing"]

@@ -46,11 +46,11 @@ def missing_names(page: Page, root: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("page", ALL, ids=lambda page: page.name)
-def test_links_lead_somewhere(page: Page) -> None:
+def test_docs_have_no_broken_links(page: Page) -> None:
     assert [link for link in broken_links(page, REPOSITORY) if link != PICTURE] == []
 
 
-def test_the_picture_of_the_demo_is_there() -> None:
+def test_demo_chart_exists_in_the_docs() -> None:
     """It comes from a real run: `make demo`, then build/demo.svg is copied to docs/."""
     if not (REPOSITORY / PICTURE).exists():
         pytest.skip(f"needs {PICTURE}, which a run of make demo draws")
@@ -58,12 +58,12 @@ def test_the_picture_of_the_demo_is_there() -> None:
 
 
 @pytest.mark.parametrize("page", ALL, ids=lambda page: page.name)
-def test_files_and_tests_that_are_named_exist(page: Page) -> None:
+def test_files_and_tests_named_in_the_docs_exist(page: Page) -> None:
     assert missing_names(page, REPOSITORY) == []
 
 
 @pytest.mark.parametrize("page", ALL, ids=lambda page: page.name)
-def test_no_foreign_words(page: Page) -> None:
+def test_docs_contain_no_forbidden_words(page: Page) -> None:
     """The style rule sees what git tracks; this one sees a page before it is added."""
     findings = shape.forbidden_words(page.name, page.text)
     assert not findings, report(findings)
@@ -85,7 +85,7 @@ def test_every_page_is_reached_from_the_readme() -> None:
     assert sorted(set(by_name) - seen) == []
 
 
-def test_a_broken_link_is_found(tmp_path: Path) -> None:
+def test_docs_check_detects_a_broken_link(tmp_path: Path) -> None:
     (tmp_path / "there.md").write_text("# A *heading*, `code` too\n")
     good = Page("x.md", "# Top\n[a](there.md) [b](there.md#a-heading-code-too) [c](#top) [d](https://example.net/x)\n")
     assert broken_links(good, tmp_path) == []
@@ -94,7 +94,7 @@ def test_a_broken_link_is_found(tmp_path: Path) -> None:
     assert broken_links(Page("x.md", "```\n[a](absent.md)\n```\n"), tmp_path) == []
 
 
-def test_a_name_that_is_not_there_is_found(tmp_path: Path) -> None:
+def test_docs_check_detects_a_missing_file_or_test(tmp_path: Path) -> None:
     (tmp_path / "tests").mkdir()
     (tmp_path / "tests" / "test_a.py").write_text("def test_one() -> None: ...\n")
     page = Page("x.md", "`tests/test_a.py`, `pytest tests/test_a.py::test_one`, `/etc/tests/x`, `tests/test_*.py`\n")

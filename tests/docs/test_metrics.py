@@ -20,14 +20,14 @@ def families() -> list[tuple[str, Metric]]:
 
 
 @pytest.mark.parametrize(("daemon", "metric"), families(), ids=lambda value: getattr(value, "name", value))
-def test_a_metric_is_named_as_is_usual_and_explained(daemon: str, metric: Metric) -> None:
+def test_metrics_follow_naming_conventions_and_have_help_text(daemon: str, metric: Metric) -> None:
     assert re.fullmatch(r"bgplb_[a-z][a-z0-9_]*[a-z0-9]", metric.name)
     assert not metric.name.endswith(UNITS_NOT_BASE), "base units: seconds, bytes"
     assert not metric.name.endswith("_total"), "the client adds that to counters"
     assert len(metric.documentation.split()) >= 4, f"{daemon}: {metric.name} says nothing"
 
 
-def test_one_name_means_one_thing_in_every_daemon() -> None:
+def test_metric_name_has_one_definition_across_daemons() -> None:
     texts: dict[str, set[tuple[str, str]]] = {}
     for _daemon, metric in families():
         texts.setdefault(metric.name, set()).add((metric.type, str(getattr(metric, "_labelnames", ""))))

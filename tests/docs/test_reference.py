@@ -35,7 +35,7 @@ def test_manifests_in_examples_are_accepted(page: Page) -> None:
         assert [str(problem) for problem in read_intent({"example.yaml": body.encode()}, "folder").problems] == []
 
 
-def test_fields_marked_as_unused_are_fields() -> None:
+def test_reference_marks_only_existing_fields_as_unused() -> None:
     spec = importlib.util.spec_from_file_location("generate_reference", REPOSITORY / "docs" / "generate_reference.py")
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)

@@ -25,11 +25,11 @@ def broken(text: str) -> list[str]:
     return found
 
 
-def test_every_row_has_the_cells_of_its_heading() -> None:
+def test_docs_table_rows_have_as_many_cells_as_their_header() -> None:
     assert {page.name: lines for page in pages() if (lines := broken(page.prose))} == {}
 
 
-def test_rows_in_one_line_are_found() -> None:
+def test_docs_check_detects_malformed_table_rows() -> None:
     good = "| a | b |\n| --- | --- |\n| 1 | 2 |\n"
     assert broken(good) == []
     assert broken(good + "| 3 | 4 | | 5 | 6 |\n") == ["| 3 | 4 | | 5 | 6 |"]

@@ -52,7 +52,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def played(folder: Path) -> dict[str, Any]:
+def demo_record(folder: Path) -> dict[str, Any]:
     found: dict[str, Any] = json.loads((folder / "egress.json").read_text())
     return found
 
@@ -63,33 +63,35 @@ def work(played: dict[str, Any], event: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(("event", "connections"), EVENTS.items())
-def test_no_session_is_lost(played: dict[str, Any], event: str, connections: int) -> None:
-    done = work(played, event)
+def test_no_tenant_connection_is_lost_in_any_egress_event(
+    demo_record: dict[str, Any], event: str, connections: int
+) -> None:
+    done = work(demo_record, event)
     assert (done["connections"], done["reset"], done["hung"]) == (connections, 0, 0)
     assert done["alive"] == connections
 
 
 @pytest.mark.parametrize("event", ["power cut", "power cut of the next", "upstream lost", "power cut without etcd"])
-def test_a_question_under_way_is_asked_once_more(played: dict[str, Any], event: str) -> None:
-    assert 0 < work(played, event)["longest_ms"] <= RETRANSMITTED_MS
+def test_in_flight_tenant_request_is_delayed_by_at_most_one_retransmission(
+    demo_record: dict[str, Any], event: str
+) -> None:
+    assert 0 < work(demo_record, event)["longest_ms"] <= RETRANSMITTED_MS
 
 
 @pytest.mark.parametrize("event", ["planned move", "agent frozen", "cut from etcd", "planned move back"])
-def test_a_planned_move_costs_nothing_though_ports_are_used_again_and_the_old_gateway_is_not_told(
-    played: dict[str, Any], event: str
-) -> None:
-    moved = work(played, event)
+def test_planned_egress_move_loses_no_datagram_despite_port_reuse(demo_record: dict[str, Any], event: str) -> None:
+    moved = work(demo_record, event)
     assert moved["lost"] == 0
     assert moved["datagrams"] > 1000
 
 
-def test_a_gateway_is_followed_by_the_next_and_that_by_the_third(played: dict[str, Any]) -> None:
-    served = [work(played, event)["owner"] for event in ("nothing", "power cut", "power cut of the next")]
+def test_egress_fails_over_through_all_three_gateways(demo_record: dict[str, Any]) -> None:
+    served = [work(demo_record, event)["owner"] for event in ("nothing", "power cut", "power cut of the next")]
     assert sorted(served) == ["gw-a", "gw-b", "gw-c"]
 
 
-def test_a_policy_goes_through_its_states_while_other_tenants_lose_nothing(played: dict[str, Any]) -> None:
-    passed = {check["name"] for check in played["checks"] if check["ok"]}
+def test_a_policy_goes_through_its_states_while_other_tenants_lose_nothing(demo_record: dict[str, Any]) -> None:
+    passed = {check["name"] for check in demo_record["checks"] if check["ok"]}
     assert passed >= {
         "policy created: ActiveHealthy",
         "VRF deleted: RouteFailed",
@@ -100,17 +102,17 @@ def test_a_policy_goes_through_its_states_while_other_tenants_lose_nothing(playe
         "node agent resumed: deleted",
         "policies go through the failover states",
     }
-    assert work(played, "nothing")["lost"] == 0
+    assert work(demo_record, "nothing")["lost"] == 0
 
 
-def test_every_check_of_the_demonstration_holds(played: dict[str, Any]) -> None:
-    assert [check for check in played["checks"] if not check["ok"]] == []
-    assert len(played["checks"]) >= len(EVENTS)
+def test_every_egress_demo_check_passes(demo_record: dict[str, Any]) -> None:
+    assert [check for check in demo_record["checks"] if not check["ok"]] == []
+    assert len(demo_record["checks"]) >= len(EVENTS)
 
 
-def test_the_picture_shows_what_was_lost_beside_what_bird_and_bfd_need(folder: Path, played: dict[str, Any]) -> None:
-    assert 0 < played["floor_ms"] <= played["outage_ms"] + 50
+def test_egress_chart_shows_the_outage_and_the_baseline(folder: Path, demo_record: dict[str, Any]) -> None:
+    assert 0 < demo_record["floor_ms"] <= demo_record["outage_ms"] + 50
     text = (folder / "egress.svg").read_text()
     for label, key in (("outage", "outage_ms"), ("baseline", "floor_ms")):
         shown = re.search(rf"{label} (\d+) ms", text)
-        assert int(shown[1]) == pytest.approx(played[key], abs=0.55)  # both are rounded
+        assert int(shown[1]) == pytest.approx(demo_record[key], abs=0.55)  # both are rounded

@@ -11,37 +11,37 @@ from dataclasses import replace
 from pathlib import Path
 
 from bgplb_lab import observe
-from bgplb_lab.demo import standing
+from bgplb_lab.demo import running_lab
 from bgplb_lab.egress import demo as egress
 from bgplb_lab.egress import power_cut
-from bgplb_lab.egress.demo import FEW, SETTLE_S
-from bgplb_lab.egress.workload import working
+from bgplb_lab.egress.demo import FEW_CONNECTIONS, SETTLE_TIMEOUT_S
+from bgplb_lab.egress.workload import run_workload
 from bgplb_lab.lab import Lab
-from bgplb_lab.topology import OWN_PROGRAMS
+from bgplb_lab.topology import LOCAL_PROGRAMS
 
 from tests.lab.versions import change_all, in_order
 
 
-def say(text: str) -> None:
+def print_line(text: str) -> None:
     """Progress, at once."""
     print(text, flush=True)
 
 
 def main(other: str, record: Path) -> None:
     """Play it, and write what became of the tenants' probes, datagrams and connections in each direction."""
-    lab = Lab("upgrade", say, egress.topology(replace(OWN_PROGRAMS, bgplb=other)))
+    lab = Lab("upgrade", print_line, egress.topology(replace(LOCAL_PROGRAMS, bgplb=other)))
     done = []
-    with standing(lab):
-        observe.wait_ready(lab, SETTLE_S)
-        observe.wait_settled(lab, SETTLE_S)
-        for bgplb, machines in ((OWN_PROGRAMS.bgplb, in_order(lab)), (other, in_order(lab)[::-1])):
-            with working(lab, FEW) as finish:
-                prober = power_cut.probing(lab)
+    with running_lab(lab):
+        observe.wait_ready(lab, SETTLE_TIMEOUT_S)
+        observe.wait_settled(lab, SETTLE_TIMEOUT_S)
+        for bgplb, machines in ((LOCAL_PROGRAMS.bgplb, in_order(lab)), (other, in_order(lab)[::-1])):
+            with run_workload(lab, FEW_CONNECTIONS) as finish:
+                prober = power_cut.start_prober(lab)
                 change_all(lab, bgplb, machines)
                 run = prober.stop()
                 work = finish(bgplb, ", ".join(observe.steering(lab).routes))
             done.append({**vars(work), "alive": work.alive, "probes": len(run.sent_ns), "missed": run.counts.lost})
-            say(json.dumps(done[-1]))
+            print_line(json.dumps(done[-1]))
     record.write_text(json.dumps(done))
 
 

@@ -6,7 +6,7 @@ from fsm.events import PoolEvent
 from tests.fsm.world import POOL, ModelWorld
 
 
-def untold_plans(world: ModelWorld) -> list[str]:
+def unrecorded_plans(world: ModelWorld) -> list[str]:
     """Plans that edges remember to have carried out, and of which the history does not tell exactly once.
 
     It tells of one by an entry under its number, by one that says it was superseded, or by telling of the next one of

@@ -4,26 +4,26 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.choice import moves_itself, successors
+from fsm.choice import is_automatic, plan_targets
 from fsm.evaluate import _plan_outdated
 from fsm.events import Event, PoolEvent
 from fsm.placement import rank
-from fsm.pool_acts import PoolDraft, arm, outbid
+from fsm.pool_acts import PoolDraft, arm_plans, supersede_epoch
 from fsm.pool_view import PoolView
 from fsm.records import Plan, PoolRecord, PoolSpec
 from fsm.records.services import LocalService, PoolServices
-from fsm.types import Heartbeat, Judgement, PoolState
-from fsm.witness import GatewayView, Sight
+from fsm.types import Health, Heartbeat, PoolState
+from fsm.witness import GatewayView, Liveness
 
 FIRST, SECOND, THIRD = rank("web", ("gw-b", "gw-c", "gw-d"))
 RECORD = PoolRecord("web", PoolState.ACTIVE_HEALTHY, "gw-a", epoch=5, base_epoch=3)
 SPEC = PoolSpec("web", "", ("192.0.2.0/26",), "group")
 PER_EDGE = replace(SPEC, per_edge=True)
-FRESH, SILENT = Sight(Heartbeat.FRESH), Sight()
+FRESH, SILENT = Liveness(Heartbeat.FRESH), Liveness()
 
 
 def ready(name, **changes):
-    return replace(GatewayView(name, Judgement.HEALTHY, ready=True, answers=True, usable=True), **changes)
+    return replace(GatewayView(name, Health.HEALTHY, ready=True, reachable=True, usable=True), **changes)
 
 
 def view(*standbys, spec=SPEC, edges=(FRESH,), owner=None, **fields):
@@ -36,8 +36,8 @@ def armed(target, base=5):
 
 
 def test_the_two_best_standbys_are_chosen_and_never_the_owner():
-    assert successors(RECORD, view(ready(THIRD), ready(SECOND), ready(FIRST))) == (FIRST, SECOND)
-    assert successors(RECORD, view(ready(FIRST))) == (FIRST,)
+    assert plan_targets(RECORD, view(ready(THIRD), ready(SECOND), ready(FIRST))) == (FIRST, SECOND)
+    assert plan_targets(RECORD, view(ready(FIRST))) == (FIRST,)
 
 
 @pytest.mark.parametrize(
@@ -45,33 +45,33 @@ def test_the_two_best_standbys_are_chosen_and_never_the_owner():
     [(SPEC, (), ()), (SPEC, (FRESH, FRESH), ()), (PER_EDGE, (FRESH, FRESH), (FIRST,))],
 )
 def test_several_edges_get_plans_only_if_they_fail_over_independently(spec, edges, chosen):
-    assert successors(RECORD, view(ready(FIRST), spec=spec, edges=edges)) == chosen
+    assert plan_targets(RECORD, view(ready(FIRST), spec=spec, edges=edges)) == chosen
 
 
 @pytest.mark.parametrize(("drained", "chosen"), [(False, ()), (True, (FIRST,))])
 def test_a_manual_pool_gets_plans_only_once_its_owner_is_drained(drained, chosen):
     manual = view(ready(FIRST), spec=replace(SPEC, manual=True), owner=ready("gw-a", drained=drained))
-    assert successors(RECORD, manual) == chosen
+    assert plan_targets(RECORD, manual) == chosen
 
 
 def test_a_manual_pool_moves_if_its_owner_or_its_spec_is_gone():
-    assert moves_itself(replace(RECORD, owner="removed"), view(spec=replace(SPEC, manual=True)))
-    assert moves_itself(RECORD, view(spec=None))
+    assert is_automatic(replace(RECORD, owner="removed"), view(spec=replace(SPEC, manual=True)))
+    assert is_automatic(RECORD, view(spec=None))
 
 
 def test_a_late_heartbeat_costs_a_standby_its_rank_only_if_it_is_not_armed_yet():
     late = view(ready(FIRST, ready=False), ready(SECOND))
-    assert successors(armed(FIRST), late) == (FIRST, SECOND)
-    assert successors(RECORD, late) == (SECOND, FIRST)
+    assert plan_targets(armed(FIRST), late) == (FIRST, SECOND)
+    assert plan_targets(RECORD, late) == (SECOND, FIRST)
 
 
 def test_a_standby_of_unknown_health_stays_armed_but_is_not_chosen():
-    unknown = view(GatewayView(FIRST, Judgement.NONE, ready=False))
-    assert (successors(armed(FIRST), unknown), successors(RECORD, unknown)) == ((FIRST,), ())
+    unknown = view(GatewayView(FIRST, Health.NONE, ready=False))
+    assert (plan_targets(armed(FIRST), unknown), plan_targets(RECORD, unknown)) == ((FIRST,), ())
 
 
 def test_a_dead_standby_does_not_stay_armed():
-    assert successors(armed(FIRST), view(GatewayView(FIRST, Judgement.DEAD, ready=False))) == ()
+    assert plan_targets(armed(FIRST), view(GatewayView(FIRST, Health.DEAD, ready=False))) == ()
 
 
 @pytest.mark.parametrize(("reachable", "cut_off"), [(FIRST, SECOND), (SECOND, FIRST)])
@@ -81,12 +81,12 @@ def test_a_degraded_standby_must_be_reachable_from_the_edges_that_lost_the_owner
         for name, edge in (("gw-a", "edge-1"), (cut_off, "edge-1"), (reachable, "edge-2"))
     )
     seen = view(*standbys, owner=owner, spec=PER_EDGE, edges=(FRESH, FRESH))
-    assert successors(RECORD, seen) == (reachable, cut_off)
+    assert plan_targets(RECORD, seen) == (reachable, cut_off)
 
 
 def test_a_pool_of_local_services_prefers_a_degraded_standby_with_an_endpoint():
     spec = replace(SPEC, services=PoolServices((LocalService("ns/web", "192.0.2.1", (SECOND,)),)))
-    assert successors(RECORD, view(ready(FIRST), ready(SECOND, ready=False), spec=spec)) == (SECOND, FIRST)
+    assert plan_targets(RECORD, view(ready(FIRST), ready(SECOND, ready=False), spec=spec)) == (SECOND, FIRST)
 
 
 @pytest.mark.parametrize(
@@ -122,12 +122,12 @@ def after(action, record, targets=()):
 
 def test_each_plan_reserves_a_new_epoch_and_builds_on_the_one_before():
     chain = (Plan(FIRST, 9, 5), Plan(SECOND, 10, 9))
-    assert after(arm, armed(THIRD), (FIRST, SECOND)) == (replace(RECORD, plan=chain), 10)
+    assert after(arm_plans, armed(THIRD), (FIRST, SECOND)) == (replace(RECORD, plan=chain), 10)
 
 
 @pytest.mark.parametrize(("state", "base"), [(PoolState.ACTIVE_HEALTHY, 5), (PoolState.DRAINING, 3)])
 def test_outbidding_revokes_the_plans_under_an_epoch_above_them(state, base):
-    assert after(outbid, replace(armed(FIRST), state=state)) == (
+    assert after(supersede_epoch, replace(armed(FIRST), state=state)) == (
         replace(RECORD, state=state, epoch=9, base_epoch=base),
         9,
     )
@@ -135,4 +135,4 @@ def test_outbidding_revokes_the_plans_under_an_epoch_above_them(state, base):
 
 def test_a_pool_without_an_epoch_has_nothing_to_outbid():
     pending = PoolRecord("web", PoolState.PENDING)
-    assert after(outbid, pending) == (pending, 8)
+    assert after(supersede_epoch, pending) == (pending, 8)

@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.availability import blocks, for_pool, kubernetes_conditions, path_conditions
+from fsm.availability import blocks, health_for_pool, kubernetes_conditions, path_conditions
 from fsm.records import Condition, EdgePoolReport, NodePoolReport, PathFault, PoolRecord, PoolSpec
 from fsm.records.forwarding import Forward, PortMapping, digest
 from fsm.records.services import LocalService, PoolServices, PortClaim
 from fsm.served import availability, availability_of
-from fsm.types import Judgement, NotReady
+from fsm.types import Health, NotReady
 from fsm.witness import GatewayView
 
 SPEC = PoolSpec("web", "", ("192.0.2.0/26",), "group")
@@ -17,12 +17,14 @@ MAPPING = PortMapping("", "tcp", 443, 443, "192.0.2.1")
 MAPPED = replace(SPEC, port_mappings=(MAPPING,))
 CLAIMED = replace(MAPPED, services=PoolServices(claims=(PortClaim("ns/shop", MAPPING),)))
 DROPS, ELSEWHERE = PathFault("dropped", "it drops"), PathFault("dropped", "it drops", ("198.51.100.0/24",))
-DECLINED = PathFault("in-use", MAPPING.declined("in use"), ("192.0.2.1/32",))
+DECLINED = PathFault("in-use", MAPPING.decline_message("in use"), ("192.0.2.1/32",))
 EDGES = ("edge-1", "edge-2")
 
 
 def gateway(name="gw-a", **fields):
-    return replace(GatewayView(name, Judgement.HEALTHY, ready=True, usable=True, answers=True, heard=True), **fields)
+    return replace(
+        GatewayView(name, Health.HEALTHY, ready=True, usable=True, reachable=True, heartbeat_fresh=True), **fields
+    )
 
 
 @pytest.mark.parametrize(
@@ -63,16 +65,16 @@ def test_only_a_certain_fault_for_the_pools_addresses_blocks_it(fault, blocked):
 
 def test_a_gateway_that_does_not_forward_is_no_standby_unless_none_does():
     a, b = gateway(faults=(DROPS,)), gateway("gw-b", faults=(ELSEWHERE,))
-    found = for_pool({"gw-a": a, "gw-b": b}, SPEC, {})
+    found = health_for_pool({"gw-a": a, "gw-b": b}, SPEC, {})
     unfit = a.not_ready_because(NotReady.NOT_FORWARDING, "it does not forward the pool's traffic")
     assert found == {"gw-a": replace(unfit, usable=False, blocked=True), "gw-b": b}
-    assert for_pool({"gw-a": a}, SPEC, {}) == {"gw-a": a}
+    assert health_for_pool({"gw-a": a}, SPEC, {}) == {"gw-a": a}
 
 
 def test_a_gateway_whose_health_check_fails_is_blocked():
     forwards = (Forward("192.0.2.1", "tcp", 443, 443, "", 443),)
     report = NodePoolReport(1, announcing=True, answers=True, service="failing", forwarded=digest(forwards))
-    assert for_pool({"gw-a": gateway()}, replace(SPEC, forwards=forwards), {"gw-a": report})["gw-a"].blocked
+    assert health_for_pool({"gw-a": gateway()}, replace(SPEC, forwards=forwards), {"gw-a": report})["gw-a"].blocked
 
 
 def reports(*mapped):

@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 
 from fsm.cluster import NO_KUBE_PROXY
-from fsm.features import Needs, restricted
+from fsm.features import Requirements, filter_snapshot
 from fsm.records.cluster import ClusterReport, PodTarget
-from fsm.types import Heartbeat, Judgement
-from fsm.witness import Sight, World, view_gateway
-from tests.fsm.test_witness import FRESH_SIGHT, GROUP, NODE, world
+from fsm.types import Health, Heartbeat
+from fsm.witness import HealthSnapshot, Liveness, assess_gateway
+from tests.fsm.test_witness import FRESH_LIVENESS, GROUP, NODE, world
 
 A, B, W, W2, W6 = "10.244.1.5", "10.244.2.5", "10.244.3.5", "10.244.3.6", "fd10:244:0:3::5"
 NODES = {A: "gw-a", B: "gw-b", W: "worker", W2: "worker", W6: "worker"}
@@ -19,16 +19,16 @@ def reports(*reached: str, missed: tuple[str, ...] = (), expected: bool = True) 
     return ClusterReport(True, reached, missed, missed if expected else ())
 
 
-def site(a: ClusterReport | None, b: ClusterReport | None, **changes: object) -> World:
+def site(a: ClusterReport | None, b: ClusterReport | None, **changes: object) -> HealthSnapshot:
     return world(node_reports={"gw-a": replace(NODE, cluster=a), "gw-b": replace(NODE, cluster=b)}, **changes)
 
 
-def impaired(of: World, *pods: str) -> dict[str, tuple[str, ...]]:
+def impaired(of: HealthSnapshot, *pods: str) -> dict[str, tuple[str, ...]]:
     group = replace(GROUP, pods=tuple(PodTarget(pod, NODES[pod]) for pod in pods))
-    views = [view_gateway(name, group, of) for name in ("gw-a", "gw-b")]
-    for view in (view for view in views if view.lacking):
-        assert (view.judgement, view.ready, view.answers) == (Judgement.IMPAIRED, False, True), "still a last resort"
-    return {view.name: view.lacking for view in views if view.lacking}
+    views = [assess_gateway(name, group, of) for name in ("gw-a", "gw-b")]
+    for view in (view for view in views if view.impairments):
+        assert (view.health, view.ready, view.reachable) == (Health.IMPAIRED, False, True), "still a last resort"
+    return {view.name: view.impairments for view in views if view.impairments}
 
 
 CASES = {
@@ -57,14 +57,16 @@ def test_a_gateway_is_impaired_only_if_another_reaches_more_pods(case: str) -> N
     assert found == ({"gw-b": (NO_KUBE_PROXY,)} if b and not b.kube_proxy else {})
 
 
-def test_a_silent_gateway_does_not_vouch_for_a_pod() -> None:
-    nodes = {"gw-a": FRESH_SIGHT, "gw-b": Sight(Heartbeat.STALE)}
+def test_gateway_with_a_stale_heartbeat_is_no_evidence_that_a_pod_is_reachable() -> None:
+    nodes = {"gw-a": FRESH_LIVENESS, "gw-b": Liveness(Heartbeat.STALE)}
     assert impaired(site(reports(missed=(B,)), reports(B), nodes=nodes), B) == {}
 
 
 def test_a_broken_ipv6_overlay_does_not_concern_an_ipv4_pool() -> None:
     broken = site(reports(W, missed=(W6,)), reports(W, W6))
-    found = {family: list(impaired(restricted(broken, Needs(family)), W, W6)) for family in ("ipv4", "ipv6", "")}
+    found = {
+        family: list(impaired(filter_snapshot(broken, Requirements(family)), W, W6)) for family in ("ipv4", "ipv6", "")
+    }
     assert found == {"ipv4": [], "ipv6": ["gw-a"], "": ["gw-a"]}
 
 
@@ -75,12 +77,12 @@ def test_kube_proxy_is_required_only_if_another_gateway_has_it(own: bool | None,
     assert found.get("gw-a") == ((NO_KUBE_PROXY,) if (own, other) == (False, True) else None)
 
 
-def test_nothing_is_compared_outside_kubernetes() -> None:
-    assert view_gateway("gw-a", GROUP, site(ClusterReport(False), ClusterReport(True))).ready
+def test_cluster_checks_do_not_affect_readiness_outside_kubernetes() -> None:
+    assert assess_gateway("gw-a", GROUP, site(ClusterReport(False), ClusterReport(True))).ready
 
 
-def test_missing_rules_of_one_family_affect_only_its_pools_and_only_if_another_gateway_has_them() -> None:
+def test_unsynced_kube_proxy_family_impairs_only_its_pools_and_only_if_a_peer_is_synced() -> None:
     half = ClusterReport(True, unsynced=("ipv6",))
     found = site(half, ClusterReport(True))
-    assert impaired(found) == impaired(restricted(found, Needs("ipv6"))) == {"gw-a": (NO_KUBE_PROXY,)}
-    assert impaired(restricted(found, Needs("ipv4"))) == impaired(site(half, half)) == {}
+    assert impaired(found) == impaired(filter_snapshot(found, Requirements("ipv6"))) == {"gw-a": (NO_KUBE_PROXY,)}
+    assert impaired(filter_snapshot(found, Requirements("ipv4"))) == impaired(site(half, half)) == {}

@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from fsm.core import handle, resume
-from fsm.evaluate import damped, next_event
+from fsm.evaluate import is_damped, next_event
 from fsm.events import Event, MoveReason, PoolEvent
-from fsm.local_traffic import LONGEST_BACKOFF_MS
+from fsm.local_traffic import MAX_ENDPOINT_BACKOFF_MS
 from fsm.records import PoolRecord
 from fsm.served import availability_of
-from fsm.types import DAMPING_LONGEST_MS, Instant, PoolState
+from fsm.types import DAMPING_MAX_MS, Instant, PoolState
 from tests.fsm.world import ModelWorld, settled
 
 S, E = PoolState, PoolEvent
@@ -36,20 +36,20 @@ def moved(times_s: list[float]) -> PoolRecord:
         ([100, 131, 162], 0),
         ([100, 110, 120, 200], 0),
         ([100, 110, 120, 175], 2000),
-        ([100 + n for n in range(12)], DAMPING_LONGEST_MS),
-        ([100 + n for n in range(40)], DAMPING_LONGEST_MS),
-        ([*range(100, 112), 111 + 599], DAMPING_LONGEST_MS),
+        ([100 + n for n in range(12)], DAMPING_MAX_MS),
+        ([100 + n for n in range(40)], DAMPING_MAX_MS),
+        ([*range(100, 112), 111 + 599], DAMPING_MAX_MS),
         ([*range(100, 112), 111 + 601], 0),
     ],
 )
-def test_backoff(times_s: list[float], backoff_ms: int) -> None:
+def test_backoff_follows_the_number_of_recent_moves(times_s: list[float], backoff_ms: int) -> None:
     assert moved(times_s).backoff_ms == backoff_ms
 
 
 @pytest.mark.parametrize(
     ("cause", "reason", "backoff_ms"),
     [
-        ("any wording", MoveReason.ENDPOINTS, LONGEST_BACKOFF_MS),
+        ("any wording", MoveReason.ENDPOINTS, MAX_ENDPOINT_BACKOFF_MS),
         ("following the endpoints of shop", MoveReason.OTHER, 64_000),
     ],
 )
@@ -59,14 +59,14 @@ def test_the_backoff_depends_on_the_reason_code_and_not_on_the_message(cause, re
     assert (after.backoff_ms, after.move_reason) == (backoff_ms, reason)
 
 
-def test_damped_lasts_as_long_as_the_backoff() -> None:
+def test_pool_is_damped_until_its_backoff_ends() -> None:
     record = moved([100, 110, 120])
-    assert damped(record, 120.0) and damped(record, 120.999)
-    assert not damped(record, 121.0)
-    assert not damped(moved([100, 110]), 110.0)
+    assert is_damped(record, 120.0) and is_damped(record, 120.999)
+    assert not is_damped(record, 121.0)
+    assert not is_damped(moved([100, 110]), 110.0)
 
 
-def test_stamps_of_another_leader_mean_nothing() -> None:
+def test_new_leader_discards_the_previous_leaders_move_timestamps() -> None:
     record = replace(moved([100, 110, 120]), leader="o-1", term=17, deadline_s=121.0)
     assert resume(record, Instant(120.5, 0), "o-1", 17) is record
     taken = resume(record, Instant(7.0, 0), "o-2", 18)
@@ -74,11 +74,11 @@ def test_stamps_of_another_leader_mean_nothing() -> None:
 
 
 @pytest.mark.parametrize("now_s", [7.0, 500.0], ids=["stamps ahead", "stamps behind"])
-def test_own_stamps_from_before_a_reboot_mean_nothing(now_s: float) -> None:
+def test_leader_discards_its_own_move_timestamps_from_before_a_reboot(now_s: float) -> None:
     """CLOCK_BOOTTIME starts at zero again: stamps ahead of it would hold a pool back for days, others are over."""
     record = replace(moved([100, 110, 120]), leader="o-1", term=17, deadline_s=121.0)
     again = resume(record, Instant(now_s, 0), "o-1", 18)
-    assert (again.moves_s, again.deadline_s, again.term) == ((), now_s + 1.0, 18) and not damped(again, now_s)
+    assert (again.moves_s, again.deadline_s, again.term) == ((), now_s + 1.0, 18) and not is_damped(again, now_s)
 
 
 def damped_world(gateways: tuple[str, ...] = ("gw-a", "gw-b")) -> ModelWorld:
@@ -88,19 +88,19 @@ def damped_world(gateways: tuple[str, ...] = ("gw-a", "gw-b")) -> ModelWorld:
     return world
 
 
-def test_unfit_owner_waits_dead_does_not() -> None:
+def test_damping_delays_a_move_from_an_unhealthy_owner_but_not_from_a_dead_one() -> None:
     world = damped_world()
     world.path_cut("gw-a")  # the session stays up: healthy on paper
-    world.think()
+    world.reconcile()
     assert world.state == S.ACTIVE_HEALTHY
     assert "Damped" in [c.type for c in world.machine.conditions]
     assert availability_of(world.machine)[:2] == (False, "OwnerDown")
     world.power_cut("gw-a")
-    world.think()
+    world.reconcile()
     assert world.state == S.FAILURE_DETECTED
 
 
-def test_unfit_owner_moves_when_the_backoff_is_over() -> None:
+def test_pool_leaves_an_unhealthy_owner_when_the_backoff_ends() -> None:
     world = damped_world()
     world.path_cut("gw-a")
     world.run(15.5)
@@ -109,17 +109,17 @@ def test_unfit_owner_moves_when_the_backoff_is_over() -> None:
     assert world.machine.owner == "gw-b"
 
 
-def test_flap_waits_an_operators_order_does_not() -> None:
+def test_damping_delays_a_move_after_a_session_flap_but_not_a_drain() -> None:
     world = damped_world()
     world.bird_kill("gw-a")
-    world.think()
+    world.reconcile()
     assert world.state == S.ACTIVE_HEALTHY
     world.drain("gw-a")
-    world.think()
+    world.reconcile()
     assert world.state == S.DRAINING
 
 
-def test_a_new_owner_that_does_not_serve_waits_too() -> None:
+def test_damping_delays_leaving_a_new_owner_that_does_not_serve() -> None:
     """The deadline of StandbyAdvertising is no way around the back-off: else a pool wanders every three seconds."""
     world = damped_world(("gw-a", "gw-b", "gw-c"))
     world.record = replace(world.machine, state=S.STANDBY_ADVERTISING, deadline_s=world.now_s + 3)
@@ -130,6 +130,6 @@ def test_a_new_owner_that_does_not_serve_waits_too() -> None:
     assert world.state == S.ACTIVE_HEALTHY and world.machine.owner != "gw-a"
 
 
-def test_backoff_of_a_pool_at_rest_asks_for_nothing() -> None:
+def test_backoff_raises_no_event_for_a_healthy_pool() -> None:
     world = damped_world()
     assert next_event(world.machine, world.view()) is None

@@ -12,7 +12,7 @@ THREE = ("gw-a", "gw-b", "gw-c")
 
 
 @pytest.mark.parametrize("lame", ["agent_kill", "lossy", "narrow", "drain", "bird_kill"])
-def test_a_standby_that_is_not_ready_and_answers_is_in_the_plan_behind_those_that_are(lame: str) -> None:
+def test_reachable_unready_standby_is_planned_after_the_ready_ones(lame: str) -> None:
     """It is better than none: the pool is served by it from the moment on in which its owner dies."""
     world = settled(gateways=THREE)
     getattr(world, lame)("gw-b")
@@ -22,8 +22,8 @@ def test_a_standby_that_is_not_ready_and_answers_is_in_the_plan_behind_those_tha
     world.run(1)
     assert [target for target, _, _ in chain(world)] == ["gw-b"] and "NoStandby" in conditions(world)
     world.power_cut("gw-a")
-    world.act()
-    assert world.edges["edge-1"].points_at == "gw-b"
+    world.execute_plans()
+    assert world.edges["edge-1"].routed_to == "gw-b"
     world.run(5)
     assert world.machine.owner == "gw-b" and world.violations() == []
     assert "Makeshift" in conditions(world)
@@ -32,7 +32,7 @@ def test_a_standby_that_is_not_ready_and_answers_is_in_the_plan_behind_those_tha
     assert world.machine.owner == "gw-a" and "Makeshift" not in conditions(world), "it moves on"
 
 
-def test_a_new_pool_waits_for_a_ready_gateway_and_not_for_ever() -> None:
+def test_new_pool_takes_a_degraded_gateway_after_a_bounded_wait_for_a_ready_one() -> None:
     world = ModelWorld()
     for name in world.gateways:
         world.lossy(name)
@@ -42,7 +42,7 @@ def test_a_new_pool_waits_for_a_ready_gateway_and_not_for_ever() -> None:
     assert world.state == "ActiveHealthy" and {"Makeshift", "Impaired"} <= conditions(world)
 
 
-def test_a_makeshift_owner_that_proves_itself_keeps_the_pool() -> None:
+def test_degraded_owner_that_becomes_ready_keeps_the_pool() -> None:
     world = settled()
     world.drain("gw-b")
     world.power_cut("gw-a")
@@ -54,13 +54,13 @@ def test_a_makeshift_owner_that_proves_itself_keeps_the_pool() -> None:
     assert world.machine.owner == "gw-b" and "Makeshift" not in conditions(world)
 
 
-def test_the_edge_passes_over_a_target_that_died_since_it_was_armed() -> None:
+def test_edge_skips_a_plan_whose_target_has_died() -> None:
     world = settled(gateways=THREE)
     (first, _, _), (second, number, _) = chain(world)
     world.power_cut(first)
     world.power_cut("gw-a")
-    world.act()
-    assert world.edges["edge-1"].points_at == second
+    world.execute_plans()
+    assert world.edges["edge-1"].routed_to == second
     world.run(1)
     assert (world.machine.owner, world.machine.epoch) == (second, number)
     assert [entry.epoch for entry in entries(world, E.PLAN_EXECUTED)] == [number]

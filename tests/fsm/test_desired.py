@@ -8,12 +8,12 @@ import pytest
 from fsm.desired import (
     MAX_EDGES,
     MAX_GATEWAYS,
-    agent_bases,
-    allocate,
+    allocate_indices,
     announcers,
     edge_pool,
     pool_desired,
     tunnel_addresses,
+    tunnel_configs,
     tunnel_ipv6_addresses,
 )
 from fsm.records import EdgePool, Identity, NodePool, Plan, PoolRecord, Tunnel
@@ -49,7 +49,7 @@ PROJECTIONS = [
 
 
 @pytest.mark.parametrize(("state", "changes", "owner", "epoch", "planned", "told"), PROJECTIONS)
-def test_projection(
+def test_each_pool_state_gives_the_expected_edge_and_gateway_commands(
     state: str, changes: dict[str, object], owner: str, epoch: int, planned: bool, told: set[str]
 ) -> None:
     record = replace(record_in(state), **changes)  # type: ignore[arg-type]
@@ -76,7 +76,7 @@ SERVING = [
 
 
 @pytest.mark.parametrize(("state", "changes", "serving"), SERVING)
-def test_tenants_packets_go_where_edges_take_them_from(
+def test_tenant_traffic_is_served_by_the_gateways_that_edges_accept_it_from(
     state: str, changes: dict[str, object], serving: dict[str, int]
 ) -> None:
     """In a planned move that is the old owner until all edges have turned, though both announce the pool.
@@ -102,7 +102,7 @@ HOLDING = [
 
 
 @pytest.mark.parametrize(("state", "changes", "holder"), HOLDING)
-def test_services_answer_to_a_gateway_that_edges_take_packets_from(
+def test_session_addresses_are_held_by_one_gateway_that_edges_accept_traffic_from(
     state: str, changes: dict[str, object], holder: str | None
 ) -> None:
     """An edge that has turned takes the old owner's for a while, one that has not takes none of the new one's."""
@@ -112,31 +112,31 @@ def test_services_answer_to_a_gateway_that_edges_take_packets_from(
     assert found == ({holder} if holder else set())
 
 
-def test_every_state_is_projected() -> None:
+def test_desired_state_cases_cover_every_pool_state() -> None:
     assert {p[0] for p in PROJECTIONS} | {S.PENDING, S.TERMINATING} == set(S)
 
 
-def test_pending_tells_edges_nothing() -> None:
+def test_pending_pool_has_no_edge_command_and_is_not_announced() -> None:
     wanted = pool_desired(record_in(S.PENDING), SPEC, GROUP)
     assert set(wanted) == {("node", g) for g in GROUP.gateways}
     assert all(isinstance(w, NodePool) and not w.announce for w in wanted.values())
 
 
-def test_terminating_is_a_tombstone() -> None:
+def test_terminating_pool_sends_edges_a_tombstone() -> None:
     record = record_in(S.TERMINATING)
     assert edge_pool(record, SPEC) == EdgePool(PREFIXES, None, 5, deleted=True)
     assert announcers(record) == frozenset()
 
 
 @pytest.mark.parametrize(("edges", "told"), [(1, True), (2, False)])
-def test_plan_reaches_an_edge_that_is_alone(edges: int, told: bool) -> None:
+def test_plans_are_sent_only_to_the_edge_of_a_single_edge_group(edges: int, told: bool) -> None:
     plan = (Plan("gw-b", 6, 5), Plan("gw-c", 7, 6))
     record = replace(record_in(S.ACTIVE_HEALTHY), plan=plan)
     command = pool_desired(record, SPEC, replace(GROUP, edges=GROUP.edges[:edges]))["edge", "edge-1"]
     assert isinstance(command, EdgePool) and command.plan == (plan if told else ())
 
 
-def test_old_owner_stops_only_with_a_target() -> None:
+def test_edge_command_always_names_an_owner_unless_pending_or_terminating() -> None:
     """Nothing is withdrawn without a target: in each state with an owner, an edge points at somebody."""
     for state in S:
         record: PoolRecord = record_in(state)
@@ -147,33 +147,33 @@ def test_old_owner_stops_only_with_a_target() -> None:
 # ---- slots and addresses -----------------------------------------------------------------------------------------
 
 
-def test_slots_stay_and_gaps_are_filled() -> None:
-    assert allocate({}, ["gw-a", "gw-b"], 9) == {"gw-a": 0, "gw-b": 1}
-    assert allocate({"gw-a": 0, "gw-b": 1}, ["gw-b"], 9) == {"gw-b": 1}
-    assert allocate({"gw-b": 1}, ["gw-c", "gw-b", "gw-d"], 9) == {"gw-b": 1, "gw-c": 0, "gw-d": 2}
+def test_slot_allocation_keeps_existing_slots_and_fills_gaps() -> None:
+    assert allocate_indices({}, ["gw-a", "gw-b"], 9) == {"gw-a": 0, "gw-b": 1}
+    assert allocate_indices({"gw-a": 0, "gw-b": 1}, ["gw-b"], 9) == {"gw-b": 1}
+    assert allocate_indices({"gw-b": 1}, ["gw-c", "gw-b", "gw-d"], 9) == {"gw-b": 1, "gw-c": 0, "gw-d": 2}
 
 
-def test_slots_do_not_depend_on_the_order_of_those_known() -> None:
+def test_slot_allocation_does_not_depend_on_gateway_order() -> None:
     known = {"gw-a": 3, "gw-b": 0}
-    assert allocate(known, ["gw-b", "gw-a"], 9) == allocate(known, ["gw-a", "gw-b"], 9) == known
+    assert allocate_indices(known, ["gw-b", "gw-a"], 9) == allocate_indices(known, ["gw-a", "gw-b"], 9) == known
 
 
-def test_slots_run_out() -> None:
+def test_slot_allocation_rejects_more_than_255_gateways() -> None:
     full = [f"gw-{n}" for n in range(MAX_GATEWAYS)]
-    assert sorted(allocate({}, full, MAX_GATEWAYS).values()) == list(range(255))
+    assert sorted(allocate_indices({}, full, MAX_GATEWAYS).values()) == list(range(255))
     with pytest.raises(ValueError, match=r"more than 255 are listed.*gw-late"):
-        allocate({}, [*full, "gw-late"], MAX_GATEWAYS)
+        allocate_indices({}, [*full, "gw-late"], MAX_GATEWAYS)
 
 
 def test_an_edge_keeps_its_addresses_when_another_goes() -> None:
     numbered = replace(GROUP, edge_numbers={"edge-1": 0, "edge-2": 1})
-    before = agent_bases(numbered, [SPEC], agents())
-    after = agent_bases(replace(numbered, edges=GROUP.edges[1:]), [SPEC], agents())
+    before = tunnel_configs(numbered, [SPEC], agents())
+    after = tunnel_configs(replace(numbered, edges=GROUP.edges[1:]), [SPEC], agents())
     assert after["edge", "edge-2"] == before["edge", "edge-2"]
     assert after["node", "gw-b"].tunnels == before["node", "gw-b"].tunnels[1:]
 
 
-def test_every_tunnel_of_a_full_group_has_addresses_of_its_own() -> None:
+def test_tunnel_addresses_of_a_full_group_are_unique_and_in_range() -> None:
     """No two tunnels share an address, none is one that edges send their probes from, and all lie in their range."""
     slots, numbers = range(0, MAX_GATEWAYS, 2), range(MAX_EDGES)
     pairs = [(slot, number) for slot in slots for number in numbers]
@@ -201,7 +201,9 @@ def tunnel_of(slot: int, number: int) -> Tunnel:
         (254, 0, ("10.77.254.0", "10.77.254.1", "10.78.0.255")),
     ],
 )
-def test_tunnel_addresses(slot: int, edge_index: int, expected: tuple[str, str, str]) -> None:
+def test_tunnel_ipv4_addresses_follow_from_slot_and_edge_index(
+    slot: int, edge_index: int, expected: tuple[str, str, str]
+) -> None:
     assert tunnel_addresses(GROUP, slot, edge_index) == expected
 
 
@@ -214,13 +216,15 @@ def test_tunnel_addresses(slot: int, edge_index: int, expected: tuple[str, str, 
         (254, 63, ("fd77:0:0:fe::7e", "fd77:0:0:fe::7f", "fd78::ff")),
     ],
 )
-def test_tunnel_ipv6_addresses(slot: int, edge_index: int, expected: tuple[str, str, str]) -> None:
+def test_tunnel_ipv6_addresses_follow_from_slot_and_edge_index(
+    slot: int, edge_index: int, expected: tuple[str, str, str]
+) -> None:
     assert tunnel_ipv6_addresses(GROUP, slot, edge_index) == expected
 
 
 def test_one_ipv6_prefix_gives_every_tunnel_of_the_group_its_ipv6_addresses() -> None:
     both = replace(SPEC, name="both", addresses=("192.0.2.64/26", "2001:db8:2::/64"))
-    alone, beside = (agent_bases(GROUP, pools, agents()) for pools in ([SPEC], [SPEC, both]))
+    alone, beside = (tunnel_configs(GROUP, pools, agents()) for pools in ([SPEC], [SPEC, both]))
     for key, base in beside.items():
         assert [t.gateway_ipv4 for t in base.tunnels] == [t.gateway_ipv4 for t in alone[key].tunnels]
         assert all(not (t.edge_ipv6 or t.gateway_ipv6 or t.probe_ipv6) for t in alone[key].tunnels)
@@ -228,14 +232,14 @@ def test_one_ipv6_prefix_gives_every_tunnel_of_the_group_its_ipv6_addresses() ->
         assert set(base.accept) == {*PREFIXES, "192.0.2.64/26", "2001:db8:2::/64"}
 
 
-def test_a_group_that_has_spoken_ipv6_goes_on() -> None:
+def test_group_keeps_ipv6_tunnel_addresses_while_its_ipv6_flag_is_set() -> None:
     """Its gateways would give it up before its edges stop to ask."""
-    for base in agent_bases(replace(GROUP, ipv6=True), [SPEC], agents()).values():
+    for base in tunnel_configs(replace(GROUP, ipv6=True), [SPEC], agents()).values():
         assert all(tunnel.probe_ipv6 for tunnel in base.tunnels)
-    assert not replace(GROUP, ipv6=True).stated().ipv6
+    assert not replace(GROUP, ipv6=True).as_declared().ipv6
 
 
-def test_a_pool_of_both_families_is_one_command() -> None:
+def test_dual_stack_pool_is_one_command_with_both_prefixes() -> None:
     both = replace(SPEC, addresses=("192.0.2.0/26", "2001:db8:2::/64"))
     wanted = pool_desired(record_in(S.ACTIVE_HEALTHY), both, GROUP)
     assert {command.prefixes for command in wanted.values()} == {both.addresses}
@@ -247,8 +251,8 @@ def agents() -> dict[tuple[str, str], Identity]:
     return found | {("node", g): Identity("node", g, f"key of {g}", lan[g]) for g in GROUP.gateways}
 
 
-def test_bases_join_every_edge_with_every_gateway() -> None:
-    bases = agent_bases(GROUP, [SPEC], agents())
+def test_tunnel_configs_connect_every_edge_with_every_gateway() -> None:
+    bases = tunnel_configs(GROUP, [SPEC], agents())
     edge, gateway = bases["edge", "edge-2"], bases["node", "gw-b"]
     assert [t.name for t in edge.tunnels] == ["gw-a", "gw-b", "gw-c"]
     assert [t.name for t in gateway.tunnels] == ["edge-1", "edge-2"]
@@ -260,16 +264,16 @@ def test_bases_join_every_edge_with_every_gateway() -> None:
     assert gateway.lan_peers == ("10.10.0.1", "10.10.0.3") and edge.lan_peers == ()
 
 
-def test_no_tunnel_without_both_keys() -> None:
+def test_tunnel_is_configured_only_when_both_public_keys_are_known() -> None:
     known = agents()
     del known["node", "gw-b"]
     known["edge", "edge-2"] = replace(known["edge", "edge-2"], public_key="")
-    bases = agent_bases(GROUP, [SPEC], known)
+    bases = tunnel_configs(GROUP, [SPEC], known)
     assert [t.name for t in bases["edge", "edge-1"].tunnels] == ["gw-a", "gw-c"]
     assert bases["edge", "edge-2"].tunnels == () and bases["node", "gw-b"].tunnels == ()
 
 
 @pytest.mark.parametrize(("profile", "bfd_ms", "probe_ms"), [("fast", 50, 50), ("lan", 10, 10), ("wan", 300, 300)])
-def test_profile_sets_the_timing(profile: str, bfd_ms: int, probe_ms: int) -> None:
-    base = agent_bases(replace(GROUP, profile=profile), [SPEC], agents())["edge", "edge-1"]
+def test_profile_sets_bfd_and_probe_intervals(profile: str, bfd_ms: int, probe_ms: int) -> None:
+    base = tunnel_configs(replace(GROUP, profile=profile), [SPEC], agents())["edge", "edge-1"]
     assert (base.bfd_interval_ms, base.bfd_multiplier, base.probe_interval_ms) == (bfd_ms, 3, probe_ms)

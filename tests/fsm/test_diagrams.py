@@ -11,12 +11,12 @@ from fsm.pool import POOL, ROWS, STATES
 
 
 @pytest.mark.parametrize("path", generated(), ids=lambda p: p.name)
-def test_docs_are_fresh(path: Path) -> None:
+def test_generated_diagrams_in_docs_are_up_to_date(path: Path) -> None:
     """Byte for byte; `make docs` (or docs/generate_diagrams.py) renews them."""
     assert path.read_bytes() == generated()[path].encode(), f"{path.name} is stale: run docs/generate_diagrams.py"
 
 
-def test_mermaid_has_every_row_and_nothing_else() -> None:
+def test_mermaid_diagram_has_exactly_the_tables_transitions() -> None:
     lines = mermaid(POOL).splitlines()
     assert lines[:2] == ["stateDiagram-v2", "    [*] --> Pending"]
     drawn = set()
@@ -28,21 +28,21 @@ def test_mermaid_has_every_row_and_nothing_else() -> None:
 
 
 @pytest.mark.parametrize("state", [s.name for s in STATES])
-def test_highlight(state: str) -> None:
+def test_diagrams_highlight_the_given_state(state: str) -> None:
     assert mermaid(POOL, [state]).endswith(f"    class {state} here\n")
     marked = [line for line in dot(POOL, [state]).splitlines() if "#ffd54d" in line]
     assert len(marked) == 1 and marked[0].strip().startswith(f"{state} [")
     assert svg(POOL, POOL_LAYOUT, [state]).count("#ffd54d") == 1
 
 
-def test_markdown_names_every_reason() -> None:
+def test_markdown_table_explains_every_state_and_transition() -> None:
     text = markdown_table(POOL)
     for row in POOL.rows:
-        assert row.why in text
+        assert row.reason in text
     for ignore in POOL.ignores:
         assert ignore.reason in text
     for state in POOL.states.values():
-        assert f"| `{state.name}` | {state.meaning} |" in text
+        assert f"| `{state.name}` | {state.description} |" in text
 
 
 def test_svg_is_xml_with_every_state_and_event() -> None:
@@ -51,6 +51,6 @@ def test_svg_is_xml_with_every_state_and_event() -> None:
     assert {str(s.name) for s in STATES} | {str(r.event) for r in ROWS} <= words
 
 
-def test_svg_refuses_a_state_without_a_place() -> None:
+def test_svg_rejects_a_state_missing_from_the_layout() -> None:
     with pytest.raises(KeyError):
         svg(POOL, Layout(10, 10, {}, (0, 0)))

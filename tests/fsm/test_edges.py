@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.records import GatewayWitness
+from fsm.records import GatewayObservation
 from fsm.records.services import LocalService, PoolServices
 from fsm.types import PoolState
 from tests.fsm.world import ModelWorld, settled
@@ -19,7 +19,7 @@ def conditions(world: ModelWorld) -> set[str]:
 # ---- unreachable edge --------------------------------------------------------------------------------------------
 
 
-def test_lost_edge_alone_moves_nothing() -> None:
+def test_unreachable_edge_causes_no_move() -> None:
     world = settled()
     world.edge_lost("edge-1")
     mark = len(world.history)
@@ -31,14 +31,14 @@ def partial_path(world):
     return next(c.message for c in world.machine.conditions if c.type == "PartialPath")
 
 
-def test_a_partial_path_is_left_by_a_planned_move_and_the_pool_does_not_return():
+def test_partial_path_causes_a_planned_move_without_failback():
     world = settled(edges=("edge-1", "edge-2"))
     world.link_cut("edge-2", "gw-a")
     mark = len(world.history)
     world.run(10)
     moved = [S.DRAINING, S.PEER_UPDATED, S.STANDBY_ADVERTISING, S.ACTIVE_HEALTHY]
     assert world.states(mark) == moved and world.machine.last_move["cause"] == "the path from edge-2 to the owner fails"
-    assert {e.points_at for e in world.edges.values()} == {"gw-b"} and "PartialPath" not in conditions(world)
+    assert {e.routed_to for e in world.edges.values()} == {"gw-b"} and "PartialPath" not in conditions(world)
     world.link_heal("edge-2", "gw-a")
     world.run(10)
     assert world.states(mark) == moved
@@ -59,7 +59,7 @@ def only_on_the_owner(world):
         (only_on_the_owner, "Local Services"),
     ],
 )
-def test_a_pool_that_cannot_leave_a_partial_path_says_why(obstacle, said):
+def test_partial_path_condition_says_why_the_pool_cannot_move(obstacle, said):
     world = settled(edges=("edge-1", "edge-2"))
     obstacle(world)
     world.run(1)
@@ -82,7 +82,7 @@ def test_partial_paths_that_alternate_are_damped():
     assert 3 <= world.states(mark).count(S.DRAINING) <= 9
 
 
-def test_an_edge_that_no_gateway_reaches_holds_up_no_failover() -> None:
+def test_edge_that_reaches_no_gateway_does_not_block_a_failover() -> None:
     """Its uplink to all of them is gone while its agent lives: it has no say, and is told all the same."""
     world = settled(edges=("edge-1", "edge-2"))
     for gateway in world.gateways:
@@ -92,54 +92,54 @@ def test_an_edge_that_no_gateway_reaches_holds_up_no_failover() -> None:
     assert "NoStandby" not in conditions(world), "edge-1 reaches it"
     world.power_cut("gw-a")
     world.run(5)
-    assert world.state == S.ACTIVE_HEALTHY and {e.points_at for e in world.edges.values()} == {"gw-b"}
+    assert world.state == S.ACTIVE_HEALTHY and {e.routed_to for e in world.edges.values()} == {"gw-b"}
     assert {"PartialPath", "AdvertisementPending"} <= conditions(world)
 
 
-def test_a_standby_that_one_edge_reaches_is_better_than_none() -> None:
+def test_pool_fails_over_to_a_standby_that_only_one_edge_reaches() -> None:
     world = settled(edges=("edge-1", "edge-2"))
     world.link_cut("edge-2", "gw-b")
     world.run(2)
     assert "NoStandby" in conditions(world), "while the owner is reached by both, gw-b is no match for it"
     world.power_cut("gw-a")
     world.run(5)
-    assert world.machine.owner == "gw-b" and world.edges["edge-1"].points_at == "gw-b"
+    assert world.machine.owner == "gw-b" and world.edges["edge-1"].routed_to == "gw-b"
 
 
-def test_an_edge_that_only_begins_to_look_has_a_say_and_says_nothing() -> None:
+def test_edge_without_probe_results_yet_blocks_a_failover() -> None:
     """Its agent was started anew: the owner may be well there, so the other edge alone decides nothing."""
     world = settled(edges=("edge-1", "edge-2"))
     world.link_cut("edge-2", "gw-a")
     world.tick(2)
-    world.edges["edge-1"].witnesses = {name: GatewayWitness() for name in world.gateways}
-    world.think()
+    world.edges["edge-1"].witnesses = {name: GatewayObservation() for name in world.gateways}
+    world.reconcile()
     assert world.state == S.ACTIVE_HEALTHY
     world.edges["edge-1"].witnesses = {}
-    world.think()
+    world.reconcile()
     assert world.machine.target == "gw-b", "one without a tunnel has none"
 
 
-def test_no_edge_reached_at_all_is_nobody_to_move_to() -> None:
+def test_pool_is_stranded_when_no_edge_reaches_any_gateway() -> None:
     world = settled(edges=("edge-1", "edge-2"))
     for edge in world.edges:
         for gateway in world.gateways:
             world.link_cut(edge, gateway)
     world.run(2)
-    assert world.state == S.STRANDED and {e.points_at for e in world.edges.values()} == {"gw-a"}
+    assert world.state == S.STRANDED and {e.routed_to for e in world.edges.values()} == {"gw-a"}
 
 
-def test_a_drain_makes_before_it_breaks_at_each_edge() -> None:
+def test_drain_is_make_before_break_on_every_edge() -> None:
     """No edge is told of the target before that is prepared, and the old owner announces until all have switched."""
     world = settled(edges=("edge-1", "edge-2"))
     world.drain("gw-a")
-    world.think()
-    assert world.state == S.DRAINING and {e.points_at for e in world.edges.values()} == {"gw-a"}
-    world.obey("gw-b")
-    world.think()
-    world.obey("edge-1")
-    world.think()
-    assert [e.points_at for e in world.edges.values()] == ["gw-b", "gw-a"] and world.state == S.DRAINING
+    world.reconcile()
+    assert world.state == S.DRAINING and {e.routed_to for e in world.edges.values()} == {"gw-a"}
+    world.run_agents("gw-b")
+    world.reconcile()
+    world.run_agents("edge-1")
+    world.reconcile()
+    assert [e.routed_to for e in world.edges.values()] == ["gw-b", "gw-a"] and world.state == S.DRAINING
     assert world.gateways["gw-a"].announcing, "edge-2 still sends to it"
     world.run(1)
-    assert world.state == S.ACTIVE_HEALTHY and {e.points_at for e in world.edges.values()} == {"gw-b"}
+    assert world.state == S.ACTIVE_HEALTHY and {e.routed_to for e in world.edges.values()} == {"gw-b"}
     assert not world.gateways["gw-a"].announcing

@@ -9,14 +9,14 @@ from fsm.events import PoolEvent
 from fsm.pool_view import PoolView
 from fsm.records import EdgePoolReport, NodePoolReport, PoolRecord
 from fsm.types import Heartbeat, PoolState
-from fsm.witness import Sight
+from fsm.witness import Liveness
 from tests.fsm.world import ModelWorld
 
 S, E = PoolState, PoolEvent
 NOW_S = 1000.0
 MOVED = EdgePoolReport(5, "gw-b", withdrawn=True, installed=True, announced_by=("gw-b",))
 PREPARED = NodePoolReport(5, announcing=True, answers=True)
-FRESH, STALE = Sight(Heartbeat.FRESH), Sight(Heartbeat.STALE, 2.0)
+FRESH, STALE = Liveness(Heartbeat.FRESH), Liveness(Heartbeat.STALE, 2.0)
 
 
 def record(state: str, **changes: object) -> PoolRecord:
@@ -25,7 +25,9 @@ def record(state: str, **changes: object) -> PoolRecord:
     return replace(before, **changes)  # type: ignore[arg-type]
 
 
-def view(*edges: EdgePoolReport | None, node: NodePoolReport | None = None, sights: tuple[Sight, ...] = ()) -> PoolView:
+def view(
+    *edges: EdgePoolReport | None, node: NodePoolReport | None = None, sights: tuple[Liveness, ...] = ()
+) -> PoolView:
     """A world in which both gateways are ready; each edge with its report, each fresh unless `sights` says so."""
     names = tuple(f"edge-{n}" for n in range(1, len(edges) + 1))
     world = ModelWorld(edges=names or ("edge-1",))
@@ -38,7 +40,7 @@ def view(*edges: EdgePoolReport | None, node: NodePoolReport | None = None, sigh
     )
 
 
-def name_of(of: PoolRecord, seen: PoolView) -> str | None:
+def next_event_name(of: PoolRecord, seen: PoolView) -> str | None:
     event = next_event(of, seen)
     return event.name if event else None
 
@@ -52,8 +54,8 @@ every_step = pytest.mark.parametrize(("of", "expected"), EFFECTIVE, ids=["withdr
 
 
 @every_step
-def test_confirmed_by_every_edge(of: PoolRecord, expected: str) -> None:
-    assert name_of(of, view(MOVED)) == name_of(of, view(MOVED, MOVED)) == expected
+def test_move_advances_when_every_edge_confirms(of: PoolRecord, expected: str) -> None:
+    assert next_event_name(of, view(MOVED)) == next_event_name(of, view(MOVED, MOVED)) == expected
 
 
 @every_step
@@ -66,28 +68,34 @@ def test_confirmed_by_every_edge(of: PoolRecord, expected: str) -> None:
     ],
     ids=["no report", "an older epoch", "not done"],
 )
-def test_not_confirmed(of: PoolRecord, expected: str, report: EdgePoolReport | None) -> None:
-    assert name_of(of, view(report)) is None
-    assert name_of(of, view(MOVED, report)) is None, "one edge is not all edges"
-    assert name_of(of, view(MOVED, report, sights=(FRESH, STALE))) == expected, "a silent edge is not waited for"
-    assert name_of(of, view(MOVED, report, sights=(STALE, STALE))) is None, "but somebody has to confirm"
+def test_move_waits_until_every_live_edge_confirms(
+    of: PoolRecord, expected: str, report: EdgePoolReport | None
+) -> None:
+    assert next_event_name(of, view(report)) is None
+    assert next_event_name(of, view(MOVED, report)) is None, "one edge is not all edges"
+    assert next_event_name(of, view(MOVED, report, sights=(FRESH, STALE))) == expected, (
+        "a silent edge is not waited for"
+    )
+    assert next_event_name(of, view(MOVED, report, sights=(STALE, STALE))) is None, "but somebody has to confirm"
 
 
 @pytest.mark.parametrize("of", [EFFECTIVE[1][0], EFFECTIVE[2][0]], ids=["installed", "drained"])
-def test_installed_on_somebody_else_confirms_nothing(of: PoolRecord) -> None:
-    assert name_of(of, view(replace(MOVED, owner="gw-a"))) is None
+def test_edge_report_with_another_owner_does_not_confirm_a_move(of: PoolRecord) -> None:
+    assert next_event_name(of, view(replace(MOVED, owner="gw-a"))) is None
 
 
 @pytest.mark.parametrize(
     ("serves", "expected"), [(3, None), (0, None), (5, E.TARGET_PREPARED), (None, E.TARGET_PREPARED)]
 )
-def test_the_old_owner_is_relieved_once_the_new_one_calls_the_fabric(serves: int | None, expected: str | None) -> None:
+def test_old_owner_is_released_once_the_new_one_announces_to_the_fabric(
+    serves: int | None, expected: str | None
+) -> None:
     """An agent of the version before does not say whether it does."""
     moved = record(S.PEER_UPDATED, owner="gw-b", target=None, previous="gw-a", switched=True)
     seen = view(MOVED, node=replace(PREPARED, serves=serves))
     assert seen.spec is not None
     seen = replace(seen, spec=replace(seen.spec, locator="2001:db8:50a1::/48"))
-    assert name_of(moved, seen) == expected
+    assert next_event_name(moved, seen) == expected
 
 
 NOT_PREPARED = [
@@ -100,27 +108,27 @@ NOT_PREPARED = [
 
 @pytest.mark.parametrize("report", NOT_PREPARED, ids=["no report", "another epoch", "no answers", "silent"])
 @pytest.mark.parametrize("of", [record(S.DRAINING), record(S.PEER_UPDATED, owner="gw-b", target=None)])
-def test_prepared_takes_the_targets_own_word(of: PoolRecord, report: NodePoolReport | None) -> None:
-    assert name_of(of, view(MOVED, node=PREPARED)) == E.TARGET_PREPARED
-    assert name_of(of, view(MOVED, node=report)) is None
+def test_target_is_prepared_only_when_its_own_report_confirms_it(of: PoolRecord, report: NodePoolReport | None) -> None:
+    assert next_event_name(of, view(MOVED, node=PREPARED)) == E.TARGET_PREPARED
+    assert next_event_name(of, view(MOVED, node=report)) is None
 
 
-def test_an_empty_pools_target_is_prepared_silently() -> None:
+def test_target_of_an_empty_pool_is_prepared_without_announcing() -> None:
     of = record(S.DRAINING, announce=False)
-    assert name_of(of, view(MOVED, node=replace(PREPARED, announcing=False))) == E.TARGET_PREPARED
-    assert name_of(of, view(MOVED, node=PREPARED)) is None
+    assert next_event_name(of, view(MOVED, node=replace(PREPARED, announcing=False))) == E.TARGET_PREPARED
+    assert next_event_name(of, view(MOVED, node=PREPARED)) is None
 
 
 ADVERTISING = record(S.STANDBY_ADVERTISING, owner="gw-b", target=None)
 
 
 def test_announced_needs_the_announcement_and_a_passing_probe() -> None:
-    assert name_of(ADVERTISING, view(MOVED)) == E.ANNOUNCED
-    assert name_of(ADVERTISING, view(replace(MOVED, announced_by=("gw-a",)))) is None
-    assert name_of(ADVERTISING, view(replace(MOVED, epoch=4))) is None
+    assert next_event_name(ADVERTISING, view(MOVED)) == E.ANNOUNCED
+    assert next_event_name(ADVERTISING, view(replace(MOVED, announced_by=("gw-a",)))) is None
+    assert next_event_name(ADVERTISING, view(replace(MOVED, epoch=4))) is None
     seen = view(MOVED)
-    deaf = {name: replace(gateway, answers=False) for name, gateway in seen.gateways.items()}
-    assert name_of(ADVERTISING, replace(seen, gateways=deaf)) is None
+    deaf = {name: replace(gateway, reachable=False) for name, gateway in seen.gateways.items()}
+    assert next_event_name(ADVERTISING, replace(seen, gateways=deaf)) is None
 
 
 STRANDED = record(S.STRANDED, target=None, deadline_s=None)
@@ -136,12 +144,14 @@ STRANDED = record(S.STRANDED, target=None, deadline_s=None)
         (None, E.CANDIDATE_READY),
     ],
 )
-def test_recovery_without_a_move_needs_the_mapping_in_place(report: EdgePoolReport | None, expected: str) -> None:
+def test_stranded_pool_recovers_in_place_only_if_edges_route_to_its_owner(
+    report: EdgePoolReport | None, expected: str
+) -> None:
     """A healthy owner whom the edges do not point at is a candidate like any other: it gets a move and a number."""
-    assert name_of(STRANDED, view(report)) == expected
+    assert next_event_name(STRANDED, view(report)) == expected
 
 
-def test_deletion_comes_first() -> None:
+def test_deletion_takes_priority_in_every_pool_state() -> None:
     for state in S:
         if state != S.TERMINATING:
-            assert name_of(record(state), replace(view(MOVED), spec=None)) == E.DELETE_REQUESTED
+            assert next_event_name(record(state), replace(view(MOVED), spec=None)) == E.DELETE_REQUESTED

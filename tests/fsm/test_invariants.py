@@ -6,24 +6,24 @@ import pytest
 
 from fsm.invariants import (
     STATEMENTS,
+    AppliedEpoch,
     Assignment,
+    CommittedWrite,
     EdgeSnapshot,
-    Obeyed,
+    KubernetesWrite,
     PrefixSnapshot,
-    Projection,
-    Written,
-    changes_are_recorded,
-    converged,
-    epochs_have_one_owner,
-    epochs_rise,
-    foreign_untouched,
-    never_backwards,
-    one_command,
-    one_path,
-    one_translator,
-    only_the_leader_writes,
-    plan_faults,
-    plans_keep_their_numbers,
+    check_applied_epochs,
+    check_changes_recorded,
+    check_converged,
+    check_epoch_owners,
+    check_epochs_increase,
+    check_foreign_untouched,
+    check_leader_writes,
+    check_plan_chain,
+    check_reserved_epochs,
+    check_single_command,
+    check_single_path,
+    check_single_translator,
 )
 from fsm.records import EdgePool, HistoryEntry, Plan
 from fsm.types import PoolState
@@ -34,7 +34,7 @@ GOOD = PrefixSnapshot(("gw-a",), ("gw-a",), 5, "gw-a")
 
 
 def s1(**changes: object) -> list[str]:
-    return one_path(EdgeSnapshot("edge-1", {"192.0.2.0/26": replace(GOOD, **changes)}))  # type: ignore[arg-type]
+    return check_single_path(EdgeSnapshot("edge-1", {"192.0.2.0/26": replace(GOOD, **changes)}))  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def s1(**changes: object) -> list[str]:
         {"accepts_from": ("gw-a", "gw-b"), "predecessor": "gw-b", "linger_left_ms": 20.0},
     ],
 )
-def test_s1_holds(changes: dict[str, object]) -> None:
+def test_s1_check_accepts_a_single_path_per_prefix(changes: dict[str, object]) -> None:
     assert s1(**changes) == []
 
 
@@ -67,34 +67,34 @@ def test_s1_holds(changes: dict[str, object]) -> None:
         ({"owner": None}, "is sent to gw-a"),
     ],
 )
-def test_s1_broken(changes: dict[str, object], complaint: str) -> None:
+def test_s1_check_reports_an_inconsistent_path(changes: dict[str, object], complaint: str) -> None:
     found = s1(**changes)
     assert found and all(f.startswith("S1: edge-1: 192.0.2.0/26") for f in found)
     assert any(complaint in f for f in found)
 
 
-def test_s1_one_epoch_one_owner_over_all_edges() -> None:
+def test_s1_check_reports_one_epoch_commanded_for_two_owners() -> None:
     a, b = EdgePool((), "gw-a", 5), EdgePool((), "gw-b", 5)
-    assert one_command({"edge-1": a, "edge-2": a}) == []
-    assert one_command({"edge-1": a, "edge-2": replace(b, epoch=6)}) == []
-    assert one_command({"edge-1": a, "edge-2": b}) == ["S1: epoch 5 is commanded for gw-a and gw-b"]
+    assert check_single_command({"edge-1": a, "edge-2": a}) == []
+    assert check_single_command({"edge-1": a, "edge-2": replace(b, epoch=6)}) == []
+    assert check_single_command({"edge-1": a, "edge-2": b}) == ["S1: epoch 5 is commanded for gw-a and gw-b"]
 
 
 def entry(seq: int, state: str, epoch: int, owner: str | None, target: str | None = None) -> HistoryEntry:
     return HistoryEntry(seq, "x", state, "e", "c", {}, epoch, owner, target, 0)
 
 
-def test_s2_histories() -> None:
+def test_s2_check_reports_an_epoch_with_two_owners() -> None:
     real = settled()
     real.power_cut("gw-a")
     real.run(2)
-    assert epochs_have_one_owner({"web": real.history}) == [] and epochs_rise("web", real.history) == []
+    assert check_epoch_owners({"web": real.history}) == [] and check_epochs_increase("web", real.history) == []
     two = {
         "web": [entry(1, S.WITHDRAWN, 7, None, "gw-a"), entry(2, S.PEER_UPDATED, 7, "gw-b")],
         "mail": [entry(1, S.ACTIVE_HEALTHY, 8, "gw-a")],
         "dns": [entry(1, S.ACTIVE_HEALTHY, 8, "gw-a")],
     }
-    assert epochs_have_one_owner(two) == [
+    assert check_epoch_owners(two) == [
         "S2: epoch 7 stands for gw-a of web and gw-b of web",
         "S2: epoch 8 stands for gw-a of dns and gw-a of mail",
     ]
@@ -108,15 +108,15 @@ def test_s2_histories() -> None:
         (entry(2, S.ACTIVE_HEALTHY, 5, "gw-b"), "gives epoch 5 to gw-b after gw-a"),
     ],
 )
-def test_s2_history_that_falls(second: HistoryEntry, complaint: str) -> None:
-    found = epochs_rise("web", [entry(1, S.ACTIVE_HEALTHY, 5, "gw-a"), second])
+def test_s2_check_reports_a_history_whose_epochs_do_not_rise(second: HistoryEntry, complaint: str) -> None:
+    found = check_epochs_increase("web", [entry(1, S.ACTIVE_HEALTHY, 5, "gw-a"), second])
     assert len(found) == 1 and complaint in found[0]
 
 
-def test_s2_agents() -> None:
-    a, b = Obeyed("edge-1", "192.0.2.0/26", 5), Obeyed("edge-1", "192.0.2.0/26", 4)
-    assert never_backwards([b, a, a, replace(b, agent="edge-2"), replace(b, prefix="192.0.2.64/26")]) == []
-    assert never_backwards([a, b]) == ["S2: edge-1 applied epoch 4 for 192.0.2.0/26 after 5"]
+def test_s2_check_reports_an_agent_that_applies_a_lower_epoch() -> None:
+    a, b = AppliedEpoch("edge-1", "192.0.2.0/26", 5), AppliedEpoch("edge-1", "192.0.2.0/26", 4)
+    assert check_applied_epochs([b, a, a, replace(b, agent="edge-2"), replace(b, prefix="192.0.2.64/26")]) == []
+    assert check_applied_epochs([a, b]) == ["S2: edge-1 applied epoch 4 for 192.0.2.0/26 after 5"]
 
 
 COMMAND = EdgePool((), "gw-a", 5)
@@ -134,59 +134,59 @@ COMMAND = EdgePool((), "gw-a", 5)
         ((Plan("gw-b", 6, 5), Plan("gw-b", 7, 6)), ["S2: plan 7 for gw-b names a gateway that had its turn"]),
     ],
 )
-def test_s2_plans(plan: tuple[Plan, ...], complaints: list[str]) -> None:
-    assert plan_faults(replace(COMMAND, plan=plan)) == complaints
+def test_s2_check_reports_invalid_plan_chains(plan: tuple[Plan, ...], complaints: list[str]) -> None:
+    assert check_plan_chain(replace(COMMAND, plan=plan)) == complaints
 
 
-def test_s2_reserved_numbers() -> None:
+def test_s2_check_reports_misuse_of_a_reserved_epoch() -> None:
     plans = [Plan("gw-b", 6, 5), Plan("gw-c", 7, 6)]
     moved = entry(1, S.FAILURE_DETECTED, 6, "gw-a", "gw-b")
     gone = entry(2, S.TERMINATING, 7, "gw-a")
-    assert plans_keep_their_numbers(plans, [entry(0, S.ACTIVE_HEALTHY, 5, "gw-a"), moved, gone]) == []
-    assert plans_keep_their_numbers(plans, [replace(moved, target="gw-c")]) == [
+    assert check_reserved_epochs(plans, [entry(0, S.ACTIVE_HEALTHY, 5, "gw-a"), moved, gone]) == []
+    assert check_reserved_epochs(plans, [replace(moved, target="gw-c")]) == [
         "S2: epoch 6 was reserved for gw-b, stands for gw-c"
     ]
-    assert plans_keep_their_numbers([*plans, Plan("gw-d", 7, 5)], []) == ["S2: number 7 was reserved for gw-c and gw-d"]
+    assert check_reserved_epochs([*plans, Plan("gw-d", 7, 5)], []) == ["S2: number 7 was reserved for gw-c and gw-d"]
 
 
-def test_s3() -> None:
+def test_s3_check_reports_changed_or_removed_foreign_objects() -> None:
     before = {"rule 100": "from all lookup 100", "table inet filter": "chain input"}
-    assert foreign_untouched(before, {**before, "rule 10077": "ours"}) == []
-    assert foreign_untouched(before, {"rule 100": "from all lookup 101"}) == [
+    assert check_foreign_untouched(before, {**before, "rule 10077": "ours"}) == []
+    assert check_foreign_untouched(before, {"rule 100": "from all lookup 101"}) == [
         "S3: table inet filter is gone",
         "S3: rule 100 was 'from all lookup 100', is 'from all lookup 101'",
     ]
 
 
-def test_s4() -> None:
-    assert converged({"route": "gw-a"}, {"route": "gw-a"}) == []
-    assert converged({"route": "gw-a", "rule": "x"}, {"route": "gw-b", "peer": "y"}) == [
+def test_s4_check_reports_differences_from_the_desired_state() -> None:
+    assert check_converged({"route": "gw-a"}, {"route": "gw-a"}) == []
+    assert check_converged({"route": "gw-a", "rule": "x"}, {"route": "gw-b", "peer": "y"}) == [
         "S4: rule is missing",
         "S4: peer is left over",
         "S4: route is 'gw-b', shall be 'gw-a'",
     ]
 
 
-def test_s5() -> None:
-    good = Written(10, "/machines/web", "o-1", 3, 3)
-    assert only_the_leader_writes([good], [Projection("pool/web", "o-1", 9, 10, "77")]) == []
-    assert len(only_the_leader_writes([replace(good, leader_term=8), replace(good, leader_term=None)])) == 2
-    found = only_the_leader_writes([], [Projection("pool/web", "o-1", 11, 10, "")])
+def test_s5_check_reports_writes_not_guarded_by_leadership() -> None:
+    good = CommittedWrite(10, "/machines/web", "o-1", 3, 3)
+    assert check_leader_writes([good], [KubernetesWrite("pool/web", "o-1", 9, 10, "77")]) == []
+    assert len(check_leader_writes([replace(good, leader_term=8), replace(good, leader_term=None)])) == 2
+    found = check_leader_writes([], [KubernetesWrite("pool/web", "o-1", 11, 10, "")])
     assert found == [
         "S5: o-1 wrote pool/web without a precondition",
         "S5: o-1 told pool/web of revision 11, which etcd does not hold",
     ]
 
 
-def test_s6() -> None:
+def test_s6_check_reports_unrecorded_reassignments_and_double_nat() -> None:
     observed = [Assignment("p", "a"), Assignment("p", "a"), Assignment("p", "b"), Assignment("p", "a")]
     recorded = [("p", "a", "b"), ("p", "b", "a")]
-    assert changes_are_recorded(observed, recorded) == []
-    assert changes_are_recorded(observed, recorded[:1]) == ["S6: p went from b to a with no transition"]
+    assert check_changes_recorded(observed, recorded) == []
+    assert check_changes_recorded(observed, recorded[:1]) == ["S6: p went from b to a with no transition"]
     again = [*observed, Assignment("p", "b")]
-    assert len(changes_are_recorded(again, recorded)) == 1, "one record does not excuse two changes"
-    assert one_translator({"pair": ["a", "a"], "other": []}) == []
-    assert one_translator({"pair": ["b", "a"]}) == ["S6: pair is translated on a, b"]
+    assert len(check_changes_recorded(again, recorded)) == 1, "one record does not excuse two changes"
+    assert check_single_translator({"pair": ["a", "a"], "other": []}) == []
+    assert check_single_translator({"pair": ["b", "a"]}) == ["S6: pair is translated on a, b"]
 
 
 def test_every_invariant_is_stated() -> None:

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 from fsm.effects import Write
 from fsm.events import PoolEvent
-from fsm.places import MachineId, MachinePlace
+from fsm.places import MachineId, MachineKey
 from fsm.records import Request
 from fsm.types import PoolState
 from orchestrator.leader.requests import decide
-from orchestrator.store.cache import Knowledge
+from orchestrator.store.cache import StoreCache
 from tests.fsm.world import ModelWorld, settled
 from tests.leader.model import KEYS
 
@@ -20,14 +20,14 @@ def manual() -> ModelWorld:
     return world
 
 
-def ordered(world: ModelWorld, target: str) -> None:
+def request_move(world: ModelWorld, target: str) -> None:
     """`bgplb pool move`, decided as a leader decides it."""
-    known = Knowledge(KEYS, 1.0)
-    known.committed([Write(MachinePlace("pool", world.machine.name), world.machine)], 1)
+    known = StoreCache(KEYS, 1.0)
+    known.apply_committed([Write(MachineKey("pool", world.machine.name), world.machine)], 1)
     request = Request("r1", "move", world.machine.name, target=target, reason="test")
     decision = decide(request, known, {MachineId("pool", world.machine.name): world.view()})
     assert decision.accepted, decision.answer
-    world.think(decision.event)
+    world.reconcile(decision.event)
     world.run(5)
 
 
@@ -35,14 +35,14 @@ def conditions(world: ModelWorld) -> dict[str, str]:
     return {each.type: each.message for each in world.machine.conditions}
 
 
-def test_a_dead_owner_keeps_its_pool_until_it_is_back() -> None:
+def test_manual_pool_stays_on_a_dead_owner_until_it_returns() -> None:
     world = manual()
     assert world.machine.standby is None and not world.machine.plan, "nobody takes over by itself"
     assert conditions(world).keys() == {"ManualFailover"}
     world.power_cut("gw-a")
     world.run(20)
     assert (world.state, world.machine.owner) == (PoolState.STRANDED, "gw-a")
-    assert world.edges["edge-1"].points_at == "gw-a"
+    assert world.edges["edge-1"].routed_to == "gw-a"
     assert "gives the pool to gw-b" in conditions(world)["OrderAwaited"]
     world.power_on("gw-a")
     world.run(10)
@@ -50,26 +50,26 @@ def test_a_dead_owner_keeps_its_pool_until_it_is_back() -> None:
     assert PoolEvent.CANDIDATE_READY not in [entry.event for entry in world.history[1:]]
 
 
-def test_an_order_moves_it_from_a_dead_owner() -> None:
+def test_move_request_moves_a_manual_pool_off_a_dead_owner() -> None:
     world = manual()
     world.power_cut("gw-a")
     world.run(5)
-    ordered(world, "gw-b")
+    request_move(world, "gw-b")
     assert (world.state, world.machine.owner) == (PoolState.ACTIVE_HEALTHY, "gw-b")
-    assert world.edges["edge-1"].points_at == "gw-b"
+    assert world.edges["edge-1"].routed_to == "gw-b"
     assert not world.violations()
 
 
-def test_an_order_and_a_drain_move_it_from_a_living_one() -> None:
+def test_move_request_and_drain_move_a_manual_pool_off_a_live_owner() -> None:
     world = manual()
-    ordered(world, "gw-b")
+    request_move(world, "gw-b")
     assert (world.state, world.machine.owner) == (PoolState.ACTIVE_HEALTHY, "gw-b")
     world.drain("gw-b")
     world.run(5)
     assert (world.state, world.machine.owner) == (PoolState.ACTIVE_HEALTHY, "gw-a")
 
 
-def test_a_drain_moves_it_from_a_dead_one() -> None:
+def test_drain_moves_a_manual_pool_off_a_dead_owner() -> None:
     world = manual()
     world.power_cut("gw-a")
     world.run(5)
@@ -78,7 +78,7 @@ def test_a_drain_moves_it_from_a_dead_one() -> None:
     assert (world.state, world.machine.owner) == (PoolState.ACTIVE_HEALTHY, "gw-b")
 
 
-def test_trouble_short_of_death_moves_nothing() -> None:
+def test_manual_pool_stays_on_a_degraded_owner() -> None:
     world = manual()
     for trouble in (world.narrow, world.lossy, world.agent_kill):
         trouble("gw-a")
@@ -86,7 +86,7 @@ def test_trouble_short_of_death_moves_nothing() -> None:
         assert world.machine.owner == "gw-a"
 
 
-def test_an_edge_that_may_still_have_a_plan_is_named() -> None:
+def test_manual_pending_condition_names_an_edge_that_may_still_have_a_plan() -> None:
     world = settled()
     world.edge_lost("edge-1")
     world.run(5)
@@ -98,14 +98,14 @@ def test_an_edge_that_may_still_have_a_plan_is_named() -> None:
     assert conditions(world).keys() == {"ManualFailover"}
 
 
-def test_an_order_moves_it_from_a_dead_owner_to_one_that_merely_answers() -> None:
+def test_move_request_moves_a_manual_pool_from_a_dead_owner_to_a_degraded_gateway() -> None:
     world = manual()
     world.narrow("gw-b")
     world.run(5)
     world.power_cut("gw-a")
     world.run(5)
     assert "gives the pool to gw-b" in conditions(world)["OrderAwaited"]
-    ordered(world, "gw-b")
+    request_move(world, "gw-b")
     assert (world.state, world.machine.owner) == (PoolState.ACTIVE_HEALTHY, "gw-b")
     assert "'bgplb pool move' moves it once one is" in conditions(world)["Makeshift"]
     world.power_on("gw-a")
@@ -113,15 +113,15 @@ def test_an_order_moves_it_from_a_dead_owner_to_one_that_merely_answers() -> Non
     assert world.machine.owner == "gw-b"
 
 
-def test_a_drill_says_why_it_does_not_take_place() -> None:
+def test_drill_is_refused_for_a_manual_pool_with_a_reason() -> None:
     world = manual()
-    known = Knowledge(KEYS, 1.0)
-    known.committed([Write(MachinePlace("pool", world.machine.name), world.machine)], 1)
+    known = StoreCache(KEYS, 1.0)
+    known.apply_committed([Write(MachineKey("pool", world.machine.name), world.machine)], 1)
     answer = decide(Request("r1", "gateway-silence", "gw-a"), known, {})
     assert (answer.accepted, "has no automatic failover (failover: Manual)" in answer.answer) == (False, True)
 
 
-def test_an_orderly_shutdown_moves_it() -> None:
+def test_graceful_gateway_shutdown_moves_a_manual_pool() -> None:
     world = manual()
     world.gateways["gw-a"].leaving = True
     world.run(5)

@@ -19,13 +19,13 @@ def conditions(world: ModelWorld) -> set[str]:
     return {c.type for c in world.machine.conditions}
 
 
-def test_several_states_are_confirmed_by_one_report() -> None:
+def test_one_edge_report_advances_a_failover_through_several_states() -> None:
     world = settled()
     mark = len(world.history)
     world.power_cut("gw-a")
-    world.think()
-    world.obey()
-    assert len(world.think().entries) >= 3
+    world.reconcile()
+    world.run_agents()
+    assert len(world.reconcile().entries) >= 3
     assert world.states(mark) == UNPLANNED
     assert world.machine.previous == "gw-a"
     assert world.history[mark].evidence == {"session": "down", "probe": "failing", "heartbeat": "fresh"}
@@ -34,7 +34,7 @@ def test_several_states_are_confirmed_by_one_report() -> None:
 @pytest.mark.parametrize("state", [S.FAILURE_DETECTED, S.WITHDRAWN])
 def test_old_owner_returning_half_way_does_not_stop_a_move(state: str) -> None:
     world = settled()
-    world.edges["edge-1"].at_once = False
+    world.edges["edge-1"].moves_in_one_step = False
     world.power_cut("gw-a")
     advance(world, state)
     world.power_on("gw-a")
@@ -45,17 +45,17 @@ def test_old_owner_returning_half_way_does_not_stop_a_move(state: str) -> None:
 def advance(world: ModelWorld, state: str) -> None:
     """Let leader and agents take turns until the machine is in that state, and no further."""
     for _ in range(12):
-        world.think()
+        world.reconcile()
         if world.state == state:
             return
-        world.obey()
+        world.run_agents()
     raise AssertionError(f"{state} was not reached: {world.states()}")
 
 
-def silence(world: ModelWorld) -> None:
+def stall_gateways(world: ModelWorld) -> None:
     """Nobody confirms by himself any more: states are passed one at a time."""
     for gateway in world.gateways.values():
-        gateway.obedient = False
+        gateway.applies_commands = False
 
 
 # ---- preempt -----------------------------------------------------------------------------------------------------
@@ -77,18 +77,18 @@ def test_preempt_waits_for_its_delay() -> None:
 # ---- planned moves -----------------------------------------------------------------------------------------------
 
 
-def test_edges_hear_of_a_planned_move_only_when_the_target_is_prepared() -> None:
+def test_planned_move_reaches_edges_only_after_the_target_is_prepared() -> None:
     world = settled()
-    silence(world)
+    stall_gateways(world)
     world.drain("gw-a")
     for _ in range(4):
-        world.think()
-        world.obey()
+        world.reconcile()
+        world.run_agents()
     assert world.state == S.DRAINING and not world.machine.switched
-    assert world.edges["edge-1"].points_at == "gw-a"
+    assert world.edges["edge-1"].routed_to == "gw-a"
 
 
-def test_drained_gateway_with_nobody_else_keeps_its_pool() -> None:
+def test_drained_gateway_keeps_its_pool_if_there_is_no_standby() -> None:
     world = settled()
     world.power_cut("gw-b")
     world.run(4)
@@ -99,22 +99,22 @@ def test_drained_gateway_with_nobody_else_keeps_its_pool() -> None:
 
 
 @pytest.mark.parametrize("cut", ["power_cut", "path_cut"])
-def test_target_lost_before_the_switch_stays(cut: str) -> None:
+def test_pool_stays_on_its_owner_if_the_target_is_lost_before_the_switch(cut: str) -> None:
     world = settled()
-    silence(world)
+    stall_gateways(world)
     world.drain("gw-a")
-    world.think()
+    world.reconcile()
     mark = len(world.history)
     getattr(world, cut)("gw-b")
     world.run()
     assert world.states(mark) == [S.ACTIVE_HEALTHY] and world.machine.owner == "gw-a"
     assert world.machine.epoch == 4, "the move's number burns; the owner stays under one of its own"
-    assert world.edges["edge-1"].points_at == "gw-a"
+    assert world.edges["edge-1"].routed_to == "gw-a"
 
 
-def test_target_that_never_prepares_is_given_up() -> None:
+def test_planned_move_is_aborted_if_the_target_never_prepares() -> None:
     world = settled()
-    world.gateways["gw-b"].obedient = False
+    world.gateways["gw-b"].applies_commands = False
     world.bird_kill("gw-a")  # a flap, not an order: it is not tried again at once
     mark = len(world.history)
     world.run(9.5)
@@ -124,13 +124,13 @@ def test_target_that_never_prepares_is_given_up() -> None:
     assert world.states(mark) == [S.DRAINING, S.ACTIVE_HEALTHY] and world.machine.owner == "gw-a"
 
 
-def test_owner_dies_while_it_is_drained() -> None:
+def test_owner_death_during_a_drain_becomes_a_failover() -> None:
     world = settled()
-    silence(world)
+    stall_gateways(world)
     world.drain("gw-a")
-    world.think()
+    world.reconcile()
     world.power_cut("gw-a")
-    world.gateways["gw-b"].obedient = True
+    world.gateways["gw-b"].applies_commands = True
     mark = len(world.history)
     world.run()
     assert world.states(mark) == UNPLANNED and world.machine.owner == "gw-b"
@@ -138,9 +138,9 @@ def test_owner_dies_while_it_is_drained() -> None:
 
 def test_target_dies_after_the_switch_and_the_owner_takes_it_back() -> None:
     world = settled()
-    world.think(Event(PoolEvent.MOVE_WANTED, "move by operator", target="gw-b"))
-    world.obey("gw-b")
-    world.think()
+    world.reconcile(Event(PoolEvent.MOVE_WANTED, "move by operator", target="gw-b"))
+    world.run_agents("gw-b")
+    world.reconcile()
     assert world.machine.switched
     mark = len(world.history)
     world.power_cut("gw-b")
@@ -149,7 +149,7 @@ def test_target_dies_after_the_switch_and_the_owner_takes_it_back() -> None:
     assert world.machine.owner == "gw-a" and world.machine.epoch == 4
 
 
-def test_gateway_that_shuts_down_gives_its_pools_away() -> None:
+def test_gateway_shutdown_causes_a_planned_move() -> None:
     world = settled()
     world.gateways["gw-a"].leaving = True
     mark = len(world.history)
@@ -157,7 +157,7 @@ def test_gateway_that_shuts_down_gives_its_pools_away() -> None:
     assert world.states(mark) == PLANNED and world.machine.last_move["cause"] == "gateway shutting down"
 
 
-def test_agent_kill_moves_nothing() -> None:
+def test_killing_the_owners_agent_causes_no_move() -> None:
     world = settled()
     mark = len(world.history)
     world.agent_kill("gw-a")
@@ -166,14 +166,14 @@ def test_agent_kill_moves_nothing() -> None:
 
 
 @pytest.mark.parametrize("trouble", [False, True])
-def test_suspect_action_move(trouble: bool) -> None:
+def test_suspect_action_move_leaves_a_suspect_owner_unless_the_store_is_in_trouble(trouble: bool) -> None:
     world = settled()
     world.group = replace(world.group, suspect_action="move")
     world.agent_kill("gw-a")
     world.tick(4.9)
     assert next_event(world.machine, world.view()) is None
     world.tick(0.2)
-    event = next_event(world.machine, replace(world.view(), control_trouble=trouble))
+    event = next_event(world.machine, replace(world.view(), control_plane_degraded=trouble))
     assert (event is None) == trouble, "never when it is the store that is in trouble"
 
 
@@ -181,22 +181,22 @@ def test_suspect_action_move(trouble: bool) -> None:
 
 
 @pytest.mark.parametrize("state", [S.FAILURE_DETECTED, S.WITHDRAWN, S.PEER_UPDATED, S.STANDBY_ADVERTISING])
-def test_target_dies_half_way_next_candidate(state: str) -> None:
+def test_failover_takes_the_next_candidate_when_its_target_dies(state: str) -> None:
     world = settled(gateways=THREE)
-    world.edges["edge-1"].at_once = False
-    silence(world)
+    world.edges["edge-1"].moves_in_one_step = False
+    stall_gateways(world)
     world.power_cut("gw-a")
     if state == S.STANDBY_ADVERTISING:
-        world.gateways["gw-b"].obedient = True
+        world.gateways["gw-b"].applies_commands = True
         world.gateways["gw-b"].bird = True
     reach(world, state)
     world.power_cut("gw-b")
     for gateway in world.gateways.values():
-        gateway.obedient = True
+        gateway.applies_commands = True
     world.run(1)
     assert world.state == S.ACTIVE_HEALTHY and world.machine.owner == "gw-c"
     half_way = state in (S.FAILURE_DETECTED, S.WITHDRAWN)
-    assert world.edges["edge-1"].points_at == "gw-c"
+    assert world.edges["edge-1"].routed_to == "gw-c"
     assert world.machine.epoch == 3, "the second plan's number: it names this very gateway"
     was = "gw-a" if half_way else "gw-b"
     assert (world.machine.last_move["from"], world.machine.last_move["to"]) == (was, "gw-c")
@@ -205,10 +205,10 @@ def test_target_dies_half_way_next_candidate(state: str) -> None:
 def reach(world: ModelWorld, state: str) -> None:
     """As `advance`, with announcements unheard, so that StandbyAdvertising is not passed in the same look."""
     for _ in range(12):
-        world.think()
+        world.reconcile()
         if world.state == state:
             return
-        world.obey()
+        world.run_agents()
         for gateway in world.gateways.values():
             gateway.announcing = set()
         world.tick(0)
@@ -216,33 +216,33 @@ def reach(world: ModelWorld, state: str) -> None:
 
 
 @pytest.mark.parametrize("state", [S.FAILURE_DETECTED, S.WITHDRAWN, S.PEER_UPDATED])
-def test_target_dies_half_way_and_nobody_is_left(state: str) -> None:
+def test_pool_is_stranded_when_its_last_target_dies_mid_move(state: str) -> None:
     """Stranded keeps the mapping that the edges have; it leaves at once when somebody answers, ready or not."""
     world = settled()
-    world.edges["edge-1"].at_once = False
-    silence(world)
+    world.edges["edge-1"].moves_in_one_step = False
+    stall_gateways(world)
     world.power_cut("gw-a")
     reach(world, state)
     world.power_cut("gw-b")
     world.run(3)
     assert world.state == S.STRANDED and "NoStandby" in conditions(world)
-    assert world.edges["edge-1"].points_at == "gw-b" and world.machine.owner == "gw-b"
+    assert world.edges["edge-1"].routed_to == "gw-b" and world.machine.owner == "gw-b"
     world.power_on("gw-a")
     world.run()
-    assert not world.views()["gw-a"].ready and world.edges["edge-1"].points_at == "gw-a"
+    assert not world.views()["gw-a"].ready and world.edges["edge-1"].routed_to == "gw-a"
     world.run(2)
     assert world.state == S.ACTIVE_HEALTHY and world.machine.owner == "gw-a"
 
 
-def test_edge_that_cannot_do_it_makes_the_leader_try_the_next() -> None:
+def test_leader_tries_the_next_target_when_the_edge_cannot_apply_a_move() -> None:
     world = settled(gateways=THREE)
     world.edges["edge-1"].stuck = True
     world.power_cut("gw-a")
-    world.think()
+    world.reconcile()
     assert world.machine.target == "gw-b"
-    world.obey()
+    world.run_agents()
     world.tick(1.0)
-    world.think()
+    world.reconcile()
     assert world.state == S.FAILURE_DETECTED and world.machine.target == "gw-c" and world.machine.epoch == 3
     assert "AgentError" in conditions(world)
     world.edges["edge-1"].stuck = False
@@ -253,16 +253,16 @@ def test_edge_that_cannot_do_it_makes_the_leader_try_the_next() -> None:
 # ---- advertisement -----------------------------------------------------------------------------------------------
 
 
-def test_target_without_announcement_and_without_packets_is_left() -> None:
+def test_target_that_neither_announces_nor_answers_probes_is_abandoned() -> None:
     world = settled(gateways=THREE)
-    world.gateways["gw-b"].obedient = False
+    world.gateways["gw-b"].applies_commands = False
     world.power_cut("gw-a")
     world.run(1.5)
     assert world.state == S.STANDBY_ADVERTISING
     edge = world.edges["edge-1"]
     world.tick(3.0)
     edge.witnesses["gw-b"] = replace(edge.witnesses["gw-b"], session="unknown", probe="failing", missed=2)
-    world.think()
+    world.reconcile()
     assert world.state == S.FAILURE_DETECTED and world.machine.target == "gw-c"
 
 

@@ -9,7 +9,7 @@ from fsm.events import Event, PoolEvent
 from fsm.fence import FenceState, accept
 from fsm.records import EdgePool
 from fsm.types import PoolState
-from tests.fsm.test_moves import advance, conditions, reach, silence
+from tests.fsm.test_moves import advance, conditions, reach, stall_gateways
 from tests.fsm.world import ModelWorld, settled
 
 S, E = PoolState, PoolEvent
@@ -35,10 +35,10 @@ def stranded() -> ModelWorld:
 def moving(state: str) -> Callable[[], ModelWorld]:
     def make() -> ModelWorld:
         world = settled()
-        world.edges["edge-1"].at_once = False
-        silence(world)
+        world.edges["edge-1"].moves_in_one_step = False
+        stall_gateways(world)
         if state == S.STANDBY_ADVERTISING:
-            world.gateways["gw-b"].obedient = True
+            world.gateways["gw-b"].applies_commands = True
         world.power_cut("gw-a")
         reach(world, state)
         return world
@@ -50,10 +50,10 @@ def draining(switched: bool) -> Callable[[], ModelWorld]:
     def make() -> ModelWorld:
         world = settled()
         world.drain("gw-a")
-        world.think()
+        world.reconcile()
         if switched:
-            world.obey("gw-b")
-            world.think()
+            world.run_agents("gw-b")
+            world.reconcile()
         assert world.state == S.DRAINING and world.machine.switched is switched
         return world
 
@@ -70,7 +70,7 @@ def held() -> ModelWorld:
 def idle() -> ModelWorld:
     world = settled()
     world.spec = replace(world.spec, empty=True)
-    world.think()
+    world.reconcile()
     return world
 
 
@@ -90,14 +90,14 @@ WORLDS: dict[str, Callable[[], ModelWorld]] = {
 every_world = pytest.mark.parametrize("name", WORLDS)
 
 
-def obedient(world: ModelWorld) -> ModelWorld:
+def resume_gateways(world: ModelWorld) -> ModelWorld:
     for gateway in world.gateways.values():
-        gateway.obedient = True
+        gateway.applies_commands = True
     return world
 
 
 @every_world
-def test_worlds_are_what_they_say(name: str) -> None:
+def test_scenario_builders_reach_the_pool_state_they_are_named_for(name: str) -> None:
     assert WORLDS[name]().state == name.split(",")[0]
 
 
@@ -105,28 +105,28 @@ def test_worlds_are_what_they_say(name: str) -> None:
 
 
 @every_world
-def test_deletion_leaves_nothing(name: str) -> None:
+def test_pool_deletion_in_any_state_leaves_no_route_or_announcement(name: str) -> None:
     world = WORLDS[name]()
     world.delete()
-    obedient(world).run(2)
+    resume_gateways(world).run(2)
     assert world.forgotten and world.desired == {}
-    assert all(edge.points_at is None for edge in world.edges.values())
-    world.obey()
+    assert all(edge.routed_to is None for edge in world.edges.values())
+    world.run_agents()
     assert not any(gateway.announcing for gateway in world.gateways.values())
     assert world.history[-1].to_state == S.TERMINATING
 
 
-def test_deletion_waits_for_an_edge_and_for_a_living_gateway() -> None:
+def test_deletion_waits_for_edges_and_live_gateways() -> None:
     world = settled()
     world.edge_lost("edge-1")
-    world.gateways["gw-a"].obedient = False
+    world.gateways["gw-a"].applies_commands = False
     world.delete()
     world.run(40)
     assert world.state == S.TERMINATING and not world.forgotten
     world.edge_back("edge-1")
     world.run(5)
     assert not world.forgotten, "gw-a lives and announces still"
-    world.gateways["gw-a"].obedient = True
+    world.gateways["gw-a"].applies_commands = True
     world.run(1)
     assert world.forgotten
 
@@ -142,7 +142,7 @@ def test_deletion_does_not_wait_for_a_dead_gateway() -> None:
     assert world.forgotten
 
 
-def test_a_pool_made_again_takes_a_higher_epoch() -> None:
+def test_recreated_pool_gets_a_higher_epoch() -> None:
     world = settled()
     world.delete()
     world.run(2)
@@ -150,19 +150,19 @@ def test_a_pool_made_again_takes_a_higher_epoch() -> None:
     world.record, world.forgotten = None, False
     world.run(1)
     assert world.state == S.ACTIVE_HEALTHY and world.machine.epoch > 1
-    assert world.edges["edge-1"].points_at == "gw-a" and not world.edges["edge-1"].refusals
+    assert world.edges["edge-1"].routed_to == "gw-a" and not world.edges["edge-1"].refusals
 
 
 # ---- hold --------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", [S.PENDING, S.ACTIVE_HEALTHY, S.STRANDED, S.IDLE])
-def test_hold_remembers_where_it_came_from(name: str) -> None:
+def test_release_returns_a_pool_to_the_state_it_was_held_in(name: str) -> None:
     world = WORLDS[name]()
     before = world.machine
-    world.think()
+    world.reconcile()
     world.hold()
-    world.think()
+    world.reconcile()
     assert world.state == S.HELD and world.machine.held_from == name
     assert (world.machine.owner, world.machine.epoch, world.machine.announce) == (
         before.owner,
@@ -170,7 +170,7 @@ def test_hold_remembers_where_it_came_from(name: str) -> None:
         before.announce,
     )
     world.release()
-    step = world.think()
+    step = world.reconcile()
     assert step.entries[0].to_state == name and world.machine.held_from is None
 
 
@@ -188,16 +188,16 @@ def test_hold_remembers_where_it_came_from(name: str) -> None:
 def test_hold_in_mid_move_applies_at_its_end(name: str) -> None:
     world = WORLDS[name]()
     world.hold("hold by operator: inspection")
-    world.think()
+    world.reconcile()
     assert world.state != S.HELD and "HoldPending" in conditions(world)
-    obedient(world).run(4)
+    resume_gateways(world).run(4)
     assert world.state == S.HELD and world.machine.held_from == S.ACTIVE_HEALTHY and world.machine.owner == "gw-b"
     assert "HoldPending" not in conditions(world)
     (held,) = (entry for entry in world.history if entry.event == E.HOLD_REQUESTED)
     assert held.cause == "hold by operator: inspection"
 
 
-def test_hold_by_manifest() -> None:
+def test_manifest_holds_and_releases_a_pool() -> None:
     world = settled()
     world.spec = replace(world.spec, hold=True)
     world.run()
@@ -207,9 +207,9 @@ def test_hold_by_manifest() -> None:
     assert world.state == S.ACTIVE_HEALTHY
 
 
-def test_operators_move_names_its_target_and_reason() -> None:
+def test_operator_move_records_its_target_and_reason() -> None:
     world = settled(gateways=("gw-a", "gw-b", "gw-c"))
-    world.think(Event(E.MOVE_WANTED, "move by operator: try the third", target="gw-c"))
+    world.reconcile(Event(E.MOVE_WANTED, "move by operator: try the third", target="gw-c"))
     world.run(1)
     assert world.machine.owner == "gw-c"
     assert world.machine.last_move["cause"] == "move by operator: try the third"
@@ -219,7 +219,7 @@ def test_operators_move_names_its_target_and_reason() -> None:
 # ---- changed addresses -------------------------------------------------------------------------------------------
 
 
-def test_a_prefix_that_comes_from_another_pool_passes_the_fence() -> None:
+def test_pool_gets_a_higher_epoch_to_take_over_another_pools_prefix() -> None:
     """The other pool had it under a higher number, so that this pool's number has to rise above it."""
     world = settled()
     edge = world.edges["edge-1"]
@@ -235,22 +235,22 @@ def test_a_prefix_that_comes_from_another_pool_passes_the_fence() -> None:
 
 
 @pytest.mark.parametrize("name", [S.FAILURE_DETECTED, S.PEER_UPDATED, "Draining, switched"])
-def test_addresses_that_change_in_mid_move_are_numbered_at_its_end(name: str) -> None:
+def test_address_change_during_a_move_is_applied_when_the_move_ends(name: str) -> None:
     world = WORLDS[name]()
     world.spec = replace(world.spec, addresses=("192.0.2.0/26", "192.0.2.64/26"))
-    obedient(world).run(4)
+    resume_gateways(world).run(4)
     assert world.state == S.ACTIVE_HEALTHY and E.ADDRESSES_CHANGED in {entry.event for entry in world.history}
     assert world.machine.addresses == world.spec.addresses and world.violations() == []
-    assert world.edges["edge-1"].points_at == "gw-b"
+    assert world.edges["edge-1"].routed_to == "gw-b"
 
 
 # ---- empty pools -------------------------------------------------------------------------------------------------
 
 
-def test_idle_is_steered_and_not_announced() -> None:
+def test_idle_pool_is_routed_but_not_announced() -> None:
     world = idle()
     world.run(1)
-    assert world.state == S.IDLE and world.edges["edge-1"].points_at == "gw-a"
+    assert world.state == S.IDLE and world.edges["edge-1"].routed_to == "gw-a"
     assert not any(gateway.announcing for gateway in world.gateways.values())
     world.spec = replace(world.spec, empty=False)
     world.run(1)
@@ -266,7 +266,7 @@ def test_pool_that_came_into_use_while_it_moved_is_announced() -> None:
     assert world.state == S.ACTIVE_HEALTHY and world.gateways["gw-b"].announcing
 
 
-def test_advance_stops_at_the_state_asked_for() -> None:
+def test_advance_helper_stops_at_the_requested_state() -> None:
     world = settled()
     world.drain("gw-a")
     advance(world, S.DRAINING)

@@ -16,7 +16,7 @@ def some_prefixes(seed: int) -> list[str]:
 
 
 @pytest.mark.parametrize("prefixes", [*map(some_prefixes, range(5)), [], ["0.0.0.0/1", "128.0.0.0/1", "::/0"]])
-def test_aggregation(prefixes: list[str]) -> None:
+def test_prefix_aggregation_matches_the_standard_library(prefixes: list[str]) -> None:
     networks = list(map(ip_network, prefixes))
     ipv4 = collapse_addresses(each for each in networks if isinstance(each, IPv4Network))
     ipv6 = collapse_addresses(each for each in networks if isinstance(each, IPv6Network))
@@ -24,7 +24,7 @@ def test_aggregation(prefixes: list[str]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_an_index_that_grows_finds_every_overlap(seed: int) -> None:
+def test_incrementally_built_prefix_index_finds_every_overlap(seed: int) -> None:
     prefixes, index = some_prefixes(seed), PrefixIndex[int]({})
     networks = list(map(ip_network, prefixes))
     for number, prefix in enumerate(prefixes):

@@ -17,7 +17,7 @@ def stuck(world: ModelWorld) -> ModelWorld:
     return world
 
 
-def test_the_only_candidate_is_waited_for_under_one_number_and_ever_more_patiently() -> None:
+def test_stuck_move_to_the_only_candidate_keeps_its_epoch_and_backs_off() -> None:
     """An edge whose kernel always refuses goes on trying by itself: another number would change nothing."""
     world = stuck(settled())
     mark = len(world.history)
@@ -32,7 +32,7 @@ def test_the_only_candidate_is_waited_for_under_one_number_and_ever_more_patient
     assert world.violations() == []
 
 
-def test_patience_ends_at_half_a_minute() -> None:
+def test_move_deadline_doubles_up_to_32_seconds() -> None:
     """Or an edge that is mended after a day would be waited for another day."""
     world = stuck(settled())
     mark = len(world.history)
@@ -41,7 +41,7 @@ def test_patience_ends_at_half_a_minute() -> None:
     assert [(b - a) / 1000 for a, b in pairwise(passed_ms)] == [1, 2, 4, 8, 16, 32, 32, 32]
 
 
-def test_candidates_are_tried_in_turn_and_ever_more_slowly() -> None:
+def test_stuck_move_alternates_between_candidates_with_backoff() -> None:
     world = stuck(settled(gateways=THREE))
     mark = len(world.history)
     world.run(60)
@@ -54,7 +54,7 @@ def test_candidates_are_tried_in_turn_and_ever_more_slowly() -> None:
     assert world.violations() == []
 
 
-def test_a_new_leader_keeps_the_patience() -> None:
+def test_new_leader_keeps_the_retry_count_of_a_stuck_move() -> None:
     world = stuck(settled())
     world.run(8)
     assert world.machine.retries == 3

@@ -24,7 +24,7 @@ def split():
     world = per_edge()
     world.link_cut("edge-1", "gw-b")
     world.link_cut("edge-2", "gw-a")
-    world.act()
+    world.execute_plans()
     world.run(5)
     assert routes(world) == ["gw-a", "gw-b"]
     return world
@@ -32,23 +32,23 @@ def split():
 
 def routes(world):
     assert world.violations() == []
-    return [edge.points_at for edge in world.edges.values()]
+    return [edge.routed_to for edge in world.edges.values()]
 
 
 def conditions(world):
     return {condition.type: condition.message for condition in world.machine.conditions}
 
 
-def test_the_first_edge_to_notice_a_power_cut_is_not_ordered_back():
+def test_leader_does_not_revert_the_first_edge_that_fails_over():
     world = per_edge()
     plan, mark = world.machine.plan[0], len(world.history)
     world.link_cut("edge-2", "gw-a")
-    world.act("edge-2")
+    world.execute_plans("edge-2")
     world.edges["edge-2"].witnesses = world.edges["edge-1"].witnesses  # its health report is late
-    world.think()
+    world.reconcile()
     assert world.history[mark:] == []
     world.power_cut("gw-a")
-    world.act("edge-1")
+    world.execute_plans("edge-1")
     world.run(1)
     assert world.history[mark].event == PoolEvent.PLAN_EXECUTED
     assert (world.state, world.machine.epoch, routes(world)) == (PoolState.ACTIVE_HEALTHY, plan.epoch, ["gw-b"] * 2)
@@ -60,18 +60,18 @@ def test_the_pool_does_not_return_to_a_dead_gateway_whose_failure_is_reported_la
     healthy = world.edges["edge-1"].witnesses
     for edge in world.edges:
         world.link_cut(edge, "gw-a")
-    world.act()
+    world.execute_plans()
     for _ in range(25):
         for edge in world.edges.values():
             edge.witnesses = healthy
-        world.think()
-        world.obey()
+        world.reconcile()
+        world.run_agents()
         world.tick(0.05)
         assert routes(world) == ["gw-b"] * 2
     assert world.state == PoolState.ACTIVE_HEALTHY
 
 
-def test_a_split_without_a_common_gateway_is_reported_and_left_alone():
+def test_edge_split_without_a_common_gateway_is_reported_and_kept():
     world = split()
     mark = len(world.history)
     world.run(30)
@@ -80,7 +80,7 @@ def test_a_split_without_a_common_gateway_is_reported_and_left_alone():
 
 
 @pytest.mark.parametrize(("edge", "gateway"), [("edge-1", "gw-b"), ("edge-2", "gw-a")])
-def test_a_split_ends_by_a_planned_move_to_the_gateway_that_all_reach(edge, gateway):
+def test_edge_split_ends_by_a_planned_move_to_a_common_gateway(edge, gateway):
     world = split()
     mark = len(world.history)
     world.link_heal(edge, gateway)
@@ -96,7 +96,7 @@ def test_edges_that_reach_different_standbys_keep_them():
     world.link_cut("edge-1", second)
     world.link_cut("edge-2", first)
     world.power_cut(world.machine.owner)
-    world.act()
+    world.execute_plans()
     for _ in range(20):
         world.run(0.5)
         assert routes(world) == [first, second]
@@ -115,7 +115,7 @@ def test_an_edge_without_plans_that_loses_its_gateway_returns_to_an_owner_that_i
     assert routes(world) == ["gw-a", "gw-a"]
 
 
-def test_a_hold_keeps_a_split():
+def test_held_pool_keeps_its_edges_split():
     world = split()
     world.hold()
     world.link_heal("edge-2", "gw-a")
@@ -123,7 +123,7 @@ def test_a_hold_keeps_a_split():
     assert routes(world) == ["gw-a", "gw-b"] and "EdgesSplit" in conditions(world)
 
 
-def test_an_edge_that_is_ahead_gets_new_port_mappings():
+def test_edge_that_failed_over_alone_still_gets_new_port_mappings():
     world = split()
     mappings = (PortMapping("", "TCP", 80, 80, "192.0.2.1"),)
     world.spec = replace(world.spec, port_mappings=mappings)
@@ -137,7 +137,7 @@ def test_a_flapping_link_does_not_make_its_edge_flap():
     world.link_cut("edge-1", "gw-b")
     for _ in range(20):
         world.link_cut("edge-2", "gw-a")
-        world.act()
+        world.execute_plans()
         world.link_heal("edge-1", "gw-b")
         world.link_heal("edge-2", "gw-a")
         world.run(4)
@@ -155,15 +155,15 @@ def test_plans_are_renewed_while_the_other_edge_is_dead():
     assert [plan.target for plan in world.machine.plan] == ["gw-a"]
 
 
-def test_a_leader_that_does_not_know_the_field_revokes_the_plans_and_ends_the_split():
+def test_leader_without_per_edge_support_revokes_plans_and_ends_the_split():
     world = split()
     world.spec = replace(world.spec, per_edge=False)
-    world.another_leads()
+    world.change_leader()
     world.run(1)
     assert routes(world) == ["gw-a", "gw-a"] and "PartialPath" in conditions(world)
     assert not any(edge.report.armed_plan for edge in world.edges.values())
 
 
 @pytest.mark.parametrize("unsafe", [{"locator": "fd50::/48"}, {"session_addresses": ("10.10.0.200",)}])
-def test_a_pool_that_needs_one_owner_gets_no_plans_whatever_its_spec_says(unsafe):
+def test_pool_that_needs_a_single_owner_gets_no_per_edge_plans(unsafe):
     assert per_edge(**unsafe).armed == {}

@@ -4,30 +4,30 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.places import DesiredPlace
-from fsm.policy.core import current, finished, handle, settle
+from fsm.places import DesiredKey
+from fsm.policy.core import current_state, handle, is_finished, settle
 from fsm.policy.table import PolicyEvent, Trigger
-from fsm.policy.view import Attachments, InnerAddresses, PolicyView, belongs_to, display_name, route_id
+from fsm.policy.view import Attachments, InnerAddressAllocator, PolicyView, belongs_to, display_name, route_id
 from fsm.records import (
     Attachment,
     EgressPolicySpec,
     EgressReport,
+    EgressRoute,
     NetworkGatewaySpec,
     NodeReport,
     PolicyTransition,
     PoolRecord,
     Precondition,
     RetiredRoute,
-    TenantPlace,
-    WayOut,
+    TenantSlot,
 )
 
 NOW, SID = 1234, "2001:db8:c1::"
 GATEWAY = NetworkGatewaySpec("net", "out", "2001:db8:a1::/48", ("100.64.0.0/29", "fd64::/64"))
 POOL = PoolRecord("out", "ActiveHealthy", "gw-a", seq=9)
 MANIFEST = EgressPolicySpec("team.web", "vpc", "lan")
-ACTIVE = replace(MANIFEST, state="ActiveHealthy", gateway="net", pool="out", places={"node-1": TenantPlace(0, SID)})
-ROUTE = WayOut("vpc", "lan", GATEWAY.locator, ("100.64.0.1/32", "fd64::1/128"))
+ACTIVE = replace(MANIFEST, state="ActiveHealthy", gateway="net", pool="out", places={"node-1": TenantSlot(0, SID)})
+ROUTE = EgressRoute("vpc", "lan", GATEWAY.locator, ("100.64.0.1/32", "fd64::1/128"))
 INSTALLED, OUTDATED = route_id("team.web", ROUTE), route_id("team.web", replace(ROUTE, locator="2001:db8:a2::/48"))
 FOREIGN = route_id("team.mail", ROUTE)
 RETIRED = RetiredRoute("node-1", "net", 3, "vpc", "lan")
@@ -44,13 +44,13 @@ def view(*reports, gateway=GATEWAY, pool=POOL, published=ROUTE, checks=None):
         {gateway.name: gateway} if gateway else {},
         {pool.name: pool} if pool else {},
         Attachments({f"node-{number}": each for number, each in enumerate(reports, 1) if each}),
-        {DesiredPlace("node", "node-1", "tenant", "team.web"): published},
+        {DesiredKey("node", "node-1", "tenant", "team.web"): published},
         {} if checks is None else {("node", "node-1"): NodeReport("instance", True, checks)},
     )
 
 
 def settled(policy, seen, manifest=MANIFEST):
-    return settle(policy, manifest, seen, InnerAddresses([policy]), NOW)
+    return settle(policy, manifest, seen, InnerAddressAllocator([policy]), NOW)
 
 
 def events(policy, seen, manifest=MANIFEST):
@@ -127,18 +127,18 @@ def test_a_changed_manifest_moves_the_policy_to_the_new_network():
     ids=["no route", "older agent", "another policy's", "detached", "still there", "still desired", "silent node"],
 )
 def test_a_deleted_policy_is_finished_once_the_node_has_removed_its_route(seen, removed):
-    assert finished(settled(TERMINATING, seen, None)) == removed
+    assert is_finished(settled(TERMINATING, seen, None)) == removed
 
 
 def test_a_live_policy_is_never_finished():
-    assert not finished(ACTIVE)
+    assert not is_finished(ACTIVE)
 
 
 def test_a_retired_address_stays_reserved_until_the_node_has_the_new_route():
     assert settled(replace(ACTIVE, retired=(RETIRED,)), view(node(OUTDATED))).retired == (RETIRED,)
 
 
-TWO_NODES = replace(ACTIVE, places={"node-1": TenantPlace(0, SID), "node-2": TenantPlace(1, SID)})
+TWO_NODES = replace(ACTIVE, places={"node-1": TenantSlot(0, SID), "node-2": TenantSlot(1, SID)})
 EGRESS_OK, EGRESS_FAILS = Precondition("egress", True), Precondition("egress", False, "no SRv6")
 
 
@@ -169,7 +169,7 @@ EGRESS_OK, EGRESS_FAILS = Precondition("egress", True), Precondition("egress", F
     ],
 )
 def test_the_current_state_includes_the_latest_reports_and_is_explained(policy, seen, state, text):
-    found, explanation = current(policy, seen)
+    found, explanation = current_state(policy, seen)
     assert found == state and text in explanation
 
 
@@ -202,35 +202,37 @@ def test_only_the_first_dot_of_a_name_ends_the_namespace():
 
 
 def numbers(addresses, policy, seen):
-    return {name: place.number for name, place in addresses.places(policy, seen).items()}
+    return {name: place.number for name, place in addresses.allocate_slots(policy, seen).items()}
 
 
 def test_addresses_in_use_or_retired_are_not_allocated_again():
-    addresses = InnerAddresses([replace(ACTIVE, retired=(replace(RETIRED, number=1),))])
+    addresses = InnerAddressAllocator([replace(ACTIVE, retired=(replace(RETIRED, number=1),))])
     mail, chat = (replace(UNATTACHED, name=name) for name in ("team.mail", "team.chat"))
-    assert addresses.places(mail, view(node())) == {"node-1": TenantPlace(2, SID)}
+    assert addresses.allocate_slots(mail, view(node())) == {"node-1": TenantSlot(2, SID)}
     assert numbers(addresses, chat, view(node(), node())) == {"node-1": 3, "node-2": 4}
 
 
 def test_an_address_allocated_in_this_pass_stays_with_its_policy():
-    addresses = InnerAddresses([])
-    placed = replace(UNATTACHED, places=addresses.places(UNATTACHED, view(node())))
-    assert addresses.places(placed, view(node())) == placed.places == {"node-1": TenantPlace(0, SID)}
+    addresses = InnerAddressAllocator([])
+    placed = replace(UNATTACHED, places=addresses.allocate_slots(UNATTACHED, view(node())))
+    assert addresses.allocate_slots(placed, view(node())) == placed.places == {"node-1": TenantSlot(0, SID)}
 
 
 def test_a_node_keeps_its_address_while_it_is_silent_and_when_its_sid_changes():
-    policy = replace(ACTIVE, places={"node-1": TenantPlace(2, SID), "node-2": TenantPlace(3, "2001:db8:c2::")})
-    assert InnerAddresses([policy]).places(policy, view(None, node())) == {
-        "node-1": TenantPlace(2, SID),
-        "node-2": TenantPlace(3, SID),
+    policy = replace(ACTIVE, places={"node-1": TenantSlot(2, SID), "node-2": TenantSlot(3, "2001:db8:c2::")})
+    assert InnerAddressAllocator([policy]).allocate_slots(policy, view(None, node())) == {
+        "node-1": TenantSlot(2, SID),
+        "node-2": TenantSlot(3, SID),
     }
 
 
 def test_an_address_that_two_policies_have_or_that_no_longer_fits_is_replaced():
-    assert numbers(InnerAddresses([ACTIVE, replace(ACTIVE, name="team.mail")]), ACTIVE, view(node())) == {"node-1": 1}
-    outside = replace(ACTIVE, places={"node-1": TenantPlace(99, SID)})
-    assert numbers(InnerAddresses([outside]), outside, view(node())) == {"node-1": 0}
+    assert numbers(InnerAddressAllocator([ACTIVE, replace(ACTIVE, name="team.mail")]), ACTIVE, view(node())) == {
+        "node-1": 1
+    }
+    outside = replace(ACTIVE, places={"node-1": TenantSlot(99, SID)})
+    assert numbers(InnerAddressAllocator([outside]), outside, view(node())) == {"node-1": 0}
 
 
 def test_nodes_get_no_address_once_the_block_is_used_up():
-    assert sorted(numbers(InnerAddresses([]), UNATTACHED, view(*[node()] * 9)).values()) == list(range(6))
+    assert sorted(numbers(InnerAddressAllocator([]), UNATTACHED, view(*[node()] * 9)).values()) == list(range(6))

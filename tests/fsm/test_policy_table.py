@@ -8,7 +8,7 @@ from fsm.placement import rank
 from fsm.policy.failover import follow
 from fsm.policy.table import POLICY, SERVED, PolicyDraft, PolicyEvent, Trigger, event_for, latest_event
 from fsm.policy.view import Attachments, PolicyView
-from fsm.records import Condition, EgressPolicySpec, NetworkGatewaySpec, PoolRecord, RetiredRoute, TenantPlace
+from fsm.records import Condition, EgressPolicySpec, NetworkGatewaySpec, PoolRecord, RetiredRoute, TenantSlot
 
 # States and events are spelled out, because they are stored in etcd and shown in Kubernetes.
 FOLLOWING = {
@@ -27,7 +27,7 @@ LIVE = {"Pending", "Orphaned", *ASSIGNED}
 ALL = {"Terminating", *LIVE}
 
 GATEWAYS = {name: NetworkGatewaySpec(name, f"{name}-pool", "2001:db8::/48", ("100.64.0.0/24",)) for name in ("a", "b")}
-PLACES = {"node-1": TenantPlace(0, "2001:db8:1::"), "node-2": TenantPlace(1, "2001:db8:2::")}
+PLACES = {"node-1": TenantSlot(0, "2001:db8:1::"), "node-2": TenantSlot(1, "2001:db8:2::")}
 OLD = RetiredRoute("node-2", "a", 7, "vpc", "lan")
 WEB = EgressPolicySpec("team.web", "vpc", "lan", "a", PLACES, pool="old-pool", retired=(OLD,))
 RETIRED = (OLD, RetiredRoute("node-1", "a", 0, "vpc", "lan"), RetiredRoute("node-2", "a", 1, "vpc", "lan"))
@@ -49,7 +49,7 @@ def rule(sources, destination=None, **changes):
 HASHED = rank(WEB.name, GATEWAYS)[0]
 OTHER = rank(WEB.name, GATEWAYS)[1]
 NEW_NETWORK = {"vpc": "other", "attachment": "dmz"}
-MOVED = {"node-1": TenantPlace(0, "2001:db8:9::"), "node-2": TenantPlace(5, "2001:db8:2::")}
+MOVED = {"node-1": TenantSlot(0, "2001:db8:9::"), "node-2": TenantSlot(5, "2001:db8:2::")}
 CASES = [
     (
         "GatewayAvailable",

@@ -13,7 +13,7 @@ from fsm.events import Event, PoolEvent
 from fsm.pool import DEADLINES_MS
 from fsm.pool_view import may_split
 from fsm.types import PoolState
-from tests.fsm.plan_accounts import untold_plans
+from tests.fsm.plan_accounts import unrecorded_plans
 from tests.fsm.world import ModelWorld
 from tests.paper import SETTLE_S
 
@@ -37,7 +37,7 @@ class RandomWorld(RuleBasedStateMachine):
         self.world = ModelWorld(GATEWAYS, ("edge-1", "edge-2")[:count])
         self.world.spec = replace(self.world.spec, per_edge=per_edge)
         for edge in self.world.edges.values():
-            edge.at_once = at_once
+            edge.moves_in_one_step = at_once
         self.world.run(1)
         self.read, self.newest = 0, 0
 
@@ -67,7 +67,7 @@ class RandomWorld(RuleBasedStateMachine):
             self.world.path_heal(name)
 
     @rule(name=gateways, narrow=st.booleans())
-    def width(self, name: str, narrow: bool) -> None:
+    def toggle_large_packets(self, name: str, narrow: bool) -> None:
         """Large packets are lost on the way, or pass again."""
         self.world.narrow(name, narrow)
 
@@ -97,8 +97,8 @@ class RandomWorld(RuleBasedStateMachine):
             self.world.agent_start(name)
 
     @rule(name=gateways)
-    def obedience(self, name: str) -> None:
-        self.world.gateways[name].obedient = not self.world.gateways[name].obedient
+    def toggle_stalled_agent(self, name: str) -> None:
+        self.world.gateways[name].applies_commands = not self.world.gateways[name].applies_commands
 
     @rule(name=edges)
     def edge(self, name: str) -> None:
@@ -114,7 +114,7 @@ class RandomWorld(RuleBasedStateMachine):
     def disk_of_an_edge(self, name: str) -> None:
         """It is lost, and what the edge knew with it; the leader hears of it when the edge is back."""
         if name in self.world.edges:
-            self.world.edge_forgets(name)
+            self.world.wipe_edge_state(name)
 
     @rule(name=edges)
     def kernel_of_an_edge(self, name: str) -> None:
@@ -149,7 +149,7 @@ class RandomWorld(RuleBasedStateMachine):
         if record.state in (S.ACTIVE_HEALTHY, S.IDLE) and name in candidates(
             record, self.world.view(), (record.owner,)
         ):
-            self.world.think(Event(E.MOVE_WANTED, "move by operator", target=name))
+            self.world.reconcile(Event(E.MOVE_WANTED, "move by operator", target=name))
 
     @rule()
     def usage(self) -> None:
@@ -170,59 +170,59 @@ class RandomWorld(RuleBasedStateMachine):
     @rule(prefix=st.sampled_from(("192.0.2.0/26", "192.0.2.64/26")))
     def prefix_of_another(self, prefix: str) -> None:
         """An edge that does not have it for this pool had it for another one, which is gone."""
-        self.world.prefix_was_anothers(prefix)
+        self.world.fence_prefix_for_other_pool(prefix)
 
     @rule()
     def leader_change(self) -> None:
-        self.world.another_leads()
+        self.world.change_leader()
 
     # ---- turns -----------------------------------------------------------------------------------------------------
 
     @rule()
-    def look(self) -> None:
-        self.world.think()
+    def reconcile(self) -> None:
+        self.world.reconcile()
 
     @rule(name=st.sampled_from((*GATEWAYS, "edge-1", "edge-2")))
     def one_agent(self, name: str) -> None:
-        self.world.obey(name)
+        self.world.run_agents(name)
 
     @rule()
     def all_agents(self) -> None:
-        self.world.obey()
+        self.world.run_agents()
 
     @rule(name=edges)
     def plan(self, name: str) -> None:
         """It acts by itself if there is reason to, whether it reaches the store or not."""
-        self.world.act(name)
+        self.world.execute_plans(name)
 
     @rule(name=edges)
-    def reports_on_their_way(self, name: str) -> None:
+    def toggle_delayed_reports(self, name: str) -> None:
         """What it says of pools arrives later, or does so now."""
         edge = self.world.edges.get(name)
-        if edge is not None and edge.late:
-            self.world.hear()
+        if edge is not None and edge.reports_delayed:
+            self.world.deliver_reports()
         elif edge is not None:
-            edge.late = True
+            edge.reports_delayed = True
 
     @rule(times=st.integers(1, 3), back=st.booleans())
     def failures_while_nobody_leads(self, times: int, back: bool) -> None:
         """Whoever carries the pool dies, and the edges act at once, again and again; one may be back before a look."""
         for _ in range(times):
-            name = self.world.edges["edge-1"].points_at
+            name = self.world.edges["edge-1"].routed_to
             if name is None:
                 return
             self.world.power_cut(name)
-            self.world.act()
+            self.world.execute_plans()
             if back:
                 self.world.power_on(name)
 
     @rule()
-    def calm(self) -> None:
+    def heal_all(self) -> None:
         """All gateways work, and there is time to come to rest and to arm, as far as orders and edges let it."""
         for name, gateway in self.world.gateways.items():
             if not (gateway.powered and gateway.bird and gateway.path and gateway.alive):
                 self.world.power_on(name)
-            self.world.gateways[name].obedient = True
+            self.world.gateways[name].applies_commands = True
             for edge in self.world.edges:
                 self.world.link_heal(edge, name)
         self.world.run(4, step_s=0.5)
@@ -240,7 +240,7 @@ class RandomWorld(RuleBasedStateMachine):
 
     @invariant()
     @precondition(lambda self: hasattr(self, "world"))
-    def no_number_is_handed_out_twice(self) -> None:
+    def epochs_are_unique(self) -> None:
         new = self.world.history[self.read :]
         self.read = len(self.world.history)
         for entry in new:
@@ -267,7 +267,7 @@ class RandomWorld(RuleBasedStateMachine):
 
     @invariant()
     @precondition(lambda self: hasattr(self, "world"))
-    def an_edge_ahead_is_adopted_at_the_next_look(self) -> None:
+    def edge_ahead_is_adopted_next(self) -> None:
         """What follows from an edge that is ahead is its adoption, unless the pool is being deleted.
 
         One that went to a gateway which has left the group meanwhile is outbid.
@@ -281,7 +281,7 @@ class RandomWorld(RuleBasedStateMachine):
             wanted = E.PLAN_EXECUTED if member else E.EDGE_RENEWED
             assert following is not None and following.name == wanted, (world.machine, following)
 
-    def _records_tell_the_edges_truth(self) -> None:
+    def _assert_record_matches_edges(self) -> None:
         """At rest: same number, same owner, no plan unadopted, and the plan of the record armed where there is one."""
         record = self.world.machine
         armed = record.plan[0].epoch if record.plan else None
@@ -291,7 +291,7 @@ class RandomWorld(RuleBasedStateMachine):
             assert report.executed_plan is None and report.armed_plan == armed
         adopted = [e.epoch for e in self.world.history if e.event == E.PLAN_EXECUTED]
         assert len(adopted) == len(set(adopted)), "adopted once"
-        assert untold_plans(self.world) == []
+        assert unrecorded_plans(self.world) == []
 
     def teardown(self) -> None:
         """L1: faults stop, and the pool is at rest within the sum of the deadlines."""
@@ -303,7 +303,7 @@ class RandomWorld(RuleBasedStateMachine):
         world.group = replace(world.group, gateways=GATEWAYS)
         if world.machine.hold_request:
             world.release()
-        world.hear()
+        world.deliver_reports()
         for edge in world.edges.values():
             edge.stuck = False
             for name in GATEWAYS:
@@ -314,7 +314,7 @@ class RandomWorld(RuleBasedStateMachine):
             if not gateway.powered:
                 world.power_on(name)
                 continue
-            gateway.obedient, gateway.agent, gateway.lost_s = True, True, None
+            gateway.applies_commands, gateway.agent, gateway.lost_s = True, True, None
             world.bird_start(name)
             world.path_heal(name)
             world.narrow(name, False)
@@ -322,15 +322,15 @@ class RandomWorld(RuleBasedStateMachine):
         world.run(LIVENESS_S, step_s=0.5)
         assert world.violations() == []
         assert world.state == S.ACTIVE_HEALTHY, world.machine
-        assert {edge.points_at for edge in world.edges.values()} == {world.machine.owner}
+        assert {edge.routed_to for edge in world.edges.values()} == {world.machine.owner}
         assert world.machine.addresses == world.spec.addresses
-        self._records_tell_the_edges_truth()
+        self._assert_record_matches_edges()
         announcing = {g.name for g in world.gateways.values() if g.announcing}
         assert announcing == {world.machine.owner}
         assert {c.type for c in world.machine.conditions} <= {"Damped", "ManualFailover"}
         world.delete()
         world.run(1)
-        assert world.forgotten and {edge.points_at for edge in world.edges.values()} == {None}
+        assert world.forgotten and {edge.routed_to for edge in world.edges.values()} == {None}
 
 
 RandomWorld.TestCase.settings = settings(

@@ -15,11 +15,11 @@ from tests.fsm.world import POOL, ModelWorld, settled
 S = PoolState
 
 
-def test_an_edge_that_forgot_is_commanded_above_every_number_that_was_reserved() -> None:
+def test_edge_that_lost_its_state_gets_an_epoch_above_all_reserved_ones() -> None:
     world = settled()
     reserved = max(world.armed)
-    world.edge_forgets("edge-1")
-    world.obey()
+    world.wipe_edge_state("edge-1")
+    world.run_agents()
     assert world.edges["edge-1"].report is None, "what was written for the one before says nothing to it"
     world.run(1.0)
     assert world.state == S.ACTIVE_HEALTHY
@@ -30,29 +30,29 @@ def test_an_edge_that_forgot_is_commanded_above_every_number_that_was_reserved()
     assert world.violations() == []
 
 
-def test_a_plan_that_it_carried_out_and_told_nobody_of_is_outbid() -> None:
+def test_unreported_plan_of_an_edge_that_lost_its_state_is_superseded() -> None:
     """The case that the rule is for: its kernel has moved under a number of which no record is left."""
     world = settled()
     edge, owner = world.edges["edge-1"], world.machine.owner or ""
-    edge.late = True
+    edge.reports_delayed = True
     world.power_cut(owner)
-    world.act()
+    world.execute_plans()
     number = edge.fence.highest_epoch
-    assert edge.points_at != owner
+    assert edge.routed_to != owner
     world.power_on(owner)
-    world.edge_forgets("edge-1")
+    world.wipe_edge_state("edge-1")
     world.run(6.0)
     assert world.state == S.ACTIVE_HEALTHY
     assert edge.fence.highest_epoch > number
-    assert edge.points_at == world.machine.owner
+    assert edge.routed_to == world.machine.owner
     assert world.violations() == []
 
 
-def test_the_number_of_a_plan_is_no_new_one_for_an_edge_that_forgot_the_plan() -> None:
+def test_plan_epoch_does_not_count_as_renewal_of_an_edge_that_lost_its_state() -> None:
     """The leader takes over by the plan, which the edge that is there now never had."""
     world = settled()
     (plan,) = world.machine.plan
-    world.edge_forgets("edge-1")
+    world.wipe_edge_state("edge-1")
     known = world.machine.edges["edge-1"]
     moved = Event(PoolEvent.OWNER_UNFIT, "down", target=plan.target)
     by_plan = handle(world.machine, moved, world.instant(), world.counter).record
@@ -62,42 +62,42 @@ def test_the_number_of_a_plan_is_no_new_one_for_an_edge_that_forgot_the_plan() -
 
 
 @pytest.mark.parametrize("make", [pending, held, idle, stranded], ids=lambda made: made.__name__)
-def test_wherever_a_pool_rests(make: Callable[[], ModelWorld]) -> None:
+def test_edge_state_loss_raises_the_epoch_and_keeps_a_stable_pool_state(make: Callable[[], ModelWorld]) -> None:
     world = make()
     before = world.machine
-    world.edge_forgets("edge-1")
+    world.wipe_edge_state("edge-1")
     world.run(0.5)
     assert world.machine.state == before.state
     assert (world.machine.epoch > before.epoch) == (before.epoch > 0)
 
 
-def test_in_mid_move_it_waits_for_the_deadline_and_the_move_is_made() -> None:
+def test_move_completes_after_the_edge_loses_its_state_mid_move() -> None:
     world = settled()
     owner = world.machine.owner or ""
     world.edges["edge-1"].stuck = True
     world.power_cut(owner)
-    world.think()
+    world.reconcile()
     assert world.state == S.FAILURE_DETECTED
     world.edges["edge-1"].stuck = False
-    world.edge_forgets("edge-1")
+    world.wipe_edge_state("edge-1")
     world.run(10.0)
     assert world.state == S.ACTIVE_HEALTHY
     assert world.machine.owner != owner
-    assert world.edges["edge-1"].points_at == world.machine.owner
+    assert world.edges["edge-1"].routed_to == world.machine.owner
     assert world.violations() == []
 
 
-def test_a_deletion_reaches_an_edge_that_forgot() -> None:
+def test_deletion_reaches_an_edge_that_lost_its_state() -> None:
     world = settled()
     world.delete()
-    world.think()
-    world.edge_forgets("edge-1")
+    world.reconcile()
+    world.wipe_edge_state("edge-1")
     world.run(1.0)
     assert world.forgotten
-    assert world.edges["edge-1"].points_at is None
+    assert world.edges["edge-1"].routed_to is None
 
 
-def test_nothing_happens_to_an_edge_that_only_restarts_or_is_away_for_a_while() -> None:
+def test_brief_edge_outage_changes_neither_epoch_nor_owner() -> None:
     world = settled()
     before = world.machine
     world.edge_lost("edge-1")
@@ -108,25 +108,25 @@ def test_nothing_happens_to_an_edge_that_only_restarts_or_is_away_for_a_while() 
     assert "EdgeRenewed" not in [entry.event for entry in world.history]
 
 
-def test_an_edge_that_comes_late_to_its_group_is_commanded_anew() -> None:
+def test_edge_that_joins_late_is_given_the_current_owner() -> None:
     world = settled(edges=("edge-1", "edge-2"))
-    world.edge_forgets("edge-2")
+    world.wipe_edge_state("edge-2")
     world.run(1.0)
-    assert world.edges["edge-2"].points_at == world.machine.owner
-    assert world.edges["edge-1"].points_at == world.machine.owner
+    assert world.edges["edge-2"].routed_to == world.machine.owner
+    assert world.edges["edge-1"].routed_to == world.machine.owner
     assert world.violations() == []
 
 
 # ---- the store -----------------------------------------------------------------------------------------------------
 
 
-def put_back(world: ModelWorld, record: PoolRecord | None, counter: int) -> None:
+def restore_store(world: ModelWorld, record: PoolRecord | None, counter: int) -> None:
     """A backup of the store; what agents report is theirs and stays. `accept` has raised the counter."""
     world.record, world.counter = record, max(counter, world.edges["edge-1"].fence.reserved_epoch)
     world.desired, world.history = {}, []
 
 
-def moved_since(world: ModelWorld) -> tuple[PoolRecord, int]:
+def backup_then_move(world: ModelWorld) -> tuple[PoolRecord, int]:
     """The pool's record as it was before it moved to the other gateway and got plans again."""
     before, counter = world.machine, world.counter
     world.drain(before.owner or "")
@@ -137,55 +137,55 @@ def moved_since(world: ModelWorld) -> tuple[PoolRecord, int]:
     return before, counter
 
 
-def test_an_edge_that_is_ahead_of_a_store_put_back_keeps_what_it_does() -> None:
+def test_edge_ahead_of_a_restored_store_keeps_its_routes() -> None:
     world = settled()
-    backup = moved_since(world)
+    backup = backup_then_move(world)
     edge = world.edges["edge-1"]
-    owner, epoch = edge.points_at, edge.fence.highest_epoch
-    put_back(world, *backup)
+    owner, epoch = edge.routed_to, edge.fence.highest_epoch
+    restore_store(world, *backup)
     world.run(4.0)
     assert world.state == S.ACTIVE_HEALTHY
-    assert (world.machine.owner, edge.points_at) == (owner, owner), "no packet went another way"
+    assert (world.machine.owner, edge.routed_to) == (owner, owner), "no packet went another way"
     assert world.machine.epoch >= epoch
     assert world.machine.plan and world.machine.plan[0].epoch > epoch
     assert edge.refusals == [], "and from here on it obeys"
 
 
-def test_an_edge_that_sends_to_a_gateway_of_no_group_is_outbid() -> None:
+def test_edge_routing_to_a_removed_gateway_gets_a_superseding_command() -> None:
     """It carried out a plan while nobody led, and the manifest has lost the plan's target meanwhile."""
     world = settled(gateways=("gw-a", "gw-b", "gw-c"))
     owner, edge = world.machine.owner or "", world.edges["edge-1"]
-    edge.late = True
+    edge.reports_delayed = True
     world.power_cut(owner)
-    world.act()
-    gone = edge.points_at
+    world.execute_plans()
+    gone = edge.routed_to
     assert gone not in (owner, None)
     world.power_on(owner)
     world.group = replace(world.group, gateways=tuple(name for name in world.group.gateways if name != gone))
-    world.hear()
+    world.deliver_reports()
     world.run(10.0)
-    assert world.machine.owner == edge.points_at != gone
+    assert world.machine.owner == edge.routed_to != gone
     assert world.state == S.ACTIVE_HEALTHY
 
 
-def test_an_edge_that_serves_a_pool_of_an_emptied_store_keeps_it_where_it_is() -> None:
+def test_pool_keeps_its_owner_after_the_store_is_wiped() -> None:
     world = settled(gateways=("gw-a", "gw-b", "gw-c"))
-    moved_since(world)
+    backup_then_move(world)
     edge = world.edges["edge-1"]
-    owner, epoch = edge.points_at, edge.fence.highest_epoch
-    put_back(world, None, 0)
+    owner, epoch = edge.routed_to, edge.fence.highest_epoch
+    restore_store(world, None, 0)
     world.run(4.0)
     assert world.state == S.ACTIVE_HEALTHY
-    assert (world.machine.owner, edge.points_at) == (owner, owner)
+    assert (world.machine.owner, edge.routed_to) == (owner, owner)
     assert world.machine.epoch > epoch
     assert edge.refusals == []
 
 
-def test_a_deletion_in_a_store_put_back_outbids_the_edge() -> None:
+def test_deletion_in_a_restored_store_supersedes_the_edges_epoch() -> None:
     world = settled()
-    backup, counter = moved_since(world)
-    put_back(world, replace(backup, state=S.TERMINATING, plan=()), counter)
+    backup, counter = backup_then_move(world)
+    restore_store(world, replace(backup, state=S.TERMINATING, plan=()), counter)
     world.delete()
     world.run(2.0)
     assert world.forgotten
-    assert world.edges["edge-1"].points_at is None
+    assert world.edges["edge-1"].routed_to is None

@@ -9,13 +9,13 @@ from fsm.types import PoolState
 from tests.fsm.world import ModelWorld, settled
 
 S = PoolState
-Turn = Callable[[ModelWorld], None]
+Action = Callable[[ModelWorld], None]
 
 
 def power_cut() -> ModelWorld:
     world = settled(gateways=("gw-a", "gw-b", "gw-c"), edges=("edge-1", "edge-2"))
     for edge in world.edges.values():
-        edge.at_once = False
+        edge.moves_in_one_step = False
     world.power_cut("gw-a")
     return world
 
@@ -26,14 +26,14 @@ def drain() -> ModelWorld:
     return world
 
 
-def turns(world: ModelWorld) -> list[Turn]:
+def round_of_actions(world: ModelWorld) -> list[Action]:
     """One round in the smallest steps: the leader's look, then each agent by itself."""
-    agents: list[Turn] = [lambda w, name=name: w.obey(name) for name in (*world.edges, *world.gateways)]  # type: ignore[misc]
-    return [lambda w: _think(w), *agents]
+    agents: list[Action] = [lambda w, name=name: w.run_agents(name) for name in (*world.edges, *world.gateways)]  # type: ignore[misc]
+    return [lambda w: _reconcile(w), *agents]
 
 
-def _think(world: ModelWorld) -> None:
-    world.think()
+def _reconcile(world: ModelWorld) -> None:
+    world.reconcile()
 
 
 def run_until(make: Callable[[], ModelWorld], steps: int) -> tuple[ModelWorld, bool]:
@@ -41,7 +41,7 @@ def run_until(make: Callable[[], ModelWorld], steps: int) -> tuple[ModelWorld, b
     world = make()
     done = False
     for number in range(steps):
-        turn = turns(world)[number % len(turns(world))]
+        turn = round_of_actions(world)[number % len(round_of_actions(world))]
         turn(world)
         done = world.machine.owner == "gw-b" and world.state == S.ACTIVE_HEALTHY
     return world, done
@@ -50,17 +50,17 @@ def run_until(make: Callable[[], ModelWorld], steps: int) -> tuple[ModelWorld, b
 def successor(world: ModelWorld) -> None:
     """Another leader reads the store: nothing of the first one's memory, clock or name is left."""
     before = world.machine
-    world.another_leads("orchestrator-2")
+    world.change_leader("orchestrator-2")
     assert world.machine == before
     world.now_s += 50_000.0  # another host's clock
     for gateway in world.gateways.values():
-        gateway.good_since_s += 50_000.0 - 10.0
+        gateway.healthy_since_s += 50_000.0 - 10.0
         gateway.lost_s = gateway.lost_s and gateway.lost_s + 50_000.0
     world.tick(0)
 
 
 @pytest.mark.parametrize("make", [power_cut, drain])
-def test_every_interrupted_prefix_is_finished(make: Callable[[], ModelWorld]) -> None:
+def test_new_leader_finishes_a_move_interrupted_at_any_step(make: Callable[[], ModelWorld]) -> None:
     interrupted: set[tuple[str, bool]] = set()
     for steps in count(1):
         world, done = run_until(make, steps)
@@ -69,7 +69,7 @@ def test_every_interrupted_prefix_is_finished(make: Callable[[], ModelWorld]) ->
         world.run(2)
         assert world.violations() == []
         assert world.state == S.ACTIVE_HEALTHY and world.machine.owner == "gw-b", (steps, world.history)
-        assert all(edge.points_at == "gw-b" for edge in world.edges.values())
+        assert all(edge.routed_to == "gw-b" for edge in world.edges.values())
         assert world.machine.leader == "orchestrator-2"
         if done:
             break
@@ -77,7 +77,7 @@ def test_every_interrupted_prefix_is_finished(make: Callable[[], ModelWorld]) ->
 
 
 @pytest.mark.parametrize("make", [power_cut, drain])
-def test_every_interrupted_prefix_with_the_target_dead(make: Callable[[], ModelWorld]) -> None:
+def test_new_leader_recovers_an_interrupted_move_whose_target_died(make: Callable[[], ModelWorld]) -> None:
     """The same, and the target dies together with the leader."""
     for steps in count(1):
         world, done = run_until(make, steps)
@@ -87,39 +87,39 @@ def test_every_interrupted_prefix_with_the_target_dead(make: Callable[[], ModelW
         assert world.violations() == []
         assert world.state == S.ACTIVE_HEALTHY, (steps, world.history)
         assert world.machine.owner == ("gw-c" if make is power_cut or world.machine.owner != "gw-a" else "gw-a")
-        assert {edge.points_at for edge in world.edges.values()} == {world.machine.owner}
+        assert {edge.routed_to for edge in world.edges.values()} == {world.machine.owner}
         if done:
             break
 
 
 def test_deadlines_restart_on_the_new_leaders_clock() -> None:
     world = power_cut()
-    world.think()
+    world.reconcile()
     assert world.machine.deadline_s == world.now_s + 1.0
     successor(world)
-    world.think()
+    world.reconcile()
     assert world.state == S.FAILURE_DETECTED and world.machine.deadline_s == world.now_s + 1.0
 
 
-def test_a_leader_of_the_same_name_started_anew_gives_the_time_in_which_nobody_looked() -> None:
+def test_restarted_leader_restarts_the_deadline_of_a_move() -> None:
     """Its clock may even be the same one, and the deadline long over: no edge had a leader to answer meanwhile."""
     world = power_cut()
-    world.think()
+    world.reconcile()
     number, target = world.machine.epoch, world.machine.target
-    world.another_leads(world.leader)
+    world.change_leader(world.leader)
     world.now_s += 20.0
     for gateway in world.gateways.values():
         gateway.lost_s = gateway.lost_s and gateway.lost_s + 20.0
     world.tick(0)
-    world.think()
+    world.reconcile()
     assert world.state == S.FAILURE_DETECTED and world.machine.deadline_s == world.now_s + 1.0
     assert (world.machine.epoch, world.machine.target, world.machine.retries) == (number, target, 0)
 
 
-def test_a_look_that_was_not_committed_is_no_look() -> None:
+def test_uncommitted_decision_is_repeated_with_the_same_epoch() -> None:
     """The record before, seen again: the same decision under the same number, since neither was written."""
     world = power_cut()
     before, counter = world.machine, world.counter
-    first = world.think().record
+    first = world.reconcile().record
     world.record, world.counter = before, counter
-    assert world.think().record == first
+    assert world.reconcile().record == first

@@ -11,7 +11,7 @@ from fsm import segments
 
 @st.composite
 def locators(draw: st.DrawFn) -> str:
-    length = draw(st.integers(segments.SHORTEST, segments.LONGEST))
+    length = draw(st.integers(segments.MIN_LOCATOR_BITS, segments.MAX_LOCATOR_BITS))
     number = draw(st.integers(0x2003 << 112, (0xFD00 << 112) - 1))
     return str(IPv6Network((number >> 128 - length << 128 - length, length)))
 
@@ -23,14 +23,14 @@ def test_a_sid_is_its_locator_followed_by_the_function(locator: str, function: i
 
 
 @given(locators(), st.integers(1, 0xFFFF), st.integers(1, 0xFFFF))
-def test_two_functions_have_two_segments(locator: str, one: int, other: int) -> None:
+def test_different_srv6_functions_have_different_sids(locator: str, one: int, other: int) -> None:
     assert (segments.sid(locator, one) == segments.sid(locator, other)) == (one == other)
 
 
 @pytest.mark.parametrize("block", ["100.64.0.0/18", "10.1.0.0/30", "fd64:0:0:1::/64"])
 @given(data=st.data())
 def test_inner_addresses_count_from_the_second_address_of_the_block(block: str, data: st.DataObject) -> None:
-    number = data.draw(st.integers(0, segments.room(block) - 1))
+    number = data.draw(st.integers(0, segments.capacity(block) - 1))
     address = segments.inner_address(block, number)
     assert address == str(ip_network(block)[number + 1])
     assert address not in (str(ip_network(block)[0]), str(ip_network(block)[-1]))
@@ -49,13 +49,13 @@ def test_inner_addresses_count_from_the_second_address_of_the_block(block: str, 
         ("nonsense", "does not appear"),
     ],
 )
-def test_what_is_no_locator_is_refused_with_a_reason(text: str, why: str) -> None:
+def test_invalid_locator_is_rejected_with_a_reason(text: str, why: str) -> None:
     with pytest.raises(ValueError, match=why):
         segments.locator(text)
 
 
 @pytest.mark.parametrize("function", [0, 0x10000, -1])
-def test_a_function_out_of_range_is_refused(function: int) -> None:
+def test_srv6_function_out_of_range_is_rejected(function: int) -> None:
     with pytest.raises(ValueError, match="not from 1 to 65535"):
         segments.sid("2001:db8::/32", function)
 

@@ -9,7 +9,7 @@ import pytest
 from fsm.core import handle, settle
 from fsm.effects import Write
 from fsm.events import Event, PoolEvent
-from fsm.places import CounterPlace, HistoryPlace, MachinePlace
+from fsm.places import CounterKey, HistoryKey, MachineKey
 from fsm.pool import DEADLINES_MS, IGNORES, POOL, ROWS, STATES
 from fsm.pool_acts import PoolDraft
 from fsm.records import Plan, PoolRecord
@@ -19,7 +19,7 @@ from fsm.types import Instant, PoolState
 S, E = PoolState, PoolEvent
 NOW = Instant(1000.0, 1_700_000_000_000)
 COUNTER = 7
-MACHINE = MachinePlace("pool", "web")
+MACHINE = MachineKey("pool", "web")
 
 BASE = PoolRecord(
     "web", S.ACTIVE_HEALTHY, owner="gw-a", epoch=5, base_epoch=3, leader="o-1", plan=(Plan("gw-b", 6, 5),)
@@ -42,7 +42,7 @@ CHAIN = (*PLAN, Plan("gw-d", 7, 6))
 
 
 def event(name: PoolEvent, target: str | None = None, epoch: int | None = None, serves: bool = False) -> Event:
-    return Event(name, "a cause", target=target, epoch=epoch, serves=serves)
+    return Event(name, "a cause", target=target, epoch=epoch, is_serving=serves)
 
 
 NEW = {"epoch": 8, "base_epoch": 5, "target": "gw-c", "plan": ()}
@@ -50,8 +50,8 @@ STAYED = {"epoch": 8, "owner": "gw-a", "target": None, "switched": False}
 SENT = {"owner": "gw-b", "target": None, "epoch": 5}
 TAKEN_OVER = {"epoch": 6, "base_epoch": 5, "owner": "gw-a", "target": "gw-b", "plan": CHAIN[1:], "moves_s": (1000.0,)}
 SECOND = {"epoch": 7, "base_epoch": 6, "owner": "gw-b", "target": "gw-d", "plan": (), "plans_told": (7,)}
-OF_A_PLAN = (E.PLAN_EXECUTED, E.PLAN_SUPERSEDED)
-OUTBID = {"epoch": 8, "base_epoch": 5, "owner": "gw-a", "plan": ()}
+PLAN_EVENTS = (E.PLAN_EXECUTED, E.PLAN_SUPERSEDED)
+SUPERSEDED = {"epoch": 8, "base_epoch": 5, "owner": "gw-a", "plan": ()}
 AT_REST = (S.ACTIVE_HEALTHY, S.IDLE)
 NUMBERED = tuple(s for s in S if s not in (S.TERMINATING, S.PENDING))
 MOVING = (S.FAILURE_DETECTED, S.WITHDRAWN)
@@ -258,9 +258,9 @@ EXPECTED: list[Expectation] = [
         )
         for state in (S.ACTIVE_HEALTHY, S.IDLE, S.STRANDED, S.HELD)
     ),
-    (event(E.EDGE_RENEWED), (S.ACTIVE_HEALTHY, S.IDLE, S.STRANDED, S.HELD, S.TERMINATING), {}, None, OUTBID),
-    (event(E.NUMBER_REFUSED), tuple(s for s in NUMBERED if s != S.DRAINING), {}, None, OUTBID),
-    (event(E.NUMBER_REFUSED), (S.DRAINING,), {"base_epoch": 4}, None, OUTBID | {"base_epoch": 4}),
+    (event(E.EDGE_RENEWED), (S.ACTIVE_HEALTHY, S.IDLE, S.STRANDED, S.HELD, S.TERMINATING), {}, None, SUPERSEDED),
+    (event(E.NUMBER_REFUSED), tuple(s for s in NUMBERED if s != S.DRAINING), {}, None, SUPERSEDED),
+    (event(E.NUMBER_REFUSED), (S.DRAINING,), {"base_epoch": 4}, None, SUPERSEDED | {"base_epoch": 4}),
     (MEASURED, (S.ACTIVE_HEALTHY, S.IDLE, S.HELD), {}, None, {"last_move": {"outage_ms": 151.4}, "plan": PLAN}),
     (
         event(E.DELETE_REQUESTED),
@@ -279,7 +279,9 @@ CASES = [(e, state, before, to or state, after) for e, states, before, to, after
 @pytest.mark.parametrize(
     ("fired", "state", "before", "to", "after"), CASES, ids=[f"{c[0].name}-{c[1]}-{n}" for n, c in enumerate(CASES)]
 )
-def test_row_leads_where_it_shall(fired: Event, state: str, before: Fields, to: str, after: Fields) -> None:
+def test_each_transition_reaches_its_expected_state_and_fields(
+    fired: Event, state: str, before: Fields, to: str, after: Fields
+) -> None:
     record = replace(record_in(state), **before)
     step = handle(record, fired, NOW, COUNTER)
     assert not step.ignored
@@ -293,32 +295,32 @@ def test_row_leads_where_it_shall(fired: Event, state: str, before: Fields, to: 
     assert (entry.epoch, entry.owner, entry.target) == (step.record.epoch, step.record.owner, step.record.target)
 
 
-def test_every_row_has_a_case() -> None:
+def test_every_transition_has_a_test_case() -> None:
     """A row that no case takes is untested: each (event, source, destination) of the table is expected somewhere."""
     rows = {(row.event, source, row.dest) for row in ROWS for source in row.sources}
     assert rows == {(fired.name, state, to) for fired, state, _, to, _ in CASES}
 
 
-def test_effects_of_a_step() -> None:
+def test_transition_writes_counter_record_and_history() -> None:
     step = handle(record_in(S.ACTIVE_HEALTHY), event(E.OWNER_UNFIT, "gw-c"), NOW, COUNTER)
     taken, saved, appended = step.effects
-    assert taken == Write(CounterPlace(), 8) and step.epoch_counter == 8
+    assert taken == Write(CounterKey(), 8) and step.epoch_counter == 8
     assert saved == Write(MACHINE, step.record)
-    assert appended == Write(HistoryPlace("pool", "web", step.entries[0].seq), step.entries[0])
+    assert appended == Write(HistoryKey("pool", "web", step.entries[0].seq), step.entries[0])
 
 
-def test_paths_removed_forgets_the_machine() -> None:
+def test_paths_removed_event_deletes_the_pool_record() -> None:
     step = handle(record_in(S.TERMINATING), event(E.PATHS_REMOVED), NOW, COUNTER)
-    assert step.forgotten and step.effects == (Write(MACHINE, None),)
+    assert step.deleted and step.effects == (Write(MACHINE, None),)
 
 
-def test_settle_stops_at_an_event_that_nobody_wants() -> None:
+def test_settle_stops_at_an_ignored_event() -> None:
     record = record_in(S.ACTIVE_HEALTHY)
     step = settle(record, lambda _: event(E.ANNOUNCED), NOW, COUNTER)
     assert step.record is record and step.effects == ()
 
 
-def test_settle_refuses_to_go_round_for_ever() -> None:
+def test_settle_fails_on_an_endless_event_loop() -> None:
     with pytest.raises(AssertionError, match="events without end"):
         settle(record_in(S.FAILURE_DETECTED), lambda _: event(E.TARGET_LOST, "gw-c"), NOW, COUNTER)
 
@@ -328,7 +330,7 @@ def test_settle_saves_once_and_records_every_transition() -> None:
     step = settle(record_in(S.FAILURE_DETECTED), lambda _: next(events, None), NOW, COUNTER)
     saved, first, second = step.effects
     assert saved == Write(MACHINE, step.record) and step.record.state == S.PEER_UPDATED
-    assert [first, second] == [Write(HistoryPlace("pool", "web", entry.seq), entry) for entry in step.entries]
+    assert [first, second] == [Write(HistoryKey("pool", "web", entry.seq), entry) for entry in step.entries]
     assert [entry.seq for entry in step.entries] == [1, 2]
 
 
@@ -345,16 +347,16 @@ def test_ignored_event_changes_nothing_and_says_why(name: str, state: str) -> No
     assert step.ignored and step.ignored != "no guard of its rows holds"
 
 
-def test_table_is_total() -> None:
+def test_every_event_in_every_state_is_handled_or_explicitly_ignored() -> None:
     """Every event in every state has an outcome: a row taken or a reason."""
     for state in STATES:
         for name in PoolEvent:
-            fired = Event(name, "a cause", target=None, epoch=6 if name in OF_A_PLAN else None)
+            fired = Event(name, "a cause", target=None, epoch=6 if name in PLAN_EVENTS else None)
             step = handle(record_in(state.name), fired, NOW, COUNTER)
             assert bool(step.entries) != bool(step.ignored), (state.name, name)
 
 
-def test_unknown_event_is_refused() -> None:
+def test_state_table_rejects_an_unknown_event() -> None:
     with pytest.raises(ValueError, match="no event"):
         POOL.fire(draft_of(), "Nonsense")
 
@@ -363,7 +365,7 @@ def draft_of() -> PoolDraft:
     return PoolDraft(S.ACTIVE_HEALTHY, record_in(S.ACTIVE_HEALTHY), event(E.ANNOUNCED), NOW, COUNTER)
 
 
-def test_an_act_that_raises_leaves_the_state() -> None:
+def test_failing_transition_action_leaves_the_state_unchanged() -> None:
     """A plan executed without its epoch is a fault of the caller; the draft stays where it was."""
     draft = draft_of()
     draft.event = Event(E.PLAN_EXECUTED, "a cause", target="gw-b")
@@ -432,16 +434,16 @@ FAULTS: list[tuple[Callable[[Parts], None], str]] = [
 ]
 
 
-def test_lamp_is_a_table() -> None:
+def test_state_table_engine_works_for_a_model_other_than_pools() -> None:
     """The engine knows nothing of pools: another record type and other words work as well."""
     model = Lamp("off")
     table = Table[Lamp](**lamp())
     assert table.fire(model, "press") and model.state == "on"
-    assert not table.fire(model, "burn") and table.reason("on", "burn") == "it never burns out"
+    assert not table.fire(model, "burn") and table.ignore_reason("on", "burn") == "it never burns out"
 
 
 @pytest.mark.parametrize(("plant", "complaint"), FAULTS, ids=[f[1] for f in FAULTS])
-def test_lint_refuses(plant: Callable[[Parts], None], complaint: str) -> None:
+def test_state_table_lint_rejects_invalid_tables(plant: Callable[[Parts], None], complaint: str) -> None:
     parts = lamp()
     plant(parts)
     with pytest.raises(TableError, match=complaint):

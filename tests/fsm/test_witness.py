@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.records import AgentRecord, EdgeReport, GatewayDrain, GatewayWitness, NodeReport, Precondition
-from fsm.types import PROBE_UNFIT_AFTER, Heartbeat, Judgement, Probe, Session
-from fsm.witness import GatewayView, Sight, World, combine, judge, lan_is_lost, view_gateway
+from fsm.records import AgentRecord, EdgeReport, GatewayDrain, GatewayObservation, NodeReport, Precondition
+from fsm.types import PROBE_UNFIT_AFTER, Health, Heartbeat, Probe, Session
+from fsm.witness import GatewayView, HealthSnapshot, Liveness, assess, assess_gateway, combine, lan_is_lost
 from tests.fsm.world import ModelWorld
 
-J = Judgement
+J = Health
 UP, DOWN, UNKNOWN = Session.UP, Session.DOWN, Session.UNKNOWN
 ANY = tuple(Heartbeat)
 OLD = (Heartbeat.STALE, Heartbeat.EXPIRED)
@@ -41,14 +41,16 @@ CASES = [(s, h, p, m, j) for s, hs, p, m, j in TABLE for h in hs]
 
 
 @pytest.mark.parametrize(("session", "heartbeat", "probe", "missed", "judgement"), CASES)
-def test_judgement(session: str, heartbeat: str, probe: str, missed: int, judgement: Judgement) -> None:
-    seen = GatewayWitness(session, probe, missed)
-    assert judge(seen, heartbeat) is judgement
+def test_gateway_health_follows_from_session_heartbeat_and_probe(
+    session: str, heartbeat: str, probe: str, missed: int, judgement: Health
+) -> None:
+    seen = GatewayObservation(session, probe, missed)
+    assert assess(seen, heartbeat) is judgement
     well = judgement in (J.HEALTHY, J.SUSPECT) and probe != Probe.FAILING
-    assert judge(replace(seen, full_size="failing"), heartbeat) is (J.IMPAIRED if well else judgement)
+    assert assess(replace(seen, full_size="failing"), heartbeat) is (J.IMPAIRED if well else judgement)
 
 
-def test_judgement_table_is_whole() -> None:
+def test_health_cases_cover_every_session_heartbeat_and_probe_combination() -> None:
     """Every session x heartbeat x probe has at least one case."""
     assert {(s, h, p) for s, h, p, _, _ in CASES} == {(s, h, p) for s in Session for h in Heartbeat for p in Probe}
 
@@ -74,33 +76,33 @@ def test_judgement_table_is_whole() -> None:
         ([J.IMPAIRED, J.DEAD], J.NONE),
     ],
 )
-def test_edges_combine(words: list[Judgement], judgement: Judgement) -> None:
+def test_health_from_several_edges_combines_in_any_order(words: list[Health], judgement: Health) -> None:
     assert combine(words) is judgement
     assert combine(words[::-1]) is judgement
 
 
 # ---- one gateway in a world --------------------------------------------------------------------------------------
 
-GOOD = GatewayWitness("up", "passing", 0, True, "passing")
+GOOD = GatewayObservation("up", "passing", 0, True, "passing")
 NODE = NodeReport("1", True, lan_targets=1, lan_reached=1, lan_answering=("10.10.0.13",))
 LAN_LOST = {"lan_reached": 0, "lan_answering": (), "lan_missed": ("10.10.0.13",)}
-FRESH_SIGHT = Sight(Heartbeat.FRESH, 0.1, 0.0, AgentRecord("x", "node", "1", "1"))
+FRESH_LIVENESS = Liveness(Heartbeat.FRESH, 0.1, 0.0, AgentRecord("x", "node", "1", "1"))
 LOCATED = AgentRecord("gw-a", "node", "1", "1", lan_address="10.10.0.11")
 GROUP = ModelWorld().group
 
 
-def world(**changes: object) -> World:
+def world(**changes: object) -> HealthSnapshot:
     """Both gateways good, as one edge sees them."""
-    whole = World(
-        edges={"edge-1": FRESH_SIGHT},
-        nodes={"gw-a": FRESH_SIGHT, "gw-b": FRESH_SIGHT},
+    whole = HealthSnapshot(
+        edges={"edge-1": FRESH_LIVENESS},
+        nodes={"gw-a": FRESH_LIVENESS, "gw-b": FRESH_LIVENESS},
         edge_reports={"edge-1": EdgeReport("1", {"gw-a": GOOD, "gw-b": GOOD}, "up")},
         node_reports={"gw-a": NODE, "gw-b": NODE},
     )
     return replace(whole, **changes)  # type: ignore[arg-type]
 
 
-def seen(**changes: object) -> dict[str, EdgeReport]:
+def edge_reports_with(**changes: object) -> dict[str, EdgeReport]:
     """The edge's report with gw-a seen differently."""
     witness = replace(GOOD, **changes)  # type: ignore[arg-type]
     return {"edge-1": EdgeReport("1", {"gw-a": witness, "gw-b": GOOD}, "up")}
@@ -110,45 +112,47 @@ def node(**changes: object) -> dict[str, NodeReport]:
     return {"gw-a": replace(NODE, **changes), "gw-b": NODE}  # type: ignore[arg-type]
 
 
-def gw_a(of: World) -> GatewayView:
-    return view_gateway("gw-a", GROUP, of)
+def gw_a(of: HealthSnapshot) -> GatewayView:
+    return assess_gateway("gw-a", GROUP, of)
 
 
-def test_good_gateway_is_ready() -> None:
+def test_healthy_gateway_is_ready() -> None:
     view = gw_a(world())
-    assert view.ready and view.judgement is J.HEALTHY and view.answers and view.heard and view.not_ready == ()
+    assert view.ready and view.health is J.HEALTHY and view.reachable and view.heartbeat_fresh and view.not_ready == ()
     assert view.evidence == {"session": "up", "probe": "passing", "heartbeat": "fresh"}
 
 
-def test_a_gateway_that_lacks_something_by_its_own_word_is_impaired() -> None:
+def test_gateway_that_reports_a_missing_requirement_is_impaired() -> None:
     view = gw_a(world(node_reports=node(lacking=("the fabric's router does not answer",))))
-    assert view.judgement is J.IMPAIRED and not view.ready and view.answers
-    assert view.lacking == view.not_ready == ("the fabric's router does not answer",)
-    dead = world(edge_reports=seen(session="down", probe="failing", missed=5), node_reports=node(lacking=("much",)))
-    assert gw_a(dead).judgement is J.DEAD
+    assert view.health is J.IMPAIRED and not view.ready and view.reachable
+    assert view.impairments == view.not_ready == ("the fabric's router does not answer",)
+    dead = world(
+        edge_reports=edge_reports_with(session="down", probe="failing", missed=5), node_reports=node(lacking=("much",))
+    )
+    assert gw_a(dead).health is J.DEAD
 
 
-def test_a_family_that_is_worse_than_the_other_is_evidence() -> None:
-    view = gw_a(world(edge_reports=seen(probe="failing", missed=5, family="IPv6")))
-    assert view.judgement is J.UNFIT
+def test_evidence_names_the_failing_address_family() -> None:
+    view = gw_a(world(edge_reports=edge_reports_with(probe="failing", missed=5, family="IPv6")))
+    assert view.health is J.UNFIT
     assert view.evidence["probe_family"] == "IPv6"
 
 
 NOT_READY = [
-    (world(nodes={"gw-a": Sight(Heartbeat.STALE, 1.5), "gw-b": FRESH_SIGHT}), "heartbeat stale"),
-    (world(nodes={"gw-b": FRESH_SIGHT}), "heartbeat expired"),
+    (world(nodes={"gw-a": Liveness(Heartbeat.STALE, 1.5), "gw-b": FRESH_LIVENESS}), "heartbeat stale"),
+    (world(nodes={"gw-b": FRESH_LIVENESS}), "heartbeat expired"),
     (world(node_reports={"gw-b": NODE}), "no report from its agent"),
     (
         world(node_reports=node(ready=False, preconditions=(Precondition("rp_filter", False),))),
         "preconditions: rp_filter",
     ),
     (world(node_reports=node(ready=False)), "preconditions: not all checked"),
-    (world(edge_reports=seen(session="unknown")), "session not up (unknown)"),
-    (world(edge_reports=seen(session="down")), "session not up (down)"),
-    (world(edge_reports=seen(settled=False)), "probes not settled"),
-    (world(edge_reports=seen(full_size="failing")), "large packets are lost"),
-    (world(edge_reports=seen(new_connections="failing")), "new connections are blocked"),
-    (world(edges={"edge-1": Sight(Heartbeat.STALE, 2.0)}), "no edge agent is sending heartbeats"),
+    (world(edge_reports=edge_reports_with(session="unknown")), "session not up (unknown)"),
+    (world(edge_reports=edge_reports_with(session="down")), "session not up (down)"),
+    (world(edge_reports=edge_reports_with(settled=False)), "probes not settled"),
+    (world(edge_reports=edge_reports_with(full_size="failing")), "large packets are lost"),
+    (world(edge_reports=edge_reports_with(new_connections="failing")), "new connections are blocked"),
+    (world(edges={"edge-1": Liveness(Heartbeat.STALE, 2.0)}), "no edge agent is sending heartbeats"),
     (world(node_reports=node(**LAN_LOST)), "cluster LAN lost"),
     (world(drains={"gw-a": GatewayDrain("gw-a", "r", "b")}), "drained"),
     (world(node_reports=node(leaving=True)), "shutting down"),
@@ -156,136 +160,140 @@ NOT_READY = [
 
 
 @pytest.mark.parametrize(("of", "reason"), NOT_READY, ids=[n[1] for n in NOT_READY])
-def test_not_ready(of: World, reason: str) -> None:
+def test_unready_gateway_gives_the_reason(of: HealthSnapshot, reason: str) -> None:
     view = gw_a(of)
     assert not view.ready and reason in view.not_ready
-    assert view_gateway("gw-b", GROUP, of).ready or "edge" in reason
+    assert assess_gateway("gw-b", GROUP, of).ready or "edge" in reason
 
 
 PASSES = ("heartbeat stale", "probes not settled")
 
 
 @pytest.mark.parametrize(("of", "reason"), NOT_READY, ids=[n[1] for n in NOT_READY])
-def test_usable_is_what_will_be_ready_in_a_moment(of: World, reason: str) -> None:
+def test_gateway_is_usable_if_it_is_only_briefly_unready(of: HealthSnapshot, reason: str) -> None:
     assert gw_a(of).usable is (reason in PASSES)
     assert gw_a(world()).usable
 
 
-def test_no_fresh_edge_is_no_judgement() -> None:
+def test_gateway_health_is_unknown_without_a_live_edge() -> None:
     """An edge that nobody hears from proves nothing, whatever its last report says."""
-    dead = EdgeReport("1", {"gw-a": GatewayWitness("down", "failing", 5)}, "up")
-    view = gw_a(world(edges={"edge-1": Sight(Heartbeat.EXPIRED, 9.0)}, edge_reports={"edge-1": dead}))
-    assert view.judgement is J.NONE and not view.answers
+    dead = EdgeReport("1", {"gw-a": GatewayObservation("down", "failing", 5)}, "up")
+    view = gw_a(world(edges={"edge-1": Liveness(Heartbeat.EXPIRED, 9.0)}, edge_reports={"edge-1": dead}))
+    assert view.health is J.NONE and not view.reachable
 
 
-def test_edge_without_a_report_is_no_judgement() -> None:
-    assert gw_a(world(edge_reports={})).judgement is J.NONE
+def test_gateway_health_is_unknown_without_an_edge_report() -> None:
+    assert gw_a(world(edge_reports={})).health is J.NONE
 
 
-def test_suspect_counts_its_age() -> None:
-    view = gw_a(world(nodes={"gw-a": Sight(Heartbeat.STALE, 1.5), "gw-b": FRESH_SIGHT}))
-    assert view.judgement is J.SUSPECT and view.suspect_s == 1.5 and view.answers
+def test_suspect_gateway_records_the_age_of_its_heartbeat() -> None:
+    view = gw_a(world(nodes={"gw-a": Liveness(Heartbeat.STALE, 1.5), "gw-b": FRESH_LIVENESS}))
+    assert view.health is J.SUSPECT and view.suspect_s == 1.5 and view.reachable
 
 
 # ---- several edges -----------------------------------------------------------------------------------------------
 
 TWO = ModelWorld(edges=("edge-1", "edge-2")).group
-DEAD = GatewayWitness("down", "failing", PROBE_UNFIT_AFTER)
+DEAD = GatewayObservation("down", "failing", PROBE_UNFIT_AFTER)
 
 
-def at_two(*reports: EdgeReport | None, **changes: object) -> World:
+def two_edge_snapshot(*reports: EdgeReport | None, **changes: object) -> HealthSnapshot:
     """Each of two edges reports that, or has not reported yet."""
     told = {f"edge-{number}": report for number, report in enumerate(reports, 1) if report is not None}
-    return world(edges=dict.fromkeys(("edge-1", "edge-2"), FRESH_SIGHT), edge_reports=told, **changes)
+    return world(edges=dict.fromkeys(("edge-1", "edge-2"), FRESH_LIVENESS), edge_reports=told, **changes)
 
 
-def report(gw_a: GatewayWitness, gw_b: GatewayWitness = GOOD) -> EdgeReport:
+def report(gw_a: GatewayObservation, gw_b: GatewayObservation = GOOD) -> EdgeReport:
     return EdgeReport("1", {"gw-a": gw_a, "gw-b": gw_b}, "up")
 
 
-def test_an_edge_that_has_not_reported_yet_is_not_cut_off() -> None:
+def test_gateway_health_is_unknown_until_every_edge_has_reported() -> None:
     """It may see the gateway well in a moment: the other edge alone decides nothing."""
-    assert view_gateway("gw-a", TWO, at_two(report(DEAD), None)).judgement is J.NONE
-    assert view_gateway("gw-a", TWO, at_two(report(DEAD), report(DEAD, DEAD))).judgement is J.DEAD, "this one is"
+    assert assess_gateway("gw-a", TWO, two_edge_snapshot(report(DEAD), None)).health is J.NONE
+    assert assess_gateway("gw-a", TWO, two_edge_snapshot(report(DEAD), report(DEAD, DEAD))).health is J.DEAD, (
+        "this one is"
+    )
 
 
-def test_where_it_is_down_is_told_only_if_it_is_not_so_everywhere() -> None:
-    assert view_gateway("gw-a", TWO, at_two(report(DEAD), report(GOOD))).down_at == ("edge-1",)
-    assert view_gateway("gw-a", TWO, at_two(report(DEAD), report(DEAD))).down_at == ()
+def test_down_at_lists_edges_only_for_a_partial_failure() -> None:
+    assert assess_gateway("gw-a", TWO, two_edge_snapshot(report(DEAD), report(GOOD))).down_at == ("edge-1",)
+    assert assess_gateway("gw-a", TWO, two_edge_snapshot(report(DEAD), report(DEAD))).down_at == ()
 
 
-def test_evidence_of_several_edges_names_those_that_say_something() -> None:
+def test_evidence_from_several_edges_names_each_edge_with_data() -> None:
     held_back = replace(DEAD, reason="Hold timer expired")
-    evidence = view_gateway("gw-a", TWO, at_two(report(GOOD), report(held_back))).evidence
+    evidence = assess_gateway("gw-a", TWO, two_edge_snapshot(report(GOOD), report(held_back))).evidence
     assert evidence["session"] == "edge-1 up, edge-2 down"
     assert evidence["session_reason"] == "edge-2 Hold timer expired"
 
 
-def test_an_edge_that_is_cut_off_makes_nobodys_word_on_the_lan_worthless() -> None:
+def test_isolated_edge_does_not_invalidate_lan_reports() -> None:
     reports = node(**LAN_LOST)
-    assert lan_is_lost("gw-a", TWO, at_two(report(GOOD), report(DEAD, DEAD), node_reports=reports))
-    assert not lan_is_lost("gw-a", TWO, at_two(report(GOOD), report(GOOD, DEAD), node_reports=reports))
+    assert lan_is_lost("gw-a", TWO, two_edge_snapshot(report(GOOD), report(DEAD, DEAD), node_reports=reports))
+    assert not lan_is_lost("gw-a", TWO, two_edge_snapshot(report(GOOD), report(GOOD, DEAD), node_reports=reports))
 
 
 # ---- the cluster LAN ---------------------------------------------------------------------------------------------
 
 
-def test_lan_lost_alone_is_unfit() -> None:
+def test_gateway_that_alone_lost_its_lan_is_unhealthy() -> None:
     view = gw_a(world(node_reports=node(**LAN_LOST)))
-    assert view.judgement is J.UNFIT and view.evidence["lan"] == "lost"
+    assert view.health is J.UNFIT and view.evidence["lan"] == "lost"
 
 
-def test_lan_lost_by_all_is_nobodys_fault() -> None:
+def test_gateways_stay_healthy_if_all_lost_the_lan() -> None:
     reports = dict.fromkeys(("gw-a", "gw-b"), node(**LAN_LOST)["gw-a"])
-    assert gw_a(world(node_reports=reports)).judgement is J.HEALTHY
+    assert gw_a(world(node_reports=reports)).health is J.HEALTHY
 
 
 @pytest.mark.parametrize(
     "of",
     [
         world(node_reports=node(lan_targets=0, lan_reached=0)),
-        world(node_reports=node(**LAN_LOST), nodes={"gw-a": FRESH_SIGHT, "gw-b": Sight(Heartbeat.STALE, 2.0)}),
+        world(node_reports=node(**LAN_LOST), nodes={"gw-a": FRESH_LIVENESS, "gw-b": Liveness(Heartbeat.STALE, 2.0)}),
         world(
             node_reports=node(**LAN_LOST),
-            edge_reports={"edge-1": EdgeReport("1", {"gw-a": GOOD, "gw-b": GatewayWitness("down", "failing", 2)})},
+            edge_reports={"edge-1": EdgeReport("1", {"gw-a": GOOD, "gw-b": GatewayObservation("down", "failing", 2)})},
         ),
         world(
             node_reports={**node(**LAN_LOST), "gw-b": replace(NODE, lan_answering=("10.10.0.11",))},
-            nodes={"gw-a": replace(FRESH_SIGHT, record=LOCATED), "gw-b": FRESH_SIGHT},
+            nodes={"gw-a": replace(FRESH_LIVENESS, record=LOCATED), "gw-b": FRESH_LIVENESS},
         ),
     ],
     ids=["nobody to reach", "the other is silent", "the other was just lost", "the other may be lost, not told yet"],
 )
-def test_a_dead_neighbour_is_no_witness_of_the_lan(of: World) -> None:
+def test_dead_peers_lan_report_is_ignored(of: HealthSnapshot) -> None:
     """The last report of a standby that was cut from power says that it reaches others: it proves nothing now."""
-    assert gw_a(of).judgement is J.HEALTHY
+    assert gw_a(of).health is J.HEALTHY
 
 
 THREE = ModelWorld(("gw-a", "gw-b", "gw-c")).group
 
 
-def of_three(*answering: tuple[str, ...]) -> World:
+def three_gateway_snapshot(*answering: tuple[str, ...]) -> HealthSnapshot:
     """gw-a reaches nobody and misses no node by its own configuration; the others reach those."""
     lost = replace(NODE, lan_reached=0, lan_answering=())
     others = {f"gw-{n}": replace(NODE, lan_answering=a) for n, a in zip("bc", answering, strict=True)}
     seen_by = {"edge-1": EdgeReport("1", dict.fromkeys(("gw-a", "gw-b", "gw-c"), GOOD), "up")}
-    nodes = dict.fromkeys(("gw-a", "gw-b", "gw-c"), FRESH_SIGHT)
+    nodes = dict.fromkeys(("gw-a", "gw-b", "gw-c"), FRESH_LIVENESS)
     return world(nodes=nodes, node_reports={"gw-a": lost, **others}, edge_reports=seen_by)
 
 
-def test_one_gateway_alone_takes_nobodys_lan_away() -> None:
+def test_single_peers_report_does_not_prove_a_lost_lan() -> None:
     """A standby that is deaf to the owner, and says that it reaches others, would get all its pools."""
-    assert not lan_is_lost("gw-a", THREE, of_three(("10.10.0.99",), ()))
-    assert lan_is_lost("gw-a", THREE, of_three(("10.10.0.13",), ("10.10.0.12",))), "two that reach each other"
+    assert not lan_is_lost("gw-a", THREE, three_gateway_snapshot(("10.10.0.99",), ()))
+    assert lan_is_lost("gw-a", THREE, three_gateway_snapshot(("10.10.0.13",), ("10.10.0.12",))), (
+        "two that reach each other"
+    )
     reports = {**node(**{**LAN_LOST, "lan_missed": ()}), "gw-b": NODE}
     assert not lan_is_lost("gw-a", GROUP, world(node_reports=reports)), "nobody but gw-b says that 10.10.0.13 is there"
 
 
-def test_a_node_that_is_dead_takes_nobodys_lan_away() -> None:
+def test_dead_lan_node_does_not_mark_a_gateways_lan_as_lost() -> None:
     reports = {**node(**LAN_LOST), "gw-b": replace(NODE, lan_answering=("10.10.0.14",))}
     assert not lan_is_lost("gw-a", GROUP, world(node_reports=reports))
 
 
-def test_lan_of_a_silent_gateway_is_not_judged() -> None:
-    sights = {"gw-a": Sight(Heartbeat.STALE, 1.5), "gw-b": FRESH_SIGHT}
-    assert gw_a(world(node_reports=node(**LAN_LOST), nodes=sights)).judgement is J.SUSPECT
+def test_lan_report_of_a_gateway_with_a_stale_heartbeat_is_ignored() -> None:
+    sights = {"gw-a": Liveness(Heartbeat.STALE, 1.5), "gw-b": FRESH_LIVENESS}
+    assert gw_a(world(node_reports=node(**LAN_LOST), nodes=sights)).health is J.SUSPECT

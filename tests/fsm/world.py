@@ -8,22 +8,22 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from fsm import core
-from fsm.conditions import observe
-from fsm.desired import EDGE, NODE, Key, pool_desired
+from fsm.conditions import update_status
+from fsm.desired import EDGE, NODE, AgentId, pool_desired
 from fsm.evaluate import next_event
 from fsm.events import Event
 from fsm.fence import FenceState
 from fsm.invariants import (
+    AppliedEpoch,
     EdgeSnapshot,
-    Obeyed,
     PrefixSnapshot,
-    epochs_have_one_owner,
-    epochs_rise,
-    never_backwards,
-    one_command,
-    one_path,
-    plan_faults,
-    plans_keep_their_numbers,
+    check_applied_epochs,
+    check_epoch_owners,
+    check_epochs_increase,
+    check_plan_chain,
+    check_reserved_epochs,
+    check_single_command,
+    check_single_path,
 )
 from fsm.places import MachineId
 from fsm.pool_view import PoolView
@@ -35,7 +35,7 @@ from fsm.records import (
     EdgeReport,
     EdgeSpec,
     GatewayDrain,
-    GatewayWitness,
+    GatewayObservation,
     HistoryEntry,
     NodePool,
     NodePoolReport,
@@ -46,9 +46,9 @@ from fsm.records import (
 )
 from fsm.split import with_partial_paths
 from fsm.types import Heartbeat, Instant
-from fsm.witness import GatewayView, Sight, World, view_gateway
+from fsm.witness import GatewayView, HealthSnapshot, Liveness, assess_gateway
 from orchestrator.store.records import decode, encode
-from tests.paper import PaperEdge, PaperGateway
+from tests.paper import FakeEdge, FakeGateway
 
 POOL = "web"
 PREFIXES = ("192.0.2.0/26",)
@@ -56,7 +56,7 @@ STALE_S, EXPIRED_S = 1.0, 3.0
 
 
 @dataclass
-class ModelGateway(PaperGateway):
+class ModelGateway(FakeGateway):
     """A gateway, and what the store has of it."""
 
     lan_targets: int = 1
@@ -67,26 +67,26 @@ class ModelGateway(PaperGateway):
 
 
 @dataclass
-class ModelEdge(PaperEdge):
+class ModelEdge(FakeEdge):
     """An edge, and what the store has of it."""
 
     reachable: bool = True
-    late: bool = False
-    """Its reports of pools are under way: `hear` brings them."""
+    reports_delayed: bool = False
+    """Its reports of pools are under way: `deliver_reports` brings them."""
     lost_s: float | None = None
     fresh_since_s: float = 0.0
     instance: int = 1
     report: EdgePoolReport | None = None
-    witnesses: dict[str, GatewayWitness] = field(default_factory=dict)
+    witnesses: dict[str, GatewayObservation] = field(default_factory=dict)
 
     @property
-    def points_at(self) -> str | None:
+    def routed_to(self) -> str | None:
         """Where it sends the pool."""
         return self.routes.get(POOL)
 
     def registered(self) -> AgentRecord:
         """As it stands in the store."""
-        incarnation = f"i-{self.instance}@{self.born_revision}"
+        incarnation = f"i-{self.instance}@{self.first_revision}"
         return AgentRecord(self.name, "edge", f"i-{self.instance}", "1", "key", incarnation=incarnation)
 
     def snapshot(self) -> EdgeSnapshot | None:
@@ -94,13 +94,13 @@ class ModelEdge(PaperEdge):
         taken = self.fence.pools.get(POOL)
         if taken is None or self.failed:
             return None
-        through = (self.points_at,) if self.points_at else ()
+        through = (self.routed_to,) if self.routed_to else ()
         seen = PrefixSnapshot(through, through, taken.command.epoch, taken.command.owner)
         return EdgeSnapshot(self.name, dict.fromkeys(taken.command.prefixes, seen))
 
 
 class ModelWorld:
-    """All of it. `think` is one look of the leader, `obey` lets agents do what they are told, `tick` passes time."""
+    """All of it. `reconcile` is one look of the leader, `run_agents` lets agents do what they are told, `tick` passes time."""
 
     def __init__(self, gateways: tuple[str, ...] = ("gw-a", "gw-b"), edges: tuple[str, ...] = ("edge-1",)) -> None:
         self.now_s = 1000.0
@@ -122,33 +122,33 @@ class ModelWorld:
         self.record: PoolRecord | None = None
         self.forgotten = False
         self.history: list[HistoryEntry] = []
-        self.desired: dict[Key, EdgePool | NodePool] = {}
-        self.desired_revision: dict[Key, int] = {}
-        self.applied: list[Obeyed] = []
-        self.others: set[int] = set()
+        self.desired: dict[AgentId, EdgePool | NodePool] = {}
+        self.desired_revision: dict[AgentId, int] = {}
+        self.applied: list[AppliedEpoch] = []
+        self.foreign_epochs: set[int] = set()
         """Numbers that were given to other pools."""
         self.armed: dict[int, Plan] = {}
         """Every plan that an edge was ever told, by its number."""
         self.last_step: core.Step | None = None
-        self._watch()
+        self._update_reports()
 
     # ---- what the leader sees --------------------------------------------------------------------------------------
 
-    def _sight(self, alive: bool, lost_s: float | None, fresh_since_s: float = 0.0) -> Sight:
+    def _liveness(self, alive: bool, lost_s: float | None, fresh_since_s: float = 0.0) -> Liveness:
         if alive or lost_s is None:
-            return Sight(Heartbeat.FRESH, 0.0, fresh_since_s)
+            return Liveness(Heartbeat.FRESH, 0.0, fresh_since_s)
         age_s = self.now_s - lost_s
         if age_s < STALE_S:
-            return Sight(Heartbeat.FRESH, age_s, fresh_since_s)
-        return Sight(Heartbeat.STALE if age_s < EXPIRED_S else Heartbeat.EXPIRED, age_s, fresh_since_s)
+            return Liveness(Heartbeat.FRESH, age_s, fresh_since_s)
+        return Liveness(Heartbeat.STALE if age_s < EXPIRED_S else Heartbeat.EXPIRED, age_s, fresh_since_s)
 
-    def world(self) -> World:
-        return World(
+    def world(self) -> HealthSnapshot:
+        return HealthSnapshot(
             edges={
-                e.name: replace(self._sight(e.reachable, e.lost_s, e.fresh_since_s), record=e.registered())
+                e.name: replace(self._liveness(e.reachable, e.lost_s, e.fresh_since_s), record=e.registered())
                 for e in self.edges.values()
             },
-            nodes={g.name: self._sight(g.alive, g.lost_s) for g in self.gateways.values()},
+            nodes={g.name: self._liveness(g.alive, g.lost_s) for g in self.gateways.values()},
             edge_reports={e.name: EdgeReport("1", dict(e.witnesses), "up") for e in self.edges.values()},
             node_reports={
                 g.name: NodeReport("1", True, (), g.lan_targets, len(g.lan), g.leaving, lan_answering=g.lan)
@@ -159,7 +159,7 @@ class ModelWorld:
 
     def views(self) -> Mapping[str, GatewayView]:
         world = self.world()
-        views = {name: view_gateway(name, self.group, world) for name in self.group.gateways}
+        views = {name: assess_gateway(name, self.group, world) for name in self.group.gateways}
         return with_partial_paths(views, self.spec)
 
     def view(self) -> PoolView:
@@ -172,9 +172,9 @@ class ModelWorld:
             edges=world.edges,
             edge_reports={e.name: e.report for e in self.edges.values() if e.report is not None},
             node_reports={g.name: g.report for g in self.gateways.values() if g.report is not None},
-            ready_since_s={g.name: g.good_since_s for g in self.gateways.values()},
-            answering_since_s={g.name: max(g.good_since_s, 1000.0) for g in self.gateways.values() if g.passes},
-            orders={
+            ready_since_s={g.name: g.healthy_since_s for g in self.gateways.values()},
+            reachable_since_s={g.name: max(g.healthy_since_s, 1000.0) for g in self.gateways.values() if g.passes},
+            commands={
                 name: (command, self.desired_revision[role, name])
                 for (role, name), command in self.desired.items()
                 if isinstance(command, EdgePool)
@@ -186,7 +186,7 @@ class ModelWorld:
     def instant(self) -> Instant:
         return Instant(self.now_s, int(self.now_s * 1000))
 
-    def think(self, first: Event | None = None) -> core.Step:
+    def reconcile(self, first: Event | None = None) -> core.Step:
         """One look: settle, commit. `first` is an operator's event."""
         if self.forgotten:
             raise AssertionError("the machine is forgotten")
@@ -205,23 +205,23 @@ class ModelWorld:
         step = core.settle(taken, following, self.instant(), self.counter)
         self.last_step, self.counter = step, step.epoch_counter
         self.history += step.entries
-        self.forgotten = step.forgotten
-        self.record = observe(step.record, view)
+        self.forgotten = step.deleted
+        self.record = update_status(step.record, view)
         self._publish()
         return step
 
     def _publish(self) -> None:
         """Write desired state, each key with the revision of its last change."""
         record = self.machine
-        wanted = {} if self.forgotten else pool_desired(record, self.spec, self.group)
+        desired = {} if self.forgotten else pool_desired(record, self.spec, self.group)
         self.revision += 1
-        for key, value in wanted.items():
+        for key, value in desired.items():
             if self.desired.get(key) != value:
                 self.desired_revision[key] = self.revision
                 self.armed |= {plan.epoch: plan for plan in value.plan} if isinstance(value, EdgePool) else {}
-        self.desired = dict(wanted)
+        self.desired = dict(desired)
 
-    def another_leads(self, name: str = "orchestrator-2") -> None:
+    def change_leader(self, name: str = "orchestrator-2") -> None:
         """It takes over what the store holds; it may be the one that led before, started anew."""
         if not self.forgotten and self.record is not None:
             self.record = decode(encode(self.record), PoolRecord)
@@ -238,120 +238,122 @@ class ModelWorld:
 
     # ---- the agents ------------------------------------------------------------------------------------------------
 
-    def obey(self, *only: str) -> None:
+    def run_agents(self, *only: str) -> None:
         """Every agent that lives (or those named) does what it is told and reports what came of it."""
         for gateway in self.gateways.values():
-            if gateway.alive and gateway.obedient and (not only or gateway.name in only):
-                self._obey_node(gateway)
+            if gateway.alive and gateway.applies_commands and (not only or gateway.name in only):
+                self._run_gateway(gateway)
         for edge in self.edges.values():
             if edge.reachable and (not only or edge.name in only):
-                self._obey_edge(edge)
-        self._watch()
+                self._run_edge(edge)
+        self._update_reports()
 
-    def _obey_node(self, gateway: ModelGateway) -> None:
+    def _run_gateway(self, gateway: ModelGateway) -> None:
         command = self.desired.get((NODE, gateway.name))
-        orders = {POOL: command} if isinstance(command, NodePool) else {}
-        if orders != gateway.orders:
-            self.applied += [Obeyed(gateway.name, p, order.epoch) for order in orders.values() for p in order.prefixes]
-        gateway.obey(orders)
-        gateway.report = gateway.tells(POOL)
+        commands = {POOL: command} if isinstance(command, NodePool) else {}
+        if commands != gateway.commands:
+            self.applied += [
+                AppliedEpoch(gateway.name, p, order.epoch) for order in commands.values() for p in order.prefixes
+            ]
+        gateway.apply(commands)
+        gateway.report = gateway.pool_report(POOL)
 
-    def _obey_edge(self, edge: ModelEdge) -> None:
+    def _run_edge(self, edge: ModelEdge) -> None:
         """What it is told, and then what its plan says, should there be reason to."""
         key = (EDGE, edge.name)
         command = self.desired.get(key)
-        orders = {POOL: (command, self.desired_revision[key])} if isinstance(command, EdgePool) else {}
-        edge.drop(orders)
-        self._note(edge, edge.obey(orders, self._seen(edge), self.now_s))
-        if orders:
-            self._carry_out_plan(edge)
+        commands = {POOL: (command, self.desired_revision[key])} if isinstance(command, EdgePool) else {}
+        edge.drop(commands)
+        self._record_applied(edge, edge.apply(commands, self._observe(edge), self.now_s))
+        if commands:
+            self._execute_plan(edge)
 
-    def _carry_out_plan(self, edge: ModelEdge) -> None:
-        self._note(edge, edge.act(self._seen(edge), self.now_s))
+    def _execute_plan(self, edge: ModelEdge) -> None:
+        self._record_applied(edge, edge.execute_plans(self._observe(edge), self.now_s))
 
-    def _note(self, edge: ModelEdge, acted: list[str]) -> None:
+    def _record_applied(self, edge: ModelEdge, acted: list[str]) -> None:
         """For the invariants: what it has obeyed."""
         if acted and not edge.failed:
             command = edge.fence.pools[POOL].command
-            self.applied += [Obeyed(edge.name, prefix, command.epoch) for prefix in command.prefixes]
+            self.applied += [AppliedEpoch(edge.name, prefix, command.epoch) for prefix in command.prefixes]
 
-    def _seen(self, edge: ModelEdge) -> dict[str, GatewayWitness]:
-        return edge.look(self.gateways.values(), self.now_s)
+    def _observe(self, edge: ModelEdge) -> dict[str, GatewayObservation]:
+        return edge.observe(self.gateways.values(), self.now_s)
 
-    def act(self, *only: str) -> None:
+    def execute_plans(self, *only: str) -> None:
         """Edges (or those named) do what their plans say, whether they reach etcd or not."""
         for edge in self.edges.values():
             if not only or edge.name in only:
-                self._carry_out_plan(edge)
-        self._watch()
+                self._execute_plan(edge)
+        self._update_reports()
 
-    def hear(self) -> None:
+    def deliver_reports(self) -> None:
         """What edges had to say arrives."""
         for edge in self.edges.values():
-            edge.late = False
-        self._watch()
+            edge.reports_delayed = False
+        self._update_reports()
 
-    def _watch(self) -> None:
+    def _update_reports(self) -> None:
         """Edges that reach etcd tell what they see and what they do."""
         for edge in (edge for edge in self.edges.values() if edge.reachable):
-            edge.witnesses = self._seen(edge)
-            if not edge.late:
-                edge.report = edge.tells(POOL, self.gateways.values(), edge.witnesses)
+            edge.witnesses = self._observe(edge)
+            if not edge.reports_delayed:
+                edge.report = edge.pool_report(POOL, self.gateways.values(), edge.witnesses)
 
     # ---- time and faults -------------------------------------------------------------------------------------------
 
     def tick(self, seconds: float) -> None:
         self.now_s += seconds
         for edge in self.edges.values():
-            edge.answered(self._seen(edge), self.now_s)
-        self._watch()
+            edge.end_outages(self._observe(edge), self.now_s)
+        self._update_reports()
 
     def power_cut(self, name: str) -> None:
         gateway = self.gateways[name]
         gateway.die()
         gateway.lost_s = self.now_s if gateway.lost_s is None else gateway.lost_s
-        self._watch()
+        self._update_reports()
 
     def power_on(self, name: str) -> None:
         """It comes back empty: its announcement file lived on tmpfs."""
-        self.gateways[name] = ModelGateway(name, good_since_s=self.now_s)
-        self._watch()
+        self.gateways[name] = ModelGateway(name, healthy_since_s=self.now_s)
+        self._update_reports()
 
     def bird_kill(self, name: str) -> None:
         self.gateways[name].bird = False
-        self._watch()
+        self._update_reports()
 
     def bird_start(self, name: str) -> None:
-        self.gateways[name].bird, self.gateways[name].good_since_s = True, self.now_s
-        self._watch()
+        self.gateways[name].bird, self.gateways[name].healthy_since_s = True, self.now_s
+        self._update_reports()
 
     def path_cut(self, name: str) -> None:
         self.gateways[name].path = False
-        self._watch()
+        self._update_reports()
 
     def path_heal(self, name: str) -> None:
-        self.gateways[name].path, self.gateways[name].good_since_s = True, self.now_s
-        self._watch()
+        self.gateways[name].path, self.gateways[name].healthy_since_s = True, self.now_s
+        self._update_reports()
 
     def narrow(self, name: str, narrow: bool = True) -> None:
         """Its tunnel's way takes small packets only, or all of them again."""
-        self.gateways[name].large = not narrow
-        self._watch()
+        self.gateways[name].passes_large_packets = not narrow
+        self._update_reports()
 
     def lossy(self, name: str, lossy: bool = True) -> None:
         """Its tunnel's way loses a third of the packets, or none any more."""
-        self.gateways[name].lossy, self.gateways[name].good_since_s = lossy, self.now_s
-        self._watch()
+        self.gateways[name].lossy, self.gateways[name].healthy_since_s = lossy, self.now_s
+        self._update_reports()
 
     def link_cut(self, edge: str, gateway: str) -> None:
         """Between these two alone."""
         self.edges[edge].cut_off.add(gateway)
-        self._watch()
+        self._update_reports()
 
     def link_heal(self, edge: str, gateway: str) -> None:
         self.edges[edge].cut_off.discard(gateway)
         self.edges[edge].healed_s[gateway] = self.now_s
-        self._watch()
+        self._update_reports()
 
     def agent_kill(self, name: str) -> None:
         self.gateways[name].agent, self.gateways[name].lost_s = False, self.now_s
@@ -362,17 +364,17 @@ class ModelWorld:
     def edge_lost(self, name: str) -> None:
         self.edges[name].reachable, self.edges[name].lost_s = False, self.now_s
 
-    def edge_forgets(self, name: str) -> None:
+    def wipe_edge_state(self, name: str) -> None:
         """Its disk is lost; its kernel stands as it did. Its lease is another one: what it had reported is gone."""
         edge = self.edges[name]
         edge.fence, edge.report = FenceState(), None
-        edge.instance, edge.born_revision = edge.instance + 1, self.revision
-        self._watch()
+        edge.instance, edge.first_revision = edge.instance + 1, self.revision
+        self._update_reports()
 
-    def prefix_was_anothers(self, prefix: str) -> None:
+    def fence_prefix_for_other_pool(self, prefix: str) -> None:
         """Another pool had it under the newest number, and is gone: only the edges' fences remember."""
         self.counter += 1
-        self.others.add(self.counter)
+        self.foreign_epochs.add(self.counter)
         for edge in self.edges.values():
             held = [pool for pool, taken in edge.fence.pools.items() if prefix in taken.command.prefixes]
             if not held:
@@ -381,7 +383,7 @@ class ModelWorld:
     def edge_back(self, name: str) -> None:
         edge = self.edges[name]
         edge.reachable, edge.lost_s, edge.fresh_since_s = True, None, self.now_s
-        self._watch()
+        self._update_reports()
 
     def drain(self, name: str) -> None:
         self.drains[name] = GatewayDrain(name, "maintenance", "operator")
@@ -413,9 +415,9 @@ class ModelWorld:
         for _ in range(40):
             if self.forgotten:
                 return
-            step = self.think()
+            step = self.reconcile()
             before = self.reports()
-            self.obey()
+            self.run_agents()
             if not step.entries and self.reports() == before:
                 return
         raise AssertionError(f"no quiet: {[(e.from_state, e.event, e.to_state) for e in self.history[-8:]]}")
@@ -425,14 +427,14 @@ class ModelWorld:
 
     def violations(self) -> list[str]:
         """What of S1 and S2 does not hold now."""
-        found = [text for e in self.edges.values() if (seen := e.snapshot()) for text in one_path(seen)]
-        found += one_command({agent: w for (_, agent), w in self.desired.items() if isinstance(w, EdgePool)})
-        found += [*epochs_have_one_owner({POOL: self.history}), *epochs_rise(POOL, self.history)]
-        found += [text for w in self.desired.values() if isinstance(w, EdgePool) for text in plan_faults(w)]
-        found += plans_keep_their_numbers(self.armed.values(), self.history)
-        found += never_backwards(self.applied)
+        found = [text for e in self.edges.values() if (seen := e.snapshot()) for text in check_single_path(seen)]
+        found += check_single_command({agent: w for (_, agent), w in self.desired.items() if isinstance(w, EdgePool)})
+        found += [*check_epoch_owners({POOL: self.history}), *check_epochs_increase(POOL, self.history)]
+        found += [text for w in self.desired.values() if isinstance(w, EdgePool) for text in check_plan_chain(w)]
+        found += check_reserved_epochs(self.armed.values(), self.history)
+        found += check_applied_epochs(self.applied)
         refusals = (refusal for edge in self.edges.values() for refusal in edge.refusals)
-        return found + [refusal.reason for refusal in refusals if refusal.above not in self.others]
+        return found + [refusal.reason for refusal in refusals if refusal.above not in self.foreign_epochs]
 
     def states(self, since: int = 0) -> list[str]:
         """States entered, in order, from that entry of the history on."""

@@ -24,8 +24,8 @@ from msgspec.json import Decoder
 
 from orchestrator.kube.client import Api
 from orchestrator.kube.crds import KINDS, definition
-from orchestrator.kube.informer import Followed
-from orchestrator.kube.resources import GROUPS, POLICIES, POOLS, SERVICES, WAYS_OUT, Object, Resource
+from orchestrator.kube.informer import Informer
+from orchestrator.kube.resources import GROUPS, NETWORK_GATEWAYS, POLICIES, POOLS, SERVICES, Object, Resource
 from orchestrator.kube.service import POOL_ANNOTATION
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.port import Store
@@ -34,7 +34,7 @@ from tests.contract.store.cluster import running
 from tests.kubernetes.cluster import ControlPlane
 from tests.style.sources import REPOSITORY
 from tests.wiring.box import BGPLB
-from tests.wiring.crowd import KEYS, Crowd
+from tests.wiring.crowd import KEYS, FakeAgents
 
 GROUP = {
     "edges": [{"name": "edge-1", "endpoint": "203.0.113.1", "asn": 64512}],
@@ -45,15 +45,15 @@ OURS = replace(SERVICES, namespace="default")
 LEAVE = replace(POLICIES, namespace="default")
 BASELINE_GROUP = "baseline.example.net"
 BASELINE = replace(LEAVE, api_version=f"{BASELINE_GROUP}/v1alpha1")
-AT_ONCE = 16
+BATCH_SIZE = 16
 LIMIT_S = 600.0
 
 
-class Stage:
+class Deployment:
     """A cluster and orchestrators beside it."""
 
     def __init__(
-        self, folder: Path, kubernetes: ControlPlane, store: Store, endpoints: list[str], crowd: Crowd
+        self, folder: Path, kubernetes: ControlPlane, store: Store, endpoints: list[str], crowd: FakeAgents
     ) -> None:
         self.folder, self.store, self._endpoints, self.crowd = folder, store, endpoints, crowd
         self._config = kubernetes.kubeconfig()
@@ -116,7 +116,7 @@ class Stage:
 
 async def many(count: int, make: Callable[[int], Awaitable[None]]) -> None:
     """All of them, some at a time."""
-    gate = asyncio.Semaphore(AT_ONCE)
+    gate = asyncio.Semaphore(BATCH_SIZE)
 
     async def one(number: int) -> None:
         async with gate:
@@ -130,7 +130,7 @@ def prefix(number: int, change: int = 0) -> str:
     return f"10.{number // 256}.{number % 256}.{128 * change}/25"
 
 
-async def fill(stage: Stage, pools: int, services: int) -> None:
+async def fill(stage: Deployment, pools: int, services: int) -> None:
     """The objects, as people and MetalLB would have made them."""
     await stage.apply(GROUPS, "group", spec=GROUP)
 
@@ -150,7 +150,7 @@ async def fill(stage: Stage, pools: int, services: int) -> None:
     await many(services, service)
 
 
-async def settled(stage: Stage, pools: int) -> None:
+async def settled(stage: Deployment, pools: int) -> None:
     """Wait until every pool is served, all is told, and nothing is written any more."""
 
     async def served() -> bool:
@@ -168,7 +168,7 @@ async def settled(stage: Stage, pools: int) -> None:
     await stage.until(quiet, "nothing is written any more", 3.0)
 
 
-async def changes(stage: Stage, tries: int, priority: int = 100) -> list[float]:
+async def changes(stage: Deployment, tries: int, priority: int = 100) -> list[float]:
     """Milliseconds from the apply of one pool until etcd has it. `priority`: one that no pool has yet."""
     found = []
     for number in range(tries):
@@ -186,7 +186,7 @@ async def changes(stage: Stage, tries: int, priority: int = 100) -> list[float]:
     return found
 
 
-async def takeover(stage: Stage, old: str, new: str) -> float:
+async def takeover(stage: Deployment, old: str, new: str) -> float:
     """Seconds from the death of a leader until a change that is applied at that moment is in etcd, by the next one."""
     stage.start(new)
     await asyncio.sleep(5)
@@ -195,7 +195,7 @@ async def takeover(stage: Stage, old: str, new: str) -> float:
     return took_ms / 1000
 
 
-async def measure(stage: Stage, pools: int, services: int, rest_s: float) -> AsyncIterator[tuple[str, str, str]]:
+async def measure(stage: Deployment, pools: int, services: int, rest_s: float) -> AsyncIterator[tuple[str, str, str]]:
     """(what, figure, wanted), each as soon as it is known."""
     stage.start("orch-1")
     begin = time.monotonic()
@@ -222,7 +222,7 @@ async def measure(stage: Stage, pools: int, services: int, rest_s: float) -> Asy
     yield "memory of the next leader", f"{stage.memory_mb('orch-2'):.0f} MB", "< 300 MB"
 
 
-async def tenants(stage: Stage, count: int, rounds: int) -> AsyncIterator[tuple[str, str, str]]:
+async def tenants(stage: Deployment, count: int, rounds: int) -> AsyncIterator[tuple[str, str, str]]:
     """Time the status updates of `count` policies after a failover, alternating with the same writes sent directly.
 
     The baseline writes to a copy of the CRD in another API group, which the leader ignores. Both sides have the same
@@ -238,7 +238,7 @@ async def tenants(stage: Stage, count: int, rounds: int) -> AsyncIterator[tuple[
         status = product.objects["default", name].status
         await stage.api.apply(f"{BASELINE.path}/{name}/status", head | {"status": status})
 
-    async def timed(action: Awaitable[None], watch: Followed[Object], gateway: str) -> float:
+    async def timed(action: Awaitable[None], watch: Informer[Object], gateway: str) -> float:
         async def done() -> bool:
             return sum(each.status.get("servingGatewayNode") == gateway for each in watch.objects.values()) == count
 
@@ -253,11 +253,11 @@ async def tenants(stage: Stage, count: int, rounds: int) -> AsyncIterator[tuple[
     await stage.apply(GROUPS, "group", spec=GROUP)
     spec = {"aggregate": "10.0.0.0/8", "addresses": ["10.0.0.1/32"], "gatewayRef": "group"}
     await stage.apply(POOLS, "out", spec=spec)
-    await stage.apply(WAYS_OUT, "one", spec={"poolRef": "out", "egressSID": "2001:db8:50a1::/48"})
+    await stage.apply(NETWORK_GATEWAYS, "one", spec={"poolRef": "out", "egressSID": "2001:db8:50a1::/48"})
     for resource in (LEAVE, BASELINE):
         await many(count, partial(create, resource))
     product, baseline = (
-        Followed(stage.api, each, Decoder(Object).decode, RealClock(), lambda *_: None) for each in (LEAVE, BASELINE)
+        Informer(stage.api, each, Decoder(Object).decode, RealClock(), lambda *_: None) for each in (LEAVE, BASELINE)
     )
     watches = [asyncio.create_task(each.run()) for each in (product, baseline)]
     ratios = []
@@ -285,17 +285,17 @@ async def tenants(stage: Stage, count: int, rounds: int) -> AsyncIterator[tuple[
 
 
 @asynccontextmanager
-async def staged(folder: Path) -> AsyncIterator[Stage]:
+async def deployed(folder: Path) -> AsyncIterator[Deployment]:
     """All of it, until the block ends."""
     kubernetes = ControlPlane()
     with running(1) as etcd:
         store = EtcdStore(etcd.endpoints, RealClock())
-        agents = Crowd(store, ("gw-a", "gw-b"))
+        agents = FakeAgents(store, ("gw-a", "gw-b"))
         crowd = asyncio.create_task(agents.run())
         try:
             await asyncio.to_thread(kubernetes.start)
             await asyncio.to_thread(kubernetes.install_kinds)
-            stage = Stage(folder, kubernetes, store, etcd.endpoints, agents)
+            stage = Deployment(folder, kubernetes, store, etcd.endpoints, agents)
             try:
                 yield stage
             finally:
@@ -319,7 +319,7 @@ async def main() -> None:
     parser.add_argument("--rounds", type=int, default=5, help="failovers to measure with --policies")
     wanted = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        async with staged(Path(folder)) as stage:
+        async with deployed(Path(folder)) as stage:
             everything = measure(stage, wanted.pools, wanted.services, wanted.rest)
             policies = tenants(stage, wanted.policies, wanted.rounds)
             async for what, figure, bar in policies if wanted.policies else everything:

@@ -13,19 +13,19 @@ from orchestrator.kube.resources import (
     EVENTS,
     GROUPS,
     NAMESPACES,
+    NETWORK_GATEWAYS,
     NODES,
     PEERS,
     POLICIES,
     POOLS,
     ROUTES,
     SERVICES,
-    WAYS_OUT,
     Resource,
 )
 from tests.wiring.test_replicas import Orchestrators
 
 METALLB = Resource("metallb.io/v1beta1", "IPAddressPool", "ipaddresspools", "metallb-system")
-EVERY = (POOLS, GROUPS, PEERS, ROUTES, WAYS_OUT, POLICIES, NAMESPACES, NODES, SERVICES, EVENTS, METALLB)
+EVERY = (POOLS, GROUPS, PEERS, ROUTES, NETWORK_GATEWAYS, POLICIES, NAMESPACES, NODES, SERVICES, EVENTS, METALLB)
 OURS = replace(SERVICES, namespace="default")
 GROUP = {
     "edges": [{"name": "edge-1", "endpoint": "203.0.113.1", "asn": 64512}],

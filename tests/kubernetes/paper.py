@@ -49,7 +49,7 @@ def refusal(code: int, text: str = "no", **headers: str) -> web.Response:
     return web.json_response({"code": code, "message": text}, status=code, headers=headers)
 
 
-class PaperServer:
+class FakeApiServer:
     """Objects by (path of their list in all namespaces, name). `kinds` are the lists that it knows."""
 
     def __init__(self, *kinds: str) -> None:

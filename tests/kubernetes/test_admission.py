@@ -72,7 +72,7 @@ def refusal(api: ControlPlane, made: Any) -> str:
     return done.stderr if done.returncode != 0 else ""
 
 
-def test_a_prefix_of_another_pool(guarded: ControlPlane) -> None:
+def test_admission_rejects_a_prefix_that_overlaps_another_pool(guarded: ControlPlane) -> None:
     said = refusal(guarded, pool("adm-other", "192.0.2.64/26", "192.0.2.32/27"))
     assert "spec.addresses: a prefix that does not overlap 192.0.2.0/26 of EIPPool/adm-pool" in said
     assert refusal(guarded, pool("adm-other", "192.0.2.64/26")) == ""
@@ -80,7 +80,7 @@ def test_a_prefix_of_another_pool(guarded: ControlPlane) -> None:
     guarded.apply(pool("adm-pool", "192.0.2.0/26", serviceAllocation={"namespaces": ["adm-web"]}))
 
 
-def test_a_pool_in_use_is_deleted_only_by_who_says_so(guarded: ControlPlane) -> None:
+def test_admission_blocks_deleting_a_pool_in_use_without_the_annotation(guarded: ControlPlane) -> None:
     def used(count: int) -> None:
         patch = json.dumps({"status": {"addressesUsed": count}})
         guarded.kubectl("patch", "eip", "adm-pool", "--subresource=status", "--type=merge", "-p", patch)
@@ -95,7 +95,7 @@ def test_a_pool_in_use_is_deleted_only_by_who_says_so(guarded: ControlPlane) -> 
     guarded.kubectl("delete", "--dry-run=server", "eip", "adm-pool")
 
 
-def test_services_that_may_not_have_what_they_ask_for(guarded: ControlPlane) -> None:
+def test_admission_rejects_services_that_may_not_use_the_pool(guarded: ControlPlane) -> None:
     assert refusal(guarded, service("adm-web", "adm-pool")) == ""
     assert refusal(guarded, service("adm-web", "adm-pool", "192.0.2.10")) == ""
     said = refusal(guarded, service("adm-web", "adm-pool", "192.0.2.10, 192.0.2.99"))
@@ -105,7 +105,7 @@ def test_services_that_may_not_have_what_they_ask_for(guarded: ControlPlane) -> 
     assert refusal(guarded, service("adm-db", "", "198.51.100.1")) == "", "somebody else's Service"
 
 
-def test_pools_for_labels_of_namespaces_and_services(guarded: ControlPlane) -> None:
+def test_admission_enforces_pool_namespace_and_service_selectors(guarded: ControlPlane) -> None:
     allocation = {
         "namespaceSelectors": [{"matchLabels": {"team": "adm-db"}}],
         "serviceSelectors": [{"matchExpressions": [{"key": "tier", "operator": "In", "values": ["front"]}]}],
@@ -137,7 +137,7 @@ def test_a_reserved_address_is_for_one_service_only(guarded: ControlPlane) -> No
         guarded.kubectl("delete", "eip", "adm-kept")
 
 
-def test_metallb_is_told_the_pool_and_its_changes(guarded: ControlPlane) -> None:
+def test_admission_keeps_the_metallb_pool_annotation_in_step(guarded: ControlPlane) -> None:
     guarded.apply(pool("adm-second", "192.0.2.64/27"))
     try:
         guarded.kubectl("apply", "-f", "-", given=json.dumps(service("adm-web", "adm-pool")))
@@ -183,6 +183,6 @@ LABELLED = {"matchLabels": {"app.kubernetes.io/managed-by": "bgplb"}}
         ({"ipAddressPoolSelectors": [OTHERS]}, ""),
     ],
 )
-def test_metallb_announces_none_of_our_pools(guarded: ControlPlane, spec: Any, said: str) -> None:
+def test_admission_rejects_metallb_advertisements_of_our_pools(guarded: ControlPlane, spec: Any, said: str) -> None:
     found = refusal(guarded, advertisement(spec))
     assert said in found if said else found == ""

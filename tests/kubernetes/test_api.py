@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import yaml
 
-from orchestrator.config.problems import Problem, steps
+from orchestrator.config.problems import Problem, split_path
 from orchestrator.intent.loader import read_intent, read_objects
 from orchestrator.kube.crds import KINDS, model_schema
 from tests.config.forms import ADDRESSES, FORMS, with_addresses
@@ -35,7 +35,7 @@ def refusals(api: ControlPlane, made: Json) -> list[str]:
     return [f"{cause.get('field', '')}: {cause['message']}" for cause in causes]
 
 
-def folder_says(made: Json) -> tuple[Problem, ...]:
+def folder_errors(made: Json) -> tuple[Problem, ...]:
     """What the folder has against it, beside the other object that it needs."""
     other = EDGE_GATEWAY if made["kind"] == "EIPPool" else POOL
     return read_intent({"a.yaml": yaml.safe_dump(made).encode(), "b.yaml": other.encode()}, "folder").problems
@@ -50,7 +50,7 @@ def same(told: str, problem: Problem) -> bool:
     return (field == problem.field or field == re.sub(r"\[\d+].*", "", problem.field)) and whole in text
 
 
-OWN_WORDS = {
+API_MESSAGES = {
     "unknown field": 'unknown field "spec.colour"',
     "wrong type": "spec.autoAssign in body must be of type boolean",
     "not a list": "spec.addresses in body must be of type array",
@@ -70,16 +70,16 @@ ELSEWHERE = ("unknown gateway reference", "tunnels over a pool", "probes over a 
 
 
 @pytest.mark.parametrize(("label", "text"), [case[:2] for case in (*ONE, *GROUPS)], ids=lambda value: value[:40])
-def test_what_the_folder_refuses_is_refused_in_its_words(api: ControlPlane, label: str, text: str) -> None:
+def test_api_server_rejects_bad_manifests_with_the_folders_messages(api: ControlPlane, label: str, text: str) -> None:
     made = yaml.safe_load(text)
     told = refusals(api, made)
     if label in ELSEWHERE:
         assert told == []
-    elif label in OWN_WORDS:
-        assert OWN_WORDS[label] in told[0]
+    elif label in API_MESSAGES:
+        assert API_MESSAGES[label] in told[0]
     else:
         assert len(told) == 1, told
-        assert same(told[0], folder_says(made)[0]), f"{told[0]}\n{folder_says(made)[0]}"
+        assert same(told[0], folder_errors(made)[0]), f"{told[0]}\n{folder_errors(made)[0]}"
 
 
 ACCEPTED = FORMS | {entry: with_addresses(entry) for entry in ADDRESSES}
@@ -99,7 +99,7 @@ def test_kubectl_and_a_folder_give_the_same_specs(api: ControlPlane, form: str) 
 def test_the_orchestrator_rejects_ranges_that_cel_cannot_check(api: ControlPlane, entries: str) -> None:
     group, pool = yaml.safe_load_all(with_addresses(entries))
     assert refusals(api, pool) == []
-    assert list(read_objects([("a.yaml", group), ("a.yaml", pool)]).refused.values()) == [folder_says(pool)]
+    assert list(read_objects([("a.yaml", group), ("a.yaml", pool)]).refused.values()) == [folder_errors(pool)]
 
 
 def fields(schema: Json, path: str) -> Iterator[tuple[str, Json]]:
@@ -128,7 +128,7 @@ def wrong(kind: str) -> Iterator[tuple[str, Any]]:
 def put(made: Json, path: str, value: Any) -> Json:
     """The object with another value at a path."""
     made = copy.deepcopy(made)
-    *above, last = steps(path)
+    *above, last = split_path(path)
     place: Any = made
     for part in above:
         place = place[part] if isinstance(part, int) else place.setdefault(part, {})
@@ -148,14 +148,14 @@ WHOLE = BOTH + f"    namespaceSelectors: {SELECTORS}\n    serviceSelectors: {SEL
 
 
 @pytest.mark.parametrize(("kind", "text"), [("EIPPool", WHOLE), ("EdgeGateway", EDGE_GATEWAY)])
-def test_both_take_and_refuse_the_same_values_of_every_field(api: ControlPlane, kind: str, text: str) -> None:
+def test_api_server_and_folder_validate_every_field_alike(api: ControlPlane, kind: str, text: str) -> None:
     """And in the same words, but for a text that is too long, whose schema answers first."""
     good = yaml.safe_load(text)
     assert refusals(api, good) == []
     tried, odd = 0, []
     for path, value in wrong(kind):
         made = put(good, path, value)
-        told, said = refusals(api, made), folder_says(made)
+        told, said = refusals(api, made), folder_errors(made)
         tried += 1
         agree = any(same(one, each) for one in told for each in said) or (value == "x" * 300 and told and said)
         if (told or said) and not agree:
@@ -197,7 +197,7 @@ def example(api: ControlPlane) -> Iterator[ControlPlane]:
     api.kubectl("delete", "--wait=false", "namespace", "ingress-system")
 
 
-def test_people_see_what_matters(example: ControlPlane) -> None:
+def test_kubectl_get_supports_short_names_columns_and_selectors(example: ControlPlane) -> None:
     """Names, columns, categories, selectors."""
     status = {
         "owner": "gw-a", "addressesUsed": 1, "addressesFree": 63,
@@ -219,18 +219,18 @@ def test_people_see_what_matters(example: ControlPlane) -> None:
 NOW = "2026-01-02T03:04:05Z"
 
 
-def test_a_pool_has_a_short_name(api: ControlPlane) -> None:
+def test_pool_name_must_be_a_dns_label(api: ControlPlane) -> None:
     """It becomes part of others' names."""
     assert "metadata.name: a DNS label" in refusals(api, put(yaml.safe_load(POOL), "metadata.name", "a.example"))[0]
 
 
-def test_explain_says_what_a_field_means_and_takes(api: ControlPlane) -> None:
+def test_kubectl_explain_shows_a_fields_meaning_and_allowed_values(api: ControlPlane) -> None:
     said = " ".join(api.kubectl("explain", "eip.spec.addresses").split())
     assert "of the pool; they always move together." in said
     assert "Allowed: a list of 1 to 64 prefixes" in said
 
 
-def test_a_living_pool_stays_with_its_edge_gateway(example: ControlPlane) -> None:
+def test_pool_gateway_ref_is_immutable(example: ControlPlane) -> None:
     with pytest.raises(Refused) as refused:
         example.kubectl("patch", "eip", "external-ip-pool-1", "--type=merge", "-p", '{"spec":{"gatewayRef":"other"}}')
     assert "'edge-gateway' as before; to change it, delete the pool first" in str(refused.value)
@@ -255,7 +255,7 @@ def test_a_living_pool_stays_with_its_edge_gateway(example: ControlPlane) -> Non
         ),
     ],
 )  # fmt: skip
-def test_what_bgplb_writes_is_kept_whole(
+def test_api_server_preserves_every_field_that_bgplb_writes(
     api: ControlPlane, kind: str, spec: Mapping[str, Any], status: Mapping[str, Any]
 ) -> None:
     made = {"apiVersion": "networking.example.net/v1alpha1", "kind": kind, "metadata": {"name": "written"}}

@@ -15,18 +15,18 @@ from tests.kubernetes.chart import CHART, helm, objects
 from tests.pinned import pinned
 
 
-def test_its_image_is_the_one_that_is_built_here() -> None:
+def test_chart_image_matches_the_release() -> None:
     chart, values = (yaml.safe_load((CHART / name).read_text()) for name in ("Chart.yaml", "values.yaml"))
     assert values["image"] == f"bgplb:{RELEASE}"
     assert chart["appVersion"] == RELEASE
 
 
-def test_helm_finds_no_fault_in_it() -> None:
+def test_chart_passes_helm_lint() -> None:
     done = helm("lint", "--strict", str(CHART))
     assert "0 chart(s) failed" in done.stdout, done.stdout + done.stderr
 
 
-def test_the_base_is_fresh() -> None:
+def test_kustomize_base_matches_the_rendered_chart() -> None:
     spec = importlib.util.spec_from_file_location("generate", CHART.parent / "generate.py")
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)
@@ -48,13 +48,13 @@ def test_the_base_is_fresh() -> None:
         ("replicas=3", "additional properties 'replicas' not allowed"),
     ],
 )
-def test_a_value_that_is_wrong_is_named(option: str, said: str) -> None:
+def test_invalid_chart_value_is_reported(option: str, said: str) -> None:
     done = helm("template", str(CHART), "--set", option)
     assert done.returncode != 0
     assert said in done.stderr
 
 
-def test_pods_have_no_right_that_they_do_not_need() -> None:
+def test_chart_pods_have_minimal_privileges() -> None:
     """None is privileged, and only what writes into the host's folder is root, there without any capability."""
     pods = {
         each["metadata"]["name"]: each["spec"]["template"]["spec"]
@@ -72,7 +72,7 @@ def test_pods_have_no_right_that_they_do_not_need() -> None:
         assert pod["securityContext"].get("runAsNonRoot", False) == (name != "enrolment")
 
 
-def test_values_reach_the_pods() -> None:
+def test_chart_values_reach_the_pods() -> None:
     values = (
         "nodes=true,imagePullSecrets[0].name=registry,imagePullPolicy=Always,tolerations[0].key=infra,"
         "nodeSelector.role=infra,priorityClassName=,resources.limits.memory=1Gi,enrolmentResources.limits.memory=99Mi,"

@@ -16,10 +16,10 @@ from orchestrator.daemon.clock import BootClock
 from orchestrator.intent.manifests import API_VERSION
 from orchestrator.kube.client import Api
 from orchestrator.kube.enroller import Approver
-from orchestrator.pki.keys import asked_by, new_key
+from orchestrator.pki.keys import new_key, node_csr
 from orchestrator.site.join import cluster as joining
-from orchestrator.site.join.access import KEYS, Access
-from orchestrator.site.join.client import Client
+from orchestrator.site.join.access import KEYS, EtcdAccess
+from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.protocol import Denied, Token, Unreachable
 from orchestrator.store.port import Refused
 from tests.contract.auth.server import cluster_server
@@ -61,13 +61,15 @@ class Installed(Site):
     cluster: ControlPlane
     api: Api
 
-    def member(self, token: Token | None, days: float = 0, server: Client | None = None) -> joining.ClusterMember:
+    def member(self, token: Token | None, days: float = 0, server: JoinClient | None = None) -> joining.ClusterMember:
         """A newly started enroller, whose clock is `days` ahead."""
         today = datetime.now(UTC) + timedelta(days=days)
         return joining.ClusterMember(self.api, NAMESPACE, server or self.client, token, ThreeTries(), lambda: today)
 
     def logins(self) -> dict[str, str]:
-        data = self.cluster.call("GET", f"/api/v1/namespaces/{NAMESPACE}/secrets/{joining.LOGINS}")[1].get("data", {})
+        data = self.cluster.call("GET", f"/api/v1/namespaces/{NAMESPACE}/secrets/{joining.LOGINS_SECRET}")[1].get(
+            "data", {}
+        )
         return {key: base64.b64decode(value).decode() for key, value in data.items()}
 
     async def may_lead(self, logins: dict[str, str]) -> bool:
@@ -83,7 +85,7 @@ async def site(api: ControlPlane, server: tuple[Path, EtcdCluster]) -> AsyncIter
         made.push_async_callback(made.api.close)
         made.callback(api.call, "DELETE", group)
         made.callback(api.call, "DELETE", secrets)
-        for name in (joining.IDENTITY, joining.LOGINS):
+        for name in (joining.IDENTITY_SECRET, joining.LOGINS_SECRET):
             api.call("POST", secrets, {"metadata": {"name": name}})
         await made.run("cluster remove")
         yield made
@@ -98,7 +100,7 @@ async def test_a_failure_to_join_is_logged_once(site: Installed) -> None:
         (replace(good, secret="0" * 32), site.client, "the token is wrong"),
         (replace(good, pin="0" * 64), site.client, "another CA"),
         (expired, site.client, "has expired"),
-        (good, Client(HOST, closed.getsockname()[1]), "Connection refused"),
+        (good, JoinClient(HOST, closed.getsockname()[1]), "Connection refused"),
     ):
         with capture_logs() as logs, pytest.raises(EnoughTries):
             await site.member(token, server=client).run()
@@ -107,13 +109,15 @@ async def test_a_failure_to_join_is_logged_once(site: Installed) -> None:
     assert site.logins() == {}
 
 
-async def test_all_goes_on_without_the_token(site: Installed, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_enroller_recovers_and_renews_without_the_join_token(
+    site: Installed, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def fail(*_: object) -> None:
         raise Refused("etcd is full")
 
     token = await new_token(site)
     with monkeypatch.context() as patch, pytest.raises(Unreachable):  # after the server has taken the token
-        patch.setattr(Access, "set_cluster_users", fail)
+        patch.setattr(EtcdAccess, "set_cluster_users", fail)
         await site.member(token).refresh()
     await site.run(f"token revoke {token.id}")
     await site.member(token).refresh()
@@ -144,7 +148,7 @@ async def test_a_removed_cluster_returns_only_with_a_new_token_and_new_keys(site
     assert (await site.may_lead(old), await site.may_lead(new)) == (False, True)
     assert new["orch-2.key"] != old["orch-2.key"]
     key = new_key()
-    chain = await site.member(None).issue("gw-a", x509.load_pem_x509_csr(asked_by("gw-a", key)))
+    chain = await site.member(None).issue("gw-a", x509.load_pem_x509_csr(node_csr("gw-a", key)))
     assert not await is_refused(site.store(chain.decode(), key.decode()), KEYS.heartbeat("node", "gw-a"))
 
 

@@ -13,30 +13,30 @@ import msgspec
 import pytest
 from aiohttp import web
 
-from orchestrator.daemon.admin_client import ask
+from orchestrator.daemon.admin_client import query_admin
 from orchestrator.kube.client import Api, ApiError
 from orchestrator.kube.resources import (
     GROUPS,
     NAMESPACES,
+    NETWORK_GATEWAYS,
     PEERS,
     POLICIES,
     POOLS,
     ROUTES,
-    WAYS_OUT,
 )
 from orchestrator.kube.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION
 from tests.agents.fakes import eventually
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.kubectl import EVERY, GROUP, METALLB, OURS, WEB, Operator, ready
-from tests.kubernetes.paper import PaperServer, refusal, serving
+from tests.kubernetes.paper import FakeApiServer, refusal, serving
 from tests.kubernetes.proxy import proxied
 from tests.leader.model import KEYS, other
 from tests.wiring.test_replicas import Orchestrators
 
 
 @pytest.fixture
-async def paper(tmp_path: Path) -> AsyncIterator[tuple[PaperServer, Path]]:
-    server = PaperServer(*(replace(each, namespace="").path for each in EVERY))
+async def paper(tmp_path: Path) -> AsyncIterator[tuple[FakeApiServer, Path]]:
+    server = FakeApiServer(*(replace(each, namespace="").path for each in EVERY))
     async with serving(server.answer, tmp_path) as config:
         yield server, config
 
@@ -46,14 +46,14 @@ def real(kubernetes: ControlPlane) -> Iterator[ControlPlane]:
     """The real one, without objects of ours afterwards."""
     define(kubernetes)
     yield kubernetes
-    asyncio.run(sweep(kubernetes.kubeconfig()))
+    asyncio.run(delete_all_objects(kubernetes.kubeconfig()))
 
 
 @pytest.fixture(params=["paper", "real"])
 async def config(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Path]:
     """A client's file for an API server that knows our kinds: one of paper, and the real one."""
     if request.param == "paper":
-        server = PaperServer(*(replace(each, namespace="").path for each in EVERY))
+        server = FakeApiServer(*(replace(each, namespace="").path for each in EVERY))
         async with serving(server.answer, tmp_path) as file:
             yield file
     else:
@@ -62,7 +62,7 @@ async def config(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterato
 
 async def asked(operator: Operator, request: dict[str, str]) -> Any:
     """What orch-1 answers at its socket."""
-    return await asyncio.to_thread(ask, operator.orchestrators.folder / "orch-1" / "orch-1.sock", request)
+    return await asyncio.to_thread(query_admin, operator.orchestrators.folder / "orch-1" / "orch-1.sock", request)
 
 
 def define(kubernetes: ControlPlane) -> None:
@@ -70,12 +70,12 @@ def define(kubernetes: ControlPlane) -> None:
     kubernetes.install_kinds()
 
 
-async def sweep(config: Path) -> None:
+async def delete_all_objects(config: Path) -> None:
     """Remove all objects of ours, also those that nobody lets go of any more."""
     api = Api(config)
-    for resource in (POOLS, GROUPS, PEERS, ROUTES, WAYS_OUT, POLICIES):
+    for resource in (POOLS, GROUPS, PEERS, ROUTES, NETWORK_GATEWAYS, POLICIES):
         for found in json.loads(await api.call("GET", resource.path))["items"]:
-            within = resource.within(found["metadata"].get("namespace", ""))
+            within = resource.in_namespace(found["metadata"].get("namespace", ""))
             path = f"{within.path}/{found['metadata']['name']}"
             free = {"metadata": {"finalizers": None}}
             with suppress(ApiError):  # it may have been on its way
@@ -102,15 +102,15 @@ async def operator(config: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.fixture
-async def on_paper(
-    paper: tuple[PaperServer, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[tuple[Operator, PaperServer]]:
+async def operator_on_fake_api(
+    paper: tuple[FakeApiServer, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[tuple[Operator, FakeApiServer]]:
     """With a server that fails when it is told to."""
     async with operating(paper[1], tmp_path, monkeypatch) as made:
         yield made, paper[0]
 
 
-async def test_an_applied_pool_is_served_and_says_so(operator: Operator) -> None:
+async def test_applied_pool_is_served_and_reports_ready(operator: Operator) -> None:
     await operator.serving()
     owner = operator.orchestrators.state()[1]
     pool = await operator.get(POOLS, "web")
@@ -121,7 +121,7 @@ async def test_an_applied_pool_is_served_and_says_so(operator: Operator) -> None
     assert peer["status"]["edges"][0]["bgp"] == "ESTABLISHED"
 
 
-async def test_a_failover_is_told_and_does_not_wait_for_it(operator: Operator) -> None:
+async def test_failover_is_published_to_the_pool_status(operator: Operator) -> None:
     await operator.serving()
     owner = operator.orchestrators.state()[1]
     operator.orchestrators.world.power_cut(owner or "")
@@ -129,15 +129,15 @@ async def test_a_failover_is_told_and_does_not_wait_for_it(operator: Operator) -
     assert ready(found)
 
 
-def why(found: Any, type_: str) -> str:
+def condition_of(found: Any, type_: str) -> str:
     """Status and reason of a condition."""
     conditions = found.get("status", {}).get("conditions", ()) if found else ()
     return next((f"{each['status']} {each['reason']}" for each in conditions if each["type"] == type_), "")
 
 
-async def test_a_policy_gets_its_way_out_once_and_only_for_an_owned_vpc(operator: Operator) -> None:
+async def test_egress_policy_is_assigned_a_gateway_once_and_only_for_an_owned_vpc(operator: Operator) -> None:
     """As the specification has it: set once, refused without ownership, woken by the first gateway."""
-    mine, theirs = (POLICIES.within(name) for name in ("egr-a", "egr-b"))
+    mine, theirs = (POLICIES.in_namespace(name) for name in ("egr-a", "egr-b"))
     owned = {"metadata": {"name": "egr-a", "labels": {"vpc.networking.example.net/vpc-1": ""}}}
     for body in (owned, {"metadata": {"name": "egr-b"}}):
         name = body["metadata"]["name"]
@@ -147,38 +147,56 @@ async def test_a_policy_gets_its_way_out_once_and_only_for_an_owned_vpc(operator
     await operator.serving()
     for resource, name in ((mine, "web"), (theirs, "mail")):
         await operator.apply(resource, name, {"vpcRef": "vpc-1", "vpcAttachmentRef": "lan"})
-    await operator.until(mine, "web", lambda found: why(found, "Accepted") == "False NoGatewayNodes", "it waits")
-    await operator.until(theirs, "mail", lambda found: why(found, "Accepted") == "False OwnershipDenied", "refused")
+    await operator.until(
+        mine, "web", lambda found: condition_of(found, "Accepted") == "False NoGatewayNodes", "it waits"
+    )
+    await operator.until(
+        theirs, "mail", lambda found: condition_of(found, "Accepted") == "False OwnershipDenied", "refused"
+    )
     await operator.apply(POOLS, "out", WEB | {"addresses": ["192.0.2.200/32"]})
     for name, sid in (("out", "2001:db8:a1::/48"), ("other", "2001:db8:a2::/48")):
-        await operator.apply(WAYS_OUT, name, {"poolRef": "out", "egressSID": sid, "inner": ["100.64.0.0/18"]})
-        found = await operator.until(mine, "web", lambda found: "Registered" in why(found, "Accepted"), "it has one")
+        await operator.apply(NETWORK_GATEWAYS, name, {"poolRef": "out", "egressSID": sid, "inner": ["100.64.0.0/18"]})
+        found = await operator.until(
+            mine, "web", lambda found: "Registered" in condition_of(found, "Accepted"), "it has one"
+        )
         assert found["status"]["assignedGatewayNode"] == "out"
-    way_out = await operator.until(WAYS_OUT, "out", lambda found: why(found, "Ready") == "True Served", "it is served")
+    way_out = await operator.until(
+        NETWORK_GATEWAYS, "out", lambda found: condition_of(found, "Ready") == "True Served", "it is served"
+    )
     assert way_out["status"]["egressAddress"] == ["192.0.2.200"]
     assert way_out["status"]["egressSID"] == "2001:db8:a1::/48"
     assert way_out["status"]["policies"] == 1
-    assert "egressSID" not in (await operator.get(WAYS_OUT, "other")).get("status", {}), "its pool is taken"
+    assert "egressSID" not in (await operator.get(NETWORK_GATEWAYS, "other")).get("status", {}), "its pool is taken"
     await operator.until(mine, "web", lambda found: found["status"]["state"] == "Unattached", "no node has it")
-    await operator.until(POOLS, "out", lambda found: why(found, "Allocatable") == "False EgressPool", "SNAT only")
+    await operator.until(
+        POOLS, "out", lambda found: condition_of(found, "Allocatable") == "False EgressPool", "SNAT only"
+    )
     await operator.until(METALLB, "out", lambda found: found is None, "MetalLB does not have the SNAT address")
-    await operator.delete(WAYS_OUT, "other")
-    await operator.apply(WAYS_OUT, "plain", {})
-    await operator.until(WAYS_OUT, "plain", lambda found: why(found, "Ready") == "True NoEgress", "it is valid")
-    await operator.delete(WAYS_OUT, "out")
+    await operator.delete(NETWORK_GATEWAYS, "other")
+    await operator.apply(NETWORK_GATEWAYS, "plain", {})
+    await operator.until(
+        NETWORK_GATEWAYS, "plain", lambda found: condition_of(found, "Ready") == "True NoEgress", "it is valid"
+    )
+    await operator.delete(NETWORK_GATEWAYS, "out")
     found = await operator.until(mine, "web", lambda found: found["status"]["state"] == "Orphaned", "it is orphaned")
     assert all("bgplb egress reassign egr-a/web" in each["message"] for each in found["status"]["conditions"])
-    await operator.apply(WAYS_OUT, "out", {"poolRef": "out", "egressSID": "2001:db8:a1::/48"})
-    await operator.until(WAYS_OUT, "out", lambda found: found.get("status", {}).get("policies"), "it is back")
+    await operator.apply(NETWORK_GATEWAYS, "out", {"poolRef": "out", "egressSID": "2001:db8:a1::/48"})
+    await operator.until(NETWORK_GATEWAYS, "out", lambda found: found.get("status", {}).get("policies"), "it is back")
     await operator.delete(mine, "web")
-    await operator.until(WAYS_OUT, "out", lambda found: not found["status"].get("policies"), "nobody leaves by it")
-    found = await operator.until(WAYS_OUT, "out", lambda found: found["status"].get("standbyGatewayNode"), "a standby")
+    await operator.until(
+        NETWORK_GATEWAYS, "out", lambda found: not found["status"].get("policies"), "nobody leaves by it"
+    )
+    found = await operator.until(
+        NETWORK_GATEWAYS, "out", lambda found: found["status"].get("standbyGatewayNode"), "a standby"
+    )
     last = found["status"]["standbyGatewayNode"]
     operator.orchestrators.world.power_cut(other(last))
-    await operator.until(WAYS_OUT, "out", lambda found: found["status"]["servingGatewayNode"] == last, "it has moved")
+    await operator.until(
+        NETWORK_GATEWAYS, "out", lambda found: found["status"]["servingGatewayNode"] == last, "it has moved"
+    )
 
 
-async def test_a_deleted_pool_goes_everywhere_and_one_that_is_only_gone_stays(operator: Operator) -> None:
+async def test_pool_is_removed_on_deletion_but_not_when_its_object_vanishes(operator: Operator) -> None:
     await operator.serving()
     await operator.apply(POOLS, "mail", WEB | {"addresses": ["192.0.2.64/26"]})
     await operator.until(POOLS, "mail", ready, "the second is served")
@@ -193,7 +211,9 @@ async def test_a_deleted_pool_goes_everywhere_and_one_that_is_only_gone_stays(op
 
 
 @pytest.mark.parametrize("gone", ["its gateway", "all gateways", "etcd"])
-async def test_a_pool_that_is_deleted_meanwhile_is_gone_soon_after(operator: Operator, gone: str) -> None:
+async def test_pool_deleted_during_a_gateway_or_etcd_outage_is_removed_afterwards(
+    operator: Operator, gone: str
+) -> None:
     await operator.serving()
     orchestrators = operator.orchestrators
     world, owner = orchestrators.world, orchestrators.state()[1] or ""
@@ -212,7 +232,7 @@ async def test_a_pool_that_is_deleted_meanwhile_is_gone_soon_after(operator: Ope
         await eventually(lambda: not [key for key in world.server.items if key.endswith("/web")], "nothing is left")
 
 
-async def test_nothing_is_written_while_nothing_happens(operator: Operator) -> None:
+async def test_idle_controller_makes_no_api_writes(operator: Operator) -> None:
     await operator.serving()
     await asyncio.sleep(3)
     before = await operator.writes()
@@ -234,8 +254,10 @@ async def test_a_pool_is_announced_while_a_service_has_an_address_of_it(operator
     await operator.until(POOLS, "web", lambda found: ready(found) == "Idle", "and nobody again")
 
 
-async def test_a_failover_with_the_server_gone_is_told_when_it_is_back(on_paper: tuple[Operator, PaperServer]) -> None:
-    operator, server = on_paper
+async def test_failover_during_an_api_outage_is_published_afterwards(
+    operator_on_fake_api: tuple[Operator, FakeApiServer],
+) -> None:
+    operator, server = operator_on_fake_api
     await operator.serving()
     owner = operator.orchestrators.state()[1] or ""
     server.refuse = lambda request: refusal(503, "down")
@@ -249,8 +271,10 @@ async def test_a_failover_with_the_server_gone_is_told_when_it_is_back(on_paper:
         await operator.until(POOLS, "web", lambda found: found["status"]["owner"] == other(owner), "it is told")
 
 
-async def test_a_server_that_refuses_now_and_then_is_told_all_the_same(on_paper: tuple[Operator, PaperServer]) -> None:
-    operator, server = on_paper
+async def test_status_is_published_despite_intermittent_api_errors(
+    operator_on_fake_api: tuple[Operator, FakeApiServer],
+) -> None:
+    operator, server = operator_on_fake_api
     answers = itertools.cycle([refusal, None, None])
     codes = itertools.cycle((409, 429, 500))
 
@@ -263,9 +287,11 @@ async def test_a_server_that_refuses_now_and_then_is_told_all_the_same(on_paper:
     await operator.until(ROUTES, "web", lambda found: found and "status" in found, "its route is told")
 
 
-async def test_a_kind_without_objects_may_be_the_last_to_be_read(on_paper: tuple[Operator, PaperServer]) -> None:
+async def test_controller_starts_when_an_empty_kind_is_the_last_to_sync(
+    operator_on_fake_api: tuple[Operator, FakeApiServer],
+) -> None:
     """It has nothing to tell of: that all is known by now has to be seen all the same."""
-    operator, server = on_paper
+    operator, server = operator_on_fake_api
     server.refuse = lambda request: refusal(503, "not yet") if request.path == POLICIES.path else None
     await operator.apply(GROUPS, "group", GROUP)
     await operator.apply(POOLS, "web", WEB)
@@ -277,9 +303,9 @@ async def test_a_kind_without_objects_may_be_the_last_to_be_read(on_paper: tuple
         await operator.until(POOLS, "web", lambda found: ready(found) == "ActiveHealthy", "it is served")
 
 
-async def test_objects_that_are_all_gone_delete_nothing(on_paper: tuple[Operator, PaperServer]) -> None:
+async def test_loss_of_all_api_objects_deletes_no_pool(operator_on_fake_api: tuple[Operator, FakeApiServer]) -> None:
     """The cluster was put back to a state before there were any, or its definitions were deleted."""
-    operator, server = on_paper
+    operator, server = operator_on_fake_api
     await operator.serving()
     await server.forget()
     await asyncio.sleep(3)
@@ -288,7 +314,7 @@ async def test_objects_that_are_all_gone_delete_nothing(on_paper: tuple[Operator
     assert "not in this replica's manifests: EIPPool/web" in " ".join(status["problems"])
 
 
-def monster(number: int) -> msgspec.Raw:
+def huge_service(number: int) -> msgspec.Raw:
     """A Service as deep, or as large, as an API server takes it."""
     large = 3000 * (number % 2)
     written = {"manager": "m", "operation": "Update", "apiVersion": "v1", "time": "2026-01-01T00:00:00Z"}
@@ -304,7 +330,7 @@ def monster(number: int) -> msgspec.Raw:
     return msgspec.Raw(text.replace('"DEEP"', '{"f:a":' * 9000 + "{}" + "}" * 9000).encode())
 
 
-async def test_monsters_among_services_hold_up_nobody(
+async def test_huge_services_do_not_block_the_controller(
     real: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While they come and change, everybody else's pool is told of, and a new leader can read them all."""
@@ -328,7 +354,7 @@ async def test_monsters_among_services_hold_up_nobody(
 
         usual_s = await told_s(3)
         for number in range(6):
-            await operator.api.call("POST", OURS.path, body=monster(number))
+            await operator.api.call("POST", OURS.path, body=huge_service(number))
         among_s = await told_s(3)
         assert among_s < 10 * usual_s
         status = await asked(operator, {"cmd": "status"})
@@ -340,7 +366,7 @@ async def test_monsters_among_services_hold_up_nobody(
             await operator.delete(OURS, f"monster-{number}")
 
 
-async def test_a_server_in_trouble_is_told_within_seconds_of_its_return(
+async def test_status_is_published_within_seconds_of_api_server_recovery(
     real: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It refuses everything with one code after the other; then its watches say nothing, and break off."""
@@ -405,11 +431,13 @@ async def test_a_broken_or_restored_server_holds_up_no_failover_and_deletes_no_p
         assert {KEYS.spec("EIPPool", name) for name in ("web", "mail")} <= world.server.items.keys()
 
 
-async def test_a_pool_with_anothers_session_address_is_served_without_it(operator: Operator) -> None:
+async def test_pool_with_a_conflicting_session_address_is_served_without_it(operator: Operator) -> None:
     await operator.serving()
     shared = {"sessionAddresses": ["10.10.0.200"]}
     await operator.apply(POOLS, "mail", WEB | shared | {"addresses": ["192.0.2.64/26"]})
     await operator.until(POOLS, "mail", lambda found: ready(found) == "ActiveHealthy", "it is served")
     await operator.apply(POOLS, "web", WEB | shared)
-    found = await operator.until(POOLS, "web", lambda found: why(found, "Degraded") == "True Refused", "the conflict")
+    found = await operator.until(
+        POOLS, "web", lambda found: condition_of(found, "Degraded") == "True Refused", "the conflict"
+    )
     assert ready(found) == "ActiveHealthy" and "the session address of EIPPool/mail" in str(found["status"])

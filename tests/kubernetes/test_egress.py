@@ -6,82 +6,84 @@ import pytest
 from pydantic import ValidationError
 
 from fsm.effects import Write
-from fsm.places import MachinePlace, ObservedPlace, SpecPlace
+from fsm.places import MachineKey, ObservedKey, SpecKey
 from fsm.records import EgressPolicySpec, EgressReport, NetworkGatewaySpec, PoolRecord, PoolSpec
 from orchestrator.intent.egress import NetworkGatewayManifestSpec
 from orchestrator.kube import patches
-from orchestrator.kube.egress_controller import POLICIES_WAIT_S, Tenancy
-from orchestrator.kube.egress_status import for_policy, for_way_out
+from orchestrator.kube.egress_controller import POLICIES_WAIT_S, EgressController
+from orchestrator.kube.egress_status import for_network_gateway, for_policy
 from orchestrator.kube.resources import POLICIES, Json, Metadata, Object
-from orchestrator.store.cache import Knowledge
+from orchestrator.store.cache import StoreCache
 from tests.leader.model import KEYS, ManualClock
 
 POOL = PoolSpec("out", "192.0.2.0/24", ("192.0.2.200/32",), "group")
-WAY_OUT = NetworkGatewaySpec("one", "out", "2001:db8:a1::/48", ("100.64.0.0/18",))
+NETWORK_GATEWAY = NetworkGatewaySpec("one", "out", "2001:db8:a1::/48", ("100.64.0.0/18",))
 SERVED = PoolRecord("out", "ActiveHealthy", owner="gw-a", standby="gw-b", epoch=3)
 
 
-def known(*reports: EgressReport) -> Knowledge:
-    found = Knowledge(KEYS, 1.0)
+def cache_with(*reports: EgressReport) -> StoreCache:
+    found = StoreCache(KEYS, 1.0)
     writes = [
-        Write(SpecPlace("EIPPool", "out"), POOL),
-        Write(SpecPlace("NetworkGateway", "one"), WAY_OUT),
-        Write(MachinePlace("pool", "out"), SERVED),
-        *(Write(ObservedPlace("node", "gw-a", "egress", "node"), report) for report in reports),
+        Write(SpecKey("EIPPool", "out"), POOL),
+        Write(SpecKey("NetworkGateway", "one"), NETWORK_GATEWAY),
+        Write(MachineKey("pool", "out"), SERVED),
+        *(Write(ObservedKey("node", "gw-a", "egress", "node"), report) for report in reports),
     ]
-    found.committed(writes, 1)
+    found.apply_committed(writes, 1)
     return found
 
 
-def told(writes: Iterator[patches.Write]) -> tuple[Json, dict[str, str], list[tuple[str, str]]]:
+def published(writes: Iterator[patches.Write]) -> tuple[Json, dict[str, str], list[tuple[str, str]]]:
     """The new status, each condition's status and reason, and the events."""
     (write,) = writes
     assert write.body is not None
     status: Json = write.body["status"]
     conditions = {each["type"]: f"{each['status']} {each['reason']}" for each in status["conditions"]}
-    return status, conditions, [(event["type"], event["reason"]) for event in write.news]
+    return status, conditions, [(event["type"], event["reason"]) for event in write.events]
 
 
 def test_an_address_that_runs_out_of_ports_is_a_condition_and_one_event() -> None:
     found = Object(Metadata("one"))
-    first, conditions, events = told(for_way_out(found, known(EgressReport(srv6_address="2001:db8:a::")), {}, "now"))
+    first, conditions, events = published(
+        for_network_gateway(found, cache_with(EgressReport(srv6_address="2001:db8:a::")), {}, "now")
+    )
     assert conditions == {"Ready": "True Served", "PortsAvailable": "True Enough"}
     assert first["srv6Address"] == "2001:db8:a::"
     assert events == []
 
     found = Object(Metadata("one"), status=first)
-    crowded = known(EgressReport(crowded="192.0.2.200 uses 90 % of its ports"))
-    second, conditions, events = told(for_way_out(found, crowded, {}, "later"))
+    crowded = cache_with(EgressReport(crowded="192.0.2.200 uses 90 % of its ports"))
+    second, conditions, events = published(for_network_gateway(found, crowded, {}, "later"))
     assert conditions["PortsAvailable"] == "False PortsLow"
     assert events == [("Warning", "PortsLow")]
 
     found = Object(Metadata("one"), status=second)
-    assert list(for_way_out(found, crowded, {}, "even later")) == [], "it is said once"
-    *_, events = told(for_way_out(found, known(EgressReport()), {}, "at last"))
+    assert list(for_network_gateway(found, crowded, {}, "even later")) == [], "it is said once"
+    *_, events = published(for_network_gateway(found, cache_with(EgressReport()), {}, "at last"))
     assert events == [("Normal", "Enough")]
 
 
-def test_a_policy_of_somebody_elses_vpc_is_told_of_once() -> None:
+def test_policy_for_an_unowned_vpc_gets_one_event() -> None:
     found = Object(Metadata("internet", namespace="team"), {"vpcRef": "vpc-1"})
-    status, conditions, events = told(for_policy(found, known(), False, {}, "now"))
+    status, conditions, events = published(for_policy(found, cache_with(), False, {}, "now"))
     assert conditions["Accepted"] == "False OwnershipDenied"
     assert events == [("Warning", "OwnershipDenied")]
     again = Object(found.metadata, found.spec, status)
-    assert list(for_policy(again, known(), False, {}, "later")) == []
+    assert list(for_policy(again, cache_with(), False, {}, "later")) == []
 
 
 @pytest.mark.parametrize("half", [{"poolRef": "out"}, {"egressSID": "2001:db8:a1::/48"}])
-def test_a_pool_and_a_sid_are_given_together(half: Json) -> None:
+def test_network_gateway_needs_pool_and_sid_together(half: Json) -> None:
     with pytest.raises(ValidationError, match="together"):
         NetworkGatewayManifestSpec.model_validate(half)
 
 
 @pytest.mark.parametrize("gateway_written", [True, False])
 def test_a_policys_status_waits_for_its_gateways_but_not_for_ever(gateway_written: bool) -> None:
-    cache, clock, subject = known(), ManualClock(), (POLICIES.kind, "team.web")
-    cache.committed([Write(SpecPlace(*subject), EgressPolicySpec("team.web", "vpc-1", "lan", "one"))], 2)
-    controller = Tenancy(None, clock, cache, "", lambda: None, lambda _: None)
-    _, gateways, policies = controller.followed
+    cache, clock, subject = cache_with(), ManualClock(), (POLICIES.kind, "team.web")
+    cache.apply_committed([Write(SpecKey(*subject), EgressPolicySpec("team.web", "vpc-1", "lan", "one"))], 2)
+    controller = EgressController(None, clock, cache, "", lambda: None, lambda _: None)
+    _, gateways, policies = controller.informers
     policies.objects["team", "web"] = Object(Metadata("web", namespace="team"))
     gateways.objects["", "one"] = Object(Metadata("one"), status={"servingGatewayNode": "gw-b"})
     assert list(controller.plan(subject, {}, "now")) == []
@@ -89,7 +91,7 @@ def test_a_policys_status_waits_for_its_gateways_but_not_for_ever(gateway_writte
         gateways.objects["", "one"] = Object(Metadata("one"), status={"servingGatewayNode": "gw-a"})
     else:
         clock.seconds += POLICIES_WAIT_S
-    status, *_ = told(controller.plan(subject, {}, "now"))
+    status, *_ = published(controller.plan(subject, {}, "now"))
     assert (status["servingGatewayNode"], status["state"]) == ("gw-a", "Unattached")
     controller.crd_outdated()
-    assert told(controller.plan(subject, {}, "now"))[0].keys() == status.keys() - {"state"}
+    assert published(controller.plan(subject, {}, "now"))[0].keys() == status.keys() - {"state"}

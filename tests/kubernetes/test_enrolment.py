@@ -19,11 +19,11 @@ from orchestrator.daemon.clock import BootClock
 from orchestrator.intent.manifests import API_VERSION
 from orchestrator.kube.identity import REQUESTS, SIGNER, USAGES
 from orchestrator.pki.authority import LIFETIME, Authority
-from orchestrator.pki.keys import asked_by, is_due, new_key
+from orchestrator.pki.keys import needs_renewal, new_key, node_csr
 from orchestrator.store.connect import open_store
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Refused as NotAllowed
-from tests.contract.auth.guarded import BGPLB, REPOSITORY, Guarded
+from tests.contract.auth.guarded import BGPLB, REPOSITORY, SecuredEtcd
 from tests.contract.store.cluster import need_etcd
 from tests.kubernetes.cluster import ControlPlane
 
@@ -33,10 +33,10 @@ Run = Callable[..., subprocess.Popen[bytes]]
 
 
 @pytest.fixture
-def guarded(tmp_path: Path) -> Iterator[Guarded]:
+def guarded(tmp_path: Path) -> Iterator[SecuredEtcd]:
     """An etcd that knows nobody but root."""
     need_etcd()
-    made = Guarded(tmp_path, "certificate")
+    made = SecuredEtcd(tmp_path, "certificate")
     try:
         made.cluster.start_all()
         made.bootstrap("--orchestrator", "orch-1", "--enable")
@@ -72,7 +72,7 @@ def token(cluster: ControlPlane, node: str) -> Path:
 
 def ask(cluster: ControlPlane, name: str, node: str, login: Path) -> None:
     """Ask for a certificate of that node, by whoever's login."""
-    request = base64.b64encode(asked_by(node, new_key())).decode()
+    request = base64.b64encode(node_csr(node, new_key())).decode()
     spec = {"signerName": SIGNER, "usages": USAGES, "request": request}
     head = {"apiVersion": REQUESTS.api_version, "kind": REQUESTS.kind, "metadata": {"name": name}}
     cluster.kubectl("create", "-f", "-", given=json.dumps(head | {"spec": spec}), config=login)
@@ -85,10 +85,12 @@ def conditions(cluster: ControlPlane, name: str) -> list[dict[str, Any]]:
 
 def signed(ca: bytes, ca_key: bytes, key: bytes, now: datetime) -> bytes:
     """The certificate that gw-a got for its key at that time."""
-    return Authority("ca", now, LIFETIME.days, (ca, ca_key)).sign(x509.load_pem_x509_csr(asked_by("gw-a", key)), now)
+    return Authority("ca", now, LIFETIME.days, (ca, ca_key)).sign(x509.load_pem_x509_csr(node_csr("gw-a", key)), now)
 
 
-async def test_a_node_gets_a_certificate_for_itself_alone(accounts: ControlPlane, guarded: Guarded, run: Run) -> None:
+async def test_a_node_gets_a_certificate_for_itself_alone(
+    accounts: ControlPlane, guarded: SecuredEtcd, run: Run
+) -> None:
     authority = guarded.authority_key()
     login = accounts.account_kubeconfig("bgplb-system", "bgplb-enroller")
     root = guarded.config("root", "enroller")
@@ -133,12 +135,12 @@ async def test_a_node_gets_a_certificate_for_itself_alone(accounts: ControlPlane
         await store.close()
 
 
-def test_a_certificate_is_renewed_at_half_of_its_life() -> None:
+def test_node_certificate_is_renewed_at_half_its_lifetime() -> None:
     key, now = new_key(), datetime.now(UTC)
     ca = trustme.CA()
     certificate = signed(ca.cert_pem.bytes(), ca.private_key_pem.bytes(), key, now)
-    assert not is_due(certificate, key, now)
-    assert not is_due(certificate, key, now + LIFETIME * 0.49)
-    assert is_due(certificate, key, now + LIFETIME * 0.51)
-    assert is_due(certificate, new_key(), now), "another key"
-    assert is_due(b"", key, now)
+    assert not needs_renewal(certificate, key, now)
+    assert not needs_renewal(certificate, key, now + LIFETIME * 0.49)
+    assert needs_renewal(certificate, key, now + LIFETIME * 0.51)
+    assert needs_renewal(certificate, new_key(), now), "another key"
+    assert needs_renewal(b"", key, now)

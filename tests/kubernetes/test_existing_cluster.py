@@ -19,7 +19,7 @@ from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.kubectl import GROUP, METALLB, OURS, WEB, Operator, ready
 from tests.kubernetes.paper import refusal
 from tests.kubernetes.proxy import proxied
-from tests.kubernetes.test_controller import asked, operating, sweep, why
+from tests.kubernetes.test_controller import asked, condition_of, delete_all_objects, operating
 from tests.leader.model import KEYS, other
 
 WEBHOOKS = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations"
@@ -29,7 +29,7 @@ WEBHOOKS = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfiguration
 async def operator(api: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Operator]:
     async with operating(api.kubeconfig(), tmp_path, monkeypatch) as made:
         yield made
-    await sweep(api.kubeconfig())
+    await delete_all_objects(api.kubeconfig())
 
 
 async def owned_by(operator: Operator, owner: str) -> None:
@@ -56,7 +56,9 @@ async def test_a_broken_metallb_webhook_is_reported_and_delays_no_status(
             with pytest.raises(ApiError, match="failed calling webhook"):
                 await dry_run_until_rejected(operator, pool["metadata"]["name"])
             await operator.apply(POOLS, "web", WEB | {"serviceAllocation": {"priority": 9}})
-            await operator.until(POOLS, "web", lambda found: why(found, "Allocatable") == "False WriteFailed", "shown")
+            await operator.until(
+                POOLS, "web", lambda found: condition_of(found, "Allocatable") == "False WriteFailed", "shown"
+            )
             assert "failed calling webhook" in str((await asked(operator, {"cmd": "status"}))["problems"])
             port.listen()
             owner = operator.orchestrators.state()[1] or ""
@@ -64,7 +66,9 @@ async def test_a_broken_metallb_webhook_is_reported_and_delays_no_status(
             await owned_by(operator, other(owner))
         finally:
             await operator.api.call("DELETE", f"{WEBHOOKS}/broken")
-    await operator.until(POOLS, "web", lambda found: why(found, "Allocatable") == "True PoolWritten", "recovered")
+    await operator.until(
+        POOLS, "web", lambda found: condition_of(found, "Allocatable") == "True PoolWritten", "recovered"
+    )
     assert (await operator.get(METALLB, "web"))["spec"]["serviceAllocation"]["priority"] == 9
 
 
@@ -75,7 +79,7 @@ async def dry_run_until_rejected(operator: Operator, pool: str) -> None:
         await asyncio.sleep(0.05)
 
 
-async def test_a_custom_api_group(api: ControlPlane, operator: Operator) -> None:
+async def test_controller_works_with_a_custom_api_group(api: ControlPlane, operator: Operator) -> None:
     group = "lb.example.org"
     groups, pools, routes = (replace(each, api_version=f"{group}/v1alpha1") for each in (GROUPS, POOLS, ROUTES))
     crds = [definition(kind, group) for kind in KINDS]
@@ -95,7 +99,9 @@ async def test_a_custom_api_group(api: ControlPlane, operator: Operator) -> None
         query = {"fieldSelector": f"regarding.apiVersion={pools.api_version},reason=Moved"}
         while not json.loads(await operator.api.call("GET", EVENTS.path, query))["items"]:
             await asyncio.sleep(0.1)
-    service = await operator.until(OURS, "own-group", lambda found: why(found, f"{group}/Waiting"), "it is explained")
+    service = await operator.until(
+        OURS, "own-group", lambda found: condition_of(found, f"{group}/Waiting"), "it is explained"
+    )
     assert service["metadata"]["annotations"][METALLB_ANNOTATION] == "missing"
     await operator.delete(OURS, "own-group")
     for resource, name in ((pools, "web"), (groups, "group")):
@@ -111,7 +117,7 @@ async def test_a_tunnel_peer_shows_the_last_handshake_even_after_the_gateway_die
     await operator.serving()
     await operator.until(PEERS, "gw-a", lambda found: "2030-03-17T17:46:40" in str(found), "it shows the time")
     world.lan["gw-a"] = NodeReport("i-gw-a", True)
-    world.obey()
+    world.run_agents()
     world.power_cut("gw-a")
     found = await operator.until(PEERS, "gw-a", lambda found: "Stale" in str(found), "it is stale")
     assert found["status"]["edges"][0]["lastHandshakeTime"].startswith("2030-03-17T17:46:40")

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from orchestrator.config.pod import PORT, NodeFiles, for_node
+from orchestrator.config.pod import PORT, NodeFiles, node_config
 from orchestrator.daemon.clock import BootClock
 from orchestrator.kube.client import Api
 from orchestrator.kube.uninstall import Uninstall
@@ -29,7 +29,7 @@ def hooks() -> list[dict[str, Any]]:
     return sorted(found, key=lambda each: int(each["metadata"]["annotations"]["helm.sh/hook-weight"]))
 
 
-def test_the_pod_has_only_the_rights_that_it_needs() -> None:
+def test_gateway_pod_has_minimal_privileges() -> None:
     pod = one("DaemonSet", "gateway")["spec"]["template"]["spec"]
     (bird,), (agent,) = pod["initContainers"], pod["containers"]
     assert bird["restartPolicy"] == "Always", "BIRD must outlast the handover"
@@ -50,7 +50,7 @@ def test_the_pod_has_only_the_rights_that_it_needs() -> None:
 def test_the_values_become_a_valid_configuration_and_a_change_restarts_the_pods(tmp_path: Path) -> None:
     (values := tmp_path / "values.yaml").write_text("gateways: {config: {marks: {mask: 0xf0000000}}}")
     (shared := tmp_path / "shared.yaml").write_text(one("ConfigMap", "gateway", f"-f{values}")["data"]["shared.yaml"])
-    _, config = for_node(shared, HOST, "gw-a", "10.10.0.11", (), public=False)
+    _, config = node_config(shared, HOST, "gw-a", "10.10.0.11", (), public=False)
     assert (config.etcd.endpoints, config.marks.mask) == (("https://203.0.113.10:2379",), 0xF000_0000)
     assert one("DaemonSet", "gateway", f"-f{values}")["spec"] != one("DaemonSet", "gateway")["spec"]
 
@@ -71,7 +71,7 @@ def test_with_agents_on_the_hosts_there_is_no_pod_and_no_clean_up() -> None:
 
 
 @pytest.mark.parametrize(("option", "said"), [("nodes=false", "`nodes`"), ("nodes=true", "`gateways.etcdEndpoints`")])
-def test_pods_without_a_server_need_more_values(option: str, said: str) -> None:
+def test_gateway_pods_without_a_server_need_more_chart_values(option: str, said: str) -> None:
     done = helm("template", str(CHART), "--set=gateways.inPods=true", f"--set={option}")
     assert done.returncode != 0 and said in done.stderr
 

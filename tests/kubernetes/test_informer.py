@@ -13,7 +13,7 @@ from msgspec.json import Decoder
 
 from orchestrator.kube import client, informer
 from orchestrator.kube.client import Api, ApiError
-from orchestrator.kube.informer import Followed
+from orchestrator.kube.informer import Informer
 from orchestrator.kube.resources import POOLS, Object
 from tests.agents.fakes import RealClock, eventually
 from tests.kubernetes.paper import refusal, serving
@@ -68,16 +68,16 @@ class Server:
 
 
 @asynccontextmanager
-async def following(
+async def running_informer(
     server: Server, folder: Path, quiet_s: float = 60.0
-) -> AsyncIterator[tuple[Followed[Object], list[str]]]:
+) -> AsyncIterator[tuple[Informer[Object], list[str]]]:
     heard: list[str] = []
     async with server.api(folder) as api:
 
         def hear(before: Object | None, now: Object | None) -> None:
             heard.extend(each.metadata.name for each in (now or before,) if each is not None)
 
-        found = Followed(api, POOLS, Decoder(Object).decode, RealClock(), hear, quiet_s=quiet_s)
+        found = Informer(api, POOLS, Decoder(Object).decode, RealClock(), hear, idle_timeout_s=quiet_s)
         task = asyncio.create_task(found.run())
         try:
             yield found, heard
@@ -86,46 +86,46 @@ async def following(
             await asyncio.gather(task, return_exceptions=True)
 
 
-def names(found: Followed[Object]) -> set[str]:
+def names(found: Informer[Object]) -> set[str]:
     return {name for _, name in found.objects}
 
 
-async def test_pages_make_one_list_and_the_watch_begins_where_it_ended(tmp_path: Path) -> None:
+async def test_informer_lists_in_pages_and_watches_from_the_lists_version(tmp_path: Path) -> None:
     bookmark = ("BOOKMARK", {"metadata": {"resourceVersion": "20"}})
     server = Server(
         page(item("a", 1), more="next"), page(item("b", 2)), stream(("DELETED", item("a", 12)), bookmark, ends=True)
     )
-    async with following(server, tmp_path) as (found, heard):
+    async with running_informer(server, tmp_path) as (found, heard):
         await eventually(lambda: len(server.asked) == 4, "the fourth call")
         assert (names(found), heard, found.lists) == ({"b"}, ["a", "b", "a"], 1)
     assert server.asked[1]["continue"] == "next"
     assert [asked["resourceVersion"] for asked in server.asked[2:]] == ["10", "20"]
 
 
-async def test_a_version_that_is_too_old_begins_anew_and_what_went_meanwhile_is_gone(tmp_path: Path) -> None:
+async def test_informer_relists_on_an_expired_version_and_drops_deleted_objects(tmp_path: Path) -> None:
     expired = ("ERROR", {"code": 410, "message": "too old resource version"})
     server = Server(page(item("a", 1), item("b", 2)), stream(expired), page(item("b", 2), version=30))
-    async with following(server, tmp_path) as (found, heard):
+    async with running_informer(server, tmp_path) as (found, heard):
         await eventually(lambda: found.lists == 2 and names(found) == {"b"}, "a new list")
         assert heard == ["a", "b", "a"], "b is as it was, and nobody need look at it again"
 
 
-async def test_a_watch_that_says_nothing_is_given_up_and_goes_on_without_a_new_list(tmp_path: Path) -> None:
+async def test_informer_restarts_a_silent_watch_without_relisting(tmp_path: Path) -> None:
     server = Server(page(item("a", 1)), stream(), stream(("MODIFIED", item("a", 11))))
-    async with following(server, tmp_path, quiet_s=0.3) as (found, _):
+    async with running_informer(server, tmp_path, quiet_s=0.3) as (found, _):
         await eventually(
             lambda: names(found) and found.objects["", "a"].spec == {"n": 11}, "a change after the silence"
         )
         assert found.lists == 1
 
 
-async def test_one_that_makes_no_sense_is_passed_over(tmp_path: Path) -> None:
+async def test_informer_skips_a_malformed_object(tmp_path: Path) -> None:
     server = Server(page({"metadata": 7}, item("b", 2)))
-    async with following(server, tmp_path) as (found, _):
+    async with running_informer(server, tmp_path) as (found, _):
         await eventually(lambda: names(found) == {"b"}, "the good one")
 
 
-async def test_one_that_is_as_deep_as_a_server_takes_it_ends_nothing(tmp_path: Path) -> None:
+async def test_informer_reads_a_very_deeply_nested_object(tmp_path: Path) -> None:
     """Brackets in what nobody reads: a tenant may write nine thousand of them into the owners of his fields."""
     written = '{"f:a":' * 9000 + "{}" + "}" * 9000
 
@@ -144,53 +144,53 @@ async def test_one_that_is_as_deep_as_a_server_takes_it_ends_nothing(tmp_path: P
         return told
 
     server = Server(web.Response(body=listed, content_type="application/json"), watched)
-    async with following(server, tmp_path) as (found, _):
+    async with running_informer(server, tmp_path) as (found, _):
         await eventually(lambda: names(found) == {"a", "b"}, "both are read")
 
 
-async def test_a_kind_that_is_unknown_counts_as_empty_and_is_left_alone(tmp_path: Path) -> None:
+async def test_informer_treats_an_unknown_kind_as_empty_and_backs_off(tmp_path: Path) -> None:
     server = Server(refusal(404))
-    async with following(server, tmp_path) as (found, _):
+    async with running_informer(server, tmp_path) as (found, _):
         await eventually(lambda: found.absent, "the refusal")
         await asyncio.sleep(0.5)
-        assert (found.known, names(found), len(server.asked)) == (True, set(), 1)
+        assert (found.listed, names(found), len(server.asked)) == (True, set(), 1)
 
 
-async def test_a_server_that_is_gone_does_not_make_an_absent_kind_known(
+async def test_informer_keeps_a_kind_absent_during_an_api_outage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(informer, "ABSENT_WAIT_S", 0.01)
+    monkeypatch.setattr(informer, "ABSENT_RETRY_S", 0.01)
     server = Server(refusal(404), refusal(503), refusal(503), refusal(503), page(item("a", 1)))
-    async with following(server, tmp_path) as (found, _):
-        await eventually(lambda: "503" in found.trouble, "the refusal")
+    async with running_informer(server, tmp_path) as (found, _):
+        await eventually(lambda: "503" in found.error, "the refusal")
         assert found.absent
         await eventually(lambda: names(found) == {"a"} and not found.absent, "it is installed")
 
 
-async def test_a_busy_server_is_asked_again_when_it_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(informer, "FIRST_WAIT_S", 0.01)
+async def test_informer_honours_retry_after(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(informer, "MIN_BACKOFF_S", 0.01)
     server = Server(refusal(429, **{"Retry-After": "1"}), page(item("a", 1)))
-    async with following(server, tmp_path) as (found, _):
-        await eventually(lambda: "429" in found.trouble, "the refusal")
+    async with running_informer(server, tmp_path) as (found, _):
+        await eventually(lambda: "429" in found.error, "the refusal")
         await asyncio.sleep(0.5)
         assert len(server.asked) == 1
         await eventually(lambda: names(found) == {"a"}, "the list")
-        assert found.trouble == ""
+        assert found.error == ""
 
 
-async def test_our_own_write_is_known_at_once_and_older_news_does_not_undo_it(tmp_path: Path) -> None:
+async def test_informer_caches_our_own_write_and_ignores_older_events(tmp_path: Path) -> None:
     late = ("MODIFIED", item("a", 11))
     server = Server(
         page(item("a", 1)), stream(("MODIFIED", item("b", 5)), ends=True), stream(late, ("ADDED", item("c", 13)))
     )
-    async with following(server, tmp_path) as (found, _):
+    async with running_informer(server, tmp_path) as (found, _):
         await eventually(lambda: "b" in names(found), "news of b")
-        found.learn(json.dumps(item("a", 12)).encode())
+        found.update(json.dumps(item("a", 12)).encode())
         await eventually(lambda: "c" in names(found), "news of c")
         assert found.objects["", "a"].spec == {"n": 12}
 
 
-async def test_after_a_refused_login_the_next_call_reads_it_anew(tmp_path: Path) -> None:
+async def test_api_client_reloads_credentials_after_a_401(tmp_path: Path) -> None:
     server = Server(refusal(401), page())
     async with server.api(tmp_path) as api:
         with pytest.raises(ApiError, match="401 no"):
@@ -206,7 +206,7 @@ async def _echo(request: web.Request) -> web.Response:
     return web.Response(text=request.headers.get("Authorization", ""))
 
 
-async def test_a_server_that_is_not_there_is_one_sentence(tmp_path: Path) -> None:
+async def test_unreachable_api_server_gives_a_one_line_error(tmp_path: Path) -> None:
     async with Server().api(tmp_path) as api:
         pass
     with pytest.raises(ApiError, match=r"http://127\.0\.0\.1:\d+ does not answer: "):
@@ -216,22 +216,22 @@ async def test_a_server_that_is_not_there_is_one_sentence(tmp_path: Path) -> Non
     await api.close()
 
 
-async def test_a_large_answer_does_not_end_a_later_call(tmp_path: Path) -> None:
+async def test_timeout_of_an_earlier_api_call_does_not_abort_a_later_one(tmp_path: Path) -> None:
     """The time that the last answer was given must not run on while its connection rests."""
 
     async def answer(request: web.Request) -> web.StreamResponse:
         if request.path == "/small":
             return web.Response(text="{}")
-        told = web.StreamResponse(headers={"Content-Length": str(40 * client.PIECE_BYTES)})
+        told = web.StreamResponse(headers={"Content-Length": str(40 * client.CHUNK_BYTES)})
         await told.prepare(request)
         for _ in range(40):
-            await told.write(bytes(client.PIECE_BYTES))
+            await told.write(bytes(client.CHUNK_BYTES))
         return told
 
     async with serving(answer, tmp_path) as config:
         api = Api(config)
         for _ in range(5):
-            async with api.open("GET", "/large", quiet_s=0.3) as pieces:
+            async with api.open("GET", "/large", idle_timeout_s=0.3) as pieces:
                 async for _ in pieces:
                     await asyncio.sleep(0.002)
             await asyncio.sleep(0.35)

@@ -33,7 +33,7 @@ SYSTEM, NODES = "bgplb-system", "bgplb-nodes"
 RESTRICTED = "pod-security.kubernetes.io/enforce=restricted"
 
 
-def test_the_base_is_let_in_with_an_image_of_ones_own(accounts: ControlPlane, tmp_path: Path) -> None:
+def test_kustomize_base_is_admitted_with_a_custom_image(accounts: ControlPlane, tmp_path: Path) -> None:
     """The page's own file, in a folder beside the clone's."""
     (tmp_path / "deploy").symlink_to(REPOSITORY / "deploy")
     (tmp_path / "cluster").mkdir()
@@ -44,7 +44,7 @@ def test_the_base_is_let_in_with_an_image_of_ones_own(accounts: ControlPlane, tm
     assert "image: registry.example.net/bgplb:0.1.0" in found
 
 
-class Person:
+class GuideRunner:
     """Somebody who types what the page says, in a clone, with certificates as docs/install.md makes them."""
 
     def __init__(self, cluster: ControlPlane, folder: Path) -> None:
@@ -116,7 +116,7 @@ async def until(what: str, condition: Callable[[], object]) -> None:
     await asyncio.to_thread(wait_for, what, lambda: condition() or None, 90)
 
 
-async def three_steps(cluster: ControlPlane, person: Person, site: Site, pods: Pods) -> None:
+async def three_steps(cluster: ControlPlane, person: GuideRunner, site: Site, pods: Pods) -> None:
     """The server is real but has no edge agent, and the gateways get certificates but run no agent."""
     _, install, label = re.findall(r"^ {7}(\S.*)$", PAGE.section("Install").text, re.MULTILINE)
     printed = await site.run("token create")
@@ -162,11 +162,11 @@ async def three_steps(cluster: ControlPlane, person: Person, site: Site, pods: P
 
 
 @pytest.mark.timeout(400, func_only=True)
-async def test_the_page_from_nothing_to_a_service_and_back(
+async def test_kubernetes_guide_installs_serves_and_uninstalls(
     empty: ControlPlane, etcd: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """First the three steps, then the manual setup. No pod or leader has other rights than the pages give it."""
-    person, said, pods = Person(empty, tmp_path / "clone"), "", Pods(empty, tmp_path / "pods")
+    person, said, pods = GuideRunner(empty, tmp_path / "clone"), "", Pods(empty, tmp_path / "pods")
     async with Site(tmp_path / "server", etcd) as site:
         site.callback(pods.stop)
         await three_steps(empty, person, site, pods)

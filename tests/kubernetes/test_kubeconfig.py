@@ -67,7 +67,7 @@ async def test_an_exec_plugin_runs_once_and_its_failure_is_named(
 
 
 @pytest.mark.parametrize("text", ["", "[]", "token: 's3cret", "users: [{token: s3cret}, {}]"])
-async def test_a_malformed_file_is_named_but_not_quoted(tmp_path: Path, text: str) -> None:
+async def test_malformed_kubeconfig_error_shows_no_file_content(tmp_path: Path, text: str) -> None:
     (tmp_path / "config").write_text(text)
     with pytest.raises(ApiError, match=r"config: (not a kubeconfig|Invalid kube-config)") as error:
         await user_of(tmp_path / "config")

@@ -15,17 +15,17 @@ from orchestrator.kube.service import PUBLIC_ANNOTATION, SERVED
 from tests.kubernetes.kubectl import GROUP, WEB, ready
 from tests.kubernetes.paper import refusal
 from tests.kubernetes.proxy import proxied
-from tests.kubernetes.test_controller import asked, operating, real, why  # noqa: F401 - `real` is a fixture
+from tests.kubernetes.test_controller import asked, condition_of, operating, real  # noqa: F401 - `real` is a fixture
 from tests.leader.model import KEYS, other
 
-OURS, PODS = SERVICES.within("kube-public"), SLICES.within("kube-public")
+OURS, PODS = SERVICES.in_namespace("kube-public"), SLICES.in_namespace("kube-public")
 TERMINATING = {"ready": False, "serving": True, "terminating": True}
 
 
 @pytest.fixture
 async def site(real, tmp_path, monkeypatch):  # noqa: F811
     """An operator whose orchestrators reach the API server through a proxy, and that proxy."""
-    monkeypatch.setattr(status_writer, "GATEWAYS_S", 0.1)
+    monkeypatch.setattr(status_writer, "GATEWAY_INTERVAL_S", 0.1)
     async with proxied(real, tmp_path) as (proxy, config), operating(config, tmp_path, monkeypatch) as operator:
         try:
             yield operator, proxy
@@ -53,13 +53,13 @@ async def run_pods(operator, conditions_by_node):
     await operator.api.apply(f"{PODS.path}/shop-1", body | {"endpoints": endpoints}, "slices")
 
 
-async def told(operator, name, state):
+async def wait_for_served(operator, name, state):
     """The Service once its Served condition is `state` and it has an Event for that reason."""
-    found = await operator.until(OURS, name, lambda found: why(found, SERVED) == state, state)
+    found = await operator.until(OURS, name, lambda found: condition_of(found, SERVED) == state, state)
     wanted = found["metadata"]["uid"], state.split()[1]
     async with asyncio.timeout(30):
         while True:
-            events = json.loads(await operator.api.call("GET", EVENTS.within(OURS.namespace).path))["items"]
+            events = json.loads(await operator.api.call("GET", EVENTS.in_namespace(OURS.namespace).path))["items"]
             if wanted in [(each["regarding"].get("uid"), each["reason"]) for each in events]:
                 return found
             await asyncio.sleep(0.05)
@@ -71,15 +71,17 @@ async def test_a_pool_follows_the_endpoints_of_a_local_service(site):
     proxy.refuse = lambda request: refusal(403) if request.path == SLICES.path else None
     await serve(operator, "shop", "192.0.2.10", 80, externalTrafficPolicy="Local")
     await operator.serving()
-    await told(operator, "shop", "False EndpointsUnknown")
+    await wait_for_served(operator, "shop", "False EndpointsUnknown")
     assert "may not list and watch endpointslices" in str((await asked(operator, {"cmd": "status"}))["problems"])
 
     proxy.refuse = lambda _: None
-    await told(operator, "shop", "False NoEndpointOnAnyGateway")
-    await operator.until(POOLS, "web", lambda found: why(found, "Ready") == "False NoLocalEndpoints", "it says so")
+    await wait_for_served(operator, "shop", "False NoEndpointOnAnyGateway")
+    await operator.until(
+        POOLS, "web", lambda found: condition_of(found, "Ready") == "False NoLocalEndpoints", "it says so"
+    )
     first = other(orchestrators.state()[1])
     await run_pods(operator, {first: {"ready": True}, "worker": {"ready": True}})
-    await told(operator, "shop", "True Served")
+    await wait_for_served(operator, "shop", "True Served")
     assert orchestrators.state()[1] == first
 
     await run_pods(operator, {first: TERMINATING, other(first): {"ready": True}})
@@ -110,26 +112,26 @@ async def test_services_share_the_address_of_the_edge(site):
     await operator.apply(POOLS, "web", WEB | {"sharedPorts": [{"protocol": "TCP", "port": 80, "endPort": 443}]})
     await serve(operator, "shop", "192.0.2.10", 80)
     await operator.start()
-    found = await told(operator, "shop", "True Served")
+    found = await wait_for_served(operator, "shop", "True Served")
     assert found["metadata"]["annotations"][PUBLIC_ANNOTATION] == "203.0.113.1"
 
-    busy = PortMapping("", "tcp", 111, 111, "192.0.2.12").declined("the edge itself listens on port 111")
+    busy = PortMapping("", "tcp", 111, 111, "192.0.2.12").decline_message("the edge itself listens on port 111")
     edge.faults = (PathFault("in-use", busy, ("192.0.2.12/32",)),)
     for name, address, ports in (("late", "11", (80, 443)), ("busy", "12", (111,)), ("ssh", "13", (22,))):
         await serve(operator, name, f"192.0.2.{address}", *ports)
-    await told(operator, "late", "False PortTaken")
-    await told(operator, "busy", "False PortInUse")
-    assert PUBLIC_ANNOTATION not in str((await told(operator, "ssh", "False PortNotAllowed"))["metadata"])
+    await wait_for_served(operator, "late", "False PortTaken")
+    await wait_for_served(operator, "busy", "False PortInUse")
+    assert PUBLIC_ANNOTATION not in str((await wait_for_served(operator, "ssh", "False PortNotAllowed"))["metadata"])
     assert mapped() == {80: "192.0.2.10", 111: "192.0.2.12", 443: "192.0.2.11"}
     names = ("kube-public/late", "kube-public/busy", "kube-public/ssh")
     pool = await operator.until(POOLS, "web", lambda f: ready(f) and all(n in str(f["status"]) for n in names), "named")
-    assert (pool["status"]["publicAddress"], why(pool, "Degraded")) == ("203.0.113.1", "True ServiceRefused")
-    await told(operator, "shop", "True Served")
+    assert (pool["status"]["publicAddress"], condition_of(pool, "Degraded")) == ("203.0.113.1", "True ServiceRefused")
+    await wait_for_served(operator, "shop", "True Served")
 
     await operator.delete(OURS, "shop")
-    await told(operator, "late", "True Served")
+    await wait_for_served(operator, "late", "True Served")
     assert mapped()[80] == "192.0.2.11"
     await operator.apply(POOLS, "web", WEB)
-    found = await operator.until(OURS, "late", lambda found: not why(found, SERVED), "it shares nothing")
+    found = await operator.until(OURS, "late", lambda found: not condition_of(found, SERVED), "it shares nothing")
     assert PUBLIC_ANNOTATION not in str(found["metadata"])
     await operator.orchestrators.until(lambda: not mapped(), "no port is mapped")

@@ -17,7 +17,7 @@ from tests.config.texts import EDGE_GATEWAY, POOL
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.kubectl import GROUP, METALLB, OURS, Operator, ready
 from tests.kubernetes.test_api import SERVICE
-from tests.kubernetes.test_controller import operating, sweep
+from tests.kubernetes.test_controller import delete_all_objects, operating
 
 INGRESS = replace(SERVICES, namespace="ingress-system")
 KINDS = (POOLS, GROUPS, PEERS, ROUTES, METALLB, SERVICES)
@@ -40,7 +40,7 @@ async def operator(cluster: ControlPlane, tmp_path: Path, monkeypatch: pytest.Mo
         await made.start()
         yield made
     clear(cluster)
-    await sweep(cluster.kubeconfig())
+    await delete_all_objects(cluster.kubeconfig())
 
 
 def clear(cluster: ControlPlane) -> None:
@@ -83,7 +83,7 @@ async def serve(operator: Operator, name: str, pool: str, **labels: str) -> None
     await operator.api.apply(f"{OURS.path}/{name}", body, "kubectl")
 
 
-async def test_the_specifications_own_manifests(operator: Operator, cluster: ControlPlane) -> None:
+async def test_specification_manifests_give_the_service_its_address(operator: Operator, cluster: ControlPlane) -> None:
     """Applied as they stand there; and what somebody changes in MetalLB's pool is put right."""
     given = f"{EDGE_GATEWAY}---\n{POOL}---\n{SERVICE}"
     await asyncio.to_thread(cluster.kubectl, "apply", "-f", "-", given=given)
@@ -102,7 +102,7 @@ async def test_the_specifications_own_manifests(operator: Operator, cluster: Con
     assert address(await operator.get(INGRESS, "public-ingress")) == "192.0.2.10"
 
 
-async def test_somebody_elses_pool_of_that_name_is_left_alone(operator: Operator) -> None:
+async def test_foreign_metallb_pool_of_the_same_name_is_left_alone(operator: Operator) -> None:
     theirs = {"addresses": ["198.51.100.0/28"], "autoAssign": False}
     await operator.apply(METALLB, "web", theirs)
     await operator.apply(GROUPS, "group", GROUP)
@@ -113,7 +113,7 @@ async def test_somebody_elses_pool_of_that_name_is_left_alone(operator: Operator
     assert "labels" not in found["metadata"]
 
 
-async def test_a_pool_that_metallb_announces_too_says_so(operator: Operator, cluster: ControlPlane) -> None:
+async def test_pool_also_announced_by_metallb_gets_a_condition(operator: Operator, cluster: ControlPlane) -> None:
     """One that was there before the admission policy, and names no pool: its speakers would answer for ours."""
     head = {"apiVersion": "metallb.io/v1beta1", "kind": "L2Advertisement"}
     catch_all = {**head, "metadata": {"name": "all", "namespace": "metallb-system"}, "spec": {}}
@@ -133,11 +133,11 @@ async def test_a_pool_that_metallb_announces_too_says_so(operator: Operator, clu
     await operator.until(POOLS, "web", lambda found: not said(found), "it is well again")
 
 
-async def test_a_metallb_that_is_too_old_is_named_and_holds_up_nothing_else(
+async def test_outdated_metallb_is_reported_and_blocks_nothing_else(
     operator: Operator, cluster: ControlPlane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its definition lacks a field: an API server answers as if it were broken itself, and all else must be told."""
-    monkeypatch.setattr(status_writer, "TOO_OLD_S", 5.0)
+    monkeypatch.setattr(status_writer, "OLD_METALLB_PAUSE_S", 5.0)
     at = "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties/serviceAllocation"
     words = ("patch", "crd", "ipaddresspools.metallb.io", "--type=json", "-p")
     known = cluster.get("crd", "ipaddresspools.metallb.io")["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
@@ -157,7 +157,7 @@ async def test_a_metallb_that_is_too_old_is_named_and_holds_up_nothing_else(
     await operator.until(POOLS, "web", lambda found: reason(found, "Allocatable") == "PoolWritten", "it is new enough")
 
 
-async def test_a_service_names_its_pool_to_us_alone(operator: Operator) -> None:
+async def test_service_with_only_our_pool_annotation_gets_an_address(operator: Operator) -> None:
     """Without the admission policy that tells MetalLB. Labels and odd addresses count as the pool says."""
     allocation = {
         "namespaceSelectors": [{"matchLabels": {"kubernetes.io/metadata.name": "default"}}],
@@ -180,7 +180,7 @@ async def test_a_service_names_its_pool_to_us_alone(operator: Operator) -> None:
     await operator.until(OURS, "shop", lambda found: METALLB_ANNOTATION not in annotations(found), without)
 
 
-async def test_a_service_that_waits_says_why(operator: Operator) -> None:
+async def test_pending_service_gets_a_condition_and_one_event(operator: Operator) -> None:
     """In a condition, and in one event; both of them true as long as they are there."""
     await operator.apply(GROUPS, "group", GROUP)
     await operator.apply(POOLS, "small", pool_of("192.0.2.0/32"))
@@ -250,7 +250,7 @@ async def test_a_pinned_address_gives_way_to_a_requested_one(operator: Operator,
     assert ADDRESSES_ANNOTATION not in annotations(found)
 
 
-async def test_a_prefix_goes_when_its_last_service_has_gone(operator: Operator) -> None:
+async def test_removed_prefix_is_released_after_its_last_service(operator: Operator) -> None:
     await operator.apply(GROUPS, "group", GROUP)
     await operator.apply(POOLS, "web", pool_of("192.0.2.0/30"))
     await serve(operator, "last", "web")
@@ -268,7 +268,7 @@ async def test_a_prefix_goes_when_its_last_service_has_gone(operator: Operator) 
     await operator.until(POOLS, "web", lambda found: not reason(found, "Shrinking"), "there is nothing more to say")
 
 
-async def test_two_services_for_one_address(operator: Operator) -> None:
+async def test_only_one_of_two_services_gets_a_contested_address(operator: Operator) -> None:
     """A hundred times at once: one has it, and the other is told who."""
     await operator.apply(GROUPS, "group", GROUP)
     await operator.apply(POOLS, "web", pool_of("192.0.2.0/25"))
@@ -298,7 +298,7 @@ async def test_two_services_for_one_address(operator: Operator) -> None:
         assert f"in use by the Service default/{winner['metadata']['name']}" in json.dumps(other["status"])
 
 
-async def test_twenty_pools_and_fifty_services_at_rest_cost_no_write(operator: Operator) -> None:
+async def test_idle_cluster_of_twenty_pools_and_fifty_services_causes_no_write(operator: Operator) -> None:
     await operator.apply(GROUPS, "group", GROUP)
     for n in range(20):
         await operator.apply(POOLS, f"pool-{n}", pool_of(f"192.0.2.{8 * n}/29"))

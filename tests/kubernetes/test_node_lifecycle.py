@@ -8,7 +8,7 @@ from fsm.records import EdgeGatewaySpec
 from fsm.records.cluster import PodTarget
 from orchestrator.intent.loader import Intent
 from orchestrator.kube.endpoints import Endpoint
-from orchestrator.kube.node_lifecycle import EXCLUDE_LABEL, NOT_READY_S, SAMPLE_EVERY_S, ClusterNode, NodeLifecycle
+from orchestrator.kube.node_lifecycle import EXCLUDE_LABEL, NOT_READY_S, SAMPLE_INTERVAL_S, ClusterNode, NodeLifecycle
 from orchestrator.kube.pod_sample import sample
 
 GROUP = EdgeGatewaySpec("group", (), ("gw-a", "gw-b"), 64513)
@@ -40,7 +40,7 @@ def test_not_ready_counts_only_while_another_node_is_ready_and_the_api_server_an
     assert marked(lifecycle).nodes_not_ready == ()
 
 
-def test_the_state_survives_a_new_leader_and_the_deletion_of_the_node() -> None:
+def test_node_drain_state_survives_a_new_leader_and_node_deletion() -> None:
     stored = replace(GROUP, cordoned={"gw-a": "its Node is cordoned"}, nodes_not_ready=("gw-b",), pods=())
     assert marked(NodeLifecycle({"gw-b": NOT_READY}.get), stored) == stored
     assert marked(NodeLifecycle(lambda _: READY), stored) == replace(GROUP, pods=())
@@ -54,10 +54,10 @@ def test_the_exclude_label_is_ignored_if_every_gateway_has_it() -> None:
 def test_a_rejected_edit_of_the_edge_gateway_does_not_block_a_cordon() -> None:
     rejected = Intent(refused={("EdgeGateway", "group"): ()})
     (group,) = NodeLifecycle({"gw-a": CORDONED}.get).apply(rejected, {"group": GROUP}).edge_gateways
-    assert (group.stated(), list(group.cordoned)) == (GROUP, ["gw-a"])
+    assert (group.as_declared(), list(group.cordoned)) == (GROUP, ["gw-a"])
 
 
-def test_the_sample_is_small_prefers_other_nodes_and_keeps_pods_that_are_still_ready() -> None:
+def test_pod_sample_is_small_stable_and_prefers_other_nodes() -> None:
     nodes = ("gw-a", "w-1", "w-2", "w-3", "w-4", "w-5")
     ready = [Endpoint(f"10.244.{n}.{i}", node, port=80) for n, node in enumerate(nodes) for i in (5, 6, 7)]
     first = sample([*ready, Endpoint("fd10:244::5", "gw-a")], (), GROUP.gateways)
@@ -83,7 +83,7 @@ def test_pod_churn_changes_the_sample_seldom_and_unknown_endpoints_never() -> No
     for step in range(100):
         ready = [Endpoint(f"10.244.1.{step}", "w-1")]
         marked(lifecycle, stored)
-        changes += lifecycle.tick([stored], step * SAMPLE_EVERY_S / 32, True)
+        changes += lifecycle.tick([stored], step * SAMPLE_INTERVAL_S / 32, True)
     assert changes == 4
     assert lifecycle.tick([stored], 100.0, True)
     assert marked(lifecycle, stored).pods == (PodTarget("10.244.1.99", "w-1"),)

@@ -8,28 +8,28 @@ import msgspec
 import pytest
 
 from fsm.effects import Write as Put
-from fsm.places import DesiredPlace, MachinePlace, Place, ReportPlace, SpecPlace
+from fsm.places import DesiredKey, Key, MachineKey, ReportKey, SpecKey
 from fsm.records import (
-    AgentBase,
     Condition,
     EdgeGatewaySpec,
     EdgeReport,
     EdgeSpec,
-    GatewayWitness,
+    GatewayObservation,
     Identity,
     LabelRequirement,
     PoolRecord,
     PoolSpec,
     Tunnel,
+    TunnelConfig,
 )
 from fsm.types import MANUAL
 from orchestrator.kube import patches, status
 from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.patches import OURS, Beside, Present, Write
-from orchestrator.kube.resources import GROUPS, PEERS, POOLS, ROUTES, Head, Metadata, Object, Resource
+from orchestrator.kube.patches import MANAGED_LABELS, ClusterObjects, StatusContext, Write
+from orchestrator.kube.resources import GROUPS, PEERS, POOLS, ROUTES, BasicMetadata, Metadata, Object, Resource
 from orchestrator.kube.service import METALLB_ANNOTATION, Service
 from orchestrator.kube.source import FINALIZER
-from orchestrator.store.cache import Knowledge
+from orchestrator.store.cache import StoreCache
 from orchestrator.store.keys import Keys
 
 METALLB = Resource("metallb.io/v1beta1", "IPAddressPool", "ipaddresspools", "metallb-system")
@@ -45,7 +45,7 @@ MOVE: dict[str, Any] = {
 }
 RECORD = PoolRecord("web", "ActiveHealthy", "gw-a", standby="gw-b", epoch=7, addresses=WEB.addresses, last_move=MOVE)
 TUNNEL = Tunnel("gw-a", 0, "k", "", 51820, "10.77.0.0", "10.77.0.1", "10.78.0.1", 64512, 64513)
-UP = GatewayWitness(session="up", probe="passing", settled=True)
+UP = GatewayObservation(session="up", probe="passing", settled=True)
 NOW, LATER = "2030-03-17T10:00:00Z", "2030-03-17T11:00:00Z"
 
 
@@ -59,8 +59,8 @@ class Api:
     def shelf(self, resource: Resource) -> dict[str, Object]:
         return self.shelves.setdefault(resource.kind, {})
 
-    def present(self) -> Present:
-        return Present(
+    def present(self) -> ClusterObjects:
+        return ClusterObjects(
             METALLB,
             ("MetalLBAbsent", self.absent) if self.absent else ("", ""),
             *(self.shelf(each) for each in (POOLS, GROUPS, PEERS, ROUTES, METALLB)),
@@ -76,7 +76,7 @@ class Api:
             assert shelf.pop(write.name).metadata.uid == write.uid
             return
         if write.name not in shelf:
-            assert not write.part
+            assert not write.subresource
             self.make(write.resource, write.name)
         found, body = shelf[write.name], write.body
         given = {name: tuple(v) if isinstance(v, list) else v for name, v in body.get("metadata", {}).items()}
@@ -86,34 +86,38 @@ class Api:
             del shelf[write.name]
 
 
-def known(*puts: tuple[Place, object | None]) -> Knowledge:
-    found = Knowledge(Keys(), 1.0)
-    tell(found, *puts)
+def cache_with(*puts: tuple[Key, object | None]) -> StoreCache:
+    found = StoreCache(Keys(), 1.0)
+    commit(found, *puts)
     return found
 
 
-def tell(found: Knowledge, *puts: tuple[Place, object | None]) -> None:
+def commit(found: StoreCache, *puts: tuple[Key, object | None]) -> None:
     revision = max(found.revisions.values(), default=0) + 1
-    found.committed([Put(place, value) for place, value in puts], revision)
+    found.apply_committed([Put(place, value) for place, value in puts], revision)
 
 
-def settled() -> Knowledge:
-    return known(
-        (SpecPlace("EIPPool", "web"), WEB),
-        (SpecPlace("EdgeGateway", "group"), GROUP),
-        (SpecPlace("Identity", "node.gw-a"), Identity("node", "gw-a", "k")),
-        (MachinePlace("pool", "web"), RECORD),
-        (DesiredPlace("edge", "edge-1", "group", "group"), AgentBase((TUNNEL,))),
-        (ReportPlace("edge", "edge-1"), EdgeReport("i", {"gw-a": UP})),
+def settled() -> StoreCache:
+    return cache_with(
+        (SpecKey("EIPPool", "web"), WEB),
+        (SpecKey("EdgeGateway", "group"), GROUP),
+        (SpecKey("Identity", "node.gw-a"), Identity("node", "gw-a", "k")),
+        (MachineKey("pool", "web"), RECORD),
+        (DesiredKey("edge", "edge-1", "group", "group"), TunnelConfig((TUNNEL,))),
+        (ReportKey("edge", "edge-1"), EdgeReport("i", {"gw-a": UP})),
     )
 
 
-def bring(api: Api, found: Knowledge, now: str = NOW, **beside: Any) -> list[Write]:
+def apply_plan(api: Api, found: StoreCache, now: str = NOW, **beside: Any) -> list[Write]:
     """Do what is planned, call by call, until nothing is left."""
     done: list[Write] = []
     used = AddressesInUse()
-    used.change("shops/shop", frozenset(), frozenset({"192.0.2.1", "192.0.2.2", "192.0.2.3"}))
-    about = Beside(now, used=used, seen=status.views(found, 0.0)) if not beside else Beside(now, **beside)
+    used.update("shops/shop", frozenset(), frozenset({"192.0.2.1", "192.0.2.2", "192.0.2.3"}))
+    about = (
+        StatusContext(now, used=used, gateways=status.gateway_views(found, 0.0))
+        if not beside
+        else StatusContext(now, **beside)
+    )
     for look, name in ((patches.for_pool, "web"), (patches.for_group, "group"), (patches.for_peer, "gw-a")):
         while write := next(iter(look(name, found, api.present(), about)), None):
             done.append(write)
@@ -122,11 +126,11 @@ def bring(api: Api, found: Knowledge, now: str = NOW, **beside: Any) -> list[Wri
     return done
 
 
-def started() -> tuple[Api, Knowledge]:
+def started() -> tuple[Api, StoreCache]:
     api, found = Api(), settled()
     api.make(POOLS, "web")
     api.make(GROUPS, "group")
-    bring(api, found)
+    apply_plan(api, found)
     return api, found
 
 
@@ -135,10 +139,10 @@ def conditions(found: Object) -> dict[str, tuple[str, str]]:
 
 
 def events(done: Iterable[Write]) -> list[tuple[str, str]]:
-    return [(told["type"], told["reason"]) for write in done for told in write.news]
+    return [(told["type"], told["reason"]) for write in done for told in write.events]
 
 
-def test_everything_that_the_api_says_of_a_pool() -> None:
+def test_pool_status_and_route_object_have_all_fields() -> None:
     api, _ = started()
     pool, route = api.shelf(POOLS)["web"], api.shelf(ROUTES)["web"]
     assert pool.metadata.finalizers == (FINALIZER,)
@@ -158,7 +162,7 @@ def test_everything_that_the_api_says_of_a_pool() -> None:
     assert (route.status["activePeer"], route.status["standbyPeer"], route.status["mtu"]) == ("gw-a", "gw-b", 1280)
 
 
-def test_everything_that_the_api_says_of_a_gateway() -> None:
+def test_tunnel_peer_object_has_all_fields() -> None:
     api, _ = started()
     peer = api.shelf(PEERS)["gw-a"]
     assert peer.spec == {"gatewayRef": "group", "nodeName": "gw-a"}
@@ -168,71 +172,75 @@ def test_everything_that_the_api_says_of_a_gateway() -> None:
     assert api.shelf(GROUPS)["group"].status["gateways"] == 2
 
 
-def test_nothing_is_written_at_rest() -> None:
+def test_unchanged_state_plans_no_api_write() -> None:
     api, found = started()
-    assert bring(api, found, LATER) == []
+    assert apply_plan(api, found, LATER) == []
 
 
 def test_a_condition_keeps_its_time_until_its_status_changes() -> None:
     api, found = started()
-    tell(found, (MachinePlace("pool", "web"), replace(RECORD, state="Stranded")))
-    bring(api, found, LATER)
+    commit(found, (MachineKey("pool", "web"), replace(RECORD, state="Stranded")))
+    apply_plan(api, found, LATER)
     times = {each["type"]: each["lastTransitionTime"] for each in api.shelf(POOLS)["web"].status["conditions"]}
     assert (times["Ready"], times["Progressing"]) == (LATER, NOW)
 
 
-def test_a_move_is_an_event_and_a_new_pool_is_none() -> None:
+def test_pool_move_emits_an_event_but_pool_creation_does_not() -> None:
     api, found = Api(), settled()
     api.make(POOLS, "web")
-    assert events(bring(api, found)) == []
+    assert events(apply_plan(api, found)) == []
     move = {**MOVE, "from": "gw-a", "to": "gw-b", "started_ms": 1_900_000_009_000}
-    tell(found, (MachinePlace("pool", "web"), replace(RECORD, owner="gw-b", epoch=8, last_move=move)))
-    assert events(bring(api, found)) == [("Normal", "Moved")]
+    commit(found, (MachineKey("pool", "web"), replace(RECORD, owner="gw-b", epoch=8, last_move=move)))
+    assert events(apply_plan(api, found)) == [("Normal", "Moved")]
 
 
-def test_what_goes_wrong_and_well_again_is_told_once_each() -> None:
+def test_degradation_and_recovery_emit_one_event_each() -> None:
     api, found = started()
     damped = Condition("Damped", "TooManyMoves", "4 moves within a minute")
-    tell(found, (MachinePlace("pool", "web"), replace(RECORD, conditions=(damped,))))
-    assert events(bring(api, found)) == [("Warning", "Damped")]
-    assert events(bring(api, found)) == []
-    tell(found, (MachinePlace("pool", "web"), RECORD))
-    assert events(bring(api, found)) == [("Normal", "Recovered")]
+    commit(found, (MachineKey("pool", "web"), replace(RECORD, conditions=(damped,))))
+    assert events(apply_plan(api, found)) == [("Warning", "Damped")]
+    assert events(apply_plan(api, found)) == []
+    commit(found, (MachineKey("pool", "web"), RECORD))
+    assert events(apply_plan(api, found)) == [("Normal", "Recovered")]
 
 
-def test_a_pool_that_people_move_is_not_degraded_by_that() -> None:
+def test_manual_failover_does_not_mark_a_pool_degraded() -> None:
     api, found = started()
-    tell(found, (MachinePlace("pool", "web"), replace(RECORD, conditions=(Condition(MANUAL, "ByOrderOnly", "so"),))))
-    assert events(bring(api, found)) == []
+    commit(found, (MachineKey("pool", "web"), replace(RECORD, conditions=(Condition(MANUAL, "ByOrderOnly", "so"),))))
+    assert events(apply_plan(api, found)) == []
     assert conditions(api.shelf(POOLS)["web"])["Degraded"] == ("False", "ActiveHealthy")
 
 
-def test_a_refused_object_is_told_why_and_its_pool_goes_on() -> None:
+def test_rejected_pool_edit_sets_a_condition_and_the_pool_stays_ready() -> None:
     api, found = started()
     said = {("EIPPool", "web"): ("spec.addresses[0]: a prefix",)}
-    assert events(bring(api, found, problems=said)) == [("Warning", "Refused")]
+    assert events(apply_plan(api, found, problems=said)) == [("Warning", "Refused")]
     assert conditions(api.shelf(POOLS)["web"])["Ready"] == ("True", "ActiveHealthy")
     assert conditions(api.shelf(POOLS)["web"])["Degraded"] == ("True", "Refused")
 
 
-def test_metallb_gets_the_same_prefixes_and_again_when_somebody_changes_them() -> None:
+def test_metallb_pool_mirrors_our_prefixes_and_drift_is_reverted() -> None:
     api, found = started()
     pool = api.shelf(METALLB)["web"]
-    assert (pool.spec["addresses"], pool.spec["autoAssign"], pool.metadata.labels) == (["192.0.2.0/26"], False, OURS)
+    assert (pool.spec["addresses"], pool.spec["autoAssign"], pool.metadata.labels) == (
+        ["192.0.2.0/26"],
+        False,
+        MANAGED_LABELS,
+    )
     api.shelf(METALLB)["web"] = Object(pool.metadata, pool.spec | {"addresses": ["198.51.100.0/24"]})
-    assert [write.resource for write in bring(api, found)] == [METALLB]
+    assert [write.resource for write in apply_plan(api, found)] == [METALLB]
     assert api.shelf(METALLB)["web"].spec == pool.spec
 
 
-def test_an_address_pool_of_somebody_else_is_left_alone() -> None:
+def test_foreign_metallb_pool_is_not_written_and_is_reported() -> None:
     api, found = Api(), settled()
     api.make(POOLS, "web")
     api.make(METALLB, "web", {"addresses": ["198.51.100.0/24"]})
-    assert METALLB not in {write.resource for write in bring(api, found)}
+    assert METALLB not in {write.resource for write in apply_plan(api, found)}
     assert conditions(api.shelf(POOLS)["web"])["Allocatable"] == ("False", "ForeignPool")
 
 
-def test_metallb_gets_the_selectors_each_once() -> None:
+def test_metallb_pool_gets_deduplicated_selectors() -> None:
     """It takes no change of any pool any more where one is given twice."""
     front = (LabelRequirement("tier", "In", ("front",)),)
     spec = replace(WEB, namespace_selectors=(front, front), service_selectors=(front,), avoid_buggy_ips=True)
@@ -255,34 +263,36 @@ def test_metallb_gets_the_selectors_each_once() -> None:
         (None, None, False, None),
     ],
 )
-def test_metallb_is_told_what_is_wanted_and_only_what_was_ours_goes(
+def test_metallb_annotation_is_set_as_desired_and_removed_only_if_ours(
     wanted: str | None, told: str | None, ours: bool, annotations: dict[str, str] | None
 ) -> None:
-    service = Service(Head("shop", "web"), metallb_pool=told, ours=frozenset({METALLB_ANNOTATION} if ours else ()))
+    service = Service(
+        BasicMetadata("shop", "web"), metallb_pool=told, ours=frozenset({METALLB_ANNOTATION} if ours else ())
+    )
     calls = patches.for_service(service, {METALLB_ANNOTATION: wanted} if wanted else {})
-    done = [(write.resource.namespace, write.part, write.body) for write in calls]
+    done = [(write.resource.namespace, write.subresource, write.body) for write in calls]
     body = {"metadata": {"annotations": annotations}} if annotations else {}
     assert done == ([("web", "status", body)] if annotations is not None else [])
 
 
-def test_without_metallb_all_else_is_as_ever() -> None:
+def test_pool_is_ready_but_not_allocatable_without_metallb() -> None:
     api, found = Api(absent="MetalLB is not installed here"), settled()
     api.make(POOLS, "web")
-    bring(api, found)
+    apply_plan(api, found)
     assert conditions(api.shelf(POOLS)["web"])["Allocatable"] == ("False", "MetalLBAbsent")
     assert conditions(api.shelf(POOLS)["web"])["Ready"] == ("True", "ActiveHealthy")
 
 
-def test_a_deleted_pool_goes_from_metallb_and_the_api_once_nothing_is_left_of_it() -> None:
+def test_deleted_pool_is_finalized_once_its_records_are_gone() -> None:
     api, found = started()
     pool = api.shelf(POOLS)["web"]
     going = msgspec.structs.replace(pool.metadata, deletion_timestamp=LATER)
     api.shelf(POOLS)["web"] = Object(going, pool.spec, pool.status)
-    tell(found, (SpecPlace("EIPPool", "web"), replace(WEB, deleted=True)))
-    bring(api, found)
+    commit(found, (SpecKey("EIPPool", "web"), replace(WEB, deleted=True)))
+    apply_plan(api, found)
     assert api.shelf(POOLS) and api.shelf(METALLB), "an edge may still send to it"
-    tell(found, (SpecPlace("EIPPool", "web"), None), (MachinePlace("pool", "web"), None))
-    assert [(write.resource, write.body is None) for write in bring(api, found)] == [
+    commit(found, (SpecKey("EIPPool", "web"), None), (MachineKey("pool", "web"), None))
+    assert [(write.resource, write.body is None) for write in apply_plan(api, found)] == [
         (METALLB, True), (POOLS, False), (ROUTES, True),
     ]  # fmt: skip
     assert not api.shelf(POOLS)
@@ -290,6 +300,6 @@ def test_a_deleted_pool_goes_from_metallb_and_the_api_once_nothing_is_left_of_it
 
 def test_a_store_that_was_emptied_takes_no_address_from_a_service() -> None:
     api, _ = started()
-    bring(api, known())
+    apply_plan(api, cache_with())
     assert api.shelf(METALLB)["web"].spec["addresses"] == ["192.0.2.0/26"]
     assert api.shelf(POOLS)["web"].metadata.finalizers == (FINALIZER,)

@@ -16,7 +16,7 @@ def kubectl(*words: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_kubectl_has_our_commands(tmp_path: Path) -> None:
+def test_kubectl_plugin_runs_bgplb_commands(tmp_path: Path) -> None:
     done = kubectl("bgplb", "version")
     assert done.stdout.startswith("bgplb "), done.stderr
     (tmp_path / "pool.yaml").write_text("kind: Pool\n")

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from fsm.records import AgentBase, NodeReport
+from fsm.records import NodeReport, TunnelConfig
 from fsm.records.cluster import ClusterReport, PodTarget
 from orchestrator.kube import node_lifecycle
 from orchestrator.kube.resources import PEERS
@@ -49,9 +49,9 @@ async def test_the_pool_leaves_a_gateway_that_misses_the_pods_and_returns_as_a_l
     orchestrators, world = operator.orchestrators, operator.orchestrators.world
 
     def probed() -> object:
-        return world.read(KEYS.desired("node", "gw-a", "group", "group"), AgentBase).pods
+        return world.read(KEYS.desired("node", "gw-a", "group", "group"), TunnelConfig).pods
 
-    monkeypatch.setattr(node_lifecycle, "SAMPLE_EVERY_S", 0.0)
+    monkeypatch.setattr(node_lifecycle, "SAMPLE_INTERVAL_S", 0.0)
     await operator.serving()
     await operator.serve("192.0.2.10")
     await orchestrators.until(lambda: probed() == (PodTarget(POD, "worker", 8080),), "the gateways know the pod")

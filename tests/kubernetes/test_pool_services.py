@@ -12,9 +12,9 @@ from fsm.records.services import LocalService, PortRange
 from orchestrator.intent.loader import Intent
 from orchestrator.kube.endpoints import Endpoint, read_slice
 from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.pool_services import MOST_LOCAL, STARTING_S, Cluster, ServiceTracker
-from orchestrator.kube.port_claims import MOST_CLAIMS
-from orchestrator.kube.service import MOST_PORTS, read_service
+from orchestrator.kube.pool_services import MAX_LOCAL_ADDRESSES, STARTING_S, Cluster, ServiceTracker
+from orchestrator.kube.port_claims import MAX_CLAIMS
+from orchestrator.kube.service import MAX_PORTS, read_service
 
 WEB = PoolSpec("web", "", ("10.79.0.0/22", "fd79::/112"), "group")
 SHARED = replace(WEB, shared_ports=(PortRange("tcp", 80, 80), PortRange("tcp", 1000, 2000), PortRange("udp", 53, 53)))
@@ -36,10 +36,10 @@ class Leader:
     def __init__(self, *pools):
         self.intent, self.stored, self.tracker = Intent(pools), {}, ServiceTracker()
 
-    def sees(self, *services, endpoints=(), now_s=0.0):
+    def observe(self, *services, endpoints=(), now_s=0.0):
         used = AddressesInUse()
         for each in services:
-            used.change(each.key, frozenset(), each.addresses)
+            used.update(each.key, frozenset(), each.addresses)
         cached = {("ns", each.metadata.name): each for each in services}
         return self.apply(Cluster(cached, used, None if endpoints is None else lambda _: endpoints), now_s)
 
@@ -80,64 +80,64 @@ def test_a_slice_keeps_the_endpoints_that_kube_proxy_uses(conditions, ready):
 def test_an_endpoint_is_starting_until_kube_proxy_has_had_time_and_only_once():
     leader, pods = Leader(WEB), [Endpoint("10.244.0.5", "gw-a", False), Endpoint("10.244.1.5", "gw-b")]
     pods.append(Endpoint("10.244.2.5", "worker"))
-    (found,) = leader.sees(SHOP, endpoints=pods).services.local
+    (found,) = leader.observe(SHOP, endpoints=pods).services.local
     assert found == LocalService("ns/shop", "10.79.0.1", (), ("gw-b",), ("gw-a",))
-    (found,) = leader.sees(SHOP, endpoints=pods, now_s=leader.tracker.due_s).services.local
+    (found,) = leader.observe(SHOP, endpoints=pods, now_s=leader.tracker.due_s).services.local
     assert (found.ready, found.starting, leader.tracker.due_s) == (("gw-b",), (), inf)
     leader.tracker = ServiceTracker()
-    assert leader.sees(SHOP, endpoints=pods).services.local == (found,), "a new leader does not start over"
+    assert leader.observe(SHOP, endpoints=pods).services.local == (found,), "a new leader does not start over"
 
 
 def test_each_ip_version_needs_its_own_endpoint():
     leader, both = Leader(WEB), service("shop", "10.79.0.1 fd79::1", local=True)
-    pool = leader.sees(both, service("plain", "10.79.0.2"), endpoints=[Endpoint("10.244.0.5", "gw-a")])
+    pool = leader.observe(both, service("plain", "10.79.0.2"), endpoints=[Endpoint("10.244.0.5", "gw-a")])
     assert {each.address: each.gateways for each in pool.services.local} == {"10.79.0.1": ("gw-a",), "fd79::1": ()}
-    assert pool.services.mixed and not leader.sees(both).services.mixed
+    assert pool.services.mixed and not leader.observe(both).services.mixed
 
 
-def test_other_services_leave_the_spec_alone():
-    assert Leader(WEB).sees(service("plain", "10.79.0.2", "80/TCP"), service("far", "192.0.2.1", local=True)) == WEB
+def test_unrelated_services_leave_the_pool_spec_unchanged():
+    assert Leader(WEB).observe(service("plain", "10.79.0.2", "80/TCP"), service("far", "192.0.2.1", local=True)) == WEB
 
 
-def test_what_is_unknown_stays_as_it_is_stored():
+def test_unknown_endpoints_leave_the_stored_spec_unchanged():
     leader, shop = Leader(SHARED), service("shop", "10.79.0.1", "80/TCP", local=True)
-    before = leader.sees(shop, endpoints=[Endpoint("10.244.0.5", "gw-a")], now_s=STARTING_S)
+    before = leader.observe(shop, endpoints=[Endpoint("10.244.0.5", "gw-a")], now_s=STARTING_S)
     leader.tracker = ServiceTracker()
-    assert before.port_mappings and leader.apply(None) == before == leader.sees(shop, endpoints=None)
-    assert leader.sees(endpoints=None) == SHARED, "a deleted Service is forgotten all the same"
+    assert before.port_mappings and leader.apply(None) == before == leader.observe(shop, endpoints=None)
+    assert leader.observe(endpoints=None) == SHARED, "a deleted Service is forgotten all the same"
 
 
 def test_a_pool_with_a_rejected_edit_still_gets_its_services():
     leader = Leader(SHARED)
-    leader.sees(service("old", "10.79.0.1", "80/TCP"))
+    leader.observe(service("old", "10.79.0.1", "80/TCP"))
     leader.intent = Intent(refused={("EIPPool", "web"): ()})
-    assert mapped(leader.sees(service("new", "10.79.0.2", "53/UDP"))) == ["53/udp 10.79.0.2"]
+    assert mapped(leader.observe(service("new", "10.79.0.2", "53/UDP"))) == ["53/udp 10.79.0.2"]
 
 
 def test_a_port_stays_with_its_holder_even_against_an_older_service_of_another_pool():
     leader = Leader(SHARED, replace(SHARED, name="second", addresses=("10.79.8.0/24",)))
     first, older = service("first", "10.79.0.1", "80/TCP"), service("older", "10.79.8.1", "80/TCP", "53/UDP", age=9)
-    leader.sees(first)
+    leader.observe(first)
     leader.tracker = ServiceTracker()
-    assert mapped(leader.sees(first, older)) == ["80/tcp 10.79.0.1"]
+    assert mapped(leader.observe(first, older)) == ["80/tcp 10.79.0.1"]
     assert (mapped(leader.stored["second"]), leader.reasons()) == (["53/udp 10.79.8.1"], {"ns/older": ["PortTaken"]})
-    assert mapped(leader.sees(service("a-young-one", "10.79.0.3", "80/TCP"), older)) == []
+    assert mapped(leader.observe(service("a-young-one", "10.79.0.3", "80/TCP"), older)) == []
     assert "80/tcp 10.79.8.1" in mapped(leader.stored["second"])
 
 
 def test_the_administrator_decides_which_ports_are_available():
     leader = Leader(replace(SHARED, port_mappings=(PortMapping("", "tcp", 1000, 1010, "10.79.0.9"),)))
-    pool = leader.sees(service("shop", "10.79.0.1 fd79::1", "22/TCP", "80/SCTP", "1005/TCP", "80/TCP"))
+    pool = leader.observe(service("shop", "10.79.0.1 fd79::1", "22/TCP", "80/SCTP", "1005/TCP", "80/TCP"))
     assert mapped(pool) == ["1000-1010/tcp 10.79.0.9", "80/tcp 10.79.0.1", "80/tcp fd79::1"]
     assert leader.reasons() == {"ns/shop": ["PortNotAllowed", "PortNotAllowed", "PortTaken"]}
-    assert pool.stated() == leader.intent.pools[0]
+    assert pool.as_declared() == leader.intent.pools[0]
 
 
 def test_tenants_cannot_make_a_spec_grow_without_bounds():
     leader = Leader(SHARED)
     wide = [service(f"w{n}", f"10.79.3.{n}", *(f"{1000 + 100 * n + p}/TCP" for p in range(100))) for n in range(6)]
-    many = [service(f"s{n}", f"10.79.{n // 200}.{n % 200}", local=True) for n in range(MOST_LOCAL + 1)]
-    pool = leader.sees(*wide, *many)
-    assert (len(pool.port_mappings), len(pool.services.local)) == (MOST_CLAIMS, MOST_LOCAL)
-    assert sum(claim.service == "ns/w0" for claim in pool.services.claims) == MOST_PORTS
+    many = [service(f"s{n}", f"10.79.{n // 200}.{n % 200}", local=True) for n in range(MAX_LOCAL_ADDRESSES + 1)]
+    pool = leader.observe(*wide, *many)
+    assert (len(pool.port_mappings), len(pool.services.local)) == (MAX_CLAIMS, MAX_LOCAL_ADDRESSES)
+    assert sum(claim.service == "ns/w0" for claim in pool.services.claims) == MAX_PORTS
     assert {reason for found in leader.reasons().values() for reason in found} == {"TooManyPorts", "TooManyServices"}

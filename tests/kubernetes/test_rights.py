@@ -65,7 +65,9 @@ def may(cluster: ControlPlane, account: str, verb: str, resource: Resource, part
         ("bgplb-system:bgplb-enroller", ENROLLER),
     ],
 )
-def test_an_account_may_do_what_it_has_to_and_nothing_else(accounts: ControlPlane, account: str, needed: Calls) -> None:
+def test_service_accounts_have_exactly_the_permissions_they_need(
+    accounts: ControlPlane, account: str, needed: Calls
+) -> None:
     wrong = []
     resources = dict.fromkeys((*(resource for resource, _ in needed), *OTHERS))
     parts = ("", *dict.fromkeys(["status", *(part for _, part in needed if part)]))

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.informer import LARGEST, Lines
+from orchestrator.kube.informer import MAX_OBJECT_BYTES, LineSplitter
 from orchestrator.kube.service import ADDRESSES_ANNOTATION, POOL_ANNOTATION, WAITING, Service, read_service
-from orchestrator.kube.service_annotations import why_none
+from orchestrator.kube.service_annotations import pending_reason
 
 HEAD = {"name": "shop", "namespace": "web", "uid": "u", "resourceVersion": "7"}
 
@@ -45,8 +45,8 @@ def handled(data: bytes) -> Service:
     """All that a Service goes through."""
     found = read_service(data)
     used = AddressesInUse()
-    used.change("web/shop", frozenset(), found.addresses)
-    why_none(found, None, used, ("", ""), "")
+    used.update("web/shop", frozenset(), found.addresses)
+    pending_reason(found, None, used, ("", ""), "")
     return found
 
 
@@ -62,27 +62,27 @@ def took_s(data: bytes, times: int) -> float:
 
 
 @pytest.mark.parametrize("kind", HOSTILE)
-def test_a_hostile_service_costs_what_its_bytes_do(kind: str) -> None:
-    """And there are no more than `LARGEST` of these: what is larger is not read."""
-    usual, hostile = normal(), HOSTILE[kind](LARGEST - 300)
-    assert LARGEST / 2 < len(hostile) <= LARGEST
+def test_parsing_a_hostile_service_costs_time_proportional_to_its_size(kind: str) -> None:
+    """And there are no more than `MAX_OBJECT_BYTES` of these: what is larger is not read."""
+    usual, hostile = normal(), HOSTILE[kind](MAX_OBJECT_BYTES - 300)
+    assert MAX_OBJECT_BYTES / 2 < len(hostile) <= MAX_OBJECT_BYTES
     longer, larger = took_s(hostile, 1) / took_s(usual, 50), len(hostile) / len(usual)
     assert longer < 3 * larger, f"it is {larger:.0f} times as large and takes {longer:.0f} times as long"
 
 
 @pytest.mark.parametrize("kind", HOSTILE)
-def test_what_is_kept_of_a_service_does_not_grow(kind: str) -> None:
+def test_parsed_service_size_is_bounded(kind: str) -> None:
     small, large = (len(repr(read_service(HOSTILE[kind](size)))) for size in (10_000, 200_000))
     assert large <= small < 2000
 
 
-def test_the_longest_name_is_no_pools() -> None:
+def test_overlong_pool_annotation_matches_no_pool() -> None:
     """A pool has 63 characters at most, so that a longer name that begins like its own is another one."""
     assert read_service(text({"annotations": {POOL_ANNOTATION: "x" * 64}}, {}, {})).pool != "x" * 63
 
 
-def test_a_line_that_is_too_long_is_left_out_and_the_next_one_is_read() -> None:
-    lines, told = Lines(), b"a\n" + b"x" * (LARGEST + 1) + b"\nb" + b"y" * 10 + b"\nc"
+def test_oversized_watch_line_is_skipped_and_the_next_is_read() -> None:
+    lines, told = LineSplitter(), b"a\n" + b"x" * (MAX_OBJECT_BYTES + 1) + b"\nb" + b"y" * 10 + b"\nc"
     pieces = [told[at : at + 1000] for at in range(0, len(told), 1000)]
-    assert [line for piece in pieces for line in lines.take(piece)] == [b"a", b"b" + b"y" * 10]
-    assert lines.lost
+    assert [line for piece in pieces for line in lines.feed(piece)] == [b"a", b"b" + b"y" * 10]
+    assert lines.dropped

@@ -12,24 +12,30 @@ from fsm.overlap import span
 from fsm.records import PoolSpec, Reservation
 from orchestrator.intent.loader import Intent
 from orchestrator.kube import patches
-from orchestrator.kube.address_ranges import given_out, held_back, held_out, left, room
+from orchestrator.kube.address_ranges import (
+    allocatable_ranges,
+    capacity,
+    free_count,
+    reserved_addresses,
+    reserved_prefixes,
+)
 from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.released_addresses import MOST, Memory
-from orchestrator.kube.resources import Head
+from orchestrator.kube.released_addresses import MAX_RELEASED, ReleasedAddresses
+from orchestrator.kube.resources import BasicMetadata
 from orchestrator.kube.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, Service
-from orchestrator.kube.service_annotations import annotations, why_none
-from orchestrator.kube.source import fit
+from orchestrator.kube.service_annotations import annotations, pending_reason
+from orchestrator.kube.source import apply_usage
 
 ADDRESSES = ("192.0.2.0", "192.0.2.1", "192.0.2.63", "192.0.2.64", "2001:db8::1")
 PREFIXES = ("192.0.2.0/26", "192.0.2.64/26", "2001:db8::/64")
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.frozensets(st.sampled_from(ADDRESSES)), st.booleans())))
-def test_it_counts_what_services_have_and_shared_addresses_once(steps: list[tuple[str, frozenset[str], bool]]) -> None:
+def test_addresses_in_use_counts_shared_addresses_once(steps: list[tuple[str, frozenset[str], bool]]) -> None:
     used, have = AddressesInUse(), dict[str, frozenset[str]]()
     for name, addresses, there in steps:
         now = addresses if there else frozenset[str]()
-        used.change(name, have.get(name, frozenset()), now)
+        used.update(name, have.get(name, frozenset()), now)
         have[name] = now
         taken = {ip_address(address) for each in have.values() for address in each}
         for prefix in PREFIXES:
@@ -40,7 +46,7 @@ def using(**held: str) -> AddressesInUse:
     """Services of the namespace `shops` with their addresses."""
     used = AddressesInUse()
     for name, addresses in held.items():
-        used.change(f"shops/{name}", frozenset(), frozenset(addresses.split()))
+        used.update(f"shops/{name}", frozenset(), frozenset(addresses.split()))
     return used
 
 
@@ -49,7 +55,7 @@ PARTS = st.sampled_from(("192.0.2.0/29", "192.0.2.16/30", "192.0.2.30/32", "192.
 
 
 @given(st.lists(PARTS, max_size=3), st.sets(LAST, max_size=4), st.sets(LAST, max_size=6), st.booleans())
-def test_metallb_gives_out_what_is_free_for_all_and_what_is_in_use(
+def test_metallb_pools_partition_free_and_reserved_addresses(
     excluded: list[str], reserved: set[str], held: set[str], odd: bool
 ) -> None:
     """Counted one by one: and no address is in both of its pools."""
@@ -58,13 +64,13 @@ def test_metallb_gives_out_what_is_free_for_all_and_what_is_in_use(
     pool, used = replace(pool, avoid_buggy_ips=odd), using(other=" ".join(held))
     every = {str(each) for each in ip_network("192.0.2.0/27")}
     out = {str(each) for text in excluded for each in ip_network(text)} | reserved
-    assert set(held_back(pool, used)) == reserved - held
-    assert _listed(given_out(pool, used)) == (every - out) | held
-    assert _listed(held_out(pool, used)) == reserved - held
-    assert all("/" in each or "-" in each for each in (*given_out(pool, used), *held_out(pool, used)))
+    assert set(reserved_addresses(pool, used)) == reserved - held
+    assert _listed(allocatable_ranges(pool, used)) == (every - out) | held
+    assert _listed(reserved_prefixes(pool, used)) == reserved - held
+    assert all("/" in each or "-" in each for each in (*allocatable_ranges(pool, used), *reserved_prefixes(pool, used)))
     countable = {each for each in every - out if not (odd and each.endswith((".0", ".255")))}
-    assert room(pool, 4) == len(countable)
-    assert left(pool, used, 4) == len(countable - held)
+    assert capacity(pool, 4) == len(countable)
+    assert free_count(pool, used, 4) == len(countable - held)
 
 
 def _listed(texts: tuple[str, ...]) -> set[str]:
@@ -90,25 +96,27 @@ TIGHT = replace(POOL, excluded=("192.0.2.0/30", "192.0.2.4"), reservations=(OWN,
         (Service(balancer="internal"), "", POOL, "OtherLoadBalancerClass"),
         (Service(balancer=""), "", POOL, "OtherLoadBalancerClass"),
         (Service(asked=("192.0.2.9",)), "", POOL, "OutsidePool"),
-        (Service(Head("shop", "mail")), "", POOL, "NamespaceNotAllowed"),
+        (Service(BasicMetadata("shop", "mail")), "", POOL, "NamespaceNotAllowed"),
         (Service(asked=("2001:db8::1", "192.0.2.1")), "192.0.2.1", POOL, "AddressTaken"),
         (Service(asked=("192.0.2.5",)), "", TIGHT, "AddressReserved"),
         (Service(asked=("192.0.2.4",)), "", TIGHT, "AddressExcluded"),
-        (Service(Head("own", "shops")), "192.0.2.5", TIGHT, "AddressTaken"),
+        (Service(BasicMetadata("own", "shops")), "192.0.2.5", TIGHT, "AddressTaken"),
         (Service(), "192.0.2.6 192.0.2.7", TIGHT, "PoolFull"),
         (Service(versions=(6,)), "", TIGHT, "NoSuchFamily"),
         (Service(), "192.0.2.6", TIGHT, None),
         (Service(asked=("192.0.2.6",)), "192.0.2.7", TIGHT, None),
     ],
 )
-def test_why_a_service_has_no_address(service: Service, held: str, pool: PoolSpec | None, reason: str | None) -> None:
-    head = service.metadata if service.metadata.name else Head("shop", "shops")
+def test_service_without_an_address_gets_the_right_reason(
+    service: Service, held: str, pool: PoolSpec | None, reason: str | None
+) -> None:
+    head = service.metadata if service.metadata.name else BasicMetadata("shop", "shops")
     balancer = service.balancer if reason == "OtherLoadBalancerClass" else "mine"
     waiting = msgspec.structs.replace(service, metadata=head, pool="web", balancer=balancer)
-    why = why_none(waiting, pool, using(other=held), ("", ""), "mine")
+    why = pending_reason(waiting, pool, using(other=held), ("", ""), "mine")
     assert (why[0] if why is not None else None) == reason
     if pool is not None:
-        assert why_none(waiting, pool, using(), ("MetalLBAbsent", "it is not there"), "mine") is not None
+        assert pending_reason(waiting, pool, using(), ("MetalLBAbsent", "it is not there"), "mine") is not None
 
 
 IPS, OURS = ADDRESSES_ANNOTATION, frozenset({ADDRESSES_ANNOTATION})
@@ -131,11 +139,11 @@ IPS, OURS = ADDRESSES_ANNOTATION, frozenset({ADDRESSES_ANNOTATION})
         ("made anew too late", Service(), ("192.0.2.7",), {METALLB_ANNOTATION: "web"}),
         ("of another pool", Service(addresses=frozenset({"198.51.100.1"})), (), {METALLB_ANNOTATION: "web"}),
         ("one of two", Service(versions=(4, 6), addresses=frozenset({"192.0.2.6"})), (), {METALLB_ANNOTATION: "web"}),
-        ("reserved", Service(Head("own", "shops")), (), {METALLB_ANNOTATION: "", IPS: "192.0.2.5"}),
-        ("reserved, asks", Service(Head("own", "shops"), asked=("192.0.2.5",)), (), {METALLB_ANNOTATION: ""}),
+        ("reserved", Service(BasicMetadata("own", "shops")), (), {METALLB_ANNOTATION: "", IPS: "192.0.2.5"}),
+        ("reserved, asks", Service(BasicMetadata("own", "shops"), asked=("192.0.2.5",)), (), {METALLB_ANNOTATION: ""}),
     ],
 )
-def test_what_metallb_is_told_of_a_service(
+def test_metallb_annotations_are_derived_from_the_service_and_its_pool(
     what: str, service: Service, before: tuple[str, ...], wanted: dict[str, str]
 ) -> None:
     named = msgspec.structs.replace(service, pool="web")
@@ -149,41 +157,43 @@ def test_a_pool_keeps_a_prefix_until_its_last_service_has_gone() -> None:
     heir = PoolSpec("mail", "192.0.2.0/24", ("192.0.2.32/27",), "group")
     intent, accepted = Intent((heir, wanted)), {"web": before}
     used = using(shop="192.0.2.40")
-    (web,) = (shrinking := fit(intent, used, accepted)).pools
+    (web,) = (shrinking := apply_usage(intent, used, accepted)).pools
     assert (web.addresses, web.leaving) == (("192.0.2.0/26",), ("192.0.2.32/27",))
     assert "which EIPPool/web has until no Service uses it" in str(shrinking.refused["EIPPool", "mail"][0])
-    assert _listed(given_out(web, used)) == _listed(("192.0.2.0/27", "192.0.2.40/32")), "nobody new gets one"
-    assert fit(intent, used, {"web": web}).pools == (web,), "it comes to rest"
-    assert fit(intent, using(), {"web": web}).pools == (heir, wanted)
-    assert fit(intent, None, accepted).pools[0].addresses == before.addresses, "nobody knows yet"
+    assert _listed(allocatable_ranges(web, used)) == _listed(("192.0.2.0/27", "192.0.2.40/32")), "nobody new gets one"
+    assert apply_usage(intent, used, {"web": web}).pools == (web,), "it comes to rest"
+    assert apply_usage(intent, using(), {"web": web}).pools == (heir, wanted)
+    assert apply_usage(intent, None, accepted).pools[0].addresses == before.addresses, "nobody knows yet"
 
 
-def test_nobody_crowds_others_out_of_the_memory() -> None:
-    memory = Memory()
-    memory.keep("web", "shops/one", {"192.0.2.1"})
-    for number in range(2 * MOST):
-        memory.keep("web", f"crowd/{number}", {"192.0.2.2"})
+def test_released_addresses_are_capped_without_evicting_other_namespaces() -> None:
+    memory = ReleasedAddresses()
+    memory.remember("web", "shops/one", {"192.0.2.1"})
+    for number in range(2 * MAX_RELEASED):
+        memory.remember("web", f"crowd/{number}", {"192.0.2.2"})
     assert memory.of("web", "shops/one") == ("192.0.2.1",)
-    assert len(memory.told("web")) == MOST
-    heir = Memory()
-    heir.learn("web", memory.told("web"))
-    assert heir.told("web") == memory.told("web")
+    assert len(memory.to_status("web")) == MAX_RELEASED
+    heir = ReleasedAddresses()
+    heir.load_status("web", memory.to_status("web"))
+    assert heir.to_status("web") == memory.to_status("web")
 
 
-def test_the_reason_is_told_once_and_taken_back() -> None:
+def test_pending_reason_emits_one_event_and_is_cleared_later() -> None:
     """An event for each new reason; a new sentence for the same one is none."""
-    new, now = Service(Head("shop", "web"), "web"), "2030-03-17T10:00:00Z"
+    new, now = Service(BasicMetadata("shop", "web"), "web"), "2030-03-17T10:00:00Z"
     full = ("PoolFull", "all 2")
     (first,) = patches.for_waiting(new, full, now)
-    assert [(told["reason"], told["regarding"]["namespace"]) for told in first.news] == [("PoolFull", "web")]
+    assert [(told["reason"], told["regarding"]["namespace"]) for told in first.events] == [("PoolFull", "web")]
     told = Service(new.metadata, "web", waits=full)
     assert not list(patches.for_waiting(told, full, now))
-    assert [write.news for write in patches.for_waiting(told, ("PoolFull", "all 4"), now)] == [()]
+    assert [write.events for write in patches.for_waiting(told, ("PoolFull", "all 4"), now)] == [()]
     assert [write.body for write in patches.for_waiting(told, None, now)] == [{}]
 
 
 def test_an_unknown_metallb_class_hides_no_other_reason() -> None:
-    service = Service(Head("shop", "shops"), "web")
-    full, free = (why_none(service, TIGHT, using(other=held), ("", ""), None) for held in ("192.0.2.6 192.0.2.7", ""))
+    service = Service(BasicMetadata("shop", "shops"), "web")
+    full, free = (
+        pending_reason(service, TIGHT, using(other=held), ("", ""), None) for held in ("192.0.2.6 192.0.2.7", "")
+    )
     assert full is not None and full[0] == "PoolFull"
     assert free == ("NotAssigned", "check that MetalLB's controller runs and serves Services with no loadBalancerClass")

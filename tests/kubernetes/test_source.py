@@ -3,7 +3,7 @@
 from typing import Any
 
 from orchestrator.kube.resources import Metadata, Node, Object
-from orchestrator.kube.source import FINALIZER, Accepted, select, state_intent
+from orchestrator.kube.source import FINALIZER, AcceptedNames, build_intent, select_nodes
 
 GROUP = {"edges": [{"name": "edge-1", "endpoint": "203.0.113.1", "asn": 64512}], "gatewayASN": 64513}
 LEASE_MS = 3000
@@ -28,18 +28,18 @@ def node(name: str, **labels: str) -> Node:
     return Node(Metadata(name=name, labels=labels))
 
 
-def test_good_objects_are_offered_beside_bad_ones() -> None:
+def test_valid_api_objects_are_accepted_beside_invalid_ones() -> None:
     pools = [pool("web", "192.0.2.0/26"), pool("bad", "198.51.100.0/26"), pool("late", "192.0.2.0/27", age=5)]
-    found = state_intent(pools, [group()], (), Accepted(), LEASE_MS)
+    found = build_intent(pools, [group()], (), AcceptedNames(), LEASE_MS)
     assert [each.name for each in found.pools] == ["web"]
     assert found.refused.keys() == {("EIPPool", "bad"), ("EIPPool", "late")}
     late = str(found.refused["EIPPool", "late"][0])
     assert late.endswith("a prefix that does not overlap 192.0.2.0/26 of EIPPool/web")
 
 
-def test_who_was_accepted_does_not_give_way_to_who_was_made_in_the_same_second() -> None:
+def test_accepted_pool_wins_against_one_created_in_the_same_second() -> None:
     pools = [pool("a", "192.0.2.0/26"), pool("web", "192.0.2.0/27")]
-    found = state_intent(pools, [group()], (), Accepted({("EIPPool", "web")}), LEASE_MS)
+    found = build_intent(pools, [group()], (), AcceptedNames({("EIPPool", "web")}), LEASE_MS)
     assert [each.name for each in found.pools] == ["web"]
     assert found.refused.keys() == {("EIPPool", "a")}
 
@@ -49,41 +49,41 @@ def test_a_label_that_metallb_could_not_read_is_refused() -> None:
     bad = pool("web", "192.0.2.0/26")
     for labels in ({"a b": "c"}, {"a": "b c"}, {"/a": "b"}):
         spec = bad.spec | {"serviceAllocation": {"namespaceSelectors": [{"matchLabels": labels}]}}
-        found = state_intent([Object(bad.metadata, spec)], [group()], (), Accepted(), LEASE_MS)
+        found = build_intent([Object(bad.metadata, spec)], [group()], (), AcceptedNames(), LEASE_MS)
         assert "a label's " in str(found.refused["EIPPool", "web"][0]), labels
 
 
-def test_only_an_object_whose_deletion_can_be_seen_counts() -> None:
+def test_new_pool_is_accepted_only_once_it_has_the_finalizer() -> None:
     bare = pool("web", "192.0.2.0/26", finalizers=())
-    assert not state_intent([bare], [group()], (), Accepted(), LEASE_MS).pools
-    known = Accepted({("EIPPool", "web")})
-    assert state_intent([bare], [group()], (), known, LEASE_MS).pools
+    assert not build_intent([bare], [group()], (), AcceptedNames(), LEASE_MS).pools
+    known = AcceptedNames({("EIPPool", "web")})
+    assert build_intent([bare], [group()], (), known, LEASE_MS).pools
 
 
-def test_a_deletion_is_what_somebody_asked_for_and_never_an_absence() -> None:
+def test_only_a_deletion_timestamp_deletes_a_pool_never_absence() -> None:
     going = pool("web", "192.0.2.0/26", deletion_timestamp="2030-03-17T10:01:00Z")
-    found = state_intent([going], [group()], (), Accepted(), LEASE_MS)
+    found = build_intent([going], [group()], (), AcceptedNames(), LEASE_MS)
     assert not found.pools
     assert found.deleting == frozenset({("EIPPool", "web")})
-    assert state_intent([], [], (), Accepted({("EIPPool", "web")}), LEASE_MS).deleting == frozenset()
+    assert build_intent([], [], (), AcceptedNames({("EIPPool", "web")}), LEASE_MS).deleting == frozenset()
 
 
-def test_labels_pick_the_gateways() -> None:
+def test_node_selector_picks_the_gateways() -> None:
     chosen = made("group", GROUP | {"nodeSelector": {"role": "gateway"}})
     nodes = [node("gw-b", role="gateway"), node("gw-a", role="gateway"), node("worker-1")]
-    found = state_intent([], [chosen], nodes, Accepted(), LEASE_MS)
+    found = build_intent([], [chosen], nodes, AcceptedNames(), LEASE_MS)
     assert found.edge_gateways[0].gateways == ("gw-a", "gw-b")
 
 
-def test_labels_that_nobody_has_change_nothing_and_are_told() -> None:
+def test_node_selector_matching_no_node_is_reported_and_changes_nothing() -> None:
     chosen = made("group", GROUP | {"nodeSelector": {"role": "gateway"}})
-    found = state_intent([pool("web", "192.0.2.0/26")], [chosen], [node("worker-1")], Accepted(), LEASE_MS)
+    found = build_intent([pool("web", "192.0.2.0/26")], [chosen], [node("worker-1")], AcceptedNames(), LEASE_MS)
     assert found.refused.keys() == {("EdgeGateway", "group")}
     assert "spec.nodeSelector" in str(found.refused["EdgeGateway", "group"][0])
     assert [each.name for each in found.pools] == ["web"]
 
 
-def test_a_gateway_that_lives_and_has_no_node_object_stays() -> None:
+def test_live_gateway_without_a_node_object_stays_in_its_group() -> None:
     """An API server that was put back to an older state must not move a pool; one that lost its label says so."""
     labels = {"gw-a": {"role": "gateway"}, "gw-c": {"role": "worker"}}
-    assert select({"role": "gateway"}, labels, ("gw-b", "gw-c")) == ["gw-a", "gw-b"]
+    assert select_nodes({"role": "gateway"}, labels, ("gw-b", "gw-c")) == ["gw-a", "gw-b"]

@@ -37,7 +37,7 @@ class BusyConnections:
 
     def __init__(self, lab, address, port):
         argv = [sys.executable, "-I", "-S", "-c", TALK, address, str(port)]
-        command = control.enter(lab.pid("client"), argv, whole=True)
+        command = control.nsenter(lab.pid("client"), argv, all_namespaces=True)
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         assert self._process.stdout.readline() == "connected\n"
 

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 from bgplb_lab import standard
-from bgplb_lab.demo import settled_at_owner
+from bgplb_lab.demo import settle_at_owner
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 
-from tests.lab.standing import need_machine, standing
+from tests.lab.standing import need_machine, running_lab
 
 
 @pytest.fixture(scope="module")
@@ -19,14 +19,14 @@ def whole_lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     """A lab with every daemon, named after the module and this process, made with the module's `OPTIONS`."""
     need_machine()
     module = Path(str(request.path)).stem.removeprefix("test_lab_")
-    topology = standard.topology(getattr(request.module, "OPTIONS", standard.PLAIN))
+    topology = standard.topology(getattr(request.module, "OPTIONS", standard.DEFAULT_OPTIONS))
     lab = Lab(f"{module[:4]}{os.getpid()}", print, topology)
-    with standing(lab):
+    with running_lab(lab):
         yield lab
 
 
 @pytest.fixture
 def healthy(whole_lab: Lab) -> Iterator[dict[str, Any]]:
     """The pool at its usual owner with a ready standby; whatever a failed test left broken is mended afterwards."""
-    yield settled_at_owner(whole_lab, "a test begins")
+    yield settle_at_owner(whole_lab, "a test begins")
     faults.heal_all(whole_lab, print)

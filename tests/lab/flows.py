@@ -17,7 +17,7 @@ import subprocess
 import sys
 from contextlib import contextmanager, suppress
 
-PERIOD_S, PATIENCE_S = 2.0, 15.0
+PERIOD_S, REPLY_TIMEOUT_S = 2.0, 15.0
 BACKGROUND = b"0"
 FIRST_SOURCE_PORTS = itertools.cycle(range(21_000, 60_000, 2500))
 """Each client gets fresh ones: a UDP flow would inherit the NAT mapping of an earlier test's flow."""
@@ -55,7 +55,7 @@ class Flow:
         self.asked = self.answered = BACKGROUND
         self.sources, self.broken = set(), False
         self.socket = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind)
-        self.socket.settimeout(PATIENCE_S)
+        self.socket.settimeout(REPLY_TIMEOUT_S)
         self.socket.bind(("", source_port))
         self.socket.connect((address, port))
         self.socket.setblocking(False)
@@ -101,7 +101,7 @@ async def run(first_source_port, count, ports, *addresses):
     flows = [Flow(number, *target) for number, target in enumerate(targets, int(first_source_port))]
     sending, number = asyncio.create_task(send_forever(flows)), 0
     while ports:
-        number, end = number + 1, loop.time() + PATIENCE_S
+        number, end = number + 1, loop.time() + REPLY_TIMEOUT_S
         asked = [flow for flow in flows if flow.port in ports]
         for flow in asked:
             flow.asked = b"%d" % number

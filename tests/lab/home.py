@@ -12,7 +12,7 @@ from bgplb_lab.home import ADDRESSES, PUBLIC, SERVICE_HOST
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import Service
 
-from tests.lab.standing import need_machine, standing
+from tests.lab.standing import need_machine, running_lab
 
 SERVICE = ADDRESSES[SERVICE_HOST]
 ECHO = f"{SERVICE}:8080"
@@ -27,7 +27,7 @@ with contextlib.suppress(OSError), socket.create_connection((sys.argv[1], int(sy
 class HomeLab(Lab):
     def run(self, host, *argv, timeout_s=90):
         """Run a program on a host, whatever its exit code."""
-        command = control.enter(self.pid(host), argv, whole=True)
+        command = control.nsenter(self.pid(host), argv, all_namespaces=True)
         return subprocess.run(command, capture_output=True, text=True, timeout=timeout_s, check=False)
 
     def bgplb(self, *words, on="orch-1"):
@@ -48,21 +48,21 @@ class HomeLab(Lab):
 
     def ask(self, port=443, address=PUBLIC):
         """Send "hello" on a new TCP connection from the client; return the reply, or "" if there is none."""
-        return self.inside("client", sys.executable, "-I", "-S", "-c", ASK, address, str(port)).strip()
+        return self.run_on("client", sys.executable, "-I", "-S", "-c", ASK, address, str(port)).strip()
 
     def start(self, host, service: Service):
         added = {"name": service.name, "argv": service.command, "restart_after_s": service.restart_after_s}
         self.command(host, {"cmd": "add", "service": added})
 
     def power_off(self, host):
-        self.batch(host, [f"link set {port.name} down" for port in self.machine(host).ports])
-        control.kill_machine(host, self.pid(host))
+        self.ip_batch(host, [f"link set {port.name} down" for port in self.host(host).ports])
+        control.kill_host(host, self.pid(host))
 
 
 @contextmanager
 def home_lab(lab_id, adjust=lambda topology: topology, **options):
     """A running home lab whose status is OK. `adjust` changes its topology, `options` replace those of the preset."""
     need_machine()
-    with standing(HomeLab(lab_id, print, adjust(standard.topology(replace(standard.HOME, **options))))) as lab:
+    with running_lab(HomeLab(lab_id, print, adjust(standard.topology(replace(standard.HOME, **options))))) as lab:
         lab.wait_until_ok()
         yield lab

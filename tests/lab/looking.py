@@ -19,17 +19,17 @@ METRICS = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().
 PORTS = {Role.ORCHESTRATOR: 9177, Role.EDGE: 9178, Role.GATEWAY: 9179}
 SHORT = 20
 """A line of a key's file that is no longer may be in other texts too."""
-LOOK_EVERY_S = 0.5
+SCAN_INTERVAL_S = 0.5
 TIMEOUT_S = 480.0
 ANSWER_TIMEOUT_S = 20.0
 
 
-class Look:
-    """`seen` is what came out, by source; `secrets` what must not be in it, by file. Both grow with each look."""
+class LeakScanner:
+    """`outputs` is what came out, by source; `secrets` what must not be in it, by file. Both grow with each look."""
 
     def __init__(self, lab: Lab) -> None:
         self.lab = lab
-        self.seen: dict[str, set[str]] = {}
+        self.outputs: dict[str, set[str]] = {}
         self.secrets: dict[str, str] = {}
         self.printed = ""
         """By the last command."""
@@ -45,60 +45,62 @@ class Look:
             end = time.monotonic() + TIMEOUT_S
             while True:
                 try:
-                    self.printed = process.communicate(timeout=LOOK_EVERY_S)[0]
+                    self.printed = process.communicate(timeout=SCAN_INTERVAL_S)[0]
                     break
                 except subprocess.TimeoutExpired:
-                    self.around()
+                    self.scan_host()
                     if time.monotonic() > end:
                         process.kill()
                         raise
-        self.see(" ".join(arguments), self.printed)
+        self.record(" ".join(arguments), self.printed)
         return process.returncode
 
-    def see(self, source: str, text: str) -> None:
+    def record(self, source: str, text: str) -> None:
         """Keep a text that came out."""
-        self.seen.setdefault(source, set()).add(text)
+        self.outputs.setdefault(source, set()).add(text)
 
-    def around(self) -> None:
+    def scan_host(self) -> None:
         """The lab's secrets and logs, and the command line and environment of every process of this computer."""
         with suppress(OSError):  # the lab is just being removed
             self._secrets()
         for path in self.lab.disk_folder.glob("*/log/*"):
             with suppress(OSError):
                 # A log only grows: what it says now is all that it ever said.
-                self.seen[f"{path.parent.parent.name}/{path.name}"] = {path.read_text(errors="replace")}
+                self.outputs[f"{path.parent.parent.name}/{path.name}"] = {path.read_text(errors="replace")}
         for process in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):  # it ended meanwhile
                 name = (process / "comm").read_text().strip()
-                self.see(f"command line of {name}", (process / "cmdline").read_text(errors="replace"))
+                self.record(f"command line of {name}", (process / "cmdline").read_text(errors="replace"))
                 words = (process / "environ").read_text(errors="replace").split("\0")
                 # The lab's way to look past our daemons is etcd's own command, which takes a password no better way.
                 told = [word for word in words if not word.startswith("ETCDCTL_PASSWORD=")]
-                self.see(f"environment of {name}", "\n".join(told))
+                self.record(f"environment of {name}", "\n".join(told))
 
-    def inside(self) -> None:
+    def scan_lab(self) -> None:
         """What a lab at work answers: all that the store holds, and each daemon's metrics."""
-        self.see("the store", etcdctl(self.lab, "get", "--prefix", ""))
-        for machine in self.lab.pids().keys() & set(self.lab.topology.having(*PORTS)):
+        self.record("the store", etcdctl(self.lab, "get", "--prefix", ""))
+        for machine in self.lab.pids().keys() & set(self.lab.topology.with_role(*PORTS)):
             what = f"metrics of {machine}"
-            self.see(what, control.wait_for(what, partial(self._metrics, machine), ANSWER_TIMEOUT_S, LOOK_EVERY_S))
+            self.record(
+                what, control.wait_for(what, partial(self._metrics, machine), ANSWER_TIMEOUT_S, SCAN_INTERVAL_S)
+            )
 
-    def found(self, programs: tuple[str, ...] = ("etcd", "bird", "wireguard-go")) -> set[str]:
+    def leaks(self, programs: tuple[str, ...] = ("etcd", "bird", "wireguard-go")) -> set[str]:
         """Which secret is where. Raises AssertionError unless the logs, keys and `programs` were inspected."""
-        assert {"machine.log", "wireguard.key"} <= {Path(name).name for name in (*self.seen, *self.secrets)}
-        assert {f"command line of {name}" for name in programs} <= self.seen.keys()
+        assert {"machine.log", "wireguard.key"} <= {Path(name).name for name in (*self.outputs, *self.secrets)}
+        assert {f"command line of {name}" for name in programs} <= self.outputs.keys()
         return {
             f"{name} in {source}"
-            for source, texts in self.seen.items()
+            for source, texts in self.outputs.items()
             for name, word in self.secrets.items()
             if any(word in text for text in texts)
         }
 
     def _metrics(self, machine: str) -> str | None:
         """None while its daemon, that may just have been started again, does not answer."""
-        url = f"http://127.0.0.1:{PORTS[self.lab.machine(machine).role]}/metrics"
+        url = f"http://127.0.0.1:{PORTS[self.lab.host(machine).role]}/metrics"
         with suppress(LabError):
-            return self.lab.inside(machine, sys.executable, "-c", METRICS, url)
+            return self.lab.run_on(machine, sys.executable, "-c", METRICS, url)
         return None
 
     def _secrets(self) -> None:

@@ -102,6 +102,9 @@ def topology() -> Topology:
             Service("backend", flows.command("serve", BACKEND_PORT, *on_host.addresses)),
         )
         machines[node] = replace(
-            machine, services=(*backends, *machine.services), nft=machine.nft + CLUSTER_NFT, sysctls=standard.ROUTER
+            machine,
+            services=(*backends, *machine.services),
+            nft=machine.nft + CLUSTER_NFT,
+            sysctls=standard.ROUTER_SYSCTLS,
         )
     return replace(plain, machines=machines)

@@ -36,7 +36,7 @@ class Prometheus:
         """Values by gateway or alert; None while there is none."""
         url = "http://127.0.0.1:9090/api/v1/query?query="
         try:
-            answer = json.loads(self._lab.inside(self._machine, self._lab.programs.python, "-c", ASK, url, expression))
+            answer = json.loads(self._lab.run_on(self._machine, self._lab.programs.python, "-c", ASK, url, expression))
         except LabError as error:
             if "Connection refused" in str(error) or "503" in str(error):
                 return None  # it has just been started

@@ -15,7 +15,7 @@ from bgplb_lab.conditions import Conditions
 from bgplb_lab.demo import EDGE
 from bgplb_lab.lab import Lab
 from bgplb_lab.pods import cgroups, chart, nodes
-from bgplb_lab.topology import MANAGEMENT, Auth, Machine, Port, ProxyMode, Role, Service, Topology
+from bgplb_lab.topology import MANAGEMENT, Auth, Host, Port, ProxyMode, Role, Service, Topology
 
 from tests.docs.pages import read_page
 from tests.packages.built import debian, packages
@@ -33,7 +33,7 @@ systemctl list-units --all --quiet 'bgplb*' etcd.service --state=active,failed; 
 ip -o link | grep bgplb || true; for v in 4 6; do ip -$v rule; ip -$v route show table all proto 77; done"""
 
 
-def gateway_node(machine: Machine) -> Machine:
+def gateway_node(machine: Host) -> Host:
     """Add the firewall, and take the API server's network off the delayed uplink."""
     (commands,) = read_page("docs/firewall.md").section("Kubernetes gateway nodes").blocks("sh")
     openings = "".join(f"{shlex.split(line)[1]}\n" for line in commands.splitlines())
@@ -103,12 +103,12 @@ class RentedServerLab(Lab):
     def pids(self) -> dict[str, int]:
         return super().pids() | ({EDGE: self.server.pid} if self.run_folder.exists() else {})
 
-    def launch(self, machine):
-        return (machine, None) if machine.name == EDGE else super().launch(machine)
+    def launch(self, host):
+        return (host, None) if host.name == EDGE else super().launch(host)
 
-    def finish_launch(self, machine, process) -> None:
+    def finish_launch(self, host, process) -> None:
         if process is not None:
-            super().finish_launch(machine, process)
+            super().finish_launch(host, process)
 
     def install_chart(self) -> None:
         self.server.receive(self.debs, "/root/server")
@@ -131,7 +131,7 @@ class RentedServerLab(Lab):
         (config,) = read_page("docs/kubernetes.md").section("Agents on the hosts").blocks("yaml")
         config = config.replace("gw-a", node).replace("10.10.0.11", address)
         self.path_in(node, "/etc/bgplb/node-agent.yaml").write_text(config.replace("203.0.113.10", SITE.address))
-        for service in (standard.OUR_BIRD, standard.agent("node-agent", self.programs)):
+        for service in (standard.BGPLB_BIRD, standard.agent("node-agent", self.programs)):
             self.start(node, service)
 
     def start(self, node: str, service: Service) -> None:

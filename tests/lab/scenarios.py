@@ -5,7 +5,7 @@ from dataclasses import replace
 from bgplb_lab import scenario_file, scenario_runner, standard
 from bgplb_lab.lab import Lab
 
-from tests.lab.under_fault import DETECTION_MS, within
+from tests.lab.under_fault import DETECTION_MS, assert_outage_within
 
 SCENARIOS = {
     path.stem: scenario_file.load(path, standard.topology()) for path in sorted(scenario_file.LIBRARY.glob("*.yaml"))
@@ -13,10 +13,10 @@ SCENARIOS = {
 
 
 def late(
-    found: scenario_file.Script, outcome: scenario_runner.Outcome, broken: dict[str, str]
+    found: scenario_file.Scenario, outcome: scenario_runner.Outcome, broken: dict[str, str]
 ) -> list[tuple[float | None, float]]:
     """Bounds of time that were not kept, as yardstick and multiple: they are judged with a view to the machine."""
-    bfd_ms = None if outcome.floor_ms is None else outcome.network.bfd_ms(outcome.floor_ms)
+    bfd_ms = None if outcome.baseline_ms is None else outcome.network.bfd_ms(outcome.baseline_ms)
     bounds = {
         "outage_per_floor_max": (bfd_ms, found.expect.outage_per_floor_max),
         "outage_per_detection_max": (DETECTION_MS, found.expect.outage_per_detection_max),
@@ -24,12 +24,14 @@ def late(
     return [(measure, bound) for name, (measure, bound) in bounds.items() if broken.pop(name, None) and bound]
 
 
-def assert_scenario(lab: Lab, found: scenario_file.Script) -> None:
+def assert_scenario(lab: Lab, found: scenario_file.Scenario) -> None:
     """Play a scenario and assert all its checks."""
-    play = scenario_runner.Stage(lab, found)
-    outcome = play.play()
-    broken = {c.name: c.detail for c in scenario_runner.checked(found, outcome, play.named) if not c.ok}
+    play = scenario_runner.ScenarioRunner(lab, found)
+    outcome = play.run()
+    broken = {c.name: c.detail for c in scenario_runner.run_checks(found, outcome, play.role_hosts) if not c.ok}
     missed = late(found, outcome, broken)
     assert broken == {}, f"{broken}: {outcome.owners} {outcome.states} {outcome.counts.outage_ms} ms"
     for measure, bound in missed:
-        within(replace(outcome.counts, outage_ms=outcome.counts.outage_ms - outcome.network.rtt_ms), measure, bound)
+        assert_outage_within(
+            replace(outcome.counts, outage_ms=outcome.counts.outage_ms - outcome.network.rtt_ms), measure, bound
+        )

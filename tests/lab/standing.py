@@ -40,7 +40,7 @@ def need_movable_clocks() -> None:
 
 
 @contextmanager
-def standing(lab: Lab) -> Iterator[Lab]:
+def running_lab(lab: Lab) -> Iterator[Lab]:
     """Up, and down again whatever happened."""
     need_prerequisites()
     try:

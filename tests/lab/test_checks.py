@@ -8,45 +8,45 @@ from dataclasses import replace
 
 import pytest
 from bgplb_lab import checks, report
-from bgplb_lab.checks import CHECKS, Facts
-from bgplb_lab.counting import Counts, SchedulingGap
-from bgplb_lab.observe import Steering, believed, last_seq, phases_since, states_since
+from bgplb_lab.checks import CHECKS, Measurements
+from bgplb_lab.counting import ProbeStats, SchedulingGap
+from bgplb_lab.observe import Steering, last_seq, parse_allowed_ips, phases_since, states_since
 from rich.console import Console
 
 from orchestrator.cli.verify import picture
 
-CLEAN = Counts(1.0, 2000, 0, 0, 0.0, None, ())
-GOOD = Facts(
+CLEAN = ProbeStats(1.0, 2000, 0, 0, 0.0, None, ())
+GOOD = Measurements(
     owner="gw-a",
     target="gw-b",
-    states=checks.UNPLANNED,
+    states=checks.UNPLANNED_STATES,
     epoch_before=7,
     epoch_after=8,
     after_cut=Steering(("gw-b",), ("gw-b",), ("gw-b",)),
-    baseline=CLEAN,
+    pre_cut=CLEAN,
     outage=replace(CLEAN, lost=131, outage_ms=131.0, outage_first=30, sched_gaps=(SchedulingGap(3.0, 2.5),)),
-    floor_ms=126.25,
+    baseline_ms=126.25,
     return_s=4.2,
     return_states=(),
     return_probe=CLEAN,
     drain=replace(CLEAN, sent=10_000),
     moved_first=2500,
     moved_last=3900,
-    left_over=(),
+    leftovers=(),
     foreign_before={"rule on gw-b": "10085: from 198.18.99.0/24"},
     foreign_after={"rule on gw-b": "10085: from 198.18.99.0/24"},
-    given_before={"shop": "192.0.2.10"},
-    given_after={"shop": "192.0.2.10"},
+    service_ips_before={"shop": "192.0.2.10"},
+    service_ips_after={"shop": "192.0.2.10"},
 )
 LOSSY = replace(CLEAN, lost=1, outage_ms=1.0, outage_first=9)
 
-SABOTAGE: dict[str, list[Facts]] = {
-    "baseline_is_clean": [replace(GOOD, baseline=LOSSY), replace(GOOD, baseline=replace(CLEAN, sent=0))],
+SABOTAGE: dict[str, list[Measurements]] = {
+    "baseline_is_clean": [replace(GOOD, pre_cut=LOSSY), replace(GOOD, pre_cut=replace(CLEAN, sent=0))],
     "fault_was_felt": [replace(GOOD, outage=CLEAN)],
     "states_in_order": [
-        replace(GOOD, states=checks.UNPLANNED[1:]),
-        replace(GOOD, states=checks.UNPLANNED[::-1]),
-        replace(GOOD, states=(*checks.UNPLANNED, "Stranded")),
+        replace(GOOD, states=checks.UNPLANNED_STATES[1:]),
+        replace(GOOD, states=checks.UNPLANNED_STATES[::-1]),
+        replace(GOOD, states=(*checks.UNPLANNED_STATES, "Stranded")),
         replace(GOOD, states=()),
     ],
     "epoch_is_higher": [replace(GOOD, epoch_after=7), replace(GOOD, epoch_after=6)],
@@ -59,7 +59,7 @@ SABOTAGE: dict[str, list[Facts]] = {
         replace(GOOD, after_cut=Steering(("gw-b",), ("gw-a", "gw-b"), ())),
         replace(GOOD, after_cut=Steering(("gw-b",), (), ())),
     ],
-    "floor_is_bfd": [replace(GOOD, floor_ms=value) for value in (3.0, 99.9, 200.1, 15_000.0, None)],
+    "floor_is_bfd": [replace(GOOD, baseline_ms=value) for value in (3.0, 99.9, 200.1, 15_000.0, None)],
     "return_moves_nothing": [replace(GOOD, return_states=("Draining",))],
     "return_loses_nothing": [replace(GOOD, return_probe=LOSSY), replace(GOOD, return_probe=replace(CLEAN, sent=0))],
     "return_is_quick": [replace(GOOD, return_s=10.1)],
@@ -74,7 +74,7 @@ SABOTAGE: dict[str, list[Facts]] = {
         replace(GOOD, drain=replace(GOOD.drain, lost=1)),
         replace(GOOD, drain=replace(GOOD.drain, sent=9_999)),
     ],
-    "nothing_is_left": [replace(GOOD, left_over=("gw-a's BIRD still has 192.0.2.0/26",))],
+    "nothing_is_left": [replace(GOOD, leftovers=("gw-a's BIRD still has 192.0.2.0/26",))],
     "foreign_is_untouched": [
         replace(GOOD, foreign_after={"rule on gw-b": ""}),
         replace(GOOD, foreign_after={}),
@@ -82,38 +82,38 @@ SABOTAGE: dict[str, list[Facts]] = {
         replace(GOOD, foreign_before={"rule on gw-b": ""}, foreign_after={"rule on gw-b": ""}),
     ],
     "services_keep_their_addresses": [
-        replace(GOOD, given_after={}),
-        replace(GOOD, given_after={"shop": "192.0.2.11"}),
+        replace(GOOD, service_ips_after={}),
+        replace(GOOD, service_ips_after={"shop": "192.0.2.11"}),
     ],
 }
 
 
-def test_good_facts_pass_every_check() -> None:
-    assert [check for check in checks.checked(GOOD) if not check.ok] == []
+def test_good_measurements_pass_every_demo_check() -> None:
+    assert [check for check in checks.run_checks(GOOD) if not check.ok] == []
 
 
-def test_without_a_cluster_nobody_asks_for_services() -> None:
-    names = [check.name for check in checks.checked(replace(GOOD, given_before={}, given_after={}))]
+def test_demo_skips_the_service_check_without_a_cluster() -> None:
+    names = [check.name for check in checks.run_checks(replace(GOOD, service_ips_before={}, service_ips_after={}))]
     assert len(names) == len(CHECKS) - 1
     assert "services keep their addresses" not in names
 
 
-def test_every_check_has_a_sabotage() -> None:
+def test_every_demo_check_has_a_failing_case() -> None:
     assert set(SABOTAGE) == {check.__name__ for check in CHECKS}
 
 
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
-def test_a_sabotaged_check_fails_and_no_other(check: Callable[[Facts], checks.Verdict]) -> None:
+def test_each_failing_case_fails_only_its_own_demo_check(check: Callable[[Measurements], checks.CheckResult]) -> None:
     for facts in SABOTAGE[check.__name__]:
-        failed = [verdict.name for verdict in checks.checked(facts) if not verdict.ok]
+        failed = [verdict.name for verdict in checks.run_checks(facts) if not verdict.ok]
         assert failed == [check.__name__.replace("_", " ")]
 
 
 def demo_document() -> dict[str, object]:
-    return report.demo_json(GOOD, checks.checked(GOOD), {"detect": 120.5, "steered": 127.0}, 51.23)
+    return report.demo_json(GOOD, checks.run_checks(GOOD), {"detect": 120.5, "steered": 127.0}, 51.23)
 
 
-def test_the_demo_record_has_what_it_promises() -> None:
+def test_demo_json_has_the_documented_fields() -> None:
     document = json.loads(json.dumps(demo_document()))
     assert {"schema", "scenario", "from", "to", "probe", "floor_ms", "ratio", "phases_ms", "states", "drain"} <= set(
         document
@@ -126,9 +126,9 @@ def test_the_demo_record_has_what_it_promises() -> None:
     assert all(set(check) == {"name", "ok", "detail"} for check in document["checks"])
 
 
-def test_without_a_floor_there_is_no_ratio() -> None:
-    facts = replace(GOOD, floor_ms=None)
-    document = report.demo_json(facts, checks.checked(facts), {}, 1.0)
+def test_demo_reports_no_ratio_without_a_baseline() -> None:
+    facts = replace(GOOD, baseline_ms=None)
+    document = report.demo_json(facts, checks.run_checks(facts), {}, 1.0)
     assert document["ratio"] is None
     assert [check["name"] for check in document["checks"] if not check["ok"]] == ["floor is bfd"]
 
@@ -139,16 +139,16 @@ def printed(renderable: object) -> str:
     return console.export_text()
 
 
-def test_people_see_the_figures_and_which_check_failed() -> None:
+def test_demo_table_shows_the_figures_and_the_failed_check() -> None:
     facts = replace(GOOD, epoch_after=7)
-    text = printed(report.demo_tables(report.demo_json(facts, checks.checked(facts), {"detect": 120.5}, 51.23)))
+    text = printed(report.demo_tables(report.demo_json(facts, checks.run_checks(facts), {"detect": 120.5}, 51.23)))
     assert "131 ms" in text and "126.2 ms" in text and "120.5 ms" in text
     assert text.count("FAILED") == 1
     assert "epoch is higher" in next(line for line in text.splitlines() if "FAILED" in line)
 
 
-def cut(floor_ms: float, outage_ms: float) -> report.Cut:
-    return report.Cut(floor_ms, outage_ms, int(outage_ms), 0, 1.0, 4.0, 0, 0, 0, {"detect": floor_ms})
+def cut(floor_ms: float, outage_ms: float) -> report.CutResult:
+    return report.CutResult(floor_ms, outage_ms, int(outage_ms), 0, 1.0, 4.0, 0, 0, 0, {"detect": floor_ms})
 
 
 def test_the_bench_takes_the_median_of_the_ratios_and_the_nearest_rank() -> None:
@@ -163,14 +163,14 @@ def test_the_bench_takes_the_median_of_the_ratios_and_the_nearest_rank() -> None
         report.bench_json([])
 
 
-def scene(lost: range = range(150, 281)) -> picture.Scene:
+def scene(lost: range = range(150, 281)) -> picture.Chart:
     points = [picture.Point(float(n - 150), None if n in lost else 0.6) for n in range(500)]
-    return picture.Scene(
+    return picture.Chart(
         "gw-a & gw-b", "one < two", points, float(len(lost)), 126.0, [("BFD", 0.0, 126.0)], {"moved": 128.0}
     )
 
 
-def test_the_picture_is_an_svg_with_a_tick_for_each_lost_probe() -> None:
+def test_demo_chart_is_an_svg_with_a_tick_per_lost_probe() -> None:
     root = ElementTree.fromstring(picture.draw(scene()))
     space = "{http://www.w3.org/2000/svg}"
     assert root.tag == f"{space}svg"
@@ -184,7 +184,7 @@ def test_the_picture_is_an_svg_with_a_tick_for_each_lost_probe() -> None:
             assert 0 <= float(element.get(name, "0")) <= picture.WIDTH
 
 
-def test_a_picture_without_a_loss_has_no_outage_band() -> None:
+def test_demo_chart_without_loss_has_no_outage_band() -> None:
     assert "outage" not in picture.draw(scene(range(0)))
     with pytest.raises(ValueError):
         picture.draw(replace(scene(), points=[]))
@@ -200,15 +200,15 @@ MACHINE = {
 }
 
 
-def test_only_transitions_after_the_cut_are_told() -> None:
+def test_demo_reports_only_transitions_after_the_cut() -> None:
     assert states_since(MACHINE, 4) == ("FailureDetected", "Withdrawn")
     assert phases_since(MACHINE, 4) == {"detect": 120.0, "withdraw": 0.5}
     assert last_seq(MACHINE) == 7
     assert last_seq({"history": []}) == -1
 
 
-def test_a_parking_peer_is_nobody() -> None:
+def test_parking_peer_is_excluded_from_observed_allowed_ips() -> None:
     dump = "private\tpublic\t51820\toff\n"
     dump += "live\t(none)\t203.0.113.6:4000\t10.77.0.1/32,192.0.2.0/26\t1700000000\t1\t2\t25\n"
     dump += "parking\t(none)\t(none)\t192.0.2.64/26\t0\t0\t0\toff\n"
-    assert believed(dump) == [["10.77.0.1/32", "192.0.2.0/26"]]
+    assert parse_allowed_ips(dump) == [["10.77.0.1/32", "192.0.2.0/26"]]

@@ -7,9 +7,9 @@ import pytest
 from bgplb_lab import checks, report, standard, uplinks
 from bgplb_lab.conditions import IDEAL, WAN, Conditions
 from bgplb_lab.guest.link_emulator import Direction
-from bgplb_lab.lab import WRITTEN
+from bgplb_lab.lab import TOPOLOGY_ADAPTER
 from bgplb_lab.probes import ProbeRun
-from bgplb_lab.topology import FABRIC, OWN_PROGRAMS, Role
+from bgplb_lab.topology import FABRIC, LOCAL_PROGRAMS, Role
 
 from tests.lab.test_checks import GOOD
 
@@ -33,36 +33,36 @@ def test_a_burst_leaves_at_the_rate_and_overflows_the_queue() -> None:
     assert link.arrival(1, 1250) == pytest.approx(1.041)
 
 
-def test_the_ideal_network_changes_nothing() -> None:
+def test_ideal_network_conditions_leave_the_topology_unchanged() -> None:
     lab = standard.topology()
-    assert uplinks.apply(lab, IDEAL, OWN_PROGRAMS) == lab
+    assert uplinks.apply(lab, IDEAL, LOCAL_PROGRAMS) == lab
     assert not lab.taps and not lab.machines[FABRIC].services
 
 
 @pytest.mark.parametrize("shared", [False, True])
 def test_tunnels_and_etcd_traffic_cross_the_same_emulator(shared: bool) -> None:
     lab = standard.topology(standard.Options(edges=2, gateways=3, network=replace(WAN, shared_nat=shared)))
-    assert len(lab.having(Role.NAT_BOX)) == (1 if shared else 3)
-    for nat_box, emulator in zip(lab.having(Role.NAT_BOX), lab.machines[FABRIC].services, strict=True):
+    assert len(lab.with_role(Role.NAT_BOX)) == (1 if shared else 3)
+    for nat_box, emulator in zip(lab.with_role(Role.NAT_BOX), lab.machines[FABRIC].services, strict=True):
         inner = [lab.taps[word] for word in emulator.argv if word in lab.taps][::2]
         ports = [port for _, port in uplinks.ports(lab, nat_box)]
         assert [port.name for port in ports] == ["out0", "out1", *["mgmt0"] * (3 if shared else 1)]
         assert {port.segment for port in ports} == set(inner)
     assert max(map(len, (*lab.taps, *lab.bridges))) <= 15
-    assert WRITTEN.validate_json(WRITTEN.dump_json(lab)) == lab
+    assert TOPOLOGY_ADAPTER.validate_json(TOPOLOGY_ADAPTER.dump_json(lab)) == lab
 
 
 def test_a_reply_is_late_only_beyond_the_paths_own_delay() -> None:
     run = ProbeRun(0, 2.0, [0, 0, 0], {"4": [349_000_000, 351_000_000, None]}, LONG.late_after_ms())
-    assert (run.cut(0, 3).counts.late, run.counts.lost) == (1, 1)
+    assert (run.subrange(0, 3).counts.late, run.counts.lost) == (1, 1)
 
 
 @pytest.mark.parametrize(("floor_ms", "ok"), [(153, False), (280, True), (400, False)])
-def test_the_floor_includes_the_one_way_delay(floor_ms: int, ok: bool) -> None:
-    assert checks.floor_is_bfd(replace(GOOD, network=LONG, floor_ms=floor_ms))[0] is ok
+def test_baseline_includes_the_one_way_delay(floor_ms: int, ok: bool) -> None:
+    assert checks.floor_is_bfd(replace(GOOD, network=LONG, baseline_ms=floor_ms))[0] is ok
 
 
 @pytest.mark.parametrize(("network", "floor_ms", "limit_ms"), [(IDEAL, 100, 105), (LONG, 250, 415)])
 def test_the_outage_target_counts_the_delay_once(network: Conditions, floor_ms: int, limit_ms: int) -> None:
-    cuts = [report.Cut(floor_ms, limit_ms + extra, 0, 0, 0, 0, 0, 0, 0, {}) for extra in (-1, 1)]
+    cuts = [report.CutResult(floor_ms, limit_ms + extra, 0, 0, 0, 0, 0, 0, 0, {}) for extra in (-1, 1)]
     assert [report.outage_target([cut], network).ok for cut in cuts] == [True, False]

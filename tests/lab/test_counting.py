@@ -30,7 +30,7 @@ def test_a_clean_run_has_no_outage() -> None:
     assert counts.sched_gap_ms == 0.0
 
 
-def test_the_outage_is_the_longest_run_of_lost_numbers() -> None:
+def test_outage_is_the_longest_run_of_lost_probes() -> None:
     sent = stamps(100)
     arrived = answers_after(sent, 0.4)
     for number in (3, 4, *range(20, 60), 80):
@@ -39,7 +39,7 @@ def test_the_outage_is_the_longest_run_of_lost_numbers() -> None:
     assert (counts.lost, counts.outage_ms, counts.outage_first) == (43, 40.0, 20)
 
 
-def test_the_interval_scales_the_outage() -> None:
+def test_outage_scales_with_the_probe_interval() -> None:
     sent = stamps(10, 5.0)
     arrived = answers_after(sent, 1.0)
     arrived[4] = arrived[5] = None
@@ -54,58 +54,58 @@ def test_a_late_answer_counts_for_the_outage_but_not_as_lost() -> None:
     assert (counts.lost, counts.late, counts.outage_ms) == (1, 1, 2.0)
 
 
-def test_everything_lost_is_one_outage() -> None:
+def test_losing_every_probe_is_one_outage() -> None:
     counts = count(stamps(7), [None] * 7, 1.0)
     assert (counts.lost, counts.outage_ms, counts.outage_first) == (7, 7.0, 0)
 
 
-def test_the_senders_pauses_are_told_and_not_left_out() -> None:
+def test_prober_pauses_are_reported_and_their_probes_counted() -> None:
     sent = [0, MS, 2 * MS, 9 * MS, 9 * MS + 1, 10 * MS]
     counts = count(sent, answers_after(sent, 0.1), 1.0)
-    assert [(gap.at_ms, gap.gap_ms) for gap in counts.sched_gaps] == [(2.0, 7.0)]
+    assert [(gap.offset_ms, gap.gap_ms) for gap in counts.sched_gaps] == [(2.0, 7.0)]
     assert counts.sched_gap_ms == 7.0
     assert counts.sent == 6
 
 
-def test_the_first_of_two_answers_counts_and_strangers_do_not() -> None:
+def test_duplicate_probe_replies_count_once_and_unknown_ones_not_at_all() -> None:
     assert arrivals(3, [(1, 50), (1, 40), (7, 1), (-1, 1)]) == [None, 50, None]
 
 
-def test_of_equal_runs_the_earlier_is_named() -> None:
+def test_longest_run_prefers_the_earlier_of_equal_runs() -> None:
     assert longest_run([True, False, True, False, True]) == (1, 1)
     assert longest_run([]) == (None, 0)
 
 
-def test_lengths_must_agree() -> None:
+def test_probe_count_rejects_lists_of_different_lengths() -> None:
     with pytest.raises(ValueError):
         count([1, 2], [None], 1.0)
 
 
 @pytest.mark.parametrize(("percent", "expected"), [(1, 1.0), (50, 5.0), (90, 9.0), (99, 10.0), (100, 10.0)])
-def test_nearest_rank(percent: float, expected: float) -> None:
+def test_percentiles_use_the_nearest_rank(percent: float, expected: float) -> None:
     assert nearest_rank([float(number) for number in range(10, 0, -1)], percent) == expected
 
 
-def test_median_of_even_and_odd() -> None:
+def test_median_handles_even_and_odd_counts() -> None:
     assert median([3.0, 1.0, 2.0]) == 2.0
     assert median([4.0, 1.0, 2.0, 3.0]) == 2.5
 
 
-def test_no_values_have_no_rank() -> None:
+def test_percentile_and_median_reject_an_empty_list() -> None:
     with pytest.raises(ValueError):
         nearest_rank([], 50)
     with pytest.raises(ValueError):
         median([])
 
 
-def test_a_number_counts_as_answered_when_both_families_answered_it() -> None:
+def test_probe_counts_as_answered_only_if_both_families_answered() -> None:
     assert answered_by_all([[10, None, 12, None], [11, 9, None, None]]) == [11, None, None, None]
     assert answered_by_all([[10, None]]) == [10, None]
     with pytest.raises(ValueError, match="shorter"):
         answered_by_all([[1, 2], [1]])
 
 
-def test_the_outage_of_both_families_together_is_that_of_either() -> None:
+def test_dual_stack_outage_covers_loss_in_either_family() -> None:
     sent = [number * 1_000_000 for number in range(10)]
     ipv4: list[int | None] = [stamp + 100 for stamp in sent]
     ipv6 = list(ipv4)
@@ -116,35 +116,35 @@ def test_the_outage_of_both_families_together_is_that_of_either() -> None:
         "4": (3, 3.0),
         "6": (3, 3.0),
     }
-    assert counts.families == ProbeRun(0, 1.0, sent, {"4": ipv4, "6": ipv6}).cut(0, 10).counts.families
+    assert counts.families == ProbeRun(0, 1.0, sent, {"4": ipv4, "6": ipv6}).subrange(0, 10).counts.families
     assert ProbeRun(0, 1.0, sent, {"6": ipv6}).counts.families == {}
 
 
-def test_what_several_prefixes_of_a_pool_say_is_one_answer_only_if_they_agree() -> None:
+def test_pool_has_one_observed_owner_only_if_its_prefixes_agree() -> None:
     ipv4, ipv6 = "192.0.2.0/26", "2001:db8:2::/64"
-    assert observe.agreed({ipv4: ("gw-b",), ipv6: ("gw-b",)}) == ("gw-b",)
-    assert observe.agreed({ipv4: ("gw-b",), ipv6: ("gw-a",)}) == ("gw-a", "gw-b")
-    assert observe.agreed({ipv4: (), ipv6: ()}) == ()
-    assert observe.agreed({ipv4: ("gw-b",), ipv6: ()}) == ("gw-b", "nobody for 2001:db8:2::/64")
+    assert observe.merge_gateways({ipv4: ("gw-b",), ipv6: ("gw-b",)}) == ("gw-b",)
+    assert observe.merge_gateways({ipv4: ("gw-b",), ipv6: ("gw-a",)}) == ("gw-a", "gw-b")
+    assert observe.merge_gateways({ipv4: (), ipv6: ()}) == ()
+    assert observe.merge_gateways({ipv4: ("gw-b",), ipv6: ()}) == ("gw-b", "nobody for 2001:db8:2::/64")
 
 
 @pytest.mark.parametrize(
     ("cmd", "empty"), [("dump", {"age_ms": -1, "machines": []}), ("status", {"store": {"age_ms": -1}})]
 )
-def test_an_orchestrator_that_has_just_started_is_not_asked_what_it_knows(
+def test_lab_skips_an_orchestrator_that_has_no_data_yet(
     cmd: str, empty: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     known = {"age_ms": 3, "store": {"age_ms": 3}}
     answers = {11: empty, 12: known}
-    monkeypatch.setattr(control, "ask_socket", lambda path, _request: answers[int(path.split("/")[2])])
+    monkeypatch.setattr(control, "query_socket", lambda path, _request: answers[int(path.split("/")[2])])
     lab = cast(Lab, SimpleNamespace(pids=lambda: {"orch-1": 11, "orch-2": 12}, topology=LAB))
-    assert observe.replica(lab, {"cmd": cmd}) == known
+    assert observe.query_orchestrator(lab, {"cmd": cmd}) == known
     answers[12] = empty
     with pytest.raises(Unreachable, match="orch-2 has just started"):
-        observe.replica(lab, {"cmd": cmd})
+        observe.query_orchestrator(lab, {"cmd": cmd})
 
 
-def test_the_first_orchestrator_that_answers_is_believed_and_why_the_others_do_not_is_told(
+def test_lab_uses_the_first_answering_orchestrator_or_lists_all_errors(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     answers: dict[int, dict[str, Any]] = {11: {"error": "no such pool"}, 13: {"age_ms": 0, "machines": []}}
@@ -155,9 +155,9 @@ def test_the_first_orchestrator_that_answers_is_believed_and_why_the_others_do_n
             raise Unreachable(f"{pid} is silent")
         return answers[pid]
 
-    monkeypatch.setattr(control, "ask_socket", ask)
+    monkeypatch.setattr(control, "query_socket", ask)
     lab = cast(Lab, SimpleNamespace(pids=lambda: dict(zip(LAB.orchestrators, (11, 12, 13), strict=True)), topology=LAB))
-    assert observe.replica(lab, {"cmd": "dump"}) == answers[13]
+    assert observe.query_orchestrator(lab, {"cmd": "dump"}) == answers[13]
     lab = cast(Lab, SimpleNamespace(pids=lambda: {"orch-1": 11, "orch-2": 12}, topology=LAB))
     with pytest.raises(Unreachable, match="orch-1: no such pool; 12 is silent; orch-3 is off"):
-        observe.replica(lab, {"cmd": "dump"})
+        observe.query_orchestrator(lab, {"cmd": "dump"})

@@ -2,7 +2,7 @@
 
 import pytest
 from bgplb_lab import standard
-from bgplb_lab.errors import NotFound, Usage
+from bgplb_lab.errors import NotFound, UsageError
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.faults import links as fault_links
 from bgplb_lab.standard import Options
@@ -11,16 +11,16 @@ from bgplb_lab.topology import Role
 LAB = standard.topology(Options(edges=2, kubernetes=True))
 
 
-def test_every_fault_strikes_on_machines_that_exist_and_teaches_something() -> None:
-    assert len(faults.FAULTS) == len(faults.EVERY_FAULT)
-    for fault in faults.EVERY_FAULT:
-        assert fault.teaches
+def test_every_lab_fault_has_targets_and_a_description() -> None:
+    assert len(faults.FAULTS) == len(faults.ALL_FAULTS)
+    for fault in faults.ALL_FAULTS:
+        assert fault.description
         assert fault.targets(LAB) and Role.FABRIC not in fault.roles
 
 
-def test_a_service_fault_strikes_only_where_that_service_is() -> None:
+def test_service_fault_targets_only_hosts_that_run_the_service() -> None:
     for prefix, service in (("orchestrator-", "orchestrator"), ("etcd-", "etcd"), ("bird-", "bird")):
-        for fault in faults.EVERY_FAULT:
+        for fault in faults.ALL_FAULTS:
             if fault.name.startswith(prefix) and fault.roles:
                 for target in fault.targets(LAB):
                     assert service in [found.name for found in LAB.machines[target].services]
@@ -40,25 +40,25 @@ def test_a_service_fault_strikes_only_where_that_service_is() -> None:
         ("partition", "gw-a", "gw-a", "two different hosts"),
     ],
 )
-def test_a_value_that_makes_no_sense_is_refused_with_what_is_allowed(
+def test_invalid_fault_argument_is_rejected_with_the_allowed_values(
     name: str, node: str, value: str | None, word: str
 ) -> None:
-    with pytest.raises(Usage, match=word):
+    with pytest.raises(UsageError, match=word):
         faults.check_value(faults.find(name, node, LAB), node, value, LAB)
 
 
 @pytest.mark.parametrize(("name", "node"), [("nat-remap", "gw-a"), ("etcd-kill", "orch-1"), ("loss", "all")])
-def test_a_fault_that_can_not_strike_there_says_where_it_can(name: str, node: str) -> None:
+def test_fault_on_an_unsuitable_host_lists_the_valid_targets(name: str, node: str) -> None:
     with pytest.raises(NotFound, match=faults.FAULTS[name].targets(LAB)[0]):
         faults.find(name, node, LAB)
 
 
 def test_tunnels_run_over_the_underlay_only() -> None:
-    assert fault_links.tunnel_ends(LAB.machines["gw-a"]) == ["gw-a.under0"]
-    assert fault_links.tunnel_ends(LAB.machines["edge-1"]) == ["edge-1.nat-a0", "edge-1.nat-b0"]
+    assert fault_links.underlay_ports(LAB.machines["gw-a"]) == ["gw-a.under0"]
+    assert fault_links.underlay_ports(LAB.machines["edge-1"]) == ["edge-1.nat-a0", "edge-1.nat-b0"]
 
 
-def test_a_filter_has_a_chain_for_each_port_and_way_and_a_name_of_its_own() -> None:
+def test_fault_filter_has_a_unique_name_and_a_chain_per_port_and_direction() -> None:
     text = fault_links.filter_text("loss_gw_a_5", fault_links.filters(["gw-a.under0", "nat-a.in0"], "drop"))
     assert [text.count(f"type filter hook {hook} device") for hook in ("ingress", "egress")] == [2, 2]
     assert 'device "gw-a.under0"' in text

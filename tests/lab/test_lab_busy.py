@@ -37,13 +37,13 @@ def test_an_old_owner_returns_to_a_busy_machine_and_costs_no_packet(
     whole_lab: Lab, healthy: dict[str, Any], busy: None
 ) -> None:
     """A machine starts, with all that is on it, beside those that carry the packets."""
-    faults.strike(whole_lab, "power-cut", OWNER)
+    faults.inject(whole_lab, "power-cut", OWNER)
     wait_for_move(whole_lab, OWNER)
     prober = Prober(whole_lab)
     prober.wait_until(QUIET_PROBES)
     faults.heal(whole_lab, "power-cut", OWNER)
     observe.wait_settled(whole_lab, 2 * LONG_S)
-    prober.wait_until(prober.due_now() + QUIET_PROBES)
+    prober.wait_until(prober.current_seq() + QUIET_PROBES)
     counts = prober.stop().counts
     print(f"{counts.lost} of {counts.sent} lost, {counts.late} late; the sender paused {counts.sched_gap_ms:.0f} ms")
     if counts.lost and counts.sched_gap_ms > Profile.FAST.interval_ms:

@@ -39,14 +39,14 @@ def standing() -> Iterator[Lab]:
             made.down()
 
 
-def test_up_twice_is_refused(standing: Lab) -> None:
+def test_second_lab_up_is_refused(standing: Lab) -> None:
     again = lab("up", "--id", LAB_ID)
     assert again.returncode == 6
     assert f"bgplb lab down --id {LAB_ID}" in again.stderr.replace("\n", " ")
     assert standing.pids()
 
 
-def test_status_names_every_machine_and_fault(standing: Lab) -> None:
+def test_lab_status_lists_every_host_and_fault(standing: Lab) -> None:
     document = json.loads(lab("status", "--json", "--id", LAB_ID).stdout)
     assert document["schema"] == 1
     assert set(document["machines"]) == set(standing.machines)
@@ -59,14 +59,14 @@ def test_status_names_every_machine_and_fault(standing: Lab) -> None:
     assert json.loads(lab("status", "--json", "--id", LAB_ID).stdout)["faults"] == []
 
 
-def test_exec_runs_inside_with_our_command_on_the_path(standing: Lab) -> None:
+def test_lab_exec_runs_in_the_host_with_bgplb_on_the_path(standing: Lab) -> None:
     found = lab("exec", "gw-a", "--id", LAB_ID, "--", "hostname")
     assert (found.returncode, found.stdout) == (0, "gw-a\n")
     assert lab("exec", "orch-1", "--id", LAB_ID, "--", "bgplb", "version").returncode == 0
     assert lab("exec", "gw-a", "--id", LAB_ID, "--", "false").returncode == 1
 
 
-def test_logs_outlive_a_power_cut(standing: Lab) -> None:
+def test_lab_logs_survive_a_power_cut(standing: Lab) -> None:
     assert lab("fault", "power-cut", "--on", "transit", "--id", LAB_ID).returncode == 0
     assert "Started" in lab("logs", "transit", "operator-bird", "--id", LAB_ID).stdout
     assert lab("exec", "transit", "--id", LAB_ID, "--", "true").returncode == 6
@@ -84,7 +84,7 @@ def test_logs_outlive_a_power_cut(standing: Lab) -> None:
         (("logs", "gw-a", "nothing"), 4, "nothing"),
     ],
 )
-def test_what_can_not_be_is_refused_with_a_hint(
+def test_invalid_lab_command_is_refused_with_a_hint(
     standing: Lab, arguments: tuple[str, ...], code: int, word: str
 ) -> None:
     if "--" in arguments:
@@ -101,7 +101,7 @@ def test_an_unknown_lab_is_not_found() -> None:
     assert lab("down", "--id", f"{LAB_ID}none").returncode == 4
 
 
-def test_a_result_that_can_not_be_written_is_refused_before_the_work(tmp_path: Path) -> None:
+def test_unwritable_result_path_is_refused_before_the_demo_runs(tmp_path: Path) -> None:
     assert lab("demo", "--json", str(tmp_path), timeout_s=20.0).returncode == 2
 
 
@@ -136,7 +136,7 @@ def failing(made: Lab) -> None:
     raise LabError("no bridges today")
 
 
-def test_who_is_not_root_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lab_requires_root(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with pytest.raises(MissingPrerequisite, match="root") as refused:
         check_prerequisites()

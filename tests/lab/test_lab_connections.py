@@ -15,12 +15,12 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatch
 
-from dataplane.conntrack.fence import HUNG_S
-from orchestrator.agents.node.session_addresses import LENT_S
+from dataplane.conntrack.fence import HUNG_AFTER_S
+from orchestrator.agents.node.session_addresses import LIFETIME_S
 from orchestrator.status.verdict import verdict
 from tests.lab import flows, placements
 from tests.lab.placements import OVERLAY, PLACEMENTS, ROUTED
-from tests.lab.standing import need_machine, standing
+from tests.lab.standing import need_machine, running_lab
 from tests.lab.test_lab_pool_health import wait_status
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
@@ -35,12 +35,12 @@ AFTER_MS = 4000
 @pytest.fixture(scope="module")
 def whole_lab() -> Iterator[Lab]:
     need_machine()
-    with standing(Lab(f"conn{os.getpid()}", print, placements.topology())) as lab:
+    with running_lab(Lab(f"conn{os.getpid()}", print, placements.topology())) as lab:
         yield lab
 
 
 @pytest.fixture(scope="module")
-def keeping(whole_lab: Lab) -> Lab:
+def session_lab(whole_lab: Lab) -> Lab:
     """The lab, with session addresses on its pool."""
     name = f"{POOL}.yaml"
     manifest = yaml.safe_load(whole_lab.topology.manifests[name])
@@ -50,7 +50,7 @@ def keeping(whole_lab: Lab) -> Lab:
 
 
 def held(lab: Lab, gateway: str) -> list[str]:
-    listing = lab.inside(gateway, "ip", "address")
+    listing = lab.run_on(gateway, "ip", "address")
     return [address for address in SESSION_ADDRESSES if address in listing]
 
 
@@ -68,18 +68,20 @@ def wait_protected(lab: Lab) -> None:
     """Wait until status has no complaint but flap damping, which these tests' many moves trigger."""
     observe.wait_settled(lab, 60.0)
     end = time.monotonic() + 40
-    while reasons := [r for r in verdict(observe.replica(lab, {"cmd": "status"}))["reasons"] if ": Damped: " not in r]:
+    while reasons := [
+        r for r in verdict(observe.query_orchestrator(lab, {"cmd": "status"}))["reasons"] if ": Damped: " not in r
+    ]:
         assert time.monotonic() < end, reasons
         time.sleep(0.2)
 
 
 @pytest.fixture
-def pair(keeping: Lab, healthy: dict[str, Any]) -> tuple[str, str]:
+def pair(session_lab: Lab, healthy: dict[str, Any]) -> tuple[str, str]:
     """Owner and standby, once status promises that connections survive."""
     owner = healthy["owner"]
-    held_by(keeping, owner)
-    wait_protected(keeping)
-    return owner, next(name for name in keeping.topology.gateways if name != owner)
+    held_by(session_lab, owner)
+    wait_protected(session_lab)
+    return owner, next(name for name in session_lab.topology.gateways if name != owner)
 
 
 def fewest(event: str, survivors: dict[int, tuple[int, int]]) -> int:
@@ -89,16 +91,16 @@ def fewest(event: str, survivors: dict[int, tuple[int, int]]) -> int:
 
 
 def stop_control_plane(lab: Lab) -> None:
-    faults.strike(lab, "orchestrators-stop", "all")
-    faults.strike(lab, "etcd-stop", "all")
+    faults.inject(lab, "orchestrators-stop", "all")
+    faults.inject(lab, "etcd-stop", "all")
 
 
-def worked(lab: Lab, happen: Callable[[], object]) -> dict[str, Any]:
+def run_workload(lab: Lab, happen: Callable[[], object]) -> dict[str, Any]:
     """Run `happen` under open connections, and return the client's counts."""
     arguments = map(str, (CONNECTIONS, EVERY_MS, FIRST_PORT, f"{TCP_PORT},{UDP_PORT}"))
     script = lab.programs.script("sessions", *arguments, SERVICE, SERVICE_IPV6)
     process = subprocess.Popen(
-        control.enter(lab.pid("client"), script, whole=True),
+        control.nsenter(lab.pid("client"), script, all_namespaces=True),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -117,14 +119,14 @@ def worked(lab: Lab, happen: Callable[[], object]) -> dict[str, Any]:
     return found
 
 
-def test_planned_moves_reset_nothing_although_ports_are_used_again(keeping: Lab, pair: tuple[str, str]) -> None:
+def test_planned_moves_reset_nothing_although_ports_are_used_again(session_lab: Lab, pair: tuple[str, str]) -> None:
     first, other = pair
     for target in (other, first):
-        found = worked(keeping, lambda target=target: demo.move_pool(keeping, target, "a test"))  # type: ignore[misc]
+        found = run_workload(session_lab, lambda target=target: demo.move_pool(session_lab, target, "a test"))  # type: ignore[misc]
         assert found["connections"] == 2 * CONNECTIONS
         assert (found["reset"], found["hung"]) == (0, 0), found
         assert found["gap_ms"] < AFTER_MS / 2, found
-        held_by(keeping, target)
+        held_by(session_lab, target)
 
 
 @pytest.mark.parametrize(
@@ -132,52 +134,56 @@ def test_planned_moves_reset_nothing_although_ports_are_used_again(keeping: Lab,
     [pytest.param(True, marks=pytest.mark.chaos), False],
     ids=["with a leader", "without etcd and orchestrators"],
 )
-def test_flows_of_every_placement_survive(keeping: Lab, pair: tuple[str, str], leader: bool) -> None:
+def test_flows_of_every_placement_survive_moves_and_power_cuts(
+    session_lab: Lab, pair: tuple[str, str], leader: bool
+) -> None:
     owner, standby = pair
-    with flows.opened(keeping.pid("client"), CONNECTIONS, PLACEMENTS, SERVICES) as survivors:
+    with flows.opened(session_lab.pid("client"), CONNECTIONS, PLACEMENTS, SERVICES) as survivors:
         for target in (standby, owner):
-            demo.move_pool(keeping, target, "a test")
+            demo.move_pool(session_lab, target, "a test")
             assert fewest(f"planned move to {target}", survivors()) == 2 * CONNECTIONS
-            held_by(keeping, target)
-        wait_protected(keeping)
+            held_by(session_lab, target)
+        wait_protected(session_lab)
         if not leader:
-            stop_control_plane(keeping)
-        faults.strike(keeping, "power-cut", owner)
+            stop_control_plane(session_lab)
+        faults.inject(session_lab, "power-cut", owner)
         living = [port for port, placement in PLACEMENTS.items() if placement.node != owner]
         assert fewest(f"power cut of {owner}, {leader=}", survivors(living)) >= 0.99 * 2 * CONNECTIONS
-    faults.heal_all(keeping, print)
-    assert observe.wait_settled(keeping, 60.0)["owner"] == standby
-    held_by(keeping, standby)
+    faults.heal_all(session_lab, print)
+    assert observe.wait_settled(session_lab, 60.0)["owner"] == standby
+    held_by(session_lab, standby)
 
 
 @pytest.mark.chaos
-def test_an_owner_without_edge_and_etcd_gives_the_addresses_up(keeping: Lab, pair: tuple[str, str]) -> None:
+def test_owner_cut_off_from_edge_and_etcd_releases_its_session_addresses(
+    session_lab: Lab, pair: tuple[str, str]
+) -> None:
     owner, standby = pair
-    with flows.opened(keeping.pid("client"), 5, PLACEMENTS, SERVICES) as survivors:
-        faults.strike(keeping, "partition", owner, "etcd")
-        faults.strike(keeping, "edge-link-cut", owner, "edge-1")
-        held_by(keeping, standby)
-        keeping.inside("worker-1", "ip", "neighbour", "flush", "dev", "lan0")
+    with flows.opened(session_lab.pid("client"), 5, PLACEMENTS, SERVICES) as survivors:
+        faults.inject(session_lab, "partition", owner, "etcd")
+        faults.inject(session_lab, "edge-link-cut", owner, "edge-1")
+        held_by(session_lab, standby)
+        session_lab.run_on("worker-1", "ip", "neighbour", "flush", "dev", "lan0")
         assert fewest("owner cut off", survivors()) == 10
-        faults.heal(keeping, "edge-link-cut", owner)  # its last assignment still says that it is the owner
+        faults.heal(session_lab, "edge-link-cut", owner)  # its last assignment still says that it is the owner
         assert fewest("edge back", survivors()) == 10
-        assert held(keeping, owner) == []
+        assert held(session_lab, owner) == []
 
 
 @pytest.mark.chaos
-def test_a_hung_owner_loses_the_addresses_with_the_pool(keeping: Lab, pair: tuple[str, str]) -> None:
+def test_a_hung_owner_loses_the_addresses_with_the_pool(session_lab: Lab, pair: tuple[str, str]) -> None:
     owner, standby = pair
-    with flows.opened(keeping.pid("client"), 5, PLACEMENTS, SERVICES) as survivors:
-        watches = {name: RouteWatch(keeping, name, (LOCAL_TABLE,)) for name in pair}
-        frozen_ns = faults.strike(keeping, "agent-freeze", owner)
-        time.sleep(HUNG_S)
-        demo.move_pool(keeping, standby, "a test")
-        held_by(keeping, standby)
-        keeping.inside("worker-1", "ip", "neighbour", "flush", "dev", "lan0")
+    with flows.opened(session_lab.pid("client"), 5, PLACEMENTS, SERVICES) as survivors:
+        watches = {name: RouteWatch(session_lab, name, (LOCAL_TABLE,)) for name in pair}
+        frozen_ns = faults.inject(session_lab, "agent-freeze", owner)
+        time.sleep(HUNG_AFTER_S)
+        demo.move_pool(session_lab, standby, "a test")
+        held_by(session_lab, standby)
+        session_lab.run_on("worker-1", "ip", "neighbour", "flush", "dev", "lan0")
         assert fewest("owner hung", survivors()) == 10
-        status = json.loads(keeping.inside(owner, "cat", "/run/bgplb/sessions/status.json"))
+        status = json.loads(session_lab.run_on(owner, "cat", "/run/bgplb/sessions/status.json"))
         assert status["fenced"] == len(SESSION_ADDRESSES), "they were removed, and did not expire"
-        faults.heal(keeping, "agent-freeze", owner)
+        faults.heal(session_lab, "agent-freeze", owner)
         assert fewest("former owner resumed", survivors()) == 10
     local_route = LOCAL_TABLE, f"{SESSION_ADDRESSES[0]}/32"
     taken_ns = watches[standby].first_after(frozen_ns, "new", *local_route)
@@ -189,57 +195,57 @@ def test_a_hung_owner_loses_the_addresses_with_the_pool(keeping: Lab, pair: tupl
         watch.stop()
 
 
-def test_strict_rp_filter_behind_the_overlay_is_served_and_reported(keeping: Lab, pair: tuple[str, str]) -> None:
-    keeping.inside("worker-1", "sysctl", "-w", "net.ipv4.conf.all.rp_filter=1")
-    keeping.inside(pair[0], "ip", "neighbour", "flush", "dev", "vx0")  # as after a boot
+def test_strict_rp_filter_behind_the_overlay_is_served_and_reported(session_lab: Lab, pair: tuple[str, str]) -> None:
+    session_lab.run_on("worker-1", "sysctl", "-w", "net.ipv4.conf.all.rp_filter=1")
+    session_lab.run_on(pair[0], "ip", "neighbour", "flush", "dev", "vx0")  # as after a boot
     try:
-        with flows.opened(keeping.pid("client"), 5, (OVERLAY, ROUTED), SERVICES):
-            found = wait_status(keeping, "DEGRADED", f"backend {PLACEMENTS[OVERLAY].addresses[0]} will not survive")
+        with flows.opened(session_lab.pid("client"), 5, (OVERLAY, ROUTED), SERVICES):
+            found = wait_status(session_lab, "DEGRADED", f"backend {PLACEMENTS[OVERLAY].addresses[0]} will not survive")
             assert "rp_filter=2" in json.dumps(found)
     finally:
-        keeping.inside("worker-1", "sysctl", "-w", "net.ipv4.conf.all.rp_filter=2")
-    wait_protected(keeping)
+        session_lab.run_on("worker-1", "sysctl", "-w", "net.ipv4.conf.all.rp_filter=2")
+    wait_protected(session_lab)
 
 
 @pytest.mark.chaos
-def test_flows_survive_restarts_without_etcd_behind_firewalls(keeping: Lab, pair: tuple[str, str]) -> None:
+def test_flows_survive_restarts_without_etcd_behind_firewalls(session_lab: Lab, pair: tuple[str, str]) -> None:
     owner, standby = pair
     stateful = "table inet wall { chain c { type filter hook input priority 0; udp dport 3779 ct state new drop; }; }"
-    with flows.opened(keeping.pid("client"), 5, (OVERLAY, ROUTED), SERVICES) as survivors:
-        stop_control_plane(keeping)
+    with flows.opened(session_lab.pid("client"), 5, (OVERLAY, ROUTED), SERVICES) as survivors:
+        stop_control_plane(session_lab)
         for host in (*pair, "edge-1"):
-            keeping.inside(host, "nft", stateful)
-            faults.strike(keeping, "agent-kill", host)
-            faults.heal(keeping, "agent-kill", host)
-        time.sleep(LENT_S + 2)
-        assert held(keeping, owner) == SESSION_ADDRESSES
-        faults.strike(keeping, "power-cut", owner)
+            session_lab.run_on(host, "nft", stateful)
+            faults.inject(session_lab, "agent-kill", host)
+            faults.heal(session_lab, "agent-kill", host)
+        time.sleep(LIFETIME_S + 2)
+        assert held(session_lab, owner) == SESSION_ADDRESSES
+        faults.inject(session_lab, "power-cut", owner)
         assert fewest("power cut after restarts", survivors()) == 10
-        held_by(keeping, standby)
+        held_by(session_lab, standby)
 
 
 @pytest.mark.chaos
-def test_new_flows_work_after_the_addresses_expired_under_a_dead_agent(keeping: Lab, pair: tuple[str, str]) -> None:
-    stop_control_plane(keeping)
-    faults.strike(keeping, "agent-kill", pair[0])
-    held_by(keeping, None)
-    keeping.inside("worker-1", "ip", "neighbour", "flush", "dev", "lan0")
-    with flows.opened(keeping.pid("client"), 5, PLACEMENTS, SERVICES):
-        faults.heal_all(keeping, print)
+def test_new_flows_work_after_the_addresses_expired_under_a_dead_agent(session_lab: Lab, pair: tuple[str, str]) -> None:
+    stop_control_plane(session_lab)
+    faults.inject(session_lab, "agent-kill", pair[0])
+    held_by(session_lab, None)
+    session_lab.run_on("worker-1", "ip", "neighbour", "flush", "dev", "lan0")
+    with flows.opened(session_lab.pid("client"), 5, PLACEMENTS, SERVICES):
+        faults.heal_all(session_lab, print)
 
 
-def test_an_answer_that_comes_after_the_move_finds_its_way(keeping: Lab, pair: tuple[str, str]) -> None:
+def test_slow_reply_after_a_move_reaches_the_client(session_lab: Lab, pair: tuple[str, str]) -> None:
     """A client that waits for a slow service sends no packet from which the new owner could learn the return path."""
     _, other = pair
 
     def move_while_the_service_works() -> None:
-        faults.freezer(SERVING)(keeping, "worker-1", None)
+        faults.freezer(SERVING)(session_lab, "worker-1", None)
         time.sleep(2 * EVERY_MS / 1000)  # until each has asked
-        demo.move_pool(keeping, other, "a test")
-        held_by(keeping, other)
-        faults.thawer(SERVING)(keeping, "worker-1", None)
+        demo.move_pool(session_lab, other, "a test")
+        held_by(session_lab, other)
+        faults.thawer(SERVING)(session_lab, "worker-1", None)
 
-    found = worked(keeping, move_while_the_service_works)
+    found = run_workload(session_lab, move_while_the_service_works)
     assert found["longest_ms"] > EVERY_MS, "nobody waited, so this test shows nothing"
     assert (found["connections"], found["reset"], found["hung"]) == (2 * CONNECTIONS, 0, 0), found
     assert found["gap_ms"] < AFTER_MS / 2, found

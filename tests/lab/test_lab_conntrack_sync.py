@@ -13,14 +13,14 @@ from bgplb_lab import control, demo, observe, standard
 from bgplb_lab.addresses import POOL
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
-from bgplb_lab.topology import OWN_PROGRAMS, Auth, Profile
+from bgplb_lab.topology import LOCAL_PROGRAMS, Auth, Profile
 
 from orchestrator.status.verdict import verdict
 from tests.compat import releases
-from tests.lab.standing import need_machine, standing
-from tests.lab.test_lab_connections import SESSION_ADDRESSES, held_by, stop_control_plane, worked
+from tests.lab.standing import need_machine, running_lab
+from tests.lab.test_lab_connections import SESSION_ADDRESSES, held_by, run_workload, stop_control_plane
 from tests.lab.test_lab_pool_health import wait_status
-from tests.lab.versions import in_order, put_in_place
+from tests.lab.versions import in_order, replace_daemon
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 WALL = "table inet wall { chain input { type filter hook input priority 0; tcp dport 3780 drop; }; }"
@@ -30,48 +30,48 @@ WALL = "table inet wall { chain input { type filter hook input priority 0; tcp d
 def site(bgplb: str, profile: Profile = Profile.FAST) -> Iterator[Lab]:
     """A site with session addresses. It logs in to etcd by password, so it has no client certificates."""
     need_machine()
-    programs = replace(OWN_PROGRAMS, bgplb=bgplb)
+    programs = replace(LOCAL_PROGRAMS, bgplb=bgplb)
     topology = standard.topology(standard.Options(auth=Auth.PASSWORD, profile=profile), programs)
     manifest = yaml.safe_load(topology.manifests[f"{POOL}.yaml"])
     manifest["spec"]["sessionAddresses"] = SESSION_ADDRESSES
     manifests = {**topology.manifests, f"{POOL}.yaml": yaml.safe_dump(manifest)}
     lab = Lab(f"sync{os.getpid()}", print, replace(topology, manifests=manifests))
     lab.programs = programs
-    with standing(lab):
+    with running_lab(lab):
         held_by(lab, observe.wait_settled(lab, demo.READY_TIMEOUT_S)["owner"])
         yield lab
 
 
 def replicas(lab: Lab, gateway: str) -> int:
-    return lab.inside(gateway, "conntrack", "-L", "--reply-dst", SESSION_ADDRESSES[0]).count("ESTABLISHED")
+    return lab.run_on(gateway, "conntrack", "-L", "--reply-dst", SESSION_ADDRESSES[0]).count("ESTABLISHED")
 
 
 def uses_transport(lab, mixed, legacy):
     """True once status warns only of mixed versions, and UDP is open only for the legacy transport; otherwise None."""
     warns = "unencrypted" in verdict(wait_status(lab, "OK"))["text"]
-    udp = {":3780" in lab.inside(name, "ss", "-Huln") for name in lab.topology.gateways}
+    udp = {":3780" in lab.run_on(name, "ss", "-Huln") for name in lab.topology.gateways}
     return (warns, udp) == (mixed, {legacy}) or None
 
 
 def test_a_closed_port_is_diagnosed_and_sync_needs_no_etcd() -> None:
-    with site(OWN_PROGRAMS.bgplb) as lab:
+    with site(LOCAL_PROGRAMS.bgplb) as lab:
         wait_status(lab, "OK")
-        lab.inside("gw-b", "nft", WALL)
+        lab.run_on("gw-b", "nft", WALL)
         wait_status(lab, "DEGRADED", "TCP port 3780 (conntrack sync) is closed")
         wait_status(lab, "DEGRADED", "would break connections")
-        lab.inside("gw-b", "nft", "delete table inet wall")
+        lab.run_on("gw-b", "nft", "delete table inet wall")
         found = wait_status(lab, "OK")
         assert found["gateways"][0]["conntrack_sync"] == {"peers": {"gw-b": "ok"}, "unencrypted": []}
         owner, standby = (found["pools"][0][role] for role in ("owner", "standby"))
 
         def restart_both() -> None:
             for fault, gateway in (("agent-kill", owner), ("power-cut", standby)):
-                faults.strike(lab, fault, gateway)
+                faults.inject(lab, fault, gateway)
                 faults.heal(lab, fault, gateway)
             control.wait_for("replicas after the reboot", lambda: replicas(lab, standby) == 100 or None, 60.0)
 
         stop_control_plane(lab)
-        worked(lab, restart_both)
+        run_workload(lab, restart_both)
 
 
 @pytest.mark.chaos
@@ -83,8 +83,8 @@ def test_connections_survive_the_upgrade_to_tls_and_the_rollback(tmp_path: Path)
             """Each standby loses its table, so the move that follows depends on sync with its new version."""
             for mixed in (True, False):
                 standby = observe.pool(lab)["standby"]
-                lab.inside(standby, "conntrack", "--delete", "--reply-dst", SESSION_ADDRESSES[0])
-                put_in_place(lab, standby, bgplb)
+                lab.run_on(standby, "conntrack", "--delete", "--reply-dst", SESSION_ADDRESSES[0])
+                replace_daemon(lab, standby, bgplb)
                 control.wait_for("replicas", lambda name=standby: replicas(lab, name) == 100 or None, 60.0)
                 settled = partial(uses_transport, lab, mixed, legacy=mixed or bgplb == released)
                 control.wait_for("the gateways to agree on a transport", settled, 20.0)
@@ -94,10 +94,10 @@ def test_connections_survive_the_upgrade_to_tls_and_the_rollback(tmp_path: Path)
 
         def there_and_back() -> None:
             for machine in (name for name in in_order(lab) if name not in lab.topology.gateways):
-                put_in_place(lab, machine, OWN_PROGRAMS.bgplb)
-            lab.programs = OWN_PROGRAMS
-            replace_gateways(OWN_PROGRAMS.bgplb)
+                replace_daemon(lab, machine, LOCAL_PROGRAMS.bgplb)
+            lab.programs = LOCAL_PROGRAMS
+            replace_gateways(LOCAL_PROGRAMS.bgplb)
             replace_gateways(released)
 
-        found = worked(lab, there_and_back)
+        found = run_workload(lab, there_and_back)
         assert (found["connections"], found["reset"], found["hung"]) == (200, 0, 0), found

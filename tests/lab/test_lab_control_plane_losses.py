@@ -5,16 +5,16 @@ from typing import Any
 
 import pytest
 from bgplb_lab import control, observe, roles
-from bgplb_lab.checks import UNPLANNED
+from bgplb_lab.checks import UNPLANNED_STATES
 from bgplb_lab.demo import EDGE, OWNER, cut_and_return
-from bgplb_lab.errors import RefusedByState, Unreachable
+from bgplb_lab.errors import InvalidState, Unreachable
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.faults import control_plane
-from bgplb_lab.faults.control_plane import Absence, Without
+from bgplb_lab.faults.control_plane import Component, ControlPlaneOutage
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import INTERVAL_US, Prober, RouteWatch
 
-from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, condition, suffer, within
+from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, assert_outage_within, condition, run_fault
 
 pytestmark = pytest.mark.chaos
 
@@ -26,46 +26,44 @@ def another_leads(lab: Lab, first: str) -> bool | None:
     """True once an orchestrator other than `first` leads, None before."""
     try:
         return True if roles.leader(lab) != first else None
-    except (Unreachable, RefusedByState):  # between two leaders there is none
+    except (Unreachable, InvalidState):  # between two leaders there is none
         return None
 
 
 @pytest.mark.parametrize("name", ["edge-agent-kill", "agent-freeze"])
-def test_an_edge_without_its_agent_goes_on(whole_lab: Lab, healthy: dict[str, Any], name: str) -> None:
+def test_edge_keeps_forwarding_without_its_agent(whole_lab: Lab, healthy: dict[str, Any], name: str) -> None:
     """The kernel carries packets; the agent comes back from its disk, or wakes, and finds everything as it is."""
-    seen = suffer(whole_lab, healthy, name, EDGE, until=lambda: condition(whole_lab, "EdgeUnreachable"))
+    seen = run_fault(whole_lab, healthy, name, EDGE, until=lambda: condition(whole_lab, "EdgeUnreachable"))
     assert (seen.lost, seen.states) == (0, ())
 
 
 @pytest.mark.parametrize("name", ["edge-bird-kill", "bird-freeze"])
-def test_an_edge_without_its_bird_knows_that_it_knows_nothing(
+def test_loss_of_the_edges_bird_causes_no_move_or_packet_loss(
     whole_lab: Lab, healthy: dict[str, Any], name: str
 ) -> None:
     """Every session is gone at once because their common end is: the witness is unknown, and nothing moves."""
-    seen = suffer(whole_lab, healthy, name, EDGE, until=lambda: condition(whole_lab, "NoStandby"))
+    seen = run_fault(whole_lab, healthy, name, EDGE, until=lambda: condition(whole_lab, "NoStandby"))
     assert (seen.lost, seen.states) == (0, ())
 
 
 @pytest.mark.parametrize("name", ["orchestrator-term", "orchestrator-freeze"])
-def test_a_leader_that_goes_or_sleeps_is_followed_and_costs_nothing(
+def test_killed_or_frozen_leader_is_replaced_without_packet_loss(
     whole_lab: Lab, healthy: dict[str, Any], name: str
 ) -> None:
     """A leader that wakes up deposed changes nothing: its writes are guarded by a key that is gone."""
     first = roles.leader(whole_lab)
-    seen = suffer(whole_lab, healthy, name, first, until=lambda: another_leads(whole_lab, first))
+    seen = run_fault(whole_lab, healthy, name, first, until=lambda: another_leads(whole_lab, first))
     assert (seen.lost, seen.states) == (0, ())
     assert seen.machine["epoch"] == healthy["epoch"]
     assert another_leads(whole_lab, first)
 
 
-def test_a_leader_that_is_asked_to_end_hands_over_sooner_than_a_dead_one_is_missed(
-    whole_lab: Lab, healthy: dict[str, Any]
-) -> None:
+def test_terminated_leader_is_replaced_sooner_than_a_killed_one(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     took_s = {}
     for name in ("orchestrator-kill", "orchestrator-term"):
         first = roles.leader(whole_lab)
         began = time.monotonic()
-        faults.strike(whole_lab, name, first)
+        faults.inject(whole_lab, name, first)
 
         def other(first: str = first) -> bool | None:
             return another_leads(whole_lab, first)
@@ -79,52 +77,50 @@ def test_a_leader_that_is_asked_to_end_hands_over_sooner_than_a_dead_one_is_miss
 
 
 @pytest.mark.parametrize("name", ["etcd-kill", "etcd-freeze"])
-def test_one_lost_member_of_the_store_is_not_noticed(whole_lab: Lab, healthy: dict[str, Any], name: str) -> None:
+def test_losing_one_etcd_member_costs_no_packet(whole_lab: Lab, healthy: dict[str, Any], name: str) -> None:
     """The worst one, which leads. Frozen, its connections stay open and silent: a hung watch that nobody closes."""
-    seen = suffer(whole_lab, healthy, name, roles.etcd_leader(whole_lab), last_s=6.0)
+    seen = run_fault(whole_lab, healthy, name, roles.etcd_leader(whole_lab), last_s=6.0)
     assert (seen.lost, seen.states) == (0, ())
 
 
-def test_a_power_cut_while_the_leader_of_the_store_sleeps_is_left_to_the_plan(
-    whole_lab: Lab, healthy: dict[str, Any]
-) -> None:
+def test_edge_fails_over_by_plan_while_the_etcd_leader_is_frozen(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """A lease outlives its holder, and writes hang: what the edge sees itself must not wait for either."""
     watch = RouteWatch(whole_lab, EDGE)
     before = observe.wait_armed(whole_lab, LONG_S, OWNER)
     member = roles.etcd_leader(whole_lab)
     prober = Prober(whole_lab)
     prober.wait_until(QUIET_PROBES)
-    faults.strike(whole_lab, "etcd-freeze", member)
-    t0_ns = faults.strike(whole_lab, "power-cut", OWNER)
-    prober.wait_until(prober.due_now() + 2 * QUIET_PROBES)
+    faults.inject(whole_lab, "etcd-freeze", member)
+    t0_ns = faults.inject(whole_lab, "power-cut", OWNER)
+    prober.wait_until(prober.current_seq() + 2 * QUIET_PROBES)
     assert observe.steering(whole_lab).routes == (OTHER,)
     counts = prober.stop().counts
-    fell_ns = watch.floor_after(t0_ns)
+    fell_ns = watch.baseline_after(t0_ns)
     assert fell_ns is not None
     faults.heal(whole_lab, "etcd-freeze", member)
     after = observe.wait_settled(whole_lab, LONG_S, OTHER, with_standby=False)
-    assert observe.states_since(after, observe.last_seq(before)) == UNPLANNED
+    assert observe.states_since(after, observe.last_seq(before)) == UNPLANNED_STATES
     faults.heal(whole_lab, "power-cut", OWNER)
     observe.wait_settled(whole_lab, LONG_S, OTHER)
     watch.stop()
-    within(counts, (fell_ns - t0_ns) / 1e6, 1.3)
+    assert_outage_within(counts, (fell_ns - t0_ns) / 1e6, 1.3)
 
 
-@pytest.mark.parametrize("part", list(Without))
-def test_a_power_cut_without_a_part_of_the_brain_costs_no_more(
-    whole_lab: Lab, healthy: dict[str, Any], part: Without
+@pytest.mark.parametrize("part", list(Component))
+def test_failover_is_as_fast_without_part_of_the_control_plane(
+    whole_lab: Lab, healthy: dict[str, Any], part: Component
 ) -> None:
     """The edge has only its plan. Whoever leads afterwards adopts what was done, once."""
     before = observe.wait_armed(whole_lab, LONG_S, OWNER)
     watch = RouteWatch(whole_lab, EDGE)
-    cut = cut_and_return(whole_lab, watch, before, lambda: None, Absence(part))
+    cut = cut_and_return(whole_lab, watch, before, lambda: None, ControlPlaneOutage(part))
     watch.stop()
     assert cut.executed == 1
-    assert observe.states_since(cut.after, observe.last_seq(before)) == UNPLANNED
+    assert observe.states_since(cut.after, observe.last_seq(before)) == UNPLANNED_STATES
     assert observe.states_since(cut.returned, observe.last_seq(cut.after)) == ()
-    assert control_plane.executed(cut.returned, observe.last_seq(cut.after)) == 0
+    assert control_plane.count_edge_failovers(cut.returned, observe.last_seq(cut.after)) == 0
     assert cut.recovery.lost == 0
-    within(cut.outage, cut.floor_ms, 1.3)
+    assert_outage_within(cut.outage, cut.baseline_ms, 1.3)
 
 
 def back_after_s(lab: Lab, without_etcd: bool) -> float:
@@ -132,9 +128,9 @@ def back_after_s(lab: Lab, without_etcd: bool) -> float:
     prober = Prober(lab)
     prober.wait_until(QUIET_PROBES)
     if without_etcd:
-        faults.strike(lab, "etcd-stop", "all")
-    t0_ns = faults.strike(lab, "edge-reboot", EDGE)
-    prober.wait_until(prober.due_now() + int(2 * BOOT_S * 1e6 / INTERVAL_US))
+        faults.inject(lab, "etcd-stop", "all")
+    t0_ns = faults.inject(lab, "edge-reboot", EDGE)
+    prober.wait_until(prober.current_seq() + int(2 * BOOT_S * 1e6 / INTERVAL_US))
     run = prober.stop()
     if without_etcd:
         faults.heal(lab, "etcd-stop", "all")
@@ -144,7 +140,7 @@ def back_after_s(lab: Lab, without_etcd: bool) -> float:
 
 
 @pytest.mark.parametrize("without_etcd", [False, True], ids=["with the store", "without the store"])
-def test_a_rebooted_edge_has_its_pools_back(whole_lab: Lab, healthy: dict[str, Any], without_etcd: bool) -> None:
+def test_rebooted_edge_serves_its_pools_again(whole_lab: Lab, healthy: dict[str, Any], without_etcd: bool) -> None:
     """Every tunnel is lost at once and every gateway is behind a NAT: the edge can't call, it must be called."""
     took_s = back_after_s(whole_lab, without_etcd)
     print(f"the last probe is lost {took_s:.1f} s after the power went")

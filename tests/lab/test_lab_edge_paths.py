@@ -8,24 +8,33 @@ from typing import Any
 import pytest
 from bgplb_lab import control, observe
 from bgplb_lab.addresses import SITES, UDP_PORT
-from bgplb_lab.checks import PLANNED, UNPLANNED
+from bgplb_lab.checks import PLANNED_STATES, UNPLANNED_STATES
 from bgplb_lab.demo import MOVE_TIMEOUT_S, OWNER, drain_back, move_pool, wait_for_move
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober, ProbeRun, RouteWatch
 from bgplb_lab.standard import Family, Options
 
-from tests.lab.test_lab_manual import state_failover
-from tests.lab.under_fault import DETECTION_MS, LONG_S, OTHER, QUIET_PROBES, condition, number_at, went, within
+from tests.lab.test_lab_manual import set_failover_mode
+from tests.lab.under_fault import (
+    DETECTION_MS,
+    LONG_S,
+    OTHER,
+    QUIET_PROBES,
+    assert_outage_within,
+    condition,
+    probe_index_at,
+    states_entered,
+)
 
 pytestmark = pytest.mark.chaos
 
 OPTIONS = Options(edges=2, family=Family.IPV4)
 FIRST, SECOND = (site.name for site in SITES)
 TUNNELS = {FIRST: "bgplb-e0", SECOND: "bgplb-e1"}
-ASKED = 1_000
+REQUESTS = 1_000
 BACKGROUND = 300
-"""More packets than BFD and probes send through an idle tunnel while `ASKED` questions are asked."""
+"""More packets than BFD and probes send through an idle tunnel while `REQUESTS` questions are asked."""
 OWN_ADDRESS, OWN_PORT = "192.0.2.50", 9
 """Of the pool's upper half, answered by the gateway itself."""
 
@@ -55,15 +64,15 @@ print(got)
 
 
 def ask(lab: Lab, address: str, port: int = UDP_PORT) -> int:
-    """How many of `ASKED` questions are answered, one a millisecond."""
-    numbers = (str(port), str(ASKED))
-    text = lab.inside("client", lab.programs.python, "-I", "-S", "-c", ASK, address, *numbers, timeout_s=30.0)
+    """How many of `REQUESTS` questions are answered, one a millisecond."""
+    numbers = (str(port), str(REQUESTS))
+    text = lab.run_on("client", lab.programs.python, "-I", "-S", "-c", ASK, address, *numbers, timeout_s=30.0)
     return int(text)
 
 
 def sent(lab: Lab, gateway: str) -> dict[str, int]:
     """Packets that a gateway has sent to each edge."""
-    links = json.loads(lab.inside(gateway, "ip", "-j", "-s", "link"))
+    links = json.loads(lab.run_on(gateway, "ip", "-j", "-s", "link"))
     packets = {link["ifname"]: int(link["stats64"]["tx"]["packets"]) for link in links if "stats64" in link}
     return {edge: packets[device] for edge, device in TUNNELS.items()}
 
@@ -71,26 +80,28 @@ def sent(lab: Lab, gateway: str) -> dict[str, int]:
 def answers_by(lab: Lab, address: str, port: int = UDP_PORT) -> Mapping[str, int]:
     """Packets that the owner sends to each edge while questions to that address are asked and all are answered."""
     before = sent(lab, OWNER)
-    assert ask(lab, address, port) == ASKED
+    assert ask(lab, address, port) == REQUESTS
     return {edge: count - before[edge] for edge, count in sent(lab, OWNER).items()}
 
 
 def only_by(edge: str, answers: Mapping[str, int]) -> None:
-    assert answers[edge] >= ASKED, answers
+    assert answers[edge] >= REQUESTS, answers
     assert all(count < BACKGROUND for other, count in answers.items() if other != edge), answers
 
 
 @pytest.mark.parametrize("version", ["4", "6"])
-def test_answers_leave_by_the_edge_that_was_asked(whole_lab: Lab, healthy: dict[str, Any], version: str) -> None:
+def test_replies_leave_by_the_edge_that_the_request_came_through(
+    whole_lab: Lab, healthy: dict[str, Any], version: str
+) -> None:
     services = Family.BOTH.services(OPTIONS.edges)
     only_by(FIRST, answers_by(whole_lab, services[version]))
     only_by(SECOND, answers_by(whole_lab, services[f"{version} by {SECOND}"]))
 
 
-def test_the_gateways_own_answers_do_too(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+def test_gateways_own_replies_leave_by_the_requests_edge(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """By source alone they would leave by the first edge: the mark of the connection comes before it."""
     own = whole_lab.programs.script("echo", "udp", str(OWN_PORT), OWN_ADDRESS)
-    whole_lab.inside(OWNER, "ip", "addr", "add", f"{OWN_ADDRESS}/32", "dev", "lo")
+    whole_lab.run_on(OWNER, "ip", "addr", "add", f"{OWN_ADDRESS}/32", "dev", "lo")
     whole_lab.command(OWNER, {"cmd": "add", "service": {"name": "own", "argv": own, "restart_after_s": 1.0}})
     try:
         control.wait_for(
@@ -99,22 +110,22 @@ def test_the_gateways_own_answers_do_too(whole_lab: Lab, healthy: dict[str, Any]
         only_by(SECOND, answers_by(whole_lab, OWN_ADDRESS, OWN_PORT))
     finally:
         whole_lab.command(OWNER, {"cmd": "kill", "name": "own", "hold": True})
-        whole_lab.inside(OWNER, "ip", "addr", "del", f"{OWN_ADDRESS}/32", "dev", "lo")
+        whole_lab.run_on(OWNER, "ip", "addr", "del", f"{OWN_ADDRESS}/32", "dev", "lo")
 
 
 def lost(run: ProbeRun, since_ns: int, until_ns: int) -> dict[str, int]:
     """Packets lost on each way among those sent between two stamps; the last were still under way and do not count."""
-    part = run.cut(number_at(run, since_ns), number_at(run, until_ns - 50_000_000))
+    part = run.subrange(probe_index_at(run, since_ns), probe_index_at(run, until_ns - 50_000_000))
     return {path: counts.lost for path, counts in part.counts.families.items()}
 
 
-def test_a_partial_path_moves_the_pool_without_loss_at_the_other_edge(whole_lab, healthy):
+def test_losing_the_path_to_one_edge_moves_the_pool_without_loss_at_the_other(whole_lab, healthy):
     prober = Prober(whole_lab)
     prober.wait_until(QUIET_PROBES)
-    t0_ns = faults.strike(whole_lab, "edge-link-cut", OWNER, SECOND)
+    t0_ns = faults.inject(whole_lab, "edge-link-cut", OWNER, SECOND)
     wait_for_move(whole_lab, OWNER)
     moved_ns = time.monotonic_ns()
-    prober.wait_until(prober.due_now() + QUIET_PROBES)
+    prober.wait_until(prober.current_seq() + QUIET_PROBES)
     faults.heal(whole_lab, "edge-link-cut", OWNER, SECOND)
     observe.wait_settled(whole_lab, LONG_S, OTHER)
     run = prober.stop()
@@ -122,7 +133,7 @@ def test_a_partial_path_moves_the_pool_without_loss_at_the_other_edge(whole_lab,
     print(f"lost {whole}; moved after {(moved_ns - t0_ns) / 1e9:.1f} s")
     assert whole["4"] == 0 and whole[f"4 by {SECOND}"] > 0
     assert set(lost(run, moved_ns, run.sent_ns[-1]).values()) == {0}
-    assert went(whole_lab, healthy) == PLANNED
+    assert states_entered(whole_lab, healthy) == PLANNED_STATES
     assert observe.steering(whole_lab).routes == observe.steering(whole_lab).allowed == (OTHER,)
 
 
@@ -132,11 +143,11 @@ def routes(lab):
 
 @pytest.fixture
 def per_edge(whole_lab, healthy):
-    state_failover(whole_lab, "PerEdge")
+    set_failover_mode(whole_lab, "PerEdge")
     control.wait_for("the pool to have a plan", lambda: observe.pool(whole_lab)["plan"] or None, LONG_S)
     yield
     faults.heal_all(whole_lab, print)
-    state_failover(whole_lab, "Automatic")
+    set_failover_mode(whole_lab, "Automatic")
     control.wait_for("the pool to have no plan", lambda: not observe.pool(whole_lab)["plan"] or None, LONG_S)
 
 
@@ -144,15 +155,15 @@ def test_two_gateways_serve_a_split_pool_until_the_edges_can_rejoin(whole_lab, p
     """Each edge reaches a different gateway, first without a leader and then with one."""
     prober = Prober(whole_lab)
     prober.wait_until(QUIET_PROBES)
-    faults.strike(whole_lab, "orchestrators-stop", "all")
-    faults.strike(whole_lab, "edge-link-cut", OTHER, FIRST)
-    faults.strike(whole_lab, "edge-link-cut", OWNER, SECOND)
+    faults.inject(whole_lab, "orchestrators-stop", "all")
+    faults.inject(whole_lab, "edge-link-cut", OTHER, FIRST)
+    faults.inject(whole_lab, "edge-link-cut", OWNER, SECOND)
     control.wait_for("edge-2 to fail over", lambda: routes(whole_lab) == ((OWNER,), (OTHER,)) or None, LONG_S, 0.1)
     split_ns = time.monotonic_ns()
     faults.heal(whole_lab, "orchestrators-stop", "all")
     observe.wait_settled(whole_lab, LONG_S, OWNER, with_standby=False)
     control.wait_for("EdgesSplit", lambda: condition(whole_lab, "EdgesSplit"), LONG_S, 0.1)
-    prober.wait_until(prober.due_now() + 3 * QUIET_PROBES)
+    prober.wait_until(prober.current_seq() + 3 * QUIET_PROBES)
     assert routes(whole_lab) == ((OWNER,), (OTHER,))
     faults.heal(whole_lab, "edge-link-cut", OWNER, SECOND)
     control.wait_for("edge-2 to rejoin", lambda: routes(whole_lab) == ((OWNER,), (OWNER,)) or None, LONG_S, 0.1)
@@ -173,37 +184,37 @@ def test_a_drain_loses_nothing_at_either_edge(whole_lab: Lab, healthy: dict[str,
     assert drain.counts.sent == 4_000
     assert {path: counts.lost for path, counts in drain.counts.families.items()} == {"4": 0, f"4 by {SECOND}": 0}
     assert observe.steering(whole_lab).routes == observe.steering(whole_lab).allowed == (OWNER,)
-    assert observe.left_on(whole_lab, OTHER, OWNER) == ()
+    assert observe.leftovers_on(whole_lab, OTHER, OWNER) == ()
 
 
-def test_a_dead_edge_costs_its_own_traffic_and_no_failover(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+def test_dead_edge_loses_only_its_own_traffic_and_blocks_no_failover(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """All comes in by the other until it is back; meanwhile the owner dies, and the edge finds the higher command."""
     prober = Prober(whole_lab)
     prober.wait_until(QUIET_PROBES)
-    faults.strike(whole_lab, "power-cut", SECOND)
+    faults.inject(whole_lab, "power-cut", SECOND)
     control.wait_for("EdgeUnreachable", lambda: condition(whole_lab, "EdgeUnreachable"), LONG_S, 0.1)
     time.sleep(4)  # the transit provider has noticed as well: 5 x 300 ms of BFD
     rerouted_ns = time.monotonic_ns()
     watch = RouteWatch(whole_lab, FIRST)
-    prober.wait_until(prober.due_now() + QUIET_PROBES)
-    t0_ns = faults.strike(whole_lab, "power-cut", OWNER)
-    prober.wait_until(prober.due_now() + QUIET_PROBES)
+    prober.wait_until(prober.current_seq() + QUIET_PROBES)
+    t0_ns = faults.inject(whole_lab, "power-cut", OWNER)
+    prober.wait_until(prober.current_seq() + QUIET_PROBES)
     after = wait_for_move(whole_lab, OWNER)
     moved_ns = time.monotonic_ns()
-    assert observe.states_since(after, observe.last_seq(healthy)) == UNPLANNED
-    fell_ns = watch.floor_after(t0_ns)
+    assert observe.states_since(after, observe.last_seq(healthy)) == UNPLANNED_STATES
+    fell_ns = watch.baseline_after(t0_ns)
     watch.stop()
     faults.heal(whole_lab, "power-cut", SECOND)
-    control.wait_for("edge-2 to be told", lambda: told(whole_lab), LONG_S, 0.1)
+    control.wait_for("edge-2 to be told", lambda: second_edge_moved(whole_lab), LONG_S, 0.1)
     faults.heal(whole_lab, "power-cut", OWNER)
     observe.wait_settled(whole_lab, LONG_S, OTHER)
-    prober.wait_until(prober.due_now() + QUIET_PROBES)
+    prober.wait_until(prober.current_seq() + QUIET_PROBES)
     run = prober.stop()
     assert lost(run, run.start_ns, t0_ns)["4"] == 0, "the other edge's packets did not notice"
     assert set(lost(run, rerouted_ns, t0_ns).values()) == {0}, "all came in by the other edge"
-    outage = run.cut(number_at(run, t0_ns - 30_000_000), number_at(run, moved_ns)).counts
-    within(outage, floor_ms(fell_ns, t0_ns), 1.3)
-    assert went(whole_lab, healthy) == UNPLANNED
+    outage = run.subrange(probe_index_at(run, t0_ns - 30_000_000), probe_index_at(run, moved_ns)).counts
+    assert_outage_within(outage, floor_ms(fell_ns, t0_ns), 1.3)
+    assert states_entered(whole_lab, healthy) == UNPLANNED_STATES
     assert observe.steering(whole_lab).routes == observe.steering(whole_lab).allowed == (OTHER,)
 
 
@@ -213,29 +224,29 @@ def floor_ms(fell_ns: int | None, t0_ns: int) -> float:
     return max((fell_ns - t0_ns) / 1e6, DETECTION_MS)
 
 
-def told(lab: Lab) -> bool | None:
+def second_edge_moved(lab: Lab) -> bool | None:
     """True once edge-2 sends to the new owner and to nobody else."""
     return True if observe.steering_at(lab, SECOND).routes == (OTHER,) else None
 
 
 def test_an_edge_that_no_gateway_reaches_holds_up_no_failover(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """Its agent lives and is heard; its word on the gateways counts for nothing."""
-    faults.strike(whole_lab, "one-way-cut", SECOND, "in")
+    faults.inject(whole_lab, "one-way-cut", SECOND, "in")
     control.wait_for("PartialPath", lambda: condition(whole_lab, "PartialPath"), LONG_S, 0.1)
     time.sleep(2)
-    assert went(whole_lab, healthy) == ()
+    assert states_entered(whole_lab, healthy) == ()
     watch = RouteWatch(whole_lab, FIRST)
     prober = Prober(whole_lab)
     prober.wait_until(QUIET_PROBES)
-    t0_ns = faults.strike(whole_lab, "power-cut", OWNER)
-    prober.wait_until(prober.due_now() + QUIET_PROBES)
+    t0_ns = faults.inject(whole_lab, "power-cut", OWNER)
+    prober.wait_until(prober.current_seq() + QUIET_PROBES)
     wait_for_move(whole_lab, OWNER)
     run = prober.stop()
-    fell_ns = watch.floor_after(t0_ns)
+    fell_ns = watch.baseline_after(t0_ns)
     watch.stop()
     faults.heal(whole_lab, "one-way-cut", SECOND, "in")
     faults.heal(whole_lab, "power-cut", OWNER)
     observe.wait_settled(whole_lab, LONG_S, OTHER)
-    assert went(whole_lab, healthy) == UNPLANNED
-    within(run.counts.families["4"], floor_ms(fell_ns, t0_ns), 1.3)
+    assert states_entered(whole_lab, healthy) == UNPLANNED_STATES
+    assert_outage_within(run.counts.families["4"], floor_ms(fell_ns, t0_ns), 1.3)
     assert observe.steering(whole_lab).routes == (OTHER,)

@@ -6,7 +6,7 @@ How quick it is says `bgplb lab bench failover --edges 2`.
 from typing import Any
 
 from bgplb_lab import observe
-from bgplb_lab.checks import UNPLANNED
+from bgplb_lab.checks import UNPLANNED_STATES
 from bgplb_lab.demo import cut_and_return
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatches
@@ -23,12 +23,12 @@ def test_a_power_cut_is_one_move_at_both_edges(whole_lab: Lab, healthy: dict[str
     watch = RouteWatches(whole_lab)
     cut = cut_and_return(whole_lab, watch, healthy, lambda: None)
     watch.stop()
-    assert observe.states_since(cut.after, observe.last_seq(healthy)) == UNPLANNED
+    assert observe.states_since(cut.after, observe.last_seq(healthy)) == UNPLANNED_STATES
     assert cut.executed == 0
     assert cut.steering.routes == cut.steering.allowed == (OTHER,)
     assert {name: edge["owner"] for name, edge in cut.after["edges"].items()} == {"edge-1": OTHER, "edge-2": OTHER}
-    assert cut.floor_ms is not None, "no floor was seen"
-    assert cut.outage.outage_ms >= 0.5 * cut.floor_ms
+    assert cut.baseline_ms is not None, "no floor was seen"
+    assert cut.outage.outage_ms >= 0.5 * cut.baseline_ms
     assert set(cut.outage.families) == {"4", "4 by edge-2"}
     for path, counts in cut.outage.families.items():
         assert counts.lost > 0, f"nothing was lost over IPv{path}: it does not lead through the gateway that died"

@@ -16,7 +16,7 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.topology import Service
 
 from orchestrator.status.verdict import verdict
-from tests.lab.standing import need_machine, standing
+from tests.lab.standing import need_machine, running_lab
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(300)]
 
@@ -75,17 +75,17 @@ def lab():
     hosts[EDGE] = serving(hosts[EDGE], ssh=[22])
     hosts |= {name: serving(hosts[name], local=[8081]) for name in GATEWAYS}
     manifests = {"edge-gateway.yaml": topology.manifests["edge-gateway.yaml"]}
-    with standing(Lab("expose", print, replace(topology, machines=hosts, manifests=manifests))) as running:
-        running.inside("transit", "ip", "address", "add", "203.0.113.129/25", "dev", "edge0")
-        running.inside(EDGE, "ip", "address", "add", "203.0.113.254/25", "dev", "up0")
-        running.inside("orch-1", running.programs.bgplb, "status", "--wait", "60", timeout_s=90)
+    with running_lab(Lab("expose", print, replace(topology, machines=hosts, manifests=manifests))) as running:
+        running.run_on("transit", "ip", "address", "add", "203.0.113.129/25", "dev", "edge0")
+        running.run_on(EDGE, "ip", "address", "add", "203.0.113.254/25", "dev", "up0")
+        running.run_on("orch-1", running.programs.bgplb, "status", "--wait", "60", timeout_s=90)
         yield running
 
 
 def expose(lab, words, code=0, on=EDGE):
     folder = lab.disk_folder / "manifests"
-    argv = control.enter(
-        lab.pid(on), [lab.programs.bgplb, "expose", *words.split(), f"--manifests={folder}"], whole=True
+    argv = control.nsenter(
+        lab.pid(on), [lab.programs.bgplb, "expose", *words.split(), f"--manifests={folder}"], all_namespaces=True
     )
     done = subprocess.run(argv, capture_output=True, text=True, timeout=120, check=False)
     print(f"$ bgplb expose {words}\n{done.stdout}{done.stderr}")
@@ -94,7 +94,7 @@ def expose(lab, words, code=0, on=EDGE):
 
 
 def ask(lab, address, port, protocol="tcp", on="client"):
-    return lab.inside(on, sys.executable, "-I", "-S", "-c", CLIENT_PROGRAM, address, str(port), protocol).strip()
+    return lab.run_on(on, sys.executable, "-I", "-S", "-c", CLIENT_PROGRAM, address, str(port), protocol).strip()
 
 
 def eventually(read, expected):
@@ -106,14 +106,16 @@ def eventually(read, expected):
 
 def wait_status(lab, word, *texts):
     def mismatch():
-        found = verdict(observe.replica(lab, {"cmd": "status"}))
+        found = verdict(observe.query_orchestrator(lab, {"cmd": "status"}))
         return None if found["word"] == word and all(text in json.dumps(found) for text in texts) else found
 
     eventually(mismatch, None)
 
 
 def owner(lab, pool):
-    return next(each["owner"] for each in observe.replica(lab, {"cmd": "status"})["pools"] if each["name"] == pool)
+    return next(
+        each["owner"] for each in observe.query_orchestrator(lab, {"cmd": "status"})["pools"] if each["name"] == pool
+    )
 
 
 def service(lab, host, verb, name):
@@ -127,7 +129,7 @@ def traces(lab):
         "sysctl net.ipv6.conf.all.proxy_ndp;"
         "(ip route show table all; ip rule; ip -6 rule) | grep -E '10\\.79\\.|fd79:|metric 4096|p0.* proto 77'; true"
     )
-    return {line for host in (EDGE, *GATEWAYS) for line in lab.inside(host, "sh", "-c", script).splitlines()}
+    return {line for host in (EDGE, *GATEWAYS) for line in lab.run_on(host, "sh", "-c", script).splitlines()}
 
 
 @pytest.fixture(autouse=True)
@@ -139,7 +141,7 @@ def leaves_no_trace(lab):
     wait_status(lab, "OK", "0 of 0")
 
 
-def test_ports_of_shared_on_link_and_routed_addresses(lab):
+def test_expose_serves_shared_on_link_and_routed_addresses(lab):
     others = (
         f"5000-5002/udp --to {WORKER}:6000",
         "80/tcp --to gateway:8081",
@@ -162,7 +164,7 @@ def test_ports_of_shared_on_link_and_routed_addresses(lab):
     assert [ask(lab, SHARED, 5000 + n, "udp")[:13] for n in range(3)] == [f"worker-1 {6000 + n}" for n in range(3)]
     assert ask(lab, ROUTED, 443).startswith("worker-1 6000")
     rule = f"ip daddr {BEFORE_NAT} dnat to {SHARED}"
-    lab.inside("transit", "nft", f"table ip one {{ chain c {{ type nat hook prerouting priority 0; {rule}; }}; }}")
+    lab.run_on("transit", "nft", f"table ip one {{ chain c {{ type nat hook prerouting priority 0; {rule}; }}; }}")
     for where in ((SHARED, 443), (BEFORE_NAT, 443), (ON_LINK, 22), (ON_LINK_IPV6, 22), (SHARED, 443, "tcp", EDGE)):
         assert ask(lab, *where).startswith("worker-1 443"), where
 
@@ -180,7 +182,7 @@ def test_ports_of_shared_on_link_and_routed_addresses(lab):
 
 
 @pytest.mark.chaos
-def test_a_running_udp_flow_follows_every_change(lab):
+def test_running_udp_flow_follows_every_expose_change(lab):
     expose(lab, "80/tcp --to gateway:8081 --ipv6")
     assert ask(lab, SHARED_IPV6, 80).endswith("8081 2001:db8:51::10")
     assert ask(lab, SHARED, 5000, "udp") == REFUSED
@@ -196,17 +198,17 @@ def test_firewall_rules_are_named_and_the_printed_fixes_work(lab):
     blocks = {EDGE: ("forward", 6001), **dict.fromkeys(GATEWAYS, ("input", 8081))}
     for host, (hook, port) in blocks.items():
         chain = f"chain c {{ type filter hook {hook} priority 0; udp dport {port} drop; }}"
-        lab.inside(host, "nft", f"table inet wall {{ {chain}; }}")
+        lab.run_on(host, "nft", f"table inet wall {{ {chain}; }}")
     for words, port in (("53/udp --to gateway:8081", 53), (f"6000-6002/udp --to {WORKER}", 6001)):
         lines = expose(lab, words, code=1).splitlines()
         wait_status(lab, "OUTAGE", "table inet wall")
         for heading, fix in pairwise(lines):
             if heading.startswith("On "):
-                lab.inside(heading.split()[1].rstrip(","), "sh", "-c", fix)
+                lab.run_on(heading.split()[1].rstrip(","), "sh", "-c", fix)
         expose(lab, words)
         assert "Error" not in ask(lab, SHARED, port, "udp")
 
-    lab.inside(EDGE, "nft", "table inet deny { chain c { type filter hook forward priority 0; policy drop; }; }")
+    lab.run_on(EDGE, "nft", "table inet deny { chain c { type filter hook forward priority 0; policy drop; }; }")
     printed = expose(lab, f"443/tcp --to {WORKER} --open-firewall")
     assert "firewall rules added" in printed and "A reboot clears" in printed, "a lab host has no systemd"
     assert ask(lab, SHARED, 443).startswith("worker-1 443")
@@ -233,7 +235,7 @@ def test_a_session_address_replaces_the_gateways_as_the_source(lab):
 
 
 @pytest.mark.chaos
-def test_failover_and_a_reboot_of_the_edge_without_a_leader(lab):
+def test_exposed_port_survives_failover_and_an_edge_reboot_without_a_leader(lab):
     expose(lab, f"80/tcp --to gateway:8081 --address {ON_LINK}")
     wait_status(lab, "OK")
     first = ask(lab, ON_LINK, 80).split()[0]
@@ -244,9 +246,9 @@ def test_failover_and_a_reboot_of_the_edge_without_a_leader(lab):
     wait_status(lab, "OK")
 
     service(lab, "orch-1", "stop", "orchestrator")
-    control.kill_machine(EDGE, lab.pid(EDGE))
+    control.kill_host(EDGE, lab.pid(EDGE))
     lab.power_on(EDGE)
-    lab.inside("transit", "ip", "neigh", "flush", "all")  # the lab's hosts get new MAC addresses
+    lab.run_on("transit", "ip", "neigh", "flush", "all")  # the lab's hosts get new MAC addresses
     eventually(lambda: ask(lab, ON_LINK, 80)[5:], f"8081 {CLIENT}")
     expose(lab, f"remove 80/tcp --address {ON_LINK} --wait 0")
     service(lab, "orch-1", "start", "orchestrator")

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from bgplb_lab import control, observe, standard, verify
 from bgplb_lab.addresses import AGGREGATE, SITES, TCP_PORT
-from bgplb_lab.checks import UNPLANNED
+from bgplb_lab.checks import UNPLANNED_STATES
 from bgplb_lab.demo import (
     EDGE,
     MOVE_TIMEOUT_S,
@@ -21,7 +21,7 @@ from bgplb_lab.demo import (
     cut_and_return,
     drain_back,
     move_pool,
-    settled_at_owner,
+    settle_at_owner,
     wait_for_move,
 )
 from bgplb_lab.errors import LabError
@@ -29,13 +29,13 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.faults.services import processes_in
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober, ProbeRun, RouteWatch
-from bgplb_lab.standard import FIRST, Family, Options
+from bgplb_lab.standard import FAILOVER_NICE, Family, Options
 from bgplb_lab.topology import Auth
 
 from tests.lab.looking import COMMAND
 from tests.lab.prometheus import Prometheus
-from tests.lab.standing import standing
-from tests.lab.test_lab_login import strangers_are_refused
+from tests.lab.standing import running_lab
+from tests.lab.test_lab_login import assert_access_is_enforced
 
 LAB_ID = f"f{os.getpid()}"
 OTHER = "gw-b"
@@ -50,17 +50,17 @@ NO_FRAGMENTS = """table inet drill {
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with standing(Lab(LAB_ID, print, standard.topology(Options(auth=Auth.CERTIFICATE)))) as lab:
+    with running_lab(Lab(LAB_ID, print, standard.topology(Options(auth=Auth.CERTIFICATE)))) as lab:
         yield lab
 
 
 @pytest.fixture
 def before(lab: Lab) -> dict[str, Any]:
     """The pool healthy at its usual owner, with a ready standby."""
-    return settled_at_owner(lab, "a test begins")
+    return settle_at_owner(lab, "a test begins")
 
 
-def went(lab: Lab, before: dict[str, Any]) -> tuple[str, ...]:
+def states_entered(lab: Lab, before: dict[str, Any]) -> tuple[str, ...]:
     """The states entered since `before`."""
     return observe.states_since(observe.pool(lab), observe.last_seq(before))
 
@@ -71,33 +71,33 @@ def nothing_lost(run: ProbeRun) -> None:
     assert lost == [], f"{len(lost)} of {len(run.sent_ns)} lost, {run.counts}"
 
 
-def test_only_who_logs_in_gets_at_the_store(lab: Lab, before: dict[str, Any]) -> None:
-    strangers_are_refused(lab)
+def test_lab_etcd_rejects_clients_without_valid_credentials(lab: Lab, before: dict[str, Any]) -> None:
+    assert_access_is_enforced(lab)
 
 
 @pytest.mark.parametrize("machine", [FIRST_ORCHESTRATOR, EDGE, OWNER])
-def test_the_doctor_finds_nothing_wrong(lab: Lab, before: dict[str, Any], machine: str) -> None:
+def test_doctor_passes_on_every_host_of_a_healthy_lab(lab: Lab, before: dict[str, Any], machine: str) -> None:
     everywhere = ("--all",) if machine == FIRST_ORCHESTRATOR else ()
-    found = json.loads(lab.inside(machine, COMMAND, "doctor", "-o", "json", *everywhere))
+    found = json.loads(lab.run_on(machine, COMMAND, "doctor", "-o", "json", *everywhere))
     assert found["failed"] == 0
     well = {finding["part"] for finding in found["findings"] if finding["word"] == "ok"}
     assert {"configuration", "etcd", "disk"} <= well
     assert well & {"orchestrator", "edge-agent", "node-agent"}
 
 
-def test_what_must_not_wait_for_a_processor_is_let_through(lab: Lab, before: dict[str, Any]) -> None:
+def test_data_path_processes_run_at_high_cpu_priority(lab: Lab, before: dict[str, Any]) -> None:
     """BIRD, the agent, and the tunnel's process that the agent has detached from itself; as a unit would have it."""
     pids = {name: processes_in(lab.pid(OWNER), name) for name in ("bird", "wireguard-go", "bgplb")}
     for name, found in pids.items():
         assert found, f"no {name} on {OWNER}"
         for pid in found:
-            assert os.getpriority(os.PRIO_PROCESS, pid) == FIRST, name
+            assert os.getpriority(os.PRIO_PROCESS, pid) == FAILOVER_NICE, name
             group = Path(f"/proc/{pid}/autogroup")
             if group.exists():
-                assert group.read_text().split()[-1] == str(FIRST), f"{name}'s session"
+                assert group.read_text().split()[-1] == str(FAILOVER_NICE), f"{name}'s session"
 
 
-def test_a_pod_that_has_to_wait_answers_late_and_loses_nothing(lab: Lab, before: dict[str, Any]) -> None:
+def test_stalled_echo_pod_answers_late_but_loses_no_probe(lab: Lab, before: dict[str, Any]) -> None:
     """Else a machine that is busy for a moment would look like a network that loses packets.
 
     A socket as it comes has room for some 270 probes: the pod's, and that of wireguard-go on the answers' way.
@@ -106,7 +106,7 @@ def test_a_pod_that_has_to_wait_answers_late_and_loses_nothing(lab: Lab, before:
     prober.wait_until(QUIET_PROBES)
     for number in (signal.SIGSTOP, signal.SIGCONT):
         lab.command("worker-1", {"cmd": "signal", "name": "echo-udp", "number": int(number)})
-        prober.wait_until(prober.due_now() + WAITING_PROBES)
+        prober.wait_until(prober.current_seq() + WAITING_PROBES)
     run = prober.stop()
     nothing_lost(run)
     assert run.counts.late > WAITING_PROBES / 2
@@ -116,71 +116,71 @@ def test_a_power_cut_moves_the_pool_once_and_its_return_moves_nothing(lab: Lab, 
     watch = RouteWatch(lab, EDGE)
     cut = cut_and_return(lab, watch, before, lambda: None)
     watch.stop()
-    assert observe.states_since(cut.after, observe.last_seq(before)) == UNPLANNED
+    assert observe.states_since(cut.after, observe.last_seq(before)) == UNPLANNED_STATES
     assert cut.after["epoch"] > before["epoch"]
     assert cut.steering.routes == cut.steering.allowed == (OTHER,)
-    assert cut.floor_ms is not None
+    assert cut.baseline_ms is not None
     # The probes' sender is as late as this machine makes it; what remains is compared with the floor of the same cut.
-    assert cut.outage.outage_ms - cut.outage.sched_gap_ms <= 1.3 * cut.floor_ms
-    assert cut.outage.outage_ms >= 0.5 * cut.floor_ms
+    assert cut.outage.outage_ms - cut.outage.sched_gap_ms <= 1.3 * cut.baseline_ms
+    assert cut.outage.outage_ms >= 0.5 * cut.baseline_ms
     assert observe.states_since(cut.returned, observe.last_seq(cut.after)) == ()
     assert cut.recovery.lost == 0
 
 
-def test_a_drain_loses_nothing(lab: Lab) -> None:
+def test_planned_drain_in_the_lab_loses_no_probe(lab: Lab) -> None:
     machine = observe.wait_settled(lab, MOVE_TIMEOUT_S)
     if machine["owner"] == OWNER:
         move_pool(lab, OTHER, "a test")
     drain = drain_back(lab, 2_000, QUIET_PROBES)
     assert drain.counts.sent == 2_000
     assert drain.counts.lost == 0
-    assert observe.left_on(lab, OTHER, OWNER) == ()
+    assert observe.leftovers_on(lab, OTHER, OWNER) == ()
 
 
-def test_what_is_left_of_a_pool_is_found(lab: Lab, before: dict[str, Any]) -> None:
+def test_leftover_check_finds_a_pools_routes_on_its_owner(lab: Lab, before: dict[str, Any]) -> None:
     # The owner has everything of its pool; the same look at it after it lost the pool must find nothing.
-    left = " ".join(observe.left_on(lab, OWNER, OTHER))
+    left = " ".join(observe.leftovers_on(lab, OWNER, OTHER))
     assert "BIRD still has" in left
     for what in ("a route", "AllowedIPs", "an announcement"):
         assert f"the edge still has {what} for {lab.topology.pool} via {OWNER}" in left
-    assert observe.left_on(lab, OTHER, OWNER) == ()
+    assert observe.leftovers_on(lab, OTHER, OWNER) == ()
 
 
 def test_a_link_cut_moves_the_pool_and_leaves_nothing_behind(lab: Lab, before: dict[str, Any]) -> None:
-    faults.strike(lab, "link-cut", OWNER)
+    faults.inject(lab, "link-cut", OWNER)
     wait_for_move(lab, OWNER)
-    assert went(lab, before) == UNPLANNED
+    assert states_entered(lab, before) == UNPLANNED_STATES
     faults.heal(lab, "link-cut", OWNER)
     observe.wait_settled(lab, MOVE_TIMEOUT_S, OTHER)
-    assert went(lab, before) == UNPLANNED
-    assert observe.left_on(lab, OWNER, OTHER) == ()
+    assert states_entered(lab, before) == UNPLANNED_STATES
+    assert observe.leftovers_on(lab, OWNER, OTHER) == ()
 
 
 def test_a_dead_bird_on_the_active_costs_one_planned_move_and_no_packet(lab: Lab, before: dict[str, Any]) -> None:
     prober = Prober(lab)
     prober.wait_until(QUIET_PROBES)
-    faults.strike(lab, "bird-kill", OWNER)
+    faults.inject(lab, "bird-kill", OWNER)
     after = wait_for_move(lab, OWNER)
     faults.heal(lab, "bird-kill", OWNER)
     observe.wait_settled(lab, MOVE_TIMEOUT_S, OTHER)
-    prober.wait_until(prober.due_now() + QUIET_PROBES)
+    prober.wait_until(prober.current_seq() + QUIET_PROBES)
     nothing_lost(prober.stop())
     states = observe.states_since(after, observe.last_seq(before))
     assert states[0] == "Draining"
     assert states[-1] == "ActiveHealthy"
-    assert went(lab, before) == states
+    assert states_entered(lab, before) == states
 
 
 def test_a_dead_agent_on_the_active_costs_no_packet_and_no_move(lab: Lab, before: dict[str, Any]) -> None:
     prober = Prober(lab)
     prober.wait_until(QUIET_PROBES)
-    faults.strike(lab, "agent-kill", OWNER)
+    faults.inject(lab, "agent-kill", OWNER)
     control.wait_for("the pool to be suspect", lambda: suspect(lab), 20.0, 0.2)
     faults.heal(lab, "agent-kill", OWNER)
     observe.wait_settled(lab, MOVE_TIMEOUT_S, OWNER)
-    prober.wait_until(prober.due_now() + QUIET_PROBES)
+    prober.wait_until(prober.current_seq() + QUIET_PROBES)
     nothing_lost(prober.stop())
-    assert went(lab, before) == ()
+    assert states_entered(lab, before) == ()
 
 
 def suspect(lab: Lab) -> bool | None:
@@ -192,28 +192,28 @@ def suspect(lab: Lab) -> bool | None:
 def test_a_dead_edge_agent_costs_no_packet_and_no_move(lab: Lab, before: dict[str, Any]) -> None:
     prober = Prober(lab)
     prober.wait_until(QUIET_PROBES)
-    faults.strike(lab, "agent-kill", EDGE)
-    prober.wait_until(prober.due_now() + 3 * QUIET_PROBES)
+    faults.inject(lab, "agent-kill", EDGE)
+    prober.wait_until(prober.current_seq() + 3 * QUIET_PROBES)
     faults.heal(lab, "agent-kill", EDGE)
     observe.wait_settled(lab, MOVE_TIMEOUT_S, OWNER)
-    prober.wait_until(prober.due_now() + QUIET_PROBES)
+    prober.wait_until(prober.current_seq() + QUIET_PROBES)
     nothing_lost(prober.stop())
-    assert went(lab, before) == ()
+    assert states_entered(lab, before) == ()
 
 
 def leader(lab: Lab) -> str | None:
     """Name of the leading orchestrator, as a replica sees it."""
-    found = observe.replica(lab, {"cmd": "status"})["leader"]
+    found = observe.query_orchestrator(lab, {"cmd": "status"})["leader"]
     return None if found is None else str(found["name"])
 
 
-def test_a_dead_leader_is_followed_and_costs_no_packet(lab: Lab, before: dict[str, Any]) -> None:
+def test_dead_leader_is_replaced_without_packet_loss(lab: Lab, before: dict[str, Any]) -> None:
     first = leader(lab)
     assert first is not None
     prober = Prober(lab)
     prober.wait_until(QUIET_PROBES)
     began = time.monotonic()
-    faults.strike(lab, "orchestrator-kill", first)
+    faults.inject(lab, "orchestrator-kill", first)
 
     def another() -> str | None:
         name = leader(lab)
@@ -224,40 +224,40 @@ def test_a_dead_leader_is_followed_and_costs_no_packet(lab: Lab, before: dict[st
     faults.heal(lab, "orchestrator-kill", first)
     observe.wait_settled(lab, MOVE_TIMEOUT_S, OWNER)
     nothing_lost(prober.stop())
-    assert went(lab, before) == ()
+    assert states_entered(lab, before) == ()
 
 
 def test_without_orchestrators_and_then_etcd_traffic_goes_on(lab: Lab, before: dict[str, Any]) -> None:
     prober = Prober(lab)
     prober.wait_until(QUIET_PROBES)
-    faults.strike(lab, "orchestrators-stop", "all")
-    prober.wait_until(prober.due_now() + 2 * QUIET_PROBES)
-    faults.strike(lab, "etcd-stop", "all")
-    prober.wait_until(prober.due_now() + 8 * QUIET_PROBES)
+    faults.inject(lab, "orchestrators-stop", "all")
+    prober.wait_until(prober.current_seq() + 2 * QUIET_PROBES)
+    faults.inject(lab, "etcd-stop", "all")
+    prober.wait_until(prober.current_seq() + 8 * QUIET_PROBES)
     faults.heal(lab, "etcd-stop", "all")
     faults.heal(lab, "orchestrators-stop", "all")
     observe.wait_settled(lab, 3 * MOVE_TIMEOUT_S, OWNER)
-    prober.wait_until(prober.due_now() + QUIET_PROBES)
+    prober.wait_until(prober.current_seq() + QUIET_PROBES)
     nothing_lost(prober.stop())
-    assert went(lab, before) == ()
+    assert states_entered(lab, before) == ()
 
 
-def test_what_the_specification_counts_passes(lab: Lab, before: dict[str, Any]) -> None:
+def test_datapath_verification_passes_and_detects_dropped_fragments(lab: Lab, before: dict[str, Any]) -> None:
     """And the table says so when it does not: here the gateway drops every fragment."""
-    assert [row for row in verify.counted_in_lab(lab) if not row.ok] == []
-    lab.inside(OWNER, "nft", "-f", "-", stdin=NO_FRAGMENTS)
+    assert [row for row in verify.run_traffic_tests(lab) if not row.ok] == []
+    lab.run_on(OWNER, "nft", "-f", "-", stdin=NO_FRAGMENTS)
     try:
-        broken = verify.counted_in_lab(lab)
+        broken = verify.run_traffic_tests(lab)
     finally:
-        lab.inside(OWNER, "nft", "delete", "table", "inet", "drill")
+        lab.run_on(OWNER, "nft", "delete", "table", "inet", "drill")
     assert [row.test for row in broken if not row.ok] == ["IPv4 fragments"]
 
 
-def test_a_real_installation_is_asked_from_any_machine_outside(lab: Lab, before: dict[str, Any]) -> None:
+def test_verify_datapath_works_from_an_outside_host(lab: Lab, before: dict[str, Any]) -> None:
     command = (lab.programs.bgplb, "verify", "datapath", lab.topology.services["4"], "--tcp-port")
-    assert "150 / 150" in lab.inside("client", *command, "8080")
+    assert "150 / 150" in lab.run_on("client", *command, "8080")
     with pytest.raises(LabError, match="exited with 1: "):
-        lab.inside("client", *command, "8081")
+        lab.run_on("client", *command, "8081")
 
 
 UNSERVED = {"192.0.2.20": 7, "192.0.2.10": 9, "2001:db8:2::20": 7, "2001:db8:2::10": 9}
@@ -273,17 +273,17 @@ COUNT = """table inet drill {
 """
 
 
-def test_a_packet_that_nothing_serves_comes_through_the_tunnel_once(lab: Lab, before: dict[str, Any]) -> None:
+def test_unserved_packet_crosses_the_lab_tunnel_only_once(lab: Lab, before: dict[str, Any]) -> None:
     """And not 32 times: by the gateway's default route it would reach the edge again, until its TTL ends."""
-    lab.inside(OWNER, "nft", "-f", "-", stdin=COUNT)
+    lab.run_on(OWNER, "nft", "-f", "-", stdin=COUNT)
     try:
         for address, port in UNSERVED.items():
             family = socket.AF_INET6 if ":" in address else socket.AF_INET
-            lab.inside("client", "python3", "-c", ASK, str(int(family)), address, str(port))
+            lab.run_on("client", "python3", "-c", ASK, str(int(family)), address, str(port))
         time.sleep(1.0)
-        listing = lab.inside(OWNER, "nft", "list", "table", "inet", "drill")
+        listing = lab.run_on(OWNER, "nft", "list", "table", "inet", "drill")
     finally:
-        lab.inside(OWNER, "nft", "delete", "table", "inet", "drill")
+        lab.run_on(OWNER, "nft", "delete", "table", "inet", "drill")
     assert [int(number) for number in re.findall(r"counter packets (\d+)", listing)] == [2, 2]
 
 
@@ -302,16 +302,16 @@ def test_prometheus_sees_a_failover_and_no_outage(lab: Lab, before: dict[str, An
     prometheus.stop()
 
 
-def test_a_drill_counts_what_clients_miss_and_leaves_all_as_it_was(
+def test_failover_drill_measures_client_loss_and_restores_the_owner(
     lab: Lab, before: dict[str, Any], tmp_path: Path
 ) -> None:
     service, report = f"{lab.topology.services['4']}:{TCP_PORT}", tmp_path / "drill.xml"
-    lab.inside(FIRST_ORCHESTRATOR, "ip", "route", "replace", AGGREGATE, "via", SITES[0].management)
+    lab.run_on(FIRST_ORCHESTRATOR, "ip", "route", "replace", AGGREGATE, "via", SITES[0].management)
     options = ("--connect", service, "--unplanned", "--yes", "--junit", str(report))
     drill = ("verify", "failover", lab.topology.pool, *options)
-    done = lab.inside(FIRST_ORCHESTRATOR, COMMAND, *drill, timeout_s=120.0)
+    done = lab.run_on(FIRST_ORCHESTRATOR, COMMAND, *drill, timeout_s=120.0)
     assert f"planned    {OWNER} -> {OTHER}: 0 of " in done
     assert re.search(rf"unplanned  {OTHER} -> {OWNER}: clients waited [1-9]\d* ms", done)
     assert 'failures="0"' in report.read_text()
-    assert went(lab, before)[-1] == "ActiveHealthy"
+    assert states_entered(lab, before)[-1] == "ActiveHealthy"
     assert observe.pool(lab)["owner"] == OWNER

@@ -71,7 +71,7 @@ def lab(site):
 def test_reloading_the_servers_firewall_resets_no_connection(lab, rule):
     connections = BusyConnections(lab, PUBLIC, 443)
     for _ in range(2):
-        lab.inside(EDGE, "nft", "-f", "-", stdin=FIREWALL % rule)
+        lab.run_on(EDGE, "nft", "-f", "-", stdin=FIREWALL % rule)
         until("a new connection", lambda: lab.ask() == "hello")
     assert connections.survived()
 
@@ -82,7 +82,7 @@ def test_reloading_the_owners_firewall_resets_no_download(lab):
     lab.wait_until_ok()
     owner = lab.owner("expose-tcp-8443")
     download = BusyConnections(lab, PUBLIC, 8443)
-    lab.inside(owner, "nft", "-f", "-", stdin=FIREWALL % "")
+    lab.run_on(owner, "nft", "-f", "-", stdin=FIREWALL % "")
     until("a new connection", lambda: lab.ask(8443))
     assert download.survived()
     exposed(lab, "remove", "8443/tcp")
@@ -91,18 +91,18 @@ def test_reloading_the_owners_firewall_resets_no_download(lab):
 @pytest.mark.parametrize(("old", "new", "directions"), [(2, 3, ["saddr"]), (3, 4, ["saddr", "daddr"])])
 def test_tunnels_recover_from_a_dead_nat_entry(lab, old, new, directions):
     """The router gets a new address, and keeps translating old UDP flows to the one that the ISP now drops."""
-    lab.inside(ROUTER, "ip", "address", "add", f"{ISP}.{new}/24", "dev", "out0")
-    lab.inside(ROUTER, "nft", f"insert rule ip nat out oifname out0 snat to {ISP}.{new}")
+    lab.run_on(ROUTER, "ip", "address", "add", f"{ISP}.{new}/24", "dev", "out0")
+    lab.run_on(ROUTER, "nft", f"insert rule ip nat out oifname out0 snat to {ISP}.{new}")
     for direction in directions:
         hook = "prerouting priority -300" if direction == "saddr" else "postrouting priority 300"
         chain = f"chain {direction}_{old} {{ type filter hook {hook}; ip {direction} {ISP}.{old} drop; }}"
-        lab.inside(EDGE, "nft", "-f", "-", stdin=f"table ip isp {{ {chain}; }}")
+        lab.run_on(EDGE, "nft", "-f", "-", stdin=f"table ip isp {{ {chain}; }}")
     assert lab.ask() == ""
     until("service", lambda: lab.ask() == "hello")
 
 
 def test_a_pool_address_in_the_servers_own_network_is_refused(lab):
-    neighbour = lab.machine("etcd-1").management
+    neighbour = lab.host("etcd-1").management
     pool = yaml.safe_load((lab.disk_folder / "manifests/expose-tcp-443.yaml").read_text())
     pool["metadata"]["name"] = "overlap"
     mapping = {"protocol": "TCP", "port": 444, "to": neighbour}
@@ -110,37 +110,37 @@ def test_a_pool_address_in_the_servers_own_network_is_refused(lab):
     manifest = lab.disk_folder / "manifests/overlap.yaml"
     manifest.write_text(yaml.safe_dump(pool))
     until("the refusal", lambda: f"{neighbour} lies in 10.99.0.0/24" in lab.bgplb("status").stdout)
-    assert " dev mgmt0 " in lab.inside(EDGE, "ip", "route", "get", neighbour)
+    assert " dev mgmt0 " in lab.run_on(EDGE, "ip", "route", "get", neighbour)
     pool["spec"]["addresses"], mapping["to"] = ["10.79.9.9"], "10.79.9.9"
     manifest.write_text(yaml.safe_dump(pool))
     lab.wait_until_ok()
 
 
-def test_a_copy_of_a_gateway_is_kept_out_and_named(lab):
+def test_cloned_gateway_is_locked_out_and_reported(lab):
     owner = lab.owner()
     for folder in ("lib", "etc/bgplb"):
         shutil.copytree(lab.disk_folder / owner / folder, lab.disk_folder / COPY / folder, dirs_exist_ok=True)
     connections = BusyConnections(lab, PUBLIC, 443)
-    for service in lab.machine(owner).services:
+    for service in lab.host(owner).services:
         lab.start(COPY, service)
     named = f"gateway {owner} has a duplicate, as after cloning a disk: the host {COPY} at {ADDRESSES[COPY]}"
     until("the duplicate in status", lambda: any(named in each for each in lab.status()["verdict"]["reasons"]))
-    assert "bgplb-e0" not in lab.inside(COPY, "ip", "link")
+    assert "bgplb-e0" not in lab.run_on(COPY, "ip", "link")
     assert connections.survived()
     assert lab.owner() == owner
     lab.power_off(COPY)
 
 
 def renumber(lab, host, address):
-    lab.batch(host, ["address flush dev lan0 scope global", f"address add {address}/24 dev lan0"])
-    lab.batch(host, [f"route replace default via {ROUTER_ADDRESS}"])
+    lab.ip_batch(host, ["address flush dev lan0 scope global", f"address add {address}/24 dev lan0"])
+    lab.ip_batch(host, [f"route replace default via {ROUTER_ADDRESS}"])
 
 
 def test_gateways_follow_dhcp_and_never_publish_the_device_that_gets_their_old_address(lab):
     def move(old, new):
         for host, number in zip(GATEWAYS, new, strict=True):
             renumber(lab, host, f"{NETWORK}.{number}")
-        lab.batch(SERVICE_HOST, [f"address add {NETWORK}.{number}/24 dev lan0" for number in old])
+        lab.ip_batch(SERVICE_HOST, [f"address add {NETWORK}.{number}/24 dev lan0" for number in old])
 
     answers = set()
     move((11, 12), (31, 32))

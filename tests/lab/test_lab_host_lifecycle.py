@@ -141,7 +141,7 @@ def test_an_etcd_that_never_gets_ready_does_not_keep_the_agent_from_starting(sit
     host.type("systemctl stop etcd; rm -r /run/systemd/system/etcd.*; systemctl daemon-reload")
 
 
-def test_the_added_rules_survive_reloads(site):
+def test_added_firewall_rules_survive_reloads(site):
     for command in ("systemctl reload nftables", "systemctl restart nftables", "nft -f /etc/nftables.conf"):
         reload_heals(site, SERVER, command)
     reload_heals(site, "gw-b", "systemctl restart netfilter-persistent")
@@ -159,7 +159,7 @@ def test_an_upgrade_replaces_the_boot_unit_of_earlier_releases(site):
     assert "bgplb-firewall.service" in server.type(ENABLED)
 
 
-def test_removing_closes_everything_and_installing_again_restores_it(site):
+def test_package_removal_closes_everything_and_reinstalling_restores_it(site):
     names = SERVER, "gw-a"
     enabled = [site[name].type(ENABLED) for name in names]
     site.in_parallel(lambda host: host.type("apt-get remove 'bgplb*'"), names)

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from bgplb_lab import configs, control, observe
 from bgplb_lab.addresses import POOL_PREFIXES, TCP_PORT, UDP_PORT
-from bgplb_lab.checks import UNPLANNED
+from bgplb_lab.checks import UNPLANNED_STATES
 from bgplb_lab.demo import EDGE, MOVE_TIMEOUT_S, OWNER, move_pool, wait_for_move
 from bgplb_lab.errors import LabError
 from bgplb_lab.lab import Lab
@@ -14,7 +14,7 @@ from bgplb_lab.probes import Prober
 from bgplb_lab.standard import Family
 
 from birdctl.render import SIGNAL_TABLE
-from tests.lab.under_fault import OTHER, QUIET_PROBES, went
+from tests.lab.under_fault import OTHER, QUIET_PROBES, states_entered
 
 IPV4, IPV6 = POOL_PREFIXES
 
@@ -27,7 +27,7 @@ def without_ipv6() -> str:
     return configs.to_yaml({**configs.POOL, "spec": {**spec, "addresses": [IPV4]}})
 
 
-def state_pool(lab: Lab, text: str) -> None:
+def write_pool_manifest(lab: Lab, text: str) -> None:
     """Let the manifests say this of the pool."""
     path = lab.disk_folder / "manifests" / f"{lab.topology.pool}.yaml"
     draft = path.with_suffix(".new")
@@ -39,7 +39,7 @@ def announced(lab: Lab, prefix: str) -> bool | None:
     """True while the edge hears this prefix."""
     family = "-6" if ":" in prefix else "-4"
     try:
-        text = lab.inside(EDGE, "ip", family, "route", "show", "table", str(SIGNAL_TABLE), "exact", prefix)
+        text = lab.run_on(EDGE, "ip", family, "route", "show", "table", str(SIGNAL_TABLE), "exact", prefix)
     except LabError as absent:
         if "does not exist" not in str(absent):
             raise
@@ -53,21 +53,21 @@ def announced(lab: Lab, prefix: str) -> bool | None:
 def test_an_ipv6_prefix_leaves_and_joins_a_pool_that_is_in_use(whole_lab: Lab, healthy: Settled) -> None:
     prober = Prober(whole_lab, services=Family.IPV4.services())
     prober.wait_until(QUIET_PROBES)
-    state_pool(whole_lab, without_ipv6())
+    write_pool_manifest(whole_lab, without_ipv6())
 
     def gone() -> bool | None:
         return None if announced(whole_lab, IPV6) else True
 
     control.wait_for("the IPv6 prefix to go", gone, MOVE_TIMEOUT_S, 0.1)
-    prober.wait_until(prober.due_now() + 4 * QUIET_PROBES)
+    prober.wait_until(prober.current_seq() + 4 * QUIET_PROBES)
     control.wait_for("only IPv4 to be steered", lambda: only_ipv4(whole_lab), MOVE_TIMEOUT_S, 0.1)
-    state_pool(whole_lab, configs.to_yaml(configs.POOL))
+    write_pool_manifest(whole_lab, configs.to_yaml(configs.POOL))
     there = "the IPv6 prefix to come"
     control.wait_for(there, lambda: announced(whole_lab, IPV6), MOVE_TIMEOUT_S, 0.1)
-    prober.wait_until(prober.due_now() + 4 * QUIET_PROBES)
+    prober.wait_until(prober.current_seq() + 4 * QUIET_PROBES)
     observe.wait_settled(whole_lab, MOVE_TIMEOUT_S, OWNER)
     assert prober.stop().counts.lost == 0
-    assert went(whole_lab, healthy) == ()
+    assert states_entered(whole_lab, healthy) == ()
     control.wait_for("both to be steered", lambda: both_at(whole_lab, OWNER), MOVE_TIMEOUT_S, 0.1)
 
 
@@ -92,14 +92,14 @@ def test_a_gateway_that_loses_one_family_loses_the_whole_pool(
     rules = f"table {protocol} broken {{\n chain c {{\n type filter hook forward priority -10; policy drop;\n }}\n}}\n"
     prober = Prober(whole_lab)
     prober.wait_until(QUIET_PROBES)
-    whole_lab.inside(OWNER, "nft", "-f", "-", stdin=rules)
+    whole_lab.run_on(OWNER, "nft", "-f", "-", stdin=rules)
     try:
-        prober.wait_until(prober.due_now() + QUIET_PROBES)
+        prober.wait_until(prober.current_seq() + QUIET_PROBES)
         wait_for_move(whole_lab, OWNER)
-        assert went(whole_lab, healthy) == UNPLANNED
+        assert states_entered(whole_lab, healthy) == UNPLANNED_STATES
         assert observe.steering(whole_lab).routes == observe.steering(whole_lab).allowed == (OTHER,)
     finally:
-        whole_lab.inside(OWNER, "nft", "delete", "table", protocol, "broken")
+        whole_lab.run_on(OWNER, "nft", "delete", "table", protocol, "broken")
     observe.wait_settled(whole_lab, MOVE_TIMEOUT_S, OTHER)
     counts = prober.stop().counts
     broken = counts.families[version]
@@ -161,16 +161,16 @@ print(json.dumps(found))
 def ask(lab: Lab, version: str) -> dict[str, Any]:
     """What becomes of large packets to the service, with the client having forgotten what it knew of the path."""
     for family in ("-4", "-6"):
-        lab.inside("client", "ip", family, "route", "flush", "cache")
+        lab.run_on("client", "ip", family, "route", "flush", "cache")
     address = Family.BOTH.services()[version]
     ports = (str(UDP_PORT), str(TCP_PORT))
-    text = lab.inside("client", lab.programs.python, "-I", "-S", "-c", ASK, address, *ports, timeout_s=30.0)
+    text = lab.run_on("client", lab.programs.python, "-I", "-S", "-c", ASK, address, *ports, timeout_s=30.0)
     found: dict[str, Any] = json.loads(text)
     return found
 
 
 @pytest.mark.parametrize("version", ["4", "6"])
-def test_large_packets_before_and_straight_after_a_move(whole_lab: Lab, healthy: Settled, version: str) -> None:
+def test_large_packets_pass_before_and_right_after_a_move(whole_lab: Lab, healthy: Settled, version: str) -> None:
     for owner in (OWNER, OTHER):
         if owner == OTHER:
             move_pool(whole_lab, OTHER, "large packets")

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 from bgplb_lab import control
 from bgplb_lab.addresses import SERVICE
-from bgplb_lab.errors import LabError, NotFound, RefusedByState
+from bgplb_lab.errors import InvalidState, LabError, NotFound
 from bgplb_lab.etcdctl import etcdctl
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab, port_name
 from bgplb_lab.probes import Prober, RouteWatch
-from bgplb_lab.topology import FABRIC, MANAGEMENT, OWN_PROGRAMS, Machine, Port, Role, Service, Topology
+from bgplb_lab.topology import FABRIC, LOCAL_PROGRAMS, MANAGEMENT, Host, Port, Role, Service, Topology
 
 from birdctl.render import SIGNAL_TABLE
 from tests.lab.standing import need_prerequisites
@@ -50,7 +50,7 @@ def lab() -> Iterator[Lab]:
 
 
 def established(lab: Lab) -> bool | None:
-    return True if "192.0.2.0/24" in lab.inside("transit", "ip", "route") else None
+    return True if "192.0.2.0/24" in lab.run_on("transit", "ip", "route") else None
 
 
 def service(lab: Lab, machine: str, name: str) -> dict[str, Any]:
@@ -60,20 +60,20 @@ def service(lab: Lab, machine: str, name: str) -> dict[str, Any]:
 
 def test_the_transit_session_carries_the_aggregate(lab: Lab) -> None:
     control.wait_for("the aggregate at the transit", lambda: established(lab), 20.0)
-    assert "default via 203.0.113.2" in lab.inside("edge-1", "ip", "route")
+    assert "default via 203.0.113.2" in lab.run_on("edge-1", "ip", "route")
 
 
 def test_gateways_reach_the_edge_through_their_nat(lab: Lab) -> None:
     # BGP's port is where the operator's BIRD listens: it closes a stranger's connection, but only after it was made.
-    edge = lab.machine("edge-1").endpoints[0]
+    edge = lab.host("edge-1").endpoints[0]
     ask = f"import socket; print(socket.create_connection(('{edge}', 179), 3).getpeername()[0])"
     for gateway in lab.topology.gateways:
-        assert lab.inside(gateway, sys.executable, "-c", ask).strip() == edge
-        masked = lab.inside(f"nat-{gateway[-1]}", "conntrack", "-L", "-p", "tcp", "--dport", "179")
-        assert f"dst={lab.machine(f'nat-{gateway[-1]}').ports[0].addresses[0].split('/')[0]} " in masked
+        assert lab.run_on(gateway, sys.executable, "-c", ask).strip() == edge
+        masked = lab.run_on(f"nat-{gateway[-1]}", "conntrack", "-L", "-p", "tcp", "--dport", "179")
+        assert f"dst={lab.host(f'nat-{gateway[-1]}').ports[0].addresses[0].split('/')[0]} " in masked
 
 
-def test_three_etcd_members_agree(lab: Lab) -> None:
+def test_labs_three_etcd_members_form_a_working_cluster(lab: Lab) -> None:
     def healthy() -> bool | None:
         try:
             etcdctl(lab, "put", "k", "v")
@@ -85,13 +85,13 @@ def test_three_etcd_members_agree(lab: Lab) -> None:
     control.wait_for("etcd to take a write", healthy, 20.0, 0.5)
 
 
-def test_probes_through_the_service_see_exactly_the_cut(lab: Lab) -> None:
+def test_prober_measures_exactly_the_injected_outage(lab: Lab) -> None:
     # From the NAT box straight to the gateway: the service's DNAT, the LAN and the pod, without tunnel and edge.
-    lab.inside("nat-a", "ip", "route", "replace", SERVICE, "via", "10.0.1.11")
-    prober = Prober(lab, count=1600, machine="nat-a", services={"4": SERVICE})
+    lab.run_on("nat-a", "ip", "route", "replace", SERVICE, "via", "10.0.1.11")
+    prober = Prober(lab, count=1600, host="nat-a", services={"4": SERVICE})
     prober.wait_until(500)
     before_ns = time.monotonic_ns()
-    cut_ns = faults.strike(lab, "link-cut", "worker-1")
+    cut_ns = faults.inject(lab, "link-cut", "worker-1")
     prober.wait_until(800)
     healing_ns = time.monotonic_ns()
     faults.heal(lab, "link-cut", "worker-1")
@@ -109,14 +109,14 @@ def test_probes_through_the_service_see_exactly_the_cut(lab: Lab) -> None:
     assert run.arrived_ns[-1] is not None and run.arrived_ns[0] is not None
 
 
-def test_the_route_listener_stamps_a_deletion_after_it_was_asked_for(lab: Lab) -> None:
+def test_route_monitor_timestamps_a_deletion_accurately(lab: Lab) -> None:
     watch = RouteWatch(lab, "edge-1")
     prefix, table = lab.topology.unmanaged, str(SIGNAL_TABLE)
-    lab.inside("edge-1", "ip", "route", "add", "unreachable", prefix, "table", table)
+    lab.run_on("edge-1", "ip", "route", "add", "unreachable", prefix, "table", table)
     before_ns = time.monotonic_ns()
-    lab.inside("edge-1", "ip", "route", "del", "unreachable", prefix, "table", table)
+    lab.run_on("edge-1", "ip", "route", "del", "unreachable", prefix, "table", table)
     after_ns = time.monotonic_ns()
-    stamp = control.wait_for("the deletion", lambda: watch.floor_after(before_ns), 5.0)
+    stamp = control.wait_for("the deletion", lambda: watch.baseline_after(before_ns), 5.0)
     assert before_ns < stamp < after_ns + 50_000_000
     assert watch.first_after(before_ns, "del", 254, prefix) is None
     watch.stop()
@@ -126,33 +126,33 @@ def test_a_power_cut_leaves_neighbours_and_the_disk_alone(lab: Lab) -> None:
     (lab.path_in("gw-b", "/run") / "in-memory").write_text("gone with the power")
     (lab.path_in("gw-b", "/var/lib/bgplb") / "on-disk").write_text("kept")
     before = lab.pids()
-    stamp_ns = faults.strike(lab, "power-cut", "gw-b")
+    stamp_ns = faults.inject(lab, "power-cut", "gw-b")
     assert stamp_ns < time.monotonic_ns()
     after = lab.pids()
     assert {name: pid for name, pid in before.items() if name != "gw-b"} == after
-    assert "LOWER_UP" in lab.inside("nat-b", "ip", "link", "show", "in0")
-    with pytest.raises(RefusedByState, match="gw-b"):
-        lab.inside("gw-b", "true")
-    with pytest.raises(RefusedByState, match="is already active"):
-        faults.strike(lab, "power-cut", "gw-b")
+    assert "LOWER_UP" in lab.run_on("nat-b", "ip", "link", "show", "in0")
+    with pytest.raises(InvalidState, match="gw-b"):
+        lab.run_on("gw-b", "true")
+    with pytest.raises(InvalidState, match="is already active"):
+        faults.inject(lab, "power-cut", "gw-b")
     faults.heal(lab, "power-cut", "gw-b")
     assert not (lab.path_in("gw-b", "/run") / "in-memory").exists()
     assert (lab.path_in("gw-b", "/var/lib/bgplb") / "on-disk").read_text() == "kept"
-    assert "10.0.2.12/24" in lab.inside("gw-b", "ip", "addr", "show", "under0")
+    assert "10.0.2.12/24" in lab.run_on("gw-b", "ip", "addr", "show", "under0")
 
 
 def test_a_link_cut_keeps_routes_and_processes(lab: Lab) -> None:
-    routes, pid = lab.inside("worker-1", "ip", "-j", "addr"), service(lab, "worker-1", "echo-udp")["pid"]
+    routes, pid = lab.run_on("worker-1", "ip", "-j", "addr"), service(lab, "worker-1", "echo-udp")["pid"]
     addresses = [(link["ifname"], [a["local"] for a in link["addr_info"]]) for link in json.loads(routes)]
-    faults.strike(lab, "link-cut", "worker-1")
-    seen = json.loads(lab.inside("worker-1", "ip", "-j", "addr"))
+    faults.inject(lab, "link-cut", "worker-1")
+    seen = json.loads(lab.run_on("worker-1", "ip", "-j", "addr"))
     assert [(link["ifname"], [a["local"] for a in link["addr_info"]]) for link in seen] == addresses
     assert "NO-CARRIER" in next(link["flags"] for link in seen if link["ifname"] == "lan0")
     faults.heal(lab, "link-cut", "worker-1")
     assert service(lab, "worker-1", "echo-udp")["pid"] == pid
 
 
-def test_a_service_is_started_again_unless_it_is_held(lab: Lab) -> None:
+def test_lab_supervisor_restarts_a_service_unless_it_is_held(lab: Lab) -> None:
     first = service(lab, "worker-1", "echo-tcp")
     lab.command("worker-1", {"cmd": "kill", "name": "echo-tcp", "hold": False})
 
@@ -169,37 +169,37 @@ def test_a_service_is_started_again_unless_it_is_held(lab: Lab) -> None:
     assert service(lab, "worker-1", "echo-tcp")["pid"] is not None
 
 
-def test_orphans_are_reaped(lab: Lab) -> None:
+def test_lab_init_reaps_orphan_processes(lab: Lab) -> None:
     detached = {"name": "parent", "argv": ["sh", "-c", "sleep 0.2 & exit 0"], "restart_after_s": None}
     lab.command("client", {"cmd": "add", "service": detached})
 
     def no_sleepers() -> bool | None:
-        return True if "sleep" not in lab.inside("client", "ps", "-eo", "comm=") else None
+        return True if "sleep" not in lab.run_on("client", "ps", "-eo", "comm=") else None
 
     control.wait_for("the orphan to end and be reaped", no_sleepers, 5.0)
 
 
-def test_a_program_that_is_absent_is_told_in_the_log(lab: Lab) -> None:
+def test_lab_logs_a_missing_service_program(lab: Lab) -> None:
     absent = {"name": "absent", "argv": ["no-such-program"], "restart_after_s": None}
     assert lab.command("client", {"cmd": "add", "service": absent})["exit_status"] == 127
     assert "no-such-program failed to start" in (lab.log_folder("client") / "absent.log").read_text()
 
 
-def test_a_command_that_makes_no_sense_is_refused(lab: Lab) -> None:
+def test_lab_rejects_unknown_commands_hosts_and_fault_targets(lab: Lab) -> None:
     with pytest.raises(LabError, match="dance"):
         lab.command("client", {"cmd": "dance", "name": "absent"})
     with pytest.raises(NotFound, match="gw-z"):
         lab.pid("gw-z")
     with pytest.raises(NotFound, match="bird-kill"):
-        faults.strike(lab, "bird-kill", "client")
+        faults.inject(lab, "bird-kill", "client")
 
 
-def test_two_labs_stand_side_by_side(lab: Lab) -> None:
+def test_two_labs_run_side_by_side(lab: Lab) -> None:
     own = lab.pids()
     other = Lab(f"{LAB_ID}b", quiet)
     try:
         other.up(daemons=False)
-        with pytest.raises(RefusedByState, match="already exists"):
+        with pytest.raises(InvalidState, match="already exists"):
             other.up(daemons=False)
         assert set(other.pids()) == set(own)
         assert not set(other.pids().values()) & set(own.values())
@@ -212,7 +212,7 @@ def test_two_labs_stand_side_by_side(lab: Lab) -> None:
         other.down()
 
 
-def test_a_lab_whose_maker_was_killed_is_removed_by_its_id(lab: Lab) -> None:
+def test_lab_whose_creator_was_killed_can_be_removed_by_id(lab: Lab) -> None:
     crashed = Lab(f"{LAB_ID}c", quiet)
     program = "import sys; from bgplb_lab.lab import Lab; Lab(sys.argv[1], print).up(daemons=False)"
     maker = subprocess.Popen([sys.executable, "-c", program, crashed.lab_id], stdout=subprocess.DEVNULL)
@@ -236,13 +236,13 @@ def read(path: Path) -> bytes:
         return b""
 
 
-def test_another_topology_is_another_value(lab: Lab) -> None:
+def test_lab_runs_a_custom_topology_and_reloads_it_by_id(lab: Lab) -> None:
     """Two machines and a wire, beside the standard lab; who comes later knows them by the lab's id."""
-    echo = Service("echo", OWN_PROGRAMS.script("echo", "tcp", "80", "10.99.0.1"))
+    echo = Service("echo", LOCAL_PROGRAMS.script("echo", "tcp", "80", "10.99.0.1"))
     machines = (
-        Machine(FABRIC, Role.FABRIC),
-        Machine("server", Role.WORKER, (Port("mgmt0", MANAGEMENT, ("10.99.0.1/24",)),), services=(echo,)),
-        Machine("asker", Role.CLIENT, (Port("mgmt0", MANAGEMENT, ("10.99.0.2/24",)),)),
+        Host(FABRIC, Role.FABRIC),
+        Host("server", Role.WORKER, (Port("mgmt0", MANAGEMENT, ("10.99.0.1/24",)),), services=(echo,)),
+        Host("asker", Role.CLIENT, (Port("mgmt0", MANAGEMENT, ("10.99.0.2/24",)),)),
     )
     Lab(f"{LAB_ID}v", quiet, Topology({machine.name: machine for machine in machines})).up()
     found = Lab(f"{LAB_ID}v", quiet)
@@ -252,15 +252,15 @@ def test_another_topology_is_another_value(lab: Lab) -> None:
 
         def answered() -> str | None:
             try:
-                return found.inside("asker", sys.executable, "-c", ask).strip()
+                return found.run_on("asker", sys.executable, "-c", ask).strip()
             except LabError:
                 return None
 
         assert control.wait_for("the server to answer", answered, 10.0) == "10.99.0.1"
-        faults.strike(found, "link-cut", "server")
+        faults.inject(found, "link-cut", "server")
         assert answered() is None
         with pytest.raises(NotFound, match="valid targets: asker, server"):
-            faults.strike(found, "link-cut", "gw-a")
+            faults.inject(found, "link-cut", "gw-a")
     finally:
         found.down()
     assert lab.pids()

@@ -14,16 +14,16 @@ KEY = "/var/lib/bgplb/wireguard.key"
 pytestmark = pytest.mark.chaos
 
 
-def test_a_new_key_costs_no_packet(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+def test_standby_wireguard_key_rotation_loses_no_packet(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """The standby's agent ends, its key is removed, and it begins again: the edge takes the new one."""
-    before = whole_lab.inside(OTHER, "cat", KEY)
+    before = whole_lab.run_on(OTHER, "cat", KEY)
     prober = Prober(whole_lab)
-    faults.strike(whole_lab, "agent-kill", OTHER)
-    whole_lab.inside(OTHER, "rm", KEY)
+    faults.inject(whole_lab, "agent-kill", OTHER)
+    whole_lab.run_on(OTHER, "rm", KEY)
     faults.heal(whole_lab, "agent-kill", OTHER)
     path = whole_lab.path_in(OTHER, KEY)
     control.wait_for("a new key", lambda: path.exists() and path.read_text() != before, MOVE_TIMEOUT_S)
-    prober.wait_until(prober.due_now() + 500)  # until the edge has heard of it
+    prober.wait_until(prober.current_seq() + 500)  # until the edge has heard of it
     observe.wait_settled(whole_lab, MOVE_TIMEOUT_S, OWNER)
     move_pool(whole_lab, OTHER, "a test")
     counts = prober.stop().counts

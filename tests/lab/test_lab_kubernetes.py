@@ -19,7 +19,7 @@ from tests.pinned import pinned
 
 pytestmark = pytest.mark.timeout(300, func_only=True)  # the servers may have to be made first
 OPTIONS = Options(kubernetes=True)
-OTHER, PLANE = "gw-b", kubectl.PLANE
+OTHER, PLANE = "gw-b", kubectl.CONTROL_PLANE
 RIGHT_AFTER_S = 5
 """So soon after its return the API server has to know what happened without it."""
 
@@ -31,7 +31,7 @@ def servers() -> None:
         pinned(name)
 
 
-def told(lab: Lab, owner: str) -> None:
+def wait_for_api_owner(lab: Lab, owner: str) -> None:
     """The API server says who owns the pool, or does so soon; raises LabError if not."""
     wanted = f"--for=jsonpath={{.status.owner}}={owner}"
     kubectl.kubectl(lab, "wait", wanted, f"--timeout={RIGHT_AFTER_S}s", f"eippools/{lab.topology.pool}")
@@ -43,55 +43,55 @@ def cut_power(lab: Lab, before: dict[str, Any], on_return: Callable[[], None] = 
     cut = cut_and_return(lab, watch, before, on_return)
     watch.stop()
     assert cut.target == OTHER
-    assert cut.floor_ms is not None
-    print(f"outage {cut.outage.outage_ms:.0f} ms, floor {cut.floor_ms:.0f} ms")
-    assert cut.outage.outage_ms - cut.outage.sched_gap_ms <= 1.3 * cut.floor_ms
+    assert cut.baseline_ms is not None
+    print(f"outage {cut.outage.outage_ms:.0f} ms, floor {cut.baseline_ms:.0f} ms")
+    assert cut.outage.outage_ms - cut.outage.sched_gap_ms <= 1.3 * cut.baseline_ms
     assert cut.recovery.lost == 0
 
 
 def test_the_doctor_passes_the_cluster(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """The list of what must be so before clients come; the lab's administrator may read all of it."""
-    told(whole_lab, OWNER)
+    wait_for_api_owner(whole_lab, OWNER)
     asked = (COMMAND, "doctor", "--kubeconfig", whole_lab.environment["KUBECONFIG"], "-o", "json")
-    found = json.loads(whole_lab.inside(PLANE, *asked))["findings"]
+    found = json.loads(whole_lab.run_on(PLANE, *asked))["findings"]
     words = {(finding["part"], finding["word"]) for finding in found}
     kinds = {"EdgeGateway", "EIPPool", "RouteAdvertisement", "TunnelPeer", "metallb"}
     assert {(kind, "ok") for kind in kinds} <= words, found
     assert {word for part, word in words if part in kinds} == {"ok"}, found
 
 
-def test_a_power_cut_with_the_api_server_dead_costs_no_more(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+def test_power_cut_failover_is_as_fast_with_the_api_server_down(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     given = kubectl.addresses(whole_lab)
-    faults.strike(whole_lab, "api-kill", PLANE)
+    faults.inject(whole_lab, "api-kill", PLANE)
 
     def restore_api_server() -> None:
         """Until then the booted gateway's kube-proxy cannot sync, so it is no standby."""
         control.wait_for(
-            NO_KUBE_PROXY, lambda: NO_KUBE_PROXY in observe.situation(whole_lab, None, True)[1] or None, 60
+            NO_KUBE_PROXY, lambda: NO_KUBE_PROXY in observe.check_settled(whole_lab, None, True)[1] or None, 60
         )
         faults.heal(whole_lab, "api-kill", PLANE)
         control.wait_for("the API server", lambda: kubectl.is_ready(whole_lab), 60.0, 0.1)
         kubectl.wait_for_proxy(whole_lab, OWNER)
 
     cut_power(whole_lab, healthy, restore_api_server)
-    told(whole_lab, OTHER)
+    wait_for_api_owner(whole_lab, OTHER)
     assert kubectl.addresses(whole_lab) == given
 
 
 @pytest.mark.chaos
-def test_a_power_cut_with_the_api_server_alive(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+def test_power_cut_fails_over_and_updates_the_kubernetes_status(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     cut_power(whole_lab, healthy)
-    told(whole_lab, OTHER)
+    wait_for_api_owner(whole_lab, OTHER)
     kubectl.wait_for_proxy(whole_lab, OWNER)
 
 
 @pytest.mark.parametrize("fault", ["api-freeze", pytest.param("api-slow", marks=pytest.mark.chaos)])
-def test_the_api_server_soon_knows_what_it_missed(whole_lab: Lab, healthy: dict[str, Any], fault: str) -> None:
-    told(whole_lab, OWNER)
-    faults.strike(whole_lab, fault, PLANE)
+def test_kubernetes_status_catches_up_after_an_api_outage(whole_lab: Lab, healthy: dict[str, Any], fault: str) -> None:
+    wait_for_api_owner(whole_lab, OWNER)
+    faults.inject(whole_lab, fault, PLANE)
     move_pool(whole_lab, OTHER, "a test")
     faults.heal(whole_lab, fault, PLANE)
-    told(whole_lab, OTHER)
+    wait_for_api_owner(whole_lab, OTHER)
     observe.wait_settled(whole_lab, MOVE_TIMEOUT_S, OTHER)
 
 
@@ -105,7 +105,7 @@ def test_a_service_answers_from_outside_within_a_second_of_its_address(whole_lab
     given = "--for=jsonpath={.status.loadBalancer.ingress[0].ip}"
     kubectl.kubectl(whole_lab, "wait", given, "--timeout=60s", namespace, service)
     given_s = time.monotonic()
-    answered_s = kubectl.reached_ns(whole_lab, *addresses) / 1e9
+    answered_s = kubectl.wait_reachable(whole_lab, *addresses) / 1e9
     kubectl.kubectl(whole_lab, "delete", namespace, service)
     print(f"answered {answered_s - given_s:.2f} s after MetalLB's word")
     assert answered_s - given_s < 1.0

@@ -10,18 +10,18 @@ from pathlib import Path
 
 import pytest
 from bgplb_lab import credentials, observe, standard
-from bgplb_lab.checks import UNPLANNED
-from bgplb_lab.demo import EDGE, MOVE_TIMEOUT_S, OWNER, PowerCut, cut_and_return, drain_back, settled_at_owner
+from bgplb_lab.checks import UNPLANNED_STATES
+from bgplb_lab.demo import EDGE, MOVE_TIMEOUT_S, OWNER, PowerCut, cut_and_return, drain_back, settle_at_owner
 from bgplb_lab.errors import LabError
 from bgplb_lab.etcdctl import etcdctl
 from bgplb_lab.faults import control_plane
-from bgplb_lab.faults.control_plane import Absence, Without
+from bgplb_lab.faults.control_plane import Component, ControlPlaneOutage
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatch
 from bgplb_lab.standard import Options
 from bgplb_lab.topology import Auth
 
-from tests.lab.standing import standing
+from tests.lab.standing import running_lab
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(180)]
 
@@ -31,51 +31,51 @@ GUARDED = (Auth.CERTIFICATE, Auth.PASSWORD)
 @pytest.fixture
 def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     """A lab of one test's own; the parameter says how daemons log in."""
-    with standing(Lab(f"t{os.getpid()}", print, standard.topology(Options(auth=request.param)))) as lab:
+    with running_lab(Lab(f"t{os.getpid()}", print, standard.topology(Options(auth=request.param)))) as lab:
         yield lab
 
 
-def fail_over(lab: Lab, missing: Without) -> PowerCut:
+def fail_over(lab: Lab, missing: Component) -> PowerCut:
     """A power cut by plan, its adoption, the return and the way back; checks all but the time that it took."""
-    settled_at_owner(lab, "a test begins")
+    settle_at_owner(lab, "a test begins")
     before = observe.wait_armed(lab, MOVE_TIMEOUT_S, OWNER)
     watch = RouteWatch(lab, EDGE)
-    cut = cut_and_return(lab, watch, before, lambda: None, Absence(missing))
+    cut = cut_and_return(lab, watch, before, lambda: None, ControlPlaneOutage(missing))
     watch.stop()
     assert cut.executed == 1, "the edge's own move is adopted, once"
-    assert observe.states_since(cut.after, observe.last_seq(before)) == UNPLANNED
-    assert control_plane.executed(cut.returned, observe.last_seq(cut.after)) == 0
+    assert observe.states_since(cut.after, observe.last_seq(before)) == UNPLANNED_STATES
+    assert control_plane.count_edge_failovers(cut.returned, observe.last_seq(cut.after)) == 0
     assert cut.recovery.lost == 0
     drain = drain_back(lab, 2_500, 500)
     assert (drain.counts.sent, drain.counts.lost) == (2_500, 0)
     return cut
 
 
-def strangers_are_refused(lab: Lab) -> None:
+def assert_access_is_enforced(lab: Lab) -> None:
     """Whoever has no log-in, or another's, gets no further: the failover above was really one under access control."""
-    command = ("env", "ETCDCTL_API=3", "etcdctl", f"--endpoints={lab.topology.store['etcd-1']}")
+    command = ("env", "ETCDCTL_API=3", "etcdctl", f"--endpoints={lab.topology.etcd_urls['etcd-1']}")
     ask = ("get", "--prefix", "/bgplb/v1/leader")
     with pytest.raises(LabError):
-        lab.inside("orch-1", *command, "--cacert=/etc/bgplb/ca.pem", *ask)
+        lab.run_on("orch-1", *command, "--cacert=/etc/bgplb/ca.pem", *ask)
     if lab.topology.auth is Auth.CERTIFICATE:
         operator = ("--cacert=/etc/bgplb/ca.pem", "--cert=/etc/bgplb/operator.pem", "--key=/etc/bgplb/operator.key")
-        assert "/bgplb/v1/leader" in lab.inside("orch-1", *command, *operator, *ask)
+        assert "/bgplb/v1/leader" in lab.run_on("orch-1", *command, *operator, *ask)
         with pytest.raises(LabError, match="permission denied"):
-            lab.inside("orch-1", *command, *operator, "put", "/bgplb/v1/leader", "x")
+            lab.run_on("orch-1", *command, *operator, "put", "/bgplb/v1/leader", "x")
     assert "/bgplb/v1/leader" in etcdctl(lab, *ask)
 
 
 @pytest.mark.chaos
 @pytest.mark.parametrize("lab", GUARDED, indirect=True)
-def test_a_pool_fails_over_while_the_store_forgets_who_was_logged_in(lab: Lab) -> None:
+def test_pool_fails_over_across_an_etcd_restart_that_drops_logins(lab: Lab) -> None:
     """Members that start again know no token and no connection: everybody logs in anew, and the leader adopts."""
-    cut = fail_over(lab, Without.ETCD)
+    cut = fail_over(lab, Component.ETCD)
     assert cut.adopted_s is not None
-    strangers_are_refused(lab)
+    assert_access_is_enforced(lab)
 
 
 @pytest.mark.parametrize("auth", GUARDED)
-def test_a_machine_is_given_its_own_log_in_and_no_other(auth: Auth) -> None:
+def test_lab_host_gets_only_its_own_etcd_credentials(auth: Auth) -> None:
     topology = standard.topology(Options(auth=auth))
     issuer = credentials.Issuer(topology)
     dealt = {name: dict(issuer.files(machine)) for name, machine in topology.machines.items()}
@@ -90,7 +90,7 @@ def test_a_machine_is_given_its_own_log_in_and_no_other(auth: Auth) -> None:
     assert dict(credentials.Issuer(open_to_all).files(open_to_all.machines["gw-a"])) == {}
 
 
-def test_a_log_in_is_written_for_its_owner_alone(tmp_path: Path) -> None:
+def test_lab_credentials_are_readable_only_by_their_owner(tmp_path: Path) -> None:
     credentials.write(tmp_path, "passwords/root", "word\n")
     path = tmp_path / "passwords" / "root"
     assert stat.S_IMODE(path.stat().st_mode) == 0o600

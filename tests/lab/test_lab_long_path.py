@@ -26,10 +26,10 @@ pytestmark = pytest.mark.timeout(240)
 
 
 def connect_ms(lab: Lab, machine: str, address: str, port: int) -> float:
-    return float(lab.inside(machine, lab.programs.python, "-c", CONNECT, address, str(port)))
+    return float(lab.run_on(machine, lab.programs.python, "-c", CONNECT, address, str(port)))
 
 
-def test_power_cut_reboot_and_planned_move(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+def test_long_path_site_survives_power_cut_reboot_and_planned_move(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     lab, status = whole_lab, StatusRecorder(whole_lab)
     with status:
         status.wait_ok(MOVE_TIMEOUT_S)
@@ -37,11 +37,11 @@ def test_power_cut_reboot_and_planned_move(whole_lab: Lab, healthy: dict[str, An
 
     cut = demo.cut_and_return(lab, RouteWatches(lab), before, lambda: None)
     assert cut.outage.lost > 0
-    assert (cut.baseline.lost, cut.recovery.lost, cut.executed) == (0, 0, 1)
+    assert (cut.pre_cut.lost, cut.recovery.lost, cut.executed) == (0, 0, 1)
 
     prober = Prober(lab)
     demo.move_pool(lab, OWNER, "back after the power cut")
-    prober.wait_until(prober.due_now() + demo.BASELINE_PROBES)
+    prober.wait_until(prober.current_seq() + demo.BASELINE_PROBES)
     assert prober.stop().counts.lost == 0
     assert [gateway for _, gateway in owners.route_changes()] == [cut.target, OWNER]
     assert len(owners.history_moves()) == 2

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 from bgplb_lab import configs, control, observe
-from bgplb_lab.demo import MOVE_TIMEOUT_S, OWNER, READY_TIMEOUT_S, move_pool, settled_at_owner
+from bgplb_lab.demo import MOVE_TIMEOUT_S, OWNER, READY_TIMEOUT_S, move_pool, settle_at_owner
 from bgplb_lab.errors import TimedOut
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
@@ -17,7 +17,7 @@ STILL_S = 3.0
 """Twenty times what the edge takes to move a pool by itself."""
 
 
-def state_failover(lab: Lab, how: str) -> None:
+def set_failover_mode(lab: Lab, how: str) -> None:
     """Let the pool's manifest say how it fails over."""
     path = lab.disk_folder / "manifests" / f"{lab.topology.pool}.yaml"
     draft = path.with_suffix(".new")
@@ -33,17 +33,17 @@ def conditions(lab: Lab) -> set[str]:
 @pytest.fixture
 def manual_lab(whole_lab: Lab) -> Iterator[Lab]:
     """The lab with a pool that only people move, at OWNER."""
-    settled_at_owner(whole_lab, "a test begins")
-    state_failover(whole_lab, "Manual")
+    settle_at_owner(whole_lab, "a test begins")
+    set_failover_mode(whole_lab, "Manual")
     control.wait_for("the pool to have no plan", lambda: not observe.pool(whole_lab)["plan"] or None, READY_TIMEOUT_S)
     yield whole_lab
-    state_failover(whole_lab, "Automatic")
+    set_failover_mode(whole_lab, "Automatic")
     faults.heal(whole_lab, "power-cut", OWNER)
     observe.wait_ready(whole_lab, READY_TIMEOUT_S)
 
 
-def test_a_pool_stays_with_its_dead_gateway_until_it_is_moved(manual_lab: Lab) -> None:
-    faults.strike(manual_lab, "power-cut", OWNER)
+def test_manual_pool_stays_on_its_dead_gateway_until_moved(manual_lab: Lab) -> None:
+    faults.inject(manual_lab, "power-cut", OWNER)
     waits = "the pool to wait for an order"
     control.wait_for(waits, lambda: "OrderAwaited" in conditions(manual_lab) or None, MOVE_TIMEOUT_S)
     with pytest.raises(TimedOut):

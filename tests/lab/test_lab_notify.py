@@ -9,7 +9,7 @@ import pytest
 from bgplb_lab.control import wait_for
 from bgplb_lab.home import SERVICE_HOST
 
-from orchestrator.daemon.admin_client import AdminError, ask
+from orchestrator.daemon.admin_client import AdminError, query_admin
 from orchestrator.notify.changes import SETTLE_S
 from orchestrator.status.verdict import verdict
 from tests.lab.home import ECHO, home_lab
@@ -28,7 +28,7 @@ def verdict_changes(socket):
     def sample():
         while not done.wait(0.2):
             with suppress(AdminError):
-                word = verdict(ask(socket, {"cmd": "status"}))["word"]
+                word = verdict(query_admin(socket, {"cmd": "status"}))["word"]
                 if not changes or changes[-1][1] != word:
                     changes.append((time.time(), word))
 

@@ -4,13 +4,13 @@ from typing import Any
 
 import pytest
 from bgplb_lab import control, observe
-from bgplb_lab.checks import UNPLANNED
+from bgplb_lab.checks import UNPLANNED_STATES
 from bgplb_lab.demo import OWNER
-from bgplb_lab.faults.services import stopped
+from bgplb_lab.faults.services import is_stopped
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober
 
-from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, moved, went
+from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, moved, states_entered
 
 pytestmark = pytest.mark.chaos
 
@@ -18,32 +18,32 @@ TABLE = ("table", "inet", "drill")
 HOOK = ("forward", "{ type filter hook forward priority 0; policy drop; }")
 
 
-def test_a_gateway_that_forwards_nothing_is_left(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+def test_pool_leaves_a_gateway_that_forwards_nothing(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """Tunnel, BFD, BGP, store and heartbeat are fine: nothing but the probe through its forwarding path tells."""
     prober = Prober(whole_lab)
     prober.wait_until(QUIET_PROBES)
-    whole_lab.inside(OWNER, "nft", "add", *TABLE)
-    whole_lab.inside(OWNER, "nft", "add", "chain", *TABLE[1:], *HOOK)
+    whole_lab.run_on(OWNER, "nft", "add", *TABLE)
+    whole_lab.run_on(OWNER, "nft", "add", "chain", *TABLE[1:], *HOOK)
     control.wait_for("the pool to leave", lambda: moved(whole_lab), LONG_S, 0.1)
-    assert went(whole_lab, healthy) == UNPLANNED
-    whole_lab.inside(OWNER, "nft", "delete", *TABLE)
-    healed = prober.due_now()
+    assert states_entered(whole_lab, healthy) == UNPLANNED_STATES
+    whole_lab.run_on(OWNER, "nft", "delete", *TABLE)
+    healed = prober.current_seq()
     observe.wait_settled(whole_lab, LONG_S, OTHER)
-    prober.wait_until(prober.due_now() + QUIET_PROBES)
+    prober.wait_until(prober.current_seq() + QUIET_PROBES)
     run = prober.stop()
     assert run.counts.lost > 0, "it did carry nothing"
-    assert run.cut(healed, len(run.sent_ns)).counts.lost == 0
-    assert went(whole_lab, healthy) == UNPLANNED
+    assert run.subrange(healed, len(run.sent_ns)).counts.lost == 0
+    assert states_entered(whole_lab, healthy) == UNPLANNED_STATES
 
 
-def test_a_gateway_that_is_told_to_end_hands_over_and_loses_nothing(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+def test_stopped_node_agent_hands_over_without_packet_loss(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     prober = Prober(whole_lab)
     prober.wait_until(QUIET_PROBES)
     whole_lab.command(OWNER, {"cmd": "stop", "name": "node-agent"})
-    control.wait_for("its agent to end", lambda: stopped(whole_lab, OWNER, "node-agent"), LONG_S, 0.05)
-    assert observe.situation(whole_lab, OTHER, with_standby=False)[0] is not None, "it had handed over by then"
+    control.wait_for("its agent to end", lambda: is_stopped(whole_lab, OWNER, "node-agent"), LONG_S, 0.05)
+    assert observe.check_settled(whole_lab, OTHER, with_standby=False)[0] is not None, "it had handed over by then"
     whole_lab.command(OWNER, {"cmd": "start", "name": "node-agent"})
     observe.wait_settled(whole_lab, LONG_S, OTHER)
-    prober.wait_until(prober.due_now() + QUIET_PROBES)
+    prober.wait_until(prober.current_seq() + QUIET_PROBES)
     assert prober.stop().counts.lost == 0
-    assert went(whole_lab, healthy).count("ActiveHealthy") == 1
+    assert states_entered(whole_lab, healthy).count("ActiveHealthy") == 1

@@ -7,7 +7,7 @@ from tests.lab.home import ECHO, home_lab
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(200)]
 
 
-def test_one_gateway_is_ok():
+def test_single_gateway_site_has_verdict_ok():
     with home_lab("single", gateways=1) as lab:
         exposed = lab.expose("443/tcp", "--to", ECHO)
         assert exposed.returncode == 0 and "warning" not in exposed.stderr, exposed.stderr

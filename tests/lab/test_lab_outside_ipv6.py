@@ -5,14 +5,14 @@ from collections.abc import Iterator
 
 import pytest
 from bgplb_lab import control, observe, standard
-from bgplb_lab.counting import Counts
-from bgplb_lab.demo import EDGE, cut_and_return, drain_back, settled_at_owner
+from bgplb_lab.counting import ProbeStats
+from bgplb_lab.demo import EDGE, cut_and_return, drain_back, settle_at_owner
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober, RouteWatch
 from bgplb_lab.standard import Family, Options
 
-from tests.lab.standing import standing
+from tests.lab.standing import running_lab
 from tests.lab.under_fault import QUIET_PROBES
 
 pytestmark = pytest.mark.chaos
@@ -23,14 +23,14 @@ BOOT_S = 20.0
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
     """A lab whose tunnels travel over IPv6."""
-    with standing(Lab(f"out6{os.getpid()}", print, standard.topology(Options(outside=Family.IPV6)))) as lab:
+    with running_lab(Lab(f"out6{os.getpid()}", print, standard.topology(Options(outside=Family.IPV6)))) as lab:
         yield lab
 
 
 def endpoints(lab: Lab) -> list[str]:
     """Where the edge last heard its gateways from."""
     devices = observe.gateway_devices(lab, EDGE)
-    dumps = [lab.inside(EDGE, "wg", "show", device, "endpoints") for device in devices]
+    dumps = [lab.run_on(EDGE, "wg", "show", device, "endpoints") for device in devices]
     return [line.split("\t")[1] for dump in dumps for line in dump.splitlines() if "(none)" not in line]
 
 
@@ -40,28 +40,28 @@ def heard_over_ipv6(lab: Lab) -> bool:
     return len(found) == 2 and all(endpoint.startswith("[2001:db8:b") for endpoint in found)
 
 
-def clean(counts: Counts) -> bool:
+def clean(counts: ProbeStats) -> bool:
     """Whether probes were sent and all answered."""
     return counts.sent > 0 and counts.lost == 0
 
 
-def test_a_power_cut_and_a_drain(lab: Lab) -> None:
-    before = settled_at_owner(lab, "a test begins")
+def test_failover_and_drain_work_over_an_ipv6_underlay(lab: Lab) -> None:
+    before = settle_at_owner(lab, "a test begins")
     assert heard_over_ipv6(lab), endpoints(lab)
     watch = RouteWatch(lab, EDGE)
     cut = cut_and_return(lab, watch, before, lambda: None)
     watch.stop()
-    assert cut.floor_ms is not None
+    assert cut.baseline_ms is not None
     # The probes' sender is as late as this machine makes it; what remains is compared with the floor of the same cut.
-    assert cut.outage.outage_ms - cut.outage.gap_in_outage_ms <= 1.3 * cut.floor_ms
+    assert cut.outage.outage_ms - cut.outage.gap_in_outage_ms <= 1.3 * cut.baseline_ms
     assert clean(cut.recovery), cut.recovery
     drain = drain_back(lab, 4_000, QUIET_PROBES)
     assert clean(drain.counts), drain.counts
 
 
 def test_a_rebooted_edge_finds_its_gateways(lab: Lab) -> None:
-    settled_at_owner(lab, "a test begins")
-    faults.strike(lab, "edge-reboot", EDGE)
+    settle_at_owner(lab, "a test begins")
+    faults.inject(lab, "edge-reboot", EDGE)
 
     def answered() -> bool | None:
         prober = Prober(lab)

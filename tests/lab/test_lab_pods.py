@@ -15,7 +15,7 @@ from bgplb_lab.topology import ProxyMode, Role
 
 from fsm.cluster import NO_KUBE_PROXY
 from tests.lab.rented_server import FOOTPRINT, SITE, RentedServerLab
-from tests.lab.standing import need_machine, or_skip, standing
+from tests.lab.standing import need_machine, or_skip, running_lab
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 
@@ -26,7 +26,7 @@ CERTIFICATE = "import ssl, sys; print(ssl.get_server_certificate((sys.argv[1], 2
 def lab(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RentedServerLab]:
     need_machine()
     lab = RentedServerLab(f"pods{os.getpid()}", tmp_path_factory.mktemp("pods"), request.param)
-    with closing(lab.server), or_skip(), standing(lab):
+    with closing(lab.server), or_skip(), running_lab(lab):
         yield lab
 
 
@@ -36,12 +36,14 @@ def wait_ok(lab: RentedServerLab) -> None:
 
 def wait_without_kube_proxy(lab: RentedServerLab) -> None:
     """Wait until status blames kube-proxy, and the pool has no standby."""
-    lab.server.wait(lambda: NO_KUBE_PROXY in lab.server.ask("bgplb", "status").stdout, "its status", events.SETTLE_S)
+    lab.server.wait(
+        lambda: NO_KUBE_PROXY in lab.server.ask("bgplb", "status").stdout, "its status", events.SETTLE_TIMEOUT_S
+    )
     lab.server.wait(lambda: observe.pool(lab)["standby"] is None, "the loss of the standby")
     assert lab.server.ask("bgplb", "status").stdout.startswith("DEGRADED")
 
 
-def test_three_steps_give_a_healthy_site_without_root_keys_or_privileged_pods(lab: RentedServerLab) -> None:
+def test_chart_install_gives_a_healthy_site_without_root_keys_or_privileged_pods(lab: RentedServerLab) -> None:
     wait_ok(lab)
     secrets = kubectl.kubectl(lab, "get", "secrets", "--all-namespaces", "--output=json")
     held = {base64.b64decode(value) for each in json.loads(secrets)["items"] for value in each.get("data", {}).values()}
@@ -53,11 +55,11 @@ def test_three_steps_give_a_healthy_site_without_root_keys_or_privileged_pods(la
     assert "deny (incoming)" in lab.server.run("ufw", "status", "verbose")
 
 
-def test_the_verification_table(lab: RentedServerLab) -> None:
-    if events.settled(lab)[0] != demo.OWNER:
+def test_datapath_verification_passes_with_gateway_pods(lab: RentedServerLab) -> None:
+    if events.wait_settled(lab)[0] != demo.OWNER:
         lab.server.run("bgplb", "pool", "move", lab.topology.pool, "--to", demo.OWNER, "--reason", "a test")
-        observe.wait_settled(lab, events.SETTLE_S, demo.OWNER)
-    assert [row for row in verify.counted_in_lab(lab) if not row.ok] == []
+        observe.wait_settled(lab, events.SETTLE_TIMEOUT_S, demo.OWNER)
+    assert [row for row in verify.run_traffic_tests(lab) if not row.ok] == []
 
 
 def test_gateway_pods_count_the_traffic_that_kube_proxy_delivers(lab: RentedServerLab) -> None:
@@ -66,8 +68,8 @@ def test_gateway_pods_count_the_traffic_that_kube_proxy_delivers(lab: RentedServ
         flows = [each["traffic"] for each in gateways if each["traffic"]]
         return any(flow["inbound"]["packets"] and flow["outbound"]["bytes"] for flow in flows)
 
-    kubectl.reached_ns(lab, *addresses.SERVICES)
-    lab.server.wait(counted, "a gateway's traffic report", events.SETTLE_S)
+    kubectl.wait_reachable(lab, *addresses.SERVICES)
+    lab.server.wait(counted, "a gateway's traffic report", events.SETTLE_TIMEOUT_S)
 
 
 def test_a_pool_leaves_an_owner_that_cannot_reach_pods(lab: RentedServerLab) -> None:
@@ -80,19 +82,19 @@ def test_the_cluster_gets_certificates_from_a_server_that_has_renewed_its_own(la
     """The next test has an orchestrator and both agents log in to etcd again."""
 
     def presented() -> str:
-        return lab.inside("worker-1", lab.programs.python, "-ISc", CERTIFICATE, SITE.address)
+        return lab.run_on("worker-1", lab.programs.python, "-ISc", CERTIFICATE, SITE.address)
 
     login = lab.path_in("gw-a", "/etc/bgplb/etcd.pem")
     before, old_login = presented(), login.read_text()
     lab.server.run("bgplb", "renew", "--force")
     assert presented() != before
     kubectl.kubectl(lab, "rollout", "restart", f"--namespace={chart.NODE_NAMESPACE}", "daemonset/enrolment")
-    chart.rolled_out(lab, chart.NODE_NAMESPACE, "daemonset/enrolment")
-    lab.server.wait(lambda: login.read_text() != old_login, "a node's new certificate", events.SETTLE_S)
+    chart.wait_for_rollout(lab, chart.NODE_NAMESPACE, "daemonset/enrolment")
+    lab.server.wait(lambda: login.read_text() != old_login, "a node's new certificate", events.SETTLE_TIMEOUT_S)
 
 
 def test_a_drain_and_a_rolling_update_lose_nothing(lab: RentedServerLab) -> None:
-    events.keep_connections(lab)
+    events.enable_session_addresses(lab)
     for event in (events.drain_owner, events.restart_gateways):
         wait_ok(lab)
         cost = event(lab)
@@ -101,7 +103,7 @@ def test_a_drain_and_a_rolling_update_lose_nothing(lab: RentedServerLab) -> None
 
 @pytest.mark.chaos
 def test_a_cordoned_node_does_not_hold_up_a_rolling_update(lab: RentedServerLab) -> None:
-    events.keep_connections(lab)
+    events.enable_session_addresses(lab)
     wait_ok(lab)
     cost = events.restart_gateways(lab, cordoned=True)
     assert (cost.lost, cost.broken) == (0, 0), cost
@@ -113,25 +115,25 @@ def test_a_service_shares_the_servers_address(lab: RentedServerLab) -> None:
     service = cluster.service(1, ())
     service["metadata"]["annotations"] = {"networking.example.net/eip-pool": "shared"}
     service["spec"] |= {"ipFamilyPolicy": "SingleStack", "ports": ports}
-    kubectl.apply(lab, cluster.stated([{**configs.POOL, "metadata": {"name": "shared"}, "spec": spec}, service]))
+    kubectl.apply(lab, cluster.serialise([{**configs.POOL, "metadata": {"name": "shared"}, "spec": spec}, service]))
     name = (f"--namespace={cluster.NAMESPACE}", f"service/{service['metadata']['name']}")
     kubectl.kubectl(lab, "wait", "--for=condition=networking.example.net/Served", "--timeout=50s", *name)
     public = kubectl.get(lab, *name)["metadata"]["annotations"]["networking.example.net/public-address"]
     assert public == SITE.address
-    assert kubectl.reached_ns(lab, public)
+    assert kubectl.wait_reachable(lab, public)
     wait_ok(lab)
     kubectl.kubectl(lab, "delete", *name)
 
 
 @pytest.mark.chaos
 def test_a_node_that_lost_power_returns_as_a_standby_once_it_has_kube_proxy(lab: RentedServerLab) -> None:
-    owner, standby = events.settled(lab)
+    owner, standby = events.wait_settled(lab)
 
     def power_cut() -> None:
-        faults.strike(lab, "power-cut", owner)
-        kubectl.reached_ns(lab, *addresses.SERVICES)
+        faults.inject(lab, "power-cut", owner)
+        kubectl.wait_reachable(lab, *addresses.SERVICES)
 
-    print(cost := events.measured(lab, power_cut))
+    print(cost := events.measure(lab, power_cut))
     assert 0 < cost.outage_ms <= verify.RECOVERY_MS, "the failover row of the verification table"
     machine = lab.machines[owner]
     proxy, node = machine.services
@@ -139,30 +141,32 @@ def test_a_node_that_lost_power_returns_as_a_standby_once_it_has_kube_proxy(lab:
     faults.heal(lab, "power-cut", owner)
     wait_without_kube_proxy(lab)
     lab.start(owner, proxy)
-    observe.wait_settled(lab, events.SETTLE_S, standby)
+    observe.wait_settled(lab, events.SETTLE_TIMEOUT_S, standby)
     wait_ok(lab)
 
 
 @pytest.mark.chaos
 def test_a_node_whose_kube_proxy_can_no_longer_write_rules_is_no_standby(lab: RentedServerLab) -> None:
     """kube-proxy admits that after two sync periods, which are shortened here."""
-    _, node = events.settled(lab)
+    _, node = events.wait_settled(lab)
     config = lab.path_in(node, f"{cluster.FOLDER}/proxy.yaml")
     with config.open("a") as file:
         file.write(f"{lab.topology.proxy_mode.value}: {{syncPeriod: 5s}}\n")
     log = lab.log_folder(node) / "kube-proxy.log"
     syncs = log.read_text().count("Caches are synced")
     lab.command(node, {"cmd": "kill", "name": cluster.PROXY, "hold": False})
-    lab.server.wait(lambda: log.read_text().count("Caches are synced") >= syncs + 3, "its restart", events.SETTLE_S)
+    lab.server.wait(
+        lambda: log.read_text().count("Caches are synced") >= syncs + 3, "its restart", events.SETTLE_TIMEOUT_S
+    )
     wait_ok(lab)
     program = "/usr/sbin/nft" if lab.topology.proxy_mode is ProxyMode.NFTABLES else "/usr/sbin/iptables-restore"
-    lab.inside(node, "mount", "--bind", "/bin/false", program)  # the node has its own mount namespace
+    lab.run_on(node, "mount", "--bind", "/bin/false", program)  # the node has its own mount namespace
     name = (f"--namespace={cluster.NAMESPACE}", "service/change")
     try:
         kubectl.kubectl(lab, "expose", name[0], f"deployment/{chart.ECHO}", "--name=change", "--port=80")
         wait_without_kube_proxy(lab)
     finally:
-        lab.inside(node, "umount", program)
+        lab.run_on(node, "umount", program)
     kubectl.kubectl(lab, "delete", *name)
     wait_ok(lab)
 
@@ -181,12 +185,12 @@ def test_uninstalling_leaves_nothing_on_the_nodes(lab: RentedServerLab) -> None:
 def test_a_second_installation_serves_with_agents_on_the_hosts(lab: RentedServerLab) -> None:
     if chart.helm(lab, "list", "--short"):
         assert events.uninstall(lab) == []
-    chart.run_echo(lab, lab.topology.having(Role.WORKER)[0])  # on a gateway, the drain would evict the only backend
+    chart.run_echo(lab, lab.topology.with_role(Role.WORKER)[0])  # on a gateway, the drain would evict the only backend
     lab.helm_install("--set=gateways.inPods=false")
     for node in lab.topology.gateways:
         lab.start_host_agent(node)
-    chart.rolled_out(lab, chart.NAMESPACE, chart.ORCHESTRATORS)
-    kubectl.serve(lab)
+    chart.wait_for_rollout(lab, chart.NAMESPACE, chart.ORCHESTRATORS)
+    kubectl.apply_services(lab)
     wait_ok(lab)
     assert (
         kubectl.kubectl(lab, "get", "daemonsets", "--all-namespaces", "--output=name") == "daemonset.apps/enrolment\n"

@@ -17,7 +17,7 @@ from bgplb_lab.topology import ProxyMode
 from tests.docs.pages import read_page
 from tests.lab.busy_connections import DOWNLOAD_SERVER, BusyConnections
 from tests.lab.rented_server import SITE, RentedServerLab
-from tests.lab.standing import need_machine, or_skip, standing
+from tests.lab.standing import need_machine, or_skip, running_lab
 from tests.notify.receivers import HttpReceiver, inside
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
@@ -32,12 +32,12 @@ OLD_ADDRESS_GONE = f"""table ip provider {{
 def lab(tmp_path_factory):
     need_machine()
     lab = RentedServerLab(f"podsrv{os.getpid()}", tmp_path_factory.mktemp("pods"), ProxyMode.IPTABLES)
-    with closing(lab.server), or_skip(), standing(lab):
+    with closing(lab.server), or_skip(), running_lab(lab):
         yield lab
 
 
 def wait_ok(lab):
-    chart.rolled_out(lab, chart.NAMESPACE, chart.ORCHESTRATORS)
+    chart.wait_for_rollout(lab, chart.NAMESPACE, chart.ORCHESTRATORS)
     lab.server.run("bgplb", "status", "--wait", "120")
 
 
@@ -56,13 +56,13 @@ def test_pods_send_one_message_for_a_move(lab):
         wait_ok(lab)
         assert kubectl.kubectl(lab, *test) == "hook: delivered\n"
 
-        owner, standby = events.settled(lab)
+        owner, standby = events.wait_settled(lab)
         lab.server.run("bgplb", "pool", "move", lab.topology.pool, "--to", standby, "--reason", "a test")
 
         def moves():
             return [(move["previous_owner"], move["owner"]) for each in web.events() for move in each["moves"]]
 
-        lab.server.wait(lambda: (owner, standby) in moves(), "the message", events.SETTLE_S)
+        lab.server.wait(lambda: (owner, standby) in moves(), "the message", events.SETTLE_TIMEOUT_S)
         kubectl.kubectl(lab, "rollout", "restart", f"--namespace={chart.NAMESPACE}", chart.ORCHESTRATORS)
         wait_ok(lab)
         assert moves().count((owner, standby)) == 1
@@ -75,14 +75,14 @@ def test_the_printed_commands_bring_the_cluster_to_a_restored_server(lab):
     epoch = observe.pool(lab)["epoch"]
     lab.server.type("bgplb backup /root/site.tar.gz")
     lab.server.type(f"ip address add {NEW_ADDRESS}/32 dev lo")
-    lab.inside(EDGE, "nft", "-f", "-", stdin=OLD_ADDRESS_GONE)
+    lab.run_on(EDGE, "nft", "-f", "-", stdin=OLD_ADDRESS_GONE)
     printed = lab.server.type(f"bgplb restore /root/site.tar.gz --force --address {NEW_ADDRESS}")
     print(printed)
     helm, patch = (shlex.split(each) for each in re.findall(r"^ +(?:helm|kubectl) (.*)", printed, re.MULTILINE))
     chart.helm(lab, *(word.replace("deploy/", f"{DEPLOY}/") for word in helm))
     kubectl.kubectl(lab, *patch)
     wait_ok(lab)
-    assert kubectl.reached_ns(lab, *addresses.SERVICES)
+    assert kubectl.wait_reachable(lab, *addresses.SERVICES)
     assert observe.pool(lab)["epoch"] > epoch
     assert events.drain_owner(lab).lost == 0
 
@@ -93,12 +93,12 @@ def test_flushing_the_owners_ruleset_resets_no_forwarded_download(lab):
     lab.start("worker-1", DOWNLOAD_SERVER)
     forward = {"address": address, "protocol": "TCP", "port": port, "to": addresses.WORKER, "toPort": port}
     spec = {"gatewayRef": "default", "addresses": [address], "forwards": [forward], "autoAssign": False}
-    kubectl.apply(lab, cluster.stated([{**configs.POOL, "metadata": {"name": "forward"}, "spec": spec}]))
+    kubectl.apply(lab, cluster.serialise([{**configs.POOL, "metadata": {"name": "forward"}, "spec": spec}]))
     kubectl.kubectl(lab, "wait", "--for=condition=Ready", "--timeout=50s", "eippool/forward")
     wait_ok(lab)
     pools = json.loads(lab.server.run("bgplb", "status", "-o", "json"))["pools"]
     (owner,) = (pool["owner"] for pool in pools if pool["name"] == "forward")
     download = BusyConnections(lab, address, port)
-    lab.inside(owner, "nft", "flush", "ruleset")
-    lab.server.wait(lambda: "bgplb" in lab.inside(owner, "nft", "list", "tables"), "the return of bgplb's rules")
+    lab.run_on(owner, "nft", "flush", "ruleset")
+    lab.server.wait(lambda: "bgplb" in lab.run_on(owner, "nft", "list", "tables"), "the return of bgplb's rules")
     assert download.survived()

@@ -8,8 +8,8 @@ from bgplb_lab.addresses import SERVICE, SERVICE_IPV6, TCP_PORT
 from bgplb_lab.demo import EDGE, OWNER
 
 from orchestrator.status.verdict import verdict
-from tests.lab.test_lab_ipv6 import state_pool, without_ipv6
-from tests.lab.under_fault import OTHER, went
+from tests.lab.test_lab_ipv6 import without_ipv6, write_pool_manifest
+from tests.lab.under_fault import OTHER, states_entered
 
 LOCAL = "192.0.2.20"
 WITHIN_S = 40
@@ -19,7 +19,7 @@ def wait_status(lab, word, *texts, owner=None):
     """Wait for this verdict, with the lab's pool at rest at `owner`."""
     end = time.monotonic() + WITHIN_S
     while True:
-        found = observe.replica(lab, {"cmd": "status"})
+        found = observe.query_orchestrator(lab, {"cmd": "status"})
         said, pool = verdict(found), found["pools"][0]
         there = owner is None or (pool["owner"], pool["state"]) == (owner, "ActiveHealthy")
         if there and said["word"] == word and all(text in json.dumps(said) for text in texts):
@@ -30,49 +30,51 @@ def wait_status(lab, word, *texts, owner=None):
 
 def set_check(lab, address, port=TCP_PORT, **spec):
     check = {"address": address, "port": port, "intervalSeconds": 1}
-    state_pool(lab, configs.to_yaml({**configs.POOL, "spec": {**configs.POOL["spec"], "healthCheck": check, **spec}}))
+    write_pool_manifest(
+        lab, configs.to_yaml({**configs.POOL, "spec": {**configs.POOL["spec"], "healthCheck": check, **spec}})
+    )
 
 
-def test_the_pool_follows_a_service_on_the_gateway_itself(whole_lab, healthy):
-    rules = observe.our_rules(whole_lab, OWNER)
+def test_pool_follows_the_health_of_a_service_on_the_gateway(whole_lab, healthy):
+    rules = observe.bgplb_rules(whole_lab, OWNER)
     set_check(whole_lab, LOCAL, 9000)
     wait_status(whole_lab, "OUTAGE", "ServiceDown", "gw-a, gw-b", owner=OWNER)
-    assert went(whole_lab, healthy) == ()
+    assert states_entered(whole_lab, healthy) == ()
 
-    whole_lab.inside(OTHER, "ip", "address", "add", f"{LOCAL}/32", "dev", "lo")
+    whole_lab.run_on(OTHER, "ip", "address", "add", f"{LOCAL}/32", "dev", "lo")
     server = " ".join(whole_lab.programs.script("echo", "tcp", "9000", LOCAL))
-    whole_lab.inside(OTHER, "sh", "-c", f"timeout 120 {server} >/dev/null 2>&1 &")
+    whole_lab.run_on(OTHER, "sh", "-c", f"timeout 120 {server} >/dev/null 2>&1 &")
     wait_status(whole_lab, "OK", "the health check fails on gw-a", owner=OTHER)
     time.sleep(4)  # long enough to pass, if the old owner's check reached the new owner by way of the edge
     wait_status(whole_lab, "OK", "the health check fails on gw-a", owner=OTHER)
 
-    state_pool(whole_lab, configs.to_yaml(configs.POOL))
+    write_pool_manifest(whole_lab, configs.to_yaml(configs.POOL))
     wait_status(whole_lab, "OK")
-    control.wait_for("the check's rules to go", lambda: observe.our_rules(whole_lab, OWNER) == rules or None, 10, 0.2)
+    control.wait_for("the check's rules to go", lambda: observe.bgplb_rules(whole_lab, OWNER) == rules or None, 10, 0.2)
 
 
 def test_checks_pass_on_standbys_where_only_the_session_address_is_translated(whole_lab, healthy):
     for gateway in (OWNER, OTHER):
-        whole_lab.inside(gateway, "nft", "flush chain ip service out; flush chain ip6 service out")
+        whole_lab.run_on(gateway, "nft", "flush chain ip service out; flush chain ip6 service out")
     set_check(whole_lab, SERVICE)
     wait_status(whole_lab, "OUTAGE", "connect timed out")  # the pod has no route back to clients either
     for address in (SERVICE_IPV6, SERVICE):
         set_check(whole_lab, address, sessionAddresses=["10.10.0.200", "fd10::200"])
         wait_status(whole_lab, "DEGRADED", "has no result")
         wait_status(whole_lab, "OK", owner=OWNER)
-    assert went(whole_lab, healthy) == ()
-    state_pool(whole_lab, configs.to_yaml(configs.POOL))
+    assert states_entered(whole_lab, healthy) == ()
+    write_pool_manifest(whole_lab, configs.to_yaml(configs.POOL))
 
 
 def test_a_gateway_without_ipv6_keeps_its_ipv4_pool(whole_lab, healthy):
     def no_ipv6():
         return (
-            "inet6 fd7" not in "".join(whole_lab.inside(host, "ip", "-6", "address") for host in (EDGE, OTHER)) or None
+            "inet6 fd7" not in "".join(whole_lab.run_on(host, "ip", "-6", "address") for host in (EDGE, OTHER)) or None
         )
 
-    state_pool(whole_lab, without_ipv6())
+    write_pool_manifest(whole_lab, without_ipv6())
     control.wait_for("IPv6 to leave the tunnels", no_ipv6, WITHIN_S, 0.2)
-    whole_lab.inside(OWNER, "sysctl", "-w", "net.ipv6.conf.all.disable_ipv6=1")
+    whole_lab.run_on(OWNER, "sysctl", "-w", "net.ipv6.conf.all.disable_ipv6=1")
     spec = {
         "aggregate": "2001:db8:2::/48",
         "addresses": ["2001:db8:2::/64"],
@@ -88,4 +90,4 @@ def test_a_gateway_without_ipv6_keeps_its_ipv4_pool(whole_lab, healthy):
     manifest.unlink()
     wait_status(whole_lab, "OK", "1 of 1", owner=OWNER)
     control.wait_for("IPv6 to leave the tunnels", no_ipv6, WITHIN_S, 0.2)
-    assert went(whole_lab, healthy) == ()
+    assert states_entered(whole_lab, healthy) == ()

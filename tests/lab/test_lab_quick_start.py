@@ -71,14 +71,14 @@ def test_a_failed_join_gives_one_error_and_leaves_nothing(server_only: tuple[Qui
         assert site["gw-a"].type(FOOTPRINT) == before
 
 
-def test_five_commands_serve_a_client_outside(site: QuickStart) -> None:
+def test_quick_start_commands_serve_an_outside_client(site: QuickStart) -> None:
     assert len(COMMANDS) == 5
     assert site.served()
     site.wait_healthy()
     site.enter(SERVER, "bgplb doctor --all")
 
 
-def test_repeating_the_commands_is_harmless(site: QuickStart) -> None:
+def test_repeating_the_quick_start_commands_changes_nothing(site: QuickStart) -> None:
     before = [host.type(SETTINGS) for host in site.hosts.values()]
     site.play(COMMANDS[:-1])
     assert [host.type(SETTINGS) for host in site.hosts.values()] == before

@@ -10,7 +10,7 @@ import pytest
 from tests.docs.pages import REPOSITORY
 from tests.packages.home_site import CLIENT, GATEWAYS, PUBLIC, SERVER
 from tests.packages.quick_start import COMMANDS, QuickStart
-from tests.pinned import MAKING_S, outside_time_limit
+from tests.pinned import BUILD_TIMEOUT_S, outside_time_limit
 from tests.trust.systemd_machine import SystemdMachine
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
@@ -29,7 +29,7 @@ def wheels(folder: Path) -> list[Path]:
     pip = [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "--no-build-isolation", "--wheel-dir", str(folder)]
     with outside_time_limit():
         for what in (["-r", "requirements-run.lock"], ["."]):
-            subprocess.run([*pip, *what], cwd=source, timeout=MAKING_S, check=True)
+            subprocess.run([*pip, *what], cwd=source, timeout=BUILD_TIMEOUT_S, check=True)
     return sorted(folder.glob("*.whl"))
 
 

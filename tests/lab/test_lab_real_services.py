@@ -43,7 +43,7 @@ def lab(standing_lab):
 
 
 def status(lab):
-    return observe.replica(lab, {"cmd": "status"})
+    return observe.query_orchestrator(lab, {"cmd": "status"})
 
 
 def expose(lab, words, code=0):
@@ -66,14 +66,14 @@ def wait_for_verdict(lab, word, *texts):
 
 
 def own_etc_file(lab, name, text):
-    lab.inside(SERVICE_HOST, "sh", "-ec", 'test -L "$1"; rm "$1"; printf %s "$2" >"$1"', "sh", f"/etc/{name}", text)
+    lab.run_on(SERVICE_HOST, "sh", "-ec", 'test -L "$1"; rm "$1"; printf %s "$2" >"$1"', "sh", f"/etc/{name}", text)
 
 
 def start_sshd(lab, debian: Unpacked, folder: Path):
     """Start the server; return a command that logs in and prints "works". So do the next two."""
     subprocess.run([debian.program("usr/bin/ssh-keygen"), "-qN", "", "-ted25519", "-f", folder / "key"], check=True)
     own_etc_file(lab, "passwd", "root:*:0:0::/root:/bin/sh\nsshd:*:105:65534::/run/sshd:/usr/sbin/nologin\n")
-    lab.inside(SERVICE_HOST, "mkdir", "-p", "/run/sshd")
+    lab.run_on(SERVICE_HOST, "mkdir", "-p", "/run/sshd")
     settings = {"HostKey": folder / "key", "AuthorizedKeysFile": folder / "key.pub", "StrictModes": "no"}
     settings |= {f"Sshd{x.name[5:].title()}Path": x for x in debian.root.glob("usr/lib/openssh/sshd-*")}
     argv = debian.program("usr/sbin/sshd"), "-Df", os.devnull, "-E", str(folder / "sshd.log")
@@ -108,7 +108,7 @@ def start_nginx(lab, debian: Unpacked, folder: Path):
     return sys.executable, "-I", "-c", GET, f"http://{PUBLIC}/"
 
 
-def test_idle_services_log_nothing_and_refuse_nobody_and_a_stopped_one_is_an_outage(lab, tmp_path):
+def test_health_checks_leave_real_services_unharmed_and_detect_a_stopped_one(lab, tmp_path):
     packages = "openssh-server", "openssh-client", "mariadb-server-core", "mariadb-client-core", "nginx"
     debian = Unpacked(tmp_path / "debian", *packages)
     clients = [start(lab, debian, tmp_path) for start in (start_mariadb, start_sshd, start_nginx)]
@@ -140,14 +140,14 @@ def test_idle_services_log_nothing_and_refuse_nobody_and_a_stopped_one_is_an_out
     wait_for_verdict(lab, "OK", "3 of 3", "the service is not checked")
 
 
-def test_podmans_published_ports(lab, tmp_path):
+def test_expose_serves_ports_published_by_podman(lab, tmp_path):
     podman = Podman(tmp_path)
 
     def start(name):
         for host in GATEWAYS:
-            lab.inside(host, *podman.command("rm", "--force", "--time=0", "--all"))
+            lab.run_on(host, *podman.command("rm", "--force", "--time=0", "--all"))
             published = "-p 8090:80 -p 5353:80/udp -p 9000:90 -p 9001:91"
-            lab.inside(host, *podman.python(name, published, SERVER, name, "80", "90", "91"))
+            lab.run_on(host, *podman.python(name, published, SERVER, name, "80", "90", "91"))
 
     def served_by(name):
         for port, protocol in ((8443, "tcp"), (53, "udp")):
@@ -167,11 +167,11 @@ def test_podmans_published_ports(lab, tmp_path):
     expose(lab, "remove 81/tcp --wait 0")
 
     for host in GATEWAYS:  # as after a firewall reload: only the socket that reserves the port is left
-        lab.inside(host, "iptables", "-t", "nat", "-F", "PREROUTING")
+        lab.run_on(host, "iptables", "-t", "nat", "-F", "PREROUTING")
     assert ask(lab, PUBLIC, 8443) == "TimeoutError"
     eventually(lambda: "accepts no connection" in json.dumps(verdict(status(lab))), True)
     for host in GATEWAYS:
-        lab.inside(host, *podman.command("network", "reload", "--all"))
+        lab.run_on(host, *podman.command("network", "reload", "--all"))
     served_by("second")
     eventually(lambda: {pool.get("health_check") for pool in status(lab)["pools"]}, {"passing"})
     assert "accepts no connection" not in json.dumps(verdict(status(lab)))

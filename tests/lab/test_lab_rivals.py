@@ -12,7 +12,7 @@ from bgplb_lab.demo import OWNER
 from bgplb_lab.faults.services import processes_in
 from bgplb_lab.lab import Lab
 
-from tests.lab.standing import need_prerequisites, standing
+from tests.lab.standing import need_prerequisites, running_lab
 
 LAB_ID = f"r{os.getpid()}"
 pytestmark = [
@@ -22,10 +22,10 @@ pytestmark = [
 
 
 @pytest.mark.timeout(300)
-def test_a_round_measures_each_against_its_own_floor() -> None:
+def test_rivals_benchmark_measures_each_system_against_its_own_baseline() -> None:
     need_prerequisites()
     document = rivals_bench.bench(LAB_ID, print, 1)
-    assert list(document["ways"]) == [way.name for way in rivals.ways()]
+    assert list(document["ways"]) == [way.name for way in rivals.failover_systems()]
     for name, (turn,) in document["ways"].items():
         assert 0.5 < turn["outage_ms"] / turn["floor_ms"] < 2, (name, turn)
         assert turn["move_lost"] < turn["move_sent"] / 100, (name, turn)
@@ -35,11 +35,11 @@ def test_a_round_measures_each_against_its_own_floor() -> None:
     assert bird["lan_ms"] is None, "plain BIRD does not look whether packets pass"
 
 
-def test_an_owner_of_keepalived_that_hangs_keeps_its_address_beside_the_new_one() -> None:
-    way = next(way for way in rivals.ways() if way.name == "keepalived")
-    with standing(Lab(LAB_ID, print, way.topology)) as lab:
+def test_hung_keepalived_owner_keeps_its_address_beside_the_new_owner() -> None:
+    way = next(way for way in rivals.failover_systems() if way.name == "keepalived")
+    with running_lab(Lab(LAB_ID, print, way.topology)) as lab:
         way.ready(lab)
         for pid in processes_in(lab.pid(OWNER), "keepalived"):
             os.kill(pid, signal.SIGSTOP)
         both = set(rivals.GATEWAYS)
-        control.wait_for("two owners", lambda: rivals.holders(lab) == both or None, READY_TIMEOUT_S)
+        control.wait_for("two owners", lambda: rivals.vip_holders(lab) == both or None, READY_TIMEOUT_S)

@@ -7,13 +7,15 @@ from bgplb_lab import standard
 from bgplb_lab.lab import Lab
 
 from tests.lab.scenarios import SCENARIOS, assert_scenario
-from tests.lab.standing import need_machine, standing
+from tests.lab.standing import need_machine, running_lab
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
 
-@pytest.mark.parametrize("name", [name for name, found in SCENARIOS.items() if found.options != standard.PLAIN])
+@pytest.mark.parametrize(
+    "name", [name for name, found in SCENARIOS.items() if found.options != standard.DEFAULT_OPTIONS]
+)
 def test_a_scenario_meets_its_expectations(name: str) -> None:
     need_machine()
-    with standing(Lab(f"opti{os.getpid()}", print, standard.topology(SCENARIOS[name].options))) as lab:
+    with running_lab(Lab(f"opti{os.getpid()}", print, standard.topology(SCENARIOS[name].options))) as lab:
         assert_scenario(lab, SCENARIOS[name])

@@ -16,8 +16,8 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import Auth
 
-from tests.every_command import OF_THE_LAB
-from tests.lab.looking import Look
+from tests.every_command import LAB_COMMANDS
+from tests.lab.looking import LeakScanner
 from tests.lab.standing import need_prerequisites
 from tests.pinned import pinned
 
@@ -80,7 +80,7 @@ IN_A_LAB = {
     "lab down": ("--id {lab}", "--id {lab}"),
 }
 """What the commands are told that need a lab; what comes second is refused, or another form."""
-MAKING_ONE = {
+LAB_CREATING_COMMANDS = {
     "lab demo": "--auth password --keep --json {folder}/record.json --picture {folder}/demo.svg",
     "lab scenario": "leader-killed-at-the-cut --keep --json {folder}/record.json",
     "lab bench failover": "--runs 1 --auth certificate --keep --json {folder}/record.json",
@@ -107,29 +107,29 @@ pytestmark = [pytest.mark.root, pytest.mark.lab]
 
 
 @pytest.fixture
-def look() -> Iterator[Look]:
+def scanner() -> Iterator[LeakScanner]:
     """At a lab that does not stand yet; it is gone afterwards."""
     need_prerequisites()
     lab = Lab(f"s{os.getpid()}", print)
     try:
-        yield Look(lab)
+        yield LeakScanner(lab)
     finally:
         if lab.exists():
             lab.down()
 
 
-def test_every_fault_and_command_is_looked_behind() -> None:
+def test_secret_leak_tests_cover_every_lab_fault_and_command() -> None:
     """A new one has to be put into the tables above."""
     assert FAULTS.keys() == faults.FAULTS.keys()
-    assert IN_A_LAB.keys() | MAKING_ONE.keys() == OF_THE_LAB
+    assert IN_A_LAB.keys() | LAB_CREATING_COMMANDS.keys() == LAB_COMMANDS
 
 
-def run(look: Look, name: str, line: str, auth: Auth = Auth.NONE) -> int:
+def run(look: LeakScanner, name: str, line: str, auth: Auth = Auth.NONE) -> int:
     """One of the commands above."""
     return look.run(*name.split(), *line.format(lab=look.lab.lab_id, auth=auth).split())
 
 
-def run_each(look: Look, *names: str) -> None:
+def run_each(look: LeakScanner, *names: str) -> None:
     """These commands of IN_A_LAB: the first of each in vain only if it has to be."""
     for name in names:
         codes = [run(look, name, line) for line in IN_A_LAB[name]]
@@ -137,70 +137,70 @@ def run_each(look: Look, *names: str) -> None:
         assert 2 not in codes, (name, codes)
 
 
-def what_is_planted_is_found(lab: Lab) -> None:
+def assert_planted_secrets_are_found(lab: Lab) -> None:
     """One that is put into a log, the store, a command line and an environment is seen in each; it is taken away."""
-    look = Look(lab)
-    look.around()
+    look = LeakScanner(lab)
+    look.scan_host()
     word = next(word for name, word in look.secrets.items() if name.startswith("gw-a/etc/bgplb/etcd."))
     log = lab.log_folder("orch-1") / "planted.log"
     log.write_text(f'{{"event": "log-in", "password": "{word}"}}\n')
     etcdctl(lab, "put", "/planted", word)
     sleeping = [sys.executable, "-c", "import time; time.sleep(60)"]
     with subprocess.Popen([*sleeping, word]) as told, subprocess.Popen(sleeping, env={"PLANTED": word}) as given:
-        look.around()
+        look.scan_host()
         told.kill()
         given.kill()
-    look.inside()
+    look.scan_lab()
     log.unlink()
     etcdctl(lab, "del", "/planted")
     program = Path(sys.executable).name
     wanted = {"orch-1/planted.log", "the store", f"command line of {program}", f"environment of {program}"}
-    assert {found.partition(" in ")[2] for found in look.found()} == wanted
+    assert {found.partition(" in ")[2] for found in look.leaks()} == wanted
 
 
 @pytest.mark.chaos
 @pytest.mark.timeout(30 * len(FAULTS))
 @pytest.mark.parametrize("auth", [Auth.CERTIFICATE, Auth.PASSWORD])
-def test_no_secret_comes_out_of_a_lab_whatever_befalls_it(look: Look, auth: Auth) -> None:
+def test_lab_leaks_no_secret_under_any_fault_or_command(scanner: LeakScanner, auth: Auth) -> None:
     for name in cluster.PINNED:
         pinned(name)
-    assert [run(look, "lab up", line, auth) for line in IN_A_LAB["lab up"]] == [0, 6]
-    look.lab = Lab(look.lab.lab_id, print)
-    observe.wait_settled(look.lab, 2 * MOVE_TIMEOUT_S)
-    run_each(look, "lab status", "lab shell", "lab exec")
+    assert [run(scanner, "lab up", line, auth) for line in IN_A_LAB["lab up"]] == [0, 6]
+    scanner.lab = Lab(scanner.lab.lab_id, print)
+    observe.wait_settled(scanner.lab, 2 * MOVE_TIMEOUT_S)
+    run_each(scanner, "lab status", "lab shell", "lab exec")
     for line in IN_A_LAB["lab fault"]:
-        possible = faults.FAULTS[line.split()[0]].works_in(look.lab.topology)
-        assert run(look, "lab fault", line) == (0 if possible else NotFound.exit_code), look.printed
+        possible = faults.FAULTS[line.split()[0]].is_supported_by(scanner.lab.topology)
+        assert run(scanner, "lab fault", line) == (0 if possible else NotFound.exit_code), scanner.printed
         time.sleep(IN_FORCE_S)
-        look.around()
-        run(look, "lab exec", "orch-1 --id {lab} -- bgplb status")
-        assert run(look, "lab heal", IN_A_LAB["lab heal"][0]) == 0, look.printed
-        observe.wait_settled(look.lab, 2 * MOVE_TIMEOUT_S)
-    run_each(look, "lab logs", "lab heal")
-    look.around()
-    look.inside()
-    assert look.found() == set()
-    what_is_planted_is_found(look.lab)
-    assert [run(look, "lab down", line) for line in IN_A_LAB["lab down"]] == [0, 4]
-    assert look.found() == set()
+        scanner.scan_host()
+        run(scanner, "lab exec", "orch-1 --id {lab} -- bgplb status")
+        assert run(scanner, "lab heal", IN_A_LAB["lab heal"][0]) == 0, scanner.printed
+        observe.wait_settled(scanner.lab, 2 * MOVE_TIMEOUT_S)
+    run_each(scanner, "lab logs", "lab heal")
+    scanner.scan_host()
+    scanner.scan_lab()
+    assert scanner.leaks() == set()
+    assert_planted_secrets_are_found(scanner.lab)
+    assert [run(scanner, "lab down", line) for line in IN_A_LAB["lab down"]] == [0, 4]
+    assert scanner.leaks() == set()
 
 
 @pytest.mark.chaos
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("name", MAKING_ONE)
-def test_no_secret_comes_out_of_a_command_that_makes_a_lab(look: Look, tmp_path: Path, name: str) -> None:
+@pytest.mark.parametrize("name", LAB_CREATING_COMMANDS)
+def test_commands_that_create_a_lab_leak_no_secret(scanner: LeakScanner, tmp_path: Path, name: str) -> None:
     if name == "lab bench tenants" and not usermode.has_srv6():
         pytest.skip("needs a kernel with SRv6: in a guest kernel, the lab's files and processes cannot be inspected")
-    line = MAKING_ONE[name].format(folder=tmp_path)
-    code = run(look, name, f"{line} --id {{lab}}")
+    line = LAB_CREATING_COMMANDS[name].format(folder=tmp_path)
+    code = run(scanner, name, f"{line} --id {{lab}}")
     if code == MissingPrerequisite.exit_code:
-        pytest.skip(f"needs what is missing here: {look.printed.strip()}")
-    assert code in MEASURED, look.printed
-    if look.lab.exists():
-        look.lab = Lab(look.lab.lab_id, print)
-        look.around()
-        look.inside()
+        pytest.skip(f"needs what is missing here: {scanner.printed.strip()}")
+    assert code in MEASURED, scanner.printed
+    if scanner.lab.exists():
+        scanner.lab = Lab(scanner.lab.lab_id, print)
+        scanner.scan_host()
+        scanner.scan_lab()
     for path in tmp_path.iterdir():
-        look.see(path.name, path.read_text())
-    assert "record.json" in look.seen
-    assert (look.found(("conntrackd",)) if name == "lab bench conntrack" else look.found()) == set()
+        scanner.record(path.name, path.read_text())
+    assert "record.json" in scanner.outputs
+    assert (scanner.leaks(("conntrackd",)) if name == "lab bench conntrack" else scanner.leaks()) == set()

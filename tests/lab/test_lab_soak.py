@@ -11,17 +11,17 @@ from bgplb_lab.lab import Lab
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(300)]
 
 MOVES = 6
-GROWTH_AT_MOST = 1.05
+MAX_GROWTH = 1.05
 
 
-def test_moves_in_a_row_leave_nothing_behind(whole_lab: Lab, healthy: dict[str, Any]) -> None:
-    found = soak.soak(whole_lab, MOVES, MOVES // 2, GROWTH_AT_MOST)
+def test_repeated_moves_leak_no_state_or_memory(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+    found = soak.soak(whole_lab, MOVES, MOVES // 2, MAX_GROWTH)
     assert found.failures() == []
     assert set(found.warm_mb) == set(found.end_mb)
     assert len(found.warm_mb) == 6, "three orchestrators, an edge agent, two node agents"
 
 
-def test_what_is_left_is_seen(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+def test_soak_inventory_detects_planted_leftovers(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """Each kind of thing, planted by hand between two looks."""
     before = soak.inventory(whole_lab)
     held = soak.leases(whole_lab)
@@ -34,16 +34,16 @@ def test_what_is_left_is_seen(whole_lab: Lab, healthy: dict[str, Any]) -> None:
         ("nft", "add", "table", "inet", "left_behind"),
         ("wg", "set", device, "peer", peer, "allowed-ips", "+198.18.7.0/24"),
     ):
-        done = whole_lab.inside(edge, *argv) if argv[0] != "wg" else _allow(whole_lab, edge, before, device, peer)
+        done = whole_lab.run_on(edge, *argv) if argv[0] != "wg" else _allow(whole_lab, edge, before, device, peer)
         assert done == ""
     etcdctl(whole_lab, "put", "/bgplb/v1/left", "x")
     etcdctl(whole_lab, "lease", "grant", "60")
-    left = {place for place, items in soak.beyond(before, soak.inventory(whole_lab)).items() if items}
+    left = {place for place, items in soak.added_objects(before, soak.inventory(whole_lab)).items() if items}
     assert left >= {f"rules of {edge}", f"routes of {edge}", f"nft of {edge}", "keys in etcd", f"AllowedIPs of {edge}"}
     assert soak.leases(whole_lab) == held + 1
-    whole_lab.inside(edge, "ip", "rule", "del", "priority", "10090")
-    whole_lab.inside(edge, "ip", "route", "del", "198.18.6.0/24", "dev", device)
-    whole_lab.inside(edge, "nft", "delete", "table", "inet", "left_behind")
+    whole_lab.run_on(edge, "ip", "rule", "del", "priority", "10090")
+    whole_lab.run_on(edge, "ip", "route", "del", "198.18.6.0/24", "dev", device)
+    whole_lab.run_on(edge, "nft", "delete", "table", "inet", "left_behind")
     etcdctl(whole_lab, "del", "/bgplb/v1/left")
 
 
@@ -51,7 +51,7 @@ def _allow(lab: Lab, machine: str, before: soak.Inventory, device: str, peer: st
     """One AllowedIP more: this version of wg replaces the list."""
     has = [line.split()[2] for line in before[f"AllowedIPs of {machine}"] if line.startswith(f"{device} {peer} ")]
     wanted = ",".join([*(address for address in has if address != "(none)"), "198.18.7.0/24"])
-    return lab.inside(machine, "wg", "set", device, "peer", peer, "allowed-ips", wanted)
+    return lab.run_on(machine, "wg", "set", device, "peer", peer, "allowed-ips", wanted)
 
 
 @pytest.mark.parametrize(
@@ -62,6 +62,10 @@ def _allow(lab: Lab, machine: str, before: soak.Inventory, device: str, peer: st
         ({}, {}, "edge exited"),
     ],
 )
-def test_failures_are_named(left: dict[str, list[str]], end_mb: dict[str, float], word: str) -> None:
-    assert [word in line for line in soak.Soaked(200, 1.0, left, {"edge": 100.0}, end_mb, 1.05).failures()] == [True]
-    assert soak.Soaked(200, 1.0, {}, {"edge": 100.0}, {"edge": 105.0}, 1.05).failures() == []
+def test_soak_result_lists_leftovers_and_memory_growth(
+    left: dict[str, list[str]], end_mb: dict[str, float], word: str
+) -> None:
+    assert [word in line for line in soak.SoakResult(200, 1.0, left, {"edge": 100.0}, end_mb, 1.05).failures()] == [
+        True
+    ]
+    assert soak.SoakResult(200, 1.0, {}, {"edge": 100.0}, {"edge": 105.0}, 1.05).failures() == []

@@ -6,11 +6,11 @@ import signal
 import time
 
 import pytest
-from bgplb_lab.checks import UNPLANNED
+from bgplb_lab.checks import UNPLANNED_STATES
 from bgplb_lab.demo import OWNER
 from bgplb_lab.faults.services import processes_in
 
-from tests.lab.under_fault import OTHER, moved, suffer
+from tests.lab.under_fault import OTHER, moved, run_fault
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos]
 
@@ -26,7 +26,7 @@ def test_a_short_stall_with_a_frozen_bird_is_a_failover(whole_lab, healthy):
         time.sleep(0.2)
         os.kill(tunnels[0], signal.SIGCONT)
 
-    seen = suffer(
+    seen = run_fault(
         whole_lab, healthy, "bird-freeze", OWNER, until=lambda: stall_once() or moved(whole_lab), ends_at=OTHER
     )
-    assert (seen.states, seen.since_heal.lost) == (UNPLANNED, 0)
+    assert (seen.states, seen.since_heal.lost) == (UNPLANNED_STATES, 0)

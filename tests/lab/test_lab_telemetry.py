@@ -31,12 +31,12 @@ pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
 
 def send(lab: Lab, address: str, count: int) -> None:
-    lab.inside("client", lab.programs.python, "-c", SEND, address, str(addresses.UDP_PORT), str(count))
+    lab.run_on("client", lab.programs.python, "-c", SEND, address, str(addresses.UDP_PORT), str(count))
 
 
 def metrics(lab: Lab, host: str) -> dict[str, float]:
-    url = f"http://127.0.0.1:{PORTS[lab.machine(host).role]}/metrics"
-    text = lab.inside(host, lab.programs.python, "-c", METRICS, url)
+    url = f"http://127.0.0.1:{PORTS[lab.host(host).role]}/metrics"
+    text = lab.run_on(host, lab.programs.python, "-c", METRICS, url)
     return {name: float(value) for name, value in re.findall(r"^(bgplb_\S+) (\S+)$", text, re.M)}
 
 
@@ -53,7 +53,7 @@ def traffic(lab: Lab) -> dict[str, int]:
 
 def until(lab: Lab, what: str, holds: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
     def look() -> dict[str, Any] | None:
-        status = observe.replica(lab, {"cmd": "status"})
+        status = observe.query_orchestrator(lab, {"cmd": "status"})
         return status if holds(status) else None
 
     return control.wait_for(what, look, WITHIN_S, 0.5)
@@ -92,7 +92,7 @@ def test_packets_are_counted_exactly_across_a_move(whole_lab: Lab, healthy: dict
         "gateway dropped_packets in ipv4": 7,
     }
     for host, socket in (("orch-1", ()), (EDGE, ("--socket", f"/run/bgplb/{EDGE}.agent.sock"))):
-        print(lab.inside(host, "sh", "-c", '"$@" || true', "-", lab.programs.bgplb, "status", "-o", "wide", *socket))
+        print(lab.run_on(host, "sh", "-c", '"$@" || true', "-", lab.programs.bgplb, "status", "-o", "wide", *socket))
 
 
 def test_delay_loss_and_a_power_cut_show_in_the_tunnels(whole_lab: Lab, healthy: dict[str, Any]) -> None:
@@ -103,13 +103,13 @@ def test_delay_loss_and_a_power_cut_show_in_the_tunnels(whole_lab: Lab, healthy:
     )
     assert RTT_MS <= clean["rtt_ms"] < 2 * RTT_MS and clean["loss_percent"] < 5 and clean["handshake_age_s"] < 180
 
-    faults.strike(lab, "loss", STANDBY, str(LOSS_EACH_WAY))  # 28 % of round trips
+    faults.inject(lab, "loss", STANDBY, str(LOSS_EACH_WAY))  # 28 % of round trips
     lossy = until(lab, "the loss", lambda status: 20 < (tunnel(status, STANDBY)["loss_percent"] or 0) < 45)
     assert tunnel(lossy, OWNER)["loss_percent"] < 5
     print(clean, tunnel(lossy, STANDBY))
     faults.heal(lab, "loss", STANDBY, str(LOSS_EACH_WAY))
 
-    faults.strike(lab, "power-cut", STANDBY)
+    faults.inject(lab, "power-cut", STANDBY)
     down = {"bfd": "Down", "rtt_ms": None, "loss_percent": None}.items()
     until(lab, "silence", lambda s: down <= tunnel(s, STANDBY).items() and not s["gateways"][1]["traffic"])
     established = f'bgplb_tunnel_bgp_state{{gateway="{OWNER}",state="Established"}}'

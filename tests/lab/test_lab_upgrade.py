@@ -13,14 +13,14 @@ from bgplb_lab.demo import READY_TIMEOUT_S
 from bgplb_lab.etcdctl import etcdctl
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober
-from bgplb_lab.topology import OWN_PROGRAMS, Auth
+from bgplb_lab.topology import LOCAL_PROGRAMS, Auth
 
 from orchestrator.store.generation import FORMAT
 from orchestrator.store.keys import Keys
 from orchestrator.version import build_version
 from tests.compat.releases import PREVIOUS, RELEASES
 from tests.compat.surface import json_keys
-from tests.lab.standing import standing
+from tests.lab.standing import running_lab
 from tests.lab.test_lab_failover import nothing_lost
 from tests.lab.versions import change_all, in_order, other_version
 
@@ -31,11 +31,11 @@ KEYS = Keys()
 @contextmanager
 def released_site(release: str, folder: Path, kubernetes: bool = False) -> Iterator[Lab]:
     """A lab whose daemons, command line and etcd roles are those of a release."""
-    programs = replace(OWN_PROGRAMS, bgplb=other_version(folder, release))
+    programs = replace(LOCAL_PROGRAMS, bgplb=other_version(folder, release))
     options = standard.Options(auth=Auth.CERTIFICATE, profile=standard.Profile.WAN, kubernetes=kubernetes)
     lab = Lab(f"u{os.getpid()}", print, standard.topology(options, programs))
     lab.programs = programs
-    with standing(lab):
+    with running_lab(lab):
         observe.wait_settled(lab, READY_TIMEOUT_S)
         yield lab
 
@@ -49,7 +49,7 @@ def roll(lab: Lab, bgplb: str, machines: list[str]) -> None:
     """Replace every daemon. No probe may be lost, the status must be OK, and the history must continue."""
     before, prober = observe.pool(lab)["history"], Prober(lab)
     change_all(lab, bgplb, machines)
-    lab.inside(lab.topology.orchestrators[0], bgplb, "status", "--wait", "60", timeout_s=90)
+    lab.run_on(lab.topology.orchestrators[0], bgplb, "status", "--wait", "60", timeout_s=90)
     run = prober.stop()
     print(f"{run.counts.lost} of {len(run.sent_ns)} probes lost", flush=True)
     nothing_lost(run)
@@ -57,13 +57,13 @@ def roll(lab: Lab, bgplb: str, machines: list[str]) -> None:
     assert len(after) > len(before) > 0
     for old, new in zip(before, after, strict=False):
         assert all(old[key] == new[key] for key in old.keys() & new.keys())
-    lab.inside(lab.topology.orchestrators[0], bgplb, "history", "check", "--live")
+    lab.run_on(lab.topology.orchestrators[0], bgplb, "history", "check", "--live")
     assert not list(lab.disk_folder.glob("*/lib/*.damaged"))
 
 
 def upgrade(lab: Lab) -> None:
     assert build_version() not in versions(lab)
-    roll(lab, OWN_PROGRAMS.bgplb, in_order(lab))
+    roll(lab, LOCAL_PROGRAMS.bgplb, in_order(lab))
     assert versions(lab) == {build_version()}
     assert json.loads(etcdctl(lab, "get", "--print-value-only", KEYS.meta))["format"] == FORMAT
 
@@ -73,7 +73,7 @@ def agent_json_keys(lab: Lab) -> set[str]:
     found = set()
     for name in (*lab.topology.edges, *lab.topology.gateways):
         (socket,) = lab.path_in(name, "/run/bgplb").glob("*.sock")
-        status = control.ask_socket(str(socket), {"cmd": "status"})
+        status = control.query_socket(str(socket), {"cmd": "status"})
         found |= {key for key in json_keys(status, status["machine"]["role"]) if key.count(".") <= 2}
     return found
 
@@ -86,7 +86,7 @@ def agent_json_keys(lab: Lab) -> set[str]:
         *(pytest.param(release, "folder", marks=pytest.mark.chaos) for release in list(RELEASES)[1:-1]),
     ],
 )
-def test_upgrade_from_a_release_and_rollback(tmp_path: Path, release: str, source: str) -> None:
+def test_upgrade_from_a_release_and_rollback_lose_no_probe(tmp_path: Path, release: str, source: str) -> None:
     with released_site(release, tmp_path, kubernetes=source == "kubernetes") as lab:
         previous, keys = versions(lab), agent_json_keys(lab)
         upgrade(lab)
@@ -96,10 +96,10 @@ def test_upgrade_from_a_release_and_rollback(tmp_path: Path, release: str, sourc
 
 
 @pytest.mark.chaos
-def test_upgrade_from_the_oldest_release(tmp_path: Path) -> None:
+def test_upgrade_from_the_oldest_release_migrates_the_store(tmp_path: Path) -> None:
     with released_site("0.1.0", tmp_path) as lab:
         desired = ("get", "--prefix", "--keys-only", KEYS.desired_all_prefix)
         assert "/base" in etcdctl(lab, *desired)
         upgrade(lab)
         assert "/base" not in etcdctl(lab, *desired)
-        lab.inside(lab.topology.orchestrators[0], OWN_PROGRAMS.bgplb, "doctor", "--all")
+        lab.run_on(lab.topology.orchestrators[0], LOCAL_PROGRAMS.bgplb, "doctor", "--all")

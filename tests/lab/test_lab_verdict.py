@@ -35,7 +35,7 @@ def lab(standing_lab):
 @pytest.fixture
 def bgplb(lab, tmp_path):
     """Run a command on the edge as the operator, and return its output."""
-    (tmp_path / "cli.yaml").write_text(lab.inside("orch-1", "cat", "/etc/bgplb/cli.yaml"))
+    (tmp_path / "cli.yaml").write_text(lab.run_on("orch-1", "cat", "/etc/bgplb/cli.yaml"))
 
     def run(words, code=0):
         done = lab.bgplb(*words.split(), "--config", str(tmp_path / "cli.yaml"), on=EDGE)
@@ -48,14 +48,14 @@ def bgplb(lab, tmp_path):
 
 def test_verify_does_not_blame_a_move_for_background_loss(lab, bgplb):
     expose(lab, f"443/tcp --to {ECHO}")
-    lab.inside(EDGE, "nft", LOSSY)
+    lab.run_on(EDGE, "nft", LOSSY)
     try:
         assert "PARTLY TESTED (background loss" in bgplb("verify failover")
     finally:
-        lab.inside(EDGE, "nft", "delete table ip lossy")
+        lab.run_on(EDGE, "nft", "delete table ip lossy")
 
 
-def test_a_service_on_one_gateway_is_ok_and_one_that_was_lost_is_not(lab, bgplb):
+def test_service_on_one_gateway_is_ok_and_a_lost_service_is_not(lab, bgplb):
     def start(host):
         lab.start(host, Service("web", (sys.executable, "-I", "-S", "-c", SERVER, host, "7000")))
 
@@ -71,9 +71,7 @@ def test_a_service_on_one_gateway_is_ok_and_one_that_was_lost_is_not(lab, bgplb)
     lab.command("gw-a", {"cmd": "stop", "name": "web"})
     wait_for_verdict(lab, "DEGRADED", "fails on gw-a")
     for host in ("gw-a", "orch-1"):
-        (daemon,) = (
-            each.name for each in lab.machine(host).services if each.daemon_of_ours and "bird" not in each.name
-        )
+        (daemon,) = (each.name for each in lab.host(host).services if each.daemon_of_ours and "bird" not in each.name)
         for verb in ("stop", "start"):
             lab.command(host, {"cmd": verb, "name": daemon})
     eventually(lambda: lab.status()["verdict"]["cause"].startswith("the health check of"), True)

@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 import yaml
 from bgplb_lab import control
-from bgplb_lab.demo import EDGE, OWNER, READY_TIMEOUT_S, settled_at_owner
+from bgplb_lab.demo import EDGE, OWNER, READY_TIMEOUT_S, settle_at_owner
 from bgplb_lab.errors import MissingPrerequisite
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatch
 
 from orchestrator.agents.node.self_fencing import MARGIN_S
-from tests.lab.under_fault import DETECTION_MS, OTHER, moved, suffer, went
+from tests.lab.under_fault import DETECTION_MS, OTHER, moved, run_fault, states_entered
 
 pytestmark = pytest.mark.chaos
 
@@ -37,9 +37,9 @@ def rewrite(path: Path, **sections: dict[str, Any]) -> None:
     draft.replace(path)
 
 
-def lent_s(lab: Lab, gateway: str) -> int | None:
+def address_lifetime_s(lab: Lab, gateway: str) -> int | None:
     """Seconds that the gateway's end of the tunnel is still valid; None while it has none, or has it for good."""
-    links = json.loads(lab.inside(gateway, "ip", "-4", "-j", "address", "show", "dev", DEVICE))
+    links = json.loads(lab.run_on(gateway, "ip", "-4", "-j", "address", "show", "dev", DEVICE))
     infos = [info for link in links for info in link.get("addr_info", []) if info["prefixlen"] == 31]
     return next((i["valid_life_time"] for i in infos if i["valid_life_time"] <= TTL_MS / 1000), None)
 
@@ -47,7 +47,7 @@ def lent_s(lab: Lab, gateway: str) -> int | None:
 @pytest.fixture(scope="module")
 def withdrawing_lab(whole_lab: Lab) -> Lab:
     """The lab with `onStoreLoss: withdraw` and leases that are long enough for it."""
-    settled_at_owner(whole_lab, "a test begins")
+    settle_at_owner(whole_lab, "a test begins")
     for gateway in whole_lab.topology.gateways:
         lease = {"ttl_ms": TTL_MS}
         rewrite(whole_lab.path_in(gateway, "/etc/bgplb/node-agent.yaml"), lease=lease)
@@ -57,16 +57,16 @@ def withdrawing_lab(whole_lab: Lab) -> Lab:
     rewrite(manifest, spec={**spec, "failover": {**spec.get("failover", {}), "onStoreLoss": "withdraw"}})
     for gateway in whole_lab.topology.gateways:
         what = f"{gateway} to hold its end of the tunnel on loan"
-        control.wait_for(what, lambda gateway=gateway: lent_s(whole_lab, gateway), READY_TIMEOUT_S)  # type: ignore[misc]
+        control.wait_for(what, lambda gateway=gateway: address_lifetime_s(whole_lab, gateway), READY_TIMEOUT_S)  # type: ignore[misc]
     return whole_lab
 
 
 @pytest.fixture
 def healthy(withdrawing_lab: Lab) -> Iterator[dict[str, Any]]:
     def renewed() -> bool | None:
-        return (lent_s(withdrawing_lab, OWNER) or 0) >= TTL_MS // 1000 - MARGIN_S - 1 or None
+        return (address_lifetime_s(withdrawing_lab, OWNER) or 0) >= TTL_MS // 1000 - MARGIN_S - 1 or None
 
-    pool = settled_at_owner(withdrawing_lab, "a test begins")
+    pool = settle_at_owner(withdrawing_lab, "a test begins")
     # Healing may have just restarted the agent, and one lifetime of its address does not cover two restarts.
     control.wait_for("a full lifetime of the owner's tunnel address", renewed, READY_TIMEOUT_S)
     yield pool
@@ -78,50 +78,56 @@ def healthy(withdrawing_lab: Lab) -> Iterator[dict[str, Any]]:
     [("partition", "etcd"), ("agent-freeze", None), ("agent-kill", None)],
     ids=["cut off from the store", "its agent frozen", "its agent dead"],
 )
-def test_it_stops_announcing_before_its_lease_can_end_and_nothing_is_lost(
+def test_gateway_withdraws_before_its_lease_expires_without_packet_loss(
     withdrawing_lab: Lab, healthy: dict[str, Any], name: str, value: str | None
 ) -> None:
-    seen = suffer(withdrawing_lab, healthy, name, OWNER, value, until=lambda: moved(withdrawing_lab), ends_at=OTHER)
+    seen = run_fault(withdrawing_lab, healthy, name, OWNER, value, until=lambda: moved(withdrawing_lab), ends_at=OTHER)
     assert seen.floor_ms is not None and seen.floor_ms < TTL_MS, "what it announces is gone at the edge"
     assert (seen.states[0], seen.states[-1]) == ("Draining", "ActiveHealthy")
     assert seen.lost == 0
-    assert lent_s(withdrawing_lab, OWNER) is not None, "lent again"
+    assert address_lifetime_s(withdrawing_lab, OWNER) is not None, "lent again"
 
 
-def unmoved(lab: Lab, before: dict[str, Any], watch: RouteWatch, since_ns: int) -> None:
+def assert_unmoved(lab: Lab, before: dict[str, Any], watch: RouteWatch, since_ns: int) -> None:
     """Assert that since then its session was there all the while, and nothing moved."""
     time.sleep(TTL_MS / 1000 + 1)  # by then all that was lent before has gone
-    assert lent_s(lab, OWNER) is not None, "lent again"
-    assert watch.floor_after(since_ns) is None
-    assert went(lab, before) == ()
+    assert address_lifetime_s(lab, OWNER) is not None, "lent again"
+    assert watch.baseline_after(since_ns) is None
+    assert states_entered(lab, before) == ()
 
 
-def test_an_agent_that_is_started_anew_in_time_costs_no_session(withdrawing_lab: Lab, healthy: dict[str, Any]) -> None:
+def test_quick_agent_restart_in_withdraw_mode_keeps_the_bgp_session(
+    withdrawing_lab: Lab, healthy: dict[str, Any]
+) -> None:
     """It has no lease at first, and leaves alone what its former life lent."""
     watch = RouteWatch(withdrawing_lab, EDGE)
     began_ns = time.monotonic_ns()
     withdrawing_lab.command(OWNER, {"cmd": "kill", "name": "node-agent", "hold": False})
-    unmoved(withdrawing_lab, healthy, watch, began_ns)
+    assert_unmoved(withdrawing_lab, healthy, watch, began_ns)
     watch.stop()
 
 
 @pytest.mark.parametrize("way", ["+1h", "-1h"])
-def test_a_clock_that_jumps_costs_no_session(withdrawing_lab: Lab, healthy: dict[str, Any], way: str) -> None:
+def test_clock_jump_in_withdraw_mode_keeps_the_bgp_session(
+    withdrawing_lab: Lab, healthy: dict[str, Any], way: str
+) -> None:
     """A lease is counted by a clock that never jumps, and so are the kernel's addresses."""
     watch = RouteWatch(withdrawing_lab, EDGE)
     began_ns = time.monotonic_ns()
     try:
-        faults.strike(withdrawing_lab, "clock-jump", OWNER, way)
+        faults.inject(withdrawing_lab, "clock-jump", OWNER, way)
     except MissingPrerequisite as missing:
         pytest.skip(f"needs {missing}")
-    unmoved(withdrawing_lab, healthy, watch, began_ns)
+    assert_unmoved(withdrawing_lab, healthy, watch, began_ns)
     watch.stop()
 
 
-def test_without_etcd_at_all_packets_pass_on(withdrawing_lab: Lab, healthy: dict[str, Any]) -> None:
+def test_traffic_continues_in_withdraw_mode_when_etcd_is_down(withdrawing_lab: Lab, healthy: dict[str, Any]) -> None:
     """All gateways give their sessions up. The edge, which sees that their probes pass, leaves its routes alone."""
-    seen = suffer(withdrawing_lab, healthy, "etcd-stop", "all", last_s=TTL_MS / 1000 + 4, ends_at=None)
+    seen = run_fault(withdrawing_lab, healthy, "etcd-stop", "all", last_s=TTL_MS / 1000 + 4, ends_at=None)
     assert seen.floor_ms is not None and seen.floor_ms < TTL_MS + DETECTION_MS
     assert seen.during.lost == 0
-    control.wait_for(f"{OWNER} to have it on loan again", lambda: lent_s(withdrawing_lab, OWNER), READY_TIMEOUT_S)
-    settled_at_owner(withdrawing_lab, "a test ends")
+    control.wait_for(
+        f"{OWNER} to have it on loan again", lambda: address_lifetime_s(withdrawing_lab, OWNER), READY_TIMEOUT_S
+    )
+    settle_at_owner(withdrawing_lab, "a test ends")

@@ -21,16 +21,16 @@ def failing(times):
 
 def test_a_paused_lan_run_is_repeated_and_counted(monkeypatch):
     monkeypatch.setattr(pauses, "stolen_ms", count(step=100).__next__)
-    repeats = pauses.Repeats(Profile.LAN, print)
+    repeats = pauses.PauseRetrier(Profile.LAN, print)
     assert (repeats.run(failing(2)), repeats.count) == ("measured", 2)
 
 
 @pytest.mark.parametrize(
     ("profile", "stolen_ms", "failures"),
-    [(Profile.FAST, 1000, 1), (Profile.LAN, 20, 1), (Profile.LAN, 100, pauses.ATTEMPTS)],
+    [(Profile.FAST, 1000, 1), (Profile.LAN, 20, 1), (Profile.LAN, 100, pauses.MAX_ATTEMPTS)],
     ids=["another profile", "no pause", "too often"],
 )
-def test_other_failures_end_the_benchmark(monkeypatch, profile, stolen_ms, failures):
+def test_benchmark_failure_without_a_host_pause_is_not_retried(monkeypatch, profile, stolen_ms, failures):
     monkeypatch.setattr(pauses, "stolen_ms", count(step=stolen_ms).__next__)
     with pytest.raises(LabError):
-        pauses.Repeats(profile, print).run(failing(failures))
+        pauses.PauseRetrier(profile, print).run(failing(failures))

@@ -8,16 +8,16 @@ from pathlib import Path
 import pytest
 from bgplb_lab import control
 from bgplb_lab.benchmarks import rivals, rivals_bench
-from bgplb_lab.benchmarks.rivals_bench import Turn
+from bgplb_lab.benchmarks.rivals_bench import RoundResult
 from bgplb_lab.demo import EDGE, OWNER
 from bgplb_lab.errors import MissingPrerequisite
 from bgplb_lab.lab import port_name
-from bgplb_lab.topology import Machine
+from bgplb_lab.topology import Host
 from rich.console import Console
 
-WAYS = {way.name: way.topology for way in rivals.ways()}
-OURS = WAYS["bgplb"]
-RIVALS = {name: lab for name, lab in WAYS.items() if name != "bgplb"}
+SYSTEMS = {way.name: way.topology for way in rivals.failover_systems()}
+OURS = SYSTEMS["bgplb"]
+RIVALS = {name: lab for name, lab in SYSTEMS.items() if name != "bgplb"}
 FILES = {
     f"{name} {machine.name} {Path(path).name}": text
     for name, lab in RIVALS.items()
@@ -28,12 +28,12 @@ IFF_MULTICAST = 0x1000  # linux/if.h
 CHECKS = {"bird.conf": ("bird", "-p", "-c"), "keepalived.conf": ("keepalived", "--config-test", "--use-file")}
 
 
-def wires(machine: Machine) -> tuple[object, ...]:
+def wires(machine: Host) -> tuple[object, ...]:
     """What packets meet on a machine, whoever runs on it."""
     return machine.ports, machine.sysctls, machine.nft
 
 
-def test_all_have_the_same_network_and_are_asked_the_same() -> None:
+def test_rival_labs_have_the_same_network_and_services() -> None:
     for name, lab in RIVALS.items():
         assert {each: wires(lab.machines[each]) for each in lab.machines} == {
             each: wires(OURS.machines[each]) for each in lab.machines
@@ -41,7 +41,7 @@ def test_all_have_the_same_network_and_are_asked_the_same() -> None:
         assert (lab.services, lab.unmanaged, lab.profile) == (OURS.services, OURS.unmanaged, OURS.profile)
 
 
-def test_rivals_run_without_anything_of_ours_and_are_let_through_as_soon() -> None:
+def test_rival_labs_run_no_bgplb_daemon_and_get_the_same_priority() -> None:
     """And what is left out has no part in the way of a packet."""
     urgent = {service.nice for service in OURS.machines[OWNER].services}
     for lab in RIVALS.values():
@@ -51,17 +51,17 @@ def test_rivals_run_without_anything_of_ours_and_are_let_through_as_soon() -> No
         assert not {"etcd", "orchestrator"} & {machine.role for machine in lab.machines.values()}
 
 
-def test_names_fit_the_kernel_and_each_wire_is_one_network() -> None:
+def test_rival_lab_has_valid_interface_names_and_one_network_per_link() -> None:
     ports = [(machine.name, port) for machine in OURS.machines.values() for port in machine.ports]
     assert [name for name in (port_name(machine, port) for machine, port in ports) if len(name) > 15] == []
     on_lan = [ip_interface(text) for _, port in ports if port.bridge == rivals.EDGE_LAN for text in port.addresses]
-    on_lan.append(ip_interface(f"{rivals.VIRTUAL}/28"))
+    on_lan.append(ip_interface(f"{rivals.VIRTUAL_IP}/28"))
     assert len({address.ip for address in on_lan}) == len(on_lan) == 7
     assert len({address.network for address in on_lan}) == 2
 
 
 @pytest.mark.parametrize("which", FILES)
-def test_their_configurations_are_accepted(which: str, tmp_path: Path) -> None:
+def test_bird_and_keepalived_accept_the_rival_configs(which: str, tmp_path: Path) -> None:
     program, *options = CHECKS.get(which.split()[-1], ("",))
     if shutil.which(program, path=control.SERVICE_PATH) is None:
         pytest.skip(f"needs {program}")
@@ -76,12 +76,16 @@ def test_their_configurations_are_accepted(which: str, tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_each_begins_as_often_as_the_others() -> None:
+def test_rivals_benchmark_rotates_the_starting_order() -> None:
     assert ["".join(each) for each in rivals_bench.rounds("ABC", 4)] == ["ABC", "BCA", "CAB", "ABC"]
 
 
-def test_the_table_has_median_and_worst_of_every_turn() -> None:
-    turns = [Turn(120, 100, 2.5, 180, 0, 2000), Turn(150, 100, 0, None, 3, 2100), Turn(90, 100, 0, 190, 0, 2050)]
+def test_rivals_table_shows_median_and_worst_of_all_rounds() -> None:
+    turns = [
+        RoundResult(120, 100, 2.5, 180, 0, 2000),
+        RoundResult(150, 100, 0, None, 3, 2100),
+        RoundResult(90, 100, 0, 190, 0, 2050),
+    ]
     document = rivals_bench.document_of({"one": turns, "other": turns[1:2]}, 0.456)
     assert [turn["outage_ms"] for turn in document["ways"]["one"]] == [120, 150, 90]
     console = Console(width=80)
@@ -97,7 +101,7 @@ def test_the_table_has_median_and_worst_of_every_turn() -> None:
     ]
 
 
-def test_without_keepalived_nothing_is_begun(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rivals_benchmark_refuses_to_start_without_keepalived(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(control, "SERVICE_PATH", "/nowhere")
     with pytest.raises(MissingPrerequisite, match="make bench-rivals"):
         rivals_bench.bench("never", print, 1)

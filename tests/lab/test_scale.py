@@ -9,7 +9,7 @@ from bgplb_lab.benchmarks import scale
 from bgplb_lab.errors import LabError
 
 
-def test_prefixes_are_apart_and_in_the_aggregate() -> None:
+def test_scale_benchmark_prefixes_are_distinct_and_in_the_aggregate() -> None:
     found = scale.prefixes(5000)
     assert len(set(found)) == 5000
     assert found[0] == "198.18.0.0/32"
@@ -25,10 +25,10 @@ def test_the_manifests_hold_dual_stack_pools_and_fit_the_file_limit() -> None:
 
 def test_a_route_moves_with_its_nexthop_object() -> None:
     events = [{"event": "nexthop", "t_ns": t_ns, "id": number} for t_ns, number in ((5, 1), (12, 1), (13, 2), (20, 1))]
-    assert scale.steered(events, 10, {"a", "b", "c"}, {"a": 1, "b": 2, "c": 3, "other": 1}) == {"a": 12, "b": 13}
+    assert scale.reroute_times(events, 10, {"a", "b", "c"}, {"a": 1, "b": 2, "c": 3, "other": 1}) == {"a": 12, "b": 13}
 
 
-def test_a_record_counts_when_its_line_is_complete() -> None:
+def test_scale_benchmark_counts_a_record_once_its_line_is_complete() -> None:
     chunks = [
         (1, b'PUT\n/a\n{"owner": "old", "state": "ActiveHealthy"}\nPUT\n/a\n{"owner": "new", '),
         (2, b'"state": "PeerUpdated"}\n'),
@@ -45,17 +45,17 @@ def test_a_pool_is_steered_by_the_first_new_route_after_the_cut() -> None:
         {"event": "listening"}, event("new", 5, "a"), event("del", 11, "a"), event("new", 12, "a", 10177),
         event("new", 20, "a"), event("new", 30, "a"), event("new", 25, "b"), event("new", 26, "other"),
     ]  # fmt: skip
-    assert scale.steered(events, 10, {"a", "b", "c"}) == {"a": 20, "b": 25}
+    assert scale.reroute_times(events, 10, {"a", "b", "c"}) == {"a": 20, "b": 25}
 
 
-def test_the_load_of_a_process_is_read_and_one_that_ended_is_named() -> None:
-    mine = scale.load(os.getpid())
+def test_process_usage_is_read_and_an_exited_process_is_reported() -> None:
+    mine = scale.process_usage(os.getpid())
     assert mine.cpu_s > 0 and mine.rss_mb > 1
 
     def spend(_seconds: float) -> None:
         sum(range(10**6))
 
-    rows = scale.measured({"me": os.getpid()}, 1.0, spend)
+    rows = scale.measure_usage({"me": os.getpid()}, 1.0, spend)
     assert rows["me"]["rss_mb"] > 1
     with pytest.raises(LabError, match="ended while its load was measured"):
-        scale.load(2**22 + 1)
+        scale.process_usage(2**22 + 1)

@@ -8,10 +8,10 @@ import yaml
 from bgplb_lab import scenario_file, scenario_runner, standard
 from bgplb_lab.checks import Check
 from bgplb_lab.conditions import WAN
-from bgplb_lab.counting import Counts
+from bgplb_lab.counting import ProbeStats
 from bgplb_lab.errors import BadInput
 from bgplb_lab.faults.load import Transfers
-from bgplb_lab.scenario_file import Expect, Script
+from bgplb_lab.scenario_file import Expect, Scenario
 
 LAB = standard.topology()
 GOOD = """\
@@ -40,13 +40,13 @@ expect:
 """
 
 
-def read(tmp_path: Path, text: str) -> Script:
+def read(tmp_path: Path, text: str) -> Scenario:
     path = tmp_path / "night.yaml"
     path.write_text(text, encoding="utf-8")
     return scenario_file.load(path, LAB)
 
 
-def test_a_good_file_is_read_with_its_repetitions_written_out(tmp_path: Path) -> None:
+def test_scenario_file_is_parsed_with_repeats_expanded(tmp_path: Path) -> None:
     found = read(tmp_path, GOOD)
     assert [step.verb for step in found.steps] == [
         "fault", *["fault", "pause_ms", "heal"] * 2, "heal", "move", "settled"
@@ -85,7 +85,9 @@ def test_a_good_file_is_read_with_its_repetitions_written_out(tmp_path: Path) ->
         ("moves: 1", "moves: 1\n  moves: 2", "'moves'", "given twice"),
     ],
 )
-def test_bad_input_is_one_sentence(tmp_path: Path, old: str, new: str, field: str, allowed: str) -> None:
+def test_invalid_scenario_file_gives_a_one_line_error(
+    tmp_path: Path, old: str, new: str, field: str, allowed: str
+) -> None:
     assert old in GOOD
     with pytest.raises(BadInput) as refused:
         read(tmp_path, GOOD.replace(old, new, 1))
@@ -97,7 +99,7 @@ def test_bad_input_is_one_sentence(tmp_path: Path, old: str, new: str, field: st
     assert refused.value.exit_code == 3
 
 
-def test_a_folder_a_missing_file_and_bytes_are_refused(tmp_path: Path) -> None:
+def test_unreadable_or_non_utf8_scenario_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(BadInput, match="can't be read"):
         scenario_file.load(tmp_path, LAB)
     with pytest.raises(BadInput, match="flapping-active"):
@@ -107,7 +109,7 @@ def test_a_folder_a_missing_file_and_bytes_are_refused(tmp_path: Path) -> None:
         scenario_file.load(tmp_path / "x.yaml", LAB)
 
 
-def test_too_many_steps_are_refused(tmp_path: Path) -> None:
+def test_scenario_with_too_many_steps_is_rejected(tmp_path: Path) -> None:
     steps: object = [{"pause_ms": 0}]
     for _ in range(2):
         steps = [{"repeat": 100, "steps": steps}]
@@ -124,7 +126,7 @@ def test_every_scenario_of_the_library_can_be_read(path: Path) -> None:
 
 
 def outcome(owners: tuple[str, ...] = ("gw-a", "gw-b"), floor_ms: float | None = 100.0) -> scenario_runner.Outcome:
-    counts = Counts(1.0, 1000, 110, 0, 110.0, 500, ())
+    counts = ProbeStats(1.0, 1000, 110, 0, 110.0, 500, ())
     return scenario_runner.Outcome(owners[-1], owners, 1, (), counts, floor_ms, transfers=Transfers(1000, ("reset",)))
 
 
@@ -132,14 +134,14 @@ FULL = Expect("standby", 1, 1, 1, 110, 1.1, 0.74, 0.2, 0.1, 1)
 
 
 def failed(expect: Expect, seen: scenario_runner.Outcome) -> list[str]:
-    checks = scenario_runner.checked(Script("a", "b", (), expect), seen, {"active": "gw-a", "standby": "gw-b"})
+    checks = scenario_runner.run_checks(Scenario("a", "b", (), expect), seen, {"active": "gw-a", "standby": "gw-b"})
     return [check.name for check in checks if not check.ok]
 
 
-def test_what_is_expected_and_so_passes() -> None:
+def test_scenario_outcome_that_meets_expectations_passes() -> None:
     assert failed(FULL, outcome()) == []
-    assert len(scenario_runner.checked(Script("a", "b", (), FULL), outcome(), {"standby": "gw-b"})) == len(
-        scenario_file.EXPECT
+    assert len(scenario_runner.run_checks(Scenario("a", "b", (), FULL), outcome(), {"standby": "gw-b"})) == len(
+        scenario_file.EXPECT_FIELDS
     )
 
 
@@ -161,18 +163,18 @@ def test_what_is_expected_and_so_passes() -> None:
         (Expect(), replace(outcome(), status=Check("status", False, "")), "status"),
     ],
 )
-def test_what_is_not_as_expected_fails_its_check(expect: Expect, seen: scenario_runner.Outcome, name: str) -> None:
+def test_unmet_scenario_expectation_fails_its_check(expect: Expect, seen: scenario_runner.Outcome, name: str) -> None:
     assert failed(expect, seen) == [name]
 
 
-def test_owners_are_told_in_turn() -> None:
+def test_scenario_runner_lists_successive_owners() -> None:
     history = [{"seq": number, "owner": owner} for number, owner in enumerate(["gw-a", "gw-b", "gw-b", None, "gw-a"])]
     assert scenario_runner.owners({"history": history}, 0, "gw-a") == ("gw-a", "gw-b", "gw-a")
     assert scenario_runner.owners({"history": history}, 4, "gw-a") == ("gw-a",)
 
 
-def test_a_scenario_chooses_its_lab(tmp_path: Path) -> None:
-    assert read(tmp_path, GOOD).options == standard.PLAIN
+def test_scenario_file_sets_the_lab_options(tmp_path: Path) -> None:
+    assert read(tmp_path, GOOD).options == standard.DEFAULT_OPTIONS
     assert read(tmp_path, GOOD + "network: wan").options.network == WAN
     options = read(tmp_path, GOOD + "network: {preset: wan, rtt_ms: 0, firewalls: false}\nhealth_check: true").options
     assert options.network == replace(WAN, rtt_ms=0, firewalls=False)
@@ -192,6 +194,6 @@ def test_a_scenario_chooses_its_lab(tmp_path: Path) -> None:
         ("network: wan\nsteps: [{fault: uplink-cut, on: nat-b}]", "allowed: nat-a$"),
     ],
 )
-def test_an_impossible_lab_is_refused(tmp_path: Path, text: str, error: str) -> None:
+def test_scenario_with_impossible_lab_options_is_rejected(tmp_path: Path, text: str, error: str) -> None:
     with pytest.raises(BadInput, match=error):
         read(tmp_path, ("scenario: x\nteaches: x\nexpect: {moves: 1}\n" if "steps" in text else GOOD) + text)

@@ -13,7 +13,7 @@ def samples(seconds: range, word: str = "OUTAGE", reason: str = "edge edge-1: si
     return [Sample(t * S, word, (reason,)) if t in seconds else Sample(t * S, "OK") for t in range(-5, 40)]
 
 
-def test_a_timely_report_that_names_the_host_passes() -> None:
+def test_status_check_passes_a_timely_report_that_names_the_host() -> None:
     check = status_check.check([(0, 30 * S)], samples(range(10, 29)), [EDGE])
     assert (check.ok, check.detail) == (True, "after 10.0 s, at most 10 s")
 
@@ -31,7 +31,7 @@ MISSES = {
 
 
 @pytest.mark.parametrize("name", MISSES)
-def test_a_missed_loss_fails(name: str) -> None:
+def test_status_check_fails_on_unreported_traffic_loss(name: str) -> None:
     check = status_check.check([(0, 30 * S)], MISSES[name], [EDGE])
     assert not check.ok
     assert "edge-1 not reported" in check.detail
@@ -43,7 +43,7 @@ def test_a_loss_without_any_fault_must_be_reported_too() -> None:
 
 def test_older_and_healed_faults_do_not_explain_a_loss() -> None:
     injections = [Injection(("gw-b",), -S), EDGE, Injection(("gw-a",), S, 2 * S)]
-    assert status_check.at_fault(injections, 3 * S, 9 * S) == ("edge-1",)
+    assert status_check.suspect_hosts(injections, 3 * S, 9 * S) == ("edge-1",)
 
 
 def test_only_uninterrupted_losses_over_the_limit_count() -> None:
@@ -52,7 +52,7 @@ def test_only_uninterrupted_losses_over_the_limit_count() -> None:
 
 
 def test_a_host_without_an_agent_is_represented_by_its_neighbours() -> None:
-    assert scenario_runner.blamed_for(standard.topology(), "nat-b") == ("gw-b",)
-    assert scenario_runner.blamed_for(standard.topology(standard.Options(network=WAN)), "nat-a") == ("gw-a", "gw-b")
-    assert scenario_runner.blamed_for(standard.topology(), "transit") == ("edge-1",)
-    assert scenario_runner.blamed_for(standard.topology(), "etcd-1") == ()
+    assert scenario_runner.suspect_hosts(standard.topology(), "nat-b") == ("gw-b",)
+    assert scenario_runner.suspect_hosts(standard.topology(standard.Options(network=WAN)), "nat-a") == ("gw-a", "gw-b")
+    assert scenario_runner.suspect_hosts(standard.topology(), "transit") == ("edge-1",)
+    assert scenario_runner.suspect_hosts(standard.topology(), "etcd-1") == ()

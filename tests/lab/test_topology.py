@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 from bgplb_lab import cluster, configs, standard
-from bgplb_lab.addresses import FLOOR_PREFIX, SITES
+from bgplb_lab.addresses import BASELINE_PREFIX, SITES
 from bgplb_lab.egress import demo as egress
 from bgplb_lab.guest import route_monitor
-from bgplb_lab.lab import WRITTEN, port_name
+from bgplb_lab.lab import TOPOLOGY_ADAPTER, port_name
 from bgplb_lab.standard import Options
-from bgplb_lab.topology import Auth, Machine, Programs, Role
+from bgplb_lab.topology import Auth, Host, Programs, Role
 from pydantic import BaseModel
 
 from orchestrator.config.cli import CliConfig
@@ -24,7 +24,7 @@ from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.files import parse
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.orchestrator import OrchestratorConfig
-from orchestrator.intent.folder import read_now
+from orchestrator.intent.folder import read_folder
 
 PROGRAMS = Programs("/opt/python", "/opt/bgplb", "/opt/scripts")
 LAB = standard.topology(Options(edges=2), PROGRAMS)
@@ -44,7 +44,7 @@ def test_every_bridge_joins_machines() -> None:
     assert set(joined) == set(LAB.bridges) and min(joined.values()) >= 2
 
 
-def test_a_lab_of_one_edge_is_a_part_of_the_other() -> None:
+def test_one_edge_lab_is_a_subset_of_the_two_edge_lab() -> None:
     alone = standard.topology(programs=PROGRAMS)
     assert set(LAB.machines) - set(alone.machines) == {"edge-2"}
     for name, machine in alone.machines.items():
@@ -52,7 +52,7 @@ def test_a_lab_of_one_edge_is_a_part_of_the_other() -> None:
         assert machine.files == LAB.machines[name].files or machine.role is Role.TRANSIT
 
 
-def test_a_third_gateway_has_the_wires_of_the_others_and_only_tenants_have_it() -> None:
+def test_only_the_tenant_lab_has_a_third_gateway_wired_like_the_others() -> None:
     assert (LAB.gateways, TENANTS.gateways) == (("gw-a", "gw-b"), ("gw-a", "gw-b", "gw-c"))
     wires = {name: [(port.name, port.mtu) for port in TENANTS.machines[name].ports] for name in TENANTS.gateways}
     assert wires["gw-a"] == wires["gw-b"] == wires["gw-c"]
@@ -65,7 +65,7 @@ def test_a_third_gateway_has_the_wires_of_the_others_and_only_tenants_have_it() 
     )
 
 
-def test_a_lab_with_a_cluster_is_the_other_and_a_control_plane() -> None:
+def test_kubernetes_lab_adds_only_a_control_plane_host() -> None:
     assert set(CLUSTER.machines) - set(LAB.machines) == {"kube-1"}
     intent = parse(CLUSTER.machines["orch-1"].files["bgplb/orchestrator.yaml"].encode(), OrchestratorConfig, "")
     assert intent.kubernetes is not None
@@ -73,10 +73,10 @@ def test_a_lab_with_a_cluster_is_the_other_and_a_control_plane() -> None:
     assert all(bool(machine.nft) == (machine.role is Role.NAT_BOX) for machine in CLUSTER.machines.values())
 
 
-def test_a_machine_is_given_its_own_log_in_at_the_cluster_and_no_other() -> None:
+def test_lab_host_gets_only_its_own_kubernetes_credentials() -> None:
     issuer = cluster.ClusterIssuer()
     dealt = {machine.name: dict(issuer.files(machine)) for machine in EVERY}
-    assert {name for name, files in dealt.items() if not files} == {*CLUSTER.having(Role.FABRIC, Role.ETCD, Role.EDGE,
+    assert {name for name, files in dealt.items() if not files} == {*CLUSTER.with_role(Role.FABRIC, Role.ETCD, Role.EDGE,
         Role.NAT_BOX, Role.TRANSIT, Role.CLIENT)}  # fmt: skip
     users = {name: {path for path in files if path.endswith(".key")} for name, files in dealt.items()}
     assert users["gw-a"] == {"kube-proxy.key", "kubelet.key"}
@@ -87,10 +87,10 @@ def test_a_machine_is_given_its_own_log_in_at_the_cluster_and_no_other() -> None
 
 @pytest.mark.parametrize("auth", list(Auth))
 @pytest.mark.parametrize("kubernetes", [False, True])
-def test_a_topology_is_read_as_it_was_written(auth: Auth, kubernetes: bool) -> None:
+def test_lab_topology_round_trips_through_json(auth: Auth, kubernetes: bool) -> None:
     """Every command but `up` knows the lab by that note alone."""
     lab = standard.topology(Options(edges=2, auth=auth, kubernetes=kubernetes))
-    assert WRITTEN.validate_json(WRITTEN.dump_json(lab)) == lab
+    assert TOPOLOGY_ADAPTER.validate_json(TOPOLOGY_ADAPTER.dump_json(lab)) == lab
 
 
 def test_no_address_is_given_twice_and_each_bridge_is_one_network() -> None:
@@ -102,7 +102,7 @@ def test_no_address_is_given_twice_and_each_bridge_is_one_network() -> None:
 
 
 @pytest.mark.parametrize("machine", [machine for machine in EVERY if machine.role is Role.GATEWAY])
-def test_a_power_cut_takes_the_underlay_first(machine: Machine) -> None:
+def test_a_power_cut_takes_the_underlay_first(machine: Host) -> None:
     assert machine.ports[0].bridge.startswith("nat-")
 
 
@@ -126,11 +126,11 @@ def test_the_daemons_accept_their_configs(auth: Auth) -> None:
 
 
 @pytest.mark.parametrize("edges", [1, 2])
-def test_the_manifests_are_good_intent(edges: int, tmp_path: Path) -> None:
+def test_lab_manifests_are_valid(edges: int, tmp_path: Path) -> None:
     lab = standard.topology(Options(edges))
     for name, text in lab.manifests.items():
         (tmp_path / name).write_text(text)
-    intent = read_now(tmp_path)
+    intent = read_folder(tmp_path)
     assert list(intent.problems) == []
     assert [edge.name for edge in intent.edge_gateways[0].edges] == list(lab.edges)
     assert [pool.name for pool in intent.pools] == [lab.pool]
@@ -166,15 +166,15 @@ def route_message(kind: int, prefix: str, table: int) -> bytes:
 
 
 def test_the_route_listener_reads_tables_above_255_and_skips_other_messages() -> None:
-    data = route_message(25, FLOOR_PREFIX, 10177) + route_message(20, "10.0.0.0/8", 254)
+    data = route_message(25, BASELINE_PREFIX, 10177) + route_message(20, "10.0.0.0/8", 254)
     data += route_message(24, "192.0.2.0/26", 254)
     assert list(route_monitor.route_changes(data)) == [
-        {"event": "del", "table": 10177, "prefix": FLOOR_PREFIX, "device": 9},
+        {"event": "del", "table": 10177, "prefix": BASELINE_PREFIX, "device": 9},
         {"event": "new", "table": 254, "prefix": "192.0.2.0/26", "device": 9},
     ]
 
 
-def test_the_route_listener_stamps_a_whole_burst_before_it_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_route_monitor_timestamps_a_whole_burst_before_writing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Writing a thousand changes takes time that the move, whose end is measured, would miss."""
     monkeypatch.setattr(route_monitor, "QUIET_S", 0.3)
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -182,23 +182,23 @@ def test_the_route_listener_stamps_a_whole_burst_before_it_writes(monkeypatch: p
         theirs.send(b"first")
         later = threading.Timer(0.1, theirs.send, [b"second"])
         later.start()
-        (first_ns, first), (second_ns, second) = route_monitor.burst(ours)
+        (first_ns, first), (second_ns, second) = route_monitor.read_burst(ours)
         later.join()
         assert (first, second) == (b"first", b"second")
         assert first_ns < second_ns
-        monkeypatch.setattr(route_monitor, "LONGEST_NS", 0)
+        monkeypatch.setattr(route_monitor, "MAX_BURST_NS", 0)
         theirs.send(b"third")
         theirs.send(b"fourth")
-        assert len(route_monitor.burst(ours)) == 1, "what never ends is written all the same"
+        assert len(route_monitor.read_burst(ours)) == 1, "what never ends is written all the same"
 
 
-def test_a_torn_message_ends_the_reading() -> None:
+def test_route_monitor_stops_parsing_at_a_truncated_message() -> None:
     assert list(route_monitor.route_changes(bytes(40))) == []
 
 
 def test_home_gateways_have_one_interface_behind_one_router() -> None:
     home = standard.topology(standard.HOME)
-    (router,) = home.having(Role.NAT_BOX)
+    (router,) = home.with_role(Role.NAT_BOX)
     inside = home.machines[router].ports[-1]
     for name in home.gateways:
         assert [port.bridge for port in home.machines[name].ports] == [inside.bridge]

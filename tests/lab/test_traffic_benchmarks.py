@@ -14,7 +14,7 @@ from bgplb_lab.benchmarks import loaded, sync_cost, throughput, traffic
 from bgplb_lab.checks import Check
 from bgplb_lab.errors import MissingPrerequisite
 from bgplb_lab.probes import ProbeRun
-from bgplb_lab.topology import OWN_PROGRAMS
+from bgplb_lab.topology import LOCAL_PROGRAMS
 
 MS = 1_000_000
 
@@ -23,9 +23,9 @@ def failed(checks: list[Check]) -> list[str]:
     return [check.name for check in checks if not check.ok]
 
 
-def test_a_missing_program_is_named_with_its_cure() -> None:
+def test_missing_benchmark_program_is_reported_with_a_fix() -> None:
     with pytest.raises(MissingPrerequisite, match="missing: no-such-program; `make setup-traffic`"):
-        traffic.need("sh", "no-such-program")
+        traffic.require_programs("sh", "no-such-program")
 
 
 def test_paired_rounds_cancel_a_drift_and_keep_a_real_difference() -> None:
@@ -54,15 +54,15 @@ def test_the_outage_ends_when_both_families_answer_again() -> None:
         ({"flows_per_s": 4000}, "load was reached"),
     ],
 )
-def test_each_missed_target_of_a_loaded_cut_fails(change: dict[str, float], check: str) -> None:
-    good = loaded.Cut(120, 125, 130, 1.08, 4990, 300, True, 1000, 990, 0)
+def test_failover_under_load_benchmark_fails_each_missed_target(change: dict[str, float], check: str) -> None:
+    good = loaded.LoadedCut(120, 125, 130, 1.08, 4990, 300, True, 1000, 990, 0)
     assert (failed(loaded.checks([good], 5000)), failed(loaded.checks([replace(good, **change)], 5000))) == (
         [],
         [check],
     )
 
 
-def test_cheap_sync_that_skips_flows_fails() -> None:
+def test_sync_cost_benchmark_fails_if_flows_are_skipped() -> None:
     cost = {"flows": "udp", "count": 1000, "ratio": {"sender": 0.5, "receiver": 1.6}}
     cost |= {"bgplb": {"replicas": 900}, "conntrackd": {"replicas": 1000}}
     resync = {"wanted": 1000, "entries": 1000, "replicas": 999, "seconds": 1.0}
@@ -84,7 +84,7 @@ def test_the_generator_tells_surviving_connections_from_broken_ones(echoes: int)
     with socket.create_server(("127.0.0.1", 0)) as server:
         threading.Thread(target=serve, daemon=True).start()
         port = str(server.getsockname()[1])
-        argv = OWN_PROGRAMS.script("flows", "tcp", "0", "1", "127.0.0.1", port, "5", port)
+        argv = LOCAL_PROGRAMS.script("flows", "tcp", "0", "1", "127.0.0.1", port, "5", port)
         result = json.loads(subprocess.run(argv, capture_output=True, check=True).stdout.splitlines()[-1])
         server.shutdown(socket.SHUT_RDWR)
     assert {survived for _, survived in result["kept"]} == {echoes > 1}

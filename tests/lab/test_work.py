@@ -29,7 +29,7 @@ async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> No
     writer.close()
 
 
-async def test_answers_under_way_at_the_end_are_waited_for() -> None:
+async def test_workload_waits_for_in_flight_replies_before_counting_loss() -> None:
     server = await asyncio.start_server(echo, "127.0.0.1", 0)
     address = server.sockets[0].getsockname()
     late, _ = await asyncio.get_running_loop().create_datagram_endpoint(Late, local_addr=address)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from bgplb_lab import control, observe
-from bgplb_lab.counting import Counts
+from bgplb_lab.counting import ProbeStats
 from bgplb_lab.demo import EDGE, OWNER
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
@@ -17,19 +17,19 @@ from bgplb_lab.topology import Profile
 OTHER = "gw-b"
 QUIET_PROBES = 250
 LONG_S = 40.0
-DETECTION_MS = float(Profile.FAST.notice_ms)
+DETECTION_MS = float(Profile.FAST.detection_ms)
 """What BFD needs by its own numbers: the floor of a fault of which the unmanaged prefix feels nothing."""
 
 
 @dataclass(frozen=True)
-class Seen:
+class FaultOutcome:
     """What a fault did. `states` are those entered since before it; `during` and `since_heal` are its packets."""
 
     before: dict[str, Any]
     states: tuple[str, ...]
     machine: dict[str, Any]
-    during: Counts
-    since_heal: Counts
+    during: ProbeStats
+    since_heal: ProbeStats
     floor_ms: float | None
     restless_s: float
 
@@ -44,7 +44,7 @@ class Seen:
         return self.during.lost + self.since_heal.lost
 
 
-def within(counts: Counts, floor_ms: float | None, bound: float) -> None:
+def assert_outage_within(counts: ProbeStats, floor_ms: float | None, bound: float) -> None:
     """Assert that the outage is at most `bound` times the floor, without what the probes' sender was late by itself.
 
     Where it is not, and that sender, which comes before all else, had to pause longer than a BFD interval, then nothing
@@ -57,7 +57,7 @@ def within(counts: Counts, floor_ms: float | None, bound: float) -> None:
     assert ratio <= bound, f"{counts.outage_ms:.0f} ms are {ratio:.2f} x the floor of {floor_ms:.0f} ms, not {bound}"
 
 
-def went(lab: Lab, before: dict[str, Any]) -> tuple[str, ...]:
+def states_entered(lab: Lab, before: dict[str, Any]) -> tuple[str, ...]:
     """The states entered since `before`."""
     return observe.states_since(observe.pool(lab), observe.last_seq(before))
 
@@ -69,15 +69,15 @@ def condition(lab: Lab, name: str) -> bool | None:
 
 def moved(lab: Lab) -> bool | None:
     """True once the other gateway has the pool and serves it."""
-    return True if observe.situation(lab, OTHER, with_standby=False)[0] is not None else None
+    return True if observe.check_settled(lab, OTHER, with_standby=False)[0] is not None else None
 
 
-def number_at(run: ProbeRun, stamp_ns: int) -> int:
+def probe_index_at(run: ProbeRun, stamp_ns: int) -> int:
     """The probe that is due at that stamp."""
     return max(0, int((stamp_ns - run.start_ns) / (run.interval_ms * 1e6)))
 
 
-def suffer(
+def run_fault(
     lab: Lab,
     before: dict[str, Any],
     name: str,
@@ -87,36 +87,36 @@ def suffer(
     until: Callable[[], object | None] | None = None,
     last_s: float = 2.0,
     ends_at: str | None = OWNER,
-) -> Seen:
+) -> FaultOutcome:
     """Strike under probes, wait `until` something is so (or `last_s`), heal, wait for a settled pool with a standby."""
     watch = RouteWatch(lab, EDGE)
     prober = Prober(lab)
     prober.wait_until(QUIET_PROBES)
-    t0_ns = faults.strike(lab, name, node, value)
+    t0_ns = faults.inject(lab, name, node, value)
     if until is None:
         time.sleep(last_s)
     else:
         # Asking a replica costs it time: the first look comes after the move.
-        prober.wait_until(prober.due_now() + QUIET_PROBES)
+        prober.wait_until(prober.current_seq() + QUIET_PROBES)
         control.wait_for(f"what {name} on {node} must lead to", until, LONG_S, 0.1)
-    prober.wait_until(prober.due_now() + QUIET_PROBES)
-    fell_ns = watch.floor_after(t0_ns)
+    prober.wait_until(prober.current_seq() + QUIET_PROBES)
+    fell_ns = watch.baseline_after(t0_ns)
     healing_ns = time.monotonic_ns()
-    if faults.FAULTS[name].lasts:
+    if faults.FAULTS[name].is_persistent:
         faults.heal(lab, name, node, value)
     machine = observe.wait_settled(lab, LONG_S, ends_at)
     settled_ns = time.monotonic_ns()
-    prober.wait_until(prober.due_now() + QUIET_PROBES)
+    prober.wait_until(prober.current_seq() + QUIET_PROBES)
     run = prober.stop()
     if node != EDGE or name not in ("edge-reboot", "power-cut"):
         watch.stop()
-    middle = number_at(run, healing_ns)
-    return Seen(
+    middle = probe_index_at(run, healing_ns)
+    return FaultOutcome(
         before,
         observe.states_since(observe.pool(lab), observe.last_seq(before)),
         machine,
-        run.cut(0, middle).counts,
-        run.cut(middle, len(run.sent_ns)).counts,
+        run.subrange(0, middle).counts,
+        run.subrange(middle, len(run.sent_ns)).counts,
         None if fell_ns is None else (fell_ns - t0_ns) / 1e6,
         (settled_ns - healing_ns) / 1e9,
     )

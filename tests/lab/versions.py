@@ -7,7 +7,7 @@ from pathlib import Path
 from bgplb_lab import control, observe
 from bgplb_lab.demo import MOVE_TIMEOUT_S, READY_TIMEOUT_S, move_pool
 from bgplb_lab.errors import LabError
-from bgplb_lab.faults.services import stopped
+from bgplb_lab.faults.services import is_stopped
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import Role
 
@@ -28,11 +28,11 @@ def registrations(lab: Lab, machine: str) -> int:
     return sum(log.read_bytes().count(b'"registered"') for log in lab.log_folder(machine).glob("*.log"))
 
 
-def put_in_place(lab: Lab, machine: str, bgplb: str) -> None:
+def replace_daemon(lab: Lab, machine: str, bgplb: str) -> None:
     """Stop our daemon as an operator's `systemctl restart` does, and start that version of it."""
     (service,) = [each for each in lab.topology.machines[machine].services if Path(each.argv[0]).name == "bgplb"]
     lab.command(machine, {"cmd": "stop", "name": service.name})
-    control.wait_for(f"{service.name} on {machine} to end", partial(stopped, lab, machine, service.name), END_S)
+    control.wait_for(f"{service.name} on {machine} to end", partial(is_stopped, lab, machine, service.name), END_S)
     before = registrations(lab, machine)
     argv = [bgplb if Path(word).name == "bgplb" else word for word in service.command]
     lab.command(machine, {"cmd": "add", "service": {"name": service.name, "argv": argv, "restart_after_s": 1.0}})
@@ -56,16 +56,16 @@ def in_order(lab: Lab) -> list[str]:
     """The documented upgrade order: orchestrators (leader last), edges, gateways (owner last), compute nodes."""
     owner = observe.pool(lab)["owner"]
     gateways = sorted(lab.topology.gateways, key=lambda name: name == owner)
-    leader = (observe.replica(lab, {"cmd": "status"})["leader"] or {}).get("name")
+    leader = (observe.query_orchestrator(lab, {"cmd": "status"})["leader"] or {}).get("name")
     orchestrators = sorted(lab.topology.orchestrators, key=lambda name: name == leader)
-    return [*orchestrators, *lab.topology.edges, *gateways, *lab.topology.having(Role.COMPUTE)]
+    return [*orchestrators, *lab.topology.edges, *gateways, *lab.topology.with_role(Role.COMPUTE)]
 
 
 def change_all(lab: Lab, bgplb: str, machines: list[str]) -> None:
     """Give every daemon that version, one machine after the other, and move the pool while both are there."""
     for machine in machines:
         print(f"{time.strftime('%T')} {machine} gets {bgplb}", flush=True)
-        put_in_place(lab, machine, bgplb)
+        replace_daemon(lab, machine, bgplb)
         if machine in lab.topology.edges:
             control.wait_for("a move between two versions", partial(moved, lab), READY_TIMEOUT_S)
             observe.wait_settled(lab, READY_TIMEOUT_S)

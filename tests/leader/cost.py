@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 from fsm.records import PoolSpec
-from orchestrator.daemon.process import settle_memory
+from orchestrator.daemon.process import tune_gc
 from tests.leader.model import Replica, World, group, pool
 
 MANY, FEW = 1000, 20
@@ -17,38 +17,38 @@ TIMES = 7
 TURNS = 12
 
 
-async def at_rest(number: int) -> tuple[World, Replica, list[PoolSpec]]:
+async def settled_pools(number: int) -> tuple[World, Replica, list[PoolSpec]]:
     """So many pools, each with an owner."""
     world = World()
     leader = world.leader()
     specs = [pool(f"pool-{n:04d}", f"198.18.{n // 256}.{n % 256}/32") for n in range(number)]
     leader.offer(group(), *specs)
     for _ in range(6):
-        world.obey()
-        await turns(world, leader)
-    assert {machine.state for machine in leader.known.pools.values()} == {"ActiveHealthy"}
+        world.run_agents()
+        await run_passes(world, leader)
+    assert {machine.state for machine in leader.cache.pools.values()} == {"ActiveHealthy"}
     return world, leader, specs
 
 
-async def turns(world: World, leader: Replica) -> float:
+async def run_passes(world: World, leader: Replica) -> float:
     """The leader's turns until nothing follows from them any more; their processor time in milliseconds."""
     began, before = time.process_time(), -1
     while before != world.server.revision or leader.loop._backlog:
         before = world.server.revision
         leader.sync()
-        await leader.loop.turn()
+        await leader.loop.run_pass()
     return (time.process_time() - began) * 1000
 
 
 async def costs(number: int) -> dict[str, list[float]]:
     """Of some orders and some changes of a prefix, one after the other, with so many pools."""
-    world, leader, specs = await at_rest(number)
+    world, leader, specs = await settled_pools(number)
 
     async def cost_ms(change: Callable[[], object]) -> float:
         for _ in range(TURNS):  # what was left to do before it
-            await turns(world, leader)
+            await run_passes(world, leader)
         change()
-        took_ms = await turns(world, leader)
+        took_ms = await run_passes(world, leader)
         await world.round(leader)
         return took_ms
 
@@ -58,28 +58,28 @@ async def costs(number: int) -> dict[str, list[float]]:
         leader.loop.wake()
 
     return {
-        "a hold": [await cost_ms(partial(world.ask, "hold", specs[n].name)) for n in range(TIMES)],
+        "a hold": [await cost_ms(partial(world.submit, "hold", specs[n].name)) for n in range(TIMES)],
         "a changed prefix": [await cost_ms(partial(renumber, n)) for n in range(TIMES, 2 * TIMES)],
     }
 
 
 async def power_cut(number: int) -> str:
     """Describe the cost of recording the edge's failover of a gateway that has about half of so many pools."""
-    world, leader, _ = await at_rest(number)
-    moving = sum(record.owner == "gw-a" for record in leader.known.pools.values())
+    world, leader, _ = await settled_pools(number)
+    moving = sum(record.owner == "gw-a" for record in leader.cache.pools.values())
     world.edges["edge-1"].autonomous = True
     world.power_cut("gw-a")
-    world.obey()
+    world.run_agents()
     before = world.server.revision
-    took_ms = await turns(world, leader)
-    assert {record.owner for record in leader.known.pools.values()} == {"gw-b"}
+    took_ms = await run_passes(world, leader)
+    assert {record.owner for record in leader.cache.pools.values()} == {"gw-b"}
     commits = world.server.revision - before
     return f"a power cut moves {moving}: {took_ms / moving:.2f} ms each, {commits} transactions"
 
 
 async def main() -> None:
     """Print the costs with few pools and with many."""
-    settle_memory()
+    tune_gc()
     for number in (FEW, MANY):
         found = (await costs(number)).items()
         said = (f"{what} {statistics.median(times):.1f} ms, at worst {max(times):.1f}" for what, times in found)

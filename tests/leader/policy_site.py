@@ -3,20 +3,20 @@
 from dataclasses import replace
 from itertools import pairwise
 
-from fsm.policy.core import current
+from fsm.policy.core import current_state
 from fsm.policy.table import POLICY
 from fsm.policy.view import route_id
 from fsm.records import (
     Attachment,
     EgressPolicySpec,
     EgressReport,
+    EgressRoute,
     NetworkGatewaySpec,
-    WayOut,
 )
 from orchestrator.intent.loader import Intent
 from orchestrator.status import view
 from orchestrator.status.egress import policy_states
-from orchestrator.status.egress_history import merged
+from orchestrator.status.egress_history import merged_history
 from orchestrator.store.egress import policy_view
 from tests.leader.model import KEYS, World, group, pool
 
@@ -35,11 +35,11 @@ class Site(World):
         self.replica = self.leader()
 
     async def apply(self, gateways, *policies):
-        self.replica.loop.intent.offer(Intent(POOLS, (group(),), network_gateways=gateways, egress_policies=policies))
+        self.replica.loop.intent.submit(Intent(POOLS, (group(),), network_gateways=gateways, egress_policies=policies))
         await self.round(self.replica, ticks=2)
 
     def route(self, policy=WEB, node="node-1"):
-        return self.read(KEYS.desired("node", node, "tenant", policy.name), WayOut)
+        return self.read(KEYS.desired("node", node, "tenant", policy.name), EgressRoute)
 
     async def report(self, *policies, node="node-1", **fields):
         """The node has these policies' attachments, and whichever routes it was given so far."""
@@ -51,18 +51,18 @@ class Site(World):
         await self.round(self.replica)
 
     async def request(self, *words):
-        name = self.ask(*words)
+        name = self.submit(*words)
         await self.round(self.replica)
         return self.answer(name)
 
     def status(self, policy=WEB):
         self.replica.sync()
-        return current(self.replica.known.egress_policies()[policy.name], policy_view(self.replica.known))
+        return current_state(self.replica.cache.egress_policies()[policy.name], policy_view(self.replica.cache))
 
     def transitions(self):
         dump = view.dump(self.server.items, KEYS, revision=0, age_ms=0, history=200)
-        found = merged(dump["policies"][0], dump["machines"])
-        assert {(each["event"], each["from"], each["to"]) for each in found} <= POLICY.steps
+        found = merged_history(dump["policies"][0], dump["machines"])
+        assert {(each["event"], each["from"], each["to"]) for each in found} <= POLICY.transitions
         assert all(before["to"] == after["from"] for before, after in pairwise(found))
         assert found[-1]["to"] == self.status()[0]
         return [each["to"] for each in found]
@@ -75,5 +75,5 @@ async def active(*policies):
     await site.apply((ONE,), *policies)
     await site.report(*policies)
     await site.report(*policies)
-    assert policy_states(site.replica.known) == {"ActiveHealthy": len(policies)}
+    assert policy_states(site.replica.cache) == {"ActiveHealthy": len(policies)}
     return site

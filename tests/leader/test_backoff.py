@@ -9,13 +9,13 @@ import pytest
 from fsm.desired import pool_desired
 from fsm.kinds import KINDS
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
-from orchestrator.leader.committer import REFUSED_IN_A_ROW
+from orchestrator.leader.committer import MAX_CONSECUTIVE_REFUSALS
 from orchestrator.store.port import Guard, Op, Refused, TxnResult
 from tests.contract.store.fake import FakeStore
 from tests.leader.model import MAIL, WEB, World, group, other, pool, settled
 
 
-class Choosy(FakeStore):
+class RefusingStore(FakeStore):
     """Refuses every transaction that writes of certain pools, or all."""
 
     refused: tuple[str, ...] = ()
@@ -26,29 +26,29 @@ class Choosy(FakeStore):
         return await super().txn(guards, ops)
 
 
-async def test_what_the_store_refuses_of_one_pool_keeps_no_other() -> None:
+async def test_refused_write_for_one_pool_does_not_block_other_pools() -> None:
     world = World()
-    store = Choosy(world.server)
+    store = RefusingStore(world.server)
     leader = world.leader(store=store)
     leader.offer(group(), WEB, MAIL)
     await world.round(leader, ticks=8)
     owners = {name: world.machine(name).owner for name in ("web", "mail")}
     store.refused = ("pool/mail",)
-    world.ask("drain", "mail")
-    world.ask("drain", "web")
-    await leader.turn()
+    world.submit("drain", "mail")
+    world.submit("drain", "web")
+    await leader.run_pass()
     assert world.machine("web").state == "Draining", "in the same turn"
     await world.round(leader, ticks=12)
     assert world.machine("web").owner != owners["web"] and world.machine("mail").owner == owners["mail"]
     assert leader.loop.problems() == ("pool mail: reconcile failed: request is too large",)
-    told = [event for event, _ in leader.said if "reconcile failed" in event]
+    told = [event for event, _ in leader.logged if "reconcile failed" in event]
     assert len(told) == 1, "one line for one trouble, not one a try"
     store.refused = ()
     await world.round(leader, ticks=12)
     assert world.machine("mail").owner != owners["mail"] and leader.loop.problems() == ()
 
 
-async def test_a_store_that_refuses_everything_is_tried_again() -> None:
+async def test_leader_retries_when_the_store_refuses_every_write() -> None:
     world, leader = await settled(group(), *(pool(f"web-{n}", f"192.0.2.{n}/32") for n in range(6)))
     real, tries = leader.store.txn, 0
 
@@ -60,15 +60,15 @@ async def test_a_store_that_refuses_everything_is_tried_again() -> None:
     leader.store.txn = txn  # type: ignore[method-assign]
     owner = world.machine("web-0").owner
     world.power_cut(owner or "")
-    world.obey()
-    assert not await leader.turn()
-    assert tries == 1 + REFUSED_IN_A_ROW, "all together, and then some alone"
+    world.run_agents()
+    assert not await leader.run_pass()
+    assert tries == 1 + MAX_CONSECUTIVE_REFUSALS, "all together, and then some alone"
     leader.store.txn = real  # type: ignore[method-assign]
     await world.round(leader, ticks=8)
     assert {world.machine(f"web-{n}").owner for n in range(6)} == {other(owner)}
 
 
-async def test_one_pools_exception_keeps_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_exception_in_one_pool_does_not_block_other_pools(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever it is: it is logged with its place, named, and tried again."""
     world, leader = await settled(group(), WEB, MAIL)
 
@@ -79,26 +79,26 @@ async def test_one_pools_exception_keeps_no_other(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setitem(KINDS, "pool", replace(KINDS["pool"], desired=broken))
     owner = world.machine().owner
-    world.ask("drain", "web")
+    world.submit("drain", "web")
     await world.round(leader, ticks=12)
     assert world.machine().owner != owner
     assert leader.loop.problems() == ("pool mail: reconcile failed: KeyError: 'gw-x'",)
-    assert [fields["exc_info"] for event, fields in leader.said if "reconcile failed" in event] == [True]
+    assert [fields["exc_info"] for event, fields in leader.logged if "reconcile failed" in event] == [True]
     monkeypatch.undo()
     await world.round(leader, ticks=8)
     assert leader.loop.problems() == ()
 
 
-async def test_what_fails_of_intent_or_requests_keeps_no_pool(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_exception_in_housekeeping_or_requests_does_not_block_pools(monkeypatch: pytest.MonkeyPatch) -> None:
     world, leader = await settled()
     owner = world.machine().owner
 
     def broken(*_: object) -> object:
         raise LookupError("nobody foresaw this")
 
-    monkeypatch.setattr("orchestrator.leader.housekeeping.agent_bases", broken)
+    monkeypatch.setattr("orchestrator.leader.housekeeping.tunnel_configs", broken)
     monkeypatch.setattr("orchestrator.leader.housekeeping.decide", broken)
-    request = world.ask("hold", "web")
+    request = world.submit("hold", "web")
     world.power_cut(str(owner))
     await world.round(leader, ticks=4)
     assert world.machine().owner == other(owner)

@@ -10,34 +10,34 @@ from fsm.records import AgentRecord
 from orchestrator.store import cache
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Change
-from orchestrator.store.rate_limit import AT_ONCE
+from orchestrator.store.rate_limit import BURST_SIZE
 from orchestrator.store.records import encode
 from tests.agents.fakes import key_of
 from tests.leader.model import KEYS, settled
 
 
-def gone(names: Sequence[str], first_revision: int) -> list[Change]:
+def deletions(names: Sequence[str], first_revision: int) -> list[Change]:
     return [Change(KEYS.request(name), None, 0, revision, 0) for revision, name in enumerate(names, first_revision)]
 
 
-def test_of_deleted_keys_only_the_newest_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cache, "DELETED_KEPT", 3)
-    known = cache.Knowledge(KEYS, 1.0)
-    known.apply(gone([f"r{number}" for number in range(10)], 5), 0.0)
+def test_cache_keeps_only_the_newest_tombstones(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cache, "MAX_TOMBSTONES", 3)
+    known = cache.StoreCache(KEYS, 1.0)
+    known.apply(deletions([f"r{number}" for number in range(10)], 5), 0.0)
     assert list(known.revisions) == [KEYS.request(f"r{number}") for number in (7, 8, 9)]
-    known.apply(gone(["r9"], 6), 0.0)
+    known.apply(deletions(["r9"], 6), 0.0)
     assert known.revisions[KEYS.request("r9")] == 14, "nothing older is taken in"
 
 
-def test_an_agent_that_registers_and_goes_again_and_again_has_all_looked_at_now_and_then() -> None:
+def test_flapping_registration_triggers_rate_limited_full_reconciles() -> None:
     """With a thousand pools that is some tenths of a second of the leader's time."""
-    known, key = cache.Knowledge(KEYS, 1.0), KEYS.agent("node", "gw-a")
+    known, key = cache.StoreCache(KEYS, 1.0), KEYS.agent("node", "gw-a")
     record = encode(AgentRecord("gw-a", "node", "i", "1", key_of("gw-a")))
     looked = 0
     for revision in range(1, 201, 2):
         for change in (Change(key, record, 1, revision, 0), Change(key, None, 0, revision + 1, 0)):
             looked += cache.Job.ALL_POOLS in known.apply((change,), revision / 1000)
-    assert AT_ONCE < looked <= 2 * AT_ONCE
+    assert BURST_SIZE < looked <= 2 * BURST_SIZE
 
 
 def mutable_parts(value: object) -> dict[int, object]:
@@ -56,10 +56,10 @@ def mutable_parts(value: object) -> dict[int, object]:
 
 async def test_a_snapshot_shares_nothing_mutable_with_the_cache() -> None:
     world, leader = await settled()
-    world.ask("hold", "web")
+    world.submit("hold", "web")
     await world.round(leader)
-    known = leader.known
-    known.told_prefixes()
+    known = leader.cache
+    known.prefix_index()
     unfilled = {name for name, field in vars(known).items() if field is None or field == {}}
     flat = {"attachments", "drills", "egress", "problems", "standby_answers", "timed"}
     assert unfilled <= {*flat, "_deferred", "_deleted", "_throttled"}, "fill a new field here, or list it if it is flat"

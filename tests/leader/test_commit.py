@@ -7,9 +7,9 @@ from typing import Any, Literal
 import pytest
 
 from fsm.effects import Write
-from fsm.invariants import epochs_have_one_owner
-from fsm.places import DesiredPlace, MachineId
-from fsm.records import AgentBase, Request
+from fsm.invariants import check_epoch_owners
+from fsm.places import DesiredKey, MachineId
+from fsm.records import Request, TunnelConfig
 from orchestrator.leader.transactions import chunks
 from orchestrator.leader.writes import Batch
 from orchestrator.store.port import MAX_TXN_OPS, Delete, Indeterminate, Op, Put, TxnResult, Unavailable
@@ -19,7 +19,7 @@ Fate = Literal["applied", "not applied"]
 
 
 def transitions(replica: Replica) -> list[str]:
-    return [f"{f['from']}->{f['to']}" for event, f in replica.said if event == "transition"]
+    return [f"{f['from']}->{f['to']}" for event, f in replica.logged if event == "transition"]
 
 
 async def test_a_deposed_leader_changes_nothing() -> None:
@@ -30,19 +30,19 @@ async def test_a_deposed_leader_changes_nothing() -> None:
     owner = world.machine().owner
     assert owner is not None
     for name in ("gw-a", "gw-b"):
-        world.ask("move", "web", name)
+        world.submit("move", "web", name)
     world.power_cut(owner)
     deposed.offer(group("gw-b", "gw-a"), replace(WEB, hold=True), MAIL)
-    world.obey()
+    world.run_agents()
     before = dict(world.server.items)
     for _ in range(5):
-        assert not await deposed.turn(), "it has to find out that its writes fail"
+        assert not await deposed.run_pass(), "it has to find out that its writes fail"
     assert dict(world.server.items) == before
     await world.round(heir, ticks=2)
     assert world.state() == ("ActiveHealthy", other(owner))
 
 
-async def test_a_leader_that_steps_down_starts_from_what_is_there_when_it_leads_again() -> None:
+async def test_reelected_leader_resumes_from_the_stored_state() -> None:
     world, first = await settled()
     heir = world.leader("orchestrator-2")
     heir.offer(group(), WEB)
@@ -56,16 +56,16 @@ async def test_a_leader_that_steps_down_starts_from_what_is_there_when_it_leads_
     await world.round(heir, first, ticks=16)
     world.elect(first)
     heir.leading = False
-    request = world.ask("move", "web", owner)
+    request = world.submit("move", "web", owner)
     await world.round(first, heir, ticks=4)
     assert world.answer(request).accepted
     assert world.state() == ("ActiveHealthy", owner)
-    assert world.epochs_given() == sorted(set(world.epochs_given()))
+    assert world.issued_epochs() == sorted(set(world.issued_epochs()))
 
 
 @pytest.mark.parametrize("fate", ["applied", "not applied"])
 @pytest.mark.parametrize("nth", [1, 2, 3, 4])
-async def test_a_lost_answer_neither_loses_nor_repeats_a_transition(fate: Fate, nth: int) -> None:
+async def test_lost_commit_reply_neither_drops_nor_repeats_a_transition(fate: Fate, nth: int) -> None:
     world, leader = await settled()
     owner = world.machine().owner
     assert owner is not None
@@ -92,10 +92,10 @@ async def test_a_lost_answer_neither_loses_nor_repeats_a_transition(fate: Fate, 
 
 
 @pytest.mark.parametrize("fate", ["applied", "not applied"])
-async def test_a_request_whose_answer_was_lost_is_done_once(fate: Fate) -> None:
+async def test_request_is_applied_once_when_its_commit_reply_is_lost(fate: Fate) -> None:
     world, leader = await settled()
     owner = world.machine().owner
-    request = world.ask("drain", "web", reason="maintenance")
+    request = world.submit("drain", "web", reason="maintenance")
     leader.store.lose_answer = fate
     await world.round(leader, ticks=3)
     assert world.answer(request).accepted
@@ -104,29 +104,29 @@ async def test_a_request_whose_answer_was_lost_is_done_once(fate: Fate) -> None:
     assert len(begun) == 1, "one move"
 
 
-async def test_an_answer_that_was_lost_on_a_deposed_leader_is_not_taken_for_done() -> None:
+async def test_deposed_leader_does_not_treat_a_lost_reply_as_a_commit() -> None:
     """Its transaction failed; that the new leader wrote an equal base meanwhile proves nothing about it."""
     world, deposed = await settled()
     heir = world.leader("orchestrator-2")
     heir.offer(group(), WEB)
     world.power_cut(world.machine().owner or "")
-    world.obey()
+    world.run_agents()
     real = deposed.store.txn
 
     async def txn(guards: object, ops: object) -> TxnResult:
         result = await real(guards, ops)  # type: ignore[arg-type]
         assert not result.succeeded
-        await heir.turn()
+        await heir.run_pass()
         deposed.store.txn = real  # type: ignore[method-assign]
         raise Indeterminate("answer lost")
 
     deposed.store.txn = txn  # type: ignore[method-assign]
     said = len(transitions(deposed))
-    assert not await deposed.turn()
+    assert not await deposed.run_pass()
     assert len(transitions(deposed)) == said
 
 
-async def test_our_own_late_answer_does_not_hide_what_a_new_leader_wrote_meanwhile() -> None:
+async def test_late_commit_reply_does_not_hide_a_new_leaders_writes() -> None:
     world, deposed = await settled()
     heir = world.leader("orchestrator-2")
     world.elect(deposed)
@@ -142,12 +142,12 @@ async def test_our_own_late_answer_does_not_hide_what_a_new_leader_wrote_meanwhi
         return result
 
     deposed.store.txn = txn  # type: ignore[method-assign]
-    world.ask("hold", "web", reason="look")
-    await deposed.turn()
+    world.submit("hold", "web", reason="look")
+    await deposed.run_pass()
     deposed.store.txn = real  # type: ignore[method-assign]
     deposed.sync()
-    assert deposed.known.records == heir.known.records
-    assert deposed.known.specs == heir.known.specs
+    assert deposed.cache.records == heir.cache.records
+    assert deposed.cache.specs == heir.cache.specs
 
 
 @pytest.mark.parametrize("damaged", [b'{"schema": 99}', b'{"schema": 1, "name": "web", "state": "Resting"}'])
@@ -157,49 +157,49 @@ async def test_an_unreadable_record_stops_its_own_pool_only(damaged: bytes) -> N
     world.server.commit([Put(KEYS.machine("pool", "web"), damaged)])
     world.power_cut(owner or "")
     for name in world.gateways:
-        world.gateways[name].good_since_s = 0.0
+        world.gateways[name].healthy_since_s = 0.0
     await world.round(leader, ticks=4)
     assert world.state("mail") == ("ActiveHealthy", other(owner))
     assert world.server.items[KEYS.machine("pool", "web")].value == damaged, "never overwritten"
     assert any(KEYS.machine("pool", "web") in problem for problem in leader.loop.problems())
 
 
-async def test_a_counter_that_is_no_number_is_told_and_nobody_gets_a_number() -> None:
+async def test_corrupt_epoch_counter_is_reported_and_blocks_epoch_allocation() -> None:
     world, leader = await settled()
-    highest = max(world.epochs_given())
+    highest = max(world.issued_epochs())
     world.server.commit([Put(KEYS.epoch_counter, b"seven")])
-    world.ask("move", "web", other(world.machine().owner))
-    assert not await leader.turn()
+    world.submit("move", "web", other(world.machine().owner))
+    assert not await leader.run_pass()
     assert any(KEYS.epoch_counter in problem for problem in leader.loop.problems())
     assert world.state()[0] == "ActiveHealthy"
     assert world.server.items[KEYS.epoch_counter].value == b"seven", "never overwritten"
     world.server.commit([Delete(KEYS.epoch_counter)])
-    await leader.turn()
+    await leader.run_pass()
     assert world.machine().epoch > highest
 
 
 async def test_epochs_are_allocated_from_a_stored_counter_of_zero() -> None:
     """`store accept` writes that value if no edge knows an epoch."""
     world, leader = await settled()
-    highest = max(world.epochs_given())
+    highest = max(world.issued_epochs())
     world.server.commit([Put(KEYS.epoch_counter, b"0")])
-    world.ask("move", "web", other(world.machine().owner))
-    assert await leader.turn()
+    world.submit("move", "web", other(world.machine().owner))
+    assert await leader.run_pass()
     assert world.machine().epoch > highest
 
 
 @pytest.mark.parametrize("follows", [False, True])
-async def test_transitions_without_end_leave_nothing_in_memory(follows: bool) -> None:
+async def test_cache_does_not_grow_with_the_number_of_transitions(follows: bool) -> None:
     world, leader = await settled()
     replica = Replica(world, "orchestrator-2") if follows else leader
 
     def held() -> int:
         replica.sync()
-        return len(replica.known.revisions) + len(replica.known._deferred)
+        return len(replica.cache.revisions) + len(replica.cache._deferred)
 
     before = held()
     for _ in range(3):
-        world.ask("move", "web", other(world.machine().owner))
+        world.submit("move", "web", other(world.machine().owner))
         await world.round(leader, ticks=2)
     assert len(world.history()) > 10
     assert held() <= before + 3, "the requests"
@@ -208,24 +208,24 @@ async def test_transitions_without_end_leave_nothing_in_memory(follows: bool) ->
 async def test_one_pool_whose_guard_fails_does_not_hold_up_the_others() -> None:
     world, leader = await settled(group(), WEB, MAIL)
     for name in ("web", "mail"):
-        world.ask("move", name, "gw-a")
+        world.submit("move", name, "gw-a")
     await world.round(leader, ticks=2)
     world.power_cut("gw-a")
-    world.obey()
+    world.run_agents()
     leader.sync()
     # A change of its record that the watch has not brought yet: for that pool alone the guard can't hold.
     record = world.machine("web")
     world.put(KEYS.machine("pool", "web"), replace(record, cause="touched"))
     leader.loop.wake()
-    await leader.loop.turn()
+    await leader.loop.run_pass()
     assert world.state("mail")[0] == "FailureDetected"
     assert world.state("web")[0] == "ActiveHealthy"
     await world.round(leader, ticks=2)
     assert world.state("web") == world.state("mail") == ("ActiveHealthy", "gw-b")
-    assert world.epochs_given() == sorted(set(world.epochs_given()))
+    assert world.issued_epochs() == sorted(set(world.issued_epochs()))
 
 
-async def test_many_pools_take_several_transactions_each_whole_by_itself() -> None:
+async def test_many_pools_fail_over_in_several_bounded_transactions() -> None:
     pools = [pool(f"pool-{n}", f"192.0.2.{n}/32") for n in range(60)]
     world, leader = await settled(group(), *pools)
     for spec in pools:
@@ -247,10 +247,10 @@ async def test_many_pools_take_several_transactions_each_whole_by_itself() -> No
     assert len(sizes) > 1
 
 
-def test_a_batch_is_never_split() -> None:
+def test_write_batch_is_never_split_across_transactions() -> None:
     def batch(name: str, size: int) -> Batch:
         return Batch(
-            tuple(Write(DesiredPlace("edge", f"{name}-{n}", "group", "group"), AgentBase()) for n in range(size)),
+            tuple(Write(DesiredKey("edge", f"{name}-{n}", "group", "group"), TunnelConfig()) for n in range(size)),
             MachineId("pool", name),
         )
 
@@ -261,12 +261,12 @@ def test_a_batch_is_never_split() -> None:
 
 
 @pytest.mark.many
-async def test_a_group_of_many_gateways_is_served() -> None:
+async def test_pool_lifecycle_works_with_150_gateways() -> None:
     """One pool is told to every gateway: with more of them than a transaction holds, it takes several."""
     names = tuple(f"gw-{n}" for n in range(150))
     world, leader = await settled(group(*names), WEB, world=World(names))
     assert world.state()[0] == "ActiveHealthy"
-    assert len(world.present("desired/node")) == 300
+    assert len(world.keys_under("desired/node")) == 300
     owner = world.machine().owner
     world.power_cut(owner or "")
     await world.round(leader, ticks=2)
@@ -278,7 +278,7 @@ async def test_a_group_of_many_gateways_is_served() -> None:
     assert world.leftovers() == []
 
 
-async def test_a_store_that_fails_is_tried_again_and_said_once() -> None:
+async def test_failed_store_writes_are_retried_and_logged_once() -> None:
     world, leader = await settled()
     owner = world.machine().owner
     real = leader.store.txn
@@ -288,32 +288,32 @@ async def test_a_store_that_fails_is_tried_again_and_said_once() -> None:
 
     leader.store.txn = txn  # type: ignore[method-assign]
     world.power_cut(owner or "")
-    world.obey()
+    world.run_agents()
     for _ in range(5):
-        assert not await leader.turn()
-    told = [event for event, _ in leader.said if "write" in event]
-    assert len(told) == 1, f"one line for one trouble, not one a try: {leader.said[-6:]}"
+        assert not await leader.run_pass()
+    told = [event for event, _ in leader.logged if "write" in event]
+    assert len(told) == 1, f"one line for one trouble, not one a try: {leader.logged[-6:]}"
     leader.store.txn = real  # type: ignore[method-assign]
     await world.round(leader, ticks=2)
     assert world.state() == ("ActiveHealthy", other(owner))
 
 
-async def test_a_deletion_whose_answer_is_lost_ends_well() -> None:
+async def test_deletion_completes_when_commit_replies_are_lost() -> None:
     world, leader = await settled()
     leader.offer(group())
     for _ in range(12):
         leader.store.lose_answer = "applied"
-        world.obey()
-        await leader.turn()
+        world.run_agents()
+        await leader.run_pass()
     await world.round(leader, ticks=2)
     assert world.leftovers() == []
 
 
-async def test_a_write_that_is_applied_long_after_its_answer_was_lost_gives_no_number_twice() -> None:
+async def test_late_applied_write_does_not_duplicate_an_epoch() -> None:
     """It was not there when it was read back: it came into etcd only with the next write, ahead of that."""
     world, leader = await settled(group(), WEB, MAIL)
     for name in ("web", "mail"):
-        world.ask("move", name, "gw-a")
+        world.submit("move", name, "gw-a")
     await world.round(leader, ticks=2)
     real = leader.store.txn
     late: list[tuple[Any, Any]] = []
@@ -327,26 +327,26 @@ async def test_a_write_that_is_applied_long_after_its_answer_was_lost_gives_no_n
         return await real(guards, ops)
 
     leader.store.txn = txn  # type: ignore[method-assign]
-    world.ask("move", "web", "gw-b")
-    await leader.turn()
+    world.submit("move", "web", "gw-b")
+    await leader.run_pass()
     first_in_line = Request("first-in-line", "move", "mail", "gw-b", at_ms=1)  # it would get the very same number
     world.put(KEYS.request(first_in_line.id), first_in_line)
     leader.sync()
-    await leader.loop.turn()
+    await leader.loop.run_pass()
     await world.round(leader, ticks=4)
     assert world.state("web") == world.state("mail") == ("ActiveHealthy", "gw-b")
-    assert not epochs_have_one_owner({name: world.history(name) for name in ("web", "mail")})
-    assert world.epochs_given() == sorted(set(world.epochs_given()))
+    assert not check_epoch_owners({name: world.history(name) for name in ("web", "mail")})
+    assert world.issued_epochs() == sorted(set(world.issued_epochs()))
 
 
-async def test_a_leader_knows_what_it_wrote_before_the_watch_brings_it() -> None:
+async def test_leader_sees_its_own_writes_before_the_watch_delivers_them() -> None:
     world, leader = await settled()
     world.power_cut(world.machine().owner or "")
-    world.obey()
-    await leader.turn()
+    world.run_agents()
+    await leader.run_pass()
     assert world.state()[0] == "FailureDetected"
     revision = world.server.revision
     for _ in range(3):
         leader.loop.wake()
-        assert await leader.loop.turn()
+        assert await leader.loop.run_pass()
     assert world.server.revision == revision, "nothing is decided twice, nor refused by its own write"

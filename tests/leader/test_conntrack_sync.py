@@ -6,9 +6,9 @@ import pytest
 
 from fsm.records import NodeReport, SyncReport
 from tests.leader.model import MAIL, WEB
-from tests.leader.test_pool_health import conditions, said, together
+from tests.leader.test_pool_health import conditions, settled_on_gw_a, status_verdict
 
-KEEPING = replace(WEB, session_addresses=("10.10.0.200",))
+SESSION_POOL = replace(WEB, session_addresses=("10.10.0.200",))
 
 
 @pytest.mark.parametrize(
@@ -23,12 +23,12 @@ KEEPING = replace(WEB, session_addresses=("10.10.0.200",))
     ],
 )
 async def test_impaired_sync_is_a_condition_and_prevents_no_failover(reporter, peers, reason):
-    world, leader = await together(KEEPING, MAIL)
+    world, leader = await settled_on_gw_a(SESSION_POOL, MAIL)
     world.lan[reporter] = NodeReport(f"i-{reporter}", True, sync=SyncReport(peers))
     await world.round(leader, ticks=4)
     assert [(each.type, each.reason) for each in world.machine().conditions] == [("FlowsUnprotected", reason)]
     assert conditions(world, "mail") == set()
-    word, text = said(world)
+    word, text = status_verdict(world)
     assert word == "DEGRADED" and "a move to gw-b would break connections" in text
     world.power_cut("gw-a")
     await world.round(leader, ticks=8)
@@ -36,8 +36,8 @@ async def test_impaired_sync_is_a_condition_and_prevents_no_failover(reporter, p
 
 
 async def test_the_legacy_transport_is_visible_but_does_not_hold_up_an_upgrade():
-    world, leader = await together(KEEPING)
+    world, leader = await settled_on_gw_a(SESSION_POOL)
     world.lan["gw-b"] = NodeReport("i-gw-b", True, sync=SyncReport({"gw-a": "ok"}, ("gw-a",)))
     await world.round(leader, ticks=4)
-    word, text = said(world)
+    word, text = status_verdict(world)
     assert word == "OK" and "Conntrack sync with gw-a is unencrypted" in text

@@ -20,7 +20,7 @@ DELETED = {
 
 @pytest.mark.parametrize("new_leader", [False, True], ids=["same leader", "new leader"])
 @pytest.mark.parametrize("key", DELETED.values(), ids=DELETED.keys())
-async def test_nothing_moves_and_everything_goes_on(key: str, new_leader: bool) -> None:
+async def test_externally_deleted_key_causes_no_move_and_no_reused_epoch(key: str, new_leader: bool) -> None:
     world, leader = await settled(group(), WEB, MAIL)
     before = world.state("web"), world.state("mail")
     owner = before[0][1]
@@ -32,16 +32,16 @@ async def test_nothing_moves_and_everything_goes_on(key: str, new_leader: bool) 
         leader.offer(group(), WEB, MAIL)
     await world.round(leader, ticks=8)
     assert (world.state("web"), world.state("mail")) == before
-    request = world.ask("move", "mail", other(before[1][1]), reason="a number is taken")
+    request = world.submit("move", "mail", other(before[1][1]), reason="a number is taken")
     await world.round(leader, ticks=8)
     assert world.answer(request).accepted
     assert world.state("mail") == ("ActiveHealthy", other(before[1][1]))
     assert world.machine("mail").epoch not in reserved
-    assert key in world.present()
+    assert key in world.keys_under()
     world.power_cut(owner)
     await world.round(leader, ticks=8)
     assert {world.state("web")[1], world.state("mail")[1]} == {other(owner)}
     assert {world.edges["edge-1"].routes[name] for name in ("web", "mail")} == {other(owner)}
     assert world.edges["edge-1"].refusals == []
-    given = world.epochs_given()
+    given = world.issued_epochs()
     assert given == sorted(set(given))

@@ -25,7 +25,7 @@ async def apply(leader: Replica, *pools: PoolSpec, after_days: int = 0) -> None:
     await leader.world.round(leader, ticks=8)
 
 
-async def test_the_history_outlives_pool_and_leader_for_30_days() -> None:
+async def test_pool_history_outlives_deletion_and_leader_change_for_30_days() -> None:
     world, leader = await settled()
     first = world.state()[1] or ""
     world.power_cut(first)
@@ -35,7 +35,7 @@ async def test_the_history_outlives_pool_and_leader_for_30_days() -> None:
     await apply(successor, after_days=29)
     assert deleted(world) == [("web", f"nobody -> {first}"), ("web", f"{first} -> {other(first)}"), ("web", "deleted")]
     await apply(successor, after_days=1)
-    assert world.present("history/") == world.present("spec/DeletedPool/") == []
+    assert world.keys_under("history/") == world.keys_under("spec/DeletedPool/") == []
 
 
 async def test_a_new_pool_of_the_same_name_has_its_own_history() -> None:
@@ -51,10 +51,10 @@ async def test_a_new_pool_of_the_same_name_has_its_own_history() -> None:
     await apply(leader, after_days=20)
     assert len(world.history()) == 200
     await apply(leader, after_days=10)
-    assert world.present("history/") == world.present("spec/DeletedPool/") == []
+    assert world.keys_under("history/") == world.keys_under("spec/DeletedPool/") == []
 
 
-async def test_expiry_spares_a_pool_that_an_earlier_version_recreated(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_history_expiry_spares_a_pool_recreated_by_an_older_version(monkeypatch: pytest.MonkeyPatch) -> None:
     world, leader = await settled()
     await apply(leader)
     monkeypatch.setattr(deleted_pools, "initial_seq", lambda *_: 0)

@@ -3,39 +3,39 @@
 from dataclasses import replace
 from typing import Any
 
-from fsm.records import AgentBase, NodePoolReport
+from fsm.records import NodePoolReport, TunnelConfig
 from tests.leader.model import KEYS, WEB, World, group, settled
 
 RECONCILE: dict[str, Any] = {"ticks": 15, "step_s": 0.75}
 """Until everything was looked at once more; no heartbeat gets old meanwhile."""
 
 
-def remembered(world: World, name: str) -> list[str]:
+def durable_keys_of(world: World, name: str) -> list[str]:
     """Keys about it that no lease takes away."""
     leased = (KEYS.agents_prefix, KEYS.heartbeats_prefix, KEYS.observed_prefix("node", name))
-    keys = (key for key in world.present() if not key.startswith(leased))
+    keys = (key for key in world.keys_under() if not key.startswith(leased))
     return [key for key in keys if name in key.replace(".", "/").split("/")]
 
 
-async def test_a_gateway_that_left_and_says_so_leaves_no_key() -> None:
+async def test_removed_gateway_leaves_no_key_after_it_confirms_and_stops() -> None:
     world = World(("gw-a", "gw-b", "gw-c"))
     _, leader = await settled(group("gw-a", "gw-b", "gw-c"), WEB, world=world)
-    world.ask("gateway-drain", "gw-c", reason="it goes")
+    world.submit("gateway-drain", "gw-c", reason="it goes")
     await world.round(leader, ticks=4)
-    assert len(remembered(world, "gw-c")) == 4  # identity, drain, base and pool
+    assert len(durable_keys_of(world, "gw-c")) == 4  # identity, drain, base and pool
     leader.offer(group("gw-a", "gw-b"), WEB)
     await world.round(leader, **RECONCILE)
     assert world.gateways["gw-c"].tunnels == 0
     identity = KEYS.spec("Identity", "node.gw-c")
-    assert remembered(world, "gw-c") == [identity], "it lives, and may be named again"
+    assert durable_keys_of(world, "gw-c") == [identity], "it lives, and may be named again"
     world.power_cut("gw-c")
     world.expire("node", "gw-c")
     await world.round(leader, ticks=2)
-    assert remembered(world, "gw-c") == []
-    assert remembered(world, "gw-a") != [], "and nobody else's keys went"
+    assert durable_keys_of(world, "gw-c") == []
+    assert durable_keys_of(world, "gw-a") != [], "and nobody else's keys went"
 
 
-async def test_a_gateway_that_is_away_when_it_is_let_go_hears_of_it_on_its_return() -> None:
+async def test_gateway_removed_while_offline_drops_its_tunnels_on_return() -> None:
     world = World(("gw-a", "gw-b", "gw-c"))
     _, leader = await settled(group("gw-a", "gw-b", "gw-c"), WEB, world=world)
     assert world.gateways["gw-c"].tunnels == 1
@@ -45,24 +45,24 @@ async def test_a_gateway_that_is_away_when_it_is_let_go_hears_of_it_on_its_retur
     leader.offer(group("gw-a", "gw-b"), WEB)
     await world.round(leader, **RECONCILE)
     base = KEYS.desired("node", "gw-c", "group", "group")
-    assert remembered(world, "gw-c") == [base]
-    assert world.read(base, AgentBase) == AgentBase()
+    assert durable_keys_of(world, "gw-c") == [base]
+    assert world.read(base, TunnelConfig) == TunnelConfig()
     world.power_on("gw-c")
     world.gateways["gw-c"].tunnels = tunnels  # from its disk
     await world.round(leader, **RECONCILE)
     assert world.gateways["gw-c"].tunnels == 0
-    assert base not in world.present()
+    assert base not in world.keys_under()
 
 
-async def test_a_gateway_of_a_group_keeps_its_identity_while_it_is_dead() -> None:
+async def test_dead_group_member_keeps_its_identity_keys() -> None:
     world, leader = await settled()
-    world.ask("gateway-drain", "gw-b", reason="new disks")
+    world.submit("gateway-drain", "gw-b", reason="new disks")
     await world.round(leader, ticks=2)
-    before = remembered(world, "gw-b")
+    before = durable_keys_of(world, "gw-b")
     world.power_cut("gw-b")
     world.expire("node", "gw-b")
     await world.round(leader, **RECONCILE)
-    assert remembered(world, "gw-b") == before
+    assert durable_keys_of(world, "gw-b") == before
 
 
 async def test_adding_gateways_and_new_leaders_move_nothing() -> None:
@@ -96,16 +96,16 @@ async def test_a_pool_is_deleted_while_its_gateway_is_dead() -> None:
     assert [key for key in world.leftovers() if "/observed/" not in key] == []
 
 
-async def test_a_gateway_of_two_groups_is_told_of_both_and_one_that_changed_groups_of_the_new_one() -> None:
+async def test_gateway_gets_one_tunnel_config_per_current_group() -> None:
     world = World(("gw-a", "gw-b", "gw-c"))
     _, leader = await settled(group("gw-a", "gw-b", "gw-c"), WEB, world=world)
     north, south = (KEYS.desired("node", "gw-c", "group", name) for name in ("group", "south"))
-    before = world.read(north, AgentBase)
+    before = world.read(north, TunnelConfig)
     leader.offer(group("gw-a", "gw-b", "gw-c"), replace(group("gw-c"), name="south"), WEB)
     await world.round(leader, **RECONCILE)
-    assert world.read(north, AgentBase) == before
-    assert len(world.read(south, AgentBase).tunnels) == 1
+    assert world.read(north, TunnelConfig) == before
+    assert len(world.read(south, TunnelConfig).tunnels) == 1
     leader.offer(group("gw-a", "gw-b"), replace(group("gw-c"), name="south"), WEB)
     await world.round(leader, **RECONCILE)
-    assert north not in world.present(), "what the other group says is order enough"
-    assert len(world.read(south, AgentBase).tunnels) == 1
+    assert north not in world.keys_under(), "what the other group says is order enough"
+    assert len(world.read(south, TunnelConfig).tunnels) == 1

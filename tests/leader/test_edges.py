@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from fsm.records import AgentBase, EdgePool, EdgeReport, GatewayWitness
+from fsm.records import EdgePool, EdgeReport, GatewayObservation, TunnelConfig
 from tests.leader.model import KEYS, WEB, Replica, World, group, other, settled
 
 TWO = ("edge-1", "edge-2")
@@ -14,26 +14,26 @@ async def two_edges() -> tuple[World, Replica]:
 
 def addresses(world: World, role: str, name: str) -> dict[str, str]:
     """This agent's own tunnel address towards each other end."""
-    base = world.read(KEYS.desired(role, name, "group", "group"), AgentBase)
+    base = world.read(KEYS.desired(role, name, "group", "group"), TunnelConfig)
     return {t.name: t.gateway_ipv4 if role == "node" else t.edge_ipv4 for t in base.tunnels}
 
 
-async def test_an_edge_keeps_its_number_when_others_come_and_go() -> None:
+async def test_edge_keeps_its_index_when_other_edges_join_or_leave() -> None:
     world = World(edges=("edge-1", "edge-2", "edge-3"))
     _, leader = await settled(group(edges=TWO), WEB, world=world)
-    assert leader.known.groups()["group"].edge_numbers == {"edge-1": 0, "edge-2": 1}
+    assert leader.cache.groups()["group"].edge_numbers == {"edge-1": 0, "edge-2": 1}
     assert addresses(world, "edge", "edge-2") == {"gw-a": "10.77.0.2", "gw-b": "10.77.1.2"}
     assert addresses(world, "node", "gw-b") == {"edge-1": "10.77.1.1", "edge-2": "10.77.1.3"}
     leader.offer(group(edges=("edge-2",)), WEB)
     await world.round(leader, ticks=4)
     assert addresses(world, "edge", "edge-2") == {"gw-a": "10.77.0.2", "gw-b": "10.77.1.2"}, "as it was"
-    assert KEYS.desired("edge", "edge-1", "group", "group") not in world.present(), (
+    assert KEYS.desired("edge", "edge-1", "group", "group") not in world.keys_under(), (
         "it was let go, and said that it went"
     )
-    assert world.read(KEYS.observed_base("edge", "edge-1"), EdgeReport).gateways == {}
+    assert world.read(KEYS.host_report("edge", "edge-1"), EdgeReport).gateways == {}
     leader.offer(group(edges=("edge-3", "edge-2")), WEB)
     await world.round(leader, ticks=4)
-    assert leader.known.groups()["group"].edge_numbers == {"edge-3": 0, "edge-2": 1}
+    assert leader.cache.groups()["group"].edge_numbers == {"edge-3": 0, "edge-2": 1}
 
 
 async def test_both_edges_are_commanded_in_one_transaction_and_have_no_plan() -> None:
@@ -49,25 +49,25 @@ async def test_both_edges_are_commanded_in_one_transaction_and_have_no_plan() ->
     assert {edge.routes["web"] for edge in world.edges.values()} == {other(owner)}
 
 
-async def test_a_power_cut_is_decided_at_the_last_edges_word_and_nothing_is_written_before() -> None:
+async def test_failover_is_committed_on_the_last_edges_report_and_not_before() -> None:
     """Each look that waits for the next tick, and each write that is under way by then, makes the outage longer."""
     world, leader = await two_edges()
     owner = world.machine().owner
     assert owner is not None
     leader.sync()
-    await leader.loop.turn()
+    await leader.loop.run_pass()
 
     async def told(edge: str, session: str, probe: str, missed: int) -> int:
         """So many transactions follow from that edge's word, in the turn that it begins."""
-        key = KEYS.observed_base("edge", edge)
+        key = KEYS.host_report("edge", edge)
         report: EdgeReport = world.read(key, EdgeReport)
-        seen = GatewayWitness(session, probe, missed, full_size="passing")
+        seen = GatewayObservation(session, probe, missed, full_size="passing")
         world.put(key, replace(report, gateways={**report.gateways, owner: seen}))
         before = world.server.revision
         leader.loop.pacer._wake.clear()
         leader.sync()
         assert leader.loop.pacer._wake.is_set(), "the next tick may be 200 ms away"
-        await leader.loop.turn()
+        await leader.loop.run_pass()
         world.clock.seconds += 0.02
         return world.server.revision - before
 
@@ -78,7 +78,7 @@ async def test_a_power_cut_is_decided_at_the_last_edges_word_and_nothing_is_writ
     assert {world.read(KEYS.desired("edge", edge, "pool", "web"), EdgePool).owner for edge in TWO} == {other(owner)}
 
 
-async def test_that_edges_disagree_is_said_when_it_lasts() -> None:
+async def test_partial_path_condition_appears_only_when_edges_keep_disagreeing() -> None:
     """In a power cut they do so until the last has noticed: a write at that moment would be in the move's way."""
     world, leader = await two_edges()
     owner = world.machine().owner
@@ -113,7 +113,7 @@ async def test_a_partial_path_moves_the_pool_after_an_uninterrupted_hold_down_ti
     assert world.state() == ("ActiveHealthy", other(owner))
 
 
-async def test_an_edge_that_joins_takes_the_plan_away_and_is_told_the_pool() -> None:
+async def test_joining_edge_revokes_plans_and_gets_the_pool_command() -> None:
     """From then on no edge may act on what it alone sees."""
     world = World(edges=TWO)
     _, leader = await settled(group(), WEB, world=world)
@@ -129,7 +129,7 @@ async def test_an_edge_that_joins_takes_the_plan_away_and_is_told_the_pool() -> 
     assert world.read(KEYS.desired("edge", "edge-1", "pool", "web"), EdgePool).plan, "alone again"
 
 
-async def test_a_deletion_waits_for_a_dead_edge_until_that_is_taken_out() -> None:
+async def test_deletion_waits_for_a_dead_edge_until_it_is_removed() -> None:
     world, leader = await two_edges()
     world.edges["edge-2"].reachable = False
     world.expire("edge", "edge-2")
@@ -138,17 +138,17 @@ async def test_a_deletion_waits_for_a_dead_edge_until_that_is_taken_out() -> Non
     assert world.state()[0] == "Terminating"
     leader.offer(group())
     await world.round(leader, ticks=4)
-    assert "web" not in leader.known.pools
+    assert "web" not in leader.cache.pools
 
 
-async def test_a_dead_edge_suspends_deadlines_until_it_is_taken_out() -> None:
+async def test_dead_edge_suspends_deadlines_until_it_is_removed() -> None:
     world, leader = await two_edges()
     owner = world.machine().owner
     assert owner is not None
     world.edges["edge-2"].reachable = False
     world.expire("edge", "edge-2")
-    world.gateways[other(owner)].obedient = False
-    world.ask("move", "web", other(owner))
+    world.gateways[other(owner)].applies_commands = False
+    world.submit("move", "web", other(owner))
     await world.round(leader, ticks=40, step_s=0.5)
     assert world.state() == ("Draining", owner)
     leader.offer(group(), WEB)

@@ -4,23 +4,23 @@ from dataclasses import replace
 
 from fsm import segments
 from fsm.effects import Write
-from fsm.places import DesiredPlace, ObservedPlace, SpecPlace
+from fsm.places import DesiredKey, ObservedKey, SpecKey
 from fsm.records import (
     Attachment,
     EdgeGatewaySpec,
     EdgeSpec,
     EgressPolicySpec,
     EgressReport,
+    EgressRoute,
     GatewayEgress,
     NetworkGatewaySpec,
     PoolSpec,
     Request,
-    WayOut,
 )
 from orchestrator.leader import egress
 from orchestrator.leader.requests import Decision, decide
-from orchestrator.status.egress import inner_addresses, shown_policy
-from orchestrator.store.cache import Knowledge
+from orchestrator.status.egress import inner_addresses, policy_json
+from orchestrator.store.cache import StoreCache
 from tests.leader.model import KEYS
 
 INNER = ("100.64.0.0/29", "fd64::/64")
@@ -35,70 +35,70 @@ class Store:
     """What the leader knows, and what it writes, without a store in between."""
 
     def __init__(self) -> None:
-        self.known, self._revision = Knowledge(KEYS, 1.0), 0
-        self.write(Write(SpecPlace("EdgeGateway", "group"), GROUP))
-        self.write(*(Write(SpecPlace("EIPPool", pool.name), pool) for pool in POOLS))
+        self.cache, self._revision = StoreCache(KEYS, 1.0), 0
+        self.write(Write(SpecKey("EdgeGateway", "group"), GROUP))
+        self.write(*(Write(SpecKey("EIPPool", pool.name), pool) for pool in POOLS))
 
     def write(self, *writes: Write) -> None:
         self._revision += 1
-        self.known.committed(writes, self._revision)
+        self.cache.apply_committed(writes, self._revision)
 
     def settle(self, gateways: tuple[NetworkGatewaySpec, ...], *policies: EgressPolicySpec) -> int:
         """Let the leader do what there is to do; how many turns that took."""
         for turn in range(20):
-            writes = [*egress.accepted(self.known, gateways, policies), *egress.told(self.known)]
+            writes = [*egress.spec_writes(self.cache, gateways, policies), *egress.desired_writes(self.cache)]
             if not writes:
                 return turn
             self.write(*writes)
         raise AssertionError("it never comes to rest")
 
-    def has(self, node: str, *attachments: Attachment) -> None:
+    def report_attachments(self, node: str, *attachments: Attachment) -> None:
         """A compute node says which tenants' networks it has."""
-        self.write(Write(ObservedPlace("node", node, "egress", "node"), EgressReport(attachments)))
+        self.write(Write(ObservedKey("node", node, "egress", "node"), EgressReport(attachments)))
 
-    def order(self, node: str, type_: str, name: str) -> object:
-        return self.known.egress.get(DesiredPlace("node", node, type_, name))
+    def desired(self, node: str, type_: str, name: str) -> object:
+        return self.cache.egress.get(DesiredKey("node", node, type_, name))
 
 
 def on(node: int, policy: EgressPolicySpec) -> Attachment:
     return Attachment(policy.vpc, policy.attachment, f"2001:db8:c{node}:{len(policy.name):x}::")
 
 
-def test_nodes_and_gateways_are_told() -> None:
+def test_egress_policies_configure_compute_nodes_and_gateways() -> None:
     store = Store()
-    store.has("node-1", on(1, WEB), on(1, MAIL))
+    store.report_attachments("node-1", on(1, WEB), on(1, MAIL))
     store.settle((ONE,), WEB, MAIL)
-    mail, web = (store.known.egress_policies()[policy.name].places["node-1"] for policy in (MAIL, WEB))
+    mail, web = (store.cache.egress_policies()[policy.name].places["node-1"] for policy in (MAIL, WEB))
     assert {mail.number, web.number} == {0, 1}
     inner = tuple(f"{text}{web.number + 1}/{bits}" for text, bits in (("100.64.0.", 32), ("fd64::", 128)))
-    assert store.order("node-1", "tenant", WEB.name) == WayOut("vpc-web", "lan", ONE.locator, inner)
+    assert store.desired("node-1", "tenant", WEB.name) == EgressRoute("vpc-web", "lan", ONE.locator, inner)
     for gateway in GROUP.gateways:
-        order = store.order(gateway, "egress", "one")
+        order = store.desired(gateway, "egress", "one")
         assert isinstance(order, GatewayEgress)
         assert order.addresses == POOLS[0].addresses
         assert {order.tenants[address] for address in inner} == {on(1, WEB).sid}
 
 
-def test_a_policy_keeps_its_gateway_whoever_comes_or_leads() -> None:
+def test_egress_policy_keeps_its_gateway_when_others_are_added() -> None:
     policies = [replace(WEB, name=f"team.web-{n}", vpc=f"vpc-{n}") for n in range(20)]
     store = Store()
     store.settle((ONE,), *policies)
-    assert {spec.gateway for spec in store.known.egress_policies().values()} == {"one"}
+    assert {spec.gateway for spec in store.cache.egress_policies().values()} == {"one"}
     store.settle((ONE, TWO), *policies)  # a new gateway, and every policy as its manifest has it: without one
-    assert {spec.gateway for spec in store.known.egress_policies().values()} == {"one"}
+    assert {spec.gateway for spec in store.cache.egress_policies().values()} == {"one"}
     store.settle((ONE, TWO), *policies, replace(MAIL, name="team.late"))
-    assert len(store.known.egress_policies()) == 21
+    assert len(store.cache.egress_policies()) == 21
 
 
-def test_only_an_operator_gives_a_policy_another_way_out() -> None:
+def test_only_an_operator_request_reassigns_an_egress_policy() -> None:
     store = Store()
-    store.has("node-1", on(1, WEB), on(1, MAIL))
+    store.report_attachments("node-1", on(1, WEB), on(1, MAIL))
     store.settle((ONE, TWO), WEB, MAIL)
-    before = store.known.egress_policies()[WEB.name].gateway
+    before = store.cache.egress_policies()[WEB.name].gateway
     other = {"one": "two", "two": "one"}[before]
 
     def ask(subject: str, target: str) -> Decision:
-        return decide(Request("1", "egress-reassign", subject, target, "why", "op"), store.known, {})
+        return decide(Request("1", "egress-reassign", subject, target, "why", "op"), store.cache, {})
 
     assert "there are: team/mail, team/web" in ask("team.none", other).answer
     assert "there are: one, two" in ask(WEB.name, "three").answer
@@ -107,75 +107,79 @@ def test_only_an_operator_gives_a_policy_another_way_out() -> None:
     assert decision.answer == f"policy team/web is assigned to {other} instead of {before}: its connections break"
     store.write(*decision.writes)
     store.settle((ONE, TWO), WEB, MAIL)
-    assert store.known.egress_policies()[WEB.name].gateway == other
-    order = store.order("node-1", "tenant", WEB.name)
-    assert isinstance(order, WayOut)
+    assert store.cache.egress_policies()[WEB.name].gateway == other
+    order = store.desired("node-1", "tenant", WEB.name)
+    assert isinstance(order, EgressRoute)
     assert order.locator == {"one": ONE, "two": TWO}[other].locator
 
 
-def test_one_that_waits_is_woken_by_the_first_gateway() -> None:
+def test_pending_egress_policy_is_assigned_to_the_first_gateway() -> None:
     store = Store()
-    store.has("node-1", on(1, WEB))
+    store.report_attachments("node-1", on(1, WEB))
     store.settle((), WEB)
-    assert store.known.egress_policies()[WEB.name].gateway == ""
-    assert store.order("node-1", "tenant", WEB.name) is None
+    assert store.cache.egress_policies()[WEB.name].gateway == ""
+    assert store.desired("node-1", "tenant", WEB.name) is None
     store.settle((TWO,), WEB)
-    assert isinstance(store.order("node-1", "tenant", WEB.name), WayOut)
+    assert isinstance(store.desired("node-1", "tenant", WEB.name), EgressRoute)
 
 
-def test_a_network_that_is_gone_takes_its_routes_with_it_and_nobody_elses() -> None:
+def test_removed_attachment_loses_only_its_own_egress_routes() -> None:
     store = Store()
-    store.has("node-1", on(1, WEB), on(1, MAIL))
-    store.has("node-2", on(2, WEB))
+    store.report_attachments("node-1", on(1, WEB), on(1, MAIL))
+    store.report_attachments("node-2", on(2, WEB))
     store.settle((ONE,), WEB, MAIL)
-    before = store.known.egress_policies()[WEB.name].places["node-2"]
-    store.has("node-1", on(1, MAIL))
+    before = store.cache.egress_policies()[WEB.name].places["node-2"]
+    store.report_attachments("node-1", on(1, MAIL))
     store.settle((ONE,), WEB, MAIL)
-    assert store.order("node-1", "tenant", WEB.name) is None
-    assert store.known.egress_policies()[WEB.name].places == {"node-2": before}
-    order = store.order("gw-a", "egress", "one")
+    assert store.desired("node-1", "tenant", WEB.name) is None
+    assert store.cache.egress_policies()[WEB.name].places == {"node-2": before}
+    order = store.desired("gw-a", "egress", "one")
     assert isinstance(order, GatewayEgress)
     assert {*order.tenants.values()} == {on(2, WEB).sid, on(1, MAIL).sid}
 
 
-def test_where_all_inner_addresses_are_taken_the_next_one_waits() -> None:
+def test_egress_policy_waits_when_inner_addresses_are_exhausted() -> None:
     policies = [replace(WEB, name=f"team.web-{n}", vpc=f"vpc-{n}") for n in range(8)]
     store = Store()
-    store.has("node-1", *(Attachment(p.vpc, "lan", f"2001:db8:c1:{n + 1}::") for n, p in enumerate(policies)))
+    store.report_attachments(
+        "node-1", *(Attachment(p.vpc, "lan", f"2001:db8:c1:{n + 1}::") for n, p in enumerate(policies))
+    )
     store.settle((ONE,), *policies)
-    placed = [spec for spec in store.known.egress_policies().values() if spec.places]
+    placed = [spec for spec in store.cache.egress_policies().values() if spec.places]
     assert len(placed) == 6, "a /29 has eight addresses, and neither the first nor the last is given"
     assert len({spec.places["node-1"].number for spec in placed}) == 6
 
 
-def test_a_thousand_policies_are_told_in_one_write_a_gateway() -> None:
+def test_thousand_egress_policies_need_one_key_per_gateway() -> None:
     gateway = replace(ONE, inner=("100.64.0.0/18",))
     policies = [replace(WEB, name=f"team.web-{n}", vpc=f"vpc-{n}") for n in range(1000)]
     store = Store()
-    store.has("node-1", *(Attachment(p.vpc, "lan", f"2001:db8:c1:{n + 1:x}::") for n, p in enumerate(policies)))
+    store.report_attachments(
+        "node-1", *(Attachment(p.vpc, "lan", f"2001:db8:c1:{n + 1:x}::") for n, p in enumerate(policies))
+    )
     assert store.settle((gateway,), *policies) <= 5 + len(policies) // egress.POLICIES_PER_PASS
-    orders = {place for place in store.known.egress if place.type == "egress"}
+    orders = {place for place in store.cache.egress if place.type == "egress"}
     assert {place.agent for place in orders} == {"gw-a", "gw-b"}
     assert len(orders) == 2
 
 
-def test_an_operator_finds_a_tenant_by_its_inner_address() -> None:
+def test_status_and_metrics_map_inner_addresses_to_tenants() -> None:
     """Metrics of gateways know tenants by that alone."""
     store = Store()
-    store.has("node-1", on(1, WEB))
+    store.report_attachments("node-1", on(1, WEB))
     store.settle((ONE,), WEB)
-    shown = shown_policy(store.known.egress_policies()[WEB.name], ONE)
+    shown = policy_json(store.cache.egress_policies()[WEB.name], ONE)
     assert shown["inner"] == {"node-1": ["100.64.0.1", "fd64::1"]}
     named = [(inner, "team/web", "vpc-web", "lan", "node-1") for inner in shown["inner"]["node-1"]]
-    assert inner_addresses(store.known) == named, "metrics name it so"
+    assert inner_addresses(store.cache) == named, "metrics name it so"
 
 
-def test_a_block_that_shrinks_takes_the_way_out_from_those_who_fit_no_more_and_harms_nobody_else() -> None:
+def test_shrunk_inner_block_keeps_as_many_egress_policies_as_fit() -> None:
     store, policies = Store(), [replace(WEB, name=f"team.web-{n}", vpc=f"vpc-{n}") for n in range(5)]
-    store.has("node-1", *(on(1, policy) for policy in policies))
+    store.report_attachments("node-1", *(on(1, policy) for policy in policies))
     store.settle((ONE,), *policies)
-    assert len(inner_addresses(store.known)) == 2 * len(policies)
+    assert len(inner_addresses(store.cache)) == 2 * len(policies)
     smaller = replace(ONE, inner=("100.64.0.0/30", "fd64::/64"))
     store.settle((smaller,), *policies)
-    inner = [inner for inner, *_ in inner_addresses(store.known) if "." in inner]
-    assert len(inner) == len(set(inner)) == segments.room(smaller.inner[0])
+    inner = [inner for inner, *_ in inner_addresses(store.cache) if "." in inner]
+    assert len(inner) == len(set(inner)) == segments.capacity(smaller.inner[0])

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.invariants import epochs_have_one_owner, epochs_rise
-from fsm.records import AgentBase
+from fsm.invariants import check_epoch_owners, check_epochs_increase
+from fsm.records import TunnelConfig
 from orchestrator.store.records import encode
 from tests.contract.store.fake import FakeStore
 from tests.leader.model import KEYS, MAIL, WEB, World, group, other, settled
@@ -15,7 +15,7 @@ def states(world: World, name: str = "web") -> list[str]:
     return [entry.to_state for entry in world.history(name)]
 
 
-async def test_first_owner_is_found_and_told_to_everybody() -> None:
+async def test_new_pool_gets_an_owner_a_route_and_a_standby() -> None:
     world, _ = await settled()
     state, owner = world.state()
     assert state == "ActiveHealthy"
@@ -26,7 +26,7 @@ async def test_first_owner_is_found_and_told_to_everybody() -> None:
     assert world.machine().standby == other(owner)
 
 
-async def test_failover_return_drain_and_second_failure() -> None:
+async def test_history_stays_consistent_through_failover_drain_and_second_failure() -> None:
     world, leader = await settled()
     first = world.machine().owner
     assert first is not None
@@ -46,30 +46,30 @@ async def test_failover_return_drain_and_second_failure() -> None:
     await world.round(leader, ticks=16)
     assert world.state() == ("ActiveHealthy", second), "sticky: no failback"
     assert world.machine().standby == first
-    request = world.ask("drain", "web", reason="maintenance")
+    request = world.submit("drain", "web", reason="maintenance")
     await world.round(leader, ticks=2)
     assert world.answer(request).accepted
     assert world.state() == ("ActiveHealthy", first)
     world.power_cut(first)
     await world.round(leader, ticks=2)
     assert world.state() == ("ActiveHealthy", second)
-    assert world.epochs_given() == sorted(set(world.epochs_given())), "the counter only rises"
+    assert world.issued_epochs() == sorted(set(world.issued_epochs())), "the counter only rises"
     entries = world.history()
     assert [entry.seq for entry in entries] == list(range(1, len(entries) + 1))
-    assert not epochs_rise("web", entries)
-    assert not epochs_have_one_owner({"web": entries})
+    assert not check_epochs_increase("web", entries)
+    assert not check_epoch_owners({"web": entries})
 
 
 async def test_two_pools_fail_over_in_one_transaction() -> None:
     world, leader = await settled(group(), WEB, MAIL)
     for name in ("web", "mail"):
-        world.ask("move", name, "gw-a")
+        world.submit("move", name, "gw-a")
     await world.round(leader, ticks=2)
     assert {world.machine(n).owner for n in ("web", "mail")} == {"gw-a"}
     world.power_cut("gw-a")
-    world.obey()
+    world.run_agents()
     before = world.server.revision
-    await leader.turn()
+    await leader.run_pass()
     moved = [world.server.items[KEYS.machine("pool", n)].mod_revision for n in ("web", "mail")]
     assert moved == [before + 1, before + 1], "one transaction for both"
     epochs = {world.machine(n).epoch for n in ("web", "mail")}
@@ -78,7 +78,7 @@ async def test_two_pools_fail_over_in_one_transaction() -> None:
     assert world.state("web") == world.state("mail") == ("ActiveHealthy", "gw-b")
 
 
-async def test_nobody_left_keeps_the_old_mapping_until_a_candidate_comes() -> None:
+async def test_stranded_pool_keeps_its_route_until_a_gateway_returns() -> None:
     world, leader = await settled()
     owner = world.machine().owner
     assert owner is not None
@@ -93,7 +93,7 @@ async def test_nobody_left_keeps_the_old_mapping_until_a_candidate_comes() -> No
     assert world.state() == ("ActiveHealthy", other(owner))
 
 
-async def test_an_edge_that_is_away_suspends_the_move_and_gets_the_newest_command_on_its_return() -> None:
+async def test_unreachable_edge_blocks_moves_and_its_return_changes_no_owner() -> None:
     world, leader = await settled()
     owner = world.machine().owner
     assert owner is not None
@@ -101,7 +101,7 @@ async def test_an_edge_that_is_away_suspends_the_move_and_gets_the_newest_comman
     edge.reachable = False
     await world.round(leader, ticks=8)
     assert "EdgeUnreachable" in [c.type for c in world.machine().conditions]
-    request = world.ask("move", "web", other(owner))
+    request = world.submit("move", "web", other(owner))
     await world.round(leader, ticks=60)
     assert not world.answer(request).accepted, "nobody can say whether the target is ready"
     edge.reachable = True
@@ -110,9 +110,9 @@ async def test_an_edge_that_is_away_suspends_the_move_and_gets_the_newest_comman
     assert "EdgeUnreachable" not in [c.type for c in world.machine().conditions]
 
 
-async def test_a_drained_gateway_is_emptied_and_takes_over_only_where_nobody_else_answers() -> None:
+async def test_drained_gateway_is_emptied_and_used_only_as_a_last_resort() -> None:
     world, leader = await settled(group(), WEB, MAIL)
-    drained = world.ask("gateway-drain", "gw-a", reason="kernel update")
+    drained = world.submit("gateway-drain", "gw-a", reason="kernel update")
     await world.round(leader, ticks=4)
     assert world.answer(drained).accepted
     assert {world.machine(n).owner for n in ("web", "mail")} == {"gw-b"}
@@ -145,19 +145,19 @@ async def test_a_deleted_pool_leaves_no_key() -> None:
     await world.round(leader, ticks=4)
     leader.offer()
     await world.round(leader, ticks=4)
-    left = {key.split("/")[3] for key in world.present()} - {"agents", "heartbeats", "leader"}
-    assert left == {"counter", "spec", "observed", "history"}, world.present()
+    left = {key.split("/")[3] for key in world.keys_under()} - {"agents", "heartbeats", "leader"}
+    assert left == {"counter", "spec", "observed", "history"}, world.keys_under()
     agents = [("edge", "edge-1"), ("node", "gw-a"), ("node", "gw-b")]
     for agent in agents:
         log = (change for _, changes in world.server.log for change in changes)
         told = [change.value for change in log if change.key == KEYS.desired(*agent, "group", "group")]
-        assert told[-2:] == [encode(AgentBase()), None], "told that it is let go: a key that is gone says nothing"
+        assert told[-2:] == [encode(TunnelConfig()), None], "told that it is let go: a key that is gone says nothing"
     assert [gateway.tunnels for gateway in world.gateways.values()] == [0, 0]
-    specs = [key for key in world.present("spec") if "/DeletedPool/" not in key]
+    specs = [key for key in world.keys_under("spec") if "/DeletedPool/" not in key]
     assert specs == [KEYS.spec("Identity", f"{role}.{name}") for role, name in agents]
 
 
-async def test_a_pool_that_comes_back_after_its_deletion_starts_anew_above_its_old_numbers() -> None:
+async def test_recreated_pool_starts_above_its_old_epochs() -> None:
     world, leader = await settled()
     epoch = world.machine().epoch
     leader.offer(group())
@@ -169,11 +169,11 @@ async def test_a_pool_that_comes_back_after_its_deletion_starts_anew_above_its_o
     assert world.edges["edge-1"].refusals == []
 
 
-async def test_a_pool_that_comes_back_while_it_is_deleted() -> None:
+async def test_pool_recreated_while_terminating_becomes_healthy() -> None:
     world, leader = await settled()
     leader.offer(group())
-    await leader.turn()
-    await leader.turn()
+    await leader.run_pass()
+    await leader.run_pass()
     assert world.state()[0] == "Terminating"
     leader.offer(group(), WEB)
     await world.round(leader, ticks=8)
@@ -211,7 +211,7 @@ async def run_until_crash(world: World, at: int, applied: bool, how: str) -> boo
         if how == "failover":
             world.power_cut(world.machine().owner or "")
         elif how == "drain":
-            world.ask("drain", "web")
+            world.submit("drain", "web")
         else:
             dying.offer(group())
         await world.round(dying, ticks=3)
@@ -222,7 +222,7 @@ async def run_until_crash(world: World, at: int, applied: bool, how: str) -> boo
 
 @pytest.mark.parametrize("applied", [True, False], ids=["applied", "not-applied"])
 @pytest.mark.parametrize("how", ["failover", "drain", "delete"])
-async def test_a_new_leader_finishes_what_a_dead_one_began_at_every_point(how: str, applied: bool) -> None:
+async def test_new_leader_finishes_the_work_of_one_that_crashed_at_any_transaction(how: str, applied: bool) -> None:
     at, crashed = 1, True
     while crashed:
         world, first = await settled()
@@ -232,7 +232,7 @@ async def test_a_new_leader_finishes_what_a_dead_one_began_at_every_point(how: s
         heir = world.leader("orchestrator-2")
         heir.offer(group(), *(() if how == "delete" else (WEB,)))
         await world.round(heir, ticks=12)
-        if how == "delete" and not world.present("machines"):
+        if how == "delete" and not world.keys_under("machines"):
             assert world.leftovers() == []
         elif how == "delete":
             # It died before the order was on record: a folder orders nothing.
@@ -242,21 +242,21 @@ async def test_a_new_leader_finishes_what_a_dead_one_began_at_every_point(how: s
             assert world.state() == ("ActiveHealthy", other(owner)), (how, at, applied, states(world))
             entries = world.history()
             assert [entry.seq for entry in entries] == list(range(1, len(entries) + 1))
-            assert not epochs_have_one_owner({"web": entries})
-        assert world.epochs_given() == sorted(set(world.epochs_given()))
+            assert not check_epoch_owners({"web": entries})
+        assert world.issued_epochs() == sorted(set(world.issued_epochs()))
         assert world.edges["edge-1"].refusals == []
         at += 1
     assert at > 3, "it was never killed on the way"
 
 
-async def test_history_is_a_ring_of_200() -> None:
+async def test_pool_history_keeps_the_last_200_entries() -> None:
     world, leader = await settled()
     for _ in range(30):
         for gateway in ("gw-a", "gw-b"):
-            world.ask("move", "web", gateway)
+            world.submit("move", "web", gateway)
             await world.round(leader, ticks=2, step_s=400.0)
             for g in world.gateways.values():
-                g.good_since_s = 0.0
+                g.healthy_since_s = 0.0
             await world.round(leader)
     entries = world.history()
     assert world.machine().seq > 220
@@ -266,14 +266,14 @@ async def test_history_is_a_ring_of_200() -> None:
 async def test_slots_stay_when_gateways_come_and_go() -> None:
     world = World(("gw-a", "gw-b", "gw-c"))
     _, leader = await settled(group("gw-a", "gw-b", "gw-c"), WEB, world=world)
-    slots = dict(leader.known.groups()["group"].slots)
+    slots = dict(leader.cache.groups()["group"].slots)
     leader.offer(group("gw-c", "gw-b"), WEB)
     await world.round(leader, ticks=4)
-    after = leader.known.groups()["group"].slots
+    after = leader.cache.groups()["group"].slots
     assert {name: after[name] for name in ("gw-b", "gw-c")} == {name: slots[name] for name in ("gw-b", "gw-c")}
     leader.offer(group("gw-c", "gw-b"), replace(WEB, hold=True))
     await world.round(leader, ticks=2)
-    assert leader.known.groups()["group"].slots == after
+    assert leader.cache.groups()["group"].slots == after
 
 
 async def test_a_tunnel_outlives_its_agents_lease() -> None:
@@ -289,27 +289,27 @@ async def test_a_tunnel_outlives_its_agents_lease() -> None:
     assert world.server.items[KEYS.desired("edge", "edge-1", "group", "group")] == before
 
 
-async def test_a_store_that_is_silent_makes_nobody_old() -> None:
+async def test_stalled_store_watch_does_not_age_heartbeats() -> None:
     world, leader = await settled()
     before = world.server.revision
     leader.silent_since_s = world.clock.now()
     for _ in range(20):
         world.clock.seconds += 0.5
         leader.loop.wake()
-        await leader.loop.turn()
+        await leader.loop.run_pass()
     assert world.server.revision == before, "no condition, no move: nothing is known"
 
 
-async def test_agents_that_are_silent_while_the_store_speaks_are_old() -> None:
+async def test_missing_heartbeats_go_stale_while_the_store_watch_works() -> None:
     world, leader = await settled()
     for _ in range(6):
         world.clock.seconds += 0.5
-        await leader.turn()
+        await leader.run_pass()
     assert {"EdgeUnreachable", "NoStandby"} <= {c.type for c in world.machine().conditions}
     assert world.machine().state == "ActiveHealthy"
 
 
-async def test_preempt_counts_from_when_the_first_choice_was_ready_again() -> None:
+async def test_preempt_delay_starts_when_the_preferred_gateway_is_ready_again() -> None:
     world, leader = await settled(group(preempt=True, preempt_delay_s=30.0), WEB)
     first = world.machine().owner
     assert first is not None
@@ -325,7 +325,7 @@ async def test_preempt_counts_from_when_the_first_choice_was_ready_again() -> No
     assert world.machine().owner == first and world.machine().last_move["cause"] == "preempt"
 
 
-async def test_a_session_that_is_back_in_a_moment_moves_nothing() -> None:
+async def test_brief_bgp_session_drop_causes_no_move() -> None:
     """BFD ends a session by mistake where a machine stood still; packets pass, and clients keep their connections."""
     world, leader = await settled()
     owner, before = world.machine().owner, len(world.history())
@@ -342,7 +342,7 @@ async def test_a_session_that_is_back_in_a_moment_moves_nothing() -> None:
     assert states(world)[before:][0] == "Draining"
 
 
-async def test_a_gateway_that_dies_while_its_session_is_down_is_left_at_once() -> None:
+async def test_owner_that_dies_with_its_session_down_fails_over_immediately() -> None:
     world, leader = await settled()
     owner = world.machine().owner
     assert owner is not None

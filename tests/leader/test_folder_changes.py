@@ -11,7 +11,7 @@ import yaml
 from fsm.features import PER_FAMILY_HEALTH
 from fsm.records import AgentRecord
 from orchestrator.intent import skipped
-from orchestrator.intent.folder import fingerprint, read_now
+from orchestrator.intent.folder import fingerprint, read_folder
 from tests.config.texts import BOTH, EDGE_GATEWAY
 from tests.leader.model import KEYS, Replica, World
 
@@ -39,16 +39,16 @@ class Site:
             else:
                 path.write_text(text)
         assert fingerprint(self.folder) != before
-        self.leader.loop.intent.offer(read_now(self.folder))
+        self.leader.loop.intent.submit(read_folder(self.folder))
         await self.world.round(self.leader, ticks=4)
         return "\n".join(self.leader.loop.problems())
 
     async def prune(self) -> None:
-        self.world.ask("prune", "intent", reason="returned", by="jane")
+        self.world.submit("prune", "intent", reason="returned", by="jane")
         await self.world.round(self.leader, ticks=4)
 
     def specs(self) -> dict[str, object]:
-        return {kind: dict(specs) for kind, specs in self.leader.known.accepted().items()}
+        return {kind: dict(specs) for kind, specs in self.leader.cache.accepted_specs().items()}
 
 
 @pytest.fixture
@@ -77,7 +77,7 @@ async def test_a_pool_in_a_skipped_file_is_kept_until_that_file_is_removed(site:
     await site.prune()
     assert site.specs() == before
     assert await site.change({name: None}) == ""
-    assert not site.leader.known.pools
+    assert not site.leader.cache.pools
 
 
 async def test_a_pool_converted_to_json_is_read(site: Site) -> None:
@@ -85,7 +85,7 @@ async def test_a_pool_converted_to_json_is_read(site: Site) -> None:
     assert site.world.state()[0] == "Held"
 
 
-async def test_backups_and_unrelated_files_change_nothing_and_are_named(site: Site) -> None:
+async def test_backup_and_unrelated_manifest_files_are_ignored_and_listed(site: Site) -> None:
     before, renamed = site.specs(), WEB.replace("web", "www")
     retired = renamed.replace("2.0/26", "2.64/26").replace("8:2::", "8:3::")
     os.mkfifo(site.folder / "fifo")
@@ -102,22 +102,22 @@ async def test_backups_and_unrelated_files_change_nothing_and_are_named(site: Si
     }
     assert await site.change(files) == ""
     assert site.specs() == before
-    assert {note.split(":")[0] for note in read_now(site.folder).notes} == {*files, "fifo"}
+    assert {note.split(":")[0] for note in read_folder(site.folder).notes} == {*files, "fifo"}
 
 
 async def test_an_editor_backup_does_not_keep_a_removed_pool(site: Site) -> None:
     assert await site.change({"pool.yaml": None, "pool.yaml~": WEB, "pool.yaml.bak": WEB}) == ""
-    assert not site.leader.known.pools
+    assert not site.leader.cache.pools
 
 
 @pytest.mark.parametrize("text", ["", "# kind: EIPPool\n---\n", "apiVersion: v1\nkind: List\nitems: []\n"])
-async def test_an_emptied_file_deletes_only_on_request(site: Site, text: str) -> None:
+async def test_emptied_manifest_file_deletes_its_pool_only_on_prune(site: Site, text: str) -> None:
     before = site.specs()
     await site.change({"pool.yaml": text})
     assert "EIPPool/web: not deleted, because pool.yaml became empty" in await site.change({"notes.txt": "x"})
     assert site.specs() == before
     await site.prune()
-    assert not site.leader.known.pools
+    assert not site.leader.cache.pools
     assert site.leader.loop.problems() == ()
     assert site.world.history()[-2].cause == "pruned by jane: returned"
 
@@ -135,4 +135,4 @@ async def test_a_pool_keeps_the_locator_of_a_network_gateway_in_a_skipped_file(s
     )
     await site.change({"pool.yaml": WEB.replace("0/26", "1").replace("/64", "1"), "out.yaml": egress})
     assert "NetworkGateway/out: kept" in await site.change({"out.yaml": None, "egress/out.yaml": egress})
-    assert site.leader.known.pool_specs()["web"].locator == "fd50::/48"
+    assert site.leader.cache.pool_specs()["web"].locator == "fd50::/48"

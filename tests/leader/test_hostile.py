@@ -9,11 +9,20 @@ from typing import Any
 import pytest
 
 from fsm.fence import FenceState
-from fsm.records import AgentBase, AgentRecord, EdgePoolReport, NodePoolReport, NodeReport, Notes, Plan, Request
-from orchestrator.leader.housekeeping import ASKED_AT_ONCE
-from orchestrator.store.admission import MOST_AHEAD
+from fsm.records import (
+    AgentRecord,
+    EdgePoolReport,
+    LeaderStatus,
+    NodePoolReport,
+    NodeReport,
+    Plan,
+    Request,
+    TunnelConfig,
+)
+from orchestrator.leader.housekeeping import REQUEST_BATCH_SIZE
+from orchestrator.store.admission import MAX_EPOCH_LEAD
 from orchestrator.store.port import Put
-from orchestrator.store.rate_limit import AGAIN_AFTER_S, AT_ONCE
+from orchestrator.store.rate_limit import BURST_SIZE, REFILL_INTERVAL_S
 from tests.agents.fakes import key_of
 from tests.leader.model import KEYS, MAIL, WEB, Replica, World, group, other, pool, settled
 
@@ -25,14 +34,14 @@ async def two_edges() -> tuple[World, Replica]:
     """At rest; edge-2 obeys nobody any more, and its agent looks alive."""
     edges = ("edge-1", "edge-2")
     world, leader = await settled(group(edges=edges), WEB, world=World(edges=edges))
-    world.edges["edge-2"].obedient = False
+    world.edges["edge-2"].applies_commands = False
     return world, leader
 
 
 # ---- what an edge says it did ------------------------------------------------------------------------------------
 
 
-async def test_an_edge_moves_nothing_at_the_others() -> None:
+async def test_false_plan_report_from_one_edge_does_not_move_other_edges() -> None:
     """Pools of several edges have no plans, so that one of them can't have carried out any."""
     world, leader = await two_edges()
     record, to = world.machine(), other(world.machine().owner)
@@ -49,10 +58,10 @@ async def test_an_edge_moves_nothing_at_the_others() -> None:
 
 
 @pytest.mark.parametrize("field", ["needs_above", "epoch"])
-async def test_an_edge_that_is_always_ahead_takes_no_number_each_time(field: str) -> None:
+async def test_epochs_for_an_edge_that_always_claims_to_be_ahead_are_rate_limited(field: str) -> None:
     """Each costs the other edges a new order, and the pool's history its place."""
     world, leader = await two_edges()
-    taken = len(world.epochs_given())
+    taken = len(world.issued_epochs())
     for _ in range(100):
         record = world.machine()
         ahead = record.epoch + 1
@@ -62,16 +71,16 @@ async def test_an_edge_that_is_always_ahead_takes_no_number_each_time(field: str
         world.put(KEYS.observed("edge", "edge-2", "pool", "web"), EdgePoolReport(owner=record.owner, **said))
         await world.round(leader)
         world.clock.seconds += 0.1
-    assert 5 < len(world.epochs_given()) - taken <= AT_ONCE + 1
+    assert 5 < len(world.issued_epochs()) - taken <= BURST_SIZE + 1
     assert world.machine().owner == world.edges["edge-1"].routes["web"]
 
 
-async def test_an_outage_that_grows_with_each_report_is_told_now_and_then() -> None:
+async def test_outage_history_entries_are_rate_limited() -> None:
     world, leader = await two_edges()
-    world.edges["edge-2"].obedient = True
-    world.ask("move", "web")
+    world.edges["edge-2"].applies_commands = True
+    world.submit("move", "web")
     await world.round(leader, ticks=12)
-    world.edges["edge-2"].obedient = False
+    world.edges["edge-2"].applies_commands = False
     for number in range(100):
         record = world.machine()
         said = EdgePoolReport(record.epoch, record.owner, True, True, outage_estimate_ms=number + 1.0)
@@ -79,15 +88,15 @@ async def test_an_outage_that_grows_with_each_report_is_told_now_and_then() -> N
         await world.round(leader)
         world.clock.seconds += 0.1
     told = [entry for entry in world.history() if entry.event == "OutageMeasured"]
-    assert 5 < len(told) <= AT_ONCE + 1
+    assert 5 < len(told) <= BURST_SIZE + 1
 
 
-async def test_an_edge_that_confirms_nothing_sends_no_pool_around() -> None:
+async def test_edge_that_never_confirms_does_not_cycle_the_pool_through_gateways() -> None:
     """What the other edge has confirmed works: the pool stays there, and does not try every gateway in turn."""
     edges, gateways = ("edge-1", "edge-2"), ("gw-a", "gw-b", "gw-c")
     world, leader = await settled(group(*gateways, edges=edges), WEB, world=World(gateways, edges))
     owner = str(world.machine().owner)
-    world.edges["edge-2"].obedient = False
+    world.edges["edge-2"].applies_commands = False
     world.power_cut(owner)
     sent_to = set()
     for _ in range(60):
@@ -97,12 +106,12 @@ async def test_an_edge_that_confirms_nothing_sends_no_pool_around() -> None:
     assert len(sent_to) == 1 and owner not in sent_to, sent_to
 
 
-async def test_what_all_edges_do_stands_after_a_restore() -> None:
+async def test_owner_agreed_by_all_edges_is_kept_after_a_restore() -> None:
     """The record is behind all of them, which agree: nothing moves at them."""
     edges = ("edge-1", "edge-2")
     world, leader = await settled(group(edges=edges), WEB, world=World(edges=edges))
     before = world.server.items[KEYS.machine("pool", "web")].value
-    world.ask("move", "web")
+    world.submit("move", "web")
     await world.round(leader, ticks=8)
     moved = world.machine()
     world.server.commit([Put(KEYS.machine("pool", "web"), before)])
@@ -110,13 +119,13 @@ async def test_what_all_edges_do_stands_after_a_restore() -> None:
     assert (world.machine().owner, world.machine().epoch) == (moved.owner, moved.epoch)
 
 
-async def test_many_superseded_plans_are_told_of_in_part() -> None:
+async def test_history_entries_for_superseded_plans_are_bounded() -> None:
     world, leader = await settled()
     for _ in range(3):
-        world.ask("move", "web")
+        world.submit("move", "web")
         await world.round(leader, ticks=12)
     record = world.machine()
-    world.edges["edge-1"].obedient = False
+    world.edges["edge-1"].applies_commands = False
     plans = tuple(Plan("gw-a", epoch, 0) for epoch in range(1, record.epoch))
     world.put(WEB_AT_EDGE, EdgePoolReport(record.epoch, record.owner, True, True, carried_out=plans))
     await world.round(leader, ticks=2)
@@ -124,7 +133,7 @@ async def test_many_superseded_plans_are_told_of_in_part() -> None:
     assert 1 <= len(told) <= 4, told
 
 
-async def test_a_standby_moves_nothing_by_what_it_says_of_the_lan() -> None:
+async def test_false_lan_report_from_a_standby_causes_no_move() -> None:
     """It is deaf to the owner, which truthfully reaches nobody then, and says that it reaches others itself."""
     world, leader = await settled()
     owner = world.machine().owner
@@ -137,14 +146,14 @@ async def test_a_standby_moves_nothing_by_what_it_says_of_the_lan() -> None:
     assert world.machine().owner == owner
 
 
-async def test_long_texts_of_many_keep_no_pool_from_moving() -> None:
+async def test_long_agent_errors_do_not_bloat_the_pool_record_or_block_moves() -> None:
     """etcd takes requests of 1.5 MB, and a record holds what all agents say of a pool."""
     gateways = tuple(f"gw-{n}" for n in range(40))
     world, leader = await settled(group(*gateways), WEB, world=World(gateways=gateways))
     for name in gateways:
         world.put(KEYS.observed("node", name, "pool", "web"), NodePoolReport(1, False, True, error="x" * 60_000))
-        world.gateways[name].obedient = False
-    world.ask("move", "web", reason="y" * 15_000)
+        world.gateways[name].applies_commands = False
+    world.submit("move", "web", reason="y" * 15_000)
     await world.round(leader, ticks=4)
     kept = (KEYS.machines_prefix, KEYS.histories_prefix)
     written = [kv.value for kv in world.server.items.values() if kv.key.startswith(kept)]
@@ -155,7 +164,7 @@ async def test_long_texts_of_many_keep_no_pool_from_moving() -> None:
 # ---- who says something else all the time ------------------------------------------------------------------------
 
 
-async def test_a_gateway_that_moves_house_all_the_time_is_told_of_now_and_then() -> None:
+async def test_flapping_lan_address_causes_rate_limited_config_writes() -> None:
     """Each time every other gateway gets another neighbour on the LAN."""
     world, leader = await settled()
     to = KEYS.desired("node", "gw-a", "group", "group")
@@ -165,35 +174,35 @@ async def test_a_gateway_that_moves_house_all_the_time_is_told_of_now_and_then()
         await world.round(leader)
         world.clock.seconds += 0.1
     written = [c for revision, changes in world.server.log for c in changes if revision > since and c.key == to]
-    assert 5 < len(written) <= AT_ONCE + 1
-    world.clock.seconds += AGAIN_AFTER_S
+    assert 5 < len(written) <= BURST_SIZE + 1
+    world.clock.seconds += REFILL_INTERVAL_S
     await world.round(leader)
-    assert world.read(to, AgentBase).lan_peers == ("10.10.0.199",), "its last word counts in the end"
+    assert world.read(to, TunnelConfig).lan_peers == ("10.10.0.199",), "its last word counts in the end"
 
 
-async def test_a_standby_that_comes_and_goes_takes_no_number_each_time() -> None:
+async def test_epochs_for_a_flapping_standby_are_rate_limited() -> None:
     """The plans of all pools name the standbys that are ready before those that merely answer."""
     gateways = ("gw-a", "gw-b", "gw-c")
     world, leader = await settled(group(*gateways), WEB, world=World(gateways=gateways))
     standby = world.machine().plan[0].target
-    taken = len(world.epochs_given())
+    taken = len(world.issued_epochs())
     for number in range(100):
         ready = number % 2 == 1
         world.lan = {standby: NodeReport("1", ready, (), 1, 1)}
         await world.round(leader)
         world.clock.seconds += 0.1
-    assert 5 < len(world.epochs_given()) - taken <= 2 * (AT_ONCE + 1)
+    assert 5 < len(world.issued_epochs()) - taken <= 2 * (BURST_SIZE + 1)
     notes = KEYS.spec("Notes", "leader")
-    assert world.read(notes, Notes).restless == (standby,), "whoever reads the store sees it ready"
+    assert world.read(notes, LeaderStatus).restless == (standby,), "whoever reads the store sees it ready"
     assert world.machine().standby != standby
     world.power_cut(str(world.machine().owner))
-    world.clock.seconds += AGAIN_AFTER_S
+    world.clock.seconds += REFILL_INTERVAL_S
     await world.round(leader, ticks=2)
     assert world.machine().owner == standby
-    assert world.read(notes, Notes).restless == ()
+    assert world.read(notes, LeaderStatus).restless == ()
 
 
-async def test_another_groups_unrest_keeps_nobody_waiting() -> None:
+async def test_mass_moves_in_one_group_do_not_delay_another_group() -> None:
     """An edge may say that its gateways die in turn, as often as it likes: all of its pools move each time."""
     theirs = replace(group("gw-x", "gw-y", edges=("edge-2",)), name="theirs")
     many = [replace(pool(f"a-{n:03d}", f"198.18.0.{n}/32"), gateway_ref="theirs") for n in range(250)]
@@ -202,9 +211,9 @@ async def test_another_groups_unrest_keeps_nobody_waiting() -> None:
     owner = world.machine().owner
     world.power_cut("gw-x")
     world.power_cut(str(owner))
-    world.obey()
+    world.run_agents()
     leader.sync()
-    await leader.loop.turn()
+    await leader.loop.run_pass()
     assert world.machine().state == "FailureDetected", "decided in the first turn"
     waiting = [found for found in leader.loop._backlog if str(found).startswith("pool a-")]
     assert len(waiting) >= 100, "and not after all of theirs"
@@ -212,10 +221,10 @@ async def test_another_groups_unrest_keeps_nobody_waiting() -> None:
     assert {world.machine(spec.name).owner for spec in many} == {"gw-y"}
 
 
-async def test_a_standby_that_dies_again_and_again_is_one_each_time_it_is_back() -> None:
+async def test_standby_that_dies_repeatedly_is_eligible_after_each_return() -> None:
     world, leader = await settled()
     standby = other(world.machine().owner)
-    for _ in range(2 * AT_ONCE):
+    for _ in range(2 * BURST_SIZE):
         world.power_cut(standby)
         await world.round(leader)
         assert world.machine().standby is None
@@ -228,17 +237,17 @@ async def test_a_standby_that_dies_again_and_again_is_one_each_time_it_is_back()
 # ---- a deletion --------------------------------------------------------------------------------------------------
 
 
-async def test_a_gateway_holds_a_deletion_up_for_a_while() -> None:
+async def test_unresponsive_gateway_delays_a_deletion_for_a_bounded_time() -> None:
     world, leader = await settled()
     evil = other(world.machine().owner)
-    world.gateways[evil].obedient = False
+    world.gateways[evil].applies_commands = False
     world.put(KEYS.observed("node", evil, "pool", "web"), NodePoolReport(1, True, True))
     leader.offer(group())
     await world.round(leader, ticks=40, step_s=0.5)
     said = {condition.type: condition.message for condition in world.machine().conditions}
     assert said["RemovalPending"].startswith(f"still announced by {evil};")
     await world.round(leader, ticks=160, step_s=0.5)
-    assert not world.present("machines"), world.machine()
+    assert not world.keys_under("machines"), world.machine()
 
 
 # ---- what does not pass the gate ---------------------------------------------------------------------------------
@@ -259,38 +268,38 @@ KEY = key_of("gw-b").encode()
         (b',"version":"' + b"1" * 100_000 + b'"', "bytes, at most 16384 are allowed"),
     ],
 )
-async def test_a_registration_that_says_what_it_may_not_is_left_out(more: bytes, why: str) -> None:
+async def test_invalid_agent_registration_is_ignored_and_reported(more: bytes, why: str) -> None:
     world, leader = await settled()
     world.server.commit([Put(KEYS.agent("node", "gw-b"), REGISTRATION % (KEY, more))])
-    world.ask("drain", "web", reason="a number is taken")
+    world.submit("drain", "web", reason="a number is taken")
     await world.round(leader, ticks=12)
-    assert world.epochs_given()[-1] < 100
+    assert world.issued_epochs()[-1] < 100
     (problem,) = leader.loop.problems()
     assert problem.startswith(KEYS.agent("node", "gw-b")) and why in problem and len(problem) < 400, problem
 
 
-async def test_a_public_key_that_is_none_reaches_no_other_agent() -> None:
+async def test_invalid_public_key_is_not_passed_to_other_agents() -> None:
     world, leader = await settled()
     world.server.commit([Put(KEYS.agent("node", "gw-b"), REGISTRATION % (b"no key", b""))])
     await world.round(leader, ticks=4)
-    base = world.read(KEYS.desired("edge", "edge-1", "group", "group"), AgentBase)
+    base = world.read(KEYS.desired("edge", "edge-1", "group", "group"), TunnelConfig)
     assert {tunnel.public_key for tunnel in base.tunnels} == {key_of("gw-a"), key_of("gw-b")}
 
 
-async def test_an_edge_raises_the_counter_by_so_much_and_no_more() -> None:
+async def test_edge_can_raise_the_epoch_counter_only_by_a_bounded_amount() -> None:
     world, leader = await settled()
-    world.put(KEYS.agent("edge", "edge-1"), replace(EDGE, highest_epoch=2 * MOST_AHEAD))
-    world.ask("move", "web")
+    world.put(KEYS.agent("edge", "edge-1"), replace(EDGE, highest_epoch=2 * MAX_EPOCH_LEAD))
+    world.submit("move", "web")
     await world.round(leader, ticks=8)
-    assert world.epochs_given()[-1] < 100
+    assert world.issued_epochs()[-1] < 100
     world.put(KEYS.agent("edge", "edge-1"), replace(EDGE, highest_epoch=500))
-    world.ask("move", "web")
+    world.submit("move", "web")
     await world.round(leader, ticks=8)
     assert world.machine().epoch > 500, "it may be ahead of a store that was put back"
 
 
 @pytest.mark.parametrize("id_", ["a/b", "", "y"])
-async def test_a_request_with_another_id_than_its_key_is_left_out(id_: str) -> None:
+async def test_request_whose_id_differs_from_its_key_is_ignored(id_: str) -> None:
     world, leader = await settled()
     before = world.machine()
     world.put(KEYS.request("x"), Request(id_, "drain", "web", reason="r", at_ms=1))
@@ -299,23 +308,23 @@ async def test_a_request_with_another_id_than_its_key_is_left_out(id_: str) -> N
     assert f"its id is {id_!r}, but its key says 'x'" in leader.loop.problems()[0]
 
 
-async def test_thousands_of_requests_are_answered_some_at_a_time() -> None:
+async def test_flood_of_requests_is_answered_in_batches() -> None:
     world, leader = await settled()
-    asked = [world.ask("hold", f"nobody-{number}") for number in range(500)]
+    asked = [world.submit("hold", f"nobody-{number}") for number in range(500)]
     leader.sync()
-    await leader.loop.turn()
-    assert sum(bool(world.answer(name).answer) for name in asked) == ASKED_AT_ONCE
+    await leader.loop.run_pass()
+    assert sum(bool(world.answer(name).answer) for name in asked) == REQUEST_BATCH_SIZE
     await world.round(leader)
     assert all(world.answer(name).answer for name in asked)
 
 
-async def test_an_edge_that_makes_no_sense_has_no_say() -> None:
+async def test_edge_with_an_unreadable_report_does_not_block_a_failover() -> None:
     """Else what it leaves unsaid would keep the others' pools on a dead gateway."""
     world, leader = await two_edges()
     owner = world.machine().owner
     world.edges["edge-2"].reachable = False
     world.put(KEYS.heartbeat("edge", "edge-2"), {"seq": -1})
-    world.server.commit([Put(KEYS.observed_base("edge", "edge-2"), b"[" * 100)])
+    world.server.commit([Put(KEYS.host_report("edge", "edge-2"), b"[" * 100)])
     world.power_cut(str(owner))
     await world.round(leader, ticks=3)
     assert world.edges["edge-1"].routes["web"] == other(owner)

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from fsm.features import PER_FAMILY_HEALTH
-from fsm.records import AgentBase, AgentRecord, EdgeGatewaySpec, EdgePool, PoolSpec
+from fsm.records import AgentRecord, EdgeGatewaySpec, EdgePool, PoolSpec, TunnelConfig
 from orchestrator.config.problems import Problem
 from orchestrator.intent.loader import Intent
 from orchestrator.store.port import TxnResult
@@ -26,11 +26,11 @@ def accepted(world: World) -> dict[str, bool]:
 
 def probe_ipv6(world: World) -> set[str]:
     """IPv6 addresses of the probes that an edge is told of."""
-    base = world.read(KEYS.desired("edge", "edge-1", "group", "group"), AgentBase)
+    base = world.read(KEYS.desired("edge", "edge-1", "group", "group"), TunnelConfig)
     return {tunnel.probe_ipv6 for tunnel in base.tunnels}
 
 
-async def test_new_and_changed_objects_are_taken_up() -> None:
+async def test_new_and_changed_manifests_are_applied() -> None:
     world, leader = await settled()
     leader.offer(group(), replace(WEB, hold=True), MAIL)
     await world.round(leader, ticks=4)
@@ -39,22 +39,22 @@ async def test_new_and_changed_objects_are_taken_up() -> None:
     assert world.state("mail")[0] == "ActiveHealthy"
 
 
-async def test_a_refused_object_stays_as_it_was_and_keeps_nobody_waiting() -> None:
+async def test_rejected_manifest_keeps_its_old_spec_and_blocks_no_other() -> None:
     """A folder is refused whole; from an API server one bad object must not stop everybody's changes."""
     world, leader = await settled(group(), WEB, MAIL)
     why = (Problem("", "EIPPool/web", "spec.addresses", "", "a list"),)
-    leader.loop.intent.offer(Intent((replace(MAIL, hold=True),), (group(),), refused={("EIPPool", "web"): why}))
+    leader.loop.intent.submit(Intent((replace(MAIL, hold=True),), (group(),), refused={("EIPPool", "web"): why}))
     await world.round(leader, ticks=4)
     assert accepted(world) == {"web": False, "mail": False}
     assert (world.state("web")[0], world.state("mail")[0]) == ("ActiveHealthy", "Held")
     assert leader.loop.intent.problems == ("EIPPool/web: spec.addresses: a list",)
-    assert leader.loop.intent.missing(leader.known) == ()
+    assert leader.loop.intent.missing(leader.cache) == ()
     leader.offer(group(), replace(MAIL, hold=True))
     await world.round(leader, ticks=4)
     assert accepted(world) == {"mail": False}, "gone for good only when it is gone from the intent"
 
 
-async def test_what_does_not_change_is_not_written() -> None:
+async def test_unchanged_manifests_cause_no_writes() -> None:
     world, leader = await settled()
     before = {key: kv.mod_revision for key, kv in world.server.items.items() if "/heartbeats/" not in key}
     leader.offer(group(), WEB)
@@ -63,7 +63,7 @@ async def test_what_does_not_change_is_not_written() -> None:
     assert after == before
 
 
-async def test_ipv6_comes_with_the_first_pool_that_has_it_and_goes_with_the_last() -> None:
+async def test_tunnel_ipv6_is_enabled_only_while_a_pool_uses_it() -> None:
     world, leader = await settled()
     spec = KEYS.spec("EdgeGateway", group().name)
     assert not world.read(spec, EdgeGatewaySpec).ipv6
@@ -83,9 +83,9 @@ async def test_ipv6_comes_with_the_first_pool_that_has_it_and_goes_with_the_last
     assert probe_ipv6(world) == {""}
 
 
-async def test_one_bad_reading_keeps_the_last_good_one_and_is_reported() -> None:
+async def test_invalid_manifest_folder_keeps_the_last_good_specs_and_is_reported() -> None:
     world, leader = await settled(group(), WEB, MAIL)
-    leader.loop.intent.offer(BAD)
+    leader.loop.intent.submit(BAD)
     await world.round(leader, ticks=4)
     assert accepted(world) == {"web": False, "mail": False}
     assert leader.loop.problems() == ("pools.yaml: EIPPool/web: spec.addresses: a list",)
@@ -93,23 +93,23 @@ async def test_one_bad_reading_keeps_the_last_good_one_and_is_reported() -> None
     assert leader.loop.problems() == ()
 
 
-async def test_a_bad_reading_before_any_good_one_deletes_nothing() -> None:
+async def test_invalid_manifest_folder_at_startup_deletes_nothing() -> None:
     world, _ = await settled()
     heir = world.leader("orchestrator-2")
-    heir.loop.intent.offer(BAD)
+    heir.loop.intent.submit(BAD)
     await world.round(heir, ticks=4)
     assert accepted(world) == {"web": False}
     assert world.state()[0] == "ActiveHealthy"
 
 
-async def test_what_this_leader_saw_go_is_deleted() -> None:
+async def test_manifest_removed_under_the_current_leader_is_deleted() -> None:
     world, leader = await settled(group(), WEB, MAIL)
     leader.offer(group(), MAIL)
-    await leader.turn()
+    await leader.run_pass()
     assert accepted(world) == {"web": True, "mail": False}
 
 
-async def test_a_new_leader_whose_folder_lacks_something_deletes_nothing_and_says_so() -> None:
+async def test_new_leader_reports_a_missing_manifest_and_does_not_delete_it() -> None:
     world, _ = await settled(group(), WEB, MAIL)
     heir = world.leader("orchestrator-2")
     heir.offer(group(), MAIL)
@@ -120,7 +120,7 @@ async def test_a_new_leader_whose_folder_lacks_something_deletes_nothing_and_say
     assert "IntentMissing" not in [c.type for c in world.machine("mail").conditions]
 
 
-async def test_what_a_follower_saw_go_is_not_its_to_delete_when_it_leads() -> None:
+async def test_manifest_removed_while_following_is_not_deleted_after_election() -> None:
     """Its folder may have lost the file by itself: only what goes while it leads is an order."""
     world, leader = await settled(group(), WEB, MAIL)
     follower = Replica(world, "orchestrator-2")
@@ -134,7 +134,7 @@ async def test_what_a_follower_saw_go_is_not_its_to_delete_when_it_leads() -> No
     assert "IntentMissing" in [c.type for c in world.machine("web").conditions]
 
 
-async def test_what_went_before_a_leader_lost_its_post_is_not_deleted_when_it_returns() -> None:
+async def test_pending_manifest_removal_is_dropped_when_the_leader_steps_down() -> None:
     world, leader = await settled(group(), WEB, MAIL)
     leader.offer(group(), MAIL)
     leader.leading = False
@@ -144,47 +144,47 @@ async def test_what_went_before_a_leader_lost_its_post_is_not_deleted_when_it_re
     assert accepted(world) == {"web": False, "mail": False}
 
 
-async def test_stepping_down_forgets_no_problem_of_the_folder() -> None:
+async def test_stepping_down_keeps_manifest_problems() -> None:
     _, leader = await settled()
-    leader.loop.intent.offer(BAD)
+    leader.loop.intent.submit(BAD)
     leader.loop._step_down()
     assert "spec.addresses" in " ".join(leader.loop.problems())
 
 
-async def test_prune_deletes_what_the_folder_lacks() -> None:
+async def test_prune_deletes_objects_missing_from_the_manifest_folder() -> None:
     world, _ = await settled(group(), WEB, MAIL)
     heir = world.leader("orchestrator-2")
     heir.offer(group(), MAIL)
     await world.round(heir)
-    name = world.ask("prune", "intent", reason="web was returned")
+    name = world.submit("prune", "intent", reason="web was returned")
     await world.round(heir, ticks=4)
     assert (world.answer(name).accepted, world.answer(name).answer) == (True, "deletes EIPPool/web")
     assert accepted(world) == {"mail": False}
-    again = world.ask("prune", "intent")
+    again = world.submit("prune", "intent")
     await world.round(heir, ticks=2)
     assert world.answer(again).answer == "deletes nothing"
 
 
-async def test_two_prunes_at_once_end_no_leader() -> None:
+async def test_concurrent_prune_requests_are_both_answered() -> None:
     """They delete the same objects: one transaction can't hold both."""
     world, _ = await settled(group(), WEB, MAIL)
     heir = world.leader("orchestrator-2")
     heir.offer(group(), MAIL)
     await world.round(heir)
-    names = [world.ask("prune", subject) for subject in ("intent", "everything")]
+    names = [world.submit("prune", subject) for subject in ("intent", "everything")]
     await world.round(heir, ticks=8)
     assert [world.answer(name).answer != "" for name in names] == [True, True]
     assert accepted(world) == {"mail": False}
 
 
-async def test_an_answered_prune_is_done_also_when_its_leader_dies_at_once() -> None:
+async def test_answered_prune_completes_even_if_its_leader_dies() -> None:
     world, _ = await settled(group(), WEB, MAIL)
     heir = world.leader("orchestrator-2")
     heir.offer(group(), MAIL)
     await world.round(heir)
-    name = world.ask("prune", "intent")
+    name = world.submit("prune", "intent")
     while not world.answer(name).answer:
-        await heir.turn()
+        await heir.run_pass()
     third = world.leader("orchestrator-3")
     third.offer(group(), MAIL)
     await world.round(third, ticks=4)
@@ -192,12 +192,12 @@ async def test_an_answered_prune_is_done_also_when_its_leader_dies_at_once() -> 
 
 
 @pytest.mark.parametrize("fate", ["applied", "not applied"])
-async def test_a_prune_whose_answer_is_lost_still_says_what_it_deletes(fate: str) -> None:
+async def test_prune_lists_its_deletions_despite_a_lost_commit_reply(fate: str) -> None:
     world, _ = await settled(group(), WEB, MAIL)
     heir = world.leader("orchestrator-2")
     heir.offer(group(), MAIL)
     await world.round(heir)
-    name = world.ask("prune", "intent")
+    name = world.submit("prune", "intent")
     heir.store.lose_answer = fate  # type: ignore[assignment]
     await world.round(heir, ticks=4)
     assert world.answer(name).answer == "deletes EIPPool/web"
@@ -205,35 +205,35 @@ async def test_a_prune_whose_answer_is_lost_still_says_what_it_deletes(fate: str
 
 
 @pytest.mark.parametrize("reading", [None, BAD], ids=["not read", "bad"])
-async def test_prune_without_a_good_reading_of_the_folder_is_refused(reading: Intent | None) -> None:
+async def test_prune_is_refused_without_a_valid_manifest_folder(reading: Intent | None) -> None:
     world, leader = await settled()
     heir = world.leader("orchestrator-2") if reading is None else leader
     if reading is not None:
-        heir.loop.intent.offer(reading)
-    name = world.ask("prune", "intent")
+        heir.loop.intent.submit(reading)
+    name = world.submit("prune", "intent")
     await world.round(heir, ticks=4)
     assert not world.answer(name).accepted
     assert "folder" in world.answer(name).answer
     assert accepted(world) == {"web": False}
 
 
-async def test_prune_of_very_much_takes_several_transactions() -> None:
+async def test_large_prune_is_split_across_transactions() -> None:
     pools = [pool(f"pool-{n}", f"192.0.2.{n if n < 64 else n + 64}/32") for n in range(140)]
     world, _ = await settled(group(), *pools)
     heir = world.leader("orchestrator-2")
     heir.offer(group(), MAIL)
-    name = world.ask("prune", "intent")
+    name = world.submit("prune", "intent")
     await world.round(heir, ticks=4)
     assert world.answer(name).accepted
     assert accepted(world) == {"mail": False}
 
 
-async def test_an_object_that_comes_back_in_the_turn_in_which_it_would_go_for_good() -> None:
+async def test_pool_restored_just_before_its_final_deletion_is_kept() -> None:
     world, leader = await settled()
     leader.offer(group("gw-a", "gw-b"), WEB, PoolSpec("lost", "198.51.100.0/24", ("198.51.100.0/28",), "elsewhere"))
-    await leader.turn()
+    await leader.run_pass()
     leader.offer(group(), WEB)
-    await leader.turn()
+    await leader.run_pass()
     assert accepted(world)["lost"] is True
     leader.offer(group(), WEB, PoolSpec("lost", "198.51.100.0/24", ("198.51.100.0/28",), "elsewhere"))
     await world.round(leader, ticks=2)
@@ -241,7 +241,7 @@ async def test_an_object_that_comes_back_in_the_turn_in_which_it_would_go_for_go
 
 
 @pytest.mark.parametrize("name", ["aaa", "zzz"])
-async def test_a_pool_that_is_renamed_keeps_its_prefix_for_itself(name: str) -> None:
+async def test_renamed_pool_takes_over_its_prefix_without_a_refusal(name: str) -> None:
     """Whichever of the two an edge hears of first: the new one waits until the old one is gone."""
     world, leader = await settled()
     leader.offer(group(), replace(WEB, name=name))
@@ -253,7 +253,7 @@ async def test_a_pool_that_is_renamed_keeps_its_prefix_for_itself(name: str) -> 
 
 
 @pytest.mark.parametrize("names", [("aaa", "zzz"), ("zzz", "aaa")])
-async def test_a_prefix_that_changes_pools(names: tuple[str, str]) -> None:
+async def test_prefix_moves_between_pools_without_a_refusal(names: tuple[str, str]) -> None:
     one, two = (replace(WEB, name=n, addresses=a) for n, a in zip(names, PREFIXES, strict=True))
     world, leader = await settled(group(), one, two)
     both = (*one.addresses, *two.addresses)
@@ -268,13 +268,13 @@ async def test_a_prefix_that_changes_pools(names: tuple[str, str]) -> None:
 
 
 @pytest.mark.parametrize("names", [("aaa", "zzz"), ("zzz", "aaa")])
-async def test_a_living_pool_gets_the_prefix_of_a_deleted_one_when_that_is_gone(names: tuple[str, str]) -> None:
+async def test_pool_gets_a_deleted_pools_prefix_only_after_the_deletion_ends(names: tuple[str, str]) -> None:
     """At no time is an edge told of one prefix twice: taking it away might have the higher number."""
     one, two = (replace(WEB, name=n, addresses=a) for n, a in zip(names, PREFIXES, strict=True))
     world, leader = await settled(group(), one, two)
     before = world.server.revision
     leader.offer(group(), replace(two, addresses=(*one.addresses, *two.addresses)))
-    await leader.turn()
+    await leader.run_pass()
     assert f"EIPPool/{names[1]}: spec.addresses: as before until {names[0]} is gone" in leader.loop.problems()
     await world.round(leader, ticks=4)
     assert accepted(world) == {names[1]: False}
@@ -289,7 +289,7 @@ async def test_a_living_pool_gets_the_prefix_of_a_deleted_one_when_that_is_gone(
         assert revision <= before or len(prefixes) == len(set(prefixes)), told
 
 
-async def test_a_prefix_of_a_pool_that_the_folder_lacks_stays_with_it_and_so_does_what_follows_from_that() -> None:
+async def test_pool_without_a_manifest_keeps_its_prefix_until_pruned() -> None:
     """Two would claim it for ever, and whoever has the higher number would take it from the other."""
     one, two = (replace(WEB, name=n, addresses=a) for n, a in zip(("one", "two"), PREFIXES, strict=True))
     three = replace(WEB, name="three", addresses=("192.0.2.192/28",))
@@ -300,7 +300,7 @@ async def test_a_prefix_of_a_pool_that_the_folder_lacks_stays_with_it_and_so_doe
     assert {name: world.machine(name).addresses for name in ("one", "two", "three")} == {
         "one": one.addresses, "two": two.addresses, "three": three.addresses
     }  # fmt: skip
-    world.ask("prune", "")
+    world.submit("prune", "")
     await world.round(leader, ticks=8)
     assert {name: world.machine(name).addresses for name in ("two", "three")} == {
         "two": one.addresses, "three": two.addresses
@@ -308,7 +308,7 @@ async def test_a_prefix_of_a_pool_that_the_folder_lacks_stays_with_it_and_so_doe
     assert world.edges["edge-1"].refusals == []
 
 
-async def test_who_waits_for_a_prefix_is_looked_at_as_soon_as_it_is_free() -> None:
+async def test_pool_waiting_for_a_prefix_is_reconciled_as_soon_as_it_is_free() -> None:
     """Not only when everything is looked at again, some seconds later."""
     world, leader = await settled()
     leader.offer(group(), replace(WEB, name="zzz"))
@@ -316,13 +316,13 @@ async def test_who_waits_for_a_prefix_is_looked_at_as_soon_as_it_is_free() -> No
     for _ in range(6):
         for _ in range(4):  # until nothing is left to do before the agents have answered
             leader.sync()
-            await leader.loop.turn()
-        world.obey()
+            await leader.loop.run_pass()
+        world.run_agents()
     assert accepted(world) == {"zzz": False}
     assert world.machine("zzz").owner is not None
 
 
-async def test_another_gateway_reference_is_not_taken_up_while_the_pool_lives() -> None:
+async def test_changing_gateway_ref_of_a_live_pool_is_rejected() -> None:
     """The edges of the old group would be told of nothing any more, and go on as they were."""
     world, leader = await settled()
     there = replace(group("gw-c", edges=("edge-2",)), name="there")
@@ -333,7 +333,7 @@ async def test_another_gateway_reference_is_not_taken_up_while_the_pool_lives() 
     assert any("gatewayRef" in problem and "EIPPool/web" in problem for problem in leader.loop.problems())
 
 
-async def test_deletion_survives_a_store_that_fails_meanwhile() -> None:
+async def test_deletion_is_retried_after_a_failed_transaction() -> None:
     world, leader = await settled(group(), WEB, MAIL)
     real = leader.store.txn
 
@@ -348,28 +348,28 @@ async def test_deletion_survives_a_store_that_fails_meanwhile() -> None:
     assert accepted(world) == {"mail": False}
 
 
-async def test_where_somebody_can_ask_for_a_deletion_absence_is_none() -> None:
+async def test_pool_absent_from_kubernetes_is_deleted_only_on_explicit_request() -> None:
     """An API server that was put back to an older state, or lost its definitions, deletes no pool."""
     world, leader = await settled(group(), WEB, MAIL)
-    leader.loop.intent.offer(Intent((), (group(),), deleting=frozenset({("EIPPool", "mail")})))
+    leader.loop.intent.submit(Intent((), (group(),), deleting=frozenset({("EIPPool", "mail")})))
     await world.round(leader, ticks=4)
     assert accepted(world) == {"web": False}
-    assert leader.loop.intent.missing(leader.known) == (("EIPPool", "web"),)
+    assert leader.loop.intent.missing(leader.cache) == (("EIPPool", "web"),)
 
 
 async def test_a_new_leader_finishes_a_deletion_that_was_asked_for_before() -> None:
     world, leader = await settled(group(), WEB, MAIL)
-    leader.loop.intent.offer(Intent((WEB,), (group(),), deleting=frozenset({("EIPPool", "mail")})))
-    leader.loop.intent.forget()
+    leader.loop.intent.submit(Intent((WEB,), (group(),), deleting=frozenset({("EIPPool", "mail")})))
+    leader.loop.intent.reset_term()
     await world.round(leader, ticks=4)
     assert accepted(world) == {"web": False}
 
 
-async def test_intent_that_is_withdrawn_leaves_all_as_it_was() -> None:
+async def test_withdrawn_intent_leaves_stored_specs_unchanged() -> None:
     world, leader = await settled(group(), WEB, MAIL)
     leader.offer(group(), replace(WEB, hold=True), MAIL)
-    leader.loop.intent.withdraw()
+    leader.loop.intent.clear()
     await world.round(leader, ticks=4)
     assert accepted(world) == {"web": False, "mail": False}
     assert world.state("web")[0] == "ActiveHealthy"
-    assert leader.loop.intent.missing(leader.known) == ()
+    assert leader.loop.intent.missing(leader.cache) == ()

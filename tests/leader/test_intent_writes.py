@@ -6,10 +6,9 @@ import pytest
 
 from fsm.effects import Write
 from fsm.features import PER_FAMILY_HEALTH
-from fsm.places import AgentPlace, DesiredPlace, MachinePlace, ObservedPlace, ReportPlace, SpecPlace
+from fsm.places import AgentKey, DesiredKey, MachineKey, ObservedKey, ReportKey, SpecKey
 from fsm.records import (
     TUNNEL_KNOWN,
-    AgentBase,
     AgentRecord,
     EdgeGatewaySpec,
     EdgePoolReport,
@@ -17,20 +16,27 @@ from fsm.records import (
     EdgeSpec,
     EgressPolicySpec,
     GatewayDrain,
-    GatewayWitness,
+    GatewayObservation,
     Identity,
     NetworkGatewaySpec,
     NodeReport,
     PoolRecord,
     PoolSpec,
     Precondition,
-    TenantPlace,
+    TenantSlot,
+    TunnelConfig,
 )
 from orchestrator.config.problems import Problem
 from orchestrator.intent.loader import Intent
-from orchestrator.intent.skipped import RETAINED, Skipped
-from orchestrator.leader.intent import IntentKeeper, departed, finished, identities, let_go
-from orchestrator.store.cache import Knowledge
+from orchestrator.intent.skipped import RETAINED_MESSAGE, Skipped
+from orchestrator.leader.intent import (
+    IntentReconciler,
+    departed_agent_writes,
+    finished_deletions,
+    identity_writes,
+    obsolete_config_keys,
+)
+from orchestrator.store.cache import StoreCache
 from orchestrator.store.keys import DRAIN_KIND, IDENTITY_KIND, Keys
 
 A, B, C = "192.0.2.0/26", "192.0.2.64/26", "192.0.2.128/26"
@@ -55,11 +61,11 @@ def key(spec):
 
 
 def put(spec):
-    return Write(SpecPlace(*key(spec)), spec)
+    return Write(SpecKey(*key(spec)), spec)
 
 
 def drop(spec):
-    return Write(SpecPlace(*key(spec)), None)
+    return Write(SpecKey(*key(spec)), None)
 
 
 def mark_deleted(pool, cause=None):
@@ -67,17 +73,17 @@ def mark_deleted(pool, cause=None):
 
 
 def running(pool, state="ActiveHealthy", owner="gw-a", **fields):
-    return Write(MachinePlace("pool", pool.name), PoolRecord(pool.name, state, owner, **fields))
+    return Write(MachineKey("pool", pool.name), PoolRecord(pool.name, state, owner, **fields))
 
 
 def agent(role, name, **fields):
-    return Write(AgentPlace(role, name), AgentRecord(name, role, "instance", "1", **fields))
+    return Write(AgentKey(role, name), AgentRecord(name, role, "instance", "1", **fields))
 
 
 def store(*content):
     """Return the leader's cache with these specs and writes."""
-    cache = Knowledge(Keys("/bgplb/"), 3)
-    cache.committed([each if isinstance(each, Write) else put(each) for each in content], 1)
+    cache = StoreCache(Keys("/bgplb/"), 3)
+    cache.apply_committed([each if isinstance(each, Write) else put(each) for each in content], 1)
     return cache
 
 
@@ -88,9 +94,9 @@ def manifests(*specs, **fields):
 
 
 def leader(*loads):
-    keeper = IntentKeeper()
+    keeper = IntentReconciler()
     for each in loads:
-        keeper.offer(each)
+        keeper.submit(each)
     return keeper
 
 
@@ -105,9 +111,9 @@ def conflicts(keeper, cache):
 
 def test_nothing_is_missing_or_written_before_the_first_valid_load():
     for keeper in (leader(), leader(INVALID)):
-        keeper.forget()
+        keeper.reset_term()
         cache = store(WEB)
-        assert (keeper.readable, keeper.writes(cache), keeper.missing(cache), keeper.conflicts(cache)) == (
+        assert (keeper.is_loaded, keeper.writes(cache), keeper.missing(cache), keeper.conflicts(cache)) == (
             False,
             (),
             (),
@@ -118,9 +124,9 @@ def test_nothing_is_missing_or_written_before_the_first_valid_load():
 
 def test_an_invalid_load_changes_nothing_and_is_reported():
     keeper = leader(manifests(WEB, MAIL))
-    assert (keeper.readable, keeper.problems) == (True, ())
-    keeper.offer(INVALID)
-    assert (keeper.readable, keeper.problems, keeper.writes(store(WEB))) == (False, (str(ERROR),), (put(MAIL),))
+    assert (keeper.is_loaded, keeper.problems) == (True, ())
+    keeper.submit(INVALID)
+    assert (keeper.is_loaded, keeper.problems, keeper.writes(store(WEB))) == (False, (str(ERROR),), (put(MAIL),))
 
 
 def test_a_rejected_object_keeps_its_spec():
@@ -157,18 +163,18 @@ def test_a_new_leader_only_reports_what_its_folder_lacks_until_it_is_asked_to_pr
 def test_removals_seen_before_a_change_of_leadership_are_not_carried_out():
     keeper, cache = leader(manifests(WEB, MAIL), manifests(MAIL)), store(WEB, MAIL)
     assert keeper.missing(cache) == ()
-    keeper.forget()
+    keeper.reset_term()
     assert (keeper.writes(cache), keeper.missing(cache)) == ((), (key(WEB),))
-    keeper.offer(manifests())
+    keeper.submit(manifests())
     assert keeper.writes(cache) == (mark_deleted(MAIL),)
 
 
 def test_what_is_missing_follows_the_manifests_and_the_store():
     keeper, cache = leader(manifests()), store(WEB)
     assert keeper.missing(cache) is keeper.missing(cache), "computed once"
-    cache.committed([put(MAIL)], 2)
+    cache.apply_committed([put(MAIL)], 2)
     assert keeper.missing(cache) == (key(MAIL), key(WEB))
-    keeper.offer(manifests(WEB))
+    keeper.submit(manifests(WEB))
     assert keeper.missing(cache) == (key(MAIL),)
 
 
@@ -176,14 +182,14 @@ def test_with_kubernetes_only_an_explicit_deletion_counts_also_for_a_new_leader(
     keeper = leader(manifests(WEB, MAIL, deleting=frozenset()), manifests(deleting=frozenset({key(WEB)})))
     for _ in range(2):
         assert keeper.writes(store(WEB, MAIL)) == (mark_deleted(WEB, "deleted through the Kubernetes API"),)
-        keeper.forget()
+        keeper.reset_term()
 
 
 def test_an_unavailable_source_deletes_nothing_then_or_on_its_return():
     keeper, cache = leader(manifests(WEB, MAIL), manifests(skipped=(Skipped("x", "why", None),)), INVALID), store(WEB)
-    keeper.withdraw()
-    assert (keeper.readable, keeper.problems, keeper.writes(cache), keeper.conflicts(cache)) == (False, (), (), ())
-    keeper.offer(manifests())
+    keeper.clear()
+    assert (keeper.is_loaded, keeper.problems, keeper.writes(cache), keeper.conflicts(cache)) == (False, (), (), ())
+    keeper.submit(manifests())
     assert keeper.writes(cache) == ()
 
 
@@ -195,8 +201,8 @@ PRUNE = "; 'bgplb manifests apply --prune' deletes it"
 @pytest.mark.parametrize(
     ("skipped", "problem", "pruned"),
     [
-        ((KEPT,), f"old/web.yaml: EIPPool/web: {RETAINED}", False),
-        ((KEPT, UNSEARCHED), f"old/web.yaml: EIPPool/web: {RETAINED}", False),
+        ((KEPT,), f"old/web.yaml: EIPPool/web: {RETAINED_MESSAGE}", False),
+        ((KEPT, UNSEARCHED), f"old/web.yaml: EIPPool/web: {RETAINED_MESSAGE}", False),
         ((EMPTIED,), f"EIPPool/web: not deleted, because web.yaml became empty{PRUNE}", True),
         ((UNSEARCHED,), f"EIPPool/web: not deleted, because it may be in big.txt (too large){PRUNE}", True),
     ],
@@ -204,7 +210,7 @@ PRUNE = "; 'bgplb manifests apply --prune' deletes it"
 def test_a_removal_that_may_be_an_accident_is_only_reported(skipped, problem, pruned):
     keeper, cache = leader(manifests(WEB, MAIL), manifests(MAIL), manifests(WEB, MAIL)), store(WEB, MAIL)
     for _ in range(2):
-        keeper.offer(manifests(MAIL, skipped=skipped))
+        keeper.submit(manifests(MAIL, skipped=skipped))
         assert (keeper.writes(cache), conflicts(keeper, cache), bool(keeper.prune(cache))) == ((), [problem], pruned)
     assert conflicts(keeper, store()) == conflicts(keeper, store(replace(WEB, deleted=True))) == []
 
@@ -212,7 +218,7 @@ def test_a_removal_that_may_be_an_accident_is_only_reported(skipped, problem, pr
 def test_a_skipped_file_protects_its_object_until_it_is_removed_too():
     keeper = leader(manifests(WEB), manifests(MAIL), manifests(MAIL, skipped=(KEPT,)))
     assert keeper.writes(store(WEB, MAIL)) == ()
-    keeper.offer(manifests(MAIL))
+    keeper.submit(manifests(MAIL))
     assert keeper.writes(store(WEB, MAIL)) == (mark_deleted(WEB, "manifest removed (was in old/web.yaml)"),)
 
 
@@ -232,11 +238,11 @@ def test_every_kept_object_that_is_stored_is_reported():
 # ---- egress policies, which have a state machine of their own ----------------------------------------------------
 
 
-ATTACHED = replace(POLICY, state="Installing", gateway="net", pool="web", places={"node-1": TenantPlace(0, "fd00:9::")})
+ATTACHED = replace(POLICY, state="Installing", gateway="net", pool="web", places={"node-1": TenantSlot(0, "fd00:9::")})
 
 
 def last_step(writes):
-    (policy,) = (each.value for each in writes if each.place == put(POLICY).place)
+    (policy,) = (each.value for each in writes if each.key == put(POLICY).key)
     return policy.state, policy.history[-1].at_ms
 
 
@@ -314,7 +320,7 @@ def test_a_pool_does_not_wait_for_itself():
 
 
 SESSION = "10.10.0.200"
-GATEWAY = Write(SpecPlace(IDENTITY_KIND, "node.gw-a"), Identity("node", "gw-a", "key", SESSION))
+GATEWAY = Write(SpecKey(IDENTITY_KIND, "node.gw-a"), Identity("node", "gw-a", "key", SESSION))
 
 
 @pytest.mark.parametrize(
@@ -375,7 +381,7 @@ def test_tunnels_lose_ipv6_only_if_every_edge_copes(edge, removed):
 
 
 def report(owner, **fields):
-    return Write(ObservedPlace("edge", "edge-1", "pool", "web"), EdgePoolReport(1, owner, **fields))
+    return Write(ObservedKey("edge", "edge-1", "pool", "web"), EdgePoolReport(1, owner, **fields))
 
 
 @pytest.mark.parametrize(
@@ -400,27 +406,34 @@ def test_a_removed_gateway_keeps_its_tunnels_while_it_may_carry_a_pool(observed,
 
 def test_a_deleted_spec_goes_once_nothing_needs_it():
     web, group = replace(WEB, deleted=True), replace(GROUP, deleted=True)
-    assert finished(store(web, group)) == (drop(web), drop(group))
-    assert finished(store(web, running(WEB), group)) == finished(store(WEB, group)) == finished(store(GROUP)) == ()
+    assert finished_deletions(store(web, group)) == (drop(web), drop(group))
+    assert (
+        finished_deletions(store(web, running(WEB), group))
+        == finished_deletions(store(WEB, group))
+        == finished_deletions(store(GROUP))
+        == ()
+    )
 
 
 def test_an_identity_is_written_when_an_agent_has_a_new_key_address_or_certificate():
     registered = agent("node", "gw-a", public_key="key", lan_address=SESSION, sync_certificate="certificate")
     write = replace(GATEWAY, value=replace(GATEWAY.value, sync_certificate="certificate"))
-    assert identities(store(registered, GATEWAY)) == (write,)
-    assert identities(store(registered, write)) == identities(store(agent("node", "gw-a"))) == ()
+    assert identity_writes(store(registered, GATEWAY)) == (write,)
+    assert identity_writes(store(registered, write)) == identity_writes(store(agent("node", "gw-a"))) == ()
 
 
 @pytest.mark.parametrize(("role", "name"), [("node", "gw-a"), ("edge", "edge-1")])
 def test_an_identity_goes_once_its_agent_is_neither_listed_nor_running(role, name):
-    identity = Write(SpecPlace(IDENTITY_KIND, f"{role}.{name}"), Identity(role, name, "key"))
-    assert departed(store(identity)) == (replace(identity, value=None),)
-    assert departed(store(identity, GROUP)) == departed(store(identity, agent(role, name))) == ()
+    identity = Write(SpecKey(IDENTITY_KIND, f"{role}.{name}"), Identity(role, name, "key"))
+    assert departed_agent_writes(store(identity)) == (replace(identity, value=None),)
+    assert (
+        departed_agent_writes(store(identity, GROUP)) == departed_agent_writes(store(identity, agent(role, name))) == ()
+    )
 
 
 def test_a_drain_goes_once_its_gateway_is_not_listed():
     drain = GatewayDrain("gw-a", "upgrade", "jane")
-    assert (departed(store(drain)), departed(store(drain, GROUP))) == ((drop(drain),), ())
+    assert (departed_agent_writes(store(drain)), departed_agent_writes(store(drain, GROUP))) == ((drop(drain),), ())
 
 
 NO_TUNNELS = NodeReport("instance", False, (Precondition(TUNNEL_KNOWN, False),))
@@ -438,12 +451,16 @@ NO_TUNNELS = NodeReport("instance", False, (Precondition(TUNNEL_KNOWN, False),))
         ),
         ("node", "gw-a", None, False),
         ("edge", "edge-1", EdgeReport("instance"), True),
-        ("edge", "edge-1", EdgeReport("instance", {"gw-a": GatewayWitness()}), False),
+        ("edge", "edge-1", EdgeReport("instance", {"gw-a": GatewayObservation()}), False),
     ],
 )
 def test_the_desired_state_of_a_removed_agent_goes_once_it_reports_no_tunnels(role, name, reported, goes):
-    place = DesiredPlace(role, name, "group", "group")
-    empty, status = Write(place, AgentBase()), Write(ReportPlace(role, name), reported)
-    assert let_go(store(empty, status, agent(role, name))) == (place,) * goes
-    assert let_go(store(empty, status)) == let_go(store(empty, status, agent(role, name), GROUP)) == ()
-    assert let_go(store(Write(place, AgentBase(accept=(A,))), status, agent(role, name))) == ()
+    place = DesiredKey(role, name, "group", "group")
+    empty, status = Write(place, TunnelConfig()), Write(ReportKey(role, name), reported)
+    assert obsolete_config_keys(store(empty, status, agent(role, name))) == (place,) * goes
+    assert (
+        obsolete_config_keys(store(empty, status))
+        == obsolete_config_keys(store(empty, status, agent(role, name), GROUP))
+        == ()
+    )
+    assert obsolete_config_keys(store(Write(place, TunnelConfig(accept=(A,))), status, agent(role, name))) == ()

@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner, Result
 
-from fsm.desired import Key
-from fsm.kinds import KINDS, Kind
+from fsm.desired import AgentId
+from fsm.kinds import KINDS, MachineType
 from fsm.pool_view import PoolView
 from fsm.records import EdgeGatewaySpec, NodePool, NodePoolReport, PoolRecord, PoolSpec
-from fsm.types import Judgement, PoolState
+from fsm.types import Health, PoolState
 from orchestrator.cli.main import app
-from tests.cli.stand_ins import stage
+from tests.cli.stand_ins import make_site
 from tests.leader.model import KEYS, WEB, Replica, World, group, other
 
 S = PoolState
@@ -29,26 +29,26 @@ class BadgeView(PoolView):
     """A live gateway has the badge if it reports so."""
 
     def worn_by(self) -> set[str]:
-        alive = {name for name, seen in self.gateways.items() if seen.judgement is not Judgement.DEAD}
+        alive = {name for name, seen in self.gateways.items() if seen.health is not Health.DEAD}
         return {name for name, said in self.node_reports.items() if said.announcing and name in alive}
 
-    def left(self, record: PoolRecord) -> Mapping[str, float] | None:
+    def withdrawal_phases(self, record: PoolRecord) -> Mapping[str, float] | None:
         return None if record.owner in self.worn_by() else {}
 
-    def sent(self, record: PoolRecord) -> bool:
+    def command_sent(self, record: PoolRecord) -> bool:
         return record.state == S.WITHDRAWN
 
-    def arrived(self, record: PoolRecord, owner: str | None) -> Mapping[str, float] | None:
+    def install_phases(self, record: PoolRecord, owner: str | None) -> Mapping[str, float] | None:
         return {} if self.worn_by() == {owner} else None
 
-    def announced(self, record: PoolRecord) -> bool:
+    def is_announced(self, record: PoolRecord) -> bool:
         return self.worn_by() == {record.owner}
 
-    def removed(self, record: PoolRecord) -> bool:
+    def is_removed(self, record: PoolRecord) -> bool:
         return not self.worn_by()
 
 
-def badge_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> Mapping[Key, NodePool]:
+def badge_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> Mapping[AgentId, NodePool]:
     """One gateway at most is told to wear it."""
     wearer = record.target if record.state == S.WITHDRAWN or record.switched else record.owner
     if record.state in (S.PENDING, S.FAILURE_DETECTED, S.TERMINATING):
@@ -56,14 +56,14 @@ def badge_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) ->
     return {("node", name): NodePool(spec.addresses, name == wearer, record.epoch) for name in group.gateways}
 
 
-class Wearers(World):
+class BadgeWorld(World):
     """A world whose gateways also apply badges."""
 
     most = 0
     """The most gateways that had the badge at once."""
 
-    def obey(self) -> None:
-        super().obey()
+    def run_agents(self) -> None:
+        super().run_agents()
         alive = [name for name, gateway in self.gateways.items() if gateway.powered]
         for name in alive:
             for key, badge in self._desired("node", name, "badge"):
@@ -78,10 +78,10 @@ class Wearers(World):
 
 
 @pytest.fixture
-async def worn(monkeypatch: pytest.MonkeyPatch) -> tuple[Wearers, Replica]:
+async def settled_badge(monkeypatch: pytest.MonkeyPatch) -> tuple[BadgeWorld, Replica]:
     """A badge and a pool of one name, both at rest."""
-    monkeypatch.setitem(KINDS, "badge", Kind("Badge", BadgeView, badge_desired))
-    world = Wearers()
+    monkeypatch.setitem(KINDS, "badge", MachineType("Badge", BadgeView, badge_desired))
+    world = BadgeWorld()
     leader = world.leader()
     leader.offer(group(), WEB)
     world.put(KEYS.spec("Badge", "web"), PoolSpec("web", "", (), "group"))
@@ -91,8 +91,10 @@ async def worn(monkeypatch: pytest.MonkeyPatch) -> tuple[Wearers, Replica]:
     return world, leader
 
 
-async def test_it_moves_when_its_gateway_dies_beside_a_pool_of_its_name(worn: tuple[Wearers, Replica]) -> None:
-    world, leader = worn
+async def test_custom_kind_fails_over_independently_of_a_pool_with_the_same_name(
+    settled_badge: tuple[BadgeWorld, Replica],
+) -> None:
+    world, leader = settled_badge
     before, pool = world.badge(), world.machine()
     assert before is not None and before.epoch != pool.epoch and before.owner == pool.owner, "by one rule for both"
     world.power_cut(before.owner or "")
@@ -103,9 +105,11 @@ async def test_it_moves_when_its_gateway_dies_beside_a_pool_of_its_name(worn: tu
     assert after.epoch > before.epoch and world.most == 1
 
 
-async def test_it_is_shown_with_its_history_and_its_type(worn: tuple[Wearers, Replica], tmp_path: Path) -> None:
-    world, _ = worn
-    environment = replace(stage(tmp_path).environment, open_store=lambda _etcd, _clock: world.server.client())
+async def test_custom_kind_appears_in_dump_and_history(
+    settled_badge: tuple[BadgeWorld, Replica], tmp_path: Path
+) -> None:
+    world, _ = settled_badge
+    environment = replace(make_site(tmp_path).environment, open_store=lambda _etcd, _clock: world.server.client())
 
     async def bgplb(*words: str) -> Result:
         return await asyncio.to_thread(CliRunner().invoke, app, words, obj=environment)
@@ -126,9 +130,9 @@ async def test_it_is_shown_with_its_history_and_its_type(worn: tuple[Wearers, Re
     assert checked.exit_code == 0
 
 
-async def test_nothing_is_left_of_it_once_it_is_deleted(worn: tuple[Wearers, Replica]) -> None:
-    world, leader = worn
+async def test_deleted_custom_kind_leaves_no_keys(settled_badge: tuple[BadgeWorld, Replica]) -> None:
+    world, leader = settled_badge
     world.put(KEYS.spec("Badge", "web"), PoolSpec("web", "", (), "group", deleted=True))
     await world.round(leader, ticks=8)
-    assert [key for key in world.present() if "adge" in key and "/observed/" not in key] == []
+    assert [key for key in world.keys_under() if "adge" in key and "/observed/" not in key] == []
     assert world.state()[0] == S.ACTIVE_HEALTHY, "the pool of its name stays"

@@ -2,42 +2,45 @@
 
 from dataclasses import replace
 
-from fsm.local_traffic import LONGEST_BACKOFF_MS
+from fsm.local_traffic import MAX_ENDPOINT_BACKOFF_MS
 from fsm.records import NodePool
 from fsm.records.services import LocalService, PoolServices
 from orchestrator.intent.loader import Intent
 from tests.leader.model import KEYS, MAIL, WEB, group, other, settled
-from tests.leader.test_pool_health import conditions, said
+from tests.leader.test_pool_health import conditions, status_verdict
 
 
 def with_shop(*gateways, mixed=False, pool=WEB):
-    return pool.serving(PoolServices((LocalService("shops/shop", "192.0.2.10", gateways),), mixed))
+    return pool.with_services(PoolServices((LocalService("shops/shop", "192.0.2.10", gateways),), mixed))
 
 
-async def test_a_service_without_an_endpoint_is_named_and_affects_nothing_else():
+async def test_local_service_without_endpoints_is_reported_and_affects_no_other_pool():
     world, leader = await settled(group(), with_shop("gw-b"), MAIL)
-    assert said(world)[0] == "OK", "a standby without an endpoint is healthy"
+    assert status_verdict(world)[0] == "OK", "a standby without an endpoint is healthy"
     for mixed, word in ((True, "DEGRADED"), (False, "OUTAGE")):
         leader.offer(group(), with_shop(mixed=mixed), MAIL)
         await world.round(leader, ticks=4)
-        found, text = said(world)
+        found, text = status_verdict(world)
         assert found == word and text.count("no gateway has a ready endpoint of shops/shop") == 1
         assert (world.state(), conditions(world, "mail")) == (("ActiveHealthy", "gw-b"), set())
 
 
 async def test_an_operator_cannot_move_a_pool_away_from_its_endpoints_by_accident():
     world, leader = await settled(group(), with_shop("gw-b"))
-    request = world.ask("move", "web", "gw-a")
+    request = world.submit("move", "web", "gw-a")
     await world.round(leader, ticks=2)
     assert not world.answer(request).accepted
     assert world.answer(request).answer.startswith("gw-a has no ready endpoint of shops/shop")
-    world.ask("gateway-drain", "gw-b")
+    world.submit("gateway-drain", "gw-b")
     await world.round(leader, ticks=4)
-    assert "gw-b is drained, but keeps the pool until a ready gateway has an endpoint of shops/shop" in said(world)[1]
-    request = world.ask("move", "web", "gw-a")
+    assert (
+        "gw-b is drained, but keeps the pool until a ready gateway has an endpoint of shops/shop"
+        in status_verdict(world)[1]
+    )
+    request = world.submit("move", "web", "gw-a")
     await world.round(leader, ticks=4)
     assert "warning: gw-a has no ready endpoint of shops/shop" in world.answer(request).answer
-    assert (world.state(), said(world)[0]) == (("ActiveHealthy", "gw-a"), "OUTAGE")
+    assert (world.state(), status_verdict(world)[0]) == (("ActiveHealthy", "gw-a"), "OUTAGE")
 
 
 async def test_frequent_deployments_never_build_up_a_long_backoff():
@@ -48,13 +51,13 @@ async def test_frequent_deployments_never_build_up_a_long_backoff():
         await world.round(leader)
         assert world.state() == ("ActiveHealthy", target), "at once"
         await world.round(leader, ticks=6, step_s=0.9)
-    assert world.machine().backoff_ms == LONGEST_BACKOFF_MS
+    assert world.machine().backoff_ms == MAX_ENDPOINT_BACKOFF_MS
 
 
 async def test_the_backoff_of_other_moves_does_not_delay_following_endpoints():
     world, leader = await settled()
     for _ in range(8):
-        world.ask("move", "web", other(world.machine().owner))
+        world.submit("move", "web", other(world.machine().owner))
         await world.round(leader)
     worded_alike = world.machine().last_move | {"cause": "following the endpoints of shops/shop"}
     world.put(KEYS.machine("pool", "web"), replace(world.machine(), last_move=worded_alike))
@@ -71,9 +74,9 @@ async def test_gateways_learn_which_addresses_the_session_address_must_not_hide(
         assert world.read(KEYS.desired("node", gateway, "pool", "web"), NodePool).direct == ("192.0.2.10",)
 
 
-async def test_a_pool_with_a_rejected_edit_follows_endpoints_and_keeps_its_prefixes():
+async def test_pool_with_a_rejected_edit_follows_endpoints_and_keeps_its_prefixes():
     world, leader = await settled(group(), with_shop("gw-a"), MAIL)
     pools = with_shop("gw-b"), replace(MAIL, addresses=WEB.addresses)
-    leader.loop.intent.offer(Intent(pools, (group(),), refused={("EIPPool", "web"): ()}))
+    leader.loop.intent.submit(Intent(pools, (group(),), refused={("EIPPool", "web"): ()}))
     await world.round(leader, ticks=4)
     assert (world.state(), world.machine("mail").addresses) == (("ActiveHealthy", "gw-b"), MAIL.addresses)

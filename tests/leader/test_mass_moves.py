@@ -10,11 +10,11 @@ import pytest
 from fsm.effects import Write
 from fsm.events import PoolEvent
 from fsm.overlap import PrefixIndex
-from fsm.places import DesiredPlace, MachineId
-from fsm.records import AgentBase, NodePoolReport, PoolRecord
+from fsm.places import DesiredKey, MachineId
+from fsm.records import NodePoolReport, PoolRecord, TunnelConfig
 from orchestrator.intent.limits import MAX_GROUP_PREFIXES
 from orchestrator.leader import committer, deadlines, pacing, views
-from orchestrator.leader.backlog import AGAINST_STARVATION, Backlog, Priority
+from orchestrator.leader.backlog import LOW_PRIORITY_QUOTA, Backlog, Priority
 from orchestrator.leader.deadlines import Deadlines
 from orchestrator.leader.transactions import chunks
 from orchestrator.leader.writes import Batch
@@ -28,7 +28,7 @@ POOLS = [pool(f"pool-{n:02d}", f"198.18.0.{n}/32") for n in range(48)]
 ETCD_REQUEST_BYTES = 3 << 19
 
 
-class Slow(FakeStore):
+class SlowStore(FakeStore):
     """Delivers a transaction to the leader's watch before its reply, and records which ones overlap."""
 
     def __init__(self, server: FakeEtcd) -> None:
@@ -50,30 +50,30 @@ class Slow(FakeStore):
         return result
 
 
-async def all_on_gw_a() -> tuple[World, Replica, Slow]:
+async def all_on_gw_a() -> tuple[World, Replica, SlowStore]:
     world = World()
-    store = Slow(world.server)
+    store = SlowStore(world.server)
     leader = world.leader(store=store)
     world.edges["edge-1"].autonomous = True
-    world.gateways["gw-b"].large = False
+    world.gateways["gw-b"].passes_large_packets = False
     leader.offer(group(), *POOLS)
     await world.round(leader, ticks=2)
-    world.gateways["gw-b"].large = True
+    world.gateways["gw-b"].passes_large_packets = True
     await world.round(leader)
-    assert {(m.owner, len(m.plan)) for m in leader.known.pools.values()} == {("gw-a", 1)}
+    assert {(m.owner, len(m.plan)) for m in leader.cache.pools.values()} == {("gw-a", 1)}
     store.leader = leader
     store.seen.clear()
     return world, leader, store
 
 
 def evaluations(leader: Replica, monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
-    counted, real = Counter[str](), leader.loop._reconciler.settle
+    counted, real = Counter[str](), leader.loop._reconciler.reconcile
 
     def settle(machine: MachineId, *arguments: Any, **named: Any) -> Any:
         counted[machine.name] += 1
         return real(machine, *arguments, **named)
 
-    monkeypatch.setattr(leader.loop._reconciler, "settle", settle)
+    monkeypatch.setattr(leader.loop._reconciler, "reconcile", settle)
     return counted
 
 
@@ -83,10 +83,10 @@ async def test_a_failover_costs_one_evaluation_a_pool_and_few_parallel_transacti
     world, leader, store = await all_on_gw_a()
     counted = evaluations(leader, monkeypatch)
     world.power_cut("gw-a")
-    world.obey()
+    world.run_agents()
     leader.sync()
     for _ in range(2):
-        await leader.loop.turn()
+        await leader.loop.run_pass()
     assert {world.machine(spec.name).owner for spec in POOLS} == {"gw-b"}
     assert set(counted.values()) == {1}, "the echo of a commit is no reason for another evaluation"
     assert [len(in_flight) for in_flight in store.seen] == [1, 2, 3]
@@ -95,22 +95,22 @@ async def test_a_failover_costs_one_evaluation_a_pool_and_few_parallel_transacti
 @pytest.mark.parametrize("successor", [False, True], ids=["same leader", "new leader"])
 async def test_under_a_backlog_moves_are_recorded_before_their_desired_state(monkeypatch, successor):
     def announcing():
-        desired = (leader.known.desired(MachineId("pool", spec.name)) for spec in POOLS)
+        desired = (leader.cache.desired(MachineId("pool", spec.name)) for spec in POOLS)
         return sum(each["node", "gw-b"].announce for each in desired)
 
     world, leader, store = await all_on_gw_a()
-    monkeypatch.setattr(views, "A_TURN", 16)
+    monkeypatch.setattr(views, "POOLS_PER_PASS", 16)
     world.power_cut("gw-a")
-    world.obey()
+    world.run_agents()
     leader.sync()
-    await leader.loop.turn()
+    await leader.loop.run_pass()
     assert sum(world.machine(spec.name).owner == "gw-b" for spec in POOLS) == 16
     assert announcing() == 0
     if successor:
         store.leader, leader = None, world.leader("orch-2")
     await world.round(leader, ticks=4)
     assert announcing() == len(POOLS)
-    assert {(m.state, m.owner) for m in leader.known.pools.values()} == {("ActiveHealthy", "gw-b")}
+    assert {(m.state, m.owner) for m in leader.cache.pools.values()} == {("ActiveHealthy", "gw-b")}
 
 
 async def test_a_report_that_arrives_during_a_commit_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -122,10 +122,10 @@ async def test_a_report_that_arrives_during_a_commit_is_not_lost(monkeypatch: py
         return await real(guards, ops)
 
     monkeypatch.setattr(store, "txn", txn)
-    world.ask("hold", name)
+    world.submit("hold", name)
     leader.sync()
     for _ in range(2):
-        await leader.loop.turn()
+        await leader.loop.run_pass()
     assert "gw-b: meanwhile" in [condition.message for condition in world.machine(name).conditions]
 
 
@@ -145,19 +145,19 @@ async def test_a_chunk_is_computed_while_the_previous_one_is_committed(
 
     monkeypatch.setattr(store, "txn", txn)
     world.power_cut("gw-a")
-    world.obey()
+    world.run_agents()
     leader.sync()
-    assert await leader.loop.turn() != fails
+    assert await leader.loop.run_pass() != fails
     assert ahead == ([32] if fails else [32, 48, 48])
     monkeypatch.setattr(store, "txn", real)
     store.reachable = True
-    await leader.loop.turn()
+    await leader.loop.run_pass()
     assert {world.machine(spec.name).owner for spec in POOLS} == {"gw-b"}
 
 
 async def test_transactions_that_allocate_epochs_are_sent_alone() -> None:
     world, leader, store = await all_on_gw_a()
-    world.ask("gateway-drain", "gw-a")
+    world.submit("gateway-drain", "gw-a")
     await world.round(leader, ticks=2)
     assert {world.state(spec.name) for spec in POOLS} == {("ActiveHealthy", "gw-b")}
     allocating = [in_flight for in_flight in store.seen if any(in_flight)]
@@ -165,20 +165,20 @@ async def test_transactions_that_allocate_epochs_are_sent_alone() -> None:
     assert set(allocating) == {(True,)}
 
 
-async def test_all_moves_are_recorded_before_the_first_pools_are_followed_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_mass_move_records_all_owners_before_any_follow_up_work(monkeypatch: pytest.MonkeyPatch) -> None:
     world, leader, _ = await all_on_gw_a()
-    monkeypatch.setattr(views, "A_TURN", 16)
-    monkeypatch.setattr("orchestrator.leader.backlog.AGAINST_STARVATION", 0)
-    leader.loop.reconcile()
-    await leader.loop.turn()  # the others now wait in an order of their own
+    monkeypatch.setattr(views, "POOLS_PER_PASS", 16)
+    monkeypatch.setattr("orchestrator.leader.backlog.LOW_PRIORITY_QUOTA", 0)
+    leader.loop.reconcile_all()
+    await leader.loop.run_pass()  # the others now wait in an order of their own
     late = {spec.name for spec in POOLS[:16]}
     edge, real = world.edges["edge-1"], world.put
     world.power_cut("gw-a")
     monkeypatch.setattr(world, "put", lambda key, value: key.rpartition("/")[2] in late and real(key, value))
-    world.obey()
+    world.run_agents()
     assert set(edge.routes.values()) == {"gw-b"}
     leader.sync()
-    await leader.loop.turn()
+    await leader.loop.run_pass()
     assert {spec.name for spec in POOLS if world.machine(spec.name).owner == "gw-b"} == late
 
 
@@ -187,10 +187,10 @@ async def test_deadlines_allow_for_the_queue_of_a_mass_move(
     monkeypatch: pytest.MonkeyPatch, waited_s: float, aborted: bool
 ) -> None:
     world, leader, _ = await all_on_gw_a()
-    monkeypatch.setattr(deadlines, "FREE_MOVES", 8)
+    monkeypatch.setattr(deadlines, "MOVES_WITHOUT_GRACE", 8)
     monkeypatch.setattr(deadlines, "GRACE_PER_MOVE_S", 0.5)  # 20 s on top of a drain's 10 s
-    world.gateways["gw-b"].obedient = False
-    world.ask("gateway-drain", "gw-a")
+    world.gateways["gw-b"].applies_commands = False
+    world.submit("gateway-drain", "gw-a")
     await world.round(leader, ticks=2)
     world.clock.seconds += waited_s
     await world.round(leader, ticks=4, step_s=0.5)
@@ -207,7 +207,7 @@ def test_the_grace_period_outlasts_the_mass_move_and_then_ends() -> None:
     assert (scanner.due(16.5), scanner.grace_s) == ({last}, 0.0)
 
 
-def test_a_large_installation_allows_for_slower_agents() -> None:
+def test_move_deadlines_are_longer_in_a_large_installation() -> None:
     scanner = Deadlines({MachineId("pool", "a"): PoolRecord("a", "Withdrawn", deadline_s=1.0)}, range(5000))
     assert [len(scanner.due(now)) for now in (4.9, 5.1)] == [0, 1]
 
@@ -223,29 +223,29 @@ async def test_new_pools_do_not_rebuild_the_prefix_index(monkeypatch: pytest.Mon
     monkeypatch.setattr(committer, "POOLS_PER_COMMIT", 4)
     _, leader, _ = await all_on_gw_a()
     assert built == [0]
-    assert leader.known.told_prefixes().holders("198.18.0.0/31") == {MachineId("pool", p.name) for p in POOLS[:2]}
+    assert leader.cache.prefix_index().holders("198.18.0.0/31") == {MachineId("pool", p.name) for p in POOLS[:2]}
 
 
 async def test_a_query_decodes_only_part_of_a_followers_backlog_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     world, _, _ = await all_on_gw_a()
-    monkeypatch.setattr(pacing, "DECODED_AT_MOST", 20)
+    monkeypatch.setattr(pacing, "MAX_SYNC_DECODES", 20)
     follower = Replica(world, "orchestrator-2")
     follower.sync()
-    waiting = follower.known.deferred
+    waiting = follower.cache.deferred
     follower.loop.catch_up()
-    assert follower.known.deferred == waiting - 20
+    assert follower.cache.deferred == waiting - 20
     await follower.loop.pacer.decode_after_burst()
-    assert follower.known.behind, "changes may still be arriving"
+    assert follower.cache.has_deferred, "changes may still be arriving"
     await follower.loop.pacer.decode_after_burst()
-    assert len(follower.known.pools) == len(POOLS)
-    assert not follower.known.behind
+    assert len(follower.cache.pools) == len(POOLS)
+    assert not follower.cache.has_deferred
 
 
 def test_the_largest_tunnel_configurations_fit_into_etcds_requests() -> None:
     longest = tuple(f"2001:db8a:ffff:ffff:ffff:ffff:ffff:{0x1000 + n:x}/128" for n in range(MAX_GROUP_PREFIXES))
     for accept in (longest, longest[:12_000], longest[:199]):
-        base = AgentBase(accept=accept)
-        writes = (Write(DesiredPlace("node", f"gw-{n}", "group", "group"), base) for n in range(255))
+        base = TunnelConfig(accept=accept)
+        writes = (Write(DesiredKey("node", f"gw-{n}", "group", "group"), base) for n in range(255))
         most = max(map(len, chunks(Batch((write,)) for write in writes)))
         assert most * len(encode(base)) < ETCD_REQUEST_BYTES - 128 * 1024, "with room for the tunnels"
 
@@ -257,6 +257,6 @@ def test_the_backlog_serves_by_priority_and_starves_nobody() -> None:
     for machine in pools[30:]:
         backlog.add(machine, "group", Priority.MOVED)
         backlog.add(machine, "group", Priority.CHANGED)
-    assert backlog.take(10 + AGAINST_STARVATION) == [*pools[30:40], *pools[:AGAINST_STARVATION]]
-    assert backlog.take(99) == [*pools[40:], *pools[AGAINST_STARVATION:30]]
+    assert backlog.take(10 + LOW_PRIORITY_QUOTA) == [*pools[30:40], *pools[:LOW_PRIORITY_QUOTA]]
+    assert backlog.take(99) == [*pools[40:], *pools[LOW_PRIORITY_QUOTA:30]]
     assert not backlog

@@ -19,7 +19,7 @@ prefixes = st.builds(
 
 
 @given(st.lists(prefixes, max_size=20), prefixes)
-def test_it_finds_what_overlaps_and_nothing_else(told: list[str], prefix: str) -> None:
+def test_prefix_index_finds_exactly_the_overlapping_pools(told: list[str], prefix: str) -> None:
     pools: dict[str, set[str]] = {}
     for number, other in enumerate(told):
         pools.setdefault(other, set()).add(f"pool-{number}")

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.invariants import epochs_have_one_owner, epochs_rise
+from fsm.invariants import check_epoch_owners, check_epochs_increase
 from tests.contract.store.fake import FakeStore
 from tests.leader.model import KEYS, MAIL, WEB, Replica, World, group, other, settled
 
@@ -18,14 +18,14 @@ async def armed(*gateways: str) -> tuple[World, Replica]:
     return await settled(group(*world.gateways), WEB, MAIL, world=world)
 
 
-def sound(world: World) -> None:
+def assert_invariants(world: World) -> None:
     """Histories and numbers are as they must be."""
     histories = {name: world.history(name) for name in ("web", "mail")}
-    assert not epochs_have_one_owner(histories)
+    assert not check_epoch_owners(histories)
     for name, entries in histories.items():
-        assert not epochs_rise(name, entries)
+        assert not check_epochs_increase(name, entries)
         assert [e.seq for e in entries] == list(range(1, len(entries) + 1))
-    assert world.epochs_given() == sorted(set(world.epochs_given()))
+    assert world.issued_epochs() == sorted(set(world.issued_epochs()))
     assert all(edge.refusals == [] for edge in world.edges.values())
     for name in histories:
         assert world.edges["edge-1"].routes[name] == world.machine(name).owner
@@ -35,14 +35,14 @@ def adoptions(world: World, name: str) -> int:
     return Counter(entry.event for entry in world.history(name))["PlanExecuted"]
 
 
-async def test_what_an_edge_did_without_any_leader_is_adopted_once_under_its_number() -> None:
+async def test_plan_executed_without_a_leader_is_adopted_once_with_its_epoch() -> None:
     world, leader = await armed()
     owner = world.machine().owner
     plan = world.machine().plan[0]
     leader.leading = False
     world.power_cut(owner or "")
     world.clock.seconds += 5.0
-    world.obey()
+    world.run_agents()
     assert world.edges["edge-1"].routes["web"] == plan.target
     heir = world.leader("orchestrator-2")
     heir.offer(group(), WEB, MAIL)
@@ -50,12 +50,12 @@ async def test_what_an_edge_did_without_any_leader_is_adopted_once_under_its_num
     assert world.state() == ("ActiveHealthy", plan.target)
     assert plan.epoch in [entry.epoch for entry in world.history()]
     assert adoptions(world, "web") == 1
-    sound(world)
+    assert_invariants(world)
 
 
 @pytest.mark.parametrize("fate", ["applied", "not applied"])
 @pytest.mark.parametrize("nth", [1, 2, 3])
-async def test_an_adoption_whose_answer_is_lost_is_made_once(fate: str, nth: int) -> None:
+async def test_plan_is_adopted_once_when_the_commit_reply_is_lost(fate: str, nth: int) -> None:
     world, leader = await armed()
     owner = world.machine().owner
     real, count = leader.store.txn, 0
@@ -72,54 +72,56 @@ async def test_an_adoption_whose_answer_is_lost_is_made_once(fate: str, nth: int
     await world.round(leader, ticks=6)
     assert world.state() == ("ActiveHealthy", other(owner))
     assert adoptions(world, "web") == 1
-    sound(world)
+    assert_invariants(world)
 
 
-async def test_a_leader_that_was_faster_supersedes_what_the_edge_did_meanwhile() -> None:
+async def test_newer_leader_move_supersedes_the_plan_that_the_edge_executed() -> None:
     world, leader = await armed("gw-a", "gw-b", "gw-c")
     edge = world.edges["edge-1"]
     owner = world.machine().owner or ""
     planned, number = world.machine().plan[0].target, world.machine().plan[0].epoch
     third = next(g for g in world.gateways if g not in (owner, planned))
     edge.autonomous = False
-    world.ask("move", "web", third)
+    world.submit("move", "web", third)
     leader.sync()
     leader.loop.wake()
-    await leader.loop.turn()  # under way in etcd; the edge has not heard of it
+    await leader.loop.run_pass()  # under way in etcd; the edge has not heard of it
     edge.autonomous = True
     world.power_cut(owner)
-    world.act_by_plan()
+    world.execute_plans()
     assert edge.routes["web"] == planned
     await world.round(leader, ticks=12)
     assert world.state()[0] == "ActiveHealthy"
     assert world.machine().owner != owner
-    assert [(e["plan"], e["target"], e["edge"]) for e in told_superseded(world)] == [(str(number), planned, "edge-1")]
-    sound(world)
+    assert [(e["plan"], e["target"], e["edge"]) for e in superseded_evidence(world)] == [
+        (str(number), planned, "edge-1")
+    ]
+    assert_invariants(world)
 
 
-async def superseded_without_anybody_knowing(world: World, leader: Replica) -> int:
+async def supersede_unreported_plan(world: World, leader: Replica) -> int:
     """The pool is on its way to a third gateway when its owner dies and the edge, which has not heard of that, acts.
 
     Returns the number of the plan.
     """
     owner, plan = world.machine().owner or "", world.machine().plan[0]
-    world.ask("move", "web", next(g for g in world.gateways if g not in (owner, plan.target)))
-    await leader.turn()
+    world.submit("move", "web", next(g for g in world.gateways if g not in (owner, plan.target)))
+    await leader.run_pass()
     world.power_cut(owner)
-    world.act_by_plan()
+    world.execute_plans()
     assert world.edges["edge-1"].routes["web"] == plan.target
     return plan.epoch
 
 
-def told_superseded(world: World) -> list[Mapping[str, str]]:
+def superseded_evidence(world: World) -> list[Mapping[str, str]]:
     return [entry.evidence for entry in world.history() if entry.event == "PlanSuperseded"]
 
 
 @pytest.mark.parametrize("fate", ["applied", "not applied"])
 @pytest.mark.parametrize("nth", range(1, 7))
-async def test_a_superseded_plan_is_told_once_though_leaders_change_and_answers_are_lost(fate: str, nth: int) -> None:
+async def test_superseded_plan_is_recorded_once_despite_leader_changes_and_lost_replies(fate: str, nth: int) -> None:
     world, leader = await armed("gw-a", "gw-b", "gw-c")
-    number = await superseded_without_anybody_knowing(world, leader)
+    number = await supersede_unreported_plan(world, leader)
     count = 0
     real = FakeStore.txn
 
@@ -143,13 +145,13 @@ async def test_a_superseded_plan_is_told_once_though_leaders_change_and_answers_
     await world.round(leader, ticks=12)
     assert count >= nth, "an answer was lost"
     assert world.state()[0] == "ActiveHealthy"
-    assert len(told_superseded(world)) == 1 and adoptions(world, "web") == 0
+    assert len(superseded_evidence(world)) == 1 and adoptions(world, "web") == 0
     said = world.machine().superseded
     assert (said["epoch"], said["edge"]) == (number, "edge-1") and int(said["by_epoch"]) > number
-    sound(world)
+    assert_invariants(world)
 
 
-async def test_a_pool_of_the_same_name_is_not_told_of_the_plans_of_the_one_before() -> None:
+async def test_recreated_pool_does_not_inherit_executed_plans() -> None:
     """The edge need not have noticed that it was gone."""
     world, leader = await armed()
     world.power_cut(world.machine().owner or "")
@@ -158,7 +160,7 @@ async def test_a_pool_of_the_same_name_is_not_told_of_the_plans_of_the_one_befor
     fence = world.edges["edge-1"].fence
     leader.offer(group(), MAIL)
     await world.round(leader, ticks=4)
-    assert not world.present("machines/pool/web")
+    assert not world.keys_under("machines/pool/web")
     remembered = fence.pools["web"].carried_out
     assert remembered
     leader.offer(group(), WEB, MAIL)
@@ -169,45 +171,45 @@ async def test_a_pool_of_the_same_name_is_not_told_of_the_plans_of_the_one_befor
         if "web" in edge.fence.pools:
             kept = replace(edge.fence.pools["web"], carried_out=remembered)
             edge.fence = replace(edge.fence, pools={**edge.fence.pools, "web": kept})
-    assert world.state()[0] == "ActiveHealthy" and told_superseded(world) == []
+    assert world.state()[0] == "ActiveHealthy" and superseded_evidence(world) == []
 
 
-async def test_two_failures_in_a_row_without_a_leader() -> None:
+async def test_edge_survives_two_consecutive_failures_without_a_leader() -> None:
     world, leader = await armed("gw-a", "gw-b", "gw-c")
     leader.leading = False
     chain = [plan.target for plan in world.machine().plan]
     assert len(chain) == 2
     for name in (world.machine().owner or "", chain[0]):
         world.power_cut(name)
-        world.obey()
+        world.run_agents()
     assert world.edges["edge-1"].routes["web"] == chain[1]
     heir = world.leader("orchestrator-2")
     heir.offer(group("gw-a", "gw-b", "gw-c"), WEB, MAIL)
     await world.round(heir, ticks=12)
     assert world.state() == ("ActiveHealthy", chain[1])
-    sound(world)
+    assert_invariants(world)
 
 
-async def test_a_deposed_leader_adopts_nothing() -> None:
+async def test_deposed_leader_adopts_no_plan() -> None:
     world, deposed = await armed()
     heir = world.leader("orchestrator-2")
     heir.offer(group(), WEB, MAIL)
     await world.round(heir, ticks=2)
     world.power_cut(world.machine().owner or "")
-    world.obey()
+    world.run_agents()
     before = dict(world.server.items)
     for _ in range(3):
-        assert not await deposed.turn()
+        assert not await deposed.run_pass()
     assert dict(world.server.items) == before
     await world.round(heir, ticks=6)
     assert adoptions(world, "web") == 1
-    sound(world)
+    assert_invariants(world)
 
 
-async def test_a_hold_takes_the_plan_away() -> None:
+async def test_hold_revokes_the_failover_plan() -> None:
     world, leader = await armed()
     owner = world.machine().owner
-    world.ask("hold", "web")
+    world.submit("hold", "web")
     await world.round(leader, ticks=2)
     world.power_cut(owner or "")
     await world.round(leader, ticks=6)
@@ -215,16 +217,16 @@ async def test_a_hold_takes_the_plan_away() -> None:
     assert world.edges["edge-1"].routes["web"] == owner
 
 
-async def test_numbers_that_were_reserved_are_never_given_to_another_pool() -> None:
+async def test_reserved_epochs_are_never_given_to_another_pool() -> None:
     world, leader = await armed("gw-a", "gw-b", "gw-c")
     reserved = {plan.epoch: name for name in ("web", "mail") for plan in world.machine(name).plan}
     assert len(reserved) == 4
     assert max(reserved) <= int(world.server.items[KEYS.epoch_counter].value)
     for name in ("gw-a", "gw-b", "gw-c", "gw-a"):
-        world.ask("move", "web", name)
-        world.ask("move", "mail", name)
+        world.submit("move", "web", name)
+        world.submit("move", "mail", name)
         await world.round(leader, ticks=8)
     for name in ("web", "mail"):
         for entry in world.history(name):
             assert reserved.get(entry.epoch, name) == name
-    sound(world)
+    assert_invariants(world)

@@ -12,7 +12,7 @@ from fsm.table import Table
 from orchestrator.kube import egress_status
 from orchestrator.kube.resources import Metadata, Object
 from orchestrator.status import view
-from orchestrator.status.egress_history import merged
+from orchestrator.status.egress_history import merged_history
 from tests.leader.model import KEYS
 from tests.leader.policy_site import KEY, ONE, TWO, WEB, active
 
@@ -31,7 +31,7 @@ def dump(site):
 def states(site):
     """The policy's state in `fsm dump` and in Kubernetes."""
     site.replica.sync()
-    (write,) = egress_status.for_policy(Object(Metadata("web", "team")), site.replica.known, True, {}, "now")
+    (write,) = egress_status.for_policy(Object(Metadata("web", "team")), site.replica.cache, True, {}, "now")
     return dump(site)["policies"][0]["state"], write.body["status"]["state"]
 
 
@@ -63,7 +63,7 @@ async def test_the_product_fires_every_event_of_the_table(monkeypatch):
     site.transitions()
     await site.report(WEB, error="VRF vrf1 is down")
     await site.report(WEB, route="")
-    site.put(KEY, replace(site.replica.known.egress_policies()[WEB.name], state="Pending"))  # as a release stored it
+    site.put(KEY, replace(site.replica.cache.egress_policies()[WEB.name], state="Pending"))  # as a release stored it
     await site.apply((TWO,), WEB)
     assert (await site.request("egress-reassign", WEB.name, "two")).accepted
     await site.report(WEB)
@@ -79,7 +79,7 @@ async def test_the_product_fires_every_event_of_the_table(monkeypatch):
 async def test_a_changed_failover_row_changes_the_state_in_status_and_kubernetes(state, monkeypatch):
     site = await active(WEB)
     stored = S.STRANDED if state == S.ACTIVE_HEALTHY else S.ACTIVE_HEALTHY
-    site.put(KEY, replace(site.replica.known.egress_policies()[WEB.name], state=stored))
+    site.put(KEY, replace(site.replica.cache.egress_policies()[WEB.name], state=stored))
     site.put(KEYS.machine("pool", ONE.pool), replace(site.machine(ONE.pool), state=state))
     assert states(site) == (state, state)
     redirect_to_orphaned(monkeypatch, FAILOVER_EVENTS[state])
@@ -93,7 +93,9 @@ async def test_a_changed_failover_row_changes_the_history(state, event, monkeypa
     found = dump(site)
 
     def destinations():
-        return {each["to"] for each in merged(found["policies"][0], found["machines"]) if each["event"] == event}
+        return {
+            each["to"] for each in merged_history(found["policies"][0], found["machines"]) if each["event"] == event
+        }
 
     assert destinations() == {state}
     redirect_to_orphaned(monkeypatch, event)
@@ -104,14 +106,14 @@ async def test_a_changed_failover_row_changes_the_history(state, event, monkeypa
 def test_a_policy_catches_up_with_its_pool_from_any_stored_state(stored):
     for state, event in FAILOVER_EVENTS.items():
         assert failover.state_after(stored, event) == state
-        assert set(failover.follow(stored, event)) <= POLICY.steps
+        assert set(failover.follow(stored, event)) <= POLICY.transitions
 
 
 def test_each_step_of_a_pool_is_at_most_one_step_of_its_policies():
     def event(pool_state):
         return event_for(pool_state, availability(pool_state, "gw-a", {}).served)
 
-    for _, source, destination in POOL.steps:
+    for _, source, destination in POOL.transitions:
         state = failover.state_after(S.ACTIVE_HEALTHY, event(source))
         assert len(failover.follow(state, event(destination))) <= 1, (source, destination)
 
@@ -119,7 +121,7 @@ def test_each_step_of_a_pool_is_at_most_one_step_of_its_policies():
 def test_failover_rows_have_no_guards_or_actions():
     """Their results are shared by all policies, and never stored."""
     rows = [row for row in ROWS if row.event in FAILOVER_EVENTS.values()]
-    assert {(row.guard, row.acts) for row in rows} == {(None, ())}
+    assert {(row.guard, row.actions) for row in rows} == {(None, ())}
 
 
 async def test_steps_that_the_pools_history_has_lost_are_shown_without_a_time():
@@ -130,7 +132,9 @@ async def test_steps_that_the_pools_history_has_lost_are_shown_without_a_time():
     for pool in found["machines"]:
         last = max(step["seq"] for step in pool["history"] if step["to"] == "PeerUpdated")
         pool["history"] = [step for step in pool["history"] if step["seq"] >= last]
-    assert [(each["to"], bool(each["at"])) for each in merged(found["policies"][0], found["machines"])[-5:]] == [
+    assert [
+        (each["to"], bool(each["at"])) for each in merged_history(found["policies"][0], found["machines"])[-5:]
+    ] == [
         ("FailureDetected", False),
         ("Withdrawn", False),
         ("PeerUpdated", True),

@@ -45,13 +45,13 @@ async def test_a_failover_takes_as_many_writes_with_1000_policies_as_with_one():
         site.power_cut(owner)
         await site.round(site.replica, ticks=4)
         assert site.state("out-1") == ("ActiveHealthy", other(owner))
-        assert policy_states(site.replica.known) == {"ActiveHealthy": count}
+        assert policy_states(site.replica.cache) == {"ActiveHealthy": count}
         keys = (change.key for _, changes in site.server.since(revision) for change in changes)
         written.append(sorted(key for key in keys if not key.startswith(KEYS.heartbeats_prefix)))
     assert written[0] == written[1]
 
 
-async def test_the_history_has_the_pools_moves_between_the_policys_own_transitions():
+async def test_policy_history_includes_the_moves_of_its_pool():
     site = await active(WEB)
     for verb in ("hold", "release", "drain"):
         assert (await site.request(verb, "out-1")).accepted
@@ -81,14 +81,14 @@ async def test_a_pool_held_on_a_dead_gateway_strands_its_policies(own_transition
         await site.report(WEB)
     assert site.transitions()[-1] == "Stranded"
     assert owner in site.status()[1] and "while the pool is held" in site.status()[1]
-    assert policy_states(site.replica.known) == {"Stranded": 1}
+    assert policy_states(site.replica.cache) == {"Stranded": 1}
     assert (await site.request("release", "out-1")).accepted
     await site.round(site.replica, ticks=8)
     assert site.transitions()[-2:] == ["StandbyAdvertising", "ActiveHealthy"]
 
 
 @pytest.mark.parametrize("left", [(TWO,), (replace(ONE, pool="", locator=""), TWO)], ids=["deleted", "no egress"])
-async def test_an_orphan_names_its_gateway_and_the_remedy(left):
+async def test_orphaned_policy_names_its_gateway_and_the_fix(left):
     site = await active(WEB)
     await site.apply(left, WEB)
     state, message = site.status()
@@ -100,7 +100,7 @@ async def test_an_orphan_names_its_gateway_and_the_remedy(left):
     assert (site.transitions()[-1], site.route().locator) == ("ActiveHealthy", TWO.locator)
 
 
-async def test_an_orphan_recovers_when_its_gateway_returns():
+async def test_orphaned_policy_recovers_when_its_gateway_returns():
     site = await active(WEB)
     await site.apply((TWO,), WEB)
     await site.apply((ONE, TWO), WEB)
@@ -121,7 +121,7 @@ async def test_an_unreadable_gateway_record_orphans_no_policy():
 async def test_a_report_in_the_same_pass_does_not_undo_a_reassignment():
     site = await active(WEB)
     await site.apply((ONE, TWO), WEB)
-    site.ask("egress-reassign", WEB.name, "two")
+    site.submit("egress-reassign", WEB.name, "two")
     await site.report(WEB, error="VRF vrf1 is down")
     assert site.route().locator == TWO.locator
 
@@ -155,10 +155,10 @@ async def test_a_decommissioned_node_is_forgotten_by_more_policies_than_fit_one_
     assert "still reports" in (await site.request("egress-forget", "node-1")).answer
     site.expire("node", "node-1")
     await site.apply((ONE,), *policies)
-    assert policy_states(site.replica.known) == {"NodeSilent": 150, "Terminating": 1}
+    assert policy_states(site.replica.cache) == {"NodeSilent": 150, "Terminating": 1}
     assert (await site.request("egress-forget", "node-1")).accepted
-    assert policy_states(site.replica.known) == {"Unattached": 150}
-    assert site.present("desired/node/node-1") == []
+    assert policy_states(site.replica.cache) == {"Unattached": 150}
+    assert site.keys_under("desired/node/node-1") == []
 
 
 async def test_records_and_agents_of_the_previous_release_keep_their_routes():
@@ -170,7 +170,7 @@ async def test_records_and_agents_of_the_previous_release_keep_their_routes():
     site.put(KEYS.observed("node", "node-1", "egress", "node"), {"attachments": [attachment]})
     for detail, state in (("", "ActiveHealthy"), ("missing: ::/0 in table 1001", "RouteFailed")):
         check = Precondition("egress", not detail, detail)
-        site.put(KEYS.observed_base("node", "node-1"), NodeReport("i", False, (check,)))
+        site.put(KEYS.host_report("node", "node-1"), NodeReport("i", False, (check,)))
         await site.apply((ONE, TWO), WEB)
         assert site.transitions()[-1] == state
     assert site.server.items[route.key] == route

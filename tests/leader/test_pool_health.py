@@ -19,12 +19,12 @@ def conditions(world, pool="web"):
     return {each.type for each in world.machine(pool).conditions}
 
 
-def said(world):
+def status_verdict(world):
     """The verdict as the command works it out from etcd alone: its word, and all of its text."""
     before = dict(world.server.items)
     world.put(KEYS.leader, {"name": "orchestrator-1"})
-    world.obey()
-    known = view.known_from(before, world.server.items, KEYS)
+    world.run_agents()
+    known = view.cache_from_snapshots(before, world.server.items, KEYS)
     found = verdict(view.status(world.server.items, KEYS, known, revision=1, age_ms=0))
     return found["word"], "\n".join([found["text"], *found["reasons"]])
 
@@ -34,70 +34,70 @@ def moves(world):
     return [story["what"] for story in summaries(dump["machines"]) if story["moved"]]
 
 
-async def together(*pools):
+async def settled_on_gw_a(*pools):
     """A settled world with these pools on gw-a."""
     world, leader = await settled(group(), *pools)
     for pool in pools:
-        world.ask("move", pool.name, "gw-a")
+        world.submit("move", pool.name, "gw-a")
     await world.round(leader, ticks=8)
-    assert said(world)[0] == "OK", said(world)
+    assert status_verdict(world)[0] == "OK", status_verdict(world)
     return world, leader
 
 
-async def test_a_check_that_fails_on_the_owner_moves_that_pool_alone():
-    world, leader = await together(CHECKED, MAIL)
+async def test_health_check_failing_on_the_owner_moves_only_that_pool():
+    world, leader = await settled_on_gw_a(CHECKED, MAIL)
     world.gateways["gw-a"].service = "failing"
     await world.round(leader, ticks=8)
     assert (world.state(), world.state("mail")) == (("ActiveHealthy", "gw-b"), ("ActiveHealthy", "gw-a"))
-    word, text = said(world)
+    word, text = status_verdict(world)
     assert word == "DEGRADED" and "the health check fails on gw-a" in text
-    request = world.ask("move", "web", "gw-a")
+    request = world.submit("move", "web", "gw-a")
     await world.round(leader)
     assert world.answer(request).answer == "gw-a is not ready: the health check fails"
 
 
 @pytest.mark.parametrize("standby", ["failing", "doubtful", "unknown"])
-async def test_a_check_that_passes_nowhere_moves_nothing_and_is_an_outage(standby):
-    world, leader = await together(CHECKED)
+async def test_health_check_failing_everywhere_is_an_outage_and_causes_no_move(standby):
+    world, leader = await settled_on_gw_a(CHECKED)
     world.gateways["gw-a"].service, world.gateways["gw-b"].service = "failing", standby
-    word, text = said(world)
+    word, text = status_verdict(world)
     assert word == "OUTAGE" and "fails on gw-a" in text and "passes on no gateway" in text, "before any leader's turn"
     await world.round(leader, ticks=40)
     assert world.state() == ("ActiveHealthy", "gw-a") and "ServiceDown" in conditions(world)
-    world.ask("gateway-drain", "gw-a")
+    world.submit("gateway-drain", "gw-a")
     await world.round(leader, ticks=8)
     assert world.state() == ("ActiveHealthy", "gw-b"), "maintenance stays possible"
 
 
-async def test_a_check_without_a_result_is_not_ok_until_it_is_removed():
-    world, leader = await together(CHECKED)
+async def test_health_check_without_a_result_degrades_status_until_removed():
+    world, leader = await settled_on_gw_a(CHECKED)
     for gateway in world.gateways.values():
         gateway.service = "unknown"
     await world.round(leader, ticks=4)
-    word, text = said(world)
+    word, text = status_verdict(world)
     assert word == "DEGRADED" and "has no result on gw-a, gw-b" in text
     leader.offer(group(), WEB)
     await world.round(leader, ticks=4)
-    assert said(world)[0] == "OK"
+    assert status_verdict(world)[0] == "OK"
 
 
 async def test_broken_ipv6_moves_only_the_pools_that_use_it():
-    world, leader = await together(DUAL, MAIL)
+    world, leader = await settled_on_gw_a(DUAL, MAIL)
     world.gateways["gw-a"].ipv6 = False
     await world.round(leader, ticks=8)
     assert (world.state(), world.state("mail")) == (("ActiveHealthy", "gw-b"), ("ActiveHealthy", "gw-a"))
     assert not conditions(world, "mail")
-    word, text = said(world)
+    word, text = status_verdict(world)
     assert word == "DEGRADED" and "2 of 2 pools served" in text and "gw-a is not ready: IPv6 probes fail" in text
 
 
-async def test_ipv6_broken_everywhere_leaves_the_ipv4_half_its_failover():
-    world, leader = await together(DUAL)
+async def test_pool_still_fails_over_when_ipv6_is_broken_everywhere():
+    world, leader = await settled_on_gw_a(DUAL)
     for gateway in world.gateways.values():
         gateway.ipv6 = False
     await world.round(leader, ticks=8)
     assert world.state() == ("ActiveHealthy", "gw-a")
-    assert conditions(world) == {"FamilyDown"} and said(world)[0] == "OUTAGE"
+    assert conditions(world) == {"FamilyDown"} and status_verdict(world)[0] == "OUTAGE"
     world.power_cut("gw-a")
     await world.round(leader, ticks=8)
     assert world.state() == ("ActiveHealthy", "gw-b")
@@ -105,53 +105,53 @@ async def test_ipv6_broken_everywhere_leaves_the_ipv4_half_its_failover():
 
 @pytest.mark.parametrize(("feature", "standby"), [("conntrack-sync", "gw-b"), ("", None), ("of-a-later-version", None)])
 async def test_a_missing_feature_takes_readiness_only_from_pools_that_use_it(feature, standby):
-    world, leader = await together(replace(WEB, session_addresses=("10.10.0.200",)), MAIL)
+    world, leader = await settled_on_gw_a(replace(WEB, session_addresses=("10.10.0.200",)), MAIL)
     world.lan["gw-b"] = NodeReport("i-gw-b", False, (Precondition("connections", False, "why", feature),))
     await world.round(leader, ticks=4)
     assert (world.machine().standby, world.machine("mail").standby) == (None, standby)
 
 
 async def test_a_lost_fabric_does_not_move_a_pool_without_tenants():
-    world, leader = await together(WEB)
+    world, leader = await settled_on_gw_a(WEB)
     world.lan["gw-a"] = NodeReport("i-gw-a", True, lacking=("no fabric",), lacking_features={"no fabric": "egress"})
     await world.round(leader, ticks=8)
-    assert world.state() == ("ActiveHealthy", "gw-a") and "no fabric" in said(world)[1]
+    assert world.state() == ("ActiveHealthy", "gw-a") and "no fabric" in status_verdict(world)[1]
 
 
 async def test_a_silent_edge_is_an_outage_once_the_owner_confirms_it():
-    world, leader = await together(WEB)
+    world, leader = await settled_on_gw_a(WEB)
     world.edges["edge-1"].reachable = False
-    assert said(world)[0] == "DEGRADED", "only its agent is known to be gone"
+    assert status_verdict(world)[0] == "DEGRADED", "only its agent is known to be gone"
     world.lan["gw-a"] = NodeReport("i-gw-a", True, silent_edges=("edge-1",))
     await world.round(leader, ticks=8)
-    word, text = said(world)
+    word, text = status_verdict(world)
     assert word == "OUTAGE" and "0 of 1 pools served" in text and "EdgeDown: edge-1" in text
     assert "EdgeDown" in conditions(world)
     world.power_cut("gw-a")
-    word, text = said(world)
+    word, text = status_verdict(world)
     assert word == "UNKNOWN" and "0 of 1 pools served" in text
 
 
 @pytest.mark.parametrize(("host", "certain", "served"), [("gw-a", True, 1), ("gw-a", False, 2), ("gw-b", True, 2)])
-async def test_a_forward_path_fault_is_named_and_moves_nothing(host, certain, served):
-    world, leader = await together(WEB, MAIL)
+async def test_forward_path_fault_is_reported_and_causes_no_move(host, certain, served):
+    world, leader = await settled_on_gw_a(WEB, MAIL)
     fault = PathFault("dropped", "chain FORWARD drops it", ("192.0.2.10/32",), certain)
     world.lan[host] = NodeReport(f"i-{host}", True, faults=(fault,))
     await world.round(leader, ticks=40)
-    word, text = said(world)
+    word, text = status_verdict(world)
     assert word != "OK" and f"{served} of 2 pools served" in text and f"{host}: chain FORWARD drops it" in text
     assert world.state() == ("ActiveHealthy", "gw-a")
 
 
-async def test_two_gateways_that_do_not_reach_each_other_are_not_ok():
-    world, _ = await together(WEB)
+async def test_status_is_degraded_when_gateways_cannot_reach_each_other():
+    world, _ = await settled_on_gw_a(WEB)
     world.lan = {name: NodeReport(f"i-{name}", True, lan_targets=1) for name in world.gateways}
-    word, text = said(world)
+    word, text = status_verdict(world)
     assert word == "DEGRADED" and "gateway gw-a: no host on its LAN answers" in text
 
 
 @pytest.mark.parametrize("owner_returns", [True, False])
-async def test_history_counts_a_move_out_of_stranded_and_no_recovery(owner_returns):
+async def test_history_counts_leaving_stranded_as_a_move_only_if_the_owner_changes(owner_returns):
     world, leader = await settled()
     owner = world.state()[1]
     for name in world.gateways:
@@ -163,7 +163,7 @@ async def test_history_counts_a_move_out_of_stranded_and_no_recovery(owner_retur
     assert moves(world) == ([] if owner_returns else [f"{owner} -> {other(owner)}"])
 
 
-async def test_a_standby_that_blocks_the_pool_is_passed_over():
+async def test_standby_with_a_forwarding_fault_is_skipped():
     names = ("gw-a", "gw-b", "gw-c")
     world, leader = await settled(group(*names), WEB, world=World(names))
     owner, first = world.machine().owner, world.machine().standby
@@ -177,10 +177,10 @@ async def test_a_standby_that_blocks_the_pool_is_passed_over():
 
 
 @pytest.mark.parametrize("standby", ["failing", "drained"])
-async def test_working_ipv4_is_not_given_up_for_a_gateway_that_is_no_standby(standby):
-    world, leader = await together(replace(DUAL, health_check=CHECKED.health_check))
+async def test_owner_with_broken_ipv6_keeps_the_pool_if_no_standby_is_eligible(standby):
+    world, leader = await settled_on_gw_a(replace(DUAL, health_check=CHECKED.health_check))
     if standby == "drained":
-        world.ask("gateway-drain", "gw-b")
+        world.submit("gateway-drain", "gw-b")
     else:
         world.gateways["gw-b"].service = "failing"
     await world.round(leader, ticks=4)
@@ -190,10 +190,10 @@ async def test_working_ipv4_is_not_given_up_for_a_gateway_that_is_no_standby(sta
 
 
 async def test_a_dead_service_moves_to_a_degraded_standby_on_which_it_works():
-    world, leader = await together(CHECKED)
-    world.gateways["gw-a"].service, world.gateways["gw-b"].large = "failing", False
+    world, leader = await settled_on_gw_a(CHECKED)
+    world.gateways["gw-a"].service, world.gateways["gw-b"].passes_large_packets = "failing", False
     await world.round(leader, ticks=40)
-    assert world.state() == ("ActiveHealthy", "gw-b") and said(world)[0] == "DEGRADED"
+    assert world.state() == ("ActiveHealthy", "gw-b") and status_verdict(world)[0] == "DEGRADED"
 
 
 @pytest.mark.parametrize(
@@ -204,8 +204,8 @@ async def test_a_dead_service_moves_to_a_degraded_standby_on_which_it_works():
         ({"forwards": (Forward("192.0.2.10", "tcp", 80, 80, "", 80),)}, "DEGRADED", "has no result on gw-"),
     ],
 )
-async def test_agents_that_ignore_port_forwarding_are_not_ok(fields, word, reason):
+async def test_status_reports_agents_that_ignore_port_forwarding(fields, word, reason):
     """The model's agents know none of these fields, like older ones, and their `healthCheck` passes."""
     world, _ = await settled(group(), replace(CHECKED, **fields))
-    found, text = said(world)
+    found, text = status_verdict(world)
     assert found == word and reason in text

@@ -7,8 +7,8 @@ import pytest
 from fsm.records import PoolSpec
 from fsm.records.forwarding import PortMapping
 from fsm.records.services import PoolServices, PortClaim, PortRange
-from orchestrator.kube.port_claims import Member, assign, excess
-from orchestrator.kube.resources import Head
+from orchestrator.kube.port_claims import PoolMember, assign, excess_port_reasons
+from orchestrator.kube.resources import BasicMetadata
 from orchestrator.kube.service import Service
 
 V4, V6 = "10.79.0.1", "fd00::1"
@@ -19,7 +19,9 @@ POOL = PoolSpec(
 
 
 def member(name, *ports, year=2030, pool=POOL, addresses=(V4,)):
-    return Member(Service(Head(name, "ns"), created=f"{year}-01-01T00:00:00Z", ports=ports), pool, addresses)
+    return PoolMember(
+        Service(BasicMetadata(name, "ns"), created=f"{year}-01-01T00:00:00Z", ports=ports), pool, addresses
+    )
 
 
 def claim(name, protocol, port, to=V4):
@@ -94,5 +96,5 @@ def test_a_pool_has_at_most_256_claims(used, addresses, fits):
 
 
 def test_a_service_is_told_if_some_of_its_ports_were_not_read():
-    assert [reason for reason, _ in excess(Service(more_ports=True))] == ["TooManyPorts"]
-    assert excess(Service()) == []
+    assert [reason for reason, _ in excess_port_reasons(Service(more_ports=True))] == ["TooManyPorts"]
+    assert excess_port_reasons(Service()) == []

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from fsm.invariants import epochs_have_one_owner, epochs_rise, follows_the_table
+from fsm.invariants import check_epoch_owners, check_epochs_increase, check_transitions
 from fsm.pool import POOL
 from tests.leader.model import MAIL, WEB, Replica, World, group
 from tests.shares import first_in_check
@@ -32,16 +32,16 @@ class Chaos:
         """Somebody else leads; the old one still thinks that it does."""
         self.leaders += 1
         leader = self.world.leader(f"orchestrator-{self.leaders}")
-        self.tell(leader)
+        self.offer_manifests(leader)
         return leader
 
-    def tell(self, leader: Replica) -> None:
+    def offer_manifests(self, leader: Replica) -> None:
         leader.offer(group(*GATEWAYS, edges=self.edges), WEB, MAIL)
 
-    def join_or_part(self) -> None:
+    def toggle_second_edge(self) -> None:
         """The second edge comes into the manifest, or is taken out of it."""
         self.edges = EDGES if len(self.edges) == 1 else EDGES[:1]
-        self.tell(self.leader)
+        self.offer_manifests(self.leader)
 
     def link(self, edge: str, gateway: str) -> None:
         """Between these two alone, as long as there are two edges."""
@@ -58,13 +58,13 @@ class Chaos:
             "cut": lambda: self.world.power_cut(gateway),
             "on": lambda: self.power_on(gateway),
             "path": lambda: setattr(self.world.gateways[gateway], "path", self.random.random() < 0.7),
-            "obedient": lambda: setattr(self.world.gateways[gateway], "obedient", self.random.random() < 0.8),
-            "move": lambda: self.world.ask("move", pool, gateway),
-            "drain": lambda: self.world.ask("drain", pool),
-            "hold": lambda: self.world.ask(self.random.choice(["hold", "release"]), pool),
-            "gateway": lambda: self.world.ask(self.random.choice(["gateway-drain", "gateway-undrain"]), gateway),
+            "obedient": lambda: setattr(self.world.gateways[gateway], "applies_commands", self.random.random() < 0.8),
+            "move": lambda: self.world.submit("move", pool, gateway),
+            "drain": lambda: self.world.submit("drain", pool),
+            "hold": lambda: self.world.submit(self.random.choice(["hold", "release"]), pool),
+            "gateway": lambda: self.world.submit(self.random.choice(["gateway-drain", "gateway-undrain"]), gateway),
             "edge": lambda: setattr(self.world.edges[edge], "reachable", self.random.random() < 0.7),
-            "edges": self.join_or_part,
+            "edges": self.toggle_second_edge,
             "link": lambda: self.link(edge, gateway),
             "applied": lambda: setattr(self.leader.store, "lose_answer", "applied"),
             "lost": lambda: setattr(self.leader.store, "lose_answer", "not applied"),
@@ -78,12 +78,12 @@ class Chaos:
         elif name == "deposed":
             old, self.leader = self.leader, self.elect()
             before = dict(self.world.server.items)
-            await old.turn()
+            await old.run_pass()
             assert dict(self.world.server.items) == before, f"S5: a deposed leader wrote: {self.trace}"
         elif name == "obey":
-            self.world.obey()
+            self.world.run_agents()
         elif name == "turn":
-            await self.leader.turn()
+            await self.leader.run_pass()
         else:
             self.world.clock.seconds += self.random.choice([0.1, 0.5, 1.5, 5.0])
         self.check()
@@ -91,39 +91,39 @@ class Chaos:
     def check(self) -> None:
         world, where = self.world, f"after {self.trace}"
         histories = {name: world.history(name) for name in POOLS}
-        assert not epochs_have_one_owner(histories), where
+        assert not check_epoch_owners(histories), where
         for name, entries in histories.items():
-            assert not epochs_rise(name, entries), where
-            assert not follows_the_table(name, entries, POOL.steps), where
+            assert not check_epochs_increase(name, entries), where
+            assert not check_transitions(name, entries, POOL.transitions), where
             assert [e.seq for e in entries] == list(range(1, len(entries) + 1)), where
-        assert world.epochs_given() == sorted(set(world.epochs_given())), where
+        assert world.issued_epochs() == sorted(set(world.issued_epochs())), where
         for edge in world.edges.values():
             assert edge.refusals == [], where
             for name, accepted in edge.fence.pools.items():
                 assert edge.routes[name] == accepted.command.owner, where
 
-    async def calm(self) -> None:
+    async def heal_all(self) -> None:
         """Faults stop."""
         world = self.world
         self.leader.store.lose_answer = "no"
         for gateway in GATEWAYS:
             self.power_on(gateway)
-            world.gateways[gateway].path = world.gateways[gateway].obedient = True
-            world.ask("gateway-undrain", gateway)
+            world.gateways[gateway].path = world.gateways[gateway].applies_commands = True
+            world.submit("gateway-undrain", gateway)
         for edge in world.edges.values():
             edge.reachable, edge.cut_off = True, set()
         for pool in POOLS:
-            world.ask("release", pool)
+            world.submit("release", pool)
         await world.round(self.leader, ticks=120, step_s=0.5)
 
 
 @pytest.mark.parametrize("seed", first_in_check(3, range(40)))
-async def test_a_random_history_ends_well(seed: int) -> None:
+async def test_leader_keeps_invariants_and_converges_after_random_faults(seed: int) -> None:
     chaos = Chaos(seed)
     await chaos.world.round(chaos.leader, ticks=4)
     for _ in range(60):
         await chaos.step()
-    await chaos.calm()
+    await chaos.heal_all()
     chaos.check()
     world = chaos.world
     for pool in POOLS:
@@ -131,5 +131,5 @@ async def test_a_random_history_ends_well(seed: int) -> None:
         assert state == "ActiveHealthy", (seed, pool, chaos.trace, world.machine(pool))
         assert {world.edges[edge].routes[pool] for edge in chaos.edges} == {owner}, (seed, chaos.trace)
         assert {g.name for g in world.gateways.values() if pool in g.announcing} == {owner}, (seed, chaos.trace)
-    requests = [world.answer(key.rpartition("/")[2]) for key in world.present("requests")]
+    requests = [world.answer(key.rpartition("/")[2]) for key in world.keys_under("requests")]
     assert all(request.answer for request in requests), "every request was answered"

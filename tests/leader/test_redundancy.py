@@ -4,36 +4,36 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.records import Notes
+from fsm.records import LeaderStatus
 from fsm.records.forwarding import NO_CHECK, Forward
-from fsm.redundancy import remember
-from fsm.types import Judgement
+from fsm.redundancy import record_redundancy
+from fsm.types import Health
 from fsm.witness import GatewayView
 from orchestrator.cli.expose.progress import outcome
-from orchestrator.doctor.members import check_others
+from orchestrator.doctor.members import check_all_hosts
 from orchestrator.status import view
 from orchestrator.status.verdict import displayed_states, verdict
 from tests.leader.model import KEYS, WEB, World, group, other, settled
-from tests.leader.test_pool_health import CHECKED, conditions, moves, together
+from tests.leader.test_pool_health import CHECKED, conditions, moves, settled_on_gw_a
 from tests.leader.test_standby import answer
 
 
 def status(world):
     before = dict(world.server.items)
     world.put(KEYS.leader, {"name": "orchestrator-1"})
-    world.obey()
+    world.run_agents()
     found = view.status(
-        world.server.items, KEYS, view.known_from(before, world.server.items, KEYS), revision=1, age_ms=0
+        world.server.items, KEYS, view.cache_from_snapshots(before, world.server.items, KEYS), revision=1, age_ms=0
     )
     return found | {"verdict": verdict(found)}
 
 
-def word(world):
+def status_level(world):
     return status(world)["verdict"]["word"]
 
 
 def fixes(world):
-    return [finding.cure for finding in check_others(status(world), 0) if finding.word == "FAIL"]
+    return [finding.cure for finding in check_all_hosts(status(world), 0) if finding.word == "FAIL"]
 
 
 async def service_only_on(gateway):
@@ -45,12 +45,12 @@ async def service_only_on(gateway):
 
 
 async def request(world, leader, *words):
-    asked = world.ask(*words)
+    asked = world.submit(*words)
     await world.round(leader, ticks=4)
     return world.answer(asked)
 
 
-async def test_one_gateway_is_ok_with_a_note():
+async def test_single_gateway_status_is_ok_with_a_note():
     world, _ = await settled(group("gw-a"), WEB, world=World(("gw-a",)))
     found = status(world)["verdict"]
     assert (found["word"], found["notes"]) == ("OK", ["gw-a is the only gateway, so there is no standby"])
@@ -59,11 +59,11 @@ async def test_one_gateway_is_ok_with_a_note():
 
 async def test_one_gateway_is_degraded_if_the_manifest_asks_for_several_standbys():
     world, _ = await settled(replace(group("gw-a"), standbys=2), WEB, world=World(("gw-a",)))
-    assert word(world) == "DEGRADED"
+    assert status_level(world) == "DEGRADED"
 
 
 async def test_a_dead_standby_is_degraded_until_it_is_removed():
-    world, leader = await together(WEB)
+    world, leader = await settled_on_gw_a(WEB)
     world.power_cut("gw-b")
     await world.round(leader, ticks=8)
     assert status(world)["verdict"]["text"].startswith("gateway gw-b is dead; 1 of 1 pools served.")
@@ -71,11 +71,11 @@ async def test_a_dead_standby_is_degraded_until_it_is_removed():
     assert not (await request(world, leader, "accept", "web")).accepted
     leader.offer(group("gw-a"), WEB)
     await world.round(leader, ticks=8)
-    assert word(world) == "OK"
+    assert status_level(world) == "OK"
 
 
 async def test_a_drained_standby_is_named_as_the_cause():
-    world, leader = await together(WEB)
+    world, leader = await settled_on_gw_a(WEB)
     await request(world, leader, "gateway-drain", "gw-b")
     assert status(world)["verdict"]["cause"] == "gateway gw-b is drained"
 
@@ -96,7 +96,7 @@ async def test_a_service_on_one_of_two_gateways_is_owned_by_it_and_ok(gateway):
     assert (exposed.state, exposed.reasons) == ("served", ()) and other(gateway) in exposed.absent
 
 
-async def test_the_only_gateway_with_the_service_is_the_cause_of_the_outage_and_gets_the_pool_back():
+async def test_losing_the_only_gateway_with_the_service_is_an_outage_until_it_returns():
     world, leader = await service_only_on("gw-a")
     world.power_cut("gw-a")
     await world.round(leader, ticks=12)
@@ -104,15 +104,15 @@ async def test_the_only_gateway_with_the_service_is_the_cause_of_the_outage_and_
     assert (found["word"], found["cause"]) == ("OUTAGE", "gateway gw-a is dead")
     world.power_on("gw-a")
     await world.round(leader, ticks=40)
-    assert (world.state(), word(world)) == (("ActiveHealthy", "gw-a"), "OK")
+    assert (world.state(), status_level(world)) == (("ActiveHealthy", "gw-a"), "OK")
 
 
-async def test_a_dead_service_precedes_unrelated_faults_and_is_not_shown_as_healthy():
-    world, leader = await together(CHECKED)
+async def test_status_puts_a_dead_service_before_unrelated_faults():
+    world, leader = await settled_on_gw_a(CHECKED)
     world.power_cut("gw-b")
     world.gateways["gw-a"].service = "failing"
     await world.round(leader, ticks=8)
-    world.put(KEYS.spec("Notes", "leader"), Notes(("mail.yaml: unknown field",)))
+    world.put(KEYS.spec("Notes", "leader"), LeaderStatus(("mail.yaml: unknown field",)))
     found = status(world)
     assert found["verdict"]["text"].startswith("the service of web is down; 0 of 1 pools served")
     assert (found["pools"][0]["state"], displayed_states(found)) == ("ActiveHealthy", {"web": "ServiceDown"})
@@ -120,11 +120,11 @@ async def test_a_dead_service_precedes_unrelated_faults_and_is_not_shown_as_heal
 
 
 async def test_a_lost_service_stays_degraded_across_restarts_until_it_is_accepted():
-    world, leader = await together(CHECKED)
+    world, leader = await settled_on_gw_a(CHECKED)
     for result in ("failing", "unknown", "failing"):  # the agent restarts in between
         world.gateways["gw-b"].service = result
         await world.round(leader, ticks=4)
-        assert word(world) == "DEGRADED"
+        assert status_level(world) == "DEGRADED"
     leader = world.leader("orchestrator-2")
     leader.offer(group(), CHECKED)
     await world.round(leader, ticks=8)
@@ -132,15 +132,15 @@ async def test_a_lost_service_stays_degraded_across_restarts_until_it_is_accepte
     assert [reason.split(": ")[1] for reason in found["reasons"]] == ["ServiceDegraded", "NoStandby"]
     assert "bgplb pool accept web" in found["notes"][0]
     assert (await request(world, leader, "accept", "web")).answer == "pool web no longer expects its service on gw-b"
-    assert (word(world), conditions(world)) == ("OK", {"ServiceAbsent"})
+    assert (status_level(world), conditions(world)) == ("OK", {"ServiceAbsent"})
     for result in ("passing", "failing"):
         world.gateways["gw-b"].service = result
         await world.round(leader, ticks=4)
-    assert word(world) == "DEGRADED", "it had come back"
+    assert status_level(world) == "DEGRADED", "it had come back"
 
 
-async def test_an_outage_cannot_be_accepted():
-    world, leader = await together(CHECKED)
+async def test_accept_request_is_refused_during_an_outage():
+    world, leader = await settled_on_gw_a(CHECKED)
     for gateway in world.gateways.values():
         gateway.service = "failing"
     assert not (await request(world, leader, "accept", "web")).accepted
@@ -148,19 +148,19 @@ async def test_an_outage_cannot_be_accepted():
 
 
 @pytest.mark.parametrize(("change", "expected"), [({"port": 8443}, "OK"), ({"path": "/healthz"}, "DEGRADED")])
-async def test_another_target_is_a_new_setup_but_another_check_is_not(change, expected):
-    world, leader = await together(CHECKED)
+async def test_service_baseline_resets_for_a_new_target_but_not_for_other_check_changes(change, expected):
+    world, leader = await settled_on_gw_a(CHECKED)
     world.gateways["gw-b"].service = "failing"
     leader.offer(group(), replace(CHECKED, health_check=replace(CHECKED.health_check, **change)))
     await world.round(leader, ticks=8)
-    assert word(world) == expected
+    assert status_level(world) == expected
 
 
-async def test_the_record_of_an_older_leader_hides_no_lost_standby():
-    world, _ = await together(CHECKED)
+async def test_lost_service_standby_is_detected_with_an_older_leaders_record():
+    world, _ = await settled_on_gw_a(CHECKED)
     world.put(KEYS.machine("pool", "web"), replace(world.machine(), service_id="", service_passed_on=()))
     world.gateways["gw-b"].service = "failing"
-    assert word(world) == "DEGRADED"
+    assert status_level(world) == "DEGRADED"
 
 
 async def test_a_deleted_kubernetes_node_is_a_lost_standby_until_it_is_accepted():
@@ -174,25 +174,27 @@ async def test_a_deleted_kubernetes_node_is_a_lost_standby_until_it_is_accepted(
 
 @pytest.mark.parametrize("owner_recovers", [True, False])
 async def test_the_owner_gets_time_to_recover_from_a_fault_that_all_gateways_had(owner_recovers):
-    world, leader = await together(WEB)
+    world, leader = await settled_on_gw_a(WEB)
     before = moves(world)
     for gateway in world.gateways.values():
-        gateway.large = False
+        gateway.passes_large_packets = False
     await world.round(leader, ticks=8)
-    (mtu,) = (finding for finding in check_others(status(world), 0) if finding.part == "mtu")
+    (mtu,) = (finding for finding in check_all_hosts(status(world), 0) if finding.part == "mtu")
     assert "at its minimum" in mtu.cure and "1340 bytes" in mtu.cure
-    world.gateways["gw-b"].large = True
+    world.gateways["gw-b"].passes_large_packets = True
     await world.round(leader, ticks=6)
-    world.gateways["gw-a"].large = owner_recovers
+    world.gateways["gw-a"].passes_large_packets = owner_recovers
     await world.round(leader, ticks=40)
     assert moves(world) == (before if owner_recovers else [*before, "gw-a -> gw-b"])
 
 
-async def test_a_check_that_was_off_proved_no_service():
+async def test_disabled_check_does_not_add_a_gateway_to_the_service_baseline():
     forward = Forward("192.0.2.10", "tcp", 80, 80, "", 80, check=NO_CHECK)
-    world, _ = await together(WEB)
-    passing = {name: GatewayView(name, Judgement.HEALTHY, True, service="passing") for name in world.gateways}
-    assert remember(world.machine(), replace(WEB, forwards=(forward,)), group(), passing).service_passed_on == ()
+    world, _ = await settled_on_gw_a(WEB)
+    passing = {name: GatewayView(name, Health.HEALTHY, True, service="passing") for name in world.gateways}
+    assert (
+        record_redundancy(world.machine(), replace(WEB, forwards=(forward,)), group(), passing).service_passed_on == ()
+    )
 
 
 async def test_a_restarted_gateway_need_not_wait_for_a_service_that_it_never_had():

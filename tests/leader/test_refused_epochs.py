@@ -11,37 +11,37 @@ from tests.leader.model import KEYS, MAIL, WEB, Replica, World, group, other, po
 NEW = pool("new", "192.0.2.128/26")
 
 
-async def on_its_way() -> tuple[World, Replica]:
+async def with_unconfirmed_pool() -> tuple[World, Replica]:
     """Two pools at rest on the only gateway, and a third that can't be confirmed: a foreign route is in its place."""
     world, leader = await settled(group(), WEB, MAIL)
     world.power_cut(other(world.machine().owner))
-    world.edges["edge-1"].taken = set(NEW.addresses)
+    world.edges["edge-1"].foreign_prefixes = set(NEW.addresses)
     leader.offer(group(), WEB, MAIL, NEW)
     await world.round(leader, ticks=8)
     assert world.state("new")[0] == "Withdrawn"
     return world, leader
 
 
-async def served(world: World, leader: Replica, spec: PoolSpec) -> None:
+async def assert_served(world: World, leader: Replica, spec: PoolSpec) -> None:
     await world.round(leader, ticks=40, step_s=0.5)
     assert world.state(spec.name) == ("ActiveHealthy", world.edges["edge-1"].routes[spec.name])
     assert world.edges["edge-1"].fence.pools[spec.name].command.prefixes == spec.addresses
     assert world.machine(spec.name).conditions[0].type != "AgentError"
 
 
-async def test_a_pool_on_its_way_gets_the_prefix_of_a_deleted_one() -> None:
-    world, leader = await on_its_way()
+async def test_unconfirmed_pool_can_take_the_prefix_of_a_deleted_pool() -> None:
+    world, leader = await with_unconfirmed_pool()
     leader.offer(group(), WEB, NEW)
     await world.round(leader, ticks=8)
-    assert not any("mail" in key for key in world.present("machines"))
+    assert not any("mail" in key for key in world.keys_under("machines"))
     moved = replace(NEW, addresses=MAIL.addresses)
     leader.offer(group(), WEB, moved)
-    await served(world, leader, moved)
+    await assert_served(world, leader, moved)
     assert len(world.edges["edge-1"].refusals) == 1, "refused once, then outbid"
 
 
 @pytest.mark.parametrize("held", [False, True])
-async def test_at_rest_and_held_too(held: bool) -> None:
+async def test_stable_or_held_pool_gets_an_epoch_above_the_edges_fence(held: bool) -> None:
     """An edge that was told of a prefix by a store of which a backup was put back."""
     world, leader = await settled()
     leader.offer(group(), replace(WEB, hold=held))
@@ -53,7 +53,7 @@ async def test_at_rest_and_held_too(held: bool) -> None:
     assert world.state()[0] == ("Held" if held else "ActiveHealthy")
 
 
-async def test_a_number_that_was_never_handed_out_moves_nothing() -> None:
+async def test_refusal_citing_a_never_issued_epoch_is_ignored() -> None:
     world, leader = await settled()
     before = world.machine()
     key = KEYS.observed("edge", "edge-1", "pool", "web")

@@ -7,12 +7,12 @@ import pytest
 from fsm.records import Condition, PoolSpec
 from fsm.records.services import LocalService, PoolServices
 from fsm.types import PoolState
-from orchestrator.cli.verify.readiness import obstacle
+from orchestrator.cli.verify.readiness import find_obstacle
 from orchestrator.kube import egress_status, service_status
 from orchestrator.kube import status as kube_status
-from orchestrator.kube.resources import Head, Metadata, Object
+from orchestrator.kube.resources import BasicMetadata, Metadata, Object
 from orchestrator.kube.service import Service
-from orchestrator.leader.metrics import ReplicaSource, replica_metrics
+from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
 from orchestrator.notify.changes import Snapshot, observe
 from orchestrator.status import view
 from orchestrator.status.egress import summary
@@ -34,7 +34,7 @@ HARMLESS = [
 
 def status_of(site):
     site.replica.sync()
-    return view.status(site.server.items, KEYS, site.replica.known, now_s=site.clock.now(), revision=0, age_ms=0)
+    return view.status(site.server.items, KEYS, site.replica.cache, now_s=site.clock.now(), revision=0, age_ms=0)
 
 
 def pool_in(status):
@@ -46,32 +46,34 @@ def condition(status, type_="Ready"):
 
 
 def pool_condition(site, type_="Ready"):
-    return condition(kube_status.pool_status(site.replica.known, POOL, 1, (), None, {"type": "", "status": ""}), type_)
+    return condition(kube_status.pool_status(site.replica.cache, POOL, 1, (), None, {"type": "", "status": ""}), type_)
 
 
 def answers(site, status):
     """Whether the pool is served, according to each reader."""
-    known = site.replica.known
-    (gateway,) = egress_status.for_way_out(Object(Metadata(ONE.name)), known, {}, "now")
+    known = site.replica.cache
+    (gateway,) = egress_status.for_network_gateway(Object(Metadata(ONE.name)), known, {}, "now")
     (policy,) = egress_status.for_policy(Object(Metadata("web", "team")), known, True, {}, "now")
     kubernetes = {
         "EIPPool": pool_condition(site),
-        "RouteAdvertisement": condition(kube_status.route(known, known.pools[POOL], known.pool_specs()[POOL])[1]),
+        "RouteAdvertisement": condition(
+            kube_status.route_advertisement(known, known.pools[POOL], known.pool_specs()[POOL])[1]
+        ),
         "NetworkGateway": condition(gateway.body["status"]),
         "NetworkEgressPolicy": condition(policy.body["status"]),
     }
     found = {kind: ready["status"] == "True" for kind, ready in kubernetes.items()}
-    found["Service"] = service_status.served(Service(Head("shop", "team")), POOL, (), known) is None
+    found["Service"] = service_status.served_condition(Service(BasicMetadata("shop", "team")), POOL, (), known) is None
     found["policy count"] = summary(known)["served"] == 1
     if known.pools[POOL].state != PoolState.TERMINATING:  # a deletion is no outage, so these leave the pool out
         status = status | {"pools": [pool_in(status)]}
         status["verdict"] = verdict(status)
-        samples = (each for metric in replica_metrics(ReplicaSource(pools=known.pools)) for each in metric.samples)
+        samples = (each for metric in replica_metrics(ReplicaSnapshot(pools=known.pools)) for each in metric.samples)
         found["metric"] = POOL not in {each.labels["pool"] for each in samples if each.name == "bgplb_pool_unserved"}
         found["verdict"] = status["verdict"]["word"] != "OUTAGE"
         found["notification"] = POOL not in observe(status, Snapshot(), 0).snapshot.unserved
     if known.pools[POOL].state in SERVING_STATES and known.pools[POOL].owner:  # otherwise it waits for the move
-        found["verify"] = "is not served" not in getattr(obstacle(pool_in(status), status["gateways"]), "text", "")
+        found["verify"] = "is not served" not in getattr(find_obstacle(pool_in(status), status["gateways"]), "text", "")
     return found
 
 

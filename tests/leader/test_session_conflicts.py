@@ -22,7 +22,7 @@ def sent_to_gateways(world):
     return {name: pool.session_addresses for name, pool in pools.items()}
 
 
-async def test_the_pool_that_has_an_address_keeps_it_until_it_gives_it_up():
+async def test_session_address_stays_with_its_pool_until_released():
     world, leader = await settled(group(), using(WEB, FREE), MAIL)
     for web, expected in (
         ((FREE,), {"web": (FREE,), "mail": (FREE_IPV6,)}),
@@ -35,7 +35,7 @@ async def test_the_pool_that_has_an_address_keeps_it_until_it_gives_it_up():
         assert ["session address of EIPPool/web" in each for each in leader.loop.problems()] == [True] * len(web)
 
 
-async def test_two_stored_pools_with_one_address_stay_in_service():
+async def test_stored_pools_with_the_same_session_address_both_stay_in_service():
     world = World()
     pools = using(WEB, FREE), using(MAIL, FREE)
     for pool in pools:
@@ -57,13 +57,13 @@ async def test_two_stored_pools_with_one_address_stay_in_service():
         ("fd78::1", "within fd78::/64"),
     ],
 )
-async def test_an_address_with_another_use_is_left_out(address, what):
+async def test_session_address_with_another_use_is_omitted_and_reported(address, what):
     mail = replace(MAIL, forwards=(Forward("192.0.2.65", "tcp", 25, 25, "10.10.0.25", 25),))
     world, leader = await settled(group(), using(WEB, address), using(mail, FREE))
     assert sent_to_gateways(world) == {"web": (), "mail": (FREE,)}
     assert [what in each for each in leader.loop.problems()] == [True]
 
 
-def test_another_edge_gateway_may_have_the_same_address_on_its_own_lan():
+def test_separate_groups_may_use_the_same_session_address():
     far = PoolSpec("far", "", ("198.51.100.0/24",), "other", session_addresses=(FREE,))
     assert conflicts([using(WEB, FREE), far], [group()], {}, ()) == []

@@ -6,7 +6,7 @@ import pytest
 
 from fsm.records import NodeReport
 from tests.leader.model import WEB
-from tests.leader.test_pool_health import moves, together
+from tests.leader.test_pool_health import moves, settled_on_gw_a
 
 RELEASED = "the fabric's router does not answer"
 REWORDED = "no reply from the fabric router"
@@ -29,7 +29,7 @@ def impaired(gateway, text, feature):
     ids=["reworded", "0.2.0 and reworded", "0.2.0", "same words for another feature"],
 )
 async def test_the_owner_gets_time_to_recover_only_from_a_fault_in_the_same_feature(owner, standby, shared):
-    world, leader = await together(replace(WEB, locator="fc00:0:1::/48"))
+    world, leader = await settled_on_gw_a(replace(WEB, locator="fc00:0:1::/48"))
     before = moves(world)
     world.lan["gw-a"], world.lan["gw-b"] = impaired("gw-a", *owner), impaired("gw-b", *standby)
     await world.round(leader, ticks=8)
@@ -41,9 +41,9 @@ async def test_the_owner_gets_time_to_recover_only_from_a_fault_in_the_same_feat
 
 
 async def test_an_agents_message_is_not_taken_for_a_fault_of_the_path():
-    world, leader = await together(WEB)
+    world, leader = await settled_on_gw_a(WEB)
     before = moves(world)
-    world.gateways["gw-a"].large = False
+    world.gateways["gw-a"].passes_large_packets = False
     world.lan["gw-b"] = impaired("gw-b", "large packets are lost", "")
     await world.round(leader, ticks=8)
     assert moves(world) == before

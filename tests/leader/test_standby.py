@@ -4,9 +4,9 @@ from dataclasses import replace
 
 from fsm.records import NodeReport, Precondition, StandbyAnswer, SyncReport
 from tests.leader.model import KEYS, MAIL, WEB, World
-from tests.leader.test_pool_health import together
+from tests.leader.test_pool_health import settled_on_gw_a
 
-KEEPING = replace(WEB, session_addresses=("10.10.0.200",))
+SESSION_POOL = replace(WEB, session_addresses=("10.10.0.200",))
 
 
 def key(name: str = "gw-b") -> str:
@@ -21,25 +21,25 @@ async def answer(world, leader, name="gw-b", **fields) -> str:
     return found.missing
 
 
-async def test_an_answer_exists_only_while_a_gateway_asks():
-    world, leader = await together(WEB, MAIL)
-    assert not world.present(key())
+async def test_standby_answer_exists_only_while_the_gateway_asks():
+    world, leader = await settled_on_gw_a(WEB, MAIL)
+    assert not world.keys_under(key())
     assert await answer(world, leader) == ""
     world.lan["gw-b"] = NodeReport("i-gw-b", True)
     await world.round(leader, ticks=4)
-    assert not world.present(key())
+    assert not world.keys_under(key())
 
 
-async def test_the_answer_names_the_pool_and_what_is_missing():
-    world, leader = await together(WEB)
+async def test_standby_answer_names_the_pool_and_what_is_missing():
+    world, leader = await settled_on_gw_a(WEB)
     failed = (Precondition("bird", False),)
     assert await answer(world, leader, ready=False, preconditions=failed) == "pool web: preconditions: bird"
     assert await answer(world, leader) == ""
 
 
-async def test_a_drain_holds_up_no_restart_and_the_next_one_hands_over_to_the_drained_gateway():
-    world, leader = await together(WEB)
-    world.ask("gateway-drain", "gw-b")
+async def test_drained_gateway_counts_as_standby_for_a_rolling_restart():
+    world, leader = await settled_on_gw_a(WEB)
+    world.submit("gateway-drain", "gw-b")
     failed = (Precondition("bird", False),)
     assert await answer(world, leader, ready=False, preconditions=failed) == "pool web: preconditions: bird, drained"
     assert await answer(world, leader) == ""
@@ -52,22 +52,22 @@ async def test_a_drain_holds_up_no_restart_and_the_next_one_hands_over_to_the_dr
     assert world.machine().owner == "gw-a"
 
 
-async def test_a_pool_with_session_addresses_needs_the_owners_connections():
-    world, leader = await together(KEEPING, MAIL)
+async def test_standby_for_session_addresses_needs_conntrack_sync_with_the_owner():
+    world, leader = await settled_on_gw_a(SESSION_POOL, MAIL)
     silent = await answer(world, leader, sync=SyncReport({"gw-a": "silent"}))
     assert silent == "pool web: conntrack sync with gw-a is silent"
     assert await answer(world, leader, sync=SyncReport({"gw-a": "ok"})) == ""
 
 
 async def test_the_last_gateway_does_not_wait_for_a_peer_or_for_the_end_of_a_drain():
-    world, leader = await together(KEEPING)
+    world, leader = await settled_on_gw_a(SESSION_POOL)
     world.power_cut("gw-b")
-    world.ask("gateway-drain", "gw-a")
+    world.submit("gateway-drain", "gw-a")
     await world.round(leader, ticks=8)
     assert await answer(world, leader, "gw-a", sync=SyncReport({"gw-b": "silent"})) == ""
 
 
-async def test_a_gateway_without_pools_has_nothing_to_wait_for():
+async def test_standby_query_is_confirmed_when_there_are_no_pools():
     world = World()
     leader = world.leader()
     assert await answer(world, leader, ready=False) == ""

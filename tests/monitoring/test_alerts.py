@@ -25,14 +25,14 @@ def metrics() -> dict[str, set[str]]:
     return {name: set(re.findall(r"`(\w+)`", labels)) | {"instance", "job"} for name, labels in rows}
 
 
-def shown() -> dict[str, tuple[str, str]]:
+def panel_queries() -> dict[str, tuple[str, str]]:
     """Each panel of the dashboard: what it asks for, and how it names that."""
     panels = json.loads(DASHBOARD.read_text())["panels"]
     return {f"{p['title']} {t['refId']}": (t["expr"], t["legendFormat"]) for p in panels for t in p["targets"]}
 
 
 def test_every_metric_exists_with_its_labels() -> None:
-    known, asked = metrics(), {alert: (rule["expr"], "") for alert, rule in RULES.items()} | shown()
+    known, asked = metrics(), {alert: (rule["expr"], "") for alert, rule in RULES.items()} | panel_queries()
     assert len(known) > 40
     assert len(asked) > 25
     for place, (expression, legend) in asked.items():
@@ -52,7 +52,7 @@ def test_each_alert_has_a_case_and_a_page_that_says_what_to_do() -> None:
 
 
 @pytest.mark.servers
-def test_prometheus_fires_each_when_it_should(tmp_path: Path) -> None:
+def test_prometheus_fires_each_alert_when_it_should(tmp_path: Path) -> None:
     promtool = pinned("promtool")
     tests = [
         {
@@ -93,7 +93,9 @@ RESULTS = {
 
 @pytest.mark.servers
 def test_prometheus_accepts_every_panel_and_computes_the_traffic(tmp_path: Path) -> None:
-    queries = {panel: expression.replace("$__rate_interval", "4m") for panel, (expression, _) in shown().items()}
+    queries = {
+        panel: expression.replace("$__rate_interval", "4m") for panel, (expression, _) in panel_queries().items()
+    }
     rules = [{"record": f"panel_{number}", "expr": query} for number, query in enumerate(queries.values())]
     (tmp_path / "rules.yaml").write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": rules}]}))
     test = {
@@ -114,7 +116,7 @@ def test_prometheus_accepts_every_panel_and_computes_the_traffic(tmp_path: Path)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_no_panel_covers_another_and_every_number_has_thresholds() -> None:
+def test_dashboard_panels_do_not_overlap_and_stats_have_thresholds() -> None:
     panels = json.loads(DASHBOARD.read_text())["panels"]
     places = [panel["gridPos"] for panel in panels]
     cells = [(at["x"] + x, at["y"] + y) for at in places for x in range(at["w"]) for y in range(at["h"])]

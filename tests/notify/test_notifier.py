@@ -148,7 +148,7 @@ async def test_a_second_pool_that_is_lost_is_reported(site):
     assert [event["unserved_pools"] for event in site.events()] == [("web",), ("mail", "web")]
 
 
-async def test_new_and_deleted_pools_and_glitches_are_not_reported(site):
+async def test_new_and_deleted_pools_and_glitches_send_no_notification(site):
     for word, pools in [("OK", ["web", "new"]), ("OUTAGE", ["web", "new"]), ("OK", ["new"])]:
         site.show(word, pools=pools)
         await site.run(2)
@@ -172,7 +172,7 @@ async def test_a_mass_move_is_one_short_message(site):
 
 
 @pytest.mark.parametrize(("half_period_s", "most"), [(2, 1), (20, 7)])
-async def test_a_flap_is_reported_but_is_no_storm(site, half_period_s, most):
+async def test_flapping_status_sends_rate_limited_notifications(site, half_period_s, most):
     for _ in range(600 // half_period_s):
         for word in ("OUTAGE", "OK"):
             site.show(word)
@@ -185,7 +185,7 @@ async def test_a_flap_is_reported_but_is_no_storm(site, half_period_s, most):
     assert site.verdicts()[-1] == "OUTAGE", "worse news is never held down"
 
 
-async def test_nothing_is_repeated_or_lost_at_a_restart_or_a_change_of_the_leader(site):
+async def test_notifications_are_sent_once_across_restarts_and_leader_changes(site):
     site.failing.add("mail")
     site.show("OUTAGE")
     await site.run(6)
@@ -199,7 +199,7 @@ async def test_nothing_is_repeated_or_lost_at_a_restart_or_a_change_of_the_leade
     assert site.events() == site.events("mail") and site.verdicts() == ["OUTAGE"]
 
 
-async def test_a_reboot_is_silent_unless_the_site_stays_down(site):
+async def test_reboot_sends_no_notification_unless_the_site_stays_down(site):
     for down_s, expected in [(30, []), (60, ["OUTAGE", "OK"])]:
         site.start("orch-1")
         site.show("OUTAGE")
@@ -255,7 +255,7 @@ async def test_retries_are_bounded_and_visible_and_no_url_is_stored_or_logged(si
     assert site.report("mail").items() >= {"queued": 0, "dropped": 1}.items()
 
 
-async def test_a_rejected_message_holds_no_later_one_back(site):
+async def test_rejected_notification_does_not_block_later_ones(site):
     site.rejected_type = "warning"
     site.show("DEGRADED", dead=["gw-b"])
     await site.run(600, 10)
@@ -265,7 +265,7 @@ async def test_a_rejected_message_holds_no_later_one_back(site):
     assert site.verdicts() == ["OUTAGE"]
 
 
-async def test_a_heartbeat_stops_unless_the_status_is_ok(site):
+async def test_heartbeat_pings_are_sent_only_while_status_is_ok(site):
     site.configure("monitor", heartbeat_s=10)
     site.start("orch-2")
     await site.run(30)
@@ -278,7 +278,7 @@ async def test_a_heartbeat_stops_unless_the_status_is_ok(site):
     assert len(site.sent) == 4
 
 
-async def test_a_rejected_file_leaves_the_last_receivers_in_force(site):
+async def test_invalid_receivers_file_keeps_the_previous_receivers(site):
     site.configure("phone", **{f"http://{SECRET}": 1})
     site.show("OUTAGE")
     await site.run(6)

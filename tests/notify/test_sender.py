@@ -109,7 +109,7 @@ def test_a_long_message_is_cut_to_the_services_limit(chats):
 
 
 @pytest.mark.parametrize(("status", "rejected"), [(301, False), (400, True), (429, False)])
-async def test_a_redirect_is_no_delivery_and_only_a_bad_request_is_final(web, status, rejected):
+async def test_redirect_counts_as_failed_delivery_and_only_bad_request_is_final(web, status, rejected):
     web.status = status
     urls = web.url, f"json://127.0.0.1:{web.port}/", f"ntfy://127.0.0.1:{web.port}/topic?mode=private"
     jobs = [Job("send", url, url, message(EVENT)) for url in urls]

@@ -9,7 +9,7 @@ import sys
 import uuid
 from pathlib import Path
 
-from tests.pinned import MAKING_S, outside_time_limit, pinned
+from tests.pinned import BUILD_TIMEOUT_S, outside_time_limit, pinned
 from tests.style.sources import REPOSITORY
 
 
@@ -17,7 +17,7 @@ def build(repository: Path) -> list[Path]:
     """All packages, as `make packages` builds them in a clone."""
     command = [sys.executable, str(repository / "deploy/debian/build.py")]
     with outside_time_limit():
-        done = subprocess.run(command, timeout=MAKING_S, capture_output=True, text=True, check=False)
+        done = subprocess.run(command, timeout=BUILD_TIMEOUT_S, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return sorted((repository / "build/packages").glob("*.deb"))
 

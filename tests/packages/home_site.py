@@ -20,7 +20,7 @@ from bgplb_lab.errors import TimedOut
 from bgplb_lab.guest import link_emulator
 
 from tests.packages.built import debian
-from tests.pinned import MAKING_S, outside_time_limit
+from tests.pinned import BUILD_TIMEOUT_S, outside_time_limit
 from tests.trust.small_internet import MASQUERADE, Holder, wire
 from tests.trust.systemd_machine import SystemdMachine
 from tests.wiring.box import need
@@ -62,7 +62,9 @@ def download(system: str, folder: Path, *names: str) -> list[Path]:
     }
     options = [f"-o{key}={value}" for key, value in settings.items()]
     with outside_time_limit():
-        subprocess.run(["apt-get", *options, "install", "-qq", "--download-only", *names], timeout=MAKING_S, check=True)
+        subprocess.run(
+            ["apt-get", *options, "install", "-qq", "--download-only", *names], timeout=BUILD_TIMEOUT_S, check=True
+        )
     return sorted(folder.glob("*.deb"))
 
 
@@ -179,7 +181,7 @@ class HomeSite(ExitStack):
         """Poll until `condition` holds, and return the seconds that took. A timeout reports each host's state."""
         began = time.monotonic()
         try:
-            wait_for(what, lambda: condition() or None, within_s, every_s=0.2)
+            wait_for(what, lambda: condition() or None, within_s, interval_s=0.2)
         except TimedOut as error:
             raise AssertionError(f"{error}\n{self.diagnosis()}") from error
         return time.monotonic() - began

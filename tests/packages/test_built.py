@@ -25,7 +25,7 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_they_have_exactly_the_locked_set(unpacked: Path) -> None:
+def test_packages_contain_exactly_the_locked_dependencies(unpacked: Path) -> None:
     lock = (REPOSITORY / "requirements-run.lock").read_text()
     locked = {name.lower(): version for name, version in re.findall(r"^([\w.-]+)==(\S+)", lock, re.MULTILINE)}
     (place,) = unpacked.glob("usr/lib/bgplb/lib/python3.*/site-packages")
@@ -35,7 +35,7 @@ def test_they_have_exactly_the_locked_set(unpacked: Path) -> None:
     assert found == locked
 
 
-def test_the_declared_c_library_can_load_all_of_it(unpacked: Path) -> None:
+def test_declared_libc_version_covers_every_bundled_wheel(unpacked: Path) -> None:
     tags = [tag for wheel in unpacked.rglob("WHEEL") for tag in re.findall(r"^Tag: (.*)", wheel.read_text(), re.M)]
     needed = {(int(major), int(minor)) for major, minor in re.findall(r"manylinux_(\d+)_(\d+)_", " ".join(tags))}
     assert needed
@@ -45,7 +45,7 @@ def test_the_declared_c_library_can_load_all_of_it(unpacked: Path) -> None:
     assert max(needed) <= tuple(map(int, declared))
 
 
-def test_nothing_of_the_machine_that_built_them_is_in_them(unpacked: Path) -> None:
+def test_packages_contain_no_build_host_paths(unpacked: Path) -> None:
     ours = {str(REPOSITORY), sys.prefix, sys.base_prefix, "bgplb-packages-"} - {"/usr"}
     named = {
         path: name

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(600)]
 @pytest.mark.skipif(
     platform.freedesktop_os_release().get("VERSION_ID") != "13", reason="needs bird3: make test-debian13"
 )
-def test_bird3_keeps_running(tmp_path: Path) -> None:
+def test_installing_and_purging_leaves_an_existing_bird3_running(tmp_path: Path) -> None:
     host = SystemdMachine(tmp_path, "router", debian())
     try:
         host.type("ip link set lo up; ip link add type veth; ip address add 192.0.2.1/24 dev veth0")

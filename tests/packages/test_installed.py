@@ -98,7 +98,7 @@ def test_an_upgrade_leaves_a_running_agent_alone_and_says_so(machine: SystemdMac
     machine.run("systemctl", "restart", "bgplb-edge-agent")
 
 
-def test_removing_takes_the_machine_out_and_leaves_its_configuration(machine: SystemdMachine) -> None:
+def test_package_removal_disables_the_units_and_keeps_the_configuration(machine: SystemdMachine) -> None:
     machine.run("systemctl", "enable", "--now", "bgplb-join.socket")
     machine.run("systemctl", "enable", "bgplb-renew.timer")
     machine.run("apt-get", "remove", "bgplb*")

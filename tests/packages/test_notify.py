@@ -25,7 +25,7 @@ def page_status():
         return connection.getresponse().status
 
 
-def test_the_unit_delivers_over_dns_and_tls_and_logs_priorities(tmp_path):
+def test_hardened_unit_delivers_notifications_over_tls_and_logs_priorities(tmp_path):
     authority, tls = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     authority.issue_cert(NAME).configure_cert(tls)
     with closing(SystemdMachine(tmp_path, SERVER, debian())) as host:

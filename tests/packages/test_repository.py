@@ -58,7 +58,7 @@ def apt(repository: Path, place: Path, *words: str) -> subprocess.CompletedProce
     return run("apt-get", *options, *words)
 
 
-def test_apt_takes_what_is_signed(signed: Path, tmp_path: Path) -> None:
+def test_apt_accepts_the_signed_repository(signed: Path, tmp_path: Path) -> None:
     updated = apt(signed, tmp_path, "update")
     assert updated.returncode == 0, updated.stderr
     assert "W:" not in updated.stderr
@@ -67,7 +67,7 @@ def test_apt_takes_what_is_signed(signed: Path, tmp_path: Path) -> None:
     assert package.name.replace("~", "%7e") in fetched.stdout.replace("~", "%7e"), fetched
 
 
-def test_apt_refuses_what_was_changed(signed: Path, tmp_path: Path) -> None:
+def test_apt_rejects_a_tampered_repository(signed: Path, tmp_path: Path) -> None:
     listed = signed / "Packages"
     listed.write_text(listed.read_text().replace("Priority: optional", "Priority: required", 1))
     refused = apt(signed, tmp_path, "update")

@@ -103,7 +103,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         yield made
 
 
-def test_same_address(site: Site) -> None:
+def test_server_is_restored_at_the_same_address(site: Site) -> None:
     backup, agents, epoch = site.folder / Path(FILE).name, site.agents(), site.epoch()
     assert "already belongs to a site" in site.enter(SERVER, f"bgplb restore {FILE}", ExitCode.REFUSED)
     site.replace_server(PUBLIC, backup)
@@ -118,7 +118,7 @@ def test_same_address(site: Site) -> None:
     site.check_history_and_failover()
 
 
-def test_new_address(site: Site) -> None:
+def test_server_is_restored_at_a_new_address(site: Site) -> None:
     """From the same backup, which does not know the store that the gateways followed last."""
     epoch = site.epoch()
     site.replace_server(SECOND, site.folder / Path(FILE).name)
@@ -139,7 +139,7 @@ def test_init_moves_a_running_server_to_a_host_name(site: Site) -> None:
     assert site.served()
 
 
-def test_host_name(site: Site) -> None:
+def test_server_is_restored_behind_a_host_name_without_agent_restarts(site: Site) -> None:
     site.enter(SERVER, f"bgplb backup - > {FILE}")
     agents = site.agents()
     site.replace_server(THIRD, site.download())
@@ -151,7 +151,7 @@ def test_host_name(site: Site) -> None:
     site.check_history_and_failover()
 
 
-def test_a_forced_restore_is_interrupted_and_repeated(site: Site) -> None:
+def test_interrupted_forced_restore_can_be_repeated(site: Site) -> None:
     site.enter(SERVER, "bgplb expose 444/tcp --to 192.168.1.20:443")
     site[SERVER].type(f"""bgplb restore {FILE} --force &
         while kill -0 $! && ! grep -qs services /etc/bgplb/site/restore.json; do sleep 0.05; done
@@ -165,7 +165,7 @@ def test_a_forced_restore_is_interrupted_and_repeated(site: Site) -> None:
     assert len(json.loads(site[SERVER].run("bgplb", "expose", "list", "-o", "json"))["exposures"]) == 1
 
 
-def test_init_on_a_copy_of_the_configuration(site: Site) -> None:
+def test_init_rebuilds_a_server_from_a_copy_of_its_configuration(site: Site) -> None:
     site.enter(SERVER, "tar -cf /root/etc.tar -C / --numeric-owner etc/bgplb")
     keys = site[SERVER].type("find /etc/bgplb -name '*.key' | xargs cat").split()
     site.replace_server(SECOND, site.download("/root/etc.tar"))
@@ -180,7 +180,7 @@ def test_init_on_a_copy_of_the_configuration(site: Site) -> None:
     assert not any(line in site.output for line in keys if len(line) > 40)
 
 
-def test_a_clusters_server(site: Site) -> None:
+def test_kubernetes_clusters_server_is_restored(site: Site) -> None:
     """Without a cluster: it would have only the printed commands to run."""
     site.enter(SERVER, "bgplb reset --yes")
     site.enter(SERVER, "bgplb init --kubernetes")

@@ -11,7 +11,7 @@ from types import ModuleType
 import pytest
 
 from dataplane.host.programs import PACKAGES
-from orchestrator.doctor.host import NEEDED
+from orchestrator.doctor.host import REQUIRED_PROGRAMS
 from tests.style.sources import REPOSITORY
 
 FOLDER = REPOSITORY / "deploy" / "debian"
@@ -31,7 +31,7 @@ def build(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     return module
 
 
-def test_later_is_newer_for_dpkg(build: ModuleType) -> None:
+def test_later_builds_have_higher_dpkg_versions(build: ModuleType) -> None:
     versions = [
         build.version_of("0.1.0.dev0", 1_800_000_000, "ffffffffff", False),
         build.version_of("0.1.0.dev0", 1_800_000_000, "ffffffffff", True),
@@ -47,7 +47,7 @@ def test_later_is_newer_for_dpkg(build: ModuleType) -> None:
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.name)
-def test_a_shell_takes_each_script(script: Path) -> None:
+def test_maintainer_scripts_are_valid_shell(script: Path) -> None:
     text = script.read_text()
     assert text.startswith("#!/bin/sh\n")
     assert "\nset -e\n" in text
@@ -65,9 +65,11 @@ def test_no_script_enables_or_starts_anything_itself() -> None:
 
 
 @pytest.mark.parametrize("name", ["bgplb-edge", "bgplb-gateway"])
-def test_an_agents_package_asks_for_what_an_agent_starts(name: str) -> None:
+def test_agent_package_depends_on_the_programs_it_runs(name: str) -> None:
     asked = " ".join(re.findall(r"^(?:Depends|Recommends): (.*)$", STANZAS[name], re.MULTILINE))
-    assert {*(PACKAGES[program] for program in NEEDED), "bird2"} <= set(re.findall(r"[a-z][a-z0-9-]+", asked))
+    assert {*(PACKAGES[program] for program in REQUIRED_PROGRAMS), "bird2"} <= set(
+        re.findall(r"[a-z][a-z0-9-]+", asked)
+    )
     assert "bird2 | bird3 | bird," in asked, "these conflict: apt would remove an installed one that is not listed"
 
 

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from orchestrator.resources import resource_directory
-from tests.pinned import MAKING_S, outside_time_limit
+from tests.pinned import BUILD_TIMEOUT_S, outside_time_limit
 from tests.style.sources import REPOSITORY
 
 LOCATE = "import sys; from orchestrator.resources import resource_directory; print(resource_directory(sys.argv[1]))"
@@ -16,7 +16,7 @@ def build(kind: str, source: Path) -> Path:
     """Call the build back end as pip does, and return the archive."""
     code = f"from setuptools import build_meta; build_meta.build_{kind}('dist')"
     with outside_time_limit():
-        subprocess.run([sys.executable, "-c", code], cwd=source, check=True, timeout=MAKING_S)
+        subprocess.run([sys.executable, "-c", code], cwd=source, check=True, timeout=BUILD_TIMEOUT_S)
     (archive,) = (source / "dist").iterdir()
     return archive
 

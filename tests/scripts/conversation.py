@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from fsm.desired import Key
+from fsm.desired import AgentId
 from fsm.effects import Write
 from fsm.events import Event, PoolEvent
-from fsm.places import CounterPlace, HistoryPlace, MachinePlace
+from fsm.places import CounterKey, HistoryKey, MachineKey
 from fsm.records import EdgePool, NodePool, PoolRecord
 from fsm.records.services import LocalService, PoolServices
 from tests.fsm.world import POOL, ModelWorld
@@ -47,27 +47,27 @@ def read(path: Path) -> Iterator[Block]:
         yield Block(comment, tuple(lines[:at]), "".join(f"{line}\n" for line in lines[at + 1 :]))
 
 
-def written(block: Block, output: str) -> str:
+def format_block(block: Block, output: str) -> str:
     """The block as a file holds it, with that output."""
     if not block.commands:
         return block.comment
     return block.comment + "".join(f"{c}\n" for c in block.commands) + f"{SEPARATOR}\n{output}"
 
 
-class Conversation:
+class ScriptRunner:
     """Speaks for one file; each command answers with lines."""
 
     def __init__(self) -> None:
         self._world = ModelWorld()
-        self._told: dict[Key, EdgePool | NodePool] = {}
+        self._last_desired: dict[AgentId, EdgePool | NodePool] = {}
         self._seen = 0
         self._verbs: dict[str, Callable[[list[str]], list[str]]] = {
             "world": self._new_world,
             "gateway": self._gateway,
             "edge": self._edge,
-            "think": self._think,
-            "obey": self._obey,
-            "act": self._act,
+            "think": self._reconcile,
+            "obey": self._run_agents,
+            "act": self._execute_plans,
             "run": self._run,
             "tick": self._tick,
             "hold": self._hold,
@@ -83,7 +83,7 @@ class Conversation:
             "status": self._status,
         }
 
-    def say(self, command: str) -> list[str]:
+    def execute(self, command: str) -> list[str]:
         """Carry one command out. Raises ValueError for one that there is not."""
         verb, *words = command.split()
         if verb not in self._verbs:
@@ -99,9 +99,9 @@ class Conversation:
         settings = dict(word.split("=") for word in words if "=" in word)
         gateways = tuple(settings.get("gateways", "gw-a,gw-b").split(","))
         edges = tuple(settings.get("edges", "edge-1").split(","))
-        self._world, self._told, self._seen = ModelWorld(gateways, edges), {}, 0
+        self._world, self._last_desired, self._seen = ModelWorld(gateways, edges), {}, 0
         for edge in self._world.edges.values():
-            edge.at_once = "slow" not in words
+            edge.moves_in_one_step = "slow" not in words
         return []
 
     def _gateway(self, words: list[str]) -> list[str]:
@@ -124,7 +124,7 @@ class Conversation:
             "undrain": world.undrain,
         }
         if fault in ("deaf", "obedient"):
-            world.gateways[name].obedient = fault == "obedient"
+            world.gateways[name].applies_commands = fault == "obedient"
         elif fault in simple:
             simple[fault](name)
         else:
@@ -148,7 +148,7 @@ class Conversation:
 
     def _leader(self, words: list[str]) -> list[str]:
         """Another leader takes over what the store holds."""
-        self._world.another_leads(words[0])
+        self._world.change_leader(words[0])
         return []
 
     # ---- orders ----------------------------------------------------------------------------------------------------
@@ -184,7 +184,7 @@ class Conversation:
         return []
 
     def _another_had(self, words: list[str]) -> list[str]:
-        self._world.prefix_was_anothers(words[0])
+        self._world.fence_prefix_for_other_pool(words[0])
         return []
 
     def _delete(self, _: list[str]) -> list[str]:
@@ -192,29 +192,29 @@ class Conversation:
         return []
 
     def _move(self, words: list[str]) -> list[str]:
-        return self._looked(Event(PoolEvent.MOVE_WANTED, "move: " + " ".join(words[1:]), target=words[0]))
+        return self._reconcile_with(Event(PoolEvent.MOVE_WANTED, "move: " + " ".join(words[1:]), target=words[0]))
 
     # ---- turns -----------------------------------------------------------------------------------------------------
 
-    def _think(self, _: list[str]) -> list[str]:
-        return self._looked(None)
+    def _reconcile(self, _: list[str]) -> list[str]:
+        return self._reconcile_with(None)
 
-    def _looked(self, first: Event | None) -> list[str]:
-        step = self._world.think(first)
+    def _reconcile_with(self, first: Event | None) -> list[str]:
+        step = self._world.reconcile(first)
         lines = [*self._transitions(), *(text for effect in step.effects if (text := self._effect(effect)))]
         return [*lines, *self._changes()] or ["nothing"]
 
-    def _obey(self, words: list[str]) -> list[str]:
-        self._world.obey(*words)
+    def _run_agents(self, words: list[str]) -> list[str]:
+        self._world.run_agents(*words)
         return []
 
-    def _act(self, words: list[str]) -> list[str]:
+    def _execute_plans(self, words: list[str]) -> list[str]:
         """act [EDGE ...]: tells what they did, whether the leader can know of it yet or not."""
         edges = self._world.edges.values()
         before = {edge.name: len(edge.executed) for edge in edges}
-        self._world.act(*words)
+        self._world.execute_plans(*words)
         return [
-            f"  {edge.name} by itself: point at {edge.points_at}, epoch {', '.join(map(str, done))}"
+            f"  {edge.name} by itself: point at {edge.routed_to}, epoch {', '.join(map(str, done))}"
             for edge in edges
             if (done := edge.executed[before[edge.name] :])
         ] or ["nothing"]
@@ -222,7 +222,7 @@ class Conversation:
     def _run(self, words: list[str]) -> list[str]:
         """run SECONDS: leader and agents take turns; only transitions and the state at the end are told."""
         self._world.run(float(words[0]))
-        self._told = dict(self._world.desired)
+        self._last_desired = dict(self._world.desired)
         return [*self._transitions(), *self._status([])]
 
     def _status(self, _: list[str]) -> list[str]:
@@ -231,7 +231,7 @@ class Conversation:
             return ["forgotten"]
         record = world.machine
         way = f"{record.owner or '-'}" + (f" -> {record.target}" if record.target else "")
-        edges = ", ".join(f"{edge.name} points at {edge.points_at or 'nobody'}" for edge in world.edges.values())
+        edges = ", ".join(f"{edge.name} points at {edge.routed_to or 'nobody'}" for edge in world.edges.values())
         announcing = ", ".join(g.name for g in world.gateways.values() if g.announcing) or "nobody"
         conditions = ", ".join(c.type for c in record.conditions) or "none"
         return [
@@ -251,27 +251,27 @@ class Conversation:
 
     def _changes(self) -> list[str]:
         """Desired state that is different now."""
-        before, now = self._told, self._world.desired
-        self._told = dict(now)
-        lines = [f"  {key[1]}: {_wanted(value)}" for key, value in now.items() if before.get(key) != value]
+        before, now = self._last_desired, self._world.desired
+        self._last_desired = dict(now)
+        lines = [f"  {key[1]}: {_format_command(value)}" for key, value in now.items() if before.get(key) != value]
         return [*lines, *(f"  {key[1]}: dropped" for key in before if key not in now)]
 
     def _effect(self, effect: Write) -> str:
         match effect:
-            case Write(CounterPlace(), epoch):
+            case Write(CounterKey(), epoch):
                 return f"  take epoch {epoch}"
-            case Write(MachinePlace(), None):
+            case Write(MachineKey(), None):
                 return f"  forget {POOL}"
-            case Write(MachinePlace(), PoolRecord() as record):
+            case Write(MachineKey(), PoolRecord() as record):
                 left_s = None if record.deadline_s is None else record.deadline_s - self._world.now_s
                 return f"  save {POOL}" + ("" if left_s is None else f", {left_s:g} s until its deadline")
-            case Write(HistoryPlace()):
+            case Write(HistoryKey()):
                 return ""
             case _:
                 raise AssertionError(f"a step of the core has no effect {effect}")
 
 
-def _wanted(value: EdgePool | NodePool) -> str:
+def _format_command(value: EdgePool | NodePool) -> str:
     if isinstance(value, NodePool):
         return f"{'announce' if value.announce else 'be silent'}, epoch {value.epoch}"
     if value.deleted:
@@ -281,9 +281,9 @@ def _wanted(value: EdgePool | NodePool) -> str:
     return f"point at {value.owner}, epoch {value.epoch}{gently}, {' '.join(value.prefixes)}{plan}"
 
 
-def converse(blocks: list[Block]) -> Iterator[tuple[Block, str]]:
+def run_script(blocks: list[Block]) -> Iterator[tuple[Block, str]]:
     """Each block with the output that it has now."""
-    conversation = Conversation()
+    runner = ScriptRunner()
     for block in blocks:
-        lines = [line for command in block.commands for line in conversation.say(command)]
+        lines = [line for command in block.commands for line in runner.execute(command)]
         yield block, "".join(f"{line}\n" for line in lines)

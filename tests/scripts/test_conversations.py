@@ -4,29 +4,29 @@ from pathlib import Path
 
 import pytest
 
-from tests.scripts.conversation import Conversation, converse, read, written
+from tests.scripts.conversation import ScriptRunner, format_block, read, run_script
 
 FILES = sorted(Path(__file__).parent.glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda p: p.stem)
-def test_conversation(path: Path, request: pytest.FixtureRequest) -> None:
-    answered = list(converse(list(read(path))))
+def test_script_output_matches_its_golden_file(path: Path, request: pytest.FixtureRequest) -> None:
+    answered = list(run_script(list(read(path))))
     if request.config.getoption("--rewrite", default=False):
-        path.write_text("\n".join(written(block, output) for block, output in answered), encoding="utf-8")
+        path.write_text("\n".join(format_block(block, output) for block, output in answered), encoding="utf-8")
         return
     for block, output in answered:
         assert output == block.expected, f"{path.name}: after {'; '.join(block.commands)}"
         assert "VIOLATION" not in output
 
 
-def test_files_are_as_a_rewrite_would_leave_them() -> None:
+def test_script_files_are_in_canonical_format() -> None:
     for path in FILES:
-        text = "\n".join(written(block, block.expected) for block in read(path))
+        text = "\n".join(format_block(block, block.expected) for block in read(path))
         assert path.read_text(encoding="utf-8") == text, path.name
 
 
-def test_a_block_without_its_separator_is_refused(tmp_path: Path) -> None:
+def test_script_block_without_a_separator_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "broken.txt"
     path.write_text("think\n")
     with pytest.raises(ValueError, match="has no line ----"):
@@ -34,6 +34,6 @@ def test_a_block_without_its_separator_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("command", ["dance", "gateway gw-a dance"])
-def test_an_unknown_command_is_refused(command: str) -> None:
+def test_unknown_script_command_is_rejected(command: str) -> None:
     with pytest.raises(ValueError, match=r"no (command|fault)"):
-        Conversation().say(command)
+        ScriptRunner().execute(command)

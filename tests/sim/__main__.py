@@ -14,9 +14,9 @@ from tests.sim.aims import ROWS, Row
 from tests.sim.networks import CASES, network_task
 from tests.sim.partitions import partition_task
 from tests.sim.planted import PLANTED
-from tests.sim.run import kind_of, run, shrunk, told, trials
-from tests.sim.stage import set_stage
-from tests.sim.trial import Task, Verdict
+from tests.sim.run import format_failure, kind_of, run, shrink, trials
+from tests.sim.stage import install_patches
+from tests.sim.trial import Task, TrialResult
 
 
 @dataclass
@@ -29,12 +29,12 @@ class Tally:
     kinds: Counter[str] = field(default_factory=Counter)
     rows: Counter[Row] = field(default_factory=Counter)
 
-    def add(self, verdict: Verdict) -> None:
+    def add(self, verdict: TrialResult) -> None:
         self.seeds += 1
         self.virtual_s += verdict.virtual_s
         self.cpu_s += verdict.cpu_s
         self.rows.update(verdict.rows & ROWS)
-        self.kinds.update(map(kind_of, verdict.found[:1]))
+        self.kinds.update(map(kind_of, verdict.findings[:1]))
 
     def __str__(self) -> str:
         speed = (
@@ -58,22 +58,22 @@ def options() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def hunted(plant: str, seed: int) -> Task:
+def task_for_plant(plant: str, seed: int) -> Task:
     """The trial that should expose a planted fault."""
     if PLANTED[plant].partitions:
         return replace(partition_task(seed), plant=plant)
-    return Task(seed, way=PLANTED[plant].way, edges=PLANTED[plant].edges, plant=plant, egress=PLANTED[plant].egress)
+    return Task(seed, steps=PLANTED[plant].steps, edges=PLANTED[plant].edges, plant=plant, egress=PLANTED[plant].egress)
 
 
-def hunt(plant: str, seeds: range) -> int:
+def search_for_plant(plant: str, seeds: range) -> int:
     """Run trials until an invariant catches the planted fault, then check that the trial passes without it."""
     found: list[str] = []
     for count, seed in enumerate(seeds, 1):
-        task = hunted(plant, seed)
-        found = run(task).found
-        telling = [text for text in found if kind_of(text) in PLANTED[plant].found]
+        task = task_for_plant(plant, seed)
+        found = run(task).findings
+        telling = [text for text in found if kind_of(text) in PLANTED[plant].invariants]
         if telling:
-            clean = run(replace(task, plant="")).found
+            clean = run(replace(task, plant="")).findings
             print(f"{plant}: found by trial {count}: {telling[0]}", *clean, sep="\n")
             return bool(clean)
     print(f"{plant}: not found by {len(seeds)} trials", *found, sep="\n")
@@ -82,21 +82,21 @@ def hunt(plant: str, seeds: range) -> int:
 
 def main() -> int:
     asked, tally, began_s = options(), Tally(), time.monotonic()
-    set_stage(heard=asked.seed is not None)
+    install_patches(capture_logs=asked.seed is not None)
     task = partial(network_task, asked.network) if asked.network else partial(Task, egress=asked.egress)
     task = partition_task if asked.partitions else task
     if asked.seed is not None:
         only = {int(number) for number in asked.only.split(",")} if asked.only else None
-        verdict = run(replace(hunted(asked.plant, asked.seed) if asked.plant else task(asked.seed), only=only))
-        print(*verdict.said, told(verdict), sep="\n")
-        return bool(verdict.found)
+        verdict = run(replace(task_for_plant(asked.plant, asked.seed) if asked.plant else task(asked.seed), only=only))
+        print(*verdict.logged, format_failure(verdict), sep="\n")
+        return bool(verdict.findings)
     seeds = range(asked.first, asked.first + asked.seeds)
     if asked.plant:
-        return hunt(asked.plant, seeds)
+        return search_for_plant(asked.plant, seeds)
     for verdict in trials(map(task, seeds), asked.beside):
         tally.add(verdict)
-        if verdict.found:
-            print(told(shrunk(task(verdict.seed), verdict)), flush=True)
+        if verdict.findings:
+            print(format_failure(shrink(task(verdict.seed), verdict)), flush=True)
         if tally.seeds % 100 == 0:
             print(f"{tally}; {time.monotonic() - began_s:.0f} s", flush=True)
     print(f"{tally}; {time.monotonic() - began_s:.0f} s")

@@ -11,7 +11,7 @@ from fsm.types import PoolState as S
 
 Row = tuple[str, str, str]
 
-NEVER: dict[Row, str] = {
+UNREACHABLE_ROWS: dict[Row, str] = {
     (S.DRAINING, E.DEADLINE_PASSED, S.STRANDED): "a drain that takes too long is forced, to its own target at least",
 }
 """Rows that the core can't come to, and why: the table has them for events that nobody derives from a world."""
@@ -21,7 +21,7 @@ ROWS: frozenset[Row] = frozenset(
     for row in POOL.rows
     for source in row.sources
     if S.IDLE not in (source, row.dest) and row.event != E.BECAME_USED
-).difference(NEVER)
+).difference(UNREACHABLE_ROWS)
 """The (from, event, to) steps that a simulated pool's history can contain."""
 
 
@@ -29,21 +29,21 @@ ROWS: frozenset[Row] = frozenset(
 class Step:
     """A fault or an order on the way: so many seconds after the beginning, or after some pool has entered `state`.
 
-    `whom` and `lasting` are as in `Scene`.
+    `victim` and `duration_scale` are as in `Chart`.
     """
 
     kind: str
     after_s: float = 0.0
-    whom: str = ""
+    victim: str = ""
     state: str = ""
-    lasting: float = 1.0
+    duration_scale: float = 1.0
     from_s: float = 0.0
     """Seconds after the beginning of the trial: before that the step is not thought of."""
 
 
 OWNER_DIES = Step("power_cut", 0.2, "owner")
-REFUSES = Step("kernel_refuses", lasting=1.5)
-UNREADY = (Step("dark", lasting=1.5), Step("create", 0.3))
+REFUSES = Step("kernel_refuses", duration_scale=1.5)
+UNREADY = (Step("dark", duration_scale=1.5), Step("create", 0.3))
 """A new pool, and nobody to give it to."""
 
 ENTERED_BY: dict[str, tuple[Step, ...]] = {
@@ -52,15 +52,15 @@ ENTERED_BY: dict[str, tuple[Step, ...]] = {
     S.FAILURE_DETECTED: (Step("create_in_the_way"),),
     S.WITHDRAWN: (Step("create_in_the_way"),),
     S.PEER_UPDATED: (Step("freeze", 0.0, "target"), OWNER_DIES),
-    S.STANDBY_ADVERTISING: (OWNER_DIES, Step("bird_killed", 0.0, "edge", S.STANDBY_ADVERTISING, lasting=2.0)),
-    S.STRANDED: (Step("dark", lasting=1.5),),
+    S.STANDBY_ADVERTISING: (OWNER_DIES, Step("bird_killed", 0.0, "edge", S.STANDBY_ADVERTISING, duration_scale=2.0)),
+    S.STRANDED: (Step("dark", duration_scale=1.5),),
     S.DRAINING: (Step("freeze", 0.0, "target"), Step("drain", 0.1)),
-    S.HELD: (Step("hold", lasting=2.0),),
+    S.HELD: (Step("hold", duration_scale=2.0),),
     S.TERMINATING: (REFUSES, Step("delete", 0.1)),
 }
 """Steps that bring a pool into each state and keep it there."""
 
-BROUGHT_BY: dict[str, tuple[Step, ...]] = {
+TRIGGERED_BY: dict[str, tuple[Step, ...]] = {
     E.ADDRESSES_CHANGED: (Step("renumber"),),
     E.DELETE_REQUESTED: (Step("delete"),),
     E.EDGE_RENEWED: (Step("forget"),),
@@ -73,66 +73,66 @@ BROUGHT_BY: dict[str, tuple[Step, ...]] = {
 }
 """What makes an event come; the others come by themselves, if the state lasts."""
 
-OUTBID_ON_ITS_WAY = (
-    Step("power_cut", 0.0, "target", lasting=3.0),
-    Step("create_in_the_way", 2.0, lasting=4.0),
-    Step("inherit", 4.5, "newest", lasting=0.3),
+SUPERSEDED_MID_MOVE = (
+    Step("power_cut", 0.0, "target", duration_scale=3.0),
+    Step("create_in_the_way", 2.0, duration_scale=4.0),
+    Step("inherit", 4.5, "newest", duration_scale=0.3),
 )
 """A new pool can't be placed, with nobody else to try; it gets a prefix that was in use under a higher number."""
-EDGE_AWAY = Step("store_cut", 0.0, "edge", lasting=0.8)
-STUCK_DRAIN = (Step("kernel_refuses", lasting=5.0), Step("drain", 0.1))
+EDGE_AWAY = Step("store_cut", 0.0, "edge", duration_scale=0.8)
+STUCK_DRAIN = (Step("kernel_refuses", duration_scale=5.0), Step("drain", 0.1))
 WITHIN_A_MOVE = (S.WITHDRAWN, S.PEER_UPDATED, S.STANDBY_ADVERTISING)
 
 
-def _put_back(state: S, then: Step) -> tuple[Step, ...]:
+def _restored(state: S, then: Step) -> tuple[Step, ...]:
     """A backup of the store is put back that was made in that state; what came `then` the edges alone know."""
-    return (*ENTERED_BY[state], Step("restore", state=state, lasting=2.5), then)
+    return (*ENTERED_BY[state], Step("restore", state=state, duration_scale=2.5), then)
 
 
-def _put_back_without(state: S) -> tuple[Step, ...]:
+def _restored_without_prefix(state: S) -> tuple[Step, ...]:
     """The backup tells of a pool whose prefixes an edge has accepted for another one since."""
-    return _put_back(state, Step("bequeath", 0.01, state=state))
+    return _restored(state, Step("bequeath", 0.01, state=state))
 
 
-OWN_WAYS: dict[tuple[str, str, str] | tuple[str, str], tuple[Step, ...]] = {
+SPECIAL_STEPS: dict[tuple[str, str, str] | tuple[str, str], tuple[Step, ...]] = {
     (S.PENDING, E.DELETE_REQUESTED): (*UNREADY, Step("delete", 1.3, "newest")),
     (S.PENDING, E.HOLD_REQUESTED): (*UNREADY, Step("hold", 1.3, "newest")),
-    (S.HELD, E.HOLD_RELEASED, S.PENDING): (*UNREADY, Step("hold", 1.3, "newest", lasting=0.1)),
-    (S.HELD, E.HOLD_RELEASED, S.STRANDED): (Step("dark", lasting=1.5), Step("hold", 0.5, lasting=0.1)),
+    (S.HELD, E.HOLD_RELEASED, S.PENDING): (*UNREADY, Step("hold", 1.3, "newest", duration_scale=0.1)),
+    (S.HELD, E.HOLD_RELEASED, S.STRANDED): (Step("dark", duration_scale=1.5), Step("hold", 0.5, duration_scale=0.1)),
     (S.DRAINING, E.TARGET_LOST, S.FAILURE_DETECTED): (*STUCK_DRAIN, Step("power_cut", 1.0, "target")),
     (S.DRAINING, E.TARGET_LOST, S.STRANDED): (*STUCK_DRAIN, Step("dark", 1.0)),
     # Who leads next finds them all dead at once: else the first that is missed decides.
     (S.DRAINING, E.OWNER_UNFIT, S.STRANDED): (
-        *STUCK_DRAIN, Step("kill_all_orchestrators", 0.9), Step("dark", 1.0, lasting=4.0)
+        *STUCK_DRAIN, Step("kill_all_orchestrators", 0.9), Step("dark", 1.0, duration_scale=4.0)
     ),
     (S.DRAINING, E.DEADLINE_PASSED, S.FAILURE_DETECTED): STUCK_DRAIN,
     # A target that one edge of two reaches is not dead, and does not answer either. The other gateway is drained, not
     # dead: an edge that reaches nobody is not asked.
     **{
         (state, E.DEADLINE_PASSED, S.STRANDED): (
-            Step("drain_gateway", 0.0, "target", lasting=4.0), Step("create_in_the_way", 1.0, lasting=3.0),
-            Step("link_cut", after_s, "newest", lasting=4.0),
+            Step("drain_gateway", 0.0, "target", duration_scale=4.0), Step("create_in_the_way", 1.0, duration_scale=3.0),
+            Step("link_cut", after_s, "newest", duration_scale=4.0),
         )
         for state, after_s in {S.WITHDRAWN: 1.6, S.FAILURE_DETECTED: 2.6}.items()
     },
     (S.STANDBY_ADVERTISING, E.DEADLINE_PASSED): (
-        Step("freeze", 0.0, "target", lasting=3.0), replace(OWNER_DIES, lasting=4.0),
-        Step("link_cut", 0.0, "owner", S.PEER_UPDATED, lasting=6.0),
+        Step("freeze", 0.0, "target", duration_scale=3.0), replace(OWNER_DIES, duration_scale=4.0),
+        Step("link_cut", 0.0, "owner", S.PEER_UPDATED, duration_scale=6.0),
     ),
     (S.STANDBY_ADVERTISING, E.DEADLINE_PASSED, S.STRANDED): (
-        Step("drain_gateway", 0.1, "owner", lasting=4.0),
-        Step("bird_killed", 0.0, "edge", S.STANDBY_ADVERTISING, lasting=2.0),
-        Step("link_cut", 0.0, "owner", S.STANDBY_ADVERTISING, lasting=6.0),
+        Step("drain_gateway", 0.1, "owner", duration_scale=4.0),
+        Step("bird_killed", 0.0, "edge", S.STANDBY_ADVERTISING, duration_scale=2.0),
+        Step("link_cut", 0.0, "owner", S.STANDBY_ADVERTISING, duration_scale=6.0),
     ),
-    (S.TERMINATING, E.DEADLINE_PASSED): (Step("kernel_refuses", lasting=12.0), Step("delete", 0.1)),
-    (S.FAILURE_DETECTED, E.NUMBER_REFUSED): OUTBID_ON_ITS_WAY,
+    (S.TERMINATING, E.DEADLINE_PASSED): (Step("kernel_refuses", duration_scale=12.0), Step("delete", 0.1)),
+    (S.FAILURE_DETECTED, E.NUMBER_REFUSED): SUPERSEDED_MID_MOVE,
     # While the edge carries out a plan that nobody hears of, the record goes on to a higher number.
     (S.ACTIVE_HEALTHY, E.PLAN_SUPERSEDED): (EDGE_AWAY, Step("renumber", 0.2), Step("power_cut", 1.0, "owner")),
     (S.HELD, E.PLAN_SUPERSEDED): (
-        EDGE_AWAY, Step("renumber", 0.2), Step("hold", 0.9, lasting=2.0), Step("power_cut", 1.0, "owner", lasting=0.2)
+        EDGE_AWAY, Step("renumber", 0.2), Step("hold", 0.9, duration_scale=2.0), Step("power_cut", 1.0, "owner", duration_scale=0.2)
     ),
     (S.TERMINATING, E.PLAN_SUPERSEDED): (
-        EDGE_AWAY, Step("delete", 0.2), Step("power_cut", 0.9, "owner"), Step("kernel_refuses", 1.8, lasting=6.0)
+        EDGE_AWAY, Step("delete", 0.2), Step("power_cut", 0.9, "owner"), Step("kernel_refuses", 1.8, duration_scale=6.0)
     ),
     (S.DRAINING, E.PLAN_SUPERSEDED): (EDGE_AWAY, Step("drain", 0.2), Step("power_cut", 0.3, "owner")),
     (S.FAILURE_DETECTED, E.PLAN_SUPERSEDED): (
@@ -140,42 +140,42 @@ OWN_WAYS: dict[tuple[str, str, str] | tuple[str, str], tuple[Step, ...]] = {
     ),
     (S.STRANDED, E.PLAN_SUPERSEDED): (EDGE_AWAY, Step("renumber", 0.2), Step("power_cut_of_all", 1.0)),
     **{
-        (s, E.PLAN_EXECUTED): _put_back(s, Step("drain", 0.5, state=S.ACTIVE_HEALTHY))
+        (s, E.PLAN_EXECUTED): _restored(s, Step("drain", 0.5, state=S.ACTIVE_HEALTHY))
         for s in (S.FAILURE_DETECTED, *WITHIN_A_MOVE)
     },
-    **{(s, E.NUMBER_REFUSED): _put_back_without(s) for s in (*WITHIN_A_MOVE, S.DRAINING)},
+    **{(s, E.NUMBER_REFUSED): _restored_without_prefix(s) for s in (*WITHIN_A_MOVE, S.DRAINING)},
     # An edge that began with this store begins anew with the first backup, and the next one finds it as it was.
     **{
         (state, E.NUMBER_REFUSED): (
             Step("restore"), *(replace(step, after_s=step.after_s + 12.0) for step in entered),
-            Step("restore", 13.0, lasting=2.5), Step("bequeath", 13.1),
+            Step("restore", 13.0, duration_scale=2.5), Step("bequeath", 13.1),
         )
         for state, entered in {
             S.ACTIVE_HEALTHY: (),
-            S.HELD: (Step("hold", lasting=4.0),),
-            S.STRANDED: (Step("dark", lasting=6.0),),
+            S.HELD: (Step("hold", duration_scale=4.0),),
+            S.STRANDED: (Step("dark", duration_scale=6.0),),
         }.items()
     },
     (S.HELD, E.OUTAGE_MEASURED): (OWNER_DIES, Step("hold", state=S.FAILURE_DETECTED)),
-    (S.HELD, E.PLAN_EXECUTED): (EDGE_AWAY, Step("hold", 0.2, lasting=16.0), Step("power_cut", 0.5, "owner")),
+    (S.HELD, E.PLAN_EXECUTED): (EDGE_AWAY, Step("hold", 0.2, duration_scale=16.0), Step("power_cut", 0.5, "owner")),
 }  # fmt: skip
 """Where entering the state and bringing the event is not enough."""
 
-LASTS: dict[str, float] = {E.DEADLINE_PASSED: 3.0}
+DURATION_FACTORS: dict[str, float] = {E.DEADLINE_PASSED: 3.0}
 """Events for which the trouble has to last longer."""
 
 
 def steps(row: Row) -> tuple[Step, ...]:
     """The steps that make a pool take this row."""
     source, event, dest = row
-    own = OWN_WAYS.get(row) or OWN_WAYS.get((source, event))
+    own = SPECIAL_STEPS.get(row) or SPECIAL_STEPS.get((source, event))
     if own is not None:
         return own
-    brought = BROUGHT_BY.get(event, ())
+    brought = TRIGGERED_BY.get(event, ())
     if dest == S.STRANDED and event in (E.OWNER_UNFIT, E.TARGET_LOST, E.DEADLINE_PASSED):
         brought = (Step("dark", 0.5 if event == E.DEADLINE_PASSED else 0.0),)
-    longer = LASTS.get(event, 1.0)
-    way = tuple(replace(step, lasting=longer * step.lasting) for step in ENTERED_BY[source])
+    longer = DURATION_FACTORS.get(event, 1.0)
+    way = tuple(replace(step, duration_scale=longer * step.duration_scale) for step in ENTERED_BY[source])
     return (*way, *(replace(step, state=source) for step in brought))
 
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-SEEDS, AT_ONCE = 275, 25
-BATCHES = range(0, SEEDS, AT_ONCE)
+SEEDS, BATCH_SIZE = 275, 25
+BATCHES = range(0, SEEDS, BATCH_SIZE)
 """The first seed of each."""
 
 
@@ -40,7 +40,7 @@ def batch(first: int, factory: pytest.TempPathFactory) -> Batch:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not found.exists():
             rows = folder / f"rows-{first}.json"
-            answer = run("--first", str(first), "--seeds", str(AT_ONCE), "--rows", str(rows))
+            answer = run("--first", str(first), "--seeds", str(BATCH_SIZE), "--rows", str(rows))
             met = json.loads(rows.read_text()) if rows.exists() else []
             found.write_text(json.dumps(asdict(Batch(answer.returncode, answer.stdout + answer.stderr, met))))
     return Batch(**json.loads(found.read_text()))

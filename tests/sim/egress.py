@@ -5,12 +5,12 @@ from dataclasses import replace
 
 from dataplane.model import Link
 from fsm.records import EgressPolicySpec, NetworkGatewaySpec
-from orchestrator.agents.node.egress_state import EgressState, Outside, kernel_state
+from orchestrator.agents.node.egress_state import EgressState, Uplink, kernel_state
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.wiring import agents
 from tests.agents.test_egress import ORDER
-from tests.sim.egress_judge import EgressJudge
-from tests.sim.faults import Scene
+from tests.sim.egress_judge import EgressChecker
+from tests.sim.faults import FaultContext
 from tests.sim.hosts import GatewayHost
 from tests.sim.installation import Installation, pool
 
@@ -49,7 +49,7 @@ class FabricHost(GatewayHost):
             self.kernel.add(links=[Link(f"tenant{tenant}", "veth", 1500, master=f"vrf{tenant}")])
             self.add_vrf(tenant)
         egress = NodeAgentConfig.model_validate(self.config(TENANTS)).egress
-        names = kernel_state(egress, EgressState({"any": ORDER}), Outside(1, ("tunnel",))).sysctls
+        names = kernel_state(egress, EgressState({"any": ORDER}), Uplink(1, ("tunnel",))).sysctls
         state = self.kernel.state
         self.kernel.kernel.state = replace(state, sysctls=dict.fromkeys(names, "0") | state.sysctls)
 
@@ -69,7 +69,7 @@ class FabricHost(GatewayHost):
 class EgressInstallation(Installation):
     """Two pools of one address each. At the start only the first has a NetworkGateway."""
 
-    GATEWAY, JUDGE = FabricHost, EgressJudge
+    GATEWAY, CHECKER = FabricHost, EgressChecker
 
     def __init__(self, seed, folder, **size):
         self.network_gateways = {1: network_gateway(1)}
@@ -91,12 +91,12 @@ class EgressInstallation(Installation):
         self.manifests = replace(self.manifests, pools=pools, network_gateways=gateways, egress_policies=policies)
 
 
-def _node(scene: Scene) -> FabricHost:
-    return scene.world.nodes[scene.whom or scene.random.choice(list(scene.world.nodes))]
+def _node(context: FaultContext) -> FabricHost:
+    return context.world.nodes[context.victim or context.random.choice(list(context.world.nodes))]
 
 
-def _tenant(scene: Scene) -> int:
-    return 1 if scene.whom else scene.random.choice(TENANTS)
+def _tenant(context: FaultContext) -> int:
+    return 1 if context.victim else context.random.choice(TENANTS)
 
 
 def _toggle(world, manifests, number, make) -> None:
@@ -105,53 +105,53 @@ def _toggle(world, manifests, number, make) -> None:
     world.publish()
 
 
-def toggle_policy(scene: Scene) -> None:
-    _toggle(scene.world, scene.world.policies, _tenant(scene), policy)
+def toggle_policy(context: FaultContext) -> None:
+    _toggle(context.world, context.world.policies, _tenant(context), policy)
 
 
-def toggle_network_gateway(scene: Scene) -> None:
-    _toggle(scene.world, scene.world.network_gateways, scene.random.choice((1, 2)), network_gateway)
+def toggle_network_gateway(context: FaultContext) -> None:
+    _toggle(context.world, context.world.network_gateways, context.random.choice((1, 2)), network_gateway)
 
 
-def add_network_gateway(scene: Scene) -> None:
-    scene.world.network_gateways[2] = network_gateway(2)
-    scene.world.publish()
+def add_network_gateway(context: FaultContext) -> None:
+    context.world.network_gateways[2] = network_gateway(2)
+    context.world.publish()
 
 
-def reassign(scene: Scene) -> None:
-    add_network_gateway(scene)
-    name, target = policy(_tenant(scene)).name, f"ngw-{scene.random.choice((1, 2, 2))}"
-    scene.for_s(0.5, 3.0, lambda: scene.world.ask("egress-reassign", name, target))
+def reassign(context: FaultContext) -> None:
+    add_network_gateway(context)
+    name, target = policy(_tenant(context)).name, f"ngw-{context.random.choice((1, 2, 2))}"
+    context.after_random_delay(0.5, 3.0, lambda: context.world.submit("egress-reassign", name, target))
 
 
-def toggle_attachment(scene: Scene) -> None:
-    node = _node(scene)
-    node.attached ^= {_tenant(scene)}
+def toggle_attachment(context: FaultContext) -> None:
+    node = _node(context)
+    node.attached ^= {_tenant(context)}
     node.write_config()
 
 
-def delete_vrf(scene: Scene) -> None:
-    node, tenant = _node(scene), _tenant(scene)
+def delete_vrf(context: FaultContext) -> None:
+    node, tenant = _node(context), _tenant(context)
     node.kernel.kernel._delete_link(f"vrf{tenant}")
-    scene.for_s(6.0, 9.0, lambda: node.add_vrf(tenant))
+    context.after_random_delay(6.0, 9.0, lambda: node.add_vrf(tenant))
 
 
-def kill_compute_agent(scene: Scene) -> None:
-    node = _node(scene)
+def kill_compute_agent(context: FaultContext) -> None:
+    node = _node(context)
     node.kill()
-    scene.for_s(2.0, 8.0, node.start)
+    context.after_random_delay(2.0, 8.0, node.start)
 
 
-def reboot_compute_node(scene: Scene) -> None:
-    node = _node(scene)
+def reboot_compute_node(context: FaultContext) -> None:
+    node = _node(context)
     node.cut_power()
-    scene.for_s(1.0, 8.0, node.power_on)
+    context.after_random_delay(1.0, 8.0, node.power_on)
 
 
-def partition_compute_node(scene: Scene) -> None:
-    line = _node(scene).line
+def partition_compute_node(context: FaultContext) -> None:
+    line = _node(context).line
     line.cut = True
-    scene.for_s(1.0, 8.0, lambda: setattr(line, "cut", False))
+    context.after_random_delay(1.0, 8.0, lambda: setattr(line, "cut", False))
 
 
 EGRESS_STEPS = {

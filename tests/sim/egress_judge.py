@@ -4,12 +4,12 @@ from collections import defaultdict
 from itertools import pairwise
 
 from fsm import segments
-from fsm.invariants import TARGET_STATES, Assignment, changes_are_recorded, converged, one_translator
+from fsm.invariants import TARGET_STATES, Assignment, check_changes_recorded, check_converged, check_single_translator
 from fsm.policy.table import CONFIRMED, POLICY
 from fsm.records import EgressPolicySpec, EgressReport, HistoryEntry, NetworkGatewaySpec
 from orchestrator.agents.node.egress_state import DEVICE
 from orchestrator.store.records import decode
-from tests.sim.judge import KEYS, Judge
+from tests.sim.judge import KEYS, InvariantChecker
 
 POLICIES, GATEWAYS = (f"{KEYS.specs_prefix}{kind}/" for kind in ("NetworkEgressPolicy", "NetworkGateway"))
 FALSE_REPORT_S = 15.0
@@ -22,10 +22,10 @@ def default_routes(node):
 
 
 def encap(gateway):
-    return f"seg6 {segments.sid(gateway.locator, segments.OUT_IPV4)}"
+    return f"seg6 {segments.sid(gateway.locator, segments.EGRESS_IPV4)}"
 
 
-class EgressJudge(Judge):
+class EgressChecker(InvariantChecker):
     def __init__(self, world, loop):
         super().__init__(world, loop)
         self._policies, self._encaps, self._false_since_s = {}, {}, {}
@@ -34,8 +34,8 @@ class EgressJudge(Judge):
         self._holders = set()
         """(pool, epoch, gateway) of every recorded pool transition."""
 
-    def wrote(self, writer, guards, revision, changes):
-        super().wrote(writer, guards, revision, changes)
+    def on_commit(self, writer, guards, revision, changes):
+        super().on_commit(writer, guards, revision, changes)
         for change in changes:
             if change.key.startswith(POLICIES):
                 before = self._policies.pop(change.key, None)
@@ -59,38 +59,38 @@ class EgressJudge(Judge):
         new = [entry for entry in after.history if before is None or entry not in before.history]
         self._assigned[after.name] |= {entry.gateway for entry in new}
         steps = {(entry.event, entry.from_state, entry.to_state) for entry in new}
-        self.say(f"S6: {after.name}: {step} is not in the table" for step in steps - POLICY.steps)
+        self.report(f"S6: {after.name}: {step} is not in the table" for step in steps - POLICY.transitions)
         path = [before.gateway if before else "", *(entry.gateway for entry in new)]
         recorded = [
             (after.name, old, now)
             for (old, now), entry in zip(pairwise(path), new, strict=True)
             if entry.event in ("Reassigned", "Recreated") or not old
         ]
-        self.say(changes_are_recorded([Assignment(after.name, each) for each in (*path, after.gateway)], recorded))
+        self.report(check_changes_recorded([Assignment(after.name, each) for each in (*path, after.gateway)], recorded))
 
     def _translators(self):
         """By pool, the gateways that the fabric sends new flows to: those that announce the highest epoch."""
         claims = defaultdict(dict)
         for name, host in self._world.gateways.items():
             for pool in host.bird.announced.pools if host.bird.announced and host.bird.alive else ():
-                if pool.serves:
-                    claims[pool.pool][name] = pool.serves
+                if pool.egress_epoch:
+                    claims[pool.pool][name] = pool.egress_epoch
         return {pool: {n: e for n, e in found.items() if e == max(found.values())} for pool, found in claims.items()}
 
-    def look(self):
-        super().look()
+    def check(self):
+        super().check()
         translators = self._translators()
-        self.say(one_translator(translators))
+        self.report(check_single_translator(translators))
         claimed = {(pool, epoch, name) for pool, found in translators.items() for name, epoch in found.items()}
-        self.say(f"S6: {claim} is announced with no transition" for claim in claimed - self._holders)
+        self.report(f"S6: {claim} is announced with no transition" for claim in claimed - self._holders)
         false = set()
         for name, node in self._world.nodes.items():
             for tenant, route in default_routes(node).items():
                 if self._encaps.get(route) not in self._assigned[f"team.p{tenant}"]:
-                    self.say([f"S6: {name} routes tenant {tenant} by {route} with no transition"])
+                    self.report([f"S6: {name} routes tenant {tenant} by {route} with no transition"])
             false |= {f"report: {name} confirms {vpc}, which has no route" for vpc in self._falsely_confirmed(node)}
         self._false_since_s = {text: self._false_since_s.get(text, self._loop.now) for text in false}
-        self.say(text for text, since_s in self._false_since_s.items() if self._loop.now - since_s > FALSE_REPORT_S)
+        self.report(text for text, since_s in self._false_since_s.items() if self._loop.now - since_s > FALSE_REPORT_S)
 
     def _falsely_confirmed(self, node):
         kv = self._world.etcd.items.get(KEYS.observed("node", node.name, "egress", "node"))
@@ -121,4 +121,4 @@ class EgressJudge(Judge):
                 wanted |= {f"{name}: route of {tenant}": encap(gateways[assigned]) for name in nodes}
             else:
                 wanted[policy.name] = "Orphaned" if assigned else "assigned" if gateways else "Pending"
-        return converged(wanted, actual)
+        return check_converged(wanted, actual)

@@ -31,14 +31,14 @@ from orchestrator.store.port import (
     check_txn,
 )
 from tests.contract.store.fake import FakeEtcd
-from tests.sim.virtual_time import NOBODY, VirtualClock, VirtualLoop
+from tests.sim.virtual_time import NO_PROCESS, VirtualClock, VirtualLoop
 
 Backup = tuple[int, dict[str, KeyValue], dict[int, tuple[int, float]]]
 """Revision, keys and leases."""
-PATIENCE_S = 2.0
+REQUEST_TIMEOUT_S = 2.0
 """How long a client waits for an answer."""
-SIGN_OF_LIFE_S = 0.5
-LEAST_TTL_S = 2
+PROGRESS_INTERVAL_S = 0.5
+MIN_TTL_S = 2
 
 
 class OnWrite(Protocol):
@@ -47,7 +47,7 @@ class OnWrite(Protocol):
 
 
 @dataclass
-class Line:
+class EtcdLink:
     """The network between a host and etcd."""
 
     cut: bool = False
@@ -100,12 +100,12 @@ class SimEtcd(FakeEtcd):
 
     def grant(self, ttl_s: int) -> Grant:
         self._next_lease += 1
-        ttl_s = max(ttl_s, LEAST_TTL_S)
+        ttl_s = max(ttl_s, MIN_TTL_S)
         self.leases[self._next_lease] = (ttl_s, self.loop.now + ttl_s)
-        self.loop.call_later(ttl_s, self._look_at_lease, self._next_lease, context=NOBODY)
+        self.loop.call_later(ttl_s, self._check_lease, self._next_lease, context=NO_PROCESS)
         return Grant(self._next_lease, ttl_s)
 
-    def _look_at_lease(self, lease: int) -> None:
+    def _check_lease(self, lease: int) -> None:
         if lease not in self.leases:
             return
         ttl_s, until = self.leases[lease]
@@ -115,7 +115,7 @@ class SimEtcd(FakeEtcd):
         if until - self.loop.now <= 1e-9:  # its holder did not renew it
             self.end_lease(lease)
         else:
-            self.loop.call_at(until, self._look_at_lease, lease, context=NOBODY)
+            self.loop.call_at(until, self._check_lease, lease, context=NO_PROCESS)
 
     def elect(self, seconds: float) -> None:
         """Lose the leader: another one is there after that time."""
@@ -131,7 +131,7 @@ class SimEtcd(FakeEtcd):
         self.log, self.compacted = [], self.revision + 1
         self.leases = {lease: (ttl_s, self.loop.now + ttl_s) for lease, (ttl_s, _) in leases.items()}
         for lease in leases:
-            self._look_at_lease(lease)
+            self._check_lease(lease)
         for watch in self.watches:
             watch.broken = True
 
@@ -165,12 +165,12 @@ class Watch:
         late_s = 0.0 if self.prefix.endswith("/leader") else client.line.late_s
         when = max(self.last_s + 1e-6, client.server.loop.now + client.trip_s() + late_s)
         self.last_s = when
-        client.server.loop.call_at(when, self._arrive, revision, mine, context=NOBODY)
+        client.server.loop.call_at(when, self._arrive, revision, mine, context=NO_PROCESS)
 
     def _arrive(self, revision: int, mine: tuple[Change, ...]) -> None:
         if self.client.line.deaf or revision < self.due:
             return
-        if not self.client.hears:
+        if not self.client.can_receive:
             self.missed = True
         elif not self.missed:
             self.arrived.append(mine)
@@ -181,11 +181,11 @@ class Watch:
         if self.waiter is not None and not self.waiter.done():
             self.waiter.set_result(None)
 
-    def _sign(self) -> None:
+    def _notify_progress(self) -> None:
         """Send a progress notification if one is due, or reschedule the timer."""
-        loop, due_s = self.client.server.loop, self.waits_since_s + SIGN_OF_LIFE_S
+        loop, due_s = self.client.server.loop, self.waits_since_s + PROGRESS_INTERVAL_S
         if loop.now < due_s:
-            loop.call_at(due_s, self._sign, context=NOBODY)
+            loop.call_at(due_s, self._notify_progress, context=NO_PROCESS)
         else:
             self.timed = False
             self.wake()
@@ -193,13 +193,13 @@ class Watch:
     async def next(self) -> tuple[Change, ...] | None:
         """What has arrived, nothing as a sign of life, or None while the line is cut."""
         server = self.client.server
-        if not self.arrived and not (self.missed and self.client.hears):
+        if not self.arrived and not (self.missed and self.client.can_receive):
             self.waiter, self.waits_since_s = server.loop.create_future(), server.loop.now
             if not self.timed:
                 self.timed = True
-                server.loop.call_later(SIGN_OF_LIFE_S, self._sign, context=NOBODY)
+                server.loop.call_later(PROGRESS_INTERVAL_S, self._notify_progress, context=NO_PROCESS)
             await self.waiter
-        if self.client.hears:
+        if self.client.can_receive:
             if self.broken:
                 at = f"the store is at revision {server.revision}, the watch of {self.prefix} at {self.due}"
                 raise StoreChanged(at)
@@ -207,7 +207,7 @@ class Watch:
                 self._resume()
         if self.arrived:
             return self.arrived.pop(0)
-        return () if self.client.hears else None
+        return () if self.client.can_receive else None
 
     def _resume(self) -> None:
         """Resume the watch after the last delivered revision."""
@@ -223,7 +223,7 @@ class Watch:
 class SimStore:
     """The port `Store` for one process."""
 
-    def __init__(self, server: SimEtcd, name: str, line: Line) -> None:
+    def __init__(self, server: SimEtcd, name: str, line: EtcdLink) -> None:
         self.server, self.name, self.line = server, name, line
 
     @property
@@ -231,7 +231,7 @@ class SimStore:
         return self.server.up and not self.line.cut
 
     @property
-    def hears(self) -> bool:
+    def can_receive(self) -> bool:
         """Whether anything comes from the servers."""
         return self.connected and not self.line.mute
 
@@ -259,19 +259,19 @@ class SimStore:
             if not server.up:
                 return
             if loop.now < server.elects_until:
-                loop.call_at(server.elects_until + 0.001, arrive, context=NOBODY)
+                loop.call_at(server.elects_until + 0.001, arrive, context=NO_PROCESS)
                 return
             try:
                 value = act()
             except StoreError as error:
                 value = error
-            if fate >= 0.08 and self.hears:
-                loop.call_later(back_s, give, (value,), context=NOBODY)
+            if fate >= 0.08 and self.can_receive:
+                loop.call_later(back_s, give, (value,), context=NO_PROCESS)
 
         if fate >= 0.04 and not self.line.void:
             longer_s = 3.0 * server.random.random() if fate < 0.06 else 0.0  # on its way for longer than anybody waits
-            loop.call_later(self.trip_s() + longer_s, arrive, context=NOBODY)
-        timer = loop.call_later(PATIENCE_S, give, None, context=NOBODY)
+            loop.call_later(self.trip_s() + longer_s, arrive, context=NO_PROCESS)
+        timer = loop.call_later(REQUEST_TIMEOUT_S, give, None, context=NO_PROCESS)
         value = await answer
         timer.cancel()
         if value is None:
@@ -311,7 +311,7 @@ class SimStore:
 
         if self.line.loses:
             self.line.loses -= 1
-            await VirtualClock(server.loop).sleep(PATIENCE_S)
+            await VirtualClock(server.loop).sleep(REQUEST_TIMEOUT_S)
             raise Indeterminate("no answer")
         result: TxnResult = await self._call(act, True)
         return result

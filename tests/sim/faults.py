@@ -13,231 +13,233 @@ from tests.sim.installation import Installation
 
 
 @dataclass
-class Scene:
+class FaultContext:
     """The context of one fault: its pool and its own random generator.
 
-    `whom` fixes the victim: owner, target, edge, leader or follower. `lasting` scales the duration.
+    `victim` fixes the victim: owner, target, edge, leader or follower. `duration_scale` scales the duration.
     """
 
     world: Installation
     random: Random
     pool: str
-    whom: str = ""
-    lasting: float = 1.0
+    victim: str = ""
+    duration_scale: float = 1.0
 
     def gateway(self) -> GatewayHost:
         """Most often the one that carries the pool, or that shall carry it."""
         record, gateways = self.world.record(self.pool), self.world.gateways
         owner, target = (record.owner, record.target or record.standby) if record is not None else (None, None)
         likely = [gateways[name] for name in (owner, target) if name in gateways]
-        exact = gateways.get({"owner": owner, "target": target}.get(self.whom) or "")
+        exact = gateways.get({"owner": owner, "target": target}.get(self.victim) or "")
         return exact or self.random.choice([*likely[:1], *likely, self.random.choice(list(gateways.values()))])
 
     def edge(self) -> EdgeHost:
         edges = list(self.world.edges.values())
-        return edges[0] if self.whom == "edge" else self.random.choice(edges)
+        return edges[0] if self.victim == "edge" else self.random.choice(edges)
 
     def orchestrator(self) -> OrchestratorHost:
         """Most often the leader."""
         every, leader = list(self.world.orchestrators.values()), self.world.leader
-        if self.whom == "follower":
+        if self.victim == "follower":
             return next(host for host in every if host is not leader)
-        return leader if leader and (self.whom or self.random.random() < 0.6) else self.random.choice(every)
+        return leader if leader and (self.victim or self.random.random() < 0.6) else self.random.choice(every)
 
     def host(self) -> Host:
-        if self.whom in ("leader", "follower"):
+        if self.victim in ("leader", "follower"):
             return self.orchestrator()
-        if self.whom:
-            return self.edge() if self.whom == "edge" else self.gateway()
+        if self.victim:
+            return self.edge() if self.victim == "edge" else self.gateway()
         return self.random.choice([self.gateway, self.edge, self.orchestrator])()
 
-    def for_s(self, least: float, most: float, heal: Callable[[], object]) -> None:
+    def after_random_delay(self, min_s: float, max_s: float, heal: Callable[[], object]) -> None:
         """Heal it after so many seconds."""
-        self.world.later(self.lasting * self.random.uniform(least, most), heal)
+        self.world.later(self.duration_scale * self.random.uniform(min_s, max_s), heal)
 
 
-Fault = Callable[[Scene], object]
+Fault = Callable[[FaultContext], object]
 
 # ---- processes ---------------------------------------------------------------------------------------------------
 
 
-def _killed(scene: Scene, host: Host) -> None:
+def _killed(context: FaultContext, host: Host) -> None:
     """Kill the daemon at a random await, and restart it after a random delay."""
-    host.doom(scene.random.choice((0, scene.random.randrange(40))))
-    scene.for_s(0.0, scene.random.choice((0.2, 5.0)), host.restart)
+    host.kill_after(context.random.choice((0, context.random.randrange(40))))
+    context.after_random_delay(0.0, context.random.choice((0.2, 5.0)), host.restart)
 
 
-def kill_agent(scene: Scene) -> None:
-    _killed(scene, scene.host() if scene.whom else scene.random.choice([scene.gateway, scene.edge])())
+def kill_agent(context: FaultContext) -> None:
+    _killed(context, context.host() if context.victim else context.random.choice([context.gateway, context.edge])())
 
 
-def kill_orchestrator(scene: Scene) -> None:
-    _killed(scene, scene.orchestrator())
+def kill_orchestrator(context: FaultContext) -> None:
+    _killed(context, context.orchestrator())
 
 
-def kill_all_orchestrators(scene: Scene) -> None:
-    for host in scene.world.orchestrators.values():
+def kill_all_orchestrators(context: FaultContext) -> None:
+    for host in context.world.orchestrators.values():
         host.kill()
-        scene.for_s(1.0, 8.0, host.start)
+        context.after_random_delay(1.0, 8.0, host.start)
 
 
-def stuck_leader(scene: Scene) -> None:
+def stuck_leader(context: FaultContext) -> None:
     """The loop that decides stands still, for good; all else in that process goes on."""
-    if not any(host.stuck for host in scene.world.orchestrators.values()):
-        scene.orchestrator().stuck = True
+    if not any(host.stuck for host in context.world.orchestrators.values()):
+        context.orchestrator().stuck = True
 
 
-def terminate(scene: Scene) -> None:
+def terminate(context: FaultContext) -> None:
     """SIGTERM: a leader resigns, a gateway hands over."""
-    scene.host().asked.set()
+    context.host().shutdown.set()
 
 
-def freeze(scene: Scene) -> None:
-    host = scene.host()
+def freeze(context: FaultContext) -> None:
+    host = context.host()
     host.freeze()
-    scene.for_s(0.2, 6.0, host.thaw)
+    context.after_random_delay(0.2, 6.0, host.thaw)
 
 
-def forget(scene: Scene) -> None:
+def forget(context: FaultContext) -> None:
     """The edge agent begins without its disk, while its kernel stands."""
-    edge = scene.edge()
+    edge = context.edge()
     edge.kill()
-    edge.forget()
-    scene.for_s(0.0, 2.0, edge.start)
+    edge.wipe_disk()
+    context.after_random_delay(0.0, 2.0, edge.start)
 
 
 # ---- machines ----------------------------------------------------------------------------------------------------
 
 
-def power_cut(scene: Scene) -> None:
-    gateway = scene.gateway()
+def power_cut(context: FaultContext) -> None:
+    gateway = context.gateway()
     gateway.cut_power()
-    scene.for_s(1.0, 9.0, gateway.power_on)
+    context.after_random_delay(1.0, 9.0, gateway.power_on)
 
 
-def dark(scene: Scene) -> None:
+def dark(context: FaultContext) -> None:
     """Cut the power of all gateways at once."""
-    for gateway in scene.world.gateways.values():
+    for gateway in context.world.gateways.values():
         gateway.cut_power()
-        scene.for_s(2.0, 7.0, gateway.power_on)
+        context.after_random_delay(2.0, 7.0, gateway.power_on)
 
 
-def power_cut_of_all(scene: Scene) -> None:
+def power_cut_of_all(context: FaultContext) -> None:
     """All gateways, one after the other."""
-    for gateway in scene.world.gateways.values():
-        scene.for_s(0.0, 1.5, gateway.cut_power)
-        scene.for_s(3.0, 9.0, gateway.power_on)
+    for gateway in context.world.gateways.values():
+        context.after_random_delay(0.0, 1.5, gateway.cut_power)
+        context.after_random_delay(3.0, 9.0, gateway.power_on)
 
 
-def edge_reboot(scene: Scene) -> None:
-    edge = scene.edge()
+def edge_reboot(context: FaultContext) -> None:
+    edge = context.edge()
     edge.cut_power()
-    scene.for_s(0.5, 4.0, edge.power_on)
+    context.after_random_delay(0.5, 4.0, edge.power_on)
 
 
-def bird_killed(scene: Scene) -> None:
-    host: AgentHost = scene.edge() if scene.whom == "edge" else scene.random.choice([scene.gateway, scene.edge])()
+def bird_killed(context: FaultContext) -> None:
+    host: AgentHost = (
+        context.edge() if context.victim == "edge" else context.random.choice([context.gateway, context.edge])()
+    )
     host.bird.stop()
     bird = host.bird
-    scene.for_s(0.5, 4.0, lambda: bird.start(scene.world.number()))
+    context.after_random_delay(0.5, 4.0, lambda: bird.start(context.world.number()))
 
 
-def disk_full(scene: Scene) -> None:
-    host = scene.host()
+def disk_full(context: FaultContext) -> None:
+    host = context.host()
     host.disk_full = True
-    scene.for_s(0.5, 6.0, lambda: setattr(host, "disk_full", False))
+    context.after_random_delay(0.5, 6.0, lambda: setattr(host, "disk_full", False))
 
 
-def disk_slow(scene: Scene) -> None:
-    host = scene.host()
-    host.disk_s = scene.random.choice((0.05, 0.5, 3.0))
-    scene.for_s(0.5, 6.0, lambda: setattr(host, "disk_s", 0.0005))
+def disk_slow(context: FaultContext) -> None:
+    host = context.host()
+    host.disk_s = context.random.choice((0.05, 0.5, 3.0))
+    context.after_random_delay(0.5, 6.0, lambda: setattr(host, "disk_s", 0.0005))
 
 
-def disk_stops(scene: Scene) -> None:
+def disk_stops(context: FaultContext) -> None:
     """An edge's disk does not answer any more, and then it does."""
-    edge = scene.edge()
+    edge = context.edge()
     edge.disk_s = 4.0  # half as much again at most, and what has begun goes on so long: a look comes every 10 s
-    scene.for_s(0.5, 6.0, lambda: setattr(edge, "disk_s", 0.0005))
+    context.after_random_delay(0.5, 6.0, lambda: setattr(edge, "disk_s", 0.0005))
 
 
-def kernel_slow(scene: Scene) -> None:
-    edge = scene.edge()
-    edge.kernel_s = scene.random.choice((0.01, 0.2, 0.6))
-    scene.for_s(0.5, 6.0, lambda: setattr(edge, "kernel_s", 0.0))
+def kernel_slow(context: FaultContext) -> None:
+    edge = context.edge()
+    edge.kernel_s = context.random.choice((0.01, 0.2, 0.6))
+    context.after_random_delay(0.5, 6.0, lambda: setattr(edge, "kernel_s", 0.0))
 
 
-def kernel_refuses(scene: Scene) -> None:
+def kernel_refuses(context: FaultContext) -> None:
     """An edge's kernel takes no change."""
-    kernel = scene.edge().kernel
+    kernel = context.edge().kernel
     kernel.failing = KernelRefused(errno.ENOBUFS, "any change")
-    scene.for_s(0.5, 5.0, lambda: setattr(kernel, "failing", None))
+    context.after_random_delay(0.5, 5.0, lambda: setattr(kernel, "failing", None))
 
 
-def flush(scene: Scene) -> None:
+def flush(context: FaultContext) -> None:
     """Somebody types `ip route flush proto 77` on an edge."""
-    edge = scene.edge()
+    edge = context.edge()
     state = edge.kernel.state
     ours = {route for route in state.routes if route.table == TABLE_MAIN and route.protocol == ROUTE_PROTOCOL}
-    edge.kernel.take(ours)
+    edge.kernel.remove_routes(ours)
     edge.found = frozenset()
     if edge.removals is not None and edge.process is not None:
-        tell = edge.removals.tell
+        tell = edge.removals.notify
         edge.loop.call_later(0.0005, lambda: tell(Removal("a route")), context=edge.removals.context)
 
 
-def clock_set(scene: Scene) -> None:
+def clock_set(context: FaultContext) -> None:
     """Somebody sets the time of day."""
-    scene.world.wall_offset_ms += scene.random.choice((-1, 1)) * scene.random.randrange(10**7)
+    context.world.wall_offset_ms += context.random.choice((-1, 1)) * context.random.randrange(10**7)
 
 
 # ---- wires -------------------------------------------------------------------------------------------------------
 
 
-def _cut(scene: Scene, pairs: set[tuple[str, str]]) -> None:
-    scene.world.wires.cut |= pairs
-    scene.world.wires.changed()
+def _cut(context: FaultContext, pairs: set[tuple[str, str]]) -> None:
+    context.world.wires.cut |= pairs
+    context.world.wires.changed()
 
     def heal() -> None:
-        scene.world.wires.cut -= pairs
-        scene.world.wires.changed()
+        context.world.wires.cut -= pairs
+        context.world.wires.changed()
 
-    scene.for_s(0.1, 8.0, heal)
-
-
-def link_cut(scene: Scene) -> None:
-    edge, gateway = scene.edge().name, scene.gateway().name
-    _cut(scene, {(edge, gateway), (gateway, edge)})
+    context.after_random_delay(0.1, 8.0, heal)
 
 
-def one_way_cut(scene: Scene) -> None:
-    pair = (scene.edge().name, scene.gateway().name)
-    _cut(scene, {pair if scene.random.random() < 0.5 else pair[::-1]})
+def link_cut(context: FaultContext) -> None:
+    edge, gateway = context.edge().name, context.gateway().name
+    _cut(context, {(edge, gateway), (gateway, edge)})
 
 
-def deaf_gateway(scene: Scene) -> None:
+def one_way_cut(context: FaultContext) -> None:
+    pair = (context.edge().name, context.gateway().name)
+    _cut(context, {pair if context.random.random() < 0.5 else pair[::-1]})
+
+
+def deaf_gateway(context: FaultContext) -> None:
     """For ten seconds nothing reaches a gateway, while all that it sends arrives."""
-    wires, pair = scene.world.wires, (scene.edge().name, scene.gateway().name)
+    wires, pair = context.world.wires, (context.edge().name, context.gateway().name)
     wires.cut.add(pair)
     wires.changed()
-    scene.world.later(10.0, lambda: (wires.cut.discard(pair), wires.changed()))
+    context.world.later(10.0, lambda: (wires.cut.discard(pair), wires.changed()))
 
 
-def blip(scene: Scene) -> None:
+def blip(context: FaultContext) -> None:
     """The uplink that all gateways share drops everything for a moment. They return one by one."""
-    wires, length_s = scene.world.wires, scene.random.choice((0.3, 1.0, 1.0, 2.0))
+    wires, length_s = context.world.wires, context.random.choice((0.3, 1.0, 1.0, 2.0))
     for gateway in wires.gateways:
         pairs = {pair for edge in wires.edges for pair in ((edge, gateway), (gateway, edge))}
         wires.cut |= pairs
-        back_s = length_s * scene.random.uniform(1.0, 2.0)
-        scene.world.later(back_s, lambda pairs=pairs: (wires.cut.difference_update(pairs), wires.changed()))
+        back_s = length_s * context.random.uniform(1.0, 2.0)
+        context.world.later(back_s, lambda pairs=pairs: (wires.cut.difference_update(pairs), wires.changed()))
     wires.changed()
 
 
-def saturate(scene: Scene) -> None:
+def saturate(context: FaultContext) -> None:
     """Bulk traffic fills one direction of a gateway's uplink: slow start overshoots, then the queue stays full."""
-    world, wires, gateway = scene.world, scene.world.wires, scene.gateway().name
-    queue = getattr(wires.uplinks[gateway], scene.random.choice(("up", "down")))
+    world, wires, gateway = context.world, context.world.wires, context.gateway().name
+    queue = getattr(wires.uplinks[gateway], context.random.choice(("up", "down")))
 
     def offer(load: float) -> None:
         queue.advance(world.loop.now)
@@ -248,15 +250,15 @@ def saturate(scene: Scene) -> None:
         wires.starved.discard(gateway)
         wires.changed()
 
-    offer(scene.random.choice((2.0, 10.0)))
-    queue.depth_s = scene.random.choice((0.4, 1.0))
-    world.later(queue.depth_s / (queue.load - 1) + 1.0, lambda: offer(scene.random.choice((1.02, 1.2))))
+    offer(context.random.choice((2.0, 10.0)))
+    queue.depth_s = context.random.choice((0.4, 1.0))
+    world.later(queue.depth_s / (queue.load - 1) + 1.0, lambda: offer(context.random.choice((1.02, 1.2))))
     world.later(0.15, lambda: (wires.starved.add(gateway), wires.changed()))
-    scene.for_s(4.0, 8.0, heal)
+    context.after_random_delay(4.0, 8.0, heal)
 
 
-def lan_cut(scene: Scene) -> None:
-    gateway, wires = scene.gateway().name, scene.world.wires
+def lan_cut(context: FaultContext) -> None:
+    gateway, wires = context.gateway().name, context.world.wires
     wires.lan_cut.add(gateway)
     wires.changed()
 
@@ -264,115 +266,115 @@ def lan_cut(scene: Scene) -> None:
         wires.lan_cut.discard(gateway)
         wires.changed()
 
-    scene.for_s(0.5, 8.0, heal)
+    context.after_random_delay(0.5, 8.0, heal)
 
 
-def forwards_nothing(scene: Scene) -> None:
+def forwards_nothing(context: FaultContext) -> None:
     """A gateway keeps its sessions but forwards nothing."""
-    gateway = scene.gateway()
-    gateway.let_pass(False)
-    scene.for_s(0.5, 8.0, lambda: gateway.let_pass(True))
+    gateway = context.gateway()
+    gateway.set_forwarding(False)
+    context.after_random_delay(0.5, 8.0, lambda: gateway.set_forwarding(True))
 
 
 # ---- etcd and the way there --------------------------------------------------------------------------------------
 
 
-def _line(scene: Scene, name: str, value: object, most_s: float) -> None:
-    line = scene.host().line
+def _line(context: FaultContext, name: str, value: object, most_s: float) -> None:
+    line = context.host().line
     healthy = getattr(line, name)
     setattr(line, name, value)
-    least_s = 2.0 if scene.whom else 0.2  # what was aimed at has to happen meanwhile
-    scene.for_s(least_s, most_s, lambda: setattr(line, name, type(healthy)()))
+    least_s = 2.0 if context.victim else 0.2  # what was aimed at has to happen meanwhile
+    context.after_random_delay(least_s, most_s, lambda: setattr(line, name, type(healthy)()))
 
 
-def store_cut(scene: Scene) -> None:
-    _line(scene, "cut", True, 8.0)
+def store_cut(context: FaultContext) -> None:
+    _line(context, "cut", True, 8.0)
 
 
-def store_mute(scene: Scene) -> None:
+def store_mute(context: FaultContext) -> None:
     """What is sent to etcd arrives, and no answer comes back."""
-    _line(scene, "mute", True, 6.0)
+    _line(context, "mute", True, 6.0)
 
 
-def store_void(scene: Scene) -> None:
+def store_void(context: FaultContext) -> None:
     """Requests to etcd are lost, but watch events still arrive."""
-    _line(scene, "void", True, 4.0)
+    _line(context, "void", True, 4.0)
 
 
-def transaction_lost(scene: Scene) -> None:
+def transaction_lost(context: FaultContext) -> None:
     """Drop one host's next etcd transaction."""
-    scene.host().line.loses += 1
+    context.host().line.loses += 1
 
 
-def store_lossy(scene: Scene) -> None:
-    _line(scene, "lossy", True, 8.0)
+def store_lossy(context: FaultContext) -> None:
+    _line(context, "lossy", True, 8.0)
 
 
-def store_deaf(scene: Scene) -> None:
-    _line(scene, "deaf", True, 15.0)
+def store_deaf(context: FaultContext) -> None:
+    _line(context, "deaf", True, 15.0)
 
 
-def store_late(scene: Scene) -> None:
+def store_late(context: FaultContext) -> None:
     """Delay one host's watch events."""
-    _line(scene, "late_s", 4.0 if scene.whom else scene.random.choice((0.2, 1.0, 4.0)), 8.0)
+    _line(context, "late_s", 4.0 if context.victim else context.random.choice((0.2, 1.0, 4.0)), 8.0)
 
 
-def compaction(scene: Scene) -> None:
+def compaction(context: FaultContext) -> None:
     """Compact etcd while a host is disconnected."""
-    line, etcd = scene.host().line, scene.world.etcd
+    line, etcd = context.host().line, context.world.etcd
     line.cut = True
-    scene.world.later(1.0, lambda: etcd.compact(etcd.revision))
-    scene.for_s(1.1, 3.0, lambda: setattr(line, "cut", False))
+    context.world.later(1.0, lambda: etcd.compact(etcd.revision))
+    context.after_random_delay(1.1, 3.0, lambda: setattr(line, "cut", False))
 
 
-def lease_ends(scene: Scene) -> None:
+def lease_ends(context: FaultContext) -> None:
     """Expire one host's lease."""
-    etcd, name = scene.world.etcd, scene.host().name
+    etcd, name = context.world.etcd, context.host().name
     for lease in sorted({kv.lease for key, kv in etcd.items.items() if kv.lease and key.endswith(f"/{name}")}):
         etcd.end_lease(lease)
 
 
-def etcd_elects(scene: Scene) -> None:
-    scene.world.etcd.elect(scene.random.uniform(0.2, 4.0))
+def etcd_elects(context: FaultContext) -> None:
+    context.world.etcd.elect(context.random.uniform(0.2, 4.0))
 
 
-def etcd_down(scene: Scene) -> None:
-    etcd = scene.world.etcd
+def etcd_down(context: FaultContext) -> None:
+    etcd = context.world.etcd
     etcd.up = False
-    scene.for_s(0.5, 8.0, lambda: setattr(etcd, "up", True))
+    context.after_random_delay(0.5, 8.0, lambda: setattr(etcd, "up", True))
 
 
-def etcd_slow(scene: Scene) -> None:
-    etcd = scene.world.etcd
-    etcd.slow_s = scene.random.choice((0.02, 0.3, 1.5))
-    scene.for_s(1.0, 5.0, lambda: setattr(etcd, "slow_s", 0.0))
+def etcd_slow(context: FaultContext) -> None:
+    etcd = context.world.etcd
+    etcd.slow_s = context.random.choice((0.02, 0.3, 1.5))
+    context.after_random_delay(1.0, 5.0, lambda: setattr(etcd, "slow_s", 0.0))
 
 
-def restore(scene: Scene) -> None:
+def restore(context: FaultContext) -> None:
     """A backup is put back. Everybody refuses it, until the operator accepts it."""
-    world = scene.world
+    world = context.world
     backup = world.etcd.backup()
-    scene.for_s(0.5, 5.0, lambda: world.restore(backup))
+    context.after_random_delay(0.5, 5.0, lambda: world.restore(backup))
 
 
-def _reinstall_edges(scene: Scene) -> None:
-    for edge in scene.world.edges.values():
+def _reinstall_edges(context: FaultContext) -> None:
+    for edge in context.world.edges.values():
         edge.cut_power()
-        edge.forget()
-        scene.for_s(0.5, 4.0, edge.power_on)
+        edge.wipe_disk()
+        context.after_random_delay(0.5, 4.0, edge.power_on)
 
 
-def wipe(scene: Scene) -> None:
+def wipe(context: FaultContext) -> None:
     """The edges and etcd are installed anew, so nobody knows the highest epoch. The operator accepts the store."""
-    _reinstall_edges(scene)
-    scene.world.restore((1, {}, {}))
+    _reinstall_edges(context)
+    context.world.restore((1, {}, {}))
 
 
-def rebuild(scene: Scene) -> None:
+def rebuild(context: FaultContext) -> None:
     """`bgplb backup`; later the edges and etcd are lost, and `bgplb restore` follows. Nobody accepts the store."""
-    world = scene.world
+    world = context.world
     backup = world.server_backup()
-    scene.for_s(0.5, 5.0, lambda: (_reinstall_edges(scene), world.restore_server(backup)))
+    context.after_random_delay(0.5, 5.0, lambda: (_reinstall_edges(context), world.restore_server(backup)))
 
 
 FAULTS: dict[str, Fault] = {

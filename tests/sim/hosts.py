@@ -8,9 +8,9 @@ from types import SimpleNamespace
 from typing import Any, TypeVar
 
 from dataplane.model import TABLE_MAIN, Route
-from fsm.invariants import Obeyed
-from orchestrator.agents.edge.controller import PoolSteering
-from orchestrator.agents.node.controller import PoolAnswers
+from fsm.invariants import AppliedEpoch
+from orchestrator.agents.edge.controller import EdgePoolController
+from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.orchestrator import OrchestratorConfig
@@ -18,10 +18,10 @@ from orchestrator.daemon import process
 from orchestrator.daemon.state_file import StateFileError
 from orchestrator.wiring import agents, orchestrator
 from tests.agents.fakes import key_of
-from tests.sim.etcd import Line, SimStore
+from tests.sim.etcd import EtcdLink, SimStore
 from tests.sim.machines import Bird, Kernel, Tunnels
-from tests.sim.senses import Lan, Probe, Removals, Signals
-from tests.sim.virtual_time import Fate, Process, VirtualClock
+from tests.sim.senses import Probe, SimLanProbe, SimRemovalMonitor, SimRouteEvents
+from tests.sim.virtual_time import Process, ProcessState, VirtualClock
 
 T = TypeVar("T")
 
@@ -40,7 +40,7 @@ class Host:
         self.world, self.name, self.lan_address = world, name, lan
         self.loop, self.wires, self.random = world.loop, world.wires, world.random
         self.clock = VirtualClock(self.loop, self.random.uniform(0, 1e5), 1 + self.random.uniform(-1e-4, 1e-4))
-        self.line = Line()
+        self.line = EtcdLink()
         self.store: SimStore | None = None
         self.folder: Path = world.folder / name
         self.disk_s, self.disk_full = 0.0005, False
@@ -48,9 +48,9 @@ class Host:
         """Up to so long takes each change of the kernel."""
         self.powered = True
         self.process: Process | None = None
-        self.lives = 0
+        self.starts = 0
         self.thawed_s = 0.0
-        self.asked = asyncio.Event()
+        self.shutdown = asyncio.Event()
         """Set by SIGTERM."""
         self.public_key = key_of(f"{name}-0")
 
@@ -64,7 +64,7 @@ class Host:
             raise StateFileError("no space left on device")
         return work()
 
-    def forget(self) -> None:
+    def wipe_disk(self) -> None:
         """Lose the disk, the private key on it included."""
         shutil.rmtree(self.folder, ignore_errors=True)
         self.public_key = key_of(f"{self.name}-{self.world.number()}")
@@ -97,13 +97,13 @@ class Host:
     def start(self) -> None:
         """Let systemd start it, if it does not run."""
         if self.process is None and self.powered:
-            self.lives += 1
-            self.process = Process(f"{self.name}/{self.lives}", self, self)
+            self.starts += 1
+            self.process = Process(f"{self.name}/{self.starts}", self, self)
             self.loop.spawn(self.process, self._serve())
 
     async def _serve(self) -> None:
         while True:
-            self.asked = asyncio.Event()
+            self.shutdown = asyncio.Event()
             try:
                 await self.main()
             except Exception as error:  # noqa: BLE001 - what the product does not know is a finding
@@ -114,15 +114,15 @@ class Host:
 
     def _ended(self, error: Exception) -> None:
         try:
-            process.ended(error)
+            process.exit_code_for(error)
         except Exception as unknown:  # noqa: BLE001
-            self.world.found(f"crash: {self.name}: {unknown!r}")
+            self.world.report_violation(f"crash: {self.name}: {unknown!r}")
 
     def kill(self) -> None:
         """SIGKILL, between two awaits; it is not started again."""
         if self.process is not None:
             self.loop.kill(self.process)
-            self.world.graveyard.append(self.process)
+            self.world.dead_processes.append(self.process)
             self.process = None
             if self.store is not None:
                 self.store.drop()
@@ -132,25 +132,25 @@ class Host:
         self.kill()
         self.start()
 
-    def doom(self, callbacks: int) -> None:
+    def kill_after(self, callbacks: int) -> None:
         """Kill it after so many more callbacks: also in the middle of what happens at one instant."""
-        if self.process is not None and self.process.fate == Fate.RUNS:
-            self.process.fate, self.process.left = Fate.DOOMED, callbacks
+        if self.process is not None and self.process.state == ProcessState.RUNS:
+            self.process.state, self.process.left = ProcessState.DOOMED, callbacks
 
     def freeze(self) -> None:
         """SIGSTOP."""
-        if self.process is not None and self.process.fate == Fate.RUNS:
-            self.process.fate = Fate.FROZEN
+        if self.process is not None and self.process.state == ProcessState.RUNS:
+            self.process.state = ProcessState.FROZEN
 
     def thaw(self) -> None:
         """SIGCONT."""
-        if self.process is not None and self.process.fate == Fate.FROZEN:
+        if self.process is not None and self.process.state == ProcessState.FROZEN:
             self.thawed_s = self.loop.now
             self.loop.thaw(self.process)
 
     @property
     def runs(self) -> bool:
-        return self.process is not None and self.process.fate == Fate.RUNS
+        return self.process is not None and self.process.state == ProcessState.RUNS
 
 
 class OrchestratorHost(Host):
@@ -176,32 +176,32 @@ class AgentHost(Host):
         super().__init__(world, name, lan)
         self.paths: dict[str, tuple[bool, float]] = {}
         """By device: whether probes come back through it, and since when."""
-        self.removals: Removals | None = None
+        self.removals: SimRemovalMonitor | None = None
         self.boot()
 
     def boot(self) -> None:
         """Reset everything that does not survive a reboot."""
         self.kernel = Kernel(self.lan_address, self._pause, self.routed)
         self.kernel.add(routes=[FOREIGN])
-        self.tunnels = Tunnels(self.kernel, self._pause, self._heard, self.wires.changed)
+        self.tunnels = Tunnels(self.kernel, self._pause, self._last_handshake_s, self.wires.changed)
         self.bird = Bird(self.world.number(), self.wires.changed)
         self.agent: Any = None
 
     def _pause(self) -> float:
         return float(self.kernel_s * self.random.random()) if self.kernel_s else 0.0
 
-    def _heard(self, public_key: str) -> float | None:
-        return self.loop.now if self.wires.hears(self, public_key) else None
+    def _last_handshake_s(self, public_key: str) -> float | None:
+        return self.loop.now if self.wires.can_receive(self, public_key) else None
 
     def routed(self, prefixes: Sequence[str]) -> None:
         """Routes were written."""
 
-    def machine(self) -> agents.Host:
+    def machine(self) -> agents.HostResources:
         """The adapters that the agent gets in place of real ones."""
         instance: Any = SimpleNamespace(id=self.instance, close=lambda: None)
         kernel: Any = self.kernel
         bird: Any = self.bird
-        return agents.Host(instance, 0, self.public_key, kernel, self.tunnels, bird, bird)
+        return agents.HostResources(instance, 0, self.public_key, kernel, self.tunnels, bird, bird)
 
     def cut_power(self) -> None:
         """Everything but the disk is gone."""
@@ -223,15 +223,15 @@ class EdgeHost(AgentHost):
     """An edge."""
 
     role = "edge"
-    agent: PoolSteering | None
+    agent: EdgePoolController | None
 
     def boot(self) -> None:
         super().boot()
         self.signal_table: dict[str, str] = {}
-        self.signals: Signals | None = None
+        self.signals: SimRouteEvents | None = None
         self.probes: list[Probe] = []
         self.paths = {}
-        self.applied: list[Obeyed] = []
+        self.applied: list[AppliedEpoch] = []
         self.found = frozenset[str]()
         """Prefixes that had a route when the agent began."""
 
@@ -243,27 +243,27 @@ class EdgeHost(AgentHost):
         self.probes, self.found = [], self.routes()
         return await agents.edge_main(EdgeAgentConfig.model_validate(self.settings()))
 
-    def forget(self) -> None:
-        super().forget()
+    def wipe_disk(self) -> None:
+        super().wipe_disk()
         self.applied = []
 
     def routed(self, prefixes: Sequence[str]) -> None:
-        self.world.judge.routed(self, prefixes)
+        self.world.checker.routed(self, prefixes)
 
 
 class GatewayHost(AgentHost):
     """A gateway."""
 
     role = "node"
-    agent: PoolAnswers | None
+    agent: GatewayPoolController | None
 
     def boot(self) -> None:
         super().boot()
-        self.lan: Lan | None = None
+        self.lan: SimLanProbe | None = None
         self.forwards = True
         """Whether packets pass behind the tunnel."""
 
-    def let_pass(self, passing: bool) -> None:
+    def set_forwarding(self, passing: bool) -> None:
         self.forwards = passing
         self.wires.changed()
 

@@ -18,13 +18,13 @@ from orchestrator.site.backup.restore import next_counter, next_meta
 from orchestrator.store import recovery
 from orchestrator.store.port import KeyValue, Put, StoreError
 from orchestrator.store.records import decode, encode
-from tests.sim.etcd import Backup, Line, SimEtcd, SimStore
+from tests.sim.etcd import Backup, EtcdLink, SimEtcd, SimStore
 from tests.sim.hosts import EdgeHost, GatewayHost, Host, OrchestratorHost
-from tests.sim.judge import KEYS, Judge
-from tests.sim.virtual_time import BEGIN_S, NOBODY, Process, VirtualClock, VirtualLoop
-from tests.sim.wires import Wires
+from tests.sim.judge import KEYS, InvariantChecker
+from tests.sim.virtual_time import BEGIN_S, NO_PROCESS, Process, VirtualClock, VirtualLoop
+from tests.sim.wires import SimNetwork
 
-LOOK_EVERY_S = 0.5
+CHECK_INTERVAL_S = 0.5
 BEGIN_MS = 1_900_000_000_000
 """The time of day when a trial begins: in 2030, so that a clock that is set by hours still shows a date."""
 
@@ -34,7 +34,7 @@ def pool(name: str, *prefixes: str, **fields: Any) -> PoolSpec:
     return PoolSpec(name, "192.0.2.0/24", prefixes, "group", **fields)
 
 
-class Enough(Exception):
+class StopTrial(Exception):
     """Ends a trial at its first finding."""
 
 
@@ -42,7 +42,7 @@ class Installation:
     """All simulated hosts on one virtual-time loop. `folder` holds their disks."""
 
     PUBLIC = "192.0.2."
-    GATEWAY, JUDGE = GatewayHost, Judge
+    GATEWAY, CHECKER = GatewayHost, InvariantChecker
 
     def __init__(
         self, seed: object, folder: Path, gateways: int = 2, edges: int = 1, pools: int = 2, **group: Any
@@ -50,17 +50,17 @@ class Installation:
         self.folder, self.random = folder, Random(f"{seed}")
         self.loop = VirtualLoop()  # type: ignore[abstract] # it has no files, sockets or signals
         self._numbers = 0
-        self.brief = False
-        self.said: list[tuple[float, str, dict[str, Any]]] = []
-        self.graveyard: list[Process] = []
+        self.stop_at_first_finding = False
+        self.logged: list[tuple[float, str, dict[str, Any]]] = []
+        self.dead_processes: list[Process] = []
         self.on_entry: list[Callable[[str, HistoryEntry], None]] = []
         self.on_route: Callable[[], None] | None = None
         """Called whenever an edge has written routes."""
         self.wall_offset_ms = BEGIN_MS
         self._accepting: asyncio.Task[None] | None = None
-        self.judge: Judge
-        self.etcd = SimEtcd(self.loop, self.random, lambda *write: self.judge.wrote(*write))
-        self.wires = Wires(self.loop, self.random)
+        self.checker: InvariantChecker
+        self.etcd = SimEtcd(self.loop, self.random, lambda *write: self.checker.on_commit(*write))
+        self.wires = SimNetwork(self.loop, self.random)
         self.gateways = {
             f"gw-{letter}": self.GATEWAY(self, f"gw-{letter}", f"10.10.0.{11 + number}")
             for number, letter in enumerate("abcd"[:gateways])
@@ -68,7 +68,7 @@ class Installation:
         self.edges = {f"edge-{n}": EdgeHost(self, f"edge-{n}") for n in range(1, edges + 1)}
         self.orchestrators = {f"orch-{n}": OrchestratorHost(self, f"orch-{n}") for n in (1, 2)}
         self.wires.edges, self.wires.gateways = self.edges, self.gateways
-        self.judge = self.JUDGE(self, self.loop)
+        self.checker = self.CHECKER(self, self.loop)
         self.every_edge = tuple(EdgeSpec(name, f"203.0.113.{n}", 64512) for n, name in enumerate(self.edges, 1))
         self.group = EdgeGatewaySpec("group", self.every_edge, tuple(self.gateways), 64513, **group)
         self.pools = {f"p{n}": pool(f"p{n}", f"{self.PUBLIC}{16 * n}/28") for n in range(1, pools + 1)}
@@ -94,12 +94,12 @@ class Installation:
 
     # ---- what is said ------------------------------------------------------------------------------------------------
 
-    def say(self, name: str, event: dict[str, Any]) -> None:
+    def log(self, name: str, event: dict[str, Any]) -> None:
         """A line of a daemon's log."""
-        self.said.append((round(self.loop.now - BEGIN_S, 4), name, event))
+        self.logged.append((round(self.loop.now - BEGIN_S, 4), name, event))
 
-    def found(self, text: str) -> None:
-        self.judge.say([text])
+    def report_violation(self, text: str) -> None:
+        self.checker.report([text])
 
     def entered(self, name: str, entry: HistoryEntry) -> None:
         """A pool made a transition."""
@@ -118,7 +118,7 @@ class Installation:
         self.group = replace(self.group, **group)
         self.publish()
 
-    def ask(self, verb: str, subject: str, target: str | None = None) -> None:
+    def submit(self, verb: str, subject: str, target: str | None = None) -> None:
         """Submit an operator request, as the CLI does."""
         request = Request(f"r{self.number()}", verb, subject, target, "why", "op", at_ms=self.wall_ms())
         self.etcd.write("operator", (), [Put(KEYS.request(request.id), encode(request))])
@@ -126,10 +126,10 @@ class Installation:
     def restore(self, backup: Backup) -> None:
         """Restore an etcd backup, and accept it once every edge has reported its highest epoch."""
         self.etcd.restore(backup)
-        self.judge.restored()
+        self.checker.restored()
         if self._accepting is not None:
             self._accepting.cancel()  # one operator, who puts a store back or accepts it
-        self._accepting = self.loop.create_task(self._accept(), context=NOBODY.copy())
+        self._accepting = self.loop.create_task(self._accept(), context=NO_PROCESS.copy())
 
     def server_backup(self) -> archive.Backup:
         """What `bgplb backup` saves of etcd."""
@@ -142,7 +142,7 @@ class Installation:
         counter = next_counter(backup, self._today())
         keys = backup.etcd.keys | {KEYS.meta: encode(meta), KEYS.epoch_counter: encode(counter)}
         self.etcd.restore((2, {key: KeyValue(key, value, 2, 2, 0) for key, value in keys.items()}, {}))
-        self.judge.restored()
+        self.checker.restored()
 
     def _today(self) -> datetime:
         """The time on a new server, whose clock no fault has set."""
@@ -150,15 +150,15 @@ class Installation:
 
     async def _accept(self) -> None:
         """Repeat `bgplb store accept` until all daemons are registered and none rejects the store."""
-        store, clock, accepted = SimStore(self.etcd, "operator", Line()), VirtualClock(self.loop), False
+        store, clock, accepted = SimStore(self.etcd, "operator", EtcdLink()), VirtualClock(self.loop), False
         while True:
             await clock.sleep(0.5)
             with suppress(StoreError, ValueError):
-                await recovery.outlast(store, KEYS, clock)
-                standing = await recovery.look(store, KEYS)
-                if standing.refusing():
+                await recovery.wait_out_leases(store, KEYS, clock)
+                standing = await recovery.read_state(store, KEYS)
+                if standing.refusing_agents():
                     meta = standing.next_meta(f"generation-{self.number()}", "")
-                    accepted |= await recovery.establish(store, KEYS, standing, meta)
+                    accepted |= await recovery.write_generation(store, KEYS, standing, meta)
                 elif accepted and {agent.name for agent in standing.agents} >= self.hosts.keys():
                     return
 
@@ -166,16 +166,16 @@ class Installation:
 
     def later(self, seconds: float, act: Callable[[], object]) -> None:
         """Schedule `act` after `seconds` of virtual time."""
-        self.loop.call_later(seconds, act, context=NOBODY)
+        self.loop.call_later(seconds, act, context=NO_PROCESS)
 
     def run(self, seconds: float) -> None:
-        """Advance virtual time, checking the invariants every `LOOK_EVERY_S`."""
+        """Advance virtual time, checking the invariants every `CHECK_INTERVAL_S`."""
         end = self.loop.now + seconds
         while self.loop.now < end - 1e-6:
-            self.loop.run_until(min(end, self.loop.now + LOOK_EVERY_S))
-            self.judge.look()
-            if self.brief and self.judge.found:
-                raise Enough
+            self.loop.run_until(min(end, self.loop.now + CHECK_INTERVAL_S))
+            self.checker.check()
+            if self.stop_at_first_finding and self.checker.findings:
+                raise StopTrial
 
     def start(self) -> None:
         """Start all hosts and wait for convergence."""
@@ -183,9 +183,9 @@ class Installation:
             host.start()
         for _ in range(30):
             self.run(1.0)
-            if not self.judge.unsettled():
+            if not self.checker.unsettled():
                 return
-        self.found("L1: not at rest 30 s after the first start")
+        self.report_violation("L1: not at rest 30 s after the first start")
 
     # ---- what is there -----------------------------------------------------------------------------------------------
 

@@ -6,24 +6,24 @@ from typing import TYPE_CHECKING, Any
 
 from dataplane.model import ROUTE_PROTOCOL, TABLE_MAIN
 from fsm.events import PoolEvent
-from fsm.fence import standing
+from fsm.fence import plan_chain
 from fsm.invariants import (
+    AppliedEpoch,
+    CommittedWrite,
     EdgeSnapshot,
-    Obeyed,
     PrefixSnapshot,
-    Written,
-    converged,
-    epochs_have_one_owner,
-    epochs_rise,
-    foreign_untouched,
-    never_backwards,
-    one_command,
-    one_path,
-    only_the_leader_writes,
-    plan_faults,
-    plans_keep_their_numbers,
+    check_applied_epochs,
+    check_converged,
+    check_epoch_owners,
+    check_epochs_increase,
+    check_foreign_untouched,
+    check_leader_writes,
+    check_plan_chain,
+    check_reserved_epochs,
+    check_single_command,
+    check_single_path,
 )
-from fsm.places import DesiredPlace, HistoryPlace, MachinePlace
+from fsm.places import DesiredKey, HistoryKey, MachineKey
 from fsm.records import EdgePool, HistoryEntry, Plan, PoolRecord
 from fsm.types import PoolState
 from orchestrator.store.keys import Keys
@@ -36,18 +36,24 @@ if TYPE_CHECKING:
     from tests.sim.installation import Installation
 
 KEYS = Keys()
-LEADERS = (KEYS.machines_prefix, KEYS.histories_prefix, KEYS.desired_all_prefix, KEYS.specs_prefix, KEYS.epoch_counter)
+LEADER_PREFIXES = (
+    KEYS.machines_prefix,
+    KEYS.histories_prefix,
+    KEYS.desired_all_prefix,
+    KEYS.specs_prefix,
+    KEYS.epoch_counter,
+)
 """Where only leaders write."""
-PUT_RIGHT_S = 12.5
+MAX_DRIFT_S = 12.5
 """How long kernel drift may last: the reconcile interval of 10 s, plus a margin."""
 
 
-class Judge:
+class InvariantChecker:
     """Records observations and collects invariant violations."""
 
     def __init__(self, world: "Installation", loop: VirtualLoop) -> None:
         self._world, self._loop = world, loop
-        self.found: list[str] = []
+        self.findings: list[str] = []
         self.histories: dict[str, list[HistoryEntry]] = {}
         """Of each life of a pool: one that is made anew begins with nothing."""
         self._lives: dict[str, int] = {}
@@ -57,35 +63,37 @@ class Judge:
         """The gateway that an edge first routed a prefix to under an epoch."""
         self._wrong: dict[str, float] = {}
         """What the kernels have that should not be, and since when."""
-        self.met: set[tuple[str, str, str]] = set()
+        self.covered_rows: set[tuple[str, str, str]] = set()
         """Rows of the pool's table: from, event, to."""
 
-    def say(self, findings: Iterable[str]) -> None:
+    def report(self, findings: Iterable[str]) -> None:
         """Note each finding once, with its time."""
         for text in findings:
-            if not any(known.endswith(text) for known in self.found):
-                self.found.append(f"at {self._loop.now - BEGIN_S:.3f} s {text}")
+            if not any(known.endswith(text) for known in self.findings):
+                self.findings.append(f"at {self._loop.now - BEGIN_S:.3f} s {text}")
 
     # ---- etcd: S2, S5 ------------------------------------------------------------------------------------------------
 
-    def wrote(self, writer: str, guards: Sequence[Guard], revision: int, changes: Sequence[Change]) -> None:
+    def on_commit(self, writer: str, guards: Sequence[Guard], revision: int, changes: Sequence[Change]) -> None:
         """A transaction is in etcd."""
         if writer in self._world.orchestrators:
             terms = [g.revision for g in guards if isinstance(g, CreatedAt) and g.key == KEYS.leader]
             leader = self._world.etcd.items.get(KEYS.leader)
             in_force = leader.create_revision if leader else None
-            writes = (c.key for c in changes if c.key.startswith(LEADERS))
-            self.say(
-                only_the_leader_writes(Written(revision, k, writer, max(terms, default=0), in_force) for k in writes)
+            writes = (c.key for c in changes if c.key.startswith(LEADER_PREFIXES))
+            self.report(
+                check_leader_writes(
+                    CommittedWrite(revision, k, writer, max(terms, default=0), in_force) for k in writes
+                )
             )
         for change in changes:
-            if change.value is not None and change.key.startswith(LEADERS[:3]):
+            if change.value is not None and change.key.startswith(LEADER_PREFIXES[:3]):
                 match KEYS.parse(change.key):
-                    case HistoryPlace(name=pool):
+                    case HistoryKey(name=pool):
                         self._recorded(pool, decode(change.value, HistoryEntry))
-                    case DesiredPlace("edge", edge, "pool", pool):
+                    case DesiredKey("edge", edge, "pool", pool):
                         self._commanded(edge, pool, decode(change.value, EdgePool))
-            elif change.value is None and isinstance(key := KEYS.parse(change.key), MachinePlace):
+            elif change.value is None and isinstance(key := KEYS.parse(change.key), MachineKey):
                 self._lives[key.name] = self._lives.get(key.name, 0) + 1
                 self._commands.pop(key.name, None)
 
@@ -93,7 +101,7 @@ class Judge:
         """Discard the observations that an etcd restore has undone."""
         self.histories, self._plans, self._commands, self._routed = {}, {}, {}, {}
         for key, kv in sorted(self._world.etcd.items.items()):
-            if isinstance(place := KEYS.parse(key), HistoryPlace):
+            if isinstance(place := KEYS.parse(key), HistoryKey):
                 entry = decode(kv.value, HistoryEntry)
                 self.histories.setdefault(self._life(place.name), []).append(entry)
                 if entry.event == PoolEvent.PATHS_REMOVED:
@@ -106,20 +114,20 @@ class Judge:
         life = self._life(pool)
         entries = self.histories.setdefault(life, [])
         entries.append(entry)
-        self.met.add((entry.from_state, entry.event, entry.to_state))
-        self.say(epochs_rise(life, entries[-2:]))
-        self.say(epochs_have_one_owner(self.histories))
-        self.say(plans_keep_their_numbers(self._plans.get(life, {}).values(), entries[-1:]))
+        self.covered_rows.add((entry.from_state, entry.event, entry.to_state))
+        self.report(check_epochs_increase(life, entries[-2:]))
+        self.report(check_epoch_owners(self.histories))
+        self.report(check_reserved_epochs(self._plans.get(life, {}).values(), entries[-1:]))
         self._world.entered(pool, entry)
 
     def _commanded(self, edge: str, pool: str, command: EdgePool) -> None:
         life = self._life(pool)
         commands = self._commands.setdefault(pool, {})
         commands[edge] = command
-        self.say(one_command(commands))
-        self.say(plan_faults(command))
+        self.report(check_single_command(commands))
+        self.report(check_plan_chain(command))
         known = self._plans.setdefault(life, {})
-        self.say(plans_keep_their_numbers([*known.values(), *command.plan], ()))
+        self.report(check_reserved_epochs([*known.values(), *command.plan], ()))
         known |= {plan.epoch: plan for plan in command.plan}
 
     # ---- the edges: S1, S2, S3 ---------------------------------------------------------------------------------------
@@ -131,12 +139,12 @@ class Judge:
         snapshots = self._snapshots(edge)
         known = {prefix: self._with_plan(edge, prefix, snapshots[prefix]) for prefix in prefixes if prefix in snapshots}
         for prefix, at in known.items():
-            edge.applied.append(Obeyed(edge.name, prefix, at.epoch))
+            edge.applied.append(AppliedEpoch(edge.name, prefix, at.epoch))
             if (first := self._routed.setdefault((prefix, at.epoch), at.owner)) != at.owner:
-                self.say([f"S2: epoch {at.epoch} of {prefix} is {at.owner} at {edge.name}, and {first} elsewhere"])
-        self.say(never_backwards(edge.applied))
+                self.report([f"S2: epoch {at.epoch} of {prefix} is {at.owner} at {edge.name}, and {first} elsewhere"])
+        self.report(check_applied_epochs(edge.applied))
         bare = {p: PrefixSnapshot(at.sends_to, (), at.epoch, at.owner) for p, at in known.items()}
-        self.say(one_path(EdgeSnapshot(edge.name, bare)))
+        self.report(check_single_path(EdgeSnapshot(edge.name, bare)))
         if self._world.on_route is not None:
             self._world.on_route()
 
@@ -145,7 +153,7 @@ class Judge:
         agent = edge.agent
         assert agent is not None
         commands = (each.command for each in agent.state.fence.pools.values() if prefix in each.command.prefixes)
-        plans = (plan for command in commands for plan in standing(command.plan, command.epoch))
+        plans = (plan for command in commands for plan in plan_chain(command.plan, command.epoch))
         plan = next((plan for plan in plans if at.sends_to == (plan.target,)), None)
         return replace(at, epoch=plan.epoch, owner=plan.target) if plan and agent.failovers.running else at
 
@@ -166,7 +174,7 @@ class Judge:
         }
         found = {}
         for pool, accepted in agent.state.fence.pools.items():
-            command, lingers = accepted.command, pool in agent.moves.lingering
+            command, lingers = accepted.command, pool in agent.moves.draining
             for prefix in command.prefixes:
                 senders = tuple(name for name, prefixes in allowed.items() if prefix in prefixes)
                 before = next((name for name in senders if name != command.owner), None) if lingers else None
@@ -176,28 +184,37 @@ class Judge:
                 )
         return found
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Periodic check for kernel state that stays wrong although its agent is running."""
         wrong: set[str] = set()
         for edge in self._world.edges.values():
             agent = edge.agent
-            if agent is not None and edge.runs and not agent.orders.waiting and not agent.shell.turn.locked():
-                wrong |= set(one_path(EdgeSnapshot(edge.name, self._snapshots(edge))))
             if (
                 agent is not None
-                and agent.shell.link
-                and not agent.shell.link.mirror.ready.is_set()
+                and edge.runs
+                and not agent.command_queue.pending
+                and not agent.runtime.kernel_lock.locked()
+            ):
+                wrong |= set(check_single_path(EdgeSnapshot(edge.name, self._snapshots(edge))))
+            if (
+                agent is not None
+                and agent.runtime.store_session
+                and not agent.runtime.store_session.mirror.ready.is_set()
                 and not agent.state.fence.pools
             ):
                 gone = edge.found - edge.routes()
-                self.say(f"S4: {edge.name} took away {prefix}, of which it was told nothing" for prefix in sorted(gone))
+                self.report(
+                    f"S4: {edge.name} took away {prefix}, of which it was told nothing" for prefix in sorted(gone)
+                )
         now = self._loop.now
         self._wrong = {text: self._wrong.get(text, now) for text in wrong}
-        self.say(text for text, since_s in self._wrong.items() if now - since_s > PUT_RIGHT_S)
+        self.report(text for text, since_s in self._wrong.items() if now - since_s > MAX_DRIFT_S)
         for host in (*self._world.edges.values(), *self._world.gateways.values()):
             if FOREIGN not in host.kernel.state.routes:
                 there = {r.prefix: repr(r) for r in host.kernel.state.routes if r.protocol == FOREIGN.protocol}
-                self.say(f"{text} on {host.name}" for text in foreign_untouched({FOREIGN.prefix: repr(FOREIGN)}, there))
+                self.report(
+                    f"{text} on {host.name}" for text in check_foreign_untouched({FOREIGN.prefix: repr(FOREIGN)}, there)
+                )
 
     # ---- when all is quiet: S4, L1 -----------------------------------------------------------------------------------
 
@@ -207,7 +224,7 @@ class Judge:
         records = {
             key.name: decode(kv.value, PoolRecord)
             for kv in world.etcd.items.values()
-            if isinstance(key := KEYS.parse(kv.key), MachinePlace)
+            if isinstance(key := KEYS.parse(kv.key), MachineKey)
         }
         found = [
             f"L1: pool {name} was deleted, and is {r.state}" for name, r in records.items() if name not in world.pools
@@ -221,7 +238,7 @@ class Judge:
             elif record.addresses != spec.addresses:
                 found.append(f"L1: pool {name} has {record.addresses}, its manifest says {spec.addresses}")
         owners = {prefix: r.owner for r in records.values() for prefix in r.addresses}
-        return found or converged(self._desired(owners), self._actual())
+        return found or check_converged(self._desired(owners), self._actual())
 
     def _desired(self, owners: Mapping[str, str | None]) -> dict[str, object]:
         edges = [edge.name for edge in self._world.group.edges]

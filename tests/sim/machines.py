@@ -41,10 +41,10 @@ class Kernel(fakes.Netlink):
         if lan:
             self.add(links=[Link("lan0", "veth", 1500)], addresses=[Address("lan0", f"{lan}/24")])
 
-    async def _meanwhile(self) -> None:
+    async def _before_change(self) -> None:
         if (seconds := self._pause()) > 0:
             await asyncio.sleep(seconds)
-        await super()._meanwhile()
+        await super()._before_change()
 
     async def change_routes(self, ops: Iterable[Op]) -> None:
         ops = tuple(ops)
@@ -53,7 +53,7 @@ class Kernel(fakes.Netlink):
         if written:
             self._routed(written)
 
-    def take(self, routes: Iterable[Route]) -> None:
+    def remove_routes(self, routes: Iterable[Route]) -> None:
         """Remove routes behind the agent's back."""
         self.kernel.state = replace(self.state, routes=self.state.routes - frozenset(routes))
 

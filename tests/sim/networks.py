@@ -8,17 +8,20 @@ FOR_LONG = 6.0
 
 CASES = {
     "idle": (0, (Step("clock_set"),)),
-    "power cut": (1, (Step("power_cut", 3.0, "owner", lasting=2.0),)),
+    "power cut": (1, (Step("power_cut", 3.0, "owner", duration_scale=2.0),)),
     "power cut without a leader": (
         1,
-        (Step("kill_all_orchestrators", 3.0, lasting=FOR_LONG), Step("power_cut", 3.5, "owner")),
+        (Step("kill_all_orchestrators", 3.0, duration_scale=FOR_LONG), Step("power_cut", 3.5, "owner")),
     ),
-    "saturated": (0, (Step("saturate", 3.0, "owner", lasting=4.0),)),
+    "saturated": (0, (Step("saturate", 3.0, "owner", duration_scale=4.0),)),
     "power cut under load": (
         1,
-        (Step("saturate", 3.0, "owner", lasting=4.0), Step("power_cut", 8.0, "owner", lasting=3.0)),
+        (Step("saturate", 3.0, "owner", duration_scale=4.0), Step("power_cut", 8.0, "owner", duration_scale=3.0)),
     ),
-    "one-way cut under load": (1, (Step("saturate", 3.0, "owner", lasting=4.0), Step("deaf_gateway", 8.0, "owner"))),
+    "one-way cut under load": (
+        1,
+        (Step("saturate", 3.0, "owner", duration_scale=4.0), Step("deaf_gateway", 8.0, "owner")),
+    ),
     "blips": (0, tuple(Step("blip", 3.0 + 7.013 * number) for number in range(7))),
     "edge agent restarts": (0, (Step("kill_agent", 3.0, "edge"),)),
 }
@@ -26,4 +29,4 @@ CASES = {
 
 def network_task(case, seed):
     moves, way = CASES[case]
-    return Task(seed, way=way, rtt_ms=RTTS_MS[seed % len(RTTS_MS)], moves=moves)
+    return Task(seed, steps=way, rtt_ms=RTTS_MS[seed % len(RTTS_MS)], moves=moves)

@@ -4,144 +4,144 @@ from dataclasses import replace
 
 from dataplane.model import TABLE_MAIN, Route
 from fsm.records import PoolSpec
-from tests.sim.faults import Fault, Scene
+from tests.sim.faults import Fault, FaultContext
 from tests.sim.hosts import FOREIGN
 from tests.sim.installation import Installation, pool
 
 MAX_POOLS = 4
 
 
-def move(scene: Scene) -> None:
-    scene.world.ask("move", scene.pool, scene.gateway().name)
+def move(context: FaultContext) -> None:
+    context.world.submit("move", context.pool, context.gateway().name)
 
 
-def drain(scene: Scene) -> None:
-    scene.world.ask("drain", scene.pool)
+def drain(context: FaultContext) -> None:
+    context.world.submit("drain", context.pool)
 
 
-def drain_all(scene: Scene) -> None:
+def drain_all(context: FaultContext) -> None:
     """Every pool, one after the other."""
-    for name in scene.world.pools:
-        scene.for_s(0.0, 0.3, lambda name=name: scene.world.ask("drain", name))  # type: ignore[misc]
+    for name in context.world.pools:
+        context.after_random_delay(0.0, 0.3, lambda name=name: context.world.submit("drain", name))  # type: ignore[misc]
 
 
-def hold(scene: Scene) -> None:
-    world, name = scene.world, scene.pool
-    world.ask("hold", name)
-    scene.for_s(0.5, 9.0, lambda: world.ask("release", name))
+def hold(context: FaultContext) -> None:
+    world, name = context.world, context.pool
+    world.submit("hold", name)
+    context.after_random_delay(0.5, 9.0, lambda: world.submit("release", name))
 
 
-def drain_gateway(scene: Scene) -> None:
-    world, gateway = scene.world, scene.gateway().name
-    world.ask("gateway-drain", gateway)
-    scene.for_s(0.5, 9.0, lambda: world.ask("gateway-undrain", gateway))
+def drain_gateway(context: FaultContext) -> None:
+    world, gateway = context.world, context.gateway().name
+    world.submit("gateway-drain", gateway)
+    context.after_random_delay(0.5, 9.0, lambda: world.submit("gateway-undrain", gateway))
 
 
-def free_prefix(scene: Scene) -> str:
+def free_prefix(context: FaultContext) -> str:
     """A prefix that no pool uses."""
-    used = {prefix for spec in scene.world.pools.values() for prefix in spec.addresses}
+    used = {prefix for spec in context.world.pools.values() for prefix in spec.addresses}
     every = [f"{Installation.PUBLIC}{16 * number}/28" for number in range(1, 15)]
-    return scene.random.choice([prefix for prefix in every if prefix not in used])
+    return context.random.choice([prefix for prefix in every if prefix not in used])
 
 
-def _give(world: Installation, **specs: PoolSpec) -> None:
+def _apply(world: Installation, **specs: PoolSpec) -> None:
     world.change({**world.pools, **{spec.name: spec for spec in specs.values()}})
 
 
-def _give_later(world: Installation, spec: PoolSpec) -> None:
+def _apply_if_free(world: Installation, spec: PoolSpec) -> None:
     """Apply a pool's manifest unless another pool has taken its prefixes since."""
     used = {prefix for other in world.pools.values() if other.name != spec.name for prefix in other.addresses}
     if not used & set(spec.addresses):
-        _give(world, spec=spec)
+        _apply(world, spec=spec)
 
 
-def renumber(scene: Scene) -> None:
+def renumber(context: FaultContext) -> None:
     """A pool gets one more prefix, or loses one."""
-    spec = scene.world.pools.get(scene.pool)
+    spec = context.world.pools.get(context.pool)
     if spec is not None:
-        less = len(spec.addresses) > 1 and scene.random.random() < 0.6
-        addresses = spec.addresses[:-1] if less else (*spec.addresses, free_prefix(scene))
-        _give(scene.world, spec=replace(spec, addresses=addresses))
+        less = len(spec.addresses) > 1 and context.random.random() < 0.6
+        addresses = spec.addresses[:-1] if less else (*spec.addresses, free_prefix(context))
+        _apply(context.world, spec=replace(spec, addresses=addresses))
 
 
-def swap(scene: Scene) -> None:
+def swap(context: FaultContext) -> None:
     """Two pools exchange their prefixes."""
-    if len(scene.world.pools) > 1:
-        one, other = scene.random.sample(list(scene.world.pools.values()), 2)
+    if len(context.world.pools) > 1:
+        one, other = context.random.sample(list(context.world.pools.values()), 2)
         changed = replace(one, addresses=other.addresses), replace(other, addresses=one.addresses)
-        _give(scene.world, one=changed[0], other=changed[1])
+        _apply(context.world, one=changed[0], other=changed[1])
 
 
-def delete(scene: Scene) -> None:
-    if len(scene.world.pools) > 1:
-        scene.world.change({name: spec for name, spec in scene.world.pools.items() if name != scene.pool})
+def delete(context: FaultContext) -> None:
+    if len(context.world.pools) > 1:
+        context.world.change({name: spec for name, spec in context.world.pools.items() if name != context.pool})
 
 
-def create(scene: Scene) -> None:
-    if len(scene.world.pools) < MAX_POOLS:
-        _give(scene.world, spec=pool(f"n{scene.world.number()}", free_prefix(scene)))
+def create(context: FaultContext) -> None:
+    if len(context.world.pools) < MAX_POOLS:
+        _apply(context.world, spec=pool(f"n{context.world.number()}", free_prefix(context)))
 
 
-def create_in_the_way(scene: Scene) -> None:
+def create_in_the_way(context: FaultContext) -> None:
     """Create a pool whose prefix is blocked for a while by a foreign route on the edges."""
-    world, prefix = scene.world, free_prefix(scene)
+    world, prefix = context.world, free_prefix(context)
     theirs = Route(prefix, TABLE_MAIN, "lan0", protocol=FOREIGN.protocol)
     for edge in world.edges.values():
         edge.kernel.add(routes=[theirs])
-        scene.for_s(2.0, 6.0, lambda edge=edge: edge.kernel.take([theirs]))  # type: ignore[misc]
-    _give(world, spec=pool(f"n{world.number()}", prefix))
+        context.after_random_delay(2.0, 6.0, lambda edge=edge: edge.kernel.remove_routes([theirs]))  # type: ignore[misc]
+    _apply(world, spec=pool(f"n{world.number()}", prefix))
 
 
-def make_anew(scene: Scene) -> None:
+def make_anew(context: FaultContext) -> None:
     """A pool is deleted, and soon there is one again with its prefixes, under the same name or another."""
-    world, spec = scene.world, scene.world.pools.get(scene.pool)
+    world, spec = context.world, context.world.pools.get(context.pool)
     if spec is None or len(world.pools) < 2:
         return
-    delete(scene)
-    name = scene.random.choice((spec.name, f"n{world.number()}"))
+    delete(context)
+    name = context.random.choice((spec.name, f"n{world.number()}"))
 
     def back() -> None:
         if name not in world.pools:
-            _give_later(world, replace(spec, name=name))
+            _apply_if_free(world, replace(spec, name=name))
 
-    scene.for_s(0.0, 3.0, back)
+    context.after_random_delay(0.0, 3.0, back)
 
 
-def inherit(scene: Scene) -> None:
+def inherit(context: FaultContext) -> None:
     """Another pool is deleted, and this one gets its prefixes in place of its own."""
-    world, spec = scene.world, scene.world.pools.get(scene.pool)
-    others = [other for other in world.pools.values() if other.name != scene.pool]
+    world, spec = context.world, context.world.pools.get(context.pool)
+    others = [other for other in world.pools.values() if other.name != context.pool]
     if spec is not None and others:
-        gone = scene.random.choice(others)
+        gone = context.random.choice(others)
         world.change({name: other for name, other in world.pools.items() if name != gone.name})
-        scene.for_s(0.0, 3.0, lambda: _give_later(world, replace(spec, addresses=gone.addresses)))
+        context.after_random_delay(0.0, 3.0, lambda: _apply_if_free(world, replace(spec, addresses=gone.addresses)))
 
 
-def bequeath(scene: Scene) -> None:
+def bequeath(context: FaultContext) -> None:
     """This pool is deleted, and another one gets its prefixes in place of its own."""
-    world, gone = scene.world, scene.world.pools.get(scene.pool)
-    others = [other for other in world.pools.values() if other.name != scene.pool]
+    world, gone = context.world, context.world.pools.get(context.pool)
+    others = [other for other in world.pools.values() if other.name != context.pool]
     if gone is not None and others:
-        heir = scene.random.choice(others)
+        heir = context.random.choice(others)
         world.change({other.name: other for other in others})
-        scene.for_s(0.5, 1.5, lambda: _give_later(world, replace(heir, addresses=gone.addresses)))
+        context.after_random_delay(0.5, 1.5, lambda: _apply_if_free(world, replace(heir, addresses=gone.addresses)))
 
 
-def leave_out_gateway(scene: Scene) -> None:
+def leave_out_gateway(context: FaultContext) -> None:
     """A gateway is taken from the manifest, or given back."""
-    world, name = scene.world, scene.gateway().name
+    world, name = context.world, context.gateway().name
     named = tuple(n for n in world.gateways if (n in world.group.gateways) != (n == name))
     if named:
         world.change(gateways=named)
 
 
-def leave_out_edge(scene: Scene) -> None:
+def leave_out_edge(context: FaultContext) -> None:
     """The second edge is taken from the manifest, or given back."""
-    world = scene.world
+    world = context.world
     world.change(edges=world.every_edge if len(world.group.edges) == 1 else world.every_edge[:1])
 
 
-ORDERS: dict[str, Fault] = {
+OPERATOR_ACTIONS: dict[str, Fault] = {
     order.__name__: order
     for order in (
         move, drain, drain_all, hold, drain_gateway, renumber, swap, delete, create, create_in_the_way, make_anew,

@@ -26,14 +26,14 @@ from tests.sim.trial import Task, Trial
 
 PER_EDGE, DEFAULT = "p1", "p2"
 PHASES = 3
-LOOK_S = 0.5
-ALONE_S = 1.0
+CHECK_INTERVAL_S = 0.5
+LOCAL_FAILOVER_S = 1.0
 """The time that an edge gets to fail over by itself."""
 DETOUR_S = 2.0
 """The time in which the sessions of a healed link come up."""
 QUIET_S = 6.0
 """Longer than a healed path needs to settle, plus the hold-down time."""
-CONVERGES_S = 45.0
+CONVERGE_TIMEOUT_S = 45.0
 """An election, the agents' registration, a few moves and their damping."""
 
 
@@ -47,7 +47,7 @@ class PartitionTrial(Trial):
     def _draw(self):
         return {"gateways": 3, "edges": self.task.edges, "pools": 2}, []
 
-    def _strike(self):
+    def _inject_faults(self):
         world = self.world
         for number in range(PHASES + 1):
             if self.task.only is None or number in self.task.only:
@@ -93,7 +93,7 @@ class PartitionTrial(Trial):
         self._cut(set())
         self._converge()
         if (after := self._routes()) != before:
-            world.found(f"P5: a blip of {length_s:.2f} s changed the routes from {before} to {after}")
+            world.report_violation(f"P5: a blip of {length_s:.2f} s changed the routes from {before} to {after}")
 
     def _partition(self, number, random):
         world, before, reached = self.world, self._routes(), self._reached()
@@ -109,7 +109,7 @@ class PartitionTrial(Trial):
             self._control_plane(absent, up=False)
             world.run(random.choice((0.01, 4.0)))
         self._cut(pairs)
-        world.run(ALONE_S)
+        world.run(LOCAL_FAILOVER_S)
         if absent:
             self._check_alone(before, reached)
             self._control_plane(absent, up=True)
@@ -132,10 +132,12 @@ class PartitionTrial(Trial):
         for (pool, edge), gateway in self._routes().items():
             was = before[pool, edge]
             if gateway != was and (pool == DEFAULT or was in reached[edge] & reached_before[edge]):
-                self.world.found(f"P1: {edge} moved {pool} from {was} to {gateway} by itself")
+                self.world.report_violation(f"P1: {edge} moved {pool} from {was} to {gateway} by itself")
             could = pool == PER_EDGE and was == owner and reached[edge] & reached_before[edge]
             if could and gateway not in reached[edge]:
-                self.world.found(f"P1: {edge} routes {pool} to {gateway}, but reaches {sorted(reached[edge])}")
+                self.world.report_violation(
+                    f"P1: {edge} routes {pool} to {gateway}, but reaches {sorted(reached[edge])}"
+                )
 
     def _converge(self, excused=()):
         """Run until P2 has held for `QUIET_S` with the same routes, checking P3 at every change; then check P4.
@@ -143,7 +145,7 @@ class PartitionTrial(Trial):
         An edge may be sent to the gateways in `excused` although it does not reach them.
         """
         world, reached, routes = self.world, self._reached(), self._routes()
-        quiet_s, end_s = world.loop.now, world.loop.now + CONVERGES_S
+        quiet_s, end_s = world.loop.now, world.loop.now + CONVERGE_TIMEOUT_S
 
         def routed():
             nonlocal routes, quiet_s
@@ -153,24 +155,24 @@ class PartitionTrial(Trial):
                 if before[pool, edge] in reached[edge] and gateway not in reached[edge]:
                     text = f"P3: {edge} was taken from {before[pool, edge]} to {gateway} for {pool}"
                     if gateway not in excused:
-                        world.found(text)
+                        world.report_violation(text)
                     elif pool == PER_EDGE:
                         world.later(DETOUR_S, partial(must_have_left, edge, gateway, text))
 
         def must_have_left(edge, gateway, text):
             if routes[PER_EDGE, edge] == gateway:
-                world.found(f"{text}, and left there")
+                world.report_violation(f"{text}, and left there")
 
         world.on_route = routed
         while world.loop.now < quiet_s + QUIET_S and quiet_s < end_s:
-            world.run(LOOK_S)
+            world.run(CHECK_INTERVAL_S)
             if wrong := [text for pool in world.pools for text in self._unconverged(pool, routes, reached)]:
                 quiet_s = world.loop.now
         world.on_route = None
         if quiet_s < end_s:
             self._check_status(routes, reached)
         else:
-            world.judge.say(wrong or [f"P5: the routes still change: {routes}"])
+            world.checker.report(wrong or [f"P5: the routes still change: {routes}"])
 
     def _unconverged(self, pool, routes, reached):
         live = {edge: gateways for edge, gateways in reached.items() if gateways}
@@ -188,15 +190,15 @@ class PartitionTrial(Trial):
         world = self.world
         earlier = dict(world.etcd.items)
         world.run(1.0)
-        known = view.known_from(earlier, world.etcd.items, KEYS)
+        known = view.cache_from_snapshots(earlier, world.etcd.items, KEYS)
         status = view.status(world.etcd.items, KEYS, known, revision=world.etcd.revision, age_ms=0)
         for pool in status["pools"]:
             name, said = pool["name"], {condition["type"] for condition in pool["conditions"]}
             split = len({routes[name, edge] for edge in reached}) > 1
             dark = [edge for edge in reached if routes[name, edge] not in reached[edge]]
             if split != ("EdgesSplit" in said):
-                world.found(f"P4: {name} is routed {routes}, and its conditions are {sorted(said)}")
+                world.report_violation(f"P4: {name} is routed {routes}, and its conditions are {sorted(said)}")
             if dark and pool["state"] != "Stranded" and not said & {"PartialPath", "EdgesSplit"}:
-                world.found(f"P4: {dark} cannot serve {name}, and its conditions are {sorted(said)}")
+                world.report_violation(f"P4: {dark} cannot serve {name}, and its conditions are {sorted(said)}")
             if (split or dark) and verdict(status)["word"] == "OK":
-                world.found(f"P4: status is OK, but {name} is routed {routes}")
+                world.report_violation(f"P4: status is OK, but {name} is routed {routes}")

@@ -16,41 +16,41 @@ from fsm.placement import rank
 from fsm.policy import core as policy_core
 from fsm.records import Plan, PoolSpec
 from fsm.types import PoolState
-from orchestrator.agents.edge.commands import Orders
-from orchestrator.agents.edge.controller import PoolSteering
+from orchestrator.agents.edge.commands import CommandQueue
+from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.failover import FailoverExecutor
-from orchestrator.agents.edge.moves import Moves
+from orchestrator.agents.edge.moves import PoolMover
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.edge.steering import Steering
 from orchestrator.agents.node.egress import TenantEgress
 from orchestrator.leader import gateway_health, transactions
-from orchestrator.leader.transactions import Interpreter
+from orchestrator.leader.transactions import TransactionWriter
 from orchestrator.store import generation
-from orchestrator.store.cache import Knowledge
+from orchestrator.store.cache import StoreCache
 from orchestrator.store.lease import LeaseSession
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import ModifiedAt
 from orchestrator.store.registration import Registration
-from tests.sim.aims import OUTBID_ON_ITS_WAY, Step
+from tests.sim.aims import SUPERSEDED_MID_MOVE, Step
 from tests.sim.judge import KEYS
 
-HOLDS = ModifiedAt("/nothing", 0)
+TRUE_GUARD = ModifiedAt("/nothing", 0)
 """A guard that is true."""
 
 
 @dataclass(frozen=True)
 class Planted:
-    """`plant` applies the fault, the steps in `way` expose it, and one of the invariants in `found` must fail."""
+    """`plant` applies the fault, the steps in `steps` expose it, and one of the invariants in `invariants` must fail."""
 
     plant: Callable[[], None]
-    found: tuple[str, ...]
-    way: tuple[Step, ...] = ()
+    invariants: tuple[str, ...]
+    steps: tuple[Step, ...] = ()
     edges: int = 1
     egress: bool = False
     partitions: bool = False
 
 
-def _put(owner: Any, name: str, value: object) -> Callable[[], None]:
+def _patch(owner: Any, name: str, value: object) -> Callable[[], None]:
     """A patch that replaces an attribute."""
 
     def put() -> None:
@@ -70,42 +70,44 @@ def _both(one: Callable[[], None], other: Callable[[], None]) -> Callable[[], No
     return plant
 
 
-def _says(owner: Any, name: str, value: object = None) -> Callable[[], None]:
+def _returns(owner: Any, name: str, value: object = None) -> Callable[[], None]:
     """A function does nothing, and always gives this."""
-    return _put(owner, name, lambda *_args, **_options: value)
+    return _patch(owner, name, lambda *_args, **_options: value)
 
 
-def _idles(owner: Any, name: str, value: object = None) -> Callable[[], None]:
+def _returns_async(owner: Any, name: str, value: object = None) -> Callable[[], None]:
     """The same for a coroutine."""
 
     async def idle(*_args: object, **_options: object) -> object:
         return value
 
-    return _put(owner, name, idle)
+    return _patch(owner, name, idle)
 
 
-def _waits(owner: Any, name: str) -> Callable[[], None]:
+def _hangs(owner: Any, name: str) -> Callable[[], None]:
     """A coroutine that does nothing, for ever."""
 
     async def wait(*_args: object, **_options: object) -> None:
         await asyncio.Event().wait()
 
-    return _put(owner, name, wait)
+    return _patch(owner, name, wait)
 
 
 def _wrapped(owner: Any, name: str, wrap: Callable[[Any], Any]) -> Callable[[], None]:
     """A patch that replaces a function with `wrap(function)`."""
-    return _put(owner, name, wrap(getattr(owner, name)))
+    return _patch(owner, name, wrap(getattr(owner, name)))
 
 
 def _unguarded(part: str) -> Callable[[], None]:
     """Writes of the leader are not guarded by the revision of such a key any more."""
     return _wrapped(
-        transactions, "ModifiedAt", lambda made: lambda key, revision: HOLDS if part in key else made(key, revision)
+        transactions,
+        "ModifiedAt",
+        lambda made: lambda key, revision: TRUE_GUARD if part in key else made(key, revision),
     )
 
 
-def _told_from_the_start(agent: Any) -> Any:
+def _synced_from_the_start(agent: Any) -> Any:
     def begin(self: Any, shell: Any, **parts: Any) -> None:
         agent(self, shell, **parts)
         self._synced = True
@@ -145,14 +147,14 @@ def _ignores_restores(compare):
     return lambda memory, meta, *rest: compare(memory, meta and replace(meta, restored_ms=0), *rest)
 
 
-def _over(_record: object, _view: object) -> Event:
+def _paths_removed(_record: object, _view: object) -> Event:
     return Event(PoolEvent.PATHS_REMOVED, "confirmed")
 
 
-NOBODY_LEADS = Step("kill_all_orchestrators", lasting=3.0)
+NOBODY_LEADS = Step("kill_all_orchestrators", duration_scale=3.0)
 OWNER_DIES = Step("power_cut", 0.4, "owner")
 NEXT_LEADER_IS_LATE = (
-    Step("store_late", 0.0, "follower", lasting=2.0), Step("drain", 0.3), Step("terminate", 0.6, "leader"),
+    Step("store_late", 0.0, "follower", duration_scale=2.0), Step("drain", 0.3), Step("terminate", 0.6, "leader"),
     Step("create", 0.6),
 )  # fmt: skip
 
@@ -186,57 +188,57 @@ def _plans_differ_by_edge():
 
 PLANTED: dict[str, Planted] = {
     "an old command is obeyed": Planted(
-        _says(fence, "_refusal"), ("S1", "S2"), (NOBODY_LEADS, OWNER_DIES, Step("kill_agent", 1.0, "edge"))
+        _returns(fence, "_refusal"), ("S1", "S2"), (NOBODY_LEADS, OWNER_DIES, Step("kill_agent", 1.0, "edge"))
     ),
     "a write without the leader's guard": Planted(
-        _wrapped(Interpreter, "commit", lambda commit: lambda self, b, _, n: commit(self, b, HOLDS, n)), ("S5",)
+        _wrapped(TransactionWriter, "commit", lambda commit: lambda self, b, _, n: commit(self, b, TRUE_GUARD, n)), ("S5",)
     ),
     "a number is taken twice": Planted(_unguarded("counter"), ("S2",), NEXT_LEADER_IS_LATE),
     "a record is written over a newer one": Planted(_unguarded("machines"), ("S2", "L1", "S4"), NEXT_LEADER_IS_LATE),
     "a plan has the number that it stands on": Planted(
-        _put(pool_acts, "Plan", lambda target, _epoch, base: Plan(target, base, base)), ("S2",)
+        _patch(pool_acts, "Plan", lambda target, _epoch, base: Plan(target, base, base)), ("S2",)
     ),
     "a takeover keeps the number": Planted(
-        _wrapped(pool_acts, "take_epoch", lambda _: lambda draft: draft.change(target=draft.event.target)),
+        _wrapped(pool_acts, "start_move", lambda _: lambda draft: draft.update(target=draft.event.target)),
         ("S2",), (Step("lan_cut", 0.0, "owner"),),
     ),
     "what an edge did by its plan is neither adopted nor outbid": Planted(
-        _both(_says(edge_numbers, "_executed_plan"), _says(edge_numbers, "_edge_renewed")), ("L1", "S4"),
-        (NOBODY_LEADS, replace(OWNER_DIES, lasting=0.2)),
+        _both(_returns(edge_numbers, "_executed_plan"), _returns(edge_numbers, "_edge_renewed")), ("L1", "S4"),
+        (NOBODY_LEADS, replace(OWNER_DIES, duration_scale=0.2)),
     ),
     "a refused number is not outbid": Planted(
-        _says(edge_numbers, "_number_refused"), ("L1", "S4"),
-        (*(replace(step, lasting=60.0) for step in OUTBID_ON_ITS_WAY[:2]), OUTBID_ON_ITS_WAY[2]),
+        _returns(edge_numbers, "_epoch_refused"), ("L1", "S4"),
+        (*(replace(step, duration_scale=60.0) for step in SUPERSEDED_MID_MOVE[:2]), SUPERSEDED_MID_MOVE[2]),
     ),
     "an edge without its disk is not commanded anew": Planted(
-        _says(edge_numbers, "renewed", ()), ("L1", "S4"), (Step("edge_reboot"), Step("forget", 0.1))
+        _returns(edge_numbers, "renewed_edges", ()), ("L1", "S4"), (Step("edge_reboot"), Step("forget", 0.1))
     ),
     "an epoch counter of 0 is taken for an absent key": Planted(
-        _wrapped(Knowledge, "mod_revision", _zero_is_absent),
+        _wrapped(StoreCache, "mod_revision", _zero_is_absent),
         ("L1",), (Step("wipe"),),
     ),
     "a restored server succeeds only the generations in its backup": Planted(
         _wrapped(generation, "compare", _ignores_restores), ("L1", "S4"),
-        (Step("rebuild", lasting=0.1), Step("rebuild", 0.0, lasting=8.0)),
+        (Step("rebuild", duration_scale=0.1), Step("rebuild", 0.0, duration_scale=8.0)),
     ),
     "a deletion waits for nobody": Planted(
-        lambda: evaluate._BY_STATE.__setitem__(PoolState.TERMINATING, _over), ("L1", "S4"),
+        lambda: evaluate._BY_STATE.__setitem__(PoolState.TERMINATING, _paths_removed), ("L1", "S4"),
         (Step("store_cut", 0.0, "edge"), Step("delete", 0.1)),
     ),
-    "the old gateway may go on sending": Planted(_idles(Steering, "_revoke"), ("S1", "S4"), (OWNER_DIES,)),
-    "the linger of a move does not end": Planted(_idles(Moves, "_linger"), ("S1", "S4"), (Step("drain"),)),
+    "the old gateway may go on sending": Planted(_returns_async(Steering, "_revoke"), ("S1", "S4"), (OWNER_DIES,)),
+    "the linger of a move does not end": Planted(_returns_async(PoolMover, "_drain"), ("S1", "S4"), (Step("drain"),)),
     "commands are obeyed before they are written down": Planted(
-        _put(Orders, "_persist", _writes_later), ("S1", "S2"),
+        _patch(CommandQueue, "_persist", _writes_later), ("S1", "S2"),
         (Step("disk_stops", 0.0, "edge"), Step("drain", 0.1),
          Step("kill_agent", 0.0, "edge", PoolState.PEER_UPDATED, 0.2)), edges=2,
     ),
     "a plan that the kernel shows is forgotten": Planted(
-        _idles(FailoverExecutor, "recover"), ("S1", "S2"),
-        (NOBODY_LEADS, Step("disk_stops", 0.3), OWNER_DIES, Step("kill_agent", 0.8, "edge", lasting=0.2)),
+        _returns_async(FailoverExecutor, "recover"), ("S1", "S2"),
+        (NOBODY_LEADS, Step("disk_stops", 0.3), OWNER_DIES, Step("kill_agent", 0.8, "edge", duration_scale=0.2)),
     ),
     "a deaf watch is believed": Planted(
-        _idles(Mirror, "_lags", False), ("L1", "S4"),
-        (Step("store_deaf", 0.0, "edge", lasting=0.5), Step("delete", 0.1)),
+        _returns_async(Mirror, "_lags", False), ("L1", "S4"),
+        (Step("store_deaf", 0.0, "edge", duration_scale=0.5), Step("delete", 0.1)),
     ),
     "what was compacted away is not read again": Planted(
         _wrapped(Mirror, "_reload", _reads_once), ("L1", "S4", "livelock"),
@@ -246,44 +248,44 @@ PLANTED: dict[str, Planted] = {
         _wrapped(LeaseSession, "renew", _renews_always), ("L1", "S4"), (Step("stuck_leader"), Step("delete", 0.5))
     ),
     "a lost registration is not put back": Planted(
-        _waits(Registration, "keep"), ("L1",), (Step("lease_ends", 0.0, "edge"), Step("drain_all", 0.5))
+        _hangs(Registration, "maintain"), ("L1",), (Step("lease_ends", 0.0, "edge"), Step("drain_all", 0.5))
     ),
     "somebody else's routes are taken for ours": Planted(
-        _put(Route, "ours", property(lambda _: True)), ("S3",)
+        _patch(Route, "ours", property(lambda _: True)), ("S3",)
     ),
     "an edge that knows nothing tidies up": Planted(
-        _wrapped(PoolSteering, "__init__", _told_from_the_start), ("S4",),
+        _wrapped(EdgePoolController, "__init__", _synced_from_the_start), ("S4",),
         (Step("store_cut", 0.0, "edge"), Step("forget", 0.1)),
     ),
     "each edge has its own order of standbys": Planted(
         _plans_differ_by_edge, ("S2",), partitions=True
     ),
     "edges fail every pool over by themselves": Planted(
-        _put(PoolSpec, "may_split", property(lambda _: True)), ("P1", "P5"), partitions=True
+        _patch(PoolSpec, "may_split", property(lambda _: True)), ("P1", "P5"), partitions=True
     ),
-    "edges get no plans": Planted(_put(PoolSpec, "may_split", property(lambda _: False)), ("P1",), partitions=True),
+    "edges get no plans": Planted(_patch(PoolSpec, "may_split", property(lambda _: False)), ("P1",), partitions=True),
     "an edge that failed over is ordered back at once": Planted(
-        _put(split, "needing_command", lambda *both: tuple(split.ahead(*both))), ("P3",), partitions=True
+        _patch(split, "edges_needing_command", lambda *both: tuple(split.edges_ahead(*both))), ("P3",), partitions=True
     ),
-    "a split outlasts its cause": Planted(_says(split, "rejoining", ()), ("P2",), partitions=True),
-    "a partial path moves nothing": Planted(_says(evaluate, "_partial"), ("P2",), partitions=True),
+    "a split outlasts its cause": Planted(_returns(split, "rejoining_edges", ()), ("P2",), partitions=True),
+    "a partial path moves nothing": Planted(_returns(evaluate, "_partial_path_move"), ("P2",), partitions=True),
     "a partial path has no hold-down time": Planted(
-        _put(gateway_health, "PARTIAL_MOVE_AFTER_MS", 0), ("P5",), partitions=True
+        _patch(gateway_health, "PARTIAL_MOVE_AFTER_MS", 0), ("P5",), partitions=True
     ),
-    "a split is not reported": Planted(_put(split, "SPLIT", "Other"), ("P4",), partitions=True),
+    "a split is not reported": Planted(_patch(split, "EDGES_SPLIT", "Other"), ("P4",), partitions=True),
     "a policy's gateway is chosen again on every pass": Planted(
         _wrapped(policy_core, "settle", _ranks_again), ("S6",), (Step("add_network_gateway"),), egress=True
     ),
     "standbys announce the egress SID like the owner": Planted(
-        _put(desired, "served", lambda record, spec, _: record.epoch if spec.locator else 0), ("S6",),
+        _patch(desired, "egress_epoch", lambda record, spec, _: record.epoch if spec.locator else 0), ("S6",),
         (Step("drain_all"),), egress=True,
     ),
     "a route is confirmed without its VRF": Planted(
         _wrapped(TenantEgress, "_verify", _confirms_blindly), ("report",),
-        (Step("delete_vrf", 0.0, "node-1", lasting=3.0),), egress=True,
+        (Step("delete_vrf", 0.0, "node-1", duration_scale=3.0),), egress=True,
     ),
     "a policy deleted while its agent was down keeps its route": Planted(
-        _says(TenantEgress, "observe"), ("S4",),
+        _returns(TenantEgress, "observe"), ("S4",),
         (Step("kill_compute_agent", 0.0, "node-1"), Step("toggle_policy", 0.1, "node-1")), egress=True,
     ),
 }  # fmt: skip

@@ -4,17 +4,17 @@ import os
 import sys
 from pathlib import Path
 
-from fsm.records import AgentBase
+from fsm.records import TunnelConfig
 from orchestrator.site.join.access import revocation
 from orchestrator.store.records import decode
 from tests.sim.installation import Installation
 from tests.sim.judge import KEYS
-from tests.sim.stage import set_stage
+from tests.sim.stage import install_patches
 
 
 def main(folder: Path) -> None:
     """Cut off the running owner, then the last gateway, and add a new one."""
-    set_stage()
+    install_patches()
     world = Installation(1, folder, gateways=3, pools=1, profile="wan")
     edge = world.edges["edge-1"]
     world.wires.packets = True  # the simplified probes do not notice a changed key
@@ -31,7 +31,7 @@ def main(folder: Path) -> None:
         assert owner.public_key not in repr(edge.tunnels.devices)
         assert world.record("p1").state == expected, world.record("p1")
         for name in world.group.gateways:
-            base = decode(world.etcd.items[KEYS.desired("node", name, "group", "group")].value, AgentBase)
+            base = decode(world.etcd.items[KEYS.desired("node", name, "group", "group")].value, TunnelConfig)
             assert owner.lan_address not in base.lan_peers
     world.change(gateways=("gw-c",))
     world.run(20)

@@ -12,9 +12,9 @@ from types import FrameType
 
 from tests.sim.partitions import PartitionTrial
 from tests.sim.planted import PLANTED
-from tests.sim.trial import Task, Trial, Verdict
+from tests.sim.trial import Task, Trial, TrialResult
 
-LONGEST_S = 60.0
+CPU_LIMIT_S = 60.0
 """CPU time limit of a trial."""
 
 
@@ -27,57 +27,57 @@ def _give_up(_signal: int, frame: FrameType | None) -> None:
 
 
 @dataclass(frozen=True)
-class Started:
+class RunningTrial:
     """A trial at work in a child process."""
 
     child: int
     pipe: int
 
-    def verdict(self) -> Verdict:
+    def verdict(self) -> TrialResult:
         """Wait for it. Nothing of the trial is left in this process."""
         with os.fdopen(self.pipe, "rb") as stream:
             verdict = pickle.load(stream)
         os.waitpid(self.child, 0)
-        assert isinstance(verdict, Verdict)
+        assert isinstance(verdict, TrialResult)
         return verdict
 
 
-def start(task: Task) -> Started:
+def start(task: Task) -> RunningTrial:
     """Begin a trial."""
     read, write = os.pipe()
     child = os.fork()
     if child:
         os.close(write)
-        return Started(child, read)
+        return RunningTrial(child, read)
     signal.signal(signal.SIGVTALRM, _give_up)
-    signal.setitimer(signal.ITIMER_VIRTUAL, LONGEST_S)
+    signal.setitimer(signal.ITIMER_VIRTUAL, CPU_LIMIT_S)
     try:
         if task.plant:
             PLANTED[task.plant].plant()
         verdict = (PartitionTrial if task.partitions else Trial)(task).run()
     except BaseException:  # noqa: BLE001 - a fault of the simulation itself is told, too
-        verdict = Verdict(task.seed, [], [f"simulation: {traceback.format_exc()[-1500:]}"])
+        verdict = TrialResult(task.seed, [], [f"simulation: {traceback.format_exc()[-1500:]}"])
     with os.fdopen(write, "wb") as stream:
         pickle.dump(verdict, stream)
     os._exit(0)
 
 
-def run(task: Task) -> Verdict:
+def run(task: Task) -> TrialResult:
     """The verdict on one trial."""
     return start(task).verdict()
 
 
-def trials(tasks: Iterable[Task], beside: int = 1) -> Iterator[Verdict]:
-    """Yield the verdicts in order, running `beside` trials in parallel."""
+def trials(tasks: Iterable[Task], parallel: int = 1) -> Iterator[TrialResult]:
+    """Yield the verdicts in order, running `parallel` trials in parallel."""
     gc.collect()
     gc.freeze()
     gc.disable()
-    at_work = deque[Started]()
+    running = deque[RunningTrial]()
     for task in tasks:
-        at_work.append(start(task))
-        if len(at_work) >= beside:
-            yield at_work.popleft().verdict()
-    for started in at_work:
+        running.append(start(task))
+        if len(running) >= parallel:
+            yield running.popleft().verdict()
+    for started in running:
         yield started.verdict()
 
 
@@ -86,21 +86,21 @@ def kind_of(finding: str) -> str:
     return finding.partition(" s ")[2].partition(":")[0] or finding.partition(":")[0]
 
 
-def shrunk(task: Task, verdict: Verdict) -> Verdict:
+def shrink(task: Task, verdict: TrialResult) -> TrialResult:
     """Remove faults from a failing trial for as long as the same kind of finding remains."""
-    wanted, best = kind_of(verdict.found[0]), verdict
-    keep = {int(strike.partition(":")[0]) for strike in verdict.strikes}
+    wanted, best = kind_of(verdict.findings[0]), verdict
+    keep = {int(strike.partition(":")[0]) for strike in verdict.faults}
     for number in sorted(keep):
         less = run(replace(task, only=keep - {number}))
-        if wanted in map(kind_of, less.found):
+        if wanted in map(kind_of, less.findings):
             keep, best = keep - {number}, less
     return best
 
 
-def told(verdict: Verdict) -> str:
+def format_failure(verdict: TrialResult) -> str:
     """Format a failure, with the command that reproduces it."""
-    found, strikes = "\n".join(verdict.found[:5]), "\n".join(f"  {strike}" for strike in verdict.strikes)
-    numbers = ",".join(strike.partition(":")[0] for strike in verdict.strikes)
+    found, strikes = "\n".join(verdict.findings[:5]), "\n".join(f"  {strike}" for strike in verdict.faults)
+    numbers = ",".join(strike.partition(":")[0] for strike in verdict.faults)
     again = f"again: make sim SEED={verdict.seed} ONLY={numbers}"
     if verdict.egress or verdict.partitions:
         kind = "egress" if verdict.egress else "partitions"

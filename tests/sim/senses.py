@@ -5,24 +5,24 @@ from contextvars import copy_context
 from typing import Any
 
 from dataplane.probe.prober import Prober, ProbeState
-from dataplane.probe.window import WindowWord
+from dataplane.probe.window import ProbeStats
 from dataplane.rtnetlink.events import RouteChange
 from fsm.ports import Clock
 from fsm.types import PROBE_SETTLED_AFTER
 from tests.agents.fakes import FakeRemovals
-from tests.agents.node_world import FakeReach
-from tests.sim.virtual_time import here
+from tests.agents.node_world import FakeLanProbe
+from tests.sim.virtual_time import current_host
 
 SIGNAL = 10177
 
 
-class Signals:
+class SimRouteEvents:
     """In place of `RouteEvents`: the routes that the edge's BIRD has from its sessions."""
 
     def __init__(self, table: int, on_route: Callable[[RouteChange], None], on_resync: Callable[[], None]) -> None:
         self._on_route, self._on_resync = on_route, on_resync
         self.overruns = 0
-        self.host = here()
+        self.host = current_host()
         self.context = copy_context()
         self.known: dict[str, str] = {}
         self.host.signals = self
@@ -36,10 +36,10 @@ class Signals:
 
     async def start(self) -> None:
         for prefix, device in self.host.signal_table.items():
-            self.tell(prefix, device)
+            self.notify(prefix, device)
         self._on_resync()
 
-    def tell(self, prefix: str, device: str | None) -> None:
+    def notify(self, prefix: str, device: str | None) -> None:
         """A route came, changed, or went. In the agent's context."""
         if device is None:
             if self.known.pop(prefix, None) is not None:
@@ -48,7 +48,7 @@ class Signals:
             self.known[prefix] = device
             self._on_route(RouteChange(prefix, SIGNAL, True, device, None))
 
-    async def until_broken(self) -> None:
+    async def wait_failed(self) -> None:
         await self.host.loop.create_future()
 
     def close(self) -> None:
@@ -63,13 +63,13 @@ class Probe:
     """
 
     def __new__(cls, **settings):
-        return Prober(**settings) if here().wires.packets else super().__new__(cls)
+        return Prober(**settings) if current_host().wires.packets else super().__new__(cls)
 
     def __init__(
         self, *, device: str, source: str, destination: str, interval_ms: int, clock: Clock,
         on_change: Callable[[ProbeState], None], mtu: int = 1280,
     ) -> None:  # fmt: skip
-        self.host = here()
+        self.host = current_host()
         self.device, self.destination, self.on_change = device, destination, on_change
         self.interval_s = interval_ms / 1000
         self.context, self.born_s, self.open = copy_context(), self.host.loop.now, True
@@ -86,22 +86,22 @@ class Probe:
         if asked < 1:
             # The newest question is still on its way: what was before holds, if anything was.
             word = "unknown" if begun_s >= since_s else "failing" if good else "passing"
-            return ProbeState(WindowWord(word, 0, 0, False, None, None), "unknown", 0)  # type: ignore[arg-type]
+            return ProbeState(ProbeStats(word, 0, 0, False, None, None), "unknown", 0)  # type: ignore[arg-type]
         if good:
-            answered = WindowWord(
+            answered = ProbeStats(
                 "passing", 0, min(asked, PROBE_SETTLED_AFTER), asked >= PROBE_SETTLED_AFTER, host.clock.now(), 0.001
             )
             return ProbeState(answered, "passing", 0)
         last_s = None if begun_s >= since_s else host.clock.now() - (host.loop.now - since_s)
-        missing = WindowWord("doubtful" if asked == 1 else "failing", min(asked, 128), 0, False, last_s, None)
+        missing = ProbeStats("doubtful" if asked == 1 else "failing", min(asked, 128), 0, False, last_s, None)
         return ProbeState(missing, "failing" if asked > 40 else "passing", 0)
 
     def path_changed(self) -> None:
         """Schedule callbacks for the probes at which the result can change."""
         for number in (1, 2, 3, 4, 5, PROBE_SETTLED_AFTER):
-            self.host.loop.call_later(number * self.interval_s + 0.0005, self._tell, context=self.context)
+            self.host.loop.call_later(number * self.interval_s + 0.0005, self._notify, context=self.context)
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         if self.open:
             self.on_change(self.evaluate())
 
@@ -110,25 +110,25 @@ class Probe:
         self.host.probes.remove(self)
 
 
-class Newcomer:
+class SimConnectProbe:
     """In place of `ConnectProbe`: new connections are let in wherever packets pass."""
 
     def __init__(
         self, device: str, source: str, destination: str, clock: object, on_change: Callable[[], None]
     ) -> None:
-        self._device, self._host = device, here()
+        self._device, self._host = device, current_host()
 
     @property
-    def answered(self) -> bool:
+    def has_replied(self) -> bool:
         return bool(self._host.paths.get(self._device, (False, 0.0))[0])
 
     @property
     def missed(self) -> int:
-        return 0 if self.answered else 1
+        return 0 if self.has_replied else 1
 
     @property
-    def word(self) -> str:
-        return "passing" if self.answered else "unknown"
+    def status(self) -> str:
+        return "passing" if self.has_replied else "unknown"
 
     def start(self) -> None:
         pass
@@ -137,40 +137,40 @@ class Newcomer:
         pass
 
 
-class Lan(FakeReach):
-    """In place of `Reach`: who answers on the cluster's LAN."""
+class SimLanProbe(FakeLanProbe):
+    """In place of `LanProbe`: who answers on the cluster's LAN."""
 
     def __init__(self, clock: Clock, **_settings: Any) -> None:
         super().__init__()
-        self.host = here()
+        self.host = current_host()
         self.context = copy_context()
-        self.told: set[str] = set()
+        self.last_reached: set[str] = set()
         self.host.lan = self
 
-    def watch(self, targets: Iterable[str], interval_ms: int) -> None:
-        super().watch(targets, interval_ms)
+    def set_targets(self, targets: Iterable[str], interval_ms: int) -> None:
+        super().set_targets(targets, interval_ms)
         self.host.wires.changed()
 
     def reached(self) -> set[str]:
         found: set[str] = self.host.wires.on_lan(self.host) & set(self.watched)
         return found
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Notify the agent if the set of reachable hosts has changed."""
-        if self.asking and (found := self.reached()) != self.told:
-            self.told = found
+        if self.is_running and (found := self.reached()) != self.last_reached:
+            self.last_reached = found
             self.host.loop.call_later(0.15, self.on_change, context=self.context)
 
 
-def reach(clock: Clock, **settings: Any) -> FakeReach:
-    """Replaces `Reach`. The fabric router always answers."""
-    return FakeReach({"2001:db8:f0::1"}) if settings.get("device") == "fab0" else Lan(clock, **settings)
+def make_lan_probe(clock: Clock, **settings: Any) -> FakeLanProbe:
+    """Replaces `LanProbe`. The fabric router always answers."""
+    return FakeLanProbe({"2001:db8:f0::1"}) if settings.get("device") == "fab0" else SimLanProbe(clock, **settings)
 
 
-class Removals(FakeRemovals):
+class SimRemovalMonitor(FakeRemovals):
     """In place of `dataplane.rtnetlink.removals`: tells of what a fault takes from the kernel."""
 
     def __init__(self, *_settings: object) -> None:
         super().__init__()
         self.context = copy_context()
-        here().removals = self
+        current_host().removals = self

@@ -13,12 +13,12 @@ import structlog
 
 from dataplane.nft import rules as nft_rules
 from dataplane.probe import prober
-from orchestrator.agents.controller import Duty
+from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge import controller as edge
 from orchestrator.agents.edge import health, tcp_probe
-from orchestrator.agents.edge.controller import PoolSteering
-from orchestrator.agents.node.controller import PoolAnswers
-from orchestrator.agents.runtime import Shell
+from orchestrator.agents.edge.controller import EdgePoolController
+from orchestrator.agents.node.controller import GatewayPoolController
+from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.intent.loader import Intent
 from orchestrator.leader.loop import LeaderLoop
 from orchestrator.wiring import agents, orchestrator, replica
@@ -27,41 +27,41 @@ from tests.agents.node_world import FakeResponder
 from tests.contract.kernel import fakes as kernel
 from tests.sim import senses, uplinks
 from tests.sim.etcd import SimStore
-from tests.sim.virtual_time import CURRENT, VirtualClock, here
+from tests.sim.virtual_time import CURRENT, VirtualClock, current_host
 
-READ_EVERY_S = 0.5
+POLL_INTERVAL_S = 0.5
 
 
-class KnownEdge(PoolSteering):
+class SimEdgeController(EdgePoolController):
     """The edge controller, registered with its simulated host."""
 
-    def __init__(self, shell: Shell, **parts: Any) -> None:
+    def __init__(self, shell: AgentRuntime, **parts: Any) -> None:
         super().__init__(shell, **parts)
-        here().agent = self
+        current_host().agent = self
 
 
-class KnownNode(PoolAnswers):
+class SimGatewayController(GatewayPoolController):
     """The node controller, registered with its simulated host."""
 
-    def __init__(self, shell: Shell, **parts: Any) -> None:
+    def __init__(self, shell: AgentRuntime, **parts: Any) -> None:
         super().__init__(shell, **parts)
-        here().agent = self
+        current_host().agent = self
 
 
-class KnownLoop(LeaderLoop):
+class SimLeaderLoop(LeaderLoop):
     """A leader loop that may get stuck."""
 
-    async def turn(self) -> bool:
-        while here().stuck:
+    async def run_pass(self) -> bool:
+        while current_host().stuck:
             await asyncio.sleep(1.0)
-        return await super().turn()
+        return await super().run_pass()
 
 
 class Manifests:
     """In place of `IntentFolder`: what the operator's files amount to."""
 
     def __init__(self, *_settings: object) -> None:
-        self._host = here()
+        self._host = current_host()
 
     async def changes(self) -> AsyncIterator[Intent]:
         seen: Intent | None = None
@@ -69,7 +69,7 @@ class Manifests:
             if (now := self._host.world.manifests) is not seen:
                 seen = now
                 yield now
-            await asyncio.sleep(READ_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
 
 class NoSocket:
@@ -86,78 +86,82 @@ class NoSocket:
 
 
 def _store(*_settings: object) -> SimStore:
-    host = here()
+    host = current_host()
     host.store = SimStore(host.world.etcd, host.name, host.line)
     store: SimStore = host.store
     return store
 
 
 def _clock() -> VirtualClock:
-    clock: VirtualClock = here().clock
+    clock: VirtualClock = current_host().clock
     return clock
 
 
-async def _machine(*_settings: object) -> agents.Host:
-    machine: agents.Host = here().machine()
+async def _host_resources(*_settings: object) -> agents.HostResources:
+    machine: agents.HostResources = current_host().machine()
     return machine
 
 
-def _say(_logger: object, _method: str, event: Any) -> Any:
+def _capture_log(_logger: object, _method: str, event: Any) -> Any:
     process = CURRENT.get()
     if process is not None:
-        process.host.world.say(process.host.name, event)
+        process.host.world.log(process.host.name, event)
     raise structlog.DropEvent
 
 
 REPLACED: dict[tuple[Any, str], Any] = {
     (agents, "BootClock"): _clock,
-    (agents, "until_signalled"): lambda: here().asked,
-    (agents, "machine"): _machine,
+    (agents, "shutdown_event"): lambda: current_host().shutdown,
+    (agents, "acquire_host"): _host_resources,
     (agents, "open_store"): _store,
-    (agents, "parking_key"): lambda: key_of(f"parking-{here().world.number()}"),
-    (agents, "Bird"): lambda _client: here().bird,
-    (agents, "Removals"): senses.Removals,
-    (agents, "Reach"): senses.reach,
-    (agents, "Connections"): lambda *_parts, **_options: Duty(),  # the simulated kernels have no conntrack
+    (agents, "parking_key"): lambda: key_of(f"parking-{current_host().world.number()}"),
+    (agents, "Bird"): lambda _client: current_host().bird,
+    (agents, "RemovalMonitor"): senses.SimRemovalMonitor,
+    (agents, "LanProbe"): senses.make_lan_probe,
+    (agents, "ConntrackSyncController"): lambda *_parts, **_options: (
+        Controller()
+    ),  # the simulated kernels have no conntrack
     (agents, "read_private_key"): lambda _path: None,  # simulated hosts have no key file
     (agents, "TlsIdentity"): lambda _key: SimpleNamespace(certificate=""),
     (agents, "ProbeNamespace"): FakeResponder,
-    (agents, "PoolSteering"): KnownEdge,
-    (agents, "PoolAnswers"): KnownNode,
-    (agents, "ForwardPath"): lambda *_parts: Duty(),  # the simulated kernels have no foreign rules
-    (agents, "PortMappings"): lambda *_parts: Duty(),  # nor sockets or neighbour tables
-    (agents, "TrafficCounters"): lambda *_parts: Duty(),  # nor packet counters
-    (agents, "OneWayTunnels"): lambda *_parts: Duty(),  # nor NAT entries
-    (agents, "TunnelMonitor"): lambda *_parts: Duty(),
+    (agents, "EdgePoolController"): SimEdgeController,
+    (agents, "GatewayPoolController"): SimGatewayController,
+    (agents, "PathController"): lambda *_parts: Controller(),  # the simulated kernels have no foreign rules
+    (agents, "PortMappings"): lambda *_parts: Controller(),  # nor sockets or neighbour tables
+    (agents, "TrafficCounters"): lambda *_parts: Controller(),  # nor packet counters
+    (agents, "OneWayTunnels"): lambda *_parts: Controller(),  # nor NAT entries
+    (agents, "TunnelMonitor"): lambda *_parts: Controller(),
     (agents, "agent_socket"): NoSocket,
-    (agents, "settle_memory"): lambda: None,
+    (agents, "tune_gc"): lambda: None,
     (orchestrator, "BootClock"): _clock,
-    (orchestrator, "until_signalled"): lambda: here().asked,
+    (orchestrator, "shutdown_event"): lambda: current_host().shutdown,
     (orchestrator, "open_store"): _store,
-    (orchestrator, "Instance"): lambda *_: SimpleNamespace(id=here().instance, close=lambda: None),
-    (replica, "LeaderLoop"): KnownLoop,
+    (orchestrator, "Instance"): lambda *_: SimpleNamespace(id=current_host().instance, close=lambda: None),
+    (replica, "LeaderLoop"): SimLeaderLoop,
     (orchestrator, "AdminServer"): NoSocket,
     (replica, "IntentFolder"): Manifests,
-    (replica, "settle_memory"): lambda: None,
-    (replica, "new_id"): lambda: f"generation-{here().world.number()}",
-    (replica, "stamp"): lambda: "2030-01-01T00:00:00Z",
-    (replica, "wall_ms"): lambda: here().world.wall_ms(),
-    (edge, "RouteEvents"): senses.Signals,
+    (replica, "tune_gc"): lambda: None,
+    (replica, "new_id"): lambda: f"generation-{current_host().world.number()}",
+    (replica, "utc_timestamp"): lambda: "2030-01-01T00:00:00Z",
+    (replica, "wall_ms"): lambda: current_host().world.wall_ms(),
+    (edge, "RouteEvents"): senses.SimRouteEvents,
     (health, "Prober"): senses.Probe,
     (prober, "EchoSocket"): uplinks.Echo,
     (prober, "Counters"): uplinks.TunnelCounters,
-    (tcp_probe, "ConnectProbe"): senses.Newcomer,
+    (tcp_probe, "ConnectProbe"): senses.SimConnectProbe,
     (nft_rules, "_render"): lambda objects: json.dumps({"nftables": objects}, sort_keys=True),  # compact, so faster
-    (kernel, "read_private_key"): lambda _path: SimpleNamespace(public=here().public_key),
+    (kernel, "read_private_key"): lambda _path: SimpleNamespace(public=current_host().public_key),
 }
 
 
-def set_stage(heard: bool = False) -> None:
-    """Apply the patches. With `heard`, the daemons' logs are captured."""
+def install_patches(capture_logs: bool = False) -> None:
+    """Apply the patches. With `capture_logs`, the daemons' logs are captured."""
     for (module, name), value in REPLACED.items():
         assert hasattr(module, name), f"{module.__name__} has no {name} any more"
         setattr(module, name, value)
-    least = 0 if heard else 50
+    least = 0 if capture_logs else 50
     structlog.configure(
-        processors=[_say], wrapper_class=structlog.make_filtering_bound_logger(least), cache_logger_on_first_use=False
+        processors=[_capture_log],
+        wrapper_class=structlog.make_filtering_bound_logger(least),
+        cache_logger_on_first_use=False,
     )

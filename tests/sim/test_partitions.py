@@ -10,7 +10,7 @@ from tests.sim.batches import run
 @pytest.mark.parametrize(
     ("first", "seeds"), [pytest.param(0, 12, marks=pytest.mark.system), pytest.param(12, 48, marks=pytest.mark.chaos)]
 )
-def test_edges_are_served_and_converge(first, seeds):
+def test_edges_converge_after_asymmetric_partitions(first, seeds):
     answer = run("--partitions", "--first", str(first), "--seeds", str(seeds))
     assert answer.returncode == 0, answer.stdout + answer.stderr
     assert f"{seeds} seeds, findings {{}}" in answer.stdout

@@ -3,11 +3,11 @@
 import pytest
 
 from tests.sim.aims import ROWS
-from tests.sim.batches import AT_ONCE, BATCHES, batch, run
+from tests.sim.batches import BATCH_SIZE, BATCHES, batch, run
 
 SYSTEM_BATCHES = [first for first in BATCHES if first >= 50]
 """`make test` runs the first 50 seeds, `make test-system` the others."""
-LEAST_MET = 0.9
+MIN_COVERAGE = 0.9
 """Of the rows of the pool's table. 83 of 87 were met when this was written, some by one trial alone: a change of the
 product may lose those, as all trials differ then. No way leads yet to PlanSuperseded in Withdrawn, PeerUpdated and
 StandbyAdvertising."""
@@ -18,26 +18,28 @@ StandbyAdvertising."""
 @pytest.mark.parametrize(
     "first", [pytest.param(first, marks=pytest.mark.system if first in SYSTEM_BATCHES else ()) for first in BATCHES]
 )
-def test_faults_harm_nothing_for_good(first: int, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_simulation_keeps_invariants_and_converges_under_random_faults(
+    first: int, tmp_path_factory: pytest.TempPathFactory
+) -> None:
     found = batch(first, tmp_path_factory)
     assert found.code == 0, found.said
-    assert f"{AT_ONCE} seeds, findings {{}}" in found.said
+    assert f"{BATCH_SIZE} seeds, findings {{}}" in found.said
 
 
 @pytest.mark.many
 @pytest.mark.system
 @pytest.mark.timeout(3600)
-def test_the_trials_meet_the_pools_table(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_simulation_covers_most_pool_transitions(tmp_path_factory: pytest.TempPathFactory) -> None:
     met = {
         (source, event, dest)
         for first in SYSTEM_BATCHES
         for source, event, dest, _ in batch(first, tmp_path_factory).rows
     }
-    assert len(met) >= LEAST_MET * len(ROWS), f"{len(met)} of {len(ROWS)}; not met: {sorted(ROWS - met)}"
+    assert len(met) >= MIN_COVERAGE * len(ROWS), f"{len(met)} of {len(ROWS)}; not met: {sorted(ROWS - met)}"
 
 
 @pytest.mark.many
-def test_a_seed_is_the_same_trial_at_each_run() -> None:
+def test_simulation_is_deterministic_for_a_seed() -> None:
     first, second = run("--seed", "4"), run("--seed", "4")
     assert first.stdout.count("transition") > 5
     assert first.stdout == second.stdout

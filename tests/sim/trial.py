@@ -12,39 +12,39 @@ from fsm.records import HistoryEntry
 from tests.sim.aims import ENTERED_BY, ROWS, Step, steps
 from tests.sim.aims import size as needed
 from tests.sim.egress import EGRESS_STEPS, EgressInstallation
-from tests.sim.faults import FAULTS, Scene
-from tests.sim.installation import Enough, Installation
-from tests.sim.orders import ORDERS
+from tests.sim.faults import FAULTS, FaultContext
+from tests.sim.installation import Installation, StopTrial
+from tests.sim.orders import OPERATOR_ACTIONS
 from tests.sim.virtual_time import BEGIN_S, Livelock
 
-KINDS, STRIKES = 3, 5
+KINDS, MIN_FAULTS = 3, 5
 """Fault types and faults per trial. Repeating a few types makes them overlap more often."""
 SOON_S = (0.0, 0.0005, 0.002, 0.05, 0.5)
 """Possible delays between a pool entering a state and a fault."""
 SPAN_S = 46.0
 """Faults begin within this time, and are healed some ten seconds later at most."""
-PATIENCE_S = 11.0
+STATE_TIMEOUT_S = 11.0
 """So long a step waits for the state in which it shall happen."""
 QUIET_S = 2.0
 """How long the system must stay converged, since a planned move may still follow."""
-SETTLES_S = 150.0
+CONVERGE_TIMEOUT_S = 150.0
 """Deadlines, back-off and the time that etcd's leases need, in sum."""
 
 
 @dataclass
-class Verdict:
+class TrialResult:
     """The result of a trial."""
 
     seed: int
-    strikes: list[str]
+    faults: list[str]
     """What happened, each with its number."""
-    found: list[str] = field(default_factory=list)
+    findings: list[str] = field(default_factory=list)
     rows: set[tuple[str, str, str]] = field(default_factory=set)
     virtual_s: float = 0.0
     cpu_s: float = 0.0
     writes: int = 0
     size: str = ""
-    said: list[str] = field(default_factory=list)
+    logged: list[str] = field(default_factory=list)
     egress: bool = False
     partitions: bool = False
 
@@ -53,13 +53,13 @@ class Verdict:
 class Task:
     """The parameters of a trial.
 
-    `only` selects steps by number without changing the others' randomness. `way` replaces the random schedule, with
+    `only` selects steps by number without changing the others' randomness. `steps` replaces the random schedule, with
     `edges` edges. `plant` names a planted fault; the trial then ends at the first finding.
     """
 
     seed: int
     only: Collection[int] | None = None
-    way: tuple[Step, ...] = ()
+    steps: tuple[Step, ...] = ()
     edges: int = 1
     plant: str = ""
     rtt_ms: int | None = None
@@ -73,7 +73,7 @@ class Task:
 
 
 def draw(task: Task) -> tuple[dict[str, int], list[Step]]:
-    """Draw the installation's size and its schedule: at least `STRIKES` faults, a move and an operator request.
+    """Draw the installation's size and its schedule: at least `MIN_FAULTS` faults, a move and an operator request.
 
     Each half of a pool trial aims at one row of the pool's table. The other faults are of `KINDS` random types.
     """
@@ -81,22 +81,22 @@ def draw(task: Task) -> tuple[dict[str, int], list[Step]]:
     size = {"gateways": random.choice((2, 3)), "edges": random.choice((1, 1, 2)), "pools": random.choice((1, 2, 3))}
     rows = sorted(ROWS)
     row, other = rows[task.seed % len(rows)], rows[(task.seed + len(rows) // 2) % len(rows)]
-    way, then = (task.way, ()) if task.way else (steps(row), steps(other))
-    size |= {"edges": task.edges, "pools": 2} if task.way else needed(other) | needed(row)
+    way, then = (task.steps, ()) if task.steps else (steps(row), steps(other))
+    size |= {"edges": task.edges, "pools": 2} if task.steps else needed(other) | needed(row)
     if any(step.kind in ("delete", "inherit", "bequeath") for step in (*way, *then)):
         size["pools"] = max(size["pools"], 2)  # the last one is never deleted
     drawn = _timed(random, way, 0.0)
-    if task.way:
+    if task.steps:
         return size, drawn
     if task.egress:
         kinds = [sorted(EGRESS_STEPS)] * 8 + [sorted(FAULTS)] * 3 + [["power_cut"], ["move", "hold", "drain_gateway"]]
-        return size, [_chance(random, each) for each in kinds]
+        return size, [_random_step(random, each) for each in kinds]
     drawn += _timed(random, then, SPAN_S / 2)
     some = random.sample(sorted(FAULTS), KINDS)
-    drawn += [_chance(random, [kind]) for kind in some]
-    while len(drawn) < STRIKES:
-        drawn.append(_chance(random, some))
-    return size, [*drawn, _chance(random, ["move"]), _chance(random, sorted(ORDERS))]
+    drawn += [_random_step(random, [kind]) for kind in some]
+    while len(drawn) < MIN_FAULTS:
+        drawn.append(_random_step(random, some))
+    return size, [*drawn, _random_step(random, ["move"]), _random_step(random, sorted(OPERATOR_ACTIONS))]
 
 
 def _timed(random: Random, way: Sequence[Step], from_s: float) -> list[Step]:
@@ -108,7 +108,7 @@ def _timed(random: Random, way: Sequence[Step], from_s: float) -> list[Step]:
     ]
 
 
-def _chance(random: Random, kinds: Sequence[str]) -> Step:
+def _random_step(random: Random, kinds: Sequence[str]) -> Step:
     """A random step, at a random time or when a pool enters a random state."""
     state = random.choice(["", "", "", *ENTERED_BY])
     return Step(random.choice(kinds), random.choice(SOON_S) if state else random.uniform(0, SPAN_S), state=state)
@@ -124,7 +124,7 @@ class Trial:
         memory = Path("/dev/shm")
         folder = tempfile.mkdtemp(prefix="bgplb-sim-", dir=memory if memory.is_dir() else None)
         self.world = self._install(Path(folder), size)
-        self.world.brief = bool(task.plant)
+        self.world.stop_at_first_finding = bool(task.plant)
         self.size = ", ".join(f"{number} {what}" for what, number in size.items())
         self.done: list[str] = []
         self.moves, rtt_ms = task.moves, task.rtt_ms
@@ -141,75 +141,77 @@ class Trial:
         if self.task.egress:
             return EgressInstallation(self.seed, folder, **size)
         world = Installation(self.seed, folder, **size)
-        if size["edges"] > 1 and not self.task.way:
+        if size["edges"] > 1 and not self.task.steps:
             random = Random(f"{self.seed} per edge")
             world.change({name: replace(spec, per_edge=random.random() < 0.4) for name, spec in world.pools.items()})
         return world
 
-    def _strike(self) -> None:
+    def _inject_faults(self) -> None:
         for number, step in self.steps.items():
             self._await(number, step)
         self.world.run(SPAN_S + 7.0)
         self._heal()
 
-    def run(self) -> Verdict:
+    def run(self) -> TrialResult:
         """Start the installation, inject the faults, heal them, and wait for convergence."""
         began_s, world = time.process_time(), self.world
         try:
             world.start()
             self.pool = Random(f"{self.seed} pool").choice(list(world.pools))
-            self._strike()
+            self._inject_faults()
             self._settle()
             self._count_moves()
         except Livelock as error:
-            world.found(f"livelock: {error}")
-        except Enough:
+            world.report_violation(f"livelock: {error}")
+        except StopTrial:
             pass
         finally:
             world.close()
-        found = [*world.judge.found, *(f"unheard: {text}" for text in world.loop.errors[:3])]
-        return Verdict(
-            self.seed, self.done, found, world.judge.met, world.loop.now - BEGIN_S, time.process_time() - began_s,
-            world.etcd.revision, self.size, [f"{at:9.4f} {name:7} {event}" for at, name, event in world.said],
+        found = [*world.checker.findings, *(f"unheard: {text}" for text in world.loop.errors[:3])]
+        return TrialResult(
+            self.seed, self.done, found, world.checker.covered_rows, world.loop.now - BEGIN_S, time.process_time() - began_s,
+            world.etcd.revision, self.size, [f"{at:9.4f} {name:7} {event}" for at, name, event in world.logged],
             isinstance(world, EgressInstallation), self.task.partitions,
         )  # fmt: skip
 
     def _count_moves(self) -> None:
         if self.moves is not None:
-            history = self.world.judge.histories[f"{self.pool}#0"]
+            history = self.world.checker.histories[f"{self.pool}#0"]
             owners = [owner for owner, _ in groupby(entry.owner for entry in history if entry.owner)]
             if len(owners) - 1 != self.moves:
-                self.world.found(f"moves: expected {self.moves}, but the owners were {', '.join(owners)}")
+                self.world.report_violation(f"moves: expected {self.moves}, but the owners were {', '.join(owners)}")
 
     def _await(self, number: int, step: Step) -> None:
-        """Run a step at its time or when a pool enters its state, but after `PATIENCE_S` at the latest."""
+        """Run a step at its time or when a pool enters its state, but after `STATE_TIMEOUT_S` at the latest."""
         if step.from_s:
             self.world.later(step.from_s, lambda: self._await(number, replace(step, from_s=0.0)))
             return
         if not step.state:
-            self.world.later(step.after_s, lambda: self._take(number, step, self.pool))
+            self.world.later(step.after_s, lambda: self._run_step(number, step, self.pool))
             return
         hooks = self.world.on_entry
 
         def entered(pool: str, entry: HistoryEntry) -> None:
             if entry.to_state == step.state and entered in hooks:
                 hooks.remove(entered)
-                self.world.later(step.after_s, lambda: self._take(number, step, pool))
+                self.world.later(step.after_s, lambda: self._run_step(number, step, pool))
 
         def too_late() -> None:
             if entered in hooks:
                 hooks.remove(entered)
-                self._take(number, step, self.pool)
+                self._run_step(number, step, self.pool)
 
         hooks.append(entered)
-        self.world.later(PATIENCE_S, too_late)
+        self.world.later(STATE_TIMEOUT_S, too_late)
 
-    def _take(self, number: int, step: Step, pool: str) -> None:
-        if step.whom == "newest":
+    def _run_step(self, number: int, step: Step, pool: str) -> None:
+        if step.victim == "newest":
             pool = list(self.world.pools)[-1]
         self.done.append(f"{number}: at {self.world.loop.now - BEGIN_S:.4f} s {step.kind} ({pool})")
-        scene = Scene(self.world, Random(f"{self.seed} {number} {step.kind}"), pool, step.whom, step.lasting)
-        (FAULTS | ORDERS | EGRESS_STEPS)[step.kind](scene)
+        scene = FaultContext(
+            self.world, Random(f"{self.seed} {number} {step.kind}"), pool, step.victim, step.duration_scale
+        )
+        (FAULTS | OPERATOR_ACTIONS | EGRESS_STEPS)[step.kind](scene)
 
     def _heal(self) -> None:
         """Wait for the faults to end, and undo holds, drains and membership changes."""
@@ -217,21 +219,21 @@ class Trial:
         world.run(4.0)
         world.change(gateways=tuple(world.gateways), edges=world.every_edge)
         for name in world.gateways:
-            world.ask("gateway-undrain", name)
+            world.submit("gateway-undrain", name)
         for name in world.pools:
-            world.ask("release", name)
+            world.submit("release", name)
 
     def _settle(self) -> None:
         """Liveness: everything comes to rest, and stays there."""
-        world, end = self.world, self.world.loop.now + SETTLES_S
+        world, end = self.world, self.world.loop.now + CONVERGE_TIMEOUT_S
         prune_s, quiet_s = world.loop.now + 12.0, world.loop.now
         while world.loop.now < quiet_s + QUIET_S:
             world.run(0.5)
-            if open_ends := world.judge.unsettled():
+            if open_ends := world.checker.unsettled():
                 quiet_s = world.loop.now
             if open_ends and world.loop.now > end:
-                world.judge.say(open_ends)
+                world.checker.report(open_ends)
                 return
             if prune_s and open_ends and world.loop.now > prune_s:
-                world.ask("prune", "folder")  # a new leader deletes nothing by itself
+                world.submit("prune", "folder")  # a new leader deletes nothing by itself
                 prune_s = 0.0

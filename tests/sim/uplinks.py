@@ -5,7 +5,7 @@ from contextvars import copy_context
 from dataclasses import dataclass
 
 from dataplane.host.traffic import Traffic
-from tests.sim.virtual_time import NOBODY, here
+from tests.sim.virtual_time import NO_PROCESS, current_host
 
 BYTES_PER_S, PACKET_BYTES, ACK_BYTES = 1_250_000, 1280, 52
 JITTER = 0.1
@@ -48,7 +48,7 @@ class Echo:
     """In place of `EchoSocket`. Packets keep their order."""
 
     def __init__(self, source, destination, device, namespace):
-        self.host, self.device, self.context = here(), device, copy_context()
+        self.host, self.device, self.context = current_host(), device, copy_context()
         self.replies, self.on_readable, self.last_s = deque(), None, {"up": 0.0, "down": 0.0}
 
     def listen(self, on_readable):
@@ -66,7 +66,7 @@ class Echo:
         if wait_s is not None:
             at_s = loop.now + wait_s + wires.rtt_s / 2 * wires.random.uniform(1 - JITTER, 1 + JITTER)
             self.last_s[direction] = at_s = max(at_s, self.last_s[direction] + 1e-5)
-            loop.call_later(at_s - loop.now, arrive, number, context=NOBODY)
+            loop.call_later(at_s - loop.now, arrive, number, context=NO_PROCESS)
 
     def _reflect(self, number):
         if self.host.paths.get(self.device, (False,))[0]:
@@ -93,7 +93,7 @@ class TunnelCounters:
     """In place of `Counters`: probe replies, BFD, and the bulk traffic with its ACKs."""
 
     def __init__(self, device, namespace):
-        self.host, self.device = here(), device
+        self.host, self.device = current_host(), device
         self.at_s, self.packets, self.bytes, self.sent = self.host.loop.now, 0.0, 0.0, 0.0
 
     def read(self):

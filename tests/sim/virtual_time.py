@@ -17,9 +17,9 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 BEGIN_S = 1000.0
-AT_ONCE = 60_000
+LIVELOCK_CALLBACKS = 60_000
 """This many callbacks within 10 virtual milliseconds count as a livelock."""
-NOBODY = Context()
+NO_PROCESS = Context()
 """The context of what belongs to no process: wires, servers, faults."""
 
 
@@ -27,7 +27,7 @@ class Livelock(Exception):
     """Much happens and no time passes."""
 
 
-class Fate(IntEnum):
+class ProcessState(IntEnum):
     """Whether a process's callbacks run, wait or are dropped."""
 
     RUNS = 0
@@ -51,10 +51,10 @@ class Process:
 
     def __init__(self, name: str, host: Any, disk: Disk) -> None:
         self.name, self.host, self.disk = name, host, disk
-        self.fate = Fate.RUNS
+        self.state = ProcessState.RUNS
         self.left = 0
         """Callbacks that a doomed one still runs."""
-        self.kept: list[object] = []
+        self.deferred: list[object] = []
         """What became due while it was frozen, and whatever a dead one must not let go: that would run `finally`."""
 
 
@@ -181,7 +181,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     def _run_until(self, end: float) -> None:
         ready, later, pop = self._ready, self._later, heapq.heappop
-        next_mark_s, left = self.now + 0.01, AT_ONCE
+        next_mark_s, left = self.now + 0.01, LIVELOCK_CALLBACKS
         while True:
             if ready:
                 call = ready.popleft()
@@ -192,14 +192,14 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                 if when > self.now:
                     self.now = when
                     if when > next_mark_s:
-                        next_mark_s, left = when + 0.01, AT_ONCE
+                        next_mark_s, left = when + 0.01, LIVELOCK_CALLBACKS
             else:
                 return
             if call.off:
                 continue
             context = call.context
             process = context.get(CURRENT)
-            if process is not None and process.fate and not self._may_run(process, call):
+            if process is not None and process.state and not self._may_run(process, call):
                 continue
             left -= 1
             if left < 0:
@@ -210,12 +210,12 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                 self.errors.append(f"{call.call!r}: {error!r}")
 
     def _may_run(self, process: Process, call: Call) -> bool:
-        if process.fate == Fate.DOOMED and process.left > 0:
+        if process.state == ProcessState.DOOMED and process.left > 0:
             process.left -= 1
             return True
-        if process.fate == Fate.DOOMED:
+        if process.state == ProcessState.DOOMED:
             process.host.kill()
-        process.kept.append(call)
+        process.deferred.append(call)
         return False
 
     def busy(self) -> list[tuple[str, int]]:
@@ -238,13 +238,15 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     def kill(self, process: Process) -> None:
         """Kill a process immediately, between two awaits."""
-        process.fate = Fate.DEAD
-        process.kept += [task for task in asyncio.all_tasks(self) if isinstance(task, Task) and task.process is process]
+        process.state = ProcessState.DEAD
+        process.deferred += [
+            task for task in asyncio.all_tasks(self) if isinstance(task, Task) and task.process is process
+        ]
 
     def thaw(self, process: Process) -> None:
         """All that became due meanwhile happens at once."""
-        process.fate = Fate.RUNS
-        due, process.kept = process.kept, []
+        process.state = ProcessState.RUNS
+        due, process.deferred = process.deferred, []
         self._ready.extend(call for call in due if isinstance(call, Call))
 
 
@@ -271,7 +273,7 @@ def _wake(sleeper: asyncio.Future[None]) -> None:
         sleeper.set_result(None)
 
 
-def here() -> Any:
+def current_host() -> Any:
     """The host on which the process at work runs."""
     process = CURRENT.get()
     assert process is not None, "only processes ask for their host"

@@ -7,18 +7,18 @@ from typing import TYPE_CHECKING
 
 from fsm.records import Tunnel
 from tests.sim.uplinks import Uplink
-from tests.sim.virtual_time import NOBODY, Call, VirtualLoop
+from tests.sim.virtual_time import NO_PROCESS, Call, VirtualLoop
 
 if TYPE_CHECKING:
     from tests.sim.hosts import AgentHost, EdgeHost, GatewayHost
 
 DETECT_S = 0.15
 """BFD, 3 x 50 ms."""
-BREATH_S = 0.0005
+DEBOUNCE_S = 0.0005
 """Changes within this time are looked at together."""
 
 
-class Wires:
+class SimNetwork:
     """All links between hosts. Call `changed` whenever connectivity may have changed."""
 
     def __init__(self, loop: VirtualLoop, random: Random) -> None:
@@ -46,11 +46,11 @@ class Wires:
     def changed(self) -> None:
         if not self._noted:
             self._noted = True
-            self._loop.call_later(BREATH_S, self._look, context=NOBODY)
+            self._loop.call_later(DEBOUNCE_S, self._update, context=NO_PROCESS)
 
     # ---- who hears whom ----------------------------------------------------------------------------------------------
 
-    def hears(self, host: "AgentHost", public_key: str) -> bool:
+    def can_receive(self, host: "AgentHost", public_key: str) -> bool:
         """Whether packets of that peer arrive at a host."""
         for other in (*self.edges.values(), *self.gateways.values()):
             if other.public_key == public_key and (other.name, host.name) not in self.cut:
@@ -74,7 +74,7 @@ class Wires:
         )
         return next(here, "") if there else ""
 
-    def _whole(self, edge: str, gateway: str) -> bool:
+    def _is_connected(self, edge: str, gateway: str) -> bool:
         return not self.cut & {(edge, gateway), (gateway, edge)}
 
     def on_lan(self, host: "GatewayHost") -> set[str]:
@@ -89,20 +89,20 @@ class Wires:
 
     # ---- what follows from it ----------------------------------------------------------------------------------------
 
-    def _look(self) -> None:
+    def _update(self) -> None:
         self._noted = False
         for edge in self.edges.values():
             for gateway in self.gateways.values():
                 device = self.device(edge.name, gateway.name)
-                passes = bool(device) and self._whole(edge.name, gateway.name)
-                self._judge_path(edge, gateway, passes)
-                self._judge_session(edge, gateway, device, passes)
-            self._tell(edge)
+                passes = bool(device) and self._is_connected(edge.name, gateway.name)
+                self._update_path(edge, gateway, passes)
+                self._update_session(edge, gateway, device, passes)
+            self._update_signal_table(edge)
         for gateway in self.gateways.values():
             if gateway.lan is not None and gateway.process is not None:
-                gateway.lan.look()
+                gateway.lan.poll()
 
-    def _judge_path(self, edge: "EdgeHost", gateway: "GatewayHost", passes: bool) -> None:
+    def _update_path(self, edge: "EdgeHost", gateway: "GatewayHost", passes: bool) -> None:
         """Probes come back where the gateway forwards them."""
         good = passes and gateway.forwards and gateway.kernel.ruleset is not None
         for device, state in edge.tunnels.devices.items():
@@ -111,7 +111,7 @@ class Wires:
                 for probe in [probe for probe in edge.probes if probe.device == device]:
                     probe.path_changed()
 
-    def _judge_session(self, edge: "EdgeHost", gateway: "GatewayHost", device: str, passes: bool) -> None:
+    def _update_session(self, edge: "EdgeHost", gateway: "GatewayHost", device: str, passes: bool) -> None:
         key = (edge.name, gateway.name)
         able = passes and edge.bird.alive and gateway.bird.alive and bool(edge.bird.text and gateway.bird.text)
         able = able and gateway.name.replace("-", "_") in edge.bird.text and gateway.name not in self.starved
@@ -122,9 +122,11 @@ class Wires:
             # A dead BIRD closes its connections; a dead machine or wire says nothing.
             falls_s = 0.003 if passes else DETECT_S * self._random.uniform(0.75, 1.05)
             seconds = self._random.uniform(0.3, 1.5) + 4 * self.rtt_s if able else falls_s + self.rtt_s / 2
-            self._turning[key] = self._loop.call_later(seconds, self._turn, key, device if able else "", context=NOBODY)
+            self._turning[key] = self._loop.call_later(
+                seconds, self._set_session, key, device if able else "", context=NO_PROCESS
+            )
 
-    def _turn(self, key: tuple[str, str], device: str) -> None:
+    def _set_session(self, key: tuple[str, str], device: str) -> None:
         self._turning.pop(key)
         if device:
             self._up[key] = device
@@ -132,7 +134,7 @@ class Wires:
             self._up.pop(key, None)
         self.changed()
 
-    def _tell(self, edge: "EdgeHost") -> None:
+    def _update_signal_table(self, edge: "EdgeHost") -> None:
         """The edge's signal table, as its sessions have it; a dead BIRD leaves it as it is until it is back."""
         if not edge.bird.alive:
             return
@@ -154,7 +156,7 @@ class Wires:
                 else:
                     edge.signal_table[prefix] = device
                 if edge.signals is not None and edge.process is not None:
-                    self._loop.call_soon(edge.signals.tell, prefix, device, context=edge.signals.context)
+                    self._loop.call_soon(edge.signals.notify, prefix, device, context=edge.signals.context)
 
     def _tunnels(self, edge: "EdgeHost") -> tuple[Tunnel, ...]:
         return edge.agent.state.base.tunnels if edge.agent is not None else ()

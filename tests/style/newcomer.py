@@ -30,7 +30,7 @@ build-backend = "tiny_back_end"
 """
 
 
-class Newcomer:
+class FreshClone:
     """The folder, the index at `url`, and what was fetched from it."""
 
     def __init__(self, folder: Path) -> None:
@@ -83,7 +83,7 @@ class Newcomer:
         """What `make setup` runs."""
         return self.run(sys.executable, f"{SETUP}/setup.py")
 
-    def lose(self, *names: str) -> None:
+    def remove_packages(self, *names: str) -> None:
         """Remove packages from the environment, all of them by default, as a run that was killed may."""
         for name in names or (*NEEDS, tiny_wheels.PROJECT):
             for path in self.folder.glob(f".venv/lib/python3*/site-packages/{name.replace('-', '_')}[-.]*"):
@@ -97,7 +97,7 @@ class Newcomer:
 
 
 @contextmanager
-def index(newcomer: Newcomer) -> Iterator[None]:
+def index(newcomer: FreshClone) -> Iterator[None]:
     """Serve the newcomer's wheels as an index does (PEP 503), on the loopback."""
 
     class Handler(BaseHTTPRequestHandler):

@@ -69,7 +69,7 @@ def lock(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize(("known", "code"), [(("ill",), 1), ((), 0)], ids=["one has", "none has"])
-def test_a_known_vulnerability_fails_by_name(
+def test_audit_fails_and_names_a_known_vulnerability(
     audit: ModuleType, source: list[str], lock: Path, capfd: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch, known: tuple[str, ...], code: int,
 ) -> None:  # fmt: skip
@@ -80,14 +80,14 @@ def test_a_known_vulnerability_fails_by_name(
     assert f"2 packages checked, {code or 'no'} known" in said.out
 
 
-def test_nobody_to_ask_is_said_and_is_no_failure(
+def test_audit_warns_and_passes_without_a_vulnerability_database(
     audit: ModuleType, lock: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert audit.main(["--vulnerability-service", "osv", "--osv-url", "http://127.0.0.1:9/v1/query"], lock) == 0
     assert "not checked: no vulnerability database is reachable" in capfd.readouterr().out
 
 
-def test_a_source_that_knows_none_of_them_has_checked_nothing(
+def test_audit_warns_when_the_database_knows_no_package(
     audit: ModuleType, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """pip-audit itself calls that "no known vulnerabilities found"."""
@@ -97,5 +97,5 @@ def test_a_source_that_knows_none_of_them_has_checked_nothing(
     assert "not checked: the database knows none of the 2 packages" in capfd.readouterr().out
 
 
-def test_make_lint_does_it() -> None:
+def test_makefile_runs_the_vulnerability_audit() -> None:
     assert "deploy/setup/audit.py" in (REPOSITORY / "Makefile").read_text()

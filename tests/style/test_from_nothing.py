@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.docs.pages import read_page
-from tests.style.newcomer import LOCKED, NEEDS, Newcomer, index
+from tests.style.newcomer import LOCKED, NEEDS, FreshClone, index
 
 pytestmark = [pytest.mark.servers, pytest.mark.timeout(300)]
 ALL = dict.fromkeys(NEEDS, LOCKED)
@@ -14,24 +14,24 @@ FILES = sorted(f"{name.replace('-', '_')}-{LOCKED}-py3-none-any.whl" for name in
 
 
 @pytest.fixture(scope="module")
-def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Newcomer]:
+def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FreshClone]:
     """One machine for all of these tests, since making an environment takes seconds."""
-    made = Newcomer(tmp_path_factory.mktemp("newcomer"))
+    made = FreshClone(tmp_path_factory.mktemp("newcomer"))
     with index(made):
         yield made
 
 
 @pytest.fixture
-def newcomer(machine: Newcomer) -> Newcomer:
+def newcomer(machine: FreshClone) -> FreshClone:
     """It, with the lock as it should be and an environment that has none of its packages."""
     machine.lock()
     if not (machine.folder / ".venv").exists():
         assert machine.set_up().returncode == 0
-    machine.lose()
+    machine.remove_packages()
     return machine
 
 
-def test_the_locked_set_is_installed_and_nothing_else_is_fetched(machine: Newcomer) -> None:
+def test_setup_installs_exactly_the_locked_packages(machine: FreshClone) -> None:
     machine.lock()
     done = machine.set_up()
     assert done.returncode == 0, done.stdout + done.stderr
@@ -43,7 +43,7 @@ def test_the_locked_set_is_installed_and_nothing_else_is_fetched(machine: Newcom
     assert machine.fetched == []
 
 
-def test_an_old_or_damaged_environment_is_brought_to_the_lock(newcomer: Newcomer) -> None:
+def test_setup_brings_an_outdated_environment_to_the_lock_file(newcomer: FreshClone) -> None:
     newcomer.release("of-last-year", LOCKED, ("cache<1",))
     newcomer.run(".venv/bin/pip", "install", "--no-deps", "of-last-year", "auditor==2.0")
     done = newcomer.set_up()
@@ -51,7 +51,7 @@ def test_an_old_or_damaged_environment_is_brought_to_the_lock(newcomer: Newcomer
     assert newcomer.installed() == {**ALL, "bgplb": "0"}
 
 
-def refuse(newcomer: Newcomer) -> str:
+def refuse(newcomer: FreshClone) -> str:
     """Run the set-up, which must fail; its one sentence."""
     done = newcomer.set_up()
     assert done.returncode == 8, done.stdout
@@ -59,12 +59,12 @@ def refuse(newcomer: Newcomer) -> str:
     return sentence
 
 
-def test_a_lock_that_is_not_whole_is_refused(newcomer: Newcomer) -> None:
+def test_setup_rejects_an_incomplete_lock_file(newcomer: FreshClone) -> None:
     newcomer.lock("auditor", "files-store", "tiny-back-end")
     assert re.search(r"requirements\.lock is incomplete .*make lock.*: auditor 1.0 requires cache", refuse(newcomer))
 
 
-def test_a_package_without_a_hash_or_with_another_is_refused(newcomer: Newcomer) -> None:
+def test_setup_rejects_a_missing_or_wrong_package_hash(newcomer: FreshClone) -> None:
     lock = newcomer.lock()
     right = lock.read_text()
     lock.write_text(re.sub(r"^(cache==\S+).*$", r"\1", right, flags=re.MULTILINE))
@@ -73,12 +73,12 @@ def test_a_package_without_a_hash_or_with_another_is_refused(newcomer: Newcomer)
     assert re.search("cannot install the Python packages.*HASH", refuse(newcomer))
 
 
-def test_without_a_network_it_says_so(newcomer: Newcomer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_setup_reports_a_missing_network(newcomer: FreshClone, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(newcomer, "url", "http://127.0.0.1:9/simple")
     assert "cannot install the Python packages: no network: " in refuse(newcomer)
 
 
-def test_the_installation_from_a_clone_is_the_locked_one(newcomer: Newcomer) -> None:
+def test_documented_install_from_a_clone_uses_the_lock_file(newcomer: FreshClone) -> None:
     """What docs/install.md tells pip to do, where there are no packages."""
     section = read_page("docs/install.md").section("Without packages").text
     lines = [line for line in section.splitlines() if "/pip install" in line]

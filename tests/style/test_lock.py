@@ -60,11 +60,11 @@ LOCKS = {name: locked((REPOSITORY / name).read_text()) for name in (ALL, RUN)}
 
 @pytest.mark.parametrize("python", PYTHONS)
 @pytest.mark.parametrize(("name", "wanted"), [(ALL, WANTED + WANTED_BY_DEVELOPERS), (RUN, WANTED)], ids=[ALL, RUN])
-def test_a_lock_is_whole(name: str, wanted: list[str], python: str) -> None:
+def test_lock_file_covers_all_transitive_dependencies(name: str, wanted: list[str], python: str) -> None:
     assert gaps(LOCKS[name], wanted, python) == [], "run `make lock`"
 
 
-def test_what_is_installed_is_what_is_locked() -> None:
+def test_installed_versions_match_the_lock_file() -> None:
     """Otherwise the test above would read the requirements of other versions."""
     versions = {name: f"=={metadata.version(name)}" for name in LOCKS[ALL]}
     assert versions == {name: str(pin.specifier) for name, pin in LOCKS[ALL].items()}, "run `make setup`"
@@ -78,12 +78,12 @@ def blocks(name: str) -> set[str]:
     return set(re.findall(r"^\w.*(?:\n {4}.*)*", (REPOSITORY / name).read_text(), re.MULTILINE))
 
 
-def test_what_runs_in_production_is_a_part_of_what_developers_have() -> None:
+def test_runtime_lock_is_a_subset_of_the_development_lock() -> None:
     assert blocks(RUN) < blocks(ALL)
     assert {"pytest", "mypy", "pip-audit"} & set(LOCKS[RUN]) == set()
 
 
-def test_what_runs_in_production_is_all_that_the_product_imports() -> None:
+def test_runtime_lock_covers_all_product_imports() -> None:
     packages = metadata.packages_distributions()
     names = {name for source in sources(*PRODUCT) for name in imported_names(source.tree).values()}
     imported = {name.split(".")[0] for name in names} - {*sys.stdlib_module_names, *PRODUCT}
@@ -93,14 +93,14 @@ def test_what_runs_in_production_is_all_that_the_product_imports() -> None:
 
 
 @pytest.mark.parametrize("name", [ALL, RUN])
-def test_a_lock_has_hashes_builds_nothing_and_names_no_host(name: str) -> None:
+def test_lock_file_has_hashes_only_binaries_and_no_urls(name: str) -> None:
     text = (REPOSITORY / name).read_text()
     assert text.startswith("--only-binary :all:\n"), "building a package fetches whatever builds it"
     assert [block.split()[0] for block in blocks(name) if "--hash=sha256:" not in block] == []
     assert "://" not in text
 
 
-def test_a_gap_would_be_found() -> None:
+def test_lock_check_detects_missing_and_outdated_dependencies() -> None:
     """What befell pip-audit, an old version, and a package that only one Python needs."""
     needs = {
         "auditor": ["cache[files]>=2", "backport; python_version < '3.12'"],

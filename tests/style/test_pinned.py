@@ -53,7 +53,7 @@ def put_go(home: Path, then: str = "") -> None:
 
 
 @pytest.mark.parametrize(("ci", "code", "outcome"), [("", 0, "are skipped"), ("true", 8, "failed")])
-def test_a_missing_go_fails_only_in_ci(
+def test_missing_go_toolchain_fails_only_in_ci(
     module: ModuleType,
     monkeypatch: pytest.MonkeyPatch,
     capfd: pytest.CaptureFixture[str],
@@ -78,7 +78,7 @@ def test_make_test_prepares_exactly_what_its_tests_may_use(module: ModuleType, m
 
 
 @pytest.mark.parametrize("name", ["etcd", "metallb-controller"])
-def test_it_is_built_once_from_what_is_pinned_and_kept_in_the_cache(home: Path, name: str) -> None:
+def test_pinned_tool_is_built_once_and_cached(home: Path, name: str) -> None:
     put_go(home)
     paths = [run(home, "--wait", name).stdout.splitlines()[-1] for _ in range(2)]
     assert paths[0] == paths[1]
@@ -89,13 +89,15 @@ def test_it_is_built_once_from_what_is_pinned_and_kept_in_the_cache(home: Path, 
     assert "-mod=readonly" in asked
 
 
-def test_each_has_its_version_in_its_name(module: ModuleType) -> None:
+def test_pinned_tool_file_names_include_their_version(module: ModuleType) -> None:
     for program in module.PROGRAMS.values():
         assert re.fullmatch(rf"{program.name}-\d+(\.\d+)*-[0-9a-f]{{12}}", program.path.name)
     assert len({program.path for program in module.PROGRAMS.values()}) == len(module.PROGRAMS)
 
 
-def test_nothing_is_said_when_all_are_there(module: ModuleType, capsys: pytest.CaptureFixture[str]) -> None:
+def test_pinned_tool_setup_is_silent_when_all_are_cached(
+    module: ModuleType, capsys: pytest.CaptureFixture[str]
+) -> None:
     module.CACHE.mkdir()
     for program in module.PROGRAMS.values():
         program.path.touch()
@@ -103,7 +105,7 @@ def test_nothing_is_said_when_all_are_there(module: ModuleType, capsys: pytest.C
     assert capsys.readouterr().out == ""
 
 
-def test_a_build_that_fails_says_why(home: Path) -> None:
+def test_failed_pinned_build_reports_the_cause(home: Path) -> None:
     put_go(home, "echo 'dial tcp: lookup of a module: no such host' >&2; exit 1")
     done = run(home, "--wait", "etcd")
     assert done.returncode == 8
@@ -111,7 +113,7 @@ def test_a_build_that_fails_says_why(home: Path) -> None:
     assert not list((home / ".cache" / "bgplb").glob("etcd-*"))
 
 
-def test_a_package_is_unpacked_only_if_its_hash_is_the_one_that_is_known(
+def test_conda_package_is_unpacked_only_if_its_hash_matches(
     module: ModuleType, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     fetching = importlib.import_module("conda_package")

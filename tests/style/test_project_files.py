@@ -28,7 +28,7 @@ def test_documented_make_targets_exist(name: str) -> None:
     assert named <= TARGETS
 
 
-def test_undocumented_target_would_be_found() -> None:
+def test_make_target_check_detects_an_unknown_target() -> None:
     assert named_targets("run `make frobnicate`, or\n\n    make demo\n") == {"frobnicate", "demo"}
     assert "frobnicate" not in TARGETS
 
@@ -41,7 +41,7 @@ def test_every_target_has_a_line_in_help_and_is_phony() -> None:
 
 
 @pytest.mark.parametrize("name", [*PRODUCT, "bgplb_lab"])
-def test_imported_package_is_ours(name: str) -> None:
+def test_top_level_packages_import_from_this_repository(name: str) -> None:
     """Short top-level names: another distribution's `fsm` must not be what gets imported."""
     folder = LAB if name == "bgplb_lab" else name
     module = importlib.import_module(name)
@@ -56,7 +56,7 @@ def test_every_folder_of_code_is_a_package() -> None:
             assert (path.parent / "__init__.py").exists(), f"{path.parent} holds code but is no package"
 
 
-def test_command_and_plug_ins_load() -> None:
+def test_command_and_plugin_entry_points_load() -> None:
     distribution = importlib.metadata.distribution("bgplb")
     points = {(point.group, point.name): point for point in distribution.entry_points}
     assert {("console_scripts", "bgplb"), ("bgplb.cli", "lab")} <= set(points)
@@ -64,7 +64,7 @@ def test_command_and_plug_ins_load() -> None:
         assert point.load() is not None
 
 
-def test_an_installed_package_has_all_that_its_code_reads(tmp_path: Path) -> None:
+def test_built_package_includes_all_data_files(tmp_path: Path) -> None:
     """Not only in this folder: scenarios and interface files must come along into a wheel."""
     argv = [sys.executable, "setup.py", "-q", "build_py", "-d", str(tmp_path)]
     subprocess.run(argv, cwd=REPOSITORY, check=True, capture_output=True, timeout=60)

@@ -52,7 +52,7 @@ CORE, LEADER, ADAPTER, WIRING = (
         ("deploy/lab/world.py", "import asyncio\nx = asyncio.create_subprocess_shell('ip')\n"),
     ],
 )
-def test_banned_call_is_found(path: str, text: str) -> None:
+def test_lint_flags_a_banned_call(path: str, text: str) -> None:
     assert banned.banned_calls(Source(path, text))
 
 
@@ -70,7 +70,7 @@ def test_banned_call_is_found(path: str, text: str) -> None:
         (WIRING, "import time, random, asyncio\nx = asyncio.sleep(time.monotonic())\n"),
     ],
 )
-def test_allowed_call_is_not_found(path: str, text: str) -> None:
+def test_lint_accepts_an_allowed_call(path: str, text: str) -> None:
     assert banned.banned_calls(Source(path, text)) == []
 
 
@@ -87,7 +87,7 @@ def test_allowed_call_is_not_found(path: str, text: str) -> None:
         "import subprocess\nTOOL = 'sysctl'\nsubprocess.run([TOOL, '-w'])\n",
     ],
 )
-def test_unlisted_program_is_found(text: str) -> None:
+def test_lint_flags_an_unlisted_program(text: str) -> None:
     assert programs.started_programs(Source(ADAPTER, text))
 
 
@@ -100,7 +100,7 @@ def test_unlisted_program_is_found(text: str) -> None:
         "import subprocess\nPACKAGES = {'nft': 'x'}\ndef f(a):\n  assert a[0] not in PACKAGES\n  subprocess.Popen(a)\n",
     ],
 )
-def test_listed_program_is_not_found(text: str) -> None:
+def test_lint_accepts_a_listed_program(text: str) -> None:
     assert programs.started_programs(Source(ADAPTER, text)) == []
 
 
@@ -115,7 +115,7 @@ def test_listed_program_is_not_found(text: str) -> None:
         "/root/.py" + "env/bin",
     ],
 )
-def test_foreign_word_is_found(text: str) -> None:
+def test_lint_flags_a_forbidden_word(text: str) -> None:
     assert shape.forbidden_words("README.md", text) == [
         Finding("README.md", 1, shape.forbidden_words("", text)[0].text)
     ]
@@ -124,7 +124,7 @@ def test_foreign_word_is_found(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["a network/worker pair", "a framework", "a worked example", "/workers/1", "PyPI lists it"]
 )
-def test_harmless_word_is_not_found(text: str) -> None:
+def test_lint_accepts_a_harmless_word(text: str) -> None:
     assert shape.forbidden_words("README.md", text) == []
 
 
@@ -145,7 +145,7 @@ WRONG_IMPORTS = (
 
 
 @pytest.fixture(scope="module")
-def complaints(tmp_path_factory: pytest.TempPathFactory) -> str:
+def import_lint_output(tmp_path_factory: pytest.TempPathFactory) -> str:
     """What the contracts say of a small copy of the package tree with all of the wrong imports, each in its own file.
 
     Nothing else imports anything there, so none can be found by way of another.
@@ -174,7 +174,7 @@ def complaints(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.mark.parametrize(("importer", "imported"), WRONG_IMPORTS)
-def test_broken_import_contract_is_found(complaints: str, importer: str, imported: str) -> None:
-    assert f"{importer}.wrong_{imported.replace('.', '_')} -> {imported} (l.1)" in " ".join(complaints.split()), (
-        complaints
-    )
+def test_lint_flags_a_broken_import_contract(import_lint_output: str, importer: str, imported: str) -> None:
+    assert f"{importer}.wrong_{imported.replace('.', '_')} -> {imported} (l.1)" in " ".join(
+        import_lint_output.split()
+    ), import_lint_output

@@ -16,7 +16,7 @@ def check(rule: Callable[[Source], list[Finding]], *folders: str) -> None:
     assert not findings, report(findings)
 
 
-def test_no_banned_calls() -> None:
+def test_product_and_lab_make_no_banned_calls() -> None:
     check(banned.banned_calls, *PRODUCT, LAB)
 
 
@@ -24,7 +24,7 @@ def test_only_listed_programs_are_started() -> None:
     check(programs.started_programs, *PRODUCT)
 
 
-def test_no_foreign_words_in_tracked_files() -> None:
+def test_tracked_files_contain_no_forbidden_words() -> None:
     files = tracked_files()
     if files is None:
         pytest.skip("needs a git clone")

@@ -28,7 +28,7 @@ def write_program(path: Path, text: str) -> str:
     return str(path)
 
 
-def test_a_stub_of_a_python_is_refused(tmp_path: Path) -> None:
+def test_setup_rejects_a_stub_or_outdated_python(tmp_path: Path) -> None:
     probe = script("interpreter").Interpreter.probe
     assert probe(str(tmp_path / "absent")) is None
     assert probe(write_program(tmp_path / "stub", "#!/bin/sh\necho 'version not selected' >&2; exit 127\n")) is None
@@ -37,7 +37,7 @@ def test_a_stub_of_a_python_is_refused(tmp_path: Path) -> None:
     assert found == ("/usr/bin/python3.12", "3.12.1")
 
 
-def test_the_environment_that_is_there_is_kept(tmp_path: Path) -> None:
+def test_setup_prefers_the_existing_virtualenvs_interpreter(tmp_path: Path) -> None:
     (tmp_path / "bin").mkdir()
     python = write_program(tmp_path / "bin" / "python", f"#!/bin/sh\necho 3 99 0 {tmp_path}/bin/python\n")
     assert script("interpreter").find_interpreter(tmp_path) == (python, "3.99.0")
@@ -55,7 +55,7 @@ def test_the_environment_that_is_there_is_kept(tmp_path: Path) -> None:
         ("", "no output"),
     ],
 )
-def test_a_failed_step_says_why(tmp_path: Path, output: str, told: str) -> None:
+def test_failed_setup_step_reports_the_cause(tmp_path: Path, output: str, told: str) -> None:
     steps, log = script("steps"), tmp_path / "log"
     log.write_text("E: of an earlier step\n")
     program = write_program(tmp_path / "step", f"#!/bin/sh\ncat <<'END'\n{output}END\nexit 3\n")
@@ -65,7 +65,7 @@ def test_a_failed_step_says_why(tmp_path: Path, output: str, told: str) -> None:
     assert steps.run_logged([program], log, "cannot do it", tolerate_failure=True) is False
 
 
-def test_a_missing_program_is_one_sentence(tmp_path: Path) -> None:
+def test_setup_step_reports_a_missing_program(tmp_path: Path) -> None:
     steps = script("steps")
     with pytest.raises(steps.SetupError, match=r"cannot do it: .*absent cannot be started"):
         steps.run_logged([str(tmp_path / "absent")], tmp_path / "log", "cannot do it")
@@ -91,7 +91,7 @@ def enable(units: Any, name: str) -> Path:
     return link
 
 
-def test_what_an_installation_enabled_is_disabled_and_nothing_else(units: Any, tmp_path: Path) -> None:
+def test_setup_disables_only_newly_enabled_units(units: Any, tmp_path: Path) -> None:
     with units.disable_newly_enabled(tmp_path / "record.json"):
         assert units.POLICY.read_text() == units.OURS
         new = enable(units, "bird.service")
@@ -104,7 +104,7 @@ def test_what_an_installation_enabled_is_disabled_and_nothing_else(units: Any, t
     assert not (tmp_path / "record.json").exists()
 
 
-def test_it_is_undone_after_a_failure_too(units: Any, tmp_path: Path) -> None:
+def test_setup_disables_new_units_after_a_failure_too(units: Any, tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="broken"), units.disable_newly_enabled(tmp_path / "record.json"):
         new = enable(units, "bird.service")
         raise ValueError("broken")
@@ -112,7 +112,7 @@ def test_it_is_undone_after_a_failure_too(units: Any, tmp_path: Path) -> None:
     assert not units.POLICY.exists()
 
 
-def test_the_next_run_puts_right_what_a_killed_one_left(units: Any, tmp_path: Path) -> None:
+def test_setup_cleans_up_units_left_by_a_killed_run(units: Any, tmp_path: Path) -> None:
     (tmp_path / "record.json").write_text(json.dumps(sorted(units.enabling_links())))
     units.POLICY.write_text(units.OURS)
     units.POLICY_ASIDE.write_text("#!/bin/sh\nexit 0\n")
@@ -125,7 +125,7 @@ def test_the_next_run_puts_right_what_a_killed_one_left(units: Any, tmp_path: Pa
     assert not units.POLICY_ASIDE.exists()
 
 
-def test_a_policy_that_refuses_already_is_left_alone(units: Any, tmp_path: Path) -> None:
+def test_setup_keeps_an_existing_denying_policy_rc_d(units: Any, tmp_path: Path) -> None:
     text = "#!/bin/sh\n# the operator's own\nexit 101\n"
     write_program(units.POLICY, text)
     with units.disable_newly_enabled(tmp_path / "record.json"):
@@ -159,7 +159,7 @@ def test_building_packages_installs_no_server(monkeypatch: pytest.MonkeyPatch) -
     assert [line.split("setup.py")[1] for line in plan.stdout.splitlines() if "setup.py" in line] == [" --venv-only"]
 
 
-def test_what_the_virtual_machine_needs_is_asked_for_only_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_vm_packages_are_required_only_on_request(monkeypatch: pytest.MonkeyPatch) -> None:
     module, steps = script("packages"), script("steps")
     monkeypatch.setattr(module, "is_installed", lambda name: False)
     assert "qemu-system-x86" not in module.missing_packages(need_venv=False, more=[])
@@ -170,7 +170,9 @@ def test_what_the_virtual_machine_needs_is_asked_for_only_with_it(monkeypatch: p
 
 
 @pytest.mark.parametrize(("absent", "missing"), [({"bird2"}, []), ({"bird3"}, []), ({"bird2", "bird3"}, ["bird2"])])
-def test_either_bird_is_enough(monkeypatch: pytest.MonkeyPatch, absent: set[str], missing: list[str]) -> None:
+def test_setup_accepts_either_bird_package(
+    monkeypatch: pytest.MonkeyPatch, absent: set[str], missing: list[str]
+) -> None:
     module = script("packages")
     monkeypatch.setattr(module, "is_installed", lambda name: name not in absent)
     assert module.missing_packages(need_venv=False, more=[]) == missing

@@ -22,7 +22,7 @@ def test_quick_tiers_come_first_and_the_lab_last() -> None:
     assert order.index("dataplane") < order.index("something-new") < order.index("contract")
 
 
-def test_tier_is_the_first_folder() -> None:
+def test_tier_of_a_test_is_its_top_folder() -> None:
     assert tier_of(REPOSITORY / "tests" / "contract" / "store" / "test_x.py") == "contract"
     assert tier_of(REPOSITORY / "tests" / "test_x.py") == ""
 
@@ -74,7 +74,7 @@ def start(suite: Path, *options: str) -> subprocess.Popen[str]:
 def run_with_maker(suite: Path, maker: str, file: str, body: str, *options: str) -> str:
     """Run one test, with `maker` as the script that makes components. Returns pytest's output."""
     imports = "import time\nfrom bgplb_lab import programs\nfrom tests.pinned import MAKER, pinned\n"
-    test = f"{imports}programs.MAKER = MAKER\ndef test_it():\n    {body}\n"
+    test = f"{imports}programs.PINNED_SCRIPT = MAKER\ndef test_it():\n    {body}\n"
     for path, text in ((suite / "deploy/setup/pinned.py", maker), (suite / "tests" / file, test)):
         path.parent.mkdir(parents=True)
         path.write_text(text)
@@ -132,7 +132,7 @@ def test_hang(netns):
 
 @pytest.mark.root
 @pytest.mark.parametrize("options", [(), ("-n2",)], ids=["one by one", "side by side"])
-def test_a_run_that_is_told_to_stop_tears_down(suite: Path, options: tuple[str, ...]) -> None:
+def test_sigterm_runs_fixture_teardown(suite: Path, options: tuple[str, ...]) -> None:
     """SIGTERM ends the run through the fixtures: the namespace that a test made is gone afterwards."""
     folder = suite / "tests" / "lab"
     folder.mkdir()
@@ -175,9 +175,7 @@ def test_sigterm_during_a_finalizer_still_stops_a_parallel_run(suite: Path) -> N
 
 
 @pytest.mark.many
-def test_a_nested_run_does_not_spend_its_time_deleting_earlier_runs(
-    suite: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_nested_pytest_run_keeps_earlier_temp_folders(suite: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     earlier = suite / f"pytest-of-{getpass.getuser()}"
     for number in range(4):
         (earlier / f"pytest-{number}").mkdir(parents=True)
@@ -199,7 +197,7 @@ def test_stamped(number):
 
 
 @pytest.mark.many
-def test_several_workers_take_turns(suite: Path) -> None:
+def test_parallel_run_schedules_exclusive_tests_last_and_serially(suite: Path) -> None:
     """What may runs side by side; what needs the machine for itself comes afterwards, and from one worker."""
     for tier, name in (("lab", "one"), ("lab", "two"), ("leader", "three"), ("scripts", "four"), ("scripts", "five")):
         (suite / "tests" / tier).mkdir(exist_ok=True)

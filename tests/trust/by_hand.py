@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from tests.trust.installation import ARRIVED, EDGE, GATEWAYS, ORCHESTRATORS, Installation, blocks
 
 
-class ByHand(Installation):
+class ManualInstallation(Installation):
     """The same machines, set up file by file."""
 
     def install(self) -> None:
@@ -21,11 +21,11 @@ class ByHand(Installation):
         for number, name in enumerate(GATEWAYS, 1):
             self._gateway(name, number)
         self.serve()
-        self.bring("orch-1", "bgplb-operator-alice.pem", "bgplb-operator-alice.key")
+        self.copy_credentials("orch-1", "bgplb-operator-alice.pem", "bgplb-operator-alice.key")
         self["orch-1"].write("/etc/bgplb/cli.yaml", blocks("Operator", "yaml")[0])
         self["orch-1"].type(blocks("Operator", "sh")[0], ARRIVED)
 
-    def bring(self, name: str, *files: str) -> None:
+    def copy_credentials(self, name: str, *files: str) -> None:
         """Carry `ca.pem` and files of a machine's own there."""
         for file in ("ca.pem", *files):
             self[name].write(f"{ARRIVED}/{file}", self["orch-1"].read(f"/root/pki/{file}"), 0o600)
@@ -34,7 +34,7 @@ class ByHand(Installation):
         prepare, restart, bootstrap = blocks("etcd", "sh")
         (settings,) = blocks("etcd", "ini")
         for name in ORCHESTRATORS:
-            self.bring(name, f"etcd-{name}.pem", f"etcd-{name}.key")
+            self.copy_credentials(name, f"etcd-{name}.pem", f"etcd-{name}.key")
             self[name].type(prepare.replace("orch-1", name), ARRIVED)
             lines = [
                 line
@@ -50,14 +50,14 @@ class ByHand(Installation):
 
     def _orchestrator(self, name: str) -> None:
         prepare, start = blocks("Orchestrators", "sh")
-        self.bring(name, f"bgplb-orchestrator-{name}.pem", f"bgplb-orchestrator-{name}.key")
+        self.copy_credentials(name, f"bgplb-orchestrator-{name}.pem", f"bgplb-orchestrator-{name}.key")
         self[name].type(prepare.replace("orch-1", name), ARRIVED)
         self[name].write("/etc/bgplb/orchestrator.yaml", blocks("Orchestrators", "yaml")[0].replace("orch-1", name))
         self[name].write("/etc/bgplb/manifests/web.yaml", blocks("2. Describe the site", "yaml")[1])
         self[name].type(start)
 
     def _keys(self, name: str, user: str) -> None:
-        self.bring(name, f"{user}.pem", f"{user}.key")
+        self.copy_credentials(name, f"{user}.pem", f"{user}.key")
         self[name].type(blocks("Certificates", "sh")[2].replace("bgplb-edge-edge-1", user), ARRIVED)
 
     def _gateway(self, name: str, number: int) -> None:

@@ -14,12 +14,12 @@ from tests.agents.fakes import key_of
 from tests.record_values import Plain, values
 
 KEYS = Keys()
-MOST_BYTES = 1_400_000
+MAX_VALUE_BYTES = 1_400_000
 """Nearly as much as etcd takes in one request."""
 
 
 @dataclass(frozen=True, slots=True)
-class Speaker:
+class Principal:
     """Somebody with a user of his own in etcd. An operator has the role `operator`."""
 
     role: str
@@ -31,16 +31,16 @@ class Speaker:
 
 
 @dataclass(frozen=True, slots=True)
-class Claim:
+class UntrustedWrite:
     """One write, or a deletion."""
 
-    speaker: Speaker
+    principal: Principal
     key: str
     value: bytes | None
 
     def __str__(self) -> str:
         value = "deleted" if self.value is None else f"{len(self.value)} bytes {self.value[:300]!r}"
-        return f"{self.speaker.user}: {self.key[:120]!r}: {value}"
+        return f"{self.principal.user}: {self.key[:120]!r}: {value}"
 
 
 WORDS = ("up", "down", "unknown", "passing", "failing", "edge", "node", "orchestrator", "drain", "prune", "a/b", "")
@@ -91,13 +91,13 @@ def damaged(draw: st.DrawFn, good: bytes) -> bytes:
     return draw(st.sampled_from((more, good[:at], good[:at] + draw(st.binary(max_size=8)) + good[at:], b"", b"null")))
 
 
-def records(speaker: Speaker, names: tuple[str, ...]) -> st.SearchStrategy[tuple[str, type]]:
+def records(speaker: Principal, names: tuple[str, ...]) -> st.SearchStrategy[tuple[str, type]]:
     """(key, what should be there) of all that this speaker may write."""
     if speaker.role == "operator":
         return st.sampled_from(("1", "2", "3")).map(lambda id_: (KEYS.request(id_), Request))
     base, pool = (EdgeReport, EdgePoolReport) if speaker.role == "edge" else (NodeReport, NodePoolReport)
     own = (KEYS.agent(speaker.role, speaker.name), AgentRecord)
-    seen = (KEYS.observed_base(speaker.role, speaker.name), base)
+    seen = (KEYS.host_report(speaker.role, speaker.name), base)
     below = KEYS.observed_prefix(speaker.role, speaker.name)
     odd = st.one_of(st.text(min_size=1, max_size=30), st.sampled_from(("x/y/z", "pool//", "pool/" + "x" * 5000)))
     return st.one_of(
@@ -114,15 +114,15 @@ def _anything(type_: type, names: tuple[str, ...]) -> st.SearchStrategy[Any]:
 
 
 @st.composite
-def claims(draw: st.DrawFn, speakers: tuple[Speaker, ...], names: tuple[str, ...]) -> Claim:
+def claims(draw: st.DrawFn, speakers: tuple[Principal, ...], names: tuple[str, ...]) -> UntrustedWrite:
     """`names`: of pools and gateways. What an operator may order of them he does not: that would be obeyed."""
     speaker = draw(st.sampled_from(speakers))
     key, type_ = draw(records(speaker, names))
     kind = draw(st.sampled_from(("likely", "likely", "record", "damaged", "json", "deleted")))
     if kind == "deleted":
-        return Claim(speaker, key, None)
+        return UntrustedWrite(speaker, key, None)
     if kind == "json":
-        return Claim(speaker, key, text_of(draw(JSON)))
+        return UntrustedWrite(speaker, key, text_of(draw(JSON)))
     value: Any = draw(_anything(type_, () if type_ is Request else names))
     if kind == "likely":  # so that it passes the gate more often, and what it says is looked at
         value = replace(value, schema=1)
@@ -132,7 +132,7 @@ def claims(draw: st.DrawFn, speakers: tuple[Speaker, ...], names: tuple[str, ...
         if type_ is Request:
             value = replace(value, id=key.rpartition("/")[2])
     data = text_of(value)
-    return Claim(speaker, key, (draw(damaged(data)) if kind == "damaged" else data)[:MOST_BYTES])
+    return UntrustedWrite(speaker, key, (draw(damaged(data)) if kind == "damaged" else data)[:MAX_VALUE_BYTES])
 
 
 def text_of(value: Any) -> bytes:

@@ -157,7 +157,7 @@ class Installation:
     def wait(self, condition: Callable[[], object], what: str, within_s: float = 40.0) -> None:
         """Ask until it holds; raises AssertionError saying how things stand."""
         try:
-            wait_for(what, lambda: condition() or None, within_s, every_s=0.2)
+            wait_for(what, lambda: condition() or None, within_s, interval_s=0.2)
         except TimedOut as error:
             raise AssertionError(f"{error}: {json.dumps(self.status())}") from error
 

@@ -153,7 +153,7 @@ class SystemdMachine:
     def wait(self, condition: Callable[[], object], what: str, within_s: float = 20.0) -> None:
         """Ask until it holds; raises AssertionError with the journal's end."""
         try:
-            wait_for(what, lambda: condition() or None, within_s, every_s=0.1)
+            wait_for(what, lambda: condition() or None, within_s, interval_s=0.1)
         except TimedOut as error:
             tail = self.ask("journalctl", "-n", "40", "--no-pager", "-o", "short-monotonic").stdout
             raise AssertionError(f"{self.name}: {error}\n{tail}") from error

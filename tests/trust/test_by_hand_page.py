@@ -2,15 +2,15 @@
 
 import pytest
 
-from tests.trust.by_hand import ByHand
+from tests.trust.by_hand import ManualInstallation
 from tests.wiring.box import need
 
 pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(600)]
 
 
-def test_it_leads_to_a_pool_that_is_served_and_moves(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_manual_setup_gives_a_served_pool_that_can_move(tmp_path_factory: pytest.TempPathFactory) -> None:
     need("nft", "sysctl")
-    made = ByHand(tmp_path_factory.mktemp("by-hand"))
+    made = ManualInstallation(tmp_path_factory.mktemp("by-hand"))
     try:
         made.install()
         made.wait(made.settled, "a healthy pool with a ready standby", 60)

@@ -92,7 +92,7 @@ def test_new_site_is_protected_before_the_second_apply(hosts: Hosts) -> None:
     assert hosts.warnings(EDGE) == [False, False]
 
 
-def test_migration_loses_no_packet(hosts: Hosts, tmp_path: Path) -> None:
+def test_etcd_security_migration_loses_no_packet(hosts: Hosts, tmp_path: Path) -> None:
     old_bgplb = releases.install("0.2.0", tmp_path / "release")
     hosts.boot(*ORCHESTRATORS, EDGE, *GATEWAYS)
     hosts.describe()
@@ -112,7 +112,7 @@ def test_migration_loses_no_packet(hosts: Hosts, tmp_path: Path) -> None:
     hosts.enter("orch-1", "bgplb status --wait 60")
 
 
-def test_growth_loses_no_packet(hosts: Hosts) -> None:
+def test_growing_etcd_to_three_members_loses_no_packet(hosts: Hosts) -> None:
     page, folder = read_page("docs/operations.md").section("Growing to three members"), "/etc/bgplb/site"
     _, prepare, _, finish = page.blocks("sh")
     hosts.boot(EDGE, *GATEWAYS, "orch-2", "orch-3")

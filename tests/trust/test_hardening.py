@@ -10,7 +10,7 @@ import pytest
 from dataplane.host.capabilities import Capability
 from orchestrator.daemon.hardening import EDGE, NODE, ORCHESTRATOR, Privileges
 from tests.wiring.box import PYTHON, REPOSITORY, Box, Daemon, need
-from tests.wiring.test_daemons import remembered
+from tests.wiring.test_daemons import write_saved_state
 
 pytestmark = [pytest.mark.root]
 
@@ -36,7 +36,7 @@ def started(box: Box, role: str) -> Daemon:
     if role == "orchestrator":
         return box.bgplb(role, box.config(role))
     need("wireguard-go")
-    remembered(box, role)
+    write_saved_state(box, role)
     daemon = box.bgplb(role, box.config(role))
     tunnel = "bgplb-g0" if role == "edge-agent" else "bgplb-e0"
     box.wait(lambda: tunnel in box.links(), f"the tunnel: {daemon.log.read_text()}")
@@ -44,7 +44,7 @@ def started(box: Box, role: str) -> Daemon:
 
 
 @pytest.mark.parametrize(("role", "privileges"), ROLES, ids=[role for role, _ in ROLES])
-def test_a_daemon_keeps_only_what_it_needs(box: Box, role: str, privileges: Privileges) -> None:
+def test_daemon_keeps_only_the_privileges_it_needs(box: Box, role: str, privileges: Privileges) -> None:
     process = Path(f"/proc/{started(box, role).process.pid}")
     threads = {}
     for task in (process / "task").iterdir():
@@ -54,9 +54,9 @@ def test_a_daemon_keeps_only_what_it_needs(box: Box, role: str, privileges: Priv
     for task, found in threads.items():  # a thread that was started before would still have everything
         assert masks(found) == {
             "CapInh": 0,
-            "CapPrm": mask(privileges.always | privileges.at_times),
+            "CapPrm": mask(privileges.always | privileges.on_demand),
             "CapEff": mask(privileges.always),
-            "CapBnd": mask(privileges.always | privileges.at_times),
+            "CapBnd": mask(privileges.always | privileges.on_demand),
             "CapAmb": 0,
         }, task
         assert found["NoNewPrivs"] == "1"
@@ -66,7 +66,7 @@ def test_a_daemon_keeps_only_what_it_needs(box: Box, role: str, privileges: Priv
 
 
 @pytest.mark.parametrize("role", ["ORCHESTRATOR", "EDGE", "NODE"])
-def test_no_core_file_and_no_other_reads_its_memory(role: str) -> None:
+def test_hardened_process_is_not_dumpable(role: str) -> None:
     """PR_GET_DUMPABLE before and after, in a process of its own: nothing in /proc tells it of another process."""
     script = (
         "import ctypes; from orchestrator.daemon import hardening\n"
@@ -79,7 +79,7 @@ def test_no_core_file_and_no_other_reads_its_memory(role: str) -> None:
     assert done.stdout.split() == ["1", "0"]
 
 
-def test_what_an_agent_starts_gets_no_more_than_it_has(box: Box) -> None:
+def test_agents_child_processes_get_no_extra_capabilities(box: Box) -> None:
     agent = started(box, "edge-agent")
     network = Path(f"/proc/{agent.process.pid}/ns/net").readlink()
     found = []
@@ -92,7 +92,7 @@ def test_what_an_agent_starts_gets_no_more_than_it_has(box: Box) -> None:
         assert masks(status(process))["CapPrm"] == mask(EDGE.always)
 
 
-def test_a_node_agent_makes_its_responder_and_enters_it(box: Box) -> None:
+def test_hardened_node_agent_can_set_up_its_probe_responder(box: Box) -> None:
     started(box, "node-agent")
     box.wait(lambda: "bgplb-probe" in box.run("ls", "/run/netns").stdout, "the responder's namespace")
     box.wait(lambda: "bgplb-p0" in box.links(), "its veth")

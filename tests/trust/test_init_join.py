@@ -93,7 +93,7 @@ def owner(server: Host) -> str:
     return str(json.loads(server.ask("bgplb", "status", "-o", "json").stdout)["pools"][0]["owner"])
 
 
-def test_interrupt_repeat_renew_remove_and_reset(hosts: dict[str, Host]) -> None:
+def test_site_survives_interrupted_setup_renewal_removal_and_reset(hosts: dict[str, Host]) -> None:
     server, first, second = hosts.values()
     for host in hosts.values():
         host.run("nft", FIREWALL)

@@ -24,21 +24,21 @@ from hypothesis import HealthCheck, Phase, given, settings
 
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.port import Indeterminate, Put, StoreError
-from tests.contract.auth.guarded import BGPLB, PEOPLE, REPOSITORY, Guarded
-from tests.trust.claims import Claim, Speaker, claims
-from tests.wiring.crowd import KEYS, Crowd
+from tests.contract.auth.guarded import BGPLB, PRINCIPAL_FLAGS, REPOSITORY, SecuredEtcd
+from tests.trust.claims import Principal, UntrustedWrite, claims
+from tests.wiring.crowd import KEYS, FakeAgents
 
 SECONDS = float(os.environ.get("BGPLB_FUZZ_S", "10"))
 SEED = int(os.environ.get("BGPLB_FUZZ_SEED", "1"))
 GATEWAYS = ("gw-1", "gw-2")
 POOLS = tuple(f"web-{n}" for n in range(20))
 ORCHESTRATORS = ("orch-1", "orch-2")
-EVIL = (Speaker("node", "gw-a"), Speaker("edge", "edge-2"), Speaker("operator", "alice"))
+COMPROMISED = (Principal("node", "gw-a"), Principal("edge", "edge-2"), Principal("operator", "alice"))
 """A standby of the honest group; an edge of a group of its own; somebody at a command line."""
 QUIET_MOVES = 5
 WITHIN_S = 60.0
 """What is awaited comes sooner, or never."""
-CLAIMS_A_ROUND = 200
+WRITES_PER_ROUND = 200
 PAUSE_S = 0.01
 """Between two writes of one speaker."""
 SLOWER = 4.0
@@ -72,7 +72,7 @@ def manifests(folder: Path) -> Path:
     return folder
 
 
-class Scene:
+class Deployment:
     """etcd, two orchestrators and the honest agents, on a loop in a thread of its own."""
 
     def __init__(self, folder: Path) -> None:
@@ -81,12 +81,12 @@ class Scene:
         self.stores: dict[str, EtcdStore] = {}
         self.loop = asyncio.new_event_loop()
         threading.Thread(target=self.loop.run_forever, name="honest agents", daemon=True).start()
-        self.guarded = Guarded(folder, "password")
+        self.guarded = SecuredEtcd(folder, "password")
 
     def begin(self) -> None:
         """All of them work together, and every pool is at its place."""
         self.guarded.cluster.start_all()
-        self.guarded.bootstrap(*PEOPLE, "--enable")
+        self.guarded.bootstrap(*PRINCIPAL_FLAGS, "--enable")
         self.intent = manifests(self.folder / "manifests")
         self.start()
         self.crowd = self.do(self._crowd())
@@ -112,19 +112,19 @@ class Scene:
         """Its result, from the loop of the others."""
         return asyncio.run_coroutine_threadsafe(work, self.loop).result(3 * WITHIN_S)
 
-    async def _crowd(self) -> Crowd:
-        for speaker in EVIL:  # a log-in takes etcd a second of work
+    async def _crowd(self) -> FakeAgents:
+        for speaker in COMPROMISED:  # a log-in takes etcd a second of work
             await self.store(speaker.user).get(KEYS.request("none") if speaker.role == "operator" else KEYS.meta)
-        return Crowd(self.store("root"), GATEWAYS)
+        return FakeAgents(self.store("root"), GATEWAYS)
 
     def store(self, user: str) -> EtcdStore:
         if user not in self.stores:
             self.stores[user] = self.guarded.store(user)
         return self.stores[user]
 
-    async def write(self, claim: Claim) -> str:
+    async def write(self, claim: UntrustedWrite) -> str:
         """Write it with the speaker's own rights; what etcd said to it, if it did not take it."""
-        store = self.store(claim.speaker.user)
+        store = self.store(claim.principal.user)
         try:
             await (store.delete(claim.key) if claim.value is None else store.put(claim.key, claim.value))
         except StoreError as error:
@@ -148,16 +148,16 @@ class Scene:
         assert set(self.crowd.owners().values()) == {heir}, f"a pool moved by itself: {self.crowd.owners()}"
         return took
 
-    async def moved_meanwhile(self, said: list[Claim]) -> list[float]:
+    async def moved_meanwhile(self, said: list[UntrustedWrite]) -> list[float]:
         """How long moves take while this is written, each speaker at his own pace."""
 
-        async def write(speaker: Speaker) -> None:
+        async def write(speaker: Principal) -> None:
             for claim in said:
-                if claim.speaker == speaker:
+                if claim.principal == speaker:
                     await self.write(claim)
                     await asyncio.sleep(PAUSE_S)
 
-        writing = asyncio.gather(*map(write, EVIL))
+        writing = asyncio.gather(*map(write, COMPROMISED))
         took = [await self.moved()]
         while not writing.done():
             took.append(await self.moved())
@@ -207,8 +207,8 @@ class Scene:
 
 
 @pytest.fixture(scope="module")
-def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
-    made = Scene(tmp_path_factory.mktemp("intake"))
+def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
+    made = Deployment(tmp_path_factory.mktemp("intake"))
     try:
         made.begin()
         yield made
@@ -216,30 +216,30 @@ def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
         made.close()
 
 
-def thought_of(seed: int) -> list[Claim]:
+def pregenerate_writes(seed: int) -> list[UntrustedWrite]:
     """What they will write next. Thought of beforehand: that takes a processor, which the others need as well."""
-    found: list[Claim] = []
+    found: list[UntrustedWrite] = []
 
     @settings(
-        max_examples=CLAIMS_A_ROUND, deadline=None, database=None, phases=(Phase.generate,),
+        max_examples=WRITES_PER_ROUND, deadline=None, database=None, phases=(Phase.generate,),
         suppress_health_check=list(HealthCheck),
     )  # fmt: skip
-    @given(claims(EVIL, (*POOLS[:3], *GATEWAYS, "gw-a", "theirs")))
-    def think(claim: Claim) -> None:
+    @given(claims(COMPROMISED, (*POOLS[:3], *GATEWAYS, "gw-a", "theirs")))
+    def think(claim: UntrustedWrite) -> None:
         found.append(claim)
 
     hypothesis.seed(seed)(think)()
     return found
 
 
-def test_who_was_taken_over_harms_nobody_else(scene: Scene) -> None:
+def test_compromised_agents_and_operator_do_not_disrupt_other_pools(scene: Deployment) -> None:
     quiet = [scene.do(scene.moved()) for _ in range(QUIET_MOVES)]
     busy: list[float] = []
     written, rounds, end = 0, 0, time.monotonic() + SECONDS
     while time.monotonic() < end or len(busy) < QUIET_MOVES:
         rounds += 1
         quiet += [scene.do(scene.moved())]  # again in each round: what else this machine does changes
-        said = thought_of(SEED + rounds)
+        said = pregenerate_writes(SEED + rounds)
         written += len(said)
         try:
             busy += scene.do(scene.moved_meanwhile(said))
@@ -254,14 +254,16 @@ def test_who_was_taken_over_harms_nobody_else(scene: Scene) -> None:
     assert during < SLOWER * before
 
 
-def test_one_agents_full_prefix_keeps_nobody_from_leading(scene: Scene) -> None:
+def test_agent_flooding_its_prefix_does_not_block_a_new_leader(scene: Deployment) -> None:
     """Whoever begins to lead reads everything first: 40 MB of it are of no use, and thousands of keys."""
-    evil = EVIL[0]
+    evil = COMPROMISED[0]
     below = f"{KEYS.observed_prefix(evil.role, evil.name)}pool/"
 
     async def fill() -> None:
         for number in range(30):
-            refused = await scene.write(Claim(evil, f"{below}large-{number}", b'{"x":"%s"}' % (b"x" * 1_400_000)))
+            refused = await scene.write(
+                UntrustedWrite(evil, f"{below}large-{number}", b'{"x":"%s"}' % (b"x" * 1_400_000))
+            )
             assert not refused
         for number in range(0, 5000, 100):
             puts = [Put(f"{below}many-{number + more}", b"{}") for more in range(100)]
@@ -277,8 +279,12 @@ def test_one_agents_full_prefix_keeps_nobody_from_leading(scene: Scene) -> None:
     scene.check()
 
 
-def test_what_was_left_out_is_named_and_the_rest_is_shown(scene: Scene) -> None:
-    bad = Claim(EVIL[0], KEYS.agent(EVIL[0].role, EVIL[0].name), b'{"x":' + b"[" * 2000 + b"]" * 2000 + b"}")
+def test_status_reports_rejected_records_and_shows_the_rest(scene: Deployment) -> None:
+    bad = UntrustedWrite(
+        COMPROMISED[0],
+        KEYS.agent(COMPROMISED[0].role, COMPROMISED[0].name),
+        b'{"x":' + b"[" * 2000 + b"]" * 2000 + b"}",
+    )
     assert not scene.do(scene.write(bad))
     shown = scene.guarded.bgplb("status", "-o", "json", config=scene.guarded.config("bgplb-operator-alice", "cli"))
     assert shown.returncode in (0, 1) and not shown.stderr, "whatever it thinks of that"

@@ -19,7 +19,7 @@ from tests.wiring.box import need
 pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 
 UNITS = {"orch-1": ["orchestrator"], EDGE: ["bird", "edge-agent"], "gw-a": ["bird", "node-agent"]}
-MOST_COMMANDS = 15
+MAX_COMMANDS = 15
 """Of the page, on all machines together, from the first package to the failover."""
 AFTERWARDS_S = 2.0
 """Packets are counted for so long after all is said to be well."""
@@ -54,7 +54,7 @@ def test_a_verified_failover_takes_fifteen_commands(installed: Installation) -> 
     report = installed.verify()
     assert "PASSED" in report
     assert "unplanned" in report
-    assert len(installed.typed) <= MOST_COMMANDS, "\n".join(installed.typed)
+    assert len(installed.typed) <= MAX_COMMANDS, "\n".join(installed.typed)
 
 
 def other(gateway: str) -> str:
@@ -88,7 +88,7 @@ def test_every_service_runs_under_its_unit(installed: Installation, owner: str) 
 
 
 @pytest.mark.chaos
-def test_a_machine_that_joins_again_goes_on(installed: Installation, owner: str) -> None:
+def test_repeating_site_join_does_not_restart_the_agent(installed: Installation, owner: str) -> None:
     node = installed[owner]
     process = node.main_pid("bgplb-node-agent")
     with no_packet_lost(installed):
@@ -98,7 +98,7 @@ def test_a_machine_that_joins_again_goes_on(installed: Installation, owner: str)
 
 
 @pytest.mark.chaos
-def test_a_machine_refuses_the_file_of_another(installed: Installation, owner: str) -> None:
+def test_host_refuses_the_bundle_of_another_host(installed: Installation, owner: str) -> None:
     machines = {name: installed["orch-1"].read(f"/root/machines/{name}.yaml") for name in (EDGE, other(owner))}
     node, before = installed[owner], installed[owner].run("ls", "-l", "/etc/bgplb")
     for name, why in ((EDGE, "packages are missing here: bgplb-edge"), (other(owner), "no interface here has it")):
@@ -110,7 +110,7 @@ def test_a_machine_refuses_the_file_of_another(installed: Installation, owner: s
 
 
 @pytest.mark.chaos
-def test_a_drain_loses_nothing(installed: Installation, owner: str) -> None:
+def test_gateway_drain_under_systemd_loses_no_packet(installed: Installation, owner: str) -> None:
     with no_packet_lost(installed):
         installed["orch-1"].run("bgplb", "gateway", "drain", owner, "--reason", "first test")
         installed.wait(lambda: installed.pool()["owner"] == other(owner), "the drain")
@@ -118,7 +118,7 @@ def test_a_drain_loses_nothing(installed: Installation, owner: str) -> None:
 
 
 @pytest.mark.chaos
-def test_a_plug_that_is_pulled_moves_the_pool_and_its_return_moves_nothing(installed: Installation, owner: str) -> None:
+def test_unplugged_owner_fails_over_and_its_return_moves_nothing(installed: Installation, owner: str) -> None:
     epoch = installed.pool()["epoch"]
     installed.unplug(owner)
     installed.wait(lambda: installed.pool()["owner"] == other(owner), "the move")
@@ -131,7 +131,7 @@ def test_a_plug_that_is_pulled_moves_the_pool_and_its_return_moves_nothing(insta
 
 
 @pytest.mark.chaos
-def test_a_plug_that_is_pulled_while_nobody_decides(installed: Installation, owner: str) -> None:
+def test_unplugged_owner_fails_over_without_any_orchestrator(installed: Installation, owner: str) -> None:
     for name in ORCHESTRATORS:
         installed[name].run("systemctl", "stop", "bgplb-orchestrator")
     installed.unplug(owner)
@@ -175,7 +175,7 @@ def test_a_node_agent_that_is_stopped_hands_over_first(installed: Installation, 
 
 
 @pytest.mark.chaos
-def test_a_node_agent_that_is_killed_costs_nothing(installed: Installation, owner: str) -> None:
+def test_killed_node_agent_is_restarted_without_packet_loss(installed: Installation, owner: str) -> None:
     node = installed[owner]
     before = node.main_pid("bgplb-node-agent")
     with no_packet_lost(installed):
@@ -198,7 +198,7 @@ def test_an_orchestrator_that_is_stopped_hands_over(installed: Installation, own
 
 
 @pytest.mark.chaos
-def test_etcd_is_put_back_as_its_page_says(installed: Installation, owner: str) -> None:
+def test_documented_etcd_restore_procedure_works(installed: Installation, owner: str) -> None:
     page = read_page("docs/operations.md").section("Backup and restore")
     client, save, stop, restore, accept = page.blocks("sh")
     first = installed["orch-1"]
@@ -269,7 +269,7 @@ def test_connections_survive_a_failover_under_the_units(installed: Installation)
 
 
 @pytest.mark.chaos
-def test_a_machine_whose_package_is_removed_has_nothing_left(installed: Installation, owner: str) -> None:
+def test_package_removal_leaves_nothing_on_the_host(installed: Installation, owner: str) -> None:
     """The last test. The package does what the page tells for the end, and says nothing of a failure."""
     with no_packet_lost(installed):
         said = installed[owner].run("apt-get", "remove", "bgplb-gateway")

@@ -27,7 +27,7 @@ OURS, OTHERS = 10077, 10078
         (0, 0, 0, 0o400, True),
     ],
 )
-def test_a_secret_is_read_by_us_alone(
+def test_secret_file_is_accepted_only_with_safe_owner_and_mode(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, user: int, owner: int, group: int, mode: int, fit: bool
 ) -> None:
     path = tmp_path / "etcd.key"

@@ -11,10 +11,10 @@ import pytest
 import yaml
 from bgplb_lab import standard
 
-from tests.contract.auth.guarded import PEOPLE, REPOSITORY, Guarded, Login
-from tests.every_command import OTHERS
+from tests.contract.auth.guarded import PRINCIPAL_FLAGS, REPOSITORY, Login, SecuredEtcd
+from tests.every_command import NON_LAB_COMMANDS
 from tests.wiring.box import BGPLB, PYTHON, Box, Daemon, need
-from tests.wiring.test_daemons import remembered
+from tests.wiring.test_daemons import write_saved_state
 
 pytestmark = [pytest.mark.root]
 
@@ -100,14 +100,14 @@ WRONG_USAGE = 2
 METRICS = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().decode())"
 
 
-class Scene:
-    """A guarded store and the daemons of a whole installation, by role; `seen` is all that came out, by source.
+class Deployment:
+    """A guarded store and the daemons of a whole installation, by role; `outputs` is all that came out, by source.
 
     The gateway is a machine of its own, all else shares a box.
     """
 
     def __init__(self, box: Box, gateway: Box, folder: Path, login: Login) -> None:
-        self.box, self.gateway, self.seen = box, gateway, dict[str, str]()
+        self.box, self.gateway, self.outputs = box, gateway, dict[str, str]()
         self.daemons: dict[str, Daemon] = {}
         self.files: dict[str, Path] = {}
         """Each daemon's configuration."""
@@ -116,7 +116,7 @@ class Scene:
         store_folder.mkdir()
         # etcd hashes each password that it is shown; how well it does so is not looked at here.
         quick = ("--bcrypt-cost=4",)
-        self.store = Guarded(store_folder, login, inside=tuple(box._inside(())), host="10.99.0.1", more_flags=quick)
+        self.store = SecuredEtcd(store_folder, login, inside=tuple(box._inside(())), host="10.99.0.1", more_flags=quick)
         self.store.cluster.start_all()
         self._files = 0
 
@@ -158,14 +158,14 @@ class Scene:
         path.write_text(yaml.safe_dump(settings))
         return path
 
-    def see(self, what: str, text: str) -> None:
+    def record(self, what: str, text: str) -> None:
         """This came out there, and what came out before still did."""
-        self.seen[what] = self.seen.get(what, "") + text
+        self.outputs[what] = self.outputs.get(what, "") + text
 
     def run(self, what: str, *command: str) -> int:
         """A command to its end; all that it prints is kept."""
         done = self.box.run(*BGPLB, *command, check=False)
-        self.see(what, done.stdout + done.stderr)
+        self.record(what, done.stdout + done.stderr)
         return done.returncode
 
     def start(self, role: str) -> None:
@@ -176,9 +176,9 @@ class Scene:
 
 
 @pytest.fixture(params=["password", "certificate"])
-def scene(request: pytest.FixtureRequest, box: Box, other: Box, tmp_path: Path) -> Iterator[Scene]:
+def scene(request: pytest.FixtureRequest, box: Box, other: Box, tmp_path: Path) -> Iterator[Deployment]:
     need("etcd", "wireguard-go", "bird")
-    made = Scene(box, other, tmp_path, request.param)
+    made = Deployment(box, other, tmp_path, request.param)
     key = box.folder / "wireguard.key"
     key.write_text(WIREGUARD_KEY + "\n")
     key.chmod(0o600)
@@ -186,10 +186,10 @@ def scene(request: pytest.FixtureRequest, box: Box, other: Box, tmp_path: Path) 
     made.store.cluster.close()
 
 
-def at_work(scene: Scene) -> None:
+def start_site(scene: Deployment) -> None:
     """Users and roles made, all daemons started and doing what they do."""
     box = scene.box
-    scene.seen["bootstrap"] = scene.store.bootstrap(*PEOPLE, "--enable")
+    scene.outputs["bootstrap"] = scene.store.bootstrap(*PRINCIPAL_FLAGS, "--enable")
     manifests = box.folder / "manifests"
     manifests.mkdir()
     for name, text in standard.topology().manifests.items():
@@ -198,19 +198,19 @@ def at_work(scene: Scene) -> None:
     scene.files["orchestrator"] = scene.write(orchestrator)
     scene.start("orchestrator")
     for role, user in (("edge-agent", "bgplb-edge-edge-1"), ("node-agent", "bgplb-node-gw-a")):
-        remembered(box, role)
+        write_saved_state(box, role)
         scene.files[role] = scene.write(scene.settings(role, user))
         scene.start(role)
     box.start("bird", "-f", "-c", "/run/edge-agent/bird/bird.conf", "-s", "/run/edge-agent/bird.ctl", name="bird")
     box.wait(lambda: "bgplb-g0" in box.links() and "bgplb-e0" in scene.gateway.links(), "the tunnels")
 
 
-def look_everywhere(scene: Scene) -> None:
+def collect_outputs(scene: Deployment) -> None:
     """The commands' output, sockets, metrics, process lists, and all that the store holds."""
     box = scene.box
     cli = str(scene.write({"etcd": scene.store.section("bgplb-operator-alice")}))
     root = str(scene.write({"etcd": scene.store.section("root")}))
-    assert scene.run("status", "status", "-o", "json", "--config", cli) in (0, 1), scene.seen["status"]
+    assert scene.run("status", "status", "-o", "json", "--config", cli) in (0, 1), scene.outputs["status"]
     assert scene.run("dump", "fsm", "dump", "-o", "json", "--history", "5", "--config", cli) == 0
     scene.run("drain", "gateway", "drain", "gw-a", "--no-wait", "--reason", "a test", "--config", cli)
     assert scene.run("socket", "fsm", "dump", "-o", "json", "--socket", "/run/orchestrator/orch-1.sock") == 0
@@ -218,23 +218,23 @@ def look_everywhere(scene: Scene) -> None:
     for port in (9177, 9178, 9179):
         machine = scene.gateway if port == 9179 else box
         told = machine.run(PYTHON, "-c", METRICS, f"http://127.0.0.1:{port}/metrics").stdout
-        scene.see(f"metrics of {port}", told)
+        scene.record(f"metrics of {port}", told)
     page = box.run(PYTHON, "-c", METRICS, "http://127.0.0.1:9177/status.json").stdout
     assert '"verdict"' in page
-    scene.see("live page", page)
+    scene.record("live page", page)
     processes = 0
     networks = {box.network, scene.gateway.network}
     for process in Path("/proc").iterdir():
         try:
             if process.name.isdigit() and (process / "ns" / "net").readlink() in networks:
                 for file in ("cmdline", "environ", "comm"):
-                    scene.see(f"{process.name} {file}", (process / file).read_text(errors="replace"))
+                    scene.record(f"{process.name} {file}", (process / file).read_text(errors="replace"))
                 processes += 1
         except OSError:
             continue  # it ended meanwhile
     assert processes >= 6
     stored = box.run(PYTHON, "-c", DUMP, root).stdout
-    scene.see("store", stored)
+    scene.record("store", stored)
     assert "observed/edge/edge-1/base" in stored
 
 
@@ -254,7 +254,7 @@ asyncio.run(main())
 """
 
 
-def every_command(scene: Scene) -> None:
+def every_command(scene: Deployment) -> None:
     """All of COMMANDS, one after the other."""
     site = scene.box.folder / "site"
     site.mkdir()
@@ -274,16 +274,16 @@ def every_command(scene: Scene) -> None:
     for name, lines in COMMANDS.items():
         for line in lines:
             code = scene.run(f"{name} {line}", *name.split(), *line.format(**told).split())
-            assert code != WRONG_USAGE, scene.seen[f"{name} {line}"]
-    assert "gw-a.yaml is for gw-a" in scene.seen["site join {machine}"]
+            assert code != WRONG_USAGE, scene.outputs[f"{name} {line}"]
+    assert "gw-a.yaml is for gw-a" in scene.outputs["site join {machine}"]
     with tarfile.open(told["bundle"]) as tar:
         for member in tar:
             content = tar.extractfile(member)
             assert content is not None
-            scene.see(member.name, content.read().decode())
+            scene.record(member.name, content.read().decode())
 
 
-def suffer(scene: Scene) -> None:
+def inject_faults(scene: Deployment) -> None:
     """What happens to daemons: killed, crashed, told to end; the store gone and back, a log-in spoilt meanwhile."""
     box = scene.box
     for role, number in (
@@ -307,7 +307,7 @@ def suffer(scene: Scene) -> None:
     box.wait(lambda: sequence in box.run(PYTHON, "-c", DUMP, root, check=False).stdout, "the edge to be back", 30)
 
 
-def clean_up(scene: Scene) -> None:
+def clean_up(scene: Deployment) -> None:
     """The commands for the end, and their refusals."""
     for role in AGENTS:
         scene.run(f"cleanup beside a running {role}", role, "cleanup", "--config", str(scene.files[role]))
@@ -315,7 +315,7 @@ def clean_up(scene: Scene) -> None:
         scene.run(f"cleanup of the {role}", role, "cleanup", "--config", str(scene.files[role]))
 
 
-def go_wrong(scene: Scene) -> None:
+def provoke_secret_errors(scene: Deployment) -> None:
     """Every secret where it is refused: readable by others, damaged, wrong, typed into the wrong place."""
     folder = scene.box.folder
     user = "bgplb-edge-edge-2"
@@ -326,8 +326,8 @@ def go_wrong(scene: Scene) -> None:
     def fails(what: str, code: int, **changed: Any) -> None:
         settings = {**fit, **changed}
         found = scene.run(what, "edge-agent", "--config", str(scene.write(settings)))
-        assert found == code, scene.seen[what]
-        assert "Traceback" not in scene.seen[what], scene.seen[what]
+        assert found == code, scene.outputs[what]
+        assert "Traceback" not in scene.outputs[what], scene.outputs[what]
 
     def file(name: str, text: str, mode: int = 0o600) -> str:
         path = folder / name
@@ -358,50 +358,50 @@ def go_wrong(scene: Scene) -> None:
         fails("no password", 3, etcd={**fit["etcd"], "password_file": file("empty.secret", "\n")})
 
 
-def nothing_is_seen(scene: Scene) -> None:
+def assert_no_leak(scene: Deployment) -> None:
     """No secret in anything that came out."""
     for log in sorted([*scene.box.folder.glob("*.log"), *scene.store.cluster.folder.glob("*.log")]):
-        scene.see(log.name, log.read_text(errors="replace"))
+        scene.record(log.name, log.read_text(errors="replace"))
     assert len(scene.secrets()) >= 8
     found = {
         f"{name} in {source}"
-        for source, text in scene.seen.items()
+        for source, text in scene.outputs.items()
         for name, secret in scene.secrets().items()
         if secret in text
     }
     assert found == set()
 
 
-def test_no_secret_comes_out(scene: Scene) -> None:
-    at_work(scene)
-    look_everywhere(scene)
+def test_daemons_leak_no_secret_at_work_or_on_errors(scene: Deployment) -> None:
+    start_site(scene)
+    collect_outputs(scene)
     scene.daemons["edge-agent"].terminate()  # two agents can't share a machine
-    go_wrong(scene)
-    nothing_is_seen(scene)
+    provoke_secret_errors(scene)
+    assert_no_leak(scene)
 
 
-def test_every_command_is_looked_behind() -> None:
+def test_secret_leak_tests_cover_every_command() -> None:
     """A new one has to be put into COMMANDS; the lab's own are looked behind in `tests/lab/test_lab_secrets.py`."""
     cleanups = (f"{role} cleanup" for role in AGENTS)
-    assert {*COMMANDS, *ENROLMENT, *IN_PODS, *FIREWALL, *HOST_SETUP, *DAEMONS, *cleanups} == OTHERS
+    assert {*COMMANDS, *ENROLMENT, *IN_PODS, *FIREWALL, *HOST_SETUP, *DAEMONS, *cleanups} == NON_LAB_COMMANDS
 
 
 @pytest.mark.chaos
 @pytest.mark.timeout(400)
-def test_no_secret_comes_out_of_any_command_or_fault(scene: Scene) -> None:
-    at_work(scene)
-    look_everywhere(scene)
+def test_no_secret_comes_out_of_any_command_or_fault(scene: Deployment) -> None:
+    start_site(scene)
+    collect_outputs(scene)
     every_command(scene)
-    suffer(scene)
-    look_everywhere(scene)
+    inject_faults(scene)
+    collect_outputs(scene)
     clean_up(scene)
-    nothing_is_seen(scene)
+    assert_no_leak(scene)
 
 
 @pytest.mark.parametrize("scene", ["certificate"], indirect=True)
-def test_the_look_sees_something(scene: Scene) -> None:
+def test_leak_scan_finds_a_planted_secret(scene: Deployment) -> None:
     """A marker that is put into a command line is found there, or the test above proves nothing."""
     scene.box.start(PYTHON, "-c", "import time; time.sleep(60)", TYPED, name="told")
-    at_work(scene)
-    look_everywhere(scene)
-    assert any(TYPED in text for text in scene.seen.values())
+    start_site(scene)
+    collect_outputs(scene)
+    assert any(TYPED in text for text in scene.outputs.values())

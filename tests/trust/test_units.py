@@ -25,7 +25,7 @@ def setting(text: str, name: str) -> list[str]:
 
 
 @pytest.mark.parametrize("unit", sorted(FOLDER.glob("bgplb-*")), ids=lambda unit: unit.name)
-def test_systemd_accepts_it(unit: Path, tmp_path: Path) -> None:
+def test_systemd_analyze_accepts_each_unit(unit: Path, tmp_path: Path) -> None:
     if shutil.which("systemd-analyze") is None:
         pytest.skip("needs systemd-analyze")
     for each in FOLDER.glob("bgplb-*"):  # the programs may not be installed here
@@ -39,16 +39,16 @@ def test_systemd_accepts_it(unit: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("role", "privileges"), DAEMONS.items(), ids=DAEMONS)
-def test_it_leaves_the_daemon_what_it_needs_and_no_more(role: str, privileges: Privileges) -> None:
+def test_unit_grants_exactly_the_daemons_capabilities(role: str, privileges: Privileges) -> None:
     text = (FOLDER / f"bgplb-{role}.service").read_text()
     (listed,) = setting(text, "CapabilityBoundingSet")
-    wanted = {f"CAP_{each.name}" for each in privileges.always | privileges.at_times}
+    wanted = {f"CAP_{each.name}" for each in privileges.always | privileges.on_demand}
     dropping = {"CAP_SETPCAP"} if wanted else set()
     assert set(listed.split()) == wanted | dropping
 
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.stem)
-def test_it_comes_back_at_once_and_dumps_nothing(unit: Path) -> None:
+def test_unit_restarts_promptly_and_disables_core_dumps(unit: Path) -> None:
     text = unit.read_text()
     wanted = {"Restart": "always", "RestartSec": "1", "LimitCORE": "0", "UMask": "0077", "NoNewPrivileges": "yes"}
     if unit.stem in ("bgplb-join", "bgplb-renew"):  # started on demand
@@ -58,7 +58,7 @@ def test_it_comes_back_at_once_and_dumps_nothing(unit: Path) -> None:
 
 
 @pytest.mark.parametrize("role", ["edge-agent", "node-agent", "bird"])
-def test_announcements_outlive_a_restart(role: str) -> None:
+def test_units_preserve_announcements_across_a_restart(role: str) -> None:
     text = (FOLDER / f"bgplb-{role}.service").read_text()
     assert setting(text, "RuntimeDirectoryPreserve") == ["yes"]
     if role != "bird":
@@ -66,7 +66,7 @@ def test_announcements_outlive_a_restart(role: str) -> None:
 
 
 @pytest.mark.parametrize("unit", ["edge-agent", "node-agent", "bird"])
-def test_what_carries_packets_comes_before_what_starts(unit: str) -> None:
+def test_data_path_units_have_high_cpu_priority(unit: str) -> None:
     """wireguard-go has what its agent has; the weight says the same where control groups share the processor."""
     text = (FOLDER / f"bgplb-{unit}.service").read_text()
     assert (setting(text, "Nice"), setting(text, "CPUWeight")) == (["-15"], ["2800"])
@@ -85,17 +85,17 @@ def test_a_shutdown_stops_a_daemon_before_what_it_needs(role: str, needed: str) 
     assert {"network.target", *needed.split()} <= set(after)
 
 
-def test_a_bird_without_configuration_fails_no_start() -> None:
+def test_unconfigured_bird_does_not_fail_its_units_start() -> None:
     """It ends at once until the agent has written one; any type but this may make that the end of the start's job."""
     assert setting((FOLDER / "bgplb-bird.service").read_text(), "Type") == ["simple"]
 
 
-def test_names_of_namespaces_are_seen_outside_of_the_node_agent() -> None:
+def test_node_agent_unit_has_no_private_mount_namespace() -> None:
     assert MOUNTS.findall((FOLDER / "bgplb-node-agent.service").read_text()) == []
     assert MOUNTS.findall((FOLDER / "bgplb-edge-agent.service").read_text()), "the look must see something"
 
 
-def test_the_commands_exist() -> None:
+def test_units_run_commands_that_exist() -> None:
     root = typer.main.get_command(app)
     for role in DAEMONS:
         (start,) = setting((FOLDER / f"bgplb-{role}.service").read_text(), "ExecStart")

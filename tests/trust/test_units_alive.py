@@ -152,7 +152,7 @@ def test_doctor_names_a_closed_forward_chain_and_its_rule_ends_the_outage(edge_a
         machine.wait(lambda m=machine: not cures(m) and not outage(), "the end of the fault", 60)
 
 
-def test_all_killed_are_started_again_and_take_nothing_with_them(
+def test_killed_daemons_restart_and_their_tunnels_survive(
     edge_and_gateway: tuple[SystemdMachine, SystemdMachine],
 ) -> None:
     edge, gateway = edge_and_gateway
@@ -176,7 +176,9 @@ def registered_since(edge: SystemdMachine, pid: int) -> bool:
     return now != pid and '"registered"' in said
 
 
-def test_told_to_end_all_end_well(edge_and_gateway: tuple[SystemdMachine, SystemdMachine]) -> None:
+def test_stopped_units_exit_cleanly_and_the_edge_keeps_its_routes(
+    edge_and_gateway: tuple[SystemdMachine, SystemdMachine],
+) -> None:
     """The last test. What an edge has made stays when its agent goes."""
     edge, gateway = edge_and_gateway
     for machine, unit in ((edge, "edge-agent"), (gateway, "node-agent"), (edge, "orchestrator"), (edge, "bird")):

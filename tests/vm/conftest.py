@@ -18,11 +18,11 @@ EXIT_PREREQUISITE = 8
 
 @dataclass(frozen=True)
 class Case:
-    """One test that ran inside. `how`: passed, skipped or failed; `why` is empty when it passed."""
+    """One test that ran inside. `outcome`: passed, skipped or failed; `reason` is empty when it passed."""
 
     name: str
-    how: str
-    why: str
+    outcome: str
+    reason: str
 
 
 def read(record: Path) -> list[Case]:
@@ -41,8 +41,8 @@ def read(record: Path) -> list[Case]:
 
 def assert_passed(job: str, cases: list[Case]) -> None:
     """A skip counts as a failure: the guest kernel exists to run what the host skips."""
-    assert {case.name: f"{case.how}: {case.why}" for case in cases if case.how != "passed"} == {}
-    assert len(cases) >= inside.LEAST[job], f"{len(cases)} tests ran: {[case.name for case in cases]}"
+    assert {case.name: f"{case.outcome}: {case.reason}" for case in cases if case.outcome != "passed"} == {}
+    assert len(cases) >= inside.MIN_CASES[job], f"{len(cases)} tests ran: {[case.name for case in cases]}"
 
 
 @pytest.fixture(scope="session")

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 import yaml
 from bgplb_lab import control, minimal, observe, standard
-from bgplb_lab.checks import PLANNED, UNPLANNED
-from bgplb_lab.demo import EDGE, other_than
+from bgplb_lab.checks import PLANNED_STATES, UNPLANNED_STATES
+from bgplb_lab.demo import EDGE, other_gateway
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.faults.services import processes_in
 from bgplb_lab.lab import Lab
@@ -26,20 +26,22 @@ from bgplb_lab.topology import Profile, Topology
 from birdctl.render import SIGNAL_TABLE
 from tests.vm.inside import RESULTS
 
-PATIENCE_S = 240.0
-PROBE_EVERY_US = 20_000
+SETTLE_TIMEOUT_S = 240.0
+PROBE_INTERVAL_US = 20_000
 DAEMONS = ("edge-agent", "node-agent", "orchestrator")
 LEASE = {"ttl_ms": 30_000, "renew_every_ms": 5_000, "heartbeat_every_ms": 1_000, "stale_after_ms": 15_000}
 
 
 def slow() -> Topology:
     """The lab with one orchestrator, the profile `wan` (BFD 3 x 300 ms) and long leases."""
-    found = minimal.alone(standard.topology(Options(profile=Profile.WAN)))
-    machines = {name: replace(machine, files=patient(machine.files)) for name, machine in found.machines.items()}
+    found = minimal.single_replica(standard.topology(Options(profile=Profile.WAN)))
+    machines = {
+        name: replace(machine, files=with_long_lease(machine.files)) for name, machine in found.machines.items()
+    }
     return replace(found, machines=machines)
 
 
-def patient(files: dict[str, str]) -> dict[str, str]:
+def with_long_lease(files: dict[str, str]) -> dict[str, str]:
     """A machine's files, the daemon's own with a long lease."""
     return {
         path: yaml.safe_dump({**yaml.safe_load(text), "lease": LEASE}) if Path(path).stem in DAEMONS else text
@@ -69,27 +71,29 @@ def keep_logs(lab: Lab) -> None:
 @pytest.fixture
 def before(lab: Lab) -> Iterator[dict[str, Any]]:
     """The pool settled somewhere, with a ready standby."""
-    yield observe.wait_settled(lab, PATIENCE_S)
+    yield observe.wait_settled(lab, SETTLE_TIMEOUT_S)
     faults.heal_all(lab, print)
 
 
 def tunnels(lab: Lab, machine: str) -> list[dict[str, Any]]:
     """Our tunnel interfaces that the kernel's own WireGuard made."""
-    links = json.loads(lab.inside(machine, "ip", "-d", "-j", "link", "show", "type", "wireguard") or "[]")
+    links = json.loads(lab.run_on(machine, "ip", "-d", "-j", "link", "show", "type", "wireguard") or "[]")
     return [link for link in links if str(link.get("ifalias", "")).startswith("bgplb:")]
 
 
 def moved(lab: Lab, before: dict[str, Any], target: str, *ways: tuple[str, ...]) -> None:
     """The pool went from its owner to the target by one move, in one of these ways, and the edge believes it alone."""
-    after = observe.wait_settled(lab, PATIENCE_S, target, with_standby=False)
+    after = observe.wait_settled(lab, SETTLE_TIMEOUT_S, target, with_standby=False)
     assert observe.states_since(after, observe.last_seq(before)) in ways
     assert after["epoch"] > before["epoch"]
     assert observe.steering(lab).routes == (target,)
     # After a planned move the former owner's packets are let through a little longer.
-    control.wait_for(f"the edge to believe {target} alone", lambda: believed(lab) == (target,) or None, PATIENCE_S)
+    control.wait_for(
+        f"the edge to believe {target} alone", lambda: allowed_gateways(lab) == (target,) or None, SETTLE_TIMEOUT_S
+    )
 
 
-def believed(lab: Lab) -> tuple[str, ...]:
+def allowed_gateways(lab: Lab) -> tuple[str, ...]:
     """The gateways whose packets from the pool's addresses the edge takes."""
     return observe.steering(lab).allowed
 
@@ -103,13 +107,13 @@ def test_every_agent_takes_the_kernels_wireguard(lab: Lab, before: dict[str, Any
 def test_a_power_cut_moves_the_pool_once_and_its_return_moves_nothing(
     lab: Lab, before: dict[str, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    owner, target = before["owner"], other_than(lab, before["owner"])
+    owner, target = before["owner"], other_gateway(lab, before["owner"])
     probed = lab.topology.probed[owner]
-    prober, watch = Prober(lab, interval_us=PROBE_EVERY_US), RouteWatch(lab, EDGE)
+    prober, watch = Prober(lab, interval_us=PROBE_INTERVAL_US), RouteWatch(lab, EDGE)
     prober.wait_until(100)
-    cut_ns = faults.strike(lab, "power-cut", owner)
-    moved(lab, before, target, UNPLANNED)
-    prober.wait_until(prober.due_now() + 100)
+    cut_ns = faults.inject(lab, "power-cut", owner)
+    moved(lab, before, target, UNPLANNED_STATES)
+    prober.wait_until(prober.current_seq() + 100)
     run = prober.stop()
     assert run.arrived_ns[-50] is not None, "the service answers through the new owner"
     session_ns = watch.first_after(cut_ns, "del", SIGNAL_TABLE, probed)
@@ -121,24 +125,24 @@ def test_a_power_cut_moves_the_pool_once_and_its_return_moves_nothing(
         print(f"outage x {run.counts.outage_ms / floor_ms:.3f} of that, in this machine's time")
     after = observe.pool(lab)
     faults.heal(lab, "power-cut", owner)
-    returned = observe.wait_settled(lab, PATIENCE_S, target)
+    returned = observe.wait_settled(lab, SETTLE_TIMEOUT_S, target)
     assert observe.states_since(returned, observe.last_seq(after)) == ()
-    assert observe.left_on(lab, owner, target) == ()
+    assert observe.leftovers_on(lab, owner, target) == ()
 
 
 def test_a_deleted_tunnel_is_made_again_and_clients_are_served(lab: Lab, before: dict[str, Any]) -> None:
     owner = before["owner"]
     index = tunnels(lab, owner)[0]["ifindex"]
-    prober = Prober(lab, interval_us=PROBE_EVERY_US)
-    faults.strike(lab, "wireguard-down", owner)
+    prober = Prober(lab, interval_us=PROBE_INTERVAL_US)
+    faults.inject(lab, "wireguard-down", owner)
     control.wait_for(
-        "a new tunnel", lambda: [t for t in tunnels(lab, owner) if t["ifindex"] != index] or None, PATIENCE_S
+        "a new tunnel", lambda: [t for t in tunnels(lab, owner) if t["ifindex"] != index] or None, SETTLE_TIMEOUT_S
     )
-    prober.wait_until(prober.due_now() + 250)
+    prober.wait_until(prober.current_seq() + 250)
     assert None not in prober.stop().arrived_ns[-50:]
     # The agent races the failure detection: the pool stays if the tunnel is back first, and otherwise moves once.
-    after = observe.wait_settled(lab, PATIENCE_S)
+    after = observe.wait_settled(lab, SETTLE_TIMEOUT_S)
     states = observe.states_since(after, observe.last_seq(before))
     print(f"states since the deletion: {states}")
-    assert states in ((), UNPLANNED, PLANNED)
+    assert states in ((), UNPLANNED_STATES, PLANNED_STATES)
     assert observe.steering(lab).routes == (after["owner"],)

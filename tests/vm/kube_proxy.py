@@ -8,11 +8,11 @@ from bgplb_lab import control, demo, kubectl, minimal, observe, standard, verify
 from bgplb_lab.addresses import SERVICES
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
-from bgplb_lab.topology import Machine, Profile, ProxyMode
+from bgplb_lab.topology import Host, Profile, ProxyMode
 
 from fsm.cluster import NO_KUBE_PROXY
-from tests.lab.standing import standing
-from tests.vm.failover import PATIENCE_S, keep_logs, patient
+from tests.lab.standing import running_lab
+from tests.vm.failover import SETTLE_TIMEOUT_S, keep_logs, with_long_lease
 
 CONTROLLERS = "--controllers=endpointslice-controller,serviceaccount-controller,serviceaccount-token-controller"
 
@@ -23,27 +23,27 @@ class LabWithLogs(Lab):
         super().down()
 
 
-def frugal(machine: Machine) -> Machine:
+def minimal_host(machine: Host) -> Host:
     """The host with long leases, and only the controllers that a Service needs: all hosts share one slow CPU."""
     services = tuple(
         replace(each, argv=tuple(CONTROLLERS if word.startswith("--controllers") else word for word in each.argv))
         for each in machine.services
     )
-    return replace(machine, files=patient(machine.files), services=services)
+    return replace(machine, files=with_long_lease(machine.files), services=services)
 
 
 @pytest.mark.system
-def test_the_verification_table_with_ipvs() -> None:
+def test_datapath_verification_passes_with_ipvs() -> None:
     options = standard.Options(profile=Profile.WAN, kubernetes=True, proxy_mode=ProxyMode.IPVS)
-    found = minimal.alone(standard.topology(options))
-    topology = replace(found, machines={name: frugal(machine) for name, machine in found.machines.items()})
-    with standing(LabWithLogs(f"ipvs{os.getpid()}", print, topology)) as lab:
-        demo.settled_at_owner(lab, "its packets are counted")
-        assert "C000020A:1F90" in lab.inside(demo.OWNER, "cat", "/proc/net/ip_vs")  # 192.0.2.10:8080
-        assert [row for row in verify.counted_in_lab(lab) if not row.ok] == []
-        faults.strike(lab, "power-cut", demo.OWNER)
-        observe.wait_settled(lab, PATIENCE_S, "gw-b", with_standby=False)
-        assert kubectl.reached_ns(lab, *SERVICES)
+    found = minimal.single_replica(standard.topology(options))
+    topology = replace(found, machines={name: minimal_host(machine) for name, machine in found.machines.items()})
+    with running_lab(LabWithLogs(f"ipvs{os.getpid()}", print, topology)) as lab:
+        demo.settle_at_owner(lab, "its packets are counted")
+        assert "C000020A:1F90" in lab.run_on(demo.OWNER, "cat", "/proc/net/ip_vs")  # 192.0.2.10:8080
+        assert [row for row in verify.run_traffic_tests(lab) if not row.ok] == []
+        faults.inject(lab, "power-cut", demo.OWNER)
+        observe.wait_settled(lab, SETTLE_TIMEOUT_S, "gw-b", with_standby=False)
+        assert kubectl.wait_reachable(lab, *SERVICES)
         return_with_failing_restore(lab, demo.OWNER)
 
 
@@ -61,14 +61,16 @@ def return_with_failing_restore(lab: Lab, node: str) -> None:
     faults.heal(lab, "power-cut", node)
 
     def reasons() -> list[str]:
-        gateways = observe.replica(lab, {"cmd": "status"})["gateways"]
+        gateways = observe.query_orchestrator(lab, {"cmd": "status"})["gateways"]
         return next(each["not_ready"] for each in gateways if each["name"] == node)
 
     log = lab.log_folder(node) / "kube-proxy.log"
-    control.wait_for("a failed sync", lambda: "execute iptables-restore" in log.read_text() or None, PATIENCE_S, 1)
-    assert "scope global" in lab.inside(node, "ip", "address", "show", "kube-ipvs0")
-    control.wait_for("only kube-proxy to be missing", lambda: reasons() == [NO_KUBE_PROXY] or None, PATIENCE_S, 1)
+    control.wait_for(
+        "a failed sync", lambda: "execute iptables-restore" in log.read_text() or None, SETTLE_TIMEOUT_S, 1
+    )
+    assert "scope global" in lab.run_on(node, "ip", "address", "show", "kube-ipvs0")
+    control.wait_for("only kube-proxy to be missing", lambda: reasons() == [NO_KUBE_PROXY] or None, SETTLE_TIMEOUT_S, 1)
     for program in broken.iterdir():
         program.unlink()
     lab.command(node, {"cmd": "kill", "name": proxy.name, "hold": False})  # it would not retry before a Service changes
-    observe.wait_settled(lab, PATIENCE_S, "gw-b")
+    observe.wait_settled(lab, SETTLE_TIMEOUT_S, "gw-b")

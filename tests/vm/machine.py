@@ -17,7 +17,7 @@ from pathlib import Path
 
 BOOTED = "the stock kernel is up"
 """What the guest's first words are."""
-BOOT_WITHIN_S, TELL_EVERY_S = 300.0, 10.0
+BOOT_WITHIN_S, PROGRESS_INTERVAL_S = 300.0, 10.0
 MEMORY = "3G"
 PROGRAMS = {
     "qemu-system-x86_64": "qemu-system-x86",
@@ -39,7 +39,7 @@ FILES = (
 # nothing to do: it sees a slow machine of one processor, and not one that stumbles with whatever else this one does.
 STEADY_CLOCK = "-icount shift=0,sleep=on"
 
-Say = Callable[[str], None]
+LogFn = Callable[[str], None]
 
 
 class VmError(Exception):
@@ -74,14 +74,14 @@ def check(which: Callable[[str], str | None] = lambda name: shutil.which(name, p
 
 
 @dataclass(frozen=True)
-class Ended:
-    """A boot that is over. `booted`: whether the kernel came up at all; `said`: the last lines of output."""
+class BootResult:
+    """A boot that is over. `booted`: whether the kernel came up at all; `output`: the last lines of output."""
 
     booted: bool
-    said: tuple[str, ...]
+    output: tuple[str, ...]
 
 
-def run(program: list[str], results: Path, within_s: float, say: Say) -> None:
+def run(program: list[str], results: Path, within_s: float, say: LogFn) -> None:
     """Boot, run the program to its end, power off. `results` is the one folder that the guest may write to.
 
     Hardware virtualisation is used where it works, else emulation. Raises Missing before anything is started, VmError
@@ -95,14 +95,14 @@ def run(program: list[str], results: Path, within_s: float, say: Say) -> None:
         ended = boot(kernel, program, results, within_s, say, emulate=False)
         if ended.booted:
             return
-        say(f"there is /dev/kvm, but the kernel does not come up with it: {' '.join(ended.said[-1:])[:200]}")
+        say(f"there is /dev/kvm, but the kernel does not come up with it: {' '.join(ended.output[-1:])[:200]}")
     say(f"booting {_version(kernel)} in emulation: half a minute or more, and everything in it is slow")
     ended = boot(kernel, program, results, within_s, say, emulate=True)
     if not ended.booted:
-        raise VmError(f"the kernel {_version(kernel)} did not come up: {' / '.join(ended.said[-3:])}")
+        raise VmError(f"the kernel {_version(kernel)} did not come up: {' / '.join(ended.output[-3:])}")
 
 
-def boot(kernel: Path, program: list[str], results: Path, within_s: float, say: Say, emulate: bool) -> Ended:
+def boot(kernel: Path, program: list[str], results: Path, within_s: float, say: LogFn, emulate: bool) -> BootResult:
     """One attempt. Raises VmError when the kernel came up and the program did not end in time."""
     guest = ["unshare", "--mount", str(FIRST), str(results), *program]
     how = ["--cpus", "1", "--disable-kvm", f"--qemu-opts={FILES} {STEADY_CLOCK}"]
@@ -123,7 +123,7 @@ def boot(kernel: Path, program: list[str], results: Path, within_s: float, say: 
     try:
         while process.poll() is None:
             took_s = time.monotonic() - began
-            if not up.is_set() and took_s > told_s + TELL_EVERY_S:
+            if not up.is_set() and took_s > told_s + PROGRESS_INTERVAL_S:
                 told_s = took_s
                 say("still booting")
             if not up.is_set() and took_s > BOOT_WITHIN_S:
@@ -135,10 +135,10 @@ def boot(kernel: Path, program: list[str], results: Path, within_s: float, say: 
     finally:
         _end(process)
         reader.join(timeout=5)
-    return Ended(up.is_set(), tuple(said))
+    return BootResult(up.is_set(), tuple(said))
 
 
-def _read(process: "subprocess.Popen[str]", said: list[str], up: threading.Event, say: Say) -> None:
+def _read(process: "subprocess.Popen[str]", said: list[str], up: threading.Event, say: LogFn) -> None:
     assert process.stdout is not None
     for line in process.stdout:
         text = line.strip()

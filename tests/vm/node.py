@@ -13,8 +13,8 @@ from bgplb_lab.lab import DISK_ROOT
 from bgplb_lab.pods import cgroups, images, nodes
 from bgplb_lab.topology import FABRIC
 
-from tests.lab.standing import standing
-from tests.vm.failover import PATIENCE_S
+from tests.lab.standing import running_lab
+from tests.vm.failover import SETTLE_TIMEOUT_S
 from tests.vm.kube_proxy import LabWithLogs
 
 NODE = "gw-a"
@@ -29,7 +29,7 @@ POD = {
 @pytest.mark.system
 def test_a_node_runs_a_static_pod_in_its_own_control_group(monkeypatch: pytest.MonkeyPatch) -> None:
     """An API server and bgplb's image are too slow under emulation."""
-    (cgroups.ROOT / "cgroup.subtree_control").write_text(" ".join(f"+{name}" for name in cgroups.NEEDED))
+    (cgroups.ROOT / "cgroup.subtree_control").write_text(" ".join(f"+{name}" for name in cgroups.REQUIRED_CONTROLLERS))
     DISK_ROOT.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "disks", DISK_ROOT], check=True)  # containerd cannot work on an overlay
     monkeypatch.setattr(images, "build", lambda out: None)
@@ -43,13 +43,13 @@ def test_a_node_runs_a_static_pod_in_its_own_control_group(monkeypatch: pytest.M
     machines = {FABRIC: whole.machines[FABRIC], NODE: node}
     pinned = ("kubelet", nodes.RUNTIME)
     topology = replace(whole, machines=machines, kubelets=(NODE,), pinned=pinned, auth=standard.Auth.NONE)
-    with standing(LabWithLogs(f"v{os.getpid()}", print, topology)) as lab:
+    with running_lab(LabWithLogs(f"v{os.getpid()}", print, topology)) as lab:
         group = cgroups.ROOT / f"bgplb-lab-{lab.lab_id}-{NODE}"
 
         def limited() -> Path | None:
             limits = group.glob("kubepods/burstable/pod*/*/memory.max")
             return next((file.parent for file in limits if file.read_text() == f"{64 << 20}\n"), None)
 
-        container = control.wait_for("the pod's container", limited, 2 * PATIENCE_S, 1.0)
+        container = control.wait_for("the pod's container", limited, 2 * SETTLE_TIMEOUT_S, 1.0)
         assert int((container / "cgroup.procs").read_text().split()[0]) in cgroups.processes(lab.disk_folder / NODE)
     assert not group.exists()

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(WITHIN_S + 60)]
 
 
 @pytest.mark.parametrize("job", ["wireguard", "failover", pytest.param("kube-proxy", marks=pytest.mark.chaos)])
-def test_the_job_passes_with_kernel_wireguard(job: str) -> None:
+def test_vm_job_passes_with_kernel_wireguard(job: str) -> None:
     record = RESULTS / f"{job}.xml"
     record.unlink(missing_ok=True)
     for name in cluster.PINNED if job == "kube-proxy" else ():

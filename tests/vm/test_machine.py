@@ -9,7 +9,7 @@ from tests.vm import machine
 from tests.vm.conftest import Case, read
 
 
-def test_all_that_is_missing_is_named_in_one_sentence() -> None:
+def test_missing_vm_prerequisites_are_listed_in_one_line() -> None:
     with pytest.raises(machine.Missing) as told:
         machine.check(lambda name: None)
     for package in (*machine.PROGRAMS.values(), "virtme-ng", "`make vm`"):
@@ -36,7 +36,7 @@ RECORD = """<testsuites><testsuite>
 </testsuite></testsuites>"""
 
 
-def test_the_record_of_a_job_is_read_case_by_case(tmp_path: Path) -> None:
+def test_vm_job_junit_report_is_parsed_per_case(tmp_path: Path) -> None:
     record = tmp_path / "job.xml"
     assert read(record) == [], "a job that did not come to its end has no cases"
     record.write_text(RECORD)
@@ -48,14 +48,12 @@ def test_the_record_of_a_job_is_read_case_by_case(tmp_path: Path) -> None:
     ]
 
 
-def test_the_guests_first_words_are_those_that_are_waited_for() -> None:
+def test_guest_boot_marker_matches_the_awaited_text() -> None:
     assert re.search(rf'^echo "{re.escape(machine.BOOTED)}"$', machine.FIRST.read_text(), re.M)
 
 
 @pytest.mark.root
-def test_a_guest_that_hangs_is_ended_with_all_that_belongs_to_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_hung_guest_is_killed_with_its_child_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = tmp_path / "vng"
     program.write_text(f"#!/bin/sh\necho '{machine.BOOTED}'\nsleep 600 &\necho $! > {tmp_path}/child\nwait\n")
     program.chmod(0o755)
@@ -70,7 +68,7 @@ def test_a_guest_that_hangs_is_ended_with_all_that_belongs_to_it(
 
 
 @pytest.mark.parametrize("emulated_boots", [True, False])
-def test_where_hardware_virtualisation_does_not_work_it_is_emulated(
+def test_vm_falls_back_to_emulation_without_working_kvm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, emulated_boots: bool
 ) -> None:
     program = tmp_path / "vng"

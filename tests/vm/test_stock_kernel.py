@@ -9,5 +9,5 @@ pytestmark = [pytest.mark.vm, pytest.mark.timeout(1800)]
 
 
 @pytest.mark.parametrize("job", [job for job in JOBS if job != "kube-proxy"])  # an API server is too slow here
-def test_the_job_passes_inside(ran: dict[str, list[Case]], job: str) -> None:
+def test_vm_job_passes_on_the_stock_kernel(ran: dict[str, list[Case]], job: str) -> None:
     assert_passed(job, ran[job])

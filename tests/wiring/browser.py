@@ -75,7 +75,7 @@ class Page:
         except TimeoutError:
             raise AssertionError(f"not true: {script}\n{await self.run('document.body.innerText')}") from None
 
-    async def picture(self, width: int, height: int) -> bytes:
+    async def screenshot(self, width: int, height: int) -> bytes:
         """What is seen in a window of that size, as PNG."""
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
         await self.call("Emulation.setDeviceMetricsOverride", **size)

@@ -5,37 +5,37 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from itertools import islice
 
-from fsm.places import DesiredPlace
-from fsm.records import AgentRecord, EdgePool, EdgeReport, GatewayWitness, NodePool, NodeReport
+from fsm.places import DesiredKey
+from fsm.records import AgentRecord, EdgePool, EdgeReport, GatewayObservation, NodePool, NodeReport
 from orchestrator.store.keys import Keys
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import MAX_TXN_OPS, Change, Delete, Indeterminate, Op, Put, Store, Unavailable
 from orchestrator.store.records import decode, encode
 from tests.agents.fakes import RealClock, key_of
-from tests.paper import PaperEdge, PaperGateway
+from tests.paper import FakeEdge, FakeGateway
 
 KEYS = Keys()
 EDGE = "edge-1"
-BEAT_S = 0.25
+HEARTBEAT_INTERVAL_S = 0.25
 
 
-class Crowd:
-    """`run` beside the test. `babble`: how many pools' reports change at each beat."""
+class FakeAgents:
+    """`run` beside the test. `churn`: how many pools' reports change at each beat."""
 
     def __init__(self, store: Store, gateways: tuple[str, ...]) -> None:
         self._store, self._clock = store, RealClock()
-        self._gateways = {name: PaperGateway(name) for name in gateways}
-        self._edge = PaperEdge(EDGE)
-        self._orders: dict[str, dict[str, NodePool]] = {name: {} for name in gateways}
+        self._gateways = {name: FakeGateway(name) for name in gateways}
+        self._edge = FakeEdge(EDGE)
+        self._commands: dict[str, dict[str, NodePool]] = {name: {} for name in gateways}
         """What gateways are told, also while their power is off."""
-        self.babble = 0
+        self.churn = 0
         self._beats = 0
-        self._babbled: dict[str, float] = {}
+        self._churned: dict[str, float] = {}
         self._due: dict[str, None] = {}
         """Pools of which there may be something new to say, in that order."""
-        self._said: dict[str, bytes] = {}
+        self._published: dict[str, bytes] = {}
         self._wake = asyncio.Event()
-        self._mirror = Mirror(store, f"{KEYS.prefix}desired/", self._clock, 10.0, self._told)
+        self._mirror = Mirror(store, f"{KEYS.prefix}desired/", self._clock, 10.0, self._on_changes)
 
     async def run(self) -> None:
         """For ever."""
@@ -47,11 +47,11 @@ class Crowd:
             group.create_task(self._beat_all())
             group.create_task(self._report_all())
 
-    def _told(self, changes: tuple[Change, ...]) -> None:
+    def _on_changes(self, changes: tuple[Change, ...]) -> None:
         commands: dict[str, tuple[EdgePool, int]] = {}
         for change in changes:
             key = KEYS.parse(change.key)
-            if not isinstance(key, DesiredPlace) or key.type != "pool" or key.agent not in (EDGE, *self._gateways):
+            if not isinstance(key, DesiredKey) or key.type != "pool" or key.agent not in (EDGE, *self._gateways):
                 continue
             self._due[key.name] = None
             if key.role == "edge":
@@ -62,12 +62,12 @@ class Crowd:
                 continue
             order = None if change.value is None else decode(change.value, NodePool, change.key)
             if order is None:
-                self._orders[key.agent].pop(key.name, None)
+                self._commands[key.agent].pop(key.name, None)
             else:
-                self._orders[key.agent][key.name] = order
+                self._commands[key.agent][key.name] = order
             if self._gateways[key.agent].powered:
-                self._gateways[key.agent].told(key.name, order)
-        self._edge.obey(commands, self._seen(), self._clock.now())
+                self._gateways[key.agent].apply_pool(key.name, order)
+        self._edge.apply(commands, self._observe(), self._clock.now())
         self._wake.set()
 
     def owners(self) -> dict[str, str | None]:
@@ -80,46 +80,46 @@ class Crowd:
             if name in gateways:
                 gateway.die()
             elif not gateway.powered:
-                self._gateways[name] = PaperGateway(name)
-                self._gateways[name].obey(self._orders[name])
-                self._due |= dict.fromkeys(self._orders[name])
-        while not await self._write([self._sees()]):
+                self._gateways[name] = FakeGateway(name)
+                self._gateways[name].apply(self._commands[name])
+                self._due |= dict.fromkeys(self._commands[name])
+        while not await self._write([self._edge_report()]):
             await asyncio.sleep(0.05)
 
-    def _seen(self) -> dict[str, GatewayWitness]:
-        return self._edge.look(self._gateways.values(), self._clock.now())
+    def _observe(self) -> dict[str, GatewayObservation]:
+        return self._edge.observe(self._gateways.values(), self._clock.now())
 
-    def _sees(self) -> Put:
-        return Put(KEYS.observed_base("edge", EDGE), encode(EdgeReport(f"i-{EDGE}", self._seen(), "up", 0)))
+    def _edge_report(self) -> Put:
+        return Put(KEYS.host_report("edge", EDGE), encode(EdgeReport(f"i-{EDGE}", self._observe(), "up", 0)))
 
     async def _beat_all(self) -> None:
         while True:
             self._beats += 1
             beat = encode({"seq": self._beats})
-            ops: list[Op] = [Put(KEYS.heartbeat("edge", EDGE), beat), self._sees()]
+            ops: list[Op] = [Put(KEYS.heartbeat("edge", EDGE), beat), self._edge_report()]
             for name in (name for name, gateway in self._gateways.items() if gateway.powered):
                 ops.append(Put(KEYS.heartbeat("node", name), beat))
-                ops.append(Put(KEYS.observed_base("node", name), encode(NodeReport(f"i-{name}", True, (), 1, 1))))
+                ops.append(Put(KEYS.host_report("node", name), encode(NodeReport(f"i-{name}", True, (), 1, 1))))
             await self._write(ops)
             names = list(self._edge.routes)
-            for number in range(self.babble):
-                name = names[(self._beats * self.babble + number) % len(names)]
-                self._babbled[name], self._due[name] = float(self._beats), None
+            for number in range(self.churn):
+                name = names[(self._beats * self.churn + number) % len(names)]
+                self._churned[name], self._due[name] = float(self._beats), None
             self._wake.set()
-            await asyncio.sleep(BEAT_S)
+            await asyncio.sleep(HEARTBEAT_INTERVAL_S)
 
-    def _news(self, pool: str, seen: Mapping[str, GatewayWitness]) -> Iterator[tuple[str, bytes | None]]:
+    def _changed_reports(self, pool: str, seen: Mapping[str, GatewayObservation]) -> Iterator[tuple[str, bytes | None]]:
         """What agents that live say of a pool, where it is not what they said last; None: nothing any more."""
-        told = self._edge.tells(pool, self._gateways.values(), seen)
-        if told is not None and pool in self._babbled:
-            told = replace(told, phases_ms={"babble": self._babbled[pool]})
+        told = self._edge.pool_report(pool, self._gateways.values(), seen)
+        if told is not None and pool in self._churned:
+            told = replace(told, phases_ms={"babble": self._churned[pool]})
         reports: dict[str, object] = {KEYS.observed("edge", EDGE, "pool", pool): told}
         for name, gateway in self._gateways.items():
             if gateway.powered:
-                reports[KEYS.observed("node", name, "pool", pool)] = gateway.tells(pool)
+                reports[KEYS.observed("node", name, "pool", pool)] = gateway.pool_report(pool)
         for key, report in reports.items():
             data = None if report is None else encode(report)
-            if self._said.get(key) != data:
+            if self._published.get(key) != data:
                 yield key, data
 
     async def _report_all(self) -> None:
@@ -130,14 +130,14 @@ class Crowd:
                 pools = list(islice(self._due, MAX_TXN_OPS // (1 + len(self._gateways))))
                 for pool in pools:
                     del self._due[pool]
-                seen = self._seen()
-                news = {key: data for pool in pools for key, data in self._news(pool, seen)}
+                seen = self._observe()
+                news = {key: data for pool in pools for key, data in self._changed_reports(pool, seen)}
                 ops: list[Op] = [Delete(key) if data is None else Put(key, data) for key, data in news.items()]
                 while ops and not await self._write(ops):
                     await asyncio.sleep(0.2)
-                self._said |= {key: data for key, data in news.items() if data is not None}
+                self._published |= {key: data for key, data in news.items() if data is not None}
                 for key in (key for key, data in news.items() if data is None):
-                    self._said.pop(key, None)
+                    self._published.pop(key, None)
 
     async def _write(self, ops: list[Op]) -> bool:
         """Whether the store has taken them: on a machine that is short of time it may take too long."""

@@ -14,7 +14,7 @@ import pytest
 from orchestrator.store.keys import Keys
 from tests.agents.fakes import WEB
 from tests.wiring.box import BGPLB, PYTHON, Box, Daemon, need
-from tests.wiring.test_daemons import remembered
+from tests.wiring.test_daemons import write_saved_state
 from tests.wiring.test_replicas import MANIFESTS
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
@@ -29,10 +29,10 @@ for _ in range(60):
     assert etcd.getresponse().read()
 """
 HELD = 3
-"""The number that the edge has accepted, as `remembered` leaves it."""
+"""The number that the edge has accepted, as `write_saved_state` leaves it."""
 
 
-class Scene:
+class Deployment:
     """An etcd, an orchestrator and an edge agent that know each other."""
 
     def __init__(self, box: Box) -> None:
@@ -44,7 +44,7 @@ class Scene:
         self.deciding = box.config("orchestrator", manifests=str(box.folder / "manifests"))
         self.orchestrator = box.bgplb("orchestrator", self.deciding)
         box.wait(lambda: self.orchestrator.events("leadership began"), "a leader")
-        remembered(box, "edge-agent")
+        write_saved_state(box, "edge-agent")
         self.steering = box.config("edge-agent")
         self.edge = box.bgplb("edge-agent", self.steering)
         box.wait(lambda: EDGE in box.stored(), "the edge: " + self.edge.log.read_text())
@@ -67,31 +67,31 @@ class Scene:
         self.etcd = self.box.start("etcd", f"--data-dir={folder}", "--log-level=error", *arguments, name="etcd")
         self.box.wait(lambda: self.box.run("etcdctl", "get", "x", check=False).returncode == 0, "etcd", 30)
 
-    def agent_again(self) -> Daemon:
+    def restart_agent(self) -> Daemon:
         """The edge agent is killed and started anew."""
         self.edge.process.kill()
         self.edge.process.wait(10)
         self.edge = self.box.bgplb("edge-agent", self.steering)
         return self.edge
 
-    def refused(self) -> None:
+    def assert_rejected(self) -> None:
         """Edge and orchestrator refuse, also after a restart, and nobody moved anything."""
         self.box.wait(lambda: (self.stored(EDGE) or {}).get("refuses"), "the edge: " + self.edge.log.read_text(), 30)
         log = self.orchestrator.log
         self.box.wait(lambda: self.orchestrator.events("store rejected"), "it refuses: " + log.read_text(), 30)
-        self.shows_what_it_knew()
+        self.assert_last_state_shown()
         self.orchestrator.process.kill()
         self.orchestrator.process.wait(10)
         self.orchestrator = self.box.bgplb("orchestrator", self.deciding)
         self.box.wait(lambda: self.orchestrator.events("store rejected"), "the orchestrator refuses")
-        self.agent_again()
+        self.restart_agent()
         self.box.wait(lambda: self.edge.events("store rejected"), "the edge refuses", 20)
         assert self.steers()
         # A backup has the leader of its time in it, until that lease ends.
         self.box.wait(lambda: self.stored(KEYS.leader) is None, "nobody to lead")
-        assert self.stored(KEYS.observed_base("edge", "edge-agent")) is None
+        assert self.stored(KEYS.host_report("edge", "edge-agent")) is None
 
-    def shows_what_it_knew(self) -> None:
+    def assert_last_state_shown(self) -> None:
         """The replica goes on, with its last good state for who asks, and says why it is not obeyed."""
         assert self.orchestrator.process.poll() is None
         done = self.box.run(*BGPLB, "status", "--socket", "/run/bgplb/orchestrator.sock", "-o", "json", check=False)
@@ -105,23 +105,23 @@ class Scene:
         assert f"edge edge-agent: highest epoch {HELD}" in done.stdout
         assert "all registered daemons have accepted it" in done.stdout
         self.box.wait(lambda: self.orchestrator.events("leadership began"), "a leader", 30)
-        self.box.wait(lambda: self.stored(KEYS.observed_base("edge", "edge-agent")), "the edge reports", 30)
+        self.box.wait(lambda: self.stored(KEYS.host_report("edge", "edge-agent")), "the edge reports", 30)
         assert self.stored(KEYS.epoch_counter) >= HELD
         assert self.steers()
 
 
-def write_many(scene: Scene) -> None:
+def write_many(scene: Deployment) -> None:
     """What an etcd that others use does in a second or two: each write is a revision."""
     scene.box.run(PYTHON, "-c", WRITE_MANY)
 
 
-def emptied(scene: Scene) -> None:
+def emptied(scene: Deployment) -> None:
     scene.stop_etcd()
     shutil.rmtree(scene.box.folder / "etcd")
     scene.start_etcd()
 
 
-def put_back(scene: Scene) -> None:
+def put_back(scene: Deployment) -> None:
     """From a backup that was taken before the edge's last minutes."""
     backup = scene.box.folder / "backup.db"
     scene.box.run("etcdctl", "snapshot", "save", str(backup))
@@ -134,7 +134,7 @@ def put_back(scene: Scene) -> None:
     scene.start_etcd()
 
 
-def another(scene: Scene) -> None:
+def another(scene: Deployment) -> None:
     """Another cluster behind the same address, with a history that is longer."""
     scene.stop_etcd()
     shutil.rmtree(scene.box.folder / "etcd")
@@ -144,12 +144,14 @@ def another(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("lose", [emptied, put_back, another], ids=lambda lose: lose.__name__)
-def test_it_is_refused_while_traffic_stays_and_accepted_by_an_order(box: Box, lose: Callable[[Scene], None]) -> None:
-    scene = Scene(box)
+def test_replaced_store_is_rejected_without_traffic_loss_until_accepted(
+    box: Box, lose: Callable[[Deployment], None]
+) -> None:
+    scene = Deployment(box)
     lose(scene)
-    scene.refused()
+    scene.assert_rejected()
     scene.accept()
-    scene.agent_again()
+    scene.restart_agent()
     scene.box.wait(lambda: scene.edge.events("registered"), "the edge again")
     assert not scene.edge.events("store rejected"), "and it remembers the new one"
     assert scene.steers()

@@ -28,8 +28,8 @@ async def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     (tmp_path / "manifests").mkdir()
     (tmp_path / "manifests" / "all.yaml").write_text(MANIFESTS)
     network, stop = Network(tmp_path), asyncio.Event()
-    monkeypatch.setattr(orchestrator, "until_signalled", lambda: stop)
-    monkeypatch.setattr("orchestrator.wiring.replica.settle_memory", lambda: None)
+    monkeypatch.setattr(orchestrator, "shutdown_event", lambda: stop)
+    monkeypatch.setattr("orchestrator.wiring.replica.tune_gc", lambda: None)
     async with AsyncExitStack() as stack:
         etcd = {"endpoints": stack.enter_context(running(1)).endpoints}
         store = EtcdStore(etcd["endpoints"], RealClock())

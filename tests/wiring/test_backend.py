@@ -53,14 +53,14 @@ def config(backend: str, folder: Path) -> NodeAgentConfig:
     )
 
 
-async def test_auto_takes_the_kernels_where_it_is(namespace: str, netlink: Netlink, tmp_path: Path) -> None:
+async def test_auto_backend_prefers_kernel_wireguard(namespace: str, netlink: Netlink, tmp_path: Path) -> None:
     taken = await wireguard_for(config("auto", tmp_path), netlink)
     assert isinstance(taken, KernelWireGuard if kernel_has_it(namespace) else UserspaceWireGuard)
     links = {link.name for link in (await netlink.read([])).links}
     assert links <= {"lo", "witness"}, "nothing is left of the question"
 
 
-async def test_auto_keeps_to_wireguard_go_while_its_tunnels_are_there(
+async def test_auto_backend_keeps_wireguard_go_while_its_tunnels_exist(
     namespace: str, netlink: Netlink, tmp_path: Path
 ) -> None:
     key = tmp_path / "private.key"
@@ -81,11 +81,11 @@ async def test_auto_keeps_to_wireguard_go_while_its_tunnels_are_there(
         await netlink.delete_link(device)
 
 
-async def test_userspace_is_taken_whatever_the_kernel_has(netlink: Netlink, tmp_path: Path) -> None:
+async def test_userspace_backend_is_used_regardless_of_the_kernel(netlink: Netlink, tmp_path: Path) -> None:
     assert isinstance(await wireguard_for(config("userspace", tmp_path), netlink), UserspaceWireGuard)
 
 
-async def test_kernel_is_taken_or_refused(namespace: str, netlink: Netlink, tmp_path: Path) -> None:
+async def test_kernel_backend_is_used_or_fails_if_unsupported(namespace: str, netlink: Netlink, tmp_path: Path) -> None:
     with suppress(FeatureMissing):
         assert isinstance(await wireguard_for(config("kernel", tmp_path), netlink), KernelWireGuard)
         assert kernel_has_it(namespace)

@@ -5,21 +5,21 @@ import json
 import pytest
 
 from dataplane.model import RULE_PRIORITIES
-from fsm.invariants import foreign_untouched
+from fsm.invariants import check_foreign_untouched
 from tests.wiring.box import BGPLB, PYTHON, Box, need
-from tests.wiring.test_daemons import remembered
+from tests.wiring.test_daemons import write_saved_state
 
 pytestmark = [pytest.mark.root]
 
 SHARING = """
 import asyncio, pathlib, sys
 from orchestrator.daemon.clock import BootClock
-from orchestrator.daemon.sharing import SessionSync
-from dataplane.conntrack.control import Sharing
+from orchestrator.daemon.sharing import SyncSupervisor
+from dataplane.conntrack.control import SyncConfig
 from dataplane.wireguard.keys import ensure_private_key
 ensure_private_key(pathlib.Path(sys.argv[1]))
-sync = SessionSync(pathlib.Path("/run/bgplb/sessions"), BootClock(), "1", sys.argv[1])
-asyncio.run(sync.ensure(Sharing("lan0", "10.10.0.11", ("192.0.2.0/24",))))
+sync = SyncSupervisor(pathlib.Path("/run/bgplb/sessions"), BootClock(), "1", sys.argv[1])
+asyncio.run(sync.ensure(SyncConfig("lan0", "10.10.0.11", ("192.0.2.0/24",))))
 """
 FOREIGN_NFT = """table inet theirs {
     chain forward {
@@ -77,11 +77,11 @@ def ours(box: Box) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("role", ["edge-agent", "node-agent"])
-def test_it_removes_ours_restores_what_was_changed_and_leaves_the_rest(box: Box, role: str) -> None:
+def test_cleanup_removes_own_objects_restores_sysctls_and_keeps_foreign_ones(box: Box, role: str) -> None:
     need("wireguard-go")
     plant(box)
     before, values = foreign(box), sysctls(box)
-    remembered(box, role)
+    write_saved_state(box, role)
     config = box.config(role)
     daemon = box.bgplb(role, config)
     wanted = "route 192.0.2.0/26" if role == "edge-agent" else "rule 10077"
@@ -95,13 +95,13 @@ def test_it_removes_ours_restores_what_was_changed_and_leaves_the_rest(box: Box,
     box.run(*BGPLB, role, "--config", str(config), "cleanup")
     assert ours(box) == {}
     assert sysctls(box) == values
-    assert not foreign_untouched(before, foreign(box))
+    assert not check_foreign_untouched(before, foreign(box))
     left = [path.name for path in (box.folder / f"state-{role}").iterdir()]
     assert sorted(left) == ["instance", "wireguard.key"], "who it is, and its key, stay"
 
 
 @pytest.mark.parametrize("role", ["edge-agent", "node-agent"])
-def test_a_second_cleanup_and_one_of_a_clean_machine_do_nothing(box: Box, role: str) -> None:
+def test_cleanup_of_a_clean_host_changes_nothing(box: Box, role: str) -> None:
     plant(box)
     before, values = foreign(box), sysctls(box)
     for _ in range(2):
@@ -109,7 +109,7 @@ def test_a_second_cleanup_and_one_of_a_clean_machine_do_nothing(box: Box, role: 
     assert (foreign(box), sysctls(box)) == (before, values)
 
 
-def test_what_tenants_and_connections_had_goes_as_well(box: Box) -> None:
+def test_cleanup_removes_egress_and_conntrack_sync_state(box: Box) -> None:
     plant(box)
     fabric = {"interface": "lan0", "router": "2001:db8:f0::1", "segments": "2001:db8:5000::/36"}
     network = {"vpc": "vpc-1", "name": "lan", "interface": "tenant1", "vrf": "vrf1", "table": 1001}

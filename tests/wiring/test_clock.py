@@ -5,7 +5,7 @@ import asyncio
 from orchestrator.daemon.clock import BootClock
 
 
-async def test_a_sleep_is_never_shorter_than_asked() -> None:
+async def test_clock_sleep_is_never_shorter_than_requested() -> None:
     """uvloop's timers may be early by a millisecond: who then looks what is due finds nothing."""
     clock = BootClock()
 
@@ -18,7 +18,7 @@ async def test_a_sleep_is_never_shorter_than_asked() -> None:
     assert min(over) >= 0
 
 
-async def test_a_sleep_of_nothing_lets_others_have_their_turn() -> None:
+async def test_zero_sleep_yields_to_the_event_loop() -> None:
     others: list[str] = []
     asyncio.get_running_loop().call_soon(others.append, "turn")
     await BootClock().sleep(0)

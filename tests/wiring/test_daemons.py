@@ -8,12 +8,12 @@ from dataclasses import replace
 import pytest
 
 from dataplane.wireguard.keys import parking_key
-from fsm.fence import Accepted, FenceState
-from fsm.records import AgentBase, EdgePool, NodePool
+from fsm.fence import AcceptedCommand, FenceState
+from fsm.records import EdgePool, NodePool, TunnelConfig
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.node.state import NodeState
 from orchestrator.daemon.state_file import save
-from tests.agents.fakes import WEB, base
+from tests.agents.fakes import WEB, make_tunnel_config
 from tests.wiring.box import BGPLB, REPOSITORY, Box, Daemon, need
 
 pytestmark = [pytest.mark.root]
@@ -22,7 +22,7 @@ PROMPTLY_S = 8.0
 """Two of the store's time limits, and a machine that is busy."""
 
 
-def refused(daemon: Daemon, code: int, *words: str) -> None:
+def assert_exits(daemon: Daemon, code: int, *words: str) -> None:
     """It ended by itself with this code and one line that says why."""
     assert daemon.end() == code, daemon.log.read_text()
     ended = daemon.events("ended")
@@ -31,24 +31,27 @@ def refused(daemon: Daemon, code: int, *words: str) -> None:
         assert word in ended[0]["error"]
 
 
-def remembered(box: Box, role: str) -> None:
+def write_saved_state(box: Box, role: str) -> None:
     """A state directory as an agent leaves it that was told of its tunnels and of one pool."""
     state_dir = box.folder / f"state-{role}"
     if role == "edge-agent":
-        fence = FenceState({"web": Accepted(EdgePool(WEB, "gw-a", 3), 7)}, {WEB[0]: 3})
-        save(state_dir / "edge.json", EdgeState(parking_key(), with_keys(base("edge", "edge-1", WEB)), fence))
+        fence = FenceState({"web": AcceptedCommand(EdgePool(WEB, "gw-a", 3), 7)}, {WEB[0]: 3})
+        save(
+            state_dir / "edge.json",
+            EdgeState(parking_key(), with_keys(make_tunnel_config("edge", "edge-1", WEB)), fence),
+        )
     else:
         pools = {"web": NodePool(WEB, True, 3)}
-        save(state_dir / "node.json", NodeState(with_keys(base("node", "gw-a", WEB)), pools))
+        save(state_dir / "node.json", NodeState(with_keys(make_tunnel_config("node", "gw-a", WEB)), pools))
 
 
-def with_keys(told: AgentBase) -> AgentBase:
+def with_keys(told: TunnelConfig) -> TunnelConfig:
     """The base with keys that WireGuard takes."""
     return replace(told, tunnels=tuple(replace(t, public_key=parking_key()) for t in told.tunnels))
 
 
 @pytest.mark.parametrize("role", ["orchestrator", "edge-agent", "node-agent"])
-def test_without_etcd_it_says_so_once_waits_and_ends_promptly(box: Box, role: str) -> None:
+def test_daemon_without_etcd_logs_once_and_stops_promptly(box: Box, role: str) -> None:
     daemon = box.bgplb(role, box.config(role))
     box.wait(lambda: daemon.events("the store does not answer"), "the sentence")
     code, took_s = daemon.terminate()
@@ -57,14 +60,14 @@ def test_without_etcd_it_says_so_once_waits_and_ends_promptly(box: Box, role: st
     assert len(daemon.events("the store does not answer")) == 1
 
 
-def test_without_etcd_a_daemon_is_asked_and_never_says_none_for_not_known(box: Box) -> None:
+def test_status_without_etcd_distinguishes_unknown_from_empty(box: Box) -> None:
     need("wireguard-go")
     config = box.config("orchestrator")
     box.bgplb("orchestrator", config)
     box.wait(lambda: "orchestrator.sock" in box.run("ls", "/run/bgplb", check=False).stdout, "its socket")
     unknown = box.run(*BGPLB, "status", "--config", str(config), check=False)
     assert (unknown.returncode, unknown.stdout) == (5, "") and "no data yet" in unknown.stderr
-    remembered(box, "edge-agent")
+    write_saved_state(box, "edge-agent")
     box.bgplb("edge-agent", box.config("edge-agent"))
     box.wait(lambda: {"bgplb-g0", "bgplb-g1"} <= set(box.links()), "the tunnels")
     socket = "/run/bgplb/edge-agent.agent.sock"
@@ -77,26 +80,26 @@ def test_without_etcd_a_daemon_is_asked_and_never_says_none_for_not_known(box: B
 
 
 @pytest.mark.parametrize("role", ["orchestrator", "edge-agent", "node-agent"])
-def test_a_second_process_on_the_same_state_directory(box: Box, role: str) -> None:
+def test_second_process_on_one_state_dir_is_refused(box: Box, role: str) -> None:
     config = box.config(role)
     box.bgplb(role, config)
-    refused(box.bgplb(role, config), 6, "instance", "another process")
+    assert_exits(box.bgplb(role, config), 6, "instance", "another process")
 
 
 @pytest.mark.parametrize("role", ["edge-agent", "node-agent"])
-def test_a_key_file_that_others_may_read(box: Box, role: str) -> None:
+def test_agent_refuses_a_world_readable_key_file(box: Box, role: str) -> None:
     key = box.folder / "wireguard.key"
     key.write_text("A" * 43 + "=\n")
     key.chmod(0o644)
     config = box.config(role, wireguard={"private_key_file": str(key)})
-    refused(box.bgplb(role, config), 3, str(key), "0644", "chmod 600")
+    assert_exits(box.bgplb(role, config), 3, str(key), "0644", "chmod 600")
 
 
 @pytest.mark.parametrize("role", ["edge-agent", "node-agent"])
-def test_a_state_file_that_is_damaged_keeps_no_agent_down(box: Box, role: str) -> None:
+def test_agent_starts_despite_a_corrupt_state_file(box: Box, role: str) -> None:
     """It takes nothing away of what carries packets, and begins anew once the store tells it."""
     need("wireguard-go")
-    remembered(box, role)
+    write_saved_state(box, role)
     config = box.config(role)
 
     def there() -> set[str]:
@@ -119,16 +122,16 @@ def test_a_state_file_that_is_damaged_keeps_no_agent_down(box: Box, role: str) -
 
 
 @pytest.mark.parametrize("role", ["orchestrator", "edge-agent", "node-agent"])
-def test_a_memory_of_the_store_that_is_damaged(box: Box, role: str) -> None:
+def test_daemon_refuses_a_corrupt_store_identity_file(box: Box, role: str) -> None:
     """Without it the daemon would obey whatever store it finds."""
     state_dir = box.folder / f"state-{role}"
     state_dir.mkdir()
     (state_dir / "store.json").write_text("{half")
-    refused(box.bgplb(role, box.config(role)), 3, str(state_dir), "move the file away")
+    assert_exits(box.bgplb(role, box.config(role)), 3, str(state_dir), "move the file away")
 
 
 @pytest.mark.parametrize("command", [("edge-agent",), ("node-agent",), ("edge-agent", "cleanup")])
-def test_an_agent_that_is_not_root(command: tuple[str, ...]) -> None:
+def test_agent_refuses_to_run_without_root(command: tuple[str, ...]) -> None:
     need("unshare")
     # In a user namespace: whoever we are outside, inside we are somebody else, and our Python may be anywhere.
     other = ["unshare", "--user", "--map-user=1000", "--map-group=1000"]
@@ -142,29 +145,29 @@ def test_an_agent_that_is_not_root(command: tuple[str, ...]) -> None:
     assert "Traceback" not in done.stderr
 
 
-def test_a_certificate_that_is_not_there(box: Box) -> None:
+def test_daemon_exits_on_a_missing_certificate(box: Box) -> None:
     etcd = {"endpoints": ["https://127.0.0.1:2379"], "ca": "/nowhere/ca.pem"}
-    refused(
+    assert_exits(
         box.start(*BGPLB, "orchestrator", "--config", str(box.config("orchestrator", etcd=etcd))), 3, "/nowhere/ca.pem"
     )
 
 
-def test_an_http_port_that_is_taken(box: Box) -> None:
+def test_daemon_exits_when_its_http_port_is_taken(box: Box) -> None:
     box.bgplb("orchestrator", box.config("orchestrator", http={"listen": "127.0.0.1:9177"}))
     other = box.config(
         "orchestrator", http={"listen": "127.0.0.1:9177"}, state_dir=str(box.folder / "b"), run_dir="/run/other"
     )
-    refused(box.start(*BGPLB, "orchestrator", "--config", str(other)), 6, "127.0.0.1:9177")
+    assert_exits(box.start(*BGPLB, "orchestrator", "--config", str(other)), 6, "127.0.0.1:9177")
 
 
 @pytest.mark.parametrize("role", ["edge-agent", "node-agent"])
-def test_a_second_agent_on_one_network(box: Box, role: str) -> None:
+def test_second_agent_in_one_network_namespace_is_refused(box: Box, role: str) -> None:
     need("wireguard-go")
-    remembered(box, "edge-agent")
+    write_saved_state(box, "edge-agent")
     first = box.bgplb("edge-agent", box.config("edge-agent"))
     box.wait(lambda: {"bgplb-g0", "bgplb-g1"} <= set(box.links()), "the first one's tunnels")
     config = box.config(role, name="other", state_dir=str(box.folder / "b"), run_dir="/run/b")
-    refused(box.bgplb(role, config), 6, "another agent", "a host runs only one agent")
+    assert_exits(box.bgplb(role, config), 6, "another agent", "a host runs only one agent")
     assert box.run(*BGPLB, role, "--config", str(config), "cleanup", check=False).returncode == 6
     assert first.process.poll() is None
     assert {"bgplb-g0", "bgplb-g1"} <= set(box.links()), "what is another's is no leftover"
@@ -172,7 +175,7 @@ def test_a_second_agent_on_one_network(box: Box, role: str) -> None:
     box.bgplb(role, config).terminate()
 
 
-def test_a_user_without_rights_keeps_no_agent_from_its_network(box: Box) -> None:
+def test_unprivileged_user_cannot_block_the_agents_network_lock(box: Box) -> None:
     """Names that anybody may take, and the lock's own file: he gets hold of none that counts."""
     box.bgplb("edge-agent", box.config("edge-agent")).terminate()
     squat = (
@@ -190,11 +193,11 @@ def test_a_user_without_rights_keeps_no_agent_from_its_network(box: Box) -> None
     assert again.events("started"), again.log.read_text()
 
 
-def test_a_second_agent_with_a_live_name(box: Box, other: Box) -> None:
+def test_second_agent_with_a_registered_name_exits(box: Box, other: Box) -> None:
     need("wireguard-go")
     box.wire(other, "10.99.0.1/24", "10.99.0.2/24")
     box.etcd("10.99.0.1")
-    remembered(box, "edge-agent")
+    write_saved_state(box, "edge-agent")
     first = box.bgplb("edge-agent", box.config("edge-agent"))
     box.wait(lambda: "bgplb-g0" in box.links(), "the first one's tunnels")
     key = "/bgplb/v1/agents/edge/edge-agent"
@@ -202,13 +205,13 @@ def test_a_second_agent_with_a_live_name(box: Box, other: Box) -> None:
     before = json.loads(box.stored()[key])["instance"]
     etcd = {"endpoints": ["http://10.99.0.1:2379"]}
     config = box.config("edge-agent", etcd=etcd, state_dir=str(box.folder / "b"), run_dir="/run/b")
-    refused(other.bgplb("edge-agent", config), 6, "edge edge-agent: another installation", before)
+    assert_exits(other.bgplb("edge-agent", config), 6, "edge edge-agent: another installation", before)
     assert first.process.poll() is None
     assert json.loads(box.stored()[key])["instance"] == before
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_leader_hands_over_when_it_is_told_to_end(box: Box, number: int) -> None:
+def test_leader_releases_its_keys_on_a_stop_signal(box: Box, number: int) -> None:
     box.etcd()
     daemon = box.bgplb("orchestrator", box.config("orchestrator", manifests=str(box.folder)))
     box.wait(lambda: "/bgplb/v1/leader" in box.stored(), "leadership")
@@ -220,9 +223,9 @@ def test_a_leader_hands_over_when_it_is_told_to_end(box: Box, number: int) -> No
     assert left == []
 
 
-def test_an_edge_agent_works_from_disk_and_leaves_everything_in_place(box: Box) -> None:
+def test_edge_agent_starts_from_disk_and_keeps_routes_on_exit(box: Box) -> None:
     need("wireguard-go")
-    remembered(box, "edge-agent")
+    write_saved_state(box, "edge-agent")
     daemon = box.bgplb("edge-agent", box.config("edge-agent"))
     box.wait(
         lambda: WEB[0] in box.run("ip", "route", "show", "proto", "77").stdout, "the route: " + daemon.log.read_text()
@@ -233,9 +236,9 @@ def test_an_edge_agent_works_from_disk_and_leaves_everything_in_place(box: Box) 
     assert {"bgplb-g0", "bgplb-g1"} <= set(box.links())
 
 
-def test_wireguards_port_is_taken(box: Box) -> None:
+def test_edge_agent_reports_a_busy_wireguard_port_and_keeps_serving(box: Box) -> None:
     need("wireguard-go")
-    remembered(box, "edge-agent")
+    write_saved_state(box, "edge-agent")
     hold = "import socket, time; s = socket.socket(2, 2); s.bind(('', 51821)); time.sleep(600)"
     box.start("python3", "-c", hold, name="holder")
     daemon = box.bgplb("edge-agent", box.config("edge-agent"))
@@ -245,9 +248,9 @@ def test_wireguards_port_is_taken(box: Box) -> None:
     assert len([line for line in daemon.events("problem") if "51821" in line["what"]]) == 1
 
 
-def test_an_interface_of_our_name_that_is_not_ours(box: Box) -> None:
+def test_edge_agent_reports_a_foreign_interface_and_keeps_serving(box: Box) -> None:
     need("wireguard-go")
-    remembered(box, "edge-agent")
+    write_saved_state(box, "edge-agent")
     box.run("ip", "link", "add", "bgplb-g1", "type", "veth", "peer", "name", "other")
     daemon = box.bgplb("edge-agent", box.config("edge-agent"))
     box.wait(
@@ -257,9 +260,9 @@ def test_an_interface_of_our_name_that_is_not_ours(box: Box) -> None:
     assert "bgplb-g1" in box.links()
 
 
-def test_a_node_agent_without_bird_ends_promptly_and_at_once_when_told_twice(box: Box) -> None:
+def test_node_agent_without_bird_exits_promptly_on_a_second_signal(box: Box) -> None:
     need("wireguard-go")
-    remembered(box, "node-agent")
+    write_saved_state(box, "node-agent")
     box.run("ip", "link", "add", "lan0", "type", "veth", "peer", "name", "lan1")
     box.run("ip", "address", "add", "10.10.0.11/24", "dev", "lan0")
     daemon = box.bgplb("node-agent", box.config("node-agent"))
@@ -272,7 +275,7 @@ def test_a_node_agent_without_bird_ends_promptly_and_at_once_when_told_twice(box
 
 
 @pytest.mark.parametrize("role", ["orchestrator", "edge-agent", "node-agent"])
-def test_it_outlives_etcd_and_ends_promptly_without_it(box: Box, role: str) -> None:
+def test_daemon_survives_losing_etcd_and_stops_promptly(box: Box, role: str) -> None:
     etcd = box.etcd()
     fields = {"manifests": str(box.folder)} if role == "orchestrator" else {}
     daemon = box.bgplb(role, box.config(role, **fields))

@@ -20,7 +20,7 @@ from orchestrator.store.records import encode
 from tests.agents.fakes import WEB
 from tests.freezing import freeze
 from tests.wiring.box import Box, Daemon, need
-from tests.wiring.test_daemons import remembered
+from tests.wiring.test_daemons import write_saved_state
 
 pytestmark = [pytest.mark.root]
 
@@ -31,7 +31,7 @@ OBSERVED = KEYS.observed("edge", "edge-agent", "pool", "web")
 TTL_S = 2.0
 """The least that etcd grants."""
 HELD = 3
-"""The number that the edge has accepted, as `remembered` leaves it."""
+"""The number that the edge has accepted, as `write_saved_state` leaves it."""
 
 
 class Edge:
@@ -79,12 +79,12 @@ class Edge:
 @pytest.fixture
 def edge(box: Box) -> Iterator[Edge]:
     made = Edge(box)
-    remembered(box, "edge-agent")
+    write_saved_state(box, "edge-agent")
     yield made
     assert made.agent.process.poll() is None, made.agent.log.read_text()
 
 
-def test_one_that_slept_longer_than_its_lease_asks_before_it_obeys(edge: Edge) -> None:
+def test_edge_frozen_past_its_lease_rereads_before_applying_commands(edge: Edge) -> None:
     """What lies in its buffers when it wakes may be outdated; the store is silent at that moment, so nothing moves."""
     etcd = edge.box.etcd()
     edge.start()
@@ -104,7 +104,7 @@ def test_one_that_slept_longer_than_its_lease_asks_before_it_obeys(edge: Edge) -
     assert edge.confirmed(5), "what is older is refused, however late it was written"
 
 
-def test_one_without_room_on_its_disk_acknowledges_nothing_that_it_could_forget(edge: Edge) -> None:
+def test_edge_with_a_full_disk_acknowledges_no_unsaved_command(edge: Edge) -> None:
     edge.box.etcd()
     edge.box.run("mkdir", "/run/small")
     edge.box.run("mount", "-t", "tmpfs", "-o", "size=96k", "tmpfs", "/run/small")
@@ -137,7 +137,7 @@ def test_one_without_room_on_its_disk_acknowledges_nothing_that_it_could_forget(
 
 def problems(edge: Edge) -> str:
     """What its report names, as `bgplb status` shows it."""
-    return "; ".join((edge.stored(KEYS.observed_base("edge", "edge-agent")) or {"problems": []})["problems"])
+    return "; ".join((edge.stored(KEYS.host_report("edge", "edge-agent")) or {"problems": []})["problems"])
 
 
 def on_disk(edge: Edge) -> int:
@@ -147,7 +147,7 @@ def on_disk(edge: Edge) -> int:
 
 
 @pytest.mark.chaos
-def test_one_whose_store_has_no_space_serves_on_and_reports_again_once_there_is(edge: Edge) -> None:
+def test_edge_keeps_serving_while_etcd_is_out_of_space(edge: Edge) -> None:
     """etcd's NOSPACE alarm: it answers reads, refuses every write, and the leases that hang on writes run out."""
     box = edge.box
     box.start(
@@ -184,7 +184,7 @@ while True:
 
 
 @pytest.mark.chaos
-def test_one_whose_bird_accepts_and_never_answers_goes_on(edge: Edge) -> None:
+def test_edge_keeps_working_while_bird_hangs(edge: Edge) -> None:
     """A BIRD that hangs makes sessions unknown, never down; and it holds up neither commands nor signs of life."""
     edge.box.etcd()
     edge.box.run("mkdir", "-p", "/run/bgplb")
@@ -193,7 +193,7 @@ def test_one_whose_bird_accepts_and_never_answers_goes_on(edge: Edge) -> None:
     edge.start()
     edge.registered()
     lease_at = edge.stored(AGENT)
-    base = KEYS.observed_base("edge", "edge-agent")
+    base = KEYS.host_report("edge", "edge-agent")
     edge.until(lambda: "bird" in " ".join((edge.stored(base) or {}).get("problems", [])).lower(), "it is missed")
     edge.order(5, "gw-b")
     edge.until(lambda: edge.steers_to("bgplb-g1"), "the command", 3.0)
@@ -230,7 +230,7 @@ def members_in_use(box: Box, pid: int) -> set[int]:
 
 
 @pytest.mark.chaos
-def test_one_whose_member_is_cut_off_without_a_word_moves_to_another_within_its_lease(edge: Edge) -> None:
+def test_edge_leaves_a_half_open_etcd_member_within_its_lease(edge: Edge) -> None:
     """Half-open: packets to that member vanish, no connection is closed. The other members are well."""
     need("ss")
     box = edge.box

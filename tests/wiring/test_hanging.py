@@ -7,6 +7,6 @@ import pytest
 
 @pytest.mark.timeout(0.5)
 @pytest.mark.xfail(raises=SystemExit, strict=True, reason="hangs, and is to be ended")
-async def test_one_that_hangs_is_ended() -> None:
+async def test_timeout_ends_a_hanging_async_test() -> None:
     async with asyncio.timeout(10):
         await asyncio.Event().wait()

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.wiring.box import BGPLB, need
-from tests.wiring.test_daemons import remembered
+from tests.wiring.test_daemons import write_saved_state
 
 pytestmark = [pytest.mark.root]
 
@@ -39,7 +39,7 @@ def test_an_agent_does_not_take_its_routers_address(box):
     need("wireguard-go")
     box.run("sh", "-ec", """ip link add lan up type veth peer name far; ip link set far up
         ip address add 10.77.0.9/24 dev lan; ip route add default via 10.77.0.1""")  # fmt: skip
-    remembered(box, "edge-agent")
+    write_saved_state(box, "edge-agent")
     agent = box.bgplb("edge-agent", box.config("edge-agent"))
     box.wait(lambda: "bgplb-g1" in box.links(), "the harmless tunnel")
     assert "bgplb-g0" not in box.links()

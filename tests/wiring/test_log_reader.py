@@ -24,7 +24,7 @@ def start(box: Box, log: int) -> "subprocess.Popen[bytes]":
     return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=REPOSITORY)
 
 
-def ends_well(box: Box, process: "subprocess.Popen[bytes]") -> None:
+def assert_leads_and_exits(box: Box, process: "subprocess.Popen[bytes]") -> None:
     try:
         box.wait(lambda: leading(box) or process.poll() is not None, "it leads")
         assert process.poll() is None, f"it ended with {process.returncode}"
@@ -35,23 +35,23 @@ def ends_well(box: Box, process: "subprocess.Popen[bytes]") -> None:
         process.wait(10)
 
 
-def test_one_whose_reader_is_gone(box: Box) -> None:
+def test_daemon_runs_with_a_closed_log_pipe(box: Box) -> None:
     box.etcd()
     reader, writer = os.pipe()
     os.close(reader)
     process = start(box, writer)
     os.close(writer)
-    ends_well(box, process)
+    assert_leads_and_exits(box, process)
 
 
-def test_one_whose_disk_for_logs_is_full(box: Box) -> None:
+def test_daemon_runs_with_a_full_log_disk(box: Box) -> None:
     box.etcd()
     with open("/dev/full", "wb", buffering=0) as full:
         process = start(box, full.fileno())
-    ends_well(box, process)
+    assert_leads_and_exits(box, process)
 
 
-def test_one_whose_reader_is_asleep(box: Box) -> None:
+def test_daemon_runs_with_a_blocked_log_pipe_and_reports_lost_lines(box: Box) -> None:
     """Nobody reads, and the pipe is full before it says its first word."""
     reader, writer = os.pipe()
     size = fcntl.fcntl(writer, fcntl.F_GETPIPE_SZ)
@@ -73,7 +73,7 @@ def test_one_whose_reader_is_asleep(box: Box) -> None:
         return lines
 
     box.wait(spoken, "a word")
-    ends_well(box, process)
+    assert_leads_and_exits(box, process)
     os.close(reader)
     first = json.loads(lines[0])
     assert first["event"] == "lines of the log were lost"

@@ -32,7 +32,7 @@ def orchestrator(box: Box) -> Daemon:
     return box.bgplb("orchestrator", box.config("orchestrator", name="orch-1", manifests=str(folder)))
 
 
-def test_an_edge_lives_with_a_gateway_whose_key_is_none(box: Box) -> None:
+def test_edge_agent_survives_a_gateway_with_an_invalid_key(box: Box) -> None:
     """Told by the store, and started from its disk without one. By hand: an orchestrator refuses such a key itself."""
     etcd = box.etcd()
     deciding = orchestrator(box)

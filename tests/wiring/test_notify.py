@@ -134,7 +134,7 @@ def test_the_next_leader_delivers_what_is_queued_and_repeats_nothing(tmp_path):
         assert [failing.events()[-1]] == web.events()
 
 
-def test_one_command_turns_the_page_on_and_it_stays_on(server):
+def test_page_on_command_enables_the_status_page_persistently(server):
     wait(lambda: server.daemon.events("started"), "the HTTP server")
     status, text = get(server.port)
     assert status == 404 and "bgplb page on" in text

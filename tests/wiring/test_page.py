@@ -18,10 +18,10 @@ import yaml
 
 from fsm.records import HealthCheck, Request
 from fsm.records.forwarding import Forward, PortMapping
-from fsm.records.telemetry import Flow, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
+from fsm.records.telemetry import FlowStats, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
 from orchestrator.daemon.clock import wall_ms
 from orchestrator.status import view
-from orchestrator.status.page import Past, told
+from orchestrator.status.page import HistoryCache, encode_status
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.records import encode
 from tests.agents.fakes import RealClock
@@ -29,8 +29,8 @@ from tests.contract.store.cluster import EtcdCluster, free_ports, running
 from tests.leader.model import WEB, group, settled
 from tests.wiring.box import BGPLB, REPOSITORY
 from tests.wiring.browser import Page, browser
-from tests.wiring.crowd import KEYS, Crowd
-from tests.wiring.test_short_of_time import API, beside
+from tests.wiring.crowd import KEYS, FakeAgents
+from tests.wiring.test_short_of_time import API, in_background
 
 PICTURE = os.environ.get("BGPLB_PAGE_PNG")
 HOSTILE = "</p><script>document.title = 1</script><img src=x onerror='document.title = 1'>"
@@ -75,11 +75,11 @@ def etcd() -> Iterator[EtcdCluster]:
         yield cluster
 
 
-class Scene:
+class Deployment:
     """A real orchestrator that leads, agents of paper for two gateways and three pools, and its page in a browser."""
 
     def __init__(self, folder: Path, store: EtcdStore, endpoints: list[str]) -> None:
-        self.folder, self.store, self.crowd = folder, store, Crowd(store, ("gw-a", "gw-b"))
+        self.folder, self.store, self.crowd = folder, store, FakeAgents(store, ("gw-a", "gw-b"))
         self.port = free_ports(1)[0]
         self.config = folder / "orch-1.yaml"
         settings = {
@@ -123,7 +123,7 @@ class Scene:
                 await process.wait()
 
 
-async def follows(scene: Scene, page: Page) -> None:
+async def assert_page_updates(scene: Deployment, page: Page) -> None:
     """The verdict changes on the page when it does in the orchestrator."""
     await page.until("document.title === 'OK - bgplb'")
     await scene.crowd.cut("gw-a")
@@ -132,11 +132,11 @@ async def follows(scene: Scene, page: Page) -> None:
 
 
 def flows(inbound_pps: int, outbound_pps: int, drops_pps: float = 0) -> PoolTraffic:
-    inbound = Flow(10**9, 10**6, 0, 1600 * inbound_pps, inbound_pps, drops_pps)
-    return PoolTraffic(inbound, Flow(10**9, 10**6, 0, 9600 * outbound_pps, outbound_pps, 0))
+    inbound = FlowStats(10**9, 10**6, 0, 1600 * inbound_pps, inbound_pps, drops_pps)
+    return PoolTraffic(inbound, FlowStats(10**9, 10**6, 0, 9600 * outbound_pps, outbound_pps, 0))
 
 
-async def shows_telemetry(scene: Scene, page: Page) -> None:
+async def shows_telemetry(scene: Deployment, page: Page) -> None:
     """Addresses, traffic and tunnels are shown, what is not reported is unknown, and a phone needs no scrolling."""
 
     async def row(table: str, name: str) -> str:
@@ -166,13 +166,13 @@ async def shows_telemetry(scene: Scene, page: Page) -> None:
     assert await row("tunnels", "edge-1 to gw-a") == "edge-1 to gw-a Active Down unknown unknown unknown 48 s ago"
     assert await row("tunnels", "edge-1 to gw-b") == "edge-1 to gw-b Established Up 12.4 ms 0.6 ms 0.0 % 21 s ago"
     assert await page.run(MANY) == [False, True]
-    await page.picture(360, 800)
+    await page.screenshot(360, 800)
     assert await page.run("document.documentElement.scrollWidth") <= 360
-    await page.picture(1280, 800)
+    await page.screenshot(1280, 800)
     assert await page.run(BROKEN_WORDS) == []
     if PICTURE:
         await asyncio.sleep(3)
-        (REPOSITORY / PICTURE).write_bytes(await page.picture(1280, 800))
+        (REPOSITORY / PICTURE).write_bytes(await page.screenshot(1280, 800))
 
 
 async def shows_a_dead_service(page: Page, folder: Path) -> None:
@@ -185,14 +185,14 @@ async def shows_a_dead_service(page: Page, folder: Path) -> None:
         gateway.service = "failing"
     await world.round(leader, ticks=8)
     before = dict(world.server.items)
-    world.obey()
+    world.run_agents()
     items = world.server.items
-    status = view.status(items, KEYS, view.known_from(before, items, KEYS), revision=1, age_ms=0)
+    status = view.status(items, KEYS, view.cache_from_snapshots(before, items, KEYS), revision=1, age_ms=0)
     status["pools"][0] |= {"port_mappings": [asdict(mapping)], "forwards": [asdict(forward)]}
-    stories = Past(KEYS).stories(items, [world.machine(spec.name)])
-    data = gzip.decompress(told(status | {"notes": ["a remark"]}, stories, "orch-1", wall_ms())).decode()
+    stories = HistoryCache(KEYS).episodes(items, [world.machine(spec.name)])
+    data = gzip.decompress(encode_status(status | {"notes": ["a remark"]}, stories, "orch-1", wall_ms())).decode()
     await page.run(f"show({data}); receivedAt = Infinity")
-    (folder / "outage.png").write_bytes(await page.picture(1280, 800))
+    (folder / "outage.png").write_bytes(await page.screenshot(1280, 800))
     text = " ".join((await page.run("document.body.innerText")).split())
     assert "edge:443/tcp 192.168.100.120:8443 not served expose-tcp-443" in text
     assert "ServiceDown" in await page.run("byId('pools').innerText") and "ActiveHealthy" not in text
@@ -200,7 +200,7 @@ async def shows_a_dead_service(page: Page, folder: Path) -> None:
     assert await page.run(BROKEN_WORDS) == []
 
 
-async def runs_nothing(scene: Scene, page: Page) -> None:
+async def assert_no_script_injection(scene: Deployment, page: Page) -> None:
     """What a stranger wrote is text, by the page's own care, and the browser would not take it for anything else."""
     order = Request("r1", "hold", "web", None, HOSTILE, "mallory", at_ms=1)
     await scene.store.put(KEYS.request("r1"), encode(order))
@@ -210,18 +210,18 @@ async def runs_nothing(scene: Scene, page: Page) -> None:
     await page.until("document.title === 'DEGRADED - bgplb'")
 
 
-async def test_the_page_follows_runs_nothing_and_says_when_it_is_old(etcd: EtcdCluster, tmp_path: Path) -> None:
+async def test_status_page_updates_escapes_markup_and_shows_staleness(etcd: EtcdCluster, tmp_path: Path) -> None:
     store = EtcdStore(etcd.endpoints, RealClock())
-    scene = Scene(tmp_path, store, etcd.endpoints)
+    scene = Deployment(tmp_path, store, etcd.endpoints)
     try:
-        async with browser(tmp_path) as page, scene.orchestrator() as process, beside(scene.crowd.run()):
-            await page.picture(1280, 720)
+        async with browser(tmp_path) as page, scene.orchestrator() as process, in_background(scene.crowd.run()):
+            await page.screenshot(1280, 720)
             address = f"http://127.0.0.1:{scene.port}"
             await page.until(f"fetch('{address}/healthz', {{mode: 'no-cors'}}).then(() => true, () => false)")
             await page.call("Page.navigate", url=f"{address}/")
-            await follows(scene, page)
+            await assert_page_updates(scene, page)
             await shows_telemetry(scene, page)
-            await runs_nothing(scene, page)
+            await assert_no_script_injection(scene, page)
             process.terminate()
             await page.until("document.title === 'NO ANSWER - bgplb'")
             shown = await page.run("document.body.innerText")

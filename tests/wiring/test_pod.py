@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from fsm.records import AgentBase, NodePool
+from fsm.records import NodePool, TunnelConfig
 from orchestrator.agents.node.state import NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.pod import NodeFiles
@@ -16,7 +16,7 @@ from orchestrator.daemon.instance import InstanceError
 from orchestrator.daemon.state_file import save
 from orchestrator.wiring.pod import run_agent
 from orchestrator.wiring.pod_cleanup import CERTIFICATES, purge
-from tests.agents.fakes import WEB, base
+from tests.agents.fakes import WEB, make_tunnel_config
 from tests.wiring.box import PYTHON, Box, Daemon, need
 from tests.wiring.test_cleanup import ours, plant, sysctls
 from tests.wiring.test_daemons import with_keys
@@ -77,11 +77,14 @@ def node(box: Box) -> NodeFiles:
     box.run("ip", "route", "replace", "198.51.100.0/24", "via", "10.10.0.1")  # stands for the default route
     box.run("mount", "--bind", "/proc/sys/net", str(made.net_sysctls))
     box.run("mount", "--bind", "-o", "ro", "/proc/sys", "/proc/sys")
-    save(made.state / "node.json", NodeState(with_keys(base("node", "gw-a", WEB)), {"web": NodePool(WEB, False, 3)}))
+    save(
+        made.state / "node.json",
+        NodeState(with_keys(make_tunnel_config("node", "gw-a", WEB)), {"web": NodePool(WEB, False, 3)}),
+    )
     return made
 
 
-def test_from_the_first_start_to_the_uninstallation(box: Box, node: NodeFiles) -> None:
+def test_gateway_pod_starts_and_purge_restores_the_host(box: Box, node: NodeFiles) -> None:
     before, pod = sysctls(box), gateway(box, node)
     try:
         box.wait(lambda: pod.events("waiting for the certificate"), "the wait")
@@ -115,7 +118,7 @@ def test_a_pod_that_ends_just_after_its_gateway_was_removed_cleans_the_node(box:
     try:
         box.wait(lambda: pod.events("waiting for the certificate"), "the agent")
         (node.certificates / "etcd.key").touch()
-        save(node.state / "node.json", NodeState(AgentBase()))
+        save(node.state / "node.json", NodeState(TunnelConfig()))
     finally:
         code, _ = pod.terminate()
     assert (code, files(node)) == (0, {node.network_lock.name}), pod.log.read_text()

@@ -12,7 +12,7 @@ import pytest
 
 from fsm.records import AgentRecord
 from orchestrator.config.orchestrator import OrchestratorConfig
-from orchestrator.daemon.admin_client import ask
+from orchestrator.daemon.admin_client import query_admin
 from orchestrator.daemon.process import UNREACHABLE, run
 from orchestrator.leader.loop import LeaderLoop
 from orchestrator.status import view
@@ -58,15 +58,15 @@ class Orchestrators:
         (folder / "manifests").mkdir()
         (folder / "manifests" / "all.yaml").write_text(MANIFESTS)
         patch.setattr(orchestrator, "open_store", lambda etcd, clock: self.stores[self._starting])
-        patch.setattr(orchestrator, "until_signalled", lambda: self.asked[self._starting])
+        patch.setattr(orchestrator, "shutdown_event", lambda: self.asked[self._starting])
         patch.setattr(orchestrator, "BootClock", RealClock)
-        patch.setattr("orchestrator.wiring.replica.settle_memory", lambda: None)
+        patch.setattr("orchestrator.wiring.replica.tune_gc", lambda: None)
         self._agents = asyncio.create_task(self._beat())
 
     async def _beat(self) -> None:
         while True:
             if self.agents_beat:
-                self.world.obey()
+                self.world.run_agents()
             await asyncio.sleep(0.05)
 
     async def start(self, name: str, **source: object) -> None:
@@ -126,7 +126,7 @@ async def active(made: Orchestrators, *names: str) -> str:
     return made.state()[1] or ""
 
 
-async def test_a_follower_takes_over_from_a_dead_leader_and_fails_the_pool_over(orchestrators: Orchestrators) -> None:
+async def test_follower_replaces_a_dead_leader_and_fails_the_pool_over(orchestrators: Orchestrators) -> None:
     owner = await active(orchestrators, "orch-1", "orch-2")
     first = orchestrators.leader()
     assert first is not None
@@ -134,7 +134,7 @@ async def test_a_follower_takes_over_from_a_dead_leader_and_fails_the_pool_over(
     orchestrators.world.power_cut(owner)
     await orchestrators.until(lambda: orchestrators.state() == ("ActiveHealthy", other(owner)), "the failover")
     assert orchestrators.leader() not in (None, first)
-    given = orchestrators.world.epochs_given()
+    given = orchestrators.world.issued_epochs()
     assert given == sorted(set(given))
 
 
@@ -145,19 +145,19 @@ async def test_a_leader_whose_loop_hangs_loses_its_lease_although_its_timers_run
     owner = await active(orchestrators, "orch-1", "orch-2")
     first = orchestrators.leader()
     assert first is not None
-    whole = LeaderLoop.turn
+    whole = LeaderLoop.run_pass
 
     async def hangs(loop: LeaderLoop) -> bool:
         return await (asyncio.Event().wait() if loop._name == first else whole(loop))
 
-    monkeypatch.setattr(LeaderLoop, "turn", hangs)
+    monkeypatch.setattr(LeaderLoop, "run_pass", hangs)
     await orchestrators.until(lambda: orchestrators.leader() not in (None, first), "the other leads")
     assert not orchestrators.tasks[first].done()
     orchestrators.world.power_cut(owner)
     await orchestrators.until(lambda: orchestrators.state() == ("ActiveHealthy", other(owner)), "the failover")
 
 
-async def test_a_store_that_refuses_ends_no_orchestrator(
+async def test_orchestrator_survives_refused_store_writes(
     orchestrators: Orchestrators, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No space, no permission: it says so, shows what it knew, and goes on by itself once it may."""
@@ -174,7 +174,7 @@ async def test_a_store_that_refuses_ends_no_orchestrator(
     socket = orchestrators.folder / "orch-1" / "orch-1.sock"
 
     async def told() -> bool:
-        status = await asyncio.to_thread(ask, socket, {"cmd": "status"})
+        status = await asyncio.to_thread(query_admin, socket, {"cmd": "status"})
         assert [pool["name"] for pool in status["pools"]] == ["web"]
         return any("space exceeded" in problem for problem in status.get("problems", []))
 
@@ -187,11 +187,12 @@ async def test_a_store_that_refuses_ends_no_orchestrator(
     orchestrators.world.power_cut(owner)
     await orchestrators.until(lambda: orchestrators.state() == ("ActiveHealthy", other(owner)), "the failover")
     assert not any(
-        "space exceeded" in p for p in (await asyncio.to_thread(ask, socket, {"cmd": "status"})).get("problems", [])
+        "space exceeded" in p
+        for p in (await asyncio.to_thread(query_admin, socket, {"cmd": "status"})).get("problems", [])
     )
 
 
-async def test_an_orchestrator_that_refuses_the_store_goes_on_saying_so(orchestrators: Orchestrators) -> None:
+async def test_orchestrator_keeps_reporting_a_rejected_store(orchestrators: Orchestrators) -> None:
     """Not only for the time of a lease: who accepts the store has to see what it obeyed."""
     await active(orchestrators, "orch-1")
     server, key = orchestrators.world.server, KEYS.agent("orchestrator", "orch-1")
@@ -207,7 +208,7 @@ async def test_an_orchestrator_that_refuses_the_store_goes_on_saying_so(orchestr
     assert refuses()
 
 
-async def test_a_leader_that_is_told_to_end_leaves_the_post_free(orchestrators: Orchestrators) -> None:
+async def test_stopping_leader_resigns_and_a_follower_takes_over(orchestrators: Orchestrators) -> None:
     await active(orchestrators, "orch-1", "orch-2")
     first = orchestrators.leader()
     assert first is not None
@@ -217,7 +218,7 @@ async def test_a_leader_that_is_told_to_end_leaves_the_post_free(orchestrators: 
     await orchestrators.until(lambda: orchestrators.leader() not in (None, first), "the other leads")
 
 
-async def test_a_store_that_is_away_for_longer_than_a_lease_changes_nothing(orchestrators: Orchestrators) -> None:
+async def test_store_outage_longer_than_a_lease_causes_no_move(orchestrators: Orchestrators) -> None:
     owner = await active(orchestrators, "orch-1", "orch-2")
     history = orchestrators.world.history()
     orchestrators.agents_beat = False
@@ -252,7 +253,7 @@ async def test_a_leader_that_was_cut_off_alone_comes_back_as_a_follower(orchestr
     assert not orchestrators.tasks[first].done()
 
 
-async def test_a_file_that_goes_while_they_lead_deletes_its_pool(orchestrators: Orchestrators) -> None:
+async def test_removing_a_manifest_under_a_running_leader_deletes_its_pool(orchestrators: Orchestrators) -> None:
     await active(orchestrators, "orch-1")
     folder = orchestrators.folder / "manifests"
     group, _, _pool = MANIFESTS.partition("---")
@@ -262,12 +263,12 @@ async def test_a_file_that_goes_while_they_lead_deletes_its_pool(orchestrators: 
     (folder / "all.yaml").write_text(group)
     await orchestrators.until(lambda: orchestrators.state() == ("", None), "the pool is gone")
     await orchestrators.until(
-        lambda: not [key for key in orchestrators.world.present() if key.endswith("/web")], "the last key"
+        lambda: not [key for key in orchestrators.world.keys_under() if key.endswith("/web")], "the last key"
     )
 
 
 @pytest.mark.parametrize("wrapped", [False, True], ids=["plain", "from a task group"])
-def test_what_a_daemon_can_not_go_on_with_is_a_code(wrapped: bool) -> None:
+def test_known_fatal_error_becomes_an_exit_code(wrapped: bool) -> None:
     async def fails() -> int:
         error = StoreError("etcd: wrong password")
         raise ExceptionGroup("tasks", [ExceptionGroup("inner", [error])]) if wrapped else error
@@ -275,7 +276,7 @@ def test_what_a_daemon_can_not_go_on_with_is_a_code(wrapped: bool) -> None:
     assert run(fails()) == UNREACHABLE
 
 
-def test_what_nobody_foresaw_is_raised_whole() -> None:
+def test_unexpected_daemon_error_propagates() -> None:
     async def fails() -> int:
         raise ZeroDivisionError
 
@@ -283,7 +284,7 @@ def test_what_nobody_foresaw_is_raised_whole() -> None:
         run(fails())
 
 
-async def test_what_is_shown_is_made_beside_the_loop_from_one_instant(
+async def test_status_is_built_off_the_event_loop_from_one_snapshot(
     orchestrators: Orchestrators, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """With a thousand pools it takes long enough to hold up a failover."""
@@ -305,14 +306,14 @@ async def test_what_is_shown_is_made_beside_the_loop_from_one_instant(
     beside("status")
     beside("dump")
     socket = tmp_path / "orch-1" / "orch-1.sock"
-    status = await asyncio.to_thread(ask, socket, {"cmd": "status"})
-    dump = await asyncio.to_thread(ask, socket, {"cmd": "dump", "history": 1})
-    assert await asyncio.to_thread(ask, socket, {"cmd": "etcd"}) == {"members": 1, "silent": []}
+    status = await asyncio.to_thread(query_admin, socket, {"cmd": "status"})
+    dump = await asyncio.to_thread(query_admin, socket, {"cmd": "dump", "history": 1})
+    assert await asyncio.to_thread(query_admin, socket, {"cmd": "etcd"}) == {"members": 1, "silent": []}
     assert made == [True, True]
     assert [pool["name"] for pool in status["pools"]] == [machine["name"] for machine in dump["machines"]] == ["web"]
 
 
-async def test_the_live_page_is_there_only_when_told_and_knows_what_the_socket_does(
+async def test_status_page_is_opt_in_and_matches_the_admin_socket(
     orchestrators: Orchestrators,
 ) -> None:
     manifests = str(orchestrators.folder / "manifests")
@@ -330,7 +331,7 @@ async def test_the_live_page_is_there_only_when_told_and_knows_what_the_socket_d
         return answer
 
     shown = json.loads((await get("orch-1", "/status.json")).partition(b"\r\n\r\n")[2])
-    known = await asyncio.to_thread(ask, orchestrators.folder / "orch-1" / "orch-1.sock", {"cmd": "status"})
+    known = await asyncio.to_thread(query_admin, orchestrators.folder / "orch-1" / "orch-1.sock", {"cmd": "status"})
     assert shown["told_by"] == "orch-1"
     assert [(pool["name"], pool["owner"]) for pool in shown["pools"]] == [("web", known["pools"][0]["owner"])]
     assert [story["machine"] for story in shown["stories"]] == ["web"]

@@ -16,14 +16,14 @@ from orchestrator.daemon.admin import AdminServer
 
 
 @pytest.fixture
-async def complaints() -> list[Mapping[str, Any]]:
+async def unhandled_errors() -> list[Mapping[str, Any]]:
     """What tasks and callbacks ended with that nobody was there to see."""
     seen: list[Mapping[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: seen.append(context))
     return seen
 
 
-class RudePeer:
+class ResettingPeer:
     """A server that, with each caller, does as it was told and closes with bytes unread: a reset."""
 
     def __init__(self, path: Path) -> None:
@@ -50,8 +50,8 @@ class RudePeer:
 
 
 @pytest.fixture
-def rude(tmp_path: Path) -> Iterator[RudePeer]:
-    peer = RudePeer(tmp_path / "wg9.sock")
+def resetting_peer(tmp_path: Path) -> Iterator[ResettingPeer]:
+    peer = ResettingPeer(tmp_path / "wg9.sock")
     yield peer
     peer.close()
 
@@ -62,8 +62,8 @@ def read_to(caller: socket.socket, end: bytes) -> None:
         data += caller.recv(1)
 
 
-async def test_who_asks_the_admin_socket_and_is_gone_leaves_no_error(
-    tmp_path: Path, complaints: list[Mapping[str, Any]]
+async def test_admin_client_disconnect_leaves_no_unhandled_error(
+    tmp_path: Path, unhandled_errors: list[Mapping[str, Any]]
 ) -> None:
     asked, go_on = asyncio.Event(), asyncio.Event()
 
@@ -86,11 +86,11 @@ async def test_who_asks_the_admin_socket_and_is_gone_leaves_no_error(
     go_on.set()
     await asyncio.sleep(0.05)
     await server.close()
-    assert complaints == []
+    assert unhandled_errors == []
 
 
-async def test_a_wireguard_go_that_reset_the_connection_is_asked_on_a_new_one(
-    tmp_path: Path, rude: RudePeer, monkeypatch: pytest.MonkeyPatch
+async def test_wireguard_go_client_reconnects_after_a_reset(
+    tmp_path: Path, resetting_peer: ResettingPeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(userspace, "SOCKET_DIR", tmp_path)
     control = userspace._Control("wg9", 5.0)
@@ -103,16 +103,16 @@ async def test_a_wireguard_go_that_reset_the_connection_is_asked_on_a_new_one(
         read_to(caller, b"\n\n")
         caller.send(b"listen_port=7\nerrno=0\n\n")
 
-    rude.serve(half_read, whole)
+    resetting_peer.serve(half_read, whole)
     assert await control.exchange("get=1\n\n", "get") == "errno=0\n\n"
     await asyncio.sleep(0.05)
     assert control._streams is not None and control._streams[1].is_closing(), "no reset, so this test shows nothing"
     assert await control.exchange("get=1\n\n", "get") == "listen_port=7\nerrno=0\n\n"
-    assert rude.callers == 2
+    assert resetting_peer.callers == 2
     control.close()
 
 
-async def test_a_tls_connection_that_is_reset_at_its_first_word_leaves_no_stale_socket() -> None:
+async def test_tls_reset_during_the_handshake_leaves_no_stale_socket() -> None:
     """uvloop before 0.24 kept the socket's object, which later closed whatever had got its number (decision 0028)."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         caller = socket.create_connection(listening.getsockname())

@@ -11,18 +11,18 @@ import msgspec
 import pytest
 import yaml
 
-from orchestrator.daemon.admin_client import AdminError, ask
+from orchestrator.daemon.admin_client import AdminError, query_admin
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.port import Store
 from tests.agents.fakes import RealClock
 from tests.contract.store.cluster import EtcdCluster, running
 from tests.wiring.box import BGPLB, REPOSITORY, Daemon
-from tests.wiring.crowd import KEYS, Crowd
+from tests.wiring.crowd import KEYS, FakeAgents
 from tests.wiring.quota import quota, throttled
 
 POOLS = 1000
 PERCENT = 20
-BABBLE_S = 15.0
+CHURN_S = 15.0
 MOVED_WITHIN_S = 120.0
 API = "networking.example.net/v1alpha1"
 
@@ -114,17 +114,17 @@ async def until(condition: Any, what: str, within_s: float) -> None:
         raise AssertionError(f"not within {within_s:g} s: {what}") from error
 
 
-async def asking(path: Path) -> None:
+async def query_forever(path: Path) -> None:
     """Ask for everything, again and again, as somebody who is worried does."""
     while True:
         for request in ({"cmd": "status"}, {"cmd": "dump", "history": 20}):
             with suppress(AdminError):  # it may take longer than who asks has patience
-                await asyncio.to_thread(ask, path, request)
+                await asyncio.to_thread(query_admin, path, request)
         await asyncio.sleep(0.5)
 
 
 @asynccontextmanager
-async def beside(*work: Any) -> AsyncIterator[None]:
+async def in_background(*work: Any) -> AsyncIterator[None]:
     """These run while the block lasts; one that ends in an error is told of."""
     tasks = [asyncio.create_task(each) for each in work]
     try:
@@ -138,10 +138,10 @@ async def beside(*work: Any) -> AsyncIterator[None]:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-class Scene:
+class Deployment:
     """A leader, a rival, and agents of paper, with all pools at rest."""
 
-    def __init__(self, store: Store, crowd: Crowd, replicas: Replicas) -> None:
+    def __init__(self, store: Store, crowd: FakeAgents, replicas: Replicas) -> None:
         self.store, self.crowd, self.replicas = store, crowd, replicas
 
     @property
@@ -166,13 +166,13 @@ class Scene:
         async def moved() -> bool:
             return await owners(self.store) == {"gw-b": POOLS}
 
-        self.crowd.babble = POOLS // 4
-        await asyncio.sleep(BABBLE_S)
+        self.crowd.churn = POOLS // 4
+        await asyncio.sleep(CHURN_S)
         await self.crowd.cut("gw-a")
         await until(moved, "all pools are at gw-b", MOVED_WITHIN_S)
 
     @asynccontextmanager
-    async def unchallenged(self) -> AsyncIterator[None]:
+    async def leader_unchanged(self) -> AsyncIterator[None]:
         """Nobody else leads, and nobody leads anew, while the block lasts."""
         before = await self.store.get(KEYS.leader)
         yield
@@ -183,12 +183,12 @@ class Scene:
 
 
 @pytest.fixture
-async def scene(etcd: EtcdCluster, tmp_path: Path) -> AsyncIterator[Scene]:
+async def scene(etcd: EtcdCluster, tmp_path: Path) -> AsyncIterator[Deployment]:
     store = EtcdStore(etcd.endpoints, RealClock())
-    made = Scene(store, Crowd(store, ("gw-a", "gw-b")), Replicas(tmp_path, etcd.endpoints))
+    made = Deployment(store, FakeAgents(store, ("gw-a", "gw-b")), Replicas(tmp_path, etcd.endpoints))
     try:
         made.replicas.start("orch-1")
-        async with beside(made.crowd.run()):
+        async with in_background(made.crowd.run()):
             await made.begin()
             yield made
     finally:
@@ -196,13 +196,13 @@ async def scene(etcd: EtcdCluster, tmp_path: Path) -> AsyncIterator[Scene]:
         await store.close()
 
 
-async def test_a_leader_with_a_fifth_of_a_core_keeps_its_post(scene: Scene) -> None:
-    async with scene.unchallenged():
+async def test_leader_keeps_leadership_with_a_fifth_of_a_core(scene: Deployment) -> None:
+    async with scene.leader_unchanged():
         with quota(scene.leader.process.pid, PERCENT) as group:
             await scene.everything_moves()
             assert throttled(group) > 20, "it was not short of time at all: this shows nothing"
 
 
-async def test_a_leader_that_is_asked_for_everything_keeps_its_post(scene: Scene) -> None:
-    async with scene.unchallenged(), beside(asking(scene.replicas.socket("orch-1"))):
+async def test_leader_keeps_leadership_under_heavy_status_queries(scene: Deployment) -> None:
+    async with scene.leader_unchanged(), in_background(query_forever(scene.replicas.socket("orch-1"))):
         await scene.everything_moves()

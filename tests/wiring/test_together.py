@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 from prometheus_client import generate_latest
 
-from dataplane.conntrack.control import Status
+from dataplane.conntrack.control import SyncStatus
 from dataplane.rtnetlink.events import RouteChange
 from fsm.records import AgentRecord, HistoryEntry, PoolRecord, Request
-from orchestrator.agents.edge.controller import PoolSteering
-from orchestrator.agents.node.controller import PoolAnswers
-from orchestrator.agents.store_session import AgentLink
+from orchestrator.agents.edge.controller import EdgePoolController
+from orchestrator.agents.node.controller import GatewayPoolController
+from orchestrator.agents.store_session import StoreSession
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.daemon.registry import registry_of
 from orchestrator.store.heartbeat import HeartbeatWriter
@@ -61,18 +61,18 @@ class Network:
         for client in self._clients:
             client.reachable = reachable
 
-    def _link(self, agent: PoolSteering | PoolAnswers, role: str, name: str) -> AgentLink:
+    def _link(self, agent: EdgePoolController | GatewayPoolController, role: str, name: str) -> StoreSession:
         store = self.client()
-        session = LeaseSession(store, self.clock, 3000, 1000, lambda: agent.turns)
-        beat = HeartbeatWriter(store, KEYS.heartbeat(role, name), self.clock, 250, session, lambda: agent.turns)
+        session = LeaseSession(store, self.clock, 3000, 1000, lambda: agent.progress)
+        beat = HeartbeatWriter(store, KEYS.heartbeat(role, name), self.clock, 250, session, lambda: agent.progress)
         record = AgentRecord(name, role, f"i-{name}", "1", key_of(name), "10.10.0.11")
         registration = Registration(
             store=store, keys=KEYS, clock=self.clock, session=session, role=role, name=name,
             describe=lambda: record, log=lambda event, **fields: None,
         )  # fmt: skip
-        return AgentLink(
-            store=store, keys=KEYS, clock=self.clock, session=session, heartbeat=beat, registration=registration,
-            role=role, name=name, on_desired=agent.shell.on_desired,
+        return StoreSession(
+            store=store, keys=KEYS, clock=self.clock, lease=session, heartbeat=beat, registration=registration,
+            role=role, name=name, on_desired=agent.runtime.on_desired,
         )  # fmt: skip
 
     async def power_on(self, name: str) -> None:
@@ -97,7 +97,7 @@ class Network:
 
     def _announce(self, prefix: str) -> None:
         speakers = [name for name in self._powered if self._announces(name, prefix)]
-        events, device = self.edge.agent.events, DEVICES[min(speakers)] if speakers else None
+        events, device = self.edge.agent.route_events, DEVICES[min(speakers)] if speakers else None
         before = events.routes.get(prefix)
         if (before.device if before else None) == device:
             return
@@ -143,9 +143,9 @@ async def network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
     (tmp_path / "manifests").mkdir()
     (tmp_path / "manifests" / "all.yaml").write_text(MANIFESTS)
     monkeypatch.setattr(orchestrator, "open_store", lambda etcd, clock: made.client())
-    monkeypatch.setattr(orchestrator, "until_signalled", lambda: asked)
+    monkeypatch.setattr(orchestrator, "shutdown_event", lambda: asked)
     monkeypatch.setattr(orchestrator, "BootClock", RealClock)
-    monkeypatch.setattr("orchestrator.wiring.replica.settle_memory", lambda: None)
+    monkeypatch.setattr("orchestrator.wiring.replica.tune_gc", lambda: None)
     config = OrchestratorConfig.model_validate(
         {
             "name": "orch-1",
@@ -203,13 +203,13 @@ async def drained(network: Network) -> None:
     raise AssertionError("it was never granted")
 
 
-async def test_a_gateway_that_leaves_hands_over_before_it_goes(network: Network) -> None:
+async def test_stopping_gateway_hands_its_pool_over_first(network: Network) -> None:
     first = await network.settle(*DEVICES)
-    await asyncio.wait_for(network.nodes[first].agent.leave(), 10)
+    await asyncio.wait_for(network.nodes[first].agent.drain(), 10)
     await network.settle(next(name for name in DEVICES if name != first))
 
 
-async def test_with_the_store_away_the_edge_fails_over_by_its_plan_and_the_leader_adopts_it(network: Network) -> None:
+async def test_edge_fails_over_without_the_store_and_the_leader_adopts_the_plan(network: Network) -> None:
     first = await network.settle(*DEVICES)
     second = next(name for name in DEVICES if name != first)
     await eventually(lambda: (r := network.record()) is not None and r.plan, "a plan", 10)
@@ -225,7 +225,7 @@ async def test_with_the_store_away_the_edge_fails_over_by_its_plan_and_the_leade
     assert [entry.event for entry in network.history() if entry.seq > seq].count("PlanExecuted") == 1
 
 
-async def test_metrics_say_what_edge_and_gateway_do(network: Network) -> None:
+async def test_metrics_reflect_edge_and_gateway_state(network: Network) -> None:
     owner = await network.settle(*DEVICES)
     other = next(name for name in DEVICES if name != owner)
     armed = 'bgplb_edge_pool_plan_armed{pool="web"} 1.0'
@@ -246,7 +246,11 @@ async def test_metrics_say_what_edge_and_gateway_do(network: Network) -> None:
     assert 'bgplb_announcing{pool="web"} 0.0' in scraped(network.nodes[other].agent)
 
 
-def scraped(agent: PoolSteering | PoolAnswers) -> list[str]:
+def scraped(agent: EdgePoolController | GatewayPoolController) -> list[str]:
     counts = {"plan carried out": 2}
-    make = edge_metrics_of(agent, counts) if isinstance(agent, PoolSteering) else gateway_metrics_of(agent, Status, ())
+    make = (
+        edge_metrics_of(agent, counts)
+        if isinstance(agent, EdgePoolController)
+        else gateway_metrics_of(agent, SyncStatus, ())
+    )
     return generate_latest(registry_of(make)).decode().splitlines()

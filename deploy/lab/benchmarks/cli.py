@@ -14,7 +14,7 @@ from bgplb_lab.benchmarks import leadership, loaded, pods, rivals_bench, scale, 
 from bgplb_lab.conditions import WAN, Preset
 from bgplb_lab.egress import bench as egress_bench
 from bgplb_lab.egress import demo as egress_demo
-from bgplb_lab.faults.control_plane import Without
+from bgplb_lab.faults.control_plane import Component
 from bgplb_lab.lab import Lab, new_lab_id
 from bgplb_lab.options import (
     AuthOption,
@@ -35,10 +35,10 @@ from bgplb_lab.options import (
     SharedNatOption,
     check_writable,
     conditions_of,
+    lab_errors,
     new_lab,
     out,
-    say,
-    telling_errors,
+    print_progress,
     write,
 )
 from bgplb_lab.standard import Family, Options
@@ -48,7 +48,7 @@ app = typer.Typer(no_args_is_help=True, rich_markup_mode=None, help="Run benchma
 
 PoolsOption = Annotated[
     int,
-    typer.Option("--pools", min=0, max=scale.MOST_POOLS, help="Extra dual-stack pools, all owned by one gateway."),
+    typer.Option("--pools", min=0, max=scale.MAX_POOLS, help="Extra dual-stack pools, all owned by one gateway."),
 ]
 
 ProfileOption = Annotated[
@@ -60,7 +60,7 @@ ProfileOption = Annotated[
 def failover(
     runs: Annotated[int, typer.Option("--runs", min=1, help="Number of power cuts.")] = 30,
     without: Annotated[
-        Without | None,
+        Component | None,
         typer.Option("--without", help="Control-plane component that is down at each cut."),
     ] = None,
     json_file: JsonOption = None,
@@ -109,7 +109,7 @@ def failover(
         raise typer.BadParameter("--pods cannot be combined with --without or --pools")
     if edges > 1 and pools:
         raise typer.BadParameter("--edges 2 cannot be combined with --pools, which needs a single edge")
-    with telling_errors():
+    with lab_errors():
         options = Options(edges, auth, family, profile=profile, network=conditions, pods=in_pods, proxy_mode=proxy_mode)
         lab = new_lab(lab_id, replace(options, per_edge=per_edge or (edges > 1 and without is not None)))
         if pools:
@@ -136,7 +136,7 @@ class Direction(StrEnum):
 def run_against_targets(measure: Callable[[], stability.Json], json_file: Path | None) -> None:
     """Run the stability benchmark `measure`, print and save its result, and exit with 1 if a check fails."""
     check_writable(json_file)
-    with telling_errors():
+    with lab_errors():
         document = measure()
     write(json_file, json.dumps(document, indent=2) + "\n")
     out.print(stability.tables(document))
@@ -247,7 +247,7 @@ def leader(
       bgplb lab bench leader --runs 20 --json leader.json
     """
     check_writable(json_file)
-    with telling_errors():
+    with lab_errors():
         document = leadership.bench(new_lab(lab_id, Options(auth=auth)), runs, keep)
         write(json_file, json.dumps(document, indent=2) + "\n")
         out.print(leadership.table(document))
@@ -269,7 +269,7 @@ def idle(
       bgplb lab bench idle --pools 1000 --seconds 60 --json idle.json
     """
     check_writable(json_file)
-    with telling_errors():
+    with lab_errors():
         document = scale.bench_idle(new_lab(lab_id), pools, seconds, keep)
         write(json_file, json.dumps(document, indent=2) + "\n")
         out.print(scale.idle_table(document))
@@ -295,18 +295,18 @@ def tenants(
       bgplb lab bench tenants --runs 20 --json tenants.json
     """
     check_writable(json_file)
-    with telling_errors():
+    with lab_errors():
         if usermode.has_srv6():
             topology = egress_bench.light_topology(profile) if real_time else egress_demo.topology(profile=profile)
-            lab = Lab(lab_id or new_lab_id(), say, topology)
+            lab = Lab(lab_id or new_lab_id(), print_progress, topology)
             try:
-                document = egress_bench.bench(lab, say, runs, light=real_time)
+                document = egress_bench.bench(lab, print_progress, runs, light=real_time)
             finally:
                 lab.down()
         else:
             words = ("bench", "tenants", "--runs", str(runs), "--profile", profile, *["--real-time"] * real_time)
-            document = egress_demo.elsewhere(
-                say, *words, within_s=(runs + 1) * egress_bench.RUN_WITHIN_S, real_time=real_time
+            document = egress_demo.run_in_guest(
+                print_progress, *words, timeout_s=(runs + 1) * egress_bench.RUN_TIMEOUT_S, real_time=real_time
             )  # one for the boot
         document["host_load"] = [round(each, 2) for each in os.getloadavg()]
         write(json_file, json.dumps(document, indent=2) + "\n")
@@ -330,13 +330,13 @@ def rivals(
       bgplb lab bench rivals --runs 10 --json rivals.json
     """
     check_writable(json_file)
-    with telling_errors():
-        document = rivals_bench.bench(lab_id or new_lab_id(), say, rounds, profile)
+    with lab_errors():
+        document = rivals_bench.bench(lab_id or new_lab_id(), print_progress, rounds, profile)
         write(json_file, json.dumps(document, indent=2) + "\n")
         out.print(rivals_bench.table(document))
 
 
-app.command("soak")(telling_errors()(soak.command))
+app.command("soak")(lab_errors()(soak.command))
 app.command("throughput")(throughput.command)
 app.command("loaded")(loaded.command)
 app.command("conntrack")(sync_cost.command)
@@ -361,7 +361,7 @@ def on_real_nodes(
       bgplb lab bench pods --runs 3 --kube-proxy iptables
     """
     check_writable(json_file)
-    with telling_errors():
+    with lab_errors():
         document = pods.bench(new_lab(lab_id, Options(profile=profile, pods=True, proxy_mode=proxy_mode)), runs, keep)
         write(json_file, json.dumps(document, indent=2) + "\n")
         out.print(pods.table(document))

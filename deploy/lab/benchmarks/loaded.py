@@ -16,20 +16,20 @@ from bgplb_lab.benchmarks.traffic import Json
 from bgplb_lab.checks import Check
 from bgplb_lab.errors import LabError
 from bgplb_lab.faults import catalog
-from bgplb_lab.faults.services import stopped
+from bgplb_lab.faults.services import is_stopped
 from bgplb_lab.lab import Lab, new_lab_id
-from bgplb_lab.options import JsonOption, KeepOption, NewIdOption, say
-from bgplb_lab.probes import PROBE_MACHINE, Prober, ProbeRun
+from bgplb_lab.options import JsonOption, KeepOption, NewIdOption, print_progress
+from bgplb_lab.probes import PROBE_HOST, Prober, ProbeRun
 from bgplb_lab.recorders import OwnerRecorder
 from rich.table import Table
 
 RATIO_TARGET, SURVIVAL_TARGET, RATE_TARGET = 1.2, 0.99, 0.95
 BEFORE_S, AFTER_S = 5, 3
-KEPT_RATE = 100
+LONG_LIVED_RATE = 100
 """Connections per second that stay open. Each 10 ms of replication lag at the cut breaks one."""
 
 
-class Kind(StrEnum):
+class FlowKind(StrEnum):
     """What a short flow consists of; see `guest/flows.py`."""
 
     TCP = "tcp"
@@ -38,7 +38,7 @@ class Kind(StrEnum):
 
 
 @dataclass(frozen=True)
-class Cut:
+class LoadedCut:
     """One power cut. The rates were measured before it, and `established` counts the connections open at that time."""
 
     floor_ms: float
@@ -74,68 +74,68 @@ def rate_before(samples: Sequence[Sequence[int]], t0_ns: int) -> float:
 
 def bulk_result(lab: Lab, service: str) -> tuple[float, bool]:
     """Wait for iperf3, and return its Mbit/s before the cut and whether the transfer carried on to its end."""
-    control.wait_for("iperf3 to end", lambda: stopped(lab, PROBE_MACHINE, service), demo.READY_TIMEOUT_S, 0.2)
-    text = (lab.log_folder(PROBE_MACHINE) / f"{service}.log").read_text(encoding="utf-8")
+    control.wait_for("iperf3 to end", lambda: is_stopped(lab, PROBE_HOST, service), demo.READY_TIMEOUT_S, 0.2)
+    text = (lab.log_folder(PROBE_HOST) / f"{service}.log").read_text(encoding="utf-8")
     result, _ = json.JSONDecoder().raw_decode(text, text.index("{"))
-    rates = [each["sum"]["bits_per_second"] / 1e6 for each in result["intervals"]]
+    rates = [interval["sum"]["bits_per_second"] / 1e6 for interval in result["intervals"]]
     return round(median(rates[:BEFORE_S] or [0]), 1), "error" not in result and any(rates[BEFORE_S + 1 :])
 
 
-def cut_under_load(lab: Lab, number: int, kind: Kind, rate: int, bulk_mbit: int) -> Cut:
+def cut_under_load(lab: Lab, number: int, kind: FlowKind, rate: int, bulk_mbit: int) -> LoadedCut:
     """Start the load, cut the power of gateway gw-a, and measure until the load ends."""
     owners, seconds = OwnerRecorder(lab), BEFORE_S + AFTER_S
     prober = Prober(lab, services={"4": SERVICE})
     port = traffic.IPERF_PORTS[number % len(traffic.IPERF_PORTS)]
     download = () if number % 2 == 0 else ("--reverse",)
     iperf = ("iperf3", "-c", SERVICE, "-p", port, "-t", seconds, "-b", f"{bulk_mbit}M", "--json", *download)
-    argv = [str(word) for word in ("nice", "-n", traffic.LOAD_NICE, *iperf)]
-    recorders.start_service(lab, PROBE_MACHINE, f"bulk-{number}", argv)
-    flows = traffic.Flows(lab, f"flows-{number}", kind, rate, seconds, KEPT_RATE)
+    argv = [str(arg) for arg in ("nice", "-n", traffic.LOAD_NICE, *iperf)]
+    recorders.start_service(lab, PROBE_HOST, f"bulk-{number}", argv)
+    flows = traffic.Flows(lab, f"flows-{number}", kind, rate, seconds, LONG_LIVED_RATE)
     time.sleep(BEFORE_S)
-    t0_ns = catalog.strike(lab, "power-cut", demo.OWNER)
+    t0_ns = catalog.inject(lab, "power-cut", demo.OWNER)
     time.sleep(AFTER_S)  # queries would distort the measurement
-    found, run, bulk = flows.result(), prober.stop(), bulk_result(lab, f"bulk-{number}")
-    floor_ns, changes = owners.watch.floor_after(t0_ns), [t_ns for t_ns, _ in owners.route_changes()]
+    flow_result, run, bulk = flows.result(), prober.stop(), bulk_result(lab, f"bulk-{number}")
+    baseline_ns, changes = owners.watch.baseline_after(t0_ns), [t_ns for t_ns, _ in owners.route_changes()]
     owners.watch.stop()
     steered_ns = next((t_ns for t_ns in changes if t_ns > t0_ns), None)
     if steered_ns is None:
         raise LabError(f"run {number}: {'the load moved the pool before the cut' if changes else 'no failover'}")
     # A session that falls this soon after the cut had already missed packets.
     profile = lab.topology.profile
-    floor_ms = round(((floor_ns or t0_ns) - t0_ns) / 1e6, 1)
-    if not (bfd_up := floor_ms >= profile.notice_ms - 1.5 * profile.interval_ms):
-        floor_ms = profile.notice_ms - profile.interval_ms / 2
+    baseline_ms = round(((baseline_ns or t0_ns) - t0_ns) / 1e6, 1)
+    if not (bfd_up := baseline_ms >= profile.detection_ms - 1.5 * profile.interval_ms):
+        baseline_ms = profile.detection_ms - profile.interval_ms / 2
     outage = outage_ms(run, t0_ns)
-    kept = [survived for established_ns, survived in found["kept"] if established_ns < t0_ns]
-    return Cut(
-        floor_ms=floor_ms,
+    survivals = [survived for established_ns, survived in flow_result["kept"] if established_ns < t0_ns]
+    return LoadedCut(
+        floor_ms=baseline_ms,
         steered_ms=round((steered_ns - t0_ns) / 1e6, 1),
         outage_ms=outage,
-        ratio=round(outage / floor_ms, 3),
-        flows_per_s=rate_before(found["answered"], t0_ns),
+        ratio=round(outage / baseline_ms, 3),
+        flows_per_s=rate_before(flow_result["answered"], t0_ns),
         bulk_mbit=bulk[0],
         bulk_survived=bulk[1],
-        established=len(kept),
-        survived=sum(kept),
+        established=len(survivals),
+        survived=sum(survivals),
         false_moves=len(changes) - 1,
         bfd_up=bfd_up,
     )
 
 
-def bench(lab: Lab, runs: int, kind: Kind, rate: int, bulk_mbit: int, keep: bool = False) -> Json:
+def bench(lab: Lab, runs: int, kind: FlowKind, rate: int, bulk_mbit: int, keep: bool = False) -> Json:
     """Measure `runs` power cuts under load, and return the JSON result. No run is discarded."""
-    traffic.need("iperf3", "nginx")
-    cuts: list[Cut] = []
-    with demo.standing(lab, keep):
-        demo.settled_at_owner(lab, "the bench cuts the power of this gateway")
+    traffic.require_programs("iperf3", "nginx")
+    cuts: list[LoadedCut] = []
+    with demo.running_lab(lab, keep):
+        demo.settle_at_owner(lab, "the bench cuts the power of this gateway")
         traffic.set_session_addresses(lab, True)
         for number in range(1, runs + 1):
             if cuts:
                 catalog.heal(lab, "power-cut", demo.OWNER)
-                demo.settled_at_owner(lab, "the bench cuts the power of this gateway")
+                demo.settle_at_owner(lab, "the bench cuts the power of this gateway")
                 traffic.set_session_addresses(lab, True)
             cuts.append(cut := cut_under_load(lab, number, kind, rate, bulk_mbit))
-            lab.say(
+            lab.log(
                 f"run {number} of {runs}: outage {cut.outage_ms:.0f} ms, baseline {cut.floor_ms:.0f} ms, "
                 f"ratio {cut.ratio:.3f}; {cut.survived} of {cut.established} connections survived; "
                 f"{cut.flows_per_s:.0f} flows/s, {cut.bulk_mbit:.0f} Mbit/s"
@@ -145,7 +145,7 @@ def bench(lab: Lab, runs: int, kind: Kind, rate: int, bulk_mbit: int, keep: bool
     return traffic.document("loaded", figures, checks(cuts, rate))
 
 
-def checks(cuts: Sequence[Cut], rate: int) -> list[Check]:
+def checks(cuts: Sequence[LoadedCut], rate: int) -> list[Check]:
     """Judge the median outage, and the worst run of everything else."""
     ratio, reached = median(cut.ratio for cut in cuts), min(cut.flows_per_s for cut in cuts)
     survival = min(cut.survived / max(cut.established, 1) for cut in cuts)
@@ -162,8 +162,8 @@ def checks(cuts: Sequence[Cut], rate: int) -> list[Check]:
 def table(result: Mapping[str, Any]) -> Table:
     """Render the result of `bench`."""
     title = f"{result['runs']} power cuts under iperf3 and {result['rate']} new {result['flows'].upper()} flows/s"
-    shown = report.numbers(title, "figure", "least", "median", "most")
-    named = {
+    result_table = report.numeric_table(title, "figure", "least", "median", "most")
+    columns = {
         "baseline (ms)": "floor_ms",
         "route moved (ms)": "steered_ms",
         "outage (ms)": "outage_ms",
@@ -174,18 +174,18 @@ def table(result: Mapping[str, Any]) -> Table:
         "established connections": "established",
         "survived": "survived",
     }
-    for name, key in named.items():
+    for name, key in columns.items():
         values = [cut[key] for cut in result["cuts"]]
-        shown.add_row(name, *(f"{pick(values):.5g}" for pick in (min, median, max)))
-    return shown
+        result_table.add_row(name, *(f"{pick(values):.5g}" for pick in (min, median, max)))
+    return result_table
 
 
 def command(
     runs: Annotated[int, typer.Option("--runs", min=1, help="Number of power cuts.")] = 10,
     rate: Annotated[int, typer.Option("--flow-rate", min=1, max=10_000, help="New flows per second.")] = 5000,
     kind: Annotated[
-        Kind, typer.Option("--flows", help="A flow is a TCP handshake and reset, a UDP echo, or an HTTP request.")
-    ] = Kind.UDP,
+        FlowKind, typer.Option("--flows", help="A flow is a TCP handshake and reset, a UDP echo, or an HTTP request.")
+    ] = FlowKind.UDP,
     bulk: Annotated[int, typer.Option("--bulk", min=0, help="Limit of iperf3 in Mbit/s; 0 for none.")] = 0,
     json_file: JsonOption = None,
     lab_id: NewIdOption = None,
@@ -200,5 +200,5 @@ def command(
     Example:
       bgplb lab bench loaded --runs 10 --json loaded.json
     """
-    lab = Lab(lab_id or new_lab_id(), say, traffic.topology())
-    traffic.conclude(lambda: bench(lab, runs, kind, rate, bulk, keep), table, json_file)
+    lab = Lab(lab_id or new_lab_id(), print_progress, traffic.topology())
+    traffic.run_and_report(lambda: bench(lab, runs, kind, rate, bulk, keep), table, json_file)

@@ -9,10 +9,10 @@ from bgplb_lab import addresses, demo, report
 from bgplb_lab.checks import Check
 from bgplb_lab.lab import Lab
 from bgplb_lab.pods import events
-from bgplb_lab.pods.events import Cost
+from bgplb_lab.pods.events import Disruption
 from rich.table import Table
 
-OVERLAY_MS, LOCAL_MS = 5000, 1000
+MAX_OVERLAY_OUTAGE_MS, MAX_LOCAL_OUTAGE_MS = 5000, 1000
 """The longest acceptable outages."""
 
 
@@ -21,25 +21,25 @@ def bench(lab: Lab, runs: int, keep: bool = False) -> dict[str, Any]:
 
     Drains and rolling updates are repeated `runs` times. The others run once, because flap damping delays repeats.
     """
-    costs: dict[str, list[Cost]] = {}
+    costs: dict[str, list[Disruption]] = {}
 
-    def repeat(name: str, event: Callable[[Lab], Cost], times: int = 1) -> list[Cost]:
+    def repeat(name: str, event: Callable[[Lab], Disruption], times: int = 1) -> list[Disruption]:
         for number in range(1, times + 1):
             costs.setdefault(name, []).append(cost := event(lab))
-            lab.say(f"{name}, run {number} of {times}: {_summary([cost])}")
+            lab.log(f"{name}, run {number} of {times}: {_summary([cost])}")
         return costs[name]
 
-    with demo.standing(lab, keep):
+    with demo.running_lab(lab, keep):
         found = repeat("overlay cut", events.cut_overlay)
-        checks = [Check("overlay cut", all(cost.outage_ms <= OVERLAY_MS for cost in found), _summary(found))]
-        events.keep_connections(lab)
+        checks = [Check("overlay cut", all(cost.outage_ms <= MAX_OVERLAY_OUTAGE_MS for cost in found), _summary(found))]
+        events.enable_session_addresses(lab)
         for name, event in (("drain", events.drain_owner), ("rolling update", events.restart_gateways)):
             found = repeat(name, event, runs)
             checks.append(Check(name, not any(cost.lost or cost.broken for cost in found), _summary(found)))
         events.use_local_policy(lab)
         found = repeat("Local pod replaced", events.replace_local_pod)
         source = events.sources(lab)[0]
-        good = source == addresses.CLIENT and all(cost.outage_ms < LOCAL_MS for cost in found)
+        good = source == addresses.CLIENT and all(cost.outage_ms < MAX_LOCAL_OUTAGE_MS for cost in found)
         checks.append(Check("Local pod replaced", good, f"{_summary(found)}; the pod sees {source}"))
         left = events.uninstall(lab)
         checks.append(Check("uninstall", not left, "; ".join(left) or "nothing left"))
@@ -53,7 +53,7 @@ def bench(lab: Lab, runs: int, keep: bool = False) -> dict[str, Any]:
     }
 
 
-def _summary(costs: list[Cost]) -> str:
+def _summary(costs: list[Disruption]) -> str:
     outages = [cost.outage_ms for cost in costs]
     return (
         f"{sum(cost.lost for cost in costs)} of {sum(cost.probes for cost in costs)} probes lost, "
@@ -65,7 +65,7 @@ def _summary(costs: list[Cost]) -> str:
 
 def table(document: Mapping[str, Any]) -> Table:
     """Render the JSON result as a table."""
-    found = Table("event", "", "result", title=f"real nodes, kube-proxy: {document['kube_proxy']}")
+    result = Table("event", "", "result", title=f"real nodes, kube-proxy: {document['kube_proxy']}")
     for check in document["checks"]:
-        found.add_row(check["name"], "ok" if check["ok"] else "FAILED", check["detail"])
-    return found
+        result.add_row(check["name"], "ok" if check["ok"] else "FAILED", check["detail"])
+    return result

@@ -10,7 +10,7 @@ from bgplb_lab import control, standard
 from bgplb_lab.etcdctl import EtcdWatch
 from bgplb_lab.lab import Lab
 
-RECORDS = "/bgplb/v1/machines/pool/"
+RECORDS_PREFIX = "/bgplb/v1/machines/pool/"
 
 
 class RecordWatch(EtcdWatch):
@@ -18,7 +18,7 @@ class RecordWatch(EtcdWatch):
 
     def __init__(self, lab: Lab) -> None:
         self.chunks: list[tuple[int, bytes]] = []
-        super().__init__(lab, "--prefix", RECORDS, nice=standard.MEASURING)
+        super().__init__(lab, "--prefix", RECORDS_PREFIX, nice=standard.MEASUREMENT_NICE)
 
     def read(self) -> None:
         """Timestamp and collect raw output until etcdctl exits."""

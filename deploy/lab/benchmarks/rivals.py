@@ -17,42 +17,42 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 from bgplb_lab import addresses, configs, control, demo, observe, standard
-from bgplb_lab.addresses import EDGE_ASN, FLOOR_PREFIX, GATEWAY_ASN, SITES
+from bgplb_lab.addresses import BASELINE_PREFIX, EDGE_ASN, GATEWAY_ASN, SITES
 from bgplb_lab.demo import EDGE, MOVE_TIMEOUT_S, OWNER
 from bgplb_lab.lab import Lab
-from bgplb_lab.standard import FIRST, OPERATOR_BIRD, Family, Options
-from bgplb_lab.topology import OPERATOR_BIRD_SOCKET, Machine, Port, Profile, Role, Service, Topology
+from bgplb_lab.standard import FAILOVER_NICE, OPERATOR_BIRD, Family, Options
+from bgplb_lab.topology import OPERATOR_BIRD_SOCKET, Host, Port, Profile, Role, Service, Topology
 
 EDGE_LAN, EDGE_PORT, GATEWAY_PORT = "edge-lan", "lan0", "under0"
 EDGE_ADDRESS, EDGE_IPV6 = "203.0.113.33", "2001:db8:b0::1"
 GATEWAYS = {"gw-a": ("203.0.113.35", "2001:db8:b0::11"), "gw-b": ("203.0.113.36", "2001:db8:b0::12")}
-VIRTUAL = "203.0.113.40"
+VIRTUAL_IP = "203.0.113.40"
 """The VRRP virtual address."""
 POOL = addresses.POOL_PREFIXES[0]
 
 
 def bfd_timers(profile: Profile) -> str:
     """Return BIRD's BFD settings that equal those of a bgplb profile."""
-    return f"interval {profile.interval_ms} ms; multiplier {profile.notice_ms // profile.interval_ms};"
+    return f"interval {profile.interval_ms} ms; multiplier {profile.detection_ms // profile.interval_ms};"
 
 
 SESSION = bfd_timers(Profile.FAST)
 PRIORITIES = dict(zip(GATEWAYS, (254, 250), strict=True))
 """VRRP priorities. A lower one lengthens the backup's skew time (RFC 5798 section 6.1): 1 ms at 250, 30 ms at 100."""
-LEAVE, LESS = "/run/leave", -100
+TRACK_FILE, DRAIN_WEIGHT = "/run/leave", -100
 """keepalived's track file, and the priority offset written to it to drain a gateway."""
 READY_TIMEOUT_S = 30.0
 
 KEEPALIVED = Service(
     "keepalived",
     ("keepalived", "--dont-fork", "--log-console", "--vrrp", "--use-file", "/etc/keepalived/keepalived.conf"),
-    nice=FIRST,
+    nice=FAILOVER_NICE,
 )
-BIRD = replace(OPERATOR_BIRD, nice=FIRST)
+BIRD = replace(OPERATOR_BIRD, nice=FAILOVER_NICE)
 
 
 @dataclass(frozen=True)
-class Way:
+class FailoverSystem:
     """One failover system under comparison.
 
     `move` performs a planned move and returns once the named gateway serves the pool. `ready` waits until gateway gw-a
@@ -65,26 +65,26 @@ class Way:
     ready: Callable[[Lab], None]
 
 
-def on_one_lan(lab: Topology) -> Topology:
+def on_one_lan(topology: Topology) -> Topology:
     """Return the topology with its gateways and the edge on one LAN, in place of the NAT boxes."""
-    machines = {name: machine for name, machine in lab.machines.items() if machine.role is not Role.NAT_BOX}
-    edge = machines[EDGE]
+    hosts = {name: host for name, host in topology.machines.items() if host.role is not Role.NAT_BOX}
+    edge = hosts[EDGE]
     others = tuple(port for port in edge.ports if not port.underlay)
-    wire = Port(EDGE_PORT, EDGE_LAN, (f"{EDGE_ADDRESS}/28", f"{EDGE_IPV6}/64"), underlay=True)
-    machines[EDGE] = replace(edge, ports=(wire, *others), routes=())
+    lan_port = Port(EDGE_PORT, EDGE_LAN, (f"{EDGE_ADDRESS}/28", f"{EDGE_IPV6}/64"), underlay=True)
+    hosts[EDGE] = replace(edge, ports=(lan_port, *others), routes=())
     for name, (ipv4, ipv6) in GATEWAYS.items():
-        gateway = machines[name]
-        wire = Port(GATEWAY_PORT, EDGE_LAN, (f"{ipv4}/28", f"{ipv6}/64"), underlay=True)
+        gateway = hosts[name]
+        lan_port = Port(GATEWAY_PORT, EDGE_LAN, (f"{ipv4}/28", f"{ipv6}/64"), underlay=True)
         routes = tuple(route for route in gateway.routes if not route.startswith("default "))
         defaults = (f"default via {EDGE_ADDRESS}", f"default via {EDGE_IPV6}")
-        machines[name] = replace(gateway, ports=(wire, *gateway.ports[1:]), routes=(*defaults, *routes))
-    return replace(lab, machines=machines)
+        hosts[name] = replace(gateway, ports=(lan_port, *gateway.ports[1:]), routes=(*defaults, *routes))
+    return replace(topology, machines=hosts)
 
 
-def without_bgplb(lab: Topology, more: Mapping[str, Machine]) -> Topology:
+def without_bgplb(topology: Topology, more: Mapping[str, Host]) -> Topology:
     """Return the topology without etcd, orchestrators and manifests, and with the hosts in `more` swapped in."""
-    kept = {name: m for name, m in lab.machines.items() if m.role not in (Role.ETCD, Role.ORCHESTRATOR)}
-    return replace(lab, machines=kept | dict(more), manifests={})
+    remaining = {name: m for name, m in topology.machines.items() if m.role not in (Role.ETCD, Role.ORCHESTRATOR)}
+    return replace(topology, machines=remaining | dict(more), manifests={})
 
 
 def gateway_bird(name: str, pool: bool, profile: Profile = Profile.FAST) -> str:
@@ -94,15 +94,15 @@ def gateway_bird(name: str, pool: bool, profile: Profile = Profile.FAST) -> str:
     if pool:
         text += f"protocol static pool {{ ipv4; route {POOL} unreachable; }}\n"
     if name == OWNER:
-        text += f"protocol static floor {{ ipv4; route {FLOOR_PREFIX} unreachable; }}\n"
-    longer = "" if name == OWNER else f"bgp_path.prepend({GATEWAY_ASN}); "
+        text += f"protocol static floor {{ ipv4; route {BASELINE_PREFIX} unreachable; }}\n"
+    prepend = "" if name == OWNER else f"bgp_path.prepend({GATEWAY_ASN}); "
     return f"""{text}\
 protocol bgp edge {{
   local {address} as {GATEWAY_ASN};
   neighbor {EDGE_ADDRESS} as {EDGE_ASN};
   bfd {{ {bfd_timers(profile)} }};
   {configs.NEIGHBOR_TIMERS}
-  ipv4 {{ import none; export filter {{ {longer}accept; }}; }};
+  ipv4 {{ import none; export filter {{ {prepend}accept; }}; }};
 }}
 """
 
@@ -117,7 +117,7 @@ protocol bgp {name.replace("-", "_")} {{
   neighbor {address} as {GATEWAY_ASN};
   bfd {{ {bfd_timers(profile)} }};
   {configs.NEIGHBOR_TIMERS}
-  ipv4 {{ import where net ~ [ {POOL}, {FLOOR_PREFIX} ]; export none; }};
+  ipv4 {{ import where net ~ [ {POOL}, {BASELINE_PREFIX} ]; export none; }};
 }}
 """
     return text
@@ -141,10 +141,10 @@ vrrp_script cluster_lan {{
   interval 1
   fall 1
   rise 1
-  weight {LESS}
+  weight {DRAIN_WEIGHT}
 }}
 track_file leave {{
-  file "{LEAVE}"
+  file "{TRACK_FILE}"
   weight 1
   init_file 0
 }}
@@ -155,7 +155,7 @@ vrrp_instance pool {{
   priority {PRIORITIES[name]}
   advert_int {profile.interval_ms / 1000:g}
   virtual_ipaddress {{
-    {VIRTUAL}/28
+    {VIRTUAL_IP}/28
   }}
   track_file {{
     leave
@@ -167,35 +167,35 @@ vrrp_instance pool {{
 """
 
 
-def with_bird(lab: Topology) -> Topology:
+def with_bird(topology: Topology) -> Topology:
     """Return the plain BIRD topology: both gateways announce the pool, and the edge prefers the shorter AS path."""
-    edge = replace(lab.machines[EDGE], services=(BIRD,), files={"bird/bird.conf": edge_bird(lab.profile)})
-    machines = {EDGE: edge}
+    edge = replace(topology.machines[EDGE], services=(BIRD,), files={"bird/bird.conf": edge_bird(topology.profile)})
+    hosts = {EDGE: edge}
     for name in GATEWAYS:
-        files = {"bird/bird.conf": gateway_bird(name, pool=True, profile=lab.profile)}
-        machines[name] = replace(lab.machines[name], services=(BIRD,), files=files)
-    return without_bgplb(lab, machines)
+        files = {"bird/bird.conf": gateway_bird(name, pool=True, profile=topology.profile)}
+        hosts[name] = replace(topology.machines[name], services=(BIRD,), files=files)
+    return without_bgplb(topology, hosts)
 
 
-def with_keepalived(lab: Topology) -> Topology:
+def with_keepalived(topology: Topology) -> Topology:
     """Return the keepalived topology, in which the edge routes the pool to the VRRP address.
 
     The gateways run BIRD only to measure BFD's detection time for comparison.
     """
     edge = replace(
-        lab.machines[EDGE],
+        topology.machines[EDGE],
         services=(BIRD,),
-        files={"bird/bird.conf": edge_bird(lab.profile)},
-        routes=(f"{POOL} via {VIRTUAL}",),
+        files={"bird/bird.conf": edge_bird(topology.profile)},
+        routes=(f"{POOL} via {VIRTUAL_IP}",),
     )
-    machines = {EDGE: edge}
+    hosts = {EDGE: edge}
     for name in GATEWAYS:
         files = {
-            "bird/bird.conf": gateway_bird(name, pool=False, profile=lab.profile),
-            "keepalived/keepalived.conf": keepalived(name, lab.profile),
+            "bird/bird.conf": gateway_bird(name, pool=False, profile=topology.profile),
+            "keepalived/keepalived.conf": keepalived(name, topology.profile),
         }
-        machines[name] = replace(lab.machines[name], services=(BIRD, KEEPALIVED), files=files)
-    return without_bgplb(lab, machines)
+        hosts[name] = replace(topology.machines[name], services=(BIRD, KEEPALIVED), files=files)
+    return without_bgplb(topology, hosts)
 
 
 def move_by_bgplb(lab: Lab, target: str) -> None:
@@ -205,14 +205,14 @@ def move_by_bgplb(lab: Lab, target: str) -> None:
 
 def ready_bgplb(lab: Lab) -> None:
     """Move the pool to gateway OWNER if needed, and wait until its failover to a standby is prepared."""
-    demo.settled_at_owner(lab, "the bench cuts the power of this gateway")
+    demo.settle_at_owner(lab, "the bench cuts the power of this gateway")
     observe.wait_armed(lab, MOVE_TIMEOUT_S, OWNER)
 
 
 def move_by_bird(lab: Lab, target: str) -> None:
     """Move the pool by disabling or enabling its static protocol in BIRD on the preferred gateway, gw-a."""
     verb = "enable" if target == OWNER else "disable"
-    lab.inside(OWNER, "birdc", "-s", OPERATOR_BIRD_SOCKET, verb, "pool")
+    lab.run_on(OWNER, "birdc", "-s", OPERATOR_BIRD_SOCKET, verb, "pool")
     wait_routed(lab, target)
 
 
@@ -220,7 +220,7 @@ def wait_routed(lab: Lab, gateway: str) -> None:
     """Wait until the edge's kernel routes the pool to this gateway."""
 
     def routed() -> bool | None:
-        routes = json.loads(lab.inside(EDGE, "ip", "-j", "route", "show", "exact", POOL) or "[]")
+        routes = json.loads(lab.run_on(EDGE, "ip", "-j", "route", "show", "exact", POOL) or "[]")
         return any(route.get("gateway") == GATEWAYS[gateway][0] for route in routes) or None
 
     control.wait_for(f"the edge to route {POOL} to {gateway}", routed, READY_TIMEOUT_S)
@@ -229,14 +229,14 @@ def wait_routed(lab: Lab, gateway: str) -> None:
 def wait_for_sessions(lab: Lab) -> None:
     """Wait until the edge's BFD sessions with both gateways have sped up from 1 s to the configured interval."""
     profile = lab.topology.profile
-    wanted = f"{profile.interval_ms / 1000:.3f}", f"{profile.notice_ms / 1000:.3f}"
+    expected = f"{profile.interval_ms / 1000:.3f}", f"{profile.detection_ms / 1000:.3f}"
 
-    def fast() -> bool | None:
-        lines = lab.inside(EDGE, "birdc", "-s", OPERATOR_BIRD_SOCKET, "show", "bfd", "sessions").splitlines()
-        seen = {words[0] for words in map(str.split, lines) if "Up" in words and tuple(words[-2:]) == wanted}
-        return {address for address, _ in GATEWAYS.values()} <= seen or None
+    def at_full_rate() -> bool | None:
+        lines = lab.run_on(EDGE, "birdc", "-s", OPERATOR_BIRD_SOCKET, "show", "bfd", "sessions").splitlines()
+        up = {fields[0] for fields in map(str.split, lines) if "Up" in fields and tuple(fields[-2:]) == expected}
+        return {address for address, _ in GATEWAYS.values()} <= up or None
 
-    control.wait_for("both BFD sessions to reach their configured timers", fast, READY_TIMEOUT_S)
+    control.wait_for("both BFD sessions to reach their configured timers", at_full_rate, READY_TIMEOUT_S)
 
 
 def ready_bird(lab: Lab) -> None:
@@ -247,27 +247,27 @@ def ready_bird(lab: Lab) -> None:
 
 def move_by_keepalived(lab: Lab, target: str) -> None:
     """Move the pool by lowering or restoring the VRRP priority of the preferred gateway, gw-a."""
-    lab.path_in(OWNER, LEAVE).write_text(f"{0 if target == OWNER else LESS}\n", encoding="utf-8")
-    control.wait_for(f"VRRP to move to {target}", lambda: holders(lab) == {target} or None, READY_TIMEOUT_S)
+    lab.path_in(OWNER, TRACK_FILE).write_text(f"{0 if target == OWNER else DRAIN_WEIGHT}\n", encoding="utf-8")
+    control.wait_for(f"VRRP to move to {target}", lambda: vip_holders(lab) == {target} or None, READY_TIMEOUT_S)
 
 
-def holders(lab: Lab) -> set[str]:
+def vip_holders(lab: Lab) -> set[str]:
     """Return the gateways that hold the VRRP address; more than one means split brain."""
-    shown = {name: lab.inside(name, "ip", "-4", "address", "show", "dev", GATEWAY_PORT) for name in GATEWAYS}
-    return {name for name, text in shown.items() if f" {VIRTUAL}/" in text}
+    listings = {name: lab.run_on(name, "ip", "-4", "address", "show", "dev", GATEWAY_PORT) for name in GATEWAYS}
+    return {name for name, text in listings.items() if f" {VIRTUAL_IP}/" in text}
 
 
 def ready_keepalived(lab: Lab) -> None:
     """Wait until both gateways' BFD sessions are up and only gateway OWNER holds the VRRP address."""
     wait_for_sessions(lab)
-    control.wait_for(f"VRRP to be at {OWNER}", lambda: holders(lab) == {OWNER} or None, READY_TIMEOUT_S)
+    control.wait_for(f"VRRP to be at {OWNER}", lambda: vip_holders(lab) == {OWNER} or None, READY_TIMEOUT_S)
 
 
-def ways(profile: Profile = Profile.FAST) -> tuple[Way, ...]:
+def failover_systems(profile: Profile = Profile.FAST) -> tuple[FailoverSystem, ...]:
     """Return the failover systems to compare. Probes use IPv4, for which all of them are configured."""
     lab = on_one_lan(standard.topology(Options(family=Family.IPV4, profile=profile)))
     return (
-        Way("bgplb", lab, move_by_bgplb, ready_bgplb),
-        Way("keepalived", with_keepalived(lab), move_by_keepalived, ready_keepalived),
-        Way("plain BIRD", with_bird(lab), move_by_bird, ready_bird),
+        FailoverSystem("bgplb", lab, move_by_bgplb, ready_bgplb),
+        FailoverSystem("keepalived", with_keepalived(lab), move_by_keepalived, ready_keepalived),
+        FailoverSystem("plain BIRD", with_bird(lab), move_by_bird, ready_bird),
     )

@@ -15,32 +15,32 @@ from typing import Any, TypeVar
 
 from bgplb_lab import control, counting, report
 from bgplb_lab.addresses import UDP_PORT
-from bgplb_lab.benchmarks.rivals import KEEPALIVED, READY_TIMEOUT_S, Way, ways
-from bgplb_lab.demo import EDGE, OWNER, other_than, standing
+from bgplb_lab.benchmarks.rivals import KEEPALIVED, READY_TIMEOUT_S, FailoverSystem, failover_systems
+from bgplb_lab.demo import EDGE, OWNER, other_gateway, running_lab
 from bgplb_lab.errors import LabError, MissingPrerequisite
 from bgplb_lab.faults import catalog
-from bgplb_lab.lab import Lab, Say
-from bgplb_lab.pauses import Repeats
-from bgplb_lab.probes import PROBE_MACHINE, Prober, ProbeRun, RouteWatch
+from bgplb_lab.lab import Lab, LogFn
+from bgplb_lab.pauses import PauseRetrier
+from bgplb_lab.probes import PROBE_HOST, Prober, ProbeRun, RouteWatch
 from bgplb_lab.topology import Profile
 from rich.table import Table
 
 from birdctl.render import SIGNAL_TABLE
 
-SCHEMA, MAIN = 1, 254
+SCHEMA, MAIN_TABLE = 1, 254
 INTERVAL_US = 1000
-BEFORE, AFTER = 500, 3000
+PROBES_BEFORE, PROBES_AFTER = 500, 3000
 """Probes before and after a fault."""
-AT_ANY_OF = 1000
+RANDOM_DELAY_PROBES = 1000
 """Range of the random delay before a fault, in probes. It avoids a fixed phase to keepalived's 1 s LAN check."""
-MOVE_PROBES, MOVE_AFTER = 2000, 250
+MOVE_PROBES, PROBES_AFTER_MOVE = 2000, 250
 """Minimum number of probes for a planned move, and the number sent after it completes."""
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Turn:
+class RoundResult:
     """One system's results for a planned move, a cluster LAN failure and a power cut.
 
     `lan_ms`: the outage after the LAN failure, or None if it lasted until the LAN was restored. `sched_gap_ms`: the
@@ -60,122 +60,122 @@ def rounds(each: Sequence[T], count: int) -> list[tuple[T, ...]]:
     return [(*each[first:], *each[:first]) for first in (number % len(each) for number in range(count))]
 
 
-def bench(lab_id: str, say: Say, count: int, profile: Profile = Profile.FAST) -> dict[str, Any]:
+def bench(lab_id: str, log: LogFn, count: int, profile: Profile = Profile.FAST) -> dict[str, Any]:
     """Measure each failover system `count` times, always in a fresh lab, and return the JSON result.
 
     Raises MissingPrerequisite without keepalived, and LabError if a step times out.
     """
     if shutil.which(KEEPALIVED.argv[0], path=control.SERVICE_PATH) is None:
         raise MissingPrerequisite("keepalived is missing: `make bench-rivals` installs it without starting its service")
-    load, each, repeats = os.getloadavg()[0], ways(profile), Repeats(profile, say)
-    done: dict[str, list[Turn]] = {way.name: [] for way in each}
-    for number, one_round in enumerate(rounds(each, count), 1):
-        for way in one_round:
-            turn = repeats.run(partial(_in_new_lab, lab_id, way))
-            done[way.name].append(turn)
-            say(f"round {number} of {count}, {way.name}: {summary(turn)}")
-    return document_of(done, load) | {"profile": profile.value, "repeated": repeats.count}
+    load, systems, repeats = os.getloadavg()[0], failover_systems(profile), PauseRetrier(profile, log)
+    measurements: dict[str, list[RoundResult]] = {system.name: [] for system in systems}
+    for number, ordering in enumerate(rounds(systems, count), 1):
+        for system in ordering:
+            result = repeats.run(partial(_in_new_lab, lab_id, system))
+            measurements[system.name].append(result)
+            log(f"round {number} of {count}, {system.name}: {summary(result)}")
+    return document_of(measurements, load) | {"profile": profile.value, "repeated": repeats.count}
 
 
-def _in_new_lab(lab_id: str, way: Way) -> Turn:
-    lab = Lab(lab_id, lambda line: None, way.topology)
-    with standing(lab):
-        return take_turn(lab, way)
+def _in_new_lab(lab_id: str, system: FailoverSystem) -> RoundResult:
+    lab = Lab(lab_id, lambda line: None, system.topology)
+    with running_lab(lab):
+        return measure_system(lab, system)
 
 
-def take_turn(lab: Lab, way: Way) -> Turn:
+def measure_system(lab: Lab, system: FailoverSystem) -> RoundResult:
     """Measure a planned move, a cluster LAN failure and a power cut, each starting with the pool on gateway gw-a."""
     reach = lab.programs.script("wait_reachable", str(UDP_PORT), str(READY_TIMEOUT_S), *lab.topology.services.values())
-    way.ready(lab)
-    lab.inside(PROBE_MACHINE, *reach, timeout_s=2 * READY_TIMEOUT_S)
-    moved = planned_move(lab, way)
-    way.move(lab, OWNER)
-    way.ready(lab)
-    cut_off, _ = struck(lab, "cluster-link-cut")
+    system.ready(lab)
+    lab.run_on(PROBE_HOST, *reach, timeout_s=2 * READY_TIMEOUT_S)
+    moved = planned_move(lab, system)
+    system.move(lab, OWNER)
+    system.ready(lab)
+    cut_off, _ = inject_while_probing(lab, "cluster-link-cut")
     catalog.heal(lab, "cluster-link-cut", OWNER)
-    way.ready(lab)
-    cut, floor_ms = power_cut(lab)
-    lan_ms = cut_off.counts.outage_ms if served(cut_off) else None
-    return Turn(cut.outage_ms, round(floor_ms, 3), round(cut.sched_gap_ms, 3), lan_ms, moved.lost, moved.sent)
+    system.ready(lab)
+    cut, baseline_ms = power_cut(lab)
+    lan_ms = cut_off.counts.outage_ms if has_recovered(cut_off) else None
+    return RoundResult(cut.outage_ms, round(baseline_ms, 3), round(cut.sched_gap_ms, 3), lan_ms, moved.lost, moved.sent)
 
 
-def planned_move(lab: Lab, way: Way) -> counting.Counts:
+def planned_move(lab: Lab, system: FailoverSystem) -> counting.ProbeStats:
     """Move the pool to the standby gateway while sending UDP probes, and return their loss statistics."""
     prober = Prober(lab, interval_us=INTERVAL_US)
-    prober.wait_until(BEFORE)
-    way.move(lab, other_than(lab, OWNER))
-    prober.wait_until(max(MOVE_PROBES, prober.due_now() + MOVE_AFTER))
+    prober.wait_until(PROBES_BEFORE)
+    system.move(lab, other_gateway(lab, OWNER))
+    prober.wait_until(max(MOVE_PROBES, prober.current_seq() + PROBES_AFTER_MOVE))
     return prober.stop().counts
 
 
-def struck(lab: Lab, fault: str) -> tuple[ProbeRun, int]:
+def inject_while_probing(lab: Lab, fault: str) -> tuple[ProbeRun, int]:
     """Inject a fault on gateway gw-a while probing, without undoing it. Returns the probe run and the fault's time."""
     prober = Prober(lab, interval_us=INTERVAL_US)
-    prober.wait_until(BEFORE + secrets.randbelow(AT_ANY_OF))
-    t0_ns = catalog.strike(lab, fault, OWNER)
-    prober.wait_until(prober.due_now() + AFTER)
+    prober.wait_until(PROBES_BEFORE + secrets.randbelow(RANDOM_DELAY_PROBES))
+    t0_ns = catalog.inject(lab, fault, OWNER)
+    prober.wait_until(prober.current_seq() + PROBES_AFTER)
     return prober.stop(), t0_ns
 
 
-def served(run: ProbeRun) -> bool:
+def has_recovered(run: ProbeRun) -> bool:
     """Whether probes were being answered again at the end of the run."""
-    return any(counting.answered_in_time(run.sent_ns, run.arrived_ns)[-MOVE_AFTER:])
+    return any(counting.answered_in_time(run.sent_ns, run.arrived_ns)[-PROBES_AFTER_MOVE:])
 
 
-def power_cut(lab: Lab) -> tuple[counting.Counts, float]:
+def power_cut(lab: Lab) -> tuple[counting.ProbeStats, float]:
     """Cut gateway gw-a's power; return probe loss and the ms that BIRD and BFD alone took to withdraw its route."""
     watch = RouteWatch(lab, EDGE)
-    run, t0_ns = struck(lab, "power-cut")
-    if not served(run):
-        raise LabError(f"no gateway had taken over {AFTER * INTERVAL_US / 1e6:g} s after the power cut")
+    run, t0_ns = inject_while_probing(lab, "power-cut")
+    if not has_recovered(run):
+        raise LabError(f"no gateway had taken over {PROBES_AFTER * INTERVAL_US / 1e6:g} s after the power cut")
     # bgplb's BIRD exports to the signal table, the operator's BIRD to the main table.
-    floors = [watch.first_after(t0_ns, "del", table, lab.topology.unmanaged) for table in (SIGNAL_TABLE, MAIN)]
-    for floor_ns in floors:
-        if floor_ns is not None:
-            return run.counts, (floor_ns - t0_ns) / 1e6
+    baselines = [watch.first_after(t0_ns, "del", table, lab.topology.unmanaged) for table in (SIGNAL_TABLE, MAIN_TABLE)]
+    for baseline_ns in baselines:
+        if baseline_ns is not None:
+            return run.counts, (baseline_ns - t0_ns) / 1e6
     raise LabError(f"the edge never dropped the unmanaged prefix {lab.topology.unmanaged}")
 
 
 def milliseconds(outage_ms: float | None) -> str:
     """Format an outage in ms, without the unit. None (no recovery) becomes "> N", N being the time observed."""
-    return f"> {AFTER * INTERVAL_US / 1000:.0f}" if outage_ms is None else f"{outage_ms:.0f}"
+    return f"> {PROBES_AFTER * INTERVAL_US / 1000:.0f}" if outage_ms is None else f"{outage_ms:.0f}"
 
 
-def summary(turn: Turn) -> str:
+def summary(result: RoundResult) -> str:
     """Format one failover system's results of one round as a progress line."""
     return (
-        f"outage {turn.outage_ms:.0f} ms, baseline {turn.floor_ms:.0f} ms; "
-        f"cluster LAN lost: {milliseconds(turn.lan_ms)} ms; planned move: {turn.move_lost} of {turn.move_sent} lost"
+        f"outage {result.outage_ms:.0f} ms, baseline {result.floor_ms:.0f} ms; "
+        f"cluster LAN lost: {milliseconds(result.lan_ms)} ms; planned move: {result.move_lost} of {result.move_sent} lost"
     )
 
 
-def document_of(done: Mapping[str, Sequence[Turn]], load: float) -> dict[str, Any]:
+def document_of(done: Mapping[str, Sequence[RoundResult]], load: float) -> dict[str, Any]:
     """Return the benchmark's JSON result. `load` is the one-minute load average before the benchmark started."""
     return {
         "schema": SCHEMA,
         "bench": "rivals",
         "interval_ms": INTERVAL_US / 1000,
         "load_before": round(load, 2),
-        "ways": {name: [asdict(turn) for turn in turns] for name, turns in done.items()},
+        "ways": {name: [asdict(result) for result in results] for name, results in done.items()},
     }
 
 
 def table(document: Mapping[str, Any]) -> Table:
     """Render the comparison's JSON result as a table with one column per failover system."""
-    ways: Mapping[str, Sequence[Mapping[str, Any]]] = document["ways"]
-    runs = len(next(iter(ways.values())))
-    found = report.numbers(f"runs: {runs}, load before: {document['load_before']:g}", "median, worst", *ways)
+    by_system: Mapping[str, Sequence[Mapping[str, Any]]] = document["ways"]
+    runs = len(next(iter(by_system.values())))
+    found = report.numeric_table(f"runs: {runs}, load before: {document['load_before']:g}", "median, worst", *by_system)
     for name, key in {"power cut, outage (ms)": "outage_ms", "cluster LAN lost, outage (ms)": "lan_ms"}.items():
-        found.add_row(name, *(outages([turn[key] for turn in turns]) for turns in ways.values()))
-    ratios = ([turn["outage_ms"] / turn["floor_ms"] for turn in turns] for turns in ways.values())
+        found.add_row(name, *(outages([result[key] for result in results]) for results in by_system.values()))
+    ratios = ([result["outage_ms"] / result["floor_ms"] for result in results] for results in by_system.values())
     found.add_row("power cut, outage / baseline", *(f"{counting.median(each):.2f}, {max(each):.2f}" for each in ratios))
-    lost = ([turn["move_lost"] for turn in turns] for turns in ways.values())
+    lost = ([result["move_lost"] for result in results] for results in by_system.values())
     found.add_row("planned move, probes lost", *(f"{counting.median(each):g}, {max(each)}" for each in lost))
     return found
 
 
-def outages(found_ms: Sequence[float | None]) -> str:
+def outages(outages_ms: Sequence[float | None]) -> str:
     """Format the median and worst outage, treating None (no recovery) as infinite."""
-    known = [math.inf if outage_ms is None else outage_ms for outage_ms in found_ms]
-    middle_and_worst = (counting.median(known), max(known))
+    values = [math.inf if outage_ms is None else outage_ms for outage_ms in outages_ms]
+    middle_and_worst = (counting.median(values), max(values))
     return ", ".join(milliseconds(None if value == math.inf else value) for value in middle_and_worst)

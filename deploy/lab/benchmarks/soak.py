@@ -15,29 +15,29 @@ from bgplb_lab.errors import LabError
 from bgplb_lab.etcdctl import etcdctl
 from bgplb_lab.lab import Lab
 
-GROWTH_AT_MOST = 1.05
+MAX_GROWTH = 1.05
 """Limit for final memory use, as a multiple of that after warm-up."""
 MOVES, WARM_AFTER = 200, 50
-RING = 200
+HISTORY_LIMIT = 200
 """History records retained per pool."""
-OF_THEIR_OWN = ("/bgplb/v1/requests/", "/bgplb/v1/history/")
+BOUNDED_PREFIXES = ("/bgplb/v1/requests/", "/bgplb/v1/history/")
 """Key prefixes that grow by design up to a bound: recent requests and history."""
 LINGER_S = 2.0
-SAMPLES, SAMPLE_EVERY_S = 12, 0.25
+SAMPLES, SAMPLE_INTERVAL_S = 12, 0.25
 
 Inventory = dict[str, frozenset[str]]
 
 
 @dataclass(frozen=True)
-class Soaked:
+class SoakResult:
     """Soak results: leaked objects by kind, and each daemon's memory in MB after warm-up and at the end."""
 
     moves: int
     took_s: float
-    left: dict[str, list[str]]
+    leaked: dict[str, list[str]]
     warm_mb: dict[str, float]
     end_mb: dict[str, float]
-    growth_at_most: float
+    max_growth: float
 
     def growth(self) -> dict[str, float]:
         """Return each daemon's final memory use as a multiple of that after warm-up."""
@@ -45,51 +45,51 @@ class Soaked:
 
     def failures(self) -> list[str]:
         """Return one message per leak, exited daemon or excessive memory growth."""
-        found = [f"leaked {what}: {', '.join(items)}" for what, items in self.left.items() if items]
-        found += [f"{name} exited" for name in self.warm_mb if name not in self.end_mb]
-        grown = {name: factor for name, factor in self.growth().items() if factor > self.growth_at_most}
-        return found + [f"{name} grew to {factor} times its size after warm-up" for name, factor in grown.items()]
+        messages = [f"leaked {kind}: {', '.join(items)}" for kind, items in self.leaked.items() if items]
+        messages += [f"{name} exited" for name in self.warm_mb if name not in self.end_mb]
+        grown = {name: factor for name, factor in self.growth().items() if factor > self.max_growth}
+        return messages + [f"{name} grew to {factor} times its size after warm-up" for name, factor in grown.items()]
 
 
 def inventory(lab: Lab) -> Inventory:
     """Snapshot the kernel objects and etcd keys that moves could leak, excluding packet counters and neighbours."""
-    found: Inventory = {}
-    for machine in (*lab.topology.edges, *lab.topology.gateways):
-        found[f"rules of {machine}"] = _lines(lab, machine, "ip", "-d", "rule") | _lines(
-            lab, machine, "ip", "-6", "-d", "rule"
+    snapshot: Inventory = {}
+    for host in (*lab.topology.edges, *lab.topology.gateways):
+        snapshot[f"rules of {host}"] = _lines(lab, host, "ip", "-d", "rule") | _lines(
+            lab, host, "ip", "-6", "-d", "rule"
         )
-        found[f"routes of {machine}"] = _routes(lab, machine)
-        found[f"nft of {machine}"] = frozenset(
+        snapshot[f"routes of {host}"] = _routes(lab, host)
+        snapshot[f"nft of {host}"] = frozenset(
             re.sub(r"packets \d+ bytes \d+", "", line)
-            for line in _lines(lab, machine, "nft", "--terse", "list", "ruleset")
+            for line in _lines(lab, host, "nft", "--terse", "list", "ruleset")
         )
-        found[f"links of {machine}"] = frozenset(
-            link["ifname"] for link in json.loads(lab.inside(machine, "ip", "-j", "link"))
+        snapshot[f"links of {host}"] = frozenset(
+            link["ifname"] for link in json.loads(lab.run_on(host, "ip", "-j", "link"))
         )
-        found[f"AllowedIPs of {machine}"] = _allowed_ips(lab, machine)
+        snapshot[f"AllowedIPs of {host}"] = _allowed_ips(lab, host)
     keys = etcdctl(lab, "get", "--prefix", "--keys-only", "/bgplb/").splitlines()
-    found["keys in etcd"] = frozenset(key for key in keys if key and not key.startswith(OF_THEIR_OWN))
-    return found
+    snapshot["keys in etcd"] = frozenset(key for key in keys if key and not key.startswith(BOUNDED_PREFIXES))
+    return snapshot
 
 
-def _lines(lab: Lab, machine: str, *argv: str) -> frozenset[str]:
-    return frozenset(" ".join(line.split()) for line in lab.inside(machine, *argv).splitlines() if line.strip())
+def _lines(lab: Lab, host: str, *argv: str) -> frozenset[str]:
+    return frozenset(" ".join(line.split()) for line in lab.run_on(host, *argv).splitlines() if line.strip())
 
 
-def _routes(lab: Lab, machine: str) -> frozenset[str]:
-    found: set[str] = set()
+def _routes(lab: Lab, host: str) -> frozenset[str]:
+    result: set[str] = set()
     for family in ("-4", "-6"):
-        for route in json.loads(lab.inside(machine, "ip", family, "-j", "-d", "route", "show", "table", "all") or "[]"):
-            found.add(" ".join(str(route.get(k, "")) for k in ("type", "dst", "table", "dev", "protocol", "metrics")))
-    return frozenset(found)
+        for route in json.loads(lab.run_on(host, "ip", family, "-j", "-d", "route", "show", "table", "all") or "[]"):
+            result.add(" ".join(str(route.get(k, "")) for k in ("type", "dst", "table", "dev", "protocol", "metrics")))
+    return frozenset(result)
 
 
-def _allowed_ips(lab: Lab, machine: str) -> frozenset[str]:
-    found: set[str] = set()
-    for line in lab.inside(machine, "wg", "show", "all", "allowed-ips").splitlines():
+def _allowed_ips(lab: Lab, host: str) -> frozenset[str]:
+    result: set[str] = set()
+    for line in lab.run_on(host, "wg", "show", "all", "allowed-ips").splitlines():
         device, peer, *allowed = line.split()
-        found |= {f"{device} {peer} {address}" for address in allowed}
-    return frozenset(found)
+        result |= {f"{device} {peer} {address}" for address in allowed}
+    return frozenset(result)
 
 
 def leases(lab: Lab) -> int:
@@ -100,57 +100,57 @@ def leases(lab: Lab) -> int:
 
 def descriptors(processes: Mapping[str, int]) -> dict[str, int]:
     """Count each daemon's open files. Takes the minimum of several samples, to ignore pipes to subprocesses."""
-    least: dict[str, int] = {}
+    minimum: dict[str, int] = {}
     for _ in range(SAMPLES):
         for name, pid in processes.items():
             try:
                 count = len(list(Path(f"/proc/{pid}/fd").iterdir()))
-            except OSError as gone:
-                raise LabError(f"{name} ended during the soak: see `bgplb lab logs`") from gone
-            least[name] = min(count, least.get(name, count))
-        time.sleep(SAMPLE_EVERY_S)
-    return least
+            except OSError as error:
+                raise LabError(f"{name} ended during the soak: see `bgplb lab logs`") from error
+            minimum[name] = min(count, minimum.get(name, count))
+        time.sleep(SAMPLE_INTERVAL_S)
+    return minimum
 
 
-def beyond(before: Inventory, after: Inventory) -> dict[str, list[str]]:
+def added_objects(before: Inventory, after: Inventory) -> dict[str, list[str]]:
     """Return the objects in `after` that are not in `before`, by kind."""
-    return {place: sorted(items - before.get(place, frozenset())) for place, items in after.items()}
+    return {kind: sorted(items - before.get(kind, frozenset())) for kind, items in after.items()}
 
 
 def memory(processes: Mapping[str, int]) -> dict[str, float]:
     """Resident memory of each daemon in MB."""
-    return {name: scale.load(pid).rss_mb for name, pid in processes.items()}
+    return {name: scale.process_usage(pid).rss_mb for name, pid in processes.items()}
 
 
-def soak(lab: Lab, moves: int, warm_after: int, growth_at_most: float = GROWTH_AT_MOST) -> Soaked:
+def soak(lab: Lab, moves: int, warm_after: int, max_growth: float = MAX_GROWTH) -> SoakResult:
     """Move the pool back and forth and report leaks. `moves` must be even, so that it ends where it began."""
     if moves % 2 or not 0 < warm_after < moves:
         raise LabError(f"--moves ({moves}) must be an even number greater than --warm-after ({warm_after})")
-    gateways = (demo.OWNER, demo.other_than(lab, demo.OWNER))
-    demo.settled_at_owner(lab, "a soak begins")
+    gateways = (demo.OWNER, demo.other_gateway(lab, demo.OWNER))
+    demo.settle_at_owner(lab, "a soak begins")
     for target in (gateways[1], gateways[0]):  # state created once, by the first moves, is not a leak
         _move(lab, target)
     processes = scale.daemons(lab)
-    before, held, open_files = _quiet_inventory(lab), leases(lab), descriptors(processes)
+    before, leases_before, open_files = _quiet_inventory(lab), leases(lab), descriptors(processes)
     warm: dict[str, float] = {}
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     for number in range(1, moves + 1):
         _move(lab, gateways[number % 2])
         if number == warm_after:
             warm = memory(processes)
         if number % 20 == 0:
-            lab.say(f"{number} of {moves} moves, {time.monotonic() - began_s:.0f} s")
-    took_s = time.monotonic() - began_s
+            lab.log(f"{number} of {moves} moves, {time.monotonic() - started_s:.0f} s")
+    elapsed_s = time.monotonic() - started_s
     end = memory(processes)
-    left = beyond(before, _quiet_inventory(lab))
-    left["leases"] = [f"{more} more"] if (more := leases(lab) - held) > 0 else []
+    leaked = added_objects(before, _quiet_inventory(lab))
+    leaked["leases"] = [f"{extra} more"] if (extra := leases(lab) - leases_before) > 0 else []
     now = descriptors(processes)
-    left["open files"] = [
+    leaked["open files"] = [
         f"{name}: {now[name] - count} more" for name, count in open_files.items() if now[name] > count
     ]
-    left["history"] = _excess_history(lab)
-    left["daemons started anew"] = [n for n, pid in scale.daemons(lab).items() if processes.get(n) != pid]
-    return Soaked(moves, round(took_s, 1), left, warm, end, growth_at_most)
+    leaked["history"] = _excess_history(lab)
+    leaked["daemons started anew"] = [n for n, pid in scale.daemons(lab).items() if processes.get(n) != pid]
+    return SoakResult(moves, round(elapsed_s, 1), leaked, warm, end, max_growth)
 
 
 def _move(lab: Lab, target: str) -> None:
@@ -167,20 +167,20 @@ def _quiet_inventory(lab: Lab) -> Inventory:
 
 def _excess_history(lab: Lab) -> list[str]:
     counts: dict[str, int] = {}
-    for key in etcdctl(lab, "get", "--prefix", "--keys-only", OF_THEIR_OWN[1]).splitlines():
+    for key in etcdctl(lab, "get", "--prefix", "--keys-only", BOUNDED_PREFIXES[1]).splitlines():
         pool = key.rpartition("/")[0]
         counts[pool] = counts.get(pool, 0) + 1 if pool else 0
-    return [f"{pool}: {count} records" for pool, count in counts.items() if count > RING]
+    return [f"{pool}: {count} records" for pool, count in counts.items() if count > HISTORY_LIMIT]
 
 
-def document_of(found: Soaked) -> dict[str, Any]:
+def document_of(found: SoakResult) -> dict[str, Any]:
     """Return the soak test's JSON result."""
     return {
         "schema": 1,
         "bench": "soak",
         "moves": found.moves,
         "took_s": found.took_s,
-        "left": {what: items for what, items in found.left.items() if items},
+        "left": {kind: items for kind, items in found.leaked.items() if items},
         "rss_warm_mb": {name: round(mb, 1) for name, mb in found.warm_mb.items()},
         "rss_end_mb": {name: round(mb, 1) for name, mb in found.end_mb.items()},
         "rss_growth": found.growth(),
@@ -188,7 +188,7 @@ def document_of(found: Soaked) -> dict[str, Any]:
     }
 
 
-def report_lines(found: Soaked) -> Iterable[str]:
+def report_lines(found: SoakResult) -> Iterable[str]:
     """Format the soak results as text."""
     yield f"{found.moves} moves in {found.took_s:.0f} s"
     for name, factor in sorted(found.growth().items()):
@@ -215,12 +215,12 @@ def command(
       bgplb lab bench soak --moves 200 --json soak.json
     """
     lab = options.new_lab(lab_id)
-    with demo.standing(lab):
-        found = soak(lab, moves, warm_after)
+    with demo.running_lab(lab):
+        result = soak(lab, moves, warm_after)
     if json_file is not None:
         json_file.parent.mkdir(parents=True, exist_ok=True)
-        json_file.write_text(json.dumps(document_of(found), indent=2) + "\n", encoding="utf-8")
-    for line in report_lines(found):
+        json_file.write_text(json.dumps(document_of(result), indent=2) + "\n", encoding="utf-8")
+    for line in report_lines(result):
         print(line)
-    if found.failures():
+    if result.failures():
         raise typer.Exit(1)

@@ -33,10 +33,10 @@ AFTER_S = 2.0
 
 
 @contextmanager
-def observed(lab: Lab, keep: bool) -> Iterator[tuple[OwnerRecorder, StatusRecorder]]:
+def recording(lab: Lab, keep: bool) -> Iterator[tuple[OwnerRecorder, StatusRecorder]]:
     """Start the lab, wait until `bgplb status` is OK, and yield recorders of the pool's owner and of that status."""
     status = StatusRecorder(lab)
-    with demo.standing(lab, keep), status:
+    with demo.running_lab(lab, keep), status:
         owner = observe.wait_settled(lab, demo.READY_TIMEOUT_S)["owner"]
         observe.wait_armed(lab, demo.MOVE_TIMEOUT_S, owner)
         status.since_ns = time.monotonic_ns()
@@ -47,9 +47,9 @@ def observed(lab: Lab, keep: bool) -> Iterator[tuple[OwnerRecorder, StatusRecord
 def watch_for(lab: Lab, owners: OwnerRecorder, seconds: float) -> None:
     """Wait for `seconds`, periodically printing the time left and the number of pool moves so far."""
     end = time.monotonic() + seconds
-    while (left := end - time.monotonic()) > 0:
-        lab.say(f"{left:.0f} s left, {len(owners.history_moves())} moves")
-        time.sleep(min(left, PROGRESS_S))
+    while (remaining_s := end - time.monotonic()) > 0:
+        lab.log(f"{remaining_s:.0f} s left, {len(owners.history_moves())} moves")
+        time.sleep(min(remaining_s, PROGRESS_S))
 
 
 def stability(owners: OwnerRecorder, status: StatusRecorder) -> Json:
@@ -80,13 +80,13 @@ def record(lab: Lab, name: str, figures: Json, checks: Sequence[Check] = ()) -> 
 
 def steady(lab: Lab, seconds: int, keep: bool = False) -> Json:
     """Observe an idle lab for `seconds`, then count the probes lost in a planned pool move. Returns the JSON result."""
-    with observed(lab, keep) as (owners, status):
+    with recording(lab, keep) as (owners, status):
         watch_for(lab, owners, seconds)
         figures = stability(owners, status)
         prober, failure = Prober(lab), ""
         prober.wait_until(demo.AFTER_PROBES)
         try:
-            demo.move_pool(lab, demo.other_than(lab, observe.pool(lab)["owner"]), "benchmark")
+            demo.move_pool(lab, demo.other_gateway(lab, observe.pool(lab)["owner"]), "benchmark")
         except LabError as error:
             failure = str(error)
         time.sleep(AFTER_S)
@@ -104,16 +104,16 @@ def steady(lab: Lab, seconds: int, keep: bool = False) -> Json:
 def saturated(lab: Lab, direction: str, seconds: int, keep: bool = False) -> Json:
     """Saturate the pool owner's uplink for `seconds`, then cut its power under that load. Returns the JSON result."""
     network = lab.topology.network
-    with observed(lab, keep) as (owners, status):
+    with recording(lab, keep) as (owners, status):
         prober = Prober(lab, interval_us=LOADED_INTERVAL_US, loaded=True)
-        began_ns = catalog.strike(lab, "saturate", "all", direction)
+        started_ns = catalog.inject(lab, "saturate", "all", direction)
         watch_for(lab, owners, seconds)
-        figures, transfers = stability(owners, status), load.transfers(lab, began_ns)
+        figures, transfers = stability(owners, status), load.transfers(lab, started_ns)
         figures["sessions_lost"] = sum(len(session_events(owners, name, "del")) for name in lab.topology.gateways)
-        last = prober.due_now()
+        last = prober.current_seq()
         cut, run = cut_under_load(lab, owners, prober)
         catalog.heal(lab, "saturate", "all")
-    rtt, mbit = round_trips(run.cut(0, last)), round(transfers.size * 8 / seconds / 1e6, 2)
+    rtt, mbit = round_trips(run.subrange(0, last)), round(transfers.size * 8 / seconds / 1e6, 2)
     outage_ms, moved_ms = cut["probe"]["outage_ms"], cut["route_moved_ms"]
     checks = (
         Check(
@@ -144,9 +144,9 @@ def cut_under_load(lab: Lab, owners: OwnerRecorder, prober: Prober) -> tuple[Jso
     BFD's detection time is not measured, because congestion may already have taken the BFD session down.
     """
     changes = owners.route_changes()
-    owner = changes[-1][1] if changes else owners.first
-    first = max(0, prober.due_now() - int(prober.late_after_ms * 1000 / prober.interval_us))
-    t0_ns = catalog.strike(lab, "power-cut", owner)
+    owner = changes[-1][1] if changes else owners.initial_owner
+    first = max(0, prober.current_seq() - int(prober.late_after_ms * 1000 / prober.interval_us))
+    t0_ns = catalog.inject(lab, "power-cut", owner)
     moved_ms = None
     with suppress(TimedOut):  # reported as a missed target, beside the other figures
         moved_ms = control.wait_for(
@@ -159,7 +159,7 @@ def cut_under_load(lab: Lab, owners: OwnerRecorder, prober: Prober) -> tuple[Jso
     lost, regained = (
         max((t for t in session_events(owners, owner, e) if t < t0_ns), default=0) for e in ("del", "new")
     )
-    counts = run.cut(first, len(run.sent_ns)).counts
+    counts = run.subrange(first, len(run.sent_ns)).counts
     return {"probe": report.probe_json(counts), "route_moved_ms": moved_ms, "session_up": regained >= lost}, run
 
 
@@ -168,20 +168,20 @@ def blips(lab: Lab, runs: int, blip_ms: int, keep: bool = False) -> Json:
 
     Each cut starts with a ready standby gateway, when an unwanted move is most likely.
     """
-    (nat_box,) = lab.topology.having(Role.NAT_BOX)
+    (nat_box,) = lab.topology.with_role(Role.NAT_BOX)
     outages = []
-    with observed(lab, keep) as (owners, status):
+    with recording(lab, keep) as (owners, status):
         for number in range(1, runs + 1):
             prober = Prober(lab, interval_us=LOADED_INTERVAL_US)
             prober.wait_until(10)
-            began_ns = catalog.strike(lab, "uplink-cut", nat_box)
-            time.sleep(max(0.0, blip_ms / 1000 - (time.monotonic_ns() - began_ns) / 1e9))
+            started_ns = catalog.inject(lab, "uplink-cut", nat_box)
+            time.sleep(max(0.0, blip_ms / 1000 - (time.monotonic_ns() - started_ns) / 1e9))
             catalog.heal(lab, "uplink-cut", nat_box)
             time.sleep(AFTER_S)
             owner = observe.wait_settled(lab, 2 * demo.READY_TIMEOUT_S)["owner"]
             outages.append(prober.stop().counts.outage_ms)
             moves = len(owners.history_moves())
-            lab.say(f"blip {number} of {runs}: outage {outages[-1]:.0f} ms, owner {owner}, {moves} moves in history")
+            lab.log(f"blip {number} of {runs}: outage {outages[-1]:.0f} ms, owner {owner}, {moves} moves in history")
         figures = stability(owners, status) | {"runs": runs, "blip_ms": blip_ms, "outage_ms": outages}
     detail = f"{runs} of {blip_ms} ms; median outage {median(outages):.0f} ms, worst {max(outages):.0f} ms"
     return record(lab, "blips", figures, [Check("blips cut traffic", min(outages) >= blip_ms / 2, detail)])

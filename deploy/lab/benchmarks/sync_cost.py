@@ -27,16 +27,16 @@ from bgplb_lab.checks import Check
 from bgplb_lab.errors import LabError
 from bgplb_lab.faults.services import processes_in
 from bgplb_lab.lab import Lab, new_lab_id
-from bgplb_lab.options import JsonOption, KeepOption, NewIdOption, say
-from bgplb_lab.topology import FABRIC, LAN, Machine, Port, Role, Topology
+from bgplb_lab.options import JsonOption, KeepOption, NewIdOption, print_progress
+from bgplb_lab.topology import FABRIC, LAN, Host, Port, Role, Topology
 from rich.table import Table
 
-from dataplane.conntrack.control import SYSCTLS, WANTED, Sharing
+from dataplane.conntrack.control import CONFIG_FILE, SYSCTLS, SyncConfig
 from dataplane.conntrack.identity import TlsIdentity
 from dataplane.wireguard.keys import ensure_private_key
 from fsm.records import SyncPeer
 
-CPU_TARGET, RESYNC_TARGET_S, COMPLETE = 1.5, 5.0, 0.99
+CPU_TARGET, RESYNC_TARGET_S, MIN_REPLICATED = 1.5, 5.0, 0.99
 OWNER, STANDBY, RIVAL = GATEWAYS
 SESSION = traffic.SESSION_ADDRESSES[0]
 KEY = "/var/lib/bgplb/wireguard.key"
@@ -89,12 +89,12 @@ def topology() -> Topology:
     lab = traffic.topology()
     nft = traffic.DNAT.replace(f"{addresses.POD} masquerade", f"{addresses.POD} snat to {SESSION}")
     gateways = {
-        name: Machine(
+        name: Host(
             name,
             Role.ROUTER,
             (Port("lan0", LAN, (f"{address}/24",)),),
             (f"{addresses.POD}/32 via {addresses.WORKER}",),
-            standard.ROUTER | SYSCTLS,
+            standard.ROUTER_SYSCTLS | SYSCTLS,
             nft=nft,
         )
         for name, address in GATEWAYS.items()
@@ -114,7 +114,7 @@ def configure_sync(lab: Lab) -> None:
     pair = (OWNER, STANDBY)
     certificates = {name: TlsIdentity(ensure_private_key(lab.path_in(name, KEY))).certificate for name in pair}
     for host, peer in (pair, pair[::-1]):
-        wanted = Sharing(
+        desired = SyncConfig(
             "lan0",
             GATEWAYS[host],
             session_addresses=(SESSION,),
@@ -124,14 +124,20 @@ def configure_sync(lab: Lab) -> None:
             certificate=certificates[host],
         )
         lab.path_in(host, SYNC_FOLDER).mkdir(parents=True)
-        lab.path_in(host, f"{SYNC_FOLDER}/{WANTED}").write_bytes(msgspec.json.encode(wanted))
+        lab.path_in(host, f"{SYNC_FOLDER}/{CONFIG_FILE}").write_bytes(msgspec.json.encode(desired))
 
 
 def start_sync(lab: Lab, host: str) -> int:
     """Start a host's sync process with the priority that it inherits from the agent, and return its PID."""
     module = "orchestrator.daemon.sharing"
-    niced = ("setsid", "--wait", "nice", "-n", str(standard.FIRST))  # the host applies the value to the whole session
-    lab.inside(host, *niced, lab.programs.python, "-I", "-m", module, SYNC_FOLDER)
+    niced = (
+        "setsid",
+        "--wait",
+        "nice",
+        "-n",
+        str(standard.FAILOVER_NICE),
+    )  # the host applies the value to the whole session
+    lab.run_on(host, *niced, lab.programs.python, "-I", "-m", module, SYNC_FOLDER)
     pids = processes_in(lab.pid(host), Path(lab.programs.python).name[:15])
     return next(pid for pid in pids if module.encode() in Path(f"/proc/{pid}/cmdline").read_bytes())
 
@@ -149,19 +155,19 @@ def cpu_us(pid: int) -> float:
     try:
         tasks = list(Path(f"/proc/{pid}/task").iterdir())
         return sum(int((task / "schedstat").read_text(encoding="ascii").split()[0]) for task in tasks) / 1000
-    except OSError as gone:
-        raise LabError(f"process {pid} ended while its load was measured: see `bgplb lab logs`") from gone
+    except OSError as error:
+        raise LabError(f"process {pid} ended while its load was measured: see `bgplb lab logs`") from error
 
 
 def entries(lab: Lab, host: str) -> int:
     """Count the flows to the service in a host's conntrack table. Listing also makes the kernel reap expired ones."""
-    return lab.inside(host, "conntrack", "-L", "--reply-dst", SESSION).count("\n")
+    return lab.run_on(host, "conntrack", "-L", "--reply-dst", SESSION).count("\n")
 
 
 def set_timeout(lab: Lab, kind: str, seconds: int) -> None:
     """Set on all gateways how long the entry of a finished flow of this kind stays."""
     for host in GATEWAYS:
-        lab.inside(host, "sysctl", "-qw", f"{TIMEOUTS[kind]}={seconds}")
+        lab.run_on(host, "sysctl", "-qw", f"{TIMEOUTS[kind]}={seconds}")
 
 
 def cost(lab: Lab, pids: Mapping[str, tuple[int, int]], kind: str, rate: int, seconds: int) -> Json:
@@ -169,22 +175,22 @@ def cost(lab: Lab, pids: Mapping[str, tuple[int, int]], kind: str, rate: int, se
 
     That includes the table scans and resyncs that take place while the entries wait for their timeout.
     """
-    timeout_s = int(lab.inside(OWNER, "sysctl", "-n", TIMEOUTS[kind]))
-    lab.say(f"{rate} {kind.upper()} flows/s for {seconds} s; their entries then stay for {timeout_s} s")
+    timeout_s = int(lab.run_on(OWNER, "sysctl", "-n", TIMEOUTS[kind]))
+    lab.log(f"{rate} {kind.upper()} flows/s for {seconds} s; their entries then stay for {timeout_s} s")
     before = {pid: cpu_us(pid) for pair in pids.values() for pid in pair}
     flows = traffic.Flows(lab, f"flows-{kind}", kind, rate, seconds).result()
     expired_s = flows["t_ns"] / 1e9 + timeout_s + 1
     time.sleep(1.5)  # conntrackd holds back its last messages for up to a second
-    held = {host: entries(lab, host) for host in (STANDBY, RIVAL, OWNER)}
+    entry_counts = {host: entries(lab, host) for host in (STANDBY, RIVAL, OWNER)}
     time.sleep(max(0.0, expired_s - time.monotonic()))
     for host in GATEWAYS:
         entries(lab, host)
     time.sleep(2.0)  # for the events of the reaped entries
     result: Json = {"flows": kind, "count": flows["started"], "answered": flows["answered"][-1][1]}
-    result |= {"flows_per_s": round(flows["started"] / seconds), "timeout_s": timeout_s, "entries": held[OWNER]}
+    result |= {"flows_per_s": round(flows["started"] / seconds), "timeout_s": timeout_s, "entries": entry_counts[OWNER]}
     for (system, pair), host in zip(pids.items(), (STANDBY, RIVAL), strict=True):
         sender, receiver = (round((cpu_us(pid) - before[pid]) / flows["started"], 1) for pid in pair)
-        result[system] = {"sender_us": sender, "receiver_us": receiver, "replicas": held[host]}
+        result[system] = {"sender_us": sender, "receiver_us": receiver, "replicas": entry_counts[host]}
     ratios = {end: result["bgplb"][f"{end}_us"] / result["conntrackd"][f"{end}_us"] for end in ("sender", "receiver")}
     return result | {"ratio": {end: round(ratio, 3) for end, ratio in ratios.items()}}
 
@@ -196,18 +202,18 @@ def resync(lab: Lab, standby_pid: int, count: int) -> Json:
         recorders.stop_service(lab, host, "conntrackd")
     set_timeout(lab, "udp", 600)
     traffic.Flows(lab, "flows-fill", "udp", FILL_RATE, count / FILL_RATE * 1.01).result()
-    lab.inside(STANDBY, "conntrack", "-F")
-    began = time.monotonic()
+    lab.run_on(STANDBY, "conntrack", "-F")
+    started = time.monotonic()
     start_sync(lab, STANDBY)
     traffic.wait_in_sync(lab, [STANDBY])
-    took_s = round(time.monotonic() - began, 2)
-    return {"wanted": count, "replicas": entries(lab, STANDBY), "entries": entries(lab, OWNER), "seconds": took_s}
+    elapsed_s = round(time.monotonic() - started, 2)
+    return {"wanted": count, "replicas": entries(lab, STANDBY), "entries": entries(lab, OWNER), "seconds": elapsed_s}
 
 
 def bench(lab: Lab, rate: int, seconds: int, timeout_s: int | None, count: int, keep: bool = False) -> Json:
     """Measure the CPU per UDP and per HTTP flow, then a resync of `count` entries, and return the JSON result."""
-    traffic.need("conntrackd", "iperf3", "nginx")
-    with demo.standing(lab, keep):
+    traffic.require_programs("conntrackd", "iperf3", "nginx")
+    with demo.running_lab(lab, keep):
         for kind in TIMEOUTS if timeout_s else ():
             set_timeout(lab, kind, timeout_s or 0)
         configure_sync(lab)
@@ -229,7 +235,7 @@ def checks(costs: list[Json], whole: Json) -> list[Check]:
         for end, ratio in each["ratio"].items():
             found.append(Check(f"{kind} {end}", ratio <= CPU_TARGET, f"{ratio:.2f} x conntrackd, target {CPU_TARGET}"))
         detail = f"bgplb {ours}, conntrackd {theirs} of {each['count']} flows"
-        found.append(Check(f"{kind} replicas", min(ours, theirs) >= COMPLETE * each["count"], detail))
+        found.append(Check(f"{kind} replicas", min(ours, theirs) >= MIN_REPLICATED * each["count"], detail))
     complete = whole["replicas"] == whole["entries"] >= whole["wanted"]
     detail = f"{whole['replicas']} of {whole['entries']} entries in {whole['seconds']} s, target {RESYNC_TARGET_S:g} s"
     if whole["entries"] < whole["wanted"]:
@@ -239,13 +245,13 @@ def checks(costs: list[Json], whole: Json) -> list[Check]:
 
 def table(result: Mapping[str, Any]) -> Table:
     """Render the result of `bench`."""
-    shown = report.numbers("CPU per flow in us", "", "flows/s", "bgplb", "conntrackd", "ratio")
-    for each in result["costs"]:
-        for end, ratio in each["ratio"].items():
-            times = (f"{each[system][f'{end}_us']:.1f}" for system in ("bgplb", "conntrackd"))
-            name = f"{each['flows'].upper()} {end}, timeout {each['timeout_s']} s"
-            shown.add_row(name, str(each["flows_per_s"]), *times, f"{ratio:.2f}")
-    return shown
+    result_table = report.numeric_table("CPU per flow in us", "", "flows/s", "bgplb", "conntrackd", "ratio")
+    for case in result["costs"]:
+        for end, ratio in case["ratio"].items():
+            times = (f"{case[system][f'{end}_us']:.1f}" for system in ("bgplb", "conntrackd"))
+            name = f"{case['flows'].upper()} {end}, timeout {case['timeout_s']} s"
+            result_table.add_row(name, str(case["flows_per_s"]), *times, f"{ratio:.2f}")
+    return result_table
 
 
 def command(
@@ -269,5 +275,5 @@ def command(
     Example:
       bgplb lab bench conntrack --json conntrack.json
     """
-    lab = Lab(lab_id or new_lab_id(), say, topology())
-    traffic.conclude(lambda: bench(lab, rate, seconds, timeout_s, count, keep), table, json_file)
+    lab = Lab(lab_id or new_lab_id(), print_progress, topology())
+    traffic.run_and_report(lambda: bench(lab, rate, seconds, timeout_s, count, keep), table, json_file)

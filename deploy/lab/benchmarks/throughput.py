@@ -14,17 +14,17 @@ from bgplb_lab.benchmarks.traffic import Json
 from bgplb_lab.checks import Check
 from bgplb_lab.errors import LabError
 from bgplb_lab.lab import Lab, new_lab_id
-from bgplb_lab.options import JsonOption, KeepOption, NewIdOption, say
-from bgplb_lab.probes import PROBE_MACHINE
+from bgplb_lab.options import JsonOption, KeepOption, NewIdOption, print_progress
+from bgplb_lab.probes import PROBE_HOST
 from bgplb_lab.recorders import OwnerRecorder
 from rich.table import Table
 
 TARGET = 0.95
-ROUND_S, CONCURRENT = 1, 32
+ROUND_S, CONCURRENCY = 1, 32
 BULK, CONNECTIONS, SYNCED = "bulk TCP (Mbit/s)", "connections/s", "connections/s with sync"
 
 
-class Client:
+class LoadClient:
     """Runs one round of a load generator on the client, and returns the rate that it reached."""
 
     def __init__(self, lab: Lab) -> None:
@@ -34,7 +34,7 @@ class Client:
 
     def _run(self, *argv: object) -> str:
         # Not niced: the host would apply that to the session at a random moment of the round.
-        return self._lab.inside(PROBE_MACHINE, "setsid", "--wait", *map(str, argv))
+        return self._lab.run_on(PROBE_HOST, "setsid", "--wait", *map(str, argv))
 
     def bulk(self, address: str) -> float:
         """Return the Mbit/s that iperf3 receives, in both directions together."""
@@ -48,11 +48,11 @@ class Client:
     def connections(self, address: str) -> float:
         """Return the HTTP requests per second that wrk completes, each on a new connection."""
         url = f"http://{address}:{next(self._http_ports.setdefault(address, cycle(traffic.FLOW_PORTS)))}/"
-        text = self._run("wrk", "-t", 1, "-c", CONCURRENT, "-d", ROUND_S, "-H", "Connection: close", url)
-        found = re.search(r"^Requests/sec:\s+([\d.]+)", text, re.MULTILINE)
-        if found is None or not float(found[1]):
+        text = self._run("wrk", "-t", 1, "-c", CONCURRENCY, "-d", ROUND_S, "-H", "Connection: close", url)
+        match = re.search(r"^Requests/sec:\s+([\d.]+)", text, re.MULTILINE)
+        if match is None or not float(match[1]):
             raise LabError(f"wrk completed no request to {url}: {' '.join(text.split())}")
-        return float(found[1])
+        return float(match[1])
 
 
 def compare(measure: Callable[[str], float], rounds: int) -> Json:
@@ -73,15 +73,15 @@ def compare(measure: Callable[[str], float], rounds: int) -> Json:
 
 def bench(lab: Lab, pools: int, rounds: int, keep: bool = False) -> Json:
     """Compare the paths with one pool and with `pools`, and return the JSON result."""
-    traffic.need("iperf3", "nginx", "wrk")
-    client, cases = Client(lab), []
+    traffic.require_programs("iperf3", "nginx", "wrk")
+    client, cases = LoadClient(lab), []
 
     def case(count: int, name: str, measure: Callable[[str], float]) -> None:
         cases.append({"pools": count, "figure": name, **compare(measure, rounds)})
-        lab.say(f"{_title(cases[-1])}: {cases[-1]['ratio']:.3f} x plain WireGuard")
+        lab.log(f"{_title(cases[-1])}: {cases[-1]['ratio']:.3f} x plain WireGuard")
 
-    with demo.standing(lab, keep):
-        demo.settled_at_owner(lab, "benchmark: traffic goes through this gateway")
+    with demo.running_lab(lab, keep):
+        demo.settle_at_owner(lab, "benchmark: traffic goes through this gateway")
         tunnel = plain_tunnel.connect(lab)
         for address in (addresses.SERVICE, plain_tunnel.SERVICE):
             client.bulk(address)  # for the handshake and path MTU discovery
@@ -89,7 +89,7 @@ def bench(lab: Lab, pools: int, rounds: int, keep: bool = False) -> Json:
         for count in sorted({1, pools}):
             if count > 1:
                 traffic.set_session_addresses(lab, False)
-                scale.accept_many(lab, count - 1, scattered=True)
+                scale.create_pools(lab, count - 1, scattered=True)
             case(count, BULK, client.bulk)
             case(count, CONNECTIONS, client.connections)
             traffic.set_session_addresses(lab, True)
@@ -100,12 +100,12 @@ def bench(lab: Lab, pools: int, rounds: int, keep: bool = False) -> Json:
 
 def checks(cases: list[Json], moves: int) -> list[Check]:
     """Judge the ratios. Conntrack sync has no target here, since the baseline replicates nothing."""
-    judged = [
-        Check(_title(each), each["ratio"] >= TARGET, f"{each['ratio']:.3f} x plain WireGuard, target {TARGET}")
-        for each in cases
-        if each["figure"] != SYNCED
+    results = [
+        Check(_title(case), case["ratio"] >= TARGET, f"{case['ratio']:.3f} x plain WireGuard, target {TARGET}")
+        for case in cases
+        if case["figure"] != SYNCED
     ]
-    return [*judged, Check("changes of owner", moves == 0, f"{moves} under this load, target 0")]
+    return [*results, Check("changes of owner", moves == 0, f"{moves} under this load, target 0")]
 
 
 def _title(case: Mapping[str, Any]) -> str:
@@ -115,12 +115,12 @@ def _title(case: Mapping[str, Any]) -> str:
 def table(result: Mapping[str, Any]) -> Table:
     """Render the result of `bench`."""
     title = f"{result['wireguard']}, MTU {result['mtu']}, medians of {result['rounds']} rounds"
-    shown = report.numbers(title, "figure", "pool", "plain", "ratio", "range")
+    result_table = report.numeric_table(title, "figure", "pool", "plain", "ratio", "range")
     for case in result["cases"]:
         rates = (f"{median(case[path]):.0f}" for path in ("pool", "plain"))
         spread = f"{min(case['ratios']):.2f} to {max(case['ratios']):.2f}"
-        shown.add_row(_title(case), *rates, f"{case['ratio']:.3f}", spread)
-    return shown
+        result_table.add_row(_title(case), *rates, f"{case['ratio']:.3f}", spread)
+    return result_table
 
 
 def command(
@@ -139,5 +139,5 @@ def command(
     Example:
       bgplb lab bench throughput --pools 1000 --json throughput.json
     """
-    lab = Lab(lab_id or new_lab_id(), say, plain_tunnel.added_to(traffic.topology()))
-    traffic.conclude(lambda: bench(lab, pools, rounds, keep), table, json_file)
+    lab = Lab(lab_id or new_lab_id(), print_progress, plain_tunnel.with_plain_path(traffic.topology()))
+    traffic.run_and_report(lambda: bench(lab, pools, rounds, keep), table, json_file)

@@ -14,12 +14,12 @@ from bgplb_lab.addresses import POD, POOL, SERVICE, TCP_PORT
 from bgplb_lab.checks import Check
 from bgplb_lab.errors import MissingPrerequisite
 from bgplb_lab.lab import Lab
-from bgplb_lab.options import check_writable, out, telling_errors, write
-from bgplb_lab.probes import PROBE_MACHINE
-from bgplb_lab.topology import OWN_PROGRAMS, Machine, Service, Topology
+from bgplb_lab.options import check_writable, lab_errors, out, write
+from bgplb_lab.probes import PROBE_HOST
+from bgplb_lab.topology import LOCAL_PROGRAMS, Host, Service, Topology
 from rich.table import Table
 
-from dataplane.conntrack.control import Status, read_status
+from dataplane.conntrack.control import SyncStatus, read_status
 
 Json = dict[str, Any]
 
@@ -53,21 +53,21 @@ add rule ip service in ip daddr {SERVICE} meta l4proto {{ tcp, udp }} th dport {
 """The standard lab's service, with the ports of the servers below."""
 
 
-def need(*programs: str) -> None:
+def require_programs(*programs: str) -> None:
     """Raise MissingPrerequisite unless these programs are installed."""
     if missing := [name for name in programs if shutil.which(name, path=control.SERVICE_PATH) is None]:
         raise MissingPrerequisite(f"programs are missing: {', '.join(missing)}; `make setup-traffic` installs them")
 
 
-def with_servers(worker: Machine) -> Machine:
+def with_servers(worker: Host) -> Host:
     """Return the worker host with iperf3 servers, and with nginx and a UDP echo server on each of FLOW_PORTS."""
-    script = OWN_PROGRAMS.script
+    script = LOCAL_PROGRAMS.script
     servers = (
         Service("nginx", ("nginx", "-e", "stderr", "-c", "/etc/bgplb/nginx.conf")),
         *(Service(f"iperf3-{port}", ("iperf3", "-s", "-i", "0", "-B", POD, "-p", str(port))) for port in IPERF_PORTS),
         *(Service(f"echo-{port}", script("echo", "udp", str(port), POD)) for port in FLOW_PORTS),
     )
-    services = (*worker.services, *(replace(each, nice=LOAD_NICE) for each in servers))
+    services = (*worker.services, *(replace(server, nice=LOAD_NICE) for server in servers))
     return replace(worker, services=services, files={**worker.files, "bgplb/nginx.conf": NGINX})
 
 
@@ -78,7 +78,7 @@ def topology() -> Topology:
     return replace(lab, machines=lab.machines | gateways | {WORKER: with_servers(lab.machines[WORKER])})
 
 
-def sync_status(lab: Lab, gateway: str) -> Status | None:
+def sync_status(lab: Lab, gateway: str) -> SyncStatus | None:
     """Return the status of a gateway's conntrack sync process, or None if it is not running."""
     return read_status(lab.path_in(gateway, SYNC_FOLDER))
 
@@ -87,16 +87,16 @@ def wait_in_sync(lab: Lab, gateways: Sequence[str], timeout_s: float = demo.READ
     """Wait until each of these gateways has its peer's whole conntrack table."""
 
     def in_sync() -> bool | None:
-        found = (sync_status(lab, name) for name in gateways)
-        return all(status is not None and status.whole and status.others for status in found) or None
+        statuses = (sync_status(lab, name) for name in gateways)
+        return all(status is not None and status.whole and status.others for status in statuses) or None
 
     control.wait_for("conntrack sync to be complete", in_sync, timeout_s)
 
 
-def set_session_addresses(lab: Lab, wanted: bool) -> None:
+def set_session_addresses(lab: Lab, enabled: bool) -> None:
     """Give the pool session addresses, and so conntrack sync, or remove them. Returns once gateway gw-a serves it."""
     pool = yaml.safe_load(lab.topology.manifests[f"{POOL}.yaml"])
-    if wanted:
+    if enabled:
         pool["spec"]["sessionAddresses"] = list(SESSION_ADDRESSES)
     draft = lab.disk_folder / "manifests" / ".pool.new"
     draft.write_text(yaml.safe_dump(pool), encoding="utf-8")
@@ -104,11 +104,11 @@ def set_session_addresses(lab: Lab, wanted: bool) -> None:
     gateways = lab.topology.gateways
 
     def applied() -> bool | None:
-        held = f" {SESSION_ADDRESSES[0]}/" in lab.inside(demo.OWNER, "ip", "-4", "address")
-        return (held == wanted and all((sync_status(lab, name) is not None) == wanted for name in gateways)) or None
+        held = f" {SESSION_ADDRESSES[0]}/" in lab.run_on(demo.OWNER, "ip", "-4", "address")
+        return (held == enabled and all((sync_status(lab, name) is not None) == enabled for name in gateways)) or None
 
     control.wait_for("the pool's session addresses to change", applied, demo.READY_TIMEOUT_S, 0.2)
-    if wanted:
+    if enabled:
         wait_in_sync(lab, gateways)
     observe.wait_armed(lab, demo.READY_TIMEOUT_S, demo.OWNER)
 
@@ -116,17 +116,17 @@ def set_session_addresses(lab: Lab, wanted: bool) -> None:
 class Flows:
     """A running `guest/flows.py` on the client, which opens `rate` flows a second towards the service."""
 
-    def __init__(self, lab: Lab, name: str, kind: str, rate: int, seconds: float, kept_rate: int = 0) -> None:
+    def __init__(self, lab: Lab, name: str, kind: str, rate: int, seconds: float, long_lived_rate: int = 0) -> None:
         self._lab, self._name, self._seconds = lab, name, seconds
-        words = (kind, rate, seconds, SERVICE, ",".join(map(str, FLOW_PORTS)), kept_rate, TCP_PORT)
-        argv = ("nice", "-n", str(standard.MEASURING), *lab.programs.script("flows", *map(str, words)))
-        recorders.start_service(lab, PROBE_MACHINE, name, argv)
+        args = (kind, rate, seconds, SERVICE, ",".join(map(str, FLOW_PORTS)), long_lived_rate, TCP_PORT)
+        argv = ("nice", "-n", str(standard.MEASUREMENT_NICE), *lab.programs.script("flows", *map(str, args)))
+        recorders.start_service(lab, PROBE_HOST, name, argv)
 
     def result(self) -> Json:
         """Wait for the generator's end, and return what it printed."""
         return control.wait_for(
-            f"{self._name} on {PROBE_MACHINE} to end",
-            lambda: next(iter(recorders.read_log(self._lab, PROBE_MACHINE, self._name, 0)), None),
+            f"{self._name} on {PROBE_HOST} to end",
+            lambda: next(iter(recorders.read_log(self._lab, PROBE_HOST, self._name, 0)), None),
             self._seconds + demo.MOVE_TIMEOUT_S,
             0.2,
         )
@@ -137,10 +137,12 @@ def document(name: str, figures: Json, checks: Sequence[Check]) -> Json:
     return {"schema": report.SCHEMA, "bench": name, **figures, "checks": [asdict(check) for check in checks]}
 
 
-def conclude(measure: Callable[[], Json], table: Callable[[Mapping[str, Any]], Table], json_file: Path | None) -> None:
+def run_and_report(
+    measure: Callable[[], Json], table: Callable[[Mapping[str, Any]], Table], json_file: Path | None
+) -> None:
     """Run a benchmark, print and save its result, and exit with 1 if a check fails."""
     check_writable(json_file)
-    with telling_errors():
+    with lab_errors():
         result = measure()
     write(json_file, json.dumps(result, indent=2) + "\n")
     out.print(table(result))

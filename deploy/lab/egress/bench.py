@@ -8,26 +8,26 @@ from bgplb_lab import configs, minimal, observe, standard, usermode
 from bgplb_lab.demo import OWNER
 from bgplb_lab.egress import demo as egress
 from bgplb_lab.egress import power_cut, tenants
-from bgplb_lab.egress.demo import SETTLE_S
-from bgplb_lab.egress.workload import CONNECTIONS, working
+from bgplb_lab.egress.demo import SETTLE_TIMEOUT_S
+from bgplb_lab.egress.workload import CONNECTIONS, run_workload
 from bgplb_lab.errors import LabError
 from bgplb_lab.faults import catalog as faults
-from bgplb_lab.lab import Lab, Say
+from bgplb_lab.lab import Lab, LogFn
 from bgplb_lab.probes import INTERVAL_US
-from bgplb_lab.report import medians
-from bgplb_lab.topology import Machine, Profile, Topology
+from bgplb_lab.report import median_table
+from bgplb_lab.topology import Host, Profile, Topology
 from rich.table import Table
 
 SCHEMA = 1
-DRAIN_PROBES, ASK_AT = 10_000, 2_000
+DRAIN_PROBES, MOVE_AT_PROBE = 10_000, 2_000
 """Probes sent around a planned move, and the probe at which the move is requested."""
 LIGHT_LOAD = 5, 10_000
 """Connections per tenant and address, and microseconds between probes, for the guest kernel on real time."""
-LIGHT_DATAGRAM_EVERY_S = 0.2
+LIGHT_DATAGRAM_INTERVAL_S = 0.2
 _SLOW_LEASE = {"ttl_ms": 15_000, "renew_every_ms": 5000, "heartbeat_every_ms": 1000, "stale_after_ms": 8000}
 WATCHED_INTERVALS = 15
 """BFD intervals for which probes continue after a power cut: five times the detection time."""
-RUN_WITHIN_S = 300.0
+RUN_TIMEOUT_S = 300.0
 """Wall-clock limit for one run on the guest kernel."""
 
 
@@ -37,72 +37,77 @@ def light_topology(profile: Profile) -> Topology:
     It has two gateways and slow heartbeats. The daemons get no raised CPU priority, because one that is starting would
     starve the rest.
     """
-    lab = minimal.alone(tenants.joined(standard.topology(standard.Options(profile=profile))))
-    return replace(lab, machines={name: _relaxed(machine) for name, machine in lab.machines.items()})
+    lab = minimal.single_replica(tenants.with_tenants(standard.topology(standard.Options(profile=profile))))
+    return replace(lab, machines={name: _with_slow_lease(host) for name, host in lab.machines.items()})
 
 
-def _relaxed(machine: Machine) -> Machine:
-    files = dict(machine.files)
-    for path, text in machine.files.items():
+def _with_slow_lease(host: Host) -> Host:
+    files = dict(host.files)
+    for path, text in host.files.items():
         if path.endswith(("-agent.yaml", "orchestrator.yaml")):
             files[path] = configs.to_yaml(yaml.safe_load(text) | {"lease": _SLOW_LEASE})
-    services = tuple(replace(each, nice=0) if each.argv[0].endswith("bgplb") else each for each in machine.services)
-    return replace(machine, files=files, services=services)
+    services = tuple(replace(each, nice=0) if each.argv[0].endswith("bgplb") else each for each in host.services)
+    return replace(host, files=files, services=services)
 
 
-def bench(lab: Lab, say: Say, runs: int, light: bool = False) -> dict[str, Any]:
+def bench(lab: Lab, log: LogFn, runs: int, light: bool = False) -> dict[str, Any]:
     """Measure `runs` planned moves and power cuts; with `light`, only power cuts under `LIGHT_LOAD`."""
     lab.up()
-    observe.wait_settled(lab, 3 * SETTLE_S if light else SETTLE_S)
-    say("the pool is active")
+    observe.wait_settled(lab, 3 * SETTLE_TIMEOUT_S if light else SETTLE_TIMEOUT_S)
+    log("the pool is active")
     connections, interval_us = LIGHT_LOAD if light else (CONNECTIONS, INTERVAL_US)
-    done = []
+    results = []
     for number in range(1, runs + 1):
         if light:  # no planned move: the CLI takes too long to start there
-            observe.wait_ready(lab, 3 * SETTLE_S)
-            owner = str(observe.wait_settled(lab, SETTLE_S)["owner"])
-            observe.wait_armed(lab, SETTLE_S, owner)
-            done.append(_cut(lab, owner, connections, interval_us, LIGHT_DATAGRAM_EVERY_S))
+            observe.wait_ready(lab, 3 * SETTLE_TIMEOUT_S)
+            owner = str(observe.wait_settled(lab, SETTLE_TIMEOUT_S)["owner"])
+            observe.wait_armed(lab, SETTLE_TIMEOUT_S, owner)
+            results.append(_cut(lab, owner, connections, interval_us, LIGHT_DATAGRAM_INTERVAL_S))
         else:
             drained = _drain(lab)
-            done.append(_cut(lab, OWNER, connections, interval_us) | drained)
-        say(f"run {number} of {runs}: {summary(done[-1])}")
+            results.append(_cut(lab, OWNER, connections, interval_us) | drained)
+        log(f"run {number} of {runs}: {summary(results[-1])}")
     setup = {"clock": usermode.clock(), "profile": str(lab.topology.profile), "interval_us": interval_us}
-    return {"schema": SCHEMA, "scenario": "bench egress", **setup, "runs": done}
+    return {"schema": SCHEMA, "scenario": "bench egress", **setup, "runs": results}
 
 
 def _drain(lab: Lab) -> dict[str, Any]:
     """Move the egress pool to gateway gw-a under tenant traffic, and count lost probes and surviving connections."""
-    observe.wait_ready(lab, SETTLE_S)
-    if str(observe.wait_settled(lab, SETTLE_S)["owner"]) == OWNER:
+    observe.wait_ready(lab, SETTLE_TIMEOUT_S)
+    if str(observe.wait_settled(lab, SETTLE_TIMEOUT_S)["owner"]) == OWNER:
         other = next(name for name in lab.topology.gateways if name != OWNER)
         egress.move(lab, other)
-        observe.wait_armed(lab, SETTLE_S, other)
-    with working(lab) as finish:
-        prober = power_cut.probing(lab, DRAIN_PROBES)
-        prober.wait_until(ASK_AT)
+        observe.wait_armed(lab, SETTLE_TIMEOUT_S, other)
+    with run_workload(lab) as finish:
+        prober = power_cut.start_prober(lab, DRAIN_PROBES)
+        prober.wait_until(MOVE_AT_PROBE)
         egress.move(lab, OWNER)
         lost = prober.result().counts.lost
         work = finish("planned move", OWNER)
-    observe.wait_armed(lab, SETTLE_S, OWNER)
+    observe.wait_armed(lab, SETTLE_TIMEOUT_S, OWNER)
     return {"drain_lost": lost, "drain_alive": work.alive, "connections": work.connections}
 
 
 def _cut(
-    lab: Lab, owner: str, connections: int, interval_us: int, datagram_every_s: float | None = None
+    lab: Lab, owner: str, connections: int, interval_us: int, datagram_interval_s: float | None = None
 ) -> dict[str, Any]:
     """Cut the serving gateway's power, measure the outage, and restore the power."""
     after_s = max(power_cut.AFTER_S, WATCHED_INTERVALS * lab.topology.profile.interval_ms / 1000)
     cut = power_cut.cut(
-        lab, owner, connections=connections, interval_us=interval_us, after_s=after_s, datagram_every_s=datagram_every_s
+        lab,
+        owner,
+        connections=connections,
+        interval_us=interval_us,
+        after_s=after_s,
+        datagram_interval_s=datagram_interval_s,
     )
     if not any(cut.run.arrived_ns[-10:]):
         raise LabError(f"tenants were still offline {after_s:g} s after {owner}'s power cut")
     faults.heal(lab, "power-cut", owner)
     return {
-        "floor_ms": round(cut.floor_ms, 1),
+        "floor_ms": round(cut.baseline_ms, 1),
         "outage_ms": round(cut.outage_ms, 1),
-        "ratio": round(cut.outage_ms / cut.floor_ms, 3),
+        "ratio": round(cut.outage_ms / cut.baseline_ms, 3),
         "connections": cut.work.connections,
         "alive": cut.work.alive,
         "longest_ms": cut.work.longest_ms,
@@ -123,7 +128,7 @@ def summary(run: dict[str, Any]) -> str:
 def table(document: dict[str, Any]) -> Table:
     """Render the egress benchmark's JSON result as a table of median and worst values."""
     runs = document["runs"]
-    named = {
+    columns = {
         "baseline (ms)": "floor_ms",
         "outage (ms)": "outage_ms",
         "outage / baseline": "ratio",
@@ -134,4 +139,4 @@ def table(document: dict[str, Any]) -> Table:
     }
     interval_ms, clock = document.get("interval_us", INTERVAL_US) / 1000, document.get("clock", "clock unknown")
     title = f"tenants, {len(runs)} runs, a probe each {interval_ms:g} ms ({clock})"
-    return medians(title, {name: [run[key] for run in runs] for name, key in named.items() if key in runs[0]})
+    return median_table(title, {name: [run[key] for run in runs] for name, key in columns.items() if key in runs[0]})

@@ -11,19 +11,19 @@ from typing import Any
 import yaml
 from bgplb_lab import configs, observe
 from bgplb_lab.egress import tenants
-from bgplb_lab.egress.tenants import SHUT_IN
+from bgplb_lab.egress.tenants import ISOLATED_TENANT
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 
-from orchestrator.status.egress_history import merged
+from orchestrator.status.egress_history import merged_history
 
-WITHIN_S, POLL_S = 20.0, 0.25
+TIMEOUT_S, POLL_S = 20.0, 0.25
 DELETED = "deleted"
 FAILOVER = "ActiveHealthy FailureDetected Withdrawn PeerUpdated StandbyAdvertising ActiveHealthy"
 _CONNECT = (
     f"import _socket; s = _socket.socket(); s.settimeout(0.5); print(s.connect_ex({tenants.SERVER, tenants.PORT}))"
 )
-_TABLE = str(1000 + SHUT_IN.number)
+_TABLE = str(1000 + ISOLATED_TENANT.number)
 
 
 def lifecycle(lab: Lab) -> list[dict[str, Any]]:
@@ -31,25 +31,27 @@ def lifecycle(lab: Lab) -> list[dict[str, Any]]:
 
     After each step, the policy's state and the tenant's internet access must be as expected.
     """
-    node, manifest = SHUT_IN.node, lab.disk_folder / "manifests" / "late-policy.yaml"
+    node, manifest = ISOLATED_TENANT.node, lab.disk_folder / "manifests" / "late-policy.yaml"
     config = lab.path_in(node, "/etc/bgplb/node-agent.yaml")
     original = config.read_text()
     detached = yaml.safe_load(original)
-    detached["egress"]["tenants"] = [each for each in detached["egress"]["tenants"] if each["vpc"] != SHUT_IN.name]
+    detached["egress"]["tenants"] = [
+        each for each in detached["egress"]["tenants"] if each["vpc"] != ISOLATED_TENANT.name
+    ]
 
-    manifest.write_text(yaml.safe_dump(tenants.policy(SHUT_IN)))
+    manifest.write_text(yaml.safe_dump(tenants.policy(ISOLATED_TENANT)))
     checks = [_expect(lab, "policy created", "ActiveHealthy", online=True)]
-    lab.batch(node, [f"link del vrf{SHUT_IN.number}"])
+    lab.ip_batch(node, [f"link del vrf{ISOLATED_TENANT.number}"])
     checks.append(_expect(lab, "VRF deleted", "RouteFailed", online=False))
     config.write_text(configs.to_yaml(detached))
     checks.append(_expect(lab, "attachment removed", "Unattached", online=False))
-    routes = json.loads(lab.inside(node, "ip", "-j", "route", "show", "table", "all", "proto", "77"))
+    routes = json.loads(lab.run_on(node, "ip", "-j", "route", "show", "table", "all", "proto", "77"))
     left = [route["dst"] for route in routes if route.get("table") == _TABLE]
     checks.append({"name": "a removed attachment leaves no route", "ok": not left, "detail": ", ".join(left) or "none"})
-    lab.batch(node, tenants.vrf_commands(SHUT_IN))
+    lab.ip_batch(node, tenants.vrf_commands(ISOLATED_TENANT))
     config.write_text(original)
     checks.append(_expect(lab, "attachment added", "ActiveHealthy", online=True))
-    faults.strike(lab, "agent-freeze", node)
+    faults.inject(lab, "agent-freeze", node)
     checks.append(_expect(lab, "node agent frozen", "NodeSilent", online=True))
     manifest.unlink()
     checks.append(_expect(lab, "policy deleted", "Terminating", online=False))  # gateways drop its return route
@@ -57,25 +59,27 @@ def lifecycle(lab: Lab) -> list[dict[str, Any]]:
     return [*checks, _expect(lab, "node agent resumed", DELETED, online=False)]
 
 
-def followed_failover(lab: Lab) -> dict[str, Any]:
+def check_failover_states(lab: Lab) -> dict[str, Any]:
     """Check that every egress policy's history ends with the state sequence of a failover."""
-    dump = observe.replica(lab, {"cmd": "dump", "history": 20})
-    paths = {" ".join(e["to"] for e in merged(each, dump["machines"])[-6:]) for each in dump["policies"]}
+    dump = observe.query_orchestrator(lab, {"cmd": "dump", "history": 20})
+    paths = {" ".join(e["to"] for e in merged_history(policy, dump["machines"])[-6:]) for policy in dump["policies"]}
     return {"name": "policies go through the failover states", "ok": paths == {FAILOVER}, "detail": "; ".join(paths)}
 
 
 def _expect(lab: Lab, step: str, state: str, *, online: bool) -> dict[str, Any]:
     """Check that the test tenant's egress policy reaches `state`, and that its internet access matches `online`."""
-    deadline = time.monotonic() + WITHIN_S
-    while (found := _state(lab))[0] != state and time.monotonic() < deadline:
+    deadline = time.monotonic() + TIMEOUT_S
+    while (current := _state(lab))[0] != state and time.monotonic() < deadline:
         time.sleep(POLL_S)
     time.sleep(POLL_S)  # gateways apply their part independently of the compute node
-    replied = lab.inside(SHUT_IN.name, sys.executable, "-I", "-S", "-c", _CONNECT).strip() == "0"
-    detail = f"{': '.join(filter(None, found))}; the tenant is {'online' if replied else 'offline'}"
-    lab.say(f"{step}: {detail}")
-    return {"name": f"{step}: {state}", "ok": (found[0], replied) == (state, online), "detail": detail}
+    replied = lab.run_on(ISOLATED_TENANT.name, sys.executable, "-I", "-S", "-c", _CONNECT).strip() == "0"
+    detail = f"{': '.join(filter(None, current))}; the tenant is {'online' if replied else 'offline'}"
+    lab.log(f"{step}: {detail}")
+    return {"name": f"{step}: {state}", "ok": (current[0], replied) == (state, online), "detail": detail}
 
 
 def _state(lab: Lab) -> tuple[str, str]:
-    policies = observe.replica(lab, {"cmd": "dump", "history": 0})["policies"]
-    return next(((each["state"], each["message"]) for each in policies if each["vpc"] == SHUT_IN.name), (DELETED, ""))
+    policies = observe.query_orchestrator(lab, {"cmd": "dump", "history": 0})["policies"]
+    return next(
+        ((each["state"], each["message"]) for each in policies if each["vpc"] == ISOLATED_TENANT.name), (DELETED, "")
+    )

@@ -15,8 +15,8 @@ from typing import Any
 import yaml
 from bgplb_lab import addresses, configs
 from bgplb_lab.addresses import GATEWAYS
-from bgplb_lab.standard import MEASURING, OPERATOR_BIRD, QUIET, ROUTER, agent, management
-from bgplb_lab.topology import OWN_PROGRAMS, Auth, Machine, Port, Profile, Programs, Role, Service, Topology
+from bgplb_lab.standard import HOST_SYSCTLS, MEASUREMENT_NICE, OPERATOR_BIRD, ROUTER_SYSCTLS, agent, management
+from bgplb_lab.topology import LOCAL_PROGRAMS, Auth, Host, Port, Profile, Programs, Role, Service, Topology
 
 SEGMENTS = "fcbb:bb00::/32"
 POOL, PREFIXES = "egress-1", ("192.0.2.200/32", "2001:db8:2:ff::1/128")
@@ -24,7 +24,7 @@ LOCATOR = "fcbb:bb00:a1::/48"
 FABRIC_MTU = 1600
 """Tenants' largest packets are of 1500 bytes, and get 40 more."""
 NODE_ASN, ROUTER_ASN = addresses.GATEWAY_ASN, 64520
-OWN, OWN_IPV6 = "10.0.0.2", "fd00::2"
+TENANT_IP, TENANT_IPV6 = "10.0.0.2", "fd00::2"
 """The addresses that every tenant has."""
 SERVER, SERVER_IPV6, PORT = addresses.CLIENT, "2001:db8:51::10", 9000
 """The echo server on the lab's internet."""
@@ -40,36 +40,36 @@ class Tenant:
 
 
 TENANTS = (Tenant("tenant-1", "node-1", 1), Tenant("tenant-2", "node-1", 2), Tenant("tenant-3", "node-2", 1))
-SHUT_IN = Tenant("tenant-4", "node-2", 2)
+ISOLATED_TENANT = Tenant("tenant-4", "node-2", 2)
 """The tenant without a policy."""
-EVERY_TENANT = (*TENANTS, SHUT_IN)
+ALL_TENANTS = (*TENANTS, ISOLATED_TENANT)
 NODES = ("node-1", "node-2")
 ROUTER_NAME = "router-1"
-GATEWAYS_WIRE, NODES_WIRE = "fabric-gw", "fabric-nodes"
+GATEWAYS_BRIDGE, NODES_BRIDGE = "fabric-gw", "fabric-nodes"
 """Bridges on both sides of the router."""
 
 
-def joined(lab: Topology, programs: Programs = OWN_PROGRAMS) -> Topology:
+def with_tenants(topology: Topology, programs: Programs = LOCAL_PROGRAMS) -> Topology:
     """Return the topology with tenants, their compute nodes and an SRv6 fabric that links those to the gateways."""
-    machines = {
-        name: _gateway(machine) if machine.role is Role.GATEWAY else machine for name, machine in lab.machines.items()
-    }
-    client = machines[lab.having(Role.CLIENT)[0]]
+    hosts = {name: _gateway(host) if host.role is Role.GATEWAY else host for name, host in topology.machines.items()}
+    client = hosts[topology.with_role(Role.CLIENT)[0]]
     listening = (SERVER, SERVER_IPV6)
     servers = tuple(
-        Service(f"echo-{kind}", programs.script("echo", kind, str(PORT), *listening), nice=MEASURING)
+        Service(f"echo-{kind}", programs.script("echo", kind, str(PORT), *listening), nice=MEASUREMENT_NICE)
         for kind in ("udp", "tcp")
     )
-    asked = Service("echo-probes", programs.script("echo", "udp", str(addresses.UDP_PORT), *listening), nice=MEASURING)
-    machines[client.name] = replace(client, services=(*client.services, *servers, asked))
-    added = (
-        _router(lab.gateways, lab.profile),
-        *(_node(name, number, programs) for number, name in enumerate(NODES, 1)),
-        *map(_tenant, EVERY_TENANT),
+    probe_echo = Service(
+        "echo-probes", programs.script("echo", "udp", str(addresses.UDP_PORT), *listening), nice=MEASUREMENT_NICE
     )
-    manifests = lab.manifests | {"egress.yaml": yaml.safe_dump_all(_manifests(), sort_keys=False)}
-    every = machines | {machine.name: machine for machine in added}
-    return replace(lab, machines=every, manifests=manifests, pool=POOL, prefixes=PREFIXES)
+    hosts[client.name] = replace(client, services=(*client.services, *servers, probe_echo))
+    added = (
+        _router(topology.gateways, topology.profile),
+        *(_node(name, number, programs) for number, name in enumerate(NODES, 1)),
+        *map(_tenant, ALL_TENANTS),
+    )
+    manifests = topology.manifests | {"egress.yaml": yaml.safe_dump_all(_manifests(), sort_keys=False)}
+    all_hosts = hosts | {host.name: host for host in added}
+    return replace(topology, machines=all_hosts, manifests=manifests, pool=POOL, prefixes=PREFIXES)
 
 
 def _manifests() -> list[dict[str, Any]]:
@@ -106,9 +106,14 @@ def _object(kind: str, metadata: Mapping[str, str], spec: Mapping[str, object]) 
     return {"apiVersion": configs.POOL["apiVersion"], "kind": kind, "metadata": dict(metadata), "spec": dict(spec)}
 
 
-def _fabric(host: int, wide: bool = False) -> Port:
-    """Define an SRv6 fabric interface on the gateways' subnet, or with `wide` on the compute nodes' subnet."""
-    return Port("fab0", NODES_WIRE if wide else GATEWAYS_WIRE, (f"2001:db8:f{int(wide)}::{host:x}/64",), mtu=FABRIC_MTU)
+def _fabric(host: int, node_side: bool = False) -> Port:
+    """Define an SRv6 fabric interface on the gateways' subnet, or with `node_side` on the compute nodes' subnet."""
+    return Port(
+        "fab0",
+        NODES_BRIDGE if node_side else GATEWAYS_BRIDGE,
+        (f"2001:db8:f{int(node_side)}::{host:x}/64",),
+        mtu=FABRIC_MTU,
+    )
 
 
 def _number(gateway: str) -> int:
@@ -121,9 +126,9 @@ def own_locator(gateway: str) -> str:
     return f"fcbb:bb00:e{_number(gateway):x}::/48"
 
 
-def _gateway(machine: Machine) -> Machine:
+def _gateway(gateway: Host) -> Host:
     """Return a copy of a gateway host with an SRv6 fabric interface and an `egress` section in its agent's config."""
-    host = _number(machine.name)
+    host = _number(gateway.name)
     egress = {
         "interface": "fab0",
         "mtu": FABRIC_MTU,
@@ -131,9 +136,9 @@ def _gateway(machine: Machine) -> Machine:
         "address": f"2001:db8:f0::{host:x}",
         "router_asn": ROUTER_ASN,
         "segments": SEGMENTS,
-        "locator": own_locator(machine.name),
+        "locator": own_locator(gateway.name),
     }
-    return replace(machine, ports=(*machine.ports, _fabric(host)), files=_with_egress(machine.files, egress))
+    return replace(gateway, ports=(*gateway.ports, _fabric(host)), files=_with_egress(gateway.files, egress))
 
 
 def _with_egress(files: Mapping[str, str], egress: Mapping[str, object]) -> dict[str, str]:
@@ -141,7 +146,7 @@ def _with_egress(files: Mapping[str, str], egress: Mapping[str, object]) -> dict
     return {**files, path: configs.to_yaml({**yaml.safe_load(files[path]), "egress": dict(egress)})}
 
 
-def _router(gateways: Iterable[str], profile: Profile) -> Machine:
+def _router(gateways: Iterable[str], profile: Profile) -> Host:
     """Define the SRv6 fabric's router, which has static routes to compute nodes and BGP with BFD to the gateways."""
     sessions = "".join(
         f"protocol bgp {name.replace('-', '_')} {{ local 2001:db8:f0::1 as {ROUTER_ASN};"
@@ -157,14 +162,14 @@ def _router(gateways: Iterable[str], profile: Profile) -> Machine:
         "protocol direct { ipv6; }\nprotocol kernel { ipv6 { export where source != RTS_DEVICE; }; }\n"
         f"protocol static nodes {{ ipv6;{nodes} }}\n{sessions}"
     )
-    ports = (_fabric(1), replace(_fabric(1, wide=True), name="fab1"))
-    return Machine(ROUTER_NAME, Role.ROUTER, ports, (), ROUTER, (OPERATOR_BIRD,), files={"bird/bird.conf": text})
+    ports = (_fabric(1), replace(_fabric(1, node_side=True), name="fab1"))
+    return Host(ROUTER_NAME, Role.ROUTER, ports, (), ROUTER_SYSCTLS, (OPERATOR_BIRD,), files={"bird/bird.conf": text})
 
 
-def _node(name: str, number: int, programs: Programs) -> Machine:
+def _node(name: str, number: int, programs: Programs) -> Host:
     """Define a compute node that runs the node agent and has one VRF per tenant."""
-    here = [tenant for tenant in EVERY_TENANT if tenant.node == name]
-    batch = "".join(f"{line}\n" for tenant in here for line in vrf_commands(tenant))
+    local_tenants = [tenant for tenant in ALL_TENANTS if tenant.node == name]
+    batch = "".join(f"{line}\n" for tenant in local_tenants for line in vrf_commands(tenant))
     tenants = [
         {
             "vpc": t.name,
@@ -173,7 +178,7 @@ def _node(name: str, number: int, programs: Programs) -> Machine:
             "vrf": f"vrf{t.number}",
             "table": 1000 + t.number,
         }
-        for t in here
+        for t in local_tenants
     ]
     address = f"10.99.0.{70 + number}"
     egress: dict[str, object] = {
@@ -183,17 +188,17 @@ def _node(name: str, number: int, programs: Programs) -> Machine:
         "segments": SEGMENTS,
     }
     egress |= {"locator": f"fcbb:bb00:c{number}::/48", "tenants": tenants}
-    own = {"name": name, "etcd": configs.etcd(Auth.NONE, None), "lan": {"address": address}}
-    files = _with_egress({"bgplb/node-agent.yaml": configs.to_yaml(own)}, egress) | {"bgplb/tenants": batch}
+    config = {"name": name, "etcd": configs.etcd(Auth.NONE, None), "lan": {"address": address}}
+    files = _with_egress({"bgplb/node-agent.yaml": configs.to_yaml(config)}, egress) | {"bgplb/tenants": batch}
     ports = (
-        replace(_fabric(0, wide=True), addresses=(f"2001:db8:f1::{number:x}c/64",)),
+        replace(_fabric(0, node_side=True), addresses=(f"2001:db8:f1::{number:x}c/64",)),
         management(address),
-        *(Port(f"tenant{t.number}", f"lan-of-{t.name}", ()) for t in here),
+        *(Port(f"tenant{t.number}", f"lan-of-{t.name}", ()) for t in local_tenants),
     )
     networks = Service("tenant-networks", ("ip", "-batch", "/etc/bgplb/tenants"), restart_after_s=None)
-    return Machine(name, Role.COMPUTE, ports, (), ROUTER, (networks, agent("node-agent", programs)), files=files)
+    return Host(name, Role.COMPUTE, ports, (), ROUTER_SYSCTLS, (networks, agent("node-agent", programs)), files=files)
 
 
-def _tenant(tenant: Tenant) -> Machine:
-    port = Port("eth0", f"lan-of-{tenant.name}", (f"{OWN}/24", f"{OWN_IPV6}/64"))
-    return Machine(tenant.name, Role.TENANT, (port,), ("default via 10.0.0.1", "default via fd00::1"), QUIET)
+def _tenant(tenant: Tenant) -> Host:
+    port = Port("eth0", f"lan-of-{tenant.name}", (f"{TENANT_IP}/24", f"{TENANT_IPV6}/64"))
+    return Host(tenant.name, Role.TENANT, (port,), ("default via 10.0.0.1", "default via fd00::1"), HOST_SYSCTLS)

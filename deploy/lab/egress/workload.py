@@ -13,12 +13,12 @@ from bgplb_lab.lab import Lab
 
 CONNECTIONS = 167
 """Connections per tenant and address: 1,002 in total."""
-EVERY_MS, FIRST_PORT = 200, 20_000
+REQUEST_INTERVAL_MS, FIRST_PORT = 200, 20_000
 """The request interval of a connection, and the first source port. Every event reuses the same ports."""
 
 
 @dataclass(frozen=True)
-class Work:
+class WorkloadStats:
     """TCP and UDP statistics of all tenants during one event, such as a power cut or a planned pool move."""
 
     event: str
@@ -39,7 +39,7 @@ class Work:
         return self.connections - self.reset - self.hung
 
 
-def summary(work: Work) -> str:
+def summary(work: WorkloadStats) -> str:
     """Format the surviving connections and lost datagrams of one fault or pool move as a progress line."""
     return (
         f"{work.event}: {work.alive} of {work.connections} connections alive, longest answer {work.longest_ms:.0f} ms; "
@@ -48,20 +48,20 @@ def summary(work: Work) -> str:
 
 
 @contextmanager
-def working(
-    lab: Lab, connections: int = CONNECTIONS, datagram_every_s: float | None = None
-) -> Iterator[Callable[[str, str], Work]]:
+def run_workload(
+    lab: Lab, connections: int = CONNECTIONS, datagram_interval_s: float | None = None
+) -> Iterator[Callable[[str, str], WorkloadStats]]:
     """Run TCP and UDP traffic from the tenants, and yield a function that stops it and returns loss statistics.
 
     Each tenant opens `connections` TCP connections per address family.
     """
-    arguments = map(str, (connections, EVERY_MS, FIRST_PORT, PORT))
+    arguments = map(str, (connections, REQUEST_INTERVAL_MS, FIRST_PORT, PORT))
     script = lab.programs.script("sessions", *arguments, SERVER, SERVER_IPV6)
-    if datagram_every_s is not None:
-        script = ("env", f"DATAGRAM_EVERY_S={datagram_every_s}", *script)
+    if datagram_interval_s is not None:
+        script = ("env", f"DATAGRAM_EVERY_S={datagram_interval_s}", *script)
     running = [
         subprocess.Popen(
-            control.enter(lab.pid(tenant.name), script, whole=True),
+            control.nsenter(lab.pid(tenant.name), script, all_namespaces=True),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -70,14 +70,14 @@ def working(
         for tenant in TENANTS
     ]
 
-    def finish(event: str, owner: str) -> Work:
+    def finish(event: str, owner: str) -> WorkloadStats:
         seen = tuple(sorted(_peers(lab)))
-        results = [json.loads(_ended(process)) for process in running]
-        added = {
-            key: sum(each[key] for each in results) for key in ("connections", "reset", "hung", "datagrams", "lost")
+        results = [json.loads(_final_output(process)) for process in running]
+        totals = {
+            key: sum(result[key] for result in results) for key in ("connections", "reset", "hung", "datagrams", "lost")
         }
-        worst = {key: max(each[key] for each in results) for key in ("longest_ms", "gap_ms")}
-        return Work(event=event, owner=owner, seen=seen, **added, **worst)
+        worst = {key: max(result[key] for result in results) for key in ("longest_ms", "gap_ms")}
+        return WorkloadStats(event=event, owner=owner, seen=seen, **totals, **worst)
 
     try:
         for process in running:
@@ -91,7 +91,7 @@ def working(
             process.wait()
 
 
-def _ended(process: "subprocess.Popen[str]") -> str:
+def _final_output(process: "subprocess.Popen[str]") -> str:
     output, errors = process.communicate("")
     if process.returncode != 0:
         raise LabError(f"a tenant's work ended early: {errors.strip()[-300:]}")
@@ -100,5 +100,5 @@ def _ended(process: "subprocess.Popen[str]") -> str:
 
 def _peers(lab: Lab) -> set[str]:
     """Return the source addresses of the established TCP connections to the lab's internet echo server."""
-    lines = lab.inside("client", "ss", "-Htn", "state", "established", f"sport = :{PORT}").splitlines()
+    lines = lab.run_on("client", "ss", "-Htn", "state", "established", f"sport = :{PORT}").splitlines()
     return {line.split()[-1].rpartition(":")[0].strip("[]").removeprefix("::ffff:") for line in lines}

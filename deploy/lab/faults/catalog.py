@@ -3,75 +3,75 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from bgplb_lab.errors import NotFound, RefusedByState, Usage
+from bgplb_lab.errors import InvalidState, NotFound, UsageError
 from bgplb_lab.faults import clocks, disks, links, load, rules, services
-from bgplb_lab.faults.services import Cure, Strike
+from bgplb_lab.faults.services import HealFn, InjectFn
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import Role, Topology
 
 
 @dataclass(frozen=True)
-class Value:
-    """The values that a fault's argument accepts: a keyword in `words`, or the name of a host with one of `roles`.
+class FaultArgument:
+    """The values that a fault's argument accepts: a keyword in `keywords`, or the name of a host with one of `roles`.
 
     If both are empty, the argument is an integer percentage.
     """
 
     name: str
-    words: tuple[str, ...] = ()
+    keywords: tuple[str, ...] = ()
     roles: tuple[Role, ...] = ()
 
-    def choice(self, topology: Topology) -> tuple[str, ...]:
+    def choices(self, topology: Topology) -> tuple[str, ...]:
         """Return the host names and keywords that this fault argument accepts; empty if it is a percentage."""
-        return (*topology.having(*self.roles), *self.words)
+        return (*topology.with_role(*self.roles), *self.keywords)
 
     def allowed(self, topology: Topology) -> str:
         """Describe the allowed values for an error message."""
-        return ", ".join(self.choice(topology)) or "a whole number from 1 to 100"
+        return ", ".join(self.choices(topology)) or "a whole number from 1 to 100"
 
-    def fits(self, text: str, topology: Topology) -> bool:
+    def accepts(self, text: str, topology: Topology) -> bool:
         """Whether the text is one of the allowed values."""
-        if choice := self.choice(topology):
-            return text in choice
+        if choices := self.choices(topology):
+            return text in choices
         return text.isdecimal() and 1 <= int(text) <= 100
 
 
 @dataclass(frozen=True)
 class Fault:
-    """A fault definition. `teaches` is its description in the help.
+    """A fault definition. `description` is its description in the help.
 
-    `strike` injects it and returns CLOCK_MONOTONIC in ns just before it takes effect. `cure` undoes it, and is None for
+    `inject` injects it and returns CLOCK_MONOTONIC in ns just before it takes effect. `heal` undoes it, and is None for
     a one-off fault from which the daemons must recover themselves. `roles`: the hosts it can target; empty for a
     lab-wide fault. `needs`: the kind of lab it requires, such as one with a rate limit (see `LAB_KINDS`).
     """
 
     name: str
-    teaches: str
-    strike: Strike
-    cure: Cure | None
+    description: str
+    inject: InjectFn
+    heal: HealFn | None
     roles: tuple[Role, ...]
-    value: Value | None = None
+    value: FaultArgument | None = None
     needs: str = ""
 
-    def works_in(self, topology: Topology) -> bool:
+    def is_supported_by(self, topology: Topology) -> bool:
         """Return whether the topology meets this fault's prerequisite, such as a rate-limited uplink."""
         return not self.needs or LAB_KINDS[self.needs](topology)
 
     @property
-    def lasts(self) -> bool:
+    def is_persistent(self) -> bool:
         """Whether the fault persists until it is healed."""
-        return self.cure is not None
+        return self.heal is not None
 
     def targets(self, topology: Topology) -> tuple[str, ...]:
         """Return the valid values of `--on`: host names, or `all`."""
-        return topology.having(*self.roles) if self.roles else ("all",)
+        return topology.with_role(*self.roles) if self.roles else ("all",)
 
 
 RATE_LIMITED, NO_CLUSTER = "a lab with a rate limit", "a lab without Kubernetes"
 REAL_NODES = "a lab with real Kubernetes nodes"
 LAB_KINDS: dict[str, Callable[[Topology], bool]] = {
     RATE_LIMITED: lambda lab: bool(lab.network.rate_mbit),
-    NO_CLUSTER: lambda lab: not lab.having(Role.CONTROL_PLANE),
+    NO_CLUSTER: lambda lab: not lab.with_role(Role.CONTROL_PLANE),
     REAL_NODES: lambda lab: bool(lab.kubelets),
 }
 
@@ -79,44 +79,44 @@ ECHO = ("echo-udp", "echo-tcp")
 ORCHESTRATOR = ("orchestrator",)
 EDGE_AGENT, AGENTS = ("edge-agent",), ("edge-agent", "node-agent")
 ETCD, BIRD = ("etcd",), ("bird",)
-STOP_ETCD, START_ETCD = services.everywhere(Role.ETCD, "etcd")
-STOP_ORCHESTRATORS, START_ORCHESTRATORS = services.everywhere(Role.ORCHESTRATOR, "orchestrator")
+STOP_ETCD, START_ETCD = services.stop_on_all(Role.ETCD, "etcd")
+STOP_ORCHESTRATORS, START_ORCHESTRATORS = services.stop_on_all(Role.ORCHESTRATOR, "orchestrator")
 
 API = ("kube-apiserver",)
-SLOW_API, QUICK_API = services.slow_down(*API)
+SLOW_API, RESTORE_API = services.slow_down(*API)
 
-PLANES = (Role.CONTROL_PLANE,)
+CONTROL_PLANES = (Role.CONTROL_PLANE,)
 MEMBERS, EDGES, GATEWAYS, ORCHESTRATORS = (Role.ETCD,), (Role.EDGE,), (Role.GATEWAY,), (Role.ORCHESTRATOR,)
 WITH_BIRD = (*GATEWAYS, *EDGES)
 WITH_DAEMON = (*WITH_BIRD, *ORCHESTRATORS)
-MANAGED = (*WITH_DAEMON, *MEMBERS, *PLANES)
+MANAGED = (*WITH_DAEMON, *MEMBERS, *CONTROL_PLANES)
 """Roles of the hosts on the management network."""
-ANY_MACHINE = (*MANAGED, *(role for role in Role if role not in (*MANAGED, Role.FABRIC)))
+ANY_HOST = (*MANAGED, *(role for role in Role if role not in (*MANAGED, Role.FABRIC)))
 ON_LAN = (*GATEWAYS, Role.WORKER)
-WAY = Value("direction", ("in", "out"))
-PERCENT = Value("percent")
-JUMP = Value("jump", tuple(clocks.WAYS))
-DISK = Value("disk", disks.WAYS)
-WHICH_EDGE = Value("edge", roles=EDGES)
-PEER = Value("other", tuple(links.GROUPS), MANAGED)
+DIRECTION = FaultArgument("direction", ("in", "out"))
+PERCENT = FaultArgument("percent")
+JUMP = FaultArgument("jump", tuple(clocks.OFFSETS))
+DISK = FaultArgument("disk", disks.MODES)
+WHICH_EDGE = FaultArgument("edge", roles=EDGES)
+PEER = FaultArgument("other", tuple(links.GROUPS), MANAGED)
 
 killer, starter = services.killer, services.starter
 freezer, thawer = services.freezer, services.thawer
 
-EVERY_FAULT = (
+ALL_FAULTS = (
     Fault(
         "power-cut",
         "all links go down, then all processes are killed",
         services.cut_power,
         services.restore_power,
-        ANY_MACHINE,
+        ANY_HOST,
     ),
     Fault(
         "link-cut",
         "all links go down; the host keeps running",
         links.cut_links,
         links.restore_links,
-        ANY_MACHINE,
+        ANY_HOST,
     ),
     Fault("cluster-link-cut", "the cluster LAN link drops everything", links.cut_lan, links.restore_lan, ON_LAN),
     Fault(
@@ -125,7 +125,7 @@ EVERY_FAULT = (
         links.cut_one_way,
         links.restore_one_way,
         WITH_BIRD,
-        WAY,
+        DIRECTION,
     ),
     Fault(
         "edge-link-cut",
@@ -135,8 +135,14 @@ EVERY_FAULT = (
         GATEWAYS,
         WHICH_EDGE,
     ),
-    Fault("loss", "underlay: random loss in both directions", links.lose, links.stop_losing, WITH_BIRD, PERCENT),
-    Fault("narrow-path", "underlay: drop large packets (MTU black hole)", links.narrow, links.widen, WITH_BIRD),
+    Fault("loss", "underlay: random loss in both directions", links.start_loss, links.stop_loss, WITH_BIRD, PERCENT),
+    Fault(
+        "narrow-path",
+        "underlay: drop large packets (MTU black hole)",
+        links.drop_large_packets,
+        links.allow_large_packets,
+        WITH_BIRD,
+    ),
     Fault("nat-remap", "the NAT box flushes mappings and changes ports", links.remap, None, (Role.NAT_BOX,)),
     Fault(
         "wireguard-down",
@@ -145,19 +151,19 @@ EVERY_FAULT = (
         None,
         WITH_BIRD,
     ),
-    Fault("route-flush", "flush bgplb's routes: `ip route flush proto 77`", rules.ROUTES, None, WITH_BIRD),
-    Fault("rule-flush", "flush all policy rules: `ip rule flush`", rules.RULES, None, WITH_BIRD),
+    Fault("route-flush", "flush bgplb's routes: `ip route flush proto 77`", rules.FLUSH_ROUTES, None, WITH_BIRD),
+    Fault("rule-flush", "flush all policy rules: `ip rule flush`", rules.FLUSH_RULES, None, WITH_BIRD),
     Fault(
         "nft-flush",
         "`nft flush ruleset`; heal restores foreign rules",
-        rules.NFTABLES,
+        rules.FLUSH_NFTABLES,
         rules.restore_nftables,
         GATEWAYS,
     ),
     Fault(
         "firewall",
         "a firewall drops new forwarded connections",
-        rules.raise_firewall,
+        rules.add_firewall,
         rules.remove_firewall,
         GATEWAYS,
     ),
@@ -193,9 +199,9 @@ EVERY_FAULT = (
     Fault("etcd-kill", "one etcd member dies (SIGKILL)", killer(ETCD), starter(ETCD), MEMBERS),
     Fault("etcd-freeze", "one etcd member freezes (SIGSTOP)", freezer(ETCD), thawer(ETCD), MEMBERS),
     Fault("etcd-stop", "all etcd members stop", STOP_ETCD, START_ETCD, ()),
-    Fault("api-kill", "the cluster's API server dies (SIGKILL)", killer(API), starter(API), PLANES),
-    Fault("api-freeze", "the API server freezes (SIGSTOP)", freezer(API), thawer(API), PLANES),
-    Fault("api-slow", "the API server answers up to 5 s late", SLOW_API, QUICK_API, PLANES),
+    Fault("api-kill", "the cluster's API server dies (SIGKILL)", killer(API), starter(API), CONTROL_PLANES),
+    Fault("api-freeze", "the API server freezes (SIGSTOP)", freezer(API), thawer(API), CONTROL_PLANES),
+    Fault("api-slow", "the API server answers up to 5 s late", SLOW_API, RESTORE_API, CONTROL_PLANES),
     Fault(
         "clock-jump",
         "the daemons' wall clock jumps by +1h or -1h",
@@ -207,12 +213,14 @@ EVERY_FAULT = (
     Fault(
         "disk",
         "the daemons' disk is slow (0.5 s per fsync) or full",
-        disks.go_bad,
-        disks.mend,
+        disks.degrade,
+        disks.restore,
         WITH_DAEMON,
         DISK,
     ),
-    Fault("partition", "drop management traffic to and from OTHER", links.split, links.join, MANAGED, PEER),
+    Fault(
+        "partition", "drop management traffic to and from OTHER", links.partition, links.heal_partition, MANAGED, PEER
+    ),
     Fault(
         "uplink-cut",
         "a NAT box's uplink drops tunnel and etcd traffic",
@@ -226,7 +234,7 @@ EVERY_FAULT = (
         load.start,
         load.stop,
         (),
-        Value("direction", load.DIRECTIONS),
+        FaultArgument("direction", load.DIRECTIONS),
         RATE_LIMITED,
     ),
     Fault("transit-cut", "the edge's transit link drops everything", links.cut_transit, links.restore_transit, EDGES),
@@ -250,7 +258,7 @@ EVERY_FAULT = (
     ),
     Fault("service-kill", "the pod's servers die (SIGKILL)", killer(ECHO), starter(ECHO), (Role.WORKER,)),
 )
-FAULTS = {fault.name: fault for fault in EVERY_FAULT}
+FAULTS = {fault.name: fault for fault in ALL_FAULTS}
 
 
 def find(name: str, node: str, topology: Topology) -> Fault:
@@ -258,7 +266,7 @@ def find(name: str, node: str, topology: Topology) -> Fault:
     fault = FAULTS.get(name)
     if fault is None:
         raise NotFound(f"no fault {name}; available: {', '.join(FAULTS)}")
-    if not fault.works_in(topology):
+    if not fault.is_supported_by(topology):
         raise NotFound(f"{name} needs {fault.needs}")
     targets = fault.targets(topology)
     if node not in targets:
@@ -271,13 +279,13 @@ def check_value(fault: Fault, node: str, value: str | None, topology: Topology) 
     argument = fault.value
     if argument is None:
         if value is not None:
-            raise Usage(f"{fault.name} takes no value, got {value}")
+            raise UsageError(f"{fault.name} takes no value, got {value}")
         return
-    if value is None or not argument.fits(value, topology):
+    if value is None or not argument.accepts(value, topology):
         given, allowed = value or "nothing", argument.allowed(topology)
-        raise Usage(f"{fault.name} needs a value for {argument.name.upper()}, got {given}; allowed: {allowed}")
+        raise UsageError(f"{fault.name} needs a value for {argument.name.upper()}, got {given}; allowed: {allowed}")
     if value == node:
-        raise Usage(f"{fault.name} needs two different hosts, got {node} twice")
+        raise UsageError(f"{fault.name} needs two different hosts, got {node} twice")
 
 
 def entry(name: str, node: str, value: str | None) -> list[str]:
@@ -290,25 +298,25 @@ def command_line(verb: str, name: str, node: str, value: str | None) -> str:
     return f"bgplb lab {verb} {' '.join(part for part in (name, value) if part)} --on {node}"
 
 
-def strike(lab: Lab, name: str, node: str, value: str | None = None) -> int:
+def inject(lab: Lab, name: str, node: str, value: str | None = None) -> int:
     """Inject a fault and return the timestamp in ns just before it took effect.
 
     Raises RefusedByState if it is already active, and NotFound or Usage for invalid arguments.
     """
     fault = find(name, node, lab.topology)
     check_value(fault, node, value, lab.topology)
-    if not fault.lasts:
-        return fault.strike(lab, node, value)
+    if not fault.is_persistent:
+        return fault.inject(lab, node, value)
     recorded = entry(name, node, value)
     with lab.state() as state:
         if recorded in state["faults"]:
-            raise RefusedByState(f"{name} on {node} is already active: `{command_line('heal', name, node, value)}`")
+            raise InvalidState(f"{name} on {node} is already active: `{command_line('heal', name, node, value)}`")
         # Record it first: healing a fault that never took effect is harmless, but an unrecorded one cannot be healed.
         state["faults"].append(recorded)
-    return fault.strike(lab, node, value)
+    return fault.inject(lab, node, value)
 
 
-def in_force(lab: Lab) -> list[tuple[str, str, str | None]]:
+def active_faults(lab: Lab) -> list[tuple[str, str, str | None]]:
     """Return the active faults as (name, host, value)."""
     with lab.state() as state:
         return [(recorded[0], recorded[1], recorded[2] if len(recorded) > 2 else None) for recorded in state["faults"]]
@@ -317,20 +325,20 @@ def in_force(lab: Lab) -> list[tuple[str, str, str | None]]:
 def heal(lab: Lab, name: str, node: str, value: str | None = None) -> None:
     """Undo a fault; raises RefusedByState if it is not active. `value` may be omitted if that is unambiguous."""
     fault = find(name, node, lab.topology)
-    if fault.cure is None:
-        raise RefusedByState(f"{name} is a one-off fault and needs no healing; the daemons recover by themselves")
-    found = [v for n, m, v in in_force(lab) if (n, m) == (name, node) and value in (None, v)]
-    if not found:
-        raise RefusedByState(f"{name} on {node} is not active")
-    if len(found) > 1:
-        raise RefusedByState(f"{name} on {node} is active with {', '.join(map(str, found))}: specify one")
-    fault.cure(lab, node, found[0])
+    if fault.heal is None:
+        raise InvalidState(f"{name} is a one-off fault and needs no healing; the daemons recover by themselves")
+    values = [v for n, m, v in active_faults(lab) if (n, m) == (name, node) and value in (None, v)]
+    if not values:
+        raise InvalidState(f"{name} on {node} is not active")
+    if len(values) > 1:
+        raise InvalidState(f"{name} on {node} is active with {', '.join(map(str, values))}: specify one")
+    fault.heal(lab, node, values[0])
     with lab.state() as state:
-        state["faults"].remove(entry(name, node, found[0]))
+        state["faults"].remove(entry(name, node, values[0]))
 
 
-def heal_all(lab: Lab, say: Callable[[str], None]) -> None:
+def heal_all(lab: Lab, log: Callable[[str], None]) -> None:
     """Undo all active faults, newest first."""
-    for name, node, value in reversed(in_force(lab)):
-        say(command_line("heal", name, node, value))
+    for name, node, value in reversed(active_faults(lab)):
+        log(command_line("heal", name, node, value))
         heal(lab, name, node, value)

@@ -6,13 +6,13 @@ switched on while they run.
 
 import time
 
-from bgplb_lab.faults.clocks import daemons, start_anew
+from bgplb_lab.faults.clocks import daemons, restart_service
 from bgplb_lab.lab import Lab
 
-WAYS = ("slow", "full")
-WELL = "well"
+MODES = ("slow", "full")
+HEALTHY = "well"
 FOLDER = "/run/lab/disk"
-HAND = f"""\
+SITECUSTOMIZE = f"""\
 import errno, os, time
 _fsync = os.fsync
 
@@ -29,21 +29,21 @@ os.fsync = fsync
 """The sitecustomize.py that installs the fsync wrapper at interpreter startup."""
 
 
-def go_bad(lab: Lab, node: str, value: str | None) -> int:
+def degrade(lab: Lab, node: str, value: str | None) -> int:
     """Restart the host's daemons with the fsync wrapper, then make their disk slow or full."""
     folder = lab.path_in(node, FOLDER)
     folder.mkdir(parents=True, exist_ok=True)
-    (folder / "is").write_text(WELL, encoding="utf-8")
-    (folder / "sitecustomize.py").write_text(HAND, encoding="utf-8")
+    (folder / "is").write_text(HEALTHY, encoding="utf-8")
+    (folder / "sitecustomize.py").write_text(SITECUSTOMIZE, encoding="utf-8")
     for service in daemons(lab, node):
-        start_anew(lab, node, service, ("env", f"PYTHONPATH={FOLDER}", *service.command))
+        restart_service(lab, node, service, ("env", f"PYTHONPATH={FOLDER}", *service.command))
     stamp_ns = time.monotonic_ns()
     (folder / "is").write_text(value or "", encoding="utf-8")
     return stamp_ns
 
 
-def mend(lab: Lab, node: str, value: str | None) -> None:
+def restore(lab: Lab, node: str, value: str | None) -> None:
     """End a host's slow or full disk fault, then restart its daemons without the fsync wrapper."""
-    (lab.path_in(node, FOLDER) / "is").write_text(WELL, encoding="utf-8")
+    (lab.path_in(node, FOLDER) / "is").write_text(HEALTHY, encoding="utf-8")
     for service in daemons(lab, node):
-        start_anew(lab, node, service, service.command)
+        restart_service(lab, node, service, service.command)

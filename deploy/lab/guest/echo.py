@@ -8,11 +8,11 @@ import sys
 import time
 
 SO_RCVBUFFORCE = 33  # socket(7); lets root exceed rmem_max
-ROOM_BYTES = 1 << 22
+RCVBUF_BYTES = 1 << 22
 """Receive buffer for several seconds of requests, so that a scheduling stall does not look like packet loss."""
 WHO = b"who"
 """This datagram is answered with the source address that the server sees."""
-AT_ONCE, PAUSE_S = 16, 0.001
+BURST_SIZE, PAUSE_S = 16, 0.001
 """Replies per burst, and the pause between bursts.
 
 Hundreds are pending after a stall, and the socket of wireguard-go 0.0.20220316 buffers only about 270.
@@ -29,16 +29,16 @@ def echo_udp(addresses: list[str], port: int) -> None:
     with selectors.DefaultSelector() as selector:
         for address in addresses:
             server = socket.socket(family_of(address), socket.SOCK_DGRAM)
-            server.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, ROOM_BYTES)
+            server.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, RCVBUF_BYTES)
             server.bind((address, port))
             server.setblocking(False)
             selector.register(server, selectors.EVENT_READ)
         while True:
             for key, _ in selector.select():
-                answer(key.fileobj)  # type: ignore[arg-type]
+                echo_pending(key.fileobj)  # type: ignore[arg-type]
 
 
-def answer(server: socket.socket) -> None:
+def echo_pending(server: socket.socket) -> None:
     """Echo all pending datagrams, paced so that the tunnel does not drop them."""
     for number in itertools.count(1):
         try:
@@ -47,10 +47,10 @@ def answer(server: socket.socket) -> None:
             return
         try:
             server.sendto(sender[0].encode() if data == WHO else data, sender)
-        except OSError as lost:
+        except OSError as error:
             # No return route at the moment; the client correctly counts a loss.
-            print(f"cannot reply to {sender}: {lost}", flush=True)
-        if number % AT_ONCE == 0:
+            print(f"cannot reply to {sender}: {error}", flush=True)
+        if number % BURST_SIZE == 0:
             time.sleep(PAUSE_S)
 
 

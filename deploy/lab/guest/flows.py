@@ -22,8 +22,8 @@ from dataclasses import dataclass
 
 SOURCE_PORTS = range(1024, 32_000)
 """Used in turn, so that each flow is new to conntrack. They lie below the kernel's ephemeral ports."""
-TICK_S, SAMPLE_S, GIVE_UP_S, ASK_EVERY_S, GRACE_S = 0.002, 0.1, 0.9, 2.0, 5.0
-"""GIVE_UP_S is below TCP's first retransmission, so an outage is not followed by a burst of old flows."""
+TICK_S, SAMPLE_S, FLOW_TIMEOUT_S, REQUEST_INTERVAL_S, GRACE_S = 0.002, 0.1, 0.9, 2.0, 5.0
+"""FLOW_TIMEOUT_S is below TCP's first retransmission, so an outage is not followed by a burst of old flows."""
 BURST = 64
 """The most flows per pass. After a stall, replies are read in between."""
 RESET = struct.pack("ii", 1, 0)
@@ -41,38 +41,38 @@ class ShortFlows:
 
     def start(self, now: float) -> None:
         """Open the next flow. One that fails locally counts as started and is never answered."""
-        turn, target = divmod(self.started, len(self.targets))
+        cycle, target = divmod(self.started, len(self.targets))
         self.started += 1
         udp = self.kind == "udp"
-        one = socket.socket(socket.AF_INET, (socket.SOCK_DGRAM if udp else socket.SOCK_STREAM) | socket.SOCK_NONBLOCK)
+        sock = socket.socket(socket.AF_INET, (socket.SOCK_DGRAM if udp else socket.SOCK_STREAM) | socket.SOCK_NONBLOCK)
         try:
-            one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            one.bind(("", SOURCE_PORTS[turn % len(SOURCE_PORTS)]))
-            one.connect_ex(self.targets[target])
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.bind(("", SOURCE_PORTS[cycle % len(SOURCE_PORTS)]))
+            sock.connect_ex(self.targets[target])
             if udp:
-                one.send(b"?")
+                sock.send(b"?")
         except OSError:
-            one.close()
+            sock.close()
             return
-        self.waiting[one.fileno()] = one
-        self.deadlines.append((now + GIVE_UP_S, one))
-        self.poll.register(one, select.EPOLLIN if udp else select.EPOLLOUT)
+        self.waiting[sock.fileno()] = sock
+        self.deadlines.append((now + FLOW_TIMEOUT_S, sock))
+        self.poll.register(sock, select.EPOLLIN if udp else select.EPOLLOUT)
 
     def advance(self, descriptor: int, events: int) -> None:
         """Handle a poll event of a waiting flow."""
-        one = self.waiting[descriptor]
+        sock = self.waiting[descriptor]
         try:
             if events & select.EPOLLERR:
                 pass
             elif self.kind == "tcp":
-                one.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
                 self.answered += 1
             elif events & select.EPOLLOUT:
-                one.send(REQUEST)
-                self.poll.modify(one, select.EPOLLRDHUP)
+                sock.send(REQUEST)
+                self.poll.modify(sock, select.EPOLLRDHUP)
                 return
             else:
-                self.answered += bool(one.recv(4096))
+                self.answered += bool(sock.recv(4096))
         except OSError:
             pass
         self.waiting.pop(descriptor).close()
@@ -85,7 +85,7 @@ class ShortFlows:
 
 
 @dataclass
-class Kept:
+class LongLivedConnection:
     """A connection that stays open."""
 
     socket: socket.socket
@@ -94,67 +94,67 @@ class Kept:
     broken: bool = False
 
 
-class KeptConnections:
+class LongLivedConnections:
     """Connections to an echo server that stay open until the end."""
 
     def __init__(self, poll: select.epoll, target: tuple[str, int]) -> None:
         self.poll, self.target = poll, target
-        self.all: dict[int, Kept] = {}
-        self.due: deque[tuple[float, Kept]] = deque()
+        self.all: dict[int, LongLivedConnection] = {}
+        self.due: deque[tuple[float, LongLivedConnection]] = deque()
 
     def start(self) -> None:
         """Open another connection."""
-        one = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-        one.connect_ex(self.target)
-        self.all[one.fileno()] = Kept(one)
-        self.poll.register(one, select.EPOLLOUT)
+        sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        sock.connect_ex(self.target)
+        self.all[sock.fileno()] = LongLivedConnection(sock)
+        self.poll.register(sock, select.EPOLLOUT)
 
     def advance(self, descriptor: int, events: int, now: float) -> None:
         """Handle a poll event: send the first request once connected, or read an echo."""
-        kept = self.all[descriptor]
+        connection = self.all[descriptor]
         if events == select.EPOLLOUT:
             self.poll.modify(descriptor, select.EPOLLIN)
-            self.ask(kept, now)
+            self.send_request(connection, now)
             return
         try:
-            echoed = len(kept.socket.recv(4096))
+            echoed = len(connection.socket.recv(4096))
         except OSError:
             echoed = 0
         if echoed:
-            kept.unanswered -= echoed
-            kept.established_ns = kept.established_ns or time.monotonic_ns()
+            connection.unanswered -= echoed
+            connection.established_ns = connection.established_ns or time.monotonic_ns()
         else:
-            kept.broken = True
+            connection.broken = True
             self.poll.unregister(descriptor)
 
-    def ask(self, kept: Kept, now: float) -> None:
+    def send_request(self, connection: LongLivedConnection, now: float) -> None:
         """Send a request and schedule the next."""
         try:
-            kept.unanswered += kept.socket.send(b"?")
+            connection.unanswered += connection.socket.send(b"?")
         except OSError:
-            kept.broken = True
+            connection.broken = True
         else:
-            self.due.append((now + ASK_EVERY_S, kept))
+            self.due.append((now + REQUEST_INTERVAL_S, connection))
 
-    def ask_due(self, now: float) -> None:
+    def send_due(self, now: float) -> None:
         """Send the requests that are due."""
         while self.due and self.due[0][0] <= now:
-            self.ask(self.due.popleft()[1], now)
+            self.send_request(self.due.popleft()[1], now)
 
     @property
-    def awaited(self) -> bool:
+    def has_pending(self) -> bool:
         """Whether an echo is still expected."""
         return any(each.unanswered and not each.broken for each in self.all.values())
 
 
 def main(arguments: list[str]) -> None:
     """Run the workload and print its result."""
-    kind, rate, seconds, address, ports, kept_rate, echo_port = [*arguments, "0", "0"][:7]
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    kind, rate, seconds, address, ports, long_lived_rate, echo_port = [*arguments, "0", "0"][:7]
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     poll = select.epoll()
     short = ShortFlows(poll, kind, address, [int(port) for port in ports.split(",")])
-    kept = KeptConnections(poll, (address, int(echo_port)))
+    long_lived = LongLivedConnections(poll, (address, int(echo_port)))
     samples: list[tuple[int, int]] = []
 
     def receive(now: float) -> None:
@@ -162,34 +162,34 @@ def main(arguments: list[str]) -> None:
             if descriptor in short.waiting:
                 short.advance(descriptor, events)
             else:
-                kept.advance(descriptor, events, now)
+                long_lived.advance(descriptor, events, now)
         short.expire(now)
 
     print("ready", flush=True)
-    began = time.monotonic()
-    while (elapsed_s := (now := time.monotonic()) - began) < float(seconds):
+    started = time.monotonic()
+    while (elapsed_s := (now := time.monotonic()) - started) < float(seconds):
         if elapsed_s >= len(samples) * SAMPLE_S:
             samples.append((time.monotonic_ns(), short.answered))
         for _ in range(min(BURST, due := int(elapsed_s * int(rate)) - short.started)):
             short.start(now)
-        if len(kept.all) < elapsed_s * int(kept_rate):
-            kept.start()
-        kept.ask_due(now)
+        if len(long_lived.all) < elapsed_s * int(long_lived_rate):
+            long_lived.start()
+        long_lived.send_due(now)
         if due <= BURST:
             time.sleep(TICK_S)
         receive(now)
     # Spread the last requests as before: all at once would overflow the tunnel's queue.
     ended = time.monotonic()
     while (now := time.monotonic()) < ended + GRACE_S:
-        last_round = bool(kept.all) and now < ended + ASK_EVERY_S + SAMPLE_S
+        last_round = bool(long_lived.all) and now < ended + REQUEST_INTERVAL_S + SAMPLE_S
         if last_round:
-            kept.ask_due(now)
-        elif not (short.waiting or kept.awaited):
+            long_lived.send_due(now)
+        elif not (short.waiting or long_lived.has_pending):
             break
         time.sleep(TICK_S)
         receive(now)
     samples.append((time.monotonic_ns(), short.answered))
-    outcomes = [(e.established_ns, not (e.broken or e.unanswered)) for e in kept.all.values() if e.established_ns]
+    outcomes = [(e.established_ns, not (e.broken or e.unanswered)) for e in long_lived.all.values() if e.established_ns]
     result = {"t_ns": time.monotonic_ns(), "started": short.started, "answered": samples, "kept": outcomes}
     print(json.dumps(result), flush=True)
 

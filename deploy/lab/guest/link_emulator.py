@@ -51,7 +51,7 @@ class Direction:
         return self.offsets[0] + fraction * (self.offsets[1] - self.offsets[0])
 
 
-def resolves_address(frame: bytes) -> bool:
+def is_neighbour_discovery(frame: bytes) -> bool:
     """Whether a frame is ARP or neighbour discovery, which on a real path the next router answers without delay."""
     kind = frame[12:14]
     return kind == ARP or (kind == IPV6 and frame[20:21] == ICMPV6 and frame[54:55] in NEIGHBOR_DISCOVERY)
@@ -82,7 +82,7 @@ def main() -> None:
         for tap in readable:
             direction, frames, peer = paths[tap]
             frame = os.read(tap, 65536)
-            if resolves_address(frame):
+            if is_neighbour_discovery(frame):
                 os.write(peer, frame)
             elif (arrival := direction.arrival(now, len(frame))) is not None:
                 frames.append((arrival, peer, frame))

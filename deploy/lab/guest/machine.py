@@ -1,6 +1,6 @@
 """The init of a lab host: creates its namespaces, supervises services, reaps orphans and serves a control socket.
 
-Run as `python -I -S machine.py SPEC`, where SPEC is the JSON from `Lab.machine_spec`. It imports only the standard
+Run as `python -I -S machine.py SPEC`, where SPEC is the JSON from `Lab.host_spec`. It imports only the standard
 library, to keep a lab's roughly fifteen instances small. The launcher prints the init's outer PID and exits once the
 host is ready. SIGKILL to that PID kills all of the host's processes, which is how the lab cuts power.
 """
@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 CONTROL_SOCKET = "/run/lab.sock"
-WEIGH_EVERY_S = 1.0
+AUTOGROUP_INTERVAL_S = 1.0
 HOST_VIEW = "/run/.host"
 
 MNT_DETACH = 2
@@ -33,18 +33,18 @@ SIOCGIFFLAGS, SIOCSIFFLAGS, IFF_UP = 0x8913, 0x8914, 1
 libc = ctypes.CDLL(None, use_errno=True)
 
 
-def checked(result: int, what: str) -> None:
-    """Raise OSError naming `what` if a libc call failed."""
+def check_libc(result: int, operation: str) -> None:
+    """Raise OSError naming `operation` if a libc call failed."""
     if result != 0:
         number = ctypes.get_errno()
-        raise OSError(number, f"{what}: {os.strerror(number)}")
+        raise OSError(number, f"{operation}: {os.strerror(number)}")
 
 
 def mount(source: str, target: str, kind: str | None, flags: int, data: str | None = None) -> None:
     """Mount `source` on `target`; raises OSError naming the target."""
     encoded_kind = kind.encode() if kind else None
     encoded_data = data.encode() if data else None
-    checked(libc.mount(source.encode(), target.encode(), encoded_kind, flags, encoded_data), f"mount on {target}")
+    check_libc(libc.mount(source.encode(), target.encode(), encoded_kind, flags, encoded_data), f"mount on {target}")
 
 
 def release_named_namespaces() -> None:
@@ -53,7 +53,7 @@ def release_named_namespaces() -> None:
         fields, _, kind = line.partition(" - ")
         if kind.startswith("nsfs "):
             target = fields.split()[4]
-            checked(libc.umount2(target.encode(), MNT_DETACH), f"unmount {target}")
+            check_libc(libc.umount2(target.encode(), MNT_DETACH), f"unmount {target}")
 
 
 def private_folder(path: str, own: list[str]) -> None:
@@ -61,11 +61,11 @@ def private_folder(path: str, own: list[str]) -> None:
 
     The lab must not create mount points in the real file system, and some containers forbid overlay mounts.
     """
-    kept = Path(HOST_VIEW + path)
-    kept.mkdir(parents=True)
-    mount(path, str(kept), None, MS_BIND | MS_REC)
+    original = Path(HOST_VIEW + path)
+    original.mkdir(parents=True)
+    mount(path, str(original), None, MS_BIND | MS_REC)
     mount("lab", path, "tmpfs", MS_NOSUID | MS_NODEV, "mode=755")
-    for entry in kept.iterdir():
+    for entry in original.iterdir():
         if entry.name not in own:
             Path(path, entry.name).symlink_to(entry)
     for name in own:
@@ -74,17 +74,17 @@ def private_folder(path: str, own: list[str]) -> None:
 
 def set_up_mounts(spec: dict[str, Any]) -> None:
     """Mount a private /proc, /sys and empty /run, and the bind mounts in `spec`."""
-    checked(libc.mount(b"none", b"/", None, MS_REC | MS_PRIVATE, None), "make all mounts private")
+    check_libc(libc.mount(b"none", b"/", None, MS_REC | MS_PRIVATE, None), "make all mounts private")
     release_named_namespaces()
     mount("proc", "/proc", "proc", MS_NOSUID | MS_NODEV | MS_NOEXEC)
     try:
         mount("sysfs", "/sys", "sysfs", MS_NOSUID | MS_NODEV | MS_NOEXEC)
-    except OSError as refused:
+    except OSError as error:
         # Some containers forbid this mount. It only affects listings of /sys/class/net.
-        print(f"cannot mount a private /sys: {refused}", flush=True)
+        print(f"cannot mount a private /sys: {error}", flush=True)
     mount("lab", "/run", "tmpfs", MS_NOSUID | MS_NODEV, "mode=755")
-    for path, own in spec["private_folders"].items():
-        private_folder(path, own)
+    for path, private in spec["private_folders"].items():
+        private_folder(path, private)
     for source, target in spec["binds"]:
         Path(target).mkdir(parents=True, exist_ok=True)
         mount(source, target, None, MS_BIND | MS_REC)
@@ -104,14 +104,14 @@ def set_links(names: list[str], up: bool) -> int:
     The ioctls are prepared in advance, so the timestamp is accurate to microseconds; running `ip` would not be.
     """
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as handle:
-        wanted = []
+        requests = []
         for name in names:
             request = struct.pack("16sH22x", name.encode(), 0)
             (flags,) = struct.unpack_from("H", fcntl.ioctl(handle, SIOCGIFFLAGS, request), 16)
             flags = flags | IFF_UP if up else flags & ~IFF_UP
-            wanted.append(struct.pack("16sH22x", name.encode(), flags))
+            requests.append(struct.pack("16sH22x", name.encode(), flags))
         stamp_ns = time.monotonic_ns()
-        for request in wanted:
+        for request in requests:
             fcntl.ioctl(handle, SIOCSIFFLAGS, request)
     return stamp_ns
 
@@ -122,7 +122,7 @@ def stat_of(pid: str) -> tuple[int, int]:
     return int(fields[3]), int(fields[16])
 
 
-def weigh_sessions() -> None:
+def set_autogroup_nice() -> None:
     """Give each process session's scheduler autogroup the lowest nice value of its processes, if that is negative.
 
     With autogroups (sched(7)), a process's nice value counts only within its session. Each service has its own session,
@@ -130,15 +130,15 @@ def weigh_sessions() -> None:
     """
     if not Path("/proc/self/autogroup").exists():
         return
-    wanted: dict[int, tuple[int, str]] = {}
+    lowest: dict[int, tuple[int, str]] = {}
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             try:
                 session, nice = stat_of(entry.name)
-                wanted[session] = min(wanted.get(session, (0, "")), (nice, entry.name))
+                lowest[session] = min(lowest.get(session, (0, "")), (nice, entry.name))
             except OSError:
                 continue
-    for nice, pid in wanted.values():
+    for nice, pid in lowest.values():
         if nice < 0:
             try:
                 group = Path(f"/proc/{pid}/autogroup")
@@ -149,7 +149,7 @@ def weigh_sessions() -> None:
 
 
 @dataclass
-class Running:
+class Supervised:
     """A supervised service and its process state. `held` disables automatic restarts."""
 
     name: str
@@ -177,12 +177,12 @@ class Running:
             self.pid = os.posix_spawnp(
                 self.argv[0], self.argv, os.environ, file_actions=actions, setsid=True, setsigdef=defaults
             )
-        except OSError as failed:
+        except OSError as error:
             with Path(self.log).open("a", encoding="utf-8") as log:
-                log.write(f"{self.argv[0]} failed to start: {failed}\n")
-            self.ended(127 << 8)
+                log.write(f"{self.argv[0]} failed to start: {error}\n")
+            self.on_exit(127 << 8)
 
-    def ended(self, status: int) -> None:
+    def on_exit(self, status: int) -> None:
         """Record the exit status and schedule a restart unless the service is held."""
         self.pid = None
         self.exit_status = os.waitstatus_to_exitcode(status)
@@ -199,7 +199,7 @@ class Supervisor:
     """The event loop of PID 1: restarts services, reaps orphans and serves the control socket."""
 
     def __init__(self, spec: dict[str, Any]) -> None:
-        self.services: dict[str, Running] = {}
+        self.services: dict[str, Supervised] = {}
         self.log_folder = spec["log_folder"]
         for service in spec["services"]:
             self.add(service)
@@ -213,21 +213,21 @@ class Supervisor:
         self.selector.register(self.listener, selectors.EVENT_READ)
         self.selector.register(self.wake_read, selectors.EVENT_READ)
 
-    def add(self, service: dict[str, Any]) -> Running:
+    def add(self, service: dict[str, Any]) -> Supervised:
         """Register a service without starting it."""
         name = service["name"]
         if name in self.services and self.services[name].pid is not None:
             raise ValueError(f"service {name} is already running")
-        running = Running(name, service["argv"], service["restart_after_s"], f"{self.log_folder}/{name}.log")
+        running = Supervised(name, service["argv"], service["restart_after_s"], f"{self.log_folder}/{name}.log")
         self.services[name] = running
         return running
 
     def run(self) -> None:
         """Answer control commands, reap children and restart exited services until killed."""
         while True:
-            weigh_sessions()
+            set_autogroup_nice()
             due = [service.start_at for service in self.services.values() if service.start_at is not None]
-            timeout = max(0.0, min([*due, time.monotonic() + WEIGH_EVERY_S]) - time.monotonic())
+            timeout = max(0.0, min([*due, time.monotonic() + AUTOGROUP_INTERVAL_S]) - time.monotonic())
             for key, _ in self.selector.select(timeout):
                 if key.fileobj is self.listener:
                     self.serve_one()
@@ -250,7 +250,7 @@ class Supervisor:
                 return
             for service in self.services.values():
                 if service.pid == pid:
-                    service.ended(status)
+                    service.on_exit(status)
 
     def serve_one(self) -> None:
         """Accept a connection, read one JSON command and write one JSON reply."""
@@ -259,13 +259,13 @@ class Supervisor:
             connection.settimeout(2.0)
             try:
                 line = connection.makefile("rb").readline(1 << 16)
-                answer: dict[str, Any] = {"ok": True, **self.command(json.loads(line))}
-            except (KeyError, ValueError, OSError) as refused:
-                answer = {"ok": False, "error": f"{type(refused).__name__}: {refused}"}
+                response: dict[str, Any] = {"ok": True, **self.command(json.loads(line))}
+            except (KeyError, ValueError, OSError) as error:
+                response = {"ok": False, "error": f"{type(error).__name__}: {error}"}
             try:
-                connection.sendall(json.dumps(answer).encode() + b"\n")
-            except OSError as gone:
-                print(f"the client disconnected: {gone}", flush=True)
+                connection.sendall(json.dumps(response).encode() + b"\n")
+            except OSError as disconnect:
+                print(f"the client disconnected: {disconnect}", flush=True)
 
     def command(self, request: dict[str, Any]) -> dict[str, Any]:
         """Execute a control socket request; raises KeyError for an unknown service, ValueError for an unknown verb."""
@@ -297,7 +297,7 @@ class Supervisor:
         return self.state(service)
 
     @staticmethod
-    def state(service: Running) -> dict[str, Any]:
+    def state(service: Supervised) -> dict[str, Any]:
         """Return a service's status. The PID is that in the host's own namespace."""
         return {
             "name": service.name,
@@ -308,7 +308,7 @@ class Supervisor:
         }
 
 
-def become_machine(spec: dict[str, Any], ready: int) -> None:
+def run_init(spec: dict[str, Any], ready: int) -> None:
     """Run as the host's PID 1: set it up, signal readiness on the pipe `ready`, then supervise until killed."""
     os.setsid()
     os.chdir("/")
@@ -337,12 +337,12 @@ def main() -> int:
     """Boot the host described by the spec file argument. Returns 0 once it is ready, 1 on failure."""
     spec = json.loads(Path(sys.argv[1]).read_text(encoding="utf-8"))
     flags = CLONE_NEWNS | CLONE_NEWUTS | CLONE_NEWIPC | CLONE_NEWPID | CLONE_NEWNET
-    checked(libc.unshare(flags), "create namespaces (needs root)")
+    check_libc(libc.unshare(flags), "create namespaces (needs root)")
     ready_read, ready_write = os.pipe()
     pid = os.fork()
     if pid == 0:
         os.close(ready_read)
-        become_machine(spec, ready_write)
+        run_init(spec, ready_write)
         return 1
     os.close(ready_write)
     if os.read(ready_read, 16) != b"ready":

@@ -26,7 +26,7 @@ from pathlib import Path
 LEAD_NS = 50_000_000
 GRACE_S = 0.5
 SO_RCVBUFFORCE = 33  # socket(7); lets root exceed rmem_max
-ROOM_BYTES = 1 << 22
+RCVBUF_BYTES = 1 << 22
 """Receive buffer for several seconds of replies, in case the receiver stalls."""
 PAYLOAD = struct.Struct("!QQ")
 
@@ -40,7 +40,7 @@ def stop(number: int, frame: object) -> None:
     raise Stop
 
 
-def write_whole(path: str, data: bytes) -> None:
+def write_atomic(path: str, data: bytes) -> None:
     """Write a file atomically."""
     Path(path + ".new").write_bytes(data)
     Path(path + ".new").replace(path)
@@ -48,8 +48,8 @@ def write_whole(path: str, data: bytes) -> None:
 
 def receive(connection: socket.socket, nonce: int, addresses: int, parent: int, out: str) -> None:
     """Timestamp replies until SIGTERM or the sender's exit, then save them to the file `out` + ".answers"."""
-    answers = array.array("q")
-    append, unpack, now, read = answers.append, PAYLOAD.unpack, time.monotonic_ns, connection.recv
+    replies = array.array("q")
+    append, unpack, now, read = replies.append, PAYLOAD.unpack, time.monotonic_ns, connection.recv
     connection.settimeout(1.0)
     signal.signal(signal.SIGTERM, stop)
     try:
@@ -67,7 +67,7 @@ def receive(connection: socket.socket, nonce: int, addresses: int, parent: int, 
                     append(stamp_ns)
     except Stop:
         pass
-    write_whole(out + ".answers", answers.tobytes()[: len(answers) // 3 * 24])
+    write_atomic(out + ".answers", replies.tobytes()[: len(replies) // 3 * 24])
 
 
 def send(
@@ -75,13 +75,13 @@ def send(
 ) -> None:
     """Send probe i at start + i x interval, overdue ones immediately, until `count` or SIGTERM."""
     stamps = array.array("q")
-    numbered = [(nonce + place, target) for place, target in enumerate(targets)]
+    numbered = [(nonce + index, target) for index, target in enumerate(targets)]
     append, pack, now, sleep, put = stamps.append, PAYLOAD.pack, time.monotonic_ns, time.sleep, connection.sendto
     # Use a flag: an exception between timestamp and send would make that probe look lost.
     stopping: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, frame: stopping.append(number))
     start_ns = now() + LEAD_NS
-    write_whole(out + ".start", str(start_ns).encode())
+    write_atomic(out + ".start", str(start_ns).encode())
     number = 0
     while not stopping and (number < count or count == 0):
         wait_ns = start_ns + number * interval_ns - now()
@@ -93,7 +93,7 @@ def send(
                 put(pack(number, run), target)
         number += 1
     time.sleep(GRACE_S + float(os.environ.get("PATH_DELAY_S", "0")))
-    write_whole(out + ".sent", stamps.tobytes())
+    write_atomic(out + ".sent", stamps.tobytes())
 
 
 def main() -> None:
@@ -105,7 +105,7 @@ def main() -> None:
     # One socket serves both families through IPv4-mapped addresses (RFC 4291 section 2.5.5.2).
     with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as connection:
         connection.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        connection.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, ROOM_BYTES)
+        connection.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, RCVBUF_BYTES)
         connection.bind(("::", 0))
         parent = os.getpid()
         receiver = os.fork()

@@ -30,7 +30,7 @@ RTM_NEWROUTE, RTM_DELROUTE, RTM_NEWNEXTHOP = 24, 25, 104
 RTA_DST, RTA_OIF, RTA_TABLE, RTA_NH_ID = 1, 4, 15, 30
 SO_ATTACH_FILTER, SO_RCVBUFFORCE = 26, 33
 QUIET_S = 0.1
-LONGEST_NS = 2_000_000_000
+MAX_BURST_NS = 2_000_000_000
 HEADER, ROUTE, ATTRIBUTE = struct.Struct("=IHHII"), struct.Struct("=BBBBBBBBI"), struct.Struct("=HH")
 
 
@@ -42,13 +42,13 @@ def route_changes(data: bytes) -> Iterator[dict[str, Any]]:
         if length < HEADER.size:
             return
         if kind in (RTM_NEWROUTE, RTM_DELROUTE):
-            yield one_route(kind, data[offset + HEADER.size : offset + length])
+            yield parse_route(kind, data[offset + HEADER.size : offset + length])
         elif kind == RTM_NEWNEXTHOP:  # its first attribute is the id
             yield {"event": "nexthop", "id": struct.unpack_from("=I", data, offset + HEADER.size + 12)[0]}
         offset += (length + 3) & ~3
 
 
-def one_route(kind: int, body: bytes) -> dict[str, Any]:
+def parse_route(kind: int, body: bytes) -> dict[str, Any]:
     """Parse one RTM_NEWROUTE or RTM_DELROUTE message."""
     family, dst_bits, _, _, table, *_ = ROUTE.unpack_from(body)
     attributes: dict[int, bytes] = {}
@@ -59,8 +59,8 @@ def one_route(kind: int, body: bytes) -> dict[str, Any]:
             break
         attributes[name] = body[offset + ATTRIBUTE.size : offset + length]
         offset += (length + 3) & ~3
-    nothing = bytes(4 if family == socket.AF_INET else 16)
-    address = socket.inet_ntop(family, attributes.get(RTA_DST, nothing))
+    unspecified = bytes(4 if family == socket.AF_INET else 16)
+    address = socket.inet_ntop(family, attributes.get(RTA_DST, unspecified))
     return {
         "event": "new" if kind == RTM_NEWROUTE else "del",
         "table": int.from_bytes(attributes[RTA_TABLE], sys.byteorder) if RTA_TABLE in attributes else table,
@@ -85,9 +85,9 @@ def main() -> None:
         out.write('{"event": "listening"}\n')
         while True:
             # Timestamp a whole burst before writing it, so that logging does not distort the measurement.
-            hasten(True)
-            changes = burst(listener, sparse)
-            hasten(False)
+            set_realtime(True)
+            changes = read_burst(listener, sparse)
+            set_realtime(False)
             for stamp_ns, data in changes:
                 if data is None:
                     out.write('{"event": "overrun"}\n')
@@ -114,7 +114,7 @@ def attach_sparse(listener: socket.socket, deletions: bool) -> None:
     listener.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", len(steps), ctypes.addressof(program)))
 
 
-def hasten(on: bool) -> None:
+def set_realtime(on: bool) -> None:
     """Switch real-time scheduling on or off; a late timestamp would look like a slow failover.
 
     Does nothing where that is not permitted (RT group scheduling, no CAP_SYS_NICE).
@@ -124,29 +124,29 @@ def hasten(on: bool) -> None:
         os.sched_setscheduler(0, policy, os.sched_param(os.sched_get_priority_min(policy)))
 
 
-def burst(listener: socket.socket, sparse: bool = False) -> list[tuple[int, bytes | None]]:
-    """Read (timestamp, data) until netlink is idle for QUIET_S, or for LONGEST_NS at most. None marks an overrun."""
-    found: list[tuple[int, bytes | None]] = []
+def read_burst(listener: socket.socket, sparse: bool = False) -> list[tuple[int, bytes | None]]:
+    """Read (timestamp, data) until netlink is idle for QUIET_S, or for MAX_BURST_NS at most. None marks an overrun."""
+    messages: list[tuple[int, bytes | None]] = []
     listener.settimeout(None)
     end_ns = 0
     while True:
         try:
             data = listener.recv(1 << 16)
         except TimeoutError:
-            return found
-        except OSError as failed:
-            if failed.errno != errno.ENOBUFS:
+            return messages
+        except OSError as error:
+            if error.errno != errno.ENOBUFS:
                 raise
-            found.append((time.monotonic_ns(), None))
+            messages.append((time.monotonic_ns(), None))
             continue
         now_ns = time.monotonic_ns()
-        found.append((now_ns, data))
+        messages.append((now_ns, data))
         if sparse and HEADER.unpack_from(data)[1] == RTM_DELROUTE:
             attach_sparse(listener, deletions=False)
             sparse = False
-        end_ns = end_ns or now_ns + LONGEST_NS
+        end_ns = end_ns or now_ns + MAX_BURST_NS
         if now_ns >= end_ns:
-            return found  # messages keep arriving
+            return messages  # messages keep arriving
         listener.settimeout(QUIET_S)
 
 

@@ -11,13 +11,13 @@ import time
 
 def main() -> int:
     """Alternate SIGSTOP and SIGCONT until the target exits."""
-    pid, still_s, moving_s = int(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3])
+    pid, frozen_s, running_s = int(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3])
     try:
         while True:
             os.kill(pid, signal.SIGSTOP)
-            time.sleep(still_s)
+            time.sleep(frozen_s)
             os.kill(pid, signal.SIGCONT)
-            time.sleep(moving_s)
+            time.sleep(running_s)
     except ProcessLookupError:
         return 0
 

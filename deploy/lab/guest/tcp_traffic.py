@@ -16,9 +16,9 @@ from threading import Thread
 
 BLOCK = bytes(65536)
 TRANSFERS = 2
-STALLED_S = 10.0
+STALL_TIMEOUT_S = 10.0
 """A transfer without progress for this long is broken."""
-CONNECT_EVERY_S, CONNECT_TIMEOUT_S = 0.5, 3.0
+CONNECT_INTERVAL_S, CONNECT_TIMEOUT_S = 0.5, 3.0
 LIFETIME_S = 3600
 
 
@@ -34,10 +34,10 @@ def spawn(job: Callable[..., None], *arguments: object) -> None:
 
 def cubic_socket() -> socket.socket:
     """Return a TCP socket that uses CUBIC, which fills queues. The host's default may be BBR, which does not."""
-    made = socket.socket()
-    made.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"cubic")
-    made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, len(BLOCK))
-    return made
+    sock = socket.socket()
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"cubic")
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, len(BLOCK))
+    return sock
 
 
 def transfer_block(connection: socket.socket, sending: bool) -> int:
@@ -53,7 +53,7 @@ def serve(address: str, port: int) -> None:
 
     def handle(connection: socket.socket) -> None:
         with connection, suppress(OSError):  # the client reports broken transfers
-            connection.settimeout(STALLED_S)
+            connection.settimeout(STALL_TIMEOUT_S)
             sending = connection.recv(1) == b"u"
             while True:
                 transfer_block(connection, sending)
@@ -71,7 +71,7 @@ def transfer(address: str, port: int, direction: str) -> None:
     while True:
         try:
             with cubic_socket() as connection:
-                connection.settimeout(STALLED_S)
+                connection.settimeout(STALL_TIMEOUT_S)
                 connection.connect((address, port))
                 connection.sendall(direction[0].encode())
                 while True:
@@ -81,12 +81,12 @@ def transfer(address: str, port: int, direction: str) -> None:
                     log(bytes=size)
         except OSError as error:
             log(broken=str(error))
-            time.sleep(CONNECT_EVERY_S)
+            time.sleep(CONNECT_INTERVAL_S)
 
 
 def connect(addresses: list[str], port: int) -> None:
     """Log whether a new connection to each address echoes a byte."""
-    began_ns, ok = time.monotonic_ns(), True
+    started_ns, ok = time.monotonic_ns(), True
     try:
         for address in addresses:
             with socket.create_connection((address, port), CONNECT_TIMEOUT_S) as connection:
@@ -94,7 +94,7 @@ def connect(addresses: list[str], port: int) -> None:
                 transfer_block(connection, sending=False)
     except OSError:
         ok = False
-    log(t_ns=began_ns, ok=ok)
+    log(t_ns=started_ns, ok=ok)
 
 
 def main() -> None:
@@ -103,9 +103,9 @@ def main() -> None:
     if mode == "serve":
         serve(addresses[0], port)
     elif mode == "connect":
-        for _ in range(int(LIFETIME_S / CONNECT_EVERY_S)):
+        for _ in range(int(LIFETIME_S / CONNECT_INTERVAL_S)):
             spawn(connect, addresses, port)
-            time.sleep(CONNECT_EVERY_S)
+            time.sleep(CONNECT_INTERVAL_S)
     else:
         for _ in range(TRANSFERS):
             spawn(transfer, addresses[0], port, mode)

@@ -10,8 +10,8 @@ import sys
 import time
 from contextlib import ExitStack
 
-EVERY_S = 0.01
-FLOW_S = 2.0
+PROBE_INTERVAL_S = 0.01
+FLOW_LIFETIME_S = 2.0
 """A flow that began while kube-proxy was writing its rules keeps its half-made NAT entry, so start a new one."""
 
 
@@ -29,7 +29,7 @@ def unanswered(addresses: list[str], port: int, end: float) -> list[str]:
                     key.fileobj.sendto(b"?", (key.data, port))  # type: ignore[union-attr]
                 except OSError:
                     continue  # refused, or no route yet: the next one may pass
-            for key, _ in selector.select(EVERY_S):
+            for key, _ in selector.select(PROBE_INTERVAL_S):
                 try:
                     key.fileobj.recv(64)  # type: ignore[union-attr]
                 except OSError:
@@ -42,7 +42,7 @@ def main() -> int:
     """Print the time at which all addresses had replied, or else those that have not."""
     port, end, addresses = int(sys.argv[1]), time.monotonic() + float(sys.argv[2]), sys.argv[3:]
     while addresses and time.monotonic() < end:
-        addresses = unanswered(addresses, port, min(end, time.monotonic() + FLOW_S))
+        addresses = unanswered(addresses, port, min(end, time.monotonic() + FLOW_LIFETIME_S))
     print(" ".join(addresses) or time.monotonic_ns())
     return 1 if addresses else 0
 

@@ -11,8 +11,8 @@ from bgplb_lab import control
 from bgplb_lab.errors import MissingPrerequisite
 
 ROOT = Path("/sys/fs/cgroup")
-NOTE = "cgroups"
-NEEDED = {"cpu", "cpuset", "memory", "pids"}
+GROUPS_FILE = "cgroups"
+REQUIRED_CONTROLLERS = {"cpu", "cpuset", "memory", "pids"}
 """The controllers without which kubelet does not start."""
 WEIGHTS = {"cpu.shares": "29154", "cpu.weight": "2847"}
 """The CPU weight of nice -15, which the agents of other labs have."""
@@ -29,7 +29,7 @@ def _parents() -> list[Path]:
         mounted = [(names, path) for names, path in own if names and (ROOT / names).exists()]
         enabled = {name for names, _ in mounted for name in names.split(",")}
         parents, fix = [ROOT / names / path.lstrip("/") for names, path in mounted], f"mount them in {ROOT}"
-    if missing := sorted(NEEDED - enabled):
+    if missing := sorted(REQUIRED_CONTROLLERS - enabled):
         raise MissingPrerequisite(f"the cgroup controllers {', '.join(missing)} for kubelet: {fix}")
     return parents
 
@@ -38,7 +38,7 @@ def create(disk: Path, name: str, pid: int) -> None:
     """Create a node's groups, replacing those of its last boot, and move its init into them."""
     remove(disk)
     groups = [parent / name for parent in _parents()]
-    (disk / NOTE).write_text("".join(f"{group}\n" for group in groups))
+    (disk / GROUPS_FILE).write_text("".join(f"{group}\n" for group in groups))
     for group in groups:
         group.mkdir()
         settings = {file: value for file, value in WEIGHTS.items() if (group / file).exists()}
@@ -49,19 +49,19 @@ def create(disk: Path, name: str, pid: int) -> None:
 
 
 def _groups(disk: Path) -> list[str]:
-    return (disk / NOTE).read_text().splitlines() if (disk / NOTE).exists() else []
+    return (disk / GROUPS_FILE).read_text().splitlines() if (disk / GROUPS_FILE).exists() else []
 
 
 def processes(disk: Path) -> list[int]:
     """Return the PIDs of all processes of a node and its pods."""
-    found: list[int] = []
+    pids: list[int] = []
     for top in _groups(disk)[:1]:
         for folder, _, _ in os.walk(top):
             try:
-                found += map(int, Path(folder, "cgroup.procs").read_text().split())
+                pids += map(int, Path(folder, "cgroup.procs").read_text().split())
             except OSError:  # its container has just been removed
                 continue
-    return found
+    return pids
 
 
 def remove(disk: Path) -> None:

@@ -24,19 +24,19 @@ PYTHON = f"python{sys.version_info.major}.{sys.version_info.minor}"
 """The image has the Python version that built it."""
 
 
-def helm(lab: "Lab", *words: str, given: str = "") -> str:
+def helm(lab: "Lab", *args: str, given: str = "") -> str:
     """Run helm as administrator for the release's namespace, and return its output."""
-    argv = (str(lab.programs_folder / "helm"), *words, f"--namespace={NAMESPACE}")
-    return lab.inside(kubectl.PLANE, *argv, stdin=given, timeout_s=TIMEOUT_S, environment=lab.environment)
+    argv = (str(lab.programs_folder / "helm"), *args, f"--namespace={NAMESPACE}")
+    return lab.run_on(kubectl.CONTROL_PLANE, *argv, stdin=given, timeout_s=TIMEOUT_S, environment=lab.environment)
 
 
 def install(lab: "Lab") -> None:
     """Install the chart for the lab's etcd, with Secrets from the lab's CA, and wait for the orchestrators."""
     kubectl.kubectl(lab, "create", "namespace", NAMESPACE)
-    kubectl.apply(lab, cluster.stated(_secrets(lab)))
+    kubectl.apply(lab, cluster.serialise(_secrets(lab)))
     gateways = {
         "inPods": True,
-        "etcdEndpoints": list(lab.topology.store.values()),
+        "etcdEndpoints": list(lab.topology.etcd_urls.values()),
         "config": {"lan": {"targets": [addresses.WORKER]}},
     }
     helm(lab, "install", "bgplb", str(CHART), "--values=-", given=json.dumps({"nodes": True, "gateways": gateways}))
@@ -45,36 +45,36 @@ def install(lab: "Lab") -> None:
 
 def start_workloads(lab: "Lab") -> None:
     """Once the chart is installed: label the gateways' Nodes, start the echo server, and wait for the orchestrators."""
-    began = time.monotonic()
+    started = time.monotonic()
 
     def registered() -> bool | None:
         return len(kubectl.get(lab, "nodes")["items"]) == len(lab.topology.kubelets) or None
 
     control.wait_for("the nodes to register", registered, TIMEOUT_S, 0.5)
     kubectl.kubectl(lab, "label", "nodes", *lab.topology.gateways, f"{LABEL}=true")
-    run_echo(lab, lab.topology.having(Role.WORKER)[0])
-    rolled_out(lab, NAMESPACE, ORCHESTRATORS)
-    lab.say(f"orchestrator pods ready {time.monotonic() - began:.0f} s after helm install")
+    run_echo(lab, lab.topology.with_role(Role.WORKER)[0])
+    wait_for_rollout(lab, NAMESPACE, ORCHESTRATORS)
+    lab.log(f"orchestrator pods ready {time.monotonic() - started:.0f} s after helm install")
 
 
-def rolled_out(lab: "Lab", namespace: str, workload: str) -> None:
+def wait_for_rollout(lab: "Lab", namespace: str, workload: str) -> None:
     """Wait until all pods of a workload are up to date and ready; raises LabError with a list of all pods."""
-    words = ("rollout", "status", f"--namespace={namespace}", f"--timeout={TIMEOUT_S:.0f}s", workload)
+    args = ("rollout", "status", f"--namespace={namespace}", f"--timeout={TIMEOUT_S:.0f}s", workload)
     try:
-        kubectl.kubectl(lab, *words, timeout_s=TIMEOUT_S + control.COMMAND_TIMEOUT_S)
-    except LabError as late:
+        kubectl.kubectl(lab, *args, timeout_s=TIMEOUT_S + control.COMMAND_TIMEOUT_S)
+    except LabError as error:
         pods = kubectl.kubectl(lab, "get", "pods", "--all-namespaces", "--output=wide")
-        raise TimedOut(f"{workload} is not ready after {TIMEOUT_S:.0f} s:\n{pods}") from late
+        raise TimedOut(f"{workload} is not ready after {TIMEOUT_S:.0f} s:\n{pods}") from error
 
 
 def run_echo(lab: "Lab", node: str) -> None:
     """Run the Service's only pod on `node`, replacing any other, and wait until it is ready."""
-    kubectl.apply(lab, cluster.stated([_echo(lab, node)]))
-    rolled_out(lab, cluster.NAMESPACE, f"deployment/{ECHO}")
+    kubectl.apply(lab, cluster.serialise([_echo(lab, node)]))
+    wait_for_rollout(lab, cluster.NAMESPACE, f"deployment/{ECHO}")
 
 
 def _secrets(lab: "Lab") -> list[dict[str, Any]]:
-    pki = {path.name: path.read_text() for path in lab.path_in(kubectl.PLANE, "/etc/bgplb/pki").iterdir()}
+    pki = {path.name: path.read_text() for path in lab.path_in(kubectl.CONTROL_PLANE, "/etc/bgplb/pki").iterdir()}
     auth, root = lab.topology.auth, credentials.ROOT
     orchestrators = {name: text for name, text in pki.items() if name.startswith(("orch-", "ca.pem"))}
     for name in lab.topology.orchestrators:

@@ -31,16 +31,16 @@ def prepare(lab: "Lab") -> None:
     folder.mkdir()
     (folder / "cni").symlink_to(runtime / "usr/lib/cni")
     (folder / "pause.tar").write_bytes(pause_image(next(runtime.glob("**/bin/busybox"))))
-    began = time.monotonic()
-    lab.say("building bgplb's image; the first build takes a minute or two")
+    started = time.monotonic()
+    lab.log("building bgplb's image; the first build takes a minute or two")
     build(folder / "bgplb.tar")
-    lab.say(f"image built after {time.monotonic() - began:.0f} s")
+    lab.log(f"image built after {time.monotonic() - started:.0f} s")
 
 
 def build(out: Path) -> None:
     """Build the image as `make image` does, in the caller's environment, which may name package mirrors."""
     argv = [sys.executable, str(DEPLOY / "image" / "build.py"), str(out)]
-    control.run(argv, timeout_s=BUILD_TIMEOUT_S, more_environment=os.environ)
+    control.run(argv, timeout_s=BUILD_TIMEOUT_S, extra_environment=os.environ)
 
 
 def pause_image(busybox: Path) -> bytes:
@@ -54,7 +54,7 @@ def pause_image(busybox: Path) -> bytes:
     }
     manifest = [{"Config": "config.json", "RepoTags": [nodes.PAUSE], "Layers": ["layer.tar"]}]
     documents = {"manifest.json": manifest, "config.json": config}
-    return _tar({"layer.tar": layer, **{name: json.dumps(each).encode() for name, each in documents.items()}})
+    return _tar({"layer.tar": layer, **{name: json.dumps(document).encode() for name, document in documents.items()}})
 
 
 def _tar(files: Mapping[str, bytes]) -> bytes:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from bgplb_lab import addresses, cluster, configs
-from bgplb_lab.topology import LAN, Machine, Port, Programs, Role, Service, Topology
+from bgplb_lab.topology import LAN, Host, Port, Programs, Role, Service, Topology
 
 RUNTIME = "container-runtime"
 PINNED = ("kube-scheduler", "kubelet", "helm", RUNTIME)
@@ -43,7 +43,7 @@ KUBELET = {
     "evictionHard": {"memory.available": "10Mi"},
     "localStorageCapacityIsolation": False,  # kubelet finds no statistics for a bind-mounted disk
 }
-TO_KUBELETS = (
+KUBELET_CLIENT_ARGS = (
     f"--kubelet-client-certificate={ETC}/admin.pem",
     f"--kubelet-client-key={ETC}/admin.key",
     "--kubelet-preferred-address-types=InternalIP",
@@ -53,65 +53,67 @@ SCHEDULER = Service(
 )
 
 
-def with_kubelets(lab: Topology, programs: Programs) -> Topology:
+def with_kubelets(topology: Topology, programs: Programs) -> Topology:
     """Return the topology with real nodes. The orchestrators' hosts remain, for the operator's commands."""
-    numbers = {name: _number(lab.machines[name]) for name in lab.having(*cluster.NODES)}
-    machines = {}
-    for name, machine in lab.machines.items():
+    numbers = {name: _number(topology.machines[name]) for name in topology.with_role(*cluster.NODES)}
+    hosts = {}
+    for name, host in topology.machines.items():
         if name in numbers:
-            machines[name] = _node(machine, numbers, programs)
-        elif machine.role is Role.CONTROL_PLANE:
-            machines[name] = _control_plane(machine)
+            hosts[name] = _node(host, numbers, programs)
+        elif host.role is Role.CONTROL_PLANE:
+            hosts[name] = _control_plane(host)
         else:
-            machines[name] = replace(machine, services=()) if machine.role is Role.ORCHESTRATOR else machine
+            hosts[name] = replace(host, services=()) if host.role is Role.ORCHESTRATOR else host
     # All gateway pods have one configuration, so the first gateway's probe prefix shows BFD's detection time.
-    baseline = lab.probed[lab.gateways[0]]
-    return replace(lab, machines=machines, kubelets=tuple(numbers), pinned=(*lab.pinned, *PINNED), unmanaged=baseline)
+    baseline = topology.probed[topology.gateways[0]]
+    return replace(
+        topology, machines=hosts, kubelets=tuple(numbers), pinned=(*topology.pinned, *PINNED), unmanaged=baseline
+    )
 
 
-def _number(machine: Machine) -> int:
+def _number(host: Host) -> int:
     """The last byte of a host's LAN address."""
-    lan = next(port for port in machine.ports if port.bridge == LAN)
+    lan = next(port for port in host.ports if port.bridge == LAN)
     return int(lan.addresses[0].partition("/")[0].rpartition(".")[2])
 
 
-def _control_plane(machine: Machine) -> Machine:
+def _control_plane(host: Host) -> Host:
     """Add a scheduler and a path to the kubelets, and turn on the controllers that need kubelets."""
     off = ("--endpoint-reconciler-type", "--controllers")
     etcd, api, manager = (
-        replace(service, argv=tuple(word for word in service.argv if not word.startswith(off)))
-        for service in machine.services
+        replace(service, argv=tuple(arg for arg in service.argv if not arg.startswith(off)))
+        for service in host.services
     )
-    services = (etcd, replace(api, argv=(*api.argv, *TO_KUBELETS)), manager, SCHEDULER)
+    services = (etcd, replace(api, argv=(*api.argv, *KUBELET_CLIENT_ARGS)), manager, SCHEDULER)
     lan = Port("lan0", LAN, (f"{addresses.CONTROL_PLANE_LAN}/24",))
-    return replace(machine, services=services, ports=(*machine.ports, lan))
+    return replace(host, services=services, ports=(*host.ports, lan))
 
 
-def _node(machine: Machine, numbers: dict[str, int], programs: Programs) -> Machine:
-    own = numbers[machine.name]
+def _node(host: Host, numbers: dict[str, int], programs: Programs) -> Host:
+    host_id = numbers[host.name]
     boot = {
-        "network": _overlay(own, [number for number in numbers.values() if number != own]),
+        "network": _overlay(host_id, [number for number in numbers.values() if number != host_id]),
         "containerd": ["containerd", f"--config={ETC}/containerd.toml"],
         "images": IMAGES,
         "kubelet": [
             *("kubelet", f"--config={ETC}/kubelet-config.yaml", f"--kubeconfig={ETC}/kubelet.yaml"),
-            f"--node-ip=10.10.0.{own},fd10::{own}",
+            f"--node-ip=10.10.0.{host_id},fd10::{host_id}",
         ],
     }
     files = {
-        "kubernetes/proxy.yaml": machine.files["kubernetes/proxy.yaml"],
+        "kubernetes/proxy.yaml": host.files["kubernetes/proxy.yaml"],
         "kubernetes/containerd.toml": CONTAINERD,
         "kubernetes/kubelet-config.yaml": configs.to_yaml(KUBELET),
-        "kubernetes/pods.conflist": json.dumps(_cni(own)),
+        "kubernetes/pods.conflist": json.dumps(_cni(host_id)),
         "kubernetes/boot-spec": json.dumps(boot),
     }
-    kept = (service for service in machine.services if service.name not in IN_PODS)
+    retained = (service for service in host.services if service.name not in IN_PODS)
     return replace(
-        machine,
-        services=(*kept, Service("node", programs.script("node", f"{ETC}/boot-spec"), restart_after_s=None)),
+        host,
+        services=(*retained, Service("node", programs.script("node", f"{ETC}/boot-spec"), restart_after_s=None)),
         files=files,
-        routes=tuple(route for route in machine.routes if route.startswith("default")),
-        sysctls=machine.sysctls | {"net.ipv4.ip_forward": "1", "net.ipv6.conf.all.forwarding": "1"},
+        routes=tuple(route for route in host.routes if route.startswith("default")),
+        sysctls=host.sysctls | {"net.ipv4.ip_forward": "1", "net.ipv6.conf.all.forwarding": "1"},
         extra_addresses=(),
     )
 
@@ -120,11 +122,11 @@ def _subnets(number: int) -> tuple[str, str]:
     return f"10.244.{number}.0/24", f"fd10:244:0:{number}::/64"
 
 
-def _overlay(own: int, others: list[int]) -> list[list[str]]:
+def _overlay(host_id: int, others: list[int]) -> list[list[str]]:
     """Return the commands that connect a node to the other nodes' pods, and masquerade its pods' other traffic."""
-    tunnel = f"type vxlan id 1 local 10.10.0.{own} dev lan0 dstport {VXLAN_PORT} nolearning"
-    lines = [f"ip link add {OVERLAY} up address 02:00:00:00:00:{own} mtu {POD_MTU} {tunnel}"]
-    lines += [f"ip address add {subnet.partition('/')[0]} dev {OVERLAY}" for subnet in _subnets(own)]
+    tunnel = f"type vxlan id 1 local 10.10.0.{host_id} dev lan0 dstport {VXLAN_PORT} nolearning"
+    lines = [f"ip link add {OVERLAY} up address 02:00:00:00:00:{host_id} mtu {POD_MTU} {tunnel}"]
+    lines += [f"ip address add {subnet.partition('/')[0]} dev {OVERLAY}" for subnet in _subnets(host_id)]
     for other in others:
         lines.append(f"bridge fdb add 02:00:00:00:00:{other} dev {OVERLAY} dst 10.10.0.{other}")
         for subnet in _subnets(other):
@@ -138,7 +140,7 @@ def _overlay(own: int, others: list[int]) -> list[list[str]]:
     return [line.split() for line in lines]
 
 
-def _cni(own: int) -> dict[str, Any]:
-    ipam = {"type": "host-local", "ranges": [[{"subnet": subnet}] for subnet in _subnets(own)]}
+def _cni(host_id: int) -> dict[str, Any]:
+    ipam = {"type": "host-local", "ranges": [[{"subnet": subnet}] for subnet in _subnets(host_id)]}
     bridge = {"type": "bridge", "bridge": "cni0", "mtu": POD_MTU, "isDefaultGateway": True, "ipam": ipam}
     return {"cniVersion": "0.4.0", "name": "pods", "plugins": [bridge]}

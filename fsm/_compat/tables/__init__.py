@@ -1,16 +1,8 @@
-"""The sum of the tables in this package."""
+"""The tables of released names. `fsm._compat` describes their format."""
 
-from importlib import import_module
-from pkgutil import iter_modules
+from fsm._compat.tables import adapters, agents, core, lab, orchestrator
+from fsm._compat.tables.modules import MODULES, SPLIT
 
-MODULES: dict[str, str] = {}
-SPLIT: dict[str, tuple[str, ...]] = {}
-NAMES: dict[str, dict[str, str]] = {}
+__all__ = ["MODULES", "NAMES", "SPLIT"]
 
-for _found in iter_modules(__path__):
-    _table = vars(import_module(f"{__name__}.{_found.name}"))
-    MODULES |= _table.get("MODULES", {})
-    for _module, _homes in _table.get("SPLIT", {}).items():
-        SPLIT[_module] = SPLIT.get(_module, ()) + _homes
-    for _module, _names in _table.get("NAMES", {}).items():
-        NAMES.setdefault(_module, {}).update(_names)
+NAMES = adapters.NAMES | agents.NAMES | core.NAMES | lab.NAMES | orchestrator.NAMES

@@ -16,22 +16,22 @@ from fsm.records import Tunnel
 from fsm.types import Session
 
 POLL_S = 0.2
-TOGETHER_S = 0.05
+SIMULTANEOUS_S = 0.05
 """Sessions that go down within this time of each other count as simultaneous."""
 
 
 @dataclass(slots=True)
 class _Peer:
     neighbor: str
-    probe: str
-    routed: bool = False
+    probe_prefix: str
+    has_route: bool = False
     bfd_up: bool = False
     was_up: bool = False
     """Whether the session has been up since the current BIRD process started."""
     down_at_s: float | None = None
 
 
-class Sessions:
+class BgpSessions:
     """Tracks whether the edge's BGP session with each gateway is up.
 
     When a session goes down, the netlink reader calls `on_change` synchronously.
@@ -41,35 +41,35 @@ class Sessions:
         self._bird, self._clock, self._on_change = bird, clock, on_change
         self._peers: dict[str, _Peer] = {}
         self._process: str | None = None
-        self.bird_answers = False
+        self.is_bird_up = False
 
-    def follow(self, tunnels: Iterable[Tunnel], routes: Iterable[str]) -> None:
+    def set_tunnels(self, tunnels: Iterable[Tunnel], routes: Iterable[str]) -> None:
         """Set the tunnels whose BGP sessions are tracked. `routes` lists the prefixes that BIRD has learned."""
         present = set(routes)
         peers: dict[str, _Peer] = {}
         for tunnel in tunnels:
             peer = self._peers.get(tunnel.name)
-            probe = f"{tunnel.probe_ipv4}/32"
-            if peer is None or peer.probe != probe or peer.neighbor != tunnel.gateway_ipv4:
-                peer = _Peer(tunnel.gateway_ipv4, probe, routed=probe in present)
+            probe_prefix = f"{tunnel.probe_ipv4}/32"
+            if peer is None or peer.probe_prefix != probe_prefix or peer.neighbor != tunnel.gateway_ipv4:
+                peer = _Peer(tunnel.gateway_ipv4, probe_prefix, has_route=probe_prefix in present)
             peers[tunnel.name] = peer
         self._peers = peers
 
     def on_route(self, change: RouteChange) -> None:
         """Update a gateway's session state when BIRD adds or deletes the kernel route to its probe address."""
         for gateway, peer in self._peers.items():
-            if peer.probe == change.prefix and peer.routed != change.added:
-                peer.routed = change.added
+            if peer.probe_prefix == change.prefix and peer.has_route != change.added:
+                peer.has_route = change.added
                 peer.was_up = peer.was_up or (change.added and peer.bfd_up)
                 peer.down_at_s = None if change.added else self._clock.now()
                 self._on_change(gateway)
 
-    def fell_s(self, gateway: str) -> float | None:
+    def down_at_s(self, gateway: str) -> float | None:
         """Return when the BGP session with `gateway` went down, or None if it is up or was never seen to fail."""
         peer = self._peers.get(gateway)
         return None if peer is None else peer.down_at_s
 
-    def word(self, gateway: str, probes_pass: Callable[[str], bool]) -> tuple[Session, str]:
+    def status(self, gateway: str, probes_pass: Callable[[str], bool]) -> tuple[Session, str]:
         """Return the state of the BGP session with `gateway` (up, down or unknown), and the reason if unknown.
 
         `probes_pass` returns whether the probes through a given gateway succeed.
@@ -77,9 +77,9 @@ class Sessions:
         peer = self._peers.get(gateway)
         if peer is None:
             return Session.UNKNOWN, "no tunnel"
-        if not self.bird_answers:
+        if not self.is_bird_up:
             return Session.UNKNOWN, "BIRD is not responding"
-        if peer.routed:
+        if peer.has_route:
             return (Session.UP, "") if peer.bfd_up else (Session.UNKNOWN, "BFD is not up")
         if not peer.was_up:
             return Session.UNKNOWN, "never up in this BIRD process"
@@ -89,10 +89,10 @@ class Sessions:
 
     def _all_down_together(self, peer: _Peer) -> bool:
         down_times = [other.down_at_s for other in self._peers.values() if other.was_up]
-        stamps = [stamp for stamp in down_times if stamp is not None]
-        if peer.down_at_s is None or len(stamps) < 2 or len(stamps) < len(down_times):
+        times = [at_s for at_s in down_times if at_s is not None]
+        if peer.down_at_s is None or len(times) < 2 or len(times) < len(down_times):
             return False
-        return max(stamps) - min(stamps) <= TOGETHER_S
+        return max(times) - min(times) <= SIMULTANEOUS_S
 
     async def run(self) -> None:
         """Poll BIRD until cancelled."""
@@ -112,16 +112,16 @@ class Sessions:
         if self._process is not None and process != self._process:
             for peer in self._peers.values():
                 peer.was_up = False
-        self._process, self.bird_answers = process, True
+        self._process, self.is_bird_up = process, True
         for peer in self._peers.values():
             peer.bfd_up = peer.neighbor in up
-            peer.was_up = peer.was_up or (peer.routed and peer.bfd_up)
+            peer.was_up = peer.was_up or (peer.has_route and peer.bfd_up)
         for name, peer in self._peers.items():
             if before[name] != self._key(peer):
                 self._on_change(name)
 
     def _mark_bird_unreachable(self) -> None:
-        changed, self.bird_answers = self.bird_answers, False
+        changed, self.is_bird_up = self.is_bird_up, False
         for peer in self._peers.values():
             peer.bfd_up = peer.was_up = False
         if changed:
@@ -129,4 +129,4 @@ class Sessions:
                 self._on_change(name)
 
     def _key(self, peer: _Peer) -> tuple[bool, bool, bool, bool]:
-        return (self.bird_answers, peer.routed, peer.bfd_up, peer.was_up)
+        return (self.is_bird_up, peer.has_route, peer.bfd_up, peer.was_up)

@@ -3,38 +3,38 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from fsm.fence import Accepted
+from fsm.fence import AcceptedCommand
 from fsm.overlap import aggregate
-from fsm.records import GatewayWitness
+from fsm.records import GatewayObservation
 from fsm.types import family_of
 from orchestrator.agents.edge.plans import due_plans, next_plans
 
-Key = tuple[str, tuple[str, ...], str]
+CohortKey = tuple[str, tuple[str, ...], str]
 """All that `due_plans` considers of a pool: its owner, the targets of its plans and its address family."""
 
-COVERED_FROM = 500
+MIN_COVER_PREFIXES = 500
 """The fewest prefixes whose grant is worth aggregating. Granting this many one by one takes about a millisecond."""
 
 
 @dataclass(slots=True)
 class Cohort:
-    """The pools with the same `Key`, and their prefixes."""
+    """The pools with the same `CohortKey`, and their prefixes."""
 
-    pools: dict[str, Accepted] = field(default_factory=dict)
+    pools: dict[str, AcceptedCommand] = field(default_factory=dict)
     prefixes: set[str] = field(default_factory=set)
 
 
-class Cohorts:
+class CohortIndex:
     """An index of the pools that have an owner. `version` grows with each change."""
 
     def __init__(self) -> None:
-        self._pools: Mapping[str, Accepted] = {}
-        self._keys: dict[str, Key] = {}
-        self.by_key: dict[Key, Cohort] = {}
-        self._covers: dict[tuple[Key, str], frozenset[str]] = {}
+        self._pools: Mapping[str, AcceptedCommand] = {}
+        self._keys: dict[str, CohortKey] = {}
+        self.by_key: dict[CohortKey, Cohort] = {}
+        self._covers: dict[tuple[CohortKey, str], frozenset[str]] = {}
         self.version = 0
 
-    def follow(self, pools: Mapping[str, Accepted]) -> None:
+    def update(self, pools: Mapping[str, AcceptedCommand]) -> None:
         """Update the index to `pools`, which must not be modified afterwards."""
         before, self._pools = self._pools, pools
         if pools is before:
@@ -57,22 +57,22 @@ class Cohorts:
                 cohort.pools[name] = pools[name]
                 cohort.prefixes.update(command.prefixes)
 
-    def prepare_cover(self, key: Key) -> None:
+    def prepare_cover(self, key: CohortKey) -> None:
         """Aggregate all that a large cohort's first standby will own after the failover, if that halves the work.
 
         Pools are spread over the gateways at random, so the standby's own prefixes close many of the gaps.
         """
         _, targets, _ = key
-        if targets and len(moving := self.by_key[key].prefixes) >= COVERED_FROM:
+        if targets and len(moving := self.by_key[key].prefixes) >= MIN_COVER_PREFIXES:
             owned = (cohort.prefixes for (owner, _, _), cohort in self.by_key.items() if owner == targets[0])
             if len(cover := aggregate(moving.union(*owned))) <= len(moving) / 2:
                 self._covers[key, targets[0]] = frozenset(cover)
 
-    def cover(self, key: Key, gateway: str) -> frozenset[str] | None:
+    def cover(self, key: CohortKey, gateway: str) -> frozenset[str] | None:
         """Return a few prefixes that hold the cohort's addresses, and no other that `gateway` does not own already."""
         return self._covers.get((key, gateway))
 
-    def due(self, observations: Mapping[str, GatewayWitness]) -> dict[Key, str]:
+    def due(self, observations: Mapping[str, GatewayObservation]) -> dict[CohortKey, str]:
         """Return the cohorts that must fail over, each with the gateway that takes it."""
         samples = dict(next(iter(cohort.pools.items())) for cohort in self.by_key.values())
         return {

@@ -16,15 +16,15 @@ from functools import partial
 from birdctl.commands import Bird
 from dataplane.rtnetlink.events import RouteChange, RouteEvents
 from dataplane.wireguard.port import WireGuard
-from fsm.places import DesiredPlace
-from fsm.records import AgentBase, EdgePool
-from orchestrator.agents.controller import Duty, Wanted
+from fsm.places import DesiredKey
+from fsm.records import EdgePool, TunnelConfig
+from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.edge import state as edge_state
-from orchestrator.agents.edge.bgp_sessions import Sessions
-from orchestrator.agents.edge.commands import TICK_S, Orders
+from orchestrator.agents.edge.bgp_sessions import BgpSessions
+from orchestrator.agents.edge.commands import TICK_S, CommandQueue
 from orchestrator.agents.edge.failover import FailoverExecutor
-from orchestrator.agents.edge.health import Watch
-from orchestrator.agents.edge.moves import Moves, Order
+from orchestrator.agents.edge.health import HealthMonitor
+from orchestrator.agents.edge.moves import PoolMover, PoolUpdate
 from orchestrator.agents.edge.orphans import PoolRemover
 from orchestrator.agents.edge.reporting import Reporter
 from orchestrator.agents.edge.state import EdgeState
@@ -32,11 +32,11 @@ from orchestrator.agents.edge.steering import Steering
 from orchestrator.agents.edge.tasks import Tasks
 from orchestrator.agents.edge.tunnels import Tunnels
 from orchestrator.agents.families import disabled_ipv6
-from orchestrator.agents.persistence import Kept
-from orchestrator.agents.problems import ON_DISK
+from orchestrator.agents.persistence import PersistedState
+from orchestrator.agents.problems import REJECTED_ON_DISK
 from orchestrator.agents.readings import EdgeReadings
-from orchestrator.agents.runtime import Shell
-from orchestrator.agents.validation import check_pool, sound_fence
+from orchestrator.agents.runtime import AgentRuntime
+from orchestrator.agents.validation import check_pool, validate_fence
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.store.port import Change
 from orchestrator.store.records import decode
@@ -44,74 +44,79 @@ from orchestrator.store.records import decode
 RETRY_S = 0.2
 
 
-class PoolSteering(Duty):
+class EdgePoolController(Controller):
     """The edge controller that routes each pool to the gateway that owns it."""
 
     types = frozenset({"pool"})
 
     def __init__(
         self,
-        shell: Shell,
+        runtime: AgentRuntime,
         *,
         config: EdgeAgentConfig,
         wireguard: WireGuard,
-        monitor: Bird,
+        session_reader: Bird,
         state: EdgeState,
         save: Callable[[EdgeState], None],
         route_reader: Bird | None = None,
     ) -> None:
         """Create the controller from the edge's persisted `state`, which `save` must write durably.
 
-        `monitor` is a separate BIRD connection, so that session polls do not queue behind other commands.
+        `session_reader` is a separate BIRD connection, so that session polls do not queue behind other commands.
         `route_reader` is a third one, for long listings of routes.
         """
-        self.shell, self._config, self._problems, clock = shell, config, shell.problems, shell.clock
-        self.kept = Kept(self._validated(state), save, shell.problems)
-        self._tasks = Tasks(shell)
-        self._steering = Steering(wireguard, shell.kernel.netlink, clock, config.tables.main, state.parking_key)
-        self.events = RouteEvents(config.tables.signal, self._on_route, self._report_all)
-        self.sessions = Sessions(monitor, clock, self._on_session)
-        self.watch = Watch(config, clock, self.sessions, self.observe)
+        self.runtime, self._config, self._problems, clock = runtime, config, runtime.problems, runtime.clock
+        self.persisted = PersistedState(self._validated(state), save, runtime.problems)
+        self._tasks = Tasks(runtime)
+        self._steering = Steering(wireguard, runtime.kernel.netlink, clock, config.tables.main, state.parking_key)
+        self.route_events = RouteEvents(config.tables.signal, self._on_route, self._report_all)
+        self.sessions = BgpSessions(session_reader, clock, self._on_session)
+        self.health = HealthMonitor(config, clock, self.sessions, self.observe)
         self.tunnels = Tunnels(config, wireguard, state.parking_key, state.endpoints)
-        self.moves = Moves(
-            steering=self._steering, tunnels=self.tunnels, clock=clock, turn=shell.turn,
+        self.moves = PoolMover(
+            steering=self._steering, tunnels=self.tunnels, clock=clock, kernel_lock=runtime.kernel_lock,
             state=lambda: self.state, spawn=self._tasks.start, on_parked=self._on_moved,
         )  # fmt: skip
-        self.orders = Orders(
-            kept=self.kept, moves=self.moves, turn=shell.turn, clock=clock, depart=self._begin_moves, log=shell.log
+        self.command_queue = CommandQueue(
+            persisted=self.persisted,
+            moves=self.moves,
+            kernel_lock=runtime.kernel_lock,
+            clock=clock,
+            begin_moves=self._begin_moves,
+            log=runtime.log,
         )
         self.reporter = Reporter(
-            shell, self.kept, self.tunnels, self.moves, self.watch, self.events, route_reader or monitor, self._tasks,
+            runtime, self.persisted, self.tunnels, self.moves, self.health, self.route_events, route_reader or session_reader, self._tasks,
             busy=lambda: bool(self.failovers.running),
         )  # fmt: skip
         self.failovers: FailoverExecutor = FailoverExecutor(
-            shell, self.kept, self._steering, self.tunnels, self.moves, self.watch, self.reporter, self._tasks
+            runtime, self.persisted, self._steering, self.tunnels, self.moves, self.health, self.reporter, self._tasks
         )
-        self._remover = PoolRemover(shell, self.kept, self.orders, self.moves)
+        self._remover = PoolRemover(runtime, self.persisted, self.command_queue, self.moves)
         self._desired = edge_state.DesiredStateCache(config)
         self.check_new_pool: Callable[[EdgePool], None] = lambda pool: None
         """Raises ValueError for a pool that this host must not route."""
-        self._prepared: AgentBase | None = None
+        self._applied_config: TunnelConfig | None = None
         """The tunnel config that was last applied."""
         self._synced = False
         """Whether a tunnel config has arrived from the store. Without any desired state, nothing may be removed."""
 
     @property
-    def turns(self) -> int:
-        return self.orders.turns
+    def progress(self) -> int:
+        return self.command_queue.progress
 
     @property
     def state(self) -> EdgeState:
         """The edge state that is persisted on disk: tunnel config, pool routing commands and executed failovers."""
-        return self.kept.state
+        return self.persisted.state
 
     # ---- a gateway fails -------------------------------------------------------------------------------------------
 
     def _on_route(self, change: RouteChange) -> None:
         """Handle a route that BIRD added or deleted. That is the earliest sign of a BGP session's failure."""
-        self.shell.stirred = True  # other kernel state may have changed too
+        self.runtime.reconcile_soon = True  # other kernel state may have changed too
         self.sessions.on_route(change)
-        self.reporter.announcements.note(change.prefix)
+        self.reporter.announcements.on_change(change.prefix)
 
     def _on_session(self, gateway: str) -> None:
         self.reporter.poller.session_changed(gateway)
@@ -119,7 +124,7 @@ class PoolSteering(Duty):
 
     def observe(self) -> None:
         """Evaluate every gateway's health, fail over the pools of dead gateways, and publish the edge's report."""
-        observations = self.watch.witnesses(self.tunnels.lanes)
+        observations = self.health.observations(self.tunnels.links)
         if self._tasks.group is not None:
             self.failovers.start_due(observations)
         if not self.failovers.delays_report():
@@ -127,109 +132,119 @@ class PoolSteering(Duty):
 
     # ---- the leader commands ---------------------------------------------------------------------------------------
 
-    def told(self, place: DesiredPlace, change: Change) -> None:
+    def on_update(self, key: DesiredKey, change: Change) -> None:
         """Queue a pool command received from etcd, or record that the pool's etcd key was deleted."""
         if change.value is None:
-            self._remover.on_key_deleted(place.name)
+            self._remover.on_key_deleted(key.name)
             return
         command = decode(change.value, EdgePool, change.key)
         check_pool(command)
-        if place.name not in self.state.fence.pools:
+        if key.name not in self.state.fence.pools:
             self.check_new_pool(command)
-        self.orders.add(place.name, command, change.mod_revision)
+        self.command_queue.add(key.name, command, change.mod_revision)
 
     async def _command_loop(self) -> None:
         pause_s = TICK_S
         while True:
-            idle = not await self.orders.wait(pause_s)
+            idle = not await self.command_queue.wait(pause_s)
             pause_s = RETRY_S  # unless all goes well; a new command interrupts that wait
-            with self._problems.contained("commands"):
+            with self._problems.capture("commands"):
                 if idle:
                     self.reporter.end_outages()
-                if not self.orders.waiting or await self._apply_commands():
+                if not self.command_queue.pending or await self._apply_commands():
                     pause_s = TICK_S
             if idle:
-                with self._problems.contained("nexthops"):
-                    await self.failovers.prepare(self.orders.wake.is_set)
+                with self._problems.capture("nexthops"):
+                    await self.failovers.prepare(self.command_queue.wake.is_set)
 
     async def _apply_commands(self) -> bool:
         """Apply the queued pool routing commands and report the results. Returns False if any must be retried."""
-        pools, failed = await self.orders.obey()
-        self.failovers.start_due(self.watch.witnesses(self.tunnels.lanes))  # the new owner may be dead too
+        pools, failed = await self.command_queue.apply()
+        self.failovers.start_due(self.health.observations(self.tunnels.links))  # the new owner may be dead too
         self._on_moved(pools, ok=not failed)
-        return not failed and not self.kept.trouble
+        return not failed and not self.persisted.error
 
-    def _begin_moves(self, orders: Iterable[Order], now: float) -> None:
-        self.moves.depart(orders, now, self.watch.probes(self.tunnels.lanes), self.sessions.fell_s)
+    def _begin_moves(self, updates: Iterable[PoolUpdate], now: float) -> None:
+        self.moves.begin(updates, now, self.health.probes(self.tunnels.links), self.sessions.down_at_s)
 
     def _on_moved(self, pools: Collection[str], ok: bool) -> None:
         self.reporter.report_pools(pools)
         if not ok:
-            self.shell.wake.set()
+            self.runtime.wake.set()
 
     # ---- reconcile passes ------------------------------------------------------------------------------------------
 
-    def heard(self, base: AgentBase | None) -> None:
+    def on_batch_end(self, tunnel_config: TunnelConfig | None) -> None:
         """Persist a changed tunnel config, and drop the pools whose deletion is complete."""
-        if base is not None:
+        if tunnel_config is not None:
             self._synced = True
-            self._problems.exactly(ON_DISK, {})
-            valid = self._validated_tunnels(base, self.state.base)
-            self.kept.soon(edge_state.told(self.state, valid, self.shell.groups.joined))
-            self.shell.wake.set()
+            self._problems.replace_all(REJECTED_ON_DISK, {})
+            valid = self._validated_tunnels(tunnel_config, self.state.base)
+            self.persisted.save_async(edge_state.with_tunnel_config(self.state, valid, self.runtime.groups.joined))
+            self.runtime.wake.set()
         self._remover.on_batch_end()
 
     async def prepare(self) -> None:
         """Create the WireGuard tunnels, cache their AllowedIPs and revoke prefixes that no pool has any more."""
-        await self.kept.settle()
-        self.kept.state = edge_state.released(self.state)
-        base = self.state.base
+        await self.persisted.flush()
+        self.persisted.state = edge_state.without_idle_tunnels(self.state)
+        tunnel_config = self.state.base
         self._remover.remove_missed()
-        await self.tunnels.ensure(base)
+        await self.tunnels.ensure(tunnel_config)
         if self.tunnels.endpoints != self.state.endpoints:
-            self.kept.soon(replace(self.state, endpoints=self.tunnels.endpoints))
-        if silent := self.tunnels.silent(self.shell.clock.now()):
-            async with self.shell.turn:
+            self.persisted.save_async(replace(self.state, endpoints=self.tunnels.endpoints))
+        if silent := self.tunnels.silent(self.runtime.clock.now()):
+            async with self.runtime.kernel_lock:
                 await self.tunnels.reset(silent)
-        self._problems.exactly("tunnel", self.tunnels.problems)
-        with self._problems.contained("steering"):
-            async with self.shell.turn:
-                held = (prefix for pool in edge_state.commands(self.state).values() for prefix in pool.prefixes)
-                await self._steering.learn(self.tunnels.lanes, self.orders.prefixes().union(held))
-        if edge_state.is_polled(base) and base is not self._prepared:
-            self.reporter.poller.follow(tunnel.name for tunnel in base.tunnels)
+        self._problems.replace_all("tunnel", self.tunnels.problems)
+        with self._problems.capture("steering"):
+            async with self.runtime.kernel_lock:
+                in_use = (prefix for pool in edge_state.commands(self.state).values() for prefix in pool.prefixes)
+                await self._steering.sync_allowed_ips(self.tunnels.links, self.command_queue.prefixes().union(in_use))
+        if edge_state.is_polled(tunnel_config) and tunnel_config is not self._applied_config:
+            self.reporter.poller.set_gateways(tunnel.name for tunnel in tunnel_config.tunnels)
             await self.reporter.poller.poll()  # before the routes leave the signal table, and before the first reports
-        self._prepared = base if base.tunnels or self._synced else None
+        self._applied_config = tunnel_config if tunnel_config.tunnels or self._synced else None
 
-    def wanted(self) -> Wanted:
+    def desired_state(self) -> DesiredState:
         """Return the kernel and BIRD configuration that the edge needs for its tunnels and current pool owners."""
         state = self.state
         if not state.base.tunnels and not self._synced:
-            return Wanted(whole=False)
-        kernel, bird = self._desired.kernel(state, frozenset(self.tunnels.lanes)), self._desired.bird(state.base)
-        whole = self._prepared is state.base and not self.tunnels.problems
-        return Wanted(kernel, frozenset({self._config.tables.main}), bird, awaited=self.orders.prefixes(), whole=whole)
+            return DesiredState(is_complete=False)
+        kernel, bird = self._desired.kernel(state, frozenset(self.tunnels.links)), self._desired.bird(state.base)
+        whole = self._applied_config is state.base and not self.tunnels.problems
+        return DesiredState(
+            kernel,
+            frozenset({self._config.tables.main}),
+            bird,
+            pending_prefixes=self.command_queue.prefixes(),
+            is_complete=whole,
+        )
 
-    async def act(self) -> None:
+    async def after_apply(self) -> None:
         """Update the set of monitored gateways, and repair pool routes and AllowedIPs that have drifted."""
-        base = self.state.base
-        self.sessions.follow(base.tunnels, self.events.routes)
-        self.watch.follow(base)
-        if not edge_state.is_polled(base):
-            self.reporter.poller.follow(())
-        dual = (edge_state.device_name(self._config, tunnel) for tunnel in base.tunnels if tunnel.edge_ipv6)
-        self._problems.say("ipv6", "".join(each.detail for each in disabled_ipv6(self.shell.kernel.sysctls, dual)))
+        tunnel_config = self.state.base
+        self.sessions.set_tunnels(tunnel_config.tunnels, self.route_events.routes)
+        self.health.configure(tunnel_config)
+        if not edge_state.is_polled(tunnel_config):
+            self.reporter.poller.set_gateways(())
+        dual_stack = (
+            edge_state.device_name(self._config, tunnel) for tunnel in tunnel_config.tunnels if tunnel.edge_ipv6
+        )
+        self._problems.set_or_clear(
+            "ipv6", "".join(each.detail for each in disabled_ipv6(self.runtime.kernel.sysctls, dual_stack))
+        )
         await self.audit()
 
     async def audit(self) -> None:
         """Check that each pool's routes and WireGuard AllowedIPs point at its owner gateway, and repair them if not."""
-        async with self.shell.turn:
-            awaited = {*self.moves.lingering, *self.orders.waiting}
+        async with self.runtime.kernel_lock:
+            in_progress = {*self.moves.draining, *self.command_queue.pending}
             commands = edge_state.commands(self.state)
-            audited = {pool: command for pool, command in commands.items() if pool not in awaited}
+            audited = {pool: command for pool, command in commands.items() if pool not in in_progress}
             await self.moves.audit(audited)
             # This completes the move of a plan that the kernel rejected earlier.
-            self.moves.arrive(pool for pool in audited if not self.moves.at(pool).error)
+            self.moves.finish(pool for pool in audited if not self.moves.entry_for(pool).error)
 
     def report(self) -> None:
         """Publish the edge and pool reports once the BGP routes are loaded; until then sessions would look down."""
@@ -242,42 +257,42 @@ class PoolSteering(Duty):
 
     def readings(self) -> EdgeReadings:
         """Return the accepted pool commands, probe results and number of netlink overruns, for metrics."""
-        return EdgeReadings(self.state.fence, self.watch.probes(self.tunnels.lanes), self.events.overruns)
+        return EdgeReadings(self.state.fence, self.health.probes(self.tunnels.links), self.route_events.overruns)
 
     # ---- starting and stopping -------------------------------------------------------------------------------------
 
     def _validated(self, state: EdgeState) -> EdgeState:
         """Return the state loaded from disk without its invalid entries, which are reported as problems."""
-        valid, faults = sound_fence(state.fence)
-        self._problems.exactly(ON_DISK, faults)
-        return replace(state, base=self._validated_tunnels(state.base, AgentBase()), fence=valid)
+        valid, errors = validate_fence(state.fence)
+        self._problems.replace_all(REJECTED_ON_DISK, errors)
+        return replace(state, base=self._validated_tunnels(state.base, TunnelConfig()), fence=valid)
 
-    def _validated_tunnels(self, received: AgentBase, before: AgentBase) -> AgentBase:
-        return self.shell.sound(received, before, partial(edge_state.device_name, self._config))
+    def _validated_tunnels(self, received: TunnelConfig, before: TunnelConfig) -> TunnelConfig:
+        return self.runtime.validate_tunnel_config(received, before, partial(edge_state.device_name, self._config))
 
-    async def begin(self) -> None:
+    async def setup(self) -> None:
         """Recover unsaved failovers. Retries until that succeeds, since reconciling first would undo them."""
         while True:
-            with self._problems.contained("kernel"):
+            with self._problems.capture("kernel"):
                 await self.failovers.recover(self._config)
                 return
-            await self.shell.clock.sleep(RETRY_S)
+            await self.runtime.clock.sleep(RETRY_S)
 
     async def run(self) -> None:
         """Apply pool commands and track BGP sessions until cancelled. Raises if kernel route monitoring fails."""
-        await self.events.start()
-        self.sessions.follow(self.state.base.tunnels, self.events.routes)
+        await self.route_events.start()
+        self.sessions.set_tunnels(self.state.base.tunnels, self.route_events.routes)
         async with asyncio.TaskGroup() as group:
             self._tasks.group = group
             group.create_task(self._command_loop(), name="commands")
             group.create_task(self.sessions.run(), name="sessions")
             group.create_task(self.reporter.announcements.run(), name="announcements")
             group.create_task(self.reporter.poller.run(), name="route polls")
-            group.create_task(self.events.until_broken(), name="signals")
+            group.create_task(self.route_events.wait_failed(), name="signals")
 
     async def close(self) -> None:
         """Stop monitoring kernel routes and probing the gateways, and flush the state file."""
-        self.events.close()
-        self.watch.close()
-        await self.kept.settle()
+        self.route_events.close()
+        self.health.close()
+        await self.persisted.flush()
         await self.failovers.close()

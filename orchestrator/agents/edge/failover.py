@@ -12,18 +12,18 @@ from functools import partial
 from dataplane.errors import DataplaneError
 from dataplane.model import ROUTE_PROTOCOL
 from fsm import fence
-from fsm.records import GatewayWitness
-from orchestrator.agents.edge.cohorts import Cohorts, Key
-from orchestrator.agents.edge.health import Watch
-from orchestrator.agents.edge.moves import Moves, Order
-from orchestrator.agents.edge.plans import carried_out, due_plans, told_of
+from fsm.records import GatewayObservation
+from orchestrator.agents.edge.cohorts import CohortIndex, CohortKey
+from orchestrator.agents.edge.health import HealthMonitor
+from orchestrator.agents.edge.moves import PoolMover, PoolUpdate
+from orchestrator.agents.edge.plans import due_plans, executed_plans, failover_log_fields
 from orchestrator.agents.edge.reporting import Reporter
 from orchestrator.agents.edge.state import EdgeState, device_name
 from orchestrator.agents.edge.steering import Steering
 from orchestrator.agents.edge.tasks import Tasks
 from orchestrator.agents.edge.tunnels import Tunnels
-from orchestrator.agents.persistence import Kept
-from orchestrator.agents.runtime import Shell
+from orchestrator.agents.persistence import PersistedState
+from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.config.edge_agent import EdgeAgentConfig
 
 REPORT_DELAY_S, REPORT_DELAY_PER_POOL_S = 0.1, 0.0003
@@ -34,123 +34,129 @@ class FailoverExecutor:
     """Moves the pools of dead gateways as their plans say. `running` holds the cohorts that are being moved."""
 
     def __init__(
-        self, shell: Shell, kept: Kept[EdgeState], steering: Steering, tunnels: Tunnels, moves: Moves, watch: Watch,
+        self, runtime: AgentRuntime, persisted: PersistedState[EdgeState], steering: Steering, tunnels: Tunnels, moves: PoolMover, watch: HealthMonitor,
         reporter: Reporter, tasks: Tasks,
     ) -> None:  # fmt: skip
-        self._shell, self._kept, self._steering, self._tunnels = shell, kept, steering, tunnels
+        self._runtime, self._persisted, self._steering, self._tunnels = runtime, persisted, steering, tunnels
         self._moves, self._watch, self._reporter, self._tasks = moves, watch, reporter, tasks
-        self._cohorts = Cohorts()
+        self._cohorts = CohortIndex()
         self._prepared = -1
         """The version of the cohorts that the kernel's nexthop objects match."""
-        self.running: set[Key] = set()
+        self.running: set[CohortKey] = set()
         self.since_s = 0.0
 
-    def start_due(self, observations: Mapping[str, GatewayWitness]) -> None:
+    def start_due(self, observations: Mapping[str, GatewayObservation]) -> None:
         """Start one task that fails over all pools whose gateway is dead in `observations` and that have a standby."""
         if due := self._due(observations).keys() - self.running:
             self.running |= due
-            self.since_s = self._shell.clock.now()
+            self.since_s = self._runtime.clock.now()
             self._tasks.start(self._execute(due), "failover")
 
     def delays_report(self) -> bool:
         """Whether the health report must wait for a running failover, lest the leader order the same moves."""
-        delay_s = max(REPORT_DELAY_S, REPORT_DELAY_PER_POOL_S * len(self._kept.state.fence.pools))
-        return bool(self.running) and self._shell.clock.now() <= self.since_s + delay_s
+        delay_s = max(REPORT_DELAY_S, REPORT_DELAY_PER_POOL_S * len(self._persisted.state.fence.pools))
+        return bool(self.running) and self._runtime.clock.now() <= self.since_s + delay_s
 
-    def _due(self, observations: Mapping[str, GatewayWitness]) -> dict[Key, str]:
-        self._cohorts.follow(self._kept.state.fence.pools)
+    def _due(self, observations: Mapping[str, GatewayObservation]) -> dict[CohortKey, str]:
+        self._cohorts.update(self._persisted.state.fence.pools)
         return self._cohorts.due(observations)
 
-    async def _execute(self, keys: set[Key]) -> None:
+    async def _execute(self, keys: set[CohortKey]) -> None:
         """Move the pools whose gateway is still dead. The plans are on disk already, so the result is saved last."""
-        began_s = self._shell.clock.now()
+        began_s = self._runtime.clock.now()
         try:
-            async with self._shell.turn:
+            async with self._runtime.kernel_lock:
                 # Decide again, since the lock may have taken time, and redirect the traffic.
-                seen = self._watch.witnesses(self._tunnels.lanes)
-                due, switching_s = self._due(seen), self._shell.clock.now()
+                observations = self._watch.observations(self._tunnels.links)
+                due, switching_s = self._due(observations), self._runtime.clock.now()
                 phases = await self._switch(due)
                 # Record each pool's new owner.
-                before = self._kept.state.fence.pools
-                plans = due_plans(before, seen)
-                moved = self.advance(plans, seen)
-                after = self._kept.state.fence.pools
-                orders = [Order(pool, after[pool].command, before[pool].command) for pool in moved]
-                self._begin_moves(orders, began_s)
+                before = self._persisted.state.fence.pools
+                plans = due_plans(before, observations)
+                moved = self.advance(plans, observations)
+                after = self._persisted.state.fence.pools
+                updates = [PoolUpdate(pool, after[pool].command, before[pool].command) for pool in moved]
+                self._begin_moves(updates, began_s)
                 # Read the kernel back, and repeat the moves that are not in force.
-                left = await self._moves.confirm(orders, phases) if phases and orders else orders
+                remaining = await self._moves.confirm(updates, phases) if phases and updates else updates
                 switched_s = switching_s + phases.get("peer_move", 0.0) / 1000
-                self._moves.arrive({*moved} - {order.pool for order in left}, switched_s)
-                failed = await self._moves.carry_out(left)
-                self._moves.arrive(order.pool for order in left if order.pool not in failed)
+                self._moves.finish({*moved} - {update.pool for update in remaining}, switched_s)
+                failed = await self._moves.apply(remaining)
+                self._moves.finish(update.pool for update in remaining if update.pool not in failed)
                 if moved:
-                    self._kept.soon(self._kept.state)
+                    self._persisted.save_async(self._persisted.state)
             self._reporter.report_failover(moved, failed)
             if failed or len(moved) < len(plans):
-                self._shell.wake.set()
+                self._runtime.wake.set()
         finally:
             self.running -= keys
 
-    def _begin_moves(self, orders: Iterable[Order], now: float) -> None:
-        self._moves.depart(orders, now, self._watch.probes(self._tunnels.lanes), self._watch.sessions.fell_s)
+    def _begin_moves(self, updates: Iterable[PoolUpdate], after: float) -> None:
+        self._moves.begin(updates, after, self._watch.probes(self._tunnels.links), self._watch.sessions.down_at_s)
 
-    async def _switch(self, due: Mapping[Key, str]) -> Mapping[str, float]:
+    async def _switch(self, due: Mapping[CohortKey, str]) -> Mapping[str, float]:
         """Redirect the traffic of the `due` cohorts. Returns the durations of the phases, or nothing on an error."""
-        lanes, targets, grants = self._tunnels.lanes, dict[str, frozenset[str]](), dict[str, frozenset[str]]()
+        links, targets, grants = self._tunnels.links, dict[str, frozenset[str]](), dict[str, frozenset[str]]()
         for key, gateway in due.items():
-            if gateway in lanes and (prefixes := self._cohorts.by_key[key].prefixes):
+            if gateway in links and (prefixes := self._cohorts.by_key[key].prefixes):
                 targets[gateway] = targets.get(gateway, frozenset()) | prefixes
                 grants[gateway] = grants.get(gateway, frozenset()) | (self._cohorts.cover(key, gateway) or prefixes)
         covers = {gateway: grant for gateway, grant in grants.items() if len(grant) < len(targets[gateway])}
         with suppress(DataplaneError):  # the caller repeats the move, and finds the pool at fault
-            return await self._steering.fail_over(targets, lanes, self._kept.state.base.mtu, covers) if targets else {}
+            return (
+                await self._steering.fail_over(targets, links, self._persisted.state.base.mtu, covers)
+                if targets
+                else {}
+            )
         return {}
 
-    def advance(self, plans: Mapping[str, int], seen: Mapping[str, GatewayWitness] | None = None) -> list[str]:
+    def advance(self, plans: Mapping[str, int], seen: Mapping[str, GatewayObservation] | None = None) -> list[str]:
         """Record in memory that pools fail over to their standby gateways, and return the pools that may move.
 
         `plans` maps each pool to the epoch of its plan. A pool that lost its prefixes to another gets an error instead.
         """
         if not plans:
             return []
-        after, refused = fence.execute_all(self._kept.state.fence, plans, seen)
-        self._kept.state = replace(self._kept.state, fence=after)
+        after, refused = fence.execute_plans(self._persisted.state.fence, plans, seen)
+        self._persisted.state = replace(self._persisted.state, fence=after)
         for pool, reason in refused.items():
-            self._moves.at(pool).error = reason
+            self._moves.entry_for(pool).error = reason
         return [pool for pool in plans if pool not in refused]
 
     async def recover(self, config: EdgeAgentConfig) -> None:
         """Find in the kernel's routes the failovers that were executed, but not saved, before the agent restarted."""
-        routes = await self._shell.kernel.netlink.routes(config.tables.main, ROUTE_PROTOCOL)
-        state, routed = self._kept.state, {route.prefix: route.device for route in routes}
+        routes = await self._runtime.kernel.netlink.routes(config.tables.main, ROUTE_PROTOCOL)
+        state, routed = self._persisted.state, {route.prefix: route.device for route in routes}
         devices = {tunnel.name: device_name(config, tunnel) for tunnel in state.base.tunnels}
-        if recovered := self.advance(carried_out(state.fence.pools, routed, devices)):
-            self._kept.soon(self._kept.state)
+        if recovered := self.advance(executed_plans(state.fence.pools, routed, devices)):
+            self._persisted.save_async(self._persisted.state)
         for pool in recovered:
-            self._shell.log("plan found carried out", **told_of(pool, self._kept.state.fence.pools[pool]))
+            self._runtime.log(
+                "plan found carried out", **failover_log_fields(pool, self._persisted.state.fence.pools[pool])
+            )
 
-    async def prepare(self, commands_waiting: Callable[[], bool]) -> None:
+    async def prepare(self, has_commands: Callable[[], bool]) -> None:
         """Give each large cohort its nexthop object and its cover, after a change. Yields to failovers and commands."""
-        self._cohorts.follow(self._kept.state.fence.pools)
+        self._cohorts.update(self._persisted.state.fence.pools)
         if self._prepared != self._cohorts.version or self._steering.routes.changed:
-            async with self._shell.turn:
-                self._cohorts.follow(self._kept.state.fence.pools)
+            async with self._runtime.kernel_lock:
+                self._cohorts.update(self._persisted.state.fence.pools)
                 self._prepared, self._steering.routes.changed = self._cohorts.version, True
                 cohorts = [cohort.prefixes for cohort in self._cohorts.by_key.values()]
-                await self._steering.routes.share(cohorts, partial(self._urgent, commands_waiting))
+                await self._steering.routes.assign_nexthops(cohorts, partial(self._urgent, has_commands))
                 for key in tuple(self._cohorts.by_key):
-                    if await self._urgent(commands_waiting):
+                    if await self._urgent(has_commands):
                         self._prepared = -1
                         return
                     self._cohorts.prepare_cover(key)
 
-    async def _urgent(self, commands_waiting: Callable[[], bool]) -> bool:
+    async def _urgent(self, has_commands: Callable[[], bool]) -> bool:
         """Let other tasks run, and return whether one of them now waits for the kernel lock."""
-        await self._shell.clock.sleep(0)
-        return bool(self.running) or commands_waiting()
+        await self._runtime.clock.sleep(0)
+        return bool(self.running) or has_commands()
 
     async def close(self) -> None:
         """Replace the nexthop objects by plain routes, which an earlier release can manage after a rollback."""
         self.running.clear()  # their tasks were cancelled, perhaps before they began
         with suppress(DataplaneError):
-            await self._steering.routes.share((), partial(self._urgent, lambda: False))
+            await self._steering.routes.assign_nexthops((), partial(self._urgent, lambda: False))

@@ -13,13 +13,13 @@ from pathlib import Path
 from zlib import crc32
 
 from dataplane.host import atomic_file
-from fsm.fence import Accepted, FenceState
-from fsm.records import AgentBase
+from fsm.fence import AcceptedCommand, FenceState
+from fsm.records import TunnelConfig
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.daemon.state_file import DamagedStateError, StateFileError, parse, read, write
 from orchestrator.store.records import encode
 
-KEPT_BYTES = 1 << 18
+COMPACT_AFTER_BYTES = 1 << 18
 """The journal is compacted into a new snapshot once it exceeds both this size and that of the snapshot."""
 
 
@@ -30,14 +30,14 @@ class Delta:
     In `pools`, None marks a removed pool. `base` (the tunnel config) and `endpoints` are None if unchanged.
     """
 
-    pools: Mapping[str, Accepted | None] = field(default_factory=dict)
+    pools: Mapping[str, AcceptedCommand | None] = field(default_factory=dict)
     floor: Mapping[str, int] = field(default_factory=dict)
-    base: AgentBase | None = None
+    base: TunnelConfig | None = None
     endpoints: Mapping[str, str] | None = None
     schema: int = 1
 
 
-def difference(old: EdgeState, new: EdgeState) -> Delta | None:
+def delta_between(old: EdgeState, new: EdgeState) -> Delta | None:
     """Return the delta from `old` to `new`, or None if a `Delta` cannot express it."""
     floor, before = new.fence.floor, old.fence.floor
     others = replace(new, base=old.base, endpoints=old.endpoints, fence=old.fence)  # the fields that a delta lacks
@@ -45,7 +45,7 @@ def difference(old: EdgeState, new: EdgeState) -> Delta | None:
         return None
     accepted, known = new.fence.pools, old.fence.pools
     # Records are immutable, so the identity check saves most comparisons.
-    pools: dict[str, Accepted | None] = {
+    pools: dict[str, AcceptedCommand | None] = {
         name: now for name, now in accepted.items() if (was := known.get(name)) is not now and was != now
     }
     pools |= {name: None for name in known if name not in accepted}
@@ -57,10 +57,10 @@ def difference(old: EdgeState, new: EdgeState) -> Delta | None:
     )
 
 
-def applied(state: EdgeState, deltas: list[Delta]) -> EdgeState:
+def apply_deltas(state: EdgeState, deltas: list[Delta]) -> EdgeState:
     """Return the edge state that results from applying the journal entries `deltas` to `state` in order."""
     pools, floor = dict(state.fence.pools), dict(state.fence.floor)
-    base, endpoints = state.base, state.endpoints
+    tunnel_config, endpoints = state.base, state.endpoints
     for delta in deltas:
         for name, accepted in delta.pools.items():
             if accepted is None:
@@ -68,9 +68,9 @@ def applied(state: EdgeState, deltas: list[Delta]) -> EdgeState:
             else:
                 pools[name] = accepted
         floor |= delta.floor
-        base = delta.base if delta.base is not None else base
+        tunnel_config = delta.base if delta.base is not None else tunnel_config
         endpoints = delta.endpoints if delta.endpoints is not None else endpoints
-    return replace(state, base=base, endpoints=endpoints, fence=FenceState(pools, floor, state.fence.schema))
+    return replace(state, base=tunnel_config, endpoints=endpoints, fence=FenceState(pools, floor, state.fence.schema))
 
 
 class EdgeJournal:
@@ -83,10 +83,10 @@ class EdgeJournal:
     """
 
     def __init__(self, path: Path) -> None:
-        self.path, self.log_path = path, journal_of(path)
+        self.path, self.log_path = path, journal_path(path)
         self._saved: EdgeState | None = None
         """The state on disk; None if the next save must write a snapshot."""
-        self._whole_bytes = self._log_bytes = 0
+        self._snapshot_bytes = self._log_bytes = 0
 
     def load(self, default: EdgeState) -> EdgeState:
         """Return the edge state from the snapshot and its journal, or `default` if there is no snapshot file."""
@@ -96,8 +96,8 @@ class EdgeJournal:
         state = parse(data, EdgeState, str(self.path))
         log = read(self.log_path) or b""
         deltas, appendable = self._read(log, data)
-        state = applied(state, deltas) if deltas else state
-        self._whole_bytes, self._log_bytes = len(data), len(log)
+        state = apply_deltas(state, deltas) if deltas else state
+        self._snapshot_bytes, self._log_bytes = len(data), len(log)
         self._saved = state if appendable else None
         return state
 
@@ -110,22 +110,22 @@ class EdgeJournal:
         if not lines or lines[0] != _header(data):
             return [], False
         deltas: list[Delta] = []
-        for number, line in enumerate(lines[1:], 2):
+        for line_number, line in enumerate(lines[1:], 2):
             checksum, _, body = line.partition(b" ")
             if checksum != _checksum(body):
-                raise DamagedStateError(f"{self.path}: line {number} of its journal is damaged")
-            deltas.append(parse(body, Delta, f"{self.path}: its journal: {self.log_path}, line {number}"))
+                raise DamagedStateError(f"{self.path}: line {line_number} of its journal is damaged")
+            deltas.append(parse(body, Delta, f"{self.path}: its journal: {self.log_path}, line {line_number}"))
         return deltas, not torn
 
     def save(self, state: EdgeState) -> None:
         """Make the state durable: when this returns, a power cut does not lose it."""
         saved, self._saved = self._saved, None
-        delta = difference(saved, state) if saved is not None else None
-        if delta is None or self._log_bytes > max(KEPT_BYTES, self._whole_bytes):
+        delta = delta_between(saved, state) if saved is not None else None
+        if delta is None or self._log_bytes > max(COMPACT_AFTER_BYTES, self._snapshot_bytes):
             data = encode(state)
             write(self.path, data)
             write(self.log_path, _header(data) + b"\n")
-            self._whole_bytes, self._log_bytes = len(data), 0
+            self._snapshot_bytes, self._log_bytes = len(data), 0
         elif delta != Delta():
             self._append(delta)
         self._saved = state
@@ -144,7 +144,7 @@ class EdgeJournal:
         self._log_bytes += len(line)
 
 
-def journal_of(path: Path) -> Path:
+def journal_path(path: Path) -> Path:
     """The path of a state file's journal."""
     return path.with_suffix(".journal")
 

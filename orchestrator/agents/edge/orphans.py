@@ -11,20 +11,22 @@ from functools import partial
 from fsm import fence
 from fsm.ports import Clock
 from fsm.records import EdgePool
-from orchestrator.agents.edge.commands import Orders
-from orchestrator.agents.edge.moves import Moves
+from orchestrator.agents.edge.commands import CommandQueue
+from orchestrator.agents.edge.moves import PoolMover
 from orchestrator.agents.edge.state import EdgeState, commands
-from orchestrator.agents.groups import TOLD_WITHIN_S
-from orchestrator.agents.persistence import Kept
-from orchestrator.agents.runtime import Shell
+from orchestrator.agents.groups import ORPHAN_GRACE_S
+from orchestrator.agents.persistence import PersistedState
+from orchestrator.agents.runtime import AgentRuntime
 
 
 class PoolRemover:
     """Drops a pool's state and report once its delete command is applied and its key is gone from etcd."""
 
-    def __init__(self, shell: Shell, kept: Kept[EdgeState], orders: Orders, moves: Moves) -> None:
+    def __init__(
+        self, shell: AgentRuntime, kept: PersistedState[EdgeState], orders: CommandQueue, moves: PoolMover
+    ) -> None:
         self._shell, self._kept, self._orders, self._moves = shell, kept, orders, moves
-        self._orphans = Strays(shell.clock)
+        self._orphans = OrphanDetector(shell.clock)
         self._deleted: list[str] = []
 
     def on_key_deleted(self, pool: str) -> None:
@@ -39,14 +41,14 @@ class PoolRemover:
     def remove_missed(self) -> None:
         """Clean up pools that were deleted while this agent was down or this edge was outside their group."""
         shell, kept = self._shell, self._kept
-        if shell.link is None or not shell.link.mirror.ready.is_set():
+        if shell.store_session is None or not shell.store_session.mirror.ready.is_set():
             return
-        mirror, key = shell.link.mirror, partial(shell.keys.desired, "edge", shell.name, "pool")
+        mirror, key = shell.store_session.mirror, partial(shell.keys.desired, "edge", shell.name, "pool")
         deleted = (pool for pool, command in commands(kept.state).items() if command.deleted)
-        self._remove([p for p in deleted if p not in self._orders.waiting and mirror.get(key(p)) is None])
-        state, orders = self._orphans.look(kept.state, lambda pool: mirror.get(key(pool)) is not None)
+        self._remove([p for p in deleted if p not in self._orders.pending and mirror.get(key(p)) is None])
+        state, orders = self._orphans.find(kept.state, lambda pool: mirror.get(key(pool)) is not None)
         if state is not kept.state:
-            kept.soon(state)
+            kept.save_async(state)
         for pool, order in orders.items():
             shell.log("removing a pool deleted while this edge was outside its group", pool=pool)
             self._orders.add(pool, *order)
@@ -54,27 +56,30 @@ class PoolRemover:
     def _remove(self, pools: Collection[str]) -> None:
         """The last epoch of each prefix is kept, so that outdated commands are still rejected."""
         if pools:
-            self._kept.soon(replace(self._kept.state, fence=fence.forget(self._kept.state.fence, *pools)))
+            self._kept.save_async(replace(self._kept.state, fence=fence.remove_pools(self._kept.state.fence, *pools)))
         for pool in pools:
-            self._orders.waiting.pop(pool, None)
+            self._orders.pending.pop(pool, None)
             self._moves.forget(pool)
-            self._shell.tell(None, "pool", pool)
+            self._shell.publish(None, "pool", pool)
 
 
-class Strays:
-    """Detects pools that an edge still routes although etcd has not listed them for TOLD_WITHIN_S."""
+class OrphanDetector:
+    """Detects pools that an edge still routes although etcd has not listed them for ORPHAN_GRACE_S."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._since_s: float | None = None
 
-    def look(self, state: EdgeState, told: Callable[[str], bool]) -> tuple[EdgeState, dict[str, tuple[EdgePool, int]]]:
+    def find(
+        self, state: EdgeState, is_listed: Callable[[str], bool]
+    ) -> tuple[EdgeState, dict[str, tuple[EdgePool, int]]]:
         """Find the pools that this edge still routes although they no longer exist in etcd.
 
-        Only the pools in `state.doubtful` are checked. `told` returns whether etcd has a routing command for a pool.
+        Only the pools in `state.doubtful` are checked. `is_listed` returns whether etcd has a routing command for a
+        pool.
 
         Returns (state, deletions). In the new state, `doubtful` has only the pools that still appear deleted. The
-        deletions are empty for TOLD_WITHIN_S, and then map each such pool to (delete command, etcd revision).
+        deletions are empty for ORPHAN_GRACE_S, and then map each such pool to (delete command, etcd revision).
         """
         accepted, in_use = state.fence.pools, frozenset(state.base.accept)
         suspects = {
@@ -82,7 +87,7 @@ class Strays:
             for pool in state.doubtful
             if pool in accepted
             and not accepted[pool].command.deleted
-            and not told(pool)
+            and not is_listed(pool)
             # A missing command alone proves nothing: the tunnel config lists the prefixes of all existing pools.
             and in_use.isdisjoint(accepted[pool].command.prefixes)
         }
@@ -92,7 +97,7 @@ class Strays:
             return state, {}
         now = self._clock.now()
         self._since_s = now if self._since_s is None else self._since_s
-        if now - self._since_s < TOLD_WITHIN_S:
+        if now - self._since_s < ORPHAN_GRACE_S:
             return state, {}
         deletions = {
             pool: replace(accepted[pool].command, owner=None, planned=False, plan=(), deleted=True) for pool in suspects

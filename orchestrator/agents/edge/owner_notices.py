@@ -4,34 +4,34 @@ This is done only for pools with a session address: a floating SNAT address that
 """
 
 from dataplane.owner_notices import INTERVAL_S, Channel, Notice, pool_id
-from orchestrator.agents.controller import Duty
-from orchestrator.agents.edge.controller import PoolSteering
+from orchestrator.agents.controller import Controller
+from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.state import device_name
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.store.tasks import wait_for_event
 
 
-class OwnerNotices(Duty):
+class OwnerNotices(Controller):
     """Sends UDP messages from the edge that tell each gateway whether a pool is currently routed to it.
 
     No socket is opened unless a pool's command sets `notify`.
     """
 
-    def __init__(self, config: EdgeAgentConfig, steering: PoolSteering) -> None:
-        self._config, self._steering = config, steering
+    def __init__(self, config: EdgeAgentConfig, pools: EdgePoolController) -> None:
+        self._config, self._pools = config, pools
         self._channels: dict[tuple[str, str, str], Channel] = {}
 
     async def run(self) -> None:
         """Tell the gateways which pools are routed to them, after each pool change and every INTERVAL_S."""
-        changed = self._steering.reporter.pools_changed
+        changed = self._pools.reporter.pools_changed
         while True:
             changed.clear()
             self._send()
             await wait_for_event(changed, INTERVAL_S if self._channels else None)
 
     def _send(self) -> None:
-        state, moves = self._steering.state, self._steering.moves
-        commands = {name: each.command for name, each in state.fence.pools.items() if each.command.notify}
+        state, moves = self._pools.state, self._pools.moves
+        commands = {name: accepted.command for name, accepted in state.fence.pools.items() if accepted.command.notify}
         tunnels = state.base.tunnels if commands else ()
         gateways = {(device_name(self._config, t), t.edge_ipv4, t.gateway_ipv4): t.name for t in tunnels}
         for ends in self._channels.keys() - gateways.keys():
@@ -39,7 +39,7 @@ class OwnerNotices(Duty):
         installed = [
             (pool_id(name), command)
             for name, command in commands.items()
-            if (seen := moves.at(name).sight) and seen.installed
+            if (forwarding := moves.entry_for(name).forwarding) and forwarding.installed
         ]
         for ends, gateway in gateways.items():
             notices = [Notice(pool, command.epoch, command.owner == gateway) for pool, command in installed]

@@ -6,21 +6,21 @@ All timestamps come from the edge's clock, so phase durations and the outage est
 from dataclasses import dataclass, field
 
 from dataplane.probe.prober import ProbeState
-from fsm.fence import Accepted, Refusal
+from fsm.fence import AcceptedCommand, Refusal
 from fsm.records import EdgePool, EdgePoolReport
 from orchestrator.agents.edge.plans import next_plans
-from orchestrator.agents.edge.steering import SteeringSeen
+from orchestrator.agents.edge.steering import ForwardingState
 
 
 @dataclass(slots=True)
-class PoolAtEdge:
+class PoolEntry:
     """The runtime state of one pool on an edge.
 
-    `sight` is its forwarding state as read back from the kernel, or None until it is read. `error` says why its last
-    command could not be applied.
+    `forwarding` is its forwarding state as read back from the kernel, or None until it is read. `error` says why its
+    last command could not be applied.
     """
 
-    sight: SteeringSeen | None = None
+    forwarding: ForwardingState | None = None
     error: str = ""
     refused: Refusal | None = None
     """Why the epoch check refused the newest command."""
@@ -30,63 +30,63 @@ class PoolAtEdge:
     _moved_s: float | None = None
     outage_ms: float | None = None
     """Estimated outage of the last move; None until the new gateway replies."""
-    _lead_ms: dict[str, float] = field(default_factory=dict)
+    _detection_phases_ms: dict[str, float] = field(default_factory=dict)
     """Durations before the edge acted: from the last reply to session down, and from there to the command or plan."""
-    _reported: tuple[tuple[object, ...], EdgePoolReport] | None = None
+    _report_cache: tuple[tuple[object, ...], EdgePoolReport] | None = None
     """Cache of the last report: its inputs and the result."""
 
-    def leave(self, probe: ProbeState | None, fell_s: float | None, now: float) -> None:
+    def begin_move(self, probe: ProbeState | None, down_at_s: float | None, now: float) -> None:
         """Start measuring the outage and phase durations of this pool's move to another gateway.
 
-        `probe` and `fell_s` are the old gateway's probe state and the time at which its BGP session went down. If that
-        gateway has not replied since the previous move, the earlier outage continues.
+        `probe` and `down_at_s` are the old gateway's probe state and the time at which its BGP session went down. If
+        that gateway has not replied since the previous move, the earlier outage continues.
         """
-        answered_s = probe.judgement.last_answered_s if probe else None
-        continues = self._outage_start_s is not None and not self._answered(probe)
-        self._outage_start_s = self._outage_start_s if continues else answered_s
-        self.outage_ms, self._moved_s, self._lead_ms = None, None, {}
-        if answered_s is not None and fell_s is not None and fell_s <= now:
-            self._lead_ms = {"detect": (fell_s - answered_s) * 1000, "order": (now - fell_s) * 1000}
-        if probe is not None and probe.word == "passing":
+        last_reply_s = probe.stats.last_reply_s if probe else None
+        continues = self._outage_start_s is not None and not self._replied_since_move(probe)
+        self._outage_start_s = self._outage_start_s if continues else last_reply_s
+        self.outage_ms, self._moved_s, self._detection_phases_ms = None, None, {}
+        if last_reply_s is not None and down_at_s is not None and down_at_s <= now:
+            self._detection_phases_ms = {"detect": (down_at_s - last_reply_s) * 1000, "order": (now - down_at_s) * 1000}
+        if probe is not None and probe.status == "passing":
             self.outage_ms, self._outage_start_s = 0.0, None
 
-    def moved(self, now: float) -> None:
+    def finish_move(self, now: float) -> None:
         """Record `now` as the time at which the kernel began routing this pool to its new gateway."""
         if self._outage_start_s is not None and self._moved_s is None:
             self._moved_s = now
 
     @property
-    def unanswered(self) -> bool:
+    def is_in_outage(self) -> bool:
         """Whether the pool was moved after an outage and its new gateway has not replied to a probe since."""
         return self._outage_start_s is not None and self._moved_s is not None
 
-    def settle_outage(self, probe: ProbeState | None) -> bool:
+    def end_outage(self, probe: ProbeState | None) -> bool:
         """If the new gateway has replied to `probe` since the move, record the outage's length and return True."""
-        if self._outage_start_s is None or self._moved_s is None or not self._answered(probe):
+        if self._outage_start_s is None or self._moved_s is None or not self._replied_since_move(probe):
             return False
         self.outage_ms, self._outage_start_s = round((self._moved_s - self._outage_start_s) * 1000, 1), None
         return True
 
-    def _answered(self, probe: ProbeState | None) -> bool:
+    def _replied_since_move(self, probe: ProbeState | None) -> bool:
         """Return whether the probed gateway has replied since this pool was last moved."""
-        answered_s = probe.judgement.last_answered_s if probe else None
-        return answered_s is not None and self._moved_s is not None and answered_s >= self._moved_s
+        last_reply_s = probe.stats.last_reply_s if probe else None
+        return last_reply_s is not None and self._moved_s is not None and last_reply_s >= self._moved_s
 
     def phases(self) -> dict[str, float]:
         """Return the duration in milliseconds of each kernel update phase of the pool's last move."""
-        return dict(self.sight.phases_ms) if self.sight else {}
+        return dict(self.forwarding.phases_ms) if self.forwarding else {}
 
-    def report(self, accepted: Accepted | None, announced_by: tuple[str, ...]) -> EdgePoolReport:
+    def report(self, accepted: AcceptedCommand | None, announced_by: tuple[str, ...]) -> EdgePoolReport:
         """Build the pool's report to the leader. `announced_by` names the gateways that announce it over BGP."""
-        observed = (self.sight, self.error, self.refused, self.removed, self.outage_ms, self._lead_ms)
+        observed = (self.forwarding, self.error, self.refused, self.removed, self.outage_ms, self._detection_phases_ms)
         inputs = (accepted, announced_by, *observed)
-        if self._reported is None or self._reported[0] != inputs:
-            self._reported = inputs, self._report(accepted, announced_by)
-        return self._reported[1]
+        if self._report_cache is None or self._report_cache[0] != inputs:
+            self._report_cache = inputs, self._build_report(accepted, announced_by)
+        return self._report_cache[1]
 
-    def _report(self, accepted: Accepted | None, announced_by: tuple[str, ...]) -> EdgePoolReport:
-        accepted = accepted or Accepted(EdgePool((), None, 0), 0)  # its first command was refused
-        command, read_back, plans = accepted.command, self.sight, next_plans(accepted.command)
+    def _build_report(self, accepted: AcceptedCommand | None, announced_by: tuple[str, ...]) -> EdgePoolReport:
+        accepted = accepted or AcceptedCommand(EdgePool((), None, 0), 0)  # its first command was refused
+        command, read_back, plans = accepted.command, self.forwarding, next_plans(accepted.command)
         return EdgePoolReport(
             epoch=command.epoch,
             owner=command.owner,
@@ -100,7 +100,7 @@ class PoolAtEdge:
             revision=accepted.mod_revision,
             carried_out=accepted.carried_out,
             left=accepted.left,
-            phases_ms={name: round(value, 2) for name, value in {**self.phases(), **self._lead_ms}.items()},
+            phases_ms={name: round(value, 2) for name, value in {**self.phases(), **self._detection_phases_ms}.items()},
             outage_estimate_ms=self.outage_ms,
             needs_above=max(accepted.outbid, self.refused.above if self.refused else 0),
             error=self.error or (self.refused.reason if self.refused else ""),

@@ -19,13 +19,13 @@ from dataplane.model import KernelState, Route
 from dataplane.nft.forwarding import mapping_rules
 from dataplane.rtnetlink.lookup import Hop, RouteLookup
 from dataplane.rtnetlink.proxies import Proxy, ensure_proxies
-from fsm.listing import few
-from fsm.overlap import meet, span
+from fsm.listing import name_list
+from fsm.overlap import intersects, span
 from fsm.records import EdgePool, PathFault
 from fsm.records.forwarding import PortMapping, digest
-from orchestrator.agents.controller import Duty, Wanted
+from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.edge import state as edge_state
-from orchestrator.agents.edge.controller import PoolSteering
+from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.reset_guard import ResetGuard
 from orchestrator.config.edge_agent import EdgeAgentConfig
 
@@ -35,7 +35,7 @@ _FALLBACK_METRIC = 4096
 
 
 @dataclass(frozen=True)
-class _Host:
+class _HostNetwork:
     """The edge's addresses, default routes and listening sockets, apart from its tunnels."""
 
     subnets: Mapping[str, int] = field(default_factory=dict)
@@ -45,7 +45,7 @@ class _Host:
     listening: Sequence[Listener] = ()
 
     @property
-    def own(self) -> set[str]:
+    def addresses(self) -> set[str]:
         return {cidr.partition("/")[0] for cidr in self.subnets}
 
     @property
@@ -60,25 +60,25 @@ class _Host:
         return on_link or ({(uplink.index, address)} if uplink else set())
 
 
-class PortMappings(Duty):
+class PortMappings(Controller):
     """Applies the `portMappings` and `proxyNeighbors` of the pools in the edge's saved state.
 
     A port on which the edge itself listens is never mapped, so that no manifest can lock out SSH.
     """
 
-    def __init__(self, config: EdgeAgentConfig, steering: PoolSteering) -> None:
-        self._config, self._steering, self._shell = config, steering, steering.shell
+    def __init__(self, config: EdgeAgentConfig, controller: EdgePoolController) -> None:
+        self._config, self._controller, self._runtime = config, controller, controller.runtime
         self._lookup = RouteLookup()
-        self._host = _Host()
+        self._host = _HostNetwork()
         self._reset_guard = ResetGuard(PortReservations())
         self._digests: dict[str, str] = {}
-        self._wanted = Wanted()
+        self._desired = DesiredState()
         self._active: list[PortMapping] = []
         self._applied = self._active
         self._proxied: set[str] = set()
         self._faults: list[PathFault] = []
         self._may_have_proxies = True
-        steering.check_new_pool = self._refuse_own_networks
+        controller.check_new_pool = self._refuse_own_networks
 
     def _refuse_own_networks(self, pool: EdgePool) -> None:
         """Raise ValueError if a mapping's pool address lies in one of the edge's subnets.
@@ -93,13 +93,13 @@ class PortMappings(Duty):
                     raise ValueError(f"the pool address {mapping.to} lies in {used[0]}: choose another one")
 
     def _pools(self) -> dict[str, EdgePool]:
-        commands = edge_state.commands(self._steering.state).items()
+        commands = edge_state.commands(self._controller.state).items()
         return {n: c for n, c in commands if (c.port_mappings or c.proxy_neighbors) and c.owner and not c.deleted}
 
     def observe(self) -> None:
         """Request a reconcile pass if a pool's port mappings or proxy ARP and NDP setting have changed."""
         if _digests(self._pools()) != self._digests:
-            self._shell.stirred = True
+            self._runtime.reconcile_soon = True
 
     async def prepare(self) -> None:
         """Install the port mappings' DNAT rules, and compute the routes and the addresses for proxy ARP and NDP."""
@@ -111,11 +111,11 @@ class PortMappings(Duty):
         self._digests, self._faults, self._active = _digests(pools), [], []
         for mapping in sorted(stated, key=lambda each: not each.address):  # one address takes precedence over all
             self._active.extend(self._usable(mapping))
-        extra = {mapping.address for mapping in self._active if mapping.address} - host.own
+        extra = {mapping.address for mapping in self._active if mapping.address} - host.addresses
         prefixes = (ip_network(prefix) for pool in pools.values() if pool.proxy_neighbors for prefix in pool.prefixes)
-        self._proxied = extra.union(str(address) for net in prefixes for address in net) - host.own - host.routers
-        reachable = [address for address in host.own if _is_reachable(address, ip_address(address).version)]
-        self._wanted = Wanted(
+        self._proxied = extra.union(str(address) for net in prefixes for address in net) - host.addresses - host.routers
+        reachable = [address for address in host.addresses if _is_reachable(address, ip_address(address).version)]
+        self._desired = DesiredState(
             KernelState(
                 rules=self._reset_guard.rules(self._active, reachable),
                 routes=frozenset(self._routes(extra)),
@@ -123,22 +123,22 @@ class PortMappings(Duty):
                 nft=mapping_rules(self._active, self._config.wireguard.interface_prefix),
             )
         )
-        await self._shell.reconciler.ensure_rules()
-        self._steering.reporter.mapped = self._digests
+        await self._runtime.reconciler.ensure_rules()
+        self._controller.reporter.mapped = self._digests
 
-    async def _read_host(self, protocols: set[str]) -> _Host:
+    async def _read_host(self, protocols: set[str]) -> _HostNetwork:
         links = self._lookup.read_links()
-        outside = {link.name: index for index, link in links.items() if not link.ours}
+        external = {link.name: index for index, link in links.items() if not link.ours}
         addresses = self._lookup.read_addresses(links)
-        inside = {each.cidr.partition("/")[0] for each in addresses if each.device not in outside}
+        tunnel_addresses = {entry.cidr.partition("/")[0] for entry in addresses if entry.device not in external}
         sources = {version: default_source(version) for version in REMOTE}
         hops = {
             version: self._lookup.route(source, REMOTE[version], 0) for version, source in sources.items() if source
         }
-        return _Host(
-            {each.cidr: outside[each.device] for each in addresses if each.device in outside},
+        return _HostNetwork(
+            {entry.cidr: external[entry.device] for entry in addresses if entry.device in external},
             {version: hop for version, hop in hops.items() if hop},
-            [each for each in await asyncio.to_thread(listeners, protocols) if each.address not in inside],
+            [entry for entry in await asyncio.to_thread(listeners, protocols) if entry.address not in tunnel_addresses],
         )
 
     def _usable(self, mapping: PortMapping) -> Iterator[PortMapping]:
@@ -150,22 +150,22 @@ class PortMappings(Duty):
         if mapping.address in host.routers:
             self._fault(mapping, "in-use", "that is the address of the edge's router", "choose another address")
             return
-        if mapping.address in {tunnel.endpoint for tunnel in self._steering.state.base.tunnels} - host.own:
+        if mapping.address in {tunnel.endpoint for tunnel in self._controller.state.base.tunnels} - host.addresses:
             self._fault(mapping, "in-use", "behind 1:1 NAT the edge never sees that address", "leave the address out")
             return
-        if not mapping.address and not any(_is_reachable(address, mapping.version) for address in host.own):
+        if not mapping.address and not any(_is_reachable(address, mapping.version) for address in host.addresses):
             self._fault(mapping, "uplink", f"the edge has no IPv{mapping.version} address", "add one to its uplink")
-        taken = ports_in_use(mapping, host.listening) if mapping.address in {"", *host.own} else []
+        taken = ports_in_use(mapping, host.listening) if mapping.address in {"", *host.addresses} else []
         if taken:
             fix = f"choose another port, or stop the program that 'ss -lnp sport = {taken[0]}' shows"
-            self._fault(mapping, "in-use", f"the edge itself listens on port {few(map(str, taken))}", fix)
+            self._fault(mapping, "in-use", f"the edge itself listens on port {name_list(map(str, taken))}", fix)
         for below, above in pairwise([mapping.port - 1, *taken, mapping.end_port + 1]):
             if above - below > 1:
                 yield replace(mapping, port=below + 1, end_port=above - 1)
 
-    def _fault(self, mapping: PortMapping, kind: str, why: str, fix: str) -> None:
+    def _fault(self, mapping: PortMapping, kind: str, reason: str, fix: str) -> None:
         target = str(ip_network(mapping.to))
-        self._faults.append(PathFault(kind, mapping.declined(why), (target,), fix=fix, mapping=mapping.label))
+        self._faults.append(PathFault(kind, mapping.decline_message(reason), (target,), fix=fix, mapping=mapping.label))
 
     def _routes(self, extra: set[str]) -> Iterator[Route]:
         """Yield routes into a tunnel for `extra`, the port mappings' public addresses that the edge does not have.
@@ -173,28 +173,28 @@ class PortMappings(Duty):
         WireGuard then discards packets to unmapped ports, which would otherwise loop between the edge and its router.
         Proxy ARP also needs the route: the kernel answers only for an address that it routes to another interface.
         """
-        pools = self._steering.state.base.accept
-        device = min((lane.device for lane in self._steering.tunnels.lanes.values()), default=None)
+        pools = self._controller.state.base.accept
+        device = min((lane.device for lane in self._controller.tunnels.links.values()), default=None)
         for address in extra if device else ():
-            if not any(meet(span(address), span(prefix)) for prefix in pools):
+            if not any(intersects(span(address), span(prefix)) for prefix in pools):
                 yield Route(address, self._config.tables.main, device, metric=_FALLBACK_METRIC)
 
-    def wanted(self) -> Wanted:
-        return self._wanted
+    def desired_state(self) -> DesiredState:
+        return self._desired
 
-    async def act(self) -> None:
+    async def after_apply(self) -> None:
         """Update the proxy ARP and NDP entries, and delete conntrack entries that contradict the port mappings."""
-        with self._shell.problems.contained("port mappings"):
+        with self._runtime.problems.capture("port mappings"):
             # An agent that lost its state file removes nothing until it knows its pools again.
-            if self._proxied or (self._may_have_proxies and self._steering.wanted().whole):
+            if self._proxied or (self._may_have_proxies and self._controller.desired_state().is_complete):
                 foreign = ensure_proxies({entry for address in self._proxied for entry in self._host.proxies(address)})
                 needed = any(":" in address for address in (*self._proxied, *(address for _, address in foreign)))
-                if not needed and self._shell.kernel.sysctls.read([PROXY_NDP]) == {PROXY_NDP: "1"}:
-                    await self._shell.reconciler.release_sysctl(PROXY_NDP)
+                if not needed and self._runtime.kernel.sysctls.read([PROXY_NDP]) == {PROXY_NDP: "1"}:
+                    await self._runtime.reconciler.release_sysctl(PROXY_NDP)
                 self._may_have_proxies = bool(self._proxied)
             if self._applied or self._active:
-                await asyncio.to_thread(delete_outdated, self._applied, self._active, self._host.own)
-                await asyncio.to_thread(delete_untranslated, self._active, self._host.own)
+                await asyncio.to_thread(delete_outdated, self._applied, self._active, self._host.addresses)
+                await asyncio.to_thread(delete_untranslated, self._active, self._host.addresses)
                 self._applied = self._active
 
     def faults(self) -> Sequence[PathFault]:
@@ -203,7 +203,7 @@ class PortMappings(Duty):
     async def close(self) -> None:
         """Remove the reset guard: without an agent nothing restores the DNAT rules, or yields a port to a program."""
         with suppress(DataplaneError):
-            await self._shell.kernel.netlink.apply([DeleteRule(rule) for rule in self._wanted.kernel.rules])
+            await self._runtime.kernel.netlink.apply([DeleteRule(rule) for rule in self._desired.kernel.rules])
         self._reset_guard.close()
         self._lookup.close()
 

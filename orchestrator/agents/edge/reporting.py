@@ -10,19 +10,19 @@ from functools import partial
 
 from birdctl.commands import Bird
 from dataplane.rtnetlink.events import RouteEvents
-from fsm.fence import Accepted
-from fsm.records import EdgeReport, GatewayWitness
-from orchestrator.agents.edge.announcements import Heard, announcers
-from orchestrator.agents.edge.backlog import PER_STEP, Backlog
-from orchestrator.agents.edge.health import Watch, as_told
-from orchestrator.agents.edge.moves import Moves
-from orchestrator.agents.edge.plans import told_of
+from fsm.fence import AcceptedCommand
+from fsm.records import EdgeReport, GatewayObservation
+from orchestrator.agents.edge.announcements import AnnouncementBatcher, announcers
+from orchestrator.agents.edge.backlog import BATCH_SIZE, Backlog
+from orchestrator.agents.edge.health import HealthMonitor, as_reported
+from orchestrator.agents.edge.moves import PoolMover
+from orchestrator.agents.edge.plans import failover_log_fields
 from orchestrator.agents.edge.route_poller import RoutePoller
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.edge.tasks import Tasks
 from orchestrator.agents.edge.tunnels import Tunnels
-from orchestrator.agents.persistence import Kept
-from orchestrator.agents.runtime import MAX_FAULTS, Shell
+from orchestrator.agents.persistence import PersistedState
+from orchestrator.agents.runtime import MAX_FAULTS, AgentRuntime
 
 FAILOVER_PAUSE_S = 0.02
 """Between steps of reports while a failover runs."""
@@ -34,33 +34,35 @@ LOG_PAUSE_S = 0.05
 class Reporter:
     """Builds and publishes the reports. `busy` returns whether a failover is running."""
 
-    shell: Shell
-    kept: Kept[EdgeState]
+    shell: AgentRuntime
+    kept: PersistedState[EdgeState]
     tunnels: Tunnels
-    moves: Moves
-    watch: Watch
+    moves: PoolMover
+    watch: HealthMonitor
     events: RouteEvents
     bird: Bird
     tasks: Tasks
     busy: Callable[[], bool]
 
     def __post_init__(self) -> None:
-        clock, on_error = self.shell.clock, partial(self.shell.problems.say, "routes")
+        clock, on_error = self.shell.clock, partial(self.shell.problems.set_or_clear, "routes")
         self.pools_changed = asyncio.Event()
         """Set whenever the state of a pool in the kernel may have changed."""
         self.mapped: Mapping[str, str] = {}
         """By pool, the digest of the port mappings that are installed."""
-        self.announcements = Heard(clock, lambda: self.kept.state.fence.pools, self.busy, self.report_pools)
-        self.poller = RoutePoller(self.bird, clock, self.busy, self.announcements.note, on_error)
+        self.announcements = AnnouncementBatcher(
+            clock, lambda: self.kept.state.fence.pools, self.busy, self.report_pools
+        )
+        self.poller = RoutePoller(self.bird, clock, self.busy, self.announcements.on_change, on_error)
         self._reports = Backlog(self._publish, self._before_step, self.tasks.start)
         self._logs = Backlog(_call_all, partial(clock.sleep, LOG_PAUSE_S), self.tasks.start)
 
-    def report_health(self, observations: Mapping[str, GatewayWitness]) -> None:
+    def report_health(self, observations: Mapping[str, GatewayObservation]) -> None:
         shell, highest = self.shell, self.kept.state.fence.highest_epoch
-        bird = "up" if self.watch.sessions.bird_answers else "silent"
-        gateways = {name: as_told(observation) for name, observation in observations.items()}
-        problems, faults = shell.problems.told(), shell.faults()[:MAX_FAULTS]
-        shell.tell(EdgeReport(shell.instance, gateways, bird, highest, problems, faults=faults))
+        bird = "up" if self.watch.sessions.is_bird_up else "silent"
+        gateways = {name: as_reported(observation) for name, observation in observations.items()}
+        problems, faults = shell.problems.messages(), shell.faults()[:MAX_FAULTS]
+        shell.publish(EdgeReport(shell.instance, gateways, bird, highest, problems, faults=faults))
 
     def report_pools(self, pools: Collection[str]) -> None:
         """Publish the reports of `pools`, now or soon."""
@@ -74,20 +76,20 @@ class Reporter:
     def report_failover(self, pools: list[str], failed: Collection[str]) -> None:
         """Report the `pools` whose plans were executed, and then the gateway's failure. The kernel refused `failed`."""
         self.end_outages()
-        self._publish(pools[:PER_STEP])  # with the gateway's failure, so that the leader starts with finished moves
+        self._publish(pools[:BATCH_SIZE])  # with the gateway's failure, so that the leader starts with finished moves
         self.report_pools(pools)
-        self.report_health(self.watch.witnesses(self.tunnels.lanes))
+        self.report_health(self.watch.observations(self.tunnels.links))
         held = self.kept.state.fence.pools
         self._logs.add([partial(self._log_plan, pool, held[pool]) for pool in pools if pool not in failed])
 
-    def _log_plan(self, pool: str, accepted: Accepted) -> None:
-        self.shell.log("plan carried out", **told_of(pool, accepted))
+    def _log_plan(self, pool: str, accepted: AcceptedCommand) -> None:
+        self.shell.log("plan carried out", **failover_log_fields(pool, accepted))
 
     def end_outages(self) -> None:
         """Log and report the outage of each moved pool whose new gateway has replied."""
-        recovered = self.moves.settle_outages(lambda: self.watch.probes(self.tunnels.lanes))
+        recovered = self.moves.end_outages(lambda: self.watch.probes(self.tunnels.links))
         log = partial(self.shell.log, "pool reachable again")
-        self._logs.add([partial(log, pool=p, outage_estimate_ms=self.moves.at(p).outage_ms) for p in recovered])
+        self._logs.add([partial(log, pool=p, outage_estimate_ms=self.moves.entry_for(p).outage_ms) for p in recovered])
         self.report_pools(recovered)
 
     async def _before_step(self) -> None:
@@ -96,19 +98,21 @@ class Reporter:
         self.end_outages()
 
     def _publish(self, pools: Iterable[str]) -> None:
-        devices = {lane.device: name for name, lane in self.tunnels.lanes.items()}
+        devices = {lane.device: name for name, lane in self.tunnels.links.items()}
 
         def of_prefix(prefix: str) -> list[str]:
             if (signalled := devices.get(self.events.device(prefix))) is not None:
                 return [signalled]
-            return [name for name in self.poller.announcers(prefix) if self.watch.sessions.fell_s(name) is None]
+            return [name for name in self.poller.announcers(prefix) if self.watch.sessions.down_at_s(name) is None]
 
         for pool in pools:
             accepted, known = self.kept.state.fence.pools.get(pool), self.moves.pools.get(pool)
             if known is None or (accepted is None and known.refused is None):
                 continue
             report = known.report(accepted, announcers(accepted.command.prefixes if accepted else (), of_prefix))
-            self.shell.tell(replace(report, mapped=self.mapped[pool]) if pool in self.mapped else report, "pool", pool)
+            self.shell.publish(
+                replace(report, mapped=self.mapped[pool]) if pool in self.mapped else report, "pool", pool
+            )
 
 
 def _call_all(calls: Iterable[Callable[[], None]]) -> None:

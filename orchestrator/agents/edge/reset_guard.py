@@ -21,9 +21,9 @@ from dataplane.model import UNMATCHABLE_PORT, Rule, canonical
 from fsm.records.forwarding import PortMapping
 
 _ENTER, _SKIP, _LIST, _END = 10077, 10078, 10079, 10099
-MOST_RULES = 1024
+MAX_RULES = 1024
 """The kernel scans them for each connection that the edge opens or accepts."""
-MOST_RESERVED = 128
+MAX_RESERVED_PORTS = 128
 """Each reserved port takes a file descriptor."""
 
 
@@ -42,11 +42,11 @@ class ResetGuard:
                     ports.setdefault(address, set()).update(mapping.ports)
         ephemeral = ephemeral_ports()
         shared = {port for each in ports.values() for port in each if port in ephemeral}
-        unsafe = shared - self._reservations.hold(sorted(shared)[:MOST_RESERVED]) | {UNMATCHABLE_PORT}
-        every = (rule for address, each in sorted(ports.items()) for rule in _discard(address, each - unsafe))
-        listed = set(islice(every, MOST_RULES))
+        unsafe = shared - self._reservations.hold(sorted(shared)[:MAX_RESERVED_PORTS]) | {UNMATCHABLE_PORT}
+        every = (rule for address, each in sorted(ports.items()) for rule in _blackhole_rules(address, each - unsafe))
+        listed = set(islice(every, MAX_RULES))
         for family in {rule.family for rule in listed}:
-            listed.add(Rule(family, _ENTER, 0, came_in="lo", tcp=True, goto=_LIST))
+            listed.add(Rule(family, _ENTER, 0, iif="lo", tcp=True, goto=_LIST))
             listed |= {Rule(family, _SKIP, 0, goto=_END), Rule(family, _END, 0)}
         return frozenset(listed)
 
@@ -54,8 +54,8 @@ class ResetGuard:
         self._reservations.hold(())
 
 
-def _discard(address: str, ports: set[int]) -> Iterator[Rule]:
+def _blackhole_rules(address: str, ports: set[int]) -> Iterator[Rule]:
     """Yield one rule for each run of consecutive ports."""
-    rule = Rule(canonical(address)[1], _LIST, 0, source=address, came_in="lo", tcp=True, blackhole=True)
+    rule = Rule(canonical(address)[1], _LIST, 0, source=address, iif="lo", tcp=True, blackhole=True)
     firsts, lasts = (sorted(port for port in ports if port + step not in ports) for step in (-1, 1))
     return (replace(rule, source_ports=run) for run in zip(firsts, lasts, strict=True))

@@ -15,7 +15,7 @@ from dataplane.model import canonical
 from fsm.ports import Clock
 
 POLL_S = 0.2
-REST_FACTOR, LONGEST_REST_S = 4, 2.0
+PAUSE_FACTOR, MAX_PAUSE_S = 4, 2.0
 """The pause after a slow poll, as a multiple of its duration and at most."""
 
 
@@ -37,24 +37,24 @@ class RoutePoller:
         self,
         bird: Bird,
         clock: Clock,
-        busy: Callable[[], bool],
+        is_busy: Callable[[], bool],
         on_change: Callable[[str], None],
         on_error: Callable[[str], None],
     ) -> None:
-        self._bird, self._clock, self._busy = bird, clock, busy
+        self._bird, self._clock, self._is_busy = bird, clock, is_busy
         self._on_change, self._on_error = on_change, on_error
         self._learned: dict[str, _Learned] = {}
-        self._following = asyncio.Event()
+        self._enabled = asyncio.Event()
 
-    def follow(self, gateways: Iterable[str]) -> None:
+    def set_gateways(self, gateways: Iterable[str]) -> None:
         """Set the gateways to poll. With none, BIRD is left alone."""
         before, self._learned = self._learned, {name: self._learned.get(name) or _Learned() for name in gateways}
         for name in before.keys() - self._learned.keys():
             self._replace(before[name], frozenset())
         if self._learned:
-            self._following.set()
+            self._enabled.set()
         else:
-            self._following.clear()
+            self._enabled.clear()
             self._on_error("")
 
     def session_changed(self, gateway: str) -> None:
@@ -67,13 +67,13 @@ class RoutePoller:
         return [name for name, learned in self._learned.items() if prefix in learned.prefixes]
 
     async def run(self) -> None:
-        """Poll until cancelled, but not while `busy` returns True."""
+        """Poll until cancelled, but not while `is_busy` returns True."""
         while True:
-            await self._following.wait()
+            await self._enabled.wait()
             began_s = self._clock.now()
-            if not self._busy():
+            if not self._is_busy():
                 await self.poll()
-            await self._clock.sleep(min(max(POLL_S, REST_FACTOR * (self._clock.now() - began_s)), LONGEST_REST_S))
+            await self._clock.sleep(min(max(POLL_S, PAUSE_FACTOR * (self._clock.now() - began_s)), MAX_PAUSE_S))
 
     async def poll(self) -> None:
         """Read the routes of each session whose counters have changed."""
@@ -90,9 +90,9 @@ class RoutePoller:
     async def _read(self, protocol: str, learned: _Learned) -> None:
         counters = await self._bird.import_counters(protocol)
         if counters != learned.counters:
-            found = await self._bird.prefixes(protocol) if counters else ()
+            prefixes = await self._bird.prefixes(protocol) if counters else ()
             learned.counters = counters
-            self._replace(learned, frozenset(canonical(prefix)[0] for prefix in found))
+            self._replace(learned, frozenset(canonical(prefix)[0] for prefix in prefixes))
 
     def _replace(self, learned: _Learned, prefixes: frozenset[str]) -> None:
         changed, learned.prefixes = learned.prefixes ^ prefixes, prefixes

@@ -16,17 +16,17 @@ from dataplane.errors import KernelRefused, suppress_errno
 from dataplane.model import ROUTE_PROTOCOL, Family, Nexthop, Route
 from dataplane.rtnetlink.netlink import Netlink
 
-SHARED_FROM = 32
+MIN_SHARED_ROUTES = 32
 """The fewest routes that share a nexthop object. Replacing this many one by one takes about half a millisecond."""
-ROUTES_PER_STEP = 100
-"""`share` checks whether something more urgent is waiting after this many routes."""
+ROUTE_BATCH_SIZE = 100
+"""`assign_nexthops` checks whether something more urgent is waiting after this many routes."""
 
 Targets = Mapping[str, AbstractSet[str]]
 """Prefixes by the interface or gateway that they go to."""
 
 
 @dataclass(slots=True)
-class _Shared:
+class _SharedNexthop:
     nexthop: Nexthop
     prefixes: set[str]
 
@@ -48,14 +48,14 @@ class PoolRoutes:
         self._by_prefix: dict[str, Route] = {}
         """The last dump and its routes by prefix."""
         self._routed: set[str] = set()
-        self._shared: list[_Shared] = []
-        self._known = False
+        self._shared: list[_SharedNexthop] = []
+        self._is_cache_valid = False
         """Whether `_routed` and `_shared` describe the kernel."""
         self._supported = True
-        self._unused = True
+        self._may_have_unused = True
         """Whether there may be nexthop objects without routes, as after a crash."""
         self.changed = True
-        """Whether routes have changed since `share` last finished."""
+        """Whether routes have changed since `assign_nexthops` last finished."""
 
     async def read(self) -> Mapping[str, Route]:
         """Read bgplb's routes from the kernel and return the one with the lowest metric for each prefix."""
@@ -67,28 +67,30 @@ class PoolRoutes:
                 if route.nexthop:
                     users.setdefault(route.nexthop, []).append(route)
             shared = {
-                number: _Shared(Nexthop(number, _family(routes), routes[0].device or ""), {r.prefix for r in routes})
-                for number, routes in users.items()
+                nexthop_id: _SharedNexthop(
+                    Nexthop(nexthop_id, _family(routes), routes[0].device or ""), {r.prefix for r in routes}
+                )
+                for nexthop_id, routes in users.items()
             }
-            self._unused |= any(each.nexthop.id not in shared for each in self._shared)
+            self._may_have_unused |= any(each.nexthop.id not in shared for each in self._shared)
             self._dump, self._routed, self._shared = dump, set(self._by_prefix), list(shared.values())
-            self._known = self.changed = True
+            self._is_cache_valid = self.changed = True
         return self._by_prefix
 
-    async def point(self, targets: Targets, mtu: int) -> None:
+    async def steer(self, targets: Targets, mtu: int) -> None:
         """Route each set of prefixes in `targets` to its interface. Raises Conflict if a foreign route collides."""
-        single, turned = self._steps(targets)
-        if not self._known or not single.keys() <= self._routed:
+        plain, redirected = self._plan_changes(targets)
+        if not self._is_cache_valid or not plain.keys() <= self._routed:
             await self.read()
-            single, turned = self._steps(targets)
+            plain, redirected = self._plan_changes(targets)
         with self._writing():
-            await self._write_plain(single, mtu)
-            for each, device in turned:
-                each.nexthop = replace(each.nexthop, device=device)
+            await self._write_plain(plain, mtu)
+            for shared, device in redirected:
+                shared.nexthop = replace(shared.nexthop, device=device)
                 try:
-                    self._netlink.nexthops.replace(each.nexthop)
+                    self._netlink.nexthops.replace(shared.nexthop)
                 except KernelRefused:  # another program may have deleted it
-                    await self._write_plain(dict.fromkeys(each.prefixes, device), mtu)
+                    await self._write_plain(dict.fromkeys(shared.prefixes, device), mtu)
 
     async def _write_plain(self, devices: Mapping[str, str], mtu: int) -> None:
         if devices:
@@ -96,85 +98,90 @@ class PoolRoutes:
             ops = [ReplaceRoute(route) if route.prefix in self._routed else AddRoute(route) for route in routes]
             await self._netlink.change_routes(ops)
             self._routed.update(devices)
-            for each in self._shared:
-                each.prefixes.difference_update(devices)
+            for shared in self._shared:
+                shared.prefixes.difference_update(devices)
 
-    def _steps(self, targets: Targets) -> tuple[dict[str, str], list[tuple[_Shared, str]]]:
+    def _plan_changes(self, targets: Targets) -> tuple[dict[str, str], list[tuple[_SharedNexthop, str]]]:
         """Return the plain routes to write and then the nexthop objects to replace, each with its new interface.
 
         An object follows the majority of its routes. The others leave it first.
         """
         staying: dict[str, str] = {}
-        single: dict[str, str] = {}
-        turned: list[tuple[_Shared, str]] = []
+        plain: dict[str, str] = {}
+        redirected: list[tuple[_SharedNexthop, str]] = []
         for device, prefixes in targets.items():
             covered: list[set[str]] = []
-            for each in self._shared:
-                moving = each.prefixes if each.prefixes <= prefixes else each.prefixes & prefixes
-                if each.nexthop.device == device:
+            for shared in self._shared:
+                moving = shared.prefixes if shared.prefixes <= prefixes else shared.prefixes & prefixes
+                if shared.nexthop.device == device:
                     covered.append(moving)
-                elif 2 * len(moving) > len(each.prefixes):
+                elif 2 * len(moving) > len(shared.prefixes):
                     covered.append(moving)
-                    turned.append((each, device))
-                    if moving is not each.prefixes:
-                        staying |= dict.fromkeys(each.prefixes - moving, each.nexthop.device)
+                    redirected.append((shared, device))
+                    if moving is not shared.prefixes:
+                        staying |= dict.fromkeys(shared.prefixes - moving, shared.nexthop.device)
             if sum(map(len, covered)) < len(prefixes):
-                single |= dict.fromkeys(sorted(set(prefixes).difference(*covered)), device)
-        return staying | single, turned
+                plain |= dict.fromkeys(sorted(set(prefixes).difference(*covered)), device)
+        return staying | plain, redirected
 
     async def remove(self, prefixes: Iterable[str]) -> None:
         """Delete bgplb's routes to `prefixes`."""
         ours = await self.read()
-        if found := sorted(prefix for prefix in prefixes if prefix in ours):
+        if existing := sorted(prefix for prefix in prefixes if prefix in ours):
             with self._writing():
-                await self._netlink.change_routes([DeleteRoute(ours[prefix]) for prefix in found])
-                self._routed.difference_update(found)
-                for each in self._shared:
-                    each.prefixes.difference_update(found)
+                await self._netlink.change_routes([DeleteRoute(ours[prefix]) for prefix in existing])
+                self._routed.difference_update(existing)
+                for shared in self._shared:
+                    shared.prefixes.difference_update(existing)
 
-    async def share(self, cohorts: Iterable[AbstractSet[str]], urgent: Callable[[], Awaitable[bool]]) -> None:
+    async def assign_nexthops(
+        self, cohorts: Iterable[AbstractSet[str]], should_yield: Callable[[], Awaitable[bool]]
+    ) -> None:
         """Give each large set of prefixes its own nexthop object, and all other prefixes plain routes.
 
-        No route changes its interface. The work stops early when `urgent` returns True, and `changed` then stays set.
+        No route changes its interface. The work stops early when `should_yield` returns True, and `changed` then stays
+        set.
         """
-        large = [prefixes for prefixes in cohorts if len(prefixes) >= SHARED_FROM and self._supported]
+        large = [prefixes for prefixes in cohorts if len(prefixes) >= MIN_SHARED_ROUTES and self._supported]
         if large or self._shared:
             routes = await self.read()
-            wanted = self._assign(large, routes)
+            nexthop_ids = self._assign(large, routes)
             ops = [
-                ReplaceRoute(replace(r, nexthop=n)) for p, r in routes.items() if (n := wanted.get(p, 0)) != r.nexthop
+                ReplaceRoute(replace(r, nexthop=n))
+                for p, r in routes.items()
+                if (n := nexthop_ids.get(p, 0)) != r.nexthop
             ]
-            for start in range(0, len(ops), ROUTES_PER_STEP):
-                if await urgent():
+            for start in range(0, len(ops), ROUTE_BATCH_SIZE):
+                if await should_yield():
                     return
                 with self._writing():
-                    await self._rewrite(ops[start : start + ROUTES_PER_STEP])
-        if self._unused or not all(each.prefixes for each in self._shared):
+                    await self._rewrite(ops[start : start + ROUTE_BATCH_SIZE])
+        if self._may_have_unused or not all(each.prefixes for each in self._shared):
             await self._delete_unused()
         self.changed = False
 
     def _assign(self, cohorts: Sequence[AbstractSet[str]], routes: Mapping[str, Route]) -> dict[str, int]:
         """Choose a nexthop object for the routes of each cohort, by prefix. Existing ones are reused where possible."""
-        free, wanted = list(self._shared), dict[str, int]()
+        free, nexthop_ids = list(self._shared), dict[str, int]()
         for cohort in sorted(cohorts, key=len, reverse=True):
             parts: dict[str, set[str]] = {}
             for prefix in routes.keys() & cohort:
                 parts.setdefault(routes[prefix].device or "", set()).add(prefix)
             for device, prefixes in parts.items():
-                if len(prefixes) < SHARED_FROM:
+                if len(prefixes) < MIN_SHARED_ROUTES:
                     continue
                 family = _family(routes[prefix] for prefix in prefixes)
                 overlaps = [len(each.prefixes & prefixes) if each.nexthop.family == family else 0 for each in free]
                 if any(overlaps):
-                    wanted |= dict.fromkeys(prefixes, free.pop(overlaps.index(max(overlaps))).nexthop.id)
+                    nexthop_ids |= dict.fromkeys(prefixes, free.pop(overlaps.index(max(overlaps))).nexthop.id)
                 elif (created := self._create(family, device)) is not None:
-                    wanted |= dict.fromkeys(prefixes, created.nexthop.id)
-        return wanted
+                    nexthop_ids |= dict.fromkeys(prefixes, created.nexthop.id)
+        return nexthop_ids
 
-    def _create(self, family: Family, device: str) -> _Shared | None:
+    def _create(self, family: Family, device: str) -> _SharedNexthop | None:
         """Create a nexthop object, or return None if the kernel has none."""
         try:
-            created = _Shared(self._netlink.nexthops.add(family, device), set())
+            created = _SharedNexthop(self._netlink.nexthops.add(family, device), set())
         except KernelRefused as error:
             if error.errno != errno.EOPNOTSUPP:
                 raise
@@ -185,9 +192,9 @@ class PoolRoutes:
 
     async def _rewrite(self, ops: Sequence[ReplaceRoute]) -> None:
         await self._netlink.change_routes(ops)
-        for each in self._shared:
-            each.prefixes.difference_update(op.route.prefix for op in ops)
-            each.prefixes.update(op.route.prefix for op in ops if op.route.nexthop == each.nexthop.id)
+        for shared in self._shared:
+            shared.prefixes.difference_update(op.route.prefix for op in ops)
+            shared.prefixes.update(op.route.prefix for op in ops if op.route.nexthop == shared.nexthop.id)
 
     async def _delete_unused(self) -> None:
         existing: Sequence[Nexthop] = []
@@ -199,11 +206,11 @@ class PoolRoutes:
             for nexthop in existing:
                 if nexthop.id not in used:
                     self._netlink.nexthops.delete(nexthop)
-        self._shared, self._unused = [each for each in self._shared if each.prefixes], False
+        self._shared, self._may_have_unused = [shared for shared in self._shared if shared.prefixes], False
 
     @contextmanager
     def _writing(self) -> Iterator[None]:
         """Mark the cache as unknown unless the block completes."""
-        self._dump, self._known, self.changed = None, False, True
+        self._dump, self._is_cache_valid, self.changed = None, False, True
         yield
-        self._known = True
+        self._is_cache_valid = True

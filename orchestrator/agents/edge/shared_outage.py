@@ -7,11 +7,11 @@ or the first to recover, needlessly breaking established connections.
 from collections.abc import Mapping
 from math import inf
 
-from dataplane.probe.window import OUTAGE, WindowWord, tolerance_s
+from dataplane.probe.window import OUTAGE_MISSES, ProbeStats, tolerance_s
 
-TOGETHER_S = 0.3
+SIMULTANEOUS_S = 0.3
 """Gateways whose last replies are within this time and one probe interval went silent together."""
-LONGEST_GRACE_S = 6.0
+MAX_GRACE_S = 6.0
 """Once one has returned, the others get twice the outage's length, up to this: tunnels are reset every 2.5 s."""
 COLD_GRACE_S = 3.5
 """The grace period if no gateway has ever replied, as after a reboot of the edge."""
@@ -23,47 +23,51 @@ class SharedOutage:
     def __init__(self) -> None:
         self.undecided: frozenset[str] = frozenset()
         """Failing gateways of which it is too early to say whether they failed alone."""
-        self.awaited: frozenset[str] = frozenset()
+        self.in_grace: frozenset[str] = frozenset()
         """Gateways that failed together and have not returned, until their grace period ends."""
         self._members: frozenset[str] = frozenset()
-        self._began_s = self._grace_ends_s = -inf
+        self._started_s = self._grace_ends_s = -inf
 
-    def update(self, results: Mapping[str, WindowWord], interval_s: float, now: float) -> float | None:
+    def update(self, results: Mapping[str, ProbeStats], interval_s: float, now: float) -> float | None:
         """Recompute from each gateway's probe results which gateways failed together, or may have.
 
         Returns the time at which to call again even if no result changes, or None if that is not needed.
         """
         # On a lossy path short silences are normal, and no reason to keep a pool at a dead gateway.
-        conclusive = {name: r for name, r in results.items() if not r.lossy or r.missed >= OUTAGE}
-        failing = {name for name, result in conclusive.items() if result.word == "failing"}
+        conclusive = {name: r for name, r in results.items() if not r.lossy or r.missed >= OUTAGE_MISSES}
+        failing = {name for name, result in conclusive.items() if result.status == "failing"}
         if now >= self._grace_ends_s:
             self._members = frozenset()
         if not failing and not self._members:
-            self.undecided = self.awaited = frozenset()
+            self.undecided = self.in_grace = frozenset()
             return None
-        last_s = {name: -inf if r.last_answered_s is None else r.last_answered_s for name, r in results.items()}
-        passing = {name for name, result in results.items() if result.word == "passing"}
+        last_reply_s = {name: -inf if r.last_reply_s is None else r.last_reply_s for name, r in results.items()}
+        passing = {name for name, result in results.items() if result.status == "passing"}
         if failing and len(failing) == len(results):
-            self._began_s, self._grace_ends_s = max(last_s.values()), inf
-            together = frozenset(name for name in failing if last_s[name] >= self._began_s - TOGETHER_S - interval_s)
-            self._members = together if len(together) > 1 else frozenset()
+            self._started_s, self._grace_ends_s = max(last_reply_s.values()), inf
+            simultaneous = frozenset(
+                name for name in failing if last_reply_s[name] >= self._started_s - SIMULTANEOUS_S - interval_s
+            )
+            self._members = simultaneous if len(simultaneous) > 1 else frozenset()
         elif self._members <= passing:
             self._members = frozenset()
         elif passing and self._grace_ends_s == inf:
-            grace_s = COLD_GRACE_S if self._began_s == -inf else min(2 * (now - self._began_s), LONGEST_GRACE_S)
+            grace_s = COLD_GRACE_S if self._started_s == -inf else min(2 * (now - self._started_s), MAX_GRACE_S)
             self._grace_ends_s = now + grace_s
             if not passing & self._members:  # another gateway's return says nothing about them
                 self._members = frozenset()
-        self.awaited = self._members - passing
+        self.in_grace = self._members - passing
 
         # A gateway has failed alone once every other live one has replied after its first reply became overdue.
-        oldest_s = min((last_s[n] for n, r in conclusive.items() if r.word in ("passing", "doubtful")), default=inf)
+        oldest_s = min(
+            (last_reply_s[n] for n, r in conclusive.items() if r.status in ("passing", "doubtful")), default=inf
+        )
         self.undecided = frozenset(
             name
             for name in failing
-            if results[name].missed < OUTAGE
-            and oldest_s < last_s[name] + interval_s + tolerance_s(results[name].jitter_s, interval_s)
+            if results[name].missed < OUTAGE_MISSES
+            and oldest_s < last_reply_s[name] + interval_s + tolerance_s(results[name].jitter_s, interval_s)
         )
         if self.undecided:
             return now + interval_s / 10
-        return self._grace_ends_s if self.awaited and self._grace_ends_s != inf else None
+        return self._grace_ends_s if self.in_grace and self._grace_ends_s != inf else None

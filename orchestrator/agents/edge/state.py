@@ -10,12 +10,12 @@ from birdctl.render import Bfd, BgpSession, EdgeConfig, edge_text
 from dataplane.host.sysctl import IPV6_FORWARDING
 from dataplane.model import Address, KernelState, Link, Route
 from dataplane.nft.rules import EdgeRules
-from fsm.fence import Accepted, FenceState
-from fsm.records import AgentBase, EdgePool, Tunnel
-from orchestrator.agents.controller import BirdPart
+from fsm.fence import AcceptedCommand, FenceState
+from fsm.records import EdgePool, Tunnel, TunnelConfig
+from orchestrator.agents.controller import BirdFragment
 from orchestrator.config.edge_agent import EdgeAgentConfig
 
-SIGNALLED_UP_TO = 100
+MAX_SIGNALLED_PREFIXES = 100
 """The most pool prefixes in the signal table. BIRD deletes a failed session's routes one by one and in hash order, so
 thousands would delay the probe route, and take the CPU from the failover."""
 
@@ -29,7 +29,7 @@ class EdgeState:
     """
 
     parking_key: str
-    base: AgentBase = field(default_factory=AgentBase)
+    base: TunnelConfig = field(default_factory=TunnelConfig)
     fence: FenceState = field(default_factory=FenceState)
     endpoints: Mapping[str, str] = field(default_factory=dict)
     """Each gateway's last endpoint. A recreated peer gets it, so that the edge can initiate the handshake."""
@@ -42,22 +42,22 @@ class EdgeState:
     schema: int = 1
 
 
-def told(state: EdgeState, base: AgentBase, groups: frozenset[str]) -> EdgeState:
+def with_tunnel_config(state: EdgeState, tunnel_config: TunnelConfig, groups: frozenset[str]) -> EdgeState:
     """Return the state with a new tunnel config. A removed tunnel is retained while a pool is routed through it.
 
     This protects traffic after etcd has been wiped, when the leader may not know every gateway yet. When an operator
     removes a gateway, its pools are moved away first.
     """
-    named, slots = {tunnel.name for tunnel in base.tunnels}, {tunnel.slot for tunnel in base.tunnels}
-    removed = (tunnel for tunnel in state.base.tunnels if tunnel.name not in named and tunnel.slot not in slots)
-    kept = tuple(tunnel for tunnel in removed if tunnel.name in _owners(state))
-    merged = replace(base, tunnels=(*base.tunnels, *kept)) if kept else base
+    names, slots = {tunnel.name for tunnel in tunnel_config.tunnels}, {tunnel.slot for tunnel in tunnel_config.tunnels}
+    removed = (tunnel for tunnel in state.base.tunnels if tunnel.name not in names and tunnel.slot not in slots)
+    retained = tuple(tunnel for tunnel in removed if tunnel.name in _owners(state))
+    merged = replace(tunnel_config, tunnels=(*tunnel_config.tunnels, *retained)) if retained else tunnel_config
     doubtful = frozenset(commands(state)) if groups - state.groups else state.doubtful
-    kept_names = frozenset(tunnel.name for tunnel in kept)
-    return replace(state, base=merged, kept=kept_names, groups=groups, doubtful=doubtful)
+    retained_names = frozenset(tunnel.name for tunnel in retained)
+    return replace(state, base=merged, kept=retained_names, groups=groups, doubtful=doubtful)
 
 
-def released(state: EdgeState) -> EdgeState:
+def without_idle_tunnels(state: EdgeState) -> EdgeState:
     """Return `state` without the tunnels to removed gateways through which no pool is routed any more."""
     idle = state.kept - _owners(state)
     if not idle:
@@ -90,14 +90,14 @@ def probe_source_ipv6(tunnel: Tunnel) -> str:
     return str(IPv6Address(first + (255 << 64) + tunnel.edge_index + 1))
 
 
-def probed(tunnel: Tunnel) -> list[tuple[str, str]]:
+def probe_pairs(tunnel: Tunnel) -> list[tuple[str, str]]:
     """Return the (source, destination) addresses of a tunnel's probes: IPv4 first, then IPv6 if it is in use."""
     pairs = [(probe_source(tunnel), tunnel.probe_ipv4)]
     return [*pairs, (probe_source_ipv6(tunnel), tunnel.probe_ipv6)] if tunnel.probe_ipv6 else pairs
 
 
-def by_gateway(base: AgentBase) -> dict[str, Tunnel]:
-    return {tunnel.name: tunnel for tunnel in base.tunnels}
+def by_gateway(tunnel_config: TunnelConfig) -> dict[str, Tunnel]:
+    return {tunnel.name: tunnel for tunnel in tunnel_config.tunnels}
 
 
 def commands(state: EdgeState) -> dict[str, EdgePool]:
@@ -105,13 +105,13 @@ def commands(state: EdgeState) -> dict[str, EdgePool]:
     return {pool: accepted.command for pool, accepted in state.fence.pools.items()}
 
 
-def by_prefix(pools: Mapping[str, Accepted]) -> dict[str, list[str]]:
+def by_prefix(pools: Mapping[str, AcceptedCommand]) -> dict[str, list[str]]:
     """Map each IP prefix to the names of the pools whose current routing command includes it."""
-    found: dict[str, list[str]] = {}
+    index: dict[str, list[str]] = {}
     for pool, accepted in pools.items():
         for prefix in accepted.command.prefixes:
-            found.setdefault(prefix, []).append(pool)
-    return found
+            index.setdefault(prefix, []).append(pool)
+    return index
 
 
 def steering_route(config: EdgeAgentConfig, prefix: str, tunnel: Tunnel, mtu: int) -> Route:
@@ -129,25 +129,27 @@ class DesiredStateCache:
 
     def __init__(self, config: EdgeAgentConfig) -> None:
         self._config = config
-        self._kernel: tuple[AgentBase, FenceState, frozenset[str], KernelState] | None = None
-        self._bird: tuple[AgentBase, tuple[BirdPart, ...]] | None = None
+        self._kernel: tuple[TunnelConfig, FenceState, frozenset[str], KernelState] | None = None
+        self._bird: tuple[TunnelConfig, tuple[BirdFragment, ...]] | None = None
 
     def kernel(self, state: EdgeState, gateways: frozenset[str]) -> KernelState:
         """Return the kernel state for the tunnels to `gateways`, which are those that exist."""
         known = self._kernel
         if known is None or known[0] is not state.base or known[1] is not state.fence or known[2] != gateways:
-            base = replace(state.base, tunnels=tuple(each for each in state.base.tunnels if each.name in gateways))
-            wanted = kernel_state(self._config, replace(state, base=base), commands(state))
+            tunnel_config = replace(
+                state.base, tunnels=tuple(each for each in state.base.tunnels if each.name in gateways)
+            )
+            wanted = kernel_state(self._config, replace(state, base=tunnel_config), commands(state))
             wanted = replace(wanted, nft=nft_rules(self._config, state.base))
             known = self._kernel = state.base, state.fence, gateways, wanted
         return known[3]
 
-    def bird(self, base: AgentBase) -> tuple[BirdPart, ...]:
+    def bird(self, tunnel_config: TunnelConfig) -> tuple[BirdFragment, ...]:
         """Return BIRD's configuration; empty without a tunnel."""
-        if self._bird is None or self._bird[0] is not base:
-            wanted = bird_config(self._config, base)
+        if self._bird is None or self._bird[0] is not tunnel_config:
+            wanted = bird_config(self._config, tunnel_config)
             peers = tuple(session.name for session in wanted.sessions) if wanted else ()
-            self._bird = base, (BirdPart("pools", edge_text(wanted), peers),) if wanted else ()
+            self._bird = tunnel_config, (BirdFragment("pools", edge_text(wanted), peers),) if wanted else ()
         return self._bird[1]
 
 
@@ -177,10 +179,10 @@ def kernel_state(config: EdgeAgentConfig, state: EdgeState, pools: Mapping[str, 
     return KernelState(frozenset(links), frozenset(addresses), frozenset(routes), sysctls=sysctls)
 
 
-def nft_rules(config: EdgeAgentConfig, base: AgentBase) -> str | None:
+def nft_rules(config: EdgeAgentConfig, tunnel_config: TunnelConfig) -> str | None:
     """Render the edge's nftables ruleset, or return None if the edge has no tunnel."""
-    devices = tuple(sorted(device_name(config, tunnel) for tunnel in base.tunnels))
-    return EdgeRules(devices, base.mtu).ruleset() if devices else None
+    devices = tuple(sorted(device_name(config, tunnel) for tunnel in tunnel_config.tunnels))
+    return EdgeRules(devices, tunnel_config.mtu).ruleset() if devices else None
 
 
 def probe_prefixes(tunnel: Tunnel) -> tuple[Network, ...]:
@@ -192,42 +194,44 @@ def probe_prefixes(tunnel: Tunnel) -> tuple[Network, ...]:
     return tuple(network(text) for text in texts)
 
 
-def bird_config(config: EdgeAgentConfig, base: AgentBase) -> EdgeConfig | None:
+def bird_config(config: EdgeAgentConfig, tunnel_config: TunnelConfig) -> EdgeConfig | None:
     """Build the configuration of the edge's dedicated BIRD; None without a tunnel."""
-    if not base.tunnels:
+    if not tunnel_config.tunnels:
         return None
-    pools = tuple(network(prefix) for prefix in base.accept)
+    pools = tuple(network(prefix) for prefix in tunnel_config.accept)
     sessions = tuple(
         BgpSession(
             name=tunnel.name,
             interface=device_name(config, tunnel),
             local=ip_address(tunnel.edge_ipv4),
             neighbor=ip_address(tunnel.gateway_ipv4),
-            far_asn=tunnel.gateway_asn,
+            peer_asn=tunnel.gateway_asn,
             accept=(*probe_prefixes(tunnel), *pools),
         )
-        for tunnel in base.tunnels
+        for tunnel in tunnel_config.tunnels
     )
-    first = base.tunnels[0]
+    first = tunnel_config.tunnels[0]
     return EdgeConfig(
         router_id=IPv4Address(first.edge_ipv4),
         asn=first.edge_asn,
         sessions=sessions,
-        hold_time_s=base.hold_time_s,
-        bfd=Bfd(base.bfd_interval_ms, base.bfd_multiplier),
+        hold_time_s=tunnel_config.hold_time_s,
+        bfd=Bfd(tunnel_config.bfd_interval_ms, tunnel_config.bfd_multiplier),
         signal_table=config.tables.signal,
         import_extra=config.bird.import_extra,
         local_include=config.bird.local_include,
-        signal_only=tuple(p for tunnel in base.tunnels for p in probe_prefixes(tunnel)) if is_polled(base) else (),
+        signal_only=tuple(p for tunnel in tunnel_config.tunnels for p in probe_prefixes(tunnel))
+        if is_polled(tunnel_config)
+        else (),
     )
 
 
-def is_polled(base: AgentBase) -> bool:
+def is_polled(tunnel_config: TunnelConfig) -> bool:
     """Whether there are too many pool prefixes for the signal table, so that BIRD is polled for them instead."""
-    return len(base.accept) > SIGNALLED_UP_TO
+    return len(tunnel_config.accept) > MAX_SIGNALLED_PREFIXES
 
 
-def own_prefixes(tunnel: Tunnel) -> frozenset[str]:
+def permanent_allowed_ips(tunnel: Tunnel) -> frozenset[str]:
     """Return the permanent AllowedIPs of a gateway's peer: its tunnel and probe addresses in each address family."""
     ends = {f"{tunnel.gateway_ipv4}/32"} | ({f"{tunnel.gateway_ipv6}/128"} if tunnel.gateway_ipv6 else set())
     return frozenset(ends | {str(prefix) for prefix in probe_prefixes(tunnel)})

@@ -22,25 +22,25 @@ from fsm.ports import Clock
 from fsm.records import EdgePool
 from orchestrator.agents.edge.routes import PoolRoutes, Targets
 
-PATIENCE_S = 0.1
+REVOKE_TIMEOUT_S = 0.1
 """How long a move waits for the old gateway's AllowedIPs to be revoked. That normally takes a millisecond."""
-CLEARED_FROM = 500
+MIN_CLEAR_PREFIXES = 500
 """If a dead gateway loses this many prefixes and keeps none, its list is replaced: that is faster than naming each."""
 
 
 @dataclass(frozen=True, slots=True)
-class Lane:
+class TunnelLink:
     """The interface and WireGuard peer of one gateway's tunnel."""
 
     gateway: str
     device: str
     public_key: str
-    own: frozenset[str] = frozenset()
+    permanent_ips: frozenset[str] = frozenset()
     """The gateway's permanent AllowedIPs: its tunnel and probe addresses."""
 
 
 @dataclass(frozen=True, slots=True)
-class SteeringSeen:
+class ForwardingState:
     """A pool's forwarding state on an edge, as read from the kernel's routes and WireGuard's AllowedIPs.
 
     `sends_to` has the interfaces of the pool's routes, and `accepts_from` the gateways whose AllowedIPs include its
@@ -69,46 +69,48 @@ class Steering:
         self._covered: dict[str, tuple[AbstractSet[str], AbstractSet[str]]] = {}
         """By tunnel interface, the aggregates of a cover that may be in force, and the prefixes that it stands for."""
 
-    async def learn(self, lanes: Mapping[str, Lane], held: frozenset[str]) -> None:
+    async def sync_allowed_ips(self, links: Mapping[str, TunnelLink], held: frozenset[str]) -> None:
         """Read each tunnel's AllowedIPs into the cache, and revoke those not in `held`, the current pool prefixes.
 
         A gateway's own tunnel and probe addresses are kept.
         """
         found: dict[str, set[str]] = {}
-        for tunnel in lanes.values():
+        for tunnel in links.values():
             await self._replace_cover(tunnel)
             peers = await self._peers(tunnel)
             allowed = peers[tunnel.public_key].allowed_ips if tunnel.public_key in peers else frozenset()
             parked = peers[self._parking_key].allowed_ips if self._parking_key in peers else frozenset()
-            surplus = allowed - tunnel.own - held
+            surplus = allowed - tunnel.permanent_ips - held
             if surplus:
                 await self._wireguard.update(tunnel.device, [PeerUpdate(self._parking_key, add_allowed_ips=surplus)])
-            kept = parked & held if len(parked) < CLEARED_FROM else frozenset()  # a cover would have to clear them
-            if surplus or parked != kept:
+            retained = (
+                parked & held if len(parked) < MIN_CLEAR_PREFIXES else frozenset()
+            )  # a cover would have to clear them
+            if surplus or parked != retained:
                 # The parking peer carries no traffic, so replacing its list is safe.
-                update = PeerUpdate(self._parking_key, replace_allowed_ips=kept)
+                update = PeerUpdate(self._parking_key, replace_allowed_ips=retained)
                 await self._wireguard.update(tunnel.device, [update])
             found[tunnel.device] = set(allowed & held)
         self._allowed = found
 
-    async def _peers(self, tunnel: Lane) -> Mapping[str, PeerState]:
+    async def _peers(self, tunnel: TunnelLink) -> Mapping[str, PeerState]:
         """Read a tunnel's peers. A missing interface counts as having none, so that it cannot block other tunnels."""
         peers: Mapping[str, PeerState] = {}
         with suppress_errno(errno.ENODEV):
             peers = (await self._wireguard.read(tunnel.device)).peers
         return peers
 
-    async def carry_out(
-        self, commands: Sequence[EdgePool], gone: Collection[str], lanes: Mapping[str, Lane], mtu: int
-    ) -> list[SteeringSeen]:
+    async def apply(
+        self, commands: Sequence[EdgePool], gone: Collection[str], links: Mapping[str, TunnelLink], mtu: int
+    ) -> list[ForwardingState]:
         """Apply pool commands to AllowedIPs and routes in one batch, and return each pool's resulting state.
 
         `gone` lists prefixes that no pool has any more. In a planned move, the old gateway keeps its AllowedIPs until
         the caller revokes them with `park`. No two commands may share a prefix. An error may leave the batch partly
         applied.
 
-        Rerouting waits at most PATIENCE_S for the old AllowedIPs to be revoked. A hung userspace WireGuard process
-        forwards nothing anyway, and must not keep pools on a dead gateway.
+        Rerouting waits at most REVOKE_TIMEOUT_S for the old AllowedIPs to be revoked. A hung userspace WireGuard
+        process forwards nothing anyway, and must not keep pools on a dead gateway.
         """
         targets: dict[str, set[str]] = {}
         ownerless = set(gone)
@@ -118,22 +120,24 @@ class Steering:
         if removed:
             await self.routes.remove(removed)
         unplanned = [c for c in commands if not c.planned or c.owner is None]
-        phases = await self._switch(self.park(unplanned, lanes, gone=removed), targets, {}, lanes, mtu, patient=True)
-        return await self.look([(c, phases if c.owner is not None else {}) for c in commands], lanes)
+        phases = await self._switch(
+            self.park(unplanned, links, gone=removed), targets, {}, links, mtu, await_revocation=True
+        )
+        return await self.read_back([(c, phases if c.owner is not None else {}) for c in commands], links)
 
     async def fail_over(
-        self, targets: Targets, lanes: Mapping[str, Lane], mtu: int, covers: Targets
+        self, targets: Targets, links: Mapping[str, TunnelLink], mtu: int, covers: Targets
     ) -> dict[str, float]:
         """Move prefixes from dead gateways to those in `targets`, and return the duration of each phase in ms.
 
-        This does the work of `carry_out` on whole sets of prefixes, and reads nothing back. If the revocation takes
-        longer than PATIENCE_S, the traffic is moved and KernelTimeout is raised. `covers` has a cover for some of the
-        gateways.
+        This does the work of `apply` on whole sets of prefixes, and reads nothing back. If the revocation takes
+        longer than REVOKE_TIMEOUT_S, the traffic is moved and KernelTimeout is raised. `covers` has a cover for some of
+        the gateways.
         """
-        revocation = self._revoke(targets, lanes, dead=True)
-        phases = await self._switch(revocation, targets, covers, lanes, mtu, patient=False)
+        revocation = self._revoke(targets, links, dead=True)
+        phases = await self._switch(revocation, targets, covers, links, mtu, await_revocation=False)
         for gateway in covers:
-            await self._replace_cover(lanes[gateway])
+            await self._replace_cover(links[gateway])
         return phases
 
     async def _switch(
@@ -141,33 +145,33 @@ class Steering:
         revocation: Coroutine[None, None, None],
         targets: Targets,
         covers: Targets,
-        lanes: Mapping[str, Lane],
+        links: Mapping[str, TunnelLink],
         mtu: int,
-        patient: bool,
+        await_revocation: bool,
     ) -> dict[str, float]:
-        """Revoke, grant and reroute, in that order. `patient`: wait for a late revocation at the end."""
+        """Revoke, grant and reroute, in that order. `await_revocation`: wait for a late revocation at the end."""
         started = self._clock.now()
-        parking = asyncio.create_task(revocation, name="parking")
+        revoke_task = asyncio.create_task(revocation, name="parking")
         try:
-            if (await asyncio.wait({parking}, timeout=PATIENCE_S))[0]:
+            if (await asyncio.wait({revoke_task}, timeout=REVOKE_TIMEOUT_S))[0]:
                 with suppress(KernelTimeout):  # raised below, once the traffic has moved
-                    parking.result()
+                    revoke_task.result()
             withdrawn = self._clock.now()
             for gateway, prefixes in targets.items():
-                await self._grant(lanes[gateway], prefixes, covers.get(gateway))
-            await self.routes.point({lanes[gateway].device: prefixes for gateway, prefixes in targets.items()}, mtu)
+                await self._grant(links[gateway], prefixes, covers.get(gateway))
+            await self.routes.steer({links[gateway].device: prefixes for gateway, prefixes in targets.items()}, mtu)
             moved = self._clock.now()
-            if not patient and not parking.done():
-                raise KernelTimeout("revoke AllowedIPs", PATIENCE_S)
-            await parking  # if this raises, the move is applied but not confirmed
+            if not await_revocation and not revoke_task.done():
+                raise KernelTimeout("revoke AllowedIPs", REVOKE_TIMEOUT_S)
+            await revoke_task  # if this raises, the move is applied but not confirmed
         finally:
-            if not parking.cancel() and not parking.cancelled():
-                parking.exception()  # mark it as retrieved; this or another error is already propagating
+            if not revoke_task.cancel() and not revoke_task.cancelled():
+                revoke_task.exception()  # mark it as retrieved; this or another error is already propagating
             for gateway, prefixes in targets.items():  # even after an error, since a grant may have been applied
-                self._allowed.setdefault(lanes[gateway].device, set()).update(prefixes)
+                self._allowed.setdefault(links[gateway].device, set()).update(prefixes)
         return {"withdraw": (withdrawn - started) * 1000, "peer_move": (moved - started) * 1000}
 
-    async def _grant(self, tunnel: Lane, prefixes: AbstractSet[str], cover: AbstractSet[str] | None) -> None:
+    async def _grant(self, tunnel: TunnelLink, prefixes: AbstractSet[str], cover: AbstractSet[str] | None) -> None:
         if cover is None or tunnel.device in self._covered:
             updates = [PeerUpdate(tunnel.public_key, add_allowed_ips=frozenset(prefixes))]
         else:
@@ -177,7 +181,7 @@ class Steering:
             updates = [unpark, PeerUpdate(tunnel.public_key, add_allowed_ips=frozenset(cover))]
         await self._wireguard.update(tunnel.device, updates)
 
-    async def _replace_cover(self, tunnel: Lane) -> None:
+    async def _replace_cover(self, tunnel: TunnelLink) -> None:
         """Grant the prefixes that the tunnel's cover stands for, if it has one, and then revoke the cover."""
         if tunnel.device not in self._covered:
             return
@@ -191,7 +195,9 @@ class Steering:
         self._covered.pop(tunnel.device, None)
         self._allowed[tunnel.device] = self._allowed.get(tunnel.device, set()).union(prefixes) - aggregates
 
-    async def park(self, commands: Iterable[EdgePool], lanes: Mapping[str, Lane], gone: Iterable[str] = ()) -> None:
+    async def park(
+        self, commands: Iterable[EdgePool], links: Mapping[str, TunnelLink], gone: Iterable[str] = ()
+    ) -> None:
         """Revoke pool prefixes from all gateways but the owner by moving them to a dummy peer's AllowedIPs.
 
         This takes one call per interface and never replaces a live peer's list. `gone` lists prefixes without an owner.
@@ -199,79 +205,85 @@ class Steering:
         targets: dict[str, set[str]] = {"": set(gone)}
         for command in commands:
             targets.setdefault(command.owner or "", set()).update(command.prefixes)
-        await self._revoke(targets, lanes, dead=False)
+        await self._revoke(targets, links, dead=False)
 
-    async def _revoke(self, targets: Targets, lanes: Mapping[str, Lane], dead: bool) -> None:
+    async def _revoke(self, targets: Targets, links: Mapping[str, TunnelLink], dead: bool) -> None:
         """Revoke each prefix in `targets` from all gateways but its target. `dead`: those gateways have failed."""
         revoking = (
             self._revoke_on(tunnel, [prefixes for name, prefixes in targets.items() if name != tunnel.gateway], dead)
-            for tunnel in lanes.values()
+            for tunnel in links.values()
         )
         for error in await asyncio.gather(*revoking, return_exceptions=True):  # finish all, even if one fails
             if error is not None:
                 raise error
 
-    async def _revoke_on(self, tunnel: Lane, others: Sequence[AbstractSet[str]], dead: bool) -> None:
+    async def _revoke_on(self, tunnel: TunnelLink, others: Sequence[AbstractSet[str]], dead: bool) -> None:
         await self._replace_cover(tunnel)  # one that an error left behind would survive the revocation
         allowed = self._allowed.get(tunnel.device, set())
         contained = any(allowed <= prefixes for prefixes in others)  # the usual case, which needs no copy
         revoked = allowed if contained else set[str]().union(*(allowed & prefixes for prefixes in others))
         if not revoked:
             return
-        whole = len(revoked) == len(allowed)
-        if dead and whole and len(revoked) >= CLEARED_FROM:
-            update = PeerUpdate(tunnel.public_key, replace_allowed_ips=tunnel.own)
+        revokes_all = len(revoked) == len(allowed)
+        if dead and revokes_all and len(revoked) >= MIN_CLEAR_PREFIXES:
+            update = PeerUpdate(tunnel.public_key, replace_allowed_ips=tunnel.permanent_ips)
         else:
             update = PeerUpdate(self._parking_key, add_allowed_ips=frozenset(revoked))
         with suppress_errno(errno.ENODEV):  # a missing interface accepts nothing
             await self._wireguard.update(tunnel.device, [update])
-        if whole:
+        if revokes_all:
             self._allowed[tunnel.device] = set()
         else:
             allowed -= revoked
 
-    def touched(self, command: EdgePool, lanes: Mapping[str, Lane]) -> frozenset[str]:
+    def affected_devices(self, command: EdgePool, links: Mapping[str, TunnelLink]) -> frozenset[str]:
         """Return the tunnel interfaces that `command` changes: the owner's, and those that allow its prefixes now."""
         holders = {device for device, allowed in self._allowed.items() if not allowed.isdisjoint(command.prefixes)}
-        tunnel = lanes.get(command.owner or "")
+        tunnel = links.get(command.owner or "")
         return frozenset(holders | ({tunnel.device} if tunnel else set()))
 
-    async def look(
-        self, commands: Sequence[tuple[EdgePool, Mapping[str, float]]], lanes: Mapping[str, Lane]
-    ) -> list[SteeringSeen]:
+    async def read_back(
+        self, commands: Sequence[tuple[EdgePool, Mapping[str, float]]], links: Mapping[str, TunnelLink]
+    ) -> list[ForwardingState]:
         """Read routes and AllowedIPs once, and return the forwarding state of each command's pool.
 
         Each command is paired with the phase durations of its move, which are copied into the result.
         """
         routes = await self.routes.read()
         allowed: dict[str, frozenset[str]] = {}
-        for tunnel in lanes.values():
+        for tunnel in links.values():
             peer = (await self._peers(tunnel)).get(tunnel.public_key)
             allowed[tunnel.gateway] = peer.allowed_ips if peer else frozenset()
-            self._allowed[tunnel.device] = set(allowed[tunnel.gateway] - tunnel.own)
-        clean = {name: _routed_alone(name, lanes, routes, allowed) for name in {c.owner for c, _ in commands} if name}
+            self._allowed[tunnel.device] = set(allowed[tunnel.gateway] - tunnel.permanent_ips)
+        exclusive = {
+            name: _exclusive_prefixes(name, links, routes, allowed) for name in {c.owner for c, _ in commands} if name
+        }
         results = []
         for command, phases in commands:
-            if command.prefixes and (found := clean.get(command.owner or "")) and found[0].issuperset(command.prefixes):
-                results.append(SteeringSeen(found[1], found[2], withdrawn=True, installed=True, phases_ms=phases))
+            if (
+                command.prefixes
+                and (found := exclusive.get(command.owner or ""))
+                and found[0].issuperset(command.prefixes)
+            ):
+                results.append(ForwardingState(found[1], found[2], withdrawn=True, installed=True, phases_ms=phases))
             else:
-                results.append(_read_back(command, lanes, routes, allowed, phases))
+                results.append(_read_back(command, links, routes, allowed, phases))
         return results
 
 
-def _routed_alone(
-    gateway: str, lanes: Mapping[str, Lane], routes: Mapping[str, Route], allowed: Mapping[str, frozenset[str]]
+def _exclusive_prefixes(
+    gateway: str, links: Mapping[str, TunnelLink], routes: Mapping[str, Route], allowed: Mapping[str, frozenset[str]]
 ) -> tuple[frozenset[str], frozenset[str], frozenset[str]] | None:
     """Return the prefixes that go to `gateway` and that only it may send from, and their `sends_to` and `accepts_from`.
 
     This is the usual result of `_read_back`, for all pools at once.
     """
-    if gateway not in lanes:
+    if gateway not in links:
         return None
-    device = lanes[gateway].device
-    alone = allowed[gateway].difference(*(held for name, held in allowed.items() if name != gateway))
+    device = links[gateway].device
+    exclusive = allowed[gateway].difference(*(allowed_ips for name, allowed_ips in allowed.items() if name != gateway))
     return (
-        alone & {p for p, route in routes.items() if route.device == device},
+        exclusive & {p for p, route in routes.items() if route.device == device},
         frozenset({device}),
         frozenset({gateway}),
     )
@@ -279,28 +291,28 @@ def _routed_alone(
 
 def _read_back(
     command: EdgePool,
-    lanes: Mapping[str, Lane],
+    links: Mapping[str, TunnelLink],
     routes: Mapping[str, Route],
     allowed: Mapping[str, frozenset[str]],
     phases_ms: Mapping[str, float],
-) -> SteeringSeen:
+) -> ForwardingState:
     """Return where `routes` send a pool's traffic, which gateways may reply, and whether both match `command`.
 
     `allowed` maps gateways to their AllowedIPs.
     """
     sends_to = [routes.get(prefix) for prefix in command.prefixes]
     devices = frozenset(route.device or "" for route in sends_to if route is not None)
-    accepts = frozenset(name for name, held in allowed.items() if not held.isdisjoint(command.prefixes))
-    target = lanes.get(command.owner or "")
-    wanted = frozenset({target.device}) if target else frozenset()
-    return SteeringSeen(
+    accepts = frozenset(name for name, allowed_ips in allowed.items() if not allowed_ips.isdisjoint(command.prefixes))
+    target = links.get(command.owner or "")
+    desired = frozenset({target.device}) if target else frozenset()
+    return ForwardingState(
         sends_to=devices,
         accepts_from=accepts,
-        withdrawn=devices <= wanted,
+        withdrawn=devices <= desired,
         installed=target is not None
         and allowed[target.gateway].issuperset(command.prefixes)
         and (command.planned or accepts <= {command.owner})
-        and devices == wanted
+        and devices == desired
         and all(route is not None for route in sends_to),
         phases_ms=phases_ms,
     )

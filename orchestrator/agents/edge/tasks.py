@@ -3,13 +3,13 @@
 import asyncio
 from collections.abc import Coroutine
 
-from orchestrator.agents.runtime import Shell
+from orchestrator.agents.runtime import AgentRuntime
 
 
 class Tasks:
     """Starts tasks in `group`, which is None until the controller runs."""
 
-    def __init__(self, shell: Shell) -> None:
+    def __init__(self, shell: AgentRuntime) -> None:
         self._shell = shell
         self.group: asyncio.TaskGroup | None = None
 
@@ -19,7 +19,7 @@ class Tasks:
         self.group.create_task(self._contained(work), name=name)
 
     async def _contained(self, work: Coroutine[None, None, None]) -> None:
-        with self._shell.problems.contained("moves"):
+        with self._shell.problems.capture("moves"):
             await work
             return
         self._shell.wake.set()

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from dataplane.probe.connect import ConnectProbe
 from fsm.ports import Clock
-from fsm.records import AgentBase
+from fsm.records import TunnelConfig
 from orchestrator.agents.edge import state as edge_state
 from orchestrator.config.edge_agent import EdgeAgentConfig
 
@@ -17,20 +17,20 @@ _Key = tuple[str, str, str]
 """A probe's identity: interface, source and destination."""
 
 
-class Newcomers:
+class TcpProbes:
     """The TCP probes of all gateways. `on_change` is called when one starts or stops getting replies."""
 
     def __init__(self, config: EdgeAgentConfig, clock: Clock, on_change: Callable[[], None]) -> None:
         self._config, self._clock, self._on_change = config, clock, on_change
         self._probes: dict[str, dict[_Key, ConnectProbe]] = {}
 
-    def follow(self, base: AgentBase) -> None:
-        """Start and stop TCP probes to match the tunnels in `base`. Unchanged probes keep their history."""
+    def configure(self, tunnel_config: TunnelConfig) -> None:
+        """Start and stop TCP probes to match the tunnels in `tunnel_config`. Unchanged probes keep their history."""
         before, self._probes = self._probes, {}
-        for name, tunnel in edge_state.by_gateway(base).items():
-            device, known = edge_state.device_name(self._config, tunnel), before.get(name, {})
-            keys = [(device, source, to) for source, to in edge_state.probed(tunnel)]
-            self._probes[name] = {key: known.pop(key) if key in known else self._start(*key) for key in keys}
+        for name, tunnel in edge_state.by_gateway(tunnel_config).items():
+            device, existing = edge_state.device_name(self._config, tunnel), before.get(name, {})
+            keys = [(device, source, to) for source, to in edge_state.probe_pairs(tunnel)]
+            self._probes[name] = {key: existing.pop(key) if key in existing else self._start(*key) for key in keys}
         for obsolete in before.values():
             for probe in obsolete.values():
                 probe.close()
@@ -40,7 +40,7 @@ class Newcomers:
         probe.start()
         return probe
 
-    def word(self, gateway: str, families: slice = _BOTH) -> str:
+    def status(self, gateway: str, families: slice = _BOTH) -> str:
         """Return the gateway's worst TCP probe result: "passing", "unknown" or "failing".
 
         `families` is a slice of (IPv4, IPv6) that selects the probes to consider.
@@ -49,9 +49,9 @@ class Newcomers:
         only if another gateway replies over the same IP version. That also finds a bad gateway right after a restart.
         """
         probes = dict(list(self._probes.get(gateway, {}).items())[families])
-        results = {probe.word for probe in probes.values()}
+        results = {probe.status for probe in probes.values()}
         if "failing" in results or any(
-            not probe.answered and probe.missed >= GRACE_MISSES and self._answered_elsewhere(gateway, to)
+            not probe.has_replied and probe.missed >= GRACE_MISSES and self._answered_elsewhere(gateway, to)
             for (_, _, to), probe in probes.items()
         ):
             return "failing"
@@ -60,11 +60,11 @@ class Newcomers:
     def _answered_elsewhere(self, gateway: str, destination: str) -> bool:
         """Return whether any other gateway has ever replied to a TCP probe of the same IP version as `destination`."""
         return any(
-            probe.answered and (":" in to) == (":" in destination)
+            probe.has_replied and (":" in to) == (":" in destination)
             for other, probes in self._probes.items()
             for (_, _, to), probe in probes.items()
             if other != gateway
         )
 
     def close(self) -> None:
-        self.follow(AgentBase())
+        self.configure(TunnelConfig())

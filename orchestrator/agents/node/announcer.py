@@ -8,13 +8,13 @@ from birdctl.apply import Applied
 from birdctl.errors import BirdError
 from birdctl.render import Announcements
 from fsm.records import NodePool
-from orchestrator.agents.bursts import pause_after_s
-from orchestrator.agents.node.state import MOST_WITH_OWN_PROTOCOLS, announcements
-from orchestrator.agents.problems import brief
-from orchestrator.agents.runtime import Shell
+from orchestrator.agents.bursts import batch_delay_s
+from orchestrator.agents.node.state import MAX_DEDICATED_PROTOCOLS, announcements
+from orchestrator.agents.problems import format_error
+from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.store.tasks import wait_for_event
 
-READ_BACK_EVERY_S = 10.0
+READ_BACK_INTERVAL_S = 10.0
 """Interval at which BIRD's exported routes are read back even if nothing seems to have changed."""
 RETRY_S = 0.3
 TICK_S = 0.25
@@ -29,13 +29,13 @@ Publish = Callable[[dict[str, NodePool], Applied | None, str], None]
 class Announcer:
     """Applies `pools`, a live view, whenever `wake` is set. It runs apart from the reconcile passes, which are slow."""
 
-    def __init__(self, shell: Shell, pools: Mapping[str, NodePool], publish: Publish) -> None:
-        self._shell, self._pools, self._publish = shell, pools, publish
+    def __init__(self, runtime: AgentRuntime, pools: Mapping[str, NodePool], publish: Publish) -> None:
+        self._runtime, self._pools, self._publish = runtime, pools, publish
         self.wake = asyncio.Event()
-        self.turns = 0
+        self.progress = 0
         self.announced: frozenset[str] = frozenset()
         """Pools that BIRD was last seen to announce."""
-        self._read_back_s = 0.0
+        self._read_back_due_s = 0.0
         self._applied: dict[str, NodePool] = {}
         self._last: tuple[Announcements, Applied] | None = None
         self._in_transit: dict[str, float] = {}
@@ -43,42 +43,42 @@ class Announcer:
 
     async def needs_read_back(self) -> bool:
         """Return whether BIRD must be queried again for the prefixes it exports, which is slow with many pools."""
-        if self._shell.clock.now() >= self._read_back_s:
+        if self._runtime.clock.now() >= self._read_back_due_s:
             return True
         try:
-            return not await self._shell.applier.undisturbed()
+            return not await self._runtime.applier.is_unchanged()
         except BirdError:
             return True
 
-    async def run(self, configured: Callable[[], bool], isolated: Callable[[], bool]) -> None:
-        """Announce while the gateway is `configured`. `isolated`: whether it receives nothing from any edge."""
+    async def run(self, is_configured: Callable[[], bool], is_isolated: Callable[[], bool]) -> None:
+        """Announce while the gateway is `is_configured`. `is_isolated`: whether it receives nothing from any edge."""
         while True:
             if not await wait_for_event(self.wake, TICK_S) and not self._in_transit:
-                self.turns += 1
+                self.progress += 1
                 continue
             self.wake.clear()
-            self.turns += 1
-            began_s, before = self._shell.clock.now(), self._applied
-            if configured() and not await self._announce(isolated()):
-                await self._shell.clock.sleep(RETRY_S)
+            self.progress += 1
+            began_s, before = self._runtime.clock.now(), self._applied
+            if is_configured() and not await self._announce(is_isolated()):
+                await self._runtime.clock.sleep(RETRY_S)
                 self.wake.set()
             else:
                 changed = sum(before.get(name) is not pool for name, pool in self._applied.items())
-                await self._pause(pause_after_s(changed, self._shell.clock.now() - began_s, len(self._pools)))
+                await self._pause(batch_delay_s(changed, self._runtime.clock.now() - began_s, len(self._pools)))
 
     async def _pause(self, seconds: float) -> None:
         while seconds > 0:
-            await self._shell.clock.sleep(min(seconds, TICK_S))
+            await self._runtime.clock.sleep(min(seconds, TICK_S))
             seconds -= TICK_S
-            self.turns += 1
+            self.progress += 1
 
-    async def _announce(self, isolated: bool) -> bool:
+    async def _announce(self, is_isolated: bool) -> bool:
         """Apply the desired announcements and report what BIRD exports. Returns False if a retry is needed."""
         pools = dict(self._pools)
         try:
-            applied = await self._apply(announcements(pools, isolated))
+            applied = await self._apply(announcements(pools, is_isolated))
         except Exception as error:  # noqa: BLE001 - reported and retried
-            self._publish(pools, None, brief(error))
+            self._publish(pools, None, format_error(error))
             return False
         self.announced = frozenset(pool.pool for pool in applied.pools if pool.announced)
         confirmed, self._applied = self._confirmed(pools), pools
@@ -90,19 +90,19 @@ class Announcer:
 
         Once `serves` is reported, the old owner withdraws. Any earlier, the fabric could fall back to a third gateway.
         """
-        now = self._shell.clock.now()
+        now = self._runtime.clock.now()
         self._in_transit = {name: due_s for name, due_s in self._in_transit.items() if now < due_s and name in pools}
         for name, pool in pools.items():
             if pool.serves and (before := self._applied.get(name)) and before.announce and not before.serves:
                 self._in_transit[name] = now + FABRIC_DELAY_S
         return pools | {name: replace(pools[name], serves=0) for name in self._in_transit}
 
-    async def _apply(self, wanted: Announcements) -> Applied:
-        """Have BIRD announce `wanted`. With many pools, a change that is none for BIRD causes no read-back."""
+    async def _apply(self, desired: Announcements) -> Applied:
+        """Have BIRD announce `desired`. With many pools, a change that is none for BIRD causes no read-back."""
         last, self._last = self._last, None
-        many = len(wanted.pools) > MOST_WITH_OWN_PROTOCOLS
-        if not many or last is None or last[0] != wanted or await self.needs_read_back():
-            last = wanted, await self._shell.applier.announce(wanted)
-            self._read_back_s = self._shell.clock.now() + READ_BACK_EVERY_S
+        many = len(desired.pools) > MAX_DEDICATED_PROTOCOLS
+        if not many or last is None or last[0] != desired or await self.needs_read_back():
+            last = desired, await self._runtime.applier.announce(desired)
+            self._read_back_due_s = self._runtime.clock.now() + READ_BACK_INTERVAL_S
         self._last = last
         return last[1]

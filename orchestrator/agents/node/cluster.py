@@ -9,76 +9,81 @@ from dataplane.errors import DataplaneError
 from dataplane.model import KernelState
 from dataplane.probe.kube_proxy import KubeProxy
 from dataplane.probe.pods import PodProbe
-from fsm.cluster import NO_KUBE_PROXY, path_of, paths
-from fsm.listing import few
-from fsm.records import AgentBase, PathFault, Precondition
+from fsm.cluster import NO_KUBE_PROXY, addresses_by_path, path_of
+from fsm.listing import name_list
+from fsm.records import PathFault, Precondition, TunnelConfig
 from fsm.records.cluster import ClusterReport, PodTarget
-from orchestrator.agents.controller import Duty
-from orchestrator.agents.problems import SET_ASIDE, NoRetry
-from orchestrator.agents.runtime import Shell
-from orchestrator.agents.validation import sound_pods
+from orchestrator.agents.controller import Controller
+from orchestrator.agents.problems import REJECTED, NoRetry
+from orchestrator.agents.runtime import AgentRuntime
+from orchestrator.agents.validation import validate_pods
 
 OTHER_PROXIES = frozenset({"cilium_host", "bpfin.cali", "antrea-gw0", "ovn-k8s-mp0", "ovn0", "kube-dummy-if"})
 """Interfaces of network plugins that can replace kube-proxy."""
-INVALID_PODS = NoRetry(f"{SET_ASIDE}, to probe:")
-"""Problem key prefix for a rejected entry of `AgentBase.pods`."""
-ASK_EVERY_S = 5.0
-GONE_AFTER_S = 60.0
+INVALID_PODS = NoRetry(f"{REJECTED}, to probe:")
+"""Problem key prefix for a rejected entry of `TunnelConfig.pods`."""
+POLL_INTERVAL_S = 5.0
+STALE_AFTER_S = 60.0
 """How long a kube-proxy that has answered before may be silent. It gives its own failing syncs the same time."""
 
 
-class ClusterChecks(Duty):
+class ClusterChecks(Controller):
     """Runs while the leader names pods to probe, which it does only with Kubernetes.
 
     `report` publishes the gateway's report. A changed result needs no reconcile pass.
     """
 
-    def __init__(self, shell: Shell, kube_proxy: KubeProxy, probe: PodProbe, report: Callable[[], None]) -> None:
-        self._shell, self._kube_proxy, self._probe = shell, kube_proxy, probe
+    def __init__(
+        self, runtime: AgentRuntime, kube_proxy: KubeProxy, probe: PodProbe, report: Callable[[], None]
+    ) -> None:
+        self._runtime, self._kube_proxy, self._probe = runtime, kube_proxy, probe
         self._pods: tuple[PodTarget, ...] | None = None
         self._families: frozenset[str] | None = None
         """The address families that have kube-proxy's rules; None until they have been read."""
         self._stale = False
-        self._replaceable = False
+        self._has_other_proxy = False
         probe.on_change = report
 
-    def heard(self, base: AgentBase | None) -> None:
+    def on_batch_end(self, tunnel_config: TunnelConfig | None) -> None:
         """Probe the pods that a changed tunnel config names."""
-        if base is None:
+        if tunnel_config is None:
             return
-        pods, errors = sound_pods(base.pods or ())
-        self._shell.problems.exactly(INVALID_PODS, errors)
-        if (base.pods is None) != (self._pods is None):
-            self._shell.wake.set()
-        self._pods = None if base.pods is None else pods
-        self._probe.watch({pod.address: pod.port for pod in pods})
+        pods, errors = validate_pods(tunnel_config.pods or ())
+        self._runtime.problems.replace_all(INVALID_PODS, errors)
+        if (tunnel_config.pods is None) != (self._pods is None):
+            self._runtime.wake.set()
+        self._pods = None if tunnel_config.pods is None else pods
+        self._probe.set_targets({pod.address: pod.port for pod in pods})
 
     async def check(self, found: KernelState | None) -> Sequence[Precondition]:
         """Look for kube-proxy's rules. That is no precondition: only the leader knows whether other nodes have them."""
         if self._pods is not None:
             with suppress(DataplaneError):  # keep the last result; the table may have changed while it was read
-                actual = found or await self._shell.kernel.netlink.read(())
-                self._replaceable = any(link.name in OTHER_PROXIES for link in actual.links)
-                before, self._families = self._families, await asyncio.to_thread(self._kube_proxy.synced, actual)
+                actual = found or await self._runtime.kernel.netlink.read(())
+                self._has_other_proxy = any(link.name in OTHER_PROXIES for link in actual.links)
+                before, self._families = (
+                    self._families,
+                    await asyncio.to_thread(self._kube_proxy.synced_families, actual),
+                )
                 if self._families != before:
-                    self._shell.log("kube-proxy checked", synced=sorted(self._families))
+                    self._runtime.log("kube-proxy checked", synced=sorted(self._families))
         return ()
 
     async def run(self) -> None:
         """Ask kube-proxy whether its rules are current. One that has never answered may listen elsewhere."""
-        clock, answered_s = self._shell.clock, inf
+        clock, last_reply_s = self._runtime.clock, inf
         while True:
-            await clock.sleep(ASK_EVERY_S)
+            await clock.sleep(POLL_INTERVAL_S)
             if self._pods is None:
                 continue
-            if (keeps_up := await self._kube_proxy.keeps_up()) is not None:
-                stale, answered_s = not keeps_up, clock.now()
+            if (is_current := await self._kube_proxy.is_current()) is not None:
+                stale, last_reply_s = not is_current, clock.now()
             else:
-                stale = self._stale or clock.now() - answered_s > GONE_AFTER_S
+                stale = self._stale or clock.now() - last_reply_s > STALE_AFTER_S
             if stale != self._stale:
                 self._stale = stale
-                self._shell.log("kube-proxy checked", stale=stale, answers=keeps_up is not None)
-                self._shell.wake.set()
+                self._runtime.log("kube-proxy checked", stale=stale, answers=is_current is not None)
+                self._runtime.wake.set()
 
     @property
     def _synced(self) -> bool | None:
@@ -95,7 +100,7 @@ class ClusterChecks(Duty):
             return []
         results = self._probe.results
         reached, missed, expected = (
-            tuple(sorted(each)) for each in (results.reached, results.missed, self._expected())
+            tuple(sorted(addresses)) for addresses in (results.reached, results.missed, self._expected())
         )
         return [ClusterReport(self._synced, reached, missed, expected, self._unsynced())]
 
@@ -110,13 +115,17 @@ class ClusterChecks(Duty):
     def faults(self) -> Sequence[PathFault]:
         """Name what fails here even if it fails on every gateway, when no pool moves and no gateway is impaired."""
         found = []
-        if self._pods is not None and (self._synced is False or self._unsynced()) and not self._replaceable:
+        if self._pods is not None and (self._synced is False or self._unsynced()) and not self._has_other_proxy:
             fix = "start kube-proxy on this node, and check in its log that it reaches the API server and syncs"
             found.append(PathFault("kube-proxy", NO_KUBE_PROXY, certain=False, fix=fix))
-        lasting, expected = self._probe.results.lasting, self._expected()
-        silent = {path: pods for path, pods in paths(self._pods or ()).items() if pods <= lasting and pods & expected}
+        persistent, expected = self._probe.results.persistent, self._expected()
+        silent = {
+            path: pods
+            for path, pods in addresses_by_path(self._pods or ()).items()
+            if pods <= persistent and pods & expected
+        }
         if silent:
-            nodes, address = few({node for node, _ in silent}), min(set().union(*silent.values()) & expected)
+            nodes, address = name_list({node for node, _ in silent}), min(set().union(*silent.values()) & expected)
             fix = f"check the CNI plugin here and on that node, firewalls between them, and the pod at {address}"
             found.append(PathFault("pods", f"ready pods on {nodes} do not answer", certain=False, fix=fix))
         return found

@@ -14,152 +14,156 @@ from birdctl.render import gateway_text
 from dataplane.errors import DataplaneError
 from dataplane.host.sysctl import IPVS_REROUTE
 from dataplane.model import Address, KernelState
-from dataplane.probe.lan import Reach
+from dataplane.probe.lan import LanProbe
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.wireguard.port import WireGuard
-from fsm.places import DesiredPlace
-from fsm.records import AgentBase, NodePool, PathFault, Precondition
-from orchestrator.agents.controller import BirdPart, Duty, Wanted
+from fsm.places import DesiredKey
+from fsm.records import NodePool, PathFault, Precondition, TunnelConfig
+from orchestrator.agents.controller import BirdFragment, Controller, DesiredState
 from orchestrator.agents.node import marks
 from orchestrator.agents.node import state as node_state
 from orchestrator.agents.node.announcer import Announcer
-from orchestrator.agents.node.egress_state import Outside
+from orchestrator.agents.node.egress_state import Uplink
 from orchestrator.agents.node.host_checks import HostChecks
 from orchestrator.agents.node.lan_address import LanAddress, refuse_lan_hosts
-from orchestrator.agents.node.orphans import Untold
+from orchestrator.agents.node.orphans import OrphanDetector
 from orchestrator.agents.node.reporting import PoolReports, node_report
-from orchestrator.agents.node.self_fencing import Permit
+from orchestrator.agents.node.self_fencing import SelfFencing
 from orchestrator.agents.node.service_checks import ServiceChecks
 from orchestrator.agents.node.state import NodeState
 from orchestrator.agents.node.tunnels import Tunnels
-from orchestrator.agents.persistence import Kept
-from orchestrator.agents.problems import ON_DISK
+from orchestrator.agents.persistence import PersistedState
+from orchestrator.agents.problems import REJECTED_ON_DISK
 from orchestrator.agents.readings import NodeReadings
-from orchestrator.agents.runtime import Shell
-from orchestrator.agents.validation import check_pool, sound_pools
+from orchestrator.agents.runtime import AgentRuntime
+from orchestrator.agents.validation import check_pool, validate_pools
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.store.port import Change
 from orchestrator.store.records import decode
 
-DRAIN_WITHIN_S = 10.0
+DRAIN_TIMEOUT_S = 10.0
 
 
-class PoolAnswers(Duty):
+class GatewayPoolController(Controller):
     """The gateway controller that sets up tunnels and reply routing, and announces pools over BGP.
 
     The `save` callback must have written the node's state to disk when it returns.
     """
 
     types = frozenset({"pool"})
-    beats = 2
+    resync_interval_s = 2
 
     def __init__(
         self,
-        shell: Shell,
+        runtime: AgentRuntime,
         *,
         config: NodeAgentConfig,
         wireguard: WireGuard,
-        reach: Reach,
+        lan_probe: LanProbe,
         responder: ProbeNamespace,
         state: NodeState,
         save: Callable[[NodeState], None],
     ) -> None:
-        self.shell = shell
-        self._reach, self._responder = reach, responder
-        state = replace(state, mask=marks.BESIDE_CNI.mask if state.mask and marks.is_automatic(config) else 0)
+        self.runtime = runtime
+        self._lan_probe, self._responder = lan_probe, responder
+        state = replace(state, mask=marks.CNI_SAFE_MARKS.mask if state.mask and marks.is_automatic(config) else 0)
         self._config = marks.with_mask(config, state.mask)
         self._mark_faults: tuple[PathFault, ...] = ()
-        self._clock, self._problems, self._log = shell.clock, shell.problems, shell.log
-        pools, faults = sound_pools(state.pools)
-        self._problems.exactly(ON_DISK, faults)
-        base = self._validated(state.base, AgentBase())
-        self.kept = Kept(replace(state, base=base, pools=pools), save, self._problems)
+        self._clock, self._problems, self._log = runtime.clock, runtime.problems, runtime.log
+        pools, faults = validate_pools(state.pools)
+        self._problems.replace_all(REJECTED_ON_DISK, faults)
+        tunnel_config = self._validated(state.base, TunnelConfig())
+        self.persisted = PersistedState(replace(state, base=tunnel_config, pools=pools), save, self._problems)
         self._pools: dict[str, NodePool] = {}
         """Pools as received from the store. Starts empty, so that nothing is announced from the state file."""
         self._changed = set(pools)
         """The pools that may differ from the persisted state."""
         self._synced = False
-        self._orphans = Untold(self._clock)
-        self._wanted = Wanted(whole=False)
+        self._orphans = OrphanDetector(self._clock)
+        self._desired = DesiredState(is_complete=False)
         """Cached, because it is too expensive to recompute on every pass with a thousand pools."""
         self._prepared: NodeState | None = None
-        """The state that `_wanted` was computed from. `state` may be newer."""
+        """The state that `_desired` was computed from. `state` may be newer."""
         self._host_inputs: tuple[frozenset[str], bool] | None = None
         self._preconditions: tuple[Precondition, ...] = ()
-        self._services = ServiceChecks(self._clock, responder.name, self._service_changed)
-        self.reports = PoolReports(shell, self._pools, self._services)
+        self._services = ServiceChecks(self._clock, responder.name, self._on_service_change)
+        self.reports = PoolReports(runtime, self._pools, self._services)
         self._leaving = False
-        self._announcer = Announcer(shell, self._pools, self._report_pools)
-        self.tunnels = Tunnels(shell, config, wireguard, self.kept)
-        self._host = HostChecks(shell)
+        self._announcer = Announcer(runtime, self._pools, self._report_pools)
+        self.tunnels = Tunnels(runtime, config, wireguard, self.persisted)
+        self._host = HostChecks(runtime)
         self._host.lan = LanAddress(config.lan.address, state.lan_device)
         self.lan_address = config.lan.address
         """This host's address on its LAN, or the last one. It differs from `lan.address` if that has been replaced."""
         ttl_s = config.lease.ttl_ms / 1000
-        self._self_fencing = Permit(shell.kernel.netlink, self._clock, self._problems, self._lease_left_s, ttl_s)
-        self._progress = 0
-        reach.on_change = self.report
+        self._self_fencing = SelfFencing(
+            runtime.kernel.netlink, self._clock, self._problems, self._lease_remaining_s, ttl_s
+        )
+        self._passes = 0
+        lan_probe.on_change = self.report
 
     @property
-    def turns(self) -> int:
-        return self._progress + self._announcer.turns
+    def progress(self) -> int:
+        return self._passes + self._announcer.progress
 
     @property
     def state(self) -> NodeState:
-        return self.kept.state
+        return self.persisted.state
 
-    def _validated(self, received: AgentBase, before: AgentBase) -> AgentBase:
+    def _validated(self, received: TunnelConfig, before: TunnelConfig) -> TunnelConfig:
         """Return the `received` tunnel config minus invalid entries and tunnels for which no fwmark is left."""
         received = replace(received, pods=None)  # a change of pods must cause no write to disk and no reconcile pass
-        valid = self.shell.sound(received, before, partial(node_state.device_name, self._config))
-        base, self._marks_error = node_state.with_room(self._config, valid)
-        return base
+        valid = self.runtime.validate_tunnel_config(received, before, partial(node_state.device_name, self._config))
+        tunnel_config, self._marks_error = node_state.limit_to_marks(self._config, valid)
+        return tunnel_config
 
     # ---- desired state ---------------------------------------------------------------------------------------------
 
-    def told(self, place: DesiredPlace, change: Change) -> None:
-        self._changed.add(place.name)
+    def on_update(self, key: DesiredKey, change: Change) -> None:
+        self._changed.add(key.name)
         if change.value is not None:
             pool = decode(change.value, NodePool, change.key)
             check_pool(pool)
             refuse_lan_hosts(pool, {self.lan_address, *self._config.lan.targets})
-            self._pools[place.name] = pool
-        elif self._pools.pop(place.name, None) is not None:
-            self.reports.delete(place.name)
+            self._pools[key.name] = pool
+        elif self._pools.pop(key.name, None) is not None:
+            self.reports.delete(key.name)
 
-    def heard(self, base: AgentBase | None) -> None:
+    def on_batch_end(self, tunnel_config: TunnelConfig | None) -> None:
         """Schedule a BGP announcement update after a batch of desired state changes from etcd.
 
         If the changes affect the kernel, also persist them and start a reconcile pass.
         """
         self._synced = True
-        self._problems.exactly(ON_DISK, {})
+        self._problems.replace_all(REJECTED_ON_DISK, {})
         state = self.state
-        valid = state.base if base is None else self._validated(base, state.base)
+        valid = state.base if tunnel_config is None else self._validated(tunnel_config, state.base)
         changed, self._changed, settings = self._changed, set(), node_state.host_settings
         differs = any(settings(self._pools.get(name)) != settings(state.pools.get(name)) for name in changed)
         if valid != state.base or differs:
-            self.kept.soon(replace(state, base=valid, pools=dict(self._pools), lan_device=self._host.lan.device))
-            self.shell.wake.set()
+            self.persisted.save_async(
+                replace(state, base=valid, pools=dict(self._pools), lan_device=self._host.lan.device)
+            )
+            self.runtime.wake.set()
         self._announcer.wake.set()
 
     # ---- running ---------------------------------------------------------------------------------------------------
 
-    async def begin(self) -> None:
+    async def setup(self) -> None:
         """Find the LAN address before other controllers build their rules from it."""
         with suppress(DataplaneError):  # the first reconcile pass tries again, and reports it
-            self._host.find_lan(self._config.lan, await self.shell.kernel.netlink.read(()))
-            self._follow_lan()
+            self._host.find_lan(self._config.lan, await self.runtime.kernel.netlink.read(()))
+            self._update_lan_address()
 
-    def _follow_lan(self) -> None:
+    def _update_lan_address(self) -> None:
         address, device = self._host.lan
         if address != self.lan_address:
             self._log("LAN address changed", address=address, before=self.lan_address, device=device)
             self.lan_address = address
-            self._reach.send_from(address)
-            self.shell.wake.set()
+            self._lan_probe.set_source(address)
+            self.runtime.wake.set()
         if device != self.state.lan_device and self.state.base.tunnels:
-            self.kept.soon(replace(self.state, lan_device=device))
+            self.persisted.save_async(replace(self.state, lan_device=device))
 
     def has_lan_address(self) -> bool:
         """Return whether `lan_address` was on an interface when the host was last read."""
@@ -167,10 +171,10 @@ class PoolAnswers(Duty):
 
     async def run(self) -> None:
         """Run the loops that update BGP announcements, reset silent tunnels and renew expiring tunnel addresses."""
-        self._reach.start()
+        self._lan_probe.start()
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._announcer.run(self._is_configured, self.isolated), name="announce")
-            group.create_task(self.tunnels.run(self._silent_changed), name="silent tunnels")
+            group.create_task(self._announcer.run(self._is_configured, self.is_isolated), name="announce")
+            group.create_task(self.tunnels.run(self._on_silent_change), name="silent tunnels")
             group.create_task(
                 self._self_fencing.run(self._tunnel_addresses, self._expiring_addresses), name="self-fencing"
             )
@@ -178,22 +182,22 @@ class PoolAnswers(Duty):
     def _is_configured(self) -> bool:
         return self._synced and bool(self.state.base.tunnels)
 
-    def _silent_changed(self) -> None:
+    def _on_silent_change(self) -> None:
         """Have replies without a connection mark rerouted through a tunnel that still works."""
-        self.shell.wake.set()
+        self.runtime.wake.set()
         self._announcer.wake.set()
 
     async def close(self) -> None:
-        self._reach.close()
+        self._lan_probe.close()
         await self._services.close()
-        await self.kept.settle()
+        await self.persisted.flush()
 
-    async def leave(self) -> None:
-        """Drain: report that this gateway is leaving, and wait up to DRAIN_WITHIN_S until it announces no pool."""
+    async def drain(self) -> None:
+        """Drain: report that this gateway is leaving, and wait up to DRAIN_TIMEOUT_S until it announces no pool."""
         self._leaving = True
         self.report()
         try:
-            async with asyncio.timeout(DRAIN_WITHIN_S):
+            async with asyncio.timeout(DRAIN_TIMEOUT_S):
                 while self._announcer.announced or any(pool.announce for pool in self._pools.values()):
                     await self._clock.sleep(0.05)
         except TimeoutError:
@@ -206,55 +210,58 @@ class PoolAnswers(Duty):
 
         The rules precede the tunnels, because a flow that arrived before its NAT rule would never be translated.
         """
-        self._progress += 1
+        self._passes += 1
         self._remove_orphans()
         await self._avoid_cni_marks()
-        await self.kept.settle()
-        base = self.state.base
-        self._reach.watch(sorted(self._lan_targets()), base.probe_interval_ms)
-        if base.tunnels or self._synced:  # without any desired state, nothing may be removed
-            self._wanted = self._compute_desired()
-            await self._ensure_responder(base)
-            await self.shell.reconciler.ensure_rules()
-            await self.tunnels.ensure(base)
+        await self.persisted.flush()
+        tunnel_config = self.state.base
+        self._lan_probe.set_targets(sorted(self._lan_targets()), tunnel_config.probe_interval_ms)
+        if tunnel_config.tunnels or self._synced:  # without any desired state, nothing may be removed
+            self._desired = self._compute_desired()
+            await self._ensure_responder(tunnel_config)
+            await self.runtime.reconciler.ensure_rules()
+            await self.tunnels.ensure(tunnel_config)
 
     async def _avoid_cni_marks(self) -> None:
         """Change an automatic mark mask, for good, if the interfaces show a CNI plugin that uses its bits."""
         if not self.state.base.tunnels:
             return  # the number of edges is not known yet, and nothing is marked
         if self._host.links is None:
-            self._host.links = (await self.shell.kernel.netlink.read(())).links
-        if plugin := marks.must_change(self._config, self.state.base, self._host.links):
-            self._log("mark mask changed", mask=hex(marks.BESIDE_CNI.mask), plugin=plugin.name)
-            self.kept.soon(replace(self.state, mask=marks.BESIDE_CNI.mask))
+            self._host.links = (await self.runtime.kernel.netlink.read(())).links
+        if plugin := marks.plugin_forcing_change(self._config, self.state.base, self._host.links):
+            self._log("mark mask changed", mask=hex(marks.CNI_SAFE_MARKS.mask), plugin=plugin.name)
+            self.persisted.save_async(replace(self.state, mask=marks.CNI_SAFE_MARKS.mask))
             self._config = marks.with_mask(self._config, self.state.mask)
 
     def faults(self) -> Sequence[PathFault]:
         """Return a fault if a CNI plugin uses mark bits that the agent cannot give up."""
         return self._mark_faults
 
-    async def _ensure_responder(self, base: AgentBase) -> None:
+    async def _ensure_responder(self, tunnel_config: TunnelConfig) -> None:
         """Set up the network namespace that answers the edges' probes.
 
         If its IPv6 setup fails, report that and fall back to IPv4 only, so that the tunnels are still created.
         """
-        with self._problems.contained("IPv6 probe responder"):
-            if node_state.speaks_ipv6(base):
-                await self._responder.with_ipv6().ensure(self.shell.kernel.netlink)
+        with self._problems.capture("IPv6 probe responder"):
+            if node_state.has_ipv6(tunnel_config):
+                await self._responder.with_ipv6().ensure(self.runtime.kernel.netlink)
                 return
-        await self._responder.ensure(self.shell.kernel.netlink)
+        await self._responder.ensure(self.runtime.kernel.netlink)
 
-    async def act(self) -> None:
+    async def after_apply(self) -> None:
         """Start or stop the pools' service health checks, now that their routes and rules are installed."""
         if self._prepared is not None:
-            self._services.follow(node_state.health_checks(self._prepared.pools))
+            self._services.configure(node_state.health_checks(self._prepared.pools))
 
     def _remove_orphans(self) -> None:
-        link, below = self.shell.link, self.shell.keys.below(DesiredPlace, "node", self._config.name, "pool")
-        if link is None or not link.mirror.ready.is_set():
+        session, prefix = (
+            self.runtime.store_session,
+            self.runtime.keys.prefix_of(DesiredKey, "node", self._config.name, "pool"),
+        )
+        if session is None or not session.mirror.ready.is_set():
             return
-        expired = self._orphans.look(
-            self._pools, lambda pool: link.mirror.get(below + pool) is not None, self.state.base.accept
+        expired = self._orphans.find(
+            self._pools, lambda pool: session.mirror.get(prefix + pool) is not None, self.state.base.accept
         )
         for pool in expired:
             self._log("orphaned pool removed after a store restore", pool=pool)
@@ -262,35 +269,35 @@ class PoolAnswers(Duty):
             self.reports.delete(pool)
         if expired:
             self._changed |= expired
-            self.heard(None)
+            self.on_batch_end(None)
 
-    def wanted(self) -> Wanted:
+    def desired_state(self) -> DesiredState:
         """Return the desired kernel and BIRD state that `prepare` computed at the start of this reconcile pass.
 
         Later updates wait for the next pass, which creates their tunnels.
         """
-        return self._wanted
+        return self._desired
 
-    def _compute_desired(self) -> Wanted:
-        state, ipvs = self.state, bool(self.shell.kernel.sysctls.read([IPVS_REROUTE]))
+    def _compute_desired(self) -> DesiredState:
+        state, ipvs = self.state, bool(self.runtime.kernel.sysctls.read([IPVS_REROUTE]))
         if self._prepared is state and self._host_inputs == (self.tunnels.silent, ipvs):
-            return self._wanted
+            return self._desired
         self._prepared, self._host_inputs = state, (self.tunnels.silent, ipvs)
         kernel = node_state.kernel_state(self._config, state, self._responder, ipvs, self.tunnels.silent)
         bird = node_state.bird_config(self._config, state.base)
         peers = tuple(session.name for session in bird.sessions) if bird else ()
-        return Wanted(
+        return DesiredState(
             replace(kernel, nft=node_state.nft_table(self._config, state.base, self._responder)),
             tables=frozenset(node_state.tables(self._config, state.base)),
-            bird=(BirdPart("pools", gateway_text(bird), peers),) if bird else (),
-            lent=self._expiring_addresses(),
+            bird=(BirdFragment("pools", gateway_text(bird), peers),) if bird else (),
+            leased=self._expiring_addresses(),
         )
 
-    def outside(self) -> Outside | None:
+    def uplink(self) -> Uplink | None:
         """Return the routing table and tunnel interfaces for egress through an edge; None without a tunnel."""
-        base = self.state.base
-        for tunnel in node_state.first_heard(base, self.tunnels.silent):
-            return Outside(node_state.answers_table(self._config, tunnel), self.devices())
+        tunnel_config = self.state.base
+        for tunnel in node_state.default_tunnel(tunnel_config, self.tunnels.silent):
+            return Uplink(node_state.reply_table(self._config, tunnel), self.devices())
         return None
 
     def pools(self) -> dict[str, NodePool]:
@@ -301,11 +308,11 @@ class PoolAnswers(Duty):
         """Return the names of this gateway's WireGuard interfaces, one per edge."""
         return tuple(self.tunnels.by_device())
 
-    def isolated(self) -> bool:
+    def is_isolated(self) -> bool:
         """Return whether this gateway currently receives nothing from any edge through its tunnels."""
         return len(self.tunnels.silent) == len(self.state.base.tunnels)
 
-    def own(self) -> tuple[str, ...]:
+    def own_addresses(self) -> tuple[str, ...]:
         """All IP addresses of this host."""
         return tuple(self._host.addresses)
 
@@ -314,28 +321,30 @@ class PoolAnswers(Duty):
         return self._config.lan.interface or self._host.lan_device
 
     def _tunnel_addresses(self) -> frozenset[Address]:
-        return node_state.ends(self._config, self.state.base)
+        return node_state.tunnel_addresses(self._config, self.state.base)
 
     def _expiring_addresses(self) -> frozenset[Address]:
-        return node_state.lent(self._config, self.state.base)
+        return node_state.leased_addresses(self._config, self.state.base)
 
-    def _lease_left_s(self) -> float:
-        return self.shell.link.lease_left_s() if self.shell.link is not None else 0.0
+    def _lease_remaining_s(self) -> float:
+        return self.runtime.store_session.lease_remaining_s() if self.runtime.store_session is not None else 0.0
 
     async def check(self, found: KernelState | None) -> tuple[Precondition, ...]:
         """Run the gateway's readiness checks and return their results.
 
         Also schedules a check of the prefixes that BIRD exports, if one is due.
         """
-        config, base = self._config, self.state.base
+        config, tunnel_config = self._config, self.state.base
         try:
-            self._preconditions = await self._host.run(config, base, self._wanted.kernel, found, self._marks_error)
+            self._preconditions = await self._host.run(
+                config, tunnel_config, self._desired.kernel, found, self._marks_error
+            )
         except DataplaneError as error:
             self._preconditions = (Precondition("kernel", False, str(error)),)
-        self._follow_lan()
+        self._update_lan_address()
         if (links := self._host.links) is not None:
-            changes = marks.must_change(config, base, links)  # in the next pass
-            self._mark_faults = () if changes else marks.overlap(config, links)
+            changes = marks.plugin_forcing_change(config, tunnel_config, links)  # in the next pass
+            self._mark_faults = () if changes else marks.overlap_faults(config, links)
         if self.reports.is_stale(self._preconditions) or await self._announcer.needs_read_back():
             self._announcer.wake.set()
         return self._preconditions
@@ -359,14 +368,14 @@ class PoolAnswers(Duty):
         configured = {*lan.targets} - {self.lan_address}
         silent, handshakes_s = self.tunnels.silent, self.readings().handshakes
         report = node_report(
-            self.shell, self._reach, targets, configured, silent, leaving=self._leaving, handshakes_s=handshakes_s
+            self.runtime, self._lan_probe, targets, configured, silent, leaving=self._leaving, handshakes_s=handshakes_s
         )
-        self.shell.tell(report)
+        self.runtime.publish(report)
 
     def _report_pools(self, pools: dict[str, NodePool], applied: Applied | None, error: str) -> None:
         self.reports.publish(pools, applied, error, self._preconditions, node_state.prefixes(self.state.pools))
 
-    def _service_changed(self, pool: str) -> None:
+    def _on_service_change(self, pool: str) -> None:
         result, error = self._services.result(pool)
         self._log("health check", pool=pool, result=str(result), error=error)
         self.reports.republish(pool)

@@ -4,34 +4,38 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
-from orchestrator.agents.controller import Duty
-from orchestrator.agents.problems import SET_ASIDE, NoRetry
-from orchestrator.agents.runtime import Shell
+from orchestrator.agents.controller import Controller
+from orchestrator.agents.problems import REJECTED, NoRetry
+from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.config.egress import TenantNetwork
 from orchestrator.config.files import parse
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.problems import ConfigError
 
 POLL_S = 1.0
-PROBLEM = NoRetry(f"{SET_ASIDE}, configuration")
+PROBLEM = NoRetry(f"{REJECTED}, configuration")
 
 
-class AttachmentReloader(Duty):
+class AttachmentReloader(Controller):
     """Reloads the node's tenant networks when the configuration file at `path` changes.
 
     An invalid file is reported as a problem, and the last valid tenant networks stay in effect.
     """
 
     def __init__(
-        self, shell: Shell, path: Path, running: NodeAgentConfig, apply: Callable[[tuple[TenantNetwork, ...]], None]
+        self,
+        runtime: AgentRuntime,
+        path: Path,
+        running: NodeAgentConfig,
+        apply: Callable[[tuple[TenantNetwork, ...]], None],
     ) -> None:
-        self._shell, self._path, self._running, self._apply = shell, path, running, apply
-        self._seen: bytes | None = None
+        self._runtime, self._path, self._running, self._apply = runtime, path, running, apply
+        self._last_read: bytes | None = None
         self._parsed: bytes | None = None
 
     async def run(self) -> None:
         while True:
-            await self._shell.clock.sleep(POLL_S)
+            await self._runtime.clock.sleep(POLL_S)
             await self.poll()
 
     async def poll(self) -> None:
@@ -40,16 +44,16 @@ class AttachmentReloader(Duty):
         Two polls in a row must read the same bytes first, because a half-written list can be valid YAML.
         """
         try:
-            before, self._seen = self._seen, await asyncio.to_thread(self._path.read_bytes)
-            if self._seen == before and self._seen != self._parsed:
-                self._parsed = self._seen
-                self._apply(await asyncio.to_thread(self._attachments, self._seen))
-                self._shell.problems.clear(PROBLEM)
+            before, self._last_read = self._last_read, await asyncio.to_thread(self._path.read_bytes)
+            if self._last_read == before and self._last_read != self._parsed:
+                self._parsed = self._last_read
+                self._apply(await asyncio.to_thread(self._attachments, self._last_read))
+                self._runtime.problems.clear(PROBLEM)
         except (ConfigError, ValueError) as error:
-            self._shell.problems.set(PROBLEM, str(error))
+            self._runtime.problems.set(PROBLEM, str(error))
         except Exception as error:  # noqa: BLE001 - an unreadable file must not stop the agent
             self._parsed = None
-            self._shell.problems.set(PROBLEM, f"{self._path}: cannot be read: {error}")
+            self._runtime.problems.set(PROBLEM, f"{self._path}: cannot be read: {error}")
 
     def _attachments(self, data: bytes) -> tuple[TenantNetwork, ...]:
         new, old = parse(data, NodeAgentConfig, str(self._path)), self._running

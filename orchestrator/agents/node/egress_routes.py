@@ -28,40 +28,40 @@ def link_error(network: TenantNetwork, links: Mapping[str, Link]) -> str:
     return ""
 
 
-def node_error(config: Egress, wanted: KernelState, actual: KernelState) -> str:
+def node_error(config: Egress, desired: KernelState, actual: KernelState) -> str:
     """Return an error message if nft rules, fabric routes or sysctls that all tenants need are missing, else "".
 
-    `wanted.nft` must be the agent's whole nftables table.
+    `desired.nft` must be the agent's whole nftables table.
     """
-    if actual.nft != wanted.nft:
+    if actual.nft != desired.nft:
         return "the nftables rules are not installed"
-    if any(route.via for route in wanted.routes - actual.routes) or any(r.to for r in wanted.rules - actual.rules):
+    if any(route.via for route in desired.routes - actual.routes) or any(r.to for r in desired.rules - actual.rules):
         return f"no route to {config.segments} through {config.interface}"
-    wrong = (name for name, value in wanted.sysctls.items() if actual.sysctls.get(name, value) != value)
-    return next((f"sysctl {name} is not {wanted.sysctls[name]}" for name in wrong), "")
+    wrong = (name for name, value in desired.sysctls.items() if actual.sysctls.get(name, value) != value)
+    return next((f"sysctl {name} is not {desired.sysctls[name]}" for name in wrong), "")
 
 
-def verified(
-    config: Egress, state: EgressState, wanted: KernelState, actual: KernelState, before: Iterable[Attachment]
+def verify_attachments(
+    config: Egress, state: EgressState, desired: KernelState, actual: KernelState, before: Iterable[Attachment]
 ) -> tuple[Attachment, ...]:
     """Return a status record for each tenant network on this node, with its egress route's ID and any error.
 
-    It is an error if, in the kernel state `actual`, the network's VRF or interface is unusable or one of its `wanted`
+    It is an error if, in the kernel state `actual`, the network's VRF or interface is unusable or one of its `desired`
     routes is missing. A route that could not be removed or replaced keeps its ID from `before`, the previous result, so
     that the tenant's address stays reserved.
     """
     links = {link.name: link for link in actual.links}
     missing: dict[int | str | None, list[Route]] = defaultdict(list)
-    for route in wanted.routes - actual.routes:
+    for route in desired.routes - actual.routes:
         missing[route.table].append(route)
         missing[route.device].append(route)
-    outdated = {route.table for route in actual.routes - wanted.routes if route.device == DEVICE}
-    previous = {(each.vpc, each.name): each.route or "" for each in before}
+    outdated = {route.table for route in actual.routes - desired.routes if route.device == DEVICE}
+    previous = {(entry.vpc, entry.name): entry.route or "" for entry in before}
     tokens = {(r.vpc, r.attachment): route_id(name, r) for name, r in sorted(state.tenants.items(), reverse=True)}
-    found = []
+    results = []
     for network, attachment in zip(config.tenants, attachments(config), strict=True):
-        lacking = (f"no route {r.prefix} in table {r.table}" for r in missing[network.table] + missing[network.vrf])
-        error = link_error(network, links) or min(lacking, default="")
+        errors = (f"no route {r.prefix} in table {r.table}" for r in missing[network.table] + missing[network.vrf])
+        error = link_error(network, links) or min(errors, default="")
         token = (previous if network.table in outdated else tokens).get((network.vpc, network.name), "")
-        found.append(replace(attachment, route=token, error=error))
-    return tuple(found)
+        results.append(replace(attachment, route=token, error=error))
+    return tuple(results)

@@ -4,24 +4,24 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv6Address, ip_network
 
-from dataplane.conntrack.control import SYSCTLS, Status
+from dataplane.conntrack.control import SYSCTLS, SyncStatus
 from dataplane.host.sysctl import IPV6_FORWARDING
 from dataplane.model import FABRIC_RULE, TABLE_MAIN, KernelState, Link, Route, Rule, canonical
-from dataplane.nft.egress import PORTS, ComputeEgressRules, Exit, GatewayEgressRules
+from dataplane.nft.egress import PORTS, ComputeEgressRules, GatewayEgressRules, SnatMapping
 from fsm import segments
-from fsm.listing import few
-from fsm.records import Attachment, GatewayEgress, WayOut
-from orchestrator.agents.controller import Wanted, together
+from fsm.listing import name_list
+from fsm.records import Attachment, EgressRoute, GatewayEgress
+from orchestrator.agents.controller import DesiredState, merge_desired
 from orchestrator.agents.node.state import SOURCE_RULE
 from orchestrator.config.egress import Egress
 
 DEVICE = "bgplb-egress"
 """Dummy interface of the tenants' default routes. nftables recognises their packets by it."""
 
-MOST_PORTS, CROWDED_TENTHS = PORTS[1] - PORTS[0] + 1, 8
+MAX_SNAT_PORTS, PORT_WARNING_TENTHS = PORTS[1] - PORTS[0] + 1, 8
 """SNAT ports per address and destination, and the usage in tenths from which a warning is raised."""
 
-EVERYWHERE, LAST_METRIC = ("0.0.0.0/0", "::/0"), 4_000_000_000
+DEFAULT_PREFIXES, LAST_RESORT_METRIC = ("0.0.0.0/0", "::/0"), 4_000_000_000
 """The default prefixes, and the metric of the unreachable routes of last resort."""
 
 
@@ -31,7 +31,7 @@ class EgressState:
 
     gateways: Mapping[str, GatewayEgress] = field(default_factory=dict)
     """By NetworkGateway, on a gateway."""
-    tenants: Mapping[str, WayOut] = field(default_factory=dict)
+    tenants: Mapping[str, EgressRoute] = field(default_factory=dict)
     """By policy, on a compute node."""
     schema: int = 1
     tables: tuple[int, ...] = ()
@@ -39,7 +39,7 @@ class EgressState:
 
 
 @dataclass(frozen=True, slots=True)
-class Outside:
+class Uplink:
     """A gateway's uplink: the routing table that leads to an edge, and all tunnel interfaces."""
 
     table: int
@@ -59,48 +59,50 @@ def tables(config: Egress) -> frozenset[int]:
     return frozenset({TABLE_MAIN, *(tenant.table for tenant in config.tenants)})
 
 
-def check_gateway(order: GatewayEgress) -> None:
+def check_gateway(spec: GatewayEgress) -> None:
     """Raise ValueError if a gateway's desired state has a malformed prefix or SID."""
-    segments.locator(order.locator)
-    for prefix in (*order.addresses, *order.inner):
+    segments.locator(spec.locator)
+    for prefix in (*spec.addresses, *spec.inner):
         ip_network(prefix)
-    for address, sid in order.tenants.items():
+    for address, sid in spec.tenants.items():
         ip_network(address)
-        segments.locator(f"{sid}/{segments.LONGEST}")
+        segments.locator(f"{sid}/{segments.MAX_LOCATOR_BITS}")
 
 
-def sound(config: Egress, gateways: Mapping[str, GatewayEgress]) -> tuple[dict[str, GatewayEgress], dict[str, str]]:
+def validate_gateways(
+    config: Egress, gateways: Mapping[str, GatewayEgress]
+) -> tuple[dict[str, GatewayEgress], dict[str, str]]:
     """Remove from the egress configs in `gateways` each tenant whose SRv6 SID for replies is invalid.
 
     Returns the remaining configs and the errors, both keyed like `gateways`. Compute nodes report these SIDs
     themselves. A SID must be inside the fabric's prefix and outside every gateway locator, or replies would loop.
     """
     fabric = segments.locator(config.segments)
-    own = [segments.locator(order.locator) for order in gateways.values()]
-    kept, faults = {}, {}
-    for name, order in gateways.items():
-        addresses = {sid: IPv6Address(sid) for sid in order.tenants.values()}
+    own = [segments.locator(spec.locator) for spec in gateways.values()]
+    valid, faults = {}, {}
+    for name, spec in gateways.items():
+        addresses = {sid: IPv6Address(sid) for sid in spec.tenants.values()}
         invalid = {sid for sid, a in addresses.items() if a not in fabric or any(a in locator for locator in own)}
         if invalid:
             faults[name] = (
-                f"not SIDs of compute nodes in {fabric}, so their tenants get no replies: {few(sorted(invalid))}"
+                f"not SIDs of compute nodes in {fabric}, so their tenants get no replies: {name_list(sorted(invalid))}"
             )
-            order = replace(order, tenants={a: sid for a, sid in order.tenants.items() if sid not in invalid})
-        kept[name] = order
-    return kept, faults
+            spec = replace(spec, tenants={a: sid for a, sid in spec.tenants.items() if sid not in invalid})
+        valid[name] = spec
+    return valid, faults
 
 
-def check_way_out(order: WayOut) -> None:
+def check_egress_route(spec: EgressRoute) -> None:
     """Raise ValueError if a tenant's egress route has a malformed SRv6 locator or source address."""
-    segments.locator(order.locator)
-    for address in order.inner:
+    segments.locator(spec.locator)
+    for address in spec.inner:
         ip_network(address)
 
 
-def kernel_state(config: Egress, state: EgressState, outside: Outside | None) -> KernelState:
+def kernel_state(config: Egress, state: EgressState, uplink: Uplink | None) -> KernelState:
     """The kernel state for egress on a compute node, a gateway, or a host that is both.
 
-    `outside` is None unless the host is a gateway with tunnels.
+    `uplink` is None unless the host is a gateway with tunnels.
     """
     device = config.interface
     sysctls = {
@@ -113,34 +115,34 @@ def kernel_state(config: Egress, state: EgressState, outside: Outside | None) ->
     routes = {Route(config.segments, TABLE_MAIN, device, via=config.router)}
     parts = {"fabric": KernelState(routes=frozenset(routes), sysctls=sysctls)}
     if config.tenants:
-        parts["compute node"] = _compute(config, state)
-    if outside is not None and state.gateways:
-        parts["gateway"] = _gateway(config, state, outside)
-    return together({name: Wanted(part) for name, part in parts.items()})[0].kernel
+        parts["compute node"] = _compute_node_state(config, state)
+    if uplink is not None and state.gateways:
+        parts["gateway"] = _gateway_state(config, state, uplink)
+    return merge_desired({name: DesiredState(part) for name, part in parts.items()})[0].kernel
 
 
-def _gateway(config: Egress, state: EgressState, outside: Outside) -> KernelState:
+def _gateway_state(config: Egress, state: EgressState, uplink: Uplink) -> KernelState:
     """Return a gateway's kernel config to decapsulate tenants' SRv6 packets, SNAT them and encapsulate the replies."""
     routes, rules, exits = set(), set(), []
-    for order in state.gateways.values():
-        decapsulation = {4: (segments.OUT_IPV4, "End.DX4"), 6: (segments.OUT_IPV6, "End.DX6")}
-        addresses = {ip_network(address).version: address.partition("/")[0] for address in order.addresses}
-        for block in order.inner:
+    for spec in state.gateways.values():
+        decapsulation = {4: (segments.EGRESS_IPV4, "End.DX4"), 6: (segments.EGRESS_IPV6, "End.DX6")}
+        addresses = {ip_network(address).version: address.partition("/")[0] for address in spec.addresses}
+        for block in spec.inner:
             version = ip_network(block).version
             if version not in addresses:
                 continue
             function, action = decapsulation[version]
-            sid = f"{segments.sid(order.locator, function)}/128"
+            sid = f"{segments.sid(spec.locator, function)}/128"
             routes.add(Route(sid, TABLE_MAIN, config.interface, encap=f"seg6local {action}"))
-            rules.add(Rule(canonical(block)[1], SOURCE_RULE, outside.table, source=block))
-            exits.append(Exit(block, addresses[version]))
-        for address, sid in order.tenants.items():
+            rules.add(Rule(canonical(block)[1], SOURCE_RULE, uplink.table, source=block))
+            exits.append(SnatMapping(block, addresses[version]))
+        for address, sid in spec.tenants.items():
             routes.add(Route(address, TABLE_MAIN, config.interface, encap=f"seg6 {sid}"))
-    nft = GatewayEgressRules(config.interface, outside.tunnels, config.segments, tuple(exits), config.closed).ruleset()
+    nft = GatewayEgressRules(config.interface, uplink.tunnels, config.segments, tuple(exits), config.closed).ruleset()
     return KernelState(routes=frozenset(routes), rules=frozenset(rules), sysctls=SYSCTLS, nft=nft)
 
 
-def _compute(config: Egress, state: EgressState) -> KernelState:
+def _compute_node_state(config: Egress, state: EgressState) -> KernelState:
     """Return a compute node's kernel config for tenant egress over SRv6.
 
     Each VRF with an egress policy gets a default route to the gateway's SID, and replies are delivered into the VRF.
@@ -151,15 +153,17 @@ def _compute(config: Egress, state: EgressState) -> KernelState:
         sid = segments.sid(config.locator, tenant.table)
         routes.add(Route(f"{sid}/128", TABLE_MAIN, tenant.vrf, encap=f"seg6local End.DT46 {tenant.table}"))
         # Without a policy, packets would fall through to the main table, and so into the node's own networks.
-        routes |= {Route(each, tenant.table, kind="unreachable", metric=LAST_METRIC) for each in EVERYWHERE}
-    for _, order in sorted(state.tenants.items()):
-        network = here.get((order.vpc, order.attachment))
+        routes |= {
+            Route(each, tenant.table, kind="unreachable", metric=LAST_RESORT_METRIC) for each in DEFAULT_PREFIXES
+        }
+    for _, spec in sorted(state.tenants.items()):
+        network = here.get((spec.vpc, spec.attachment))
         if network is None or network.table in inner:  # of several policies for one network the first one counts
             continue
-        inner[network.table] = tuple(address.partition("/")[0] for address in order.inner)
-        for prefix, function in zip(EVERYWHERE, (segments.OUT_IPV4, segments.OUT_IPV6), strict=True):
-            if canonical(prefix)[1] in {canonical(address)[1] for address in order.inner}:
-                encap = f"seg6 {segments.sid(order.locator, function)}"
+        inner[network.table] = tuple(address.partition("/")[0] for address in spec.inner)
+        for prefix, function in zip(DEFAULT_PREFIXES, (segments.EGRESS_IPV4, segments.EGRESS_IPV6), strict=True):
+            if canonical(prefix)[1] in {canonical(address)[1] for address in spec.inner}:
+                encap = f"seg6 {segments.sid(spec.locator, function)}"
                 routes.add(Route(prefix, network.table, DEVICE, encap=encap))
     zones = {tenant.interface: tenant.table for tenant in config.tenants}
     return KernelState(
@@ -171,23 +175,23 @@ def _compute(config: Egress, state: EgressState) -> KernelState:
     )
 
 
-def inner_blocks(state: EgressState) -> tuple[str, ...]:
+def tenant_prefixes(state: EgressState) -> tuple[str, ...]:
     """Source prefixes of the connections that conntrack sync replicates."""
-    return tuple(sorted({block for order in state.gateways.values() for block in order.inner}))
+    return tuple(sorted({block for spec in state.gateways.values() for block in spec.inner}))
 
 
-def crowded(sharing: Status | None) -> str:
+def port_usage_warning(sync_status: SyncStatus | None) -> str:
     """A warning if an egress address is running out of SNAT ports; otherwise empty."""
-    tenths = sharing.ports * 10 // MOST_PORTS if sharing is not None else 0
-    if sharing is None or tenths < CROWDED_TENTHS:
+    tenths = sync_status.ports * 10 // MAX_SNAT_PORTS if sync_status is not None else 0
+    if sync_status is None or tenths < PORT_WARNING_TENTHS:
         return ""
     return (
-        f"{sharing.busiest} uses {min(tenths, 10) * 10} % of its {MOST_PORTS:,} ports, then new connections fail: "
+        f"{sync_status.busiest} uses {min(tenths, 10) * 10} % of its {MAX_SNAT_PORTS:,} ports, then new connections fail: "
         "give some policies another NetworkGateway"
     )
 
 
-def narrow(config: Egress, actual: KernelState) -> str:
+def mtu_warning(config: Egress, actual: KernelState) -> str:
     """Return a warning if the fabric's MTU is too small for the tenants' largest packets, otherwise "".
 
     The kernel encapsulates before it checks the MTU, so the sender of a dropped packet gets no ICMP error.

@@ -14,9 +14,9 @@ from dataplane.nft.forwarding import forward_rules
 from dataplane.probe.responder import ProbeNamespace
 from fsm.records import PathFault
 from fsm.records.forwarding import Forward, digest
-from orchestrator.agents.controller import Duty, Wanted
+from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node import state as node_state
-from orchestrator.agents.node.controller import PoolAnswers
+from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.published_ports import PublishedRanges
 from orchestrator.agents.node.reset_guard import can_guard, guard_rules, nat_ports
 from orchestrator.agents.node.service_checks import ForwardCheck, ServiceChecks
@@ -25,14 +25,14 @@ from orchestrator.config.node_agent import NodeAgentConfig
 _RESPONDER = ProbeNamespace().with_ipv6()
 
 
-class PortForwards(Duty):
+class PortForwards(Controller):
     """Installs the pools' port forwarding rules from the gateway's saved state, so they also work without etcd."""
 
-    def __init__(self, config: NodeAgentConfig, pools: PoolAnswers) -> None:
-        self._pools, self._shell = pools, pools.shell
-        self._services = ServiceChecks(self._shell.clock, _RESPONDER.name, self._publish)
+    def __init__(self, config: NodeAgentConfig, pools: GatewayPoolController) -> None:
+        self._pools, self._runtime = pools, pools.runtime
+        self._services = ServiceChecks(self._runtime.clock, _RESPONDER.name, self._publish)
         self._checks: Mapping[str, ForwardCheck] = {}
-        self._wanted = Wanted()
+        self._desired = DesiredState()
         self.active: tuple[Forward, ...] = ()
         """The forwards of all pools, with an address of this gateway in place of an empty target."""
         self._applied: tuple[Forward, ...] = ()
@@ -40,7 +40,7 @@ class PortForwards(Duty):
         self._rendered: object = None
         """The arguments from which the current nftables rules were rendered."""
 
-    async def begin(self) -> None:
+    async def setup(self) -> None:
         """Compute the rules before the first pass replaces the nftables table, so that a restart leaves no gap."""
         await self._compute()
         self._applied = self.active
@@ -49,17 +49,17 @@ class PortForwards(Duty):
         """Install changed port forwarding rules, and delete the conntrack entries of removed ones."""
         await self._compute()
         if self.active != self._applied:
-            await self._shell.reconciler.ensure_rules()
-            with self._shell.problems.contained("forwards"):
+            await self._runtime.reconciler.ensure_rules()
+            with self._runtime.problems.capture("forwards"):
                 await asyncio.to_thread(delete_outdated, self._applied, self.active)
                 self._applied = self.active
 
-    def wanted(self) -> Wanted:
-        return self._wanted
+    def desired_state(self) -> DesiredState:
+        return self._desired
 
-    async def act(self) -> None:
+    async def after_apply(self) -> None:
         """Start and stop the health checks of forwarded ports, now that their rules and routes are installed."""
-        self._services.follow(self._checks)
+        self._services.configure(self._checks)
 
     def faults(self) -> Sequence[PathFault]:
         return self._ranges.faults
@@ -71,22 +71,22 @@ class PortForwards(Duty):
     async def close(self) -> None:
         """Remove the reset guard: without an agent nothing restores the NAT rules, or follows the ephemeral range."""
         with suppress(DataplaneError):
-            await self._shell.kernel.netlink.apply([DeleteRule(rule) for rule in self._wanted.kernel.rules])
+            await self._runtime.kernel.netlink.apply([DeleteRule(rule) for rule in self._desired.kernel.rules])
         await self._services.close()
 
     def _publish(self, pool: str) -> None:
         if isinstance(check := self._services.running(pool), ForwardCheck):
-            self._pools.reports.forwards_checked(pool, check.digest, *self._services.result(pool))
+            self._pools.reports.on_forwards_checked(pool, check.digest, *self._services.result(pool))
 
     async def _compute(self) -> None:
         state = self._pools.state
         stated = node_state.forwards(state.pools) if state.base.tunnels else {}
         local_udp = any(each.protocol == "udp" and not each.to for rules in stated.values() for each in rules)
         bound = await asyncio.to_thread(listeners, ["udp"]) if local_udp else []
-        own = {"", self._pools.lan_address, *self._pools.own()}
+        own = {"", self._pools.lan_address, *self._pools.own_addresses()}
         checks = {}
         for pool, rules in sorted(stated.items()):
-            forwards = tuple(replace(x, to=x.to or self._local(x, bound)) for x in rules)
+            forwards = tuple(replace(x, to=x.to or self._local_target(x, bound)) for x in rules)
             here = frozenset(each for each, rule in zip(forwards, rules, strict=True) if each.to and rule.to in own)
             checks[pool] = ForwardCheck(forwards, digest(rules), local=here)
         local = frozenset(each for check in checks.values() for each in check.local)
@@ -101,12 +101,12 @@ class PortForwards(Duty):
         ]
         ports = nat_ports(ephemeral_ports()) if guarded else range(0)
         inputs = active, rewritten, {each: ports for each, _ in guarded}
-        nft = self._wanted.kernel.nft if inputs == self._rendered else forward_rules(*inputs)
+        nft = self._desired.kernel.nft if inputs == self._rendered else forward_rules(*inputs)
         self._checks, self.active, self._rendered = checks, active, inputs
         guard = guard_rules(guarded, ports, self._pools.lan_address)
-        self._wanted = Wanted(KernelState(routes=frozenset(self._check_routes()), rules=guard, nft=nft))
+        self._desired = DesiredState(KernelState(routes=frozenset(self._check_routes()), rules=guard, nft=nft))
 
-    def _local(self, forward: Forward, bound: list[Listener]) -> str:
+    def _local_target(self, forward: Forward, bound: list[Listener]) -> str:
         """Return the DNAT target address for a service on this gateway itself, or "" if it has no route for replies.
 
         A UDP socket that is bound to all addresses replies from the default route's source address, and conntrack
@@ -119,6 +119,6 @@ class PortForwards(Duty):
 
     def _check_routes(self) -> Iterator[Route]:
         """Yield routes that give local UDP services the same source address for health checks as for clients."""
-        for version in {each.version for each in self.active if each.protocol == "udp"}:
+        for version in {forward.version for forward in self.active if forward.protocol == "udp"}:
             if source := default_source(version):
                 yield Route(_RESPONDER.inside_address(version), TABLE_MAIN, _RESPONDER.host_device, source=source)

@@ -5,7 +5,7 @@ from ipaddress import ip_address, ip_interface
 from typing import NamedTuple
 
 from dataplane.model import KernelState
-from fsm.overlap import meet, span
+from fsm.overlap import intersects, span
 from fsm.records import NodePool
 from orchestrator.config.node_agent import Lan
 
@@ -39,5 +39,5 @@ def find(lan: Lan, host: KernelState, last: LanAddress) -> LanAddress | None:
 def refuse_lan_hosts(pool: NodePool, addresses: Iterable[str]) -> None:
     """Raise ValueError if the pool contains one of these LAN addresses, whose packets would be sent to the edge."""
     for address in addresses:
-        if any(meet(span(address), span(prefix)) for prefix in pool.prefixes):
+        if any(intersects(span(address), span(prefix)) for prefix in pool.prefixes):
             raise ValueError(f"the pool contains {address}, which is in use on the gateway's LAN: change its addresses")

@@ -8,16 +8,16 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from dataplane.model import Link
-from fsm.records import AgentBase, PathFault
+from fsm.records import PathFault, TunnelConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import Marks
 
-BESIDE_CNI = Marks(mask=0x70)
+CNI_SAFE_MARKS = Marks(mask=0x70)
 """Bits that Calico, Cilium and kube-proxy leave alone. They have room for seven edges."""
 
 
 @dataclass(frozen=True, slots=True)
-class Plugin:
+class CniPlugin:
     """A CNI plugin, recognised by the names of its `interfaces`. Its mark `bits` are a default unless `fixed`."""
 
     name: str
@@ -27,16 +27,16 @@ class Plugin:
 
 
 PLUGINS = (
-    Plugin("Cilium", re.compile("cilium_host"), 0xFFFF_0F00),
-    Plugin("Calico's eBPF data plane", re.compile(r"bpfin\.cali"), 0xFFF0_0000),
-    Plugin("Calico", re.compile(r"cali[0-9a-f]{11}|.+\.cali(co)?"), 0xFFFF_0000, fixed=False),
+    CniPlugin("Cilium", re.compile("cilium_host"), 0xFFFF_0F00),
+    CniPlugin("Calico's eBPF data plane", re.compile(r"bpfin\.cali"), 0xFFF0_0000),
+    CniPlugin("Calico", re.compile(r"cali[0-9a-f]{11}|.+\.cali(co)?"), 0xFFFF_0000, fixed=False),
 )
 
 
-def _overlapping(config: NodeAgentConfig, links: Iterable[Link]) -> Plugin | None:
+def _overlapping(config: NodeAgentConfig, links: Iterable[Link]) -> CniPlugin | None:
     names = [link.name for link in links]
-    sharing = (plugin for plugin in PLUGINS if plugin.bits & config.marks.mask)
-    return next((plugin for plugin in sharing if any(map(plugin.interfaces.fullmatch, names))), None)
+    overlapping = (plugin for plugin in PLUGINS if plugin.bits & config.marks.mask)
+    return next((plugin for plugin in overlapping if any(map(plugin.interfaces.fullmatch, names))), None)
 
 
 def is_automatic(config: NodeAgentConfig) -> bool:
@@ -46,20 +46,22 @@ def is_automatic(config: NodeAgentConfig) -> bool:
 
 def with_mask(config: NodeAgentConfig, chosen: int) -> NodeAgentConfig:
     """Return the configuration with the mask that the agent has `chosen`, if it has (`NodeState.mask`)."""
-    return config.model_copy(update={"marks": BESIDE_CNI}) if chosen and is_automatic(config) else config
+    return config.model_copy(update={"marks": CNI_SAFE_MARKS}) if chosen and is_automatic(config) else config
 
 
-def must_change(config: NodeAgentConfig, base: AgentBase, links: Iterable[Link]) -> Plugin | None:
-    """Return the plugin for which an automatic mask must become BESIDE_CNI, unless that would leave out an edge."""
-    fits = all(BESIDE_CNI.has_room_for(tunnel.edge_index) for tunnel in base.tunnels)
+def plugin_forcing_change(
+    config: NodeAgentConfig, tunnel_config: TunnelConfig, links: Iterable[Link]
+) -> CniPlugin | None:
+    """Return the plugin for which an automatic mask must become CNI_SAFE_MARKS, unless that would leave out an edge."""
+    fits = all(CNI_SAFE_MARKS.has_room_for(tunnel.edge_index) for tunnel in tunnel_config.tunnels)
     return _overlapping(config, links) if fits and is_automatic(config) else None
 
 
-def overlap(config: NodeAgentConfig, links: Iterable[Link]) -> tuple[PathFault, ...]:
+def overlap_faults(config: NodeAgentConfig, links: Iterable[Link]) -> tuple[PathFault, ...]:
     """Return a fault if a plugin uses the mask's bits. The gateway stays ready: its pools may well work."""
     plugin = _overlapping(config, links)
     if plugin is None or not (plugin.fixed or is_automatic(config)):
         return ()
     detail = f"{plugin.name} uses the mark bits {plugin.bits:#x}, which overlap marks.mask {config.marks.mask:#x}"
-    fix = f"set marks.mask to other bits, such as {BESIDE_CNI.mask:#x} for up to seven edges; see docs/cni.md"
+    fix = f"set marks.mask to other bits, such as {CNI_SAFE_MARKS.mask:#x} for up to seven edges; see docs/cni.md"
     return (PathFault("cni-marks", detail, certain=False, fix=fix),)

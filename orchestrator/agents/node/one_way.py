@@ -13,13 +13,13 @@ from birdctl.errors import BirdError
 from birdctl.render import BGP_PORT
 from dataplane.probe.service import path_error
 from fsm.records import Tunnel
-from orchestrator.agents.controller import Duty
+from orchestrator.agents.controller import Controller
 from orchestrator.agents.node.tunnels import Tunnels
-from orchestrator.agents.runtime import Shell
+from orchestrator.agents.runtime import AgentRuntime
 
 INTERVAL_S = 2.5
 """Between two tests, and the timeout of each: 300 ms of round trip plus a one-second queue each way."""
-UNANSWERED, AGAIN_AFTER = 3, 12
+FIRST_CHANGE_AFTER, NEXT_CHANGE_AFTER = 3, 12
 """Failed tests in a row before the first change of port, and between later ones. Each loses the packets in flight."""
 
 
@@ -27,19 +27,23 @@ async def _times_out(tunnel: Tunnel) -> bool:
     return await path_error(tunnel.edge_ipv4, BGP_PORT, tunnel.gateway_ipv4, None, INTERVAL_S) == errno.ETIMEDOUT
 
 
-class OneWayTunnels(Duty):
+class OneWayTunnels(Controller):
     """Tests each tunnel whose BGP session is down with a TCP handshake, which the edge answers even without BIRD."""
 
     def __init__(
-        self, shell: Shell, tunnels: Tunnels, bird: Bird, times_out: Callable[[Tunnel], Awaitable[bool]] = _times_out
+        self,
+        runtime: AgentRuntime,
+        tunnels: Tunnels,
+        bird: Bird,
+        times_out: Callable[[Tunnel], Awaitable[bool]] = _times_out,
     ) -> None:
-        self._shell, self._tunnels, self._bird, self._times_out = shell, tunnels, bird, times_out
+        self._runtime, self._tunnels, self._bird, self._times_out = runtime, tunnels, bird, times_out
         self._failures: dict[str, int] = {}
 
     async def run(self) -> None:
         while True:
-            with self._shell.problems.contained("one-way tunnels"):
-                await asyncio.gather(self._shell.clock.sleep(INTERVAL_S), self.test())
+            with self._runtime.problems.capture("one-way tunnels"):
+                await asyncio.gather(self._runtime.clock.sleep(INTERVAL_S), self.test())
 
     async def test(self) -> None:
         """Test the suspect tunnels once, and change the port of those that have failed often enough."""
@@ -48,8 +52,8 @@ class OneWayTunnels(Duty):
         failed = (device for device, timed_out in zip(suspects, results, strict=True) if timed_out)
         self._failures = {device: self._failures.get(device, 0) + 1 for device in failed}
         for device, count in self._failures.items():
-            if count % AGAIN_AFTER == UNANSWERED:
-                self._shell.log("the edge does not answer; changing the source port", edge=suspects[device].name)
+            if count % NEXT_CHANGE_AFTER == FIRST_CHANGE_AFTER:
+                self._runtime.log("the edge does not answer; changing the source port", edge=suspects[device].name)
                 await self._tunnels.change_port(device)
 
     async def _without_session(self) -> dict[str, Tunnel]:

@@ -4,33 +4,35 @@ from collections.abc import Callable, Collection, Mapping
 
 from fsm.ports import Clock
 from fsm.records import NodePool
-from orchestrator.agents.groups import TOLD_WITHIN_S
+from orchestrator.agents.groups import ORPHAN_GRACE_S
 
 
-class Untold:
+class OrphanDetector:
     """Tracks a gateway's orphaned pools: those missing from the store after it was restored or replaced."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._since_s: dict[str, float] = {}
 
-    def look(self, pools: Mapping[str, NodePool], told: Callable[[str], bool], living: Collection[str]) -> set[str]:
+    def find(
+        self, pools: Mapping[str, NodePool], is_listed: Callable[[str], bool], live_prefixes: Collection[str]
+    ) -> set[str]:
         """Return the names of the pools that this gateway should remove because etcd no longer lists them.
 
-        `told` returns whether etcd lists a pool. `living` has the prefixes of all pools that still exist.
+        `is_listed` returns whether etcd lists a pool. `live_prefixes` has the prefixes of all pools that still exist.
 
-        An orphan stays for TOLD_WITHIN_S, and for as long as it may be the only pool that announces a prefix in use.
+        An orphan stays for ORPHAN_GRACE_S, and for as long as it may be the only pool that announces a prefix in use.
         """
         now = self._clock.now()
-        orphans = [name for name in pools if not told(name)]
+        orphans = [name for name in pools if not is_listed(name)]
         self._since_s = {name: self._since_s.get(name, now) for name in orphans}
         if not orphans:
             return set()
-        uncovered = set(living) - {
+        uncovered = set(live_prefixes) - {
             prefix for name, pool in pools.items() if name not in orphans for prefix in pool.prefixes
         }
         return {
             name
             for name, since_s in self._since_s.items()
-            if now - since_s >= TOLD_WITHIN_S and uncovered.isdisjoint(pools[name].prefixes)
+            if now - since_s >= ORPHAN_GRACE_S and uncovered.isdisjoint(pools[name].prefixes)
         }

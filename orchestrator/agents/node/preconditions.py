@@ -4,9 +4,9 @@ from collections.abc import Iterable, Mapping
 
 from dataplane.host.sysctl import IPV6_FORWARDING, IPVS_REROUTE
 from dataplane.model import KernelState, Rule
-from dataplane.nft.foreign import ForeignRule, Ours
+from dataplane.nft.foreign import ForeignRule, MarkUsage
 from fsm.records import Precondition
-from orchestrator.agents.node.self_fencing import LEAST_TTL_MS
+from orchestrator.agents.node.self_fencing import MIN_TTL_MS
 
 
 def forwarding(sysctls: Mapping[str, str], ipv6: bool) -> Precondition:
@@ -29,7 +29,7 @@ def lan_reverse_path(sysctls: Mapping[str, str], device: str) -> Precondition:
     return Precondition("lan-reverse-path", not (strict and marked), detail if strict and marked else "")
 
 
-def ipvs_answers(sysctls: Mapping[str, str]) -> Precondition:
+def ipvs_reroute(sysctls: Mapping[str, str]) -> Precondition:
     """Check that IPVS reroutes replies after rewriting their source to the pool address (ipvs-sysctl.rst)."""
     value = sysctls[IPVS_REROUTE]
     return Precondition("ipvs-answers", value != "0", f"{IPVS_REROUTE} = {value}" if value == "0" else "")
@@ -37,38 +37,36 @@ def ipvs_answers(sysctls: Mapping[str, str]) -> Precondition:
 
 def store_loss(on_store_loss: str, lease_ttl_ms: int) -> Precondition:
     """Check that the etcd lease TTL is long enough for `onStoreLoss: withdraw`, if that is set."""
-    ok = on_store_loss != "withdraw" or lease_ttl_ms >= LEAST_TTL_MS
-    need = (
-        f"onStoreLoss: withdraw needs lease.ttl_ms of at least {LEAST_TTL_MS}, not {lease_ttl_ms}; using hold instead"
-    )
+    ok = on_store_loss != "withdraw" or lease_ttl_ms >= MIN_TTL_MS
+    need = f"onStoreLoss: withdraw needs lease.ttl_ms of at least {MIN_TTL_MS}, not {lease_ttl_ms}; using hold instead"
     return Precondition("store-loss", ok, "" if ok else need)
 
 
-def in_place(name: str, actual: object, wanted: object, what: str) -> Precondition:
-    """Return the result of the readiness check `name`, which passes if `actual` equals `wanted`.
+def matches_desired(name: str, actual: object, desired: object, what: str) -> Precondition:
+    """Return the result of the readiness check `name`, which passes if `actual` equals `desired`.
 
     `what` is a plural noun that names the compared objects in the failure message.
     """
-    return Precondition(name, actual == wanted, "" if actual == wanted else f"{what} differ from the desired state")
+    return Precondition(name, actual == desired, "" if actual == desired else f"{what} differ from the desired state")
 
 
-def tunnels(actual: KernelState, wanted: KernelState) -> Precondition:
+def tunnels(actual: KernelState, desired: KernelState) -> Precondition:
     """Check that every tunnel interface exists, is up and has the desired MTU."""
     settings = {(link.name, link.mtu, link.up) for link in actual.links}
-    missing = sorted(link.name for link in wanted.links if (link.name, link.mtu, link.up) not in settings)
+    missing = sorted(link.name for link in desired.links if (link.name, link.mtu, link.up) not in settings)
     return Precondition("tunnels", not missing, f"missing, down or wrong MTU: {', '.join(missing)}" if missing else "")
 
 
-def routes(actual: KernelState, wanted: KernelState) -> Precondition:
+def routes(actual: KernelState, desired: KernelState) -> Precondition:
     """Check that the return path routes are installed, including their `mtu lock`."""
-    missing = sorted(f"{r.prefix} in table {r.table}" for r in wanted.routes - actual.routes)
+    missing = sorted(f"{r.prefix} in table {r.table}" for r in desired.routes - actual.routes)
     return Precondition("answer-routes", not missing, f"missing: {', '.join(missing)}" if missing else "")
 
 
-def egress(actual: KernelState, wanted: KernelState) -> Precondition:
+def egress(actual: KernelState, desired: KernelState) -> Precondition:
     """Check that this host's routes and sysctls for tenant egress are in place."""
-    missing = sorted(f"{r.prefix} in table {r.table}" for r in wanted.routes - actual.routes)
-    missing += sorted(name for name, value in wanted.sysctls.items() if actual.sysctls.get(name, value) != value)
+    missing = sorted(f"{r.prefix} in table {r.table}" for r in desired.routes - actual.routes)
+    missing += sorted(name for name, value in desired.sysctls.items() if actual.sysctls.get(name, value) != value)
     return Precondition("egress", not missing, f"missing: {', '.join(missing[:3])}" if missing else "")
 
 
@@ -84,18 +82,18 @@ def fabric_mtu(actual: KernelState, device: str, needed: int, answered: bool) ->
     return Precondition("fabric-mtu", not detail, detail)
 
 
-def connections(known: bool) -> Precondition:
+def conntrack_sync(known: bool) -> Precondition:
     """Check that conntrack sync is complete. Until then, a move to this gateway would break connections."""
     return Precondition("connections", known, "" if known else "conntrack sync with the other gateways is incomplete")
 
 
-def rules(actual: KernelState, wanted: KernelState) -> Precondition:
+def rules(actual: KernelState, desired: KernelState) -> Precondition:
     """Check that the ip rules which select the return path tables are installed."""
-    missing = sorted(f"{r.priority} {r.source or hex(r.fwmark or 0)}" for r in wanted.rules - actual.rules)
+    missing = sorted(f"{r.priority} {r.source or hex(r.fwmark or 0)}" for r in desired.rules - actual.rules)
     return Precondition("answer-rules", not missing, f"missing: {', '.join(missing)}" if missing else "")
 
 
-def foreign_marks(ours: Ours, rules: Iterable[Rule], found: Iterable[ForeignRule]) -> Precondition:
+def foreign_marks(ours: MarkUsage, rules: Iterable[Rule], found: Iterable[ForeignRule]) -> Precondition:
     """Check that no other program's ip or nft rule matches bgplb's fwmarks or copies them to client requests.
 
     Rules left over from an older setup may do so.
@@ -109,7 +107,7 @@ def foreign_marks(ours: Ours, rules: Iterable[Rule], found: Iterable[ForeignRule
         if not rule.ours and _matches_our_mark(rule, ours)
     ]
     problems += [
-        f"rule {rule.handle} of chain {rule.chain} in nft table {rule.family} {rule.table} {rule.does}: {rule.removal}"
+        f"rule {rule.handle} of chain {rule.chain} in nft table {rule.family} {rule.table} {rule.effect}: {rule.removal}"
         for rule in found
         if rule.certain
     ]
@@ -117,7 +115,7 @@ def foreign_marks(ours: Ours, rules: Iterable[Rule], found: Iterable[ForeignRule
     return Precondition("foreign-marks", not problems, detail if problems else "")
 
 
-def _matches_our_mark(rule: Rule, ours: Ours) -> bool:
+def _matches_our_mark(rule: Rule, ours: MarkUsage) -> bool:
     """Whether the rule can match a packet with one of our marks, ignoring the bits outside our mask."""
     if rule.fwmark is None or rule.fwmask is None or not rule.fwmask & ours.mask:
         return False

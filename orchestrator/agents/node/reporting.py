@@ -4,24 +4,24 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 from birdctl.apply import Applied
-from dataplane.probe.lan import Reach
-from fsm.features import Needs
+from dataplane.probe.lan import LanProbe
+from fsm.features import Requirements
 from fsm.records import NodePool, NodePoolReport, NodeReport, Precondition, SyncReport
 from fsm.records.cluster import ClusterReport
-from fsm.service import worst
+from fsm.service import worst_result
 from fsm.types import Feature, Probe, family_of
 from orchestrator.agents.node.service_checks import ServiceChecks
-from orchestrator.agents.runtime import MAX_FAULTS, RECONCILIATION, Shell
+from orchestrator.agents.runtime import MAX_FAULTS, RECONCILIATION, AgentRuntime
 
-NAMED_ON_LAN = 8
+MAX_LAN_REACHED = 8
 """Limit of reachable LAN addresses in a report. A few are enough to determine which gateway lost its LAN."""
-MISSED_ON_LAN = 64
+MAX_LAN_MISSED = 64
 """Limit of unreachable LAN addresses. It is higher, so that they overlap with another gateway's reachable ones."""
 
 
 def node_report(
-    shell: Shell,
-    lan_probe: Reach,
+    runtime: AgentRuntime,
+    lan_probe: LanProbe,
     target_count: int,
     configured_targets: Collection[str],
     silent_edges: Iterable[str],
@@ -34,23 +34,25 @@ def node_report(
     `target_count` is the number of probed LAN addresses: the other gateways and the configured targets.
     """
     reached = lan_probe.reached()
-    checked = bool(shell.preconditions) and RECONCILIATION not in shell.problems
-    impairments = [(text, controller.feature) for controller in shell.duties for text in controller.lacking()]
-    sections = [section for controller in shell.duties for section in controller.report_sections()]
+    checked = bool(runtime.preconditions) and RECONCILIATION not in runtime.problems
+    impairments = [
+        (text, controller.feature) for controller in runtime.controllers for text in controller.impairments()
+    ]
+    sections = [section for controller in runtime.controllers for section in controller.report_sections()]
     return NodeReport(
-        instance=shell.instance,
-        ready=checked and all(each.ok for each in shell.preconditions),
-        preconditions=shell.preconditions,
+        instance=runtime.instance,
+        ready=checked and all(each.ok for each in runtime.preconditions),
+        preconditions=runtime.preconditions,
         # 0 until the targets had time to reply: an agent that has just started must not seem to have lost its LAN.
-        lan_targets=target_count if lan_probe.judged() else 0,
+        lan_targets=target_count if lan_probe.has_result() else 0,
         lan_reached=len(reached),
-        lan_answering=tuple(sorted(reached, key=lambda a: (a not in configured_targets, a))[:NAMED_ON_LAN]),
-        lan_missed=() if reached else tuple(sorted(configured_targets)[:MISSED_ON_LAN]),
+        lan_answering=tuple(sorted(reached, key=lambda a: (a not in configured_targets, a))[:MAX_LAN_REACHED]),
+        lan_missed=() if reached else tuple(sorted(configured_targets)[:MAX_LAN_MISSED]),
         lacking=tuple(text for text, _ in impairments),
         leaving=leaving,
-        standby_query=shell.standby_query,
-        problems=shell.problems.told(),
-        faults=shell.faults()[:MAX_FAULTS],
+        standby_query=runtime.standby_query,
+        problems=runtime.problems.messages(),
+        faults=runtime.faults()[:MAX_FAULTS],
         lacking_features=dict(impairments),
         sync=next((each for each in sections if isinstance(each, SyncReport)), None),
         cluster=next((each for each in sections if isinstance(each, ClusterReport)), None),
@@ -65,8 +67,8 @@ class PoolReports:
     `pools` is a live view of the desired pools.
     """
 
-    def __init__(self, shell: Shell, pools: Mapping[str, NodePool], services: ServiceChecks) -> None:
-        self._shell, self._pools, self._services = shell, pools, services
+    def __init__(self, runtime: AgentRuntime, pools: Mapping[str, NodePool], services: ServiceChecks) -> None:
+        self._runtime, self._pools, self._services = runtime, pools, services
         self._reports: dict[str, NodePoolReport] = {}
         self._inputs: dict[str, tuple[object, ...]] = {}
         """What each pool's report was built from."""
@@ -113,14 +115,14 @@ class PoolReports:
             report = replace(report, forwarded=digest)
             results.append(result)
         if results:
-            service, error = worst(*results)
+            service, error = worst_result(*results)
             report = replace(report, service=service, service_error=error)
-        self._shell.tell(report, "pool", name)
+        self._runtime.publish(report, "pool", name)
 
-    def forwards_checked(self, name: str, digest: str, result: str, error: str) -> None:
+    def on_forwards_checked(self, name: str, digest: str, result: str, error: str) -> None:
         """Publish the health check result of a pool's forwarded ports. `digest` identifies the rules checked."""
         if name in self._pools and self._forwards.get(name) != (digest, (result, error)):
-            self._shell.log("forwards checked", pool=name, result=str(result), error=error)
+            self._runtime.log("forwards checked", pool=name, result=str(result), error=error)
             self._forwards[name] = digest, (result, error)
             self.republish(name)
 
@@ -128,11 +130,11 @@ class PoolReports:
         self._reports.pop(name, None)
         self._inputs.pop(name, None)
         self._forwards.pop(name, None)
-        self._shell.tell(None, "pool", name)
+        self._runtime.publish(None, "pool", name)
 
 
 def _families_with_return_path(preconditions: Iterable[Precondition]) -> frozenset[str]:
     """Return the address families whose reply routes and rules are installed; "" stands for dual-stack."""
     needed = [p for p in preconditions if p.name in ("answer-routes", "answer-rules", "nft")]
     families = ("", Feature.IPV4, Feature.IPV6) if needed else ()
-    return frozenset(f for f in families if all(p.ok or not Needs(f).includes(p.feature) for p in needed))
+    return frozenset(f for f in families if all(p.ok or not Requirements(f).includes(p.feature) for p in needed))

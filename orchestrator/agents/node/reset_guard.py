@@ -18,16 +18,16 @@ from dataplane.model import UNMATCHABLE_PORT, Rule, canonical
 from fsm.records.forwarding import Forward
 from orchestrator.agents.node.state import MARK_RULE
 
-MOST_RULES = 128
+MAX_RULES = 128
 """The kernel scans them for every forwarded packet."""
-_FIRST_UNPRIVILEGED, _FEWEST_NAT_PORTS = 1024, 28_000
+_FIRST_UNPRIVILEGED, _MIN_NAT_PORTS = 1024, 28_000
 """Clients keep as many ports as a proxy has with the kernel's default ephemeral range."""
 
 
 def nat_ports(ephemeral: range) -> range:
     """Return the ports to masquerade TCP clients to. Empty if the `ephemeral` range leaves too few."""
     ports = range(_FIRST_UNPRIVILEGED, ephemeral.start)
-    return ports if len(ports) >= _FEWEST_NAT_PORTS else range(0)
+    return ports if len(ports) >= _MIN_NAT_PORTS else range(0)
 
 
 def can_guard(forward: Forward) -> bool:
@@ -43,13 +43,13 @@ def guard_rules(
     A session address that DHCP has made the gateway's `lan_address` gets none: the host's own connections use it.
     """
     own = {canonical(lan_address)[0]} if lan_address else set()
-    every = (rule for forward, addresses in forwards for rule in _discard(forward, addresses, ports))
-    return frozenset(islice((rule for rule in every if rule.source not in own), MOST_RULES))
+    candidates = (rule for forward, addresses in forwards for rule in _blackhole_rules(forward, addresses, ports))
+    return frozenset(islice((rule for rule in candidates if rule.source not in own), MAX_RULES))
 
 
-def _discard(forward: Forward, session_addresses: Collection[str], ports: range) -> Iterator[Rule]:
+def _blackhole_rules(forward: Forward, session_addresses: Collection[str], ports: range) -> Iterator[Rule]:
     family, port = canonical(forward.to)[1], forward.to_port
-    rule = Rule(family, MARK_RULE, 0, to=forward.to, came_in="lo", tcp=True, destination_port=port, blackhole=True)
+    rule = Rule(family, MARK_RULE, 0, to=forward.to, iif="lo", tcp=True, destination_port=port, blackhole=True)
     for address in session_addresses:
         if canonical(address)[1] == family:
             yield replace(rule, source=address, source_ports=(1, UNMATCHABLE_PORT - 1))

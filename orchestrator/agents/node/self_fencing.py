@@ -13,22 +13,22 @@ from dataplane.errors import DataplaneError
 from dataplane.model import Address
 from dataplane.rtnetlink.netlink import Netlink
 from fsm.ports import Clock
-from orchestrator.agents.problems import Problems, brief
+from orchestrator.agents.problems import Problems, format_error
 
-LEND_EVERY_S = 0.5
+RENEW_INTERVAL_S = 0.5
 MARGIN_S = 2
-"""An address lifetime is this much shorter than the remaining lease: `LATE_S` plus the time of the netlink call."""
-LATE_S = 1.9
+"""An address lifetime is this much shorter than the remaining lease: `EXPIRY_LAG_S` plus the time of the netlink call."""
+EXPIRY_LAG_S = 1.9
 """How long a BGP session can outlive its address's lifetime.
 
 Up to a second is due to the kernel, which checks for expired addresses at most once a second; any new address on the
 host triggers a check (net/ipv4/devinet.c, check_lifetime). The rest is the edge's slowest BFD detection time.
 """
-LEAST_TTL_MS = 6000
+MIN_TTL_MS = 6000
 """Minimum lease TTL. With less, the address lifetime would not survive one late lease renewal."""
 
 
-class Permit:
+class SelfFencing:
     """Renews the lifetimes of the tunnel addresses while the lease is valid.
 
     `left_s` returns the lease's guaranteed remaining seconds, 0 or less without a lease. `ttl_s` is the lease TTL: by
@@ -38,38 +38,38 @@ class Permit:
     def __init__(
         self, netlink: Netlink, clock: Clock, problems: Problems, left_s: Callable[[], float], ttl_s: float
     ) -> None:
-        self._netlink, self._clock, self._problems, self._left_s = netlink, clock, problems, left_s
+        self._netlink, self._clock, self._problems, self._remaining_s = netlink, clock, problems, left_s
         self._previous_lease_end_s = clock.now() + ttl_s
         """Until this time, an existing address may still be covered by the previous process's lease."""
         self._had_lease = False
         self._permanent: frozenset[Address] = frozenset()
         """Addresses that this process has made permanent."""
 
-    async def run(self, ends: Callable[[], frozenset[Address]], lent: Callable[[], frozenset[Address]]) -> None:
-        """Renew the tunnel addresses' lifetimes every LEND_EVERY_S until cancelled.
+    async def run(self, addresses: Callable[[], frozenset[Address]], leased: Callable[[], frozenset[Address]]) -> None:
+        """Renew the tunnel addresses' lifetimes every RENEW_INTERVAL_S until cancelled.
 
-        `ends` returns all tunnel addresses, and `lent` those that must expire before the etcd lease does.
+        `addresses` returns all tunnel addresses, and `leased` those that must expire before the etcd lease does.
         """
         while True:
-            await self.look(ends(), lent())
-            await self._clock.sleep(LEND_EVERY_S)
+            await self.refresh(addresses(), leased())
+            await self._clock.sleep(RENEW_INTERVAL_S)
 
-    async def look(self, ends: frozenset[Address], lent: frozenset[Address]) -> None:
-        """Renew the lifetime of the addresses in `lent`, and make the other tunnel addresses in `ends` permanent.
+    async def refresh(self, addresses: frozenset[Address], leased: frozenset[Address]) -> None:
+        """Renew the lifetime of the addresses in `leased`, and make the other tunnel addresses in `addresses` permanent.
 
         The latter may still have a lifetime from an earlier configuration or process.
         """
-        self._permanent &= ends - lent
+        self._permanent &= addresses - leased
         errors: list[DataplaneError] = []
-        for address in sorted((ends - self._permanent) | lent, key=str):
+        for address in sorted((addresses - self._permanent) | leased, key=str):
             try:
-                if address in lent:
+                if address in leased:
                     await self._renew(address)
-                elif await self._netlink.lend(address, None):
+                elif await self._netlink.lease_address(address, None):
                     self._permanent |= {address}
             except DataplaneError as error:
                 errors.append(error)  # one failure must not let the other addresses expire
-        self._problems.say("self-fencing", brief(errors[0]) if errors else "")
+        self._problems.set_or_clear("self-fencing", format_error(errors[0]) if errors else "")
 
     async def _renew(self, address: Address) -> None:
         """Set a tunnel address's lifetime so that it expires just before the agent's etcd lease can.
@@ -78,11 +78,11 @@ class Permit:
         call was so slow that the address would outlive the lease, shorten the lifetime or delete the address.
         """
         too_long = False
-        while (left_s := self._left_s()) >= MARGIN_S + 1:
+        while (left_s := self._remaining_s()) >= MARGIN_S + 1:
             self._had_lease = True
             lifetime_s = math.floor(left_s) - MARGIN_S
-            await self._netlink.lend(address, lifetime_s)
-            too_long = lifetime_s + LATE_S > self._left_s()
+            await self._netlink.lease_address(address, lifetime_s)
+            too_long = lifetime_s + EXPIRY_LAG_S > self._remaining_s()
             if not too_long:
                 return
         # Wait one TTL after a start, so that a restart drops no session. Then delete the address: the previous process

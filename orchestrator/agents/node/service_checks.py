@@ -13,22 +13,22 @@ from dataplane.probe.service import attempt
 from fsm.ports import Clock
 from fsm.records import HealthCheck
 from fsm.records.forwarding import CHECK_INTERVAL_S, Forward
-from fsm.service import worst
+from fsm.service import worst_result
 from fsm.types import Probe
 
-IN_A_ROW = 3
+CONSECUTIVE_RESULTS = 3
 """Equal results that make a check passing or failing; in between it is doubtful.
 
 Gateways check at different moments. With three, a service that dies or recovers everywhere is doubtful on every
 gateway before any of them reports the new state, so that a failing owner never meets a passing standby.
 """
-REMEMBERED = 30
+HISTORY_LENGTH = 30
 """A check that broke down twice within this many attempts stays doubtful: a flaky backend is flaky everywhere."""
-TIMEOUT_SHARE = 0.75
+TIMEOUT_FRACTION = 0.75
 """The timeout of one attempt, as a fraction of the check interval."""
 MAX_FORWARD_TIMEOUT_S = 3.0
 """The longest wait for a forwarded port, whose replies come from the LAN."""
-MOST_AT_ONCE = 256
+MAX_CONCURRENT = 256
 """Concurrency limit, so that hanging checks cannot use up the agent's file descriptors."""
 
 
@@ -56,9 +56,9 @@ class ServiceChecks:
         self._clock, self._namespace, self._on_change = clock, namespace, on_change
         self._running: dict[str, tuple[Check, asyncio.Task[None]]] = {}
         self._results: dict[str, tuple[str, str]] = {}
-        self._slots = asyncio.Semaphore(MOST_AT_ONCE)
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT)
 
-    def follow(self, checks: Mapping[str, Check]) -> None:
+    def configure(self, checks: Mapping[str, Check]) -> None:
         """Start and stop health checks to match `checks`, keyed by pool. Unchanged checks keep their results."""
         for pool, (check, task) in list(self._running.items()):
             if checks.get(pool) != check:
@@ -79,7 +79,7 @@ class ServiceChecks:
 
     async def close(self) -> None:
         tasks = [task for _, task in self._running.values()]
-        self.follow({})
+        self.configure({})
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _run(self, pool: str, check: Check) -> None:
@@ -88,33 +88,35 @@ class ServiceChecks:
             for interval_s in {each.check_interval_s for each in check.forwards}:
                 forwards = (each for each in check.forwards if each.check_interval_s == interval_s)
                 probes = [ForwardProbe(x, self._namespace, self._slots, local=x in check.local) for x in forwards]
-                attempts[interval_s] = partial(_first_error, probes, TIMEOUT_SHARE * interval_s)
+                attempts[interval_s] = partial(_first_error, probes, TIMEOUT_FRACTION * interval_s)
         else:
             attempts[check.interval_s] = partial(self._attempt, check)
         results: dict[int, tuple[str, str]] = dict.fromkeys(attempts, (Probe.UNKNOWN, ""))
-        await asyncio.gather(*(self._repeat(pool, once, every_s, results) for every_s, once in attempts.items()))
+        await asyncio.gather(
+            *(self._repeat(pool, run_once, period_s, results) for period_s, run_once in attempts.items())
+        )
 
     async def _attempt(self, check: HealthCheck) -> str:
         async with self._slots:
-            return await attempt(check, self._namespace, TIMEOUT_SHARE * check.interval_s)
+            return await attempt(check, self._namespace, TIMEOUT_FRACTION * check.interval_s)
 
     async def _repeat(
-        self, pool: str, once: Callable[[], Awaitable[str]], interval_s: int, results: dict[int, tuple[str, str]]
+        self, pool: str, run_once: Callable[[], Awaitable[str]], interval_s: int, results: dict[int, tuple[str, str]]
     ) -> None:
         """Run the pool's checks that have this interval, and publish the worst of `results`, which is by interval.
 
         The first result does not wait for a long interval, because a gateway without one is no standby.
         """
-        errors: deque[str] = deque(maxlen=REMEMBERED)
+        errors: deque[str] = deque(maxlen=HISTORY_LENGTH)
         initial_s = min(interval_s, CHECK_INTERVAL_S)
         due_s = self._clock.now() + crc32(pool.encode()) / 2**32 * initial_s  # spreads many pools out
         while True:
             await self._clock.sleep(max(due_s - self._clock.now(), 0.0))
-            due_s = self._clock.now() + (initial_s if len(errors) < IN_A_ROW - 1 else interval_s)
-            errors.append(await once())
+            due_s = self._clock.now() + (initial_s if len(errors) < CONSECUTIVE_RESULTS - 1 else interval_s)
+            errors.append(await run_once())
             state = _state(list(errors))
             results[interval_s] = state, "" if state is Probe.PASSING else next(filter(None, reversed(errors)), "")
-            if (result := worst(*results.values()))[0] != self.result(pool)[0]:
+            if (result := worst_result(*results.values()))[0] != self.result(pool)[0]:
                 self._results[pool] = result
                 self._on_change(pool)
 
@@ -125,9 +127,9 @@ async def _first_error(probes: Sequence[ForwardProbe], timeout_s: float) -> str:
 
 
 def _state(errors: Sequence[str]) -> Probe:
-    if len(errors) < IN_A_ROW:
+    if len(errors) < CONSECUTIVE_RESULTS:
         return Probe.UNKNOWN
-    if all(errors[-IN_A_ROW:]):
+    if all(errors[-CONSECUTIVE_RESULTS:]):
         return Probe.FAILING
     breakdowns = sum(failed for failed, _ in groupby(errors, bool))
-    return Probe.DOUBTFUL if any(errors[-IN_A_ROW:]) or breakdowns > 1 else Probe.PASSING
+    return Probe.DOUBTFUL if any(errors[-CONSECUTIVE_RESULTS:]) or breakdowns > 1 else Probe.PASSING

@@ -10,37 +10,37 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network
 
-from dataplane.conntrack.fence import HUNG_S
+from dataplane.conntrack.fence import HUNG_AFTER_S
 from dataplane.diff import DeleteAddress
 from dataplane.errors import DataplaneError
 from dataplane.model import Address, KernelState
 from dataplane.neighbours import Announcer
 from dataplane.nft.service_check import with_checks
-from dataplane.nft.sessions import Kept, SessionRules
+from dataplane.nft.sessions import SessionNat, SessionRules
 from dataplane.owner_notices import PORT, Channel, Notice, pool_id
 from dataplane.probe.responder import ProbeNamespace
-from fsm.places import DesiredPlace
-from fsm.records import AgentBase, NodePool, PathFault
-from orchestrator.agents.controller import Duty, Wanted
-from orchestrator.agents.node.controller import PoolAnswers
+from fsm.places import DesiredKey
+from fsm.records import NodePool, PathFault, TunnelConfig
+from orchestrator.agents.controller import Controller, DesiredState
+from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.session_audit import SessionAudit, warning
 from orchestrator.agents.node.session_claim import HOLD_DOWN_S, Claim
 from orchestrator.agents.node.session_conflicts import AddressConflicts
 from orchestrator.agents.node.state import device_name
-from orchestrator.agents.runtime import Shell
+from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.validation import check_pool
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.store.port import Change
 from orchestrator.store.records import decode
 from orchestrator.store.tasks import wait_for_event
 
-LENT_S, LEND_EVERY_S = 10, 2.0
+LIFETIME_S, RENEW_INTERVAL_S = 10, 2.0
 """An address's lifetime and renewal interval. It outlasts an agent's restart, and expires if the agent stays dead."""
-TELL_AFTER_S = (0.0, 0.05, 0.1, 0.3, 0.5, 1.0)
+ANNOUNCE_DELAYS_S = (0.0, 0.05, 0.1, 0.3, 0.5, 1.0)
 """Pauses before the announcements of an address. The last one repeats for as long as the address is held."""
-TICK_S, KEEPALIVE_S, TEST_EVERY_S, SURVEY_EVERY_S = 0.25, 1.0, 0.5, 5.0
+TICK_S, KEEPALIVE_S, TEST_INTERVAL_S, SURVEY_INTERVAL_S = 0.25, 1.0, 0.5, 5.0
 NOTICES_MISSING_S = CONFLICT_AFTER_S = 10.0
-HOLDING, TELLING = "session-addresses", "neighbours"
+HOLD_PROBLEM, ANNOUNCE_PROBLEM = "session-addresses", "neighbours"
 """Problem keys for holding and announcing."""
 SYSCTLS = {"net.ipv4.conf.all.arp_announce": "2"}
 """By default an ARP request has the source of the packet that caused it. Behind an overlay, a node with strict
@@ -55,7 +55,7 @@ class _Pool:
 
 
 @dataclass(slots=True)
-class _Holding:
+class _AddressTimers:
     """The times at which this gateway added a floating SNAT address, and will next renew and announce it on the LAN."""
 
     since_s: float
@@ -64,7 +64,7 @@ class _Holding:
     announcements: int = 0
 
 
-class SessionAddresses(Duty):
+class SessionAddresses(Controller):
     """Manages session addresses: the floating LAN addresses to which a pool's connections are source-NATed.
 
     It adds, announces and removes them as each pool's `Claim` decides, and supplies their nftables rules.
@@ -74,23 +74,27 @@ class SessionAddresses(Duty):
     types = frozenset({"pool"})
 
     def __init__(
-        self, shell: Shell, config: NodeAgentConfig, gateway: PoolAnswers, heartbeat: Callable[[], None]
+        self,
+        runtime: AgentRuntime,
+        config: NodeAgentConfig,
+        gateway: GatewayPoolController,
+        heartbeat: Callable[[], None],
     ) -> None:
-        self._shell, self._config, self._gateway, self._heartbeat = shell, config, gateway, heartbeat
-        self._clock, self._netlink = shell.clock, shell.kernel.netlink
+        self._runtime, self._config, self._gateway, self._heartbeat = runtime, config, gateway, heartbeat
+        self._clock, self._netlink = runtime.clock, runtime.kernel.netlink
         self._audit = SessionAudit(self._netlink, self._clock, config.marks.mask)
         self._pools: dict[bytes, _Pool] = {}
         """Pools with session addresses, by `pool_id`."""
-        self._held: dict[Address, _Holding] = {}
+        self._held: dict[Address, _AddressTimers] = {}
         self._device: str | None = None
-        self._own: tuple[str, ...] = ()
-        self._wanted = Wanted()
+        self._own_addresses: tuple[str, ...] = ()
+        self._desired = DesiredState()
         self._announcer: Announcer | None = None
         self._channel: Channel | None = None
         self._keepalive_s = self._notice_s = self._tick_s = self._clock.now()
         self._conflicts: dict[str, tuple[str, float, float]] = {}
         """Addresses that another host announces although the edge routes here: its MAC, first and last time."""
-        self._lan = AddressConflicts()
+        self._lan_conflicts = AddressConflicts()
         self._assigned: frozenset[str] = frozenset()
         """The addresses that DHCP or the administrator has given to this host."""
         self._taken: dict[str, str] = {}
@@ -98,7 +102,7 @@ class SessionAddresses(Duty):
         self._faults: tuple[PathFault, ...] = ()
         self._wake, self._in_use = asyncio.Event(), asyncio.Event()
 
-    async def begin(self) -> None:
+    async def setup(self) -> None:
         """Load the saved pools, so that a restart without etcd keeps their SNAT rules and floating addresses."""
         for name, spec in self._gateway.state.pools.items():
             with suppress(ValueError):  # reported when the store sends the same record
@@ -106,9 +110,9 @@ class SessionAddresses(Duty):
         with suppress(DataplaneError):  # the first reconciliation tries again, and reports it
             await self._refresh()
 
-    def told(self, place: DesiredPlace, change: Change) -> None:
+    def on_update(self, key: DesiredKey, change: Change) -> None:
         spec = decode(change.value, NodePool, change.key) if change.value is not None else None
-        if pool := self._update(place.name, spec):
+        if pool := self._update(key.name, spec):
             pool.claim.assign(pool.spec.epoch, pool.spec.holds, self._clock.now())
 
     def _update(self, name: str, spec: NodePool | None) -> _Pool | None:
@@ -121,7 +125,7 @@ class SessionAddresses(Duty):
         self._pools[key] = _Pool(spec, addresses, self._pools[key].claim if key in self._pools else Claim())
         return self._pools[key]
 
-    def heard(self, base: AgentBase | None) -> None:
+    def on_batch_end(self, tunnel_config: TunnelConfig | None) -> None:
         """Wake the loop that adds and removes floating SNAT addresses, after a batch of pool updates from etcd."""
         self._wake.set()
 
@@ -130,55 +134,57 @@ class SessionAddresses(Duty):
 
         A desired rule that is not installed would make the gateway unready.
         """
-        before = self._wanted
+        before = self._desired
         await self._refresh()
-        if self._wanted != before:
+        if self._desired != before:
             self._wake.set()
-            await self._shell.reconciler.ensure_rules()
+            await self._runtime.reconciler.ensure_rules()
 
     async def _refresh(self) -> None:
         if self._pools:
-            known = set(map(pool_id, self._gateway.state.pools))  # drops those that were deleted while we were down
-            self._pools = {key: pool for key, pool in self._pools.items() if key in known}
+            saved_ids = set(map(pool_id, self._gateway.state.pools))  # drops those that were deleted while we were down
+            self._pools = {key: pool for key, pool in self._pools.items() if key in saved_ids}
             await self._read_lan()
-        self._wanted = self._rules()
+        self._desired = self._rules()
 
     async def _read_lan(self) -> None:
         present, lan, first = (await self._netlink.read(())).addresses, self._config.lan, self._device is None
-        found = (each.device for each in present if _ip(each) == self._gateway.lan_address)
-        self._device = lan.interface or next(found, self._device)
+        devices = (each.device for each in present if _ip(each) == self._gateway.lan_address)
+        self._device = lan.interface or next(devices, self._device)
         floating = {address for pool in self._pools.values() for address in pool.addresses}
-        self._own = tuple(sorted({_ip(a) for a in present if a.device == self._device} - floating))
-        self._assigned = frozenset(_ip(a) for a in present if a != _host(a.device, _ip(a)))
+        self._own_addresses = tuple(sorted({_ip(a) for a in present if a.device == self._device} - floating))
+        self._assigned = frozenset(_ip(a) for a in present if a != _host_address(a.device, _ip(a)))
         if first and self._device is not None:  # adopt what the previous agent left
             for pool in self._pools.values():
-                for address in present.intersection(_host(self._device, each) for each in pool.addresses):
-                    self._held[address] = _Holding(now := self._clock.now(), announce_s=now + HOLD_DOWN_S)
+                for address in present.intersection(_host_address(self._device, each) for each in pool.addresses):
+                    self._held[address] = _AddressTimers(now := self._clock.now(), announce_s=now + HOLD_DOWN_S)
                     pool.claim.adopt()
 
-    async def act(self) -> None:
+    async def after_apply(self) -> None:
         """Delete the conntrack entries of floating SNAT addresses that no pool has any more."""
-        with self._shell.problems.contained("removed session addresses"):
-            await self._audit.follow({address for pool in self._pools.values() for address in pool.addresses})
+        with self._runtime.problems.capture("removed session addresses"):
+            await self._audit.set_addresses({address for pool in self._pools.values() for address in pool.addresses})
 
-    def wanted(self) -> Wanted:
+    def desired_state(self) -> DesiredState:
         """Return the rules and sysctls for the floating SNAT addresses, which owner and standby both install."""
-        return self._wanted
+        return self._desired
 
-    def _rules(self) -> Wanted:
+    def _rules(self) -> DesiredState:
         if not self._pools or self._device is None:
-            return Wanted()
+            return DesiredState()
         exempt = tuple(sorted(self._audit.exempt))
         self._audit.mask = self._gateway.state.mask or self._config.marks.mask
         direct = self._audit.direct = tuple(sorted({a for pool in self._pools.values() for a in pool.spec.direct}))
-        nft = SessionRules(self._device, self._translations(), self._audit.mask, self._own, exempt, direct).ruleset()
+        nft = SessionRules(
+            self._device, self._translations(), self._audit.mask, self._own_addresses, exempt, direct
+        ).ruleset()
         checked = [pool.spec.health_check.address for pool in self._pools.values() if pool.spec.health_check]
-        return Wanted(KernelState(nft=with_checks(nft, ProbeNamespace().host_device, checked), sysctls=SYSCTLS))
+        return DesiredState(KernelState(nft=with_checks(nft, ProbeNamespace().host_device, checked), sysctls=SYSCTLS))
 
-    def _translations(self) -> tuple[Kept, ...]:
+    def _translations(self) -> tuple[SessionNat, ...]:
         pairs = ((p, a) for pool in self._pools.values() for p in pool.spec.prefixes for a in pool.addresses)
         usable = ((p, a) for p, a in pairs if a not in self._taken)
-        return tuple(sorted(Kept(p, a) for p, a in usable if ip_network(p).version == ip_address(a).version))
+        return tuple(sorted(SessionNat(p, a) for p, a in usable if ip_network(p).version == ip_address(a).version))
 
     def faults(self) -> Sequence[PathFault]:
         """Return warnings about client connections that would break if their pool moved to another gateway."""
@@ -191,84 +197,86 @@ class SessionAddresses(Duty):
         address.
         """
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._hold_forever(), name="session addresses")
-            group.create_task(self._repeat("backend tests", self._test_backends, TEST_EVERY_S))
-            group.create_task(self._repeat("connection survey", self._survey, SURVEY_EVERY_S))
+            group.create_task(self._hold_loop(), name="session addresses")
+            group.create_task(self._repeat("backend tests", self._test_backends, TEST_INTERVAL_S))
+            group.create_task(self._repeat("connection survey", self._survey, SURVEY_INTERVAL_S))
 
     async def close(self) -> None:
         """Close the sockets and extend the floating SNAT addresses' lifetimes, so that they survive a restart."""
         self._close_sockets()
         with suppress(DataplaneError):
             for address in self._held:
-                await self._netlink.lend(address, LENT_S)
+                await self._netlink.lease_address(address, LIFETIME_S)
 
     # ---- holding ---------------------------------------------------------------------------------------------------
 
-    async def _hold_forever(self) -> None:
+    async def _hold_loop(self) -> None:
         while True:
-            if self._held and self._clock.now() - self._tick_s > HUNG_S:
-                await self._clock.sleep(TELL_AFTER_S[1])  # read the queued notices first: the pool may have moved
+            if self._held and self._clock.now() - self._tick_s > HUNG_AFTER_S:
+                await self._clock.sleep(ANNOUNCE_DELAYS_S[1])  # read the queued notices first: the pool may have moved
             self._wake.clear()
             if self._pools:
                 self._heartbeat()
-            with self._shell.problems.contained(TELLING):
+            with self._runtime.problems.capture(ANNOUNCE_PROBLEM):
                 self._open_sockets()
             self._probe_lan()
-            with self._shell.problems.contained(HOLDING):
+            with self._runtime.problems.capture(HOLD_PROBLEM):
                 await self._hold()
             if (faults := tuple(self._find_faults()) if self._pools else ()) != self._faults:
                 self._faults = faults
-                self._shell.log("session address warnings changed", faults=[fault.detail for fault in faults])
-                self._shell.wake.set()
+                self._runtime.log("session address warnings changed", faults=[fault.detail for fault in faults])
+                self._runtime.wake.set()
             (self._in_use.set if self._pools else self._in_use.clear)()
-            due = (holding.announce_s - self._clock.now() for holding in self._held.values())
-            pause_s = max(min([TICK_S, *due]), TELL_AFTER_S[1])
+            due = (timers.announce_s - self._clock.now() for timers in self._held.values())
+            pause_s = max(min([TICK_S, *due]), ANNOUNCE_DELAYS_S[1])
             await wait_for_event(self._wake, pause_s if self._pools or self._held else None)
 
     def _owned(self, now: float) -> set[Address]:
-        stalled, self._tick_s = bool(self._held) and now - self._tick_s > LENT_S, now
+        stalled, self._tick_s = bool(self._held) and now - self._tick_s > LIFETIME_S, now
         for pool in self._pools.values():
             if stalled:  # the addresses have expired, and queued notices are out of date
                 pool.claim.fenced_s = now
-            elif self._gateway.isolated():
+            elif self._gateway.is_isolated():
                 pool.claim.isolate(now)
         if self._device is None or self._announcer is None:
             return set()  # an address that can't be announced would black-hole replies after a move
         claimed = {a for pool in self._pools.values() if pool.claim.holds(now) for a in pool.addresses}
-        wanted = (_host(self._device, address) for address in claimed - self._taken.keys())
-        return {address for address in wanted if address in self._held or self._lan.is_free(_ip(address), now)}
+        desired = (_host_address(self._device, address) for address in claimed - self._taken.keys())
+        return {
+            address for address in desired if address in self._held or self._lan_conflicts.is_free(_ip(address), now)
+        }
 
     async def _hold(self) -> None:
         now = self._clock.now()
         owned, before, errors = self._owned(now), set(self._held), []
         for address in (*(self._held.keys() - owned), *sorted(owned, key=str)):
             try:
-                await (self._keep(address, now) if address in owned else self._release(address))
+                await (self._renew(address, now) if address in owned else self._release(address))
             except DataplaneError as error:
                 errors.append(error)  # the other addresses must not expire over it
         if self._held.keys() != before:
-            self._shell.wake.set()  # conntrack sync follows the host's addresses
+            self._runtime.wake.set()  # conntrack sync follows the host's addresses
         if errors:
             raise errors[0]
 
     async def _release(self, address: Address) -> None:
         await self._netlink.apply([DeleteAddress(address)])
         del self._held[address]
-        self._shell.log("session address released", address=_ip(address))
+        self._runtime.log("session address released", address=_ip(address))
 
-    async def _keep(self, address: Address, now: float) -> None:
-        holding, new = self._held.get(address, _Holding(now)), address not in self._held
+    async def _renew(self, address: Address, now: float) -> None:
+        timers, new = self._held.get(address, _AddressTimers(now)), address not in self._held
         if new and ":" in address.cidr:
-            await self._netlink.expect(address)
-        if now >= holding.renew_s:
-            await self._netlink.lend(address, LENT_S)
-            self._held[address], holding.renew_s = holding, now + LEND_EVERY_S
-        if now >= holding.announce_s and self._announcer is not None:
+            await self._netlink.add_local_route(address)
+        if now >= timers.renew_s:
+            await self._netlink.lease_address(address, LIFETIME_S)
+            self._held[address], timers.renew_s = timers, now + RENEW_INTERVAL_S
+        if now >= timers.announce_s and self._announcer is not None:
             self._announcer.announce(_ip(address))
-            holding.announcements += 1
-            holding.announce_s = now + TELL_AFTER_S[min(holding.announcements, len(TELL_AFTER_S) - 1)]
+            timers.announcements += 1
+            timers.announce_s = now + ANNOUNCE_DELAYS_S[min(timers.announcements, len(ANNOUNCE_DELAYS_S) - 1)]
         if new:
-            self._shell.log("session address taken", address=_ip(address))
+            self._runtime.log("session address taken", address=_ip(address))
 
     # ---- input from the edge and the LAN ---------------------------------------------------------------------------
 
@@ -276,11 +284,11 @@ class SessionAddresses(Duty):
         if not self._pools or self._device is None:
             self._close_sockets()
             return
-        self._follow_edge()
-        if self._announcer is not None and not self._announcer.is_on(self._device):
+        self._ensure_channel()
+        if self._announcer is not None and not self._announcer.is_bound_to(self._device):
             self._close_sockets()
         if self._announcer is None:
-            self._announcer = Announcer(self._device, self._on_announcement, self._on_answer)
+            self._announcer = Announcer(self._device, self._on_announcement, self._on_probe_reply)
 
     def _probe_lan(self) -> None:
         """Look for other devices that use a session address. Taking it would cut them off."""
@@ -288,17 +296,20 @@ class SessionAddresses(Duty):
             return
         addresses = {address for pool in self._pools.values() for address in pool.addresses}
         peers = self._gateway.state.base.lan_peers
-        for address in self._lan.due(addresses, peers, self._clock.now()):
+        for address in self._lan_conflicts.due(addresses, peers, self._clock.now()):
             self._announcer.probe(address)
-        users = ((each, "this gateway" if each in self._assigned else self._lan.user(each)) for each in addresses)
+        users = (
+            (each, "this gateway" if each in self._assigned else self._lan_conflicts.foreign_owner(each))
+            for each in addresses
+        )
         if (taken := {address: user for address, user in users if user}) != self._taken:
             self._taken = taken
-            self._shell.wake.set()
+            self._runtime.wake.set()
 
-    def _on_answer(self, address: str, mac: str) -> None:
-        self._lan.answered(address, mac, self._clock.now())
+    def _on_probe_reply(self, address: str, mac: str) -> None:
+        self._lan_conflicts.on_reply(address, mac, self._clock.now())
 
-    def _follow_edge(self) -> None:
+    def _ensure_channel(self) -> None:
         """Maintain the UDP channel on which the edge tells this gateway which pools it routes here.
 
         The channel is open only with exactly one edge, since several edges never move a pool without the leader.
@@ -308,7 +319,7 @@ class SessionAddresses(Duty):
         if self._channel is not None and [self._channel.ends] != ends:
             self._channel.close()
             self._channel = None
-        if self._channel is None or self._channel.refused or self._gateway.isolated():
+        if self._channel is None or self._channel.refused or self._gateway.is_isolated():
             self._notice_s = now  # none is expected
         if self._channel is None and len(ends) == 1:
             self._channel = Channel(*ends[0], self._on_notice)
@@ -317,49 +328,49 @@ class SessionAddresses(Duty):
             self._channel.send()
 
     def _close_sockets(self) -> None:
-        for each in (self._announcer, self._channel):
-            if each is not None:
-                each.close()
+        for sock in (self._announcer, self._channel):
+            if sock is not None:
+                sock.close()
         self._announcer = self._channel = None
 
     def _on_notice(self, notice: Notice) -> None:
         if pool := self._pools.get(notice.pool):
             now = self._notice_s = self._clock.now()
             before = pool.claim.holds(now)
-            pool.claim.notice(notice.epoch, notice.owner, now)
+            pool.claim.on_notice(notice.epoch, notice.owner, now)
             if pool.claim.holds(now) != before:
                 self._wake.set()
 
     def _on_announcement(self, address: str, mac: str) -> None:
         now = self._clock.now()
-        self._lan.announced(address, mac, now)
+        self._lan_conflicts.on_announcement(address, mac, now)
         for pool in (pool for pool in self._pools.values() if address in pool.addresses):
             if pool.claim.holds(now):
                 self._conflicts[address] = mac, self._conflicts.get(address, (mac, now))[1], now
                 self._wake.set()
-            pool.claim.contest(now)
-            if holding := self._held.get(_host(self._device or "", address)):
-                holding.renew_s = now  # the sync process has removed it if this agent was stalled
+            pool.claim.on_conflict(now)
+            if timers := self._held.get(_host_address(self._device or "", address)):
+                timers.renew_s = now  # the sync process has removed it if this agent was stalled
 
     # ---- diagnosis -------------------------------------------------------------------------------------------------
 
     def _held_since(self) -> dict[str, float]:
-        return {_ip(address): holding.since_s for address, holding in self._held.items()}
+        return {_ip(address): timers.since_s for address, timers in self._held.items()}
 
-    async def _repeat(self, name: str, work: Callable[[], Awaitable[None]], every_s: float) -> None:
+    async def _repeat(self, name: str, work: Callable[[], Awaitable[None]], interval_s: float) -> None:
         while await self._in_use.wait():
-            await self._clock.sleep(every_s)
-            with self._shell.problems.contained(name):
+            await self._clock.sleep(interval_s)
+            with self._runtime.problems.capture(name):
                 await work()
             if not self._pools:
-                self._shell.problems.clear(name)
+                self._runtime.problems.clear(name)
 
     async def _test_backends(self) -> None:
         if self._held:
             before = set(self._audit.exempt)
             await self._audit.test_unanswered(self._held_since())
             if self._audit.exempt.keys() != before:
-                self._shell.wake.set()
+                self._runtime.wake.set()
 
     async def _survey(self) -> None:
         await self._audit.survey(self._translations(), self._held_since())
@@ -376,7 +387,7 @@ class SessionAddresses(Duty):
         for address, user in sorted(self._taken.items())[:1]:
             detail = f"connections will not survive a failover: session address {address} belongs to {user}"
             yield warning("session-address-taken", detail, "choose a free address outside the router's DHCP range")
-        self._conflicts = {a: seen for a, seen in self._conflicts.items() if now - seen[2] < LENT_S}
+        self._conflicts = {a: conflict for a, conflict in self._conflicts.items() if now - conflict[2] < LIFETIME_S}
         for address, (mac, first_s, last_s) in sorted(self._conflicts.items()):
             if last_s - first_s > CONFLICT_AFTER_S:
                 detail = f"session address {address} is also in use by {mac}"
@@ -384,7 +395,7 @@ class SessionAddresses(Duty):
                 break
 
 
-def _host(device: str, address: str) -> Address:
+def _host_address(device: str, address: str) -> Address:
     return Address(device, f"{address}/{ip_address(address).max_prefixlen}")
 
 

@@ -16,17 +16,17 @@ from itertools import islice
 from dataplane.conntrack import query
 from dataplane.conntrack.wire import ASSURED, SEEN_REPLY, TCP, UDP, Connection
 from dataplane.model import TABLE_MAIN, UNMATCHABLE_PORT
-from dataplane.nft.sessions import Kept
+from dataplane.nft.sessions import SessionNat
 from dataplane.probe.service import path_error
 from dataplane.rtnetlink.netlink import Netlink
 from fsm.ports import Clock
 from fsm.records import PathFault
-from orchestrator.agents.node.state import LEADS_SOMEWHERE
+from orchestrator.agents.node.state import MIN_SERVICE_PREFIX_LENGTH
 
-SAMPLE = 4000
+SAMPLE_SIZE = 4000
 """Conntrack entries read per pass, so that a large table or a SYN flood costs bounded time."""
 MAX_PROBES, MAX_EXEMPT = 64, 1024
-PROBE_S, RETEST_S = 0.4, 10.0
+PROBE_TIMEOUT_S, RETEST_S = 0.4, 10.0
 RETEST_UNANSWERED_S = 2.0
 """Retest interval of a backend that is not exempt. The fallback must precede a client's SYN retry at 7 s."""
 NEIGHBOUR_TIMEOUT_S = 3.5
@@ -57,7 +57,7 @@ class SessionAudit:
         self._unprotected: set[str] = set()
         self._unreachable: set[str] = set()
 
-    async def follow(self, addresses: set[str]) -> None:
+    async def set_addresses(self, addresses: set[str]) -> None:
         """Record the configured floating SNAT addresses, and delete the conntrack entries that use a removed one.
 
         Those connections would never get a reply.
@@ -98,7 +98,7 @@ class SessionAudit:
         if len(self.exempt) < MAX_EXEMPT:
             self.exempt[path] = port
 
-    async def survey(self, pools: Collection[Kept], held: Mapping[str, float]) -> None:
+    async def survey(self, pools: Collection[SessionNat], held: Mapping[str, float]) -> None:
         """Sample established conntrack entries, and record for `faults` which would break if their pool moved.
 
         Also delete the UDP entries whose backend cannot be reached after this gateway has taken over their pool.
@@ -108,7 +108,9 @@ class SessionAudit:
         self._unprotected = await asyncio.to_thread(self._without_snat, flows, pools, held)
         backends = {path: port for path, port in _ports(flows).items() if path[0] in addresses}
         unrouted = await self._unrouted(backends)
-        errors = await self._probe({path: backends[path] for path in unrouted if path[0] not in held}, 3 * PROBE_S)
+        errors = await self._probe(
+            {path: backends[path] for path in unrouted if path[0] not in held}, 3 * PROBE_TIMEOUT_S
+        )
         self._unreachable = {backend for (_, backend), error in errors.items() if error}
 
         # A UDP flow never ends while its client sends. Without a replica it would have got a new backend in the move.
@@ -125,14 +127,14 @@ class SessionAudit:
         if exempt := {backend for address, backend in self.exempt if address in held}:
             yield warning(
                 "session-address-refused",
-                f"connections to backend {_some(exempt)} will not survive a move: it does not answer the session "
+                f"connections to backend {_summarise(exempt)} will not survive a move: it does not answer the session "
                 "address, so they do not use it",
                 "on the backend's node set net.ipv4.conf.all.rp_filter=2, and allow and route the session address",
             )
         if held and self._unprotected:
             yield warning(
                 "connections-unprotected",
-                f"some open connections to {_some(self._unprotected)} will not survive a move: they do not use the "
+                f"some open connections to {_summarise(self._unprotected)} will not survive a move: they do not use the "
                 "session address",
                 "let connections from before the address was in use end; put a server that listens on the pool "
                 "address itself behind DNAT to the gateway's LAN address",
@@ -140,12 +142,14 @@ class SessionAudit:
         if self._unreachable:
             yield warning(
                 "backend-unreachable",
-                f"connections to backend {_some(self._unreachable)} will not survive a move to this gateway: it has "
+                f"connections to backend {_summarise(self._unreachable)} will not survive a move to this gateway: it has "
                 "no route to the backend",
                 "add a route to the backend on every gateway",
             )
 
-    def _without_snat(self, flows: list[Connection], pools: Iterable[Kept], held: Mapping[str, float]) -> set[str]:
+    def _without_snat(
+        self, flows: list[Connection], pools: Iterable[SessionNat], held: Mapping[str, float]
+    ) -> set[str]:
         """Return the pool addresses with TCP connections that are not translated to the pool's floating SNAT address.
 
         Connections to backends that are exempt from SNAT do not count.
@@ -166,7 +170,7 @@ class SessionAudit:
         """Return the (SNAT address, backend) pairs whose backend has no specific route in the main table."""
         routes = await self._netlink.routes(TABLE_MAIN) if paths else ()
         networks = {ip_network(route.prefix) for route in routes if route.kind == "unicast"}
-        lengths = {(net.version, net.prefixlen) for net in networks if net.prefixlen >= LEADS_SOMEWHERE}
+        lengths = {(net.version, net.prefixlen) for net in networks if net.prefixlen >= MIN_SERVICE_PREFIX_LENGTH}
 
         def routed(backend: str) -> bool:
             host = ip_network(backend)
@@ -179,14 +183,16 @@ class SessionAudit:
         await asyncio.to_thread(query.delete, filter(matches, translated), self._namespace)
 
     async def _sample(self, status: int, mask: int) -> list[Connection]:
-        return await asyncio.to_thread(lambda: list(islice(query.entries(status, mask, self._namespace), SAMPLE)))
+        return await asyncio.to_thread(lambda: list(islice(query.entries(status, mask, self._namespace), SAMPLE_SIZE)))
 
     async def _probe(self, ports: Mapping[_Path, int], timeout_s: float) -> dict[_Path, int]:
         paths = sorted(ports)[:MAX_PROBES]
         errors = await asyncio.gather(*(self._connect(path[1], ports[path], None, timeout_s) for path in paths))
         return dict(zip(paths, errors, strict=True))
 
-    async def _connect(self, backend: str, port: int, source: str | None = None, timeout_s: float = PROBE_S) -> int:
+    async def _connect(
+        self, backend: str, port: int, source: str | None = None, timeout_s: float = PROBE_TIMEOUT_S
+    ) -> int:
         """Return the errno of a TCP handshake, or 0. With `source`, use the port that the reset guard exempts."""
         return await path_error(backend, port, source, self._namespace, timeout_s, UNMATCHABLE_PORT)
 
@@ -196,7 +202,7 @@ def warning(kind: str, detail: str, fix: str) -> PathFault:
     return PathFault(kind, detail, certain=False, fix=fix)
 
 
-@lru_cache(maxsize=SAMPLE)
+@lru_cache(maxsize=SAMPLE_SIZE)
 def _text(address: bytes) -> str:
     return str(ip_address(address))
 
@@ -213,5 +219,5 @@ def _ports(flows: Iterable[Connection]) -> dict[_Path, int]:
     return {_path(flow): int.from_bytes(flow.answering_port) for flow in flows if flow.answering != flow.target}
 
 
-def _some(addresses: Collection[str]) -> str:
+def _summarise(addresses: Collection[str]) -> str:
     return ", ".join(sorted(addresses)[:3]) + (" and others" if len(addresses) > 3 else "")

@@ -14,7 +14,7 @@ from math import inf
 NOTICE_VALID_S = 1.0
 HOLD_DOWN_S = 2.5
 """How long a fence lasts without new confirmation: time for two of another holder's periodic announcements."""
-CROSSING_S = 0.5
+HANDOVER_GRACE_S = 0.5
 """This soon after a handover, an announcement is the previous holder's last one and no sign of a takeover."""
 
 
@@ -40,7 +40,7 @@ class Claim:
         """Record whether the leader has made this gateway the pool's owner in `epoch`."""
         if owner and not self.assigned and self.assigned_epoch >= 0:
             self.granted_s = now
-        elif owner and not self.assigned and not self._notified(now):
+        elif owner and not self.assigned and not self._has_fresh_notice(now):
             self.fenced_s = now  # after a boot: the edge may have moved the pool with no leader to record it
         self.assigned, self.assigned_epoch = owner, epoch
 
@@ -49,23 +49,23 @@ class Claim:
         self.assigned |= self.assigned_epoch < 0
         self.fenced_s = -inf
 
-    def notice(self, epoch: int, owner: bool, now: float) -> None:
+    def on_notice(self, epoch: int, owner: bool, now: float) -> None:
         """Record the edge's message on whether it routes the pool to this gateway.
 
         The message is ignored if one with a higher `epoch` arrived within NOTICE_VALID_S.
         """
-        if epoch < self.routed_epoch and self._notified(now):
+        if epoch < self.routed_epoch and self._has_fresh_notice(now):
             return
         if owner and not self.routed:
             self.granted_s = now
         self.routed, self.routed_epoch, self.notice_s = owner, epoch, now
 
-    def contest(self, now: float) -> None:
+    def on_conflict(self, now: float) -> None:
         """Give up the pool's floating SNAT addresses for now, because another LAN host announced one of them.
 
-        Announcements within CROSSING_S of gaining the pool are ignored, since they come from the previous owner.
+        Announcements within HANDOVER_GRACE_S of gaining the pool are ignored, since they come from the previous owner.
         """
-        if now - self.granted_s > CROSSING_S:
+        if now - self.granted_s > HANDOVER_GRACE_S:
             self.fenced_s = now
 
     def isolate(self, now: float) -> None:
@@ -73,15 +73,15 @@ class Claim:
 
         Silent tunnels are detected with a delay, so this does nothing if a message has recently arrived from the edge.
         """
-        if not self._notified(now):
+        if not self._has_fresh_notice(now):
             self.fenced_s = now
 
     def holds(self, now: float) -> bool:
         """Return whether the pool's floating SNAT addresses should be configured on this gateway at time `now`."""
         if self.fenced_s >= max(self.notice_s, self.granted_s, now - HOLD_DOWN_S):
             return False
-        by_edge = self._notified(now) or self.routed_epoch >= max(self.assigned_epoch, 0)
+        by_edge = self._has_fresh_notice(now) or self.routed_epoch >= max(self.assigned_epoch, 0)
         return self.routed if by_edge else self.assigned
 
-    def _notified(self, now: float) -> bool:
+    def _has_fresh_notice(self, now: float) -> bool:
         return now - self.notice_s < NOTICE_VALID_S

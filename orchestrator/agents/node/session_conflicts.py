@@ -7,14 +7,14 @@ address: a hung agent, and that of an old release, do not keep announcing. Times
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-PROBE_EVERY_S, SUSPECT_EVERY_S = 5.0, 1.0
-ANSWER_WITHIN_S = 0.2
+PROBE_INTERVAL_S, SUSPECT_INTERVAL_S = 5.0, 1.0
+REPLY_TIMEOUT_S = 0.2
 """How long a new address waits for an answer to its first probe before it is used."""
 CONFIRM_S = 3.0
 """How long a device must keep answering. Until then it may be a gateway whose announcement is still to come."""
-GONE_S = 10.0
+FREE_AFTER_S = 10.0
 """How long a device must be silent for its address to count as free."""
-ANNOUNCED_S = 15.0
+ANNOUNCEMENT_VALID_S = 15.0
 """How long after an announcement its sender counts as a gateway. A dead agent's address expires sooner."""
 
 
@@ -22,7 +22,7 @@ ANNOUNCED_S = 15.0
 class _Address:
     first_probe_s: float
     next_probe_s: float
-    answers: dict[str, tuple[float, float]] = field(default_factory=dict)
+    replies: dict[str, tuple[float, float]] = field(default_factory=dict)
     """The first and last answer of each device that is not a gateway, by MAC."""
     announcements: dict[str, float] = field(default_factory=dict)
 
@@ -41,35 +41,37 @@ class AddressConflicts:
         self._peers = {each: self._peers.get(each, "") for each in peers}
         due = []
         for address, state in self._addresses.items():
-            state.answers = {mac: seen for mac, seen in state.answers.items() if now - seen[1] < GONE_S}
-            state.announcements = {mac: at_s for mac, at_s in state.announcements.items() if now - at_s < ANNOUNCED_S}
+            state.replies = {mac: seen for mac, seen in state.replies.items() if now - seen[1] < FREE_AFTER_S}
+            state.announcements = {
+                mac: at_s for mac, at_s in state.announcements.items() if now - at_s < ANNOUNCEMENT_VALID_S
+            }
             if now >= state.next_probe_s:
-                state.next_probe_s = now + PROBE_EVERY_S
+                state.next_probe_s = now + PROBE_INTERVAL_S
                 due.append(address)
         return [*self._peers, *due] if due else []
 
-    def answered(self, address: str, mac: str, now: float) -> None:
+    def on_reply(self, address: str, mac: str, now: float) -> None:
         """Record an answer to a probe."""
         if address in self._peers and address not in self._addresses:
             self._peers[address] = mac
             for each in self._addresses.values():
-                each.answers.pop(mac, None)
+                each.replies.pop(mac, None)
         elif (state := self._addresses.get(address)) and mac not in (*state.announcements, *self._peers.values()):
-            state.answers[mac] = state.answers.get(mac, (now, now))[0], now
-            state.next_probe_s = min(state.next_probe_s, now + SUSPECT_EVERY_S)
+            state.replies[mac] = state.replies.get(mac, (now, now))[0], now
+            state.next_probe_s = min(state.next_probe_s, now + SUSPECT_INTERVAL_S)
 
-    def announced(self, address: str, mac: str, now: float) -> None:
+    def on_announcement(self, address: str, mac: str, now: float) -> None:
         """Record a gratuitous ARP or unsolicited NA."""
-        if (state := self._addresses.get(address)) and self.user(address) != mac:
+        if (state := self._addresses.get(address)) and self.foreign_owner(address) != mac:
             state.announcements[mac] = now
-            state.answers.pop(mac, None)
+            state.replies.pop(mac, None)
 
     def is_free(self, address: str, now: float) -> bool:
         """Return whether the address has been probed, and only gateways have answered."""
         state = self._addresses.get(address)
-        return state is not None and now - state.first_probe_s >= ANSWER_WITHIN_S and not state.answers
+        return state is not None and now - state.first_probe_s >= REPLY_TIMEOUT_S and not state.replies
 
-    def user(self, address: str) -> str:
+    def foreign_owner(self, address: str) -> str:
         """Return the MAC of another device that is known to use the address, or ""."""
-        answers = self._addresses[address].answers.items() if address in self._addresses else ()
-        return min((mac for mac, (first_s, last_s) in answers if last_s - first_s >= CONFIRM_S), default="")
+        replies = self._addresses[address].replies.items() if address in self._addresses else ()
+        return min((mac for mac, (first_s, last_s) in replies if last_s - first_s >= CONFIRM_S), default="")

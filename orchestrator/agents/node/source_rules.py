@@ -19,7 +19,7 @@ SOURCE_RULE = 10078
 """The priority of the rules of a family that needs no index."""
 _INDEX, _SKIP, _END = 10079, 10080, 10099
 _BUCKETS = range(_SKIP + 1, _END)
-MOST_UNINDEXED, _GROUPS = 32, 16
+MAX_UNINDEXED, _GROUPS = 32, 16
 _WIDE = {4: 16, 6: 32}
 """A group with a shorter prefix is likely to cover unrelated hosts, so it is split first."""
 
@@ -35,34 +35,34 @@ def source_rules(prefixes: tuple[str, ...], table: int) -> frozenset[Rule]:
 def _rules(prefixes: tuple[str, ...], table: int) -> Iterator[Rule]:
     families: tuple[Family, ...] = ("ipv4", "ipv6")
     for family in families:
-        own = [prefix for prefix in prefixes if (":" in prefix) == (family == "ipv6")]
-        if len(own) <= MOST_UNINDEXED:
-            yield from (Rule(family, SOURCE_RULE, table, source=prefix) for prefix in own)
+        of_family = [prefix for prefix in prefixes if (":" in prefix) == (family == "ipv6")]
+        if len(of_family) <= MAX_UNINDEXED:
+            yield from (Rule(family, SOURCE_RULE, table, source=prefix) for prefix in of_family)
             continue
         yield Rule(family, _SKIP, 0, goto=_END)
         yield Rule(family, _END, 0)
-        for group in _grouped([ip_network(prefix) for prefix in own]):
+        for group in _grouped([ip_network(prefix) for prefix in of_family]):
             cover = str(_cover(group))
             # Rules that differ only in their goto are duplicates to the kernel, so a group's bucket must never change.
             bucket = _BUCKETS[crc32(cover.encode()) % len(_BUCKETS)]
             yield Rule(family, _INDEX, 0, source=cover, goto=bucket)
-            yield from (Rule(family, bucket, table, source=str(each)) for each in group)
+            yield from (Rule(family, bucket, table, source=str(network)) for network in group)
 
 
 def _grouped(networks: list[_Network]) -> list[list[_Network]]:
     """Split the networks into sorted groups whose covers are disjoint, by halving the worst group's cover."""
-    groups = [sorted(networks, key=lambda each: int(each.network_address))]
+    groups = [sorted(networks, key=lambda network: int(network.network_address))]
     while len(groups) < _GROUPS:
-        worst = max(groups, key=_badness)
+        worst = max(groups, key=_split_priority)
         groups.remove(worst)
         cover = _cover(worst)
         middle = int(cover.network_address) + cover.num_addresses // 2
-        lower = [each for each in worst if int(each.network_address) < middle]
+        lower = [network for network in worst if int(network.network_address) < middle]
         groups += [lower, worst[len(lower) :]]
     return groups
 
 
-def _badness(group: list[_Network]) -> tuple[bool, int]:
+def _split_priority(group: list[_Network]) -> tuple[bool, int]:
     return len(group) > 1 and _cover(group).prefixlen < _WIDE[group[0].version], len(group)
 
 

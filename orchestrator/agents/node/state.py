@@ -10,12 +10,12 @@ from birdctl.render import Announcements, Bfd, BgpSession, Fabric, GatewayConfig
 from dataplane.host.sysctl import IPV6_FORWARDING, IPVS_REROUTE
 from dataplane.model import LAST_RULES, TABLE_MAIN, Address, KernelState, Link, Route, Rule
 from dataplane.nft import rules as nft_rules
-from dataplane.nft.foreign import Ours
+from dataplane.nft.foreign import MarkUsage
 from dataplane.probe.responder import ProbeNamespace
 from fsm.overlap import aggregate
-from fsm.records import AgentBase, HealthCheck, NodePool, Tunnel
+from fsm.records import HealthCheck, NodePool, Tunnel, TunnelConfig
 from fsm.records.forwarding import Forward
-from orchestrator.agents.node.self_fencing import LEAST_TTL_MS
+from orchestrator.agents.node.self_fencing import MIN_TTL_MS
 from orchestrator.agents.node.source_rules import SOURCE_RULE as SOURCE_RULE
 from orchestrator.agents.node.source_rules import source_rules
 from orchestrator.config.egress import Egress
@@ -28,10 +28,10 @@ MARK_RULE = 10077
 NODE_STATE = "node.json"
 """The file of `NodeState` in the state directory."""
 
-LEADS_SOMEWHERE = 8
+MIN_SERVICE_PREFIX_LENGTH = 8
 """Minimum prefix length of a route to a service. Shorter routes, such as the default, lead to the internet."""
 
-MOST_WITH_OWN_PROTOCOLS = 100
+MAX_DEDICATED_PROTOCOLS = 100
 """Beyond this many pools, those without a locator share one static protocol per IP version in BIRD.
 
 BIRD 2.0.12 needs quadratic time to add or stop protocols: 20,000 block it for longer than the BGP hold time.
@@ -45,7 +45,7 @@ class NodeState:
     Announcements are not restored from it: after a boot, nothing is announced until the store says so.
     """
 
-    base: AgentBase = field(default_factory=AgentBase)
+    base: TunnelConfig = field(default_factory=TunnelConfig)
     pools: Mapping[str, NodePool] = field(default_factory=dict)
     endpoints: Mapping[str, str] = field(default_factory=dict)
     """The endpoint last configured for each edge. It is rewritten only on a change, to preserve roaming through NAT."""
@@ -61,24 +61,28 @@ def device_name(config: NodeAgentConfig, tunnel: Tunnel) -> str:
     return f"{config.wireguard.interface_prefix}e{tunnel.edge_index}"
 
 
-def answers_table(config: NodeAgentConfig, tunnel: Tunnel) -> int:
+def reply_table(config: NodeAgentConfig, tunnel: Tunnel) -> int:
     """Return the number of the routing table for replies whose default route leads into `tunnel`."""
     return config.tables.first + tunnel.edge_index
 
 
-def with_room(config: NodeAgentConfig, base: AgentBase) -> tuple[AgentBase, str]:
-    """Return `base` without the tunnels for which `marks.mask` has no fwmark left, and an error message or ""."""
-    fit = tuple(tunnel for tunnel in base.tunnels if config.marks.has_room_for(tunnel.edge_index))
-    left_out = sorted(tunnel.name for tunnel in base.tunnels if tunnel not in fit)
-    if not left_out:
-        return base, ""
-    text = f"marks.mask {config.marks.mask:#x} has no value left for {', '.join(left_out)}: give it more bits"
-    return replace(base, tunnels=fit), text
+def limit_to_marks(config: NodeAgentConfig, tunnel_config: TunnelConfig) -> tuple[TunnelConfig, str]:
+    """Return `tunnel_config` without the tunnels for which `marks.mask` has no fwmark left, and an error message or ""."""
+    markable = tuple(tunnel for tunnel in tunnel_config.tunnels if config.marks.has_room_for(tunnel.edge_index))
+    excluded = sorted(tunnel.name for tunnel in tunnel_config.tunnels if tunnel not in markable)
+    if not excluded:
+        return tunnel_config, ""
+    text = f"marks.mask {config.marks.mask:#x} has no value left for {', '.join(excluded)}: give it more bits"
+    return replace(tunnel_config, tunnels=markable), text
 
 
-def tables(config: NodeAgentConfig, base: AgentBase) -> list[int]:
+def tables(config: NodeAgentConfig, tunnel_config: TunnelConfig) -> list[int]:
     """The routing tables that the reconciler manages on a gateway."""
-    return [TABLE_MAIN, *(answers_table(config, tunnel) for tunnel in base.tunnels), config.tables.of_gateway[-1]]
+    return [
+        TABLE_MAIN,
+        *(reply_table(config, tunnel) for tunnel in tunnel_config.tunnels),
+        config.tables.gateway_tables[-1],
+    ]
 
 
 def endpoint(tunnel: Tunnel) -> str:
@@ -110,48 +114,50 @@ def without_ipv6(state: KernelState) -> KernelState:
     return replace(state, routes=routes, rules=frozenset(rule for rule in state.rules if rule.family != "ipv6"))
 
 
-def speaks_ipv6(base: AgentBase) -> bool:
+def has_ipv6(tunnel_config: TunnelConfig) -> bool:
     """Return whether this gateway's tunnels have IPv6 addresses. Either all of them do or none does."""
-    return any(tunnel.gateway_ipv6 for tunnel in base.tunnels)
+    return any(tunnel.gateway_ipv6 for tunnel in tunnel_config.tunnels)
 
 
-def everywhere(tunnel: Tunnel) -> frozenset[str]:
+def edge_allowed_ips(tunnel: Tunnel) -> frozenset[str]:
     """The AllowedIPs of the edge's peer: all addresses, since clients can be anywhere."""
     return frozenset({"0.0.0.0/0", "::/0"} if tunnel.gateway_ipv6 else {"0.0.0.0/0"})
 
 
-def responder_for(base: AgentBase, responder: ProbeNamespace) -> ProbeNamespace:
+def responder_for(tunnel_config: TunnelConfig, responder: ProbeNamespace) -> ProbeNamespace:
     """Return the network namespace that answers the edges' probes, with IPv6 enabled if the tunnels use it."""
-    return responder.with_ipv6() if speaks_ipv6(base) else responder
+    return responder.with_ipv6() if has_ipv6(tunnel_config) else responder
 
 
-def first_heard(base: AgentBase, silent: Collection[str]) -> tuple[Tunnel, ...]:
+def default_tunnel(tunnel_config: TunnelConfig, silent: Collection[str]) -> tuple[Tunnel, ...]:
     """Return the tunnel for replies without a connection mark, as a tuple that is empty if there is no tunnel.
 
     It is the first tunnel whose edge is not in `silent` (edges from which nothing arrives), or else the first of all.
     """
-    return tuple(tunnel for tunnel in base.tunnels if tunnel.name not in silent)[:1] or base.tunnels[:1]
+    return (
+        tuple(tunnel for tunnel in tunnel_config.tunnels if tunnel.name not in silent)[:1] or tunnel_config.tunnels[:1]
+    )
 
 
-def withdraws(config: NodeAgentConfig, base: AgentBase) -> bool:
+def is_self_fencing(config: NodeAgentConfig, tunnel_config: TunnelConfig) -> bool:
     """Return whether the gateway withdraws its BGP routes when it loses etcd.
 
-    That requires `onStoreLoss: withdraw` and a lease TTL of at least LEAST_TTL_MS.
+    That requires `onStoreLoss: withdraw` and a lease TTL of at least MIN_TTL_MS.
     """
-    return base.on_store_loss == "withdraw" and config.lease.ttl_ms >= LEAST_TTL_MS
+    return tunnel_config.on_store_loss == "withdraw" and config.lease.ttl_ms >= MIN_TTL_MS
 
 
-def ends(config: NodeAgentConfig, base: AgentBase) -> frozenset[Address]:
+def tunnel_addresses(config: NodeAgentConfig, tunnel_config: TunnelConfig) -> frozenset[Address]:
     """The gateway's IPv4 tunnel addresses, which its BGP sessions use."""
-    return frozenset(Address(device_name(config, t), f"{t.gateway_ipv4}/31") for t in base.tunnels)
+    return frozenset(Address(device_name(config, t), f"{t.gateway_ipv4}/31") for t in tunnel_config.tunnels)
 
 
-def lent(config: NodeAgentConfig, base: AgentBase) -> frozenset[Address]:
+def leased_addresses(config: NodeAgentConfig, tunnel_config: TunnelConfig) -> frozenset[Address]:
     """Return the tunnel addresses that must expire if the gateway loses etcd; none with `onStoreLoss: hold`."""
-    return ends(config, base) if withdraws(config, base) else frozenset()
+    return tunnel_addresses(config, tunnel_config) if is_self_fencing(config, tunnel_config) else frozenset()
 
 
-def lasting_address(tunnel: Tunnel) -> str:
+def permanent_address(tunnel: Tunnel) -> str:
     """Return a permanent second address for a tunnel interface whose main address expires when etcd is lost.
 
     Without it, the interface would lose its routes along with its last address. These addresses count down from the end
@@ -168,41 +174,43 @@ def kernel_state(
 
     `ipvs` says whether the kernel has IPVS. `silent` names the edges whose tunnels receive nothing.
     """
-    base = state.base
-    responder = responder_for(base, responder)
+    tunnel_config = state.base
+    responder = responder_for(tunnel_config, responder)
     links, addresses = {responder.host_link}, set(responder.host_addresses)
     routes, rules = set(), set()
     sysctls = {"net.ipv4.ip_forward": "1"}
     checked = any(pool.health_check or pool.forwards for pool in state.pools.values())
-    if base.tunnels:
+    if tunnel_config.tunnels:
         # With src_valid_mark, a strict filter would look for the responder in the table of the reply's mark.
         sysctls[f"net.ipv4.conf.{responder.host_device}.rp_filter"] = "2"
-    if ipvs and base.tunnels:
+    if ipvs and tunnel_config.tunnels:
         sysctls[IPVS_REROUTE] = "1"  # otherwise replies are routed by the pod's address and miss the source rule
-    for tunnel in base.tunnels:
-        device, table = device_name(config, tunnel), answers_table(config, tunnel)
+    for tunnel in tunnel_config.tunnels:
+        device, table = device_name(config, tunnel), reply_table(config, tunnel)
         mark = config.marks.value(tunnel.edge_index)
-        links.add(Link(device, "wireguard", base.mtu, f"bgplb:{tunnel.name}"))
-        permanent = f"{lasting_address(tunnel)}/32" if withdraws(config, base) else f"{tunnel.gateway_ipv4}/31"
+        links.add(Link(device, "wireguard", tunnel_config.mtu, f"bgplb:{tunnel.name}"))
+        permanent = (
+            f"{permanent_address(tunnel)}/32" if is_self_fencing(config, tunnel_config) else f"{tunnel.gateway_ipv4}/31"
+        )
         addresses.add(Address(device, permanent))
-        routes.add(Route("0.0.0.0/0", table, device, mtu_lock=base.mtu))
+        routes.add(Route("0.0.0.0/0", table, device, mtu_lock=tunnel_config.mtu))
         # Explicit, because the kernel recreates a flushed connected route only when the address is added again.
         routes.add(Route(f"{tunnel.edge_ipv4}/32", TABLE_MAIN, device))
         rules.add(Rule("ipv4", MARK_RULE, table, fwmark=mark, fwmask=config.marks.mask))
         if tunnel.gateway_ipv6:
             addresses.add(Address(device, f"{tunnel.gateway_ipv6}/127"))
-            routes.add(Route("::/0", table, device, mtu_lock=base.mtu))
+            routes.add(Route("::/0", table, device, mtu_lock=tunnel_config.mtu))
             routes.add(Route(f"{tunnel.edge_ipv6}/128", TABLE_MAIN, device))
             rules.add(Rule("ipv6", MARK_RULE, table, fwmark=mark, fwmask=config.marks.mask))
             sysctls[IPV6_FORWARDING] = "1"
         # Loose mode: the main table does not route clients through this tunnel (RFC 3704 section 2.4).
         sysctls[f"net.ipv4.conf.{device}.rp_filter"] = "2"
-    for tunnel in first_heard(base, silent):
-        rules.update(source_rules(_aggregate(prefixes(state.pools)), answers_table(config, tunnel)))
+    for tunnel in default_tunnel(tunnel_config, silent):
+        rules.update(source_rules(_aggregate(prefixes(state.pools)), reply_table(config, tunnel)))
         # Replies to a health check from a service on this host have the pool's address as their source, too.
         for inside in responder.inside if checked else ():
             address = str(ip_network(inside.partition("/")[0]))
-            routes.add(Route(address, answers_table(config, tunnel), responder.host_device))
+            routes.add(Route(address, reply_table(config, tunnel), responder.host_device))
     guard = _loop_guard(config, state, (responder.host_device,) if checked else ())
     return KernelState(
         frozenset(links),
@@ -223,12 +231,14 @@ def _loop_guard(config: NodeAgentConfig, state: NodeState, others: tuple[str, ..
     Traffic from the interfaces in `others` is rejected in the same way: a standby's health check must not reach the
     owner through the edge.
     """
-    table, rules = config.tables.of_gateway[-1], set()
+    table, rules = config.tables.gateway_tables[-1], set()
     for tunnel in state.base.tunnels:
         for device in (device_name(config, tunnel), *others):
             for family in ("ipv4", "ipv6") if tunnel.gateway_ipv6 else ("ipv4",):
-                rules.add(Rule(family, LAST_RULES[0], TABLE_MAIN, came_in=device, shortest=LEADS_SOMEWHERE))
-                rules.add(Rule(family, LAST_RULES[1], table, came_in=device))
+                rules.add(
+                    Rule(family, LAST_RULES[0], TABLE_MAIN, iif=device, min_prefix_length=MIN_SERVICE_PREFIX_LENGTH)
+                )
+                rules.add(Rule(family, LAST_RULES[1], table, iif=device))
     routes = {Route(prefix, table, kind="unreachable") for prefix in _aggregate(prefixes(state.pools))}
     return KernelState(routes=frozenset(routes), rules=frozenset(rules))
 
@@ -236,47 +246,47 @@ def _loop_guard(config: NodeAgentConfig, state: NodeState, others: tuple[str, ..
 _aggregate = lru_cache(maxsize=1)(aggregate)
 
 
-def nft_table(config: NodeAgentConfig, base: AgentBase, responder: ProbeNamespace) -> str | None:
+def nft_table(config: NodeAgentConfig, tunnel_config: TunnelConfig, responder: ProbeNamespace) -> str | None:
     """Render the gateway's nft table: connection marks, probe DNAT and MSS clamping. None without a tunnel."""
-    if not base.tunnels:
+    if not tunnel_config.tunnels:
         return None
     tunnels = tuple(
         nft_rules.MarkedTunnel(device_name(config, tunnel), config.marks.value(tunnel.edge_index))
-        for tunnel in base.tunnels
+        for tunnel in tunnel_config.tunnels
     )
-    responder = responder_for(base, responder)
-    probe = {tunnel.probe_ipv4: responder.inside_address(4) for tunnel in base.tunnels}
-    probe |= {tunnel.probe_ipv6: responder.inside_address(6) for tunnel in base.tunnels if tunnel.probe_ipv6}
-    return nft_rules.GatewayRules(tunnels, config.marks.mask, base.mtu, probe).ruleset()
+    responder = responder_for(tunnel_config, responder)
+    probe = {tunnel.probe_ipv4: responder.inside_address(4) for tunnel in tunnel_config.tunnels}
+    probe |= {tunnel.probe_ipv6: responder.inside_address(6) for tunnel in tunnel_config.tunnels if tunnel.probe_ipv6}
+    return nft_rules.GatewayRules(tunnels, config.marks.mask, tunnel_config.mtu, probe).ruleset()
 
 
-def ours(config: NodeAgentConfig, base: AgentBase) -> Ours:
+def mark_usage(config: NodeAgentConfig, tunnel_config: TunnelConfig) -> MarkUsage:
     """Return this gateway's fwmarks, mark mask and tunnel interfaces, for finding other programs' conflicting rules."""
-    return Ours(
-        frozenset(config.marks.value(tunnel.edge_index) for tunnel in base.tunnels),
+    return MarkUsage(
+        frozenset(config.marks.value(tunnel.edge_index) for tunnel in tunnel_config.tunnels),
         config.marks.mask,
-        frozenset(device_name(config, tunnel) for tunnel in base.tunnels),
+        frozenset(device_name(config, tunnel) for tunnel in tunnel_config.tunnels),
     )
 
 
-def bird_config(config: NodeAgentConfig, base: AgentBase) -> GatewayConfig | None:
+def bird_config(config: NodeAgentConfig, tunnel_config: TunnelConfig) -> GatewayConfig | None:
     """Build the gateway's BIRD configuration; None without a tunnel."""
-    if not base.tunnels:
+    if not tunnel_config.tunnels:
         return None
-    first = base.tunnels[0]
+    first = tunnel_config.tunnels[0]
     # Always the tunnel address for edge 0, even if that edge is absent: changing the router id resets all sessions.
     router_id = IPv4Address(int(IPv4Address(first.gateway_ipv4)) - 2 * first.edge_index)
-    probes = {f"{tunnel.probe_ipv4}/32" for tunnel in base.tunnels}
-    probes |= {f"{tunnel.probe_ipv6}/128" for tunnel in base.tunnels if tunnel.probe_ipv6}
+    probes = {f"{tunnel.probe_ipv4}/32" for tunnel in tunnel_config.tunnels}
+    probes |= {f"{tunnel.probe_ipv6}/128" for tunnel in tunnel_config.tunnels if tunnel.probe_ipv6}
     sessions = tuple(
         BgpSession(
             name=tunnel.name,
             interface=device_name(config, tunnel),
             local=ip_address(tunnel.gateway_ipv4),
             neighbor=ip_address(tunnel.edge_ipv4),
-            far_asn=tunnel.edge_asn,
+            peer_asn=tunnel.edge_asn,
         )
-        for tunnel in base.tunnels
+        for tunnel in tunnel_config.tunnels
     )
     return GatewayConfig(
         router_id=router_id,
@@ -284,8 +294,8 @@ def bird_config(config: NodeAgentConfig, base: AgentBase) -> GatewayConfig | Non
         sessions=sessions,
         probe_prefixes=tuple(network(text) for text in sorted(probes)),
         announce_file=config.bird.announce_file,
-        hold_time_s=base.hold_time_s,
-        bfd=Bfd(base.bfd_interval_ms, base.bfd_multiplier),
+        hold_time_s=tunnel_config.hold_time_s,
+        bfd=Bfd(tunnel_config.bfd_interval_ms, tunnel_config.bfd_multiplier),
         local_include=config.bird.local_include,
         fabric=_fabric(config.egress) if config.egress is not None else None,
     )
@@ -299,14 +309,14 @@ def _fabric(egress: Egress) -> Fabric | None:
     return Fabric(egress.interface, local, router, egress.router_asn, network(egress.locator))
 
 
-def announcements(pools: Mapping[str, NodePool], cut_off: bool = False) -> Announcements:
-    """Build the desired BGP announcements. A gateway that is `cut_off` from all edges attracts no egress traffic."""
-    shared = len(pools) > MOST_WITH_OWN_PROTOCOLS
+def announcements(pools: Mapping[str, NodePool], is_isolated: bool = False) -> Announcements:
+    """Build the desired BGP announcements. A gateway that is `is_isolated` from all edges attracts no egress traffic."""
+    shared = len(pools) > MAX_DEDICATED_PROTOCOLS
     return Announcements(
         tuple(
             _announcement(name, pool.prefixes, pool.announce, pool.locator, *ranks, shared and not pool.locator)
             for name, pool in sorted(pools.items())
-            for ranks in ((0, 0) if cut_off else (pool.turn, pool.serves),)
+            for ranks in ((0, 0) if is_isolated else (pool.turn, pool.serves),)
         )
     )
 

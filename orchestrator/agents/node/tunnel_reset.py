@@ -19,13 +19,13 @@ from fsm.ports import Clock
 
 SILENT_S = 1.0
 """A tunnel that received nothing for this long is reported as silent."""
-RESET_S = 2.0
+RESET_AFTER_S = 2.0
 """Silence before the first reset. A session survives a one-second outage, or a one-second queue filling up."""
-AGAIN_S = 0.5
+FAST_RETRY_S = 0.5
 """Interval between the first resets: enough for a handshake over 300 ms of round trip, once the queues have drained."""
-OFTEN_S = 4.5
-"""Silence after which the interval becomes SELDOM_S."""
-SELDOM_S = 2.5
+FAST_PHASE_S = 4.5
+"""Silence after which the interval becomes SLOW_RETRY_S."""
+SLOW_RETRY_S = 2.5
 """Enough for 300 ms plus a one-second queue each way. Also the longest that a rebooted edge waits for a handshake."""
 
 
@@ -57,7 +57,7 @@ class _Addresses:
         return self.resolved[0] if self.resolved else self.used
 
 
-class Reviver:
+class TunnelResetter:
     """Polls each tunnel's receive counter and resets the tunnels that stay silent."""
 
     def __init__(
@@ -70,7 +70,7 @@ class Reviver:
         self._resolver = Resolver(clock)
         self._activity: dict[str, _Activity] = {}
         self._addresses: dict[str, _Addresses] = {}
-        self.revived = 0
+        self.resets = 0
         """Number of resets."""
         self.handshakes: dict[str, float | None] = {}
         """Unix seconds of each device's last handshake, as last read."""
@@ -82,27 +82,27 @@ class Reviver:
         """A message for each endpoint name that does not resolve at present."""
         return self._resolver.problems()
 
-    async def look(self, peers: Mapping[str, Sequence[PeerUpdate]]) -> None:
+    async def poll(self, peers: Mapping[str, Sequence[PeerUpdate]]) -> None:
         """Check each tunnel once and reset those that have stopped receiving, without waiting for DNS.
 
         `peers` maps each WireGuard interface to the updates that recreate its peer.
         """
         self.handshakes = {device: self.handshakes.get(device) for device in peers}
         self._handshake_seen_s = {device: self._handshake_seen_s.get(device, self._clock.now()) for device in peers}
-        self._activity = {device: each for device, each in self._activity.items() if device in peers}
-        self._addresses = {device: each for device, each in self._addresses.items() if device in peers}
+        self._activity = {device: entry for device, entry in self._activity.items() if device in peers}
+        self._addresses = {device: entry for device, entry in self._addresses.items() if device in peers}
         self._resolver.retain({updates[0].endpoint for updates in peers.values()})
         silent: set[str] = set()
         for device, updates in peers.items():
             try:
-                if not await self._poll(device, updates):
+                if not await self._poll_tunnel(device, updates):
                     silent.add(device)
             except DataplaneError:
                 self._activity.pop(device, None)  # reconciliation meets the same error and reports it
                 silent.add(device)
         self.silent = frozenset(silent)
 
-    async def _poll(self, device: str, updates: Sequence[PeerUpdate]) -> bool:
+    async def _poll_tunnel(self, device: str, updates: Sequence[PeerUpdate]) -> bool:
         """Reset a tunnel's peer or update its endpoint if needed, and return whether the tunnel receives traffic."""
         key, endpoint = updates[0].public_key, updates[0].endpoint
         state = (await self._wireguard.read(device)).peers.get(key)
@@ -113,7 +113,7 @@ class Reviver:
         activity = self._observe(device, state, now)
         receiving, due = now - activity.received_s < SILENT_S, now >= activity.reset_at_s
         # Without a session, the edge's own handshake attempts may be all that ends each silence.
-        unanswered = state.last_handshake_s is None and now - self._handshake_seen_s[device] >= OFTEN_S
+        unanswered = state.last_handshake_s is None and now - self._handshake_seen_s[device] >= FAST_PHASE_S
         if endpoint is not None and host_name(endpoint) is not None:
             addresses = self._addresses.setdefault(device, _Addresses())
             previous, addresses.resolved = addresses.resolved, self._resolver.poll(endpoint, urgent=not receiving)
@@ -131,14 +131,14 @@ class Reviver:
             # In two calls: in one, the peer would keep its session.
             await self._wireguard.update(device, [PeerUpdate(key, remove=True)])
             try:
-                if self._change_port and (unanswered or now - activity.received_s >= OFTEN_S):
+                if self._change_port and (unanswered or now - activity.received_s >= FAST_PHASE_S):
                     await self._change_port(device)
             finally:
                 await self._wireguard.update(device, [replace(updates[0], endpoint=endpoint), *updates[1:]])
             activity.rx_bytes = 0
-            activity.reset_at_s = now + (AGAIN_S if now - activity.received_s < OFTEN_S else SELDOM_S)
+            activity.reset_at_s = now + (FAST_RETRY_S if now - activity.received_s < FAST_PHASE_S else SLOW_RETRY_S)
             activity.resets += 1
-            self.revived += not receiving
+            self.resets += not receiving
         return receiving
 
     def _observe(self, device: str, state: PeerState, now: float) -> _Activity:
@@ -147,6 +147,6 @@ class Reviver:
         activity = self._activity.get(device)
         if activity is None or activity.rx_bytes != state.rx_bytes:
             # The first packet after a reset is the handshake response. Data follows a whole round trip later.
-            timeout_s = SELDOM_S if activity is not None and activity.resets else RESET_S
+            timeout_s = SLOW_RETRY_S if activity is not None and activity.resets else RESET_AFTER_S
             activity = self._activity[device] = _Activity(state.rx_bytes, now, now + timeout_s)
         return activity

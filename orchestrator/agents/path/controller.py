@@ -3,19 +3,19 @@
 from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
-from dataplane.host.loop_thread import aside
+from dataplane.host.loop_thread import in_side_thread
 from fsm.records import PathFault
-from orchestrator.agents.controller import Duty
+from orchestrator.agents.controller import Controller
 from orchestrator.agents.path.inspector import Inspector
 from orchestrator.agents.path.layout import MAX_FAULTS, MAX_TEXT, Layout
-from orchestrator.agents.runtime import Shell
+from orchestrator.agents.runtime import AgentRuntime
 
-ROUND_S = 1.5
+INSPECT_INTERVAL_S = 1.5
 
 T = TypeVar("T")
 
 
-class ForwardPath(Duty, Generic[T]):
+class PathController(Controller, Generic[T]):
     """Periodically checks whether this host's firewall and routing let pool traffic through.
 
     `state` returns an immutable snapshot of the agent's state. `layout` derives from it the tunnels, prefixes and ports
@@ -25,9 +25,9 @@ class ForwardPath(Duty, Generic[T]):
     """
 
     def __init__(
-        self, shell: Shell, inspector: Inspector, state: Callable[[], T], layout: Callable[[T], Layout]
+        self, runtime: AgentRuntime, inspector: Inspector, state: Callable[[], T], layout: Callable[[T], Layout]
     ) -> None:
-        self._shell, self._inspector, self._state, self._layout_of = shell, inspector, state, layout
+        self._runtime, self._inspector, self._state, self._layout_of = runtime, inspector, state, layout
         self._layout: tuple[T, Layout] | None = None
         self._faults: tuple[PathFault, ...] = ()
         self._failed = False
@@ -36,19 +36,19 @@ class ForwardPath(Duty, Generic[T]):
         return self._faults
 
     async def run(self) -> None:
-        """Inspect the host's firewall and routing every ROUND_S, and wake the agent when the faults change."""
+        """Inspect the host's firewall and routing every INSPECT_INTERVAL_S, and wake the agent when the faults change."""
         while True:
-            found = await aside(self._round(self._state()))
-            if found != self._faults:
-                self._faults = found
-                self._shell.log("forward path changed", faults=[fault.detail for fault in found])
-                self._shell.wake.set()
-            await self._shell.clock.sleep(ROUND_S)
+            faults = await in_side_thread(self._inspect(self._state()))
+            if faults != self._faults:
+                self._faults = faults
+                self._runtime.log("forward path changed", faults=[fault.detail for fault in faults])
+                self._runtime.wake.set()
+            await self._runtime.clock.sleep(INSPECT_INTERVAL_S)
 
     async def close(self) -> None:
-        await aside(self._inspector.close())
+        await in_side_thread(self._inspector.close())
 
-    async def _round(self, state: T) -> tuple[PathFault, ...]:
+    async def _inspect(self, state: T) -> tuple[PathFault, ...]:
         try:
             if self._layout is None or self._layout[0] != state:
                 self._layout = state, self._layout_of(state)

@@ -21,7 +21,7 @@ def cause(drop: Drop) -> str:
     return f"the firewall ({manager(drop.base)}, {drop.base.hook} hook): {drop}"
 
 
-def dropped(layout: Layout, what: str, drop: Drop, prefixes: Iterable[str], *, certain: bool) -> PathFault:
+def drop_fault(layout: Layout, what: str, drop: Drop, prefixes: Iterable[str], *, certain: bool) -> PathFault:
     """Build the fault for forwarded packets that the firewall drops. `what` names the packets in its message."""
     fix = allow_forwarding(drop, layout.interface_prefix)
     return layout.fault("dropped", f"{what} are dropped by {cause(drop)}", prefixes, fix, certain=certain, subject=what)
@@ -40,14 +40,14 @@ def closed_ports(firewall: Firewall, ports: Iterable[Port], interface_prefix: st
             yield PathFault("closed", detail, certain=False, fix=fix, subject=f"{port.protocol}/{port.number}")
 
 
-def on_edge(firewall: Firewall, layout: Layout, clients: Packets, *, certain: bool) -> Iterator[PathFault]:
+def edge_faults(firewall: Firewall, layout: Layout, clients: Packets, *, certain: bool) -> Iterator[PathFault]:
     """Yield faults for pool prefixes whose client traffic the edge's firewall blocks on every port.
 
     `clients` describes the incoming packets to evaluate. If no pool is blocked on the tunnel to its current gateway,
     yield warnings for other tunnels that would be blocked after a failover.
     """
-    now: dict[tuple[str, Drop], list[str]] = {}
-    later: dict[tuple[str, Drop], list[str]] = {}
+    current: dict[tuple[str, Drop], list[str]] = {}
+    after_failover: dict[tuple[str, Drop], list[str]] = {}
     for private, group in groupby(layout.families[clients.version], lambda prefix: is_private(span(prefix))):
         prefixes = list(group)
         # A private pool may be behind DNAT: then the outer hooks see an address that we don't know.
@@ -56,12 +56,12 @@ def on_edge(firewall: Firewall, layout: Layout, clients: Packets, *, certain: bo
             requests = replace(clients, oif=(tunnel,), dnat=None if private else False)
             for what, drop, blocked in _blocked(firewall, requests, prefixes, hooks, hooks):
                 if owned := [prefix for prefix in blocked if layout.prefixes[prefix] == tunnel]:
-                    now.setdefault((what, drop), []).extend(owned)
+                    current.setdefault((what, drop), []).extend(owned)
                 elif len(blocked) == len(layout.families[clients.version]):  # else it may be of another group
-                    later[f"{what} through {tunnel}", drop] = blocked
-    for (what, drop), blocked in (now or later).items():
-        yield dropped(layout, f"IPv{clients.version} {what}", drop, blocked, certain=certain and bool(now))
-    explained = {prefix for blocked in now.values() for prefix in blocked}
+                    after_failover[f"{what} through {tunnel}", drop] = blocked
+    for (what, drop), blocked in (current or after_failover).items():
+        yield drop_fault(layout, f"IPv{clients.version} {what}", drop, blocked, certain=certain and bool(current))
+    explained = {prefix for blocked in current.values() for prefix in blocked}
     for mapping in layout.mappings:
         if mapping.version == clients.version and explained.isdisjoint(layout.index.holders(mapping.to)):
             yield from _blocked_mapping(firewall, layout, clients, mapping, certain=certain)
@@ -74,7 +74,9 @@ def _blocked_mapping(
     for tunnel in sorted(layout.tunnels, key=lambda tunnel: tunnel not in owners):
         if found := _blocked_port(firewall, replace(clients, oif=(tunnel,)), mapping, "forward"):
             what = f"packets for port {found[0]}/{mapping.protocol} through {tunnel}"
-            yield dropped(layout, what, found[1], [str(ip_network(mapping.to))], certain=certain and tunnel in owners)
+            yield drop_fault(
+                layout, what, found[1], [str(ip_network(mapping.to))], certain=certain and tunnel in owners
+            )
             return
 
 
@@ -103,12 +105,12 @@ def _blocked_forwards(firewall: Firewall, layout: Layout, requests: Packets) -> 
     source = span(RESPONDER.inside_address(requests.version))
     checks = replace(requests, iif=(RESPONDER.host_device,), saddr=source, asymmetric=False)
     for rule in (each for each in layout.forwards if each.version == requests.version):
-        hook = "input" if rule.to in layout.own else "forward"
-        for_all = _blocked_port(firewall, requests, rule, hook)
-        if found := for_all or _blocked_port(firewall, checks, rule, hook):
+        hook = "input" if rule.to in layout.own_addresses else "forward"
+        client_drop = _blocked_port(firewall, requests, rule, hook)
+        if found := client_drop or _blocked_port(firewall, checks, rule, hook):
             drop, pool = found[1], [str(ip_network(rule.address))]
-            what = f"{'packets' if for_all else 'health checks'} for {rule.target}/{rule.protocol}"
-            fault = dropped(layout, what, drop, pool, certain=bool(for_all))
+            what = f"{'packets' if client_drop else 'health checks'} for {rule.target}/{rule.protocol}"
+            fault = drop_fault(layout, what, drop, pool, certain=bool(client_drop))
             if drop.base.hook == "input":
                 tunnels, last = f"{layout.interface_prefix}*", rule.translated(rule.end_port)
                 fault = replace(fault, fix=allow_input(drop, rule.protocol, rule.to_port, tunnels, last=last))
@@ -123,10 +125,10 @@ def _blocked(
     The sorted prefixes are evaluated as one address range, which is halved only if a rule matches just part of it.
     """
     requests = replace(requests, daddr=(*span(prefixes[0])[:2], span(prefixes[-1])[2]))
-    found, divided = _round_trip(firewall, requests, hooks, reply_hooks)
+    found, is_partial = _round_trip(firewall, requests, hooks, reply_hooks)
     if found:
         yield *found, prefixes
-    elif divided and (half := len(prefixes) // 2):
+    elif is_partial and (half := len(prefixes) // 2):
         yield from _blocked(firewall, requests, prefixes[:half], hooks, reply_hooks)
         yield from _blocked(firewall, requests, prefixes[half:], hooks, reply_hooks)
 
@@ -143,19 +145,19 @@ def _round_trip(
     The drop is (traffic direction, dropping rule) if every protocol is blocked in some direction, otherwise None. The
     second value says whether a rule matches only part of the packets' address range.
     """
-    found, divided = None, False
+    found, is_partial = None, False
     for protocol in protocols:
         packets = replace(requests, protocol=protocol)
         request, reply = firewall.evaluate(packets, *hooks), firewall.evaluate(packets.replies(), *reply_hooks)
-        divided = divided or request.divided or reply.divided
+        is_partial = is_partial or request.is_partial or reply.is_partial
         drop = request.blocked or reply.blocked
         if drop is None:
-            return None, divided
+            return None, is_partial
         found = "requests to pools" if request.blocked else "replies to clients", drop
-    return found, divided
+    return found, is_partial
 
 
-def on_gateway(firewall: Firewall, layout: Layout, version: int, *, forwards: bool) -> Iterator[PathFault]:
+def gateway_faults(firewall: Firewall, layout: Layout, version: int, *, forwards: bool) -> Iterator[PathFault]:
     """Yield faults where a gateway's firewall drops client traffic to pools, or the edge's probes.
 
     `forwards` says whether requests were seen being forwarded to a service behind the gateway. Traffic to local
@@ -164,7 +166,7 @@ def on_gateway(firewall: Firewall, layout: Layout, version: int, *, forwards: bo
     prefixes = layout.families[version]
     requests = Packets(version, iif=tuple(layout.tunnels), not_via=layout.interface_prefix, asymmetric=True)
     for what, drop, blocked in _blocked(firewall, requests, prefixes, ("prerouting",), ()):
-        yield dropped(layout, f"IPv{version} {what}", drop, blocked, certain=True)
+        yield drop_fault(layout, f"IPv{version} {what}", drop, blocked, certain=True)
     yield from _blocked_forwards(firewall, layout, requests)
     responder = span(RESPONDER.inside_address(version))
     probes = replace(requests, oif=(RESPONDER.host_device,), daddr=responder, dnat=True)
@@ -173,6 +175,6 @@ def on_gateway(firewall: Firewall, layout: Layout, version: int, *, forwards: bo
     found, _ = _round_trip(firewall, requests)
     closed = all(firewall.evaluate(replace(requests, protocol=each), "input").blocked for each in ("tcp", "udp"))
     if found and (forwards or closed):
-        yield dropped(layout, f"IPv{version} {found[0]}", found[1], prefixes, certain=True)
+        yield drop_fault(layout, f"IPv{version} {found[0]}", found[1], prefixes, certain=True)
     elif probe := ping or syn:
-        yield dropped(layout, f"the edge's IPv{version} probes", probe[1], prefixes, certain=False)
+        yield drop_fault(layout, f"the edge's IPv{version} probes", probe[1], prefixes, certain=False)

@@ -11,7 +11,7 @@ from dataplane.nft.advice import allow_forwarding
 from dataplane.nft.firewall import Firewall, Outcome, Packets
 from dataplane.rtnetlink.lookup import RouteLookup
 from fsm.availability import blocks
-from fsm.listing import few
+from fsm.listing import name_list
 from fsm.overlap import span
 from fsm.ports import Clock
 from fsm.records import PathFault
@@ -25,7 +25,7 @@ LISTING_S_PER_BYTE = 10e-6
 
 
 @dataclass
-class _Family:
+class _FamilyState:
     traffic: Traffic
     routing: EdgeRoutes
     inputs: object = None
@@ -43,11 +43,11 @@ class Inspector:
     def __init__(self, clock: Clock, *, edge: bool, namespace: str | None = None) -> None:
         self._clock, self._edge = clock, edge
         self._nft, self._lookup = handshakes.Handshakes(namespace), RouteLookup(namespace)
-        self._sysctls, self._families = Sysctls(namespace), dict[int, _Family]()
+        self._sysctls, self._families = Sysctls(namespace), dict[int, _FamilyState]()
         self._table, self._listing, self._generation, self._list_at_s = "", "", b"", 0.0
         self._firewall = Firewall()
         self._closed: tuple[object, tuple[PathFault, ...]] = None, ()
-        self._before: set[tuple[str, str]] = set()
+        self._previous_faults: set[tuple[str, str]] = set()
 
     async def inspect(self, layout: Layout) -> tuple[PathFault, ...]:
         """Run one round of firewall, routing and packet loss checks, and return the faults. Raises DataplaneError.
@@ -56,26 +56,26 @@ class Inspector:
         """
         await self._refresh(layout)
         self._families = {
-            version: self._families.get(version) or _Family(Traffic(version), EdgeRoutes(self._sysctls))
+            version: self._families.get(version) or _FamilyState(Traffic(version), EdgeRoutes(self._sysctls))
             for version in layout.families
         }
         if not layout.tunnels:
             return ()
         if self._closed[0] != (inputs := (self._firewall, layout.ports)):
-            self._closed = inputs, await _computed(filters.closed_ports(*inputs, layout.interface_prefix))
-        found, lost = list(self._closed[1]), list[PathFault]()
+            self._closed = inputs, await _collect_in_thread(filters.closed_ports(*inputs, layout.interface_prefix))
+        faults, lost = list(self._closed[1]), list[PathFault]()
         links, counters = self._lookup.read_links(), self._nft.counters()
         for version in layout.families:
-            family, here = self._families[version], Routes(self._lookup, layout, links, version)
-            family.traffic.note(counters)
-            static = [*await self._routing(family, here), *await self._filtering(family, layout, links, version)]
-            found += static
+            family, host_routes = self._families[version], Routes(self._lookup, layout, links, version)
+            family.traffic.record(counters)
+            static = [*await self._routing(family, host_routes), *await self._filtering(family, layout, links, version)]
+            faults += static
             if any(fault.kind in ("dropped", "misrouted", "uplink") for fault in static):
-                family.traffic.requests.note(0, 1)  # the loss is explained, and must not outlast its cause
-                family.traffic.replies.note(0, 1)
-            lost += await self._losses(family.traffic, here)
-        before, self._before = self._before, {_identity(fault) for fault in found}
-        return tuple(dict.fromkeys([*(fault for fault in found if _identity(fault) in before), *lost]))
+                family.traffic.requests.record(0, 1)  # the loss is explained, and must not outlast its cause
+                family.traffic.replies.record(0, 1)
+            lost += await self._losses(family.traffic, host_routes)
+        before, self._previous_faults = self._previous_faults, {_identity(fault) for fault in faults}
+        return tuple(dict.fromkeys([*(fault for fault in faults if _identity(fault) in before), *lost]))
 
     async def close(self) -> None:
         self._nft.close()
@@ -100,36 +100,40 @@ class Inspector:
             if listing != self._listing:
                 self._listing, self._firewall = listing, await asyncio.to_thread(Firewall, listing)
 
-    async def _routing(self, family: _Family, here: Routes) -> list[PathFault]:
+    async def _routing(self, family: _FamilyState, host_routes: Routes) -> list[PathFault]:
         if not self._edge:
-            return list(routes.on_gateway(here))
+            return list(routes.gateway_faults(host_routes))
         routing, traffic = family.routing, family.traffic
         replying = bool(traffic.recent["replies_out"]) and not routing.uplinks  # else they may predate the route's loss
-        found = list(routing.check(here, replying=replying, reached=traffic.reached))
+        faults = list(routing.check(host_routes, replying=replying, reached=traffic.reached))
         detour = routing.detour
         if detour is None:
             family.detours = {}
         elif family.detours.get(detour, True) and traffic.recent["requests_in"]:
             family.detours = {detour: set(await self._nft.devices()).isdisjoint(routing.uplinks)}
-        return found + [fault for fault, confirmed in family.detours.items() if confirmed and fault == detour]
+        return faults + [fault for fault, confirmed in family.detours.items() if confirmed and fault == detour]
 
     async def _filtering(
-        self, family: _Family, layout: Layout, links: Mapping[int, Link], version: int
+        self, family: _FamilyState, layout: Layout, links: Mapping[int, Link], version: int
     ) -> list[PathFault]:
         firewall, uplinks, traffic = self._firewall, family.routing.uplinks, family.traffic
-        outside = tuple(sorted({*uplinks, *_outside(layout, links)})) if uplinks else ()
-        inputs = firewall, layout, uplinks, outside, traffic.reached
+        external = tuple(sorted({*uplinks, *_external_interfaces(layout, links)})) if uplinks else ()
+        inputs = firewall, layout, uplinks, external, traffic.reached
         if inputs == family.inputs:
             if traffic.recent["replies_out"] and traffic.recent["requests_out"]:
                 mapped = [mapping.to for mapping in layout.mappings]  # traffic on one port proves nothing about another
                 family.refuted = {x for x in family.likely if not blocks(replace(x, certain=True), mapped)}
         elif self._edge:
-            anybody = Packets(version, iif=outside, not_via=layout.interface_prefix)
-            usual = replace(anybody, iif=uplinks, public=True)
-            family.proven = await _computed(filters.on_edge(firewall, layout, anybody, certain=True))
-            family.likely = await _computed(filters.on_edge(firewall, layout, usual, certain=False))
+            any_client = Packets(version, iif=external, not_via=layout.interface_prefix)
+            typical_client = replace(any_client, iif=uplinks, public=True)
+            family.proven = await _collect_in_thread(filters.edge_faults(firewall, layout, any_client, certain=True))
+            family.likely = await _collect_in_thread(
+                filters.edge_faults(firewall, layout, typical_client, certain=False)
+            )
         else:
-            family.proven = await _computed(filters.on_gateway(firewall, layout, version, forwards=traffic.reached))
+            family.proven = await _collect_in_thread(
+                filters.gateway_faults(firewall, layout, version, forwards=traffic.reached)
+            )
         family.inputs = inputs
         return list(family.proven) or [fault for fault in family.likely if fault not in family.refuted]
 
@@ -138,40 +142,40 @@ class Inspector:
 
         These faults are never marked as certain, because any remote sender can influence the counters.
         """
-        if not (traffic.requests.total or traffic.replies.total):
+        if not (traffic.requests.is_total or traffic.replies.is_total):
             return []
         layout, version = here.layout, here.version
         requests, tunnels = Packets(version, not_via=layout.interface_prefix), tuple(layout.tunnels)
         requests = replace(requests, oif=tunnels) if self._edge else replace(requests, iif=tunnels)
-        if traffic.replies.total:
+        if traffic.replies.is_total:
             if not self._edge and (devices := await self._nft.devices()):
-                detail = f"replies to clients leave by {few(devices)} instead of a tunnel"
+                detail = f"replies to clients leave by {name_list(devices)} instead of a tunnel"
                 fix = f"find the rule that takes them or changes their mark: {here.ip} rule; nft list ruleset"
                 return [here.fault("misrouted", detail, fix, certain=False)]
             hooks = ("prerouting", "forward") if self._edge else ("prerouting", "output", "forward")
-            return [self._lost(here, "replies to clients", self._firewall.evaluate(requests.replies(), *hooks))]
+            return [self._loss_fault(here, "replies to clients", self._firewall.evaluate(requests.replies(), *hooks))]
         for address, port in await self._nft.services(version):
             outcome = self._firewall.evaluate(replace(requests, daddr=span(address), dport=port), "forward")
             # Where no rule drops a valid request, the lost ones were invalid.
-            if outcome.blocked or (not outcome.per_client and (outcome.drops or self._nft.legacy(version))):
-                return [self._lost(here, f"requests to {address} port {port}", outcome)]
+            if outcome.blocked or (not outcome.per_client and (outcome.drops or self._nft.has_legacy_filter(version))):
+                return [self._loss_fault(here, f"requests to {address} port {port}", outcome)]
         return []
 
-    def _lost(self, here: Routes, what: str, outcome: Outcome) -> PathFault:
-        prefix = here.layout.interface_prefix
+    def _loss_fault(self, host_routes: Routes, what: str, outcome: Outcome) -> PathFault:
+        prefix = host_routes.layout.interface_prefix
         if outcome.drops:
             suspect, fix = filters.cause(outcome.drops[-1]), allow_forwarding(outcome.drops[-1], prefix)
-        elif self._nft.legacy(here.version):
-            program = "iptables-legacy" if here.version == 4 else "ip6tables-legacy"
+        elif self._nft.has_legacy_filter(host_routes.version):
+            program = "iptables-legacy" if host_routes.version == 4 else "ip6tables-legacy"
             suspect = f"the firewall: chain FORWARD of {program}"
-            fix = "; ".join(f"{program} -I FORWARD -{way} {prefix}+ -j ACCEPT" for way in "io")
+            fix = "; ".join(f"{program} -I FORWARD -{direction} {prefix}+ -j ACCEPT" for direction in "io")
         else:
-            suspect, fix = "routing or rp_filter", f"{here.ip} route get CLIENT must find a route"
+            suspect, fix = "routing or rp_filter", f"{host_routes.ip} route get CLIENT must find a route"
         detail = f"{what} enter this host and do not leave it, probably because of {suspect}"
-        return here.fault("lost", detail, fix, certain=False)
+        return host_routes.fault("lost", detail, fix, certain=False)
 
 
-async def _computed(faults: Iterator[PathFault]) -> tuple[PathFault, ...]:
+async def _collect_in_thread(faults: Iterator[PathFault]) -> tuple[PathFault, ...]:
     """Collect the lazily computed `faults` in a thread, so that a large ruleset does not block the event loop."""
     return await asyncio.to_thread(lambda: tuple(faults))
 
@@ -181,7 +185,7 @@ def _identity(fault: PathFault) -> tuple[str, str]:
     return fault.kind, fault.subject or fault.detail
 
 
-def _outside(layout: Layout, links: Mapping[int, Link]) -> Iterator[str]:
+def _external_interfaces(layout: Layout, links: Mapping[int, Link]) -> Iterator[str]:
     """Yield the names of the interfaces on which client traffic may arrive.
 
     Loopback and bgplb's tunnels are excluded, as are bridges and WireGuard VPNs, which serve containers and staff.

@@ -7,7 +7,7 @@ from functools import cached_property
 from dataplane.conntrack.control import GROUP as SYNC_GROUP
 from dataplane.conntrack.control import PORT as SYNC_PORT
 from dataplane.probe.responder import ProbeNamespace
-from fsm.conntrack_sync import peers_of
+from fsm.conntrack_sync import sync_peers
 from fsm.overlap import PrefixIndex, span
 from fsm.records import PathFault
 from fsm.records.forwarding import Forward, PortMapping
@@ -19,7 +19,7 @@ from orchestrator.config.node_agent import NodeAgentConfig
 
 BFD_PORT = 3784
 MAX_FAULTS, MAX_PREFIXES, MAX_TEXT = 16, 64, 400
-EVERYTHING = {4: "0.0.0.0/0", 6: "::/0"}
+DEFAULT_PREFIX = {4: "0.0.0.0/0", 6: "::/0"}
 RESPONDER = ProbeNamespace().with_ipv6()
 
 
@@ -48,16 +48,16 @@ class Layout:
     mask: int = 0
     mappings: tuple[PortMapping, ...] = ()
     forwards: tuple[Forward, ...] = ()
-    own: frozenset[str] = frozenset()
+    own_addresses: frozenset[str] = frozenset()
     """A gateway's addresses. A forward to one of them passes the input hook instead of the forward hook."""
 
     @cached_property
     def families(self) -> dict[int, list[str]]:
         """The pool prefixes, grouped by IP version and sorted by address."""
-        found: dict[int, list[str]] = {}
+        by_version: dict[int, list[str]] = {}
         for prefix in sorted(self.prefixes, key=span):
-            found.setdefault(span(prefix)[0], []).append(prefix)
-        return found
+            by_version.setdefault(span(prefix)[0], []).append(prefix)
+        return by_version
 
     @cached_property
     def index(self) -> PrefixIndex[str]:
@@ -74,13 +74,13 @@ class Layout:
         affected = set(prefixes)
         for version, family in self.families.items():
             if affected.issuperset(family):
-                affected = affected.difference(family) | {EVERYTHING[version]}
+                affected = affected.difference(family) | {DEFAULT_PREFIX[version]}
         named = tuple(sorted(affected, key=span)[:MAX_PREFIXES])
         fix = fix if len(fix) <= MAX_TEXT else ""
         return PathFault(kind, detail[:MAX_TEXT], named, certain, fix, subject=subject[:MAX_TEXT])
 
 
-def of_edge(config: EdgeAgentConfig, state: edge_state.EdgeState) -> Layout:
+def edge_layout(config: EdgeAgentConfig, state: edge_state.EdgeState) -> Layout:
     """Return the tunnels, pool prefixes and listening ports that the forwarding checks examine on an edge."""
     devices = {tunnel.name: edge_state.device_name(config, tunnel) for tunnel in state.base.tunnels}
     pools = [pool for pool in edge_state.commands(state).values() if not pool.deleted]
@@ -97,7 +97,7 @@ def of_edge(config: EdgeAgentConfig, state: edge_state.EdgeState) -> Layout:
     return Layout(config.wireguard.interface_prefix, tunnels, prefixes, tuple(ports), mappings=mappings)
 
 
-def of_gateway(
+def gateway_layout(
     config: NodeAgentConfig,
     state: node_state.NodeState,
     lan: str | None,
@@ -116,10 +116,16 @@ def of_gateway(
     if lan:
         address = lan_address or config.lan.address
         ports.append(Port("conntrack sync", "tcp", SYNC_PORT, lan, address, 6 if ":" in address else 4))
-        if not all(peer.certificate for peer in peers_of(state.base)):
+        if not all(peer.certificate for peer in sync_peers(state.base)):
             ports.append(Port("legacy conntrack sync", "udp", SYNC_PORT, lan, SYNC_GROUP))
     marks = {device: config.marks.value(tunnel.edge_index) for device, tunnel in tunnels.items()}
     prefixes = dict.fromkeys(node_state.prefixes(state.pools), "")
     return Layout(
-        config.wireguard.interface_prefix, marks, prefixes, tuple(ports), config.marks.mask, forwards=forwards, own=own
+        config.wireguard.interface_prefix,
+        marks,
+        prefixes,
+        tuple(ports),
+        config.marks.mask,
+        forwards=forwards,
+        own_addresses=own,
     )

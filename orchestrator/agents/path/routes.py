@@ -6,11 +6,11 @@ from ipaddress import IPv4Address, IPv6Address, ip_network
 from dataplane.host.sysctl import Sysctls
 from dataplane.model import TABLE_MAIN, Link, Rule
 from dataplane.rtnetlink.lookup import Hop, RouteLookup
-from fsm.listing import few
-from fsm.overlap import meet, span
+from fsm.listing import name_list
+from fsm.overlap import intersects, span
 from fsm.records import PathFault
 from orchestrator.agents.node.state import MARK_RULE
-from orchestrator.agents.path.layout import EVERYTHING, MAX_PREFIXES, RESPONDER, Layout
+from orchestrator.agents.path.layout import DEFAULT_PREFIX, MAX_PREFIXES, RESPONDER, Layout
 
 CLIENTS = {
     4: ("198.51.100.77", *(str(IPv4Address(block << 24 | 0x10101)) for block in (12, 73, 126))),
@@ -18,7 +18,7 @@ CLIENTS = {
 }
 """Stand-ins for clients in lookups; nothing is sent to them. A full BGP table has no route to a documentation range,
 so the others lie in large allocations."""
-PER_ROUND = 32
+PREFIXES_PER_ROUND = 32
 """Prefixes of a family whose route is looked up in one round; the rest follow in the next rounds."""
 
 
@@ -47,15 +47,15 @@ class Routes:
         if hop is None:
             return "are discarded by a route, an ip rule or rp_filter"
         rules = [str(rule.priority) for rule in self.rules() if rule.table == hop.table]
-        return f"leave by {self.device(hop)} (table {hop.table}, ip rule {few(rules)})"
+        return f"leave by {self.device(hop)} (table {hop.table}, ip rule {name_list(rules)})"
 
     def fault(self, kind: str, detail: str, fix: str, *, certain: bool, subject: str = "") -> PathFault:
         """Build a `PathFault` that affects all pool prefixes of this IP version."""
         detail, subject = f"IPv{self.version} {detail}", f"IPv{self.version} {subject or detail}"
-        return self.layout.fault(kind, detail, [EVERYTHING[self.version]], fix, certain=certain, subject=subject)
+        return self.layout.fault(kind, detail, [DEFAULT_PREFIX[self.version]], fix, certain=certain, subject=subject)
 
 
-def on_gateway(routes: Routes) -> Iterator[PathFault]:
+def gateway_faults(routes: Routes) -> Iterator[PathFault]:
     """Yield a fault for each of a gateway's tunnels if replies with that tunnel's fwmark are not routed into it."""
     layout, inside = routes.layout, routes.indexes.get(RESPONDER.host_device)
     source = RESPONDER.inside_address(routes.version)
@@ -63,23 +63,25 @@ def on_gateway(routes: Routes) -> Iterator[PathFault]:
         if inside is None or tunnel not in routes.indexes:
             continue  # a precondition reports that
         hops = [routes.lookup.route(source, client, inside, mark) for client in CLIENTS[routes.version]]
-        wrong = [hop for hop in hops if hop is None or not (hop.local or routes.device(hop) == tunnel)]
-        if not wrong:
+        misrouted = [hop for hop in hops if hop is None or not (hop.local or routes.device(hop) == tunnel)]
+        if not misrouted:
             continue
         configured = {
             a.device for a in routes.lookup.read_addresses(routes.links) if (":" in a.cidr) == (":" in source)
         }
         if tunnel not in configured:
             continue  # the family is disabled: a precondition names that cause
-        before = [rule.priority for rule in routes.rules() if wrong[0] and rule.priority <= MARK_RULE]
+        earlier = [rule.priority for rule in routes.rules() if misrouted[0] and rule.priority <= MARK_RULE]
         fix = f"{routes.ip} route get {CLIENTS[routes.version][0]} mark {mark:#x} must name {tunnel}"
-        if wrong[0] is None and routes.version == 4:
+        if misrouted[0] is None and routes.version == 4:
             # With src_valid_mark, a strict filter expects them from the tunnel.
             fix = f"sysctl net.ipv4.conf.{RESPONDER.host_device}.rp_filter=2  # and {fix}"
-        if before:  # a goto reads no table of ours, and is harmless once bgplb is gone
-            fix = f"{routes.ip} rule add priority {before[0] - 1} fwmark {mark:#x}/{layout.mask:#x} goto {MARK_RULE}"
-        detail = f"replies to clients {routes.describe(wrong[0])} instead of entering {tunnel}"
-        yield routes.fault("misrouted", detail, fix, certain=len(wrong) == len(hops) and bool(before), subject=tunnel)
+        if earlier:  # a goto reads no table of ours, and is harmless once bgplb is gone
+            fix = f"{routes.ip} rule add priority {earlier[0] - 1} fwmark {mark:#x}/{layout.mask:#x} goto {MARK_RULE}"
+        detail = f"replies to clients {routes.describe(misrouted[0])} instead of entering {tunnel}"
+        yield routes.fault(
+            "misrouted", detail, fix, certain=len(misrouted) == len(hops) and bool(earlier), subject=tunnel
+        )
 
 
 class EdgeRoutes:
@@ -92,8 +94,8 @@ class EdgeRoutes:
         self.detour: PathFault | None = None
         """The fault to report if requests do not arrive on `uplinks`: a policy rule leads replies into a VPN."""
         self._had_route: bool | None = None
-        self._next = 0
-        self._wrong: dict[str, Hop | None] = {}
+        self._cursor = 0
+        self._misrouted: dict[str, Hop | None] = {}
 
     def check(self, routes: Routes, *, replying: bool, reached: bool) -> Iterator[PathFault]:
         """Yield the faults in the edge's uplink and in its routing of client requests and replies.
@@ -132,7 +134,7 @@ class EdgeRoutes:
         yield from self._steering(routes, client, hop.index)
         for subnet in (str(ip_network(a.cidr, strict=False)) for a in addresses if a.device == routes.device(hop)):
             # A router outside the subnet may route all of it to this host.
-            if not reached or not hop.via or meet(span(hop.via), span(subnet)):
+            if not reached or not hop.via or intersects(span(hop.via), span(subnet)):
                 yield from self._on_link(routes, hop, subnet, own)
 
     def _steering(self, routes: Routes, client: str, uplink: int) -> Iterator[PathFault]:
@@ -141,24 +143,28 @@ class EdgeRoutes:
         Any tunnel is accepted, since the pool may be moving between gateways.
         """
         layout, family = routes.layout, routes.layout.families[routes.version]
-        start = self._next if self._next < len(family) else 0
-        self._next = start + PER_ROUND
-        due = [p for p in (*list(self._wrong)[:MAX_PREFIXES], *family[start : self._next]) if layout.prefixes.get(p)]
+        start = self._cursor if self._cursor < len(family) else 0
+        self._cursor = start + PREFIXES_PER_ROUND
+        due = [
+            p for p in (*list(self._misrouted)[:MAX_PREFIXES], *family[start : self._cursor]) if layout.prefixes.get(p)
+        ]
         hops = {prefix: routes.lookup.route(client, _sample(prefix), uplink) for prefix in due}
-        self._wrong = {p: h for p, h in hops.items() if not (h and (h.local or routes.device(h) in layout.tunnels))}
-        for prefix, hop in list(self._wrong.items())[:1]:
+        self._misrouted = {p: h for p, h in hops.items() if not (h and (h.local or routes.device(h) in layout.tunnels))}
+        for prefix, hop in list(self._misrouted.items())[:1]:
             detail = f"requests to {prefix} {routes.describe(hop)} instead of entering a tunnel"
             before = [rule.priority for rule in routes.rules() if hop and rule.table == hop.table != TABLE_MAIN]
             fix = f"remove the conflicting route or rule: {routes.ip} route show table all match {_sample(prefix)}"
             if before:
                 fix = f"{routes.ip} rule add priority {before[0] - 1} to {prefix} lookup main"
-            yield layout.fault("misrouted", detail, self._wrong, fix, certain=bool(before), subject=prefix)
+            yield layout.fault("misrouted", detail, self._misrouted, fix, certain=bool(before), subject=prefix)
 
     def _on_link(self, routes: Routes, hop: Hop, subnet: str, own: Mapping[str, str]) -> Iterator[PathFault]:
         """Yield a fault for pool prefixes in the uplink's subnet for which this host does no proxy ARP or NDP."""
         layout, device, ipv4 = routes.layout, routes.device(hop), routes.version == 4
         inside = {
-            p for p in layout.index.holders(subnet) if _sample(p) not in own and meet(span(_sample(p)), span(subnet))
+            p
+            for p in layout.index.holders(subnet)
+            if _sample(p) not in own and intersects(span(_sample(p)), span(subnet))
         }
         inside -= {str(ip_network(mapping.to)) for mapping in layout.mappings}  # reached by DNAT, not by neighbours
         if not inside or _is_point_to_point(routes, hop):
@@ -171,14 +177,14 @@ class EdgeRoutes:
         if ipv4 or enabled:
             inside -= {prefix for each in routes.lookup.proxies(hop.index) for prefix in layout.index.holders(each)}
         if inside:
-            detail = f"{few(inside)} is in the subnet of {device}, with no proxy {'ARP' if ipv4 else 'NDP'} entry"
+            detail = f"{name_list(inside)} is in the subnet of {device}, with no proxy {'ARP' if ipv4 else 'NDP'} entry"
             fix = f"{routes.ip} neigh add proxy {_sample(min(inside))} dev {device}"
             fix += "  # for each address in use, or set proxyNeighbors in the pool"
             yield layout.fault("on-link", detail, inside, fix if ipv4 else f"sysctl {names[0]}=1; {fix}", certain=False)
 
 
-def _own_addresses(layout: Layout, own: Mapping[str, str]) -> Iterator[PathFault]:
-    for address, device in own.items():
+def _own_addresses(layout: Layout, own_addresses: Mapping[str, str]) -> Iterator[PathFault]:
+    for address, device in own_addresses.items():
         for prefix in layout.index.holders(address):
             detail = (
                 f"pool prefix {prefix} contains the edge's own address {address} ({device}), which is not forwarded"
@@ -190,7 +196,7 @@ def _own_addresses(layout: Layout, own: Mapping[str, str]) -> Iterator[PathFault
 def _uplink_error(routes: Routes, hop: Hop) -> str:
     if not routes.lookup.has_carrier(hop.index):
         return f"{routes.device(hop)} has no carrier"
-    if hop.via and not routes.lookup.answers(hop):
+    if hop.via and not routes.lookup.is_reachable(hop):
         return f"{routes.device(hop)}: the router {hop.via} does not answer {'ARP' if routes.version == 4 else 'NDP'}"
     return ""
 
@@ -198,7 +204,7 @@ def _uplink_error(routes: Routes, hop: Hop) -> str:
 def _detour(routes: Routes, hop: Hop, prefix: str) -> PathFault | None:
     """Return a fault if replies are diverted by a catch-all ip rule: one that selects neither source nor interface."""
     rules = [rule for rule in routes.rules() if rule.table == hop.table] if hop.table != TABLE_MAIN else []
-    if not rules or any(rule.source or rule.came_in for rule in rules):
+    if not rules or any(rule.source or rule.iif for rule in rules):
         return None
     fix = f"{routes.ip} rule add priority {rules[0].priority - 1} from {prefix} lookup main  # for each prefix"
     detail = f"replies to clients {routes.describe(hop)}, where no requests arrive"

@@ -17,7 +17,7 @@ class Loss:
     rounds: int = 0
     quiet: int = 0
 
-    def note(self, entered: int, left: int) -> None:
+    def record(self, entered: int, left: int) -> None:
         """Record how many TCP handshake packets entered and left the host since the previous inspection."""
         self.quiet = 0 if entered else self.quiet + 1
         if left or self.quiet >= QUIET_ROUNDS:
@@ -26,7 +26,7 @@ class Loss:
             self.packets, self.rounds = self.packets + entered, self.rounds + 1
 
     @property
-    def total(self) -> bool:
+    def is_total(self) -> bool:
         """Whether the host loses all handshake packets: at least 3 entered over 2 or more inspections, none left.
 
         One client's retransmissions are enough to show that; a single burst is not.
@@ -46,11 +46,11 @@ class Traffic:
         self.reached = False
         """Whether a request has ever entered the forward hook."""
 
-    def note(self, counters: Mapping[str, int]) -> None:
+    def record(self, counters: Mapping[str, int]) -> None:
         """Update the request and reply loss counts from the current values of the nftables handshake counters."""
         now = {name: counters.get(f"{name}{self._version}", 0) for name in COUNTERS}
         new = self.recent = {name: max(now[name] - self._before[name], 0) for name in COUNTERS}
         self._before, self.reached = now, self.reached or bool(new["requests_in"])
         scan = new["known_in"] * 2 < new["requests_in"]  # clients ask for services, a scanner mostly for other ports
-        self.requests.note(0 if scan else new["known_in"], new["requests_out"])
-        self.replies.note(new["replies_in"], new["replies_out"])
+        self.requests.record(0 if scan else new["known_in"], new["requests_out"])
+        self.replies.record(new["replies_in"], new["replies_out"])

@@ -14,7 +14,7 @@ from dataplane.nft.counters import (
     OUT_PASSED,
     OUT_SEEN,
     PREFIXES_PER_CHANGE,
-    Damaged,
+    CountersDamaged,
     Group,
     PrefixCounters,
     decode,
@@ -24,17 +24,17 @@ from fsm.ports import Clock
 
 T = TypeVar("T")
 
-SLICE = 200
+BATCH_SIZE = 200
 """Items between two pauses: about half a millisecond of work."""
 PAUSE_S = 0.002
 
 
-async def slices(items: Iterable[T], clock: Clock, size: int = SLICE) -> AsyncIterator[list[T]]:
+async def paced_batches(items: Iterable[T], clock: Clock, size: int = BATCH_SIZE) -> AsyncIterator[list[T]]:
     """Yield `items` in lists of `size`, pausing after each full one. `items` must not change meanwhile."""
     remaining = iter(items)
-    while some := list(islice(remaining, size)):
-        yield some
-        if len(some) == size:
+    while batch := list(islice(remaining, size)):
+        yield batch
+        if len(batch) == size:
             await clock.sleep(PAUSE_S)
 
 
@@ -82,56 +82,56 @@ class Meter:
         return sum(map(len, self._groups.values()))
 
     def reinstall(self) -> None:
-        """Make the next `follow` replace the kernel's table. The totals continue."""
+        """Make the next `set_pools` replace the kernel's table. The totals continue."""
         self._installed = False
 
-    async def follow(self, pools: Iterable[tuple[str, Sequence[str]]]) -> None:
+    async def set_pools(self, pools: Iterable[tuple[str, Sequence[str]]]) -> None:
         """Count exactly these (pool, prefixes). The counters of prefixes that stay are not touched."""
-        wanted: dict[str, Sequence[str]] = {}
+        desired: dict[str, Sequence[str]] = {}
         changed: list[str] = []
-        async for some in slices(pools, self._clock):
-            wanted.update(some)
-            changed += [pool for pool, prefixes in some if self._prefixes.get(pool) != prefixes]
-        async for names in slices(self._prefixes, self._clock):
-            changed += [pool for pool in names if pool not in wanted]
+        async for batch in paced_batches(pools, self._clock):
+            desired.update(batch)
+            changed += [pool for pool, prefixes in batch if self._prefixes.get(pool) != prefixes]
+        async for names in paced_batches(self._prefixes, self._clock):
+            changed += [pool for pool in names if pool not in desired]
         if self._installed and not changed:
             return
         if not self._installed:
             await self._counters.remove()
             self._groups = {}
         self._installed = False  # until all changes have succeeded
-        await self._update(wanted, changed)
+        await self._update(desired, changed)
         self._installed = True
 
-    async def _update(self, wanted: dict[str, Sequence[str]], changed: Iterable[str]) -> None:
-        async for names in slices(changed, self._clock, SLICE // 4):
+    async def _update(self, desired: dict[str, Sequence[str]], changed: Iterable[str]) -> None:
+        async for names in paced_batches(changed, self._clock, BATCH_SIZE // 4):
             for pool in names:
-                versions, old = {6 if ":" in each else 4 for each in wanted.get(pool, ())}, self.pools.pop(pool, {})
+                versions, old = {6 if ":" in cidr else 4 for cidr in desired.get(pool, ())}, self.pools.pop(pool, {})
                 if versions:
                     self.pools[pool] = {version: old.get(version) or (Totals(), Totals()) for version in versions}
-        self._prefixes = wanted
+        self._prefixes = desired
         groups: dict[Group, dict[bytes, _Prefix]] = {}
-        listed = ((pool, prefix) for pool, prefixes in wanted.items() for prefix in prefixes)
-        async for some in slices(listed, self._clock, SLICE // 2):
-            for pool, prefix in some:
+        listed = ((pool, prefix) for pool, prefixes in desired.items() for prefix in prefixes)
+        async for batch in paced_batches(listed, self._clock, BATCH_SIZE // 2):
+            for pool, prefix in batch:
                 group, key = element_of(prefix)
                 totals = self.pools[pool][group.version]
                 counted = self._groups.get(group, {}).get(key) or _Prefix(key, totals)
                 counted.totals = totals
                 groups.setdefault(group, {})[key] = counted
         await self._counters.set_groups(groups)
-        for group, now in groups.items():
+        for group, current in groups.items():
             before = self._groups.get(group, {})
-            await self._change("delete", group, before, now)
-            await self._change("add", group, now, before)
+            await self._change("delete", group, before, current)
+            await self._change("add", group, current, before)
         self._groups = groups
 
-    async def _change(self, verb: str, group: Group, keys: Iterable[bytes], but: dict[bytes, _Prefix]) -> None:
+    async def _change(self, verb: str, group: Group, keys: Iterable[bytes], exclude: dict[bytes, _Prefix]) -> None:
         due: list[bytes] = []
-        async for some in slices(keys, self._clock, 10 * SLICE):
-            due += [key for key in some if key not in but]
-        async for some in slices(due, self._clock, PREFIXES_PER_CHANGE):
-            await self._counters.change(verb, group, some)
+        async for batch in paced_batches(keys, self._clock, 10 * BATCH_SIZE):
+            due += [key for key in batch if key not in exclude]
+        async for batch in paced_batches(due, self._clock, PREFIXES_PER_CHANGE):
+            await self._counters.change(verb, group, batch)
 
     async def read(self) -> None:
         """Add the kernel counters' increases to the totals. Raises Damaged if counters are missing."""
@@ -140,24 +140,26 @@ class Meter:
             for direction, (before, after) in enumerate(((IN_SEEN, IN_PASSED), (OUT_SEEN, OUT_PASSED))):
                 sizes, passed = await self._decoded(dump[after], group)
                 seen = (await self._decoded(dump[before], group))[1] if before in dump else passed
-                async for some in slices(prefixes.values(), self._clock):
-                    for each in some:
-                        counts = sizes.pop(each.key, None), passed.get(each.key), seen.get(each.key)
-                        _add(each.totals[direction], each.last[direction], *counts)
+                async for batch in paced_batches(prefixes.values(), self._clock):
+                    for prefix in batch:
+                        counts = sizes.pop(prefix.key, None), passed.get(prefix.key), seen.get(prefix.key)
+                        _add(prefix.totals[direction], prefix.last[direction], *counts)
 
     async def _decoded(self, messages: Sequence[bytes], group: Group) -> tuple[dict[bytes, int], dict[bytes, int]]:
         """Return the bytes and the packets of a set's elements, by key."""
         sizes: dict[bytes, int] = {}
         packets: dict[bytes, int] = {}
-        async for some in slices((each for one in messages for each in decode(one, group)), self._clock, 4 * SLICE):
-            for key, size, count in some:
+        async for batch in paced_batches(
+            (each for one in messages for each in decode(one, group)), self._clock, 4 * BATCH_SIZE
+        ):
+            for key, size, count in batch:
                 sizes[key], packets[key] = size, count
         return sizes, packets
 
 
 def _add(totals: Totals, last: Totals, size: int | None, passed: int | None, seen: int | None) -> None:
     if size is None or passed is None or seen is None or passed < last.packets:
-        raise Damaged("counters of pool prefixes were removed or reset")
+        raise CountersDamaged("counters of pool prefixes were removed or reset")
     # `passed` was read later than `seen`, so their difference is a lower bound. The highest one is the best.
     drops = max(last.drops, seen - passed)
     totals.bytes += size - last.bytes

@@ -8,12 +8,12 @@ from birdctl.commands import Bird, ProtocolState
 from dataplane.probe.prober import ProbeState
 from fsm.records import Tunnel
 from fsm.records.telemetry import BfdState, BgpState, TunnelsReport, TunnelTelemetry
-from orchestrator.agents.controller import Duty
-from orchestrator.agents.edge.controller import PoolSteering
-from orchestrator.agents.readings import measured
+from orchestrator.agents.controller import Controller
+from orchestrator.agents.edge.controller import EdgePoolController
+from orchestrator.agents.readings import has_measurements
 
 POLL_S = 1.0
-REPORT_EVERY_S = 10.0
+REPORT_INTERVAL_S = 10.0
 """Measurements are published this often. A change of state is published at once."""
 
 _BGP = {str(state): str(state) for state in BgpState} | {"Passive": str(BgpState.ACTIVE)}
@@ -21,11 +21,11 @@ _BGP = {str(state): str(state) for state in BgpState} | {"Passive": str(BgpState
 _BFD = frozenset(map(str, BfdState))
 
 
-class TunnelMonitor(Duty):
+class TunnelMonitor(Controller):
     """Publishes the state of an edge's tunnels. `bird` is a connection of its own, so that nothing waits for it."""
 
-    def __init__(self, steering: PoolSteering, bird: Bird, wall_ms: Callable[[], int]) -> None:
-        self._steering, self._shell, self._bird, self._wall_ms = steering, steering.shell, bird, wall_ms
+    def __init__(self, pools: EdgePoolController, bird: Bird, wall_ms: Callable[[], int]) -> None:
+        self._pools, self._runtime, self._bird, self._wall_ms = pools, pools.runtime, bird, wall_ms
         self.latest: Mapping[str, TunnelTelemetry] = {}
         """By gateway, at most `POLL_S` old."""
         self._due_s = 0.0
@@ -33,18 +33,18 @@ class TunnelMonitor(Duty):
     async def run(self) -> None:
         while True:
             await self.poll()
-            await self._shell.clock.sleep(POLL_S)
+            await self._runtime.clock.sleep(POLL_S)
 
     async def poll(self) -> None:
         """Collect the state of all tunnels once, and publish it if it has changed or is due."""
-        tunnels = self._steering.state.base.tunnels
+        tunnels = self._pools.state.base.tunnels
         sessions = await self._sessions(tunnels)
         found = {each.name: self._with_path(each.name, sessions.get(each.name, TunnelTelemetry())) for each in tunnels}
         before, self.latest = self.latest, found
-        shell, now = self._shell, self._shell.clock.now()
-        if shell.link is not None and (now >= self._due_s or _states(found) != _states(before)):
-            self._due_s = now + REPORT_EVERY_S
-            shell.link.reports.set(shell.keys.tunnels(shell.name), TunnelsReport(found))
+        runtime, now = self._runtime, self._runtime.clock.now()
+        if runtime.store_session is not None and (now >= self._due_s or _states(found) != _states(before)):
+            self._due_s = now + REPORT_INTERVAL_S
+            runtime.store_session.reports.set(runtime.keys.tunnels(runtime.name), TunnelsReport(found))
 
     async def _sessions(self, tunnels: Sequence[Tunnel]) -> dict[str, TunnelTelemetry]:
         """Return the BGP and BFD state by gateway; nothing if BIRD does not answer."""
@@ -62,15 +62,15 @@ class TunnelMonitor(Duty):
         }
 
     def _with_path(self, gateway: str, tunnel: TunnelTelemetry) -> TunnelTelemetry:
-        if (at_s := self._steering.tunnels.handshakes.get(gateway)) is not None:
+        if (at_s := self._pools.tunnels.handshakes.get(gateway)) is not None:
             tunnel = replace(tunnel, handshake_age_s=max(0, round(self._wall_ms() / 1000 - at_s)))
-        return _with_probes(tunnel, self._steering.watch.probe(gateway))
+        return _with_probes(tunnel, self._pools.health.probe(gateway))
 
 
 def _with_probes(tunnel: TunnelTelemetry, probe: ProbeState | None) -> TunnelTelemetry:
-    if probe is None or not measured(probe):
+    if probe is None or not has_measurements(probe):
         return tunnel
-    window = probe.judgement
+    window = probe.stats
     return replace(
         tunnel,
         rtt_ms=round((window.round_trip_s or 0) * 1000, 2),

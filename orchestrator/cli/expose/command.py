@@ -12,15 +12,15 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from fsm.listing import few
+from fsm.listing import name_list
 from fsm.records.forwarding import MAX_CHECK_INTERVAL_S
 from orchestrator.cli.environment import ConfigOption, environment
-from orchestrator.cli.expose.progress import Outcome, State, await_outcomes, outcome, polls
+from orchestrator.cli.expose.progress import Outcome, State, await_outcomes, outcome, poll_status
 from orchestrator.cli.expose.report import report, rows, shared_source_warning
 from orchestrator.cli.host_setup import OpenFirewallOption, reporting
-from orchestrator.cli.output import Format, OutputOption, structured, table
+from orchestrator.cli.output import Format, OutputOption, print_structured, table
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.status import status_now
+from orchestrator.client.status import fetch_status
 from orchestrator.config.problems import quoted
 from orchestrator.intent import exposures
 from orchestrator.intent.exposures import Ports
@@ -157,19 +157,21 @@ def add(
     with _user_input():
         ranges = exposures.parse_port_list(ports)
         settings = {"check": check and check.title().replace("-", ""), "checkIntervalSeconds": check_interval}
-        get = adding.http_check(http_path, https_path, http_host, verify=verify_certificate)
-        wanted = adding.requested(ranges, exposures.parse_targets(to, ranges), settings, udp_request, get)
+        http_check = adding.http_check(http_path, https_path, http_host, verify=verify_certificate)
+        requested = adding.build_exposures(
+            ranges, exposures.parse_targets(to, ranges), settings, udp_request, http_check
+        )
         public = exposures.parse_address("--address", address)
         private = exposures.parse_address("--pool-address", pool_address)
         if private and len(ranges) > 1:
             raise ValueError("--pool-address: each port or range needs its own; give one command for each")
-        version = exposures.ip_version((wanted[0].target[0], public, private), ipv6=ipv6)
-    if meant := exposures.bracketed(to):
-        print(f"note: --to {to} is an address without a port; for a port, write {meant}", file=sys.stderr)
+        version = exposures.ip_version((requested[0].target[0], public, private), ipv6=ipv6)
+    if suggestion := exposures.bracketed_form(to):
+        print(f"note: --to {to} is an address without a port; for a port, write {suggestion}", file=sys.stderr)
     with locked(locate(env, manifests)) as folder, _user_input():
         edges, own = folder.group(group), server.edge_addresses(env)
         in_use = partial(site_networks, env, config, edges.gateways, on_edge=bool(own))
-        changes = adding.plan(folder, edges, wanted, adding.Addresses(version, public, private), own, in_use)
+        changes = adding.plan(folder, edges, requested, adding.Addresses(version, public, private), own, in_use)
         if dry_run:
             print("---\n".join(render(each.document) for each in changes), end="")
             return
@@ -207,16 +209,16 @@ def list_(
     with locked(locate(env, manifests)) as folder:
         pools = [pool for pool in folder.intent.pools if pool.port_mappings]
     try:
-        status = status_now(env, None, config, None) if pools else None
+        status = fetch_status(env, None, config, None) if pools else None
     except BgplbError as error:
         status = None
         print(f"warning: the state is unknown: {error}", file=sys.stderr)
     entries = [row for pool in pools for row in rows(pool, outcome(status, pool) if status else Outcome(State.UNKNOWN))]
-    if not structured({"schema": 1, "exposures": entries}, output):
+    if not print_structured({"schema": 1, "exposures": entries}, output):
         columns = ("ports", "target", "state", "gateway", "pool", "check")
         table(
-            [each.upper() for each in columns],
-            [[row[each] for each in columns] for row in entries],
+            [column.upper() for column in columns],
+            [[row[column] for column in columns] for row in entries],
             "nothing is exposed",
         )
         for reason in dict.fromkeys(reason for row in entries for reason in row["reasons"]):
@@ -251,19 +253,19 @@ def remove(
     env = reporting(environment(ctx))
     path = locate(env, manifests)
     with _user_input():
-        named = re.fullmatch(r"(?=.*[a-z])[-a-z0-9]+", ports) is not None
-        ranges = [] if named else exposures.parse_port_list(ports)
+        is_name = re.fullmatch(r"(?=.*[a-z])[-a-z0-9]+", ports) is not None
+        ranges = [] if is_name else exposures.parse_port_list(ports)
         public = exposures.parse_address("--address", address)
         versions = [exposures.ip_version([public], ipv6=ipv6)] if public or ipv6 else [4, 6]
-    selector = removal.Selector(ports if named else None, ranges, group, public, versions)
+    selector = removal.Selector(ports if is_name else None, ranges, group, public, versions)
     done = removal.delete_manifests(env, path, selector, removal.running_pools(env, config) if wait else [])
     if wait:
-        removal.await_removal(env, config, done, polls(env, config, wait), wait)
+        removal.await_removal(env, config, done, poll_status(env, config, wait), wait)
         print(f"{ports} is {'no longer' if done.deleted else 'not'} exposed")
     else:
         print(f"no manifest exposes {ports}; not checked whether the edge has closed it")
     closed = [Ports(x.protocol, x.port, x.end_port) for pool in done.deleted for x in pool.port_mappings]
-    if others := selection.same_numbers([*ranges, *closed], done.remaining):
-        print(f"note: still exposed: {few(map(str, others))}", file=sys.stderr)
+    if others := selection.open_on_same_ports([*ranges, *closed], done.remaining):
+        print(f"note: still exposed: {name_list(map(str, others))}", file=sys.stderr)
     for forward in (each for pool in done.deleted for each in pool.forwards if not each.to):
         print(f"If you opened {forward.target}/{forward.protocol} in the gateways' firewalls, you can close it again.")

@@ -13,9 +13,9 @@ from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, HOST, 
 from fsm.types import SERVICE_ABSENT, NotReady, Probe
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.status import status_now
+from orchestrator.client.status import fetch_status
 from orchestrator.status.document import FaultStatus, HostStatus, PoolStatus, PortRuleStatus, Status
-from orchestrator.status.verdict import UNCHECKED, Word, trouble, verdict
+from orchestrator.status.verdict import UNCHECKED, Level, gateway_problem, verdict
 
 POLL_S = 0.5
 SETTLE_S = 6.0
@@ -47,36 +47,39 @@ class Outcome:
     """A gateway is about to become ready: it only waits for its probes to settle."""
 
 
-def find(status: Status, name: str) -> PoolStatus | None:
+def find_pool(status: Status, name: str) -> PoolStatus | None:
     """Return the status of the pool with this name, if it exists."""
     return next((pool for pool in status["pools"] if pool["name"] == name), None)
 
 
 def outcome(status: Status, spec: PoolSpec) -> Outcome:
     """Determine from the site's status whether the pool's port forward works. Other pools' faults are ignored."""
-    pool = find(status, spec.name)
-    mapped = pool is not None and _shows(pool.get("port_mappings", []), spec.port_mappings)
-    if pool is None or not (mapped and _shows(pool.get("forwards", []), spec.forwards)):
+    pool = find_pool(status, spec.name)
+    mapped = pool is not None and _matches_rules(pool.get("port_mappings", []), spec.port_mappings)
+    if pool is None or not (mapped and _matches_rules(pool.get("forwards", []), spec.forwards)):
         return Outcome(State.PENDING, ("the leader has not accepted the manifest", *status.get("problems", ())))
     edges = [x | {"faults": _faults(x, spec)} for x in status["edges"] if x["group"] == spec.gateway_ref]
     gateways = [x | {"faults": _faults(x, spec)} for x in status["gateways"] if x["group"] == spec.gateway_ref]
-    judged = verdict(status | {"pools": [pool], "edges": edges, "gateways": gateways})
+    overall = verdict(status | {"pools": [pool], "edges": edges, "gateways": gateways})
     hosts: list[HostStatus] = [*edges, *gateways]
     faults = tuple((host["name"], fault) for host in hosts for fault in host["faults"])
-    check = pool.get("health_check", Probe.UNKNOWN if spec.checked else Probe.PASSING)
+    check = pool.get("health_check", Probe.UNKNOWN if spec.has_service_check else Probe.PASSING)
     on_path = {pool["owner"], *(edge["name"] for edge in edges)}
     if check == Probe.FAILING or any(h in on_path and (f["certain"] or f["kind"] == "dropped") for h, f in faults):
         state = State.DOWN
     else:
         confirmed = check in (Probe.PASSING, UNCHECKED) and all(edge["agent"] == "fresh" for edge in edges)
-        state = State.SERVED if confirmed and judged["word"] in (Word.OK, Word.DEGRADED) else State.PENDING
-    reasons = tuple(judged["reasons"]) or (() if state is State.SERVED else (judged["text"],))
-    absent = next((each["message"] for each in pool["conditions"] if each["type"] == SERVICE_ABSENT), "")
-    settling = any(trouble(each) and each.get("not_ready_codes") == [NotReady.PROBES_SETTLING] for each in gateways)
+        state = State.SERVED if confirmed and overall["word"] in (Level.OK, Level.DEGRADED) else State.PENDING
+    reasons = tuple(overall["reasons"]) or (() if state is State.SERVED else (overall["text"],))
+    absent = next((condition["message"] for condition in pool["conditions"] if condition["type"] == SERVICE_ABSENT), "")
+    settling = any(
+        gateway_problem(condition) and condition.get("not_ready_codes") == [NotReady.PROBES_SETTLING]
+        for condition in gateways
+    )
     return Outcome(state, reasons, pool["owner"], pool["standby"], faults, check == Probe.FAILING, absent, settling)
 
 
-def _shows(shown: Sequence[PortRuleStatus], rules: Sequence[PortRule]) -> bool:
+def _matches_rules(shown: Sequence[PortRuleStatus], rules: Sequence[PortRule]) -> bool:
     """Return whether the status lists exactly these rules. An older orchestrator omits the fields that it lacks."""
     return len(shown) == len(rules) and all(
         asdict(rule) | each == asdict(rule) for each, rule in zip(shown, rules, strict=True)
@@ -88,17 +91,17 @@ def _faults(host: HostStatus, spec: PoolSpec) -> list[FaultStatus]:
     return [x for x in host.get("faults", []) if blocks(PathFault("", "", tuple(x["prefixes"])), spec.addresses)]
 
 
-def polls(env: Environment, config: Path | None, wait_s: float) -> Iterator[Status]:
+def poll_status(env: Environment, config: Path | None, wait_s: float) -> Iterator[Status]:
     """Yield the site's status every POLL_S for `wait_s`. Raises BgplbError if it is unavailable at the end."""
-    until_s = env.clock.now() + wait_s
+    deadline_s = env.clock.now() + wait_s
     while True:
         try:
-            yield status_now(env, None, config, None)
+            yield fetch_status(env, None, config, None)
         except BgplbError as error:
-            if error.code != ExitCode.UNREACHABLE or env.clock.now() >= until_s:
+            if error.code != ExitCode.UNREACHABLE or env.clock.now() >= deadline_s:
                 text = "the manifest folder is up to date, but the result is unknown; 'bgplb status' will show it"
                 raise BgplbError(error.code, f"{error}\n{text}") from error
-        if env.clock.now() >= until_s:
+        if env.clock.now() >= deadline_s:
             return
         asyncio.run(env.clock.sleep(POLL_S))
 
@@ -107,12 +110,12 @@ def await_outcomes(env: Environment, config: Path | None, specs: Sequence[PoolSp
     """Wait until each of the pools is served or clearly down, or `wait_s` has passed."""
     print("waiting for the edge and the health check", file=sys.stderr, flush=True)
     results, since_s = [Outcome(State.PENDING)] * len(specs), env.clock.now()
-    for status in polls(env, config, wait_s):
-        earlier, results = results, [outcome(status, spec) for spec in specs]
-        if any(map(_is_changing, earlier, results)):
+    for status in poll_status(env, config, wait_s):
+        previous, results = results, [outcome(status, spec) for spec in specs]
+        if any(map(_is_changing, previous, results)):
             since_s = env.clock.now()
-        perfect = all(each.state is State.SERVED and not each.reasons for each in results)
-        if perfect or env.clock.now() - since_s >= SETTLE_S:
+        all_healthy = all(result.state is State.SERVED and not result.reasons for result in results)
+        if all_healthy or env.clock.now() - since_s >= SETTLE_S:
             break
     return results
 
@@ -129,8 +132,8 @@ def check_text(spec: PoolSpec, forward: Forward) -> str:
         texts.append(f"HTTPS GET {check.path}{trust}" if check.tls else f"GET {check.path}")
     elif check and not texts:
         texts.append(f"the pool's healthCheck of port {check.port}")
-    every = "" if forward.check_interval_s == CHECK_INTERVAL_S else f", every {forward.check_interval_s} s"
-    return ", and ".join(texts) + every if texts else "not checked"
+    interval = "" if forward.check_interval_s == CHECK_INTERVAL_S else f", every {forward.check_interval_s} s"
+    return ", and ".join(texts) + interval if texts else "not checked"
 
 
 def _port_check_text(forward: Forward) -> str:

@@ -10,12 +10,14 @@ from orchestrator.cli.expose.progress import Outcome, State, check_text
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.exposures import Json
 
-_BANS = "so a few failed logins lock out everyone. Exempt the gateways in PerSourcePenaltyExemptList, fail2ban and ufw"
-_TRUSTS = "which the service may trust as part of its LAN"
-_SHARED_SOURCE = {
-    **dict.fromkeys((22, 2222), _BANS),
-    **dict.fromkeys((25, 465, 587), f"{_TRUSTS}, and so relay mail for anyone"),
-    53: f"{_TRUSTS}, and so resolve names for anyone",
+_LOCKOUT_WARNING = (
+    "so a few failed logins lock out everyone. Exempt the gateways in PerSourcePenaltyExemptList, fail2ban and ufw"
+)
+_TRUST_WARNING = "which the service may trust as part of its LAN"
+_SHARED_SOURCE_RISKS = {
+    **dict.fromkeys((22, 2222), _LOCKOUT_WARNING),
+    **dict.fromkeys((25, 465, 587), f"{_TRUST_WARNING}, and so relay mail for anyone"),
+    53: f"{_TRUST_WARNING}, and so resolve names for anyone",
     3306: "so one client's aborted connections block all others; see max_connect_errors",
 }
 """By well-known port, the harm when all clients have one source address."""
@@ -57,10 +59,10 @@ def report(results: Sequence[tuple[PoolSpec, Outcome]], group: EdgeGatewaySpec, 
 def shared_source_warning(spec: PoolSpec) -> str:
     """Return a warning if the service sees all clients at one address, and its port suggests that this does harm."""
     forward = spec.forwards[0]
-    harm = _SHARED_SOURCE.get(forward.to_port) or _SHARED_SOURCE.get(forward.port)
-    if not (harm and forward.to and forward.masquerade):
+    risk = _SHARED_SOURCE_RISKS.get(forward.to_port) or _SHARED_SOURCE_RISKS.get(forward.port)
+    if not (risk and forward.to and forward.masquerade):
         return ""
-    return f"{forward.target} sees every client at a gateway's address, {harm} (docs/expose.md, 'Client addresses')"
+    return f"{forward.target} sees every client at a gateway's address, {risk} (docs/expose.md, 'Client addresses')"
 
 
 def _route(spec: PoolSpec, group: EdgeGatewaySpec) -> str:
@@ -85,11 +87,11 @@ def rows(pool: PoolSpec, result: Outcome) -> Iterator[Json]:
         forwards = list(filter(replace(mapping, address=mapping.to).overlaps, pool.forwards))
         yield {
             "ports": mapping.label,
-            "target": ", ".join(each.target for each in forwards) or mapping.to,
+            "target": ", ".join(forward.target for forward in forwards) or mapping.to,
             "state": str(result.state),
             "gateway": result.owner,
             "pool": pool.name,
-            "check": "; ".join(check_text(pool, each) for each in forwards),
+            "check": "; ".join(check_text(pool, forward) for forward in forwards),
             "reasons": list(result.reasons),
             "mapping": asdict(mapping),
         }

@@ -12,15 +12,15 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
-from dataplane.host.namespace import entered
-from fsm.wording import shown
+from dataplane.host.namespace import in_namespace
+from fsm.wording import printable
 
 if TYPE_CHECKING:
     from fsm.records import HealthCheck
 
 TIMEOUT_S = 4.0
 """The limit for each of the connection and the answer. It allows for a few retransmissions."""
-BANNER_S = 1.0
+BANNER_TIMEOUT_S = 1.0
 """How long a server gets to speak first."""
 _TLS_PORTS = frozenset({443, 465, 636, 853, 993, 995, 6443, 8443, 8883})
 _HTTP_PORTS = frozenset({80, 8000, 8080})
@@ -54,7 +54,7 @@ class Reply:
     text: str
 
 
-def guess(*ports: int) -> Protocol:
+def guess_protocol(*ports: int) -> Protocol:
     """Return the protocol of the first well-known port among `ports`, or AUTO if there is none."""
     for port in ports:
         if port in _TLS_PORTS or port in _HTTP_PORTS:
@@ -71,11 +71,11 @@ def run_check(check: "HealthCheck", namespace: str | None) -> Reply:
     return Reply(Result.ANSWERED, f"GET {check.path} passes")
 
 
-def ask(address: str, port: int, protocol: Protocol, namespace: str | None = None, *, guessed: bool = False) -> Reply:
+def probe(address: str, port: int, protocol: Protocol, namespace: str | None = None, *, guessed: bool = False) -> Reply:
     """Connect once and try to get an answer. If `protocol` is `guessed` or AUTO, any reaction counts as one."""
     if protocol is Protocol.NONE:
         return Reply(Result.UNPROVEN, "not asked for an answer")
-    with entered(namespace):
+    with in_namespace(namespace):
         sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
     with sock:
         sock.settimeout(TIMEOUT_S)
@@ -103,7 +103,7 @@ def _exchange(sock: socket.socket, protocol: Protocol, host: str) -> bytes | Non
             return _tls_handshake(sock)
         if protocol is Protocol.HTTP:
             sock.sendall(f"HEAD / HTTP/1.0\r\nHost: {host}\r\nUser-Agent: bgplb-verify\r\n\r\n".encode())
-        sock.settimeout(BANNER_S if protocol is Protocol.AUTO else TIMEOUT_S)
+        sock.settimeout(BANNER_TIMEOUT_S if protocol is Protocol.AUTO else TIMEOUT_S)
         return sock.recv(4096)
     except TimeoutError:
         return None
@@ -160,7 +160,7 @@ def _half_close(sock: socket.socket) -> bytes | None:
 def _describe(data: bytes, protocol: Protocol, lenient: bool) -> Reply:
     """Describe the first bytes of an answer. They are quoted only if they are an HTTP status or an SSH version."""
     tls, greeting = data[:2] in (b"\x15\x03", b"\x16\x03"), _GREETING.match(data)
-    text = shown(greeting[0].decode(), 60) if greeting else "TLS" if tls else f"{len(data)} bytes"
+    text = printable(greeting[0].decode(), 60) if greeting else "TLS" if tls else f"{len(data)} bytes"
     expected = {Protocol.TLS: tls, Protocol.HTTP: data.startswith(b"HTTP/")}.get(protocol, True)
     if not (expected or lenient):
         return Reply(Result.FAILED, f"the application answers with {text}, which is not {protocol.upper()}")

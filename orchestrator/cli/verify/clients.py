@@ -10,14 +10,14 @@ import msgspec
 import typer
 
 from dataplane.errors import KernelRefused
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.model import ALIAS_PREFIX
 from dataplane.rtnetlink.reader import RtnetlinkReader
-from fsm.listing import few
+from fsm.listing import name_list
 from fsm.records import HealthCheck
 from orchestrator.cli.verify import application
 from orchestrator.cli.verify.application import Protocol, Reply
-from orchestrator.cli.verify.drill import Knocks, knocking
+from orchestrator.cli.verify.drill import ConnectAttempts, connect_attempts
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.status.document import PoolStatus
 
@@ -31,7 +31,7 @@ def default_pools(pools: list[PoolStatus]) -> list[PoolStatus]:
         raise BgplbError(ExitCode.NOT_FOUND, "there is no pool to test; publish a service with 'bgplb expose'")
     exposed = [pool for pool in pools if pool.get("forwards")]
     if not exposed and len(pools) > 1:
-        raise typer.BadParameter(f"name the pool to test: {few([pool['name'] for pool in pools])}")
+        raise typer.BadParameter(f"name the pool to test: {name_list([pool['name'] for pool in pools])}")
     return exposed or pools
 
 
@@ -52,7 +52,7 @@ def exposed_service(pool: PoolStatus) -> Service | None:
     return None
 
 
-def application_probe(pool: PoolStatus, attempts: Knocks, protocol: Protocol) -> Callable[[], Reply] | None:
+def application_probe(pool: PoolStatus, attempts: ConnectAttempts, protocol: Protocol) -> Callable[[], Reply] | None:
     """Return a function that asks the application to which `attempts` connect for an answer, if they connect at all.
 
     With AUTO, that is the pool's HTTP health check if it tests this port, or else the port's usual protocol.
@@ -61,15 +61,15 @@ def application_probe(pool: PoolStatus, attempts: Knocks, protocol: Protocol) ->
         return None
     address, port = attempts.service
     if protocol is not Protocol.AUTO:
-        return partial(application.ask, address, port, protocol, attempts.namespace)
+        return partial(application.probe, address, port, protocol, attempts.namespace)
     forwards = [x for x in pool.get("forwards", ()) if x["protocol"] == "tcp" and x["port"] <= port <= x["end_port"]]
     check = msgspec.convert(pool.get("health_check_spec"), HealthCheck | None)
     if check and check.path and check.port == port and check.address in (address, *(x["address"] for x in forwards)):
         return partial(application.run_check, replace(check, address=address), attempts.namespace)
     # A forwarded port may be a disguise, such as SSH on 443, so the target's port decides if it is a system port.
     targets = [port - x["port"] + x["to_port"] for x in forwards]
-    guessed = application.guess(*(targets if any(target < 1024 for target in targets) else (*targets, port)))
-    return partial(application.ask, address, port, guessed, attempts.namespace, guessed=True)
+    guessed = application.guess_protocol(*(targets if any(target < 1024 for target in targets) else (*targets, port)))
+    return partial(application.probe, address, port, guessed, attempts.namespace, guessed=True)
 
 
 def is_edge_of(pool: PoolStatus) -> bool:
@@ -78,7 +78,7 @@ def is_edge_of(pool: PoolStatus) -> bool:
         return any(link.alias == f"{ALIAS_PREFIX}{pool['owner']}" for link in reader.read_links().values())
 
 
-def connect_by_uplink(stack: ExitStack, service: Service) -> tuple[Knocks, bool]:
+def connect_by_uplink(stack: ExitStack, service: Service) -> tuple[ConnectAttempts, bool]:
     """Keep opening TCP connections to the service from a network namespace on this edge, until `stack` closes.
 
     Returns a reader of the results, and whether the packets arrive on the uplink, as a real client's do. Raises
@@ -96,5 +96,7 @@ def connect_by_uplink(stack: ExitStack, service: Service) -> tuple[Knocks, bool]
     address = client.edge_address if target.is_unspecified else str(target)
     entry = f"on {client.uplink}" if client.uplink else "on a temporary interface"
     print(f"{'client':<11}{client.address} -> {address} port {port}, arriving {entry}", flush=True)
-    with entered(client.namespace):
-        return replace(stack.enter_context(knocking(address, port)), namespace=client.namespace), bool(client.uplink)
+    with in_namespace(client.namespace):
+        return replace(stack.enter_context(connect_attempts(address, port)), namespace=client.namespace), bool(
+            client.uplink
+        )

@@ -12,14 +12,14 @@ from typing import Annotated
 import typer
 
 from dataplane.rtnetlink.reader import RtnetlinkReader
-from fsm.listing import few
+from fsm.listing import name_list
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.main import plugin_hook
-from orchestrator.cli.status import AGAIN_S
+from orchestrator.cli.status import REFRESH_INTERVAL_S
 from orchestrator.cli.verify import clients, drill
 from orchestrator.cli.verify.application import Protocol
-from orchestrator.cli.verify.datapath import ECHO, installed, table
-from orchestrator.cli.verify.readiness import Kind, obstacle
+from orchestrator.cli.verify.datapath import ECHO_PORT, result_table, run_site_tests
+from orchestrator.cli.verify.readiness import ObstacleKind, find_obstacle
 from orchestrator.cli.verify.reports import (
     JsonOption,
     KeepOption,
@@ -27,15 +27,15 @@ from orchestrator.cli.verify.reports import (
     PictureOption,
     check_writable,
     out,
-    say,
+    print_progress,
     write,
 )
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.status import status_now
+from orchestrator.client.status import fetch_status
 from orchestrator.status.document import EdgeStatus, PoolStatus, Status
 
-STANDBY_WITHIN_S = 30
+STANDBY_TIMEOUT_S = 30
 """How long a test without arguments waits for a gateway that is starting to become a standby."""
 
 app = typer.Typer(
@@ -60,8 +60,8 @@ def datapath(
     address: Annotated[
         str | None, typer.Argument(help="Address of a service. Default: one in a new lab.", show_default=False)
     ] = None,
-    udp_port: PortOption = ECHO,
-    tcp_port: PortOption = ECHO,
+    udp_port: PortOption = ECHO_PORT,
+    tcp_port: PortOption = ECHO_PORT,
     json_file: JsonOption = None,
     lab_id: NewIdOption = None,
     keep: KeepOption = False,
@@ -94,10 +94,10 @@ def datapath(
         except ValueError:
             raise typer.BadParameter(f"{address} is not an IP address") from None
         warn_if_inside(address)
-        say(f"testing {address}; this takes a few seconds, or longer if it does not respond")
-        rows = installed(address, udp_port, tcp_port)
+        print_progress(f"testing {address}; this takes a few seconds, or longer if it does not respond")
+        rows = run_site_tests(address, udp_port, tcp_port)
     write(json_file, json.dumps({"schema": 1, "rows": [asdict(row) for row in rows]}, indent=2) + "\n")
-    out.print(table(rows))
+    out.print(result_table(rows))
     if any(row.ok is False for row in rows):
         raise typer.Exit(1)
 
@@ -155,13 +155,13 @@ def failover(
     """
     check_writable(junit, picture)
     env, steps = environment(ctx), list[drill.Step]()
-    service = _service(connect) if connect is not None else None
-    status = status_now(env, pool, config, None)
+    service = _parse_service(connect) if connect is not None else None
+    status = fetch_status(env, pool, config, None)
     pools = status["pools"] if pool is not None else clients.default_pools(status["pools"])
-    names = few([each["name"] for each in pools])
+    names = name_list([each["name"] for each in pools])
     if len(pools) > 1 and (service or picture):
         raise typer.BadParameter(f"--connect and --picture apply to one pool; name it: {names}")
-    pools, gaps = _testable(env, config, status, [each["name"] for each in pools], named=pool is not None)
+    pools, gaps = _testable_pools(env, config, status, [each["name"] for each in pools], named=pool is not None)
     _confirm(pools, unplanned=unplanned, yes=yes)
     began_s = env.clock.now()
 
@@ -174,10 +174,10 @@ def failover(
             each.update(_await_standby(env, config, each["name"])["pools"][0])
         with ExitStack() as stack:
             attempts, gap = _start_client(stack, each, service, status["edges"])
-            if attempts.said is None and pool is None:
+            if attempts.log_file is None and pool is None:
                 gap = f"no connections to {each['name']}"
             run = drill.Drill(env, config, each["name"], attempts, show)
-            run.ask = clients.application_probe(each, attempts, protocol)
+            run.probe_application = clients.application_probe(each, attempts, protocol)
             run.run(unplanned=unplanned)
         gaps = list(dict.fromkeys(filter(None, (*gaps, gap, *run.gaps))))
         steps += [replace(step, name=f"{run.pool} {step.name}") if len(pools) > 1 else step for step in run.steps]
@@ -187,13 +187,15 @@ def failover(
     passed = f"PARTLY TESTED ({'; '.join(gaps)})" if gaps else "PASSED"
     print(f"{passed if good else 'FAILED'} in {took_s:.0f} s", flush=True)
     if any(map(clients.is_edge_of, pools)):
-        say("A test on the edge cannot see your provider's firewall or routing: also connect once from outside.")
+        print_progress(
+            "A test on the edge cannot see your provider's firewall or routing: also connect once from outside."
+        )
     write(junit, drill.junit(steps, took_s))
     if not good:
         raise typer.Exit(1)
 
 
-def _testable(
+def _testable_pools(
     env: Environment, config: Path | None, status: Status, names: list[str], *, named: bool
 ) -> tuple[list[PoolStatus], list[str]]:
     """Return the pools among `names` that can be tested, and a remark on those that were set up without a standby.
@@ -203,37 +205,37 @@ def _testable(
     """
     pools, skipped, refused = list[PoolStatus](), dict[str, str](), list[str]()
     for pool in (each for each in status["pools"] if each["name"] in names):
-        why = obstacle(pool, status["gateways"])
-        if why is not None and why.kind is Kind.TRANSIENT and not named and not refused:
+        blocker = find_obstacle(pool, status["gateways"])
+        if blocker is not None and blocker.kind is ObstacleKind.TRANSIENT and not named and not refused:
             later = _await_standby(env, config, pool["name"])
-            why = obstacle(later["pools"][0], later["gateways"])
-        if why is None:
+            blocker = find_obstacle(later["pools"][0], later["gateways"])
+        if blocker is None:
             pools.append(pool)
-        elif why.kind is Kind.BY_DESIGN:
-            skipped[pool["name"]] = f"pool {pool['name']} {why.text}"
+        elif blocker.kind is ObstacleKind.BY_DESIGN:
+            skipped[pool["name"]] = f"pool {pool['name']} {blocker.text}"
         else:
-            refused.append(f"pool {pool['name']} {why.text}")
+            refused.append(f"pool {pool['name']} {blocker.text}")
     if refused or not pools:
         raise BgplbError(
             ExitCode.REFUSED, f"{(refused or [*skipped.values()])[0]}: test not started; see 'bgplb status'"
         )
     for text in skipped.values():
         print(f"{'skipped':<11}{text}", flush=True)
-    return pools, [f"no failover of {few(skipped)}"] if skipped else []
+    return pools, [f"no failover of {name_list(skipped)}"] if skipped else []
 
 
 def _await_standby(env: Environment, config: Path | None, name: str) -> Status:
-    """Return the status of one pool once it can be tested, waiting cannot help, or STANDBY_WITHIN_S has passed."""
-    until_s, announced = env.clock.now() + STANDBY_WITHIN_S, False
+    """Return the status of one pool once it can be tested, waiting cannot help, or STANDBY_TIMEOUT_S has passed."""
+    deadline_s, announced = env.clock.now() + STANDBY_TIMEOUT_S, False
     while True:
-        status = status_now(env, name, config, None)
-        why = obstacle(status["pools"][0], status["gateways"])
-        if why is None or why.kind is not Kind.TRANSIENT or env.clock.now() >= until_s:
+        status = fetch_status(env, name, config, None)
+        blocker = find_obstacle(status["pools"][0], status["gateways"])
+        if blocker is None or blocker.kind is not ObstacleKind.TRANSIENT or env.clock.now() >= deadline_s:
             return status
         if not announced:
             announced = True
-            print(f"waiting up to {STANDBY_WITHIN_S} s: pool {name} {why.text}", file=sys.stderr, flush=True)
-        asyncio.run(env.clock.sleep(AGAIN_S))
+            print(f"waiting up to {STANDBY_TIMEOUT_S} s: pool {name} {blocker.text}", file=sys.stderr, flush=True)
+        asyncio.run(env.clock.sleep(REFRESH_INTERVAL_S))
 
 
 def _confirm(pools: list[PoolStatus], *, unplanned: bool, yes: bool) -> None:
@@ -244,10 +246,10 @@ def _confirm(pools: list[PoolStatus], *, unplanned: bool, yes: bool) -> None:
         if not pool.get("session_addresses") or any(each["type"] == "FlowsUnprotected" for each in pool["conditions"])
     ]
     if reset:
-        text = f"the test resets open connections to {few(reset)}, such as SSH sessions and downloads"
+        text = f"the test resets open connections to {name_list(reset)}, such as SSH sessions and downloads"
         print(f"warning: {text}", file=sys.stderr, flush=True)
     if unplanned and not yes:
-        names = few([pool["name"] for pool in pools])
+        names = name_list([pool["name"] for pool in pools])
         typer.confirm(
             f"The gateway that serves {names} will drop all tunnel traffic for 5 seconds. Continue?", abort=True
         )
@@ -257,7 +259,7 @@ def _confirm(pools: list[PoolStatus], *, unplanned: bool, yes: bool) -> None:
 
 def _start_client(
     stack: ExitStack, pool: PoolStatus, service: clients.Service | None, edges: list[EdgeStatus]
-) -> tuple[drill.Knocks, str]:
+) -> tuple[drill.ConnectAttempts, str]:
     """Keep opening TCP connections to `service` (on an edge, by default the pool's public port) until `stack` closes.
 
     Returns a reader of the results, and a reason why real clients might fail even if these connections succeed, or "".
@@ -273,8 +275,10 @@ def _start_client(
                 return attempts, "an edge reports a fault, see 'bgplb status'"
             return attempts, "" if on_uplink else "not through the uplink's rules"
     if service is None:
-        return drill.Knocks(), ""
-    return stack.enter_context(drill.knocking(*service)), "not from outside" if warn_if_inside(service[0]) else ""
+        return drill.ConnectAttempts(), ""
+    return stack.enter_context(drill.connect_attempts(*service)), "not from outside" if warn_if_inside(
+        service[0]
+    ) else ""
 
 
 def warn_if_inside(address: str, namespace: str | None = None) -> bool:
@@ -293,7 +297,7 @@ def warn_if_inside(address: str, namespace: str | None = None) -> bool:
     return bool(tunnels)
 
 
-def _service(text: str) -> tuple[str, int]:
+def _parse_service(text: str) -> tuple[str, int]:
     """Parse ADDRESS:PORT, with an IPv6 address in brackets. Raises BadParameter."""
     host, _, port = text.rpartition(":")
     address = host.removeprefix("[").removesuffix("]")

@@ -12,22 +12,22 @@ from xml.etree import ElementTree
 from dataplane.host.programs import start_script
 from orchestrator.cli.verify import loss, tcp_connect
 from orchestrator.cli.verify.application import Reply, Result
-from orchestrator.cli.verify.picture import Point, Scene, draw
-from orchestrator.cli.verify.readiness import obstacle
+from orchestrator.cli.verify.picture import Chart, Point, draw
+from orchestrator.cli.verify.readiness import find_obstacle
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.requests import ask_leader
-from orchestrator.client.status import status_now, wait_for_pool
+from orchestrator.client.requests import send_request
+from orchestrator.client.status import fetch_status, wait_for_pool
 from orchestrator.status.document import PoolStatus
 
-EVERY_MS = 10
+CONNECT_INTERVAL_MS = 10
 REASON = "drill: bgplb verify failover"
-SETTLED_WITHIN_S = 90.0
-AFTERWARDS_S = 2.0
+SETTLE_TIMEOUT_S = 90.0
+POST_STEP_S = 2.0
 """How long to keep measuring after each step."""
 BASELINE_S, SECOND_BASELINE_S = 2.0, 8.0
 """How long background loss is measured before the first move, and again after a move that coincides with loss."""
-LONGEST_MS = 3000
+MAX_OUTAGE_MS = 3000
 """Longest acceptable outage: the specification's failover time."""
 
 
@@ -41,13 +41,13 @@ class Step:
 
 
 @dataclass
-class Knocks:
+class ConnectAttempts:
     """Reads the results of the TCP connection attempts that measure loss during a failover test.
 
-    `said` is the output file of tcp_connect.py, or None if the test runs without --connect.
+    `log_file` is the output file of tcp_connect.py, or None if the test runs without --connect.
     """
 
-    said: Path | None = None
+    log_file: Path | None = None
     service: tuple[str, int] | None = None
     """The address and port that the attempts go to."""
     namespace: str | None = None
@@ -55,23 +55,23 @@ class Knocks:
 
     def points(self, since_s: float) -> list[Point]:
         """Return the TCP connection attempts started since `since_s`, in order, with times in ms relative to it."""
-        if self.said is None:
+        if self.log_file is None:
             return []
-        lines = (line.split() for line in self.said.read_text().splitlines(keepends=True) if line.endswith("\n"))
-        found = [((float(at) - since_s) * 1000, None if took == "-" else float(took)) for at, took in lines]
-        return [Point(at_ms, took) for at_ms, took in sorted(found) if at_ms >= 0]
+        lines = (line.split() for line in self.log_file.read_text().splitlines(keepends=True) if line.endswith("\n"))
+        samples = [((float(at) - since_s) * 1000, None if took == "-" else float(took)) for at, took in lines]
+        return [Point(at_ms, took) for at_ms, took in sorted(samples) if at_ms >= 0]
 
 
 @contextmanager
-def knocking(address: str, port: int) -> Iterator[Knocks]:
-    """Connect to a TCP service every EVERY_MS while the context is open, and yield a reader of the results.
+def connect_attempts(address: str, port: int) -> Iterator[ConnectAttempts]:
+    """Connect to a TCP service every CONNECT_INTERVAL_MS while the context is open, and yield a reader of the results.
 
     The connections come from a subprocess, so that work in this process cannot delay them.
     """
     with tempfile.NamedTemporaryFile() as output:
-        process = start_script(tcp_connect, address, str(port), str(EVERY_MS), stdout=output.fileno())
+        process = start_script(tcp_connect, address, str(port), str(CONNECT_INTERVAL_MS), stdout=output.fileno())
         try:
-            yield Knocks(Path(output.name), (address, port))
+            yield ConnectAttempts(Path(output.name), (address, port))
         finally:
             process.communicate()
 
@@ -87,140 +87,140 @@ def outage_ms(points: Sequence[Point]) -> float:
 
 @dataclass
 class Drill:
-    """A failover test that moves a live pool to its standby and back. `tell` is called with each step's result."""
+    """A failover test that moves a live pool to its standby and back. `on_step` is called with each step's result."""
 
     env: Environment
     config: Path | None
     pool: str
-    knocks: Knocks
-    tell: Callable[[Step], None]
+    attempts: ConnectAttempts
+    on_step: Callable[[Step], None]
     steps: list[Step] = field(default_factory=list)
     picture: str = ""
-    ask: Callable[[], Reply] | None = None
+    probe_application: Callable[[], Reply] | None = None
     """Asks the application for an answer. It is called once for each gateway, since servers count connections."""
     gaps: list[str] = field(default_factory=list)
     """What the test could not prove."""
-    background: loss.Background = field(default_factory=loss.Background)
+    background: loss.BackgroundLoss = field(default_factory=loss.BackgroundLoss)
 
-    def step(self, name: str, text: str, ok: bool = True) -> None:
-        """Record the result of a step of the failover test, and pass it to the `tell` callback."""
+    def record_step(self, name: str, text: str, ok: bool = True) -> None:
+        """Record the result of a step of the failover test, and pass it to the `on_step` callback."""
         self.steps.append(Step(name, text, ok))
-        self.tell(self.steps[-1])
+        self.on_step(self.steps[-1])
 
-    def look(self) -> PoolStatus:
+    def fetch_pool(self) -> PoolStatus:
         """Fetch the pool's current status. Raises BgplbError."""
-        return status_now(self.env, self.pool, self.config, None)["pools"][0]
+        return fetch_status(self.env, self.pool, self.config, None)["pools"][0]
 
     def wait(self, good: Callable[[PoolStatus], bool], what: str) -> PoolStatus:
         """Poll until the pool's status satisfies `good`, and return it. On timeout, raises BgplbError naming `what`."""
-        return wait_for_pool(self.env, self.config, self.pool, good, what, SETTLED_WITHIN_S)
+        return wait_for_pool(self.env, self.config, self.pool, good, what, SETTLE_TIMEOUT_S)
 
     def run(self, *, unplanned: bool) -> None:
         """Move the pool to its standby and back. With `unplanned`, a simulated failure causes the move back."""
-        before = self.look()
-        first, other = str(before["owner"]), str(before["standby"])
-        if why := obstacle(before, []):
-            raise BgplbError(ExitCode.REFUSED, f"pool {self.pool} {why.text}: test not started; see 'bgplb status'")
-        self.background = loss.Background(self._sample(BASELINE_S))
+        before = self.fetch_pool()
+        original, standby = str(before["owner"]), str(before["standby"])
+        if blocker := find_obstacle(before, []):
+            raise BgplbError(ExitCode.REFUSED, f"pool {self.pool} {blocker.text}: test not started; see 'bgplb status'")
+        self.background = loss.BackgroundLoss(self._sample(BASELINE_S))
         answered = [point.rtt_ms for point in self.background.points if point.rtt_ms is not None]
-        if self.knocks.said is not None and not answered:
+        if self.attempts.log_file is not None and not answered:
             raise BgplbError(
                 ExitCode.REFUSED,
                 "cannot connect to the service from this host: test not started; see 'bgplb doctor --all'",
             )
-        pace = f"; TCP connect time {median(answered):.1f} ms" if answered else ""
-        self.step("before", f"owner {first}, standby {other}{pace}")
+        latency = f"; TCP connect time {median(answered):.1f} ms" if answered else ""
+        self.record_step("before", f"owner {original}, standby {standby}{latency}")
         if answered:
-            self.step("baseline", str(self.background))
-        at_first = self.ask() if self.ask else None
-        if at_first is not None and at_first.result is Result.FAILED:
+            self.record_step("baseline", str(self.background))
+        first_reply = self.probe_application() if self.probe_application else None
+        if first_reply is not None and first_reply.result is Result.FAILED:
             hint = "if it speaks another protocol, give --protocol"
-            raise BgplbError(ExitCode.REFUSED, f"pool {self.pool}: {at_first.text}: test not started; {hint}")
-        self._record(first, at_first, required=False)
+            raise BgplbError(ExitCode.REFUSED, f"pool {self.pool}: {first_reply.text}: test not started; {hint}")
+        self._record_reply(original, first_reply, required=False)
         try:
-            self.planned(first, other)
-            if self.ask and at_first:
-                self._record(other, self.ask(), required=at_first.result is Result.ANSWERED)
+            self.planned_move(original, standby)
+            if self.probe_application and first_reply:
+                self._record_reply(standby, self.probe_application(), required=first_reply.result is Result.ANSWERED)
             if unplanned:
-                self.unplanned(other)
+                self.unplanned_failover(standby)
             else:
-                self.planned(other, first)
+                self.planned_move(standby, original)
         finally:
-            self.restore(first)
-        self.step("after", f"owner {first}, standby {self.look()['standby']}")
+            self.restore(original)
+        self.record_step("after", f"owner {original}, standby {self.fetch_pool()['standby']}")
 
-    def _record(self, gateway: str, reply: Reply | None, *, required: bool) -> None:
+    def _record_reply(self, gateway: str, reply: Reply | None, *, required: bool) -> None:
         """Record the application's reply through `gateway` as a step. It fails if a `required` answer is missing."""
         if reply is not None:
             ok = reply.result is Result.ANSWERED or (reply.result is Result.UNPROVEN and not required)
-            self.step("service", f"through {gateway}: {reply.text}", ok)
+            self.record_step("service", f"through {gateway}: {reply.text}", ok)
             if reply.result is Result.UNPROVEN:
                 self.gaps.append(f"only TCP handshakes with {self.pool}, no answer from the application")
 
     def _sample(self, seconds: float) -> list[Point]:
         """Return the connection attempts of the next `seconds`, once the last of them has had time to fail."""
-        if self.knocks.said is None:
+        if self.attempts.log_file is None:
             return []
-        began_s = self.env.clock.now()
-        self.pause(seconds + tcp_connect.PATIENCE_S)
-        return [point for point in self.knocks.points(began_s) if point.at_ms < seconds * 1000]
+        started_s = self.env.clock.now()
+        self.pause(seconds + tcp_connect.CONNECT_TIMEOUT_S)
+        return [point for point in self.attempts.points(started_s) if point.at_ms < seconds * 1000]
 
-    def pause(self, seconds: float = AFTERWARDS_S) -> None:
+    def pause(self, seconds: float = POST_STEP_S) -> None:
         """Sleep, while the background TCP client records more connection attempts."""
         asyncio.run(self.env.clock.sleep(seconds))
 
-    def planned(self, owner: str, to: str) -> None:
+    def planned_move(self, owner: str, to: str) -> None:
         """Move the pool from gateway `owner` to `to`, as a test step that fails if the move loses connections."""
-        began_s = self.env.clock.now()
-        ask_leader(self.env, self.config, "move", self.pool, REASON, to)
-        self.wait(lambda pool: settled(pool) and pool["owner"] == to, f"the move to {to}")
+        started_s = self.env.clock.now()
+        send_request(self.env, self.config, "move", self.pool, REASON, to)
+        self.wait(lambda pool: is_settled(pool) and pool["owner"] == to, f"the move to {to}")
         self.pause()
-        points = self.knocks.points(began_s)
+        points = self.attempts.points(started_s)
         lost = loss.lost(points)
-        counted = f"{lost} of {len(points)} connections lost" if points else "loss not measured (no --connect)"
+        summary = f"{lost} of {len(points)} connections lost" if points else "loss not measured (no --connect)"
         if lost:
             self.background.extend(self._sample(SECOND_BASELINE_S))
         ok = self.background.explains(points)
         if lost:
-            counted += f", {'in line with' if ok else 'against'} {self.background}"
+            summary += f", {'in line with' if ok else 'against'} {self.background}"
         if lost and ok:
             self.gaps.append("background loss would hide a small loss by a move")
-        self.step("planned", f"{owner} -> {to}: {counted}", ok)
+        self.record_step("planned", f"{owner} -> {to}: {summary}", ok)
 
-    def unplanned(self, owner: str) -> None:
+    def unplanned_failover(self, owner: str) -> None:
         """Force a failover by making the gateway `owner` drop its tunnel traffic, and record the outage as a test step.
 
         A kernel timeout ends the fault even if this process dies.
         """
-        began_s = self.env.clock.now()
-        ask_leader(self.env, self.config, "gateway-silence", owner, REASON)
+        started_s = self.env.clock.now()
+        send_request(self.env, self.config, "gateway-silence", owner, REASON)
         pool = self.wait(lambda pool: pool["owner"] not in (None, owner), f"the failover from {owner}")
-        self.wait(settled, f"the return of {owner}")
+        self.wait(is_settled, f"the return of {owner}")
         self.pause()
-        points, move = self.knocks.points(began_s), self.look()["last_move"] or {}
-        if outage_ms(points) > LONGEST_MS and not self.background.lost:
+        points, move = self.attempts.points(started_s), self.fetch_pool()["last_move"] or {}
+        if outage_ms(points) > MAX_OUTAGE_MS and not self.background.lost:
             self.background.extend(self._sample(SECOND_BASELINE_S))
         lost_ms = outage_ms(loss.longest_outage(points) if self.background.lost else points)
-        seen = f"clients waited {lost_ms:.0f} ms" if points else "loss not measured (no --connect)"
+        observed = f"clients waited {lost_ms:.0f} ms" if points else "loss not measured (no --connect)"
         measured = f"; the edge measured {move['outage_estimate_ms']:.0f} ms" if "outage_estimate_ms" in move else ""
-        text = f"{owner} -> {pool['owner']}: {seen}{measured}"
-        self.step("unplanned", text, lost_ms <= LONGEST_MS)
+        text = f"{owner} -> {pool['owner']}: {observed}{measured}"
+        self.record_step("unplanned", text, lost_ms <= MAX_OUTAGE_MS)
         if points:
             title = f"{self.pool}: simulated failure of {owner}, {pool['owner']} takes over"
-            earlier = [Point(each.at_ms - 500, each.rtt_ms) for each in self.knocks.points(began_s - 0.5)]
-            near = [point for point in earlier if point.at_ms < 1000 + lost_ms]
-            self.picture = draw(Scene(title, text, near, lost_ms, None))
+            earlier = [Point(each.at_ms - 500, each.rtt_ms) for each in self.attempts.points(started_s - 0.5)]
+            visible = [point for point in earlier if point.at_ms < 1000 + lost_ms]
+            self.picture = draw(Chart(title, text, visible, lost_ms, None))
 
     def restore(self, first: str) -> None:
         """Move the pool back to its original owner. Also runs after Ctrl-C or a failed step."""
         with suppress(BgplbError):
-            if self.look()["owner"] != first:
-                self.wait(settled, "the standby's return")
-                ask_leader(self.env, self.config, "move", self.pool, f"{REASON}, back again", first)
-        self.wait(lambda pool: settled(pool) and pool["owner"] == first, f"the move back to {first}")
+            if self.fetch_pool()["owner"] != first:
+                self.wait(is_settled, "the standby's return")
+                send_request(self.env, self.config, "move", self.pool, f"{REASON}, back again", first)
+        self.wait(lambda pool: is_settled(pool) and pool["owner"] == first, f"the move back to {first}")
 
 
-def settled(pool: PoolStatus) -> bool:
+def is_settled(pool: PoolStatus) -> bool:
     """Return True if the pool is healthy and has a standby, so that a drill is safe."""
     return pool["state"] == "ActiveHealthy" and pool["standby"] is not None
 

@@ -8,9 +8,9 @@ from orchestrator.cli.verify.picture import Point
 
 SIGNIFICANCE = 0.001
 """A move is blamed if background loss explains its loss with less than this probability. Loss comes in bursts."""
-BROKEN_PATH = 0.1
+BROKEN_PATH_LOSS = 0.1
 """The share of lost connections from which a sample shows a fault, and no longer background loss."""
-RECOVERED_AFTER = 5
+RECOVERY_SUCCESSES = 5
 """Successful connections in a row that end an outage on a lossy path."""
 
 
@@ -20,7 +20,7 @@ def lost(points: Sequence[Point]) -> int:
 
 
 @dataclass
-class Background:
+class BackgroundLoss:
     """Connection attempts made while no move was in progress."""
 
     points: list[Point] = field(default_factory=list)
@@ -35,7 +35,7 @@ class Background:
 
     def extend(self, points: Sequence[Point]) -> None:
         """Add a sample taken after a move, unless it shows that the move left the path broken."""
-        if lost(points) < BROKEN_PATH * len(points):
+        if lost(points) < BROKEN_PATH_LOSS * len(points):
             self.points += points
 
     def explains(self, points: Sequence[Point]) -> bool:
@@ -47,21 +47,21 @@ class Background:
         return _binomial_tail(count, count + self.lost, share) >= SIGNIFICANCE
 
 
-def _binomial_tail(least: int, trials: int, probability: float) -> float:
-    """Return the probability of at least `least` successes."""
+def _binomial_tail(minimum: int, trials: int, probability: float) -> float:
+    """Return the probability of at least `minimum` successes."""
 
     def mass(k: int) -> float:
         ways = lgamma(trials + 1) - lgamma(k + 1) - lgamma(trials - k + 1)
         return exp(ways + k * log(probability) + (trials - k) * log(1 - probability))
 
-    return sum(map(mass, range(least, trials + 1)))
+    return sum(map(mass, range(minimum, trials + 1)))
 
 
 def longest_outage(points: Sequence[Point]) -> Sequence[Point]:
     """Return the longest stretch of failed attempts, up to and including the first success after it."""
     stretches: list[list[int]] = []
     for index in (index for index, point in enumerate(points) if point.rtt_ms is None):
-        if stretches and index - stretches[-1][1] <= RECOVERED_AFTER:
+        if stretches and index - stretches[-1][1] <= RECOVERY_SUCCESSES:
             stretches[-1][1] = index
         else:
             stretches.append([index, index])

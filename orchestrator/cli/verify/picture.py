@@ -25,7 +25,7 @@ class Point:
 
 
 @dataclass(frozen=True)
-class Scene:
+class Chart:
     """The data of a failover chart.
 
     `phases` are (name, start, end), and `marks` maps a label to its time. Times are in ms after the failure.
@@ -35,19 +35,19 @@ class Scene:
     subtitle: str
     points: Sequence[Point]
     outage_ms: float
-    floor_ms: float | None
+    baseline_ms: float | None
     phases: Sequence[tuple[str, float, float]] = ()
     marks: Mapping[str, float] = field(default_factory=dict)
     steps: str = "steps on the edge"
     late_ms: float = LATE_MS
 
 
-def draw(scene: Scene) -> str:
+def draw(chart: Chart) -> str:
     """Render a failover's timeline as an SVG document. Raises ValueError if the scene has no probes."""
-    if not scene.points:
+    if not chart.points:
         raise ValueError("no probes to draw")
-    first = min(point.at_ms for point in scene.points)
-    last = max(max(point.at_ms for point in scene.points), first + 1.0)
+    first = min(point.at_ms for point in chart.points)
+    last = max(max(point.at_ms for point in chart.points), first + 1.0)
 
     def x(at_ms: float) -> float:
         return LEFT + (min(max(at_ms, first), last) - first) / (last - first) * (RIGHT - LEFT)
@@ -55,29 +55,29 @@ def draw(scene: Scene) -> str:
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" width="{WIDTH}" height="{HEIGHT}"'
         ' font-family="system-ui, sans-serif" role="img">',
-        f"<title>{escape(scene.title)}</title><desc>{escape(scene.subtitle)}</desc>",
+        f"<title>{escape(chart.title)}</title><desc>{escape(chart.subtitle)}</desc>",
         f'<rect width="{WIDTH}" height="{HEIGHT}" fill="#ffffff"/>',
-        text(LEFT, 34, scene.title, 19, INK, weight="600"),
-        text(LEFT, 56, scene.subtitle, 13, "#4a5568"),
-        *outage_band(scene, x),
-        *dots(scene.points, x, scene.late_ms),
-        *marks(scene, x),
-        *phase_bars(scene.phases, x),
+        text(LEFT, 34, chart.title, 19, INK, weight="600"),
+        text(LEFT, 56, chart.subtitle, 13, "#4a5568"),
+        *outage_band(chart, x),
+        *dots(chart.points, x, chart.late_ms),
+        *marks(chart, x),
+        *phase_bars(chart.phases, x),
         *axis(first, last, x),
-        *legend(scene.steps),
+        *legend(chart.steps),
         "</svg>",
     ]
     return "\n".join(parts) + "\n"
 
 
 def text(
-    at_x: float, at_y: float, words: str, size: int, colour: str, anchor: str = "start", weight: str = "400"
+    at_x: float, at_y: float, label: str, size: int, colour: str, anchor: str = "start", weight: str = "400"
 ) -> str:
     """Draw a label with a white halo, so that it stays legible over lines."""
     return (
         f'<text x="{at_x:.1f}" y="{at_y:.1f}" font-size="{size}" fill="{colour}" text-anchor="{anchor}"'
         f' font-weight="{weight}" paint-order="stroke" stroke="#ffffff" stroke-opacity="0.8" stroke-width="4"'
-        f">{escape(words)}</text>"
+        f">{escape(label)}</text>"
     )
 
 
@@ -90,17 +90,17 @@ def line(x1: float, y1: float, x2: float, y2: float, colour: str, width: float, 
     )
 
 
-def outage_band(scene: Scene, x: Axis) -> list[str]:
+def outage_band(chart: Chart, x: Axis) -> list[str]:
     """Return SVG elements that shade and label the outage, from the first lost probe to the last."""
-    lost = [point.at_ms for point in scene.points if point.rtt_ms is None]
+    lost = [point.at_ms for point in chart.points if point.rtt_ms is None]
     if not lost:
         return []
     left, right = x(min(lost)), x(max(lost))
-    words = f"outage {scene.outage_ms:.0f} ms"
+    label = f"outage {chart.outage_ms:.0f} ms"
     return [
         f'<rect x="{left:.1f}" y="{DOTS_TOP - 18}" width="{max(1.0, right - left):.1f}"'
         f' height="{AXIS_Y - DOTS_TOP + 18}" fill="#fff5f5"/>',
-        text((left + right) / 2, DOTS_TOP + 50, words, 15, RED, "middle", "600"),
+        text((left + right) / 2, DOTS_TOP + 50, label, 15, RED, "middle", "600"),
     ]
 
 
@@ -131,16 +131,16 @@ def dots(points: Sequence[Point], x: Axis, late_ms: float = LATE_MS) -> list[str
 def phase_bars(phases: Sequence[tuple[str, float, float]], x: Axis) -> list[str]:
     """Return SVG elements with a labelled bar on the time axis for each phase of a failover, up to four."""
     parts = []
-    for place, (name, begin, end) in enumerate(phases[:4]):
-        top = BARS_TOP + place * (BAR_HEIGHT + 4)
+    for index, (name, begin, end) in enumerate(phases[:4]):
+        top = BARS_TOP + index * (BAR_HEIGHT + 4)
         left, width = x(begin), max(2.0, x(end) - x(begin))
         parts.append(
             f'<rect x="{left:.1f}" y="{top}" width="{width:.1f}" height="{BAR_HEIGHT}" rx="2" fill="{BLUE}"'
             ' opacity="0.75"/>'
         )
-        words = f"{name} {end - begin:.1f} ms"
-        room = left + width + 6 + 7 * len(words) < RIGHT
-        parts.append(text(left + width + 6 if room else left - 6, top + 12, words, 12, INK, "start" if room else "end"))
+        label = f"{name} {end - begin:.1f} ms"
+        fits = left + width + 6 + 7 * len(label) < RIGHT
+        parts.append(text(left + width + 6 if fits else left - 6, top + 12, label, 12, INK, "start" if fits else "end"))
     return parts
 
 
@@ -159,17 +159,17 @@ def axis(first: float, last: float, x: Axis) -> list[str]:
     return parts
 
 
-def marks(scene: Scene, x: Axis) -> list[str]:
-    """Return labelled vertical SVG lines for the failure, the BFD detection baseline and each of `scene.marks`."""
+def marks(chart: Chart, x: Axis) -> list[str]:
+    """Return labelled vertical SVG lines for the failure, the BFD detection baseline and each of `chart.marks`."""
     parts = [
         line(x(0), DOTS_TOP - 18, x(0), AXIS_Y, INK, 1.5),
         text(x(0) - 5, DOTS_TOP - 8, "power cut", 12, INK, "end"),
     ]
-    if scene.floor_ms is not None:
-        at = x(scene.floor_ms)
+    if chart.baseline_ms is not None:
+        at = x(chart.baseline_ms)
         parts.append(line(at, DOTS_TOP - 18, at, AXIS_Y, AMBER, 1.5, "5 3"))
-        parts.append(text(at - 5, DOTS_TOP - 8, f"baseline {scene.floor_ms:.0f} ms", 12, AMBER, "end"))
-    for name, at_ms in scene.marks.items():
+        parts.append(text(at - 5, DOTS_TOP - 8, f"baseline {chart.baseline_ms:.0f} ms", 12, AMBER, "end"))
+    for name, at_ms in chart.marks.items():
         at = x(at_ms)
         parts += [line(at, DOTS_TOP + 8, at, AXIS_Y, BLUE, 1.2, "2 3"), text(at + 5, DOTS_TOP + 18, name, 12, BLUE)]
     return parts
@@ -184,8 +184,8 @@ def legend(steps: str) -> list[str]:
         (BLUE, steps),
     ]
     parts, at = [], float(LEFT)
-    for colour, words in entries:
+    for colour, label in entries:
         parts.append(f'<rect x="{at:.1f}" y="{HEIGHT - 26}" width="11" height="11" rx="2" fill="{colour}"/>')
-        parts.append(text(at + 16, HEIGHT - 16, words, 12, INK))
-        at += 36 + 7 * len(words)
+        parts.append(text(at + 16, HEIGHT - 16, label, 12, INK))
+        at += 36 + 7 * len(label)
     return parts

@@ -4,11 +4,11 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from fsm.served import availability
-from fsm.types import MANUAL, SERVICE_ABSENT, SINGLE_GATEWAY, Judgement, PoolState
+from fsm.types import MANUAL, SERVICE_ABSENT, SINGLE_GATEWAY, Health, PoolState
 from orchestrator.status.document import GatewayStatus, PoolStatus
 
 
-class Kind(Enum):
+class ObstacleKind(Enum):
     """Why a pool cannot be tested."""
 
     BY_DESIGN = auto()
@@ -22,28 +22,28 @@ class Kind(Enum):
 class Obstacle:
     """What prevents a test. `text` continues the sentence "pool NAME ..."."""
 
-    kind: Kind
+    kind: ObstacleKind
     text: str
 
 
-def obstacle(pool: PoolStatus, gateways: list[GatewayStatus]) -> Obstacle | None:
+def find_obstacle(pool: PoolStatus, gateways: list[GatewayStatus]) -> Obstacle | None:
     """Return why the pool's failover cannot be tested now, or None if it can."""
     conditions = {each["type"]: each["message"] for each in pool["conditions"]}
     answer = availability(pool["state"], pool["owner"], conditions)
     if answer.reason in conditions:  # an outage that is due to the pool's state may be over soon
-        return Obstacle(Kind.FAULT, f"is not served ({answer.message})")
+        return Obstacle(ObstacleKind.FAULT, f"is not served ({answer.message})")
     if pool["state"] == PoolState.ACTIVE_HEALTHY and pool["standby"] is not None:
         return None
     if pool["state"] == PoolState.HELD:
-        return Obstacle(Kind.FAULT, "is held")
+        return Obstacle(ObstacleKind.FAULT, "is held")
     if MANUAL in conditions:
-        return Obstacle(Kind.BY_DESIGN, "moves only on request (failover: Manual)")
+        return Obstacle(ObstacleKind.BY_DESIGN, "moves only on request (failover: Manual)")
     if SINGLE_GATEWAY in conditions:
-        return Obstacle(Kind.BY_DESIGN, f"has no standby ({pool['owner']} is the only gateway)")
+        return Obstacle(ObstacleKind.BY_DESIGN, f"has no standby ({pool['owner']} is the only gateway)")
     if SERVICE_ABSENT in conditions and pool["standby"] is None and "NoStandby" not in conditions:
-        return Obstacle(Kind.BY_DESIGN, f"has no standby ({conditions[SERVICE_ABSENT]})")
+        return Obstacle(ObstacleKind.BY_DESIGN, f"has no standby ({conditions[SERVICE_ABSENT]})")
     others = (each for each in gateways if each["group"] == pool["group"] and each["name"] != pool["owner"])
-    kind = Kind.TRANSIENT if any(_may_become_ready(each, pool) for each in others) else Kind.FAULT
+    kind = ObstacleKind.TRANSIENT if any(_may_become_ready(each, pool) for each in others) else ObstacleKind.FAULT
     if pool["owner"] is None or pool["standby"] is not None:
         return Obstacle(kind, f"is {pool['state']}" if pool["owner"] else "has no owner")
     return Obstacle(kind, "has no standby" + (f" ({conditions['NoStandby']})" if "NoStandby" in conditions else ""))
@@ -51,4 +51,4 @@ def obstacle(pool: PoolStatus, gateways: list[GatewayStatus]) -> Obstacle | None
 
 def _may_become_ready(gateway: GatewayStatus, pool: PoolStatus) -> bool:
     out_of_service = gateway["drained"] or gateway["leaving"] or gateway["name"] in pool.get("service_lost_on", ())
-    return gateway["agent"] == "fresh" and gateway["judgement"] != Judgement.DEAD and not out_of_service
+    return gateway["agent"] == "fresh" and gateway["judgement"] != Health.DEAD and not out_of_service

@@ -19,7 +19,7 @@ NewIdOption = Annotated[
 KeepOption = Annotated[bool, typer.Option("--keep", help="Keep the lab afterwards.")]
 
 
-def say(line: str) -> None:
+def print_progress(line: str) -> None:
     """Print a progress message to stderr."""
     err.print(line, style="dim", highlight=False)
 
@@ -29,7 +29,7 @@ def write(path: Path | None, text: str) -> None:
     if path is not None:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text, encoding="utf-8")
-        say(f"written: {path}")
+        print_progress(f"written: {path}")
 
 
 def check_writable(*paths: Path | None) -> None:

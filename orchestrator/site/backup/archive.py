@@ -16,7 +16,7 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
-from fsm.wording import shown
+from fsm.wording import printable
 from orchestrator.config.files import parse
 from orchestrator.config.problems import ConfigError
 from orchestrator.intent.folder import SUFFIXES
@@ -24,11 +24,11 @@ from orchestrator.intent.loader import read_intent
 from orchestrator.pki.authority import CA, Authority
 from orchestrator.site.description import Site
 from orchestrator.site.host_bundle import MANIFESTS
-from orchestrator.site.install import RECORD, Record
+from orchestrator.site.install import RECORD_FILE, InstallRecord
 from orchestrator.site.join.access import KEYS, principal_for
 from orchestrator.site.join.registry import FILE as REGISTRY
 from orchestrator.site.join.registry import Records
-from orchestrator.site.server import RECORDS, SITE_FILE
+from orchestrator.site.server import REGISTRY_DIR, SITE_FILE
 from orchestrator.store.generation import Meta, read_meta
 from orchestrator.store.records import RecordError, UnsupportedFormat, decode, require_supported
 from orchestrator.version import RELEASE
@@ -148,7 +148,7 @@ def unpack(data: bytes) -> Backup:
     except (tarfile.TarError, ValueError, RecursionError):
         raise BadBackup("not a bgplb backup: it is no valid tar archive") from None
     etcd = _decode(ETCD, members[ETCD].data if ETCD in members else None, EtcdContent)
-    files = {name.removeprefix(f"{FILES}/"): each for name, each in members.items() if name.startswith(f"{FILES}/")}
+    files = {name.removeprefix(f"{FILES}/"): member for name, member in members.items() if name.startswith(f"{FILES}/")}
     backup = Backup(header, etcd, files)
     _check_etcd(etcd)
     _check_files(backup)
@@ -176,8 +176,8 @@ def _header(archive: tarfile.TarFile) -> Header:
     if member is None:
         raise BadBackup(f"not a bgplb backup: it lacks {HEADER}")
     data = _entry(archive, member).data
-    if (found := _decode(HEADER, data, _Format).format) > FORMAT:
-        raise BadBackup(f"it has format {found}, and this version reads formats up to {FORMAT}; update bgplb")
+    if (file_format := _decode(HEADER, data, _Format).format) > FORMAT:
+        raise BadBackup(f"it has format {file_format}, and this version reads formats up to {FORMAT}; update bgplb")
     header = _decode(HEADER, data, Header)
     if _release(header.version) > _release(RELEASE):
         raise BadBackup(f"bgplb {header.version} made it, and this is {RELEASE}; update bgplb")
@@ -190,28 +190,28 @@ def _release(version: str) -> list[int]:
 
 def _members(archive: tarfile.TarFile) -> dict[str, Entry]:
     """Return the members by normalised name. Each must stay within the archive, below one of its directories."""
-    found: dict[str, Entry] = {}
+    members: dict[str, Entry] = {}
     for member in archive:
-        path, wrong = PurePosixPath(member.name), f"damaged: member {shown(member.name, 80)}:"
+        path, error_prefix = PurePosixPath(member.name), f"damaged: member {printable(member.name, 80)}:"
         if str(path) in (".", FILES) and member.isdir():
             continue
         lengths = [len(part.encode(errors="surrogateescape")) for part in path.parts]
         inside = len(path.parts) > 1 and path.parts[0] == FILES and ".." not in path.parts and "\0" not in member.name
         if str(path) not in (HEADER, ETCD) and not inside:
-            raise BadBackup(f"{wrong} must be {HEADER}, {ETCD} or a path below {FILES}/")
+            raise BadBackup(f"{error_prefix} must be {HEADER}, {ETCD} or a path below {FILES}/")
         if max(lengths) > _MAX_NAME_BYTES or sum(lengths) > _MAX_PATH_BYTES:
-            raise BadBackup(f"{wrong} its name is too long")
-        if str(path) in found:
-            raise BadBackup(f"{wrong} occurs twice")
-        if len(path.parts) > 2 and found.get(str(path.parent), Entry(b"", 0)).data is not None:
-            raise BadBackup(f"{wrong} must follow its directory")
-        found[str(path)] = _entry(archive, member)
-    return found
+            raise BadBackup(f"{error_prefix} its name is too long")
+        if str(path) in members:
+            raise BadBackup(f"{error_prefix} occurs twice")
+        if len(path.parts) > 2 and members.get(str(path.parent), Entry(b"", 0)).data is not None:
+            raise BadBackup(f"{error_prefix} must follow its directory")
+        members[str(path)] = _entry(archive, member)
+    return members
 
 
 def _entry(archive: tarfile.TarFile, member: tarfile.TarInfo) -> Entry:
     if not (member.isdir() or member.isreg()) or member.issparse():
-        raise BadBackup(f"damaged: member {shown(member.name, 80)}: must be a plain file or a directory")
+        raise BadBackup(f"damaged: member {printable(member.name, 80)}: must be a plain file or a directory")
     stream = archive.extractfile(member)
     return Entry(stream.read() if stream else None, member.mode & 0o777, member.uname, member.gname)
 
@@ -222,7 +222,7 @@ def _decode(name: str, data: bytes | None, type_: type[T]) -> T:
     try:
         return msgspec.json.decode(data, type=type_)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise BadBackup(f"damaged: {name}: {shown(str(error))}") from None
+        raise BadBackup(f"damaged: {name}: {printable(str(error))}") from None
 
 
 def _check_etcd(etcd: EtcdContent) -> None:
@@ -238,9 +238,9 @@ def _check_etcd(etcd: EtcdContent) -> None:
         for user, role in etcd.users.items():
             principal_for(user, role)
     except UnsupportedFormat as error:
-        raise BadBackup(f"a newer version made it: {shown(str(error))}") from None
+        raise BadBackup(f"a newer version made it: {printable(str(error))}") from None
     except (RecordError, ValueError) as error:
-        raise BadBackup(f"damaged: {ETCD}: {shown(str(error))}") from None
+        raise BadBackup(f"damaged: {ETCD}: {printable(str(error))}") from None
 
 
 def _check_files(backup: Backup) -> None:
@@ -258,6 +258,6 @@ def _check_files(backup: Backup) -> None:
         Authority(CA, backup.header.created, 0, (backup.read(f"{stem}.pem"), backup.read(f"{stem}.key")))
     except (ValueError, TypeError, OverflowError):
         raise BadBackup(f"damaged: {FILES}/{stem}.pem and {CA}.key must be a certificate and its key") from None
-    _decode(f"{FILES}/{RECORD}", backup.read(RECORD), Record)
-    if (registry := f"{RECORDS}/{REGISTRY}") in backup.files:
+    _decode(f"{FILES}/{RECORD_FILE}", backup.read(RECORD_FILE), InstallRecord)
+    if (registry := f"{REGISTRY_DIR}/{REGISTRY}") in backup.files:
         _decode(f"{FILES}/{registry}", backup.read(registry), Records)

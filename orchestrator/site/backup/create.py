@@ -12,7 +12,7 @@ from datetime import datetime
 from pathlib import Path
 
 from dataplane.host.atomic_file import NO_LINK
-from fsm.wording import shown
+from fsm.wording import printable
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.site import firewall
 from orchestrator.site.backup import archive
@@ -21,15 +21,15 @@ from orchestrator.site.backup.restore import PROGRESS, require_finished
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
 from orchestrator.site.etcd.users import root_access
-from orchestrator.site.join.access import KEYS, Access
+from orchestrator.site.join.access import KEYS, EtcdAccess
 from orchestrator.site.join.registry import Registry
-from orchestrator.site.server import RECORDS, Server
-from orchestrator.site.setup.host import exclusive, require_server, today
+from orchestrator.site.server import REGISTRY_DIR, Server
+from orchestrator.site.setup.host import require_server, setup_lock, utc_now
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.port import KeyValue, Refused
 from orchestrator.version import build_version
 
-HOST_FILES = (firewall.ADDED, firewall.CLOSED, "suspended", PROGRESS)
+HOST_FILES = (firewall.ADDED_FILE, firewall.CLOSED_FILE, "suspended", PROGRESS)
 """These describe what was done to this host, and would be wrong on another."""
 MAX_DEPTH = 16
 
@@ -43,10 +43,10 @@ def backup_of(env: SetupEnv, destination: str) -> Iterator[tuple[str, bytes]]:
         if len(require_server(env).site.orchestrators) > 1:
             text = "this site has several etcd members; back it up as in docs/operations.md#backup-and-restore"
             raise BgplbError(ExitCode.REFUSED, text)
-        with exclusive(env):
+        with setup_lock(env):
             require_finished(env.etc)
             server, access = require_server(env), root_access(env)
-            backup = collect(env.etc, server, access, today(env), lambda text: env.progress(f"warning: {text}"))
+            backup = collect(env.etc, server, access, utc_now(env), lambda text: env.progress(f"warning: {text}"))
             try:
                 archive.unpack(data := archive.pack(asyncio.run(backup)))
             except archive.BadBackup as error:
@@ -55,13 +55,13 @@ def backup_of(env: SetupEnv, destination: str) -> Iterator[tuple[str, bytes]]:
             yield server.name, data
 
 
-async def collect(etc: Path, server: Server, access: Access, now: datetime, warn: Warn) -> Backup:
+async def collect(etc: Path, server: Server, access: EtcdAccess, now: datetime, warn: Warn) -> Backup:
     """Read the server's files and etcd. The caller must keep other setup commands out. Raises OSError, StoreError.
 
     etcd is read at one revision, and no gateway can join or be removed meanwhile. Manifests are replaced atomically,
     and are read last: the leader applies a manifest that is newer than etcd.
     """
-    with Registry(etc / RECORDS).locked() as records:
+    with Registry(etc / REGISTRY_DIR).locked() as records:
         async with aclosing(EtcdStore(access.endpoints, access.clock, access.tls)) as store:
             keys = durable_keys((await store.list(KEYS.prefix)).items)
         etcd = EtcdContent(keys, await access.roles_by_user())
@@ -101,7 +101,7 @@ def _walk(folder: int, etc: Path, parents: tuple[str, ...], warn: Warn) -> Itera
         if path in HOST_FILES or (name.startswith(".") and name.endswith(".new")):  # an atomic write in progress
             continue
         if (descriptor := _open(folder, name)) is None:
-            warn(f"{shown(str(etc / path))} is skipped: it is no file or directory, or root's link to one")
+            warn(f"{printable(str(etc / path))} is skipped: it is no file or directory, or root's link to one")
             continue
         try:
             status = os.fstat(descriptor)
@@ -123,8 +123,8 @@ def _open(folder: int, name: str) -> int | None:
     user can create links too.
     """
     with suppress(FileNotFoundError):
-        own = os.stat(name, dir_fd=folder, follow_symlinks=False)
-        follow = stat.S_ISLNK(own.st_mode) and own.st_uid == os.geteuid()
+        link_status = os.stat(name, dir_fd=folder, follow_symlinks=False)
+        follow = stat.S_ISLNK(link_status.st_mode) and link_status.st_uid == os.geteuid()
         mode = os.stat(name, dir_fd=folder, follow_symlinks=follow).st_mode
         if stat.S_ISREG(mode) or stat.S_ISDIR(mode):
             return os.open(name, os.O_RDONLY | (NO_LINK & ~os.O_NOFOLLOW if follow else NO_LINK), dir_fd=folder)

@@ -17,11 +17,11 @@ import msgspec
 
 from dataplane.host import atomic_file
 from orchestrator.site.backup.archive import MAX_VALUE_BYTES, Backup, Entry
-from orchestrator.site.install import Foreign
-from orchestrator.site.join.access import KEYS, Access
+from orchestrator.site.install import InstallConflict
+from orchestrator.site.join.access import KEYS, EtcdAccess
 from orchestrator.site.join.registry import Registry
-from orchestrator.site.server import RECORDS
-from orchestrator.store.admission import MOST_AHEAD
+from orchestrator.site.server import REGISTRY_DIR
+from orchestrator.store.admission import MAX_EPOCH_LEAD
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.generation import FORMAT, Meta, read_meta
 from orchestrator.store.port import MAX_TXN_OPS, CreatedAt, Put
@@ -58,7 +58,7 @@ class Progress(msgspec.Struct, frozen=True):
 def require_finished(etc: Path) -> None:
     """Raise Foreign if a restore was interrupted, because etcd may lack the site's data."""
     if (progress := Progress.read(etc)) is not None and progress.step != "done":
-        raise Foreign("a restore was interrupted on this host; repeat 'bgplb restore' to complete it")
+        raise InstallConflict("a restore was interrupted on this host; repeat 'bgplb restore' to complete it")
 
 
 def write_files(etc: Path, backup: Backup) -> None:
@@ -71,8 +71,8 @@ def write_files(etc: Path, backup: Backup) -> None:
             path.chmod(entry.mode)
         elif name != PROGRESS:
             atomic_file.write(path, entry.data, mode=entry.mode, owner=_ids(entry))
-    (etc / RECORDS).mkdir(mode=0o700, exist_ok=True)
-    with (registry := Registry(etc / RECORDS)).locked() as records:
+    (etc / REGISTRY_DIR).mkdir(mode=0o700, exist_ok=True)
+    with (registry := Registry(etc / REGISTRY_DIR)).locked() as records:
         for token in records.tokens.values():
             token.revoked = True
         registry.save(records)
@@ -88,7 +88,7 @@ def _ids(entry: Entry) -> tuple[int, int]:
     return uid, gid
 
 
-async def load_etcd(backup: Backup, access: Access, generation: str, now: datetime) -> None:
+async def load_etcd(backup: Backup, access: EtcdAccess, generation: str, now: datetime) -> None:
     """Fill a new etcd, before any orchestrator runs. Raises Foreign, RecordError and StoreError.
 
     The store's identity is written last. Until then the gateways reject the store, and a repeat loads it again.
@@ -100,9 +100,13 @@ async def load_etcd(backup: Backup, access: Access, generation: str, now: dateti
             rest = {key: value for key, value in backup.etcd.keys.items() if key not in (counter.key, identity.key)}
             for puts in (*_batches(rest), [counter, identity]):
                 if not (await store.txn([CreatedAt(KEYS.meta, 0)], puts)).succeeded:
-                    raise Foreign("an orchestrator has initialised etcd during the restore; repeat it with --force")
+                    raise InstallConflict(
+                        "an orchestrator has initialised etcd during the restore; repeat it with --force"
+                    )
         elif not read_meta(found.value, found.key).restored_ms:
-            raise Foreign("etcd holds data that is not from this backup; to replace it, repeat this with --force")
+            raise InstallConflict(
+                "etcd holds data that is not from this backup; to replace it, repeat this with --force"
+            )
     await access.add_users(backup.etcd.users)
 
 
@@ -112,7 +116,7 @@ def next_counter(backup: Backup, now: datetime) -> int:
     Nobody can be asked: the edge's record of them was lost with the server.
     """
     age_s = max(0, int((now - backup.header.created).total_seconds()))
-    return backup.etcd.epoch() + EPOCHS_SKIPPED + min(age_s * EPOCHS_SKIPPED_PER_S, MOST_AHEAD)
+    return backup.etcd.epoch() + EPOCHS_SKIPPED + min(age_s * EPOCHS_SKIPPED_PER_S, MAX_EPOCH_LEAD)
 
 
 def next_meta(backup: Backup, generation: str, now: datetime) -> Meta:

@@ -5,7 +5,7 @@ from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 
-from orchestrator.pki.authority import CA, OTHERS_DAYS
+from orchestrator.pki.authority import CA, LEAF_DAYS
 from orchestrator.pki.folder import Folder
 from orchestrator.pki.keys import is_member
 from orchestrator.site.etcd.settings import CLIENT_PORT, member_name, url
@@ -14,27 +14,27 @@ from orchestrator.store.etcd_ports import presented_certificate, tls_context
 
 
 def issue_certificates(
-    description: Path, pki: Path, wanted: Mapping[str, tuple[str, ...]], now: datetime, report: Callable[[str], None]
+    description: Path, pki: Path, desired: Mapping[str, tuple[str, ...]], now: datetime, report: Callable[[str], None]
 ) -> None:
-    """Issue the missing certificates of `wanted` (name to addresses), and save the etcd members' startup options.
+    """Issue the missing certificates of `desired` (name to addresses), and save the etcd members' startup options.
 
     If etcd's peer port still accepts client certificates, it is restricted in two rounds, so that members stay
     connected: first all members get certificates with one shared common name, then they require that name of peers.
     Raises ConfigError, OSError and ValueError.
     """
     folder = Folder(pki)
-    check_members(description, pki, wanted, folder.issued())
-    state = next_state(read_state(pki), wanted, folder.issued())
+    check_members(description, pki, desired, folder.issued())
+    state = next_state(read_state(pki), desired, folder.issued())
     write_state(pki, state)  # first: a member counts as added only while it has no certificate
-    list(folder.complete(wanted, now, OTHERS_DAYS))
-    for each in folder.outdated_members():
+    list(folder.complete(desired, now, LEAF_DAYS))
+    for issued in folder.outdated_members():
         if not (pki / f"{CA}.key").exists():
             report(f"note: etcd's peer port accepts clients; to restrict it, restore {pki}/{CA}.key and run this again")
             return
-        folder.issue(folder.authority(now, OTHERS_DAYS), each.name, each.addresses)
+        folder.issue(folder.authority(now, LEAF_DAYS), issued.name, issued.addresses)
     if state.restrict_peers:
         return
-    members = members_of(wanted)
+    members = members_of(desired)
     if len(members) > 1 and (pending := _without_member_certificate(pki, members)):
         step = f"round 1 of 2: run 'bgplb site join' on {', '.join(pending)}, one at a time, then run this again"
     else:
@@ -47,7 +47,13 @@ def _without_member_certificate(pki: Path, members: Mapping[str, tuple[str, ...]
     """Return the hosts whose etcd is down, or whose certificate lacks the common name that etcd members share."""
     context = tls_context(pki / "ca.pem", pki / "root.pem", pki / "root.key")
 
-    def done(address: str) -> bool:
-        return (found := presented_certificate(url(address, CLIENT_PORT), context)) is not None and is_member(found)
+    def is_migrated(address: str) -> bool:
+        return (certificate := presented_certificate(url(address, CLIENT_PORT), context)) is not None and is_member(
+            certificate
+        )
 
-    return [name.removeprefix(member_name("")) for name, addresses in members.items() if not any(map(done, addresses))]
+    return [
+        name.removeprefix(member_name(""))
+        for name, addresses in members.items()
+        if not any(map(is_migrated, addresses))
+    ]

@@ -5,29 +5,29 @@ from itertools import cycle, islice
 from operator import not_
 
 from fsm.ports import Clock
-from orchestrator.site.description import Decider
+from orchestrator.site.description import ControlHost
 from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT, member_name, url
 from orchestrator.site.waiting import wait_until
-from orchestrator.store.etcd_cluster import ClusterMember, open_cluster, serves
-from orchestrator.store.etcd_login import Login
+from orchestrator.store.etcd_cluster import ClusterMember, is_healthy, open_cluster
+from orchestrator.store.etcd_login import Credentials
 from orchestrator.store.port import StoreError
 
-ADD_WITHIN_S, RETRY_S = 90.0, 0.25
+ADD_TIMEOUT_S, RETRY_S = 90.0, 0.25
 
 
-def entry_of(host: Decider, members: Sequence[ClusterMember]) -> ClusterMember | None:
+def find_member(host: ControlHost, members: Sequence[ClusterMember]) -> ClusterMember | None:
     """Return an orchestrator host's entry in etcd's member list, if it has one."""
     name, peer_url = member_name(host.name), url(host.public, PEER_PORT)
-    return next((each for each in members if each.name == name or peer_url in each.peer_urls), None)
+    return next((member for member in members if member.name == name or peer_url in member.peer_urls), None)
 
 
-def non_voters(hosts: Sequence[Decider], members: Sequence[ClusterMember]) -> list[Decider]:
+def non_voters(hosts: Sequence[ControlHost], members: Sequence[ClusterMember]) -> list[ControlHost]:
     """Return the hosts that are not voting members. A learner comes first, because etcd allows only one."""
-    learners = [host for host in hosts if (entry := entry_of(host, members)) and entry.learner]
-    return learners + [host for host in hosts if entry_of(host, members) is None]
+    learners = [host for host in hosts if (entry := find_member(host, members)) and entry.learner]
+    return learners + [host for host in hosts if find_member(host, members) is None]
 
 
-async def update_peer_url(host: Decider, clock: Clock, endpoint: str, root: Login) -> None:
+async def update_peer_url(host: ControlHost, clock: Clock, endpoint: str, root: Credentials) -> None:
     """Record a sole member's current address, at which added members will look for it. Raises StoreError."""
     async with open_cluster([endpoint], clock, root) as cluster:
         members, peer_url = await cluster.members(), url(host.public, PEER_PORT)
@@ -35,7 +35,7 @@ async def update_peer_url(host: Decider, clock: Clock, endpoint: str, root: Logi
             await cluster.set_peer_url(members[0], peer_url)
 
 
-async def add_member(host: Decider, endpoints: Sequence[str], clock: Clock, root: Login) -> None:
+async def add_member(host: ControlHost, endpoints: Sequence[str], clock: Clock, root: Credentials) -> None:
     """Make `host` a voting member of the cluster whose voters are at `endpoints`.
 
     It resumes an interrupted attempt. Raises TimeoutError with the last obstacle.
@@ -49,23 +49,23 @@ async def add_member(host: Decider, endpoints: Sequence[str], clock: Clock, root
         except StoreError as error:  # etcd also refuses changes for 5 s after a member has connected
             return str(error)
 
-    if obstacle := await wait_until(clock, attempt, not_, ADD_WITHIN_S, RETRY_S):
-        raise TimeoutError(obstacle)
+    if blocker := await wait_until(clock, attempt, not_, ADD_TIMEOUT_S, RETRY_S):
+        raise TimeoutError(blocker)
 
 
-async def _step(host: Decider, endpoint: str, clock: Clock, root: Login) -> str:
+async def _step(host: ControlHost, endpoint: str, clock: Clock, root: Credentials) -> str:
     """Add `host` to etcd as a learner, or promote it if it is one. Returns why it is not serving yet, or ""."""
-    own = url(host.public, CLIENT_PORT)
+    client_url = url(host.public, CLIENT_PORT)
     async with open_cluster([endpoint], clock, root) as cluster:
-        entry = entry_of(host, await cluster.members())
+        entry = find_member(host, await cluster.members())
         if entry is None:
             await cluster.add_learner(url(host.public, PEER_PORT))
             return "it has not started"
         if entry.learner:
             # The member restarts once to open its client port. As one of two voters, that would cost the quorum.
-            async with open_cluster([own], clock, root) as learner:
+            async with open_cluster([client_url], clock, root) as learner:
                 await learner.is_leader()
             if not await cluster.is_leader():
                 return "it is still a learner"
             await cluster.promote(entry)
-    return "" if await serves(own, clock, root) else "it does not serve clients"
+    return "" if await is_healthy(client_url, clock, root) else "it does not serve clients"

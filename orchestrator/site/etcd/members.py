@@ -8,45 +8,47 @@ from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.sections import Etcd
 from orchestrator.site import systemd
-from orchestrator.site.description import Decider
+from orchestrator.site.description import ControlHost
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.etcd.data_dir import is_prepared
-from orchestrator.site.etcd.growth import RETRY_S, add_member, entry_of, non_voters, update_peer_url
+from orchestrator.site.etcd.growth import RETRY_S, add_member, find_member, non_voters, update_peer_url
 from orchestrator.site.etcd.settings import CLIENT_PORT, DATA_DIR, PEER_PORT, endpoints_from
-from orchestrator.site.host_bundle import Machine
+from orchestrator.site.host_bundle import HostBundle
 from orchestrator.site.local_network import accepts_connections
 from orchestrator.site.waiting import wait_until
-from orchestrator.store.connect import read_login
-from orchestrator.store.etcd_cluster import ClusterMember, open_cluster, serves
-from orchestrator.store.etcd_login import Login, Tls
+from orchestrator.store.connect import read_credentials
+from orchestrator.store.etcd_cluster import ClusterMember, is_healthy, open_cluster
+from orchestrator.store.etcd_login import Credentials, Tls
 from orchestrator.store.port import StoreError
 
-ANSWER_S, START_WITHIN_S, WAITING_WITHIN_S = 1.0, 90.0, 15.0
+CONNECT_TIMEOUT_S, START_TIMEOUT_S, LISTEN_TIMEOUT_S = 1.0, 90.0, 15.0
 
 
-async def listening(orchestrators: Collection[Decider], port: int) -> dict[str, bool]:
+async def probe_port(orchestrators: Collection[ControlHost], port: int) -> dict[str, bool]:
     """Map each orchestrator's name to whether it accepts TCP connections on `port`."""
 
-    async def reachable(host: Decider) -> tuple[str, bool]:
-        attempts = (accepts_connections(address, port, ANSWER_S) for address in {host.address, host.public})
+    async def reachable(host: ControlHost) -> tuple[str, bool]:
+        attempts = (accepts_connections(address, port, CONNECT_TIMEOUT_S) for address in {host.address, host.public})
         return host.name, any(await asyncio.gather(*attempts))
 
     return dict(await asyncio.gather(*map(reachable, orchestrators)))
 
 
-async def update_cluster(env: SetupEnv, root: Etcd, orchestrators: Sequence[Decider]) -> str:
+async def update_cluster(env: SetupEnv, root: Etcd, orchestrators: Sequence[ControlHost]) -> str:
     """Add the new orchestrators to the running etcd cluster. Returns the operator's next step, if any.
 
     `root` is etcd's root login, with one endpoint per orchestrator. No host is added until all new hosts are ready,
     because a two-member cluster fails more often than a single member.
     """
-    login = read_login(root)
+    login = read_credentials(root)
     if not (members := await _member_list(env, root.endpoints, login)):
         raise BgplbError(ExitCode.UNREACHABLE, f"etcd does not list its members ({', '.join(root.endpoints)})")
-    if len(orchestrators) == 1 and entry_of(orchestrators[0], members):  # only a single server can change its address
+    if len(orchestrators) == 1 and find_member(
+        orchestrators[0], members
+    ):  # only a single server can change its address
         await update_peer_url(orchestrators[0], env.clock, root.endpoints[0], login)
     new = non_voters(orchestrators, members)
-    unlisted = await listening([host for host in new if entry_of(host, members) is None], CLIENT_PORT)
+    unlisted = await probe_port([host for host in new if find_member(host, members) is None], CLIENT_PORT)
     if absent := ", ".join(name for name, ready in unlisted.items() if not ready):
         hosts = ", ".join(host.name for host in orchestrators if host not in new)
         return (
@@ -54,7 +56,7 @@ async def update_cluster(env: SetupEnv, root: Etcd, orchestrators: Sequence[Deci
             f"'bgplb site join FILE' on {hosts} and then on {absent}, and run this again"
         )
     for index, host in enumerate(new):
-        voters = [url for url, each in zip(root.endpoints, orchestrators, strict=True) if each not in new[index:]]
+        voters = [url for url, member in zip(root.endpoints, orchestrators, strict=True) if member not in new[index:]]
         env.report(f"etcd: adding {host.name}")
         try:
             await add_member(host, voters, env.clock, login)
@@ -66,10 +68,10 @@ async def update_cluster(env: SetupEnv, root: Etcd, orchestrators: Sequence[Deci
     return ""
 
 
-async def _member_list(env: Environment, endpoints: Sequence[str], login: Login) -> list[ClusterMember]:
+async def _member_list(env: Environment, endpoints: Sequence[str], login: Credentials) -> list[ClusterMember]:
     """Return etcd's member list from the first endpoint that has a leader; empty if none has."""
 
-    async def ask(endpoint: str) -> list[ClusterMember]:
+    async def query(endpoint: str) -> list[ClusterMember]:
         try:
             async with open_cluster([endpoint], env.clock, login) as cluster:
                 return await cluster.members()
@@ -77,82 +79,82 @@ async def _member_list(env: Environment, endpoints: Sequence[str], login: Login)
             return []
 
     async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(ask(each)) for each in endpoints]
-        for answer in asyncio.as_completed(tasks):
-            if members := await answer:
+        tasks = [group.create_task(query(each)) for each in endpoints]
+        for result in asyncio.as_completed(tasks):
+            if members := await result:
                 for task in tasks:
                     task.cancel()
                 return members
     return []
 
 
-def _client(machine: Machine) -> tuple[dict[str, str], Login]:
-    """Return the etcd endpoints by host name, and the TLS credentials, for the orchestrator host `machine`."""
-    tls = Tls(machine.ca.encode(), machine.login.cert.encode(), machine.login.key.encode())
-    return endpoints_from(machine.name, machine.orchestrators), Login(tls)
+def _client(bundle: HostBundle) -> tuple[dict[str, str], Credentials]:
+    """Return the etcd endpoints by host name, and the TLS credentials, for the orchestrator host `bundle`."""
+    tls = Tls(bundle.ca.encode(), bundle.login.cert.encode(), bundle.login.key.encode())
+    return endpoints_from(bundle.name, bundle.orchestrators), Credentials(tls)
 
 
-async def _listens_here(machine: Machine, port: int) -> bool:
+async def _listens_here(machine: HostBundle, port: int) -> bool:
     own = [each for each in machine.orchestrators if each.name == machine.name]
-    return (await listening(own, port))[machine.name]
+    return (await probe_port(own, port))[machine.name]
 
 
-async def check_restart(env: Environment, machine: Machine) -> None:
+async def check_restart(env: Environment, bundle: HostBundle) -> None:
     """Raise BgplbError if restarting this host's etcd member would lose the quorum because other members are down."""
-    endpoints, login = _client(machine)
-    if len(endpoints) == 1 or not await _listens_here(machine, CLIENT_PORT):
+    endpoints, login = _client(bundle)
+    if len(endpoints) == 1 or not await _listens_here(bundle, CLIENT_PORT):
         return
-    members = await _member_list(env, [endpoints[machine.name]], login)
-    new = non_voters(machine.orchestrators, members)
-    others = [each.name for each in machine.orchestrators if each not in new and each.name != machine.name]
-    down = [name for name in others if not await serves(endpoints[name], env.clock, login)]
-    if down and len(others) - len(down) <= sum(not each.learner for each in members) // 2:
+    members = await _member_list(env, [endpoints[bundle.name]], login)
+    new = non_voters(bundle.orchestrators, members)
+    others = [member.name for member in bundle.orchestrators if member not in new and member.name != bundle.name]
+    down = [name for name in others if not await is_healthy(endpoints[name], env.clock, login)]
+    if down and len(others) - len(down) <= sum(not member.learner for member in members) // 2:
         text = f"etcd must restart here, and would lose its quorum: the member on {', '.join(down)} is down"
         raise BgplbError(ExitCode.REFUSED, f"{text}; nothing was changed. Repair that member and run this again")
 
 
-async def await_member(env: Environment, machine: Machine) -> str:
+async def await_member(env: Environment, bundle: HostBundle) -> str:
     """Wait until this host's etcd member serves clients, and return "". Raises BgplbError on timeout.
 
     If other hosts must be set up first, return instructions for the operator instead.
     """
-    endpoints, login = _client(machine)
+    endpoints, login = _client(bundle)
 
     async def started() -> bool:
         # While a restart is queued, the old process still answers.
-        return not await systemd.show("etcd", "Job") and await serves(endpoints[machine.name], env.clock, login)
+        return not await systemd.show("etcd", "Job") and await is_healthy(endpoints[bundle.name], env.clock, login)
 
-    if not is_prepared(DATA_DIR) and (step := await _first_start_step(env, machine)):
+    if not is_prepared(DATA_DIR) and (step := await _first_start_step(env, bundle)):
         return step
-    if await wait_until(env.clock, started, bool, START_WITHIN_S, RETRY_S):
+    if await wait_until(env.clock, started, bool, START_TIMEOUT_S, RETRY_S):
         return ""
-    if step := await _quorum_step(machine):
+    if step := await _quorum_step(bundle):
         return step
-    text = f"etcd does not serve after {START_WITHIN_S:.0f} s: see 'journalctl -u etcd' and 'bgplb doctor'"
+    text = f"etcd does not serve after {START_TIMEOUT_S:.0f} s: see 'journalctl -u etcd' and 'bgplb doctor'"
     raise BgplbError(ExitCode.TIMED_OUT, text)
 
 
-async def _first_start_step(env: Environment, machine: Machine) -> str:
+async def _first_start_step(env: Environment, bundle: HostBundle) -> str:
     """Return what the operator must run on other hosts before this host's new etcd member can start, or ""."""
-    endpoints, login = _client(machine)
-    own = [each for each in machine.orchestrators if each.name == machine.name]
-    others = await listening([each for each in machine.orchestrators if each not in own], CLIENT_PORT)
+    endpoints, login = _client(bundle)
+    local = [host for host in bundle.orchestrators if host.name == bundle.name]
+    others = await probe_port([host for host in bundle.orchestrators if host not in local], CLIENT_PORT)
     members = await _member_list(env, [endpoints[name] for name, up in others.items() if up], login)
-    if bool(non_voters(own, members)) if members else machine.etcd is not None and machine.etcd.added:
+    if bool(non_voters(local, members)) if members else bundle.etcd is not None and bundle.etcd.added:
         step = "'bgplb site join' on the other orchestrators, then 'bgplb site apply' to add them to etcd"
         port = CLIENT_PORT
     else:
-        step, port = await _quorum_step(machine), PEER_PORT
+        step, port = await _quorum_step(bundle), PEER_PORT
     if step:  # it looks for this port
-        await wait_until(env.clock, partial(_listens_here, machine, port), bool, WAITING_WITHIN_S, RETRY_S)
+        await wait_until(env.clock, partial(_listens_here, bundle, port), bool, LISTEN_TIMEOUT_S, RETRY_S)
     return step
 
 
-async def _quorum_step(machine: Machine) -> str:
+async def _quorum_step(bundle: HostBundle) -> str:
     """Return the operator's next step if too few etcd members have joined for a quorum, else an empty string."""
-    joined = {**await listening(machine.orchestrators, PEER_PORT), machine.name: True}  # the local member is starting
+    joined = {**await probe_port(bundle.orchestrators, PEER_PORT), bundle.name: True}  # the local member is starting
     quorum = len(joined) // 2 + 1
     if sum(joined.values()) >= quorum:
         return ""
-    others = " or ".join(name for name, found in joined.items() if not found)
+    others = " or ".join(name for name, has_joined in joined.items() if not has_joined)
     return f"'bgplb site join' on {others}: etcd needs {quorum} of {len(joined)} members"

@@ -9,8 +9,8 @@ from pydantic import Field
 from orchestrator.config.problems import setting
 from orchestrator.config.sections import Section
 from orchestrator.pki.keys import MEMBER
-from orchestrator.site.description import Decider
-from orchestrator.store.auth import OWN
+from orchestrator.site.description import ControlHost
+from orchestrator.store.auth import NAME_PREFIX
 
 CLIENT_PORT, PEER_PORT = 2379, 2380
 LOOPBACK = "127.0.0.1"
@@ -39,7 +39,7 @@ def url(address: str, port: int) -> str:
     return f"https://[{address}]:{port}" if ":" in address else f"https://{address}:{port}"
 
 
-def endpoints_from(host: str, orchestrators: Sequence[Decider]) -> dict[str, str]:
+def endpoints_from(host: str, orchestrators: Sequence[ControlHost]) -> dict[str, str]:
     """Return each member's client URL by orchestrator name, for a client on `host`.
 
     The host's own member is reached by its interface address: behind NAT, the public one may not work from inside.
@@ -47,17 +47,19 @@ def endpoints_from(host: str, orchestrators: Sequence[Decider]) -> dict[str, str
     return {each.name: url(each.address if each.name == host else each.public, CLIENT_PORT) for each in orchestrators}
 
 
-def etcd_section(orchestrators: Sequence[Decider], folder: Path, user: str, host: str = "") -> dict[str, Any]:
+def etcd_section(orchestrators: Sequence[ControlHost], folder: Path, user: str, host: str = "") -> dict[str, Any]:
     """Build the `etcd` section of a configuration on `host`, with the certificates of `user` in `folder`."""
     endpoints = list(endpoints_from(host, orchestrators).values())
     files = {"ca": "ca.pem", "cert": f"{user}.pem", "key": f"{user}.key"}
     section: dict[str, Any] = {"endpoints": endpoints, **{field: str(folder / name) for field, name in files.items()}}
-    if len(orchestrators) == 1 and user.startswith((f"{OWN}edge-", f"{OWN}node-")):
+    if len(orchestrators) == 1 and user.startswith((f"{NAME_PREFIX}edge-", f"{NAME_PREFIX}node-")):
         section["discover"] = True  # the cluster can then grow without a restart of the agents
     return section
 
 
-def member_environment(name: str, orchestrators: Sequence[Decider], etc: Path, options: MemberOptions | None) -> str:
+def member_environment(
+    name: str, orchestrators: Sequence[ControlHost], etc: Path, options: MemberOptions | None
+) -> str:
     """Render the environment file of the etcd member on host `name`, which deploy/systemd/etcd.service.d loads."""
     own = next(each for each in orchestrators if each.name == name)
     listen, address = own.address, own.public

@@ -17,7 +17,7 @@ FILE = "etcd.json"
 
 
 @dataclass(frozen=True, slots=True)
-class State:
+class ClusterState:
     """The etcd cluster's setup state: its initial users, members added later, and whether peers are restricted."""
 
     users: tuple[str, ...] = ()
@@ -28,10 +28,10 @@ class State:
     """Whether all members have a certificate with the shared common name, so that the peer port can require it."""
 
 
-def read_state(pki: Path) -> State | None:
+def read_state(pki: Path) -> ClusterState | None:
     """Read the etcd cluster's setup state from the folder `pki`; None if absent. Raises OSError and ValueError."""
     try:
-        return msgspec.json.decode(atomic_file.read(pki / FILE), type=State)
+        return msgspec.json.decode(atomic_file.read(pki / FILE), type=ClusterState)
     except FileNotFoundError:
         return None
     except msgspec.DecodeError as error:
@@ -46,7 +46,7 @@ def member_options(pki: Path, orchestrator: str) -> MemberOptions | None:
     return MemberOptions(users=state.users, added=added, restrict_peers=state.restrict_peers)
 
 
-def write_state(pki: Path, state: State) -> None:
+def write_state(pki: Path, state: ClusterState) -> None:
     """Save the etcd cluster's setup state in the folder `pki`. Raises OSError."""
     atomic_file.write(pki / FILE, msgspec.json.encode(state) + b"\n")
 
@@ -57,29 +57,31 @@ def members_of(certificates: Mapping[str, tuple[str, ...]]) -> dict[str, tuple[s
 
 
 def _existing_members(issued: Iterable[Issued]) -> dict[str, tuple[str, ...]]:
-    before = {each.name: each.addresses for each in issued}
+    before = {certificate.name: certificate.addresses for certificate in issued}
     return members_of(before) if ROOT in before else {}  # root is issued after the members
 
 
-def next_state(state: State | None, wanted: Mapping[str, tuple[str, ...]], issued: Iterable[Issued]) -> State:
-    """Return the etcd cluster's setup state, updated from the required (`wanted`) and existing certificates.
+def next_state(
+    state: ClusterState | None, desired: Mapping[str, tuple[str, ...]], issued: Iterable[Issued]
+) -> ClusterState:
+    """Return the etcd cluster's setup state, updated from the required (`desired`) and existing certificates.
 
     In an existing cluster, a member without a certificate is marked as added, so that it never forms its own cluster.
     """
-    users, existing = tuple(name for name in wanted if re.match(USER, name)), _existing_members(issued)
+    users, existing = tuple(name for name in desired if re.match(USER, name)), _existing_members(issued)
     if not existing:
-        return State(users, restrict_peers=True)
-    state = state or State(users)
-    return State(
+        return ClusterState(users, restrict_peers=True)
+    state = state or ClusterState(users)
+    return ClusterState(
         users=tuple(name for name in state.users if name in users),
-        added=tuple(name for name in members_of(wanted) if name in state.added or name not in existing),
+        added=tuple(name for name in members_of(desired) if name in state.added or name not in existing),
         restrict_peers=state.restrict_peers,
     )
 
 
-def check_members(file: Path, pki: Path, wanted: Mapping[str, tuple[str, ...]], issued: Iterable[Issued]) -> None:
+def check_members(file: Path, pki: Path, desired: Mapping[str, tuple[str, ...]], issued: Iterable[Issued]) -> None:
     """Raise ConfigError if the site file drops an etcd member or changes its address. Members may be added."""
-    members, now = _existing_members(issued), members_of(wanted)
+    members, now = _existing_members(issued), members_of(desired)
     if changed := [name for name, addresses in members.items() if now.get(name) != addresses]:
         previous = ", ".join(f"{name.removeprefix(member_name(''))} {' '.join(own)}" for name, own in members.items())
         allowed = (

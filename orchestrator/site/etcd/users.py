@@ -7,7 +7,7 @@ from pathlib import Path
 from orchestrator.client.environment import Environment, cli_config
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.sections import Etcd
-from orchestrator.site.join.access import Access
+from orchestrator.site.join.access import EtcdAccess
 from orchestrator.site.server import ROOT_LOGIN, SITE_FILE
 from orchestrator.store import auth
 from orchestrator.store.connect import read_tls
@@ -17,10 +17,10 @@ from orchestrator.store.port import Refused, StoreError, Unavailable
 from orchestrator.store.secret_files import read_password
 
 
-def root_access(env: Environment, site_file: Path | None = None) -> Access:
+def root_access(env: Environment, site_file: Path | None = None) -> EtcdAccess:
     """Return access as root to the etcd of a site, by default this server's. Raises BgplbError and OSError."""
     etcd = cli_config(env, (site_file or env.etc / SITE_FILE).with_name(ROOT_LOGIN)).etcd
-    return Access(etcd.endpoints, env.clock, read_tls(etcd))
+    return EtcdAccess(etcd.endpoints, env.clock, read_tls(etcd))
 
 
 async def bootstrap(
@@ -29,12 +29,16 @@ async def bootstrap(
     """Create or update etcd users and roles, and return a description of each change. Raises BgplbError."""
     try:
         async with aclosing(await _connect(env, section)) as access:
-            found = await access.read()
-            _refuse_lock_out(section, principals, found, passwords)
-            new = {user: password for user, password in passwords.items() if not await access.accepts(user, password)}
-            steps = auth.steps(found, principals, new, enable=enable)
+            current = await access.read()
+            _reject_lockout(section, principals, current, passwords)
+            new = {
+                user: password
+                for user, password in passwords.items()
+                if not await access.check_password(user, password)
+            }
+            steps = auth.plan_steps(current, principals, new, enable=enable)
             for step in steps:
-                await access.do(step, passwords)
+                await access.apply(step, passwords)
             return list(map(str, steps))
     except Refused as error:
         raise BgplbError(ExitCode.REFUSED, str(error)) from error
@@ -53,15 +57,15 @@ async def _connect(env: Environment, section: Etcd) -> EtcdAuth:
         raise Unavailable(await tls_fault(section, env.wall_ms()) or str(error)) from error
 
 
-def _refuse_lock_out(
-    section: Etcd, principals: Sequence[auth.Principal], found: auth.Found, passwords: dict[str, str]
+def _reject_lockout(
+    section: Etcd, principals: Sequence[auth.Principal], current: auth.AuthState, passwords: dict[str, str]
 ) -> None:
     """Refuse to create a user without a password over plain HTTP, where it could never authenticate."""
     users = [*(principal.user for principal in principals), auth.ROOT]
-    without = [user for user in users if user not in found.users and user not in passwords]
-    if without and not section.endpoints[0].startswith("https:"):
+    missing = [user for user in users if user not in current.users and user not in passwords]
+    if missing and not section.endpoints[0].startswith("https:"):
         text = (
-            f"no password for {', '.join(without)}, and client certificates do not work over http: "
+            f"no password for {', '.join(missing)}, and client certificates do not work over http: "
             "give --passwords a folder with a file for each user, or use https endpoints"
         )
         raise BgplbError(ExitCode.BAD_INPUT, text)

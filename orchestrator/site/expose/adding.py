@@ -18,7 +18,7 @@ from orchestrator.status.document import FaultStatus
 
 @dataclass(frozen=True)
 class Exposure:
-    """A port range to forward to `target`, an (address, port) pair. See `exposures.configured` for the other fields."""
+    """A port range to forward to `target`, an (address, port) pair. See `exposures.with_target` for the other fields."""
 
     ports: Ports
     target: tuple[str, int]
@@ -68,26 +68,26 @@ def http_check(http_path: str | None, https_path: str | None, host: str | None, 
     return {key: value for key, value in fields.items() if value is not None}
 
 
-def requested(
+def build_exposures(
     ranges: Sequence[Ports], targets: Sequence[tuple[str, int]], settings: Json, udp_request: str | None, http: Json
 ) -> list[Exposure]:
     """Return an exposure for each range, with the check options that suit its protocol. Raises ValueError."""
-    protocols = {each.protocol for each in ranges}
+    protocols = {ports.protocol for ports in ranges}
     if http and "tcp" not in protocols:
         option = "--https-path" if http.get("scheme") == "HTTPS" else "--http-path"
         raise ValueError(f"{option} needs a TCP port; for UDP there is --udp-request")
-    found = []
-    for each, target in zip(ranges, targets, strict=True):
-        request = udp_request if each.protocol == "udp" or "udp" not in protocols else None
-        get = http if each.protocol == "tcp" else {}
-        found.append(Exposure(each, target, settings | {"udpRequest": request}, get.get("path"), get))
-    return found
+    result = []
+    for ports, target in zip(ranges, targets, strict=True):
+        request = udp_request if ports.protocol == "udp" or "udp" not in protocols else None
+        http_fields = http if ports.protocol == "tcp" else {}
+        result.append(Exposure(ports, target, settings | {"udpRequest": request}, http_fields.get("path"), http_fields))
+    return result
 
 
 def plan(
     folder: Folder,
     group: EdgeGatewaySpec,
-    wanted: Sequence[Exposure],
+    requests: Sequence[Exposure],
     addresses: Addresses,
     own: set[str],
     site_networks: Callable[[], Sequence[networks.Network]],
@@ -97,7 +97,7 @@ def plan(
     `site_networks` is called only if a pool is created. Raises ValueError for bad input, and BgplbError if a port is
     taken.
     """
-    target, public = wanted[0].target[0], addresses.public
+    target, public = requests[0].target[0], addresses.public
     if target and target in {public, *(edge.endpoint for edge in group.edges)}:
         raise ValueError(f"--to: {target} is where clients connect; give the service's address on the gateways' LAN")
     for pool in (pool for pool in folder.intent.pools if pool.gateway_ref == group.name):
@@ -106,11 +106,13 @@ def plan(
     reserved = [target, public, *own]
     if addresses.pool and addresses.pool in reserved:
         raise ValueError(f"--pool-address: {addresses.pool} is in use; it must be a private address that no host has")
-    in_use = cache(lambda: [*site_networks(), *(networks.around(target, "the target") if target else ())])
+    in_use = cache(lambda: [*site_networks(), *(networks.likely_networks(target, "the target") if target else ())])
     manifests: dict[str, Json] = {}
-    for each in wanted:
-        ports, any_address = each.ports, exposures.POOL_RANGES[addresses.version]
-        mapping = PortMapping(server.as_seen(public, group, own), ports.protocol, ports.first, ports.last, any_address)
+    for item in requests:
+        ports, any_address = item.ports, exposures.POOL_RANGES[addresses.version]
+        mapping = PortMapping(
+            server.mapping_address(public, group, own), ports.protocol, ports.first, ports.last, any_address
+        )
         if existing := _existing(folder, group, mapping):
             document = folder.document(existing)
             if addresses.pool not in ("", current := existing.port_mappings[0].to):
@@ -123,22 +125,22 @@ def plan(
             document = exposures.manifest(_free_name(folder, mapping), group.name, mapping)
             reserved.append(mapping.to)
         name = document["metadata"]["name"]
-        manifests[name] = exposures.configured(document, each.target, each.settings, each.http_path, each.http)
+        manifests[name] = exposures.with_target(document, item.target, item.settings, item.http_path, item.http)
     before, after = {pool.name: pool for pool in folder.intent.pools}, folder.preview_all(manifests)
-    return [Change(each, after[name], before.get(name), folder.content(name)) for name, each in manifests.items()]
+    return [Change(item, after[name], before.get(name), folder.content(name)) for name, item in manifests.items()]
 
 
 def _pool_address(
     intent: Intent, addresses: Addresses, reserved: Sequence[str], in_use: Sequence[networks.Network]
 ) -> str:
     """Return the address for a new pool: the requested one if it is usable, or else a free one. Raises ValueError."""
-    stated = [
+    configured = [
         network
         for pool in intent.pools
         for host in filter(None, (*pool.session_addresses, *(forward.to for forward in pool.forwards)))
-        for network in networks.around(host, f"{host} in {pool.name}")
+        for network in networks.likely_networks(host, f"{host} in {pool.name}")
     ]
-    in_use = [*in_use, *stated]
+    in_use = [*in_use, *configured]
     if not addresses.pool:
         return exposures.free_address(intent, addresses.version, [*reserved, *(each.prefix for each in in_use)])
     networks.require_unused(addresses.pool, in_use)
@@ -167,7 +169,9 @@ def _free_name(folder: Folder, mapping: PortMapping) -> str:
 
 def save(folder: Folder, changes: Sequence[Change]) -> bool:
     """Write the manifests that differ, and return whether there were any."""
-    contents = {each.spec.name: render(each.document).encode() for each in changes if each.spec != each.before}
+    contents = {
+        change.spec.name: render(change.document).encode() for change in changes if change.spec != change.before
+    }
     folder.replace_all(contents)
     return bool(contents)
 
@@ -177,10 +181,10 @@ def undo_if_in_use(path: Path, changes: Sequence[Change], faults: Sequence[Seque
 
     `faults` has the (host, fault) pairs of each change. A remote edge's ports cannot be checked before saving.
     """
-    of_new = (x for each, found in zip(changes, faults, strict=True) if each.before is None for x in found)
-    if refusals := [f"{host}: {x['detail']}; {x['fix']}" for host, x in of_new if x["kind"] == "in-use"]:
+    of_new = (x for each, result in zip(changes, faults, strict=True) if each.before is None for x in result)
+    if conflicts := [f"{host}: {x['detail']}; {x['fix']}" for host, x in of_new if x["kind"] == "in-use"]:
         with locked(path) as folder:
-            ours = [each for each in changes if each.spec != each.before and each.spec in folder.intent.pools]
-            folder.replace_all({each.spec.name: each.content_before for each in ours})
+            written = [each for each in changes if each.spec != each.before and each.spec in folder.intent.pools]
+            folder.replace_all({each.spec.name: each.content_before for each in written})
         undone = "the manifest was deleted again" if len(changes) == 1 else "all manifests are as before"
-        raise BgplbError(ExitCode.REFUSED, "\n".join([*refusals, undone]))
+        raise BgplbError(ExitCode.REFUSED, "\n".join([*conflicts, undone]))

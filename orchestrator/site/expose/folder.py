@@ -9,7 +9,7 @@ import yaml
 
 from dataplane.host import atomic_file
 from dataplane.host.folder_lock import locked_folder
-from fsm.listing import few
+from fsm.listing import name_list
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -18,7 +18,7 @@ from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.problems import ConfigError
 from orchestrator.config.yaml_text import documents
 from orchestrator.intent import skipped
-from orchestrator.intent.exposures import Json, is_single
+from orchestrator.intent.exposures import Json, is_single_forward
 from orchestrator.intent.folder import FolderUnreadable, read_files
 from orchestrator.intent.loader import Intent, ParseCache, read_intent
 from orchestrator.site.server import SITE_FILE, read_server
@@ -85,7 +85,7 @@ class Folder:
         """Return the EdgeGateway of this name, or the only one."""
         found = [group for group in self.intent.edge_gateways if name in (None, group.name)]
         if len(found) != 1:
-            known = few(group.name for group in self.intent.edge_gateways)
+            known = name_list(group.name for group in self.intent.edge_gateways)
             raise BgplbError(ExitCode.BAD_INPUT, f"--group must name one EdgeGateway of {self.path}: {known}")
         return found[0]
 
@@ -100,7 +100,7 @@ class Folder:
         """
         file = self.file_of(pool.name)
         found = [each.value for each in documents(self._files[file.name], keep_ambiguous=True)]
-        if not is_single(pool) or len(found) != 1 or found[0]["kind"] != "EIPPool" or file.is_symlink():
+        if not is_single_forward(pool) or len(found) != 1 or found[0]["kind"] != "EIPPool" or file.is_symlink():
             raise BgplbError(ExitCode.REFUSED, f"{file} is not a plain file with just this exposure; edit it by hand")
         return dict(found[0])
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from dataplane.errors import DataplaneError
 from dataplane.host.networks import host_networks
-from fsm.overlap import meet, span
+from fsm.overlap import intersects, span
 from fsm.records import Identity
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -35,18 +35,18 @@ class Network(NamedTuple):
     certain: bool = True
 
 
-def around(address: str, what: str) -> Iterator[Network]:
+def likely_networks(address: str, description: str) -> Iterator[Network]:
     """Yield the networks in which the host with this address probably lies."""
     version = ip_network(address).version
     for lengths, certain in ((_LAN_LENGTH, True), (_SITE_LENGTH, False)):
         prefix = str(ip_network((address, lengths[version]), strict=False))
-        yield Network(prefix, f"{prefix}, the network of {what}", certain)
+        yield Network(prefix, f"{prefix}, the network of {description}", certain)
 
 
 def site_networks(env: Environment, config: Path | None, gateways: Collection[str], *, on_edge: bool) -> list[Network]:
     """Return the networks of this host if it is an edge, and the gateways' LANs if etcd answers."""
     try:
-        found = [
+        networks = [
             Network(each.prefix, f"{each} of this server", bool(each.address) or not _is_summary(each.prefix))
             for each in (host_networks(learned=False) if on_edge else ())
         ]
@@ -54,8 +54,8 @@ def site_networks(env: Environment, config: Path | None, gateways: Collection[st
         raise BgplbError(ExitCode.PREREQUISITE, f"cannot read this server's networks: {error}") from error
     with suppress(BgplbError):  # manifests can be edited while etcd is down
         for identity in with_store(env, config, partial(_identities, gateways)) if gateways else ():
-            found += around(identity.lan_address, f"the gateway {identity.name}")
-    return found
+            networks += likely_networks(identity.lan_address, f"the gateway {identity.name}")
+    return networks
 
 
 def _is_summary(prefix: str) -> bool:
@@ -66,7 +66,7 @@ def _is_summary(prefix: str) -> bool:
 async def _identities(gateways: Collection[str], store: Store, cli: CliConfig) -> list[Identity]:
     stored = await store.list(Keys(cli.etcd.prefix).spec(IDENTITY_KIND, "node."))
     identities = (decode(kv.value, Identity, kv.key) for kv in stored.items)
-    return [each for each in identities if each.name in gateways and each.lan_address]
+    return [identity for identity in identities if identity.name in gateways and identity.lan_address]
 
 
 def require_unused(address: str, networks: Iterable[Network]) -> None:
@@ -74,6 +74,6 @@ def require_unused(address: str, networks: Iterable[Network]) -> None:
     advice = "give a private address outside your networks, or leave the option out"
     if ip_network(address).is_global:
         raise ValueError(f"--pool-address: {address} is public, and clients connect to --address; {advice}")
-    for each in networks:
-        if each.certain and meet(span(address), span(each.prefix)):
-            raise ValueError(f"--pool-address: {address} lies in {each.what}; {advice}")
+    for network in networks:
+        if network.certain and intersects(span(address), span(network.prefix)):
+            raise ValueError(f"--pool-address: {address} lies in {network.what}; {advice}")

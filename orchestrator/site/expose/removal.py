@@ -7,23 +7,23 @@ from pathlib import Path
 
 import msgspec
 
-from fsm.listing import few
+from fsm.listing import name_list
 from fsm.records import PoolSpec
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.requests import ask_leader
-from orchestrator.client.status import status_now
+from orchestrator.client.requests import send_request
+from orchestrator.client.status import fetch_status
 from orchestrator.config.cli import CliConfig
-from orchestrator.intent.exposures import Ports, is_single
-from orchestrator.intent.folder import read_now
+from orchestrator.intent.exposures import Ports, is_single_forward
+from orchestrator.intent.folder import read_folder
 from orchestrator.intent.manifests import KINDS
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.expose import server
 from orchestrator.site.expose.folder import Folder, locked
-from orchestrator.site.expose.selection import Request, by_name, open_ports
+from orchestrator.site.expose.selection import RemovalRequest, by_name, open_ports
 from orchestrator.status.document import PoolStatus, Status
-from orchestrator.status.verdict import OLD_MS
+from orchestrator.status.verdict import STALE_CACHE_MS
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Store
 
@@ -47,14 +47,14 @@ class Removal:
     deleted: list[PoolSpec]
     remaining: list[PoolSpec]
     names: set[str]
-    request: Request | None
+    request: RemovalRequest | None
     edges: list[str]
 
 
 def running_pools(env: Environment, config: Path | None) -> list[PoolSpec]:
     """Return the addresses and ports of the pools in force, or nothing if the site's status is unavailable."""
     try:
-        return list(map(_spec, status_now(env, None, config, None)["pools"]))
+        return list(map(_spec, fetch_status(env, None, config, None)["pools"]))
     except BgplbError:
         return []  # the manifests can still be deleted, and `await_removal` reports the error
 
@@ -86,10 +86,16 @@ def delete_manifests(env: SetupEnv, path: Path, selector: Selector, running: Seq
     return Removal(path, doomed, [pool for pool in pools if pool.name not in names], names, request, edges)
 
 
-def _request(env: Environment, folder: Folder, selector: Selector) -> Request:
-    group, own = folder.group(selector.group), server.edge_addresses(env)
-    known = own | {edge.endpoint for edge in group.edges}
-    return Request(selector.ranges, group.name, server.as_seen(selector.address, group, own), selector.versions, known)
+def _request(env: Environment, folder: Folder, selector: Selector) -> RemovalRequest:
+    group, local_addresses = folder.group(selector.group), server.edge_addresses(env)
+    edge_addresses = local_addresses | {edge.endpoint for edge in group.edges}
+    return RemovalRequest(
+        selector.ranges,
+        group.name,
+        server.mapping_address(selector.address, group, local_addresses),
+        selector.versions,
+        edge_addresses,
+    )
 
 
 def _delete(env: SetupEnv, folder: Folder, pools: Sequence[PoolSpec]) -> None:
@@ -100,7 +106,7 @@ def _delete(env: SetupEnv, folder: Folder, pools: Sequence[PoolSpec]) -> None:
         if file := retained.get(("EIPPool", pool.name)):
             text = f"{folder.path / file} keeps {pool.name} in force; move it out of the folder"
             raise BgplbError(ExitCode.REFUSED, text)
-        if not is_single(pool):
+        if not is_single_forward(pool):
             text = f"{pool.name} has no manifest, and is not just this exposure"
             raise BgplbError(ExitCode.REFUSED, f"{text}; 'bgplb manifests apply --prune' deletes it")
     folder.delete_all(stated)
@@ -117,37 +123,37 @@ def await_removal(
     """
     names, request, reasons = removal.names, removal.request, list[str]()
     for status in statuses:
-        left = [pool for pool in status["pools"] if pool["name"] in names]
+        remaining = [pool for pool in status["pools"] if pool["name"] in names]
         running = open_ports(list(map(_spec, status["pools"])))
         reasons = [f"{x} is still forwarded" for x in running if request is not None and request.is_served_by(x)]
-        reasons += _doubts(status, names, removal.edges)
-        if not left and not reasons:
+        reasons += _unconfirmed_reasons(status, names, removal.edges)
+        if not remaining and not reasons:
             return
-        if any(each["type"] == "IntentMissing" for pool in left for each in pool["conditions"]):
+        if any(condition["type"] == "IntentMissing" for pool in remaining for condition in pool["conditions"]):
             missing = with_store(env, config, partial(_without_manifest, removal.path))
             if others := missing - {f"EIPPool/{name}" for name in names}:  # pruning deletes all that is missing
                 text = "restore their manifests, or delete them too with 'bgplb manifests apply --prune'"
-                reasons.append(f"not pruned, because the folder also lacks {few(others)}; {text}")
+                reasons.append(f"not pruned, because the folder also lacks {name_list(others)}; {text}")
             elif missing:
-                ask_leader(env, config, "prune", "intent", "bgplb expose remove")
-        reasons += [f"the pool {pool['name']} remains" for pool in left] + status["verdict"]["reasons"]
+                send_request(env, config, "prune", "intent", "bgplb expose remove")
+        reasons += [f"the pool {pool['name']} remains" for pool in remaining] + status["verdict"]["reasons"]
     text = f"the manifest is deleted, but the ports may still be open after {wait_s} s"
     raise BgplbError(ExitCode.TIMED_OUT, "\n".join([text, *reasons]))
 
 
-def _doubts(status: Status, names: Collection[str], edges: Collection[str]) -> Iterator[str]:
+def _unconfirmed_reasons(status: Status, names: Collection[str], edges: Collection[str]) -> Iterator[str]:
     """Yield the reasons why a pool that is absent from `status` may still be in force on an edge.
 
     An edge that does not follow the store keeps forwarding from its saved state.
     """
-    if "machine" in status or not 0 <= status["store"]["age_ms"] <= OLD_MS:
+    if "machine" in status or not 0 <= status["store"]["age_ms"] <= STALE_CACHE_MS:
         yield "etcd cannot be read"
         return
     for name in sorted(set(names).intersection(status.get("unreadable_pools", ()))):
         yield f"the record of {name} cannot be read"
-    agents = (each for each in status["agents"] if each["role"] == "edge")
-    following = {each["name"] for each in agents if each["agent"] == "fresh" and not each.get("refuses")}
-    for edge in sorted(set(edges) - following):
+    agents = (agent for agent in status["agents"] if agent["role"] == "edge")
+    in_sync = {agent["name"] for agent in agents if agent["agent"] == "fresh" and not agent.get("refuses")}
+    for edge in sorted(set(edges) - in_sync):
         yield f"the edge {edge} has not confirmed it"
 
 
@@ -155,6 +161,6 @@ async def _without_manifest(path: Path, store: Store, cli: CliConfig) -> set[str
     """Return the KIND/NAME of every manifest object that is stored in etcd but missing from the folder `path`."""
     prefix = Keys(cli.etcd.prefix).specs_prefix
     stored = {kv.key.removeprefix(prefix) for kv in (await store.list(prefix)).items}
-    intent = read_now(path)
+    intent = read_folder(path)
     defined = set(map("/".join, (*intent.origins, *intent.retained())))
     return {name for name in stored if name.partition("/")[0] in KINDS} - defined

@@ -6,8 +6,8 @@ A request is refused with BgplbError if a port that it may mean would stay open.
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from fsm.listing import few
-from fsm.overlap import meet, span
+from fsm.listing import name_list
+from fsm.overlap import intersects, span
 from fsm.records import PoolSpec
 from fsm.records.forwarding import PortRule
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -37,14 +37,14 @@ def open_ports(pools: Collection[PoolSpec]) -> Iterator[OpenPorts]:
 
 
 @dataclass(frozen=True)
-class Request:
-    """The ports to close on `address` of an edge group. An empty address means `own`, the edges' known addresses."""
+class RemovalRequest:
+    """The ports to close on `address` of an edge group. An empty address means `edge_addresses`, the edges' known addresses."""
 
     ranges: Sequence[Ports]
     group: str
     address: str
     versions: Collection[int]
-    own: Collection[str]
+    edge_addresses: Collection[str]
 
     def is_served_by(self, found: OpenPorts) -> bool:
         """Return whether `found` forwards one of the requested ports."""
@@ -52,60 +52,65 @@ class Request:
 
     def select(self, pools: Collection[PoolSpec]) -> list[PoolSpec]:
         """Return the pools that expose exactly the requested ports. Raises BgplbError if that would not close them."""
-        everything = list(open_ports(pools))
-        return [pool for ports in self.ranges for pool in self._select(ports, everything, pools)]
+        all_open = list(open_ports(pools))
+        return [pool for ports in self.ranges for pool in self._select(ports, all_open, pools)]
 
-    def _select(self, ports: Ports, everything: Sequence[OpenPorts], pools: Collection[PoolSpec]) -> list[PoolSpec]:
-        wanted = PortRule(self.address, ports.protocol, ports.first, ports.last, "")
-        similar = [each for each in everything if self._is_similar(ports, each, ports.protocol)]
-        exact = [each for each in similar if (each.rule.address, each.rule.ports) == (self.address, wanted.ports)]
-        if ports.implied and (udp := [each for each in everything if self._is_similar(ports, each, "udp")]):
+    def _select(self, ports: Ports, all_open: Sequence[OpenPorts], pools: Collection[PoolSpec]) -> list[PoolSpec]:
+        requested = PortRule(self.address, ports.protocol, ports.first, ports.last, "")
+        similar = [entry for entry in all_open if self._is_similar(ports, entry, ports.protocol)]
+        exact = [
+            entry for entry in similar if (entry.rule.address, entry.rule.ports) == (self.address, requested.ports)
+        ]
+        if ports.implied and (udp := [entry for entry in all_open if self._is_similar(ports, entry, "udp")]):
             numbers = ports.label.removesuffix("/tcp")
             forms = f"{numbers}/tcp, {numbers}/udp or {numbers}/tcp+udp" if similar else f"{numbers}/udp"
-            text = f"give the protocol, as in {forms}; exposed: {few(map(str, (*similar, *udp)))}"
+            text = f"give the protocol, as in {forms}; exposed: {name_list(map(str, (*similar, *udp)))}"
             raise BgplbError(ExitCode.BAD_INPUT if similar else ExitCode.NOT_FOUND, text)
         if exact:
-            if others := [each for each in similar if each not in exact and self._reaches(each.rule)]:
-                text = f"{wanted.label} is exposed more than once; remove each pool by its name"
-                raise BgplbError(ExitCode.REFUSED, f"{text}: {few(map(str, (*exact, *others)))}")
-        elif others := [each for each in similar if not self.address or each.rule.address in ("", self.address)]:
-            text = f"no exposure is exactly {wanted.label}; give the pool's name: {few(map(str, others))}"
+            if others := [entry for entry in similar if entry not in exact and self._reaches(entry.rule)]:
+                text = f"{requested.label} is exposed more than once; remove each pool by its name"
+                raise BgplbError(ExitCode.REFUSED, f"{text}: {name_list(map(str, (*exact, *others)))}")
+        elif others := [entry for entry in similar if not self.address or entry.rule.address in ("", self.address)]:
+            text = f"no exposure is exactly {requested.label}; give the pool's name: {name_list(map(str, others))}"
             raise BgplbError(ExitCode.NOT_FOUND, text)
         elif self.address:
             for pool in pools:
-                if any(meet(span(self.address), span(prefix)) for prefix in pool.addresses):
+                if any(intersects(span(self.address), span(prefix)) for prefix in pool.addresses):
                     text = f"{self.address} is an address of the pool {pool.name}, which gets all its ports"
                     raise BgplbError(ExitCode.REFUSED, f"{text}; edit that manifest by hand")
-        return [each.pool for each in exact]
+        return [entry.pool for entry in exact]
 
-    def _is_similar(self, ports: Ports, found: OpenPorts, protocol: str) -> bool:
-        rule = found.rule
-        same = (found.pool.gateway_ref, rule.protocol) == (self.group, protocol) and rule.version in self.versions
+    def _is_similar(self, ports: Ports, exposed: OpenPorts, protocol: str) -> bool:
+        rule = exposed.rule
+        same = (exposed.pool.gateway_ref, rule.protocol) == (self.group, protocol) and rule.version in self.versions
         return same and ports.overlaps(rule.port, rule.end_port)
 
     def _reaches(self, rule: PortRule) -> bool:
         """Return whether the rule applies to the requested address."""
         pair = {rule.address, self.address}
-        return len(pair) == 1 or ("" in pair and any(each in self.own for each in pair))
+        return len(pair) == 1 or ("" in pair and any(each in self.edge_addresses for each in pair))
 
 
 def by_name(name: str, pools: Collection[PoolSpec]) -> list[PoolSpec]:
     """Return the pool of this name, or nothing if there is none and the name cannot mean an open port."""
-    if found := [pool for pool in pools if pool.name == name]:
-        return found
+    if matches := [pool for pool in pools if pool.name == name]:
+        return matches
     candidates = list(open_ports(pools))
     if ports := exposures.ports_in_name(name):
         candidates = [
-            each
-            for each in candidates
-            if each.rule.protocol == ports.protocol and ports.overlaps(each.rule.port, each.rule.end_port)
+            candidate
+            for candidate in candidates
+            if candidate.rule.protocol == ports.protocol
+            and ports.overlaps(candidate.rule.port, candidate.rule.end_port)
         ]
     if candidates:
-        text = f"there is no pool {quoted(name)}; give one of these ports or names: {few(map(str, candidates))}"
+        text = f"there is no pool {quoted(name)}; give one of these ports or names: {name_list(map(str, candidates))}"
         raise BgplbError(ExitCode.NOT_FOUND, text)
     return []
 
 
-def same_numbers(ranges: Collection[Ports], pools: Collection[PoolSpec]) -> list[OpenPorts]:
+def open_on_same_ports(ranges: Collection[Ports], pools: Collection[PoolSpec]) -> list[OpenPorts]:
     """Return what is open on these port numbers, for any protocol, address or edge group."""
-    return [each for each in open_ports(pools) if any(x.overlaps(each.rule.port, each.rule.end_port) for x in ranges)]
+    return [
+        entry for entry in open_ports(pools) if any(x.overlaps(entry.rule.port, entry.rule.end_port) for x in ranges)
+    ]

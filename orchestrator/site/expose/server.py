@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataplane.errors import DataplaneError
 from dataplane.host.sockets import listeners, ports_in_use
 from dataplane.nft.firewall import redirected_port
-from fsm.listing import few
+from fsm.listing import name_list
 from fsm.records import EdgeGatewaySpec
 from fsm.records.forwarding import PortMapping
 from orchestrator.client.environment import Environment
@@ -30,28 +30,28 @@ def edge_addresses(env: Environment) -> set[str]:
     return local_network.addresses() if (env.etc / "edge-agent.yaml").exists() else set()
 
 
-def as_seen(address: str, group: EdgeGatewaySpec, own: set[str]) -> str:
+def mapping_address(address: str, group: EdgeGatewaySpec, local_addresses: set[str]) -> str:
     """Return `address`, or "" (meaning the edge's own address) if it is an edge's public address behind 1:1 NAT.
 
-    NAT rewrites the destination, so a rule for the public address would never match. `own` holds this host's interface
-    addresses, and is empty unless this host is an edge.
+    NAT rewrites the destination, so a rule for the public address would never match. `local_addresses` holds this
+    host's interface addresses, and is empty unless this host is an edge.
     """
-    return "" if own and address in {edge.endpoint for edge in group.edges} - own else address
+    return "" if local_addresses and address in {edge.endpoint for edge in group.edges} - local_addresses else address
 
 
 def require_free(mapping: PortMapping, own: set[str]) -> None:
     """Raise BgplbError if a socket or a foreign NAT rule uses one of the ports. `own` are this host's addresses."""
     if taken := ports_in_use(mapping, listeners([mapping.protocol])):
-        text = f"port {few(map(str, taken))}/{mapping.protocol} is in use on this server"
+        text = f"port {name_list(map(str, taken))}/{mapping.protocol} is in use on this server"
         why = f"{text} (see 'ss -lnp sport = {taken[0]}'); choose another port or --address"
         raise BgplbError(ExitCode.REFUSED, why)
     try:
-        ruleset = asyncio.run(firewall.listing())
+        ruleset = asyncio.run(firewall.list_ruleset())
     except DataplaneError as error:
         raise BgplbError(ExitCode.PREREQUISITE, f"cannot check this server's NAT rules: {error}") from error
     addresses = [mapping.address] if mapping.address else [ip for ip in own if (":" in ip) == (mapping.version == 6)]
-    if found := redirected_port(ruleset, addresses, mapping.protocol, mapping.ports):
-        text = f"port {found[0]}/{mapping.protocol} is in use on this server by the NAT rule {found[1]}"
+    if redirect := redirected_port(ruleset, addresses, mapping.protocol, mapping.ports):
+        text = f"port {redirect[0]}/{mapping.protocol} is in use on this server by the NAT rule {redirect[1]}"
         raise BgplbError(ExitCode.REFUSED, f"{text}; choose another port or --address")
 
 

@@ -17,18 +17,18 @@ from orchestrator.store.port import Delete, DeletePrefix, Op, Put, Refused
 from orchestrator.store.records import encode
 
 KEYS = Keys()
-_ROLE = re.compile(rf"{auth.OWN}(?:(orchestrator|operator)|(?:edge|node)-[a-z0-9][-.a-z0-9]*)")
+_ROLE = re.compile(rf"{auth.NAME_PREFIX}(?:(orchestrator|operator)|(?:edge|node)-[a-z0-9][-.a-z0-9]*)")
 
 
 def principal_for(user: str, role: str) -> auth.Principal:
     """Return `user` with the permissions that this version gives to the etcd role `role`. Raises ValueError."""
-    if not user.startswith(auth.OWN) or (match := _ROLE.fullmatch(role)) is None:
+    if not user.startswith(auth.NAME_PREFIX) or (match := _ROLE.fullmatch(role)) is None:
         raise ValueError(f"user {user} with role {role}: must be a user and a role of bgplb")
     return replace(auth.principal_of(KEYS, f"{role}-any" if match[1] else role), user=user)
 
 
 @dataclass(frozen=True)
-class Access:
+class EtcdAccess:
     """Manages gateways' etcd users; `tls` must log in as root. Methods raise StoreError and can be repeated."""
 
     endpoints: Sequence[str]
@@ -45,9 +45,9 @@ class Access:
     async def users(self, gateway: str) -> list[str]:
         """Return the gateway's etcd users, whether it joined by token or by host bundle."""
         async with self._connected() as etcd:
-            plain = auth.agent(KEYS, "node", gateway).user
+            base_user = auth.agent(KEYS, "node", gateway).user
             users = (await etcd.read()).users
-            return [user for user, roles in users.items() if user.partition("_")[0] == plain or plain in roles]
+            return [user for user, roles in users.items() if user.partition("_")[0] == base_user or base_user in roles]
 
     async def grant(self, gateway: str, user: str) -> None:
         """Create `user` with the permissions of the gateway's node agent."""
@@ -57,37 +57,44 @@ class Access:
         """Return the role of each user that has one of bgplb's roles."""
         async with self._connected() as etcd:
             users = (await etcd.read()).users
-        own = ((user, roles) for user, roles in users.items() if user != auth.ROOT)
-        return {user: role for user, roles in own for role in sorted(roles) if _ROLE.fullmatch(role)}
+        managed = ((user, roles) for user, roles in users.items() if user != auth.ROOT)
+        return {user: role for user, roles in managed for role in sorted(roles) if _ROLE.fullmatch(role)}
 
     async def add_users(self, roles: Mapping[str, str]) -> None:
         """Create the missing users and roles of a mapping from user to role."""
-        wanted = [principal_for(user, role) for user, role in roles.items()]
+        desired = [principal_for(user, role) for user, role in roles.items()]
         async with self._connected() as etcd:
-            for step in auth.steps(await etcd.read(), wanted, ()):
-                await etcd.do(step, {})
+            for step in auth.plan_steps(await etcd.read(), desired, ()):
+                await etcd.apply(step, {})
 
     async def set_cluster_users(self, users: Mapping[str, tuple[str, str]]) -> None:
         """Create a cluster's users, given with their daemon's role and name, and delete its earlier ones.
 
         On a cluster's server, these are all orchestrators' and gateways' users with a suffix.
         """
-        wanted = [
-            replace(auth.principal_of(KEYS, f"{auth.OWN}{role}-{name}"), user=user)
+        desired = [
+            replace(auth.principal_of(KEYS, f"{auth.NAME_PREFIX}{role}-{name}"), user=user)
             for user, (role, name) in users.items()
         ]
         async with self._connected() as etcd:
             found = await etcd.read()
-            own = (user for user in found.users if re.fullmatch(rf"{auth.OWN}(orchestrator|node)-.+_[0-9a-f]+", user))
-            for step in (*(auth.DeleteUser(user) for user in own if user not in users), *auth.steps(found, wanted, ())):
-                await etcd.do(step, {})
+            own = (
+                user
+                for user in found.users
+                if re.fullmatch(rf"{auth.NAME_PREFIX}(orchestrator|node)-.+_[0-9a-f]+", user)
+            )
+            for step in (
+                *(auth.DeleteUser(user) for user in own if user not in users),
+                *auth.plan_steps(found, desired, ()),
+            ):
+                await etcd.apply(step, {})
 
     async def revoke(self, gateway: str) -> None:
         """Delete the gateway's users and role, and cut off its tunnels and conntrack sync."""
         async with self._connected() as etcd:
             for user in await self.users(gateway):
-                await etcd.do(auth.DeleteUser(user), {})
-            await etcd.do(auth.DeleteRole(auth.agent(KEYS, "node", gateway).role), {})
+                await etcd.apply(auth.DeleteUser(user), {})
+            await etcd.apply(auth.DeleteRole(auth.agent(KEYS, "node", gateway).role), {})
         async with aclosing(EtcdStore(self.endpoints, self.clock, self.tls)) as store:
             await store.txn((), revocation(gateway))
 

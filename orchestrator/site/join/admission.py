@@ -11,16 +11,16 @@ from dataplane.errors import KernelError
 from dataplane.host.networks import host_networks
 from fsm.overlap import aggregate
 from fsm.ports import Clock
-from orchestrator.intent.folder import read_now
+from orchestrator.intent.folder import read_folder
 from orchestrator.pki.authority import CA, LIFETIME, Authority
 from orchestrator.site import address_plan
 from orchestrator.site.etcd.settings import etcd_section
 from orchestrator.site.gateway_lists import edit_group, set_tunnel, valid_manifests
-from orchestrator.site.join.access import Access
+from orchestrator.site.join.access import EtcdAccess
 from orchestrator.site.join.cluster_admission import ClusterAdmission
 from orchestrator.site.join.protocol import KEY_ID_DIGITS, Applicant, Denied, JoinReply, JoinRequest, read_csr, user_of
-from orchestrator.site.join.registry import NEW_TOKEN, Member, Records, Registry
-from orchestrator.site.server import LABEL_COMMAND, RECORDS, Server, read_server
+from orchestrator.site.join.registry import NEW_TOKEN_HINT, Member, Records, Registry
+from orchestrator.site.server import LABEL_COMMAND, REGISTRY_DIR, Server, read_server
 from orchestrator.store.auth import ROOT
 from orchestrator.store.etcd_login import Tls
 
@@ -28,15 +28,15 @@ from orchestrator.store.etcd_login import Tls
 class Admission:
     """Handles join requests one at a time. Steps are idempotent, so a retry completes a partial join."""
 
-    def __init__(self, etc: Path, ca: bytes, ca_key: bytes, clock: Clock, today: Callable[[], datetime]) -> None:
-        self._etc, self._ca, self._clock, self._today = etc, (ca, ca_key), clock, today
-        self._registry = Registry(etc / RECORDS)
-        self._turn = asyncio.Lock()
+    def __init__(self, etc: Path, ca: bytes, ca_key: bytes, clock: Clock, utc_now: Callable[[], datetime]) -> None:
+        self._etc, self._ca, self._clock, self._utc_now = etc, (ca, ca_key), clock, utc_now
+        self._registry = Registry(etc / REGISTRY_DIR)
+        self._lock = asyncio.Lock()
 
     async def process(self, request: JoinRequest) -> JoinReply:
         """Answer a request. Raises Denied; or ConfigError, OSError or StoreError for a fault of the server."""
         applicant = read_csr(request.csr)
-        async with self._turn:
+        async with self._lock:
             with self._registry.locked() as records:
                 server = read_server(self._etc)
                 if server is None:
@@ -47,20 +47,20 @@ class Admission:
                     return await self._process(request, applicant, records, server)
                 if not server.kubernetes:
                     raise Denied("this server takes no cluster; set one up with 'bgplb init --kubernetes'")
-                cluster = ClusterAdmission(server, self._registry, records, self._today())
+                cluster = ClusterAdmission(server, self._registry, records, self._utc_now())
                 return await cluster.process(request, applicant.key, self._access(server), self._authority())
 
     def _authority(self) -> Authority:
-        return Authority(CA, self._today(), LIFETIME.days, self._ca)
+        return Authority(CA, self._utc_now(), LIFETIME.days, self._ca)
 
     async def _process(self, request: JoinRequest, applicant: Applicant, records: Records, server: Server) -> JoinReply:
         name, member, token = applicant.name, records.gateways.get(applicant.name), None
         if any(key.startswith(applicant.key[:KEY_ID_DIGITS]) for key in records.revoked):
             raise Denied(f"{name} was removed from the site; to join again, run 'bgplb reset' on it first")
         if member is None and not request.token_id:
-            raise Denied(f"the server does not know {name}, as after a restore from an older backup; {NEW_TOKEN}")
+            raise Denied(f"the server does not know {name}, as after a restore from an older backup; {NEW_TOKEN_HINT}")
         if member is None or member.key != applicant.key:
-            token = records.authorise(request.token_id, request.token_secret, name, self._today())
+            token = records.authorise(request.token_id, request.token_secret, name, self._utc_now())
             member = Member(applicant.key)
         access = self._access(server)
         if token is not None:
@@ -68,14 +68,14 @@ class Admission:
                 fix = f"choose another with --name, or run 'bgplb gateway remove {name}' on the server"
                 raise Denied(f"the name {name} is taken; {fix}")
             edit_group(server.manifests, server.group, name, member=True, dry_run=True)
-        hosts = [each.model_dump(exclude_defaults=True) for each in server.site.orchestrators]
+        hosts = [host.model_dump(exclude_defaults=True) for host in server.site.orchestrators]
         before, ranges = _ranges(server, request.avoid) if request.dry_run or token is not None else ({}, {})
         if request.dry_run:
             return JoinReply(hosts, ranges=ranges)
         if token is not None:
-            if moved := address_plan.changed(ranges, before):
-                set_tunnel(server.manifests, server.group, address_plan.as_manifest(moved))
-                structlog.get_logger().info("tunnel ranges changed", gateway=name, ranges=moved)
+            if changed := address_plan.changed_ranges(ranges, before):
+                set_tunnel(server.manifests, server.group, address_plan.as_manifest(changed))
+                structlog.get_logger().info("tunnel ranges changed", gateway=name, ranges=changed)
             token.used_by.append(name)
             records.gateways[name] = member
             self._registry.save(records)
@@ -87,11 +87,11 @@ class Admission:
         structlog.get_logger().info("gateway joined" if token else "certificate renewed", gateway=name)
         return JoinReply(hosts, self._authority().certify(user_of(name, member.key), applicant.public_key))
 
-    def _access(self, server: Server) -> Access:
+    def _access(self, server: Server) -> EtcdAccess:
         """Return etcd access as root, with a certificate that exists only in memory."""
-        root = Authority(CA, self._today(), 1, self._ca).issue(ROOT, ROOT)
+        root = Authority(CA, self._utc_now(), 1, self._ca).issue(ROOT, ROOT)
         tls = Tls(self._ca[0], root[f"{ROOT}.pem"].encode(), root[f"{ROOT}.key"].encode())
-        return Access(
+        return EtcdAccess(
             etcd_section(server.site.orchestrators, self._etc, ROOT, server.name)["endpoints"], self._clock, tls
         )
 
@@ -105,12 +105,12 @@ def _ranges(server: Server, avoid: Sequence[str]) -> tuple[dict[str, str], dict[
         taken = [*aggregate(avoid[: address_plan.MAX_NETWORKS])]
     except ValueError:
         raise Denied("the request's networks are not IP prefixes") from None
-    intent = read_now(server.manifests)  # invalid manifests do not stop a member from joining again
+    intent = read_folder(server.manifests)  # invalid manifests do not stop a member from joining again
     group = next((each for each in intent.edge_gateways if each.name == server.group), None)
     if group is None:
         return {}, {}
     before = address_plan.ranges_of(group)
-    if group.gateways or address_plan.avoiding(before, taken) == before:
+    if group.gateways or address_plan.avoid_overlaps(before, taken) == before:
         return before, before
     try:
         taken += [each.prefix for each in host_networks(learned=False)]
@@ -118,7 +118,9 @@ def _ranges(server: Server, avoid: Sequence[str]) -> tuple[dict[str, str], dict[
         return before, before
     taken += [prefix for pool in intent.pools for prefix in pool.addresses]
     others = (address_plan.ranges_of(each) for each in intent.edge_gateways if each is not group)
-    return before, address_plan.avoiding(before, [*taken, *(prefix for each in others for prefix in each.values())])
+    return before, address_plan.avoid_overlaps(
+        before, [*taken, *(prefix for each in others for prefix in each.values())]
+    )
 
 
 def _names_in_use(server: Server) -> set[str]:

@@ -17,7 +17,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding
 from pydantic import TypeAdapter
 
-from fsm.wording import shown
+from fsm.wording import printable
 from orchestrator.intent.fields import Endpoint
 from orchestrator.site.description import JOIN_PORT
 from orchestrator.site.join.protocol import (
@@ -32,19 +32,19 @@ from orchestrator.site.join.protocol import (
     pin_of,
 )
 
-CONNECT_S, REQUEST_S = 10.0, 60.0
+CONNECT_TIMEOUT_S, REQUEST_TIMEOUT_S = 10.0, 60.0
 """Timeouts of the TCP connect, and of a whole request, which includes the start of the socket-activated server."""
 
 
 @dataclass(frozen=True, slots=True)
-class Client:
+class JoinClient:
     """The address of a join endpoint. Requests raise Denied or Unreachable."""
 
     host: str
     port: int = JOIN_PORT
 
     @classmethod
-    def parse(cls, text: str) -> "Client":
+    def parse(cls, text: str) -> "JoinClient":
         """Parse HOST, HOST:PORT or [IPV6]:PORT. Raises ValueError."""
         if text.count(":") > 1 and "[" not in text:
             return cls(str(ip_address(text)))
@@ -87,7 +87,9 @@ class Client:
         url, data = f"https://{self._authority}{path}", b""
         try:
             async with (
-                aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(REQUEST_S), auto_decompress=False) as session,
+                aiohttp.ClientSession(
+                    timeout=aiohttp.ClientTimeout(REQUEST_TIMEOUT_S), auto_decompress=False
+                ) as session,
                 session.request(
                     method, url, data=body, ssl=tls, server_hostname=SERVER_NAME, allow_redirects=False
                 ) as response,
@@ -95,15 +97,15 @@ class Client:
                 while chunk := await response.content.read(MAX_BODY_BYTES - len(data)):
                     data += chunk
         except aiohttp.ClientConnectorCertificateError as error:
-            why = getattr(error.certificate_error, "verify_message", "invalid")
-            text = f"{self} failed verification against the site's CA ({why}), so nothing was sent"
+            reason = getattr(error.certificate_error, "verify_message", "invalid")
+            text = f"{self} failed verification against the site's CA ({reason}), so nothing was sent"
             raise Denied(f"{text}; check the address and both hosts' clocks") from error
         except (aiohttp.ClientError, OSError) as error:
-            text = f"no bgplb server answers at {self._authority} ({reason(error)})"
+            text = f"no bgplb server answers at {self._authority} ({describe_error(error)})"
             raise Unreachable(f"{text}; check the address, and 'journalctl -u bgplb-join' there") from error
         if response.status == 200:
             return data
-        text = shown(data.decode(errors="replace"), 300)
+        text = printable(data.decode(errors="replace"), 300)
         if response.status == 403 and tls:
             raise Denied(text)
         known = response.status in (429, 503)
@@ -113,16 +115,16 @@ class Client:
 async def connect(host: str, port: int) -> str:
     """Test a TCP connection and return the server's IP address. Raises Unreachable."""
     try:
-        async with asyncio.timeout(CONNECT_S):
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
             _, writer = await asyncio.open_connection(host, port, happy_eyeballs_delay=0.25)
     except OSError as error:
         fix = "check the address, and that the firewalls of the server and its provider allow that port"
-        raise Unreachable(f"cannot reach {host} on TCP port {port} ({reason(error)}); {fix}") from error
+        raise Unreachable(f"cannot reach {host} on TCP port {port} ({describe_error(error)}); {fix}") from error
     writer.close()
     return str(writer.get_extra_info("peername")[0])
 
 
-def reason(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Describe a connection error in a few words."""
     if isinstance(error, aiohttp.ClientConnectorError):
         error = error.os_error
@@ -130,4 +132,4 @@ def reason(error: Exception) -> str:
         return "TLS handshake failed"
     if isinstance(error, OSError) and error.errno:
         return os.strerror(error.errno) if error.errno > 0 else str(error.strerror)
-    return "timed out" if isinstance(error, TimeoutError) else shown(str(error), 100) or "connection closed"
+    return "timed out" if isinstance(error, TimeoutError) else printable(str(error), 100) or "connection closed"

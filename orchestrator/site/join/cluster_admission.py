@@ -9,14 +9,14 @@ from hashlib import sha256
 
 import structlog
 
-from fsm.wording import shown
+from fsm.wording import printable
 from orchestrator.config.sections import NODE_NAME, NODE_NAME_RULE
 from orchestrator.pki.authority import Authority
 from orchestrator.site.address_plan import new_tunnel
-from orchestrator.site.join.access import Access
+from orchestrator.site.join.access import EtcdAccess
 from orchestrator.site.join.protocol import (
     KEY_ID_DIGITS,
-    MAX_NAME,
+    MAX_NAME_LENGTH,
     ORCHESTRATORS,
     Applicant,
     Denied,
@@ -27,9 +27,9 @@ from orchestrator.site.join.protocol import (
 )
 from orchestrator.site.join.registry import Cluster, Login, Records, Registry
 from orchestrator.site.server import Server, group_manifest
-from orchestrator.store.auth import OWN
+from orchestrator.store.auth import NAME_PREFIX
 
-REPLACE = "run 'bgplb cluster remove' and then 'bgplb token create' on the server"
+REPLACE_HINT = "run 'bgplb cluster remove' and then 'bgplb token create' on the server"
 
 
 class ClusterAdmission:
@@ -38,7 +38,7 @@ class ClusterAdmission:
     def __init__(self, server: Server, registry: Registry, records: Records, now: datetime) -> None:
         self._server, self._registry, self._records, self._now = server, registry, records, now
 
-    async def process(self, request: JoinRequest, key: str, access: Access, authority: Authority) -> JoinReply:
+    async def process(self, request: JoinRequest, key: str, access: EtcdAccess, authority: Authority) -> JoinReply:
         """Answer the cluster whose key has the digest `key`. Raises Denied, OSError and StoreError."""
         applicants = [(each.role, self._applicant(each)) for each in request.logins]
         cluster = self._cluster(request, key)
@@ -63,7 +63,7 @@ class ClusterAdmission:
             return records.cluster
         if records.cluster is not None:
             records.find_token(request.token_id, request.token_secret)
-            raise Denied(f"the server already has a cluster; to replace it, {REPLACE}")
+            raise Denied(f"the server already has a cluster; to replace it, {REPLACE_HINT}")
         token = records.authorise(request.token_id, request.token_secret, "", self._now, cluster=True)
         token.used_by.append("cluster")
         records.cluster = Cluster(key)
@@ -86,11 +86,11 @@ class ClusterAdmission:
         logins, name = cluster.orchestrators if role == "orchestrator" else cluster.nodes, applicant.name
         if name not in logins or logins[name].key != applicant.key:
             unique = sha256(f"{cluster.key} {name} {applicant.key} {self._now.isoformat()}".encode()).hexdigest()
-            short = name if len(name) <= MAX_NAME else f"{name[: MAX_NAME - 1]}+"
-            logins[name] = Login(applicant.key, f"{OWN}{role}-{short}_{unique[:KEY_ID_DIGITS]}")
+            short = name if len(name) <= MAX_NAME_LENGTH else f"{name[: MAX_NAME_LENGTH - 1]}+"
+            logins[name] = Login(applicant.key, f"{NAME_PREFIX}{role}-{short}_{unique[:KEY_ID_DIGITS]}")
         return logins[name].user
 
 
 def _require(valid: bool, name: str, allowed: str) -> None:
     if not valid:
-        raise Denied(f"the name {shown(name, 70)}: must be {allowed}")
+        raise Denied(f"the name {printable(name, 70)}: must be {allowed}")

@@ -29,11 +29,11 @@ from orchestrator.site.join.protocol import (
 )
 from orchestrator.store.port import StoreError
 
-WINDOW_S, PER_WINDOW = 10.0, 30
+WINDOW_S, MAX_REQUESTS_PER_WINDOW = 10.0, 30
 """Requests per source and window; a join takes three. As many again get status 429, and the rest no TLS handshake."""
 MAX_OPEN, MAX_OPEN_PER_SOURCE, MAX_SOURCES = 128, 16, 4096
-HANDSHAKE_S, CONNECTION_S = 10.0, 45.0
-IDLE_S = WINDOW_S
+HANDSHAKE_TIMEOUT_S, CONNECTION_TIMEOUT_S = 10.0, 45.0
+IDLE_TIMEOUT_S = WINDOW_S
 """Not below WINDOW_S, because the request counters end with the process."""
 CERTIFICATE_DAYS = 7
 """Longer than the unit's RuntimeMaxSec."""
@@ -64,11 +64,11 @@ class Endpoint:
         self, process: Callable[[JoinRequest], Awaitable[JoinReply]], ca: bytes, tls: ssl.SSLContext, clock: Clock
     ) -> None:
         self._process, self._ca, self._tls, self._clock = process, ca, tls, clock
-        self._recent, self._window_s = Counter[str](), clock.now()
+        self._request_counts, self._window_start_s = Counter[str](), clock.now()
         self._open: dict[socket.socket, str] = {}
         self._log = structlog.get_logger()
 
-    async def serve(self, listener: socket.socket, idle_s: float | None = IDLE_S) -> None:
+    async def serve(self, listener: socket.socket, idle_s: float | None = IDLE_TIMEOUT_S) -> None:
         """Accept connections until there has been none for `idle_s`."""
         http = web.Server(self._handle, access_log=None, auto_decompress=False, max_headers=32, lingering_time=1)
         listener.setblocking(False)
@@ -92,20 +92,24 @@ class Endpoint:
         return list(self._open.values())
 
     def _within_limits(self, source: str) -> bool:
-        if self._clock.now() - self._window_s >= WINDOW_S:
-            self._recent, self._window_s = Counter(), self._clock.now()
-        if source not in self._recent and len(self._recent) >= MAX_SOURCES:
+        if self._clock.now() - self._window_start_s >= WINDOW_S:
+            self._request_counts, self._window_start_s = Counter(), self._clock.now()
+        if source not in self._request_counts and len(self._request_counts) >= MAX_SOURCES:
             return False
-        self._recent[source] += 1
+        self._request_counts[source] += 1
         own = self._open_sources().count(source)
-        return self._recent[source] <= 2 * PER_WINDOW and len(self._open) < MAX_OPEN and own < MAX_OPEN_PER_SOURCE
+        return (
+            self._request_counts[source] <= 2 * MAX_REQUESTS_PER_WINDOW
+            and len(self._open) < MAX_OPEN
+            and own < MAX_OPEN_PER_SOURCE
+        )
 
     async def _serve_connection(self, http: web.Server, connection: socket.socket) -> None:
-        """Hand a connection to aiohttp, and abort it after CONNECTION_S however slowly the client sends."""
-        deadline_s = self._clock.now() + CONNECTION_S
+        """Hand a connection to aiohttp, and abort it after CONNECTION_TIMEOUT_S however slowly the client sends."""
+        deadline_s = self._clock.now() + CONNECTION_TIMEOUT_S
         with suppress(OSError):
             transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
-                http, connection, ssl=self._tls, ssl_handshake_timeout=HANDSHAKE_S, ssl_shutdown_timeout=1.0
+                http, connection, ssl=self._tls, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S, ssl_shutdown_timeout=1.0
             )
             try:
                 while connection.fileno() >= 0 and self._clock.now() < deadline_s:
@@ -120,7 +124,7 @@ class Endpoint:
         return response
 
     async def _respond(self, request: web.BaseRequest) -> web.Response:
-        if request.remote is None or self._recent[source_of(request.remote)] > PER_WINDOW:
+        if request.remote is None or self._request_counts[source_of(request.remote)] > MAX_REQUESTS_PER_WINDOW:
             return web.Response(status=429, text=f"too many requests from this address; wait {WINDOW_S:.0f} s")
         if (request.method, request.path) == ("GET", CA_PATH):
             return web.Response(body=self._ca, content_type="application/x-pem-file")

@@ -11,9 +11,9 @@ from orchestrator.config.sections import NODE_NAME, Section
 from orchestrator.intent.fields import Endpoint
 from orchestrator.pki.keys import USER, check_pair
 from orchestrator.site.host_bundle import File, as_yaml
-from orchestrator.site.join.client import Client
+from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.protocol import (
-    MAX_NAME,
+    MAX_NAME_LENGTH,
     NAME_RULE,
     Denied,
     JoinReply,
@@ -27,8 +27,8 @@ from orchestrator.store.secret_files import read_secret
 FILE = "membership.yaml"
 
 
-class _Saved(Section):
-    name: str = setting(..., "Name of this gateway", allowed=NAME_RULE, pattern=NODE_NAME, max_length=MAX_NAME)
+class _MembershipFile(Section):
+    name: str = setting(..., "Name of this gateway", allowed=NAME_RULE, pattern=NODE_NAME, max_length=MAX_NAME_LENGTH)
     server: Endpoint = setting(..., "The server that renews its certificate", allowed="an IP address or a host name")
     port: int = setting(..., "TCP port of the join endpoint", allowed="1 to 65535", ge=1, le=65535)
 
@@ -37,7 +37,7 @@ class _Saved(Section):
 class Membership:
     """A gateway's identity, with the CA certificate and the private key in PEM."""
 
-    server: Client
+    server: JoinClient
     name: str
     ca: str
     key: str
@@ -47,9 +47,9 @@ class Membership:
         """Load the identity that `bgplb join` saved in `etc`; None if absent. Raises ConfigError and OSError."""
         if not (etc / FILE).exists():
             return None
-        saved = load(etc / FILE, _Saved)
+        saved = load(etc / FILE, _MembershipFile)
         ca, key = atomic_file.read(etc / "ca.pem"), read_secret(etc / f"{USER}{saved.name}.key")
-        return cls(Client(saved.server, saved.port), saved.name, ca.decode(), key.decode())
+        return cls(JoinClient(saved.server, saved.port), saved.name, ca.decode(), key.decode())
 
     @property
     def certificate_file(self) -> str:

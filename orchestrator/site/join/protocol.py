@@ -15,15 +15,15 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat,
 from cryptography.x509.oid import NameOID
 
 from orchestrator.config.sections import NODE_NAME
-from orchestrator.pki.keys import USER, asked_by
+from orchestrator.pki.keys import USER, node_csr
 
 SERVER_NAME = "join.bgplb.invalid"
 """The DNS name in the endpoint's certificate. No other certificate has it, so no member can pose as the endpoint."""
 CA_PATH, JOIN_PATH = "/v1/ca", "/v1/join"
 MAX_BODY_BYTES = 8192
-KEY_ID_DIGITS, MAX_NAME = 12, 40
+KEY_ID_DIGITS, MAX_NAME_LENGTH = 12, 40
 """With the prefix of the user name they fill the 64 characters of an X.509 common name."""
-NAME_RULE = f"DNS labels of a-z, 0-9 and '-', joined by dots, {MAX_NAME} characters at most"
+NAME_RULE = f"DNS labels of a-z, 0-9 and '-', joined by dots, {MAX_NAME_LENGTH} characters at most"
 CLUSTER = "bgplb-cluster"
 """The common name in the CSR by which a Kubernetes cluster proves its key."""
 ORCHESTRATORS = ("orch-1", "orch-2", "orch-3")
@@ -49,10 +49,10 @@ class Token:
     @classmethod
     def parse(cls, text: str) -> "Token":
         """Parse ID.SECRET.PIN. Raises ValueError, without quoting the text."""
-        found = re.fullmatch(r"([0-9a-f]{8})\.([0-9a-f]{32})\.([0-9a-f]{64})", text.strip())
-        if found is None:
+        match = re.fullmatch(r"([0-9a-f]{8})\.([0-9a-f]{32})\.([0-9a-f]{64})", text.strip())
+        if match is None:
             raise ValueError("not a token: it has 8, 32 and 64 hex digits, joined by dots; copy the whole line again")
-        return cls(*found.groups())
+        return cls(*match.groups())
 
     def text(self) -> str:
         """Return the token as the operator copies it."""
@@ -103,7 +103,7 @@ class Applicant:
 
 def is_name(name: str) -> bool:
     """Return whether a gateway can join under this name."""
-    return len(name) <= MAX_NAME and re.fullmatch(NODE_NAME, name) is not None
+    return len(name) <= MAX_NAME_LENGTH and re.fullmatch(NODE_NAME, name) is not None
 
 
 def user_of(name: str, key: str) -> str:
@@ -130,7 +130,7 @@ def user_for_key(name: str, key: bytes) -> str:
 
 def make_csr(name: str, key: bytes) -> str:
     """Build a gateway's certificate request from its PEM private key."""
-    return asked_by(user_for_key(name, key).removeprefix(USER), key).decode()
+    return node_csr(user_for_key(name, key).removeprefix(USER), key).decode()
 
 
 def read_key(text: str, name: str = "") -> tuple[Applicant, list[tuple[x509.ObjectIdentifier, str | bytes]]]:

@@ -14,11 +14,11 @@ import msgspec
 from dataplane.host import atomic_file
 from dataplane.host.folder_lock import locked_folder
 from orchestrator.site.join.protocol import Denied, Token, user_of
-from orchestrator.store.auth import OWN
+from orchestrator.store.auth import NAME_PREFIX
 
 FILE = "registry.json"
-KEEP_EXPIRED = timedelta(days=30)
-NEW_TOKEN = "run 'bgplb token create' on the server for a new one"  # noqa: S105
+EXPIRED_RETENTION = timedelta(days=30)
+NEW_TOKEN_HINT = "run 'bgplb token create' on the server for a new one"  # noqa: S105
 
 
 class TokenRecord(msgspec.Struct):
@@ -79,37 +79,37 @@ class Records(msgspec.Struct):
 
     def etcd_users(self) -> dict[str, str]:
         """Map the etcd user of each joined gateway, and of the cluster's daemons, to its etcd role."""
-        joined = ((name, each.key) for name, each in self.gateways.items() if each.key not in self.revoked)
-        users = {user_of(name, key): f"{OWN}node-{name}" for name, key in joined}
+        joined = ((name, gateway.key) for name, gateway in self.gateways.items() if gateway.key not in self.revoked)
+        users = {user_of(name, key): f"{NAME_PREFIX}node-{name}" for name, key in joined}
         if self.cluster is not None and self.cluster.key not in self.revoked:
-            users |= {login.user: f"{OWN}orchestrator" for login in self.cluster.orchestrators.values()}
-            users |= {login.user: f"{OWN}node-{name}" for name, login in self.cluster.nodes.items()}
+            users |= {login.user: f"{NAME_PREFIX}orchestrator" for login in self.cluster.orchestrators.values()}
+            users |= {login.user: f"{NAME_PREFIX}node-{name}" for name, login in self.cluster.nodes.items()}
         return users
 
     def add_token(
         self, token: Token, now: datetime, ttl: timedelta, uses: int = 0, name: str = "", *, cluster: bool = False
     ) -> None:
         """Record a new token, and forget those that expired long ago."""
-        self.tokens = {id_: each for id_, each in self.tokens.items() if each.expires + KEEP_EXPIRED > now}
+        self.tokens = {id_: each for id_, each in self.tokens.items() if each.expires + EXPIRED_RETENTION > now}
         self.tokens[token.id] = TokenRecord(_digest(token.secret), now + ttl, uses, name, cluster=cluster)
 
     def find_token(self, id_: str, secret: str) -> TokenRecord:
         """Return the record of a token in any state. Raises Denied."""
-        found = self.tokens.get(id_)
-        if found is None or not hmac.compare_digest(found.digest, _digest(secret)):
-            raise Denied(f"the token is wrong: the server does not know it; {NEW_TOKEN}")
-        return found
+        token = self.tokens.get(id_)
+        if token is None or not hmac.compare_digest(token.digest, _digest(secret)):
+            raise Denied(f"the token is wrong: the server does not know it; {NEW_TOKEN_HINT}")
+        return token
 
     def authorise(self, id_: str, secret: str, name: str, now: datetime, *, cluster: bool = False) -> TokenRecord:
         """Return the token's record if it admits a gateway called `name`, or else a `cluster`. Raises Denied."""
-        found = self.find_token(id_, secret)
-        if found.cluster != cluster:
-            raise Denied(f"the token {id_} is for {'a cluster' if found.cluster else 'gateways'}; {NEW_TOKEN}")
-        if (state := found.state(now)) != "valid":
-            raise Denied(f"the token {id_} {'has' if state == 'expired' else 'is'} {state}; {NEW_TOKEN}")
-        if found.name not in ("", name):
-            raise Denied(f"the token {id_} is for the name {found.name}, not {name}; use --name {found.name}")
-        return found
+        token = self.find_token(id_, secret)
+        if token.cluster != cluster:
+            raise Denied(f"the token {id_} is for {'a cluster' if token.cluster else 'gateways'}; {NEW_TOKEN_HINT}")
+        if (state := token.state(now)) != "valid":
+            raise Denied(f"the token {id_} {'has' if state == 'expired' else 'is'} {state}; {NEW_TOKEN_HINT}")
+        if token.name not in ("", name):
+            raise Denied(f"the token {id_} is for the name {token.name}, not {name}; use --name {token.name}")
+        return token
 
 
 def _digest(secret: str) -> str:

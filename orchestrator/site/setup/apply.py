@@ -4,24 +4,24 @@ import asyncio
 from pathlib import Path
 
 from dataplane.host import atomic_file
-from fsm.listing import few
+from fsm.listing import name_list
 from orchestrator.client.environment import cli_config
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.status import status_now
-from orchestrator.pki.authority import AUTHORITY_DAYS, CA
+from orchestrator.client.status import fetch_status
+from orchestrator.pki.authority import CA, CA_DAYS
 from orchestrator.pki.folder import Folder
 from orchestrator.site import local_network
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors, folder_errors
 from orchestrator.site.etcd.certificates import issue_certificates
-from orchestrator.site.etcd.members import listening, update_cluster
+from orchestrator.site.etcd.members import probe_port, update_cluster
 from orchestrator.site.etcd.settings import CLIENT_PORT, etcd_section
 from orchestrator.site.etcd.users import bootstrap
-from orchestrator.site.generate import Plan, read
+from orchestrator.site.generate import SitePlan, read
 from orchestrator.site.host_bundle import as_yaml
 from orchestrator.site.server import ROOT_LOGIN
-from orchestrator.site.setup.host import today
-from orchestrator.store.auth import OWN, ROOT, principal_of
+from orchestrator.site.setup.host import utc_now
+from orchestrator.store.auth import NAME_PREFIX, ROOT, principal_of
 from orchestrator.store.keys import Keys
 
 
@@ -30,23 +30,25 @@ def apply_site(env: SetupEnv, description: Path) -> str:
     """Apply the site file, and return the operator's next step, or "" if all hosts have joined."""
     plan = read(description)
     changed = generate(env, plan, description)
-    idle = (f"{name} is in no EdgeGateway of the manifests, and carries nothing until it is" for name in plan.idle)
+    idle = (
+        f"{name} is in no EdgeGateway of the manifests, and carries nothing until it is" for name in plan.unused_hosts
+    )
     for note in (*plan.notes, *idle):
         env.report(f"note: {note}")
     return asyncio.run(_update_running_etcd(env, plan, description, changed)) or _absent_hosts(env, plan, description)
 
 
-def generate(env: SetupEnv, plan: Plan, description: Path, local: str = "") -> bool:
+def generate(env: SetupEnv, plan: SitePlan, description: Path, local: str = "") -> bool:
     """Generate certificates and host bundles; return True if a bundle changed. Raises ConfigError and BgplbError.
 
     `local` names a host whose bundle the caller installs, so that the operator is not told to copy it.
     """
-    pki, machines, changed = description.parent / "pki", description.parent / "machines", False
+    pki, bundle_dir, changed = description.parent / "pki", description.parent / "machines", False
     _issue_certificates(env, plan, description, pki)
-    with folder_errors(machines):
-        machines.mkdir(mode=0o700, exist_ok=True)
+    with folder_errors(bundle_dir):
+        bundle_dir.mkdir(mode=0o700, exist_ok=True)
         for name, (role, *_) in plan.hosts().items():
-            path, text = machines / f"{name}.yaml", plan.machine(name, role, pki).text().encode()
+            path, text = bundle_dir / f"{name}.yaml", plan.bundle(name, role, pki).text().encode()
             before = atomic_file.read(path) if path.exists() else None
             if before != text:
                 atomic_file.write(path, text)
@@ -54,29 +56,29 @@ def generate(env: SetupEnv, plan: Plan, description: Path, local: str = "") -> b
                     verb = "created" if before is None else "changed: copy it to its host and join again"
                     env.report(f"{path}: {verb}")
                 changed = True
-        own = local_network.addresses()
-        here = next((each.name for each in plan.site.orchestrators if each.address in own), "")
-        root = as_yaml({"etcd": etcd_section(plan.site.orchestrators, pki.absolute(), ROOT, here)})
+        local_addresses = local_network.addresses()
+        local_name = next((each.name for each in plan.site.orchestrators if each.address in local_addresses), "")
+        root = as_yaml({"etcd": etcd_section(plan.site.orchestrators, pki.absolute(), ROOT, local_name)})
         atomic_file.write(description.with_name(ROOT_LOGIN), root.encode())
     return changed
 
 
-def _issue_certificates(env: SetupEnv, plan: Plan, description: Path, pki: Path) -> None:
+def _issue_certificates(env: SetupEnv, plan: SitePlan, description: Path, pki: Path) -> None:
     folder, wanted = Folder(pki), plan.certificates()
     with folder_errors(pki), folder.alone():
         if not (pki / f"{CA}.pem").exists():
-            folder.begin(today(env), AUTHORITY_DAYS)
+            folder.begin(utc_now(env), CA_DAYS)
             env.report(f"{pki}: CA created; keep {pki}/{CA}.key on this host and back it up securely")
-        issue_certificates(description, pki, wanted, today(env), env.report)
+        issue_certificates(description, pki, wanted, utc_now(env), env.report)
         if others := [each.name for each in folder.issued() if each.name not in (CA, *wanted)]:
-            text = f"{few(others)} may still log in to etcd, and is not in {description}: see docs/operations.md"
+            text = f"{name_list(others)} may still log in to etcd, and is not in {description}: see docs/operations.md"
             env.report(f"note: {text}")
 
 
-async def _update_running_etcd(env: SetupEnv, plan: Plan, description: Path, changed: bool) -> str:
+async def _update_running_etcd(env: SetupEnv, plan: SitePlan, description: Path, changed: bool) -> str:
     """Like `update_etcd`, but if no member is up, say how to join the hosts. That fails if no bundle has `changed`."""
     hosts = plan.site.orchestrators
-    if any((await listening(hosts, CLIENT_PORT)).values()):
+    if any((await probe_port(hosts, CLIENT_PORT)).values()):
         return await update_etcd(env, plan, description)
     text = f"once {len(hosts) // 2 + 1} of {len(hosts)} orchestrators have joined, run this again to create etcd users"
     if not changed:
@@ -84,21 +86,21 @@ async def _update_running_etcd(env: SetupEnv, plan: Plan, description: Path, cha
     return f"copy each file to its host and run: bgplb site join FILE\n      {text}"
 
 
-async def update_etcd(env: SetupEnv, plan: Plan, description: Path) -> str:
+async def update_etcd(env: SetupEnv, plan: SitePlan, description: Path) -> str:
     """Bring etcd's users and members in line with the site. Returns the operator's next step, if there is one."""
     section = cli_config(env, description.with_name(ROOT_LOGIN)).etcd
-    users = [principal_of(Keys(section.prefix), name) for name in plan.certificates() if name.startswith(OWN)]
-    done = await bootstrap(env, section, users, {}, enable=True)
-    env.report(f"etcd: access control enabled, users {'updated' if done else 'up to date'}")
+    users = [principal_of(Keys(section.prefix), name) for name in plan.certificates() if name.startswith(NAME_PREFIX)]
+    changes = await bootstrap(env, section, users, {}, enable=True)
+    env.report(f"etcd: access control enabled, users {'updated' if changes else 'up to date'}")
     return await update_cluster(env, section, plan.site.orchestrators)
 
 
-def _absent_hosts(env: SetupEnv, plan: Plan, description: Path) -> str:
+def _absent_hosts(env: SetupEnv, plan: SitePlan, description: Path) -> str:
     """Return the operator's next step if hosts or a cluster have yet to use the site's etcd, or else ""."""
-    status = status_now(env, None, description.with_name(ROOT_LOGIN), None)
+    status = fetch_status(env, None, description.with_name(ROOT_LOGIN), None)
     if plan.site.kubernetes:
         return "list all etcd members in the chart's value gateways.etcdEndpoints, if there are several"
     daemons = (*status.get("orchestrators", ()), *status.get("edges", ()), *status.get("gateways", ()))
     alive = {each["name"] for each in daemons if each["agent"] == "fresh"}
-    absent = [name for name in plan.hosts() if name not in alive and name not in plan.idle]
+    absent = [name for name in plan.hosts() if name not in alive and name not in plan.unused_hosts]
     return f"on {', '.join(absent)}: bgplb site join FILE; then run this again" if absent else ""

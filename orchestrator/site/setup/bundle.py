@@ -12,18 +12,18 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.files import parse
 from orchestrator.config.problems import ConfigError, Problem
 from orchestrator.config.yaml_text import MAX_BYTES
-from orchestrator.pki.keys import check_pair, end_of
+from orchestrator.pki.keys import check_pair, expiry_of
 from orchestrator.site import install, local_network, preflight, systemd
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
 from orchestrator.site.etcd.members import await_member, check_restart
-from orchestrator.site.host_bundle import File, Machine, files_of
+from orchestrator.site.host_bundle import File, HostBundle, bundle_files
 from orchestrator.site.local_settings import with_local_settings
 from orchestrator.site.waiting import wait_until
 from orchestrator.status.units import count
 from orchestrator.store.secret_files import read_secret
 
-WELL_WITHIN_S, AGAIN_S = 90.0, 1.0
+HEALTHY_TIMEOUT_S, POLL_INTERVAL_S = 90.0, 1.0
 QUIET_S = 20.0
 """Failed checks are normal while services start, and are shown only after this time."""
 
@@ -38,8 +38,8 @@ FillEtcd = Callable[[], Awaitable[None]]
 @expected_errors()
 def join_with_bundle(env: SetupEnv, file: Path, failures: HealthCheck) -> str:
     """Install the bundle in `file`, wait until the host is healthy, and return the operator's next step."""
-    machine = read_machine(file)
-    _check_dates(machine, file, env.wall_ms())
+    machine = read_bundle(file)
+    _check_expiry(machine, file, env.wall_ms())
 
     async def start() -> str:
         await _check_host(machine, file)
@@ -60,80 +60,82 @@ def join_with_bundle(env: SetupEnv, file: Path, failures: HealthCheck) -> str:
     }[machine.role]
 
 
-def read_machine(file: Path) -> Machine:
+def read_bundle(file: Path) -> HostBundle:
     """Read and validate a host bundle. Raises BgplbError, whose message never contains a key."""
     try:
-        machine = parse(read_secret(file, follow=False, most_bytes=MAX_BYTES + 1), Machine, str(file))
+        bundle = parse(read_secret(file, follow=False, max_bytes=MAX_BYTES + 1), HostBundle, str(file))
     except OSError as error:
         raise BgplbError(ExitCode.BAD_INPUT, f"{file}: {error.strerror}") from error
     except ConfigError as error:
         raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
     problems = []
-    for field, name, pair in machine.pairs():
+    for field, name, pair in bundle.pairs():
         try:
-            check_pair(pair.cert, pair.key, machine.ca, name)
+            check_pair(pair.cert, pair.key, bundle.ca, name)
         except ValueError as error:
             problems.append(str(Problem(str(file), "", field, "value hidden", str(error))))
     if problems:
         raise BgplbError(ExitCode.BAD_INPUT, "\n".join([*problems, "copy the file again: it was modified in transit"]))
-    return machine
+    return bundle
 
 
-def _check_dates(machine: Machine, file: Path, now_ms: int) -> None:
+def _check_expiry(bundle: HostBundle, file: Path, now_ms: int) -> None:
     """Reject a bundle with an expired certificate, so that it cannot overwrite a renewed one."""
-    for field, _, pair in machine.pairs():
-        if (end := end_of(pair.cert)).timestamp() * 1000 <= now_ms:
+    for field, _, pair in bundle.pairs():
+        if (end := expiry_of(pair.cert)).timestamp() * 1000 <= now_ms:
             text = f"{file}: {field}: its certificate expired on {end:%Y-%m-%d}; nothing was changed"
             fix = "run 'bgplb pki renew' and 'bgplb site apply' on the host that generated it, and copy the new file"
             raise BgplbError(ExitCode.BAD_INPUT, f"{text}. If this host's clock is right, {fix}")
 
 
-async def _check_host(machine: Machine, file: Path) -> None:
+async def _check_host(bundle: HostBundle, file: Path) -> None:
     """Raise BgplbError unless this host has the bundle's address and the packages for its role."""
-    if machine.address is not None and machine.address not in local_network.addresses():
-        text = f"{file} is for {machine.name}, which has the address {machine.address}; no interface here has it"
+    if bundle.address is not None and bundle.address not in local_network.addresses():
+        text = f"{file} is for {bundle.name}, which has the address {bundle.address}; no interface here has it"
         raise BgplbError(ExitCode.REFUSED, f"{text}: use this host's own file, or correct the address in the site file")
     try:
-        installed = await systemd.loaded(machine.units)
+        installed = await systemd.loaded_units(bundle.units)
     except KernelError as error:
         raise BgplbError(ExitCode.PREREQUISITE, f"this command requires systemd: {error}") from error
-    if missing := [package for unit, package in machine.units.items() if unit not in installed]:
-        text = f"{file} is for {machine.name} ({machine.role}), and packages are missing here: {', '.join(missing)}"
+    if missing := [package for unit, package in bundle.units.items() if unit not in installed]:
+        text = f"{file} is for {bundle.name} ({bundle.role}), and packages are missing here: {', '.join(missing)}"
         raise BgplbError(ExitCode.PREREQUISITE, f"{text}; install them, or use this host's own file")
 
 
-async def install_and_start(env: SetupEnv, machine: Machine, fill_etcd: FillEtcd | None = None) -> None:
+async def install_and_start(env: SetupEnv, bundle: HostBundle, fill_etcd: FillEtcd | None = None) -> None:
     """Install a bundle's files and start its services."""
-    restart = set(await install_files(env, machine, files_of(machine, env.etc)))
-    if machine.role == "orchestrator":
-        await systemd.separate_orchestrator(machine.agent is not None)
+    restart = set(await install_files(env, bundle, bundle_files(bundle, env.etc)))
+    if bundle.role == "orchestrator":
+        await systemd.separate_orchestrator(bundle.agent is not None)
         if await preflight.runs_other_etcd():  # also if no file changed, as when they were copied here
             restart.add("etcd")
     if fill_etcd is not None:
         await start_units(env, ("etcd",), restart)
-        await await_member(env, machine)
+        await await_member(env, bundle)
         await fill_etcd()
         restart.discard("etcd")
-    await start_units(env, tuple(machine.units), restart)
+    await start_units(env, tuple(bundle.units), restart)
 
 
-async def install_files(env: SetupEnv, machine: Machine, files: Mapping[str, File]) -> tuple[str, ...]:
+async def install_files(env: SetupEnv, bundle: HostBundle, files: Mapping[str, File]) -> tuple[str, ...]:
     """Install a host's files and return the services that need a restart."""
     try:
         files, choices = with_local_settings(env.etc, files)
-        change = install.compare(env.etc, machine.name, files)
+        change = install.plan_change(env.etc, bundle.name, files)
         if "etcd" in change.record.restart:
-            await check_restart(env, machine)
-        install.carry_out(env.etc, change)
-    except install.Foreign as error:
+            await check_restart(env, bundle)
+        install.apply_change(env.etc, change)
+    except install.InstallConflict as error:
         text = f"{error}; nothing was changed. To start over, move {env.etc} away and run this again"
         raise BgplbError(ExitCode.REFUSED, text) from error
     advice = "modified locally and kept; to get the site's version, remove it and run this again"
     for text in (*choices, *(f"{env.etc / name}: {advice}" for name in change.changed)):
         env.report(text)
     rest = "all others" if change.changed else "all files"
-    done = f"{count(len(change.write), 'file')} installed" if change.write or change.remove else f"{rest} are in place"
-    env.report(f"{machine.name}: {done} in {env.etc}")
+    summary = (
+        f"{count(len(change.write), 'file')} installed" if change.write or change.remove else f"{rest} are in place"
+    )
+    env.report(f"{bundle.name}: {summary} in {env.etc}")
     return change.record.restart
 
 
@@ -149,17 +151,17 @@ async def start_units(env: SetupEnv, units: Sequence[str], restart: Collection[s
 
 def wait_until_healthy(env: SetupEnv, name: str, check: HealthCheck) -> None:
     """Poll `check` until it returns no failures, reporting progress. On timeout, raises BgplbError listing them."""
-    quiet_until_s, last_message = env.clock.now() + QUIET_S, ""
+    grace_until_s, last_message = env.clock.now() + QUIET_S, ""
 
     def report(failed: Sequence[Failure]) -> None:
         nonlocal last_message
-        why = "the services are starting" if env.clock.now() < quiet_until_s else failed[0][1]
-        if why != last_message:
-            env.progress(f"waiting: {why}")
-        last_message = why
+        reason = "the services are starting" if env.clock.now() < grace_until_s else failed[0][1]
+        if reason != last_message:
+            env.progress(f"waiting: {reason}")
+        last_message = reason
 
     read = partial(asyncio.to_thread, check)
-    if failed := asyncio.run(wait_until(env.clock, read, not_, WELL_WITHIN_S, AGAIN_S, report)):
+    if failed := asyncio.run(wait_until(env.clock, read, not_, HEALTHY_TIMEOUT_S, POLL_INTERVAL_S, report)):
         lines = [f"{part}: {text}\n  -> {fix}" for part, text, fix in failed]
-        text = f"{name} is not healthy after {WELL_WITHIN_S:.0f} s; run 'bgplb doctor' to check again"
+        text = f"{name} is not healthy after {HEALTHY_TIMEOUT_S:.0f} s; run 'bgplb doctor' to check again"
         raise BgplbError(ExitCode.TIMED_OUT, "\n".join([*lines, text]))

@@ -13,7 +13,7 @@ async def check_firewall(env: SetupEnv, openings: Sequence[firewall.Opening], *,
     """Report the firewall rules that this host lacks or, with `add`, add them. Returns False if any remain missing."""
     if add:
         await _add_rules(env, openings)
-    elif rules := firewall.needed(await firewall.listing(), openings):
+    elif rules := firewall.missing_rules(await firewall.list_ruleset(), openings):
         head = "\nThis host's firewall blocks bgplb. Run these commands, or repeat this one with --open-firewall:"
         env.report("\n    ".join([head, *map(str, rules)]))
         if not all(rule.persistent for rule in rules):
@@ -25,7 +25,7 @@ async def check_firewall(env: SetupEnv, openings: Sequence[firewall.Opening], *,
 async def _add_rules(env: SetupEnv, openings: Sequence[firewall.Opening]) -> None:
     async def add(etc: Path) -> list[firewall.Rule]:
         added = [*await firewall.reopen(etc), *await firewall.move_behind_ufw_rules(etc)]
-        if rules := firewall.needed(await firewall.listing(), openings, ufw_folder=firewall.UFW):
+        if rules := firewall.missing_rules(await firewall.list_ruleset(), openings, ufw_folder=firewall.UFW):
             await firewall.add(etc, rules)
         return added + rules
 

@@ -15,18 +15,18 @@ from orchestrator.config.node_agent import Lan, NodeAgentConfig
 from orchestrator.config.problems import ConfigError
 from orchestrator.pki.keys import new_key
 from orchestrator.site import address_plan, firewall, install, local_network, preflight, systemd
-from orchestrator.site.description import Decider
+from orchestrator.site.description import ControlHost
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
 from orchestrator.site.etcd import settings
-from orchestrator.site.host_bundle import UNITS, Machine, files_of
-from orchestrator.site.join.client import Client, connect
+from orchestrator.site.host_bundle import UNITS, HostBundle, bundle_files
+from orchestrator.site.join.client import JoinClient, connect
 from orchestrator.site.join.membership import Membership
 from orchestrator.site.join.protocol import Denied, Token
 from orchestrator.site.server import DISTRIBUTE_MANIFESTS
 from orchestrator.site.setup.bundle import Failure, HealthCheck, install_files, start_units, wait_until_healthy
 from orchestrator.site.setup.firewall_rules import check_firewall
-from orchestrator.site.setup.host import ca_pin, exclusive, host_name, require_unconfigured
+from orchestrator.site.setup.host import ca_pin, host_name, require_unconfigured, setup_lock
 
 _UNITS = (*UNITS["node-agent"], systemd.RENEW_TIMER)
 
@@ -35,7 +35,7 @@ _UNITS = (*UNITS["node-agent"], systemd.RENEW_TIMER)
 class GatewayOptions:
     """The arguments of `bgplb join`. An empty one keeps the earlier value, or takes the default."""
 
-    server: Client
+    server: JoinClient
     token: Token | None
     name: str | None
     lan_address: str | None
@@ -57,12 +57,12 @@ class _Plan:
 def join_with_token(env: SetupEnv, options: GatewayOptions, failures: HealthCheck) -> str:
     """Enrol this host, start its services, wait until its tunnel is up, and return its name."""
     plan = asyncio.run(_plan(env, options))
-    with exclusive(env):
+    with setup_lock(env):
         passable = asyncio.run(_install(env, options, plan))
     if not passable:
         text = "but carries no traffic until you add the firewall rules above"
         raise BgplbError(ExitCode.CHECK_FAILED, f"{plan.member.name} has joined {options.server}, {text}")
-    wait_until_healthy(env, plan.member.name, lambda: failures() or asyncio.run(_tunnel_down(env)))
+    wait_until_healthy(env, plan.member.name, lambda: failures() or asyncio.run(_tunnel_failures(env)))
     return plan.member.name
 
 
@@ -85,7 +85,7 @@ async def _install(env: SetupEnv, options: GatewayOptions, plan: _Plan) -> bool:
     return passable
 
 
-async def _identity(env: SetupEnv, server: Client, token: Token | None, name: str | None) -> tuple[Membership, str]:
+async def _identity(env: SetupEnv, server: JoinClient, token: Token | None, name: str | None) -> tuple[Membership, str]:
     """Return this host's identity, which is new unless it has joined before, and the server's IP address."""
     if (member := Membership.read(env.etc)) is not None:
         if name not in (None, member.name) or (token is not None and token.pin != ca_pin(env)):
@@ -104,14 +104,14 @@ async def _check_with_server(env: SetupEnv, member: Membership, token: Token | N
 
     Returns the IPv4 tunnel range, or "" if the server does not tell it.
     """
-    reply = await member.request(token, dry_run=True, avoid=address_plan.in_the_way(host_networks()))
+    reply = await member.request(token, dry_run=True, avoid=address_plan.conflicting_candidates(host_networks()))
     try:
         aggregate(reply.ranges.values())
     except ValueError:
         raise BgplbError(ExitCode.REFUSED, "the server's tunnel ranges are not IP prefixes") from None
     if not (env.etc / "node-agent.yaml").exists():
         preflight.check_gateway(env, reply.ranges)
-    hosts = [Decider.model_validate(each) for each in reply.orchestrators]
+    hosts = [ControlHost.model_validate(each) for each in reply.orchestrators]
     attempts = (connect(each.public, settings.CLIENT_PORT) for each in hosts)
     results = await asyncio.gather(*attempts, return_exceptions=True)
     if len(errors := [each for each in results if isinstance(each, BaseException)]) == len(hosts):
@@ -142,11 +142,11 @@ async def _enrol(env: SetupEnv, member: Membership, token: Token | None, lan: La
     saved = Membership.read(env.etc)
     if saved is None:
         # The key is saved first: if the reply is lost, only this key can claim the name again.
-        install.carry_out(env.etc, install.compare(env.etc, member.name, member.files()))
+        install.apply_change(env.etc, install.plan_change(env.etc, member.name, member.files()))
     elif saved.key != member.key:
         raise BgplbError(ExitCode.REFUSED, "another 'bgplb join' ran on this host at the same time; run this again")
     try:
-        reply = await member.request(token, avoid=address_plan.in_the_way(host_networks()))
+        reply = await member.request(token, avoid=address_plan.conflicting_candidates(host_networks()))
     except Denied:
         if saved is None:
             install.uninstall(env.etc)
@@ -155,11 +155,11 @@ async def _enrol(env: SetupEnv, member: Membership, token: Token | None, lan: La
         env.report(f"next, on the server: {DISTRIBUTE_MANIFESTS}")
     fields = {"schema": 1, "name": member.name, "role": "node-agent", "orchestrators": reply.orchestrators, "lan": lan}
     login = {"cert": reply.certificate, "key": member.key}
-    machine = Machine.model_validate({**fields, "ca": member.ca, "login": login})
-    return await install_files(env, machine, files_of(machine, env.etc) | member.files())
+    bundle = HostBundle.model_validate({**fields, "ca": member.ca, "login": login})
+    return await install_files(env, bundle, bundle_files(bundle, env.etc) | member.files())
 
 
-async def _tunnel_down(env: SetupEnv) -> list[Failure]:
+async def _tunnel_failures(env: SetupEnv) -> list[Failure]:
     """Return a failed check unless this gateway has an established BFD session with an edge."""
     client = BirdClient(load(env.etc / "node-agent.yaml", NodeAgentConfig).bird.socket, timeout_s=1.0, read_only=True)
     try:

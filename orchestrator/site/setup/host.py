@@ -9,21 +9,21 @@ from ipaddress import ip_address
 from cryptography.x509 import load_pem_x509_certificate
 
 from dataplane.host.folder_lock import locked_folder
-from orchestrator.client.environment import DEFAULT_FILES, Environment
+from orchestrator.client.environment import DEFAULT_CONFIG_FILES, Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.site import install, local_network
 from orchestrator.site.join import membership
-from orchestrator.site.join.protocol import MAX_NAME, NAME_RULE, is_name, pin_of
+from orchestrator.site.join.protocol import MAX_NAME_LENGTH, NAME_RULE, is_name, pin_of
 from orchestrator.site.server import SITE_FILE, Server, read_server
 
 
-def exclusive(env: Environment) -> AbstractContextManager[None]:
+def setup_lock(env: Environment) -> AbstractContextManager[None]:
     """Create the configuration directory, and return the lock that keeps other setup commands from changing it."""
     env.etc.mkdir(exist_ok=True)
     return locked_folder(env.etc)
 
 
-def today(env: Environment) -> datetime:
+def utc_now(env: Environment) -> datetime:
     """Return the current time in UTC."""
     return datetime.fromtimestamp(env.wall_ms() / 1000, UTC)
 
@@ -37,22 +37,22 @@ def require_server(env: Environment) -> Server:
 
 def require_unconfigured(env: Environment) -> None:
     """Raise BgplbError if this host already belongs to a site."""
-    for name in (*DEFAULT_FILES, membership.FILE, SITE_FILE):
+    for name in (*DEFAULT_CONFIG_FILES, membership.FILE, SITE_FILE):
         if (env.etc / name).exists():
-            fix = "run 'bgplb reset'" if (env.etc / install.RECORD).exists() else f"move {env.etc} away"
+            fix = "run 'bgplb reset'" if (env.etc / install.RECORD_FILE).exists() else f"move {env.etc} away"
             text = f"this host already belongs to a site ({env.etc / name}); to leave it, {fix}"
             raise BgplbError(ExitCode.REFUSED, text)
 
 
 def host_name(given: str | None) -> str:
     """Return the value of --name, or else the short host name as a DNS label. Raises BgplbError if it is invalid."""
-    short = re.sub(r"[^a-z0-9]+", "-", os.uname().nodename.partition(".")[0].lower())[:MAX_NAME].strip("-")
+    short = re.sub(r"[^a-z0-9]+", "-", os.uname().nodename.partition(".")[0].lower())[:MAX_NAME_LENGTH].strip("-")
     if not is_name(name := short if given is None else given):
         raise BgplbError(ExitCode.BAD_INPUT, f"--name {name!r}: must be {NAME_RULE}")
     return name
 
 
-def unicast(option: str, text: str, *, local: bool = False) -> str:
+def parse_unicast(option: str, text: str, *, local: bool = False) -> str:
     """Return an option's IP address in canonical form; with `local` an interface must have it. Raises BgplbError."""
     try:
         ip = ip_address(text)

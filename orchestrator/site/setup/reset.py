@@ -19,13 +19,13 @@ from orchestrator.notify import receivers
 from orchestrator.site import firewall, install, systemd
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
-from orchestrator.site.etcd.data_dir import scratch_of
+from orchestrator.site.etcd.data_dir import scratch_dir
 from orchestrator.site.etcd.settings import DATA_DIR
 from orchestrator.site.host_bundle import MANIFESTS
-from orchestrator.site.server import RECORDS, SITE_FILE, read_server
-from orchestrator.site.setup.host import exclusive
+from orchestrator.site.server import REGISTRY_DIR, SITE_FILE, read_server
+from orchestrator.site.setup.host import setup_lock
 
-STATE = tuple(Path(parent, name) for parent in ("/var/lib", "/run") for name in ("bgplb", "bgplb-orchestrator"))
+STATE_DIRS = tuple(Path(parent, name) for parent in ("/var/lib", "/run") for name in ("bgplb", "bgplb-orchestrator"))
 SUSPENDED = "suspended"
 """The folder in which removing a package notes the units that were enabled (deploy/debian/functions.sh)."""
 
@@ -51,7 +51,7 @@ def reset_host(env: SetupEnv, confirm: Callable[[str], bool], cleanup: Cleanup) 
     if not confirm(question):
         raise BgplbError(ExitCode.REFUSED, f"{question}; confirm with --yes")
     forwarding = _forwarding_enabled()
-    with exclusive(env):
+    with setup_lock(env):
         asyncio.run(_stop(env, has_etcd, cleanup))
         _delete(env, has_etcd, is_server)
     env.report("this host is reset" + ("; etcd.service is stopped and disabled" if has_etcd else ""))
@@ -72,7 +72,7 @@ async def _stop(env: SetupEnv, has_etcd: bool, cleanup: Cleanup) -> None:
     """Stop the services, and remove their kernel state, the added firewall rules and the installed units."""
     units = [systemd.JOIN_SOCKET, systemd.JOIN_SERVICE, systemd.RENEW_TIMER, systemd.RENEW_SERVICE]
     units += [systemd.FIREWALL_SERVICE, *systemd.AGENT_UNITS, "bgplb-orchestrator", *["etcd"] * has_etcd]
-    loaded = await systemd.loaded(units)
+    loaded = await systemd.loaded_units(units)
     for unit in loaded:  # in order: a node agent needs BIRD and etcd to hand its pools over
         await systemd.systemctl("stop", unit)
     if loaded:
@@ -89,10 +89,10 @@ async def _stop(env: SetupEnv, has_etcd: bool, cleanup: Cleanup) -> None:
 
 def _delete(env: SetupEnv, has_etcd: bool, is_server: bool) -> None:
     """Delete state and files. The install record goes last, so that an interrupted reset can be repeated."""
-    folders = [*STATE, env.etc / SUSPENDED, *[DATA_DIR, scratch_of(DATA_DIR)] * has_etcd]
+    folders = [*STATE_DIRS, env.etc / SUSPENDED, *[DATA_DIR, scratch_dir(DATA_DIR)] * has_etcd]
     manifests, site = env.etc / MANIFESTS, (env.etc / SITE_FILE).parent
     if is_server:
-        folders += [env.etc / RECORDS, site / "pki", site / "machines", site]
+        folders += [env.etc / REGISTRY_DIR, site / "pki", site / "machines", site]
         if manifests.is_dir() and any(manifests.iterdir()):
             kept = manifests.rename(mkdtemp(prefix=f"{MANIFESTS}.old-", dir=env.etc))
             env.report(f"the manifests were moved to {kept}")

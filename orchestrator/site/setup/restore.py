@@ -6,9 +6,9 @@ from hashlib import sha256
 from pathlib import Path
 from typing import BinaryIO
 
-from fsm.listing import few
+from fsm.listing import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.pki.authority import OTHERS_DAYS
+from orchestrator.pki.authority import LEAF_DAYS
 from orchestrator.pki.folder import renew_folder
 from orchestrator.site import firewall, install, local_network, preflight, systemd
 from orchestrator.site.backup import archive
@@ -18,9 +18,9 @@ from orchestrator.site.errors import expected_errors, folder_errors
 from orchestrator.site.etcd.users import root_access
 from orchestrator.site.gateway_lists import valid_manifests
 from orchestrator.site.join.registry import Registry
-from orchestrator.site.server import PKI, RECORDS, Server, server_of
-from orchestrator.site.setup.addresses import move, new_location
-from orchestrator.site.setup.host import exclusive, require_server, require_unconfigured, today
+from orchestrator.site.server import PKI, REGISTRY_DIR, Server, server_of
+from orchestrator.site.setup.addresses import move_server, new_location
+from orchestrator.site.setup.host import require_server, require_unconfigured, setup_lock, utc_now
 from orchestrator.site.setup.server import RunningServer, ServerOptions, finish, set_up
 from orchestrator.store.connect import UNIT_USER
 
@@ -56,16 +56,16 @@ def restore_server(
     location = new_location(current, options.address, options.local_address)
     if reset:
         asyncio.run(preflight.check_server(env, None, saved.kubernetes))
-        open_firewall |= (env.etc / firewall.ADDED).exists()  # the reset removes those rules
+        open_firewall |= (env.etc / firewall.ADDED_FILE).exists()  # the reset removes those rules
         reset()
     if not step:
         _require_no_site(env)
     units = asyncio.run(preflight.check_server(env, None if step else saved.port, saved.kubernetes))
 
     async def fill_etcd() -> None:
-        await load_etcd(backup, root_access(env), generation, today(env))
+        await load_etcd(backup, root_access(env), generation, utc_now(env))
 
-    with exclusive(env):
+    with setup_lock(env):
         made = f"{saved.name}'s backup of {backup.header.created:%Y-%m-%d %H:%M} UTC"
         if step == "done":
             env.report(f"{made} is already restored here; to discard all changes since then, give --force")
@@ -73,7 +73,7 @@ def restore_server(
             env.report(f"restoring {made}")
         if step in ("", "files"):
             _write_files(env, backup, digest)
-        server = move(env, current, location) if location else current
+        server = move_server(env, current, location) if location else current
         set_up(env, server, units, None if step == "done" else fill_etcd)
         Progress(digest, "done").save(env.etc)
         return finish(env, server, saved, open_firewall=open_firewall)
@@ -81,7 +81,7 @@ def restore_server(
 
 def _require_no_site(env: SetupEnv) -> None:
 
-    if (env.etc / install.RECORD).exists():
+    if (env.etc / install.RECORD_FILE).exists():
         text = "this host already belongs to a site; nothing was changed. To delete that site here, give --force"
         raise BgplbError(ExitCode.REFUSED, text)
     require_unconfigured(env)
@@ -93,19 +93,21 @@ def _write_files(env: SetupEnv, backup: archive.Backup, digest: str) -> None:
     Progress(digest).save(env.etc)
     write_files(env.etc, backup)
     with folder_errors(pki := env.etc / PKI):
-        list(renew_folder(pki, today(env), OTHERS_DAYS))
+        list(renew_folder(pki, utc_now(env), LEAF_DAYS))
     Progress(digest, "services").save(env.etc)
 
 
 def notes_after_restore(env: SetupEnv, server: Server) -> list[str]:
     """Return what the operator should check: the gateways that have access, and exposures on other addresses."""
-    records = Registry(env.etc / RECORDS).read()
+    records = Registry(env.etc / REGISTRY_DIR).read()
     joined = records.cluster.nodes if records.cluster else records.gateways
     notes = [
-        f"Gateways: {few(sorted({*joined, *(each.name for each in server.site.gateways)}))}. "
+        f"Gateways: {name_list(sorted({*joined, *(each.name for each in server.site.gateways)}))}. "
         "Any that joined after the backup must join again; remove again any that you removed after it."
     ]
     pools = () if server.kubernetes else valid_manifests(server.manifests).pools
     if foreign := {each.address for pool in pools for each in pool.port_mappings} - {"", *local_network.addresses()}:
-        notes.append(f"note: ports are exposed on {few(sorted(foreign))}, which your provider must route to this host")
+        notes.append(
+            f"note: ports are exposed on {name_list(sorted(foreign))}, which your provider must route to this host"
+        )
     return notes

@@ -6,15 +6,15 @@ from functools import partial
 from operator import not_
 from pathlib import Path
 
-from orchestrator.client.drain_progress import wait_until_empty
+from orchestrator.client.drain_progress import wait_until_drained
 from orchestrator.client.environment import with_store
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.requests import ask_leader
-from orchestrator.client.status import status_now
+from orchestrator.client.requests import send_request
+from orchestrator.client.status import fetch_status
 from orchestrator.config.cli import CliConfig
 from orchestrator.config.files import load
 from orchestrator.config.problems import ConfigError
-from orchestrator.intent.folder import read_now
+from orchestrator.intent.folder import read_folder
 from orchestrator.site.description import Site
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
@@ -22,7 +22,7 @@ from orchestrator.site.etcd.users import root_access
 from orchestrator.site.gateway_lists import edit_group, remove_from_site, valid_manifests
 from orchestrator.site.generate import revoked_certificate
 from orchestrator.site.join.registry import Records, Registry
-from orchestrator.site.server import GATEWAY_LABEL, RECORDS, ROOT_LOGIN, SITE_FILE
+from orchestrator.site.server import GATEWAY_LABEL, REGISTRY_DIR, ROOT_LOGIN, SITE_FILE
 from orchestrator.site.setup.host import require_server
 from orchestrator.site.waiting import wait_until
 from orchestrator.store.keys import Keys
@@ -59,13 +59,13 @@ class _GatewayRemoval:
     def __init__(self, env: SetupEnv, gateway: str, file: Path, site: Site) -> None:
         self._env, self._gateway, self._file, self._site = env, gateway, file, site
         self._login, self._manifests = file.with_name(ROOT_LOGIN), file.parent / site.manifests
-        self._access, self._registry = root_access(env, file), Registry(env.etc / RECORDS)
-        self._status = partial(status_now, env, None, self._login, None)
+        self._access, self._registry = root_access(env, file), Registry(env.etc / REGISTRY_DIR)
+        self._status = partial(fetch_status, env, None, self._login, None)
 
     def require_known(self) -> None:
         """Raise BgplbError if neither the server's files, nor etcd, nor an edge has a trace of the gateway."""
         known = {*self._registry.read().gateways, *(each.name for each in self._site.gateways)}
-        known |= {name for group in read_now(self._manifests).edge_gateways for name in group.gateways}
+        known |= {name for group in read_folder(self._manifests).edge_gateways for name in group.gateways}
         self._require_trace(listed=self._gateway in known)
 
     def _require_trace(self, *, listed: bool) -> None:
@@ -82,11 +82,11 @@ class _GatewayRemoval:
             raise BgplbError(ExitCode.REFUSED, f"no other gateway is ready to take {stuck} from {gateway}, so {fix}")
 
         async def await_empty(store: Store, config: CliConfig) -> None:
-            await wait_until_empty(env, store, Keys(config.etcd.prefix), gateway, timeout_s, env.progress)
+            await wait_until_drained(env, store, Keys(config.etcd.prefix), gateway, timeout_s, env.progress)
 
         if pools:
             try:
-                ask_leader(env, self._login, "gateway-drain", gateway, "removed from the site")
+                send_request(env, self._login, "gateway-drain", gateway, "removed from the site")
                 with_store(env, self._login, await_empty)
             except BgplbError as error:
                 raise BgplbError(error.code, f"{error}\n{fix}") from error
@@ -94,7 +94,7 @@ class _GatewayRemoval:
     def revoke(self) -> None:
         """Revoke the gateway's key and etcd user, and remove it from the site file and the manifests."""
         registry = self._registry
-        with registry.locked() if (self._env.etc / RECORDS).exists() else nullcontext(Records()) as records:
+        with registry.locked() if (self._env.etc / REGISTRY_DIR).exists() else nullcontext(Records()) as records:
             if member := records.gateways.get(self._gateway):  # first, or a renewal would create its etcd user again
                 records.revoked = sorted({*records.revoked, member.key})
                 registry.save(records)
@@ -166,7 +166,7 @@ def remove_cluster(env: SetupEnv) -> None:
     """Revoke the cluster's key, all tokens, and its daemons' access to etcd."""
     if not require_server(env).kubernetes:
         raise BgplbError(ExitCode.NOT_FOUND, "this server has no cluster: it was set up without --kubernetes")
-    access, registry = root_access(env), Registry(env.etc / RECORDS)
+    access, registry = root_access(env), Registry(env.etc / REGISTRY_DIR)
 
     async def revoke_users(records: Records) -> None:
         await access.set_cluster_users({})

@@ -10,10 +10,10 @@ from ipaddress import ip_address
 
 from dataplane.host import atomic_file
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.status import status_now
+from orchestrator.client.status import fetch_status
 from orchestrator.site import address_plan, install, preflight, systemd
 from orchestrator.site.backup.restore import require_finished
-from orchestrator.site.description import JOIN_PORT, Decider, Join
+from orchestrator.site.description import JOIN_PORT, ControlHost, Join
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
 from orchestrator.site.etcd.members import await_member
@@ -21,15 +21,24 @@ from orchestrator.site.etcd.settings import CLIENT_PORT
 from orchestrator.site.etcd.users import root_access
 from orchestrator.site.firewall import BFD, BGP, Opening
 from orchestrator.site.gateway_lists import valid_manifests
-from orchestrator.site.generate import Plan, read
-from orchestrator.site.join.client import Client
+from orchestrator.site.generate import SitePlan, read
+from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.registry import Registry
-from orchestrator.site.server import GROUP_FILE, PKI, RECORDS, SITE_FILE, Server, group_text, read_server, site_text
+from orchestrator.site.server import (
+    GROUP_FILE,
+    PKI,
+    REGISTRY_DIR,
+    SITE_FILE,
+    Server,
+    group_text,
+    read_server,
+    site_text,
+)
 from orchestrator.site.setup import addresses
 from orchestrator.site.setup.apply import generate, update_etcd
 from orchestrator.site.setup.bundle import Failure, FillEtcd, install_and_start, wait_until_healthy
 from orchestrator.site.setup.firewall_rules import check_firewall
-from orchestrator.site.setup.host import ca_pin, exclusive, require_server, require_unconfigured
+from orchestrator.site.setup.host import ca_pin, require_server, require_unconfigured, setup_lock
 from orchestrator.store.connect import UNIT_USER
 
 GATEWAY_PORTS = 8
@@ -69,19 +78,19 @@ def init_server(env: SetupEnv, options: ServerOptions) -> RunningServer:
     else:
         _check_unchanged(server, options)
         location = addresses.requested_location(server, options.address, options.local_address)
-        etcd_is_ours = (env.etc / install.RECORD).exists()  # the first run may have been interrupted
+        etcd_is_ours = (env.etc / install.RECORD_FILE).exists()  # the first run may have been interrupted
         units = asyncio.run(preflight.check_server(env, None if etcd_is_ours else server.port, server.kubernetes))
-    with exclusive(env):
+    with setup_lock(env):
         if not (file := env.etc / SITE_FILE).exists():
             file.parent.mkdir(exist_ok=True)
             atomic_file.write(file, text.encode(), mode=0o644)
         before = require_server(env)
-        server = addresses.move(env, before, location) if location else before
+        server = addresses.move_server(env, before, location) if location else before
         set_up(env, server, units)
         return finish(env, server, before, open_firewall=options.open_firewall)
 
 
-async def _plan_new_site(env: SetupEnv, host: Decider, options: ServerOptions) -> tuple[str, dict[str, str]]:
+async def _plan_new_site(env: SetupEnv, host: ControlHost, options: ServerOptions) -> tuple[str, dict[str, str]]:
     """Check a host without a site, and return the text of site.yaml and the unit files to install."""
     require_unconfigured(env)
     join = Join(host=host.name, port=options.port or JOIN_PORT, kubernetes=options.kubernetes)
@@ -105,18 +114,18 @@ def set_up(env: SetupEnv, server: Server, units: dict[str, str], fill_etcd: Fill
     These include the HTTPS endpoint at which gateways join, and the certificate renewal timer.
     """
     plan = asyncio.run(_start_daemons(env, server, units, fill_etcd))
-    wait_until_healthy(env, server.name, partial(_unready, env, server))
+    wait_until_healthy(env, server.name, partial(_readiness_failures, env, server))
     asyncio.run(_admit_gateways(env, server, plan))
 
 
-async def _start_daemons(env: SetupEnv, server: Server, units: dict[str, str], fill_etcd: FillEtcd | None) -> Plan:
+async def _start_daemons(env: SetupEnv, server: Server, units: dict[str, str], fill_etcd: FillEtcd | None) -> SitePlan:
     await systemd.create_users(UNIT_USER, systemd.JOIN_USER)
     _prepare_folders(env, server)
     plan = read(file := env.etc / SITE_FILE)
     generate(env, plan, file, local=server.name)
     listen = f"[Socket]\nListenStream=\nListenStream={server.port}\n"
     await systemd.install_units(units | {f"{systemd.JOIN_SOCKET}.d/{systemd.DROP_IN}": listen})
-    machine = plan.machine(server.name, "orchestrator", env.etc / PKI)
+    machine = plan.bundle(server.name, "orchestrator", env.etc / PKI)
     await install_and_start(env, machine, fill_etcd)
     if step := await await_member(env, machine):
         raise BgplbError(ExitCode.UNREACHABLE, f"etcd has no quorum; next: {step}")
@@ -125,7 +134,7 @@ async def _start_daemons(env: SetupEnv, server: Server, units: dict[str, str], f
 
 def _prepare_folders(env: SetupEnv, server: Server) -> None:
     """Create the manifest folder with the first EdgeGateway, and the join records. The join endpoint writes both."""
-    records, group = env.etc / RECORDS, env.etc / GROUP_FILE
+    records, group = env.etc / REGISTRY_DIR, env.etc / GROUP_FILE
     server.manifests.mkdir(exist_ok=True)
     shutil.chown(server.manifests, group=systemd.JOIN_USER)
     server.manifests.chmod(0o775)
@@ -138,26 +147,26 @@ def _prepare_folders(env: SetupEnv, server: Server) -> None:
         os.chown(path, *pwd.getpwnam(systemd.JOIN_USER)[2:4], follow_symlinks=False)
 
 
-async def _admit_gateways(env: SetupEnv, server: Server, plan: Plan) -> None:
+async def _admit_gateways(env: SetupEnv, server: Server, plan: SitePlan) -> None:
     """Create the etcd users, start the join endpoint, and check that it answers."""
     if step := await update_etcd(env, plan, env.etc / SITE_FILE):
         env.report(f"next: {step}")
-    with Registry(env.etc / RECORDS).locked() as joined:  # etcd may be newer than the files
+    with Registry(env.etc / REGISTRY_DIR).locked() as joined:  # etcd may be newer than the files
         await root_access(env).add_users(joined.etcd_users())
     await systemd.systemctl("stop", systemd.JOIN_SOCKET, systemd.JOIN_SERVICE)  # site.yaml may have a new port
     await systemd.systemctl("enable", "--quiet", "--now", systemd.JOIN_SOCKET, systemd.RENEW_TIMER)
-    await Client(server.address, server.port).fetch_ca(ca_pin(env))
+    await JoinClient(server.address, server.port).fetch_ca(ca_pin(env))
 
 
-def _unready(env: SetupEnv, server: Server) -> list[Failure]:
+def _readiness_failures(env: SetupEnv, server: Server) -> list[Failure]:
     """Return a failed check if etcd, the leader or the edge agent is not up yet. Ignores pools and the firewall."""
     try:
-        status = status_now(env, None, None, None)
+        status = fetch_status(env, None, None, None)
     except BgplbError:
         return [("etcd", "etcd does not answer yet", "journalctl -u etcd shows why")]
     if not server.kubernetes and not status.get("leader"):
         return [("orchestrator", "no orchestrator leads yet", "journalctl -u bgplb-orchestrator shows why")]
-    agents = (each for each in status.get("agents", ()) if each["role"] == "edge")
+    agents = (agent for agent in status.get("agents", ()) if agent["role"] == "edge")
     edges = agents if server.kubernetes else status["edges"]  # until a cluster has joined, no EdgeGateway lists it
     if not any(edge["agent"] == "fresh" for edge in edges):
         return [("edge", "the edge agent has not registered yet", "journalctl -u bgplb-edge-agent shows why")]
@@ -173,7 +182,7 @@ def finish(env: SetupEnv, server: Server, before: Server, *, open_firewall: bool
 def _openings(env: SetupEnv, server: Server) -> list[Opening]:
     """Return the ports of the join endpoint, etcd, the tunnels, and the routing protocols within them."""
     if server.kubernetes:
-        cluster = Registry(env.etc / RECORDS).read().cluster
+        cluster = Registry(env.etc / REGISTRY_DIR).read().cluster
         inside = address_plan.new_tunnel(server.tunnel_port).get("ipv4", "")
         groups = [(server.tunnel_port, len(cluster.nodes) if cluster else 0)]
     else:

@@ -7,14 +7,14 @@ from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.site.join.protocol import Token
 from orchestrator.site.join.registry import Registry
-from orchestrator.site.server import RECORDS
-from orchestrator.site.setup.host import ca_pin, require_server, today
+from orchestrator.site.server import REGISTRY_DIR
+from orchestrator.site.setup.host import ca_pin, require_server, utc_now
 
 
 def server_registry(env: Environment) -> Registry:
     """Return this server's record of tokens and gateways. Raises BgplbError on any other host."""
     require_server(env)
-    return Registry(env.etc / RECORDS)
+    return Registry(env.etc / REGISTRY_DIR)
 
 
 def has_cluster(env: Environment) -> bool:
@@ -26,7 +26,7 @@ def create_token(env: Environment, ttl: timedelta, uses: int, name: str) -> Toke
     """Record a new token and return it. A cluster's token can be used once."""
     cluster, token = require_server(env).kubernetes, Token(secrets.token_hex(4), secrets.token_hex(16), ca_pin(env))
     with (registry := server_registry(env)).locked() as records:
-        records.add_token(token, today(env), ttl, 1 if cluster else uses, name, cluster=cluster)
+        records.add_token(token, utc_now(env), ttl, 1 if cluster else uses, name, cluster=cluster)
         registry.save(records)
     return token
 

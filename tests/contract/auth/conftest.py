@@ -7,19 +7,19 @@ from typing import cast
 import pytest
 
 from orchestrator.store.etcd import EtcdStore
-from tests.contract.auth.guarded import PEOPLE, Guarded, Login
+from tests.contract.auth.guarded import PRINCIPAL_FLAGS, Login, SecuredEtcd
 from tests.contract.store.cluster import need_etcd
 from tests.pinned import pinned
 
-WAYS = [(version, login) for version in ("packaged", "newer") for login in ("password", "certificate")]
+VARIANTS = [(version, login) for version in ("packaged", "newer") for login in ("password", "certificate")]
 Client = Callable[[str], EtcdStore]
 
 
-def guarded(folder: Path, version: str, login: Login) -> Iterator[Guarded]:
+def guarded(folder: Path, version: str, login: Login) -> Iterator[SecuredEtcd]:
     """A store with users and roles, and access control still off."""
     if version == "packaged":
         need_etcd()
-    made = Guarded(folder, login, "etcd" if version == "packaged" else pinned("etcd"))
+    made = SecuredEtcd(folder, login, "etcd" if version == "packaged" else pinned("etcd"))
     try:
         made.cluster.start_all()
         yield made
@@ -29,31 +29,31 @@ def guarded(folder: Path, version: str, login: Login) -> Iterator[Guarded]:
 
 @pytest.fixture(
     scope="session",
-    params=[pytest.param(way, marks=pytest.mark.system if way[0] == "newer" else ()) for way in WAYS],
+    params=[pytest.param(way, marks=pytest.mark.system if way[0] == "newer" else ()) for way in VARIANTS],
     ids=lambda way: f"{way[0]} etcd, {way[1]}",
 )
-def shut(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guarded]:
+def auth_enabled(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredEtcd]:
     """Access control is on; tests write below names of their own and leave users and roles as they are."""
     version, login = request.param
     for made in guarded(tmp_path_factory.mktemp("guarded"), version, cast(Login, login)):
-        made.bootstrap(*PEOPLE, "--enable")
+        made.bootstrap(*PRINCIPAL_FLAGS, "--enable")
         yield made
 
 
-@pytest.fixture(params=WAYS[:2], ids=lambda way: way[1])
-def unguarded(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Guarded]:
+@pytest.fixture(params=VARIANTS[:2], ids=lambda way: way[1])
+def unguarded(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[SecuredEtcd]:
     """A store of one test's own, without users."""
     version, login = request.param
     yield from guarded(tmp_path, version, cast(Login, login))
 
 
 @pytest.fixture
-async def client(shut: Guarded) -> AsyncIterator[Client]:
+async def client(auth_enabled: SecuredEtcd) -> AsyncIterator[Client]:
     """Stores by user, closed at the end."""
     stores: list[EtcdStore] = []
 
     def make(user: str) -> EtcdStore:
-        stores.append(shut.store(user))
+        stores.append(auth_enabled.store(user))
         return stores[-1]
 
     yield make

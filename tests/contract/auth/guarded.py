@@ -21,14 +21,14 @@ BGPLB = (sys.executable, "-c", "from orchestrator.cli.main import main; main()")
 REPOSITORY = Path(__file__).resolve().parents[3]
 Login = Literal["password", "certificate"]
 
-PEOPLE = ("--orchestrator", "orch-1", "--orchestrator", "orch-2", "--edge", "edge-1", "--edge", "edge-2",
+PRINCIPAL_FLAGS = ("--orchestrator", "orch-1", "--orchestrator", "orch-2", "--edge", "edge-1", "--edge", "edge-2",
           "--node", "gw-a", "--node", "gw-b", "--node", "worker-1.example.com", "--operator", "alice")  # fmt: skip
 USERS = ("root", "bgplb-orchestrator-orch-1", "bgplb-orchestrator-orch-2", "bgplb-edge-edge-1", "bgplb-edge-edge-2",
          "bgplb-node-gw-a", "bgplb-node-gw-b", "bgplb-node-worker-1.example.com", "bgplb-operator-alice")  # fmt: skip
 
 
 @dataclass
-class Guarded:
+class SecuredEtcd:
     """One member, its authority, and a folder with what each user logs in with."""
 
     folder: Path
@@ -85,7 +85,7 @@ class Guarded:
         self._authority = trustme.CA()
         (self.folder / "clients.pem").write_bytes(self._authority.cert_pem.bytes())
 
-    def certify(self, user: str, not_after: datetime | None = None) -> None:
+    def issue_certificate(self, user: str, not_after: datetime | None = None) -> None:
         """Another certificate for this user, in the place of the one before."""
         begin = not_after - timedelta(days=1) if not_after else None
         leaf = self._authority.issue_cert("client.example", common_name=user, not_before=begin, not_after=not_after)
@@ -121,8 +121,8 @@ class Guarded:
         )
 
     def bootstrap(self, *arguments: str) -> str:
-        """`bgplb etcd bootstrap-auth` as root for everybody of PEOPLE; what it printed. Raises when it fails."""
-        words = ["etcd", "bootstrap-auth", *(arguments or PEOPLE)]
+        """`bgplb etcd bootstrap-auth` as root for everybody of PRINCIPAL_FLAGS; what it printed. Raises when it fails."""
+        words = ["etcd", "bootstrap-auth", *(arguments or PRINCIPAL_FLAGS)]
         if self.login == "password":
             words += ["--passwords", f"{self.folder}/passwords"]
         done = self.bgplb(*words, config=self.config("root", "root"))

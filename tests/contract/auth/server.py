@@ -9,7 +9,7 @@ import pytest
 
 from orchestrator.cli.host_setup import reporting
 from orchestrator.client.environment import Environment
-from orchestrator.site.description import Decider, Join
+from orchestrator.site.description import ControlHost, Join
 from orchestrator.site.generate import read
 from orchestrator.site.server import SITE_FILE, site_text
 from orchestrator.site.setup.apply import generate
@@ -27,7 +27,7 @@ def cluster_server(etc: Path) -> Iterator[EtcdCluster]:
     pki, file = etc / "site/pki", etc / SITE_FILE
     for folder in ("site", "manifests", "join"):
         (etc / folder).mkdir(parents=True)
-    host = Decider(name="server", address=HOST, endpoint=PUBLIC)
+    host = ControlHost(name="server", address=HOST, endpoint=PUBLIC)
     file.write_text(site_text(host, Join(host="server", kubernetes=True)))
     flags = f"--cert-file={pki}/etcd-server.pem --key-file={pki}/etcd-server.key --trusted-ca-file={pki}/ca.pem"
     etcd = EtcdCluster(1, (*flags.split(), "--client-cert-auth=true"), scheme="https")

@@ -17,11 +17,11 @@ from orchestrator.pki.folder import Folder
 from orchestrator.pki.keys import new_key
 from orchestrator.site.backup.archive import EtcdContent, unpack
 from orchestrator.site.backup.restore import Progress, load_etcd, write_files
-from orchestrator.site.description import Decider
+from orchestrator.site.description import ControlHost
 from orchestrator.site.etcd.growth import update_peer_url
 from orchestrator.site.etcd.users import root_access
 from orchestrator.site.generate import read
-from orchestrator.site.install import Foreign
+from orchestrator.site.install import InstallConflict
 from orchestrator.site.join.access import KEYS
 from orchestrator.site.join.admission import Admission
 from orchestrator.site.join.protocol import Denied, JoinRequest, Token, make_csr
@@ -32,7 +32,7 @@ from orchestrator.site.setup.apply import generate
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.etcd_auth import EtcdAuth
 from orchestrator.store.etcd_cluster import open_cluster
-from orchestrator.store.etcd_login import Login
+from orchestrator.store.etcd_login import Credentials
 from orchestrator.store.generation import Meta
 from orchestrator.store.port import Unavailable
 from orchestrator.store.records import encode
@@ -91,7 +91,7 @@ def back_up(etc):
 
 
 @pytest.mark.parametrize("etc", ["packaged", pytest.param("newer", marks=pytest.mark.system)], indirect=True)
-def test_what_is_restored_is_backed_up_again(etc):
+def test_restored_backup_round_trips_through_a_new_backup(etc):
     many = {KEYS.history("pool", "old", seq): b"x" * (20_000 if seq < 100 else 10) for seq in range(400)}
     load(etc, replace(SAMPLE, etcd=EtcdContent(SAMPLE.etcd.keys | many, SAMPLE.etcd.users)))
     put(etc, KEYS.leader, b"{}", leased=True)
@@ -114,7 +114,7 @@ def test_what_is_restored_is_backed_up_again(etc):
     assert records.etcd_users().items() <= again.etcd.users.items()
 
 
-def test_an_interrupted_load_is_completed_and_a_complete_one_is_kept(etc, monkeypatch):
+def test_interrupted_restore_is_completed_and_a_complete_one_is_kept(etc, monkeypatch):
     txn = EtcdStore.txn
 
     async def fail_at_the_end(store, guards, ops):
@@ -135,7 +135,7 @@ def test_an_interrupted_load_is_completed_and_a_complete_one_is_kept(etc, monkey
 
 def test_a_store_in_use_is_not_overwritten(etc):
     put(etc, KEYS.meta, encode(Meta("other")))
-    with pytest.raises(Foreign, match="--force"):
+    with pytest.raises(InstallConflict, match="--force"):
         load(etc)
     assert list(back_up(etc)[0].etcd.keys) == [KEYS.meta]
 
@@ -155,7 +155,7 @@ def test_a_failed_backup_keeps_the_last_good_one(etc):
         assert invoke(etc, f"backup {wrong}")[0] == ExitCode.BAD_INPUT
 
 
-def test_a_destination_whose_mount_options_set_the_mode(etc, monkeypatch):
+def test_backup_handles_a_destination_whose_mount_fixes_the_file_mode(etc, monkeypatch):
     def back_up_to(mode, chmod):
         def create(path, flags, wanted=0o777, **options):
             descriptor = real_open(path, flags, wanted, **options)
@@ -181,7 +181,7 @@ def test_a_destination_whose_mount_options_set_the_mode(etc, monkeypatch):
     assert code == 0 and "other users can read" in output
 
 
-def test_only_roots_links_are_followed(etc):
+def test_backup_follows_only_symlinks_owned_by_root(etc):
     load(etc)
     (outside := etc.parent / "outside").write_text("text")
     for name in ("roots", "others"):
@@ -232,8 +232,8 @@ def test_a_clusters_logins_are_restored_with_their_permissions(etc):
 
 def test_a_moved_member_gets_its_new_peer_url(etc):
     async def peer_urls():
-        login = Login(access.tls)
-        await update_peer_url(Decider(name="server", address=HOST), access.clock, access.endpoints[0], login)
+        login = Credentials(access.tls)
+        await update_peer_url(ControlHost(name="server", address=HOST), access.clock, access.endpoints[0], login)
         async with open_cluster(access.endpoints, access.clock, login) as cluster:
             return [each.peer_urls for each in await cluster.members()]
 

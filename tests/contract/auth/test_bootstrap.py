@@ -5,41 +5,41 @@ import stat
 import pytest
 
 from orchestrator.daemon.clock import BootClock
-from orchestrator.store.auth import Access, Allow, GiveRole, Range, agent, below, operator
+from orchestrator.store.auth import Access, GrantPermission, GrantRole, Range, agent, operator, prefix_range
 from orchestrator.store.connect import read_tls
 from orchestrator.store.etcd_auth import EtcdAuth
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Refused
-from tests.contract.auth.guarded import PEOPLE, USERS, Guarded, section_of
+from tests.contract.auth.guarded import PRINCIPAL_FLAGS, USERS, SecuredEtcd, section_of
 
 KEYS = Keys()
 
 
-async def access_of(store: Guarded) -> EtcdAuth:
+async def access_of(store: SecuredEtcd) -> EtcdAuth:
     section = section_of(store.section("root"))
     return await EtcdAuth.connect(
         section.endpoints, BootClock(), read_tls(section), section.username, store.passwords.get("root")
     )
 
 
-def test_a_second_run_finds_nothing_to_do(unguarded: Guarded) -> None:
-    first = unguarded.bootstrap(*PEOPLE, "--enable")
+def test_bootstrap_auth_is_idempotent(unguarded: SecuredEtcd) -> None:
+    first = unguarded.bootstrap(*PRINCIPAL_FLAGS, "--enable")
     for user in USERS:
         assert f"user {user}: created" in first
     assert "role bgplb-node-gw-a: may read and write /bgplb/v1/observed/node/gw-a/*" in first
     assert first.index("access control: on") > first.index("user root: has role root")
     assert all(password not in first for password in unguarded.passwords.values())
-    assert unguarded.bootstrap(*PEOPLE, "--enable").splitlines() == ["nothing to do"]
+    assert unguarded.bootstrap(*PRINCIPAL_FLAGS, "--enable").splitlines() == ["nothing to do"]
 
 
-def test_a_later_run_adds_one_and_leaves_the_others(unguarded: Guarded) -> None:
+def test_bootstrap_auth_adds_a_user_and_leaves_the_others(unguarded: SecuredEtcd) -> None:
     unguarded.bootstrap("--edge", "edge-1", "--enable")
     second = unguarded.bootstrap("--edge", "edge-2")
     assert "user bgplb-edge-edge-2: created" in second
     assert "edge-1" not in second
 
 
-async def test_what_somebody_widened_is_narrowed_again(unguarded: Guarded) -> None:
+async def test_bootstrap_auth_revokes_extra_permissions_and_roles(unguarded: SecuredEtcd) -> None:
     unguarded.bootstrap()
     access = await access_of(unguarded)
     try:
@@ -47,14 +47,14 @@ async def test_what_somebody_widened_is_narrowed_again(unguarded: Guarded) -> No
         before = await access.read()
         assert before.roles[role] == agent(KEYS, "edge", "edge-1").permissions
         for change in (
-            Allow(role, below(KEYS.machines_prefix), Access.BOTH),
-            Allow(role, Range(KEYS.agent("edge", "edge-1"), "/bgplb/v1/z"), Access.WRITE),
-            Allow(role, below(KEYS.desired_prefix("edge", "edge-1")), Access.BOTH),
-            GiveRole(user, "bgplb-orchestrator"),
+            GrantPermission(role, prefix_range(KEYS.machines_prefix), Access.BOTH),
+            GrantPermission(role, Range(KEYS.agent("edge", "edge-1"), "/bgplb/v1/z"), Access.WRITE),
+            GrantPermission(role, prefix_range(KEYS.desired_prefix("edge", "edge-1")), Access.BOTH),
+            GrantRole(user, "bgplb-orchestrator"),
         ):
-            await access.do(change, {})
+            await access.apply(change, {})
         assert (await access.read()).roles[role] != before.roles[role]
-        said = unguarded.bootstrap(*PEOPLE)
+        said = unguarded.bootstrap(*PRINCIPAL_FLAGS)
         assert f"role {role}: may no longer access /bgplb/v1/machines/*" in said
         assert f"user {user}: no longer has role bgplb-orchestrator" in said
         assert await access.read() == before
@@ -62,10 +62,10 @@ async def test_what_somebody_widened_is_narrowed_again(unguarded: Guarded) -> No
         await access.close()
 
 
-async def test_a_changed_password_is_set(unguarded: Guarded) -> None:
+async def test_bootstrap_auth_applies_a_changed_password(unguarded: SecuredEtcd) -> None:
     if unguarded.login == "certificate":
         pytest.skip("needs a log-in by password")
-    unguarded.bootstrap(*PEOPLE, "--enable")
+    unguarded.bootstrap(*PRINCIPAL_FLAGS, "--enable")
     user = "bgplb-edge-edge-1"
     (unguarded.folder / "passwords" / user).write_text("another one\n")
     assert unguarded.bootstrap().splitlines()[0] == f"user {user}: password set"
@@ -80,7 +80,7 @@ async def test_a_changed_password_is_set(unguarded: Guarded) -> None:
     await store.close()
 
 
-def test_bad_input_is_refused_before_anything_is_made(unguarded: Guarded) -> None:
+def test_bootstrap_auth_rejects_bad_input_before_changing_etcd(unguarded: SecuredEtcd) -> None:
     root = unguarded.config("root", "root")
     passwords = unguarded.folder / "passwords"
     for user in USERS:
@@ -106,7 +106,7 @@ def test_bad_input_is_refused_before_anything_is_made(unguarded: Guarded) -> Non
     assert stat.S_IMODE((passwords / "root").stat().st_mode) == 0o600
 
 
-def test_roles_name_no_key_of_another() -> None:
+def test_agent_role_ranges_cover_no_key_of_a_similarly_named_agent() -> None:
     """By arithmetic, for names that begin alike: no range of one agent meets a key of the other."""
 
     def meets(key: str, range_: Range) -> bool:
@@ -123,12 +123,12 @@ def test_roles_name_no_key_of_another() -> None:
     assert set(operator(KEYS, "a").permissions.values()) == {Access.READ, Access.WRITE}
 
 
-async def test_only_an_old_etcd_keeps_passwords_in_clear_on_its_disk(shut: Guarded) -> None:
+async def test_only_etcd_3_4_writes_plaintext_passwords_to_disk(auth_enabled: SecuredEtcd) -> None:
     """In its log, where they pass on their way to be hashed; what it keeps for good are hashes."""
-    files = [(path.parent.name, path.read_bytes()) for path in shut.cluster.folder.rglob("*") if path.is_file()]
+    files = [(path.parent.name, path.read_bytes()) for path in auth_enabled.cluster.folder.rglob("*") if path.is_file()]
     assert {"snap", "wal"} <= {folder for folder, _ in files}
-    found = {folder for folder, text in files if any(word.encode() in text for word in shut.passwords.values())}
-    store = shut.store("root")
+    found = {folder for folder, text in files if any(word.encode() in text for word in auth_enabled.passwords.values())}
+    store = auth_enabled.store("root")
     version = (await store.status()).version
     await store.close()
-    assert found == ({"wal"} if shut.passwords and version.startswith("3.4.") else set()), version
+    assert found == ({"wal"} if auth_enabled.passwords and version.startswith("3.4.") else set()), version

@@ -12,9 +12,9 @@ import pytest
 from orchestrator.client.errors import ExitCode
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.clock import BootClock
-from orchestrator.pki.keys import new_key, request_for
+from orchestrator.pki.keys import build_csr, new_key
 from orchestrator.site.generate import read
-from orchestrator.site.host_bundle import files_of
+from orchestrator.site.host_bundle import bundle_files
 from orchestrator.site.join.access import KEYS
 from orchestrator.site.join.protocol import CLUSTER, Denied, JoinReply, JoinRequest, LoginRequest, Token, Unreachable
 from orchestrator.site.join.registry import Registry
@@ -49,7 +49,7 @@ class Cluster:
     """The holder of a cluster's key."""
 
     def __init__(self, site: Site) -> None:
-        self.site, self.csr = site, request_for(CLUSTER, new_key()).decode()
+        self.site, self.csr = site, build_csr(CLUSTER, new_key()).decode()
 
     async def ask(self, token: Token | None = None, *logins: LoginRequest) -> JoinReply:
         proof = (token.id, token.secret) if token else ("", "")
@@ -57,7 +57,7 @@ class Cluster:
 
     async def certificate(self, role: Any, name: str, key: bytes) -> str:
         """The CSR asks to be root, which must have no effect."""
-        return (await self.ask(None, LoginRequest(role, name, request_for("root", key).decode()))).certificates[0]
+        return (await self.ask(None, LoginRequest(role, name, build_csr("root", key).decode()))).certificates[0]
 
     async def login(self, role: str, name: str, key: bytes = b"") -> EtcdStore:
         key = key or new_key()
@@ -80,9 +80,12 @@ async def is_refused(store: EtcdStore, key: str) -> bool:
 
 
 async def test_the_server_runs_no_orchestrator_and_points_to_the_cluster(site: Site) -> None:
-    machine = read(site.etc / SITE_FILE).machine("server", "orchestrator", site.etc / "site/pki")
+    machine = read(site.etc / SITE_FILE).bundle("server", "orchestrator", site.etc / "site/pki")
     assert list(machine.units) == ["etcd", "bgplb-bird", "bgplb-edge-agent"]
-    assert {name for name in files_of(machine, site.etc) if name.endswith(".yaml")} == {"cli.yaml", "edge-agent.yaml"}
+    assert {name for name in bundle_files(machine, site.etc) if name.endswith(".yaml")} == {
+        "cli.yaml",
+        "edge-agent.yaml",
+    }
     assert helm_values(await site.run("token create"))["server"] == PUBLIC
     assert "create a Service" in await site.run("expose list", ExitCode.REFUSED)
     with pytest.raises(Denied, match="kubectl label node"):

@@ -15,29 +15,29 @@ from bgplb_lab import standard
 
 from dataplane.wireguard.keys import parking_key
 from fsm.records import AgentRecord, EdgeReport, NodeReport
-from orchestrator.agents.runtime import Shell
-from orchestrator.agents.store_session import AgentLink
+from orchestrator.agents.runtime import AgentRuntime
+from orchestrator.agents.store_session import StoreSession
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
-from orchestrator.config.sections import Agent
+from orchestrator.config.sections import AgentConfig
 from orchestrator.daemon.clock import BootClock
 from orchestrator.store.election import ROLE
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import Change
 from orchestrator.wiring import agents
-from tests.contract.auth.guarded import BGPLB, PEOPLE, REPOSITORY, Guarded
+from tests.contract.auth.guarded import BGPLB, PRINCIPAL_FLAGS, REPOSITORY, SecuredEtcd
 
 KEYS = Keys()
 LIMIT_S = 30.0
 
 
-class PaperAgent:
+class StubAgent:
     """What a link asks of an agent, and no more."""
 
     def __init__(self) -> None:
-        self.told: list[Change] = []
-        self.link: AgentLink | None = None
+        self.delivered: list[Change] = []
+        self.link: StoreSession | None = None
         self._turns = 0
 
     @property
@@ -47,13 +47,13 @@ class PaperAgent:
         return self._turns
 
     def on_desired(self, changes: tuple[Change, ...]) -> None:
-        self.told += changes
+        self.delivered += changes
 
 
 class Orchestrators:
     """Started by the command, each as its own user."""
 
-    def __init__(self, store: Guarded, folder: Path) -> None:
+    def __init__(self, store: SecuredEtcd, folder: Path) -> None:
         self.store, self.folder = store, folder
         self.running: dict[str, subprocess.Popen[bytes]] = {}
         manifests = folder / "manifests"
@@ -93,16 +93,16 @@ class Orchestrators:
 
 
 @pytest.fixture
-def orchestrators(shut: Guarded, tmp_path: Path) -> Iterator[Orchestrators]:
-    made = Orchestrators(shut, tmp_path)
+def orchestrators(auth_enabled: SecuredEtcd, tmp_path: Path) -> Iterator[Orchestrators]:
+    made = Orchestrators(auth_enabled, tmp_path)
     yield made
     made.close()
 
 
 @pytest.fixture
-async def root(shut: Guarded) -> AsyncIterator[EtcdStore]:
+async def root(auth_enabled: SecuredEtcd) -> AsyncIterator[EtcdStore]:
     """The store as root has it, empty at the end."""
-    store = shut.store("root")
+    store = auth_enabled.store("root")
     yield store
     for kv in (await store.list(KEYS.prefix)).items:
         await store.delete(kv.key)
@@ -120,38 +120,42 @@ async def until(condition: Callable[[], Any], orchestrators: Orchestrators, *tas
             await asyncio.sleep(0.05)
 
 
-def linked(shut: Guarded, role: str, name: str, folder: Path) -> tuple[PaperAgent, asyncio.Task[None], EtcdStore]:
+def start_session(
+    shut: SecuredEtcd, role: str, name: str, folder: Path
+) -> tuple[StubAgent, asyncio.Task[None], EtcdStore]:
     """A link as the agent's own wiring makes it."""
     section, state_dir = shut.section(f"bgplb-{role}-{name}"), folder / f"state-{role}"
     state_dir.mkdir()
     fields: dict[str, object] = {"name": name, "etcd": section, "state_dir": str(state_dir)}
-    config: Agent = (
+    config: AgentConfig = (
         EdgeAgentConfig.model_validate(fields)
         if role == "edge"
         else NodeAgentConfig.model_validate({**fields, "lan": {"address": "10.10.0.11"}})
     )
-    agent, store = PaperAgent(), shut.store(f"bgplb-{role}-{name}")
+    agent, store = StubAgent(), shut.store(f"bgplb-{role}-{name}")
     record = AgentRecord(name, role, f"i-{name}", "1", parking_key())
-    link = agents.link(config, store, BootClock(), lambda: record, cast(Shell, agent))
+    link = agents.attach_store_session(config, store, BootClock(), lambda: record, cast(AgentRuntime, agent))
     report: object = EdgeReport("i") if role == "edge" else NodeReport("i", False)
-    link.reports.set(KEYS.observed_base(role, name), report)
+    link.reports.set(KEYS.host_report(role, name), report)
     return agent, asyncio.create_task(link.run()), store
 
 
-async def test_the_daemons_work_under_their_roles(shut: Guarded, root: EtcdStore, orchestrators: Orchestrators) -> None:
+async def test_daemons_work_with_only_their_own_etcd_roles(
+    auth_enabled: SecuredEtcd, root: EtcdStore, orchestrators: Orchestrators
+) -> None:
     orchestrators.start("orch-1")
-    edge, edge_task, edge_store = linked(shut, "edge", "edge-1", orchestrators.folder)
-    node, node_task, node_store = linked(shut, "node", "gw-a", orchestrators.folder)
+    edge, edge_task, edge_store = start_session(auth_enabled, "edge", "edge-1", orchestrators.folder)
+    node, node_task, node_store = start_session(auth_enabled, "node", "gw-a", orchestrators.folder)
     tasks = (edge_task, node_task)
     try:
 
         async def told() -> bool:
-            return bool(edge.told and node.told)
+            return bool(edge.delivered and node.delivered)
 
         await until(told, orchestrators, *tasks)
-        assert edge.told[0].key == KEYS.desired("edge", "edge-1", "group", "edge-gateway")
+        assert edge.delivered[0].key == KEYS.desired("edge", "edge-1", "group", "edge-gateway")
         for role, name in (("edge", "edge-1"), ("node", "gw-a")):
-            for key in (KEYS.agent(role, name), KEYS.heartbeat(role, name), KEYS.observed_base(role, name)):
+            for key in (KEYS.agent(role, name), KEYS.heartbeat(role, name), KEYS.host_report(role, name)):
                 assert await root.get(key) is not None, key
 
         orchestrators.start("orch-2")
@@ -173,16 +177,16 @@ async def test_the_daemons_work_under_their_roles(shut: Guarded, root: EtcdStore
             return await root.get(KEYS.agent(ROLE, "orch-1")) is None
 
         await until(lease_of_the_dead_ended, orchestrators, *tasks)
-        answer = shut.bgplb("status", "-o", "json", config=shut.config("bgplb-operator-alice", "cli"))
+        answer = auth_enabled.bgplb("status", "-o", "json", config=auth_enabled.config("bgplb-operator-alice", "cli"))
         assert json.loads(answer.stdout)["leader"]["name"] == "orch-2", answer.stderr
-        answer = shut.bgplb(
+        answer = auth_enabled.bgplb(
             "gateway",
             "drain",
             "gw-a",
             "--no-wait",
             "--reason",
             "a test",
-            config=shut.config("bgplb-operator-alice", "cli"),
+            config=auth_enabled.config("bgplb-operator-alice", "cli"),
         )
         assert answer.returncode in (0, 6), answer.stderr  # the leader's answer, whatever it says of the state
         orchestrators.check()
@@ -195,7 +199,7 @@ async def test_the_daemons_work_under_their_roles(shut: Guarded, root: EtcdStore
         await node_store.close()
 
 
-async def test_access_control_is_turned_on_under_a_running_daemon(unguarded: Guarded, tmp_path: Path) -> None:
+async def test_running_daemon_survives_enabling_etcd_authentication(unguarded: SecuredEtcd, tmp_path: Path) -> None:
     """Its configuration has the log-in already; while the store wants none, none is made."""
     folder = tmp_path / "daemons"
     folder.mkdir()
@@ -208,7 +212,7 @@ async def test_access_control_is_turned_on_under_a_running_daemon(unguarded: Gua
             return await store.get(KEYS.heartbeat(ROLE, "orch-1")) is not None
 
         await until(beats, running)
-        unguarded.bootstrap(*PEOPLE, "--enable")
+        unguarded.bootstrap(*PRINCIPAL_FLAGS, "--enable")
         before = await store.get(KEYS.heartbeat(ROLE, "orch-1"))
         assert before is not None
 
@@ -225,21 +229,23 @@ async def test_access_control_is_turned_on_under_a_running_daemon(unguarded: Gua
         await store.close()
 
 
-async def test_a_daemon_with_the_wrong_password_says_so(shut: Guarded, orchestrators: Orchestrators) -> None:
-    if shut.login == "certificate":
+async def test_a_daemon_with_the_wrong_password_says_so(
+    auth_enabled: SecuredEtcd, orchestrators: Orchestrators
+) -> None:
+    if auth_enabled.login == "certificate":
         pytest.skip("needs a log-in by password")
-    wrong = shut.folder / "wrong-password"
+    wrong = auth_enabled.folder / "wrong-password"
     wrong.write_text("not the password\n")
     wrong.chmod(0o600)
     path = orchestrators.folder / "wrong.yaml"
-    section = {**shut.section("bgplb-orchestrator-orch-1"), "password_file": str(wrong)}
+    section = {**auth_enabled.section("bgplb-orchestrator-orch-1"), "password_file": str(wrong)}
     state = str(orchestrators.folder / "state")
     path.write_text(
         yaml.safe_dump(
             {"name": "orch-1", "etcd": section, "state_dir": state, "run_dir": state, "http": {"listen": None}}
         )
     )
-    done = shut.bgplb("orchestrator", config=path)
+    done = auth_enabled.bgplb("orchestrator", config=path)
     assert done.returncode == 5, done.stderr
     assert "log-in of 'bgplb-orchestrator-orch-1'" in done.stderr
     assert "not the password" not in done.stderr + done.stdout

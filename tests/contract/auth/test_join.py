@@ -21,17 +21,17 @@ from orchestrator.cli.main import app
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import ExitCode
 from orchestrator.daemon.clock import BootClock
-from orchestrator.intent.folder import read_now
+from orchestrator.intent.folder import read_folder
 from orchestrator.pki.authority import Authority
-from orchestrator.pki.keys import asked_by, end_of, new_key, request_for
+from orchestrator.pki.keys import build_csr, expiry_of, new_key, node_csr
 from orchestrator.site import install
-from orchestrator.site.description import Decider, Join
+from orchestrator.site.description import ControlHost, Join
 from orchestrator.site.generate import read
 from orchestrator.site.host_bundle import File
 from orchestrator.site.join import endpoint
 from orchestrator.site.join.access import KEYS
 from orchestrator.site.join.admission import Admission
-from orchestrator.site.join.client import Client
+from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.membership import Membership
 from orchestrator.site.join.protocol import (
     CLUSTER,
@@ -68,7 +68,7 @@ def server_files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Pat
     pki, file = etc / "site/pki", etc / SITE_FILE
     for folder in ("site", "manifests", "join"):
         (etc / folder).mkdir()
-    file.write_text(site_text(Decider(name="server", address=HOST), Join(host="server")))
+    file.write_text(site_text(ControlHost(name="server", address=HOST), Join(host="server")))
     (etc / GROUP_FILE).write_text(group_text(read_server(etc)).replace(HOST, "203.0.113.10"))
     flags = f"--cert-file={pki}/etcd-server.pem --key-file={pki}/etcd-server.key --trusted-ca-file={pki}/ca.pem"
     cluster = EtcdCluster(1, (*flags.split(), "--client-cert-auth=true"), scheme="https")
@@ -78,7 +78,7 @@ def server_files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Pat
         patch.setattr(install, "_user", lambda name: pwd.getpwuid(os.getuid())[2:4])
         generate(reporting(Environment()), read(file), file)
         copies = {name: File((pki / name).read_text()) for name in ("ca.pem", "etcd-server.pem")}
-        install.carry_out(etc, install.compare(etc, "server", copies))
+        install.apply_change(etc, install.plan_change(etc, "server", copies))
         try:
             cluster.start_all()
             assert invoke(etc, f"etcd bootstrap-auth --node manual --enable --config {etc}/site/etcd-root.yaml")[0] == 0
@@ -111,12 +111,12 @@ class Site(AsyncExitStack):
         self.requests.append(request)
         return await self._admission.process(request)
 
-    def listen(self, ca: bytes, tls: ssl.SSLContext) -> Client:
+    def listen(self, ca: bytes, tls: ssl.SSLContext) -> JoinClient:
         listener = self.enter_context(socket.create_server((HOST, 0)))
         task = asyncio.create_task(endpoint.Endpoint(self.process, ca, tls, self.clock).serve(listener, None))
         self.push_async_callback(asyncio.wait, [task])
         self.callback(task.cancel)
-        return Client(HOST, listener.getsockname()[1])
+        return JoinClient(HOST, listener.getsockname()[1])
 
     async def run(self, line: str, code: int = 0, etc: Path | None = None, days: float = 0) -> str:
         found, output = await asyncio.to_thread(invoke, etc or self.etc, line, days)
@@ -131,7 +131,7 @@ class Site(AsyncExitStack):
         return Membership(self.client, name, self.ca.decode(), new_key().decode())
 
     def gateways(self) -> tuple[str, ...]:
-        return read_now(self.etc / "manifests").edge_gateways[0].gateways
+        return read_folder(self.etc / "manifests").edge_gateways[0].gateways
 
     def store(self, certificate: str, key: str) -> EtcdStore:
         store = EtcdStore(self.etcd.endpoints, BootClock(), Tls(self.ca, certificate.encode(), key.encode()))
@@ -201,19 +201,19 @@ async def test_the_token_is_not_sent_to_an_impostor(site: Site, tmp_path: Path) 
     assert site.requests == []
 
 
-async def test_a_token_gets_no_other_identity(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_join_token_cannot_obtain_another_identity(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     token, key = await site.token(), new_key()
     lines = make_csr("new", key).splitlines()
     lines[-3] = lines[-3][:-8] + "A" * 8  # within the signature
     monkeypatch.setattr("orchestrator.pki.keys.USER", "")
     users = "root", "bgplb-edge-server", "bgplb-node-manual", "bgplb-node-new_0123456789ab", endpoint.SERVER_NAME
-    for csr in ("", "\n".join(lines), *(asked_by(user, key).decode() for user in users)):
+    for csr in ("", "\n".join(lines), *(node_csr(user, key).decode() for user in users)):
         with pytest.raises(Denied, match="certificate request"):
             await site.client.join(site.ca.decode(), JoinRequest(csr, token.id, token.secret))
 
 
 async def test_a_server_for_gateways_takes_no_cluster(site: Site) -> None:
-    token, csr = await site.token(), request_for(CLUSTER, new_key()).decode()
+    token, csr = await site.token(), build_csr(CLUSTER, new_key()).decode()
     with pytest.raises(Denied, match="takes no cluster"):
         await site.client.join(site.ca.decode(), JoinRequest(csr, token.id, token.secret))
     key = new_key()
@@ -222,7 +222,7 @@ async def test_a_server_for_gateways_takes_no_cluster(site: Site) -> None:
     assert (await site.client.join(site.ca.decode(), request)).certificates == []
 
 
-async def test_only_one_of_two_hosts_gets_a_name(site: Site) -> None:
+async def test_only_one_of_two_concurrent_joins_gets_the_same_name(site: Site) -> None:
     token = await site.token()
     results = await asyncio.gather(*(site.host("twin").request(token) for _ in "ab"), return_exceptions=True)
     assert {type(each) for each in results} == {JoinReply, Denied}
@@ -234,7 +234,7 @@ async def test_a_retry_completes_a_join_that_used_up_its_token(site: Site, monke
 
     host, token = site.host("retried"), await site.token("--uses 1")
     with monkeypatch.context() as patch, pytest.raises(Unreachable, match="problem with its etcd"):
-        patch.setattr("orchestrator.site.join.access.Access.grant", fail)
+        patch.setattr("orchestrator.site.join.access.EtcdAccess.grant", fail)
         await host.request(token)
     await site.store((await host.request(token)).certificate, host.key).get(KEYS.meta)
     assert site.gateways().count("retried") == 1
@@ -286,26 +286,30 @@ async def test_the_site_file_cannot_revive_a_removed_gateways_certificate(site: 
 
 
 @pytest.mark.parametrize(("age_days", "due"), [(44, False), (46, True), (200, True)])
-async def test_a_gateway_renews_from_half_the_lifetime_on(site: Site, tmp_path: Path, age_days: int, due: bool) -> None:
+async def test_gateway_renews_its_certificate_after_half_its_lifetime(
+    site: Site, tmp_path: Path, age_days: int, due: bool
+) -> None:
     host, then = site.host(f"aged-{age_days}"), datetime.now(UTC) - timedelta(days=age_days)
     await host.request(await site.token())
     public_key = read_csr(make_csr(host.name, host.key.encode())).public_key
     old = Authority("", then, 90, (site.ca, site.key)).certify("old", public_key)
-    install.carry_out(tmp_path, install.compare(tmp_path, host.name, host.files() | {host.certificate_file: File(old)}))
+    install.apply_change(
+        tmp_path, install.plan_change(tmp_path, host.name, host.files() | {host.certificate_file: File(old)})
+    )
     await site.run("renew", etc=tmp_path)
     new = (tmp_path / host.certificate_file).read_text()
-    assert (end_of(new) > end_of(old)) == due
+    assert (expiry_of(new) > expiry_of(old)) == due
     if due:
         await site.store(new, host.key).get(KEYS.meta)
 
 
-async def test_the_server_renews_and_etcd_needs_no_restart(site: Site) -> None:
+async def test_server_renews_certificates_without_an_etcd_restart(site: Site) -> None:
     before = site.files()
     assert "no certificate is due" in await site.run("renew", days=400)
     await site.run("renew", days=420)
     changed = {path for path, content in site.files().items() if content != before[path]}
     leaves = {path for path in before if path.suffix == ".pem" and path.stem != "ca"}
-    assert changed == {*leaves, site.etc / install.RECORD}
+    assert changed == {*leaves, site.etc / install.RECORD_FILE}
     await site.run("renew")  # the clock is right again, and the certificates are not valid yet
     tls = ssl.create_default_context(cadata=site.ca.decode())
     tls.load_cert_chain(site.etc / "site/pki/root.pem", site.etc / "site/pki/root.key")
@@ -315,7 +319,7 @@ async def test_the_server_renews_and_etcd_needs_no_restart(site: Site) -> None:
     assert served == (site.etc / "etcd-server.pem").read_text()
 
 
-async def test_size_and_rate_are_limited(site: Site) -> None:
+async def test_join_endpoint_limits_request_size_and_rate(site: Site) -> None:
     async def post(body: bytes, **options: bool) -> int:
         async with (
             aiohttp.ClientSession() as session,
@@ -326,7 +330,7 @@ async def test_size_and_rate_are_limited(site: Site) -> None:
     assert [await post(b" " * 9000), await post(b" " * 9000, chunked=True)] == [413, 413]
     assert {await post(body) for body in (b"", b"[]", b'{"csr": "\xff"}', b'{"x":' + b"[" * 8000)} == {400}
     site.clock.time_s += endpoint.WINDOW_S
-    limit = endpoint.PER_WINDOW
+    limit = endpoint.MAX_REQUESTS_PER_WINDOW
     assert [await post(b"") for _ in range(2 * limit)] == [400] * limit + [429] * limit
     with pytest.raises(aiohttp.ClientError):
         await post(b"")
@@ -334,7 +338,7 @@ async def test_size_and_rate_are_limited(site: Site) -> None:
     assert await post(b"") == 400
 
 
-async def test_stalled_connections_are_limited_and_closed(site: Site) -> None:
+async def test_join_endpoint_limits_and_closes_stalled_connections(site: Site) -> None:
     async def stall() -> asyncio.StreamReader:
         tls = ssl.create_default_context(cadata=site.ca.decode())
         reader, writer = await asyncio.open_connection(
@@ -352,11 +356,11 @@ async def test_stalled_connections_are_limited_and_closed(site: Site) -> None:
     readers = [await stall() for _ in range(endpoint.MAX_OPEN_PER_SOURCE)]
     with pytest.raises(OSError):
         await stall()
-    site.clock.time_s += endpoint.CONNECTION_S
+    site.clock.time_s += endpoint.CONNECTION_TIMEOUT_S
     await asyncio.gather(*(reader.read() for reader in readers), return_exceptions=True)
     await stall()
 
 
-async def test_the_endpoint_returns_when_idle(site: Site) -> None:
+async def test_join_endpoint_exits_when_idle(site: Site) -> None:
     with socket.create_server((HOST, 0)) as listener:
         await endpoint.Endpoint(site.process, site.ca, site.tls, site.clock).serve(listener, 0.01)

@@ -9,18 +9,18 @@ from pathlib import Path
 import pytest
 
 from orchestrator.daemon.clock import BootClock
-from orchestrator.store.connect import read_login
+from orchestrator.store.connect import read_credentials
 from orchestrator.store.election import ROLE
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.keys import Keys
 from orchestrator.store.port import StoreError
-from tests.contract.auth.guarded import PEOPLE, Guarded, section_of
+from tests.contract.auth.guarded import PRINCIPAL_FLAGS, SecuredEtcd, section_of
 from tests.contract.auth.test_daemons import Orchestrators
 from tests.contract.store.cluster import need_etcd
 
 KEYS = Keys()
 USER = "bgplb-orchestrator-orch-1"
-COSTLY = 13
+BCRYPT_COST = 13
 """Each step up doubles the work; etcd's own choice is 10."""
 LIMIT_S = 40.0
 ATTEMPT_S = 0.2
@@ -28,9 +28,9 @@ ATTEMPT_S = 0.2
 
 
 @pytest.fixture
-async def store(unguarded: Guarded) -> AsyncIterator[EtcdStore]:
+async def store(unguarded: SecuredEtcd) -> AsyncIterator[EtcdStore]:
     """The store as orch-1 has it, with access control on."""
-    unguarded.bootstrap(*PEOPLE, "--enable")
+    unguarded.bootstrap(*PRINCIPAL_FLAGS, "--enable")
     made = unguarded.store(USER)
     yield made
     await made.close()
@@ -50,12 +50,12 @@ async def until_it_works(store: EtcdStore) -> None:
             await asyncio.sleep(0.2)
 
 
-def new_password(guarded: Guarded) -> None:
+def new_password(guarded: SecuredEtcd) -> None:
     """Think of one, for etcd and for the file."""
     guarded.passwords[USER] = secrets.token_hex(16)
 
 
-def make_it_useless(guarded: Guarded) -> None:
+def invalidate_credentials(guarded: SecuredEtcd) -> None:
     """What USER logs in with is good no more, and nobody is connected as him: as after a night with etcd's restart."""
     if guarded.login == "certificate":
         guarded.distrust()
@@ -71,18 +71,18 @@ def make_it_useless(guarded: Guarded) -> None:
         assert done.returncode == 0, done.stderr
 
 
-def renew(guarded: Guarded) -> None:
+def renew(guarded: SecuredEtcd) -> None:
     """Put the new one where the configuration says."""
     if guarded.login == "certificate":
-        guarded.certify(USER)
+        guarded.issue_certificate(USER)
     else:
         (guarded.folder / "passwords" / USER).write_text(guarded.passwords[USER] + "\n")
 
 
-async def test_a_renewed_file_is_used_without_a_restart_once_it_can_be(unguarded: Guarded, store: EtcdStore) -> None:
+async def test_renewed_credentials_are_used_without_a_restart(unguarded: SecuredEtcd, store: EtcdStore) -> None:
     assert await works(store)
     new_password(unguarded)
-    make_it_useless(unguarded)
+    invalidate_credentials(unguarded)
     assert not await works(store), "or it was not useless"
     name = f"{USER}.key" if unguarded.login == "certificate" else f"passwords/{USER}"
     path = unguarded.folder / name
@@ -95,14 +95,14 @@ async def test_a_renewed_file_is_used_without_a_restart_once_it_can_be(unguarded
     await until_it_works(store)
 
 
-async def test_a_store_that_takes_its_time_over_passwords_lets_us_in(tmp_path: Path) -> None:
+async def test_login_succeeds_when_etcd_hashes_passwords_slowly(tmp_path: Path) -> None:
     """A hash that takes longer than one try may. Many calls at once are one log-in, or none would ever end."""
     need_etcd()
-    slow = Guarded(tmp_path, "password", more_flags=(f"--bcrypt-cost={COSTLY}",))
+    slow = SecuredEtcd(tmp_path, "password", more_flags=(f"--bcrypt-cost={BCRYPT_COST}",))
     slow.cluster.start_all()
     try:
         slow.bootstrap("--orchestrator", "orch-1", "--enable")
-        login = read_login(section_of(slow.section(USER)))
+        login = read_credentials(section_of(slow.section(USER)))
         words = (login.tls, login.username, login.password)
         store = EtcdStore(slow.cluster.endpoints, BootClock(), *words, attempt_timeout_s=ATTEMPT_S)
         began = asyncio.get_running_loop().time()
@@ -116,9 +116,9 @@ async def test_a_store_that_takes_its_time_over_passwords_lets_us_in(tmp_path: P
         slow.cluster.close()
 
 
-async def test_a_daemon_lives_through_it(unguarded: Guarded, tmp_path: Path) -> None:
+async def test_daemon_survives_credential_renewal(unguarded: SecuredEtcd, tmp_path: Path) -> None:
     """Its registration may end with its lease meanwhile; afterwards it is there again, of the same process."""
-    unguarded.bootstrap(*PEOPLE, "--enable")
+    unguarded.bootstrap(*PRINCIPAL_FLAGS, "--enable")
     folder = tmp_path / "daemons"
     folder.mkdir()
     running, root = Orchestrators(unguarded, folder), unguarded.store("root")
@@ -139,14 +139,14 @@ async def test_a_daemon_lives_through_it(unguarded: Guarded, tmp_path: Path) -> 
         running.start("orch-1")
         await beats()
         new_password(unguarded)
-        make_it_useless(unguarded)
+        invalidate_credentials(unguarded)
         async with asyncio.timeout(LIMIT_S):
             said = {"certificate": "the store does not answer", "password": "check user and password"}
             while said[unguarded.login] not in (folder / "orch-1.log").read_text():
                 await asyncio.sleep(0.2)
         renew(unguarded)
         if unguarded.login == "certificate":
-            unguarded.certify("root")
+            unguarded.issue_certificate("root")
         await beats()
         running.check()
     finally:

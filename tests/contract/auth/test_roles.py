@@ -18,16 +18,16 @@ ORCHESTRATOR, OTHER_ORCHESTRATOR, OPERATOR = (
     "bgplb-operator-alice",
 )
 
-OTHERS = (
+FOREIGN_KEYS = (
     KEYS.agent("edge", "edge-2"),
     KEYS.agent("edge", "edge-10"),  # begins like the name itself
     KEYS.agent("node", "edge-1"),
     KEYS.heartbeat("edge", "edge-2"),
     KEYS.heartbeat("orchestrator", "orch-1"),
     KEYS.observed("edge", "edge-2", "pool", "web"),
-    KEYS.observed_base("edge", "edge-10"),
+    KEYS.host_report("edge", "edge-10"),
 )
-LEADERS = (
+LEADER_KEYS = (
     KEYS.meta,
     KEYS.leader,
     KEYS.epoch_counter,
@@ -61,14 +61,16 @@ async def refused(store: EtcdStore, key: str) -> bool:
 
 
 @pytest.mark.parametrize(("user", "role", "name"), [(EDGE, "edge", "edge-1"), (NODE, "node", "gw-a")])
-async def test_an_agent_does_its_work(client: Client, user: str, role: str, name: str) -> None:
+async def test_agent_role_permits_registering_reporting_and_watching(
+    client: Client, user: str, role: str, name: str
+) -> None:
     store, leader = client(user), client(ORCHESTRATOR)
     lease = (await store.grant(3)).lease_id
     own, beat = KEYS.agent(role, name), KEYS.heartbeat(role, name)
     assert (await store.txn([CreatedAt(own, 0)], [Put(own, b"{}", lease)])).succeeded
     assert (await store.get(own)) is not None
     await store.put(beat, b"{}", lease)
-    for key in (KEYS.observed_base(role, name), KEYS.observed(role, name, "pool", "web")):
+    for key in (KEYS.host_report(role, name), KEYS.observed(role, name, "pool", "web")):
         await store.put(key, b"{}", lease)
     await store.delete(KEYS.observed(role, name, "pool", "web"))
     assert await store.keepalive(lease) > 0
@@ -86,15 +88,15 @@ async def test_an_agent_does_its_work(client: Client, user: str, role: str, name
     await leader.delete(f"{orders}base")
 
 
-@pytest.mark.parametrize("key", [*OTHERS, *LEADERS])
-async def test_an_agent_writes_nothing_that_is_not_its_own(client: Client, key: str) -> None:
+@pytest.mark.parametrize("key", [*FOREIGN_KEYS, *LEADER_KEYS])
+async def test_agent_role_cannot_write_foreign_keys(client: Client, key: str) -> None:
     assert await refused(client(EDGE), key)
 
 
 @pytest.mark.parametrize(
     "prefix", [KEYS.prefix, KEYS.machines_prefix, KEYS.agents_prefix, KEYS.desired_prefix("edge", "edge-2")]
 )
-async def test_an_agent_reads_no_orders_but_its_own(client: Client, prefix: str) -> None:
+async def test_agent_role_reads_only_its_own_desired_state(client: Client, prefix: str) -> None:
     store = client(EDGE)
     with pytest.raises(Refused, match="permission denied"):
         await store.list(prefix)
@@ -103,13 +105,13 @@ async def test_an_agent_reads_no_orders_but_its_own(client: Client, prefix: str)
             await anext(stream)
 
 
-async def test_an_agent_learns_nothing_by_guards(client: Client) -> None:
+async def test_agent_role_cannot_probe_foreign_keys_with_txn_guards(client: Client) -> None:
     """A guard is a read: whether another's key exists can't be found out by a transaction that does nothing."""
     with pytest.raises(Refused, match="permission denied"):
         await client(EDGE).txn([CreatedAt(KEYS.leader, 0)], [])
 
 
-async def test_a_lease_with_keys_is_ended_only_by_who_may_write_them(client: Client) -> None:
+async def test_lease_can_be_revoked_only_by_a_user_who_may_write_its_keys(client: Client) -> None:
     edge, node = client(EDGE), client(NODE)
     lease = (await node.grant(10)).lease_id
     await node.put(KEYS.heartbeat("node", "gw-a"), b"{}", lease)
@@ -122,7 +124,7 @@ async def test_a_lease_with_keys_is_ended_only_by_who_may_write_them(client: Cli
     await node.revoke(lease)
 
 
-async def test_what_roles_do_not_cover(client: Client) -> None:
+async def test_etcd_roles_do_not_protect_leases_from_other_users(client: Client) -> None:
     """Leases have no owner. etcd 3.4 lets everybody renew any lease whose number he knows, and hang a key of his own
     on it by a transaction; newer ones look at the lease's keys. A lease without keys anybody may end, in all of them.
     """
@@ -150,19 +152,19 @@ async def test_what_roles_do_not_cover(client: Client) -> None:
         await node.keepalive(bare)
 
 
-async def test_an_orchestrator_writes_what_leaders_write_and_no_agents_word(client: Client) -> None:
+async def test_orchestrator_role_writes_leader_keys_but_no_agent_keys(client: Client) -> None:
     store = client(ORCHESTRATOR)
-    for key in LEADERS:
+    for key in LEADER_KEYS:
         assert not await refused(store, key), key
     for key in (KEYS.agent("orchestrator", "orch-1"), KEYS.heartbeat("orchestrator", "orch-1")):
         assert not await refused(store, key), key
-    for key in (KEYS.agent("edge", "edge-1"), KEYS.heartbeat("node", "gw-a"), KEYS.observed_base("edge", "edge-1")):
+    for key in (KEYS.agent("edge", "edge-1"), KEYS.heartbeat("node", "gw-a"), KEYS.host_report("edge", "edge-1")):
         assert await refused(store, key), key
     assert await refused(store, "/elsewhere/key")
     await store.list(KEYS.prefix)
 
 
-async def test_a_new_leader_ends_the_lease_of_the_dead_one(client: Client) -> None:
+async def test_new_leader_may_revoke_the_dead_leaders_lease(client: Client) -> None:
     dead, new = client(ORCHESTRATOR), client(OTHER_ORCHESTRATOR)
     lease = (await dead.grant(60)).lease_id
     hanging = (KEYS.leader, KEYS.agent("orchestrator", "orch-1"), KEYS.heartbeat("orchestrator", "orch-1"))
@@ -172,10 +174,10 @@ async def test_a_new_leader_ends_the_lease_of_the_dead_one(client: Client) -> No
     assert [await new.get(key) for key in hanging] == [None, None, None]
 
 
-async def test_an_operator_reads_all_and_only_asks(client: Client) -> None:
+async def test_operator_role_reads_everything_and_writes_only_requests(client: Client) -> None:
     store = client(OPERATOR)
     await store.list(KEYS.prefix)
     assert not await refused(store, KEYS.request("r2"))
-    for key in (*OTHERS, *LEADERS):
+    for key in (*FOREIGN_KEYS, *LEADER_KEYS):
         if not key.startswith(KEYS.requests_prefix):
             assert await refused(store, key), key

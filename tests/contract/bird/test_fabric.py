@@ -29,7 +29,7 @@ HOSTS = {"gw-a": "a", "gw-b": "b"}
 
 
 @dataclass(frozen=True)
-class Around:
+class FabricNetwork:
     """A router and two gateways on one wire, each with its BIRD."""
 
     run: str
@@ -66,7 +66,7 @@ class Around:
         )  # fmt: skip
         (self.folder / f"{name}.conf").write_text(gateway_text(config))
 
-    def says(self, name: str, turn: int, serves: int) -> None:
+    def announce(self, name: str, turn: int, serves: int) -> None:
         """What a gateway was told last; its BIRD knows it at once if it runs."""
         pool = PoolAnnouncement("egress-1", (POOL_4,), serves > 0, ip_network(LOCATOR), turn, serves)
         (self.folder / f"{name}.announce").write_text(announcements_text(Announcements((pool,))))
@@ -87,17 +87,17 @@ class Around:
 
 
 @pytest.fixture
-def around(run_id: str, tmp_path: Path) -> Iterator[Around]:
+def fabric_net(run_id: str, tmp_path: Path) -> Iterator[FabricNetwork]:
     if lacking := missing():
         pytest.skip(lacking)
-    made = Around(run_id, tmp_path)
+    made = FabricNetwork(run_id, tmp_path)
     running = []
     try:
         made.wire()
         (tmp_path / "router.conf").write_text(egress.topology().machines[ROUTER_NAME].files["bird/bird.conf"])
         for number, name in enumerate(HOSTS):
             made.write(name)
-            made.says(name, turn=number, serves=0 if number else 7)
+            made.announce(name, turn=number, serves=0 if number else 7)
         running += [made.start(name) for name in ("router", *HOSTS)]
         yield made
     finally:
@@ -108,12 +108,12 @@ def around(run_id: str, tmp_path: Path) -> Iterator[Around]:
             subprocess.run(["ip", "netns", "delete", made.netns(name)], check=False, timeout=START_S)
 
 
-async def test_the_fabric_follows_the_highest_epoch_whoever_else_believes_that_he_serves(around: Around) -> None:
+async def test_fabric_router_prefers_the_gateway_with_the_highest_epoch(fabric_net: FabricNetwork) -> None:
     assert ip_network(LOCATOR).subnet_of(ip_network(SEGMENTS))  # type: ignore[arg-type]
-    await around.until_sent_to("gw-a")
-    around.says("gw-b", turn=0, serves=8)  # and nobody tells the former owner
-    await around.until_sent_to("gw-b")
-    around.says("gw-b", turn=1, serves=0)
-    await around.until_sent_to("gw-a")
-    around.says("gw-a", turn=2, serves=0)
-    await around.until_sent_to("gw-b")
+    await fabric_net.until_sent_to("gw-a")
+    fabric_net.announce("gw-b", turn=0, serves=8)  # and nobody tells the former owner
+    await fabric_net.until_sent_to("gw-b")
+    fabric_net.announce("gw-b", turn=1, serves=0)
+    await fabric_net.until_sent_to("gw-a")
+    fabric_net.announce("gw-a", turn=2, serves=0)
+    await fabric_net.until_sent_to("gw-b")

@@ -11,12 +11,20 @@ import pytest
 from birdctl.apply import Applier
 from birdctl.client import BirdClient
 from birdctl.commands import Bird, Reconfigure
-from birdctl.errors import BirdRefused, BirdTimeout, BirdUnreachable, BirdUnsettled
+from birdctl.errors import BirdNotConverged, BirdRefused, BirdTimeout, BirdUnreachable
 from birdctl.protocol import Reply
 from birdctl.render import Announcements, PoolAnnouncement
 from birdctl.replies import Code
 from dataplane.host.atomic_file import write_for_bird
-from tests.contract.bird.gateways import FakeGateway, Gateway, LoopClock, RealGateway, same_moment, until_seen, until_up
+from tests.contract.bird.gateways import (
+    FakeGateway,
+    Gateway,
+    LoopClock,
+    RealGateway,
+    same_timestamp,
+    until_seen,
+    until_up,
+)
 from tests.contract.bird.pair import GATEWAY_SESSION, POOL_4, POOL_6, POOL_B, PROBES
 
 DEADLINE_S = 0.5
@@ -53,7 +61,7 @@ async def test_announce_and_withdraw_reach_the_neighbour(gateway: Gateway, appli
     await until_seen(gateway, set(PROBES), {POOL_4, POOL_6})
 
 
-async def test_the_file_is_true_before_and_after(gateway: Gateway, applier: Applier, bird: Bird) -> None:
+async def test_announcement_change_survives_a_bird_reconfigure(gateway: Gateway, applier: Applier, bird: Bird) -> None:
     """Neither a withdrawal nor an announcement by the fast way is undone by somebody's `configure`."""
     for announced in (True, False, True):
         applied = await applier.announce(web(announced))
@@ -66,7 +74,7 @@ async def test_the_file_is_true_before_and_after(gateway: Gateway, applier: Appl
     assert not (gateway.announce_file.parent / "announce.conf.new").exists()
 
 
-async def test_a_command_alone_is_undone_by_configure(gateway: Gateway, applier: Applier, bird: Bird) -> None:
+async def test_bird_disable_command_is_undone_by_configure(gateway: Gateway, applier: Applier, bird: Bird) -> None:
     """The habit of BIRD that makes the file the truth; if it changes, the fast way can become simpler."""
     await applier.announce(web(True))
     await bird.disable("bgplb_pool_web_1")
@@ -75,7 +83,7 @@ async def test_a_command_alone_is_undone_by_configure(gateway: Gateway, applier:
     await until_seen(gateway, {POOL_4, POOL_6})
 
 
-async def test_a_foreign_hand_is_put_right(gateway: Gateway, bird: Bird) -> None:
+async def test_manual_change_in_bird_is_reverted(gateway: Gateway, bird: Bird) -> None:
     applier = Applier(
         bird,
         LoopClock(),
@@ -91,32 +99,34 @@ async def test_a_foreign_hand_is_put_right(gateway: Gateway, bird: Bird) -> None
     await until_seen(gateway, {POOL_4, POOL_6})
 
 
-async def test_who_started_or_configured_it_since_disturbed_it(gateway: Gateway, applier: Applier, bird: Bird) -> None:
+async def test_applier_detects_a_bird_restart_or_foreign_reconfigure(
+    gateway: Gateway, applier: Applier, bird: Bird
+) -> None:
     async def at_rest() -> None:
         """BIRD stamps a reconfiguration when it is over, which may be after it was read back."""
         async with asyncio.timeout(10):
             await applier.announce(web(True))
-            while not await applier.undisturbed():
+            while not await applier.is_unchanged():
                 await asyncio.sleep(0.05)
                 await applier.announce(web(True))
 
-    assert not await applier.undisturbed(), "nothing was read back yet"
+    assert not await applier.is_unchanged(), "nothing was read back yet"
     await at_rest()
     await asyncio.sleep(0.05)  # BIRD's stamps are of milliseconds: two in one are alike
     await bird.configure_soft()
     async with asyncio.timeout(10):
-        while await applier.undisturbed():
+        while await applier.is_unchanged():
             await asyncio.sleep(0.05)
     await at_rest()
     await gateway.kill()
     with pytest.raises(BirdUnreachable):
-        await applier.undisturbed()
+        await applier.is_unchanged()
     await gateway.start()
     await until_seen(gateway, {POOL_4, POOL_6})
-    assert not await applier.undisturbed()
+    assert not await applier.is_unchanged()
 
 
-async def test_enabling_sessions_tells_which_were_off_and_a_bird_that_does_not_answer_is_no_error(
+async def test_enable_sessions_returns_those_it_enabled_and_tolerates_a_dead_bird(
     gateway: Gateway, applier: Applier, bird: Bird
 ) -> None:
     assert await applier.enable_sessions() == ()
@@ -128,7 +138,9 @@ async def test_enabling_sessions_tells_which_were_off_and_a_bird_that_does_not_a
     assert await applier.enable_sessions("edge-1") == ()
 
 
-async def test_a_reload_names_each_pool_a_few_times_only(short_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_bird_reload_work_is_linear_in_the_number_of_pools(
+    short_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Once it named all of them for each of them: with a thousand pools that was seconds of work."""
     gateway = FakeGateway(short_folder)
     await gateway.start()
@@ -159,7 +171,7 @@ async def test_a_reload_names_each_pool_a_few_times_only(short_folder: Path, mon
     await gateway.kill()
 
 
-async def test_a_new_pool_keeps_the_session_and_a_dropped_one_leaves(
+async def test_adding_or_removing_a_pool_keeps_the_bgp_session_up(
     gateway: Gateway, applier: Applier, bird: Bird
 ) -> None:
     await applier.announce(web(True))
@@ -169,7 +181,7 @@ async def test_a_new_pool_keeps_the_session_and_a_dropped_one_leaves(
     await until_seen(gateway, {POOL_4, POOL_6, POOL_B})
     await applier.announce(Announcements((b(True),)))
     await until_seen(gateway, {POOL_B}, {POOL_4, POOL_6})
-    assert same_moment(await since(bird), before)
+    assert same_timestamp(await since(bird), before)
     assert not [row for row in await bird.protocols() if "web" in row.name]
     assert POOL_4 not in await bird.exported(GATEWAY_SESSION)
 
@@ -188,7 +200,9 @@ async def test_hundreds_of_pools_are_turned_on_and_off_by_commands(gateway: Gate
         assert {pool.complete for pool in applied.pools} == ({(GATEWAY_SESSION,)} if announced else {()})
 
 
-async def test_a_new_agent_takes_over_what_is_there(gateway: Gateway, applier: Applier, bird: Bird) -> None:
+async def test_restarted_agent_adopts_birds_existing_announcements(
+    gateway: Gateway, applier: Applier, bird: Bird
+) -> None:
     await applier.announce(web(True))
     before = await since(bird)
     successor = Applier(
@@ -196,7 +210,7 @@ async def test_a_new_agent_takes_over_what_is_there(gateway: Gateway, applier: A
     )
     taken = await successor.announce(web(True))
     assert (taken.changed, taken.reloaded) == (False, True)
-    assert same_moment(await since(bird), before)
+    assert same_timestamp(await since(bird), before)
     await until_seen(gateway, {POOL_4, POOL_6})
 
 
@@ -219,9 +233,7 @@ async def test_a_restarted_bird_announces_what_the_file_says(gateway: Gateway, a
     await until_seen(gateway, {POOL_4, POOL_6}, {POOL_B})
 
 
-async def test_a_configuration_that_is_refused_leaves_the_last_good_one(
-    gateway: Gateway, applier: Applier, bird: Bird
-) -> None:
+async def test_rejected_bird_config_leaves_the_last_good_one(gateway: Gateway, applier: Applier, bird: Bird) -> None:
     good = gateway.config_file.read_text()
     before = await since(bird)
     with pytest.raises(BirdRefused, match=r"bird\.conf:\d+:\d+") as caught:
@@ -229,7 +241,7 @@ async def test_a_configuration_that_is_refused_leaves_the_last_good_one(
     assert caught.value.code == Code.CONFIGURATION_ERROR
     assert gateway.config_file.read_text() == good
     await bird.check()
-    assert same_moment(await since(bird), before)
+    assert same_timestamp(await since(bird), before)
     assert (await applier.configure(good)).reloaded
     assert not (await applier.configure(good)).reloaded
 
@@ -250,7 +262,7 @@ async def test_a_withdrawal_is_not_held_up_by_a_broken_configuration(
     await until_seen(gateway, {POOL_B}, {POOL_4, POOL_6})
 
 
-async def test_a_fault_in_our_own_file_puts_the_last_good_one_back(
+async def test_rejected_announcement_file_is_rolled_back(
     gateway: Gateway, applier: Applier, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await applier.announce(web(True))
@@ -262,7 +274,7 @@ async def test_a_fault_in_our_own_file_puts_the_last_good_one_back(
     await until_seen(gateway, {POOL_4, POOL_6})
 
 
-async def test_check_tells_file_and_line_and_changes_nothing(gateway: Gateway, bird: Bird) -> None:
+async def test_bird_config_check_reports_file_and_line_and_changes_nothing(gateway: Gateway, bird: Bird) -> None:
     await bird.check()
     bad = gateway.config_file.with_name("bad.conf")
     bad.write_text("router id 1.1.1.1;\nnonsense;\n")
@@ -273,7 +285,7 @@ async def test_check_tells_file_and_line_and_changes_nothing(gateway: Gateway, b
     assert await bird.configure_soft() in set(Reconfigure)
 
 
-async def test_enable_and_disable_say_what_they_changed(applier: Applier, bird: Bird) -> None:
+async def test_bird_enable_and_disable_report_what_changed(applier: Applier, bird: Bird) -> None:
     await applier.announce(web(False, b(True)))
     assert await bird.enable("bgplb_pool_web_1", "bgplb_pool_b") == (True, False)
     assert await bird.disable("bgplb_pool_web_1", "bgplb_pool6_web_1") == (True, False)
@@ -285,7 +297,7 @@ async def test_enable_and_disable_say_what_they_changed(applier: Applier, bird: 
     assert await bird.enable("bgplb_pool_web_1") == (False,)
 
 
-async def test_show(bird: Bird, applier: Applier) -> None:
+async def test_bird_show_commands_are_parsed(bird: Bird, applier: Applier) -> None:
     status = await bird.status()
     assert status.version.startswith(("2.", "3."))
     assert status.router_id == "10.77.0.1"
@@ -335,7 +347,7 @@ async def test_a_frozen_bird_is_a_timeout_within_the_deadline_and_the_client_rec
     await client.close()
 
 
-async def test_the_wait_behind_another_command_counts(gateway: Gateway) -> None:
+async def test_bird_command_timeout_includes_time_in_the_queue(gateway: Gateway) -> None:
     client = BirdClient(gateway.socket_path, timeout_s=DEADLINE_S)
     await client.command("show status", timeout_s=10)
     gateway.freeze()
@@ -368,7 +380,7 @@ async def test_a_killed_bird_in_mid_command_is_unreachable_and_indeterminate(gat
     await client.close()
 
 
-async def test_a_process_is_told_from_the_next_one_and_from_nothing_else(gateway: Gateway) -> None:
+async def test_bird_process_identity_changes_only_on_restart(gateway: Gateway) -> None:
     """Not by its clocks: what it tells of them differs between two answers now and then."""
     first = Bird(BirdClient(gateway.socket_path))
     processes = {(await first.status()).process for _ in range(20)}
@@ -385,7 +397,7 @@ async def test_a_process_is_told_from_the_next_one_and_from_nothing_else(gateway
     await second.client.close()
 
 
-async def test_a_restarted_bird_is_met_without_a_lost_command(gateway: Gateway, bird: Bird) -> None:
+async def test_bird_client_reconnects_after_a_restart_without_losing_a_command(gateway: Gateway, bird: Bird) -> None:
     first = await bird.status()
     await gateway.kill()
     await gateway.start()
@@ -404,14 +416,14 @@ async def test_a_cancelled_command_does_not_give_its_reply_to_the_next(gateway: 
     assert (await bird.client.command("show status")).code == Code.STATUS
 
 
-async def test_many_callers_get_their_own_replies(bird: Bird) -> None:
+async def test_concurrent_bird_commands_get_their_own_replies(bird: Bird) -> None:
     replies: list[Reply] = await asyncio.gather(
         *(bird.client.command("show status" if number % 2 else 'enable "nobody"') for number in range(40))
     )
     assert [reply.code for reply in replies] == [Code.NO_PROTOCOL_MATCHES, Code.STATUS] * 20
 
 
-async def test_a_read_only_client_cannot_change_anything(gateway: Gateway) -> None:
+async def test_read_only_bird_client_cannot_change_anything(gateway: Gateway) -> None:
     client = BirdClient(gateway.socket_path, timeout_s=10, read_only=True)
     with pytest.raises(BirdRefused) as caught:
         await Bird(client).disable("bgplb_probe")
@@ -430,7 +442,7 @@ async def test_bird_absent_while_announcing_leaves_the_file_for_its_start(gatewa
     assert not (await applier.announce(web(False))).changed
 
 
-async def test_what_does_not_settle_is_said_with_prefix_and_session(gateway: Gateway, bird: Bird) -> None:
+async def test_unconverged_announcement_is_reported_with_prefix_and_session(gateway: Gateway, bird: Bird) -> None:
     """An IPv6 pool over a session that was made without an IPv6 channel never gets to the neighbour."""
     text = gateway.config_file.read_text()
     narrow = "".join(line for line in text.splitlines(keepends=True) if not line.startswith("\tipv6 { import none"))
@@ -445,7 +457,7 @@ async def test_what_does_not_settle_is_said_with_prefix_and_session(gateway: Gat
     )
     await applier.configure(narrow)
     await until_up(bird, GATEWAY_SESSION)
-    with pytest.raises(BirdUnsettled, match=f"{GATEWAY_SESSION} lacks {POOL_6} of pool web-1"):
+    with pytest.raises(BirdNotConverged, match=f"{GATEWAY_SESSION} lacks {POOL_6} of pool web-1"):
         await applier.announce(web(True))
     assert [(pool.complete, pool.partial) for pool in await applier.exported(web(True))] == [((), (GATEWAY_SESSION,))]
 

@@ -14,11 +14,11 @@ from birdctl.commands import BfdSession, Bird
 from birdctl.render import Announcements, PoolAnnouncement, edge_text, gateway_text
 from dataplane.diff import DeleteAddress
 from dataplane.host.atomic_file import write_for_bird
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.model import Address
 from dataplane.rtnetlink.netlink import Netlink
 from orchestrator.agents.edge.route_poller import RoutePoller
-from tests.contract.bird.gateways import LoopClock, RealGateway, same_moment, until_seen, until_up
+from tests.contract.bird.gateways import LoopClock, RealGateway, same_timestamp, until_seen, until_up
 from tests.contract.bird.pair import (
     EDGE_SESSION,
     GATEWAY_SESSION,
@@ -97,7 +97,7 @@ async def until_bfd(bird: Bird) -> BfdSession:
             await asyncio.sleep(0.05)
 
 
-async def test_signals_reach_the_kernel_and_only_the_signal_table(pair: Pair, edge: Bird, applier: Applier) -> None:
+async def test_bird_exports_signal_routes_only_to_the_signal_table(pair: Pair, edge: Bird, applier: Applier) -> None:
     own = pair.ip("edge", "route", "show", "table", "main")
     await until_signals(pair, {"10.78.0.1", "fd78::1"}, {str(POOL_4), str(POOL_6)})
     await applier.announce(Announcements((WEB,)))
@@ -116,7 +116,7 @@ async def test_pool_routes_outside_the_signal_table_are_found_by_polling(pair, r
                 await poller.poll()
 
     poller = RoutePoller(edge, LoopClock(), lambda: False, lambda _prefix: None, (errors := []).append)
-    poller.follow(["gw-a", "unknown"])
+    poller.set_gateways(["gw-a", "unknown"])
     pools, others = {str(POOL_4), str(POOL_6)}, {"10.78.0.1", "fd78::1", str(LOCAL_4), str(LOCAL_6)}
     await applier.announce(Announcements((WEB,)))
     await until_signals(pair, pools | others, set())
@@ -127,7 +127,9 @@ async def test_pool_routes_outside_the_signal_table_are_found_by_polling(pair, r
     await until_signals(pair, others, pools)
     await polled(["gw-a"])
     assert errors[-1] == "", "a gateway that BIRD does not have yet is no error"
-    assert same_moment(session[0].since, next(row.since for row in await edge.protocols() if row.name == EDGE_SESSION))
+    assert same_timestamp(
+        session[0].since, next(row.since for row in await edge.protocols() if row.name == EDGE_SESSION)
+    )
     counters = await edge.import_counters(EDGE_SESSION)
     await asyncio.sleep(0.2)
     assert await edge.import_counters(EDGE_SESSION) == counters
@@ -139,14 +141,14 @@ async def test_pool_routes_outside_the_signal_table_are_found_by_polling(pair, r
     await polled([])
 
 
-async def test_the_operators_hooks_and_nothing_else(real: RealGateway, edge: Bird) -> None:
+async def test_only_operator_routes_allowed_by_the_hooks_are_exchanged(real: RealGateway, edge: Bird) -> None:
     """`local_*` statics leave the gateway, others do not; the edge takes them by its import hook, in both versions."""
     await until_seen(real, {*PROBES, LOCAL_4, LOCAL_6})
     assert set(await edge.routes(EDGE_SESSION)) == {*PROBES, LOCAL_4, LOCAL_6}
     assert await edge.exported(EDGE_SESSION) == ()
 
 
-async def test_the_edge_refuses_what_is_not_on_its_list(pair: Pair, real: RealGateway, applier: Applier) -> None:
+async def test_edge_rejects_prefixes_outside_its_accept_list(pair: Pair, real: RealGateway, applier: Applier) -> None:
     stranger = PoolAnnouncement("stranger", (POOL_4.supernet(new_prefix=25),), announced=True)
     applied = await applier.announce(Announcements((WEB, stranger)))
     assert [pool.complete for pool in applied.pools] == [(GATEWAY_SESSION,)] * 2
@@ -166,7 +168,7 @@ async def test_bfd_ends_a_silent_neighbour_long_before_the_hold_time(pair: Pair,
     await until_seen(real, set(PROBES))
 
 
-async def test_the_edge_grows_a_pool_and_a_session_without_losing_one(pair: Pair, edge: Bird) -> None:
+async def test_adding_a_pool_or_session_on_the_edge_keeps_existing_sessions(pair: Pair, edge: Bird) -> None:
     before = await until_up(edge, EDGE_SESSION)
     config = pair.edge_config()
     (session,) = config.sessions
@@ -181,10 +183,10 @@ async def test_the_edge_grows_a_pool_and_a_session_without_losing_one(pair: Pair
     )
     for sessions in ((fewer,), (session, other), (session,)):
         assert (await applier.configure(edge_text(replace(config, sessions=sessions)))).changed
-        assert same_moment(await until_up(edge, EDGE_SESSION), before)
+        assert same_timestamp(await until_up(edge, EDGE_SESSION), before)
 
 
-async def test_a_changed_accept_list_takes_what_was_refused_before(
+async def test_changed_accept_list_takes_effect_without_a_session_reset(
     pair: Pair, real: RealGateway, edge: Bird, applier: Applier
 ) -> None:
     """The gateway announced first: the edge must ask again, without losing the session. And the other way round."""
@@ -205,7 +207,7 @@ async def test_a_changed_accept_list_takes_what_was_refused_before(
     await until_seen(real, {*PROBES, POOL_4, POOL_6})
     await on_edge.configure(edge_text(replace(config, sessions=(replace(session, accept=PROBES),))))
     await until_seen(real, set(PROBES), {POOL_4, POOL_6})
-    assert same_moment(await until_up(edge, EDGE_SESSION), before)
+    assert same_timestamp(await until_up(edge, EDGE_SESSION), before)
 
 
 OPERATOR = """\
@@ -267,10 +269,10 @@ async def test_the_operators_bird_with_wildcard_bfd_keeps_its_sessions(pair: Pai
         await until_up(ours, EDGE_SESSION)
         bfd = await until_bfd(ours)
         await asyncio.sleep(2)  # several detection times of both
-        assert same_moment(await until_up(theirs, "operator_transit"), since)
+        assert same_timestamp(await until_up(theirs, "operator_transit"), since)
         assert [session.up for session in await theirs.bfd_sessions()] == [True]
         (again,) = await ours.bfd_sessions()
-        assert same_moment(again.since, bfd.since)
+        assert same_timestamp(again.since, bfd.since)
     finally:
         await ours.client.close()
         await theirs.client.close()
@@ -282,36 +284,36 @@ async def test_a_changed_hold_time_is_the_only_thing_that_drops_the_session(
     bird = Bird(BirdClient(real.socket_path, timeout_s=10))
     before = await until_up(bird, GATEWAY_SESSION)
     await applier.configure(gateway_text(replace(pair.gateway_config(), local_include=None)))
-    assert same_moment(await until_up(bird, GATEWAY_SESSION), before)
+    assert same_timestamp(await until_up(bird, GATEWAY_SESSION), before)
     await applier.configure(gateway_text(replace(pair.gateway_config(), hold_time_s=20)))
     async with asyncio.timeout(START_S):
         while True:
-            if not same_moment(await until_up(bird, GATEWAY_SESSION), before):
+            if not same_timestamp(await until_up(bird, GATEWAY_SESSION), before):
                 break
             await asyncio.sleep(0.05)
     await until_seen(real, set(PROBES))
     await bird.client.close()
 
 
-async def test_sessions_hang_on_an_address_that_is_lent(pair: Pair, real: RealGateway) -> None:
+async def test_bgp_session_ends_with_its_leased_address_and_returns_with_it(pair: Pair, real: RealGateway) -> None:
     """Nobody renews it: kernel and BIRDs end the session by themselves. Lent again, it is back."""
     netlink = Netlink(pair.netns("gw"))
     end = Address(pair.interface("gw"), "10.77.0.1/31")
     try:
-        await netlink.lend(end, None)  # as each start of an agent that holds does
-        await netlink.lend(end, 3)
+        await netlink.lease_address(end, None)  # as each start of an agent that holds does
+        await netlink.lease_address(end, 3)
         await asyncio.sleep(1.0)
         assert "10.78.0.1" in signals(pair), "as long as it is lent, nothing changes"
-        await netlink.lend(end, 3)
+        await netlink.lease_address(end, 3)
         await until_signals(pair, set(), {"10.78.0.1", "fd78::1"})
         assert end.cidr not in pair.ip("gw", "address", "show", "dev", end.device)
-        await netlink.lend(end, 30)
+        await netlink.lease_address(end, 30)
         await until_seen(real, set(PROBES))
     finally:
         await netlink.close()
 
 
-async def test_a_session_that_bird_gave_up_for_good_is_enabled_again(
+async def test_session_that_bird_disabled_after_a_bind_error_is_enabled_again(
     pair: Pair, real: RealGateway, applier: Applier
 ) -> None:
     """It can't bind as its address is given: another's socket is in the way here, elsewhere the kernel is not ready."""
@@ -328,10 +330,10 @@ async def test_a_session_that_bird_gave_up_for_good_is_enabled_again(
         await netlink.apply([DeleteAddress(end)])
         await until_signals(pair, set(), {"10.78.0.1", "fd78::1"})
         await until_state("start")
-        with entered(pair.netns("gw")):
+        with in_namespace(pair.netns("gw")):
             in_the_way = socket.create_server(("0.0.0.0", 1179))
         with in_the_way:
-            await netlink.lend(end, None)
+            await netlink.lease_address(end, None)
             await until_state("down")
         await asyncio.sleep(2.5)  # longer than it waits before it tries again to connect, or after an error
         await until_state("down")

@@ -12,7 +12,7 @@ import pytest
 
 from dataplane.diff import Op, diff
 from dataplane.errors import ProgramMissing
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.host.programs import Program, path_of
 from dataplane.kernel import LinuxKernel
 from dataplane.model import KernelState
@@ -110,7 +110,7 @@ def wire(namespace: str, one: str, other: str) -> None:
 
 def announce_address(namespace: str, interface: str, address: str) -> None:
     """Send one gratuitous ARP or unsolicited neighbour advertisement. Needs a running event loop."""
-    with entered(namespace), closing(Announcer(interface, lambda *_: None)) as announcer:
+    with in_namespace(namespace), closing(Announcer(interface, lambda *_: None)) as announcer:
         announcer.announce(address)
 
 

@@ -7,7 +7,7 @@ from contextlib import ExitStack, asynccontextmanager
 from itertools import count
 from types import SimpleNamespace
 
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.nft.rules import GatewayRules, MarkedTunnel
 from dataplane.nft.table import Nft
 from fsm.records import PathFault
@@ -66,7 +66,7 @@ class Site:
         self.run(host, f"nft 'table inet fw {{ chain {hook} {{ type filter hook {hook} priority 0; {rules}; }}; }}'")
 
     def listen(self, host: str, port: int) -> None:
-        with entered(self.hosts[host]):
+        with in_namespace(self.hosts[host]):
             server = socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=1024)
         self._stack.enter_context(server)
 
@@ -74,7 +74,7 @@ class Site:
         self, addresses: Iterable[str] = SERVICES, ports: Iterable[int] = (443,), ttl: int = 64, host: str = "client"
     ) -> int:
         """The number of connections that succeed. Over veth pairs a handshake completes within the call."""
-        with ExitStack() as stack, entered(self.hosts[host]):
+        with ExitStack() as stack, in_namespace(self.hosts[host]):
             sockets = []
             for address, port in ((address, port) for address in addresses for port in ports):
                 sock = stack.enter_context(socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET))

@@ -17,11 +17,11 @@ from typing import Any
 import msgspec
 from bgplb_lab.guest import echo, sessions
 
-from dataplane.conntrack.control import STATUS, WANTED, Sharing
+from dataplane.conntrack.control import CONFIG_FILE, STATUS_FILE, SyncConfig
 from dataplane.conntrack.identity import TlsIdentity
 from dataplane.conntrack.table import Table
 from dataplane.host import atomic_file
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.wireguard.keys import ensure_private_key
 from fsm.records import SyncPeer
 from tests.contract.kernel.conftest import inside, ip, need
@@ -57,20 +57,20 @@ class Gateways:
         ip("-n", self.server, "-6", "route", "replace", PUBLIC_IPV6, "via", f"2001:db8:51::{host}")
 
     def status(self, name: str) -> dict[str, Any]:
-        file = self.folders[name] / STATUS
+        file = self.folders[name] / STATUS_FILE
         found: dict[str, Any] = json.loads(file.read_text()) if file.exists() else {"others": [], "taken": 0}
         return found
 
     def table(self, name: str) -> dict[object, tuple[object, int]]:
         """Connections to the server in a gateway's table, with reply tuple and TCP state."""
-        with entered(name):
+        with in_namespace(name):
             table = Table()
-        table.begin_list()
+        table.begin_dump()
         found: dict[object, tuple[object, int]] = {}
         complete = False
         while not complete:
-            select.select([table.listing], [], [], 10)
-            entries, complete = table.listed()
+            select.select([table.dump_socket], [], [], 10)
+            entries, complete = table.read_dump()
             found |= {
                 one.key: (one.translated, one.state) for one in entries if int.from_bytes(one.target_port) == PORT
             }
@@ -84,7 +84,7 @@ class Gateways:
         """Write the configuration, as an agent would."""
         index, folder = self.names.index(name), self.folders[name]
         certificate = "" if legacy_peer else self.identity(self.names[1 - index]).certificate
-        wanted = Sharing(
+        wanted = SyncConfig(
             "lan0",
             f"10.10.0.{index + 1}",
             ("10.0.0.0/24", "fd00::/64"),
@@ -93,7 +93,7 @@ class Gateways:
             key_file=str(folder / "key"),
             certificate=self.identity(name).certificate,
         )
-        atomic_file.write(folder / WANTED, msgspec.json.encode(replace(wanted, **changes)), durable=False)
+        atomic_file.write(folder / CONFIG_FILE, msgspec.json.encode(replace(wanted, **changes)), durable=False)
 
     def wait_for_peer(self, name: str, **expected: object) -> None:
         """Wait until the gateway's status of its peer has these values."""
@@ -113,7 +113,7 @@ class Gateways:
         done = inside(name, python, "-I", "-m", "orchestrator.daemon.sharing", str(self.folders[name]))
         assert done.returncode == 0, done.stderr
 
-    def known(self) -> bool:
+    def tables_match(self) -> bool:
         """Whether both tables are equal and not empty."""
         one, other = map(self.table, self.names)
         return one == other and len(one) > 0
@@ -124,7 +124,7 @@ class Gateways:
         unlike = [(one.get(key), other.get(key)) for key in one.keys() | other.keys() if one.get(key) != other.get(key)]
         return len(unlike), unlike[:3], [self.status(name) for name in self.names]
 
-    def knows_all(self, name: str) -> None:
+    def wait_in_sync(self, name: str) -> None:
         """Wait until a gateway reports that it is in sync."""
         end = time.monotonic() + 20
         while not self.status(name).get("whole"):
@@ -136,11 +136,11 @@ class Gateways:
         found = subprocess.run(["pgrep", "-f", f"daemon.sharing {self.folders[name]}"], capture_output=True, check=True)
         return int(found.stdout)
 
-    async def working(self, count: int, happen: Callable[[], object], known: bool = True) -> dict[str, Any]:
+    async def run_workload(self, count: int, happen: Callable[[], object], known: bool = True) -> dict[str, Any]:
         """The outcome of `count` connections per family across an event. `known`: wait for their replicas first."""
-        return await asyncio.to_thread(self._working, count, happen, known)
+        return await asyncio.to_thread(self._run_workload, count, happen, known)
 
-    def _working(self, count: int, happen: Callable[[], object], known: bool) -> dict[str, Any]:
+    def _run_workload(self, count: int, happen: Callable[[], object], known: bool) -> dict[str, Any]:
         command = [sys.executable, "-I", "-S", sessions.__file__, *map(str, (count, 50, 20_000, PORT))]
         process = subprocess.Popen(
             ["ip", "netns", "exec", self.client, *command, SERVER, SERVER_IPV6],
@@ -150,7 +150,7 @@ class Gateways:
             assert process.stdout is not None
             assert process.stdout.readline() == "ready\n"
             end = time.monotonic() + 30
-            while known and not self.known():
+            while known and not self.tables_match():
                 assert time.monotonic() < end, self.differences()
                 time.sleep(0.1)
             happen()
@@ -207,7 +207,7 @@ def two_gateways(make_namespace: Callable[[], str], tmp_path: Path) -> Iterator[
         yield made
     finally:
         for folder in folders.values():
-            (folder / WANTED).unlink(missing_ok=True)
+            (folder / CONFIG_FILE).unlink(missing_ok=True)
         for process in servers:
             process.kill()
             process.wait()

@@ -9,12 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.model import Address, KernelState, Link
 from dataplane.probe.kube_proxy import LIVENESS, KubeProxy
 from dataplane.probe.pods import PodProbe
 from fsm.cluster import NO_KUBE_PROXY, impairments
-from fsm.records import AgentBase
+from fsm.records import TunnelConfig
 from fsm.records.cluster import ClusterReport, PodTarget
 from orchestrator.agents.node import cluster as cluster_checks
 from orchestrator.agents.node.cluster import ClusterChecks
@@ -59,9 +59,9 @@ class Node:
 def node(namespace: str, pods: tuple[PodTarget, ...] | None) -> Node:
     log = lambda *_, **__: None  # noqa: E731
     shell = SimpleNamespace(problems=Problems(log), log=log, wake=asyncio.Event(), clock=BootClock())
-    probe = PodProbe(BootClock(), namespace, every_s=0.04)
+    probe = PodProbe(BootClock(), namespace, interval_s=0.04)
     checks = ClusterChecks(shell, KubeProxy(namespace), probe, lambda: None)  # type: ignore[arg-type]
-    checks.heard(AgentBase(pods=pods))
+    checks.on_batch_end(TunnelConfig(pods=pods))
     return Node(namespace, checks, shell)
 
 
@@ -123,7 +123,7 @@ async def test_the_gateway_with_a_broken_overlay_is_impaired_until_it_is_repaire
     assert (impaired(a, b), a.faults()) == ({}, [])
 
 
-async def test_a_pod_that_dies_and_returns_impairs_nobody_but_is_reported(cluster) -> None:
+async def test_unreachable_pod_is_reported_but_impairs_no_gateway(cluster) -> None:
     a, b, worker = cluster
 
     def unimpaired_and(condition: object) -> object:
@@ -140,7 +140,7 @@ async def test_a_pod_that_drops_pings_is_reached_by_tcp(cluster) -> None:
     a, _, worker = cluster
     drop(worker, *PINGS)
     await eventually(lambda: a.report.missed == ADDRESSES, "a closed port is no answer")
-    with entered(worker):
+    with in_namespace(worker):
         server = socket.create_server(("::", 8080), family=socket.AF_INET6, dualstack_ipv6=True)
     with server:
         await eventually(lambda: a.report.reached == ADDRESSES, "reached")
@@ -162,7 +162,7 @@ async def test_invalid_pods_are_named_and_not_probed(namespace: str) -> None:
         await eventually(lambda: member.report.missed, "the valid one is missed")
         assert (member.report.reached, member.report.missed) == ((), ADDRESSES[1:])
         assert member.faults() == [], "it never answered, and nothing says that it should"
-        assert len(member.shell.problems.told()) == 2 and not member.shell.problems.pressing
+        assert len(member.shell.problems.messages()) == 2 and not member.shell.problems.has_retryable
     finally:
         await member.checks.close()
 
@@ -170,31 +170,31 @@ async def test_invalid_pods_are_named_and_not_probed(namespace: str) -> None:
 @pytest.mark.parametrize("program", IPTABLES)
 def test_kube_proxy_in_iptables_mode_counts_from_its_first_sync_until_a_flush(namespace: str, program: str) -> None:
     path, kube_proxy = shutil.which(program, path="/usr/sbin:/sbin"), KubeProxy(namespace)
-    assert not kube_proxy.synced(KernelState())
+    assert not kube_proxy.synced_families(KernelState())
     if path is None or inside(namespace, path, "-w", "-t", "nat", "-N", "KUBE-SERVICES").returncode:
         pytest.skip(f"needs {program} with a nat table")
     run(namespace, path, "-w", "-t", "filter", "-N", "KUBE-NODEPORTS")
-    assert not kube_proxy.synced(KernelState()), "these chains precede the sync"
+    assert not kube_proxy.synced_families(KernelState()), "these chains precede the sync"
     run(namespace, path, "-w", "-t", "nat", "-N", "KUBE-NODEPORTS")
-    assert kube_proxy.synced(KernelState()) and kube_proxy.synced(KernelState())
+    assert kube_proxy.synced_families(KernelState()) and kube_proxy.synced_families(KernelState())
     run(namespace, path, "-w", "-t", "nat", "-X")
-    assert not kube_proxy.synced(KernelState())
+    assert not kube_proxy.synced_families(KernelState())
 
 
 @pytest.mark.parametrize("program", IPTABLES)
 def test_kube_proxy_in_ipvs_mode_needs_an_address_and_its_masquerading_rule(namespace: str, program: str) -> None:
     path, kube_proxy = shutil.which(program, path="/usr/sbin:/sbin"), KubeProxy(namespace)
     bound = KernelState(addresses=frozenset({Address("kube-ipvs0", "10.96.0.1/32")}))
-    assert not kube_proxy.synced(bound)
+    assert not kube_proxy.synced_families(bound)
     nat, comment = (str(path), "-w", "-t", "nat"), ("-m", "comment", "--comment")
     if path is None or inside(namespace, *nat, "-N", "KUBE-POSTROUTING").returncode:
         pytest.skip(f"needs {program} with a nat table")
     if inside(namespace, *nat, "-A", "POSTROUTING", *comment, "kubernetes", "-j", "KUBE-POSTROUTING").returncode:
         pytest.skip(f"needs {program} with the comment match")
-    assert not kube_proxy.synced(bound), "iptables-restore has not succeeded"
+    assert not kube_proxy.synced_families(bound), "iptables-restore has not succeeded"
     run(namespace, *nat, "-A", "KUBE-POSTROUTING", *comment, "kubernetes service traffic requiring SNAT")
-    assert kube_proxy.synced(bound) == {"ipv6" if "6" in program else "ipv4"}
-    assert not kube_proxy.synced(KernelState())
+    assert kube_proxy.synced_families(bound) == {"ipv6" if "6" in program else "ipv4"}
+    assert not kube_proxy.synced_families(KernelState())
 
 
 async def test_rules_for_only_one_of_the_pods_families_impair_a_gateway(cluster) -> None:
@@ -202,13 +202,13 @@ async def test_rules_for_only_one_of_the_pods_families_impair_a_gateway(cluster)
     run(a.namespace, "nft", "delete table ip6 kube-proxy")
     await a.checks.check(KernelState())
     assert (a.report.unsynced, a.faults(), impaired(a, b)) == (("ipv6",), [NO_KUBE_PROXY], {"a": (NO_KUBE_PROXY,)})
-    a.checks.heard(AgentBase(pods=PODS[:1]))
+    a.checks.on_batch_end(TunnelConfig(pods=PODS[:1]))
     assert (a.report.unsynced, a.faults()) == ((), [])
 
 
-async def test_rules_are_stale_while_kube_proxy_says_so_or_once_it_is_gone(namespace: str, monkeypatch) -> None:
-    monkeypatch.setattr(cluster_checks, "ASK_EVERY_S", 0.01)
-    monkeypatch.setattr(cluster_checks, "GONE_AFTER_S", 0.0)
+async def test_kube_proxy_rules_are_stale_while_it_is_unhealthy_or_gone(namespace: str, monkeypatch) -> None:
+    monkeypatch.setattr(cluster_checks, "POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(cluster_checks, "STALE_AFTER_S", 0.0)
     ip("-n", namespace, "link", "set", "lo", "up")
     run(namespace, "nft", KUBE_PROXY)
     member, status = node(namespace, ()), 503
@@ -223,7 +223,7 @@ async def test_rules_are_stale_while_kube_proxy_says_so_or_once_it_is_gone(names
     try:
         await asyncio.sleep(0.1)
         assert member.report.kube_proxy, "it may listen elsewhere"
-        with entered(namespace):
+        with in_namespace(namespace):
             listening = socket.create_server((LIVENESS.address, LIVENESS.port))
         async with await asyncio.start_server(answer, sock=listening):
             await eventually(lambda: member.faults() == [NO_KUBE_PROXY], "stale")

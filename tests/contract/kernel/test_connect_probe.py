@@ -32,26 +32,26 @@ async def path(make_namespace: Callable[[], str], tmp_path: Path) -> AsyncIterat
 
 
 @pytest.mark.parametrize("version", [4, 6])
-async def test_a_firewall_that_lets_nothing_new_in_fails_only_this_probe(
+async def test_firewall_blocking_new_connections_fails_only_the_connect_probe(
     path: TunnelPath, version: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connect_probe, "EVERY_S", 0.1)
-    monkeypatch.setattr(connect_probe, "CALM_EVERY_S", 0.2)
+    monkeypatch.setattr(connect_probe, "INTERVAL_S", 0.1)
+    monkeypatch.setattr(connect_probe, "PASSING_INTERVAL_S", 0.2)
     await warm(path, version)
     source, to = FROM_TO[version]
     told: list[str] = []
-    new = ConnectProbe(path.edge_device, source, to, BootClock(), lambda: told.append(new.word), path.edge)
+    new = ConnectProbe(path.edge_device, source, to, BootClock(), lambda: told.append(new.status), path.edge)
     known = Prober(path.edge_device, source, to, 20, BootClock(), lambda _: None, MTU, path.edge)
-    assert new.word == "unknown"
+    assert new.status == "unknown"
     new.start()
     known.start()
     try:
-        await eventually(lambda: told == ["passing"] and known.evaluate().word == "passing", "both pass")
+        await eventually(lambda: told == ["passing"] and known.evaluate().status == "passing", "both pass")
         for verdict in ("drop", "reject", "reject with tcp reset", "reject with icmpx type admin-prohibited"):
             done = inside(path.gateway, "nft", FIREWALL.format(verdict=verdict))
             assert done.returncode == 0, done.stderr
             await eventually(lambda: told[-1] == "failing", f"failing: {verdict}")
-            assert known.evaluate().word == "passing"
+            assert known.evaluate().status == "passing"
             inside(path.gateway, "nft", "delete", "table", "inet", "firewall")
             await eventually(lambda: told[-1] == "passing", f"passing after: {verdict}")
     finally:
@@ -59,13 +59,13 @@ async def test_a_firewall_that_lets_nothing_new_in_fails_only_this_probe(
         known.close()
 
 
-async def test_without_a_device_nothing_is_answered_and_nothing_breaks(
+async def test_connect_probe_stays_unknown_without_its_device(
     path: TunnelPath, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connect_probe, "EVERY_S", 0.05)
+    monkeypatch.setattr(connect_probe, "INTERVAL_S", 0.05)
     source, to = FROM_TO[4]
     probe = ConnectProbe("bgplb-none", source, to, BootClock(), lambda: None, path.edge)
     probe.start()
     await eventually(lambda: probe.missed >= connect_probe.FAILING_AFTER, "some are missed")
-    assert (probe.word, probe.answered) == ("unknown", False)
+    assert (probe.status, probe.has_replied) == ("unknown", False)
     probe.close()

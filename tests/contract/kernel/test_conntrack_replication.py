@@ -7,27 +7,27 @@ from dataclasses import replace
 import pytest
 
 from dataplane.conntrack import wire
-from dataplane.conntrack.control import Sharing, Status
+from dataplane.conntrack.control import SyncConfig, SyncStatus
 from dataplane.conntrack.replication import Replicator
 from dataplane.conntrack.table import Table
-from dataplane.conntrack.wire import COPY, NEWS, TCP, Connection
-from dataplane.host.namespace import entered
+from dataplane.conntrack.wire import AGE_LIVE, AGE_REPLICA, TCP, Connection
+from dataplane.host.namespace import in_namespace
 from orchestrator.daemon.clock import BootClock
 from tests.contract.kernel.conftest import eventually, inside
 from tests.dataplane.test_conntrack import connection
 
 pytestmark = pytest.mark.root
 
-STANDBY = Sharing("lan0", "10.10.0.1", ("10.0.0.0/24",))
+STANDBY = SyncConfig("lan0", "10.10.0.1", ("10.0.0.0/24",))
 OWNER = replace(STANDBY, active=("192.0.2.200",))
 DAY_S = 86_400
 FLOW = connection(protocol=TCP, timeout_s=DAY_S)
 
 
 class Gateway:
-    def __init__(self, namespace: str, wanted: Sharing) -> None:
-        self.namespace, self.status = namespace, Status()
-        with entered(namespace):
+    def __init__(self, namespace: str, wanted: SyncConfig) -> None:
+        self.namespace, self.status = namespace, SyncStatus()
+        with in_namespace(namespace):
             self.table, self.outside = Table(), Table()
         self.set_established_timeout(DAY_S)
         self.replicator = Replicator(self.table, wanted, self.status, BootClock())
@@ -35,12 +35,12 @@ class Gateway:
     def set_established_timeout(self, seconds: int) -> None:
         setting = f"net.netfilter.nf_conntrack_tcp_timeout_established={seconds}"
         assert inside(self.namespace, "sysctl", "-qw", setting).returncode == 0
-        with entered(self.namespace):
+        with in_namespace(self.namespace):
             self.table.read_timeouts()
 
     def packet(self, one: Connection, event: bool = True) -> None:
         """Change the table as a packet would. One that only extends the timeout raises no event."""
-        (self.outside if event else self.table).put([(NEWS, one)], bool)
+        (self.outside if event else self.table).put([(AGE_LIVE, one)], bool)
 
     def timeout_s(self, one: Connection = FLOW) -> int | None:
         (found,) = self.table.get([one])
@@ -87,7 +87,7 @@ def pair(make_namespace: Callable[[], str]) -> Iterator[Pair]:
         each.outside.close()
 
 
-async def test_replicas_expire_with_their_originals(pair: Pair) -> None:
+async def test_conntrack_replicas_expire_with_their_originals(pair: Pair) -> None:
     owner, standby = pair
     flows = [connection(port=1, protocol=TCP, timeout_s=3), connection(port=2, timeout_s=3)]
     for gateway in pair:
@@ -109,7 +109,7 @@ def test_a_replica_follows_the_timeout_of_unacknowledged_data(pair: Pair) -> Non
         assert standby.timeout_s() == about(replica_s)
 
 
-def test_a_scan_sends_only_what_packets_have_changed(pair: Pair) -> None:
+def test_conntrack_scan_sends_only_changed_entries(pair: Pair) -> None:
     owner, standby = pair
     stream = connection(timeout_s=50)
     owner.packet(stream)
@@ -118,10 +118,10 @@ def test_a_scan_sends_only_what_packets_have_changed(pair: Pair) -> None:
     owner.packet(stream._replace(timeout_s=120), event=False)
     assert len(owner.scan(standby)) == 1
     assert standby.timeout_s(stream) == about(120)
-    assert [age_s for age_s, _ in standby.scan(owner, full=True)] == [COPY, COPY]
+    assert [age_s for age_s, _ in standby.scan(owner, full=True)] == [AGE_REPLICA, AGE_REPLICA]
 
 
-@pytest.mark.parametrize("age_s", [COPY, 0, 500])
+@pytest.mark.parametrize("age_s", [AGE_REPLICA, 0, 500])
 def test_a_peer_never_resurrects_a_flow_on_its_owner(pair: Pair, age_s: int) -> None:
     owner, standby = pair
     owner.outside.delete([FLOW])
@@ -154,7 +154,7 @@ def test_an_idle_flow_that_moved_reaches_a_rebooted_gateway(pair: Pair) -> None:
     assert former.timeout_s() == about(DAY_S)
 
 
-def test_a_dump_does_not_undo_a_later_event(pair: Pair) -> None:
+def test_conntrack_dump_does_not_undo_a_later_event(pair: Pair) -> None:
     owner, standby = pair
     owner.replicator.begin_scan(full=True)
     owner.outside.delete([FLOW])
@@ -162,10 +162,12 @@ def test_a_dump_does_not_undo_a_later_event(pair: Pair) -> None:
     assert (owner.finish_scan(standby), standby.timeout_s()) == ([], None)
 
 
-def test_received_entries_are_filtered_and_capped(pair: Pair) -> None:
+def test_received_conntrack_entries_are_filtered_and_their_timeouts_capped(pair: Pair) -> None:
     _, standby = pair
     foreign, untranslated = connection("10.1.0.3"), connection()._replace(answered=socket.inet_aton("10.0.0.2"))
-    standby.replicator.install([(NEWS, foreign), (NEWS, untranslated), (50, FLOW._replace(timeout_s=5 * DAY_S))])
+    standby.replicator.install(
+        [(AGE_LIVE, foreign), (AGE_LIVE, untranslated), (50, FLOW._replace(timeout_s=5 * DAY_S))]
+    )
     assert not any(standby.table.get([foreign, untranslated]))
     assert standby.timeout_s() == about(DAY_S)
 
@@ -180,7 +182,7 @@ def test_flows_are_counted_by_tenant_and_ports_by_service(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("change", ["state", "translation", "status", "replica gone"])
-def test_a_live_change_of_a_known_replica_is_applied_whole(pair: Pair, change: str) -> None:
+def test_changed_conntrack_replica_is_updated_completely(pair: Pair, change: str) -> None:
     _, standby = pair
     flow = FLOW._replace(state=wire.ESTABLISHED + 1, timeout_s=120)
     if change == "translation":
@@ -189,18 +191,18 @@ def test_a_live_change_of_a_known_replica_is_applied_whole(pair: Pair, change: s
         flow = flow._replace(state=1, status=0)
     elif change == "replica gone":
         standby.outside.delete([FLOW])
-    standby.replicator.install([(NEWS, flow)])
+    standby.replicator.install([(AGE_LIVE, flow)])
     (found,) = standby.table.get([flow])
     assert found is not None
     assert (found.translated, found.state) == (flow.translated, flow.state)
     assert (found.status & wire.ASSURED, standby.table.refused) == (flow.status & wire.ASSURED, {})
 
 
-def test_a_replica_that_was_written_again_is_not_lost(pair: Pair) -> None:
+def test_rewritten_conntrack_replica_is_not_counted_as_lost(pair: Pair) -> None:
     """The event of the old entry's end arrives after the new one was written, and that write raises none."""
     _, standby = pair
     standby.outside.delete([FLOW])
-    standby.replicator.install([(NEWS, FLOW)])
+    standby.replicator.install([(AGE_LIVE, FLOW)])
     assert standby.replicator.on_events(standby.table.events()) == ([], [])
     assert not standby.replicator.lost_replicas
     standby.outside.delete([FLOW])

@@ -15,13 +15,13 @@ from bgplb_lab import control
 
 from dataplane.conntrack import wire
 from dataplane.conntrack.channel import FRAME
-from dataplane.conntrack.control import GROUP, STATUS, WANTED
+from dataplane.conntrack.control import CONFIG_FILE, GROUP, STATUS_FILE
 from dataplane.conntrack.control import PORT as SYNC_PORT
 from dataplane.conntrack.identity import TlsIdentity
 from dataplane.conntrack.session import Frame
 from dataplane.conntrack.table import Table
-from dataplane.conntrack.wire import NEWS, pack
-from dataplane.host.namespace import entered
+from dataplane.conntrack.wire import AGE_LIVE, pack
+from dataplane.host.namespace import in_namespace
 from dataplane.wireguard.keys import PrivateKey
 from tests.compat import releases
 from tests.contract.kernel.conftest import eventually, inside, ip
@@ -46,11 +46,11 @@ def drop(*hooks: str) -> str:
 async def test_connections_survive_moves_although_ports_are_reused(gateways: Gateways) -> None:
     one, other = gateways.names
     for serving in (other, one, other, one):
-        found = await gateways.working(100, lambda serving=serving: gateways.serve(serving))  # type: ignore[misc]
+        found = await gateways.run_workload(100, lambda serving=serving: gateways.serve(serving))  # type: ignore[misc]
         assert (found["connections"], found["reset"], found["hung"]) == (200, 0, 0), found
 
 
-async def test_the_edge_mark_is_replicated(gateways: Gateways) -> None:
+async def test_conntrack_sync_replicates_the_edge_mark(gateways: Gateways) -> None:
     """Else the first answer after a move leaves by the gateway's own provider, and the client resets the connection."""
     one, other = gateways.names
     marks = "table inet m {{\n chain in {{\n type filter hook prerouting priority mangle;\n ct mark set {}\n }}\n}}"
@@ -66,63 +66,65 @@ async def test_the_edge_mark_is_replicated(gateways: Gateways) -> None:
         assert inside(one, "nft", marks.format("0x03000005")).returncode == 0
         control.wait_for("the new edge is known", lambda: marked(3) or None, 10.0)
 
-    found = await gateways.working(5, change_edges)
+    found = await gateways.run_workload(5, change_edges)
     assert (found["reset"], found["hung"]) == (0, 0)
 
 
-async def test_without_sync_connections_break(gateways: Gateways) -> None:
+async def test_connections_break_on_a_move_without_conntrack_sync(gateways: Gateways) -> None:
     """Else the test above would show nothing."""
     _, other = gateways.names
-    (gateways.folders[other] / WANTED).unlink()
-    await eventually(lambda: not (gateways.folders[other] / STATUS).exists(), "it ended")
-    found = await gateways.working(10, lambda: gateways.serve(other), known=False)
+    (gateways.folders[other] / CONFIG_FILE).unlink()
+    await eventually(lambda: not (gateways.folders[other] / STATUS_FILE).exists(), "it ended")
+    found = await gateways.run_workload(10, lambda: gateways.serve(other), known=False)
     assert found["reset"] + found["hung"] == 20
 
 
-async def test_a_blocked_peer_is_reported_and_catches_up(gateways: Gateways) -> None:
+async def test_blocked_conntrack_peer_is_reported_and_catches_up(gateways: Gateways) -> None:
     _, other = gateways.names
     assert inside(other, "nft", drop("input")).returncode == 0
-    await gateways.working(50, lambda: None, known=False)
+    await gateways.run_workload(50, lambda: None, known=False)
     for name in gateways.names:
         gateways.wait_for_peer(name, state="silent")
         assert not gateways.status(name)["whole"]
-    assert not gateways.known()
+    assert not gateways.tables_match()
     assert inside(other, "nft", "delete table inet cut").returncode == 0
-    gateways.knows_all(other)
-    await eventually(gateways.known, "both tables are equal")
+    gateways.wait_in_sync(other)
+    await eventually(gateways.tables_match, "both tables are equal")
 
 
-async def test_a_rebooted_gateway_gets_the_whole_table(gateways: Gateways) -> None:
+async def test_rebooted_gateway_receives_the_whole_conntrack_table(gateways: Gateways) -> None:
     one, other = gateways.names
 
     def kill() -> None:
         gateways.power_off(other)
         gateways.start(other)
-        gateways.knows_all(other)
+        gateways.wait_in_sync(other)
         gateways.serve(other)
 
-    found = await gateways.working(50, kill)
+    found = await gateways.run_workload(50, kill)
     assert (found["reset"], found["hung"]) == (0, 0)
     assert gateways.status(one)["refused"] == {}
 
 
-async def test_a_stalled_process_catches_up(gateways: Gateways) -> None:
+async def test_stalled_conntrack_sync_process_catches_up(gateways: Gateways) -> None:
     one, _ = gateways.names
     process = gateways.process(one)
     os.kill(process, signal.SIGSTOP)
     try:
-        await gateways.working(100, lambda: None, known=False)
+        await gateways.run_workload(100, lambda: None, known=False)
     finally:
         os.kill(process, signal.SIGCONT)
-    await eventually(gateways.known, "both tables are equal")
+    await eventually(gateways.tables_match, "both tables are equal")
 
 
 @pytest.mark.parametrize("how", ["cut off", "frozen"])
-async def test_a_gateway_that_returns_with_an_old_table_breaks_nothing(gateways: Gateways, how: str) -> None:
+async def test_gateway_returning_with_a_stale_conntrack_table_breaks_no_connection(
+    gateways: Gateways, how: str
+) -> None:
     """Clients have used their ports again meanwhile, by the other gateway: it alone knows how they are translated."""
     one, other = gateways.names
     process = gateways.process(one)
-    await gateways.working(20, lambda: None)
+    await gateways.run_workload(20, lambda: None)
 
     def leave() -> None:
         if how == "frozen":
@@ -138,36 +140,36 @@ async def test_a_gateway_that_returns_with_an_old_table_breaks_nothing(gateways:
             os.kill(process, signal.SIGCONT)
         else:
             assert inside(one, "nft", "delete table inet cut").returncode == 0
-        gateways.knows_all(other)
+        gateways.wait_in_sync(other)
 
-    await gateways.working(20, leave)
-    found = await gateways.working(20, come_back, known=False)
+    await gateways.run_workload(20, leave)
+    found = await gateways.run_workload(20, come_back, known=False)
     assert (found["reset"], found["hung"]) == (0, 0)
-    await eventually(gateways.known, "both tables are equal")
+    await eventually(gateways.tables_match, "both tables are equal")
 
 
 async def test_deleted_replicas_return_and_deleted_originals_do_not(gateways: Gateways) -> None:
     one, other = gateways.names
     gateways.configure(one, active=(PUBLIC,))
-    with entered(one), closing(Table()) as table:
-        table.put([(NEWS, connection(protocol=wire.TCP, timeout_s=432_000))], bool)
-    gateways.knows_all(other)
-    await eventually(gateways.known, "the entry is replicated")
+    with in_namespace(one), closing(Table()) as table:
+        table.put([(AGE_LIVE, connection(protocol=wire.TCP, timeout_s=432_000))], bool)
+    gateways.wait_in_sync(other)
+    await eventually(gateways.tables_match, "the entry is replicated")
     assert inside(other, "conntrack", "-F").returncode == 0
-    await eventually(gateways.known, "the replica is restored")
+    await eventually(gateways.tables_match, "the replica is restored")
     assert inside(one, "conntrack", "-F").returncode == 0
     await eventually(lambda: not gateways.table(other), "the replica is deleted")
     assert not gateways.table(one)
 
 
-RECORD = pack(NEWS, connection(), 0)
+RECORD = pack(AGE_LIVE, connection(), 0)
 ENTRY = FRAME.pack(Frame.ENTRIES, len(RECORD)) + RECORD
 LEGACY_ENTRY = b"bgpc\1\0" + bytes(14) + RECORD
 
 
 def connect(gateways: Gateways, source: str = "10.10.0.1") -> socket.socket:
     """A TCP connection from the first gateway's namespace to the second one's sync port."""
-    with entered(gateways.names[0]):
+    with in_namespace(gateways.names[0]):
         return socket.create_connection(("10.10.0.2", SYNC_PORT), 30, (source, 0))
 
 
@@ -193,7 +195,7 @@ def wait_for_close(link: socket.socket) -> None:
 
 
 def multicast(gateways: Gateways, source: str, *datagrams: bytes) -> None:
-    with entered(gateways.names[0]), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as lan:
+    with in_namespace(gateways.names[0]), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as lan:
         lan.bind((source, 0))
         for data in datagrams:
             lan.sendto(data, (GROUP, SYNC_PORT))
@@ -232,7 +234,7 @@ async def test_unauthenticated_or_replayed_traffic_installs_nothing(gateways: Ga
 
 
 @pytest.mark.system
-async def test_a_listener_with_another_key_gets_nothing(gateways: Gateways) -> None:
+async def test_conntrack_peer_with_the_wrong_key_receives_nothing(gateways: Gateways) -> None:
     one, other = gateways.names
     gateways.power_off(other)
     (gateways.folders[other] / "key").unlink()
@@ -251,7 +253,7 @@ async def test_the_legacy_transport_accepts_only_listed_peers(gateways: Gateways
     gateways.wait_for_peer(other, state="silent", encrypted=False)
     malformed = (b"", b"bgpc", LEGACY_ENTRY[:-1], b"\xff" * 1400)
     multicast(gateways, "10.10.0.9", LEGACY_ENTRY)
-    multicast(gateways, "10.10.0.1", *malformed, LEGACY_ENTRY[:20] + pack(NEWS, connection(port=1), 0))
+    multicast(gateways, "10.10.0.1", *malformed, LEGACY_ENTRY[:20] + pack(AGE_LIVE, connection(port=1), 0))
     await eventually(lambda: gateways.table(other), "the peer's entry is installed")
     assert list(gateways.table(other)) == [connection(port=1).key]
 
@@ -267,7 +269,7 @@ async def test_connections_survive_a_rolling_upgrade_and_the_rollback(gateways: 
         gateways.power_off(name)
         gateways.configure(peer, legacy_peer=python == released)
         gateways.start(name, python)
-        control.wait_for("the table to arrive", lambda: gateways.known() or None, 30.0)
+        control.wait_for("the table to arrive", lambda: gateways.tables_match() or None, 30.0)
         assert ("peers" in gateways.status(name)) == (python != released)
         gateways.serve(name)
 
@@ -277,7 +279,7 @@ async def test_connections_survive_a_rolling_upgrade_and_the_rollback(gateways: 
             gateways.wait_for_peer(one if python == released else other, state="ok", encrypted=False)
             reboot_and_take_over(one, other, python)
 
-    found = await gateways.working(50, there_and_back)
+    found = await gateways.run_workload(50, there_and_back)
     assert (found["connections"], found["reset"], found["hung"]) == (100, 0, 0), found
     for name in gateways.names:
         gateways.wait_for_peer(name, state="ok", encrypted=True)

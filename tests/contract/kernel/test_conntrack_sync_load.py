@@ -10,8 +10,8 @@ import pytest
 from bgplb_lab import control
 
 from dataplane.conntrack.table import Table
-from dataplane.conntrack.wire import NEWS, TCP
-from dataplane.host.namespace import entered
+from dataplane.conntrack.wire import AGE_LIVE, TCP
+from dataplane.host.namespace import in_namespace
 from tests.contract.kernel.conftest import inside
 from tests.contract.kernel.sync_gateways import Gateways, two_gateways
 from tests.dataplane.test_conntrack import connection
@@ -27,10 +27,10 @@ def gateways(make_namespace: Callable[[], str], tmp_path: Path) -> Iterator[Gate
     yield from two_gateways(make_namespace, tmp_path)
 
 
-def test_a_burst_and_a_resync_are_complete(gateways: Gateways) -> None:
+def test_conntrack_burst_and_resync_replicate_every_entry(gateways: Gateways) -> None:
     one, other = gateways.names
     flows = (connection(f"10.0.0.{n % 2 + 2}", 1024 + n // 2, TCP, 432_000) for n in range(ENTRIES))
-    entries = [(NEWS, flow._replace(answered=bytes([192, 0, 2, flow.source[3]]))) for flow in flows]
+    entries = [(AGE_LIVE, flow._replace(answered=bytes([192, 0, 2, flow.source[3]]))) for flow in flows]
 
     def cpu_s() -> list[float]:
         return [sum(psutil.Process(gateways.process(name)).cpu_times()[:2]) for name in gateways.names]
@@ -43,11 +43,11 @@ def test_a_burst_and_a_resync_are_complete(gateways: Gateways) -> None:
             time.sleep(0.2)
         sender, receiver = ((now - then) / ENTRIES * 1e6 for now, then in zip(cpu_s(), before, strict=True))
         print(f"{what}: {time.monotonic() - start:.1f} s; CPU per entry {sender:.0f} us out, {receiver:.0f} us in")
-        gateways.knows_all(other)
-        control.wait_for("equal tables", lambda: gateways.known() or None, 60.0)
+        gateways.wait_in_sync(other)
+        control.wait_for("equal tables", lambda: gateways.tables_match() or None, 60.0)
 
-    gateways.knows_all(other)
-    with entered(one), closing(Table()) as table:
+    gateways.wait_in_sync(other)
+    with in_namespace(one), closing(Table()) as table:
         measure("burst", lambda: table.put(entries, bool))
     gateways.power_off(other)
     gateways.start(other)

@@ -8,14 +8,14 @@ from functools import partial
 
 import pytest
 
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.kernel import LinuxKernel
 from dataplane.model import LAST_RULES, KernelState
 from dataplane.probe.responder import ProbeNamespace
 from orchestrator.agents.node import state as node_state
 from orchestrator.agents.node.state import NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
-from tests.agents.fakes import base
+from tests.agents.fakes import make_tunnel_config
 from tests.agents.node_world import node_pool
 from tests.contract.kernel.conftest import converge, eventually, inside, ip, need
 
@@ -49,7 +49,7 @@ table inet service {{
 
 
 @dataclass
-class Circle:
+class LoopTopology:
     """A client behind an edge, and a gateway whose default route leads back to that edge."""
 
     client: str
@@ -61,7 +61,7 @@ class Circle:
     async def make(self, wanted: KernelState | None = None) -> None:
         await converge(self.kernel, wanted or self.wanted, [254, 10077, 10141])
 
-    def came_through_the_tunnel(self) -> int:
+    def tunnel_packets(self) -> int:
         """Packets for the pool, since the last question."""
         listing = json.loads(inside(self.gateway, "nft", "-j", "list", "chain", "inet", "service", "count").stdout)
         rules = [item["rule"]["expr"] for item in listing["nftables"] if "rule" in item]
@@ -75,10 +75,10 @@ class Circle:
         """Send one packet from there; whether the pod got it."""
         version = 6 if ":" in address else 4
         family = socket.AF_INET6 if version == 6 else socket.AF_INET
-        with entered(self.gateway):
+        with in_namespace(self.gateway):
             pod = socket.socket(family, socket.SOCK_DGRAM)
             pod.bind((POD[version], port))
-        with entered(where):
+        with in_namespace(where):
             asking = socket.socket(family, socket.SOCK_DGRAM)
         with pod, asking:
             pod.settimeout(0.5)
@@ -119,7 +119,7 @@ def wired(names: dict[str, str]) -> None:
 
 
 @pytest.fixture
-async def circle(make_namespace: Callable[[], str]) -> AsyncIterator[Circle]:
+async def topology(make_namespace: Callable[[], str]) -> AsyncIterator[LoopTopology]:
     need("nft", "ip")
     names = {name: make_namespace() for name in ("client", "edge", "gateway")}
     wired(names)
@@ -130,43 +130,43 @@ async def circle(make_namespace: Callable[[], str]) -> AsyncIterator[Circle]:
     config = NodeAgentConfig.model_validate(
         {"name": "gw-a", "etcd": {"endpoints": ["http://127.0.0.1:1"]}, "lan": {"address": "10.10.0.11"}}
     )
-    state = NodeState(base("node", "gw-a", POOLS), {"web": node_pool(True, 1, POOLS)})
+    state = NodeState(make_tunnel_config("node", "gw-a", POOLS), {"web": node_pool(True, 1, POOLS)})
     wanted = node_state.kernel_state(config, state, ProbeNamespace(host_device="lo"), False)
     kernel = LinuxKernel.of(gateway)
-    made = Circle(names["client"], gateway, kernel, replace(wanted, links=frozenset(), addresses=frozenset()))
+    made = LoopTopology(names["client"], gateway, kernel, replace(wanted, links=frozenset(), addresses=frozenset()))
     for address in USED.values():  # the neighbours have to find each other first
         await eventually(partial(made.ask, address, SERVED_PORT, made.client), f"the service at {address}")
-    made.came_through_the_tunnel()
+    made.tunnel_packets()
     yield made
     await kernel.close()
 
 
 @pytest.mark.parametrize("version", [4, 6])
-async def test_what_nothing_serves_comes_through_the_tunnel_once(circle: Circle, version: int) -> None:
-    without = frozenset(rule for rule in circle.wanted.rules if rule.priority not in LAST_RULES)
-    await circle.make(replace(circle.wanted, rules=without))
-    circle.ask(UNUSED[version], SERVED_PORT, circle.client)
-    assert circle.came_through_the_tunnel() > MANY, "without these rules it goes round and round"
-    await circle.make()
+async def test_unserved_packet_does_not_loop_through_the_tunnel(topology: LoopTopology, version: int) -> None:
+    without = frozenset(rule for rule in topology.wanted.rules if rule.priority not in LAST_RULES)
+    await topology.make(replace(topology.wanted, rules=without))
+    topology.ask(UNUSED[version], SERVED_PORT, topology.client)
+    assert topology.tunnel_packets() > MANY, "without these rules it goes round and round"
+    await topology.make()
     for address, port in ((UNUSED[version], SERVED_PORT), (USED[version], CLOSED_PORT)):
-        assert not circle.ask(address, port, circle.client)
-        assert circle.came_through_the_tunnel() == 1
-    assert circle.ask(USED[version], SERVED_PORT, circle.client)
+        assert not topology.ask(address, port, topology.client)
+        assert topology.tunnel_packets() == 1
+    assert topology.ask(USED[version], SERVED_PORT, topology.client)
 
 
 @pytest.mark.parametrize("version", [4, 6])
-async def test_the_gateway_s_own_processes_reach_the_service(circle: Circle, version: int) -> None:
+async def test_the_gateway_s_own_processes_reach_the_service(topology: LoopTopology, version: int) -> None:
     """Theirs is translated after it was routed: a route in the main table would refuse it before that."""
-    await circle.make()
-    assert circle.ask(USED[version], SERVED_PORT, circle.gateway)
+    await topology.make()
+    assert topology.ask(USED[version], SERVED_PORT, topology.gateway)
 
 
-async def test_a_service_that_is_routed_to_and_not_translated_is_reached(circle: Circle) -> None:
+async def test_routed_service_without_nat_is_reachable(topology: LoopTopology) -> None:
     """By any route but a default one, also one that is wider than the pool's prefix."""
-    await circle.make()
-    ip("-n", circle.gateway, "link", "add", "lan0", "type", "veth", "peer", "name", "lan1")
-    ip("-n", circle.gateway, "link", "set", "lan0", "up")
-    ip("-n", circle.gateway, "link", "set", "lan1", "up")
-    ip("-n", circle.gateway, "route", "add", "192.0.2.0/24", "dev", "lan0")
-    found = inside(circle.gateway, "ip", "route", "get", UNUSED[4], "from", "198.51.100.10", "iif", "bgplb-e0")
+    await topology.make()
+    ip("-n", topology.gateway, "link", "add", "lan0", "type", "veth", "peer", "name", "lan1")
+    ip("-n", topology.gateway, "link", "set", "lan0", "up")
+    ip("-n", topology.gateway, "link", "set", "lan1", "up")
+    ip("-n", topology.gateway, "route", "add", "192.0.2.0/24", "dev", "lan0")
+    found = inside(topology.gateway, "ip", "route", "get", UNUSED[4], "from", "198.51.100.10", "iif", "bgplb-e0")
     assert "dev lan0" in found.stdout

@@ -29,7 +29,7 @@ async def test_closed_etcd_ports_are_named_on_members_only(namespace):
 
 
 @pytest.mark.root
-async def test_the_udp_port_is_blamed_only_without_a_handshake(make_namespace, tmp_path):
+async def test_doctor_blames_the_udp_port_only_without_a_recent_handshake(make_namespace, tmp_path):
     async with tunnel_path(make_namespace, tmp_path) as path:
         await warm(path)
         assert "last handshake was" in await network.tunnel_advice("gw-a", time.time(), path.edge)
@@ -47,14 +47,14 @@ async def test_verify_warns_on_an_edge_or_gateway(make_namespace, tmp_path, caps
 
 @pytest.mark.root
 @pytest.mark.skipif(not shutil.which("iptables-nft"), reason="needs iptables")
-async def test_a_connmark_rule_of_iptables_is_a_warning(namespace):
+async def test_doctor_warns_of_an_iptables_connmark_rule(namespace):
     settings = {"name": "gw-a", "etcd": {"endpoints": ["http://127.0.0.1:1"]}, "lan": {"address": "10.10.0.11"}}
     inside(namespace, "sh", "-c", "iptables-nft -t mangle -A PREROUTING -j CONNMARK --restore-mark --mask 0x80")
     found = await network.check_unreadable_rules(NodeAgentConfig.model_validate(settings), namespace)
     assert [(finding.part, finding.word) for finding in found] == [("marks", "warn")]
 
 
-def test_networkd_must_leave_foreign_routes_alone(tmp_path):
+def test_doctor_warns_if_networkd_manages_foreign_routes(tmp_path):
     def write(name, text):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.wireguard.keys import ensure_private_key, parking_key
 from dataplane.wireguard.port import PeerUpdate
-from orchestrator.agents.edge.tunnels import SILENT_S, Tunnels
+from orchestrator.agents.edge.tunnels import RESET_AFTER_S, Tunnels
 from orchestrator.config.edge_agent import EdgeAgentConfig
-from tests.agents.fakes import base
+from tests.agents.fakes import make_tunnel_config
 from tests.contract.kernel.conftest import ip
 from tests.contract.kernel.test_wireguard import POOL, subject
 from tests.wireguard_handshake import is_answered
@@ -20,9 +20,9 @@ __all__ = ["subject"]
 
 
 @pytest.mark.parametrize("subject", ["userspace", "kernel"], indirect=True)
-async def test_a_gateway_whose_clock_went_back_is_let_in_after_a_silence(subject, key_file, tmp_path):
+async def test_gateway_whose_clock_went_back_can_handshake_after_a_silence(subject, key_file, tmp_path):
     def handshake(unix_s, timeout_s=10):
-        with entered(subject.namespace):
+        with in_namespace(subject.namespace):
             sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         with sock:
             return is_answered(sock, ("127.0.0.1", tunnel.port), gateway_key, key_file, unix_s, timeout_s)
@@ -34,20 +34,20 @@ async def test_a_gateway_whose_clock_went_back_is_let_in_after_a_silence(subject
 
     ip("-n", subject.namespace, "link", "set", "lo", "up")
     ensure_private_key(key_file)
-    gateway_key, desired = tmp_path / "gateway.key", base("edge", "edge-1")
+    gateway_key, desired = tmp_path / "gateway.key", make_tunnel_config("edge", "edge-1")
     tunnel = replace(desired.tunnels[0], public_key=ensure_private_key(gateway_key).public)
     desired = replace(desired, tunnels=(tunnel,))
     wireguard = {"private_key_file": str(key_file), "interface_prefix": subject.device[:11]}
     settings = {"name": "edge-1", "etcd": {"endpoints": ["http://127.0.0.1:1"]}, "wireguard": wireguard}
     tunnels = Tunnels(EdgeAgentConfig.model_validate(settings), subject.wireguard, parking_key(), {})
     await reconcile(0)
-    lane = tunnels.lanes[tunnel.name]
+    lane = tunnels.links[tunnel.name]
     await subject.wireguard.update(lane.device, [PeerUpdate(lane.public_key, frozenset({POOL}))])
 
     assert handshake(time.time() + 3600)
-    for now_s in (100, 100 + SILENT_S - 1):
+    for now_s in (100, 100 + RESET_AFTER_S - 1):
         await reconcile(now_s)
         assert not handshake(time.time(), timeout_s=0.5)
-    await reconcile(100 + SILENT_S)
+    await reconcile(100 + RESET_AFTER_S)
     assert handshake(time.time())
-    assert (await subject.wireguard.read(lane.device)).peers[lane.public_key].allowed_ips == lane.own | {POOL}
+    assert (await subject.wireguard.read(lane.device)).peers[lane.public_key].allowed_ips == lane.permanent_ips | {POOL}

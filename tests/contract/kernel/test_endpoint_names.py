@@ -16,7 +16,7 @@ from dataplane.wireguard.keys import ensure_private_key
 from dataplane.wireguard.port import PeerState, PeerUpdate, WireGuard
 from dataplane.wireguard.resolver import without_name
 from dataplane.wireguard.userspace import UserspaceWireGuard
-from orchestrator.agents.node.tunnel_reset import Reviver
+from orchestrator.agents.node.tunnel_reset import TunnelResetter
 from tests.contract.kernel.conftest import ip, need, unique
 from tests.dns import Dns, private_dns
 
@@ -42,7 +42,7 @@ class Tunnel:
     def __init__(self, gateway: End, edge: End, dns: Dns) -> None:
         self.gateway, self.edge, self.dns = gateway, edge, dns
         self.peer = PeerUpdate(edge.key, endpoint=f"{NAME}:{PORT}", keepalive_s=25)
-        self.reviver = Reviver(gateway.wireguard, Clock())
+        self.reviver = TunnelResetter(gateway.wireguard, Clock())
 
     async def state(self) -> PeerState:
         return (await self.gateway.wireguard.read(self.gateway.device)).peers[self.edge.key]
@@ -56,7 +56,7 @@ class Tunnel:
         before = (await self.state()).last_handshake_s
         async with asyncio.timeout(60):
             while (state := await self.state()).last_handshake_s in (None, before):
-                await self.reviver.look({self.gateway.device: [self.peer]})
+                await self.reviver.poll({self.gateway.device: [self.peer]})
                 await asyncio.sleep(0.1)
         return state.endpoint
 
@@ -92,7 +92,7 @@ async def tunnel(
         yield made
 
 
-async def test_the_backend_resolves_a_name_or_says_why_not(tunnel: Tunnel) -> None:
+async def test_wireguard_backend_resolves_an_endpoint_name_or_reports_why_not(tunnel: Tunnel) -> None:
     wireguard, device = tunnel.gateway.wireguard, tunnel.gateway.device
     with pytest.raises(KernelRefused, match=f"{NAME}.*can't be resolved"):
         await wireguard.update(device, [tunnel.peer])
@@ -112,18 +112,18 @@ async def test_the_tunnel_follows_the_name_to_a_new_address(tunnel: Tunnel) -> N
     assert await tunnel.next_handshake() == f"[{EDGE_IPV6}]:{PORT}"
 
 
-async def test_unreachable_addresses_are_passed_over(tunnel: Tunnel) -> None:
+async def test_unreachable_endpoint_addresses_are_skipped(tunnel: Tunnel) -> None:
     """The first has no route, and nobody answers at the second."""
     tunnel.dns.records[NAME] = ["2001:db8:9::9", UNUSED, EDGE]
     assert await tunnel.next_handshake() == f"{EDGE}:{PORT}"
 
 
 @pytest.mark.parametrize("hanging", [set(), {NAME}], ids=["DNS fails", "DNS hangs"])
-async def test_the_last_address_outlives_dns_and_a_restart_of_the_agent(tunnel: Tunnel, hanging: set[str]) -> None:
+async def test_last_endpoint_address_survives_dns_failure_and_agent_restart(tunnel: Tunnel, hanging: set[str]) -> None:
     tunnel.dns.records[NAME] = [EDGE]
     await tunnel.next_handshake()
     tunnel.dns.records, tunnel.dns.hanging = {}, hanging
-    for reviver in (tunnel.reviver, Reviver(tunnel.gateway.wireguard, Clock())):
+    for reviver in (tunnel.reviver, TunnelResetter(tunnel.gateway.wireguard, Clock())):
         tunnel.reviver = reviver
         await tunnel.reboot_edge()
         assert await tunnel.next_handshake() == f"{EDGE}:{PORT}"

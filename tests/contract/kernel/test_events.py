@@ -23,7 +23,7 @@ MANY = 10_000
 
 
 @dataclass
-class Told:
+class Recorder:
     """What the callbacks were told, in order."""
 
     changes: list[RouteChange] = field(default_factory=list)
@@ -43,7 +43,7 @@ class Bench:
     namespace: str
     netlink: Netlink
     events: RouteEvents
-    told: Told
+    recorder: Recorder
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ async def bench(namespace: str) -> AsyncIterator[Bench]:
     await netlink.create_veth(Link("bgplb-p0", "veth", 1400, "bgplb:test"), "p0")
     ip("-n", namespace, "link", "set", "p0", "up")
     await netlink.apply([AddAddress(Address("bgplb-p0", "10.77.0.0/31"))])
-    told = Told()
+    told = Recorder()
     events = RouteEvents(TABLE, told.changes.append, told.resynced, namespace)
     await events.start()
     yield Bench(namespace, netlink, events, told)
@@ -60,13 +60,13 @@ async def bench(namespace: str) -> AsyncIterator[Bench]:
     await netlink.close()
 
 
-async def test_a_route_s_life_is_told_in_order(bench: Bench) -> None:
+async def test_route_addition_and_removal_are_reported_in_order(bench: Bench) -> None:
     route = Route(PREFIX, TABLE, "bgplb-p0", via="10.77.0.1")
     await bench.netlink.change_routes([ReplaceRoute(route)])
     await bench.netlink.change_routes([ReplaceRoute(Route(PREFIX, 10178, "bgplb-p0", via="10.77.0.1"))])
     await bench.netlink.change_routes([DeleteRoute(route)])
-    await eventually(lambda: bench.told.has(PREFIX, added=False), "the removal")
-    assert bench.told.changes == [
+    await eventually(lambda: bench.recorder.has(PREFIX, added=False), "the removal")
+    assert bench.recorder.changes == [
         RouteChange(PREFIX, TABLE, True, "bgplb-p0", "10.77.0.1"),
         RouteChange(PREFIX, TABLE, False, "bgplb-p0", "10.77.0.1"),
     ]
@@ -76,44 +76,44 @@ async def test_a_route_s_life_is_told_in_order(bench: Bench) -> None:
 IPV6 = "2001:db8:2::/64"
 
 
-async def test_an_ipv6_route_that_is_deleted_and_added_again_was_replaced(bench: Bench) -> None:
+async def test_quick_ipv6_route_delete_and_add_is_reported_as_a_replacement(bench: Bench) -> None:
     """As BIRD replaces one: no end is told, and the new route is."""
     await bench.netlink.change_routes([ReplaceRoute(Route(IPV6, TABLE, "bgplb-p0"))])
-    await eventually(lambda: bench.told.has(IPV6, added=True), "the route")
+    await eventually(lambda: bench.recorder.has(IPV6, added=True), "the route")
     await bench.netlink.change_routes([DeleteRoute(Route(IPV6, TABLE, "bgplb-p0"))])
     bench.events.poll()
     await bench.netlink.change_routes([ReplaceRoute(Route(IPV6, TABLE, "bgplb-p0", mtu_lock=1280))])
-    await eventually(lambda: len(bench.told.changes) == 2, "the new route")
+    await eventually(lambda: len(bench.recorder.changes) == 2, "the new route")
     await asyncio.sleep(5 * REPLACED_WITHIN_S)
-    assert [change.added for change in bench.told.changes] == [True, True]
+    assert [change.added for change in bench.recorder.changes] == [True, True]
     assert IPV6 in bench.events.routes
 
 
-async def test_an_ipv6_route_that_stays_away_has_ended(bench: Bench) -> None:
+async def test_deleted_ipv6_route_is_reported_as_removed(bench: Bench) -> None:
     await bench.netlink.change_routes([ReplaceRoute(Route(IPV6, TABLE, "bgplb-p0"))])
-    await eventually(lambda: bench.told.has(IPV6, added=True), "the route")
+    await eventually(lambda: bench.recorder.has(IPV6, added=True), "the route")
     await bench.netlink.change_routes([DeleteRoute(Route(IPV6, TABLE, "bgplb-p0"))])
-    await eventually(lambda: bench.told.has(IPV6, added=False), "the end")
-    assert [change.added for change in bench.told.changes] == [True, False]
+    await eventually(lambda: bench.recorder.has(IPV6, added=False), "the end")
+    assert [change.added for change in bench.recorder.changes] == [True, False]
     assert IPV6 not in bench.events.routes
 
 
-async def test_an_ending_that_a_new_reading_has_told_is_not_told_again(bench: Bench) -> None:
+async def test_route_removal_found_by_a_resync_is_not_reported_twice(bench: Bench) -> None:
     await bench.netlink.change_routes([ReplaceRoute(Route(IPV6, TABLE, "bgplb-p0"))])
-    await eventually(lambda: bench.told.has(IPV6, added=True), "the route")
+    await eventually(lambda: bench.recorder.has(IPV6, added=True), "the route")
     await bench.netlink.change_routes([DeleteRoute(Route(IPV6, TABLE, "bgplb-p0"))])
     bench.events.poll()
     bench.events.resync()
-    await bench.events.in_step()
+    await bench.events.wait_synced()
     await asyncio.sleep(5 * REPLACED_WITHIN_S)
-    assert [change.added for change in bench.told.changes] == [True, False]
+    assert [change.added for change in bench.recorder.changes] == [True, False]
 
 
-async def test_routes_from_before_are_told_at_the_start(bench: Bench) -> None:
+async def test_existing_routes_are_reported_at_startup(bench: Bench) -> None:
     await bench.netlink.change_routes([ReplaceRoute(Route(PREFIX, TABLE, "bgplb-p0"))])
     await bench.netlink.change_routes([ReplaceRoute(Route("fd78::1/128", TABLE, "bgplb-p0"))])
     await bench.netlink.change_routes([ReplaceRoute(Route("192.0.2.0/24", 10178, "bgplb-p0"))])
-    told = Told()
+    told = Recorder()
     late = RouteEvents(TABLE, told.changes.append, told.resynced, bench.namespace)
     await late.start()
     assert {change.prefix for change in told.changes} == {PREFIX, "fd78::1/128"}
@@ -131,19 +131,19 @@ async def test_routes_from_before_are_told_at_the_start(bench: Bench) -> None:
     ],
     ids=["link down", "link deleted", "address deleted"],
 )
-async def test_routes_that_the_kernel_drops_in_silence_are_told(bench: Bench, loss: tuple[str, ...]) -> None:
+async def test_routes_that_the_kernel_drops_silently_are_reported(bench: Bench, loss: tuple[str, ...]) -> None:
     await bench.netlink.change_routes([ReplaceRoute(Route(PREFIX, TABLE, "bgplb-p0", via="10.77.0.1"))])
-    await eventually(lambda: bench.told.has(PREFIX, added=True), "the route")
+    await eventually(lambda: bench.recorder.has(PREFIX, added=True), "the route")
     ip("-n", bench.namespace, *loss)
-    await eventually(lambda: bench.told.has(PREFIX, added=False), "the removal")
+    await eventually(lambda: bench.recorder.has(PREFIX, added=False), "the removal")
     assert bench.events.routes == {}
 
 
-async def test_poll_takes_in_what_is_there_without_a_turn_of_the_loop(bench: Bench) -> None:
+async def test_route_events_poll_reads_pending_events_synchronously(bench: Bench) -> None:
     ip("-n", bench.namespace, "route", "add", PREFIX, "dev", "bgplb-p0", "table", str(TABLE))
-    assert bench.told.changes == []
+    assert bench.recorder.changes == []
     bench.events.poll()
-    assert bench.told.has(PREFIX, added=True)
+    assert bench.recorder.has(PREFIX, added=True)
 
 
 def write_batch(path: Path) -> None:
@@ -151,39 +151,39 @@ def write_batch(path: Path) -> None:
     path.write_text("\n".join(lines) + "\n")
 
 
-async def test_ten_thousand_routes_at_once_are_all_told(bench: Bench, tmp_path: Path) -> None:
+async def test_burst_of_ten_thousand_routes_is_reported_completely(bench: Bench, tmp_path: Path) -> None:
     write_batch(tmp_path / "batch")
     # Blocking on purpose: the event loop reads nothing until all have been made.
     ip("-n", bench.namespace, "-batch", str(tmp_path / "batch"))
-    await eventually(lambda: len(bench.told.changes) == MANY, "all routes")
+    await eventually(lambda: len(bench.recorder.changes) == MANY, "all routes")
     assert bench.events.overruns == 0
     assert len(bench.events.routes) == MANY
 
 
-async def test_an_overrun_loses_nothing_in_the_end(bench: Bench, tmp_path: Path) -> None:
-    told = Told()
+async def test_route_events_resync_after_a_socket_overrun(bench: Bench, tmp_path: Path) -> None:
+    told = Recorder()
     small = RouteEvents(TABLE, told.changes.append, told.resynced, bench.namespace, rcvbuf_bytes=4096)
     await small.start()
     write_batch(tmp_path / "batch")
     ip("-n", bench.namespace, "-batch", str(tmp_path / "batch"))
     await eventually(lambda: small.overruns > 0, "an overrun")
     await eventually(lambda: len(small.routes) == MANY, "all routes, by reading the table anew", 30)
-    await small.in_step()
+    await small.wait_synced()
     assert told.resyncs >= 2
     inside(bench.namespace, "ip", "route", "flush", "table", str(TABLE))
     await eventually(lambda: small.routes == {}, "all gone", 30)
     small.close()
 
 
-async def test_a_closed_reader_tells_nothing(bench: Bench) -> None:
+async def test_closed_route_monitor_reports_nothing(bench: Bench) -> None:
     bench.events.close()
     await bench.netlink.change_routes([ReplaceRoute(Route(PREFIX, TABLE, "bgplb-p0"))])
     await asyncio.sleep(0.05)
-    assert bench.told.changes == []
+    assert bench.recorder.changes == []
 
 
-async def test_a_reader_that_can_t_go_on_says_so(bench: Bench) -> None:
-    waiting = asyncio.create_task(bench.events.until_broken())
+async def test_route_monitor_reports_a_fatal_socket_error(bench: Bench) -> None:
+    waiting = asyncio.create_task(bench.events.wait_failed())
     await asyncio.sleep(0)
     assert bench.events._subscription is not None
     os.dup2(os.open(os.devnull, os.O_RDONLY), bench.events._subscription.socket.fileno())

@@ -7,13 +7,13 @@ import pytest
 
 from dataplane.host.programs import path_of
 from dataplane.kernel import LinuxKernel
-from dataplane.nft.foreign import Ours
+from dataplane.nft.foreign import MarkUsage
 from dataplane.nft.rules import GatewayRules, MarkedTunnel
 from orchestrator.agents.node.preconditions import foreign_marks
 from tests.contract.kernel.conftest import ip, need
 
 MARK, MASK, DEVICE = 0x0100_0000, 0xFF00_0000, "bgplb-e0"
-OURS = Ours(frozenset({MARK}), MASK, frozenset({DEVICE}))
+OURS = MarkUsage(frozenset({MARK}), MASK, frozenset({DEVICE}))
 TABLE = "table inet old {{ chain pre {{ type filter hook {hook} priority mangle;\n{rules}\n}}\n{more}\n}}"
 
 
@@ -36,14 +36,14 @@ async def found_in(namespace: str, *rules: str, hook: str = "prerouting", more: 
         for item in json.loads(nft(namespace, "-j", "list", "table", "inet", "old"))["nftables"]:
             if "rule" in item:
                 numbers[item["rule"]["handle"]] = int(item["rule"]["comment"])
-        return [(numbers[rule.handle], rule.does) for rule in await kernel.nft.in_the_way(OURS)]
+        return [(numbers[rule.handle], rule.effect) for rule in await kernel.nft.conflicts(OURS)]
     finally:
         await kernel.close()
 
 
 COPIES = "copies the connection mark to requests too"
 GIVES = "sets a connection mark that bgplb uses"
-IN_THE_WAY = {
+CONFLICTING = {
     "meta mark set ct mark": COPIES,
     "ct mark != 0 counter meta mark set ct mark": COPIES,
     "meta mark set ct mark and 0xff000000": COPIES,
@@ -74,14 +74,14 @@ HARMLESS = (
 
 
 @pytest.mark.root
-async def test_rules_in_the_way_are_found_and_others_are_not(namespace: str) -> None:
-    rules = (*HARMLESS, *IN_THE_WAY)
+async def test_only_conflicting_nft_mark_rules_are_reported(namespace: str) -> None:
+    rules = (*HARMLESS, *CONFLICTING)
     found = {rules[number]: does for number, does in await found_in(namespace, *rules)}
-    assert found == IN_THE_WAY
+    assert found == CONFLICTING
 
 
 @pytest.mark.root
-async def test_a_chain_without_a_hook_is_looked_into_and_one_after_routing_is_not(namespace: str) -> None:
+async def test_mark_check_inspects_regular_chains_but_not_postrouting(namespace: str) -> None:
     chain = 'chain restore {\nmeta mark set ct mark comment "7"\n}'
     assert await found_in(namespace, "accept", more=chain) == [(7, COPIES)]
     nft(namespace, "delete", "table", "inet", "old")
@@ -89,17 +89,17 @@ async def test_a_chain_without_a_hook_is_looked_into_and_one_after_routing_is_no
 
 
 @pytest.mark.root
-async def test_the_command_that_is_named_removes_it_and_nothing_else(namespace: str) -> None:
+async def test_suggested_command_removes_only_the_conflicting_mark_rule(namespace: str) -> None:
     await found_in(namespace, "meta mark set ct mark", "meta mark set 0x7")
     kernel = LinuxKernel.of(namespace)
     try:
-        (rule,) = await kernel.nft.in_the_way(OURS)
+        (rule,) = await kernel.nft.conflicts(OURS)
         assert foreign_marks(OURS, (), (rule,)).detail.startswith(
             f"rule {rule.handle} of chain pre in nft table inet old {COPIES}: "
             f"nft delete rule inet old pre handle {rule.handle}; or change marks.mask (now 0xff000000) to other bits"
         )
         nft(namespace, *rule.removal.split()[1:])
-        assert await kernel.nft.in_the_way(OURS) == ()
+        assert await kernel.nft.conflicts(OURS) == ()
     finally:
         await kernel.close()
     assert "meta mark set 0x00000007" in nft(namespace, "list", "table", "inet", "old")

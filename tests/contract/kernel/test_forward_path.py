@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from dataplane.host import programs
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.agents.path.layout import Layout
 from orchestrator.agents.path.traffic import QUIET_ROUNDS
@@ -87,7 +87,7 @@ async def test_a_closed_forward_chain_is_named_without_traffic_and_the_fix_opens
 
 
 @both_hosts
-async def test_scans_and_traceroutes_against_a_correct_firewall_raise_nothing(site, host):
+async def test_scans_and_traceroutes_against_a_correct_firewall_raise_no_fault(site, host):
     def noise():
         site.connect([*SERVICES, "192.0.2.20", "2001:db8:2::20"], range(20, 30))
         site.connect(ttl=1 if host == "edge" else 2)
@@ -101,8 +101,8 @@ async def test_scans_and_traceroutes_against_a_correct_firewall_raise_nothing(si
 
 
 @both_hosts
-async def test_a_banned_client_or_invalid_packets_on_an_idle_pool_raise_nothing(site, host):
-    with entered(site.hosts["client"]):
+async def test_banned_client_or_invalid_packets_on_an_idle_pool_raise_no_fault(site, host):
+    with in_namespace(site.hosts["client"]):
         raw = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP)
     syn_without_checksum = struct.pack(">HHIIBBHHH", 40000, 443, 1, 0, 0x50, 0x02, 1000, 0, 0)
     site.filter(host, "ct state invalid drop")
@@ -123,7 +123,7 @@ async def test_a_closed_forward_chain_is_no_fault_for_services_on_the_gateway(si
     assert await site.faults("gateway", site.connect) == ()
 
 
-async def test_service_checks_and_blocked_egress_are_not_counted(site):
+async def test_path_counters_ignore_service_checks_and_blocked_egress(site):
     site.filter("gateway", 'iifname "bgplb-p0" ct state new drop')
     assert await site.faults("gateway", lambda: site.connect(host="probe")) == ()
     site.run("gateway", "ip route add default via 10.77.0.1")
@@ -217,7 +217,7 @@ async def test_replies_that_a_foreign_mark_diverts_are_found_by_counters(site):
     assert "leave by vpn0" in faults[0].detail
 
 
-async def test_a_strict_reverse_path_filter_with_src_valid_mark(site):
+async def test_strict_rp_filter_with_src_valid_mark_is_reported_with_a_fix(site):
     for setting in ("all.rp_filter=1", "all.src_valid_mark=1", "lan0.rp_filter=2"):
         site.run("gateway", f"sysctl net.ipv4.conf.{setting}")
     (fault,) = await site.faults("gateway")
@@ -241,19 +241,19 @@ async def test_disabled_ipv6_is_not_blamed_on_a_route(site):
     assert await site.faults("gateway") == ()
 
 
-async def test_a_lost_default_route(site):
+async def test_lost_default_route_is_a_path_fault(site):
     site.run("edge", "ip route del default; ip route del ::/0")
     assert summary(await site.faults("edge", site.connect)) == everything("uplink", True)
     site.run("edge", "ip route add default via 203.0.113.1; ip route add ::/0 via 2001:db8:113::1")
     await repair(site, "edge", ())
 
 
-async def test_a_lost_carrier(site):
+async def test_lost_uplink_carrier_is_a_path_fault(site):
     site.run("client", "ip link set eth0 down")
     assert summary(await site.faults("edge")) == everything("uplink", True)
 
 
-async def test_a_dead_router_is_found_and_forgotten_without_traffic(site):
+async def test_dead_router_fault_is_raised_and_cleared_without_traffic(site):
     site.run("client", "ip addr del 203.0.113.1/24 dev eth0")
     site.run("edge", "ip -4 neigh flush dev eth0")
     (fault,) = await site.faults("edge")
@@ -264,7 +264,7 @@ async def test_a_dead_router_is_found_and_forgotten_without_traffic(site):
             await asyncio.sleep(0.1)
 
 
-async def test_the_edges_own_address_in_a_pool(site):
+async def test_pool_containing_the_edges_own_address_is_a_path_fault(site):
     prefixes = dict.fromkeys([*POOLS, "203.0.113.2/32"], "bgplb-g0")
     site.layouts["edge"] = replace(site.layouts["edge"], prefixes=prefixes)
     site.run("edge", "ip addr add 2001:db8:2::1/128 dev lo")

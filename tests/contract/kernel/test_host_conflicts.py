@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 import yaml
 
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.host.networks import host_networks
-from fsm.records import AgentBase, Tunnel
+from fsm.records import Tunnel, TunnelConfig
 from orchestrator.agents import host_conflicts
 from orchestrator.agents.tunnel_guard import TunnelGuard
 from orchestrator.intent.manifests import GROUP
@@ -47,17 +47,17 @@ def bound(stack, kind, port, address="", reuse=False):
         sock.listen()
 
 
-def test_a_server_chooses_ranges_that_it_does_not_use(host, namespace):
+def test_server_chooses_tunnel_ranges_that_avoid_its_networks(host, namespace):
     assert address_plan.free_ranges(host_networks(namespace)) == address_plan.DEFAULTS
     host("address add 10.77.5.2/24 dev lan", "address add fd78::2/64 dev lan nodad")
-    moved = address_plan.changed(address_plan.free_ranges(host_networks(namespace)))
+    moved = address_plan.changed_ranges(address_plan.free_ranges(host_networks(namespace)))
     assert moved == {"ipv4": "10.177.0.0/16", "probe.ipv6": "fd62:6770:78::/64"}
     host("route add 10.0.0.0/8 via 10.77.5.1")
     ranges = address_plan.free_ranges(host_networks(namespace))
     assert (ranges["ipv4"], ranges["probe.ipv4"]) == ("172.29.0.0/16", "172.28.78.0/24")
 
 
-def test_a_summary_route_alone_is_no_reason_to_refuse(host, namespace):
+def test_summary_route_is_no_conflict_with_tunnel_ranges(host, namespace):
     host("address add 192.168.1.2/24 dev lan", "route add 10.0.0.0/8 via 192.168.1.1")
     assert list(address_plan.overlaps(address_plan.DEFAULTS, host_networks(namespace))) == []
     host("route add 10.78.0.0/25 via 192.168.1.1")
@@ -68,7 +68,9 @@ def test_a_summary_route_alone_is_no_reason_to_refuse(host, namespace):
 
 def test_an_operators_range_is_not_replaced():
     ranges = address_plan.DEFAULTS | {"ipv4": "10.50.0.0/16"}
-    assert address_plan.changed(address_plan.avoiding(ranges, ["10.0.0.0/8"]), ranges).keys() == {"probe.ipv4"}
+    assert address_plan.changed_ranges(address_plan.avoid_overlaps(ranges, ["10.0.0.0/8"]), ranges).keys() == {
+        "probe.ipv4"
+    }
 
 
 @pytest.mark.parametrize(
@@ -89,8 +91,8 @@ def test_new_ranges_are_merged_into_the_manifest(tmp_path, tunnel):
     assert "# mine" in (tmp_path / "g.yaml").read_text()
 
 
-def test_ports_of_other_programs(host, namespace):
-    with entered(namespace), ExitStack() as stack:
+def test_ports_used_by_other_programs_are_avoided_or_reported(host, namespace):
+    with in_namespace(namespace), ExitStack() as stack:
         assert address_plan.free_port_base("", []) == 51820
         bound(stack, socket.SOCK_DGRAM, 3784, reuse=True)  # another BIRD, which can share the port
         assert list(host_conflicts.routing_port_conflicts(edge=True)) == []
@@ -106,22 +108,22 @@ def test_ports_of_other_programs(host, namespace):
 
 def test_a_containers_published_wireguard_port_is_avoided(namespace):
     ruleset = "table ip nat {\n\tchain DOCKER {\n\t\tudp dport 51820 dnat to 172.17.0.2:51820\n\t}\n}\n"
-    with entered(namespace):
+    with in_namespace(namespace):
         assert address_plan.free_port_base(ruleset, ["192.0.2.1"]) == 51920
 
 
-def test_the_responders_addresses(host, namespace):
+def test_overlap_with_the_probe_responders_addresses_is_reported(host, namespace):
     host("address add 169.254.3.4/16 dev lan")
-    with entered(namespace):
+    with in_namespace(namespace):
         assert list(host_conflicts.responder_conflicts()) == []
         host("address add 169.254.77.9/24 dev lan")
         (found,) = host_conflicts.responder_conflicts()
     assert found.startswith("169.254.77.9/24 on lan overlaps 169.254.77.0/30")
 
 
-def test_a_taken_http_port_and_table_are_replaced_once_and_for_good(host, namespace, tmp_path):
+def test_taken_http_port_and_routing_table_get_persistent_replacements(host, namespace, tmp_path):
     files = {"node-agent.yaml": File("name: a\n")}
-    with entered(namespace), ExitStack() as stack:
+    with in_namespace(namespace), ExitStack() as stack:
         assert with_local_settings(tmp_path, files) == (files, [])
         bound(stack, socket.SOCK_STREAM, 9179, "127.0.0.1")
         host("route add 192.0.2.0/24 dev lan table 10080")
@@ -129,7 +131,7 @@ def test_a_taken_http_port_and_table_are_replaced_once_and_for_good(host, namesp
     settings = yaml.safe_load(chosen["node-agent.yaml"].text)
     assert settings == {"name": "a", "http": {"listen": "127.0.0.1:9189"}, "tables": {"first": 11077}}
     assert len(messages) == 2
-    install.carry_out(tmp_path, install.compare(tmp_path, "a", chosen))
+    install.apply_change(tmp_path, install.plan_change(tmp_path, "a", chosen))
     assert with_local_settings(tmp_path, files) == (chosen, [])
 
 
@@ -148,12 +150,12 @@ def test_an_agent_refuses_a_tunnel_that_would_cut_off_a_network(host, namespace,
     host(*commands)
     other = replace(TUNNEL, name="other", edge_ipv4="10.50.0.0", gateway_ipv4="10.50.0.1")
     for before, expected in (((), new), ((TUNNEL,), installed)):
-        base, refused = TunnelGuard(before, edge=False, namespace=namespace)(AgentBase((TUNNEL, other)))
+        base, refused = TunnelGuard(before, edge=False, namespace=namespace)(TunnelConfig((TUNNEL, other)))
         assert base.tunnels == ((other,) if expected else (TUNNEL, other))
         assert expected in refused["tunnel edge"] if expected else not refused
 
 
 def test_only_an_edge_routes_the_probe_address(host, namespace):
     host("address add 10.78.0.5/24 dev lan")
-    assert not TunnelGuard((), edge=False, namespace=namespace)(AgentBase((TUNNEL,)))[1]
-    assert "10.78.0.1" in TunnelGuard((), edge=True, namespace=namespace)(AgentBase((TUNNEL,)))[1]["tunnel edge"]
+    assert not TunnelGuard((), edge=False, namespace=namespace)(TunnelConfig((TUNNEL,)))[1]
+    assert "10.78.0.1" in TunnelGuard((), edge=True, namespace=namespace)(TunnelConfig((TUNNEL,)))[1]["tunnel edge"]

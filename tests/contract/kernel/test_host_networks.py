@@ -4,7 +4,7 @@ from dataplane.host.networks import host_networks, overlapping
 from tests.contract.kernel.conftest import ip, wire
 
 
-def test_addresses_and_routes_count_but_default_routes_and_our_own_do_not(namespace):
+def test_host_networks_exclude_default_routes_and_our_own_devices(namespace):
     wire(namespace, "lan", "tunnel")
     for command in (
         "link set tunnel alias bgplb:edge",

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.host.sysctl import IPVS_REROUTE
 from dataplane.model import KernelState
 from tests.contract.kernel.conftest import converge, inside, ip
@@ -18,12 +18,12 @@ from tests.contract.kernel.tunnel_path import FROM_TO, TunnelPath, tunnel_path, 
 
 SERVICE = {4: "192.0.2.10", 6: "2001:db8:2::10"}
 PORT = 7
-QUESTIONS = 10
+REQUESTS = 10
 FAMILY = {4: socket.AF_INET, 6: socket.AF_INET6}
 
 
 @dataclass
-class Asking:
+class UdpClient:
     """A client behind the edge that hears only what comes through the tunnel, and a pod that echoes."""
 
     client: socket.socket
@@ -31,19 +31,19 @@ class Asking:
     service: str
 
     async def answered(self) -> int:
-        """How many of QUESTIONS datagrams to the service are answered; every one has to reach the pod."""
+        """How many of REQUESTS datagrams to the service are answered; every one has to reach the pod."""
         heard, reached = set(), 0
-        for number in range(QUESTIONS):
+        for number in range(REQUESTS):
             self.client.sendto(bytes([number]), (self.service, PORT))
             for _ in range(50):
                 await asyncio.sleep(0.01)
                 reached += self._echo()
                 if reached > number:
                     break
-        assert reached == QUESTIONS, "IPVS has to bring the questions to the pod, or nothing is shown"
+        assert reached == REQUESTS, "IPVS has to bring the questions to the pod, or nothing is shown"
         for _ in range(50):
             await asyncio.sleep(0.01)
-            heard |= self._hear()
+            heard |= self._receive()
         return len(heard)
 
     def _echo(self) -> int:
@@ -54,7 +54,7 @@ class Asking:
         self.pod.sendto(data, source)
         return 1
 
-    def _hear(self) -> set[bytes]:
+    def _receive(self) -> set[bytes]:
         try:
             data, source = self.client.recvfrom(64)
         except BlockingIOError:
@@ -71,7 +71,7 @@ def ipvsadm(namespace: str, *arguments: str) -> None:
 
 
 @asynccontextmanager
-async def asking(path: TunnelPath, version: int) -> AsyncIterator[Asking]:
+async def ipvs_service(path: TunnelPath, version: int) -> AsyncIterator[UdpClient]:
     """The service: its address on the gateway, IPVS with masquerading in front of a pod that answers by its gateway."""
     if shutil.which("ipvsadm") is None:
         pytest.skip("needs ipvsadm")
@@ -83,17 +83,17 @@ async def asking(path: TunnelPath, version: int) -> AsyncIterator[Asking]:
         # IPVS sees an answer only once the pod's own address was routed somewhere, as the default route of IPv4 does.
         ip("-n", path.gateway, "-6", "route", "add", "default", "dev", "u0")
     ip("-n", path.gateway, "addr", "add", f"{service}/{32 if version == 4 else 128}", "dev", "lo")
-    with entered(path.responder.name):
+    with in_namespace(path.responder.name):
         server = socket.socket(FAMILY[version], socket.SOCK_DGRAM)
         server.bind((pod, PORT))
-    with entered(path.edge):
+    with in_namespace(path.edge):
         client = socket.socket(FAMILY[version], socket.SOCK_DGRAM)
         client.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, path.edge_device.encode())
         client.bind((FROM_TO[version][0], 0))
     with server, client:
         for sock in (server, client):
             sock.setblocking(False)
-        yield Asking(client, server, service)
+        yield UdpClient(client, server, service)
 
 
 @pytest.fixture
@@ -110,24 +110,24 @@ def without_source_rule(wanted: KernelState) -> KernelState:
 @pytest.mark.parametrize("version", [4, 6])
 async def test_answers_of_ipvs_leave_by_the_source_rule_and_only_when_rerouted(path: TunnelPath, version: int) -> None:
     kernel, tables = path.gateway_kernel, [254, 10077]
-    async with asking(path, version) as questions:
+    async with ipvs_service(path, version) as questions:
         await warm(path, version)
         kernel.sysctls.write(IPVS_REROUTE, "0")
         assert await questions.answered() == 0
         kernel.sysctls.write(IPVS_REROUTE, "1")
-        assert await questions.answered() == QUESTIONS
+        assert await questions.answered() == REQUESTS
         await converge(kernel, without_source_rule(path.gateway_state()), tables)
         assert await questions.answered() == 0
         await converge(kernel, path.gateway_state(), tables)
-        assert await questions.answered() == QUESTIONS
+        assert await questions.answered() == REQUESTS
 
 
 @pytest.mark.root
 @pytest.mark.parametrize("version", [4, 6])
 async def test_answers_of_tracked_ipvs_connections_leave_by_the_tunnel_too(path: TunnelPath, version: int) -> None:
     """As kube-proxy sets IPVS up: requests are tracked, and so marked, and must not turn back into the tunnel."""
-    async with asking(path, version) as questions:
+    async with ipvs_service(path, version) as questions:
         await warm(path, version)
         path.gateway_kernel.sysctls.write("net.ipv4.vs.conntrack", "1")
         path.gateway_kernel.sysctls.write(IPVS_REROUTE, "1")
-        assert await questions.answered() == QUESTIONS
+        assert await questions.answered() == REQUESTS

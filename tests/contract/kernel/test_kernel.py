@@ -95,7 +95,7 @@ def desired(**changes: object) -> KernelState:
     return replace(state, **changes)  # type: ignore[arg-type]
 
 
-async def test_what_is_wished_for_is_read_back(subject: Subject) -> None:
+async def test_applied_kernel_state_is_read_back(subject: Subject) -> None:
     wanted = desired()
     await converge(subject.kernel, wanted, TABLES)
     found = await subject.kernel.read(TABLES, [FORWARDING])
@@ -107,12 +107,12 @@ async def test_what_is_wished_for_is_read_back(subject: Subject) -> None:
     assert found.nft == RULES
 
 
-async def test_the_second_time_there_is_nothing_to_do(subject: Subject) -> None:
+async def test_converging_the_kernel_twice_changes_nothing(subject: Subject) -> None:
     assert await converge(subject.kernel, desired(), TABLES) != ()
     assert await converge(subject.kernel, desired(), TABLES) == ()
 
 
-async def test_a_changed_wish_changes_only_that(subject: Subject) -> None:
+async def test_changed_desired_route_yields_only_that_operation(subject: Subject) -> None:
     await converge(subject.kernel, desired(), TABLES)
     moved = Route("192.0.2.0/26", 254, "bgplb-p0", via="10.77.0.1", mtu_lock=1300)
     others = frozenset(route for route in desired().routes if route.prefix != moved.prefix)
@@ -120,7 +120,7 @@ async def test_a_changed_wish_changes_only_that(subject: Subject) -> None:
     assert await converge(subject.kernel, desired(routes=others), TABLES) == (DeleteRoute(moved),)
 
 
-async def test_an_empty_wish_removes_ours_and_leaves_look_alikes(subject: Subject) -> None:
+async def test_empty_desired_state_removes_only_our_kernel_objects(subject: Subject) -> None:
     look_alikes = KernelState(
         routes=frozenset(
             {
@@ -150,7 +150,7 @@ async def test_an_empty_wish_removes_ours_and_leaves_look_alikes(subject: Subjec
     assert found.nft is None
 
 
-async def test_a_foreign_route_in_our_place_is_refused_and_stays(subject: Subject) -> None:
+async def test_conflicting_foreign_route_is_an_error_and_is_kept(subject: Subject) -> None:
     foreign = Route("192.0.2.0/26", 254, "eth9", protocol=4)
     await subject.plant(KernelState(routes=frozenset({foreign})))
     with pytest.raises(Conflict, match=r"192\.0\.2\.0/26 in table 254"):
@@ -160,13 +160,13 @@ async def test_a_foreign_route_in_our_place_is_refused_and_stays(subject: Subjec
         assert {route for route in found if route.prefix == "192.0.2.0/26"} == {foreign}
 
 
-async def test_a_foreign_interface_of_our_name_is_named(subject: Subject) -> None:
+async def test_foreign_interface_with_our_name_is_a_conflict(subject: Subject) -> None:
     with pytest.raises(Conflict, match="interface eth9 exists but is not managed by bgplb"):
         await converge(subject.kernel, KernelState(links=frozenset({Link("eth9", "veth", 1400, "bgplb:x")})), TABLES)
     assert FOREIGN_LINK in (await subject.kernel.read(TABLES)).links
 
 
-async def test_what_the_kernel_refuses_is_an_error_that_names_it(subject: Subject) -> None:
+async def test_refused_kernel_operation_raises_a_descriptive_error(subject: Subject) -> None:
     with pytest.raises(KernelRefused, match="nosuch") as caught:
         await subject.kernel.apply([ReplaceRoute(Route("192.0.2.0/26", 254, "nosuch"))])
     assert "192.0.2.0/26" in str(caught.value)
@@ -174,14 +174,14 @@ async def test_what_the_kernel_refuses_is_an_error_that_names_it(subject: Subjec
         await subject.kernel.apply([SetSysctl("net.ipv4.no_such_thing", "1")])
 
 
-async def test_a_deleted_thing_may_be_deleted_again(subject: Subject) -> None:
+async def test_deleting_a_route_twice_is_no_error(subject: Subject) -> None:
     await subject.kernel.apply([CreateLink(LINK), SetLink(LINK)])
     route = Route("192.0.2.0/26", 254, "bgplb-p0")
     await subject.kernel.apply([AddRoute(route), DeleteRoute(route), DeleteRoute(route)])
     assert route not in (await subject.kernel.read(TABLES)).routes
 
 
-async def test_the_default_make_of_a_link_says_what_to_do(namespace: str) -> None:
+async def test_create_link_without_a_factory_raises_a_helpful_error(namespace: str) -> None:
     kernel = LinuxKernel.of(namespace)
     with pytest.raises(KernelError, match="create it before"):
         await kernel.apply([CreateLink(LINK)])
@@ -209,7 +209,7 @@ async def test_a_foreign_nft_table_survives(namespace: str) -> None:
     await kernel.close()
 
 
-async def test_a_tampered_nft_table_is_noticed_and_made_whole(namespace: str) -> None:
+async def test_tampered_nft_table_is_detected_and_restored(namespace: str) -> None:
     need("nft", "ip")
     kernel = LinuxKernel.of(namespace)
     await kernel.nft.apply(RULES)

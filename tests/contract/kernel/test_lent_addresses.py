@@ -9,14 +9,14 @@ from dataclasses import dataclass
 
 import pytest
 
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.model import Address
 from dataplane.rtnetlink.netlink import Netlink
 from orchestrator.agents.node.self_fencing import MARGIN_S
 from tests.contract.kernel.conftest import ip, need, wire
 
-LENT = Address("tunnel0", "10.77.0.1/31")
-LASTING = Address("tunnel0", "10.77.0.254/32")
+LEASED = Address("tunnel0", "10.77.0.1/31")
+PERMANENT = Address("tunnel0", "10.77.0.254/32")
 
 
 @dataclass
@@ -40,60 +40,60 @@ class Machine:
 async def machine(namespace: str) -> AsyncIterator[Machine]:
     need("ip")
     wire(namespace, "tunnel0", "far0")
-    ip("-n", namespace, "address", "add", LASTING.cidr, "dev", "tunnel0")
+    ip("-n", namespace, "address", "add", PERMANENT.cidr, "dev", "tunnel0")
     ip("-n", namespace, "route", "add", "default", "dev", "tunnel0", "table", "10077")
     made = Machine(namespace, Netlink(namespace))
     yield made
     await made.netlink.close()
 
 
-async def gone(machine: Machine, within_s: float) -> float:
+async def wait_for_expiry(machine: Machine, within_s: float) -> float:
     """The seconds until the address is gone."""
     began = asyncio.get_running_loop().time()
     async with asyncio.timeout(within_s):
-        while LENT.cidr in machine.addresses():
+        while LEASED.cidr in machine.addresses():
             await asyncio.sleep(0.02)
     return asyncio.get_running_loop().time() - began
 
 
 @pytest.mark.root
-async def test_the_kernel_takes_a_lent_address_away_and_nothing_else(machine: Machine) -> None:
-    await machine.netlink.lend(LENT, 2)
-    assert 1 <= machine.addresses()[LENT.cidr] <= 2
-    assert await gone(machine, 10.0) >= 1.0
-    assert list(machine.addresses()) == [LASTING.cidr]
+async def test_kernel_removes_only_the_leased_address_on_expiry(machine: Machine) -> None:
+    await machine.netlink.lease_address(LEASED, 2)
+    assert 1 <= machine.addresses()[LEASED.cidr] <= 2
+    assert await wait_for_expiry(machine, 10.0) >= 1.0
+    assert list(machine.addresses()) == [PERMANENT.cidr]
     assert "default dev tunnel0" in machine.answers(), "with its last address the interface would have lost this"
 
 
 @pytest.mark.root
-async def test_the_kernel_is_late_by_less_than_the_margin(machine: Machine) -> None:
+async def test_leased_address_expires_within_the_safety_margin(machine: Machine) -> None:
     """It looks for addresses that are over once a second at most, and each new one anywhere has it look."""
     began = asyncio.get_running_loop().time()
-    await machine.netlink.lend(LENT, 2)
+    await machine.netlink.lease_address(LEASED, 2)
     await asyncio.sleep(1.85)
     ip("-n", machine.namespace, "address", "add", "10.78.0.1/32", "dev", "far0")
-    await gone(machine, 10.0)
+    await wait_for_expiry(machine, 10.0)
     late_s = asyncio.get_running_loop().time() - began - 2
     assert late_s < MARGIN_S
 
 
 @pytest.mark.root
-async def test_lent_again_it_stays_and_can_become_its_own_for_good(machine: Machine) -> None:
+async def test_leased_address_can_be_renewed_and_made_permanent(machine: Machine) -> None:
     for _ in range(4):
-        await machine.netlink.lend(LENT, 2)
+        await machine.netlink.lease_address(LEASED, 2)
         await asyncio.sleep(0.8)
-        assert LENT.cidr in machine.addresses(), "3.2 s by now, in pieces of 2 s"
-    await machine.netlink.lend(LENT, None)
-    assert machine.addresses()[LENT.cidr] == 2**32 - 1, "for good"
+        assert LEASED.cidr in machine.addresses(), "3.2 s by now, in pieces of 2 s"
+    await machine.netlink.lease_address(LEASED, None)
+    assert machine.addresses()[LEASED.cidr] == 2**32 - 1, "for good"
 
 
 @pytest.mark.root
-async def test_an_interface_that_is_not_there_is_no_error(machine: Machine) -> None:
-    await machine.netlink.lend(Address("tunnel9", "10.77.0.3/31"), 2)
+async def test_leasing_an_address_on_a_missing_interface_is_no_error(machine: Machine) -> None:
+    await machine.netlink.lease_address(Address("tunnel9", "10.77.0.3/31"), 2)
 
 
 @pytest.mark.root
-async def test_the_first_packet_from_an_ipv6_address_that_came_finds_its_neighbour(
+async def test_first_packet_from_a_new_ipv6_address_resolves_its_neighbour(
     make_namespace: Callable[[], str],
 ) -> None:
     """Without `expect` the kernel asked for the neighbour again after a second, in 37 of 60 such cases."""
@@ -105,7 +105,7 @@ async def test_the_first_packet_from_an_ipv6_address_that_came_finds_its_neighbo
     await asyncio.sleep(2.0)  # until the links' own addresses are in use
 
     def send_at_once() -> None:
-        with entered(gateway), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as sender:
+        with in_namespace(gateway), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as sender:
             while True:
                 with suppress(OSError):
                     sender.bind(("fd10::200", 0))
@@ -115,8 +115,8 @@ async def test_the_first_packet_from_an_ipv6_address_that_came_finds_its_neighbo
     came, netlink = Address("lan0", "fd10::200/128"), Netlink(gateway)
     for _ in range(10):
         sent = asyncio.create_task(asyncio.to_thread(send_at_once))
-        await netlink.expect(came)
-        await netlink.lend(came, 30)
+        await netlink.add_local_route(came)
+        await netlink.lease_address(came, 30)
         await sent
         async with asyncio.timeout(0.5):
             while "lladdr" not in ip("-n", gateway, "neigh", "show", "fd10::13"):

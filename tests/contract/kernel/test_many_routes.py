@@ -27,7 +27,7 @@ async def ours(netlink: Netlink) -> dict[str, Route]:
     return {route.prefix: route for route in await netlink.routes(TABLE_MAIN, 77)}
 
 
-async def test_a_thousand_are_added_turned_and_taken_away(netlink: Netlink) -> None:
+async def test_thousand_routes_are_added_switched_and_deleted(netlink: Netlink) -> None:
     wanted = {prefix: Route(prefix, TABLE_MAIN, "left", mtu_lock=1280) for prefix in PREFIXES}
     await netlink.change_routes([AddRoute(route) for route in wanted.values()])
     assert await ours(netlink) == wanted
@@ -38,7 +38,7 @@ async def test_a_thousand_are_added_turned_and_taken_away(netlink: Netlink) -> N
     assert await ours(netlink) == {}
 
 
-async def test_one_that_fails_is_named_and_the_others_are_done(netlink: Netlink, namespace: str) -> None:
+async def test_failed_route_in_a_batch_is_reported_and_the_rest_applied(netlink: Netlink, namespace: str) -> None:
     ip("-n", namespace, "route", "add", PREFIXES[500], "dev", "left", "proto", "4")
     with pytest.raises(Conflict, match=r"198\.18\.1\.244/32 in table 254 belongs to another program"):
         await netlink.change_routes([AddRoute(Route(prefix, TABLE_MAIN, "left")) for prefix in PREFIXES])
@@ -53,7 +53,7 @@ async def test_one_that_fails_is_named_and_the_others_are_done(netlink: Netlink,
     assert (found[PREFIXES[0]].device, found[PREFIXES[1]].device) == ("left", "right")
 
 
-async def test_taking_away_what_is_gone_is_no_error(netlink: Netlink) -> None:
+async def test_deleting_an_absent_route_is_no_error(netlink: Netlink) -> None:
     route = Route(PREFIXES[0], TABLE_MAIN, "left")
     await netlink.change_routes([DeleteRoute(route), AddRoute(route), DeleteRoute(route), DeleteRoute(route)])
     await netlink.change_routes([DeleteRoute(Route(PREFIXES[0], TABLE_MAIN, "gone"))])

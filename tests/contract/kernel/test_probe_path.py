@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from dataplane.diff import Op, ReplaceRoute, SetLink
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.model import KernelState, Link, Route
 from dataplane.probe.icmp import EchoSocket
 from dataplane.probe.prober import Prober, ProbeState
@@ -52,7 +52,7 @@ def without_mark(wanted: KernelState) -> KernelState:
 
 @pytest.mark.parametrize("version", [4, 6])
 @pytest.mark.parametrize("sabotage", [without_rule, without_mark])
-async def test_all_come_back_by_the_mark_and_none_without_it(
+async def test_probe_replies_return_only_with_the_connection_mark(
     path: TunnelPath, sabotage: Callable[[KernelState], KernelState], version: int
 ) -> None:
     await warm(path, version)
@@ -63,7 +63,7 @@ async def test_all_come_back_by_the_mark_and_none_without_it(
     assert await echo(path, version=version) == 10
 
 
-async def test_a_second_pass_changes_nothing(path: TunnelPath) -> None:
+async def test_converging_the_probe_path_twice_changes_nothing(path: TunnelPath) -> None:
     await path.responder.ensure(path.gateway_kernel.netlink)
     assert await converge(path.gateway_kernel, path.gateway_state(), [254, 10077]) == ()
     assert await converge(path.edge_kernel, path.edge_state(), [254]) == ()
@@ -83,7 +83,7 @@ async def test_a_fresh_agents_first_routes_do_not_change_the_tunnels_own_address
 
 
 @pytest.mark.parametrize("version", [4, 6])
-async def test_the_prober_says_passing_then_failing_then_passing(path: TunnelPath, version: int) -> None:
+async def test_prober_reports_passing_then_failing_then_passing(path: TunnelPath, version: int) -> None:
     source, to = FROM_TO[version]
     await warm(path, version)
     clock = BootClock()
@@ -91,17 +91,17 @@ async def test_the_prober_says_passing_then_failing_then_passing(path: TunnelPat
     prober = Prober(path.edge_device, source, to, 20, clock, told.append, mtu=MTU, namespace=path.edge)
     prober.start()
     try:
-        await eventually(lambda: prober.evaluate().judgement.settled, "50 answers in a row")
+        await eventually(lambda: prober.evaluate().stats.settled, "50 answers in a row")
         await eventually(lambda: prober.evaluate().full_size == "passing", "a full-size answer")
         ip("-n", path.gateway, "link", "set", "u0", "down")
         cut = clock.now()
-        await eventually(lambda: told[-1].word == "failing", "failing after the cut")
-        last = prober.evaluate().judgement.last_answered_s
+        await eventually(lambda: told[-1].status == "failing", "failing after the cut")
+        last = prober.evaluate().stats.last_reply_s
         assert last is not None and last <= cut + 0.5
         ip("-n", path.gateway, "link", "set", "u0", "up")
         ip("-n", path.gateway, "route", "replace", "default", "via", "203.0.113.5")
-        await eventually(lambda: told[-1].word == "passing", "passing after the repair", 20)
-        words = [state.word for state in told if state.word in ("passing", "failing")]
+        await eventually(lambda: told[-1].status == "passing", "passing after the repair", 20)
+        words = [state.status for state in told if state.status in ("passing", "failing")]
         assert [word for word, before in zip(words, [None, *words], strict=False) if word != before] == [
             "passing",
             "failing",
@@ -118,10 +118,10 @@ async def test_a_narrow_path_fails_only_the_full_size_probe(path: TunnelPath) ->
     prober = Prober(path.edge_device, EDGE_SOURCE, PROBE_ADDRESS, 20, BootClock(), told.append, MTU, path.edge)
     prober.start()
     try:
-        await eventually(lambda: told and told[-1].judgement.settled and told[-1].full_size == "passing", "all is well")
+        await eventually(lambda: told and told[-1].stats.settled and told[-1].full_size == "passing", "all is well")
         ip("-n", path.gateway, "link", "set", path.responder.host_device, "mtu", "1000")
         await eventually(lambda: told[-1].full_size == "failing", "full size failing")
-        assert prober.evaluate().word == "passing"
+        assert prober.evaluate().status == "passing"
     finally:
         prober.close()
 
@@ -133,9 +133,9 @@ async def test_a_flow_from_before_the_rules_is_answered_once_they_are_there(path
     prober = Prober(path.edge_device, EDGE_SOURCE, PROBE_ADDRESS, 20, BootClock(), lambda _: None, MTU, path.edge)
     prober.start()
     try:
-        await eventually(lambda: prober.evaluate().word == "failing", "failing without rules")
+        await eventually(lambda: prober.evaluate().status == "failing", "failing without rules")
         await path.gateway_kernel.nft.apply(path.gateway_rules().ruleset())
-        await eventually(lambda: prober.evaluate().word == "passing", "passing once the rules are there")
+        await eventually(lambda: prober.evaluate().status == "passing", "passing once the rules are there")
     finally:
         prober.close()
 
@@ -182,9 +182,9 @@ async def test_a_connection_from_before_the_rules_is_marked_by_its_next_packet(p
 
 def server_side_mss(path: TunnelPath, client: str) -> int:
     """What MSS a pod behind the gateway uses towards a client behind the edge, both on 1500-byte links."""
-    with entered(path.responder.name):
+    with in_namespace(path.responder.name):
         listener = socket.create_server((path.responder.inside_address(4), 8080))
-    with entered(client):
+    with in_namespace(client):
         outgoing = socket.socket()
     with listener, outgoing:
         listener.settimeout(5)
@@ -215,7 +215,7 @@ async def test_mss_is_clamped_for_connections_through_the_tunnel(
     assert server_side_mss(path, client) > MTU - 40, "without any clamp the test would see more"
 
 
-async def test_a_responder_that_is_right_is_only_looked_at(
+async def test_correct_probe_responder_is_not_rebuilt(
     make_namespace: Callable[[], str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     need("ip")
@@ -246,7 +246,7 @@ async def test_a_responder_that_is_right_is_only_looked_at(
         await netlink.close()
 
 
-async def test_removal_leaves_the_host_as_it_was(make_namespace: Callable[[], str]) -> None:
+async def test_removing_the_probe_responder_restores_the_host(make_namespace: Callable[[], str]) -> None:
     need("ip")
     host = make_namespace()
     netlink = Netlink(host)

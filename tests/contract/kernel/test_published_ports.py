@@ -10,7 +10,7 @@ import pytest
 
 from dataplane.conntrack import query
 from dataplane.conntrack.stale import delete_outdated
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.nft.firewall import Firewall
 from dataplane.nft.forwarding import forward_rules
 from dataplane.nft.handshakes import Handshakes
@@ -63,7 +63,7 @@ class Site(ExitStack):
         )
 
     def socket(self, namespace, kind, protocol=0):
-        with entered(namespace):
+        with in_namespace(namespace):
             made = self.enter_context(socket.socket(self.family, kind, protocol))
         made.settimeout(10)
         return made
@@ -121,9 +121,9 @@ async def test_a_datagram_without_a_checksum_stays_valid(site, published):
     assert server.recv(99) == b"hello"
 
 
-async def test_a_containers_udp_flow_ends_only_with_its_forward(site):
+async def test_containers_udp_flow_is_deleted_only_when_its_forward_changes(site):
     def flows_after(*now):
-        with entered(site.gateway):
+        with in_namespace(site.gateway):
             delete_outdated([forward], now)
             return len(list(query.entries(query.DESTINATION_NAT, query.DESTINATION_NAT)))
 
@@ -139,9 +139,9 @@ async def test_a_closed_input_chain_is_no_fault_of_a_published_port(site):
     async def faults():
         forward = Forward(site.pool, "tcp", 443, 443, site.lan, 8090)
         prefixes = {f"{site.pool}/{ip_address(site.pool).max_prefixlen}": ""}
-        layout = Layout("bgplb-", {"bgplb-e0": 1}, prefixes, forwards=(forward,), own=frozenset({site.lan}))
+        layout = Layout("bgplb-", {"bgplb-e0": 1}, prefixes, forwards=(forward,), own_addresses=frozenset({site.lan}))
         firewall = Firewall(await Handshakes(site.gateway).listing())
-        return [x.detail for x in filters.on_gateway(firewall, layout, site.version, forwards=False) if x.certain]
+        return [x.detail for x in filters.gateway_faults(firewall, layout, site.version, forwards=False) if x.certain]
 
     site.iptables("-P INPUT DROP")
     assert "chain INPUT" in (await faults())[0]

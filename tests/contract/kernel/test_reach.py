@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from dataplane.probe.icmp import EchoSocket
-from dataplane.probe.lan import Reach
+from dataplane.probe.lan import LanProbe
 from orchestrator.daemon.clock import BootClock
 from tests.contract.kernel.conftest import eventually, ip
 
@@ -29,7 +29,7 @@ async def lan(make_namespace: Callable[[], str]) -> AsyncIterator[tuple[str, str
 
 
 @asynccontextmanager
-async def asking(reach: Reach) -> AsyncIterator[list[frozenset[str]]]:
+async def probing(reach: LanProbe) -> AsyncIterator[list[frozenset[str]]]:
     """It runs meanwhile; what it told, one after the other."""
     told: list[frozenset[str]] = []
     reach.on_change = lambda: told.append(reach.reached())
@@ -40,11 +40,11 @@ async def asking(reach: Reach) -> AsyncIterator[list[frozenset[str]]]:
         reach.close()
 
 
-async def test_who_answers_is_reached_and_who_stops_is_not(lan: tuple[str, str]) -> None:
+async def test_lan_probe_tracks_which_targets_answer(lan: tuple[str, str]) -> None:
     here, there = lan
-    reach = Reach(BootClock(), device="lan0", namespace=here)
-    reach.watch([NEAR, OTHER, ABSENT], 20)
-    async with asking(reach) as told:
+    reach = LanProbe(BootClock(), device="lan0", namespace=here)
+    reach.set_targets([NEAR, OTHER, ABSENT], 20)
+    async with probing(reach) as told:
         await eventually(lambda: reach.reached() == {NEAR, OTHER}, "both families")
         ip("-n", there, "addr", "del", "fd10::2/64", "dev", "lan0")
         await eventually(lambda: reach.reached() == {NEAR}, "one of them")
@@ -54,7 +54,7 @@ async def test_who_answers_is_reached_and_who_stops_is_not(lan: tuple[str, str])
         assert told[-2:] == [{NEAR}, frozenset()], "told once, and only what changed"
         ip("-n", there, "link", "set", "lan0", "up")
         await eventually(lambda: reach.reached() == {NEAR}, "it is back")
-        reach.watch([ABSENT], 20)
+        reach.set_targets([ABSENT], 20)
         assert reach.reached() == frozenset()
 
 
@@ -64,13 +64,13 @@ def silence(namespace: str) -> None:
     subprocess.run(["ip", "netns", "exec", namespace, "nft", "-f", "-"], input=text, text=True, check=True)
 
 
-async def test_a_lan_that_falls_silent_is_told_after_three_rounds(lan: tuple[str, str]) -> None:
+async def test_lan_probe_reports_a_silent_lan_after_three_rounds(lan: tuple[str, str]) -> None:
     """Packets that vanish while every carrier is up: one that was lost, or two, say nothing."""
     here, there = lan
     clock = BootClock()
-    reach = Reach(clock, device="lan0", namespace=here)
-    reach.watch([NEAR, ABSENT], 200)
-    async with asking(reach) as told:
+    reach = LanProbe(clock, device="lan0", namespace=here)
+    reach.set_targets([NEAR, ABSENT], 200)
+    async with probing(reach) as told:
         await eventually(lambda: told == [{NEAR}], "it is there")
         began_s = clock.now()
         silence(there)
@@ -78,32 +78,32 @@ async def test_a_lan_that_falls_silent_is_told_after_three_rounds(lan: tuple[str
         assert clock.now() - began_s > 2 * 0.2
 
 
-async def test_one_that_falls_silent_is_told_while_others_answer(lan: tuple[str, str]) -> None:
+async def test_lan_probe_reports_one_silent_target_while_others_answer(lan: tuple[str, str]) -> None:
     """Every round is answered by somebody then, before its answer is due."""
     here, there = lan
-    reach = Reach(BootClock(), device="lan0", namespace=here)
-    reach.watch([NEAR, OTHER], 20)
-    async with asking(reach) as told:
+    reach = LanProbe(BootClock(), device="lan0", namespace=here)
+    reach.set_targets([NEAR, OTHER], 20)
+    async with probing(reach) as told:
         await eventually(lambda: told and told[-1] == {NEAR, OTHER}, "both are there")
         ip("-n", there, "addr", "del", "fd10::2/64", "dev", "lan0")
         await eventually(lambda: told[-1] == {NEAR}, "one of them is gone")
 
 
-async def test_before_anybody_could_answer_it_says_nothing(lan: tuple[str, str]) -> None:
+async def test_lan_probe_reports_nothing_before_its_first_result(lan: tuple[str, str]) -> None:
     for addresses in ([NEAR], [ABSENT]):
-        reach = Reach(BootClock(), device="lan0", namespace=lan[0])
-        reach.watch(addresses, 20)
-        assert not reach.judged()
-        async with asking(reach) as told:
-            await eventually(reach.judged, "a judgement")
+        reach = LanProbe(BootClock(), device="lan0", namespace=lan[0])
+        reach.set_targets(addresses, 20)
+        assert not reach.has_result()
+        async with probing(reach) as told:
+            await eventually(reach.has_result, "a judgement")
             await eventually(lambda: bool(told), "a word about it")
             assert told == [{NEAR} & set(addresses)]
 
 
-async def test_standing_still_itself_it_blames_nobody(lan: tuple[str, str]) -> None:
-    reach = Reach(BootClock(), device="lan0", namespace=lan[0])
-    reach.watch([NEAR], 20)
-    async with asking(reach) as told:
+async def test_lan_probe_does_not_blame_targets_for_its_own_stall(lan: tuple[str, str]) -> None:
+    reach = LanProbe(BootClock(), device="lan0", namespace=lan[0])
+    reach.set_targets([NEAR], 20)
+    async with probing(reach) as told:
         await eventually(lambda: reach.reached() == {NEAR}, "it is there")
         for _ in range(5):
             time.sleep(0.3)  # noqa: ASYNC251 - the whole process stands still
@@ -112,22 +112,22 @@ async def test_standing_still_itself_it_blames_nobody(lan: tuple[str, str]) -> N
         assert told == [{NEAR}]
 
 
-async def test_many_take_turns(lan: tuple[str, str]) -> None:
+async def test_lan_probe_reaches_all_of_twenty_targets(lan: tuple[str, str]) -> None:
     here, there = lan
     every = [f"10.10.0.{last}" for last in range(20, 40)]
     for address in every:
         ip("-n", there, "addr", "add", f"{address}/24", "dev", "lan0")
-    reach = Reach(BootClock(), device="lan0", namespace=here)
-    reach.watch(every, 20)
-    async with asking(reach):
+    reach = LanProbe(BootClock(), device="lan0", namespace=here)
+    reach.set_targets(every, 20)
+    async with probing(reach):
         await eventually(lambda: reach.reached() == set(every), "all of them")
 
 
-async def test_an_interface_that_comes_later_is_used(make_namespace: Callable[[], str]) -> None:
+async def test_lan_probe_uses_an_interface_that_appears_later(make_namespace: Callable[[], str]) -> None:
     here, there = make_namespace(), make_namespace()
-    reach = Reach(BootClock(), device="lan0", namespace=here)
-    reach.watch([NEAR], 20)
-    async with asking(reach):
+    reach = LanProbe(BootClock(), device="lan0", namespace=here)
+    reach.set_targets([NEAR], 20)
+    async with probing(reach):
         await asyncio.sleep(0.1)
         for _ in range(2):
             ip("-n", here, "link", "add", "lan0", "type", "veth", "peer", "name", "lan0", "netns", there)
@@ -140,7 +140,7 @@ async def test_an_interface_that_comes_later_is_used(make_namespace: Callable[[]
 
 
 @pytest.mark.parametrize("address", [NEAR, OTHER])
-async def test_answers_to_others_are_not_taken(lan: tuple[str, str], address: str) -> None:
+async def test_echo_socket_ignores_replies_to_other_sockets(lan: tuple[str, str], address: str) -> None:
     mine, yours = (EchoSocket(None, address, "lan0", lan[0]) for _ in range(2))
     got: dict[str, list[int]] = {"mine": [], "yours": []}
     try:

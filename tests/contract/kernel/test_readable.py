@@ -10,10 +10,10 @@ from ipaddress import ip_address
 import pytest
 
 from dataplane.errors import KernelRefused
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.host.readable import Readable
 from dataplane.probe.icmp import EchoSocket
-from dataplane.probe.lan import Reach
+from dataplane.probe.lan import LanProbe
 from dataplane.probe.prober import Prober
 from dataplane.rtnetlink.events import RouteEvents
 from orchestrator.daemon.clock import BootClock
@@ -24,20 +24,20 @@ TIGHT_BYTES = 2048
 """For a few messages: the kernel doubles it, and what comes then is an overrun."""
 
 
-class Ear:
+class AddressListener:
     """A netlink socket that hears of addresses, and what was read from it: a length, or an error's number."""
 
     def __init__(self, namespace: str) -> None:
-        with entered(namespace):
+        with in_namespace(namespace):
             self.socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, TIGHT_BYTES)
         self.socket.bind((0, RTMGRP_IPV4_IFADDR))
-        self.heard: list[int] = []
+        self.received: list[int] = []
         self.errors: list[int] = []
 
     def read(self) -> None:
         try:
-            self.heard.append(len(self.socket.recv(65536)))
+            self.received.append(len(self.socket.recv(65536)))
         except BlockingIOError:
             return
         except OSError as error:
@@ -45,8 +45,8 @@ class Ear:
 
 
 @pytest.fixture
-def ear(namespace: str) -> Iterator[Ear]:
-    made = Ear(namespace)
+def listener(namespace: str) -> Iterator[AddressListener]:
+    made = AddressListener(namespace)
     yield made
     made.socket.close()
 
@@ -58,30 +58,30 @@ def addresses(namespace: str, verb: str, count: int) -> None:
     assert done.returncode == 0, done.stderr
 
 
-async def test_an_error_of_the_socket_is_not_the_last_thing_heard(namespace: str, ear: Ear) -> None:
-    readable = Readable(ear.socket.fileno(), ear.read)
+async def test_socket_reader_continues_after_a_socket_error(namespace: str, listener: AddressListener) -> None:
+    readable = Readable(listener.socket.fileno(), listener.read)
     addresses(namespace, "add", 64)
     await asyncio.sleep(0.1)
-    assert errno.ENOBUFS in ear.errors, "no overrun, so this test shows nothing"
-    before = len(ear.heard)
+    assert errno.ENOBUFS in listener.errors, "no overrun, so this test shows nothing"
+    before = len(listener.received)
     addresses(namespace, "delete", 1)
     await asyncio.sleep(0.1)
-    assert len(ear.heard) > before
+    assert len(listener.received) > before
     readable.close()
 
 
-async def test_nothing_is_told_once_it_is_closed(namespace: str, ear: Ear) -> None:
-    Readable(ear.socket.fileno(), ear.read).close()
+async def test_closed_socket_reader_makes_no_callback(namespace: str, listener: AddressListener) -> None:
+    Readable(listener.socket.fileno(), listener.read).close()
     addresses(namespace, "add", 1)
     await asyncio.sleep(0.1)
-    assert ear.heard == []
+    assert listener.received == []
 
 
-async def test_what_was_not_read_yet_is_told_again(namespace: str, ear: Ear) -> None:
+async def test_socket_reader_calls_back_until_all_data_is_read(namespace: str, listener: AddressListener) -> None:
     addresses(namespace, "add", 3)
-    readable = Readable(ear.socket.fileno(), ear.read)
+    readable = Readable(listener.socket.fileno(), listener.read)
     await asyncio.sleep(0.1)
-    assert len(ear.heard) == 3
+    assert len(listener.received) == 3
     readable.close()
 
 
@@ -97,30 +97,30 @@ def exhausted(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
         yield patch
 
 
-async def test_probes_go_on_when_there_are_descriptors_again(exhausted: pytest.MonkeyPatch) -> None:
+async def test_probes_resume_after_file_descriptor_exhaustion(exhausted: pytest.MonkeyPatch) -> None:
     prober = Prober("lo", "127.0.0.1", "127.0.0.1", 20, BootClock(), lambda _: None)
-    reach = Reach(BootClock())
-    reach.watch(["127.0.0.1"], 20)
+    reach = LanProbe(BootClock())
+    reach.set_targets(["127.0.0.1"], 20)
     for asks in (prober, reach):
         asks.start()
     await asyncio.sleep(0.1)
     assert prober.evaluate().send_errno == errno.EMFILE
     assert reach.reached() == frozenset()
     exhausted.undo()
-    await eventually(lambda: prober.evaluate().judgement.last_answered_s is not None, "an answer to the probe")
+    await eventually(lambda: prober.evaluate().stats.last_reply_s is not None, "an answer to the probe")
     await eventually(reach.reached, "an answer on the LAN")
     for asks in (prober, reach):
         asks.close()
 
 
-async def test_a_socket_that_can_t_be_watched_is_closed(exhausted: pytest.MonkeyPatch) -> None:
+async def test_echo_socket_is_closed_if_it_cannot_be_watched(exhausted: pytest.MonkeyPatch) -> None:
     sock = EchoSocket(None, "127.0.0.1")
     with pytest.raises(KernelRefused, match="EMFILE"):
         sock.listen(lambda: None)
     assert sock._socket.fileno() == -1
 
 
-async def test_an_agent_whose_routes_can_t_be_watched_is_told(
+async def test_route_monitor_fails_if_its_socket_cannot_be_watched(
     namespace: str, exhausted: pytest.MonkeyPatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     events = RouteEvents(4711, lambda _: None, lambda: None, namespace)
@@ -130,5 +130,5 @@ async def test_an_agent_whose_routes_can_t_be_watched_is_told(
     monkeypatch.setattr(select, "epoll", refusing)
     events._on_error(errno.ENOBUFS)
     with pytest.raises(KernelRefused, match="EMFILE"):
-        await asyncio.wait_for(events.until_broken(), 1)
+        await asyncio.wait_for(events.wait_failed(), 1)
     events.close()

@@ -26,7 +26,7 @@ def route(namespace: str, *words: str) -> None:
     ip("-n", namespace, "route", "add", "table", str(TABLE), "proto", "77", *words)
 
 
-def test_a_link_has_its_state_and_a_tun_device_counts_as_wireguard(reader: RtnetlinkReader, namespace: str) -> None:
+def test_link_state_is_read_and_a_tun_device_counts_as_wireguard(reader: RtnetlinkReader, namespace: str) -> None:
     ip("-n", namespace, "tuntap", "add", "tun0", "mode", "tun")
     ip("-n", namespace, "link", "set", "tun0", "mtu", "1400", "alias", "bgplb:edge-1")
     ip("-n", namespace, "link", "set", "right", "down")
@@ -36,20 +36,20 @@ def test_a_link_has_its_state_and_a_tun_device_counts_as_wireguard(reader: Rtnet
     assert links["right"] == Link("right", "veth", 1500, "", up=False)
 
 
-def test_of_an_address_with_a_peer_the_local_end_is_read(reader: RtnetlinkReader, namespace: str) -> None:
+def test_point_to_point_address_is_read_as_its_local_end(reader: RtnetlinkReader, namespace: str) -> None:
     ip("-n", namespace, "addr", "add", "10.9.1.1", "peer", "10.9.1.2/32", "dev", "right")
     links = reader.read_links()
     found = {address for address in reader.read_addresses(links) if ":" not in address.cidr}
     assert found >= {Address("right", "10.9.1.1/32"), Address("left", "10.9.0.1/24")}
 
 
-def test_an_address_of_a_link_that_was_not_read_is_not_left_out(reader: RtnetlinkReader) -> None:
+def test_address_on_an_unknown_link_is_listed_by_index(reader: RtnetlinkReader) -> None:
     """The interface came between the two questions."""
     index = next(number for number, link in reader.read_links().items() if link.name == "left")
     assert Address(f"#{index}", "10.9.0.1/24") in reader.read_addresses({})
 
 
-def test_a_source_is_read_and_an_mtu_only_where_it_is_locked(reader: RtnetlinkReader, namespace: str) -> None:
+def test_route_source_is_read_and_an_unlocked_mtu_is_ignored(reader: RtnetlinkReader, namespace: str) -> None:
     route(namespace, PREFIX, "dev", "left", "src", "10.9.0.1", "mtu", "1300")
     assert reader.read(TABLE) == {Route(PREFIX, TABLE, "left", source="10.9.0.1")}
 
@@ -60,7 +60,7 @@ def test_a_blackhole_has_no_interface_in_either_family(reader: RtnetlinkReader, 
     assert reader.read(TABLE) == {Route(prefix, TABLE, kind="blackhole") for prefix in (PREFIX, PREFIX6)}
 
 
-def test_kinds_that_we_never_make_are_left_out(reader: RtnetlinkReader, namespace: str) -> None:
+def test_unsupported_route_types_are_skipped(reader: RtnetlinkReader, namespace: str) -> None:
     route(namespace, "192.0.2.64/26", "nexthop", "dev", "left", "nexthop", "dev", "right")
     for kind, prefix in (("prohibit", "192.0.2.128/26"), ("throw", "192.0.2.192/26")):
         route(namespace, kind, prefix)
@@ -68,7 +68,7 @@ def test_kinds_that_we_never_make_are_left_out(reader: RtnetlinkReader, namespac
     assert reader.read(TABLE) == {Route(PREFIX, TABLE, "left")}
 
 
-def test_the_same_bytes_name_whatever_the_interface_is_called_by_now(reader: RtnetlinkReader, namespace: str) -> None:
+def test_cached_routes_follow_an_interface_rename(reader: RtnetlinkReader, namespace: str) -> None:
     """Routes are remembered by their bytes, in which an interface is a number."""
     route(namespace, PREFIX, "dev", "left")
     assert reader.read(TABLE) == {Route(PREFIX, TABLE, "left")}

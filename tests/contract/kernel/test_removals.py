@@ -10,16 +10,16 @@ from dataplane.kernel import LinuxKernel
 from dataplane.model import Address, KernelState, Link, Route, Rule
 from dataplane.nft.rules import EdgeRules
 from dataplane.probe.responder import ProbeNamespace
-from dataplane.rtnetlink.removals import Removal, Removals
+from dataplane.rtnetlink.removals import Removal, RemovalMonitor
 from orchestrator.agents.node import state as node_state
 from orchestrator.agents.node.state import NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
-from tests.agents.fakes import base
+from tests.agents.fakes import make_tunnel_config
 from tests.contract.kernel.conftest import eventually, inside, ip, need, wire
 
 TABLE, DEVICE = 10077, "bgplb-e0"
 POOLS = ("192.0.2.0/26", "2001:db8:2::/64")
-WANTED = KernelState(
+DESIRED = KernelState(
     links=frozenset({Link(DEVICE, "veth", 1400, "bgplb:edge-1")}),
     addresses=frozenset({Address(DEVICE, "10.77.0.1/31"), Address(DEVICE, "fd77::1/127")}),
     routes=frozenset(
@@ -37,7 +37,7 @@ class Bench:
 
     namespace: str
     kernel: LinuxKernel
-    told: list[Removal] = field(default_factory=list)
+    reported: list[Removal] = field(default_factory=list)
 
     def run(self, *command: str) -> None:
         done = inside(self.namespace, *command)
@@ -53,10 +53,10 @@ async def bench(namespace: str) -> AsyncIterator[Bench]:
     wire(namespace, DEVICE, "other0")
     ip("-n", namespace, "link", "set", DEVICE, "mtu", "1400", "alias", "bgplb:edge-1")
     made = Bench(namespace, LinuxKernel.of(namespace))
-    assert await made.kernel.put_back(WANTED, [254, TABLE])
+    assert await made.kernel.restore(DESIRED, [254, TABLE])
     await made.kernel.nft.ensure(RULES)
-    removals = Removals("bgplb-", namespace)
-    removals.start(made.told.append)
+    removals = RemovalMonitor("bgplb-", namespace)
+    removals.start(made.reported.append)
     yield made
     removals.close()
     await made.kernel.close()
@@ -75,51 +75,51 @@ LOSSES = {
 
 
 @pytest.mark.parametrize("what", LOSSES)
-async def test_what_is_taken_is_told_and_put_back(bench: Bench, what: str) -> None:
+async def test_removed_kernel_object_is_reported_and_restored(bench: Bench, what: str) -> None:
     before = await bench.state()
-    sysctls = bench.kernel.sysctls.read(WANTED.sysctls)
+    sysctls = bench.kernel.sysctls.read(DESIRED.sysctls)
     bench.run(*LOSSES[what])
-    await eventually(lambda: bench.told, "a removal", 1.0)
-    assert bench.told[0].what == what.removesuffix(" of IPv6")
-    missing = await bench.kernel.put_back(WANTED, [254, TABLE])
+    await eventually(lambda: bench.reported, "a removal", 1.0)
+    assert bench.reported[0].what == what.removesuffix(" of IPv6")
+    missing = await bench.kernel.restore(DESIRED, [254, TABLE])
     assert await bench.kernel.nft.ensure(RULES) or missing
     assert await bench.state() == before
-    assert bench.kernel.sysctls.read(WANTED.sysctls) == sysctls
-    assert not await bench.kernel.put_back(WANTED, [254, TABLE])
+    assert bench.kernel.sysctls.read(DESIRED.sysctls) == sysctls
+    assert not await bench.kernel.restore(DESIRED, [254, TABLE])
 
 
 async def test_after_a_flush_of_all_routes_the_edge_is_reached_again(bench: Bench) -> None:
     """Those of the machine itself are for others to put back. Ours must not wait for a new address until then."""
-    told = base("node", "gw-a", POOLS)
+    told = make_tunnel_config("node", "gw-a", POOLS)
     config = NodeAgentConfig.model_validate(
         {"name": "gw-a", "etcd": {"endpoints": ["http://127.0.0.1:1"]}, "lan": {"address": "10.10.0.11"}}
     )
-    wanted = replace(node_state.kernel_state(config, NodeState(told), ProbeNamespace(), False), links=WANTED.links)
-    await bench.kernel.put_back(wanted, [254, TABLE])
+    wanted = replace(node_state.kernel_state(config, NodeState(told), ProbeNamespace(), False), links=DESIRED.links)
+    await bench.kernel.restore(wanted, [254, TABLE])
     bench.run("ip", "route", "flush", "table", "main")
     bench.run("ip", "-6", "route", "flush", "table", "main")
-    await eventually(lambda: bench.told, "a removal", 1.0)
-    await bench.kernel.put_back(wanted, [254, TABLE])
+    await eventually(lambda: bench.reported, "a removal", 1.0)
+    await bench.kernel.restore(wanted, [254, TABLE])
     for end in (told.tunnels[0].edge_ipv4, told.tunnels[0].edge_ipv6):
         assert f"dev {DEVICE}" in inside(bench.namespace, "ip", "route", "get", end).stdout
 
 
-async def test_who_changed_nftables_is_named(bench: Bench) -> None:
+async def test_nftables_removal_names_the_responsible_process(bench: Bench) -> None:
     bench.run("nft", "delete", "table", "inet", "bgplb")
-    await eventually(lambda: bench.told, "a removal", 1.0)
-    assert bench.told[0].by.startswith("nft (process ")
+    await eventually(lambda: bench.reported, "a removal", 1.0)
+    assert bench.reported[0].by.startswith("nft (process ")
 
 
-async def test_a_link_that_is_gone_is_missing_and_keeps_nothing_else_from_being_put_back(bench: Bench) -> None:
+async def test_missing_link_does_not_block_restoring_other_objects(bench: Bench) -> None:
     bench.run("ip", "link", "del", DEVICE)
-    await eventually(lambda: Removal(f"interface {DEVICE}") in bench.told, "the interface", 1.0)
+    await eventually(lambda: Removal(f"interface {DEVICE}") in bench.reported, "the interface", 1.0)
     bench.run("ip", "rule", "flush")
-    assert await bench.kernel.put_back(WANTED, [254, TABLE])
-    assert (await bench.state())[0].rules >= {rule for rule in WANTED.rules if rule.family == "ipv4"}
-    assert await bench.kernel.put_back(WANTED, [254, TABLE]), "the interface is still missing"
+    assert await bench.kernel.restore(DESIRED, [254, TABLE])
+    assert (await bench.state())[0].rules >= {rule for rule in DESIRED.rules if rule.family == "ipv4"}
+    assert await bench.kernel.restore(DESIRED, [254, TABLE]), "the interface is still missing"
 
 
-async def test_what_others_do_with_what_is_theirs_is_not_told(bench: Bench) -> None:
+async def test_changes_to_foreign_kernel_objects_are_not_reported(bench: Bench) -> None:
     for command in (
         ("ip", "route", "add", "198.51.100.0/24", "dev", "other0"),
         ("ip", "route", "del", "198.51.100.0/24"),
@@ -136,11 +136,11 @@ async def test_what_others_do_with_what_is_theirs_is_not_told(bench: Bench) -> N
         bench.run(*command)
     await bench.kernel.nft.apply(EdgeRules((DEVICE,), 1300).ruleset())
     await asyncio.sleep(0.1)
-    assert bench.told == []
+    assert bench.reported == []
 
 
-async def test_a_machine_with_other_rules_of_its_own_gets_none_of_the_kernel_s(bench: Bench) -> None:
+async def test_default_policy_rules_are_not_restored_on_a_host_with_custom_rules(bench: Bench) -> None:
     bench.run("ip", "rule", "add", "priority", "900", "lookup", "main")
     bench.run("ip", "rule", "del", "priority", "32766")
-    await eventually(lambda: bench.told, "a removal", 1.0)
-    assert not await bench.kernel.put_back(replace(WANTED, rules=frozenset()), [254, TABLE])
+    await eventually(lambda: bench.reported, "a removal", 1.0)
+    assert not await bench.kernel.restore(replace(DESIRED, rules=frozenset()), [254, TABLE])

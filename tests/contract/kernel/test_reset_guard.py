@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.host.sockets import PortReservations
 from dataplane.kernel import LinuxKernel
 from dataplane.model import TABLE_MAIN, UNMATCHABLE_PORT, KernelState
@@ -38,7 +38,7 @@ def hosts(make_namespace):
 
 def connect(namespace, address, port, timeout_s=3.0):
     """Return the local port of a new connection, or the type of its error."""
-    with entered(namespace):
+    with in_namespace(namespace):
         try:
             with socket.create_connection((address, port), timeout_s) as sock:
                 return sock.getsockname()[1]
@@ -47,7 +47,7 @@ def connect(namespace, address, port, timeout_s=3.0):
 
 
 def listen(namespace, version, port):
-    with entered(namespace):
+    with in_namespace(namespace):
         return socket.create_server(("", port), family=socket.AF_INET if version == 4 else socket.AF_INET6)
 
 
@@ -65,7 +65,7 @@ async def test_only_mapped_ports_get_no_reset(hosts, version):
     edge, client = hosts
     spans = (("tcp", 443, 444), ("tcp", 65534, 65535), ("udp", 445, 445))
     with closing(ResetGuard(PortReservations())) as guard:
-        with entered(edge):
+        with in_namespace(edge):
             rules = guard.rules([PortMapping("", *span, POOL[version]) for span in spans], EDGE.values())
         await install(edge, rules)
         assert [connect(client, EDGE[version], port) for port in (442, 445)] == [ConnectionRefusedError] * 2
@@ -80,7 +80,7 @@ async def test_a_mapped_ephemeral_port_breaks_no_connection_of_the_edge_itself(h
     edge, client = hosts
     assert inside(edge, "sysctl", "-w", "net.ipv4.ip_local_port_range=40000 40011").returncode == 0
     with listen(client, version, 80), closing(ResetGuard(PortReservations())) as guard:
-        with entered(edge):
+        with in_namespace(edge):
             earlier = socket.create_connection((CLIENT[version], 80), 3)
             free = sorted(set(range(40000, 40012)) - {earlier.getsockname()[1]})
             ports = [*free[:8], earlier.getsockname()[1]]

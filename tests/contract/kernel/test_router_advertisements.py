@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.host.sysctl import IPV6_FORWARDING, Sysctls, SysctlStore
 from tests.contract.kernel.conftest import eventually, inside, ip, need
 
@@ -34,7 +34,7 @@ class Neighbours:
 
     def advertise(self) -> bool:
         """One advertisement; whether the machine has a default route by now."""
-        with entered(self.router):
+        with in_namespace(self.router):
             sock = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
             index = socket.if_nametoindex("eth0")
         with sock:
@@ -52,7 +52,7 @@ def neighbours(make_namespace: Callable[[], str]) -> Iterator[Neighbours]:
     yield Neighbours(make_namespace(), make_namespace())
 
 
-async def test_forwarding_keeps_the_route_that_a_router_gave(neighbours: Neighbours, tmp_path: Path) -> None:
+async def test_enabling_ipv6_forwarding_keeps_the_ra_default_route(neighbours: Neighbours, tmp_path: Path) -> None:
     await eventually(neighbours.advertise, "a default route from the router")
     learnt = neighbours.default_route()
     sysctls = Sysctls(neighbours.machine, SysctlStore(tmp_path / "sysctls.json"))
@@ -63,7 +63,7 @@ async def test_forwarding_keeps_the_route_that_a_router_gave(neighbours: Neighbo
     assert sysctls.read([ACCEPT_RA, IPV6_FORWARDING]) == {ACCEPT_RA: "1", IPV6_FORWARDING: "0"}
 
 
-async def test_without_that_care_the_kernel_drops_it(neighbours: Neighbours) -> None:
+async def test_kernel_drops_the_ra_default_route_on_plain_ipv6_forwarding(neighbours: Neighbours) -> None:
     """What the test above would not see if the kernel did otherwise."""
     await eventually(neighbours.advertise, "a default route from the router")
     inside(neighbours.machine, "sysctl", "-qw", f"{IPV6_FORWARDING}=1")

@@ -11,21 +11,21 @@ import msgspec
 import pytest
 
 from dataplane.conntrack import query, wire
-from dataplane.conntrack.control import WANTED, Sharing
-from dataplane.host.namespace import entered
+from dataplane.conntrack.control import CONFIG_FILE, SyncConfig
+from dataplane.host.namespace import in_namespace
 from dataplane.host.sysctl import Sysctls
-from dataplane.nft.sessions import Kept
+from dataplane.nft.sessions import SessionNat
 from dataplane.owner_notices import PORT, Channel, Notice, pool_id
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
-from fsm.records import AgentBase, NodePool, Tunnel
+from fsm.records import NodePool, Tunnel, TunnelConfig
 from orchestrator.agents.node import session_addresses, session_conflicts
 from orchestrator.agents.node.session_audit import SessionAudit
 from orchestrator.agents.node.state import NodeState
 from orchestrator.agents.problems import Problems
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.daemon.clock import BootClock
-from orchestrator.daemon.sharing import SessionSync
+from orchestrator.daemon.sharing import SyncSupervisor
 from tests.contract.kernel.conftest import announce_address, eventually, inside, ip
 
 pytestmark = pytest.mark.root
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.root
 ADDRESSES = ("10.10.0.200", "fd10::200")
 TUNNEL, EDGE, GATEWAY = "bgplb-e0", "10.77.0.0", "10.77.0.1"
 WEB, MARK = pool_id("web"), 0x01000000
-POOLS = (Kept("192.0.2.0/26", ADDRESSES[0]),)
+POOLS = (SessionNat("192.0.2.0/26", ADDRESSES[0]),)
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ def hosts(make_namespace):
             ip("-n", namespace, "address", "add", address, "dev", device)
             ip("-n", namespace, "link", "set", device, "up")
     ip("-n", here, "address", "add", "fd10::11/64", "dev", "lan0", "nodad")
-    with entered(here):
+    with in_namespace(here):
         yield here, there
 
 
@@ -62,20 +62,20 @@ async def gateway(hosts):
 async def started(hosts, peers=()):
     """The controller, started from disk without etcd."""
     pool = NodePool(("192.0.2.0/26", "2001:db8:2::/64"), False, 5, session_addresses=ADDRESSES)
-    base = AgentBase((Tunnel("edge-1", 0, "", "", 0, EDGE, GATEWAY, "", 0, 0),), lan_peers=peers)
+    base = TunnelConfig((Tunnel("edge-1", 0, "", "", 0, EDGE, GATEWAY, "", 0, 0),), lan_peers=peers)
     config = NodeAgentConfig.model_validate(
         {"name": "gw-a", "etcd": {"endpoints": ["http://127.0.0.1:2379"]}, "lan": {"address": "10.10.0.11"}}
     )
     kernel, log = SimpleNamespace(netlink=Netlink(hosts[0])), lambda *_, **__: None
     shell = SimpleNamespace(kernel=kernel, clock=BootClock(), problems=Problems(log), log=log, wake=asyncio.Event())
-    view = SimpleNamespace(state=NodeState(base, {"web": pool}), isolated=lambda: False, lan_address="10.10.0.11")
+    view = SimpleNamespace(state=NodeState(base, {"web": pool}), is_isolated=lambda: False, lan_address="10.10.0.11")
     view.controller = session_addresses.SessionAddresses(shell, config, view, lambda: None)
-    await view.controller.begin()
+    await view.controller.setup()
     running = asyncio.create_task(view.controller.run())
     with closing(Channel(TUNNEL, EDGE, GATEWAY)) as edge:
 
         def notify(epoch, owner):
-            with entered(hosts[1]):
+            with in_namespace(hosts[1]):
                 edge.send([Notice(pool_id(f"other-{n}"), 1, True) for n in range(100)] + [Notice(WEB, epoch, owner)])
 
         view.notify = notify
@@ -84,7 +84,7 @@ async def started(hosts, peers=()):
     await asyncio.gather(running, return_exceptions=True)
     await view.controller.close()
     await kernel.netlink.close()
-    assert shell.problems.told() == ()
+    assert shell.problems.messages() == ()
 
 
 def announce(hosts, *addresses):
@@ -97,19 +97,19 @@ def held():
     return tuple(address for address in ADDRESSES if address in listing)
 
 
-async def test_the_addresses_follow_the_edge_and_are_never_the_hosts_own_source(gateway):
+async def test_session_addresses_follow_edge_notices_and_are_never_the_default_source(gateway):
     assert "src fd10::11" in ip("route", "get", "fd10::201")
     gateway.notify(6, False)
     await eventually(lambda: not held(), "the release", 5)
 
 
-async def test_an_owner_without_an_edge_lets_go(gateway):
-    gateway.isolated = lambda: True
+async def test_isolated_owner_releases_its_session_addresses(gateway):
+    gateway.is_isolated = lambda: True
     await eventually(lambda: not held(), "the release", 7)
 
 
 @pytest.mark.parametrize("address", ADDRESSES)
-async def test_an_owner_yields_to_another_hosts_announcement(hosts, gateway, address):
+async def test_owner_releases_a_session_address_that_another_host_announces(hosts, gateway, address):
     await eventually(lambda: announce(hosts, address) or not held(), "the release", 7)
 
 
@@ -126,7 +126,7 @@ async def test_a_host_that_keeps_announcing_the_address_is_reported(hosts, gatew
     await eventually(lambda: contest() or conflicts(), "the warning")
     mac = ip("-n", hosts[1], "-br", "link", "show", "lan0").split()[2]
     assert conflicts() == [f"session address {address} is also in use by {mac}"]
-    monkeypatch.setattr(session_addresses, "LENT_S", 1)
+    monkeypatch.setattr(session_addresses, "LIFETIME_S", 1)
     await eventually(lambda: gateway.notify(5, True) or (not conflicts() and held() == ADDRESSES), "its end")
 
 
@@ -141,7 +141,12 @@ def taken(gateway):
 
 @pytest.fixture
 def quick_probes(monkeypatch):
-    for name, seconds in (("PROBE_EVERY_S", 0.5), ("SUSPECT_EVERY_S", 0.2), ("CONFIRM_S", 1), ("GONE_S", 2)):
+    for name, seconds in (
+        ("PROBE_INTERVAL_S", 0.5),
+        ("SUSPECT_INTERVAL_S", 0.2),
+        ("CONFIRM_S", 1),
+        ("FREE_AFTER_S", 2),
+    ):
         monkeypatch.setattr(session_conflicts, name, seconds)
 
 
@@ -158,7 +163,9 @@ async def test_the_address_of_another_device_is_never_taken(hosts, quick_probes,
         ]
         assert seen == set(ADDRESSES) - {address}
         await gateway.controller._refresh()
-        assert [each for each in ADDRESSES if f'"{each}"' in gateway.controller.wanted().kernel.nft] == list(seen)
+        assert [each for each in ADDRESSES if f'"{each}"' in gateway.controller.desired_state().kernel.nft] == list(
+            seen
+        )
         give_to_neighbour(hosts, "del", address)
         await eventually(lambda: not taken(gateway) and held() == ADDRESSES, "the free address")
 
@@ -193,12 +200,14 @@ async def test_a_gateway_that_no_longer_announces_its_addresses_is_no_other_devi
 
 async def test_the_sync_process_releases_session_addresses_only_for_a_hung_agent(hosts, tmp_path):
     def heartbeat(offset_s):
-        SessionSync(tmp_path, SimpleNamespace(now=lambda: BootClock().now() + offset_s), "1").heartbeat()
+        SyncSupervisor(tmp_path, SimpleNamespace(now=lambda: BootClock().now() + offset_s), "1").heartbeat()
 
-    foreign, sync = "10.10.0.201", SessionSync(tmp_path, BootClock(), "1")
+    foreign, sync = "10.10.0.201", SyncSupervisor(tmp_path, BootClock(), "1")
     for address in (*ADDRESSES, foreign):
         ip("address", "add", address, "dev", "lan0", "nodad")
-    (tmp_path / WANTED).write_bytes(msgspec.json.encode(Sharing("lan0", "10.10.0.11", session_addresses=ADDRESSES)))
+    (tmp_path / CONFIG_FILE).write_bytes(
+        msgspec.json.encode(SyncConfig("lan0", "10.10.0.11", session_addresses=ADDRESSES))
+    )
     inside(hosts[0], sys.executable, "-I", "-m", "orchestrator.daemon.sharing", str(tmp_path)).check_returncode()
     try:
         heartbeat(-1)
@@ -222,7 +231,7 @@ async def test_a_node_with_strict_rp_filter_behind_an_overlay_answers_arp(hosts,
         ip("-n", namespace, "address", "add", f"10.245.0.{number}/24", "dev", "vx0")
         ip("-n", namespace, "link", "set", "vx0", "up")
     Sysctls(hosts[1]).write("net.ipv4.conf.all.rp_filter", "1")
-    for name, value in gateway.controller.wanted().kernel.sysctls.items():
+    for name, value in gateway.controller.desired_state().kernel.sysctls.items():
         Sysctls(hosts[0]).write(name, value)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as flow:
         flow.bind((ADDRESSES[0], 0))
@@ -230,7 +239,7 @@ async def test_a_node_with_strict_rp_filter_behind_an_overlay_answers_arp(hosts,
         await eventually(lambda: "lladdr" in ip("neighbour", "show", "10.245.0.12"), "the ARP reply", 5)
 
 
-async def test_missing_notices_are_reported(gateway, monkeypatch):
+async def test_missing_owner_notices_are_reported(gateway, monkeypatch):
     monkeypatch.setattr(session_addresses, "NOTICES_MISSING_S", 0.3)
     await eventually(lambda: [f.kind for f in gateway.controller.faults()] == ["owner-notices-missing"], "the warning")
     await eventually(lambda: gateway.notify(5, True) or not gateway.controller.faults(), "its end")
@@ -240,7 +249,7 @@ async def test_forwarded_and_malformed_notices_are_ignored(hosts):
     received = []
     with ExitStack() as stack:
         stack.enter_context(closing(Channel(TUNNEL, GATEWAY, EDGE, received.append))).send()
-        with entered(hosts[1]):
+        with in_namespace(hosts[1]):
             edge = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
         edge.bind((EDGE, PORT))
         cases = (254, b"bgo1", b""), (255, b"bgo2", b""), (255, b"bgo1", b"x"), (255, b"bgo1", b"")
@@ -259,7 +268,7 @@ def track(protocol, backend, source, target="192.0.2.10", idle_s=0):
     state = wire.ESTABLISHED if protocol == wire.TCP else 0
     entry = wire.Connection(protocol, *packed, state, wire.ASSURED | wire.SEEN_REPLY, 432_000 - idle_s, MARK)
     with closing(NetlinkSocket(NETLINK_NETFILTER)) as sock:
-        sock.request(wire.creating(entry))
+        sock.request(wire.create_request(entry))
 
 
 @pytest.fixture
@@ -294,6 +303,6 @@ async def test_the_flows_of_a_removed_address_are_deleted_and_no_others(audit):
     sources = "10.10.0.11", "10.10.0.200", "10.10.0.201"
     for source in sources:
         track(wire.UDP, "10.10.0.12", source)
-    await audit.follow({"10.10.0.200", "10.10.0.201"})
-    await audit.follow({"10.10.0.200"})
+    await audit.set_addresses({"10.10.0.200", "10.10.0.201"})
+    await audit.set_addresses({"10.10.0.200"})
     assert {socket.inet_ntoa(each.answered) for each in query.entries(wire.ASSURED, wire.ASSURED)} == set(sources[:2])

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from dataplane.host.namespace import entered
-from dataplane.nft.sessions import Kept, SessionRules
+from dataplane.host.namespace import in_namespace
+from dataplane.nft.sessions import SessionNat, SessionRules
 from dataplane.nft.table import Nft
 from tests.contract.kernel.conftest import eventually, inside, ip, need
 
@@ -17,7 +17,7 @@ MARK = 0x01000000
 @pytest.mark.root
 @pytest.mark.parametrize(("family", "form", "bits"), [("ip", "10.0.{}.{}", 24), ("ip6", "fd10:{}::{}", 64)])
 @pytest.mark.parametrize("in_pod", [True, False], ids=["pod", "host network"])
-async def test_only_flows_from_an_edge_use_the_address_and_only_while_it_is_held(
+async def test_only_edge_flows_use_the_session_address_and_only_while_it_is_held(
     make_namespace, family, form, bits, in_pod
 ):
     need("nft")
@@ -35,13 +35,13 @@ async def test_only_flows_from_an_edge_use_the_address_and_only_while_it_is_held
     site = f"iifname edge0 ct mark set {MARK}; {family} daddr {service} dnat to {backend};"
     table = f"table {family} site {{ chain c {{ type nat hook prerouting priority -100; {site} }}; }}"
     inside(gateway, "nft", table).check_returncode()
-    rules = SessionRules("lan0", (Kept(f"{at(9, 0)}/{bits}", session),), MARK, (at(2, 1),), direct=(at(9, 2),))
+    rules = SessionRules("lan0", (SessionNat(f"{at(9, 0)}/{bits}", session),), MARK, (at(2, 1),), direct=(at(9, 2),))
     await Nft(gateway).apply(rules.ruleset())
 
     with ExitStack() as stack:
 
         def udp(namespace):
-            with entered(namespace):
+            with in_namespace(namespace):
                 made = socket.socket(socket.AF_INET if family == "ip" else socket.AF_INET6, socket.SOCK_DGRAM)
             made.settimeout(10)
             return stack.enter_context(made)

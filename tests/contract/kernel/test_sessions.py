@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
-from dataplane.nft.egress import ComputeEgressRules, Exit, GatewayEgressRules
+from dataplane.nft.egress import ComputeEgressRules, GatewayEgressRules, SnatMapping
 from dataplane.nft.rules import parts_of
-from dataplane.nft.sessions import Kept, SessionRules
+from dataplane.nft.sessions import SessionNat, SessionRules
 from dataplane.nft.table import Nft
 from tests.contract.kernel.conftest import announce_address, ip, need
 
@@ -16,17 +16,17 @@ SEGMENTS = "fcbb:bb00::/32"
 RULES: dict[str, SessionRules | GatewayEgressRules | ComputeEgressRules] = {
     "pools": SessionRules(
         "lan0",
-        (Kept("192.0.2.0/26", "10.10.0.200"), Kept("2001:db8:2::/64", "fd10::200")),
+        (SessionNat("192.0.2.0/26", "10.10.0.200"), SessionNat("2001:db8:2::/64", "fd10::200")),
         0xFF000000,
         ("10.10.0.11", "fd10::11"),
         (("10.10.0.200", "10.244.1.10"),),
     ),
-    "many pools": SessionRules("lan0", tuple(Kept(f"192.0.2.{n}/32", f"10.10.0.{n}") for n in range(1, 101))),
+    "many pools": SessionRules("lan0", tuple(SessionNat(f"192.0.2.{n}/32", f"10.10.0.{n}") for n in range(1, 101))),
     "a gateway of tenants": GatewayEgressRules(
         "fab0",
         ("bgplb-e0", "bgplb-e1"),
         SEGMENTS,
-        (Exit("100.64.0.0/18", "192.0.2.200"), Exit("fd64:0:0:1::/64", "2001:db8:2:ff::1")),
+        (SnatMapping("100.64.0.0/18", "192.0.2.200"), SnatMapping("fd64:0:0:1::/64", "2001:db8:2:ff::1")),
         ("10.0.0.0/8", "fc00::/7"),
     ),
     "a compute node": ComputeEgressRules(
@@ -46,7 +46,7 @@ def test_the_rules_that_every_packet_passes_do_not_grow_with_the_pools() -> None
 
 @pytest.mark.root
 @pytest.mark.parametrize("whose", RULES)
-async def test_the_kernel_lists_the_rules_as_they_were_given(make_namespace: Callable[[], str], whose: str) -> None:
+async def test_session_nft_rules_read_back_unchanged(make_namespace: Callable[[], str], whose: str) -> None:
     """Else they would be written again at each look."""
     need("nft")
     nft, wanted = Nft(make_namespace()), RULES[whose].ruleset()
@@ -56,7 +56,9 @@ async def test_the_kernel_lists_the_rules_as_they_were_given(make_namespace: Cal
 
 @pytest.mark.root
 @pytest.mark.parametrize("address", ["10.1.0.200", "fd10::200"])
-async def test_neighbours_send_to_the_new_place_at_once(make_namespace: Callable[[], str], address: str) -> None:
+async def test_address_announcement_updates_neighbour_caches_at_once(
+    make_namespace: Callable[[], str], address: str
+) -> None:
     here, there = make_namespace(), make_namespace()
     ip("link", "add", "v0", "netns", here, "type", "veth", "peer", "name", "v0", "netns", there)
     for namespace in (here, there):

@@ -29,39 +29,39 @@ FIREWALLS = {
 
 
 @pytest.mark.parametrize("kind", FIREWALLS)
-async def test_rules_are_added_once_and_removed(make_namespace, tmp_path, kind):
+async def test_firewall_openings_are_added_once_and_removed(make_namespace, tmp_path, kind):
     if not shutil.which("iptables"):
         unavailable("needs iptables")
     openings = Opening("tcp", 7443), Opening("udp", 51820, 8), BGP, BFD
     async with forward_path(make_namespace) as site:
         edge = site.hosts["edge"]
-        assert firewall.needed(await firewall.listing(edge), openings) == []
+        assert firewall.missing_rules(await firewall.list_ruleset(edge), openings) == []
         site.run("edge", FIREWALLS[kind])
         assert site.connect(SERVICES[:1]) == 0
-        before = await firewall.listing(edge)
-        rules = firewall.needed(before, openings)
+        before = await firewall.list_ruleset(edge)
+        rules = firewall.missing_rules(before, openings)
         assert len(rules) == (2 if kind == "Docker" else 6)
         await firewall.add(tmp_path, rules, edge)
         await site.served()
-        assert firewall.needed(await firewall.listing(edge), openings) == []
+        assert firewall.missing_rules(await firewall.list_ruleset(edge), openings) == []
         assert await firewall.remove_added(tmp_path, edge) == []
-        assert await firewall.listing(edge) == before
+        assert await firewall.list_ruleset(edge) == before
 
 
 @pytest.mark.parametrize("kind", FIREWALLS)
-async def test_rules_return_once_after_the_firewall_is_reloaded(make_namespace, tmp_path, kind):
+async def test_firewall_openings_are_restored_once_after_a_reload(make_namespace, tmp_path, kind):
     if not shutil.which("iptables"):
         unavailable("needs iptables")
     openings, logged = (Opening("tcp", 7443), Opening("udp", 51820, 8), BGP, BFD), []
     async with forward_path(make_namespace) as site:
         edge = site.hosts["edge"]
         site.run("edge", FIREWALLS[kind])
-        rules = firewall.needed(await firewall.listing(edge), openings)
+        rules = firewall.missing_rules(await firewall.list_ruleset(edge), openings)
         await firewall.add(tmp_path, rules, edge)
         assert await firewall.restore(tmp_path, edge) == []
         site.run("edge", "nft flush ruleset; ip link delete docker0 2>/dev/null || true")
         assert await firewall.restore(tmp_path, edge) == []
-        assert await firewall.listing(edge) == ""
+        assert await firewall.list_ruleset(edge) == ""
         watch = asyncio.create_task(firewall_service.watch(tmp_path, BootClock(), logged.append, edge))
         try:
             await asyncio.sleep(0.3)
@@ -71,27 +71,29 @@ async def test_rules_return_once_after_the_firewall_is_reloaded(make_namespace, 
             watch.cancel()
         # A firewall that is loaded by several commands may get its rules back in several passes.
         assert sorted(logged) == sorted(f"restored: {rule}" for rule in rules)
-        assert firewall.needed(await firewall.listing(edge), openings) == []
+        assert firewall.missing_rules(await firewall.list_ruleset(edge), openings) == []
         assert await firewall.close(tmp_path, edge) == []
         assert await firewall.restore(tmp_path, edge) == []
-        assert firewall.needed(await firewall.listing(edge), openings) == rules
+        assert firewall.missing_rules(await firewall.list_ruleset(edge), openings) == rules
         assert await firewall.reopen(tmp_path, edge) == rules
-        assert firewall.needed(await firewall.listing(edge), openings) == []
+        assert firewall.missing_rules(await firewall.list_ruleset(edge), openings) == []
 
 
 async def test_a_rule_for_private_sources_does_not_cover_another_tunnel_range(namespace):
     chain = "type filter hook input priority 0; policy drop; ip saddr 10.0.0.0/8 accept;"
     inside(namespace, "nft", f"table inet own {{ chain in {{ {chain} }}; }}")
-    ruleset = await firewall.listing(namespace)
-    assert firewall.needed(ruleset, [BFD]) == []
-    assert len(firewall.needed(ruleset, [replace(BFD, tunnel_range="172.29.0.0/16")])) == 1
+    ruleset = await firewall.list_ruleset(namespace)
+    assert firewall.missing_rules(ruleset, [BFD]) == []
+    assert len(firewall.missing_rules(ruleset, [replace(BFD, tunnel_range="172.29.0.0/16")])) == 1
 
 
 async def test_an_operators_equal_rule_is_not_removed(namespace, tmp_path):
     if not shutil.which("iptables"):
         unavailable("needs iptables")
     inside(namespace, "iptables", "-P", "INPUT", "DROP")
-    await firewall.add(tmp_path, firewall.needed(await firewall.listing(namespace), [Opening("tcp", 7443)]), namespace)
+    await firewall.add(
+        tmp_path, firewall.missing_rules(await firewall.list_ruleset(namespace), [Opening("tcp", 7443)]), namespace
+    )
     inside(namespace, "sh", "-c", "iptables -F; iptables -A INPUT -p tcp --dport 7443 -j ACCEPT")
     assert await firewall.remove_added(tmp_path, namespace) == []
     assert "--dport 7443" in inside(namespace, "iptables", "-S").stdout
@@ -110,22 +112,24 @@ async def test_a_later_ufw_route_deny_takes_effect(make_namespace, tmp_path, mon
             site.run("edge", f"unshare --mount sh -ec {shlex.quote(f'{mounts}; {script}')}")
 
         confined("ufw --force enable")
-        await firewall.add(tmp_path, firewall.needed(await firewall.listing(edge), (), ufw_folder=settings), edge)
+        await firewall.add(
+            tmp_path, firewall.missing_rules(await firewall.list_ruleset(edge), (), ufw_folder=settings), edge
+        )
         await site.served()
         confined(f"ufw route deny to {SERVICES[0]}; ufw reload")
         assert (site.connect(SERVICES[:1]), site.connect(SERVICES[1:2])) == (0, 1)
-        assert shadowed_rules(await firewall.listing(edge)) == []
+        assert shadowed_rules(await firewall.list_ruleset(edge)) == []
         assert await firewall.remove_added(tmp_path, edge) == []
         assert (settings / "after.rules").read_text() == stock
         assert "bgplb-" not in inside(edge, "iptables", "-S").stdout
         confined("ufw route prepend allow out on bgplb-+")
-        (shadowed,) = shadowed_rules(await firewall.listing(edge))
+        (shadowed,) = shadowed_rules(await firewall.list_ruleset(edge))
         assert SERVICES[0] in shadowed
 
         old = firewall.Rule(
             "ufw", ("route", "prepend", "allow", "out"), ("route", "delete", "allow", "out", "on", "bgplb-+")
         )
-        (tmp_path / firewall.ADDED).write_bytes(msgspec.json.encode([old]))
+        (tmp_path / firewall.ADDED_FILE).write_bytes(msgspec.json.encode([old]))
         real_run = firewall.run
 
         async def run(program, *arguments, **options):
@@ -137,7 +141,7 @@ async def test_a_later_ufw_route_deny_takes_effect(make_namespace, tmp_path, mon
 
         monkeypatch.setattr(firewall, "run", run)
         assert await firewall.move_behind_ufw_rules(tmp_path, settings, edge)
-        assert shadowed_rules(await firewall.listing(edge)) == []
+        assert shadowed_rules(await firewall.list_ruleset(edge)) == []
         assert (site.connect(SERVICES[:1]), site.connect(SERVICES[1:2])) == (0, 1)
 
 
@@ -154,12 +158,12 @@ nft 'table inet own { chain c { type nat hook prerouting priority dstnat
 nft 'table inet bgplb { chain mapped { tcp dport 85 dnat ip to 10.79.0.1; }; }'"""
 
 
-async def test_ports_of_foreign_nat_rules_are_in_use(make_namespace):
+async def test_ports_of_foreign_nat_rules_count_as_in_use(make_namespace):
     if not shutil.which("iptables"):
         unavailable("needs iptables")
     async with forward_path(make_namespace) as site:
         site.run("edge", REDIRECTS)
-        find = partial(redirected_port, await firewall.listing(site.hosts["edge"]), ["127.0.0.1", "203.0.113.1"])
+        find = partial(redirected_port, await firewall.list_ruleset(site.hosts["edge"]), ["127.0.0.1", "203.0.113.1"])
     port, rule = find("tcp", range(400, 500))
     assert port == 443
     assert "chain DOCKER of table ip nat" in rule
@@ -175,5 +179,5 @@ async def test_an_ipv6_forward_policy_needs_rules_too(make_namespace):
         unavailable("needs iptables")
     async with forward_path(make_namespace) as site:
         site.run("edge", "ip6tables -P FORWARD DROP")
-        rules = firewall.needed(await firewall.listing(site.hosts["edge"]), ())
+        rules = firewall.missing_rules(await firewall.list_ruleset(site.hosts["edge"]), ())
     assert [rule.program for rule in rules] == ["ip6tables"] * 2

@@ -8,11 +8,11 @@ from dataplane.host.programs import run
 from dataplane.nft.silence import _DELETE_TABLE, ruleset
 from tests.contract.kernel.conftest import inside, ip, need, wire
 
-KNOCK = "import socket, sys; s = socket.socket(); s.settimeout(0.3); print(s.connect_ex((sys.argv[1], 9)))"
+SEND_SCRIPT = "import socket, sys; s = socket.socket(); s.settimeout(0.3); print(s.connect_ex((sys.argv[1], 9)))"
 """A port that nobody listens at is refused at once by a machine that can be reached."""
 
 
-async def test_nothing_passes_until_the_time_is_over(namespace: str) -> None:
+async def test_failure_drill_blocks_the_tunnel_until_its_timeout(namespace: str) -> None:
     need("ip", "nft")
     wire(namespace, "tunnel0", "far0")
     other = f"{namespace}-far"
@@ -24,7 +24,7 @@ async def test_nothing_passes_until_the_time_is_over(namespace: str) -> None:
         ip("-n", other, "link", "set", "far0", "up")
 
         def answers(from_: str, to: str) -> bool:
-            return inside(from_, sys.executable, "-c", KNOCK, to).stdout.strip() == str(errno.ECONNREFUSED)
+            return inside(from_, sys.executable, "-c", SEND_SCRIPT, to).stdout.strip() == str(errno.ECONNREFUSED)
 
         assert answers(namespace, "192.0.2.2")
         await run("nft", "-f", "-", stdin=ruleset(["tunnel0"], 1500), namespace=namespace)

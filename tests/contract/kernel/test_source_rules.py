@@ -35,14 +35,14 @@ def rules_passed(prefixes: list[str], source: str) -> int:
     return passed
 
 
-def test_other_traffic_passes_a_few_rules_and_replies_a_fraction() -> None:
+def test_indexed_source_rules_limit_the_rules_checked_per_packet() -> None:
     prefixes = scattered(1000)
     assert max(rules_passed(prefixes, other) for other in ("198.51.100.10", "10.10.0.11", "fd10::11")) <= 18
     assert max(rules_passed(prefixes, prefix.partition("/")[0]) for prefix in prefixes[::199]) < 300
 
 
 @pytest.mark.root
-async def test_the_kernel_selects_exactly_the_pools_while_they_change(make_namespace: Callable[[], str]) -> None:
+async def test_source_rules_match_exactly_the_pools_while_they_change(make_namespace: Callable[[], str]) -> None:
     namespace = make_namespace()
     ip("-n", namespace, "link", "add", "main0", "up", "type", "veth", "peer", "name", "tunnel0")
     ip("-n", namespace, "link", "set", "tunnel0", "up")

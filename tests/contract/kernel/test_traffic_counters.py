@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.nft.counters import TABLE, PrefixCounters, edge_counts, gateway_counts
 from dataplane.nft.forwarding import mapping_rules
 from dataplane.nft.table import Nft
-from dataplane.rtnetlink.removals import Removal, Removals
+from dataplane.rtnetlink.removals import Removal, RemovalMonitor
 from fsm.records.forwarding import PortMapping
 from fsm.records.telemetry import MAX_POOLS, TrafficReport
 from orchestrator.agents.telemetry.meter import Meter
@@ -43,9 +43,9 @@ class Host:
         self.published: dict[str, Any] = {}
         self.now_s = 0.0
         clock: Any = SimpleNamespace(now=lambda: self.now_s, sleep=self._no_pause)
-        link = SimpleNamespace(reports=SimpleNamespace(set=self.published.__setitem__, last=self.published.get))
+        link = SimpleNamespace(reports=SimpleNamespace(set=self.published.__setitem__, latest=self.published.get))
         shell: Any = SimpleNamespace(
-            role="edge", name=name, keys=Keys(), clock=clock, link=link, log=lambda *_, **__: None
+            role="edge", name=name, keys=Keys(), clock=clock, store_session=link, log=lambda *_, **__: None
         )
         counts = (edge_counts if name == "edge" else gateway_counts)("bgplb-")
         meter = Meter(PrefixCounters(counts, site.hosts[name]), clock)
@@ -70,7 +70,7 @@ class Counted:
         self.site, self.edge, self.gateway = site, Host(site, "edge"), Host(site, "gateway")
 
     def udp(self, host: str, address: str) -> socket.socket:
-        with entered(self.site.hosts[host]):
+        with in_namespace(self.site.hosts[host]):
             sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM)
         sock.settimeout(10)
         return sock
@@ -212,7 +212,7 @@ async def test_many_pools_add_no_rule_no_drift_and_little_to_the_report(
 
     few, removals = rules(), list[Removal]()
     edge.pools |= {f"a{n}": (f"10.200.{n // 256}.{n % 256}/32", f"2001:db8:4:{n:x}::/64") for n in range(1000)}
-    with closing(Removals("bgplb-", site.hosts["edge"])) as audit:
+    with closing(RemovalMonitor("bgplb-", site.hosts["edge"])) as audit:
         audit.start(removals.append)
         await edge.totals()
         assert removals == []

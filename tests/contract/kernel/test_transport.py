@@ -9,7 +9,7 @@ import pytest
 
 from dataplane.errors import KernelRefused, KernelTimeout
 from dataplane.host.accept_queue import _LISTENING, AcceptQueue
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.model import ROUTE_PROTOCOL, Address, KernelState
 from dataplane.nft import counters, handshakes
 from dataplane.probe.kube_proxy import IPVS_DEVICE, KubeProxy
@@ -182,7 +182,7 @@ async def nexthops(namespace):
 
 
 async def listening_sockets(namespace):
-    with entered(namespace), socket.create_server(("127.0.0.1", 8080)):
+    with in_namespace(namespace), socket.create_server(("127.0.0.1", 8080)):
         return list(AcceptQueue("127.0.0.1", 8080)._sockets(_LISTENING))
 
 
@@ -206,7 +206,9 @@ async def nft_rules(namespace):
     need("nft")
     with closing(handshakes.Handshakes(namespace)) as nft:
         await nft.apply("table ip nat { chain KUBE-POSTROUTING { counter; }; }\n")
-    return KubeProxy(namespace).synced(KernelState(addresses=frozenset({Address(IPVS_DEVICE, "192.0.2.1/32")})))
+    return KubeProxy(namespace).synced_families(
+        KernelState(addresses=frozenset({Address(IPVS_DEVICE, "192.0.2.1/32")}))
+    )
 
 
 async def wireguard_device(namespace):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.kernel import LinuxKernel
 from dataplane.model import KernelState
 from dataplane.probe.responder import ProbeNamespace
@@ -16,7 +16,7 @@ from orchestrator.agents.node import marks
 from orchestrator.agents.node import state as node_state
 from orchestrator.agents.node.state import MARK_RULE, SOURCE_RULE, NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
-from tests.agents.fakes import EDGES, base
+from tests.agents.fakes import EDGES, make_tunnel_config
 from tests.agents.node_world import node_pool
 from tests.contract.kernel.conftest import converge, inside, ip, need, wire
 
@@ -33,9 +33,9 @@ class Gateway:
     kernel: LinuxKernel
     config: NodeAgentConfig
 
-    def wanted(self, silent: tuple[str, ...] = ()) -> KernelState:
+    def desired(self, silent: tuple[str, ...] = ()) -> KernelState:
         """What the agent would make but for the tunnels, which are plain wires here."""
-        told = base("node", "gw-a", (POOL,), edges=EDGES)
+        told = make_tunnel_config("node", "gw-a", (POOL,), edges=EDGES)
         state = NodeState(told, {"web": node_pool(True, 1, (POOL,))})
         whole = node_state.kernel_state(self.config, state, ProbeNamespace(host_device="lo"), False, silent)
         rules = node_state.nft_table(self.config, told, ProbeNamespace())
@@ -47,12 +47,12 @@ class Gateway:
     @contextmanager
     def asked(self) -> Iterator[tuple[socket.socket, list[socket.socket]]]:
         """The service on the gateway, and the client as it looks through each edge: the same address and port."""
-        with entered(self.namespace):
+        with in_namespace(self.namespace):
             service = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
             service.bind((SERVICE, PORT))
         clients = []
         for edge in self.edges:
-            with entered(edge):
+            with in_namespace(edge):
                 client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
                 client.bind((CLIENT, 4000))
                 clients.append(client)
@@ -65,7 +65,7 @@ class Gateway:
                 each.close()
 
 
-def answered_at(service: socket.socket, clients: list[socket.socket], asking: int) -> list[int]:
+def reply_edges(service: socket.socket, clients: list[socket.socket], asking: int) -> list[int]:
     """Edges at which the answer to a question through edge number `asking` arrives."""
     clients[asking].sendto(b"?", (SERVICE, PORT))
     data, client = service.recvfrom(64)
@@ -109,27 +109,27 @@ async def gateway(make_namespace: Callable[[], str], tmp_path: Path) -> AsyncIte
         await kernel.close()
 
 
-async def test_an_answer_leaves_by_the_edge_that_was_asked_also_when_a_connection_changes_edges(
+async def test_reply_leaves_by_the_requests_edge_even_after_an_edge_change(
     gateway: Gateway,
 ) -> None:
-    await gateway.make(gateway.wanted())
+    await gateway.make(gateway.desired())
     with gateway.asked() as (service, clients):
-        assert [answered_at(service, clients, asking) for asking in (0, 1, 1, 0)] == [[0], [1], [1], [0]]
+        assert [reply_edges(service, clients, asking) for asking in (0, 1, 1, 0)] == [[0], [1], [1], [0]]
 
 
-async def test_by_source_first_all_would_leave_by_the_first_edge(gateway: Gateway) -> None:
+async def test_source_rule_before_mark_rule_sends_all_replies_to_the_first_edge(gateway: Gateway) -> None:
     """Why the rule by mark comes first."""
-    wanted = gateway.wanted()
+    wanted = gateway.desired()
     turned = {MARK_RULE: SOURCE_RULE, SOURCE_RULE: MARK_RULE}
     rules = frozenset(replace(rule, priority=turned.get(rule.priority, rule.priority)) for rule in wanted.rules)
     await gateway.make(replace(wanted, rules=rules))
     with gateway.asked() as (service, clients):
-        assert answered_at(service, clients, 1) == [0]
+        assert reply_edges(service, clients, 1) == [0]
 
 
-async def test_what_no_edge_asked_for_leaves_by_the_first_edge_that_is_heard(gateway: Gateway) -> None:
+async def test_unmarked_traffic_leaves_by_the_first_live_edge(gateway: Gateway) -> None:
     for silent, edge in ((), 0), (("edge-1",), 1), (("edge-1", "edge-2"), 0):
-        await gateway.make(gateway.wanted(silent))
+        await gateway.make(gateway.desired(silent))
         route = inside(gateway.namespace, "ip", "route", "get", CLIENT, "from", SERVICE).stdout
         assert f"dev bgplb-e{edge}" in route, (silent, route)
 
@@ -144,18 +144,18 @@ CNI_MARKS = {
 }
 
 
-async def test_beside_a_cni_its_marks_lead_into_no_tunnel_and_answers_still_do(gateway: Gateway) -> None:
+async def test_cni_marks_do_not_route_into_a_tunnel_but_replies_do(gateway: Gateway) -> None:
     def captured() -> set[str]:
         lookup = "-n", gateway.namespace, "route", "get", "10.244.1.5", "mark"
         return {name for name, mark in CNI_MARKS.items() if "bgplb-e" in ip(*lookup, hex(mark))}
 
-    await gateway.make(gateway.wanted())
+    await gateway.make(gateway.desired())
     assert captured() == CNI_MARKS.keys() - {"Calico's eBPF, bypass", "kube-proxy, masquerade"}
     wire(gateway.namespace, "cilium_host", "cilium_net")
     links = (await gateway.kernel.netlink.read(())).links
-    assert marks.must_change(gateway.config, base("node", "gw-a", edges=EDGES), links)
-    gateway.config = marks.with_mask(gateway.config, marks.BESIDE_CNI.mask)
-    await gateway.make(gateway.wanted())
+    assert marks.plugin_forcing_change(gateway.config, make_tunnel_config("node", "gw-a", edges=EDGES), links)
+    gateway.config = marks.with_mask(gateway.config, marks.CNI_SAFE_MARKS.mask)
+    await gateway.make(gateway.desired())
     assert captured() == set()
     with gateway.asked() as (service, clients):
-        assert answered_at(service, clients, 1) == [1]
+        assert reply_edges(service, clients, 1) == [1]

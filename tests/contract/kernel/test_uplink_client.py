@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.probe.uplink_client import uplink_client
 from tests.contract.kernel.forward_path import SERVICES, forward_path
 
@@ -15,7 +15,7 @@ async def attempt(site, version):
     """Connect once from a test client on the edge. Returns (connections made, interface of arrival)."""
 
     def connect():
-        with entered(site.hosts["edge"]), uplink_client(version) as client:
+        with in_namespace(site.hosts["edge"]), uplink_client(version) as client:
             site.hosts["test"] = client.namespace
             return site.connect([SERVICES[version == 6]], host="test"), client.uplink
 
@@ -23,7 +23,7 @@ async def attempt(site, version):
 
 
 @pytest.mark.parametrize("version", [4, 6])
-async def test_rules_for_the_uplink_apply(make_namespace, version):
+async def test_uplink_firewall_rules_apply_to_the_verify_client(make_namespace, version):
     async with forward_path(make_namespace) as site:
         state = "ls /sys/class/net; ip route; ip -6 route; tc qdisc"
         before = site.run("edge", state)

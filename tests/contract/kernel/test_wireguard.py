@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dataplane.errors import Conflict, KernelRefused, KernelTimeout, KeyFileError
-from dataplane.host.namespace import entered
+from dataplane.host.namespace import in_namespace
 from dataplane.host.programs import Program, start_detached
 from dataplane.kernel import LinuxKernel
 from dataplane.model import Link
@@ -65,7 +65,7 @@ async def subject(request: pytest.FixtureRequest) -> AsyncIterator[Subject]:
     try:
         if request.param == "kernel" and not await kernel_has_wireguard(kernel.netlink, device):
             pytest.skip("needs a kernel with WireGuard (CONFIG_WIREGUARD)")
-        with entered(namespace):
+        with in_namespace(namespace):
             holder = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         holder.bind(("0.0.0.0", TAKEN_PORT))
         yield Subject(again(), kernel, again, namespace, device)
@@ -84,7 +84,7 @@ async def device(subject: Subject, key_file: Path) -> str:
     return subject.device
 
 
-async def test_a_device_is_made_as_asked(subject: Subject, device: str, key_file: Path) -> None:
+async def test_wireguard_device_is_created_as_configured(subject: Subject, device: str, key_file: Path) -> None:
     state = await subject.wireguard.read(device)
     assert state.listen_port == 51820
     assert state.public_key == ensure_private_key(key_file).public
@@ -93,7 +93,9 @@ async def test_a_device_is_made_as_asked(subject: Subject, device: str, key_file
     assert links[device] == Link(device, "wireguard", 1280, ALIAS, up=True)
 
 
-async def test_a_device_moves_to_any_port_and_keeps_its_peers(subject: Subject, device: str, key_file: Path) -> None:
+async def test_wireguard_device_changes_its_port_and_keeps_its_peers(
+    subject: Subject, device: str, key_file: Path
+) -> None:
     peer = parking_key()
     await subject.wireguard.update(device, [PeerUpdate(peer, frozenset({POOL}))])
     await subject.wireguard.ensure_device(device, key_file, ANY_PORT, 1280, ALIAS)
@@ -132,7 +134,9 @@ async def test_more_prefixes_than_a_netlink_attribute_holds_move_and_are_replace
     assert (peers[gateway].allowed_ips, peers[parking].allowed_ips) == (ipv4, ipv6)
 
 
-async def test_making_it_again_keeps_peers_and_takes_new_values(subject: Subject, device: str, key_file: Path) -> None:
+async def test_ensuring_a_wireguard_device_again_updates_it_and_keeps_peers(
+    subject: Subject, device: str, key_file: Path
+) -> None:
     key = parking_key()
     await subject.wireguard.update(device, [PeerUpdate(key, frozenset({POOL}), endpoint="203.0.113.9:4000")])
     before = await subject.wireguard.read(device)
@@ -167,7 +171,7 @@ async def test_adding_a_prefix_takes_it_from_the_other_peer_and_touches_nothing_
     assert peers[parking].allowed_ips == frozenset()
 
 
-async def test_updates_of_one_call_are_applied_in_order(subject: Subject, device: str) -> None:
+async def test_wireguard_peer_updates_are_applied_in_order(subject: Subject, device: str) -> None:
     first, second = parking_key(), parking_key()
     await subject.wireguard.update(
         device,
@@ -186,13 +190,13 @@ async def test_updates_of_one_call_are_applied_in_order(subject: Subject, device
     assert set((await subject.wireguard.read(device)).peers) == {second}
 
 
-async def test_a_port_that_is_taken_is_a_conflict_that_names_it(subject: Subject, key_file: Path) -> None:
+async def test_wireguard_port_in_use_is_a_conflict(subject: Subject, key_file: Path) -> None:
     ensure_private_key(key_file)
     with pytest.raises(Conflict, match=str(TAKEN_PORT)):
         await subject.wireguard.ensure_device(subject.device, key_file, TAKEN_PORT, 1280, ALIAS)
 
 
-async def test_a_foreign_interface_of_the_name_is_a_conflict(subject: Subject, key_file: Path) -> None:
+async def test_foreign_interface_with_the_tunnels_name_is_a_conflict(subject: Subject, key_file: Path) -> None:
     ensure_private_key(key_file)
     if isinstance(subject.kernel, FakeKernel):
         subject.kernel.state = type(subject.kernel.state)(links=frozenset({Link(subject.device, "tun", 1500)}))
@@ -217,7 +221,7 @@ async def test_a_key_file_that_others_may_read_is_refused(subject: Subject, open
         await subject.wireguard.ensure_device(subject.device, open_key_file, 51820, 1280, ALIAS)
 
 
-async def test_an_absent_device_is_refused(subject: Subject) -> None:
+async def test_reading_a_missing_wireguard_device_fails(subject: Subject) -> None:
     with pytest.raises(KernelRefused):
         await subject.wireguard.read(subject.device)
 
@@ -248,7 +252,7 @@ def process_of(name: str) -> int:
     raise AssertionError(f"no wireguard-go serves {name}")
 
 
-async def test_a_program_that_died_is_started_again(
+async def test_dead_wireguard_go_is_restarted(
     userspace: tuple[UserspaceWireGuard, LinuxKernel, str], key_file: Path
 ) -> None:
     wireguard, kernel, name = userspace
@@ -263,7 +267,7 @@ async def test_a_program_that_died_is_started_again(
     assert (await wireguard.read(name)).listen_port == 51820
 
 
-async def test_a_frozen_program_is_a_timeout_and_not_a_no(
+async def test_frozen_wireguard_go_causes_a_timeout_not_a_refusal(
     userspace: tuple[UserspaceWireGuard, LinuxKernel, str],
 ) -> None:
     wireguard, _, name = userspace
@@ -283,7 +287,7 @@ async def test_a_frozen_program_is_a_timeout_and_not_a_no(
     assert wireguard._controls[name]._timeout_s == wireguard._deadline_s, "until it answers"
 
 
-async def test_a_start_that_died_before_the_alias_is_taken_up(
+async def test_wireguard_go_device_without_an_alias_is_adopted(
     userspace: tuple[UserspaceWireGuard, LinuxKernel, str], namespace: str, key_file: Path
 ) -> None:
     wireguard, kernel, _ = userspace
@@ -294,7 +298,7 @@ async def test_a_start_that_died_before_the_alias_is_taken_up(
     assert link is not None and link.ours
 
 
-async def test_removing_the_interface_ends_its_program(
+async def test_deleting_the_interface_stops_wireguard_go(
     userspace: tuple[UserspaceWireGuard, LinuxKernel, str],
 ) -> None:
     _, kernel, name = userspace

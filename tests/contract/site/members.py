@@ -20,10 +20,10 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.clock import BootClock
 from orchestrator.site.etcd.members import check_restart
-from orchestrator.site.host_bundle import files_of
-from orchestrator.site.setup.bundle import read_machine
-from orchestrator.store.connect import read_login
-from orchestrator.store.etcd_cluster import serves
+from orchestrator.site.host_bundle import bundle_files
+from orchestrator.site.setup.bundle import read_bundle
+from orchestrator.store.connect import read_credentials
+from orchestrator.store.etcd_cluster import is_healthy
 
 BGPLB = str(Path(sys.executable).with_name("bgplb"))
 WAIT_S = 90.0
@@ -59,7 +59,7 @@ class LoopbackSite:
     def install(self, host: str) -> Path:
         """Write the files of a host's bundle, and return their folder."""
         etc = self.folder / host
-        for name, file in files_of(read_machine(self.folder / f"machines/{host}.yaml"), etc).items():
+        for name, file in bundle_files(read_bundle(self.folder / f"machines/{host}.yaml"), etc).items():
             (etc / name).parent.mkdir(parents=True, exist_ok=True)
             (etc / name).write_text(file.text)
             (etc / name).chmod(0o600)
@@ -71,7 +71,7 @@ class LoopbackSite:
 
     def join(self, number: int) -> None:
         """Do for etcd what `site join` does."""
-        asyncio.run(check_restart(Environment(), read_machine(self.folder / f"machines/orch-{number}.yaml")))
+        asyncio.run(check_restart(Environment(), read_bundle(self.folder / f"machines/orch-{number}.yaml")))
         self.install(f"orch-{number}")
         self.stop(number)
         self.start(number)
@@ -96,11 +96,11 @@ class LoopbackSite:
             process.wait(WAIT_S)
 
     def wait_serving(self, *numbers: int) -> None:
-        login = read_login(self.gateway())
+        login = read_credentials(self.gateway())
 
         def ready() -> bool | None:
             assert all(self.processes[n].poll() is None for n in numbers), "a member exited"
-            return all(asyncio.run(serves(self.url(n), BootClock(), login)) for n in numbers) or None
+            return all(asyncio.run(is_healthy(self.url(n), BootClock(), login)) for n in numbers) or None
 
         wait_for(f"members {numbers} to serve", ready, WAIT_S)
 

@@ -19,10 +19,10 @@ from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.clock import BootClock
-from orchestrator.site.description import Decider
-from orchestrator.site.etcd.members import listening
+from orchestrator.site.description import ControlHost
+from orchestrator.site.etcd.members import probe_port
 from orchestrator.store import discovery
-from orchestrator.store.connect import open_store, read_login
+from orchestrator.store.connect import open_store, read_credentials
 from orchestrator.store.etcd_cluster import open_cluster
 from orchestrator.store.etcd_ports import members_at_peer_port, tls_context
 from orchestrator.store.keys import Keys
@@ -81,7 +81,7 @@ def doctor(site: LoopbackSite) -> dict[str, str]:
 
 
 def is_open(site: LoopbackSite, number: int, port: int) -> bool:
-    return asyncio.run(listening([Decider(name="host", address=site.address(number))], port))["host"]
+    return asyncio.run(probe_port([ControlHost(name="host", address=site.address(number))], port))["host"]
 
 
 def wait_open(site: LoopbackSite, number: int, port: int) -> None:
@@ -90,7 +90,7 @@ def wait_open(site: LoopbackSite, number: int, port: int) -> None:
 
 def assert_gateway_is_confined(site: LoopbackSite, number: int) -> None:
     async def permissions() -> list[bool]:
-        async with open_cluster([site.url(number)], BootClock(), read_login(site.gateway())) as cluster:
+        async with open_cluster([site.url(number)], BootClock(), read_credentials(site.gateway())) as cluster:
             return [await cluster.may_read(KEYS.agent("node", name)) for name in ("gw-a", "gw-b")]
 
     site.wait_serving(number)
@@ -176,7 +176,7 @@ async def read_as_agent(etcd: Etcd, state_dir: Path) -> None:
 
 
 @pytest.mark.system
-def test_one_member_grows_to_three(site: LoopbackSite) -> None:
+def test_etcd_cluster_grows_from_one_member_to_three(site: LoopbackSite) -> None:
     site.describe(1)
     site.apply()
     site.join(1)

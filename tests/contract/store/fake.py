@@ -8,7 +8,7 @@ from typing import Any, Literal
 from sortedcontainers import SortedDict
 
 from fsm.ports import Clock
-from orchestrator.store.key_text import value_kept
+from orchestrator.store.key_text import capped_value
 from orchestrator.store.port import (
     Change,
     Compacted,
@@ -68,11 +68,11 @@ class FakeEtcd:
                 old = self.items.get(op.key)
                 created = old.create_revision if old else revision
                 self.items[op.key] = KeyValue(
-                    op.key, value_kept(op.value, op.key.encode()), created, revision, op.lease
+                    op.key, capped_value(op.value, op.key.encode()), created, revision, op.lease
                 )
-                changes.append(Change(op.key, value_kept(op.value, op.key.encode()), created, revision, op.lease))
+                changes.append(Change(op.key, capped_value(op.value, op.key.encode()), created, revision, op.lease))
             else:
-                for key in self._doomed(op):
+                for key in self._keys_to_delete(op):
                     del self.items[key]
                     changes.append(Change(key, None, 0, revision, 0))
         if changes:
@@ -86,7 +86,7 @@ class FakeEtcd:
         """What was written after that revision."""
         return self.log[bisect_right(self.log, revision, key=lambda entry: entry[0]) :]
 
-    def _doomed(self, op: Delete | DeletePrefix) -> list[str]:
+    def _keys_to_delete(self, op: Delete | DeletePrefix) -> list[str]:
         if isinstance(op, Delete):
             return [op.key] if op.key in self.items else []
         return self.below(op.prefix)

@@ -37,7 +37,7 @@ class Replica:
             self.session,
             self.heartbeat,
             self.beats,
-            stamp=lambda: "2030-01-01T00:00:00Z",
+            timestamp=lambda: "2030-01-01T00:00:00Z",
             on_change=self.seen.append,
         )
         self._tasks: list[asyncio.Task[None]] = []

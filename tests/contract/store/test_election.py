@@ -13,7 +13,7 @@ from tests.contract.store.fake import FakeEtcd, FakeStore
 from tests.contract.store.replica import KEYS, Replica
 
 
-class Scene:
+class ElectionCluster:
     """Replicas a, b, c on one fake store, in virtual time; a leads."""
 
     def __init__(self) -> None:
@@ -46,8 +46,8 @@ class Scene:
 
 
 @asynccontextmanager
-async def scene_of(*names: str) -> AsyncIterator[Scene]:
-    scene = Scene()
+async def cluster_of(*names: str) -> AsyncIterator[ElectionCluster]:
+    scene = ElectionCluster()
     try:
         for name in names:
             await scene.add(name)
@@ -59,8 +59,8 @@ async def scene_of(*names: str) -> AsyncIterator[Scene]:
         await scene.server.close()
 
 
-async def test_one_leads_and_the_others_know_it() -> None:
-    async with scene_of("a", "b", "c") as scene:
+async def test_one_replica_is_elected_and_the_others_know_it() -> None:
+    async with cluster_of("a", "b", "c") as scene:
         assert scene.leaders() == ["a"]
         for replica in scene.replicas.values():
             leader = replica.election.leader
@@ -73,8 +73,8 @@ async def test_one_leads_and_the_others_know_it() -> None:
         assert [await scene.may_write(name) for name in "abc"] == [True, False, False]
 
 
-async def test_a_living_leader_stays() -> None:
-    async with scene_of("a", "b", "c") as scene:
+async def test_healthy_leader_is_not_replaced() -> None:
+    async with cluster_of("a", "b", "c") as scene:
         create_revision = scene.server.items[KEYS.leader].create_revision
         await scene.clock.advance(120)
         assert scene.server.items[KEYS.leader].create_revision == create_revision
@@ -83,7 +83,7 @@ async def test_a_living_leader_stays() -> None:
 
 @pytest.mark.parametrize("after_s", [0.0, 0.05, 0.1, 0.2, 0.24])
 async def test_a_killed_leader_is_replaced_within_a_second(after_s: float) -> None:
-    async with scene_of("a", "b", "c") as scene:
+    async with cluster_of("a", "b", "c") as scene:
         await scene.clock.advance(after_s)
         dead_lease = scene.replicas["a"].session.lease_id
         await scene.replicas["a"].kill()
@@ -97,14 +97,14 @@ async def test_a_killed_leader_is_replaced_within_a_second(after_s: float) -> No
 
 
 async def test_a_leader_of_many_pools_may_miss_more_beats() -> None:
-    async with scene_of("a", "b") as scene:
+    async with cluster_of("a", "b") as scene:
         scene.replicas["b"].election._extra_beats = lambda: 4
         await scene.replicas["a"].kill()
         assert 1.5 <= await scene.until_other_leads("a", limit_s=5) < 2.0
 
 
-async def test_one_late_beat_kills_no_leader() -> None:
-    async with scene_of("a", "b", "c") as scene:
+async def test_one_late_heartbeat_does_not_depose_the_leader() -> None:
+    async with cluster_of("a", "b", "c") as scene:
         create_revision = scene.server.items[KEYS.leader].create_revision
         put = scene.clients["a"].put
         for _ in range(20):
@@ -120,9 +120,9 @@ async def test_one_late_beat_kills_no_leader() -> None:
         assert scene.server.items[KEYS.leader].create_revision == create_revision
 
 
-async def test_a_follower_with_a_deaf_watch_overthrows_nobody() -> None:
+async def test_follower_with_a_stalled_watch_cannot_depose_the_leader() -> None:
     """It sees no heartbeat of the leader and its own get through: the guard in the transaction knows better."""
-    async with scene_of("a", "b") as scene:
+    async with cluster_of("a", "b") as scene:
         create_revision = scene.server.items[KEYS.leader].create_revision
         scene.clients["b"].deaf = True
         attempts = 0
@@ -141,8 +141,8 @@ async def test_a_follower_with_a_deaf_watch_overthrows_nobody() -> None:
         assert scene.leaders() == ["a"]
 
 
-async def test_a_follower_that_cannot_write_accuses_nobody() -> None:
-    async with scene_of("a", "b") as scene:
+async def test_follower_that_cannot_write_attempts_no_takeover() -> None:
+    async with cluster_of("a", "b") as scene:
 
         async def fails(key: str, value: bytes, lease: int = 0) -> int:
             raise Unavailable(f"no: {key} {value!r} {lease}")
@@ -158,8 +158,8 @@ async def test_a_follower_that_cannot_write_accuses_nobody() -> None:
         assert scene.replicas["b"].election.takeovers == 0
 
 
-async def test_two_beats_are_not_enough() -> None:
-    async with scene_of("a", "b") as scene:
+async def test_takeover_needs_three_follower_heartbeats() -> None:
+    async with cluster_of("a", "b") as scene:
         await scene.replicas["a"].kill()
         last = scene.server.items[KEYS.heartbeat("orchestrator", "a")].mod_revision
         follower = scene.replicas["b"]
@@ -172,8 +172,8 @@ async def test_two_beats_are_not_enough() -> None:
         assert scene.leaders() == ["b"]
 
 
-async def test_a_leader_that_resigns_is_followed_at_once() -> None:
-    async with scene_of("a", "b", "c") as scene:
+async def test_resigning_leader_is_replaced_at_once() -> None:
+    async with cluster_of("a", "b", "c") as scene:
         await scene.replicas["a"].election.resign()
         assert not scene.replicas["a"].leads
         assert await scene.until_other_leads("a", limit_s=1) <= 0.02
@@ -189,8 +189,8 @@ async def test_a_leader_that_resigns_is_followed_at_once() -> None:
         assert scene.replicas["a"].seen[-1] == 0
 
 
-async def test_a_resignation_without_an_answer_leaves_no_leader_behind() -> None:
-    async with scene_of("a", "b") as scene:
+async def test_resignation_with_a_lost_reply_still_ends_leadership() -> None:
+    async with cluster_of("a", "b") as scene:
         scene.clients["a"].lose_answer = "not applied"
         await scene.replicas["a"].election.resign()
         assert scene.leaders() == []
@@ -198,16 +198,16 @@ async def test_a_resignation_without_an_answer_leaves_no_leader_behind() -> None
         assert await scene.until_other_leads("a", limit_s=1) <= 0.02
 
 
-async def test_a_resignation_without_an_answer_is_repeated() -> None:
-    async with scene_of("a", "b") as scene:
+async def test_resignation_with_a_lost_reply_is_retried() -> None:
+    async with cluster_of("a", "b") as scene:
         scene.clients["a"].lose_answer = "not applied"
         await scene.replicas["a"].election.resign()
         assert await scene.until_other_leads("a", limit_s=1) < 0.5
         assert scene.replicas["b"].election.takeovers == 0
 
 
-async def test_a_resignation_during_a_claim_takes_the_claim_back() -> None:
-    async with scene_of() as scene:
+async def test_resignation_during_a_leadership_claim_withdraws_the_claim() -> None:
+    async with cluster_of() as scene:
         replica = Replica(scene.server.client(), scene.clock, "a")
         txn = replica.store.txn
 
@@ -230,7 +230,7 @@ async def test_a_resignation_during_a_claim_takes_the_claim_back() -> None:
 
 
 async def test_a_cut_off_leader_stops_and_comes_back_as_a_follower() -> None:
-    async with scene_of("a", "b") as scene:
+    async with cluster_of("a", "b") as scene:
         scene.clients["a"].reachable = False
         await scene.until_other_leads("a", limit_s=1)
         # What it would still write is refused, and it stops believing when its lease's time is over.
@@ -251,8 +251,8 @@ async def test_a_cut_off_leader_stops_and_comes_back_as_a_follower() -> None:
         assert await scene.until_other_leads("b", limit_s=5) < 1.0
 
 
-async def test_an_outage_for_all_leaves_the_leader_in_place() -> None:
-    async with scene_of("a", "b") as scene:
+async def test_etcd_outage_for_all_replicas_keeps_the_leader() -> None:
+    async with cluster_of("a", "b") as scene:
         create_revision = scene.server.items[KEYS.leader].create_revision
         for lease_id, (ttl_s, _) in list(scene.server.leases.items()):
             scene.server.leases[lease_id] = (ttl_s, scene.clock.now() + 60)
@@ -269,8 +269,8 @@ async def test_an_outage_for_all_leaves_the_leader_in_place() -> None:
 
 
 @pytest.mark.parametrize("fate", ["applied", "not applied"])
-async def test_a_claim_without_an_answer_is_cleared_up(fate: str) -> None:
-    async with scene_of() as scene:
+async def test_leadership_claim_with_a_lost_reply_is_resolved(fate: str) -> None:
+    async with cluster_of() as scene:
         store = scene.server.client()
         replica = Replica(store, scene.clock, "a")
         scene.replicas["a"], scene.clients["a"] = replica, store
@@ -286,8 +286,8 @@ async def test_a_claim_without_an_answer_is_cleared_up(fate: str) -> None:
         await asyncio.gather(election, return_exceptions=True)
 
 
-async def test_a_restarted_leader_replaces_its_former_life_at_once() -> None:
-    async with scene_of("a", "b") as scene:
+async def test_restarted_leader_is_replaced_without_waiting_for_its_old_lease() -> None:
+    async with cluster_of("a", "b") as scene:
         old = scene.server.items[KEYS.leader]
         await scene.replicas["a"].kill()
         await scene.add("a")
@@ -296,7 +296,7 @@ async def test_a_restarted_leader_replaces_its_former_life_at_once() -> None:
 
 
 async def test_a_lost_lease_ends_leadership_and_a_new_one_starts_it_again() -> None:
-    async with scene_of("a") as scene:
+    async with cluster_of("a") as scene:
         replica = scene.replicas["a"]
         scene.server.end_lease(replica.session.lease_id)
         await scene.clock.advance(0.5)
@@ -308,8 +308,8 @@ async def test_a_lost_lease_ends_leadership_and_a_new_one_starts_it_again() -> N
         assert replica.seen[-1] == scene.server.items[KEYS.leader].create_revision
 
 
-async def test_a_leader_that_never_beat_is_replaced() -> None:
-    async with scene_of() as scene:
+async def test_leader_that_never_sent_a_heartbeat_is_replaced() -> None:
+    async with cluster_of() as scene:
         stranger = Replica(scene.server.client(), scene.clock, "stranger")
         await stranger.session.open()
         alone = asyncio.create_task(stranger.campaign())
@@ -320,8 +320,8 @@ async def test_a_leader_that_never_beat_is_replaced() -> None:
         assert await scene.until_other_leads("stranger", limit_s=5) < 1.0
 
 
-async def test_a_leader_key_that_nobody_understands_stops_the_election() -> None:
-    scene = Scene()
+async def test_unreadable_leader_key_stops_the_election() -> None:
+    scene = ElectionCluster()
     await scene.server.client().put(KEYS.leader, b"{")
     replica = Replica(scene.server.client(), scene.clock, "a")
     await replica.session.open()

@@ -38,7 +38,7 @@ async def real_replicas(cluster: EtcdCluster, prefix: str, ttl_ms: int) -> Async
         yield replicas
 
 
-def part(replicas: list[Replica]) -> tuple[Replica, list[Replica]]:
+def split_by_role(replicas: list[Replica]) -> tuple[Replica, list[Replica]]:
     """Leader and followers."""
     (leader,) = (replica for replica in replicas if replica.leads)
     return leader, [replica for replica in replicas if replica is not leader]
@@ -46,22 +46,22 @@ def part(replicas: list[Replica]) -> tuple[Replica, list[Replica]]:
 
 async def test_takeover_on_real_etcd_does_not_wait_for_the_lease(one_member: EtcdCluster, prefix: str) -> None:
     async with real_replicas(one_member, prefix, ttl_ms=30_000) as replicas:
-        leader, followers = part(replicas)
+        leader, followers = split_by_role(replicas)
         lease_id = leader.session.lease_id
         await leader.kill()
         took_s = await until(lambda: any(follower.leads for follower in followers), 25)
         print(f"takeover after a kill: {took_s * 1000:.0f} ms, lease {leader.session.granted_ttl_s} s")
         await until(lambda: sum(follower.election.takeovers for follower in followers) == 1, 5)
-        new, _ = part(followers)
+        new, _ = split_by_role(followers)
         kv = await new.store.get(Keys(prefix).leader)
         assert kv is not None
         assert kv.lease == new.session.lease_id != lease_id
         assert kv.create_revision == new.election.leader_create_revision
 
 
-async def test_resignation_on_real_etcd(one_member: EtcdCluster, prefix: str) -> None:
+async def test_resignation_on_real_etcd_hands_over_without_a_takeover(one_member: EtcdCluster, prefix: str) -> None:
     async with real_replicas(one_member, prefix, ttl_ms=30_000) as replicas:
-        leader, followers = part(replicas)
+        leader, followers = split_by_role(replicas)
         await leader.election.resign()
         took_s = await until(lambda: any(follower.leads for follower in followers), 25)
         print(f"handover after a resignation: {took_s * 1000:.0f} ms")
@@ -73,7 +73,7 @@ async def test_the_leader_survives_the_loss_of_an_etcd_member(breakable: EtcdClu
         breakable.kill(breakable.leader())
         await asyncio.sleep(3)
         await until(lambda: sum(replica.leads for replica in replicas) == 1, 20)
-        leader, _ = part(replicas)
+        leader, _ = split_by_role(replicas)
         print(f"takeovers when etcd lost its leader: {sum(replica.election.takeovers for replica in replicas)}")
         guarded = await leader.store.txn([leader.election.guard()], [Put(prefix + "written", b"")])
         assert guarded.succeeded

@@ -10,8 +10,8 @@ import pytest
 from orchestrator.daemon.clock import BootClock
 from orchestrator.store.etcd import EtcdStore
 from orchestrator.store.etcd_keepalive import EtcdKeepalive
-from orchestrator.store.etcd_login import Login
-from orchestrator.store.etcd_members import Members
+from orchestrator.store.etcd_login import Credentials
+from orchestrator.store.etcd_members import MemberPool
 from orchestrator.store.port import Change, CreatedAt, Indeterminate, Put, Refused, StoreChanged, Unavailable
 from tests.contract.store.cluster import EtcdCluster, free_ports, running
 
@@ -30,7 +30,7 @@ async def client(endpoints: list[str], user: tuple[str, str] | None = None) -> A
 
 
 @pytest.fixture
-def lone() -> Iterator[EtcdCluster]:
+def single_member() -> Iterator[EtcdCluster]:
     """A member of its own for a test that breaks it."""
     with running(1) as cluster:
         yield cluster
@@ -56,7 +56,7 @@ async def eventually_put(store: EtcdStore, key: str, value: bytes) -> None:
                 continue
 
 
-async def test_without_any_member_a_write_is_known_not_to_have_happened(prefix: str) -> None:
+async def test_write_without_any_reachable_member_is_a_definite_failure(prefix: str) -> None:
     endpoint = f"http://127.0.0.1:{free_ports(1)[0]}"
     async with client([endpoint]) as store:
         with pytest.raises(Unavailable, match="is etcd up"):
@@ -65,7 +65,7 @@ async def test_without_any_member_a_write_is_known_not_to_have_happened(prefix: 
             await store.keepalive(1)
 
 
-async def test_a_member_that_accepts_and_says_nothing_was_sent_nothing(one_member: EtcdCluster, prefix: str) -> None:
+async def test_write_skips_a_member_whose_connection_never_gets_ready(one_member: EtcdCluster, prefix: str) -> None:
     """Its connection never gets ready, so that a write is known not to have been sent and goes elsewhere."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         endpoint = f"http://127.0.0.1:{silent.getsockname()[1]}"
@@ -76,7 +76,7 @@ async def test_a_member_that_accepts_and_says_nothing_was_sent_nothing(one_membe
             await store.put(prefix + "a", b"")
 
 
-async def test_a_dead_endpoint_is_passed_over(one_member: EtcdCluster, prefix: str) -> None:
+async def test_dead_etcd_endpoint_is_skipped(one_member: EtcdCluster, prefix: str) -> None:
     dead = [f"http://127.0.0.1:{port}" for port in free_ports(2)]
     async with client([*dead, *one_member.endpoints]) as store:
         assert (await store.txn([CreatedAt(prefix + "a", 0)], [Put(prefix + "a", b"x")])).succeeded
@@ -108,25 +108,25 @@ async def test_a_read_from_a_frozen_member_is_repeated_elsewhere(breakable: Etcd
         assert kv.value == b"x"
 
 
-async def test_a_lone_frozen_member(lone: EtcdCluster, prefix: str) -> None:
-    async with client(lone.endpoints) as store:
+async def test_calls_to_a_frozen_single_member_fail_until_it_thaws(single_member: EtcdCluster, prefix: str) -> None:
+    async with client(single_member.endpoints) as store:
         lease_id = (await store.grant(60)).lease_id
         await store.put(prefix + "a", b"")
         await store.keepalive(lease_id)
-        lone.freeze(0)
+        single_member.freeze(0)
         with pytest.raises(Indeterminate):
             await store.put(prefix + "a", b"x")
         with pytest.raises(Unavailable):
             await store.get(prefix + "a")
         with pytest.raises(Unavailable):
             await store.keepalive(lease_id)
-        lone.thaw(0)
+        single_member.thaw(0)
         assert await store.keepalive(lease_id) == 60
         kv = await store.get(prefix + "a")
         assert kv is not None
 
 
-async def test_without_quorum_nothing_is_answered_from_old_knowledge(breakable: EtcdCluster, prefix: str) -> None:
+async def test_etcd_without_quorum_serves_no_stale_reads(breakable: EtcdCluster, prefix: str) -> None:
     async with client(breakable.endpoints) as store:
         await store.put(prefix + "a", b"x")
         for index in (0, 1):
@@ -141,7 +141,7 @@ async def test_without_quorum_nothing_is_answered_from_old_knowledge(breakable: 
 
 
 @pytest.mark.parametrize("how", ["killed", "frozen"])
-async def test_silent_members_are_named(breakable: EtcdCluster, how: str) -> None:
+async def test_unreachable_etcd_members_are_listed(breakable: EtcdCluster, how: str) -> None:
     async with client(breakable.endpoints) as store:
         assert await store.silent_members() == ()
     breakers(breakable)[how](1)
@@ -151,7 +151,9 @@ async def test_silent_members_are_named(breakable: EtcdCluster, how: str) -> Non
 
 @pytest.mark.parametrize("how", ["killed", "frozen"])
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
-async def test_a_watch_outlives_its_member(breakable: EtcdCluster, prefix: str, how: str, leads: bool) -> None:
+async def test_watch_continues_after_its_etcd_member_fails(
+    breakable: EtcdCluster, prefix: str, how: str, leads: bool
+) -> None:
     leader = breakable.leader()
     victim = leader if leads else (leader + 1) % 3
     interrupted: list[Change] = []
@@ -182,9 +184,9 @@ async def test_a_watch_outlives_its_member(breakable: EtcdCluster, prefix: str, 
     assert len({change.key for change in undisturbed}) == 41
 
 
-async def test_renewals_at_once_share_one_stream(one_member: EtcdCluster) -> None:
+async def test_concurrent_lease_renewals_share_one_stream(one_member: EtcdCluster) -> None:
     """Two writes at once would break it, each renewal would then open another."""
-    members = Members(one_member.endpoints, BootClock(), Login(), attempt_timeout_s=5, call_timeout_s=20)
+    members = MemberPool(one_member.endpoints, BootClock(), Credentials(), attempt_timeout_s=5, call_timeout_s=20)
     keepalive = EtcdKeepalive(members)
     async with client(one_member.endpoints) as store:
         lease_id = (await store.grant(60)).lease_id
@@ -211,7 +213,7 @@ async def test_a_frozen_member_is_noticed_by_the_watch_itself(breakable: EtcdClu
                     pass
 
 
-async def test_renewals_go_on_at_another_member(breakable: EtcdCluster) -> None:
+async def test_lease_renewals_fail_over_to_another_etcd_member(breakable: EtcdCluster) -> None:
     follower = next(index for index in range(3) if index != breakable.leader())
     async with client(from_member(breakable, follower)) as store:
         lease_id = (await store.grant(20)).lease_id
@@ -221,25 +223,25 @@ async def test_renewals_go_on_at_another_member(breakable: EtcdCluster) -> None:
         await store.revoke(lease_id)
 
 
-async def test_a_watch_refuses_a_store_that_lost_everything(lone: EtcdCluster, prefix: str) -> None:
-    async with client(lone.endpoints) as store:
+async def test_a_watch_refuses_a_store_that_lost_everything(single_member: EtcdCluster, prefix: str) -> None:
+    async with client(single_member.endpoints) as store:
         for _ in range(5):
             last = await store.put(prefix + "a", b"")
         async with aclosing(store.watch(prefix, last)) as stream:
             async with asyncio.timeout(LIMIT_S):
                 assert len(await anext(stream)) == 1
-                lone.kill(0)
-                lone.wipe(0)
-                lone.start(0)
+                single_member.kill(0)
+                single_member.wipe(0)
+                single_member.start(0)
                 with pytest.raises(StoreChanged, match="store accept"):
                     while True:
                         await anext(stream)
 
 
-async def test_permissions(lone: EtcdCluster, prefix: str) -> None:
+async def test_etcd_user_reaches_only_its_keys_and_refreshes_its_token(single_member: EtcdCluster, prefix: str) -> None:
     """An agent's user reaches its own keys only; a token that the server forgot is fetched again."""
-    enable_authentication(lone, prefix)
-    async with client(lone.endpoints, ("agent", "secret")) as store:
+    enable_authentication(single_member, prefix)
+    async with client(single_member.endpoints, ("agent", "secret")) as store:
         await store.put(prefix + "a", b"x")
         with pytest.raises(Refused, match="permission denied"):
             await store.put("/other", b"x")
@@ -248,17 +250,17 @@ async def test_permissions(lone: EtcdCluster, prefix: str) -> None:
         async with aclosing(store.watch("/other", 0)) as stream, asyncio.timeout(LIMIT_S):
             with pytest.raises(Refused):
                 await anext(stream)
-        lone.kill(0)  # its tokens live in memory
-        lone.start(0)
-        lone.wait_ready(0)
+        single_member.kill(0)  # its tokens live in memory
+        single_member.start(0)
+        single_member.wait_ready(0)
         kv = await store.get(prefix + "a")
         assert kv is not None
         lease_id = (await store.grant(60)).lease_id
         assert await store.keepalive(lease_id) == 60
-    async with client(lone.endpoints, ("agent", "wrong")) as store:
+    async with client(single_member.endpoints, ("agent", "wrong")) as store:
         with pytest.raises(Refused, match="check user and password"):
             await store.get(prefix + "a")
-    async with client(lone.endpoints) as store:
+    async with client(single_member.endpoints) as store:
         with pytest.raises(Refused):
             await store.get(prefix + "a")
 
@@ -278,7 +280,7 @@ def enable_authentication(cluster: EtcdCluster, prefix: str) -> None:
 
 
 @pytest.mark.parametrize("endpoint", ["ftp://h:1", "http://", "http://h:1/path", "https://h:1"])
-async def test_an_endpoint_that_makes_no_sense_is_refused(endpoint: str) -> None:
+async def test_malformed_etcd_endpoint_is_rejected(endpoint: str) -> None:
     with pytest.raises(ValueError, match="etcd endpoint"):
         EtcdStore([endpoint], BootClock())
 

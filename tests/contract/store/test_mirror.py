@@ -17,7 +17,7 @@ from tests.contract.store.fake import FakeEtcd, FakeStore
 P = "/m/"
 
 
-class Scene:
+class MirrorHarness:
     """A mirror of a fake store in virtual time, with a second client that writes."""
 
     def __init__(self) -> None:
@@ -25,13 +25,13 @@ class Scene:
         self.server = FakeEtcd(self.clock)
         self.watched: FakeStore = self.server.client()
         self.writer: FakeStore = self.server.client()
-        self.told: list[Change] = []
-        self.mirror = Mirror(self.watched, P, self.clock, repair_every_s=10, on_changes=self.told.extend)
+        self.delivered: list[Change] = []
+        self.mirror = Mirror(self.watched, P, self.clock, repair_interval_s=10, on_changes=self.delivered.extend)
 
     def replayed(self) -> dict[str, bytes]:
         """What a listener that applies every change has."""
         copy: dict[str, bytes] = {}
-        for change in self.told:
+        for change in self.delivered:
             if change.value is None:
                 del copy[change.key]  # a deletion of what is not there would be a fault of the mirror
             else:
@@ -49,7 +49,7 @@ class Scene:
 
 
 @asynccontextmanager
-async def running(scene: Scene) -> AsyncIterator["asyncio.Task[None]"]:
+async def running(scene: MirrorHarness) -> AsyncIterator["asyncio.Task[None]"]:
     task = asyncio.create_task(scene.mirror.run())
     try:
         yield task
@@ -60,12 +60,12 @@ async def running(scene: Scene) -> AsyncIterator["asyncio.Task[None]"]:
 
 
 async def test_a_large_first_read_is_delivered_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mirror_module, "_KEYS_A_SLICE", 4)
-    scene, calls = Scene(), list[tuple[int, bool]]()
+    monkeypatch.setattr(mirror_module, "_KEYS_PER_SLICE", 4)
+    scene, calls = MirrorHarness(), list[tuple[int, bool]]()
 
     def told(changes: tuple[Change, ...]) -> None:
         calls.append((len(changes), scene.mirror.ready.is_set()))
-        scene.told += changes
+        scene.delivered += changes
 
     scene.mirror = Mirror(scene.watched, P, scene.clock, 10, told, sliced=True)
     await scene.writer.txn([], [Put(f"{P}{n}", b"") for n in range(10)])
@@ -79,8 +79,8 @@ async def test_a_large_first_read_is_delivered_in_slices(monkeypatch: pytest.Mon
         scene.check()
 
 
-async def test_it_follows_and_tells_every_change_once() -> None:
-    scene = Scene()
+async def test_mirror_reports_every_change_once() -> None:
+    scene = MirrorHarness()
     await scene.writer.put(P + "old", b"1")
     async with running(scene):
         await scene.clock.settle()
@@ -91,7 +91,7 @@ async def test_it_follows_and_tells_every_change_once() -> None:
         await scene.writer.delete(P + "old")
         await scene.clock.advance(25)  # two full reads find nothing to repair
         scene.check()
-        assert [(change.key, change.value) for change in scene.told] == [
+        assert [(change.key, change.value) for change in scene.delivered] == [
             (P + "old", b"1"),
             (P + "new", b"2"),
             (P + "new", b"3"),
@@ -104,8 +104,8 @@ async def test_it_follows_and_tells_every_change_once() -> None:
         assert scene.mirror.revision == scene.server.revision
 
 
-async def test_compaction_is_bridged_by_a_full_read_with_deletions() -> None:
-    scene = Scene()
+async def test_mirror_recovers_from_compaction_with_a_full_read() -> None:
+    scene = MirrorHarness()
     await scene.writer.put(P + "stays", b"1")
     await scene.writer.put(P + "goes", b"1")
     async with running(scene):
@@ -120,7 +120,7 @@ async def test_compaction_is_bridged_by_a_full_read_with_deletions() -> None:
         scene.watched.reachable = True
         await scene.clock.advance(1)
         scene.check()
-        assert [(c.key, c.value) for c in scene.told[2:]] == [
+        assert [(c.key, c.value) for c in scene.delivered[2:]] == [
             (P + "goes", None),
             (P + "stays", b"2"),
             (P + "comes", b"1"),
@@ -128,8 +128,8 @@ async def test_compaction_is_bridged_by_a_full_read_with_deletions() -> None:
         assert scene.mirror.reloads == 2
 
 
-async def test_a_deaf_watch_is_repaired() -> None:
-    scene = Scene()
+async def test_mirror_repairs_a_stalled_watch() -> None:
+    scene = MirrorHarness()
     await scene.writer.put(P + "a", b"1")
     await scene.writer.put(P + "b", b"1")
     async with running(scene):
@@ -151,8 +151,8 @@ async def test_a_deaf_watch_is_repaired() -> None:
 
 
 @pytest.mark.parametrize("lost", ["creation", "deletion"])
-async def test_a_single_lost_event_is_found_although_others_arrive(lost: str) -> None:
-    scene = Scene()
+async def test_mirror_detects_a_single_lost_event_among_others(lost: str) -> None:
+    scene = MirrorHarness()
     await scene.writer.put(P + "a", b"1")
     async with running(scene):
         await scene.clock.settle()
@@ -171,9 +171,9 @@ async def test_a_single_lost_event_is_found_although_others_arrive(lost: str) ->
 
 
 @pytest.mark.parametrize("was_deleted", [False, True])
-async def test_a_store_that_was_put_back_and_wrote_on_is_found_out(was_deleted: bool) -> None:
+async def test_mirror_detects_a_restored_store_whose_revision_caught_up(was_deleted: bool) -> None:
     """Its revision says nothing any more; that a key is older than it was does."""
-    scene = Scene()
+    scene = MirrorHarness()
     await scene.writer.put(P + "a", b"1")
     backup = scene.server.items[P + "a"]
     async with running(scene):
@@ -188,16 +188,16 @@ async def test_a_store_that_was_put_back_and_wrote_on_is_found_out(was_deleted: 
 
 
 @pytest.mark.parametrize("lost", ["creation", "deletion"])
-async def test_a_large_copy_is_checked_one_part_at_a_time(monkeypatch, lost):
+async def test_large_mirror_is_verified_one_prefix_at_a_time(monkeypatch, lost):
     async def listing(prefix):
         listed.append(prefix)
         return await real(prefix)
 
-    scene, listed, parts = Scene(), [], [P + "a/", P + "b/"]
+    scene, listed, parts = MirrorHarness(), [], [P + "a/", P + "b/"]
     real = scene.watched.list
-    monkeypatch.setattr(mirror_module, "_KEYS_A_SLICE", 1)
+    monkeypatch.setattr(mirror_module, "_KEYS_PER_SLICE", 1)
     monkeypatch.setattr(scene.watched, "list", listing)
-    scene.mirror = Mirror(scene.watched, P, scene.clock, 10, scene.told.extend, parts=parts)
+    scene.mirror = Mirror(scene.watched, P, scene.clock, 10, scene.delivered.extend, parts=parts)
     for key in ("a/1", "b/1", "other"):
         await scene.writer.put(P + key, b"1")
     async with running(scene):
@@ -213,7 +213,7 @@ async def test_a_large_copy_is_checked_one_part_at_a_time(monkeypatch, lost):
 
 
 async def test_a_watch_that_is_only_late_needs_no_repair() -> None:
-    scene = Scene()
+    scene = MirrorHarness()
     async with running(scene):
         await scene.clock.advance(9.9)
         scene.watched.late = True
@@ -224,12 +224,12 @@ async def test_a_watch_that_is_only_late_needs_no_repair() -> None:
         scene.watched.late = False
         await scene.clock.advance(5)
         scene.check()
-        assert [change.value for change in scene.told] == [b"1", None]
+        assert [change.value for change in scene.delivered] == [b"1", None]
         assert (scene.mirror.repairs, scene.mirror.reloads) == (0, 1)
 
 
-async def test_age_tells_when_it_was_last_current() -> None:
-    scene = Scene()
+async def test_mirror_age_is_the_time_since_it_was_last_current() -> None:
+    scene = MirrorHarness()
     assert scene.mirror.age(scene.clock.now()) == float("inf")
     async with running(scene):
         await scene.clock.advance(5)
@@ -242,8 +242,8 @@ async def test_age_tells_when_it_was_last_current() -> None:
         assert scene.mirror.age(scene.clock.now()) <= 0.5
 
 
-async def test_it_waits_for_a_store_that_is_not_there_yet() -> None:
-    scene = Scene()
+async def test_mirror_waits_for_an_unreachable_store() -> None:
+    scene = MirrorHarness()
     scene.watched.reachable = False
     await scene.writer.put(P + "a", b"1")
     async with running(scene):
@@ -255,8 +255,8 @@ async def test_it_waits_for_a_store_that_is_not_there_yet() -> None:
 
 
 @pytest.mark.parametrize("cluster_id", [None, 0xBEEF], ids=["went backwards", "another cluster"])
-async def test_another_store_ends_it(cluster_id: int | None) -> None:
-    scene = Scene()
+async def test_mirror_stops_when_the_store_is_replaced(cluster_id: int | None) -> None:
+    scene = MirrorHarness()
     for _ in range(3):
         await scene.writer.put(P + "a", b"1")
     async with running(scene) as task:
@@ -275,8 +275,8 @@ async def test_another_store_ends_it(cluster_id: int | None) -> None:
 
 
 @pytest.mark.parametrize("cluster_id", [None, 0xBEEF], ids=["went backwards", "another cluster"])
-async def test_a_full_read_alone_notices_another_store(cluster_id: int | None) -> None:
-    scene = Scene()
+async def test_mirror_detects_a_replaced_store_by_a_full_read_alone(cluster_id: int | None) -> None:
+    scene = MirrorHarness()
 
     async def oblivious(prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...], None]:
         assert (prefix, start_revision) == (P, 5)
@@ -298,9 +298,9 @@ async def test_a_full_read_alone_notices_another_store(cluster_id: int | None) -
             await asyncio.wait_for(task, 1)
 
 
-async def test_an_answer_that_the_watch_has_overtaken_is_no_other_store(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_read_overtaken_by_the_watch_is_not_a_store_change(monkeypatch: pytest.MonkeyPatch) -> None:
     """The full read is answered, and while its answer is on its way the watch brings what came after it."""
-    scene = Scene()
+    scene = MirrorHarness()
     async with running(scene) as task:
         await scene.clock.settle()
         read = scene.watched.list
@@ -317,9 +317,9 @@ async def test_an_answer_that_the_watch_has_overtaken_is_no_other_store(monkeypa
         assert scene.mirror.get(f"{P}later") is not None
 
 
-async def test_it_mirrors_a_real_store_too(bench: Bench) -> None:
+async def test_mirror_follows_a_real_etcd(bench: Bench) -> None:
     told = asyncio.Event()
-    mirror = Mirror(bench.store, bench.prefix, BootClock(), repair_every_s=0.3, on_changes=lambda _: told.set())
+    mirror = Mirror(bench.store, bench.prefix, BootClock(), repair_interval_s=0.3, on_changes=lambda _: told.set())
     writer = bench.client()
     await writer.put(bench.prefix + "before", b"")
     task = asyncio.create_task(mirror.run())

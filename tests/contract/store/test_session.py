@@ -16,7 +16,7 @@ from tests.contract.store.fake import FakeEtcd, FakeStore
 KEY = "/h/beat"
 
 
-class Scene:
+class SessionHarness:
     """A session of 3 s, renewed every second, in virtual time."""
 
     def __init__(self) -> None:
@@ -40,12 +40,12 @@ class Scene:
     @property
     def left_s(self) -> float:
         """Seconds until the deadline."""
-        return self.session.deadline(self.clock.now())
+        return self.session.remaining_s(self.clock.now())
 
 
 @asynccontextmanager
-async def running() -> AsyncIterator[Scene]:
-    scene = Scene()
+async def running() -> AsyncIterator[SessionHarness]:
+    scene = SessionHarness()
     assert scene.left_s == float("-inf")
     await scene.session.open()
     tasks = [asyncio.create_task(scene.session.run()), asyncio.create_task(scene.heartbeat.run())]
@@ -71,8 +71,8 @@ async def test_a_working_process_keeps_its_lease() -> None:
         assert not scene.session.lost.is_set()
 
 
-async def test_the_deadline_counts_from_the_sending() -> None:
-    scene = Scene()
+async def test_lease_deadline_counts_from_when_the_renewal_was_sent() -> None:
+    scene = SessionHarness()
     await scene.session.open()
     answer = scene.store.keepalive
 
@@ -107,7 +107,7 @@ async def test_a_hanging_loop_loses_its_lease() -> None:
         assert 2.0 <= scene.left_s <= 3.0
 
 
-async def test_an_outage_is_doubt_and_not_loss() -> None:
+async def test_short_etcd_outage_does_not_end_the_lease_session() -> None:
     async with running() as scene:
         lease_id = scene.session.lease_id
         await scene.clock.advance(2)
@@ -122,7 +122,7 @@ async def test_an_outage_is_doubt_and_not_loss() -> None:
         assert scene.left_s > 2
 
 
-async def test_closing_removes_the_keys_at_once() -> None:
+async def test_closing_the_session_removes_its_keys_at_once() -> None:
     async with running() as scene:
         await scene.clock.advance(1)
         assert KEY in scene.server.items
@@ -133,21 +133,21 @@ async def test_closing_removes_the_keys_at_once() -> None:
         assert scene.server.items == {}
 
 
-async def test_opening_without_a_store_says_so() -> None:
-    scene = Scene()
+async def test_opening_a_session_without_etcd_raises_unavailable() -> None:
+    scene = SessionHarness()
     scene.store.reachable = False
     with pytest.raises(Unavailable):
         await scene.session.open()
 
 
 @pytest.mark.parametrize(("ttl_ms", "renew_every_ms"), [(3000, 1001), (3000, 0), (0, 0)])
-async def test_a_renewal_that_comes_too_rarely_is_refused(ttl_ms: int, renew_every_ms: int) -> None:
-    scene = Scene()
+async def test_renewal_interval_above_a_third_of_the_ttl_is_rejected(ttl_ms: int, renew_every_ms: int) -> None:
+    scene = SessionHarness()
     with pytest.raises(ValueError, match="third"):
         LeaseSession(scene.store, scene.clock, ttl_ms, renew_every_ms, scene.progress)
 
 
-async def test_the_heart_beats_at_its_pace_with_the_lease() -> None:
+async def test_heartbeats_are_written_at_their_interval_under_the_lease() -> None:
     async with running() as scene:
         await scene.clock.advance(10)
         assert scene.heartbeat.seq == 41
@@ -159,7 +159,7 @@ async def test_the_heart_beats_at_its_pace_with_the_lease() -> None:
         assert scene.heartbeat.committed_since(kv.mod_revision) == 0
 
 
-async def test_a_beat_that_is_not_confirmed_does_not_count() -> None:
+async def test_unconfirmed_heartbeat_is_not_counted() -> None:
     async with running() as scene:
         await scene.clock.advance(1)
         before = scene.committed[-1]
@@ -175,7 +175,7 @@ async def test_a_beat_that_is_not_confirmed_does_not_count() -> None:
         assert scene.heartbeat.committed_since(before) == 1
 
 
-async def test_a_slow_store_gets_no_burst_of_beats() -> None:
+async def test_slow_store_causes_no_heartbeat_burst() -> None:
     async with running() as scene:
         put = scene.store.put
         under_way = 0
@@ -200,7 +200,7 @@ async def test_a_slow_store_gets_no_burst_of_beats() -> None:
         assert scene.heartbeat.seq - sent <= 1 + 1.6 / 0.25  # the beats that fell out are not made up for
 
 
-async def test_a_beat_notices_the_loss_of_the_lease() -> None:
+async def test_heartbeat_detects_a_lost_lease() -> None:
     async with running() as scene:
         await scene.clock.advance(1)
         scene.server.end_lease(scene.session.lease_id)

@@ -37,7 +37,7 @@ async def delayed(endpoint):
                 writer.close()
 
 
-async def test_calls_succeed_and_heartbeats_do_not_wait_for_each_other(one_member, prefix):
+async def test_slow_etcd_path_neither_fails_calls_nor_serialises_heartbeats(one_member, prefix):
     async with delayed(one_member.endpoints[0]) as endpoint, asyncio.timeout(60):
         clock, confirmed = BootClock(), asyncio.Queue()
         store = EtcdStore([endpoint], clock)
@@ -47,7 +47,7 @@ async def test_calls_succeed_and_heartbeats_do_not_wait_for_each_other(one_membe
                 with suppress(Unavailable, Indeterminate):
                     await session.open()
             writer = HeartbeatWriter(store, prefix + "beat", clock, 250, session, lambda: 0, confirmed.put_nowait)
-            tasks = [asyncio.create_task(work) for work in (writer.run(), writer.keep_pace())]
+            tasks = [asyncio.create_task(work) for work in (writer.run(), writer.run_extra_beats())]
             revisions = [await confirmed.get() for _ in range(3)]
             for task in tasks:
                 task.cancel()

@@ -56,12 +56,12 @@ async def test_a_key_created_again_has_a_new_create_revision(bench: Bench) -> No
     assert first < deleted < second == kv.create_revision
 
 
-async def test_deleting_nothing_changes_nothing(bench: Bench) -> None:
+async def test_deleting_a_missing_key_keeps_the_revision(bench: Bench) -> None:
     revision = await bench.store.put(bench.prefix + "a", b"")
     assert await bench.store.delete(bench.prefix + "absent") == revision
 
 
-async def test_list_holds_the_prefix_and_no_neighbour(bench: Bench) -> None:
+async def test_list_returns_only_keys_under_the_prefix(bench: Bench) -> None:
     for name in ("b/2", "b/1", "b", "b0", "a/9"):
         last = await bench.store.put(bench.prefix + name, name.encode())
     snapshot = await bench.store.list(bench.prefix + "b/")
@@ -88,7 +88,7 @@ async def test_a_transaction_is_one_revision(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("which", ["created 0", "modified 0", "wrong create", "old mod", "absent", "never"])
-async def test_a_guard_that_fails_stops_everything(bench: Bench, which: str) -> None:
+async def test_failed_guard_aborts_the_whole_transaction(bench: Bench, which: str) -> None:
     p = bench.prefix
     created = await bench.store.put(p + "a", b"1")
     modified = await bench.store.put(p + "a", b"2")
@@ -107,7 +107,7 @@ async def test_a_guard_that_fails_stops_everything(bench: Bench, which: str) -> 
     assert [(kv.key, kv.value) for kv in (await bench.store.list(p)).items] == [(p + "a", b"2")]
 
 
-async def test_a_transaction_has_a_limit(bench: Bench) -> None:
+async def test_transaction_with_too_many_operations_is_rejected(bench: Bench) -> None:
     ops = [Put(f"{bench.prefix}{n:03}", b"") for n in range(MAX_TXN_OPS + 1)]
     with pytest.raises(ValueError, match="at most 128"):
         await bench.store.txn([], ops)
@@ -122,7 +122,7 @@ async def test_a_transaction_writes_no_key_twice(bench: Bench) -> None:
             await bench.store.txn([], [Put(key, b"1"), twin])
 
 
-async def test_a_watch_brings_the_past_and_then_the_present(bench: Bench) -> None:
+async def test_watch_replays_history_and_then_streams_new_changes(bench: Bench) -> None:
     p = bench.prefix
     first = await bench.store.put(p + "a", b"1")
     await bench.store.put("/elsewhere" + p, b"")
@@ -134,7 +134,7 @@ async def test_a_watch_brings_the_past_and_then_the_present(bench: Bench) -> Non
         assert await take(stream, 1) == [(Change(p + "b", b"3", third, third, 0),)]
 
 
-async def test_a_watch_from_now_brings_only_what_comes(bench: Bench) -> None:
+async def test_watch_from_now_delivers_only_new_changes(bench: Bench) -> None:
     p = bench.prefix
     await bench.store.put(p + "before", b"")
     async with aclosing(bench.store.watch(p, 0)) as stream:
@@ -145,7 +145,7 @@ async def test_a_watch_from_now_brings_only_what_comes(bench: Bench) -> None:
         assert [change.key for item in await take(stream, 1) for change in item] == [p + "after"]
 
 
-async def test_a_transaction_arrives_in_one_piece(bench: Bench) -> None:
+async def test_watch_delivers_a_transaction_as_one_batch(bench: Bench) -> None:
     p = bench.prefix
     start = await bench.store.put(p + "start", b"")
     async with aclosing(bench.store.watch(p, start + 1)) as stream:
@@ -154,12 +154,12 @@ async def test_a_transaction_arrives_in_one_piece(bench: Bench) -> None:
     assert [len(item) for item in items] == [50]
 
 
-async def test_a_quiet_watch_shows_signs_of_life(bench: Bench) -> None:
+async def test_idle_watch_sends_progress_notifications(bench: Bench) -> None:
     async with aclosing(bench.store.watch(bench.prefix, 0)) as stream, asyncio.timeout(LIMIT_S):
         assert [await anext(stream), await anext(stream)] == [(), ()]
 
 
-async def test_a_watch_into_compacted_history_says_so(bench: Bench) -> None:
+async def test_watch_from_a_compacted_revision_fails(bench: Bench) -> None:
     p = bench.prefix
     first = await bench.store.put(p + "a", b"1")
     last = await bench.store.put(p + "a", b"2")
@@ -265,7 +265,7 @@ async def test_only_desired_state_may_be_large(bench: Bench) -> None:
     assert {kv.key: kv.value for kv in (await bench.store.list(bench.prefix)).items} == expected
 
 
-async def test_values_larger_than_any_of_ours_are_passed_over(bench: Bench) -> None:
+async def test_list_and_watch_skip_oversized_values(bench: Bench) -> None:
     """Others may write them, more than one answer holds, and each would be kept: neither list nor watch chokes."""
     keys = [f"{bench.prefix}{number:02d}" for number in range(12)]
     before = await bench.store.put(f"{bench.prefix}", b"first")

@@ -59,7 +59,7 @@ async def reaches(secure: Secure, tls: Tls, prefix: str, call_timeout_s: float) 
     return True
 
 
-async def test_both_sides_know_each_other(secure: Secure, prefix: str) -> None:
+async def test_mutual_tls_connection_to_etcd_succeeds(secure: Secure, prefix: str) -> None:
     tls = identity(secure.authority, secure.authority)
     assert await reaches(secure, tls, prefix, call_timeout_s=30)  # the member may still be starting
     assert await reaches(secure, tls, prefix, call_timeout_s=2)

@@ -1,0 +1,297 @@
+"""Released names in `birdctl` and `dataplane`."""
+
+NAMES: dict[str, dict[str, str]] = {
+    "birdctl.apply": {
+        "Applier.announce(wanted)": "desired",
+        "Applier.undisturbed": "is_unchanged",
+    },
+    "birdctl.client": {
+        "PORTION_BYTES": "MAX_PIPELINE_BYTES",
+    },
+    "birdctl.commands": {
+        "network(word)": "text",
+    },
+    "birdctl.errors": {
+        "BirdTimeout.__init__(doing)": "command",
+        "BirdTimeout.doing": "command",
+        "BirdUnsettled": "BirdNotConverged",
+    },
+    "birdctl.names": {
+        "segment_protocol(turn)": "rank",
+    },
+    "birdctl.render": {
+        "BgpSession.__init__(far_asn)": "peer_asn",
+        "BgpSession.far_asn": "peer_asn",
+        "Fabric.__init__(far_asn)": "peer_asn",
+        "Fabric.far_asn": "peer_asn",
+        "LAST_TURN": "LAST_RANK",
+        "PoolAnnouncement.__init__(serves)": "egress_epoch",
+        "PoolAnnouncement.__init__(turn)": "rank",
+        "PoolAnnouncement.serves": "egress_epoch",
+        "PoolAnnouncement.turn": "rank",
+    },
+    "dataplane.conntrack.channel": {
+        "Watch": "PollEntry",
+    },
+    "dataplane.conntrack.control": {
+        "Filter": "FlowFilter",
+        "FlowFilter.__init__(wanted)": "config",
+        "FlowFilter.is_tenant_flow(one)": "flow",
+        "FlowFilter.of_tenant": "is_tenant_flow",
+        "HEARTBEAT": "HEARTBEAT_FILE",
+        "Prefixes": "PrefixSet",
+        "STATUS": "STATUS_FILE",
+        "Sharing": "SyncConfig",
+        "Status": "SyncStatus",
+        "SyncConfig.fixed": "restart_settings",
+        "WANTED": "CONFIG_FILE",
+    },
+    "dataplane.conntrack.fence": {
+        "AddressFence.ensure(wanted)": "config",
+        "HUNG_S": "HUNG_AFTER_S",
+    },
+    "dataplane.conntrack.legacy": {
+        "LEAST_S": "MIN_UDP_TIMEOUT_S",
+        "Legacy": "LegacyTransport",
+        "LegacyTransport.configure(wanted)": "config",
+        "LegacyTransport.requested": "resync_requested",
+    },
+    "dataplane.conntrack.mesh": {
+        "Mesh.__init__(wanted)": "config",
+    },
+    "dataplane.conntrack.query": {
+        "delete(doomed)": "flows",
+    },
+    "dataplane.conntrack.replication": {
+        "ALL_EVERY_S": "FULL_RESYNC_INTERVAL_S",
+        "LIST_EVERY_S": "SCAN_INTERVAL_S",
+        "Replicator.__init__(wanted)": "config",
+        "Replicator.configure(wanted)": "config",
+    },
+    "dataplane.conntrack.session": {
+        "SILENT_S": "PEER_TIMEOUT_S",
+        "Session.requested": "resync_request",
+    },
+    "dataplane.conntrack.sync": {
+        "ALL_EVERY_S": "dataplane.conntrack.replication:FULL_RESYNC_INTERVAL_S",
+        "GROUP": "dataplane.conntrack.control:GROUP",
+        "LEAST_S": "dataplane.conntrack.legacy:MIN_UDP_TIMEOUT_S",
+        "LIST_EVERY_S": "dataplane.conntrack.replication:SCAN_INTERVAL_S",
+        "PORT": "dataplane.conntrack.control:PORT",
+        "STOOD_STILL_S": "STALL_S",
+        "Sync.__init__(wanted)": "config",
+    },
+    "dataplane.conntrack.table": {
+        "STICKY": "STICKY_BITS",
+        "Table.begin_list": "begin_dump",
+        "Table.listed": "read_dump",
+        "Table.listing": "dump_socket",
+        "Table.news": "event_socket",
+        "Table.put(copied)": "is_unused_replica",
+        "Table.put(told)": "received",
+    },
+    "dataplane.conntrack.wire": {
+        "COPY": "AGE_REPLICA",
+        "NEWS": "AGE_LIVE",
+        "changing": "update_request",
+        "create_request(one)": "flow",
+        "creating": "create_request",
+        "delete_requests(one)": "flow",
+        "deleting": "delete_requests",
+        "get_request(one)": "flow",
+        "numbered": "with_sequence",
+        "reading": "get_request",
+        "update_request(one)": "flow",
+    },
+    "dataplane.diff": {
+        "missing": "restore_ops",
+    },
+    "dataplane.host.capabilities": {
+        "drop_all_but(at_hand)": "active",
+        "drop_all_but(kept)": "retained",
+    },
+    "dataplane.host.loop_thread": {
+        "aside": "in_side_thread",
+    },
+    "dataplane.host.namespace": {
+        "entered": "in_namespace",
+        "held_as": "process_namespace",
+        "opened": "open_namespace",
+        "unnamed": "anonymous_namespace",
+    },
+    "dataplane.host.programs": {
+        "go_to_background": "daemonise",
+    },
+    "dataplane.host.socket_filter": {
+        "Step": "Instruction",
+        "attach(steps)": "instructions",
+    },
+    "dataplane.host.sysctl": {
+        "Sysctls.remember": "save_originals",
+        "Sysctls.save_originals(wanted)": "desired",
+    },
+    "dataplane.kernel": {
+        "Kernel": "dataplane._compat.unused:Kernel",
+        "LinuxKernel.put_back": "restore",
+    },
+    "dataplane.model": {
+        "Rule.__init__(came_in)": "iif",
+        "Rule.__init__(shortest)": "min_prefix_length",
+        "Rule.came_in": "iif",
+        "Rule.shortest": "min_prefix_length",
+    },
+    "dataplane.neighbours": {
+        "Announcer.__init__(on_claim)": "on_announcement",
+        "Announcer.is_on": "is_bound_to",
+        "tell": "dataplane._compat.unused:tell",
+    },
+    "dataplane.nft.counters": {
+        "Count": "CountPoint",
+        "Damaged": "CountersDamaged",
+    },
+    "dataplane.nft.egress": {
+        "Exit": "SnatMapping",
+        "GatewayEgressRules.__init__(exits)": "mappings",
+        "GatewayEgressRules.__init__(out)": "tunnels",
+        "GatewayEgressRules.exits": "mappings",
+        "GatewayEgressRules.out": "tunnels",
+    },
+    "dataplane.nft.firewall": {
+        "Outcome.__init__(divided)": "is_partial",
+        "Outcome.divided": "is_partial",
+    },
+    "dataplane.nft.foreign": {
+        "ForeignRule.__init__(does)": "effect",
+        "ForeignRule.does": "effect",
+        "Ours": "MarkUsage",
+        "rules_in_the_way": "find_conflicts",
+    },
+    "dataplane.nft.handshakes": {
+        "Handshakes.legacy": "has_legacy_filter",
+    },
+    "dataplane.nft.service_check": {
+        "with_checks(came_in)": "iif",
+    },
+    "dataplane.nft.sessions": {
+        "Kept": "SessionNat",
+        "SessionRules.__init__(kept)": "translations",
+        "SessionRules.__init__(own)": "own_addresses",
+        "SessionRules.kept": "translations",
+        "SessionRules.own": "own_addresses",
+    },
+    "dataplane.nft.silence": {
+        "block(for_ms)": "duration_ms",
+        "ruleset(for_ms)": "duration_ms",
+        "silence": "block",
+        "speak": "unblock",
+    },
+    "dataplane.nft.table": {
+        "Nft.in_the_way": "conflicts",
+    },
+    "dataplane.probe.congestion": {
+        "Congestion.congested": "is_congested",
+        "Congestion.excuses": "shows_liveness",
+        "Congestion.shows_liveness(session_fell_s)": "session_down_at_s",
+        "LONGEST_SILENCE_S": "MAX_SILENCE_S",
+    },
+    "dataplane.probe.connect": {
+        "CALM_EVERY_S": "PASSING_INTERVAL_S",
+        "ConnectProbe.answered": "has_replied",
+        "ConnectProbe.word": "status",
+        "ConnectWord": "ConnectStatus",
+        "EVERY_S": "INTERVAL_S",
+        "KEPT_OPEN": "MAX_OPEN_ATTEMPTS",
+    },
+    "dataplane.probe.delay": {
+        "Delay": "RttEstimator",
+        "QUEUE_STANDS_S": "STANDING_QUEUE_S",
+    },
+    "dataplane.probe.icmp": {
+        "EchoSocket.receive(on_answer)": "on_reply",
+        "EchoSockets.receive(on_answer)": "on_reply",
+        "SMALL_BYTES": "dataplane._compat.unused:SMALL_BYTES",
+    },
+    "dataplane.probe.kube_proxy": {
+        "KubeProxy.keeps_up": "is_current",
+        "KubeProxy.synced": "synced_families",
+    },
+    "dataplane.probe.lan": {
+        "ASKED_AT_ONCE": "TARGETS_PER_ROUND",
+        "LanProbe.judged": "has_result",
+        "LanProbe.watch": "set_targets",
+        "Reach": "LanProbe",
+        "SHORTEST_INTERVAL_S": "MIN_INTERVAL_S",
+    },
+    "dataplane.probe.pods": {
+        "EVERY_S": "INTERVAL_S",
+        "LASTING_AFTER": "PERSISTENT_AFTER",
+        "PodProbe.__init__(every_s)": "interval_s",
+        "PodProbe.watch": "set_targets",
+        "PodResults.__init__(lasting)": "persistent",
+        "PodResults.lasting": "persistent",
+    },
+    "dataplane.probe.prober": {
+        "FULL_SIZE_DOUBT_S": "FULL_SIZE_RETRY_S",
+        "FullSizeWord": "FullSizeStatus",
+        "ProbeState.__init__(judgement)": "stats",
+        "ProbeState.judgement": "stats",
+        "ProbeState.word": "status",
+        "Prober.session_fell_s": "session_down_at_s",
+        "Prober.twin": "sibling",
+        "TOLD_MISSES": "MAX_REPORTED_MISSES",
+    },
+    "dataplane.probe.timer": {
+        "Due": "Timer",
+        "Timer.at": "schedule",
+        "Timer.schedule(moment)": "at_s",
+    },
+    "dataplane.probe.window": {
+        "DUE_MINIMUM_S": "MIN_TOLERANCE_S",
+        "DUE_ROUND_TRIPS": "JITTER_FACTOR",
+        "OUTAGE": "OUTAGE_MISSES",
+        "ProbeStats.__init__(last_answered_s)": "last_reply_s",
+        "ProbeStats.__init__(word)": "status",
+        "ProbeStats.last_answered_s": "last_reply_s",
+        "ProbeStats.word": "status",
+        "ProbeWindow.answered": "record_reply",
+        "ProbeWindow.sent": "record_sent",
+        "ProbeWindow.steady": "is_steady",
+        "ProbeWindow.unanswered": "has_pending",
+        "SILENCE": "LOSSY_FAILING_AFTER",
+        "WindowWord": "ProbeStats",
+        "Word": "ProbeStatus",
+        "following": "next_probe_time",
+    },
+    "dataplane.rtnetlink.events": {
+        "RouteEvents.in_step": "wait_synced",
+        "RouteEvents.until_broken": "wait_failed",
+    },
+    "dataplane.rtnetlink.lookup": {
+        "RouteLookup.answers": "is_reachable",
+    },
+    "dataplane.rtnetlink.netlink": {
+        "Netlink.expect": "add_local_route",
+        "Netlink.lend": "lease_address",
+    },
+    "dataplane.rtnetlink.proxies": {
+        "ensure_proxies(wanted)": "desired",
+    },
+    "dataplane.rtnetlink.removals": {
+        "Removals": "RemovalMonitor",
+    },
+    "dataplane.rtnetlink.transport": {
+        "ACK": "dataplane.rtnetlink.wire:ACK",
+        "CREATE": "dataplane.rtnetlink.wire:CREATE",
+        "DUMP": "dataplane.rtnetlink.wire:DUMP",
+        "EXCLUSIVE": "dataplane.rtnetlink.wire:EXCLUSIVE",
+        "Queries": "NetlinkSocket",
+        "REPLACE": "dataplane.rtnetlink.wire:REPLACE",
+    },
+    "dataplane.wireguard.kernel": {
+        "made_otherwise": "has_userspace_tunnels",
+    },
+    "dataplane.wireguard.uapi_text": {
+        "answer_errno": "reply_errno",
+        "reply_errno(answer)": "reply",
+    },
+}

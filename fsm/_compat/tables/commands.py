@@ -1,3 +1,0 @@
-"""Released names of the daemon commands."""
-
-NAMES = {"orchestrator.cli.daemons": {"Model": "orchestrator.client.environment:T"}}
