@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from fsm.diagram import arrows, dot, markdown_table, mermaid, ordered_arrows
-from fsm.events import PoolEvent as E
 from fsm.policy.table import POLICY
 from fsm.policy.table import PolicyState as P
-from fsm.pool import POOL
+from fsm.pool.events import PoolEvent as E
+from fsm.pool.table import POOL
 from fsm.table import Row, Table
 from fsm.types import PoolState as S
 

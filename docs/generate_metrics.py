@@ -11,8 +11,8 @@ from fsm.ports import Clock
 from orchestrator.agents.metrics import EdgeSnapshot, NodeSnapshot, edge_metrics, node_metrics
 from orchestrator.daemon.registry import common_metrics, conntrack_metrics
 from orchestrator.leader.metrics import InstrumentedWriter, ReplicaSnapshot, replica_metrics
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import Store
+from orchestrator.store.schema.keys import Keys
 
 FILE = Path(__file__).resolve().parent / "reference" / "metrics.md"
 

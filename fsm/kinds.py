@@ -1,4 +1,4 @@
-"""The types of resource that one gateway owns at a time. They share the transition table of `fsm.pool`.
+"""The types of resource that one gateway owns at a time. They share the transition table of `fsm.pool.table`.
 
 To add a type, add an entry to `KINDS`: the leader, the store and `fsm dump` read it from there.
 """
@@ -6,9 +6,9 @@ To add a type, add an entry to `KINDS`: the leader, the store and `fsm dump` rea
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from fsm.desired import AgentId, pool_desired
-from fsm.places import MachineId
-from fsm.pool_view import PoolView
+from fsm.keys import MachineId
+from fsm.pool.desired import AgentId, pool_desired
+from fsm.pool.view import PoolView
 from fsm.records import EdgeGatewaySpec, EdgePool, NodePool, PoolRecord, PoolSpec
 
 

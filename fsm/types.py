@@ -9,7 +9,7 @@ from functools import lru_cache
 
 
 class PoolState(StrEnum):
-    """The states of a pool. `fsm.pool.STATES` gives each one's meaning and deadline."""
+    """The states of a pool. `fsm.pool.table.STATES` gives each one's meaning and deadline."""
 
     PENDING = "Pending"
     ACTIVE_HEALTHY = "ActiveHealthy"

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fsm.policy.table import POLICY
-from fsm.pool import POOL
+from fsm.pool.table import POOL
 from fsm.table import Table
 from fsm.types import PoolState
 from orchestrator.client.environment import Environment

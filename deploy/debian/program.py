@@ -11,8 +11,8 @@ import contents
 from contents import ROOT
 from typer.completion import get_completion_script
 
-from orchestrator.cli.config import config_model
 from orchestrator.cli.main import COMPLETE_VAR, HELP
+from orchestrator.cli.operate.config import config_model
 from orchestrator.config.example import example_text
 
 PLACE = Path("usr/lib/bgplb")

@@ -16,7 +16,7 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.topology import BGPLB_BIRD_SOCKET, OPERATOR_BIRD_SOCKET, Role
 
 from birdctl.render import SIGNAL_TABLE
-from fsm.events import PoolEvent
+from fsm.pool.events import PoolEvent
 
 HISTORY = 60
 POD_RUN_FOLDER = "/dev/shm/run"  # noqa: S108

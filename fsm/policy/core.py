@@ -6,12 +6,12 @@ it is recorded only in the pool's record and history, and rewrites no policy; se
 
 from dataclasses import replace
 
-from fsm.listing import name_list
+from fsm.health.served import availability_of
 from fsm.policy.failover import state_after
 from fsm.policy.table import CONFIRMED, POLICY, ROUTED, E, PolicyDraft, S, Trigger, latest_event
 from fsm.policy.view import InnerAddressAllocator, PolicyView, belongs_to, display_name, route_id
 from fsm.records import EgressPolicySpec, PolicyTransition, RetiredRoute
-from fsm.served import availability_of
+from fsm.text import name_list
 from fsm.wording import printable
 
 MAX_HISTORY_ENTRIES = 16

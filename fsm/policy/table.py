@@ -8,10 +8,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
+from fsm.health.served import availability_of
 from fsm.placement import rank
 from fsm.policy.view import PolicyView
 from fsm.records import EgressPolicySpec, PoolRecord, RetiredRoute, TenantSlot
-from fsm.served import availability_of
 from fsm.table import Ignore, Row, State, Table
 from fsm.types import PoolState
 

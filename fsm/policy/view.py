@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import blake2b
 
-from fsm import segments
-from fsm.places import DesiredKey
+from fsm.keys import DesiredKey
+from fsm.policy import srv6
 from fsm.records import (
     Attachment,
     EgressPolicySpec,
@@ -44,7 +44,7 @@ def _digest(text: str) -> str:
 
 @lru_cache(maxsize=65536)
 def _host_prefixes(blocks: tuple[str, ...], index: int) -> tuple[str, ...]:
-    return tuple(f"{address}/{128 if ':' in address else 32}" for address in segments.inner_addresses(blocks, index))
+    return tuple(f"{address}/{128 if ':' in address else 32}" for address in srv6.inner_addresses(blocks, index))
 
 
 class Attachments:

@@ -6,8 +6,7 @@ state, and `machine` the leader's own state.
 """
 
 from fsm.records.deleted import DeletedPool
-from fsm.records.machine import Condition, EdgeView, HistoryEntry, Identity, LeaderStatus, PoolRecord, ServiceChange
-from fsm.records.orders import (
+from fsm.records.desired import (
     EdgePool,
     EgressRoute,
     FailureDrill,
@@ -18,6 +17,7 @@ from fsm.records.orders import (
     Tunnel,
     TunnelConfig,
 )
+from fsm.records.machine import Condition, EdgeView, HistoryEntry, Identity, LeaderStatus, PoolRecord, ServiceChange
 from fsm.records.policy import PolicyTransition, RetiredRoute
 from fsm.records.reports import (
     TUNNEL_KNOWN,

@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from operator import attrgetter
 
-from fsm.places import MachineId
-from fsm.records.orders import Plan
+from fsm.keys import MachineId
+from fsm.records.desired import Plan
 from fsm.records.schema import SCHEMA
 
 
@@ -44,7 +44,7 @@ class EdgeView:
 
     `incarnation` is an ID that changes when the edge loses its saved state; this is the value for which the pool's
     current epoch was issued. `any_incarnation` marks an epoch that was just allocated and so is valid for whichever
-    the edge has now. `fsm.conditions.update_status` records that one and clears the mark before the record is stored.
+    the edge has now. `fsm.pool.conditions.update_status` records that one and clears the mark before the record is stored.
     """
 
     epoch: int = 0
@@ -125,13 +125,13 @@ class PoolRecord:
     type: str = "pool"
     schema: int = SCHEMA
     service_passed_on: tuple[str, ...] = ()
-    """The gateways on which the pool's health check has passed; see `fsm.redundancy`."""
+    """The gateways on which the pool's health check has passed; see `fsm.health.redundancy`."""
     service_id: str = ""
     """A hash of the targets to which `service_passed_on` applies; empty if the pool has no health check."""
     had_second_node: bool = False
     """The pool's gateways are Kubernetes Nodes, and there have been at least two."""
     service_changes: tuple[ServiceChange, ...] = ()
-    """The latest changes, oldest first; see `fsm.service_history`."""
+    """The latest changes, oldest first; see `fsm.pool.service_history`."""
     move_reason: str = ""
     """The `MoveReason` of `last_move`. Only flap damping reads it, which starts afresh under each leader."""
 

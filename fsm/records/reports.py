@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from fsm.records.cluster import ClusterReport
+from fsm.records.desired import Plan
 from fsm.records.host import HostWarning
-from fsm.records.orders import Plan
 from fsm.records.schema import SCHEMA
 from fsm.records.sync import SyncReport
 

@@ -2,10 +2,10 @@
 
 from ipaddress import IPv6Address, ip_address
 
+from fsm.health.served import OWNER_UNFIT, UNSERVED
+from fsm.policy.srv6 import FUNCTIONS, MAX_LOCATOR_BITS, _network, capacity, locator, sid
 from fsm.policy.table import CONFIRMED, PolicyState
 from fsm.records import PoolRecord
-from fsm.segments import FUNCTIONS, MAX_LOCATOR_BITS, _network, capacity, locator, sid
-from fsm.served import OWNER_UNFIT, UNSERVED
 from fsm.types import UNSERVED_CONDITIONS, PoolState
 
 SERVED = frozenset(PoolState) - UNSERVED - {PoolState.TERMINATING}

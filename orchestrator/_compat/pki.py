@@ -1,4 +1,4 @@
-"""The released `orchestrator.kube.identity.Authority`."""
+"""The released `orchestrator.kube.enrolment.identity.Authority`."""
 
 from datetime import UTC, datetime
 

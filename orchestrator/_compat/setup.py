@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
-from orchestrator.cli.doctor import run_doctor
 from orchestrator.cli.host_setup import as_root, reporting
+from orchestrator.cli.show.doctor import run_doctor
 from orchestrator.client.environment import Environment
 from orchestrator.config.sections import Etcd
 from orchestrator.doctor.finding import Finding, Severity

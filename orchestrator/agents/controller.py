@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from dataplane.model import Address, KernelState
 from dataplane.nft.rules import parts_of, ruleset_of
-from fsm.places import DesiredKey
+from fsm.keys import DesiredKey
 from fsm.records import PathFault, Precondition, TunnelConfig
 from orchestrator.store.port import Change
 

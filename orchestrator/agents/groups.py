@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from fsm.records import TunnelConfig
 from orchestrator.store.port import Change
-from orchestrator.store.records import decode
+from orchestrator.store.schema.records import decode
 
 ORPHAN_GRACE_S = 10.0
 """How long the pools may take to follow a group's tunnel config, allowing for a change of leader in between."""

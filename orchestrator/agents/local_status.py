@@ -8,11 +8,11 @@ from typing import Any
 
 from msgspec import to_builtins
 
-from fsm.availability import blocks
 from fsm.fence import AcceptedCommand
+from fsm.health.availability import blocks
+from fsm.health.gateway import assess, evidence_of, path_impairments
 from fsm.records import EdgePoolReport, EdgeReport, GatewayObservation, NodePoolReport, NodeReport
 from fsm.types import PATH_BLOCKED, Health, Heartbeat, NotReady, Probe, Session, family_of
-from fsm.witness import assess, evidence_of, path_impairments
 from orchestrator.agents.edge.plans import next_plans
 from orchestrator.status.document import SCHEMA, EdgeStatus, GatewayStatus, MoveStatus, PoolStatus, RawStatus
 

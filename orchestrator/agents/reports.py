@@ -5,9 +5,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from itertools import islice
 
 from fsm.ports import Clock
-from orchestrator.store.lease import LeaseSession
 from orchestrator.store.port import MAX_TXN_OPS, Delete, Guard, Indeterminate, LeaseLost, Op, Put, Store, Unavailable
-from orchestrator.store.records import encode
+from orchestrator.store.schema.records import encode
+from orchestrator.store.session.lease import LeaseSession
 
 RETRY_S = 0.2
 

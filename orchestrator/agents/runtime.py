@@ -10,7 +10,7 @@ from dataclasses import replace
 from birdctl.apply import Applier
 from dataplane.kernel import LinuxKernel
 from dataplane.model import KernelState
-from fsm.places import DesiredKey
+from fsm.keys import DesiredKey
 from fsm.ports import Clock
 from fsm.records import PathFault, Precondition, Tunnel, TunnelConfig
 from orchestrator.agents.bursts import cooldown_s
@@ -21,10 +21,10 @@ from orchestrator.agents.problems import REJECTED, STORE_IDENTITY, Problems
 from orchestrator.agents.reconciler import Reconciler
 from orchestrator.agents.store_session import StoreSession
 from orchestrator.agents.validation import validate_tunnel_config
-from orchestrator.store.keys import Keys
-from orchestrator.store.migrations import legacy_config_owner
+from orchestrator.store.identity.migrations import legacy_config_owner
 from orchestrator.store.port import Change
-from orchestrator.store.records import RecordError
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import RecordError
 from orchestrator.store.tasks import wait_for_event
 
 TICK_S = 1.0

@@ -10,13 +10,13 @@ from fsm.ports import Clock
 from orchestrator.agents.problems import format_error
 from orchestrator.agents.reports import ReportWriter
 from orchestrator.agents.update_gate import UpdateGate
-from orchestrator.store.generation import REPLACED
-from orchestrator.store.heartbeat import HeartbeatWriter
-from orchestrator.store.keys import Keys
-from orchestrator.store.lease import LeaseSession
+from orchestrator.store.identity.generation import REPLACED
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import Change, Refused, Store, StoreChanged, Unavailable
-from orchestrator.store.registration import VERIFY_INTERVAL_S, NameTaken, Registration, wait_until_accepted
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.session.heartbeat import HeartbeatWriter
+from orchestrator.store.session.lease import LeaseSession
+from orchestrator.store.session.registration import VERIFY_INTERVAL_S, NameTaken, Registration, wait_until_accepted
 
 REPAIR_INTERVAL_S = 10.0
 REFUSED_RETRY_S = 2.0

@@ -8,10 +8,10 @@ it also withholds pool commands written before the edge first connected.
 import asyncio
 from collections.abc import Callable, Iterable
 
-from fsm.places import DesiredKey
+from fsm.keys import DesiredKey
 from fsm.ports import Clock
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import Change, Store, Unavailable
+from orchestrator.store.schema.keys import Keys
 
 TICK_S = 0.25
 STALL_S = 1.0

@@ -10,9 +10,9 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 
 from dataplane.model import canonical
 from dataplane.wireguard.keys import public_key_bytes
-from fsm import segments
-from fsm.desired import MAX_EDGES, MAX_GATEWAYS
 from fsm.fence import FenceState, resolve_overlaps
+from fsm.policy import srv6
+from fsm.pool.desired import MAX_EDGES, MAX_GATEWAYS
 from fsm.records import EdgePool, HealthCheck, NodePool, Tunnel, TunnelConfig
 from fsm.records.cluster import MAX_PODS, PodTarget, is_pod_address
 from fsm.records.forwarding import MAX_CHECK_INTERVAL_S, MAX_PROXIED_ADDRESSES, MAX_REMAPPED_PORTS, Forward, PortRule
@@ -137,7 +137,7 @@ def _check_values(pool: EdgePool | NodePool) -> None:
     for prefix in pool.prefixes:
         canonical(prefix)
     if isinstance(pool, NodePool) and pool.locator:
-        segments.locator(pool.locator)
+        srv6.locator(pool.locator)
     if isinstance(pool, NodePool) and pool.health_check is not None:
         _check_health_check(pool.health_check, pool.prefixes)
     for rule in pool.port_mappings if isinstance(pool, EdgePool) else pool.forwards:

@@ -6,9 +6,9 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.doctor import run_doctor
 from orchestrator.cli.environment import environment
 from orchestrator.cli.host_setup import as_root
+from orchestrator.cli.show.doctor import run_doctor
 from orchestrator.client.environment import Environment
 from orchestrator.doctor.finding import Severity
 

@@ -4,15 +4,15 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import TypeVar
 
-from fsm.listing import name_list
-from fsm.places import ObservedKey
+from fsm.keys import ObservedKey
 from fsm.records import EdgeGatewaySpec, EdgePoolReport, PoolRecord, PoolSpec
+from fsm.text import name_list
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.store.admission import admit
-from orchestrator.store.keys import DRAIN_KIND, EDGE_GATEWAY_KIND, POOL_KIND, Keys
 from orchestrator.store.port import Store
-from orchestrator.store.records import RecordError, decode
+from orchestrator.store.schema.admission import admit
+from orchestrator.store.schema.keys import DRAIN_KIND, EDGE_GATEWAY_KIND, POOL_KIND, Keys
+from orchestrator.store.schema.records import RecordError, decode
 
 T = TypeVar("T")
 

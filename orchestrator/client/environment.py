@@ -116,10 +116,10 @@ def with_store(
     """
     import asyncio
 
-    from orchestrator.store.generation import check_format
-    from orchestrator.store.keys import Keys
+    from orchestrator.store.identity.generation import check_format
     from orchestrator.store.port import StoreError, Unavailable
-    from orchestrator.store.records import RecordError
+    from orchestrator.store.schema.keys import Keys
+    from orchestrator.store.schema.records import RecordError
 
     config = cli_config(env, path)
 

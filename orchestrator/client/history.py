@@ -35,10 +35,10 @@ def whole_history(env: Environment, config: Path | None, pool: str | None = None
 
 
 async def _read(env: Environment, store: "Store", cli: "CliConfig", pool: str | None, history: int) -> dict[str, Any]:
-    from fsm.places import MachineKey, SpecKey
+    from fsm.keys import MachineKey, SpecKey
     from orchestrator.status import view
     from orchestrator.status.egress import node_prefixes
-    from orchestrator.store.keys import DELETED_POOL_KIND, EGRESS_POLICY_KIND, Keys
+    from orchestrator.store.schema.keys import DELETED_POOL_KIND, EGRESS_POLICY_KIND, Keys
 
     keys = Keys(cli.etcd.prefix)
     began = env.clock.now()

@@ -3,15 +3,15 @@
 import uuid
 from pathlib import Path
 
-from fsm.listing import name_list
 from fsm.records import EdgeGatewaySpec, Request
+from fsm.text import name_list
 from fsm.types import GATEWAY_VERBS, POOL_VERBS
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.cli import CliConfig
-from orchestrator.store.keys import EDGE_GATEWAY_KIND, POOL_KIND, Keys
 from orchestrator.store.port import CreatedAt, Delete, Indeterminate, ModifiedAt, Put, Store
-from orchestrator.store.records import decode, encode
+from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND, POOL_KIND, Keys
+from orchestrator.store.schema.records import decode, encode
 
 RESPONSE_TIMEOUT_S = 10.0
 POLL_S = 0.05

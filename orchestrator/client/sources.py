@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fsm.listing import name_list
+from fsm.text import name_list
 from orchestrator.client.environment import Environment, default_config_file, query_daemon, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.status.document import SCHEMA
@@ -39,8 +39,8 @@ def fetch_document(
     async def run(store: "Store", cli: "CliConfig") -> Json:
         import asyncio
 
-        from orchestrator.store.generation import check_format
-        from orchestrator.store.keys import Keys
+        from orchestrator.store.identity.generation import check_format
+        from orchestrator.store.schema.keys import Keys
 
         silent = asyncio.ensure_future(store.silent_members())
         try:

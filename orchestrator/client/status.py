@@ -14,8 +14,8 @@ from orchestrator.status.verdict import with_verdict
 
 if TYPE_CHECKING:
     from orchestrator.config.cli import CliConfig
-    from orchestrator.store.keys import Keys
     from orchestrator.store.port import KeyValue, Store
+    from orchestrator.store.schema.keys import Keys
 
 POLL_S = 0.05
 
@@ -55,7 +55,7 @@ def _filter_to_pool(document: RawStatus, name: str) -> None:
 
 
 async def _read(env: Environment, store: "Store", cli: "CliConfig") -> dict[str, Any]:
-    from orchestrator.store.keys import Keys
+    from orchestrator.store.schema.keys import Keys
 
     keys = Keys(cli.etcd.prefix)
     earlier = await read_keys(store, keys.heartbeats_prefix)

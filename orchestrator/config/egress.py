@@ -9,7 +9,7 @@ from typing import Annotated, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
-from fsm import segments
+from fsm.policy import srv6 as segments
 from orchestrator.config.problems import raise_if_invalid, ranged, setting
 from orchestrator.config.sections import DNS_LABEL, NAME_RULE, RESERVED_TABLES, Interface, Ipv6Address, Section
 

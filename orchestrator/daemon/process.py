@@ -21,8 +21,8 @@ from orchestrator.daemon.http import HttpError
 from orchestrator.daemon.instance import InstanceError
 from orchestrator.daemon.state_file import StateFileError
 from orchestrator.store.port import StoreError
-from orchestrator.store.records import RecordError
-from orchestrator.store.registration import NameTaken
+from orchestrator.store.schema.records import RecordError
+from orchestrator.store.session.registration import NameTaken
 from orchestrator.version import build_version
 
 VERSION = build_version()

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from dataplane.host import atomic_file
-from orchestrator.store.records import RecordError, UnsupportedFormat, decode, encode
+from orchestrator.store.schema.records import RecordError, UnsupportedFormat, decode, encode
 
 T = TypeVar("T")
 

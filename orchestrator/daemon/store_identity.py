@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from orchestrator.daemon.state_file import StateFileError, load, save
-from orchestrator.store.generation import SavedIdentity, StoreIdentity
-from orchestrator.store.keys import Keys
+from orchestrator.store.identity.generation import SavedIdentity, StoreIdentity
+from orchestrator.store.schema.keys import Keys
 
 STORE_STATE = "store.json"
 

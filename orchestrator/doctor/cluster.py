@@ -4,16 +4,16 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.json import Decoder
 
-from fsm.listing import name_list
 from fsm.overlap import Span, span
 from fsm.ports import Clock
+from fsm.text import name_list
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
-from orchestrator.kube.address_ranges import merge, subtract
-from orchestrator.kube.advertisements import EXCLUDE_SELECTOR, KINDS, METALLB, selects_any
-from orchestrator.kube.client import Api, ApiError
-from orchestrator.kube.informer import Informer
-from orchestrator.kube.resources import GROUPS, PEERS, POOLS, ROUTES, Object, Resource
-from orchestrator.kube.status import RESERVED_SUFFIX
+from orchestrator.kube.api.client import Api, ApiError
+from orchestrator.kube.api.informer import Informer
+from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES, Object, Resource
+from orchestrator.kube.metallb.address_ranges import merge, subtract
+from orchestrator.kube.metallb.advertisements import EXCLUDE_SELECTOR, KINDS, METALLB, selects_any
+from orchestrator.kube.status.pools import RESERVED_SUFFIX
 
 Objects = Mapping[str, Object]
 """Kubernetes objects by name."""

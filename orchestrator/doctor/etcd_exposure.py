@@ -7,9 +7,9 @@ from fsm.ports import Clock
 from orchestrator.config.sections import Etcd
 from orchestrator.doctor.finding import Finding, ok, skipped, warn
 from orchestrator.store.connect import as_daemon, read_credentials
-from orchestrator.store.etcd_auth import EtcdAuth
-from orchestrator.store.etcd_cluster import open_cluster
-from orchestrator.store.etcd_ports import members_at_peer_port, tls_context
+from orchestrator.store.etcd.auth import EtcdAuth
+from orchestrator.store.etcd.cluster import open_cluster
+from orchestrator.store.etcd.ports import members_at_peer_port, tls_context
 from orchestrator.store.port import StoreError
 
 ACCESS_PART, PEERS_PART = "etcd access", "etcd peers"

@@ -4,14 +4,14 @@ from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
-from fsm.listing import name_list
+from fsm.text import name_list
 from orchestrator.doctor.files import EXPIRY_WARNING_DAYS
 from orchestrator.doctor.finding import Finding, fail, ok, warn
 from orchestrator.doctor.network import path_faults
 from orchestrator.status.document import DaemonStatus, ReasonCode, Status
 from orchestrator.status.units import count
 from orchestrator.status.verdict import Layer, Reason, pool_notes, ranked_reasons
-from orchestrator.store.election import ROLE
+from orchestrator.store.session.election import ROLE
 
 UNITS = {ROLE: "bgplb-orchestrator", "edge": "bgplb-edge-agent", "node": "bgplb-node-agent"}
 PROBE_FIX = "that gateway must forward ICMP and TCP 443 from its tunnels to bgplb-p0: see docs/firewall.md"

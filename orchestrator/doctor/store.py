@@ -6,10 +6,10 @@ from fsm.ports import Clock
 from orchestrator.config.sections import Etcd
 from orchestrator.doctor.finding import Finding, fail, ok, warn
 from orchestrator.store.etcd_faults import tls_fault
-from orchestrator.store.generation import require_format
-from orchestrator.store.keys import Keys
+from orchestrator.store.identity.generation import require_format
 from orchestrator.store.port import Store, StoreError, Unavailable
-from orchestrator.store.records import UnsupportedFormat
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import UnsupportedFormat
 
 SLOW_READ_MS = 100
 """Read latency that triggers a warning. At a few hundred ms, renewals of a 3 s lease start to be late."""

@@ -5,14 +5,14 @@ from typing import Annotated, Self
 
 from pydantic import ConfigDict, Field, model_validator
 
-from fsm import segments
+from fsm.policy import srv6
 from orchestrator.config.problems import raise_if_invalid, setting
 from orchestrator.config.sections import NAME_RULE
 from orchestrator.intent.addresses import ROUTABLE
 from orchestrator.intent.fields import RULES, Check, Manifest, Name, cel_text, prefix
 
 LOCATOR_RULE = "an IPv6 prefix of /32 to /112 without host bits, such as 2001:db8:5000::/48"
-_locator_prefix = prefix(LOCATOR_RULE, {6: (segments.MIN_LOCATOR_BITS, segments.MAX_LOCATOR_BITS)})
+_locator_prefix = prefix(LOCATOR_RULE, {6: (srv6.MIN_LOCATOR_BITS, srv6.MAX_LOCATOR_BITS)})
 PAIR_RULE = "poolRef and egressSID together, or neither for a gateway without egress"
 INNER_RULE = "an IPv4 prefix of /10 to /30 or an IPv6 prefix of /32 to /112 without host bits"
 
@@ -20,13 +20,13 @@ INNER_RULE = "an IPv4 prefix of /10 to /30 or an IPv6 prefix of /32 to /112 with
 def _locator(text: str) -> str:
     normalised: str = _locator_prefix.check(text)
     try:
-        segments.locator(normalised)
+        srv6.locator(normalised)
     except ValueError as error:
         raise ValueError(f"{LOCATOR_RULE}; {error}") from None
     return normalised
 
 
-_UNUSABLE = " && ".join(f"!cidr({cel_text(str(net))}).containsIP(cidr(self).ip())" for net in segments.UNUSABLE)
+_UNUSABLE = " && ".join(f"!cidr({cel_text(str(net))}).containsIP(cidr(self).ip())" for net in srv6.UNUSABLE)
 Locator = Annotated[
     str,
     Check(
@@ -37,9 +37,7 @@ Locator = Annotated[
         _locator_prefix.max_length,
     ),
 ]
-Inner = Annotated[
-    str, prefix(INNER_RULE, {4: (10, 30), 6: (segments.MIN_LOCATOR_BITS, segments.MAX_LOCATOR_BITS)}), ROUTABLE
-]
+Inner = Annotated[str, prefix(INNER_RULE, {4: (10, 30), 6: (srv6.MIN_LOCATOR_BITS, srv6.MAX_LOCATOR_BITS)}), ROUTABLE]
 
 
 class NetworkGatewayManifestSpec(Manifest):

@@ -9,8 +9,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import itemgetter
 
-from fsm.listing import name_list
 from fsm.overlap import PrefixIndex, Span, intersects, span
+from fsm.text import name_list
 from fsm.types import PROFILES
 from orchestrator.config.problems import Problem, path_text, quoted, split_path
 from orchestrator.intent.manifests import EdgeGateway, EIPPool, NamespacedMetadata, NetworkGateway, Object

@@ -13,21 +13,13 @@ from typing import NoReturn
 
 from msgspec.json import Decoder
 
-from fsm.places import Key
+from fsm.keys import Key
 from fsm.ports import Clock
 from orchestrator.config.orchestrator import Kubernetes
 from orchestrator.daemon.process import wait_first
-from orchestrator.kube import advertisements
-from orchestrator.kube.allocation import LOAD_BALANCER_SELECTOR, PoolLookup, ServiceController
-from orchestrator.kube.client import Api
-from orchestrator.kube.egress_controller import EgressController
-from orchestrator.kube.endpoints import Endpoints
-from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.informer import Informer
-from orchestrator.kube.intent_feed import IntentFeed
-from orchestrator.kube.node_lifecycle import ClusterNode
-from orchestrator.kube.occupancy import occupancy
-from orchestrator.kube.resources import (
+from orchestrator.kube.api.client import Api
+from orchestrator.kube.api.informer import Informer
+from orchestrator.kube.api.resources import (
     GROUPS,
     NODES,
     PEERS,
@@ -38,13 +30,21 @@ from orchestrator.kube.resources import (
     Object,
     Resource,
 )
-from orchestrator.kube.service import read_service
-from orchestrator.kube.status import RESERVED_SUFFIX
-from orchestrator.kube.status_writer import StatusWriter
+from orchestrator.kube.api.workqueue import WorkItem
+from orchestrator.kube.egress_controller import EgressController
+from orchestrator.kube.inputs.endpoints import Endpoints
+from orchestrator.kube.inputs.intent_feed import IntentFeed
+from orchestrator.kube.inputs.node_lifecycle import ClusterNode
+from orchestrator.kube.metallb import advertisements
+from orchestrator.kube.services.allocation import LOAD_BALANCER_SELECTOR, PoolLookup, ServiceController
+from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.kube.services.occupancy import occupancy
+from orchestrator.kube.services.service import read_service
+from orchestrator.kube.status.pools import RESERVED_SUFFIX
+from orchestrator.kube.status.status_writer import StatusWriter
 from orchestrator.kube.views import POLL_INTERVAL_S, Informers, LeaderHandle
-from orchestrator.kube.workqueue import WorkItem
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import Change
+from orchestrator.store.schema.keys import Keys
 
 RETRY_S = 1.0
 

@@ -6,15 +6,15 @@ from typing import Any
 
 from msgspec.json import Decoder
 
-from fsm.places import Key, MachineKey, ObservedKey, SpecKey
+from fsm.keys import Key, MachineKey, ObservedKey, SpecKey
 from fsm.ports import Clock
-from orchestrator.kube import egress_status, patches
-from orchestrator.kube.client import Api
-from orchestrator.kube.informer import Informer
-from orchestrator.kube.resources import NAMESPACES, NETWORK_GATEWAYS, POLICIES, Node, Object, Resource
-from orchestrator.kube.source import key_of
-from orchestrator.kube.status import STEADY_STATES
-from orchestrator.kube.workqueue import WorkItem
+from orchestrator.kube.api.client import Api
+from orchestrator.kube.api.informer import Informer
+from orchestrator.kube.api.resources import NAMESPACES, NETWORK_GATEWAYS, POLICIES, Node, Object, Resource
+from orchestrator.kube.api.workqueue import WorkItem
+from orchestrator.kube.inputs.source import key_of
+from orchestrator.kube.status import egress_status, patches
+from orchestrator.kube.status.pools import STEADY_STATES
 from orchestrator.store.cache import StoreCache
 
 KINDS = (NETWORK_GATEWAYS.kind, POLICIES.kind)

@@ -6,8 +6,8 @@ import msgspec
 import structlog
 
 from fsm.ports import Clock
-from orchestrator.kube.client import Api, ApiError
-from orchestrator.kube.resources import BasicMetadata
+from orchestrator.kube.api.client import Api, ApiError
+from orchestrator.kube.api.resources import BasicMetadata
 
 POLL_S = 0.5
 CLEANUP = "cleanup"

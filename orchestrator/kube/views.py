@@ -6,16 +6,16 @@ from typing import Any
 
 from orchestrator.config.problems import Problem
 from orchestrator.intent.loader import Intent
-from orchestrator.kube.allocation import ServiceController
-from orchestrator.kube.egress_controller import EgressController
-from orchestrator.kube.endpoints import Endpoints
-from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.informer import Informer
-from orchestrator.kube.node_lifecycle import ClusterNode
-from orchestrator.kube.resources import (
+from orchestrator.kube.api.informer import Informer
+from orchestrator.kube.api.resources import (
     Object,
     Resource,
 )
+from orchestrator.kube.egress_controller import EgressController
+from orchestrator.kube.inputs.endpoints import Endpoints
+from orchestrator.kube.inputs.node_lifecycle import ClusterNode
+from orchestrator.kube.services.allocation import ServiceController
+from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.store.cache import StoreCache
 
 POLL_INTERVAL_S = 0.25

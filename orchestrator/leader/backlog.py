@@ -4,7 +4,7 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from enum import IntEnum
 
-from fsm.places import MachineId
+from fsm.keys import MachineId
 
 LOW_PRIORITY_QUOTA = 4
 """Pools taken in each pass from every priority below the highest one that has any."""

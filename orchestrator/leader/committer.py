@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from operator import attrgetter
 
-from fsm.effects import Failed, FailureKind
-from fsm.places import HistoryKey, MachineId
+from fsm.keys import HistoryKey, MachineId
+from fsm.pool.effects import Failed, FailureKind
 from fsm.ports import Clock
 from fsm.records import EgressPolicySpec, HistoryEntry
 from orchestrator.daemon.log import transition
@@ -19,8 +19,8 @@ from orchestrator.leader.transactions import GUARD_FAILED, TransactionWriter, ch
 from orchestrator.leader.work import ALL_WORK, RESYNC
 from orchestrator.leader.writes import Batch
 from orchestrator.store.cache import Job, StoreCache, WorkItems
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import Change, Guard
+from orchestrator.store.schema.keys import Keys
 
 POOLS_PER_COMMIT = 50
 """Pools reconciled between commits: a few milliseconds of work."""

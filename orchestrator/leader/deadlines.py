@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sized
 
-from fsm.places import MachineId
+from fsm.keys import MachineId
 from fsm.records import PoolRecord
 
 MOVES_WITHOUT_GRACE = 100

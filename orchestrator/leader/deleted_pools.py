@@ -4,14 +4,14 @@ The entries stay under their keys, and a tombstone points to the last one. A new
 sequence numbers beyond the old pool's, so the two histories neither mix nor overwrite each other.
 """
 
-from fsm.core import Step
-from fsm.effects import Write
-from fsm.places import HistoryKey, SpecKey
+from fsm.keys import HistoryKey, SpecKey
+from fsm.pool.core import Step
+from fsm.pool.effects import Write
 from fsm.records import DeletedPool
 from orchestrator.leader.transactions import MAX_HISTORY_ENTRIES
 from orchestrator.leader.writes import Batch
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.keys import DELETED_POOL_KIND
+from orchestrator.store.schema.keys import DELETED_POOL_KIND
 
 RETENTION_MS = 30 * 24 * 3600 * 1000
 MAX_DELETED_POOLS = 1000

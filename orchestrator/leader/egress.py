@@ -5,16 +5,16 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
 
-from fsm.effects import Write
-from fsm.places import DesiredKey, SpecKey
+from fsm.keys import DesiredKey, SpecKey
 from fsm.policy import core
 from fsm.policy.table import PolicyEvent, Trigger
 from fsm.policy.view import InnerAddressAllocator, PolicyView, display_name
+from fsm.pool.effects import Write
 from fsm.records import EgressPolicySpec, EgressRoute, GatewayEgress, NetworkGatewaySpec
 from orchestrator.leader.writes import Batch
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.egress import policy_view
-from orchestrator.store.keys import EGRESS_POLICY_KIND, NETWORK_GATEWAY_KIND, Keys
+from orchestrator.store.schema.keys import EGRESS_POLICY_KIND, NETWORK_GATEWAY_KIND, Keys
 
 POLICIES_PER_PASS = 250
 """Limits how long a failover can wait behind policy changes. Committing them starts the next pass."""

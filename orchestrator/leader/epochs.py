@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 
 from fsm.records import EdgePoolReport, EdgeReport
-from orchestrator.store.admission import highest_plausible_epoch
 from orchestrator.store.cache import StoreCache
+from orchestrator.store.schema.admission import highest_plausible_epoch
 
 
 def last_epoch(cache: StoreCache) -> int:

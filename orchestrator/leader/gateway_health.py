@@ -7,7 +7,8 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
 
-from fsm.features import Requirements, filter_snapshot
+from fsm.health.features import Requirements, filter_snapshot
+from fsm.health.gateway import DOWN, GatewayView, HealthSnapshot, assess_gateway, mark_flapping
 from fsm.records import EdgeGatewaySpec
 from fsm.types import (
     FLAP_MOVE_AFTER_MS,
@@ -17,14 +18,13 @@ from fsm.types import (
     SUSPECT_MOVE_AFTER_MS,
     Health,
 )
-from fsm.witness import DOWN, GatewayView, HealthSnapshot, assess_gateway, mark_flapping
 from orchestrator.store.rate_limit import RateLimiter
 
 _NO_EVIDENCE: Mapping[str, str] = {}
 
 
 class HealthTracker:
-    """Adds hold-down timers and flap damping to the instantaneous gateway health from `fsm.witness`."""
+    """Adds hold-down timers and flap damping to the instantaneous gateway health from `fsm.health.gateway`."""
 
     def __init__(self, required: Requirements) -> None:
         self._required = required

@@ -3,10 +3,10 @@
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
-from fsm.desired import tunnel_configs
-from fsm.effects import Write
-from fsm.places import DesiredKey, MachineId, RequestKey
-from fsm.pool_view import PoolView
+from fsm.keys import DesiredKey, MachineId, RequestKey
+from fsm.pool.desired import tunnel_configs
+from fsm.pool.effects import Write
+from fsm.pool.view import PoolView
 from fsm.records import Request, TunnelConfig
 from orchestrator.leader import deleted_pools, egress
 from orchestrator.leader.backoff import Backoff

@@ -4,14 +4,13 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from itertools import chain
 
-from fsm.desired import MAX_EDGES, MAX_GATEWAYS, allocate_indices, needs_ipv6
-from fsm.effects import Write
-from fsm.features import PER_FAMILY_HEALTH
+from fsm.health.features import PER_FAMILY_HEALTH
+from fsm.keys import DesiredKey, SpecKey
 from fsm.kinds import KINDS
-from fsm.listing import name_list
 from fsm.overlap import PrefixIndex
-from fsm.places import DesiredKey, SpecKey
 from fsm.policy.table import PolicyState
+from fsm.pool.desired import MAX_EDGES, MAX_GATEWAYS, allocate_indices, needs_ipv6
+from fsm.pool.effects import Write
 from fsm.records import (
     TUNNEL_KNOWN,
     EdgeGatewaySpec,
@@ -22,6 +21,7 @@ from fsm.records import (
     PoolSpec,
     TunnelConfig,
 )
+from fsm.text import name_list
 from fsm.types import PoolState
 from fsm.wording import printable
 from orchestrator.config.problems import Problem
@@ -30,7 +30,7 @@ from orchestrator.intent.loader import Intent
 from orchestrator.intent.skipped import RETAINED_MESSAGE
 from orchestrator.leader import egress
 from orchestrator.store.cache import ManifestSpec, StoreCache
-from orchestrator.store.keys import (
+from orchestrator.store.schema.keys import (
     DRAIN_KIND,
     EDGE_GATEWAY_KIND,
     EGRESS_POLICY_KIND,

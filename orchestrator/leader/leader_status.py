@@ -5,14 +5,14 @@ A registration expires with its lease, so without this list a dead orchestrator 
 
 from collections.abc import Collection, Sequence
 
-from fsm.effects import Write
-from fsm.listing import limit_problems
-from fsm.places import SpecKey
+from fsm.keys import SpecKey
+from fsm.pool.effects import Write
 from fsm.records import LeaderStatus
+from fsm.text import limit_problems
 from fsm.wording import printable
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.election import ROLE
-from orchestrator.store.keys import LEADER_STATUS_KIND
+from orchestrator.store.schema.keys import LEADER_STATUS_KIND
+from orchestrator.store.session.election import ROLE
 
 ORCHESTRATOR_EXPIRY_MS = 24 * 3600 * 1000
 """An orchestrator that is absent for this long is considered decommissioned."""

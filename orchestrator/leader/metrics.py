@@ -8,17 +8,17 @@ from functools import partial
 from prometheus_client import CollectorRegistry, Counter, Histogram
 from prometheus_client.core import Metric
 
-from fsm.effects import Committed, Outcome
+from fsm.health.served import availability_of
 from fsm.policy.table import PolicyState
+from fsm.pool.effects import Committed, Outcome
 from fsm.ports import Clock
 from fsm.records import HistoryEntry, PoolRecord, Request
-from fsm.served import availability_of
 from fsm.types import PoolState
 from orchestrator.daemon.metric_families import counter, gauge, in_batches
 from orchestrator.leader.transactions import TransactionWriter
 from orchestrator.leader.writes import Batch
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import Guard, Store
+from orchestrator.store.schema.keys import Keys
 
 CHUNK_SIZE = 50
 """Pools per chunk of metrics, so that a scrape of thousands of pools does not block the leader."""

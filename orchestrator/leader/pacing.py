@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Collection, Sized
 
-from fsm.places import MachineId
+from fsm.keys import MachineId
 from fsm.ports import Clock
 from orchestrator.leader.work import RESYNC, WorkSet
 from orchestrator.leader.writes import Batch

@@ -3,21 +3,21 @@
 from collections.abc import Callable
 from dataclasses import replace
 
-from fsm import core
-from fsm.conditions import update_status
-from fsm.effects import Write
-from fsm.evaluate import next_event
-from fsm.events import Event, PoolEvent
+from fsm.keys import DesiredKey, MachineId, MachineKey
 from fsm.kinds import KINDS
-from fsm.places import DesiredKey, MachineId, MachineKey
-from fsm.pool_view import PoolView
+from fsm.pool import core
+from fsm.pool.conditions import update_status
+from fsm.pool.effects import Write
+from fsm.pool.evaluate import next_event
+from fsm.pool.events import Event, PoolEvent
+from fsm.pool.service_history import with_service_change
+from fsm.pool.view import PoolView
 from fsm.records import EdgePool, NodePool, PoolRecord
-from fsm.service_history import with_service_change
 from fsm.types import Instant, PoolState
 from orchestrator.leader import deleted_pools
 from orchestrator.leader.writes import Batch
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.keys import Keys
+from orchestrator.store.schema.keys import Keys
 
 MAX_DESIRED_WRITES = 80
 """Desired-state writes per pool and transaction, below etcd's limit of 128 operations. The rest follow in the next."""

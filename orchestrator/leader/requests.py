@@ -3,20 +3,20 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from fsm.choice import candidates, is_automatic, reachable_gateways
-from fsm.effects import Write
-from fsm.events import Event, PoolEvent
-from fsm.listing import name_list
-from fsm.local_traffic import gained_services, gains_endpoints, service_names, unserved_services
-from fsm.places import DesiredKey, MachineId, SpecKey
+from fsm.health.local_traffic import gained_services, gains_endpoints, service_names, unserved_services
+from fsm.health.redundancy import lost_node, lost_on
+from fsm.keys import DesiredKey, MachineId, SpecKey
 from fsm.policy.table import PolicyEvent, PolicyState, Trigger
-from fsm.pool_view import PoolView
+from fsm.pool.effects import Write
+from fsm.pool.events import Event, PoolEvent
+from fsm.pool.selection import candidates, is_automatic, reachable_gateways
+from fsm.pool.view import PoolView
 from fsm.records import FailureDrill, GatewayDrain, PoolRecord, Request
-from fsm.redundancy import lost_node, lost_on
+from fsm.text import name_list
 from fsm.types import MANUAL, POOL_VERBS, PoolState, Probe
 from orchestrator.leader import egress
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.keys import DRAIN_KIND
+from orchestrator.store.schema.keys import DRAIN_KIND
 
 STABLE = (PoolState.ACTIVE_HEALTHY, PoolState.IDLE)
 PRUNE = "prune"

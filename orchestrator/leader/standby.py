@@ -2,12 +2,12 @@
 
 from collections.abc import Mapping
 
-from fsm.effects import Write
-from fsm.places import DesiredKey, MachineId
-from fsm.pool_view import PoolView
+from fsm.health.redundancy import absent_on
+from fsm.health.standby import not_ready_reason
+from fsm.keys import DesiredKey, MachineId
+from fsm.pool.effects import Write
+from fsm.pool.view import PoolView
 from fsm.records import NodeReport, StandbyAnswer
-from fsm.redundancy import absent_on
-from fsm.standby import not_ready_reason
 from fsm.wording import printable
 from orchestrator.leader.writes import Batch
 from orchestrator.store.cache import StoreCache

@@ -5,11 +5,10 @@ A batch is atomic. Its outcome is either `Committed`, with the revision, or `Fai
 
 from collections.abc import Iterable, Sequence
 
-from fsm.effects import Committed, Failed, FailureKind, Outcome, Write
-from fsm.places import CounterKey, HistoryKey, MachineKey
+from fsm.keys import CounterKey, HistoryKey, MachineKey
+from fsm.pool.effects import Committed, Failed, FailureKind, Outcome, Write
 from fsm.records import TunnelConfig
 from orchestrator.leader.writes import Batch
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import (
     MAX_TXN_OPS,
     Delete,
@@ -23,7 +22,8 @@ from orchestrator.store.port import (
     Store,
     StoreError,
 )
-from orchestrator.store.records import encode
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import encode
 
 MAX_HISTORY_ENTRIES = 200
 """History entries kept per state machine."""

@@ -5,12 +5,12 @@ from dataclasses import replace
 from functools import partial
 from operator import attrgetter
 
-from fsm.availability import health_for_pool
-from fsm.features import Requirements, gateways_for, requirements_of
+from fsm.health.availability import health_for_pool
+from fsm.health.features import Requirements, gateways_for, requirements_of
+from fsm.keys import MachineId
 from fsm.kinds import KINDS
-from fsm.places import MachineId
-from fsm.pool import MOVING
-from fsm.pool_view import PoolView
+from fsm.pool.table import MOVING
+from fsm.pool.view import PoolView
 from fsm.records import EdgeGatewaySpec, EdgePoolReport, PoolRecord
 from fsm.types import Heartbeat
 from orchestrator.leader.backlog import Backlog, Priority

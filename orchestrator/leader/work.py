@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from fsm.places import MachineId
+from fsm.keys import MachineId
 from orchestrator.store.cache import Job
 
 ALL_WORK = frozenset({Job.CONFIG, Job.REQUESTS, Job.ALL_POOLS})

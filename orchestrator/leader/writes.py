@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
-from fsm.effects import Write
-from fsm.places import CounterKey, MachineId, MachineKey
+from fsm.keys import CounterKey, MachineId, MachineKey
+from fsm.pool.effects import Write
 from fsm.records import ServiceChange
 
 

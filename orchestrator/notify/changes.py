@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from fsm.service import SERVICE_DEGRADED
+from fsm.health.service import SERVICE_DEGRADED
 from fsm.types import PoolState
 from orchestrator.status.document import Status
 from orchestrator.status.verdict import STALE_CACHE_MS, Level, gateway_problem, unserved_pools

@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from fsm.listing import name_list
+from fsm.text import name_list
 from fsm.wording import printable
 from orchestrator.daemon.clock import iso
 from orchestrator.notify.changes import Observation, Snapshot

@@ -12,8 +12,8 @@ from typing import Any, Protocol
 
 import structlog
 
-from fsm.listing import name_list
 from fsm.ports import Clock
+from fsm.text import name_list
 from orchestrator.config.problems import ConfigError
 from orchestrator.config.yaml_text import MAX_BYTES
 from orchestrator.daemon.clock import iso

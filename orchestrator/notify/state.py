@@ -15,9 +15,9 @@ import structlog
 from orchestrator.daemon import state_file
 from orchestrator.notify.changes import Snapshot
 from orchestrator.notify.events import Event
-from orchestrator.store.key_text import MAX_VALUE_BYTES
 from orchestrator.store.port import KeyValue, ModifiedAt, Put, Store, StoreError
-from orchestrator.store.records import RecordError, decode, encode
+from orchestrator.store.schema.key_text import MAX_VALUE_BYTES
+from orchestrator.store.schema.records import RecordError, decode, encode
 
 FILE = "notifications.json"
 MAX_QUEUED = 20

@@ -12,7 +12,7 @@ from orchestrator.config.problems import ConfigError, Problem
 from orchestrator.config.yaml_text import decode
 from orchestrator.intent.folder import read_files, read_folder
 from orchestrator.intent.loader import Intent, read_intent
-from orchestrator.store.keys import EDGE_GATEWAY_KIND
+from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND
 
 
 def valid_manifests(folder: Path) -> Intent:

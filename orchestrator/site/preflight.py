@@ -14,7 +14,7 @@ from orchestrator.site import address_plan, firewall, local_network, systemd
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.etcd.settings import CLIENT_PORT, DATA_DIR, PEER_PORT
 from orchestrator.site.host_bundle import UNITS
-from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import StoreError
 
 BIRD = Path("/usr/sbin/bird")

@@ -4,17 +4,17 @@ from collections.abc import Mapping
 
 from msgspec import to_builtins
 
-from fsm.availability import health_for_pool, kubernetes_conditions, path_conditions
-from fsm.desired import NODE
-from fsm.features import Requirements, filter_snapshot, gateways_for, requirements_of
-from fsm.local_traffic import ENDPOINTS_MISSING
+from fsm.health.availability import health_for_pool, kubernetes_conditions, path_conditions
+from fsm.health.features import Requirements, filter_snapshot, gateways_for, requirements_of
+from fsm.health.gateway import GatewayView, HealthSnapshot, assess_gateway
+from fsm.health.local_traffic import ENDPOINTS_MISSING
+from fsm.health.redundancy import absent_on, expected_on, lost_on
+from fsm.health.service import SERVICE_DEGRADED, service_conditions
+from fsm.health.shared_ports import SERVICE_REFUSED
+from fsm.pool.desired import NODE
+from fsm.pool.split import EDGES_SPLIT, split_conditions
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
-from fsm.redundancy import absent_on, expected_on, lost_on
-from fsm.service import SERVICE_DEGRADED, service_conditions
-from fsm.shared_ports import SERVICE_REFUSED
-from fsm.split import EDGES_SPLIT, split_conditions
 from fsm.types import SERVICE_ABSENT, UNSERVED_CONDITIONS, Heartbeat, Probe
-from fsm.witness import GatewayView, HealthSnapshot, assess_gateway
 from orchestrator.status.document import PoolHealth
 from orchestrator.status.verdict import UNCHECKED
 from orchestrator.store.cache import StoreCache

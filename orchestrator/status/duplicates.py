@@ -4,9 +4,9 @@ from collections.abc import Iterable, Iterator
 
 from fsm.records.reports import DuplicateReport
 from orchestrator.status.records import Reader
-from orchestrator.store.admission import admit_as
-from orchestrator.store.duplicates import report_key
-from orchestrator.store.records import RecordError
+from orchestrator.store.schema.admission import admit_as
+from orchestrator.store.schema.records import RecordError
+from orchestrator.store.session.duplicates import report_key
 
 
 def duplicate_problems(reader: Reader, agents: Iterable[tuple[str, str]]) -> Iterator[str]:

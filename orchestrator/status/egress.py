@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from fsm import segments
+from fsm.policy import srv6
 from fsm.policy.core import current_state
 from fsm.policy.table import CONFIRMED, SERVED
 from fsm.policy.view import PolicyView, display_name
@@ -14,8 +14,8 @@ from orchestrator.status.document import EgressStatus, PolicyGroup
 from orchestrator.status.records import Reader
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.egress import policy_view
-from orchestrator.store.keys import EGRESS_POLICY_KIND, NETWORK_GATEWAY_KIND, Keys
 from orchestrator.store.port import Change
+from orchestrator.store.schema.keys import EGRESS_POLICY_KIND, NETWORK_GATEWAY_KIND, Keys
 
 Json = dict[str, Any]
 
@@ -113,7 +113,7 @@ def inner_addresses(known: StoreCache) -> list[tuple[str, ...]]:
         for policy in known.egress_policies().values()
         if policy.gateway in gateways
         for node, slot in policy.places.items()
-        for inner in segments.inner_addresses(gateways[policy.gateway].inner, slot.number)
+        for inner in srv6.inner_addresses(gateways[policy.gateway].inner, slot.number)
     ]
 
 
@@ -133,7 +133,7 @@ def policy_json(policy: EgressPolicySpec, gateway: NetworkGatewaySpec | None) ->
     """Serialise an egress policy. `inner` maps each compute node to its packets' source addresses at the gateway."""
     blocks = gateway.inner if gateway is not None else ()
     inner: Mapping[str, list[str]] = {
-        node: list(segments.inner_addresses(blocks, slot.number)) for node, slot in sorted(policy.places.items())
+        node: list(srv6.inner_addresses(blocks, slot.number)) for node, slot in sorted(policy.places.items())
     }
     return {
         "policy": display_name(policy.name),

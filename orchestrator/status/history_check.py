@@ -6,8 +6,8 @@ from typing import Any
 from pydantic import BaseModel, ConfigDict, Field
 
 from fsm.invariants import check_epoch_owners, check_epochs_increase, check_transitions
-from fsm.places import MachineId
-from fsm.pool import POOL
+from fsm.keys import MachineId
+from fsm.pool.table import POOL
 from fsm.records import HistoryEntry
 from orchestrator.config.problems import setting
 

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 
-from fsm.listing import limit_problems
 from fsm.records.host import HostWarning
+from fsm.text import limit_problems
 from orchestrator.status.document import RawStatus, ReasonCode, WarningStatus
 
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from fsm.places import MachineId
+from fsm.keys import MachineId
 from fsm.ports import Clock
 from fsm.records import PoolRecord
 from orchestrator.daemon.clock import iso
@@ -30,8 +30,8 @@ from orchestrator.status.records import Reader
 from orchestrator.status.service_history import service_changes
 from orchestrator.status.verdict import displayed_states, gateway_problem, unconfirmed_pools, unserved_pools, verdict
 from orchestrator.status.view import episodes
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import KeyValue
+from orchestrator.store.schema.keys import Keys
 
 Json = dict[str, Any]
 

@@ -4,10 +4,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from orchestrator.store.admission import admit
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import KeyValue
-from orchestrator.store.records import RecordError, decode
+from orchestrator.store.schema.admission import admit
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import RecordError, decode
 
 T = TypeVar("T")
 

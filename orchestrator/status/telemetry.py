@@ -10,8 +10,8 @@ from fsm.types import Heartbeat
 from orchestrator.status.document import FlowStatus, HostStatus, RawStatus, TrafficStatus
 from orchestrator.status.records import Reader
 from orchestrator.status.verdict import STALE_CACHE_MS
-from orchestrator.store.admission import admit_as
-from orchestrator.store.records import RecordError
+from orchestrator.store.schema.admission import admit_as
+from orchestrator.store.schema.records import RecordError
 
 T = TypeVar("T")
 

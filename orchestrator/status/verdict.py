@@ -8,8 +8,8 @@ from enum import IntEnum, StrEnum, auto
 from itertools import zip_longest
 from typing import NamedTuple
 
-from fsm.listing import name_list
-from fsm.served import OWNER_DOWN, OWNER_UNFIT, UNSERVED, Availability, availability
+from fsm.health.served import OWNER_DOWN, OWNER_UNFIT, UNSERVED, Availability, availability
+from fsm.text import name_list
 from fsm.types import (
     EDGE_DOWN,
     INFORMATIONAL_CONDITIONS,

@@ -10,10 +10,10 @@ from typing import Any, cast
 
 from msgspec import to_builtins
 
-from fsm.events import PoolEvent
+from fsm.health.gateway import GatewayView, HealthSnapshot, assess_gateway, mark_flapping
+from fsm.keys import MachineKey, SpecKey
 from fsm.kinds import KINDS
-from fsm.listing import limit_problems, name_list
-from fsm.places import MachineKey, SpecKey
+from fsm.pool.events import PoolEvent
 from fsm.records import (
     AgentRecord,
     DeletedPool,
@@ -25,8 +25,8 @@ from fsm.records import (
     PoolSpec,
     Request,
 )
+from fsm.text import limit_problems, name_list
 from fsm.types import GATEWAY_VERBS, PROFILES, STALE_AFTER_MS, PoolState
-from fsm.witness import GatewayView, HealthSnapshot, assess_gateway, mark_flapping
 from orchestrator.daemon.clock import iso
 from orchestrator.status.availability import Availability
 from orchestrator.status.document import (
@@ -50,10 +50,10 @@ from orchestrator.status.records import Reader
 from orchestrator.status.service_history import service_changes
 from orchestrator.status.telemetry import add_telemetry
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.election import ROLE
-from orchestrator.store.generation import Meta
-from orchestrator.store.keys import DELETED_POOL_KIND, Keys
+from orchestrator.store.identity.generation import Meta
 from orchestrator.store.port import Change, KeyValue
+from orchestrator.store.schema.keys import DELETED_POOL_KIND, Keys
+from orchestrator.store.session.election import ROLE
 
 Json = dict[str, Any]
 

@@ -9,7 +9,7 @@ import enum
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from orchestrator.store.keys import Keys
+from orchestrator.store.schema.keys import Keys
 
 ROOT = "root"
 """etcd's superuser and its role. Both must exist before access control is enabled."""

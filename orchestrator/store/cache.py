@@ -8,10 +8,8 @@ from itertools import islice
 from types import MappingProxyType
 from typing import TypeVar, cast
 
-from fsm.effects import Write
-from fsm.kinds import KINDS, machine_of
-from fsm.overlap import PrefixIndex
-from fsm.places import (
+from fsm.health.gateway import HealthSnapshot, Liveness
+from fsm.keys import (
     AgentKey,
     CounterKey,
     DesiredKey,
@@ -25,6 +23,9 @@ from fsm.places import (
     RequestKey,
     SpecKey,
 )
+from fsm.kinds import KINDS, machine_of
+from fsm.overlap import PrefixIndex
+from fsm.pool.effects import Write
 from fsm.records import (
     AgentRecord,
     DeletedPool,
@@ -51,9 +52,10 @@ from fsm.records import (
     TunnelConfig,
 )
 from fsm.types import Heartbeat
-from fsm.witness import HealthSnapshot, Liveness
-from orchestrator.store.admission import admit
-from orchestrator.store.keys import (
+from orchestrator.store.port import Change
+from orchestrator.store.rate_limit import RateLimiter
+from orchestrator.store.schema.admission import admit
+from orchestrator.store.schema.keys import (
     DELETED_POOL_KIND,
     DRAIN_KIND,
     EDGE_GATEWAY_KIND,
@@ -64,9 +66,7 @@ from orchestrator.store.keys import (
     POOL_KIND,
     Keys,
 )
-from orchestrator.store.port import Change
-from orchestrator.store.rate_limit import RateLimiter
-from orchestrator.store.records import RecordError
+from orchestrator.store.schema.records import RecordError
 
 V = TypeVar("V")
 ManifestSpec = PoolSpec | EdgeGatewaySpec | NetworkGatewaySpec | EgressPolicySpec

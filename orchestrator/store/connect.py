@@ -10,8 +10,8 @@ from pathlib import Path
 
 from fsm.ports import Clock
 from orchestrator.config.sections import Etcd
-from orchestrator.store.etcd import EtcdStore
-from orchestrator.store.etcd_login import Credentials, Tls
+from orchestrator.store.etcd.client import EtcdStore
+from orchestrator.store.etcd.login import Credentials, Tls
 from orchestrator.store.secret_files import SecretFileError, read_password, read_secret
 
 UNIT_USER = "bgplb"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from dataplane.host import atomic_file
 from fsm.ports import Clock
-from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import StoreError
 
 FILE = "etcd-members"

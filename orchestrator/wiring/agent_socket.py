@@ -20,7 +20,7 @@ from orchestrator.daemon.process import VERSION
 from orchestrator.status.document import SCHEMA, RawStatus
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.telemetry import add_local_telemetry
-from orchestrator.store.records import decode
+from orchestrator.store.schema.records import decode
 
 UNRESPONSIVE_AFTER_S = 2.0
 """Report etcd as unresponsive after this long, which is several missed heartbeats."""

@@ -32,7 +32,7 @@ from dataplane.wireguard.kernel import KernelWireGuard, has_userspace_tunnels, k
 from dataplane.wireguard.keys import ensure_private_key, parking_key, read_private_key
 from dataplane.wireguard.port import WireGuard
 from dataplane.wireguard.userspace import UserspaceWireGuard
-from fsm.features import PER_FAMILY_HEALTH
+from fsm.health.features import PER_FAMILY_HEALTH
 from fsm.records import AgentRecord
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge.controller import EdgePoolController
@@ -82,12 +82,12 @@ from orchestrator.daemon.state_file import load, load_or_reset, save
 from orchestrator.daemon.store_identity import STORE_STATE, load_store_identity
 from orchestrator.store.connect import certificate_expiry_ms, open_store
 from orchestrator.store.discovery import follow_members
-from orchestrator.store.etcd import EtcdStore
-from orchestrator.store.heartbeat import HeartbeatWriter
-from orchestrator.store.keys import Keys
-from orchestrator.store.lease import LeaseSession
+from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Store
-from orchestrator.store.registration import Registration
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.session.heartbeat import HeartbeatWriter
+from orchestrator.store.session.lease import LeaseSession
+from orchestrator.store.session.registration import Registration
 from orchestrator.wiring.agent_socket import agent_socket
 from orchestrator.wiring.duplicates import run_unless_duplicate
 from orchestrator.wiring.metrics import edge_metrics_of, gateway_metrics_of

@@ -10,9 +10,9 @@ from dataplane.host.sockets import default_source
 from fsm.records.reports import DuplicateReport
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.config.sections import AgentConfig
-from orchestrator.store.duplicates import is_renewed, wait_until_free
 from orchestrator.store.port import Store, StoreError
-from orchestrator.store.registration import NameTaken
+from orchestrator.store.session.duplicates import is_renewed, wait_until_free
+from orchestrator.store.session.registration import NameTaken
 
 MARKER = "duplicate"
 """A file in the run directory that tells the agent's next start that it has lost its name."""

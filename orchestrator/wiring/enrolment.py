@@ -9,14 +9,14 @@ from orchestrator.config.cli import CliConfig
 from orchestrator.daemon.clock import BootClock, wall_ms
 from orchestrator.daemon.process import DONE, shutdown_event, wait_first
 from orchestrator.intent.manifests import GROUP
-from orchestrator.kube.client import Api
-from orchestrator.kube.enroller import Enroller
-from orchestrator.kube.enrolment import Enrolment
+from orchestrator.kube.api.client import Api
+from orchestrator.kube.enrolment.applicant import Enrolment
+from orchestrator.kube.enrolment.enroller import Enroller
 from orchestrator.pki.authority import CA, LIFETIME, Authority
 from orchestrator.store import auth
 from orchestrator.store.connect import read_credentials
-from orchestrator.store.etcd_auth import EtcdAuth
-from orchestrator.store.keys import Keys
+from orchestrator.store.etcd.auth import EtcdAuth
+from orchestrator.store.schema.keys import Keys
 from orchestrator.store.secret_files import read_secret
 
 

@@ -19,12 +19,12 @@ from fsm.ports import Clock
 from orchestrator.config.sections import Etcd
 from orchestrator.pki.folder import Folder
 from orchestrator.store import auth
-from orchestrator.store.etcd_auth import EtcdAuth
-from orchestrator.store.etcd_cluster import ClusterMember, open_cluster
-from orchestrator.store.etcd_login import Credentials, Tls
-from orchestrator.store.etcd_ports import members_at_peer_port, tls_context
-from orchestrator.store.keys import Keys
+from orchestrator.store.etcd.auth import EtcdAuth
+from orchestrator.store.etcd.cluster import ClusterMember, open_cluster
+from orchestrator.store.etcd.login import Credentials, Tls
+from orchestrator.store.etcd.ports import members_at_peer_port, tls_context
 from orchestrator.store.port import StoreError
+from orchestrator.store.schema.keys import Keys
 
 LOOPBACK = "127.0.0.1"
 RETRY_S = 0.25

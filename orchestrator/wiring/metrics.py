@@ -25,7 +25,7 @@ from orchestrator.agents.telemetry.traffic import TrafficCounters
 from orchestrator.agents.telemetry.tunnels import TunnelMonitor
 from orchestrator.config.egress import TenantNetwork
 from orchestrator.daemon.metric_families import Labels, in_batches
-from orchestrator.store.records import decode
+from orchestrator.store.schema.records import decode
 
 T = TypeVar("T")
 

@@ -32,9 +32,9 @@ from orchestrator.notify.notifier import Notifier
 from orchestrator.status.document import SCHEMA, Status
 from orchestrator.status.verdict import STALE_CACHE_MS
 from orchestrator.store.connect import open_store
-from orchestrator.store.election import ROLE
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import Refused, Store, StoreChanged
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.session.election import ROLE
 from orchestrator.wiring.page_switch import PageSwitch
 from orchestrator.wiring.replica import Replica
 from orchestrator.wiring.sender_process import run_jobs

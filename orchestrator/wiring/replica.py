@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 import structlog
 from prometheus_client.core import Metric
 
-from fsm.listing import limit_problems
 from fsm.ports import Clock
 from fsm.records import AgentRecord
+from fsm.text import limit_problems
 from fsm.wording import printable
 from orchestrator.config.orchestrator import Kubernetes, OrchestratorConfig
 from orchestrator.daemon.admin import requested_history
@@ -29,19 +29,19 @@ from orchestrator.status.document import EtcdStatus, RawStatus, Status
 from orchestrator.status.egress import inner_addresses, policy_states
 from orchestrator.status.records import Reader
 from orchestrator.status.verdict import with_verdict
-from orchestrator.store.bootstrap import StoreInitialiser
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.connect import certificate_expiry_ms
-from orchestrator.store.election import ROLE, Election
-from orchestrator.store.generation import FORMAT, REPLACED, Meta, StoreIdentity
-from orchestrator.store.heartbeat import HeartbeatWriter
-from orchestrator.store.keys import Keys
-from orchestrator.store.lease import LeaseSession
-from orchestrator.store.migrations import Migrator
+from orchestrator.store.identity.bootstrap import StoreInitialiser
+from orchestrator.store.identity.generation import FORMAT, REPLACED, Meta, StoreIdentity
+from orchestrator.store.identity.migrations import Migrator
+from orchestrator.store.identity.recovery import decode_registrations
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import Refused, Store, StoreChanged
-from orchestrator.store.recovery import decode_registrations
-from orchestrator.store.registration import Registration, wait_until_accepted
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.session.election import ROLE, Election
+from orchestrator.store.session.heartbeat import HeartbeatWriter
+from orchestrator.store.session.lease import LeaseSession
+from orchestrator.store.session.registration import Registration, wait_until_accepted
 
 if TYPE_CHECKING:
     from orchestrator.kube.controller import Controller
@@ -293,7 +293,7 @@ class Replica:
         """Handle `{"cmd": "addresses", "pool": NAME}`: list the pool's address allocations."""
         if self.kubernetes is None:
             raise CommandRefused("address allocations exist only in a cluster ('kubernetes' in orchestrator.yaml)")
-        from orchestrator.kube.client import ApiError
+        from orchestrator.kube.api.client import ApiError
 
         await self.loop.catch_up_fully()
         name = str(request.get("pool", ""))

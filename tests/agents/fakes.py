@@ -19,11 +19,11 @@ from dataplane.nft.foreign import ForeignRule, MarkUsage
 from dataplane.rtnetlink.removals import Removal
 from dataplane.wireguard.keys import ensure_private_key
 from dataplane.wireguard.port import PeerUpdate
-from fsm.desired import tunnel_configs
+from fsm.pool.desired import tunnel_configs
 from fsm.records import EdgeGatewaySpec, EdgePool, EdgeSpec, Identity, PoolSpec, TunnelConfig
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import Change
-from orchestrator.store.records import encode
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import encode
 from tests.contract.kernel.fakes import FakeKernel, FakeWireGuard
 
 KEYS = Keys()

@@ -7,12 +7,12 @@ from typing import Any
 
 from fsm.records import AgentRecord, EdgeReport
 from orchestrator.agents.store_session import StoreSession
-from orchestrator.store.generation import StoreIdentity
-from orchestrator.store.heartbeat import HeartbeatWriter
-from orchestrator.store.lease import LeaseSession
+from orchestrator.store.identity.generation import StoreIdentity
 from orchestrator.store.port import Change
-from orchestrator.store.records import RecordError, decode
-from orchestrator.store.registration import NameTaken, Registration
+from orchestrator.store.schema.records import RecordError, decode
+from orchestrator.store.session.heartbeat import HeartbeatWriter
+from orchestrator.store.session.lease import LeaseSession
+from orchestrator.store.session.registration import NameTaken, Registration
 from tests.agents.fakes import KEYS
 from tests.contract.store.clocks import VirtualClock
 from tests.contract.store.fake import FakeEtcd, FakeStore

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from orchestrator.agents import bursts, update_gate
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import Change
+from orchestrator.store.schema.keys import Keys
 from tests.agents.edge_world import EdgeWorld
 from tests.agents.test_edge_many import POOLS, commands_for, serving_pools, wait_until_owned
 from tests.contract.store.clocks import VirtualClock

@@ -8,7 +8,7 @@ import pytest
 from dataplane.errors import KernelError
 from dataplane.model import KernelState, Route
 from dataplane.nft.rules import EdgeRules, parts_of
-from fsm.places import DesiredKey
+from fsm.keys import DesiredKey
 from fsm.records import NodePool, Precondition
 from orchestrator.agents import runtime
 from orchestrator.agents.controller import BirdFragment, Controller, DesiredState, merge_desired

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fsm.places import DesiredKey
+from fsm.keys import DesiredKey
 from fsm.records import FailureDrill
 from orchestrator.agents.node.drill import Drill
 from tests.agents.fakes import KEYS, change

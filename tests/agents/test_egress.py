@@ -9,7 +9,7 @@ from dataplane.conntrack.control import SyncStatus
 from dataplane.model import KernelState, Link
 from dataplane.nft.rules import parts_of
 from dataplane.probe.lan import LanProbe
-from fsm.places import DesiredKey
+from fsm.keys import DesiredKey
 from fsm.records import EgressRoute, GatewayEgress
 from orchestrator.agents.node import preconditions
 from orchestrator.agents.node.egress import TenantEgress

@@ -7,7 +7,7 @@ import pytest
 
 from fsm.records import TunnelConfig
 from orchestrator.agents.groups import GroupConfigs
-from orchestrator.store.records import RecordError
+from orchestrator.store.schema.records import RecordError
 from tests.agents.fakes import EDGES, KEYS, WEB, change, eventually, key_of, make_tunnel_config
 from tests.agents.node_world import NodeWorld, gateway
 

@@ -6,10 +6,10 @@ import pytest
 
 from fsm.records import AgentRecord, EdgeReport
 from fsm.records.reports import DuplicateReport
-from orchestrator.store.duplicates import FREE_FOR_S, is_renewed, report_key, wait_until_free
 from orchestrator.store.port import Delete, Put, Refused, Snapshot
-from orchestrator.store.records import decode, encode
-from orchestrator.store.registration import VERIFY_INTERVAL_S, NameTaken
+from orchestrator.store.schema.records import decode, encode
+from orchestrator.store.session.duplicates import FREE_FOR_S, is_renewed, report_key, wait_until_free
+from orchestrator.store.session.registration import VERIFY_INTERVAL_S, NameTaken
 from tests.agents.fakes import KEYS
 from tests.agents.link_world import AGENT, OBSERVED, SessionWorld
 from tests.contract.store.fake import FakeStore

@@ -9,7 +9,6 @@ import pytest
 
 from fsm.records import EdgePoolReport, EdgeReport
 from orchestrator.agents.reports import RETRY_S, ReportWriter
-from orchestrator.store.lease import LeaseSession
 from orchestrator.store.port import (
     MAX_TXN_OPS,
     Delete,
@@ -21,7 +20,8 @@ from orchestrator.store.port import (
     TxnResult,
     Unavailable,
 )
-from orchestrator.store.records import decode
+from orchestrator.store.schema.records import decode
+from orchestrator.store.session.lease import LeaseSession
 from tests.agents.fakes import KEYS
 from tests.contract.store.clocks import VirtualClock
 from tests.contract.store.fake import FakeEtcd, FakeStore

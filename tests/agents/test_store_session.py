@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 
 from fsm.records import AgentRecord, EdgeReport
-from orchestrator.store.generation import Meta, SavedIdentity, StoreIdentity
+from orchestrator.store.identity.generation import Meta, SavedIdentity, StoreIdentity
 from orchestrator.store.port import Change, Delete, Put, Refused, Snapshot
-from orchestrator.store.records import decode, encode
-from orchestrator.store.registration import NameTaken
+from orchestrator.store.schema.records import decode, encode
+from orchestrator.store.session.registration import NameTaken
 from tests.agents.fakes import KEYS
 from tests.agents.link_world import AGENT, DESIRED, OBSERVED, SessionWorld
 

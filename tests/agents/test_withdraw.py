@@ -13,7 +13,7 @@ from dataplane.diff import AddAddress, DeleteAddress
 from dataplane.errors import KernelRefused
 from dataplane.model import Address
 from dataplane.rtnetlink.netlink import Netlink
-from fsm.desired import MAX_EDGES, tunnel_addresses
+from fsm.pool.desired import MAX_EDGES, tunnel_addresses
 from fsm.records import Tunnel
 from fsm.types import PROFILES
 from orchestrator.agents import runtime

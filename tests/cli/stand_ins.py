@@ -5,11 +5,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from fsm.conditions import update_status
-from fsm.core import settle
-from fsm.evaluate import next_event
-from fsm.places import RequestKey
-from fsm.pool_view import PoolView
+from fsm.health.gateway import assess_gateway
+from fsm.keys import RequestKey
+from fsm.pool.conditions import update_status
+from fsm.pool.core import settle
+from fsm.pool.evaluate import next_event
+from fsm.pool.view import PoolView
 from fsm.records import (
     AgentRecord,
     EdgeGatewaySpec,
@@ -25,12 +26,11 @@ from fsm.records import (
     Request,
 )
 from fsm.types import Instant
-from fsm.witness import assess_gateway
 from orchestrator.client.environment import Environment
 from orchestrator.status.view import cache_from_snapshots
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import Guard, Op, Put, Snapshot, TxnResult
-from orchestrator.store.records import decode, encode
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import decode, encode
 from tests.agents.fakes import key_of
 from tests.contract.store.fake import FakeEtcd, FakeStore
 

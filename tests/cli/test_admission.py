@@ -17,8 +17,8 @@ from fsm.records import (
     Request,
 )
 from fsm.wording import MAX_TEXT_LENGTH, printable
-from orchestrator.store.admission import MAX_EPOCH_LEAD, RULES, UNTRUSTED_TYPES, admit, highest_plausible_epoch
-from orchestrator.store.records import RecordError, encode
+from orchestrator.store.schema.admission import MAX_EPOCH_LEAD, RULES, UNTRUSTED_TYPES, admit, highest_plausible_epoch
+from orchestrator.store.schema.records import RecordError, encode
 from tests.agents.fakes import key_of
 from tests.cli.stand_ins import KEYS
 

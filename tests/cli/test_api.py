@@ -12,7 +12,7 @@ from fsm.records import HistoryEntry, PoolRecord
 from fsm.types import NotReady
 from orchestrator import api
 from orchestrator.store.port import Put
-from orchestrator.store.records import decode, encode
+from orchestrator.store.schema.records import decode, encode
 from tests.cli.stand_ins import KEYS, NOON_MS, POOL, FakeSite
 from tests.cli.test_document import assert_conforms
 from tests.cli.test_view import put_pool

@@ -24,8 +24,8 @@ from fsm.records import (
 )
 from orchestrator.daemon.admin import AdminServer, Command, requested_history
 from orchestrator.daemon.admin_client import CommandRefused
-from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.occupancy import occupancy
+from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.kube.services.occupancy import occupancy
 from orchestrator.status import view
 from orchestrator.store.port import Unavailable
 from tests.cli.conftest import Run

@@ -10,7 +10,7 @@ import pytest
 
 from fsm.records import AgentRecord, EdgeReport, PathFault
 from orchestrator.doctor.members import check_all_hosts
-from orchestrator.store.records import decode
+from orchestrator.store.schema.records import decode
 from tests.cli.conftest import Run
 from tests.cli.stand_ins import KEYS, NOON_MS, FakeSite
 

@@ -6,7 +6,7 @@ import pytest
 
 from orchestrator.doctor import cluster
 from orchestrator.doctor.finding import Severity
-from orchestrator.kube.resources import Metadata, Object
+from orchestrator.kube.api.resources import Metadata, Object
 
 READY = {"conditions": [{"type": "Ready", "status": "True", "message": "gw-a carries it"}]}
 POOL = {"addresses": ["192.0.2.0/26"]}

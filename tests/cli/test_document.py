@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from fsm.health.gateway import assess_gateway
 from fsm.records import (
     AgentRecord,
     Condition,
@@ -27,7 +28,6 @@ from fsm.records.specs import HealthCheck
 from fsm.records.sync import SyncReport
 from fsm.records.telemetry import FlowStats, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
 from fsm.types import NotReady
-from fsm.witness import assess_gateway
 from orchestrator.agents import local_status
 from orchestrator.cli.expose.progress import outcome
 from orchestrator.cli.verify.readiness import find_obstacle
@@ -36,14 +36,14 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.daemon.process import VERSION
 from orchestrator.doctor.daemons import FIXES, check_daemon
 from orchestrator.doctor.members import check_all_hosts
-from orchestrator.kube.status import tunnel_peer
+from orchestrator.kube.status.pools import tunnel_peer
 from orchestrator.notify.changes import Snapshot, observe
 from orchestrator.status.document import RawStatus, Status
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.telemetry import add_local_telemetry
 from orchestrator.status.verdict import displayed_states, with_verdict
 from orchestrator.status.view import cache_from_snapshots
-from orchestrator.store.records import decode
+from orchestrator.store.schema.records import decode
 from tests.cli.stand_ins import KEYS, NOON_MS, POOL, FakeSite
 from tests.cli.test_commands import serving
 from tests.cli.test_sources import edge, replying

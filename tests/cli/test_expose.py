@@ -19,7 +19,7 @@ from orchestrator.intent.example import example_manifests
 from orchestrator.intent.folder import read_folder
 from orchestrator.site.expose import networks, server
 from orchestrator.store.port import Put
-from orchestrator.store.records import encode
+from orchestrator.store.schema.records import encode
 from tests.cli.stand_ins import KEYS, InstantClock
 from tests.contract.store.fake import FakeEtcd
 

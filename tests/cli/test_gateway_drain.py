@@ -7,7 +7,7 @@ import pytest
 
 from fsm.records import Condition, EdgePoolReport, GatewayDrain, PoolRecord
 from orchestrator.store.port import Delete, Put
-from orchestrator.store.records import decode
+from orchestrator.store.schema.records import decode
 from tests.cli.conftest import Run
 from tests.cli.stand_ins import KEYS, POOL, FakeSite
 

@@ -1,6 +1,6 @@
 """Sentences that name things stay readable with a thousand of them."""
 
-from fsm.listing import MAX_PROBLEMS, limit_problems, name_list
+from fsm.text import MAX_PROBLEMS, limit_problems, name_list
 
 
 def test_short_name_list_is_printed_complete_and_sorted() -> None:

@@ -105,11 +105,11 @@ def plugin(monkeypatch: pytest.MonkeyPatch, folder: Path, value: str) -> None:
 
 
 def test_plugin_entry_point_adds_a_subcommand(bgplb: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    plugin(monkeypatch, tmp_path, "orchestrator.cli.gateway:app")
+    plugin(monkeypatch, tmp_path, "orchestrator.cli.operate.gateway:app")
     assert "extra" in bgplb("--help").stdout
     assert "undrain" in bgplb("extra", "--help").stdout
     assert [point.value for point in entry_points(group=main.PLUGIN_GROUP, name="extra")] == [
-        "orchestrator.cli.gateway:app"
+        "orchestrator.cli.operate.gateway:app"
     ]
 
 

@@ -15,10 +15,10 @@ from orchestrator.client.errors import ExitCode
 from orchestrator.site.backup import archive
 from orchestrator.site.backup.archive import ETCD, HEADER, pack, unpack
 from orchestrator.site.backup.restore import next_counter, next_meta
-from orchestrator.store.generation import Meta, SavedIdentity, compare
-from orchestrator.store.keys import Keys
-from orchestrator.store.records import encode
-from orchestrator.store.recovery import RecoveryState
+from orchestrator.store.identity.generation import Meta, SavedIdentity, compare
+from orchestrator.store.identity.recovery import RecoveryState
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import encode
 from tests.compat.backup_samples import CURRENT
 
 KEYS = Keys()

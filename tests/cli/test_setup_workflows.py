@@ -104,4 +104,4 @@ def test_no_workflow_loads_the_command_line():
 
 
 def test_joining_with_a_token_loads_nothing_of_kubernetes():
-    assert "orchestrator.kube" not in loaded_by("import orchestrator.cli.join, orchestrator.site.setup.gateway")
+    assert "orchestrator.kube" not in loaded_by("import orchestrator.cli.setup.join, orchestrator.site.setup.gateway")

@@ -19,8 +19,8 @@ from bgplb_lab.control import wait_for
 from typer.testing import CliRunner
 
 from dataplane.host import atomic_file
-from orchestrator.cli.config import config_model
 from orchestrator.cli.main import app
+from orchestrator.cli.operate.config import config_model
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.files import load, parse

@@ -1,9 +1,9 @@
 """`bgplb store`: a store that is refused gets a generation that is obeyed, and numbers above all that were used."""
 
 from fsm.records import AgentRecord
-from orchestrator.store.generation import Meta
+from orchestrator.store.identity.generation import Meta
 from orchestrator.store.port import Put
-from orchestrator.store.records import decode, encode
+from orchestrator.store.schema.records import decode, encode
 from tests.cli.conftest import Run
 from tests.cli.stand_ins import KEYS, FakeSite
 

@@ -7,12 +7,12 @@ import pytest
 
 from fsm.records import AgentRecord, EdgeGatewaySpec
 from fsm.records.telemetry import MAX_POOLS, FlowStats, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
-from orchestrator.cli.status_telemetry import show_traffic, show_tunnels
+from orchestrator.cli.show.status_telemetry import show_traffic, show_tunnels
 from orchestrator.status.units import scaled
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.keys import EDGE_GATEWAY_KIND
 from orchestrator.store.port import Change
-from orchestrator.store.records import decode, encode
+from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND
+from orchestrator.store.schema.records import decode, encode
 from tests.cli.stand_ins import KEYS, POOL, FakeSite
 from tests.cli.test_view import status
 

@@ -22,8 +22,8 @@ from fsm.records import (
     TenantSlot,
 )
 from fsm.types import MANUAL, PROBE_UNFIT_AFTER
-from orchestrator.cli.status import REFRESH_INTERVAL_S
-from orchestrator.cli.status_tables import show
+from orchestrator.cli.show.status import REFRESH_INTERVAL_S
+from orchestrator.cli.show.status_tables import show
 from orchestrator.status.records import Reader
 from orchestrator.status.verdict import verdict
 from tests.cli.conftest import Run

@@ -14,7 +14,7 @@ from orchestrator.daemon.clock import iso
 from orchestrator.status import view
 from orchestrator.status.records import Reader
 from orchestrator.store.port import KeyValue
-from orchestrator.store.records import encode
+from orchestrator.store.schema.records import encode
 from tests.cli.stand_ins import KEYS, NOON_MS, POOL, FakeSite
 
 GOLDEN = Path(__file__).parent / "golden"

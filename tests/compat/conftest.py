@@ -9,10 +9,10 @@ from fsm.records import AgentRecord
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.daemon.process import VERSION
 from orchestrator.leader.transactions import TransactionWriter
-from orchestrator.store.generation import StoreIdentity
-from orchestrator.store.keys import Keys
+from orchestrator.store.identity.generation import StoreIdentity
 from orchestrator.store.port import Put
-from orchestrator.store.records import encode
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import encode
 from orchestrator.wiring import orchestrator
 from tests.contract.store.clocks import VirtualClock
 from tests.contract.store.fake import FakeEtcd

@@ -4,8 +4,8 @@ import json
 from dataclasses import dataclass
 from pathlib import Path
 
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import Put
+from orchestrator.store.schema.keys import Keys
 
 FOLDER = Path(__file__).with_name("sites")
 

@@ -22,8 +22,8 @@ import typer.main
 import yaml
 from typer.testing import CliRunner
 
-from orchestrator.cli.config import config_model
 from orchestrator.cli.main import app
+from orchestrator.cli.operate.config import config_model
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import ExitCode
 

@@ -5,9 +5,9 @@ import pytest
 from fsm.records import HistoryEntry
 from orchestrator.site.backup.archive import unpack
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import Change
-from orchestrator.store.records import decode
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import decode
 from tests.compat.backup_samples import ADDRESS, SAMPLES
 
 KEYS = Keys()

@@ -15,10 +15,10 @@ from orchestrator.daemon.admin_client import CommandRefused
 from orchestrator.daemon.state_file import StateFileError, load, load_or_reset
 from orchestrator.daemon.store_identity import load_store_identity
 from orchestrator.intent.folder import read_folder
-from orchestrator.store.generation import FORMAT, SAVE_INTERVAL_S, Meta
-from orchestrator.store.keys import Keys
+from orchestrator.store.identity.generation import FORMAT, SAVE_INTERVAL_S, Meta
 from orchestrator.store.port import Put
-from orchestrator.store.records import encode
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import encode
 from tests.agents.link_world import AGENT, DESIRED, SessionWorld
 from tests.cli.stand_ins import POOL, make_site
 from tests.compat.stored import SITES

@@ -6,23 +6,23 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.core import resume
-from fsm.evaluate import is_damped
-from fsm.events import MoveReason
+from fsm.pool.core import resume
+from fsm.pool.evaluate import is_damped
+from fsm.pool.events import MoveReason
 from fsm.records import AgentRecord, EdgeView, PathFault, Plan, PoolRecord
 from fsm.records.forwarding import PortMapping
 from fsm.types import Instant
-from orchestrator.store.records import decode, encode
+from orchestrator.store.schema.records import decode, encode
 from tests.compat.releases import RELEASES, install
 from tests.compat.stored import SITES
 from tests.leader.model import KEYS, other, settled
 
 TAKE_OVER = """
 import sys
-from fsm.core import resume
+from fsm.pool.core import resume
 from fsm.records import PoolRecord
 from fsm.types import Instant
-from orchestrator.store.records import decode, encode
+from orchestrator.store.schema.records import decode, encode
 
 record = decode(sys.stdin.buffer.read(), PoolRecord)
 sys.stdout.buffer.write(encode(resume(record, Instant(1.0, 0), "released", record.term + 1)))

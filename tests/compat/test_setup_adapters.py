@@ -17,9 +17,9 @@ from cryptography import x509
 
 from orchestrator.cli.etcd_site import listening
 from orchestrator.cli.expose.folder import locked
-from orchestrator.cli.site import generate
+from orchestrator.cli.setup.site import generate
 from orchestrator.cli.site_join import read_machine
-from orchestrator.kube.identity import LIFETIME, Authority, asked_by, new_key
+from orchestrator.kube.enrolment.identity import LIFETIME, Authority, asked_by, new_key
 from orchestrator.site.description import Decider
 from orchestrator.site.generate import read
 from orchestrator.store.certificates import end_of

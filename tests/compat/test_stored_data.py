@@ -14,12 +14,12 @@ from orchestrator.agents.node.state import NodeState
 from orchestrator.agents.validation import validate_fence, validate_pools
 from orchestrator.daemon.state_file import load
 from orchestrator.intent.folder import read_folder
-from orchestrator.store.admission import admit, admit_as
-from orchestrator.store.generation import FORMAT, SavedIdentity
-from orchestrator.store.keys import Keys
-from orchestrator.store.migrations import FORMAT_1_VERSION, NO_GROUP, legacy_config_owner
+from orchestrator.store.identity.generation import FORMAT, SavedIdentity
+from orchestrator.store.identity.migrations import FORMAT_1_VERSION, NO_GROUP, legacy_config_owner
 from orchestrator.store.port import DeletePrefix, Indeterminate, Put
-from orchestrator.store.records import decode, encode
+from orchestrator.store.schema.admission import admit, admit_as
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import decode, encode
 from tests.compat.releases import RELEASES
 from tests.compat.stored import SITES
 from tests.contract.store.fake import FakeStore

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from orchestrator.daemon.clock import BootClock
-from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.etcd.client import EtcdStore
 from tests.compat.releases import RELEASES, REPOSITORY, install
 from tests.compat.stored import SITES
 from tests.contract.store.cluster import free_ports, need_etcd, running

@@ -9,7 +9,7 @@ from packaging.version import Version
 from typer.testing import CliRunner
 
 from orchestrator.cli.main import app
-from orchestrator.store.migrations import FORMAT_1_VERSION
+from orchestrator.store.identity.migrations import FORMAT_1_VERSION
 from orchestrator.version import RELEASE, build_version
 from tests.compat.releases import RELEASES, REPOSITORY
 from tests.docs.pages import read_page
@@ -38,10 +38,10 @@ def test_build_version_depends_only_on_the_source(tmp_path):
     for package in ("birdctl", "dataplane", "fsm", "orchestrator", "deploy/lab"):
         shutil.copytree(REPOSITORY / package, tmp_path / package, ignore=shutil.ignore_patterns("__pycache__"))
     (tmp_path / "fsm/.#core.py").symlink_to("an editor's lock")
-    (tmp_path / "fsm/core.py~").touch()
+    (tmp_path / "fsm/pool/core.py~").touch()
     seen = {build_version(tmp_path)}
     assert seen == {build_version()}
-    for name in ("fsm/core.py", "orchestrator/status/page.html", "deploy/lab/verify.py", "birdctl/new.py"):
+    for name in ("fsm/pool/core.py", "orchestrator/status/page.html", "deploy/lab/verify.py", "birdctl/new.py"):
         with (tmp_path / name).open("a") as file:
             file.write("\n")
         seen.add(build_version(tmp_path))

@@ -8,7 +8,7 @@ import yaml
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from orchestrator.cli.config import config_model
+from orchestrator.cli.operate.config import config_model
 from orchestrator.config.example import example_text
 from orchestrator.config.files import parse
 from orchestrator.config.problems import ConfigError

@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from fsm.events import PoolEvent
+from fsm.pool.events import PoolEvent
 from tests.fsm.world import POOL, ModelWorld
 
 

@@ -4,16 +4,16 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.choice import is_automatic, plan_targets
-from fsm.evaluate import _plan_outdated
-from fsm.events import Event, PoolEvent
+from fsm.health.gateway import GatewayView, Liveness
 from fsm.placement import rank
-from fsm.pool_acts import PoolDraft, arm_plans, supersede_epoch
-from fsm.pool_view import PoolView
+from fsm.pool.actions import PoolDraft, arm_plans, supersede_epoch
+from fsm.pool.evaluate import _plan_outdated
+from fsm.pool.events import Event, PoolEvent
+from fsm.pool.selection import is_automatic, plan_targets
+from fsm.pool.view import PoolView
 from fsm.records import Plan, PoolRecord, PoolSpec
 from fsm.records.services import LocalService, PoolServices
 from fsm.types import Health, Heartbeat, PoolState
-from fsm.witness import GatewayView, Liveness
 
 FIRST, SECOND, THIRD = rank("web", ("gw-b", "gw-c", "gw-d"))
 RECORD = PoolRecord("web", PoolState.ACTIVE_HEALTHY, "gw-a", epoch=5, base_epoch=3)

@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.availability import blocks, health_for_pool, kubernetes_conditions, path_conditions
+from fsm.health.availability import blocks, health_for_pool, kubernetes_conditions, path_conditions
+from fsm.health.gateway import GatewayView
+from fsm.health.served import availability, availability_of
 from fsm.records import Condition, EdgePoolReport, NodePoolReport, PathFault, PoolRecord, PoolSpec
 from fsm.records.forwarding import Forward, PortMapping, digest
 from fsm.records.services import LocalService, PoolServices, PortClaim
-from fsm.served import availability, availability_of
 from fsm.types import Health, NotReady
-from fsm.witness import GatewayView
 
 SPEC = PoolSpec("web", "", ("192.0.2.0/26",), "group")
 MAPPING = PortMapping("", "tcp", 443, 443, "192.0.2.1")

@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.core import handle, resume
-from fsm.evaluate import is_damped, next_event
-from fsm.events import Event, MoveReason, PoolEvent
-from fsm.local_traffic import MAX_ENDPOINT_BACKOFF_MS
+from fsm.health.local_traffic import MAX_ENDPOINT_BACKOFF_MS
+from fsm.health.served import availability_of
+from fsm.pool.core import handle, resume
+from fsm.pool.evaluate import is_damped, next_event
+from fsm.pool.events import Event, MoveReason, PoolEvent
 from fsm.records import PoolRecord
-from fsm.served import availability_of
 from fsm.types import DAMPING_MAX_MS, Instant, PoolState
 from tests.fsm.world import ModelWorld, settled
 

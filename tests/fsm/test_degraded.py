@@ -2,7 +2,7 @@
 
 import pytest
 
-from fsm.events import PoolEvent
+from fsm.pool.events import PoolEvent
 from tests.fsm.test_moves import conditions
 from tests.fsm.test_plans import chain, entries
 from tests.fsm.world import ModelWorld, settled

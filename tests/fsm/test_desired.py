@@ -5,7 +5,7 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from fsm.desired import (
+from fsm.pool.desired import (
     MAX_EDGES,
     MAX_GATEWAYS,
     allocate_indices,

@@ -7,7 +7,7 @@ import pytest
 
 from docs.generate_diagrams import POOL_LAYOUT, Layout, generated, svg
 from fsm.diagram import dot, markdown_table, mermaid
-from fsm.pool import POOL, ROWS, STATES
+from fsm.pool.table import POOL, ROWS, STATES
 
 
 @pytest.mark.parametrize("path", generated(), ids=lambda p: p.name)

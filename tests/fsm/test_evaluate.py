@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.evaluate import next_event
-from fsm.events import PoolEvent
-from fsm.pool_view import PoolView
+from fsm.health.gateway import Liveness
+from fsm.pool.evaluate import next_event
+from fsm.pool.events import PoolEvent
+from fsm.pool.view import PoolView
 from fsm.records import EdgePoolReport, NodePoolReport, PoolRecord
 from fsm.types import Heartbeat, PoolState
-from fsm.witness import Liveness
 from tests.fsm.world import ModelWorld
 
 S, E = PoolState, PoolEvent

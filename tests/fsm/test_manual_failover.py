@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
-from fsm.effects import Write
-from fsm.events import PoolEvent
-from fsm.places import MachineId, MachineKey
+from fsm.keys import MachineId, MachineKey
+from fsm.pool.effects import Write
+from fsm.pool.events import PoolEvent
 from fsm.records import Request
 from fsm.types import PoolState
 from orchestrator.leader.requests import decide

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.evaluate import next_event
-from fsm.events import Event, PoolEvent
+from fsm.pool.evaluate import next_event
+from fsm.pool.events import Event, PoolEvent
 from fsm.types import PoolState
 from tests.fsm.world import ModelWorld, settled
 

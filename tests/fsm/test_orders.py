@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.events import Event, PoolEvent
 from fsm.fence import FenceState, accept
+from fsm.pool.events import Event, PoolEvent
 from fsm.records import EdgePool
 from fsm.types import PoolState
 from tests.fsm.test_moves import advance, conditions, reach, stall_gateways

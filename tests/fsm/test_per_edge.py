@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.events import PoolEvent
+from fsm.pool.events import PoolEvent
 from fsm.records.forwarding import PortMapping
 from fsm.types import PoolState
 from tests.fsm.world import ModelWorld

@@ -9,7 +9,7 @@ from itertools import accumulate
 
 import pytest
 
-from fsm.events import Event, PoolEvent
+from fsm.pool.events import Event, PoolEvent
 from fsm.types import PoolState
 from tests.fsm.plan_accounts import unrecorded_plans
 from tests.fsm.world import ModelWorld, settled

@@ -4,15 +4,15 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.choice import PLAN_CHAIN_LENGTH
-from fsm.core import handle
-from fsm.desired import EDGE
-from fsm.evaluate import next_event
-from fsm.events import Event, PoolEvent
 from fsm.fence import plan_chain
 from fsm.invariants import check_epoch_owners
-from fsm.places import CounterKey
-from fsm.pool_acts import MAX_RECORDED_PLANS
+from fsm.keys import CounterKey
+from fsm.pool.actions import MAX_RECORDED_PLANS
+from fsm.pool.core import handle
+from fsm.pool.desired import EDGE
+from fsm.pool.evaluate import next_event
+from fsm.pool.events import Event, PoolEvent
+from fsm.pool.selection import PLAN_CHAIN_LENGTH
 from fsm.records import EdgePool, HistoryEntry, Plan
 from fsm.types import PoolState
 from tests.fsm.test_moves import UNPLANNED, conditions

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.places import DesiredKey
+from fsm.keys import DesiredKey
 from fsm.policy.core import current_state, handle, is_finished, settle
 from fsm.policy.table import PolicyEvent, Trigger
 from fsm.policy.view import Attachments, InnerAddressAllocator, PolicyView, belongs_to, display_name, route_id

@@ -6,12 +6,12 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from fsm.choice import candidates
-from fsm.desired import edge_pool
-from fsm.evaluate import next_event
-from fsm.events import Event, PoolEvent
-from fsm.pool import DEADLINES_MS
-from fsm.pool_view import may_split
+from fsm.pool.desired import edge_pool
+from fsm.pool.evaluate import next_event
+from fsm.pool.events import Event, PoolEvent
+from fsm.pool.selection import candidates
+from fsm.pool.table import DEADLINES_MS
+from fsm.pool.view import may_split
 from fsm.types import PoolState
 from tests.fsm.plan_accounts import unrecorded_plans
 from tests.fsm.world import ModelWorld

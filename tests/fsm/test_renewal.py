@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.core import handle
-from fsm.events import Event, PoolEvent
+from fsm.pool.core import handle
+from fsm.pool.events import Event, PoolEvent
 from fsm.records import PoolRecord
 from fsm.types import PoolState
 from tests.fsm.test_orders import held, idle, pending, stranded

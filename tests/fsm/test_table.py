@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from fsm.core import handle, settle
-from fsm.effects import Write
-from fsm.events import Event, PoolEvent
-from fsm.places import CounterKey, HistoryKey, MachineKey
-from fsm.pool import DEADLINES_MS, IGNORES, POOL, ROWS, STATES
-from fsm.pool_acts import PoolDraft
+from fsm.keys import CounterKey, HistoryKey, MachineKey
+from fsm.pool.actions import PoolDraft
+from fsm.pool.core import handle, settle
+from fsm.pool.effects import Write
+from fsm.pool.events import Event, PoolEvent
+from fsm.pool.table import DEADLINES_MS, IGNORES, POOL, ROWS, STATES
 from fsm.records import Plan, PoolRecord
 from fsm.table import Ignore, Row, State, Table, TableError
 from fsm.types import Instant, PoolState

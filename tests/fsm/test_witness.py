@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+from fsm.health.gateway import GatewayView, HealthSnapshot, Liveness, assess, assess_gateway, combine, lan_is_lost
 from fsm.records import AgentRecord, EdgeReport, GatewayDrain, GatewayObservation, NodeReport, Precondition
 from fsm.types import PROBE_UNFIT_AFTER, Health, Heartbeat, Probe, Session
-from fsm.witness import GatewayView, HealthSnapshot, Liveness, assess, assess_gateway, combine, lan_is_lost
 from tests.fsm.world import ModelWorld
 
 J = Health

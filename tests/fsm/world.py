@@ -7,12 +7,8 @@ and an edge that cannot reach etcd is heard once it is back.
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from fsm import core
-from fsm.conditions import update_status
-from fsm.desired import EDGE, NODE, AgentId, pool_desired
-from fsm.evaluate import next_event
-from fsm.events import Event
 from fsm.fence import FenceState
+from fsm.health.gateway import GatewayView, HealthSnapshot, Liveness, assess_gateway
 from fsm.invariants import (
     AppliedEpoch,
     EdgeSnapshot,
@@ -25,8 +21,14 @@ from fsm.invariants import (
     check_single_command,
     check_single_path,
 )
-from fsm.places import MachineId
-from fsm.pool_view import PoolView
+from fsm.keys import MachineId
+from fsm.pool import core
+from fsm.pool.conditions import update_status
+from fsm.pool.desired import EDGE, NODE, AgentId, pool_desired
+from fsm.pool.evaluate import next_event
+from fsm.pool.events import Event
+from fsm.pool.split import with_partial_paths
+from fsm.pool.view import PoolView
 from fsm.records import (
     AgentRecord,
     EdgeGatewaySpec,
@@ -44,10 +46,8 @@ from fsm.records import (
     PoolRecord,
     PoolSpec,
 )
-from fsm.split import with_partial_paths
 from fsm.types import Heartbeat, Instant
-from fsm.witness import GatewayView, HealthSnapshot, Liveness, assess_gateway
-from orchestrator.store.records import decode, encode
+from orchestrator.store.schema.records import decode, encode
 from tests.paper import FakeEdge, FakeGateway
 
 POOL = "web"

@@ -22,12 +22,12 @@ from typing import Any
 import yaml
 from msgspec.json import Decoder
 
-from orchestrator.kube.client import Api
+from orchestrator.kube.api.client import Api
+from orchestrator.kube.api.informer import Informer
+from orchestrator.kube.api.resources import GROUPS, NETWORK_GATEWAYS, POLICIES, POOLS, SERVICES, Object, Resource
 from orchestrator.kube.crds import KINDS, definition
-from orchestrator.kube.informer import Informer
-from orchestrator.kube.resources import GROUPS, NETWORK_GATEWAYS, POLICIES, POOLS, SERVICES, Object, Resource
-from orchestrator.kube.service import POOL_ANNOTATION
-from orchestrator.store.etcd import EtcdStore
+from orchestrator.kube.services.service import POOL_ANNOTATION
+from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Store
 from tests.agents.fakes import RealClock
 from tests.contract.store.cluster import running

@@ -8,8 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from orchestrator.kube.client import Api, ApiError
-from orchestrator.kube.resources import (
+from orchestrator.kube.api.client import Api, ApiError
+from orchestrator.kube.api.resources import (
     EVENTS,
     GROUPS,
     NAMESPACES,

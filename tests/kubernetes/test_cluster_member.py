@@ -14,8 +14,8 @@ from structlog.testing import capture_logs
 
 from orchestrator.daemon.clock import BootClock
 from orchestrator.intent.manifests import API_VERSION
-from orchestrator.kube.client import Api
-from orchestrator.kube.enroller import Approver
+from orchestrator.kube.api.client import Api
+from orchestrator.kube.enrolment.enroller import Approver
 from orchestrator.pki.keys import new_key, node_csr
 from orchestrator.site.join import cluster as joining
 from orchestrator.site.join.access import KEYS, EtcdAccess

@@ -14,8 +14,8 @@ import pytest
 from aiohttp import web
 
 from orchestrator.daemon.admin_client import query_admin
-from orchestrator.kube.client import Api, ApiError
-from orchestrator.kube.resources import (
+from orchestrator.kube.api.client import Api, ApiError
+from orchestrator.kube.api.resources import (
     GROUPS,
     NAMESPACES,
     NETWORK_GATEWAYS,
@@ -24,7 +24,7 @@ from orchestrator.kube.resources import (
     POOLS,
     ROUTES,
 )
-from orchestrator.kube.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION
+from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION
 from tests.agents.fakes import eventually
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.kubectl import EVERY, GROUP, METALLB, OURS, WEB, Operator, ready

@@ -5,14 +5,14 @@ from collections.abc import Iterator
 import pytest
 from pydantic import ValidationError
 
-from fsm.effects import Write
-from fsm.places import MachineKey, ObservedKey, SpecKey
+from fsm.keys import MachineKey, ObservedKey, SpecKey
+from fsm.pool.effects import Write
 from fsm.records import EgressPolicySpec, EgressReport, NetworkGatewaySpec, PoolRecord, PoolSpec
 from orchestrator.intent.egress import NetworkGatewayManifestSpec
-from orchestrator.kube import patches
+from orchestrator.kube.api.resources import POLICIES, Json, Metadata, Object
 from orchestrator.kube.egress_controller import POLICIES_WAIT_S, EgressController
-from orchestrator.kube.egress_status import for_network_gateway, for_policy
-from orchestrator.kube.resources import POLICIES, Json, Metadata, Object
+from orchestrator.kube.status import patches
+from orchestrator.kube.status.egress_status import for_network_gateway, for_policy
 from orchestrator.store.cache import StoreCache
 from tests.leader.model import KEYS, ManualClock
 

@@ -17,12 +17,12 @@ from cryptography import x509
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.clock import BootClock
 from orchestrator.intent.manifests import API_VERSION
-from orchestrator.kube.identity import REQUESTS, SIGNER, USAGES
+from orchestrator.kube.enrolment.identity import REQUESTS, SIGNER, USAGES
 from orchestrator.pki.authority import LIFETIME, Authority
 from orchestrator.pki.keys import needs_renewal, new_key, node_csr
 from orchestrator.store.connect import open_store
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import Refused as NotAllowed
+from orchestrator.store.schema.keys import Keys
 from tests.contract.auth.guarded import BGPLB, REPOSITORY, SecuredEtcd
 from tests.contract.store.cluster import need_etcd
 from tests.kubernetes.cluster import ControlPlane

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from fsm.records import NodeReport
-from orchestrator.kube import node_lifecycle
-from orchestrator.kube.client import ApiError
+from orchestrator.kube.api.client import ApiError
+from orchestrator.kube.api.resources import EVENTS, GROUPS, NODES, PEERS, POOLS, ROUTES
 from orchestrator.kube.crds import KINDS, definition
-from orchestrator.kube.resources import EVENTS, GROUPS, NODES, PEERS, POOLS, ROUTES
-from orchestrator.kube.service import METALLB_ANNOTATION
+from orchestrator.kube.inputs import node_lifecycle
+from orchestrator.kube.services.service import METALLB_ANNOTATION
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.kubectl import GROUP, METALLB, OURS, WEB, Operator, ready
 from tests.kubernetes.paper import refusal

@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from orchestrator.config.pod import PORT, NodeFiles, node_config
 from orchestrator.daemon.clock import BootClock
-from orchestrator.kube.client import Api
+from orchestrator.kube.api.client import Api
 from orchestrator.kube.uninstall import Uninstall
 from tests.kubernetes.chart import CHART, helm, objects
 from tests.kubernetes.cluster import ControlPlane

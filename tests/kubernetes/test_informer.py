@@ -11,10 +11,10 @@ import pytest
 from aiohttp import web
 from msgspec.json import Decoder
 
-from orchestrator.kube import client, informer
-from orchestrator.kube.client import Api, ApiError
-from orchestrator.kube.informer import Informer
-from orchestrator.kube.resources import POOLS, Object
+from orchestrator.kube.api import client, informer
+from orchestrator.kube.api.client import Api, ApiError
+from orchestrator.kube.api.informer import Informer
+from orchestrator.kube.api.resources import POOLS, Object
 from tests.agents.fakes import RealClock, eventually
 from tests.kubernetes.paper import refusal, serving
 

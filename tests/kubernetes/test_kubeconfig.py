@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import yaml
 
-from orchestrator.kube.client import Api, ApiError
+from orchestrator.kube.api.client import Api, ApiError
 from tests.kubernetes.cluster import ControlPlane
 
 USER = "system:serviceaccount:default:kubeconfig-test"

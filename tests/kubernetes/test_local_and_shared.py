@@ -8,10 +8,10 @@ import pytest
 
 from fsm.records import EdgePool, PathFault
 from fsm.records.forwarding import PortMapping
-from orchestrator.kube import status_writer
-from orchestrator.kube.client import ApiError
-from orchestrator.kube.resources import EVENTS, GROUPS, POOLS, SERVICES, SLICES
-from orchestrator.kube.service import PUBLIC_ANNOTATION, SERVED
+from orchestrator.kube.api.client import ApiError
+from orchestrator.kube.api.resources import EVENTS, GROUPS, POOLS, SERVICES, SLICES
+from orchestrator.kube.services.service import PUBLIC_ANNOTATION, SERVED
+from orchestrator.kube.status import status_writer
 from tests.kubernetes.kubectl import GROUP, WEB, ready
 from tests.kubernetes.paper import refusal
 from tests.kubernetes.proxy import proxied

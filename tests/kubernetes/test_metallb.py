@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from orchestrator.kube import status_writer
-from orchestrator.kube.resources import EVENTS, GROUPS, PEERS, POOLS, ROUTES, SERVICES
-from orchestrator.kube.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION, WAITING
+from orchestrator.kube.api.resources import EVENTS, GROUPS, PEERS, POOLS, ROUTES, SERVICES
+from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION, WAITING
+from orchestrator.kube.status import status_writer
 from tests.config.texts import EDGE_GATEWAY, POOL
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.kubectl import GROUP, METALLB, OURS, Operator, ready

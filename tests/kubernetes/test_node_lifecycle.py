@@ -7,9 +7,15 @@ import msgspec
 from fsm.records import EdgeGatewaySpec
 from fsm.records.cluster import PodTarget
 from orchestrator.intent.loader import Intent
-from orchestrator.kube.endpoints import Endpoint
-from orchestrator.kube.node_lifecycle import EXCLUDE_LABEL, NOT_READY_S, SAMPLE_INTERVAL_S, ClusterNode, NodeLifecycle
-from orchestrator.kube.pod_sample import sample
+from orchestrator.kube.inputs.endpoints import Endpoint
+from orchestrator.kube.inputs.node_lifecycle import (
+    EXCLUDE_LABEL,
+    NOT_READY_S,
+    SAMPLE_INTERVAL_S,
+    ClusterNode,
+    NodeLifecycle,
+)
+from orchestrator.kube.inputs.pod_sample import sample
 
 GROUP = EdgeGatewaySpec("group", (), ("gw-a", "gw-b"), 64513)
 READY, NOT_READY = (

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from fsm.effects import Write as Put
-from fsm.places import DesiredKey, Key, MachineKey, ReportKey, SpecKey
+from fsm.keys import DesiredKey, Key, MachineKey, ReportKey, SpecKey
+from fsm.pool.effects import Write as Put
 from fsm.records import (
     Condition,
     EdgeGatewaySpec,
@@ -23,14 +23,14 @@ from fsm.records import (
     TunnelConfig,
 )
 from fsm.types import MANUAL
-from orchestrator.kube import patches, status
-from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.patches import MANAGED_LABELS, ClusterObjects, StatusContext, Write
-from orchestrator.kube.resources import GROUPS, PEERS, POOLS, ROUTES, BasicMetadata, Metadata, Object, Resource
-from orchestrator.kube.service import METALLB_ANNOTATION, Service
-from orchestrator.kube.source import FINALIZER
+from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES, BasicMetadata, Metadata, Object, Resource
+from orchestrator.kube.inputs.source import FINALIZER
+from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.kube.services.service import METALLB_ANNOTATION, Service
+from orchestrator.kube.status import patches, pools
+from orchestrator.kube.status.patches import MANAGED_LABELS, ClusterObjects, StatusContext, Write
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.keys import Keys
+from orchestrator.store.schema.keys import Keys
 
 METALLB = Resource("metallb.io/v1beta1", "IPAddressPool", "ipaddresspools", "metallb-system")
 WEB = PoolSpec("web", "192.0.2.0/24", ("192.0.2.0/26",), "group", auto_assign=False, namespaces=("ingress",))
@@ -114,7 +114,7 @@ def apply_plan(api: Api, found: StoreCache, now: str = NOW, **beside: Any) -> li
     used = AddressesInUse()
     used.update("shops/shop", frozenset(), frozenset({"192.0.2.1", "192.0.2.2", "192.0.2.3"}))
     about = (
-        StatusContext(now, used=used, gateways=status.gateway_views(found, 0.0))
+        StatusContext(now, used=used, gateways=pools.gateway_views(found, 0.0))
         if not beside
         else StatusContext(now, **beside)
     )
@@ -244,7 +244,7 @@ def test_metallb_pool_gets_deduplicated_selectors() -> None:
     """It takes no change of any pool any more where one is given twice."""
     front = (LabelRequirement("tier", "In", ("front",)),)
     spec = replace(WEB, namespace_selectors=(front, front), service_selectors=(front,), avoid_buggy_ips=True)
-    told = status.address_pools(spec, AddressesInUse())["web"]
+    told = pools.address_pools(spec, AddressesInUse())["web"]
     selector = {"matchExpressions": [{"key": "tier", "operator": "In", "values": ["front"]}]}
     assert told["avoidBuggyIPs"]
     assert told["serviceAllocation"] == {

@@ -8,8 +8,8 @@ import pytest
 
 from fsm.records import NodeReport, TunnelConfig
 from fsm.records.cluster import ClusterReport, PodTarget
-from orchestrator.kube import node_lifecycle
-from orchestrator.kube.resources import PEERS
+from orchestrator.kube.api.resources import PEERS
+from orchestrator.kube.inputs import node_lifecycle
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.kubectl import OURS, Operator
 from tests.kubernetes.test_controller import asked

@@ -10,11 +10,11 @@ from fsm.records import PoolSpec
 from fsm.records.forwarding import PortMapping
 from fsm.records.services import LocalService, PortRange
 from orchestrator.intent.loader import Intent
-from orchestrator.kube.endpoints import Endpoint, read_slice
-from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.pool_services import MAX_LOCAL_ADDRESSES, STARTING_S, Cluster, ServiceTracker
-from orchestrator.kube.port_claims import MAX_CLAIMS
-from orchestrator.kube.service import MAX_PORTS, read_service
+from orchestrator.kube.inputs.endpoints import Endpoint, read_slice
+from orchestrator.kube.inputs.pool_services import MAX_LOCAL_ADDRESSES, STARTING_S, Cluster, ServiceTracker
+from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.kube.services.port_claims import MAX_CLAIMS
+from orchestrator.kube.services.service import MAX_PORTS, read_service
 
 WEB = PoolSpec("web", "", ("10.79.0.0/22", "fd79::/112"), "group")
 SHARED = replace(WEB, shared_ports=(PortRange("tcp", 80, 80), PortRange("tcp", 1000, 2000), PortRange("udp", 53, 53)))

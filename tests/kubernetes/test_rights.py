@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.kube.advertisements import resources
-from orchestrator.kube.identity import REQUESTS, SIGNER
-from orchestrator.kube.resources import EVENTS, GROUPS, NODES, PEERS, POOLS, ROUTES, SERVICES, SLICES, Resource
+from orchestrator.kube.api.resources import EVENTS, GROUPS, NODES, PEERS, POOLS, ROUTES, SERVICES, SLICES, Resource
+from orchestrator.kube.enrolment.identity import REQUESTS, SIGNER
+from orchestrator.kube.metallb.advertisements import resources
 from tests.kubernetes.cluster import ControlPlane
 
 METALLB = Resource("metallb.io/v1beta1", "IPAddressPool", "ipaddresspools", "metallb-system")

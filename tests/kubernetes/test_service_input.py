@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.informer import MAX_OBJECT_BYTES, LineSplitter
-from orchestrator.kube.service import ADDRESSES_ANNOTATION, POOL_ANNOTATION, WAITING, Service, read_service
-from orchestrator.kube.service_annotations import pending_reason
+from orchestrator.kube.api.informer import MAX_OBJECT_BYTES, LineSplitter
+from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, POOL_ANNOTATION, WAITING, Service, read_service
+from orchestrator.kube.services.service_annotations import pending_reason
 
 HEAD = {"name": "shop", "namespace": "web", "uid": "u", "resourceVersion": "7"}
 

@@ -11,20 +11,20 @@ from hypothesis import strategies as st
 from fsm.overlap import span
 from fsm.records import PoolSpec, Reservation
 from orchestrator.intent.loader import Intent
-from orchestrator.kube import patches
-from orchestrator.kube.address_ranges import (
+from orchestrator.kube.api.resources import BasicMetadata
+from orchestrator.kube.inputs.source import apply_usage
+from orchestrator.kube.metallb.address_ranges import (
     allocatable_ranges,
     capacity,
     free_count,
     reserved_addresses,
     reserved_prefixes,
 )
-from orchestrator.kube.in_use import AddressesInUse
-from orchestrator.kube.released_addresses import MAX_RELEASED, ReleasedAddresses
-from orchestrator.kube.resources import BasicMetadata
-from orchestrator.kube.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, Service
-from orchestrator.kube.service_annotations import annotations, pending_reason
-from orchestrator.kube.source import apply_usage
+from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.kube.services.released_addresses import MAX_RELEASED, ReleasedAddresses
+from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, Service
+from orchestrator.kube.services.service_annotations import annotations, pending_reason
+from orchestrator.kube.status import patches
 
 ADDRESSES = ("192.0.2.0", "192.0.2.1", "192.0.2.63", "192.0.2.64", "2001:db8::1")
 PREFIXES = ("192.0.2.0/26", "192.0.2.64/26", "2001:db8::/64")

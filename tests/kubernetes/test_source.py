@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from orchestrator.kube.resources import Metadata, Node, Object
-from orchestrator.kube.source import FINALIZER, AcceptedNames, build_intent, select_nodes
+from orchestrator.kube.api.resources import Metadata, Node, Object
+from orchestrator.kube.inputs.source import FINALIZER, AcceptedNames, build_intent, select_nodes
 
 GROUP = {"edges": [{"name": "edge-1", "endpoint": "203.0.113.1", "asn": 64512}], "gatewayASN": 64513}
 LEASE_MS = 3000

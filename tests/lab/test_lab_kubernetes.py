@@ -13,7 +13,7 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatch
 from bgplb_lab.standard import Options
 
-from fsm.cluster import NO_KUBE_PROXY
+from fsm.health.cluster import NO_KUBE_PROXY
 from tests.lab.looking import COMMAND
 from tests.pinned import pinned
 

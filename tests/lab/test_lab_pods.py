@@ -13,7 +13,7 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.pods import chart, events
 from bgplb_lab.topology import ProxyMode, Role
 
-from fsm.cluster import NO_KUBE_PROXY
+from fsm.health.cluster import NO_KUBE_PROXY
 from tests.lab.rented_server import FOOTPRINT, SITE, RentedServerLab
 from tests.lab.standing import need_machine, or_skip, running_lab
 

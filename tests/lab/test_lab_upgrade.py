@@ -15,8 +15,8 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober
 from bgplb_lab.topology import LOCAL_PROGRAMS, Auth
 
-from orchestrator.store.generation import FORMAT
-from orchestrator.store.keys import Keys
+from orchestrator.store.identity.generation import FORMAT
+from orchestrator.store.schema.keys import Keys
 from orchestrator.version import build_version
 from tests.compat.releases import PREVIOUS, RELEASES
 from tests.compat.surface import json_keys

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from fsm.desired import pool_desired
 from fsm.kinds import KINDS
+from fsm.pool.desired import pool_desired
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
 from orchestrator.leader.committer import MAX_CONSECUTIVE_REFUSALS
 from orchestrator.store.port import Guard, Op, Refused, TxnResult

@@ -8,10 +8,10 @@ import pytest
 
 from fsm.records import AgentRecord
 from orchestrator.store import cache
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import Change
 from orchestrator.store.rate_limit import BURST_SIZE
-from orchestrator.store.records import encode
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import encode
 from tests.agents.fakes import key_of
 from tests.leader.model import KEYS, settled
 

@@ -6,9 +6,9 @@ from typing import Any, Literal
 
 import pytest
 
-from fsm.effects import Write
 from fsm.invariants import check_epoch_owners
-from fsm.places import DesiredKey, MachineId
+from fsm.keys import DesiredKey, MachineId
+from fsm.pool.effects import Write
 from fsm.records import Request, TunnelConfig
 from orchestrator.leader.transactions import chunks
 from orchestrator.leader.writes import Batch

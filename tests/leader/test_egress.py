@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
-from fsm import segments
-from fsm.effects import Write
-from fsm.places import DesiredKey, ObservedKey, SpecKey
+from fsm.keys import DesiredKey, ObservedKey, SpecKey
+from fsm.policy import srv6
+from fsm.pool.effects import Write
 from fsm.records import (
     Attachment,
     EdgeGatewaySpec,
@@ -182,4 +182,4 @@ def test_shrunk_inner_block_keeps_as_many_egress_policies_as_fit() -> None:
     smaller = replace(ONE, inner=("100.64.0.0/30", "fd64::/64"))
     store.settle((smaller,), *policies)
     inner = [inner for inner, *_ in inner_addresses(store.cache) if "." in inner]
-    assert len(inner) == len(set(inner)) == segments.capacity(smaller.inner[0])
+    assert len(inner) == len(set(inner)) == srv6.capacity(smaller.inner[0])

@@ -6,7 +6,7 @@ import pytest
 
 from fsm.invariants import check_epoch_owners, check_epochs_increase
 from fsm.records import TunnelConfig
-from orchestrator.store.records import encode
+from orchestrator.store.schema.records import encode
 from tests.contract.store.fake import FakeStore
 from tests.leader.model import KEYS, MAIL, WEB, World, group, other, settled
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from fsm.features import PER_FAMILY_HEALTH
+from fsm.health.features import PER_FAMILY_HEALTH
 from fsm.records import AgentRecord
 from orchestrator.intent import skipped
 from orchestrator.intent.folder import fingerprint, read_folder

@@ -20,9 +20,9 @@ from fsm.records import (
     TunnelConfig,
 )
 from orchestrator.leader.housekeeping import REQUEST_BATCH_SIZE
-from orchestrator.store.admission import MAX_EPOCH_LEAD
 from orchestrator.store.port import Put
 from orchestrator.store.rate_limit import BURST_SIZE, REFILL_INTERVAL_S
+from orchestrator.store.schema.admission import MAX_EPOCH_LEAD
 from tests.agents.fakes import key_of
 from tests.leader.model import KEYS, MAIL, WEB, Replica, World, group, other, pool, settled
 

@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.features import PER_FAMILY_HEALTH
+from fsm.health.features import PER_FAMILY_HEALTH
 from fsm.records import AgentRecord, EdgeGatewaySpec, EdgePool, PoolSpec, TunnelConfig
 from orchestrator.config.problems import Problem
 from orchestrator.intent.loader import Intent
 from orchestrator.store.port import TxnResult
-from orchestrator.store.records import decode
+from orchestrator.store.schema.records import decode
 from tests.leader.model import KEYS, MAIL, WEB, Replica, World, group, other, pool, settled
 
 BAD = Intent(problems=(Problem("pools.yaml", "EIPPool/web", "spec.addresses", "", "a list"),))

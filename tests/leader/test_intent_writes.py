@@ -4,9 +4,9 @@ from dataclasses import astuple, replace
 
 import pytest
 
-from fsm.effects import Write
-from fsm.features import PER_FAMILY_HEALTH
-from fsm.places import AgentKey, DesiredKey, MachineKey, ObservedKey, ReportKey, SpecKey
+from fsm.health.features import PER_FAMILY_HEALTH
+from fsm.keys import AgentKey, DesiredKey, MachineKey, ObservedKey, ReportKey, SpecKey
+from fsm.pool.effects import Write
 from fsm.records import (
     TUNNEL_KNOWN,
     AgentRecord,
@@ -37,7 +37,7 @@ from orchestrator.leader.intent import (
     obsolete_config_keys,
 )
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.keys import DRAIN_KIND, IDENTITY_KIND, Keys
+from orchestrator.store.schema.keys import DRAIN_KIND, IDENTITY_KIND, Keys
 
 A, B, C = "192.0.2.0/26", "192.0.2.64/26", "192.0.2.128/26"
 WEB, MAIL = PoolSpec("web", "", (A,), "group"), PoolSpec("mail", "", (B,), "group")

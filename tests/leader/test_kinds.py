@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner, Result
 
-from fsm.desired import AgentId
 from fsm.kinds import KINDS, MachineType
-from fsm.pool_view import PoolView
+from fsm.pool.desired import AgentId
+from fsm.pool.view import PoolView
 from fsm.records import EdgeGatewaySpec, NodePool, NodePoolReport, PoolRecord, PoolSpec
 from fsm.types import Health, PoolState
 from orchestrator.cli.main import app

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from fsm.local_traffic import MAX_ENDPOINT_BACKOFF_MS
+from fsm.health.local_traffic import MAX_ENDPOINT_BACKOFF_MS
 from fsm.records import NodePool
 from fsm.records.services import LocalService, PoolServices
 from orchestrator.intent.loader import Intent

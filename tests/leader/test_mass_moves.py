@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from fsm.effects import Write
-from fsm.events import PoolEvent
+from fsm.keys import DesiredKey, MachineId
 from fsm.overlap import PrefixIndex
-from fsm.places import DesiredKey, MachineId
+from fsm.pool.effects import Write
+from fsm.pool.events import PoolEvent
 from fsm.records import NodePoolReport, PoolRecord, TunnelConfig
 from orchestrator.intent.limits import MAX_GROUP_PREFIXES
 from orchestrator.leader import committer, deadlines, pacing, views
@@ -20,7 +20,7 @@ from orchestrator.leader.transactions import chunks
 from orchestrator.leader.writes import Batch
 from orchestrator.store import cache
 from orchestrator.store.port import Guard, Op, Put, TxnResult
-from orchestrator.store.records import encode
+from orchestrator.store.schema.records import encode
 from tests.contract.store.fake import FakeEtcd, FakeStore
 from tests.leader.model import KEYS, Replica, World, group, pool
 

@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import pytest
 
+from fsm.health.served import availability
 from fsm.policy import failover
 from fsm.policy.table import CONFIRMED, FAILOVER_EVENTS, IGNORES, POLICY, ROWS, STATES, E, S, event_for
-from fsm.pool import POOL
-from fsm.served import availability
+from fsm.pool.table import POOL
 from fsm.table import Table
-from orchestrator.kube import egress_status
-from orchestrator.kube.resources import Metadata, Object
+from orchestrator.kube.api.resources import Metadata, Object
+from orchestrator.kube.status import egress_status
 from orchestrator.status import view
 from orchestrator.status.egress_history import merged_history
 from tests.leader.model import KEYS

@@ -7,9 +7,9 @@ import pytest
 from fsm.records import PoolSpec
 from fsm.records.forwarding import PortMapping
 from fsm.records.services import PoolServices, PortClaim, PortRange
-from orchestrator.kube.port_claims import PoolMember, assign, excess_port_reasons
-from orchestrator.kube.resources import BasicMetadata
-from orchestrator.kube.service import Service
+from orchestrator.kube.api.resources import BasicMetadata
+from orchestrator.kube.services.port_claims import PoolMember, assign, excess_port_reasons
+from orchestrator.kube.services.service import Service
 
 V4, V6 = "10.79.0.1", "fd00::1"
 HTTPS = ("tcp", 443)

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from fsm.invariants import check_epoch_owners, check_epochs_increase, check_transitions
-from fsm.pool import POOL
+from fsm.pool.table import POOL
 from tests.leader.model import MAIL, WEB, Replica, World, group
 from tests.shares import first_in_check
 

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
+from fsm.health.gateway import GatewayView
+from fsm.health.redundancy import record_redundancy
 from fsm.records import LeaderStatus
 from fsm.records.forwarding import NO_CHECK, Forward
-from fsm.redundancy import record_redundancy
 from fsm.types import Health
-from fsm.witness import GatewayView
 from orchestrator.cli.expose.progress import outcome
 from orchestrator.doctor.members import check_all_hosts
 from orchestrator.status import view

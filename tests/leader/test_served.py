@@ -8,10 +8,10 @@ from fsm.records import Condition, PoolSpec
 from fsm.records.services import LocalService, PoolServices
 from fsm.types import PoolState
 from orchestrator.cli.verify.readiness import find_obstacle
-from orchestrator.kube import egress_status, service_status
-from orchestrator.kube import status as kube_status
-from orchestrator.kube.resources import BasicMetadata, Metadata, Object
-from orchestrator.kube.service import Service
+from orchestrator.kube.api.resources import BasicMetadata, Metadata, Object
+from orchestrator.kube.services.service import Service
+from orchestrator.kube.status import egress_status, service_status
+from orchestrator.kube.status import pools as kube_status
 from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
 from orchestrator.notify.changes import Snapshot, observe
 from orchestrator.status import view

@@ -15,16 +15,16 @@ GROUPS = {
     "plans": Group(
         {
             "orchestrator/agents/edge/plans.py": (),
-            "fsm/choice.py": ("successors", "moves_itself"),
-            "fsm/evaluate.py": ("_plan_outdated",),
-            "fsm/pool_acts.py": ("arm", "outbid"),
+            "fsm/pool/selection.py": ("successors", "moves_itself"),
+            "fsm/pool/evaluate.py": ("_plan_outdated",),
+            "fsm/pool/actions.py": ("arm", "outbid"),
         },
         ("tests/agents/test_plan_choice.py", "tests/fsm/test_arming.py"),
     ),
     "tokens": Group({"orchestrator/site/join/registry.py": ()}, ("tests/cli/test_join_tokens.py",)),
     "ports": Group(
         {
-            "orchestrator/kube/port_claims.py": (),
+            "orchestrator/kube/services/port_claims.py": (),
             "orchestrator/agents/edge/port_mappings.py": ("PortMappings._usable", "_is_reachable"),
             "dataplane/host/sockets.py": ("ports_in_use",),
         },
@@ -43,7 +43,7 @@ GROUPS = {
         ("tests/fsm/test_policy_table.py", "tests/fsm/test_policy_reconcile.py"),
     ),
     "verdicts": Group(
-        {"orchestrator/status/verdict.py": (), "fsm/availability.py": (), "fsm/served.py": ()},
+        {"orchestrator/status/verdict.py": (), "fsm/health/availability.py": (), "fsm/health/served.py": ()},
         ("tests/cli/test_verdict_rules.py", "tests/fsm/test_availability.py"),
     ),
 }

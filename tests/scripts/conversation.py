@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from fsm.desired import AgentId
-from fsm.effects import Write
-from fsm.events import Event, PoolEvent
-from fsm.places import CounterKey, HistoryKey, MachineKey
+from fsm.keys import CounterKey, HistoryKey, MachineKey
+from fsm.pool.desired import AgentId
+from fsm.pool.effects import Write
+from fsm.pool.events import Event, PoolEvent
 from fsm.records import EdgePool, NodePool, PoolRecord
 from fsm.records.services import LocalService, PoolServices
 from tests.fsm.world import POOL, ModelWorld

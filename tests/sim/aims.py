@@ -5,8 +5,8 @@ A row is a state that has to be entered, and an event that has to come while it 
 
 from dataclasses import dataclass, replace
 
-from fsm.events import PoolEvent as E
-from fsm.pool import POOL
+from fsm.pool.events import PoolEvent as E
+from fsm.pool.table import POOL
 from fsm.types import PoolState as S
 
 Row = tuple[str, str, str]

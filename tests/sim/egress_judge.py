@@ -3,12 +3,12 @@
 from collections import defaultdict
 from itertools import pairwise
 
-from fsm import segments
 from fsm.invariants import TARGET_STATES, Assignment, check_changes_recorded, check_converged, check_single_translator
+from fsm.policy import srv6
 from fsm.policy.table import CONFIRMED, POLICY
 from fsm.records import EgressPolicySpec, EgressReport, HistoryEntry, NetworkGatewaySpec
 from orchestrator.agents.node.egress_state import DEVICE
-from orchestrator.store.records import decode
+from orchestrator.store.schema.records import decode
 from tests.sim.judge import KEYS, InvariantChecker
 
 POLICIES, GATEWAYS = (f"{KEYS.specs_prefix}{kind}/" for kind in ("NetworkEgressPolicy", "NetworkGateway"))
@@ -22,7 +22,7 @@ def default_routes(node):
 
 
 def encap(gateway):
-    return f"seg6 {segments.sid(gateway.locator, segments.EGRESS_IPV4)}"
+    return f"seg6 {srv6.sid(gateway.locator, srv6.EGRESS_IPV4)}"
 
 
 class EgressChecker(InvariantChecker):

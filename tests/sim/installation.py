@@ -15,9 +15,9 @@ from orchestrator.intent.loader import Intent
 from orchestrator.site.backup import archive
 from orchestrator.site.backup.create import durable_keys
 from orchestrator.site.backup.restore import next_counter, next_meta
-from orchestrator.store import recovery
+from orchestrator.store.identity import recovery
 from orchestrator.store.port import KeyValue, Put, StoreError
-from orchestrator.store.records import decode, encode
+from orchestrator.store.schema.records import decode, encode
 from tests.sim.etcd import Backup, EtcdLink, SimEtcd, SimStore
 from tests.sim.hosts import EdgeHost, GatewayHost, Host, OrchestratorHost
 from tests.sim.judge import KEYS, InvariantChecker

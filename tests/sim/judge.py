@@ -5,7 +5,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from dataplane.model import ROUTE_PROTOCOL, TABLE_MAIN
-from fsm.events import PoolEvent
 from fsm.fence import plan_chain
 from fsm.invariants import (
     AppliedEpoch,
@@ -23,12 +22,13 @@ from fsm.invariants import (
     check_single_command,
     check_single_path,
 )
-from fsm.places import DesiredKey, HistoryKey, MachineKey
+from fsm.keys import DesiredKey, HistoryKey, MachineKey
+from fsm.pool.events import PoolEvent
 from fsm.records import EdgePool, HistoryEntry, Plan, PoolRecord
 from fsm.types import PoolState
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import Change, CreatedAt, Guard
-from orchestrator.store.records import decode
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import decode
 from tests.sim.hosts import FOREIGN, EdgeHost
 from tests.sim.virtual_time import BEGIN_S, VirtualLoop
 

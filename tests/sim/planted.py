@@ -9,11 +9,13 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from dataplane.model import Route
-from fsm import desired, edge_numbers, evaluate, fence, pool_acts, split
-from fsm.events import Event, PoolEvent
+from fsm import fence
 from fsm.kinds import KINDS
 from fsm.placement import rank
 from fsm.policy import core as policy_core
+from fsm.pool import actions as pool_acts
+from fsm.pool import desired, edge_epochs, evaluate, split
+from fsm.pool.events import Event, PoolEvent
 from fsm.records import Plan, PoolSpec
 from fsm.types import PoolState
 from orchestrator.agents.edge.commands import CommandQueue
@@ -25,12 +27,12 @@ from orchestrator.agents.edge.steering import Steering
 from orchestrator.agents.node.egress import TenantEgress
 from orchestrator.leader import gateway_health, transactions
 from orchestrator.leader.transactions import TransactionWriter
-from orchestrator.store import generation
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.lease import LeaseSession
+from orchestrator.store.identity import generation
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import ModifiedAt
-from orchestrator.store.registration import Registration
+from orchestrator.store.session.lease import LeaseSession
+from orchestrator.store.session.registration import Registration
 from tests.sim.aims import SUPERSEDED_MID_MOVE, Step
 from tests.sim.judge import KEYS
 
@@ -203,15 +205,15 @@ PLANTED: dict[str, Planted] = {
         ("S2",), (Step("lan_cut", 0.0, "owner"),),
     ),
     "what an edge did by its plan is neither adopted nor outbid": Planted(
-        _both(_returns(edge_numbers, "_executed_plan"), _returns(edge_numbers, "_edge_renewed")), ("L1", "S4"),
+        _both(_returns(edge_epochs, "_executed_plan"), _returns(edge_epochs, "_edge_renewed")), ("L1", "S4"),
         (NOBODY_LEADS, replace(OWNER_DIES, duration_scale=0.2)),
     ),
     "a refused number is not outbid": Planted(
-        _returns(edge_numbers, "_epoch_refused"), ("L1", "S4"),
+        _returns(edge_epochs, "_epoch_refused"), ("L1", "S4"),
         (*(replace(step, duration_scale=60.0) for step in SUPERSEDED_MID_MOVE[:2]), SUPERSEDED_MID_MOVE[2]),
     ),
     "an edge without its disk is not commanded anew": Planted(
-        _returns(edge_numbers, "renewed_edges", ()), ("L1", "S4"), (Step("edge_reboot"), Step("forget", 0.1))
+        _returns(edge_epochs, "renewed_edges", ()), ("L1", "S4"), (Step("edge_reboot"), Step("forget", 0.1))
     ),
     "an epoch counter of 0 is taken for an absent key": Planted(
         _wrapped(StoreCache, "mod_revision", _zero_is_absent),

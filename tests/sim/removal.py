@@ -6,7 +6,7 @@ from pathlib import Path
 
 from fsm.records import TunnelConfig
 from orchestrator.site.join.access import revocation
-from orchestrator.store.records import decode
+from orchestrator.store.schema.records import decode
 from tests.sim.installation import Installation
 from tests.sim.judge import KEYS
 from tests.sim.stage import install_patches

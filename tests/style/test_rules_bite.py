@@ -12,7 +12,7 @@ from tests.style import banned, programs, shape
 from tests.style.sources import REPOSITORY, Finding, Source
 
 CORE, LEADER, ADAPTER, WIRING = (
-    "fsm/pool.py",
+    "fsm/pool/table.py",
     "orchestrator/leader/loop.py",
     "dataplane/nft/table.py",
     "orchestrator/wiring/agents.py",

@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import strategies as st
 
 from fsm.records import AgentRecord, EdgePoolReport, EdgeReport, NodePoolReport, NodeReport, Request
-from orchestrator.store.keys import Keys
+from orchestrator.store.schema.keys import Keys
 from tests.agents.fakes import key_of
 from tests.record_values import Plain, values
 

@@ -22,7 +22,7 @@ import pytest
 import yaml
 from hypothesis import HealthCheck, Phase, given, settings
 
-from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Indeterminate, Put, StoreError
 from tests.contract.auth.guarded import BGPLB, PRINCIPAL_FLAGS, REPOSITORY, SecuredEtcd
 from tests.trust.claims import Principal, UntrustedWrite, claims

@@ -10,7 +10,7 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import Host, Profile, ProxyMode
 
-from fsm.cluster import NO_KUBE_PROXY
+from fsm.health.cluster import NO_KUBE_PROXY
 from tests.lab.standing import running_lab
 from tests.vm.failover import SETTLE_TIMEOUT_S, keep_logs, with_long_lease
 

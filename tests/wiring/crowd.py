@@ -5,12 +5,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from itertools import islice
 
-from fsm.places import DesiredKey
+from fsm.keys import DesiredKey
 from fsm.records import AgentRecord, EdgePool, EdgeReport, GatewayObservation, NodePool, NodeReport
-from orchestrator.store.keys import Keys
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import MAX_TXN_OPS, Change, Delete, Indeterminate, Op, Put, Store, Unavailable
-from orchestrator.store.records import decode, encode
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import decode, encode
 from tests.agents.fakes import RealClock, key_of
 from tests.paper import FakeEdge, FakeGateway
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from orchestrator.store.keys import Keys
+from orchestrator.store.schema.keys import Keys
 from tests.agents.fakes import WEB
 from tests.wiring.box import BGPLB, PYTHON, Box, Daemon, need
 from tests.wiring.test_daemons import write_saved_state

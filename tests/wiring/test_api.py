@@ -12,7 +12,7 @@ import yaml
 
 from orchestrator import api
 from orchestrator.config.orchestrator import OrchestratorConfig
-from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.wiring import orchestrator
 from tests.agents.fakes import RealClock
 from tests.cli.test_document import assert_conforms

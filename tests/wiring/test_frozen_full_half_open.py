@@ -15,8 +15,8 @@ import pytest
 from fsm.records import EdgePool
 from orchestrator.agents.edge.journal import EdgeJournal
 from orchestrator.agents.edge.state import EdgeState
-from orchestrator.store.keys import Keys
-from orchestrator.store.records import encode
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import encode
 from tests.agents.fakes import WEB
 from tests.freezing import freeze
 from tests.wiring.box import Box, Daemon, need

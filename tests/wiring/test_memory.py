@@ -7,8 +7,8 @@ from pathlib import Path
 
 from orchestrator.daemon.state_file import load
 from orchestrator.daemon.store_identity import STORE_STATE, load_store_identity
-from orchestrator.store.generation import SavedIdentity
-from orchestrator.store.keys import Keys
+from orchestrator.store.identity.generation import SavedIdentity
+from orchestrator.store.schema.keys import Keys
 
 SEEN = SavedIdentity(cluster_id=7, generation="one", revision=5)
 

@@ -6,7 +6,7 @@ import pytest
 from bgplb_lab import standard
 
 from fsm.records import AgentRecord
-from orchestrator.store.records import encode
+from orchestrator.store.schema.records import encode
 from tests.wiring.box import Box, Daemon
 
 pytestmark = pytest.mark.root

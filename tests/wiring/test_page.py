@@ -22,8 +22,8 @@ from fsm.records.telemetry import FlowStats, PoolTraffic, TrafficReport, Tunnels
 from orchestrator.daemon.clock import wall_ms
 from orchestrator.status import view
 from orchestrator.status.page import HistoryCache, encode_status
-from orchestrator.store.etcd import EtcdStore
-from orchestrator.store.records import encode
+from orchestrator.store.etcd.client import EtcdStore
+from orchestrator.store.schema.records import encode
 from tests.agents.fakes import RealClock
 from tests.contract.store.cluster import EtcdCluster, free_ports, running
 from tests.leader.model import WEB, group, settled

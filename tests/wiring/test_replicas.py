@@ -16,9 +16,9 @@ from orchestrator.daemon.admin_client import query_admin
 from orchestrator.daemon.process import UNREACHABLE, run
 from orchestrator.leader.loop import LeaderLoop
 from orchestrator.status import view
-from orchestrator.store.generation import Meta
+from orchestrator.store.identity.generation import Meta
 from orchestrator.store.port import KeyValue, Put, Refused, StoreError
-from orchestrator.store.records import decode, encode
+from orchestrator.store.schema.records import decode, encode
 from orchestrator.wiring import orchestrator
 from tests.agents.fakes import RealClock, eventually
 from tests.contract.store.cluster import free_ports

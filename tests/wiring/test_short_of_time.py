@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from orchestrator.daemon.admin_client import AdminError, query_admin
-from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Store
 from tests.agents.fakes import RealClock
 from tests.contract.store.cluster import EtcdCluster, running

@@ -22,11 +22,11 @@ from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.store_session import StoreSession
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.daemon.registry import registry_of
-from orchestrator.store.heartbeat import HeartbeatWriter
-from orchestrator.store.lease import LeaseSession
 from orchestrator.store.port import Put
-from orchestrator.store.records import decode, encode
-from orchestrator.store.registration import Registration
+from orchestrator.store.schema.records import decode, encode
+from orchestrator.store.session.heartbeat import HeartbeatWriter
+from orchestrator.store.session.lease import LeaseSession
+from orchestrator.store.session.registration import Registration
 from orchestrator.wiring import orchestrator
 from orchestrator.wiring.metrics import edge_metrics_of, gateway_metrics_of
 from tests.agents.edge_world import EdgeWorld

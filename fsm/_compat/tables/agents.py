@@ -582,8 +582,8 @@ NAMES: dict[str, dict[str, str]] = {
         "StoreSession.lease_left_s": "lease_remaining_s",
         "StoreSession.silent_s": "heartbeat_age_s",
         "StoreSession.unsaved": "save_error",
-        "VERIFY_EVERY_S": "orchestrator.store.registration:VERIFY_INTERVAL_S",
-        "until_obeyed": "orchestrator.store.registration:wait_until_accepted",
+        "VERIFY_EVERY_S": "orchestrator.store.session.registration:VERIFY_INTERVAL_S",
+        "until_obeyed": "orchestrator.store.session.registration:wait_until_accepted",
     },
     "orchestrator.agents.telemetry.meter": {
         "Meter.follow": "set_pools",

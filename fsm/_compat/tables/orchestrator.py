@@ -19,52 +19,18 @@ NAMES: dict[str, dict[str, str]] = {
         "locate": "orchestrator.site.expose.folder:locate",
         "locked": "orchestrator.site.expose.folder:locked",
     },
-    "orchestrator.cli.config": {
-        "model_of": "config_model",
-    },
-    "orchestrator.cli.daemons": {
-        "CONFIG": "CONFIG_META_KEY",
-        "Model": "orchestrator.client.environment:T",
-    },
-    "orchestrator.cli.doctor": {
-        "HISTORY": "orchestrator.client.history:MAX_HISTORY",
-        "look": "run_doctor",
-        "run_doctor(aloud)": "verbose",
-    },
-    "orchestrator.cli.drain_progress": {
-        "await_empty": "await_drained",
-        "wait_until_empty": "orchestrator.client.drain_progress:wait_until_drained",
-    },
     "orchestrator.cli.environment": {
         "CliError": "orchestrator.client.errors:BgplbError",
         "DEFAULT_FILES": "orchestrator.client.environment:DEFAULT_CONFIG_FILES",
         "Exit": "orchestrator.client.errors:ExitCode",
-    },
-    "orchestrator.cli.etcd": {
-        "Names": "PrincipalNames",
-        "bootstrap": "orchestrator._compat.setup:bootstrap",
-    },
-    "orchestrator.cli.etcd_prepare": {
-        "scratch_of": "orchestrator.site.etcd.data_dir:scratch_dir",
     },
     "orchestrator.cli.expose.progress": {
         "await_outcome": "orchestrator._compat.status:await_outcome",
         "find": "find_pool",
         "polls": "poll_status",
     },
-    "orchestrator.cli.fsm": {
-        "WHOLE_HISTORY": "orchestrator.client.history:MAX_HISTORY",
-        "history_now": "orchestrator.client.history:fetch_dump",
-        "read_dump": "orchestrator._compat.status:read_dump",
-        "read_policy(newest)": "limit",
-    },
     "orchestrator.cli.gateway_remove": {
         "POLL_S": "orchestrator.site.setup.revocation:POLL_S",
-    },
-    "orchestrator.cli.history": {
-        "NEWEST": "orchestrator.client.history:MAX_HISTORY",
-        "OUTAGE": "OUTAGE_PHASE",
-        "SHOWN": "DEFAULT_ENTRIES",
     },
     "orchestrator.cli.host_setup": {
         "DISTRIBUTE_MANIFESTS": "orchestrator.site.server:DISTRIBUTE_MANIFESTS",
@@ -76,9 +42,6 @@ NAMES: dict[str, dict[str, str]] = {
         "today": "orchestrator.site.setup.host:utc_now",
         "unicast": "orchestrator.site.setup.host:parse_unicast",
     },
-    "orchestrator.cli.init": {
-        "GATEWAY_PORTS": "orchestrator.site.setup.server:GATEWAY_PORTS",
-    },
     "orchestrator.cli.main": {
         "COMPLETE": "COMPLETE_VAR",
         "Commands": "LazyCommands",
@@ -86,7 +49,14 @@ NAMES: dict[str, dict[str, str]] = {
         "Root": "RootGroup",
         "SHORT": "SHORT_HELP",
     },
-    "orchestrator.cli.manifests": {
+    "orchestrator.cli.operate.config": {
+        "model_of": "config_model",
+    },
+    "orchestrator.cli.operate.drain_progress": {
+        "await_empty": "await_drained",
+        "wait_until_empty": "orchestrator.client.drain_progress:wait_until_drained",
+    },
+    "orchestrator.cli.operate.manifests": {
         "Difference": "ManifestDiff",
     },
     "orchestrator.cli.output": {
@@ -105,20 +75,73 @@ NAMES: dict[str, dict[str, str]] = {
         "structured": "print_structured",
         "word": "format_cell",
     },
-    "orchestrator.cli.pki": {
+    "orchestrator.cli.run.daemons": {
+        "CONFIG": "CONFIG_META_KEY",
+        "Model": "orchestrator.client.environment:T",
+    },
+    "orchestrator.cli.run.etcd_prepare": {
+        "scratch_of": "orchestrator.site.etcd.data_dir:scratch_dir",
+    },
+    "orchestrator.cli.setup.etcd": {
+        "Names": "PrincipalNames",
+        "bootstrap": "orchestrator._compat.setup:bootstrap",
+    },
+    "orchestrator.cli.setup.init": {
+        "GATEWAY_PORTS": "orchestrator.site.setup.server:GATEWAY_PORTS",
+    },
+    "orchestrator.cli.setup.pki": {
         "AUTHORITY_DAYS": "orchestrator.pki.authority:CA_DAYS",
         "OTHERS_DAYS": "orchestrator.pki.authority:LEAF_DAYS",
         "SOON_DAYS": "EXPIRY_WARNING_DAYS",
         "telling": "orchestrator.site.errors:folder_errors",
     },
-    "orchestrator.cli.reset": {
+    "orchestrator.cli.setup.reset": {
         "STATE": "orchestrator.site.setup.reset:STATE_DIRS",
     },
-    "orchestrator.cli.site": {
+    "orchestrator.cli.setup.site": {
         "AGENTS": "orchestrator._compat.setup:AGENTS",
         "WELL_WITHIN_S": "HEALTHY_TIMEOUT_S",
         "generate": "orchestrator._compat.setup:generate",
         "update_etcd": "orchestrator._compat.setup:update_etcd",
+    },
+    "orchestrator.cli.setup.store": {
+        "OBEYED_WITHIN_S": "orchestrator.site.etcd.generation:ACCEPT_TIMEOUT_S",
+        "POLL_S": "orchestrator.site.etcd.generation:POLL_S",
+        "WAIT_S": "orchestrator.site.etcd.generation:EDGE_REPORT_TIMEOUT_S",
+    },
+    "orchestrator.cli.setup.token": {
+        "ca_pin": "orchestrator.site.setup.host:ca_pin",
+    },
+    "orchestrator.cli.show.doctor": {
+        "HISTORY": "orchestrator.client.history:MAX_HISTORY",
+        "look": "run_doctor",
+        "run_doctor(aloud)": "verbose",
+    },
+    "orchestrator.cli.show.fsm": {
+        "WHOLE_HISTORY": "orchestrator.client.history:MAX_HISTORY",
+        "history_now": "orchestrator.client.history:fetch_dump",
+        "read_dump": "orchestrator._compat.status:read_dump",
+        "read_policy(newest)": "limit",
+    },
+    "orchestrator.cli.show.history": {
+        "NEWEST": "orchestrator.client.history:MAX_HISTORY",
+        "OUTAGE": "OUTAGE_PHASE",
+        "SHOWN": "DEFAULT_ENTRIES",
+    },
+    "orchestrator.cli.show.status": {
+        "AGAIN_S": "REFRESH_INTERVAL_S",
+        "ANEW": "CLEAR_SCREEN",
+        "POLL_S": "orchestrator.client.status:POLL_S",
+        "status_now": "orchestrator.client.status:fetch_status",
+        "wait_until_ok(seen)": "fetch",
+        "when_well": "wait_until_ok",
+    },
+    "orchestrator.cli.show.status_tables": {
+        "Json": "orchestrator._compat.status:Json",
+        "REASONS": "MAX_REASONS",
+    },
+    "orchestrator.cli.show.status_telemetry": {
+        "Json": "orchestrator._compat.status:Json",
     },
     "orchestrator.cli.site_join": {
         "AGAIN_S": "orchestrator.site.setup.bundle:POLL_INTERVAL_S",
@@ -137,29 +160,6 @@ NAMES: dict[str, dict[str, str]] = {
         "read_machine": "orchestrator.site.setup.bundle:read_bundle",
         "start_units": "orchestrator._compat.setup:start_units",
         "wait_until_healthy": "orchestrator._compat.setup:wait_until_healthy",
-    },
-    "orchestrator.cli.status": {
-        "AGAIN_S": "REFRESH_INTERVAL_S",
-        "ANEW": "CLEAR_SCREEN",
-        "POLL_S": "orchestrator.client.status:POLL_S",
-        "status_now": "orchestrator.client.status:fetch_status",
-        "wait_until_ok(seen)": "fetch",
-        "when_well": "wait_until_ok",
-    },
-    "orchestrator.cli.status_tables": {
-        "Json": "orchestrator._compat.status:Json",
-        "REASONS": "MAX_REASONS",
-    },
-    "orchestrator.cli.status_telemetry": {
-        "Json": "orchestrator._compat.status:Json",
-    },
-    "orchestrator.cli.store": {
-        "OBEYED_WITHIN_S": "orchestrator.site.etcd.generation:ACCEPT_TIMEOUT_S",
-        "POLL_S": "orchestrator.site.etcd.generation:POLL_S",
-        "WAIT_S": "orchestrator.site.etcd.generation:EDGE_REPORT_TIMEOUT_S",
-    },
-    "orchestrator.cli.token": {
-        "ca_pin": "orchestrator.site.setup.host:ca_pin",
     },
     "orchestrator.cli.verify.application": {
         "ask": "probe",
@@ -481,42 +481,7 @@ NAMES: dict[str, dict[str, str]] = {
         "RETAINED": "RETAINED_MESSAGE",
         "listing": "list_skipped",
     },
-    "orchestrator.kube.address_ranges": {
-        "MOST_KEPT": "MAX_LISTED_ADDRESSES",
-        "given_out": "allocatable_ranges",
-        "held_back": "reserved_addresses",
-        "held_out": "reserved_prefixes",
-        "is_open": "is_assignable",
-        "joined": "merge",
-        "left": "free_count",
-        "room": "capacity",
-        "shrink(before)": "old",
-        "shrink(now)": "new",
-        "shrunk": "shrink",
-        "subtract(out)": "excluded",
-        "without": "subtract",
-    },
-    "orchestrator.kube.advertisements": {
-        "LEAVE_OUT": "EXCLUDE_SELECTOR",
-        "takes": "selects_any",
-        "taking": "selecting",
-    },
-    "orchestrator.kube.allocation": {
-        "Allocation": "ServiceController",
-        "BALANCERS": "LOAD_BALANCER_SELECTOR",
-        "PoolLookup.__init__(balancer)": "lb_class",
-        "PoolLookup.__init__(stated)": "is_declared",
-        "PoolLookup.balancer": "lb_class",
-        "PoolLookup.stated": "is_declared",
-        "Pools": "PoolLookup",
-        "ServiceController.followed": "informer",
-        "ServiceController.look_at": "enqueue_pool",
-        "ServiceController.memory": "released",
-        "ServiceController.mirror": "queue",
-        "ServiceController.report": "update_served",
-        "TOLD": "ANNOTATE",
-    },
-    "orchestrator.kube.client": {
+    "orchestrator.kube.api.client": {
         "Api.open(quiet_s)": "idle_timeout_s",
         "ApiError.is_the_servers": "is_server_error",
         "CALL_S": "CALL_TIMEOUT_S",
@@ -524,93 +489,10 @@ NAMES: dict[str, dict[str, str]] = {
         "CONNECT_S": "CONNECT_TIMEOUT_S",
         "PIECE_BYTES": "CHUNK_BYTES",
     },
-    "orchestrator.kube.controller": {
-        "Controller.saw": "on_changes",
-        "Controller.touched": "changed_keys",
-        "LOOK_S": "orchestrator.kube.views:POLL_INTERVAL_S",
-        "Leader": "orchestrator.kube.views:LeaderHandle",
-    },
-    "orchestrator.kube.crds": {
-        "FIXED": "IMMUTABLE_SPEC",
-        "KEPT": "COPIED_KEYWORDS",
-        "LARGEST_MAP": "MAX_PROPERTIES",
-        "LONGEST_LIST": "MAX_ITEMS",
-        "LONGEST_TEXT": "MAX_STRING_LENGTH",
-        "NAMED": "NAME_VALIDATION",
-        "Plain": "NoAliasDumper",
-    },
-    "orchestrator.kube.credentials": {
+    "orchestrator.kube.api.credentials": {
         "LOGIN_S": "LOGIN_TIMEOUT_S",
     },
-    "orchestrator.kube.egress_controller": {
-        "EgressController.__init__(known)": "cache",
-        "EgressController.__init__(look)": "enqueue",
-        "EgressController.__init__(look_now)": "enqueue_now",
-        "EgressController.absent": "is_absent",
-        "EgressController.followed": "informers",
-        "EgressController.is_absent(followed)": "informer",
-        "EgressController.known": "listed",
-        "EgressController.learn": "on_response",
-        "EgressController.on_key_changed(place)": "key",
-        "EgressController.on_response(answer)": "response",
-        "EgressController.saw": "on_key_changed",
-        "EgressController.stated": "declared_objects",
-        "Tenancy": "EgressController",
-    },
-    "orchestrator.kube.egress_status": {
-        "for_network_gateway(found)": "obj",
-        "for_network_gateway(known)": "cache",
-        "for_way_out": "for_network_gateway",
-    },
-    "orchestrator.kube.endpoints": {
-        "Endpoints.followed": "informer",
-        "Endpoints.known": "synced",
-    },
-    "orchestrator.kube.enroller": {
-        "AGAIN_S": "RETRY_S",
-        "Enroller.__init__(today)": "now",
-        "NotNow": "TemporaryFailure",
-    },
-    "orchestrator.kube.enrolment": {
-        "ASK_EVERY_S": "POLL_INTERVAL_S",
-        "END": "PEM_END",
-        "Enrolment.__init__(today)": "now",
-        "LONGEST_WAIT_S": "MAX_BACKOFF_S",
-        "LOOK_EVERY_S": "CHECK_INTERVAL_S",
-    },
-    "orchestrator.kube.events": {
-        "MOST_CHARACTERS": "MAX_NOTE_BYTES",
-        "egress_events(found)": "obj",
-        "egress_events(of)": "resource",
-        "event(about)": "obj",
-        "event(of)": "resource",
-        "news_of_move": "move_events",
-        "news_of_pool": "pool_events",
-        "news_of_tenants": "egress_events",
-        "pool_events(found)": "obj",
-    },
-    "orchestrator.kube.identity": {
-        "Authority": "orchestrator._compat.pki:Authority",
-        "CLOCKS_DIFFER": "orchestrator.pki.authority:CLOCK_SKEW",
-        "LIFETIME": "orchestrator.pki.authority:LIFETIME",
-        "MAX_COMMON_NAME": "orchestrator.pki.keys:MAX_COMMON_NAME",
-        "Request.is_said": "has_condition",
-        "Unfit": "orchestrator.pki.keys:InvalidRequest",
-        "Verdict": "RequestCondition",
-        "asked_by": "orchestrator.pki.keys:node_csr",
-        "is_due": "orchestrator.pki.keys:needs_renewal",
-        "judged": "validate_request",
-        "new_key": "orchestrator.pki.keys:new_key",
-        "request_for": "orchestrator.pki.keys:build_csr",
-    },
-    "orchestrator.kube.in_use": {
-        "AddressesInUse.change": "update",
-        "AddressesInUse.update(before)": "old",
-        "AddressesInUse.update(now)": "new",
-        "AddressesInUse.update(who)": "service",
-        "text": "format_address",
-    },
-    "orchestrator.kube.informer": {
+    "orchestrator.kube.api.informer": {
         "ABSENT_WAIT_S": "ABSENT_RETRY_S",
         "DEEPEST": "MAX_JSON_DEPTH",
         "DOUBT_S": "RELIST_INTERVAL_S",
@@ -636,16 +518,190 @@ NAMES: dict[str, dict[str, str]] = {
         "TOO_OLD": "EXPIRED_STATUSES",
         "deep": "deep_recursion",
     },
-    "orchestrator.kube.intent_feed": {
+    "orchestrator.kube.api.resources": {
+        "Head": "BasicMetadata",
+        "Resource.within": "in_namespace",
+        "WAYS_OUT": "NETWORK_GATEWAYS",
+    },
+    "orchestrator.kube.api.workqueue": {
+        "CONFLICT_PAUSE_S": "CONFLICT_BACKOFF_S",
+        "FIRST_PAUSE_S": "MIN_BACKOFF_S",
+        "GATHER_S": "COALESCE_S",
+        "IN_FLIGHT": "MAX_IN_FLIGHT",
+        "LONGEST_PAUSE_S": "MAX_BACKOFF_S",
+        "Mirror": "WorkQueue",
+        "Subject": "WorkItem",
+        "WorkQueue.__init__(learn)": "on_response",
+        "WorkQueue.look": "add",
+        "WorkQueue.trouble": "error",
+    },
+    "orchestrator.kube.controller": {
+        "Controller.saw": "on_changes",
+        "Controller.touched": "changed_keys",
+        "LOOK_S": "orchestrator.kube.views:POLL_INTERVAL_S",
+        "Leader": "orchestrator.kube.views:LeaderHandle",
+    },
+    "orchestrator.kube.crds": {
+        "FIXED": "IMMUTABLE_SPEC",
+        "KEPT": "COPIED_KEYWORDS",
+        "LARGEST_MAP": "MAX_PROPERTIES",
+        "LONGEST_LIST": "MAX_ITEMS",
+        "LONGEST_TEXT": "MAX_STRING_LENGTH",
+        "NAMED": "NAME_VALIDATION",
+        "Plain": "NoAliasDumper",
+    },
+    "orchestrator.kube.egress_controller": {
+        "EgressController.__init__(known)": "cache",
+        "EgressController.__init__(look)": "enqueue",
+        "EgressController.__init__(look_now)": "enqueue_now",
+        "EgressController.absent": "is_absent",
+        "EgressController.followed": "informers",
+        "EgressController.is_absent(followed)": "informer",
+        "EgressController.known": "listed",
+        "EgressController.learn": "on_response",
+        "EgressController.on_key_changed(place)": "key",
+        "EgressController.on_response(answer)": "response",
+        "EgressController.saw": "on_key_changed",
+        "EgressController.stated": "declared_objects",
+        "Tenancy": "EgressController",
+    },
+    "orchestrator.kube.enrolment.applicant": {
+        "ASK_EVERY_S": "POLL_INTERVAL_S",
+        "END": "PEM_END",
+        "Enrolment.__init__(today)": "now",
+        "LONGEST_WAIT_S": "MAX_BACKOFF_S",
+        "LOOK_EVERY_S": "CHECK_INTERVAL_S",
+    },
+    "orchestrator.kube.enrolment.enroller": {
+        "AGAIN_S": "RETRY_S",
+        "Enroller.__init__(today)": "now",
+        "NotNow": "TemporaryFailure",
+    },
+    "orchestrator.kube.enrolment.identity": {
+        "Authority": "orchestrator._compat.pki:Authority",
+        "CLOCKS_DIFFER": "orchestrator.pki.authority:CLOCK_SKEW",
+        "LIFETIME": "orchestrator.pki.authority:LIFETIME",
+        "MAX_COMMON_NAME": "orchestrator.pki.keys:MAX_COMMON_NAME",
+        "Request.is_said": "has_condition",
+        "Unfit": "orchestrator.pki.keys:InvalidRequest",
+        "Verdict": "RequestCondition",
+        "asked_by": "orchestrator.pki.keys:node_csr",
+        "is_due": "orchestrator.pki.keys:needs_renewal",
+        "judged": "validate_request",
+        "new_key": "orchestrator.pki.keys:new_key",
+        "request_for": "orchestrator.pki.keys:build_csr",
+    },
+    "orchestrator.kube.inputs.endpoints": {
+        "Endpoints.followed": "informer",
+        "Endpoints.known": "synced",
+    },
+    "orchestrator.kube.inputs.intent_feed": {
         "REST_S": "MIN_INTERVAL_S",
     },
-    "orchestrator.kube.metallb_queue": {
-        "MetalLBQueue.__init__(learn)": "on_response",
-    },
-    "orchestrator.kube.node_lifecycle": {
+    "orchestrator.kube.inputs.node_lifecycle": {
         "SAMPLE_EVERY_S": "SAMPLE_INTERVAL_S",
     },
-    "orchestrator.kube.patches": {
+    "orchestrator.kube.inputs.pool_services": {
+        "MOST_LOCAL": "MAX_LOCAL_ADDRESSES",
+        "MOST_REFUSALS": "MAX_REFUSALS",
+    },
+    "orchestrator.kube.inputs.source": {
+        "Accepted": "AcceptedNames",
+        "build_intent(before)": "parse_cache",
+        "build_intent(tenancy)": "egress_objects",
+        "fit": "apply_usage",
+        "select": "select_nodes",
+        "state_intent": "build_intent",
+    },
+    "orchestrator.kube.metallb.address_ranges": {
+        "MOST_KEPT": "MAX_LISTED_ADDRESSES",
+        "given_out": "allocatable_ranges",
+        "held_back": "reserved_addresses",
+        "held_out": "reserved_prefixes",
+        "is_open": "is_assignable",
+        "joined": "merge",
+        "left": "free_count",
+        "room": "capacity",
+        "shrink(before)": "old",
+        "shrink(now)": "new",
+        "shrunk": "shrink",
+        "subtract(out)": "excluded",
+        "without": "subtract",
+    },
+    "orchestrator.kube.metallb.advertisements": {
+        "LEAVE_OUT": "EXCLUDE_SELECTOR",
+        "takes": "selects_any",
+        "taking": "selecting",
+    },
+    "orchestrator.kube.metallb.metallb_queue": {
+        "MetalLBQueue.__init__(learn)": "on_response",
+    },
+    "orchestrator.kube.services.allocation": {
+        "Allocation": "ServiceController",
+        "BALANCERS": "LOAD_BALANCER_SELECTOR",
+        "PoolLookup.__init__(balancer)": "lb_class",
+        "PoolLookup.__init__(stated)": "is_declared",
+        "PoolLookup.balancer": "lb_class",
+        "PoolLookup.stated": "is_declared",
+        "Pools": "PoolLookup",
+        "ServiceController.followed": "informer",
+        "ServiceController.look_at": "enqueue_pool",
+        "ServiceController.memory": "released",
+        "ServiceController.mirror": "queue",
+        "ServiceController.report": "update_served",
+        "TOLD": "ANNOTATE",
+    },
+    "orchestrator.kube.services.in_use": {
+        "AddressesInUse.change": "update",
+        "AddressesInUse.update(before)": "old",
+        "AddressesInUse.update(now)": "new",
+        "AddressesInUse.update(who)": "service",
+        "text": "format_address",
+    },
+    "orchestrator.kube.services.port_claims": {
+        "MOST_CLAIMS": "MAX_CLAIMS",
+        "Member": "PoolMember",
+        "excess": "excess_port_reasons",
+    },
+    "orchestrator.kube.services.released_addresses": {
+        "MOST": "MAX_RELEASED",
+        "Memory": "ReleasedAddresses",
+        "ReleasedAddresses.keep": "remember",
+        "ReleasedAddresses.learn": "load_status",
+        "ReleasedAddresses.load_status(told)": "entries",
+        "ReleasedAddresses.remember(who)": "service",
+        "ReleasedAddresses.told": "to_status",
+    },
+    "orchestrator.kube.services.service": {
+        "LONGEST_ADDRESSES": "MAX_ADDRESSES_LENGTH",
+        "LONGEST_BALANCER": "MAX_CLASS_LENGTH",
+        "LONGEST_NAME": "MAX_NAME_LENGTH",
+        "LONGEST_SENTENCE": "MAX_MESSAGE_LENGTH",
+        "MOST_GIVEN": "MAX_ASSIGNED",
+        "MOST_PORTS": "MAX_PORTS",
+        "TELLER": "ANNOTATION_MANAGER",
+    },
+    "orchestrator.kube.services.service_annotations": {
+        "pending_reason(balancer)": "lb_class",
+        "why_none": "pending_reason",
+    },
+    "orchestrator.kube.status.egress_status": {
+        "for_network_gateway(found)": "obj",
+        "for_network_gateway(known)": "cache",
+        "for_way_out": "for_network_gateway",
+    },
+    "orchestrator.kube.status.events": {
+        "MOST_CHARACTERS": "MAX_NOTE_BYTES",
+        "egress_events(found)": "obj",
+        "egress_events(of)": "resource",
+        "event(about)": "obj",
+        "event(of)": "resource",
+        "news_of_move": "move_events",
+        "news_of_pool": "pool_events",
+        "news_of_tenants": "egress_events",
+        "pool_events(found)": "obj",
+    },
+    "orchestrator.kube.status.patches": {
         "Beside": "StatusContext",
         "ClusterObjects.__init__(without_metallb)": "metallb_unavailable",
         "ClusterObjects.without_metallb": "metallb_unavailable",
@@ -670,55 +726,7 @@ NAMES: dict[str, dict[str, str]] = {
         "status_of": "status_write",
         "status_write(news)": "events",
     },
-    "orchestrator.kube.pool_services": {
-        "MOST_LOCAL": "MAX_LOCAL_ADDRESSES",
-        "MOST_REFUSALS": "MAX_REFUSALS",
-    },
-    "orchestrator.kube.port_claims": {
-        "MOST_CLAIMS": "MAX_CLAIMS",
-        "Member": "PoolMember",
-        "excess": "excess_port_reasons",
-    },
-    "orchestrator.kube.released_addresses": {
-        "MOST": "MAX_RELEASED",
-        "Memory": "ReleasedAddresses",
-        "ReleasedAddresses.keep": "remember",
-        "ReleasedAddresses.learn": "load_status",
-        "ReleasedAddresses.load_status(told)": "entries",
-        "ReleasedAddresses.remember(who)": "service",
-        "ReleasedAddresses.told": "to_status",
-    },
-    "orchestrator.kube.resources": {
-        "Head": "BasicMetadata",
-        "Resource.within": "in_namespace",
-        "WAYS_OUT": "NETWORK_GATEWAYS",
-    },
-    "orchestrator.kube.service": {
-        "LONGEST_ADDRESSES": "MAX_ADDRESSES_LENGTH",
-        "LONGEST_BALANCER": "MAX_CLASS_LENGTH",
-        "LONGEST_NAME": "MAX_NAME_LENGTH",
-        "LONGEST_SENTENCE": "MAX_MESSAGE_LENGTH",
-        "MOST_GIVEN": "MAX_ASSIGNED",
-        "MOST_PORTS": "MAX_PORTS",
-        "TELLER": "ANNOTATION_MANAGER",
-    },
-    "orchestrator.kube.service_annotations": {
-        "pending_reason(balancer)": "lb_class",
-        "why_none": "pending_reason",
-    },
-    "orchestrator.kube.service_status": {
-        "REACHED": "SERVED_REASON",
-        "served": "served_condition",
-    },
-    "orchestrator.kube.source": {
-        "Accepted": "AcceptedNames",
-        "build_intent(before)": "parse_cache",
-        "build_intent(tenancy)": "egress_objects",
-        "fit": "apply_usage",
-        "select": "select_nodes",
-        "state_intent": "build_intent",
-    },
-    "orchestrator.kube.status": {
+    "orchestrator.kube.status.pools": {
         "AT_REST": "STEADY_STATES",
         "MOST_FREE": "MAX_FREE",
         "RESERVED": "RESERVED_SUFFIX",
@@ -730,7 +738,11 @@ NAMES: dict[str, dict[str, str]] = {
         "route_advertisement(known)": "cache",
         "views": "gateway_views",
     },
-    "orchestrator.kube.status_writer": {
+    "orchestrator.kube.status.service_status": {
+        "REACHED": "SERVED_REASON",
+        "served": "served_condition",
+    },
+    "orchestrator.kube.status.status_writer": {
         "GATEWAYS_S": "GATEWAY_INTERVAL_S",
         "StatusWriter.run(touched)": "changed_keys",
         "StatusWriter.without_metallb": "metallb_unavailable",
@@ -750,18 +762,6 @@ NAMES: dict[str, dict[str, str]] = {
         "LeaderHandle.offer": "submit",
         "LeaderHandle.seen_s": "synced_s",
         "Watched": "Informers",
-    },
-    "orchestrator.kube.workqueue": {
-        "CONFLICT_PAUSE_S": "CONFLICT_BACKOFF_S",
-        "FIRST_PAUSE_S": "MIN_BACKOFF_S",
-        "GATHER_S": "COALESCE_S",
-        "IN_FLIGHT": "MAX_IN_FLIGHT",
-        "LONGEST_PAUSE_S": "MAX_BACKOFF_S",
-        "Mirror": "WorkQueue",
-        "Subject": "WorkItem",
-        "WorkQueue.__init__(learn)": "on_response",
-        "WorkQueue.look": "add",
-        "WorkQueue.trouble": "error",
     },
     "orchestrator.leader.backlog": {
         "AGAINST_STARVATION": "LOW_PRIORITY_QUOTA",
@@ -1125,28 +1125,6 @@ NAMES: dict[str, dict[str, str]] = {
         "machine": "machine_json",
         "stories": "episodes",
     },
-    "orchestrator.store.admission": {
-        "HIGHEST": "MAX_NUMBER",
-        "LATEST_MS": "MAX_TIMESTAMP_MS",
-        "MOST_AHEAD": "MAX_EPOCH_LEAD",
-        "MOST_BYTES": "MAX_RECORD_BYTES",
-        "SPOKEN": "UNTRUSTED_TYPES",
-        "admit(place)": "key_ref",
-        "admit_as(place)": "key_ref",
-        "anything": "unchecked",
-        "believed": "highest_plausible_epoch",
-        "by_name": "mapping_of",
-        "each": "tuple_of",
-        "first": "first_texts",
-        "first_texts(most)": "limit",
-        "highest_plausible_epoch(told)": "reported",
-        "mapping_of(most)": "limit",
-        "measured": "duration",
-        "moment": "timestamp",
-        "one_of(words)": "enum",
-        "tuple_of(most)": "limit",
-        "whole": "nested",
-    },
     "orchestrator.store.auth": {
         "Allow": "GrantPermission",
         "Disallow": "RevokePermission",
@@ -1157,12 +1135,6 @@ NAMES: dict[str, dict[str, str]] = {
         "below": "prefix_range",
         "plan_steps(wanted)": "desired",
         "steps": "plan_steps",
-    },
-    "orchestrator.store.bootstrap": {
-        "Founder": "StoreInitialiser",
-        "LOOK_EVERY_S": "POLL_INTERVAL_S",
-        "StoreInitialiser.__init__(recollection)": "store_identity",
-        "StoreInitialiser.founded": "is_initialised",
     },
     "orchestrator.store.cache": {
         "ASKED": "orchestrator._compat.leader:ASKED",
@@ -1205,24 +1177,19 @@ NAMES: dict[str, dict[str, str]] = {
         "read_credentials(known)": "previous",
         "read_login": "read_credentials",
     },
-    "orchestrator.store.election": {
-        "Election.__init__(beats)": "heartbeats",
-        "Election.__init__(repair_every_s)": "repair_interval_s",
-        "Election.__init__(stamp)": "timestamp",
-    },
-    "orchestrator.store.etcd": {
-        "EtcdStore.__init__(read_again)": "reload",
-    },
-    "orchestrator.store.etcd_auth": {
+    "orchestrator.store.etcd.auth": {
         "EtcdAuth.accepts": "check_password",
         "EtcdAuth.do": "apply",
     },
-    "orchestrator.store.etcd_cluster": {
+    "orchestrator.store.etcd.client": {
+        "EtcdStore.__init__(read_again)": "reload",
+    },
+    "orchestrator.store.etcd.cluster": {
         "is_healthy(login)": "credentials",
         "open_cluster(login)": "credentials",
         "serves": "is_healthy",
     },
-    "orchestrator.store.etcd_login": {
+    "orchestrator.store.etcd.login": {
         "Authenticator.__init__(login)": "credentials",
         "Authenticator.__init__(read_again)": "reload",
         "Authenticator.forget": "discard_token",
@@ -1235,7 +1202,7 @@ NAMES: dict[str, dict[str, str]] = {
         "Login": "Credentials",
         "ReadAgain": "ReloadCredentials",
     },
-    "orchestrator.store.etcd_members": {
+    "orchestrator.store.etcd.members": {
         "AnswerTooLarge": "ResponseTooLarge",
         "Member.connected": "wait_connected",
         "Member.renew": "reconnect",
@@ -1252,7 +1219,13 @@ NAMES: dict[str, dict[str, str]] = {
         "permanent_error(what)": "operation",
         "wants_new_token": "needs_new_token",
     },
-    "orchestrator.store.generation": {
+    "orchestrator.store.identity.bootstrap": {
+        "Founder": "StoreInitialiser",
+        "LOOK_EVERY_S": "POLL_INTERVAL_S",
+        "StoreInitialiser.__init__(recollection)": "store_identity",
+        "StoreInitialiser.founded": "is_initialised",
+    },
+    "orchestrator.store.identity.generation": {
         "ACCEPT": "ACCEPT_HINT",
         "Memory": "SavedIdentity",
         "REMEMBER_EVERY_S": "SAVE_INTERVAL_S",
@@ -1272,16 +1245,57 @@ NAMES: dict[str, dict[str, str]] = {
         "StoreIdentity.write": "persist",
         "compare(memory)": "saved",
     },
-    "orchestrator.store.heartbeat": {
-        "HeartbeatWriter.failure": "last_error",
-        "HeartbeatWriter.keep_pace": "run_extra_beats",
-        "HeartbeatWriter.notice": "log_outages",
+    "orchestrator.store.identity.migrations": {
+        "Migrator.__init__(known)": "cache",
+        "STEP_EVERY_S": "STEP_INTERVAL_S",
     },
-    "orchestrator.store.key_text": {
+    "orchestrator.store.identity.recovery": {
+        "LONGEST_TERM_S": "MAX_LEASE_TTL_S",
+        "RecoveryState.refusing": "refusing_agents",
+        "RecoveryState.silent": "missing_edges",
+        "SPARE_S": "MARGIN_S",
+        "Standing": "RecoveryState",
+        "establish": "write_generation",
+        "look": "read_state",
+        "outlast": "wait_out_leases",
+        "registered": "decode_registrations",
+        "write_generation(standing)": "state",
+    },
+    "orchestrator.store.mirror": {
+        "Mirror.__init__(repair_every_s)": "repair_interval_s",
+    },
+    "orchestrator.store.rate_limit": {
+        "AGAIN_AFTER_S": "REFILL_INTERVAL_S",
+        "AT_ONCE": "BURST_SIZE",
+        "Pace": "RateLimiter",
+    },
+    "orchestrator.store.schema.admission": {
+        "HIGHEST": "MAX_NUMBER",
+        "LATEST_MS": "MAX_TIMESTAMP_MS",
+        "MOST_AHEAD": "MAX_EPOCH_LEAD",
+        "MOST_BYTES": "MAX_RECORD_BYTES",
+        "SPOKEN": "UNTRUSTED_TYPES",
+        "admit(place)": "key_ref",
+        "admit_as(place)": "key_ref",
+        "anything": "unchecked",
+        "believed": "highest_plausible_epoch",
+        "by_name": "mapping_of",
+        "each": "tuple_of",
+        "first": "first_texts",
+        "first_texts(most)": "limit",
+        "highest_plausible_epoch(told)": "reported",
+        "mapping_of(most)": "limit",
+        "measured": "duration",
+        "moment": "timestamp",
+        "one_of(words)": "enum",
+        "tuple_of(most)": "limit",
+        "whole": "nested",
+    },
+    "orchestrator.store.schema.key_text": {
         "LARGEST_BYTES": "MAX_VALUE_BYTES",
         "value_kept": "capped_value",
     },
-    "orchestrator.store.keys": {
+    "orchestrator.store.schema.keys": {
         "Keys.at": "path",
         "Keys.audited": "audit_prefixes",
         "Keys.below": "prefix_of",
@@ -1295,39 +1309,29 @@ NAMES: dict[str, dict[str, str]] = {
         "record_at": "record_type",
         "record_type(place)": "key",
     },
-    "orchestrator.store.lease": {
-        "LeaseSession.__init__(renew_every_ms)": "renew_interval_ms",
-        "LeaseSession.deadline": "remaining_s",
-    },
-    "orchestrator.store.migrations": {
-        "Migrator.__init__(known)": "cache",
-        "STEP_EVERY_S": "STEP_INTERVAL_S",
-    },
-    "orchestrator.store.mirror": {
-        "Mirror.__init__(repair_every_s)": "repair_interval_s",
-    },
-    "orchestrator.store.rate_limit": {
-        "AGAIN_AFTER_S": "REFILL_INTERVAL_S",
-        "AT_ONCE": "BURST_SIZE",
-        "Pace": "RateLimiter",
-    },
-    "orchestrator.store.records": {
+    "orchestrator.store.schema.records": {
         "RecordError.__init__(what)": "reason",
         "RecordError.what": "reason",
     },
-    "orchestrator.store.recovery": {
-        "LONGEST_TERM_S": "MAX_LEASE_TTL_S",
-        "RecoveryState.refusing": "refusing_agents",
-        "RecoveryState.silent": "missing_edges",
-        "SPARE_S": "MARGIN_S",
-        "Standing": "RecoveryState",
-        "establish": "write_generation",
-        "look": "read_state",
-        "outlast": "wait_out_leases",
-        "registered": "decode_registrations",
-        "write_generation(standing)": "state",
+    "orchestrator.store.secret_files": {
+        "SecretFileError.__init__(why)": "reason",
+        "read_secret(most_bytes)": "max_bytes",
     },
-    "orchestrator.store.registration": {
+    "orchestrator.store.session.election": {
+        "Election.__init__(beats)": "heartbeats",
+        "Election.__init__(repair_every_s)": "repair_interval_s",
+        "Election.__init__(stamp)": "timestamp",
+    },
+    "orchestrator.store.session.heartbeat": {
+        "HeartbeatWriter.failure": "last_error",
+        "HeartbeatWriter.keep_pace": "run_extra_beats",
+        "HeartbeatWriter.notice": "log_outages",
+    },
+    "orchestrator.store.session.lease": {
+        "LeaseSession.__init__(renew_every_ms)": "renew_interval_ms",
+        "LeaseSession.deadline": "remaining_s",
+    },
+    "orchestrator.store.session.registration": {
         "RECOGNISE_EVERY_S": "RECHECK_INTERVAL_S",
         "Registration.__init__(recollection)": "store_identity",
         "Registration.keep": "maintain",
@@ -1336,10 +1340,6 @@ NAMES: dict[str, dict[str, str]] = {
         "Told": "MutableFields",
         "VERIFY_EVERY_S": "VERIFY_INTERVAL_S",
         "until_obeyed": "wait_until_accepted",
-    },
-    "orchestrator.store.secret_files": {
-        "SecretFileError.__init__(why)": "reason",
-        "read_secret(most_bytes)": "max_bytes",
     },
     "orchestrator.store.tasks": {
         "run_until_first_exit(works)": "coroutines",

@@ -16,7 +16,7 @@ from functools import partial
 from birdctl.commands import Bird
 from dataplane.rtnetlink.events import RouteChange, RouteEvents
 from dataplane.wireguard.port import WireGuard
-from fsm.places import DesiredKey
+from fsm.keys import DesiredKey
 from fsm.records import EdgePool, TunnelConfig
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.edge import state as edge_state
@@ -39,7 +39,7 @@ from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.validation import check_pool, validate_fence
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.store.port import Change
-from orchestrator.store.records import decode
+from orchestrator.store.schema.records import decode
 
 RETRY_S = 0.2
 

@@ -17,7 +17,7 @@ from fsm.fence import AcceptedCommand, FenceState
 from fsm.records import TunnelConfig
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.daemon.state_file import DamagedStateError, StateFileError, parse, read, write
-from orchestrator.store.records import encode
+from orchestrator.store.schema.records import encode
 
 COMPACT_AFTER_BYTES = 1 << 18
 """The journal is compacted into a new snapshot once it exceeds both this size and that of the snapshot."""

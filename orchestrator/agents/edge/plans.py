@@ -6,9 +6,9 @@ A failover plan, sent by the leader in advance, names a standby gateway and the 
 from collections.abc import Mapping
 
 from fsm.fence import AcceptedCommand, plan_chain
+from fsm.health.gateway import assess, evidence_of, is_reachable, path_impairments
 from fsm.records import EdgePool, GatewayObservation, Plan
 from fsm.types import Feature, Health, Heartbeat, Probe, Session, family_of
-from fsm.witness import assess, evidence_of, is_reachable, path_impairments
 
 _FAMILIES = ("", Feature.IPV4, Feature.IPV6)
 

@@ -19,10 +19,10 @@ from dataplane.model import KernelState, Route
 from dataplane.nft.forwarding import mapping_rules
 from dataplane.rtnetlink.lookup import Hop, RouteLookup
 from dataplane.rtnetlink.proxies import Proxy, ensure_proxies
-from fsm.listing import name_list
 from fsm.overlap import intersects, span
 from fsm.records import EdgePool, PathFault
 from fsm.records.forwarding import PortMapping, digest
+from fsm.text import name_list
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge.controller import EdgePoolController

@@ -1,4 +1,4 @@
-"""The gateway's checks as a Kubernetes node: its kube-proxy, and its path to pods. `fsm.cluster` compares them."""
+"""The gateway's checks as a Kubernetes node: its kube-proxy, and its path to pods. `fsm.health.cluster` compares them."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -9,10 +9,10 @@ from dataplane.errors import DataplaneError
 from dataplane.model import KernelState
 from dataplane.probe.kube_proxy import KubeProxy
 from dataplane.probe.pods import PodProbe
-from fsm.cluster import NO_KUBE_PROXY, addresses_by_path, path_of
-from fsm.listing import name_list
+from fsm.health.cluster import NO_KUBE_PROXY, addresses_by_path, path_of
 from fsm.records import PathFault, Precondition, TunnelConfig
 from fsm.records.cluster import ClusterReport, PodTarget
+from fsm.text import name_list
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.problems import REJECTED, NoRetry
 from orchestrator.agents.runtime import AgentRuntime

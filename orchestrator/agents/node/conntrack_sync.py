@@ -6,8 +6,8 @@ from ipaddress import ip_address
 from dataplane.conntrack.control import SYSCTLS, PeerStatus, SyncConfig
 from dataplane.model import KernelState
 from dataplane.probe.responder import ProbeNamespace
-from fsm.conntrack_sync import sync_peers
-from fsm.places import DesiredKey
+from fsm.health.conntrack_sync import sync_peers
+from fsm.keys import DesiredKey
 from fsm.records import NodePool, Precondition, SyncReport, TunnelConfig
 from fsm.types import Feature, SyncState
 from orchestrator.agents.controller import Controller, DesiredState
@@ -18,7 +18,7 @@ from orchestrator.agents.validation import check_pool
 from orchestrator.config.node_agent import Lan
 from orchestrator.daemon.sharing import SyncSupervisor
 from orchestrator.store.port import Change
-from orchestrator.store.records import decode
+from orchestrator.store.schema.records import decode
 
 SYNC_TIMEOUT_S, _CONNECT_TIMEOUT_S = 15.0, 5.0
 """How long readiness waits for the peers' tables, and how long for a silent peer to connect."""

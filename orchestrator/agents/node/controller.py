@@ -17,7 +17,7 @@ from dataplane.model import Address, KernelState
 from dataplane.probe.lan import LanProbe
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.wireguard.port import WireGuard
-from fsm.places import DesiredKey
+from fsm.keys import DesiredKey
 from fsm.records import NodePool, PathFault, Precondition, TunnelConfig
 from orchestrator.agents.controller import BirdFragment, Controller, DesiredState
 from orchestrator.agents.node import marks
@@ -39,7 +39,7 @@ from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.validation import check_pool, validate_pools
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.store.port import Change
-from orchestrator.store.records import decode
+from orchestrator.store.schema.records import decode
 
 DRAIN_TIMEOUT_S = 10.0
 

@@ -3,12 +3,12 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
-from fsm.places import DesiredKey
+from fsm.keys import DesiredKey
 from fsm.records import FailureDrill
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.store.port import Change
-from orchestrator.store.records import decode
+from orchestrator.store.schema.records import decode
 
 DRILL = "drill"
 MAX_DRILL_MS = 30_000

@@ -10,7 +10,7 @@ from dataplane.diff import CreateLink, SetLink
 from dataplane.errors import DataplaneError
 from dataplane.model import KernelState
 from dataplane.probe.lan import LanProbe
-from fsm.places import DesiredKey
+from fsm.keys import DesiredKey
 from fsm.records import Attachment, EgressReport, EgressRoute, GatewayEgress, Precondition, TunnelConfig
 from fsm.types import Feature
 from orchestrator.agents.controller import Controller, DesiredState
@@ -22,7 +22,7 @@ from orchestrator.agents.problems import FABRIC_MTU, PORTS, REJECTED, NoRetry
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.config.egress import Egress, TenantNetwork
 from orchestrator.store.port import Change
-from orchestrator.store.records import decode
+from orchestrator.store.schema.records import decode
 
 PROBE_INTERVAL_MS, FULL_SIZE_PROBE_INTERVAL_MS = 50, 1000
 """Intervals of the small and the full-size probes to the fabric router."""

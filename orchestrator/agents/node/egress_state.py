@@ -8,9 +8,9 @@ from dataplane.conntrack.control import SYSCTLS, SyncStatus
 from dataplane.host.sysctl import IPV6_FORWARDING
 from dataplane.model import FABRIC_RULE, TABLE_MAIN, KernelState, Link, Route, Rule, canonical
 from dataplane.nft.egress import PORTS, ComputeEgressRules, GatewayEgressRules, SnatMapping
-from fsm import segments
-from fsm.listing import name_list
+from fsm.policy import srv6
 from fsm.records import Attachment, EgressRoute, GatewayEgress
+from fsm.text import name_list
 from orchestrator.agents.controller import DesiredState, merge_desired
 from orchestrator.agents.node.state import SOURCE_RULE
 from orchestrator.config.egress import Egress
@@ -51,7 +51,7 @@ def attachments(config: Egress) -> tuple[Attachment, ...]:
 
     The SID's function field is the number of the tenant's VRF table.
     """
-    return tuple(Attachment(t.vpc, t.name, segments.sid(config.locator, t.table)) for t in config.tenants)
+    return tuple(Attachment(t.vpc, t.name, srv6.sid(config.locator, t.table)) for t in config.tenants)
 
 
 def tables(config: Egress) -> frozenset[int]:
@@ -61,12 +61,12 @@ def tables(config: Egress) -> frozenset[int]:
 
 def check_gateway(spec: GatewayEgress) -> None:
     """Raise ValueError if a gateway's desired state has a malformed prefix or SID."""
-    segments.locator(spec.locator)
+    srv6.locator(spec.locator)
     for prefix in (*spec.addresses, *spec.inner):
         ip_network(prefix)
     for address, sid in spec.tenants.items():
         ip_network(address)
-        segments.locator(f"{sid}/{segments.MAX_LOCATOR_BITS}")
+        srv6.locator(f"{sid}/{srv6.MAX_LOCATOR_BITS}")
 
 
 def validate_gateways(
@@ -77,8 +77,8 @@ def validate_gateways(
     Returns the remaining configs and the errors, both keyed like `gateways`. Compute nodes report these SIDs
     themselves. A SID must be inside the fabric's prefix and outside every gateway locator, or replies would loop.
     """
-    fabric = segments.locator(config.segments)
-    own = [segments.locator(spec.locator) for spec in gateways.values()]
+    fabric = srv6.locator(config.segments)
+    own = [srv6.locator(spec.locator) for spec in gateways.values()]
     valid, faults = {}, {}
     for name, spec in gateways.items():
         addresses = {sid: IPv6Address(sid) for sid in spec.tenants.values()}
@@ -94,7 +94,7 @@ def validate_gateways(
 
 def check_egress_route(spec: EgressRoute) -> None:
     """Raise ValueError if a tenant's egress route has a malformed SRv6 locator or source address."""
-    segments.locator(spec.locator)
+    srv6.locator(spec.locator)
     for address in spec.inner:
         ip_network(address)
 
@@ -125,14 +125,14 @@ def _gateway_state(config: Egress, state: EgressState, uplink: Uplink) -> Kernel
     """Return a gateway's kernel config to decapsulate tenants' SRv6 packets, SNAT them and encapsulate the replies."""
     routes, rules, exits = set(), set(), []
     for spec in state.gateways.values():
-        decapsulation = {4: (segments.EGRESS_IPV4, "End.DX4"), 6: (segments.EGRESS_IPV6, "End.DX6")}
+        decapsulation = {4: (srv6.EGRESS_IPV4, "End.DX4"), 6: (srv6.EGRESS_IPV6, "End.DX6")}
         addresses = {ip_network(address).version: address.partition("/")[0] for address in spec.addresses}
         for block in spec.inner:
             version = ip_network(block).version
             if version not in addresses:
                 continue
             function, action = decapsulation[version]
-            sid = f"{segments.sid(spec.locator, function)}/128"
+            sid = f"{srv6.sid(spec.locator, function)}/128"
             routes.add(Route(sid, TABLE_MAIN, config.interface, encap=f"seg6local {action}"))
             rules.add(Rule(canonical(block)[1], SOURCE_RULE, uplink.table, source=block))
             exits.append(SnatMapping(block, addresses[version]))
@@ -150,7 +150,7 @@ def _compute_node_state(config: Egress, state: EgressState) -> KernelState:
     routes, inner = set[Route](), dict[int, tuple[str, ...]]()
     here = {(tenant.vpc, tenant.name): tenant for tenant in config.tenants}
     for tenant in config.tenants:
-        sid = segments.sid(config.locator, tenant.table)
+        sid = srv6.sid(config.locator, tenant.table)
         routes.add(Route(f"{sid}/128", TABLE_MAIN, tenant.vrf, encap=f"seg6local End.DT46 {tenant.table}"))
         # Without a policy, packets would fall through to the main table, and so into the node's own networks.
         routes |= {
@@ -161,9 +161,9 @@ def _compute_node_state(config: Egress, state: EgressState) -> KernelState:
         if network is None or network.table in inner:  # of several policies for one network the first one counts
             continue
         inner[network.table] = tuple(address.partition("/")[0] for address in spec.inner)
-        for prefix, function in zip(DEFAULT_PREFIXES, (segments.EGRESS_IPV4, segments.EGRESS_IPV6), strict=True):
+        for prefix, function in zip(DEFAULT_PREFIXES, (srv6.EGRESS_IPV4, srv6.EGRESS_IPV6), strict=True):
             if canonical(prefix)[1] in {canonical(address)[1] for address in spec.inner}:
-                encap = f"seg6 {segments.sid(spec.locator, function)}"
+                encap = f"seg6 {srv6.sid(spec.locator, function)}"
                 routes.add(Route(prefix, network.table, DEVICE, encap=encap))
     zones = {tenant.interface: tenant.table for tenant in config.tenants}
     return KernelState(
@@ -198,7 +198,7 @@ def mtu_warning(config: Egress, actual: KernelState) -> str:
     """
     links = {link.name: link.mtu for link in actual.links}
     widest = max(((links.get(t.interface, 0), t.interface) for t in config.tenants), default=(0, ""))
-    needed = widest[0] + segments.HEADER_BYTES
+    needed = widest[0] + srv6.HEADER_BYTES
     if needed <= config.mtu:
         return ""
     return (

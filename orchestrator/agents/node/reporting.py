@@ -5,10 +5,10 @@ from dataclasses import replace
 
 from birdctl.apply import Applied
 from dataplane.probe.lan import LanProbe
-from fsm.features import Requirements
+from fsm.health.features import Requirements
+from fsm.health.service import worst_result
 from fsm.records import NodePool, NodePoolReport, NodeReport, Precondition, SyncReport
 from fsm.records.cluster import ClusterReport
-from fsm.service import worst_result
 from fsm.types import Feature, Probe, family_of
 from orchestrator.agents.node.service_checks import ServiceChecks
 from orchestrator.agents.runtime import MAX_FAULTS, RECONCILIATION, AgentRuntime

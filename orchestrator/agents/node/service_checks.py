@@ -10,10 +10,10 @@ from zlib import crc32
 
 from dataplane.probe.forwards import ForwardProbe
 from dataplane.probe.service import attempt
+from fsm.health.service import worst_result
 from fsm.ports import Clock
 from fsm.records import HealthCheck
 from fsm.records.forwarding import CHECK_INTERVAL_S, Forward
-from fsm.service import worst_result
 from fsm.types import Probe
 
 CONSECUTIVE_RESULTS = 3

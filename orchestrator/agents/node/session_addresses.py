@@ -19,7 +19,7 @@ from dataplane.nft.service_check import with_checks
 from dataplane.nft.sessions import SessionNat, SessionRules
 from dataplane.owner_notices import PORT, Channel, Notice, pool_id
 from dataplane.probe.responder import ProbeNamespace
-from fsm.places import DesiredKey
+from fsm.keys import DesiredKey
 from fsm.records import NodePool, PathFault, TunnelConfig
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node.controller import GatewayPoolController
@@ -31,7 +31,7 @@ from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.validation import check_pool
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.store.port import Change
-from orchestrator.store.records import decode
+from orchestrator.store.schema.records import decode
 from orchestrator.store.tasks import wait_for_event
 
 LIFETIME_S, RENEW_INTERVAL_S = 10, 2.0

@@ -1,11 +1,11 @@
 """Asks the leader whether this gateway counts as a standby, for /standbyz."""
 
-from fsm.places import DesiredKey
+from fsm.keys import DesiredKey
 from fsm.records import StandbyAnswer
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.store.port import Change
-from orchestrator.store.records import decode
+from orchestrator.store.schema.records import decode
 
 
 class StandbyQuery(Controller):

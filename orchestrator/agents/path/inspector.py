@@ -10,11 +10,11 @@ from dataplane.nft import handshakes
 from dataplane.nft.advice import allow_forwarding
 from dataplane.nft.firewall import Firewall, Outcome, Packets
 from dataplane.rtnetlink.lookup import RouteLookup
-from fsm.availability import blocks
-from fsm.listing import name_list
+from fsm.health.availability import blocks
 from fsm.overlap import span
 from fsm.ports import Clock
 from fsm.records import PathFault
+from fsm.text import name_list
 from orchestrator.agents.path import filters, routes
 from orchestrator.agents.path.layout import RESPONDER, Layout
 from orchestrator.agents.path.routes import EdgeRoutes, Routes

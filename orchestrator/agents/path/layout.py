@@ -7,7 +7,7 @@ from functools import cached_property
 from dataplane.conntrack.control import GROUP as SYNC_GROUP
 from dataplane.conntrack.control import PORT as SYNC_PORT
 from dataplane.probe.responder import ProbeNamespace
-from fsm.conntrack_sync import sync_peers
+from fsm.health.conntrack_sync import sync_peers
 from fsm.overlap import PrefixIndex, span
 from fsm.records import PathFault
 from fsm.records.forwarding import Forward, PortMapping

@@ -6,9 +6,9 @@ from ipaddress import IPv4Address, IPv6Address, ip_network
 from dataplane.host.sysctl import Sysctls
 from dataplane.model import TABLE_MAIN, Link, Rule
 from dataplane.rtnetlink.lookup import Hop, RouteLookup
-from fsm.listing import name_list
 from fsm.overlap import intersects, span
 from fsm.records import PathFault
+from fsm.text import name_list
 from orchestrator.agents.node.state import MARK_RULE
 from orchestrator.agents.path.layout import DEFAULT_PREFIX, MAX_PREFIXES, RESPONDER, Layout
 

@@ -12,8 +12,8 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from fsm.listing import name_list
 from fsm.records.forwarding import MAX_CHECK_INTERVAL_S
+from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.expose.progress import Outcome, State, await_outcomes, outcome, poll_status
 from orchestrator.cli.expose.report import report, rows, shared_source_warning

@@ -13,8 +13,8 @@ from dataplane.errors import KernelRefused
 from dataplane.host.namespace import in_namespace
 from dataplane.model import ALIAS_PREFIX
 from dataplane.rtnetlink.reader import RtnetlinkReader
-from fsm.listing import name_list
 from fsm.records import HealthCheck
+from fsm.text import name_list
 from orchestrator.cli.verify import application
 from orchestrator.cli.verify.application import Protocol, Reply
 from orchestrator.cli.verify.drill import ConnectAttempts, connect_attempts

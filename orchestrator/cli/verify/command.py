@@ -12,10 +12,10 @@ from typing import Annotated
 import typer
 
 from dataplane.rtnetlink.reader import RtnetlinkReader
-from fsm.listing import name_list
+from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.main import plugin_hook
-from orchestrator.cli.status import REFRESH_INTERVAL_S
+from orchestrator.cli.show.status import REFRESH_INTERVAL_S
 from orchestrator.cli.verify import clients, drill
 from orchestrator.cli.verify.application import Protocol
 from orchestrator.cli.verify.datapath import ECHO_PORT, result_table, run_site_tests

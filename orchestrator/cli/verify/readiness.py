@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from fsm.served import availability
+from fsm.health.served import availability
 from fsm.types import MANUAL, SERVICE_ABSENT, SINGLE_GATEWAY, Health, PoolState
 from orchestrator.status.document import GatewayStatus, PoolStatus
 

@@ -29,8 +29,8 @@ from orchestrator.site.join.access import KEYS, principal_for
 from orchestrator.site.join.registry import FILE as REGISTRY
 from orchestrator.site.join.registry import Records
 from orchestrator.site.server import REGISTRY_DIR, SITE_FILE
-from orchestrator.store.generation import Meta, read_meta
-from orchestrator.store.records import RecordError, UnsupportedFormat, decode, require_supported
+from orchestrator.store.identity.generation import Meta, read_meta
+from orchestrator.store.schema.records import RecordError, UnsupportedFormat, decode, require_supported
 from orchestrator.version import RELEASE
 
 T = TypeVar("T")

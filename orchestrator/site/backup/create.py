@@ -25,7 +25,7 @@ from orchestrator.site.join.access import KEYS, EtcdAccess
 from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import REGISTRY_DIR, Server
 from orchestrator.site.setup.host import require_server, setup_lock, utc_now
-from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import KeyValue, Refused
 from orchestrator.version import build_version
 

@@ -21,11 +21,11 @@ from orchestrator.site.install import InstallConflict
 from orchestrator.site.join.access import KEYS, EtcdAccess
 from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import REGISTRY_DIR
-from orchestrator.store.admission import MAX_EPOCH_LEAD
-from orchestrator.store.etcd import EtcdStore
-from orchestrator.store.generation import FORMAT, Meta, read_meta
+from orchestrator.store.etcd.client import EtcdStore
+from orchestrator.store.identity.generation import FORMAT, Meta, read_meta
 from orchestrator.store.port import MAX_TXN_OPS, CreatedAt, Put
-from orchestrator.store.records import encode
+from orchestrator.store.schema.admission import MAX_EPOCH_LEAD
+from orchestrator.store.schema.records import encode
 
 PROGRESS = "site/restore.json"
 """Within the configuration directory. `bgplb reset` deletes it with the site."""

@@ -10,7 +10,7 @@ from orchestrator.pki.folder import Folder
 from orchestrator.pki.keys import is_member
 from orchestrator.site.etcd.settings import CLIENT_PORT, member_name, url
 from orchestrator.site.etcd.state import check_members, members_of, next_state, read_state, write_state
-from orchestrator.store.etcd_ports import presented_certificate, tls_context
+from orchestrator.store.etcd.ports import presented_certificate, tls_context
 
 
 def issue_certificates(

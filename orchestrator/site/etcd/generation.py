@@ -8,9 +8,9 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.cli import CliConfig
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.waiting import wait_until
-from orchestrator.store.keys import Keys
+from orchestrator.store.identity.recovery import RecoveryState, read_state, wait_out_leases, write_generation
 from orchestrator.store.port import Store
-from orchestrator.store.recovery import RecoveryState, read_state, wait_out_leases, write_generation
+from orchestrator.store.schema.keys import Keys
 
 EDGE_REPORT_TIMEOUT_S, ACCEPT_TIMEOUT_S, POLL_S = 10.0, 10.0, 0.25
 

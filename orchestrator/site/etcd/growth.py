@@ -8,8 +8,8 @@ from fsm.ports import Clock
 from orchestrator.site.description import ControlHost
 from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT, member_name, url
 from orchestrator.site.waiting import wait_until
-from orchestrator.store.etcd_cluster import ClusterMember, is_healthy, open_cluster
-from orchestrator.store.etcd_login import Credentials
+from orchestrator.store.etcd.cluster import ClusterMember, is_healthy, open_cluster
+from orchestrator.store.etcd.login import Credentials
 from orchestrator.store.port import StoreError
 
 ADD_TIMEOUT_S, RETRY_S = 90.0, 0.25

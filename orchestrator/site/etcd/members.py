@@ -17,8 +17,8 @@ from orchestrator.site.host_bundle import HostBundle
 from orchestrator.site.local_network import accepts_connections
 from orchestrator.site.waiting import wait_until
 from orchestrator.store.connect import read_credentials
-from orchestrator.store.etcd_cluster import ClusterMember, is_healthy, open_cluster
-from orchestrator.store.etcd_login import Credentials, Tls
+from orchestrator.store.etcd.cluster import ClusterMember, is_healthy, open_cluster
+from orchestrator.store.etcd.login import Credentials, Tls
 from orchestrator.store.port import StoreError
 
 CONNECT_TIMEOUT_S, START_TIMEOUT_S, LISTEN_TIMEOUT_S = 1.0, 90.0, 15.0

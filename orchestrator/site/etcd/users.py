@@ -11,7 +11,7 @@ from orchestrator.site.join.access import EtcdAccess
 from orchestrator.site.server import ROOT_LOGIN, SITE_FILE
 from orchestrator.store import auth
 from orchestrator.store.connect import read_tls
-from orchestrator.store.etcd_auth import EtcdAuth
+from orchestrator.store.etcd.auth import EtcdAuth
 from orchestrator.store.etcd_faults import tls_fault
 from orchestrator.store.port import Refused, StoreError, Unavailable
 from orchestrator.store.secret_files import read_password

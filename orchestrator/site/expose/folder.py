@@ -9,8 +9,8 @@ import yaml
 
 from dataplane.host import atomic_file
 from dataplane.host.folder_lock import locked_folder
-from fsm.listing import name_list
 from fsm.records import EdgeGatewaySpec, PoolSpec
+from fsm.text import name_list
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.files import load

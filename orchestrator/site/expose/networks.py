@@ -17,9 +17,9 @@ from fsm.records import Identity
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.cli import CliConfig
-from orchestrator.store.keys import IDENTITY_KIND, Keys
 from orchestrator.store.port import Store
-from orchestrator.store.records import decode
+from orchestrator.store.schema.keys import IDENTITY_KIND, Keys
+from orchestrator.store.schema.records import decode
 
 _LAN_LENGTH = {4: 24, 6: 64}
 """Only an address of a LAN is known here, so its prefix is assumed to have this length."""

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import msgspec
 
-from fsm.listing import name_list
 from fsm.records import PoolSpec
 from fsm.records.forwarding import Forward, PortMapping
+from fsm.text import name_list
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.requests import send_request
@@ -24,8 +24,8 @@ from orchestrator.site.expose.folder import Folder, locked
 from orchestrator.site.expose.selection import RemovalRequest, by_name, open_ports
 from orchestrator.status.document import PoolStatus, Status
 from orchestrator.status.verdict import STALE_CACHE_MS
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import Store
+from orchestrator.store.schema.keys import Keys
 
 
 @dataclass(frozen=True)

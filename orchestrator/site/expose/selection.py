@@ -6,10 +6,10 @@ A request is refused with BgplbError if a port that it may mean would stay open.
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from fsm.listing import name_list
 from fsm.overlap import intersects, span
 from fsm.records import PoolSpec
 from fsm.records.forwarding import PortRule
+from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.problems import quoted
 from orchestrator.intent import exposures

@@ -6,9 +6,9 @@ from contextlib import suppress
 from dataplane.errors import DataplaneError
 from dataplane.host.sockets import listeners, ports_in_use
 from dataplane.nft.firewall import redirected_port
-from fsm.listing import name_list
 from fsm.records import EdgeGatewaySpec
 from fsm.records.forwarding import PortMapping
+from fsm.text import name_list
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.problems import ConfigError

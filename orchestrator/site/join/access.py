@@ -9,12 +9,12 @@ from dataplane.wireguard.keys import parking_key
 from fsm.ports import Clock
 from fsm.records import Identity
 from orchestrator.store import auth
-from orchestrator.store.etcd import EtcdStore
-from orchestrator.store.etcd_auth import EtcdAuth
-from orchestrator.store.etcd_login import Tls
-from orchestrator.store.keys import IDENTITY_KIND, Keys
+from orchestrator.store.etcd.auth import EtcdAuth
+from orchestrator.store.etcd.client import EtcdStore
+from orchestrator.store.etcd.login import Tls
 from orchestrator.store.port import Delete, DeletePrefix, Op, Put, Refused
-from orchestrator.store.records import encode
+from orchestrator.store.schema.keys import IDENTITY_KIND, Keys
+from orchestrator.store.schema.records import encode
 
 KEYS = Keys()
 _ROLE = re.compile(rf"{auth.NAME_PREFIX}(?:(orchestrator|operator)|(?:edge|node)-[a-z0-9][-.a-z0-9]*)")

@@ -22,7 +22,7 @@ from orchestrator.site.join.protocol import KEY_ID_DIGITS, Applicant, Denied, Jo
 from orchestrator.site.join.registry import NEW_TOKEN_HINT, Member, Records, Registry
 from orchestrator.site.server import LABEL_COMMAND, REGISTRY_DIR, Server, read_server
 from orchestrator.store.auth import ROOT
-from orchestrator.store.etcd_login import Tls
+from orchestrator.store.etcd.login import Tls
 
 
 class Admission:

@@ -15,9 +15,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from fsm.ports import Clock
-from orchestrator.kube.client import Api, ApiError
-from orchestrator.kube.enroller import TemporaryFailure
-from orchestrator.kube.resources import GROUPS, Json, Resource
+from orchestrator.kube.api.client import Api, ApiError
+from orchestrator.kube.api.resources import GROUPS, Json, Resource
+from orchestrator.kube.enrolment.enroller import TemporaryFailure
 from orchestrator.pki.keys import InvalidRequest, build_csr, needs_renewal, new_key
 from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.protocol import (

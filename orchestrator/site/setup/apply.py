@@ -4,7 +4,7 @@ import asyncio
 from pathlib import Path
 
 from dataplane.host import atomic_file
-from fsm.listing import name_list
+from fsm.text import name_list
 from orchestrator.client.environment import cli_config
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
@@ -22,7 +22,7 @@ from orchestrator.site.host_bundle import as_yaml
 from orchestrator.site.server import ROOT_LOGIN
 from orchestrator.site.setup.host import utc_now
 from orchestrator.store.auth import NAME_PREFIX, ROOT, principal_of
-from orchestrator.store.keys import Keys
+from orchestrator.store.schema.keys import Keys
 
 
 @expected_errors()

@@ -6,7 +6,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import BinaryIO
 
-from fsm.listing import name_list
+from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.pki.authority import LEAF_DAYS
 from orchestrator.pki.folder import renew_folder

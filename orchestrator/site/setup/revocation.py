@@ -25,8 +25,8 @@ from orchestrator.site.join.registry import Records, Registry
 from orchestrator.site.server import GATEWAY_LABEL, REGISTRY_DIR, ROOT_LOGIN, SITE_FILE
 from orchestrator.site.setup.host import require_server
 from orchestrator.site.waiting import wait_until
-from orchestrator.store.keys import Keys
 from orchestrator.store.port import Store
+from orchestrator.store.schema.keys import Keys
 
 POLL_S = 0.5
 

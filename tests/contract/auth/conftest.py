@@ -6,7 +6,7 @@ from typing import cast
 
 import pytest
 
-from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.etcd.client import EtcdStore
 from tests.contract.auth.guarded import PRINCIPAL_FLAGS, Login, SecuredEtcd
 from tests.contract.store.cluster import need_etcd
 from tests.pinned import pinned

@@ -14,7 +14,7 @@ import yaml
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.clock import BootClock
 from orchestrator.store.connect import open_store
-from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.etcd.client import EtcdStore
 from tests.contract.store.cluster import EtcdCluster
 
 BGPLB = (sys.executable, "-c", "from orchestrator.cli.main import main; main()")

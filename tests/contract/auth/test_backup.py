@@ -29,13 +29,13 @@ from orchestrator.site.join.registry import Cluster, Records, Registry
 from orchestrator.site.join.registry import Login as ClusterLogin
 from orchestrator.site.server import SITE_FILE, read_server
 from orchestrator.site.setup.apply import generate
-from orchestrator.store.etcd import EtcdStore
-from orchestrator.store.etcd_auth import EtcdAuth
-from orchestrator.store.etcd_cluster import open_cluster
-from orchestrator.store.etcd_login import Credentials
-from orchestrator.store.generation import Meta
+from orchestrator.store.etcd.auth import EtcdAuth
+from orchestrator.store.etcd.client import EtcdStore
+from orchestrator.store.etcd.cluster import open_cluster
+from orchestrator.store.etcd.login import Credentials
+from orchestrator.store.identity.generation import Meta
 from orchestrator.store.port import Unavailable
-from orchestrator.store.records import encode
+from orchestrator.store.schema.records import encode
 from tests.compat.backup_samples import ADDRESS, CURRENT
 from tests.contract.auth.server import cluster_server
 from tests.contract.auth.test_join import HOST, invoke

@@ -7,9 +7,9 @@ import pytest
 from orchestrator.daemon.clock import BootClock
 from orchestrator.store.auth import Access, GrantPermission, GrantRole, Range, agent, operator, prefix_range
 from orchestrator.store.connect import read_tls
-from orchestrator.store.etcd_auth import EtcdAuth
-from orchestrator.store.keys import Keys
+from orchestrator.store.etcd.auth import EtcdAuth
 from orchestrator.store.port import Refused
+from orchestrator.store.schema.keys import Keys
 from tests.contract.auth.guarded import PRINCIPAL_FLAGS, USERS, SecuredEtcd, section_of
 
 KEYS = Keys()

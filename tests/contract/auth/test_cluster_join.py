@@ -20,7 +20,7 @@ from orchestrator.site.join.protocol import CLUSTER, Denied, JoinReply, JoinRequ
 from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import SITE_FILE
 from orchestrator.store.connect import open_store
-from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Refused
 from tests.contract.auth.server import PUBLIC, cluster_server, helm_values
 from tests.contract.auth.test_join import Site

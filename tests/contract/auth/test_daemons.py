@@ -21,10 +21,10 @@ from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import AgentConfig
 from orchestrator.daemon.clock import BootClock
-from orchestrator.store.election import ROLE
-from orchestrator.store.etcd import EtcdStore
-from orchestrator.store.keys import Keys
+from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Change
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.session.election import ROLE
 from orchestrator.wiring import agents
 from tests.contract.auth.guarded import BGPLB, PRINCIPAL_FLAGS, REPOSITORY, SecuredEtcd
 

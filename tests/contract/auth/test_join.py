@@ -46,7 +46,7 @@ from orchestrator.site.join.protocol import (
 )
 from orchestrator.site.server import GROUP_FILE, SITE_FILE, group_text, read_server, site_text
 from orchestrator.site.setup.apply import generate
-from orchestrator.store.etcd import EtcdStore, Tls
+from orchestrator.store.etcd.client import EtcdStore, Tls
 from orchestrator.store.port import Refused
 from tests.contract.store.cluster import EtcdCluster, need_etcd
 

@@ -10,10 +10,10 @@ import pytest
 
 from orchestrator.daemon.clock import BootClock
 from orchestrator.store.connect import read_credentials
-from orchestrator.store.election import ROLE
-from orchestrator.store.etcd import EtcdStore
-from orchestrator.store.keys import Keys
+from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import StoreError
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.session.election import ROLE
 from tests.contract.auth.guarded import PRINCIPAL_FLAGS, SecuredEtcd, section_of
 from tests.contract.auth.test_daemons import Orchestrators
 from tests.contract.store.cluster import need_etcd

@@ -5,9 +5,9 @@ from contextlib import aclosing
 
 import pytest
 
-from orchestrator.store.etcd import EtcdStore
-from orchestrator.store.keys import Keys
+from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import CreatedAt, Delete, LeaseLost, Put, Refused
+from orchestrator.store.schema.keys import Keys
 from tests.contract.auth.conftest import Client
 
 KEYS = Keys()

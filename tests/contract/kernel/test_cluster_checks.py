@@ -13,7 +13,7 @@ from dataplane.host.namespace import in_namespace
 from dataplane.model import Address, KernelState, Link
 from dataplane.probe.kube_proxy import LIVENESS, KubeProxy
 from dataplane.probe.pods import PodProbe
-from fsm.cluster import NO_KUBE_PROXY, impairments
+from fsm.health.cluster import NO_KUBE_PROXY, impairments
 from fsm.records import TunnelConfig
 from fsm.records.cluster import ClusterReport, PodTarget
 from orchestrator.agents.node import cluster as cluster_checks

@@ -21,9 +21,9 @@ from fsm.records.forwarding import PortMapping
 from fsm.records.telemetry import MAX_POOLS, TrafficReport
 from orchestrator.agents.telemetry.meter import Meter
 from orchestrator.agents.telemetry.traffic import TrafficCounters
-from orchestrator.store.admission import admit_as
-from orchestrator.store.keys import Keys
-from orchestrator.store.records import encode
+from orchestrator.store.schema.admission import admit_as
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import encode
 from tests.contract.kernel.conftest import eventually
 from tests.contract.kernel.forward_path import POOLS, SERVICES, Site, forward_path
 

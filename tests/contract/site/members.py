@@ -23,7 +23,7 @@ from orchestrator.site.etcd.members import check_restart
 from orchestrator.site.host_bundle import bundle_files
 from orchestrator.site.setup.bundle import read_bundle
 from orchestrator.store.connect import read_credentials
-from orchestrator.store.etcd_cluster import is_healthy
+from orchestrator.store.etcd.cluster import is_healthy
 
 BGPLB = str(Path(sys.executable).with_name("bgplb"))
 WAIT_S = 90.0

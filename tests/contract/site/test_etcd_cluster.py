@@ -23,9 +23,9 @@ from orchestrator.site.description import ControlHost
 from orchestrator.site.etcd.members import probe_port
 from orchestrator.store import discovery
 from orchestrator.store.connect import open_store, read_credentials
-from orchestrator.store.etcd_cluster import open_cluster
-from orchestrator.store.etcd_ports import members_at_peer_port, tls_context
-from orchestrator.store.keys import Keys
+from orchestrator.store.etcd.cluster import open_cluster
+from orchestrator.store.etcd.ports import members_at_peer_port, tls_context
+from orchestrator.store.schema.keys import Keys
 from tests.compat import releases
 from tests.contract.site.members import WAIT_S, LoopbackSite
 from tests.contract.store.cluster import need_etcd

@@ -8,7 +8,6 @@ from typing import Any, Literal
 from sortedcontainers import SortedDict
 
 from fsm.ports import Clock
-from orchestrator.store.key_text import capped_value
 from orchestrator.store.port import (
     Change,
     Compacted,
@@ -29,6 +28,7 @@ from orchestrator.store.port import (
     Unavailable,
     check_txn,
 )
+from orchestrator.store.schema.key_text import capped_value
 
 _HEARTBEAT_S = 0.5
 LAST = "\U0010ffff"

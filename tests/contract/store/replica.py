@@ -3,12 +3,12 @@
 import asyncio
 
 from fsm.ports import Clock
-from orchestrator.store.election import ROLE, Election
-from orchestrator.store.heartbeat import HeartbeatWriter
-from orchestrator.store.keys import Keys
-from orchestrator.store.lease import LeaseSession
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import Store
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.session.election import ROLE, Election
+from orchestrator.store.session.heartbeat import HeartbeatWriter
+from orchestrator.store.session.lease import LeaseSession
 
 KEYS = Keys()
 

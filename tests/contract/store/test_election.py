@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from orchestrator.store.election import BadLeaderRecord
 from orchestrator.store.port import Guard, Op, Put, TxnResult, Unavailable
+from orchestrator.store.session.election import BadLeaderRecord
 from tests.contract.store.clocks import VirtualClock
 from tests.contract.store.fake import FakeEtcd, FakeStore
 from tests.contract.store.replica import KEYS, Replica

@@ -5,9 +5,9 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from orchestrator.daemon.clock import BootClock
-from orchestrator.store.etcd import EtcdStore
-from orchestrator.store.keys import Keys
+from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Put
+from orchestrator.store.schema.keys import Keys
 from tests.contract.store.cluster import EtcdCluster
 from tests.contract.store.replica import Replica
 

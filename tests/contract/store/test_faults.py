@@ -8,10 +8,10 @@ from contextlib import aclosing, asynccontextmanager
 import pytest
 
 from orchestrator.daemon.clock import BootClock
-from orchestrator.store.etcd import EtcdStore
-from orchestrator.store.etcd_keepalive import EtcdKeepalive
-from orchestrator.store.etcd_login import Credentials
-from orchestrator.store.etcd_members import MemberPool
+from orchestrator.store.etcd.client import EtcdStore
+from orchestrator.store.etcd.keepalive import EtcdKeepalive
+from orchestrator.store.etcd.login import Credentials
+from orchestrator.store.etcd.members import MemberPool
 from orchestrator.store.port import Change, CreatedAt, Indeterminate, Put, Refused, StoreChanged, Unavailable
 from tests.contract.store.cluster import EtcdCluster, free_ports, running
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from fsm.places import (
+from fsm.keys import (
     AgentKey,
     CounterKey,
     DesiredKey,
@@ -17,8 +17,8 @@ from fsm.places import (
     RequestKey,
     SpecKey,
 )
-from orchestrator.store.key_text import key_text
-from orchestrator.store.keys import Keys
+from orchestrator.store.schema.key_text import key_text
+from orchestrator.store.schema.keys import Keys
 
 KEYS = Keys()
 

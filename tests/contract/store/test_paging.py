@@ -5,8 +5,8 @@ from random import Random
 import pytest
 
 from orchestrator.daemon.clock import BootClock
-from orchestrator.store import etcd
-from orchestrator.store.etcd import EtcdStore
+from orchestrator.store.etcd import client as etcd
+from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import MAX_TXN_OPS, Put
 from orchestrator.store.stubs import etcd_pb2 as pb
 from tests.contract.store.cluster import EtcdCluster

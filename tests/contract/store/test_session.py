@@ -7,9 +7,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from orchestrator.store.heartbeat import HeartbeatWriter
-from orchestrator.store.lease import LeaseSession
 from orchestrator.store.port import Unavailable
+from orchestrator.store.session.heartbeat import HeartbeatWriter
+from orchestrator.store.session.lease import LeaseSession
 from tests.contract.store.clocks import VirtualClock
 from tests.contract.store.fake import FakeEtcd, FakeStore
 

@@ -4,10 +4,10 @@ import asyncio
 from contextlib import asynccontextmanager, suppress
 
 from orchestrator.daemon.clock import BootClock
-from orchestrator.store.etcd import EtcdStore
-from orchestrator.store.heartbeat import HeartbeatWriter
-from orchestrator.store.lease import LeaseSession
+from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Indeterminate, Unavailable
+from orchestrator.store.session.heartbeat import HeartbeatWriter
+from orchestrator.store.session.lease import LeaseSession
 
 ROUND_TRIP_S = 1.3
 

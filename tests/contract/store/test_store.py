@@ -6,7 +6,6 @@ from contextlib import aclosing, suppress
 
 import pytest
 
-from orchestrator.store.key_text import TOO_LARGE
 from orchestrator.store.port import (
     MAX_TXN_OPS,
     Change,
@@ -20,6 +19,7 @@ from orchestrator.store.port import (
     ModifiedAt,
     Put,
 )
+from orchestrator.store.schema.key_text import TOO_LARGE
 from tests.contract.store.conftest import Bench
 
 LIMIT_S = 20.0

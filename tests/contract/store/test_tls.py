@@ -8,7 +8,7 @@ import pytest
 import trustme
 
 from orchestrator.daemon.clock import BootClock
-from orchestrator.store.etcd import EtcdStore, Tls
+from orchestrator.store.etcd.client import EtcdStore, Tls
 from orchestrator.store.port import Unavailable
 from tests.contract.store.cluster import EtcdCluster, running
 

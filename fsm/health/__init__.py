@@ -1,0 +1,1 @@
+"""Assesses gateways, services and standbys from the agents' reports."""

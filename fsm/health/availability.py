@@ -1,0 +1,82 @@
+"""Detects service and forwarding faults that cut off a pool's clients although a gateway owns the pool.
+
+The leader and `bgplb status` share this code. `fsm.health.served` decides from the conditions whether the pool is served.
+"""
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from ipaddress import ip_network
+
+from fsm.health.gateway import GatewayView
+from fsm.health.local_traffic import endpoint_conditions
+from fsm.health.service import with_service
+from fsm.health.shared_ports import claim_faults, refusal_conditions
+from fsm.pool.split import with_partial_paths
+from fsm.records import Condition, EdgePoolReport, NodePoolReport, PathFault, PoolSpec
+from fsm.records.forwarding import digest
+from fsm.types import EDGE_DOWN, FAMILY_DOWN, NOT_MAPPED, PATH_BLOCKED, NotReady
+
+
+def health_for_pool(
+    gateways: Mapping[str, GatewayView], spec: PoolSpec, reports: Mapping[str, NodePoolReport]
+) -> Mapping[str, GatewayView]:
+    """Return each gateway's health, adjusted for the pool's health check results and for forwarding faults.
+
+    A gateway with a forwarding fault keeps the pool, but is not ready as a standby unless all gateways have such a
+    fault.
+    """
+    gateways = with_service(with_partial_paths(gateways, spec), spec, reports)
+    faulty = [view for view in gateways.values() if view.faults and any(blocks(f, spec.addresses) for f in view.faults)]
+    if len(faulty) in (0, len(gateways)):
+        return gateways
+    text = "it does not forward the pool's traffic"
+    ineligible = (
+        replace(x.not_ready_because(NotReady.NOT_FORWARDING, text), usable=False, blocked=True) for x in faulty
+    )
+    return {**gateways, **{view.name: view for view in ineligible}}
+
+
+def path_conditions(
+    spec: PoolSpec, owner: GatewayView, edges: Collection[str], reports: Mapping[str, EdgePoolReport] | None = None
+) -> list[Condition]:
+    """Return the EdgeDown, PathBlocked and FamilyDown conditions that apply to the pool's path through `owner`.
+
+    A fault on one edge raises no condition while another edge works. `reports` are the edges' reports on the pool.
+    """
+    expected = "" if spec.deleted else digest(spec.port_mappings, spec.proxy_neighbors)
+    unmapped = [edge for edge, report in reports.items() if report.mapped != expected] if expected and reports else []
+    if not (unmapped or owner.dead_edges or owner.faults or owner.edge_faults or owner.lost_family):
+        return []
+    conditions = []
+    if set(edges) <= set(owner.dead_edges):
+        text = f"{', '.join(edges)}: no heartbeat from the agent, and {owner.name} receives nothing through the tunnel"
+        conditions.append(Condition(EDGE_DOWN, "NoEdgeAlive", text))
+    declined = [fault for _, _, fault in claim_faults(spec, owner.edge_faults)]  # these affect only one Service
+    blocking = {edge: f for edge, f in owner.edge_faults if blocks(f, spec.addresses) and f not in declined}
+    if not set(edges) <= {*blocking, *owner.dead_edges}:
+        blocking = {}
+    if own := next((fault for fault in owner.faults if blocks(fault, spec.addresses)), None):
+        blocking[owner.name] = own
+    if blocking:
+        text = "; ".join(f"{host}: {fault.detail}" for host, fault in blocking.items())
+        conditions.append(Condition(PATH_BLOCKED, "NotForwarded", text))
+    elif unmapped:
+        text = f"{', '.join(unmapped)} has not applied portMappings or proxyNeighbors; if this lasts, upgrade its agent"
+        conditions.append(Condition(PATH_BLOCKED, NOT_MAPPED, text))
+    if owner.lost_family:
+        text = f"{owner.lost_family} is down on {owner.name} and on every standby; the other family works"
+        conditions.append(Condition(FAMILY_DOWN, "NoGatewayServesIt", text))
+    return conditions
+
+
+def kubernetes_conditions(spec: PoolSpec, owner: GatewayView) -> list[Condition]:
+    """Return the conditions that name the pool's Kubernetes Services which lack an endpoint or a port."""
+    return [*endpoint_conditions(spec, owner.name), *refusal_conditions(spec, owner.edge_faults)]
+
+
+def blocks(fault: PathFault, prefixes: Collection[str]) -> bool:
+    """Return whether a forwarding fault is confirmed to block client traffic to any of `prefixes`."""
+    if not fault.certain or not fault.prefixes:
+        return fault.certain
+    ours = [ip_network(prefix) for prefix in prefixes]
+    return any(net.overlaps(theirs) for theirs in map(ip_network, fault.prefixes) for net in ours)

@@ -1,0 +1,96 @@
+"""Compares the gateways of a Kubernetes cluster: does each have a synced kube-proxy, and does it reach pods?
+
+A gateway is impaired only if another one does better. Dead pods, an outdated list of pods and a cluster without
+kube-proxy affect all gateways alike, so they move nothing.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+
+from fsm.records.cluster import ClusterReport, PodTarget
+from fsm.text import name_list
+from fsm.types import Feature
+
+NO_KUBE_PROXY = "kube-proxy has not programmed its Services"
+
+Path = tuple[str, str]
+"""(node, address family). One pod that answers proves the path to its node."""
+
+
+def path_of(pod: PodTarget) -> Path:
+    """Return the pod's node and address family."""
+    return pod.node, _family(pod.address)
+
+
+def _family(address: str) -> str:
+    return Feature.IPV6 if ":" in address else Feature.IPV4
+
+
+def addresses_by_path(pods: Iterable[PodTarget]) -> dict[Path, set[str]]:
+    """Group the addresses of `pods` by node and address family."""
+    by_path: dict[Path, set[str]] = {}
+    for pod in pods:
+        by_path.setdefault(path_of(pod), set()).add(pod.address)
+    return by_path
+
+
+def for_family(report: ClusterReport, family: str) -> ClusterReport:
+    """Return the report without what concerns the other address family."""
+    reached, missed = (tuple(pod for pod in pods if _family(pod) == family) for pods in (report.reached, report.missed))
+    return replace(report, reached=reached, missed=missed, unsynced=(family,) * (family in report.unsynced))
+
+
+def impairments(
+    name: str, pods: Sequence[PodTarget], reports: Mapping[str, ClusterReport], observers: Iterable[str]
+) -> tuple[str, ...]:
+    """Return a message for each way in which the gateway `name` serves Services worse than another gateway.
+
+    `observers` are the live gateways. A dead one's last report still shows that the cluster uses kube-proxy, but not
+    that a pod is alive.
+    """
+    own = reports.get(name)
+    if own is None:
+        return ()
+    messages = []
+    synced = [report for report in reports.values() if report.kube_proxy]
+    if any(own.kube_proxy is False or {*own.unsynced} > {*other.unsynced} for other in synced):
+        messages.append(NO_KUBE_PROXY)
+    if own.missed:
+        addresses, lost = addresses_by_path(pods), set[Path]()
+        for other in (peer for peer in observers if peer in reports):
+            if own.kube_proxy and reports[other].kube_proxy is False:
+                continue  # it serves nothing, whatever it reaches
+            worse = _lost_paths(own, other, reports[other], addresses)
+            # A broken overlay cuts both ways: each of two gateways may miss the other's pods, and one reports it first.
+            better = _lost_paths(_worst_case(reports[other], pods), name, own, addresses)
+            if _severity(worse, other) > _severity(better, name):
+                lost |= worse
+        if lost:
+            messages.append(f"it cannot reach the pods on {name_list({node for node, _ in lost})}")
+    return tuple(messages)
+
+
+def _severity(lost: set[Path], observer: str) -> tuple[int, int]:
+    """Return a sort key for lost paths. Those to third nodes break a tie: they show whose side is broken."""
+    return len(lost), sum(node != observer for node, _ in lost)
+
+
+def _worst_case(report: ClusterReport, pods: Iterable[PodTarget]) -> ClusterReport:
+    """Return the report as it will be if every pod with an unsteady result turns out to be lost."""
+    unsteady = tuple(pod.address for pod in pods if pod.address not in (*report.reached, *report.missed))
+    return replace(report, missed=report.missed + unsteady, expected=report.expected + unsteady)
+
+
+def _lost_paths(
+    own: ClusterReport, observer: str, seen: ClusterReport, addresses: Mapping[Path, set[str]]
+) -> set[Path]:
+    """Return the paths on which one gateway misses every pod while the gateway `observer` reaches one.
+
+    A NetworkPolicy never blocks a pod's own node, so that node's success counts only for a pod that should answer.
+    """
+    return {
+        path
+        for path, pods in addresses.items()
+        if pods.issubset(own.missed)
+        and any(pod in seen.reached and (path[0] != observer or pod in own.expected) for pod in pods)
+    }

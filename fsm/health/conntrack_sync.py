@@ -1,0 +1,56 @@
+"""Lists a gateway's conntrack sync peers, and checks whether a pool's connections would survive a move."""
+
+from collections.abc import Mapping
+
+from fsm.health.features import requirements_of
+from fsm.health.gateway import GatewayView
+from fsm.records import Condition, PoolSpec, SyncPeer, TunnelConfig
+from fsm.types import SyncState
+
+FLOWS_UNPROTECTED = "FlowsUnprotected"
+_FAULTS: Mapping[str, tuple[str, str]] = {
+    SyncState.STOPPED: ("SyncStopped", "conntrack sync is not running on {gateway}"),
+    SyncState.FAILING: ("ReplicasRejected", "the kernel of {gateway} rejects replicas (check nf_conntrack_max)"),
+    SyncState.SILENT: ("PeerSilent", "{gateway} receives no conntrack sync from {peer} (check {protocol} port 3780)"),
+    SyncState.LAGGING: ("PeerLagging", "conntrack sync between {gateway} and {peer} is lagging"),
+    SyncState.SYNCING: ("PeerSyncing", "{gateway} is still receiving the conntrack table of {peer}"),
+}
+"""Reason and message by state. Causes come before their symptoms."""
+
+
+def sync_peers(tunnel_config: TunnelConfig) -> tuple[SyncPeer, ...]:
+    """Return the conntrack sync peers from a gateway's desired configuration.
+
+    A leader that predates TLS sync lists only LAN addresses, so the peers then have no certificate.
+    """
+    return (
+        tuple(SyncPeer(each, each) for each in tunnel_config.lan_peers)
+        if tunnel_config.sync_peers is None
+        else tunnel_config.sync_peers
+    )
+
+
+def sync_conditions(spec: PoolSpec, owner: GatewayView, gateways: Mapping[str, GatewayView]) -> list[Condition]:
+    """Return a FlowsUnprotected condition if conntrack sync is impaired between the pool's owner and a standby.
+
+    The condition never moves a pool or disqualifies a standby: a move that resets flows is better than an outage.
+    """
+    if not requirements_of(spec).conntrack_sync:
+        return []
+    others = (each for each in gateways.values() if each.name != owner.name and (each.ready or each.reachable))
+    faults = {each.name: fault for each in others if not each.leaving and (fault := _fault(owner, each))}
+    if not faults:
+        return []
+    reasons, texts = zip(*faults.values(), strict=True)
+    message = f"a move to {' or '.join(faults)} would break connections: {'; '.join(dict.fromkeys(texts))}"
+    return [Condition(FLOWS_UNPROTECTED, reasons[0], message)]
+
+
+def _fault(owner: GatewayView, standby: GatewayView) -> tuple[str, str] | None:
+    """Return (reason, message) for the worst sync fault that either gateway reports about the other, or None."""
+    for state, (reason, text) in _FAULTS.items():
+        for gateway, peer in ((standby, owner.name), (owner, standby.name)):
+            if gateway.sync is not None and gateway.sync.peers.get(peer, SyncState.SILENT) == state:
+                protocol = "multicast on UDP" if peer in gateway.sync.unencrypted else "TCP"
+                return reason, text.format(gateway=gateway.name, peer=peer, protocol=protocol)
+    return None

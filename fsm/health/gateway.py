@@ -1,0 +1,390 @@
+"""Evaluates each gateway's health from the reports of edges and node agents.
+
+`assess` implements the decision table in docs/architecture.md; `assess_gateway` applies it across all edges.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from fsm.health import cluster
+from fsm.records import (
+    AgentRecord,
+    EdgeGatewaySpec,
+    EdgeReport,
+    GatewayDrain,
+    GatewayObservation,
+    NodeReport,
+    PathFault,
+    SyncReport,
+)
+from fsm.types import PROBE_UNFIT_AFTER, Feature, Health, Heartbeat, Impairment, NotReady, Probe, Session
+
+NO_OBSERVATION = GatewayObservation()
+_PATH_MESSAGES = {
+    Impairment.PACKET_LOSS: "10% or more of the packets are lost",
+    Impairment.CONGESTION: "10% or more of the packets are lost to congestion",
+    Impairment.LARGE_PACKETS: "large packets are lost",
+    Impairment.NEW_CONNECTIONS: "new connections are blocked",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Liveness:
+    """An agent's liveness as seen by the leader.
+
+    `age_s` is the age of its last committed heartbeat; `fresh_since_s` is when its heartbeats last became fresh.
+    """
+
+    heartbeat: Heartbeat = Heartbeat.EXPIRED
+    age_s: float = 0.0
+    fresh_since_s: float = 0.0
+    record: AgentRecord | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class HealthSnapshot:
+    """The leader's snapshot of all agents' liveness and reports, and of gateway drains."""
+
+    edges: Mapping[str, Liveness] = field(default_factory=dict)
+    nodes: Mapping[str, Liveness] = field(default_factory=dict)
+    edge_reports: Mapping[str, EdgeReport] = field(default_factory=dict)
+    node_reports: Mapping[str, NodeReport] = field(default_factory=dict)
+    drains: Mapping[str, GatewayDrain] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayView:
+    """A gateway's evaluated health. `ready` means that it can take a pool now; `not_ready` lists the reasons if not."""
+
+    name: str
+    health: Health
+    ready: bool
+    drained: bool = False
+    drain_reason: str = ""
+    """Who requested the drain and why, if an operator or Kubernetes did."""
+    leaving: bool = False
+    reachable: bool = False
+    """At least some probes are answered, so the gateway can serve as a last resort."""
+    heartbeat_fresh: bool = False
+    """Its agent's heartbeat is fresh."""
+    usable: bool = False
+    """Ready, except perhaps for a late heartbeat or a lost probe; enough to remain a failover plan's target."""
+    suspect_s: float = 0.0
+    impairments: tuple[str, ...] = ()
+    """Impairments that affect clients although small probes pass."""
+    down_at: tuple[str, ...] = ()
+    """The edges that see the gateway as down, if only some do."""
+    by_edge: Mapping[str, Health] = field(default_factory=dict)
+    """The gateway's health according to each live edge."""
+    evidence: Mapping[str, str] = field(default_factory=dict)
+    not_ready: tuple[str, ...] = ()
+    in_grace_period: bool = False
+    """It may be about to return from an outage of all gateways: its pools wait for it."""
+    service: str = ""
+    """In the view of a pool with a health check, the check's result on this gateway."""
+    blocked: bool = False
+    """In a pool's view: its health check fails here, or a forward path fault is known to cut off its clients."""
+    lost_family: str = ""
+    """In the view of a dual-stack pool, an address family that was left out because no gateway serves it."""
+    dead_edges: tuple[str, ...] = ()
+    """Edges whose agent is silent, and from which this gateway receives nothing either."""
+    faults: tuple[PathFault, ...] = ()
+    edge_faults: tuple[tuple[str, PathFault], ...] = ()
+    """Forward path faults on the gateway, and on the edges in front of it."""
+    sync: SyncReport | None = None
+    """Its conntrack sync report, if its agent is fresh and sends one."""
+
+    @property
+    def only_drained(self) -> bool:
+        """Whether it would be ready if it were not drained."""
+        return self.health is Health.HEALTHY and self.not_ready_codes == (NotReady.DRAINED,) and not self.blocked
+
+    unreachable_from: tuple[str, ...] = ()
+    """The edges that get no packets through it, if only some. Edges that reach no gateway are left out."""
+    failing_at: tuple[str, ...] = ()
+    """Those edges and the ones with an impaired path to it: a reason to move, once the hold-down time is over."""
+    not_ready_codes: tuple[NotReady, ...] = ()
+    """The code of each message in `not_ready`."""
+    impairment_codes: frozenset[str] = frozenset()
+    """Each `Impairment` or `Feature` behind `impairments`, whose wording depends on the agent's version."""
+
+    def not_ready_because(self, code: NotReady, message: str) -> "GatewayView":
+        """Return a copy that is not ready, with one more reason."""
+        codes = (*self.not_ready_codes, code)
+        return replace(self, ready=False, not_ready=(*self.not_ready, message), not_ready_codes=codes)
+
+
+def path_impairments(seen: GatewayObservation) -> tuple[str, ...]:
+    """Return a message for each impairment, such as packet loss, that an edge observes on a reachable gateway."""
+    return tuple(_PATH_MESSAGES[code] for code in _path_impairments(seen))
+
+
+def _path_impairments(observations: GatewayObservation) -> tuple[Impairment, ...]:
+    if observations.lossy:
+        return (Impairment.CONGESTION if observations.congested else Impairment.PACKET_LOSS,)
+    if observations.probe == Probe.FAILING:
+        return ()
+    results = {
+        Impairment.LARGE_PACKETS: observations.full_size,
+        Impairment.NEW_CONNECTIONS: observations.new_connections,
+    }
+    return tuple(code for code, value in results.items() if value == Probe.FAILING)
+
+
+def is_reachable(observation: GatewayObservation) -> bool:
+    """Return whether the gateway replies to at least some of the edge's data path probes."""
+    return observation.lossy or observation.probe == Probe.PASSING
+
+
+def assess(observation: GatewayObservation, heartbeat: str) -> Health:
+    """Return a gateway's health verdict from its heartbeat and from one edge's BGP session and probe results.
+
+    On a lossy path, sessions and probes fail briefly all the time, so the gateway is impaired rather than dead. A
+    `doubtful` probe counts as passing while the session is up; otherwise the next probe decides, within one interval.
+    Congestion is never a reason to move: the load would follow the pool.
+    """
+    if observation.lossy:
+        return Health.NONE if observation.congested else Health.IMPAIRED
+    unfit_by_probe = observation.probe == Probe.FAILING and observation.missed >= PROBE_UNFIT_AFTER
+    if observation.session == Session.DOWN:
+        if observation.probe == Probe.FAILING:
+            return Health.DEAD
+        return Health.FLAP if observation.probe == Probe.PASSING and not observation.congested else Health.NONE
+    if observation.session == Session.UNKNOWN:
+        return Health.UNFIT if unfit_by_probe else Health.NONE
+    if unfit_by_probe:
+        return Health.UNFIT
+    if observation.probe == Probe.UNKNOWN:
+        return Health.NONE
+    if _path_impairments(observation):
+        return Health.IMPAIRED
+    return Health.HEALTHY if heartbeat == Heartbeat.FRESH else Health.SUSPECT
+
+
+DOWN = (Health.DEAD, Health.UNFIT, Health.FLAP)
+UNREACHABLE = (Health.DEAD, Health.UNFIT)
+FORWARDING = (Health.HEALTHY, Health.SUSPECT, Health.IMPAIRED)
+"""Verdicts of one edge under which its packets get through the gateway."""
+
+
+def combine(verdicts: Sequence[Health]) -> Health:
+    """Return one health verdict for a gateway from those of several edges: down or impaired only if all agree.
+
+    If it is down at every edge but in different ways, it is unfit, because at least one edge gets no packets through.
+    """
+    if not verdicts:
+        return Health.NONE
+    down = {verdict for verdict in verdicts if verdict in DOWN}
+    if down and any(verdict not in down for verdict in verdicts):
+        return Health.NONE
+    if down:
+        return down.pop() if len(down) == 1 else Health.UNFIT
+    for value in (Health.NONE, Health.SUSPECT):
+        if value in verdicts:
+            return value
+    return Health.IMPAIRED if set(verdicts) == {Health.IMPAIRED} else Health.HEALTHY
+
+
+def voting_edges(group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> tuple[str, ...]:
+    """Return the edges that decide gateway health: those with a fresh heartbeat, except isolated ones unless all are.
+
+    If an edge reaches no gateway while another edge does, the fault is that edge's and not the gateways'.
+    """
+    fresh = tuple(e.name for e in group.edges if _heartbeat(snapshot.edges.get(e.name)) is Heartbeat.FRESH)
+    if len(fresh) < 2:
+        return fresh
+    return tuple(name for name in fresh if not _is_cut_off(snapshot.edge_reports.get(name), group.gateways)) or fresh
+
+
+def _is_cut_off(report: EdgeReport | None, gateways: Iterable[str]) -> bool:
+    """Whether all of the edge's gateways have no session and failing probes. Unknown probe results do not count."""
+    if report is None:
+        return False
+    observations = (report.gateways[name] for name in gateways if name in report.gateways)
+    return all(obs.session != Session.UP and obs.probe == Probe.FAILING for obs in observations)
+
+
+def lan_is_lost(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> bool:
+    """Whether the gateway reaches no node on the cluster LAN while other gateways confirm that the LAN works.
+
+    Either two other gateways must reach some node besides this one, or one must reach a configured probe target that
+    this gateway misses. A single faulty or lying standby thus cannot force a move. A neighbour's report of reaching
+    this gateway is ignored, because the neighbour may have died since.
+    """
+    report = snapshot.node_reports.get(name)
+    if report is None or not report.lan_targets or report.lan_reached:
+        return False
+    if _heartbeat(snapshot.nodes.get(name)) is not Heartbeat.FRESH:
+        return False
+    record = snapshot.nodes[name].record
+    own = record.lan_address if record is not None else ""
+    others = [_reached_by(other, own, group, snapshot) for other in group.gateways if other != name]
+    observations = [reached for reached in others if reached]
+    return len(observations) > 1 or any(reached & set(report.lan_missed) for reached in observations)
+
+
+def _reached_by(name: str, exclude: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> set[str]:
+    """The LAN addresses, except `exclude`, that a live gateway reports reaching."""
+    return (
+        set(snapshot.node_reports[name].lan_answering) - {exclude}
+        if _is_live_observer(name, group, snapshot)
+        else set()
+    )
+
+
+def _is_live_observer(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> bool:
+    """Whether the gateway's report is current: its heartbeat is fresh, and no edge sees it as down."""
+    if name not in snapshot.node_reports or _heartbeat(snapshot.nodes.get(name)) is not Heartbeat.FRESH:
+        return False
+    observations = [_observation(snapshot.edge_reports.get(edge), name) for edge in voting_edges(group, snapshot)]
+    return not any(obs.session == Session.DOWN or obs.probe == Probe.FAILING for obs in observations)
+
+
+def _kubernetes_impairments(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> dict[str, str]:
+    """Return its faults as a Kubernetes node, message to code. A late heartbeat does not clear one that it reported."""
+    impairments: dict[str, str] = {}
+    if name in group.nodes_not_ready:
+        impairments["its Kubernetes Node is NotReady"] = Impairment.NODE_NOT_READY
+    if group.pods is None:
+        return impairments
+    reports = {n: r.cluster for n in group.gateways if (r := snapshot.node_reports.get(n)) and r.cluster is not None}
+    observers = (other for other in reports if other != name and _is_live_observer(other, group, snapshot))
+    for text in cluster.impairments(name, group.pods, reports, observers):
+        impairments[text] = Impairment.NO_KUBE_PROXY if text == cluster.NO_KUBE_PROXY else Impairment.PODS_UNREACHABLE
+    return impairments
+
+
+def _reported_impairments(report: NodeReport | None) -> dict[str, str]:
+    """Return what a node agent reports, message to feature. Version 0.2.0 names none, but reports only on egress."""
+    return {text: report.lacking_features.get(text, Feature.EGRESS) for text in report.lacking} if report else {}
+
+
+def assess_gateway(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> GatewayView:
+    """Return a gateway's health verdict, whether it can take a pool, and if not why, from edge and node reports."""
+    liveness = snapshot.nodes.get(name, Liveness())
+    report = snapshot.node_reports.get(name)
+    edge_observations = {
+        e.name: _observation(snapshot.edge_reports.get(e.name), name)
+        for e in group.edges
+        if _heartbeat(snapshot.edges.get(e.name)) is Heartbeat.FRESH
+    }
+    by_edge = {e: assess(w, liveness.heartbeat) for e, w in edge_observations.items()}
+    voters = voting_edges(group, snapshot)
+    health, seen = combine([by_edge[e] for e in voters]), [edge_observations[e] for e in voters]
+    down_at = tuple(edge for edge, value in by_edge.items() if value in DOWN)
+    lan_lost = lan_is_lost(name, group, snapshot)
+    if lan_lost and health not in DOWN:
+        health = Health.UNFIT
+    dissenting = () if health in (*DOWN, Health.IMPAIRED) else voters
+    current = report if liveness.heartbeat is Heartbeat.FRESH else None
+    impairments = _reported_impairments(current) | _kubernetes_impairments(name, group, snapshot)
+    if impairments and health is Health.HEALTHY:
+        health = Health.IMPAIRED
+    drain, cordon = snapshot.drains.get(name), group.cordoned.get(name)
+    drain_reason = f" by {drain.by}: {drain.reason}" if drain else f" by Kubernetes: {cordon}" if cordon else ""
+    drained, leaving = bool(drain_reason) or name in group.leaving, bool(report and report.leaving)
+    persistent = tuple(_persistent_reasons(report, seen, lan_lost, drained, leaving))
+    not_ready = (*_transient_reasons(liveness, seen), *persistent, *((NotReady.IMPAIRED, x) for x in impairments))
+    return GatewayView(
+        name=name,
+        health=health,
+        ready=health is Health.HEALTHY and not not_ready,
+        drained=drained,
+        drain_reason=drain_reason,
+        leaving=leaving,
+        reachable=bool(seen) and not lan_lost and all(is_reachable(w) for w in seen),
+        heartbeat_fresh=liveness.heartbeat is Heartbeat.FRESH,
+        usable=health in (Health.HEALTHY, Health.SUSPECT)
+        and not persistent
+        and liveness.heartbeat is not Heartbeat.EXPIRED,
+        suspect_s=liveness.age_s if health is Health.SUSPECT else 0.0,
+        impairments=tuple(dict.fromkeys([*(what for w in seen for what in path_impairments(w)), *impairments])),
+        impairment_codes=frozenset(impairments.values()).union(*map(_path_impairments, seen)),
+        down_at=down_at if len(down_at) < len(by_edge) else (),
+        unreachable_from=tuple(edge for edge in dissenting if by_edge[edge] in UNREACHABLE),
+        failing_at=tuple(edge for edge in dissenting if by_edge[edge] in (*UNREACHABLE, Health.IMPAIRED)),
+        by_edge=by_edge,
+        evidence=_evidence(liveness, edge_observations, lan_lost),
+        not_ready=tuple(message for _, message in not_ready),
+        not_ready_codes=tuple(code for code, _ in not_ready),
+        in_grace_period=any(w.awaited for w in seen),
+        dead_edges=tuple(edge for edge in current.silent_edges if edge not in edge_observations) if current else (),
+        sync=current.sync if current else None,
+        faults=report.faults if report else (),
+        edge_faults=tuple(
+            (e, f) for e in edge_observations if e in snapshot.edge_reports for f in snapshot.edge_reports[e].faults
+        ),
+    )
+
+
+def mark_flapping(view: GatewayView) -> GatewayView:
+    """Mark a gateway as not ready and not usable because its self-reported readiness is flapping."""
+    return replace(view.not_ready_because(NotReady.FLAPPING, "flapping"), usable=False)
+
+
+def _observation(report: EdgeReport | None, gateway: str) -> GatewayObservation:
+    return report.gateways.get(gateway, NO_OBSERVATION) if report is not None else NO_OBSERVATION
+
+
+def _heartbeat(liveness: Liveness | None) -> Heartbeat:
+    return liveness.heartbeat if liveness else Heartbeat.EXPIRED
+
+
+def _transient_reasons(liveness: Liveness, observations: list[GatewayObservation]) -> Iterator[tuple[NotReady, str]]:
+    """Yield the short-lived reasons why a gateway is not ready; these alone do not remove it from failover plans."""
+    if liveness.heartbeat is not Heartbeat.FRESH:
+        yield NotReady.HEARTBEAT_LATE, f"heartbeat {liveness.heartbeat}"
+    if failing := sorted({obs.family for obs in observations if obs.family and obs.probe == Probe.FAILING}):
+        yield NotReady.PROBES_FAILING, f"{' and '.join(failing)} probes fail"
+    elif any(not obs.settled for obs in observations):
+        yield NotReady.PROBES_SETTLING, "probes not settled"
+
+
+def _persistent_reasons(
+    report: NodeReport | None,
+    observations: list[GatewayObservation],
+    lan_lost: bool,
+    drained: bool,
+    leaving: bool,
+) -> Iterator[tuple[NotReady, str]]:
+    """Yield the lasting reasons why a gateway is not ready for pools, such as a failed precondition or a drain."""
+    if report is None:
+        yield NotReady.NO_REPORT, "no report from its agent"
+    elif not report.ready:
+        failed = [f"{p.name} ({p.detail})" if p.feature else p.name for p in report.preconditions if not p.ok]
+        yield NotReady.PRECONDITIONS, f"preconditions: {', '.join(failed) or 'not all checked'}"
+    if not observations:
+        yield NotReady.NO_EDGE, "no edge agent is sending heartbeats"
+    if not_up := sorted({obs.reason or obs.session for obs in observations if obs.session != Session.UP}):
+        yield NotReady.SESSION_DOWN, f"session not up ({', '.join(not_up)})"
+    yield from dict.fromkeys((NotReady.IMPAIRED, message) for obs in observations for message in path_impairments(obs))
+    if lan_lost:
+        yield NotReady.LAN_LOST, "cluster LAN lost"
+    if drained:
+        yield NotReady.DRAINED, "drained"
+    if leaving:
+        yield NotReady.SHUTTING_DOWN, "shutting down"
+
+
+def evidence_of(seen: GatewayObservation) -> dict[str, str]:
+    """Return a gateway's BGP session and probe status at one edge as text fields, stored to explain a pool's move."""
+    values = {"session": seen.session, "probe": seen.probe, "probe_family": seen.family, "session_reason": seen.reason}
+    return {name: str(value) for name, value in values.items() if value}
+
+
+def _evidence(liveness: Liveness, observations: Mapping[str, GatewayObservation], lan_lost: bool) -> Mapping[str, str]:
+    return {
+        "session": _per_edge({e: obs.session for e, obs in observations.items()}) or "unseen",
+        "probe": _per_edge({e: obs.probe for e, obs in observations.items()}) or "unseen",
+        "heartbeat": str(liveness.heartbeat),
+        **({"probe_family": f} if (f := _per_edge({e: obs.family for e, obs in observations.items()})) else {}),
+        **({"lan": "lost"} if lan_lost else {}),
+        **({"session_reason": r} if (r := _per_edge({e: obs.reason for e, obs in observations.items()})) else {}),
+    }
+
+
+def _per_edge(values: Mapping[str, str]) -> str:
+    """Join the edges' non-empty values, prefixing each with the edge's name if there are several edges."""
+    if len(values) == 1:
+        return next(iter(values.values()))
+    return ", ".join(f"{edge} {value}" for edge, value in values.items() if value)

@@ -1,0 +1,107 @@
+"""Adjusts gateway health by a pool's service health check. A check that fails on every gateway causes no failover."""
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
+
+from fsm.health.gateway import GatewayView
+from fsm.records import Condition, NodePoolReport, PoolSpec
+from fsm.records.forwarding import digest
+from fsm.types import SERVICE_ABSENT, SERVICE_DOWN, Health, NotReady, Probe
+
+SERVICE_DEGRADED = "ServiceDegraded"
+
+_DOWN = (Health.DEAD, Health.UNFIT)
+_RANK: Mapping[str, int] = {Probe.PASSING: 0, Probe.DOUBTFUL: 1, Probe.UNKNOWN: 2, Probe.FAILING: 3}
+_TEXT: Mapping[str, str] = {Probe.DOUBTFUL: "is unstable", Probe.UNKNOWN: "has no result", Probe.FAILING: "fails"}
+
+
+def worst_result(*results: tuple[str, str]) -> tuple[str, str]:
+    """Return the worst of several (`Probe` value, error message) results of a pool's checks."""
+    return max(results, key=lambda result: _RANK[result[0]])
+
+
+def with_service(
+    gateways: Mapping[str, GatewayView], spec: PoolSpec, reports: Mapping[str, NodePoolReport]
+) -> Mapping[str, GatewayView]:
+    """Return the gateways' health with the results of the pool's health check added.
+
+    A gateway with a worse result than another live gateway is marked as not ready for this pool.
+    """
+    if not spec.has_service_check or (spec.empty and not spec.forwards):
+        return gateways
+    reports = {name: report for name, report in reports.items() if report.forwarded == digest(spec.forwards)}
+    results = {
+        name: reports[name].service if name in reports and (view.heartbeat_fresh or reports[name].service == Probe.FAILING)
+        else Probe.UNKNOWN
+        for name, view in gateways.items()
+    }  # fmt: skip
+    live = (
+        results[name]
+        for name, view in gateways.items()
+        if view.reachable or (view.heartbeat_fresh and view.health not in _DOWN)
+    )
+    best = min(live, key=_RANK.__getitem__, default=Probe.FAILING)
+    return {
+        name: _demote_if_worse(replace(view, service=results[name], blocked=results[name] == Probe.FAILING), best)
+        for name, view in gateways.items()
+    }
+
+
+def _demote_if_worse(view: GatewayView, best: str) -> GatewayView:
+    if _RANK[view.service] <= _RANK[best]:
+        return view
+    text = f"the health check {_TEXT[view.service]}"
+    view = view.not_ready_because(NotReady.HEALTH_CHECK, text)
+    if view.service != Probe.FAILING:
+        return view
+    if best == Probe.PASSING and view.health in (Health.HEALTHY, Health.SUSPECT, Health.NONE):
+        return replace(view, usable=False, health=Health.IMPAIRED, impairments=(*view.impairments, text))
+    return replace(view, usable=False)
+
+
+def service_conditions(
+    owner: str | None,
+    gateways: Mapping[str, GatewayView],
+    reports: Mapping[str, NodePoolReport],
+    absent: Collection[str] = (),
+) -> list[Condition]:
+    """Return a ServiceDown or ServiceDegraded condition unless the health check passes on every gateway in service.
+
+    `gateways` must come from `with_service`. The service is not expected on those in `absent`, which get the
+    informational condition ServiceAbsent instead.
+    """
+    found = _fault_conditions(owner, {name: view for name, view in gateways.items() if name not in absent}, reports)
+    if absent:
+        text = f"the service is not set up on every gateway: {_describe_results(absent, gateways, reports)}"
+        found.append(Condition(SERVICE_ABSENT, "NotExpected", text))
+    return found
+
+
+def _describe_results(
+    names: Iterable[str], gateways: Mapping[str, GatewayView], reports: Mapping[str, NodePoolReport]
+) -> str:
+    """Describe the health check's result and error on each of the named gateways."""
+    by_result: dict[tuple[str, str], list[str]] = {}
+    for name in names:
+        error = reports[name].service_error if name in reports else ""
+        by_result.setdefault((gateways[name].service, f" ({error})" if error else ""), []).append(name)
+    parts = (f"{_TEXT[result]} on {', '.join(members)}{error}" for (result, error), members in by_result.items())
+    return f"the health check {'; '.join(parts)}"
+
+
+def _fault_conditions(
+    owner: str | None, gateways: Mapping[str, GatewayView], reports: Mapping[str, NodePoolReport]
+) -> list[Condition]:
+    unhealthy = {
+        n: g for n, g in gateways.items() if g.service in _TEXT and (n == owner or not (g.drained or g.leaving))
+    }
+    if not unhealthy:
+        return []
+    text = _describe_results(sorted(unhealthy, key=lambda name: name != owner), gateways, reports)
+    if owner is None or owner not in unhealthy:
+        return [Condition(SERVICE_DEGRADED, "NotPassingOnStandby", text)]
+    if unhealthy[owner].service != Probe.FAILING:
+        return [Condition(SERVICE_DEGRADED, "NotPassingOnOwner", text)]
+    if any(gateway.service == Probe.PASSING for gateway in gateways.values()):
+        return [Condition(SERVICE_DOWN, "FailingOnOwner", text)]
+    return [Condition(SERVICE_DOWN, "PassingNowhere", f"{text}; it passes on no gateway, so the pool stays")]

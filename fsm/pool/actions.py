@@ -1,0 +1,251 @@
+"""Guards and actions of the pool state machine. They only read and modify a `PoolDraft`.
+
+`fsm.pool.desired` derives the agents' desired state from the resulting record.
+"""
+
+from dataclasses import dataclass
+
+from fsm.fence import plan_chain
+from fsm.health.local_traffic import MAX_ENDPOINT_BACKOFF_MS
+from fsm.pool.events import Event, MoveReason
+from fsm.records import Plan, PoolRecord
+from fsm.types import (
+    DAMPING_FREE_MOVES,
+    DAMPING_INITIAL_MS,
+    DAMPING_MAX_MS,
+    DAMPING_WINDOW_MS,
+    Instant,
+    PoolState,
+)
+
+S = PoolState
+
+MAX_RECORDED_PLANS = 8
+"""How many plan epochs `PoolRecord.plans_told` keeps. Must exceed the number of executed plans that an edge reports."""
+
+
+@dataclass(slots=True)
+class PoolDraft:
+    """The working copy of a pool's record during one transition. `epoch_counter` is the last allocated epoch."""
+
+    state: str
+    record: PoolRecord
+    event: Event
+    instant: Instant
+    epoch_counter: int
+    deleted: bool = False
+
+    def update(self, **fields: object) -> None:
+        """Set the given fields in this working copy of the pool's record."""
+        self.record = self.record.updated(**fields)
+
+
+# ---- guards ------------------------------------------------------------------------------------------------------
+
+
+def has_target(d: PoolDraft) -> bool:
+    return d.event.target is not None
+
+
+def not_switched(d: PoolDraft) -> bool:
+    return not d.record.switched
+
+
+def same_target(d: PoolDraft) -> bool:
+    """Return whether the event names the gateway that the pool is already moving to, and no edge lost its state."""
+    return d.event.target is not None and d.event.target == d.record.target and not d.event.targets
+
+
+def is_serving(draft: PoolDraft) -> bool:
+    return draft.event.is_serving
+
+
+def not_announcing(draft: PoolDraft) -> bool:
+    return not draft.record.announce
+
+
+def was_pending(d: PoolDraft) -> bool:
+    return d.record.held_from == S.PENDING
+
+
+def was_stranded(d: PoolDraft) -> bool:
+    return d.record.held_from == S.STRANDED
+
+
+def was_idle(d: PoolDraft) -> bool:
+    return d.record.held_from == S.IDLE
+
+
+# ---- actions -----------------------------------------------------------------------------------------------------
+
+
+def start_move(d: PoolDraft) -> None:
+    """Start moving the pool to the event's target gateway under a new epoch, and discard its failover plans."""
+    d.epoch_counter += 1
+    d.update(target=d.event.target, base_epoch=d.record.epoch, epoch=d.epoch_counter, switched=False, plan=())
+
+
+def start_failover(draft: PoolDraft) -> None:
+    """Start failing the pool over to the gateway named in the event.
+
+    If the edge's next pre-authorised failover plan names the same gateway, its epoch is reused, so that leader and edge
+    agree whichever acts first.
+    """
+    armed = next(iter(plan_chain(draft.record.plan, draft.record.epoch)), None)
+    if armed is None or armed.target != draft.event.target:
+        start_move(draft)
+    else:
+        _adopt_epoch(draft, armed.target, armed.epoch)
+
+
+def _adopt_epoch(draft: PoolDraft, target: str | None, epoch: int) -> None:
+    """Set the pool's target gateway and epoch to those of a failover plan, keeping the plans that follow that one."""
+    remaining = plan_chain(draft.record.plan, epoch)
+    draft.update(target=target, base_epoch=draft.record.epoch, epoch=epoch, switched=False, plan=remaining)
+    _mark_recorded(draft, epoch)
+
+
+def _mark_recorded(draft: PoolDraft, epoch: int) -> None:
+    draft.update(plans_told=tuple(sorted({*draft.record.plans_told, epoch}))[-MAX_RECORDED_PLANS:])
+
+
+def assign_first_owner(draft: PoolDraft) -> None:
+    """Start assigning a new pool to its first gateway, under a new epoch.
+
+    Failovers with lower epochs are kept out of its history: an edge may still report those of a deleted pool of the
+    same name.
+    """
+    start_move(draft)
+    _mark_recorded(draft, draft.epoch_counter)
+
+
+def arm_plans(draft: PoolDraft) -> None:
+    """Pre-authorise the edge to fail the pool over to each of the event's gateways in turn, reserving an epoch each."""
+    plans: list[Plan] = []
+    base = draft.record.epoch
+    for target in draft.event.targets:
+        draft.epoch_counter += 1
+        plans.append(Plan(target, draft.epoch_counter, base))
+        base = draft.epoch_counter
+    draft.update(plan=tuple(plans))
+
+
+def supersede_epoch(draft: PoolDraft) -> None:
+    """Give the pool a new epoch, so that the leader's next command overrides any failover by an edge.
+
+    This is needed even if the record has no pre-authorised failover, because the revocation of an earlier one may not
+    have reached the edge. During a planned move `base_epoch` is kept, since the edges use it until the target is
+    prepared.
+    """
+    if draft.record.epoch:
+        draft.epoch_counter += 1
+        base_epoch = draft.record.base_epoch if draft.state == S.DRAINING else draft.record.epoch
+        draft.update(epoch=draft.epoch_counter, base_epoch=base_epoch, plan=())
+
+
+def record_move(draft: PoolDraft) -> None:
+    """Record a move for flap damping.
+
+    The third move within a minute starts a back-off. Each further move doubles it, and a quiet period resets it.
+    A move after endpoints limits it to a few seconds, so that deployments cannot hold up a failover.
+    """
+    now, record = draft.instant.now_s, draft.record
+    recent = (*(m for m in record.moves_s if m > now - DAMPING_WINDOW_MS / 1000), now)
+    quiet = not record.moves_s or now - record.moves_s[-1] > max(DAMPING_WINDOW_MS, 2 * record.backoff_ms) / 1000
+    backoff = 0 if quiet else 2 * record.backoff_ms
+    if len(recent) >= DAMPING_FREE_MOVES:
+        backoff = max(backoff, DAMPING_INITIAL_MS)
+    longest_ms = MAX_ENDPOINT_BACKOFF_MS if draft.event.reason == MoveReason.ENDPOINTS else DAMPING_MAX_MS
+    draft.update(moves_s=recent, backoff_ms=min(backoff, longest_ms))
+
+
+def adopt_plan(d: PoolDraft) -> None:
+    """Record the target gateway and epoch of a failover that an edge executed without the leader."""
+    if d.event.epoch is None:
+        raise ValueError("an executed plan without its epoch")
+    _adopt_epoch(d, d.event.target, d.event.epoch)
+
+
+def record_superseded(d: PoolDraft) -> None:
+    """Note in the pool's record that an edge failed it over under an epoch that the leader had already superseded."""
+    if d.event.epoch is None:
+        raise ValueError("a superseded plan without its epoch")
+    plan = {"epoch": d.event.epoch, "target": d.event.target or "", "edge": d.event.evidence.get("edge", "")}
+    d.update(superseded={**plan, "by_epoch": d.record.epoch, "at_ms": d.instant.wall_ms})
+    _mark_recorded(d, d.event.epoch)
+
+
+def update_prefixes(draft: PoolDraft) -> None:
+    """Store the pool's changed prefixes under a new epoch, and discard its failover plans.
+
+    Edges might reject the old epoch for a prefix that another pool held under a higher one.
+    """
+    draft.epoch_counter += 1
+    draft.update(addresses=draft.event.addresses, epoch=draft.epoch_counter, base_epoch=draft.record.epoch, plan=())
+
+
+def switch_edges(draft: PoolDraft) -> None:
+    """Mark a planned move as switched, so that the edges are told to route to the prepared target gateway."""
+    draft.update(switched=True)
+
+
+def promote_target(draft: PoolDraft) -> None:
+    """Make the move's target gateway the pool's owner, and record the previous owner."""
+    draft.update(previous=draft.record.owner, owner=draft.record.target, target=None)
+
+
+def abort_move(draft: PoolDraft) -> None:
+    """Abort the pool's move. If the edges were already told to route to the target gateway, it becomes the owner.
+
+    A route is thus never withdrawn without a replacement. Remaining plans stay based on the epoch sent to the edges.
+    """
+    if draft.state == S.DRAINING and not draft.record.switched:
+        cancel_planned_move(draft)
+    elif not draft.event.sent:
+        clear_target(draft)
+    else:
+        draft.update(owner=draft.record.target, target=None)
+
+
+def cancel_planned_move(draft: PoolDraft) -> None:
+    """Abort a planned move before the edges have switched, keeping the owner under a new epoch.
+
+    Neither existing epoch can be reused: the move's epoch identifies the target, and the target's agent, having
+    accepted it, would reject the previous one.
+    """
+    draft.epoch_counter += 1
+    draft.update(target=None, epoch=draft.epoch_counter, switched=False, plan=())
+
+
+def save_held_state(draft: PoolDraft) -> None:
+    """Save the pool's state so that it can be restored when a hold (a pause of automatic moves) ends.
+
+    The failover plans are revoked at the edges but stay in the record, so that one executed before the revocation is
+    still adopted.
+    """
+    draft.update(held_from=draft.state)
+
+
+def clear_held_state(draft: PoolDraft) -> None:
+    draft.update(held_from=None)
+
+
+def start_announcing(draft: PoolDraft) -> None:
+    draft.update(announce=True)
+
+
+def stop_announcing(draft: PoolDraft) -> None:
+    draft.update(announce=False)
+
+
+def count_retry(draft: PoolDraft) -> None:
+    """Count a retry of the pool's move or deletion, which doubles its next timeout. No new epoch is allocated."""
+    draft.update(retries=draft.record.retries + 1)
+
+
+def clear_target(d: PoolDraft) -> None:
+    d.update(target=None, switched=False)
+
+
+def delete_record(draft: PoolDraft) -> None:
+    draft.deleted = True

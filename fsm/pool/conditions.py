@@ -1,0 +1,226 @@
+"""Derives a pool's conditions, standby and per-edge status from observations."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from fsm.health.availability import kubernetes_conditions, path_conditions
+from fsm.health.conntrack_sync import sync_conditions
+from fsm.health.gateway import GatewayView, Liveness
+from fsm.health.local_traffic import drain_conditions, loses_endpoints
+from fsm.health.redundancy import absent_on, lost_node, record_redundancy
+from fsm.health.served import OWNER_DOWN, OWNER_UNFIT, UNSERVED, owner_is_down
+from fsm.health.service import service_conditions
+from fsm.pool.edge_epochs import incarnation_of, kept_state
+from fsm.pool.evaluate import hold_requested, is_damped
+from fsm.pool.selection import best_reachable, candidates, is_automatic
+from fsm.pool.split import detours, split_conditions
+from fsm.pool.view import PoolView, all_edges_fresh, fresh_edges, still_announcing
+from fsm.records import Condition, EdgePoolReport, EdgeView, PoolRecord
+from fsm.types import MANUAL, SINGLE_GATEWAY, Health, Heartbeat, PoolState
+from fsm.wording import printable
+
+STEADY_STATES = (PoolState.ACTIVE_HEALTHY, PoolState.IDLE, PoolState.STRANDED)
+
+
+def update_status(record: PoolRecord, view: PoolView) -> PoolRecord:
+    """Return the pool's record with its standby gateway, per-edge status and conditions updated from `view`."""
+    ready = candidates(record, view, (record.owner, record.target)) if is_automatic(record, view) else ()
+    standby = next(iter(ready), None)
+    if record.makeshift and _last_resort_ended(record, view):
+        record = replace(record, makeshift="")
+    if view.spec is not None and view.group is not None:
+        record = record_redundancy(record, view.spec, view.group, view.gateways)
+    edges, active = _edge_views(record, view), pool_conditions(record, view)
+    addresses = record.addresses or (view.spec.addresses if view.spec else ())
+    if (standby, edges, active, addresses) == (record.standby, record.edges, record.conditions, record.addresses):
+        return record  # the usual case; a thousand pools are reconciled every few seconds
+    return replace(record, standby=standby, edges=edges, conditions=active, addresses=addresses)
+
+
+def _last_resort_ended(record: PoolRecord, view: PoolView) -> bool:
+    """Return whether the unready gateway that took the pool as a last resort is now ready or has lost the pool."""
+    gateway = view.gateways.get(record.makeshift)
+    return gateway is None or gateway.ready or record.makeshift not in (record.owner, record.target)
+
+
+def pool_conditions(record: PoolRecord, view: PoolView) -> tuple[Condition, ...]:
+    """Return the status conditions that currently apply to the pool, in a fixed order."""
+    absent = absent_on(record, view.spec, view.gateways) if view.spec is not None else ()
+    found = _standby_conditions(record, view, absent)
+    owner = view.gateways.get(record.owner or "")
+    if owner is not None and view.spec is not None:
+        found += path_conditions(view.spec, owner, view.edges, view.edge_reports)
+        found += service_conditions(record.owner, view.gateways, view.node_reports, absent)
+        found += kubernetes_conditions(view.spec, owner) + drain_conditions(view.spec, owner, view.gateways)
+        found += sync_conditions(view.spec, owner, view.gateways)
+        found += split_conditions(record, view.spec, view.edge_reports)
+    unreachable = [name for name, liveness in view.edges.items() if liveness.heartbeat is not Heartbeat.FRESH]
+    if unreachable or not all_edges_fresh(view):
+        found.append(Condition("EdgeUnreachable", "HeartbeatLost", ", ".join(unreachable) or "no edge is known"))
+    if (
+        record.state == PoolState.ACTIVE_HEALTHY
+        and record.announce
+        and (unannounced := _unannounced_edges(record, view))
+    ):
+        text = f"no announcement by {record.owner} at {', '.join(unannounced)}"
+        found.append(Condition("AdvertisementPending", "NotSeenAtEdge", text))
+    if owner is not None and owner.health is Health.SUSPECT:
+        text = f"traffic through {owner.name} flows, but its agent sends no heartbeat"
+        found.append(Condition("Suspect", "ControlLost", text))
+    if owner is not None and owner.name == record.makeshift:
+        next_step = (
+            "the pool moves once one is" if is_automatic(record, view) else "'bgplb pool move' moves it once one is"
+        )
+        text = f"{owner.name} took over although it is not ready, because no gateway is; {next_step}"
+        found.append(Condition("Makeshift", "NobodyWasReady", text))
+    if owner is not None and owner.impairments:
+        found.append(Condition("Impaired", "ClientsLackSomething", f"{owner.name}: {'; '.join(owner.impairments)}"))
+    if owner is not None and owner.down_at:
+        found += _partial_path(record, view, owner)
+    if owner is not None and owner_is_down(owner.health, owner.name == record.makeshift):
+        found += _failed_owner(record, owner)
+    manual = record.state in STEADY_STATES and not is_automatic(record, view)
+    if (record.state == PoolState.HELD or manual) and (armed := _possibly_armed_edges(view)):
+        text = f"not acknowledged by {', '.join(armed)}, which may still fail the pool over"
+        found.append(Condition("ManualPending" if manual else "HoldPending", "PlanNotYetRevoked", text))
+    if hold_requested(record, view) and record.state not in (PoolState.HELD, PoolState.TERMINATING):
+        found.append(Condition("HoldPending", "MoveUnderWay", "the hold applies at the end of the move"))
+    if record.state == PoolState.TERMINATING and (announcing := still_announcing(record, view)):
+        text = f"still announced by {', '.join(announcing)}; the deletion proceeds regardless after 90 s"
+        found.append(Condition("RemovalPending", "AnnouncedStill", text))
+    if view.spec is not None and view.spec.manual:
+        found.append(Condition(MANUAL, "ByOrderOnly", "moves only on 'bgplb pool move', a drain or a gateway shutdown"))
+    if view.intent_missing:
+        text = "its manifest is missing; restore it, or delete the pool with 'bgplb manifests apply DIR --prune'"
+        found.append(Condition("IntentMissing", "NotInFolder", text))
+    if is_damped(record, view.now_s):
+        found.append(Condition("Damped", "TooManyMoves", f"{len(record.moves_s)} moves within a minute"))
+    errors = [f"{name}: {r.error}" for name, r in view.edge_reports.items() if r.error]
+    errors += [f"{name}: {r.error}" for name, r in view.node_reports.items() if r.error]
+    if errors:
+        found.append(Condition("AgentError", "Refused", "; ".join(errors)))
+    return tuple(_sanitised(condition) for condition in found)
+
+
+def _failed_owner(record: PoolRecord, owner: GatewayView) -> list[Condition]:
+    """Return a condition for a pool that stays on a failed owner, unless its state shows the outage already."""
+    if record.state in UNSERVED or record.state == PoolState.TERMINATING:
+        return []
+    text = f"{owner.name} is {owner.health}, and no gateway takes over"
+    if record.state == PoolState.HELD:
+        return [Condition(OWNER_UNFIT, "Held", f"{text} while the pool is held")]
+    return [Condition(OWNER_DOWN, "Damped", f"{text} until flap damping ends")]
+
+
+def _partial_path(record: PoolRecord, view: PoolView, owner: GatewayView) -> list[Condition]:
+    """Return a condition that names the edges which route to an owner that is down for them, and what happens next."""
+    edges = [edge for edge in owner.down_at if edge not in detours(record, view.edge_reports)]
+    if not edges:
+        return []
+    text = f"{owner.name} is down at {', '.join(edges)} but not at every edge; {_move_outlook(record, view, owner)}"
+    return [Condition("PartialPath", "DownAtSomeEdges", text)]
+
+
+def _move_outlook(record: PoolRecord, view: PoolView, owner: GatewayView) -> str:
+    """Return whether a pool whose owner is down at some edges will move, or why not."""
+    if record.target:
+        return f"the pool is moving to {record.target}"
+    if not owner.unreachable_from:
+        return "the pool stays, because packets still pass there or no gateway is reachable from there"
+    if hold_requested(record, view) or not is_automatic(record, view):
+        return f"the pool stays, because {'it is held' if hold_requested(record, view) else 'its failover is Manual'}"
+    ready = candidates(record, view, (owner.name,))
+    if not ready:
+        return "the pool stays until a gateway is ready at every edge"
+    if all(loses_endpoints(view.spec, owner.name, name) for name in ready):
+        return "the pool stays until a ready gateway has the endpoints of its Local Services"
+    return f"the pool moves {'after flap damping' if is_damped(record, view.now_s) else 'if this lasts'}"
+
+
+def _sanitised(condition: Condition) -> Condition:
+    """Return the condition with its message sanitised and truncated, so that it fits in the pool's etcd record."""
+    message = printable(condition.message)
+    return condition if message == condition.message else replace(condition, message=message)
+
+
+def _unannounced_edges(record: PoolRecord, view: PoolView) -> list[str]:
+    """Return the edges with a fresh heartbeat that do not receive the pool's BGP announcement from its owner."""
+    reports = {name: view.edge_reports.get(name) for name in fresh_edges(view)}
+    return [name for name, r in reports.items() if r is not None and record.owner not in r.announced_by]
+
+
+def _possibly_armed_edges(view: PoolView) -> list[str]:
+    """Return the edges that may still fail the pool over without the leader.
+
+    These edges have a failover plan in their latest routing command, or have not yet acknowledged that command. A
+    report that shows no plan is not enough: the command with the plan may still have been in flight.
+    """
+    return [
+        name
+        for name, (command, revision) in view.commands.items()
+        if command.plan or not _acknowledged(view.edge_reports.get(name), command.epoch, revision)
+    ]
+
+
+def _acknowledged(report: EdgePoolReport | None, epoch: int, revision: int) -> bool:
+    return report is not None and report.armed_plan is None and (report.epoch, report.revision) >= (epoch, revision)
+
+
+def _standby_conditions(record: PoolRecord, view: PoolView, absent: Sequence[str]) -> list[Condition]:
+    """Return a status condition if the pool is stuck on an unfit gateway or has too few ready standby gateways.
+
+    The target of a move in progress is not a standby. None is missing if the group has a single gateway, or if the
+    service is `absent` from all the others, unless the group asks for more standbys than the default.
+    """
+    ready = candidates(record, view, (record.owner, record.target))
+    if (
+        record.state == PoolState.STRANDED
+        and not is_automatic(record, view)
+        and (target := best_reachable(record, view, record.owner))
+    ):
+        text = f"failover is Manual, and {record.owner} is unfit: 'bgplb pool move' gives the pool to {target}"
+        return [Condition("OrderAwaited", "OwnerUnfit", text)]
+    if record.state == PoolState.STRANDED:
+        return [Condition("NoStandby", "OwnerUnfit", "the owner is unfit and no gateway is ready")]
+    required = view.group.standbys if view.group is not None else 1
+    if not record.owner:
+        return []
+    alone = all(name == record.owner or name in absent for name in view.gateways)
+    if alone and required <= 1 and view.group is not None and not (required and lost_node(record, view.group)):
+        text = f"{record.owner} is the only gateway, so there is no standby"
+        return [] if absent else [Condition(SINGLE_GATEWAY, "NoOtherGateway", text)]
+    if len(ready) >= required:
+        return []
+    reasons = _unready_reasons(record, view, ready)
+    if not ready:
+        return [Condition("NoStandby", "NoneReady", reasons)]
+    return [Condition("FewStandbys", "FewerThanWanted", f"{len(ready)} of {required} are ready; {reasons}")]
+
+
+def _unready_reasons(record: PoolRecord, view: PoolView, ready: Sequence[str]) -> str:
+    others = [g for g in view.gateways.values() if g.name not in (record.owner, *ready)]
+    taking_over = {record.target: "taking over"}
+    reasons = {g.name: taking_over.get(g.name) or ", ".join(g.not_ready) or str(g.health) for g in others}
+    return "; ".join(f"{name}: {reason}" for name, reason in reasons.items()) or "no other gateway"
+
+
+def _edge_views(record: PoolRecord, view: PoolView) -> dict[str, EdgeView]:
+    edges: dict[str, EdgeView] = {}
+    for name, liveness in view.edges.items():
+        report, stored = view.edge_reports.get(name), record.edges.get(name, EdgeView())
+        incarnation = _incarnation(stored, liveness, record.epoch)
+        if report is None:
+            edges[name] = EdgeView(stored.epoch, stored.owner, stored.phase, incarnation)
+            continue
+        phase = "installed" if report.installed else "withdrawn" if report.withdrawn else "pending"
+        edges[name] = EdgeView(report.epoch, report.owner, "removed" if report.removed else phase, incarnation)
+    return edges
+
+
+def _incarnation(stored: EdgeView, liveness: Liveness, epoch: int) -> str:
+    """Return the edge's incarnation to keep in the pool's record: the current one if the epoch is valid for it.
+
+    Otherwise the recorded one is kept, and `fsm.pool.edge_epochs` decides whether a new epoch is needed.
+    """
+    valid = stored.any_incarnation or (not stored.incarnation and (epoch == 0 or kept_state(liveness)))
+    return (incarnation_of(liveness) or stored.incarnation) if valid else stored.incarnation

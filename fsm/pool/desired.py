@@ -1,0 +1,261 @@
+"""Computes the desired state of edge and node agents from pool records and accepted manifests.
+
+A session address is a LAN address that moves with a pool, and to which its clients are source-NATed.
+"""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv6Address, ip_network
+
+from fsm.health.features import requirements_of
+from fsm.health.local_traffic import local_services
+from fsm.records import (
+    EdgeGatewaySpec,
+    EdgePool,
+    EdgeSpec,
+    Identity,
+    NodePool,
+    PoolRecord,
+    PoolSpec,
+    SyncPeer,
+    Tunnel,
+    TunnelConfig,
+)
+from fsm.types import PROFILES, PoolState
+
+S = PoolState
+
+ARMED = (S.ACTIVE_HEALTHY, S.IDLE, S.STRANDED)
+"""States in which the edge is given the failover plans."""
+
+EDGE, NODE = "edge", "node"
+AgentId = tuple[str, str]
+"""(role, agent)"""
+
+
+def edge_pool(record: PoolRecord, spec: PoolSpec) -> EdgePool:
+    """Return the pool's desired state on an edge: its gateway, epoch and pre-authorised failovers."""
+    owner, epoch = record.owner, record.epoch
+    if record.state == S.TERMINATING:
+        return EdgePool(spec.addresses, None, epoch, deleted=True)
+    if record.state in (S.FAILURE_DETECTED, S.WITHDRAWN):
+        owner = record.target
+    elif record.state == S.DRAINING:
+        owner, epoch = (record.target, epoch) if record.switched else (owner, record.base_epoch)
+    plan = record.plan if record.state in ARMED else ()
+    return EdgePool(
+        spec.addresses,
+        owner,
+        epoch,
+        planned=record.switched,
+        plan=plan,
+        port_mappings=spec.port_mappings,
+        proxy_neighbors=spec.proxy_neighbors,
+    )
+
+
+def announcers(record: PoolRecord) -> frozenset[str]:
+    """Gateways that should announce the pool over BGP."""
+    if not record.announce or record.state in (S.PENDING, S.IDLE, S.TERMINATING):
+        return frozenset()
+    if record.state in (S.FAILURE_DETECTED, S.WITHDRAWN):
+        names = {record.target}
+    elif record.state == S.DRAINING:
+        names = {record.owner, record.target}
+    else:
+        names = {record.owner, _outgoing_owner(record)}
+    return frozenset(name for name in names if name)
+
+
+def _outgoing_owner(record: PoolRecord) -> str | None:
+    """Return the gateway that a planned move just took the pool from, or None outside that phase of the move.
+
+    That gateway keeps announcing the pool until the new owner has applied its desired state.
+    """
+    return record.previous if record.state == S.PEER_UPDATED and record.switched else None
+
+
+def _session_address_holder(record: PoolRecord) -> str | None:
+    """Return the gateway that should hold the LAN addresses to which the pool's clients are source-NATed, or None.
+
+    In a failover this is the target. In a planned move it is the old owner until the edges have switched.
+    """
+    if record.state in (S.FAILURE_DETECTED, S.WITHDRAWN):
+        return record.target
+    return None if record.state == S.TERMINATING else record.owner
+
+
+def egress_epoch(record: PoolRecord, spec: PoolSpec, gateway: str | None) -> int:
+    """Return the pool's epoch on `gateway` if that gateway may carry tenant egress traffic, else 0.
+
+    In a planned move the old owner keeps the traffic until the last edge has switched. An edge accepts the old owner's
+    packets for a while after switching, but accepts none from the new owner before switching.
+    """
+    if not spec.locator or gateway not in announcers(record):
+        return 0
+    if record.state in (S.FAILURE_DETECTED, S.WITHDRAWN):
+        return record.epoch if gateway == record.target else 0
+    if gateway == record.owner:
+        return record.base_epoch if record.state == S.DRAINING else record.epoch
+    return record.base_epoch if gateway == _outgoing_owner(record) else 0
+
+
+def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> dict[AgentId, EdgePool | NodePool]:
+    """Return the pool's desired state by (role, agent). Every gateway, owner or not, sets up the return path."""
+    announcing = announcers(record)
+    desired: dict[AgentId, EdgePool | NodePool] = {}
+    if record.epoch:
+        command = edge_pool(record, spec)
+        if len(group.edges) > 1 and not spec.may_split:
+            command = replace(command, plan=())  # edges acting on their own could disagree
+        elif spec.session_addresses:
+            command = replace(command, notify=True)
+        for edge in group.edges:
+            desired[EDGE, edge.name] = command
+    holder = _session_address_holder(record)
+    direct = tuple(sorted({service.address for service in local_services(spec)})) if spec.session_addresses else ()
+    standbys = [plan.target for plan in record.plan] if spec.locator else []
+    for gateway in group.gateways:
+        position = standbys.index(gateway) + 1 if gateway in standbys else 0
+        holds = bool(spec.session_addresses) and gateway == holder
+        desired[NODE, gateway] = NodePool(
+            spec.addresses,
+            gateway in announcing,
+            record.epoch,
+            spec.locator,
+            position,
+            egress_epoch(record, spec, gateway),
+            spec.session_addresses,
+            holds,
+            health_check=None if spec.empty else spec.health_check,
+            forwards=spec.forwards,
+            direct=direct,
+        )
+    return desired
+
+
+MAX_GATEWAYS = 255
+"""A gateway's index is one octet of its tunnel address; the index plus one is the last octet of its probe address."""
+MAX_EDGES = 64
+"""An edge's index is its routing table's offset from `tables.first`; twice the index ends its tunnel address."""
+
+
+def allocate_indices(assigned: Mapping[str, int], names: Iterable[str], limit: int) -> dict[str, int]:
+    """Assign each name an index below `limit`: its index in `assigned`, or else the lowest free one.
+
+    Raises ValueError if none is free.
+    """
+    requested = list(names)
+    indices = {name: assigned[name] for name in requested if name in assigned}
+    free = (n for n in range(limit) if n not in set(indices.values()))
+    for name in requested:
+        if name not in indices:
+            index = next(free, None)
+            if index is None:
+                raise ValueError(f"more than {limit} are listed: no index is free for {name}")
+            indices[name] = index
+    return indices
+
+
+def tunnel_addresses(group: EdgeGatewaySpec, slot: int, edge_index: int) -> tuple[str, str, str]:
+    """The (edge, gateway, probe) IPv4 addresses of a tunnel. Each tunnel is a /31 (RFC 3021)."""
+    block = _first_address(group.tunnel_ipv4) + slot * 256 + edge_index * 2
+    probe = _first_address(group.probe_ipv4) + slot + 1
+    return str(IPv4Address(block)), str(IPv4Address(block + 1)), str(IPv4Address(probe))
+
+
+def tunnel_ipv6_addresses(group: EdgeGatewaySpec, slot: int, edge_index: int) -> tuple[str, str, str]:
+    """The (edge, gateway, probe) IPv6 addresses of a tunnel. Each tunnel is a /127 (RFC 6164) in its gateway's /64."""
+    block = _first_address(group.tunnel_ipv6) + (slot << 64) + edge_index * 2
+    probe = _first_address(group.probe_ipv6) + slot + 1
+    return str(IPv6Address(block)), str(IPv6Address(block + 1)), str(IPv6Address(probe))
+
+
+@lru_cache(maxsize=1024)
+def _first_address(network: str) -> int:
+    """The network address as an integer; cached because each reconcile pass needs it for every tunnel."""
+    return int(ip_network(network).network_address)
+
+
+def needs_ipv6(pools: Iterable[PoolSpec]) -> bool:
+    """Whether any of these pools has an IPv6 prefix: then the tunnels of their group get IPv6 addresses."""
+    return any(":" in prefix for pool in pools for prefix in pool.addresses)
+
+
+def tunnel_configs(
+    group: EdgeGatewaySpec,
+    pools: Iterable[PoolSpec],
+    agents: Mapping[AgentId, Identity],
+) -> dict[AgentId, TunnelConfig]:
+    """Return the tunnel, BGP and BFD configuration of each edge and gateway in `group`, by (role, agent).
+
+    A tunnel is included once both ends have published their WireGuard public key.
+    """
+    pools = tuple(pools)
+    ipv6 = group.ipv6 or needs_ipv6(pools)
+    accept = tuple(sorted({prefix for pool in pools for prefix in pool.addresses}))
+    at_edge: dict[str, list[Tunnel]] = {edge.name: [] for edge in group.edges}
+    at_node: dict[str, list[Tunnel]] = {gateway: [] for gateway in group.gateways}
+    for edge in group.edges:
+        index = group.edge_index(edge.name)
+        for gateway in group.gateways:
+            ends = agents.get((EDGE, edge.name)), agents.get((NODE, gateway))
+            if ends[0] is None or ends[1] is None or not ends[0].public_key or not ends[1].public_key:
+                continue
+            at_edge[edge.name].append(_tunnel(group, edge, index, gateway, gateway, ends[1].public_key, ipv6))
+            at_node[gateway].append(_tunnel(group, edge, index, gateway, edge.name, ends[0].public_key, ipv6))
+    configs: dict[AgentId, TunnelConfig] = {}
+    for name, tunnels in at_edge.items():
+        configs[EDGE, name] = _tunnel_config(group, tunnels, accept, ())
+    known = filter(None, (agents.get((NODE, name)) for name in sorted(group.gateways)))
+    on_lan = [SyncPeer(each.name, each.lan_address, each.sync_certificate) for each in known if each.lan_address]
+    synced = any(requirements_of(pool).conntrack_sync for pool in pools)
+    for name, tunnels in at_node.items():
+        peers = tuple(peer for peer in on_lan if peer.name != name)
+        config = _tunnel_config(group, tunnels, accept, tuple(sorted(peer.address for peer in peers)))
+        configs[NODE, name] = replace(config, sync_peers=peers if synced else (), pods=group.pods)
+    return configs
+
+
+def _tunnel(
+    group: EdgeGatewaySpec, edge: EdgeSpec, index: int, gateway: str, peer: str, public_key: str, ipv6: bool
+) -> Tunnel:
+    slot = group.slots[gateway]
+    edge_ipv4, gateway_ipv4, probe_ipv4 = tunnel_addresses(group, slot, index)
+    edge_ipv6, gateway_ipv6, probe_ipv6 = tunnel_ipv6_addresses(group, slot, index) if ipv6 else ("", "", "")
+    return Tunnel(
+        name=peer,
+        slot=slot,
+        public_key=public_key,
+        endpoint=edge.endpoint,
+        port=group.port_base + slot,
+        edge_ipv4=edge_ipv4,
+        gateway_ipv4=gateway_ipv4,
+        probe_ipv4=probe_ipv4,
+        edge_asn=edge.asn,
+        gateway_asn=group.gateway_asn,
+        edge_index=index,
+        edge_ipv6=edge_ipv6,
+        gateway_ipv6=gateway_ipv6,
+        probe_ipv6=probe_ipv6,
+    )
+
+
+def _tunnel_config(
+    group: EdgeGatewaySpec, tunnels: list[Tunnel], accept: tuple[str, ...], lan_peers: tuple[str, ...]
+) -> TunnelConfig:
+    profile = PROFILES[group.profile]
+    return TunnelConfig(
+        tunnels=tuple(tunnels),
+        mtu=group.mtu,
+        keepalive_s=group.keepalive_s,
+        hold_time_s=group.hold_time_s,
+        bfd_interval_ms=profile.interval_ms,
+        bfd_multiplier=profile.multiplier,
+        probe_interval_ms=profile.probe_interval_ms,
+        drain_linger_ms=group.drain_linger_ms,
+        on_store_loss=group.on_store_loss,
+        accept=accept,
+        lan_peers=lan_peers,
+    )

@@ -1,0 +1,132 @@
+"""Selects the gateway that takes over a pool, preferring ready gateways to degraded ones."""
+
+from collections.abc import Iterable
+
+from fsm.health.gateway import GatewayView
+from fsm.health.local_traffic import is_all_local, sort_by_endpoints, unserved_services
+from fsm.placement import rank
+from fsm.pool.view import PoolView, may_split
+from fsm.records import PoolRecord
+from fsm.types import Health, Probe
+
+PLAN_CHAIN_LENGTH = 2
+"""The length of a chain of failover plans: the first standby and the one after it."""
+
+
+def candidates(record: PoolRecord, view: PoolView, exclude: Iterable[str | None] = ()) -> tuple[str, ...]:
+    """Return the gateways, except those in `exclude`, that are ready to take the pool now, best first."""
+    excluded = set(exclude)
+    return _ranked(record, view, (g.name for g in view.gateways.values() if g.ready and g.name not in excluded))
+
+
+def best_ready(record: PoolRecord, view: PoolView, *exclude: str | None) -> str | None:
+    """Return the target for a planned move of the pool: the best ready gateway not in `exclude`, or None."""
+    return next(iter(candidates(record, view, exclude)), None)
+
+
+def best_reachable(record: PoolRecord, view: PoolView, *exclude: str | None) -> str | None:
+    """Return the pool's failover target: the best reachable gateway not in `exclude`, even if degraded, or None."""
+    return next(iter(reachable_gateways(record, view, exclude)), None)
+
+
+def with_passing_check(record: PoolRecord, view: PoolView) -> str | None:
+    """If the pool's health check fails on its owner, return a gateway on which it passes, even a degraded one."""
+    owner = view.gateways.get(record.owner or "")
+    if owner is None or owner.service != Probe.FAILING:
+        return None
+    others = (view.gateways[name] for name in reachable_gateways(record, view, (record.owner,)))
+    return next((g.name for g in others if g.service == Probe.PASSING and not (g.drained or g.blocked)), None)
+
+
+def drained_failover_target(record: PoolRecord, view: PoolView) -> str | None:
+    """If the owner is shutting down, return the drained but healthy gateway that would otherwise get a failover."""
+    owner = view.gateways.get(record.owner or "")
+    target = failover_target(record, view) if owner is not None and owner.leaving else None
+    return target if target is not None and view.gateways[target].only_drained else None
+
+
+def is_automatic(record: PoolRecord, view: PoolView) -> bool:
+    """Whether the pool fails over automatically. With `failover: Manual` it does only once its owner is drained."""
+    owner = view.gateways.get(record.owner or "")
+    return view.spec is None or not view.spec.manual or owner is None or owner.drained
+
+
+def owner_in_grace_period(record: PoolRecord, view: PoolView) -> bool:
+    """Return whether the pool's owner is in its grace period after an outage of all gateways.
+
+    The grace period keeps the pool from moving to whichever gateway happens to recover first.
+    """
+    owner = view.gateways.get(record.owner or "")
+    return owner is not None and owner.in_grace_period
+
+
+def failover_target(record: PoolRecord, view: PoolView) -> str | None:
+    """Return the gateway that takes over the pool if its owner fails.
+
+    Returns None if no other is reachable, failover is manual, or the owner may yet return from a shared outage.
+    """
+    if not is_automatic(record, view) or owner_in_grace_period(record, view):
+        return None
+    return best_reachable(record, view, record.owner)
+
+
+def plan_targets(record: PoolRecord, view: PoolView) -> tuple[str, ...]:
+    """Return the gateways to which the edge may fail the pool over without the leader, best first.
+
+    The edge rechecks their health before it switches. A gateway chosen earlier is kept while it is usable or its health
+    is unknown, so that a late heartbeat does not remove it just when it is needed. The result is empty for a pool with
+    several edges, because they would have to agree, unless it has `failover: PerEdge`.
+    """
+    if (len(view.edges) != 1 and not may_split(view)) or not is_automatic(record, view):
+        return ()
+    armed = {plan.target for plan in record.plan}
+    eligible = (g.name for g in view.gateways.values() if g.ready or (g.usable and g.name in armed))
+    first = tuple(name for name in _ranked(record, view, eligible) if name != record.owner)
+    rest = reachable_gateways(record, view, (record.owner, *first), armed)
+    if (owner := view.gateways.get(record.owner or "")) is not None and (cut_off := set(owner.unreachable_from)):
+        rest = tuple(sorted(rest, key=lambda name: len(cut_off.intersection(view.gateways[name].unreachable_from))))
+    return _endpoints_first(view, (*first, *rest))[:PLAN_CHAIN_LENGTH]
+
+
+def reachable_gateways(
+    record: PoolRecord, view: PoolView, exclude: Iterable[str | None], armed: Iterable[str] = ()
+) -> tuple[str, ...]:
+    """Return the gateways that answer at least some probes and are not shutting down, best for the pool first.
+
+    Those in `exclude` are excluded. Those in `armed` are also included while their health is unknown.
+    """
+    excluded, armed = set(exclude), set(armed)
+    reachable = {
+        g.name: g
+        for g in view.gateways.values()
+        if (g.ready or g.reachable or (g.name in armed and g.health is Health.NONE))
+        and not g.leaving
+        and g.name not in excluded
+    }
+    return _endpoints_first(view, sorted(_ranked(record, view, reachable), key=lambda n: _degradation(reachable[n])))
+
+
+def _ranked(record: PoolRecord, view: PoolView, gateways: Iterable[str]) -> tuple[str, ...]:
+    """Order equally healthy gateways: by the endpoints of the pool's Local Services, then by its placement."""
+    return sort_by_endpoints(view.spec, rank(record.name, gateways))
+
+
+def _endpoints_first(view: PoolView, gateways: Iterable[str]) -> tuple[str, ...]:
+    """For a pool of only Local Services, put even a degraded gateway with endpoints before one without."""
+    if not is_all_local(view.spec):
+        return tuple(gateways)
+    return tuple(
+        sorted(gateways, key=lambda name: (view.gateways[name].blocked, len(unserved_services(view.spec, name))))
+    )
+
+
+def _degradation(gateway: GatewayView) -> tuple[int, ...]:
+    """Return a sort key that puts the healthiest failover target first, and drained or blocked gateways last."""
+    return (
+        not gateway.ready,
+        gateway.blocked,
+        len(gateway.unreachable_from),
+        gateway.drained,
+        not gateway.usable,
+        gateway.health is Health.IMPAIRED,
+    )

@@ -1,0 +1,31 @@
+"""Records when a pool's service goes down and comes up.
+
+These are no transitions of the pool's state machine. They are kept in its record, where earlier versions ignore them.
+"""
+
+from fsm.pool.view import PoolView
+from fsm.records import PoolRecord, ServiceChange
+from fsm.types import SERVICE_DOWN, Probe
+from fsm.wording import printable
+
+MAX_SERVICE_CHANGES = 20
+MAX_CAUSE_LENGTH = 160
+"""Both are small because every step of a failover rewrites the record."""
+
+
+def with_service_change(record: PoolRecord, view: PoolView, wall_ms: int) -> PoolRecord:
+    """Return `record`, whose conditions must be current, with a new entry if its service has gone down or come up.
+
+    A check that is unstable or has no result changes nothing.
+    """
+    was_down = bool(record.service_changes) and not record.service_changes[-1].up
+    down = next((condition for condition in record.conditions if condition.type == SERVICE_DOWN), None)
+    owner = view.gateways.get(record.owner or "")
+    if down is not None and not was_down:
+        change = ServiceChange(False, wall_ms, printable(down.message, MAX_CAUSE_LENGTH))
+    elif down is None and was_down and owner is not None and owner.service in (Probe.PASSING, ""):
+        cause = f"the health check passes on {owner.name}" if owner.service else "it is no longer checked"
+        change = ServiceChange(True, wall_ms, cause)
+    else:
+        return record
+    return record.updated(service_changes=(*record.service_changes, change)[-MAX_SERVICE_CHANGES:])

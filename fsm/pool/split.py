@@ -1,0 +1,89 @@
+"""Reconciles the edges of a pool with `failover: PerEdge`, each of which executes the failover plans by itself.
+
+All edges hold the same plans, so an epoch names the same gateway everywhere. The pool's record follows the edge with
+the lowest epoch. An edge with a higher one is *ahead*: it rejects commands until the pool gets a new epoch. The pool is
+*split* while such an edge routes to a gateway other than the owner.
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from fsm.health.gateway import FORWARDING, UNREACHABLE, GatewayView
+from fsm.health.local_traffic import loses_endpoints
+from fsm.pool.view import PoolView, fresh_edges
+from fsm.records import Condition, EdgePoolReport, PoolRecord, PoolSpec
+from fsm.records.forwarding import digest
+
+EDGES_SPLIT = "EdgesSplit"
+
+
+def with_partial_paths(gateways: Mapping[str, GatewayView], spec: PoolSpec) -> Mapping[str, GatewayView]:
+    """Return the gateways' health, in which for a `PerEdge` pool one that only some edges reach counts as answering."""
+    if not spec.may_split:
+        return gateways
+    partial = (g for g in gateways.values() if g.unreachable_from and any(j in FORWARDING for j in g.by_edge.values()))
+    return {**gateways, **{gateway.name: replace(gateway, reachable=True) for gateway in partial}}
+
+
+def edges_ahead(record: PoolRecord, view: PoolView) -> dict[str, EdgePoolReport]:
+    """Return the reports of the live edges that are ahead of the pool's record."""
+    return {e: r for e, r in view.edge_reports.items() if r.epoch > record.epoch and e in fresh_edges(view)}
+
+
+def detours(record: PoolRecord, reports: Mapping[str, EdgePoolReport]) -> dict[str, str]:
+    """Return, by edge, the gateway that it uses in place of the one that the leader assigned."""
+    assigned = record.target or record.owner
+    return {e: r.owner for e, r in reports.items() if r.epoch > record.epoch and r.owner and r.owner != assigned}
+
+
+def edges_needing_command(record: PoolRecord, view: PoolView) -> tuple[str, ...]:
+    """Return the edges that are ahead and must accept a command now, without waiting for the split to end.
+
+    A new epoch takes such an edge back to the owner, and gives it new plans in case it cannot reach that.
+    """
+    return tuple(
+        edge
+        for edge, report in edges_ahead(record, view).items()
+        if report.owner == record.owner or _is_stranded(edge, report, view) or _misses_mappings(edge, report, view)
+    )
+
+
+def _is_stranded(edge: str, report: EdgePoolReport, view: PoolView) -> bool:
+    """Whether the edge has lost the gateway that it failed over to, although it reaches another one."""
+    health = {name: gateway.by_edge.get(edge) for name, gateway in view.gateways.items()}
+    lost = report.owner not in health or health[report.owner] in UNREACHABLE
+    return lost and any(verdict in FORWARDING for verdict in health.values())
+
+
+def _misses_mappings(edge: str, report: EdgePoolReport, view: PoolView) -> bool:
+    """Whether a command that the edge rejected has changed the pool's port mappings."""
+    if edge not in view.commands:
+        return False
+    command, revision = view.commands[edge]
+    return revision > report.revision and report.mapped != digest(command.port_mappings, command.proxy_neighbors)
+
+
+def rejoining_edges(record: PoolRecord, view: PoolView, damped: bool) -> tuple[str, ...]:
+    """Return the edges on a detour if they can return to the pool's owner now.
+
+    While the pool is `damped`, they stay on a gateway that serves their clients as well as the owner would.
+    """
+    reports, owner = edges_ahead(record, view), view.gateways.get(record.owner or "")
+    found = detours(record, reports)
+    if not found or owner is None or not owner.ready:
+        return ()
+    # An edge's report on the pool may overtake the one on the owner's failure, so one must confirm the owner itself.
+    if record.announce and all(owner.name not in reports[edge].announced_by for edge in found):
+        return ()
+    usable = {
+        name for name, g in view.gateways.items() if g.usable and not loses_endpoints(view.spec, owner.name, name)
+    }
+    return () if damped and usable.issuperset(found.values()) else tuple(found)
+
+
+def split_conditions(record: PoolRecord, spec: PoolSpec, reports: Mapping[str, EdgePoolReport]) -> list[Condition]:
+    """Return a condition if the pool's edges route to different gateways because some failed over by themselves."""
+    if not spec.may_split or not detours(record, reports) or len({r.owner for r in reports.values()}) < 2:
+        return []
+    routes = ", ".join(f"{edge} uses {report.owner}" for edge, report in reports.items() if report.owner)
+    return [Condition(EDGES_SPLIT, "FailedOverAtSomeEdges", f"{routes}; a connection that changes its edge breaks")]

@@ -1,0 +1,240 @@
+"""The pool state machine: its states, transitions and deliberately ignored events.
+
+Guards and actions are in `fsm.pool.actions`. `fsm.pool.evaluate` derives the events from observations.
+"""
+
+from fsm.pool.actions import (
+    PoolDraft,
+    abort_move,
+    adopt_plan,
+    arm_plans,
+    assign_first_owner,
+    cancel_planned_move,
+    clear_held_state,
+    clear_target,
+    count_retry,
+    delete_record,
+    has_target,
+    is_serving,
+    not_announcing,
+    not_switched,
+    promote_target,
+    record_move,
+    record_superseded,
+    same_target,
+    save_held_state,
+    start_announcing,
+    start_failover,
+    start_move,
+    stop_announcing,
+    supersede_epoch,
+    switch_edges,
+    update_prefixes,
+    was_idle,
+    was_pending,
+    was_stranded,
+)
+from fsm.pool.desired import ARMED
+from fsm.pool.events import PoolEvent
+from fsm.table import Ignore, Row, State, Table
+from fsm.types import PoolState
+
+S, E = PoolState, PoolEvent
+
+STATES = (
+    State(S.PENDING, "No owner yet: no gateway has been ready since the pool was created."),
+    State(S.ACTIVE_HEALTHY, "One gateway owns the pool, the edges route to it, and probes pass."),
+    State(S.FAILURE_DETECTED, "The owner is unfit; the evidence, a target and a new epoch are recorded.", 1000),
+    State(S.WITHDRAWN, "Confirmed: no live edge sends traffic to the old owner.", 1000),
+    State(S.PEER_UPDATED, "Confirmed: AllowedIPs and steering route are on the target. The move is effective.", 1000),
+    State(S.STANDBY_ADVERTISING, "Waiting for the new owner's BGP announcement and a successful probe.", 3000),
+    State(S.STRANDED, "The owner is unfit and no target is ready: the existing route is kept."),
+    State(S.DRAINING, "Planned move: target prepared, then the route moves, then the old owner stops.", 10_000),
+    State(S.HELD, "An operator paused automation; monitoring continues."),
+    State(S.IDLE, "Owner chosen and everything prepared, but the empty pool is not announced."),
+    State(S.TERMINATING, "Deletion: withdraw, remove, and wait until every edge has confirmed it.", 30_000),
+)
+DEADLINES_MS = {state.name: state.deadline_ms for state in STATES}
+
+# ---- rows --------------------------------------------------------------------------------------------------------
+
+MOVING = (S.FAILURE_DETECTED, S.WITHDRAWN)
+CONVERGING = (S.PEER_UPDATED, S.STANDBY_ADVERTISING)
+STABLE = (S.ACTIVE_HEALTHY, S.IDLE)
+LIVE = tuple(s.name for s in STATES if s.name != S.TERMINATING)
+START_MOVE = (start_move, record_move)
+START_FAILOVER = (start_failover, record_move)
+
+ROWS: tuple[Row[PoolDraft], ...] = (
+    Row(
+        E.CANDIDATE_READY, (S.PENDING,), S.WITHDRAWN, "the first owner: no old path exists", None, (assign_first_owner,)
+    ),
+    Row(E.CANDIDATE_READY, (S.STRANDED,), S.FAILURE_DETECTED, "a gateway became available", None, START_FAILOVER),
+    Row(E.OWNER_RECOVERED, (S.STRANDED,), S.ACTIVE_HEALTHY, "the existing route works again"),
+    Row(E.OWNER_UNFIT, (*STABLE, *CONVERGING), S.FAILURE_DETECTED, "the target takes over", has_target, START_FAILOVER),
+    Row(E.OWNER_UNFIT, (*STABLE, *CONVERGING), S.STRANDED, "no gateway can take over", None, (clear_target,)),
+    Row(E.OWNER_UNFIT, (S.DRAINING,), S.FAILURE_DETECTED, "fail over immediately", has_target, (start_move,)),
+    Row(E.OWNER_UNFIT, (S.DRAINING,), S.STRANDED, "no gateway can take over", None, (abort_move,)),
+    *(Row(E.PLAN_OUTDATED, (state,), state, "the standbys changed", None, (arm_plans,)) for state in STABLE),
+    Row(E.PLAN_EXECUTED, (*ARMED, *CONVERGING), S.FAILURE_DETECTED, "adopt", None, (adopt_plan, record_move)),
+    Row(
+        E.PLAN_EXECUTED,
+        MOVING,
+        S.FAILURE_DETECTED,
+        "the edge executed the next plan",
+        None,
+        (abort_move, adopt_plan, record_move),
+    ),
+    Row(
+        E.PLAN_EXECUTED,
+        (S.HELD,),
+        S.FAILURE_DETECTED,
+        "the edge acted before the hold reached it",
+        None,
+        (adopt_plan, record_move, clear_held_state),
+    ),
+    *(
+        Row(E.PLAN_SUPERSEDED, (s.name,), s.name, "recorded in the history only", None, (record_superseded,))
+        for s in STATES
+        if s.name != S.PENDING
+    ),
+    Row(E.MOVE_WANTED, STABLE, S.DRAINING, "make before break", has_target, START_MOVE),
+    Row(E.OLD_PATH_REMOVED, (S.FAILURE_DETECTED,), S.WITHDRAWN, "the edges confirm"),
+    Row(E.NEW_PATH_INSTALLED, (S.WITHDRAWN, S.DRAINING), S.PEER_UPDATED, "the edges confirm", None, (promote_target,)),
+    Row(E.TARGET_PREPARED, (S.DRAINING,), S.DRAINING, "the edges can switch now", not_switched, (switch_edges,)),
+    Row(E.TARGET_PREPARED, (S.PEER_UPDATED,), S.STANDBY_ADVERTISING, "the new owner applied its desired state"),
+    Row(E.ANNOUNCED, (S.STANDBY_ADVERTISING,), S.ACTIVE_HEALTHY, "announcement seen, probe passing"),
+    Row(E.TARGET_LOST, MOVING, S.FAILURE_DETECTED, "next candidate", has_target, (abort_move, start_failover)),
+    Row(E.TARGET_LOST, MOVING, S.STRANDED, "no other candidate", None, (abort_move,)),
+    Row(
+        E.TARGET_LOST, (S.DRAINING,), S.ACTIVE_HEALTHY, "nothing moved yet: stay", not_switched, (cancel_planned_move,)
+    ),
+    Row(
+        E.TARGET_LOST,
+        (S.DRAINING,),
+        S.FAILURE_DETECTED,
+        "edges may have switched",
+        has_target,
+        (abort_move, start_move),
+    ),
+    Row(E.TARGET_LOST, (S.DRAINING,), S.STRANDED, "edges may have switched", None, (abort_move,)),
+    *(
+        Row(E.DEADLINE_PASSED, (state,), state, "same target: the edges keep retrying", same_target, (count_retry,))
+        for state in MOVING
+    ),
+    Row(
+        E.DEADLINE_PASSED,
+        MOVING,
+        S.FAILURE_DETECTED,
+        "next candidate",
+        has_target,
+        (abort_move, start_failover, count_retry),
+    ),
+    Row(E.DEADLINE_PASSED, MOVING, S.STRANDED, "no candidate", None, (abort_move,)),
+    Row(
+        E.DEADLINE_PASSED,
+        (S.DRAINING,),
+        S.ACTIVE_HEALTHY,
+        "nothing moved yet: stay",
+        not_switched,
+        (cancel_planned_move,),
+    ),
+    Row(E.DEADLINE_PASSED, (S.DRAINING,), S.FAILURE_DETECTED, "force it", has_target, (abort_move, start_move)),
+    Row(E.DEADLINE_PASSED, (S.DRAINING,), S.STRANDED, "no candidate", None, (abort_move,)),
+    Row(
+        E.DEADLINE_PASSED,
+        (S.PEER_UPDATED,),
+        S.STANDBY_ADVERTISING,
+        "no reply from its agent; traffic may still flow",
+    ),
+    Row(
+        E.DEADLINE_PASSED, (S.STANDBY_ADVERTISING,), S.ACTIVE_HEALTHY, "packets pass; AdvertisementPending", is_serving
+    ),
+    Row(E.DEADLINE_PASSED, (S.STANDBY_ADVERTISING,), S.FAILURE_DETECTED, "next candidate", has_target, START_FAILOVER),
+    Row(E.DEADLINE_PASSED, (S.STANDBY_ADVERTISING,), S.STRANDED, "no candidate", None, (clear_target,)),
+    Row(E.DEADLINE_PASSED, (S.TERMINATING,), S.TERMINATING, "an edge has not confirmed", None, (count_retry,)),
+    Row(E.HOLD_REQUESTED, (*STABLE, S.PENDING, S.STRANDED), S.HELD, "automation pauses", None, (save_held_state,)),
+    Row(E.HOLD_RELEASED, (S.HELD,), S.PENDING, "resume the previous state", was_pending, (clear_held_state,)),
+    Row(E.HOLD_RELEASED, (S.HELD,), S.STRANDED, "resume the previous state", was_stranded, (clear_held_state,)),
+    Row(E.HOLD_RELEASED, (S.HELD,), S.IDLE, "resume the previous state", was_idle, (clear_held_state,)),
+    Row(E.HOLD_RELEASED, (S.HELD,), S.ACTIVE_HEALTHY, "resume the previous state", None, (clear_held_state,)),
+    Row(E.BECAME_EMPTY, (S.ACTIVE_HEALTHY,), S.IDLE, "no address in use: stop announcing", None, (stop_announcing,)),
+    Row(E.BECAME_USED, (S.IDLE,), S.STANDBY_ADVERTISING, "the first address is in use", None, (start_announcing,)),
+    Row(
+        E.BECAME_USED,
+        (S.ACTIVE_HEALTHY,),
+        S.STANDBY_ADVERTISING,
+        "it had moved while empty",
+        not_announcing,
+        (start_announcing,),
+    ),
+    *(
+        Row(E.ADDRESSES_CHANGED, (state,), state, "same owner, other prefixes", None, (update_prefixes,))
+        for state in (*STABLE, S.STRANDED, S.HELD)
+    ),
+    *(
+        Row(E.EDGE_RENEWED, (state,), state, "supersede the edge's earlier epochs", None, (supersede_epoch,))
+        for state in (*STABLE, S.STRANDED, S.HELD, S.TERMINATING)
+    ),
+    *(Row(E.OUTAGE_MEASURED, (state,), state, "record the last move's outage") for state in (*STABLE, S.HELD)),
+    *(
+        Row(E.NUMBER_REFUSED, (state,), state, "supersede the epoch accepted by an edge", None, (supersede_epoch,))
+        for state in LIVE
+        if state != S.PENDING
+    ),
+    Row(
+        E.DELETE_REQUESTED,
+        LIVE,
+        S.TERMINATING,
+        "the manifest is gone",
+        None,
+        (supersede_epoch, clear_target, clear_held_state),
+    ),
+    Row(E.PATHS_REMOVED, (S.TERMINATING,), S.TERMINATING, "every edge has confirmed", None, (delete_record,)),
+)
+
+ALL = tuple(s.name for s in STATES)
+
+
+def _all_except(*states: str) -> tuple[str, ...]:
+    return tuple(s for s in ALL if s not in states)
+
+
+IGNORES = (
+    Ignore((E.CANDIDATE_READY,), _all_except(S.PENDING, S.STRANDED), "it is owned, moving, held or being deleted"),
+    Ignore((E.OWNER_RECOVERED,), _all_except(S.STRANDED), "a move that has started is completed"),
+    Ignore((E.OWNER_UNFIT,), MOVING, "already failing over"),
+    Ignore((E.OWNER_UNFIT,), (S.PENDING,), "it has no owner"),
+    Ignore((E.OWNER_UNFIT,), (S.STRANDED,), "already stranded"),
+    Ignore((E.OWNER_UNFIT, E.TARGET_LOST, E.DEADLINE_PASSED, E.MOVE_WANTED), (S.HELD,), "automation is paused"),
+    Ignore((E.OWNER_UNFIT, E.TARGET_LOST, E.MOVE_WANTED), (S.TERMINATING,), "it is being deleted"),
+    Ignore((E.PLAN_EXECUTED,), (S.DRAINING, S.TERMINATING), "superseded by a higher epoch"),
+    Ignore((E.PLAN_EXECUTED, E.PLAN_SUPERSEDED), (S.PENDING,), "no edge has a plan"),
+    Ignore((E.PLAN_OUTDATED,), _all_except(*STABLE), "plans are updated only in ActiveHealthy and Idle"),
+    Ignore((E.MOVE_WANTED,), STABLE, "no target is ready"),
+    Ignore((E.MOVE_WANTED,), (*MOVING, *CONVERGING, S.DRAINING), "a move is under way"),
+    Ignore((E.MOVE_WANTED,), (S.PENDING, S.STRANDED), "no target is ready"),
+    Ignore((E.OLD_PATH_REMOVED,), _all_except(S.FAILURE_DETECTED), "not expected in this state"),
+    Ignore((E.NEW_PATH_INSTALLED,), _all_except(S.WITHDRAWN, S.DRAINING), "not expected in this state"),
+    Ignore((E.TARGET_PREPARED,), (S.DRAINING,), "already switched"),
+    Ignore((E.TARGET_PREPARED,), _all_except(S.DRAINING, S.PEER_UPDATED), "not expected in this state"),
+    Ignore((E.ANNOUNCED,), _all_except(S.STANDBY_ADVERTISING), "confirmation only, never a precondition"),
+    Ignore((E.TARGET_LOST,), (*STABLE, *CONVERGING, S.PENDING, S.STRANDED), "it has no target"),
+    Ignore((E.DEADLINE_PASSED,), (*STABLE, S.PENDING, S.STRANDED), "the state has no deadline"),
+    Ignore((E.HOLD_REQUESTED,), (*MOVING, *CONVERGING, S.DRAINING), "applies at the end of the move"),
+    Ignore((E.HOLD_REQUESTED,), (S.HELD, S.TERMINATING), "held already, or being deleted"),
+    Ignore((E.HOLD_RELEASED,), _all_except(S.HELD), "it is not held"),
+    Ignore((E.DELETE_REQUESTED,), (S.TERMINATING,), "already being deleted"),
+    Ignore((E.PATHS_REMOVED,), LIVE, "nothing was deleted"),
+    Ignore((E.BECAME_EMPTY,), _all_except(S.ACTIVE_HEALTHY), "only an active pool stops announcing"),
+    Ignore((E.ADDRESSES_CHANGED,), (*MOVING, *CONVERGING, S.DRAINING), "handled after the move"),
+    Ignore((E.ADDRESSES_CHANGED,), (S.PENDING, S.TERMINATING), "not installed on any edge, or being deleted"),
+    Ignore((E.EDGE_RENEWED,), (*MOVING, *CONVERGING, S.DRAINING), "handled after the move"),
+    Ignore((E.EDGE_RENEWED,), (S.PENDING,), "no edge has it"),
+    Ignore((E.NUMBER_REFUSED,), (S.PENDING,), "no edge has it"),
+    Ignore((E.NUMBER_REFUSED,), (S.TERMINATING,), "a deletion claims no prefix, so it is not fenced"),
+    Ignore((E.OUTAGE_MEASURED,), _all_except(*STABLE, S.HELD), "recorded once the pool is stable"),
+    Ignore((E.BECAME_USED,), _all_except(S.IDLE), "already announced, or handled once the pool is stable"),
+)
+
+POOL: Table[PoolDraft] = Table("pool", S.PENDING, STATES, tuple(PoolEvent), ROWS, IGNORES)

@@ -1,0 +1,127 @@
+"""The snapshot of observations from which a pool's next event is derived."""
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+
+from fsm.health.gateway import GatewayView, Liveness
+from fsm.pool.desired import egress_epoch
+from fsm.records import EdgeGatewaySpec, EdgePool, EdgePoolReport, NodePoolReport, PoolRecord, PoolSpec
+from fsm.types import Heartbeat
+
+MAX_WITHDRAWAL_WAITS = 2
+"""How many deadlines (30 s, then 60 s) a deletion waits for gateways that still announce the pool."""
+
+
+@dataclass(frozen=True, slots=True)
+class PoolView:
+    """A pool's spec and observations at `now_s` on the leader's clock. `spec` is None if the pool was deleted."""
+
+    now_s: float
+    spec: PoolSpec | None
+    group: EdgeGatewaySpec | None
+    gateways: Mapping[str, GatewayView] = field(default_factory=dict)
+    edges: Mapping[str, Liveness] = field(default_factory=dict)
+    edge_reports: Mapping[str, EdgePoolReport] = field(default_factory=dict)
+    node_reports: Mapping[str, NodePoolReport] = field(default_factory=dict)
+    commands: Mapping[str, tuple[EdgePool, int]] = field(default_factory=dict)
+    """Each edge's current command for the pool, with its etcd revision."""
+    ready_since_s: Mapping[str, float] = field(default_factory=dict)
+    reachable_since_s: Mapping[str, float] = field(default_factory=dict)
+    """When each gateway started answering probes after it was last down."""
+    control_plane_degraded: bool = False
+    """Most agents look stale at once, or the leader's own writes fail, so a stale heartbeat is not evidence."""
+    intent_missing: bool = False
+    """The pool was accepted earlier but is missing from the leader's current manifests."""
+    contested: bool = False
+    """An edge still has a command for another pool with an overlapping prefix, which must be released first."""
+    grace_s: float = 0.0
+    """The time by which deadlines are extended, because many pools are in transition at once."""
+
+    # These methods are all that the state machine knows about the data plane.
+
+    def withdrawal_phases(self, record: PoolRecord) -> Mapping[str, float] | None:
+        """Return the move's phase durations in ms once no live edge routes to the old owner; otherwise None."""
+        reports = self._confirmed(record, lambda r: r.withdrawn)
+        return None if reports is None else phase_durations(reports, "detect", "order", "withdraw")
+
+    def install_phases(self, record: PoolRecord, owner: str | None) -> Mapping[str, float] | None:
+        """Return the move's phase durations in ms once every live edge routes the pool to `owner`; otherwise None."""
+        reports = self._confirmed(record, lambda r: r.installed and r.owner == owner)
+        return None if reports is None else phase_durations(reports, "peer_move")
+
+    def command_sent(self, record: PoolRecord) -> bool:
+        """Return whether an edge may already route the pool to the gateway that it is moving to.
+
+        This is always True, because the leader writes the edges' routing command as soon as it chooses that gateway.
+        """
+        return True
+
+    def is_prepared(self, record: PoolRecord, gateway: str | None) -> bool:
+        """Return whether `gateway` reports the pool's current epoch, with its return path and BGP export as desired."""
+        report = self.node_reports.get(gateway or "")
+        if report is None or report.epoch != record.epoch or not report.answers:
+            return False
+        egress = egress_epoch(record, self.spec, gateway) if self.spec else 0
+        return report.announcing == record.announce and report.serves in (None, egress)
+
+    def is_announced(self, record: PoolRecord) -> bool:
+        """Whether every live edge receives the owner's BGP announcement."""
+        return self._confirmed(record, lambda r: record.owner in r.announced_by) is not None
+
+    def is_removed(self, record: PoolRecord) -> bool:
+        """Return whether every edge has removed the deleted pool and no gateway's BGP withdrawal is still awaited."""
+        edges = [self.edge_reports.get(name) for name in self.edges]
+        return bool(edges) and all(r is not None and r.removed for r in edges) and not still_announcing(record, self)
+
+    def _confirmed(
+        self, record: PoolRecord, predicate: Callable[[EdgePoolReport], bool]
+    ) -> list[EdgePoolReport] | None:
+        """Return the live edges' reports on the pool if every one has its epoch and satisfies the predicate `predicate`.
+
+        Returns None otherwise, and if no edge is live or a live edge has not reported. An edge with a higher epoch, as
+        after executing a later plan, is not waited for: it will never accept this one.
+        """
+        live = (self.edge_reports.get(name) for name in fresh_edges(self))
+        reports = [r for r in live if r is None or r.epoch <= record.epoch]
+        known = [r for r in reports if r is not None and r.epoch == record.epoch and predicate(r)]
+        return known if known and len(known) == len(reports) else None
+
+
+def fresh_edges(view: PoolView) -> list[str]:
+    return [name for name, liveness in view.edges.items() if liveness.heartbeat is Heartbeat.FRESH]
+
+
+def may_split(view: PoolView) -> bool:
+    """Whether the pool has several edges that fail over independently; see `fsm.pool.split`."""
+    return len(view.edges) > 1 and view.spec is not None and view.spec.may_split
+
+
+def all_edges_fresh(view: PoolView) -> bool:
+    """Whether the group has edges and all of them have a fresh heartbeat."""
+    return bool(view.edges) and len(fresh_edges(view)) == len(view.edges)
+
+
+def phase_durations(reports: Iterable[EdgePoolReport], *names: str) -> dict[str, float]:
+    """Return the longest duration in ms that any edge reports for each named failover phase, such as `detect`."""
+    times: dict[str, float] = {}
+    for report in reports:
+        for name in names:
+            if name in report.phases_ms:
+                times[name] = max(times.get(name, 0.0), report.phases_ms[name])
+    return times
+
+
+def still_announcing(record: PoolRecord, view: PoolView) -> tuple[str, ...]:
+    """Return the gateways that still announce a deleted pool over BGP, according to an edge or their own live agent.
+
+    The result is empty once the deletion has timed out twice; the first timeout may fire as soon as an edge reconnects.
+    An announcement attracts no traffic once every edge has removed the pool, and a stuck gateway must not block the
+    deletion forever.
+    """
+    if record.retries >= MAX_WITHDRAWAL_WAITS:
+        return ()
+    announcing = {gateway for report in view.edge_reports.values() for gateway in report.announced_by}
+    alive = {gateway.name for gateway in view.gateways.values() if gateway.heartbeat_fresh}
+    return tuple(
+        sorted(announcing | {name for name in alive & view.node_reports.keys() if view.node_reports[name].announcing})
+    )

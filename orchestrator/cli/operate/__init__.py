@@ -1,0 +1,1 @@
+"""Commands for daily operation: moves, drains, manifests and notifications."""

@@ -1,0 +1,141 @@
+"""`bgplb egress`: show egress policies, reassign one, or forget a decommissioned compute node."""
+
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from orchestrator.cli.environment import ConfigOption, command_group, environment
+from orchestrator.cli.operate.pool import ReasonOption
+from orchestrator.cli.output import Format, print_structured, table
+from orchestrator.client.environment import Environment, with_store
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.requests import send_request
+from orchestrator.client.sources import read_keys
+from orchestrator.config.cli import CliConfig
+from orchestrator.status.egress import dump_egress, node_prefixes
+from orchestrator.status.history import format_time
+from orchestrator.status.records import Reader
+from orchestrator.store.port import Store
+from orchestrator.store.schema.keys import Keys
+
+app = command_group("Show how tenants reach the internet, or give them another NetworkGateway.")
+
+
+@app.command()
+def status(
+    ctx: typer.Context,
+    output: Annotated[Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json or yaml.")] = (
+        Format.TABLE
+    ),
+    config: ConfigOption = None,
+) -> None:
+    """Show each NetworkGateway with the gateway that serves it, and each policy with its state.
+
+    \b
+    Examples:
+      bgplb egress status
+      bgplb egress status -o json
+    """
+    document = _read_status(environment(ctx), config)
+    if print_structured(document, output):
+        return
+    show(document)
+    for problem in document.get("problems", []):
+        print(f"problem: {problem}")
+
+
+@app.command()
+def reassign(
+    ctx: typer.Context,
+    policy: Annotated[str, typer.Argument(metavar="NAMESPACE/NAME", help="The policy.")],
+    to: Annotated[str, typer.Option("--to", metavar="NETWORKGATEWAY", help="The new NetworkGateway.")],
+    reason: ReasonOption,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show which connections would break.")] = False,
+    config: ConfigOption = None,
+) -> None:
+    """Give a policy another NetworkGateway. Its tenants get another public address.
+
+    All their connections break, so use this only if the old NetworkGateway will not return. If only a gateway failed,
+    do nothing: another gateway has taken over.
+
+    \b
+    Examples:
+      bgplb egress reassign team-a/internet --to egress-2 --reason "egress-1 is retired" --dry-run
+      bgplb egress reassign team-a/internet --to egress-2 --reason "egress-1 is retired"
+    """
+    namespace, slash, name = policy.partition("/")
+    if not (namespace and slash and name):
+        raise typer.BadParameter(f"{policy!r} is not NAMESPACE/NAME")
+    if dry_run:
+        _show_impact(environment(ctx), config, policy, to)
+        return
+    print(send_request(environment(ctx), config, "egress-reassign", f"{namespace}.{name}", reason, to))
+
+
+@app.command()
+def forget(
+    ctx: typer.Context,
+    node: Annotated[str, typer.Argument(metavar="NODE", help="The compute node.")],
+    reason: ReasonOption,
+    config: ConfigOption = None,
+) -> None:
+    """Stop waiting for a decommissioned compute node, and free its inner addresses.
+
+    Until then its policies stay NodeSilent or Terminating. Power the node off or run `bgplb node-agent cleanup` on it
+    first, because other tenants will get these addresses. The request is refused while the node's agent reports.
+
+    \b
+    Example:
+      bgplb egress forget node-7 --reason "decommissioned"
+    """
+    print(send_request(environment(ctx), config, "egress-forget", node, reason))
+
+
+def _show_impact(env: Environment, config: Path | None, policy: str, to: str) -> None:
+    document = _read_status(env, config)
+    entry = next((each for each in document["policies"] if each["policy"] == policy), None)
+    if entry is None:
+        raise BgplbError(ExitCode.NOT_FOUND, f"there is no policy {policy}; 'bgplb egress status' lists all")
+    gateways = [each["way_out"] for each in document["ways_out"]]
+    if to not in gateways:
+        raise BgplbError(
+            ExitCode.NOT_FOUND, f"there is no NetworkGateway {to}; there is {', '.join(gateways) or 'none'}"
+        )
+    nodes = entry["nodes"] if entry["way_out"] != to else []
+    print(f"breaks the connections of tenants on {len(nodes)} nodes{': ' if nodes else ''}{', '.join(nodes)}")
+
+
+def show(found: dict[str, Any], *, wide: bool = False) -> None:
+    """Print tables of the NetworkGateways and egress policies, then the reason for each policy not ActiveHealthy."""
+    _show_table(found["ways_out"], "way_out address state gateway standby policies", "no NetworkGateway with egress")
+    print()
+    rows = [each | {"inner": [a for found in each["inner"].values() for a in found]} for each in found["policies"]]
+    _show_table(
+        rows, "policy vpc attachment way_out nodes state" + (" pool gateway inner" if wide else ""), "no policies"
+    )
+    for each in rows:
+        if each.get("state") not in (None, "ActiveHealthy"):
+            print(f"{each['policy']}: {each['message']}")
+
+
+def show_history(entries: list[dict[str, Any]]) -> None:
+    """Print a policy's transitions, one per line."""
+    rows = [[e["at"] and format_time(e), e["to"], e["event"], e["network_gateway"], e["cause"]] for e in entries]
+    table(["WHEN (UTC)", "STATE", "EVENT", "NETWORKGATEWAY", "WHY"], rows, "no transitions yet")
+
+
+def _show_table(rows: list[dict[str, Any]], columns: str, empty: str) -> None:
+    names = columns.split()
+    headings = ["NETWORKGATEWAY" if name == "way_out" else name.upper() for name in names]
+    table(headings, [[row.get(name) for name in names] for row in rows], empty)
+
+
+def _read_status(env: Environment, config: Path | None) -> dict[str, Any]:
+    async def read(store: Store, cli: CliConfig) -> dict[str, Any]:
+        keys = Keys(cli.etcd.prefix)
+        reader = Reader(await read_keys(store, keys.specs_prefix, keys.machines_prefix, *node_prefixes(keys)), keys)
+        document = dump_egress(reader)
+        return document | ({"problems": reader.problems} if reader.problems else {})
+
+    return with_store(env, config, read)

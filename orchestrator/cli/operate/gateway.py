@@ -1,0 +1,62 @@
+"""`bgplb gateway`: take a gateway out of service and back, or remove it."""
+
+from typing import Annotated
+
+import typer
+
+from orchestrator.cli.environment import ConfigOption, command_group, environment
+from orchestrator.cli.gateway_remove import remove
+from orchestrator.cli.operate.drain_progress import await_drained
+from orchestrator.cli.operate.pool import ReasonOption
+from orchestrator.client.requests import send_request
+
+app = command_group("Take a gateway out of service for maintenance, or remove it.")
+
+Gateway = Annotated[str, typer.Argument(metavar="GATEWAY", help="Name of the gateway.")]
+
+
+@app.command()
+def drain(
+    ctx: typer.Context,
+    gateway: Gateway,
+    reason: ReasonOption,
+    wait: Annotated[
+        bool, typer.Option("--wait/--no-wait", help="Wait until the gateway carries nothing, or return at once.")
+    ] = True,
+    timeout_s: Annotated[
+        float, typer.Option("--timeout", metavar="SECONDS", min=0, help="Maximum time to wait.")
+    ] = 60.0,
+    config: ConfigOption = None,
+) -> None:
+    """Move every pool off a gateway, and wait until it carries nothing.
+
+    Each pool moves without packet loss as soon as another gateway is ready. The drained gateway gets no pool until you
+    undrain it, unless a pool's owner fails or shuts down and no other gateway can take over.
+
+    Reboot only after the line "GATEWAY carries nothing: safe to reboot". Exit code 7: timed out, and the gateway
+    still carries the pools that are listed. The drain continues; run the command again to wait longer.
+
+    \b
+    Examples:
+      bgplb gateway drain gw-a --reason "new disks"
+      bgplb gateway drain gw-a --reason "new kernel" --timeout 300 && ssh gw-a reboot
+    """
+    env = environment(ctx)
+    print(send_request(env, config, "gateway-drain", gateway, reason), flush=True)
+    if wait:
+        await_drained(env, config, gateway, timeout_s)
+        print(f"{gateway} carries nothing: safe to reboot")
+
+
+@app.command()
+def undrain(ctx: typer.Context, gateway: Gateway, reason: ReasonOption, config: ConfigOption = None) -> None:
+    """Let a drained gateway carry pools again. They move back automatically only with `failover.preempt`.
+
+    \b
+    Example:
+      bgplb gateway undrain gw-a --reason "disks are in"
+    """
+    print(send_request(environment(ctx), config, "gateway-undrain", gateway, reason))
+
+
+app.command()(remove)

@@ -1,0 +1,144 @@
+"""`bgplb node-agent pod`: what the Helm chart runs in gateway pods and when it is uninstalled."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from orchestrator.cli.environment import command_group, environment
+from orchestrator.cli.run.enrolment import KubeconfigOption
+from orchestrator.client.errors import BgplbError, ExitCode
+
+app = command_group("Commands that the Helm chart runs in gateway pods.\n\n\b\nExample:\n  bgplb node-agent pod bird")
+
+HostOption = Annotated[Path, typer.Option("--host", metavar="DIR", help="Folder under which the node's files are.")]
+NamespaceOption = Annotated[str, typer.Option("--namespace", metavar="NAME", help="Namespace of the gateway pods.")]
+WaitOption = Annotated[float, typer.Option("--wait", metavar="SECONDS", min=0, help="Longest wait for the nodes.")]
+_HOST = Path("/host")
+
+
+@app.command("run")
+def run(
+    ctx: typer.Context,
+    shared: Annotated[Path, typer.Argument(metavar="FILE", help="The part of node-agent.yaml that all nodes share.")],
+    name: Annotated[str, typer.Option("--node", envvar="NODE_NAME", metavar="NAME", help="This node's name.")],
+    address: Annotated[str, typer.Option("--address", envvar="NODE_IP", metavar="IP", help="Its LAN address.")],
+    public: Annotated[bool, typer.Option("--public-metrics", help="Serve HTTP on that address, not loopback.")] = False,
+    host: HostOption = _HOST,
+) -> None:
+    """Run a node agent in a pod, and restart it if it crashes.
+
+    If the node has just ceased to be a gateway when the pod ends, it is cleaned.
+
+    \b
+    Example:
+      bgplb node-agent pod run /config/shared.yaml --node gw-a --address 10.10.0.11
+    """
+    import asyncio
+
+    from orchestrator.config.pod import NodeFiles, node_config
+    from orchestrator.site.local_network import INTERNET, uplink
+    from orchestrator.wiring import pod
+
+    with _logged("pod", name):
+        pod.prepare_agent()
+        node, route = NodeFiles(host.absolute()), asyncio.run(uplink(INTERNET[6 if ":" in address else 4]))
+        routers = route.routers if route is not None and route.address == address else ()
+        text, config = node_config(shared, node, name, address, routers, public=public)
+        raise typer.Exit(pod.run_agent(config, text, environment(ctx).etc / "node-agent.yaml", node))
+
+
+@app.command("bird")
+def bird() -> None:
+    """Wait for the agent's first BIRD configuration, then run BIRD.
+
+    \b
+    Example:
+      bgplb node-agent pod bird
+    """
+    from orchestrator.wiring import pod
+
+    with _logged("pod", "bird"):
+        raise typer.Exit(pod.run_bird())
+
+
+@app.command("purge")
+def purge(host: HostOption = _HOST) -> None:
+    """Remove everything that gateway pods left on this node, including its keys and certificates.
+
+    It refuses while an agent runs, and leaves a node alone whose agent is installed on the host.
+
+    \b
+    Example:
+      bgplb node-agent pod purge
+    """
+    from orchestrator.config.pod import NodeFiles
+    from orchestrator.wiring import pod_cleanup
+
+    with _logged("pod", "purge"):
+        raise typer.Exit(pod_cleanup.purge(NodeFiles(host.absolute())))
+
+
+@app.command("stop-all")
+def stop_all(
+    namespace: NamespaceOption = "bgplb-nodes", wait: WaitOption = 40, kubeconfig: KubeconfigOption = None
+) -> None:
+    """Delete the DaemonSets `gateway` and `enrolment`, and wait until their pods have ended.
+
+    \b
+    Example:
+      bgplb node-agent pod stop-all
+    """
+    _uninstall("stop", namespace, wait, kubeconfig)
+
+
+@app.command("await-purge")
+def await_purge(
+    namespace: NamespaceOption = "bgplb-nodes", wait: WaitOption = 60, kubeconfig: KubeconfigOption = None
+) -> None:
+    """Wait until the DaemonSet `cleanup` has purged every node that responds, then delete it.
+
+    \b
+    Example:
+      bgplb node-agent pod await-purge
+    """
+    _uninstall("finish", namespace, wait, kubeconfig)
+
+
+def _uninstall(step: str, namespace: str, wait_s: float, kubeconfig: Path | None) -> None:
+    import asyncio
+
+    from orchestrator.daemon.clock import BootClock
+    from orchestrator.kube.api.client import Api, ApiError
+    from orchestrator.kube.uninstall import Uninstall
+
+    async def main() -> None:
+        api = Api(kubeconfig)
+        uninstall = Uninstall(api, BootClock(), namespace, wait_s)
+        try:
+            await (uninstall.stop() if step == "stop" else uninstall.finish())
+        except ApiError as error:
+            raise BgplbError(ExitCode.UNREACHABLE, str(error)) from error
+        finally:
+            await api.close()
+
+    with _logged("uninstall", step):
+        asyncio.run(main())
+
+
+@contextmanager
+def _logged(role: str, name: str) -> Iterator[None]:
+    """Set up the log, and turn expected errors into one line and an exit code."""
+    from orchestrator.config.problems import ConfigError
+    from orchestrator.daemon import log
+    from orchestrator.daemon.process import EXPECTED_ERRORS, exit_code_for
+
+    log.configure("info", "json", role=role, name=name)
+    try:
+        yield
+    except ConfigError as error:
+        raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
+    except EXPECTED_ERRORS as error:
+        raise typer.Exit(exit_code_for(error)) from error

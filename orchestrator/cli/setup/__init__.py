@@ -1,0 +1,1 @@
+"""Commands that set up, change, back up and remove a site."""

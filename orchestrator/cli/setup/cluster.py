@@ -1,0 +1,83 @@
+"""`bgplb cluster`: the Kubernetes cluster of a server that `bgplb init --kubernetes` has set up."""
+
+import asyncio
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from orchestrator.cli.environment import environment
+from orchestrator.cli.host_setup import as_root
+from orchestrator.cli.run.enrolment import DEFAULT_GROUP, GroupOption, KubeconfigOption, run_until_signal
+from orchestrator.client.errors import BgplbError, ExitCode
+
+app = typer.Typer(no_args_is_help=True, rich_markup_mode=None, help="Connect or cut off a Kubernetes cluster.")
+
+
+@app.command()
+def remove(ctx: typer.Context) -> None:
+    """Cut the cluster off: revoke its key, its tokens, and its orchestrators' and gateways' access to etcd.
+
+    Run it on the server. The edge keeps its last tunnels and routes until a cluster has joined with a new token. Safe
+    to run again.
+
+    \b
+    Example:
+      bgplb cluster remove
+    """
+    with as_root(environment(ctx)) as env:
+        from orchestrator.site.setup.revocation import remove_cluster
+
+        remove_cluster(env)
+    print("the cluster is cut off, and all tokens are revoked; 'bgplb token create' admits a cluster again")
+    print("the edge keeps forwarding to it; to stop that: systemctl stop bgplb-edge-agent && bgplb edge-agent cleanup")
+
+
+@app.command()
+def enroller(
+    server: Annotated[str, typer.Argument(metavar="SERVER", help="The server's address or host name, or HOST:PORT.")],
+    token_file: Annotated[
+        Path | None, typer.Option("--token-file", metavar="FILE", help="A cluster token; needed only for joining.")
+    ] = None,
+    namespace: Annotated[
+        str, typer.Option("--namespace", metavar="NAME", help="Namespace of the chart's Secrets.")
+    ] = "bgplb-system",
+    nodes: Annotated[
+        str, typer.Option("--node-namespace", metavar="NAME", help="Namespace of the pods that ask for certificates.")
+    ] = "bgplb-nodes",
+    kubeconfig: KubeconfigOption = None,
+    group: GroupOption = DEFAULT_GROUP,
+) -> None:
+    """Join this cluster to a server, and get the certificates of its orchestrators and gateways from there.
+
+    The chart runs this in a pod, until SIGTERM. It also creates the first EdgeGateway. A node gets a certificate for
+    its own name only, and only while an EdgeGateway selects it.
+
+    \b
+    Example:
+      bgplb cluster enroller 203.0.113.10 --token-file /etc/bgplb/token
+    """
+    from orchestrator.cli.setup.join import parse_server
+    from orchestrator.daemon.clock import BootClock
+    from orchestrator.kube.api.client import Api
+    from orchestrator.kube.enrolment.enroller import Approver
+    from orchestrator.site.join.cluster import ClusterMember
+    from orchestrator.site.join.protocol import Token
+    from orchestrator.store.secret_files import read_secret
+    from orchestrator.wiring.enrolment import serve, utc_now
+
+    client = parse_server(server)
+    try:
+        token = Token.parse(read_secret(token_file).decode(errors="replace")) if token_file else None
+    except OSError as error:
+        raise BgplbError(ExitCode.BAD_INPUT, f"--token-file {token_file}: {error.strerror}") from error
+    except ValueError as error:
+        raise BgplbError(ExitCode.BAD_INPUT, f"--token-file {token_file}: {error}") from None
+
+    async def main() -> int:
+        api, clock = Api(kubeconfig, group), BootClock()
+        member = ClusterMember(api, namespace, client, token, clock, utc_now)
+        relay = Approver(api, clock, member.issue, nodes)
+        return await serve(api, asyncio.create_task(member.run()), asyncio.create_task(relay.run()))
+
+    run_until_signal("enroller", namespace, main())

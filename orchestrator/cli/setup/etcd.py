@@ -1,0 +1,125 @@
+"""`bgplb etcd`: create etcd users and roles that restrict each daemon to its own keys."""
+
+import asyncio
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from orchestrator.cli.environment import ConfigOption, environment
+from orchestrator.cli.run.enrolment import enroller
+from orchestrator.cli.run.etcd_prepare import prepare
+from orchestrator.client.environment import cli_config, silence_grpc
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.status.units import count
+
+if TYPE_CHECKING:
+    from orchestrator.store.auth import Principal
+
+app = typer.Typer(
+    no_args_is_help=True,
+    rich_markup_mode=None,
+    help="Create users and roles in etcd, so that each daemon may write only its own data.",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class PrincipalNames:
+    """The daemons and operators that need an etcd user."""
+
+    orchestrators: Sequence[str]
+    edges: Sequence[str]
+    nodes: Sequence[str]
+    operators: Sequence[str]
+
+
+def names_option(option: str, who: str) -> typer.models.OptionInfo:
+    """Build a repeatable NAME option; `who` is its help text."""
+    info: typer.models.OptionInfo = typer.Option(option, metavar="NAME", help=f"{who}. May be repeated.")
+    return info
+
+
+@app.command("bootstrap-auth")
+def bootstrap_auth(
+    ctx: typer.Context,
+    orchestrators: Annotated[list[str] | None, names_option("--orchestrator", "An orchestrator, by its `name`")] = None,
+    edges: Annotated[list[str] | None, names_option("--edge", "An edge agent, by its `name`")] = None,
+    nodes: Annotated[list[str] | None, names_option("--node", "A node agent, by its `name`")] = None,
+    operators: Annotated[list[str] | None, names_option("--operator", "An operator who uses the CLI")] = None,
+    passwords: Annotated[
+        Path | None,
+        typer.Option(
+            "--passwords",
+            metavar="DIR",
+            help="Folder with one file per user who logs in by password: named after the user, mode 0600, the "
+            "password in the first line. All others need a certificate with the user's name as common name.",
+        ),
+    ] = None,
+    enable: Annotated[
+        bool, typer.Option("--enable", help="Then turn access control on: from now on every client must log in.")
+    ] = False,
+    config: ConfigOption = None,
+) -> None:
+    """Create users and roles in etcd. It is safe to run again.
+
+    The users are bgplb-orchestrator-NAME, bgplb-edge-NAME, bgplb-node-NAME, bgplb-operator-NAME, and etcd's own root.
+    An agent may write its reports and read its desired state. An operator may read everything and write requests. An
+    orchestrator writes the rest. Users that you don't name are kept.
+
+    Once access control is on, the section `etcd` of the configuration must log in as root.
+
+    \b
+    Example:
+      bgplb etcd bootstrap-auth --orchestrator orch-1 --edge edge-1 --node gw-a --node gw-b --passwords DIR --enable
+    """
+    env = environment(ctx)
+    names = PrincipalNames(orchestrators or (), edges or (), nodes or (), operators or ())
+    section = cli_config(env, config).etcd
+    desired = principals(section.prefix, names)
+    silence_grpc()
+    from orchestrator.site.etcd.users import bootstrap
+
+    changes = asyncio.run(bootstrap(env, section, desired, _passwords(passwords), enable))
+    print(*changes, f"{count(len(changes), 'change')} applied" if changes else "nothing to do", sep="\n")
+    if section.endpoints[0].startswith("http:"):
+        print("warning: the endpoints are http: passwords cross the network unencrypted")
+
+
+app.command("enroller")(enroller)
+app.command("prepare")(prepare)
+
+
+def principals(prefix: str, names: PrincipalNames) -> "list[Principal]":
+    """Return the etcd users and their permissions for `names`. Raises BgplbError for an invalid name."""
+    from orchestrator.config.sections import DNS_LABEL, NAME_RULE, NODE_NAME, NODE_NAME_RULE
+    from orchestrator.store import auth
+    from orchestrator.store.schema.keys import Keys
+
+    roles = {"orchestrator": names.orchestrators, "edge": names.edges, "node": names.nodes, "operator": names.operators}
+    for role, values in roles.items():
+        pattern, rule = (NODE_NAME, NODE_NAME_RULE) if role == "node" else (DNS_LABEL, NAME_RULE)
+        if invalid := [f"--{role} {name!r}" for name in values if len(name) > 63 or not re.match(pattern, name)]:
+            raise BgplbError(ExitCode.BAD_INPUT, f"{', '.join(invalid)}: not a name; allowed is {rule}")
+    users = (f"{auth.NAME_PREFIX}{role}-{name}" for role, values in roles.items() for name in values)
+    return [auth.principal_of(Keys(prefix), user) for user in dict.fromkeys(users)]
+
+
+def _passwords(folder: Path | None) -> dict[str, str]:
+    """Read one password file per user. Raises BgplbError if a file is empty, readable by others, or misnamed."""
+    from orchestrator.store.auth import NAME_PREFIX, ROOT
+    from orchestrator.store.secret_files import read_password
+
+    if folder is None:
+        return {}
+    try:
+        files = sorted(path for path in folder.iterdir() if not path.name.startswith("."))
+        unknown = [path.name for path in files if path.name != ROOT and not path.name.startswith(NAME_PREFIX)]
+        if unknown:
+            text = f"{folder}: {', '.join(unknown)}: no user has this name; name each file after its user"
+            raise BgplbError(ExitCode.BAD_INPUT, text)
+        return {path.name: read_password(path) for path in files}
+    except OSError as error:
+        raise BgplbError(ExitCode.BAD_INPUT, f"{error.filename}: cannot be used: {error.strerror}") from error

@@ -1,0 +1,112 @@
+"""`bgplb init`: make this host the server of a new site, with etcd, an orchestrator, the edge and the join endpoint."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import Annotated
+
+import typer
+from pydantic import TypeAdapter
+
+from orchestrator.cli.environment import environment
+from orchestrator.cli.host_setup import OpenFirewallOption, as_root
+from orchestrator.cli.setup.token import DEFAULT_TTL, HAS_CLUSTER, join_command, parse_ttl
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.intent.fields import ENDPOINT_RULE, Endpoint
+from orchestrator.site.firewall import Opening
+from orchestrator.site.join.client import JoinClient
+from orchestrator.site.server import LABEL_COMMAND, Server
+from orchestrator.site.setup.host import parse_unicast
+from orchestrator.site.setup.tokens import has_cluster
+
+HELM_UPGRADE = "helm upgrade bgplb deploy/kubernetes/chart --namespace bgplb-system --reuse-values"
+
+LocalAddressOption = Annotated[
+    str | None,
+    typer.Option(metavar="IP", help="Behind 1:1 NAT: the address on this host. Default: that of the default route."),
+]
+
+
+def init(
+    ctx: typer.Context,
+    address: Annotated[
+        str | None,
+        typer.Option(metavar="HOST", help="Public IP address or host name. Default: the address of the default route."),
+    ] = None,
+    local_address: LocalAddressOption = None,
+    name: Annotated[
+        str | None, typer.Option("--name", metavar="NAME", help="Name of this server. Default: the host name.")
+    ] = None,
+    port: Annotated[
+        int | None,
+        typer.Option("--port", metavar="PORT", min=1, max=65535, help="TCP port for joining. Default: 7443."),
+    ] = None,
+    open_firewall: OpenFirewallOption = False,
+    kubernetes: Annotated[
+        bool, typer.Option("--kubernetes", help="Serve a Kubernetes cluster, and print the helm command for it.")
+    ] = False,
+) -> None:
+    """Make this host the server of a new site, and print the command that joins a gateway.
+
+    It starts etcd, an orchestrator and the edge. You may edit /etc/bgplb/site/site.yaml and the manifests in
+    /etc/bgplb/manifests. Running it again applies site.yaml, completes an interrupted run and prints a new token.
+    With another --address, it moves the server there. 'bgplb reset' undoes it.
+
+    With --kubernetes, the orchestrators, the gateways and the manifests are in a cluster, which only dials out.
+
+    \b
+    Examples:
+      bgplb init --open-firewall
+      bgplb init --address edge.example.net
+      bgplb init --kubernetes --open-firewall
+    """
+    with as_root(environment(ctx)) as env:
+        from orchestrator.site.setup.server import ServerOptions, init_server
+
+        public = address and parse_endpoint(address)
+        done = init_server(env, ServerOptions(public, local_address, open_firewall, name, port, kubernetes))
+        print(running_message(done.server, done.openings))
+        print(move_instructions(done.before, done.server) or _next_steps(env, done.server, open_firewall))
+
+
+def _next_steps(env: Environment, server: Server, open_firewall: bool) -> str:
+    """Return the commands for the gateways or the cluster, with a new token if they need one."""
+    if has_cluster(env):
+        return f"note: {HAS_CLUSTER}"
+    command = join_command(env, parse_ttl(DEFAULT_TTL))
+    if server.kubernetes:
+        text = f"Run this for the cluster within {DEFAULT_TTL}, with your image and gateway nodes"
+        return f"{text}:\n\n    {command}\n    {LABEL_COMMAND}"
+    return f"Run this on each gateway within {DEFAULT_TTL}:\n\n    {command}{' --open-firewall' * open_firewall}"
+
+
+def parse_endpoint(address: str) -> str:
+    """Return the value of --address in canonical form."""
+    with suppress(ValueError):
+        return parse_unicast("--address", str(ip_address(address)))
+    try:
+        return TypeAdapter(Endpoint).validate_python(address.lower())
+    except ValueError:
+        raise BgplbError(ExitCode.BAD_INPUT, f"--address {address!r}: must be {ENDPOINT_RULE}") from None
+
+
+def running_message(server: Server, openings: Sequence[Opening]) -> str:
+    """Return the closing message, with the ports that must be reachable from the internet."""
+    public = ", ".join(f"{each.protocol.upper()} {each.ports('-')}" for each in openings if not each.in_tunnel)
+    return f"\n{server.name} is running at {server.endpoint}. A provider's firewall must allow {public}."
+
+
+def move_instructions(before: Server, server: Server) -> str:
+    """Return what to run for the gateways or the cluster if the server's public address has changed, or else ""."""
+    if server.endpoint == before.endpoint:
+        return ""
+    target = JoinClient(server.endpoint, server.port)
+    if not server.kubernetes:
+        return f"The address was {before.endpoint}. Run this on each gateway:\n\n    bgplb join {target}"
+    patch = f'''[{{"op": "replace", "path": "/spec/edges/0/endpoint", "value": "{server.endpoint}"}}]'''
+    return (
+        f"The address was {before.endpoint}. Run this for the cluster:\n\n"
+        f"    {HELM_UPGRADE} --set server={target}\n"
+        f"    kubectl patch edgegateway {server.group} --type json --patch '{patch}'"
+    )

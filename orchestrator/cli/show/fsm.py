@@ -1,0 +1,205 @@
+"""`bgplb fsm`: the state, history and transition tables of pools and egress policies."""
+
+import enum
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from fsm import diagram
+from fsm.policy.table import POLICY
+from fsm.pool.table import POOL
+from fsm.table import Table
+from orchestrator.cli.environment import ConfigOption, SocketOption, command_group, environment
+from orchestrator.cli.operate import egress
+from orchestrator.cli.output import edge_texts, format_age, print_structured, table
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.history import MAX_HISTORY, fetch_dump
+from orchestrator.client.sources import require_readable
+from orchestrator.status.egress_history import merged_history
+from orchestrator.status.history import format_history, format_request
+
+app = command_group("Show the state machines of pools and egress policies, their history, and their tables.")
+
+
+class MachineKind(enum.StrEnum):
+    """The state machines that `bgplb fsm` can show: that of a pool, and that of an egress policy."""
+
+    POOL = "pool"
+    EGRESS_POLICY = "egress-policy"
+
+
+class DumpFormat(enum.StrEnum):
+    """The output formats of `bgplb fsm dump`."""
+
+    TABLE = "table"
+    WIDE = "wide"
+    JSON = "json"
+    YAML = "yaml"
+    MERMAID = "mermaid"
+    DOT = "dot"
+
+
+@app.command()
+def dump(
+    ctx: typer.Context,
+    pool: Annotated[
+        str | None, typer.Argument(metavar="POOL|NAMESPACE/NAME", help="Show only this pool or egress policy.")
+    ] = None,
+    output: Annotated[
+        DumpFormat,
+        typer.Option("--output", "-o", metavar="FORMAT", help="table, wide, json, yaml, mermaid or dot."),
+    ] = DumpFormat.TABLE,
+    history: Annotated[
+        int,
+        typer.Option(
+            "--history",
+            metavar="N",
+            min=0,
+            max=200,
+            help="Also show the newest N moves and requests; for a policy, N transitions.",
+        ),
+    ] = 0,
+    config: ConfigOption = None,
+    socket: SocketOption = None,
+) -> None:
+    """Show each pool's state, owner, epoch, plan and evidence.
+
+    If etcd does not answer, the command asks the daemons on this host. The formats mermaid and dot draw all states,
+    with the current ones filled.
+
+    NetworkGateways and egress policies are listed below the pools. NAMESPACE/NAME selects one policy, whose history
+    then includes the failovers of its pool.
+
+    \b
+    Examples:
+      bgplb fsm dump
+      bgplb fsm dump external-ip-pool-1 --history 10
+      bgplb fsm dump team-a/internet --history 10
+      bgplb fsm dump -o json --history 200 > case.json
+      bgplb fsm dump -o dot | dot -Tsvg > now.svg
+      bgplb fsm dump --socket /run/bgplb/orch-2.sock
+    """
+    env = environment(ctx)
+    if pool is not None and "/" in pool:
+        _dump_policy(read_policy(env, pool, history, config, socket), output)
+        return
+    document = require_readable(fetch_dump(env, history, pool, config, socket), pool)
+    machines: list[dict[str, Any]] = document["machines"]
+    if pool is not None:
+        machines = document["machines"] = [machine for machine in machines if machine["name"] == pool]
+        if "deleted" in document:
+            document["deleted"] = [each for each in document["deleted"] if each["name"] == pool]
+    if pool is not None and not machines and not document.get("deleted"):
+        raise BgplbError(ExitCode.NOT_FOUND, f"there is no pool '{pool}'; 'bgplb fsm dump' lists all")
+    if output in (DumpFormat.MERMAID, DumpFormat.DOT):
+        _draw(output, MachineKind.POOL, machines)
+    elif not print_structured(document, output):
+        _show(document, wide=output is DumpFormat.WIDE)
+
+
+def read_policy(
+    env: Environment, name: str, limit: int, config: Path | None = None, socket: Path | None = None
+) -> dict[str, Any]:
+    """Return the `fsm dump` document reduced to one egress policy, named as NAMESPACE/NAME. Raises BgplbError.
+
+    The policy's history has its last `limit` transitions, including those caused by failovers of its pool.
+    """
+    document = fetch_dump(env, MAX_HISTORY if limit else 0, None, config, socket)
+    if "machine" in document:
+        raise BgplbError(
+            ExitCode.UNREACHABLE, "an agent does not know the state of policies; ask etcd or an orchestrator"
+        )
+    policy = next((each for each in document.get("policies", ()) if each["policy"] == name), None)
+    if policy is None:
+        raise BgplbError(ExitCode.NOT_FOUND, f"there is no policy '{name}'; 'bgplb egress status' lists all")
+    if "state" not in policy:
+        raise BgplbError(
+            ExitCode.UNREACHABLE, "this orchestrator is too old to report the state of policies; upgrade it"
+        )
+    policy["history"] = merged_history(policy, document["machines"])[-limit:]
+    document.pop("orders", None)
+    gateways = [each for each in document["ways_out"] if each["way_out"] == policy["way_out"]]
+    return document | {"machines": [], "ways_out": gateways, "policies": [policy]}
+
+
+def _dump_policy(document: dict[str, Any], output: DumpFormat) -> None:
+    if output in (DumpFormat.MERMAID, DumpFormat.DOT):
+        _draw(output, MachineKind.EGRESS_POLICY, document["policies"])
+    elif not print_structured(document, output):
+        _show_source(document)
+        egress.show(document, wide=output is DumpFormat.WIDE)
+        if history := document["policies"][0]["history"]:
+            print()
+            egress.show_history(history)
+
+
+@app.command("table")
+def show_table(
+    kind: Annotated[
+        MachineKind, typer.Option("--kind", metavar="KIND", help="pool or egress-policy.")
+    ] = MachineKind.POOL,
+) -> None:
+    """Print a state machine's states, deadlines, transitions and ignored events.
+
+    \b
+    Examples:
+      bgplb fsm table | less
+      bgplb fsm table --kind egress-policy
+    """
+    print(diagram.markdown_table(_table(kind)), end="")
+
+
+def _table(kind: MachineKind) -> Table[Any]:
+    return POOL if kind is MachineKind.POOL else POLICY
+
+
+def _draw(output: DumpFormat, kind: MachineKind, machines: list[dict[str, Any]]) -> None:
+    states = {machine["state"] for machine in machines} & set(_table(kind).states)
+    draw = diagram.mermaid if output is DumpFormat.MERMAID else diagram.dot
+    print(draw(_table(kind), states), end="")
+
+
+def _show_source(document: dict[str, Any]) -> None:
+    if "instead" in document:
+        print(f"{document['instead']}\n")
+    if "machine" not in document:
+        print(f"store revision {document['revision']}, seen {format_age(document['age_ms'])} ago\n")
+
+
+def _show(found: dict[str, Any], *, wide: bool) -> None:
+    _show_source(found)
+    columns = ["NAME", "STATE", "OWNER", "TARGET", "EPOCH", "PLAN"]
+    if wide:
+        columns += ["SINCE", "CAUSE", "CONDITIONS", "EDGES", "EVIDENCE"]
+    rows = []
+    for machine in found["machines"]:
+        name = machine["name"] if machine["type"] == "pool" else f"{machine['type']} {machine['name']}"
+        row: list[object] = [name, *(machine[key] for key in ("state", "owner", "target", "epoch"))]
+        row.append([f"{step['target']}@{step['epoch']}" for step in machine["plan"]])
+        if wide:
+            row += [machine["since"], machine["cause"]]
+            row.append([f"{c['type']}: {c['message'] or c['reason']}" for c in machine["conditions"]])
+            row.append(edge_texts(machine["edges"]))
+            row.append([f"{key}={value}" for key, value in machine["evidence"].items()])
+        rows.append(row)
+    table(columns, rows, "no pools")
+    if found.get("ways_out") or found.get("policies"):
+        print()
+        egress.show(found, wide=wide)
+    for machine in found["machines"]:
+        if machine["history"]:
+            print(
+                "",
+                f"{machine['type']}/{machine['name']}, times in UTC",
+                *format_history(machine["history"], wide=wide),
+                sep="\n",
+            )
+    for pool in found.get("deleted", ()):
+        title = f"pool/{pool['name']} (deleted, history kept until {pool['kept_until'][:10]}), times in UTC"
+        print("", title, *format_history(pool["history"], wide=wide), sep="\n")
+    if found.get("orders"):
+        print("\nrequests, times in UTC", *map(format_request, found["orders"]), sep="\n")
+    for problem in found.get("problems", []):
+        print(f"problem: {problem}")

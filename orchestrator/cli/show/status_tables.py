@@ -1,0 +1,157 @@
+"""Renders `bgplb status` as text: the verdict, then pools, gateways and daemons."""
+
+import shutil
+import sys
+import textwrap
+from collections.abc import Iterable, Sequence
+
+from fsm.text import name_list
+from orchestrator.cli.output import edge_texts, format_age, format_ago, print_headline, table
+from orchestrator.cli.show.status_telemetry import UNKNOWN, show_traffic, show_tunnels
+from orchestrator.status.document import (
+    DaemonStatus,
+    EdgeStatus,
+    EgressStatus,
+    GatewayStatus,
+    MoveStatus,
+    OrchestratorStatus,
+    Status,
+    SupersededPlan,
+)
+from orchestrator.status.history import format_reason
+from orchestrator.status.units import duration
+from orchestrator.status.verdict import displayed_states, on_gateway
+
+MAX_REASONS = 12
+"""Maximum number of reasons shown, and of notes. `-o wide`, JSON and YAML show all."""
+
+
+def show(found: Status, now_ms: int, *, wide: bool) -> None:
+    """Print a status as tables. `now_ms` is the wall time, used to show ages."""
+    _print_verdict(found, wide=wide)
+    print()
+    _print_pools(found, now_ms, wide=wide)
+    print()
+    _print_gateways(found["gateways"], wide=wide)
+    print()
+    if wide:
+        edges = [[edge["name"], edge["agent"], edge["bird"], edge["highest_epoch"]] for edge in found["edges"]]
+        table(["EDGE", "AGENT", "BIRD", "HIGHEST EPOCH"], edges, "no edges")
+        print()
+        show_tunnels(found["edges"])
+        show_traffic(found)
+    _print_members(found)
+
+
+def _print_verdict(status: Status, *, wide: bool) -> None:
+    verdict = status["verdict"]
+    print_headline(verdict["word"], verdict["text"])
+    _print_lines([status["instead"]] if "instead" in status else [])
+    _print_lines(_capped(verdict["reasons"], wide=wide))
+    _print_lines(f"note: {note}" for note in _capped(verdict["notes"], wide=wide))
+
+
+def _capped(texts: Sequence[str], *, wide: bool) -> Sequence[str]:
+    if wide or len(texts) <= MAX_REASONS:
+        return texts
+    return [*texts[:MAX_REASONS], f"and {len(texts) - MAX_REASONS} more: 'bgplb status -o wide'"]
+
+
+def _print_lines(texts: Iterable[str]) -> None:
+    """Print indented lines, word-wrapped only on a terminal."""
+    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else 0
+    for text in texts:
+        print(textwrap.fill(text, width, initial_indent="  ", subsequent_indent="    ") if width > 20 else f"  {text}")
+
+
+def _print_pools(status: Status, now_ms: int, *, wide: bool) -> None:
+    states, no_standby = displayed_states(status), UNKNOWN if on_gateway(status) else "none"
+    columns = ["POOL", "STATE", "OWNER", "STANDBY", "LAST MOVE"]
+    if wide:
+        columns[4:4] = ["EPOCH", "PREFIXES", "EDGES"]
+        columns += ["FROM", "CAUSE", "SUPERSEDED PLAN"]
+    rows = []
+    for pool in status["pools"]:
+        row: list[object] = [pool["name"], states[pool["name"]], pool["owner"], pool["standby"] or no_standby]
+        if wide:
+            row += [pool["epoch"], pool["prefixes"], edge_texts(pool["edges"])]
+        row.append(move_text(pool["last_move"], now_ms))
+        if wide:
+            move = pool["last_move"] or {}
+            row += [move.get("from"), format_reason(move.get("cause", ""), move.get("evidence", {}))]
+            row.append(plan_text(pool["superseded"]))
+        rows.append(row)
+    table(columns, rows, "no pools")
+
+
+def _print_gateways(gateways: Sequence[GatewayStatus], *, wide: bool) -> None:
+    columns = ["GATEWAY", "READY", "AGENT", "SESSION", "PROBE", "CARRIES"]
+    if wide:
+        columns += ["GROUP", "HEALTH", "WHY NOT READY"]
+    rows = []
+    for gateway in gateways:
+        row = [gateway["name"], gateway["ready"], gateway["agent"], gateway["session"], gateway["probe"]]
+        extra = [gateway["carries"], gateway["group"], gateway["judgement"], gateway["not_ready"]]
+        rows.append([*row, *extra] if wide else [*row, _pools_cell(gateway)])
+    table(columns, rows, "no gateways")
+
+
+def _pools_cell(gateway: GatewayStatus) -> str:
+    state = "drained" if gateway["drained"] else "shutting down" if gateway["leaving"] else ""
+    names = gateway["carries"]
+    served = f"{len(names)} pools" if len(names) > 2 else ", ".join(names)
+    return ", ".join(filter(None, (state, served)))
+
+
+def _print_members(status: Status) -> None:
+    """Print a status line each for orchestrators, etcd members, edges, certificates, egress and the data's age."""
+    if "orchestrators" in status:
+        leader = f"leader {status['leader']['name']}" if status["leader"] else "no leader"
+        _print_count("orchestrators", status["orchestrators"], leader)
+    if "etcd" in status:
+        silent, members = status["etcd"]["silent"], status["etcd"]["members"]
+        lost = f"; {name_list(silent)} unreachable" if silent else ""
+        print(f"{'etcd':<15}{members - len(silent)} of {members}{lost}")
+    if "machine" not in status:
+        _print_count("edges", status["edges"], "")
+        _print_certificates(status.get("agents", []))
+        _print_tenants(status.get("tenants"))
+        store = status["store"]
+        print(f"{'store':<15}revision {store['revision']}, seen {format_age(store['age_ms'])} ago")
+
+
+def _print_tenants(tenants: EgressStatus | None) -> None:
+    """Print how many egress policies are active, if any exist."""
+    if tenants and (count := tenants["policies"]):
+        active = tenants.get("served", count - len(tenants["no_way_out"]) - len(tenants["no_node"]))
+        print(f"{'egress':<15}{active} of {count} policies active")
+
+
+def _print_certificates(agents: Sequence[DaemonStatus]) -> None:
+    """Print the earliest expiry of the daemons' etcd certificates."""
+    expiries = [(agent["certificate_ends"], agent["name"]) for agent in agents if agent["certificate_ends"]]
+    if expiries:
+        first, name = min(expiries)
+        print(f"{'certificates':<15}next expiry {first[:10]} ({name})")
+
+
+def _print_count(label: str, agents: Sequence[OrchestratorStatus | EdgeStatus], extra: str) -> None:
+    silent = [agent["name"] for agent in agents if agent["agent"] != "fresh"]
+    notes = [f"{name_list(silent)} not reporting"] if silent else []
+    rest = "".join(f"; {text}" for text in [*notes, *filter(None, [extra])])
+    print(f"{label:<15}{len(agents) - len(silent)} of {len(agents)}{rest}")
+
+
+def move_text(move: MoveStatus | None, now_ms: int) -> str:
+    """Format a pool's last move for the status table: how long ago it began, and the estimated outage."""
+    if not move:
+        return ""
+    when = format_ago(now_ms - move["started_ms"]) if move.get("started_ms") else "by the edge's plan"
+    return f"{when}, outage ~{duration(move['outage_estimate_ms'])}" if "outage_estimate_ms" in move else when
+
+
+def plan_text(plan: SupersededPlan | None) -> str:
+    """Format an outdated failover as "EPOCH for GATEWAY by EDGE, superseded by EPOCH"; empty if `plan` is None."""
+    if not plan:
+        return ""
+    return f"{plan['epoch']} for {plan['target']} by {plan['edge']}, superseded by {plan['by_epoch']}"

@@ -1,0 +1,1 @@
+"""Access to the Kubernetes API: the client, informers and the work queue."""

@@ -1,0 +1,277 @@
+"""An informer: caches all Kubernetes objects of one kind with a paginated list followed by a resumable watch.
+
+Oversized objects are skipped, to limit the time spent parsing any object that a cluster user creates.
+"""
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Generic, NoReturn, Protocol, TypeVar
+
+import msgspec
+
+from fsm.ports import Clock
+from orchestrator.kube.api.client import Api, ApiError, ErrorBody, TooLarge
+from orchestrator.kube.api.resources import BasicMetadata, Resource
+
+PAGE_SIZE = 250
+"""Objects per list page. Decoding a page blocks the event loop for a few milliseconds."""
+PAGE_BYTES = 2**21
+"""The maximum size of a page. A larger one is requested again with fewer objects."""
+NOTIFY_BATCH_SIZE = 50
+"""Objects processed before yielding to the event loop."""
+MAX_OBJECT_BYTES = 2**18
+"""The size limit of an object in bytes, about 100 times a typical Service. The API server allows megabytes."""
+MAX_JSON_DEPTH = 12_000
+"""The recursion limit for decoding JSON. The API server allows 10,000 levels of nesting, Python by default 1,000."""
+RELIST_INTERVAL_S = 60.0
+"""The minimum interval between relists caused by a skipped watch event, which may have been a deletion."""
+IDLE_TIMEOUT_S = 90.0
+"""The idle timeout of a watch. The server sends a bookmark every minute."""
+WATCH_TIMEOUT_S = 600
+MIN_BACKOFF_S, MAX_BACKOFF_S = 0.2, 2.0
+ABSENT_RETRY_S = 60.0
+"""The retry interval for a kind that is not installed."""
+EXPIRED_STATUSES = (410, 504)
+"""HTTP statuses for a resourceVersion that has expired or is ahead of the server."""
+
+
+class HasMetadata(Protocol):
+    """Any Kubernetes object."""
+
+    @property
+    def metadata(self) -> BasicMetadata:
+        """The object's name, namespace and version."""
+
+
+T = TypeVar("T", bound=HasMetadata)
+ObjectKey = tuple[str, str]
+"""(namespace, name)"""
+
+
+class _ListHead(msgspec.Struct, rename="camel"):
+    resource_version: str = ""
+    continue_: str = msgspec.field(name="continue", default="")
+
+
+class _List(msgspec.Struct):
+    metadata: _ListHead
+    items: list[msgspec.Raw] = []
+
+
+class _Frame(msgspec.Struct):
+    type: str
+    object: msgspec.Raw
+
+
+class _Bookmark(msgspec.Struct):
+    metadata: BasicMetadata = BasicMetadata()
+
+
+@contextmanager
+def deep_recursion() -> Iterator[None]:
+    """Temporarily raise the recursion limit, so that one tenant's deeply nested object cannot break a list or watch."""
+    previous = sys.getrecursionlimit()
+    sys.setrecursionlimit(MAX_JSON_DEPTH)
+    try:
+        yield
+    finally:
+        sys.setrecursionlimit(previous)
+
+
+class LineSplitter:
+    """Splits a byte stream into lines, dropping lines longer than `MAX_OBJECT_BYTES`."""
+
+    def __init__(self) -> None:
+        self._partial: list[bytes] = []
+        self._size = 0
+        self.dropped = False
+        """Whether any line was dropped."""
+
+    def feed(self, chunk: bytes) -> Iterator[bytes]:
+        """Consume a chunk and yield the lines that it completes."""
+        *ends, rest = chunk.split(b"\n")
+        for end in ends:
+            if self._size + len(end) <= MAX_OBJECT_BYTES:
+                yield b"".join((*self._partial, end))
+            else:
+                self.dropped = True
+            self._partial, self._size = [], 0
+        self._size += len(rest)
+        if self._size <= MAX_OBJECT_BYTES:
+            self._partial.append(rest)
+        else:
+            self._partial.clear()
+
+
+class Informer(Generic[T]):
+    """An informer: a cache of one kind's objects, kept current by list and watch."""
+
+    def __init__(
+        self,
+        api: Api,
+        resource: Resource,
+        read: Callable[[bytes | msgspec.Raw], T],
+        clock: Clock,
+        on_change: Callable[[T | None, T | None], None],
+        *,
+        selector: str = "",
+        labels: str = "",
+        idle_timeout_s: float = IDLE_TIMEOUT_S,
+    ) -> None:
+        """Set up an informer for `resource` that calls `on_change(old, new)` for each added, modified or deleted object.
+
+        `read` decodes an object or raises msgspec.MsgspecError. `selector` is a field selector, and `labels` a label
+        selector.
+        """
+        self.resource = resource
+        self._api, self._clock, self._on_change, self._idle_timeout_s = api, clock, on_change, idle_timeout_s
+        self._selector = {key: text for key, text in (("fieldSelector", selector), ("labelSelector", labels)) if text}
+        self._read = read
+        self.objects: dict[ObjectKey, T] = {}
+        self.listed = False
+        """Whether the initial list has completed."""
+        self.synced = False
+        """Whether `on_change` has been called for every object of the initial list."""
+        self.absent = False
+        """Whether the server does not know the kind."""
+        self.error = ""
+        """The current list or watch error; empty if there is none."""
+        self.forbidden = False
+        """Whether that error is a missing permission."""
+        self.lists = 0
+        self._listed_s = float("-inf")
+        self._version = ""
+
+    def get(self, name: str, namespace: str = "") -> T | None:
+        """The cached object with this name, or None."""
+        return self.objects.get((namespace or self.resource.namespace, name))
+
+    def update(self, data: bytes) -> None:
+        """Cache the object returned by one of our writes, without waiting for its watch event."""
+        self._put(data)
+
+    async def run(self) -> NoReturn:
+        """List and watch until cancelled, retrying API errors with back-off."""
+        wait_s = 0.0
+        while True:
+            try:
+                if not self._version:
+                    await self.relist()
+                self.error, self.forbidden, wait_s = "", False, 0.0
+                await self._watch()
+                await self._clock.sleep(MIN_BACKOFF_S)  # avoid a busy loop if the server closes watches at once
+            except ApiError as error:
+                if error.code in EXPIRED_STATUSES:
+                    self._version = ""
+                if error.code == 404:
+                    self.absent = True  # only a successful list clears this; an outage does not
+                    await self._replace_cache({}, "")
+                self.error, self.forbidden = str(error), error.code == 403
+                wait_s = min(max(wait_s * 2, MIN_BACKOFF_S), MAX_BACKOFF_S)
+                await self._clock.sleep(ABSENT_RETRY_S if error.code == 404 else max(wait_s, error.retry_after_s))
+
+    async def relist(self) -> None:
+        """List all objects and replace the cache, treating missing objects as deleted. Raises ApiError."""
+        self.lists += 1
+        self._listed_s = self._clock.now()
+        objects: dict[ObjectKey, T] = {}
+        query, limit = dict(self._selector), PAGE_SIZE
+        while True:
+            try:
+                bound = PAGE_BYTES if limit > 1 else None
+                data = await self._api.call("GET", self.resource.path, query | {"limit": str(limit)}, most=bound)
+            except TooLarge:
+                limit = max(1, limit // 4)
+                continue
+            try:
+                with deep_recursion():
+                    page = msgspec.json.decode(data, type=_List)
+            except msgspec.MsgspecError as error:
+                raise ApiError(0, f"{self.resource.path}: invalid list response: {error}") from None
+            for item in page.items:
+                if (obj := self._decode(item)) is not None:
+                    objects[obj.metadata.namespace, obj.metadata.name] = obj
+            if not page.metadata.continue_:
+                self.absent = False
+                await self._replace_cache(objects, page.metadata.resource_version)
+                return
+            query["continue"] = page.metadata.continue_
+
+    async def _replace_cache(self, objects: dict[ObjectKey, T], version: str) -> None:
+        old, self.objects = self.objects, objects
+        self._version, self.listed = version, True
+        for count, key in enumerate([*old, *(key for key in objects if key not in old)]):
+            if old.get(key) != (new := self.objects.get(key)):  # a write may have updated it since the list
+                self._on_change(old.get(key), new)
+            if count % NOTIFY_BATCH_SIZE == NOTIFY_BATCH_SIZE - 1:
+                await self._clock.sleep(0)
+        self.synced = True
+
+    async def _watch(self) -> None:
+        """Apply Kubernetes watch events to the cache until the stream ends or an oversized event forces a relist."""
+        query = {
+            "watch": "true",
+            "allowWatchBookmarks": "true",
+            "timeoutSeconds": str(WATCH_TIMEOUT_S),
+            "resourceVersion": self._version,
+            **self._selector,
+        }
+        lines = LineSplitter()
+        async with self._api.open("GET", self.resource.path, query, idle_timeout_s=self._idle_timeout_s) as response:
+            async for chunk in response:
+                for line in lines.feed(chunk):
+                    self._on_event(line)
+                if lines.dropped and self._clock.now() - self._listed_s > RELIST_INTERVAL_S:
+                    self._version = ""
+                    return
+
+    def _on_event(self, line: bytes) -> None:
+        try:
+            with deep_recursion():
+                frame = msgspec.json.decode(line, type=_Frame)
+                version = msgspec.json.decode(frame.object, type=_Bookmark).metadata.resource_version
+            if frame.type == "ERROR":
+                status = msgspec.json.decode(frame.object, type=ErrorBody)
+                raise ApiError(status.code, status.message)
+        except msgspec.MsgspecError as error:
+            raise ApiError(0, f"{self.resource.path}: invalid watch event: {error}") from None
+        if frame.type == "DELETED":
+            gone = self._decode(frame.object)
+            before = self.objects.pop((gone.metadata.namespace, gone.metadata.name), None) if gone is not None else None
+            if before is not None:
+                self._on_change(before, None)
+        elif frame.type != "BOOKMARK":
+            self._put(frame.object)
+        self._version = version
+
+    def _put(self, data: bytes | msgspec.Raw) -> None:
+        """Cache the Kubernetes object in `data`, unless its resourceVersion or a later one is already cached."""
+        obj = self._decode(data)
+        if obj is None:
+            return
+        key = (obj.metadata.namespace, obj.metadata.name)
+        old = self.objects.get(key)
+        if (
+            old is not None
+            and old.metadata.uid == obj.metadata.uid
+            and _resource_version(obj) <= _resource_version(old)
+        ):
+            return
+        self.objects[key] = obj
+        self._on_change(old, obj)
+
+    def _decode(self, data: bytes | msgspec.Raw) -> T | None:
+        """Decode an object; returns None if it is oversized or malformed, so that it does not block the others."""
+        try:
+            with deep_recursion():
+                return self._read(data) if len(data) <= MAX_OBJECT_BYTES else None
+        except msgspec.MsgspecError as error:
+            self.error = f"{self.resource.path}: skipped an invalid object: {error}"
+            return None
+
+
+def _resource_version(obj: HasMetadata) -> int:
+    """The resourceVersion as an integer. A non-numeric version cannot be compared and counts as newest."""
+    version = obj.metadata.resource_version
+    return int(version) if version.isdigit() else 2**63

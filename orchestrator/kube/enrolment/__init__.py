@@ -1,0 +1,1 @@
+"""Issues certificates to gateway pods."""

@@ -1,0 +1,153 @@
+"""From Kubernetes to the leader: builds the desired configuration from the cluster's objects."""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from itertools import chain
+from math import inf
+
+from fsm.overlap import span
+from fsm.ports import Clock
+from orchestrator.config.problems import Problem
+from orchestrator.intent.loader import Intent, ValidationCache
+from orchestrator.kube.api.informer import ObjectKey
+from orchestrator.kube.api.resources import GROUPS, POOLS
+from orchestrator.kube.api.workqueue import WorkItem
+from orchestrator.kube.inputs.endpoints import Endpoint
+from orchestrator.kube.inputs.node_lifecycle import NodeLifecycle
+from orchestrator.kube.inputs.pool_services import Cluster, ServiceTracker
+from orchestrator.kube.inputs.source import AcceptedNames, apply_usage, build_intent
+from orchestrator.kube.services.service import Served, Service
+from orchestrator.kube.status.service_status import served_condition
+from orchestrator.kube.views import POLL_INTERVAL_S, Informers, LeaderHandle
+from orchestrator.store.tasks import wait_for_event
+
+MIN_INTERVAL_S = 0.05
+"""The minimum interval between two computations of the desired configuration, which tenants can trigger."""
+
+
+class IntentFeed:
+    """Offers the leader a configuration after each relevant change. `on_problems` gets objects whose errors changed."""
+
+    def __init__(
+        self,
+        watched: Informers,
+        leader: LeaderHandle,
+        clock: Clock,
+        on_problems: Callable[[WorkItem], None],
+        *,
+        lease_ttl_ms: int,
+        follow_nodes: bool,
+    ) -> None:
+        self._watched, self._leader, self._cache, self._clock = watched, leader, leader.cache, clock
+        self._on_problems, self._lease_ttl_ms, self._follow_nodes = on_problems, lease_ttl_ms, follow_nodes
+        self.wake = asyncio.Event()
+        """Set it when anything but the manifests has changed; for those, call `invalidate`."""
+        self.endpoints_stale = False
+        """Whether endpoints have changed in a way that can wait for the next periodic `wake`."""
+        self.problems: Mapping[WorkItem, tuple[str, ...]] = {}
+        self._intent: Intent | None = None
+        self._intent_stale = False
+        self._tracker = ServiceTracker()
+        self._lifecycle = NodeLifecycle(watched.nodes.get, endpoints=self._ready_endpoints)
+
+    def tick(self) -> None:
+        """Act on Nodes that have been NotReady for long enough, and choose the pods to probe."""
+        if self._lifecycle.tick(self._cache.groups().values(), self._clock.now(), not self._watched.nodes.error):
+            self.wake.set()
+
+    def endpoints_changed(self, key: ObjectKey) -> None:
+        """Note that the endpoints of the Service `key` have changed."""
+        service = self._watched.services.informer.objects.get(key)
+        if service is not None and service.addresses:
+            self.endpoints_stale = True
+            if service.local:  # its pool may have to move at once
+                self.wake.set()
+
+    def _ready_endpoints(self) -> list[Endpoint] | None:
+        """Return the ready endpoints of the Services that have an address of a pool, sorted; None while unknown."""
+        if not (self._watched.endpoints.synced and self._watched.services.informer.synced):
+            return None
+        prefixes = (span(prefix) for pool in self._cache.pool_specs().values() for prefix in pool.addresses)
+        names = {
+            name for prefix in prefixes for _, held in self._watched.services.used.holders(prefix) for name in held
+        }
+        services = self._watched.services.informer.objects
+        # A Local Service never uses another node's pods, so its NetworkPolicies may rightly keep gateways out.
+        keys = (key for name in names if (key := name.partition("/")[::2]) in services and not services[key].local)
+        return sorted({each for key in keys for each in self._watched.endpoints.of(key) if each.ready})
+
+    def invalidate(self) -> None:
+        """Schedule rebuilding the desired configuration from the cluster's objects."""
+        self._intent_stale = True
+        self.wake.set()
+
+    async def run(self) -> None:
+        """Submit the cluster's desired configuration to the leader whenever it changes."""
+        informers, nodes = (self._watched.objects[POOLS], self._watched.objects[GROUPS]), self._watched.nodes
+        declared, before = Intent(), ValidationCache()
+        while True:
+            due_s = self._tracker.due_s
+            await wait_for_event(self.wake, None if due_s == inf else due_s - self._clock.now())
+            self.wake.clear()
+            self.endpoints_stale = False
+            # Poll, because the last informer to sync triggers no callback if its list is empty.
+            while not (all(informer.listed for informer in (*informers, nodes)) and self._watched.egress.listed):
+                await self._clock.sleep(POLL_INTERVAL_S)
+            if self._intent_stale:
+                self._intent_stale = False
+                pools, groups = (tuple(informer.objects.values()) for informer in informers)
+                inputs = (pools, groups, tuple(nodes.objects.values()), self._accepted())
+                # Validating a thousand pools takes about 100 ms, too long to block the leader's event loop.
+                ttl_ms, egress_objects = self._lease_ttl_ms, self._watched.egress.declared_objects()
+                declared = await asyncio.to_thread(build_intent, *inputs, ttl_ms, before, egress_objects)
+            intent = self._with_services(apply_usage(declared, self._watched.used(), self._cache.pool_specs()))
+            if self._follow_nodes:
+                intent = self._lifecycle.apply(intent, self._cache.groups())
+            if intent != self._intent:
+                self._intent = intent
+                self._leader.submit(intent)
+                self.update_problems()
+            await self._clock.sleep(MIN_INTERVAL_S)
+
+    def _with_services(self, intent: Intent) -> Intent:
+        """Return the desired configuration with the endpoints and ports of each pool's Services."""
+        gateways = {group.name: set(group.gateways) for group in self._cache.groups().values()}
+        for group in intent.edge_gateways:
+            gateways.setdefault(group.name, set()).update(group.gateways)
+        services = self._watched.services.informer
+        endpoints = self._watched.endpoints.of if self._watched.endpoints.synced else None
+        cluster = Cluster(services.objects, self._watched.services.used, endpoints) if services.synced else None
+        return self._tracker.apply(intent, self._cache.pool_specs(), gateways, cluster, self._clock.now())
+
+    def served(self, service: Service) -> Served | None:
+        """Return the Served condition that a Service should have, or None if it needs none."""
+        if self._tracker.pools is None:
+            return service.served
+        pool = self._tracker.pools.get(service.key)
+        return (
+            served_condition(service, pool, self._tracker.refused[service.key], self._cache)
+            if pool is not None
+            else None
+        )
+
+    def _accepted(self) -> AcceptedNames:
+        cache = self._cache
+        names = {(kind, name) for kind, specs in cache.accepted_specs().items() for name in specs}
+        gateways = {
+            group.name: [name for name in group.as_declared().gateways if ("node", name) in cache.agents]
+            for group in cache.groups().values()
+        }
+        return AcceptedNames(names, gateways)
+
+    def update_problems(self) -> None:
+        """Collect each custom resource's validation errors and conflicts, and queue a status update if they changed."""
+        messages: dict[WorkItem, list[str]] = defaultdict(list)
+        refused = self._intent.refused.values() if self._intent is not None else ()
+        for problem in (*chain(*refused), *self._leader.conflicts()):
+            kind, _, name = problem.object.partition("/")
+            messages[kind, name].append(str(Problem("", "", problem.field, problem.value, problem.allowed)))
+        before, self.problems = self.problems, {subject: tuple(texts) for subject, texts in messages.items()}
+        for subject in before.keys() | self.problems.keys():
+            if before.get(subject) != self.problems.get(subject):
+                self._on_problems(subject)

@@ -1,0 +1,124 @@
+"""Derives from Kubernetes Nodes which gateways are in maintenance or NotReady, and which pods they probe.
+
+The result is stored with the EdgeGateway's spec in etcd, so it stays as it is while the API server is unreachable.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+import msgspec
+
+from fsm.records import EdgeGatewaySpec
+from fsm.records.cluster import PodTarget
+from orchestrator.intent.loader import Intent
+from orchestrator.kube.api.resources import GROUPS, Node
+from orchestrator.kube.inputs.endpoints import Endpoint
+from orchestrator.kube.inputs.pod_sample import sample
+
+EXCLUDE_LABEL = "node.kubernetes.io/exclude-from-external-load-balancers"
+NOT_READY_S = 15.0
+"""How long a Node must be NotReady while another gateway's is Ready.
+
+After a control plane outage all Nodes may be NotReady, and their kubelets report back within 10 s of each other.
+"""
+SAMPLE_INTERVAL_S = 3.0
+"""The shortest time between two changes of the probed pods, however fast pods come and go."""
+
+
+class _Spec(msgspec.Struct, frozen=True):
+    unschedulable: bool = False
+
+
+class _Condition(msgspec.Struct, frozen=True):
+    type: str = ""
+    status: str = ""
+
+
+class _Status(msgspec.Struct, frozen=True):
+    conditions: tuple[_Condition, ...] = ()
+
+
+class ClusterNode(Node, frozen=True):
+    """A Node with its cordon flag and conditions."""
+
+    spec: _Spec = _Spec()
+    status: _Status = _Status()
+
+    @property
+    def not_ready(self) -> bool:
+        """Whether its Ready condition is False or Unknown."""
+        return any(each.type == "Ready" and each.status != "True" for each in self.status.conditions)
+
+
+@dataclass(slots=True)
+class NodeLifecycle:
+    """Sets `cordoned`, `nodes_not_ready` and `pods` in EdgeGateway specs. `node` looks up a cached Node by name."""
+
+    node: Callable[[str], ClusterNode | None]
+    endpoints: Callable[[], Sequence[Endpoint] | None] = lambda: None
+    """Returns the ready endpoints of the Services that use pools, sorted; None while they are unknown."""
+    _since_s: dict[str, float] = field(default_factory=dict)
+    _overdue: frozenset[str] = frozenset()
+    _pods: dict[str, tuple[PodTarget, ...]] = field(default_factory=dict)
+    _sample_due_s: float = float("-inf")
+    _sample_stale: bool = True
+
+    def tick(self, groups: Collection[EdgeGatewaySpec], now_s: float, connected: bool) -> bool:
+        """Track NotReady Nodes and choose the pods to probe. Returns True if `apply` has something new to record."""
+        return self._track_not_ready(groups, now_s, connected) | self._sample_pods(groups, now_s)
+
+    def _sample_pods(self, groups: Collection[EdgeGatewaySpec], now_s: float) -> bool:
+        if not (groups and self._sample_stale) or now_s < self._sample_due_s or (ready := self.endpoints()) is None:
+            return False
+        self._sample_stale, self._sample_due_s = False, now_s + SAMPLE_INTERVAL_S
+        before = self._pods
+        self._pods = {g.name: sample(ready, before.get(g.name, g.pods or ()), g.gateways) for g in groups}
+        return self._pods != before
+
+    def _track_not_ready(self, groups: Iterable[EdgeGatewaySpec], now_s: float, connected: bool) -> bool:
+        """Track how long each gateway's Node has been NotReady; return True if one has just reached `NOT_READY_S`.
+
+        Timers are reset while the API server is not `connected`, and in an EdgeGateway whose Nodes are all NotReady.
+        """
+        suspects: list[str] = []
+        for group in groups if connected else ():
+            nodes = self._nodes(group)
+            if not all(node.not_ready for node in nodes.values()):
+                suspects += (name for name, node in nodes.items() if node.not_ready)
+        self._since_s = {name: self._since_s.get(name, now_s) for name in suspects}
+        before = self._overdue
+        self._overdue = frozenset(name for name in suspects if now_s - self._since_s[name] >= NOT_READY_S)
+        return bool(self._overdue - before)
+
+    def apply(self, intent: Intent, stored: Mapping[str, EdgeGatewaySpec]) -> Intent:
+        """Return the desired configuration with the cordoned and NotReady Nodes recorded in each EdgeGateway's spec.
+
+        If an EdgeGateway's latest edit was rejected, they are recorded in its spec from etcd (`stored`). Call this
+        whenever endpoints change: a later `tick` then chooses the pods again.
+        """
+        self._sample_stale = True
+        groups = {
+            name: group.as_declared()
+            for name, group in stored.items()
+            if (GROUPS.kind, name) in intent.refused and not group.deleted
+        }
+        groups |= {group.name: group for group in intent.edge_gateways}
+        return replace(
+            intent, edge_gateways=tuple(self._with_node_state(g, stored.get(name, g)) for name, g in groups.items())
+        )
+
+    def _nodes(self, group: EdgeGatewaySpec) -> dict[str, ClusterNode]:
+        return {name: node for name in group.gateways if (node := self.node(name)) is not None}
+
+    def _with_node_state(self, group: EdgeGatewaySpec, stored: EdgeGatewaySpec) -> EdgeGatewaySpec:
+        nodes = self._nodes(group)
+        deleted = set(group.gateways) - nodes.keys()  # these keep their last state
+        cordoned = {name: reason for name, reason in stored.cordoned.items() if name in deleted}
+        excluded = [name for name, node in nodes.items() if EXCLUDE_LABEL in node.metadata.labels]
+        if len(excluded) < len(nodes):  # kubeadm labels all control plane nodes, which may be the only gateways
+            cordoned |= dict.fromkeys(excluded, "its Node is excluded from load balancers")
+        cordoned |= {name: "its Node is cordoned" for name, node in nodes.items() if node.spec.unschedulable}
+        failing = deleted | {name for name, node in nodes.items() if node.not_ready}
+        not_ready = failing & self._overdue.union(stored.nodes_not_ready)
+        pods = self._pods.get(group.name, stored.pods or ()) if nodes else stored.pods
+        return replace(group, cordoned=cordoned, nodes_not_ready=tuple(sorted(not_ready)), pods=pods)

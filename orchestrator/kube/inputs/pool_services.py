@@ -1,0 +1,160 @@
+"""Records in each pool's spec what its Services require: gateways with local endpoints, and shared ports.
+
+The result is stored in etcd, so it stays as it is while the API server is unreachable, also under a new leader.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from math import inf
+
+from fsm.health.local_traffic import local_services
+from fsm.overlap import PrefixIndex, span
+from fsm.records import PoolSpec
+from fsm.records.services import LocalService, PoolServices
+from orchestrator.intent.loader import Intent
+from orchestrator.kube.api.informer import ObjectKey
+from orchestrator.kube.api.resources import POOLS
+from orchestrator.kube.inputs.endpoints import Endpoint
+from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.kube.services.port_claims import PoolMember, assign, excess_port_reasons
+from orchestrator.kube.services.service import Service
+from orchestrator.kube.services.service_annotations import Reason
+
+STARTING_S = 0.5
+"""How long a gateway's first ready endpoint counts as starting.
+
+kube-proxy programs a change at once, or up to 1 s later if it has just synced. A pod that is being replaced may also
+exit at once. Waiting half of that second bounds the outage in both cases.
+"""
+MAX_LOCAL_ADDRESSES = 256
+"""Local Service addresses that one pool follows. This bounds the size of its spec."""
+MAX_REFUSALS = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """The cached Services, the addresses that they use and their endpoints. `endpoints` is None while unknown."""
+
+    services: Mapping[ObjectKey, Service]
+    used: AddressesInUse
+    endpoints: Callable[[ObjectKey], Iterable[Endpoint]] | None
+
+
+class ServiceTracker:
+    """Derives `PoolSpec.services` and the port mappings of shared ports."""
+
+    def __init__(self) -> None:
+        self._ready_s: dict[tuple[str, str], float] = {}
+        """Since when a gateway has had a ready endpoint, by (Service address, gateway)."""
+        self.due_s = inf
+        """When `apply` must be called again, because an endpoint stops counting as starting."""
+        self.pools: dict[str, str] | None = None
+        """The pool of each Local or port-sharing Service, by NAMESPACE/NAME; None until the Services are known."""
+        self.refused: dict[str, list[Reason]] = {}
+        """What these Services were denied."""
+
+    def apply(
+        self,
+        intent: Intent,
+        stored: Mapping[str, PoolSpec],
+        gateways: Mapping[str, Collection[str]],
+        cluster: Cluster | None,
+        now_s: float,
+    ) -> Intent:
+        """Return the desired configuration with each pool's Services recorded. `gateways` is by EdgeGateway.
+
+        While `cluster` is None, pools keep what their specs in etcd (`stored`) have. A pool whose latest edit was
+        rejected is updated from its stored spec.
+        """
+        live = {name: pool for name, pool in stored.items() if not pool.deleted}
+        pools = {name: pool.as_declared() for name, pool in live.items() if (POOLS.kind, name) in intent.refused}
+        pools |= {pool.name: pool.as_declared() for pool in intent.pools}
+        if cluster is None:
+            services = {name: live[name].services for name in pools if name in live}
+        else:
+            services = dict(self._derive(pools, live, gateways, cluster, now_s))
+        return replace(intent, pools=tuple(pool.with_services(services.get(name)) for name, pool in pools.items()))
+
+    def _derive(
+        self,
+        pools: Mapping[str, PoolSpec],
+        stored: Mapping[str, PoolSpec],
+        gateways: Mapping[str, Collection[str]],
+        cluster: Cluster,
+        now_s: float,
+    ) -> Iterator[tuple[str, PoolServices]]:
+        members = _members(pools.values(), cluster.services.values())
+        sharing = [member for found in members.values() for member in found if member.pool.shared_ports]
+        without_manifest = (pool for name, pool in stored.items() if name not in pools)
+        ports = assign(sharing, (*pools.values(), *without_manifest), stored)
+        before, self._ready_s, self.due_s = self._ready_s, {}, inf
+        self.pools, self.refused = {}, {}
+        for name, found in members.items():
+            pool, local, refused = pools[name], list[LocalService](), list[str]()
+            known = {(each.name, each.address): each for each in local_services(stored.get(name))}
+            for member in found:
+                key = member.service.key
+                reasons = [
+                    *ports.denied.get((name, key), ()),
+                    *(excess_port_reasons(member.service) if pool.shared_ports else ()),
+                ]
+                if member.service.local and len(local) + len(member.addresses) > MAX_LOCAL_ADDRESSES:
+                    reasons.append(
+                        ("TooManyServices", f"EIPPool {name} follows only {MAX_LOCAL_ADDRESSES} Local addresses")
+                    )
+                elif member.service.local and cluster.endpoints is None:
+                    local += (known[key, address] for address in member.addresses if (key, address) in known)
+                elif member.service.local and cluster.endpoints is not None:
+                    head, nodes = member.service.metadata, gateways.get(pool.gateway_ref, ())
+                    endpoints = [each for each in cluster.endpoints((head.namespace, head.name)) if each.node in nodes]
+                    for address in member.addresses:
+                        last = known.get((key, address)) or LocalService(key, address)
+                        local.append(self._with_gateways(last, endpoints, before, now_s))
+                self.pools[key], self.refused[key] = name, reasons
+                refused += (f"{key}: {message}" for _, message in reasons[:1])
+            mixed = bool(local) and _has_other_traffic(pool, local, cluster.used)
+            claims = tuple(ports.claims.get(name, ()))
+            yield name, PoolServices(tuple(local), mixed, claims, tuple(refused[:MAX_REFUSALS]))
+
+    def _with_gateways(
+        self, last: LocalService, endpoints: Sequence[Endpoint], before: Mapping[tuple[str, str], float], now_s: float
+    ) -> LocalService:
+        """Return the stored entry `last` with the gateways that have `endpoints` now."""
+        serving = [each for each in endpoints if each.version == span(last.address)[0]]
+        ready, starting = {each.node for each in serving if each.ready}, set()
+        for node in ready:
+            key = last.address, node
+            since_s = self._ready_s[key] = before.get(key, -inf if node in last.ready else now_s)
+            if now_s < since_s + STARTING_S:
+                starting.add(node)
+                self.due_s = min(self.due_s, since_s + STARTING_S)
+        groups = ready - starting, starting, {each.node for each in serving} - ready
+        return LocalService(last.name, last.address, *(tuple(sorted(group)) for group in groups))
+
+
+def _members(pools: Collection[PoolSpec], services: Collection[Service]) -> dict[str, list[PoolMember]]:
+    """Return, by pool and oldest first, the Services that have an address of it and are Local or share its ports."""
+    sharing = _index(pool for pool in pools if pool.shared_ports)
+    every = _index(pools) if any(service.local for service in services) else None
+    by_name, by_pool = {pool.name: pool for pool in pools}, dict[str, list[PoolMember]]()
+    for service in services:
+        index, addresses = every if service.local else sharing, dict[str, dict[int, str]]()
+        if index is None:
+            continue
+        for address in sorted(service.addresses):
+            for name in index.holders(address):
+                addresses.setdefault(name, {}).setdefault(span(address)[0], address)
+        for name, by_version in addresses.items():
+            by_pool.setdefault(name, []).append(PoolMember(service, by_name[name], tuple(by_version.values())))
+    return {name: sorted(members, key=lambda each: each.seniority) for name, members in by_pool.items()}
+
+
+def _index(pools: Iterable[PoolSpec]) -> PrefixIndex[str] | None:
+    holders = {prefix: {pool.name} for pool in pools for prefix in pool.addresses}
+    return PrefixIndex(holders) if holders else None
+
+
+def _has_other_traffic(pool: PoolSpec, local: Iterable[LocalService], used: AddressesInUse) -> bool:
+    """Return whether the pool has forwards, or addresses in use besides those of the Services `local`."""
+    in_use = sum(used.count(span(prefix)) for prefix in pool.addresses)
+    return bool(pool.forwards) or in_use > len({each.address for each in local})

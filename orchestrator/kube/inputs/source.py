@@ -1,0 +1,141 @@
+"""Builds the desired configuration (intent) from custom resources.
+
+Each object is accepted or rejected separately. Accepted configuration is removed only when its object is deleted.
+"""
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+
+from fsm.overlap import intersects, span
+from fsm.records import PoolSpec
+from orchestrator.config.problems import Problem, quoted
+from orchestrator.intent.loader import Intent, ValidationCache, read_objects
+from orchestrator.intent.rules import ObjectRef
+from orchestrator.kube.api.resources import GROUPS, NETWORK_GATEWAYS, POLICIES, POOLS, Json, Node, Object, Resource
+from orchestrator.kube.metallb.address_ranges import shrink
+from orchestrator.kube.services.in_use import AddressesInUse
+
+FINALIZER = "networking.example.net/bgplb"
+"""Blocks an object's deletion until it has been removed from etcd and the edges."""
+WITHOUT_FINALIZER = frozenset({NETWORK_GATEWAYS.kind, POLICIES.kind})
+"""Kinds that need no teardown before deletion. Such an object counts as deleted when it is absent."""
+
+
+def key_of(found: Object) -> str:
+    """The object's name in etcd: NAMESPACE.NAME, or NAME if it is cluster-scoped."""
+    metadata = found.metadata
+    return f"{metadata.namespace}.{metadata.name}" if metadata.namespace else metadata.name
+
+
+@dataclass(frozen=True, slots=True)
+class AcceptedNames:
+    """The names of the custom resources whose specs the leader has stored in etcd, and their registered gateways."""
+
+    names: Collection[ObjectRef] = ()
+    gateways: Mapping[str, Collection[str]] = field(default_factory=dict)
+    """For each EdgeGateway, the gateways whose agents are registered."""
+
+
+def build_intent(
+    pools: Iterable[Object],
+    groups: Iterable[Object],
+    nodes: Iterable[Node],
+    accepted: AcceptedNames,
+    lease_ttl_ms: int,
+    parse_cache: ValidationCache | None = None,
+    egress_objects: Iterable[tuple[Resource, Object]] = (),
+) -> Intent:
+    """Validate the cluster's objects and build the desired configuration. `parse_cache` caches parsed manifests.
+
+    An EIPPool or EdgeGateway is included only if it has bgplb's finalizer or is already in etcd (`accepted`); otherwise
+    its deletion could be missed. NetworkGateways and NetworkEgressPolicies need no finalizer: `egress_objects` must
+    list them all, and those missing from it are deleted.
+    """
+    labels = {node.metadata.name: node.metadata.labels for node in nodes}
+    objects = [(POOLS, each) for each in pools] + [(GROUPS, each) for each in groups] + list(egress_objects)
+    # Accepted objects take precedence, because creation timestamps have a resolution of only one second.
+    objects.sort(
+        key=lambda pair: (
+            (pair[0].kind, key_of(pair[1])) not in accepted.names,
+            pair[1].metadata.creation_timestamp,
+            pair[0].kind,
+            key_of(pair[1]),
+        )
+    )
+    manifests: list[Json] = []
+    present = {(resource.kind, key_of(each)) for resource, each in objects}
+    deleting = {key for key in accepted.names if key[0] in WITHOUT_FINALIZER and key not in present}
+    unmatched: dict[ObjectRef, Problem] = {}
+    for resource, each in objects:
+        key = (resource.kind, key_of(each))
+        if each.metadata.deletion_timestamp is not None:
+            deleting.add(key)
+        elif FINALIZER in each.metadata.finalizers or key in accepted.names or key[0] in WITHOUT_FINALIZER:
+            spec = each.spec
+            if resource is GROUPS and isinstance(selector := spec.get("nodeSelector"), dict):
+                chosen = select_nodes(selector, labels, accepted.gateways.get(each.metadata.name, ()))
+                if chosen:
+                    spec = {name: each for name, each in spec.items() if name != "nodeSelector"} | {"gateways": chosen}
+                else:  # an unresolved selector is rejected, whereas an empty list would remove every gateway
+                    text = "labels that match at least one Node"
+                    unmatched[key] = Problem("", "/".join(key), "spec.nodeSelector", quoted(str(selector)), text)
+            manifests.append(_manifest(resource, each, spec))
+    intent = read_objects([("", value) for value in manifests], lease_ttl_ms, parse_cache)
+    refused = {key: (unmatched[key],) if key in unmatched else problems for key, problems in intent.refused.items()}
+    return replace(intent, refused=refused, deleting=frozenset(deleting))
+
+
+def apply_usage(intent: Intent, used: AddressesInUse | None, accepted: Mapping[str, PoolSpec]) -> Intent:
+    """Adjust the desired configuration for the addresses that Services use.
+
+    A prefix removed from a pool stays in it, unavailable to other pools, while any of its addresses is in use. An
+    unused pool without `advertise_when_empty` is flagged as empty. While usage is unknown (`used` is None), each pool
+    keeps the prefixes and the empty flag of its spec in etcd (`accepted`).
+    """
+    pools = [_with_usage(pool, used, accepted.get(pool.name)) for pool in intent.pools]
+    held = [(prefix, span(prefix), pool.name) for pool in pools if pool.leaving for prefix in pool.addresses]
+    refused = dict(intent.refused)
+    eligible = []
+    for pool in pools:
+        spans = [span(prefix) for prefix in pool.addresses] if held else []
+        conflict = next(
+            (each for each in held if each[2] != pool.name and any(intersects(each[1], own) for own in spans)), None
+        )
+        if conflict is None:
+            eligible.append(pool)
+            continue
+        text = f"a prefix that does not overlap {conflict[0]}, which EIPPool/{conflict[2]} has until no Service uses it"
+        refused[POOLS.kind, pool.name] = (Problem("", f"{POOLS.kind}/{pool.name}", "spec.addresses", "", text),)
+        eligible += [accepted[pool.name]] if pool.name in accepted else []
+    return replace(intent, pools=tuple(eligible), refused=refused)
+
+
+def _with_usage(pool: PoolSpec, used: AddressesInUse | None, before: PoolSpec | None) -> PoolSpec:
+    if before is not None and not before.deleted and not set(before.addresses) <= set(pool.addresses):
+        addresses, leaving = shrink(before.addresses, pool.addresses, used)
+        pool = replace(pool, addresses=addresses, leaving=leaving)
+    if pool.advertise_when_empty or pool.locator:  # an egress pool has no Services, but is in use
+        return pool
+    if used is None:
+        return replace(pool, empty=before is not None and before.empty)
+    return replace(pool, empty=not any(used.count(span(prefix)) for prefix in pool.addresses))
+
+
+def select_nodes(
+    selector: Mapping[str, str], labels: Mapping[str, Mapping[str, str]], present: Collection[str]
+) -> list[str]:
+    """Return the sorted names of the Nodes whose `labels` match an EdgeGateway's node selector.
+
+    A registered gateway (`present`) that has no Node object is included too, so that restoring the cluster from an old
+    backup causes no failover.
+    """
+    chosen = {name for name, has in labels.items() if all(has.get(key) == value for key, value in selector.items())}
+    return sorted(chosen | {name for name in present if name not in labels})
+
+
+def _manifest(resource: Resource, obj: Object, spec: Json) -> Json:
+    """Reduce an API object to a manifest, without server-generated metadata or status."""
+    metadata = {"name": obj.metadata.name}
+    if obj.metadata.namespace:
+        metadata["namespace"] = obj.metadata.namespace
+    return {"apiVersion": resource.api_version, "kind": resource.kind, "metadata": metadata, "spec": spec}

@@ -1,0 +1,1 @@
+"""The objects through which MetalLB assigns a pool's addresses."""

@@ -1,0 +1,154 @@
+"""Computes which of a pool's addresses MetalLB may allocate and how many are free, using range arithmetic.
+
+An address in use stays in MetalLB's pool until its Service releases it, whatever the EIPPool says by then. Otherwise
+MetalLB would revoke it immediately.
+"""
+
+from collections.abc import Iterable
+from functools import lru_cache
+from ipaddress import ip_network
+
+from fsm.overlap import Span, span
+from fsm.records import PoolSpec
+from orchestrator.intent.addresses import prefixes_of
+from orchestrator.kube.services.in_use import AddressesInUse, format_address
+
+MAX_LISTED_ADDRESSES = 256
+"""The most in-use addresses of an excluded range to list individually. With more, the whole range stays allocatable."""
+
+
+def allocatable_ranges(pool: PoolSpec, used: AddressesInUse) -> tuple[str, ...]:
+    """Return the prefixes and ranges for an EIPPool's main MetalLB IPAddressPool.
+
+    Addresses that are excluded, reserved or being removed are left out, unless a Service would lose its address.
+    """
+    if not (pool.excluded or pool.reservations or pool.leaving):
+        return pool.addresses
+    retained: list[Span] = []
+    for each in map(span, (*pool.excluded, *pool.leaving)):
+        held = used.numbers(each)
+        retained += [each] if len(held) > MAX_LISTED_ADDRESSES else [(each[0], number, number) for number in held]
+    reserved = set(reserved_addresses(pool, used))
+    retained += [
+        span(each.address) for each in pool.reservations if used.holder(each.address) and each.address not in reserved
+    ]
+    retained = subtract(retained, [span(address) for address in reserved])
+    return tuple(_text(each) for each in merge((*_assignable(pool.addresses, _withheld(pool)), *retained)))
+
+
+def reserved_addresses(pool: PoolSpec, used: AddressesInUse) -> tuple[str, ...]:
+    """Return the pool's reserved addresses, except those in use by a Service that they are not reserved for."""
+    return tuple(
+        each.address for each in pool.reservations if used.holder(each.address) in ("", f"{each.namespace}/{each.name}")
+    )
+
+
+def reserved_prefixes(pool: PoolSpec, used: AddressesInUse) -> tuple[str, ...]:
+    """Return the pool's reserved addresses (see `reserved_addresses`) as /32 or /128 prefixes for a MetalLB IPAddressPool.
+
+    One entry that MetalLB cannot parse makes it reject all pools.
+    """
+    return tuple(_text(span(address)) for address in reserved_addresses(pool, used))
+
+
+def free_count(pool: PoolSpec, used: AddressesInUse, version: int) -> int:
+    """The number of free addresses of one IP version that MetalLB can assign automatically."""
+    return capacity(pool, version) - sum(
+        used.count(each) - (_count_buggy(used.numbers(each)) if pool.avoid_buggy_ips and version == 4 else 0)
+        for each in _assignable(pool.addresses, _withheld(pool))
+        if each[0] == version
+    )
+
+
+def capacity(pool: PoolSpec, version: int) -> int:
+    """The pool's capacity: automatically assignable addresses of one IP version, whether in use or not."""
+    return _capacity(pool.addresses, _withheld(pool), version, pool.avoid_buggy_ips)
+
+
+def is_assignable(pool: PoolSpec, address: str) -> bool:
+    """Whether the address is in the pool and is not excluded, reserved or being removed."""
+    return any(_within(span(address), each) for each in _assignable(pool.addresses, _withheld(pool)))
+
+
+def _withheld(pool: PoolSpec) -> tuple[str, ...]:
+    """Return the pool's addresses and prefixes that are never auto-assigned: excluded, reserved or being removed."""
+    return (*pool.excluded, *pool.leaving, *(each.address for each in pool.reservations))
+
+
+@lru_cache(maxsize=4096)
+def _assignable(prefixes: tuple[str, ...], excluded: tuple[str, ...]) -> tuple[Span, ...]:
+    return tuple(subtract(map(span, prefixes), map(span, excluded)))
+
+
+@lru_cache(maxsize=4096)
+def _capacity(prefixes: tuple[str, ...], excluded: tuple[str, ...], version: int, avoid_buggy: bool) -> int:
+    spans = [each for each in _assignable(prefixes, excluded) if each[0] == version]
+    count = sum(last - first + 1 for _, first, last in spans)
+    if avoid_buggy and version == 4:
+        count -= sum(_buggy_below(last + 1) - _buggy_below(first) for _, first, last in spans)
+    return count
+
+
+def _buggy_below(number: int) -> int:
+    """The number of IPv4 addresses below `number` that end in .0 or .255."""
+    return 2 * (number // 256) + (number % 256 > 0)
+
+
+def _count_buggy(numbers: Iterable[int]) -> int:
+    """Count the addresses ending in .0 or .255, which some firewalls drop and `avoidBuggyIPs` excludes."""
+    return sum(number % 256 in (0, 255) for number in numbers)
+
+
+def subtract(spans: Iterable[Span], excluded: Iterable[Span]) -> list[Span]:
+    """Subtract the ranges in `excluded` from `spans`; the result is sorted."""
+    result, removed = [], merge(excluded)
+    for version, first, last in merge(spans):
+        for other, begin, end in removed:
+            if other == version and begin <= last and end >= first:
+                if begin > first:
+                    result.append((version, first, begin - 1))
+                first = end + 1
+        if first <= last:
+            result.append((version, first, last))
+    return result
+
+
+def merge(spans: Iterable[Span]) -> list[Span]:
+    """Sort ranges and merge those that overlap or are adjacent."""
+    result: list[Span] = []
+    for version, first, last in sorted(spans):
+        if result and result[-1][0] == version and first <= result[-1][2] + 1:
+            result[-1] = version, result[-1][1], max(last, result[-1][2])
+        else:
+            result.append((version, first, last))
+    return result
+
+
+def _text(each: Span) -> str:
+    """Format a range as a CIDR prefix if possible, otherwise as FIRST-LAST."""
+    version, first, last = each
+    size = last - first + 1
+    if size & (size - 1) == 0 and first % size == 0:
+        return str(
+            ip_network(f"{format_address(version, first)}/{(32 if version == 4 else 128) + 1 - size.bit_length()}")
+        )
+    return f"{format_address(version, first)}-{format_address(version, last)}"
+
+
+def shrink(old: tuple[str, ...], new: tuple[str, ...], used: AddressesInUse | None) -> tuple[tuple[str, ...], ...]:
+    """Return (effective prefixes, parts pending removal) for a pool whose prefixes change from `old` to `new`.
+
+    An old prefix is kept whole while a Service uses an address in its removed part, or while `used` is unknown (None).
+    """
+    desired = [*map(span, new)]
+    lost = {prefix: subtract([span(prefix)], desired) for prefix in old if prefix not in new}
+    held = [prefix for prefix, parts in lost.items() if parts and (used is None or any(map(used.count, parts)))]
+    held_spans = [*map(span, held)]
+    retained = [prefix for prefix in new if not any(_within(span(prefix), each) for each in held_spans)]
+    return (*retained, *held), tuple(
+        net for prefix in held for part in lost[prefix] for net in prefixes_of(_text(part))
+    )
+
+
+def _within(inner: Span, outer: Span) -> bool:
+    return inner[0] == outer[0] and outer[1] <= inner[1] and inner[2] <= outer[2]

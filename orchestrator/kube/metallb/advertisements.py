@@ -1,0 +1,50 @@
+"""Detects MetalLB advertisements that select bgplb's pools, which would announce an address from two places."""
+
+from collections.abc import Iterable, Mapping
+
+from orchestrator.kube.api.resources import Json, Object, Resource
+from orchestrator.kube.status.patches import MANAGED_LABELS
+from orchestrator.kube.status.pools import RESERVED_SUFFIX
+
+METALLB = "metallb.io/v1beta1"
+KINDS = ("L2Advertisement", "BGPAdvertisement")
+EXCLUDE_SELECTOR = (
+    "ipAddressPoolSelectors: "
+    "[{matchExpressions: [{key: app.kubernetes.io/managed-by, operator: NotIn, values: [bgplb]}]}]"
+)
+"""The selector with which an advertisement excludes bgplb's pools."""
+
+
+def resources(namespace: str) -> tuple[Resource, ...]:
+    """Return the API resource types for watching L2Advertisements and BGPAdvertisements in MetalLB's namespace."""
+    return tuple(Resource(METALLB, kind, f"{kind.lower()}s", namespace) for kind in KINDS)
+
+
+def selecting(pool: str, found: Mapping[str, Iterable[Object]]) -> tuple[str, ...]:
+    """Return KIND/NAME of each MetalLB advertisement that selects the pool. `found` lists them all by kind."""
+    taken = (
+        f"{kind}/{each.metadata.name}" for kind in found for each in found[kind] if selects_any(each.spec, (pool,))
+    )
+    return tuple(sorted(taken))
+
+
+def selects_any(spec: Json, pools: Iterable[str]) -> bool:
+    """Whether an advertisement selects one of these pools. Without pool names or selectors it selects every pool."""
+    names, selectors = spec.get("ipAddressPools") or (), spec.get("ipAddressPoolSelectors") or ()
+    return bool(set(names) & {name + end for name in pools for end in ("", RESERVED_SUFFIX)}) or any(
+        map(_selects, selectors if names or selectors else ({},))
+    )
+
+
+def _selects(selector: Json) -> bool:
+    """Whether a label selector matches the labels on bgplb's IPAddressPools."""
+    if any(MANAGED_LABELS.get(key) != value for key, value in (selector.get("matchLabels") or {}).items()):
+        return False
+    return all(_matches(each) for each in selector.get("matchExpressions") or ())
+
+
+def _matches(expression: Json) -> bool:
+    value, values = MANAGED_LABELS.get(expression.get("key", "")), expression.get("values") or ()
+    return {"In": value in values, "NotIn": value not in values, "Exists": value is not None}.get(
+        expression.get("operator", ""), value is None
+    )

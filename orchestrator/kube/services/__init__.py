@@ -1,0 +1,1 @@
+"""LoadBalancer Services: their addresses, ports and annotations."""

@@ -1,0 +1,192 @@
+"""The Service controller: tracks addresses in use, annotates Services for MetalLB and reports why one has no address.
+
+Tenants control Services, so writes to Services have a separate work queue and cannot delay updates to pools.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from functools import partial
+
+from fsm.ports import Clock
+from fsm.records import PoolSpec
+from orchestrator.daemon.clock import iso
+from orchestrator.kube.api.client import Api, ApiError
+from orchestrator.kube.api.informer import Informer
+from orchestrator.kube.api.resources import SERVICES
+from orchestrator.kube.api.workqueue import WorkItem, WorkQueue
+from orchestrator.kube.metallb.address_ranges import free_count
+from orchestrator.kube.services import service_annotations
+from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.kube.services.released_addresses import ReleasedAddresses
+from orchestrator.kube.services.service import WAITING as WAITING_CONDITION
+from orchestrator.kube.services.service import Served, Service, read_service
+from orchestrator.kube.status import patches
+
+WAIT_S = 3.0
+"""How long a Service may be pending before it gets a Waiting condition. MetalLB normally assigns an address sooner."""
+LOAD_BALANCER_SELECTOR = "spec.type=LoadBalancer"
+"""The field selector for the Services to watch."""
+ANNOTATE, WAITING, SERVED = "Service", "waiting Service", "served Service"
+"""The kinds of work item: update a Service's MetalLB annotations, its Waiting condition, or its Served condition."""
+
+
+@dataclass(frozen=True, slots=True)
+class PoolLookup:
+    """The callbacks and settings through which the Service controller looks up EIPPools and MetalLB's availability."""
+
+    accepted: Callable[[str], PoolSpec | None]
+    is_declared: Callable[[str], bool]
+    """Whether an EIPPool of this name may exist, even if pending or rejected, which its own status reports."""
+    metallb: Callable[[], service_annotations.Reason]
+    """Why MetalLB cannot allocate any address; empty strings if it can."""
+    lb_class: str
+    """The `loadBalancerClass` that MetalLB serves, or `auto`."""
+
+
+class ServiceController:
+    """Watches LoadBalancer Services and keeps their MetalLB annotations and Waiting conditions up to date."""
+
+    def __init__(
+        self,
+        api: Api,
+        clock: Clock,
+        wall_ms: Callable[[], int],
+        log: Callable[..., None],
+        pools: PoolLookup,
+        changed: Callable[[Iterable[str]], None],
+    ) -> None:
+        """Set up the Service informer and work queue.
+
+        `changed` receives the IPs that Services gain or release. It is also called if their policy or ports change.
+        """
+        self._wall_ms, self._pools, self._changed = wall_ms, pools, changed
+        self._in_group = api.in_group
+        self._observed: dict[str, Served | None] = {}
+        self._confirmed: dict[str, Served | None] = {}
+        """The Served conditions that differ from a Service's current one: as last computed, and to be written."""
+        self._classes: Counter[str] = Counter()
+        """The number of Services with an address from MetalLB, by `loadBalancerClass`."""
+        read = partial(read_service, group=api.group)
+        self.informer = Informer(api, SERVICES, read, clock, self._on_service, selector=LOAD_BALANCER_SELECTOR)
+        self.queue = WorkQueue(api, self._plan, self._on_response, clock, wall_ms, log)
+        self.used = AddressesInUse()
+        self.released = ReleasedAddresses()
+        self._dependents: dict[str, dict[str, None]] = {}
+        """Services indexed by the pool they name; pending Services also by each address they request."""
+        self._pool_states: dict[str, tuple[object, ...]] = {}
+        """Each pool's state when its Services were last queued."""
+
+    def _on_service(self, old: Service | None, new: Service | None) -> None:
+        key = (new or old or Service()).key
+        if old is not None and old.allocated:
+            self._classes -= Counter([old.balancer])
+        if new is not None and new.allocated:
+            self._classes[new.balancer] += 1
+        for dependency in _dependencies(old):
+            self._dependents[dependency].pop(key, None)
+            if not self._dependents[dependency]:
+                del self._dependents[dependency]
+        for dependency in _dependencies(new):
+            self._dependents.setdefault(dependency, {})[key] = None
+        had, has = (each.addresses if each is not None else frozenset[str]() for each in (old, new))
+        if had != has:
+            self.used.update(key, had, has)
+            for address in had ^ has:
+                self._enqueue_dependents(address)
+        if old is not None and new is None and (pool := self._pools.accepted(old.pool)) and pool.keep_addresses:
+            self.released.remember(pool.name, key, had)
+        elif new is not None and has:
+            self.released.forget(new.pool, key)
+        if had != has or (has and _requirements(old) != _requirements(new)):
+            self._changed(had ^ has)
+        if new is None or old is None or old.served != new.served:
+            self._confirmed.pop(key, None)
+        if new is None:
+            return
+        if any(patches.for_service(new, self._annotations(key, new))):
+            self.queue.add((ANNOTATE, key), 0.0)
+        if _is_pending(new):
+            self.queue.add((WAITING, key), WAIT_S)
+        elif new.waits is not None:
+            self.queue.add((WAITING, key), 0.0)
+
+    def _on_response(self, _write: patches.Write, response: bytes | ApiError) -> None:
+        if isinstance(response, bytes):
+            self.informer.update(response)
+
+    def enqueue_pool(self, pool: str) -> None:
+        """Queue an EIPPool's Services for reconciling if its spec, address exhaustion or MetalLB's status changed."""
+        spec = self._pools.accepted(pool)
+        has_free = [free_count(spec, self.used, version) > 0 for version in (4, 6)] if spec is not None else []
+        state = spec, self._pools.metallb(), *has_free
+        if self._pool_states.get(pool) != state:
+            self._pool_states[pool] = state
+            self._enqueue_dependents(pool)
+
+    def update_served(self, served: Callable[[Service], Served | None]) -> None:
+        """Queue the Services whose Served condition differs from `served`, in the same way as at the previous call.
+
+        Called periodically, this skips the transient states of a move.
+        """
+        desired = ((service, served(service)) for service in self.informer.objects.values())
+        observed = {service.key: state for service, state in desired if state != service.served}
+        confirmed = {key: state for key, state in observed.items() if (key, state) in self._observed.items()}
+        for key, _ in confirmed.items() - self._confirmed.items():
+            self.queue.add((SERVED, key), 0.0)
+        self._observed, self._confirmed = observed, confirmed
+
+    def _enqueue_dependents(self, dependency: str) -> None:
+        for key in self._dependents.get(dependency, ()):
+            self.queue.add((ANNOTATE, key))
+            self.queue.add((WAITING, key), WAIT_S)
+
+    def _annotations(self, key: str, service: Service) -> Mapping[str, str]:
+        return service_annotations.annotations(
+            service, self._pools.accepted(service.pool), self.used, self.released.of(service.pool, key)
+        )
+
+    def _plan(self, subject: WorkItem) -> Iterable[patches.Write]:
+        """Return the API writes that update the queued Service's MetalLB annotations or one of its conditions."""
+        kind, key = subject
+        namespace, _, name = key.partition("/")
+        service = self.informer.get(name, namespace)
+        if service is None:
+            return ()
+        if kind == ANNOTATE:
+            return patches.for_service(service, self._annotations(key, service))
+        if kind == SERVED:
+            desired = self._confirmed.get(key, service.served)
+            return patches.for_served(service, desired, iso(self._wall_ms()) or "", self._in_group)
+        reason: service_annotations.Reason | None = None
+        if _is_pending(service):
+            spec = self._pools.accepted(service.pool)
+            if spec is None and self._pools.is_declared(service.pool):
+                return ()
+            reason = service_annotations.pending_reason(
+                service, spec, self.used, self._pools.metallb(), self._served_class(service)
+            )
+        return patches.for_waiting(service, reason, iso(self._wall_ms()) or "", self._in_group(WAITING_CONDITION))
+
+    def _served_class(self, service: Service) -> str | None:
+        """MetalLB's `loadBalancerClass`, configured or inferred from Services with addresses; None if unknown."""
+        if self._pools.lb_class != "auto":
+            return self._pools.lb_class
+        if service.balancer in self._classes:
+            return service.balancer
+        return max(self._classes, key=self._classes.__getitem__, default=None)
+
+
+def _requirements(service: Service | None) -> tuple[object, ...]:
+    return (service.local, service.ports, service.more_ports) if service is not None else ()
+
+
+def _is_pending(service: Service) -> bool:
+    return bool(service.pool) and not service.addresses
+
+
+def _dependencies(service: Service | None) -> tuple[str, ...]:
+    """Return what a Service depends on: the name of its EIPPool and, while it is pending, the IPs it requests."""
+    if service is None or not service.pool:
+        return ()
+    return (service.pool, *(service.asked if _is_pending(service) else ()))

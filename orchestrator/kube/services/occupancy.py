@@ -1,0 +1,32 @@
+"""Builds the address usage report for `bgplb pool addresses`."""
+
+from collections.abc import Iterator
+
+from fsm.overlap import span
+from fsm.records import PoolSpec
+from orchestrator.kube.api.resources import Json
+from orchestrator.kube.metallb.address_ranges import capacity, free_count
+from orchestrator.kube.services.in_use import AddressesInUse
+
+
+def occupancy(pool: PoolSpec, used: AddressesInUse) -> Json:
+    """Report a pool's capacity and free count per IP version, and the Services of each used or reserved address."""
+    versions = sorted({span(prefix)[0] for prefix in pool.addresses})
+    return {
+        "pool": pool.name,
+        "prefixes": list(pool.addresses),
+        "leaving": list(pool.leaving),
+        "excluded": list(pool.excluded),
+        "free": {f"IPv{version}": max(free_count(pool, used, version), 0) for version in versions},
+        "of": {f"IPv{version}": capacity(pool, version) for version in versions},
+        "addresses": [entry for _, entry in sorted(_entries(pool, used), key=lambda each: each[0])],
+    }
+
+
+def _entries(pool: PoolSpec, used: AddressesInUse) -> Iterator[tuple[tuple[int, int, int], Json]]:
+    reserved = {each.address: f"{each.namespace}/{each.name}" for each in pool.reservations}
+    for prefix in pool.addresses:
+        for address, services in used.holders(span(prefix)):
+            yield span(address), {"address": address, "services": list(services), "reserved": reserved.pop(address, "")}
+    for address, service in reserved.items():
+        yield span(address), {"address": address, "services": [], "reserved": service}

@@ -1,0 +1,53 @@
+"""Remembers the addresses of deleted Services, so that a recreated Service gets its address back if it is free."""
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+
+from orchestrator.kube.api.resources import Json
+
+MAX_RELEASED = 64
+"""The maximum number of deleted Services remembered per pool."""
+
+
+class ReleasedAddresses:
+    """The last addresses of deleted Services, by pool. Persisted in each EIPPool's `status.released`."""
+
+    def __init__(self) -> None:
+        self._by_pool: dict[str, dict[str, tuple[str, ...]]] = {}
+
+    def remember(self, pool: str, service: str, addresses: Iterable[str]) -> None:
+        """Remember the addresses of the deleted Service `service` (NAMESPACE/NAME).
+
+        At the limit, evict the oldest entry of the namespace with the most, so that no tenant can displace the others.
+        """
+        if not pool or not (held := tuple(sorted(addresses))):
+            return
+        released = self._by_pool.setdefault(pool, {})
+        released.pop(service, None)
+        released[service] = held
+        if len(released) > MAX_RELEASED:
+            (largest, _), *_ = Counter(each.partition("/")[0] for each in released).most_common(1)
+            del released[next(each for each in released if each.startswith(f"{largest}/"))]
+
+    def forget(self, pool: str, who: str) -> None:
+        """Forget the previous addresses of the Service `who`, once it has been recreated and assigned an address."""
+        self._by_pool.get(pool, {}).pop(who, None)
+
+    def of(self, pool: str, who: str) -> tuple[str, ...]:
+        """The last addresses of the deleted Service `who`; empty if unknown."""
+        return self._by_pool.get(pool, {}).get(who, ())
+
+    def to_status(self, pool: str) -> list[Json]:
+        """Return the pool's deleted Services and their last addresses, as stored in the EIPPool's `status.released`."""
+        released = self._by_pool.get(pool, {})
+        return [{"service": service, "addresses": list(addresses)} for service, addresses in released.items()]
+
+    def load_status(self, pool: str, entries: Sequence[Json]) -> None:
+        """Load deleted Services' addresses from the EIPPool's `status.released` (`entries`), written by an earlier leader.
+
+        Entries already in memory take precedence.
+        """
+        before = {
+            str(each.get("service")): tuple(map(str, each.get("addresses", ()))) for each in entries[:MAX_RELEASED]
+        }
+        self._by_pool[pool] = before | self._by_pool.get(pool, {})

@@ -1,0 +1,198 @@
+"""Parses tenant-controlled Services into records of bounded size.
+
+The API server allows 256 KiB of annotations and tens of thousands of ports, labels and field managers. The rest of this
+package sees Services only through `read_service`.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache
+from ipaddress import ip_address
+
+import msgspec
+
+from orchestrator.intent.manifests import GROUP
+from orchestrator.kube.api.resources import BasicMetadata
+
+POOL_ANNOTATION, METALLB_ANNOTATION = f"{GROUP}/eip-pool", "metallb.io/address-pool"
+ADDRESSES_ANNOTATION = "metallb.io/loadBalancerIPs"
+ANNOTATION_MANAGER = "bgplb-pool"
+"""The field manager of the annotations that pass a Service's pool and address to MetalLB."""
+VERSIONS = {"IPv4": 4, "IPv6": 6}
+WAITING = f"{GROUP}/Waiting"
+"""The type of the condition that explains why a Service has no address. It is removed when no reason applies."""
+SERVED = f"{GROUP}/Served"
+"""The type of the condition that says whether clients reach a Local or port-sharing Service."""
+PUBLIC_ANNOTATION = f"{GROUP}/public-address"
+"""Where clients reach a port-sharing Service. `status.loadBalancer` belongs to MetalLB."""
+
+MAX_NAME_LENGTH = 64
+"""Pool names are cut to this length, one above the maximum, so that a truncated name never matches a real pool."""
+MAX_ADDRESSES_LENGTH = 100
+"""The maximum length read from a list of requested addresses, which has at most one per family."""
+MAX_CLASS_LENGTH = 320
+"""The maximum length read from a `loadBalancerClass`, which has the format of a label key."""
+MAX_MESSAGE_LENGTH = 1000
+MAX_ASSIGNED = 8
+"""The maximum number of assigned addresses read per Service. MetalLB assigns one per family."""
+MAX_PORTS = 64
+"""The maximum number of ports read per Service."""
+
+
+class Served(msgspec.Struct, frozen=True):
+    """The reason and message of a Service's Served condition, and its public address if it has one."""
+
+    reason: str
+    message: str
+    address: str = ""
+
+
+class Service(msgspec.Struct, frozen=True):
+    """A Service of type LoadBalancer."""
+
+    metadata: BasicMetadata = BasicMetadata()
+    pool: str = ""
+    """The EIPPool named in the Service's annotation."""
+    metallb_pool: str | None = None
+    """The value of MetalLB's pool annotation; empty if the requested address determines the pool."""
+    asked: tuple[str, ...] = ()
+    """The addresses that the Service requests."""
+    ours: frozenset[str] = frozenset()
+    """The names of the annotations that bgplb manages."""
+    versions: tuple[int, ...] = (4,)
+    """The IP versions in `spec.ipFamilies`."""
+    balancer: str = ""
+    """Its `loadBalancerClass`."""
+    addresses: frozenset[str] = frozenset()
+    """The addresses assigned to the Service."""
+    waits: tuple[str, str] | None = None
+    """The (reason, message) of the Service's current Waiting condition."""
+    overrides_pin: bool = False
+    """`asked` comes from `spec.loadBalancerIP` or MetalLB's older annotation, to which bgplb's own must give way."""
+    allocated: bool = False
+    """MetalLB has recorded an allocation on it."""
+    created: str = ""
+    local: bool = False
+    """Its `externalTrafficPolicy` is Local."""
+    ports: tuple[tuple[str, int], ...] = ()
+    """Its first ports, as (protocol in lower case, number)."""
+    more_ports: bool = False
+    served: Served | None = None
+
+    @property
+    def key(self) -> str:
+        """NAMESPACE/NAME"""
+        return f"{self.metadata.namespace}/{self.metadata.name}"
+
+
+class _Annotations(msgspec.Struct, frozen=True):
+    pool: str = msgspec.field(name=POOL_ANNOTATION, default="")
+    public: str = msgspec.field(name=PUBLIC_ANNOTATION, default="")
+    metallb_pool: str | None = msgspec.field(name=METALLB_ANNOTATION, default=None)
+    addresses: str = msgspec.field(name=ADDRESSES_ANNOTATION, default="")
+    legacy_addresses: str = msgspec.field(name="metallb.universe.tf/loadBalancerIPs", default="")
+    allocated_from: str = msgspec.field(name="metallb.io/ip-allocated-from-pool", default="")
+
+
+class _Metadata(BasicMetadata, rename="camel", frozen=True):
+    annotations: _Annotations = _Annotations()
+    managed_fields: msgspec.Raw = msgspec.Raw()
+
+
+class _Ingress(msgspec.Struct, frozen=True, gc=False):
+    ip: str = ""
+
+
+class _LoadBalancer(msgspec.Struct, frozen=True):
+    ingress: list[_Ingress] = []
+
+
+class _Condition(msgspec.Struct, frozen=True, gc=False):
+    type: str = ""
+    reason: str = ""
+    message: str = ""
+
+
+class _Status(msgspec.Struct, rename="camel", frozen=True):
+    load_balancer: _LoadBalancer = _LoadBalancer()
+    conditions: list[_Condition] = []
+
+
+class _Port(msgspec.Struct, frozen=True, gc=False):
+    protocol: str = "TCP"
+    port: int = 0
+
+
+class _Spec(msgspec.Struct, rename="camel", frozen=True):
+    load_balancer_class: str = ""
+    load_balancer_ip: str = msgspec.field(name="loadBalancerIP", default="")
+    ip_families: list[str] = []
+    external_traffic_policy: str = ""
+    ports: list[_Port] = []
+
+
+class _RawService(msgspec.Struct, frozen=True):
+    metadata: _Metadata = _Metadata()
+    spec: _Spec = _Spec()
+    status: _Status = _Status()
+
+
+_OURS, _NEXT = f'"manager":"{ANNOTATION_MANAGER}"'.encode(), b'{"manager":'
+
+
+@cache
+def _decoder(group: str) -> Callable[[bytes | msgspec.Raw], _RawService]:
+    """Build a decoder that reads the pool annotation of this API group and skips unrelated ones unparsed."""
+
+    class Annotations(_Annotations, frozen=True):
+        pool: str = msgspec.field(name=f"{group}/eip-pool", default="")
+        public: str = msgspec.field(name=f"{group}/public-address", default="")
+
+    class Metadata(_Metadata, frozen=True):
+        annotations: Annotations = Annotations()
+
+    class RawService(_RawService, frozen=True):
+        metadata: Metadata = Metadata()
+
+    return msgspec.json.Decoder(RawService).decode
+
+
+def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
+    """Parse a Service from the API server's JSON. Raises msgspec.MsgspecError."""
+    raw = _decoder(group)(data)
+    head, annotations, spec = raw.metadata, raw.metadata.annotations, raw.spec
+    assigned = raw.status.load_balancer.ingress[:MAX_ASSIGNED]
+    ours = bytes(head.managed_fields).partition(_OURS)[2].partition(_NEXT)[0]
+    other = annotations.legacy_addresses or spec.load_balancer_ip
+    overrides_pin = bool(other) and (not annotations.addresses or ADDRESSES_ANNOTATION.encode() in ours)
+    requested = (other if overrides_pin else annotations.addresses)[:MAX_ADDRESSES_LENGTH].split(",", 2)[:2]
+    waiting_type = WAITING.replace(GROUP, group)
+    waiting = next((each for each in raw.status.conditions if each.type == waiting_type), None)
+    served_type, public = SERVED.replace(GROUP, group), annotations.public[:MAX_MESSAGE_LENGTH]
+    served = next((each for each in raw.status.conditions if each.type == served_type), None)
+    return Service(
+        metadata=BasicMetadata(head.name, head.namespace, head.uid, head.resource_version),
+        pool=annotations.pool[:MAX_NAME_LENGTH],
+        metallb_pool=annotations.metallb_pool[:MAX_NAME_LENGTH] if annotations.metallb_pool is not None else None,
+        asked=tuple(_addresses(requested)),
+        ours=frozenset(each for each in (METALLB_ANNOTATION, ADDRESSES_ANNOTATION) if each.encode() in ours),
+        versions=tuple(VERSIONS[each] for each in spec.ip_families[:2] if each in VERSIONS) or (4,),
+        balancer=spec.load_balancer_class[:MAX_CLASS_LENGTH],
+        addresses=frozenset(_addresses(each.ip for each in assigned)),
+        waits=(waiting.reason, waiting.message[:MAX_MESSAGE_LENGTH]) if waiting is not None else None,
+        overrides_pin=overrides_pin,
+        allocated=bool(annotations.allocated_from and assigned),
+        created=head.creation_timestamp,
+        local=spec.external_traffic_policy == "Local",
+        ports=tuple(dict.fromkeys((each.protocol.lower(), each.port) for each in spec.ports[:MAX_PORTS])),
+        more_ports=len(spec.ports) > MAX_PORTS,
+        served=Served(served.reason, served.message[:MAX_MESSAGE_LENGTH], public) if served is not None else None,
+    )
+
+
+def _addresses(texts: Iterable[str]) -> Iterator[str]:
+    """Yield the valid IP addresses among `texts`, in canonical form."""
+    for text in filter(None, texts):  # most Services request no address
+        try:
+            yield str(ip_address(text.strip()))
+        except ValueError:
+            continue

@@ -1,0 +1,116 @@
+"""Pure functions that compute a Service's MetalLB annotations and explain why it has no address.
+
+MetalLB does the allocation and is the authority on which addresses are free.
+"""
+
+from collections.abc import Iterable, Mapping
+
+from fsm.overlap import intersects, span
+from fsm.records import PoolSpec
+from fsm.text import name_list
+from fsm.wording import printable
+from orchestrator.kube.metallb.address_ranges import capacity, free_count, is_assignable
+from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, Service
+
+Reason = tuple[str, str]
+"""A condition's (reason, message)."""
+
+
+def annotations(
+    service: Service, pool: PoolSpec | None, used: AddressesInUse, before: Iterable[str]
+) -> Mapping[str, str]:
+    """Return the annotations that make MetalLB use the Service's EIPPool and any reserved or previous address.
+
+    `pool` is the EIPPool it names, or None if not yet accepted. `before` holds the addresses of a deleted Service of
+    the same name.
+    """
+    if not service.pool:
+        return {}
+    by_pool = {METALLB_ANNOTATION: service.pool}
+    user_requested = service.overrides_pin or (bool(service.asked) and ADDRESSES_ANNOTATION not in service.ours)
+    if pool is None:
+        return by_pool if user_requested else by_pool | _requesting(service.asked)
+    reserved = _reserved(service, pool)
+    if reserved and (not user_requested or set(service.asked) <= set(reserved)):
+        # Reserved addresses have their own IPAddressPool. Let MetalLB find it by address: with a pool name, every
+        # change of the reservation would interrupt the Service.
+        return {METALLB_ANNOTATION: ""} | ({} if user_requested else _requesting(reserved))
+    if user_requested or not pool.keep_addresses:
+        return by_pool
+    retained = [address for address in service.addresses if _in_pool(pool, address)]
+    if not retained:
+        retained = [each for each in service.asked or before if is_assignable(pool, each) and not used.holder(each)]
+    return by_pool | (_requesting(retained) if len(retained) == len(service.versions) else {})
+
+
+def _requesting(addresses: Iterable[str]) -> dict[str, str]:
+    return {ADDRESSES_ANNOTATION: ",".join(sorted(addresses))} if addresses else {}
+
+
+def _reserved(service: Service, pool: PoolSpec) -> list[str]:
+    key = service.metadata.namespace, service.metadata.name
+    return [each.address for each in pool.reservations if (each.namespace, each.name) == key]
+
+
+def _in_pool(pool: PoolSpec, address: str) -> bool:
+    return any(intersects(span(address), span(prefix)) for prefix in pool.addresses)
+
+
+def pending_reason(
+    service: Service, pool: PoolSpec | None, used: AddressesInUse, metallb: Reason, lb_class: str | None
+) -> Reason | None:
+    """Return the (reason, message) why MetalLB cannot assign the Service an address, or None if no cause is known.
+
+    `pool` is None if it does not exist. `metallb` says why MetalLB is unavailable, and `lb_class` is the
+    `loadBalancerClass` that it serves, or None if that is unknown.
+    """
+    if pool is None:
+        return "NoSuchPool", f"there is no EIPPool {printable(service.pool)}"
+    if pool.locator:
+        return "EgressPool", f"a NetworkGateway uses EIPPool {pool.name} for SNAT; choose another pool"
+    if metallb[0]:
+        return metallb
+    has, wants = (
+        f"loadBalancerClass {name}" if name else "no loadBalancerClass" for name in (service.balancer, lb_class)
+    )
+    if lb_class not in (None, service.balancer):
+        return "OtherLoadBalancerClass", f"the Service has {has}; recreate it with {wants}, as MetalLB expects"
+    reason = _refused(service, pool) or _not_free(service, pool, used)
+    if reason is None and lb_class is None:
+        return "NotAssigned", f"check that MetalLB's controller runs and serves Services with {has}"
+    return reason
+
+
+def _refused(service: Service, pool: PoolSpec) -> Reason | None:
+    """Return why the pool's prefixes, allowed namespaces or reservations deny the Service an address, or None."""
+    name, namespace = f"EIPPool {pool.name}", service.metadata.namespace
+    outside = next((address for address in service.asked if not _in_pool(pool, address)), None)
+    if outside:
+        return "OutsidePool", f"{outside} is not in {name}, which has {name_list(pool.addresses)}"
+    if pool.namespaces and not pool.namespace_selectors and namespace not in pool.namespaces:
+        return "NamespaceNotAllowed", f"{name} is only for the namespaces {name_list(pool.namespaces)}"
+    reserved = _reserved(service, pool)
+    conflict = next(
+        (each for each in pool.reservations if each.address in service.asked and each.address not in reserved), None
+    )
+    if conflict:
+        return "AddressReserved", f"{conflict.address} is reserved for the Service {conflict.namespace}/{conflict.name}"
+    return None
+
+
+def _not_free(service: Service, pool: PoolSpec, used: AddressesInUse) -> Reason | None:
+    """Return why the pool has no address for the Service (taken, excluded or none free), or None if it has one."""
+    requested = service.asked or _reserved(service, pool)
+    for address in requested:
+        if used.holder(address) not in ("", service.key):
+            return "AddressTaken", f"{address} is in use by the Service {used.holder(address)}"
+        if address not in _reserved(service, pool) and not is_assignable(pool, address):
+            return "AddressExcluded", f"{address} is in spec.excluded, or its prefix is being removed"
+    for version in () if requested else service.versions:
+        count = capacity(pool, version)
+        if not count:
+            return "NoSuchFamily", f"EIPPool {pool.name} has no IPv{version} addresses to assign"
+        if free_count(pool, used, version) <= 0:
+            return "PoolFull", f"all {count} assignable IPv{version} addresses of EIPPool {pool.name} are in use"
+    return None

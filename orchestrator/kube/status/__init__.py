@@ -1,0 +1,1 @@
+"""Computes and writes the status of Kubernetes objects, and their events."""

@@ -1,0 +1,106 @@
+"""Pure functions that check VPC ownership and compute the status of NetworkGateways and NetworkEgressPolicies."""
+
+from collections.abc import Iterator, Mapping
+
+from fsm.health.served import availability_of
+from fsm.policy.core import current_state
+from fsm.policy.table import SERVED, UNCONFIRMED, PolicyState
+from orchestrator.kube.api.resources import NETWORK_GATEWAYS, POLICIES, Json, Node, Object
+from orchestrator.kube.inputs.source import key_of
+from orchestrator.kube.status import patches
+from orchestrator.kube.status.events import egress_events
+from orchestrator.kube.status.pools import condition
+from orchestrator.store.cache import StoreCache
+from orchestrator.store.egress import policy_view
+
+
+def owns(namespace: Node | None, vpc: object, label: str) -> bool:
+    """Return whether the namespace owns the VPC, that is, has the label `label` + `vpc`. True if `label` is empty."""
+    return not label or (namespace is not None and f"{label}{vpc}" in namespace.metadata.labels)
+
+
+def for_network_gateway(
+    obj: Object, cache: StoreCache, problems: Mapping[tuple[str, str], tuple[str, ...]], now: str
+) -> Iterator[patches.Write]:
+    """Yield the API write, if any, that updates a NetworkGateway's status.
+
+    The status has either both the SNAT address and the SRv6 locator, or neither.
+    """
+    name, generation = obj.metadata.name, obj.metadata.generation
+    spec = cache.network_gateways().get(name)
+    pool = cache.pool_specs().get(spec.pool) if spec is not None else None
+    record = cache.pools.get(spec.pool) if spec is not None else None
+    status: Json = {"observedGeneration": generation}
+    errors = problems.get((NETWORK_GATEWAYS.kind, name), ())
+    if spec is None and not errors and not obj.spec.get("egressSID"):
+        status["conditions"] = [condition("Ready", True, "NoEgress", "this gateway offers no egress", generation)]
+        yield from patches.status_write(NETWORK_GATEWAYS, obj, status, now)
+        return
+    served, _, message = availability_of(record)
+    if spec is not None and pool is not None:
+        addresses = [prefix.partition("/")[0] for prefix in pool.addresses]
+        status |= {"egressAddress": addresses, "egressSID": spec.locator}
+    if record is not None:
+        nodes = {"servingGatewayNode": record.owner, "standbyGatewayNode": record.standby}
+        status |= {field: node for field, node in nodes.items() if node}  # the API server rejects null
+    status["policies"] = sum(policy.gateway == name for policy in cache.egress_policies().values())
+    why = "; ".join(errors) or (f"{record.owner} serves it" if served and record else message)
+    reason = "Refused" if errors else "Served" if served else "NotServed"
+    report = cache.attachments.get(record.owner) if record is not None and record.owner else None
+    crowded = report.crowded if report is not None else ""
+    if report is not None and report.srv6_address:
+        status["srv6Address"] = report.srv6_address
+    ports = condition("PortsAvailable", not crowded, "PortsLow" if crowded else "Enough", crowded, generation)
+    status["conditions"] = [condition("Ready", served and not errors, reason, why, generation), ports]
+    events = tuple(egress_events(obj, status, NETWORK_GATEWAYS, ("Ready", "PortsAvailable")))
+    yield from patches.status_write(NETWORK_GATEWAYS, obj, status, now, events)
+
+
+def for_policy(
+    found: Object,
+    known: StoreCache,
+    owned: bool,
+    problems: Mapping[tuple[str, str], tuple[str, ...]],
+    now: str,
+    with_state: bool = True,
+) -> Iterator[patches.Write]:
+    """Yield the API write, if any, that updates a NetworkEgressPolicy's status.
+
+    `owned` says whether its namespace owns its VPC. `with_state` is False if the installed CRD lacks `status.state`.
+    """
+    key, generation, vpc = key_of(found), found.metadata.generation, found.spec.get("vpcRef")
+    spec = known.egress_policies().get(key) if owned else None
+    gateway = known.network_gateways().get(spec.gateway) if spec is not None else None
+    record = known.pools.get(gateway.pool) if gateway is not None else None
+    status: Json = {"observedGeneration": generation}
+    if spec is not None and spec.gateway:
+        status["assignedGatewayNode"] = spec.gateway
+    if record is not None and record.owner:
+        status["servingGatewayNode"] = record.owner
+    errors = problems.get((POLICIES.kind, key), ())
+    state, message = current_state(spec, policy_view(known)) if spec else (str(PolicyState.PENDING), "not accepted yet")
+    if with_state:
+        status["state"] = state
+    if not owned:
+        accepted = False, "OwnershipDenied", f"namespace {found.metadata.namespace} does not own VPC {vpc}"
+    elif errors:
+        accepted = False, "Refused", "; ".join(errors)
+    elif spec is None:
+        accepted = True, "OwnershipVerified", "waiting for the leader"
+    elif gateway is None:
+        accepted = False, "NoGatewayNodes", message
+    else:
+        accepted = True, "GatewayNodesRegistered", f"assigned to NetworkGateway {gateway.name}"
+    ready = _readiness(state, message) if accepted[0] else (False, "NotServed", accepted[2])
+    status["conditions"] = [condition("Accepted", *accepted, generation), condition("Ready", *ready, generation)]
+    events = tuple(egress_events(found, status, POLICIES, ("Accepted",)))  # failover events go to the NetworkGateway
+    yield from patches.status_write(POLICIES.in_namespace(found.metadata.namespace), found, status, now, events)
+
+
+def _readiness(state: str, message: str) -> tuple[bool, str, str]:
+    """Return the status, reason and message of an accepted NetworkEgressPolicy's Ready condition."""
+    if state == PolicyState.UNATTACHED:
+        return False, "NoAttachment", message
+    if state in UNCONFIRMED:
+        return False, state, message
+    return (True, "Served", message) if state in SERVED else (False, "NotServed", message)

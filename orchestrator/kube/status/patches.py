@@ -1,0 +1,332 @@
+"""Pure functions that compare Kubernetes objects with their desired state and yield the API writes needed."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from fsm.records import PoolSpec
+from fsm.text import name_list
+from orchestrator.kube.api.client import MANAGER
+from orchestrator.kube.api.resources import (
+    GROUPS,
+    PEERS,
+    POOLS,
+    ROUTES,
+    SERVICES,
+    Json,
+    Object,
+    Resource,
+)
+from orchestrator.kube.inputs.source import FINALIZER
+from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.kube.services.service import (
+    ADDRESSES_ANNOTATION,
+    ANNOTATION_MANAGER,
+    METALLB_ANNOTATION,
+    PUBLIC_ANNOTATION,
+    SERVED,
+    WAITING,
+    Served,
+    Service,
+)
+from orchestrator.kube.status.events import event, move_events, pool_events
+from orchestrator.kube.status.pools import (
+    HANDSHAKE_TIME,
+    RESERVED_SUFFIX,
+    GatewayViews,
+    address_pools,
+    condition,
+    degrade,
+    group_status,
+    pool_status,
+    route_advertisement,
+    tunnel_peer,
+)
+from orchestrator.kube.status.service_status import SERVED_REASON, public_address
+from orchestrator.store.cache import StoreCache
+
+MANAGED_LABELS = {"app.kubernetes.io/managed-by": "bgplb"}
+"""The label on the IPAddressPools that bgplb manages."""
+FINALIZER_MANAGER = "bgplb-finalizer"
+"""The finalizer's own field manager, so that applying a spec or status does not remove the finalizer."""
+WAITING_MANAGER = "bgplb-reason"
+"""The field manager of a Service's Waiting condition."""
+SERVED_MANAGER = "bgplb-served"
+"""The field manager of a Service's Served condition and public address."""
+
+
+class Lister(Protocol):
+    """A read-only cache of the Kubernetes objects of one kind, looked up by name."""
+
+    def get(self, name: str, /) -> Object | None:
+        """Return the cached Kubernetes object with this name, or None."""
+
+
+@dataclass(frozen=True, slots=True)
+class Write:
+    """One API write: a server-side apply of `body`, or a deletion if `body` is None.
+
+    `subresource` is the subresource. `uid` prevents a late write from recreating a deleted object. `events` holds the
+    Events to emit after the write succeeds.
+    """
+
+    resource: Resource
+    name: str
+    body: Json | None
+    subresource: str = ""
+    uid: str = ""
+    manager: str = MANAGER
+    events: tuple[Json, ...] = field(default=(), compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterObjects:
+    """The current Kubernetes objects, from the informer caches."""
+
+    metallb: Resource
+    """IPAddressPools, in the namespace where MetalLB reads them."""
+    metallb_unavailable: tuple[str, str]
+    """The (reason, message) why MetalLB is unavailable; empty strings if it is available."""
+    pools: Lister
+    groups: Lister
+    peers: Lister
+    routes: Lister
+    address_pools: Lister
+
+
+@dataclass(frozen=True, slots=True)
+class StatusContext:
+    """Context for computing a Kubernetes object's status: time, validation errors, used addresses, gateway health."""
+
+    now: str
+    problems: Mapping[tuple[str, str], tuple[str, ...]] = field(default_factory=dict)
+    used: AddressesInUse | None = None
+    gateways: GatewayViews = field(default_factory=dict)
+    released: Sequence[Json] = ()
+    """The pool's deleted Services and their last addresses."""
+    announced: Sequence[str] = ()
+    """MetalLB advertisements that also select the pool."""
+    metallb_error: str = ""
+    """Why the pool's IPAddressPool cannot be written, for example because MetalLB's webhook is down."""
+    handshake_times: bool = True
+    """False if the installed TunnelPeer CRD lacks the field for them."""
+
+
+def for_pool(name: str, known: StoreCache, present: ClusterObjects, context: StatusContext) -> Iterator[Write]:
+    """Yield an EIPPool's API writes in the required order: finalizer, IPAddressPools, RouteAdvertisement, status."""
+    obj, pool = present.pools.get(name), present.address_pools.get(name)
+    record, spec = known.pools.get(name), known.pool_specs().get(name)
+    cleaned_up = record is None and spec is None
+    managed = [each for each in _pool_names(name) if (at := present.address_pools.get(each)) and _is_managed(at)]
+    if obj is not None:
+        yield from _finalizer(POOLS, obj, cleaned_up and not managed)
+    if not present.metallb_unavailable[0]:
+        if spec is not None and not spec.deleted:
+            yield from _metallb_pools(spec, present, context.used)
+        elif obj is not None and _is_finalised(obj, cleaned_up):
+            yield from (_metallb_pool(each, None, present) for each in managed)
+    yield from _route(name, known, present, context)
+    problems = context.problems.get((POOLS.kind, name), ())
+    if obj is not None and (record is not None or problems or obj.status) and not _is_finalised(obj, cleaned_up):
+        metallb = _allocatable(name, present, pool, context.metallb_error)
+        if spec is not None and spec.locator:
+            metallb = condition("Allocatable", False, "EgressPool", "a NetworkGateway uses it for SNAT")
+        status = pool_status(known, name, obj.metadata.generation, problems, context.used, metallb)
+        status["released"] = list(context.released)
+        if address := public_address(spec, known.groups().get(spec.gateway_ref) if spec is not None else None):
+            status["publicAddress"] = address
+        if context.announced and not problems:
+            degrade(status, "AlsoAnnouncedByMetalLB", f"{name_list(context.announced)} must exclude this pool")
+        yield from status_write(POOLS, obj, status, context.now, tuple(pool_events(obj, status)))
+
+
+def _pool_names(name: str) -> tuple[str, str]:
+    """Return the names of an EIPPool's two MetalLB IPAddressPools: the main one and that for reserved addresses."""
+    return name, name + RESERVED_SUFFIX
+
+
+def _metallb_pools(spec: PoolSpec, cluster: ClusterObjects, used: AddressesInUse | None) -> Iterator[Write]:
+    """Yield the API writes that create, update or delete an EIPPool's main and reserved MetalLB IPAddressPools.
+
+    An address is removed from one before it is added to the other, because MetalLB rejects overlapping pools.
+    """
+    if used is None and (spec.excluded or spec.reservations or spec.leaving):
+        return  # the Services have not been listed yet
+    specs = address_pools(spec, used or AddressesInUse())
+    main, reserved = _pool_names(spec.name)
+    held = (cluster.address_pools.get(reserved) or Object()).spec.get("addresses", ())
+    freed = set(held) - set(specs.get(reserved, {}).get("addresses", ()))
+    for name in (reserved, main) if freed else (main, reserved):
+        pool, desired = cluster.address_pools.get(name), specs.get(name)
+        if pool is not None and not _is_managed(pool):
+            continue
+        outdated = desired is not None and (pool is None or not _contains(pool.spec, desired))
+        if outdated or (desired is None and pool is not None):
+            yield _metallb_pool(name, desired, cluster)
+
+
+def _metallb_pool(name: str, desired: Json | None, cluster: ClusterObjects) -> Write:
+    pool = cluster.address_pools.get(name)
+    body = {"metadata": {"labels": MANAGED_LABELS}, "spec": desired} if desired is not None else None
+    return Write(cluster.metallb, name, body, uid=pool.metadata.uid if pool is not None else "")
+
+
+def _is_finalised(obj: Object, cleaned_up: bool) -> bool:
+    """Whether the object is being deleted and is already gone from etcd, so that it needs no further status."""
+    return cleaned_up and obj.metadata.deletion_timestamp is not None
+
+
+def _allocatable(name: str, cluster: ClusterObjects, pool: Object | None, error: str) -> Json:
+    """The pool's Allocatable condition: whether MetalLB can assign its addresses to Services."""
+    if cluster.metallb_unavailable[0]:
+        return condition("Allocatable", False, *cluster.metallb_unavailable)
+    if pool is not None and not _is_managed(pool):
+        text = f"IPAddressPool {cluster.metallb.namespace}/{name} is not managed by bgplb; rename it or this pool"
+        return condition("Allocatable", False, "ForeignPool", text)
+    if error:
+        return condition("Allocatable", False, "WriteFailed", error)
+    if pool is None:
+        return condition("Allocatable", False, "Pending", "the IPAddressPool has not been created yet")
+    return condition("Allocatable", True, "PoolWritten", f"{cluster.metallb.namespace}/{name}")
+
+
+def _is_managed(pool: Object) -> bool:
+    return all(pool.metadata.labels.get(name) == value for name, value in MANAGED_LABELS.items())
+
+
+def _route(name: str, cache: StoreCache, cluster: ClusterObjects, context: StatusContext) -> Iterator[Write]:
+    obj, record, spec = cluster.routes.get(name), cache.pools.get(name), cache.pool_specs().get(name)
+    if record is None or spec is None:
+        if obj is not None and record is None:
+            yield Write(ROUTES, name, None, uid=obj.metadata.uid)
+        return
+    desired, status = route_advertisement(cache, record, spec)
+    events = tuple(move_events(cluster.pools.get(name), obj, status))
+    yield from _derived_object(ROUTES, name, obj, desired, status, context.now, events)
+
+
+def for_group(name: str, known: StoreCache, present: ClusterObjects, context: StatusContext) -> Iterator[Write]:
+    """Yield the API writes that bring an EdgeGateway's finalizer and status up to date."""
+    obj = present.groups.get(name)
+    if obj is None:
+        return
+    cleaned_up = name not in known.groups()
+    yield from _finalizer(GROUPS, obj, cleaned_up)
+    if _is_finalised(obj, cleaned_up):
+        return
+    problems = context.problems.get((GROUPS.kind, name), ())
+    status = group_status(known, name, obj.metadata.generation, problems, context.gateways)
+    yield from status_write(GROUPS, obj, status, context.now)
+
+
+def for_peer(name: str, known: StoreCache, present: ClusterObjects, context: StatusContext) -> Iterator[Write]:
+    """Yield the API write, if any, that creates, updates or deletes a gateway's TunnelPeer."""
+    obj, view = present.peers.get(name), context.gateways.get(name)
+    group = next((group for group in known.groups().values() if name in group.gateways), None)
+    if group is None:
+        if obj is not None:
+            yield Write(PEERS, name, None, uid=obj.metadata.uid)
+    elif view is not None:
+        spec, status = tunnel_peer(known, group, view, obj.status.get("edges", ()) if obj is not None else ())
+        if not context.handshake_times:
+            for edge in status["edges"]:
+                edge.pop(HANDSHAKE_TIME, None)
+        yield from _derived_object(PEERS, name, obj, spec, status, context.now)
+
+
+def for_service(found: Service, desired: Mapping[str, str]) -> Iterator[Write]:
+    """Yield the API write, if any, that replaces the MetalLB annotations that bgplb set on a Service with `desired`.
+
+    It uses the status subresource, the only part of a Service that bgplb may write.
+    """
+    current = {METALLB_ANNOTATION: found.metallb_pool, ADDRESSES_ANNOTATION: ",".join(sorted(found.asked)) or None}
+    if any(current[name] != text for name, text in desired.items()) or found.ours - desired.keys():
+        yield _service_write(found, {"metadata": {"annotations": dict(desired)}} if desired else {}, ANNOTATION_MANAGER)
+
+
+def for_waiting(found: Service, cause: tuple[str, str] | None, now: str, type_: str = WAITING) -> Iterator[Write]:
+    """Yield the API write, if any, that sets or clears a Service's Waiting condition. A new reason adds an Event."""
+    before = found.waits
+    if cause is None and before is not None:
+        yield _service_write(found, {}, WAITING_MANAGER)
+    elif cause is not None and cause != before:
+        reason, message = cause
+        waiting = {"type": type_, "status": "True", "reason": reason, "message": message, "lastTransitionTime": now}
+        events = (event(found, "Warning", reason, message, SERVICES),) if before is None or before[0] != reason else ()
+        yield _service_write(found, {"status": {"conditions": [waiting]}}, WAITING_MANAGER, events)
+
+
+def for_served(found: Service, desired: Served | None, now: str, in_group: Callable[[str], str]) -> Iterator[Write]:
+    """Yield the API write, if any, that sets or clears a Service's Served condition and public address.
+
+    A new reason or public address adds an Event. `in_group` moves a name to the installation's API group.
+    """
+    before = found.served
+    if desired == before:
+        return
+    if desired is None:
+        yield _service_write(found, {}, SERVED_MANAGER)
+        return
+    reached = desired.reason == SERVED_REASON
+    entry = {"type": in_group(SERVED), "status": str(reached), "reason": desired.reason, "message": desired.message}
+    body: Json = {"status": {"conditions": [entry | {"lastTransitionTime": now}]}}
+    if desired.address:
+        body["metadata"] = {"annotations": {in_group(PUBLIC_ANNOTATION): desired.address}}
+    changed = (desired.reason, desired.address) != ((before.reason, before.address) if before else (SERVED_REASON, ""))
+    events = event(found, "Normal" if reached else "Warning", desired.reason, desired.message, SERVICES)
+    yield _service_write(found, body, SERVED_MANAGER, (events,) if changed else ())
+
+
+def _service_write(obj: Service, body: Json, manager: str, events: tuple[Json, ...] = ()) -> Write:
+    resource = SERVICES.in_namespace(obj.metadata.namespace)
+    return Write(resource, obj.metadata.name, body, "status", obj.metadata.uid, manager, events)
+
+
+def _finalizer(resource: Resource, obj: Object, cleaned_up: bool) -> Iterator[Write]:
+    """Yield the API write that adds bgplb's finalizer to a live object, or removes it after a deletion's cleanup."""
+    deleting, has_finalizer = obj.metadata.deletion_timestamp is not None, FINALIZER in obj.metadata.finalizers
+    if has_finalizer == deleting and (cleaned_up or not deleting):
+        body = {"metadata": {"finalizers": [] if deleting else [FINALIZER]}}
+        yield Write(resource, obj.metadata.name, body, uid=obj.metadata.uid, manager=FINALIZER_MANAGER)
+
+
+def _derived_object(
+    resource: Resource, name: str, obj: Object | None, spec: Json, status: Json, now: str, events: tuple[Json, ...] = ()
+) -> Iterator[Write]:
+    """Yield the API write that creates or updates a TunnelPeer or RouteAdvertisement.
+
+    Their specs are immutable, so an object whose spec differs is deleted, to be recreated in a later pass.
+    """
+    if obj is None:
+        yield Write(resource, name, {"spec": spec})
+    elif not _contains(obj.spec, spec):
+        yield Write(resource, name, None, uid=obj.metadata.uid)
+    else:
+        yield from status_write(resource, obj, status, now, events)
+
+
+def status_write(
+    resource: Resource, found: Object, status: Json, now: str, events: tuple[Json, ...] = ()
+) -> Iterator[Write]:
+    """Yield the API write that sets the status of the Kubernetes object `found`, unless it already has that status."""
+    before = found.status.get("conditions", ())
+    since = {(each.get("type"), each.get("status")): each.get("lastTransitionTime") for each in before}
+    stamped = [c | {"lastTransitionTime": since.get((c["type"], c["status"])) or now} for c in status["conditions"]]
+    status = status | {"conditions": stamped}
+    if found.status != status and _normalised(found.status) != _normalised(status):
+        yield Write(resource, found.metadata.name, {"status": status}, "status", events=events)
+
+
+def _contains(actual: Json, desired: Json) -> bool:
+    """Whether `actual` has all the values in `desired`. Other fields, such as server defaults, are ignored."""
+    return all(_normalised(actual.get(name)) == _normalised(value) for name, value in desired.items())
+
+
+def _normalised(value: Any) -> Any:
+    """Normalise a value for comparison: sort lists, which are all sets here, and drop empty fields."""
+    if isinstance(value, dict):
+        normal = {name: _normalised(each) for name, each in value.items()}
+        return {name: each for name, each in normal.items() if each not in (None, [], {}, "", 0, False)}
+    if isinstance(value, list | tuple):
+        return sorted(map(_normalised, value), key=repr)
+    return value

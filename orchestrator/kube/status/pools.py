@@ -1,0 +1,269 @@
+"""Pure functions that compute the status of EIPPools, EdgeGateways, TunnelPeers and RouteAdvertisements.
+
+Unknown values are omitted. A status has no elapsed times or running counters, so in an idle cluster it changes only
+with a new WireGuard handshake.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from fsm.health.gateway import GatewayView, assess_gateway
+from fsm.health.redundancy import lost_node
+from fsm.health.served import availability_of
+from fsm.keys import DesiredKey
+from fsm.overlap import span
+from fsm.records import EdgeGatewaySpec, GatewayObservation, LabelRequirement, PoolRecord, PoolSpec, Tunnel
+from fsm.text import name_list
+from fsm.types import INFORMATIONAL_CONDITIONS, UNSERVED_CONDITIONS, NotReady, PoolState, Probe, Session
+from orchestrator.daemon.clock import iso
+from orchestrator.kube.api.resources import Json
+from orchestrator.kube.metallb.address_ranges import allocatable_ranges, free_count, reserved_prefixes
+from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.store.cache import StoreCache
+
+S = PoolState
+STEADY_STATES = frozenset({S.ACTIVE_HEALTHY, S.IDLE, S.HELD, S.STRANDED})
+NOT_ANNOUNCED = "AdvertisementPending"
+MAX_FREE = 2**53
+"""The cap on `addressesFree`, which would overflow for a large IPv6 prefix."""
+RESERVED_SUFFIX = ".reserved"
+"""The name suffix of the IPAddressPool for reserved addresses. EIPPool names have no dots, so it cannot collide."""
+HANDSHAKE_TIME = "lastHandshakeTime"
+SESSIONS = {Session.UP: "ESTABLISHED", Session.DOWN: "DOWN", Session.UNKNOWN: "UNKNOWN"}
+
+GatewayViews = Mapping[str, GatewayView]
+"""Gateway health by gateway name."""
+
+
+def gateway_views(cache: StoreCache, now_s: float) -> GatewayViews:
+    """Return the health of every gateway by name, computed from the cached heartbeats and agent reports."""
+    snapshot = cache.health_snapshot(now_s)
+    groups = cache.groups().values()
+    return {name: assess_gateway(name, group, snapshot) for group in groups for name in group.gateways}
+
+
+def condition(type_: str, holds: bool, reason: str, message: str, generation: int = 0) -> Json:
+    """Build a Kubernetes condition, without `lastTransitionTime`."""
+    status = "True" if holds else "False"
+    return {"type": type_, "status": status, "reason": reason, "message": message, "observedGeneration": generation}
+
+
+def _pool_conditions(record: PoolRecord, generation: int) -> list[Json]:
+    """Return the Kubernetes conditions Ready, Advertised, Progressing and Degraded for a pool's failover state."""
+    state, active = PoolState(record.state), record.conditions
+    served, reason, message = availability_of(record)
+    carried = served or reason in UNSERVED_CONDITIONS  # such a fault does not stop the owner's announcement
+    pending = next((c for c in active if c.type == NOT_ANNOUNCED), None)
+    announced = carried and record.announce and state != S.IDLE and pending is None
+    why = (str(state), f"{record.owner} carries it") if carried else (reason, message)
+    # `Advertised` covers NOT_ANNOUNCED.
+    faults = [c for c in active if c.type not in (NOT_ANNOUNCED, *INFORMATIONAL_CONDITIONS)]
+    text = "; ".join(f"{c.type}: {c.message or c.reason}" for c in faults) or "no problems"
+    return [
+        condition("Ready", served, reason, message, generation),
+        condition("Advertised", announced, *((pending.reason, pending.message) if pending else why), generation),
+        condition("Progressing", state not in STEADY_STATES, str(state), record.cause or message, generation),
+        condition("Degraded", bool(faults), faults[0].type if faults else str(state), text, generation),
+    ]
+
+
+def _with_problems(conditions: list[Json], problems: Sequence[str], generation: int) -> list[Json]:
+    """Return `conditions` with the validation errors `problems`, if any, reported in the Degraded condition.
+
+    If Degraded would be the only condition, Ready=False is added.
+    """
+    if not problems:
+        return conditions
+    text = "; ".join(problems)
+    retained = [each for each in conditions if each["type"] != "Degraded"]
+    if not retained:
+        retained = [condition("Ready", False, "Refused", text, generation)]
+    return [*retained, condition("Degraded", True, "Refused", text, generation)]
+
+
+def degrade(status: Json, reason: str, message: str) -> None:
+    """Set the status's Degraded condition, putting `message` before any existing fault message."""
+    degraded = next((each for each in status["conditions"] if each["type"] == "Degraded"), None)
+    if degraded is not None:
+        more = f"; {degraded['message']}" if degraded["status"] == "True" else ""
+        degraded |= {"status": "True", "reason": reason, "message": message + more}
+
+
+def pool_status(
+    known: StoreCache, name: str, generation: int, problems: Sequence[str], used: AddressesInUse | None, metallb: Json
+) -> Json:
+    """Build an EIPPool's `status`. `used` is None until Services are listed; `metallb` is the Allocatable condition."""
+    record, spec = known.pools.get(name), known.pool_specs().get(name)
+    if record is None:
+        conditions = [] if problems else [condition("Ready", False, "Pending", "waiting for the leader", generation)]
+    else:
+        conditions = _pool_conditions(record, generation)
+    status: Json = {"observedGeneration": generation}
+    if record is not None and record.owner:
+        status["owner"] = record.owner
+    if spec is not None and used is not None:
+        status["addressesUsed"] = sum(used.count(span(prefix)) for prefix in spec.addresses)
+        status["addressesFree"] = min(free_count(spec, used, 4) + free_count(spec, used, 6), MAX_FREE)
+        if spec.leaving:
+            conditions.append(_shrinking(spec, used, generation))
+    if metallb["status"] == "True":
+        status["metallbPool"] = metallb["message"]
+    return status | {"conditions": [*_with_problems(conditions, problems, generation), metallb]}
+
+
+def _shrinking(spec: PoolSpec, used: AddressesInUse, generation: int) -> Json:
+    """The Shrinking condition: the prefixes pending removal and the Services that still use them."""
+    holders = {service for prefix in spec.leaving for _, held in used.holders(span(prefix)) for service in held}
+    text = f"{name_list(spec.leaving)} will be removed once no Service uses it; used by: {name_list(holders)}"
+    return condition("Shrinking", True, "AddressesInUse", text, generation)
+
+
+def group_status(known: StoreCache, name: str, generation: int, problems: Sequence[str], seen: GatewayViews) -> Json:
+    """Build an EdgeGateway's `status`: its total and ready gateway counts, and its Ready and Degraded conditions."""
+    group = known.groups().get(name)
+    named = group.gateways if group is not None else ()
+    ready = [gateway for gateway in named if gateway in seen and seen[gateway].usable]
+    if group is None:
+        conditions = [] if problems else [condition("Ready", False, "Pending", "waiting for the leader", generation)]
+    else:
+        not_ready = [gateway for gateway in named if gateway not in ready]
+        text = f"not ready: {name_list(not_ready)}" if not_ready else "all gateways are ready"
+        pools = (known.pools.get(pool) for pool, spec in known.pool_specs().items() if spec.gateway_ref == name)
+        single = len(named) == 1 == group.standbys and not any(pool and lost_node(pool, group) for pool in pools)
+        few_left = len(ready) < (1 if single else 1 + group.standbys)
+        conditions = [
+            condition("Ready", bool(ready), "GatewayReady" if ready else "NoGatewayReady", text, generation),
+            condition("Degraded", few_left, "FewGateways" if few_left else "GatewayReady", text, generation),
+        ]
+    counts = {"gateways": len(named), "ready": len(ready)}
+    return {"observedGeneration": generation, **counts, "conditions": _with_problems(conditions, problems, generation)}
+
+
+def tunnel_peer(
+    known: StoreCache, group: EdgeGatewaySpec, seen: GatewayView, shown: Sequence[Json] = ()
+) -> tuple[Json, Json]:
+    """Return the `spec` and `status` of the TunnelPeer that shows a gateway's WireGuard and BGP state at each edge.
+
+    `shown` is its current `status.edges`, which preserves the last handshake of a gateway that no longer reports one.
+    """
+    handshakes_ms = getattr(known.reports.get(("node", seen.name)), "handshakes_ms", {})
+    identity = known.identities().get(("node", seen.name))
+    edges = []
+    for edge in group.edges:
+        report, tunnel = known.reports.get(("edge", edge.name)), _tunnel(known, group, edge.name, seen.name)
+        observed = getattr(report, "gateways", {}).get(seen.name, GatewayObservation())
+        before = next((each for each in shown if each.get("name") == edge.name), {})
+        last = iso(handshakes_ms.get(edge.name, 0)) or before.get(HANDSHAKE_TIME)
+        entry = {
+            "name": edge.name,
+            "handshake": _handshake(observed, tunnel, bool(last) or before.get("handshake", "Never") != "Never"),
+            **({HANDSHAKE_TIME: last} if last else {}),
+            "bgp": SESSIONS[Session(observed.session)],
+        }
+        edges.append(entry | ({"address": tunnel.gateway_ipv4} if tunnel is not None else {}))
+    reasons = () if seen.usable else zip(seen.not_ready_codes, seen.not_ready, strict=True)
+    persistent = [
+        cause + seen.drain_reason if code is NotReady.DRAINED else cause
+        for code, cause in reasons
+        if code is not NotReady.PROBES_SETTLING
+    ]
+    text = "; ".join(persistent) or ("ready to take a pool" if seen.usable else f"health: {seen.health}")
+    reason = "Drained" if seen.drained else str(seen.health).capitalize()
+    status: Json = {"edges": edges, "conditions": [condition("Ready", seen.usable, reason, text)]}
+    if identity is not None and identity.public_key:
+        status["publicKey"] = identity.public_key
+    return {"gatewayRef": group.name, "nodeName": seen.name}, status
+
+
+def _handshake(observation: GatewayObservation, tunnel: Tunnel | None, had_one: bool) -> str:
+    """Classify the WireGuard handshake of a gateway's tunnel as "Fresh", "Stale" or "Never".
+
+    It is fresh if BGP or health probes get replies. Its age is not used, because the gateway's clock may be wrong.
+    """
+    if tunnel is None:
+        return "Never"
+    answering = observation.session == Session.UP or observation.probe in (Probe.PASSING, Probe.DOUBTFUL)
+    return "Fresh" if answering else "Stale" if had_one else "Never"
+
+
+def _tunnel(cache: StoreCache, group: EdgeGatewaySpec, edge: str, gateway: str) -> Tunnel | None:
+    config = cache.tunnel_configs.get(DesiredKey("edge", edge, "group", group.name))
+    return next((each for each in config.tunnels if each.name == gateway), None) if config is not None else None
+
+
+def route_advertisement(cache: StoreCache, record: PoolRecord, spec: PoolSpec) -> tuple[Json, Json]:
+    """Return the `spec` and `status` of the RouteAdvertisement that shows a pool's gateways, prefixes and next hops."""
+    group = cache.groups().get(spec.gateway_ref)
+    status: Json = {"state": record.state, "epoch": record.epoch, "conditions": _pool_conditions(record, 0)}
+    status["prefixes"] = list(record.addresses or spec.addresses)
+    if record.owner:
+        status["activePeer"] = record.owner
+    if record.standby:
+        status["standbyPeer"] = record.standby
+    if group is not None:
+        status["mtu"] = group.mtu
+        tunnels = {edge.name: _tunnel(cache, group, edge.name, record.owner or "") for edge in group.edges}
+        hops = [
+            {"edge": name, "address": tunnel.gateway_ipv4} for name, tunnel in tunnels.items() if tunnel is not None
+        ]
+        status |= {"nextHops": hops} if hops else {}
+    if record.last_move:
+        status["lastMove"] = _last_move(record)
+    return {"poolRef": record.name, "gatewayRef": spec.gateway_ref}, status
+
+
+def _last_move(record: PoolRecord) -> Json:
+    move = record.last_move
+    fields = {"from": move.get("from"), "to": move.get("to"), "cause": move.get("event")}
+    started_ms = move.get("started_ms", 0)
+    fields["at"] = iso(started_ms) if isinstance(started_ms, int) else None
+    phases = {
+        name.removesuffix("_ms"): round(value)
+        for name, value in move.items()
+        if name.endswith("_ms") and name != "started_ms" and isinstance(value, int | float)
+    }
+    return {name: value for name, value in fields.items() if value} | ({"phasesMilliseconds": phases} if phases else {})
+
+
+def address_pools(spec: PoolSpec, used: AddressesInUse) -> dict[str, Json]:
+    """The specs of the pool's MetalLB IPAddressPools, by name.
+
+    Reserved addresses get a separate IPAddressPool without automatic assignment. Empty fields are included so that
+    bgplb owns them and reverts changes by others.
+    """
+    if spec.locator:
+        return {}  # no Service may claim the tenants' SNAT address
+    namespaces = sorted({each.namespace for each in spec.reservations})
+    main = {
+        "autoAssign": spec.auto_assign,
+        "avoidBuggyIPs": spec.avoid_buggy_ips,
+        "serviceAllocation": _allocation(
+            spec.namespaces, spec.priority, spec.namespace_selectors, spec.service_selectors
+        ),
+    }
+    reserved = {"autoAssign": False, "avoidBuggyIPs": False, "serviceAllocation": _allocation(namespaces)}
+    found = {
+        spec.name: (allocatable_ranges(spec, used), main),
+        spec.name + RESERVED_SUFFIX: (reserved_prefixes(spec, used), reserved),
+    }
+    # An IPAddressPool without addresses would make MetalLB reject all pools.
+    return {name: {"addresses": list(addresses), **rest} for name, (addresses, rest) in found.items() if addresses}
+
+
+def _allocation(
+    namespaces: Iterable[str], priority: int = 0, *selectors: Iterable[tuple[LabelRequirement, ...]]
+) -> Json:
+    of_namespaces, of_services = selectors or ((), ())
+    return {
+        "priority": priority,
+        "namespaces": list(namespaces),
+        "namespaceSelectors": _selectors(of_namespaces),
+        "serviceSelectors": _selectors(of_services),
+    }
+
+
+def _selectors(given: Iterable[tuple[LabelRequirement, ...]]) -> list[Json]:
+    """Convert and deduplicate label selectors. A duplicate makes MetalLB reject all further changes to any pool."""
+    return [
+        {"matchExpressions": [{"key": e.key, "operator": e.operator, "values": list(e.values)} for e in selector]}
+        for selector in dict.fromkeys(given)
+    ]

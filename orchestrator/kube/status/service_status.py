@@ -1,0 +1,71 @@
+"""Computes the Served condition and the public address of Local and port-sharing Services. No I/O."""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from fsm.health.local_traffic import NOT_ON_OWNER, ON_NO_GATEWAY, local_services, unserved_services
+from fsm.health.served import availability_of
+from fsm.health.shared_ports import claim_faults
+from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
+from fsm.text import name_list
+from fsm.types import NO_ENDPOINTS, PoolState
+from orchestrator.kube.services.service import MAX_MESSAGE_LENGTH, Served, Service
+from orchestrator.kube.services.service_annotations import Reason
+from orchestrator.store.cache import StoreCache
+
+SERVED_REASON = "Served"
+"""The reason of a condition that is true."""
+_DECLINED = {"in-use": "PortInUse", "uplink": "NoPublicAddress"}
+
+
+def public_address(pool: PoolSpec | None, group: EdgeGatewaySpec | None) -> str:
+    """Return the edges' endpoints, separated by commas, if the pool shares ports of their addresses; otherwise ""."""
+    shares = pool is not None and bool(pool.shared_ports)
+    return ",".join(edge.endpoint for edge in group.edges)[:MAX_MESSAGE_LENGTH] if shares and group is not None else ""
+
+
+def served_condition(service: Service, pool: str, refused: Sequence[Reason], known: StoreCache) -> Served | None:
+    """Return whether clients reach a Service of `pool`, or None if unknown. `refused` is what it was denied."""
+    spec, record = known.pool_specs().get(pool), known.pools.get(pool)
+    group = known.groups().get(spec.gateway_ref) if spec is not None else None
+    if spec is None or group is None or record is None:
+        return None
+    key = service.key
+    reports = ((edge.name, known.reports.get(("edge", edge.name))) for edge in group.edges)
+    faults = [(edge, fault) for edge, report in reports if report is not None for fault in report.faults]
+    declined = [(claim, edge, fault) for claim, edge, fault in claim_faults(spec, faults) if claim.service == key]
+    claims = {claim for claim in spec.services.claims if claim.service == key} if spec.services is not None else set()
+    ports = {claim.mapping.label for claim in claims - {claim for claim, _, _ in declined}}
+    address = public_address(spec, group) if ports else ""
+    reasons = [
+        *refused,
+        *((_DECLINED.get(fault.kind, "PortInUse"), f"on {edge}, {fault.detail}") for _, edge, fault in declined),
+        *_without_endpoint(key, spec, record),
+        *_pool_down(record),
+    ]
+    if reasons:
+        message = "; ".join(dict.fromkeys(message for _, message in reasons))
+        return Served(reasons[0][0], message[:MAX_MESSAGE_LENGTH], address)
+    if service.local and not any(each.name == key for each in local_services(spec)):
+        return Served("EndpointsUnknown", "bgplb cannot read its EndpointSlices; see 'bgplb status'", address)
+    text = f"clients connect to {address} on {name_list(ports)}" if ports else "the gateway of its pool has an endpoint"
+    return Served(SERVED_REASON, text[:MAX_MESSAGE_LENGTH], address) if ports or service.local else None
+
+
+def _without_endpoint(key: str, spec: PoolSpec, record: PoolRecord) -> Iterator[Reason]:
+    for each in unserved_services(spec, record.owner) if record.owner else ():
+        if each.name != key:
+            continue
+        start = f"externalTrafficPolicy is Local, and {each.address} has"
+        if not each.gateways:
+            yield ON_NO_GATEWAY, f"{start} no ready endpoint on any gateway; run a pod on a gateway node"
+            continue
+        reason = "no ready gateway serves more of its Services"
+        if record.state == PoolState.HELD or spec.manual:
+            reason = "it is held" if record.state == PoolState.HELD else "its failover is Manual"
+        stays = f"EIPPool {spec.name} stays on {record.owner} because {reason}"
+        yield NOT_ON_OWNER, f"{start} endpoints only on {name_list(each.gateways)}; {stays}"
+
+
+def _pool_down(record: PoolRecord) -> Iterable[Reason]:
+    pool = availability_of(record, ignoring=NO_ENDPOINTS)  # `_without_endpoint` explains that for each Service
+    return [] if pool.served else [("PoolDown", f"EIPPool {record.name}: {pool.message}")]

@@ -1,0 +1,166 @@
+"""From the store to Kubernetes: keeps status, derived objects and MetalLB's pools in line with etcd."""
+
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import Any
+
+from fsm.keys import AgentKey, DesiredKey, Key, MachineKey, ObservedKey, SpecKey
+from fsm.ports import Clock
+from orchestrator.daemon.clock import iso
+from orchestrator.kube import egress_controller
+from orchestrator.kube.api.client import Api, ApiError
+from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES
+from orchestrator.kube.api.workqueue import WorkItem, WorkQueue
+from orchestrator.kube.inputs.intent_feed import IntentFeed
+from orchestrator.kube.metallb import advertisements
+from orchestrator.kube.metallb.metallb_queue import MetalLBQueue
+from orchestrator.kube.status import patches
+from orchestrator.kube.status import pools as status
+from orchestrator.kube.status.pools import RESERVED_SUFFIX
+from orchestrator.kube.views import POLL_INTERVAL_S, Informers, LeaderHandle
+
+GATEWAY_INTERVAL_S = 1.0
+"""The interval at which gateway health is evaluated for status updates."""
+OLD_PEER_CRD_S = 600.0
+"""How long handshake times are left out after an outdated TunnelPeer CRD rejected them."""
+OLD_METALLB_PAUSE_S = 60.0
+"""How long writes to MetalLB pause after it rejects an unknown field. They then resume, in case it was upgraded."""
+
+
+class StatusWriter:
+    """Plans the writes of two work queues. MetalLB's is separate, so that its webhook cannot hold up the other."""
+
+    def __init__(
+        self,
+        api: Api,
+        watched: Informers,
+        feed: IntentFeed,
+        leader: LeaderHandle,
+        clock: Clock,
+        wall_ms: Callable[[], int],
+        log: Callable[..., None],
+    ) -> None:
+        self._watched, self._feed, self._leader, self._cache = watched, feed, leader, leader.cache
+        self._clock, self._wall_ms = clock, wall_ms
+        self._views: status.GatewayViews = {}
+        self._peers: dict[str, Any] = {}
+        self._old_metallb = float("-inf"), ""
+        """Until when MetalLB counts as too old, and the field that it did not know."""
+        self._old_peer_crd_until_s = float("-inf")
+        self.address_pools = MetalLBQueue(api, self._plan, self._on_response, clock, wall_ms, log)
+        self.queue = WorkQueue(api, self._status_writes, self._on_response, clock, wall_ms, log)
+
+    async def run(self, changed_keys: Callable[[], Iterable[Key]]) -> None:
+        """Queue status updates for custom resources affected by etcd changes. Polls, so as not to delay failover."""
+        while not self._watched.listed:
+            await self._clock.sleep(POLL_INTERVAL_S)
+        for resource in (POOLS, GROUPS, PEERS, ROUTES):  # items queued before the informers synced were skipped
+            for _, name in self._watched.objects[resource].objects:
+                self.queue.add((POOLS.kind if resource is ROUTES else resource.kind, name), 0.0)
+        evaluated_s, metallb = float("-inf"), self._watched.metallb
+        services, endpoints = self._watched.services, self._watched.endpoints
+        available: tuple[bool, ...] = ()
+        while True:
+            before = available
+            available = metallb.listed, not self.metallb_unavailable()[0], services.informer.synced, endpoints.synced
+            if available != before:
+                self._feed.wake.set()
+                for name in self._cache.pools:
+                    self.queue.add((POOLS.kind, name))
+            accepted = False
+            for key in changed_keys():
+                if (subject := _affected_object(key)) is not None:
+                    self.queue.add(subject)
+                self._watched.egress.on_key_changed(key)
+                if isinstance(key, AgentKey):
+                    self._feed.invalidate()  # a gateway without a Node is kept while its agent is registered
+                accepted |= isinstance(key, SpecKey)
+            self._feed.tick()
+            if accepted:
+                self._feed.wake.set()
+                self._feed.update_problems()
+            if self._clock.now() - evaluated_s >= GATEWAY_INTERVAL_S:
+                evaluated_s = self._clock.now()
+                self._update_gateways()
+                services.update_served(self._feed.served)
+                if self._feed.endpoints_stale:
+                    self._feed.wake.set()
+            await self._clock.sleep(POLL_INTERVAL_S)
+
+    def _update_gateways(self) -> None:
+        """Recompute each gateway's health, and queue updates for the TunnelPeers and EdgeGateways that it changes."""
+        self._views = status.gateway_views(self._cache, self._leader.synced_s())
+        groups = self._cache.groups().values()
+        peers = {name: status.tunnel_peer(self._cache, g, self._views[name]) for g in groups for name in g.gateways}
+        for name in peers.keys() | self._peers.keys():
+            if peers.get(name) != self._peers.get(name):
+                self.queue.add((PEERS.kind, name))
+                for group in groups:
+                    if name in group.gateways:
+                        self.queue.add((GROUPS.kind, group.name))
+        self._peers = peers
+
+    def _status_writes(self, subject: WorkItem) -> Iterable[patches.Write]:
+        return self.address_pools.other_writes(subject) if subject[0] == POOLS.kind else self._plan(subject)
+
+    def _plan(self, subject: WorkItem) -> Iterable[patches.Write]:
+        """Return the API writes that bring the queued Kubernetes object in line with the state in etcd."""
+        kind, name = subject
+        if not self._watched.listed:
+            return ()
+        if kind == POOLS.kind:
+            self._watched.services.enqueue_pool(name)
+        if kind in egress_controller.KINDS:
+            return self._watched.egress.plan(subject, self._feed.problems, iso(self._wall_ms()) or "")
+        metallb = self._watched.metallb
+        pools, groups, peers, routes = (self._watched.objects[each] for each in (POOLS, GROUPS, PEERS, ROUTES))
+        present = patches.ClusterObjects(
+            metallb.resource, self.metallb_unavailable(), pools, groups, peers, routes, metallb
+        )
+        now = iso(self._wall_ms()) or ""
+        planner = {POOLS.kind: patches.for_pool, GROUPS.kind: patches.for_group, PEERS.kind: patches.for_peer}[kind]
+        context = patches.StatusContext(now, self._feed.problems, self._watched.used(), self._views)
+        if kind == POOLS.kind:
+            by_kind = {each.resource.kind: each.objects.values() for each in self._watched.advertisements}
+            announced = advertisements.selecting(name, by_kind)
+            released, error = self._watched.services.released.to_status(name), self.address_pools.errors().get(name, "")
+            context = replace(context, released=released, announced=announced, metallb_error=error)
+        elif self._clock.now() < self._old_peer_crd_until_s:
+            context = replace(context, handshake_times=False)
+        return planner(name, self._cache, present, context)
+
+    def _on_response(self, write: patches.Write, response: bytes | ApiError) -> None:
+        """Cache the object that a Kubernetes write returned, or note an outdated CRD if a field was unknown."""
+        metallb = self._watched.metallb
+        if isinstance(response, bytes):
+            if not self._watched.egress.on_response(write.resource, response):
+                self._watched.objects.get(write.resource, metallb).update(response)
+        elif response.unknown_field == "status.state" and write.resource.kind in egress_controller.KINDS:
+            self._watched.egress.crd_outdated()
+        elif response.unknown_field.endswith(status.HANDSHAKE_TIME):
+            self._old_peer_crd_until_s = self._clock.now() + OLD_PEER_CRD_S
+        elif write.resource == metallb.resource:
+            if response.unknown_field:
+                self._old_metallb = self._clock.now() + OLD_METALLB_PAUSE_S, response.unknown_field
+            self.queue.add((POOLS.kind, write.name.removesuffix(RESERVED_SUFFIX)))
+
+    def metallb_unavailable(self) -> tuple[str, str]:
+        """Return the (reason, message) why MetalLB cannot allocate addresses; empty strings if no cause is known."""
+        if (metallb := self._watched.metallb).absent:
+            return "MetalLBAbsent", "MetalLB is not installed here"
+        until_s, field = self._old_metallb
+        if self._clock.now() < until_s:
+            return "MetalLBTooOld", f"its IPAddressPools have no {field}: upgrade MetalLB and its CRDs"
+        return ("", "") if metallb.listed or not metallb.error else ("MetalLBUnknown", metallb.error)
+
+
+def _affected_object(key: Key) -> WorkItem | None:
+    """Return the (kind, name) of the Kubernetes object whose status depends on the parsed etcd key `key`, or None."""
+    match key:
+        case MachineKey("pool", name) | SpecKey("EIPPool", name) | ObservedKey(_, _, "pool", name):
+            return POOLS.kind, name
+        case SpecKey("EdgeGateway", name) | DesiredKey(_, _, "group", name):
+            return GROUPS.kind, name
+        case SpecKey("NetworkGateway" | "NetworkEgressPolicy" as kind, name):
+            return kind, name
+    return None

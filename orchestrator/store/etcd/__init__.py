@@ -1,0 +1,1 @@
+"""The etcd client: the one implementation of `Store`, and etcd's administrative calls."""

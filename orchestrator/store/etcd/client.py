@@ -1,0 +1,232 @@
+"""Implements the `Store` protocol over the gRPC API of etcd 3.4 or newer."""
+
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import suppress
+from functools import partial
+from os.path import commonprefix
+
+from fsm.ports import Clock
+from orchestrator.store.etcd.cluster import EtcdCluster
+from orchestrator.store.etcd.keepalive import EtcdKeepalive
+from orchestrator.store.etcd.login import Credentials, ReloadCredentials, Tls
+from orchestrator.store.etcd.members import Member, MemberPool, Metadata, ResponseTooLarge
+from orchestrator.store.etcd.watch import EtcdWatch, Head
+from orchestrator.store.port import (
+    Change,
+    Compacted,
+    CreatedAt,
+    Delete,
+    Grant,
+    Guard,
+    KeyValue,
+    LeaseLost,
+    Op,
+    Put,
+    Snapshot,
+    Status,
+    TxnResult,
+    Unavailable,
+    check_txn,
+)
+from orchestrator.store.schema.key_text import capped_value, key_text
+from orchestrator.store.stubs import etcd_pb2 as pb
+
+__all__ = ["Credentials", "EtcdStore", "Tls"]
+
+PAGE_KEYS = 1000
+"""Keys per range response. Decoding a page takes a few milliseconds."""
+
+PAGE_BYTES = 2 << 20
+"""Response size at which the page limit stops growing. Any writer can store megabyte values."""
+
+PAGES_IN_RANGE = 16
+"""etcd counts a range's keys for every page, so a range with more pages than this is narrowed."""
+_MAX_STEM_LENGTH = 100
+
+
+class EtcdStore:
+    """An etcd client that implements `Store`, with failover between cluster members and a deadline on every call.
+
+    Reads are linearizable, and are retried on the next member until `call_timeout_s` elapses. A write is retried only
+    if it is known not to have been applied; an unknown outcome raises `Indeterminate`.
+    """
+
+    def __init__(
+        self,
+        endpoints: Sequence[str],
+        clock: Clock,
+        tls: Tls | None = None,
+        username: str | None = None,
+        password: str | None = None,
+        attempt_timeout_s: float = 0.7,
+        call_timeout_s: float = 2.0,
+        reload: ReloadCredentials | None = None,
+    ) -> None:
+        """Create a client for ``http://HOST:PORT`` or, with ``tls``, ``https://`` endpoints. Others raise ValueError.
+
+        ``read_again`` reloads the credential files; see `Authenticator`.
+
+        Must be made inside a running event loop.
+        """
+        credentials = Credentials(tls, username, password)
+        self._members = MemberPool(endpoints, clock, credentials, attempt_timeout_s, call_timeout_s, reload)
+        self._keepalive = EtcdKeepalive(self._members)
+        self.cluster = EtcdCluster(self._members)
+
+    def add_endpoint(self, endpoint: str) -> None:
+        """Also fail over to this member. Raises ValueError if the endpoint is invalid."""
+        self._members.add(endpoint)
+
+    async def get(self, key: str) -> KeyValue | None:
+        response = await self._range(f"read of {key}", pb.RangeRequest(key=key.encode()))
+        return _key_value(response.kvs[0]) if response.kvs else None
+
+    async def list(self, prefix: str) -> Snapshot:
+        """Return all keys under `prefix` at one revision, read in pages so as not to block the event loop."""
+        while True:
+            with suppress(Compacted):  # the revision was compacted during the read: restart at the current one
+                return await self._pages(prefix)
+
+    async def _pages(self, prefix: str) -> Snapshot:
+        start = stem = root = prefix.encode()  # each request covers the keys from `start` on that begin with `stem`
+        items: list[KeyValue] = []
+        head: pb.ResponseHeader | None = None
+        limit = PAGE_KEYS
+        while True:
+            end = prefix_end(stem)
+            request = pb.RangeRequest(key=start, range_end=end, limit=limit, revision=head.revision if head else 0)
+            try:
+                response = await self._range(f"list of {prefix}", request)
+            except (ResponseTooLarge, Unavailable):
+                if limit == 1:
+                    raise
+                await self._head(prefix)  # raises if etcd is unreachable, rather than the page too large
+                limit = max(limit // 32, 1)
+                continue
+            if response.ByteSize() < PAGE_BYTES:
+                limit = min(2 * limit, PAGE_KEYS)
+            head = head or response.header
+            items += map(_key_value, response.kvs)
+            if response.more:
+                start = response.kvs[-1].key + b"\0"
+                if response.count > PAGES_IN_RANGE * PAGE_KEYS:
+                    shared = bytes(commonprefix([response.kvs[0].key, response.kvs[-1].key]) or root)  # noqa: RUF071
+                    stem = max(stem, shared[:-1][: len(root) + _MAX_STEM_LENGTH], key=len)
+            elif end == prefix_end(root):
+                return Snapshot(head.revision, head.cluster_id, tuple(items))
+            else:
+                start = end
+                while prefix_end(stem) == end:
+                    stem = stem[:-1]
+
+    async def put(self, key: str, value: bytes, lease: int = 0) -> int:
+        request = pb.PutRequest(key=key.encode(), value=value, lease=lease)
+        response = await self._members.send(f"write of {key}", lambda m: m.kv.Put, request, write=True, lease_id=lease)
+        return response.header.revision
+
+    async def delete(self, key: str) -> int:
+        request = pb.DeleteRangeRequest(key=key.encode())
+        response = await self._members.send(f"deletion of {key}", lambda m: m.kv.DeleteRange, request, write=True)
+        return response.header.revision
+
+    async def txn(self, guards: Sequence[Guard], ops: Sequence[Op]) -> TxnResult:
+        check_txn(guards, ops)
+        request = pb.TxnRequest(compare=[_compare(guard) for guard in guards], success=[_request_op(op) for op in ops])
+        lease_id = next((op.lease for op in ops if isinstance(op, Put) and op.lease), 0)
+        operation = f"transaction of {len(ops)} operations{_first_key_suffix(ops)}"
+        response = await self._members.send(operation, lambda m: m.kv.Txn, request, write=True, lease_id=lease_id)
+        return TxnResult(response.succeeded, response.header.revision)
+
+    def watch(self, prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...], None]:
+        start = prefix.encode()
+        head = partial(self._head, prefix)
+        return EtcdWatch(self._members, head, start, prefix_end(start), start_revision).changes()
+
+    async def grant(self, ttl_s: int) -> Grant:
+        """Create a lease of at least `ttl_s` seconds. A lost reply causes a retry; the first lease expires unused."""
+        request = pb.LeaseGrantRequest(TTL=ttl_s)
+        response = await self._members.send(f"grant of a lease of {ttl_s} s", lambda m: m.lease.LeaseGrant, request)
+        return Grant(response.ID, response.TTL)
+
+    async def keepalive(self, lease_id: int) -> int:
+        return await self._keepalive.renew(lease_id)
+
+    async def revoke(self, lease_id: int) -> None:
+        """Revoke a lease if it exists, deleting its keys. Retries are safe, so it never raises `Indeterminate`."""
+        operation, request = f"end of lease {lease_id:x}", pb.LeaseRevokeRequest(ID=lease_id)
+        with suppress(LeaseLost):
+            await self._members.send(operation, lambda m: m.lease.LeaseRevoke, request, lease_id=lease_id)
+
+    async def time_to_live(self, lease_id: int) -> int:
+        operation, request = f"age of lease {lease_id:x}", pb.LeaseTimeToLiveRequest(ID=lease_id)
+        response = await self._members.send(operation, lambda m: m.lease.LeaseTimeToLive, request, lease_id=lease_id)
+        if response.TTL < 0:
+            raise LeaseLost(lease_id)
+        return response.TTL
+
+    async def status(self) -> Status:
+        async def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Status:
+            response = await member.maintenance.Status(pb.StatusRequest(), metadata=metadata, timeout=timeout_s)
+            head = response.header
+            return Status(
+                member.endpoint,
+                response.version,
+                head.cluster_id,
+                head.member_id,
+                response.leader,
+                head.revision,
+                response.dbSize,
+            )
+
+        return await self._members.call("status", invoke, write=False)
+
+    async def silent_members(self) -> tuple[str, ...]:
+        return await self._members.unreachable()
+
+    async def close(self) -> None:
+        await self._keepalive.close()
+        await self._members.close()
+
+    aclose = close  # for contextlib.aclosing
+
+    async def _range(self, operation: str, request: pb.RangeRequest) -> pb.RangeResponse:
+        return await self._members.send(operation, lambda m: m.kv.Range, request)
+
+    async def _head(self, prefix: str) -> Head:
+        """Return etcd's cluster id and current revision, by querying `prefix`, which this client may read."""
+        response = await self._range(f"revision for {prefix}", pb.RangeRequest(key=prefix.encode(), count_only=True))
+        return response.header.cluster_id, response.header.revision
+
+
+def prefix_end(prefix: bytes) -> bytes:
+    """Return the etcd ``range_end`` that selects all keys starting with `prefix`. A zero byte means no upper bound."""
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"
+
+
+def _first_key_suffix(ops: Sequence[Op]) -> str:
+    """Return an error message suffix that names a transaction's first key, or "" if it has no operations."""
+    if not ops:
+        return ""
+    first = ops[0]
+    return f", first on {first.key if isinstance(first, Put | Delete) else first.prefix}"
+
+
+def _key_value(kv: pb.KeyValue) -> KeyValue:
+    return KeyValue(key_text(kv.key), capped_value(kv.value, kv.key), kv.create_revision, kv.mod_revision, kv.lease)
+
+
+def _compare(guard: Guard) -> pb.Compare:
+    key = guard.key.encode()
+    if isinstance(guard, CreatedAt):
+        return pb.Compare(result=pb.Compare.EQUAL, target=pb.Compare.CREATE, key=key, create_revision=guard.revision)
+    return pb.Compare(result=pb.Compare.EQUAL, target=pb.Compare.MOD, key=key, mod_revision=guard.revision)
+
+
+def _request_op(op: Op) -> pb.RequestOp:
+    if isinstance(op, Put):
+        return pb.RequestOp(request_put=pb.PutRequest(key=op.key.encode(), value=op.value, lease=op.lease))
+    if isinstance(op, Delete):
+        return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=op.key.encode()))
+    start = op.prefix.encode()
+    return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=start, range_end=prefix_end(start)))

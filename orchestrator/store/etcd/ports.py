@@ -1,0 +1,58 @@
+"""Queries etcd's ports below gRPC: the certificate that a member presents, and the HTTP API of its peer port."""
+
+import http.client
+import ssl
+from contextlib import closing
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import msgspec
+
+from orchestrator.store.etcd.cluster import ClusterMember
+
+TIMEOUT_S = 2.0
+_MAX_BYTES = 1 << 16
+
+
+class _Entry(msgspec.Struct, rename={"peer_urls": "peerURLs", "learner": "isLearner"}):
+    id: int
+    peer_urls: tuple[str, ...]
+    name: str = ""
+    learner: bool = False
+
+
+def tls_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SSLContext:
+    """Return a client context that verifies members against `ca` and presents `cert`. Raises OSError."""
+    context = ssl.create_default_context(cafile=ca)
+    if cert is not None:
+        context.load_cert_chain(cert, key, password="")
+    return context
+
+
+def _connection(url: str, context: ssl.SSLContext) -> http.client.HTTPConnection:
+    parts = urlsplit(url)
+    if parts.scheme == "http":
+        return http.client.HTTPConnection(parts.netloc, timeout=TIMEOUT_S)
+    return http.client.HTTPSConnection(parts.netloc, timeout=TIMEOUT_S, context=context)
+
+
+def presented_certificate(url: str, context: ssl.SSLContext) -> str | None:
+    """Return the verified PEM certificate of the server at an https URL, or None if there is none. It blocks."""
+    try:
+        with closing(_connection(url, context)) as connection:
+            connection.connect()
+            assert isinstance(connection.sock, ssl.SSLSocket)
+            return ssl.DER_cert_to_PEM_cert(connection.sock.getpeercert(binary_form=True) or b"")
+    except OSError:
+        return None
+
+
+def members_at_peer_port(url: str, context: ssl.SSLContext) -> list[ClusterMember] | None:
+    """Read the member list from a peer port; None if the port is unreachable or rejects the certificate. It blocks."""
+    try:
+        with closing(_connection(url, context)) as connection:
+            connection.request("GET", "/members")
+            entries = msgspec.json.decode(connection.getresponse().read(_MAX_BYTES), type=list[_Entry])
+    except (OSError, http.client.HTTPException, msgspec.DecodeError):
+        return None
+    return [ClusterMember(entry.id, entry.name, entry.peer_urls, (), entry.learner) for entry in entries]

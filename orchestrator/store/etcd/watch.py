@@ -1,0 +1,175 @@
+"""An etcd watch that detects a hung member and resumes at another, after the last event received."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
+
+import grpc
+import grpc.aio
+
+from orchestrator.store.etcd.login import NotConnected
+from orchestrator.store.etcd.members import Member, MemberPool, needs_new_token
+from orchestrator.store.port import Change, Compacted, Refused, StoreChanged, Unavailable
+from orchestrator.store.schema.key_text import capped_value, key_text
+from orchestrator.store.stubs import etcd_pb2 as pb
+
+_IDLE_S = 0.5
+"""Idle time after which a progress notification is requested. gRPC's pings need 2.5 s or more to detect a hang."""
+_PROGRESS_TIMEOUT_S = 1.0
+"""Timeout for that progress notification."""
+_MIN_BACKOFF_S = 0.02
+_MAX_BACKOFF_S = 0.5
+
+Call = grpc.aio.StreamStreamCall[pb.WatchRequest, pb.WatchResponse]
+Head = tuple[int, int]
+"""Cluster id and revision, from a linearizable read."""
+
+
+class _StreamEnded(Exception):
+    """The gRPC watch stream was closed or cancelled, and a new one must be opened."""
+
+
+class EtcdWatch:
+    """Streams the changes under one etcd key prefix, reconnecting as needed. `Store.watch` lists the guarantees.
+
+    It resumes at the last *event's* revision + 1, never at a revision from a header: a header may be ahead of the
+    events that are still to come on the stream.
+    """
+
+    def __init__(
+        self,
+        members: MemberPool,
+        read_head: Callable[[], Awaitable[Head]],
+        key: bytes,
+        range_end: bytes,
+        start_revision: int,
+    ) -> None:
+        self._members = members
+        self._read_head = read_head
+        self._key = key
+        self._range_end = range_end
+        self._next_revision = start_revision
+        self._cluster_id: int | None = None
+        self._call: Call | None = None
+        self._fragments: list[Change] = []
+        """Changes from the fragments of a response that is still incomplete."""
+
+    async def changes(self) -> AsyncGenerator[tuple[Change, ...], None]:
+        """Yield the key changes of each etcd watch response. Raises `Compacted`, `StoreChanged`, `Refused`."""
+        pause_s = _MIN_BACKOFF_S
+        while True:
+            member = self._members.current
+            try:
+                response = await self._open(member)
+                while True:
+                    self._fragments += map(_change, response.events)
+                    if not response.created and not response.fragment:
+                        pause_s = _MIN_BACKOFF_S
+                        yield self._new_changes()
+                    response = await self._next_response()
+            except (NotConnected, _StreamEnded, TimeoutError, Unavailable):
+                pass
+            except grpc.aio.AioRpcError as error:
+                self._raise_if_permanent(error, member)
+            finally:
+                call, self._call = self._call, None
+                if call is not None:
+                    call.cancel()
+            self._members.rotate(member)
+            await self._members.clock.sleep(pause_s)
+            pause_s = min(pause_s * 2, _MAX_BACKOFF_S)
+
+    async def _open(self, member: Member) -> pb.WatchResponse:
+        """Open an etcd watch stream to `member`, resuming after the last event if any; return its first response."""
+        await self._members.wait_ready(member, self._members.attempt_timeout_s)
+        call = member.watch.Watch(metadata=await self._members.metadata(member))
+        self._call = call
+        self._fragments.clear()
+        create = pb.WatchCreateRequest(
+            key=self._key, range_end=self._range_end, start_revision=self._next_revision, fragment=True
+        )
+        async with asyncio.timeout(self._members.attempt_timeout_s):
+            await _write(call, pb.WatchRequest(create_request=create))
+            response = self._check(await call.read())
+        if self._next_revision == 0:
+            self._next_revision = response.header.revision + 1
+        await self._check_store(response.header)
+        return response
+
+    async def _check_store(self, header: pb.ResponseHeader) -> None:
+        """Raise StoreChanged for a different or restored cluster, where the watch would wait for a future revision."""
+        if self._cluster_id is None:
+            self._cluster_id = header.cluster_id
+            return
+        cluster_id, revision = await self._read_head()
+        if cluster_id != self._cluster_id or revision < self._next_revision - 1:
+            raise StoreChanged(
+                f"watch of {self._key.decode()}: cluster {cluster_id:x} at revision {revision} answers, it was "
+                f"{self._cluster_id:x} at {self._next_revision - 1}; if that is intended, run 'bgplb store accept'"
+            )
+
+    async def _next_response(self) -> pb.WatchResponse:
+        """Read the next response, requesting a progress notification when idle. Raises TimeoutError.
+
+        A read must not be cancelled while the stream is to be kept: gRPC then ends the stream. So it runs as a task.
+        """
+        call = self._call
+        assert call is not None
+        read = asyncio.ensure_future(call.read())
+        try:
+            done, _ = await asyncio.wait({read}, timeout=_IDLE_S)
+            if not done:
+                async with asyncio.timeout(_PROGRESS_TIMEOUT_S * self._members.timeout_scale):
+                    await _write(call, pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
+                    await asyncio.wait({read})
+            response = read.result()
+        finally:
+            if not read.done():
+                read.cancel()
+                await asyncio.gather(read, return_exceptions=True)
+        return self._check(response)
+
+    def _check(self, response: object) -> pb.WatchResponse:
+        if not isinstance(response, pb.WatchResponse):
+            raise _StreamEnded
+        if response.compact_revision:
+            raise Compacted(response.compact_revision)
+        if response.canceled:
+            if "permission denied" in response.cancel_reason:
+                raise Refused(
+                    f"watch of {self._key.decode()}: {response.cancel_reason}; grant this user the key range in etcd"
+                )
+            if "auth" in response.cancel_reason:
+                self._members.discard_token()
+            raise _StreamEnded
+        return response
+
+    def _new_changes(self) -> tuple[Change, ...]:
+        changes = tuple(change for change in self._fragments if change.mod_revision >= self._next_revision)
+        self._fragments.clear()
+        if changes:
+            self._next_revision = changes[-1].mod_revision + 1
+        return changes
+
+    def _raise_if_permanent(self, error: grpc.aio.AioRpcError, member: Member) -> None:
+        if needs_new_token(error):
+            self._members.discard_token()
+        elif error.code() in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.INVALID_ARGUMENT):
+            raise Refused(
+                f"watch of {self._key.decode()} at {member.endpoint}: {error.details()}; check the configuration"
+            ) from error
+
+
+async def _write(call: Call, request: pb.WatchRequest) -> None:
+    """Send a request on the watch stream. Raises `_StreamEnded` if the stream has just closed."""
+    try:
+        await call.write(request)
+    except asyncio.InvalidStateError as error:
+        raise _StreamEnded from error
+
+
+def _change(event: pb.Event) -> Change:
+    kv = event.kv
+    if event.type == pb.Event.DELETE:
+        return Change(key_text(kv.key), None, 0, kv.mod_revision, 0)
+    key = kv.key
+    return Change(key_text(key), capped_value(kv.value, key), kv.create_revision, kv.mod_revision, kv.lease)
