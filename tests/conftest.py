@@ -23,7 +23,7 @@ from xdist.workermanage import WorkerController
 
 from fsm._compat import members
 from tests import pinned
-from tests.turns import EXCLUSIVE, SCHEDULED_PER_FOLDER, TierScheduler
+from tests.scheduler import EXCLUSIVE, SCHEDULED_PER_FOLDER, TierScheduler
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 

@@ -7,7 +7,7 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from orchestrator.cli.main import app
-from tests.cli.stand_ins import FakeSite, make_site
+from tests.cli.fakes import FakeSite, make_site
 
 Run = Callable[..., Result]
 

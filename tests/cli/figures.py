@@ -11,7 +11,7 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
-from tests.cli.stand_ins import make_site
+from tests.cli.fakes import make_site
 from tests.cli.test_main import LOADED
 from tests.cli.test_sources import with_local_orchestrator
 

@@ -20,7 +20,7 @@ from fsm.wording import MAX_TEXT_LENGTH, printable
 from orchestrator.store.schema.admission import MAX_EPOCH_LEAD, RULES, UNTRUSTED_TYPES, admit, highest_plausible_epoch
 from orchestrator.store.schema.records import RecordError, encode
 from tests.agents.fakes import key_of
-from tests.cli.stand_ins import KEYS
+from tests.cli.fakes import KEYS
 
 VALID_RECORDS: dict[str, Any] = {
     KEYS.agent("edge", "edge-1"): AgentRecord(

@@ -13,7 +13,7 @@ from fsm.types import NotReady
 from orchestrator import api
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import decode, encode
-from tests.cli.stand_ins import KEYS, NOON_MS, POOL, FakeSite
+from tests.cli.fakes import KEYS, NOON_MS, POOL, FakeSite
 from tests.cli.test_document import assert_conforms
 from tests.cli.test_view import put_pool
 from tests.docs.pages import read_page

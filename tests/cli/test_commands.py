@@ -29,7 +29,7 @@ from orchestrator.kube.services.occupancy import occupancy
 from orchestrator.status import view
 from orchestrator.store.port import Unavailable
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import KEYS, NOON_MS, POOL, FakeSite
+from tests.cli.fakes import KEYS, NOON_MS, POOL, FakeSite
 from tests.cli.test_verdict import confirmed_policy
 from tests.config.texts import EDGE_GATEWAY, NODE_AGENT, ORCHESTRATOR
 from tests.config.texts import POOL as POOL_TEXT

@@ -25,7 +25,7 @@ from orchestrator.doctor.finding import Finding, Severity
 from orchestrator.pki.authority import Authority
 from orchestrator.store import connect
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import FakeSite
+from tests.cli.fakes import FakeSite
 
 DAY_MS = 86_400_000
 

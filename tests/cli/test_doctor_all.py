@@ -12,7 +12,7 @@ from fsm.records import AgentRecord, EdgeReport, PathFault
 from orchestrator.doctor.members import check_all_hosts
 from orchestrator.store.schema.records import decode
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import KEYS, NOON_MS, FakeSite
+from tests.cli.fakes import KEYS, NOON_MS, FakeSite
 
 Change = Callable[[AgentRecord], AgentRecord]
 

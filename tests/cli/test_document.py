@@ -44,7 +44,7 @@ from orchestrator.status.telemetry import add_local_telemetry
 from orchestrator.status.verdict import displayed_states, with_verdict
 from orchestrator.status.view import cache_from_snapshots
 from orchestrator.store.schema.records import decode
-from tests.cli.stand_ins import KEYS, NOON_MS, POOL, FakeSite
+from tests.cli.fakes import KEYS, NOON_MS, POOL, FakeSite
 from tests.cli.test_commands import serving
 from tests.cli.test_sources import edge, replying
 from tests.cli.test_verdict import DEAD, UP, set_observations

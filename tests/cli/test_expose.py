@@ -20,7 +20,7 @@ from orchestrator.intent.folder import read_folder
 from orchestrator.site.expose import networks, server
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import encode
-from tests.cli.stand_ins import KEYS, InstantClock
+from tests.cli.fakes import KEYS, InstantClock
 from tests.contract.store.fake import FakeEtcd
 
 WEB = "443/tcp --to 192.168.1.20:8443"

@@ -10,7 +10,7 @@ from orchestrator.cli.expose.progress import Outcome, State
 from orchestrator.intent.folder import read_folder
 from orchestrator.intent.manifests import API_VERSION
 from orchestrator.store.port import Delete
-from tests.cli.stand_ins import KEYS, POOL
+from tests.cli.fakes import KEYS, POOL
 from tests.cli.test_expose import expose, files, folder, routes
 from tests.cli.test_manifests import POOL as POOL_MANIFEST
 

@@ -9,7 +9,7 @@ from fsm.records import Condition, EdgePoolReport, GatewayDrain, PoolRecord
 from orchestrator.store.port import Delete, Put
 from orchestrator.store.schema.records import decode
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import KEYS, POOL, FakeSite
+from tests.cli.fakes import KEYS, POOL, FakeSite
 
 SAFE = "gw-a carries nothing: safe to reboot\n"
 DRAIN = ("gateway", "drain", "gw-a", "--reason", "new disks")

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import POOL
+from tests.cli.fakes import POOL
 
 CHECK = ("history", "check")
 

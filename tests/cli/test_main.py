@@ -12,7 +12,7 @@ import pytest
 from docs import generate_cli
 from orchestrator.cli import main
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import FakeSite
+from tests.cli.fakes import FakeSite
 from tests.cli.test_sources import with_local_orchestrator
 
 

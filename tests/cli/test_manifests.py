@@ -7,7 +7,7 @@ from typer.testing import CliRunner
 from fsm.records import EgressPolicySpec, Identity
 from orchestrator.cli.main import app
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import KEYS, FakeSite
+from tests.cli.fakes import KEYS, FakeSite
 from tests.config import texts
 from tests.config.texts import EDGE_GATEWAY
 

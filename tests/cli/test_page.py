@@ -16,7 +16,7 @@ from orchestrator.daemon.http import HttpServer
 from orchestrator.status.page import MAX_EPISODES, HistoryCache, LivePage, encode_status
 from orchestrator.status.records import Reader
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import KEYS, NOON_MS, POOL, FakeSite
+from tests.cli.fakes import KEYS, NOON_MS, POOL, FakeSite
 from tests.cli.test_view import items, status
 
 Answer = tuple[int, dict[str, str], bytes]

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from fsm import records
 from orchestrator.store.schema.keys import record_type
 from orchestrator.store.schema.records import RecordError, decode, encode
-from tests.cli.stand_ins import KEYS
+from tests.cli.fakes import KEYS
 from tests.record_values import Plain, values
 
 RECORDS = [

@@ -29,7 +29,7 @@ from orchestrator.status import view
 from orchestrator.status.verdict import verdict
 from orchestrator.store.port import Refused
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import KEYS, POOL, FakeSite
+from tests.cli.fakes import KEYS, POOL, FakeSite
 from tests.cli.test_commands import serving
 from tests.cli.test_view import status
 

@@ -5,7 +5,7 @@ from orchestrator.store.identity.generation import Meta
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import decode, encode
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import KEYS, FakeSite
+from tests.cli.fakes import KEYS, FakeSite
 
 REFUSAL = "the store went back to revision 5"
 

@@ -13,7 +13,7 @@ from orchestrator.store.cache import StoreCache
 from orchestrator.store.port import Change
 from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND
 from orchestrator.store.schema.records import decode, encode
-from tests.cli.stand_ins import KEYS, POOL, FakeSite
+from tests.cli.fakes import KEYS, POOL, FakeSite
 from tests.cli.test_view import status
 
 INBOUND = FlowStats(2_500_000, 2000, 30, 800_000, 80.5, 1.5)

@@ -27,7 +27,7 @@ from orchestrator.cli.show.status_tables import show
 from orchestrator.status.records import Reader
 from orchestrator.status.verdict import verdict
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import KEYS, POOL, FakeSite
+from tests.cli.fakes import KEYS, POOL, FakeSite
 from tests.cli.test_view import items, put_pool, status
 
 UP = GatewayObservation("up", "passing", settled=True, full_size="passing", new_connections="passing")

@@ -8,7 +8,7 @@ from fsm.records import AgentRecord, NodePoolReport
 from fsm.records.forwarding import Forward, digest
 from orchestrator.status.records import Reader
 from orchestrator.status.verdict import verdict
-from tests.cli.stand_ins import KEYS, POOL
+from tests.cli.fakes import KEYS, POOL
 from tests.cli.test_verdict import set_observations
 from tests.cli.test_verdict_tcp_probe import NO_TCP, change_spec
 from tests.cli.test_view import items, status

@@ -8,7 +8,7 @@ from fsm.records import GatewayObservation, HealthCheck, NodePoolReport, PoolSpe
 from orchestrator.status.records import Reader
 from orchestrator.status.verdict import verdict
 from tests.cli.conftest import Run
-from tests.cli.stand_ins import KEYS, POOL, FakeSite
+from tests.cli.fakes import KEYS, POOL, FakeSite
 from tests.cli.test_verdict import UP, lines, set_observations
 from tests.cli.test_view import items, status
 

@@ -15,7 +15,7 @@ from orchestrator.status import view
 from orchestrator.status.records import Reader
 from orchestrator.store.port import KeyValue
 from orchestrator.store.schema.records import encode
-from tests.cli.stand_ins import KEYS, NOON_MS, POOL, FakeSite
+from tests.cli.fakes import KEYS, NOON_MS, POOL, FakeSite
 
 GOLDEN = Path(__file__).parent / "golden"
 

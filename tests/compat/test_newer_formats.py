@@ -20,7 +20,7 @@ from orchestrator.store.port import Put
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import encode
 from tests.agents.link_world import AGENT, DESIRED, SessionWorld
-from tests.cli.stand_ins import POOL, make_site
+from tests.cli.fakes import POOL, make_site
 from tests.compat.stored import SITES
 
 KEYS = Keys()

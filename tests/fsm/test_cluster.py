@@ -9,7 +9,7 @@ from fsm.health.features import Requirements, filter_snapshot
 from fsm.health.gateway import HealthSnapshot, Liveness, assess_gateway
 from fsm.records.cluster import ClusterReport, PodTarget
 from fsm.types import Health, Heartbeat
-from tests.fsm.test_witness import FRESH_LIVENESS, GROUP, NODE, world
+from tests.fsm.test_health import FRESH_LIVENESS, GROUP, NODE, world
 
 A, B, W, W2, W6 = "10.244.1.5", "10.244.2.5", "10.244.3.5", "10.244.3.6", "fd10:244:0:3::5"
 NODES = {A: "gw-a", B: "gw-b", W: "worker", W2: "worker", W6: "worker"}

@@ -13,9 +13,9 @@ from fsm.pool.selection import candidates
 from fsm.pool.table import DEADLINES_MS
 from fsm.pool.view import may_split
 from fsm.types import PoolState
+from tests.fake_agents import SETTLE_S
 from tests.fsm.plan_accounts import unrecorded_plans
 from tests.fsm.world import ModelWorld
-from tests.paper import SETTLE_S
 
 S, E = PoolState, PoolEvent
 GATEWAYS = ("gw-a", "gw-b", "gw-c")

@@ -48,7 +48,7 @@ from fsm.records import (
 )
 from fsm.types import Heartbeat, Instant
 from orchestrator.store.schema.records import decode, encode
-from tests.paper import FakeEdge, FakeGateway
+from tests.fake_agents import FakeEdge, FakeGateway
 
 POOL = "web"
 PREFIXES = ("192.0.2.0/26",)

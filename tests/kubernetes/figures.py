@@ -34,7 +34,7 @@ from tests.contract.store.cluster import running
 from tests.kubernetes.cluster import ControlPlane
 from tests.style.sources import REPOSITORY
 from tests.wiring.box import BGPLB
-from tests.wiring.crowd import KEYS, FakeAgents
+from tests.wiring.fake_agents import KEYS, FakeAgents
 
 GROUP = {
     "edges": [{"name": "edge-1", "endpoint": "203.0.113.1", "asn": 64512}],

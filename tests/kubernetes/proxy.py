@@ -10,7 +10,7 @@ import aiohttp
 from aiohttp import web
 
 from tests.kubernetes.cluster import ControlPlane
-from tests.kubernetes.paper import serving
+from tests.kubernetes.fake_api import serving
 
 HEADERS = ("Content-Type", "Accept")
 

@@ -27,8 +27,8 @@ from orchestrator.kube.api.resources import (
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION
 from tests.agents.fakes import eventually
 from tests.kubernetes.cluster import ControlPlane
+from tests.kubernetes.fake_api import FakeApiServer, refusal, serving
 from tests.kubernetes.kubectl import EVERY, GROUP, METALLB, OURS, WEB, Operator, ready
-from tests.kubernetes.paper import FakeApiServer, refusal, serving
 from tests.kubernetes.proxy import proxied
 from tests.leader.model import KEYS, other
 from tests.wiring.test_replicas import Orchestrators

@@ -16,8 +16,8 @@ from orchestrator.kube.crds import KINDS, definition
 from orchestrator.kube.inputs import node_lifecycle
 from orchestrator.kube.services.service import METALLB_ANNOTATION
 from tests.kubernetes.cluster import ControlPlane
+from tests.kubernetes.fake_api import refusal
 from tests.kubernetes.kubectl import GROUP, METALLB, OURS, WEB, Operator, ready
-from tests.kubernetes.paper import refusal
 from tests.kubernetes.proxy import proxied
 from tests.kubernetes.test_controller import asked, condition_of, delete_all_objects, operating
 from tests.leader.model import KEYS, other

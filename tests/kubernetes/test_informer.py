@@ -16,7 +16,7 @@ from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.api.resources import POOLS, Object
 from tests.agents.fakes import RealClock, eventually
-from tests.kubernetes.paper import refusal, serving
+from tests.kubernetes.fake_api import refusal, serving
 
 Answer = Callable[[web.Request], Any]
 

@@ -12,8 +12,8 @@ from orchestrator.kube.api.client import ApiError
 from orchestrator.kube.api.resources import EVENTS, GROUPS, POOLS, SERVICES, SLICES
 from orchestrator.kube.services.service import PUBLIC_ANNOTATION, SERVED
 from orchestrator.kube.status import status_writer
+from tests.kubernetes.fake_api import refusal
 from tests.kubernetes.kubectl import GROUP, WEB, ready
-from tests.kubernetes.paper import refusal
 from tests.kubernetes.proxy import proxied
 from tests.kubernetes.test_controller import asked, condition_of, operating, real  # noqa: F401 - `real` is a fixture
 from tests.leader.model import KEYS, other

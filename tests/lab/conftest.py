@@ -11,7 +11,7 @@ from bgplb_lab.demo import settle_at_owner
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 
-from tests.lab.standing import need_machine, running_lab
+from tests.lab.lifecycle import need_machine, running_lab
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from bgplb_lab.home import ADDRESSES, PUBLIC, SERVICE_HOST
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import Service
 
-from tests.lab.standing import need_machine, running_lab
+from tests.lab.lifecycle import need_machine, running_lab
 
 SERVICE = ADDRESSES[SERVICE_HOST]
 ECHO = f"{SERVICE}:8080"

@@ -13,7 +13,7 @@ from bgplb_lab import control
 from bgplb_lab.errors import LabError, MissingPrerequisite
 from bgplb_lab.lab import Lab, check_prerequisites, existing_labs
 
-from tests.lab.standing import need_prerequisites
+from tests.lab.lifecycle import need_prerequisites
 
 LAB_ID = f"c{os.getpid()}"
 COMMAND = str(Path(sys.executable).parent / "bgplb")

@@ -16,7 +16,7 @@ from bgplb_lab.faults import control_plane
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober, RouteWatch
 
-from tests.lab.standing import need_movable_clocks
+from tests.lab.lifecycle import need_movable_clocks
 from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, assert_outage_within, run_fault
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(180)]

@@ -19,8 +19,8 @@ from dataplane.conntrack.fence import HUNG_AFTER_S
 from orchestrator.agents.node.session_addresses import LIFETIME_S
 from orchestrator.status.verdict import verdict
 from tests.lab import flows, placements
+from tests.lab.lifecycle import need_machine, running_lab
 from tests.lab.placements import OVERLAY, PLACEMENTS, ROUTED
-from tests.lab.standing import need_machine, running_lab
 from tests.lab.test_lab_pool_health import wait_status
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]

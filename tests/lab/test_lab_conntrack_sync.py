@@ -17,7 +17,7 @@ from bgplb_lab.topology import LOCAL_PROGRAMS, Auth, Profile
 
 from orchestrator.status.verdict import verdict
 from tests.compat import releases
-from tests.lab.standing import need_machine, running_lab
+from tests.lab.lifecycle import need_machine, running_lab
 from tests.lab.test_lab_connections import SESSION_ADDRESSES, held_by, run_workload, stop_control_plane
 from tests.lab.test_lab_pool_health import wait_status
 from tests.lab.versions import in_order, replace_daemon

@@ -16,7 +16,7 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.topology import Service
 
 from orchestrator.status.verdict import verdict
-from tests.lab.standing import need_machine, running_lab
+from tests.lab.lifecycle import need_machine, running_lab
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(300)]
 

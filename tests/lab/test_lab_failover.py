@@ -32,9 +32,9 @@ from bgplb_lab.probes import Prober, ProbeRun, RouteWatch
 from bgplb_lab.standard import FAILOVER_NICE, Family, Options
 from bgplb_lab.topology import Auth
 
-from tests.lab.looking import COMMAND
+from tests.lab.leak_scanner import COMMAND
+from tests.lab.lifecycle import running_lab
 from tests.lab.prometheus import Prometheus
-from tests.lab.standing import running_lab
 from tests.lab.test_lab_login import assert_access_is_enforced
 
 LAB_ID = f"f{os.getpid()}"

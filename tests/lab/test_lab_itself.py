@@ -21,7 +21,7 @@ from bgplb_lab.probes import Prober, RouteWatch
 from bgplb_lab.topology import FABRIC, LOCAL_PROGRAMS, MANAGEMENT, Host, Port, Role, Service, Topology
 
 from birdctl.render import SIGNAL_TABLE
-from tests.lab.standing import need_prerequisites
+from tests.lab.lifecycle import need_prerequisites
 
 LAB_ID = f"t{os.getpid()}"
 

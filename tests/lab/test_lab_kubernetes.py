@@ -14,7 +14,7 @@ from bgplb_lab.probes import RouteWatch
 from bgplb_lab.standard import Options
 
 from fsm.health.cluster import NO_KUBE_PROXY
-from tests.lab.looking import COMMAND
+from tests.lab.leak_scanner import COMMAND
 from tests.pinned import pinned
 
 pytestmark = pytest.mark.timeout(300, func_only=True)  # the servers may have to be made first

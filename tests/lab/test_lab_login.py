@@ -21,7 +21,7 @@ from bgplb_lab.probes import RouteWatch
 from bgplb_lab.standard import Options
 from bgplb_lab.topology import Auth
 
-from tests.lab.standing import running_lab
+from tests.lab.lifecycle import running_lab
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(180)]
 

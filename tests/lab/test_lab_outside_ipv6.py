@@ -12,7 +12,7 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober, RouteWatch
 from bgplb_lab.standard import Family, Options
 
-from tests.lab.standing import running_lab
+from tests.lab.lifecycle import running_lab
 from tests.lab.under_fault import QUIET_PROBES
 
 pytestmark = pytest.mark.chaos

@@ -14,8 +14,8 @@ from bgplb_lab.pods import chart, events
 from bgplb_lab.topology import ProxyMode, Role
 
 from fsm.health.cluster import NO_KUBE_PROXY
+from tests.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.lab.rented_server import FOOTPRINT, SITE, RentedServerLab
-from tests.lab.standing import need_machine, or_skip, running_lab
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 

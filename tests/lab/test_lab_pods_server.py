@@ -16,8 +16,8 @@ from bgplb_lab.topology import ProxyMode
 
 from tests.docs.pages import read_page
 from tests.lab.busy_connections import DOWNLOAD_SERVER, BusyConnections
+from tests.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.lab.rented_server import SITE, RentedServerLab
-from tests.lab.standing import need_machine, or_skip, running_lab
 from tests.notify.receivers import HttpReceiver, inside
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]

@@ -12,7 +12,7 @@ from bgplb_lab.demo import OWNER
 from bgplb_lab.faults.services import processes_in
 from bgplb_lab.lab import Lab
 
-from tests.lab.standing import need_prerequisites, running_lab
+from tests.lab.lifecycle import need_prerequisites, running_lab
 
 LAB_ID = f"r{os.getpid()}"
 pytestmark = [

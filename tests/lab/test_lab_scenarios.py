@@ -7,8 +7,8 @@ from bgplb_lab import control, observe
 from bgplb_lab.lab import Lab
 from bgplb_lab.standard import DEFAULT_OPTIONS
 
+from tests.lab.lifecycle import need_movable_clocks
 from tests.lab.scenarios import SCENARIOS, assert_scenario
-from tests.lab.standing import need_movable_clocks
 from tests.lab.under_fault import condition
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]

@@ -6,8 +6,8 @@ import pytest
 from bgplb_lab import standard
 from bgplb_lab.lab import Lab
 
+from tests.lab.lifecycle import need_machine, running_lab
 from tests.lab.scenarios import SCENARIOS, assert_scenario
-from tests.lab.standing import need_machine, running_lab
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 

@@ -17,8 +17,8 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.topology import Auth
 
 from tests.every_command import LAB_COMMANDS
-from tests.lab.looking import LeakScanner
-from tests.lab.standing import need_prerequisites
+from tests.lab.leak_scanner import LeakScanner
+from tests.lab.lifecycle import need_prerequisites
 from tests.pinned import pinned
 
 FAULTS = {

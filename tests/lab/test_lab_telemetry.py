@@ -12,7 +12,7 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.standard import Options
 
-from tests.lab.looking import METRICS, PORTS
+from tests.lab.leak_scanner import METRICS, PORTS
 
 RTT_MS, LOSS_EACH_WAY, STANDBY = 60, 15, "gw-b"
 OPTIONS = Options(network=Conditions(rtt_ms=RTT_MS))

@@ -11,7 +11,7 @@ import pytest
 from bgplb_lab.lab import Lab
 
 from tests.docs.pages import read_page
-from tests.lab.standing import need_prerequisites
+from tests.lab.lifecycle import need_prerequisites
 
 pytestmark = pytest.mark.lab
 

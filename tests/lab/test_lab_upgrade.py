@@ -20,7 +20,7 @@ from orchestrator.store.schema.keys import Keys
 from orchestrator.version import build_version
 from tests.compat.releases import PREVIOUS, RELEASES
 from tests.compat.surface import json_keys
-from tests.lab.standing import running_lab
+from tests.lab.lifecycle import running_lab
 from tests.lab.test_lab_failover import nothing_lost
 from tests.lab.versions import change_all, in_order, other_version
 

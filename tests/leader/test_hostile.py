@@ -1,6 +1,6 @@
 """Agents and operators who say with their own rights what they should not: they harm themselves at most.
 
-`tests/trust/test_intake.py` does the same with a real etcd, its roles and whatever else comes to mind.
+`tests/trust/test_untrusted_writes.py` does the same with a real etcd, its roles and whatever else comes to mind.
 """
 
 from dataclasses import replace

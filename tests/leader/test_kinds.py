@@ -19,7 +19,7 @@ from fsm.pool.view import PoolView
 from fsm.records import EdgeGatewaySpec, NodePool, NodePoolReport, PoolRecord, PoolSpec
 from fsm.types import Health, PoolState
 from orchestrator.cli.main import app
-from tests.cli.stand_ins import make_site
+from tests.cli.fakes import make_site
 from tests.leader.model import KEYS, WEB, Replica, World, group, other
 
 S = PoolState

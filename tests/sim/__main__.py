@@ -13,9 +13,9 @@ from pathlib import Path
 from tests.sim.aims import ROWS, Row
 from tests.sim.networks import CASES, network_task
 from tests.sim.partitions import partition_task
+from tests.sim.patches import install_patches
 from tests.sim.planted import PLANTED
 from tests.sim.run import format_failure, kind_of, run, shrink, trials
-from tests.sim.stage import install_patches
 from tests.sim.trial import Task, TrialResult
 
 

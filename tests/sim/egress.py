@@ -9,7 +9,7 @@ from orchestrator.agents.node.egress_state import EgressState, Uplink, kernel_st
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.wiring import agents
 from tests.agents.test_egress import ORDER
-from tests.sim.egress_judge import EgressChecker
+from tests.sim.egress_checker import EgressChecker
 from tests.sim.faults import FaultContext
 from tests.sim.hosts import GatewayHost
 from tests.sim.installation import Installation, pool

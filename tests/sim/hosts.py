@@ -19,8 +19,8 @@ from orchestrator.daemon.state_file import StateFileError
 from orchestrator.wiring import agents, orchestrator
 from tests.agents.fakes import key_of
 from tests.sim.etcd import EtcdLink, SimStore
+from tests.sim.inputs import Probe, SimLanProbe, SimRemovalMonitor, SimRouteEvents
 from tests.sim.machines import Bird, Kernel, Tunnels
-from tests.sim.senses import Probe, SimLanProbe, SimRemovalMonitor, SimRouteEvents
 from tests.sim.virtual_time import Process, ProcessState, VirtualClock
 
 T = TypeVar("T")

@@ -18,9 +18,9 @@ from orchestrator.site.backup.restore import next_counter, next_meta
 from orchestrator.store.identity import recovery
 from orchestrator.store.port import KeyValue, Put, StoreError
 from orchestrator.store.schema.records import decode, encode
+from tests.sim.checker import KEYS, InvariantChecker
 from tests.sim.etcd import Backup, EtcdLink, SimEtcd, SimStore
 from tests.sim.hosts import EdgeHost, GatewayHost, Host, OrchestratorHost
-from tests.sim.judge import KEYS, InvariantChecker
 from tests.sim.virtual_time import BEGIN_S, NO_PROCESS, Process, VirtualClock, VirtualLoop
 from tests.sim.wires import SimNetwork
 

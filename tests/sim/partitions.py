@@ -20,8 +20,8 @@ from random import Random
 from dataplane.model import TABLE_MAIN
 from orchestrator.status import view
 from orchestrator.status.verdict import verdict
+from tests.sim.checker import KEYS
 from tests.sim.installation import Installation
-from tests.sim.judge import KEYS
 from tests.sim.trial import Task, Trial
 
 PER_EDGE, DEFAULT = "p1", "p2"

@@ -34,7 +34,7 @@ from orchestrator.store.port import ModifiedAt
 from orchestrator.store.session.lease import LeaseSession
 from orchestrator.store.session.registration import Registration
 from tests.sim.aims import SUPERSEDED_MID_MOVE, Step
-from tests.sim.judge import KEYS
+from tests.sim.checker import KEYS
 
 TRUE_GUARD = ModifiedAt("/nothing", 0)
 """A guard that is true."""

@@ -7,9 +7,9 @@ from pathlib import Path
 from fsm.records import TunnelConfig
 from orchestrator.site.join.access import revocation
 from orchestrator.store.schema.records import decode
+from tests.sim.checker import KEYS
 from tests.sim.installation import Installation
-from tests.sim.judge import KEYS
-from tests.sim.stage import install_patches
+from tests.sim.patches import install_patches
 
 
 def main(folder: Path) -> None:

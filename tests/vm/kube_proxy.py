@@ -11,7 +11,7 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.topology import Host, Profile, ProxyMode
 
 from fsm.health.cluster import NO_KUBE_PROXY
-from tests.lab.standing import running_lab
+from tests.lab.lifecycle import running_lab
 from tests.vm.failover import SETTLE_TIMEOUT_S, keep_logs, with_long_lease
 
 CONTROLLERS = "--controllers=endpointslice-controller,serviceaccount-controller,serviceaccount-token-controller"

@@ -13,7 +13,7 @@ from bgplb_lab.lab import DISK_ROOT
 from bgplb_lab.pods import cgroups, images, nodes
 from bgplb_lab.topology import FABRIC
 
-from tests.lab.standing import running_lab
+from tests.lab.lifecycle import running_lab
 from tests.vm.failover import SETTLE_TIMEOUT_S
 from tests.vm.kube_proxy import LabWithLogs
 

@@ -29,7 +29,7 @@ from tests.contract.store.cluster import EtcdCluster, free_ports, running
 from tests.leader.model import WEB, group, settled
 from tests.wiring.box import BGPLB, REPOSITORY
 from tests.wiring.browser import Page, browser
-from tests.wiring.crowd import KEYS, FakeAgents
+from tests.wiring.fake_agents import KEYS, FakeAgents
 from tests.wiring.test_short_of_time import API, in_background
 
 PICTURE = os.environ.get("BGPLB_PAGE_PNG")

@@ -17,7 +17,7 @@ from orchestrator.store.port import Store
 from tests.agents.fakes import RealClock
 from tests.contract.store.cluster import EtcdCluster, running
 from tests.wiring.box import BGPLB, REPOSITORY, Daemon
-from tests.wiring.crowd import KEYS, FakeAgents
+from tests.wiring.fake_agents import KEYS, FakeAgents
 from tests.wiring.quota import quota, throttled
 
 POOLS = 1000

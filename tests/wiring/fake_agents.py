@@ -12,7 +12,7 @@ from orchestrator.store.port import MAX_TXN_OPS, Change, Delete, Indeterminate, 
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import decode, encode
 from tests.agents.fakes import RealClock, key_of
-from tests.paper import FakeEdge, FakeGateway
+from tests.fake_agents import FakeEdge, FakeGateway
 
 KEYS = Keys()
 EDGE = "edge-1"

@@ -9,7 +9,7 @@ from fsm.policy.table import CONFIRMED, POLICY
 from fsm.records import EgressPolicySpec, EgressReport, HistoryEntry, NetworkGatewaySpec
 from orchestrator.agents.node.egress_state import DEVICE
 from orchestrator.store.schema.records import decode
-from tests.sim.judge import KEYS, InvariantChecker
+from tests.sim.checker import KEYS, InvariantChecker
 
 POLICIES, GATEWAYS = (f"{KEYS.specs_prefix}{kind}/" for kind in ("NetworkEgressPolicy", "NetworkGateway"))
 FALSE_REPORT_S = 15.0

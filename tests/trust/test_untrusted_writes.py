@@ -26,7 +26,7 @@ from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Indeterminate, Put, StoreError
 from tests.contract.auth.guarded import BGPLB, PRINCIPAL_FLAGS, REPOSITORY, SecuredEtcd
 from tests.trust.claims import Principal, UntrustedWrite, claims
-from tests.wiring.crowd import KEYS, FakeAgents
+from tests.wiring.fake_agents import KEYS, FakeAgents
 
 SECONDS = float(os.environ.get("BGPLB_FUZZ_S", "10"))
 SEED = int(os.environ.get("BGPLB_FUZZ_SEED", "1"))

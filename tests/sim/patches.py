@@ -25,7 +25,7 @@ from orchestrator.wiring import agents, orchestrator, replica
 from tests.agents.fakes import key_of
 from tests.agents.node_world import FakeResponder
 from tests.contract.kernel import fakes as kernel
-from tests.sim import senses, uplinks
+from tests.sim import inputs, uplinks
 from tests.sim.etcd import SimStore
 from tests.sim.virtual_time import CURRENT, VirtualClock, current_host
 
@@ -116,8 +116,8 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (agents, "open_store"): _store,
     (agents, "parking_key"): lambda: key_of(f"parking-{current_host().world.number()}"),
     (agents, "Bird"): lambda _client: current_host().bird,
-    (agents, "RemovalMonitor"): senses.SimRemovalMonitor,
-    (agents, "LanProbe"): senses.make_lan_probe,
+    (agents, "RemovalMonitor"): inputs.SimRemovalMonitor,
+    (agents, "LanProbe"): inputs.make_lan_probe,
     (agents, "ConntrackSyncController"): lambda *_parts, **_options: (
         Controller()
     ),  # the simulated kernels have no conntrack
@@ -144,11 +144,11 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (replica, "new_id"): lambda: f"generation-{current_host().world.number()}",
     (replica, "utc_timestamp"): lambda: "2030-01-01T00:00:00Z",
     (replica, "wall_ms"): lambda: current_host().world.wall_ms(),
-    (edge, "RouteEvents"): senses.SimRouteEvents,
-    (health, "Prober"): senses.Probe,
+    (edge, "RouteEvents"): inputs.SimRouteEvents,
+    (health, "Prober"): inputs.Probe,
     (prober, "EchoSocket"): uplinks.Echo,
     (prober, "Counters"): uplinks.TunnelCounters,
-    (tcp_probe, "ConnectProbe"): senses.SimConnectProbe,
+    (tcp_probe, "ConnectProbe"): inputs.SimConnectProbe,
     (nft_rules, "_render"): lambda objects: json.dumps({"nftables": objects}, sort_keys=True),  # compact, so faster
     (kernel, "read_private_key"): lambda _path: SimpleNamespace(public=current_host().public_key),
 }
