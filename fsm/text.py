@@ -1,10 +1,22 @@
-"""Shortens long lists of names and problems for display."""
+"""Prepares text for storage and display: sanitises untrusted strings, and shortens lists of names and problems."""
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
 MAX_NAMES = 8
 """The maximum number of names in a message."""
+MAX_PROBLEMS = 50
+"""The maximum number of problems listed individually."""
+MAX_TEXT_LENGTH = 400
+"""The maximum length of a stored error, reason or cause, in characters."""
+
+
+def printable(text: str, limit: int = MAX_TEXT_LENGTH) -> str:
+    """Reduce the text to one printable line of at most `limit` characters, ending in "..." if truncated."""
+    if len(text) <= limit and text.isprintable():
+        return text
+    line = " ".join("".join(c if c.isprintable() else " " for c in text[: 2 * limit]).split())
+    return line if len(line) <= limit and len(text) <= 2 * limit else f"{line[: limit - 3]}..."
 
 
 def name_list(names: Iterable[str], empty: str = "none") -> str:
@@ -12,10 +24,6 @@ def name_list(names: Iterable[str], empty: str = "none") -> str:
     ordered = sorted(names)
     joined = ", ".join(ordered[:MAX_NAMES]) or empty
     return f"{joined} and {len(ordered) - MAX_NAMES} more" if len(ordered) > MAX_NAMES else joined
-
-
-MAX_PROBLEMS = 50
-"""The maximum number of problems listed individually."""
 
 
 def limit_problems(problems: Sequence[str]) -> list[str]:

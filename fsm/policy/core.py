@@ -11,8 +11,7 @@ from fsm.policy.failover import state_after
 from fsm.policy.table import CONFIRMED, POLICY, ROUTED, E, PolicyDraft, S, Trigger, latest_event
 from fsm.policy.view import InnerAddressAllocator, PolicyView, belongs_to, display_name, route_id
 from fsm.records import EgressPolicySpec, PolicyTransition, RetiredRoute
-from fsm.text import name_list
-from fsm.wording import printable
+from fsm.text import name_list, printable
 
 MAX_HISTORY_ENTRIES = 16
 """A policy's own transitions that its record holds."""
@@ -106,7 +105,8 @@ def _explanation(policy: EgressPolicySpec, view: PolicyView) -> str:
 
 
 def _no_report_message(nodes: set[str]) -> str:
-    return f"no report from {name_list(nodes)}; start the node agent, or run 'bgplb egress forget' for a decommissioned node"
+    fix = "start the node agent, or run 'bgplb egress forget' for a decommissioned node"
+    return f"no report from {name_list(nodes)}; {fix}"
 
 
 def _adoption_event(policy: EgressPolicySpec) -> Trigger | None:

@@ -16,8 +16,8 @@ from fsm.pool.selection import best_reachable, candidates, is_automatic
 from fsm.pool.split import detours, split_conditions
 from fsm.pool.view import PoolView, all_edges_fresh, fresh_edges, still_announcing
 from fsm.records import Condition, EdgePoolReport, EdgeView, PoolRecord
+from fsm.text import printable
 from fsm.types import MANUAL, SINGLE_GATEWAY, Health, Heartbeat, PoolState
-from fsm.wording import printable
 
 STEADY_STATES = (PoolState.ACTIVE_HEALTHY, PoolState.IDLE, PoolState.STRANDED)
 

@@ -12,8 +12,8 @@ from fsm.pool.effects import Write
 from fsm.pool.events import Event, PoolEvent
 from fsm.pool.table import DEADLINES_MS, MOVING, POOL
 from fsm.records import EdgeView, HistoryEntry, PoolRecord
+from fsm.text import printable
 from fsm.types import Instant, PoolState
-from fsm.wording import printable
 
 MAX_EVENTS_PER_SETTLE = 16
 """More events than this from one set of observations indicate a cycle in the transition table."""

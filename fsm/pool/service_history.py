@@ -5,8 +5,8 @@ These are no transitions of the pool's state machine. They are kept in its recor
 
 from fsm.pool.view import PoolView
 from fsm.records import PoolRecord, ServiceChange
+from fsm.text import printable
 from fsm.types import SERVICE_DOWN, Probe
-from fsm.wording import printable
 
 MAX_SERVICE_CHANGES = 20
 MAX_CAUSE_LENGTH = 160

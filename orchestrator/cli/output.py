@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from fsm.wording import printable
+from fsm.text import printable
 from orchestrator.status.document import RouteStatus
 from orchestrator.status.units import duration
 

@@ -21,9 +21,8 @@ from fsm.records import (
     PoolSpec,
     TunnelConfig,
 )
-from fsm.text import name_list
+from fsm.text import name_list, printable
 from fsm.types import PoolState
-from fsm.wording import printable
 from orchestrator.config.problems import Problem
 from orchestrator.intent import session_addresses
 from orchestrator.intent.loader import Intent
@@ -132,7 +131,8 @@ class IntentReconciler:
             if file := self._retained.get((kind, name)):
                 yield Problem(file, f"{kind}/{name}", "", "", RETAINED_MESSAGE)
             else:
-                text = f"not deleted, because {self._suspect_removals[kind, name]}; 'bgplb manifests apply --prune' deletes it"
+                reason = self._suspect_removals[kind, name]
+                text = f"not deleted, because {reason}; 'bgplb manifests apply --prune' deletes it"
                 yield Problem("", f"{kind}/{name}", "", "", text)
 
     def _desired_pools(self, intent: Intent, known: StoreCache) -> list[PoolSpec]:

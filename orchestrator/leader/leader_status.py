@@ -8,8 +8,7 @@ from collections.abc import Collection, Sequence
 from fsm.keys import SpecKey
 from fsm.pool.effects import Write
 from fsm.records import LeaderStatus
-from fsm.text import limit_problems
-from fsm.wording import printable
+from fsm.text import limit_problems, printable
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.schema.keys import LEADER_STATUS_KIND
 from orchestrator.store.session.election import ROLE

@@ -8,7 +8,7 @@ from fsm.keys import DesiredKey, MachineId
 from fsm.pool.effects import Write
 from fsm.pool.view import PoolView
 from fsm.records import NodeReport, StandbyAnswer
-from fsm.wording import printable
+from fsm.text import printable
 from orchestrator.leader.writes import Batch
 from orchestrator.store.cache import StoreCache
 

@@ -5,8 +5,7 @@ from typing import Any
 
 import msgspec
 
-from fsm.text import name_list
-from fsm.wording import printable
+from fsm.text import name_list, printable
 from orchestrator.daemon.clock import iso
 from orchestrator.notify.changes import Observation, Snapshot
 from orchestrator.status.document import MoveStatus

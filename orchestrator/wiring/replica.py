@@ -11,8 +11,7 @@ from prometheus_client.core import Metric
 
 from fsm.ports import Clock
 from fsm.records import AgentRecord
-from fsm.text import limit_problems
-from fsm.wording import printable
+from fsm.text import limit_problems, printable
 from orchestrator.config.orchestrator import Kubernetes, OrchestratorConfig
 from orchestrator.daemon.admin import requested_history
 from orchestrator.daemon.admin_client import CommandRefused

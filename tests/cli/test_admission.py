@@ -16,7 +16,7 @@ from fsm.records import (
     Precondition,
     Request,
 )
-from fsm.wording import MAX_TEXT_LENGTH, printable
+from fsm.text import MAX_TEXT_LENGTH, printable
 from orchestrator.store.schema.admission import MAX_EPOCH_LEAD, RULES, UNTRUSTED_TYPES, admit, highest_plausible_epoch
 from orchestrator.store.schema.records import RecordError, encode
 from tests.agents.fakes import key_of

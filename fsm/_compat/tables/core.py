@@ -329,8 +329,11 @@ NAMES: dict[str, dict[str, str]] = {
     "fsm.text": {
         "LISTED": "MAX_PROBLEMS",
         "SHOWN": "MAX_NAMES",
+        "TEXT": "MAX_TEXT_LENGTH",
         "few": "name_list",
         "listed": "limit_problems",
+        "printable(most)": "limit",
+        "shown": "printable",
     },
     "fsm.types": {
         "DAMPING_FIRST_MS": "DAMPING_INITIAL_MS",
@@ -338,10 +341,5 @@ NAMES: dict[str, dict[str, str]] = {
         "FIRST_LAME_AFTER_MS": "ACCEPT_DEGRADED_AFTER_MS",
         "Judgement": "Health",
         "REPORTS_AGREE_AFTER_MS": "MAX_REPORT_LAG_MS",
-    },
-    "fsm.wording": {
-        "TEXT": "MAX_TEXT_LENGTH",
-        "printable(most)": "limit",
-        "shown": "printable",
     },
 }

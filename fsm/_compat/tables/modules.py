@@ -91,6 +91,7 @@ MODULES: dict[str, str] = {
     "fsm.pool_view": "fsm.pool.view",
     "fsm.records.orders": "fsm.records.desired",
     "fsm.segments": "fsm.policy.srv6",
+    "fsm.wording": "fsm.text",
     "fsm.service": "fsm.health.service",
     "fsm.shared_ports": "fsm.health.shared_ports",
     "fsm.split": "fsm.pool.split",

@@ -12,8 +12,7 @@ import typer
 
 from fsm.policy.table import PolicyState
 from fsm.records import EdgeGatewaySpec, EgressPolicySpec, Identity, NetworkGatewaySpec, PoolSpec
-from fsm.text import name_list
-from fsm.wording import printable
+from fsm.text import name_list, printable
 from orchestrator.cli.environment import ConfigOption, command_group, environment
 from orchestrator.client.environment import Environment, default_config_file, with_store
 from orchestrator.client.errors import BgplbError, ExitCode

@@ -13,7 +13,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from dataplane.host.namespace import in_namespace
-from fsm.wording import printable
+from fsm.text import printable
 
 if TYPE_CHECKING:
     from fsm.records import HealthCheck

@@ -12,7 +12,7 @@ from kubernetes.aio.client import Configuration
 from kubernetes.aio.client.rest import RESTClientObject
 from kubernetes.aio.config import ConfigException
 
-from fsm.wording import printable
+from fsm.text import printable
 from orchestrator.intent.manifests import GROUP
 from orchestrator.kube.api import credentials
 

@@ -7,8 +7,7 @@ from collections.abc import Iterable, Mapping
 
 from fsm.overlap import intersects, span
 from fsm.records import PoolSpec
-from fsm.text import name_list
-from fsm.wording import printable
+from fsm.text import name_list, printable
 from orchestrator.kube.metallb.address_ranges import capacity, free_count, is_assignable
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, Service

@@ -16,7 +16,7 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
-from fsm.wording import printable
+from fsm.text import printable
 from orchestrator.config.files import parse
 from orchestrator.config.problems import ConfigError
 from orchestrator.intent.folder import SUFFIXES

@@ -12,7 +12,7 @@ from datetime import datetime
 from pathlib import Path
 
 from dataplane.host.atomic_file import NO_LINK
-from fsm.wording import printable
+from fsm.text import printable
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.site import firewall
 from orchestrator.site.backup import archive

@@ -17,7 +17,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding
 from pydantic import TypeAdapter
 
-from fsm.wording import printable
+from fsm.text import printable
 from orchestrator.intent.fields import Endpoint
 from orchestrator.site.description import JOIN_PORT
 from orchestrator.site.join.protocol import (

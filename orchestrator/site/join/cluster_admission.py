@@ -9,7 +9,7 @@ from hashlib import sha256
 
 import structlog
 
-from fsm.wording import printable
+from fsm.text import printable
 from orchestrator.config.sections import NODE_NAME, NODE_NAME_RULE
 from orchestrator.pki.authority import Authority
 from orchestrator.site.address_plan import new_tunnel

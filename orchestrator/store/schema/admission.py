@@ -46,8 +46,8 @@ from fsm.records.telemetry import (
     TunnelsReport,
     TunnelTelemetry,
 )
+from fsm.text import printable
 from fsm.types import PoolState, Probe, Session
-from fsm.wording import printable
 from orchestrator.store.schema.key_text import MAX_VALUE_BYTES, TOO_LARGE
 from orchestrator.store.schema.keys import MAX_SEGMENT_LENGTH, record_type
 from orchestrator.store.schema.records import RecordError, decode
@@ -67,7 +67,7 @@ MAX_EPOCH_LEAD = 10**9
 
 
 def highest_plausible_epoch(last: int, reported: Iterable[int]) -> int:
-    """Return the highest epoch (sequence number of routing changes) in etcd's counter `last` or edge reports `reported`.
+    """Return the highest epoch in etcd's counter `last` or edge reports `reported`.
 
     After a restore, edges are legitimately ahead of the counter. Reports more than `MAX_EPOCH_LEAD` above it are
     ignored, so that a faulty edge cannot exhaust the epoch range.
@@ -201,7 +201,7 @@ def first_texts(limit: int) -> Rule:
 
 
 def mapping_of(rule: Rule, limit: int) -> Rule:
-    """Build a field validator for a mapping of at most `limit` names to values, each checked by the validator `rule`."""
+    """Build a field validator for a mapping of at most `limit` names to values, each checked by `rule`."""
 
     def rules(values: Mapping[str, Any]) -> Mapping[str, Any]:
         if len(values) > limit:

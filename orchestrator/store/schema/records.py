@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from fsm import records
-from fsm.wording import printable
+from fsm.text import printable
 
 T = TypeVar("T")
 
