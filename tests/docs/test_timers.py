@@ -5,15 +5,19 @@ import pytest
 from dataplane.probe import congestion, delay, prober, window
 from dataplane.wireguard import resolver
 from fsm import types
+from fsm.pool import table, view
 from orchestrator.agents import bursts
 from orchestrator.agents.edge import reset_guard as edge_guard
 from orchestrator.agents.edge import routes, shared_outage
 from orchestrator.agents.node import foreign_rules, one_way, tunnel_reset
 from orchestrator.agents.node import reset_guard as gateway_guard
 from orchestrator.leader import deadlines
+from orchestrator.store.port import MAX_TXN_OPS
 from tests.docs.pages import read_page
 
 PAGE = " ".join(read_page("docs/reference/timers.md").text.split())
+# The deadline doubles with each wait.
+DELETION_WAIT_MS = (table.DEADLINES_MS[types.PoolState.TERMINATING] or 0) * (2**view.MAX_WITHDRAWAL_WAITS - 1)
 STATEMENTS = [
     *(f"| {p.multiplier} x {p.interval_ms} ms | {p.probe_interval_ms} ms |" for p in types.PROFILES.values()),
     f"plus {window.JITTER_FACTOR} times the jitter. That allowance is at least {window.MIN_TOLERANCE_S * 1000:g} ms",
@@ -36,6 +40,8 @@ STATEMENTS = [
     f"length, at most {shared_outage.MAX_GRACE_S:g} s",
     f"after {types.DAMPING_FREE_MOVES} moves in {types.DAMPING_WINDOW_MS / 1000:g} s",
     f"waits {types.DAMPING_INITIAL_MS / 1000:g} s, doubling up to {types.DAMPING_MAX_MS / 1000:g} s",
+    f"still announces | {DELETION_WAIT_MS / 1000:g} s",
+    f"One holds {MAX_TXN_OPS - 2} operations",
     f"after {tunnel_reset.RESET_AFTER_S:g} s; every {tunnel_reset.FAST_RETRY_S:g} s",
     f"later every {tunnel_reset.SLOW_RETRY_S:g} s",
     f"a new source port after {one_way.FIRST_CHANGE_AFTER * one_way.INTERVAL_S:g} s",
