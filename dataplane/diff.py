@@ -12,8 +12,6 @@ from dataplane.model import DEFAULT_RULES, Address, KernelState, Link, Route, Ru
 
 @dataclass(frozen=True)
 class CreateLink:
-    """Create an interface."""
-
     link: Link
 
 
@@ -68,8 +66,6 @@ class DeleteRoute:
 
 @dataclass(frozen=True)
 class AddRule:
-    """Add a policy rule."""
-
     rule: Rule
 
 
@@ -98,20 +94,7 @@ class ReplaceNft:
 RouteOp = AddRoute | ReplaceRoute | DeleteRoute | AddRule | DeleteRule
 """The operations that can be batched in one netlink call."""
 
-Op = (
-    CreateLink
-    | SetLink
-    | DeleteLink
-    | AddAddress
-    | DeleteAddress
-    | AddRoute
-    | ReplaceRoute
-    | DeleteRoute
-    | AddRule
-    | DeleteRule
-    | SetSysctl
-    | ReplaceNft
-)
+Op = CreateLink | SetLink | DeleteLink | AddAddress | DeleteAddress | RouteOp | SetSysctl | ReplaceNft
 
 
 def diff(actual: KernelState, desired: KernelState) -> tuple[Op, ...]:
@@ -216,10 +199,8 @@ def _address_ops(actual: KernelState, desired: KernelState) -> tuple[list[Op], l
     retained = {link.name for link in desired.links}
     surplus = [a for a in actual.addresses - desired.addresses if a.device in retained]
     missing = desired.addresses - actual.addresses
-    return (
-        [AddAddress(a) for a in sorted(missing, key=_address_order)],
-        [DeleteAddress(a) for a in sorted(surplus, key=_address_order)],
-    )
+    additions: list[Op] = [AddAddress(a) for a in sorted(missing, key=_address_order)]
+    return additions, [DeleteAddress(a) for a in sorted(surplus, key=_address_order)]
 
 
 def _route_ops(actual: KernelState, desired: KernelState, obsolete: frozenset[str]) -> tuple[list[Op], list[Op]]:

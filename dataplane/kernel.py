@@ -14,7 +14,7 @@ class LinuxKernel:
     """Reads and changes the links, addresses, routes, rules, nftables table and sysctls of one network namespace."""
 
     def __init__(self, netlink: Netlink, nft: Nft, sysctls: Sysctls) -> None:
-        """Combine the netlink, nftables and sysctl adapters, which must all use the same network namespace."""
+        """The three adapters must use the same network namespace."""
         self.netlink = netlink
         self.nft = nft
         self.sysctls = sysctls

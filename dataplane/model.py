@@ -46,7 +46,6 @@ def canonical(prefix: str) -> tuple[str, Family]:
 
 @lru_cache(maxsize=4096)
 def _interface(cidr: str) -> str:
-    """Return an ADDRESS/LENGTH string in the canonical form that `ipaddress` prints."""
     return str(ip_interface(cidr))
 
 
@@ -76,8 +75,7 @@ class Route:
         prefix, family = canonical(self.prefix)
         object.__setattr__(self, "prefix", prefix)
         for name in ("via", "source"):
-            value = getattr(self, name)
-            if value is not None:
+            if (value := getattr(self, name)) is not None:
                 object.__setattr__(self, name, str(ip_address(value)))
         default = _IPV6_DEFAULT_METRIC if family == "ipv6" else 0
         if self.metric == default:
@@ -87,7 +85,6 @@ class Route:
 
     @property
     def family(self) -> Family:
-        """The address family (IPv4 or IPv6) of the route's destination prefix."""
         return canonical(self.prefix)[1]
 
     @property
@@ -114,7 +111,7 @@ class Nexthop:
 class Rule:
     """One policy rule. ``fwmark`` is compared under ``fwmask`` (None: all 32 bits).
 
-    ``came_in`` is the input interface (``iif``). ``shortest`` is the minimum prefix length of a matching route, so 1
+    ``iif`` is the input interface. ``min_prefix_length`` is the shortest prefix that a matching route may have, so 1
     excludes the default route. It equals ``suppress_prefixlength`` plus one.
     """
 
@@ -140,8 +137,7 @@ class Rule:
 
     def __post_init__(self) -> None:
         for name in ("source", "to"):
-            value = getattr(self, name)
-            if value is not None:
+            if (value := getattr(self, name)) is not None:
                 object.__setattr__(self, name, canonical(value)[0])
         if self.fwmark is not None and self.fwmask is None:
             object.__setattr__(self, "fwmask", 0xFFFFFFFF)

@@ -54,9 +54,9 @@ def _send(sock: socket.socket, address: str) -> None:
 
 
 class Announcer:
-    """Sends gratuitous ARP and unsolicited NA on one interface, and calls `on_announcement(address, mac)` on receiving one.
+    """Sends gratuitous ARP and unsolicited NA on one interface, and passes received ones to `on_announcement`.
 
-    Announcements with the interface's own MAC are ignored.
+    The callback gets the address and the MAC. Announcements with the interface's own MAC are ignored.
     """
 
     def __init__(

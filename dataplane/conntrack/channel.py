@@ -53,11 +53,9 @@ class Channel:
             self.authenticated = True
 
     def queue(self, kind: int, payload: bytes) -> None:
-        """Append a length-prefixed frame to the output buffer, which the next `flush` sends to the peer."""
         self._output += FRAME.pack(kind, len(payload)) + payload
 
     def flush(self) -> None:
-        """Send as much of the queued output as the socket accepts without blocking."""
         with suppress(ssl.SSLWantReadError, ssl.SSLWantWriteError):
             while self._output:
                 del self._output[: self.socket.send(self._output[:_TLS_RECORD_BYTES])]

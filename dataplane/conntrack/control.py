@@ -51,16 +51,11 @@ class SyncConfig:
 
     @property
     def restart_settings(self) -> tuple[str, str, int, str]:
-        """The interface, address, mark mask and version; changing any of them requires restarting the sync process."""
         return self.interface, self.address, self.mask, self.version
 
     def needs_restart(self, running: "SyncConfig") -> bool:
-        """Return whether applying this configuration requires restarting a sync process started with `running`."""
-        return (self.restart_settings, self.key_file, self.certificate) != (
-            running.restart_settings,
-            running.key_file,
-            running.certificate,
-        )
+        credentials_changed = (self.key_file, self.certificate) != (running.key_file, running.certificate)
+        return credentials_changed or self.restart_settings != running.restart_settings
 
 
 class PrefixSet:
@@ -91,17 +86,17 @@ class FlowFilter:
         self._sessions = frozenset(ip_address(address).packed for address in config.session_addresses)
         self._tenant_prefixes = PrefixSet(config.blocks)
 
-    def __contains__(self, one: object) -> bool:
-        assert isinstance(one, Connection)
-        if one.answered == one.source or one.status & SEQ_ADJUST:
+    def __contains__(self, flow: object) -> bool:
+        assert isinstance(flow, Connection)
+        if flow.answered == flow.source or flow.status & SEQ_ADJUST:
             return False
-        if one.answered in self._sessions:
-            return one.source not in self._ignored
+        if flow.answered in self._sessions:
+            return flow.source not in self._ignored
         # An agent from before TLS lists no session addresses, and its host's own addresses as `ignored`.
         unlisted = bool(self._ignored) and not self._sessions
-        return self.is_tenant_flow(one) or (
-            unlisted and self._ignored.isdisjoint((one.source, one.answering, one.answered))
-        )
+        if self.is_tenant_flow(flow):
+            return True
+        return unlisted and self._ignored.isdisjoint((flow.source, flow.answering, flow.answered))
 
     def is_tenant_flow(self, flow: Connection) -> bool:
         """Return whether the flow is a tenant network's outbound traffic, judged by its source address."""

@@ -80,10 +80,8 @@ class LegacyTransport:
 
     def tick(self, now: float) -> None:
         """Multicast a keepalive, and request the peers' conntrack tables until all arrive. Called every second."""
-        self._senders = {
-            address: each for address, each in self._senders.items() if now - each.received_s < PEER_TIMEOUT_S
-        }
-        if now >= self._next_request_s and not all(each.complete for each in self._senders.values()):
+        self._senders = {ip: sender for ip, sender in self._senders.items() if now - sender.received_s < PEER_TIMEOUT_S}
+        if now >= self._next_request_s and not all(sender.complete for sender in self._senders.values()):
             self.request_resync(now)
         self._send(_KEEPALIVE)
 

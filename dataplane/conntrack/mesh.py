@@ -54,7 +54,6 @@ class Mesh:
 
     @property
     def sessions(self) -> list[Session]:
-        """The sync sessions of all peer gateways that are connected and authenticated."""
         return [peer.session for peer in self._peers.values() if peer.session is not None]
 
     def configure(self, peers: Iterable[SyncPeer]) -> None:

@@ -64,7 +64,6 @@ class Replicator:
 
     @property
     def scanning(self) -> bool:
-        """Whether a scan of the local conntrack table is in progress."""
         return self._scan is not None
 
     def on_events(self, events: Events) -> tuple[list[bytes], list[bytes]]:

@@ -51,7 +51,6 @@ class Session:
             self.channel.queue(kind, b"".join(records[first : first + _RECORDS_PER_FRAME]))
 
     def request_resync(self, now: float) -> None:
-        """Ask the peer gateway to send its whole conntrack table."""
         self._serial += 1
         self._waiting_since_s = self._waiting_since_s or now
         self.channel.queue(Frame.RESYNC_REQUEST, _SERIAL.pack(self._serial))

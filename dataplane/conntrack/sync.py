@@ -153,14 +153,13 @@ class Sync:
 
     def _scan_if_due(self, now: float) -> None:
         self._table.read_timeouts()
-        requested = self._legacy.resync_requested or any(
-            each.resync_request is not None for each in self._mesh.sessions
-        )
+        sessions = self._mesh.sessions
+        requested = self._legacy.resync_requested or any(session.resync_request is not None for session in sessions)
         self._full_scan = requested or self._scans_behind > 0 or now >= self._next_full_s
         if self._full_scan:
             self._next_full_s = now + FULL_RESYNC_INTERVAL_S
             self._legacy.begin_resync()
-            for session in self._mesh.sessions:
+            for session in sessions:
                 session.begin_resync()
         elif now < self._scanned_s + min(SCAN_INTERVAL_S, self._table.shortest_timeout_s * 2 / 3) - _TICK_S:
             return
@@ -197,19 +196,18 @@ class Sync:
     def _write_status(self, now: float) -> None:
         status, refused = self.status, dict(self._table.refused)
         if any(count != status.refused.get(code) for code, count in refused.items() if code not in _RACES):
-            self._failing_until_s = (
-                now + FULL_RESYNC_INTERVAL_S + SCAN_INTERVAL_S
-            )  # until a full resync has passed without one
+            # The state lasts until a full resync has passed without a rejected write.
+            self._failing_until_s = now + FULL_RESYNC_INTERVAL_S + SCAN_INTERVAL_S
         best = SyncState.LAGGING if self._scans_behind else SyncState.OK
         if now < self._failing_until_s:
             best = SyncState.FAILING
         peers = self._mesh.peers(now) | self._legacy.peers()
-        self._in_sync = sum(each.state(now) is SyncState.OK for each in self._mesh.sessions)
+        self._in_sync = sum(session.state(now) is SyncState.OK for session in self._mesh.sessions)
         status.peers = {
-            n: replace(each, state=best) if each.state == SyncState.OK else each for n, each in peers.items()
+            name: replace(peer, state=best) if peer.state == SyncState.OK else peer for name, peer in peers.items()
         }
-        status.others = tuple(sorted(each.address for each in peers.values() if each.state != SyncState.SILENT))
+        status.others = tuple(sorted(peer.address for peer in peers.values() if peer.state != SyncState.SILENT))
         peers_known = bool(self._config.key_file) or now - self._started_s > PEER_TIMEOUT_S
-        status.whole = peers_known and all(each.state == SyncState.OK for each in status.peers.values())
+        status.whole = peers_known and all(peer.state == SyncState.OK for peer in status.peers.values())
         status.refused, status.updated_s, status.fenced = refused, now, self._fence.removed
         atomic_file.write(self._folder / STATUS_FILE, msgspec.json.encode(status), mode=0o644, durable=False)

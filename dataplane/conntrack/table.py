@@ -145,9 +145,8 @@ class Table:
         """
         if one.state != wire.ESTABLISHED:
             return one.timeout_s
-        if age_s == wire.AGE_LIVE or (
-            age_s <= TOLERANCE_S and one.timeout_s <= self._unacknowledged_s < self._established_s
-        ):
+        in_flight = age_s <= TOLERANCE_S and one.timeout_s <= self._unacknowledged_s < self._established_s
+        if age_s == wire.AGE_LIVE or in_flight:
             return self._established_s
         return min(one.timeout_s, self._established_s)
 
@@ -182,8 +181,8 @@ class Table:
         An existing entry is replaced only by one with a later packet. `is_unused_replica` tests whether a local entry
         is a replica that no packet has used.
         """
-        codes = self._write([wire.create_request(one) for _, one in received], errno.EEXIST)
-        done = [one for (_, one), code in zip(received, codes, strict=True) if code == 0]
+        codes = self._write([wire.create_request(flow) for _, flow in received], errno.EEXIST)
+        done = [flow for (_, flow), code in zip(received, codes, strict=True) if code == 0]
         if len(done) == len(received):
             return done
         conflicts = [
@@ -192,23 +191,15 @@ class Table:
             if code == errno.EEXIST and pair[0] != wire.AGE_REPLICA
         ]
         updates: list[bytes] = []
-        for (age_s, one), ours in zip(conflicts, self.get([one for _, one in conflicts]), strict=True):
-            if (
-                age_s != wire.AGE_LIVE
-                and ours is not None
-                and not is_unused_replica(ours)
-                and age_s + 1 >= self.age_s(ours)
-            ):
+        for (age_s, flow), ours in zip(conflicts, self.get([flow for _, flow in conflicts]), strict=True):
+            is_live = age_s == wire.AGE_LIVE
+            if not is_live and ours is not None and not is_unused_replica(ours) and age_s + 1 >= self.age_s(ours):
                 continue
-            done.append(one)
-            same = (
-                ours is not None and ours.translated == one.translated and not ours.status & STICKY_BITS & ~one.status
-            )
-            updates += (
-                [wire.update_request(one, self._mask)]
-                if same
-                else [*wire.delete_requests(one), wire.create_request(one)]
-            )
+            done.append(flow)
+            if ours is not None and ours.translated == flow.translated and not ours.status & STICKY_BITS & ~flow.status:
+                updates.append(wire.update_request(flow, self._mask))
+            else:
+                updates += *wire.delete_requests(flow), wire.create_request(flow)
         self._write(updates, errno.ENOENT)
         return done
 
@@ -231,6 +222,5 @@ class Table:
         return [wire.decode(reply) if isinstance(reply, bytes) else reply or 0 for reply in replies]
 
     def close(self) -> None:
-        """Close all sockets."""
         for sock in (self.event_socket, self.dump_socket, self._requests):
             sock.close()

@@ -335,7 +335,6 @@ def unpack(data: bytes, mask: int) -> Iterable[tuple[int, Connection]]:
             raise ValueError(f"status {status:#x}, state {state} of protocol {protocol}")
         mark = edge * lowest
         mark = mark if mark & mask == mark else 0  # our mask is too narrow for that edge
-        found.append(
-            (age_s, _new_tuple(Connection, (protocol, a, b, c, d, e, f, g, h, state, status, timeout_s, mark)))
-        )
+        flow = _new_tuple(Connection, (protocol, a, b, c, d, e, f, g, h, state, status, timeout_s, mark))
+        found.append((age_s, flow))
     return found

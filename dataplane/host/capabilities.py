@@ -52,7 +52,6 @@ class Sets:
 
 
 def read() -> Sets:
-    """Return the calling thread's capability sets."""
     data = (_Data * 2)()
     _check(_libc.capget(ctypes.byref(_Header(_VERSION_3, 0)), data), "to read capabilities")
     low, high = data

@@ -39,17 +39,16 @@ def foreign_networks(
     and routes that discard. A session address is included, because it is on one of the host's interfaces.
     """
     ours = {link.name for link in links if link.ours}
-    attached = {
-        HostNetwork(str(ip.network), each.device, str(ip.ip)) for each in addresses for ip in (ip_interface(each.cidr),)
-    }
-    known = {(each.prefix, each.device) for each in attached}
+    interfaces = [(address.device, ip_interface(address.cidr)) for address in addresses]
+    attached = {HostNetwork(str(ip.network), device, str(ip.ip)) for device, ip in interfaces}
+    connected = {(network.prefix, network.device) for network in attached}
     routed = {
         HostNetwork(route.prefix, route.device or "", via=route.via or "")
         for route in routes
-        if route.kind == "unicast" and not route.ours and (route.prefix, route.device) not in known
+        if route.kind == "unicast" and not route.ours and (route.prefix, route.device) not in connected
         if (network := ip_network(route.prefix)).prefixlen >= _MIN_PREFIX_LENGTH[network.version]
     }
-    return [each for each in (*sorted(attached), *sorted(routed)) if each.device not in ours and _routable(each.prefix)]
+    return [net for net in (*sorted(attached), *sorted(routed)) if net.device not in ours and _routable(net.prefix)]
 
 
 def _routable(prefix: str) -> bool:

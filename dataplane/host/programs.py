@@ -83,9 +83,8 @@ async def run(
     ProgramMissing if it is not installed.
     """
     what = " ".join([program, *arguments])
-    return await in_side_thread(
-        _run(_command(program, arguments, namespace), what, stdin.encode(), deadline_s, warnings)
-    )
+    command = _command(program, arguments, namespace)
+    return await in_side_thread(_run(command, what, stdin.encode(), deadline_s, warnings))
 
 
 async def _run(command: list[str], what: str, stdin: bytes, deadline_s: float, warnings: bool) -> str:

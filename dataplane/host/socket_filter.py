@@ -21,6 +21,5 @@ Instruction = tuple[int, int, int, int]
 def attach(sock: socket.socket, instructions: Sequence[Instruction]) -> None:
     """Attach a filter, which applies to packets that arrive from now on. Raises OSError."""
     program = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *step) for step in instructions))
-    sock.setsockopt(
-        socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(instructions), ctypes.addressof(program))
-    )
+    sock_fprog = struct.pack("HP", len(instructions), ctypes.addressof(program))
+    sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, sock_fprog)

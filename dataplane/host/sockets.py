@@ -55,14 +55,12 @@ def ports_in_use(rule: PortRule, found: Iterable[Listener]) -> list[int]:
     """
 
     def reached(address: str) -> bool:
-        same_family = (":" in address) == (rule.version == 6)
-        return address == "::" or (
-            same_family and (rule.address in ("", address) or ip_address(address).is_unspecified)
-        )
+        if (":" in address) != (rule.version == 6):
+            return address == "::"
+        return rule.address in ("", address) or ip_address(address).is_unspecified
 
-    return sorted(
-        {x.port for x in found if x.protocol == rule.protocol and x.port in rule.ports and reached(x.address)}
-    )
+    candidates = (listener for listener in found if listener.protocol == rule.protocol and listener.port in rule.ports)
+    return sorted({listener.port for listener in candidates if reached(listener.address)})
 
 
 def default_source(version: int, *, stable: bool = False) -> str:

@@ -147,10 +147,7 @@ class SysctlStore:
         return content
 
     def remember(self, values: Mapping[str, str]) -> None:
-        """Add original sysctl values to the JSON file.
-
-        Existing entries stay, since a later value would be one that bgplb set.
-        """
+        """Save original values. Existing entries stay, since a later value would be one that bgplb set."""
         saved = self.values()
         if not values.keys() <= saved.keys():
             self._save({**values, **saved})
@@ -160,7 +157,6 @@ class SysctlStore:
         self._save({key: value for key, value in self.values().items() if key != name})
 
     def clear(self) -> None:
-        """Delete the file of saved original sysctl values."""
         self._path.unlink(missing_ok=True)
 
     def _save(self, values: Mapping[str, str]) -> None:

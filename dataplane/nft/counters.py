@@ -51,7 +51,6 @@ class Group(NamedTuple):
     length: int
 
     def set_name(self, point: str) -> str:
-        """The name of the group's set at a counting point."""
         return f"{point}{self.version}_{self.length}"
 
 
@@ -80,7 +79,6 @@ class CountPoint:
 
     @property
     def chain(self) -> str:
-        """The name of the hook's chain."""
         return self.hook.split()[0]
 
 
@@ -152,7 +150,7 @@ class PrefixCounters:
         await self._apply("".join(f"{verb} element inet {TABLE} {name} {{ {elements} }}\n" for name in sets))
 
     async def dump(self, group: Group) -> dict[str, list[bytes]]:
-        """Return the group's counters by point, as netlink messages for `decode`. Raises Damaged.
+        """Return the group's counters by point, as netlink messages for `decode`. Raises CountersDamaged.
 
         Each `seen` set is read before its `passed` set, so a packet that passes meanwhile never looks dropped.
         """

@@ -30,6 +30,10 @@ def _version(text: str) -> int:
     return ip_network(text).version
 
 
+def _in_prefix(side: str, prefix: str) -> Json:
+    return is_(_address(side, _version(prefix)), prefix_of(prefix))
+
+
 @dataclass(frozen=True)
 class SnatMapping:
     """An SNAT mapping for tenants' outbound traffic: sources in the prefix `inner` become the public `address`."""
@@ -53,7 +57,6 @@ class GatewayEgressRules:
     closed: tuple[str, ...] = ()
 
     def ruleset(self) -> str:
-        """Render the gateway's egress SNAT and filter chains as normalised nftables JSON."""
         return ruleset_of(
             [
                 chain("egress_first", "filter", "prerouting", _RAW),
@@ -74,22 +77,14 @@ class GatewayEgressRules:
     def _inbound_drops(self) -> list[list[Json]]:
         """Build rules that drop packets arriving from the tunnels for a tenant's fabric-internal address."""
         return [
-            [
-                is_(meta("iifname"), out),
-                is_(_address("daddr", _version(mapping.inner)), prefix_of(mapping.inner)),
-                _COUNT,
-                _DROP,
-            ]
-            for out in self.tunnels
+            [is_(meta("iifname"), tunnel), _in_prefix("daddr", mapping.inner), _COUNT, _DROP]
+            for tunnel in self.tunnels
             for mapping in self.mappings
         ]
 
     def _tenant_matches(self, mapping: SnatMapping) -> list[Json]:
-        """Build the matches for decapsulated tenant packets: from the fabric interface, with a source in `mapping.inner`."""
-        return [
-            is_(meta("iifname"), self.fabric),
-            is_(_address("saddr", _version(mapping.inner)), prefix_of(mapping.inner)),
-        ]
+        """Build the matches for a tenant's decapsulated packets."""
+        return [is_(meta("iifname"), self.fabric), _in_prefix("saddr", mapping.inner)]
 
     def _forward_drops(self) -> list[list[Json]]:
         """Build rules that drop tenant packets bound for the fabric, an SRv6 SID or a prefix in `closed`."""
@@ -98,7 +93,7 @@ class GatewayEgressRules:
             version = _version(mapping.inner)
             result.append([*self._tenant_matches(mapping), is_(meta("oifname"), self.fabric), _COUNT, _DROP])
             result += [
-                [*self._tenant_matches(mapping), is_(_address("daddr", version), prefix_of(prefix)), _COUNT, _DROP]
+                [*self._tenant_matches(mapping), _in_prefix("daddr", prefix), _COUNT, _DROP]
                 for prefix in (*self.closed, self.segments)
                 if _version(prefix) == version
             ]
@@ -108,23 +103,16 @@ class GatewayEgressRules:
         result = []
         for mapping in self.mappings:
             version = _version(mapping.inner)
-            source = [is_(meta("oifname"), tunnel), is_(_address("saddr", version), prefix_of(mapping.inner))]
+            source = [is_(meta("oifname"), tunnel), _in_prefix("saddr", mapping.inner)]
             to = {"family": _IP[version], "addr": mapping.address}
             ports = {"port": {"range": list(PORTS)}}
             result.append([*source, is_(meta("l4proto"), {"set": _WITH_PORTS[version]}), {"snat": {**to, **ports}}])
             result.append([*source, {"snat": to}])
         return result
 
-    def _leak_drops(self, out: str) -> list[list[Json]]:
-        return [
-            [
-                is_(meta("oifname"), out),
-                is_(_address("saddr", _version(mapping.inner)), prefix_of(mapping.inner)),
-                _COUNT,
-                _DROP,
-            ]
-            for mapping in self.mappings
-        ]
+    def _leak_drops(self, tunnel: str) -> list[list[Json]]:
+        leaving = is_(meta("oifname"), tunnel)
+        return [[leaving, _in_prefix("saddr", mapping.inner), _COUNT, _DROP] for mapping in self.mappings]
 
 
 @dataclass(frozen=True)
@@ -141,17 +129,14 @@ class ComputeEgressRules:
     inner: Mapping[int, Sequence[str]]
 
     def ruleset(self) -> str:
-        """Render the compute node's egress conntrack zone, SNAT and filter rules as normalised nftables JSON."""
         zoned = {"ct": {"key": "zone", "dir": "original"}}
         of_interface = [[name, zone] for name, zone in sorted(self.zones.items())]
         setting = [{"mangle": {"key": zoned, "value": _mapped(meta("iifname"), of_interface)}}] if self.zones else []
         translations: list[list[Json]] = []
         leaks: list[list[Json]] = []
         # A tenant that sends to a SID itself could reach another tenant's network.
-        forged = [
-            [is_(meta("iifname"), name), is_(_address("daddr", 6), prefix_of(self.segments)), _COUNT, _DROP]
-            for name in sorted(self.zones)
-        ]
+        to_sid = _in_prefix("daddr", self.segments)
+        forged = [[is_(meta("iifname"), name), to_sid, _COUNT, _DROP] for name in sorted(self.zones)]
         for version in (4, 6):
             pairs = [[z, a] for z, given in sorted(self.inner.items()) for a in given if _version(a) == version]
             if pairs:
@@ -159,8 +144,8 @@ class ComputeEgressRules:
                 translations.append([is_(meta("oifname"), self.device), to])
             leaves = [is_(meta("oifname"), self.device), is_(meta("nfproto"), _FAMILY[version])]
             inner = [str(address) for _, address in pairs]
-            known = [is_(_address("saddr", version), _any(inner), "!=")] if pairs else []
-            leaks.append([*leaves, *known, _COUNT, _DROP])
+            untranslated = [is_(_address("saddr", version), _any(inner), "!=")] if pairs else []
+            leaks.append([*leaves, *untranslated, _COUNT, _DROP])
         return ruleset_of(
             [
                 chain("egress_first", "filter", "prerouting", _RAW),

@@ -44,10 +44,8 @@ class Packets:
 
     def replies(self) -> "Packets":
         """Return the packet class of the reply direction, with interfaces, addresses and ports swapped."""
-        swapped = self.oif, self.iif, self.daddr, self.saddr, self.dport, self.sport
-        return Packets(
-            self.version, self.protocol, *swapped, reply=True, dnat=self.dnat, public=self.public, not_via=self.not_via
-        )
+        reverse = replace(self, iif=self.oif, oif=self.iif, saddr=self.daddr, daddr=self.saddr)
+        return replace(reverse, sport=self.dport, dport=self.sport, reply=True, asymmetric=None)
 
 
 @dataclass(frozen=True, slots=True)

@@ -117,10 +117,8 @@ def _names(right: object) -> Iterator[str]:
 
 
 def _replies_only(matches: list[Json]) -> bool:
-    direction = {"ct": {"key": "direction"}}
-    return any(
-        m["left"] == direction and (m["op"], m["right"]) in (("==", "reply"), ("!=", "original")) for m in matches
-    )
+    direction, replies = {"ct": {"key": "direction"}}, (("==", "reply"), ("!=", "original"))
+    return any(match["left"] == direction and (match["op"], match["right"]) in replies for match in matches)
 
 
 def _matches_mark(matches: list[Json], mark: int, mask: int) -> bool:
@@ -132,8 +130,8 @@ def _matches_mark(matches: list[Json], mark: int, mask: int) -> bool:
         elif isinstance(right, dict) and "prefix" in right:  # nft lists `and 0xff000000 ==` as a prefix match
             right, length = right["prefix"]["addr"], right["prefix"]["len"]
             bits = _ALL_BITS & ~(_ALL_BITS >> length)
-        known = left == _CT_MARK and match["op"] == "==" and isinstance(right, int) and isinstance(bits, int)
-        if known and (mark ^ right) & bits & mask:
+        comparable = left == _CT_MARK and match["op"] == "==" and isinstance(right, int) and isinstance(bits, int)
+        if comparable and (mark ^ right) & bits & mask:
             return False
     return True
 

@@ -24,13 +24,9 @@ def mapping_rules(mappings: Sequence[PortMapping], interface_prefix: str) -> str
     dnat_rules = [[*_matches(mapping), _dnat(mapping)] for mapping in mappings]
     # BGP, BFD and replies to probes arrive through the tunnels, and belong to the edge whatever is mapped.
     tunnels: list[Json] = [is_(meta("iifname"), f"{interface_prefix}*"), {"accept": None}]
-    return ruleset_of(
-        [
-            chain("mappings", "nat", "prerouting", _BEFORE_DSTNAT),
-            chain("mappings_output", "nat", "output", _BEFORE_DSTNAT),
-        ],
-        [*rules("mappings", [tunnels, *dnat_rules]), *rules("mappings_output", dnat_rules)],
-    )
+    hooks = {"mappings": "prerouting", "mappings_output": "output"}
+    chains = [chain(name, "nat", hook, _BEFORE_DSTNAT) for name, hook in hooks.items()]
+    return ruleset_of(chains, [*rules("mappings", [tunnels, *dnat_rules]), *rules("mappings_output", dnat_rules)])
 
 
 def forward_rules(

@@ -75,10 +75,8 @@ def _requests(inward: str, outward: str) -> list[str]:
 
 
 def _leaving(inward: str, outward: str) -> list[str]:
-    by_version = zip(
-        _count(f"{_SYN} {inward}", "requests_out"), _count(f"{_SYN_ACK} {outward}", "replies_out"), strict=True
-    )
-    return [rule for rules in by_version for rule in rules]
+    requests, replies = _count(f"{_SYN} {inward}", "requests_out"), _count(f"{_SYN_ACK} {outward}", "replies_out")
+    return [rule for pair in zip(requests, replies, strict=True) for rule in pair]
 
 
 def _table(hooks: dict[str, list[str]]) -> str:

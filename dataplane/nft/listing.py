@@ -165,13 +165,13 @@ def _with_verdict(rule: FilterRule, tokens: list[str]) -> Iterator[FilterRule]:
     """Yield the rule completed with the verdict found in `tokens`, if there is one."""
     for index, token in enumerate(tokens):
         extension = tokens[max(index - 2, 0) : index] == ["xt", "target"]
-        word = token.strip('"') if extension else token
-        if word in _ESCAPES:
+        statement = token.strip('"') if extension else token
+        if statement in _ESCAPES:
             yield replace(rule, opaque=True)
             return
-        if word in _VERDICTS:
+        if statement in _VERDICTS:
             target = "".join(tokens[index + 1 : index + 2]).strip('"')
-            yield replace(rule, verdict=_VERDICTS[word], target=target, opaque=index > 2 * extension)
+            yield replace(rule, verdict=_VERDICTS[statement], target=target, opaque=index > 2 * extension)
             return
 
 

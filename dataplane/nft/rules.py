@@ -58,7 +58,6 @@ class GatewayRules:
             raise ValueError(f"marks {marks} must differ: one per edge")
 
     def ruleset(self) -> str:
-        """Render the gateway's marking, probe DNAT and MSS clamping rules as normalised nftables JSON."""
         devices = [tunnel.device for tunnel in self.tunnels]
         prerouting = [rule for tunnel in self.tunnels for rule in self._mark_rules(tunnel)]
         return _render(
@@ -92,14 +91,9 @@ class GatewayRules:
         rules: list[list[Json]] = []
         for address, inside in sorted(self.probe.items()):
             protocol = "ip" if ip_address(address).version == 4 else "ip6"
-            rules.extend(
-                [
-                    is_(meta("iifname"), device),
-                    is_({"payload": {"protocol": protocol, "field": "daddr"}}, address),
-                    {"dnat": {"family": protocol, "addr": inside}},
-                ]
-                for device in devices
-            )
+            to_probe = is_({"payload": {"protocol": protocol, "field": "daddr"}}, address)
+            dnat = {"dnat": {"family": protocol, "addr": inside}}
+            rules += [[is_(meta("iifname"), device), to_probe, dnat] for device in devices]
         return rules
 
 
@@ -111,7 +105,6 @@ class EdgeRules:
     mtu: int
 
     def ruleset(self) -> str:
-        """Render the edge's TCP MSS clamping rules as normalised nftables JSON."""
         clamps = [rule for side in ("iifname", "oifname") for rule in _clamp(side, list(self.tunnels), self.mtu)]
         return _render(
             [
@@ -163,8 +156,7 @@ def _render(objects: list[Json]) -> str:
 
 def _without_handles(item: Any) -> Any:
     if isinstance(item, dict):
-        counts = item.get("counter")
-        if isinstance(counts, dict):
+        if isinstance(item.get("counter"), dict):
             item = {**item, "counter": None}
         return {key: _without_handles(value) for key, value in item.items() if key != "handle"}
     if isinstance(item, list):
@@ -179,7 +171,6 @@ def chain(name: str, kind: str, hook: str, priority: int) -> Json:
 
 
 def rules(name: str, given: Iterable[list[Json]]) -> list[Json]:
-    """Build an nftables JSON rule in chain `name` from each list of expressions in `given`."""
     return [{"rule": {"family": FAMILY, "table": TABLE, "chain": name, "expr": expressions}} for expressions in given]
 
 
@@ -193,12 +184,9 @@ def _if_syn(target: str) -> list[Json]:
 
 def _clamp(direction: str, devices: list[str], mtu: int) -> list[list[Json]]:
     """Build rules that clamp the MSS of packets on `devices` to fit `mtu`. A smaller MSS is never raised."""
+    mss = {"tcp option": {"name": "maxseg", "field": "size"}}
     return [
-        [
-            is_(meta(direction), device),
-            is_(meta("nfproto"), family),
-            _mangle({"tcp option": {"name": "maxseg", "field": "size"}}, mtu - headers),
-        ]
+        [is_(meta(direction), device), is_(meta("nfproto"), family), _mangle(mss, mtu - headers)]
         for device in devices
         for family, headers in _TCP_IP_HEADERS.items()
     ]
@@ -232,7 +220,6 @@ def prefix_of(text: str) -> Any:
 
 
 def meta(key: str) -> Json:
-    """Build an nft `meta` expression, such as `meta iifname`."""
     return {"meta": {"key": key}}
 
 
@@ -241,7 +228,6 @@ def _ct(key: str) -> Json:
 
 
 def is_(left: Json, right: object, operator: str = "==") -> Json:
-    """Build an nft match statement."""
     return {"match": {"op": operator, "left": left, "right": right}}
 
 

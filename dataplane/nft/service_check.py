@@ -6,21 +6,17 @@ gateway's own address instead, so that standbys get replies too. Checks of other
 
 from collections.abc import Iterable
 
-from dataplane.nft.rules import chain, is_, meta, parts_of, rules, ruleset_of
+from dataplane.nft.rules import Json, chain, is_, meta, parts_of, rules, ruleset_of
 
 _BEFORE_SESSIONS = 98
 
 
 def with_checks(ruleset: str | None, iif: str, addresses: Iterable[str]) -> str | None:
     """Return `ruleset` with added rules that masquerade health checks arriving on `iif` for `addresses`."""
-    bodies = [
-        [
-            is_(meta("iifname"), iif),
-            is_({"ct": {"key": f"{'ip6' if ':' in address else 'ip'} daddr", "dir": "original"}}, address),
-            {"masquerade": None},
-        ]
-        for address in sorted(addresses)
-    ]
+    bodies: list[list[Json]] = []
+    for address in sorted(addresses):
+        destination = {"ct": {"key": f"{'ip6' if ':' in address else 'ip'} daddr", "dir": "original"}}
+        bodies.append([is_(meta("iifname"), iif), is_(destination, address), {"masquerade": None}])
     if not bodies:
         return ruleset
     chains, present = parts_of(ruleset) if ruleset else ({}, [])

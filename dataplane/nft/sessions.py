@@ -49,7 +49,6 @@ class SessionRules:
     """Pool addresses that get no source NAT, because their backends must see the client."""
 
     def ruleset(self) -> str:
-        """Render the source NAT and conntrack zone chains as normalised nftables JSON."""
         addresses = sorted({nat.address for nat in self.translations})
         # After a move a backend may send first. That looks like a new connection, which a CNI would masquerade.
         unchanged = [[is_(_field(a, "daddr"), a), _snat(a, _field(a, "saddr"))] for a in addresses]

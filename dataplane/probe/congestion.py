@@ -71,10 +71,8 @@ class Congestion:
         if not older or now - last_reply_s >= MAX_SILENCE_S:
             return False
         sampled_s, before = older[-1]
-        if (
-            counters.received_packets - before.received_packets >= BULK_PACKETS
-            or counters.received_bytes - before.received_bytes >= BULK_BYTES
-        ):
+        packets = counters.received_packets - before.received_packets
+        if packets >= BULK_PACKETS or counters.received_bytes - before.received_bytes >= BULK_BYTES:
             return True
         earliest_s, latest_s = self._last_arrival(counters, now)
         if session_down_at_s is not None and (

@@ -74,7 +74,7 @@ async def handshake(
 
 
 class ConnectProbe:
-    """The TCP probe of one tunnel. `missed` counts misses in a row; `has_replied` says if any attempt ever succeeded."""
+    """The TCP probe of one tunnel. `missed` counts misses in a row; `has_replied` is set by the first success."""
 
     def __init__(
         self,
@@ -100,10 +100,7 @@ class ConnectProbe:
 
     @property
     def status(self) -> ConnectStatus:
-        """The TCP probe's status: `failing` after FAILING_AFTER consecutive failed connects, otherwise `passing`.
-
-        It is `unknown` until the first reply.
-        """
+        """`unknown` until the first reply, then `failing` after FAILING_AFTER misses in a row, otherwise `passing`."""
         if not self.has_replied:
             return "unknown"
         return "failing" if self.missed >= FAILING_AFTER else "passing"
@@ -113,7 +110,6 @@ class ConnectProbe:
         self._connect()
 
     def close(self) -> None:
-        """Stop probing."""
         self._tick_timer.cancel()
         self._close_attempts()
 

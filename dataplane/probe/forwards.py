@@ -56,13 +56,10 @@ class ForwardProbe:
             return ""
         if self._forward.check == HOST and self._forward.protocol == "udp" and await self._is_host_up(timeout_s):
             return ""  # a datagram would reach the service's program
-        if self._failed_port is not None and (
-            error := await self._check_ports(range(self._failed_port, self._failed_port + 1), timeout_s)
-        ):
+        failed = self._failed_port
+        if failed is not None and (error := await self._check_ports(range(failed, failed + 1), timeout_s)):
             return error
-        while not (
-            error := await self._check_ports(self._ports[self._next : self._next + PORTS_PER_ATTEMPT], timeout_s)
-        ):
+        while not (error := await self._check_ports(self._ports[self._next :][:PORTS_PER_ATTEMPT], timeout_s)):
             self._next += PORTS_PER_ATTEMPT
             if self._next >= len(self._ports):
                 self._next, self._complete = 0, True

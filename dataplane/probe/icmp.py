@@ -132,7 +132,6 @@ class EchoSocket:
                 return
 
     def close(self) -> None:
-        """Close the socket."""
         if self._readable is not None:
             self._readable.close()
         self._socket.close()
@@ -191,6 +190,5 @@ class EchoSockets:
             sock.receive(on_reply)
 
     def close(self) -> None:
-        """Close the sockets."""
         while self._sockets:
             self._sockets.popitem()[1].close()

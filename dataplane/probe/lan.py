@@ -148,7 +148,6 @@ class LanProbe:
     def _notify(self) -> None:
         self._collect()
         self._dirty = False
-        result = self._result()
-        if result != self._notified:
+        if (result := self._result()) != self._notified:
             self._notified = result
             self.on_change()

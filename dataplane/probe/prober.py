@@ -141,11 +141,11 @@ class Prober:
             self._send(self._mtu)
         self._send(None)
         # A healthy path needs no timer per reply: the first overdue one decides nothing, and is noticed here.
-        degraded = (
-            self._window.overdue(now) or self._window.losses or self._large_lost or self._congestion.is_congested(now)
-        )
-        if degraded or self._notified != _HEALTHY:
+        if self._is_impaired(now) or self._large_lost or self._notified != _HEALTHY:
             self._check_replies()
+
+    def _is_impaired(self, now: float) -> bool:
+        return bool(self._window.overdue(now) or self._window.losses or self._congestion.is_congested(now))
 
     def _close_socket(self) -> None:
         if self._socket is not None:
@@ -159,10 +159,8 @@ class Prober:
         else:
             self._large.append(self._number)
         try:
-            if self._socket is None:
-                self._open()
-            assert self._socket is not None
-            self._send_errno = self._socket.send(self._destination, self._number, packet_bytes)
+            sock = self._socket or self._open()
+            self._send_errno = sock.send(self._destination, self._number, packet_bytes)
         except KernelRefused as error:
             self._send_errno = error.errno
         if self._send_errno and self._send_errno not in _TRANSIENT_ERRORS:
@@ -174,10 +172,11 @@ class Prober:
         due = self._number % RENEW_AFTER_MISSED == 0
         return due and self._window.overdue(self._clock.now()) >= RENEW_AFTER_MISSED
 
-    def _open(self) -> None:
+    def _open(self) -> EchoSocket:
         opened = EchoSocket(self._source, self._destination, self._device, self._namespace)
         opened.listen(self._on_readable)
         self._socket = opened
+        return opened
 
     def _on_readable(self) -> None:
         self._collect()
@@ -204,9 +203,8 @@ class Prober:
         elif self._window.record_reply(number, now) and number - 1 in self._large:
             # Only a full-size probe that was overtaken counts as lost: neither delay nor an outage is an MTU fault.
             self._large_lost += 1
-            if self._large_lost >= (
-                FULL_SIZE_MISSES_CONGESTED if self._congestion.is_congested(now) else FULL_SIZE_MISSES
-            ):
+            limit = FULL_SIZE_MISSES_CONGESTED if self._congestion.is_congested(now) else FULL_SIZE_MISSES
+            if self._large_lost >= limit:
                 self._full_size = "failing"
         return not self._window.has_pending
 
@@ -225,10 +223,7 @@ class Prober:
 
         If they do, congestion cannot explain this prober's missing replies.
         """
-        sibling = self.sibling
-        return sibling is not None and not (
-            sibling._window.overdue(now) or sibling._window.losses or sibling._congestion.is_congested(now)
-        )
+        return self.sibling is not None and not self.sibling._is_impaired(now)
 
     def _notify(self) -> None:
         state = self._state(self._clock.now())

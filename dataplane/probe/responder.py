@@ -33,7 +33,6 @@ class ProbeNamespace:
     inside: tuple[str, ...] = ("169.254.77.2/30",)
 
     def with_ipv6(self) -> "ProbeNamespace":
-        """Return a copy of these responder settings with IPv6 addresses added to both veth ends."""
         return replace(self, outside=(*self.outside, _IPV6_OUTSIDE), inside=(*self.inside, _IPV6_INSIDE))
 
     def inside_address(self, version: int) -> str:
@@ -61,10 +60,9 @@ class ProbeNamespace:
     def inside_state(self) -> KernelState:
         """Return the desired state of the responder's namespace: its veth end, addresses and default routes."""
         routes = [
-            Route("0.0.0.0/0" if ip_interface(cidr).version == 4 else "::/0", TABLE_MAIN, self.inside_device,
-                  via=str(ip_interface(cidr).ip))
-            for cidr in self.outside
-        ]  # fmt: skip
+            Route("::/0" if ":" in router else "0.0.0.0/0", TABLE_MAIN, self.inside_device, via=router)
+            for router in (str(ip_interface(cidr).ip) for cidr in self.outside)
+        ]
         return KernelState(
             links=frozenset({Link(self.inside_device, "veth", _MTU, self.alias)}),
             addresses=frozenset(Address(self.inside_device, cidr) for cidr in self.inside),

@@ -34,7 +34,6 @@ class Timer:
             self._on_due()
 
     def cancel(self) -> None:
-        """Cancel all scheduled calls."""
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()

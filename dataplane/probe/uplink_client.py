@@ -66,9 +66,8 @@ def uplink_client(version: int) -> Iterator[UplinkClient]:
                 client.route("add", family=family, dst_len=0, oif=inside)
         except NetlinkError as error:
             raise KernelRefused(error.code, f"to set up a test client with the address {address}") from error
-        redirected = not (version == 4 and _has_strict_rp_filter(uplink.get("ifname"))) and _redirect(
-            host, outside, uplink["index"]
-        )
+        can_redirect = not (version == 4 and _has_strict_rp_filter(uplink.get("ifname")))
+        redirected = can_redirect and _redirect(host, outside, uplink["index"])
         yield UplinkClient(namespace, address, uplink.get("ifname") if redirected else "", route.get("prefsrc"))
 
 

@@ -61,10 +61,7 @@ class ProbeStats:
 
 
 def next_probe_time(now: float, interval_s: float, phase_s: float) -> float:
-    """Return the time of the next probe, at least half an interval from now.
-
-    Probers with the same phase send together.
-    """
+    """Return when to probe next, at least half an interval from now. Probers with the same phase send together."""
     return (floor((now - phase_s) / interval_s + 0.5) + 1) * interval_s + phase_s
 
 
@@ -77,11 +74,7 @@ class ProbeWindow:
     """Tracks the last `WINDOW` probes to one destination and derives the path's health from their replies."""
 
     def __init__(self, interval_s: float, first_reply_s: float = 0.0) -> None:
-        """Create an empty probe history.
-
-        `first_reply_s` is the reply timeout while the round-trip time is unknown; it is raised to at least one
-        interval.
-        """
+        """`first_reply_s` is the reply timeout while the round-trip time is unknown, but at least one interval."""
         self._interval_s = interval_s
         self._timeout_s = max(first_reply_s, interval_s)
         self.delay = RttEstimator(interval_s)
@@ -138,7 +131,7 @@ class ProbeWindow:
 
     @property
     def losses(self) -> int:
-        """The number of lost probes among the last `WINDOW`, excluding runs of `OUTAGE_MISSES` or more consecutive losses."""
+        """The number of lost probes among the last `WINDOW`, excluding runs of `OUTAGE_MISSES` or more."""
         return len(self._lost)
 
     def overdue(self, now: float) -> int:
@@ -163,9 +156,8 @@ class ProbeWindow:
             status = "failing"
         elif missed:
             status = "doubtful"
-        self._lossy = missed < LOSSY_FAILING_AFTER and (
-            self.losses > LOSSY_UNTIL if self._lossy else self.losses >= LOSSY_AT
-        )
+        threshold = LOSSY_UNTIL + 1 if self._lossy else LOSSY_AT
+        self._lossy = missed < LOSSY_FAILING_AFTER and self.losses >= threshold
         return ProbeStats(
             status=status,
             missed=missed,
@@ -180,10 +172,7 @@ class ProbeWindow:
 
     @property
     def is_steady(self) -> bool:
-        """Whether the path is stable: `PROBE_SETTLED_AFTER` probe replies have arrived without outage or heavy loss.
-
-        The value is updated only when a reply arrives.
-        """
+        """Whether `PROBE_SETTLED_AFTER` replies have arrived without outage or heavy loss. Only a reply changes it."""
         return self._steady >= PROBE_SETTLED_AFTER
 
     def _stalled(self, now: float) -> bool:

@@ -214,8 +214,7 @@ class RouteEvents:
     def _cancel_deletions(self, *prefixes: str) -> None:
         """Cancel the timers that would report these prefixes' routes as deleted; all timers if no prefix is given."""
         for prefix in prefixes or tuple(self._deletions):
-            timer = self._deletions.pop(prefix, None)
-            if timer is not None:
+            if (timer := self._deletions.pop(prefix, None)) is not None:
                 timer.cancel()
 
     def _handle_link(self, message: LinkMessage) -> None:

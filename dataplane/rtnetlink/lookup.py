@@ -6,7 +6,7 @@ import struct
 from contextlib import suppress
 from dataclasses import dataclass
 
-from dataplane.errors import KernelRefused
+from dataplane.errors import KernelRefused, suppress_errno
 from dataplane.rtnetlink.proxies import read_proxies
 from dataplane.rtnetlink.reader import RtnetlinkReader
 from dataplane.rtnetlink.wire import ACK, CREATE, IFINFOMSG, RTM_GETLINK, RTM_GETROUTE, RTMSG, attributes
@@ -70,12 +70,9 @@ class RouteLookup(RtnetlinkReader):
         """
         family, key, state = _family(hop.via), (hop.index, hop.via), 0
         fields = {_NDA_DST: socket.inet_pton(family, hop.via)}
-        try:
+        with suppress_errno(errno.ENOENT):
             (body,) = self._socket.ask(_RTM_GETNEIGH, _NDMSG.pack(family, hop.index, 0, 0, 0), fields)
             state = _NDMSG.unpack_from(body)[2]
-        except KernelRefused as error:
-            if error.errno != errno.ENOENT:
-                raise
         if state in (0, _NUD_STALE, _NUD_FAILED):
             with suppress(KernelRefused):
                 self._socket.ask(_RTM_NEWNEIGH, _NDMSG.pack(family, hop.index, 0, _NTF_USE, 0), fields, ACK | CREATE)

@@ -118,19 +118,13 @@ class Netlink:
             if error.errno != errno.EEXIST:
                 raise
             assert isinstance(error.op, Attempt) and isinstance(error.op.what, Route)  # EEXIST is ignored for rules
-            route = error.op.what
-            raise Conflict(
-                (
-                    f"route {route.prefix} in table {route.table} belongs to another program: "
-                    f"remove it, or choose another table",
-                )
-            ) from error
+            problem = f"route {error.op.what.prefix} in table {error.op.what.table} belongs to another program"
+            raise Conflict((f"{problem}: remove it, or choose another table",)) from error
 
     async def delete_link(self, name: str) -> None:
         """Remove an interface; no error when it is gone already."""
-        await self._call(
-            f"delete interface {name}", lambda ip: ip.link("del", index=self._index(name)), missing_ok=True
-        )
+        op = f"delete interface {name}"
+        await self._call(op, lambda ip: ip.link("del", index=self._index(name)), missing_ok=True)
 
     async def create_link(self, name: str, kind: str) -> None:
         """Make an interface of that kind. Raises KernelRefused(EOPNOTSUPP) when this kernel lacks the kind."""
@@ -222,16 +216,9 @@ class Netlink:
         host = ip_interface(address.cidr).ip
         fields: dict[str, object] = {"dst": str(host), "dst_len": 128, "family": socket.AF_INET6, "type": "local"}
         fields |= {"table": _TABLE_LOCAL, "priority": 1, "proto": ROUTE_PROTOCOL}
-        await self._call(
-            f"add local route for {address}",
-            lambda ip: ip.route(
-                "replace",
-                oif=self._index(address.device),
-                RTA_EXPIRES=struct.pack("=I", _LOCAL_ROUTE_LIFETIME_S),
-                **fields,
-            ),
-            missing_ok=True,
-        )
+        fields["RTA_EXPIRES"] = struct.pack("=I", _LOCAL_ROUTE_LIFETIME_S)
+        op = f"add local route for {address}"
+        await self._call(op, lambda ip: ip.route("replace", oif=self._index(address.device), **fields), missing_ok=True)
 
     async def _set_link(self, link: Link) -> None:
         fields = {"mtu": link.mtu, "ifalias": link.alias, "state": "up" if link.up else "down"}

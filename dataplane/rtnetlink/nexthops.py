@@ -42,7 +42,7 @@ class Nexthops:
         self._socket = NetlinkSocket(socket.NETLINK_ROUTE, namespace)
 
     def read(self) -> list[Nexthop]:
-        """Return bgplb's nexthop objects."""
+        """Return only bgplb's nexthop objects."""
         nexthops = []
         for family, protocol, fields in self._dump():
             if protocol == ROUTE_PROTOCOL and _NHA_OIF in fields:
@@ -67,7 +67,6 @@ class Nexthops:
         self._socket.ask(RTM_DELNEXTHOP, _ANY, {_NHA_ID: _NUMBER.pack(nexthop.id)}, ACK)
 
     def close(self) -> None:
-        """Close the socket; it opens again when needed."""
         self._socket.close()
 
     def _write(self, nexthop: Nexthop, flags: int) -> None:

@@ -88,30 +88,20 @@ class RtnetlinkReader:
         return next((nexthop.device for nexthop in self._nexthops.read() if nexthop.id == -number), None)
 
     def read_rules(self) -> frozenset[Rule]:
-        """Return all IPv4 and IPv6 policy rules, ignoring selectors that bgplb never sets, such as oif and tos.
-
-        Raises as `read` does.
-        """
+        """Return all policy rules, ignoring selectors that bgplb never sets, such as oif. Raises as `read` does."""
         messages = self._dump("read rules", RTM_GETRULE, _UNSPECIFIED)
         if messages != self._rules[0]:
             self._rules = messages, frozenset(_rule(body) for body in messages)
         return self._rules[1]
 
     def read_links(self) -> dict[int, Link]:
-        """Return all interfaces by index. TUN devices count as ``wireguard``, since wireguard-go uses them.
-
-        Raises as `read` does.
-        """
+        """Return all interfaces by index. wireguard-go's kind, TUN, counts as ``wireguard``. Raises as `read` does."""
         found = [_link(body) for body in self._dump("read links", RTM_GETLINK, [socket.AF_UNSPEC])]
         names = {index: link.name for index, link, _ in found}
         return {index: replace(link, master=names.get(master, "")) if master else link for index, link, master in found}
 
     def read_addresses(self, links: Mapping[int, Link]) -> set[Address]:
-        """Return all interface addresses (the local end on point-to-point links).
-
-        `links` maps interface indexes to links, and supplies the interface names.
-        Raises as `read` does.
-        """
+        """Return all addresses (the local end on point-to-point links), named by `links`. Raises as `read` does."""
         parsed = map(_address, self._dump("read addresses", RTM_GETADDR, _UNSPECIFIED))
         return {Address(links[index].name if index in links else f"#{index}", cidr) for index, cidr in parsed}
 

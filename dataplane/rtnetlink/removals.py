@@ -82,10 +82,6 @@ class RemovalMonitor:
     """A subscription to rtnetlink and nftables removal events."""
 
     def __init__(self, interface_prefix: str, namespace: str | None = None) -> None:
-        """Set up a monitor for the deletion of bgplb's kernel objects.
-
-        `interface_prefix` is the name prefix of bgplb's interfaces.
-        """
         self._prefix, self._namespace = interface_prefix, namespace
         self._on_removal: Callable[[Removal], None] = lambda removal: None
         self._subscriptions: list[Subscription] = []
@@ -102,7 +98,6 @@ class RemovalMonitor:
         self._listen(NETLINK_NETFILTER, (_NFT_GROUP,), self._handle_nft)
 
     def close(self) -> None:
-        """Close the netlink sockets, which ends the subscription to removal events."""
         while self._subscriptions:
             self._subscriptions.pop().close()
 
@@ -122,8 +117,7 @@ class RemovalMonitor:
 
     def _handle_route(self, data: bytes) -> None:
         for kind, _flags, _sequence, body in frames(data):
-            what = self._removed_object(kind, body)
-            if what:
+            if what := self._removed_object(kind, body):
                 self._on_removal(Removal(what, _program(data)))
 
     def _removed_object(self, kind: int, body: bytes) -> str:

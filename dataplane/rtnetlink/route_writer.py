@@ -210,17 +210,13 @@ def _harmless(code: int, verb: Verb, what: Route | Rule) -> bool:
 def _indexes(changes: Sequence[Change]) -> dict[str | None, int | None]:
     """Map each output interface name in these route changes to its ifindex, or to None if it does not exist."""
     indexes: dict[str | None, int | None] = {None: 0}
-    for _verb, route in changes:
-        if (
-            isinstance(route, Route)
-            and route.kind == "unicast"
-            and route.device is not None
-            and route.device not in indexes
-        ):
+    devices = {what.device for _, what in changes if isinstance(what, Route) and what.kind == "unicast"}
+    for device in devices:
+        if device is not None:
             try:
-                indexes[route.device] = socket.if_nametoindex(route.device)
+                indexes[device] = socket.if_nametoindex(device)
             except OSError:
-                indexes[route.device] = None
+                indexes[device] = None
     return indexes
 
 

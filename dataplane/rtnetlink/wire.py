@@ -95,7 +95,6 @@ def dump_request(what: int, family: int, sequence: int, table: int = 0, protocol
 
 
 def message(kind: int, flags: int, body: bytes, sequence: int = 0) -> bytes:
-    """Encode a netlink request."""
     return HEADER.pack(HEADER.size + len(body), kind, REQUEST | flags, sequence, 0) + body
 
 

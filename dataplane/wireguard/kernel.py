@@ -148,6 +148,5 @@ async def _create(netlink: Netlink, name: str) -> None:
     except KernelRefused as error:
         if error.errno not in (errno.EOPNOTSUPP, errno.ENODEV):
             raise
-        raise FeatureMissing(
-            "this kernel has no WireGuard (CONFIG_WIREGUARD): load the module, or set backend: userspace"
-        ) from error
+        fix = "load the module, or set backend: userspace"
+        raise FeatureMissing(f"this kernel has no WireGuard (CONFIG_WIREGUARD): {fix}") from error

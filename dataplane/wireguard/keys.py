@@ -31,14 +31,12 @@ class PrivateKey:
 
     @classmethod
     def generate(cls) -> "PrivateKey":
-        """Generate a new random X25519 private key."""
         return cls(X25519PrivateKey.generate().private_bytes_raw())
 
     @property
     def public(self) -> str:
         """The public key, in base64 as `wg` prints it."""
-        public = X25519PrivateKey.from_private_bytes(self._raw).public_key().public_bytes_raw()
-        return base64.b64encode(public).decode()
+        return public_key_text(X25519PrivateKey.from_private_bytes(self._raw).public_key().public_bytes_raw())
 
     def secret_hex(self) -> str:
         """Return the private key in hexadecimal, only for configuring WireGuard and deriving the sync TLS key."""
@@ -68,7 +66,6 @@ def _abbreviate(text: str) -> str:
 
 
 def public_key_text(raw: bytes) -> str:
-    """Encode a raw public key as base64."""
     return base64.b64encode(raw).decode()
 
 
@@ -96,10 +93,8 @@ def read_private_key(path: Path) -> PrivateKey:
         return PrivateKey(base64.b64decode(content.strip(), validate=True))
     except ValueError:
         # Not chained: the cause's message may contain the file's content.
-        raise KeyFileError(
-            f"private key file {path} does not hold a key (44 characters of base64): restore it, "
-            f"or remove it to generate a new one"
-        ) from None
+        problem = f"private key file {path} does not hold a key (44 characters of base64)"
+        raise KeyFileError(f"{problem}: restore it, or remove it to generate a new one") from None
 
 
 def ensure_private_key(path: Path) -> PrivateKey:

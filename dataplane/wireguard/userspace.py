@@ -71,18 +71,15 @@ class _Control:
             path = SOCKET_DIR / f"{self._name}.sock"
             self._streams = await asyncio.open_unix_connection(path, limit=_LIMIT_BYTES)
         reader, writer = self._streams
-        finished = False
         try:
             if writer.is_closing():
                 raise ConnectionResetError  # uvloop would raise RuntimeError on the write
             writer.write(request.encode())
             await writer.drain()
-            reply = (await reader.readuntil(b"\n\n")).decode()
-            finished = True
-            return reply
-        finally:
-            if not finished:
-                self.close()  # also on cancellation: a late reply must not be matched to the next request
+            return (await reader.readuntil(b"\n\n")).decode()
+        except BaseException:
+            self.close()  # also on cancellation: a late reply must not be matched to the next request
+            raise
 
     def close(self) -> None:
         if self._streams is not None:
@@ -161,6 +158,5 @@ class UserspaceWireGuard:
         return self._controls[name]
 
     def _forget(self, name: str) -> None:
-        control = self._controls.pop(name, None)
-        if control is not None:
+        if (control := self._controls.pop(name, None)) is not None:
             control.close()

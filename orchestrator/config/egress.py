@@ -84,30 +84,24 @@ class Egress(Section):
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
-        broken = []
-        around, own = segments.locator(self.segments), segments.locator(self.locator)
-        if not own.subnet_of(around):
-            broken.append(("locator", f"a prefix within segments, {around}"))
+        errors = []
+        fabric, own = segments.locator(self.segments), segments.locator(self.locator)
+        if not own.subnet_of(fabric):
+            errors.append(("locator", f"a prefix within segments, {fabric}"))
         for field in ("table", "interface"):
-            given = [getattr(tenant, field) for tenant in self.tenants]
-            broken += [
+            values = [getattr(tenant, field) for tenant in self.tenants]
+            errors += [
                 (f"tenants.{index}.{field}", "one that no other network in the list has")
-                for index, value in enumerate(given)
-                if value in given[:index]
+                for index, value in enumerate(values)
+                if value in values[:index]
             ]
         reserved = RESERVED_TABLES | {254: "main"}
-        broken += [
-            (
-                f"tenants.{index}.table",
-                f"another table than {tenant.table}, the kernel's own '{reserved[tenant.table]}'",
-            )
-            for index, tenant in enumerate(self.tenants)
-            if tenant.table in reserved
-        ]
-        broken += [
-            (f"tenants.{index}.interface", "another one than that towards the fabric")
-            for index, tenant in enumerate(self.tenants)
-            if tenant.interface == self.interface
-        ]
-        raise_if_invalid(broken)
+        for index, tenant in enumerate(self.tenants):
+            if tenant.table in reserved:
+                allowed = f"another table than {tenant.table}, the kernel's own '{reserved[tenant.table]}'"
+                errors.append((f"tenants.{index}.table", allowed))
+        for index, tenant in enumerate(self.tenants):
+            if tenant.interface == self.interface:
+                errors.append((f"tenants.{index}.interface", "another one than that towards the fabric"))
+        raise_if_invalid(errors)
         return self

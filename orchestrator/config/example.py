@@ -83,8 +83,5 @@ def _flow(value: Any) -> str:
         value = str(value)
     if isinstance(value, int) and value > 0xFFFF_FF:
         return f"{value:#x}"
-    return (
-        yaml.safe_dump(value, default_flow_style=True, sort_keys=False, width=1000)
-        .removesuffix("\n")
-        .removesuffix("\n...")
-    )
+    text = yaml.safe_dump(value, default_flow_style=True, sort_keys=False, width=1000)
+    return text.removesuffix("\n").removesuffix("\n...")

@@ -73,11 +73,7 @@ class NodeAgentConfig(AgentConfig):
     def _check_tenant_tables(self) -> Self:
         """Reject a tenant VRF whose routing table is one of those that the gateway reserves for return traffic."""
         reserved = self.tables.gateway_tables
-        raise_if_invalid(
-            [
-                (f"egress.tenants.{index}.table", f"none of {reserved[0]} to {reserved[-1]}, the return-path tables")
-                for index, tenant in enumerate(self.egress.tenants if self.egress else ())
-                if tenant.table in reserved
-            ]
-        )
+        allowed = f"none of {reserved[0]} to {reserved[-1]}, the return-path tables"
+        tenants = enumerate(self.egress.tenants if self.egress else ())
+        raise_if_invalid([(f"egress.tenants.{i}.table", allowed) for i, tenant in tenants if tenant.table in reserved])
         return self

@@ -13,7 +13,7 @@ from orchestrator.config.problems import ConfigError, Problem
 
 PORT = 9179
 LINGER_MS = 3000
-"""Covers replies under way, and lets the leader's word arrive that the node is no longer a gateway."""
+"""Covers replies under way, and gives the leader time to publish that the node is no longer a gateway."""
 FIXED_FIELDS = (
     *("name", "state_dir", "run_dir", "net_sysctl_dir", "http.listen", "lan.address"),
     *("bird.socket", "bird.config_dir", "wireguard.private_key_file"),

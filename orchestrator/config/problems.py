@@ -33,9 +33,8 @@ class Problem:
 
     def __str__(self) -> str:
         """Format the error on one line, as `FILE: [OBJECT: ][FIELD: ][value VALUE: must be ]ALLOWED`."""
-        text = (
-            f"must be {self.allowed}" if self.value and not self.allowed.startswith(VERBATIM_PREFIXES) else self.allowed
-        )
+        needs_prefix = self.value and not self.allowed.startswith(VERBATIM_PREFIXES)
+        text = f"must be {self.allowed}" if needs_prefix else self.allowed
         return escaped(": ".join(part for part in (self.file, self.object, self.field, self.value, text) if part))
 
 
@@ -47,7 +46,7 @@ def cap_problems(problems: Sequence[Problem]) -> tuple[Problem, ...]:
 
 
 class ConfigError(Exception):
-    """Raised for an invalid configuration. `problems` has all its errors, and the message those that `cap_problems` keeps."""
+    """An invalid configuration. `problems` has all its errors, and the message those that `cap_problems` keeps."""
 
     def __init__(self, problems: Sequence[Problem]) -> None:
         self.problems = tuple(problems)
@@ -83,7 +82,6 @@ def setting(default: Any, description: str, *, allowed: str, example: Any = NO_V
 
 
 def flag(default: Any, description: str, **options: Any) -> Any:
-    """Declare a boolean `setting`."""
     return setting(default, description, allowed="true or false", **options)
 
 

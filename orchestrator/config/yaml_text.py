@@ -240,9 +240,8 @@ class _Builder:
                 if not isinstance(source, dict):
                     raise _error(key, "'<<' must merge a mapping or a list of mappings")
                 if overlap := explicit.keys() & source.keys():
-                    raise _error(
-                        key, f"ambiguous: parsers differ on whether '<<' overrides '{min(overlap):.60}'; put '<<' first"
-                    )
+                    reason = f"parsers differ on whether '<<' overrides '{min(overlap):.60}'"
+                    raise _error(key, f"ambiguous: {reason}; put '<<' first")
                 merged |= source
         return merged | explicit
 

@@ -92,7 +92,7 @@ class AdminServer:
 
 
 def requested_history(request: Mapping[str, Any], limit: int = 200) -> int:
-    """Return the number of history entries that a dump request asks for. Raises CommandRefused outside 0..most."""
+    """Return the number of history entries that a dump request asks for. Raises CommandRefused outside 0..`limit`."""
     count = request.get("history", 0)
     if not isinstance(count, int) or isinstance(count, bool) or not 0 <= count <= limit:
         raise CommandRefused(f"history is a whole number of 0 to {limit}")

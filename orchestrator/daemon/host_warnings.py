@@ -89,9 +89,8 @@ class HostMonitor:
     def _level(self, key: str, reading: float, thresholds: tuple[float, float]) -> int:
         """Return how many of the rising `thresholds` the reading has passed, with hysteresis."""
         before = self._levels.get(key, 0)
-        self._levels[key] = sum(
-            reading >= each * (HYSTERESIS if at < before else 1) for at, each in enumerate(thresholds)
-        )
+        effective = (limit * (HYSTERESIS if level < before else 1) for level, limit in enumerate(thresholds))
+        self._levels[key] = sum(reading >= limit for limit in effective)
         return self._levels[key]
 
     def _certificates(self) -> Iterator[HostWarning]:
@@ -140,11 +139,9 @@ class HostMonitor:
 
     def _conntrack(self) -> Iterator[HostWarning]:
         table = usage.conntrack() if self._forwards else None
-        if (
-            table
-            and table.limit
-            and (level := self._level("conntrack", table.entries / table.limit, CONNTRACK_THRESHOLDS))
-        ):
+        if table is None or not table.limit:
+            return
+        if level := self._level("conntrack", table.entries / table.limit, CONNTRACK_THRESHOLDS):
             detail = f"the conntrack table is {'nearly full' if level > 1 else 'filling up'} ({table.limit} at most)"
             fix = f"sysctl net.netfilter.nf_conntrack_max={table.limit * 4}, also in /etc/sysctl.d"
             yield HostWarning("conntrack", detail, fix, level > 1)

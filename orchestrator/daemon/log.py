@@ -87,17 +87,12 @@ def configure(level: str, format_: str, *, role: str, name: str, stream: TextIO 
     structlog.contextvars.clear_contextvars()
     structlog.contextvars.bind_contextvars(role=role, name=name)
     handler = logging.StreamHandler(out)
-    handler.setFormatter(
-        structlog.stdlib.ProcessorFormatter(
-            processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, renderer],
-            foreign_pre_chain=shared,
-        )
-    )
+    processors = [structlog.stdlib.ProcessorFormatter.remove_processors_meta, renderer]
+    handler.setFormatter(structlog.stdlib.ProcessorFormatter(processors=processors, foreign_pre_chain=shared))
     logging.basicConfig(level=max(LEVELS[level], logging.WARNING), handlers=[handler], force=True)
 
 
 def log_internal_error() -> None:
-    """Log the exception being handled as an internal error, with its traceback."""
     structlog.get_logger().error("internal error", exc_info=True)
 
 

@@ -38,7 +38,7 @@ def in_batches(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
 
 
 def gauge(name: str, help_text: str, labels: Labels = (), samples: Samples = (), value: float | None = None) -> Metric:
-    """Build the gauge `bgplb_NAME` with the help text `help_text`, from `samples` or, without labels, from a `value`."""
+    """Build the gauge `bgplb_NAME` from `samples` or, without labels, from a `value`."""
     return _filled(GaugeMetricFamily(f"bgplb_{name}", help_text, labels=labels), samples, value)
 
 

@@ -28,9 +28,8 @@ def lock_network(path: Path = LOCK_FILE) -> int:
         if descriptor >= 0:
             os.close(descriptor)
         if error.errno not in (errno.EACCES, errno.EAGAIN) or descriptor < 0:
-            raise InstanceError(
-                f"{path}: {error.strerror}: the agent must run as root, and root must own /run"
-            ) from error
+            fix = "the agent must run as root, and root must own /run"
+            raise InstanceError(f"{path}: {error.strerror}: {fix}") from error
         raise InstanceError(
             "another agent of bgplb manages this host's network (a host runs only one agent, "
             "edge or node): stop it, or start this one on another host"

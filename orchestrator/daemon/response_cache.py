@@ -19,7 +19,7 @@ class ResponseCache:
         self._build_task: asyncio.Task[None] | None = None
 
     async def body(self) -> bytes:
-        """Return the cached response body, rebuilding it once it is `CACHE_TTL_S` old. Propagates errors from `build`."""
+        """Return the cached body, rebuilding it once it is `CACHE_TTL_S` old. Propagates errors from `build`."""
         if self._build_task is None and (self._built_s is None or self._clock.now() - self._built_s >= CACHE_TTL_S):
             self._build_task = asyncio.create_task(self._refresh(), name="cached response")
         if self._build_task is not None:

@@ -36,9 +36,7 @@ def read(path: Path) -> bytes | None:
 def load(path: Path, type_: type[T], default: T) -> T:
     """Return the record in a state file, or `default` if there is no file. Raises as `read` and `parse` do."""
     data = read(path)
-    if data is None:
-        return default
-    return parse(data, type_, str(path))
+    return default if data is None else parse(data, type_, str(path))
 
 
 def parse(data: bytes, type_: type[T], where: str) -> T:
@@ -70,10 +68,7 @@ def load_or_reset(load: Callable[[], T], default: T, *files: Path) -> tuple[T, s
 
 
 def save(path: Path, value: object) -> None:
-    """Write a record to the file atomically and durably.
-
-    About 0.5 ms on a local disk. Raises StateFileError.
-    """
+    """Write a record atomically and durably, which takes about 0.5 ms on a local disk. Raises StateFileError."""
     write(path, encode(value))
 
 

@@ -30,8 +30,8 @@ def load_store_identity(
     def write() -> None:
         save(path, newest[0])
 
-    async def persist(memory: SavedIdentity) -> str:
-        newest[0] = memory
+    async def persist(identity: SavedIdentity) -> str:
+        newest[0] = identity
         try:
             await asyncio.get_running_loop().run_in_executor(writer, write)
         except StateFileError as error:

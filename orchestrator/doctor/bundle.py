@@ -59,5 +59,4 @@ def archive(name: str, files: Mapping[str, str], now_s: int) -> bytes:
 
 
 def as_json(found: object) -> str:
-    """Serialise a document as indented JSON."""
     return json.dumps(found, indent=2, ensure_ascii=False) + "\n"

@@ -94,13 +94,11 @@ def check_peers(routes: Objects, peers: Objects) -> Iterator[Finding]:
 
 def check_addresses(pools: Objects, metallb_pools: Objects) -> Finding:
     """Check that MetalLB's IPAddressPools (`metallb_pools`) contain exactly the addresses of the EIPPools."""
-    wrong = [
-        name
-        for name, pool in sorted(pools.items())
-        if _addresses_differ(
-            pool, [metallb_pools[each] for each in (name, name + RESERVED_SUFFIX) if each in metallb_pools]
-        )
-    ]
+    wrong = []
+    for name, pool in sorted(pools.items()):
+        derived = [metallb_pools[key] for key in (name, name + RESERVED_SUFFIX) if key in metallb_pools]
+        if _addresses_differ(pool, derived):
+            wrong.append(name)
     if wrong:
         text = f"MetalLB's IPAddressPools do not match {name_list(wrong)}"
         return fail("metallb", text, f"kubectl describe eippool {wrong[0]} shows why")
@@ -133,5 +131,6 @@ def check_advertisements(kind: str, found: Objects, pools: Objects) -> Finding:
     selecting = [name for name, each in found.items() if selects_any(each.spec, pools)]
     if not selecting:
         return ok("metallb", f"no {kind} selects bgplb's pools")
-    fix = f"kubectl edit {kind.lower()} {selecting[0]}: list its pools in ipAddressPools, or exclude ours: {EXCLUDE_SELECTOR}"
+    advice = f"list its pools in ipAddressPools, or exclude ours: {EXCLUDE_SELECTOR}"
+    fix = f"kubectl edit {kind.lower()} {selecting[0]}: {advice}"
     return fail("metallb", f"{kind} {name_list(selecting)} also announces bgplb's pools", fix)

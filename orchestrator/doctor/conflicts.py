@@ -38,7 +38,7 @@ async def check_headroom(
     finally:
         if store is not None:
             await store.close()
-    return [warn(each.kind, each.detail, each.fix) for each in warnings]
+    return [warn(warning.kind, warning.detail, warning.fix) for warning in warnings]
 
 
 def check_conflicts(config: AgentConfig) -> list[Finding]:
@@ -63,10 +63,9 @@ def _conflicts(config: AgentConfig) -> Iterator[Finding]:
     }
     for network, address in hidden.items():
         yield warn("conflicts", f"the tunnel address {address} hides a part of {network}", FIX)
-    ports = [
-        *host_conflicts.routing_port_conflicts(edge=edge),
-        *(() if edge else host_conflicts.session_port_conflicts()),
-    ]
+    ports = list(host_conflicts.routing_port_conflicts(edge=edge))
+    if not edge:
+        ports += host_conflicts.session_port_conflicts()
     for text in ports:
         yield warn("conflicts", text, "move that program to another port, or bind it to its own addresses")
     for text in () if edge else host_conflicts.responder_conflicts():

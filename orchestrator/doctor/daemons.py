@@ -66,19 +66,19 @@ async def check_daemon(role: str, config: DaemonConfig) -> list[Finding]:
         return [fail(role, str(error), f"systemctl enable --now {unit}; journalctl -u {unit} shows why it exited")]
     try:
         status, running = upgraded(received), version["version"]
-        found = [
+        findings = [
             *_problem_findings(role, status),
             *_gateway_findings(role, status),
             *_edge_findings(role, status),
             *path_faults(status),
         ]
-        found += await _tunnel_findings(role, status)
+        findings += await _tunnel_findings(role, status)
     except (KeyError, TypeError, AttributeError):  # another version's response format
-        found, running = [], "another version"
+        findings, running = [], "another version"
     if running != VERSION:
         text = f"{running} is running, {VERSION} is installed"
-        found.append(warn(role, text, f"systemctl restart {unit}; no traffic is lost"))
-    return [ok(role, f"{config.name} is running"), *found]
+        findings.append(warn(role, text, f"systemctl restart {unit}; no traffic is lost"))
+    return [ok(role, f"{config.name} is running"), *findings]
 
 
 def _problem_findings(role: str, status: RawStatus) -> Iterator[Finding]:

@@ -24,12 +24,10 @@ class Finding:
 
 
 def ok(part: str, text: str) -> Finding:
-    """Report a check that passed."""
     return Finding(part, Severity.OK, text)
 
 
 def fail(part: str, text: str, fix: str) -> Finding:
-    """Report a check that failed; `fix` is the suggested fix."""
     return Finding(part, Severity.FAIL, text, fix)
 
 

@@ -122,18 +122,19 @@ async def check_gateway(config: NodeAgentConfig) -> list[Finding]:
         await netlink.close()
     current = lan_address.find(config.lan, actual, lan_address.LanAddress(address, _last_lan_device(config)))
     if current is not None and current.address == address:
-        found = [ok("lan", f"{address} is configured")]
+        findings = [ok("lan", f"{address} is configured")]
     elif current is not None:
         text = f"lan.address is {address}, but the host now has {current.address}, which the agent uses"
-        found = [warn("lan", text, "repeat 'bgplb join SERVER', or correct lan.address in node-agent.yaml")]
+        findings = [warn("lan", text, "repeat 'bgplb join SERVER', or correct lan.address in node-agent.yaml")]
     else:
-        found = [fail("lan", f"no interface has {address}", "correct lan.address in node-agent.yaml, or the interface")]
+        fix = "correct lan.address in node-agent.yaml, or the interface"
+        findings = [fail("lan", f"no interface has {address}", fix)]
     if not config.lan.targets:
         text = "lan.targets is empty: a LAN failure cannot be attributed to one gateway"
-        found.append(warn("lan", text, "add a node that is always up, the same one on all gateways"))
+        findings.append(warn("lan", text, "add a node that is always up, the same one on all gateways"))
     if not prefixes & {"0.0.0.0/0", "::/0"}:
         text = "no default route: the kernel's reverse path check drops all client packets"
-        found.append(fail("routes", text, "add one, any will do: ip route add default via ADDRESS"))
+        findings.append(fail("routes", text, "add one, any will do: ip route add default via ADDRESS"))
     else:
-        found.append(ok("routes", "there is a default route"))
-    return found
+        findings.append(ok("routes", "there is a default route"))
+    return findings

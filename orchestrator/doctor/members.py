@@ -47,8 +47,8 @@ def check_all_hosts(found: Status, now_ms: int) -> Iterator[Finding]:
     if verdict["word"] == "OK":
         yield ok("pools", verdict["text"])
     yield from path_faults(found)
-    for each in found.get("warnings", ()):
-        yield (fail if each["urgent"] else warn)(each["host"], each["detail"], each["fix"])
+    for warning in found.get("warnings", ()):
+        yield (fail if warning["urgent"] else warn)(warning["host"], warning["detail"], warning["fix"])
     for reason in ranked_reasons(found) if verdict["reasons"] else ():
         if reason.code not in (ReasonCode.PATH_FAULT, ReasonCode.HOST_WARNING):  # listed above, with their own fixes
             yield fail("status", reason.text, _fix(reason))
@@ -57,22 +57,17 @@ def check_all_hosts(found: Status, now_ms: int) -> Iterator[Finding]:
     for agent in agents:
         yield from _check_agent(agent, datetime.fromtimestamp(now_ms / 1000, UTC))
     yield from _check_versions(agents)
-    yield from _check_manifests(
-        [agent for agent in agents if agent["role"] == ROLE], (found["leader"] or {}).get("name")
-    )
+    orchestrators = [agent for agent in agents if agent["role"] == ROLE]
+    yield from _check_manifests(orchestrators, (found["leader"] or {}).get("name"))
     for edge in found["edges"]:
-        small = [
-            name
-            for name, seen in edge["gateways"].items()
-            if (seen["probe"], seen["full_size"]) == ("passing", "failing")
-        ]
+        paths = edge["gateways"].items()
+        small = [name for name, path in paths if (path["probe"], path["full_size"]) == ("passing", "failing")]
         if small:
             text = f"large packets from {edge['name']} to {name_list(small)} are lost, small ones arrive"
             yield warn("mtu", text, _mtu_fix(edge.get("mtu")))
 
 
 def _fix(reason: Reason) -> str:
-    """Return what to do about one reason of the verdict."""
     if reason.code in CONDITION_FIXES:
         return CONDITION_FIXES[reason.code]
     if reason.layer is Layer.DEAD_GATEWAY:
@@ -97,11 +92,8 @@ def _check_agent(agent: DaemonStatus, now: datetime) -> Iterator[Finding]:
     """Check that a daemon is reporting and that its certificate is not about to expire."""
     part, unit = f"{agent['role']} {agent['name']}", UNITS.get(agent["role"], "bgplb")
     if agent["agent"] != "fresh":
-        yield fail(
-            part,
-            "is not reporting",
-            f"on that host: systemctl status {unit}; journalctl -u {unit} shows why it exited",
-        )
+        fix = f"on that host: systemctl status {unit}; journalctl -u {unit} shows why it exited"
+        yield fail(part, "is not reporting", fix)
         return
     expiry = agent["certificate_ends"]
     if not expiry or (remaining := datetime.fromisoformat(expiry) - now) > timedelta(days=EXPIRY_WARNING_DAYS):
@@ -124,7 +116,7 @@ def _check_versions(agents: list[DaemonStatus]) -> Iterator[Finding]:
 
 def _check_manifests(orchestrators: list[DaemonStatus], leader: str | None) -> Iterator[Finding]:
     """Check that all orchestrators have the leader's manifests. Yields nothing in Kubernetes mode."""
-    digests = {one["name"]: one["manifests"] for one in orchestrators if one["agent"] == "fresh"}
+    digests = {agent["name"]: agent["manifests"] for agent in orchestrators if agent["agent"] == "fresh"}
     if not any(digests.values()):
         return
     invalid = [name for name, digest in digests.items() if digest is None]

@@ -19,7 +19,8 @@ async def check_notifications(config: DaemonConfig) -> list[Finding]:
     findings = [warn(PART, report["problem"], "correct the file")] if report["problem"] else []
     for receiver in report["receivers"]:
         if receiver["error"]:
-            text = f"receiver {receiver['name']}: {receiver['error']} ({receiver['queued']} queued, {receiver['dropped']} dropped)"
+            backlog = f"{receiver['queued']} queued, {receiver['dropped']} dropped"
+            text = f"receiver {receiver['name']}: {receiver['error']} ({backlog})"
             findings.append(warn(PART, text, f"correct the cause, then run 'bgplb notify test {receiver['name']}'"))
     if report["receivers"] and not findings:
         return [ok(PART, f"{count(len(report['receivers']), 'receiver')}, no failed delivery")]

@@ -31,10 +31,8 @@ async def check_etcd(
     except UnsupportedFormat as error:
         return [fail("etcd", str(error), "install the version that last led this site, or a newer one")]
     except Unavailable as error:
-        reason = await tls_fault(etcd, now_ms)
-        return [
-            fail("etcd", reason or str(error), "start a majority of its members; pools stay where they are meanwhile")
-        ]
+        reason = await tls_fault(etcd, now_ms) or str(error)
+        return [fail("etcd", reason, "start a majority of its members; pools stay where they are meanwhile")]
     except StoreError as error:
         return [fail("etcd", str(error), "create its user: bgplb site apply, or bgplb etcd bootstrap-auth")]
     finally:

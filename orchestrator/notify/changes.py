@@ -64,11 +64,8 @@ def observe(status: Status, reported: Snapshot, at_ms: int) -> Observation:
     if not 0 <= status["store"]["age_ms"] <= STALE_CACHE_MS:
         return Observation(replace(reported, verdict=level, store_down=True), status, at_ms)
     failed = () if level == Level.OK else sorted({each["name"] for each in status["gateways"] if gateway_problem(each)})
-    owners = {
-        pool["name"]: pool["owner"]
-        for pool in status["pools"]
-        if pool["owner"] and pool["state"] != PoolState.TERMINATING
-    }
+    pools = (pool for pool in status["pools"] if pool["state"] != PoolState.TERMINATING)
+    owners = {pool["name"]: pool["owner"] for pool in pools if pool["owner"]}
     return Observation(Snapshot(level, owners, tuple(sorted(unserved_pools(status))), tuple(failed)), status, at_ms)
 
 

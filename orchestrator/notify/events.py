@@ -59,6 +59,8 @@ def change_event(seen: Observation, before: Snapshot, id_: str, orchestrator: st
     for pool, owners in sorted(now.moves_since(before).items()):
         groups.setdefault(owners, []).append(pool)
     last_moves = {pool["name"]: pool["last_move"] or {} for pool in seen.status["pools"]}
+    ready = [gateway["name"] for gateway in seen.status["gateways"] if gateway["ready"]]
+    no_longer_failed = set(before.failed_gateways).difference(now.failed_gateways)
     return Event(
         id=id_,
         kind="change",
@@ -72,11 +74,7 @@ def change_event(seen: Observation, before: Snapshot, id_: str, orchestrator: st
         unserved_pools=now.unserved,
         failed_gateways=now.failed_gateways,
         recovered_pools=tuple(sorted(set(before.unserved).difference(now.unserved) & now.owners.keys())),
-        recovered_gateways=tuple(
-            each["name"]
-            for each in seen.status["gateways"]
-            if each["ready"] and each["name"] in before.failed_gateways and each["name"] not in now.failed_gateways
-        ),
+        recovered_gateways=tuple(name for name in ready if name in no_longer_failed),
         hold_down_s=round(hold_down_s),
     )
 
@@ -93,8 +91,8 @@ def build_test_event(id_: str, orchestrator: str, now_ms: int) -> Event:
 def message(event: Event) -> dict[str, Any]:
     """Return what a receiver gets: a one-line `title`, a plain-text `message`, Apprise's `type`, and the `event`."""
     moves = [
-        f"{name_list(each.pools)} moved from {each.previous_owner} to {each.owner}: {each.cause}"
-        for each in event.moves
+        f"{name_list(move.pools)} moved from {move.previous_owner} to {move.owner}: {move.cause}"
+        for move in event.moves
     ]
     if len(moves) > MAX_MOVES_SHOWN:
         moves[MAX_MOVES_SHOWN:] = [f"and {len(moves) - MAX_MOVES_SHOWN} more moves: 'bgplb history'"]

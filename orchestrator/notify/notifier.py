@@ -149,7 +149,7 @@ class Notifier:
                 return
             self._content = content
             loaded = receivers.parse(content, self._file)
-            self._receivers = {each: self._receivers.get(each, _Schedule()) for each in loaded}
+            self._receivers = {receiver: self._receivers.get(receiver, _Schedule()) for receiver in loaded}
         except OSError as error:
             self._content, problem = None, f"{self._file}: {error.strerror}"
         except ConfigError as error:
@@ -167,11 +167,11 @@ class Notifier:
             self._next_poll_s = self._clock.now() + self._poll_delay_s(observation)
             self._healthy = observation.snapshot.verdict == Level.OK
         state, now_ms = replace(self._state.value, sender=self._name), self._wall_ms()
-        names = tuple(each.name for each in self._receivers if each.heartbeat_s is None)
+        names = tuple(receiver.name for receiver in self._receivers if receiver.heartbeat_s is None)
         if observation is not None:
             hold_s = hold_down_s(state.sent_ms, now_ms)
             if (change := self._debouncer.update(observation, state.reported, self._clock.now(), hold_s)) is not None:
-                sent_ms = (*(each for each in state.sent_ms if 0 <= now_ms - each < FLAP_WINDOW_MS), now_ms)
+                sent_ms = (*(at_ms for at_ms in state.sent_ms if 0 <= now_ms - at_ms < FLAP_WINDOW_MS), now_ms)
                 sent_ms = sent_ms if names else ()  # the log is not damped
                 queued = QueuedEvent(self._log_change(change, hold_down_s(sent_ms, now_ms)), now_ms, names)
                 state = replace(state, reported=change.snapshot, sent_ms=sent_ms, queue=(*state.queue, queued))
@@ -240,9 +240,8 @@ class Notifier:
             schedule.ping = replace(schedule.ping, error=error) if error else Delivery(self._wall_ms())
         else:
             state, event_id = self._state.value, job.message["event"]["id"]
-            self._state.update(
-                state.after_attempt(job.receiver, event_id, error, self._wall_ms(), drop=result.rejected)
-            )
+            state = state.after_attempt(job.receiver, event_id, error, self._wall_ms(), drop=result.rejected)
+            self._state.update(state)
 
     # Admin socket handlers
 
@@ -252,24 +251,22 @@ class Notifier:
         state, rows = self._state.value, []
         for receiver, schedule in self._receivers.items():
             delivery = schedule.ping if receiver.heartbeat_s else state.deliveries.get(receiver.name, Delivery())
-            rows.append(
-                {
-                    "name": receiver.name,
-                    "last_delivered": iso(delivery.delivered_ms) if delivery.delivered_ms else None,
-                    "queued": len(state.waiting_for(receiver.name)),
-                    "dropped": delivery.dropped,
-                    "error": delivery.error or None,
-                }
-            )
+            row = {
+                "name": receiver.name,
+                "last_delivered": iso(delivery.delivered_ms),
+                "queued": len(state.waiting_for(receiver.name)),
+                "dropped": delivery.dropped,
+                "error": delivery.error or None,
+            }
+            rows.append(row)
         return {"sender": state.sender or None, "problem": self._problem or None, "receivers": rows}
 
     async def test(self, name: str | None) -> list[Result]:
         """Send a test message or a ping to one receiver or all. Messages that wait for a working one are retried."""
         self._reload()
-        chosen = {each.name: each for each in self._receivers if name in (None, each.name)}
-        jobs = build_test_jobs(
-            list(chosen.values()), events.build_test_event(self._new_id(), self._name, self._wall_ms())
-        )
+        chosen = {receiver.name: receiver for receiver in self._receivers if name in (None, receiver.name)}
+        event = events.build_test_event(self._new_id(), self._name, self._wall_ms())
+        jobs = build_test_jobs(list(chosen.values()), event)
         results = [result async for result in self._transport(jobs, TEST_TIMEOUT_S)]
         for result in results:
             with suppress(KeyError):  # removed meanwhile

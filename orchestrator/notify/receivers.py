@@ -107,6 +107,5 @@ def _is_safe(part: str | int) -> bool:
 
 
 def as_text(receivers: Sequence[Receiver]) -> str:
-    """Serialise the receivers file."""
     entries = [receiver.model_dump(exclude_defaults=True) for receiver in receivers]
     return _HEADER + yaml.safe_dump({"receivers": entries}, sort_keys=False, width=2 * MAX_URL_LENGTH)

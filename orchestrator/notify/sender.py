@@ -147,7 +147,6 @@ def _choose_certificates() -> None:
 
 
 def main() -> None:
-    """Run the jobs on standard input."""
     _choose_certificates()
     logging.getLogger("apprise").addHandler(_ErrorCollector(logging.WARNING))
     jobs = msgspec.json.decode(sys.stdin.buffer.read(), type=list[Job])

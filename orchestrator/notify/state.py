@@ -78,8 +78,8 @@ class State:
     def pruned(self, receivers: Collection[str], now_ms: int) -> "State":
         """Return the state without removed receivers, and without the messages that are too old or too many."""
         queue = [replace(each, receivers=tuple(n for n in each.receivers if n in receivers)) for each in self.queue]
-        deliveries = {name: each for name, each in self.deliveries.items() if name in receivers}
-        queue = [each for each in queue if each.receivers]
+        deliveries = {name: delivery for name, delivery in self.deliveries.items() if name in receivers}
+        queue = [queued for queued in queue if queued.receivers]
         while queue and (
             now_ms - queue[0].at_ms > MAX_AGE_MS
             or len(queue) > MAX_QUEUED
