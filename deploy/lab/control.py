@@ -114,7 +114,7 @@ def command(pid: int, request: dict[str, Any]) -> dict[str, Any]:
 
 
 def nsenter(pid: int, argv: Sequence[str], all_namespaces: bool) -> list[str]:
-    """Wrap `argv` in nsenter: for all of a host's namespaces if `all_namespaces`, otherwise for its network namespace."""
+    """Wrap `argv` in nsenter, for a host's network namespace or for all its namespaces."""
     kinds = ["--net", "--pid", "--mount", "--uts", "--ipc"] if all_namespaces else ["--net"]
     return ["nsenter", f"--target={pid}", *kinds, "--", *argv]
 

@@ -303,7 +303,7 @@ def add_foreign_objects(lab: Lab, hosts: Iterable[str]) -> None:
 
 
 def foreign_objects(lab: Lab, hosts: Iterable[str]) -> dict[str, str]:
-    """Return a listing of each third-party rule, route and table from `add_foreign_objects`; empty for one that is gone."""
+    """Return a listing of each rule, route and table from `add_foreign_objects`; empty for one that is gone."""
     listings: dict[str, str] = {}
     for host in hosts:
         prefix, table = FOREIGN_ROUTES[lab.host(host).role]

@@ -19,7 +19,7 @@ TARGET_RATIO, TARGET_RATIO_WITH_DELAY = 1.05, 1.15
 
 
 def ratio(outage_ms: float, baseline_ms: float | None, network: Conditions = IDEAL) -> float | None:
-    """Return (outage - RTT) / BFD detection time; None if `baseline_ms`, the time until route withdrawal, is unknown."""
+    """Return (outage - RTT) / BFD detection time; None without `baseline_ms`, the time until route withdrawal."""
     return round(network.ratio(outage_ms, baseline_ms), 3) if baseline_ms else None
 
 

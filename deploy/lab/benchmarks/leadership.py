@@ -91,7 +91,7 @@ class Handover:
 
 
 def find_handover(events: Iterable[WatchEvent], t0_ns: int) -> Handover | None:
-    """Time the first leader change in the etcd events `events` from `t0_ns`; None until the new leader has written.
+    """Time the first leader change in etcd's `events` from `t0_ns`; None until the new leader has written.
 
     Each pool's state in etcd names the leader that last wrote it, and a new leader rewrites them all to take over their
     timers.

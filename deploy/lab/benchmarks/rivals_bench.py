@@ -145,7 +145,8 @@ def summary(result: RoundResult) -> str:
     """Format one failover system's results of one round as a progress line."""
     return (
         f"outage {result.outage_ms:.0f} ms, baseline {result.floor_ms:.0f} ms; "
-        f"cluster LAN lost: {milliseconds(result.lan_ms)} ms; planned move: {result.move_lost} of {result.move_sent} lost"
+        f"cluster LAN lost: {milliseconds(result.lan_ms)} ms; "
+        f"planned move: {result.move_lost} of {result.move_sent} lost"
     )
 
 

@@ -112,7 +112,7 @@ class DemoRunner:
             self.upstream.watch(gateway)
 
     def inject(self, event: str, fault_context: FaultContext, moved: bool = False) -> None:
-        """Apply the fault `fault_context` to the active gateway for FAULT_DURATION_S, and record the tenants' losses as `event`.
+        """Apply a fault to the active gateway for FAULT_DURATION_S, and record the tenants' losses as `event`.
 
         With `moved`, a planned move of the pool to another gateway is requested during the fault.
         """
@@ -250,7 +250,7 @@ def run_traceroute(lab: Lab) -> list[dict[str, Any]]:
 
 
 def check_traceroute(traces: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Check that a tenant's traceroute and path MTU discovery succeeded. `traces` holds the results of `run_traceroute`."""
+    """Check in the results of `run_traceroute` that a tenant's traceroute and path MTU discovery succeeded."""
     detail = "; ".join(
         f"{trace['address']} by {', '.join(hop or '*' for hop in trace['hops'])}, {trace['mtu']} bytes"
         for trace in traces

@@ -42,7 +42,7 @@ def log_size(lab: Lab, node: str, service: Service) -> int:
 
 
 def has_started(lab: Lab, node: str, service: Service, offset: int) -> bool | None:
-    """True once the service has logged its startup event after byte offset `offset`, otherwise None."""
+    """True once the service has logged its startup event after byte `offset`, otherwise None."""
     with (lab.log_folder(node) / f"{service.name}.log").open("rb") as log:
         log.seek(offset)
         output = log.read()

@@ -35,14 +35,14 @@ class ControlPlaneOutage:
     injected: tuple[str, str] | None = None
 
     def before_cut(self, lab: Lab) -> None:
-        """Stop etcd or all orchestrators before the power cut, as `component` selects. `at_cut` kills only the leader."""
+        """Stop etcd or all orchestrators, as `component` selects. `at_cut` kills only the leader."""
         if self.component is Component.ETCD:
             self.inject(lab, "etcd-stop", "all")
         elif self.component is Component.ORCHESTRATORS:
             self.inject(lab, "orchestrators-stop", "all")
 
     def at_cut(self, lab: Lab) -> None:
-        """If `component` is LEADER, kill the leader just before the power cut, so that no leader sees the gateway fail."""
+        """If `component` is LEADER, kill it just before the power cut, so that no leader sees the gateway fail."""
         if self.component is Component.LEADER:
             self.inject(lab, "orchestrator-kill", roles.leader(lab))
 

@@ -104,7 +104,7 @@ class Stream:
 
 
 def connect_with_retry(sock: socket.socket, address: str, port: int) -> None:
-    """Connect the socket `sock`, retrying for CONNECT_TIMEOUT_S while a connection from its source port is still closing."""
+    """Connect, retrying for CONNECT_TIMEOUT_S while a connection from the same source port is still closing."""
     end = time.monotonic() + CONNECT_TIMEOUT_S
     while True:
         try:
