@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
-from orchestrator.cli.host_setup import as_root, reporting
+from orchestrator.cli.setup.common import as_root, reporting
 from orchestrator.cli.show.doctor import run_doctor
 from orchestrator.client.environment import Environment
 from orchestrator.config.sections import Etcd

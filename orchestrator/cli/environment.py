@@ -19,15 +19,14 @@ def environment(ctx: typer.Context) -> Environment:
     return env if env is not None else Environment()
 
 
+_DEFAULT_FILES = ", ".join(DEFAULT_CONFIG_FILES)
 ConfigOption = Annotated[
     Path | None,
     typer.Option(
         "--config",
         envvar="BGPLB_CONFIG",
         metavar="FILE",
-        help="Configuration with the address of etcd. Default: the first of "
-        + ", ".join(DEFAULT_CONFIG_FILES)
-        + " in /etc/bgplb.",
+        help=f"Configuration with the address of etcd. Default: the first of {_DEFAULT_FILES} in /etc/bgplb.",
     ),
 ]
 SocketOption = Annotated[

@@ -248,7 +248,6 @@ class RootGroup(TyperGroup):
         return command and _check_repeated_options(command)
 
     def list_commands(self, ctx: Any) -> list[str]:
-        """Return the names of all subcommands: the built-in ones first, then those from plug-ins."""
         return [*COMMANDS, *sorted(_plugins().keys() - COMMANDS.keys())]
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
@@ -308,11 +307,8 @@ def main() -> None:
         if os.environ.get("BGPLB_TRACEBACK"):
             raise
         text = " ".join(str(error).split()) or "no text"
-        print(
-            f"bgplb: internal error, please report it: {type(error).__name__}: {text}; "
-            "BGPLB_TRACEBACK=1 shows where it happened",
-            file=sys.stderr,
-        )
+        hint = "BGPLB_TRACEBACK=1 shows where it happened"
+        print(f"bgplb: internal error, please report it: {type(error).__name__}: {text}; {hint}", file=sys.stderr)
         sys.exit(ExitCode.CHECK_FAILED)
 
 

@@ -22,6 +22,7 @@ class Format(enum.StrEnum):
     WIDE = "wide"
 
 
+FormatOption = Annotated[Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json or yaml.")]
 OutputOption = Annotated[Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json, yaml or wide.")]
 
 
@@ -47,11 +48,8 @@ def table(columns: Sequence[str], rows: Sequence[Sequence[object]], empty: str) 
     lines = [[(column, "bold") for column in columns], *cells]
     widths = [max(len(text) for text, _ in column) for column in zip(*lines, strict=True)]
     for line in lines:
-        padded = (
-            colourise(text, style) + " " * (width - len(text))
-            for (text, style), width in zip(line, widths, strict=True)
-        )
-        print("  ".join(padded).rstrip())
+        sized = zip(line, widths, strict=True)
+        print("  ".join(colourise(text, style) + " " * (width - len(text)) for (text, style), width in sized).rstrip())
 
 
 def colourise(text: str, style: str) -> str:
@@ -59,13 +57,11 @@ def colourise(text: str, style: str) -> str:
     if not style or not sys.stdout.isatty():
         return text
     colour = style.removeprefix("bold").strip()
-    return typer.style(
-        text, fg=None if colour in ("", "dim") else colour, bold="bold" in style or None, dim=colour == "dim" or None
-    )
+    foreground = None if colour in ("", "dim") else colour
+    return typer.style(text, fg=foreground, bold="bold" in style or None, dim=colour == "dim" or None)
 
 
 def format_cell(value: object) -> str:
-    """Format a value for a table cell."""
     if value is None or value == "" or value == []:
         return "-"
     if isinstance(value, bool):
@@ -116,7 +112,7 @@ MAX_FINDING_CHARS = 1000
 
 
 def print_finding(level: str, colour: str, text: str, fix: str) -> None:
-    """Print a doctor finding with its fix (`fix`) below it. Both texts are untrusted and are sanitised."""
+    """Print a doctor finding with its fix below it. Both texts are untrusted and are sanitised."""
     text, fix = printable(text, MAX_FINDING_CHARS), printable(fix, MAX_FINDING_CHARS)
     print(colourise(f"{level:<8}", colour) + text)
     if fix:

@@ -76,7 +76,7 @@ class Environment:
 
 
 def default_config_file(env: Environment) -> Path | None:
-    """Return the configuration file to use without --config: the first of DEFAULT_CONFIG_FILES in `env.etc`, or None."""
+    """Return the file to use without --config: the first of DEFAULT_CONFIG_FILES in `env.etc`, or None."""
     return next((env.etc / name for name in DEFAULT_CONFIG_FILES if (env.etc / name).is_file()), None)
 
 
@@ -89,10 +89,11 @@ def cli_config(env: Environment, path: Path | None) -> "CliConfig":
     if path is None:
         path = default_config_file(env)
     if path is None:
+        names = ", ".join(DEFAULT_CONFIG_FILES)
         text = (
             "no configuration: this host is not set up yet. Run 'bgplb init' on the server, or on a gateway the "
             f"'bgplb join' command that it prints. To manage an existing site, write {env.etc}/cli.yaml "
-            f"('bgplb config example cli' shows one) or give --config; none of {', '.join(DEFAULT_CONFIG_FILES)} is there"
+            f"('bgplb config example cli' shows one) or give --config; none of {names} is there"
         )
         raise BgplbError(ExitCode.BAD_INPUT, text)
     try:

@@ -81,9 +81,8 @@ async def _put_and_wait(env: Environment, store: Store, keys: Keys, request: Req
     while True:
         kv = await store.get(key)
         if kv is None:
-            raise BgplbError(
-                ExitCode.REFUSED, f"the request {request.id} was removed from the store before it was answered"
-            )
+            text = f"the request {request.id} was removed from the store before it was answered"
+            raise BgplbError(ExitCode.REFUSED, text)
         response = decode(kv.value, Request, key)
         if response.answer:
             return response

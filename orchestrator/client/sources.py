@@ -90,20 +90,18 @@ def query_local_orchestrator(env: Environment, config: Path | None, request: Jso
 
     This is the fastest source: it already tracks heartbeats, and the etcd client does not have to be imported.
     """
-    own, named = (
-        _etcd_settings(env.etc / "orchestrator.yaml"),
-        _etcd_settings(default_config_file(env) if config is None else config),
-    )
+    own = _etcd_settings(env.etc / "orchestrator.yaml")
+    named = _etcd_settings(default_config_file(env) if config is None else config)
     if own is None or named is None or own[1:] != named[1:]:
         return None
     paths = [folder / f"{own[0]}.sock" for folder in _run_folders(env)]
     path = next(filter(Path.exists, paths), paths[-1])
     try:
         members = query_daemon(path, {"cmd": "etcd"}, LOCAL_TIMEOUT_S)
-        found = _query_socket(path, request, LOCAL_TIMEOUT_S)
+        document = _query_socket(path, request, LOCAL_TIMEOUT_S)
     except BgplbError:
         return None
-    return {**found, "etcd": members} if 0 <= _age_ms(found) <= MAX_CACHE_AGE_MS else None
+    return {**document, "etcd": members} if 0 <= _age_ms(document) <= MAX_CACHE_AGE_MS else None
 
 
 def _run_folders(env: Environment) -> tuple[Path, Path]:
@@ -125,10 +123,10 @@ def _etcd_settings(path: Path | None) -> tuple[Any, ...] | None:
         return None
 
 
-def _reason(why: BgplbError) -> str:
+def _reason(error: BgplbError) -> str:
     from orchestrator.store.port import Refused
 
-    if isinstance(why.__cause__, Refused):
+    if isinstance(error.__cause__, Refused):
         return "this host may read only its own data in etcd"
     return "etcd does not answer"
 

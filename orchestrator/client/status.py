@@ -64,22 +64,15 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig") -> dict[str,
     began = env.clock.now()
     items: dict[str, KeyValue] = {}
     revision = 0
-    for prefix in (
-        keys.agents_prefix,
-        keys.specs_prefix,
-        keys.machines_prefix,
-        keys.observed_all_prefix,
-        keys.leader,
-        keys.meta,
-    ):
+    prefixes = keys.agents_prefix, keys.specs_prefix, keys.machines_prefix, keys.observed_all_prefix
+    for prefix in (*prefixes, keys.leader, keys.meta):
         snapshot = await store.list(prefix)
         revision = max(revision, snapshot.revision)
         items |= {kv.key: kv for kv in snapshot.items}
     age_ms = round((env.clock.now() - began) * 1000)
     items |= await _await_heartbeats(env, store, keys, earlier)
-    return {
-        **view.status(items, keys, view.cache_from_snapshots(earlier, items, keys), revision=revision, age_ms=age_ms)
-    }
+    cache = view.cache_from_snapshots(earlier, items, keys)
+    return dict(view.status(items, keys, cache, revision=revision, age_ms=age_ms))
 
 
 async def _await_heartbeats(

@@ -36,10 +36,8 @@ PORT_BASE, PORT_BLOCK = TunnelSettings().port_base, 64
 
 
 def ranges_of(group: EdgeGatewaySpec) -> dict[str, str]:
-    """Return the ranges of an EdgeGateway."""
-    return dict(
-        zip(CANDIDATES, (group.tunnel_ipv4, group.tunnel_ipv6, group.probe_ipv4, group.probe_ipv6), strict=True)
-    )
+    prefixes = group.tunnel_ipv4, group.tunnel_ipv6, group.probe_ipv4, group.probe_ipv6
+    return dict(zip(CANDIDATES, prefixes, strict=True))
 
 
 def avoid_overlaps(ranges: Ranges, prefixes: Collection[str]) -> dict[str, str]:
@@ -48,20 +46,16 @@ def avoid_overlaps(ranges: Ranges, prefixes: Collection[str]) -> dict[str, str]:
     A range that is no candidate was chosen by the operator, and stays.
     """
 
-    def is_free(candidate: str) -> bool:
-        return not any(intersects(span(candidate), span(prefix)) for prefix in prefixes)
-
     chosen = dict(ranges)
     for path, current in ranges.items():
-        if current in CANDIDATES[path] and not is_free(current):
-            others = [span(prefix) for other, prefix in chosen.items() if other != path]
-            free = (
-                each
-                for each in CANDIDATES[path]
-                if is_free(each) and not any(intersects(span(each), o) for o in others)
-            )
-            chosen[path] = next(free, current)
+        if current in CANDIDATES[path] and not _is_free(current, prefixes):
+            taken = [*prefixes, *(prefix for other, prefix in chosen.items() if other != path)]
+            chosen[path] = next((candidate for candidate in CANDIDATES[path] if _is_free(candidate, taken)), current)
     return chosen
+
+
+def _is_free(candidate: str, taken: Iterable[str]) -> bool:
+    return not any(intersects(span(candidate), span(prefix)) for prefix in taken)
 
 
 def _blocks(network: HostNetwork) -> bool:
@@ -98,7 +92,6 @@ def as_manifest(ranges: Ranges) -> dict[str, Any]:
 
 
 def changed_ranges(ranges: Ranges, before: Ranges = DEFAULTS) -> dict[str, str]:
-    """Return those of `ranges` that differ from `before`."""
     return {path: prefix for path, prefix in ranges.items() if prefix != before[path]}
 
 
@@ -115,8 +108,7 @@ def free_port_base(ruleset: str, addresses: Iterable[str]) -> int | None:
     own = list(addresses)
     for first in range(PORT_BASE, PORT_BASE + 2000, 100):
         block = range(first, first + PORT_BLOCK)
-        if not any(foreign_port_owner("udp", port) for port in block) and not redirected_port(
-            ruleset, own, "udp", block
-        ):
+        has_socket = any(foreign_port_owner("udp", port) for port in block)
+        if not has_socket and not redirected_port(ruleset, own, "udp", block):
             return first
     return None

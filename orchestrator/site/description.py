@@ -80,10 +80,7 @@ class Site(Section):
         max_length=MAX_MEMBERS,
     )
     edges: Annotated[tuple[Name, ...], Field(strict=False)] = setting(
-        ...,
-        "Edges, named as in the manifests",
-        allowed=f"a list of names, each {NAME_RULE}",
-        example=["edge-1"],
+        ..., "Edges, named as in the manifests", allowed=f"a list of names, each {NAME_RULE}", example=["edge-1"]
     )
     gateways: Annotated[tuple[Gateway, ...], Field(strict=False)] = setting(
         ...,
@@ -121,26 +118,21 @@ class Site(Section):
         orchestrators = [each.name for each in self.orchestrators]
         names = {f"orchestrators.{index}.name": name for index, name in enumerate(orchestrators)}
         errors += _duplicates(names, "a unique name")
-        hosts = {
-            **{f"edges.{index}": name for index, name in enumerate(self.edges)},
-            **{f"gateways.{index}.name": each.name for index, each in enumerate(self.gateways)},
-        }
+        hosts = {f"edges.{index}": name for index, name in enumerate(self.edges)}
+        hosts |= {f"gateways.{index}.name": each.name for index, each in enumerate(self.gateways)}
         errors += _duplicates(hosts, "a unique name: a host is either one edge or one gateway")
         addresses = {f"orchestrators.{index}.address": each.address for index, each in enumerate(self.orchestrators)}
         errors += _duplicates(addresses, "a unique address")
         addresses = {f"gateways.{index}.address": each.address for index, each in enumerate(self.gateways)}
         errors += _duplicates(addresses, "a unique address")
         operator_hosts = {f"operators.{index}.machine": each.machine for index, each in enumerate(self.operators)}
-        errors += [
-            (field, f"one of {', '.join(orchestrators)}")
-            for field, name in operator_hosts.items()
-            if name not in orchestrators
-        ]
+        an_orchestrator = f"one of {', '.join(orchestrators)}"
+        errors += [(field, an_orchestrator) for field, name in operator_hosts.items() if name not in orchestrators]
         errors += _duplicates(operator_hosts, "another machine: each holds one operator's cli.yaml")
         names = {f"operators.{index}.name": each.name for index, each in enumerate(self.operators)}
         errors += _duplicates(names, "a unique name")
         if self.join is not None and self.join.host not in orchestrators:
-            errors.append(("join.host", f"one of {', '.join(orchestrators)}"))
+            errors.append(("join.host", an_orchestrator))
         raise_if_invalid(errors)
         return self
 

@@ -48,7 +48,6 @@ def folder_errors(folder: Path) -> Iterator[None]:
 
 
 def _missing_file_message(folder: Path, file: Path) -> str:
-    """Return the error message for a missing PKI file, with the fix."""
     if file.name == "ca.key":
         return f"{file} is missing and is needed to sign certificates: restore it and try again"
     if file.name != "ca.pem" and file.suffix in (".pem", ".key"):

@@ -93,9 +93,8 @@ def missing_rules(
         for opening in openings:
             packets = Packets(opening.version, opening.protocol, dnat=False, public=True, not_via=TUNNEL_PREFIX)
             if opening.in_tunnel:
-                packets = replace(
-                    packets, iif=tunnel, saddr=span(opening.tunnel_range or TUNNEL_RANGES["ipv4"]), public=False
-                )
+                sources = span(opening.tunnel_range or TUNNEL_RANGES["ipv4"])
+                packets = replace(packets, iif=tunnel, saddr=sources, public=False)
             ports = range(opening.port, opening.port + opening.count)
             if drops := _drops(firewall, (replace(packets, dport=port) for port in ports), "input"):
                 rules += _allow_input(base, opening, _by_ufw_rule(drops))
@@ -132,9 +131,8 @@ def _allow_input(base: Chain, opening: Opening, first: bool) -> Iterator[Rule]:
         case "firewalld":
             yield _firewalld(*(f"--{verb}-port={opening.ports('-')}/{protocol}" for verb in ("add", "remove")))
         case "nftables":
-            yield _nft(
-                base, (f'iifname "{TUNNEL_PREFIX}*" ' if in_tunnel else "") + f"{protocol} dport {opening.ports('-')}"
-            )
+            where = f'iifname "{TUNNEL_PREFIX}*" ' if in_tunnel else ""
+            yield _nft(base, f"{where}{protocol} dport {opening.ports('-')}")
         case _:
             where = f"-i {TUNNEL_PREFIX}+" if in_tunnel else ""
             yield _iptables(base, f"{base.name} {where} -p {protocol} --dport {opening.ports(':')}")
@@ -155,9 +153,8 @@ def _allow_forwarding(base: Chain, first: bool, ufw_folder: Path | None) -> Iter
             case "nftables":
                 yield _nft(base, f'{direction[0]}ifname "{TUNNEL_PREFIX}*"')
             case other:
-                yield _iptables(
-                    base, f"{'DOCKER-USER' if other == 'Docker' else base.name} -{direction[0]} {TUNNEL_PREFIX}+"
-                )
+                chain = "DOCKER-USER" if other == "Docker" else base.name
+                yield _iptables(base, f"{chain} -{direction[0]} {TUNNEL_PREFIX}+")
 
 
 def _ufw(kind: str, rule: str, prepend: bool) -> Rule:

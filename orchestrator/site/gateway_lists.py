@@ -28,9 +28,11 @@ def edit_group(folder: Path, group: str, gateway: str, *, member: bool, dry_run:
 
     Raises OSError, and ConfigError if the result is invalid.
     """
-    _edit_spec(
-        folder, group, lambda text, spec, quote: _edit_gateway_list(text, spec, gateway, member, quote=quote), dry_run
-    )
+
+    def edit(text: str, spec: yaml.Node, quote: bool) -> str:
+        return _edit_gateway_list(text, spec, gateway, member, quote=quote)
+
+    _edit_spec(folder, group, edit, dry_run)
 
 
 def set_tunnel(folder: Path, group: str, fields: Mapping[str, Any]) -> None:
@@ -77,9 +79,8 @@ def remove_from_site(file: Path, gateway: str) -> None:
     """Remove a gateway from a valid site file. Raises OSError."""
     text = decode(file.read_bytes())
     root = next(node for node in compose(text) if isinstance(node, yaml.MappingNode))
-    atomic_file.write(
-        file.resolve(), _edit_gateway_list(text, root, gateway, False).encode(), mode=file.stat().st_mode & 0o777
-    )
+    edited = _edit_gateway_list(text, root, gateway, False)
+    atomic_file.write(file.resolve(), edited.encode(), mode=file.stat().st_mode & 0o777)
 
 
 def compose(text: str) -> Iterator[yaml.Node]:
@@ -114,7 +115,8 @@ def _edit_gateway_list(text: str, parent: yaml.Node, name: str, member: bool, *,
     new = name if plain and not quote else json.dumps(name)
     remaining = [text[item.start_mark.index : _end(item)] for item in items.value if item is not existing]
     if items.flow_style or not remaining:
-        return f"{text[: key.end_mark.index]}: [{', '.join([*remaining, new] if member else remaining)}]{text[_end(items) :]}"
+        names = ", ".join([*remaining, new] if member else remaining)
+        return f"{text[: key.end_mark.index]}: [{names}]{text[_end(items) :]}"
     text = text.removesuffix("\n") + "\n"
     after = text.index("\n", _end(existing or items)) + 1
     if existing is not None:

@@ -54,10 +54,8 @@ class SitePlan:
 
     def certificates(self) -> dict[str, tuple[str, ...]]:
         """Map the name of each required certificate to its subject alternative names."""
-        result = {
-            member_name(each.name): tuple(dict.fromkeys((each.address, each.public)))
-            for each in self.site.orchestrators
-        }
+        hosts = self.site.orchestrators
+        result = {member_name(host.name): tuple(dict.fromkeys((host.address, host.public))) for host in hosts}
         users = [f"{NAME_PREFIX}{USERS[role]}-{name}" for name, role in self.roles()]
         users += [f"{NAME_PREFIX}operator-{each.name}" for each in self.site.operators]
         return result | dict.fromkeys((ROOT, *users), ())
@@ -75,6 +73,7 @@ class SitePlan:
         operators = [each.name for each in self.site.operators if is_orchestrator and each.machine == name]
         lans = [each for each in self.site.gateways if each.name == name]
         agents = self.hosts()[name][1:] if is_orchestrator else []
+        logins = [OperatorLogin(name=user, **pair(f"{NAME_PREFIX}operator-{user}")) for user in operators]
         has_folder = self.site.join is not None and self.site.join.host == name
         return HostBundle.model_validate(
             {
@@ -86,9 +85,7 @@ class SitePlan:
                 "login": KeyPair(**pair(f"{NAME_PREFIX}{USERS[role]}-{name}")),
                 "member": KeyPair(**pair(member_name(name))) if is_orchestrator else None,
                 "etcd": member_options(pki, name) if is_orchestrator else None,
-                "operator": OperatorLogin(name=operators[0], **pair(f"{NAME_PREFIX}operator-{operators[0]}"))
-                if operators
-                else None,
+                "operator": logins[0] if logins else None,
                 "agent": {"role": agents[0], **pair(f"{NAME_PREFIX}{USERS[agents[0]]}-{name}")} if agents else None,
                 "lan": lans[0].model_dump(exclude={"name"}) if lans else None,
                 "manifests": self.manifests if is_orchestrator and not has_folder else {},
@@ -157,7 +154,6 @@ def _files_to_ship(folder: Path, intent: Intent) -> dict[str, bytes]:
     for (kind, full_name), file in sorted(intent.retained().items()):
         namespace, _, name = full_name.rpartition(".")
         stub = as_yaml({"kind": kind, "metadata": {"name": name, "namespace": namespace}})
-        stubs.append(
-            f"---\n# Defined in {escaped(file)}, which 'bgplb site apply' skipped. Move or remove that file.\n{stub}"
-        )
+        comment = f"# Defined in {escaped(file)}, which 'bgplb site apply' skipped. Move or remove that file."
+        stubs.append(f"---\n{comment}\n{stub}")
     return {RETAINED_FILE: "".join(stubs).encode(), **files} if stubs else files

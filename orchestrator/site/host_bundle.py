@@ -96,11 +96,8 @@ class HostBundle(Section):
             if (getattr(self, field) is not None) != needed
         ]
         if not is_orchestrator:
-            errors += [
-                (each, f"left out where role is {self.role}")
-                for each in ("operator", "manifests", "agent", "kubernetes")
-                if getattr(self, each)
-            ]
+            given = (field for field in ("operator", "manifests", "agent", "kubernetes") if getattr(self, field))
+            errors += [(field, f"left out where role is {self.role}") for field in given]
         elif self.name not in {each.name for each in self.orchestrators}:
             errors.append(("name", "one of the orchestrators"))
         raise_if_invalid(errors)
@@ -112,7 +109,6 @@ class HostBundle(Section):
         return self.user_for(self.role)
 
     def user_for(self, role: Role) -> str:
-        """Return the etcd user name of this host's daemon in `role`."""
         return f"{NAME_PREFIX}{USERS[role]}-{self.name}"
 
     @property
@@ -144,7 +140,6 @@ class HostBundle(Section):
             yield "operator", f"{NAME_PREFIX}operator-{self.operator.name}", self.operator
 
     def text(self) -> str:
-        """Serialise the bundle as YAML."""
         fields = self.model_dump(mode="json", by_alias=True, exclude_defaults=True)
         return HEADER.format(name=self.name) + yaml.dump(fields, Dumper=_LiteralDumper, sort_keys=False, width=1000)
 

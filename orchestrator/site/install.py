@@ -58,7 +58,7 @@ def digest(path: Path) -> str | None:
 def read_record(etc: Path) -> InstallRecord | None:
     """Read the record of the files that `site join` installed in `etc`, or return None if the host has not joined.
 
-    Raises OSError, or Foreign if the record is corrupt.
+    Raises OSError, or InstallConflict if the record is corrupt.
     """
     try:
         return msgspec.json.decode(atomic_file.read(etc / RECORD_FILE), type=InstallRecord)
@@ -71,24 +71,18 @@ def read_record(etc: Path) -> InstallRecord | None:
 def plan_change(etc: Path, host: str, desired: Mapping[str, File]) -> Change:
     """Compare the `desired` files with the directory `etc`, and return which to write, remove or leave alone.
 
-    Raises OSError, or Foreign if `etc` was set up for another host or site or its install record is corrupt.
+    Raises OSError, or InstallConflict if `etc` was set up for another host or site or its install record is corrupt.
     """
     before = read_record(etc) or InstallRecord(host)
     if before.machine != host:
         raise InstallConflict(f"this host has already joined as {before.machine}, but the file is for {host}")
     new = {name: sha256(file.text.encode()).hexdigest() for name, file in desired.items()}
     on_disk = {name: digest(etc / name) for name in {*new, *before.files, *before.coming}}
-    ours = {
-        name
-        for name, found in on_disk.items()
-        if found is None or found in (before.files.get(name), *before.coming.get(name, ()))
-    }
+    recorded = {name: (None, before.files.get(name), *before.coming.get(name, ())) for name in on_disk}
+    ours = {name for name in on_disk if on_disk[name] in recorded[name]}
     write = {name: desired[name] for name in new if on_disk[name] != new[name] and name in ours}
-    write |= {
-        name: desired[name]
-        for name in new
-        if on_disk[name] == new[name] and _has_wrong_owner(etc / name, desired[name])
-    }
+    unchanged = (name for name in new if on_disk[name] == new[name])
+    write |= {name: desired[name] for name in unchanged if _has_wrong_owner(etc / name, desired[name])}
     changed = [name for name in new if on_disk[name] != new[name] and name not in ours]
     if "ca.pem" in changed:
         raise InstallConflict(f"{etc}/ca.pem is a different CA: this host belongs to another site")
@@ -130,7 +124,7 @@ def apply_change(etc: Path, change: Change) -> None:
 
 
 def replace_files(etc: Path, files: Mapping[str, File]) -> None:
-    """Replace some installed files and leave the others as they are. Raises OSError and Foreign."""
+    """Replace some installed files and leave the others as they are. Raises OSError and InstallConflict."""
     if not files:
         return
     if (record := read_record(etc)) is None:
@@ -140,7 +134,7 @@ def replace_files(etc: Path, files: Mapping[str, File]) -> None:
 
 
 def uninstall(etc: Path) -> None:
-    """Remove all installed files, also modified ones, and then the install record. Raises OSError and Foreign."""
+    """Remove all installed files, also modified ones, then the record. Raises OSError and InstallConflict."""
     if (record := read_record(etc)) is not None:
         for name in (*reversed({**record.files, **record.coming}), RECORD_FILE):
             (etc / name).unlink(missing_ok=True)

@@ -45,7 +45,6 @@ def resolve(host: str) -> set[IPv4Address | IPv6Address]:
 
 
 def is_port_in_use(port: int) -> bool:
-    """Return whether a program on this host has this TCP port."""
     try:
         socket.create_server(("", port)).close()
     except OSError as error:

@@ -26,7 +26,7 @@ _ATTEMPTS = 20
 def with_local_settings(etc: Path, files: Mapping[str, File]) -> tuple[dict[str, File], list[str]]:
     """Return `files` with free values in the daemons' configurations, and a message for each new choice.
 
-    Values are chosen when a file is first written, and kept afterwards. Raises DataplaneError, Foreign and OSError.
+    Values are chosen when a file is first written, then kept. Raises DataplaneError, InstallConflict and OSError.
     """
     result, messages, record = dict(files), list[str](), read_record(etc)
     for name in (name for name in _LISTEN if name in files):

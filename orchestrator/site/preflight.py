@@ -59,8 +59,8 @@ async def check_server(env: SetupEnv, new_port: int | None, kubernetes: bool) ->
     if await systemd.show("etcd", "LoadState") != "loaded":
         raise BgplbError(ExitCode.PREREQUISITE, "etcd.service is missing or masked: install the package etcd-server")
     fix = "nothing was changed. To use your own etcd, see docs/install-manual.md"
-    if (new_port is not None or await runs_other_etcd()) and (why := await etcd_in_use(env.clock)):
-        raise BgplbError(ExitCode.REFUSED, f"this host's etcd is in use: {why}; {fix}")
+    if (new_port is not None or await runs_other_etcd()) and (reason := await etcd_in_use(env.clock)):
+        raise BgplbError(ExitCode.REFUSED, f"this host's etcd is in use: {reason}; {fix}")
     if new_port is not None:
         is_stopped = await systemd.show("etcd", "ActiveState") != "active"
         if is_stopped and any(map(local_network.is_port_in_use, (CLIENT_PORT, PEER_PORT))):

@@ -117,9 +117,8 @@ def _edited_configuration(etc: Path, old: Server, new: ControlHost) -> dict[Path
         if record is None or install.digest(path) in (None, "", record.files.get(name)):
             continue
         before = atomic_file.read(path).decode()
-        if (
-            after := "".join(_rewrite_addresses(line, old, new) for line in before.splitlines(keepends=True))
-        ) != before:
+        after = "".join(_rewrite_addresses(line, old, new) for line in before.splitlines(keepends=True))
+        if after != before:
             texts[path] = after
     return texts
 

@@ -64,7 +64,6 @@ def server_of(etc: Path, site: Site) -> Server:
 
 
 def site_text(host: ControlHost, join: Join) -> str:
-    """Return the site file of a new server."""
     site = {
         "orchestrators": [host.model_dump(exclude_defaults=True)],
         "edges": [host.name],
@@ -73,9 +72,8 @@ def site_text(host: ControlHost, join: Join) -> str:
         "manifests": f"../{MANIFESTS}",
         "join": join.model_dump(include={"host", "port", "group"}) | join.model_dump(exclude_defaults=True),
     }
-    return (
-        f"# After a change, run 'bgplb init' again. Gateways that join by token are not listed here.\n{as_yaml(site)}"
-    )
+    header = "# After a change, run 'bgplb init' again. Gateways that join by token are not listed here."
+    return f"{header}\n{as_yaml(site)}"
 
 
 def group_manifest(server: Server, tunnel: dict[str, Any] | None = None) -> dict[str, Any]:

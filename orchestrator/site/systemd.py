@@ -30,12 +30,10 @@ def is_running() -> bool:
 
 
 async def systemctl(*arguments: str) -> str:
-    """Run systemctl and return its output."""
     return (await run("systemctl", *arguments, deadline_s=TIMEOUT_S)).strip()
 
 
 async def show(unit: str, name: str) -> str:
-    """Return a property of a unit."""
     return await systemctl("show", "--value", f"--property={name}", unit)
 
 
@@ -94,9 +92,8 @@ async def separate_orchestrator(enabled: bool) -> None:
         await install_units({name: "[Service]\n" + "".join(lines)})
     elif _is_managed(UNIT_FOLDER / name):
         (UNIT_FOLDER / name).unlink()
-        await systemctl(
-            "disable", "--quiet", "--now", *await loaded_units(AGENT_UNITS)
-        )  # they share its directories now
+        agents = await loaded_units(AGENT_UNITS)
+        await systemctl("disable", "--quiet", "--now", *agents)  # they share its directories now
 
 
 async def loaded_units(units: Iterable[str]) -> list[str]:

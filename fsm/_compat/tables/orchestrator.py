@@ -29,19 +29,6 @@ NAMES: dict[str, dict[str, str]] = {
         "find": "find_pool",
         "polls": "poll_status",
     },
-    "orchestrator.cli.gateway_remove": {
-        "POLL_S": "orchestrator.site.setup.revocation:POLL_S",
-    },
-    "orchestrator.cli.host_setup": {
-        "DISTRIBUTE_MANIFESTS": "orchestrator.site.server:DISTRIBUTE_MANIFESTS",
-        "check_firewall": "orchestrator._compat.setup:check_firewall",
-        "exclusive": "orchestrator.site.setup.host:setup_lock",
-        "host_name": "orchestrator.site.setup.host:host_name",
-        "require_server": "orchestrator.site.setup.host:require_server",
-        "require_unconfigured": "orchestrator.site.setup.host:require_unconfigured",
-        "today": "orchestrator.site.setup.host:utc_now",
-        "unicast": "orchestrator.site.setup.host:parse_unicast",
-    },
     "orchestrator.cli.main": {
         "COMPLETE": "COMPLETE_VAR",
         "Commands": "LazyCommands",
@@ -55,6 +42,9 @@ NAMES: dict[str, dict[str, str]] = {
     "orchestrator.cli.operate.drain_progress": {
         "await_empty": "await_drained",
         "wait_until_empty": "orchestrator.client.drain_progress:wait_until_drained",
+    },
+    "orchestrator.cli.operate.gateway": {
+        "POLL_S": "orchestrator.site.setup.revocation:POLL_S",
     },
     "orchestrator.cli.operate.manifests": {
         "Difference": "ManifestDiff",
@@ -82,6 +72,16 @@ NAMES: dict[str, dict[str, str]] = {
     "orchestrator.cli.run.etcd_prepare": {
         "scratch_of": "orchestrator.site.etcd.data_dir:scratch_dir",
     },
+    "orchestrator.cli.setup.common": {
+        "DISTRIBUTE_MANIFESTS": "orchestrator.site.server:DISTRIBUTE_MANIFESTS",
+        "check_firewall": "orchestrator._compat.setup:check_firewall",
+        "exclusive": "orchestrator.site.setup.host:setup_lock",
+        "host_name": "orchestrator.site.setup.host:host_name",
+        "require_server": "orchestrator.site.setup.host:require_server",
+        "require_unconfigured": "orchestrator.site.setup.host:require_unconfigured",
+        "today": "orchestrator.site.setup.host:utc_now",
+        "unicast": "orchestrator.site.setup.host:parse_unicast",
+    },
     "orchestrator.cli.setup.etcd": {
         "Names": "PrincipalNames",
         "bootstrap": "orchestrator._compat.setup:bootstrap",
@@ -103,6 +103,24 @@ NAMES: dict[str, dict[str, str]] = {
         "WELL_WITHIN_S": "HEALTHY_TIMEOUT_S",
         "generate": "orchestrator._compat.setup:generate",
         "update_etcd": "orchestrator._compat.setup:update_etcd",
+    },
+    "orchestrator.cli.setup.site_join": {
+        "AGAIN_S": "orchestrator.site.setup.bundle:POLL_INTERVAL_S",
+        "ANSWER_S": "orchestrator.site.etcd.members:CONNECT_TIMEOUT_S",
+        "CLIENTS": "orchestrator.site.etcd.settings:CLIENT_PORT",
+        "PEERS": "orchestrator.site.etcd.settings:PEER_PORT",
+        "QUIET_S": "orchestrator.site.setup.bundle:QUIET_S",
+        "START_S": "orchestrator.site.systemd:TIMEOUT_S",
+        "WELL_WITHIN_S": "orchestrator.site.setup.bundle:HEALTHY_TIMEOUT_S",
+        "await_member": "orchestrator._compat.setup:await_member",
+        "check_restart": "orchestrator._compat.setup:check_restart",
+        "failures": "orchestrator._compat.setup:failures",
+        "install_and_start": "orchestrator._compat.setup:install_and_start",
+        "install_files": "orchestrator._compat.setup:install_files",
+        "listening": "orchestrator._compat.setup:listening",
+        "read_machine": "orchestrator.site.setup.bundle:read_bundle",
+        "start_units": "orchestrator._compat.setup:start_units",
+        "wait_until_healthy": "orchestrator._compat.setup:wait_until_healthy",
     },
     "orchestrator.cli.setup.store": {
         "OBEYED_WITHIN_S": "orchestrator.site.etcd.generation:ACCEPT_TIMEOUT_S",
@@ -142,24 +160,6 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "orchestrator.cli.show.status_telemetry": {
         "Json": "orchestrator._compat.status:Json",
-    },
-    "orchestrator.cli.site_join": {
-        "AGAIN_S": "orchestrator.site.setup.bundle:POLL_INTERVAL_S",
-        "ANSWER_S": "orchestrator.site.etcd.members:CONNECT_TIMEOUT_S",
-        "CLIENTS": "orchestrator.site.etcd.settings:CLIENT_PORT",
-        "PEERS": "orchestrator.site.etcd.settings:PEER_PORT",
-        "QUIET_S": "orchestrator.site.setup.bundle:QUIET_S",
-        "START_S": "orchestrator.site.systemd:TIMEOUT_S",
-        "WELL_WITHIN_S": "orchestrator.site.setup.bundle:HEALTHY_TIMEOUT_S",
-        "await_member": "orchestrator._compat.setup:await_member",
-        "check_restart": "orchestrator._compat.setup:check_restart",
-        "failures": "orchestrator._compat.setup:failures",
-        "install_and_start": "orchestrator._compat.setup:install_and_start",
-        "install_files": "orchestrator._compat.setup:install_files",
-        "listening": "orchestrator._compat.setup:listening",
-        "read_machine": "orchestrator.site.setup.bundle:read_bundle",
-        "start_units": "orchestrator._compat.setup:start_units",
-        "wait_until_healthy": "orchestrator._compat.setup:wait_until_healthy",
     },
     "orchestrator.cli.verify.application": {
         "ask": "probe",

@@ -17,8 +17,8 @@ from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.expose.progress import Outcome, State, await_outcomes, outcome, poll_status
 from orchestrator.cli.expose.report import report, rows, shared_source_warning
-from orchestrator.cli.host_setup import OpenFirewallOption, reporting
 from orchestrator.cli.output import Format, OutputOption, print_structured, table
+from orchestrator.cli.setup.common import OpenFirewallOption, reporting
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
 from orchestrator.config.problems import quoted
@@ -158,9 +158,8 @@ def add(
         ranges = exposures.parse_port_list(ports)
         settings = {"check": check and check.title().replace("-", ""), "checkIntervalSeconds": check_interval}
         http_check = adding.http_check(http_path, https_path, http_host, verify=verify_certificate)
-        requested = adding.build_exposures(
-            ranges, exposures.parse_targets(to, ranges), settings, udp_request, http_check
-        )
+        targets = exposures.parse_targets(to, ranges)
+        requested = adding.build_exposures(ranges, targets, settings, udp_request, http_check)
         public = exposures.parse_address("--address", address)
         private = exposures.parse_address("--pool-address", pool_address)
         if private and len(ranges) > 1:
@@ -216,11 +215,8 @@ def list_(
     entries = [row for pool in pools for row in rows(pool, outcome(status, pool) if status else Outcome(State.UNKNOWN))]
     if not print_structured({"schema": 1, "exposures": entries}, output):
         columns = ("ports", "target", "state", "gateway", "pool", "check")
-        table(
-            [column.upper() for column in columns],
-            [[row[column] for column in columns] for row in entries],
-            "nothing is exposed",
-        )
+        cells = [[row[column] for column in columns] for row in entries]
+        table([column.upper() for column in columns], cells, "nothing is exposed")
         for reason in dict.fromkeys(reason for row in entries for reason in row["reasons"]):
             print(f"- {reason}")
 

@@ -48,7 +48,6 @@ class Outcome:
 
 
 def find_pool(status: Status, name: str) -> PoolStatus | None:
-    """Return the status of the pool with this name, if it exists."""
     return next((pool for pool in status["pools"] if pool["name"] == name), None)
 
 
@@ -73,8 +72,8 @@ def outcome(status: Status, spec: PoolSpec) -> Outcome:
     reasons = tuple(overall["reasons"]) or (() if state is State.SERVED else (overall["text"],))
     absent = next((condition["message"] for condition in pool["conditions"] if condition["type"] == SERVICE_ABSENT), "")
     settling = any(
-        gateway_problem(condition) and condition.get("not_ready_codes") == [NotReady.PROBES_SETTLING]
-        for condition in gateways
+        gateway_problem(gateway) and gateway.get("not_ready_codes") == [NotReady.PROBES_SETTLING]
+        for gateway in gateways
     )
     return Outcome(state, reasons, pool["owner"], pool["standby"], faults, check == Probe.FAILING, absent, settling)
 

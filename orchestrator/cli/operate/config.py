@@ -16,8 +16,6 @@ app = command_group("Check a configuration file, or print an example.")
 
 
 class Role(enum.StrEnum):
-    """Kinds of configuration file."""
-
     ORCHESTRATOR = "orchestrator"
     EDGE_AGENT = "edge-agent"
     NODE_AGENT = "node-agent"
@@ -43,10 +41,7 @@ def config_model(role: str) -> "type[BaseModel]":
 
 
 @app.command()
-def check(
-    role: RoleArgument,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The file to check.")],
-) -> None:
+def check(role: RoleArgument, file: Annotated[Path, typer.Argument(metavar="FILE", help="The file to check.")]) -> None:
     """Check a configuration file, and list all errors. Changes nothing.
 
     \b

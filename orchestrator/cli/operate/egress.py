@@ -7,7 +7,7 @@ import typer
 
 from orchestrator.cli.environment import ConfigOption, command_group, environment
 from orchestrator.cli.operate.pool import ReasonOption
-from orchestrator.cli.output import Format, print_structured, table
+from orchestrator.cli.output import Format, FormatOption, print_structured, table
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.requests import send_request
@@ -23,13 +23,7 @@ app = command_group("Show how tenants reach the internet, or give them another N
 
 
 @app.command()
-def status(
-    ctx: typer.Context,
-    output: Annotated[Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json or yaml.")] = (
-        Format.TABLE
-    ),
-    config: ConfigOption = None,
-) -> None:
+def status(ctx: typer.Context, output: FormatOption = Format.TABLE, config: ConfigOption = None) -> None:
     """Show each NetworkGateway with the gateway that serves it, and each policy with its state.
 
     \b
@@ -99,9 +93,8 @@ def _show_impact(env: Environment, config: Path | None, policy: str, to: str) ->
         raise BgplbError(ExitCode.NOT_FOUND, f"there is no policy {policy}; 'bgplb egress status' lists all")
     gateways = [each["way_out"] for each in document["ways_out"]]
     if to not in gateways:
-        raise BgplbError(
-            ExitCode.NOT_FOUND, f"there is no NetworkGateway {to}; there is {', '.join(gateways) or 'none'}"
-        )
+        text = f"there is no NetworkGateway {to}; there is {', '.join(gateways) or 'none'}"
+        raise BgplbError(ExitCode.NOT_FOUND, text)
     nodes = entry["nodes"] if entry["way_out"] != to else []
     print(f"breaks the connections of tenants on {len(nodes)} nodes{': ' if nodes else ''}{', '.join(nodes)}")
 
@@ -110,10 +103,9 @@ def show(found: dict[str, Any], *, wide: bool = False) -> None:
     """Print tables of the NetworkGateways and egress policies, then the reason for each policy not ActiveHealthy."""
     _show_table(found["ways_out"], "way_out address state gateway standby policies", "no NetworkGateway with egress")
     print()
-    rows = [each | {"inner": [a for found in each["inner"].values() for a in found]} for each in found["policies"]]
-    _show_table(
-        rows, "policy vpc attachment way_out nodes state" + (" pool gateway inner" if wide else ""), "no policies"
-    )
+    rows = [each | {"inner": [ip for ips in each["inner"].values() for ip in ips]} for each in found["policies"]]
+    columns = "policy vpc attachment way_out nodes state" + (" pool gateway inner" if wide else "")
+    _show_table(rows, columns, "no policies")
     for each in rows:
         if each.get("state") not in (None, "ActiveHealthy"):
             print(f"{each['policy']}: {each['message']}")

@@ -34,6 +34,7 @@ T = TypeVar("T")
 ACCEPT_TIMEOUT_S = 10.0
 POLL_S = 0.2
 STDIN = Path("-")
+_SpecsByKind = tuple[Iterable[ManifestSpec], ...]
 
 app = command_group("Check manifests (YAML or JSON), or wait until a folder of them is in force.")
 
@@ -154,9 +155,8 @@ def apply(
     if remaining.missing:
         names = name_list(remaining.missing)
         if prune:
-            raise BgplbError(
-                ExitCode.TIMED_OUT, f"not deleted within 10 s: {names}; does the leader's folder hold them?"
-            )
+            text = f"not deleted within 10 s: {names}; does the leader's folder hold them?"
+            raise BgplbError(ExitCode.TIMED_OUT, text)
         raise BgplbError(ExitCode.REFUSED, f"in force and not in {directory}: {names}; delete them with --prune")
     print("accepted")
 
@@ -185,9 +185,9 @@ def _require_valid(intent: Intent) -> Intent:
 
 def _conflicts(intent: Intent, stored: Mapping[str, PoolSpec], identities: Collection[Identity]) -> tuple[str, ...]:
     """Return an error for each session address of the manifests that is in use. `stored` are the pools in force."""
-    stated = {pool.name: pool for pool in intent.pools}
-    found = conflicts({**stored, **stated}.values(), intent.edge_gateways, stored, identities)
-    problems = [each.problem(intent.origins.get(("EIPPool", each.pool), "")) for each in found if each.pool in stated]
+    declared = {pool.name: pool for pool in intent.pools}
+    found = conflicts({**stored, **declared}.values(), intent.edge_gateways, stored, identities)
+    problems = [each.problem(intent.origins.get(("EIPPool", each.pool), "")) for each in found if each.pool in declared]
     return tuple(map(str, cap_problems(problems)))
 
 
@@ -197,7 +197,7 @@ def _raise_if_errors(errors: Collection[str]) -> None:
 
 
 async def compare(store: Store, cli: CliConfig, intent: Intent) -> ManifestDiff:
-    """Return how the parsed manifests (`intent`) differ from the specs in etcd. Deleted specs count as absent."""
+    """Return how the manifests differ from the specs in etcd. Deleted specs count as absent."""
     prefix = keys.Keys(cli.etcd.prefix).specs_prefix
     stored = {kv.key.removeprefix(prefix): kv for kv in (await store.list(prefix)).items}
 
@@ -212,23 +212,18 @@ async def compare(store: Store, cli: CliConfig, intent: Intent) -> ManifestDiff:
         if policy.state != PolicyState.TERMINATING
     ]
     gateways = specs(keys.NETWORK_GATEWAY_KIND, NetworkGatewaySpec)
-    applied: tuple[Iterable[ManifestSpec], ...] = (pools.values(), groups, gateways, policies)
+    applied: _SpecsByKind = (pools.values(), groups, gateways, policies)
     with_egress = [each for each in intent.network_gateways if each.locator]  # the others are not stored
-    stated: tuple[Iterable[ManifestSpec], ...] = (
-        intent.pools,
-        intent.edge_gateways,
-        with_egress,
-        intent.egress_policies,
-    )
+    declared: _SpecsByKind = (intent.pools, intent.edge_gateways, with_egress, intent.egress_policies)
     kinds = keys.POOL_KIND, keys.EDGE_GATEWAY_KIND, keys.NETWORK_GATEWAY_KIND, keys.EGRESS_POLICY_KIND
     accepted, desired = (
         {f"{kind}/{spec.name}": spec for kind, found in zip(kinds, side, strict=True) for spec in found}
-        for side in (applied, stated)
+        for side in (applied, declared)
     )
     for each in intent.network_gateways:
         if (name := f"{keys.NETWORK_GATEWAY_KIND}/{each.name}") in accepted:
             desired[name] = each
-    retained = {name: file for who, file in intent.retained().items() if (name := "/".join(who)) in stored}
+    retained = {name: file for ref, file in intent.retained().items() if (name := "/".join(ref)) in stored}
     # A folder's pool may take over the session address of one that it deletes.
     surviving = {*desired, *retained}
     remaining_pools = {name: pool for name, pool in pools.items() if f"{keys.POOL_KIND}/{name}" in surviving}

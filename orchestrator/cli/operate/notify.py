@@ -11,7 +11,7 @@ from uuid import uuid4
 import typer
 
 from orchestrator.cli.environment import command_group, environment
-from orchestrator.cli.local_orchestrator import LocalOrchestrator, OrchestratorOption, local_orchestrator
+from orchestrator.cli.operate.local_orchestrator import LocalOrchestrator, OrchestratorOption, local_orchestrator
 from orchestrator.cli.output import Format, OutputOption, print_structured, table
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.sections import DNS_LABEL, NAME_RULE
@@ -81,15 +81,14 @@ def add(
             existing = receivers.read(local.folder / FILE)
             if duplicate := next((receiver for receiver in existing if receiver.url == url), None):
                 if duplicate.heartbeat_s != interval_s or name not in (None, duplicate.name):
-                    text = f"receiver {duplicate.name} has this URL; to change it, first: bgplb notify remove {duplicate.name}"
-                    raise BgplbError(ExitCode.REFUSED, text)
+                    fix = f"to change it, first: bgplb notify remove {duplicate.name}"
+                    raise BgplbError(ExitCode.REFUSED, f"receiver {duplicate.name} has this URL; {fix}")
                 print(f"receiver {duplicate.name} already has this URL")
                 return
             taken = [receiver.name for receiver in existing]
             if name in taken:
-                raise BgplbError(
-                    ExitCode.REFUSED, f"the name {name} is taken; choose another, or: bgplb notify remove {name}"
-                )
+                text = f"the name {name} is taken; choose another, or: bgplb notify remove {name}"
+                raise BgplbError(ExitCode.REFUSED, text)
             if len(existing) >= MAX_RECEIVERS:
                 raise BgplbError(ExitCode.REFUSED, f"at most {MAX_RECEIVERS} receivers are allowed; remove one first")
             name = name or receivers.default_name(url, taken, heartbeat=heartbeat)
@@ -141,11 +140,7 @@ def _check_applied(local: LocalOrchestrator) -> None:
 
 
 @app.command("list")
-def list_receivers(
-    ctx: typer.Context,
-    output: OutputOption = Format.TABLE,
-    config: OrchestratorOption = None,
-) -> None:
+def list_receivers(ctx: typer.Context, output: OutputOption = Format.TABLE, config: OrchestratorOption = None) -> None:
     """List the receivers, with their last delivery and any error. URLs are hidden.
 
     \b
@@ -197,9 +192,8 @@ def test(
         report = local.query({"cmd": "notify", "test": name})
     if report is None:
         print(f"warning: {NOT_RUNNING}, so this command sends the test itself", file=sys.stderr)
-        results = list(
-            map(asdict, _run(build_test_jobs(chosen, build_test_event(str(uuid4()), local.config.name, env.wall_ms()))))
-        )
+        event = build_test_event(str(uuid4()), local.config.name, env.wall_ms())
+        results = [asdict(result) for result in _run(build_test_jobs(chosen, event))]
     elif report["problem"]:
         raise BgplbError(ExitCode.CHECK_FAILED, f"the orchestrator cannot use the file: {report['problem']}")
     else:
@@ -237,6 +231,5 @@ def _select(present: Sequence[Receiver], name: str | None) -> list[Receiver]:
         raise BgplbError(ExitCode.NOT_FOUND, "there are no receivers; add one with 'bgplb notify add URL'")
     if chosen := [each for each in present if name in (None, each.name)]:
         return chosen
-    raise BgplbError(
-        ExitCode.NOT_FOUND, f"there is no such receiver; there are: {', '.join(each.name for each in present)}"
-    )
+    names = ", ".join(receiver.name for receiver in present)
+    raise BgplbError(ExitCode.NOT_FOUND, f"there is no such receiver; there are: {names}")

@@ -7,23 +7,21 @@ import typer
 import yaml
 
 from dataplane.host import atomic_file
-from orchestrator.cli.environment import environment
-from orchestrator.cli.local_orchestrator import LocalOrchestrator, OrchestratorOption, local_orchestrator
+from orchestrator.cli.environment import command_group, environment
+from orchestrator.cli.operate.local_orchestrator import LocalOrchestrator, OrchestratorOption, local_orchestrator
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.files import parse
 from orchestrator.config.page import FILE, PageSettings
 
-app = typer.Typer(
-    rich_markup_mode=None,
-    no_args_is_help=True,
-    help="""Turn the live status page on or off. It is read-only and has no login.
+app = command_group(
+    """Turn the live status page on or off. It is read-only and has no login.
 
     Run this on the server. It writes page.yaml beside the orchestrator's configuration, and applies at once.
 
     \b
     Example:
       bgplb page on
-    """,
+    """
 )
 KUBERNETES_HINT = "set the chart's value orchestratorConfig.http.page"
 HEADER = b"# Written by 'bgplb page'. It overrides http.page in the configuration.\n"

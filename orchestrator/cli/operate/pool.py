@@ -26,8 +26,7 @@ def drain(
     pool: Pool,
     reason: ReasonOption,
     to: Annotated[
-        str | None,
-        typer.Option("--to", metavar="GATEWAY", help="Target gateway. Default: the best one that is ready."),
+        str | None, typer.Option("--to", metavar="GATEWAY", help="Target gateway. Default: the best one that is ready.")
     ] = None,
     config: ConfigOption = None,
 ) -> None:
@@ -129,9 +128,8 @@ def addresses(
 def _query_orchestrator(env: Environment, socket: Path | None, request: dict[str, object]) -> dict[str, Any]:
     """Query the orchestrator at `socket`, or else the first local one that responds. Raises BgplbError."""
     paths = [socket] if socket is not None else sorted(set(env.run.glob("*.sock")) - set(env.run.glob("*.agent.sock")))
-    last_error = BgplbError(
-        ExitCode.UNREACHABLE, f"no orchestrator runs here: no admin socket in {env.run}; try --socket"
-    )
+    text = f"no orchestrator runs here: no admin socket in {env.run}; try --socket"
+    last_error = BgplbError(ExitCode.UNREACHABLE, text)
     for path in paths:
         try:
             return query_daemon(path, request)

@@ -20,9 +20,8 @@ CONFIG_META_KEY = "bgplb.config"
 
 
 def _file_option(name: str) -> typer.models.OptionInfo:
-    option: typer.models.OptionInfo = typer.Option(
-        "--config", metavar="FILE", help=f"Configuration file. Default: /etc/bgplb/{name}.yaml."
-    )
+    text = f"Configuration file. Default: /etc/bgplb/{name}.yaml."
+    option: typer.models.OptionInfo = typer.Option("--config", metavar="FILE", help=text)
     return option
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import typer
 
 from orchestrator.cli.environment import environment
-from orchestrator.cli.host_setup import reporting
+from orchestrator.cli.setup.common import reporting
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.site.etcd.data_dir import is_prepared, scratch_dir
 

@@ -9,7 +9,7 @@ import typer
 
 from dataplane.host import atomic_file
 from orchestrator.cli.environment import environment
-from orchestrator.cli.host_setup import as_root
+from orchestrator.cli.setup.common import as_root
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 

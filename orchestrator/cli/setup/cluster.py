@@ -6,12 +6,12 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.environment import environment
-from orchestrator.cli.host_setup import as_root
+from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.run.enrolment import DEFAULT_GROUP, GroupOption, KubeconfigOption, run_until_signal
+from orchestrator.cli.setup.common import as_root
 from orchestrator.client.errors import BgplbError, ExitCode
 
-app = typer.Typer(no_args_is_help=True, rich_markup_mode=None, help="Connect or cut off a Kubernetes cluster.")
+app = command_group("Connect or cut off a Kubernetes cluster.")
 
 
 @app.command()

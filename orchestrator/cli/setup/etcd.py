@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from orchestrator.cli.environment import ConfigOption, environment
+from orchestrator.cli.environment import ConfigOption, command_group, environment
 from orchestrator.cli.run.enrolment import enroller
 from orchestrator.cli.run.etcd_prepare import prepare
 from orchestrator.client.environment import cli_config, silence_grpc
@@ -19,11 +19,7 @@ from orchestrator.status.units import count
 if TYPE_CHECKING:
     from orchestrator.store.auth import Principal
 
-app = typer.Typer(
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    help="Create users and roles in etcd, so that each daemon may write only its own data.",
-)
+app = command_group("Create users and roles in etcd, so that each daemon may write only its own data.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +33,6 @@ class PrincipalNames:
 
 
 def names_option(option: str, who: str) -> typer.models.OptionInfo:
-    """Build a repeatable NAME option; `who` is its help text."""
     info: typer.models.OptionInfo = typer.Option(option, metavar="NAME", help=f"{who}. May be repeated.")
     return info
 

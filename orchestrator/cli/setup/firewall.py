@@ -4,22 +4,18 @@ import asyncio
 
 import typer
 
-from orchestrator.cli.environment import environment
-from orchestrator.cli.host_setup import as_root, reporting
+from orchestrator.cli.environment import command_group, environment
+from orchestrator.cli.setup.common import as_root, reporting
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.site import firewall, firewall_service
 
-app = typer.Typer(
-    help="""Withdraw or restore the firewall rules that --open-firewall added on this host.
+app = command_group("""Withdraw or restore the firewall rules that --open-firewall added on this host.
 
 \b
 Examples:
   bgplb firewall close
   bgplb firewall open
-""",
-    no_args_is_help=True,
-    rich_markup_mode=None,
-)
+""")
 
 
 @app.command()

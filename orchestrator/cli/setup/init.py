@@ -9,7 +9,7 @@ import typer
 from pydantic import TypeAdapter
 
 from orchestrator.cli.environment import environment
-from orchestrator.cli.host_setup import OpenFirewallOption, as_root
+from orchestrator.cli.setup.common import OpenFirewallOption, as_root
 from orchestrator.cli.setup.token import DEFAULT_TTL, HAS_CLUSTER, join_command, parse_ttl
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode

@@ -6,8 +6,8 @@ from typing import Annotated
 import typer
 
 from orchestrator.cli.environment import environment
-from orchestrator.cli.host_setup import OpenFirewallOption, as_root
-from orchestrator.cli.site_join import failed_checks
+from orchestrator.cli.setup.common import OpenFirewallOption, as_root
+from orchestrator.cli.show.doctor import failed_checks
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.protocol import Token

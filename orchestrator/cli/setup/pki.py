@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.host_setup import FormatOption
-from orchestrator.cli.output import Format, print_structured, table
+from orchestrator.cli.environment import command_group
+from orchestrator.cli.output import Format, FormatOption, print_structured, table
 from orchestrator.cli.setup.etcd import PrincipalNames, names_option, principals
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.pki.authority import CA, CA_DAYS, LEAF_DAYS
@@ -19,11 +19,7 @@ from orchestrator.store.auth import ROOT
 
 EXPIRY_WARNING_DAYS, PREFIX = 30, "/bgplb/"
 
-app = typer.Typer(
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    help="Create and renew the certificates of etcd and its clients.",
-)
+app = command_group("Create and renew the certificates of etcd and its clients.")
 
 FolderOption = Annotated[
     Path, typer.Option("--folder", metavar="DIR", help="Folder of the certificates and keys; only you may read it.")
@@ -47,8 +43,7 @@ def init(folder: FolderOption = Path("pki"), days: DaysOption = CA_DAYS) -> None
 @app.command()
 def issue(
     members: Annotated[
-        list[str] | None,
-        typer.Option("--member", metavar="NAME=ADDRESS", help="A member of etcd. May be repeated."),
+        list[str] | None, typer.Option("--member", metavar="NAME=ADDRESS", help="A member of etcd. May be repeated.")
     ] = None,
     orchestrators: Annotated[list[str] | None, names_option("--orchestrator", "An orchestrator, by its `name`")] = None,
     edges: Annotated[list[str] | None, names_option("--edge", "An edge agent, by its `name`")] = None,

@@ -5,7 +5,7 @@ from typing import Annotated
 import typer
 
 from orchestrator.cli.environment import environment
-from orchestrator.cli.host_setup import as_root
+from orchestrator.cli.setup.common import as_root
 
 
 def renew(

@@ -8,8 +8,8 @@ from typing import Annotated
 import typer
 
 from orchestrator.cli.environment import environment
-from orchestrator.cli.host_setup import OpenFirewallOption, as_root
 from orchestrator.cli.setup.backup import STANDARD_STREAM
+from orchestrator.cli.setup.common import OpenFirewallOption, as_root
 from orchestrator.cli.setup.init import LocalAddressOption, move_instructions, parse_endpoint, running_message
 from orchestrator.cli.setup.reset import reset
 from orchestrator.client.errors import BgplbError, ExitCode

@@ -8,12 +8,12 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.environment import environment
-from orchestrator.cli.host_setup import reporting
+from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.run.join_endpoint import serve
+from orchestrator.cli.setup.common import reporting
+from orchestrator.cli.setup.site_join import join
 from orchestrator.cli.show.status import wait_until_ok
 from orchestrator.cli.show.status_tables import show
-from orchestrator.cli.site_join import join
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
@@ -21,11 +21,7 @@ from orchestrator.status.verdict import Level
 
 HEALTHY_TIMEOUT_S = 60
 
-app = typer.Typer(
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    help="Set up all hosts from one site file: run 'apply' on the file, then 'join' on each host.",
-)
+app = command_group("Set up all hosts from one site file: run 'apply' on the file, then 'join' on each host.")
 app.command("join")(join)
 app.command("serve")(serve)
 

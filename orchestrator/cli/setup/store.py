@@ -7,19 +7,15 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.environment import ConfigOption, environment
-from orchestrator.cli.host_setup import reporting
+from orchestrator.cli.environment import ConfigOption, command_group, environment
+from orchestrator.cli.setup.common import reporting
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.site.etcd import generation
 
 WRITER_CONFIGS = ("orchestrator.yaml", "site/etcd-root.yaml")
 """A cluster's server has only the second."""
 
-app = typer.Typer(
-    no_args_is_help=True,
-    rich_markup_mode=None,
-    help="Accept an etcd that was emptied, restored or replaced.",
-)
+app = command_group("Accept an etcd that was emptied, restored or replaced.")
 
 
 @app.command()
@@ -41,8 +37,7 @@ def init(ctx: typer.Context, config: ConfigOption = None) -> None:
 def accept(
     ctx: typer.Context,
     edges: Annotated[
-        list[str] | None,
-        typer.Option("--edge", metavar="NAME", help="Wait for this edge's report. May be repeated."),
+        list[str] | None, typer.Option("--edge", metavar="NAME", help="Wait for this edge's report. May be repeated.")
     ] = None,
     without: Annotated[
         list[str] | None,

@@ -7,9 +7,9 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.environment import environment
-from orchestrator.cli.host_setup import FormatOption, as_root
-from orchestrator.cli.output import Format, print_structured, table
+from orchestrator.cli.environment import command_group, environment
+from orchestrator.cli.output import Format, FormatOption, print_structured, table
+from orchestrator.cli.setup.common import as_root
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.site.join.client import JoinClient
@@ -20,7 +20,7 @@ DEFAULT_TTL, MAX_TTL = "24h", timedelta(days=365)
 HAS_CLUSTER = "a cluster has joined, and needs no further token; to replace it, run 'bgplb cluster remove' first"
 HELM = "helm install bgplb deploy/kubernetes/chart --namespace bgplb-system --create-namespace --set image=IMAGE"
 
-app = typer.Typer(no_args_is_help=True, rich_markup_mode=None, help="Create, list and revoke join tokens.")
+app = command_group("Create, list and revoke join tokens.")
 
 
 @app.command()

@@ -29,17 +29,14 @@ def doctor(
     kubeconfig: Annotated[
         Path | None,
         typer.Option(
-            "--kubeconfig",
-            metavar="FILE",
-            help="Also check the cluster. Default: the one in orchestrator.yaml.",
+            "--kubeconfig", metavar="FILE", help="Also check the cluster. Default: the one in orchestrator.yaml."
         ),
     ] = None,
     everywhere: Annotated[
         bool, typer.Option("--all", help="Also check all other hosts, using their daemons' reports in etcd.")
     ] = False,
     bundle: Annotated[
-        Path | None,
-        typer.Option("--bundle", metavar="FILE", help="Write a support bundle (.tar.gz)."),
+        Path | None, typer.Option("--bundle", metavar="FILE", help="Write a support bundle (.tar.gz).")
     ] = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
@@ -103,6 +100,12 @@ def run_doctor(env: Environment, kubeconfig: Path | None, *, everywhere: bool, v
     return findings
 
 
+def failed_checks(env: Environment) -> list[tuple[str, str, str]]:
+    """Return the part, the text and the fix of each check of `bgplb doctor` that fails on this host."""
+    findings = run_doctor(env, None, everywhere=False, verbose=False)
+    return [(each.part, each.text, each.cure) for each in findings if each.word == Severity.FAIL]
+
+
 def _check_all_hosts(env: Environment) -> Iterable[Finding]:
     from orchestrator.doctor.members import check_all_hosts
 
@@ -164,9 +167,7 @@ async def _run_checks(env: Environment, kubeconfig: Path | None) -> AsyncIterato
     for role, config in configurations.items():
         login = list(files.check_login(role, config, env.wall_ms()))
         yield login
-        if config.etcd not in checked and not any(
-            finding.word in (Severity.FAIL, Severity.SKIPPED) for finding in login
-        ):
+        if config.etcd not in checked and _passed(login):
             checked.append(config.etcd)
             health = await store.check_etcd(config.etcd, env.open_store, env.clock, env.wall_ms())
             # Each login is tested, but a healthy cluster is reported once.
@@ -179,13 +180,17 @@ async def _run_checks(env: Environment, kubeconfig: Path | None) -> AsyncIterato
         if isinstance(config, DaemonConfig):
             async for part in _check_daemon(role, config):
                 yield part
-            reachable = not any(each.word in (Severity.FAIL, Severity.SKIPPED) for each in (*login, *health))
+            reachable = _passed([*login, *health])
             open_store = env.open_store if reachable else None
             yield await conflicts.check_headroom(config, open_store, env.clock, env.wall_ms)
     orchestrator = configurations.get("orchestrator")
     cluster = orchestrator.kubernetes if isinstance(orchestrator, OrchestratorConfig) else None
     if kubeconfig is not None or cluster is not None:
         yield await _check_cluster(env, kubeconfig, cluster or Kubernetes())
+
+
+def _passed(findings: Iterable[Finding]) -> bool:
+    return not any(finding.word in (Severity.FAIL, Severity.SKIPPED) for finding in findings)
 
 
 async def _check_daemon(role: str, config: DaemonConfig) -> AsyncIterator[Iterable[Finding]]:

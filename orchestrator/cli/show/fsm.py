@@ -24,15 +24,11 @@ app = command_group("Show the state machines of pools and egress policies, their
 
 
 class MachineKind(enum.StrEnum):
-    """The state machines that `bgplb fsm` can show: that of a pool, and that of an egress policy."""
-
     POOL = "pool"
     EGRESS_POLICY = "egress-policy"
 
 
 class DumpFormat(enum.StrEnum):
-    """The output formats of `bgplb fsm dump`."""
-
     TABLE = "table"
     WIDE = "wide"
     JSON = "json"
@@ -48,8 +44,7 @@ def dump(
         str | None, typer.Argument(metavar="POOL|NAMESPACE/NAME", help="Show only this pool or egress policy.")
     ] = None,
     output: Annotated[
-        DumpFormat,
-        typer.Option("--output", "-o", metavar="FORMAT", help="table, wide, json, yaml, mermaid or dot."),
+        DumpFormat, typer.Option("--output", "-o", metavar="FORMAT", help="table, wide, json, yaml, mermaid or dot.")
     ] = DumpFormat.TABLE,
     history: Annotated[
         int,
@@ -108,16 +103,14 @@ def read_policy(
     """
     document = fetch_dump(env, MAX_HISTORY if limit else 0, None, config, socket)
     if "machine" in document:
-        raise BgplbError(
-            ExitCode.UNREACHABLE, "an agent does not know the state of policies; ask etcd or an orchestrator"
-        )
+        text = "an agent does not know the state of policies; ask etcd or an orchestrator"
+        raise BgplbError(ExitCode.UNREACHABLE, text)
     policy = next((each for each in document.get("policies", ()) if each["policy"] == name), None)
     if policy is None:
         raise BgplbError(ExitCode.NOT_FOUND, f"there is no policy '{name}'; 'bgplb egress status' lists all")
     if "state" not in policy:
-        raise BgplbError(
-            ExitCode.UNREACHABLE, "this orchestrator is too old to report the state of policies; upgrade it"
-        )
+        text = "this orchestrator is too old to report the state of policies; upgrade it"
+        raise BgplbError(ExitCode.UNREACHABLE, text)
     policy["history"] = merged_history(policy, document["machines"])[-limit:]
     document.pop("orders", None)
     gateways = [each for each in document["ways_out"] if each["way_out"] == policy["way_out"]]
@@ -168,13 +161,13 @@ def _show_source(document: dict[str, Any]) -> None:
         print(f"store revision {document['revision']}, seen {format_age(document['age_ms'])} ago\n")
 
 
-def _show(found: dict[str, Any], *, wide: bool) -> None:
-    _show_source(found)
+def _show(document: dict[str, Any], *, wide: bool) -> None:
+    _show_source(document)
     columns = ["NAME", "STATE", "OWNER", "TARGET", "EPOCH", "PLAN"]
     if wide:
         columns += ["SINCE", "CAUSE", "CONDITIONS", "EDGES", "EVIDENCE"]
     rows = []
-    for machine in found["machines"]:
+    for machine in document["machines"]:
         name = machine["name"] if machine["type"] == "pool" else f"{machine['type']} {machine['name']}"
         row: list[object] = [name, *(machine[key] for key in ("state", "owner", "target", "epoch"))]
         row.append([f"{step['target']}@{step['epoch']}" for step in machine["plan"]])
@@ -185,21 +178,17 @@ def _show(found: dict[str, Any], *, wide: bool) -> None:
             row.append([f"{key}={value}" for key, value in machine["evidence"].items()])
         rows.append(row)
     table(columns, rows, "no pools")
-    if found.get("ways_out") or found.get("policies"):
+    if document.get("ways_out") or document.get("policies"):
         print()
-        egress.show(found, wide=wide)
-    for machine in found["machines"]:
+        egress.show(document, wide=wide)
+    for machine in document["machines"]:
         if machine["history"]:
-            print(
-                "",
-                f"{machine['type']}/{machine['name']}, times in UTC",
-                *format_history(machine["history"], wide=wide),
-                sep="\n",
-            )
-    for pool in found.get("deleted", ()):
+            title = f"{machine['type']}/{machine['name']}, times in UTC"
+            print("", title, *format_history(machine["history"], wide=wide), sep="\n")
+    for pool in document.get("deleted", ()):
         title = f"pool/{pool['name']} (deleted, history kept until {pool['kept_until'][:10]}), times in UTC"
         print("", title, *format_history(pool["history"], wide=wide), sep="\n")
-    if found.get("orders"):
-        print("\nrequests, times in UTC", *map(format_request, found["orders"]), sep="\n")
-    for problem in found.get("problems", []):
+    if document.get("orders"):
+        print("\nrequests, times in UTC", *map(format_request, document["orders"]), sep="\n")
+    for problem in document.get("problems", []):
         print(f"problem: {problem}")

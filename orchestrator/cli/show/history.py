@@ -56,12 +56,9 @@ def recent(
         if not print_structured({"schema": 1, "policy": policy, "transitions": entries}, output):
             show_history(entries)
         return
-    found = _summaries(environment(ctx), config)[-newest:]
-    if not print_structured({"schema": 1, "stories": found}, output):
-        rows = [
-            [format_time(each), each["machine"], each["what"], _outage(each["outage_ms"]), each["why"]]
-            for each in found
-        ]
+    events = _summaries(environment(ctx), config)[-newest:]
+    if not print_structured({"schema": 1, "stories": events}, output):
+        rows = [[format_time(e), e["machine"], e["what"], _outage(e["outage_ms"]), e["why"]] for e in events]
         table(["WHEN (UTC)", "POOL", "WHAT", "OUT", "WHY"], rows, "nothing has happened yet")
 
 

@@ -121,7 +121,6 @@ def _print_members(status: Status) -> None:
 
 
 def _print_tenants(tenants: EgressStatus | None) -> None:
-    """Print how many egress policies are active, if any exist."""
     if tenants and (count := tenants["policies"]):
         active = tenants.get("served", count - len(tenants["no_way_out"]) - len(tenants["no_node"]))
         print(f"{'egress':<15}{active} of {count} policies active")

@@ -48,8 +48,6 @@ class Result(StrEnum):
 
 @dataclass(frozen=True)
 class Reply:
-    """The result of one connection, and a description of it."""
-
     result: Result
     text: str
 

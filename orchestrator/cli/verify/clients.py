@@ -90,13 +90,11 @@ def connect_by_uplink(stack: ExitStack, service: Service) -> tuple[ConnectAttemp
     try:
         client = stack.enter_context(uplink_client(target.version))
     except KernelRefused as error:
-        raise BgplbError(
-            ExitCode.PREREQUISITE, f"{error}; on an edge the test needs root and a default route"
-        ) from error
+        text = f"{error}; on an edge the test needs root and a default route"
+        raise BgplbError(ExitCode.PREREQUISITE, text) from error
     address = client.edge_address if target.is_unspecified else str(target)
     entry = f"on {client.uplink}" if client.uplink else "on a temporary interface"
     print(f"{'client':<11}{client.address} -> {address} port {port}, arriving {entry}", flush=True)
     with in_namespace(client.namespace):
-        return replace(stack.enter_context(connect_attempts(address, port)), namespace=client.namespace), bool(
-            client.uplink
-        )
+        attempts = stack.enter_context(connect_attempts(address, port))
+    return replace(attempts, namespace=client.namespace), bool(client.uplink)

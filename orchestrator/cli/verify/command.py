@@ -84,9 +84,8 @@ def datapath(
     if address is None:
         run_in_lab = plugin_hook("lab", "verify_datapath")
         if run_in_lab is None:
-            raise BgplbError(
-                ExitCode.PREREQUISITE, "the lab plug-in is not installed: give the address of an echo service"
-            )
+            text = "the lab plug-in is not installed: give the address of an echo service"
+            raise BgplbError(ExitCode.PREREQUISITE, text)
         rows = run_in_lab(lab_id, keep)
     else:
         try:
@@ -187,9 +186,8 @@ def failover(
     passed = f"PARTLY TESTED ({'; '.join(gaps)})" if gaps else "PASSED"
     print(f"{passed if good else 'FAILED'} in {took_s:.0f} s", flush=True)
     if any(map(clients.is_edge_of, pools)):
-        print_progress(
-            "A test on the edge cannot see your provider's firewall or routing: also connect once from outside."
-        )
+        note = "A test on the edge cannot see your provider's firewall or routing: also connect once from outside."
+        print_progress(note)
     write(junit, drill.junit(steps, took_s))
     if not good:
         raise typer.Exit(1)
@@ -216,9 +214,8 @@ def _testable_pools(
         else:
             refused.append(f"pool {pool['name']} {blocker.text}")
     if refused or not pools:
-        raise BgplbError(
-            ExitCode.REFUSED, f"{(refused or [*skipped.values()])[0]}: test not started; see 'bgplb status'"
-        )
+        reasons = refused or list(skipped.values())
+        raise BgplbError(ExitCode.REFUSED, f"{reasons[0]}: test not started; see 'bgplb status'")
     for text in skipped.values():
         print(f"{'skipped':<11}{text}", flush=True)
     return pools, [f"no failover of {name_list(skipped)}"] if skipped else []
@@ -250,9 +247,8 @@ def _confirm(pools: list[PoolStatus], *, unplanned: bool, yes: bool) -> None:
         print(f"warning: {text}", file=sys.stderr, flush=True)
     if unplanned and not yes:
         names = name_list([pool["name"] for pool in pools])
-        typer.confirm(
-            f"The gateway that serves {names} will drop all tunnel traffic for 5 seconds. Continue?", abort=True
-        )
+        question = f"The gateway that serves {names} will drop all tunnel traffic for 5 seconds. Continue?"
+        typer.confirm(question, abort=True)
     elif reset and not yes and sys.stdin.isatty() and sys.stdout.isatty():
         typer.confirm("Continue?", abort=True)
 
@@ -276,9 +272,8 @@ def _start_client(
             return attempts, "" if on_uplink else "not through the uplink's rules"
     if service is None:
         return drill.ConnectAttempts(), ""
-    return stack.enter_context(drill.connect_attempts(*service)), "not from outside" if warn_if_inside(
-        service[0]
-    ) else ""
+    attempts = stack.enter_context(drill.connect_attempts(*service))
+    return attempts, "not from outside" if warn_if_inside(service[0]) else ""
 
 
 def warn_if_inside(address: str, namespace: str | None = None) -> bool:

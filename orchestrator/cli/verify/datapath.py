@@ -46,18 +46,18 @@ def result_row(
 
 
 def traffic_tests(client: EchoClient, addresses: Sequence[str], udp_port: int, tcp_port: int) -> list[ResultRow]:
-    """Run the TCP, UDP and path MTU tests against `addresses` with the client `client`; return a row for each."""
+    """Run the TCP, UDP and path MTU tests against `addresses` with `client`, and return a row for each."""
 
     def run_all(mode: str, port: int, count: int, size: int) -> list[EchoResult]:
         return [client(mode, address, port, count, size) for address in addresses]
 
-    whole = run_all("df", udp_port, 10, 1400)
-    sizes = {f"path MTU {each['mtu']}" if each["mtu"] else "no path MTU": each["mtu"] is not None for each in whole}
+    with_df = run_all("df", udp_port, 10, 1400)
+    sizes = {f"path MTU {each['mtu']}" if each["mtu"] else "no path MTU": each["mtu"] is not None for each in with_df}
     return [
         result_row("TCP", "a new connection each time", run_all("tcp", tcp_port, 150, 64)),
         result_row("UDP", "round trip", run_all("udp", udp_port, 150, 64)),
         result_row("large TCP answer", "8,000 bytes", run_all("tcp", tcp_port, 20, 8000)),
-        replace(result_row("path MTU discovery", "UDP with DF", whole, sizes), wanted="Packet Too Big arrives"),
+        replace(result_row("path MTU discovery", "UDP with DF", with_df, sizes), wanted="Packet Too Big arrives"),
     ]
 
 
@@ -72,9 +72,8 @@ def _run_client(*arguments: object) -> EchoResult:
         try:
             output, _ = process.communicate(timeout=CLIENT_TIMEOUT_S)
         except subprocess.TimeoutExpired as error:
-            raise BgplbError(
-                ExitCode.TIMED_OUT, f"the echo test did not finish within {CLIENT_TIMEOUT_S:g} s"
-            ) from error
+            text = f"the echo test did not finish within {CLIENT_TIMEOUT_S:g} s"
+            raise BgplbError(ExitCode.TIMED_OUT, text) from error
         finally:
             process.kill()
     if process.returncode:
@@ -96,7 +95,6 @@ def run_site_tests(address: str, udp_port: int, tcp_port: int) -> list[ResultRow
 
 
 def result_table(rows: Sequence[ResultRow]) -> Table:
-    """Return a table of the data path tests with each one's outcome, expected value and measured value."""
     result = Table(title="data path tests", title_justify="left")
     for column in ("", "test", "condition", "specification", "measured"):
         result.add_column(column)

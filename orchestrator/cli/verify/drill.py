@@ -103,7 +103,6 @@ class Drill:
     background: loss.BackgroundLoss = field(default_factory=loss.BackgroundLoss)
 
     def record_step(self, name: str, text: str, ok: bool = True) -> None:
-        """Record the result of a step of the failover test, and pass it to the `on_step` callback."""
         self.steps.append(Step(name, text, ok))
         self.on_step(self.steps[-1])
 
@@ -124,10 +123,8 @@ class Drill:
         self.background = loss.BackgroundLoss(self._sample(BASELINE_S))
         answered = [point.rtt_ms for point in self.background.points if point.rtt_ms is not None]
         if self.attempts.log_file is not None and not answered:
-            raise BgplbError(
-                ExitCode.REFUSED,
-                "cannot connect to the service from this host: test not started; see 'bgplb doctor --all'",
-            )
+            text = "cannot connect to the service from this host: test not started; see 'bgplb doctor --all'"
+            raise BgplbError(ExitCode.REFUSED, text)
         latency = f"; TCP connect time {median(answered):.1f} ms" if answered else ""
         self.record_step("before", f"owner {original}, standby {standby}{latency}")
         if answered:
@@ -166,7 +163,6 @@ class Drill:
         return [point for point in self.attempts.points(started_s) if point.at_ms < seconds * 1000]
 
     def pause(self, seconds: float = POST_STEP_S) -> None:
-        """Sleep, while the background TCP client records more connection attempts."""
         asyncio.run(self.env.clock.sleep(seconds))
 
     def planned_move(self, owner: str, to: str) -> None:
@@ -227,14 +223,8 @@ def is_settled(pool: PoolStatus) -> bool:
 
 def junit(steps: Sequence[Step], seconds: float) -> str:
     """Render a JUnit XML report with one test case per step."""
-    failed = [step for step in steps if not step.ok]
-    suite = ElementTree.Element(
-        "testsuite",
-        name="bgplb verify failover",
-        tests=str(len(steps)),
-        failures=str(len(failed)),
-        time=f"{seconds:.1f}",
-    )
+    counts = {"tests": str(len(steps)), "failures": str(sum(not step.ok for step in steps))}
+    suite = ElementTree.Element("testsuite", {"name": "bgplb verify failover", **counts, "time": f"{seconds:.1f}"})
     for step in steps:
         case = ElementTree.SubElement(suite, "testcase", classname="failover", name=step.name)
         ElementTree.SubElement(case, "system-out" if step.ok else "failure").text = step.text

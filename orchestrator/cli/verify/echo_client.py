@@ -78,7 +78,6 @@ def count_replies(request: Callable[[int], bool], count: int) -> int:
 
 
 def main() -> int:
-    """Run the test given on the command line and print the result."""
     mode, address = sys.argv[1:3]
     port, count, size = map(int, sys.argv[3:])
     result: dict[str, int | None] = {"count": count}

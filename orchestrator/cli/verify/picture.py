@@ -43,7 +43,7 @@ class Chart:
 
 
 def draw(chart: Chart) -> str:
-    """Render a failover's timeline as an SVG document. Raises ValueError if the scene has no probes."""
+    """Render a failover's timeline as an SVG document. Raises ValueError if the chart has no probes."""
     if not chart.points:
         raise ValueError("no probes to draw")
     first = min(point.at_ms for point in chart.points)
@@ -82,12 +82,9 @@ def text(
 
 
 def line(x1: float, y1: float, x2: float, y2: float, colour: str, width: float, dash: str = "") -> str:
-    """Return an SVG element for a straight line from (x1, y1) to (x2, y2)."""
     dashed = f' stroke-dasharray="{dash}"' if dash else ""
-    return (
-        f'<line x1="{x1:.1f}" y1="{y1:.1f}" x2="{x2:.1f}" y2="{y2:.1f}" stroke="{colour}"'
-        f' stroke-width="{width:g}"{dashed}/>'
-    )
+    ends = f'x1="{x1:.1f}" y1="{y1:.1f}" x2="{x2:.1f}" y2="{y2:.1f}"'
+    return f'<line {ends} stroke="{colour}" stroke-width="{width:g}"{dashed}/>'
 
 
 def outage_band(chart: Chart, x: Axis) -> list[str]:
@@ -111,12 +108,12 @@ def dots(points: Sequence[Point], x: Axis, late_ms: float = LATE_MS) -> list[str
     """
     answered = [point.rtt_ms for point in points if point.rtt_ms is not None]
     top_ms = min(late_ms, max(2.0, *answered)) if answered else 2.0
-    parts = [text(LEFT - 8, DOTS_TOP + 4, f"{top_ms:.0f} ms", 11, PALE, "end")]
-    parts += [
+    parts = [
+        text(LEFT - 8, DOTS_TOP + 4, f"{top_ms:.0f} ms", 11, PALE, "end"),
         text(LEFT - 8, DOTS_BOTTOM + 4, "0", 11, PALE, "end"),
         text(LEFT - 8, LOST_BOTTOM - 5, "lost", 11, RED, "end"),
+        line(LEFT, DOTS_BOTTOM, RIGHT, DOTS_BOTTOM, "#e2e8f0", 1),
     ]
-    parts.append(line(LEFT, DOTS_BOTTOM, RIGHT, DOTS_BOTTOM, "#e2e8f0", 1))
     for point in points:
         at = x(point.at_ms)
         if point.rtt_ms is None:
@@ -134,10 +131,8 @@ def phase_bars(phases: Sequence[tuple[str, float, float]], x: Axis) -> list[str]
     for index, (name, begin, end) in enumerate(phases[:4]):
         top = BARS_TOP + index * (BAR_HEIGHT + 4)
         left, width = x(begin), max(2.0, x(end) - x(begin))
-        parts.append(
-            f'<rect x="{left:.1f}" y="{top}" width="{width:.1f}" height="{BAR_HEIGHT}" rx="2" fill="{BLUE}"'
-            ' opacity="0.75"/>'
-        )
+        geometry = f'x="{left:.1f}" y="{top}" width="{width:.1f}" height="{BAR_HEIGHT}"'
+        parts.append(f'<rect {geometry} rx="2" fill="{BLUE}" opacity="0.75"/>')
         label = f"{name} {end - begin:.1f} ms"
         fits = left + width + 6 + 7 * len(label) < RIGHT
         parts.append(text(left + width + 6 if fits else left - 6, top + 12, label, 12, INK, "start" if fits else "end"))
@@ -146,9 +141,8 @@ def phase_bars(phases: Sequence[tuple[str, float, float]], x: Axis) -> list[str]
 
 def axis(first: float, last: float, x: Axis) -> list[str]:
     """Draw the time axis with about eight ticks at round numbers."""
-    step = next(
-        step for step in (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 1e9) if (last - first) / step <= 9
-    )
+    steps = 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 1e9
+    step = next(step for step in steps if (last - first) / step <= 9)
     parts = [line(LEFT, AXIS_Y, RIGHT, AXIS_Y, INK, 1)]
     tick = -(-first // step) * step
     while tick <= last:
@@ -177,12 +171,7 @@ def marks(chart: Chart, x: Axis) -> list[str]:
 
 def legend(steps: str) -> list[str]:
     """Return the SVG elements of the failover chart's colour legend; `steps` is the label for the phase bars."""
-    entries = [
-        (GREEN, "answered (height: round trip)"),
-        (AMBER, "late, or baseline"),
-        (RED, "lost"),
-        (BLUE, steps),
-    ]
+    entries = [(GREEN, "answered (height: round trip)"), (AMBER, "late, or baseline"), (RED, "lost"), (BLUE, steps)]
     parts, at = [], float(LEFT)
     for colour, label in entries:
         parts.append(f'<rect x="{at:.1f}" y="{HEIGHT - 26}" width="11" height="11" rx="2" fill="{colour}"/>')

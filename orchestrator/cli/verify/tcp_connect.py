@@ -48,7 +48,7 @@ async def connect_once(family: int, sockaddr: tuple[object, ...]) -> None:
 
 
 async def main(address: str, port: int, interval_s: float) -> None:
-    """Start a TCP connection to `address` and `port` every `interval_s` until stdin closes, up to MAX_ATTEMPTS connections."""
+    """Start a TCP connection every `interval_s` until stdin closes, up to MAX_ATTEMPTS connections."""
     loop = asyncio.get_running_loop()
     family, *_, sockaddr = (await loop.getaddrinfo(address, port, type=socket.SOCK_STREAM))[0]
     stdin_closed = loop.run_in_executor(None, sys.stdin.read)

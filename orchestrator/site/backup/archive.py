@@ -122,7 +122,6 @@ def manifest_problem(files: Mapping[str, Entry]) -> str:
 
 
 def pack(backup: Backup) -> bytes:
-    """Return the content of the backup file."""
     members = {
         HEADER: Entry(msgspec.json.encode(backup.header), 0o600),
         ETCD: Entry(msgspec.json.encode(backup.etcd), 0o600),

@@ -56,7 +56,7 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 def require_finished(etc: Path) -> None:
-    """Raise Foreign if a restore was interrupted, because etcd may lack the site's data."""
+    """Raise InstallConflict if a restore was interrupted, because etcd may lack the site's data."""
     if (progress := Progress.read(etc)) is not None and progress.step != "done":
         raise InstallConflict("a restore was interrupted on this host; repeat 'bgplb restore' to complete it")
 
@@ -89,7 +89,7 @@ def _ids(entry: Entry) -> tuple[int, int]:
 
 
 async def load_etcd(backup: Backup, access: EtcdAccess, generation: str, now: datetime) -> None:
-    """Fill a new etcd, before any orchestrator runs. Raises Foreign, RecordError and StoreError.
+    """Fill a new etcd, before any orchestrator runs. Raises InstallConflict, RecordError and StoreError.
 
     The store's identity is written last. Until then the gateways reject the store, and a repeat loads it again.
     """
@@ -100,13 +100,11 @@ async def load_etcd(backup: Backup, access: EtcdAccess, generation: str, now: da
             rest = {key: value for key, value in backup.etcd.keys.items() if key not in (counter.key, identity.key)}
             for puts in (*_batches(rest), [counter, identity]):
                 if not (await store.txn([CreatedAt(KEYS.meta, 0)], puts)).succeeded:
-                    raise InstallConflict(
-                        "an orchestrator has initialised etcd during the restore; repeat it with --force"
-                    )
+                    text = "an orchestrator has initialised etcd during the restore; repeat it with --force"
+                    raise InstallConflict(text)
         elif not read_meta(found.value, found.key).restored_ms:
-            raise InstallConflict(
-                "etcd holds data that is not from this backup; to replace it, repeat this with --force"
-            )
+            text = "etcd holds data that is not from this backup; to replace it, repeat this with --force"
+            raise InstallConflict(text)
     await access.add_users(backup.etcd.users)
 
 

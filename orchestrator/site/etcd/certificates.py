@@ -48,12 +48,8 @@ def _without_member_certificate(pki: Path, members: Mapping[str, tuple[str, ...]
     context = tls_context(pki / "ca.pem", pki / "root.pem", pki / "root.key")
 
     def is_migrated(address: str) -> bool:
-        return (certificate := presented_certificate(url(address, CLIENT_PORT), context)) is not None and is_member(
-            certificate
-        )
+        certificate = presented_certificate(url(address, CLIENT_PORT), context)
+        return certificate is not None and is_member(certificate)
 
-    return [
-        name.removeprefix(member_name(""))
-        for name, addresses in members.items()
-        if not any(map(is_migrated, addresses))
-    ]
+    pending = (name for name, addresses in members.items() if not any(map(is_migrated, addresses)))
+    return [name.removeprefix(member_name("")) for name in pending]

@@ -23,9 +23,8 @@ async def initialise(env: SetupEnv, generation: str, store: Store, config: CliCo
     if refusing := ", ".join(f"{agent.role} {agent.name}" for agent in state.refusing_agents()):
         text = f"these daemons used a different etcd and reject this one: {refusing}; run 'bgplb store accept'"
         raise BgplbError(ExitCode.REFUSED, text)
-    if not await write_generation(
-        store, keys, state, state.next_meta(generation, _timestamp(env)), state.missing_edges(())
-    ):
+    meta = state.next_meta(generation, _timestamp(env))
+    if not await write_generation(store, keys, state, meta, state.missing_edges(())):
         raise BgplbError(ExitCode.REFUSED, "another client initialised etcd concurrently")
 
 

@@ -43,9 +43,7 @@ async def update_cluster(env: SetupEnv, root: Etcd, orchestrators: Sequence[Cont
     login = read_credentials(root)
     if not (members := await _member_list(env, root.endpoints, login)):
         raise BgplbError(ExitCode.UNREACHABLE, f"etcd does not list its members ({', '.join(root.endpoints)})")
-    if len(orchestrators) == 1 and find_member(
-        orchestrators[0], members
-    ):  # only a single server can change its address
+    if len(orchestrators) == 1 and find_member(orchestrators[0], members):  # only a sole server can change its address
         await update_peer_url(orchestrators[0], env.clock, root.endpoints[0], login)
     new = non_voters(orchestrators, members)
     unlisted = await probe_port([host for host in new if find_member(host, members) is None], CLIENT_PORT)
@@ -94,9 +92,9 @@ def _client(bundle: HostBundle) -> tuple[dict[str, str], Credentials]:
     return endpoints_from(bundle.name, bundle.orchestrators), Credentials(tls)
 
 
-async def _listens_here(machine: HostBundle, port: int) -> bool:
-    own = [each for each in machine.orchestrators if each.name == machine.name]
-    return (await probe_port(own, port))[machine.name]
+async def _listens_here(bundle: HostBundle, port: int) -> bool:
+    own = [each for each in bundle.orchestrators if each.name == bundle.name]
+    return (await probe_port(own, port))[bundle.name]
 
 
 async def check_restart(env: Environment, bundle: HostBundle) -> None:

@@ -35,7 +35,6 @@ def member_name(orchestrator: str) -> str:
 
 
 def url(address: str, port: int) -> str:
-    """Return the https URL of an IP address or host name."""
     return f"https://[{address}]:{port}" if ":" in address else f"https://{address}:{port}"
 
 

@@ -64,7 +64,7 @@ def _existing_members(issued: Iterable[Issued]) -> dict[str, tuple[str, ...]]:
 def next_state(
     state: ClusterState | None, desired: Mapping[str, tuple[str, ...]], issued: Iterable[Issued]
 ) -> ClusterState:
-    """Return the etcd cluster's setup state, updated from the required (`desired`) and existing certificates.
+    """Return the etcd cluster's setup state, updated from the `desired` and the `issued` certificates.
 
     In an existing cluster, a member without a certificate is marked as added, so that it never forms its own cluster.
     """

@@ -31,11 +31,7 @@ async def bootstrap(
         async with aclosing(await _connect(env, section)) as access:
             current = await access.read()
             _reject_lockout(section, principals, current, passwords)
-            new = {
-                user: password
-                for user, password in passwords.items()
-                if not await access.check_password(user, password)
-            }
+            new = {user: secret for user, secret in passwords.items() if not await access.check_password(user, secret)}
             steps = auth.plan_steps(current, principals, new, enable=enable)
             for step in steps:
                 await access.apply(step, passwords)

@@ -18,7 +18,7 @@ from orchestrator.status.document import FaultStatus
 
 @dataclass(frozen=True)
 class Exposure:
-    """A port range to forward to `target`, an (address, port) pair. See `exposures.with_target` for the other fields."""
+    """A port range to forward to `target` (address, port). See `exposures.with_target` for the other fields."""
 
     ports: Ports
     target: tuple[str, int]
@@ -51,11 +51,8 @@ class Change:
         if self.before is None or self.before == self.spec:
             return "unchanged" if self.before else "created"
         old, new = self.before.forwards[0].target, self.spec.forwards[0].target
-        return (
-            "updated"
-            if old == new
-            else f"updated: {self.spec.port_mappings[0].label} goes to {new}, no longer to {old}"
-        )
+        label = self.spec.port_mappings[0].label
+        return "updated" if old == new else f"updated: {label} goes to {new}, no longer to {old}"
 
 
 def http_check(http_path: str | None, https_path: str | None, host: str | None, *, verify: bool | None) -> Json:
@@ -110,9 +107,8 @@ def plan(
     manifests: dict[str, Json] = {}
     for item in requests:
         ports, any_address = item.ports, exposures.POOL_RANGES[addresses.version]
-        mapping = PortMapping(
-            server.mapping_address(public, group, own), ports.protocol, ports.first, ports.last, any_address
-        )
+        address = server.mapping_address(public, group, own)
+        mapping = PortMapping(address, ports.protocol, ports.first, ports.last, any_address)
         if existing := _existing(folder, group, mapping):
             document = folder.document(existing)
             if addresses.pool not in ("", current := existing.port_mappings[0].to):
@@ -159,19 +155,18 @@ def _existing(folder: Folder, group: EdgeGatewaySpec, mapping: PortMapping) -> P
 
 
 def _free_name(folder: Folder, mapping: PortMapping) -> str:
-    name = base = exposures.pool_name(mapping)
+    name = stem = exposures.pool_name(mapping)
     copies = 1
     while folder.file_of(name).exists():  # another group has these ports, or the file was edited to have others
         copies += 1
-        name = f"{base[:58]}-n{copies}"
+        name = f"{stem[:58]}-n{copies}"
     return name
 
 
 def save(folder: Folder, changes: Sequence[Change]) -> bool:
     """Write the manifests that differ, and return whether there were any."""
-    contents = {
-        change.spec.name: render(change.document).encode() for change in changes if change.spec != change.before
-    }
+    modified = (change for change in changes if change.spec != change.before)
+    contents = {change.spec.name: render(change.document).encode() for change in modified}
     folder.replace_all(contents)
     return bool(contents)
 

@@ -63,7 +63,6 @@ def locked(path: Path) -> Iterator["Folder"]:
 
 
 def render(document: Json) -> str:
-    """Return the text of a manifest file."""
     return HEADER + yaml.safe_dump(document, sort_keys=False)
 
 
@@ -85,8 +84,8 @@ class Folder:
         """Return the EdgeGateway of this name, or the only one."""
         found = [group for group in self.intent.edge_gateways if name in (None, group.name)]
         if len(found) != 1:
-            known = name_list(group.name for group in self.intent.edge_gateways)
-            raise BgplbError(ExitCode.BAD_INPUT, f"--group must name one EdgeGateway of {self.path}: {known}")
+            names = name_list(group.name for group in self.intent.edge_gateways)
+            raise BgplbError(ExitCode.BAD_INPUT, f"--group must name one EdgeGateway of {self.path}: {names}")
         return found[0]
 
     def file_of(self, pool: str) -> Path:
@@ -117,9 +116,9 @@ class Folder:
         """Delete the manifests of all these port forwards, or of none if another file needs or repeats one."""
         for pool in pools:
             self.document(pool)
-        doomed = {self.file_of(pool.name).name for pool in pools}
-        left = self._validated({name: data for name, data in self._files.items() if name not in doomed})
-        defined = {**left.retained(), **left.origins}
+        deleted = {self.file_of(pool.name).name for pool in pools}
+        remaining = self._validated({name: data for name, data in self._files.items() if name not in deleted})
+        defined = {**remaining.retained(), **remaining.origins}
         for pool in pools:
             if file := defined.get(("EIPPool", pool.name)):
                 text = f"{self.path / file} also defines {pool.name}, which would keep its ports open"

@@ -73,44 +73,39 @@ def _spec(pool: PoolStatus) -> PoolSpec:
 def delete_manifests(env: SetupEnv, path: Path, selector: Selector, running: Sequence[PoolSpec]) -> Removal:
     """Delete the manifests that `selector` means. `running` are the pools in force, which may have none."""
     with locked(path) as folder:
-        stated = {pool.name: pool for pool in folder.intent.pools}
-        pools = ({pool.name: pool for pool in running} | stated).values()
+        declared = {pool.name: pool for pool in folder.intent.pools}
+        pools = ({pool.name: pool for pool in running} | declared).values()
         request = None if selector.name else _request(env, folder, selector)
-        doomed = request.select(pools) if request else by_name(selector.name or "", pools)
-        _delete(env, folder, doomed)
-    if any(pool.name in stated for pool in doomed):
+        chosen = request.select(pools) if request else by_name(selector.name or "", pools)
+        _delete(env, folder, chosen)
+    if any(pool.name in declared for pool in chosen):
         server.note_other_orchestrators(env)
-    groups = {request.group} if request else {pool.gateway_ref for pool in doomed}
+    groups = {request.group} if request else {pool.gateway_ref for pool in chosen}
     edges = [x.name for each in folder.intent.edge_gateways if each.name in groups or not groups for x in each.edges]
-    names = {selector.name} if selector.name else {pool.name for pool in doomed}
-    return Removal(path, doomed, [pool for pool in pools if pool.name not in names], names, request, edges)
+    names = {selector.name} if selector.name else {pool.name for pool in chosen}
+    return Removal(path, chosen, [pool for pool in pools if pool.name not in names], names, request, edges)
 
 
 def _request(env: Environment, folder: Folder, selector: Selector) -> RemovalRequest:
     group, local_addresses = folder.group(selector.group), server.edge_addresses(env)
     edge_addresses = local_addresses | {edge.endpoint for edge in group.edges}
-    return RemovalRequest(
-        selector.ranges,
-        group.name,
-        server.mapping_address(selector.address, group, local_addresses),
-        selector.versions,
-        edge_addresses,
-    )
+    address = server.mapping_address(selector.address, group, local_addresses)
+    return RemovalRequest(selector.ranges, group.name, address, selector.versions, edge_addresses)
 
 
 def _delete(env: SetupEnv, folder: Folder, pools: Sequence[PoolSpec]) -> None:
     """Delete the manifests of these pools. One that has none left must be a single port forward too."""
-    stated = [pool for pool in pools if pool in folder.intent.pools]
+    declared = [pool for pool in pools if pool in folder.intent.pools]
     retained = folder.intent.retained()
-    for pool in (pool for pool in pools if pool not in stated):
+    for pool in (pool for pool in pools if pool not in declared):
         if file := retained.get(("EIPPool", pool.name)):
             text = f"{folder.path / file} keeps {pool.name} in force; move it out of the folder"
             raise BgplbError(ExitCode.REFUSED, text)
         if not is_single_forward(pool):
             text = f"{pool.name} has no manifest, and is not just this exposure"
             raise BgplbError(ExitCode.REFUSED, f"{text}; 'bgplb manifests apply --prune' deletes it")
-    folder.delete_all(stated)
-    for pool in stated:
+    folder.delete_all(declared)
+    for pool in declared:
         env.report(f"{folder.file_of(pool.name)}: deleted")
 
 

@@ -38,7 +38,7 @@ def open_ports(pools: Collection[PoolSpec]) -> Iterator[OpenPorts]:
 
 @dataclass(frozen=True)
 class RemovalRequest:
-    """The ports to close on `address` of an edge group. An empty address means `edge_addresses`, the edges' known addresses."""
+    """The ports to close on `address` of an edge group. An empty address means all `edge_addresses`."""
 
     ranges: Sequence[Ports]
     group: str
@@ -58,9 +58,7 @@ class RemovalRequest:
     def _select(self, ports: Ports, all_open: Sequence[OpenPorts], pools: Collection[PoolSpec]) -> list[PoolSpec]:
         requested = PortRule(self.address, ports.protocol, ports.first, ports.last, "")
         similar = [entry for entry in all_open if self._is_similar(ports, entry, ports.protocol)]
-        exact = [
-            entry for entry in similar if (entry.rule.address, entry.rule.ports) == (self.address, requested.ports)
-        ]
+        exact = [x for x in similar if (x.rule.address, x.rule.ports) == (self.address, requested.ports)]
         if ports.implied and (udp := [entry for entry in all_open if self._is_similar(ports, entry, "udp")]):
             numbers = ports.label.removesuffix("/tcp")
             forms = f"{numbers}/tcp, {numbers}/udp or {numbers}/tcp+udp" if similar else f"{numbers}/udp"
@@ -97,12 +95,8 @@ def by_name(name: str, pools: Collection[PoolSpec]) -> list[PoolSpec]:
         return matches
     candidates = list(open_ports(pools))
     if ports := exposures.ports_in_name(name):
-        candidates = [
-            candidate
-            for candidate in candidates
-            if candidate.rule.protocol == ports.protocol
-            and ports.overlaps(candidate.rule.port, candidate.rule.end_port)
-        ]
+        same_protocol = (entry for entry in candidates if entry.rule.protocol == ports.protocol)
+        candidates = [entry for entry in same_protocol if ports.overlaps(entry.rule.port, entry.rule.end_port)]
     if candidates:
         text = f"there is no pool {quoted(name)}; give one of these ports or names: {name_list(map(str, candidates))}"
         raise BgplbError(ExitCode.NOT_FOUND, text)
@@ -111,6 +105,5 @@ def by_name(name: str, pools: Collection[PoolSpec]) -> list[PoolSpec]:
 
 def open_on_same_ports(ranges: Collection[Ports], pools: Collection[PoolSpec]) -> list[OpenPorts]:
     """Return what is open on these port numbers, for any protocol, address or edge group."""
-    return [
-        entry for entry in open_ports(pools) if any(x.overlaps(entry.rule.port, entry.rule.end_port) for x in ranges)
-    ]
+    all_open = open_ports(pools)
+    return [entry for entry in all_open if any(x.overlaps(entry.rule.port, entry.rule.end_port) for x in ranges)]

@@ -43,8 +43,8 @@ def require_free(mapping: PortMapping, own: set[str]) -> None:
     """Raise BgplbError if a socket or a foreign NAT rule uses one of the ports. `own` are this host's addresses."""
     if taken := ports_in_use(mapping, listeners([mapping.protocol])):
         text = f"port {name_list(map(str, taken))}/{mapping.protocol} is in use on this server"
-        why = f"{text} (see 'ss -lnp sport = {taken[0]}'); choose another port or --address"
-        raise BgplbError(ExitCode.REFUSED, why)
+        message = f"{text} (see 'ss -lnp sport = {taken[0]}'); choose another port or --address"
+        raise BgplbError(ExitCode.REFUSED, message)
     try:
         ruleset = asyncio.run(firewall.list_ruleset())
     except DataplaneError as error:

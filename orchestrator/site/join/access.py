@@ -77,16 +77,10 @@ class EtcdAccess:
             for user, (role, name) in users.items()
         ]
         async with self._connected() as etcd:
-            found = await etcd.read()
-            own = (
-                user
-                for user in found.users
-                if re.fullmatch(rf"{auth.NAME_PREFIX}(orchestrator|node)-.+_[0-9a-f]+", user)
-            )
-            for step in (
-                *(auth.DeleteUser(user) for user in own if user not in users),
-                *auth.plan_steps(found, desired, ()),
-            ):
+            current = await etcd.read()
+            cluster_user = re.compile(rf"{auth.NAME_PREFIX}(orchestrator|node)-.+_[0-9a-f]+")
+            obsolete = [user for user in current.users if cluster_user.fullmatch(user) and user not in users]
+            for step in (*map(auth.DeleteUser, obsolete), *auth.plan_steps(current, desired, ())):
                 await etcd.apply(step, {})
 
     async def revoke(self, gateway: str) -> None:

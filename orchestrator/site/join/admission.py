@@ -91,9 +91,8 @@ class Admission:
         """Return etcd access as root, with a certificate that exists only in memory."""
         root = Authority(CA, self._utc_now(), 1, self._ca).issue(ROOT, ROOT)
         tls = Tls(self._ca[0], root[f"{ROOT}.pem"].encode(), root[f"{ROOT}.key"].encode())
-        return EtcdAccess(
-            etcd_section(server.site.orchestrators, self._etc, ROOT, server.name)["endpoints"], self._clock, tls
-        )
+        section = etcd_section(server.site.orchestrators, self._etc, ROOT, server.name)
+        return EtcdAccess(section["endpoints"], self._clock, tls)
 
 
 def _ranges(server: Server, avoid: Sequence[str]) -> tuple[dict[str, str], dict[str, str]]:
@@ -118,9 +117,8 @@ def _ranges(server: Server, avoid: Sequence[str]) -> tuple[dict[str, str], dict[
         return before, before
     taken += [prefix for pool in intent.pools for prefix in pool.addresses]
     others = (address_plan.ranges_of(each) for each in intent.edge_gateways if each is not group)
-    return before, address_plan.avoid_overlaps(
-        before, [*taken, *(prefix for each in others for prefix in each.values())]
-    )
+    taken += [prefix for ranges in others for prefix in ranges.values()]
+    return before, address_plan.avoid_overlaps(before, taken)
 
 
 def _names_in_use(server: Server) -> set[str]:

@@ -85,11 +85,10 @@ class JoinClient:
 
     async def _request(self, method: str, path: str, body: bytes | None, tls: ssl.SSLContext | bool) -> bytes:
         url, data = f"https://{self._authority}{path}", b""
+        timeout = aiohttp.ClientTimeout(REQUEST_TIMEOUT_S)
         try:
             async with (
-                aiohttp.ClientSession(
-                    timeout=aiohttp.ClientTimeout(REQUEST_TIMEOUT_S), auto_decompress=False
-                ) as session,
+                aiohttp.ClientSession(timeout=timeout, auto_decompress=False) as session,
                 session.request(
                     method, url, data=body, ssl=tls, server_hostname=SERVER_NAME, allow_redirects=False
                 ) as response,
@@ -108,8 +107,8 @@ class JoinClient:
         text = printable(data.decode(errors="replace"), 300)
         if response.status == 403 and tls:
             raise Denied(text)
-        known = response.status in (429, 503)
-        raise Unreachable(f"{self}: {text if known else f'HTTP status {response.status}; is it a bgplb server?'}")
+        is_busy = response.status in (429, 503)
+        raise Unreachable(f"{self}: {text if is_busy else f'HTTP status {response.status}; is it a bgplb server?'}")
 
 
 async def connect(host: str, port: int) -> str:
@@ -125,7 +124,6 @@ async def connect(host: str, port: int) -> str:
 
 
 def describe_error(error: Exception) -> str:
-    """Describe a connection error in a few words."""
     if isinstance(error, aiohttp.ClientConnectorError):
         error = error.os_error
     if isinstance(error, ssl.SSLError):

@@ -98,9 +98,8 @@ class ClusterMember:
         ca = (await self._server.fetch_ca(token.pin)).encode()
         key = before.get("pending.key") if before.get("pending-token-id") == token.id.encode() else None
         if key is None:  # saved first: if the reply is lost, the token is spent and only this key is accepted
-            await self._write(
-                IDENTITY_SECRET, {"pending.key": (key := new_key()), "pending-token-id": token.id.encode()}
-            )
+            key = new_key()
+            await self._write(IDENTITY_SECRET, {"pending.key": key, "pending-token-id": token.id.encode()})
         identity = {"cluster.key": key, "ca.pem": ca, "token-id": token.id.encode()}
         await self._request(identity, (), token.id, token.secret)
         await self._write(IDENTITY_SECRET, {**identity, "pending.key": None, "pending-token-id": None})

@@ -97,12 +97,8 @@ class Endpoint:
         if source not in self._request_counts and len(self._request_counts) >= MAX_SOURCES:
             return False
         self._request_counts[source] += 1
-        own = self._open_sources().count(source)
-        return (
-            self._request_counts[source] <= 2 * MAX_REQUESTS_PER_WINDOW
-            and len(self._open) < MAX_OPEN
-            and own < MAX_OPEN_PER_SOURCE
-        )
+        has_room = self._open_sources().count(source) < MAX_OPEN_PER_SOURCE and len(self._open) < MAX_OPEN
+        return has_room and self._request_counts[source] <= 2 * MAX_REQUESTS_PER_WINDOW
 
     async def _serve_connection(self, http: web.Server, connection: socket.socket) -> None:
         """Hand a connection to aiohttp, and abort it after CONNECTION_TIMEOUT_S however slowly the client sends."""

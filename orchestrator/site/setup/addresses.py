@@ -27,9 +27,8 @@ def describe_host(name: str | None, public: str | None, local: str | None) -> Co
         text = f"--address {public!r}: {error.strerror}; create its DNS record"
         raise BgplbError(ExitCode.BAD_INPUT, text) from error
     version = min((ip.version for ip in resolved), default=4)
-    local_matches = sorted(
-        local_network.addresses() & {str(ip) for ip in resolved if ip.version == version and not ip.is_loopback}
-    )
+    candidates = {str(ip) for ip in resolved if ip.version == version and not ip.is_loopback}
+    local_matches = sorted(local_network.addresses() & candidates)
     if local is not None:
         local = parse_unicast("--local-address", local, local=True)
     elif local_matches:

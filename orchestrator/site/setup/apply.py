@@ -30,11 +30,10 @@ def apply_site(env: SetupEnv, description: Path) -> str:
     """Apply the site file, and return the operator's next step, or "" if all hosts have joined."""
     plan = read(description)
     changed = generate(env, plan, description)
-    idle = (
-        f"{name} is in no EdgeGateway of the manifests, and carries nothing until it is" for name in plan.unused_hosts
-    )
-    for note in (*plan.notes, *idle):
+    for note in plan.notes:
         env.report(f"note: {note}")
+    for name in plan.unused_hosts:
+        env.report(f"note: {name} is in no EdgeGateway of the manifests, and carries nothing until it is")
     return asyncio.run(_update_running_etcd(env, plan, description, changed)) or _absent_hosts(env, plan, description)
 
 
@@ -64,13 +63,13 @@ def generate(env: SetupEnv, plan: SitePlan, description: Path, local: str = "") 
 
 
 def _issue_certificates(env: SetupEnv, plan: SitePlan, description: Path, pki: Path) -> None:
-    folder, wanted = Folder(pki), plan.certificates()
+    folder, desired = Folder(pki), plan.certificates()
     with folder_errors(pki), folder.alone():
         if not (pki / f"{CA}.pem").exists():
             folder.begin(utc_now(env), CA_DAYS)
             env.report(f"{pki}: CA created; keep {pki}/{CA}.key on this host and back it up securely")
-        issue_certificates(description, pki, wanted, utc_now(env), env.report)
-        if others := [each.name for each in folder.issued() if each.name not in (CA, *wanted)]:
+        issue_certificates(description, pki, desired, utc_now(env), env.report)
+        if others := [each.name for each in folder.issued() if each.name not in (CA, *desired)]:
             text = f"{name_list(others)} may still log in to etcd, and is not in {description}: see docs/operations.md"
             env.report(f"note: {text}")
 

@@ -38,26 +38,26 @@ FillEtcd = Callable[[], Awaitable[None]]
 @expected_errors()
 def join_with_bundle(env: SetupEnv, file: Path, failures: HealthCheck) -> str:
     """Install the bundle in `file`, wait until the host is healthy, and return the operator's next step."""
-    machine = read_bundle(file)
-    _check_expiry(machine, file, env.wall_ms())
+    bundle = read_bundle(file)
+    _check_expiry(bundle, file, env.wall_ms())
 
     async def start() -> str:
-        await _check_host(machine, file)
-        await install_and_start(env, machine)
-        return await await_member(env, machine) if machine.role == "orchestrator" else ""
+        await _check_host(bundle, file)
+        await install_and_start(env, bundle)
+        return await await_member(env, bundle) if bundle.role == "orchestrator" else ""
 
     if step := asyncio.run(start()):
         return step
-    if not machine.roles:  # the orchestrators are in a cluster, so doctor has nothing to check here
+    if not bundle.roles:  # the orchestrators are in a cluster, so doctor has nothing to check here
         return "the other etcd hosts, then 'bgplb site apply'"
-    later = "gateway" if machine.agent is not None else ""  # a gateway needs the edge, which joins after this host
-    wait_until_healthy(env, machine.name, lambda: [each for each in failures() if each[0] != later])
-    env.report(f"{machine.name} is healthy")
+    later = "gateway" if bundle.agent is not None else ""  # a gateway needs the edge, which joins after this host
+    wait_until_healthy(env, bundle.name, lambda: [each for each in failures() if each[0] != later])
+    env.report(f"{bundle.name} is healthy")
     return {
         "orchestrator": "the other orchestrators, then the edges",
         "edge-agent": "the other edges, then the gateways",
         "node-agent": "the other gateways; when all have joined, run 'bgplb site apply' again where this file was made",
-    }[machine.role]
+    }[bundle.role]
 
 
 def read_bundle(file: Path) -> HostBundle:
@@ -103,7 +103,6 @@ async def _check_host(bundle: HostBundle, file: Path) -> None:
 
 
 async def install_and_start(env: SetupEnv, bundle: HostBundle, fill_etcd: FillEtcd | None = None) -> None:
-    """Install a bundle's files and start its services."""
     restart = set(await install_files(env, bundle, bundle_files(bundle, env.etc)))
     if bundle.role == "orchestrator":
         await systemd.separate_orchestrator(bundle.agent is not None)
@@ -132,9 +131,8 @@ async def install_files(env: SetupEnv, bundle: HostBundle, files: Mapping[str, F
     for text in (*choices, *(f"{env.etc / name}: {advice}" for name in change.changed)):
         env.report(text)
     rest = "all others" if change.changed else "all files"
-    summary = (
-        f"{count(len(change.write), 'file')} installed" if change.write or change.remove else f"{rest} are in place"
-    )
+    installed = f"{count(len(change.write), 'file')} installed"
+    summary = installed if change.write or change.remove else f"{rest} are in place"
     env.report(f"{bundle.name}: {summary} in {env.etc}")
     return change.record.restart
 

@@ -24,7 +24,6 @@ def setup_lock(env: Environment) -> AbstractContextManager[None]:
 
 
 def utc_now(env: Environment) -> datetime:
-    """Return the current time in UTC."""
     return datetime.fromtimestamp(env.wall_ms() / 1000, UTC)
 
 

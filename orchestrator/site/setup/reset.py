@@ -94,8 +94,8 @@ def _delete(env: SetupEnv, has_etcd: bool, is_server: bool) -> None:
     if is_server:
         folders += [env.etc / REGISTRY_DIR, site / "pki", site / "machines", site]
         if manifests.is_dir() and any(manifests.iterdir()):
-            kept = manifests.rename(mkdtemp(prefix=f"{MANIFESTS}.old-", dir=env.etc))
-            env.report(f"the manifests were moved to {kept}")
+            archived = manifests.rename(mkdtemp(prefix=f"{MANIFESTS}.old-", dir=env.etc))
+            env.report(f"the manifests were moved to {archived}")
         manifests.mkdir(exist_ok=True)
     for folder in folders:
         with suppress(FileNotFoundError):

@@ -32,8 +32,8 @@ def read_backup(file: str, stream: BinaryIO | None) -> tuple[archive.Backup, str
             data = source.read(archive.MAX_BYTES)
         return archive.unpack(data), sha256(data).hexdigest()
     except (OSError, archive.BadBackup) as error:
-        why = error.strerror if isinstance(error, OSError) else error
-        raise BgplbError(ExitCode.BAD_INPUT, f"{file}: {why}; nothing was changed") from error
+        reason = error.strerror if isinstance(error, OSError) else error
+        raise BgplbError(ExitCode.BAD_INPUT, f"{file}: {reason}; nothing was changed") from error
 
 
 @expected_errors()
@@ -107,7 +107,6 @@ def notes_after_restore(env: SetupEnv, server: Server) -> list[str]:
     ]
     pools = () if server.kubernetes else valid_manifests(server.manifests).pools
     if foreign := {each.address for pool in pools for each in pool.port_mappings} - {"", *local_network.addresses()}:
-        notes.append(
-            f"note: ports are exposed on {name_list(sorted(foreign))}, which your provider must route to this host"
-        )
+        addresses = name_list(sorted(foreign))
+        notes.append(f"note: ports are exposed on {addresses}, which your provider must route to this host")
     return notes

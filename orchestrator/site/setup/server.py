@@ -125,9 +125,9 @@ async def _start_daemons(env: SetupEnv, server: Server, units: dict[str, str], f
     generate(env, plan, file, local=server.name)
     listen = f"[Socket]\nListenStream=\nListenStream={server.port}\n"
     await systemd.install_units(units | {f"{systemd.JOIN_SOCKET}.d/{systemd.DROP_IN}": listen})
-    machine = plan.bundle(server.name, "orchestrator", env.etc / PKI)
-    await install_and_start(env, machine, fill_etcd)
-    if step := await await_member(env, machine):
+    bundle = plan.bundle(server.name, "orchestrator", env.etc / PKI)
+    await install_and_start(env, bundle, fill_etcd)
+    if step := await await_member(env, bundle):
         raise BgplbError(ExitCode.UNREACHABLE, f"etcd has no quorum; next: {step}")
     return plan
 

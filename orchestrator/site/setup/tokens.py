@@ -18,7 +18,6 @@ def server_registry(env: Environment) -> Registry:
 
 
 def has_cluster(env: Environment) -> bool:
-    """Return whether a Kubernetes cluster has joined this server."""
     return server_registry(env).read().cluster is not None
 
 

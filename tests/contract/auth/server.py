@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.cli.host_setup import reporting
+from orchestrator.cli.setup.common import reporting
 from orchestrator.client.environment import Environment
 from orchestrator.site.description import ControlHost, Join
 from orchestrator.site.generate import read

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from orchestrator.cli.host_setup import reporting
+from orchestrator.cli.setup.common import reporting
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import ExitCode
 from orchestrator.daemon.clock import BootClock

@@ -16,8 +16,8 @@ import aiohttp
 import pytest
 from typer.testing import CliRunner
 
-from orchestrator.cli.host_setup import reporting
 from orchestrator.cli.main import app
+from orchestrator.cli.setup.common import reporting
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import ExitCode
 from orchestrator.daemon.clock import BootClock

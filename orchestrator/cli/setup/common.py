@@ -9,12 +9,10 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.output import Format
 from orchestrator.client.environment import Environment, silence_grpc
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.site.environment import SetupEnv
 
-FormatOption = Annotated[Format, typer.Option("--output", "-o", metavar="FORMAT", help="table, json or yaml.")]
 OpenFirewallOption = Annotated[
     bool, typer.Option("--open-firewall", help="Add the firewall rules that this host needs, instead of printing them.")
 ]

@@ -7,10 +7,8 @@ from typing import Annotated
 import typer
 
 from orchestrator.cli.environment import environment
-from orchestrator.cli.host_setup import as_root
-from orchestrator.cli.show.doctor import run_doctor
-from orchestrator.client.environment import Environment
-from orchestrator.doctor.finding import Severity
+from orchestrator.cli.setup.common import as_root
+from orchestrator.cli.show.doctor import failed_checks
 
 
 def join(
@@ -32,9 +30,3 @@ def join(
         from orchestrator.site.setup.bundle import join_with_bundle
 
         print(f"next: {join_with_bundle(env, file, partial(failed_checks, env))}")
-
-
-def failed_checks(env: Environment) -> list[tuple[str, str, str]]:
-    """Return the part, the text and the fix of each check of `bgplb doctor` that fails on this host."""
-    findings = run_doctor(env, None, everywhere=False, verbose=False)
-    return [(each.part, each.text, each.cure) for each in findings if each.word == Severity.FAIL]
