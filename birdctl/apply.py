@@ -134,7 +134,7 @@ class Applier:
 
         A pool with protocols of its own is withdrawn by command first, so an invalid configuration cannot block that.
         Raises BirdRefused (the previous announcement file is restored if the error is in it), BirdUnreachable or
-        BirdTimeout (the new file stays and BIRD's state is unknown), BirdUnsettled, or BirdFileUnwritable (nothing
+        BirdTimeout (the new file stays and BIRD's state is unknown), BirdNotConverged, or BirdFileUnwritable (nothing
         changed).
         """
         async with self._lock:
@@ -154,7 +154,8 @@ class Applier:
                 await self._reload(desired, before)
                 snapshot = await self._wait_converged(desired)
             if snapshot is None:
-                raise await self._unsettled(desired)
+                differences = _differences(desired, await self._snapshot()) or ["it converged just after the deadline"]
+                raise BirdNotConverged(self._bird.client.socket_path, tuple(differences), self._settle_s)
             self._announced, self._last_status = desired, snapshot.status
             return Applied(changed=changed, reloaded=reloaded, pools=_exports(desired, snapshot))
 
@@ -212,10 +213,6 @@ class Applier:
             await self._clock.sleep(pause_s)
             pause_s = min(pause_s * 2, _MAX_POLL_S)
 
-    async def _unsettled(self, desired: Announcements) -> BirdNotConverged:
-        differences = _differences(desired, await self._snapshot()) or ("it converged just after the deadline",)
-        return BirdNotConverged(self._bird.client.socket_path, tuple(differences), self._settle_s)
-
     def _write(self, path: Path, text: str) -> None:
         try:
             self._write_file(path, text)
@@ -261,14 +258,8 @@ def _withdrawn(desired: Announcements, rows: tuple[ProtocolState, ...]) -> list[
 
 
 def _prepared(announcements: Announcements) -> dict[str, object]:
-    """Return each pool's settings except `announced`, by name.
-
-    While these are unchanged, BIRD needs only `enable` and `disable` commands, not a reload.
-    """
-    return {
-        pool.pool: (pool.prefixes, pool.locator, pool.rank, pool.egress_epoch, pool.shared)
-        for pool in announcements.pools
-    }
+    """Return each pool's settings except `announced`. Unless they change, `enable` and `disable` replace a reload."""
+    return {p.pool: (p.prefixes, p.locator, p.rank, p.egress_epoch, p.shared) for p in announcements.pools}
 
 
 def _differences(desired: Announcements, snapshot: _Snapshot) -> list[str]:

@@ -111,17 +111,15 @@ class BirdClient:
             self._drop()
 
     async def _exchange(self, connection: _Connection, texts: Sequence[str]) -> tuple[Reply, ...]:
-        done = False
+        replies: list[Reply] = []
         try:
-            replies: list[Reply] = []
             for batch in _batches([f"{text}\n".encode() for text in texts]):
                 connection.writer.write(b"".join(batch))
                 await connection.writer.drain()
                 replies += [await connection.reply() for _ in batch]
-            done = True
-        finally:
-            if not done:
-                self._drop()
+        except BaseException:
+            self._drop()
+            raise
         return tuple(replies)
 
     async def _connected(self) -> _Connection:

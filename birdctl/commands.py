@@ -88,7 +88,6 @@ class BfdSession:
 
     @property
     def up(self) -> bool:
-        """Whether this BFD session is in state Up."""
         return self.state == "Up"
 
 

@@ -33,7 +33,6 @@ class Reply:
 
     @property
     def refused(self) -> bool:
-        """Whether this is an error reply."""
         return is_refusal(self.code)
 
     @property
@@ -46,7 +45,6 @@ class Reply:
         return tuple(line.text for line in self.lines if line.code == code)
 
     def has(self, code: int) -> bool:
-        """Return whether any line of this BIRD reply has the reply code `code`."""
         return any(line.code == code for line in self.lines)
 
 
@@ -96,12 +94,12 @@ class Parser:
             raise self._fault(f"a reply of more than {self._max_reply_bytes} bytes")
         if raw[:1] == b" ":
             if not self._lines:
-                raise self._fault(f"a continuation with nothing before it: {_shown(raw)}")
+                raise self._fault(f"a continuation with nothing before it: {_excerpt(raw)}")
             self._lines.append(Line(self._lines[-1].code, _text(raw[1:])))
             return None
         digits, mark = raw[:_CODE_DIGITS], raw[_CODE_DIGITS : _CODE_DIGITS + 1]
         if len(digits) != _CODE_DIGITS or not digits.isdigit() or mark not in (b"-", b" "):
-            raise self._fault(f"a line without a code: {_shown(raw)}")
+            raise self._fault(f"a line without a code: {_excerpt(raw)}")
         self._lines.append(Line(int(digits), _text(raw[_CODE_DIGITS + 1 :])))
         return self._complete() if mark == b" " else None
 
@@ -122,5 +120,5 @@ def _text(raw: bytes) -> str:
     return raw.decode("utf-8", errors="replace").rstrip("\r")
 
 
-def _shown(raw: bytes) -> str:
+def _excerpt(raw: bytes) -> str:
     return repr(raw[:80])

@@ -233,10 +233,7 @@ def gateway_text(config: GatewayConfig) -> str:
         _HEADER + _PREAMBLE + f"router id {config.router_id};\n",
         _DEVICE,
         _bfd(config.bfd, config.sessions, *([config.fabric.interface] if config.fabric else [])),
-        *(
-            _static(names.probe_protocol(version), version, config.probe_prefixes, disabled=False)
-            for version in versions
-        ),
+        *(_static(names.probe_protocol(v), v, config.probe_prefixes, disabled=False) for v in versions),
         f"filter {names.PREFIX}out {{\n"
         f'\tif proto ~ "{names.PREFIX}pool*" || proto ~ "{names.PREFIX}probe*" then accept;\n'
         f'\tif source = RTS_STATIC && proto ~ "{names.LOCAL_PREFIX}*" then accept;\n'
@@ -307,10 +304,8 @@ def _fabric(config: GatewayConfig, fabric: Fabric) -> str:
 def _signal(version: int, config: EdgeConfig) -> str:
     name, selection, export = names.signal_protocol(version), "", "all"
     if config.signal_only:
-        selection, export = (
-            _filter(f"{name}_out", config.signal_only, version, config.import_extra),
-            f"filter {name}_out",
-        )
+        selection = _filter(f"{name}_out", config.signal_only, version, config.import_extra)
+        export = f"filter {name}_out"
     return (
         f"{selection}protocol kernel {name} {{\n"
         f"\tkernel table {config.signal_table};\n\tscan time 60;\n"
@@ -391,11 +386,8 @@ def _versions(prefixes: Iterable[Network]) -> tuple[int, ...]:
 
 
 def _of_version(prefixes: Iterable[Network], version: int) -> list[Network]:
-    return sorted({prefix for prefix in prefixes if prefix.version == version}, key=_network_key)
-
-
-def _network_key(prefix: Network) -> tuple[int, int]:
-    return int(prefix.network_address), prefix.prefixlen
+    matching = {prefix for prefix in prefixes if prefix.version == version}
+    return sorted(matching, key=lambda prefix: (int(prefix.network_address), prefix.prefixlen))
 
 
 def _checked_interface(name: str) -> str:

@@ -72,5 +72,4 @@ class Code(IntEnum):
 
 
 def is_refusal(code: int) -> bool:
-    """Whether a reply that ends with this code is an error."""
     return code >= 8000 or code == Code.SHUTTING_DOWN

@@ -3,8 +3,6 @@
 A command is rejected if its epoch is below the highest one accepted for any overlapping prefix. Commands of one pool
 are ordered by (epoch, mod_revision). A command with a higher epoch takes its prefixes from any other pool, so no prefix
 is ever in two commands. A deletion claims no prefix: it is neither blocked by other pools nor affects them.
-
-A command is the leader's instruction to route a pool's prefixes to one gateway.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -69,10 +67,7 @@ class Refusal:
 
     @property
     def stale(self) -> bool:
-        """Whether the rejected routing command is older than the one that the edge already accepted for the same pool.
-
-        This is normal after a reconnect to etcd.
-        """
+        """Whether the edge has accepted a newer command for the same pool, as is normal after a reconnect to etcd."""
         return not self.above
 
 

@@ -61,16 +61,18 @@ def check_single_path(edge: EdgeSnapshot) -> list[str]:
 
     The previous owner is still accepted briefly after a planned move. A missing route is an outage, not a violation.
     """
-    found: list[str] = []
+    violations: list[str] = []
     for prefix, at in edge.prefixes.items():
         where = f"S1: {edge.name}: {prefix} (epoch {at.epoch}, owner {at.owner})"
         if len(set(at.sends_to)) > 1:
-            found.append(f"{where} is sent to {', '.join(sorted(set(at.sends_to)))}")
-        found += [f"{where} is sent to {g}" for g in sorted(set(at.sends_to) - {at.owner}) if len(at.sends_to) == 1]
+            violations.append(f"{where} is sent to {', '.join(sorted(set(at.sends_to)))}")
+        violations += [
+            f"{where} is sent to {g}" for g in sorted(set(at.sends_to) - {at.owner}) if len(at.sends_to) == 1
+        ]
         lingering = {at.predecessor} if at.linger_left_ms > 0 else set()
         unexpected = set(at.accepts_from) - {at.owner} - lingering
-        found += [f"{where} is accepted from {g}" for g in sorted(unexpected)]
-    return found
+        violations += [f"{where} is accepted from {g}" for g in sorted(unexpected)]
+    return violations
 
 
 def check_single_command(commands: Mapping[str, EdgePool]) -> list[str]:
@@ -113,26 +115,26 @@ def check_epochs_increase(machine: str, entries: Sequence[HistoryEntry]) -> list
 
     Sequence numbers must rise, the epoch must never fall, and each change of owner must raise the epoch.
     """
-    found: list[str] = []
+    violations: list[str] = []
     for before, after in pairwise(entries):
         where = f"S2: {machine}: transition {after.seq}"
         if after.seq <= before.seq:
-            found.append(f"{where} follows {before.seq}")
+            violations.append(f"{where} follows {before.seq}")
         if after.epoch < before.epoch:
-            found.append(f"{where} has epoch {after.epoch} after {before.epoch}")
+            violations.append(f"{where} has epoch {after.epoch} after {before.epoch}")
         if _holder(after) not in (_holder(before), None) and after.epoch <= before.epoch:
-            found.append(f"{where} gives epoch {after.epoch} to {_holder(after)} after {_holder(before)}")
-    return found
+            violations.append(f"{where} gives epoch {after.epoch} to {_holder(after)} after {_holder(before)}")
+    return violations
 
 
 def check_transitions(machine: str, entries: Sequence[HistoryEntry], steps: Collection[Step]) -> list[str]:
     """Return a violation for each history entry that is not in `steps` or does not start where the previous ended."""
-    found: list[str] = []
+    violations: list[str] = []
     for entry in entries:
         if (entry.event, entry.from_state, entry.to_state) not in steps:
             step = f"{entry.event} leads from {entry.from_state} to {entry.to_state}"
-            found.append(f"{machine}: transition {entry.seq}: {step}, which no row of the table does")
-    return found + [
+            violations.append(f"{machine}: transition {entry.seq}: {step}, which no row of the table does")
+    return violations + [
         f"{machine}: transition {after.seq} begins in {after.from_state}, the one before it ended in {before.to_state}"
         for before, after in pairwise(entries)
         if after.from_state != before.to_state and after.seq == before.seq + 1
@@ -140,10 +142,7 @@ def check_transitions(machine: str, entries: Sequence[HistoryEntry], steps: Coll
 
 
 def _holder(entry: HistoryEntry) -> str | None:
-    """Return the gateway to which a pool history entry assigns the pool: the target during a move, else the owner.
-
-    Returns None for a pool that is being deleted.
-    """
+    """Return the gateway that holds the entry's epoch: the target during a move, None in a deletion, else the owner."""
     if entry.to_state == PoolState.TERMINATING:
         return None
     return entry.target if entry.to_state in TARGET_STATES else entry.owner
@@ -155,18 +154,18 @@ def check_plan_chain(command: EdgePool) -> list[str]:
     Each must start from the preceding epoch, set a higher one, and target a gateway that is neither the owner nor an
     earlier target.
     """
-    found: list[str] = []
+    violations: list[str] = []
     base, used = command.epoch, {command.owner}
     for plan in command.plan:
         where = f"S2: plan {plan.epoch} for {plan.target}"
         if plan.base != base:
-            found.append(f"{where} stands on {plan.base}, the number before it is {base}")
+            violations.append(f"{where} stands on {plan.base}, the number before it is {base}")
         if plan.epoch <= plan.base:
-            found.append(f"{where} is not above {plan.base}")
+            violations.append(f"{where} is not above {plan.base}")
         if plan.target in used:
-            found.append(f"{where} names a gateway that had its turn")
+            violations.append(f"{where} names a gateway that had its turn")
         base, used = plan.epoch, used | {plan.target}
-    return found
+    return violations
 
 
 def check_reserved_epochs(plans: Iterable[Plan], entries: Sequence[HistoryEntry]) -> list[str]:
@@ -174,8 +173,10 @@ def check_reserved_epochs(plans: Iterable[Plan], entries: Sequence[HistoryEntry]
     targets: dict[int, set[str]] = {}
     for plan in plans:
         targets.setdefault(plan.epoch, set()).add(plan.target)
-    found = [f"S2: number {n} was reserved for {' and '.join(sorted(t))}" for n, t in targets.items() if len(t) > 1]
-    return found + [
+    violations = [
+        f"S2: number {n} was reserved for {' and '.join(sorted(t))}" for n, t in targets.items() if len(t) > 1
+    ]
+    return violations + [
         f"S2: epoch {entry.epoch} was reserved for {', '.join(targets[entry.epoch])}, stands for {holder}"
         for entry in entries
         if entry.epoch in targets and (holder := _holder(entry)) is not None and holder not in targets[entry.epoch]
@@ -194,13 +195,15 @@ class AppliedEpoch:
 def check_applied_epochs(log: Iterable[AppliedEpoch]) -> list[str]:
     """Return violations of S2: no agent applies a lower epoch to a prefix than it has applied before."""
     highest: dict[tuple[str, str], int] = {}
-    found: list[str] = []
+    violations: list[str] = []
     for applied in log:
         key = applied.agent, applied.prefix
         if applied.epoch < highest.get(key, 0):
-            found.append(f"S2: {applied.agent} applied epoch {applied.epoch} for {applied.prefix} after {highest[key]}")
+            violations.append(
+                f"S2: {applied.agent} applied epoch {applied.epoch} for {applied.prefix} after {highest[key]}"
+            )
         highest[key] = max(applied.epoch, highest.get(key, 0))
-    return found
+    return violations
 
 
 # ---- S3, S4: nothing foreign touched, nothing left over ----------------------------------------------------------
@@ -211,8 +214,8 @@ def check_foreign_untouched(before: Mapping[str, str], after: Mapping[str, str])
 
     Both arguments map the name of such an object to its full text.
     """
-    found = [f"S3: {name} is gone" for name in before if name not in after]
-    return found + [
+    violations = [f"S3: {name} is gone" for name in before if name not in after]
+    return violations + [
         f"S3: {name} was {before[name]!r}, is {after[name]!r}"
         for name in before
         if name in after and before[name] != after[name]
@@ -221,9 +224,9 @@ def check_foreign_untouched(before: Mapping[str, str], after: Mapping[str, str])
 
 def check_converged(desired: Mapping[str, object], actual: Mapping[str, object]) -> list[str]:
     """Return violations of S4: the actual state equals the desired state. Valid only once the system is quiescent."""
-    found = [f"S4: {name} is missing" for name in desired if name not in actual]
-    found += [f"S4: {name} is left over" for name in actual if name not in desired]
-    return found + [
+    violations = [f"S4: {name} is missing" for name in desired if name not in actual]
+    violations += [f"S4: {name} is left over" for name in actual if name not in desired]
+    return violations + [
         f"S4: {name} is {actual[name]!r}, shall be {desired[name]!r}"
         for name in desired
         if name in actual and actual[name] != desired[name]
@@ -269,17 +272,19 @@ def check_leader_writes(log: Iterable[CommittedWrite], kube_writes: Iterable[Kub
     `log` must hold leader-owned keys only. Each Kubernetes write in `kube_writes` must have a precondition and reflect
     a committed etcd revision.
     """
-    found = [
+    violations = [
         f"S5: {w.writer} (term {w.term}) wrote {w.key} at revision {w.revision} while the term was {w.leader_term}"
         for w in log
         if w.term != w.leader_term
     ]
     for p in kube_writes:
         if not p.resource_version:
-            found.append(f"S5: {p.writer} wrote {p.object} without a precondition")
+            violations.append(f"S5: {p.writer} wrote {p.object} without a precondition")
         if p.shows_revision > p.committed_revision:
-            found.append(f"S5: {p.writer} told {p.object} of revision {p.shows_revision}, which etcd does not hold")
-    return found
+            violations.append(
+                f"S5: {p.writer} told {p.object} of revision {p.shows_revision}, which etcd does not hold"
+            )
+    return violations
 
 
 # ---- S6: egress --------------------------------------------------------------------------------------------------
@@ -300,7 +305,7 @@ def check_changes_recorded(observed: Sequence[Assignment], recorded: Iterable[tu
     """
     left = list(recorded)
     holders: dict[str, str] = {}
-    found: list[str] = []
+    violations: list[str] = []
     for now in observed:
         before = holders.get(now.subject)
         if before is not None and before != now.holder:
@@ -308,9 +313,9 @@ def check_changes_recorded(observed: Sequence[Assignment], recorded: Iterable[tu
             if change in left:
                 left.remove(change)
             else:
-                found.append(f"S6: {now.subject} went from {before} to {now.holder} with no transition")
+                violations.append(f"S6: {now.subject} went from {before} to {now.holder} with no transition")
         holders[now.subject] = now.holder
-    return found
+    return violations
 
 
 def check_single_translator(translators: Mapping[str, Iterable[str]]) -> list[str]:

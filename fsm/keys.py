@@ -1,4 +1,4 @@
-"""Typed store keys, called places. `orchestrator.store.schema.keys` converts them to and from etcd keys."""
+"""Typed store keys. `orchestrator.store.schema.keys` converts them to and from etcd keys."""
 
 from dataclasses import dataclass
 from typing import NamedTuple

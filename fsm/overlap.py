@@ -35,14 +35,10 @@ class PrefixIndex(Generic[T]):
         """Return all values that are indexed under `prefix`, its supernets or its subnets."""
         version, first, last = span(prefix)
         found: set[T] = set()
-        at = bisect_left(self._sorted_spans, (version, first, first))
-        while (
-            at < len(self._sorted_spans)
-            and self._sorted_spans[at][:1] == (version,)
-            and self._sorted_spans[at][1] <= last
-        ):
-            found |= self._holders[self._sorted_spans[at]]
-            at += 1
+        start = bisect_left(self._sorted_spans, (version, first))
+        end = bisect_left(self._sorted_spans, (version, last + 1))
+        for nested in self._sorted_spans[start:end]:
+            found |= self._holders[nested]
         for size in self._sizes:
             if size > last - first:
                 outer_first = first & ~(size - 1)
@@ -70,7 +66,6 @@ def aggregate(prefixes: Iterable[str]) -> tuple[str, ...]:
 
 
 def intersects(one: Span, other: Span) -> bool:
-    """Return whether two IP address ranges, as produced by `span`, overlap."""
     return one[0] == other[0] and one[1] <= other[2] and other[1] <= one[2]
 
 

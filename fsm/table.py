@@ -31,10 +31,7 @@ class State:
 
 @dataclass(frozen=True, slots=True)
 class Row(Generic[D]):
-    """One state machine transition: in any state of `sources`, `event` leads to `dest` if `guard` holds.
-
-    The actions in `actions` then run in order.
-    """
+    """A transition: in any state of `sources`, if `guard` holds, `event` runs `actions` in order and enters `dest`."""
 
     event: str
     sources: tuple[str, ...]
@@ -104,21 +101,18 @@ class Table(Generic[D]):
         return bool(self._machine.events[event].trigger(draft))
 
     def ignore_reason(self, state: str, event: str) -> str:
-        """Why the table ignores this event in this state."""
         return self._reasons.get((event, state), "no guard of its rows holds")
 
 
 def _as_transition(row: Row[Any]) -> dict[str, Any]:
-    guard, actions = row.guard, row.actions
-
     def guard_holds(data: EventData) -> bool:
-        return guard is None or guard(data.model)
+        return row.guard is None or row.guard(data.model)
 
     def run_actions(data: EventData) -> None:
-        for action in actions:
+        for action in row.actions:
             action(data.model)
 
-    # Acts run before the state changes: an act that raises then leaves the old state in place. Names are plain text
+    # Actions run before the state changes, so one that raises leaves the old state in place. Names are plain text
     # here and in the draft, since `transitions` would know an enum's member by its Python name, and a record that was
     # read back from the store holds its value.
     return {

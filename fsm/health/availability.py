@@ -1,6 +1,6 @@
 """Detects service and forwarding faults that cut off a pool's clients although a gateway owns the pool.
 
-The leader and `bgplb status` share this code. `fsm.health.served` decides from the conditions whether the pool is served.
+The leader and `bgplb status` share this code. `fsm.health.served` decides from these conditions if a pool is served.
 """
 
 from collections.abc import Collection, Mapping
@@ -30,10 +30,8 @@ def health_for_pool(
     if len(faulty) in (0, len(gateways)):
         return gateways
     text = "it does not forward the pool's traffic"
-    ineligible = (
-        replace(x.not_ready_because(NotReady.NOT_FORWARDING, text), usable=False, blocked=True) for x in faulty
-    )
-    return {**gateways, **{view.name: view for view in ineligible}}
+    unready = (view.not_ready_because(NotReady.NOT_FORWARDING, text) for view in faulty)
+    return {**gateways, **{view.name: replace(view, usable=False, blocked=True) for view in unready}}
 
 
 def path_conditions(

@@ -18,7 +18,6 @@ Path = tuple[str, str]
 
 
 def path_of(pod: PodTarget) -> Path:
-    """Return the pod's node and address family."""
     return pod.node, _family(pod.address)
 
 
@@ -27,7 +26,6 @@ def _family(address: str) -> str:
 
 
 def addresses_by_path(pods: Iterable[PodTarget]) -> dict[Path, set[str]]:
-    """Group the addresses of `pods` by node and address family."""
     by_path: dict[Path, set[str]] = {}
     for pod in pods:
         by_path.setdefault(path_of(pod), set()).add(pod.address)

@@ -23,11 +23,9 @@ def sync_peers(tunnel_config: TunnelConfig) -> tuple[SyncPeer, ...]:
 
     A leader that predates TLS sync lists only LAN addresses, so the peers then have no certificate.
     """
-    return (
-        tuple(SyncPeer(each, each) for each in tunnel_config.lan_peers)
-        if tunnel_config.sync_peers is None
-        else tunnel_config.sync_peers
-    )
+    if tunnel_config.sync_peers is None:
+        return tuple(SyncPeer(address, address) for address in tunnel_config.lan_peers)
+    return tunnel_config.sync_peers
 
 
 def sync_conditions(spec: PoolSpec, owner: GatewayView, gateways: Mapping[str, GatewayView]) -> list[Condition]:
@@ -37,8 +35,8 @@ def sync_conditions(spec: PoolSpec, owner: GatewayView, gateways: Mapping[str, G
     """
     if not requirements_of(spec).conntrack_sync:
         return []
-    others = (each for each in gateways.values() if each.name != owner.name and (each.ready or each.reachable))
-    faults = {each.name: fault for each in others if not each.leaving and (fault := _fault(owner, each))}
+    peers = (peer for peer in gateways.values() if peer.name != owner.name and (peer.ready or peer.reachable))
+    faults = {peer.name: fault for peer in peers if not peer.leaving and (fault := _fault(owner, peer))}
     if not faults:
         return []
     reasons, texts = zip(*faults.values(), strict=True)

@@ -31,20 +31,16 @@ class Requirements:
 
 
 def requirements_of(spec: PoolSpec) -> Requirements:
-    """Return the address family and features (egress, conntrack sync) that the pool requires of a gateway."""
     return Requirements(family_of(spec.addresses), bool(spec.locator), bool(spec.locator or spec.session_addresses))
 
 
 def filter_snapshot(snapshot: HealthSnapshot, required: Requirements) -> HealthSnapshot:
-    """Return a copy of `snapshot` whose agent reports omit faults in address families and features outside `required`."""
-    edges = snapshot.edge_reports
+    """Return a copy of `snapshot` without the faults in address families and features that are not `required`."""
+    edges = dict(snapshot.edge_reports)
     if required.family:
-        edges = {
-            edge: replace(
-                report, gateways={name: seen.for_family(required.family) for name, seen in report.gateways.items()}
-            )
-            for edge, report in edges.items()
-        }
+        for edge, report in snapshot.edge_reports.items():
+            observations = {name: seen.for_family(required.family) for name, seen in report.gateways.items()}
+            edges[edge] = replace(report, gateways=observations)
     nodes = {name: _filter_report(report, required) for name, report in snapshot.node_reports.items()}
     return replace(snapshot, edge_reports=edges, node_reports=nodes)
 
@@ -77,9 +73,8 @@ def gateways_for(
     if owner not in dual and all(view.drained or view.blocked for view in dual.values()):
         for family, lost in ((Feature.IPV4, "IPv6"), (Feature.IPV6, "IPv4")):
             single_stack = views(narrowed := replace(required, family=family))
-            # Use `ready` because, unlike `answers`, it does not depend on which family's reply arrived first.
-            if any(
-                view.ready and not (dual and view.blocked) for name, view in single_stack.items() if name not in dual
-            ):
+            others = (view for name, view in single_stack.items() if name not in dual)
+            # Use `ready` because, unlike `reachable`, it does not depend on which family's reply arrived first.
+            if any(view.ready and not (dual and view.blocked) for view in others):
                 return narrowed, {name: replace(view, lost_family=lost) for name, view in single_stack.items()}
     return required, whole

@@ -66,7 +66,6 @@ class GatewayView:
     reachable: bool = False
     """At least some probes are answered, so the gateway can serve as a last resort."""
     heartbeat_fresh: bool = False
-    """Its agent's heartbeat is fresh."""
     usable: bool = False
     """Ready, except perhaps for a late heartbeat or a lost probe; enough to remain a failover plan's target."""
     suspect_s: float = 0.0
@@ -93,12 +92,6 @@ class GatewayView:
     """Forward path faults on the gateway, and on the edges in front of it."""
     sync: SyncReport | None = None
     """Its conntrack sync report, if its agent is fresh and sends one."""
-
-    @property
-    def only_drained(self) -> bool:
-        """Whether it would be ready if it were not drained."""
-        return self.health is Health.HEALTHY and self.not_ready_codes == (NotReady.DRAINED,) and not self.blocked
-
     unreachable_from: tuple[str, ...] = ()
     """The edges that get no packets through it, if only some. Edges that reach no gateway are left out."""
     failing_at: tuple[str, ...] = ()
@@ -107,6 +100,11 @@ class GatewayView:
     """The code of each message in `not_ready`."""
     impairment_codes: frozenset[str] = frozenset()
     """Each `Impairment` or `Feature` behind `impairments`, whose wording depends on the agent's version."""
+
+    @property
+    def only_drained(self) -> bool:
+        """Whether it would be ready if it were not drained."""
+        return self.health is Health.HEALTHY and self.not_ready_codes == (NotReady.DRAINED,) and not self.blocked
 
     def not_ready_because(self, code: NotReady, message: str) -> "GatewayView":
         """Return a copy that is not ready, with one more reason."""
@@ -119,15 +117,12 @@ def path_impairments(seen: GatewayObservation) -> tuple[str, ...]:
     return tuple(_PATH_MESSAGES[code] for code in _path_impairments(seen))
 
 
-def _path_impairments(observations: GatewayObservation) -> tuple[Impairment, ...]:
-    if observations.lossy:
-        return (Impairment.CONGESTION if observations.congested else Impairment.PACKET_LOSS,)
-    if observations.probe == Probe.FAILING:
+def _path_impairments(seen: GatewayObservation) -> tuple[Impairment, ...]:
+    if seen.lossy:
+        return (Impairment.CONGESTION if seen.congested else Impairment.PACKET_LOSS,)
+    if seen.probe == Probe.FAILING:
         return ()
-    results = {
-        Impairment.LARGE_PACKETS: observations.full_size,
-        Impairment.NEW_CONNECTIONS: observations.new_connections,
-    }
+    results = {Impairment.LARGE_PACKETS: seen.full_size, Impairment.NEW_CONNECTIONS: seen.new_connections}
     return tuple(code for code, value in results.items() if value == Probe.FAILING)
 
 
@@ -218,18 +213,9 @@ def lan_is_lost(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> 
         return False
     record = snapshot.nodes[name].record
     own = record.lan_address if record is not None else ""
-    others = [_reached_by(other, own, group, snapshot) for other in group.gateways if other != name]
-    observations = [reached for reached in others if reached]
+    peers = (peer for peer in group.gateways if peer != name and _is_live_observer(peer, group, snapshot))
+    observations = [reached for peer in peers if (reached := set(snapshot.node_reports[peer].lan_answering) - {own})]
     return len(observations) > 1 or any(reached & set(report.lan_missed) for reached in observations)
-
-
-def _reached_by(name: str, exclude: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> set[str]:
-    """The LAN addresses, except `exclude`, that a live gateway reports reaching."""
-    return (
-        set(snapshot.node_reports[name].lan_answering) - {exclude}
-        if _is_live_observer(name, group, snapshot)
-        else set()
-    )
 
 
 def _is_live_observer(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> bool:
@@ -268,7 +254,7 @@ def assess_gateway(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) 
         for e in group.edges
         if _heartbeat(snapshot.edges.get(e.name)) is Heartbeat.FRESH
     }
-    by_edge = {e: assess(w, liveness.heartbeat) for e, w in edge_observations.items()}
+    by_edge = {e: assess(obs, liveness.heartbeat) for e, obs in edge_observations.items()}
     voters = voting_edges(group, snapshot)
     health, seen = combine([by_edge[e] for e in voters]), [edge_observations[e] for e in voters]
     down_at = tuple(edge for edge, value in by_edge.items() if value in DOWN)
@@ -285,6 +271,8 @@ def assess_gateway(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) 
     drained, leaving = bool(drain_reason) or name in group.leaving, bool(report and report.leaving)
     persistent = tuple(_persistent_reasons(report, seen, lan_lost, drained, leaving))
     not_ready = (*_transient_reasons(liveness, seen), *persistent, *((NotReady.IMPAIRED, x) for x in impairments))
+    forwarding = health in (Health.HEALTHY, Health.SUSPECT)
+    edge_reports = {e: snapshot.edge_reports[e] for e in edge_observations if e in snapshot.edge_reports}
     return GatewayView(
         name=name,
         health=health,
@@ -292,13 +280,11 @@ def assess_gateway(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) 
         drained=drained,
         drain_reason=drain_reason,
         leaving=leaving,
-        reachable=bool(seen) and not lan_lost and all(is_reachable(w) for w in seen),
+        reachable=bool(seen) and not lan_lost and all(is_reachable(obs) for obs in seen),
         heartbeat_fresh=liveness.heartbeat is Heartbeat.FRESH,
-        usable=health in (Health.HEALTHY, Health.SUSPECT)
-        and not persistent
-        and liveness.heartbeat is not Heartbeat.EXPIRED,
+        usable=forwarding and not persistent and liveness.heartbeat is not Heartbeat.EXPIRED,
         suspect_s=liveness.age_s if health is Health.SUSPECT else 0.0,
-        impairments=tuple(dict.fromkeys([*(what for w in seen for what in path_impairments(w)), *impairments])),
+        impairments=tuple(dict.fromkeys([*(what for obs in seen for what in path_impairments(obs)), *impairments])),
         impairment_codes=frozenset(impairments.values()).union(*map(_path_impairments, seen)),
         down_at=down_at if len(down_at) < len(by_edge) else (),
         unreachable_from=tuple(edge for edge in dissenting if by_edge[edge] in UNREACHABLE),
@@ -307,13 +293,11 @@ def assess_gateway(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) 
         evidence=_evidence(liveness, edge_observations, lan_lost),
         not_ready=tuple(message for _, message in not_ready),
         not_ready_codes=tuple(code for code, _ in not_ready),
-        in_grace_period=any(w.awaited for w in seen),
+        in_grace_period=any(obs.awaited for obs in seen),
         dead_edges=tuple(edge for edge in current.silent_edges if edge not in edge_observations) if current else (),
         sync=current.sync if current else None,
         faults=report.faults if report else (),
-        edge_faults=tuple(
-            (e, f) for e in edge_observations if e in snapshot.edge_reports for f in snapshot.edge_reports[e].faults
-        ),
+        edge_faults=tuple((edge, fault) for edge, r in edge_reports.items() for fault in r.faults),
     )
 
 
@@ -341,11 +325,7 @@ def _transient_reasons(liveness: Liveness, observations: list[GatewayObservation
 
 
 def _persistent_reasons(
-    report: NodeReport | None,
-    observations: list[GatewayObservation],
-    lan_lost: bool,
-    drained: bool,
-    leaving: bool,
+    report: NodeReport | None, observations: list[GatewayObservation], lan_lost: bool, drained: bool, leaving: bool
 ) -> Iterator[tuple[NotReady, str]]:
     """Yield the lasting reasons why a gateway is not ready for pools, such as a failed precondition or a drain."""
     if report is None:

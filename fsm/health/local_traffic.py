@@ -68,7 +68,6 @@ def gained_services(spec: PoolSpec | None, owner: str | None, target: str | None
 
 
 def service_names(services: Iterable[LocalService]) -> str:
-    """Join the Services' names for a message."""
     return name_list({service.name for service in services})
 
 

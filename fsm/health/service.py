@@ -3,14 +3,13 @@
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
-from fsm.health.gateway import GatewayView
+from fsm.health.gateway import UNREACHABLE, GatewayView
 from fsm.records import Condition, NodePoolReport, PoolSpec
 from fsm.records.forwarding import digest
 from fsm.types import SERVICE_ABSENT, SERVICE_DOWN, Health, NotReady, Probe
 
 SERVICE_DEGRADED = "ServiceDegraded"
 
-_DOWN = (Health.DEAD, Health.UNFIT)
 _RANK: Mapping[str, int] = {Probe.PASSING: 0, Probe.DOUBTFUL: 1, Probe.UNKNOWN: 2, Probe.FAILING: 3}
 _TEXT: Mapping[str, str] = {Probe.DOUBTFUL: "is unstable", Probe.UNKNOWN: "has no result", Probe.FAILING: "fails"}
 
@@ -30,17 +29,12 @@ def with_service(
     if not spec.has_service_check or (spec.empty and not spec.forwards):
         return gateways
     reports = {name: report for name, report in reports.items() if report.forwarded == digest(spec.forwards)}
-    results = {
-        name: reports[name].service if name in reports and (view.heartbeat_fresh or reports[name].service == Probe.FAILING)
-        else Probe.UNKNOWN
-        for name, view in gateways.items()
-    }  # fmt: skip
-    live = (
-        results[name]
-        for name, view in gateways.items()
-        if view.reachable or (view.heartbeat_fresh and view.health not in _DOWN)
-    )
-    best = min(live, key=_RANK.__getitem__, default=Probe.FAILING)
+    results: dict[str, str] = dict.fromkeys(gateways, Probe.UNKNOWN)
+    for name, view in gateways.items():
+        if name in reports and (view.heartbeat_fresh or reports[name].service == Probe.FAILING):
+            results[name] = reports[name].service
+    live = (name for name, g in gateways.items() if g.reachable or (g.heartbeat_fresh and g.health not in UNREACHABLE))
+    best = min((results[name] for name in live), key=_RANK.__getitem__, default=Probe.FAILING)
     return {
         name: _demote_if_worse(replace(view, service=results[name], blocked=results[name] == Probe.FAILING), best)
         for name, view in gateways.items()
@@ -80,7 +74,6 @@ def service_conditions(
 def _describe_results(
     names: Iterable[str], gateways: Mapping[str, GatewayView], reports: Mapping[str, NodePoolReport]
 ) -> str:
-    """Describe the health check's result and error on each of the named gateways."""
     by_result: dict[tuple[str, str], list[str]] = {}
     for name in names:
         error = reports[name].service_error if name in reports else ""
@@ -92,9 +85,8 @@ def _describe_results(
 def _fault_conditions(
     owner: str | None, gateways: Mapping[str, GatewayView], reports: Mapping[str, NodePoolReport]
 ) -> list[Condition]:
-    unhealthy = {
-        n: g for n, g in gateways.items() if g.service in _TEXT and (n == owner or not (g.drained or g.leaving))
-    }
+    in_service = {name: view for name, view in gateways.items() if name == owner or not (view.drained or view.leaving)}
+    unhealthy = {name: view for name, view in in_service.items() if view.service in _TEXT}
     if not unhealthy:
         return []
     text = _describe_results(sorted(unhealthy, key=lambda name: name != owner), gateways, reports)

@@ -141,12 +141,11 @@ def _rebinding_event(policy: EgressPolicySpec, view: PolicyView) -> Trigger | No
 
 
 def _removal_event(policy: EgressPolicySpec, view: PolicyView) -> Trigger | None:
-    removed = tuple(each for each in policy.retired if _is_removed(each, policy, view))
+    removed = tuple(route for route in policy.retired if _is_removed(route, policy, view))
     if not removed:
         return None
-    return Trigger(
-        E.ROUTE_REMOVED, f"old route removed on {name_list({each.node for each in removed})}", removed=removed
-    )
+    nodes = {route.node for route in removed}
+    return Trigger(E.ROUTE_REMOVED, f"old route removed on {name_list(nodes)}", removed=removed)
 
 
 def _is_removed(retired: RetiredRoute, policy: EgressPolicySpec, view: PolicyView) -> bool:

@@ -46,19 +46,18 @@ def capacity(block: str) -> int:
 
 @lru_cache(maxsize=65536)  # the leader recomputes every tenant's addresses on each change
 def inner_address(block: str, index: int) -> str:
-    """Return the tenant source address at index `index` (from 0) of a CIDR block; ValueError if out of range."""
+    """Return the inner address at `index` (from 0) of a CIDR block; ValueError if out of range."""
     if not 0 <= index < capacity(block):
         raise ValueError(f"{block} has no inner address number {index}")
     return str(_network(block).network_address + index + 1)
 
 
 def inner_addresses(blocks: Sequence[str], index: int) -> tuple[str, ...]:
-    """Return the inner address at index `index` of each CIDR block; empty if any is too small."""
+    """Return the inner address at `index` of each CIDR block; empty if any is too small."""
     return tuple(inner_address(block, index) for block in blocks) if has_index(blocks, index) else ()
 
 
 def has_index(blocks: Sequence[str], index: int) -> bool:
-    """Return whether every CIDR block in `blocks` has a usable inner address at index `index`."""
     return all(0 <= index < capacity(block) for block in blocks)
 
 

@@ -1,6 +1,6 @@
 """The transition table of an egress policy, which routes a tenant network's outbound traffic through a pool.
 
-Its actions are the only code that changes a policy's NetworkGateway (`gateway`) and its routes (`slots`). The desired
+Its actions are the only code that changes a policy's NetworkGateway (`gateway`) and its routes (`places`). The desired
 state of compute nodes and gateways is derived from these two fields.
 """
 
@@ -145,10 +145,7 @@ class PolicyDraft:
 
 
 def assign_gateway(draft: PolicyDraft) -> None:
-    """Assign the egress policy a NetworkGateway.
-
-    Uses the operator's choice if there is one, and rendezvous hashing otherwise.
-    """
+    """Assign the NetworkGateway that the operator chose, or else one by rendezvous hashing."""
     gateway = draft.trigger.target or rank(draft.policy.name, draft.view.gateways)[0]
     draft.policy = replace(draft.policy, gateway=gateway)
 
@@ -198,13 +195,11 @@ def forget_node(draft: PolicyDraft) -> None:
 
 
 def update_spec(draft: PolicyDraft) -> None:
-    """Copy the VPC and attachment names from the changed manifest into the policy."""
     vpc, attachment = draft.trigger.network
     draft.policy = replace(draft.policy, vpc=vpc, attachment=attachment)
 
 
 def has_nodes(draft: PolicyDraft) -> bool:
-    """Return whether the event lists at least one compute node that needs the policy's egress route."""
     return bool(draft.trigger.slots)
 
 

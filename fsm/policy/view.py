@@ -61,7 +61,7 @@ class Attachments:
                 self._nodes.setdefault((attachment.vpc, attachment.name), {})[node] = attachment
 
     def of(self, vpc: str, name: str) -> Mapping[str, Attachment]:
-        """Return, by compute node, the reported connection (attachment) of the tenant network `name` in `vpc`."""
+        """Return the reported attachments of the tenant network `name` in `vpc`, by compute node."""
         return self._nodes.get((vpc, name), {})
 
 

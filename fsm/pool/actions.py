@@ -9,14 +9,7 @@ from fsm.fence import plan_chain
 from fsm.health.local_traffic import MAX_ENDPOINT_BACKOFF_MS
 from fsm.pool.events import Event, MoveReason
 from fsm.records import Plan, PoolRecord
-from fsm.types import (
-    DAMPING_FREE_MOVES,
-    DAMPING_INITIAL_MS,
-    DAMPING_MAX_MS,
-    DAMPING_WINDOW_MS,
-    Instant,
-    PoolState,
-)
+from fsm.types import DAMPING_FREE_MOVES, DAMPING_INITIAL_MS, DAMPING_MAX_MS, DAMPING_WINDOW_MS, Instant, PoolState
 
 S = PoolState
 
@@ -36,24 +29,23 @@ class PoolDraft:
     deleted: bool = False
 
     def update(self, **fields: object) -> None:
-        """Set the given fields in this working copy of the pool's record."""
         self.record = self.record.updated(**fields)
 
 
 # ---- guards ------------------------------------------------------------------------------------------------------
 
 
-def has_target(d: PoolDraft) -> bool:
-    return d.event.target is not None
+def has_target(draft: PoolDraft) -> bool:
+    return draft.event.target is not None
 
 
-def not_switched(d: PoolDraft) -> bool:
-    return not d.record.switched
+def not_switched(draft: PoolDraft) -> bool:
+    return not draft.record.switched
 
 
-def same_target(d: PoolDraft) -> bool:
+def same_target(draft: PoolDraft) -> bool:
     """Return whether the event names the gateway that the pool is already moving to, and no edge lost its state."""
-    return d.event.target is not None and d.event.target == d.record.target and not d.event.targets
+    return draft.event.target is not None and draft.event.target == draft.record.target and not draft.event.targets
 
 
 def is_serving(draft: PoolDraft) -> bool:
@@ -64,25 +56,27 @@ def not_announcing(draft: PoolDraft) -> bool:
     return not draft.record.announce
 
 
-def was_pending(d: PoolDraft) -> bool:
-    return d.record.held_from == S.PENDING
+def was_pending(draft: PoolDraft) -> bool:
+    return draft.record.held_from == S.PENDING
 
 
-def was_stranded(d: PoolDraft) -> bool:
-    return d.record.held_from == S.STRANDED
+def was_stranded(draft: PoolDraft) -> bool:
+    return draft.record.held_from == S.STRANDED
 
 
-def was_idle(d: PoolDraft) -> bool:
-    return d.record.held_from == S.IDLE
+def was_idle(draft: PoolDraft) -> bool:
+    return draft.record.held_from == S.IDLE
 
 
 # ---- actions -----------------------------------------------------------------------------------------------------
 
 
-def start_move(d: PoolDraft) -> None:
+def start_move(draft: PoolDraft) -> None:
     """Start moving the pool to the event's target gateway under a new epoch, and discard its failover plans."""
-    d.epoch_counter += 1
-    d.update(target=d.event.target, base_epoch=d.record.epoch, epoch=d.epoch_counter, switched=False, plan=())
+    draft.epoch_counter += 1
+    draft.update(
+        target=draft.event.target, base_epoch=draft.record.epoch, epoch=draft.epoch_counter, switched=False, plan=()
+    )
 
 
 def start_failover(draft: PoolDraft) -> None:
@@ -91,11 +85,11 @@ def start_failover(draft: PoolDraft) -> None:
     If the edge's next pre-authorised failover plan names the same gateway, its epoch is reused, so that leader and edge
     agree whichever acts first.
     """
-    armed = next(iter(plan_chain(draft.record.plan, draft.record.epoch)), None)
-    if armed is None or armed.target != draft.event.target:
-        start_move(draft)
+    plans = plan_chain(draft.record.plan, draft.record.epoch)
+    if plans and plans[0].target == draft.event.target:
+        _adopt_epoch(draft, plans[0].target, plans[0].epoch)
     else:
-        _adopt_epoch(draft, armed.target, armed.epoch)
+        start_move(draft)
 
 
 def _adopt_epoch(draft: PoolDraft, target: str | None, epoch: int) -> None:
@@ -106,6 +100,7 @@ def _adopt_epoch(draft: PoolDraft, target: str | None, epoch: int) -> None:
 
 
 def _mark_recorded(draft: PoolDraft, epoch: int) -> None:
+    """Note that the history has the plan with this epoch, so that an edge's report does not add it again."""
     draft.update(plans_told=tuple(sorted({*draft.record.plans_told, epoch}))[-MAX_RECORDED_PLANS:])
 
 
@@ -159,20 +154,24 @@ def record_move(draft: PoolDraft) -> None:
     draft.update(moves_s=recent, backoff_ms=min(backoff, longest_ms))
 
 
-def adopt_plan(d: PoolDraft) -> None:
+def adopt_plan(draft: PoolDraft) -> None:
     """Record the target gateway and epoch of a failover that an edge executed without the leader."""
-    if d.event.epoch is None:
+    if draft.event.epoch is None:
         raise ValueError("an executed plan without its epoch")
-    _adopt_epoch(d, d.event.target, d.event.epoch)
+    _adopt_epoch(draft, draft.event.target, draft.event.epoch)
 
 
-def record_superseded(d: PoolDraft) -> None:
+def record_superseded(draft: PoolDraft) -> None:
     """Note in the pool's record that an edge failed it over under an epoch that the leader had already superseded."""
-    if d.event.epoch is None:
+    if draft.event.epoch is None:
         raise ValueError("a superseded plan without its epoch")
-    plan = {"epoch": d.event.epoch, "target": d.event.target or "", "edge": d.event.evidence.get("edge", "")}
-    d.update(superseded={**plan, "by_epoch": d.record.epoch, "at_ms": d.instant.wall_ms})
-    _mark_recorded(d, d.event.epoch)
+    plan = {
+        "epoch": draft.event.epoch,
+        "target": draft.event.target or "",
+        "edge": draft.event.evidence.get("edge", ""),
+    }
+    draft.update(superseded={**plan, "by_epoch": draft.record.epoch, "at_ms": draft.instant.wall_ms})
+    _mark_recorded(draft, draft.event.epoch)
 
 
 def update_prefixes(draft: PoolDraft) -> None:
@@ -218,7 +217,7 @@ def cancel_planned_move(draft: PoolDraft) -> None:
 
 
 def save_held_state(draft: PoolDraft) -> None:
-    """Save the pool's state so that it can be restored when a hold (a pause of automatic moves) ends.
+    """Save the pool's state so that it can be restored when the hold ends.
 
     The failover plans are revoked at the edges but stay in the record, so that one executed before the revocation is
     still adopted.
@@ -243,8 +242,8 @@ def count_retry(draft: PoolDraft) -> None:
     draft.update(retries=draft.record.retries + 1)
 
 
-def clear_target(d: PoolDraft) -> None:
-    d.update(target=None, switched=False)
+def clear_target(draft: PoolDraft) -> None:
+    draft.update(target=None, switched=False)
 
 
 def delete_record(draft: PoolDraft) -> None:

@@ -46,60 +46,59 @@ def _last_resort_ended(record: PoolRecord, view: PoolView) -> bool:
 def pool_conditions(record: PoolRecord, view: PoolView) -> tuple[Condition, ...]:
     """Return the status conditions that currently apply to the pool, in a fixed order."""
     absent = absent_on(record, view.spec, view.gateways) if view.spec is not None else ()
-    found = _standby_conditions(record, view, absent)
+    conditions = _standby_conditions(record, view, absent)
     owner = view.gateways.get(record.owner or "")
     if owner is not None and view.spec is not None:
-        found += path_conditions(view.spec, owner, view.edges, view.edge_reports)
-        found += service_conditions(record.owner, view.gateways, view.node_reports, absent)
-        found += kubernetes_conditions(view.spec, owner) + drain_conditions(view.spec, owner, view.gateways)
-        found += sync_conditions(view.spec, owner, view.gateways)
-        found += split_conditions(record, view.spec, view.edge_reports)
+        conditions += path_conditions(view.spec, owner, view.edges, view.edge_reports)
+        conditions += service_conditions(record.owner, view.gateways, view.node_reports, absent)
+        conditions += kubernetes_conditions(view.spec, owner) + drain_conditions(view.spec, owner, view.gateways)
+        conditions += sync_conditions(view.spec, owner, view.gateways)
+        conditions += split_conditions(record, view.spec, view.edge_reports)
     unreachable = [name for name, liveness in view.edges.items() if liveness.heartbeat is not Heartbeat.FRESH]
     if unreachable or not all_edges_fresh(view):
-        found.append(Condition("EdgeUnreachable", "HeartbeatLost", ", ".join(unreachable) or "no edge is known"))
-    if (
-        record.state == PoolState.ACTIVE_HEALTHY
-        and record.announce
-        and (unannounced := _unannounced_edges(record, view))
-    ):
+        conditions.append(Condition("EdgeUnreachable", "HeartbeatLost", ", ".join(unreachable) or "no edge is known"))
+    should_announce = record.state == PoolState.ACTIVE_HEALTHY and record.announce
+    if should_announce and (unannounced := _unannounced_edges(record, view)):
         text = f"no announcement by {record.owner} at {', '.join(unannounced)}"
-        found.append(Condition("AdvertisementPending", "NotSeenAtEdge", text))
+        conditions.append(Condition("AdvertisementPending", "NotSeenAtEdge", text))
     if owner is not None and owner.health is Health.SUSPECT:
         text = f"traffic through {owner.name} flows, but its agent sends no heartbeat"
-        found.append(Condition("Suspect", "ControlLost", text))
+        conditions.append(Condition("Suspect", "ControlLost", text))
     if owner is not None and owner.name == record.makeshift:
-        next_step = (
-            "the pool moves once one is" if is_automatic(record, view) else "'bgplb pool move' moves it once one is"
-        )
-        text = f"{owner.name} took over although it is not ready, because no gateway is; {next_step}"
-        found.append(Condition("Makeshift", "NobodyWasReady", text))
+        next_step = "the pool moves" if is_automatic(record, view) else "'bgplb pool move' moves it"
+        text = f"{owner.name} took over although it is not ready, because no gateway is; {next_step} once one is"
+        conditions.append(Condition("Makeshift", "NobodyWasReady", text))
     if owner is not None and owner.impairments:
-        found.append(Condition("Impaired", "ClientsLackSomething", f"{owner.name}: {'; '.join(owner.impairments)}"))
+        conditions.append(
+            Condition("Impaired", "ClientsLackSomething", f"{owner.name}: {'; '.join(owner.impairments)}")
+        )
     if owner is not None and owner.down_at:
-        found += _partial_path(record, view, owner)
+        conditions += _partial_path(record, view, owner)
     if owner is not None and owner_is_down(owner.health, owner.name == record.makeshift):
-        found += _failed_owner(record, owner)
+        conditions += _failed_owner(record, owner)
     manual = record.state in STEADY_STATES and not is_automatic(record, view)
     if (record.state == PoolState.HELD or manual) and (armed := _possibly_armed_edges(view)):
         text = f"not acknowledged by {', '.join(armed)}, which may still fail the pool over"
-        found.append(Condition("ManualPending" if manual else "HoldPending", "PlanNotYetRevoked", text))
+        conditions.append(Condition("ManualPending" if manual else "HoldPending", "PlanNotYetRevoked", text))
     if hold_requested(record, view) and record.state not in (PoolState.HELD, PoolState.TERMINATING):
-        found.append(Condition("HoldPending", "MoveUnderWay", "the hold applies at the end of the move"))
+        conditions.append(Condition("HoldPending", "MoveUnderWay", "the hold applies at the end of the move"))
     if record.state == PoolState.TERMINATING and (announcing := still_announcing(record, view)):
         text = f"still announced by {', '.join(announcing)}; the deletion proceeds regardless after 90 s"
-        found.append(Condition("RemovalPending", "AnnouncedStill", text))
+        conditions.append(Condition("RemovalPending", "AnnouncedStill", text))
     if view.spec is not None and view.spec.manual:
-        found.append(Condition(MANUAL, "ByOrderOnly", "moves only on 'bgplb pool move', a drain or a gateway shutdown"))
+        conditions.append(
+            Condition(MANUAL, "ByOrderOnly", "moves only on 'bgplb pool move', a drain or a gateway shutdown")
+        )
     if view.intent_missing:
         text = "its manifest is missing; restore it, or delete the pool with 'bgplb manifests apply DIR --prune'"
-        found.append(Condition("IntentMissing", "NotInFolder", text))
+        conditions.append(Condition("IntentMissing", "NotInFolder", text))
     if is_damped(record, view.now_s):
-        found.append(Condition("Damped", "TooManyMoves", f"{len(record.moves_s)} moves within a minute"))
+        conditions.append(Condition("Damped", "TooManyMoves", f"{len(record.moves_s)} moves within a minute"))
     errors = [f"{name}: {r.error}" for name, r in view.edge_reports.items() if r.error]
     errors += [f"{name}: {r.error}" for name, r in view.node_reports.items() if r.error]
     if errors:
-        found.append(Condition("AgentError", "Refused", "; ".join(errors)))
-    return tuple(_sanitised(condition) for condition in found)
+        conditions.append(Condition("AgentError", "Refused", "; ".join(errors)))
+    return tuple(_sanitised(condition) for condition in conditions)
 
 
 def _failed_owner(record: PoolRecord, owner: GatewayView) -> list[Condition]:
@@ -173,14 +172,10 @@ def _standby_conditions(record: PoolRecord, view: PoolView, absent: Sequence[str
     service is `absent` from all the others, unless the group asks for more standbys than the default.
     """
     ready = candidates(record, view, (record.owner, record.target))
-    if (
-        record.state == PoolState.STRANDED
-        and not is_automatic(record, view)
-        and (target := best_reachable(record, view, record.owner))
-    ):
-        text = f"failover is Manual, and {record.owner} is unfit: 'bgplb pool move' gives the pool to {target}"
-        return [Condition("OrderAwaited", "OwnerUnfit", text)]
     if record.state == PoolState.STRANDED:
+        if not is_automatic(record, view) and (target := best_reachable(record, view, record.owner)):
+            text = f"failover is Manual, and {record.owner} is unfit: 'bgplb pool move' gives the pool to {target}"
+            return [Condition("OrderAwaited", "OwnerUnfit", text)]
         return [Condition("NoStandby", "OwnerUnfit", "the owner is unfit and no gateway is ready")]
     required = view.group.standbys if view.group is not None else 1
     if not record.owner:

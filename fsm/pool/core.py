@@ -39,7 +39,6 @@ class Step:
 
 
 def new_record(machine: MachineId, instant: Instant, leader: str, term: int) -> PoolRecord:
-    """The initial record of a newly accepted pool."""
     state, since_ms = POOL.initial, instant.wall_ms
     return PoolRecord(machine.name, state, type=machine.type, since_ms=since_ms, leader=leader, term=term)
 
@@ -57,22 +56,14 @@ def handle(record: PoolRecord, event: Event, instant: Instant, epoch_counter: in
     entry = _history_entry(record, changed, event, instant)
     effects = _counter_write(draft.epoch_counter, epoch_counter)
     if draft.deleted:
-        effects.append(_record_write(record.id, None))
+        effects.append(Write(MachineKey(*record.id), None))
     else:
-        effects += [_record_write(record.id, changed), _history_write(record.id, entry)]
+        effects += [Write(MachineKey(*record.id), changed), Write(HistoryKey(*record.id, entry.seq), entry)]
     return Step(changed, draft.epoch_counter, tuple(effects), (entry,), draft.deleted)
 
 
 def _counter_write(counter: int, before: int) -> list[Write]:
     return [Write(CounterKey(), counter)] if counter > before else []
-
-
-def _record_write(machine: MachineId, record: PoolRecord | None) -> Write:
-    return Write(MachineKey(*machine), record)
-
-
-def _history_write(machine: MachineId, entry: HistoryEntry) -> Write:
-    return Write(HistoryKey(*machine, entry.seq), entry)
 
 
 def _sanitised(event: Event) -> Event:
@@ -84,10 +75,7 @@ def _sanitised(event: Event) -> Event:
 
 
 def settle(
-    record: PoolRecord,
-    next_event: Callable[[PoolRecord], Event | None],
-    instant: Instant,
-    epoch_counter: int,
+    record: PoolRecord, next_event: Callable[[PoolRecord], Event | None], instant: Instant, epoch_counter: int
 ) -> Step:
     """Run a pool's state machine until `next_event` returns None or an ignored event, and return the resulting `Step`.
 
@@ -106,13 +94,13 @@ def settle(
         counter, current = step.epoch_counter, step.record
         entries += step.entries
         if step.deleted:
-            return Step(current, counter, (_record_write(record.id, None),), tuple(entries), deleted=True)
+            return Step(current, counter, (Write(MachineKey(*record.id), None),), tuple(entries), deleted=True)
     else:
         raise AssertionError(f"{record.id}: events without end, last in state {current.state}")
     effects = _counter_write(counter, epoch_counter)
     if entries:
-        effects.append(_record_write(record.id, current))
-    effects += [_history_write(record.id, entry) for entry in entries]
+        effects.append(Write(MachineKey(*record.id), current))
+    effects += [Write(HistoryKey(*record.id, entry.seq), entry) for entry in entries]
     return Step(current, counter, tuple(effects), tuple(entries))
 
 

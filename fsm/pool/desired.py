@@ -184,9 +184,7 @@ def needs_ipv6(pools: Iterable[PoolSpec]) -> bool:
 
 
 def tunnel_configs(
-    group: EdgeGatewaySpec,
-    pools: Iterable[PoolSpec],
-    agents: Mapping[AgentId, Identity],
+    group: EdgeGatewaySpec, pools: Iterable[PoolSpec], agents: Mapping[AgentId, Identity]
 ) -> dict[AgentId, TunnelConfig]:
     """Return the tunnel, BGP and BFD configuration of each edge and gateway in `group`, by (role, agent).
 
@@ -208,8 +206,8 @@ def tunnel_configs(
     configs: dict[AgentId, TunnelConfig] = {}
     for name, tunnels in at_edge.items():
         configs[EDGE, name] = _tunnel_config(group, tunnels, accept, ())
-    known = filter(None, (agents.get((NODE, name)) for name in sorted(group.gateways)))
-    on_lan = [SyncPeer(each.name, each.lan_address, each.sync_certificate) for each in known if each.lan_address]
+    nodes = filter(None, (agents.get((NODE, name)) for name in sorted(group.gateways)))
+    on_lan = [SyncPeer(node.name, node.lan_address, node.sync_certificate) for node in nodes if node.lan_address]
     synced = any(requirements_of(pool).conntrack_sync for pool in pools)
     for name, tunnels in at_node.items():
         peers = tuple(peer for peer in on_lan if peer.name != name)

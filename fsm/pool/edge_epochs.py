@@ -35,16 +35,13 @@ def _executed_plan(record: PoolRecord, view: PoolView) -> Event | None:
     if record.state in (S.PENDING, S.DRAINING, S.TERMINATING):
         return None
     epoch, owner = _reached_by_all(view)
-    if epoch <= record.epoch or owner not in _gateways(view):
+    if epoch <= record.epoch or view.group is None or owner not in view.group.gateways:
         return None
-    reports = list(view.edge_reports.values())
-    evidence = next(
-        (_failover_evidence(edge, r) for edge, r in view.edge_reports.items() if r.executed_plan == epoch), None
-    )
-    cause = "the edge is ahead of the store" if evidence is None else "executed by the edge"
-    return Event(
-        E.PLAN_EXECUTED, cause, owner, epoch, evidence=evidence or {}, phases_ms=phase_durations(reports, "detect")
-    )
+    reports = view.edge_reports
+    evidence = next((_failover_evidence(edge, r) for edge, r in reports.items() if r.executed_plan == epoch), {})
+    cause = "executed by the edge" if evidence else "the edge is ahead of the store"
+    phases = phase_durations(reports.values(), "detect")
+    return Event(E.PLAN_EXECUTED, cause, owner, epoch, evidence=evidence, phases_ms=phases)
 
 
 def _reached_by_all(view: PoolView) -> tuple[int, str | None]:
@@ -71,10 +68,6 @@ def _epoch_and_owner(report: EdgePoolReport) -> tuple[int, str | None]:
     """The epoch and gateway in force on an edge; the gateway is None once the pool is removed."""
     epoch = report.epoch if report.executed_plan is None else max(report.epoch, report.executed_plan)
     return epoch, None if report.removed else report.owner
-
-
-def _gateways(view: PoolView) -> tuple[str, ...]:
-    return view.group.gateways if view.group is not None else ()
 
 
 def _superseded_plan(record: PoolRecord, view: PoolView) -> Event | None:
@@ -119,9 +112,8 @@ def _epoch_refused(record: PoolRecord, view: PoolView) -> Event | None:
     above = max(edge_by_epoch, default=0)
     if above <= record.epoch:
         return None
-    return Event(
-        E.NUMBER_REFUSED, f"{edge_by_epoch[above]} has accepted epoch {above} for one of its prefixes", record.target
-    )
+    cause = f"{edge_by_epoch[above]} has accepted epoch {above} for one of its prefixes"
+    return Event(E.NUMBER_REFUSED, cause, record.target)
 
 
 def incarnation_of(liveness: Liveness) -> str:

@@ -8,7 +8,7 @@ from fsm.keys import Key
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Set the key at `key` to `value`. None deletes the key."""
+    """Set `key` to `value`. None deletes the key."""
 
     key: Key
     value: object | None

@@ -51,8 +51,7 @@ def next_event(record: PoolRecord, view: PoolView) -> Event | None:
 def _most_urgent(record: PoolRecord, view: PoolView) -> Event | None:
     if (view.spec is None or view.spec.deleted) and record.state != S.TERMINATING:
         return Event(E.DELETE_REQUESTED, (view.spec.deleted_by if view.spec else "") or "manifest removed")
-    from_edges = edge_epochs.edge_event(record, view)
-    if from_edges is not None:
+    if from_edges := edge_epochs.edge_event(record, view):
         return from_edges
     if view.spec is not None and _addresses_changed(record, view.spec):
         return Event(E.ADDRESSES_CHANGED, "manifest changed", record.owner, addresses=view.spec.addresses)
@@ -92,7 +91,7 @@ def _planned_move(record: PoolRecord, view: PoolView) -> Event | None:
     if (owner := _owner(record, view)) is None:
         gone = view.group is not None and record.owner not in view.group.gateways
         return Event(E.MOVE_WANTED, "gateway removed", target=target) if gone else None
-    return _evacuation(view, owner, target) or _automatic(record, view, owner, target)
+    return _evacuation(view, owner, target) or _automatic_move(record, view, owner, target)
 
 
 def _evacuation(view: PoolView, owner: GatewayView, target: str) -> Event | None:
@@ -103,7 +102,7 @@ def _evacuation(view: PoolView, owner: GatewayView, target: str) -> Event | None
     return Event(E.MOVE_WANTED, cause, target=target, evidence=owner.evidence)
 
 
-def _automatic(record: PoolRecord, view: PoolView, owner: GatewayView, target: str) -> Event | None:
+def _automatic_move(record: PoolRecord, view: PoolView, owner: GatewayView, target: str) -> Event | None:
     """Return the most urgent planned move that nobody asked for. Each check can also rule out those below it."""
     if not is_automatic(record, view) or _just_failed_over(record, view, target):
         return None
@@ -142,7 +141,7 @@ def _degraded_move(record: PoolRecord, view: PoolView, owner: GatewayView, targe
         return Event(E.MOVE_WANTED, "session down, probe passing", target=target, evidence=owner.evidence)
     if owner.health is H.IMPAIRED:
         return Event(E.MOVE_WANTED, "; ".join(owner.impairments), target=target, evidence=owner.evidence)
-    if record.makeshift == owner.name:
+    if record.makeshift == owner.name:  # it took the pool as a last resort, and is still not ready
         return Event(E.MOVE_WANTED, "a ready gateway is available", target=target, evidence=owner.evidence)
     if owner.health is H.SUSPECT and _should_leave_suspect(owner, view):
         return Event(E.MOVE_WANTED, "suspect", target=target, evidence=owner.evidence)
@@ -157,9 +156,8 @@ def _partial_path_move(record: PoolRecord, view: PoolView, owner: GatewayView) -
     """
     if not owner.failing_at or owner.in_grace_period:
         return None
-    ready = [
-        name for name in candidates(record, view, (owner.name,)) if not loses_endpoints(view.spec, owner.name, name)
-    ]
+    standbys = candidates(record, view, (owner.name,))
+    ready = [name for name in standbys if not loses_endpoints(view.spec, owner.name, name)]
     in_use = split.detours(record, view.edge_reports).values()
     target = min(ready, key=lambda name: name not in in_use, default=None)
     cause = f"the path from {', '.join(owner.failing_at)} to the owner fails"
@@ -169,17 +167,18 @@ def _partial_path_move(record: PoolRecord, view: PoolView, owner: GatewayView) -
 def _rejoin_move(record: PoolRecord, view: PoolView) -> Event | None:
     """Return MoveWanted, with the owner as target, if the edges that failed over by themselves can return to it."""
     edges = split.rejoining_edges(record, view, is_damped(record, view.now_s)) if may_split(view) else ()
-    return (
-        Event(E.MOVE_WANTED, f"the owner is reachable again from {', '.join(edges)}", record.owner) if edges else None
-    )
+    cause = f"the owner is reachable again from {', '.join(edges)}"
+    return Event(E.MOVE_WANTED, cause, record.owner) if edges else None
 
 
 def _should_leave_suspect(owner: GatewayView, view: PoolView) -> bool:
+    """Return whether `suspectAction: move` applies to an owner that forwards traffic but sends no heartbeats."""
     enabled = view.group is not None and view.group.suspect_action == "move"
     return enabled and owner.suspect_s * 1000 >= SUSPECT_MOVE_AFTER_MS and not view.control_plane_degraded
 
 
 def _preempt_move(record: PoolRecord, view: PoolView, target: str) -> Event | None:
+    """Return MoveWanted if `target` is the pool's preferred gateway and has been ready for the preemption delay."""
     if view.group is None or not view.group.preempt:
         return None
     first = next(iter(rank(record.name, view.group.gateways)), None)
@@ -189,14 +188,14 @@ def _preempt_move(record: PoolRecord, view: PoolView, target: str) -> Event | No
     return Event(E.MOVE_WANTED, "preempt", target=target)
 
 
-def _deadline_passed(record: PoolRecord, view: PoolView, target: str | None, serves: bool = False) -> Event | None:
+def _deadline_passed(record: PoolRecord, view: PoolView, target: str | None, serving: bool = False) -> Event | None:
     """Return DeadlinePassed if the pool's state has timed out and every edge has been reachable for at least 1 s."""
     if record.deadline_s is None or view.now_s < record.deadline_s + view.grace_s or not all_edges_fresh(view):
         return None
     reconnected_s = max((liveness.fresh_since_s for liveness in view.edges.values()), default=0.0)
     if view.now_s < reconnected_s + 1.0:
         return None
-    return Event(E.DEADLINE_PASSED, f"{record.state} timed out", target=target, is_serving=serves)
+    return Event(E.DEADLINE_PASSED, f"{record.state} timed out", target=target, is_serving=serving)
 
 
 def _plan_outdated(record: PoolRecord, view: PoolView) -> Event | None:
@@ -282,11 +281,11 @@ def _in_moving(record: PoolRecord, view: PoolView) -> Event | None:
     if target is None or target.health in FAILED:
         evidence, other = target.evidence if target else {}, best_reachable(record, view, record.target)
         return Event(E.TARGET_LOST, "target unfit", other, evidence=evidence, sent=view.command_sent(record))
-    same = record.target if target.ready or target.reachable else None
-    late = _deadline_passed(record, view, _retry_target(record, view, best_ready(record, view, record.target)) or same)
-    return (
-        replace(late, targets=edge_epochs.renewed_edges(record, view), sent=view.command_sent(record)) if late else None
-    )
+    fallback = record.target if target.ready or target.reachable else None
+    next_target = _retry_target(record, view, best_ready(record, view, record.target)) or fallback
+    if timeout := _deadline_passed(record, view, next_target):
+        return replace(timeout, targets=edge_epochs.renewed_edges(record, view), sent=view.command_sent(record))
+    return None
 
 
 def _retry_target(record: PoolRecord, view: PoolView, other: str | None) -> str | None:
@@ -301,8 +300,7 @@ def _retry_target(record: PoolRecord, view: PoolView, other: str | None) -> str 
 
 def _in_converging(record: PoolRecord, view: PoolView) -> Event | None:
     """Return the next event for a pool whose traffic has moved (PeerUpdated or StandbyAdvertising), or None."""
-    failure = _owner_failure(record, view, failover_target(record, view))
-    if failure is not None:
+    if failure := _owner_failure(record, view, failover_target(record, view)):
         return failure
     if record.state == S.PEER_UPDATED and view.is_prepared(record, record.owner):
         return Event(E.TARGET_PREPARED, "acknowledged", record.owner)
@@ -314,9 +312,8 @@ def _in_converging(record: PoolRecord, view: PoolView) -> Event | None:
         return Event(E.ANNOUNCED, "the edges that cannot reach the owner need plans", record.owner)
     if record.state == S.STANDBY_ADVERTISING and not serving and is_damped(record, view.now_s):
         return None  # a timeout would cause another move, so wait for the back-off to end
-    return _deadline_passed(
-        record, view, best_ready(record, view, record.owner) if is_automatic(record, view) else None, serves=serving
-    )
+    next_target = best_ready(record, view, record.owner) if is_automatic(record, view) else None
+    return _deadline_passed(record, view, next_target, serving)
 
 
 def _in_stranded(record: PoolRecord, view: PoolView) -> Event | None:
@@ -337,8 +334,7 @@ def _in_draining(record: PoolRecord, view: PoolView) -> Event | None:
     lost = target is None or target.health in FAILED
     if record.switched and (phases := view.install_phases(record, record.target)) is not None:
         return Event(E.NEW_PATH_INSTALLED, "confirmed", record.target, phases_ms=phases)
-    failure = _owner_failure(record, view, other if lost else record.target)
-    if failure is not None:
+    if failure := _owner_failure(record, view, other if lost else record.target):
         return failure
     if lost:
         return Event(E.TARGET_LOST, "target unfit", other, evidence=target.evidence if target else {})
@@ -348,11 +344,9 @@ def _in_draining(record: PoolRecord, view: PoolView) -> Event | None:
 
 
 def _in_held(record: PoolRecord, view: PoolView) -> Event | None:
-    return (
-        edge_epochs.outage_measured(record, view)
-        if hold_requested(record, view)
-        else Event(E.HOLD_RELEASED, "hold released")
-    )
+    if hold_requested(record, view):
+        return edge_epochs.outage_measured(record, view)
+    return Event(E.HOLD_RELEASED, "hold released")
 
 
 def _in_terminating(record: PoolRecord, view: PoolView) -> Event | None:
@@ -362,7 +356,6 @@ def _in_terminating(record: PoolRecord, view: PoolView) -> Event | None:
 
 
 def hold_requested(record: PoolRecord, view: PoolView) -> bool:
-    """Return whether the manifest or an operator requests a hold, which pauses the pool's automatic moves."""
     return bool(record.hold_request) or (view.spec is not None and view.spec.hold)
 
 

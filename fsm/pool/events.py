@@ -28,9 +28,9 @@ class PoolEvent(StrEnum):
     BECAME_EMPTY = "BecameEmpty"
     BECAME_USED = "BecameUsed"
     ADDRESSES_CHANGED = "AddressesChanged"
-    EDGE_RENEWED = "EdgeRenewed"
+    EDGE_RENEWED = "EdgeRenewed"  # an edge is new, has lost its saved state, or is ahead of the store
     OUTAGE_MEASURED = "OutageMeasured"
-    NUMBER_REFUSED = "NumberRefused"
+    NUMBER_REFUSED = "NumberRefused"  # an edge rejects the pool's epoch as too low
 
 
 class MoveReason(StrEnum):

@@ -115,9 +115,7 @@ def _endpoints_first(view: PoolView, gateways: Iterable[str]) -> tuple[str, ...]
     """For a pool of only Local Services, put even a degraded gateway with endpoints before one without."""
     if not is_all_local(view.spec):
         return tuple(gateways)
-    return tuple(
-        sorted(gateways, key=lambda name: (view.gateways[name].blocked, len(unserved_services(view.spec, name))))
-    )
+    return tuple(sorted(gateways, key=lambda g: (view.gateways[g].blocked, len(unserved_services(view.spec, g)))))
 
 
 def _degradation(gateway: GatewayView) -> tuple[int, ...]:

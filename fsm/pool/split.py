@@ -75,9 +75,7 @@ def rejoining_edges(record: PoolRecord, view: PoolView, damped: bool) -> tuple[s
     # An edge's report on the pool may overtake the one on the owner's failure, so one must confirm the owner itself.
     if record.announce and all(owner.name not in reports[edge].announced_by for edge in found):
         return ()
-    usable = {
-        name for name, g in view.gateways.items() if g.usable and not loses_endpoints(view.spec, owner.name, name)
-    }
+    usable = {n for n, g in view.gateways.items() if g.usable and not loses_endpoints(view.spec, owner.name, n)}
     return () if damped and usable.issuperset(found.values()) else tuple(found)
 
 

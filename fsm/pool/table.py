@@ -1,6 +1,10 @@
 """The pool state machine: its states, transitions and deliberately ignored events.
 
-Guards and actions are in `fsm.pool.actions`. `fsm.pool.evaluate` derives the events from observations.
+A row reads: event, source states, destination state, reason, guard (or None), actions. The first row whose guard holds
+fires. Guards and actions are in `fsm.pool.actions`. `fsm.pool.evaluate` derives the events from observations.
+
+A failover goes from ActiveHealthy through FailureDetected, Withdrawn, PeerUpdated and StandbyAdvertising back to
+ActiveHealthy. A planned move has Draining in place of FailureDetected and Withdrawn.
 """
 
 from fsm.pool.actions import (
@@ -56,117 +60,88 @@ STATES = (
 )
 DEADLINES_MS = {state.name: state.deadline_ms for state in STATES}
 
-# ---- rows --------------------------------------------------------------------------------------------------------
+ALL = tuple(state.name for state in STATES)
+
+
+def _all_except(*states: str) -> tuple[str, ...]:
+    return tuple(state for state in ALL if state not in states)
+
 
 MOVING = (S.FAILURE_DETECTED, S.WITHDRAWN)
 CONVERGING = (S.PEER_UPDATED, S.STANDBY_ADVERTISING)
 STABLE = (S.ACTIVE_HEALTHY, S.IDLE)
-LIVE = tuple(s.name for s in STATES if s.name != S.TERMINATING)
+LIVE = _all_except(S.TERMINATING)
+_DRAINING, _ADVERTISING = (S.DRAINING,), (S.STANDBY_ADVERTISING,)
+
 START_MOVE = (start_move, record_move)
 START_FAILOVER = (start_failover, record_move)
+_FIRST_OWNER = (assign_first_owner,)
+_ADOPT_PLAN = (adopt_plan, record_move)
+_ADOPT_HELD = (*_ADOPT_PLAN, clear_held_state)
+_NEXT_TARGET = (abort_move, start_failover)
+_FORCE_MOVE = (abort_move, start_move)
+_ANNOUNCE = (start_announcing,)
+_START_DELETION = (supersede_epoch, clear_target, clear_held_state)
 
 ROWS: tuple[Row[PoolDraft], ...] = (
-    Row(
-        E.CANDIDATE_READY, (S.PENDING,), S.WITHDRAWN, "the first owner: no old path exists", None, (assign_first_owner,)
-    ),
+    # Getting an owner, and losing it.
+    Row(E.CANDIDATE_READY, (S.PENDING,), S.WITHDRAWN, "the first owner: no old path exists", None, _FIRST_OWNER),
     Row(E.CANDIDATE_READY, (S.STRANDED,), S.FAILURE_DETECTED, "a gateway became available", None, START_FAILOVER),
     Row(E.OWNER_RECOVERED, (S.STRANDED,), S.ACTIVE_HEALTHY, "the existing route works again"),
     Row(E.OWNER_UNFIT, (*STABLE, *CONVERGING), S.FAILURE_DETECTED, "the target takes over", has_target, START_FAILOVER),
     Row(E.OWNER_UNFIT, (*STABLE, *CONVERGING), S.STRANDED, "no gateway can take over", None, (clear_target,)),
-    Row(E.OWNER_UNFIT, (S.DRAINING,), S.FAILURE_DETECTED, "fail over immediately", has_target, (start_move,)),
-    Row(E.OWNER_UNFIT, (S.DRAINING,), S.STRANDED, "no gateway can take over", None, (abort_move,)),
+    Row(E.OWNER_UNFIT, _DRAINING, S.FAILURE_DETECTED, "fail over immediately", has_target, (start_move,)),
+    Row(E.OWNER_UNFIT, _DRAINING, S.STRANDED, "no gateway can take over", None, (abort_move,)),
+    # Failover plans, which an edge executes without the leader.
     *(Row(E.PLAN_OUTDATED, (state,), state, "the standbys changed", None, (arm_plans,)) for state in STABLE),
-    Row(E.PLAN_EXECUTED, (*ARMED, *CONVERGING), S.FAILURE_DETECTED, "adopt", None, (adopt_plan, record_move)),
+    Row(E.PLAN_EXECUTED, (*ARMED, *CONVERGING), S.FAILURE_DETECTED, "adopt", None, _ADOPT_PLAN),
     Row(
-        E.PLAN_EXECUTED,
-        MOVING,
-        S.FAILURE_DETECTED,
-        "the edge executed the next plan",
-        None,
-        (abort_move, adopt_plan, record_move),
+        E.PLAN_EXECUTED, MOVING, S.FAILURE_DETECTED, "the edge executed the next plan", None, (abort_move, *_ADOPT_PLAN)
     ),
-    Row(
-        E.PLAN_EXECUTED,
-        (S.HELD,),
-        S.FAILURE_DETECTED,
-        "the edge acted before the hold reached it",
-        None,
-        (adopt_plan, record_move, clear_held_state),
-    ),
+    Row(E.PLAN_EXECUTED, (S.HELD,), S.FAILURE_DETECTED, "the edge acted before the hold reached it", None, _ADOPT_HELD),
     *(
-        Row(E.PLAN_SUPERSEDED, (s.name,), s.name, "recorded in the history only", None, (record_superseded,))
-        for s in STATES
-        if s.name != S.PENDING
+        Row(E.PLAN_SUPERSEDED, (state,), state, "recorded in the history only", None, (record_superseded,))
+        for state in _all_except(S.PENDING)
     ),
+    # The steps of a move.
     Row(E.MOVE_WANTED, STABLE, S.DRAINING, "make before break", has_target, START_MOVE),
     Row(E.OLD_PATH_REMOVED, (S.FAILURE_DETECTED,), S.WITHDRAWN, "the edges confirm"),
     Row(E.NEW_PATH_INSTALLED, (S.WITHDRAWN, S.DRAINING), S.PEER_UPDATED, "the edges confirm", None, (promote_target,)),
-    Row(E.TARGET_PREPARED, (S.DRAINING,), S.DRAINING, "the edges can switch now", not_switched, (switch_edges,)),
+    Row(E.TARGET_PREPARED, _DRAINING, S.DRAINING, "the edges can switch now", not_switched, (switch_edges,)),
     Row(E.TARGET_PREPARED, (S.PEER_UPDATED,), S.STANDBY_ADVERTISING, "the new owner applied its desired state"),
-    Row(E.ANNOUNCED, (S.STANDBY_ADVERTISING,), S.ACTIVE_HEALTHY, "announcement seen, probe passing"),
-    Row(E.TARGET_LOST, MOVING, S.FAILURE_DETECTED, "next candidate", has_target, (abort_move, start_failover)),
+    Row(E.ANNOUNCED, _ADVERTISING, S.ACTIVE_HEALTHY, "announcement seen, probe passing"),
+    # The target fails during a move, or a step times out.
+    Row(E.TARGET_LOST, MOVING, S.FAILURE_DETECTED, "next candidate", has_target, _NEXT_TARGET),
     Row(E.TARGET_LOST, MOVING, S.STRANDED, "no other candidate", None, (abort_move,)),
-    Row(
-        E.TARGET_LOST, (S.DRAINING,), S.ACTIVE_HEALTHY, "nothing moved yet: stay", not_switched, (cancel_planned_move,)
-    ),
-    Row(
-        E.TARGET_LOST,
-        (S.DRAINING,),
-        S.FAILURE_DETECTED,
-        "edges may have switched",
-        has_target,
-        (abort_move, start_move),
-    ),
-    Row(E.TARGET_LOST, (S.DRAINING,), S.STRANDED, "edges may have switched", None, (abort_move,)),
+    Row(E.TARGET_LOST, _DRAINING, S.ACTIVE_HEALTHY, "nothing moved yet: stay", not_switched, (cancel_planned_move,)),
+    Row(E.TARGET_LOST, _DRAINING, S.FAILURE_DETECTED, "edges may have switched", has_target, _FORCE_MOVE),
+    Row(E.TARGET_LOST, _DRAINING, S.STRANDED, "edges may have switched", None, (abort_move,)),
     *(
         Row(E.DEADLINE_PASSED, (state,), state, "same target: the edges keep retrying", same_target, (count_retry,))
         for state in MOVING
     ),
-    Row(
-        E.DEADLINE_PASSED,
-        MOVING,
-        S.FAILURE_DETECTED,
-        "next candidate",
-        has_target,
-        (abort_move, start_failover, count_retry),
-    ),
+    Row(E.DEADLINE_PASSED, MOVING, S.FAILURE_DETECTED, "next candidate", has_target, (*_NEXT_TARGET, count_retry)),
     Row(E.DEADLINE_PASSED, MOVING, S.STRANDED, "no candidate", None, (abort_move,)),
     Row(
-        E.DEADLINE_PASSED,
-        (S.DRAINING,),
-        S.ACTIVE_HEALTHY,
-        "nothing moved yet: stay",
-        not_switched,
-        (cancel_planned_move,),
+        E.DEADLINE_PASSED, _DRAINING, S.ACTIVE_HEALTHY, "nothing moved yet: stay", not_switched, (cancel_planned_move,)
     ),
-    Row(E.DEADLINE_PASSED, (S.DRAINING,), S.FAILURE_DETECTED, "force it", has_target, (abort_move, start_move)),
-    Row(E.DEADLINE_PASSED, (S.DRAINING,), S.STRANDED, "no candidate", None, (abort_move,)),
-    Row(
-        E.DEADLINE_PASSED,
-        (S.PEER_UPDATED,),
-        S.STANDBY_ADVERTISING,
-        "no reply from its agent; traffic may still flow",
-    ),
-    Row(
-        E.DEADLINE_PASSED, (S.STANDBY_ADVERTISING,), S.ACTIVE_HEALTHY, "packets pass; AdvertisementPending", is_serving
-    ),
-    Row(E.DEADLINE_PASSED, (S.STANDBY_ADVERTISING,), S.FAILURE_DETECTED, "next candidate", has_target, START_FAILOVER),
-    Row(E.DEADLINE_PASSED, (S.STANDBY_ADVERTISING,), S.STRANDED, "no candidate", None, (clear_target,)),
+    Row(E.DEADLINE_PASSED, _DRAINING, S.FAILURE_DETECTED, "force it", has_target, _FORCE_MOVE),
+    Row(E.DEADLINE_PASSED, _DRAINING, S.STRANDED, "no candidate", None, (abort_move,)),
+    Row(E.DEADLINE_PASSED, (S.PEER_UPDATED,), S.STANDBY_ADVERTISING, "no reply from its agent; traffic may still flow"),
+    Row(E.DEADLINE_PASSED, _ADVERTISING, S.ACTIVE_HEALTHY, "packets pass; AdvertisementPending", is_serving),
+    Row(E.DEADLINE_PASSED, _ADVERTISING, S.FAILURE_DETECTED, "next candidate", has_target, START_FAILOVER),
+    Row(E.DEADLINE_PASSED, _ADVERTISING, S.STRANDED, "no candidate", None, (clear_target,)),
     Row(E.DEADLINE_PASSED, (S.TERMINATING,), S.TERMINATING, "an edge has not confirmed", None, (count_retry,)),
+    # Holds, changes of the pool's addresses, corrections of its epoch, and deletion.
     Row(E.HOLD_REQUESTED, (*STABLE, S.PENDING, S.STRANDED), S.HELD, "automation pauses", None, (save_held_state,)),
     Row(E.HOLD_RELEASED, (S.HELD,), S.PENDING, "resume the previous state", was_pending, (clear_held_state,)),
     Row(E.HOLD_RELEASED, (S.HELD,), S.STRANDED, "resume the previous state", was_stranded, (clear_held_state,)),
     Row(E.HOLD_RELEASED, (S.HELD,), S.IDLE, "resume the previous state", was_idle, (clear_held_state,)),
     Row(E.HOLD_RELEASED, (S.HELD,), S.ACTIVE_HEALTHY, "resume the previous state", None, (clear_held_state,)),
     Row(E.BECAME_EMPTY, (S.ACTIVE_HEALTHY,), S.IDLE, "no address in use: stop announcing", None, (stop_announcing,)),
-    Row(E.BECAME_USED, (S.IDLE,), S.STANDBY_ADVERTISING, "the first address is in use", None, (start_announcing,)),
+    Row(E.BECAME_USED, (S.IDLE,), S.STANDBY_ADVERTISING, "the first address is in use", None, _ANNOUNCE),
     Row(
-        E.BECAME_USED,
-        (S.ACTIVE_HEALTHY,),
-        S.STANDBY_ADVERTISING,
-        "it had moved while empty",
-        not_announcing,
-        (start_announcing,),
+        E.BECAME_USED, (S.ACTIVE_HEALTHY,), S.STANDBY_ADVERTISING, "it had moved while empty", not_announcing, _ANNOUNCE
     ),
     *(
         Row(E.ADDRESSES_CHANGED, (state,), state, "same owner, other prefixes", None, (update_prefixes,))
@@ -179,26 +154,11 @@ ROWS: tuple[Row[PoolDraft], ...] = (
     *(Row(E.OUTAGE_MEASURED, (state,), state, "record the last move's outage") for state in (*STABLE, S.HELD)),
     *(
         Row(E.NUMBER_REFUSED, (state,), state, "supersede the epoch accepted by an edge", None, (supersede_epoch,))
-        for state in LIVE
-        if state != S.PENDING
+        for state in _all_except(S.PENDING, S.TERMINATING)
     ),
-    Row(
-        E.DELETE_REQUESTED,
-        LIVE,
-        S.TERMINATING,
-        "the manifest is gone",
-        None,
-        (supersede_epoch, clear_target, clear_held_state),
-    ),
+    Row(E.DELETE_REQUESTED, LIVE, S.TERMINATING, "the manifest is gone", None, _START_DELETION),
     Row(E.PATHS_REMOVED, (S.TERMINATING,), S.TERMINATING, "every edge has confirmed", None, (delete_record,)),
 )
-
-ALL = tuple(s.name for s in STATES)
-
-
-def _all_except(*states: str) -> tuple[str, ...]:
-    return tuple(s for s in ALL if s not in states)
-
 
 IGNORES = (
     Ignore((E.CANDIDATE_READY,), _all_except(S.PENDING, S.STRANDED), "it is owned, moving, held or being deleted"),

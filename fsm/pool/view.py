@@ -73,18 +73,16 @@ class PoolView:
         edges = [self.edge_reports.get(name) for name in self.edges]
         return bool(edges) and all(r is not None and r.removed for r in edges) and not still_announcing(record, self)
 
-    def _confirmed(
-        self, record: PoolRecord, predicate: Callable[[EdgePoolReport], bool]
-    ) -> list[EdgePoolReport] | None:
-        """Return the live edges' reports on the pool if every one has its epoch and satisfies the predicate `predicate`.
+    def _confirmed(self, record: PoolRecord, check: Callable[[EdgePoolReport], bool]) -> list[EdgePoolReport] | None:
+        """Return the live edges' reports on the pool if every one has its epoch and passes `check`.
 
         Returns None otherwise, and if no edge is live or a live edge has not reported. An edge with a higher epoch, as
         after executing a later plan, is not waited for: it will never accept this one.
         """
         live = (self.edge_reports.get(name) for name in fresh_edges(self))
         reports = [r for r in live if r is None or r.epoch <= record.epoch]
-        known = [r for r in reports if r is not None and r.epoch == record.epoch and predicate(r)]
-        return known if known and len(known) == len(reports) else None
+        confirmed = [r for r in reports if r is not None and r.epoch == record.epoch and check(r)]
+        return confirmed if confirmed and len(confirmed) == len(reports) else None
 
 
 def fresh_edges(view: PoolView) -> list[str]:
@@ -97,7 +95,6 @@ def may_split(view: PoolView) -> bool:
 
 
 def all_edges_fresh(view: PoolView) -> bool:
-    """Whether the group has edges and all of them have a fresh heartbeat."""
     return bool(view.edges) and len(fresh_edges(view)) == len(view.edges)
 
 
@@ -122,6 +119,5 @@ def still_announcing(record: PoolRecord, view: PoolView) -> tuple[str, ...]:
         return ()
     announcing = {gateway for report in view.edge_reports.values() for gateway in report.announced_by}
     alive = {gateway.name for gateway in view.gateways.values() if gateway.heartbeat_fresh}
-    return tuple(
-        sorted(announcing | {name for name in alive & view.node_reports.keys() if view.node_reports[name].announcing})
-    )
+    announcing |= {name for name, report in view.node_reports.items() if name in alive and report.announcing}
+    return tuple(sorted(announcing))

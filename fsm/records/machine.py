@@ -44,7 +44,7 @@ class EdgeView:
 
     `incarnation` is an ID that changes when the edge loses its saved state; this is the value for which the pool's
     current epoch was issued. `any_incarnation` marks an epoch that was just allocated and so is valid for whichever
-    the edge has now. `fsm.pool.conditions.update_status` records that one and clears the mark before the record is stored.
+    the edge has now. `fsm.pool.conditions.update_status` records that one and clears the mark before the commit.
     """
 
     epoch: int = 0

@@ -170,7 +170,7 @@ class PoolSpec:
         return replace(self, services=None, port_mappings=tuple(m for m in self.port_mappings if m not in derived))
 
     def with_services(self, services: PoolServices | None) -> "PoolSpec":
-        """Return this stated spec with `services` and the port mappings of their claims."""
+        """Return this declared spec with `services` and the port mappings of their claims."""
         if services is None or services == PoolServices():
             return self
         derived = (claim.mapping for claim in services.claims)

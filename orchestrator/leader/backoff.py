@@ -27,10 +27,7 @@ class Backoff:
         """The last failure logged for each subject, until it succeeds."""
 
     def record_failure(self, subject: Hashable, reason: str, now: float, *, internal: bool = False) -> None:
-        """Record that reconciling `subject`, a pool or store key, has failed, and delay its retry.
-
-        A repeated failure is not logged again. With `internal`, the current traceback is logged.
-        """
+        """Delay the retry of `subject`, and log the failure unless it repeats. `internal` adds the traceback."""
         if self._logged.get(subject) != reason:
             extra = {"exc_info": True} if internal else {}
             self._log("reconcile failed; retrying every second", subject=str(subject), reason=reason, **extra)
@@ -38,13 +35,11 @@ class Backoff:
         self._failures[subject] = _Failure(reason, now + RETRY_DELAY_S)
 
     def record_success(self, subject: Hashable) -> None:
-        """Clear the recorded failure of `subject`, a pool or store key, after it was reconciled successfully."""
         if self._logged.pop(subject, None) is not None:
             self._failures.pop(subject, None)
             self._log("reconcile succeeded again", subject=str(subject))
 
     def is_waiting(self, subject: Hashable, now: float) -> bool:
-        """Return whether `subject`, a pool or store key, has failed and its retry delay is still running."""
         failure = self._failures.get(subject)
         return failure is not None and now < failure.until_s
 

@@ -35,7 +35,7 @@ Evaluate = Callable[[list[MachineId], int], Awaitable[tuple[list[Batch], int]]]
 class Committer:
     """Writes to etcd while `leads()` is true. `guard()` proves that to etcd in every transaction."""
 
-    interpreter: TransactionWriter
+    writer: TransactionWriter
     cache: StoreCache
     keys: Keys
     clock: Clock
@@ -112,15 +112,15 @@ class Committer:
             sent = [groups.popleft()]
             while groups and _is_independent(sent[-1]) and _is_independent(groups[0]) and not refused:
                 sent.append(groups.popleft())
-            singly: list[list[Batch]] = []
-            hopeless = False
+            retries: list[list[Batch]] = []
+            give_up = False
             for group, failed in zip(sent, await self._send(sent), strict=True):
                 if failed is None:
                     refused = 0
                     continue
                 permanent, conflict = failed.kind is FailureKind.PERMANENT, failed.reason == GUARD_FAILED
                 if (permanent or conflict) and len(group) > 1 and self.leads():
-                    singly += ([batch] for batch in group)
+                    retries += ([batch] for batch in group)
                     continue
                 if permanent:
                     refused += 1
@@ -131,10 +131,10 @@ class Committer:
                     self.log("etcd write failed", machine=failed.machine, kind=failed.kind, reason=failed.reason)
                 ok, self.failing = False, True
                 self.pacer.work.add(ALL_WORK)
-                hopeless |= not conflict
-            if hopeless:
+                give_up |= not conflict
+            if give_up:
                 break
-            groups.extendleft(reversed(singly))
+            groups.extendleft(reversed(retries))
         return ok
 
     async def _send(self, groups: list[list[Batch]]) -> list[Failed | None]:
@@ -151,11 +151,11 @@ class Committer:
                 self.pacer.schedule(touched)
 
     async def _transact(self, group: list[Batch], watched: dict[int, WorkItems]) -> Failed | None:
-        """Commit the batches in one transaction and remove their echo from `watched`; returns the failure, or None."""
+        """Commit the batches in one transaction; returns the failure, or None. Drops their own work from `watched`."""
         counter = self.keys.epoch_counter
         # For a corrupt counter the guard must fail, so that it is never overwritten.
         counter_revision = 0 if counter in self.cache.problems else self.cache.mod_revision(counter)
-        outcomes = await self.interpreter.commit(group, self.guard(), counter_revision)
+        outcomes = await self.writer.commit(group, self.guard(), counter_revision)
         for batch, outcome in zip(group, outcomes, strict=True):
             if isinstance(outcome, Failed):
                 return outcome

@@ -34,9 +34,8 @@ def final_writes(step: Step, wall_ms: int) -> list[Write]:
 
 def initial_seq(cache: StoreCache, name: str) -> int:
     """Return a new pool's starting history sequence number: beyond any deleted pool of the same name, or else 0."""
-    return max(
-        (each.seq + MAX_HISTORY_ENTRIES for each in cache.deleted_pools().values() if each.name == name), default=0
-    )
+    tombstones = cache.deleted_pools().values()
+    return max((old.seq + MAX_HISTORY_ENTRIES for old in tombstones if old.name == name), default=0)
 
 
 def expire(cache: StoreCache, wall_ms: int) -> list[Batch]:

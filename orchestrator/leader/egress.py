@@ -65,9 +65,9 @@ def _policy_writes(
             yield _save(policy)
 
 
-def transition(known: StoreCache, policy: EgressPolicySpec, trigger: Trigger, now_ms: int) -> Write:
+def transition(cache: StoreCache, policy: EgressPolicySpec, trigger: Trigger, now_ms: int) -> Write:
     """Apply one event, such as an operator's request, to an egress policy and return the resulting etcd write."""
-    return _save(core.handle(policy, trigger, policy_view(known), now_ms))
+    return _save(core.handle(policy, trigger, policy_view(cache), now_ms))
 
 
 def _save(policy: EgressPolicySpec) -> Write:

@@ -55,12 +55,8 @@ class HealthTracker:
         evaluated = self._evaluate(group, snapshot)
         has_standby = any(view.ready for view in evaluated.values())
         evaluated = self._await_shared_recovery(evaluated, now, has_standby)
-        views = {
-            name: self._damp_flapping(self._hold_down(view, now, has_standby), now) for name, view in evaluated.items()
-        }
-        summaries = {
-            n: self._summaries[n] if view is self.views.get(n) else _summary(view) for n, view in views.items()
-        }
+        views = {n: self._damp_flapping(self._hold_down(v, now, has_standby), now) for n, v in evaluated.items()}
+        summaries = {n: self._summaries[n] if v is self.views.get(n) else _summary(v) for n, v in views.items()}
         for view in views.values():
             if view.ready:
                 self.ready_since_s.setdefault(view.name, now)
@@ -102,9 +98,7 @@ class HealthTracker:
         When a shared fault ends, the probes notice that one by one, and a move would reset connections needlessly.
         """
         impaired = {n: view.impairment_codes for n, view in views.items() if view.health is Health.IMPAIRED}
-        self._shared_faults = {
-            name: shared for name, shared in self._shared_faults.items() if shared[1] == impaired.get(name)
-        }
+        self._shared_faults = {n: fault for n, fault in self._shared_faults.items() if fault[1] == impaired.get(n)}
         if not has_standby:
             counts = Counter(impaired.values())
             self._shared_faults |= {name: (now, codes) for name, codes in impaired.items() if counts[codes] > 1}
@@ -133,16 +127,13 @@ class HealthTracker:
 
         Edges disagree briefly in every power cut, and reporting that would delay the failover. A session that drops
         while packets pass usually returns soon, so a move would reset connections needlessly. The timers for a move run
-        only while there is a ready `has_standby`: after a shared outage, paths and sessions return one by one.
+        only while there is a ready standby: after a shared outage, paths and sessions return one by one.
         """
-        partly_down, flaps = bool(view.down_at), view.health is Health.FLAP
+        partly_down, fails, flaps = bool(view.down_at), bool(view.failing_at), view.health is Health.FLAP
         if not _has_lasted(self._partial_since_s, view.name, partly_down, now, PARTIAL_AFTER_MS) and partly_down:
             view = replace(view, down_at=())
-        fails = bool(view.failing_at)
-        if (
-            not _has_lasted(self._failing_since_s, view.name, fails and has_standby, now, PARTIAL_MOVE_AFTER_MS)
-            and fails
-        ):
+        move_due = _has_lasted(self._failing_since_s, view.name, fails and has_standby, now, PARTIAL_MOVE_AFTER_MS)
+        if fails and not move_due:
             view = replace(view, failing_at=())
         if not _has_lasted(self._flap_since_s, view.name, flaps and has_standby, now, FLAP_MOVE_AFTER_MS) and flaps:
             view = replace(view, health=Health.NONE)

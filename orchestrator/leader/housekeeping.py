@@ -26,7 +26,7 @@ from orchestrator.store.cache import StoreCache
 
 REQUEST_RETENTION_S = 3600.0
 MIN_RETAINED_REQUESTS = 200
-"""Answered requests expire after REQUEST_RETENTION_S, except the newest MIN_RETAINED_REQUESTS, which are the audit trail."""
+"""This many of the newest requests never expire: they are the audit trail."""
 
 REQUEST_BATCH_SIZE = 50
 """Requests handled per reconcile pass, so that a flood of them cannot delay a failover."""
@@ -139,9 +139,8 @@ class Housekeeping:
         batch: Batch | None = None
         if decision.event or decision.record:
             pool = MachineId("pool", request.subject)
-            batch, counter = self._reconciler.reconcile(
-                pool, views[pool], now, counter, decision.event, decision.record
-            )
+            view = views[pool]
+            batch, counter = self._reconciler.reconcile(pool, view, now, counter, decision.event, decision.record)
             if batch is None:
                 decision = refuse(f"pool {request.subject}: nothing to do")
         answer = _reply_write(request, decision.answer, decision.accepted)

@@ -96,31 +96,28 @@ class IntentReconciler:
         """Whether manifests are loaded and the latest load was valid."""
         return self._intent is not None and self._valid
 
-    def prune(self, known: StoreCache, now_ms: int = 0, *, cause: str = "pruned") -> tuple[Write, ...]:
+    def prune(self, cache: StoreCache, now_ms: int = 0, *, cause: str = "pruned") -> tuple[Write, ...]:
         """Return the writes that delete stored objects missing from the manifests, for `manifests apply --prune`."""
-        return tuple(_deletion(known, kind, name, cause, now_ms) for kind, name in self.missing(known))
+        return tuple(_deletion(cache, kind, name, cause, now_ms) for kind, name in self.missing(cache))
 
-    def conflicts(self, known: StoreCache) -> tuple[Problem, ...]:
+    def conflicts(self, cache: StoreCache) -> tuple[Problem, ...]:
         """Return a problem for each manifest change that cannot be applied, or not yet.
 
         These are a changed gatewayRef, a prefix that another pool still holds, a session address that is in use, and a
         removal that may be accidental.
         """
-        pools, accepted = self._intent.pools if self._intent else (), known.pool_specs()
+        pools, accepted = self._intent.pools if self._intent else (), cache.pool_specs()
         refused = []
         for pool in pools:
-            if _changes_group(pool, accepted.get(pool.name), known):
+            if _changes_group(pool, accepted.get(pool.name), cache):
                 text = f"{accepted[pool.name].gateway_ref!r} as before; to change it, delete the pool first"
                 refused.append(_problem(pool.name, "spec.gatewayRef", f"value {pool.gateway_ref!r}", text))
-        waiting = self._blocked_updates(pools, known).items()
-        gone = (
-            _problem(name, "spec.addresses", "", f"as before until {name_list(others)} is gone")
-            for name, others in waiting
-        )
+        waiting = self._blocked_updates(pools, cache).items()
+        blocked = (_problem(n, "spec.addresses", "", f"as before until {name_list(by)} is gone") for n, by in waiting)
         if self._intent is not None and any(pool.session_addresses for pool in pools):
-            in_use = _session_conflicts(self._intent, self._desired_pools(self._intent, known), known)
+            in_use = _session_conflicts(self._intent, self._desired_pools(self._intent, cache), cache)
             refused += (each.problem(self._files.get((POOL_KIND, each.pool), "")) for each in in_use)
-        return (*refused, *gone, *self._not_deleted(known))
+        return (*refused, *blocked, *self._not_deleted(cache))
 
     def _not_deleted(self, cache: StoreCache) -> Iterator[Problem]:
         """Yield a problem, naming the file, for each object kept in service although its file is skipped or empty."""
@@ -135,29 +132,22 @@ class IntentReconciler:
                 text = f"not deleted, because {reason}; 'bgplb manifests apply --prune' deletes it"
                 yield Problem("", f"{kind}/{name}", "", "", text)
 
-    def _desired_pools(self, intent: Intent, known: StoreCache) -> list[PoolSpec]:
+    def _desired_pools(self, intent: Intent, cache: StoreCache) -> list[PoolSpec]:
         """Return the pools in the manifests, plus stored pools that stay in service without a valid manifest.
 
         A pool likewise keeps the locator of a NetworkGateway that stays in service without its manifest.
         """
-        retained = {*self._retained, *self.missing(known)}
-        locators = {
-            g.pool: g.locator
-            for name, g in known.network_gateways().items()
-            if (NETWORK_GATEWAY_KIND, name) in retained
-        }
+        retained = {*self._retained, *self.missing(cache)}
+        gateways, specs = cache.network_gateways(), cache.pool_specs()
+        locators = {g.pool: g.locator for name, g in gateways.items() if (NETWORK_GATEWAY_KIND, name) in retained}
         unchanged = retained.union(intent.refused)
-        pools = {
-            name: spec
-            for name, spec in known.pool_specs().items()
-            if (POOL_KIND, name) in unchanged and not spec.deleted
-        }
+        pools = {name: spec for name, spec in specs.items() if (POOL_KIND, name) in unchanged and not spec.deleted}
         for pool in intent.pools:
             orphaned = pool.name in locators and not pool.locator
             pools[pool.name] = replace(pool, locator=locators[pool.name]) if orphaned else pool
         return list(pools.values())
 
-    def _blocked_updates(self, pools: Iterable[PoolSpec], known: StoreCache) -> dict[str, set[str]]:
+    def _blocked_updates(self, pools: Iterable[PoolSpec], cache: StoreCache) -> dict[str, set[str]]:
         """Map each existing pool whose update must wait to the pools that still hold its new prefixes.
 
         A holder is being deleted, is missing from the folder, or is waiting itself. Without the wait, the edges would
@@ -165,11 +155,11 @@ class IntentReconciler:
         """
         intent = self._intent or Intent()
         intended = {pool.name: pool for pool in intent.pools if (POOL_KIND, pool.name) not in intent.refused}
-        live = {name: spec for name, spec in known.pool_specs().items() if name in known.pools}
+        live = {name: spec for name, spec in cache.pool_specs().items() if name in cache.pools}
         holding = {
             name: spec
             for name, spec in live.items()
-            if spec.deleted or name not in intended or _changes_group(intended[name], spec, known)
+            if spec.deleted or name not in intended or _changes_group(intended[name], spec, cache)
         }
         changing = [(pool, live[pool.name]) for pool in pools if pool.name in live]
         found: dict[str, set[str]] = {}
@@ -179,14 +169,14 @@ class IntentReconciler:
             holding = {name: live[name] for name in waiting}
         return found
 
-    def missing(self, known: StoreCache) -> tuple[ObjectId, ...]:
+    def missing(self, cache: StoreCache) -> tuple[ObjectId, ...]:
         """Return the (kind, name) of objects in etcd that the manifests lack but that are not deleted automatically.
 
         This leader either did not observe their removal, or suspects that it was accidental.
         """
         if self._intent is None:
             return ()
-        specs, cached = known.accepted_specs(), self._missing_cache
+        specs, cached = cache.accepted_specs(), self._missing_cache
         if cached is None or any(cached[0].get(kind) is not of_kind for kind, of_kind in specs.items()):
             accepted = {(kind, n) for kind, of_kind in specs.items() for n, s in of_kind.items() if not _is_deleting(s)}
             absent = tuple(sorted(accepted - self._present() - self._deleted - self._retained.keys()))
@@ -201,36 +191,35 @@ class IntentReconciler:
     def _present(self) -> set[ObjectId]:
         return _object_ids(self._intent) if self._intent is not None else set()
 
-    def writes(self, known: StoreCache, now_ms: int = 0) -> tuple[Write, ...]:
+    def writes(self, cache: StoreCache, now_ms: int = 0) -> tuple[Write, ...]:
         """Return the writes that make the specs in etcd match the loaded manifests."""
         if self._intent is None:
-            return tuple(egress.spec_writes(known, (), (), now_ms=now_ms))  # policies still follow their nodes
+            return tuple(egress.spec_writes(cache, (), (), now_ms=now_ms))  # policies still follow their nodes
         writes: list[Write] = []
-        groups, pools = known.groups(), known.pool_specs()
-        desired = self._desired_pools(self._intent, known)
-        if in_use := _session_conflicts(self._intent, desired, known):
+        groups, pools = cache.groups(), cache.pool_specs()
+        desired = self._desired_pools(self._intent, cache)
+        if in_use := _session_conflicts(self._intent, desired, cache):
             desired = session_addresses.without_conflicts(desired, in_use)
         for group in self._intent.edge_gateways:
             before = groups.get(group.name)
-            leaving = _still_serving(known, before, group.gateways) if before else ()
+            leaving = _still_serving(cache, before, group.gateways) if before else ()
             gateways = (*group.gateways, *leaving)
             slots = allocate_indices(before.slots if before else {}, gateways, MAX_GATEWAYS)
             indices = allocate_indices(_edge_indices(before), (edge.name for edge in group.edges), MAX_EDGES)
             ipv6 = needs_ipv6(pool for pool in desired if pool.gateway_ref == group.name)
-            ipv6 = ipv6 or bool(before and before.ipv6 and not _can_drop_ipv6(group, known))
+            ipv6 = ipv6 or bool(before and before.ipv6 and not _can_drop_ipv6(group, cache))
             spec = replace(group, gateways=gateways, leaving=leaving, slots=slots, edge_numbers=indices, ipv6=ipv6)
             if spec != before:
                 writes.append(Write(SpecKey(EDGE_GATEWAY_KIND, group.name), spec))
         pairs = ((pool, pools.get(pool.name)) for pool in desired)
-        changed = [pool for pool, before in pairs if pool != before and not _changes_group(pool, before, known)]
-        waiting = self._blocked_updates(changed, known) if changed else {}
+        changed = [pool for pool, before in pairs if pool != before and not _changes_group(pool, before, cache)]
+        waiting = self._blocked_updates(changed, cache) if changed else {}
         writes += [Write(SpecKey(POOL_KIND, pool.name), pool) for pool in changed if pool.name not in waiting]
-        writes += egress.spec_writes(
-            known, self._intent.network_gateways, self._intent.egress_policies, self._deleted, now_ms
-        )
-        specs = known.accepted_specs()
+        network_gateways, policies = self._intent.network_gateways, self._intent.egress_policies
+        writes += egress.spec_writes(cache, network_gateways, policies, self._deleted, now_ms)
+        specs = cache.accepted_specs()
         writes += [
-            _deletion(known, kind, name, self._deletion_cause((kind, name)))
+            _deletion(cache, kind, name, self._deletion_cause((kind, name)))
             for kind, name in sorted(self._deleted)
             if kind != EGRESS_POLICY_KIND and name in specs[kind] and not _is_deleting(specs[kind][name])
         ]
@@ -310,7 +299,6 @@ def _blocking_pools(
 
 
 def _edge_indices(before: EdgeGatewaySpec | None) -> dict[str, int]:
-    """Return each edge's tunnel address index from the stored EdgeGateway spec; empty if there is no spec yet."""
     return {edge.name: before.edge_index(edge.name) for edge in before.edges} if before else {}
 
 

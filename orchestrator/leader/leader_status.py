@@ -18,13 +18,13 @@ ORCHESTRATOR_EXPIRY_MS = 24 * 3600 * 1000
 
 
 def status_writes(
-    known: StoreCache, problems: Sequence[str], flapping: Collection[str], wall_ms: int
+    cache: StoreCache, problems: Sequence[str], flapping: Collection[str], wall_ms: int
 ) -> tuple[Write, ...]:
     """The write that updates the leader's status record; empty if the record is current."""
-    before = known.leader_status()
+    before = cache.leader_status()
     gone = {name: since_ms or wall_ms for name, since_ms in before.orchestrators.items()}
     absent = {name: since_ms for name, since_ms in gone.items() if wall_ms - since_ms < ORCHESTRATOR_EXPIRY_MS}
-    present = {name: 0 for role, name in known.agents if role == ROLE}
+    present = {name: 0 for role, name in cache.agents if role == ROLE}
     orchestrators = dict(sorted({**absent, **present}.items()))
-    now = LeaderStatus(tuple(map(printable, limit_problems(problems))), orchestrators, tuple(sorted(flapping)))
-    return (Write(SpecKey(LEADER_STATUS_KIND, "leader"), now),) if now != before else ()
+    after = LeaderStatus(tuple(map(printable, limit_problems(problems))), orchestrators, tuple(sorted(flapping)))
+    return (Write(SpecKey(LEADER_STATUS_KIND, "leader"), after),) if after != before else ()

@@ -38,13 +38,11 @@ class InstrumentedWriter(TransactionWriter):
             registry=registry,
         )
         count = partial(Counter, registry=registry)
-        self._transitions = count(
-            "bgplb_transitions", "State changes of pools that this orchestrator committed", ("event", "to")
-        )
+        text = "State changes of pools that this orchestrator committed"
+        self._transitions = count("bgplb_transitions", text, ("event", "to"))
         self._failed = count("bgplb_commits_failed", "Failed etcd transactions of the leader, by kind", ("kind",))
-        self._answered = count(
-            "bgplb_requests_answered", "Operators' requests that this orchestrator answered", ("verb", "word")
-        )
+        text = "Operators' requests that this orchestrator answered"
+        self._answered = count("bgplb_requests_answered", text, ("verb", "word"))
 
     async def commit(self, batches: Sequence[Batch], guard: Guard, counter_revision: int) -> tuple[Outcome, ...]:
         started_s = self._time.now()
@@ -94,19 +92,15 @@ def replica_metrics(source: ReplicaSnapshot) -> Iterator[Metric]:
     yield counter("mirror_reloads", "Full reloads of the etcd cache, at startup or for a repair", value=source.reloads)
     yield gauge("epoch", "Newest epoch (fencing number) in etcd", value=source.epoch)
     yield gauge("requests_waiting", "Operators' requests without an answer", value=source.requests_waiting)
-    yield gauge(
-        "problems", "Problems with manifests or with data in etcd; 'bgplb status' names them", value=source.problems
-    )
+    text = "Problems with manifests or with data in etcd; 'bgplb status' names them"
+    yield gauge("problems", text, value=source.problems)
     yield from _pools(source)
     states = [((str(state),), source.policy_states.get(state, 0)) for state in PolicyState]
     yield gauge("egress_policies", "Number of egress policies in each state", ("state",), states)
+    text = "Always 1; the labels name the tenant of each inner address in bgplb_tenant_connections"
     for tenants in in_batches(source.tenants, CHUNK_SIZE):
-        yield gauge(
-            "tenant_info",
-            "Always 1; the labels name the tenant of each inner address in bgplb_tenant_connections",
-            ("inner", "policy", "vpc", "attachment", "node"),
-            [(labels, 1) for labels in tenants],
-        )
+        samples = [(labels, 1) for labels in tenants]
+        yield gauge("tenant_info", text, ("inner", "policy", "vpc", "attachment", "node"), samples)
 
 
 def _pools(source: ReplicaSnapshot) -> Iterator[Metric]:

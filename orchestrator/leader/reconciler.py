@@ -78,19 +78,15 @@ class PoolReconciler:
         elif after != before:
             writes.append(Write(key_ref, after))
         base_revision = self._cache.mod_revision(key)
-        if backlogged and _only_records_a_failover(step, view):
-            batch = Batch(
-                tuple(writes), machine, base_revision, after.epoch, after.seq, more=True, service_change=change
-            )
-            return batch, step.epoch_counter
-        desired = self._desired_writes(machine, None if step.deleted else after, view)
+        deferred = backlogged and _only_records_a_failover(step, view)
+        desired = [] if deferred else self._desired_writes(machine, None if step.deleted else after, view)
         if len(desired) > MAX_DESIRED_WRITES and step.deleted:
             # Delete the record last: without it the remaining desired-state keys would be orphaned.
             return Batch(tuple(desired[:MAX_DESIRED_WRITES]), machine, base_revision, more=True), counter
         writes += desired[:MAX_DESIRED_WRITES]
         if not writes:
             return None, counter
-        more = len(desired) > MAX_DESIRED_WRITES
+        more = deferred or len(desired) > MAX_DESIRED_WRITES
         batch = Batch(tuple(writes), machine, base_revision, after.epoch, after.seq, more=more, service_change=change)
         return batch, step.epoch_counter
 
@@ -109,13 +105,10 @@ class PoolReconciler:
 
         If they exceed the per-transaction limit MAX_DESIRED_WRITES, they are sorted with the most urgent first.
         """
-        stored = self._cache.desired(machine)
-        desired = (
-            KINDS[machine.type].desired(record, view.spec, view.group) if record and view.spec and view.group else {}
-        )
-        writes = [
-            Write(DesiredKey(*agent, *machine), value) for agent, value in desired.items() if stored.get(agent) != value
-        ]
+        stored, spec, group = self._cache.desired(machine), view.spec, view.group
+        desired = KINDS[machine.type].desired(record, spec, group) if record and spec and group else {}
+        changed = (agent for agent, value in desired.items() if stored.get(agent) != value)
+        writes = [Write(DesiredKey(*agent, *machine), desired[agent]) for agent in changed]
         writes += [Write(DesiredKey(*agent, *machine), None) for agent in stored if agent not in desired]
         return writes if len(writes) <= MAX_DESIRED_WRITES else sorted(writes, key=_urgency)
 

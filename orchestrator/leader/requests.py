@@ -46,21 +46,20 @@ def refuse(answer: str) -> Decision:
     return Decision(False, answer)
 
 
-def decide(request: Request, known: StoreCache, views: Mapping[MachineId, PoolView]) -> Decision:
-    """Accept or reject an operator's request for a pool, a gateway or an egress policy."""
+def decide(request: Request, cache: StoreCache, views: Mapping[MachineId, PoolView]) -> Decision:
     if request.verb in ("gateway-drain", "gateway-undrain"):
-        return _drain_or_undrain(request, known)
+        return _drain_or_undrain(request, cache)
     if request.verb == "gateway-silence":
-        return _drill(request, known)
+        return _drill(request, cache)
     if request.verb == "egress-reassign":
-        return _reassign(request, known)
+        return _reassign(request, cache)
     if request.verb == "egress-forget":
-        return _forget_node(request, known)
+        return _forget_node(request, cache)
     if request.verb not in POOL_VERBS:
         return refuse(f"unknown request {request.verb!r}")
-    record, view = known.pools.get(request.subject), views.get(MachineId("pool", request.subject))
+    record, view = cache.pools.get(request.subject), views.get(MachineId("pool", request.subject))
     if record is None or view is None:
-        return refuse(f"no pool {request.subject}; there are: {name_list(known.pools)}")
+        return refuse(f"no pool {request.subject}; there are: {name_list(cache.pools)}")
     if record.state == PoolState.TERMINATING:
         return refuse(f"pool {record.name} is being deleted")
     if request.verb in ("drain", "move"):
@@ -75,10 +74,9 @@ def decide(request: Request, known: StoreCache, views: Mapping[MachineId, PoolVi
 def _move(request: Request, record: PoolRecord, view: PoolView) -> Decision:
     manual_failover = record.state == PoolState.STRANDED and not is_automatic(record, view)
     if record.state not in STABLE and not manual_failover:
-        hint = {PoolState.HELD: "release it first", PoolState.STRANDED: "it fails over once a gateway is ready"}
-        return refuse(
-            f"pool {record.name} is {record.state}: {hint.get(PoolState(record.state), 'wait for it to settle')}"
-        )
+        hints = {PoolState.HELD: "release it first", PoolState.STRANDED: "it fails over once a gateway is ready"}
+        hint = hints.get(PoolState(record.state), "wait for it to settle")
+        return refuse(f"pool {record.name} is {record.state}: {hint}")
     # If the owner is dead, allow every target that automatic failover would, including degraded ones.
     ready = (reachable_gateways if manual_failover else candidates)(record, view, (record.owner,))
     if request.target == record.owner:
@@ -95,17 +93,12 @@ def _move(request: Request, record: PoolRecord, view: PoolView) -> Decision:
     if owner is not None and owner.ready and gains_endpoints(view.spec, target, owner.name):
         lacks = f"{target} has no ready endpoint of {gained_services(view.spec, target, owner.name)}"
         return refuse(f"{lacks} (externalTrafficPolicy: Local); run a pod there, or drain {owner.name} first")
-    warning = (
-        f"; warning: {target} has no ready endpoint of {service_names(missing)}, so clients get nothing"
-        if missing
-        else ""
-    )
-    name, degraded = (
-        PoolEvent.CANDIDATE_READY if manual_failover else PoolEvent.MOVE_WANTED,
-        not view.gateways[target].usable,
-    )
-    event = Event(name, _cause(request), target=target, degraded=degraded)
-    return Decision(True, f"pool {record.name} moves from {record.owner} to {target}{warning}", event)
+    answer = f"pool {record.name} moves from {record.owner} to {target}"
+    if missing:
+        answer += f"; warning: {target} has no ready endpoint of {service_names(missing)}, so clients get nothing"
+    name = PoolEvent.CANDIDATE_READY if manual_failover else PoolEvent.MOVE_WANTED
+    event = Event(name, _cause(request), target=target, degraded=not view.gateways[target].usable)
+    return Decision(True, answer, event)
 
 
 def _hold(request: Request, record: PoolRecord) -> Decision:
@@ -185,10 +178,7 @@ def _drill(request: Request, cache: StoreCache) -> Decision:
 
 
 def _reassign(request: Request, cache: StoreCache) -> Decision:
-    """Accept or reject an operator's request to move an egress policy to another NetworkGateway.
-
-    Such a request is the only way to change an existing assignment.
-    """
+    """Decide a request to move an egress policy to another NetworkGateway: the only way to change an assignment."""
     policies, gateways = cache.egress_policies(), cache.network_gateways()
     policy, label = policies.get(request.subject), request.subject.replace(".", "/", 1)
     if policy is None:

@@ -29,13 +29,11 @@ class StandbyResponder:
         if now < self._due_s:
             return []
         self._due_s = now + max(ANSWER_INTERVAL_S, len(self._cache.pools) * PAUSE_PER_POOL_S)
-        desired = {
-            DesiredKey(role, name, "standby", "answer"): StandbyAnswer(
-                report.standby_query, self._not_ready_reason(name, views)
-            )
-            for (role, name), report in self._cache.reports.items()
-            if isinstance(report, NodeReport) and report.standby_query
-        }
+        desired: dict[DesiredKey, StandbyAnswer] = {}
+        for (role, name), report in self._cache.reports.items():
+            if isinstance(report, NodeReport) and report.standby_query:
+                answer = StandbyAnswer(report.standby_query, self._not_ready_reason(name, views))
+                desired[DesiredKey(role, name, "standby", "answer")] = answer
         stored = self._cache.standby_answers
         changed = (key for key in {**stored, **desired} if stored.get(key) != desired.get(key))
         return [Batch((Write(key, desired.get(key)),)) for key in changed]

@@ -32,7 +32,6 @@ PREFIXES_PER_OP = 200
 """A tunnel configuration lists all prefixes of its group. Counting them keeps a transaction below etcd's 1.5 MiB."""
 
 GUARD_FAILED = "transaction conflict: concurrent write or leadership lost"
-"""The failure reason when a record was modified concurrently or leadership was lost."""
 
 
 def operations(keys: Keys, write: Write) -> list[Op]:
@@ -47,7 +46,7 @@ def operations(keys: Keys, write: Write) -> list[Op]:
 
 
 def _ends_history(write: Write) -> bool:
-    """Whether a write deletes a state machine whose history is not retained, as that of a pool is."""
+    """Whether a write deletes a state machine together with its history. Only a pool's history outlives it."""
     return write.value is None and isinstance(write.key, MachineKey) and write.key.type != "pool"
 
 
@@ -108,19 +107,19 @@ class TransactionWriter:
         """Build the guards and operations. Raises ValueError or TypeError if a key or value cannot be encoded."""
         guards: list[Guard] = [guard]
         ops: list[Op] = []
-        epochs: list[Op] = []
+        counter_ops: list[Op] = []
         for batch in batches:
             if batch.machine:
                 guards.append(ModifiedAt(self._keys.machine(*batch.machine), batch.base_revision))
             guards += [ModifiedAt(key, revision) for key, revision in batch.unchanged]
             for write in batch.writes:
                 if isinstance(write.key, CounterKey):
-                    epochs = operations(self._keys, write)
+                    counter_ops = operations(self._keys, write)  # the last value is the highest
                 else:
                     ops += operations(self._keys, write)
-        if epochs:
+        if counter_ops:
             guards.append(ModifiedAt(self._keys.epoch_counter, counter_revision))
-        return guards, ops + epochs
+        return guards, ops + counter_ops
 
     async def _read_back(self, batches: Sequence[Batch], ops: Sequence[Op], reason: str) -> tuple[Outcome, ...]:
         """Determine whether an unacknowledged transaction was applied, by reading back one of its keys.
@@ -128,10 +127,9 @@ class TransactionWriter:
         A pool record is preferred because it names its writer; a new leader could write identical values to other keys.
         """
         puts = [op for op in ops if isinstance(op, Put)]
-        records = [op for op in puts if op.key.startswith(self._keys.machines_prefix)]
-        sample = next(iter([*records, *puts]), None)
-        if sample is None:
+        if not puts:
             return _failed(batches, FailureKind.RETRYABLE, reason)
+        sample = next((put for put in puts if put.key.startswith(self._keys.machines_prefix)), puts[0])
         try:
             kv = await self._store.get(sample.key)
         except StoreError as error:

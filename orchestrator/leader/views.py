@@ -98,9 +98,8 @@ class ViewBuilder:
         specs, groups = {type_: self._cache.specs_of(type_) for type_ in KINDS}, self._cache.groups()
         for machine in sorted(machines, key=attrgetter("name")):
             group = groups[specs[machine.type][machine.name].gateway_ref]
-            self.backlog.add(
-                machine, group.name, Priority.MOVED if self._moved_by_edge(machine, group) else Priority.CHANGED
-            )
+            priority = Priority.MOVED if self._moved_by_edge(machine, group) else Priority.CHANGED
+            self.backlog.add(machine, group.name, priority)
         for machine in sorted(periodic, key=attrgetter("name")):
             self.backlog.add(machine, specs[machine.type][machine.name].gateway_ref, Priority.PERIODIC)
         return self.backlog.take(POOLS_PER_PASS)
@@ -173,10 +172,7 @@ class ViewBuilder:
         return report
 
     def _admit(self, key: tuple[MachineId, str, str], value: float, now: float) -> bool:
-        """Return whether to accept an epoch or outage duration from an edge: it is unchanged or within the rate limit.
-
-        An accepted `value` is remembered under `key`, which is (pool, edge, kind of value).
-        """
+        """Accept and remember an edge's epoch or outage duration, if it is unchanged or within the rate limit."""
         if self._admitted.get(key) != value:
             if not self._rate_limit.allows(key, now):
                 return False
@@ -185,7 +181,6 @@ class ViewBuilder:
 
 
 def _machines(cache: StoreCache, groups: Container[str]) -> set[MachineId]:
-    """Return the state machine IDs of the pools that belong to the EdgeGateways named in `groups`."""
     return {
         MachineId(type_, name)
         for type_ in KINDS

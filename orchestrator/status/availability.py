@@ -56,23 +56,23 @@ class Availability:
             *split_conditions(record, spec, self._cache.edge_pool_reports(record.id, edges)),
             *(each for each in record.conditions if each.type not in _DERIVED),
         ]
-        found: PoolHealth = {
+        health: PoolHealth = {
             "conditions": to_builtins(conditions),
             "owner_judgement": str(owner.health),
             "observed": bool(owner.by_edge) or owner.heartbeat_fresh,
         }
         if spec.session_addresses:
-            found["session_addresses"] = list(spec.session_addresses)
+            health["session_addresses"] = list(spec.session_addresses)
         if spec.health_check is not None:
-            found["health_check_spec"] = to_builtins(spec.health_check)
+            health["health_check_spec"] = to_builtins(spec.health_check)
         if owner.service:
             unchecked = spec.check_disabled and owner.service == Probe.PASSING
-            found["health_check"] = UNCHECKED if unchecked else str(owner.service)
-            found["service_expected_on"] = list(expected_on(record, spec, gateways))
-            found["service_lost_on"] = list(lost_on(record, spec, gateways))
+            health["health_check"] = UNCHECKED if unchecked else str(owner.service)
+            health["service_expected_on"] = list(expected_on(record, spec, gateways))
+            health["service_lost_on"] = list(lost_on(record, spec, gateways))
         if (host := self._service_host(spec, gateways)) and host != record.owner:
-            found["client_address_needs"] = host
-        return found
+            health["client_address_needs"] = host
+        return health
 
     def _service_host(self, spec: PoolSpec, gateways: Mapping[str, GatewayView]) -> str | None:
         """Return the ready gateway at whose LAN address the pool's service is; any other owner masquerades clients."""
@@ -96,9 +96,8 @@ class Availability:
             observation = report.gateways.get(gateway.name) if report is not None else None
             if observation is not None and observation.settled:
                 probes = {"TCP probe (port 443)": observation.new_connections, "full-size probe": observation.full_size}
-                warnings += [
-                    f"the {what} from {edge} has never passed" for what, r in probes.items() if r == Probe.UNKNOWN
-                ]
+                unconfirmed = (probe for probe, result in probes.items() if result == Probe.UNKNOWN)
+                warnings += [f"the {probe} from {edge} has never passed" for probe in unconfirmed]
         if self._alone_on_lan(gateway.name, group):
             warnings.append("no host on its LAN answers; set lan.targets, or give every pool a healthCheck")
         return warnings

@@ -1,7 +1,6 @@
 """Serialises NetworkGateways and egress policies as JSON for `bgplb status`, `fsm dump` and metrics. Does no I/O."""
 
 from collections import Counter
-from collections.abc import Mapping
 from typing import Any
 
 from fsm.policy import srv6
@@ -80,16 +79,15 @@ def _transition(entry: PolicyTransition) -> Json:
     }
 
 
-def policy_states(known: StoreCache) -> Counter[str]:
-    """Count the egress policies in each state."""
-    view = policy_view(known)
-    return Counter(current_state(policy, view)[0] for policy in known.egress_policies().values())
+def policy_states(cache: StoreCache) -> Counter[str]:
+    view = policy_view(cache)
+    return Counter(current_state(policy, view)[0] for policy in cache.egress_policies().values())
 
 
-def summary(known: StoreCache) -> EgressStatus:
+def summary(cache: StoreCache) -> EgressStatus:
     """Summarise the egress policies for the `tenants` section of `bgplb status`."""
-    policies = {display_name(name): policy for name, policy in sorted(known.egress_policies().items())}
-    view, served = policy_view(known), 0
+    policies = {display_name(name): policy for name, policy in sorted(cache.egress_policies().items())}
+    view, served = policy_view(cache), 0
     unconfirmed: dict[str, PolicyGroup] = {}
     for name, policy in policies.items():
         state, message = current_state(policy, view)
@@ -105,12 +103,12 @@ def summary(known: StoreCache) -> EgressStatus:
     }
 
 
-def inner_addresses(known: StoreCache) -> list[tuple[str, ...]]:
+def inner_addresses(cache: StoreCache) -> list[tuple[str, ...]]:
     """List (inner address, policy, VPC, attachment, node) for every egress policy on each of its compute nodes."""
-    gateways = known.network_gateways()
+    gateways = cache.network_gateways()
     return [
         (inner, display_name(policy.name), policy.vpc, policy.attachment, node)
-        for policy in known.egress_policies().values()
+        for policy in cache.egress_policies().values()
         if policy.gateway in gateways
         for node, slot in policy.places.items()
         for inner in srv6.inner_addresses(gateways[policy.gateway].inner, slot.number)
@@ -132,9 +130,7 @@ def _gateway(gateway: NetworkGatewaySpec, pool: PoolSpec | None, record: PoolRec
 def policy_json(policy: EgressPolicySpec, gateway: NetworkGatewaySpec | None) -> Json:
     """Serialise an egress policy. `inner` maps each compute node to its packets' source addresses at the gateway."""
     blocks = gateway.inner if gateway is not None else ()
-    inner: Mapping[str, list[str]] = {
-        node: list(srv6.inner_addresses(blocks, slot.number)) for node, slot in sorted(policy.places.items())
-    }
+    inner = {node: list(srv6.inner_addresses(blocks, slot.number)) for node, slot in sorted(policy.places.items())}
     return {
         "policy": display_name(policy.name),
         "vpc": policy.vpc,

@@ -1,4 +1,4 @@
-"""Formats a pool's history. A "story" is the sequence of transitions that make up one move, hold or deletion."""
+"""Formats a pool's history. An episode is the sequence of transitions that make up one move, hold or deletion."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
@@ -19,23 +19,22 @@ def format_reason(cause: str, evidence: Mapping[str, str]) -> str:
 
 
 def format_history(history: Sequence[Transition], *, wide: bool) -> list[str]:
-    """Format a pool's state transitions as lines, oldest first, with a heading for each move or failover pause.
+    """Format a pool's state transitions as lines, oldest first, with a heading for each move or hold.
 
     `wide` adds sequence numbers, epochs, etcd revisions and failover plan updates.
     """
     lines: list[str] = []
     for episode in _group_transitions(history):
         first = episode[0]
-        lines.append(
-            f"{format_time(first)}  {_headline(episode)}{_outage(episode)}: {format_reason(first['cause'], first['evidence'])}"
-        )
+        reason = format_reason(first["cause"], first["evidence"])
+        lines.append(f"{format_time(first)}  {_headline(episode)}{_outage(episode)}: {reason}")
         steps = episode if wide else [entry for entry in episode if entry["event"] not in BOOKKEEPING]
         lines += [_format_step(entry, first=entry is first, wide=wide) for entry in steps]
     return lines
 
 
 def summaries(machines: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Summarise the moves, failover pauses, deletions and service changes in `machines` (`fsm dump`), oldest first."""
+    """Summarise the moves, holds, deletions and service changes in `machines` (`fsm dump`), oldest first."""
     rows: list[dict[str, Any]] = []
     for machine in machines:
         rows += _service_summaries(machine["name"], machine.get("service_changes", ()), machine.get("state", ""))
@@ -75,27 +74,18 @@ def _service_summaries(pool: str, changes: Iterable[Mapping[str, Any]], state: s
 def format_request(request: Mapping[str, Any]) -> str:
     """Format an operator request as one line, noting if it was refused or is still pending."""
     what = f"{request['verb']} {request['subject']}" + (f" to {request['target']}" if request["target"] else "")
-    outcome = (
-        ""
-        if request["accepted"]
-        else f" -> refused: {request['answer']}"
-        if request["answer"]
-        else " -> not answered yet"
-    )
+    outcome = ""
+    if not request["accepted"]:
+        outcome = f" -> refused: {request['answer']}" if request["answer"] else " -> not answered yet"
     return f"{format_time(request)}  {what} by {request['by'] or 'unknown'}: {request['reason']}{outcome}"
 
 
 def _group_transitions(history: Sequence[Transition]) -> Iterable[list[Transition]]:
-    """Split a pool's history into lists of transitions, yielding one list per move, failover pause or deletion.
-
-    A list starts when the pool leaves a stable state, or starts another move before settling.
-    """
+    """Split a history into episodes. One starts when the pool leaves a stable state, or moves again before settling."""
     episode: list[Transition] = []
     for entry in history:
-        moves_on = (
-            bool(episode) and entry["owner"] != episode[0]["owner"] and entry["target"] not in (None, entry["owner"])
-        )
-        if episode and (entry["begins"] or moves_on):
+        is_moving = entry["target"] not in (None, entry["owner"])
+        if episode and (entry["begins"] or (is_moving and entry["owner"] != episode[0]["owner"])):
             yield episode
             episode = []
         episode.append(entry)

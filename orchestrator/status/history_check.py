@@ -64,11 +64,7 @@ def read(dump: Any) -> Histories:
 
 
 def violations(histories: Histories) -> list[str]:
-    """Check pool histories and return a message for each violated invariant.
-
-    Each epoch must have one owner, epochs must increase, and every transition must be in the pool's
-    transition table.
-    """
+    """Return the violations of: each epoch has one owner, epochs increase, and every transition is in the table."""
     messages = check_epoch_owners(histories)
     for name, entries in histories.items():
         messages += [*check_epochs_increase(name, entries), *check_transitions(name, entries, POOL.transitions)]

@@ -43,7 +43,7 @@ HOST_NOT_ALLOWED = b"Host not allowed. Use an IP address, a name without a dot, 
 
 
 class HistoryCache:
-    """Cache of the latest moves, failover pauses and service changes of all pools, as in `bgplb history -o json`."""
+    """Cache of the latest moves, holds and service changes of all pools, as in `bgplb history -o json`."""
 
     def __init__(self, keys: Keys) -> None:
         self._keys = keys
@@ -51,7 +51,7 @@ class HistoryCache:
         self._episodes: list[Json] = []
 
     def episodes(self, items: Mapping[str, KeyValue], records: Iterable[PoolRecord]) -> list[Json]:
-        """Summarise the latest pool moves, failover pauses and deletions in the etcd snapshot `items`, oldest first.
+        """Summarise the latest pool moves, holds and deletions in the etcd snapshot `items`, oldest first.
 
         The result is cached until a pool changes. Only the histories of the most recently changed pools are read.
         """
@@ -64,10 +64,8 @@ class HistoryCache:
                 {"name": record.name, "state": record.state, "history": (), **service_changes(record, MAX_EPISODES)}
                 for record in last
             )
-            self._episodes, self._seen = (
-                summaries([*islice(newest_first, MAX_EPISODES), *services])[-MAX_EPISODES:],
-                seen,
-            )
+            self._episodes = summaries([*islice(newest_first, MAX_EPISODES), *services])[-MAX_EPISODES:]
+            self._seen = seen
         return self._episodes
 
 
@@ -76,7 +74,7 @@ def _changed_ms(record: PoolRecord) -> int:
 
 
 def _dump_entries(reader: Reader, record: PoolRecord) -> Iterator[Json]:
-    """Yield {"name": pool name, "history": transitions} for each move or failover pause of a pool, newest first."""
+    """Yield {"name": pool name, "history": transitions} for each move or hold of a pool, newest first."""
     return ({"name": record.name, "history": episode} for episode in episodes(reader, record))
 
 

@@ -97,28 +97,27 @@ _BRIEF = {
 }
 
 
-def with_verdict(found: RawStatus) -> Status:
-    """Return a copy of the status with its verdict added."""
-    return {**found, "verdict": verdict(found)}
+def with_verdict(status: RawStatus) -> Status:
+    return {**status, "verdict": verdict(status)}
 
 
-def verdict(found: RawStatus) -> Verdict:
-    """Return the site's overall health from its status JSON: severity (`level`), summary (`text`), `reasons`, `notes`.
+def verdict(status: RawStatus) -> Verdict:
+    """Return the site's overall health from its status JSON: severity (`word`), summary (`text`), `reasons`, `notes`.
 
     A reason says why the severity is not OK, and the root cause comes first. `cause` is its short form, with which the
     summary begins. A note is worth knowing but never changes the severity.
     """
-    if found["store"]["age_ms"] < 0:
+    if status["store"]["age_ms"] < 0:
         level, text, cause, notes = Level.UNKNOWN, "No data yet: etcd has not been read since startup.", "", []
-        reasons = problem_reasons(found)
+        reasons = problem_reasons(status)
     else:
-        reasons, notes = ranked_reasons(found), [*found.get("notes", ()), *pool_notes(found)]
-        level, text = _summary(found, Level.DEGRADED if reasons else Level.OK)
+        reasons, notes = ranked_reasons(status), [*status.get("notes", ()), *pool_notes(status)]
+        level, text = _summary(status, Level.DEGRADED if reasons else Level.OK)
         cause = _shortened(reasons[0].brief or reasons[0].text) if reasons else ""
         text = f"{cause}; {text}" if cause else text
-    if _is_stale(found):
+    if _is_stale(status):
         level = max(level, Level.UNKNOWN, key=list(Level).index)
-        text = f"As of {duration(found['store']['age_ms'] // 1000 * 1000)} ago: {text}"
+        text = f"As of {duration(status['store']['age_ms'] // 1000 * 1000)} ago: {text}"
     texts, codes = [reason.text for reason in reasons], [str(reason.code) for reason in reasons]
     return {"word": str(level), "text": text, "cause": cause, "reasons": texts, "reason_codes": codes, "notes": notes}
 
@@ -131,9 +130,9 @@ def _is_stale(status: RawStatus) -> bool:
     return status["store"]["age_ms"] > STALE_CACHE_MS
 
 
-def on_gateway(found: RawStatus) -> bool:
+def on_gateway(status: RawStatus) -> bool:
     """Return whether this is a gateway's local status, which knows nothing about other gateways."""
-    return found.get("machine", {}).get("role") == "node"
+    return status.get("machine", {}).get("role") == "node"
 
 
 def _pools(status: RawStatus) -> list[PoolStatus]:
@@ -164,13 +163,13 @@ def _summary(status: RawStatus, level: Level) -> tuple[Level, str]:
     return level, ". ".join([text, *outlook, *_legacy_sync(status)]) + "."
 
 
-def pool_notes(found: RawStatus) -> list[str]:
+def pool_notes(status: RawStatus) -> list[str]:
     """Return the verdict's notes on pools, which follow those on hosts that the status carries under `notes`."""
     notes = []
-    if on_gateway(found):
+    if on_gateway(status):
         notes.append("a gateway does not know the standby; 'bgplb status' on an orchestrator's host shows it")
     names: dict[str, list[str]] = {}
-    for pool in _pools(found):
+    for pool in _pools(status):
         for condition in pool["conditions"]:
             if condition["type"] == SINGLE_GATEWAY:
                 notes.append(condition["message"])
@@ -189,41 +188,39 @@ def pool_notes(found: RawStatus) -> list[str]:
     return [*dict.fromkeys(notes), *(f"{name_list(pools)}: {text}" for text, pools in names.items())]
 
 
-def problem_reasons(found: RawStatus) -> list[Reason]:
-    """Return a reason for each entry of the status's `problems`."""
-    pairs = zip_longest(found.get("problem_codes", ()), found.get("problems", ()), fillvalue=ReasonCode.PROBLEM)
+def problem_reasons(status: RawStatus) -> list[Reason]:
+    pairs = zip_longest(status.get("problem_codes", ()), status.get("problems", ()), fillvalue=ReasonCode.PROBLEM)
     return [Reason(Layer.CONFIGURATION, code, text) for code, text in pairs]
 
 
-def ranked_reasons(found: RawStatus) -> list[Reason]:
+def ranked_reasons(status: RawStatus) -> list[Reason]:
     """Return the reasons why the site is not OK: first those that explain an outage, and causes before consequences."""
-    unserved = set() if on_gateway(found) else set(unserved_pools(found))
-    lost = [pool for pool in found["pools"] if pool["name"] in unserved]
-    reasons = problem_reasons(found)
-    if not _is_stale(found):  # in a stale cache every heartbeat looks overdue
-        reasons += [*_daemon_reasons(found, lost), *_path_reasons(found, lost), *_gateway_reasons(found, lost)]
-    for member in found["etcd"]["silent"] if "etcd" in found else ():
+    unserved = set() if on_gateway(status) else set(unserved_pools(status))
+    lost = [pool for pool in status["pools"] if pool["name"] in unserved]
+    reasons = problem_reasons(status)
+    if not _is_stale(status):  # in a stale cache every heartbeat looks overdue
+        reasons += [*_daemon_reasons(status, lost), *_path_reasons(status, lost), *_gateway_reasons(status, lost)]
+    for member in status["etcd"]["silent"] if "etcd" in status else ():
         text = f"etcd {member} does not answer"
-        reasons.append(Reason(Layer.ETCD, ReasonCode.ETCD_MEMBER_DOWN, text, decisive=_is_stale(found)))
-    reasons += _pool_reasons(found)
-    if "tenants" in found:
-        reasons += [Reason(Layer.EGRESS, ReasonCode.EGRESS_UNCONFIRMED, x) for x in _egress_reasons(found["tenants"])]
-    if unconfirmed := unconfirmed_pools(found):
+        reasons.append(Reason(Layer.ETCD, ReasonCode.ETCD_MEMBER_DOWN, text, decisive=_is_stale(status)))
+    reasons += _pool_reasons(status)
+    if "tenants" in status:
+        reasons += [Reason(Layer.EGRESS, ReasonCode.EGRESS_UNCONFIRMED, x) for x in _egress_reasons(status["tenants"])]
+    if unconfirmed := unconfirmed_pools(status):
         brief = f"the TCP probe (port 443) does not pass through {name_list(set(unconfirmed.values()))}"
         text = f"{name_list(unconfirmed)}: {brief}, {NO_EVIDENCE}"
         reasons.append(Reason(Layer.PROBE, ReasonCode.TCP_PROBE_FAILING, text, brief, decisive=not lost))
     return sorted(reasons, key=lambda reason: (not reason.decisive, reason.layer))
 
 
-def displayed_states(found: RawStatus) -> dict[str, str]:
+def displayed_states(status: RawStatus) -> dict[str, str]:
     """Map each pool to its state for display. If it looks healthy but is not served, the fault takes its place."""
-    states = {pool["name"]: pool["state"] for pool in found["pools"]}
-    answers = {} if on_gateway(found) else _availabilities(found)
+    states = {pool["name"]: pool["state"] for pool in status["pools"]}
+    answers = {} if on_gateway(status) else _availabilities(status)
     return states | {name: each.reason for name, each in answers.items() if states[name] == PoolState.ACTIVE_HEALTHY}
 
 
 def unserved_pools(status: RawStatus) -> list[str]:
-    """Return the names of the pools that are not served."""
     return [name for name, answer in _availabilities(status).items() if not answer.served]
 
 
@@ -238,16 +235,16 @@ def _availabilities(status: RawStatus) -> dict[str, Availability]:
     return answers
 
 
-def unconfirmed_pools(found: RawStatus) -> dict[str, str]:
+def unconfirmed_pools(status: RawStatus) -> dict[str, str]:
     """Map each pool that may be rejecting new connections to its owner. Pools known to be down are left out.
 
     A pool is listed if the edges' TCP probes of its owner fail and it has no passing service health check. That does
     not prove an outage: the probe tests the gateway, not the service, and a firewall may block only the probe. A probe
     that has never passed counts as failing, because that is how a restarted edge agent reports the same fault.
     """
-    edges = [edge["gateways"] for edge in found["edges"] if edge["agent"] == "fresh"]
-    lost, unconfirmed = set(unserved_pools(found)), {}
-    for pool in found["pools"]:
+    edges = [edge["gateways"] for edge in status["edges"] if edge["agent"] == "fresh"]
+    lost, unconfirmed = set(unserved_pools(status)), {}
+    for pool in status["pools"]:
         if pool["name"] in lost or pool["state"] == PoolState.TERMINATING or pool.get("health_check") == Probe.PASSING:
             continue
         owner, family = pool["owner"] or "", family_of(tuple(pool["prefixes"]))
@@ -278,9 +275,8 @@ def _failover_outlook(pools: Sequence[PoolStatus], status: RawStatus) -> list[st
     messages = [f"Without a leader t{outlook}" if "machine" in status else f"T{outlook}"] if unprotected else []
     if not unprotected and not held and not manual and "machine" not in status:
         pairs = {(str(pool["owner"]), str(pool["standby"])) for pool in served}
-        messages = (
-            [f"If {owner} fails, {standby} takes over" for owner, standby in pairs] if len(pairs) == 1 else messages
-        )
+        if len(pairs) == 1:
+            messages = [f"If {owner} fails, {standby} takes over" for owner, standby in pairs]
     if held:
         messages.append(f"No failover of {name_list(held)} until 'bgplb pool release'")
     if manual:
@@ -290,11 +286,8 @@ def _failover_outlook(pools: Sequence[PoolStatus], status: RawStatus) -> list[st
 
 def failing_signals(evidence: Mapping[str, str]) -> list[str]:
     """Return the failing signals in `evidence` (a gateway's health signal -> state) as text, such as "bfd down"."""
-    return [
-        f"{name.replace('_', ' ')} {value}"
-        for name, value in evidence.items()
-        if name != "edge" and value not in HEALTHY_SIGNALS
-    ]
+    failing = (name for name, value in evidence.items() if name != "edge" and value not in HEALTHY_SIGNALS)
+    return [f"{name.replace('_', ' ')} {evidence[name]}" for name in failing]
 
 
 def _legacy_sync(status: RawStatus) -> list[str]:
@@ -363,7 +356,6 @@ def _gateway_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[
 
 
 def _explains_outage(pool: PoolStatus, gateway: GatewayStatus) -> bool:
-    """Return whether the trouble of `gateway` is why `pool` is not served."""
     if pool["group"] != gateway["group"]:
         return False
     if not _is_cut_off(pool):

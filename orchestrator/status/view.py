@@ -77,7 +77,7 @@ def dump(
 ) -> Json:
     """Return the `fsm dump` JSON: the state of all pools and egress policies in the etcd snapshot `items`.
 
-    Each pool includes the transitions of its last `history` moves or failover pauses, oldest first. `revision` and
+    Each pool includes the transitions of its last `history` moves or holds, oldest first. `revision` and
     `age_ms` describe the snapshot. `pool` restricts the dump to one pool.
     """
     reader = Reader(items, keys)
@@ -161,17 +161,14 @@ STEADY_STATES = frozenset({PoolState.PENDING, PoolState.ACTIVE_HEALTHY, PoolStat
 
 
 def _starts_episode(entry: HistoryEntry) -> bool:
-    """Return whether `entry` is the first transition of a pool's move, failover pause or deletion.
-
-    That transition records the cause of the whole sequence.
-    """
+    """Return whether `entry` is the first transition of a move, hold or deletion: the one that records its cause."""
     if entry.event == PoolEvent.DELETE_REQUESTED:
         return True  # also in the middle of a move
     return entry.from_state in STEADY_STATES and entry.to_state != entry.from_state
 
 
 def _history(reader: Reader, record: PoolRecord, limit: int) -> list[Transition]:
-    """Return all state transitions of a pool's last `limit` moves or failover pauses, oldest first."""
+    """Return all state transitions of a pool's last `limit` moves or holds, oldest first."""
     newest = list(islice(episodes(reader, record), limit))
     return [entry for episode in reversed(newest) for entry in episode]
 
@@ -188,7 +185,7 @@ def _deleted_pools(reader: Reader, pool: str | None, limit: int) -> Iterator[Jso
 
 
 def episodes(reader: Reader, record: PoolRecord) -> Iterator[list[Transition]]:
-    """Yield a pool's moves and failover pauses, newest first, each as a chronological list of transitions.
+    """Yield a pool's moves and holds, newest first, each as a chronological list of transitions.
 
     History keys are numbered by `seq`, so no key scan is needed.
     """
@@ -231,7 +228,7 @@ def history_entry(entry: HistoryEntry, revision: int) -> Transition:
 def status(
     items: Mapping[str, KeyValue],
     keys: Keys,
-    known: StoreCache,
+    cache: StoreCache,
     *,
     now_s: float = 0.0,
     revision: int,
@@ -240,54 +237,49 @@ def status(
 ) -> RawStatus:
     """Return the `bgplb status` JSON for the pools, gateways, edges and daemons in the etcd snapshot `items`.
 
-    `known` is the decoded form of `items`, and `now_s` the time on its clock up to which it is current. `problems` adds
+    `cache` is the decoded form of `items`, and `now_s` the time on its clock up to which it is current. `problems` adds
     errors that are not in the store, such as rejected manifests.
     """
-    reader, leader_status, snapshot = Reader(items, keys), known.leader_status(), known.health_snapshot(now_s)
-    groups, specs = sorted(known.groups().values(), key=lambda group: group.name), known.pool_specs()
-    records, availability = dict(sorted(known.pools.items())), Availability(known, snapshot)
-    found: RawStatus = {
+    reader, leader_status, snapshot = Reader(items, keys), cache.leader_status(), cache.health_snapshot(now_s)
+    groups, specs = sorted(cache.groups().values(), key=lambda group: group.name), cache.pool_specs()
+    records, availability = dict(sorted(cache.pools.items())), Availability(cache, snapshot)
+    gateways, edges = list[GatewayStatus](), list[EdgeStatus]()
+    for group in groups:
+        for name in sorted(group.gateways):
+            view = assess_gateway(name, group, snapshot)
+            unconfirmed = availability.unconfirmed_probes(view, group)
+            if name in leader_status.restless and view.usable:
+                view = mark_flapping(view)
+            gateways.append(_gateway(view, group, snapshot, records, unconfirmed))
+        edges += [_edge(name, group, snapshot) for name in sorted(edge.name for edge in group.edges)]
+    document: RawStatus = {
         "schema": SCHEMA,
         "store": {"revision": revision, "age_ms": age_ms, "generation": _generation(reader)},
         "leader": _leader(reader),
-        "orchestrators": _orchestrators(known, now_s),
-        "agents": [_agent(agent, known, now_s) for _, agent in sorted(known.agents.items())],
-        "pools": [_pool(record, specs.get(name), known.groups(), availability) for name, record in records.items()],
-        "gateways": [
-            _gateway(
-                mark_flapping(seen) if name in leader_status.restless and seen.usable else seen,
-                group,
-                snapshot,
-                records,
-                availability.unconfirmed_probes(seen, group),
-            )
-            for group in groups
-            for name in sorted(group.gateways)
-            for seen in (assess_gateway(name, group, snapshot),)
-        ],
-        "edges": [
-            _edge(edge.name, group, snapshot) for group in groups for edge in sorted(group.edges, key=lambda e: e.name)
-        ],
-        "tenants": summary(known),
+        "orchestrators": _orchestrators(cache, now_s),
+        "agents": [_agent(agent, cache, now_s) for _, agent in sorted(cache.agents.items())],
+        "pools": [_pool(record, specs.get(name), cache.groups(), availability) for name, record in records.items()],
+        "gateways": gateways,
+        "edges": edges,
+        "tenants": summary(cache),
     }
-    add_telemetry(found, reader)
-    all_problems = [*problems, *reader.problems, *known.problems.values(), *leader_status.problems]
-    refusing = ((role, name, agent.refuses) for (role, name), agent in sorted(known.agents.items()) if agent.refuses)
+    add_telemetry(document, reader)
+    all_problems = [*problems, *reader.problems, *cache.problems.values(), *leader_status.problems]
+    refusing = ((role, name, agent.refuses) for (role, name), agent in sorted(cache.agents.items()) if agent.refuses)
     all_problems += [f"{role} {name} rejects this store: {reason}" for role, name, reason in refusing]
     reports = ((name, snapshot.node_reports.get(name)) for name in sorted(snapshot.nodes))
     all_problems += [f"gateway {name}: {problem}" for name, report in reports if report for problem in report.problems]
-    all_problems += duplicate_problems(reader, known.agents)
-    if unreadable := _unreadable_pools({key: items[key] for key in known.problems if key in items}, keys):
-        found["unreadable_pools"] = unreadable
+    all_problems += duplicate_problems(reader, cache.agents)
+    if unreadable := _unreadable_pools({key: items[key] for key in cache.problems if key in items}, keys):
+        document["unreadable_pools"] = unreadable
     if waiting := specs.keys() - records.keys() - set(unreadable):
         all_problems.append(f"accepted, waiting for a leader: pool {name_list(waiting)}")
     if all_problems:
-        found["problems"] = limit_problems(all_problems)
-    return add_host_warnings(found, ((name, agent.warnings) for (_, name), agent in sorted(known.agents.items())))
+        document["problems"] = limit_problems(all_problems)
+    return add_host_warnings(document, ((name, agent.warnings) for (_, name), agent in sorted(cache.agents.items())))
 
 
 def _unreadable_pools(items: Mapping[str, KeyValue], keys: Keys, pool: str | None = None) -> list[str]:
-    """Return the names of the pools whose record cannot be decoded."""
     reader, prefix = Reader(items, keys), keys.prefix_of(MachineKey, "pool")
     stored = {key.removeprefix(prefix) for key in items if key.startswith(prefix)}
     return sorted(name for name in stored - reader.all(prefix, PoolRecord).keys() if pool in (None, name))
@@ -347,10 +339,7 @@ def _pool(
 
 
 def last_move(record: PoolRecord, group: EdgeGatewaySpec | None) -> MoveStatus | None:
-    """Serialise a pool's most recent move between gateways, or return None if none is recorded.
-
-    The outage estimate in the result is accurate to one probe interval.
-    """
+    """Serialise a pool's most recent move, if it has one. The outage estimate is accurate to one probe interval."""
     if not record.last_move:
         return None
     move: MoveStatus = to_builtins(dict(record.last_move))

@@ -789,6 +789,7 @@ NAMES: dict[str, dict[str, str]] = {
         "orders": "desired_state",
         "spec_writes(known)": "cache",
         "told": "desired_writes",
+        "transition(known)": "cache",
         "with_policy_guards(known)": "cache",
     },
     "orchestrator.leader.epochs": {
@@ -823,10 +824,14 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "orchestrator.leader.intent": {
         "IntentKeeper": "IntentReconciler",
+        "IntentReconciler.conflicts(known)": "cache",
         "IntentReconciler.forget": "reset_term",
+        "IntentReconciler.missing(known)": "cache",
         "IntentReconciler.offer": "submit",
+        "IntentReconciler.prune(known)": "cache",
         "IntentReconciler.readable": "is_loaded",
         "IntentReconciler.withdraw": "clear",
+        "IntentReconciler.writes(known)": "cache",
         "Named": "ObjectId",
         "departed": "departed_agent_writes",
         "departed_agent_writes(known)": "cache",
@@ -840,6 +845,7 @@ NAMES: dict[str, dict[str, str]] = {
     "orchestrator.leader.leader_status": {
         "FORGOTTEN_AFTER_MS": "ORCHESTRATOR_EXPIRY_MS",
         "notes": "status_writes",
+        "status_writes(known)": "cache",
         "status_writes(restless)": "flapping",
     },
     "orchestrator.leader.loop": {
@@ -886,6 +892,7 @@ NAMES: dict[str, dict[str, str]] = {
     "orchestrator.leader.requests": {
         "RESTING": "STABLE",
         "SILENT_MS": "DRILL_DURATION_MS",
+        "decide(known)": "cache",
     },
     "orchestrator.leader.standby": {
         "ANSWER_EVERY_S": "ANSWER_INTERVAL_S",
@@ -1075,8 +1082,11 @@ NAMES: dict[str, dict[str, str]] = {
         "Availability.unproven": "unconfirmed_probes",
     },
     "orchestrator.status.egress": {
+        "inner_addresses(known)": "cache",
         "leaving": "dump_egress",
+        "policy_states(known)": "cache",
         "shown_policy": "policy_json",
+        "summary(known)": "cache",
     },
     "orchestrator.status.egress_history": {
         "merged": "merged_history",
@@ -1116,13 +1126,16 @@ NAMES: dict[str, dict[str, str]] = {
         "Word": "Level",
         "lost_pools": "unserved_pools",
         "trouble": "gateway_problem",
+        "unconfirmed_pools(found)": "status",
         "unserved_pools(found)": "status",
         "unwell": "failing_signals",
+        "verdict(found)": "status",
     },
     "orchestrator.status.view": {
         "AT_REST": "STEADY_STATES",
         "known_from": "cache_from_snapshots",
         "machine": "machine_json",
+        "status(known)": "cache",
         "stories": "episodes",
     },
     "orchestrator.store.auth": {
