@@ -38,9 +38,9 @@ class Failovers(FailoverExecutor):
         hooks: Hooks,
     ) -> None:
         calls: Any = SimpleNamespace(
-            witnesses=lambda _gateways: hooks.observations(), report_failover=hooks.report, start=hooks.spawn
+            observations=lambda _gateways: hooks.observations(), report_failover=hooks.report, start=hooks.spawn
         )
-        super().__init__(shell, kept, steering, tunnels, moves, watch=calls, reporter=calls, tasks=calls)
+        super().__init__(shell, kept, steering, tunnels, moves, health=calls, reporter=calls, tasks=calls)
         self._hooks = hooks
 
     def _begin_moves(self, updates: Iterable[PoolUpdate], after: float) -> None:

@@ -28,14 +28,12 @@ class BirdFragment:
 
 @dataclass(frozen=True, slots=True)
 class DesiredState:
-    """A controller's desired state for the kernel and BIRD."""
-
     kernel: KernelState = field(default_factory=KernelState)
     tables: frozenset[int] = frozenset()
     """Routing tables in which the controller has routes."""
     bird: tuple[BirdFragment, ...] = ()
     leased: frozenset[Address] = frozenset()
-    """Addresses with a lifetime, managed by self-fencing. The reconciler neither adds nor removes them."""
+    """Addresses that expire in the kernel unless their controller renews them. The reconciler leaves them alone."""
     pending_prefixes: frozenset[str] = frozenset()
     """Prefixes whose existing routes are kept although they are not in the desired state yet."""
     is_complete: bool = True
@@ -43,7 +41,10 @@ class DesiredState:
 
 
 class Controller:
-    """Base class of agent controllers. Every hook defaults to a no-op; most subclasses set `types` and `desired_state`."""
+    """A part of an agent that manages one type of resource. Every hook does nothing by default.
+
+    A reconcile pass calls `prepare`, applies `desired_state`, and then calls `after_apply`, `check` and `report`.
+    """
 
     types: frozenset[str] = frozenset()
     """The record types that this controller handles: TYPE in the store key `desired/ROLE/AGENT/TYPE/NAME`."""
@@ -61,13 +62,10 @@ class Controller:
         """Record an update of desired state without applying it. Raises ValueError or RecordError if it is invalid."""
 
     def on_batch_end(self, tunnel_config: TunnelConfig | None) -> None:
-        """Handle the end of a batch of desired state updates from etcd.
-
-        If the batch changed the agent's tunnel config, `tunnel_config` is the new config. Otherwise it is None.
-        """
+        """Handle the end of a batch of updates. `tunnel_config` is None unless the batch changed it."""
 
     async def setup(self) -> None:
-        """Initialise the controller. Called once, before the first reconcile pass."""
+        """Called once, before the first reconcile pass."""
 
     async def prepare(self) -> None:
         """At the start of each pass, create what the reconciler cannot, such as tunnel interfaces."""
@@ -80,21 +78,15 @@ class Controller:
         """Do the controller's remaining work in a reconcile pass, after the kernel and BIRD have been updated."""
 
     def impairments(self) -> Sequence[str]:
-        """Return a message for each defect of this gateway that affects clients; empty if there is none.
-
-        Such defects make pools move to a healthier gateway, if there is one.
-        """
+        """Return this gateway's defects that affect clients. They move pools to a healthier gateway, if any."""
         return ()
 
     def faults(self) -> Sequence[PathFault]:
-        """Return the faults in the host's forwarding path. Set `AgentRuntime.wake` on a change to have them reported."""
+        """Return the host's forwarding faults. Set `AgentRuntime.wake` on a change to have them reported."""
         return ()
 
     async def check(self, found: KernelState | None) -> Sequence[Precondition]:
-        """Run this controller's readiness checks after a reconcile pass, and return their results.
-
-        `found` is the current kernel state, or None if it must be reread.
-        """
+        """Return the results of the readiness checks. `found` is the kernel state, or None if it must be reread."""
         return ()
 
     def observe(self) -> None:
@@ -115,7 +107,7 @@ class Controller:
 
 
 def merge_desired(states: Mapping[str, DesiredState]) -> tuple[DesiredState, dict[str, str]]:
-    """Merge the desired states in `states`, keyed by controller name, and return the result and conflict messages.
+    """Merge the controllers' desired states, given by controller name. Also returns a message for each conflict.
 
     If two controllers define the same object, such as a route, differently, the first one wins.
     """
@@ -124,22 +116,23 @@ def merge_desired(states: Mapping[str, DesiredState]) -> tuple[DesiredState, dic
         return next(iter(states.values())), {}
     resolver = _ConflictResolver()
     kernels = {controller: part.kernel for controller, part in states.items()}
-    rules = resolver.resolve("rule", {d: ((replace(r, table=0), r) for r in k.rules) for d, k in kernels.items()})
+    links = resolver.resolve("interface", {c: ((x.name, x) for x in k.links) for c, k in kernels.items()})
+    routes = resolver.resolve("route", {c: ((r.key, r) for r in k.routes) for c, k in kernels.items()})
+    rules = resolver.resolve("rule", {c: ((replace(r, table=0), r) for r in k.rules) for c, k in kernels.items()})
+    sysctls = resolver.resolve("sysctl", {c: ((s[0], s) for s in k.sysctls.items()) for c, k in kernels.items()})
     kernel = KernelState(
-        links=frozenset(resolver.resolve("interface", {d: ((x.name, x) for x in k.links) for d, k in kernels.items()})),
+        links=frozenset(links),
         addresses=frozenset(address for kernel in kernels.values() for address in kernel.addresses),
-        routes=frozenset(resolver.resolve("route", {d: ((r.key, r) for r in k.routes) for d, k in kernels.items()})),
+        routes=frozenset(routes),
         rules=frozenset(rules),
-        sysctls=dict(
-            resolver.resolve("sysctl", {d: ((i[0], i) for i in k.sysctls.items()) for d, k in kernels.items()})
-        ),
+        sysctls=dict(sysctls),
         nft=_merge_rulesets(resolver, {controller: k.nft for controller, k in kernels.items() if k.nft is not None}),
     )
     parts = states.values()
     merged = DesiredState(
         kernel,
         tables=frozenset(table for part in parts for table in part.tables),
-        bird=tuple(resolver.resolve("BIRD fragment", {d: ((b.name, b) for b in p.bird) for d, p in states.items()})),
+        bird=tuple(resolver.resolve("BIRD fragment", {c: ((b.name, b) for b in s.bird) for c, s in states.items()})),
         leased=frozenset(address for part in parts for address in part.leased),
         pending_prefixes=frozenset(prefix for part in parts for prefix in part.pending_prefixes),
         is_complete=all(part.is_complete for part in parts),
@@ -157,19 +150,13 @@ def _merge_rulesets(resolver: "_ConflictResolver", rulesets: Mapping[str, str]) 
 
 
 class _ConflictResolver:
-    """Resolves conflicts between controllers that define the same kernel or BIRD object differently.
-
-    `conflicts` maps each such object to a message that names both controllers.
-    """
+    """Picks one of several definitions of a kernel or BIRD object. `conflicts` has a message if they differ."""
 
     def __init__(self) -> None:
         self.conflicts: dict[str, str] = {}
 
     def resolve(self, kind: str, definitions: Mapping[str, Iterable[tuple[Hashable, T]]]) -> list[T]:
-        """Return one definition per object from `definitions`, which maps controllers to (object key, definition) pairs.
-
-        The first definition wins. A later one that differs is recorded in `conflicts`.
-        """
+        """Return the first definition of each object. `definitions` maps controllers to (object key, definition)."""
         winners: dict[Hashable, tuple[str, T]] = {}
         for controller, pairs in definitions.items():
             for key, value in pairs:

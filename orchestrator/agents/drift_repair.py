@@ -11,7 +11,6 @@ from orchestrator.agents.problems import Problems
 from orchestrator.store.tasks import wait_for_event
 
 PROBLEM_KEY = "removals"
-"""The key under which this module reports its problem."""
 DEBOUNCE_S = 0.005
 """Debounce time before a repair: one `ip rule flush` may cause a thousand removal events."""
 MAX_DEBOUNCE_S = 0.08
@@ -22,6 +21,8 @@ BACKOFF_AFTER_REPAIRS = 10
 MAX_DOUBLINGS = 10
 BACKOFF_RESET_S = 30.0
 """Time without a removal after which the backoff and the problem are cleared."""
+
+Log = Callable[..., None]
 
 
 class RemovalSource(Protocol):
@@ -38,15 +39,12 @@ class DriftRepair:
     """The drift repair loop. `restore` restores missing kernel state and returns whether anything was missing."""
 
     def __init__(
-        self, source: RemovalSource, restore: Callable[[], Awaitable[bool]], clock: Clock, problems: Problems,
-        log: Callable[..., None],
-    ) -> None:  # fmt: skip
+        self, source: RemovalSource, restore: Callable[[], Awaitable[bool]], clock: Clock, problems: Problems, log: Log
+    ) -> None:
         self._source, self._restore, self._clock, self._problems, self._log = source, restore, clock, problems, log
         self._removed = asyncio.Event()
         self._removal = Removal("")
-        """The most recent removal event."""
         self._consecutive_repairs = 0
-        """Number of repairs in a row."""
         self._last_repair_s = -MIN_BACKOFF_S
 
     async def run(self) -> None:
@@ -79,10 +77,8 @@ class DriftRepair:
             self._consecutive_repairs = 0
             self._problems.clear(PROBLEM_KEY)
             await self._removed.wait()
-        backoff_s = min(
-            MIN_BACKOFF_S * 2 ** min(max(self._consecutive_repairs - BACKOFF_AFTER_REPAIRS, 0), MAX_DOUBLINGS),
-            MAX_BACKOFF_S,
-        )
+        doublings = min(max(self._consecutive_repairs - BACKOFF_AFTER_REPAIRS, 0), MAX_DOUBLINGS)
+        backoff_s = min(MIN_BACKOFF_S * 2**doublings, MAX_BACKOFF_S)
         await self._clock.sleep(max(self._last_repair_s + backoff_s - self._clock.now(), 0.0))
         end_s = self._clock.now() + MAX_DEBOUNCE_S
         while self._removed.is_set() and self._clock.now() < end_s:
@@ -94,7 +90,5 @@ class DriftRepair:
         remover = removal.by or "a process that has exited"
         self._log("kernel state restored", what=removal.what, taken_by=remover)
         if self._consecutive_repairs >= BACKOFF_AFTER_REPAIRS:
-            text = (
-                f"{removal.what} of bgplb is removed repeatedly, last by {remover}: configure that program to keep it"
-            )
-            self._problems.set(PROBLEM_KEY, text)
+            fix = "configure that program to keep it"
+            self._problems.set(PROBLEM_KEY, f"{removal.what} of bgplb is removed repeatedly, last by {remover}: {fix}")

@@ -27,10 +27,7 @@ class GroupConfigs:
             self._log("last group config deleted; keeping the tunnels", group=group)
 
     def on_legacy_update(self, change: Change) -> None:
-        """Record a tunnel config in the older etcd layout, which has one per agent instead of one per failover group.
-
-        It is used only while no group has its own config.
-        """
+        """Record the tunnel config of the older layout, one per agent. It counts only while no group has its own."""
         self._legacy = None if change.value is None else decode(change.value, TunnelConfig, change.key)
 
     @property

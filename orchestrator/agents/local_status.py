@@ -24,10 +24,7 @@ def edge_status(
     held: Mapping[str, AcceptedCommand],
     problems: Sequence[str],
 ) -> RawStatus:
-    """Build an edge's local status: each pool's owner and each gateway's health.
-
-    `held` has the routing command in force for each pool.
-    """
+    """Build an edge's local status. `held` has the command in force for each pool."""
     active = {pool: accepted for pool, accepted in held.items() if not accepted.command.deleted}
     owners = {pool: accepted.command.owner for pool, accepted in active.items()}
     gateways = seen.gateways if seen is not None else {}
@@ -53,16 +50,12 @@ def edge_status(
 
 
 def _with_health(pool: PoolStatus, observed: EdgeReport | None) -> PoolStatus:
-    """Return a pool's status entry, extended with its gateway's health and the edge faults that block its traffic.
-
-    The health covers only the address families that the pool uses.
-    """
+    """Add to `pool` its gateway's health in the pool's address families, and the edge faults that block it."""
     if observed is None or pool["owner"] is None or pool["owner"] not in observed.gateways:
         return pool
     prefixes = tuple(pool["prefixes"])
-    pool["owner_judgement"] = str(
-        assess(observed.gateways[pool["owner"]].for_family(family_of(prefixes)), Heartbeat.FRESH)
-    )
+    owner = observed.gateways[pool["owner"]].for_family(family_of(prefixes))
+    pool["owner_judgement"] = str(assess(owner, Heartbeat.FRESH))
     blocking = (fault.detail for fault in observed.faults if blocks(fault, prefixes))
     pool["conditions"][:0] = [{"type": PATH_BLOCKED, "reason": "NotForwarded", "message": text} for text in blocking]
     return pool

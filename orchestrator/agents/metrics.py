@@ -48,7 +48,7 @@ class CountingLog:
 
 @dataclass(frozen=True, slots=True)
 class StoreSessionStats:
-    """State of an agent's store session. `heartbeat_age_s` is the age of the last written heartbeat, None without one."""
+    """`heartbeat_age_s` is the age of the last written heartbeat, or None without one."""
 
     heartbeat_age_s: float | None = None
     refused: bool = False
@@ -58,8 +58,6 @@ class StoreSessionStats:
 
 @dataclass(frozen=True, slots=True)
 class EdgeSnapshot:
-    """The snapshot of an edge agent's state from which one Prometheus scrape is built."""
-
     store_session: StoreSessionStats = StoreSessionStats()
     readings: EdgeReadings = field(default_factory=lambda: EdgeReadings(FenceState(), {}, 0))
     report: EdgeReport | None = None
@@ -71,8 +69,6 @@ class EdgeSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class NodeSnapshot:
-    """The snapshot of a node agent's state from which one Prometheus scrape is built."""
-
     store_session: StoreSessionStats = StoreSessionStats()
     report: NodeReport | None = None
     pools: Iterable[Batch[NodePoolReport]] = ((),)
@@ -84,15 +80,11 @@ class NodeSnapshot:
 
 
 def one_hot(found: Mapping[str, str], known: Labels) -> Samples:
-    """Return one-hot Prometheus samples, labelled (name, state), for `found`, which maps names to current states.
-
-    Each name gets one sample per state in `known`: 1 for its current state and 0 for the others.
-    """
+    """Return a sample for each name in `found` and each `known` state: 1 for its current state, 0 for the others."""
     return [((name, state), float(state == current)) for name, current in sorted(found.items()) for state in known]
 
 
 def store_session_metrics(stats: StoreSessionStats) -> Iterator[Metric]:
-    """Yield the metrics that both agents have: etcd session health, process stalls and the number of problems."""
     yield gauge(
         "store_silent_seconds", "Time since this agent last wrote its heartbeat to etcd", value=stats.heartbeat_age_s
     )
@@ -110,7 +102,6 @@ def store_session_metrics(stats: StoreSessionStats) -> Iterator[Metric]:
 
 
 def edge_metrics(snapshot: EdgeSnapshot) -> Iterator[Metric]:
-    """Yield an edge agent's Prometheus metrics: etcd session, gateway health, epoch fencing and pools."""
     yield from store_session_metrics(snapshot.store_session)
     yield from _gateway_health_metrics(snapshot)
     yield from _tunnel_metrics(snapshot.tunnels)
@@ -245,7 +236,6 @@ def _tunnel_metrics(tunnels: Mapping[str, TunnelTelemetry]) -> Iterator[Metric]:
 
 
 def _traffic_metrics(host: str, traffic: TrafficReadings) -> Iterator[Metric]:
-    """Yield the pools' traffic on an edge or a gateway, in batches."""
     yield gauge(
         "traffic_counters_failing",
         "1 while the agent cannot install or read the kernel's counters of pool traffic",
@@ -262,9 +252,8 @@ def _traffic_metrics(host: str, traffic: TrafficReadings) -> Iterator[Metric]:
         batch = list(islice(series, 2 * POOL_BATCH_SIZE))
         for unit in ("bytes", "packets"):
             help_text = f"{unit.capitalize()} to (in) and from (out) a pool's addresses that this {host} passed on"
-            yield counter(
-                f"{host}_pool_{unit}", help_text, labels, [(key, getattr(each, unit)) for key, each, _ in batch]
-            )
+            samples = [(key, getattr(totals, unit)) for key, totals, _ in batch]
+            yield counter(f"{host}_pool_{unit}", help_text, labels, samples)
         yield counter(
             f"{host}_pool_dropped_packets",
             f"Packets of a pool that entered this {host} and were neither forwarded nor delivered",
@@ -276,7 +265,6 @@ def _traffic_metrics(host: str, traffic: TrafficReadings) -> Iterator[Metric]:
 
 
 def node_metrics(snapshot: NodeSnapshot) -> Iterator[Metric]:
-    """Yield a node agent's Prometheus metrics: etcd session, readiness, pools, tunnels, conntrack and tenants."""
     yield from store_session_metrics(snapshot.store_session)
     report = snapshot.report or NodeReport("", False)
     yield gauge("gateway_ready", "1 if this gateway meets all preconditions", value=report.ready)

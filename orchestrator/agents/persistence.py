@@ -21,10 +21,7 @@ DISK_TIMEOUT_S = 2.0
 
 
 class PersistedState(Generic[S]):
-    """Holds an agent's authoritative `state` in memory and writes it to disk in the background.
-
-    `save` must write durably or raise StateFileError.
-    """
+    """Holds the authoritative `state`. `save` must write durably or raise StateFileError."""
 
     def __init__(self, state: S, save: Callable[[S], None], problems: Problems) -> None:
         self.state, self.save, self._problems = state, save, problems
@@ -40,10 +37,7 @@ class PersistedState(Generic[S]):
         return self._problems.get(PROBLEM_KEY)
 
     def save_async(self, state: S) -> None:
-        """Replace the agent's state in memory, and write it to disk in the background.
-
-        Use this only for state that can be recovered from etcd or the kernel after a crash.
-        """
+        """Replace the state, and write it later. Only for what etcd or the kernel can restore after a crash."""
         self.state, self._dirty = state, True
         self._start_writer()
 
@@ -56,10 +50,7 @@ class PersistedState(Generic[S]):
             self._problems.set(PROBLEM_KEY, f"a write has not completed in {DISK_TIMEOUT_S:g} s: check the disk")
 
     async def write(self, state: S) -> bool:
-        """Write `state`, which need not be the current state, to disk and return whether that succeeded.
-
-        The caller must hold the lock `write_lock`.
-        """
+        """Write `state`, which need not be the current one, and return whether that succeeded. Needs `write_lock`."""
         try:
             await asyncio.get_running_loop().run_in_executor(self._thread, self.save, state)
         except StateFileError as error:

@@ -19,10 +19,7 @@ class EdgeReadings:
 
 @dataclass(frozen=True, slots=True)
 class NodeReadings:
-    """A gateway's tunnel measurements, for metrics.
-
-    `handshakes` maps each edge to the Unix time of its last WireGuard handshake. `tunnel_resets` counts tunnel resets.
-    """
+    """`handshakes` maps each edge to the Unix time of its last WireGuard handshake."""
 
     handshakes: Mapping[str, float | None]
     tunnel_resets: int

@@ -99,7 +99,6 @@ class Reconciler:
         return replace(actual, addresses=actual.addresses - desired.leased, sysctls=sysctls)
 
     async def read_all(self) -> KernelState:
-        """Read the managed kernel state, including the nft table."""
         return replace(await self.read(self._desired_state()), nft=await self._kernel.nft.read())
 
     def _ops(self, actual: KernelState, state: DesiredState) -> tuple[Op, ...]:
@@ -148,10 +147,8 @@ class Reconciler:
             names = {name for name in actual if actual[name] != desired[name]}
             if names <= self._saved_sysctls:
                 return []
-            save_task = asyncio.create_task(
-                asyncio.to_thread(self._kernel.sysctls.save_originals, desired), name="old sysctls"
-            )
-            self._saving = save_task, names
+            save = asyncio.to_thread(self._kernel.sysctls.save_originals, desired)
+            self._saving = asyncio.create_task(save, name="old sysctls"), names
         save_task, names = self._saving
         if not (await asyncio.wait({save_task}, timeout=DISK_TIMEOUT_S))[0]:
             return [DataplaneError(f"{', '.join(sorted(names))} not set: timed out saving the original values")]
@@ -173,17 +170,12 @@ def _without_conflicts(desired: DesiredState, actual: KernelState) -> DesiredSta
     taken = {route.key for route in actual.routes if not route.ours and route.table not in selected}
     conflicting = {route for route in desired.kernel.routes if route.key in taken}
     kernel = replace(desired.kernel, routes=desired.kernel.routes - conflicting)
-    return replace(
-        desired, kernel=kernel, pending_prefixes=desired.pending_prefixes | {route.prefix for route in conflicting}
-    )
+    pending = desired.pending_prefixes | {route.prefix for route in conflicting}
+    return replace(desired, kernel=kernel, pending_prefixes=pending)
 
 
 def _is_premature(op: Op, pending_prefixes: frozenset[str], complete: bool) -> bool:
-    """Return whether `op` is a deletion that must wait because the desired state for its object may still arrive.
-
-    That covers routes to the `pending_prefixes` prefixes, and any route, link or rule unless the desired state is
-    `complete`.
-    """
+    """Return whether `op` is a deletion that must wait because the desired state for its object may still arrive."""
     if isinstance(op, DeleteRoute) and op.route.prefix in pending_prefixes:
         return True
     return not complete and isinstance(op, DeleteRoute | DeleteLink | DeleteRule)

@@ -81,10 +81,7 @@ class ReportWriter:
             self._enqueue(key)
 
     async def verify(self, prefix: str) -> int:
-        """Requeue the keys under `prefix` whose stored value is not what was written, and return their number.
-
-        Store read errors propagate.
-        """
+        """Requeue and count the keys under `prefix` whose stored value is not what was written. Read errors pass."""
         before = dict(self._written)
         stored = {kv.key: kv.value for kv in (await self._store.list(prefix)).items}
         changed = [
@@ -140,7 +137,7 @@ class ReportWriter:
         return keys
 
     async def _write(self, unwritten: Mapping[str, bytes | None]) -> bool:
-        """Write the reports in `unwritten` in one idempotent etcd transaction. Returns False if it must be retried."""
+        """Write in one idempotent etcd transaction. Returns False if it must be retried."""
         lease_id, guards = self._session.lease_id, self._guard()
         if lease_id == 0:
             return False
@@ -165,10 +162,7 @@ class ReportWriter:
         return True
 
     async def _fence(self, guards: tuple[Guard, ...]) -> None:
-        """Register the agent again, so that a delayed etcd write that is conditional on `guards` fails.
-
-        Does nothing if the registration has already changed.
-        """
+        """Register again, unless that has happened, so that a delayed write that is conditional on `guards` fails."""
         if self._renew is not None and guards == self._guard():
             await self._renew()
 

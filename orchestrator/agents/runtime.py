@@ -1,11 +1,13 @@
-"""The crash-only runtime of both agents: receives desired state, reconciles the host and reports its status.
+"""The runtime of both agents: receives desired state, reconciles the host and reports its status.
 
-Each controller (`orchestrator.agents.controller`) contributes a part of the desired kernel state.
+A reconcile pass merges what the controllers (`orchestrator.agents.controller`) want, and applies it to the kernel and
+BIRD. An agent may be killed at any point: it needs no clean shutdown.
 """
 
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace
+from typing import TypeVar
 
 from birdctl.apply import Applier
 from dataplane.kernel import LinuxKernel
@@ -36,7 +38,10 @@ CONTROLLER_CONFLICT = "controllers"
 MAX_FAULTS = 16
 """The leader rejects a report with more forwarding faults."""
 
+C = TypeVar("C", bound=Controller)
 Log = Callable[..., None]
+TunnelFilter = Callable[[TunnelConfig], tuple[TunnelConfig, dict[str, str]]]
+"""Returns the acceptable part of a tunnel config, and an error message for each rejected item."""
 
 
 class AgentRuntime:
@@ -59,7 +64,7 @@ class AgentRuntime:
         self.clock, self.kernel, self.applier, self.log = clock, kernel, applier, log
         self.problems = Problems(log)
         self.kernel_lock = asyncio.Lock()
-        """The lock that serialises kernel changes."""
+        """Held while changing the kernel, so that a reconcile pass and a failover never interleave."""
         self.wake = asyncio.Event()
         """Set this to start a reconcile pass immediately."""
         self.reconcile_soon = False
@@ -69,10 +74,7 @@ class AgentRuntime:
         """The latest precondition results of all controllers."""
         self.standby_query = ""
         """Published in a gateway's report, to ask the leader whether it counts as a standby."""
-        self.tunnel_guard: Callable[[TunnelConfig], tuple[TunnelConfig, dict[str, str]]] = lambda tunnel_config: (
-            tunnel_config,
-            {},
-        )
+        self.tunnel_guard: TunnelFilter = lambda config: (config, {})
         """Removes the tunnels that would harm the host's own networks. Set it before creating the controllers."""
         self.store_session: StoreSession | None = None
         self.reconciler = Reconciler(kernel, self.kernel_lock, self.desired_state, log)
@@ -85,6 +87,9 @@ class AgentRuntime:
     @property
     def progress(self) -> int:
         return sum(controller.progress for controller in self.controllers)
+
+    def controller_of(self, type_: type[C]) -> C | None:
+        return next((controller for controller in self.controllers if isinstance(controller, type_)), None)
 
     # ---- the store ---------------------------------------------------------------------------------------------------
 
@@ -118,10 +123,10 @@ class AgentRuntime:
     def validate_tunnel_config(
         self, received: TunnelConfig, before: TunnelConfig, device: Callable[[Tunnel], str]
     ) -> TunnelConfig:
-        """Return the valid part of the tunnel config `received` and report the rest as problems. See `validate_tunnel_config`."""
-        tunnel_config, faults = validate_tunnel_config(received, before, device)
+        """Return the valid part of `received`, and report the rest as problems. `device` names a tunnel's interface."""
+        tunnel_config, invalid = validate_tunnel_config(received, before, device)
         tunnel_config, harmful = self.tunnel_guard(tunnel_config)
-        self.problems.replace_all(REJECTED, faults | harmful)
+        self.problems.replace_all(REJECTED, invalid | harmful)
         return tunnel_config
 
     def publish(self, value: object | None, type_: str = "", name: str = "") -> None:
@@ -131,7 +136,6 @@ class AgentRuntime:
             self.store_session.reports.set(key or self.keys.host_report(self.role, self.name), value)
 
     def faults(self) -> tuple[PathFault, ...]:
-        """Return the forwarding faults that all of the agent's controllers have found on this host."""
         return tuple(fault for controller in self.controllers for fault in controller.faults())
 
     def unready_reason(self) -> str:
@@ -160,10 +164,7 @@ class AgentRuntime:
                 await controller.close()
 
     async def _reconcile_loop(self, observed: KernelState | None) -> None:
-        """Repeatedly check preconditions, publish reports, wait and reconcile the host, until cancelled.
-
-        `observed` is the kernel state from the initial reconcile pass, or None if it must be reread.
-        """
+        """Check, report, wait and reconcile, until cancelled. `observed` is the result of the first `reconcile`."""
         reconciled = RECONCILIATION not in self.problems
         while True:
             began_s = self.clock.now()
@@ -233,14 +234,11 @@ class AgentRuntime:
                 self.log("re-enabled sessions that BIRD had disabled", peers=disabled)
 
     async def _check(self, observed: KernelState | None) -> None:
-        results = [
-            (controller.feature, result)
-            for controller in self.controllers
-            for result in await controller.check(observed)
-        ]
-        self.preconditions = tuple(
-            replace(result, feature=feature) if feature else result for feature, result in results
-        )
+        results: list[Precondition] = []
+        for controller in self.controllers:
+            for result in await controller.check(observed):
+                results.append(replace(result, feature=controller.feature) if controller.feature else result)
+        self.preconditions = tuple(results)
 
     def desired_state(self) -> DesiredState:
         """Return the merged desired state of all controllers, and record conflicts as problems."""

@@ -48,18 +48,11 @@ class StoreSession:
         self._last_error = ""
         self._heartbeat_revision = 0
         heartbeat.on_commit = self._on_heartbeat
-        self.reports = ReportWriter(
-            store,
-            lease,
-            clock,
-            urgent_key=keys.host_report(role, name),
-            guard=registration.guard,
-            renew=self._reregister,
-        )
+        host_key = keys.host_report(role, name)
+        self.reports = ReportWriter(store, lease, clock, host_key, guard=registration.guard, renew=self._reregister)
         self._reset_cache()
 
     def _reset_cache(self) -> None:
-        """Create an empty local cache of the agent's desired state in etcd, and the filter for its stale updates."""
         prefix = self._keys.desired_prefix(self._role, self._name)
         self.gate = UpdateGate(self._store, self._keys, prefix, self._clock, self._on_desired, self._log)
         self.mirror = Mirror(self._store, prefix, self._clock, REPAIR_INTERVAL_S, self.gate.on_changes)

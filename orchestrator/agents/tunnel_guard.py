@@ -44,7 +44,7 @@ class TunnelGuard:
                 self._installed.update(addresses_of(tunnel, edge=edge))
 
     def __call__(self, tunnel_config: TunnelConfig) -> tuple[TunnelConfig, dict[str, str]]:
-        """Return the valid config `tunnel_config` without the harmful tunnels, and an error message for each of those."""
+        """Return a validated config without its harmful tunnels, and an error message for each of those."""
         unchecked = dict[str, list[str]]()
         for tunnel in tunnel_config.tunnels:
             with suppress(ValueError):  # reconciling reports addresses that do not fit together

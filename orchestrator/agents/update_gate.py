@@ -43,7 +43,6 @@ class UpdateGate:
         self._withheld: dict[str, Change] = {}
         """The latest watch event per key received during a resync. The resync's read may be older."""
         self.stalls = 0
-        """The number of stalls detected."""
 
     def on_changes(self, changes: tuple[Change, ...]) -> None:
         """Deliver changes from the etcd watch to the agent, or hold them back while etcd is reread after a stall."""
@@ -117,10 +116,7 @@ class UpdateGate:
             self._deliver(allowed)
 
     def _predates_edge(self, change: Change) -> bool:
-        """Return whether `change` is a pool command written before this edge first connected to etcd.
-
-        This applies only to an edge that started without saved state.
-        """
+        """Whether `change` is a pool command from before an edge without saved state first connected to etcd."""
         if change.value is None or change.mod_revision > self.born_revision:
             return False
         try:

@@ -29,7 +29,6 @@ _NUMERIC_RANGES = {
     "probe_interval_ms": (10, 10_000),
     "drain_linger_ms": (0, 600_000),
 }
-"""The allowed range of each numeric field of `TunnelConfig`."""
 
 
 def _range_check(low: int, high: int) -> Callable[[int], None]:
@@ -82,18 +81,10 @@ def validate_tunnel_config(
         if _is_rejected(faults, name, _range_check(low, high), numbers[name]):
             numbers[name] = getattr(before, name)
     tunnels = _valid_tunnels(faults, received.tunnels, before.tunnels, device)
-    accept = (
-        prefix
-        for prefix in received.accept
-        if not _is_rejected(faults, f"prefix {_truncate(prefix)}", canonical, prefix)
-    )
-    peers = (
-        peer
-        for peer in received.lan_peers
-        if not _is_rejected(faults, f"LAN address {_truncate(peer)}", _check_host, peer)
-    )
+    accept = tuple(p for p in received.accept if not _is_rejected(faults, f"prefix {_truncate(p)}", canonical, p))
+    peers = (p for p in received.lan_peers if not _is_rejected(faults, f"LAN address {_truncate(p)}", _check_host, p))
     lan_peers = tuple(str(ip_address(peer)) for peer in peers)
-    return replace(received, tunnels=tunnels, accept=tuple(accept), lan_peers=lan_peers, **numbers), faults
+    return replace(received, tunnels=tunnels, accept=accept, lan_peers=lan_peers, **numbers), faults
 
 
 def _valid_tunnels(
@@ -185,10 +176,9 @@ def _check_health_check(check: HealthCheck, prefixes: tuple[str, ...]) -> None:
 
 def validate_pools(pools: Mapping[str, NodePool]) -> tuple[dict[str, NodePool], dict[str, str]]:
     """Return the valid pools, and an error message for each invalid one."""
-    faults: dict[str, str] = {}
-    return {
-        n: pool for n, pool in pools.items() if not _is_rejected(faults, f"pool {_truncate(n)}", check_pool, pool)
-    }, faults
+    errors: dict[str, str] = {}
+    valid = {n: pool for n, pool in pools.items() if not _is_rejected(errors, f"pool {_truncate(n)}", check_pool, pool)}
+    return valid, errors
 
 
 def validate_pods(pods: Iterable[PodTarget]) -> tuple[tuple[PodTarget, ...], dict[str, str]]:
@@ -210,16 +200,13 @@ def validate_fence(fence: FenceState) -> tuple[FenceState, dict[str, str]]:
     A pool may have lost all its prefixes to other pools, and an older bgplb version may have left one prefix in several
     pools.
     """
-    faults: dict[str, str] = {}
-    pools = {
-        n: a
-        for n, a in fence.pools.items()
-        if not _is_rejected(faults, f"pool {_truncate(n)}", _check_values, a.command)
-    }
-    floor = {
-        p: epoch for p, epoch in fence.floor.items() if not _is_rejected(faults, f"prefix {_truncate(p)}", canonical, p)
-    }
-    return resolve_overlaps(replace(fence, pools=pools, floor=floor)), faults
+    errors: dict[str, str] = {}
+    pools = {}
+    for name, accepted in fence.pools.items():
+        if not _is_rejected(errors, f"pool {_truncate(name)}", _check_values, accepted.command):
+            pools[name] = accepted
+    floor = {p: n for p, n in fence.floor.items() if not _is_rejected(errors, f"prefix {_truncate(p)}", canonical, p)}
+    return resolve_overlaps(replace(fence, pools=pools, floor=floor)), errors
 
 
 def _is_tunnel_rejected(errors: dict[str, str], tunnel: Tunnel) -> bool:

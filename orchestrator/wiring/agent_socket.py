@@ -40,10 +40,7 @@ def agent_socket(
     prefix = runtime.keys.observed_prefix(runtime.role, runtime.name)
 
     def build() -> Callable[[], RawStatus]:
-        """Snapshot the agent's encoded reports, and return a function that builds its status from them.
-
-        Decoding the reports is slow enough to need a thread.
-        """
+        """Snapshot the reports, and return a function that decodes them. That is slow enough to need a thread."""
         reports = runtime.store_session.reports.with_prefix(prefix) if runtime.store_session is not None else {}
         problems = [text for text in (*unready_reason().split("; "), _etcd_problem(runtime)) if text]
         if isinstance(pools, EdgePoolController):
@@ -52,17 +49,10 @@ def agent_socket(
 
     async def status(_request: Mapping[str, Any]) -> object:
         build_status = build()
-        traffic = next(
-            (controller.latest() for controller in runtime.controllers if isinstance(controller, TrafficCounters)), {}
-        )
-        tunnels = next(
-            (controller.latest for controller in runtime.controllers if isinstance(controller, TunnelMonitor)), {}
-        )
-        report = (
-            runtime.store_session.reports.latest(runtime.keys.traffic(runtime.role, runtime.name))
-            if runtime.store_session is not None
-            else None
-        )
+        counters, monitor = runtime.controller_of(TrafficCounters), runtime.controller_of(TunnelMonitor)
+        traffic, tunnels = counters.latest() if counters else {}, monitor.latest if monitor else {}
+        session = runtime.store_session
+        report = session.reports.latest(runtime.keys.traffic(runtime.role, runtime.name)) if session else None
         total = decode(report, TrafficReport).total if report else None
         found = await asyncio.to_thread(lambda: add_local_telemetry(build_status(), traffic, total, tunnels))
         return add_host_warnings(found, [(config.name, warnings())])

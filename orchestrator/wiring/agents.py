@@ -149,17 +149,13 @@ async def acquire_host(config: AgentConfig, clock: BootClock) -> HostResources:
     make_folder(config.bird.config_dir)
     netlink = Netlink()
     bird = Bird(BirdClient(config.bird.socket, timeout_s=BIRD_TIMEOUT_S))
+    files = config.bird
     applier = Applier(
-        bird,
-        clock,
-        config_file=config.bird.config_file,
-        announce_file=config.bird.announce_file,
-        write=write_for_bird,
+        bird, clock, config_file=files.config_file, announce_file=files.announce_file, write=write_for_bird
     )
     kernel = LinuxKernel(netlink, Nft(), sysctls(config))
-    return HostResources(
-        instance, network_lock, key.public, kernel, await wireguard_for(config, netlink), bird, applier
-    )
+    wireguard = await wireguard_for(config, netlink)
+    return HostResources(instance, network_lock, key.public, kernel, wireguard, bird, applier)
 
 
 def attach_store_session(
@@ -179,10 +175,9 @@ def attach_store_session(
     keys = Keys(config.etcd.prefix)
     lease = config.lease
     session = LeaseSession(store, clock, lease.ttl_ms, lease.renew_every_ms, lambda: runtime.progress)
-    heartbeat_key = keys.heartbeat(role, config.name)
-    heartbeat = HeartbeatWriter(
-        store, heartbeat_key, clock, lease.heartbeat_every_ms, session, lambda: runtime.progress
-    )
+    key = keys.heartbeat(role, config.name)
+    heartbeat = HeartbeatWriter(store, key, clock, lease.heartbeat_every_ms, session, lambda: runtime.progress)
+    identity = load_store_identity(config.state_dir, keys, keys.desired_prefix(role, config.name), is_stateless)
     registration = Registration(
         store=store,
         keys=keys,
@@ -192,9 +187,7 @@ def attach_store_session(
         name=config.name,
         describe=describe,
         log=log_event,
-        store_identity=load_store_identity(
-            config.state_dir, keys, keys.desired_prefix(role, config.name), is_stateless
-        ),
+        store_identity=identity,
     )
     if host is not None:
         registration.host_warnings = lambda: host.warnings
@@ -215,7 +208,6 @@ def attach_store_session(
 def create_runtime(
     role: str, config: AgentConfig, parts: HostResources, clock: BootClock, log: CountingLog
 ) -> AgentRuntime:
-    """Create an agent runtime with no controllers attached."""
     return AgentRuntime(
         role=role,
         name=config.name,
@@ -252,9 +244,14 @@ async def edge_main(config: EdgeAgentConfig) -> int:
     runtime = create_runtime("edge", config, parts, clock, log)
     runtime.tunnel_guard = TunnelGuard(state.base.tunnels, edge=True)
     pools = EdgePoolController(
-        runtime, config=config, wireguard=parts.wireguard, session_reader=monitor, state=state, save=journal.save,
+        runtime,
+        config=config,
+        wireguard=parts.wireguard,
+        session_reader=monitor,
+        state=state,
+        save=journal.save,
         route_reader=reader,
-    )  # fmt: skip
+    )
     path_controller = PathController(
         runtime, Inspector(clock, edge=True), lambda: pools.state, partial(layout.edge_layout, config)
     )
@@ -266,13 +263,10 @@ async def edge_main(config: EdgeAgentConfig) -> int:
     def describe() -> AgentRecord:
         highest = pools.readings().fence.reserved_epoch
         record = AgentRecord(config.name, "edge", parts.instance.id, VERSION, parts.public_key, highest_epoch=highest)
-        return replace(
-            record, capabilities=(PER_FAMILY_HEALTH,), certificate_ends_ms=certificate_expiry_ms(config.etcd)
-        )
+        expiry_ms = certificate_expiry_ms(config.etcd)
+        return replace(record, capabilities=(PER_FAMILY_HEALTH,), certificate_ends_ms=expiry_ms)
 
-    attach_store_session(
-        config, store, clock, describe, runtime, is_stateless=lambda: not pools.readings().fence.floor, host=host
-    )
+    attach_store_session(config, store, clock, describe, runtime, lambda: not pools.state.fence.floor, host)
     log("started", version=VERSION, instance=parts.instance.id)
     await _serve(config, stop, pools, parts, store, host, registry_of(edge_metrics_of(pools, log.counts)))
     return DONE
@@ -327,15 +321,13 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
         return replace(record, sync_certificate=certificate, certificate_ends_ms=certificate_expiry_ms(config.etcd))
 
     attach_store_session(config, store, clock, describe, runtime, host=host)
-    egress = next((controller for controller in runtime.controllers if isinstance(controller, TenantEgress)), None)
+    egress = runtime.controller_of(TenantEgress)
     if egress is not None and config_file is not None:
         runtime.controllers += (AttachmentReloader(runtime, config_file, config, egress.set_attachments),)
     networks = egress.networks if egress is not None else ()
-    metrics = gateway_metrics_of(pools, sync.status, networks)
+    registry = registry_of(gateway_metrics_of(pools, sync.status, networks))
     log("started", version=VERSION, instance=parts.instance.id)
-    await _serve(
-        config, stop, pools, parts, store, host, registry_of(metrics), partial(_standby_page, runtime, standby)
-    )
+    await _serve(config, stop, pools, parts, store, host, registry, partial(_standby_page, runtime, standby))
     return DONE
 
 
@@ -380,12 +372,10 @@ def _extra_controllers(
             for size in (None, config.egress.mtu)
         )
         save_state, read_session = partial(save, path), partial(_fabric_session_up, bird, config.egress)
-        uplink = pools.uplink
-        tenants = (
-            TenantEgress(
-                runtime, config.egress, uplink, fabric, full_size, read_session, sync.status, state, save_state
-            ),
+        egress = TenantEgress(
+            runtime, config.egress, pools.uplink, fabric, full_size, read_session, sync.status, state, save_state
         )
+        tenants = (egress,)
 
     def tenant_prefixes() -> tuple[str, ...]:
         return tuple(block for controller in tenants for block in controller.tenant_prefixes())
@@ -415,18 +405,11 @@ def _extra_controllers(
         ),
         lambda state: layout.gateway_layout(config, *state),
     )
-    return (
-        *tenants,
-        conntrack_sync,
-        drill,
-        ports,
-        path_controller,
-        SessionAddresses(runtime, config, pools, sync.heartbeat),
-    )
+    session_addresses = SessionAddresses(runtime, config, pools, sync.heartbeat)
+    return (*tenants, conntrack_sync, drill, ports, path_controller, session_addresses)
 
 
 def session_sync(config: NodeAgentConfig, certificate: str = "") -> SyncSupervisor:
-    """Return the supervisor of the conntrack sync process."""
     key_file = str(config.wireguard.private_key_file.absolute())
     return SyncSupervisor(config.run_dir / "sessions", BootClock(), VERSION, key_file, certificate)
 
@@ -497,6 +480,5 @@ async def _drain(pools: GatewayPoolController, linger_ms: int) -> None:
 
 
 def state_files(config: AgentConfig) -> tuple[Path, ...]:
-    """Return the agent's own files in the state directory."""
     edge, *others = (config.state_dir / name for name in (EDGE_STATE, NODE_STATE, EGRESS_STATE, STORE_STATE))
     return edge, journal_path(edge), *others

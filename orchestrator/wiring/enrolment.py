@@ -21,7 +21,6 @@ from orchestrator.store.secret_files import read_secret
 
 
 def utc_now() -> datetime:
-    """Return the current time in UTC."""
     return datetime.fromtimestamp(wall_ms() / 1000, UTC)
 
 

@@ -33,46 +33,34 @@ T = TypeVar("T")
 def edge_metrics_of(pools: EdgePoolController, counts: Mapping[str, int]) -> Callable[[], Iterable[Metric]]:
     """Return the metrics callback of an edge agent. `counts` maps each log event to how often it occurred."""
     runtime = pools.runtime
-    return lambda: edge_metrics(
-        EdgeSnapshot(
-            _store_session_stats(runtime),
-            pools.readings(),
-            _last_report(runtime, EdgeReport),
-            _pools(runtime, EdgePoolReport),
-            counts,
-            _traffic(runtime),
-            next(
-                (controller.latest for controller in runtime.controllers if isinstance(controller, TunnelMonitor)), {}
-            ),
-        )
-    )
+
+    def metrics() -> Iterable[Metric]:
+        stats, monitor = _store_session_stats(runtime), runtime.controller_of(TunnelMonitor)
+        report, reports = _last_report(runtime, EdgeReport), _pools(runtime, EdgePoolReport)
+        tunnels = monitor.latest if monitor else {}
+        return edge_metrics(EdgeSnapshot(stats, pools.readings(), report, reports, counts, _traffic(runtime), tunnels))
+
+    return metrics
 
 
 def gateway_metrics_of(
     controller: GatewayPoolController, sync_status: Callable[[], SyncStatus | None], tenants: Iterable[TenantNetwork]
 ) -> Callable[[], Iterable[Metric]]:
-    """Return the metrics callback of a gateway or compute node."""
     runtime = controller.runtime
 
     def metrics() -> Iterable[Metric]:
         networks = {t.interface: (t.vpc, t.name) for t in tenants}  # attachments change at run time
         counts: dict[Labels, Traffic] = {networks[name]: counted for name, counted in traffic(networks).items()}
         report, pools = _last_report(runtime, NodeReport), _pools(runtime, NodePoolReport)
-        readings = controller.readings()
-        return node_metrics(
-            NodeSnapshot(
-                _store_session_stats(runtime), report, pools, readings, sync_status(), counts, _traffic(runtime)
-            )
-        )
+        stats, readings = _store_session_stats(runtime), controller.readings()
+        return node_metrics(NodeSnapshot(stats, report, pools, readings, sync_status(), counts, _traffic(runtime)))
 
     return metrics
 
 
 def _traffic(runtime: AgentRuntime) -> TrafficReadings:
-    return next(
-        (controller.readings() for controller in runtime.controllers if isinstance(controller, TrafficCounters)),
-        TrafficReadings(),
-    )
+    counters = runtime.controller_of(TrafficCounters)
+    return counters.readings() if counters else TrafficReadings()
 
 
 def _store_session_stats(runtime: AgentRuntime) -> StoreSessionStats:
@@ -92,8 +80,6 @@ def _last_report(runtime: AgentRuntime, type_: type[T]) -> T | None:
 def _pools(runtime: AgentRuntime, type_: type[T]) -> Iterator[Batch[T]]:
     """Decode pool reports lazily, in batches. Yields one empty batch if there are no pools."""
     prefix = f"{runtime.keys.observed_prefix(runtime.role, runtime.name)}pool/"
-    found = (
-        sorted(runtime.store_session.reports.with_prefix(prefix).items()) if runtime.store_session is not None else []
-    )
-    for some in in_batches(found, POOL_BATCH_SIZE):
-        yield [(pool, decode(data, type_, prefix + pool)) for pool, data in some]
+    found = sorted(runtime.store_session.reports.with_prefix(prefix).items()) if runtime.store_session else []
+    for batch in in_batches(found, POOL_BATCH_SIZE):
+        yield [(pool, decode(data, type_, prefix + pool)) for pool, data in batch]

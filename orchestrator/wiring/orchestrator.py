@@ -95,11 +95,9 @@ class ReplicaSupervisor:
         return self.serving
 
     async def dump(self, request: Mapping[str, Any]) -> object:
-        """Answer the admin socket's `dump` command with the state machines and their history."""
         return await self._readable().dump(request)
 
     async def status(self, request: Mapping[str, Any]) -> object:
-        """Answer the admin socket's `status` command with the cluster status, including any error from etcd."""
         return await self._readable().status(self.error)
 
     async def page(self) -> bytes:
@@ -107,19 +105,14 @@ class ReplicaSupervisor:
         return await self.serving.page(self.error)
 
     async def addresses(self, request: Mapping[str, Any]) -> object:
-        """Answer the admin socket's `addresses` command with the address allocations of the requested pool."""
         return await self._readable().addresses(request)
 
     async def etcd(self, _request: Mapping[str, Any]) -> object:
-        """Answer the admin socket's `etcd` command with the number of etcd members and the unreachable ones.
-
-        This is separate from `status`, because detecting a dead member takes 0.7 s.
-        """
+        """Count etcd's members and name the silent ones. Not part of `status`: detecting a dead member takes 0.7 s."""
         silent = await self.serving.store.silent_members()
         return {"members": len(self.serving.config.etcd.endpoints), "silent": list(silent)}
 
     async def version(self, _request: Mapping[str, Any]) -> object:
-        """Answer the admin socket's `version` command with this daemon's version, role, name and output schema."""
         return {"schema": SCHEMA, "version": VERSION, "role": ROLE, "name": self.serving.config.name}
 
     def metrics(self) -> Iterable[Metric]:
@@ -210,11 +203,8 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
     admin = AdminServer(config.admin_socket, handlers)
     registry.register(CallbackCollector(supervisor.metrics))
     registry.register(CallbackCollector(partial(common_metrics, config.etcd)))
-    http = (
-        HttpServer(config.http.listen, registry, supervisor.unready_reason, clock, site.reply)
-        if config.http.listen
-        else None
-    )
+    listen = config.http.listen
+    http = HttpServer(listen, registry, supervisor.unready_reason, clock, site.reply) if listen else None
     try:
         with suppress(OSError):  # on failure, binding the socket reports the error
             make_folder(config.run_dir)

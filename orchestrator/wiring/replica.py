@@ -176,11 +176,7 @@ class Replica:
         return max(self._pools_in_folder, self.cache.size // KEYS_PER_POOL) // POOLS_PER_EXTRA_HEARTBEAT
 
     def _progress(self) -> int:
-        """Return a counter that must keep increasing for this replica's etcd lease to be renewed.
-
-        It counts leader loop passes, plus the polls of etcd made while the replica rejects a restored or replaced
-        store.
-        """
+        """Count leader loop passes, and polls of a rejected store. The lease is renewed only while this increases."""
         return self.loop.pacer.progress + self.store_identity.checks
 
     def _is_elected(self) -> bool:
@@ -327,9 +323,8 @@ class Replica:
         records = [record for records in self.cache.records.values() for record in records.values()]
 
         def encode() -> bytes:
-            return page.encode_status(
-                build_status(), self.history.episodes(items, records), self.config.name, wall_ms()
-            )
+            episodes = self.history.episodes(items, records)
+            return page.encode_status(build_status(), episodes, self.config.name, wall_ms())
 
         return await asyncio.to_thread(encode)
 

@@ -32,10 +32,7 @@ class _Peer:
 
 
 class BgpSessions:
-    """Tracks whether the edge's BGP session with each gateway is up.
-
-    When a session goes down, the netlink reader calls `on_change` synchronously.
-    """
+    """Tracks whether each session is up. When one goes down, the netlink reader calls `on_change` synchronously."""
 
     def __init__(self, bird: Bird, clock: Clock, on_change: Callable[[str], None]) -> None:
         self._bird, self._clock, self._on_change = bird, clock, on_change
@@ -95,7 +92,6 @@ class BgpSessions:
         return max(times) - min(times) <= SIMULTANEOUS_S
 
     async def run(self) -> None:
-        """Poll BIRD until cancelled."""
         while True:
             await self.poll()
             await self._clock.sleep(POLL_S)

@@ -18,8 +18,6 @@ MIN_COVER_PREFIXES = 500
 
 @dataclass(slots=True)
 class Cohort:
-    """The pools with the same `CohortKey`, and their prefixes."""
-
     pools: dict[str, AcceptedCommand] = field(default_factory=dict)
     prefixes: set[str] = field(default_factory=set)
 

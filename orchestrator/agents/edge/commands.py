@@ -23,10 +23,7 @@ PendingCommand = tuple[EdgePool, int]
 
 
 class CommandQueue:
-    """Queues the leader's pool routing commands on an edge, and persists and applies them.
-
-    `pending` holds each pool's pending command. `progress` is a progress counter for the liveness check.
-    """
+    """Persists and applies the `pending` command of each pool. `progress` is a counter for the liveness check."""
 
     def __init__(
         self,
@@ -38,11 +35,7 @@ class CommandQueue:
         begin_moves: Callable[[Iterable[PoolUpdate], float], None],
         log: Callable[..., None],
     ) -> None:
-        """Create an empty command queue.
-
-        `kernel_lock` is the lock for kernel changes. Before pools move, `begin_moves` is called with their commands and
-        the time at which processing began.
-        """
+        """Before pools move, `begin_moves` is called with their updates and the time at which processing began."""
         self._persisted, self._moves, self._kernel_lock, self._clock = persisted, moves, kernel_lock, clock
         self._begin_moves, self._log = begin_moves, log
         self.pending: dict[str, PendingCommand] = {}
@@ -97,11 +90,9 @@ class CommandQueue:
         return {*batch, *affected}, failed
 
     async def _accept(self, batch: dict[str, PendingCommand], received_s: float) -> tuple[set[str], set[str]] | None:
-        """Persist and apply the pool routing commands in `batch`, rejecting those with an outdated epoch.
+        """Return the affected pools, including those that lost prefixes, and the pools to retry.
 
-        Returns the affected pools, including those that lost prefixes, and the pools to retry. The kernel lock is free
-        during the disk write, so that failovers can run. Returns None if the record of accepted commands changed
-        meanwhile.
+        The kernel lock is free during the disk write, so that failovers can run. Returns None if one did.
         """
         before = self._persisted.state.fence
         after, refused = fence.accept_all(before, [(pool, *update) for pool, update in batch.items()])

@@ -6,6 +6,9 @@ A pool moves in one of two ways, and both write to the kernel at once instead of
 - The leader names a new owner. `_command_loop` applies its command (`commands`).
 
 Either way, `reporting` then tells the leader.
+
+A pool is a set of public prefixes that move together. `state.fence` holds the command in force for each pool, and
+rejects commands with an older epoch. `state.base` is the tunnel config.
 """
 
 import asyncio
@@ -74,9 +77,14 @@ class EdgePoolController(Controller):
         self.health = HealthMonitor(config, clock, self.sessions, self.observe)
         self.tunnels = Tunnels(config, wireguard, state.parking_key, state.endpoints)
         self.moves = PoolMover(
-            steering=self._steering, tunnels=self.tunnels, clock=clock, kernel_lock=runtime.kernel_lock,
-            state=lambda: self.state, spawn=self._tasks.start, on_parked=self._on_moved,
-        )  # fmt: skip
+            steering=self._steering,
+            tunnels=self.tunnels,
+            clock=clock,
+            kernel_lock=runtime.kernel_lock,
+            state=lambda: self.state,
+            spawn=self._tasks.start,
+            on_parked=self._on_moved,
+        )
         self.command_queue = CommandQueue(
             persisted=self.persisted,
             moves=self.moves,
@@ -86,9 +94,16 @@ class EdgePoolController(Controller):
             log=runtime.log,
         )
         self.reporter = Reporter(
-            runtime, self.persisted, self.tunnels, self.moves, self.health, self.route_events, route_reader or session_reader, self._tasks,
-            busy=lambda: bool(self.failovers.running),
-        )  # fmt: skip
+            runtime=runtime,
+            persisted=self.persisted,
+            tunnels=self.tunnels,
+            moves=self.moves,
+            health=self.health,
+            route_events=self.route_events,
+            bird=route_reader or session_reader,
+            tasks=self._tasks,
+            is_busy=lambda: bool(self.failovers.running),
+        )
         self.failovers: FailoverExecutor = FailoverExecutor(
             runtime, self.persisted, self._steering, self.tunnels, self.moves, self.health, self.reporter, self._tasks
         )
@@ -97,7 +112,6 @@ class EdgePoolController(Controller):
         self.check_new_pool: Callable[[EdgePool], None] = lambda pool: None
         """Raises ValueError for a pool that this host must not route."""
         self._applied_config: TunnelConfig | None = None
-        """The tunnel config that was last applied."""
         self._synced = False
         """Whether a tunnel config has arrived from the store. Without any desired state, nothing may be removed."""
 
@@ -107,7 +121,6 @@ class EdgePoolController(Controller):
 
     @property
     def state(self) -> EdgeState:
-        """The edge state that is persisted on disk: tunnel config, pool routing commands and executed failovers."""
         return self.persisted.state
 
     # ---- a gateway fails -------------------------------------------------------------------------------------------
@@ -212,14 +225,9 @@ class EdgePoolController(Controller):
         if not state.base.tunnels and not self._synced:
             return DesiredState(is_complete=False)
         kernel, bird = self._desired.kernel(state, frozenset(self.tunnels.links)), self._desired.bird(state.base)
-        whole = self._applied_config is state.base and not self.tunnels.problems
-        return DesiredState(
-            kernel,
-            frozenset({self._config.tables.main}),
-            bird,
-            pending_prefixes=self.command_queue.prefixes(),
-            is_complete=whole,
-        )
+        is_complete = self._applied_config is state.base and not self.tunnels.problems
+        tables, pending = frozenset({self._config.tables.main}), self.command_queue.prefixes()
+        return DesiredState(kernel, tables, bird, pending_prefixes=pending, is_complete=is_complete)
 
     async def after_apply(self) -> None:
         """Update the set of monitored gateways, and repair pool routes and AllowedIPs that have drifted."""
@@ -228,12 +236,9 @@ class EdgePoolController(Controller):
         self.health.configure(tunnel_config)
         if not edge_state.is_polled(tunnel_config):
             self.reporter.poller.set_gateways(())
-        dual_stack = (
-            edge_state.device_name(self._config, tunnel) for tunnel in tunnel_config.tunnels if tunnel.edge_ipv6
-        )
-        self._problems.set_or_clear(
-            "ipv6", "".join(each.detail for each in disabled_ipv6(self.runtime.kernel.sysctls, dual_stack))
-        )
+        dual_stack = (edge_state.device_name(self._config, t) for t in tunnel_config.tunnels if t.edge_ipv6)
+        failed_checks = disabled_ipv6(self.runtime.kernel.sysctls, dual_stack)
+        self._problems.set_or_clear("ipv6", "".join(check.detail for check in failed_checks))
         await self.audit()
 
     async def audit(self) -> None:
@@ -256,7 +261,6 @@ class EdgePoolController(Controller):
         self.reporter.report_pools(self.state.fence.pools)
 
     def readings(self) -> EdgeReadings:
-        """Return the accepted pool commands, probe results and number of netlink overruns, for metrics."""
         return EdgeReadings(self.state.fence, self.health.probes(self.tunnels.links), self.route_events.overruns)
 
     # ---- starting and stopping -------------------------------------------------------------------------------------
@@ -291,7 +295,6 @@ class EdgePoolController(Controller):
             group.create_task(self.route_events.wait_failed(), name="signals")
 
     async def close(self) -> None:
-        """Stop monitoring kernel routes and probing the gateways, and flush the state file."""
         self.route_events.close()
         self.health.close()
         await self.persisted.flush()

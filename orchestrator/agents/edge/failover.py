@@ -1,7 +1,7 @@
 """Fails pools over without the leader, by the plans that it sent in advance.
 
 `start_due` decides, and `_execute` is the whole failover: first the kernel, for whole cohorts of pools, and only then
-the work per pool, the disk and the reports.
+the work per pool, the disk and the reports. A cohort is the pools with the same owner, standbys and address family.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -12,6 +12,7 @@ from functools import partial
 from dataplane.errors import DataplaneError
 from dataplane.model import ROUTE_PROTOCOL
 from fsm import fence
+from fsm.fence import AcceptedCommand
 from fsm.records import GatewayObservation
 from orchestrator.agents.edge.cohorts import CohortIndex, CohortKey
 from orchestrator.agents.edge.health import HealthMonitor
@@ -34,16 +35,27 @@ class FailoverExecutor:
     """Moves the pools of dead gateways as their plans say. `running` holds the cohorts that are being moved."""
 
     def __init__(
-        self, runtime: AgentRuntime, persisted: PersistedState[EdgeState], steering: Steering, tunnels: Tunnels, moves: PoolMover, watch: HealthMonitor,
-        reporter: Reporter, tasks: Tasks,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: AgentRuntime,
+        persisted: PersistedState[EdgeState],
+        steering: Steering,
+        tunnels: Tunnels,
+        moves: PoolMover,
+        health: HealthMonitor,
+        reporter: Reporter,
+        tasks: Tasks,
+    ) -> None:
         self._runtime, self._persisted, self._steering, self._tunnels = runtime, persisted, steering, tunnels
-        self._moves, self._watch, self._reporter, self._tasks = moves, watch, reporter, tasks
+        self._moves, self._health, self._reporter, self._tasks = moves, health, reporter, tasks
         self._cohorts = CohortIndex()
-        self._prepared = -1
+        self._prepared_version = -1
         """The version of the cohorts that the kernel's nexthop objects match."""
         self.running: set[CohortKey] = set()
         self.since_s = 0.0
+
+    @property
+    def _pools(self) -> Mapping[str, AcceptedCommand]:
+        return self._persisted.state.fence.pools
 
     def start_due(self, observations: Mapping[str, GatewayObservation]) -> None:
         """Start one task that fails over all pools whose gateway is dead in `observations` and that have a standby."""
@@ -53,12 +65,12 @@ class FailoverExecutor:
             self._tasks.start(self._execute(due), "failover")
 
     def delays_report(self) -> bool:
-        """Whether the health report must wait for a running failover, lest the leader order the same moves."""
-        delay_s = max(REPORT_DELAY_S, REPORT_DELAY_PER_POOL_S * len(self._persisted.state.fence.pools))
+        """Whether the health report must wait for a running failover, so that the leader does not repeat its moves."""
+        delay_s = max(REPORT_DELAY_S, REPORT_DELAY_PER_POOL_S * len(self._pools))
         return bool(self.running) and self._runtime.clock.now() <= self.since_s + delay_s
 
     def _due(self, observations: Mapping[str, GatewayObservation]) -> dict[CohortKey, str]:
-        self._cohorts.update(self._persisted.state.fence.pools)
+        self._cohorts.update(self._pools)
         return self._cohorts.due(observations)
 
     async def _execute(self, keys: set[CohortKey]) -> None:
@@ -67,15 +79,14 @@ class FailoverExecutor:
         try:
             async with self._runtime.kernel_lock:
                 # Decide again, since the lock may have taken time, and redirect the traffic.
-                observations = self._watch.observations(self._tunnels.links)
+                observations = self._health.observations(self._tunnels.links)
                 due, switching_s = self._due(observations), self._runtime.clock.now()
                 phases = await self._switch(due)
                 # Record each pool's new owner.
-                before = self._persisted.state.fence.pools
+                before = self._pools
                 plans = due_plans(before, observations)
                 moved = self.advance(plans, observations)
-                after = self._persisted.state.fence.pools
-                updates = [PoolUpdate(pool, after[pool].command, before[pool].command) for pool in moved]
+                updates = [PoolUpdate(pool, self._pools[pool].command, before[pool].command) for pool in moved]
                 self._begin_moves(updates, began_s)
                 # Read the kernel back, and repeat the moves that are not in force.
                 remaining = await self._moves.confirm(updates, phases) if phases and updates else updates
@@ -92,7 +103,7 @@ class FailoverExecutor:
             self.running -= keys
 
     def _begin_moves(self, updates: Iterable[PoolUpdate], after: float) -> None:
-        self._moves.begin(updates, after, self._watch.probes(self._tunnels.links), self._watch.sessions.down_at_s)
+        self._moves.begin(updates, after, self._health.probes(self._tunnels.links), self._health.sessions.down_at_s)
 
     async def _switch(self, due: Mapping[CohortKey, str]) -> Mapping[str, float]:
         """Redirect the traffic of the `due` cohorts. Returns the durations of the phases, or nothing on an error."""
@@ -102,12 +113,9 @@ class FailoverExecutor:
                 targets[gateway] = targets.get(gateway, frozenset()) | prefixes
                 grants[gateway] = grants.get(gateway, frozenset()) | (self._cohorts.cover(key, gateway) or prefixes)
         covers = {gateway: grant for gateway, grant in grants.items() if len(grant) < len(targets[gateway])}
-        with suppress(DataplaneError):  # the caller repeats the move, and finds the pool at fault
-            return (
-                await self._steering.fail_over(targets, links, self._persisted.state.base.mtu, covers)
-                if targets
-                else {}
-            )
+        if targets:
+            with suppress(DataplaneError):  # the caller repeats the move, and finds the pool at fault
+                return await self._steering.fail_over(targets, links, self._persisted.state.base.mtu, covers)
         return {}
 
     def advance(self, plans: Mapping[str, int], seen: Mapping[str, GatewayObservation] | None = None) -> list[str]:
@@ -131,27 +139,26 @@ class FailoverExecutor:
         if recovered := self.advance(executed_plans(state.fence.pools, routed, devices)):
             self._persisted.save_async(self._persisted.state)
         for pool in recovered:
-            self._runtime.log(
-                "plan found carried out", **failover_log_fields(pool, self._persisted.state.fence.pools[pool])
-            )
+            self._runtime.log("plan found carried out", **failover_log_fields(pool, self._pools[pool]))
 
     async def prepare(self, has_commands: Callable[[], bool]) -> None:
-        """Give each large cohort its nexthop object and its cover, after a change. Yields to failovers and commands."""
-        self._cohorts.update(self._persisted.state.fence.pools)
-        if self._prepared != self._cohorts.version or self._steering.routes.changed:
+        """Precompute what moves a large cohort in one step: a shared nexthop object and aggregated AllowedIPs."""
+        should_yield = partial(self._should_yield, has_commands)
+        self._cohorts.update(self._pools)
+        if self._prepared_version != self._cohorts.version or self._steering.routes.changed:
             async with self._runtime.kernel_lock:
-                self._cohorts.update(self._persisted.state.fence.pools)
-                self._prepared, self._steering.routes.changed = self._cohorts.version, True
+                self._cohorts.update(self._pools)
+                self._prepared_version, self._steering.routes.changed = self._cohorts.version, True
                 cohorts = [cohort.prefixes for cohort in self._cohorts.by_key.values()]
-                await self._steering.routes.assign_nexthops(cohorts, partial(self._urgent, has_commands))
+                await self._steering.routes.assign_nexthops(cohorts, should_yield)
                 for key in tuple(self._cohorts.by_key):
-                    if await self._urgent(has_commands):
-                        self._prepared = -1
+                    if await should_yield():
+                        self._prepared_version = -1
                         return
                     self._cohorts.prepare_cover(key)
 
-    async def _urgent(self, has_commands: Callable[[], bool]) -> bool:
-        """Let other tasks run, and return whether one of them now waits for the kernel lock."""
+    async def _should_yield(self, has_commands: Callable[[], bool]) -> bool:
+        """Let other tasks run, and return whether a failover or a command now waits for the kernel lock."""
         await self._runtime.clock.sleep(0)
         return bool(self.running) or has_commands()
 
@@ -159,4 +166,4 @@ class FailoverExecutor:
         """Replace the nexthop objects by plain routes, which an earlier release can manage after a rollback."""
         self.running.clear()  # their tasks were cancelled, perhaps before they began
         with suppress(DataplaneError):
-            await self._steering.routes.assign_nexthops((), partial(self._urgent, lambda: False))
+            await self._steering.routes.assign_nexthops((), partial(self._should_yield, lambda: False))

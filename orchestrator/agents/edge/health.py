@@ -21,7 +21,6 @@ GRACE_MISSES = 100
 """Missed probes that are ignored while IPv6 has never replied, since the gateway may still be setting it up."""
 
 _BEST_TO_WORST = ("passing", "doubtful", "unknown", "failing")
-"""Probe results, from best to worst."""
 
 _FAMILIES = {"": slice(None), Feature.IPV4: slice(1), Feature.IPV6: slice(-1, None)}
 """Which of a tunnel's probers count: both, or one alone."""
@@ -130,10 +129,8 @@ class HealthMonitor:
         desired = {name: self._specs(tunnel, tunnel_config) for name, tunnel in tunnels.items()}
         before, self._probers = self._probers, {}
         for name, specs in desired.items():
-            known = before.get(name, {})
-            self._probers[name] = {
-                spec: known.pop(spec) if spec in known else self._start_prober(spec) for spec in specs
-            }
+            old = before.get(name, {})
+            self._probers[name] = {spec: old.pop(spec) if spec in old else self._start_prober(spec) for spec in specs}
             probers = list(self._probers[name].values())
             for prober, other in zip(probers, reversed(probers), strict=True):
                 prober.sibling = other if other is not prober else None
@@ -173,7 +170,6 @@ class HealthMonitor:
         return [prober.evaluate() for prober in self._probers.get(gateway or "", {}).values()]
 
     def probes(self, gateways: Iterable[str]) -> dict[str, ProbeState | None]:
-        """Return the current probe state of each of `gateways`; None for a gateway without a tunnel."""
         return {gateway: self.probe(gateway) for gateway in gateways}
 
     def passes(self, gateway: str) -> bool:
@@ -181,7 +177,6 @@ class HealthMonitor:
         return state is not None and state.status == "passing"
 
     def observation(self, gateway: str) -> GatewayObservation:
-        """Return the gateway's current health as this edge sees it: BGP session state and probe results."""
         return self.observations((gateway,))[gateway]
 
     def observations(self, gateways: Iterable[str]) -> dict[str, GatewayObservation]:

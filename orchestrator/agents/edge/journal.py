@@ -58,7 +58,6 @@ def delta_between(old: EdgeState, new: EdgeState) -> Delta | None:
 
 
 def apply_deltas(state: EdgeState, deltas: list[Delta]) -> EdgeState:
-    """Return the edge state that results from applying the journal entries `deltas` to `state` in order."""
     pools, floor = dict(state.fence.pools), dict(state.fence.floor)
     tunnel_config, endpoints = state.base, state.endpoints
     for delta in deltas:
@@ -145,7 +144,6 @@ class EdgeJournal:
 
 
 def journal_path(path: Path) -> Path:
-    """The path of a state file's journal."""
     return path.with_suffix(".journal")
 
 

@@ -27,7 +27,7 @@ SessionDownAt = Callable[[str], float | None]
 
 @dataclass(frozen=True, slots=True)
 class PoolUpdate:
-    """A pool's routing command that the edge has accepted and must apply. `previous` is the command that it replaces."""
+    """A pool's command that the edge has accepted and must apply. `previous` is the command that it replaces."""
 
     pool: str
     command: EdgePool
@@ -37,10 +37,7 @@ class PoolUpdate:
 def updates_between(
     before: Mapping[str, AcceptedCommand], now: Mapping[str, AcceptedCommand], passed: Sequence[str]
 ) -> list[PoolUpdate]:
-    """Return an `PoolUpdate` for each pool in `passed` and for each other pool that lost prefixes to one of them.
-
-    `passed` names the pools with a newly accepted command. `before` and `now` hold all pools' old and new commands.
-    """
+    """Return an update for each pool in `passed`, whose command is new, and for each that lost prefixes to them."""
     commanded = set(passed)
     losing = (pool for pool, entry in before.items() if pool not in commanded and now[pool] is not entry)
     old = {pool: entry.command for pool, entry in before.items()}
@@ -65,10 +62,9 @@ class PoolMover:
         spawn: Callable[[Coroutine[None, None, None], str], object],
         on_parked: Callable[[Collection[str], bool], None],
     ) -> None:
-        """Start tracking every pool for which the edge has accepted a routing command.
+        """`spawn` starts a background task. `on_parked` gets the pools whose planned move has drained.
 
-        `spawn` starts a background task. After a planned move, the old gateway may briefly keep sending replies. When
-        that time ends, `on_parked` receives the pools and whether revoking that gateway's AllowedIPs succeeded.
+        Its second argument says whether the old gateway's AllowedIPs were revoked.
         """
         self._steering, self._tunnels, self._clock, self._kernel_lock = steering, tunnels, clock, kernel_lock
         self._state, self._spawn, self._on_parked = state, spawn, on_parked
@@ -81,7 +77,6 @@ class PoolMover:
         """Moved pools whose outage has not ended yet. An index, to avoid scanning all pools."""
 
     def entry_for(self, pool: str) -> PoolEntry:
-        """Return a pool's runtime state, creating it if needed."""
         return self.pools.setdefault(pool, PoolEntry())
 
     def forget(self, pool: str) -> None:
@@ -116,9 +111,8 @@ class PoolMover:
         new, old, entry = update.command, update.previous, self.entry_for(update.pool)
         if old is None or old == new or (old.owner, old.prefixes) != (new.owner, new.prefixes) or entry.error:
             return False
-        return (
-            entry.forwarding is not None and entry.forwarding.installed and entry.forwarding.accepts_from == {new.owner}
-        )
+        forwarding = entry.forwarding
+        return forwarding is not None and forwarding.installed and forwarding.accepts_from == {new.owner}
 
     def finish(self, pools: Iterable[str], at_s: float | None = None) -> None:
         """Record when the kernel began routing `pools` to their new gateways: at `at_s`, or else now."""
@@ -138,9 +132,7 @@ class PoolMover:
             return []
         results, commands = probes(), edge_state.commands(self._state())
         pending = {pool: self.entry_for(pool) for pool in self._in_outage if pool in commands}
-        recovered = [
-            pool for pool, entry in pending.items() if entry.end_outage(results.get(commands[pool].owner or ""))
-        ]
+        recovered = [p for p, entry in pending.items() if entry.end_outage(results.get(commands[p].owner or ""))]
         self._in_outage = {pool for pool, entry in pending.items() if entry.is_in_outage}
         return recovered
 
@@ -161,9 +153,7 @@ class PoolMover:
     async def confirm(self, updates: Sequence[PoolUpdate], phases: Mapping[str, float]) -> list[PoolUpdate]:
         """Read back a failover that `Steering.fail_over` has applied, and return the commands that are not in force."""
         try:
-            read_backs = await self._steering.read_back(
-                [(update.command, phases) for update in updates], self._tunnels.links
-            )
+            read_backs = await self._steering.read_back([(u.command, phases) for u in updates], self._tunnels.links)
         except DataplaneError:
             return list(updates)
         for update, read_back in zip(updates, read_backs, strict=True):
@@ -205,13 +195,7 @@ class PoolMover:
 
     async def _attempt(self, updates: Sequence[PoolUpdate]) -> None:
         state, links = self._state(), self._tunnels.links
-        gone = {
-            p
-            for update in updates
-            if update.previous
-            for p in update.previous.prefixes
-            if p not in update.command.prefixes
-        }
+        gone = {p for u in updates if u.previous for p in u.previous.prefixes if p not in u.command.prefixes}
         if gone:
             gone -= {prefix for command in edge_state.commands(state).values() for prefix in command.prefixes}
         read_backs = await self._steering.apply([update.command for update in updates], gone, links, state.base.mtu)
@@ -260,10 +244,9 @@ class PoolMover:
                 self.entry_for(pool).error = f"no tunnel to {command.owner}"
         if not checkable:
             return
+        phases = [(command, self.entry_for(pool).phases()) for pool, command in checkable.items()]
         try:
-            read_backs = await self._steering.read_back(
-                [(c, self.entry_for(pool).phases()) for pool, c in checkable.items()], links
-            )
+            read_backs = await self._steering.read_back(phases, links)
         except DataplaneError as error:
             for pool in checkable:
                 self.entry_for(pool).error = format_error(error)

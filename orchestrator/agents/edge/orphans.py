@@ -23,15 +23,15 @@ class PoolRemover:
     """Drops a pool's state and report once its delete command is applied and its key is gone from etcd."""
 
     def __init__(
-        self, shell: AgentRuntime, kept: PersistedState[EdgeState], orders: CommandQueue, moves: PoolMover
+        self, runtime: AgentRuntime, persisted: PersistedState[EdgeState], queue: CommandQueue, moves: PoolMover
     ) -> None:
-        self._shell, self._kept, self._orders, self._moves = shell, kept, orders, moves
-        self._orphans = OrphanDetector(shell.clock)
+        self._runtime, self._persisted, self._queue, self._moves = runtime, persisted, queue, moves
+        self._orphans = OrphanDetector(runtime.clock)
         self._deleted: list[str] = []
 
     def on_key_deleted(self, pool: str) -> None:
         """Note a deleted key. It removes a pool only after an explicit delete command."""
-        if (accepted := self._kept.state.fence.pools.get(pool)) is None or accepted.command.deleted:
+        if (accepted := self._persisted.state.fence.pools.get(pool)) is None or accepted.command.deleted:
             self._deleted.append(pool)
 
     def on_batch_end(self) -> None:
@@ -40,27 +40,28 @@ class PoolRemover:
 
     def remove_missed(self) -> None:
         """Clean up pools that were deleted while this agent was down or this edge was outside their group."""
-        shell, kept = self._shell, self._kept
-        if shell.store_session is None or not shell.store_session.mirror.ready.is_set():
+        runtime, persisted = self._runtime, self._persisted
+        if runtime.store_session is None or not runtime.store_session.mirror.ready.is_set():
             return
-        mirror, key = shell.store_session.mirror, partial(shell.keys.desired, "edge", shell.name, "pool")
-        deleted = (pool for pool, command in commands(kept.state).items() if command.deleted)
-        self._remove([p for p in deleted if p not in self._orders.pending and mirror.get(key(p)) is None])
-        state, orders = self._orphans.find(kept.state, lambda pool: mirror.get(key(pool)) is not None)
-        if state is not kept.state:
-            kept.save_async(state)
-        for pool, order in orders.items():
-            shell.log("removing a pool deleted while this edge was outside its group", pool=pool)
-            self._orders.add(pool, *order)
+        mirror, key = runtime.store_session.mirror, partial(runtime.keys.desired, "edge", runtime.name, "pool")
+        deleted = (pool for pool, command in commands(persisted.state).items() if command.deleted)
+        self._remove([p for p in deleted if p not in self._queue.pending and mirror.get(key(p)) is None])
+        state, deletions = self._orphans.find(persisted.state, lambda pool: mirror.get(key(pool)) is not None)
+        if state is not persisted.state:
+            persisted.save_async(state)
+        for pool, (command, revision) in deletions.items():
+            runtime.log("removing a pool deleted while this edge was outside its group", pool=pool)
+            self._queue.add(pool, command, revision)
 
     def _remove(self, pools: Collection[str]) -> None:
         """The last epoch of each prefix is kept, so that outdated commands are still rejected."""
         if pools:
-            self._kept.save_async(replace(self._kept.state, fence=fence.remove_pools(self._kept.state.fence, *pools)))
+            state = self._persisted.state
+            self._persisted.save_async(replace(state, fence=fence.remove_pools(state.fence, *pools)))
         for pool in pools:
-            self._orders.pending.pop(pool, None)
+            self._queue.pending.pop(pool, None)
             self._moves.forget(pool)
-            self._shell.publish(None, "pool", pool)
+            self._runtime.publish(None, "pool", pool)
 
 
 class OrphanDetector:
@@ -73,10 +74,7 @@ class OrphanDetector:
     def find(
         self, state: EdgeState, is_listed: Callable[[str], bool]
     ) -> tuple[EdgeState, dict[str, tuple[EdgePool, int]]]:
-        """Find the pools that this edge still routes although they no longer exist in etcd.
-
-        Only the pools in `state.doubtful` are checked. `is_listed` returns whether etcd has a routing command for a
-        pool.
+        """Check the pools in `state.doubtful`. `is_listed` returns whether etcd has a command for a pool.
 
         Returns (state, deletions). In the new state, `doubtful` has only the pools that still appear deleted. The
         deletions are empty for ORPHAN_GRACE_S, and then map each such pool to (delete command, etcd revision).

@@ -12,10 +12,7 @@ from orchestrator.store.tasks import wait_for_event
 
 
 class OwnerNotices(Controller):
-    """Sends UDP messages from the edge that tell each gateway whether a pool is currently routed to it.
-
-    No socket is opened unless a pool's command sets `notify`.
-    """
+    """Sends the notices. No socket is opened unless a pool's command sets `notify`."""
 
     def __init__(self, config: EdgeAgentConfig, pools: EdgePoolController) -> None:
         self._config, self._pools = config, pools

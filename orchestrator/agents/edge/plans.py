@@ -14,10 +14,7 @@ _FAMILIES = ("", Feature.IPV4, Feature.IPV6)
 
 
 def next_plans(command: EdgePool) -> tuple[Plan, ...]:
-    """Return the failover plans (pre-approved moves to a standby) in a pool's command that can still be executed.
-
-    The result is empty for a deleted or ownerless pool.
-    """
+    """Return the failover plans in a pool's command that can still be executed."""
     return () if command.deleted or command.owner is None else plan_chain(command.plan, command.epoch)
 
 
@@ -34,13 +31,8 @@ def due_plans(pools: Mapping[str, AcceptedCommand], observations: Mapping[str, G
     """
     if not any(observed.session == Session.DOWN for observed in observations.values()):
         return {}
-    by_family = {
-        family: {name: observed.for_family(family) for name, observed in observations.items()} for family in _FAMILIES
-    }
-    dead = {
-        f: {name for name, observed in found.items() if is_dead(observed) and not observed.awaited}
-        for f, found in by_family.items()
-    }
+    by_family = {f: {name: observed.for_family(f) for name, observed in observations.items()} for f in _FAMILIES}
+    dead = {f: {name for name, o in by_family[f].items() if is_dead(o) and not o.awaited} for f in _FAMILIES}
     # A dual-stack pool that no gateway serves in full follows the family that still works.
     dual = next((family for family in _FAMILIES if any(map(is_reachable, by_family[family].values()))), "")
     due = {}

@@ -51,7 +51,6 @@ class PoolEntry:
             self.outage_ms, self._outage_start_s = 0.0, None
 
     def finish_move(self, now: float) -> None:
-        """Record `now` as the time at which the kernel began routing this pool to its new gateway."""
         if self._outage_start_s is not None and self._moved_s is None:
             self._moved_s = now
 

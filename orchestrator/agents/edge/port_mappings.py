@@ -132,9 +132,7 @@ class PortMappings(Controller):
         addresses = self._lookup.read_addresses(links)
         tunnel_addresses = {entry.cidr.partition("/")[0] for entry in addresses if entry.device not in external}
         sources = {version: default_source(version) for version in REMOTE}
-        hops = {
-            version: self._lookup.route(source, REMOTE[version], 0) for version, source in sources.items() if source
-        }
+        hops = {version: self._lookup.route(src, REMOTE[version], 0) for version, src in sources.items() if src}
         return _HostNetwork(
             {entry.cidr: external[entry.device] for entry in addresses if entry.device in external},
             {version: hop for version, hop in hops.items() if hop},
@@ -174,7 +172,7 @@ class PortMappings(Controller):
         Proxy ARP also needs the route: the kernel answers only for an address that it routes to another interface.
         """
         pools = self._controller.state.base.accept
-        device = min((lane.device for lane in self._controller.tunnels.links.values()), default=None)
+        device = min((link.device for link in self._controller.tunnels.links.values()), default=None)
         for address in extra if device else ():
             if not any(intersects(span(address), span(prefix)) for prefix in pools):
                 yield Route(address, self._config.tables.main, device, metric=_FALLBACK_METRIC)

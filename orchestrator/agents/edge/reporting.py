@@ -10,7 +10,7 @@ from functools import partial
 
 from birdctl.commands import Bird
 from dataplane.rtnetlink.events import RouteEvents
-from fsm.fence import AcceptedCommand
+from fsm.fence import AcceptedCommand, FenceState
 from fsm.records import EdgeReport, GatewayObservation
 from orchestrator.agents.edge.announcements import AnnouncementBatcher, announcers
 from orchestrator.agents.edge.backlog import BATCH_SIZE, Backlog
@@ -32,40 +32,41 @@ LOG_PAUSE_S = 0.05
 
 @dataclass
 class Reporter:
-    """Builds and publishes the reports. `busy` returns whether a failover is running."""
+    """Builds and publishes the reports. `is_busy` returns whether a failover is running."""
 
-    shell: AgentRuntime
-    kept: PersistedState[EdgeState]
+    runtime: AgentRuntime
+    persisted: PersistedState[EdgeState]
     tunnels: Tunnels
     moves: PoolMover
-    watch: HealthMonitor
-    events: RouteEvents
+    health: HealthMonitor
+    route_events: RouteEvents
     bird: Bird
     tasks: Tasks
-    busy: Callable[[], bool]
+    is_busy: Callable[[], bool]
+
+    @property
+    def _fence(self) -> FenceState:
+        return self.persisted.state.fence
 
     def __post_init__(self) -> None:
-        clock, on_error = self.shell.clock, partial(self.shell.problems.set_or_clear, "routes")
+        clock, on_error = self.runtime.clock, partial(self.runtime.problems.set_or_clear, "routes")
         self.pools_changed = asyncio.Event()
         """Set whenever the state of a pool in the kernel may have changed."""
         self.mapped: Mapping[str, str] = {}
         """By pool, the digest of the port mappings that are installed."""
-        self.announcements = AnnouncementBatcher(
-            clock, lambda: self.kept.state.fence.pools, self.busy, self.report_pools
-        )
-        self.poller = RoutePoller(self.bird, clock, self.busy, self.announcements.on_change, on_error)
-        self._reports = Backlog(self._publish, self._before_step, self.tasks.start)
+        self.announcements = AnnouncementBatcher(clock, lambda: self._fence.pools, self.is_busy, self.report_pools)
+        self.poller = RoutePoller(self.bird, clock, self.is_busy, self.announcements.on_change, on_error)
+        self._reports = Backlog(self._publish, self._before_batch, self.tasks.start)
         self._logs = Backlog(_call_all, partial(clock.sleep, LOG_PAUSE_S), self.tasks.start)
 
     def report_health(self, observations: Mapping[str, GatewayObservation]) -> None:
-        shell, highest = self.shell, self.kept.state.fence.highest_epoch
-        bird = "up" if self.watch.sessions.is_bird_up else "silent"
+        runtime, highest = self.runtime, self._fence.highest_epoch
+        bird = "up" if self.health.sessions.is_bird_up else "silent"
         gateways = {name: as_reported(observation) for name, observation in observations.items()}
-        problems, faults = shell.problems.messages(), shell.faults()[:MAX_FAULTS]
-        shell.publish(EdgeReport(shell.instance, gateways, bird, highest, problems, faults=faults))
+        problems, faults = runtime.problems.messages(), runtime.faults()[:MAX_FAULTS]
+        runtime.publish(EdgeReport(runtime.instance, gateways, bird, highest, problems, faults=faults))
 
     def report_pools(self, pools: Collection[str]) -> None:
-        """Publish the reports of `pools`, now or soon."""
         if pools:
             self.pools_changed.set()
         if self.tasks.group is None:
@@ -78,41 +79,41 @@ class Reporter:
         self.end_outages()
         self._publish(pools[:BATCH_SIZE])  # with the gateway's failure, so that the leader starts with finished moves
         self.report_pools(pools)
-        self.report_health(self.watch.observations(self.tunnels.links))
-        held = self.kept.state.fence.pools
-        self._logs.add([partial(self._log_plan, pool, held[pool]) for pool in pools if pool not in failed])
+        self.report_health(self.health.observations(self.tunnels.links))
+        accepted = self._fence.pools
+        self._logs.add([partial(self._log_plan, pool, accepted[pool]) for pool in pools if pool not in failed])
 
     def _log_plan(self, pool: str, accepted: AcceptedCommand) -> None:
-        self.shell.log("plan carried out", **failover_log_fields(pool, accepted))
+        self.runtime.log("plan carried out", **failover_log_fields(pool, accepted))
 
     def end_outages(self) -> None:
         """Log and report the outage of each moved pool whose new gateway has replied."""
-        recovered = self.moves.end_outages(lambda: self.watch.probes(self.tunnels.links))
-        log = partial(self.shell.log, "pool reachable again")
+        recovered = self.moves.end_outages(lambda: self.health.probes(self.tunnels.links))
+        log = partial(self.runtime.log, "pool reachable again")
         self._logs.add([partial(log, pool=p, outage_estimate_ms=self.moves.entry_for(p).outage_ms) for p in recovered])
         self.report_pools(recovered)
 
-    async def _before_step(self) -> None:
+    async def _before_batch(self) -> None:
         """Let a failover finish and its outages end, so that each pool is reported once."""
-        await self.shell.clock.sleep(FAILOVER_PAUSE_S if self.busy() else 0)
+        await self.runtime.clock.sleep(FAILOVER_PAUSE_S if self.is_busy() else 0)
         self.end_outages()
 
     def _publish(self, pools: Iterable[str]) -> None:
-        devices = {lane.device: name for name, lane in self.tunnels.links.items()}
+        devices = {link.device: name for name, link in self.tunnels.links.items()}
 
         def of_prefix(prefix: str) -> list[str]:
-            if (signalled := devices.get(self.events.device(prefix))) is not None:
+            if (signalled := devices.get(self.route_events.device(prefix))) is not None:
                 return [signalled]
-            return [name for name in self.poller.announcers(prefix) if self.watch.sessions.down_at_s(name) is None]
+            return [name for name in self.poller.announcers(prefix) if self.health.sessions.down_at_s(name) is None]
 
         for pool in pools:
-            accepted, known = self.kept.state.fence.pools.get(pool), self.moves.pools.get(pool)
-            if known is None or (accepted is None and known.refused is None):
+            accepted, entry = self._fence.pools.get(pool), self.moves.pools.get(pool)
+            if entry is None or (accepted is None and entry.refused is None):
                 continue
-            report = known.report(accepted, announcers(accepted.command.prefixes if accepted else (), of_prefix))
-            self.shell.publish(
-                replace(report, mapped=self.mapped[pool]) if pool in self.mapped else report, "pool", pool
-            )
+            report = entry.report(accepted, announcers(accepted.command.prefixes if accepted else (), of_prefix))
+            if pool in self.mapped:
+                report = replace(report, mapped=self.mapped[pool])
+            self.runtime.publish(report, "pool", pool)
 
 
 def _call_all(calls: Iterable[Callable[[], None]]) -> None:

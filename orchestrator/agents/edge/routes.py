@@ -66,12 +66,10 @@ class PoolRoutes:
             for route in self._by_prefix.values():
                 if route.nexthop:
                     users.setdefault(route.nexthop, []).append(route)
-            shared = {
-                nexthop_id: _SharedNexthop(
-                    Nexthop(nexthop_id, _family(routes), routes[0].device or ""), {r.prefix for r in routes}
-                )
-                for nexthop_id, routes in users.items()
-            }
+            shared = {}
+            for nexthop_id, routes in users.items():
+                nexthop = Nexthop(nexthop_id, _family(routes), routes[0].device or "")
+                shared[nexthop_id] = _SharedNexthop(nexthop, {route.prefix for route in routes})
             self._may_have_unused |= any(each.nexthop.id not in shared for each in self._shared)
             self._dump, self._routed, self._shared = dump, set(self._by_prefix), list(shared.values())
             self._is_cache_valid = self.changed = True
@@ -125,7 +123,6 @@ class PoolRoutes:
         return staying | plain, redirected
 
     async def remove(self, prefixes: Iterable[str]) -> None:
-        """Delete bgplb's routes to `prefixes`."""
         ours = await self.read()
         if existing := sorted(prefix for prefix in prefixes if prefix in ours):
             with self._writing():
@@ -139,18 +136,13 @@ class PoolRoutes:
     ) -> None:
         """Give each large set of prefixes its own nexthop object, and all other prefixes plain routes.
 
-        No route changes its interface. The work stops early when `should_yield` returns True, and `changed` then stays
-        set.
+        No route changes its interface. When `should_yield` returns True, the work stops and `changed` stays set.
         """
         large = [prefixes for prefixes in cohorts if len(prefixes) >= MIN_SHARED_ROUTES and self._supported]
         if large or self._shared:
             routes = await self.read()
-            nexthop_ids = self._assign(large, routes)
-            ops = [
-                ReplaceRoute(replace(r, nexthop=n))
-                for p, r in routes.items()
-                if (n := nexthop_ids.get(p, 0)) != r.nexthop
-            ]
+            ids = self._assign(large, routes)
+            ops = [ReplaceRoute(replace(r, nexthop=n)) for p, r in routes.items() if (n := ids.get(p, 0)) != r.nexthop]
             for start in range(0, len(ops), ROUTE_BATCH_SIZE):
                 if await should_yield():
                     return

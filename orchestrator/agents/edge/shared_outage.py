@@ -45,9 +45,8 @@ class SharedOutage:
         passing = {name for name, result in results.items() if result.status == "passing"}
         if failing and len(failing) == len(results):
             self._started_s, self._grace_ends_s = max(last_reply_s.values()), inf
-            simultaneous = frozenset(
-                name for name in failing if last_reply_s[name] >= self._started_s - SIMULTANEOUS_S - interval_s
-            )
+            earliest_s = self._started_s - SIMULTANEOUS_S - interval_s
+            simultaneous = frozenset(name for name in failing if last_reply_s[name] >= earliest_s)
             self._members = simultaneous if len(simultaneous) > 1 else frozenset()
         elif self._members <= passing:
             self._members = frozenset()
@@ -59,9 +58,8 @@ class SharedOutage:
         self.in_grace = self._members - passing
 
         # A gateway has failed alone once every other live one has replied after its first reply became overdue.
-        oldest_s = min(
-            (last_reply_s[n] for n, r in conclusive.items() if r.status in ("passing", "doubtful")), default=inf
-        )
+        live = (name for name, result in conclusive.items() if result.status in ("passing", "doubtful"))
+        oldest_s = min((last_reply_s[name] for name in live), default=inf)
         self.undecided = frozenset(
             name
             for name in failing

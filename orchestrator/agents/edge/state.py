@@ -71,7 +71,6 @@ def _owners(state: EdgeState) -> set[str | None]:
 
 
 def device_name(config: EdgeAgentConfig, tunnel: Tunnel) -> str:
-    """The tunnel's interface on the edge."""
     return f"{config.wireguard.interface_prefix}g{tunnel.slot}"
 
 
@@ -106,7 +105,6 @@ def commands(state: EdgeState) -> dict[str, EdgePool]:
 
 
 def by_prefix(pools: Mapping[str, AcceptedCommand]) -> dict[str, list[str]]:
-    """Map each IP prefix to the names of the pools whose current routing command includes it."""
     index: dict[str, list[str]] = {}
     for pool, accepted in pools.items():
         for prefix in accepted.command.prefixes:
@@ -134,22 +132,20 @@ class DesiredStateCache:
 
     def kernel(self, state: EdgeState, gateways: frozenset[str]) -> KernelState:
         """Return the kernel state for the tunnels to `gateways`, which are those that exist."""
-        known = self._kernel
-        if known is None or known[0] is not state.base or known[1] is not state.fence or known[2] != gateways:
-            tunnel_config = replace(
-                state.base, tunnels=tuple(each for each in state.base.tunnels if each.name in gateways)
-            )
-            wanted = kernel_state(self._config, replace(state, base=tunnel_config), commands(state))
-            wanted = replace(wanted, nft=nft_rules(self._config, state.base))
-            known = self._kernel = state.base, state.fence, gateways, wanted
-        return known[3]
+        cached = self._kernel
+        if cached is None or cached[0] is not state.base or cached[1] is not state.fence or cached[2] != gateways:
+            existing = replace(state.base, tunnels=tuple(t for t in state.base.tunnels if t.name in gateways))
+            desired = kernel_state(self._config, replace(state, base=existing), commands(state))
+            desired = replace(desired, nft=nft_rules(self._config, state.base))
+            cached = self._kernel = state.base, state.fence, gateways, desired
+        return cached[3]
 
     def bird(self, tunnel_config: TunnelConfig) -> tuple[BirdFragment, ...]:
         """Return BIRD's configuration; empty without a tunnel."""
         if self._bird is None or self._bird[0] is not tunnel_config:
-            wanted = bird_config(self._config, tunnel_config)
-            peers = tuple(session.name for session in wanted.sessions) if wanted else ()
-            self._bird = tunnel_config, (BirdFragment("pools", edge_text(wanted), peers),) if wanted else ()
+            config = bird_config(self._config, tunnel_config)
+            peers = tuple(session.name for session in config.sessions) if config else ()
+            self._bird = tunnel_config, (BirdFragment("pools", edge_text(config), peers),) if config else ()
         return self._bird[1]
 
 
@@ -180,7 +176,6 @@ def kernel_state(config: EdgeAgentConfig, state: EdgeState, pools: Mapping[str, 
 
 
 def nft_rules(config: EdgeAgentConfig, tunnel_config: TunnelConfig) -> str | None:
-    """Render the edge's nftables ruleset, or return None if the edge has no tunnel."""
     devices = tuple(sorted(device_name(config, tunnel) for tunnel in tunnel_config.tunnels))
     return EdgeRules(devices, tunnel_config.mtu).ruleset() if devices else None
 
@@ -211,6 +206,7 @@ def bird_config(config: EdgeAgentConfig, tunnel_config: TunnelConfig) -> EdgeCon
         for tunnel in tunnel_config.tunnels
     )
     first = tunnel_config.tunnels[0]
+    probes = tuple(prefix for tunnel in tunnel_config.tunnels for prefix in probe_prefixes(tunnel))
     return EdgeConfig(
         router_id=IPv4Address(first.edge_ipv4),
         asn=first.edge_asn,
@@ -220,9 +216,7 @@ def bird_config(config: EdgeAgentConfig, tunnel_config: TunnelConfig) -> EdgeCon
         signal_table=config.tables.signal,
         import_extra=config.bird.import_extra,
         local_include=config.bird.local_include,
-        signal_only=tuple(p for tunnel in tunnel_config.tunnels for p in probe_prefixes(tunnel))
-        if is_polled(tunnel_config)
-        else (),
+        signal_only=probes if is_polled(tunnel_config) else (),
     )
 
 

@@ -83,9 +83,8 @@ class Steering:
             surplus = allowed - tunnel.permanent_ips - held
             if surplus:
                 await self._wireguard.update(tunnel.device, [PeerUpdate(self._parking_key, add_allowed_ips=surplus)])
-            retained = (
-                parked & held if len(parked) < MIN_CLEAR_PREFIXES else frozenset()
-            )  # a cover would have to clear them
+            # A long list is dropped, because a cover would have to clear it during a failover.
+            retained = parked & held if len(parked) < MIN_CLEAR_PREFIXES else frozenset()
             if surplus or parked != retained:
                 # The parking peer carries no traffic, so replacing its list is safe.
                 update = PeerUpdate(self._parking_key, replace_allowed_ips=retained)
@@ -120,9 +119,8 @@ class Steering:
         if removed:
             await self.routes.remove(removed)
         unplanned = [c for c in commands if not c.planned or c.owner is None]
-        phases = await self._switch(
-            self.park(unplanned, links, gone=removed), targets, {}, links, mtu, await_revocation=True
-        )
+        revocation = self.park(unplanned, links, gone=removed)
+        phases = await self._switch(revocation, targets, {}, links, mtu, await_revocation=True)
         return await self.read_back([(c, phases if c.owner is not None else {}) for c in commands], links)
 
     async def fail_over(
@@ -255,16 +253,12 @@ class Steering:
             peer = (await self._peers(tunnel)).get(tunnel.public_key)
             allowed[tunnel.gateway] = peer.allowed_ips if peer else frozenset()
             self._allowed[tunnel.device] = set(allowed[tunnel.gateway] - tunnel.permanent_ips)
-        exclusive = {
-            name: _exclusive_prefixes(name, links, routes, allowed) for name in {c.owner for c, _ in commands} if name
-        }
+        owners = {command.owner for command, _ in commands}
+        exclusive = {owner: _exclusive_prefixes(owner, links, routes, allowed) for owner in owners if owner}
         results = []
         for command, phases in commands:
-            if (
-                command.prefixes
-                and (found := exclusive.get(command.owner or ""))
-                and found[0].issuperset(command.prefixes)
-            ):
+            found = exclusive.get(command.owner or "")
+            if command.prefixes and found and found[0].issuperset(command.prefixes):
                 results.append(ForwardingState(found[1], found[2], withdrawn=True, installed=True, phases_ms=phases))
             else:
                 results.append(_read_back(command, links, routes, allowed, phases))
@@ -282,11 +276,8 @@ def _exclusive_prefixes(
         return None
     device = links[gateway].device
     exclusive = allowed[gateway].difference(*(allowed_ips for name, allowed_ips in allowed.items() if name != gateway))
-    return (
-        exclusive & {p for p, route in routes.items() if route.device == device},
-        frozenset({device}),
-        frozenset({gateway}),
-    )
+    routed = {prefix for prefix, route in routes.items() if route.device == device}
+    return exclusive & routed, frozenset({device}), frozenset({gateway})
 
 
 def _read_back(
@@ -296,10 +287,7 @@ def _read_back(
     allowed: Mapping[str, frozenset[str]],
     phases_ms: Mapping[str, float],
 ) -> ForwardingState:
-    """Return where `routes` send a pool's traffic, which gateways may reply, and whether both match `command`.
-
-    `allowed` maps gateways to their AllowedIPs.
-    """
+    """Compare `routes` and each gateway's AllowedIPs (`allowed`) with `command`."""
     sends_to = [routes.get(prefix) for prefix in command.prefixes]
     devices = frozenset(route.device or "" for route in sends_to if route is not None)
     accepts = frozenset(name for name, allowed_ips in allowed.items() if not allowed_ips.isdisjoint(command.prefixes))

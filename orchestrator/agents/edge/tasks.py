@@ -9,17 +9,17 @@ from orchestrator.agents.runtime import AgentRuntime
 class Tasks:
     """Starts tasks in `group`, which is None until the controller runs."""
 
-    def __init__(self, shell: AgentRuntime) -> None:
-        self._shell = shell
+    def __init__(self, runtime: AgentRuntime) -> None:
+        self._runtime = runtime
         self.group: asyncio.TaskGroup | None = None
 
     def start(self, work: Coroutine[None, None, None], name: str) -> None:
         """Start a task. If it fails, that is reported as a problem and a reconcile pass follows."""
         assert self.group is not None, "commands and plans are applied only while the controller runs"
-        self.group.create_task(self._contained(work), name=name)
+        self.group.create_task(self._run(work), name=name)
 
-    async def _contained(self, work: Coroutine[None, None, None]) -> None:
-        with self._shell.problems.capture("moves"):
+    async def _run(self, work: Coroutine[None, None, None]) -> None:
+        with self._runtime.problems.capture("moves"):
             await work
             return
-        self._shell.wake.set()
+        self._runtime.wake.set()

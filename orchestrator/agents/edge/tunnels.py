@@ -27,7 +27,7 @@ class Tunnels:
     def __init__(
         self, config: EdgeAgentConfig, wireguard: WireGuard, parking_key: str, endpoints: Mapping[str, str]
     ) -> None:
-        """Create the tunnel manager. `endpoints` has each gateway's last WireGuard endpoint, from the state file."""
+        """`endpoints` has each gateway's last WireGuard endpoint, from the state file."""
         self._config, self._wireguard, self._parking_key = config, wireguard, parking_key
         self.endpoints: Mapping[str, str] = endpoints
         self.links: Mapping[str, TunnelLink] = {}
@@ -48,7 +48,7 @@ class Tunnels:
             device = edge_state.device_name(self._config, tunnel)
             link = TunnelLink(name, device, tunnel.public_key, edge_state.permanent_allowed_ips(tunnel))
             try:
-                await self._ensure(tunnel_config, tunnel, link)
+                await self._ensure(tunnel_config.mtu, tunnel, link)
                 links[name] = link
             except Exception as error:  # noqa: BLE001 - one tunnel's failure must not affect the others
                 problems[name] = format_error(error)
@@ -78,11 +78,9 @@ class Tunnels:
             except DataplaneError as error:
                 self.problems = {**self.problems, link.gateway: format_error(error)}
 
-    async def _ensure(self, tunnel_config: TunnelConfig, tunnel: Tunnel, link: TunnelLink) -> None:
+    async def _ensure(self, mtu: int, tunnel: Tunnel, link: TunnelLink) -> None:
         key_file = self._config.wireguard.private_key_file
-        await self._wireguard.ensure_device(
-            link.device, key_file, tunnel.port, tunnel_config.mtu, f"bgplb:{tunnel.name}"
-        )
+        await self._wireguard.ensure_device(link.device, key_file, tunnel.port, mtu, f"bgplb:{tunnel.name}")
         peers = (await self._wireguard.read(link.device)).peers
         updates = [PeerUpdate(k, remove=True) for k in peers if k not in (link.public_key, self._parking_key)]
         present = peers.get(link.public_key)

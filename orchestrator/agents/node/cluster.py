@@ -1,4 +1,4 @@
-"""The gateway's checks as a Kubernetes node: its kube-proxy, and its path to pods. `fsm.health.cluster` compares them."""
+"""Checks a gateway as a Kubernetes node: its kube-proxy and its path to pods. `fsm.health.cluster` compares nodes."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -61,12 +61,10 @@ class ClusterChecks(Controller):
             with suppress(DataplaneError):  # keep the last result; the table may have changed while it was read
                 actual = found or await self._runtime.kernel.netlink.read(())
                 self._has_other_proxy = any(link.name in OTHER_PROXIES for link in actual.links)
-                before, self._families = (
-                    self._families,
-                    await asyncio.to_thread(self._kube_proxy.synced_families, actual),
-                )
-                if self._families != before:
-                    self._runtime.log("kube-proxy checked", synced=sorted(self._families))
+                families = await asyncio.to_thread(self._kube_proxy.synced_families, actual)
+                if families != self._families:
+                    self._families = families
+                    self._runtime.log("kube-proxy checked", synced=sorted(families))
         return ()
 
     async def run(self) -> None:
@@ -99,9 +97,7 @@ class ClusterChecks(Controller):
         if self._pods is None:
             return []
         results = self._probe.results
-        reached, missed, expected = (
-            tuple(sorted(addresses)) for addresses in (results.reached, results.missed, self._expected())
-        )
+        reached, missed, expected = (tuple(sorted(a)) for a in (results.reached, results.missed, self._expected()))
         return [ClusterReport(self._synced, reached, missed, expected, self._unsynced())]
 
     def _expected(self) -> frozenset[str]:
@@ -119,11 +115,8 @@ class ClusterChecks(Controller):
             fix = "start kube-proxy on this node, and check in its log that it reaches the API server and syncs"
             found.append(PathFault("kube-proxy", NO_KUBE_PROXY, certain=False, fix=fix))
         persistent, expected = self._probe.results.persistent, self._expected()
-        silent = {
-            path: pods
-            for path, pods in addresses_by_path(self._pods or ()).items()
-            if pods <= persistent and pods & expected
-        }
+        by_path = addresses_by_path(self._pods or ())
+        silent = {path: pods for path, pods in by_path.items() if pods <= persistent and pods & expected}
         if silent:
             nodes, address = name_list({node for node, _ in silent}), min(set().union(*silent.values()) & expected)
             fix = f"check the CNI plugin here and on that node, firewalls between them, and the pod at {address}"

@@ -58,6 +58,7 @@ class ConntrackSyncController(Controller):
         self._pools: dict[str, NodePool] = {}
         """The pools in etcd that have session addresses or egress."""
         self._store_read = False
+        """Whether etcd has been read. Until then the pools of the state file count."""
         self._ready, self._started_s = False, runtime.clock.now()
         self._restoring = sync.status() is None
         """After a boot the table is empty, so even an owner takes its flows from the peers."""
@@ -75,7 +76,6 @@ class ConntrackSyncController(Controller):
             self._pools.pop(key.name, None)
 
     def on_batch_end(self, tunnel_config: TunnelConfig | None) -> None:
-        """Record that etcd has been read, so that its pools are used instead of those in the state file."""
         self._store_read = True
 
     def _session_addresses(self) -> tuple[str, ...]:
@@ -83,10 +83,7 @@ class ConntrackSyncController(Controller):
         return tuple(sorted({str(ip_address(each)) for pool in pools.values() for each in pool.session_addresses}))
 
     def desired_state(self) -> DesiredState:
-        """Return the sysctls that conntrack sync needs if any pool has a session address (a floating SNAT address).
-
-        For egress pools, the egress controller sets the same sysctls.
-        """
+        """Return the sysctls for syncing session addresses. For egress pools, the egress controller sets the same."""
         return DesiredState(KernelState(sysctls=SYSCTLS)) if self._session_addresses() else DesiredState()
 
     async def after_apply(self) -> None:
@@ -149,5 +146,4 @@ class ConntrackSyncController(Controller):
         return waited_s > SYNC_TIMEOUT_S or all(peer.state in settled for peer in peers)
 
     def report_sections(self) -> list[SyncReport]:
-        """Return the last checked conntrack sync state of each peer gateway, if sync is in use."""
         return [self._report] if self._report else []

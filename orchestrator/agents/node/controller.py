@@ -130,10 +130,7 @@ class GatewayPoolController(Controller):
             self.reports.delete(key.name)
 
     def on_batch_end(self, tunnel_config: TunnelConfig | None) -> None:
-        """Schedule a BGP announcement update after a batch of desired state changes from etcd.
-
-        If the changes affect the kernel, also persist them and start a reconcile pass.
-        """
+        """Have the announcements updated. Changes that affect the kernel are persisted, and start a reconcile pass."""
         self._synced = True
         self._problems.replace_all(REJECTED_ON_DISK, {})
         state = self.state
@@ -141,9 +138,8 @@ class GatewayPoolController(Controller):
         changed, self._changed, settings = self._changed, set(), node_state.host_settings
         differs = any(settings(self._pools.get(name)) != settings(state.pools.get(name)) for name in changed)
         if valid != state.base or differs:
-            self.persisted.save_async(
-                replace(state, base=valid, pools=dict(self._pools), lan_device=self._host.lan.device)
-            )
+            lan_device = self._host.lan.device
+            self.persisted.save_async(replace(state, base=valid, pools=dict(self._pools), lan_device=lan_device))
             self.runtime.wake.set()
         self._announcer.wake.set()
 
@@ -175,9 +171,8 @@ class GatewayPoolController(Controller):
         async with asyncio.TaskGroup() as group:
             group.create_task(self._announcer.run(self._is_configured, self.is_isolated), name="announce")
             group.create_task(self.tunnels.run(self._on_silent_change), name="silent tunnels")
-            group.create_task(
-                self._self_fencing.run(self._tunnel_addresses, self._expiring_addresses), name="self-fencing"
-            )
+            self_fencing = self._self_fencing.run(self._tunnel_addresses, self._expiring_addresses)
+            group.create_task(self_fencing, name="self-fencing")
 
     def _is_configured(self) -> bool:
         return self._synced and bool(self.state.base.tunnels)
@@ -254,15 +249,12 @@ class GatewayPoolController(Controller):
             self._services.configure(node_state.health_checks(self._prepared.pools))
 
     def _remove_orphans(self) -> None:
-        session, prefix = (
-            self.runtime.store_session,
-            self.runtime.keys.prefix_of(DesiredKey, "node", self._config.name, "pool"),
-        )
+        session = self.runtime.store_session
         if session is None or not session.mirror.ready.is_set():
             return
-        expired = self._orphans.find(
-            self._pools, lambda pool: session.mirror.get(prefix + pool) is not None, self.state.base.accept
-        )
+        prefix = self.runtime.keys.prefix_of(DesiredKey, "node", self._config.name, "pool")
+        accept = self.state.base.accept
+        expired = self._orphans.find(self._pools, lambda pool: session.mirror.get(prefix + pool) is not None, accept)
         for pool in expired:
             self._log("orphaned pool removed after a store restore", pool=pool)
             del self._pools[pool]
@@ -272,10 +264,7 @@ class GatewayPoolController(Controller):
             self.on_batch_end(None)
 
     def desired_state(self) -> DesiredState:
-        """Return the desired kernel and BIRD state that `prepare` computed at the start of this reconcile pass.
-
-        Later updates wait for the next pass, which creates their tunnels.
-        """
+        """Return what `prepare` computed. Later updates wait for the next pass, which creates their tunnels."""
         return self._desired
 
     def _compute_desired(self) -> DesiredState:
@@ -305,7 +294,6 @@ class GatewayPoolController(Controller):
         return dict(self._pools if self._synced else self.state.pools)
 
     def devices(self) -> tuple[str, ...]:
-        """Return the names of this gateway's WireGuard interfaces, one per edge."""
         return tuple(self.tunnels.by_device())
 
     def is_isolated(self) -> bool:
@@ -313,7 +301,6 @@ class GatewayPoolController(Controller):
         return len(self.tunnels.silent) == len(self.state.base.tunnels)
 
     def own_addresses(self) -> tuple[str, ...]:
-        """All IP addresses of this host."""
         return tuple(self._host.addresses)
 
     def lan_device(self) -> str | None:
@@ -330,15 +317,10 @@ class GatewayPoolController(Controller):
         return self.runtime.store_session.lease_remaining_s() if self.runtime.store_session is not None else 0.0
 
     async def check(self, found: KernelState | None) -> tuple[Precondition, ...]:
-        """Run the gateway's readiness checks and return their results.
-
-        Also schedules a check of the prefixes that BIRD exports, if one is due.
-        """
-        config, tunnel_config = self._config, self.state.base
+        """Run the readiness checks, and have BIRD's exports read back if that is due."""
+        config, tunnel_config, desired = self._config, self.state.base, self._desired.kernel
         try:
-            self._preconditions = await self._host.run(
-                config, tunnel_config, self._desired.kernel, found, self._marks_error
-            )
+            self._preconditions = await self._host.run(config, tunnel_config, desired, found, self._marks_error)
         except DataplaneError as error:
             self._preconditions = (Precondition("kernel", False, str(error)),)
         self._update_lan_address()
@@ -359,11 +341,9 @@ class GatewayPoolController(Controller):
         return {*self._config.lan.targets, *self.state.base.lan_peers} - {self.lan_address} - self._host.addresses
 
     def readings(self) -> NodeReadings:
-        """Return the handshake times and the number of tunnel resets, for metrics."""
         return self.tunnels.readings()
 
     def report(self) -> None:
-        """Publish this gateway's readiness, LAN reachability and problems to etcd."""
         lan, targets = self._config.lan, len(self._lan_targets())
         configured = {*lan.targets} - {self.lan_address}
         silent, handshakes_s = self.tunnels.silent, self.readings().handshakes

@@ -35,10 +35,7 @@ class Drill(Controller):
         self._requests: asyncio.Queue[int] = asyncio.Queue()
 
     def on_update(self, key: DesiredKey, change: Change) -> None:
-        """Queue the failover drill requested through etcd.
-
-        The leader deletes the request right after writing it, so a restarted agent does not repeat the drill.
-        """
+        """Queue a drill. The leader deletes its request at once, so that a restarted agent does not repeat it."""
         if change.value is None:
             return
         duration_ms = decode(change.value, FailureDrill, change.key).for_ms

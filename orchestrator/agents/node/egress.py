@@ -79,7 +79,6 @@ class TenantEgress(Controller):
         self._orphaned_s: dict[tuple[str, str], float] = {}
 
     def on_update(self, key: DesiredKey, change: Change) -> None:
-        """Validate and record an etcd update or deletion of a gateway's SNAT config or a tenant's egress route."""
         if change.value is None:
             (self._gateways if key.type == "egress" else self._tenants).pop(key.name, None)
         elif key.type == "egress":
@@ -156,9 +155,8 @@ class TenantEgress(Controller):
             self._inputs = inputs
             kernel = project.kernel_state(self._config, state, uplink)
             routes = frozenset(route for route in kernel.routes if route.device not in self._broken_vrfs)
-            self._desired = DesiredState(
-                replace(kernel, routes=routes), project.tables(self._config).union(state.tables)
-            )
+            tables = project.tables(self._config).union(state.tables)
+            self._desired = DesiredState(replace(kernel, routes=routes), tables)
         return self._desired
 
     async def prepare(self) -> None:
@@ -166,11 +164,11 @@ class TenantEgress(Controller):
         errors = {}
         if desired := self.desired_state().kernel.links:
             netlink = self.runtime.kernel.netlink
-            links = {session.name: session for session in (await netlink.read(())).links}
-            missing = [session for session in desired if session.name not in links]
-            await netlink.apply(op for session in missing for op in (CreateLink(session), SetLink(session)))
+            links = {link.name: link for link in (await netlink.read(())).links}
+            missing = [link for link in desired if link.name not in links]
+            await netlink.apply(op for link in missing for op in (CreateLink(link), SetLink(link)))
             errors = {each.vrf: error for each in self.networks if (error := egress_routes.link_error(each, links))}
-            usable = {(session.name, session.vrf_table) for session in links.values() if session.up}
+            usable = {(link.name, link.vrf_table) for link in links.values() if link.up}
             self._broken_vrfs = frozenset(each.vrf for each in self.networks if (each.vrf, each.table) not in usable)
         self.runtime.problems.set_or_clear(BROKEN_ATTACHMENT, "; ".join(errors.values()))
 
@@ -179,10 +177,7 @@ class TenantEgress(Controller):
         return project.tenant_prefixes(self.persisted.state)
 
     async def check(self, found: KernelState | None) -> tuple[Precondition, ...]:
-        """Check that the tenants' egress routes are installed and the fabric MTU suffices, and return both results.
-
-        The result is empty until the node has a NetworkGateway or an egress policy.
-        """
+        """Check the tenants' routes and the fabric's MTU, once the node has a NetworkGateway or an egress policy."""
         in_use = bool(self._gateways or self._tenants)
         if not in_use:
             self.runtime.problems.clear(FABRIC_MTU)
@@ -202,10 +197,8 @@ class TenantEgress(Controller):
         return preconditions.egress(actual, desired), preconditions.fabric_mtu(actual, device, mtu, fits)
 
     def _verify(self, actual: KernelState) -> None:
-        desired, now = (
-            replace(self.desired_state().kernel, nft=self.runtime.desired_state().kernel.nft),
-            self.runtime.clock.now(),
-        )
+        desired = replace(self.desired_state().kernel, nft=self.runtime.desired_state().kernel.nft)
+        now = self.runtime.clock.now()
         error = egress_routes.node_error(self._config, desired, actual) if self.networks else ""
         behind = bool(error) or not desired.routes <= actual.routes
         if behind and self.runtime.wake.is_set() and now - self._verified_s < DEFER_S:
@@ -215,9 +208,8 @@ class TenantEgress(Controller):
             replace(each, error=each.error or f"no route into VRF {net.vrf}") if net.vrf in self._broken_vrfs else each
             for each, net in zip(found, self.networks, strict=True)
         )
-        is_isolated = (
-            self._probing and self._tenants and _is_failing(self._probe) and _is_failing(self._full_size_probe)
-        )
+        probes = self._probe, self._full_size_probe
+        is_isolated = self._probing and self._tenants and all(map(_is_failing, probes))
         self._error, self._verified_s = error or (ROUTER_SILENT if is_isolated else ""), now
         self._save_tables(actual)
 
@@ -256,9 +248,8 @@ class TenantEgress(Controller):
         port_warning = project.port_usage_warning(self._sync_status()) if self._gateways else ""
         self.runtime.problems.set_or_clear(PORTS, port_warning)
         address = self._config.locator.partition("/")[0]
-        self.runtime.publish(
-            EgressReport(self._attachments, port_warning, address, error=self._error), "egress", "node"
-        )
+        report = EgressReport(self._attachments, port_warning, address, error=self._error)
+        self.runtime.publish(report, "egress", "node")
 
     async def close(self) -> None:
         """Stop probing and flush the state file. Routes stay in place."""

@@ -17,10 +17,7 @@ PROBLEM = NoRetry(f"{REJECTED}, configuration")
 
 
 class AttachmentReloader(Controller):
-    """Reloads the node's tenant networks when the configuration file at `path` changes.
-
-    An invalid file is reported as a problem, and the last valid tenant networks stay in effect.
-    """
+    """Polls the file at `path`. An invalid one is reported, and the last valid tenant networks stay in effect."""
 
     def __init__(
         self,

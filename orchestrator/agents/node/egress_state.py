@@ -47,10 +47,7 @@ class Uplink:
 
 
 def attachments(config: Egress) -> tuple[Attachment, ...]:
-    """Return a record for each tenant network on this node, with the SRv6 SID to which its replies are sent.
-
-    The SID's function field is the number of the tenant's VRF table.
-    """
+    """Return a record for each tenant network, with its SRv6 SID for replies, whose function is its table number."""
     return tuple(Attachment(t.vpc, t.name, srv6.sid(config.locator, t.table)) for t in config.tenants)
 
 
@@ -84,9 +81,8 @@ def validate_gateways(
         addresses = {sid: IPv6Address(sid) for sid in spec.tenants.values()}
         invalid = {sid for sid, a in addresses.items() if a not in fabric or any(a in locator for locator in own)}
         if invalid:
-            faults[name] = (
-                f"not SIDs of compute nodes in {fabric}, so their tenants get no replies: {name_list(sorted(invalid))}"
-            )
+            sids = name_list(sorted(invalid))
+            faults[name] = f"not SIDs of compute nodes in {fabric}, so their tenants get no replies: {sids}"
             spec = replace(spec, tenants={a: sid for a, sid in spec.tenants.items() if sid not in invalid})
         valid[name] = spec
     return valid, faults
@@ -100,10 +96,7 @@ def check_egress_route(spec: EgressRoute) -> None:
 
 
 def kernel_state(config: Egress, state: EgressState, uplink: Uplink | None) -> KernelState:
-    """The kernel state for egress on a compute node, a gateway, or a host that is both.
-
-    `uplink` is None unless the host is a gateway with tunnels.
-    """
+    """The kernel state for a compute node, a gateway or both. Only a gateway with tunnels has an `uplink`."""
     device = config.interface
     sysctls = {
         "net.ipv4.ip_forward": "1",
@@ -153,9 +146,7 @@ def _compute_node_state(config: Egress, state: EgressState) -> KernelState:
         sid = srv6.sid(config.locator, tenant.table)
         routes.add(Route(f"{sid}/128", TABLE_MAIN, tenant.vrf, encap=f"seg6local End.DT46 {tenant.table}"))
         # Without a policy, packets would fall through to the main table, and so into the node's own networks.
-        routes |= {
-            Route(each, tenant.table, kind="unreachable", metric=LAST_RESORT_METRIC) for each in DEFAULT_PREFIXES
-        }
+        routes |= {Route(p, tenant.table, kind="unreachable", metric=LAST_RESORT_METRIC) for p in DEFAULT_PREFIXES}
     for _, spec in sorted(state.tenants.items()):
         network = here.get((spec.vpc, spec.attachment))
         if network is None or network.table in inner:  # of several policies for one network the first one counts
@@ -186,8 +177,8 @@ def port_usage_warning(sync_status: SyncStatus | None) -> str:
     if sync_status is None or tenths < PORT_WARNING_TENTHS:
         return ""
     return (
-        f"{sync_status.busiest} uses {min(tenths, 10) * 10} % of its {MAX_SNAT_PORTS:,} ports, then new connections fail: "
-        "give some policies another NetworkGateway"
+        f"{sync_status.busiest} uses {min(tenths, 10) * 10} % of its {MAX_SNAT_PORTS:,} ports, then new connections "
+        "fail: give some policies another NetworkGateway"
     )
 
 

@@ -1,5 +1,7 @@
 """Reads a gateway's host after each reconcile pass, and evaluates the gateway's preconditions."""
 
+from functools import partial
+
 from dataplane.host.sysctl import IPV6_FORWARDING, IPVS_REROUTE
 from dataplane.model import KernelState, Link
 from fsm.records import TUNNEL_KNOWN, Precondition, TunnelConfig
@@ -53,20 +55,15 @@ class HostChecks:
         self.find_lan(config.lan, actual)
         no_lan = "" if self.lan_device else f"no interface has {config.lan.address}"
         devices = tuple(node_state.device_name(config, tunnel) for tunnel in tunnel_config.tunnels)
+        ipv4_part = partial(node_state.without_ipv6, desired)
         return (
-            Precondition(
-                TUNNEL_KNOWN, bool(tunnel_config.tunnels), "" if tunnel_config.tunnels else "no tunnel is known yet"
-            ),
+            Precondition(TUNNEL_KNOWN, bool(devices), "" if devices else "no tunnel is known yet"),
             Precondition("marks", not marks_error, marks_error),
             *(disabled_ipv6(runtime.kernel.sysctls, devices) if ipv6 else ()),
             scope_to_family(check.forwarding(sysctls, ipv6), lambda: check.forwarding(sysctls, False)),
             check.tunnels(actual, desired),
-            scope_to_family(
-                check.routes(actual, desired), lambda: check.routes(actual, node_state.without_ipv6(desired))
-            ),
-            scope_to_family(
-                check.rules(actual, desired), lambda: check.rules(actual, node_state.without_ipv6(desired))
-            ),
+            scope_to_family(check.routes(actual, desired), lambda: check.routes(actual, ipv4_part())),
+            scope_to_family(check.rules(actual, desired), lambda: check.rules(actual, ipv4_part())),
             check.matches_desired("nft", actual.nft, runtime.desired_state().kernel.nft, "bgplb's nft rules"),
             check.foreign_marks(ours, actual.rules, foreign),
             *([check.ipvs_reroute(sysctls)] if IPVS_REROUTE in sysctls else []),

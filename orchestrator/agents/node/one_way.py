@@ -63,6 +63,4 @@ class OneWayTunnels(Controller):
             established = {row.name for row in await self._bird.protocols() if row.up} if tunnels else set()
         except BirdError:
             return {}
-        return {
-            device: each for device, each in tunnels.items() if names.session_protocol(each.name) not in established
-        }
+        return {device: t for device, t in tunnels.items() if names.session_protocol(t.name) not in established}

@@ -28,11 +28,7 @@ class OrphanDetector:
         self._since_s = {name: self._since_s.get(name, now) for name in orphans}
         if not orphans:
             return set()
-        uncovered = set(live_prefixes) - {
-            prefix for name, pool in pools.items() if name not in orphans for prefix in pool.prefixes
-        }
-        return {
-            name
-            for name, since_s in self._since_s.items()
-            if now - since_s >= ORPHAN_GRACE_S and uncovered.isdisjoint(pools[name].prefixes)
-        }
+        covered = {prefix for name, pool in pools.items() if name not in orphans for prefix in pool.prefixes}
+        uncovered = set(live_prefixes) - covered
+        expired = (name for name, since_s in self._since_s.items() if now - since_s >= ORPHAN_GRACE_S)
+        return {name for name in expired if uncovered.isdisjoint(pools[name].prefixes)}

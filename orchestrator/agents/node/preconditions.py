@@ -10,7 +10,6 @@ from orchestrator.agents.node.self_fencing import MIN_TTL_MS
 
 
 def forwarding(sysctls: Mapping[str, str], ipv6: bool) -> Precondition:
-    """Check that IPv4 forwarding is on, and IPv6 forwarding too if `ipv6` is set."""
     names = ["net.ipv4.ip_forward", *([IPV6_FORWARDING] if ipv6 else [])]
     values = {name: sysctls.get(name, "?") for name in names}
     detail = ", ".join(f"{name} = {value}" for name, value in values.items())
@@ -43,10 +42,7 @@ def store_loss(on_store_loss: str, lease_ttl_ms: int) -> Precondition:
 
 
 def matches_desired(name: str, actual: object, desired: object, what: str) -> Precondition:
-    """Return the result of the readiness check `name`, which passes if `actual` equals `desired`.
-
-    `what` is a plural noun that names the compared objects in the failure message.
-    """
+    """`what` is a plural noun that names the compared objects in the failure message."""
     return Precondition(name, actual == desired, "" if actual == desired else f"{what} differ from the desired state")
 
 
@@ -107,9 +103,9 @@ def foreign_marks(ours: MarkUsage, rules: Iterable[Rule], found: Iterable[Foreig
         if not rule.ours and _matches_our_mark(rule, ours)
     ]
     problems += [
-        f"rule {rule.handle} of chain {rule.chain} in nft table {rule.family} {rule.table} {rule.effect}: {rule.removal}"
-        for rule in found
-        if rule.certain
+        f"rule {r.handle} of chain {r.chain} in nft table {r.family} {r.table} {r.effect}: {r.removal}"
+        for r in found
+        if r.certain
     ]
     detail = "; ".join(problems) + f"; or change marks.mask (now {ours.mask:#x}) to other bits"
     return Precondition("foreign-marks", not problems, detail if problems else "")

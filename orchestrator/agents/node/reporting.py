@@ -29,15 +29,10 @@ def node_report(
     leaving: bool,
     handshakes_s: Mapping[str, float | None],
 ) -> NodeReport:
-    """Build a gateway's report to the leader: readiness, LAN reachability, problems and forwarding faults.
-
-    `target_count` is the number of probed LAN addresses: the other gateways and the configured targets.
-    """
+    """`target_count` is the number of probed LAN addresses: the other gateways and the configured targets."""
     reached = lan_probe.reached()
     checked = bool(runtime.preconditions) and RECONCILIATION not in runtime.problems
-    impairments = [
-        (text, controller.feature) for controller in runtime.controllers for text in controller.impairments()
-    ]
+    impairments = [(text, c.feature) for c in runtime.controllers for text in c.impairments()]
     sections = [section for controller in runtime.controllers for section in controller.report_sections()]
     return NodeReport(
         instance=runtime.instance,

@@ -17,7 +17,7 @@ from orchestrator.agents.problems import Problems, format_error
 
 RENEW_INTERVAL_S = 0.5
 MARGIN_S = 2
-"""An address lifetime is this much shorter than the remaining lease: `EXPIRY_LAG_S` plus the time of the netlink call."""
+"""An address lifetime is this much shorter than the remaining lease: `EXPIRY_LAG_S` plus the netlink call's time."""
 EXPIRY_LAG_S = 1.9
 """How long a BGP session can outlive its address's lifetime.
 
@@ -55,10 +55,7 @@ class SelfFencing:
             await self._clock.sleep(RENEW_INTERVAL_S)
 
     async def refresh(self, addresses: frozenset[Address], leased: frozenset[Address]) -> None:
-        """Renew the lifetime of the addresses in `leased`, and make the other tunnel addresses in `addresses` permanent.
-
-        The latter may still have a lifetime from an earlier configuration or process.
-        """
+        """Renew the `leased` addresses, and make the others permanent: they may have a lifetime from earlier."""
         self._permanent &= addresses - leased
         errors: list[DataplaneError] = []
         for address in sorted((addresses - self._permanent) | leased, key=str):

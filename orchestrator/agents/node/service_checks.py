@@ -92,9 +92,8 @@ class ServiceChecks:
         else:
             attempts[check.interval_s] = partial(self._attempt, check)
         results: dict[int, tuple[str, str]] = dict.fromkeys(attempts, (Probe.UNKNOWN, ""))
-        await asyncio.gather(
-            *(self._repeat(pool, run_once, period_s, results) for period_s, run_once in attempts.items())
-        )
+        loops = (self._repeat(pool, run_once, period_s, results) for period_s, run_once in attempts.items())
+        await asyncio.gather(*loops)
 
     async def _attempt(self, check: HealthCheck) -> str:
         async with self._slots:

@@ -56,7 +56,7 @@ class _Pool:
 
 @dataclass(slots=True)
 class _AddressTimers:
-    """The times at which this gateway added a floating SNAT address, and will next renew and announce it on the LAN."""
+    """When this gateway added a session address, and when it will next renew and announce it."""
 
     since_s: float
     renew_s: float = 0.0
@@ -65,9 +65,8 @@ class _AddressTimers:
 
 
 class SessionAddresses(Controller):
-    """Manages session addresses: the floating LAN addresses to which a pool's connections are source-NATed.
+    """Adds, announces and removes the addresses as each pool's `Claim` decides, and supplies their nftables rules.
 
-    It adds, announces and removes them as each pool's `Claim` decides, and supplies their nftables rules.
     If its calls to `heartbeat` stop, the conntrack sync process removes any address that another gateway takes.
     """
 
@@ -126,11 +125,10 @@ class SessionAddresses(Controller):
         return self._pools[key]
 
     def on_batch_end(self, tunnel_config: TunnelConfig | None) -> None:
-        """Wake the loop that adds and removes floating SNAT addresses, after a batch of pool updates from etcd."""
         self._wake.set()
 
     async def prepare(self) -> None:
-        """Recompute the nftables rules for the floating SNAT addresses, and install any change immediately.
+        """Recompute the nftables rules for the session addresses, and install any change immediately.
 
         A desired rule that is not installed would make the gateway unready.
         """
@@ -161,12 +159,11 @@ class SessionAddresses(Controller):
                     pool.claim.adopt()
 
     async def after_apply(self) -> None:
-        """Delete the conntrack entries of floating SNAT addresses that no pool has any more."""
+        """Delete the conntrack entries of session addresses that no pool has any more."""
         with self._runtime.problems.capture("removed session addresses"):
             await self._audit.set_addresses({address for pool in self._pools.values() for address in pool.addresses})
 
     def desired_state(self) -> DesiredState:
-        """Return the rules and sysctls for the floating SNAT addresses, which owner and standby both install."""
         return self._desired
 
     def _rules(self) -> DesiredState:
@@ -175,11 +172,10 @@ class SessionAddresses(Controller):
         exempt = tuple(sorted(self._audit.exempt))
         self._audit.mask = self._gateway.state.mask or self._config.marks.mask
         direct = self._audit.direct = tuple(sorted({a for pool in self._pools.values() for a in pool.spec.direct}))
-        nft = SessionRules(
-            self._device, self._translations(), self._audit.mask, self._own_addresses, exempt, direct
-        ).ruleset()
+        rules = SessionRules(self._device, self._translations(), self._audit.mask, self._own_addresses, exempt, direct)
         checked = [pool.spec.health_check.address for pool in self._pools.values() if pool.spec.health_check]
-        return DesiredState(KernelState(nft=with_checks(nft, ProbeNamespace().host_device, checked), sysctls=SYSCTLS))
+        nft = with_checks(rules.ruleset(), ProbeNamespace().host_device, checked)
+        return DesiredState(KernelState(nft=nft, sysctls=SYSCTLS))
 
     def _translations(self) -> tuple[SessionNat, ...]:
         pairs = ((p, a) for pool in self._pools.values() for p in pool.spec.prefixes for a in pool.addresses)
@@ -191,18 +187,14 @@ class SessionAddresses(Controller):
         return self._faults
 
     async def run(self) -> None:
-        """Keep the floating SNAT addresses of this gateway's pools on its LAN interface, until cancelled.
-
-        Also probes backends and looks for connections that a failover would break. Idles if no pool has such an
-        address.
-        """
+        """Hold the addresses, probe backends and look for connections that a failover would break. Idles if unused."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._hold_loop(), name="session addresses")
             group.create_task(self._repeat("backend tests", self._test_backends, TEST_INTERVAL_S))
             group.create_task(self._repeat("connection survey", self._survey, SURVEY_INTERVAL_S))
 
     async def close(self) -> None:
-        """Close the sockets and extend the floating SNAT addresses' lifetimes, so that they survive a restart."""
+        """Close the sockets and extend the session addresses' lifetimes, so that they survive a restart."""
         self._close_sockets()
         with suppress(DataplaneError):
             for address in self._held:
@@ -242,9 +234,7 @@ class SessionAddresses(Controller):
             return set()  # an address that can't be announced would black-hole replies after a move
         claimed = {a for pool in self._pools.values() if pool.claim.holds(now) for a in pool.addresses}
         desired = (_host_address(self._device, address) for address in claimed - self._taken.keys())
-        return {
-            address for address in desired if address in self._held or self._lan_conflicts.is_free(_ip(address), now)
-        }
+        return {a for a in desired if a in self._held or self._lan_conflicts.is_free(_ip(a), now)}
 
     async def _hold(self) -> None:
         now = self._clock.now()
@@ -299,8 +289,7 @@ class SessionAddresses(Controller):
         for address in self._lan_conflicts.due(addresses, peers, self._clock.now()):
             self._announcer.probe(address)
         users = (
-            (each, "this gateway" if each in self._assigned else self._lan_conflicts.foreign_owner(each))
-            for each in addresses
+            (a, "this gateway" if a in self._assigned else self._lan_conflicts.foreign_owner(a)) for a in addresses
         )
         if (taken := {address: user for address, user in users if user}) != self._taken:
             self._taken = taken

@@ -58,10 +58,7 @@ class SessionAudit:
         self._unreachable: set[str] = set()
 
     async def set_addresses(self, addresses: set[str]) -> None:
-        """Record the configured floating SNAT addresses, and delete the conntrack entries that use a removed one.
-
-        Those connections would never get a reply.
-        """
+        """Record the session addresses. Connections that use a removed one would get no reply, and are deleted."""
         if removed := self._addresses - addresses:
             self.exempt = {path: port for path, port in self.exempt.items() if path[0] in addresses}
             await self._delete(lambda flow: _text(flow.answered) in removed)
@@ -108,9 +105,8 @@ class SessionAudit:
         self._unprotected = await asyncio.to_thread(self._without_snat, flows, pools, held)
         backends = {path: port for path, port in _ports(flows).items() if path[0] in addresses}
         unrouted = await self._unrouted(backends)
-        errors = await self._probe(
-            {path: backends[path] for path in unrouted if path[0] not in held}, 3 * PROBE_TIMEOUT_S
-        )
+        as_standby = {path: backends[path] for path in unrouted if path[0] not in held}
+        errors = await self._probe(as_standby, 3 * PROBE_TIMEOUT_S)
         self._unreachable = {backend for (_, backend), error in errors.items() if error}
 
         # A UDP flow never ends while its client sends. Without a replica it would have got a new backend in the move.
@@ -134,26 +130,23 @@ class SessionAudit:
         if held and self._unprotected:
             yield warning(
                 "connections-unprotected",
-                f"some open connections to {_summarise(self._unprotected)} will not survive a move: they do not use the "
-                "session address",
+                f"some open connections to {_summarise(self._unprotected)} will not survive a move: they do not use "
+                "the session address",
                 "let connections from before the address was in use end; put a server that listens on the pool "
                 "address itself behind DNAT to the gateway's LAN address",
             )
         if self._unreachable:
             yield warning(
                 "backend-unreachable",
-                f"connections to backend {_summarise(self._unreachable)} will not survive a move to this gateway: it has "
-                "no route to the backend",
+                f"connections to backend {_summarise(self._unreachable)} will not survive a move to this gateway: it "
+                "has no route to the backend",
                 "add a route to the backend on every gateway",
             )
 
     def _without_snat(
         self, flows: list[Connection], pools: Iterable[SessionNat], held: Mapping[str, float]
     ) -> set[str]:
-        """Return the pool addresses with TCP connections that are not translated to the pool's floating SNAT address.
-
-        Connections to backends that are exempt from SNAT do not count.
-        """
+        """Return the pool addresses with TCP connections that bypass the session address. Exempt backends aside."""
         packed = {ip_address(address).packed for address in held}
         plain = [f for f in flows if f.protocol == TCP and f.mark & self.mask and f.answered not in packed]
         found = set()

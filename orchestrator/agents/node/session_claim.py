@@ -20,7 +20,7 @@ HANDOVER_GRACE_S = 0.5
 
 @dataclass(slots=True)
 class Claim:
-    """Decides from the leader's and the edge's messages whether this gateway holds a pool's floating SNAT addresses.
+    """Decides from the leader's and the edge's messages whether this gateway holds a pool's session addresses.
 
     An epoch of -1 means that nothing has arrived from that sender since the agent started.
     """
@@ -45,15 +45,12 @@ class Claim:
         self.assigned, self.assigned_epoch = owner, epoch
 
     def adopt(self) -> None:
-        """Record that the previous agent process left the pool's floating SNAT addresses on the LAN interface."""
+        """Record that the previous agent process left the pool's session addresses on the LAN interface."""
         self.assigned |= self.assigned_epoch < 0
         self.fenced_s = -inf
 
     def on_notice(self, epoch: int, owner: bool, now: float) -> None:
-        """Record the edge's message on whether it routes the pool to this gateway.
-
-        The message is ignored if one with a higher `epoch` arrived within NOTICE_VALID_S.
-        """
+        """Record whether the edge routes the pool here, unless a higher `epoch` arrived within NOTICE_VALID_S."""
         if epoch < self.routed_epoch and self._has_fresh_notice(now):
             return
         if owner and not self.routed:
@@ -61,7 +58,7 @@ class Claim:
         self.routed, self.routed_epoch, self.notice_s = owner, epoch, now
 
     def on_conflict(self, now: float) -> None:
-        """Give up the pool's floating SNAT addresses for now, because another LAN host announced one of them.
+        """Give up the pool's session addresses for now, because another LAN host announced one of them.
 
         Announcements within HANDOVER_GRACE_S of gaining the pool are ignored, since they come from the previous owner.
         """
@@ -69,7 +66,7 @@ class Claim:
             self.fenced_s = now
 
     def isolate(self, now: float) -> None:
-        """Give up the pool's floating SNAT addresses for now, because no tunnel of this gateway receives traffic.
+        """Give up the pool's session addresses for now, because no tunnel of this gateway receives traffic.
 
         Silent tunnels are detected with a delay, so this does nothing if a message has recently arrived from the edge.
         """
@@ -77,7 +74,7 @@ class Claim:
             self.fenced_s = now
 
     def holds(self, now: float) -> bool:
-        """Return whether the pool's floating SNAT addresses should be configured on this gateway at time `now`."""
+        """Return whether the pool's session addresses should be configured on this gateway at time `now`."""
         if self.fenced_s >= max(self.notice_s, self.granted_s, now - HOLD_DOWN_S):
             return False
         by_edge = self._has_fresh_notice(now) or self.routed_epoch >= max(self.assigned_epoch, 0)

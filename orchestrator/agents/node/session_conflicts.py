@@ -43,7 +43,7 @@ class AddressConflicts:
         for address, state in self._addresses.items():
             state.replies = {mac: seen for mac, seen in state.replies.items() if now - seen[1] < FREE_AFTER_S}
             state.announcements = {
-                mac: at_s for mac, at_s in state.announcements.items() if now - at_s < ANNOUNCEMENT_VALID_S
+                m: at_s for m, at_s in state.announcements.items() if now - at_s < ANNOUNCEMENT_VALID_S
             }
             if now >= state.next_probe_s:
                 state.next_probe_s = now + PROBE_INTERVAL_S
@@ -51,7 +51,6 @@ class AddressConflicts:
         return [*self._peers, *due] if due else []
 
     def on_reply(self, address: str, mac: str, now: float) -> None:
-        """Record an answer to a probe."""
         if address in self._peers and address not in self._addresses:
             self._peers[address] = mac
             for each in self._addresses.values():

@@ -67,7 +67,7 @@ def reply_table(config: NodeAgentConfig, tunnel: Tunnel) -> int:
 
 
 def limit_to_marks(config: NodeAgentConfig, tunnel_config: TunnelConfig) -> tuple[TunnelConfig, str]:
-    """Return `tunnel_config` without the tunnels for which `marks.mask` has no fwmark left, and an error message or ""."""
+    """Drop the tunnels for which `marks.mask` has no fwmark left. Also returns an error message, or ""."""
     markable = tuple(tunnel for tunnel in tunnel_config.tunnels if config.marks.has_room_for(tunnel.edge_index))
     excluded = sorted(tunnel.name for tunnel in tunnel_config.tunnels if tunnel not in markable)
     if not excluded:
@@ -78,15 +78,11 @@ def limit_to_marks(config: NodeAgentConfig, tunnel_config: TunnelConfig) -> tupl
 
 def tables(config: NodeAgentConfig, tunnel_config: TunnelConfig) -> list[int]:
     """The routing tables that the reconciler manages on a gateway."""
-    return [
-        TABLE_MAIN,
-        *(reply_table(config, tunnel) for tunnel in tunnel_config.tunnels),
-        config.tables.gateway_tables[-1],
-    ]
+    reply_tables = (reply_table(config, tunnel) for tunnel in tunnel_config.tunnels)
+    return [TABLE_MAIN, *reply_tables, config.tables.gateway_tables[-1]]
 
 
 def endpoint(tunnel: Tunnel) -> str:
-    """Return the edge's WireGuard endpoint for this tunnel as `host:port`."""
     host = f"[{tunnel.endpoint}]" if ":" in tunnel.endpoint else tunnel.endpoint
     return f"{host}:{tunnel.port}"
 
@@ -134,16 +130,12 @@ def default_tunnel(tunnel_config: TunnelConfig, silent: Collection[str]) -> tupl
 
     It is the first tunnel whose edge is not in `silent` (edges from which nothing arrives), or else the first of all.
     """
-    return (
-        tuple(tunnel for tunnel in tunnel_config.tunnels if tunnel.name not in silent)[:1] or tunnel_config.tunnels[:1]
-    )
+    live = tuple(tunnel for tunnel in tunnel_config.tunnels if tunnel.name not in silent)
+    return (live or tunnel_config.tunnels)[:1]
 
 
 def is_self_fencing(config: NodeAgentConfig, tunnel_config: TunnelConfig) -> bool:
-    """Return whether the gateway withdraws its BGP routes when it loses etcd.
-
-    That requires `onStoreLoss: withdraw` and a lease TTL of at least MIN_TTL_MS.
-    """
+    """Return whether the gateway withdraws its BGP routes when it loses etcd."""
     return tunnel_config.on_store_loss == "withdraw" and config.lease.ttl_ms >= MIN_TTL_MS
 
 
@@ -189,9 +181,8 @@ def kernel_state(
         device, table = device_name(config, tunnel), reply_table(config, tunnel)
         mark = config.marks.value(tunnel.edge_index)
         links.add(Link(device, "wireguard", tunnel_config.mtu, f"bgplb:{tunnel.name}"))
-        permanent = (
-            f"{permanent_address(tunnel)}/32" if is_self_fencing(config, tunnel_config) else f"{tunnel.gateway_ipv4}/31"
-        )
+        is_leased = is_self_fencing(config, tunnel_config)
+        permanent = f"{permanent_address(tunnel)}/32" if is_leased else f"{tunnel.gateway_ipv4}/31"
         addresses.add(Address(device, permanent))
         routes.add(Route("0.0.0.0/0", table, device, mtu_lock=tunnel_config.mtu))
         # Explicit, because the kernel recreates a flushed connected route only when the address is added again.
@@ -212,13 +203,7 @@ def kernel_state(
             address = str(ip_network(inside.partition("/")[0]))
             routes.add(Route(address, reply_table(config, tunnel), responder.host_device))
     guard = _loop_guard(config, state, (responder.host_device,) if checked else ())
-    return KernelState(
-        frozenset(links),
-        frozenset(addresses),
-        frozenset(routes) | guard.routes,
-        frozenset(rules) | guard.rules,
-        sysctls,
-    )
+    return KernelState(frozenset(links), frozenset(addresses), guard.routes | routes, guard.rules | rules, sysctls)
 
 
 def _loop_guard(config: NodeAgentConfig, state: NodeState, others: tuple[str, ...]) -> KernelState:
@@ -310,15 +295,14 @@ def _fabric(egress: Egress) -> Fabric | None:
 
 
 def announcements(pools: Mapping[str, NodePool], is_isolated: bool = False) -> Announcements:
-    """Build the desired BGP announcements. A gateway that is `is_isolated` from all edges attracts no egress traffic."""
+    """Build the BGP announcements. A gateway that is isolated from all edges attracts no egress traffic."""
     shared = len(pools) > MAX_DEDICATED_PROTOCOLS
-    return Announcements(
-        tuple(
-            _announcement(name, pool.prefixes, pool.announce, pool.locator, *ranks, shared and not pool.locator)
-            for name, pool in sorted(pools.items())
-            for ranks in ((0, 0) if is_isolated else (pool.turn, pool.serves),)
-        )
-    )
+    result = []
+    for name, pool in sorted(pools.items()):
+        turn, serves = (0, 0) if is_isolated else (pool.turn, pool.serves)
+        is_shared = shared and not pool.locator
+        result.append(_announcement(name, pool.prefixes, pool.announce, pool.locator, turn, serves, is_shared))
+    return Announcements(tuple(result))
 
 
 @lru_cache(maxsize=32_768)

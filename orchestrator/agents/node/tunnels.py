@@ -47,7 +47,7 @@ class Tunnels:
             updates = [PeerUpdate(key, remove=True) for key in peers if key != tunnel.public_key]
             updates += self._peer_updates(tunnel, peers.get(tunnel.public_key), tunnel_config.keepalive_s)
             if updates:
-                await self._wireguard.update(device, list(map(without_name, updates)))  # the reviver resolves names
+                await self._wireguard.update(device, list(map(without_name, updates)))  # the resetter resolves names
             state, endpoint = self._persisted.state, node_state.endpoint(tunnel)
             if state.endpoints.get(tunnel.name) != endpoint:
                 self._persisted.save_async(replace(state, endpoints={**state.endpoints, tunnel.name: endpoint}))

@@ -36,7 +36,7 @@ class PathController(Controller, Generic[T]):
         return self._faults
 
     async def run(self) -> None:
-        """Inspect the host's firewall and routing every INSPECT_INTERVAL_S, and wake the agent when the faults change."""
+        """Inspect the host every INSPECT_INTERVAL_S, and wake the agent when the faults change."""
         while True:
             faults = await in_side_thread(self._inspect(self._state()))
             if faults != self._faults:

@@ -74,9 +74,8 @@ def _blocked_mapping(
     for tunnel in sorted(layout.tunnels, key=lambda tunnel: tunnel not in owners):
         if found := _blocked_port(firewall, replace(clients, oif=(tunnel,)), mapping, "forward"):
             what = f"packets for port {found[0]}/{mapping.protocol} through {tunnel}"
-            yield drop_fault(
-                layout, what, found[1], [str(ip_network(mapping.to))], certain=certain and tunnel in owners
-            )
+            pool = [str(ip_network(mapping.to))]
+            yield drop_fault(layout, what, found[1], pool, certain=certain and tunnel in owners)
             return
 
 

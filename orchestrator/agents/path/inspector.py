@@ -127,13 +127,11 @@ class Inspector:
             any_client = Packets(version, iif=external, not_via=layout.interface_prefix)
             typical_client = replace(any_client, iif=uplinks, public=True)
             family.proven = await _collect_in_thread(filters.edge_faults(firewall, layout, any_client, certain=True))
-            family.likely = await _collect_in_thread(
-                filters.edge_faults(firewall, layout, typical_client, certain=False)
-            )
+            likely = filters.edge_faults(firewall, layout, typical_client, certain=False)
+            family.likely = await _collect_in_thread(likely)
         else:
-            family.proven = await _collect_in_thread(
-                filters.gateway_faults(firewall, layout, version, forwards=traffic.reached)
-            )
+            proven = filters.gateway_faults(firewall, layout, version, forwards=traffic.reached)
+            family.proven = await _collect_in_thread(proven)
         family.inputs = inputs
         return list(family.proven) or [fault for fault in family.likely if fault not in family.refuted]
 
@@ -181,7 +179,6 @@ async def _collect_in_thread(faults: Iterator[PathFault]) -> tuple[PathFault, ..
 
 
 def _identity(fault: PathFault) -> tuple[str, str]:
-    """Return a key that identifies the same fault in successive inspections."""
     return fault.kind, fault.subject or fault.detail
 
 

@@ -61,7 +61,6 @@ class Layout:
 
     @cached_property
     def index(self) -> PrefixIndex[str]:
-        """An index for finding the pool prefixes that overlap a given prefix."""
         return PrefixIndex({prefix: {prefix} for prefix in self.prefixes})
 
     def fault(
@@ -120,12 +119,5 @@ def gateway_layout(
             ports.append(Port("legacy conntrack sync", "udp", SYNC_PORT, lan, SYNC_GROUP))
     marks = {device: config.marks.value(tunnel.edge_index) for device, tunnel in tunnels.items()}
     prefixes = dict.fromkeys(node_state.prefixes(state.pools), "")
-    return Layout(
-        config.wireguard.interface_prefix,
-        marks,
-        prefixes,
-        tuple(ports),
-        config.marks.mask,
-        forwards=forwards,
-        own_addresses=own,
-    )
+    prefix, mask = config.wireguard.interface_prefix, config.marks.mask
+    return Layout(prefix, marks, prefixes, tuple(ports), mask, forwards=forwards, own_addresses=own)

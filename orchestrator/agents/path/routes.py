@@ -23,10 +23,7 @@ PREFIXES_PER_ROUND = 32
 
 
 class Routes:
-    """Provides kernel route and ip rule lookups for one IP version during one inspection of the host.
-
-    `links` maps each ifindex to its interface.
-    """
+    """Route and ip rule lookups for one IP version during one inspection. `links` is keyed by ifindex."""
 
     def __init__(self, lookup: RouteLookup, layout: Layout, links: Mapping[int, Link], version: int) -> None:
         self.lookup, self.layout, self.links, self.version = lookup, layout, links, version
@@ -66,10 +63,8 @@ def gateway_faults(routes: Routes) -> Iterator[PathFault]:
         misrouted = [hop for hop in hops if hop is None or not (hop.local or routes.device(hop) == tunnel)]
         if not misrouted:
             continue
-        configured = {
-            a.device for a in routes.lookup.read_addresses(routes.links) if (":" in a.cidr) == (":" in source)
-        }
-        if tunnel not in configured:
+        addresses = routes.lookup.read_addresses(routes.links)
+        if not any(a.device == tunnel and (":" in a.cidr) == (":" in source) for a in addresses):
             continue  # the family is disabled: a precondition names that cause
         earlier = [rule.priority for rule in routes.rules() if misrouted[0] and rule.priority <= MARK_RULE]
         fix = f"{routes.ip} route get {CLIENTS[routes.version][0]} mark {mark:#x} must name {tunnel}"
@@ -79,9 +74,8 @@ def gateway_faults(routes: Routes) -> Iterator[PathFault]:
         if earlier:  # a goto reads no table of ours, and is harmless once bgplb is gone
             fix = f"{routes.ip} rule add priority {earlier[0] - 1} fwmark {mark:#x}/{layout.mask:#x} goto {MARK_RULE}"
         detail = f"replies to clients {routes.describe(misrouted[0])} instead of entering {tunnel}"
-        yield routes.fault(
-            "misrouted", detail, fix, certain=len(misrouted) == len(hops) and bool(earlier), subject=tunnel
-        )
+        certain = len(misrouted) == len(hops) and bool(earlier)
+        yield routes.fault("misrouted", detail, fix, certain=certain, subject=tunnel)
 
 
 class EdgeRoutes:
@@ -113,9 +107,7 @@ class EdgeRoutes:
             return
         source, tunnel = _sample(prefix), routes.indexes[layout.prefixes[prefix]]
         found = {routes.lookup.route(source, client, tunnel): client for client in CLIENTS[routes.version]}
-        hops = {
-            h: client for h, client in found.items() if h and not h.local and routes.device(h) not in layout.tunnels
-        }
+        hops = {h: c for h, c in found.items() if h and not h.local and routes.device(h) not in layout.tunnels}
         self.uplinks = tuple(sorted({routes.device(hop) for hop in hops}))
         if hops or replying:
             self._had_route = bool(hops)
@@ -145,9 +137,8 @@ class EdgeRoutes:
         layout, family = routes.layout, routes.layout.families[routes.version]
         start = self._cursor if self._cursor < len(family) else 0
         self._cursor = start + PREFIXES_PER_ROUND
-        due = [
-            p for p in (*list(self._misrouted)[:MAX_PREFIXES], *family[start : self._cursor]) if layout.prefixes.get(p)
-        ]
+        candidates = (*list(self._misrouted)[:MAX_PREFIXES], *family[start : self._cursor])
+        due = [prefix for prefix in candidates if layout.prefixes.get(prefix)]
         hops = {prefix: routes.lookup.route(client, _sample(prefix), uplink) for prefix in due}
         self._misrouted = {p: h for p, h in hops.items() if not (h and (h.local or routes.device(h) in layout.tunnels))}
         for prefix, hop in list(self._misrouted.items())[:1]:
@@ -161,11 +152,8 @@ class EdgeRoutes:
     def _on_link(self, routes: Routes, hop: Hop, subnet: str, own: Mapping[str, str]) -> Iterator[PathFault]:
         """Yield a fault for pool prefixes in the uplink's subnet for which this host does no proxy ARP or NDP."""
         layout, device, ipv4 = routes.layout, routes.device(hop), routes.version == 4
-        inside = {
-            p
-            for p in layout.index.holders(subnet)
-            if _sample(p) not in own and intersects(span(_sample(p)), span(subnet))
-        }
+        samples = {prefix: _sample(prefix) for prefix in layout.index.holders(subnet)}
+        inside = {p for p, sample in samples.items() if sample not in own and intersects(span(sample), span(subnet))}
         inside -= {str(ip_network(mapping.to)) for mapping in layout.mappings}  # reached by DNAT, not by neighbours
         if not inside or _is_point_to_point(routes, hop):
             return

@@ -18,7 +18,6 @@ class Loss:
     quiet: int = 0
 
     def record(self, entered: int, left: int) -> None:
-        """Record how many TCP handshake packets entered and left the host since the previous inspection."""
         self.quiet = 0 if entered else self.quiet + 1
         if left or self.quiet >= QUIET_ROUNDS:
             self.packets = self.rounds = 0
@@ -47,7 +46,6 @@ class Traffic:
         """Whether a request has ever entered the forward hook."""
 
     def record(self, counters: Mapping[str, int]) -> None:
-        """Update the request and reply loss counts from the current values of the nftables handshake counters."""
         now = {name: counters.get(f"{name}{self._version}", 0) for name in COUNTERS}
         new = self.recent = {name: max(now[name] - self._before[name], 0) for name in COUNTERS}
         self._before, self.reached = now, self.reached or bool(new["requests_in"])

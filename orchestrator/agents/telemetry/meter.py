@@ -134,7 +134,7 @@ class Meter:
             await self._counters.change(verb, group, batch)
 
     async def read(self) -> None:
-        """Add the kernel counters' increases to the totals. Raises Damaged if counters are missing."""
+        """Add the kernel counters' increases to the totals. Raises CountersDamaged if counters are missing."""
         for group, prefixes in self._groups.items():
             dump = await self._counters.dump(group)
             for direction, (before, after) in enumerate(((IN_SEEN, IN_PASSED), (OUT_SEEN, OUT_PASSED))):
@@ -149,9 +149,8 @@ class Meter:
         """Return the bytes and the packets of a set's elements, by key."""
         sizes: dict[bytes, int] = {}
         packets: dict[bytes, int] = {}
-        async for batch in paced_batches(
-            (each for one in messages for each in decode(one, group)), self._clock, 4 * BATCH_SIZE
-        ):
+        elements = (element for message in messages for element in decode(message, group))
+        async for batch in paced_batches(elements, self._clock, 4 * BATCH_SIZE):
             for key, size, count in batch:
                 sizes[key], packets[key] = size, count
         return sizes, packets
