@@ -1,6 +1,7 @@
 """The `spec` models of NetworkGateway and NetworkEgressPolicy."""
 
 import ipaddress
+from dataclasses import replace
 from typing import Annotated, Self
 
 from pydantic import ConfigDict, Field, model_validator
@@ -9,7 +10,7 @@ from fsm.policy import srv6
 from orchestrator.config.problems import raise_if_invalid, setting
 from orchestrator.config.sections import NAME_RULE
 from orchestrator.intent.addresses import ROUTABLE
-from orchestrator.intent.fields import RULES, Check, Manifest, Name, cel_text, prefix
+from orchestrator.intent.fields import RULES, Manifest, Name, cel_text, prefix
 
 LOCATOR_RULE = "an IPv6 prefix of /32 to /112 without host bits, such as 2001:db8:5000::/48"
 _locator_prefix = prefix(LOCATOR_RULE, {6: (srv6.MIN_LOCATOR_BITS, srv6.MAX_LOCATOR_BITS)})
@@ -27,16 +28,7 @@ def _locator(text: str) -> str:
 
 
 _UNUSABLE = " && ".join(f"!cidr({cel_text(str(net))}).containsIP(cidr(self).ip())" for net in srv6.UNUSABLE)
-Locator = Annotated[
-    str,
-    Check(
-        _locator,
-        f"{_locator_prefix.rule} && {_UNUSABLE}",
-        LOCATOR_RULE,
-        _locator_prefix.expression,
-        _locator_prefix.max_length,
-    ),
-]
+Locator = Annotated[str, replace(_locator_prefix, check=_locator, rule=f"{_locator_prefix.rule} && {_UNUSABLE}")]
 Inner = Annotated[str, prefix(INNER_RULE, {4: (10, 30), 6: (srv6.MIN_LOCATOR_BITS, srv6.MAX_LOCATOR_BITS)}), ROUTABLE]
 
 

@@ -49,7 +49,6 @@ class Ports:
         return f"{format_ports('', self.first, self.last)}/{self.protocol}"
 
     def overlaps(self, first: int, last: int) -> bool:
-        """Return whether one of the port numbers `first` to `last` is in this range."""
         return self.first <= last and first <= self.last
 
 
@@ -67,25 +66,25 @@ def parse_port_list(text: str) -> list[Ports]:
 
     A protocol also applies to the preceding entries that have none. If there is none at all, it is TCP.
     """
-    wrong, entries = f"PORTS: {quoted(text)}:", text.lower().split(",")
+    context, entries = f"PORTS: {quoted(text)}:", text.lower().split(",")
     if "/" in text and "/" not in entries[-1]:
-        raise ValueError(f"{wrong} must end with the protocol of the last port, as in 80,443/tcp or 80/tcp,443/udp")
-    found: list[Ports] = []
+        raise ValueError(f"{context} must end with the protocol of the last port, as in 80,443/tcp or 80/tcp,443/udp")
+    ranges: list[Ports] = []
     protocols = ["tcp"]
     for entry in reversed(entries):
         numbers, slash, stated = entry.partition("/")
         protocols = stated.split("+") if slash else protocols
         try:
-            found[:0] = [Ports(*parse_ports(f"{numbers}/{each}"), implied="/" not in text) for each in protocols]
+            ranges[:0] = [Ports(*parse_ports(f"{numbers}/{each}"), implied="/" not in text) for each in protocols]
         except ValueError:
-            raise ValueError(f"{wrong} must be {_PORTS_RULE}") from None
-        if len(found) > MAX_RANGES:
-            raise ValueError(f"{wrong} must be at most {MAX_RANGES} ports or ranges; write a range as 5000-5100")
-    for index, ports in enumerate(found):
-        for earlier in found[:index]:
+            raise ValueError(f"{context} must be {_PORTS_RULE}") from None
+        if len(ranges) > MAX_RANGES:
+            raise ValueError(f"{context} must be at most {MAX_RANGES} ports or ranges; write a range as 5000-5100")
+    for index, ports in enumerate(ranges):
+        for earlier in ranges[:index]:
             if earlier.protocol == ports.protocol and earlier.overlaps(ports.first, ports.last):
-                raise ValueError(f"{wrong} must name each port once, but {ports.label} overlaps {earlier.label}")
-    return found
+                raise ValueError(f"{context} must name each port once, but {ports.label} overlaps {earlier.label}")
+    return ranges
 
 
 def parse_address(option: str, text: str | None) -> str:
@@ -101,19 +100,19 @@ def parse_target(text: str, first: int, last: int) -> tuple[str, int]:
 
     The address is "" if HOST is the word `gateway`, which means the gateway itself.
     """
-    wrong = f"--to: {quoted(text)}:"
+    context = f"--to: {quoted(text)}:"
     match = re.fullmatch(rf"(\[[^]]+\]|[^:]+)(?::{_RANGE})?", text)
     host, port, end = (match[1].strip("[]"), int(match[2] or first), match[3]) if match else (text, first, None)
     if host in ("localhost", "::1") or host.startswith("127."):
         hint = f"let the service listen on all addresses, and give --to {GATEWAY}:{port}"
-        raise ValueError(f"{wrong} clients cannot be forwarded to loopback; {hint}")
+        raise ValueError(f"{context} clients cannot be forwarded to loopback; {hint}")
     if not 1 <= port <= 65535 - (last - first) or (end and int(end) - port != last - first):
-        raise ValueError(f"{wrong} must have as many ports as {format_ports('', first, last)}, within 1 to 65535")
+        raise ValueError(f"{context} must have as many ports as {format_ports('', first, last)}, within 1 to 65535")
     try:
         return "" if host == GATEWAY else unicast(host), port
     except ValueError:
         examples = f"192.168.1.20:443, [fd00::20]:443 or {GATEWAY}:8080"
-        raise ValueError(f"{wrong} must be a unicast IP address or '{GATEWAY}', such as {examples}") from None
+        raise ValueError(f"{context} must be a unicast IP address or '{GATEWAY}', such as {examples}") from None
 
 
 def parse_targets(text: str, ranges: Sequence[Ports]) -> list[tuple[str, int]]:
@@ -159,7 +158,7 @@ def free_address(intent: Intent, version: int, reserved: Iterable[str]) -> str:
 
 
 def pool_name(mapping: PortMapping) -> str:
-    """Return the default name of a pool that `bgplb expose` creates, such as `expose-tcp-443`."""
+    """Return the default name of a pool, such as `expose-tcp-443`."""
     where = re.sub("[.:]", "-", mapping.address) if mapping.address else "ipv6" if mapping.version == 6 else ""
     return "-".join(filter(None, ("expose", where, mapping.protocol, format_ports("", mapping.port, mapping.end_port))))
 

@@ -61,17 +61,14 @@ class Check:
     max_length: int = 0
 
     def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
-        """Run `check` after the validation of the annotated type."""
         return core_schema.no_info_after_validator_function(self.check, handler(source))
 
     def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
-        """Add the CEL rule to the JSON schema."""
         result = dict(handler(schema))
         rule = {"rule": self.rule, "message": self.message}
-        result[RULES] = [
-            *result.get(RULES, ()),
-            rule | ({"messageExpression": self.expression} if self.expression else {}),
-        ]
+        if self.expression:
+            rule["messageExpression"] = self.expression
+        result[RULES] = [*result.get(RULES, ()), rule]
         if self.max_length:
             result["maxLength"] = self.max_length
         return result
@@ -84,7 +81,6 @@ class Keyed:
     key: str = ""
 
     def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
-        """Add x-kubernetes-list-type to the JSON schema."""
         kind = {"x-kubernetes-list-type": "map" if self.key else "set"}
         return {**handler(schema), **kind, **({"x-kubernetes-list-map-keys": [self.key]} if self.key else {})}
 
@@ -106,7 +102,7 @@ def network(text: str, rule: str) -> Network:
 
 
 def is_subnet(net: Network, supernet: Network) -> bool:
-    """Return True if `net` is a subnet of `supernet`. Prefixes of different IP versions give False."""
+    """Prefixes of different IP versions give False."""
     return net.version == supernet.version and net.subnet_of(supernet)  # type: ignore[arg-type]
 
 
@@ -130,7 +126,8 @@ def prefix(rule: str, lengths: dict[int, tuple[int, int]]) -> Check:
         for version, (shortest, longest) in lengths.items()
     )
     message = (
-        f"isCIDR(self) && !({is_masked}) ? 'host bits are set; the prefix is %s'.format([string(cidr(self).masked())]) : "
+        f"isCIDR(self) && !({is_masked}) ? "
+        "'host bits are set; the prefix is %s'.format([string(cidr(self).masked())]) : "
         f"isIP(self) ? {cel_text(rule + '; a single address is %s/%d')}"
         ".format([self, ip(self).family() == 4 ? 32 : 128]) : "
         f"{cel_text(rule)}"
@@ -177,19 +174,10 @@ def _endpoint(text: str) -> str:
     return text
 
 
-Asn = Annotated[
-    int,
-    Check(_asn, "self >= 1 && self <= 4294967294 && self != 23456 && self != 65535", ASN_RULE),
-]
-Endpoint = Annotated[
-    str,
-    Check(
-        _endpoint,
-        f"isIP(self) || (self.matches({cel_text(HOST_NAME)}) && !self.matches('^[0-9.]+$'))",
-        ENDPOINT_RULE,
-        max_length=253,
-    ),
-]
+_CEL_ASN = "self >= 1 && self <= 4294967294 && self != 23456 && self != 65535"
+_CEL_ENDPOINT = f"isIP(self) || (self.matches({cel_text(HOST_NAME)}) && !self.matches('^[0-9.]+$'))"
+Asn = Annotated[int, Check(_asn, _CEL_ASN, ASN_RULE)]
+Endpoint = Annotated[str, Check(_endpoint, _CEL_ENDPOINT, ENDPOINT_RULE, max_length=253)]
 LABEL_KEY_RULE = "a label's key: 1 to 63 of A-Z, a-z, 0-9, '-', '_' and '.', maybe after a DNS name and '/'"
 LABEL_VALUE_RULE = "a label's value: at most 63 of A-Z, a-z, 0-9, '-', '_' and '.', with a letter or digit at both ends"
 _WORD = "[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?"

@@ -19,6 +19,7 @@ MAX_TRIES = 50
 """Number of DEBOUNCE_MS intervals (10 s) after which a folder that keeps changing is reported."""
 POLL_MS = 1000
 READ_TIMEOUT_S = 10.0
+_TIMED_OUT = "did not answer within {:.0f} s; check the file system it is on"
 SUFFIXES = (".yaml", ".yml")
 
 Fingerprint = tuple[tuple[str, int, int, int], ...]
@@ -34,9 +35,8 @@ def manifest_files(folder: Path) -> list[Path]:
     try:
         entries = sorted(folder.iterdir())
     except OSError as error:
-        raise FolderUnreadable(
-            f"cannot be read: {error.strerror}; the last good state stays in force until it can"
-        ) from error
+        reason = f"cannot be read: {error.strerror}; the last good state stays in force until it can"
+        raise FolderUnreadable(reason) from error
     return [entry for entry in entries if (entry.suffix in SUFFIXES or _is_json(entry)) and entry.name[0] != "."]
 
 
@@ -58,7 +58,7 @@ def fingerprint(folder: Path) -> Fingerprint:
         try:
             stat = path.stat()
         except FileNotFoundError:
-            continue  # it went between the listing and now: the next look will differ
+            continue  # it went between the listing and now: the next poll will differ
         except OSError as error:
             raise FolderUnreadable(f"{path.name}: cannot be read: {error.strerror}; make it readable") from error
         entries.append((path.name, stat.st_ino, stat.st_size, stat.st_mtime_ns))
@@ -84,12 +84,16 @@ def read_files(folder: Path) -> dict[str, bytes]:
     return files
 
 
+def _unreadable(folder: Path, reason: str) -> Intent:
+    return Intent(problems=(Problem(str(folder), "", "", "", reason),))
+
+
 def read_folder(folder: Path, lease_ttl_ms: int = 3000) -> Intent:
     """Read and validate a manifest folder and return its desired state, with any I/O error listed in `problems`."""
     try:
         files = read_files(folder)
     except FolderUnreadable as error:
-        return Intent(problems=(Problem(str(folder), "", "", "", str(error)),))
+        return _unreadable(folder, str(error))
     return read_intent(files, str(folder), lease_ttl_ms, skipped.search(folder, files))
 
 
@@ -117,7 +121,7 @@ class IntentFolder:
                 await self.clock.sleep(POLL_MS / 1000)
 
     async def _read_when_stable(self) -> tuple[Intent, Fingerprint | str]:
-        """Read the manifest folder once it has not changed for DEBOUNCE_MS, and return its desired state and fingerprint.
+        """Read the folder once it has not changed for DEBOUNCE_MS, and return its desired state and fingerprint.
 
         A change during the read causes a retry. After MAX_TRIES, the returned Intent holds only an error.
         """
@@ -125,7 +129,7 @@ class IntentFolder:
         for _ in range(MAX_TRIES):
             snapshot = await self._poll()
             if isinstance(snapshot, str):
-                return Intent(problems=(Problem(str(self.folder), "", "", "", snapshot),)), snapshot
+                return _unreadable(self.folder, snapshot), snapshot
             await self.clock.sleep(DEBOUNCE_MS / 1000)
             if await self._poll() != snapshot:
                 continue
@@ -133,17 +137,17 @@ class IntentFolder:
             if await self._poll() == snapshot:
                 return intent, snapshot
         text = f"keeps changing: was never quiet for {DEBOUNCE_MS} ms; the last good state stays in force until it is"
-        return Intent(problems=(Problem(str(self.folder), "", "", "", text),)), snapshot
+        return _unreadable(self.folder, text), snapshot
 
     async def _poll(self) -> Fingerprint | str:
-        """Return the metadata of the manifest folder's files for change detection, or a message if it can't be read."""
+        """Return the folder's fingerprint, or a message if it can't be read."""
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 return await asyncio.to_thread(fingerprint, self.folder)
         except FolderUnreadable as error:
             return str(error)
         except TimeoutError:
-            return f"did not answer within {READ_TIMEOUT_S:.0f} s; check the file system it is on"
+            return _TIMED_OUT.format(READ_TIMEOUT_S)
 
     async def _read_in_thread(self) -> Intent:
         """Read and validate the manifest folder in a thread, so that a large one does not stall the event loop.
@@ -155,8 +159,7 @@ class IntentFolder:
                 files = await asyncio.to_thread(read_files, self.folder)
                 others = await asyncio.to_thread(list, skipped.search(self.folder, files))
         except FolderUnreadable as error:
-            return Intent(problems=(Problem(str(self.folder), "", "", "", str(error)),))
+            return _unreadable(self.folder, str(error))
         except TimeoutError:
-            text = f"did not answer within {READ_TIMEOUT_S:.0f} s; check the file system it is on"
-            return Intent(problems=(Problem(str(self.folder), "", "", "", text),))
+            return _unreadable(self.folder, _TIMED_OUT.format(READ_TIMEOUT_S))
         return await asyncio.to_thread(read_intent, files, str(self.folder), self.lease_ttl_ms, others, self._cache)

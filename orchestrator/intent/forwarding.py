@@ -91,7 +91,6 @@ class PortMappingSpec(_Ports):
     to: Unicast = setting(..., "Where the edges send these ports", allowed="an address of the pool")
 
     def record(self) -> PortMapping:
-        """Convert this entry to the record that is stored in etcd as part of the pool's spec."""
         return PortMapping(self.address or "", *self._range(), self.to)
 
     @model_validator(mode="after")
@@ -106,7 +105,6 @@ class SharedPortsSpec(_Ports):
     model_config = ConfigDict(json_schema_extra={RULES: _RELATIONS[:1]})
 
     def record(self) -> PortRange:
-        """Convert this entry to the record that is stored in etcd as part of the pool's spec."""
         return PortRange(*self._range())
 
     @model_validator(mode="after")
@@ -144,7 +142,6 @@ class ForwardSpec(_Ports):
     )
 
     def record(self) -> Forward:
-        """Convert this entry to the record that is stored in etcd as part of the pool's spec."""
         target = self.to or "", self.to_port or self.port, self.masquerade
         check = self.check, self.udp_request or "", self.check_interval_seconds
         return Forward(self.address, *self._range(), *target, *check)
@@ -153,9 +150,8 @@ class ForwardSpec(_Ports):
     def _check_relations(self) -> Self:
         rule = self.record()
         broken = list(_errors(rule))
-        if rule.to_port != rule.port and (
-            len(rule.ports) > MAX_REMAPPED_PORTS or rule.translated(rule.end_port) > 65535
-        ):
+        too_many = len(rule.ports) > MAX_REMAPPED_PORTS
+        if rule.to_port != rule.port and (too_many or rule.translated(rule.end_port) > 65535):
             broken.append(("toPort", SHIFTED_RULE))
         if self.udp_request and (self.protocol != "UDP" or self.check in (HOST, NO_CHECK)):
             broken.append(("udpRequest", UDP_ONLY_RULE))

@@ -73,7 +73,7 @@ class Intent:
 
     @property
     def ok(self) -> bool:
-        """Whether this desired configuration may be applied, that is, has no error that rejects it as a whole."""
+        """Whether it may be applied. Objects in `refused` do not prevent that."""
         return not self.problems
 
     def digest(self) -> str:
@@ -112,7 +112,7 @@ class _ParseState:
     origins: dict[ObjectRef, str] = field(default_factory=dict)
     seen: dict[str, str] = field(default_factory=dict)
     problems: list[Problem] = field(default_factory=list)
-    validated: "ValidationCache" = field(default_factory=dict)
+    validated: ValidationCache = field(default_factory=dict)
     skipped: list[Skipped] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     parsed: dict[str, tuple[bytes, list[Document]]] = field(default_factory=dict)
@@ -152,9 +152,7 @@ def read_intent(
     json_files = {file: data for file, data in sorted(files.items()) if file.endswith(".json")}
     _read_files(state, {file: files[file] for file in sorted(files.keys() - json_files.keys())})
     unused = _unused_json(state, json_files, lease_ttl_ms)
-    state.skipped += [
-        Skipped(file, unused[file], objects_in(data)) for file, data in json_files.items() if file in unused
-    ]
+    state.skipped += [Skipped(file, unused[file], objects_in(files[file])) for file in sorted(unused)]
     _read_files(state, {file: data for file, data in json_files.items() if file not in unused})
     if state.excess:
         return Intent(problems=(state.excess,))
@@ -190,10 +188,10 @@ def _result(state: _ParseState) -> Intent:
 def _violations(states: Sequence[_ParseState], lease_ttl_ms: int) -> list[rules.Violation]:
     # An invalid EdgeGateway counts as known, so that its pools get no follow-up error.
     seen = (obj.partition("/") for state in states for obj in state.seen)
-    known = {name for kind, _, name in seen if kind == "EdgeGateway"}
+    group_names = {name for kind, _, name in seen if kind == "EdgeGateway"}
     objects = [obj for state in states for obj in state.objects]
     objects.sort(key=lambda obj: isinstance(obj, EdgeGateway))  # pools win an overlap
-    return [*islice(limits.quota_violations(objects), 1), *rules.find_violations(objects, known, lease_ttl_ms)]
+    return [*islice(limits.quota_violations(objects), 1), *rules.find_violations(objects, group_names, lease_ttl_ms)]
 
 
 def _unused_json(from_yaml: _ParseState, files: Mapping[str, bytes], lease_ttl_ms: int) -> dict[str, str]:
@@ -244,20 +242,19 @@ def read_objects(
     for gone in state.validated.keys() - state.seen.keys():
         del state.validated[gone]
     declared = [(kind, name_of(value)) for _, value in objects if (kind := str(value.get("kind"))) in KINDS]
-    wrong: dict[str, list[Problem]] = defaultdict(list)
+    by_object: dict[str, list[Problem]] = defaultdict(list)
     for problem in state.problems:
-        wrong[problem.object].append(problem)
-    refused = {who: tuple(wrong["/".join(who)]) for who in declared if "/".join(who) in wrong}
-    known = {name for kind, name in declared if kind == "EdgeGateway"}
-    admitted = rules.admit(state.objects, known, lease_ttl_ms)
-    refused |= {who: tuple(b.problem(state.origins) for b in broken) for who, broken in admitted.refused.items()}
+        by_object[problem.object].append(problem)
+    refused = {ref: tuple(by_object["/".join(ref)]) for ref in declared if "/".join(ref) in by_object}
+    group_names = {name for kind, name in declared if kind == "EdgeGateway"}
+    admitted = rules.admit(state.objects, group_names, lease_ttl_ms)
+    refused |= {ref: tuple(b.problem(state.origins) for b in broken) for ref, broken in admitted.refused.items()}
     excess = {broken.ref: (broken.problem(state.origins),) for broken in limits.quota_violations(admitted.objects)}
     refused |= excess
     within_quota = (obj for obj in admitted.objects if rules.object_ref(obj) not in excess)
-    listed = {
-        who: tuple(replace(each, object="/".join(who)) for each in cap_problems(all_)) for who, all_ in refused.items()
-    }
-    return replace(_build_intent(within_quota), refused=listed)
+    for ref, problems in refused.items():
+        refused[ref] = tuple(replace(problem, object="/".join(ref)) for problem in cap_problems(problems))
+    return replace(_build_intent(within_quota), refused=refused)
 
 
 def _build_intent(objects: Iterable[Object]) -> Intent:
@@ -296,9 +293,8 @@ def _parse(state: _ParseState, file: str, data: bytes) -> list[Document] | YamlE
     if before == data:
         return [] if any(map(is_full, found)) else found
     try:
-        found = list(
-            flatten_lists(documents(data, keep_ambiguous=True, max_bytes=limits.MAX_FILE_BYTES, until=is_full))
-        )
+        parsed = documents(data, keep_ambiguous=True, max_bytes=limits.MAX_FILE_BYTES, until=is_full)
+        found = list(flatten_lists(parsed))
     except YamlError as error:
         return error
     if state.excess is None:
@@ -311,14 +307,13 @@ def _read_documents(state: _ParseState, file: str, parsed_docs: Sequence[Documen
         state.skipped.append(Skipped(file, "holds no object", empty=True))
     for document in parsed_docs:
         value = document.value if isinstance(document.value, dict) else {}
+        location = f"{file}:{document.line}"
         if PurePath(file).name in _KUSTOMIZATIONS and not value.keys() & {"spec", "items"}:
             state.notes.append(f"{file}: skipped: a Kustomization; its resources and patches are not applied")
         elif is_foreign(value):
-            state.notes.append(
-                f"{file}:{document.line}: skipped: {value['kind']}/{name_of(value)} is not a bgplb object"
-            )
+            state.notes.append(f"{location}: skipped: {value['kind']}/{name_of(value)} is not a bgplb object")
         elif has_misspelt_group(value):
-            state.add_problem(f"{file}:{document.line}", "", "apiVersion", value["apiVersion"], API_VERSION)
+            state.add_problem(location, "", "apiVersion", value["apiVersion"], API_VERSION)
         else:
             _read_object(state, file, document)
 

@@ -51,7 +51,6 @@ class EIPPool(Manifest):
     status: Any = None
 
     def record(self) -> PoolSpec:
-        """Convert this EIPPool manifest to the spec that is stored in etcd."""
         spec, allocation = self.spec, self.spec.service_allocation
         return PoolSpec(
             name=self.metadata.name,
@@ -93,10 +92,7 @@ class EdgeGateway(Manifest):
     status: Any = None
 
     def record(self) -> EdgeGatewaySpec:
-        """Convert this EdgeGateway manifest to the spec that is stored in etcd.
-
-        The leader later allocates the slots, the numbers from which tunnel addresses and ports are derived.
-        """
+        """The leader later allocates the slots, the numbers from which tunnel addresses and ports are derived."""
         spec, tunnel, failover = self.spec, self.spec.tunnel, self.spec.failover
         return EdgeGatewaySpec(
             name=self.metadata.name,
@@ -133,7 +129,6 @@ class NetworkGateway(Manifest):
     status: Any = None
 
     def record(self) -> NetworkGatewaySpec:
-        """Convert this NetworkGateway manifest to the spec that is stored in etcd."""
         return NetworkGatewaySpec(self.metadata.name, self.spec.pool_ref, self.spec.egress_sid, self.spec.inner)
 
 
@@ -155,7 +150,7 @@ class NetworkEgressPolicy(Manifest):
     status: Any = None
 
     def record(self) -> EgressPolicySpec:
-        """Convert this policy manifest to the spec stored in etcd. The leader assigns it a NetworkGateway later."""
+        """The leader assigns the policy a NetworkGateway later."""
         name = f"{self.metadata.namespace}.{self.metadata.name}"
         return EgressPolicySpec(name, self.spec.vpc_ref, self.spec.vpc_attachment_ref)
 

@@ -38,23 +38,18 @@ AggregateIPv6 = Annotated[
 
 VALUES_RULE = "at least one value with In and NotIn, and none with Exists and DoesNotExist"
 """One invalid selector makes MetalLB reject changes to all pools."""
+_VALUES_RELATION: JsonValue = {
+    "rule": "!(self.operator in ['In', 'NotIn', 'Exists', 'DoesNotExist']) || "
+    "(self.operator in ['In', 'NotIn']) == (has(self.values) && size(self.values) > 0)",
+    "message": VALUES_RULE,
+    "fieldPath": ".values",
+}
 
 
 class Requirement(Manifest):
     """One requirement of a label selector."""
 
-    model_config = ConfigDict(
-        json_schema_extra={
-            RULES: [
-                {
-                    "rule": "!(self.operator in ['In', 'NotIn', 'Exists', 'DoesNotExist']) || "
-                    "(self.operator in ['In', 'NotIn']) == (has(self.values) && size(self.values) > 0)",
-                    "message": VALUES_RULE,
-                    "fieldPath": ".values",
-                }
-            ]
-        }
-    )
+    model_config = ConfigDict(json_schema_extra={RULES: [_VALUES_RELATION]})
 
     key: LabelKey = setting(..., "Key of the label", allowed="a label's key")
     operator: Literal["In", "NotIn", "Exists", "DoesNotExist"] = setting(
@@ -151,7 +146,6 @@ class HealthCheckSpec(Manifest):
     )
 
     def record(self) -> HealthCheck:
-        """Convert this health check to the record that is stored in etcd as part of the pool's spec."""
         request, tls = (self.path or "", self.host or ""), (self.scheme == "HTTPS", self.verify_certificate)
         return HealthCheck(self.address, self.port, *request, self.interval_seconds, *tls)
 
@@ -161,11 +155,12 @@ def _family(net: str) -> str:
 
 
 def _outside_message(supernet: str, *values: str) -> str:
-    """Return a CEL expression for the error message that a pool's prefix (CEL variable `a`) is not within `supernet`."""
+    """Return a CEL expression for the message that a pool's prefix (CEL variable `a`) is not within `supernet`."""
     return f"'a prefix within {supernet}, unlike %s'.format([{', '.join((*values, 'a'))}])"
 
 
 FAMILY_RULE = "an aggregate of its family"
+_CEL_FAMILY = _family("self.aggregate")
 _CEL_VALID = (
     "(!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && "
     f"(!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6) && {_family('self.aggregateIPv6')} == 6))"
@@ -220,7 +215,7 @@ RELATIONS: JsonValue = [
         "fieldPath": ".aggregateIPv6",
     },
     {
-        "rule": f"!has(self.aggregate) || !({_CEL_VALID}) || !has(self.aggregateIPv6) || {_family('self.aggregate')} == 4",
+        "rule": f"!has(self.aggregate) || !({_CEL_VALID}) || !has(self.aggregateIPv6) || {_CEL_FAMILY} == 4",
         "messageExpression": "'left out, as aggregate is an IPv6 prefix already, ' + self.aggregate",
         "fieldPath": ".aggregateIPv6",
     },
@@ -228,7 +223,7 @@ RELATIONS: JsonValue = [
         "rule": f"!has(self.aggregate) || !({_CEL_VALID}) || self.addresses.all(a, {_CEL_INSIDE})",
         "messageExpression": (
             f"self.addresses.filter(a, !{_CEL_INSIDE}).map(a, "
-            f"{_family('a')} == {_family('self.aggregate')} ? {_outside_message('the aggregate %s', 'self.aggregate')} : "
+            f"{_family('a')} == {_CEL_FAMILY} ? {_outside_message('the aggregate %s', 'self.aggregate')} : "
             f"{_family('a')} == 4 ? {_outside_message(f'{FAMILY_RULE}: the aggregate is %s', 'self.aggregate')} : "
             f"has(self.aggregateIPv6) ? {_outside_message('the aggregate %s', 'self.aggregateIPv6')} : "
             f"{_outside_message(f'{FAMILY_RULE}: give aggregateIPv6 as well')})[0]"
@@ -358,7 +353,8 @@ class EIPPoolSpec(Manifest):
     )
     proxy_neighbors: bool = flag(
         False,
-        f"The edges answer ARP and NDP for the pool's addresses (at most {MAX_PROXIED_ADDRESSES}), which are on their link",
+        f"The edges answer ARP and NDP for the pool's addresses (at most {MAX_PROXIED_ADDRESSES}), "
+        "which are on their link",
     )
     keep_addresses: bool = flag(
         True, "A service keeps its first address: bgplb writes it into the service, for MetalLB"
@@ -422,9 +418,8 @@ class EIPPoolSpec(Manifest):
     def _check_relations(self) -> Self:
         nets = [(index, ipaddress.ip_network(text)) for index, text in self.prefixes]
         if len(nets) > MAX_PREFIXES:
-            raise_if_invalid(
-                [("addresses", f"at most {MAX_PREFIXES} prefixes, but it takes {len(nets)} to cover its ranges")]
-            )
+            text = f"at most {MAX_PREFIXES} prefixes, but it takes {len(nets)} to cover its ranges"
+            raise_if_invalid([("addresses", text)])
         broken, check = self._address_errors(nets), self.health_check
         reserved = [each.address for each in self.reservations]
         broken += overlap_errors("portMappings", [each.record() for each in self.port_mappings])

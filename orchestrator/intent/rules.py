@@ -57,9 +57,8 @@ class _Claims:
     def conflict(self, requested: Span) -> tuple[str, Object] | None:
         """Return the label and holder of a claim that overlaps `requested`, if there is one."""
         at = bisect_right(self._sorted, requested, key=itemgetter(0))
-        return next(
-            (each[1:] for each in self._sorted[max(at - 1, 0) : at + 1] if intersects(each[0], requested)), None
-        )
+        neighbors = self._sorted[max(at - 1, 0) : at + 1]
+        return next(((label, holder) for claim, label, holder in neighbors if intersects(claim, requested)), None)
 
     def add(self, requested: Span, label: str, holder: Object) -> None:
         """Claim a range that has no conflict."""
@@ -101,14 +100,13 @@ def find_violations(objects: Sequence[Object], group_names: Collection[str], lea
     """
     pools = [obj for obj in objects if isinstance(obj, EIPPool)]
     groups = [obj for obj in objects if isinstance(obj, EdgeGateway)]
+    egress_gateways = [obj for obj in objects if isinstance(obj, NetworkGateway) and obj.spec.pool_ref]
     yield from _reference_violations(pools, group_names)
     yield from _overlap_violations(pools)
     yield from _port_violations(pools)
     yield from _range_violations(objects)
     yield from _member_violations(groups)
-    yield from _egress_gateways(
-        [obj for obj in objects if isinstance(obj, NetworkGateway) and obj.spec.pool_ref], pools
-    )
+    yield from _egress_gateways(egress_gateways, pools)
     yield from _egress_failover(objects)
     for group in groups:
         profile = PROFILES[group.spec.failover.profile]
@@ -183,10 +181,9 @@ def _overlap_violations(pools: Sequence[EIPPool]) -> Iterator[Violation]:
         elif entry[1] != widest[1]:
             older, newer = sorted((entry, widest), key=lambda e: e[1])
             _, age, index, prefix = newer
-            text = f"a prefix that does not overlap {older[3]} of {display_name(pools[older[1]])}"
-            yield Violation(
-                object_ref(pools[age]), f"spec.addresses.{index}", prefix, text, object_ref(pools[older[1]])
-            )
+            holder = pools[older[1]]
+            text = f"a prefix that does not overlap {older[3]} of {display_name(holder)}"
+            yield Violation(object_ref(pools[age]), f"spec.addresses.{index}", prefix, text, object_ref(holder))
 
 
 def _port_violations(pools: Sequence[EIPPool]) -> Iterator[Violation]:
@@ -199,9 +196,8 @@ def _port_violations(pools: Sequence[EIPPool]) -> Iterator[Violation]:
             ports = mapping.version, mapping.port, mapping.end_port
             if other := claims.conflict(ports):
                 text = f"ports that do not overlap {other[0]} of {display_name(other[1])}"
-                yield Violation(
-                    object_ref(pool), f"spec.portMappings.{index}.port", str(mapping.port), text, object_ref(other[1])
-                )
+                path = f"spec.portMappings.{index}.port"
+                yield Violation(object_ref(pool), path, str(mapping.port), text, object_ref(other[1]))
             else:
                 free.append((claims, ports, mapping.label))
         if len(free) == len(pool.spec.port_mappings):  # a rejected pool takes no port from a later one
@@ -253,10 +249,5 @@ def _member_violations(groups: Sequence[EdgeGateway]) -> Iterator[Violation]:
         for role, path, name in names:
             owner = owners.setdefault((role, name), group)
             if owner is not group:
-                yield Violation(
-                    object_ref(group),
-                    path,
-                    name,
-                    f"a name that is not taken already by {display_name(owner)}",
-                    object_ref(owner),
-                )
+                text = f"a name that is not taken already by {display_name(owner)}"
+                yield Violation(object_ref(group), path, name, text, object_ref(owner))

@@ -85,7 +85,6 @@ def _in_use(
 
 
 def without_conflicts(pools: Iterable[PoolSpec], clashes: Iterable[Conflict]) -> list[PoolSpec]:
-    """Return the pools without the session addresses that are in conflict."""
     dropped: dict[str, set[str]] = {}
     for each in clashes:
         dropped.setdefault(each.pool, set()).add(each.address)

@@ -130,9 +130,8 @@ def objects_in(data: bytes, *, parse: bool = True) -> frozenset[ObjectRef] | Non
         with suppress(YamlError):
             values = [document.value for document in flatten_lists(documents(data, keep_ambiguous=True))]
             if all(isinstance(value, dict) for value in values):
-                return frozenset(
-                    (kind, name_of(value)) for value in values if (kind := str(value.get("kind"))) in KINDS
-                )
+                declared = ((str(value.get("kind")), name_of(value)) for value in values)
+                return frozenset(ref for ref in declared if ref[0] in KINDS)
     names = _values_of("name", text)
     refs = {(kind, name) for kind in kinds - {"NetworkEgressPolicy"} for name in names}
     if "NetworkEgressPolicy" in kinds:

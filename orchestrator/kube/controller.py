@@ -19,17 +19,7 @@ from orchestrator.config.orchestrator import Kubernetes
 from orchestrator.daemon.process import wait_first
 from orchestrator.kube.api.client import Api
 from orchestrator.kube.api.informer import Informer
-from orchestrator.kube.api.resources import (
-    GROUPS,
-    NODES,
-    PEERS,
-    POOLS,
-    ROUTES,
-    SERVICES,
-    Json,
-    Object,
-    Resource,
-)
+from orchestrator.kube.api.resources import GROUPS, NODES, PEERS, POOLS, ROUTES, SERVICES, Json, Object, Resource
 from orchestrator.kube.api.workqueue import WorkItem
 from orchestrator.kube.egress_controller import EgressController
 from orchestrator.kube.inputs.endpoints import Endpoints
@@ -90,14 +80,12 @@ class Controller:
         used = self.term.used() if self.term is not None else None
         if used is None:
             used, api = AddressesInUse(), Api(self.settings.kubeconfig, self.settings.api_group)
+            lister = Informer(api, SERVICES, read_service, self.clock, lambda *_: None, selector=LOAD_BALANCER_SELECTOR)
             try:
-                found = Informer(
-                    api, SERVICES, read_service, self.clock, lambda *_: None, selector=LOAD_BALANCER_SELECTOR
-                )
-                await found.relist()
+                await lister.relist()
             finally:
                 await api.close()
-            for (namespace, service), each in found.objects.items():
+            for (namespace, service), each in lister.objects.items():
                 used.update(f"{namespace}/{service}", frozenset(), each.addresses)
         return occupancy(pool, used)
 
@@ -136,13 +124,14 @@ class Term:
         self._writer: StatusWriter = StatusWriter(api, self._watched, self._feed, controller.leader, *ports)
 
     def _watch(self, api: Api) -> Informers:
-        settings, clock, label = self._controller.settings, self._clock, self._controller.settings.vpc_label_prefix
+        controller, clock = self._controller, self._clock
+        settings, label = controller.settings, controller.settings.vpc_label_prefix
 
-        def follow(resource: Resource) -> Informer[Object]:
+        def informer_for(resource: Resource) -> Informer[Object]:
             changed = self._input_changed if resource in (POOLS, GROUPS) else self._output_changed
             return Informer(api, resource, Decoder(Object).decode, clock, partial(changed, resource))
 
-        objects = {each: follow(each) for each in (POOLS, GROUPS, PEERS, ROUTES)}
+        objects = {each: informer_for(each) for each in (POOLS, GROUPS, PEERS, ROUTES)}
         pools = PoolLookup(
             lambda name: self._cache.pool_specs().get(name),
             lambda name: not objects[POOLS].listed or objects[POOLS].get(name) is not None,
@@ -151,15 +140,13 @@ class Term:
         )
         return Informers(
             objects,
-            follow(Resource("metallb.io/v1beta1", "IPAddressPool", "ipaddresspools", settings.metallb_namespace)),
+            informer_for(Resource("metallb.io/v1beta1", "IPAddressPool", "ipaddresspools", settings.metallb_namespace)),
             tuple(
                 Informer(api, each, Decoder(Object).decode, clock, self._advertisement_changed)
                 for each in advertisements.resources(settings.metallb_namespace)
             ),
             Informer(api, NODES, Decoder(ClusterNode).decode, clock, self._node_changed),
-            ServiceController(
-                api, clock, self._controller.wall_ms, self._controller.log, pools, self._addresses_changed
-            ),
+            ServiceController(api, clock, controller.wall_ms, controller.log, pools, self._addresses_changed),
             Endpoints(api, clock, lambda key: self._feed.endpoints_changed(key)),
             EgressController(
                 api, clock, self._cache, label, lambda: self._feed.invalidate(), self._enqueue, self._enqueue_now
@@ -239,7 +226,7 @@ class Term:
 
 
 def _intent_fields(obj: Object) -> tuple[object, ...]:
-    """Return the fields of an EIPPool or EdgeGateway whose change requires rebuilding the desired configuration."""
+    """The fields whose change requires rebuilding the desired configuration."""
     return obj.spec, obj.metadata.finalizers, obj.metadata.deletion_timestamp, obj.metadata.uid
 
 

@@ -99,12 +99,7 @@ KINDS = (
         "Edge routers and the gateways that connect to them.",
         EdgeGatewayManifestSpec,
         EdgeGatewayStatus,
-        (
-            ("Gateways", ".status.gateways", "integer"),
-            ("Usable", ".status.ready", "integer"),
-            READY,
-            AGE,
-        ),
+        (("Gateways", ".status.gateways", "integer"), ("Usable", ".status.ready", "integer"), READY, AGE),
         wide=(REASON, ("Edges", ".spec.edges[*].name", "string")),
         rules=(NAME_VALIDATION,),
     ),
@@ -260,13 +255,11 @@ def _description(schema: Json) -> str:
 
 
 def model_schema(model: type[BaseModel]) -> Json:
-    """The Kubernetes structural schema of a pydantic model."""
     schema = model.model_json_schema(by_alias=True)
     return structural({key: value for key, value in schema.items() if key != "$defs"}, schema.get("$defs", {}))
 
 
 def definition(kind: Kind, group: str = GROUP) -> Json:
-    """Build the CustomResourceDefinition manifest for `kind` in the API group `group`."""
     columns: list[Json] = [{"name": name, "type": type_, "jsonPath": path} for name, path, type_ in kind.columns]
     columns += [{"name": name, "type": type_, "jsonPath": path, "priority": 1} for name, path, type_ in kind.wide]
     schema = {
@@ -304,12 +297,7 @@ def definition(kind: Kind, group: str = GROUP) -> Json:
         "apiVersion": "apiextensions.k8s.io/v1",
         "kind": "CustomResourceDefinition",
         "metadata": {"name": f"{kind.plural}.{group}", "labels": {"app.kubernetes.io/part-of": "bgplb"}},
-        "spec": {
-            "group": group,
-            "scope": scope,
-            "names": names,
-            "versions": [version],
-        },
+        "spec": {"group": group, "scope": scope, "names": names, "versions": [version]},
     }
 
 

@@ -27,8 +27,7 @@ OLD_CRD_S = 60.0
 class EgressController:
     """Watches NetworkGateways, NetworkEgressPolicies and namespaces, and plans the status writes of the first two.
 
-    It calls `changed` when the desired configuration may have changed, and `enqueue` to queue an object's status
-    update.
+    It calls `changed` when the desired configuration may have changed, and `enqueue` to queue a status update.
     """
 
     def __init__(
@@ -89,8 +88,8 @@ class EgressController:
         if kind == NETWORK_GATEWAYS.kind:
             obj = self._informers[NETWORK_GATEWAYS].get(name)
             return egress_status.for_network_gateway(obj, self._cache, problems, now) if obj is not None else ()
-        namespace, _, own = name.partition(".")
-        policy = self._informers[POLICIES].get(own, namespace)
+        namespace, _, local_name = name.partition(".")
+        policy = self._informers[POLICIES].get(local_name, namespace)
         if policy is None:
             return ()
         if self._waits_for_gateway(name):
@@ -109,12 +108,9 @@ class EgressController:
         gateway = self._cache.network_gateways().get(policy.gateway) if policy else None
         if gateway is None:
             return False
-        pool, shown = self._cache.pools.get(gateway.pool), self._informers[NETWORK_GATEWAYS].get(gateway.name)
-        if (
-            not pool
-            or not shown
-            or (pool.state in STEADY_STATES and shown.status.get("servingGatewayNode") == pool.owner)
-        ):
+        pool, published = self._cache.pools.get(gateway.pool), self._informers[NETWORK_GATEWAYS].get(gateway.name)
+        serving = published.status.get("servingGatewayNode") if published else None
+        if not pool or not published or (pool.state in STEADY_STATES and serving == pool.owner):
             self._waiting_since_s.pop(gateway.name, None)
             return False
         now = self._clock.now()

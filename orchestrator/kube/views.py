@@ -7,10 +7,7 @@ from typing import Any
 from orchestrator.config.problems import Problem
 from orchestrator.intent.loader import Intent
 from orchestrator.kube.api.informer import Informer
-from orchestrator.kube.api.resources import (
-    Object,
-    Resource,
-)
+from orchestrator.kube.api.resources import Object, Resource
 from orchestrator.kube.egress_controller import EgressController
 from orchestrator.kube.inputs.endpoints import Endpoints
 from orchestrator.kube.inputs.node_lifecycle import ClusterNode
@@ -50,10 +47,8 @@ class Informers:
     @property
     def informers(self) -> tuple[Informer[Any], ...]:
         """All informers but that of the EndpointSlices, whose errors are reported differently."""
-        return (
-            *self.objects.values(), self.metallb, self.nodes, self.services.informer, *self.advertisements,
-            *self.egress.informers,
-        )  # fmt: skip
+        core: tuple[Informer[Any], ...] = *self.objects.values(), self.metallb, self.nodes, self.services.informer
+        return *core, *self.advertisements, *self.egress.informers
 
     @property
     def listed(self) -> bool:

@@ -48,11 +48,10 @@ class Folder:
         key, signed = self.path / f"{CA}.key", {path.stem for path in self.path.glob("*.pem")}
         if CA in signed or (signed and not key.exists()):
             raise FileExistsError(f"{self.path} has an authority")
-        made = Authority("bgplb-ca", now, days, (None, atomic_file.read(key)) if key.exists() else None)
-        self._write({f"{CA}.pem": made.pem, f"{CA}.key": made.key})
+        authority = Authority("bgplb-ca", now, days, (None, atomic_file.read(key)) if key.exists() else None)
+        self._write({f"{CA}.pem": authority.pem, f"{CA}.key": authority.key})
 
     def authority(self, now: datetime, days: float) -> Authority:
-        """Load the directory's CA for signing."""
         pair = atomic_file.read(self.path / f"{CA}.pem"), atomic_file.read(self.path / f"{CA}.key")
         return Authority(CA, now, days, pair)
 
@@ -63,8 +62,8 @@ class Folder:
 
     def complete(self, wanted: Mapping[str, Sequence[str]], now: datetime, days: float) -> Iterator[str]:
         """Issue the missing certificates of `wanted` (name -> addresses), yielding each name once it is written."""
-        there = {each.name for each in self.issued() if self._fits(each.name)}
-        missing = [name for name in wanted if name not in there]
+        existing = {each.name for each in self.issued() if self._key_matches(each.name)}
+        missing = [name for name in wanted if name not in existing]
         if not missing:
             return  # do not load the CA key, which may be stored elsewhere
         authority = self.authority(now, days)
@@ -76,21 +75,21 @@ class Folder:
         """Yield all certificates, including the CA's, sorted by name."""
         for path in sorted(self.path.glob("*.pem")):
             try:
-                found = read_certificate(path)
+                certificate = read_certificate(path)
             except ValueError as error:
                 raise ValueError(f"{path.name} is not a PEM certificate: remove it") from error
             addresses: list[str] = []
-            for extension in found.extensions:
+            for extension in certificate.extensions:
                 if isinstance(extension.value, x509.SubjectAlternativeName):
                     addresses += (str(each.value) for each in extension.value)
-            yield Issued(path.stem, tuple(addresses), found.not_valid_after_utc)
+            yield Issued(path.stem, tuple(addresses), certificate.not_valid_after_utc)
 
     def outdated_members(self) -> list[Issued]:
         """Return the etcd members whose certificates, issued by an earlier version, lack the members' common name."""
         members = (each for each in self.issued() if _names_a_member(each.name, each.addresses))
         return [each for each in members if not is_member(atomic_file.read(self.path / f"{each.name}.pem").decode())]
 
-    def _fits(self, name: str) -> bool:
+    def _key_matches(self, name: str) -> bool:
         """Return whether NAME.key is absent or matches NAME.pem. An interrupted reissue leaves them mismatched."""
         path = self.path / f"{name}.key"
         if not path.exists():

@@ -34,27 +34,26 @@ def key_pem(key: PrivateKeyTypes) -> bytes:
 
 def _load_key(key: bytes) -> ec.EllipticCurvePrivateKey:
     try:
-        found = load_pem_private_key(key, None)
+        parsed = load_pem_private_key(key, None)
     except (ValueError, TypeError, UnsupportedAlgorithm):
-        found = None
-    if not isinstance(found, ec.EllipticCurvePrivateKey):
+        parsed = None
+    if not isinstance(parsed, ec.EllipticCurvePrivateKey):
         raise InvalidRequest("etcd.key: not an EC private key in PEM format; move the file away to generate a new one")
-    return found
+    return parsed
 
 
 def subject_of(common_name: str) -> x509.Name:
-    """Return the subject that consists of this common name."""
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
 def build_csr(common_name: str, key: bytes) -> bytes:
-    """Build a CSR in PEM format. Raises Unfit if `key` is not an EC private key."""
+    """Build a CSR in PEM format. Raises InvalidRequest if `key` is not an EC private key."""
     builder = x509.CertificateSigningRequestBuilder().subject_name(subject_of(common_name))
     return builder.sign(_load_key(key), hashes.SHA256()).public_bytes(Encoding.PEM)
 
 
 def node_csr(node: str, key: bytes) -> bytes:
-    """Build the node's CSR in PEM format. Raises Unfit if `key` is not an EC private key, or the name is too long."""
+    """Build the node's CSR in PEM format. Raises InvalidRequest if `key` is not an EC key, or the name is too long."""
     if len(USER + node) > MAX_COMMON_NAME:
         raise InvalidRequest(f"the node's name {node}: must have at most {MAX_COMMON_NAME - len(USER)} characters")
     return build_csr(USER + node, key)

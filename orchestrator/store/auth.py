@@ -19,8 +19,6 @@ NAME_PREFIX = "bgplb-"
 
 
 class Access(enum.StrEnum):
-    """The permission that an etcd role has on a key range: read, write or both."""
-
     READ = "read"
     WRITE = "write"
     BOTH = "read and write"
@@ -49,10 +47,7 @@ Permissions = Mapping[Range, Access]
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """An etcd user and its single role.
-
-    With TLS client certificates the user's name is the certificate's common name.
-    """
+    """An etcd user and its single role. With TLS client certificates, `user` is the certificate's common name."""
 
     user: str
     role: str
@@ -223,10 +218,7 @@ def agent(keys: Keys, role: str, name: str) -> Principal:
 
 def operator(keys: Keys, name: str) -> Principal:
     """Return a CLI operator's etcd user and role, which may read all bgplb keys and write only operator requests."""
-    permissions = {
-        prefix_range(keys.prefix): Access.READ,
-        prefix_range(keys.requests_prefix): Access.WRITE,
-    }
+    permissions = {prefix_range(keys.prefix): Access.READ, prefix_range(keys.requests_prefix): Access.WRITE}
     return Principal(f"{NAME_PREFIX}operator-{name}", f"{NAME_PREFIX}operator", permissions)
 
 
@@ -239,9 +231,8 @@ def principal_of(keys: Keys, user: str) -> Principal:
             return operator(keys, name)
         case ["bgplb", "edge" | "node" as role, name]:
             return agent(keys, role, name)
-    raise ValueError(
-        f"user {user!r}: must be {NAME_PREFIX}ROLE-NAME with the role orchestrator, edge, node or operator"
-    )
+    roles = "orchestrator, edge, node or operator"
+    raise ValueError(f"user {user!r}: must be {NAME_PREFIX}ROLE-NAME with the role {roles}")
 
 
 def plan_steps(
@@ -267,13 +258,13 @@ def plan_steps(
     return changes
 
 
-def _role_steps(role: str, there: Permissions | None, desired: Permissions) -> list[Step]:
-    changes: list[Step] = [] if there is not None else [AddRole(role)]
-    has = there or {}
-    changes += [
-        GrantPermission(role, range_, access) for range_, access in sorted(desired.items()) if has.get(range_) != access
-    ]
-    return changes + [RevokePermission(role, range_) for range_ in sorted(has) if range_ not in desired]
+def _role_steps(role: str, existing: Permissions | None, desired: Permissions) -> list[Step]:
+    changes: list[Step] = [] if existing is not None else [AddRole(role)]
+    granted = existing or {}
+    for range_, access in sorted(desired.items()):
+        if granted.get(range_) != access:
+            changes.append(GrantPermission(role, range_, access))
+    return changes + [RevokePermission(role, range_) for range_ in sorted(granted) if range_ not in desired]
 
 
 def _user_steps(user: str, role: str, existing: frozenset[str] | None, with_password: bool) -> list[Step]:

@@ -139,7 +139,7 @@ class StoreCache:
         self._last_seen_s: dict[tuple[str, str], float] = {}
         self._fresh_since_s: dict[tuple[str, str], float] = {}
 
-    # ---- feeding ---------------------------------------------------------------------------------------------------
+    # ---- updates ---------------------------------------------------------------------------------------------------
 
     def defer(self, changes: Iterable[Change], now_s: float) -> None:
         """Queue each etcd key's latest change until `catch_up`, so that a non-leader need not decode it yet.
@@ -154,7 +154,6 @@ class StoreCache:
 
     @property
     def has_deferred(self) -> bool:
-        """Whether deferred changes are waiting for `catch_up`."""
         return bool(self._deferred)
 
     @property
@@ -164,7 +163,6 @@ class StoreCache:
 
     @property
     def deferred(self) -> int:
-        """The number of changes that are waiting for `catch_up`."""
         return len(self._deferred)
 
     def catch_up(self, now_s: float, most: int | None = None) -> WorkItems:
@@ -199,11 +197,8 @@ class StoreCache:
     def _throttle(self, key: AgentKey, change: Change, now_s: float) -> bool:
         """Hold back an agent's registration update if it exceeds the rate limit; return True if so. Deletions pass."""
         self._throttled.pop(key, None)
-        if (
-            change.value is None
-            or self._registered.get(change.key) == change.value
-            or self._rate_limit.allows(key, now_s)
-        ):
+        exempt = change.value is None or self._registered.get(change.key) == change.value
+        if exempt or self._rate_limit.allows(key, now_s):
             self._registered[change.key] = change.value
             return False
         self._throttled[key] = change
@@ -343,7 +338,7 @@ class StoreCache:
                 oldest = next(iter(self._deleted))
                 del self._deleted[oldest], self.revisions[oldest]
 
-    # ---- asking ----------------------------------------------------------------------------------------------------
+    # ---- queries ---------------------------------------------------------------------------------------------------
 
     def mod_revision(self, key: str) -> int:
         """Return the revision for a `ModifiedAt` guard on `key`: 0 if the key is absent, whatever value it holds."""
@@ -381,7 +376,6 @@ class StoreCache:
         return self._specs(EDGE_GATEWAY_KIND, EdgeGatewaySpec)
 
     def network_gateways(self) -> Mapping[str, NetworkGatewaySpec]:
-        """Return the accepted NetworkGateway specs by name."""
         return self._specs(NETWORK_GATEWAY_KIND, NetworkGatewaySpec)
 
     def egress_policies(self) -> Mapping[str, EgressPolicySpec]:
@@ -402,7 +396,6 @@ class StoreCache:
         return self._specs(DRAIN_KIND, GatewayDrain)
 
     def leader_status(self) -> LeaderStatus:
-        """Return the leader's last published status: configuration errors, orchestrator liveness, flapping gateways."""
         return next(iter(self._specs(LEADER_STATUS_KIND, LeaderStatus).values()), LeaderStatus())
 
     def identities(self) -> dict[tuple[str, str], Identity]:
@@ -431,7 +424,6 @@ class StoreCache:
         return Liveness(state, age_s, self._fresh_since_s.get(agent_id, 0.0), record)
 
     def health_snapshot(self, now_s: float) -> HealthSnapshot:
-        """Collect the inputs for judging gateway health: agents' heartbeats and reports, and the drained gateways."""
         names: dict[str, set[str]] = {"edge": set(), "node": set()}
         for group in self.groups().values():
             names["edge"] |= {edge.name for edge in group.edges}
@@ -463,12 +455,10 @@ class StoreCache:
         }
 
     def edge_pool_reports(self, machine: MachineId, edges: Iterable[str]) -> dict[str, EdgePoolReport]:
-        """Return the latest report of each of `edges` on the pool `machine`, omitting edges that have none."""
         reports = {edge: self.pool_reports.get(("edge", edge, machine)) for edge in edges}
         return {edge: report for edge, report in reports.items() if isinstance(report, EdgePoolReport)}
 
     def gateway_pool_reports(self, machine: MachineId, gateways: Iterable[str]) -> dict[str, NodePoolReport]:
-        """Return the latest report of each of `gateways` on the pool `machine`, omitting gateways that have none."""
         reports = {gateway: self.pool_reports.get(("node", gateway, machine)) for gateway in gateways}
         return {gateway: report for gateway, report in reports.items() if isinstance(report, NodePoolReport)}
 

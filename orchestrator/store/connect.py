@@ -29,7 +29,7 @@ def read_tls(etcd: Etcd) -> Tls | None:
 
 
 def read_credentials(etcd: Etcd, previous: Credentials | None = None) -> Credentials:
-    """Read the configured etcd credentials, validating them unless they equal `previous`. Raises as `open_store` does."""
+    """Read the etcd credentials, validating them unless they equal `previous`. Raises as `open_store` does."""
     password = read_password(etcd.password_file) if etcd.password_file is not None else None
     credentials = Credentials(_read_tls_files(etcd), etcd.username, password)
     if credentials != previous:
@@ -94,7 +94,7 @@ def certificate_expiry_ms(etcd: Etcd) -> int:
 
 
 def _require_loadable(load: Callable[[], None], path: Path, message: str) -> None:
-    """Call `load`; on failure raise SecretFileError with the message `message`, never with file content."""
+    """Call `load`; on failure raise SecretFileError with `message`, never with file content."""
     try:
         load()
     except (ssl.SSLError, ValueError):

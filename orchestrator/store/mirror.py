@@ -41,7 +41,7 @@ class Mirror:
         sliced: bool = False,
         parts: Sequence[str] = (),
     ) -> None:
-        """Set up an empty mirror of `prefix`. A full read checks for missed watch events every ``repair_every_s``.
+        """A full read checks for missed watch events every ``repair_interval_s``.
 
         With `sliced`, a large first read is delivered in several calls, in key order, before `ready` is set. If the
         copy is large, each check reads only one of the prefixes in `parts`: etcd delays writes during a long read.
@@ -154,9 +154,8 @@ class Mirror:
         """Periodically compare the copy, or one part of it, with etcd. Returns when the watch has stalled."""
         took_s, size = 0.0, len(self._items)
         while True:
-            await self._clock.sleep(
-                max(self._repair_interval_s * max(1.0, size / _KEYS_PER_PERIOD), _AUDIT_PAUSE_FACTOR * took_s)
-            )
+            interval_s = self._repair_interval_s * max(1.0, size / _KEYS_PER_PERIOD)
+            await self._clock.sleep(max(interval_s, _AUDIT_PAUSE_FACTOR * took_s))
             self._deleted_at.clear()
             began_s = self._clock.now()
             prefix = next(self._parts) if len(self._items) > _KEYS_PER_SLICE else self._prefix

@@ -17,8 +17,6 @@ MAX_TXN_OPS = 128
 
 @dataclass(frozen=True, slots=True)
 class KeyValue:
-    """An etcd key with its value, its create and modify revisions, and its lease."""
-
     key: str
     value: bytes
     create_revision: int
@@ -84,8 +82,6 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class DeletePrefix:
-    """Delete every key that starts with the prefix."""
-
     prefix: str
 
 

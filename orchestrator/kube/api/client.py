@@ -100,9 +100,8 @@ class Api:
             configuration = await credentials.load(self._kubeconfig)
             tls = RESTClientObject(configuration).ssl_context
         except (ConfigException, OSError, ValueError) as error:
-            raise ApiError(
-                0, f"cannot load credentials from {self._kubeconfig or 'the service account'}: {error}"
-            ) from None
+            source = self._kubeconfig or "the service account"
+            raise ApiError(0, f"cannot load credentials from {source}: {error}") from None
         connector = aiohttp.TCPConnector(ssl=tls, limit=MAX_CONNECTIONS)
         self._session = aiohttp.ClientSession(connector=connector, read_bufsize=CHUNK_BYTES)
         self._configuration = configuration

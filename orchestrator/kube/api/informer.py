@@ -119,7 +119,7 @@ class Informer(Generic[T]):
         labels: str = "",
         idle_timeout_s: float = IDLE_TIMEOUT_S,
     ) -> None:
-        """Set up an informer for `resource` that calls `on_change(old, new)` for each added, modified or deleted object.
+        """`on_change(old, new)` is called for each added, modified or deleted object.
 
         `read` decodes an object or raises msgspec.MsgspecError. `selector` is a field selector, and `labels` a label
         selector.
@@ -144,7 +144,6 @@ class Informer(Generic[T]):
         self._version = ""
 
     def get(self, name: str, namespace: str = "") -> T | None:
-        """The cached object with this name, or None."""
         return self.objects.get((namespace or self.resource.namespace, name))
 
     def update(self, data: bytes) -> None:
@@ -252,11 +251,7 @@ class Informer(Generic[T]):
             return
         key = (obj.metadata.namespace, obj.metadata.name)
         old = self.objects.get(key)
-        if (
-            old is not None
-            and old.metadata.uid == obj.metadata.uid
-            and _resource_version(obj) <= _resource_version(old)
-        ):
+        if old and old.metadata.uid == obj.metadata.uid and _resource_version(obj) <= _resource_version(old):
             return
         self.objects[key] = obj
         self._on_change(old, obj)

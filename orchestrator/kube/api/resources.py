@@ -27,7 +27,6 @@ class Resource:
         return f"{root}{self.api_version}{within}/{self.plural}"
 
     def in_namespace(self, namespace: str) -> "Resource":
-        """This resource type restricted to one namespace."""
         return replace(self, namespace=namespace)
 
 

@@ -37,7 +37,7 @@ class WorkQueue:
         wall_ms: Callable[[], int],
         log: Callable[..., None],
     ) -> None:
-        """Set up the queue. `plan` returns the API writes an object needs; `on_response` gets each response or error."""
+        """`plan` returns the API writes an object needs; `on_response` gets each response or error."""
         self._api, self._plan, self._on_response = api, plan, on_response
         self._clock, self._wall_ms, self._log = clock, wall_ms, log
         self._due_s: dict[WorkItem, float] = {}
@@ -87,7 +87,6 @@ class WorkQueue:
         return subject
 
     def _next_due_s(self) -> float | None:
-        """The time at which the next object is due; None if the queue is empty."""
         queue = self._queue
         while queue and (queue[0][1] in self._in_flight or self._due_s.get(queue[0][1]) != queue[0][0]):
             heappop(queue)
@@ -171,11 +170,8 @@ class WorkQueue:
             await self._api.call("DELETE", path, body=body)
             return
         metadata = write.body.get("metadata", {}) | {"name": write.name} | ({"uid": write.uid} if write.uid else {})
-        head = {
-            "apiVersion": self._api.in_group(write.resource.api_version),
-            "kind": write.resource.kind,
-            "metadata": metadata,
-        }
+        api_version = self._api.in_group(write.resource.api_version)
+        head = {"apiVersion": api_version, "kind": write.resource.kind, "metadata": metadata}
         self._on_response(write, await self._api.apply(path, write.body | head, write.manager))
 
     async def _emit_event(self, event: Json) -> None:

@@ -50,7 +50,7 @@ class Enrolment:
         return needs_renewal(state_file.read(self._certificate) or b"", state_file.read(self._key) or b"", self._now())
 
     async def _renew(self) -> None:
-        """Submit a CSR, wait for the certificate and save it. Raises ApiError, or Unfit if the request is denied."""
+        """Submit a CSR, wait for the certificate and save it. Raises ApiError, or InvalidRequest if it is denied."""
         key = state_file.read(self._key)
         if key is None:
             key = new_key()

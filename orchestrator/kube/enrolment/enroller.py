@@ -28,7 +28,7 @@ RETRY_S = 5.0
 """The retry delay after an error from the API server, etcd or the server."""
 
 Issue = Callable[[str, x509.CertificateSigningRequest], Awaitable[bytes]]
-"""Creates a node's etcd user, and returns its certificate followed by the CA's. Raises ApiError, NotNow, StoreError."""
+"""Creates a node's etcd user; returns its certificate, then the CA's. Raises ApiError, TemporaryFailure, StoreError."""
 
 
 class TemporaryFailure(Exception):
@@ -42,7 +42,7 @@ class Approver:
     """
 
     def __init__(self, api: Api, clock: Clock, issue: Issue, namespace: str) -> None:
-        """Set up the approver. `namespace` is where the nodes' enrolment pods run."""
+        """`namespace` is where the nodes' enrolment pods run."""
         self._api, self._clock, self._issue, self._namespace = api, clock, issue, namespace
         self._wake = asyncio.Event()
         selector = f"spec.signerName={api.in_group(SIGNER)}"
@@ -76,7 +76,6 @@ class Approver:
                     await self._clock.sleep(RETRY_S)
 
     def _pending(self) -> Iterator[Request]:
-        """Yield the CertificateSigningRequests that have no certificate yet and are neither denied nor failed."""
         for request in self._requests.objects.values():
             if not (request.status.certificate or request.has_condition("Denied") or request.has_condition("Failed")):
                 yield request

@@ -62,7 +62,7 @@ class Request(msgspec.Struct, frozen=True):
 
 
 def validate_request(request: Request, namespace: str) -> tuple[str, x509.CertificateSigningRequest]:
-    """Validate a node's CertificateSigningRequest; return the node name and parsed CSR. Raises Unfit if invalid."""
+    """Return the node's name and the parsed CSR. Raises InvalidRequest."""
     spec = request.spec
     account = f"system:serviceaccount:{namespace}:{ACCOUNT}"
     if spec.username != account:
@@ -81,8 +81,7 @@ def validate_request(request: Request, namespace: str) -> tuple[str, x509.Certif
         raise InvalidRequest("spec.request: must be signed with its own key")
     if extensions or not isinstance(key, ec.EllipticCurvePublicKey) or key.curve.name != "secp256r1":
         raise InvalidRequest("spec.request: must have a P-256 key and no extensions")
-    if [(part.oid, part.value) for part in csr.subject] != [(NameOID.COMMON_NAME, USER + nodes[0])]:
-        raise InvalidRequest(
-            f"spec.request: the subject must be CN={USER}{nodes[0]}, since its token is from node {nodes[0]}"
-        )
-    return nodes[0], csr
+    node = nodes[0]
+    if [(part.oid, part.value) for part in csr.subject] != [(NameOID.COMMON_NAME, USER + node)]:
+        raise InvalidRequest(f"spec.request: the subject must be CN={USER}{node}, since its token is from node {node}")
+    return node, csr

@@ -99,7 +99,7 @@ class Endpoints:
     """The serving endpoints of every Service. They stay as last seen while the API server is unreachable."""
 
     def __init__(self, api: Api, clock: Clock, changed: Callable[[ObjectKey], None]) -> None:
-        """Set up the informer. `changed` receives the (namespace, name) of a Service whose endpoints changed."""
+        """`changed` receives the (namespace, name) of a Service whose endpoints changed."""
         self._changed = changed
         self._slices: dict[ObjectKey, dict[str, bytes]] = {}
         self.informer = Informer(api, SLICES, read_slice, clock, self._on_slice, labels=WITH_CLUSTER_IP)

@@ -57,7 +57,6 @@ class IntentFeed:
             self.wake.set()
 
     def endpoints_changed(self, key: ObjectKey) -> None:
-        """Note that the endpoints of the Service `key` have changed."""
         service = self._watched.services.informer.objects.get(key)
         if service is not None and service.addresses:
             self.endpoints_stale = True
@@ -69,9 +68,8 @@ class IntentFeed:
         if not (self._watched.endpoints.synced and self._watched.services.informer.synced):
             return None
         prefixes = (span(prefix) for pool in self._cache.pool_specs().values() for prefix in pool.addresses)
-        names = {
-            name for prefix in prefixes for _, held in self._watched.services.used.holders(prefix) for name in held
-        }
+        used = self._watched.services.used
+        names = {name for prefix in prefixes for _, holders in used.holders(prefix) for name in holders}
         services = self._watched.services.informer.objects
         # A Local Service never uses another node's pods, so its NetworkPolicies may rightly keep gateways out.
         keys = (key for name in names if (key := name.partition("/")[::2]) in services and not services[key].local)
@@ -125,11 +123,9 @@ class IntentFeed:
         if self._tracker.pools is None:
             return service.served
         pool = self._tracker.pools.get(service.key)
-        return (
-            served_condition(service, pool, self._tracker.refused[service.key], self._cache)
-            if pool is not None
-            else None
-        )
+        if pool is None:
+            return None
+        return served_condition(service, pool, self._tracker.refused[service.key], self._cache)
 
     def _accepted(self) -> AcceptedNames:
         cache = self._cache

@@ -103,9 +103,8 @@ class NodeLifecycle:
             if (GROUPS.kind, name) in intent.refused and not group.deleted
         }
         groups |= {group.name: group for group in intent.edge_gateways}
-        return replace(
-            intent, edge_gateways=tuple(self._with_node_state(g, stored.get(name, g)) for name, g in groups.items())
-        )
+        updated = tuple(self._with_node_state(group, stored.get(name, group)) for name, group in groups.items())
+        return replace(intent, edge_gateways=updated)
 
     def _nodes(self, group: EdgeGatewaySpec) -> dict[str, ClusterNode]:
         return {name: node for name in group.gateways if (node := self.node(name)) is not None}

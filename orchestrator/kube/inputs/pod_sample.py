@@ -25,9 +25,9 @@ def sample(
             pods = by_path.setdefault(path_of(pod), {})
             if pod in before or not pods.setdefault(pod.address, pod).port:  # a pod may serve several Services
                 pods[pod.address] = pod
-    known, chosen = set(map(path_of, before)), []
+    sampled, chosen = set(map(path_of, before)), []
     for family in (Feature.IPV4, Feature.IPV6):
-        ranked = sorted((p for p in by_path if p[1] == family), key=lambda p: (p[0] in gateways, p not in known, p))
+        ranked = sorted((p for p in by_path if p[1] == family), key=lambda p: (p[0] in gateways, p not in sampled, p))
         for path in ranked[:NODES]:
             chosen += sorted(by_path[path].values(), key=lambda pod: (not pod.port, pod not in before, pod))[:PER_NODE]
     return tuple(sorted(chosen))

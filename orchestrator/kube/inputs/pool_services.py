@@ -84,31 +84,29 @@ class ServiceTracker:
         now_s: float,
     ) -> Iterator[tuple[str, PoolServices]]:
         members = _members(pools.values(), cluster.services.values())
-        sharing = [member for found in members.values() for member in found if member.pool.shared_ports]
+        sharing = [member for pool_members in members.values() for member in pool_members if member.pool.shared_ports]
         without_manifest = (pool for name, pool in stored.items() if name not in pools)
         ports = assign(sharing, (*pools.values(), *without_manifest), stored)
         before, self._ready_s, self.due_s = self._ready_s, {}, inf
         self.pools, self.refused = {}, {}
-        for name, found in members.items():
+        for name, pool_members in members.items():
             pool, local, refused = pools[name], list[LocalService](), list[str]()
-            known = {(each.name, each.address): each for each in local_services(stored.get(name))}
-            for member in found:
+            previous = {(each.name, each.address): each for each in local_services(stored.get(name))}
+            for member in pool_members:
                 key = member.service.key
-                reasons = [
-                    *ports.denied.get((name, key), ()),
-                    *(excess_port_reasons(member.service) if pool.shared_ports else ()),
-                ]
+                reasons = list(ports.denied.get((name, key), ()))
+                if pool.shared_ports:
+                    reasons += excess_port_reasons(member.service)
                 if member.service.local and len(local) + len(member.addresses) > MAX_LOCAL_ADDRESSES:
-                    reasons.append(
-                        ("TooManyServices", f"EIPPool {name} follows only {MAX_LOCAL_ADDRESSES} Local addresses")
-                    )
+                    text = f"EIPPool {name} follows only {MAX_LOCAL_ADDRESSES} Local addresses"
+                    reasons.append(("TooManyServices", text))
                 elif member.service.local and cluster.endpoints is None:
-                    local += (known[key, address] for address in member.addresses if (key, address) in known)
+                    local += (previous[key, address] for address in member.addresses if (key, address) in previous)
                 elif member.service.local and cluster.endpoints is not None:
                     head, nodes = member.service.metadata, gateways.get(pool.gateway_ref, ())
                     endpoints = [each for each in cluster.endpoints((head.namespace, head.name)) if each.node in nodes]
                     for address in member.addresses:
-                        last = known.get((key, address)) or LocalService(key, address)
+                        last = previous.get((key, address)) or LocalService(key, address)
                         local.append(self._with_gateways(last, endpoints, before, now_s))
                 self.pools[key], self.refused[key] = name, reasons
                 refused += (f"{key}: {message}" for _, message in reasons[:1])

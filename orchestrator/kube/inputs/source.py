@@ -53,15 +53,14 @@ def build_intent(
     """
     labels = {node.metadata.name: node.metadata.labels for node in nodes}
     objects = [(POOLS, each) for each in pools] + [(GROUPS, each) for each in groups] + list(egress_objects)
-    # Accepted objects take precedence, because creation timestamps have a resolution of only one second.
-    objects.sort(
-        key=lambda pair: (
-            (pair[0].kind, key_of(pair[1])) not in accepted.names,
-            pair[1].metadata.creation_timestamp,
-            pair[0].kind,
-            key_of(pair[1]),
-        )
-    )
+
+    def precedence(entry: tuple[Resource, Object]) -> tuple[bool, str, ObjectRef]:
+        """Accepted objects come first, because creation timestamps have a resolution of only one second."""
+        resource, obj = entry
+        ref = resource.kind, key_of(obj)
+        return ref not in accepted.names, obj.metadata.creation_timestamp, ref
+
+    objects.sort(key=precedence)
     manifests: list[Json] = []
     present = {(resource.kind, key_of(each)) for resource, each in objects}
     deleting = {key for key in accepted.names if key[0] in WITHOUT_FINALIZER and key not in present}
@@ -98,9 +97,8 @@ def apply_usage(intent: Intent, used: AddressesInUse | None, accepted: Mapping[s
     eligible = []
     for pool in pools:
         spans = [span(prefix) for prefix in pool.addresses] if held else []
-        conflict = next(
-            (each for each in held if each[2] != pool.name and any(intersects(each[1], own) for own in spans)), None
-        )
+        others = (each for each in held if each[2] != pool.name)
+        conflict = next((each for each in others if any(intersects(each[1], own) for own in spans)), None)
         if conflict is None:
             eligible.append(pool)
             continue

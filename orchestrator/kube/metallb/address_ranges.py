@@ -29,9 +29,8 @@ def allocatable_ranges(pool: PoolSpec, used: AddressesInUse) -> tuple[str, ...]:
         held = used.numbers(each)
         retained += [each] if len(held) > MAX_LISTED_ADDRESSES else [(each[0], number, number) for number in held]
     reserved = set(reserved_addresses(pool, used))
-    retained += [
-        span(each.address) for each in pool.reservations if used.holder(each.address) and each.address not in reserved
-    ]
+    occupied = {each.address for each in pool.reservations} - reserved  # by other Services
+    retained += map(span, occupied)
     retained = subtract(retained, [span(address) for address in reserved])
     return tuple(_text(each) for each in merge((*_assignable(pool.addresses, _withheld(pool)), *retained)))
 
@@ -44,7 +43,7 @@ def reserved_addresses(pool: PoolSpec, used: AddressesInUse) -> tuple[str, ...]:
 
 
 def reserved_prefixes(pool: PoolSpec, used: AddressesInUse) -> tuple[str, ...]:
-    """Return the pool's reserved addresses (see `reserved_addresses`) as /32 or /128 prefixes for a MetalLB IPAddressPool.
+    """Return `reserved_addresses` as /32 or /128 prefixes for a MetalLB IPAddressPool.
 
     One entry that MetalLB cannot parse makes it reject all pools.
     """
@@ -100,7 +99,7 @@ def _count_buggy(numbers: Iterable[int]) -> int:
 
 
 def subtract(spans: Iterable[Span], excluded: Iterable[Span]) -> list[Span]:
-    """Subtract the ranges in `excluded` from `spans`; the result is sorted."""
+    """The result is sorted."""
     result, removed = [], merge(excluded)
     for version, first, last in merge(spans):
         for other, begin, end in removed:
@@ -129,9 +128,8 @@ def _text(each: Span) -> str:
     version, first, last = each
     size = last - first + 1
     if size & (size - 1) == 0 and first % size == 0:
-        return str(
-            ip_network(f"{format_address(version, first)}/{(32 if version == 4 else 128) + 1 - size.bit_length()}")
-        )
+        length = (32 if version == 4 else 128) + 1 - size.bit_length()
+        return str(ip_network(f"{format_address(version, first)}/{length}"))
     return f"{format_address(version, first)}-{format_address(version, last)}"
 
 
@@ -145,9 +143,8 @@ def shrink(old: tuple[str, ...], new: tuple[str, ...], used: AddressesInUse | No
     held = [prefix for prefix, parts in lost.items() if parts and (used is None or any(map(used.count, parts)))]
     held_spans = [*map(span, held)]
     retained = [prefix for prefix in new if not any(_within(span(prefix), each) for each in held_spans)]
-    return (*retained, *held), tuple(
-        net for prefix in held for part in lost[prefix] for net in prefixes_of(_text(part))
-    )
+    leaving = tuple(net for prefix in held for part in lost[prefix] for net in prefixes_of(_text(part)))
+    return (*retained, *held), leaving
 
 
 def _within(inner: Span, outer: Span) -> bool:

@@ -16,24 +16,20 @@ EXCLUDE_SELECTOR = (
 
 
 def resources(namespace: str) -> tuple[Resource, ...]:
-    """Return the API resource types for watching L2Advertisements and BGPAdvertisements in MetalLB's namespace."""
     return tuple(Resource(METALLB, kind, f"{kind.lower()}s", namespace) for kind in KINDS)
 
 
 def selecting(pool: str, found: Mapping[str, Iterable[Object]]) -> tuple[str, ...]:
     """Return KIND/NAME of each MetalLB advertisement that selects the pool. `found` lists them all by kind."""
-    taken = (
-        f"{kind}/{each.metadata.name}" for kind in found for each in found[kind] if selects_any(each.spec, (pool,))
-    )
-    return tuple(sorted(taken))
+    specs = ((f"{kind}/{obj.metadata.name}", obj.spec) for kind in found for obj in found[kind])
+    return tuple(sorted(name for name, spec in specs if selects_any(spec, (pool,))))
 
 
 def selects_any(spec: Json, pools: Iterable[str]) -> bool:
     """Whether an advertisement selects one of these pools. Without pool names or selectors it selects every pool."""
     names, selectors = spec.get("ipAddressPools") or (), spec.get("ipAddressPoolSelectors") or ()
-    return bool(set(names) & {name + end for name in pools for end in ("", RESERVED_SUFFIX)}) or any(
-        map(_selects, selectors if names or selectors else ({},))
-    )
+    by_name = any(pool + suffix in names for pool in pools for suffix in ("", RESERVED_SUFFIX))
+    return by_name or not (names or selectors) or any(map(_selects, selectors))
 
 
 def _selects(selector: Json) -> bool:
@@ -45,6 +41,5 @@ def _selects(selector: Json) -> bool:
 
 def _matches(expression: Json) -> bool:
     value, values = MANAGED_LABELS.get(expression.get("key", "")), expression.get("values") or ()
-    return {"In": value in values, "NotIn": value not in values, "Exists": value is not None}.get(
-        expression.get("operator", ""), value is None
-    )
+    results = {"In": value in values, "NotIn": value not in values, "Exists": value is not None}
+    return results.get(expression.get("operator", ""), value is None)

@@ -56,10 +56,7 @@ class ServiceController:
         pools: PoolLookup,
         changed: Callable[[Iterable[str]], None],
     ) -> None:
-        """Set up the Service informer and work queue.
-
-        `changed` receives the IPs that Services gain or release. It is also called if their policy or ports change.
-        """
+        """`changed` receives the IPs that Services gain or release, and is called if their policy or ports change."""
         self._wall_ms, self._pools, self._changed = wall_ms, pools, changed
         self._in_group = api.in_group
         self._observed: dict[str, Served | None] = {}
@@ -142,12 +139,10 @@ class ServiceController:
             self.queue.add((WAITING, key), WAIT_S)
 
     def _annotations(self, key: str, service: Service) -> Mapping[str, str]:
-        return service_annotations.annotations(
-            service, self._pools.accepted(service.pool), self.used, self.released.of(service.pool, key)
-        )
+        released = self.released.of(service.pool, key)
+        return service_annotations.annotations(service, self._pools.accepted(service.pool), self.used, released)
 
     def _plan(self, subject: WorkItem) -> Iterable[patches.Write]:
-        """Return the API writes that update the queued Service's MetalLB annotations or one of its conditions."""
         kind, key = subject
         namespace, _, name = key.partition("/")
         service = self.informer.get(name, namespace)
@@ -163,9 +158,8 @@ class ServiceController:
             spec = self._pools.accepted(service.pool)
             if spec is None and self._pools.is_declared(service.pool):
                 return ()
-            reason = service_annotations.pending_reason(
-                service, spec, self.used, self._pools.metallb(), self._served_class(service)
-            )
+            metallb, lb_class = self._pools.metallb(), self._served_class(service)
+            reason = service_annotations.pending_reason(service, spec, self.used, metallb, lb_class)
         return patches.for_waiting(service, reason, iso(self._wall_ms()) or "", self._in_group(WAITING_CONDITION))
 
     def _served_class(self, service: Service) -> str | None:

@@ -52,7 +52,6 @@ class AddressesInUse:
 
 
 def format_address(version: int, number: int) -> str:
-    """Format an integer as an IP address in canonical form."""
     return str(ip_address(number.to_bytes(4 if version == 4 else 16)))
 
 

@@ -79,9 +79,8 @@ def _forbidden(member: PoolMember, port: _Port, mapped: Sequence[tuple[str, Port
     """Return why the administrator's manifests deny the Service this port, or None."""
     (_, protocol, number), pool = port, member.pool
     if not any(each.includes(protocol, number) for each in pool.shared_ports):
-        allowed = name_list(
-            f"{format_ports('', each.port, each.end_port)}/{each.protocol}" for each in pool.shared_ports
-        )
+        ranges = (f"{format_ports('', each.port, each.end_port)}/{each.protocol}" for each in pool.shared_ports)
+        allowed = name_list(ranges)
         return "PortNotAllowed", f"port {number}/{protocol} is not in sharedPorts of EIPPool {pool.name} ({allowed})"
     holder = next((name for name, each in mapped if each.protocol == protocol and number in each.ports), None)
     return ("PortTaken", f"port {number}/{protocol} is in portMappings of EIPPool {holder}") if holder else None
@@ -98,5 +97,4 @@ def _unavailable(member: PoolMember, port: _Port, holders: Mapping[_Port, str], 
 
 
 def excess_port_reasons(service: Service) -> list[Reason]:
-    """Return a reason if the Service has more ports than were read."""
     return [("TooManyPorts", f"only its first {MAX_PORTS} ports can be shared")] if service.more_ports else []

@@ -38,16 +38,11 @@ class ReleasedAddresses:
         return self._by_pool.get(pool, {}).get(who, ())
 
     def to_status(self, pool: str) -> list[Json]:
-        """Return the pool's deleted Services and their last addresses, as stored in the EIPPool's `status.released`."""
         released = self._by_pool.get(pool, {})
         return [{"service": service, "addresses": list(addresses)} for service, addresses in released.items()]
 
     def load_status(self, pool: str, entries: Sequence[Json]) -> None:
-        """Load deleted Services' addresses from the EIPPool's `status.released` (`entries`), written by an earlier leader.
-
-        Entries already in memory take precedence.
-        """
-        before = {
-            str(each.get("service")): tuple(map(str, each.get("addresses", ()))) for each in entries[:MAX_RELEASED]
-        }
+        """Load an earlier leader's `status.released` of the EIPPool. Entries already in memory take precedence."""
+        entries = entries[:MAX_RELEASED]
+        before = {str(entry.get("service")): tuple(map(str, entry.get("addresses", ()))) for entry in entries}
         self._by_pool[pool] = before | self._by_pool.get(pool, {})

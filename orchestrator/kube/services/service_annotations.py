@@ -90,11 +90,9 @@ def _refused(service: Service, pool: PoolSpec) -> Reason | None:
     if pool.namespaces and not pool.namespace_selectors and namespace not in pool.namespaces:
         return "NamespaceNotAllowed", f"{name} is only for the namespaces {name_list(pool.namespaces)}"
     reserved = _reserved(service, pool)
-    conflict = next(
-        (each for each in pool.reservations if each.address in service.asked and each.address not in reserved), None
-    )
-    if conflict:
-        return "AddressReserved", f"{conflict.address} is reserved for the Service {conflict.namespace}/{conflict.name}"
+    for other in pool.reservations:
+        if other.address in service.asked and other.address not in reserved:
+            return "AddressReserved", f"{other.address} is reserved for the Service {other.namespace}/{other.name}"
     return None
 
 

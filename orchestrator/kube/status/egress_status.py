@@ -44,14 +44,14 @@ def for_network_gateway(
         nodes = {"servingGatewayNode": record.owner, "standbyGatewayNode": record.standby}
         status |= {field: node for field, node in nodes.items() if node}  # the API server rejects null
     status["policies"] = sum(policy.gateway == name for policy in cache.egress_policies().values())
-    why = "; ".join(errors) or (f"{record.owner} serves it" if served and record else message)
+    detail = "; ".join(errors) or (f"{record.owner} serves it" if served and record else message)
     reason = "Refused" if errors else "Served" if served else "NotServed"
     report = cache.attachments.get(record.owner) if record is not None and record.owner else None
     crowded = report.crowded if report is not None else ""
     if report is not None and report.srv6_address:
         status["srv6Address"] = report.srv6_address
     ports = condition("PortsAvailable", not crowded, "PortsLow" if crowded else "Enough", crowded, generation)
-    status["conditions"] = [condition("Ready", served and not errors, reason, why, generation), ports]
+    status["conditions"] = [condition("Ready", served and not errors, reason, detail, generation), ports]
     events = tuple(egress_events(obj, status, NETWORK_GATEWAYS, ("Ready", "PortsAvailable")))
     yield from patches.status_write(NETWORK_GATEWAYS, obj, status, now, events)
 

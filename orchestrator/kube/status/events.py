@@ -49,19 +49,15 @@ def move_events(pool: Object | None, route: Object | None, status: Json) -> Iter
 
 
 def event(obj: Object | Service, kind: str, reason: str, note: str, resource: Resource = POOLS) -> Json:
-    """Build an Event about an object of resource `resource`. The sender adds the name and timestamp."""
-    who = {
-        "apiVersion": resource.api_version,
-        "kind": resource.kind,
-        "name": obj.metadata.name,
-        "uid": obj.metadata.uid,
-    }
-    who |= {"namespace": obj.metadata.namespace} if obj.metadata.namespace else {}
+    """Build an Event about `obj`. The sender adds the name and timestamp."""
+    head = obj.metadata
+    regarding = {"apiVersion": resource.api_version, "kind": resource.kind, "name": head.name, "uid": head.uid}
+    regarding |= {"namespace": head.namespace} if head.namespace else {}
     return {
         "type": kind,
         "reason": reason,
         "action": reason,
         "note": note.encode()[:MAX_NOTE_BYTES].decode(errors="ignore"),
         "reportingController": "networking.example.net/bgplb",
-        "regarding": who,
+        "regarding": regarding,
     }

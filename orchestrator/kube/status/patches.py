@@ -7,16 +7,7 @@ from typing import Any, Protocol
 from fsm.records import PoolSpec
 from fsm.text import name_list
 from orchestrator.kube.api.client import MANAGER
-from orchestrator.kube.api.resources import (
-    GROUPS,
-    PEERS,
-    POOLS,
-    ROUTES,
-    SERVICES,
-    Json,
-    Object,
-    Resource,
-)
+from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES, SERVICES, Json, Object, Resource
 from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.service import (
@@ -59,15 +50,14 @@ class Lister(Protocol):
     """A read-only cache of the Kubernetes objects of one kind, looked up by name."""
 
     def get(self, name: str, /) -> Object | None:
-        """Return the cached Kubernetes object with this name, or None."""
+        """Return None if it is not cached."""
 
 
 @dataclass(frozen=True, slots=True)
 class Write:
     """One API write: a server-side apply of `body`, or a deletion if `body` is None.
 
-    `subresource` is the subresource. `uid` prevents a late write from recreating a deleted object. `events` holds the
-    Events to emit after the write succeeds.
+    `uid` prevents a late write from recreating a deleted object. `events` are emitted after the write succeeds.
     """
 
     resource: Resource
@@ -141,7 +131,6 @@ def for_pool(name: str, known: StoreCache, present: ClusterObjects, context: Sta
 
 
 def _pool_names(name: str) -> tuple[str, str]:
-    """Return the names of an EIPPool's two MetalLB IPAddressPools: the main one and that for reserved addresses."""
     return name, name + RESERVED_SUFFIX
 
 
@@ -177,7 +166,6 @@ def _is_finalised(obj: Object, cleaned_up: bool) -> bool:
 
 
 def _allocatable(name: str, cluster: ClusterObjects, pool: Object | None, error: str) -> Json:
-    """The pool's Allocatable condition: whether MetalLB can assign its addresses to Services."""
     if cluster.metallb_unavailable[0]:
         return condition("Allocatable", False, *cluster.metallb_unavailable)
     if pool is not None and not _is_managed(pool):
@@ -206,7 +194,6 @@ def _route(name: str, cache: StoreCache, cluster: ClusterObjects, context: Statu
 
 
 def for_group(name: str, known: StoreCache, present: ClusterObjects, context: StatusContext) -> Iterator[Write]:
-    """Yield the API writes that bring an EdgeGateway's finalizer and status up to date."""
     obj = present.groups.get(name)
     if obj is None:
         return
@@ -220,7 +207,6 @@ def for_group(name: str, known: StoreCache, present: ClusterObjects, context: St
 
 
 def for_peer(name: str, known: StoreCache, present: ClusterObjects, context: StatusContext) -> Iterator[Write]:
-    """Yield the API write, if any, that creates, updates or deletes a gateway's TunnelPeer."""
     obj, view = present.peers.get(name), context.gateways.get(name)
     group = next((group for group in known.groups().values() if name in group.gateways), None)
     if group is None:

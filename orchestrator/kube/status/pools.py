@@ -35,7 +35,6 @@ GatewayViews = Mapping[str, GatewayView]
 
 
 def gateway_views(cache: StoreCache, now_s: float) -> GatewayViews:
-    """Return the health of every gateway by name, computed from the cached heartbeats and agent reports."""
     snapshot = cache.health_snapshot(now_s)
     groups = cache.groups().values()
     return {name: assess_gateway(name, group, snapshot) for group in groups for name in group.gateways}
@@ -48,19 +47,18 @@ def condition(type_: str, holds: bool, reason: str, message: str, generation: in
 
 
 def _pool_conditions(record: PoolRecord, generation: int) -> list[Json]:
-    """Return the Kubernetes conditions Ready, Advertised, Progressing and Degraded for a pool's failover state."""
     state, active = PoolState(record.state), record.conditions
     served, reason, message = availability_of(record)
-    carried = served or reason in UNSERVED_CONDITIONS  # such a fault does not stop the owner's announcement
+    has_owner = served or reason in UNSERVED_CONDITIONS  # such a fault does not stop the owner's announcement
     pending = next((c for c in active if c.type == NOT_ANNOUNCED), None)
-    announced = carried and record.announce and state != S.IDLE and pending is None
-    why = (str(state), f"{record.owner} carries it") if carried else (reason, message)
+    announced = has_owner and record.announce and state != S.IDLE and pending is None
+    cause = (str(state), f"{record.owner} carries it") if has_owner else (reason, message)
     # `Advertised` covers NOT_ANNOUNCED.
     faults = [c for c in active if c.type not in (NOT_ANNOUNCED, *INFORMATIONAL_CONDITIONS)]
     text = "; ".join(f"{c.type}: {c.message or c.reason}" for c in faults) or "no problems"
     return [
         condition("Ready", served, reason, message, generation),
-        condition("Advertised", announced, *((pending.reason, pending.message) if pending else why), generation),
+        condition("Advertised", announced, *((pending.reason, pending.message) if pending else cause), generation),
         condition("Progressing", state not in STEADY_STATES, str(state), record.cause or message, generation),
         condition("Degraded", bool(faults), faults[0].type if faults else str(state), text, generation),
     ]
@@ -118,7 +116,6 @@ def _shrinking(spec: PoolSpec, used: AddressesInUse, generation: int) -> Json:
 
 
 def group_status(known: StoreCache, name: str, generation: int, problems: Sequence[str], seen: GatewayViews) -> Json:
-    """Build an EdgeGateway's `status`: its total and ready gateway counts, and its Ready and Degraded conditions."""
     group = known.groups().get(name)
     named = group.gateways if group is not None else ()
     ready = [gateway for gateway in named if gateway in seen and seen[gateway].usable]
@@ -202,9 +199,7 @@ def route_advertisement(cache: StoreCache, record: PoolRecord, spec: PoolSpec) -
     if group is not None:
         status["mtu"] = group.mtu
         tunnels = {edge.name: _tunnel(cache, group, edge.name, record.owner or "") for edge in group.edges}
-        hops = [
-            {"edge": name, "address": tunnel.gateway_ipv4} for name, tunnel in tunnels.items() if tunnel is not None
-        ]
+        hops = [{"edge": name, "address": tunnel.gateway_ipv4} for name, tunnel in tunnels.items() if tunnel]
         status |= {"nextHops": hops} if hops else {}
     if record.last_move:
         status["lastMove"] = _last_move(record)
@@ -233,20 +228,15 @@ def address_pools(spec: PoolSpec, used: AddressesInUse) -> dict[str, Json]:
     if spec.locator:
         return {}  # no Service may claim the tenants' SNAT address
     namespaces = sorted({each.namespace for each in spec.reservations})
-    main = {
-        "autoAssign": spec.auto_assign,
-        "avoidBuggyIPs": spec.avoid_buggy_ips,
-        "serviceAllocation": _allocation(
-            spec.namespaces, spec.priority, spec.namespace_selectors, spec.service_selectors
-        ),
-    }
+    allocation = _allocation(spec.namespaces, spec.priority, spec.namespace_selectors, spec.service_selectors)
+    main = {"autoAssign": spec.auto_assign, "avoidBuggyIPs": spec.avoid_buggy_ips, "serviceAllocation": allocation}
     reserved = {"autoAssign": False, "avoidBuggyIPs": False, "serviceAllocation": _allocation(namespaces)}
-    found = {
+    by_name = {
         spec.name: (allocatable_ranges(spec, used), main),
         spec.name + RESERVED_SUFFIX: (reserved_prefixes(spec, used), reserved),
     }
     # An IPAddressPool without addresses would make MetalLB reject all pools.
-    return {name: {"addresses": list(addresses), **rest} for name, (addresses, rest) in found.items() if addresses}
+    return {name: {"addresses": list(addresses), **rest} for name, (addresses, rest) in by_name.items() if addresses}
 
 
 def _allocation(

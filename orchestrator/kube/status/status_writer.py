@@ -104,7 +104,6 @@ class StatusWriter:
         return self.address_pools.other_writes(subject) if subject[0] == POOLS.kind else self._plan(subject)
 
     def _plan(self, subject: WorkItem) -> Iterable[patches.Write]:
-        """Return the API writes that bring the queued Kubernetes object in line with the state in etcd."""
         kind, name = subject
         if not self._watched.listed:
             return ()
@@ -114,9 +113,8 @@ class StatusWriter:
             return self._watched.egress.plan(subject, self._feed.problems, iso(self._wall_ms()) or "")
         metallb = self._watched.metallb
         pools, groups, peers, routes = (self._watched.objects[each] for each in (POOLS, GROUPS, PEERS, ROUTES))
-        present = patches.ClusterObjects(
-            metallb.resource, self.metallb_unavailable(), pools, groups, peers, routes, metallb
-        )
+        unavailable = self.metallb_unavailable()
+        cluster = patches.ClusterObjects(metallb.resource, unavailable, pools, groups, peers, routes, metallb)
         now = iso(self._wall_ms()) or ""
         planner = {POOLS.kind: patches.for_pool, GROUPS.kind: patches.for_group, PEERS.kind: patches.for_peer}[kind]
         context = patches.StatusContext(now, self._feed.problems, self._watched.used(), self._views)
@@ -127,7 +125,7 @@ class StatusWriter:
             context = replace(context, released=released, announced=announced, metallb_error=error)
         elif self._clock.now() < self._old_peer_crd_until_s:
             context = replace(context, handshake_times=False)
-        return planner(name, self._cache, present, context)
+        return planner(name, self._cache, cluster, context)
 
     def _on_response(self, write: patches.Write, response: bytes | ApiError) -> None:
         """Cache the object that a Kubernetes write returned, or note an outdated CRD if a field was unknown."""
@@ -155,7 +153,6 @@ class StatusWriter:
 
 
 def _affected_object(key: Key) -> WorkItem | None:
-    """Return the (kind, name) of the Kubernetes object whose status depends on the parsed etcd key `key`, or None."""
     match key:
         case MachineKey("pool", name) | SpecKey("EIPPool", name) | ObservedKey(_, _, "pool", name):
             return POOLS.kind, name

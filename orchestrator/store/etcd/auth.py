@@ -30,11 +30,7 @@ from orchestrator.store.port import Refused
 from orchestrator.store.stubs import etcd_pb2 as pb
 from orchestrator.store.stubs import etcd_pb2_grpc as rpc
 
-_TYPES = {
-    Access.READ: pb.Permission.READ,
-    Access.WRITE: pb.Permission.WRITE,
-    Access.BOTH: pb.Permission.READWRITE,
-}
+_TYPES = {Access.READ: pb.Permission.READ, Access.WRITE: pb.Permission.WRITE, Access.BOTH: pb.Permission.READWRITE}
 _ACCESS = {number: access for access, number in _TYPES.items()}
 _CALL_S, _ATTEMPT_S = 10.0, 5.0
 """Generous timeouts: etcd may take tenths of a second to hash a password, and only the CLI waits."""
@@ -113,7 +109,6 @@ class EtcdAuth:
             self.enabled = True
 
     async def close(self) -> None:
-        """Close all connections."""
         await self._members.close()
 
     aclose = close  # for contextlib.aclosing
@@ -122,7 +117,6 @@ class EtcdAuth:
 def _send(
     auth: "rpc.AuthAsyncStub", step: Step, passwords: Mapping[str, str], metadata: Metadata, timeout_s: float
 ) -> Awaitable[object]:
-    """Start the etcd Auth RPC that applies one access control change, and return the pending call."""
     match step:
         case AddRole(role):
             return auth.RoleAdd(pb.AuthRoleAddRequest(name=role), metadata=metadata, timeout=timeout_s)
@@ -134,11 +128,8 @@ def _send(
             forbid = pb.AuthRoleRevokePermissionRequest(role=role, key=_raw(range_.key), range_end=_raw(range_.end))
             return auth.RoleRevokePermission(forbid, metadata=metadata, timeout=timeout_s)
         case AddUser(user):
-            add = pb.AuthUserAddRequest(
-                name=user,
-                password=passwords.get(user, ""),
-                options=pb.UserAddOptions(no_password=user not in passwords),
-            )
+            options = pb.UserAddOptions(no_password=user not in passwords)
+            add = pb.AuthUserAddRequest(name=user, password=passwords.get(user, ""), options=options)
             return auth.UserAdd(add, metadata=metadata, timeout=timeout_s)
         case SetPassword(user):
             change = pb.AuthUserChangePasswordRequest(name=user, password=passwords[user])

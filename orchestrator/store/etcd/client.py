@@ -64,9 +64,7 @@ class EtcdStore:
     ) -> None:
         """Create a client for ``http://HOST:PORT`` or, with ``tls``, ``https://`` endpoints. Others raise ValueError.
 
-        ``read_again`` reloads the credential files; see `Authenticator`.
-
-        Must be made inside a running event loop.
+        ``reload`` reloads the credential files; see `Authenticator`. Must be made inside a running event loop.
         """
         credentials = Credentials(tls, username, password)
         self._members = MemberPool(endpoints, clock, credentials, attempt_timeout_s, call_timeout_s, reload)
@@ -205,7 +203,6 @@ def prefix_end(prefix: bytes) -> bytes:
 
 
 def _first_key_suffix(ops: Sequence[Op]) -> str:
-    """Return an error message suffix that names a transaction's first key, or "" if it has no operations."""
     if not ops:
         return ""
     first = ops[0]

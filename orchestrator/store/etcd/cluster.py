@@ -46,7 +46,6 @@ class EtcdCluster:
         await self._members.send(f"addition of {peer_url}", lambda m: m.cluster.MemberAdd, request)
 
     async def set_peer_url(self, moved: ClusterMember, peer_url: str) -> None:
-        """Change the URL at which other members reach a member."""
         request = pb.MemberUpdateRequest(ID=moved.id, peerURLs=[peer_url])
         await self._members.send(f"update of {moved.name}", lambda m: m.cluster.MemberUpdate, request)
 

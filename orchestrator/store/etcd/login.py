@@ -54,7 +54,7 @@ class LoginInProgress(NotConnected):
 class Authenticator:
     """Holds the current credentials and auth token. Concurrent calls share one login.
 
-    ``read_again`` is called before each login and after each failed connection, at most once a second, so replacing a
+    ``reload`` is called before each login and after each failed connection, at most once a second, so replacing a
     certificate or password needs no restart. If the files are unusable (say, a half-replaced key pair), the previous
     credentials stay in use.
     """
@@ -76,7 +76,6 @@ class Authenticator:
         self._task: asyncio.Task[None] | None = None
 
     def reload(self) -> None:
-        """Reload the credential files, at most once a second."""
         now_s = self._clock.now()
         if self._reload is None or now_s < self._reloaded_s + _RELOAD_INTERVAL_S:
             return
@@ -122,9 +121,8 @@ class Authenticator:
         except grpc.aio.AioRpcError as error:
             text = error.details() or ""
             if error.code() is grpc.StatusCode.INVALID_ARGUMENT:
-                raise Refused(
-                    f"log-in of {name!r} at {endpoint}: {text}; check user and password{self.reload_error}"
-                ) from error
+                hint = f"check user and password{self.reload_error}"
+                raise Refused(f"log-in of {name!r} at {endpoint}: {text}; {hint}") from error
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 self._timeout_s = min(2 * self._timeout_s, MAX_LOGIN_TIMEOUT_S)
             if "authentication is not enabled" not in text:
@@ -132,7 +130,6 @@ class Authenticator:
             self._auth_disabled = True
 
     async def close(self) -> None:
-        """Cancel the etcd login that is in progress, if any."""
         if self._task is not None:
             self._task.cancel()
             with suppress(asyncio.CancelledError, grpc.aio.AioRpcError, Refused):

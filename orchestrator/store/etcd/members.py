@@ -101,9 +101,8 @@ class Member:
 
     async def close(self) -> None:
         """Close this member's current and previous gRPC channels. Requests in flight fail."""
-        await asyncio.gather(
-            *(channel.close() for channel in (self.channel, self._previous_channel) if channel is not None)
-        )
+        channels = self.channel, self._previous_channel
+        await asyncio.gather(*(channel.close() for channel in channels if channel is not None))
 
     async def wait_connected(self, timeout_s: float) -> None:
         """Wait for the gRPC channel to connect. Raises `NotConnected` on the first failure or after `timeout_s`.
@@ -123,7 +122,6 @@ class Member:
 
 
 def needs_new_token(error: grpc.aio.AioRpcError) -> bool:
-    """Return whether an etcd request failed only because its auth token is missing or has expired."""
     details = error.details() or ""
     return error.code() is grpc.StatusCode.UNAUTHENTICATED or any(text in details for text in _TOKEN_TEXTS)
 
@@ -165,7 +163,7 @@ class MemberPool:
     """Sends calls to the current etcd member, and rotates to the next on failure.
 
     ``attempt_timeout_s`` limits each attempt, and ``call_timeout_s`` the call including retries; both increase when
-    latency is high. ``read_again`` reloads the credential files.
+    latency is high. ``reload`` reloads the credential files.
     """
 
     def __init__(
@@ -192,7 +190,6 @@ class MemberPool:
 
     @property
     def current(self) -> Member:
-        """The etcd cluster member to which requests are currently sent."""
         return self._members[self._current]
 
     def add(self, endpoint: str) -> None:
@@ -223,11 +220,10 @@ class MemberPool:
             self._current = (self._current + 1) % len(self._members)
 
     def discard_token(self) -> None:
-        """Discard the etcd auth token, so that the next request logs in again."""
         self._authenticator.discard_token()
 
     async def wait_ready(self, member: Member, timeout_s: float) -> None:
-        """Wait up to `timeout_s` for an etcd member to connect. Otherwise reload credentials and raise `NotConnected`."""
+        """Wait up to `timeout_s` for a member to connect. Otherwise reload credentials and raise `NotConnected`."""
         try:
             await member.wait_connected(timeout_s)
         except NotConnected as error:
@@ -303,9 +299,8 @@ class MemberPool:
                     raise permanent from error
                 elif write and sent and not surely_not_applied(error):
                     self.rotate(member)
-                    raise Indeterminate(
-                        f"{what}: sent, but no answer ({last}); read the key before deciding anything"
-                    ) from error
+                    text = f"{what}: sent, but no answer ({last}); read the key before deciding anything"
+                    raise Indeterminate(text) from error
             self.rotate(member)
             await self.clock.sleep(pause_s)
             pause_s = min(pause_s * 2, _MAX_BACKOFF_S)

@@ -135,9 +135,8 @@ class EtcdWatch:
             raise Compacted(response.compact_revision)
         if response.canceled:
             if "permission denied" in response.cancel_reason:
-                raise Refused(
-                    f"watch of {self._key.decode()}: {response.cancel_reason}; grant this user the key range in etcd"
-                )
+                hint = "grant this user the key range in etcd"
+                raise Refused(f"watch of {self._key.decode()}: {response.cancel_reason}; {hint}")
             if "auth" in response.cancel_reason:
                 self._members.discard_token()
             raise _StreamEnded
@@ -154,9 +153,8 @@ class EtcdWatch:
         if needs_new_token(error):
             self._members.discard_token()
         elif error.code() in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.INVALID_ARGUMENT):
-            raise Refused(
-                f"watch of {self._key.decode()} at {member.endpoint}: {error.details()}; check the configuration"
-            ) from error
+            operation = f"watch of {self._key.decode()} at {member.endpoint}"
+            raise Refused(f"{operation}: {error.details()}; check the configuration") from error
 
 
 async def _write(call: Call, request: pb.WatchRequest) -> None:

@@ -37,7 +37,6 @@ class StoreInitialiser:
 
     @property
     def is_initialised(self) -> bool:
-        """Whether the store is known to be initialised: this daemon has read its generation UUID."""
         return bool(self._store_identity.generation)
 
     async def run(self) -> None:
@@ -60,8 +59,7 @@ class StoreInitialiser:
             self._logged = users
             return
         meta = self._new_meta()
-        result = await self._store.txn(
-            [CreatedAt(self._keys.meta, 0), self._guard()], [Put(self._keys.meta, encode(meta))]
-        )
+        guards = [CreatedAt(self._keys.meta, 0), self._guard()]
+        result = await self._store.txn(guards, [Put(self._keys.meta, encode(meta))])
         if result.succeeded:
             self._log("store initialised", generation=meta.generation)

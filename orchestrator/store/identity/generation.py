@@ -54,19 +54,13 @@ class _Format:
 
 
 def read_meta(data: bytes, key: str) -> Meta:
-    """Decode the record that holds the etcd store's UUID and data format version.
-
-    Raises UnsupportedFormat if the format is too new for this release, and RecordError if the record is corrupt.
-    """
+    """Raises UnsupportedFormat if the format is too new for this release, and RecordError if the record is corrupt."""
     require_format(data, key)
     return decode(data, Meta, key)
 
 
 def require_format(data: bytes, key: str) -> None:
-    """Raise UnsupportedFormat if the store's metadata (`data`) declares a format too new for this release.
-
-    Corrupt data raises nothing.
-    """
+    """Raise UnsupportedFormat if the `meta` record declares a format too new for this release. Corrupt data passes."""
     require_supported(data, key)
     try:
         version = decode(data, _Format, key).format
@@ -231,7 +225,6 @@ class StoreIdentity:
             raise self._reject(error) from error
 
     def _reject(self, error: UnsupportedFormat) -> StoreChanged:
-        """Mark the store as rejected for its newer data format, and return the `StoreChanged` to raise."""
         self.unsupported, self.refusal = error, str(error)
         return StoreChanged(self.refusal)
 

@@ -88,10 +88,7 @@ class Migrator:
             await clock.sleep(STEP_INTERVAL_S)
 
     async def step(self) -> None:
-        """As leader, update or remove each old-format key, and raise the store's format version once none is left.
-
-        Raises StoreError.
-        """
+        """As leader, update or remove each old-format key, then raise the store's format. Raises StoreError."""
         if not self._leads() or self._cache.has_deferred:
             return
         for agent, old in list(self._legacy.items()):

@@ -37,7 +37,6 @@ class RecoveryState:
     """Errors of rejected registrations. Their daemons count as unregistered."""
 
     def refusing_agents(self) -> tuple[AgentRecord, ...]:
-        """Return the registrations of the daemons that refuse to use this etcd store, for example after a restore."""
         return tuple(agent for agent in self.agents if agent.refuses)
 
     def missing_edges(self, expected: Iterable[str]) -> tuple[str, ...]:
@@ -46,7 +45,6 @@ class RecoveryState:
         return tuple(sorted((self.edges | set(expected)) - present))
 
     def highest_epoch(self) -> int:
-        """Return the highest fencing epoch found in etcd's epoch counter or in an edge router's registration."""
         return highest_plausible_epoch(self.counter, (agent.highest_epoch for agent in self.agents))
 
     def next_meta(self, generation: str, created: str) -> Meta:
@@ -58,9 +56,8 @@ class RecoveryState:
         before = [agent.generation for agent in self.refusing_agents()]
         if self.meta is not None:
             before += [self.meta.generation, *self.meta.accepts]
-        return replace(
-            self.meta or Meta(""), generation=generation, created=created, accepts=tuple(sorted(set(before)))
-        )
+        accepts = tuple(sorted(set(before)))
+        return replace(self.meta or Meta(""), generation=generation, created=created, accepts=accepts)
 
 
 async def wait_out_leases(store: Store, keys: Keys, clock: Clock) -> None:
@@ -78,7 +75,7 @@ async def wait_out_leases(store: Store, keys: Keys, clock: Clock) -> None:
 
 
 async def read_state(store: Store, keys: Keys) -> RecoveryState:
-    """Read the store's UUID, routing change counter, registered daemons and edges. Raises StoreError, RecordError."""
+    """Read the store's UUID, epoch counter, registered daemons and edges. Raises StoreError, RecordError."""
     meta, counter = await store.get(keys.meta), await store.get(keys.epoch_counter)
     agents, problems = decode_registrations(keys, (await store.list(keys.agents_prefix)).items)
     edges: set[str] = {agent.name for agent in agents if agent.role == "edge"}
@@ -123,9 +120,6 @@ async def write_generation(
     missing = [name for name in state.missing_edges(()) if name not in without]
     if missing:
         raise ValueError(f"the highest epoch of {', '.join(missing)} is not known")
-    guards = [
-        ModifiedAt(keys.meta, state.meta_revision),
-        ModifiedAt(keys.epoch_counter, state.counter_revision),
-    ]
+    guards = [ModifiedAt(keys.meta, state.meta_revision), ModifiedAt(keys.epoch_counter, state.counter_revision)]
     ops = [Put(keys.meta, encode(meta)), Put(keys.epoch_counter, encode(state.highest_epoch()))]
     return (await store.txn(guards, ops)).succeeded

@@ -67,7 +67,7 @@ MAX_EPOCH_LEAD = 10**9
 
 
 def highest_plausible_epoch(last: int, reported: Iterable[int]) -> int:
-    """Return the highest epoch in etcd's counter `last` or edge reports `reported`.
+    """Return the highest of etcd's epoch counter `last` and the epochs that edges have `reported`.
 
     After a restore, edges are legitimately ahead of the counter. Reports more than `MAX_EPOCH_LEAD` above it are
     ignored, so that a faulty edge cannot exhaust the epoch range.
@@ -84,26 +84,23 @@ def unchecked(value: Any) -> Any:
 
 
 def text(value: str) -> str:
-    """Return a record's free-text field truncated and escaped, so that it is safe to display."""
+    """Truncate and escape free text, so that it is safe to display."""
     return printable(value)
 
 
 def name(value: str | None) -> str | None:
-    """Return a record's name field if it is None, or printable and not too long. Raises ValueError otherwise."""
     if value is None or (len(value) <= MAX_SEGMENT_LENGTH and value.isprintable()):
         return value
     raise ValueError(f"must be one line of at most {MAX_SEGMENT_LENGTH} characters")
 
 
 def number(value: float | None) -> float | None:
-    """Return a record's numeric field if it is None or from 0 to `MAX_NUMBER`. Raises ValueError otherwise."""
     if value is None or 0 <= value <= MAX_NUMBER:
         return value
     raise ValueError(f"must be from 0 to {MAX_NUMBER}")
 
 
 def percentage(value: float | None) -> float | None:
-    """Accept a share in percent, or None."""
     if value is None or 0 <= value <= 100:
         return value
     raise ValueError(f"{value} must be from 0 to 100")
@@ -155,7 +152,6 @@ def address(value: str) -> str:
 
 
 def prefix(value: str) -> str:
-    """Accept an IPv4 or IPv6 prefix."""
     try:
         ip_network(value)
     except ValueError:
@@ -171,7 +167,6 @@ def segment(value: str) -> str:
 
 
 def one_of(enum: type[StrEnum]) -> Rule:
-    """Build a field validator that accepts None or a value of the enum `enum`."""
     allowed = frozenset(map(str, enum))
 
     def rule(value: str | None) -> str | None:
@@ -183,7 +178,7 @@ def one_of(enum: type[StrEnum]) -> Rule:
 
 
 def tuple_of(rule: Rule, limit: int) -> Rule:
-    """Build a field validator for a tuple of at most `limit` items, each checked by the validator `rule`."""
+    """Build a field validator for a tuple of at most `limit` items, each checked by `rule`."""
 
     def rules(values: tuple[Any, ...]) -> tuple[Any, ...]:
         if not values:
@@ -420,9 +415,8 @@ def admit_as(type_: type[T], where: str, data: bytes, key_ref: Key | None = None
     value: object = decode(data, type_, where)
     for field, expected in _fields_from_key(key_ref).items():
         if (actual := getattr(value, field)) != expected:
-            raise RecordError(
-                where, f"rejected: its {field} is {printable(actual, 50)!r}, but its key says {expected!r}"
-            )
+            reason = f"rejected: its {field} is {printable(actual, 50)!r}, but its key says {expected!r}"
+            raise RecordError(where, reason)
     if isinstance(value, AgentRecord) and value.role != "edge" and value.highest_epoch:
         raise RecordError(where, "rejected: highest_epoch: only edges report an epoch")
     try:

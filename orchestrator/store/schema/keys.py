@@ -88,9 +88,9 @@ LAYOUT: Mapping[type[Key], tuple[str, Mapping[str, type]]] = {
     ),
     RequestKey: ("requests/ID", {"": records.Request}),
 }
-"""Key pattern and record types for each place. Upper-case segments stand for the place's fields.
+"""Key pattern and record types for each type of key. Upper-case segments stand for its fields.
 
-The record type is selected by the place's role, kind and type. An entry under a bare role or under "" applies to every
+The record type is selected by the key's role, kind and type. An entry under a bare role or under "" applies to every
 type in `fsm.kinds`.
 """
 
@@ -127,7 +127,7 @@ class Keys:
         return self.prefix + text
 
     def prefix_of(self, key_type: type[Key], *leading: str) -> str:
-        """Return the prefix shared by all etcd keys of the type `key_type` whose leading fields equal `leading`."""
+        """Return the prefix shared by all etcd keys of `key_type` whose leading fields equal `leading`."""
         if any(not name or "/" in name for name in leading):
             raise ValueError(f"{leading} can't be part of a store key: no name in it may be empty or hold a '/'")
         return f"{self.prefix}{'/'.join((_PATTERNS[key_type].head, *leading))}/"
@@ -184,11 +184,9 @@ class Keys:
 
     @property
     def specs_prefix(self) -> str:
-        """The etcd key prefix of all specs that the leader has accepted, such as those of pools and gateways."""
         return self.prefix_of(SpecKey)
 
     def spec(self, kind: str, name: str) -> str:
-        """Return the etcd key that holds the accepted spec of the resource with this kind and name."""
         return self.path(SpecKey(kind, name))
 
     @property
@@ -228,7 +226,7 @@ class Keys:
         return self.prefix_of(ObservedKey, role, agent)
 
     def host_report(self, role: str, agent: str) -> str:
-        """Return the etcd key at which an agent reports the state of its host, as opposed to that of one pool."""
+        """Key of an agent's report on its host, as opposed to one pool."""
         return self.path(ReportKey(role, agent))
 
     def observed(self, role: str, agent: str, type: str, name: str) -> str:

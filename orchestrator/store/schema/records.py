@@ -25,7 +25,7 @@ _decoder: Callable[[type], msgspec.json.Decoder[Any]] = cache(msgspec.json.Decod
 
 
 class RecordError(Exception):
-    """The stored value at `key` is not a valid record. `reason` gives the reason."""
+    """The stored value at `key` is not a valid record."""
 
     def __init__(self, key: str, reason: str) -> None:
         self.key = key
@@ -42,7 +42,6 @@ class _Schema(msgspec.Struct):
 
 
 def encode(value: object) -> bytes:
-    """Encode a record as JSON."""
     return _encoder.encode(value)
 
 

@@ -38,8 +38,6 @@ class BadLeaderRecord(StoreError):
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """The record in etcd's leader key, which names the orchestrator that currently leads."""
-
     schema: int
     name: str
     instance: str
@@ -53,9 +51,8 @@ def decode_leader(kv: KeyValue) -> Leader:
     try:
         return msgspec.json.decode(kv.value, type=Leader)
     except msgspec.DecodeError as error:
-        raise BadLeaderRecord(
-            f"{kv.key}: not a leader record ({error}); look at it with etcdctl and delete it if it is not ours"
-        ) from error
+        hint = "look at it with etcdctl and delete it if it is not ours"
+        raise BadLeaderRecord(f"{kv.key}: not a leader record ({error}); {hint}") from error
 
 
 class Election:
@@ -89,9 +86,9 @@ class Election:
         repair_interval_s: float = 10.0,
         extra_beats: Callable[[], int] = int,
     ) -> None:
-        """Set up the election. ``beats`` mirrors all orchestrators' heartbeats; the caller runs it, and it may lag.
+        """``heartbeats`` mirrors all orchestrators' heartbeats; the caller runs it, and it may lag.
 
-        ``stamp`` returns the wall time for the leader record. ``on_change`` receives the leader key's create revision
+        ``timestamp`` returns the wall time for the leader record. ``on_change`` gets the leader key's create revision
         when leadership begins, and 0 when it ends. ``extra_beats`` returns how many to add to ``takeover_beats``.
         """
         self._store = store
@@ -234,7 +231,6 @@ class Election:
                 await self._store.revoke(kv.lease)
 
     async def _remove(self, kv: KeyValue, guards: list[Guard]) -> bool:
-        """Delete the leader key if the transaction guards hold, and return whether they did."""
         result = await self._store.txn(guards, [Delete(kv.key)])
         if result.succeeded:
             self._last_write_revision = max(self._last_write_revision, result.revision)

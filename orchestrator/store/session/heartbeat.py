@@ -37,7 +37,7 @@ class HeartbeatWriter:
         progress: Callable[[], int],
         on_commit: Callable[[int], None] | None = None,
     ) -> None:
-        """Set up the writer. ``on_commit`` is called with the revision of each heartbeat that etcd confirms."""
+        """``on_commit`` is called with the revision of each heartbeat that etcd confirms."""
         if interval_ms <= 0:
             raise ValueError(f"heartbeat interval {interval_ms} ms must be positive")
         self._store = store

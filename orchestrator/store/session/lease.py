@@ -36,10 +36,7 @@ class LeaseSession:
         progress: Callable[[], int],
         on_renewed: Callable[[float], None] | None = None,
     ) -> None:
-        """Set up the session without requesting a lease yet.
-
-        ``ttl_ms`` is rounded up to seconds. ``on_renewed`` receives the seconds left after each grant and renewal.
-        """
+        """``ttl_ms`` is rounded up to seconds. ``on_renewed`` gets the seconds left after each grant and renewal."""
         if not 0 < renew_interval_ms * 3 <= ttl_ms:
             raise ValueError(f"renewal every {renew_interval_ms} ms must be at most a third of the lease's {ttl_ms} ms")
         self._store = store

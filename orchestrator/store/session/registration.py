@@ -163,11 +163,8 @@ class Registration:
                     f"{self._role} {self._name}: another installation ({other}) of this name is alive; "
                     "give this one another name, or stop the other and wait until its lease ends"
                 )
-            if (
-                self._lease not in (0, kv.lease)
-                and self._lease == self._session.lease_id
-                and await self._has_live_lease(kv)
-            ):
+            overwritten = self._lease not in (0, kv.lease) and self._lease == self._session.lease_id
+            if overwritten and await self._has_live_lease(kv):
                 await self._session.close()
                 raise NameTaken(
                     f"{self._role} {self._name}: another process of the same installation ({record.instance}) has "
@@ -194,7 +191,6 @@ class Registration:
             return own_instance
 
     async def _has_live_lease(self, kv: KeyValue) -> bool:
-        """Whether the key is attached to a live lease."""
         if kv.lease == 0:
             return False
         try:
