@@ -2,7 +2,7 @@
 
 They know no store and no clock. Whoever drives them brings orders and takes reports to where they belong: from the
 core's own effects (`tests/fsm/world.py`), through a store in memory (`tests/leader/model.py`), or through etcd
-(`tests/wiring/fake_agents.py`). An edge has the real fence and carries out plans by the real rules; its kernel is one line.
+(`tests/wiring/fake_agents.py`). An edge uses the real fence and plan rules, with a trivial kernel.
 """
 
 from collections.abc import Iterable, Mapping

@@ -348,7 +348,7 @@ class FakeApplier:
         self.announced = wanted
         return Applied(True, False, tuple(PoolExport(p.pool, p.announced, (), ()) for p in wanted.pools))
 
-    async def undisturbed(self) -> bool:
+    async def is_unchanged(self) -> bool:
         if self.failing is not None:
             raise self.failing
         return self.read_back == self.started
@@ -411,7 +411,7 @@ class FakeStoreSession:
         return key if key in self.keys else None
 
     lease_s: float = 5.0
-    unsaved: str = ""
+    save_error: str = ""
 
     def lease_remaining_s(self) -> float:
         return self.lease_s

@@ -36,7 +36,7 @@ def rules(*mappings):
 @pytest.fixture
 async def prepared(tmp_path):
     """Return a function that prepares a pool's mappings on an edge behind 1:1 NAT, where sshd listens on port 22."""
-    steering = SimpleNamespace(shell=AsyncMock(), reporter=SimpleNamespace(), tunnels=SimpleNamespace(lanes={}))
+    steering = SimpleNamespace(runtime=AsyncMock(), reporter=SimpleNamespace(), tunnels=SimpleNamespace(links={}))
     controller = PortMappings(EdgeWorld(tmp_path).config, steering)
 
     async def prepare(command, sshd="0.0.0.0", more=()):

@@ -1,8 +1,9 @@
-"""A program written against 0.3.0. It uses that release's names in every way that Python allows, and prints the results.
+"""A program written against 0.3.0. It uses that release's names in many ways, and prints the results.
 
 It must not be edited to follow renames. Where it has to call a controller as the agent does, `hook` picks the name.
 """
 
+# ruff: noqa: I001
 import asyncio
 import dataclasses
 import pickle

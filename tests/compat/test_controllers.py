@@ -21,7 +21,7 @@ SECTIONS = {"sync": SyncReport({"gw-b": "ok"}), "cluster": ClusterReport(True)}
 def test_released_report_hooks_fill_their_fields(fields):
     hooks = {f"{field}_report": lambda _self, field=field: SECTIONS[field] for field in fields}
     released = type("Released", (controller.Controller,), hooks)
-    shell = Mock(duties=(controller.Controller(), released()), preconditions=(), faults=tuple)
+    shell = Mock(controllers=(controller.Controller(), released()), preconditions=(), faults=tuple)
     report = node_report(shell, Mock(reached=tuple), 0, (), (), leaving=False, handshakes_s={})
     assert [report.sync, report.cluster] == [SECTIONS[field] if field in fields else None for field in SECTIONS]
 
@@ -44,9 +44,9 @@ async def test_failovers_calls_its_released_hooks():
     kept = Mock(state=EdgeState("key", fence=FenceState({"web": AcceptedCommand(command, 1)})))
     seen = {"gw-a": GatewayObservation("down", "failing", missed=5), "gw-b": GatewayObservation("up", "passing")}
     hooks = failover.Hooks(lambda: seen, Mock(), Mock(), Mock())
-    shell = Mock(turn=asyncio.Lock(), clock=SimpleNamespace(now=float))
-    moves = Mock(carry_out=AsyncMock(return_value=set()))
-    failover.Failovers(shell, kept, Mock(), SimpleNamespace(lanes={}), moves, hooks).start_due(seen)
+    shell = Mock(kernel_lock=asyncio.Lock(), clock=SimpleNamespace(now=float))
+    moves = Mock(apply=AsyncMock(return_value=set()))
+    failover.Failovers(shell, kept, Mock(), SimpleNamespace(links={}), moves, hooks).start_due(seen)
     await hooks.spawn.call_args.args[0]
     assert [order.command.owner for order in hooks.depart.call_args.args[0]] == ["gw-b"]
     hooks.report.assert_called_once_with(["web"], set())

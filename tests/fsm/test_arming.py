@@ -102,7 +102,7 @@ def test_plans_are_replaced_unless_targets_and_base_epoch_are_current(record, ou
 @pytest.mark.parametrize(
     ("conditions", "replaced"),
     [
-        ({"control_trouble": True}, False),
+        ({"control_plane_degraded": True}, False),
         ({"edges": (SILENT,)}, False),
         ({"edges": (FRESH, SILENT)}, False),
         ({"edges": (SILENT, SILENT), "spec": PER_EDGE}, False),

@@ -57,7 +57,7 @@ CASES = [
         rule(["Pending"], "Unattached", gateway=HASHED, pool=f"{HASHED}-pool")
         | rule(["Orphaned"], "Unattached", pool="a-pool"),
     ),
-    ("Adopted", {"places": PLACES}, rule(["Pending"], "Installing", pool="a-pool")),
+    ("Adopted", {"slots": PLACES}, rule(["Pending"], "Installing", pool="a-pool")),
     ("Adopted", {}, rule(["Pending"], "Unattached", pool="a-pool")),
     ("Reassigned", {"target": OTHER}, rule(LIVE, "Unattached", gateway=OTHER, pool=f"{OTHER}-pool", **NO_ROUTES)),
     ("Reassigned", {"target": "gone"}, rule(LIVE, "Unattached", gateway="gone", pool="", **NO_ROUTES)),
@@ -69,7 +69,7 @@ CASES = [
     ),
     (
         "AttachmentsChanged",
-        {"places": MOVED},
+        {"slots": MOVED},
         rule(ASSIGNED, "Installing", pool="a-pool", places=MOVED, retired=(OLD, RETIRED[2])),
     ),
     ("AttachmentsChanged", {}, rule(ROUTED, "Unattached", **NO_ROUTES)),

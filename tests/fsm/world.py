@@ -100,7 +100,7 @@ class ModelEdge(FakeEdge):
 
 
 class ModelWorld:
-    """All of it. `reconcile` is one look of the leader, `run_agents` lets agents do what they are told, `tick` passes time."""
+    """A whole site. `reconcile` runs the leader once, `run_agents` applies the desired state, `tick` passes time."""
 
     def __init__(self, gateways: tuple[str, ...] = ("gw-a", "gw-b"), edges: tuple[str, ...] = ("edge-1",)) -> None:
         self.now_s = 1000.0

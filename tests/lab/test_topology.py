@@ -76,7 +76,8 @@ def test_kubernetes_lab_adds_only_a_control_plane_host() -> None:
 def test_lab_host_gets_only_its_own_kubernetes_credentials() -> None:
     issuer = cluster.ClusterIssuer()
     dealt = {machine.name: dict(issuer.files(machine)) for machine in EVERY}
-    assert {name for name, files in dealt.items() if not files} == {*CLUSTER.with_role(Role.FABRIC, Role.ETCD, Role.EDGE,
+    assert {name for name, files in dealt.items() if not files} == {
+        *CLUSTER.with_role(Role.FABRIC, Role.ETCD, Role.EDGE,
         Role.NAT_BOX, Role.TRANSIT, Role.CLIENT)}  # fmt: skip
     users = {name: {path for path in files if path.endswith(".key")} for name, files in dealt.items()}
     assert users["gw-a"] == {"kube-proxy.key", "kubelet.key"}

@@ -15,9 +15,9 @@ GROUPS = {
     "plans": Group(
         {
             "orchestrator/agents/edge/plans.py": (),
-            "fsm/pool/selection.py": ("successors", "moves_itself"),
+            "fsm/pool/selection.py": ("plan_targets", "is_automatic"),
             "fsm/pool/evaluate.py": ("_plan_outdated",),
-            "fsm/pool/actions.py": ("arm", "outbid"),
+            "fsm/pool/actions.py": ("arm_plans", "supersede_epoch"),
         },
         ("tests/agents/test_plan_choice.py", "tests/fsm/test_arming.py"),
     ),
@@ -33,8 +33,13 @@ GROUPS = {
     "deletion": Group({"orchestrator/leader/intent.py": ()}, ("tests/leader/test_intent_writes.py",)),
     "expose": Group(
         {
-            "orchestrator/site/expose/removal.py": ("_delete", "await_removal", "_doubts", "_without_manifest"),
-            "orchestrator/site/expose/selection.py": ("open_ports", "Request", "by_name"),
+            "orchestrator/site/expose/removal.py": (
+                "_delete",
+                "await_removal",
+                "_unconfirmed_reasons",
+                "_without_manifest",
+            ),
+            "orchestrator/site/expose/selection.py": ("open_ports", "RemovalRequest", "by_name"),
         },
         ("tests/cli/test_expose_guards.py",),
     ),

@@ -110,7 +110,8 @@ SPECIAL_STEPS: dict[tuple[str, str, str] | tuple[str, str], tuple[Step, ...]] = 
     # dead: an edge that reaches nobody is not asked.
     **{
         (state, E.DEADLINE_PASSED, S.STRANDED): (
-            Step("drain_gateway", 0.0, "target", duration_scale=4.0), Step("create_in_the_way", 1.0, duration_scale=3.0),
+            Step("drain_gateway", 0.0, "target", duration_scale=4.0),
+            Step("create_in_the_way", 1.0, duration_scale=3.0),
             Step("link_cut", after_s, "newest", duration_scale=4.0),
         )
         for state, after_s in {S.WITHDRAWN: 1.6, S.FAILURE_DETECTED: 2.6}.items()
@@ -129,7 +130,8 @@ SPECIAL_STEPS: dict[tuple[str, str, str] | tuple[str, str], tuple[Step, ...]] = 
     # While the edge carries out a plan that nobody hears of, the record goes on to a higher number.
     (S.ACTIVE_HEALTHY, E.PLAN_SUPERSEDED): (EDGE_AWAY, Step("renumber", 0.2), Step("power_cut", 1.0, "owner")),
     (S.HELD, E.PLAN_SUPERSEDED): (
-        EDGE_AWAY, Step("renumber", 0.2), Step("hold", 0.9, duration_scale=2.0), Step("power_cut", 1.0, "owner", duration_scale=0.2)
+        EDGE_AWAY, Step("renumber", 0.2), Step("hold", 0.9, duration_scale=2.0),
+        Step("power_cut", 1.0, "owner", duration_scale=0.2),
     ),
     (S.TERMINATING, E.PLAN_SUPERSEDED): (
         EDGE_AWAY, Step("delete", 0.2), Step("power_cut", 0.9, "owner"), Step("kernel_refuses", 1.8, duration_scale=6.0)

@@ -1,6 +1,7 @@
 """A whole installation: etcd, orchestrators, edges and gateways with the wires between them, and its operator."""
 
 import asyncio
+import re
 import shutil
 from collections.abc import Callable
 from contextlib import suppress
@@ -36,6 +37,9 @@ def pool(name: str, *prefixes: str, **fields: Any) -> PoolSpec:
 
 class StopTrial(Exception):
     """Ends a trial at its first finding."""
+
+
+PROGRAMMING_ERROR = re.compile(r"\b(Assertion|Attribute|Index|Key|Name|Type)Error\b")
 
 
 class Installation:
@@ -95,7 +99,9 @@ class Installation:
     # ---- what is said ------------------------------------------------------------------------------------------------
 
     def log(self, name: str, event: dict[str, Any]) -> None:
-        """A line of a daemon's log."""
+        """Record a line of a daemon's log. Daemons survive a programming error, but the run must not pass with one."""
+        if bug := PROGRAMMING_ERROR.search(str(event.get("what") or event.get("reason") or "")):
+            self.report_violation(f"bug: {name} logged {bug.string}")
         self.logged.append((round(self.loop.now - BEGIN_S, 4), name, event))
 
     def report_violation(self, text: str) -> None:

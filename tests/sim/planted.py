@@ -42,7 +42,7 @@ TRUE_GUARD = ModifiedAt("/nothing", 0)
 
 @dataclass(frozen=True)
 class Planted:
-    """`plant` applies the fault, the steps in `steps` expose it, and one of the invariants in `invariants` must fail."""
+    """`plant` applies the fault, `steps` expose it, and one of `invariants` must fail."""
 
     plant: Callable[[], None]
     invariants: tuple[str, ...]
@@ -193,7 +193,8 @@ PLANTED: dict[str, Planted] = {
         _returns(fence, "_refusal"), ("S1", "S2"), (NOBODY_LEADS, OWNER_DIES, Step("kill_agent", 1.0, "edge"))
     ),
     "a write without the leader's guard": Planted(
-        _wrapped(TransactionWriter, "commit", lambda commit: lambda self, b, _, n: commit(self, b, TRUE_GUARD, n)), ("S5",)
+        _wrapped(TransactionWriter, "commit", lambda commit: lambda self, b, _, n: commit(self, b, TRUE_GUARD, n)),
+        ("S5",),
     ),
     "a number is taken twice": Planted(_unguarded("counter"), ("S2",), NEXT_LEADER_IS_LATE),
     "a record is written over a newer one": Planted(_unguarded("machines"), ("S2", "L1", "S4"), NEXT_LEADER_IS_LATE),

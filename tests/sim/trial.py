@@ -169,7 +169,8 @@ class Trial:
             world.close()
         found = [*world.checker.findings, *(f"unheard: {text}" for text in world.loop.errors[:3])]
         return TrialResult(
-            self.seed, self.done, found, world.checker.covered_rows, world.loop.now - BEGIN_S, time.process_time() - began_s,
+            self.seed, self.done, found, world.checker.covered_rows, world.loop.now - BEGIN_S,
+            time.process_time() - began_s,
             world.etcd.revision, self.size, [f"{at:9.4f} {name:7} {event}" for at, name, event in world.logged],
             isinstance(world, EgressInstallation), self.task.partitions,
         )  # fmt: skip

@@ -48,7 +48,7 @@ def test_namespaces_of_dead_runs_are_swept_and_no_others() -> None:
 def suite(tmp_path: Path) -> Path:
     """A folder of tests that is run as this one is."""
     (tmp_path / "tests").mkdir()
-    for name in ("conftest.py", "turns.py", "pinned.py"):
+    for name in ("conftest.py", "scheduler.py", "pinned.py"):
         (tmp_path / "tests" / name).write_text((REPOSITORY / "tests" / name).read_text())
     return tmp_path
 

@@ -121,7 +121,7 @@ class SecuredEtcd:
         )
 
     def bootstrap(self, *arguments: str) -> str:
-        """`bgplb etcd bootstrap-auth` as root for everybody of PRINCIPAL_FLAGS; what it printed. Raises when it fails."""
+        """Run `bgplb etcd bootstrap-auth` as root for PRINCIPAL_FLAGS and return its output. Raises if it fails."""
         words = ["etcd", "bootstrap-auth", *(arguments or PRINCIPAL_FLAGS)]
         if self.login == "password":
             words += ["--passwords", f"{self.folder}/passwords"]

@@ -41,7 +41,7 @@ class StubAgent:
         self._turns = 0
 
     @property
-    def turns(self) -> int:
+    def progress(self) -> int:
         """An agent that always works."""
         self._turns += 1
         return self._turns
