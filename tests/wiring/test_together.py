@@ -175,6 +175,8 @@ async def network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 async def test_a_pool_is_placed_fails_over_and_is_drained_back(network: Network) -> None:
     first = await network.settle(*DEVICES)
     second = next(name for name in DEVICES if name != first)
+    # A gateway that takes the pool before it is ready hands it back to the first ready one.
+    await eventually(lambda: (r := network.record()) is not None and r.standby == second, "a standby", 10)
     await network.power_cut(first)
     await network.settle(second)
     await network.power_on(first)
