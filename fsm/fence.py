@@ -179,13 +179,13 @@ def plan_chain(plans: Iterable[Plan], epoch: int) -> tuple[Plan, ...]:
 
 
 def execute_plans(
-    state: FenceState, plans: Mapping[str, int], seen: Mapping[str, GatewayObservation] | None = None
+    state: FenceState, plans: Mapping[str, int], observations: Mapping[str, GatewayObservation] | None = None
 ) -> tuple[FenceState, Mapping[str, str]]:
     """Record in the fencing state that the edge fails pools over by itself; return (new state, errors by pool).
 
     `plans` maps each pool to the epoch of the pre-authorised failover plan to execute. Earlier plans in its chain count
-    as executed too, because each builds on the one before. `seen` is the gateways' health, recorded as evidence; None
-    if it is no longer known.
+    as executed too, because each builds on the one before. `observations` is the gateways' health, recorded as
+    evidence; None if it is no longer known.
     """
     reasons: dict[str, str] = {}
     steps: list[tuple[str, EdgePool, int]] = []
@@ -203,7 +203,10 @@ def execute_plans(
         rest = tuple(p for p in before.command.plan if p.epoch > last.epoch)
         command = replace(before.command, owner=last.target, epoch=last.epoch, planned=False, plan=rest)
         steps.append((pool, command, before.mod_revision))
-        done[pool] = (*before.carried_out, *chain)[-MAX_EXECUTED_PLANS:], (seen or {}).get(before.command.owner or "")
+        done[pool] = (
+            (*before.carried_out, *chain)[-MAX_EXECUTED_PLANS:],
+            (observations or {}).get(before.command.owner or ""),
+        )
     after, refused = accept_all(state, steps)
     reasons |= {pool: refusal.reason for pool, refusal in refused.items()}
     moved = {

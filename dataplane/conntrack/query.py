@@ -47,8 +47,8 @@ def delete(flows: Iterable[Connection], namespace: str | None = None) -> None:
             sock.batch([wire.delete_requests(entry)[1]], wire.with_sequence)
 
 
-def active(found: Iterable[Connection], within_s: float, namespace: str | None = None) -> list[Connection]:
-    """Return the UDP flows in `found`, and its established TCP flows with a packet in the last `within_s` seconds.
+def active(connections: Iterable[Connection], within_s: float, namespace: str | None = None) -> list[Connection]:
+    """Return the UDP flows, and the established TCP flows with a packet in the last `within_s` seconds.
 
     The time of the last packet is inferred from the entry's remaining timeout.
     """
@@ -59,7 +59,7 @@ def active(found: Iterable[Connection], within_s: float, namespace: str | None =
         ]
     return [
         entry
-        for entry in found
+        for entry in connections
         if entry.protocol == wire.UDP
         or (entry.state == wire.ESTABLISHED and any(abs(full - entry.timeout_s) < within_s for full in timeouts))
     ]

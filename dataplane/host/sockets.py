@@ -47,7 +47,7 @@ def _read(protocol: str, suffix: str) -> Iterator[Listener]:
                 return  # the kernel lists listeners before connections
 
 
-def ports_in_use(rule: PortRule, found: Iterable[Listener]) -> list[int]:
+def ports_in_use(rule: PortRule, listeners: Iterable[Listener]) -> list[int]:
     """Return the local listening ports whose traffic the DNAT `rule` would divert.
 
     The rule's address must be empty or belong to this host. A socket on `::` counts for IPv4 too, because /proc does
@@ -59,7 +59,9 @@ def ports_in_use(rule: PortRule, found: Iterable[Listener]) -> list[int]:
             return address == "::"
         return rule.address in ("", address) or ip_address(address).is_unspecified
 
-    candidates = (listener for listener in found if listener.protocol == rule.protocol and listener.port in rule.ports)
+    candidates = (
+        listener for listener in listeners if listener.protocol == rule.protocol and listener.port in rule.ports
+    )
     return sorted({listener.port for listener in candidates if reached(listener.address)})
 
 

@@ -211,8 +211,8 @@ class Prober:
     def _state(self, now: float) -> ProbeState:
         result = self._window.evaluate(now)
         # A full queue may drop a few probes of one IP version and by chance none of the other.
-        alone = result.missed >= MAX_REPORTED_MISSES and self._is_sibling_clear(now)
-        if result.status == "failing" and result.last_reply_s is not None and not alone:
+        fails_alone = result.missed >= MAX_REPORTED_MISSES and self._is_sibling_clear(now)
+        if result.status == "failing" and result.last_reply_s is not None and not fails_alone:
             counters, down_at_s = self._counters.read(), self.session_down_at_s()
             if counters is not None and self._congestion.shows_liveness(counters, result.last_reply_s, now, down_at_s):
                 result = replace(result, status="doubtful", missed=1, settled=self._window.is_steady)

@@ -38,11 +38,14 @@ def encode(text: str) -> tuple[int, Attributes]:
     raise ValueError(f"{text!r} is not a supported encapsulation")
 
 
-def decode(found: Mapping[int, bytes]) -> str | None:
+def decode(route_attributes: Mapping[int, bytes]) -> str | None:
     """Return the text form of a route's encapsulation: None without one, `other` if it is unsupported."""
-    if RTA_ENCAP_TYPE not in found:
+    if RTA_ENCAP_TYPE not in route_attributes:
         return None
-    kind, inner = struct.unpack_from("=H", found[RTA_ENCAP_TYPE])[0], dict(attributes(found.get(RTA_ENCAP, b""), 0))
+    kind, inner = (
+        struct.unpack_from("=H", route_attributes[RTA_ENCAP_TYPE])[0],
+        dict(attributes(route_attributes.get(RTA_ENCAP, b""), 0)),
+    )
     if kind == _SEG6 and len(tunnel := inner.get(_SRH, b"")) == _HEADER.size + 16:
         mode = _HEADER.unpack_from(tunnel)[0]
         return f"seg6 {IPv6Address(tunnel[_HEADER.size :])}" if mode == _ENCAP_RED else "other"

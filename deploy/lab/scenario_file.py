@@ -259,20 +259,20 @@ class ScenarioParser:
         else:
             yield self.fault(field, verb, fields)
 
-    def settled(self, field: str, where: str, found: Mapping[str, Any]) -> Step:
+    def settled(self, field: str, where: str, entries: Mapping[str, Any]) -> Step:
         """Parse a `settled` step."""
-        with_standby = self.boolean(f"{field}.with_standby", found.get("with_standby", False))
-        timeout_s = self.integer(f"{field}.within_s", found.get("within_s", 20), 1, MAX_WAIT_S)
-        on = self.choice(where, found["settled"], ("any", *self.gateways))
+        with_standby = self.boolean(f"{field}.with_standby", entries.get("with_standby", False))
+        timeout_s = self.integer(f"{field}.within_s", entries.get("within_s", 20), 1, MAX_WAIT_S)
+        on = self.choice(where, entries["settled"], ("any", *self.gateways))
         return Step(where, "settled", on=on, within_s=timeout_s, with_standby=with_standby)
 
-    def fault(self, field: str, verb: str, found: Mapping[str, Any]) -> Step:
+    def fault(self, field: str, verb: str, entries: Mapping[str, Any]) -> Step:
         """Parse a `fault` or `heal` step. A `heal` must match an earlier fault."""
-        fault = FAULTS[self.choice(f"{field}.{verb}", found[verb], tuple(FAULTS))]
+        fault = FAULTS[self.choice(f"{field}.{verb}", entries[verb], tuple(FAULTS))]
         if not fault.is_supported_by(self.topology):
             raise self.error(f"{field}.{verb}", fault.name, f"this fault only in {fault.needs}")
-        on = self.choice(f"{field}.on", found.get("on", "all"), valid_targets(fault, self.topology))
-        value = found.get("value")
+        on = self.choice(f"{field}.on", entries.get("on", "all"), valid_targets(fault, self.topology))
+        value = entries.get("value")
         text = None if value is None else str(value)
         if fault.value is None and text is not None:
             raise self.error(f"{field}.value", value, f"none: {fault.name} takes no value")

@@ -80,7 +80,7 @@ def _worst_case(report: ClusterReport, pods: Iterable[PodTarget]) -> ClusterRepo
 
 
 def _lost_paths(
-    own: ClusterReport, observer: str, seen: ClusterReport, addresses: Mapping[Path, set[str]]
+    own: ClusterReport, observer: str, observer_report: ClusterReport, addresses: Mapping[Path, set[str]]
 ) -> set[Path]:
     """Return the paths on which one gateway misses every pod while the gateway `observer` reaches one.
 
@@ -90,5 +90,5 @@ def _lost_paths(
         path
         for path, pods in addresses.items()
         if pods.issubset(own.missed)
-        and any(pod in seen.reached and (path[0] != observer or pod in own.expected) for pod in pods)
+        and any(pod in observer_report.reached and (path[0] != observer or pod in own.expected) for pod in pods)
     }

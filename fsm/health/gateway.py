@@ -112,17 +112,17 @@ class GatewayView:
         return replace(self, ready=False, not_ready=(*self.not_ready, message), not_ready_codes=codes)
 
 
-def path_impairments(seen: GatewayObservation) -> tuple[str, ...]:
+def path_impairments(observation: GatewayObservation) -> tuple[str, ...]:
     """Return a message for each impairment, such as packet loss, that an edge observes on a reachable gateway."""
-    return tuple(_PATH_MESSAGES[code] for code in _path_impairments(seen))
+    return tuple(_PATH_MESSAGES[code] for code in _path_impairments(observation))
 
 
-def _path_impairments(seen: GatewayObservation) -> tuple[Impairment, ...]:
-    if seen.lossy:
-        return (Impairment.CONGESTION if seen.congested else Impairment.PACKET_LOSS,)
-    if seen.probe == Probe.FAILING:
+def _path_impairments(observation: GatewayObservation) -> tuple[Impairment, ...]:
+    if observation.lossy:
+        return (Impairment.CONGESTION if observation.congested else Impairment.PACKET_LOSS,)
+    if observation.probe == Probe.FAILING:
         return ()
-    results = {Impairment.LARGE_PACKETS: seen.full_size, Impairment.NEW_CONNECTIONS: seen.new_connections}
+    results = {Impairment.LARGE_PACKETS: observation.full_size, Impairment.NEW_CONNECTIONS: observation.new_connections}
     return tuple(code for code, value in results.items() if value == Probe.FAILING)
 
 
@@ -346,9 +346,14 @@ def _persistent_reasons(
         yield NotReady.SHUTTING_DOWN, "shutting down"
 
 
-def evidence_of(seen: GatewayObservation) -> dict[str, str]:
+def evidence_of(observation: GatewayObservation) -> dict[str, str]:
     """Return a gateway's BGP session and probe status at one edge as text fields, stored to explain a pool's move."""
-    values = {"session": seen.session, "probe": seen.probe, "probe_family": seen.family, "session_reason": seen.reason}
+    values = {
+        "session": observation.session,
+        "probe": observation.probe,
+        "probe_family": observation.family,
+        "session_reason": observation.reason,
+    }
     return {name: str(value) for name, value in values.items() if value}
 
 

@@ -180,8 +180,13 @@ def _standby_conditions(record: PoolRecord, view: PoolView, absent: Sequence[str
     required = view.group.standbys if view.group is not None else 1
     if not record.owner:
         return []
-    alone = all(name == record.owner or name in absent for name in view.gateways)
-    if alone and required <= 1 and view.group is not None and not (required and lost_node(record, view.group)):
+    is_only_gateway = all(name == record.owner or name in absent for name in view.gateways)
+    if (
+        is_only_gateway
+        and required <= 1
+        and view.group is not None
+        and not (required and lost_node(record, view.group))
+    ):
         text = f"{record.owner} is the only gateway, so there is no standby"
         return [] if absent else [Condition(SINGLE_GATEWAY, "NoOtherGateway", text)]
     if len(ready) >= required:

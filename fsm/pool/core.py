@@ -133,6 +133,7 @@ def _enter_state(draft: PoolDraft, before: PoolRecord) -> PoolRecord:
     same_move = not state_changed or {draft.state, before.state} <= set(MOVING)
     record, retries = draft.record, draft.record.retries if same_move else 0
     advanced = state_changed or record.epoch != before.epoch
+    # `makeshift` is the stored name of the gateway that took over without being ready.
     last_move, last_resort, reason = dict(record.last_move), record.makeshift, record.move_reason
     if record.epoch != before.epoch and record.target is not None:
         last_move = {"from": before.owner or "", "to": record.target, "epoch": record.epoch, "event": event.name}
@@ -161,6 +162,7 @@ def _edge_views(record: PoolRecord, before: PoolRecord, event: Event) -> Mapping
 
     A newly allocated epoch is valid even for an edge agent that has lost its saved state.
     An epoch reserved by a failover plan is not, since it is valid only with the saved state that held the plan.
+    An *incarnation* identifies one such saved state.
     """
     from_plan = event.name == PoolEvent.PLAN_EXECUTED or record.epoch in {plan.epoch for plan in before.plan}
     if record.epoch == before.epoch or from_plan:

@@ -5,6 +5,10 @@ fires. Guards and actions are in `fsm.pool.actions`. `fsm.pool.evaluate` derives
 
 A failover goes from ActiveHealthy through FailureDetected, Withdrawn, PeerUpdated and StandbyAdvertising back to
 ActiveHealthy. A planned move has Draining in place of FailureDetected and Withdrawn.
+
+The *owner* is the gateway that serves the pool, and the *target* the one that it is moving to. Each change of owner has
+a higher *epoch*, and an edge rejects a lower one (NUMBER_REFUSED). EDGE_RENEWED means that an edge is new, has lost its
+saved state or is ahead of etcd. To *arm* a plan is to send an edge a failover, with a reserved epoch, in advance.
 """
 
 from fsm.pool.actions import (

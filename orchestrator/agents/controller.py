@@ -85,8 +85,8 @@ class Controller:
         """Return the host's forwarding faults. Set `AgentRuntime.wake` on a change to have them reported."""
         return ()
 
-    async def check(self, found: KernelState | None) -> Sequence[Precondition]:
-        """Return the results of the readiness checks. `found` is the kernel state, or None if it must be reread."""
+    async def check(self, observed: KernelState | None) -> Sequence[Precondition]:
+        """Return the results of the readiness checks. `observed` is the kernel state, or None if it must be reread."""
         return ()
 
     def observe(self) -> None:

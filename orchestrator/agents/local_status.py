@@ -19,7 +19,7 @@ from orchestrator.status.document import SCHEMA, EdgeStatus, GatewayStatus, Move
 
 def edge_status(
     name: str,
-    seen: EdgeReport | None,
+    host_report: EdgeReport | None,
     pools: Mapping[str, EdgePoolReport],
     held: Mapping[str, AcceptedCommand],
     problems: Sequence[str],
@@ -27,20 +27,22 @@ def edge_status(
     """Build an edge's local status. `held` has the command in force for each pool."""
     active = {pool: accepted for pool, accepted in held.items() if not accepted.command.deleted}
     owners = {pool: accepted.command.owner for pool, accepted in active.items()}
-    gateways = seen.gateways if seen is not None else {}
+    gateways = host_report.gateways if host_report is not None else {}
     edge: EdgeStatus = {
         "name": name,
         "group": None,
         "agent": str(Heartbeat.FRESH),
-        "bird": seen.bird if seen is not None else "unseen",
-        "highest_epoch": seen.highest_epoch if seen is not None else None,
+        "bird": host_report.bird if host_report is not None else "unseen",
+        "highest_epoch": host_report.highest_epoch if host_report is not None else None,
         "gateways": to_builtins(dict(sorted(gateways.items()))),
         "problems": [],
-        "faults": to_builtins(list(seen.faults)) if seen is not None else [],
+        "faults": to_builtins(list(host_report.faults)) if host_report is not None else [],
     }
     return {
         **_envelope("edge", name, problems),
-        "pools": [_with_health(_edge_pool(name, pool, active[pool], pools.get(pool)), seen) for pool in sorted(active)],
+        "pools": [
+            _with_health(_edge_pool(name, pool, active[pool], pools.get(pool)), host_report) for pool in sorted(active)
+        ],
         "gateways": [
             _gateway(gateway, observation, sorted(pool for pool, owner in owners.items() if owner == gateway))
             for gateway, observation in sorted(gateways.items())
@@ -139,22 +141,22 @@ def _gateway(name: str, observed: GatewayObservation, owned_pools: Sequence[str]
 
 
 def gateway_status(
-    name: str, seen: NodeReport | None, pools: Mapping[str, NodePoolReport], problems: Sequence[str]
+    name: str, host_report: NodeReport | None, pools: Mapping[str, NodePoolReport], problems: Sequence[str]
 ) -> RawStatus:
     """Build a gateway's local status: the pools that it announces and its failed readiness checks.
 
     Whether the gateway is reachable is known only to the edges.
     """
-    checks, ready = (seen.preconditions, seen.ready) if seen else ((), False)
+    checks, ready = (host_report.preconditions, host_report.ready) if host_report else ((), False)
     failed = {f"{p.name}: {p.detail}" if p.detail else p.name: p.name for p in checks if not p.ok}
     if not failed and not ready:
         failed["checks incomplete"] = str(NotReady.PRECONDITIONS)
     announced = [pool for pool, report in sorted(pools.items()) if report.announcing]
     own = _gateway(name, GatewayObservation(), announced)
-    own |= {"agent": str(Heartbeat.FRESH), "ready": ready, "leaving": bool(seen and seen.leaving)}
+    own |= {"agent": str(Heartbeat.FRESH), "ready": ready, "leaving": bool(host_report and host_report.leaving)}
     own |= {"judgement": str(Health.NONE), "not_ready": list(failed), "not_ready_codes": list(failed.values())}
-    own["faults"] = to_builtins(list(seen.faults)) if seen else []
-    own["unproven"] = [f"nothing arrives from {edge}" for edge in seen.silent_edges] if seen else []
+    own["faults"] = to_builtins(list(host_report.faults)) if host_report else []
+    own["unproven"] = [f"nothing arrives from {edge}" for edge in host_report.silent_edges] if host_report else []
     own["unproven"] += [f"health check of {pool}: {r.service_error}" for pool, r in pools.items() if r.service_error]
     return {
         **_envelope("node", name, problems),

@@ -79,9 +79,9 @@ class NodeSnapshot:
     traffic: TrafficReadings = field(default_factory=TrafficReadings)
 
 
-def one_hot(found: Mapping[str, str], known: Labels) -> Samples:
-    """Return a sample for each name in `found` and each `known` state: 1 for its current state, 0 for the others."""
-    return [((name, state), float(state == current)) for name, current in sorted(found.items()) for state in known]
+def one_hot(states: Mapping[str, str], choices: Labels) -> Samples:
+    """Return a sample for each name in `states` and each of `choices`: 1 for its current state, 0 for the others."""
+    return [((name, state), float(state == current)) for name, current in sorted(states.items()) for state in choices]
 
 
 def store_session_metrics(stats: StoreSessionStats) -> Iterator[Metric]:

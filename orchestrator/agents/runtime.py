@@ -158,7 +158,7 @@ class AgentRuntime:
                 for controller in self.controllers:
                     group.create_task(controller.run(), name=type(controller).__name__)
                 if self.store_session is not None:
-                    group.create_task(self.store_session.run(), name="link")
+                    group.create_task(self.store_session.run(), name="store session")
         finally:
             for controller in self.controllers:
                 await controller.close()

@@ -141,16 +141,16 @@ def _query_socket(path: Path, request: Json, timeout_s: float = 5.0) -> Json:
     return require_readable(document)
 
 
-def require_readable(found: Json, pool: str | None = None) -> Json:
-    """Return the status or dump document `found`, after checking that its pool records could be decoded.
+def require_readable(document: Json, pool: str | None = None) -> Json:
+    """Return the status or dump `document`, after checking that its pool records could be decoded.
 
     Raises BgplbError if the record of `pool`, or of every pool, could not: such a pool must not be shown as absent.
     """
-    unreadable = found.get("unreadable_pools", ())
-    if pool in unreadable or (unreadable and not (found.get("pools") or found.get("machines"))):
+    unreadable = document.get("unreadable_pools", ())
+    if pool in unreadable or (unreadable and not (document.get("pools") or document.get("machines"))):
         text = f"this version can't read pool {pool or name_list(unreadable)}"
-        raise BgplbError(ExitCode.CHECK_FAILED, "\n".join([text, *found.get("problems", ())]))
-    return found
+        raise BgplbError(ExitCode.CHECK_FAILED, "\n".join([text, *document.get("problems", ())]))
+    return document
 
 
 def _age_ms(document: Json) -> int:

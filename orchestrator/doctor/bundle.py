@@ -58,5 +58,5 @@ def archive(name: str, files: Mapping[str, str], now_s: int) -> bytes:
     return packed.getvalue()
 
 
-def as_json(found: object) -> str:
-    return json.dumps(found, indent=2, ensure_ascii=False) + "\n"
+def as_json(value: object) -> str:
+    return json.dumps(value, indent=2, ensure_ascii=False) + "\n"

@@ -126,9 +126,9 @@ def _span(text: str) -> Span:
     return (*span(first)[:2], span(last or first)[2])
 
 
-def check_advertisements(kind: str, found: Objects, pools: Objects) -> Finding:
+def check_advertisements(kind: str, advertisements: Objects, pools: Objects) -> Finding:
     """Check that no MetalLB advertisement selects bgplb's pools, which would announce them twice."""
-    selecting = [name for name, each in found.items() if selects_any(each.spec, pools)]
+    selecting = [name for name, each in advertisements.items() if selects_any(each.spec, pools)]
     if not selecting:
         return ok("metallb", f"no {kind} selects bgplb's pools")
     advice = f"list its pools in ipAddressPools, or exclude ours: {EXCLUDE_SELECTOR}"

@@ -52,7 +52,7 @@ def check_login(role: str, config: Config, now_ms: int) -> Iterator[Finding]:
         with as_daemon(role, etcd):
             pass
     except SecretFileError as error:
-        yield fail("log-in", f"{error.filename}: {error.why}", error.fix or "recreate the file")
+        yield fail("log-in", f"{error.filename}: {error.reason}", error.fix or "recreate the file")
         return
     except PermissionError as error:
         yield skipped("log-in", f"{error.filename}: only {role} or root may read it", "run this as root")

@@ -41,25 +41,25 @@ LAYER_FIXES = {
 }
 
 
-def check_all_hosts(found: Status, now_ms: int) -> Iterator[Finding]:
+def check_all_hosts(status: Status, now_ms: int) -> Iterator[Finding]:
     """Yield site-wide findings from the status JSON: overall health, daemons, versions, manifests and tunnel MTU."""
-    verdict = found["verdict"]
+    verdict = status["verdict"]
     if verdict["word"] == "OK":
         yield ok("pools", verdict["text"])
-    yield from path_faults(found)
-    for warning in found.get("warnings", ()):
+    yield from path_faults(status)
+    for warning in status.get("warnings", ()):
         yield (fail if warning["urgent"] else warn)(warning["host"], warning["detail"], warning["fix"])
-    for reason in ranked_reasons(found) if verdict["reasons"] else ():
+    for reason in ranked_reasons(status) if verdict["reasons"] else ():
         if reason.code not in (ReasonCode.PATH_FAULT, ReasonCode.HOST_WARNING):  # listed above, with their own fixes
             yield fail("status", reason.text, _fix(reason))
-    yield from (ok("note", note) for note in pool_notes(found))
-    agents = found.get("agents", [])  # absent in the status of older daemons
+    yield from (ok("note", note) for note in pool_notes(status))
+    agents = status.get("agents", [])  # absent in the status of older daemons
     for agent in agents:
         yield from _check_agent(agent, datetime.fromtimestamp(now_ms / 1000, UTC))
     yield from _check_versions(agents)
     orchestrators = [agent for agent in agents if agent["role"] == ROLE]
-    yield from _check_manifests(orchestrators, (found["leader"] or {}).get("name"))
-    for edge in found["edges"]:
+    yield from _check_manifests(orchestrators, (status["leader"] or {}).get("name"))
+    for edge in status["edges"]:
         paths = edge["gateways"].items()
         small = [name for name, path in paths if (path["probe"], path["full_size"]) == ("passing", "failing")]
         if small:

@@ -46,13 +46,13 @@ class Backlog:
         self._queues[group][priority][machine] = None
         self._waiting[machine] = group, priority
 
-    def take(self, most: int) -> list[MachineId]:
-        """Remove and return about `most` pools: an equal share from each group, most urgent and longest-waiting first.
+    def take(self, count: int) -> list[MachineId]:
+        """Remove and return about `count` pools: an equal share from each group, most urgent and longest-waiting first.
 
         A flapping edge keeps requeuing all pools of its group, which must not starve the other groups.
         """
         self._queues = {group: queues for group, queues in self._queues.items() if any(queues)}
-        share = max(most // max(len(self._queues), 1), 1)
+        share = max(count // max(len(self._queues), 1), 1)
         taken: list[MachineId] = []
         for queues in self._queues.values():
             top, *lower = filter(None, queues)

@@ -57,8 +57,8 @@ class Committer:
         """
         now = self.clock.now()
         if self._watched is not None:
-            for revision, together in groupby(changes, attrgetter("mod_revision")):
-                self._watched.setdefault(revision, set()).update(self.cache.apply(together, now))
+            for revision, same_revision in groupby(changes, attrgetter("mod_revision")):
+                self._watched.setdefault(revision, set()).update(self.cache.apply(same_revision, now))
             return
         if self.pacer.idle:
             self._busy_since_s = now
@@ -147,8 +147,8 @@ class Committer:
             return await asyncio.gather(*(self._transact(group, watched) for group in groups))
         finally:
             self._watched = None
-            for touched in watched.values():
-                self.pacer.schedule(touched)
+            for work_items in watched.values():
+                self.pacer.schedule(work_items)
 
     async def _transact(self, group: list[Batch], watched: dict[int, WorkItems]) -> Failed | None:
         """Commit the batches in one transaction; returns the failure, or None. Drops their own work from `watched`."""
@@ -162,9 +162,9 @@ class Committer:
             if batch.machine and outcome.revision in watched:
                 watched[outcome.revision].discard(batch.machine)
             self.backoff.record_success(subject_of(batch))
-            touched = self.cache.apply_committed(batch.writes, outcome.revision)
+            work_items = self.cache.apply_committed(batch.writes, outcome.revision)
             if not batch.machine:  # a new spec or agent needs follow-up work: pool records, tunnel configuration
-                self.pacer.work.add(touched - {Job.REQUESTS, Job.HEALTH})
+                self.pacer.work.add(work_items - {Job.REQUESTS, Job.HEALTH})
             self._log_transitions(batch, outcome.revision)
         if self.failing:
             self.log("etcd writes succeed again")

@@ -31,7 +31,7 @@ MIN_RETAINED_REQUESTS = 200
 REQUEST_BATCH_SIZE = 50
 """Requests handled per reconcile pass, so that a flood of them cannot delay a failover."""
 
-CONFIG_SUBJECT = "intent and bases"
+CONFIG_SUBJECT = "manifests and tunnel configs"
 
 PRUNE_BATCH_SIZE = 100
 """Objects deleted per transaction; etcd allows 128 operations."""

@@ -50,21 +50,21 @@ class Event:
     schema: int = 1
 
 
-def change_event(seen: Observation, before: Snapshot, id_: str, orchestrator: str, hold_down_s: float) -> Event:
-    """Return the event for the change from `before` to `seen`."""
-    now, verdict = seen.snapshot, seen.status["verdict"]
+def change_event(observation: Observation, before: Snapshot, id_: str, orchestrator: str, hold_down_s: float) -> Event:
+    """Return the event for the change from `before` to `observation`."""
+    now, verdict = observation.snapshot, observation.status["verdict"]
     reasons = [STORE_DOWN_MESSAGE] if now.store_down else verdict["reasons"]
     more = [f"and {len(reasons) - MAX_REASONS} more: 'bgplb status -o wide'"] * (len(reasons) > MAX_REASONS)
     groups: dict[tuple[str, str], list[str]] = {}
     for pool, owners in sorted(now.moves_since(before).items()):
         groups.setdefault(owners, []).append(pool)
-    last_moves = {pool["name"]: pool["last_move"] or {} for pool in seen.status["pools"]}
-    ready = [gateway["name"] for gateway in seen.status["gateways"] if gateway["ready"]]
+    last_moves = {pool["name"]: pool["last_move"] or {} for pool in observation.status["pools"]}
+    ready = [gateway["name"] for gateway in observation.status["gateways"] if gateway["ready"]]
     no_longer_failed = set(before.failed_gateways).difference(now.failed_gateways)
     return Event(
         id=id_,
         kind="change",
-        time=iso(seen.at_ms) or "",
+        time=iso(observation.at_ms) or "",
         orchestrator=orchestrator,
         verdict=now.verdict,
         previous_verdict=before.verdict,

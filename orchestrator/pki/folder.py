@@ -31,7 +31,7 @@ class Folder:
     def __init__(self, path: Path) -> None:
         self.path = path
 
-    def alone(self) -> AbstractContextManager[None]:
+    def lock(self) -> AbstractContextManager[None]:
         """Create the directory if needed, and return an exclusive lock on it.
 
         Two processes creating a CA at once would invalidate each other's certificates.
@@ -39,7 +39,7 @@ class Folder:
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         return locked_folder(self.path)
 
-    def begin(self, now: datetime, days: float) -> None:
+    def create_ca(self, now: datetime, days: float) -> None:
         """Create the CA. Raises FileExistsError if one exists, even if its key is stored elsewhere.
 
         If only the CA's key is present, a new CA certificate is issued for that key.

@@ -104,6 +104,6 @@ def check_gateway(env: SetupEnv, ranges: dict[str, str]) -> None:
         env.report(f"warning: {text}")
 
 
-def _refuse(*found: str) -> None:
-    if found:
-        raise BgplbError(ExitCode.REFUSED, f"{'; '.join(found)}. Nothing was changed: free that, and run this again")
+def _refuse(*problems: str) -> None:
+    if problems:
+        raise BgplbError(ExitCode.REFUSED, f"{'; '.join(problems)}. Nothing was changed: free that, and run this again")

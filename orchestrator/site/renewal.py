@@ -43,7 +43,7 @@ def _from_server(env: SetupEnv, force: bool) -> dict[str, File]:
 
 
 def _from_own_ca(env: SetupEnv, force: bool) -> dict[str, File]:
-    with folder_errors(pki := env.etc / PKI), Folder(pki).alone():
+    with folder_errors(pki := env.etc / PKI), Folder(pki).lock():
         for name in renew_folder(pki, utc_now(env), LEAF_DAYS, force=force):
             if name != f"{ROOT}.pem" and not (env.etc / name).exists():
                 env.report(f"{pki / name}: renewed; 'bgplb site apply' and 'bgplb site join' bring it to its host")

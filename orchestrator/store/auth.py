@@ -236,9 +236,9 @@ def principal_of(keys: Keys, user: str) -> Principal:
 
 
 def plan_steps(
-    found: AuthState, desired: Iterable[Principal], passwords: Iterable[str], *, enable: bool = False
+    current: AuthState, desired: Iterable[Principal], passwords: Iterable[str], *, enable: bool = False
 ) -> list[Step]:
-    """Return the ordered changes that turn etcd's existing users and roles (`found`) into those in `desired`.
+    """Return the ordered changes that turn etcd's existing users and roles (`current`) into those in `desired`.
 
     `passwords` names the users for which a password was supplied. Passwords cannot be compared, so they are always set.
     Users and roles missing from `desired` are kept: omitting a name must not lock out a running daemon.
@@ -248,12 +248,12 @@ def plan_steps(
     principals = list(desired)
     roles = {principal.role: principal.permissions for principal in principals}
     for role, permissions in sorted(roles.items()):
-        changes += _role_steps(role, found.roles.get(role), permissions)
-    if ROOT not in found.roles:
+        changes += _role_steps(role, current.roles.get(role), permissions)
+    if ROOT not in current.roles:
         changes.append(AddRole(ROOT))
     for user, role in [*sorted((principal.user, principal.role) for principal in principals), (ROOT, ROOT)]:
-        changes += _user_steps(user, role, found.users.get(user), user in with_password)
-    if enable and not found.enabled:
+        changes += _user_steps(user, role, current.users.get(user), user in with_password)
+    if enable and not current.enabled:
         changes.append(Enable())
     return changes
 

@@ -165,12 +165,12 @@ class StoreCache:
     def deferred(self) -> int:
         return len(self._deferred)
 
-    def catch_up(self, now_s: float, most: int | None = None) -> WorkItems:
-        """Apply queued etcd changes to the cache, up to `most` if given. Returns the work items to reconcile."""
-        if most is None or most >= len(self._deferred):
+    def catch_up(self, now_s: float, limit: int | None = None) -> WorkItems:
+        """Apply queued etcd changes to the cache, up to `limit` if given. Returns the work items to reconcile."""
+        if limit is None or limit >= len(self._deferred):
             taken, self._deferred = self._deferred, {}
         else:
-            taken = {key: self._deferred.pop(key) for key in list(islice(self._deferred, most))}
+            taken = {key: self._deferred.pop(key) for key in list(islice(self._deferred, limit))}
         return self.apply(taken.values(), now_s)
 
     def apply(self, changes: Iterable[Change], now_s: float) -> WorkItems:

@@ -8,15 +8,15 @@ from orchestrator.store.cache import StoreCache
 _indexes: WeakKeyDictionary[StoreCache, Attachments] = WeakKeyDictionary()
 
 
-def policy_view(known: StoreCache) -> PolicyView:
+def policy_view(cache: StoreCache) -> PolicyView:
     """Return the input for evaluating egress policies: cached NetworkGateways, pools, tenant networks and agent state.
 
     It is cheap enough to call for each policy: the attachment index is rebuilt only after a node's report changes.
     """
-    index = _indexes.get(known)
-    if index is None or not _is_current(index, known):
-        index = _indexes[known] = Attachments(known.attachments)
-    return PolicyView(known.network_gateways(), known.pools, index, known.egress, known.reports)
+    index = _indexes.get(cache)
+    if index is None or not _is_current(index, cache):
+        index = _indexes[cache] = Attachments(cache.attachments)
+    return PolicyView(cache.network_gateways(), cache.pools, index, cache.egress, cache.reports)
 
 
 def _is_current(index: Attachments, cache: StoreCache) -> bool:

@@ -14,11 +14,11 @@ class RateLimiter:
         self._spent: dict[object, tuple[float, float]] = {}
         """Tokens spent by each writer, and when that was computed."""
 
-    def allows(self, who: object, now: float) -> bool:
-        """Take a token from the bucket of the writer `who` if it has one, and return whether it did."""
-        spent, updated_s = self._spent.get(who, (0.0, now))
+    def allows(self, key: object, now: float) -> bool:
+        """Take a token from the bucket of the writer `key` if it has one, and return whether it did."""
+        spent, updated_s = self._spent.get(key, (0.0, now))
         spent = max(spent - (now - updated_s) / REFILL_INTERVAL_S, 0.0)
         if spent > BURST_SIZE - 1:
             return False
-        self._spent[who] = (spent + 1, now)
+        self._spent[key] = (spent + 1, now)
         return True

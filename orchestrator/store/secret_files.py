@@ -11,7 +11,7 @@ class SecretFileError(OSError):
 
     def __init__(self, path: Path, reason: str, fix: str = "") -> None:
         super().__init__(errno.EPERM, f"{reason}: {fix}" if fix else reason, str(path))
-        self.why, self.fix = reason, fix
+        self.reason, self.fix = reason, fix
 
 
 def read_secret(path: Path, *, follow: bool = True, max_bytes: int = -1) -> bytes:

@@ -87,7 +87,7 @@ class FirstStart:
         finally:
             os.close(parent)
         folder, now = Folder(self._scratch), datetime.now(UTC)
-        folder.begin(now, CA_DAYS)
+        folder.create_ca(now, CA_DAYS)
         list(folder.complete({"member": (LOOPBACK,), auth.ROOT: ()}, now, CA_DAYS))
         with socket.create_server((LOOPBACK, 0)) as free:
             endpoint = f"https://{LOOPBACK}:{free.getsockname()[1]}"

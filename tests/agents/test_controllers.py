@@ -1,4 +1,4 @@
-"""A further duty, of paper, beside a gateway's own: the shell needs to know nothing of it."""
+"""A stub controller beside a gateway's own: the runtime needs no knowledge of it."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,7 +18,7 @@ from tests.agents.fakes import KEYS, change, eventually
 from tests.agents.node_world import NodeWorld, gateway, node_pool
 
 TABLE = 10200
-DESIRED_KEY = KEYS.desired("node", "gw-a", "paper", "one")
+DESIRED_KEY = KEYS.desired("node", "gw-a", "stub", "one")
 
 
 @dataclass
@@ -26,7 +26,7 @@ class StubController(Controller):
     """Sends a prefix into the gateway's tunnel once it is told to."""
 
     shell: AgentRuntime
-    types = frozenset({"paper"})
+    types = frozenset({"stub"})
     names: dict[str, str] = field(default_factory=dict)
     error: Exception | None = None
 
@@ -43,16 +43,16 @@ class StubController(Controller):
 
     def desired_state(self) -> DesiredState:
         routes = frozenset(Route(prefix, TABLE, "bgplb-e0") for prefix in self.names.values())
-        rules = EdgeRules(("paper0",), 1400).ruleset() if routes else None
-        bird = (BirdFragment("paper", "# of paper\n"),) if routes else ()
+        rules = EdgeRules(("stub0",), 1400).ruleset() if routes else None
+        bird = (BirdFragment("stub", "# stub\n"),) if routes else ()
         return DesiredState(KernelState(routes=routes, nft=rules), frozenset({TABLE}), bird)
 
-    async def check(self, found: KernelState | None) -> tuple[Precondition, ...]:
-        return (Precondition("paper", self.error is None),)
+    async def check(self, observed: KernelState | None) -> tuple[Precondition, ...]:
+        return (Precondition("stub", self.error is None),)
 
     def report(self) -> None:
         for name in self.names:
-            self.shell.publish(NodePool((), True, 7), "paper", name)
+            self.shell.publish(NodePool((), True, 7), "stub", name)
 
 
 @pytest.fixture
@@ -62,23 +62,23 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> NodeWorld:
 
 
 def stub_routes(world: NodeWorld) -> set[str]:
-    """Prefixes that the paper has routes for."""
+    """Prefixes that the stub has routes for."""
     return {route.prefix for route in world.kernel.state.routes if route.table == TABLE}
 
 
 async def test_extra_controller_plugs_into_the_runtime_unchanged(world: NodeWorld) -> None:
     async with gateway(world) as answers:
-        paper = StubController(answers.runtime)
-        answers.runtime.controllers += (paper,)
+        stub = StubController(answers.runtime)
+        answers.runtime.controllers += (stub,)
         before = world.kernel.state
         answers.runtime.on_desired((change(DESIRED_KEY, node_pool(True, 1), 300),))
         await eventually(lambda: stub_routes(world) == {"198.51.100.0/24"}, "its route")
-        await eventually(lambda: KEYS.observed("node", "gw-a", "paper", "one") in world.link.published, "its report")
-        assert world.applier.text.endswith("# of paper\n") and "protocol bgp" in world.applier.text
+        await eventually(lambda: KEYS.observed("node", "gw-a", "stub", "one") in world.link.published, "its report")
+        assert world.applier.text.endswith("# stub\n") and "protocol bgp" in world.applier.text
         chains, rules = parts_of(world.kernel.ruleset or "")
-        assert {"probe", "output"} <= chains.keys() and "paper0" in repr(rules) and "bgplb-e0" in repr(rules)
+        assert {"probe", "output"} <= chains.keys() and "stub0" in repr(rules) and "bgplb-e0" in repr(rules)
         assert before.routes <= world.kernel.state.routes, "all that pools need is as it was"
-        assert (lack := world.precondition("paper")) is not None and lack.ok
+        assert (lack := world.precondition("stub")) is not None and lack.ok
         await eventually(
             lambda: (r := world.agent_report()) is not None and r.ready, f"ready; lacking {world.failed()}"
         )

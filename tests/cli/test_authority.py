@@ -33,7 +33,7 @@ def validity(certificate):
 @pytest.fixture
 def folder(tmp_path):
     made = Folder(tmp_path)
-    made.begin(NOW, 3650)
+    made.create_ca(NOW, 3650)
     list(made.complete({"etcd-1": ("10.99.0.11", "edge.example.net"), "root": ()}, NOW, 100))
     return made
 
@@ -71,7 +71,7 @@ def test_a_ca_with_the_wrong_key_is_rejected():
         Authority(CA, NOW, 1, (Authority(CA, NOW, 1).pem.encode(), new_key()))
 
 
-def test_holder_and_folder_both_renew_at_half_the_lifetime(folder):
+def test_single_certificate_and_pki_folder_both_renew_at_half_the_lifetime(folder):
     half = NOW - SKEW + (timedelta(days=100) + SKEW) / 2
     pair = [(folder.path / f"root.{suffix}").read_bytes() for suffix in ("pem", "key")]
     assert (needs_renewal(*pair, half - SECOND), needs_renewal(*pair, half)) == (False, True)
@@ -79,7 +79,7 @@ def test_holder_and_folder_both_renew_at_half_the_lifetime(folder):
     assert list(renew_folder(folder.path, half, 100)) == ["etcd-1.pem", "root.pem"]
 
 
-def test_renewal_changes_only_the_validity(folder):
+def test_certificate_renewal_changes_only_the_validity_period(folder):
     old, earlier = read_certificate(folder.path / "etcd-1.pem"), NOW - timedelta(days=1)
     assert "etcd-1.pem" in list(renew_folder(folder.path, earlier, 7))
     new = read_certificate(folder.path / "etcd-1.pem")

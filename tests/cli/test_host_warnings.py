@@ -23,7 +23,7 @@ class Host:
     def __init__(self, etc, monkeypatch):
         self.etc, self.day, self.entries, self.free_mb, self.db_mb, self.units = etc, 0, 0, 9000, 1, "active\nenabled"
         self.pki = Folder(etc)
-        self.pki.begin(ISSUED, 3650)
+        self.pki.create_ca(ISSUED, 3650)
         self.issue("bgplb-edge-a", 825)
         (etc / "joined.json").write_text("{}")
         (etc / "etcd.env").write_text("ETCD_DATA_DIR=/var/lib/etcd/bgplb\n")

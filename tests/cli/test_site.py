@@ -105,10 +105,10 @@ def test_concurrent_site_applies_create_one_ca(site: Path) -> None:
     """Each would sign with its own, and half of the machines would refuse the other half."""
     place = Folder(site.parent / "pki")
     command = (str(Path(sys.executable).parent / "bgplb"), "site", "apply", str(site))
-    with place.alone():
+    with place.lock():
         other = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
         wait_for("the other to wait", lambda: waits_for_a_lock(other.pid) or None, 30.0)
-        place.begin(datetime.now(UTC), 1)
+        place.create_ca(datetime.now(UTC), 1)
     said, _ = other.communicate(timeout=60)
     assert "CA created;" not in said
     assert (place.path / "bgplb-node-gw-a.pem").exists()

@@ -103,7 +103,7 @@ async def test_exception_in_housekeeping_or_requests_does_not_block_pools(monkey
     await world.round(leader, ticks=4)
     assert world.machine().owner == other(owner)
     assert "the leader failed at it: LookupError: nobody foresaw this" in world.answer(request).answer
-    assert "intent and bases: reconcile failed: LookupError: nobody foresaw this" in leader.loop.problems()
+    assert "manifests and tunnel configs: reconcile failed: LookupError: nobody foresaw this" in leader.loop.problems()
     monkeypatch.undo()
     await world.round(leader, ticks=8)
     assert leader.loop.problems() == ()

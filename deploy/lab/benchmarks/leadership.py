@@ -173,10 +173,10 @@ def stop_leader(lab: Lab, watch: StoreWatch, fault: str) -> Handover:
     return result
 
 
-def document(found: Mapping[str, list[Handover]], baseline_ms: list[float]) -> dict[str, Any]:
+def document(by_signal: Mapping[str, list[Handover]], baseline_ms: list[float]) -> dict[str, Any]:
     """Return the benchmark's JSON result: all samples in ms, with median, 99th percentile and maximum."""
     results: dict[str, Any] = {}
-    for signal_name, handovers in found.items():
+    for signal_name, handovers in by_signal.items():
         first_writes = [result.first_write_ms for result in handovers]
         results[signal_name] = {
             "led_ms": [round(result.elected_ms, 2) for result in handovers],
@@ -188,7 +188,7 @@ def document(found: Mapping[str, list[Handover]], baseline_ms: list[float]) -> d
     return {
         "schema": SCHEMA,
         "bench": "leader",
-        "runs": len(next(iter(found.values()))),
+        "runs": len(next(iter(by_signal.values()))),
         "store_read_ms": [round(value, 3) for value in baseline_ms],
         **results,
     }

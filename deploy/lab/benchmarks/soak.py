@@ -173,28 +173,28 @@ def _excess_history(lab: Lab) -> list[str]:
     return [f"{pool}: {count} records" for pool, count in counts.items() if count > HISTORY_LIMIT]
 
 
-def document_of(found: SoakResult) -> dict[str, Any]:
+def document_of(result: SoakResult) -> dict[str, Any]:
     """Return the soak test's JSON result."""
     return {
         "schema": 1,
         "bench": "soak",
-        "moves": found.moves,
-        "took_s": found.took_s,
-        "left": {kind: items for kind, items in found.leaked.items() if items},
-        "rss_warm_mb": {name: round(mb, 1) for name, mb in found.warm_mb.items()},
-        "rss_end_mb": {name: round(mb, 1) for name, mb in found.end_mb.items()},
-        "rss_growth": found.growth(),
-        "failures": found.failures(),
+        "moves": result.moves,
+        "took_s": result.took_s,
+        "left": {kind: items for kind, items in result.leaked.items() if items},
+        "rss_warm_mb": {name: round(mb, 1) for name, mb in result.warm_mb.items()},
+        "rss_end_mb": {name: round(mb, 1) for name, mb in result.end_mb.items()},
+        "rss_growth": result.growth(),
+        "failures": result.failures(),
     }
 
 
-def report_lines(found: SoakResult) -> Iterable[str]:
+def report_lines(result: SoakResult) -> Iterable[str]:
     """Format the soak results as text."""
-    yield f"{found.moves} moves in {found.took_s:.0f} s"
-    for name, factor in sorted(found.growth().items()):
-        yield f"{name}: {found.warm_mb[name]:.1f} MB warm, {found.end_mb[name]:.1f} MB at the end, x {factor:.3f}"
-    yield from (f"FAILED: {line}" for line in found.failures())
-    if not found.failures():
+    yield f"{result.moves} moves in {result.took_s:.0f} s"
+    for name, factor in sorted(result.growth().items()):
+        yield f"{name}: {result.warm_mb[name]:.1f} MB warm, {result.end_mb[name]:.1f} MB at the end, x {factor:.3f}"
+    yield from (f"FAILED: {line}" for line in result.failures())
+    if not result.failures():
         yield "no leaked rules, routes, nft objects, AllowedIPs, leases, keys or open files"
 
 

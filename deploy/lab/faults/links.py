@@ -112,10 +112,10 @@ def filter_name(name: str, node: str, value: str | None) -> str:
     return "_".join((name, node, value or "")).replace("-", "_").rstrip("_")
 
 
-def filter_text(table: str, found: Iterable[Filter]) -> str:
+def filter_text(table: str, filters: Iterable[Filter]) -> str:
     """Render an nft netdev table with one chain per filter."""
     lines = [f"table netdev {table} {{"]
-    for number, item in enumerate(found):
+    for number, item in enumerate(filters):
         hook = f'  type filter hook {item.hook} device "{item.port}" priority 0;'
         lines += [f" chain c{number} {{", hook, f"  {item.rule}", " }"]
     return "\n".join([*lines, "}"]) + "\n"

@@ -57,8 +57,8 @@ def echo_pending(server: socket.socket) -> None:
 def echo_tcp(addresses: list[str], port: int) -> None:
     """Echo data on concurrent TCP connections until killed."""
     # A thousand new connections may overlap a thousand old ones, exceeding the default limit of 1,024 open files.
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     with selectors.DefaultSelector() as selector:
         servers = [socket.create_server((each, port), family=family_of(each), backlog=64) for each in addresses]
         for server in servers:

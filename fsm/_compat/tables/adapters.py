@@ -60,6 +60,7 @@ NAMES: dict[str, dict[str, str]] = {
         "Mesh.__init__(wanted)": "config",
     },
     "dataplane.conntrack.query": {
+        "active(found)": "connections",
         "delete(doomed)": "flows",
     },
     "dataplane.conntrack.replication": {

@@ -16,6 +16,7 @@ NAMES: dict[str, dict[str, str]] = {
         "Controller.act": "after_apply",
         "Controller.beats": "resync_interval_s",
         "Controller.begin": "setup",
+        "Controller.check(found)": "observed",
         "Controller.cluster_report": "orchestrator._compat.agents:cluster_report",
         "Controller.heard": "on_batch_end",
         "Controller.lacking": "impairments",
@@ -105,7 +106,9 @@ NAMES: dict[str, dict[str, str]] = {
     "orchestrator.agents.edge.failover": {
         "FailoverExecutor.__init__(kept)": "persisted",
         "FailoverExecutor.__init__(shell)": "runtime",
+        "FailoverExecutor.advance": "record_executed",
         "FailoverExecutor.prepare(commands_waiting)": "has_commands",
+        "FailoverExecutor.record_executed(seen)": "observations",
         "Failovers": "orchestrator._compat.edge:Failovers",
         "Hooks": "orchestrator._compat.edge:Hooks",
     },
@@ -115,6 +118,7 @@ NAMES: dict[str, dict[str, str]] = {
         "HealthMonitor.witness": "observation",
         "HealthMonitor.witnesses": "observations",
         "Watch": "HealthMonitor",
+        "as_reported(seen)": "observation",
         "as_told": "as_reported",
         "worst": "combine_families",
     },
@@ -244,6 +248,8 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "orchestrator.agents.local_status": {
         "Json": "orchestrator._compat.status:Json",
+        "edge_status(seen)": "host_report",
+        "gateway_status(seen)": "host_report",
     },
     "orchestrator.agents.metrics": {
         "CountedLog": "CountingLog",
@@ -269,6 +275,8 @@ NAMES: dict[str, dict[str, str]] = {
         "edge_metrics(source)": "snapshot",
         "link_metrics": "store_session_metrics",
         "node_metrics(source)": "snapshot",
+        "one_hot(found)": "states",
+        "one_hot(known)": "choices",
         "store_session_metrics(link)": "stats",
         "words": "one_hot",
     },
@@ -282,6 +290,7 @@ NAMES: dict[str, dict[str, str]] = {
     "orchestrator.agents.node.cluster": {
         "ASK_EVERY_S": "POLL_INTERVAL_S",
         "ClusterChecks.__init__(shell)": "runtime",
+        "ClusterChecks.check(found)": "observed",
         "GONE_AFTER_S": "STALE_AFTER_S",
     },
     "orchestrator.agents.node.conntrack_sync": {
@@ -290,6 +299,7 @@ NAMES: dict[str, dict[str, str]] = {
         "ConntrackSyncController.__init__(own)": "own_addresses",
         "ConntrackSyncController.__init__(saved)": "saved_state",
         "ConntrackSyncController.__init__(shell)": "runtime",
+        "ConntrackSyncController.check(found)": "observed",
         "ConntrackSyncController.shell": "runtime",
         "HOLDING": "orchestrator.agents.node.session_addresses:HOLD_PROBLEM",
         "LATEST_S": "SYNC_TIMEOUT_S",
@@ -302,6 +312,7 @@ NAMES: dict[str, dict[str, str]] = {
         "DRAIN_WITHIN_S": "DRAIN_TIMEOUT_S",
         "GatewayPoolController.__init__(reach)": "lan_probe",
         "GatewayPoolController.__init__(shell)": "runtime",
+        "GatewayPoolController.check(found)": "observed",
         "GatewayPoolController.isolated": "is_isolated",
         "GatewayPoolController.kept": "persisted",
         "GatewayPoolController.leave": "drain",
@@ -329,6 +340,7 @@ NAMES: dict[str, dict[str, str]] = {
         "TenantEgress.__init__(shell)": "runtime",
         "TenantEgress.__init__(whole)": "full_size_probe",
         "TenantEgress.blocks": "tenant_prefixes",
+        "TenantEgress.check(found)": "observed",
         "TenantEgress.kept": "persisted",
         "TenantEgress.shell": "runtime",
     },
@@ -364,6 +376,7 @@ NAMES: dict[str, dict[str, str]] = {
     "orchestrator.agents.node.host_checks": {
         "HostChecks.__init__(shell)": "runtime",
         "HostChecks.run(base)": "tunnel_config",
+        "HostChecks.run(found)": "observed",
         "HostChecks.run(wanted)": "desired",
     },
     "orchestrator.agents.node.marks": {
@@ -382,6 +395,7 @@ NAMES: dict[str, dict[str, str]] = {
     "orchestrator.agents.node.preconditions": {
         "connections": "conntrack_sync",
         "egress(wanted)": "desired",
+        "foreign_marks(found)": "nft_rules",
         "in_place": "matches_desired",
         "ipvs_answers": "ipvs_reroute",
         "matches_desired(wanted)": "desired",

@@ -43,6 +43,9 @@ NAMES: dict[str, dict[str, str]] = {
         "await_empty": "await_drained",
         "wait_until_empty": "orchestrator.client.drain_progress:wait_until_drained",
     },
+    "orchestrator.cli.operate.egress": {
+        "show(found)": "document",
+    },
     "orchestrator.cli.operate.gateway": {
         "POLL_S": "orchestrator.site.setup.revocation:POLL_S",
     },
@@ -85,6 +88,7 @@ NAMES: dict[str, dict[str, str]] = {
     "orchestrator.cli.setup.etcd": {
         "Names": "PrincipalNames",
         "bootstrap": "orchestrator._compat.setup:bootstrap",
+        "names_option(who)": "description",
     },
     "orchestrator.cli.setup.init": {
         "GATEWAY_PORTS": "orchestrator.site.setup.server:GATEWAY_PORTS",
@@ -157,6 +161,7 @@ NAMES: dict[str, dict[str, str]] = {
     "orchestrator.cli.show.status_tables": {
         "Json": "orchestrator._compat.status:Json",
         "REASONS": "MAX_REASONS",
+        "show(found)": "status",
     },
     "orchestrator.cli.show.status_telemetry": {
         "Json": "orchestrator._compat.status:Json",
@@ -262,6 +267,7 @@ NAMES: dict[str, dict[str, str]] = {
         "PATIENCE_S": "LOCAL_TIMEOUT_S",
         "by_orchestrator": "query_local_orchestrator",
         "look": "fetch_document",
+        "require_readable(found)": "document",
     },
     "orchestrator.client.status": {
         "status_now": "fetch_status",
@@ -372,10 +378,12 @@ NAMES: dict[str, dict[str, str]] = {
         "Json": "orchestrator._compat.status:Json",
         "LINES": "JOURNAL_LINES",
         "LONGEST_S": "COMMAND_TIMEOUT_S",
+        "as_json(found)": "value",
         "machine_files": "host_files",
     },
     "orchestrator.doctor.cluster": {
         "check_addresses(told)": "metallb_pools",
+        "check_advertisements(found)": "advertisements",
     },
     "orchestrator.doctor.daemons": {
         "CURES": "FIXES",
@@ -404,6 +412,7 @@ NAMES: dict[str, dict[str, str]] = {
         "Json": "orchestrator._compat.status:Json",
         "RENEW": "RENEW_FIX",
         "UNPROVEN": "PROBE_FIX",
+        "check_all_hosts(found)": "status",
         "check_others": "check_all_hosts",
     },
     "orchestrator.doctor.store": {
@@ -482,6 +491,7 @@ NAMES: dict[str, dict[str, str]] = {
         "listing": "list_skipped",
     },
     "orchestrator.kube.api.client": {
+        "Api.call(most)": "max_bytes",
         "Api.open(quiet_s)": "idle_timeout_s",
         "ApiError.is_the_servers": "is_server_error",
         "CALL_S": "CALL_TIMEOUT_S",
@@ -610,6 +620,7 @@ NAMES: dict[str, dict[str, str]] = {
         "build_intent(before)": "parse_cache",
         "build_intent(tenancy)": "egress_objects",
         "fit": "apply_usage",
+        "key_of(found)": "obj",
         "select": "select_nodes",
         "state_intent": "build_intent",
     },
@@ -630,6 +641,7 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "orchestrator.kube.metallb.advertisements": {
         "LEAVE_OUT": "EXCLUDE_SELECTOR",
+        "selecting(found)": "by_kind",
         "takes": "selects_any",
         "taking": "selecting",
     },
@@ -666,9 +678,11 @@ NAMES: dict[str, dict[str, str]] = {
     "orchestrator.kube.services.released_addresses": {
         "MOST": "MAX_RELEASED",
         "Memory": "ReleasedAddresses",
+        "ReleasedAddresses.forget(who)": "service_key",
         "ReleasedAddresses.keep": "remember",
         "ReleasedAddresses.learn": "load_status",
         "ReleasedAddresses.load_status(told)": "entries",
+        "ReleasedAddresses.of(who)": "service_key",
         "ReleasedAddresses.remember(who)": "service",
         "ReleasedAddresses.told": "to_status",
     },
@@ -688,6 +702,8 @@ NAMES: dict[str, dict[str, str]] = {
     "orchestrator.kube.status.egress_status": {
         "for_network_gateway(found)": "obj",
         "for_network_gateway(known)": "cache",
+        "for_policy(found)": "obj",
+        "for_policy(known)": "cache",
         "for_way_out": "for_network_gateway",
     },
     "orchestrator.kube.status.events": {
@@ -718,12 +734,22 @@ NAMES: dict[str, dict[str, str]] = {
         "Write.news": "events",
         "Write.part": "subresource",
         "for_group(beside)": "context",
+        "for_group(known)": "cache",
+        "for_group(present)": "objects",
         "for_peer(beside)": "context",
+        "for_peer(known)": "cache",
+        "for_peer(present)": "objects",
         "for_pool(beside)": "context",
+        "for_pool(known)": "cache",
+        "for_pool(present)": "objects",
+        "for_served(found)": "service",
         "for_served(wanted)": "desired",
+        "for_service(found)": "service",
         "for_service(wanted)": "desired",
+        "for_waiting(found)": "service",
         "for_waiting(why)": "cause",
         "status_of": "status_write",
+        "status_write(found)": "obj",
         "status_write(news)": "events",
     },
     "orchestrator.kube.status.pools": {
@@ -733,14 +759,20 @@ NAMES: dict[str, dict[str, str]] = {
         "SERVED": "orchestrator._compat.fsm:SERVED",
         "Views": "GatewayViews",
         "gateway_views(known)": "cache",
+        "group_status(known)": "cache",
+        "group_status(seen)": "views",
         "peer": "tunnel_peer",
+        "pool_status(known)": "cache",
         "route": "route_advertisement",
         "route_advertisement(known)": "cache",
+        "tunnel_peer(known)": "cache",
+        "tunnel_peer(seen)": "view",
         "views": "gateway_views",
     },
     "orchestrator.kube.status.service_status": {
         "REACHED": "SERVED_REASON",
         "served": "served_condition",
+        "served_condition(known)": "cache",
     },
     "orchestrator.kube.status.status_writer": {
         "GATEWAYS_S": "GATEWAY_INTERVAL_S",
@@ -765,6 +797,7 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "orchestrator.leader.backlog": {
         "AGAINST_STARVATION": "LOW_PRIORITY_QUOTA",
+        "Backlog.take(most)": "count",
     },
     "orchestrator.leader.backoff": {
         "ASIDE_S": "RETRY_DELAY_S",
@@ -936,6 +969,10 @@ NAMES: dict[str, dict[str, str]] = {
         "OTHERS_DAYS": "LEAF_DAYS",
         "SIGNS": "CA_KEY_USAGE",
         "SPEAKS": "LEAF_KEY_USAGE",
+    },
+    "orchestrator.pki.folder": {
+        "Folder.alone": "lock",
+        "Folder.begin": "create_ca",
     },
     "orchestrator.pki.keys": {
         "Unfit": "InvalidRequest",
@@ -1146,6 +1183,7 @@ NAMES: dict[str, dict[str, str]] = {
         "OWN": "NAME_PREFIX",
         "TakeRole": "RevokeRole",
         "below": "prefix_range",
+        "plan_steps(found)": "current",
         "plan_steps(wanted)": "desired",
         "steps": "plan_steps",
     },
@@ -1160,6 +1198,7 @@ NAMES: dict[str, dict[str, str]] = {
         "StoreCache.accepted": "accepted_specs",
         "StoreCache.bases": "tunnel_configs",
         "StoreCache.behind": "has_deferred",
+        "StoreCache.catch_up(most)": "limit",
         "StoreCache.committed": "apply_committed",
         "StoreCache.notes": "leader_status",
         "StoreCache.orders": "edge_commands",
@@ -1189,6 +1228,9 @@ NAMES: dict[str, dict[str, str]] = {
         "login_ends_ms": "certificate_expiry_ms",
         "read_credentials(known)": "previous",
         "read_login": "read_credentials",
+    },
+    "orchestrator.store.egress": {
+        "policy_view(known)": "cache",
     },
     "orchestrator.store.etcd.auth": {
         "EtcdAuth.accepts": "check_password",
@@ -1281,6 +1323,7 @@ NAMES: dict[str, dict[str, str]] = {
         "AGAIN_AFTER_S": "REFILL_INTERVAL_S",
         "AT_ONCE": "BURST_SIZE",
         "Pace": "RateLimiter",
+        "RateLimiter.allows(who)": "key",
     },
     "orchestrator.store.schema.admission": {
         "HIGHEST": "MAX_NUMBER",

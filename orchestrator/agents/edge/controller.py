@@ -9,6 +9,9 @@ Either way, `reporting` then tells the leader.
 
 A pool is a set of public prefixes that move together. `state.fence` holds the command in force for each pool, and
 rejects commands with an older epoch. `state.base` is the tunnel config.
+
+BIRD exports the gateways' routes to the *signal table*, a kernel table that forwards nothing and only shows which
+sessions are up. To revoke a gateway's prefix, it is *parked*: given to a dummy WireGuard peer with `parking_key`.
 """
 
 import asyncio
@@ -292,7 +295,7 @@ class EdgePoolController(Controller):
             group.create_task(self.sessions.run(), name="sessions")
             group.create_task(self.reporter.announcements.run(), name="announcements")
             group.create_task(self.reporter.poller.run(), name="route polls")
-            group.create_task(self.route_events.wait_failed(), name="signals")
+            group.create_task(self.route_events.wait_failed(), name="route events")
 
     async def close(self) -> None:
         self.route_events.close()

@@ -2,6 +2,8 @@
 
 `start_due` decides, and `_execute` is the whole failover: first the kernel, for whole cohorts of pools, and only then
 the work per pool, the disk and the reports. A cohort is the pools with the same owner, standbys and address family.
+
+To *grant* a prefix is to add it to a gateway's AllowedIPs. A *cover* is the same addresses in fewer, larger prefixes.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -85,7 +87,7 @@ class FailoverExecutor:
                 # Record each pool's new owner.
                 before = self._pools
                 plans = due_plans(before, observations)
-                moved = self.advance(plans, observations)
+                moved = self.record_executed(plans, observations)
                 updates = [PoolUpdate(pool, self._pools[pool].command, before[pool].command) for pool in moved]
                 self._begin_moves(updates, began_s)
                 # Read the kernel back, and repeat the moves that are not in force.
@@ -102,8 +104,8 @@ class FailoverExecutor:
         finally:
             self.running -= keys
 
-    def _begin_moves(self, updates: Iterable[PoolUpdate], after: float) -> None:
-        self._moves.begin(updates, after, self._health.probes(self._tunnels.links), self._health.sessions.down_at_s)
+    def _begin_moves(self, updates: Iterable[PoolUpdate], began_s: float) -> None:
+        self._moves.begin(updates, began_s, self._health.probes(self._tunnels.links), self._health.sessions.down_at_s)
 
     async def _switch(self, due: Mapping[CohortKey, str]) -> Mapping[str, float]:
         """Redirect the traffic of the `due` cohorts. Returns the durations of the phases, or nothing on an error."""
@@ -118,14 +120,16 @@ class FailoverExecutor:
                 return await self._steering.fail_over(targets, links, self._persisted.state.base.mtu, covers)
         return {}
 
-    def advance(self, plans: Mapping[str, int], seen: Mapping[str, GatewayObservation] | None = None) -> list[str]:
+    def record_executed(
+        self, plans: Mapping[str, int], observations: Mapping[str, GatewayObservation] | None = None
+    ) -> list[str]:
         """Record in memory that pools fail over to their standby gateways, and return the pools that may move.
 
         `plans` maps each pool to the epoch of its plan. A pool that lost its prefixes to another gets an error instead.
         """
         if not plans:
             return []
-        after, refused = fence.execute_plans(self._persisted.state.fence, plans, seen)
+        after, refused = fence.execute_plans(self._persisted.state.fence, plans, observations)
         self._persisted.state = replace(self._persisted.state, fence=after)
         for pool, reason in refused.items():
             self._moves.entry_for(pool).error = reason
@@ -136,7 +140,7 @@ class FailoverExecutor:
         routes = await self._runtime.kernel.netlink.routes(config.tables.main, ROUTE_PROTOCOL)
         state, routed = self._persisted.state, {route.prefix: route.device for route in routes}
         devices = {tunnel.name: device_name(config, tunnel) for tunnel in state.base.tunnels}
-        if recovered := self.advance(executed_plans(state.fence.pools, routed, devices)):
+        if recovered := self.record_executed(executed_plans(state.fence.pools, routed, devices)):
             self._persisted.save_async(self._persisted.state)
         for pool in recovered:
             self._runtime.log("plan found carried out", **failover_log_fields(pool, self._pools[pool]))

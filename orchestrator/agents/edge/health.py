@@ -84,19 +84,19 @@ class _ProbeSpec:
     mtu: int
 
 
-def as_reported(seen: GatewayObservation) -> GatewayObservation:
+def as_reported(observation: GatewayObservation) -> GatewayObservation:
     """Return a gateway's observed health without details that affect no leader decision, to save etcd writes.
 
     During a failure, such writes would delay the report of the failure itself. So the probe state "doubtful" is
     reported only if the BGP session is down too, and missed probes only once they make the gateway ineligible.
     """
-    if seen.ipv4 or seen.ipv6:
-        both = as_reported(replace(seen, ipv4=None, ipv6=None))
-        return _with_families(both, as_reported(seen.ipv4 or both), as_reported(seen.ipv6 or both))
-    missed = seen.missed if seen.missed >= PROBE_UNFIT_AFTER else 0
-    if seen.probe == "doubtful" and seen.session != "down":
-        return replace(seen, probe="passing", missed=missed, family="")
-    return replace(seen, missed=missed)
+    if observation.ipv4 or observation.ipv6:
+        both = as_reported(replace(observation, ipv4=None, ipv6=None))
+        return _with_families(both, as_reported(observation.ipv4 or both), as_reported(observation.ipv6 or both))
+    missed = observation.missed if observation.missed >= PROBE_UNFIT_AFTER else 0
+    if observation.probe == "doubtful" and observation.session != "down":
+        return replace(observation, probe="passing", missed=missed, family="")
+    return replace(observation, missed=missed)
 
 
 def _with_families(both: GatewayObservation, ipv4: GatewayObservation, ipv6: GatewayObservation) -> GatewayObservation:

@@ -55,11 +55,11 @@ class ClusterChecks(Controller):
         self._pods = None if tunnel_config.pods is None else pods
         self._probe.set_targets({pod.address: pod.port for pod in pods})
 
-    async def check(self, found: KernelState | None) -> Sequence[Precondition]:
+    async def check(self, observed: KernelState | None) -> Sequence[Precondition]:
         """Look for kube-proxy's rules. That is no precondition: only the leader knows whether other nodes have them."""
         if self._pods is not None:
             with suppress(DataplaneError):  # keep the last result; the table may have changed while it was read
-                actual = found or await self._runtime.kernel.netlink.read(())
+                actual = observed or await self._runtime.kernel.netlink.read(())
                 self._has_other_proxy = any(link.name in OTHER_PROXIES for link in actual.links)
                 families = await asyncio.to_thread(self._kube_proxy.synced_families, actual)
                 if families != self._families:

@@ -112,7 +112,7 @@ class ConntrackSyncController(Controller):
             peers=sync_peers(self._saved_state().base),
         )
 
-    async def check(self, found: KernelState | None) -> tuple[Precondition, ...]:
+    async def check(self, observed: KernelState | None) -> tuple[Precondition, ...]:
         """Return a precondition that fails until the other gateways' conntrack tables have arrived.
 
         It passes after `SYNC_TIMEOUT_S` regardless, and is omitted if no pool needs conntrack sync.

@@ -316,11 +316,11 @@ class GatewayPoolController(Controller):
     def _lease_remaining_s(self) -> float:
         return self.runtime.store_session.lease_remaining_s() if self.runtime.store_session is not None else 0.0
 
-    async def check(self, found: KernelState | None) -> tuple[Precondition, ...]:
+    async def check(self, observed: KernelState | None) -> tuple[Precondition, ...]:
         """Run the readiness checks, and have BIRD's exports read back if that is due."""
         config, tunnel_config, desired = self._config, self.state.base, self._desired.kernel
         try:
-            self._preconditions = await self._host.run(config, tunnel_config, desired, found, self._marks_error)
+            self._preconditions = await self._host.run(config, tunnel_config, desired, observed, self._marks_error)
         except DataplaneError as error:
             self._preconditions = (Precondition("kernel", False, str(error)),)
         self._update_lan_address()

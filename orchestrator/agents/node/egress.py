@@ -176,7 +176,7 @@ class TenantEgress(Controller):
         """Source prefixes of the tenants' connections, for conntrack sync."""
         return project.tenant_prefixes(self.persisted.state)
 
-    async def check(self, found: KernelState | None) -> tuple[Precondition, ...]:
+    async def check(self, observed: KernelState | None) -> tuple[Precondition, ...]:
         """Check the tenants' routes and the fabric's MTU, once the node has a NetworkGateway or an egress policy."""
         in_use = bool(self._gateways or self._tenants)
         if not in_use:
@@ -184,7 +184,7 @@ class TenantEgress(Controller):
         if not (in_use or self.persisted.state.tables or self._attachments):
             return ()
         try:
-            actual = found or await self.runtime.reconciler.read_all()
+            actual = observed or await self.runtime.reconciler.read_all()
         except DataplaneError as error:
             self._error = str(error)
             return (Precondition("egress", False, str(error)),) if in_use else ()

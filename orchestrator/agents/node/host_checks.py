@@ -36,10 +36,10 @@ class HostChecks:
         config: NodeAgentConfig,
         tunnel_config: TunnelConfig,
         desired: KernelState,
-        found: KernelState | None,
+        observed: KernelState | None,
         marks_error: str,
     ) -> tuple[Precondition, ...]:
-        """Compare the kernel state `found`, or a fresh one if it is None, with `desired`. Raises DataplaneError.
+        """Compare the kernel state `observed`, or a fresh one if it is None, with `desired`. Raises DataplaneError.
 
         `marks_error` says why some tunnels got no fwmark, if any.
         """
@@ -47,7 +47,7 @@ class HostChecks:
         names = ["net.ipv4.ip_forward", IPV6_FORWARDING, IPVS_REROUTE]
         for device in ("all", *([lan] if lan else [])):
             names += [f"net.ipv4.conf.{device}.rp_filter", f"net.ipv4.conf.{device}.src_valid_mark"]
-        actual = found or await runtime.reconciler.read_all()
+        actual = observed or await runtime.reconciler.read_all()
         sysctls = runtime.kernel.sysctls.read(names)
         ours = node_state.mark_usage(config, tunnel_config)
         foreign = await self._foreign.scan(ours)

@@ -89,7 +89,7 @@ def rules(actual: KernelState, desired: KernelState) -> Precondition:
     return Precondition("answer-rules", not missing, f"missing: {', '.join(missing)}" if missing else "")
 
 
-def foreign_marks(ours: MarkUsage, rules: Iterable[Rule], found: Iterable[ForeignRule]) -> Precondition:
+def foreign_marks(ours: MarkUsage, rules: Iterable[Rule], nft_rules: Iterable[ForeignRule]) -> Precondition:
     """Check that no other program's ip or nft rule matches bgplb's fwmarks or copies them to client requests.
 
     Rules left over from an older setup may do so.
@@ -104,7 +104,7 @@ def foreign_marks(ours: MarkUsage, rules: Iterable[Rule], found: Iterable[Foreig
     ]
     problems += [
         f"rule {r.handle} of chain {r.chain} in nft table {r.family} {r.table} {r.effect}: {r.removal}"
-        for r in found
+        for r in nft_rules
         if r.certain
     ]
     detail = "; ".join(problems) + f"; or change marks.mask (now {ours.mask:#x}) to other bits"

@@ -74,17 +74,17 @@ class Tunnels:
         self._runtime.problems.replace_all(ENDPOINT, self._resetter.unresolved)
         return frozenset(tunnel.name for device, tunnel in devices.items() if device in self._resetter.silent)
 
-    def _peer_updates(self, tunnel: Tunnel, present: PeerState | None, keepalive_s: int) -> list[PeerUpdate]:
-        """Return the WireGuard updates that make the edge's peer, now in state `present`, match `tunnel`.
+    def _peer_updates(self, tunnel: Tunnel, peer_state: PeerState | None, keepalive_s: int) -> list[PeerUpdate]:
+        """Return the WireGuard updates that make the edge's peer, now in state `peer_state`, match `tunnel`.
 
         AllowedIPs are only added, because replacing them drops packets.
         """
         endpoint, allowed_ips = node_state.endpoint(tunnel), node_state.edge_allowed_ips(tunnel)
-        if present is None:
+        if peer_state is None:
             return [PeerUpdate(tunnel.public_key, allowed_ips, endpoint=endpoint, keepalive_s=keepalive_s)]
-        known = endpoint in (self._persisted.state.endpoints.get(tunnel.name), present.endpoint)
-        missing = allowed_ips - present.allowed_ips
-        keepalive = None if (present.keepalive_s or 0) == keepalive_s else keepalive_s
+        known = endpoint in (self._persisted.state.endpoints.get(tunnel.name), peer_state.endpoint)
+        missing = allowed_ips - peer_state.allowed_ips
+        keepalive = None if (peer_state.keepalive_s or 0) == keepalive_s else keepalive_s
         if known and not missing and keepalive is None:
             return []
         return [PeerUpdate(tunnel.public_key, missing, endpoint=None if known else endpoint, keepalive_s=keepalive)]

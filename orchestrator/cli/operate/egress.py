@@ -99,11 +99,11 @@ def _show_impact(env: Environment, config: Path | None, policy: str, to: str) ->
     print(f"breaks the connections of tenants on {len(nodes)} nodes{': ' if nodes else ''}{', '.join(nodes)}")
 
 
-def show(found: dict[str, Any], *, wide: bool = False) -> None:
+def show(document: dict[str, Any], *, wide: bool = False) -> None:
     """Print tables of the NetworkGateways and egress policies, then the reason for each policy not ActiveHealthy."""
-    _show_table(found["ways_out"], "way_out address state gateway standby policies", "no NetworkGateway with egress")
+    _show_table(document["ways_out"], "way_out address state gateway standby policies", "no NetworkGateway with egress")
     print()
-    rows = [each | {"inner": [ip for ips in each["inner"].values() for ip in ips]} for each in found["policies"]]
+    rows = [each | {"inner": [ip for ips in each["inner"].values() for ip in ips]} for each in document["policies"]]
     columns = "policy vpc attachment way_out nodes state" + (" pool gateway inner" if wide else "")
     _show_table(rows, columns, "no policies")
     for each in rows:

@@ -225,11 +225,11 @@ def remove(
         _check_applied(local)
 
 
-def _select(present: Sequence[Receiver], name: str | None) -> list[Receiver]:
+def _select(receivers: Sequence[Receiver], name: str | None) -> list[Receiver]:
     """Return the receiver `name`, or all. Raises BgplbError, without repeating `name`, which may be a mistyped URL."""
-    if not present:
+    if not receivers:
         raise BgplbError(ExitCode.NOT_FOUND, "there are no receivers; add one with 'bgplb notify add URL'")
-    if chosen := [each for each in present if name in (None, each.name)]:
+    if chosen := [each for each in receivers if name in (None, each.name)]:
         return chosen
-    names = ", ".join(receiver.name for receiver in present)
+    names = ", ".join(receiver.name for receiver in receivers)
     raise BgplbError(ExitCode.NOT_FOUND, f"there is no such receiver; there are: {names}")

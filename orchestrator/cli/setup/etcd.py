@@ -32,8 +32,8 @@ class PrincipalNames:
     operators: Sequence[str]
 
 
-def names_option(option: str, who: str) -> typer.models.OptionInfo:
-    info: typer.models.OptionInfo = typer.Option(option, metavar="NAME", help=f"{who}. May be repeated.")
+def names_option(option: str, description: str) -> typer.models.OptionInfo:
+    info: typer.models.OptionInfo = typer.Option(option, metavar="NAME", help=f"{description}. May be repeated.")
     return info
 
 

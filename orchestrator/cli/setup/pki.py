@@ -36,7 +36,7 @@ def init(folder: FolderOption = Path("pki"), days: DaysOption = CA_DAYS) -> None
       bgplb pki init
     """
     with folder_errors(folder):
-        Folder(folder).begin(datetime.now(UTC), days)
+        Folder(folder).create_ca(datetime.now(UTC), days)
     print(f"copy {folder}/ca.pem to every host; keep {folder}/ca.key here and back it up securely")
 
 

@@ -26,21 +26,21 @@ MAX_REASONS = 12
 """Maximum number of reasons shown, and of notes. `-o wide`, JSON and YAML show all."""
 
 
-def show(found: Status, now_ms: int, *, wide: bool) -> None:
+def show(status: Status, now_ms: int, *, wide: bool) -> None:
     """Print a status as tables. `now_ms` is the wall time, used to show ages."""
-    _print_verdict(found, wide=wide)
+    _print_verdict(status, wide=wide)
     print()
-    _print_pools(found, now_ms, wide=wide)
+    _print_pools(status, now_ms, wide=wide)
     print()
-    _print_gateways(found["gateways"], wide=wide)
+    _print_gateways(status["gateways"], wide=wide)
     print()
     if wide:
-        edges = [[edge["name"], edge["agent"], edge["bird"], edge["highest_epoch"]] for edge in found["edges"]]
+        edges = [[edge["name"], edge["agent"], edge["bird"], edge["highest_epoch"]] for edge in status["edges"]]
         table(["EDGE", "AGENT", "BIRD", "HIGHEST EPOCH"], edges, "no edges")
         print()
-        show_tunnels(found["edges"])
-        show_traffic(found)
-    _print_members(found)
+        show_tunnels(status["edges"])
+        show_traffic(status)
+    _print_members(status)
 
 
 def _print_verdict(status: Status, *, wide: bool) -> None:

@@ -173,15 +173,15 @@ class Api:
         body: object | None = None,
         *,
         content: str = "application/json",
-        most: int | None = None,
+        max_bytes: int | None = None,
     ) -> bytes:
-        """Send a request and return the response body. Raises ApiError, or TooLarge beyond `most` bytes."""
+        """Send a request and return the response body. Raises ApiError, or TooLarge beyond `max_bytes`."""
         async with self.open(method, path, query, body, content=content) as response:
             chunks, size = list[bytes](), 0
             async for chunk in response:
                 size += len(chunk)
-                if most is not None and size > most:
-                    raise TooLarge(0, f"{path}: the response exceeds {most} bytes")
+                if max_bytes is not None and size > max_bytes:
+                    raise TooLarge(0, f"{path}: the response exceeds {max_bytes} bytes")
                 chunks.append(chunk)
             return b"".join(chunks)
 

@@ -179,7 +179,7 @@ class Informer(Generic[T]):
         while True:
             try:
                 bound = PAGE_BYTES if limit > 1 else None
-                data = await self._api.call("GET", self.resource.path, query | {"limit": str(limit)}, most=bound)
+                data = await self._api.call("GET", self.resource.path, query | {"limit": str(limit)}, max_bytes=bound)
             except TooLarge:
                 limit = max(1, limit // 4)
                 continue

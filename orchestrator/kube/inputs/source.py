@@ -21,9 +21,9 @@ WITHOUT_FINALIZER = frozenset({NETWORK_GATEWAYS.kind, POLICIES.kind})
 """Kinds that need no teardown before deletion. Such an object counts as deleted when it is absent."""
 
 
-def key_of(found: Object) -> str:
+def key_of(obj: Object) -> str:
     """The object's name in etcd: NAMESPACE.NAME, or NAME if it is cluster-scoped."""
-    metadata = found.metadata
+    metadata = obj.metadata
     return f"{metadata.namespace}.{metadata.name}" if metadata.namespace else metadata.name
 
 

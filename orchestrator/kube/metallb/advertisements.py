@@ -19,9 +19,9 @@ def resources(namespace: str) -> tuple[Resource, ...]:
     return tuple(Resource(METALLB, kind, f"{kind.lower()}s", namespace) for kind in KINDS)
 
 
-def selecting(pool: str, found: Mapping[str, Iterable[Object]]) -> tuple[str, ...]:
-    """Return KIND/NAME of each MetalLB advertisement that selects the pool. `found` lists them all by kind."""
-    specs = ((f"{kind}/{obj.metadata.name}", obj.spec) for kind in found for obj in found[kind])
+def selecting(pool: str, by_kind: Mapping[str, Iterable[Object]]) -> tuple[str, ...]:
+    """Return KIND/NAME of each MetalLB advertisement that selects the pool. `by_kind` lists them all by kind."""
+    specs = ((f"{kind}/{obj.metadata.name}", obj.spec) for kind in by_kind for obj in by_kind[kind])
     return tuple(sorted(name for name, spec in specs if selects_any(spec, (pool,))))
 
 

@@ -29,13 +29,13 @@ class ReleasedAddresses:
             (largest, _), *_ = Counter(each.partition("/")[0] for each in released).most_common(1)
             del released[next(each for each in released if each.startswith(f"{largest}/"))]
 
-    def forget(self, pool: str, who: str) -> None:
-        """Forget the previous addresses of the Service `who`, once it has been recreated and assigned an address."""
-        self._by_pool.get(pool, {}).pop(who, None)
+    def forget(self, pool: str, service_key: str) -> None:
+        """Forget the previous addresses of a Service, once it has been recreated and assigned an address."""
+        self._by_pool.get(pool, {}).pop(service_key, None)
 
-    def of(self, pool: str, who: str) -> tuple[str, ...]:
-        """The last addresses of the deleted Service `who`; empty if unknown."""
-        return self._by_pool.get(pool, {}).get(who, ())
+    def of(self, pool: str, service_key: str) -> tuple[str, ...]:
+        """The last addresses of a deleted Service; empty if unknown."""
+        return self._by_pool.get(pool, {}).get(service_key, ())
 
     def to_status(self, pool: str) -> list[Json]:
         released = self._by_pool.get(pool, {})

@@ -57,8 +57,8 @@ def for_network_gateway(
 
 
 def for_policy(
-    found: Object,
-    known: StoreCache,
+    obj: Object,
+    cache: StoreCache,
     owned: bool,
     problems: Mapping[tuple[str, str], tuple[str, ...]],
     now: str,
@@ -68,21 +68,21 @@ def for_policy(
 
     `owned` says whether its namespace owns its VPC. `with_state` is False if the installed CRD lacks `status.state`.
     """
-    key, generation, vpc = key_of(found), found.metadata.generation, found.spec.get("vpcRef")
-    spec = known.egress_policies().get(key) if owned else None
-    gateway = known.network_gateways().get(spec.gateway) if spec is not None else None
-    record = known.pools.get(gateway.pool) if gateway is not None else None
+    key, generation, vpc = key_of(obj), obj.metadata.generation, obj.spec.get("vpcRef")
+    spec = cache.egress_policies().get(key) if owned else None
+    gateway = cache.network_gateways().get(spec.gateway) if spec is not None else None
+    record = cache.pools.get(gateway.pool) if gateway is not None else None
     status: Json = {"observedGeneration": generation}
     if spec is not None and spec.gateway:
         status["assignedGatewayNode"] = spec.gateway
     if record is not None and record.owner:
         status["servingGatewayNode"] = record.owner
     errors = problems.get((POLICIES.kind, key), ())
-    state, message = current_state(spec, policy_view(known)) if spec else (str(PolicyState.PENDING), "not accepted yet")
+    state, message = current_state(spec, policy_view(cache)) if spec else (str(PolicyState.PENDING), "not accepted yet")
     if with_state:
         status["state"] = state
     if not owned:
-        accepted = False, "OwnershipDenied", f"namespace {found.metadata.namespace} does not own VPC {vpc}"
+        accepted = False, "OwnershipDenied", f"namespace {obj.metadata.namespace} does not own VPC {vpc}"
     elif errors:
         accepted = False, "Refused", "; ".join(errors)
     elif spec is None:
@@ -93,8 +93,8 @@ def for_policy(
         accepted = True, "GatewayNodesRegistered", f"assigned to NetworkGateway {gateway.name}"
     ready = _readiness(state, message) if accepted[0] else (False, "NotServed", accepted[2])
     status["conditions"] = [condition("Accepted", *accepted, generation), condition("Ready", *ready, generation)]
-    events = tuple(egress_events(found, status, POLICIES, ("Accepted",)))  # failover events go to the NetworkGateway
-    yield from patches.status_write(POLICIES.in_namespace(found.metadata.namespace), found, status, now, events)
+    events = tuple(egress_events(obj, status, POLICIES, ("Accepted",)))  # failover events go to the NetworkGateway
+    yield from patches.status_write(POLICIES.in_namespace(obj.metadata.namespace), obj, status, now, events)
 
 
 def _readiness(state: str, message: str) -> tuple[bool, str, str]:

@@ -102,28 +102,28 @@ class StatusContext:
     """False if the installed TunnelPeer CRD lacks the field for them."""
 
 
-def for_pool(name: str, known: StoreCache, present: ClusterObjects, context: StatusContext) -> Iterator[Write]:
+def for_pool(name: str, cache: StoreCache, objects: ClusterObjects, context: StatusContext) -> Iterator[Write]:
     """Yield an EIPPool's API writes in the required order: finalizer, IPAddressPools, RouteAdvertisement, status."""
-    obj, pool = present.pools.get(name), present.address_pools.get(name)
-    record, spec = known.pools.get(name), known.pool_specs().get(name)
+    obj, pool = objects.pools.get(name), objects.address_pools.get(name)
+    record, spec = cache.pools.get(name), cache.pool_specs().get(name)
     cleaned_up = record is None and spec is None
-    managed = [each for each in _pool_names(name) if (at := present.address_pools.get(each)) and _is_managed(at)]
+    managed = [each for each in _pool_names(name) if (at := objects.address_pools.get(each)) and _is_managed(at)]
     if obj is not None:
         yield from _finalizer(POOLS, obj, cleaned_up and not managed)
-    if not present.metallb_unavailable[0]:
+    if not objects.metallb_unavailable[0]:
         if spec is not None and not spec.deleted:
-            yield from _metallb_pools(spec, present, context.used)
+            yield from _metallb_pools(spec, objects, context.used)
         elif obj is not None and _is_finalised(obj, cleaned_up):
-            yield from (_metallb_pool(each, None, present) for each in managed)
-    yield from _route(name, known, present, context)
+            yield from (_metallb_pool(each, None, objects) for each in managed)
+    yield from _route(name, cache, objects, context)
     problems = context.problems.get((POOLS.kind, name), ())
     if obj is not None and (record is not None or problems or obj.status) and not _is_finalised(obj, cleaned_up):
-        metallb = _allocatable(name, present, pool, context.metallb_error)
+        metallb = _allocatable(name, objects, pool, context.metallb_error)
         if spec is not None and spec.locator:
             metallb = condition("Allocatable", False, "EgressPool", "a NetworkGateway uses it for SNAT")
-        status = pool_status(known, name, obj.metadata.generation, problems, context.used, metallb)
+        status = pool_status(cache, name, obj.metadata.generation, problems, context.used, metallb)
         status["released"] = list(context.released)
-        if address := public_address(spec, known.groups().get(spec.gateway_ref) if spec is not None else None):
+        if address := public_address(spec, cache.groups().get(spec.gateway_ref) if spec is not None else None):
             status["publicAddress"] = address
         if context.announced and not problems:
             degrade(status, "AlsoAnnouncedByMetalLB", f"{name_list(context.announced)} must exclude this pool")
@@ -193,65 +193,69 @@ def _route(name: str, cache: StoreCache, cluster: ClusterObjects, context: Statu
     yield from _derived_object(ROUTES, name, obj, desired, status, context.now, events)
 
 
-def for_group(name: str, known: StoreCache, present: ClusterObjects, context: StatusContext) -> Iterator[Write]:
-    obj = present.groups.get(name)
+def for_group(name: str, cache: StoreCache, objects: ClusterObjects, context: StatusContext) -> Iterator[Write]:
+    obj = objects.groups.get(name)
     if obj is None:
         return
-    cleaned_up = name not in known.groups()
+    cleaned_up = name not in cache.groups()
     yield from _finalizer(GROUPS, obj, cleaned_up)
     if _is_finalised(obj, cleaned_up):
         return
     problems = context.problems.get((GROUPS.kind, name), ())
-    status = group_status(known, name, obj.metadata.generation, problems, context.gateways)
+    status = group_status(cache, name, obj.metadata.generation, problems, context.gateways)
     yield from status_write(GROUPS, obj, status, context.now)
 
 
-def for_peer(name: str, known: StoreCache, present: ClusterObjects, context: StatusContext) -> Iterator[Write]:
-    obj, view = present.peers.get(name), context.gateways.get(name)
-    group = next((group for group in known.groups().values() if name in group.gateways), None)
+def for_peer(name: str, cache: StoreCache, objects: ClusterObjects, context: StatusContext) -> Iterator[Write]:
+    obj, view = objects.peers.get(name), context.gateways.get(name)
+    group = next((group for group in cache.groups().values() if name in group.gateways), None)
     if group is None:
         if obj is not None:
             yield Write(PEERS, name, None, uid=obj.metadata.uid)
     elif view is not None:
-        spec, status = tunnel_peer(known, group, view, obj.status.get("edges", ()) if obj is not None else ())
+        spec, status = tunnel_peer(cache, group, view, obj.status.get("edges", ()) if obj is not None else ())
         if not context.handshake_times:
             for edge in status["edges"]:
                 edge.pop(HANDSHAKE_TIME, None)
         yield from _derived_object(PEERS, name, obj, spec, status, context.now)
 
 
-def for_service(found: Service, desired: Mapping[str, str]) -> Iterator[Write]:
+def for_service(service: Service, desired: Mapping[str, str]) -> Iterator[Write]:
     """Yield the API write, if any, that replaces the MetalLB annotations that bgplb set on a Service with `desired`.
 
     It uses the status subresource, the only part of a Service that bgplb may write.
     """
-    current = {METALLB_ANNOTATION: found.metallb_pool, ADDRESSES_ANNOTATION: ",".join(sorted(found.asked)) or None}
-    if any(current[name] != text for name, text in desired.items()) or found.ours - desired.keys():
-        yield _service_write(found, {"metadata": {"annotations": dict(desired)}} if desired else {}, ANNOTATION_MANAGER)
+    current = {METALLB_ANNOTATION: service.metallb_pool, ADDRESSES_ANNOTATION: ",".join(sorted(service.asked)) or None}
+    if any(current[name] != text for name, text in desired.items()) or service.ours - desired.keys():
+        yield _service_write(
+            service, {"metadata": {"annotations": dict(desired)}} if desired else {}, ANNOTATION_MANAGER
+        )
 
 
-def for_waiting(found: Service, cause: tuple[str, str] | None, now: str, type_: str = WAITING) -> Iterator[Write]:
+def for_waiting(service: Service, cause: tuple[str, str] | None, now: str, type_: str = WAITING) -> Iterator[Write]:
     """Yield the API write, if any, that sets or clears a Service's Waiting condition. A new reason adds an Event."""
-    before = found.waits
+    before = service.waits
     if cause is None and before is not None:
-        yield _service_write(found, {}, WAITING_MANAGER)
+        yield _service_write(service, {}, WAITING_MANAGER)
     elif cause is not None and cause != before:
         reason, message = cause
         waiting = {"type": type_, "status": "True", "reason": reason, "message": message, "lastTransitionTime": now}
-        events = (event(found, "Warning", reason, message, SERVICES),) if before is None or before[0] != reason else ()
-        yield _service_write(found, {"status": {"conditions": [waiting]}}, WAITING_MANAGER, events)
+        events = (
+            (event(service, "Warning", reason, message, SERVICES),) if before is None or before[0] != reason else ()
+        )
+        yield _service_write(service, {"status": {"conditions": [waiting]}}, WAITING_MANAGER, events)
 
 
-def for_served(found: Service, desired: Served | None, now: str, in_group: Callable[[str], str]) -> Iterator[Write]:
+def for_served(service: Service, desired: Served | None, now: str, in_group: Callable[[str], str]) -> Iterator[Write]:
     """Yield the API write, if any, that sets or clears a Service's Served condition and public address.
 
     A new reason or public address adds an Event. `in_group` moves a name to the installation's API group.
     """
-    before = found.served
+    before = service.served
     if desired == before:
         return
     if desired is None:
-        yield _service_write(found, {}, SERVED_MANAGER)
+        yield _service_write(service, {}, SERVED_MANAGER)
         return
     reached = desired.reason == SERVED_REASON
     entry = {"type": in_group(SERVED), "status": str(reached), "reason": desired.reason, "message": desired.message}
@@ -259,8 +263,8 @@ def for_served(found: Service, desired: Served | None, now: str, in_group: Calla
     if desired.address:
         body["metadata"] = {"annotations": {in_group(PUBLIC_ANNOTATION): desired.address}}
     changed = (desired.reason, desired.address) != ((before.reason, before.address) if before else (SERVED_REASON, ""))
-    events = event(found, "Normal" if reached else "Warning", desired.reason, desired.message, SERVICES)
-    yield _service_write(found, body, SERVED_MANAGER, (events,) if changed else ())
+    new_event = event(service, "Normal" if reached else "Warning", desired.reason, desired.message, SERVICES)
+    yield _service_write(service, body, SERVED_MANAGER, (new_event,) if changed else ())
 
 
 def _service_write(obj: Service, body: Json, manager: str, events: tuple[Json, ...] = ()) -> Write:
@@ -292,15 +296,15 @@ def _derived_object(
 
 
 def status_write(
-    resource: Resource, found: Object, status: Json, now: str, events: tuple[Json, ...] = ()
+    resource: Resource, obj: Object, status: Json, now: str, events: tuple[Json, ...] = ()
 ) -> Iterator[Write]:
-    """Yield the API write that sets the status of the Kubernetes object `found`, unless it already has that status."""
-    before = found.status.get("conditions", ())
+    """Yield the API write that sets the status of the Kubernetes object `obj`, unless it already has that status."""
+    before = obj.status.get("conditions", ())
     since = {(each.get("type"), each.get("status")): each.get("lastTransitionTime") for each in before}
     stamped = [c | {"lastTransitionTime": since.get((c["type"], c["status"])) or now} for c in status["conditions"]]
     status = status | {"conditions": stamped}
-    if found.status != status and _normalised(found.status) != _normalised(status):
-        yield Write(resource, found.metadata.name, {"status": status}, "status", events=events)
+    if obj.status != status and _normalised(obj.status) != _normalised(status):
+        yield Write(resource, obj.metadata.name, {"status": status}, "status", events=events)
 
 
 def _contains(actual: Json, desired: Json) -> bool:

@@ -87,10 +87,10 @@ def degrade(status: Json, reason: str, message: str) -> None:
 
 
 def pool_status(
-    known: StoreCache, name: str, generation: int, problems: Sequence[str], used: AddressesInUse | None, metallb: Json
+    cache: StoreCache, name: str, generation: int, problems: Sequence[str], used: AddressesInUse | None, metallb: Json
 ) -> Json:
     """Build an EIPPool's `status`. `used` is None until Services are listed; `metallb` is the Allocatable condition."""
-    record, spec = known.pools.get(name), known.pool_specs().get(name)
+    record, spec = cache.pools.get(name), cache.pool_specs().get(name)
     if record is None:
         conditions = [] if problems else [condition("Ready", False, "Pending", "waiting for the leader", generation)]
     else:
@@ -115,16 +115,16 @@ def _shrinking(spec: PoolSpec, used: AddressesInUse, generation: int) -> Json:
     return condition("Shrinking", True, "AddressesInUse", text, generation)
 
 
-def group_status(known: StoreCache, name: str, generation: int, problems: Sequence[str], seen: GatewayViews) -> Json:
-    group = known.groups().get(name)
+def group_status(cache: StoreCache, name: str, generation: int, problems: Sequence[str], views: GatewayViews) -> Json:
+    group = cache.groups().get(name)
     named = group.gateways if group is not None else ()
-    ready = [gateway for gateway in named if gateway in seen and seen[gateway].usable]
+    ready = [gateway for gateway in named if gateway in views and views[gateway].usable]
     if group is None:
         conditions = [] if problems else [condition("Ready", False, "Pending", "waiting for the leader", generation)]
     else:
         not_ready = [gateway for gateway in named if gateway not in ready]
         text = f"not ready: {name_list(not_ready)}" if not_ready else "all gateways are ready"
-        pools = (known.pools.get(pool) for pool, spec in known.pool_specs().items() if spec.gateway_ref == name)
+        pools = (cache.pools.get(pool) for pool, spec in cache.pool_specs().items() if spec.gateway_ref == name)
         single = len(named) == 1 == group.standbys and not any(pool and lost_node(pool, group) for pool in pools)
         few_left = len(ready) < (1 if single else 1 + group.standbys)
         conditions = [
@@ -136,18 +136,18 @@ def group_status(known: StoreCache, name: str, generation: int, problems: Sequen
 
 
 def tunnel_peer(
-    known: StoreCache, group: EdgeGatewaySpec, seen: GatewayView, shown: Sequence[Json] = ()
+    cache: StoreCache, group: EdgeGatewaySpec, view: GatewayView, shown: Sequence[Json] = ()
 ) -> tuple[Json, Json]:
     """Return the `spec` and `status` of the TunnelPeer that shows a gateway's WireGuard and BGP state at each edge.
 
     `shown` is its current `status.edges`, which preserves the last handshake of a gateway that no longer reports one.
     """
-    handshakes_ms = getattr(known.reports.get(("node", seen.name)), "handshakes_ms", {})
-    identity = known.identities().get(("node", seen.name))
+    handshakes_ms = getattr(cache.reports.get(("node", view.name)), "handshakes_ms", {})
+    identity = cache.identities().get(("node", view.name))
     edges = []
     for edge in group.edges:
-        report, tunnel = known.reports.get(("edge", edge.name)), _tunnel(known, group, edge.name, seen.name)
-        observed = getattr(report, "gateways", {}).get(seen.name, GatewayObservation())
+        report, tunnel = cache.reports.get(("edge", edge.name)), _tunnel(cache, group, edge.name, view.name)
+        observed = getattr(report, "gateways", {}).get(view.name, GatewayObservation())
         before = next((each for each in shown if each.get("name") == edge.name), {})
         last = iso(handshakes_ms.get(edge.name, 0)) or before.get(HANDSHAKE_TIME)
         entry = {
@@ -157,18 +157,18 @@ def tunnel_peer(
             "bgp": SESSIONS[Session(observed.session)],
         }
         edges.append(entry | ({"address": tunnel.gateway_ipv4} if tunnel is not None else {}))
-    reasons = () if seen.usable else zip(seen.not_ready_codes, seen.not_ready, strict=True)
+    reasons = () if view.usable else zip(view.not_ready_codes, view.not_ready, strict=True)
     persistent = [
-        cause + seen.drain_reason if code is NotReady.DRAINED else cause
+        cause + view.drain_reason if code is NotReady.DRAINED else cause
         for code, cause in reasons
         if code is not NotReady.PROBES_SETTLING
     ]
-    text = "; ".join(persistent) or ("ready to take a pool" if seen.usable else f"health: {seen.health}")
-    reason = "Drained" if seen.drained else str(seen.health).capitalize()
-    status: Json = {"edges": edges, "conditions": [condition("Ready", seen.usable, reason, text)]}
+    text = "; ".join(persistent) or ("ready to take a pool" if view.usable else f"health: {view.health}")
+    reason = "Drained" if view.drained else str(view.health).capitalize()
+    status: Json = {"edges": edges, "conditions": [condition("Ready", view.usable, reason, text)]}
     if identity is not None and identity.public_key:
         status["publicKey"] = identity.public_key
-    return {"gatewayRef": group.name, "nodeName": seen.name}, status
+    return {"gatewayRef": group.name, "nodeName": view.name}, status
 
 
 def _handshake(observation: GatewayObservation, tunnel: Tunnel | None, had_one: bool) -> str:

@@ -23,14 +23,14 @@ def public_address(pool: PoolSpec | None, group: EdgeGatewaySpec | None) -> str:
     return ",".join(edge.endpoint for edge in group.edges)[:MAX_MESSAGE_LENGTH] if shares and group is not None else ""
 
 
-def served_condition(service: Service, pool: str, refused: Sequence[Reason], known: StoreCache) -> Served | None:
+def served_condition(service: Service, pool: str, refused: Sequence[Reason], cache: StoreCache) -> Served | None:
     """Return whether clients reach a Service of `pool`, or None if unknown. `refused` is what it was denied."""
-    spec, record = known.pool_specs().get(pool), known.pools.get(pool)
-    group = known.groups().get(spec.gateway_ref) if spec is not None else None
+    spec, record = cache.pool_specs().get(pool), cache.pools.get(pool)
+    group = cache.groups().get(spec.gateway_ref) if spec is not None else None
     if spec is None or group is None or record is None:
         return None
     key = service.key
-    reports = ((edge.name, known.reports.get(("edge", edge.name))) for edge in group.edges)
+    reports = ((edge.name, cache.reports.get(("edge", edge.name))) for edge in group.edges)
     faults = [(edge, fault) for edge, report in reports if report is not None for fault in report.faults]
     declined = [(claim, edge, fault) for claim, edge, fault in claim_faults(spec, faults) if claim.service == key]
     claims = {claim for claim in spec.services.claims if claim.service == key} if spec.services is not None else set()

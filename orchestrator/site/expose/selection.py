@@ -46,9 +46,9 @@ class RemovalRequest:
     versions: Collection[int]
     edge_addresses: Collection[str]
 
-    def is_served_by(self, found: OpenPorts) -> bool:
-        """Return whether `found` forwards one of the requested ports."""
-        return any(self._is_similar(x, found, x.protocol) and self._reaches(found.rule) for x in self.ranges)
+    def is_served_by(self, open_ports: OpenPorts) -> bool:
+        """Return whether `open_ports` forwards one of the requested ports."""
+        return any(self._is_similar(x, open_ports, x.protocol) and self._reaches(open_ports.rule) for x in self.ranges)
 
     def select(self, pools: Collection[PoolSpec]) -> list[PoolSpec]:
         """Return the pools that expose exactly the requested ports. Raises BgplbError if that would not close them."""

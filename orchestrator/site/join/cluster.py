@@ -85,7 +85,7 @@ class ClusterMember:
             await self._refresh_logins(await self._redeem(self._token, identity))
 
     async def issue(self, node: str, csr: x509.CertificateSigningRequest) -> bytes:
-        """Return a gateway's certificate, followed by the CA's. Raises ApiError and NotNow."""
+        """Return a gateway's certificate, followed by the CA's. Raises ApiError and TemporaryFailure."""
         identity = await self._read(IDENTITY_SECRET)
         try:
             reply = await self._request(identity, [LoginRequest("node", node, csr.public_bytes(Encoding.PEM).decode())])

@@ -64,9 +64,9 @@ def generate(env: SetupEnv, plan: SitePlan, description: Path, local: str = "") 
 
 def _issue_certificates(env: SetupEnv, plan: SitePlan, description: Path, pki: Path) -> None:
     folder, desired = Folder(pki), plan.certificates()
-    with folder_errors(pki), folder.alone():
+    with folder_errors(pki), folder.lock():
         if not (pki / f"{CA}.pem").exists():
-            folder.begin(utc_now(env), CA_DAYS)
+            folder.create_ca(utc_now(env), CA_DAYS)
             env.report(f"{pki}: CA created; keep {pki}/{CA}.key on this host and back it up securely")
         issue_certificates(description, pki, desired, utc_now(env), env.report)
         if others := [each.name for each in folder.issued() if each.name not in (CA, *desired)]:
