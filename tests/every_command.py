@@ -1,4 +1,4 @@
-"""Every command of `bgplb`, from its parsers: for tests whose sentence begins with "every command"."""
+"""Lists every `bgplb` command from its parsers, for tests that must cover all of them."""
 
 from collections.abc import Iterator
 from typing import Any

@@ -1,6 +1,6 @@
-"""Agents of paper: what gateways and edges answer to their orders, and what edges see of gateways.
+"""Fake agents: how gateways and edges respond to commands, and what edges observe of gateways.
 
-They know no store and no clock. Whoever drives them brings orders and takes reports to where they belong: from the
+They have no store and no clock. The caller delivers their commands and collects their reports: directly from the
 core's own effects (`tests/fsm/world.py`), through a store in memory (`tests/leader/model.py`), or through etcd
 (`tests/wiring/fake_agents.py`). An edge uses the real fence and plan rules, with a trivial kernel.
 """

@@ -1,4 +1,4 @@
-"""Stopping a process, all of it: a signal is on its way for a moment, in which another thread may still answer."""
+"""Freezes a process and waits until all of its threads have stopped, since signals arrive asynchronously."""
 
 import os
 import signal

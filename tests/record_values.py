@@ -1,4 +1,4 @@
-"""Records with anything in them, for hypothesis."""
+"""Hypothesis strategies for records with arbitrary field values."""
 
 import dataclasses
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""A store with agents' links for each test that asks for one."""
+"""Fixtures for the agents' store session tests."""
 
 from collections.abc import AsyncIterator
 

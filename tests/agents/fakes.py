@@ -1,4 +1,4 @@
-"""What an agent stands on, in memory: one record of all that is done, in order, and faults on demand."""
+"""In-memory fakes of an agent's dependencies, with one ordered log of all calls and fault injection."""
 
 import asyncio
 from base64 import b64encode

@@ -1,4 +1,4 @@
-"""Agents' links on one store, in virtual time."""
+"""Several agents' store sessions on one fake etcd, in virtual time."""
 
 import asyncio
 from contextlib import suppress

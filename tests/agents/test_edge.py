@@ -112,7 +112,7 @@ async def test_edge_boot_without_the_store_rebuilds_routes_from_disk(world: Edge
         await eventually(lambda: anew.senders(PREFIX) == {"gw-a"}, "AllowedIPs")
 
 
-async def test_the_fence_outlives_a_restart(world: EdgeWorld) -> None:
+async def test_edge_epoch_fence_survives_an_agent_restart(world: EdgeWorld) -> None:
     async with serving(world, epoch=7):
         pass
     async with world.running():

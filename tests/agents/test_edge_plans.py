@@ -295,7 +295,7 @@ def test_a_lossy_owner_is_not_dead_when_it_is_silent_for_a_moment() -> None:
     assert due_plans(held, {"gw-a": DEAD, "gw-b": LOSSY}) == {"web": 4}
 
 
-def test_an_owner_is_awaited_after_an_outage_of_all_gateways() -> None:
+def test_edge_gives_the_owner_time_to_return_after_an_outage_of_all_gateways() -> None:
     assert due_plans({"web": AcceptedCommand(ARMED, 101)}, {"gw-a": replace(DEAD, awaited=True), "gw-b": WELL}) == {}
 
 

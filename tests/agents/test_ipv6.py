@@ -243,7 +243,7 @@ def test_an_outage_begins_with_the_first_family_that_is_silent() -> None:
     assert combine_families([PASSING, FAILING]).stats.last_reply_s == 3.0
 
 
-def test_new_ipv6_probe_neither_fails_nor_settles_the_gateway() -> None:
+def test_gateway_with_a_new_ipv6_probe_is_passing_but_not_yet_stable() -> None:
     found = combine_families([PASSING, NEW])
     assert (found.status, found.stats.missed, found.full_size) == ("passing", 0, "passing")
     assert not found.stats.settled

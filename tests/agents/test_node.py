@@ -39,7 +39,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(announcer, "RETRY_S", 0.02)
 
 
-async def test_a_gateway_is_ready_with_everything_in_place(world: NodeWorld) -> None:
+async def test_gateway_is_ready_when_all_preconditions_hold(world: NodeWorld) -> None:
     async with gateway(world):
         state = world.kernel.state
         assert {(r.prefix, r.table, r.device, r.mtu_lock) for r in state.routes} == {
@@ -88,7 +88,7 @@ async def test_a_planned_move_is_confirmed_only_after_the_fabric_had_time_to_fol
         assert ((3, 0) in reported) == planned
 
 
-async def test_gateway_announces_nothing_before_it_hears_from_the_store(world: NodeWorld) -> None:
+async def test_gateway_announces_nothing_before_it_has_read_the_store(world: NodeWorld) -> None:
     async with gateway(world):
         pass
     anew = NodeWorld(world.path)  # a boot: kernel and tmpfs are empty, the disk is not

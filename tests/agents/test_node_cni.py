@@ -80,7 +80,7 @@ async def test_pod_list_change_causes_no_disk_write_or_reconcile(tmp_path: Path)
         assert agent.state is before and not agent.runtime.wake.is_set()
 
 
-async def test_the_report_follows_kube_proxy_and_the_gateway_keeps_its_own_readiness(tmp_path: Path) -> None:
+async def test_kube_proxy_sync_is_reported_without_changing_the_agents_readiness(tmp_path: Path) -> None:
     world, kube_proxy = NodeWorld(tmp_path), SimpleNamespace(synced_families=lambda _: frozenset())
     async with gateway(world) as agent:
         shell = agent.runtime

@@ -85,7 +85,7 @@ async def test_each_edge_has_a_tunnel_a_table_a_mark_and_a_session(world: NodeWo
         ("edge-2", {"10.77.1.2/31", "fd77:0:0:1::2/127", "10.77.255.1/32", "fd77:0:0:ff::2/128"}, "10.77.1.3/32"),
     ],
 )
-def test_each_edge_has_the_other_end_and_a_source_of_probes_of_its_own(edge: str, own: set[str], gateway: str) -> None:
+def test_each_edge_has_its_own_tunnel_and_probe_source_addresses(edge: str, own: set[str], gateway: str) -> None:
     told = make_tunnel_config("edge", edge, (*WEB, "2001:db8:2::/64"), edges=EDGES)
     config = EdgeAgentConfig.model_validate({"name": edge, "etcd": {"endpoints": ["http://127.0.0.1:1"]}})
     state = edge_state.kernel_state(config, edge_state.EdgeState("parking", told), {})

@@ -95,7 +95,7 @@ def set_reports(desk: WriterHarness, epoch: int, keys: Sequence[str] = POOLS) ->
         desk.reports.set(key, EdgePoolReport(epoch, "gw-a"))
 
 
-async def test_a_thousand_reports_are_few_transactions(harness: WriterHarness) -> None:
+async def test_a_thousand_agent_reports_are_batched_into_few_transactions(harness: WriterHarness) -> None:
     set_reports(harness, 1)
     await harness.clock.settle()
     assert harness.epochs() == dict.fromkeys(POOLS, 1)
@@ -293,7 +293,7 @@ async def test_report_written_during_verification_is_not_taken_for_drift(harness
 
 
 @pytest.mark.parametrize("refused", [True, False], ids=["refused", "unanswered"])
-async def test_doubtful_report_guard_is_renewed_once_for_all_its_writes(refused: bool) -> None:
+async def test_refused_or_unanswered_report_writes_renew_the_registration_once(refused: bool) -> None:
     clock = VirtualClock()
     server = FakeEtcd(clock)
     store, agent = CountingStore(server), KEYS.agent("edge", "edge-1")

@@ -271,7 +271,7 @@ async def test_each_forward_has_its_interval_and_the_first_result_comes_early(mo
     assert [(state, round(at - start)) for state, at in changes] == [("passing", 4), ("doubtful", 34), ("failing", 94)]
 
 
-def test_the_digest_of_a_released_forward_is_unchanged():
+def test_port_forward_digest_equals_that_of_earlier_releases():
     forward = Forward("10.79.0.1", "tcp", 443, 443, "192.168.1.20", 443)
     assert digest((forward,)) == "3fdc28959e762d9f"
     assert digest((replace(forward, check_interval_s=30),)) != digest((forward,))

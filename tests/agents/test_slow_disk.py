@@ -132,7 +132,7 @@ async def test_plan_executed_while_a_command_is_being_saved_wins(world: EdgeWorl
         assert again.state.fence.pools["web"].command == command("gw-b", 4)
 
 
-async def test_a_route_whose_command_is_being_written_is_not_swept(world: EdgeWorld, disk: Disk) -> None:
+async def test_route_is_not_removed_as_an_orphan_while_its_command_is_being_saved(world: EdgeWorld, disk: Disk) -> None:
     """An edge without its state learns its commands anew, while the routes of its former life carry packets."""
     async with serving(world):
         pass

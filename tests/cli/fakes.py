@@ -1,4 +1,4 @@
-"""A store with a leader in it, and a clock on which waiting takes no time: what the commands are run against."""
+"""Fakes for CLI tests: a store with a leader, and a clock on which waiting takes no time."""
 
 import asyncio
 from collections.abc import Sequence

@@ -1,6 +1,6 @@
 """Processor time that commands take from start to end: `.venv/bin/python -m tests.cli.figures` (docs/benchmarks.md).
 
-They take turns with a Python that does nothing, and are told as multiples of it too: a busy machine is slow for both.
+Runs alternate with an empty Python program, and are also shown as multiples of its time, which cancels out load.
 `status` asks the socket of an orchestrator, whose store is the one of the tests of commands.
 """
 

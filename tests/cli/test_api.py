@@ -43,11 +43,11 @@ def record_hold(stage: FakeSite, pool: str = POOL) -> int:
     return stage.server.items[key].mod_revision
 
 
-def test_the_page_lists_exactly_the_exported_names() -> None:
+def test_python_api_page_lists_exactly_the_exported_names() -> None:
     assert sorted(first_column("Names")) == sorted(api.__all__)
 
 
-def test_the_page_lists_every_method_with_its_parameters() -> None:
+def test_python_api_page_lists_every_method_with_its_parameters() -> None:
     documented = []
     for name, method in vars(api.Client).items():
         if not name.startswith("_"):
@@ -57,7 +57,7 @@ def test_the_page_lists_every_method_with_its_parameters() -> None:
     assert first_column("Client methods") == documented
 
 
-def test_the_page_lists_every_code() -> None:
+def test_python_api_page_lists_every_reason_code() -> None:
     assert first_column("Reason codes") == list(api.ReasonCode)
     assert set(NotReady) <= set(PAGE.section("Reason codes").spans())
 

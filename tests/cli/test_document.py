@@ -136,7 +136,9 @@ def decisions(raw: RawStatus, spec: PoolSpec) -> dict[str, object]:
 
 
 @pytest.mark.parametrize(("situation", "codes"), SITUATIONS.items())
-def test_each_reason_has_its_code(cli_site: FakeSite, situation: Callable[[FakeSite], None], codes: list[str]) -> None:
+def test_each_reason_in_the_status_verdict_has_a_reason_code(
+    cli_site: FakeSite, situation: Callable[[FakeSite], None], codes: list[str]
+) -> None:
     situation(cli_site)
     found = fetch_status(cli_site.environment, None, None, None)
     assert found["verdict"]["reason_codes"] == codes

@@ -69,13 +69,13 @@ def test_only_pools_that_expose_exactly_these_ports_are_selected(asked, pools, s
         (request(address="10.79.0.1"), [replace(ON_OWN, name="mapped")], ExitCode.REFUSED, "of the pool mapped"),
     ],
 )
-def test_a_request_is_refused_if_a_port_that_it_may_mean_would_stay_open(asked, pools, code, text):
+def test_expose_remove_is_refused_if_a_similar_port_would_stay_open(asked, pools, code, text):
     with pytest.raises(BgplbError) as raised:
         asked.select(pools)
     assert raised.value.code == code and text in str(raised.value)
 
 
-def test_an_unknown_name_is_an_error_unless_it_stands_for_a_port_that_is_closed():
+def test_expose_remove_rejects_an_unknown_name_unless_its_port_is_closed():
     assert by_name("shop", [UDP, SHOP]) == [SHOP]
     assert by_name("expose-tcp-443", [UDP, exposure(first=22, last=22)]) == by_name("typo", [ROUTED]) == []
     for name in ("typo", "expose-tcp-443"):
@@ -183,7 +183,7 @@ def test_a_removal_is_confirmed_only_by_a_current_status_without_the_pool_and_it
         ([], Intent(skipped=SAVED), False, False),
     ],
 )
-def test_the_leader_is_asked_to_prune_only_if_nothing_else_would_be_deleted(site, stored, intent, pruned, lacking):
+def test_expose_remove_requests_a_prune_only_if_no_other_object_would_be_deleted(site, stored, intent, pruned, lacking):
     site.stored, site.intent = [*site.stored, *stored], intent
     reasons = doubts(status(SHOP, condition="IntentMissing"))
     assert site.asked == [("env", "config", "prune", "intent")] * pruned

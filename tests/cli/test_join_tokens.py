@@ -102,7 +102,7 @@ def test_members_have_an_etcd_role_until_their_key_is_revoked(cluster, revoked, 
     assert Records(gateways={"gw-a": Member(GATEWAY_KEY)}, revoked=revoked, cluster=cluster).etcd_users() == users
 
 
-def test_a_cluster_knows_the_daemon_of_each_user():
+def test_joined_cluster_maps_each_etcd_user_to_its_daemon():
     assert CLUSTER.users() == {"orch-user": ("orchestrator", "orch-1"), "pod-user": ("node", "pod-a")}
 
 

@@ -108,7 +108,7 @@ def test_the_summary_says_what_is_served_and_what_a_failure_would_do(status, wor
     assert (found["word"], found["text"]) == (word, text)
 
 
-def test_before_the_first_read_only_problems_are_known():
+def test_verdict_is_unknown_and_lists_only_problems_before_etcd_is_read():
     status = site(age_ms=-1, problems=["no etcd"], b=DEAD_B, notes=["full"])
     assert with_verdict(status) == status | {
         "verdict": {
@@ -247,7 +247,7 @@ def test_only_the_failing_signals_of_a_dead_gateway_are_named():
     ],
     ids=["drained", "shutting down", "listed under its host", "stale heartbeats"],
 )
-def test_what_is_no_reason(status):
+def test_harmless_situations_add_no_reason_to_the_verdict(status):
     assert verdict(status)["reasons"] == []
 
 
@@ -282,7 +282,7 @@ def test_causes_are_listed_before_their_consequences():
 @pytest.mark.parametrize(
     "kind", ["NoStandby", "FewStandbys", "Makeshift", "Damped", "EdgeUnreachable", "Suspect", "Impaired"]
 )
-def test_a_consequence_follows_other_conditions(kind):
+def test_verdict_lists_secondary_conditions_after_the_others(kind):
     assert verdict(site(pool(kind, "Other")))["reason_codes"] == ["Other", kind]
 
 

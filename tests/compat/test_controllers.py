@@ -39,7 +39,7 @@ def test_a_released_report_hook_returns_only_its_own_section():
     assert Extended().report_sections() == list(SECTIONS.values())
 
 
-async def test_failovers_calls_its_released_hooks():
+async def test_released_failovers_class_still_calls_its_hooks():
     command = EdgePool(("192.0.2.0/28",), "gw-a", 1, plan=(Plan("gw-b", 2, 1),))
     kept = Mock(state=EdgeState("key", fence=FenceState({"web": AcceptedCommand(command, 1)})))
     seen = {"gw-a": GatewayObservation("down", "failing", missed=5), "gw-b": GatewayObservation("up", "passing")}

@@ -66,7 +66,7 @@ def test_a_released_leader_takes_over_our_record_and_leaves_no_stale_reason(rele
 
 
 @pytest.mark.parametrize(("incarnation", "kept"), [("6f0c@0", True), ("6f0c@10", False), ("", False)])
-def test_an_incarnation_says_whether_the_edge_kept_its_state(incarnation, kept):
+def test_edge_incarnation_id_shows_whether_its_saved_state_survived(incarnation, kept):
     assert AgentRecord("edge-1", "edge", "6f0c", "1", incarnation=incarnation).kept_state == kept
 
 
@@ -77,5 +77,5 @@ def test_the_fault_of_a_released_edge_names_its_port_mapping():
     assert decode(encode(PathFault("in-use", "any wording", mapping=label)), PathFault).mapping == label
 
 
-def test_our_fault_begins_with_the_words_that_released_leaders_match():
+def test_fault_message_keeps_the_prefix_that_older_leaders_match():
     assert PortMapping("", "tcp", 111, 111, "192.0.2.12").decline_message("why") == "111/tcp is not forwarded: why"

@@ -1,6 +1,6 @@
-"""Objects that are refused for what they say themselves, each with the beginning of the sentence: (label, text, said).
+"""Objects that are invalid on their own, as (label, text, start of the error message).
 
-A real API server is asked the same (tests/kubernetes/test_api.py).
+A real API server must reject them too (tests/kubernetes/test_api.py).
 """
 
 from tests.config.texts import BOTH, EDGE_GATEWAY, ONE_EDGE, POOL, edges_text

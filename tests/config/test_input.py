@@ -36,7 +36,7 @@ def test_ranges_and_addresses_become_prefixes(entries: str) -> None:
     assert read({"a.yaml": with_addresses(entries)}).pools[0].addresses == ADDRESSES[entries]
 
 
-def test_other_fields_are_checked_against_a_range() -> None:
+def test_pool_fields_are_validated_against_an_address_range() -> None:
     text = with_addresses("192.0.2.10-192.0.2.20") + "  excluded: [192.0.2.11-192.0.2.13]\n"
     text += "  healthCheck: {address: 192.0.2.20, port: 80, path: /, host: '[2001:db8::1]:80'}\n"
     (pool,) = read({"a.yaml": text}).pools

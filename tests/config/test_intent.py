@@ -26,7 +26,7 @@ def refusal(files: Mapping[str, str]) -> list[str]:
     return [str(problem) for problem in intent.problems]
 
 
-def test_the_example_of_the_specification_is_accepted() -> None:
+def test_example_pool_and_edge_gateway_manifests_are_accepted() -> None:
     intent = read({"a.yaml": EDGE_GATEWAY, "b.yml": POOL})
     assert intent.problems == ()
     assert intent.pools == (

@@ -1,4 +1,4 @@
-"""The files that the tests begin with; each test breaks one thing in one of them."""
+"""Valid configuration files and manifests. Each test breaks one thing in one of them."""
 
 ONE_EDGE = "{name: edge-1, endpoint: 203.0.113.1, asn: 64512}"
 

@@ -33,7 +33,9 @@ def test_nft_drops_tenant_packets_addressed_to_segments() -> None:
         ),
     ],
 )
-def test_only_inner_addresses_leave_a_node(inner: dict[int, tuple[str, ...]], allowed: list[object]) -> None:
+def test_compute_node_lets_only_inner_source_addresses_out(
+    inner: dict[int, tuple[str, ...]], allowed: list[object]
+) -> None:
     last = rules(ComputeEgressRules("out0", SEGMENTS, {"tenant1": 1001}, inner).ruleset(), "egress_last")
     found = [next((part["match"]["right"] for part in rule if "!=" in json.dumps(part)), None) for rule in last]
     assert found == allowed

@@ -125,19 +125,19 @@ def test_process_stall_does_not_lengthen_the_probe_timeout():
     assert window.record_sent(13, 5.05) == pytest.approx(5.056)
 
 
-def test_occasional_loss_leaves_a_path_settled():
+def test_probed_path_stays_stable_despite_occasional_loss():
     _, results = play(lambda n: 0.02, 600, lost=lambda n: n % 40 == 39)
     assert all(r.settled for now, r in results if now > 3)
     assert results[-1][1].loss == pytest.approx(1 / 40, rel=0.3)
 
 
-def test_a_path_settles_fifty_replies_after_an_outage():
+def test_probed_path_counts_as_stable_fifty_replies_after_an_outage():
     _, results = play(lambda n: 0.001, 200, lost=lambda n: 100 <= n < 105)
     settled_at = next(now for now, r in results if now > 103 * INTERVAL and r.settled)
     assert settled_at == pytest.approx((104 + PROBE_SETTLED_AFTER) * INTERVAL, abs=0.01)
 
 
-def test_failing_path_is_unsettled_even_before_a_probe_counts_as_lost() -> None:
+def test_failing_path_is_unstable_even_before_a_probe_counts_as_lost() -> None:
     """After a delay the next question goes half an interval later: then two are due before one is lost."""
     window = answered(PROBE_SETTLED_AFTER)
     first = PROBE_SETTLED_AFTER * INTERVAL

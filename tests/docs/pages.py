@@ -1,4 +1,4 @@
-"""The pages that people read, and what is found in them."""
+"""Finds and parses the documentation pages."""
 
 import re
 from collections.abc import Iterator

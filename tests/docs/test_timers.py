@@ -59,5 +59,5 @@ STATEMENTS = [
 
 
 @pytest.mark.parametrize("statement", STATEMENTS)
-def test_page_states_the_value_of_the_code(statement: str) -> None:
+def test_timers_page_states_the_values_in_the_code(statement: str) -> None:
     assert statement in PAGE

@@ -1,4 +1,4 @@
-"""Every daemon of a lab with tenants is replaced by another version under their work, and back: a program of its own.
+"""A program that upgrades every daemon of a lab under tenant traffic, and then rolls back.
 
     python -m tests.egress.upgrading OTHER_BGPLB RECORD.json
 

@@ -1,4 +1,4 @@
-"""Whether the history tells of every plan that an edge carried out."""
+"""Checks that the history records every plan that an edge executed."""
 
 from collections import Counter
 

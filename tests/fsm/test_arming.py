@@ -126,13 +126,13 @@ def test_each_plan_reserves_a_new_epoch_and_builds_on_the_one_before():
 
 
 @pytest.mark.parametrize(("state", "base"), [(PoolState.ACTIVE_HEALTHY, 5), (PoolState.DRAINING, 3)])
-def test_outbidding_revokes_the_plans_under_an_epoch_above_them(state, base):
+def test_superseding_an_epoch_revokes_the_plans_and_allocates_a_higher_one(state, base):
     assert after(supersede_epoch, replace(armed(FIRST), state=state)) == (
         replace(RECORD, state=state, epoch=9, base_epoch=base),
         9,
     )
 
 
-def test_a_pool_without_an_epoch_has_nothing_to_outbid():
+def test_superseding_the_epoch_of_a_pending_pool_changes_nothing():
     pending = PoolRecord("web", PoolState.PENDING)
     assert after(supersede_epoch, pending) == (pending, 8)

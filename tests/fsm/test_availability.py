@@ -48,7 +48,7 @@ def test_a_pool_is_served_by_a_working_owner_unless_a_condition_cuts_it_off(stat
     assert availability(state, owner, conditions, health) == expected
 
 
-def test_a_record_is_judged_by_its_conditions_except_the_ignored_one():
+def test_pool_availability_follows_its_conditions_except_an_ignored_one():
     record = PoolRecord("web", "ActiveHealthy", "gw-a", conditions=(Condition("OwnerDown", "", "why"),))
     assert availability_of(record) == (False, "OwnerDown", "why")
     assert availability_of(record, ignoring="OwnerDown") == (True, "ActiveHealthy", "gw-a carries it")

@@ -235,7 +235,7 @@ def test_a_prefix_that_a_pool_gave_up_is_not_taken_from_it_later_in_the_same_bat
     assert after.pools["old"] == AcceptedCommand(EdgePool((Q,), "gw-b", 3), 20)
 
 
-def test_a_pool_that_lost_one_prefix_fails_over_with_the_rest_and_stays_outbid() -> None:
+def test_pool_that_lost_a_prefix_to_a_higher_epoch_fails_over_with_the_rest() -> None:
     state = must_accept(FenceState(), "old", EdgePool((P, Q), "gw-b", 2, plan=(Plan("gw-c", 3, 2),)), 10)
     old = execute(must_accept(state, "new", EdgePool((P,), "gw-a", 8), 20), "old").pools["old"]
     assert (old.command, old.outbid) == (EdgePool((Q,), "gw-c", 3), 8)

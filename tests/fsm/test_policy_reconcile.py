@@ -102,7 +102,7 @@ ORPHANED = replace(UNATTACHED, state="Orphaned")
         (TERMINATING, view(), ["Recreated", "GatewayAvailable"]),
     ],
 )
-def test_events_follow_from_the_gateways_and_the_reports(policy, seen, expected):
+def test_egress_policy_events_follow_from_gateways_and_node_reports(policy, seen, expected):
     assert events(policy, seen) == expected
 
 
@@ -168,7 +168,7 @@ EGRESS_OK, EGRESS_FAILS = Precondition("egress", True), Precondition("egress", F
         (TWO_NODES, view(None, node(error="no VRF")), "RouteFailed", "node-2: no VRF"),
     ],
 )
-def test_the_current_state_includes_the_latest_reports_and_is_explained(policy, seen, state, text):
+def test_egress_policy_state_includes_the_latest_reports_and_is_explained(policy, seen, state, text):
     found, explanation = current_state(policy, seen)
     assert found == state and text in explanation
 

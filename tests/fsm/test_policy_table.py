@@ -94,7 +94,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("event", "arguments", "outcomes"), CASES, ids=[event for event, _, _ in CASES])
-def test_an_event_has_these_outcomes_and_is_ignored_in_all_other_states(event, arguments, outcomes):
+def test_egress_policy_event_fires_in_the_expected_states_and_no_others(event, arguments, outcomes):
     assert {state: found for state in ALL if (found := fire(state, event, **arguments))} == outcomes
 
 
@@ -103,7 +103,7 @@ def test_new_policies_are_spread_over_the_network_gateways():
     assert {fire("Pending", "GatewayAvailable", each)[1].gateway for each in policies} == set(GATEWAYS)
 
 
-def test_the_cases_cover_the_table():
+def test_every_egress_policy_event_has_a_test_case():
     assert (POLICY.name, POLICY.initial, set(POLICY.states)) == ("egress-policy", "Pending", ALL)
     assert set(POLICY.events) == {event for event, _, _ in CASES}
 
@@ -137,6 +137,6 @@ def test_a_pool_without_a_record_has_no_owner():
         ("Withdrawn", "MoveWanted", ["PeerUpdated", "StandbyAdvertising", "ActiveHealthy", "Draining"]),
     ],
 )
-def test_a_policy_makes_up_for_the_steps_of_its_pool_that_it_missed(state, event, path):
+def test_egress_policy_replays_the_pool_transitions_that_it_missed(state, event, path):
     steps = tuple((FOLLOWING[after], before, after) for before, after in zip([state, *path], path, strict=False))
     assert follow(state, PolicyEvent(event)) == steps

@@ -1,7 +1,7 @@
-"""A small world that obeys, driven by the core's own effects: one pool, and no store.
+"""A model of one pool and its agents, driven by the state machine's effects, without a store.
 
-The leader's part is the real core; agents are of paper. What dies leaves its last report behind, as it does in etcd,
-and an edge that cannot reach etcd is heard once it is back.
+The leader's part is the real core; the agents are fakes. A dead agent's last report remains, as it does in etcd,
+and the reports of an edge that cannot reach etcd arrive once it is back.
 """
 
 from collections.abc import Mapping

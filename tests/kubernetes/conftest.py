@@ -10,8 +10,8 @@ for a user of that name, `kubernetes.account_kubeconfig(NAMESPACE, NAME)` for a 
 the controller-manager does (EndpointSlices, deletion of namespaces, ServiceAccounts in new ones), and for `api` where
 it needs our own kinds.
 
-Tests share it, so they use names of their own and remove cluster-wide objects. Who kills or freezes the API server
-starts a ControlPlane for itself: the fixture `own_kubernetes`.
+Tests share it, so they use names of their own and remove cluster-wide objects. A test that kills or freezes the API
+server needs its own ControlPlane: the fixture `own_kubernetes`.
 """
 
 from collections.abc import Iterator

@@ -1,6 +1,6 @@
-"""An API server of paper: lists, watches, applies and deletes as the real one does, and fails when it is told to.
+"""A fake API server that lists, watches, applies and deletes like the real one, with fault injection.
 
-What is proven on it is proven on the real one as well (`test_controller`); here it takes no time, and no Go.
+`test_controller` runs the same tests against the real one. The fake is faster and needs no Go toolchain.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
-"""How the controller does in a large cluster: `make figures` prints it beside what is wanted.
+"""Measures the controller in a large cluster. `make figures` prints the results beside their targets.
 
-A real API server, etcd and orchestrators as processes, agents of paper, and no MetalLB: that is not ours to measure.
+A real API server, etcd and orchestrators as processes, fake agents, and no MetalLB: that is not ours to measure.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""A person with kubectl, and what that person writes."""
+"""Helpers that run kubectl and build the manifests that a user would apply."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""A proxy before a real API server: all passes, until a test answers in its place, or lets watches fall silent."""
+"""A proxy in front of a real API server, with which a test can inject responses or stall watches."""
 
 import asyncio
 import ssl

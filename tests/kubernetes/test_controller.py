@@ -35,7 +35,7 @@ from tests.wiring.test_replicas import Orchestrators
 
 
 @pytest.fixture
-async def paper(tmp_path: Path) -> AsyncIterator[tuple[FakeApiServer, Path]]:
+async def fake_server(tmp_path: Path) -> AsyncIterator[tuple[FakeApiServer, Path]]:
     server = FakeApiServer(*(replace(each, namespace="").path for each in EVERY))
     async with serving(server.answer, tmp_path) as config:
         yield server, config
@@ -49,10 +49,10 @@ def real(kubernetes: ControlPlane) -> Iterator[ControlPlane]:
     asyncio.run(delete_all_objects(kubernetes.kubeconfig()))
 
 
-@pytest.fixture(params=["paper", "real"])
+@pytest.fixture(params=["fake", "real"])
 async def config(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Path]:
-    """A client's file for an API server that knows our kinds: one of paper, and the real one."""
-    if request.param == "paper":
+    """A client's file for an API server that knows our kinds: the fake and the real one."""
+    if request.param == "fake":
         server = FakeApiServer(*(replace(each, namespace="").path for each in EVERY))
         async with serving(server.answer, tmp_path) as file:
             yield file
@@ -103,11 +103,11 @@ async def operator(config: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 @pytest.fixture
 async def operator_on_fake_api(
-    paper: tuple[FakeApiServer, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    fake_server: tuple[FakeApiServer, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[tuple[Operator, FakeApiServer]]:
     """With a server that fails when it is told to."""
-    async with operating(paper[1], tmp_path, monkeypatch) as made:
-        yield made, paper[0]
+    async with operating(fake_server[1], tmp_path, monkeypatch) as made:
+        yield made, fake_server[0]
 
 
 async def test_applied_pool_is_served_and_reports_ready(operator: Operator) -> None:

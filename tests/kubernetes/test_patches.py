@@ -51,7 +51,7 @@ NOW, LATER = "2030-03-17T10:00:00Z", "2030-03-17T11:00:00Z"
 
 @dataclass
 class Api:
-    """An API server of paper: it keeps what is applied, and makes up the rest."""
+    """A fake API server: it keeps what is applied, and makes up the rest."""
 
     shelves: dict[str, dict[str, Object]] = field(default_factory=dict)
     absent: str = ""

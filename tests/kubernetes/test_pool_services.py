@@ -125,7 +125,7 @@ def test_a_port_stays_with_its_holder_even_against_an_older_service_of_another_p
     assert "80/tcp 10.79.8.1" in mapped(leader.stored["second"])
 
 
-def test_the_administrator_decides_which_ports_are_available():
+def test_service_is_denied_ports_that_the_pool_forbids_or_already_maps():
     leader = Leader(replace(SHARED, port_mappings=(PortMapping("", "tcp", 1000, 1010, "10.79.0.9"),)))
     pool = leader.observe(service("shop", "10.79.0.1 fd79::1", "22/TCP", "80/SCTP", "1005/TCP", "80/TCP"))
     assert mapped(pool) == ["1000-1010/tcp 10.79.0.9", "80/tcp 10.79.0.1", "80/tcp fd79::1"]

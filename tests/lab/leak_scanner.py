@@ -1,4 +1,4 @@
-"""All that comes out of a lab, and the secrets that are in it: what they have in common must be nothing."""
+"""Collects all output of a lab and checks that none of the lab's secrets appears in it."""
 
 import base64
 import subprocess

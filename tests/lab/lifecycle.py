@@ -1,4 +1,4 @@
-"""A lab for the time of a block."""
+"""A context manager that creates and removes a lab."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

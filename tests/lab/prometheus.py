@@ -1,4 +1,4 @@
-"""A real Prometheus on a machine of a lab: it asks the edge agent there twice a second, and has our rules."""
+"""A real Prometheus with our rules on a lab host. It scrapes the edge agent twice a second."""
 
 import json
 from functools import partial

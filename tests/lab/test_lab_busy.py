@@ -33,7 +33,7 @@ def busy() -> Iterator[None]:
         loop.wait()
 
 
-def test_an_old_owner_returns_to_a_busy_machine_and_costs_no_packet(
+def test_old_owner_returning_under_cpu_load_causes_no_packet_loss(
     whole_lab: Lab, healthy: dict[str, Any], busy: None
 ) -> None:
     """A machine starts, with all that is on it, beside those that carry the packets."""

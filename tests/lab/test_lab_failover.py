@@ -156,7 +156,7 @@ def test_a_link_cut_moves_the_pool_and_leaves_nothing_behind(lab: Lab, before: d
     assert observe.leftovers_on(lab, OWNER, OTHER) == ()
 
 
-def test_a_dead_bird_on_the_active_costs_one_planned_move_and_no_packet(lab: Lab, before: dict[str, Any]) -> None:
+def test_dead_bird_on_the_owner_causes_one_planned_move_and_no_loss(lab: Lab, before: dict[str, Any]) -> None:
     prober = Prober(lab)
     prober.wait_until(QUIET_PROBES)
     faults.inject(lab, "bird-kill", OWNER)
@@ -171,7 +171,7 @@ def test_a_dead_bird_on_the_active_costs_one_planned_move_and_no_packet(lab: Lab
     assert states_entered(lab, before) == states
 
 
-def test_a_dead_agent_on_the_active_costs_no_packet_and_no_move(lab: Lab, before: dict[str, Any]) -> None:
+def test_dead_agent_on_the_owner_causes_no_loss_or_move(lab: Lab, before: dict[str, Any]) -> None:
     prober = Prober(lab)
     prober.wait_until(QUIET_PROBES)
     faults.inject(lab, "agent-kill", OWNER)

@@ -50,9 +50,7 @@ def test_cluster_lan_outage_is_at_most_twice_the_baseline(lan_cut: FaultOutcome)
     assert_outage_within(lan_cut.during, DETECTION_MS, 2.0)
 
 
-def test_a_frozen_bird_on_the_active_costs_one_planned_move_and_no_packet(
-    whole_lab: Lab, healthy: dict[str, Any]
-) -> None:
+def test_frozen_bird_on_the_owner_causes_one_planned_move_and_no_loss(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """A session that ends while packets pass: make before break; and the thawed BIRD takes nothing back."""
     seen = run_fault(whole_lab, healthy, "bird-freeze", OWNER, until=lambda: moved(whole_lab), ends_at=OTHER)
     assert "FailureDetected" not in seen.states, "probes failed too; did this machine stall the tunnel?"
@@ -75,7 +73,9 @@ def test_owner_that_loses_etcd_keeps_serving(whole_lab: Lab, healthy: dict[str, 
     assert (seen.lost, seen.states) == (0, ())
 
 
-def test_a_dead_tunnel_process_costs_no_more_than_twice_a_detection(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+def test_dead_tunnel_process_outage_is_at_most_twice_the_detection_time(
+    whole_lab: Lab, healthy: dict[str, Any]
+) -> None:
     """The agent makes it anew at once. Whether the session falls before, and whether packets pass by then, is a matter
     of milliseconds: that decides whether the pool moves, and how. What it costs does not depend on it.
     """

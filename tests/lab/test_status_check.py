@@ -51,7 +51,7 @@ def test_only_uninterrupted_losses_over_the_limit_count() -> None:
     assert status_check.long_losses(attempts) == [(13 * S, 24 * S)]
 
 
-def test_a_host_without_an_agent_is_represented_by_its_neighbours() -> None:
+def test_fault_on_a_lab_router_is_attributed_to_the_agents_behind_it() -> None:
     assert scenario_runner.suspect_hosts(standard.topology(), "nat-b") == ("gw-b",)
     assert scenario_runner.suspect_hosts(standard.topology(standard.Options(network=WAN)), "nat-a") == ("gw-a", "gw-b")
     assert scenario_runner.suspect_hosts(standard.topology(), "transit") == ("edge-1",)

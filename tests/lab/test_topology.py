@@ -39,7 +39,7 @@ def test_interface_names_fit_the_kernel() -> None:
     assert [name for name in names if len(name) > 15] == []
 
 
-def test_every_bridge_joins_machines() -> None:
+def test_every_lab_bridge_connects_at_least_two_ports() -> None:
     joined = Counter(port.bridge for machine in EVERY for port in machine.ports)
     assert set(joined) == set(LAB.bridges) and min(joined.values()) >= 2
 
@@ -103,7 +103,7 @@ def test_no_address_is_given_twice_and_each_bridge_is_one_network() -> None:
 
 
 @pytest.mark.parametrize("machine", [machine for machine in EVERY if machine.role is Role.GATEWAY])
-def test_a_power_cut_takes_the_underlay_first(machine: Host) -> None:
+def test_underlay_is_a_lab_gateways_first_port_so_a_power_cut_drops_it_first(machine: Host) -> None:
     assert machine.ports[0].bridge.startswith("nat-")
 
 

@@ -70,7 +70,7 @@ def test_sync_cost_benchmark_fails_if_flows_are_skipped() -> None:
 
 
 @pytest.mark.parametrize("echoes", [1, 1000])
-def test_the_generator_tells_surviving_connections_from_broken_ones(echoes: int) -> None:
+def test_traffic_generator_distinguishes_surviving_from_broken_connections(echoes: int) -> None:
     def echo(connection: socket.socket) -> None:
         with connection, suppress(OSError):
             for _ in range(echoes):

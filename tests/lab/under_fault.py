@@ -1,4 +1,4 @@
-"""One fault under probes, from before it strikes until the pool is settled again, and what tests ask about it."""
+"""Injects one fault under probe traffic, waits until the pool is stable again, and provides the measurements."""
 
 import time
 from collections.abc import Callable

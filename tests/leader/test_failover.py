@@ -1,4 +1,4 @@
-"""The real loop on a fake store, agents of paper: a pool's whole life, and each point at which a leader may die."""
+"""The real loop with a fake store and fake agents: a pool's lifecycle, and each point at which a leader may die."""
 
 from dataclasses import replace
 
@@ -263,7 +263,7 @@ async def test_pool_history_keeps_the_last_200_entries() -> None:
     assert [entry.seq for entry in entries] == list(range(world.machine().seq - 199, world.machine().seq + 1))
 
 
-async def test_slots_stay_when_gateways_come_and_go() -> None:
+async def test_tunnel_slots_are_stable_when_gateways_join_and_leave() -> None:
     world = World(("gw-a", "gw-b", "gw-c"))
     _, leader = await settled(group("gw-a", "gw-b", "gw-c"), WEB, world=world)
     slots = dict(leader.cache.groups()["group"].slots)

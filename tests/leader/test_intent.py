@@ -120,7 +120,7 @@ async def test_new_leader_reports_a_missing_manifest_and_does_not_delete_it() ->
     assert "IntentMissing" not in [c.type for c in world.machine("mail").conditions]
 
 
-async def test_manifest_removed_while_following_is_not_deleted_after_election() -> None:
+async def test_manifest_removal_seen_as_a_follower_deletes_nothing_after_election() -> None:
     """Its folder may have lost the file by itself: only what goes while it leads is an order."""
     world, leader = await settled(group(), WEB, MAIL)
     follower = Replica(world, "orchestrator-2")

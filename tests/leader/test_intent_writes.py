@@ -169,7 +169,7 @@ def test_removals_seen_before_a_change_of_leadership_are_not_carried_out():
     assert keeper.writes(cache) == (mark_deleted(MAIL),)
 
 
-def test_what_is_missing_follows_the_manifests_and_the_store():
+def test_list_of_missing_manifests_follows_changes_of_folder_and_store():
     keeper, cache = leader(manifests()), store(WEB)
     assert keeper.missing(cache) is keeper.missing(cache), "computed once"
     cache.apply_committed([put(MAIL)], 2)
@@ -222,7 +222,7 @@ def test_a_skipped_file_protects_its_object_until_it_is_removed_too():
     assert keeper.writes(store(WEB, MAIL)) == (mark_deleted(WEB, "manifest removed (was in old/web.yaml)"),)
 
 
-def test_a_doubt_does_not_take_back_an_earlier_removal_or_cover_other_files():
+def test_skipped_path_protects_neither_earlier_removals_nor_other_files_objects():
     assert leader(manifests(WEB), manifests(), manifests(skipped=(UNSEARCHED,))).writes(store(WEB)) == (
         mark_deleted(WEB),
     )
@@ -230,7 +230,7 @@ def test_a_doubt_does_not_take_back_an_earlier_removal_or_cover_other_files():
     assert keeper.writes(store(WEB, MAIL)) == (mark_deleted(MAIL),)
 
 
-def test_every_kept_object_that_is_stored_is_reported():
+def test_object_protected_by_a_skipped_folder_is_reported_only_if_stored():
     keeper = leader(manifests(WEB, MAIL), manifests(skipped=(UNSEARCHED,)))
     assert [each.object for each in keeper.conflicts(store(WEB))] == ["EIPPool/web"]
 
@@ -269,7 +269,7 @@ def test_a_network_gateway_is_stored():
 # ---- changed manifests -------------------------------------------------------------------------------------------
 
 
-def test_a_running_pool_keeps_its_edge_gateway():
+def test_gateway_ref_can_change_only_before_a_pool_is_running():
     keeper = leader(manifests(moved := replace(WEB, gateway_ref="other")))
     assert (keeper.writes(store(WEB)), keeper.conflicts(store(WEB))) == ((put(moved),), ())
     assert keeper.writes(store(WEB, running(WEB))) == ()
@@ -314,7 +314,7 @@ def test_a_waiting_pool_makes_others_wait_for_its_old_prefix():
     ]
 
 
-def test_a_pool_does_not_wait_for_itself():
+def test_widened_pool_does_not_conflict_with_its_own_old_prefix():
     wider = replace(WEB, addresses=("192.0.2.0/25",))
     assert leader(manifests(wider)).writes(store(replace(WEB, deleted=True), running(WEB))) == (put(wider),)
 
@@ -375,7 +375,7 @@ def test_tunnels_get_ipv6_for_a_pool_of_their_own_group():
         ((agent("edge", "edge-1", capabilities=(PER_FAMILY_HEALTH,)),), True),
     ],
 )
-def test_tunnels_lose_ipv6_only_if_every_edge_copes(edge, removed):
+def test_tunnels_lose_ipv6_only_if_every_edge_supports_its_removal(edge, removed):
     writes = leader(manifests(GROUP)).writes(store(replace(STORED_GROUP, ipv6=True), *edge))
     assert writes == (put(STORED_GROUP),) * removed
 
@@ -404,7 +404,7 @@ def test_a_removed_gateway_keeps_its_tunnels_while_it_may_carry_a_pool(observed,
 # ---- cleaning up -------------------------------------------------------------------------------------------------
 
 
-def test_a_deleted_spec_goes_once_nothing_needs_it():
+def test_deleted_spec_is_removed_from_etcd_once_nothing_needs_it():
     web, group = replace(WEB, deleted=True), replace(GROUP, deleted=True)
     assert finished_deletions(store(web, group)) == (drop(web), drop(group))
     assert (
@@ -423,7 +423,7 @@ def test_an_identity_is_written_when_an_agent_has_a_new_key_address_or_certifica
 
 
 @pytest.mark.parametrize(("role", "name"), [("node", "gw-a"), ("edge", "edge-1")])
-def test_an_identity_goes_once_its_agent_is_neither_listed_nor_running(role, name):
+def test_agent_identity_is_deleted_once_the_agent_is_neither_listed_nor_running(role, name):
     identity = Write(SpecKey(IDENTITY_KIND, f"{role}.{name}"), Identity(role, name, "key"))
     assert departed_agent_writes(store(identity)) == (replace(identity, value=None),)
     assert (
@@ -431,7 +431,7 @@ def test_an_identity_goes_once_its_agent_is_neither_listed_nor_running(role, nam
     )
 
 
-def test_a_drain_goes_once_its_gateway_is_not_listed():
+def test_drain_record_is_deleted_once_its_gateway_is_not_listed():
     drain = GatewayDrain("gw-a", "upgrade", "jane")
     assert (departed_agent_writes(store(drain)), departed_agent_writes(store(drain, GROUP))) == ((drop(drain),), ())
 
@@ -454,7 +454,7 @@ NO_TUNNELS = NodeReport("instance", False, (Precondition(TUNNEL_KNOWN, False),))
         ("edge", "edge-1", EdgeReport("instance", {"gw-a": GatewayObservation()}), False),
     ],
 )
-def test_the_desired_state_of_a_removed_agent_goes_once_it_reports_no_tunnels(role, name, reported, goes):
+def test_removed_agents_desired_state_is_deleted_once_it_reports_no_tunnels(role, name, reported, goes):
     place = DesiredKey(role, name, "group", "group")
     empty, status = Write(place, TunnelConfig()), Write(ReportKey(role, name), reported)
     assert obsolete_config_keys(store(empty, status, agent(role, name))) == (place,) * goes

@@ -197,7 +197,7 @@ async def test_deadlines_allow_for_the_queue_of_a_mass_move(
     assert (PoolEvent.DEADLINE_PASSED in {entry.event for entry in world.history(POOLS[0].name)}) == aborted
 
 
-def test_the_grace_period_outlasts_the_mass_move_and_then_ends() -> None:
+def test_extended_deadlines_outlast_a_mass_move_and_then_return_to_normal() -> None:
     timed = {MachineId("pool", str(n)): PoolRecord(str(n), "Draining", deadline_s=11.0) for n in range(1100)}
     scanner, last = Deadlines(timed), MachineId("pool", "0")
     assert (scanner.due(1.0), scanner.grace_s) == (set(), 5.0)

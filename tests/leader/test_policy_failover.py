@@ -49,7 +49,7 @@ def redirect_to_orphaned(monkeypatch, event):
     failover.follow.cache_clear()
 
 
-async def test_the_product_fires_every_event_of_the_table(monkeypatch):
+async def test_leader_fires_every_event_of_the_egress_policy_table(monkeypatch):
     fired, fire = set(), POLICY.fire
 
     def recording(draft, event):
@@ -109,7 +109,7 @@ def test_a_policy_catches_up_with_its_pool_from_any_stored_state(stored):
         assert set(failover.follow(stored, event)) <= POLICY.transitions
 
 
-def test_each_step_of_a_pool_is_at_most_one_step_of_its_policies():
+def test_each_pool_transition_causes_at_most_one_egress_policy_transition():
     def event(pool_state):
         return event_for(pool_state, availability(pool_state, "gw-a", {}).served)
 

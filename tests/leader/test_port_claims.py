@@ -95,6 +95,6 @@ def test_a_pool_has_at_most_256_claims(used, addresses, fits):
     assert (len(result.claims["web"]), reasons(result)) == (used + fits, {} if fits else {"ns/b": ["TooManyPorts"]})
 
 
-def test_a_service_is_told_if_some_of_its_ports_were_not_read():
+def test_service_gets_a_reason_if_some_of_its_ports_were_not_read():
     assert [reason for reason, _ in excess_port_reasons(Service(more_ports=True))] == ["TooManyPorts"]
     assert excess_port_reasons(Service()) == []

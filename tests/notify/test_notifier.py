@@ -116,7 +116,7 @@ async def site(tmp_path):
     await made.world.server.close()
 
 
-async def test_a_failover_and_the_recovery_are_one_message_each(site):
+async def test_failover_and_recovery_send_one_notification_each(site):
     site.show("OUTAGE", dead=["gw-a"])
     await site.run(1)
     site.show("DEGRADED", "gw-b", dead=["gw-a"])

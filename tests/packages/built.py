@@ -1,4 +1,4 @@
-"""The Debian packages of this commit, and a Debian to install them on: both are made for the first who asks."""
+"""Builds this commit's Debian packages, and a Debian system to install them on, on first use."""
 
 import fcntl
 import functools

@@ -1,4 +1,4 @@
-"""The `--rewrite` option: write what the core says now over what the files expect. Commit only what you can explain."""
+"""The `--rewrite` option, which replaces the expected output with the actual one. Review the diff before committing."""
 
 import pytest
 

@@ -1,6 +1,6 @@
-"""Aims: how a pool is brought to a row of its table. Chance alone meets a third of them in many thousand trials.
+"""Steers a pool to a given row of its transition table. Random faults reach only a third of the rows.
 
-A row is a state that has to be entered, and an event that has to come while it lasts.
+To reach a row, the pool must enter its state, and its event must occur during that state.
 """
 
 from dataclasses import dataclass, replace

@@ -1,4 +1,4 @@
-"""Hosts: each runs one daemon of ours, from its `main` on, and starts it again when it ends."""
+"""Simulated hosts. Each runs one bgplb daemon from its `main`, and restarts it when it exits."""
 
 import asyncio
 import shutil

@@ -87,7 +87,7 @@ def test_audit_warns_and_passes_without_a_vulnerability_database(
     assert "not checked: no vulnerability database is reachable" in capfd.readouterr().out
 
 
-def test_audit_warns_when_the_database_knows_no_package(
+def test_vulnerability_audit_warns_if_every_package_was_skipped(
     audit: ModuleType, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """pip-audit itself calls that "no known vulnerabilities found"."""

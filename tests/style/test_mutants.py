@@ -13,7 +13,7 @@ SURVIVOR = Result("a.py", 7, "g: count = [-0-]{+1+}", None)
 
 
 @pytest.mark.parametrize("group", GROUPS)
-def test_the_files_of_a_group_exist(group):
+def test_files_of_each_mutation_group_exist(group):
     assert [path for path in (*GROUPS[group].sources, *GROUPS[group].tests) if not (REPOSITORY / path).is_file()] == []
 
 
@@ -22,7 +22,7 @@ def test_each_equivalent_mutant_has_a_group_and_a_reason():
         assert group in GROUPS and all(entry["reason"] and entry["mutants"] for entry in entries)
 
 
-def test_a_survivor_is_a_problem_unless_it_is_listed():
+def test_surviving_mutant_is_a_problem_unless_listed_as_equivalent():
     assert problems([KILLED, SURVIVOR], []) == [f"survived at a.py:7\n    {SURVIVOR.name}"]
     assert problems([KILLED, SURVIVOR], [SURVIVOR.name]) == []
     assert summary("x", [KILLED, SURVIVOR], [SURVIVOR.name]) == "x: 2 mutants, 1 killed, 1 equivalent, 0 surviving"
@@ -33,6 +33,6 @@ def test_a_listed_mutant_that_is_killed_is_stale():
     assert problem.startswith("stale entry") and "killed by test_f" in problem
 
 
-def test_an_entry_from_before_a_rename_is_shown_with_its_likely_successor():
+def test_stale_equivalent_mutant_is_shown_with_its_likely_successor():
     _, problem = problems([KILLED, SURVIVOR], ["g: number = [-0-]{+1+}"])
     assert problem.startswith("stale entry") and problem.endswith(SURVIVOR.name)

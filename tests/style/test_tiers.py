@@ -111,7 +111,7 @@ def test_a_failed_build_fails_its_test_in_ci(
     assert "needs etcd: no compiler" in output
 
 
-def test_a_test_of_make_test_cannot_ask_for_a_build() -> None:
+def test_tests_in_make_test_cannot_trigger_a_pinned_tool_build() -> None:
     with pytest.raises(AssertionError, match="lab-kernel takes a build"):
         pinned("lab-kernel")
 

@@ -1,4 +1,4 @@
-"""What somebody writes who was taken over: below his own keys, and with anything in it."""
+"""Builds the arbitrary records that a compromised user could write under its own keys."""
 
 import dataclasses
 import json

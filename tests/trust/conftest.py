@@ -1,4 +1,4 @@
-"""A machine of its own for each test that asks for one."""
+"""A fixture that gives a test its own systemd machine."""
 
 from tests.wiring.conftest import box, other
 

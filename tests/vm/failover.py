@@ -1,6 +1,6 @@
 """A whole lab on a kernel that has WireGuard: every agent takes it by itself, and the pool fails over. For guests only.
 
-Under emulation all is late by a factor that nobody knows: BFD and leases get time, and times are told but not judged.
+Emulation is slower by an unknown factor, so BFD and leases get longer timeouts, and timings are printed, not checked.
 """
 
 import json
@@ -98,7 +98,7 @@ def allowed_gateways(lab: Lab) -> tuple[str, ...]:
     return observe.steering(lab).allowed
 
 
-def test_every_agent_takes_the_kernels_wireguard(lab: Lab, before: dict[str, Any]) -> None:
+def test_every_agent_uses_kernel_wireguard(lab: Lab, before: dict[str, Any]) -> None:
     for machine in (EDGE, *lab.topology.gateways):
         assert len(tunnels(lab, machine)) == (2 if machine == EDGE else 1)
         assert processes_in(lab.pid(machine), "wireguard-go") == []

@@ -1,4 +1,4 @@
-"""A machine of a test's own: network and mount namespace with a private /run, in which the real commands run."""
+"""An isolated host for a test: network and mount namespaces with a private /run, in which real commands run."""
 
 import json
 import os

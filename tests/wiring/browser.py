@@ -1,4 +1,4 @@
-"""A real browser without a window, driven by the DevTools protocol over a socket that only the two have."""
+"""A headless browser, driven by the DevTools protocol over a private socket."""
 
 import asyncio
 import json

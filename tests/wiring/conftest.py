@@ -1,4 +1,4 @@
-"""A box for each test that asks for one."""
+"""A fixture that gives a test its own isolated host (see `box`)."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Agents of paper on a real etcd: an edge and two gateways that obey for a thousand pools, and babble when told to."""
+"""Fake agents on a real etcd: an edge and two gateways for a thousand pools. They can also flood it with writes."""
 
 import asyncio
 from collections.abc import Iterator, Mapping

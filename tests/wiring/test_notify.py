@@ -76,7 +76,7 @@ def server(tmp_path, monkeypatch):
 
 
 @pytest.mark.timeout(240)
-def test_receivers_hear_once_of_the_loss_of_etcd_and_of_its_return(server):
+def test_etcd_loss_and_return_send_one_notification_each(server):
     web, dead = server.web, f"http://127.0.0.1:{server.other_port}/{SECRET}"
     assert "JSON webhook" in server.bgplb("notify", "add", "-", stdin=f"{web.url}/hook/{SECRET}\n")
     server.bgplb("notify", "add", "--heartbeat", f"{web.url}/ping/{SECRET}")
@@ -112,7 +112,7 @@ def test_receivers_hear_once_of_the_loss_of_etcd_and_of_its_return(server):
 
 @pytest.mark.chaos
 @pytest.mark.timeout(240)
-def test_the_next_leader_delivers_what_is_queued_and_repeats_nothing(tmp_path):
+def test_next_leader_delivers_queued_notifications_and_repeats_none(tmp_path):
     with running(3) as etcd, HttpReceiver() as web, HttpReceiver() as failing, ExitStack() as stack:
         servers, failing.status = [], 503
         for name in ("orch-1", "orch-2"):

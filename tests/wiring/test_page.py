@@ -76,7 +76,7 @@ def etcd() -> Iterator[EtcdCluster]:
 
 
 class Deployment:
-    """A real orchestrator that leads, agents of paper for two gateways and three pools, and its page in a browser."""
+    """A real orchestrator that leads, fake agents for two gateways and three pools, and its page in a browser."""
 
     def __init__(self, folder: Path, store: EtcdStore, endpoints: list[str]) -> None:
         self.folder, self.store, self.crowd = folder, store, FakeAgents(store, ("gw-a", "gw-b"))

@@ -45,7 +45,7 @@ spec:
 
 
 class Orchestrators:
-    """Replicas by name, on one store with agents of paper."""
+    """Replicas by name, on one store with fake agents."""
 
     def __init__(self, folder: Path, patch: pytest.MonkeyPatch) -> None:
         self.folder = folder

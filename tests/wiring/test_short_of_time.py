@@ -139,7 +139,7 @@ async def in_background(*work: Any) -> AsyncIterator[None]:
 
 
 class Deployment:
-    """A leader, a rival, and agents of paper, with all pools at rest."""
+    """A leader, a rival, and fake agents, with all pools at rest."""
 
     def __init__(self, store: Store, crowd: FakeAgents, replicas: Replicas) -> None:
         self.store, self.crowd, self.replicas = store, crowd, replicas

@@ -1,4 +1,4 @@
-"""The guarded stores that the suite runs against: two versions of etcd, two ways to log in."""
+"""Fixtures for etcd with access control: two etcd versions and two login methods."""
 
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path

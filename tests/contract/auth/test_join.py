@@ -212,7 +212,7 @@ async def test_join_token_cannot_obtain_another_identity(site: Site, monkeypatch
             await site.client.join(site.ca.decode(), JoinRequest(csr, token.id, token.secret))
 
 
-async def test_a_server_for_gateways_takes_no_cluster(site: Site) -> None:
+async def test_server_set_up_for_gateways_denies_a_kubernetes_cluster_join(site: Site) -> None:
     token, csr = await site.token(), build_csr(CLUSTER, new_key()).decode()
     with pytest.raises(Denied, match="takes no cluster"):
         await site.client.join(site.ca.decode(), JoinRequest(csr, token.id, token.secret))

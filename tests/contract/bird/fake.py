@@ -1,7 +1,7 @@
-"""A BIRD of paper: the control protocol over a unix socket, on the same files as the real one.
+"""A fake BIRD: the control protocol over a unix socket, on the same files as the real one.
 
-It understands of the configuration what this project renders (static and BGP protocols, includes)
-and keeps BIRD's habits that matter: a `configure` puts every protocol back to what the file says, a
+It parses only the configuration that this project renders (static and BGP protocols, includes)
+and reproduces BIRD's quirks: a `configure` puts every protocol back to what the file says, a
 quoted unknown name is 8003, a bare one 9001, and a session that is down exports "No valid tables".
 """
 

@@ -1,4 +1,4 @@
-"""Network namespaces of a test's own: made, named after this process, and removed by it."""
+"""Per-test network namespaces, named after this process and removed by it."""
 
 import asyncio
 import itertools

@@ -61,7 +61,7 @@ async def install(edge, rules):
 
 
 @pytest.mark.parametrize("version", [4, 6])
-async def test_only_mapped_ports_get_no_reset(hosts, version):
+async def test_edge_suppresses_tcp_resets_only_on_mapped_ports(hosts, version):
     edge, client = hosts
     spans = (("tcp", 443, 444), ("tcp", 65534, 65535), ("udp", 445, 445))
     with closing(ResetGuard(PortReservations())) as guard:

@@ -1,4 +1,4 @@
-"""A way for packets: edge, WireGuard, gateway, and a namespace behind it that answers."""
+"""A packet path in namespaces: edge, WireGuard, gateway and a backend that replies."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable

@@ -1,4 +1,4 @@
-"""A clock for tests, which moves only when it is told to."""
+"""A test clock that advances only on request."""
 
 import asyncio
 import heapq

@@ -96,7 +96,7 @@ async def test_a_killed_leader_is_replaced_within_a_second(after_s: float) -> No
         assert await scene.may_write(scene.leaders()[0])
 
 
-async def test_a_leader_of_many_pools_may_miss_more_beats() -> None:
+async def test_leader_of_many_pools_may_miss_more_heartbeats() -> None:
     async with cluster_of("a", "b") as scene:
         scene.replicas["b"].election._extra_beats = lambda: 4
         await scene.replicas["a"].kill()

@@ -212,7 +212,7 @@ async def test_large_mirror_is_verified_one_prefix_at_a_time(monkeypatch, lost):
         scene.check()
 
 
-async def test_a_watch_that_is_only_late_needs_no_repair() -> None:
+async def test_mirror_does_not_resync_for_a_merely_late_watch() -> None:
     scene = MirrorHarness()
     async with running(scene):
         await scene.clock.advance(9.9)

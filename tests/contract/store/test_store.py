@@ -35,7 +35,7 @@ async def take(stream: AsyncGenerator[tuple[Change, ...], None], count: int) -> 
     return items
 
 
-async def test_a_key_carries_its_revisions(bench: Bench) -> None:
+async def test_store_key_has_create_and_mod_revisions(bench: Bench) -> None:
     key = bench.prefix + "a"
     assert await bench.store.get(key) is None
     created = await bench.store.put(key, b"one")
