@@ -68,21 +68,23 @@ class _Module(ModuleType):
         found = None if name in vars(self) or isinstance(value, ModuleType) else _resolve(self, name)
         if found is None:
             super().__setattr__(name, value)
-        else:
-            members.note_use(f"{self.__name__}.{name}")
-            setattr(*found, value)
+            return
+        members.note_use(f"{self.__name__}.{name}")
+        home, current = found
+        if current in vars(self):  # imported from `home`, so this module's code reads its own copy
+            home = self
+        _patches.setdefault((self.__name__, name), []).append((home, current, getattr(home, current)))
+        setattr(home, current, value)
 
     def __delattr__(self, name: str) -> None:
-        """Delete a name. `mock.patch` deletes a released name and restores it if it is gone, so keep a way back."""
-        found = None if name in vars(self) else _resolve(self, name)
-        if found is None:
-            super().__delattr__(name)
+        """Undo the last patch of a released name. That is how mock and pytest restore a name that `vars` lacks."""
+        if patches := _patches.get((self.__name__, name)):
+            setattr(*patches.pop())
         else:
-            _deleted[self.__name__, name] = found
-            delattr(*found)
+            super().__delattr__(name)
 
 
-_deleted: dict[tuple[str, str], tuple[ModuleType, str]] = {}
+_patches: dict[tuple[str, str], list[tuple[ModuleType, str, object]]] = {}
 
 
 def _resolve(module: ModuleType, name: str) -> tuple[ModuleType, str] | None:
@@ -97,7 +99,7 @@ def _resolve(module: ModuleType, name: str) -> tuple[ModuleType, str] | None:
             return home, name
         if found := _resolve(home, name):
             return found
-    return _deleted.get((module.__name__, name))
+    return None
 
 
 def _successors(module: ModuleType) -> tuple[str, ...]:

@@ -16,6 +16,8 @@ NAME_RULE = "a DNS label: 1 to 63 of a-z, 0-9 and '-', not beginning or ending w
 NODE_NAME = r"^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$"
 NODE_NAME_RULE = "a node's name: DNS labels of a-z, 0-9 and '-', joined by dots, 63 characters at most"
 """Kubernetes allows longer node names, but the kubelet copies the name into a label, which holds 63."""
+UNIT_USER = "bgplb"
+"""The user in the orchestrator's systemd unit. Agents run as root."""
 RESERVED_TABLES = {0: "unspec", 253: "default", 255: "local"}
 """Routing tables of the kernel's own that cannot be used for ours (/etc/iproute2/rt_tables)."""
 

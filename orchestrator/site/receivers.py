@@ -9,8 +9,8 @@ from pathlib import Path
 
 from dataplane.host import atomic_file
 from orchestrator.config.orchestrator import OrchestratorConfig
+from orchestrator.config.sections import UNIT_USER
 from orchestrator.notify.receivers import Receiver, as_text, parse, scheme_of, validate
-from orchestrator.store.connect import UNIT_USER
 
 
 def read(file: Path) -> tuple[Receiver, ...]:

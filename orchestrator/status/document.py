@@ -159,6 +159,7 @@ class FaultStatus(TypedDict):
     certain: bool
     fix: str
     mapping: NotRequired[str]
+    subject: NotRequired[str]
 
 
 class HostStatus(TypedDict):

@@ -9,13 +9,10 @@ from functools import partial
 from pathlib import Path
 
 from fsm.ports import Clock
-from orchestrator.config.sections import Etcd
+from orchestrator.config.sections import UNIT_USER, Etcd
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.etcd.login import Credentials, Tls
 from orchestrator.store.secret_files import SecretFileError, read_password, read_secret
-
-UNIT_USER = "bgplb"
-"""The user in the orchestrator's systemd unit. Agents run as root."""
 
 
 def read_tls(etcd: Etcd) -> Tls | None:

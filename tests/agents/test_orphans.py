@@ -14,7 +14,7 @@ from tests.agents.node_world import NodeWorld, gateway, node_pool
 
 def shorten_grace(monkeypatch, seconds):
     for agent in ("edge", "node"):
-        monkeypatch.setattr(f"orchestrator.agents.{agent}.orphans.TOLD_WITHIN_S", seconds)
+        monkeypatch.setattr(f"orchestrator.agents.{agent}.orphans.ORPHAN_GRACE_S", seconds)
 
 
 @pytest.mark.parametrize("restarted", [False, True])

@@ -166,7 +166,7 @@ def test_doctor_has_a_fix_for_every_precondition() -> None:
     """By the sources: a new precondition is not forgotten here."""
     folder = Path(daemons.__file__).parents[1] / "agents"
     text = "".join(path.read_text() for path in folder.rglob("*.py"))
-    named = set(re.findall(r'(?:Precondition|in_place)\(\s*"([a-z0-9-]+)"', text)) | {TUNNEL_KNOWN}
+    named = set(re.findall(r'(?:Precondition|matches_desired)\(\s*"([a-z0-9-]+)"', text)) | {TUNNEL_KNOWN}
     assert len(named) > 10
     assert named == set(daemons.FIXES)
 

@@ -65,7 +65,7 @@ def test_verify_failover_waits_for_a_starting_gateway(bgplb, site):
 def test_verify_failover_refuses_at_once_if_waiting_cannot_help(bgplb, site, found, gateway, message):
     site.pools, site.gateway = lambda: [found], GATEWAY | gateway
     result = bgplb("verify", "failover")
-    assert (result.exit_code, site.polls, site.tested) == (command.Exit.REFUSED, 1, [])
+    assert (result.exit_code, site.polls, site.tested) == (command.ExitCode.REFUSED, 1, [])
     assert message in result.stderr
 
 
@@ -102,7 +102,7 @@ def test_verify_failover_on_a_terminal_asks_before_resetting_connections(monkeyp
 class Path:
     """A pool, a clock and a client on virtual time. `loses(seconds since the last move, owner)` fails an attempt."""
 
-    said = "file"
+    log_file = "file"
 
     def __init__(self, monkeypatch, loses):
         self.loses, self.now_s, self.moved_s, self.owner, self.attempts = loses, 0.0, -100.0, "gw-a", []

@@ -9,6 +9,8 @@ import dataclasses
 import pickle
 from unittest import mock
 
+import pytest
+
 import fsm.listing
 from fsm import core, pool
 from fsm.effects import Write
@@ -93,7 +95,10 @@ def patched_constant():
     setbacks = backoff.Setbacks(log=lambda *_, **__: None)
     with mock.patch("orchestrator.leader.backoff.ASIDE_S", 60.0):
         setbacks.note("web", "failed", now=0.0)
-    return setbacks.waits("web", now=59.0), backoff.ASIDE_S
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(backoff, "ASIDE_S", 30.0)
+        setbacks.note("shop", "failed", now=0.0)
+    return setbacks.waits("web", now=59.0), setbacks.waits("shop", now=29.0), backoff.ASIDE_S
 
 
 def patched_instance():

@@ -20,12 +20,11 @@ from pathlib import Path
 
 import typer.main
 import yaml
+from orchestrator.cli.config import model_of
 from typer.testing import CliRunner
 
+from orchestrator.cli.environment import Environment, Exit
 from orchestrator.cli.main import app
-from orchestrator.cli.operate.config import config_model
-from orchestrator.client.environment import Environment
-from orchestrator.client.errors import ExitCode
 
 OF_SITE = ("status", "fsm dump --history 200", "history", "history check --live", "egress status")
 ROUTES = ("/metrics", "/healthz", "/readyz", "/", "/status.json")
@@ -78,7 +77,7 @@ def json_keys(value, path):
 
 def files(source):
     for role in ("orchestrator", "edge-agent", "node-agent", "cli"):
-        yield from fields(config_model(role).model_json_schema(), f"config {role}")
+        yield from fields(model_of(role).model_json_schema(), f"config {role}")
     package = "intent" if (source / "orchestrator/intent").exists() else "config"
     for kind, model in import_module(f"orchestrator.{package}.manifests").KINDS.items():
         yield from fields(model.model_json_schema(), f"manifest {kind}")
@@ -145,7 +144,7 @@ def served(folder, endpoint, port):
     """Yield the HTTP routes and admin socket commands of a running orchestrator."""
     config = {"name": "orch", "state_dir": str(folder), "run_dir": str(folder)}
     config |= {"etcd": {"endpoints": [endpoint], "prefix": "/empty/"}, "http": {"listen": f"127.0.0.1:{port}"}}
-    if "page" in config_model("orchestrator").model_fields["http"].annotation.model_fields:
+    if "page" in model_of("orchestrator").model_fields["http"].annotation.model_fields:
         config["http"]["page"] = True
     (folder / "daemon.yaml").write_text(json.dumps(config))
     argv = [Path(sys.executable).with_name("bgplb"), "orchestrator", "--config", folder / "daemon.yaml"]
@@ -169,7 +168,7 @@ def served(folder, endpoint, port):
 
 def surface(source, endpoint, port, *prefixes):
     yield from commands(typer.main.get_command(app), "bgplb")
-    yield from (f"exit {code.name} = {code.value}" for code in ExitCode)
+    yield from (f"exit {code.name} = {code.value}" for code in Exit)
     yield from files(Path(source))
     yield from kubernetes(Path(source) / "deploy/kubernetes/chart")
     yield from metrics(Path(source))

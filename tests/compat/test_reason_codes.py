@@ -19,10 +19,10 @@ from tests.leader.model import KEYS, other, settled
 
 TAKE_OVER = """
 import sys
-from fsm.pool.core import resume
+from fsm.core import resume
 from fsm.records import PoolRecord
 from fsm.types import Instant
-from orchestrator.store.schema.records import decode, encode
+from orchestrator.store.records import decode, encode
 
 record = decode(sys.stdin.buffer.read(), PoolRecord)
 sys.stdout.buffer.write(encode(resume(record, Instant(1.0, 0), "released", record.term + 1)))

@@ -79,10 +79,10 @@ def play(round_trip, count, cut=10**9, lost=lambda n: False):
     """Results, sampled every 5 ms, of a path on which probe `n` takes `round_trip(n)` and order is kept."""
     window, events, last = ProbeWindow(INTERVAL, 1.0), [], 0.0
     for n in range(count):
-        events.append((n * INTERVAL, "sent", n))
+        events.append((n * INTERVAL, "record_sent", n))
         if n < cut and not lost(n):
             last = max(last + 1e-6, n * INTERVAL + round_trip(n))
-            events.append((last, "answered", n))
+            events.append((last, "record_reply", n))
     events += [(tick * 0.005, "evaluate", None) for tick in range(count * 10)]
     results = []
     for now, what, n in sorted(events, key=lambda event: event[0]):

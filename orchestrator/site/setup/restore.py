@@ -8,6 +8,7 @@ from typing import BinaryIO
 
 from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config.sections import UNIT_USER
 from orchestrator.pki.authority import LEAF_DAYS
 from orchestrator.pki.folder import renew_folder
 from orchestrator.site import firewall, install, local_network, preflight, systemd
@@ -22,7 +23,6 @@ from orchestrator.site.server import PKI, REGISTRY_DIR, Server, server_of
 from orchestrator.site.setup.addresses import move_server, new_location
 from orchestrator.site.setup.host import require_server, require_unconfigured, setup_lock, utc_now
 from orchestrator.site.setup.server import RunningServer, ServerOptions, finish, set_up
-from orchestrator.store.connect import UNIT_USER
 
 
 def read_backup(file: str, stream: BinaryIO | None) -> tuple[archive.Backup, str]:

@@ -11,6 +11,7 @@ from ipaddress import ip_address
 from dataplane.host import atomic_file
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
+from orchestrator.config.sections import UNIT_USER
 from orchestrator.site import address_plan, install, preflight, systemd
 from orchestrator.site.backup.restore import require_finished
 from orchestrator.site.description import JOIN_PORT, ControlHost, Join
@@ -39,7 +40,6 @@ from orchestrator.site.setup.apply import generate, update_etcd
 from orchestrator.site.setup.bundle import Failure, FillEtcd, install_and_start, wait_until_healthy
 from orchestrator.site.setup.firewall_rules import check_firewall
 from orchestrator.site.setup.host import ca_pin, require_server, require_unconfigured, setup_lock
-from orchestrator.store.connect import UNIT_USER
 
 GATEWAY_PORTS = 8
 """WireGuard ports are opened in blocks of this size, so that most joins need no new rule."""
