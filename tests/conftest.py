@@ -63,7 +63,7 @@ SYSTEM = (
     "tests/kubernetes/test_metallb.py",
     "tests/lab/test_lab_",
     "tests/packages/",
-    "tests/sim/test_planted.py::test_simulation_finds_each_planted_fault",
+    "tests/sim/test_planted.py::test_simulation_detects_each_deliberately_injected_bug",
     "tests/style/test_from_nothing.py",
     "tests/trust/",
     "tests/vm/test_lab_kernel.py",

@@ -16,7 +16,7 @@ from tests.contract.store.fake import FakeEtcd
 SOME = dict(list(POOLS.items())[: bursts.BURST_MIN_POOLS + 1])
 
 
-def test_burst_pause_scales_with_the_cost_of_a_large_update() -> None:
+def test_agent_batching_delay_scales_with_the_duration_of_a_large_update() -> None:
     assert bursts.batch_delay_s(bursts.BURST_MIN_POOLS, 0.25) == 0
     assert [bursts.batch_delay_s(bursts.BURST_MIN_POOLS + 1, took_s) for took_s in (0.25, 5.0)] == [1.0, 2.0]
     assert bursts.batch_delay_s(bursts.BURST_MIN_POOLS + 1, 5.0, pools=10_000) == pytest.approx(6.0)
@@ -37,7 +37,9 @@ async def test_large_resync_delivers_only_changed_keys(monkeypatch: pytest.Monke
     assert [(change.key, change.value) for change in delivered[4:]] == [("/d/c", None), ("/d/b", b"2")]
 
 
-async def test_failover_interrupts_the_edges_burst_pause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failover_command_interrupts_the_edge_agents_batching_delay(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(bursts, "PAUSE_FACTOR", 10**9)
     monkeypatch.setattr(bursts, "MAX_PAUSE_S", 3600.0)
     world = EdgeWorld(tmp_path)

@@ -24,7 +24,7 @@ COMMANDS = st.tuples(
 
 @settings(max_examples=150, deadline=None)
 @given(st.lists(st.tuples(COMMANDS, st.tuples(*[st.sampled_from(HEALTH)] * 3)), max_size=8))
-def test_cohorts_move_exactly_the_prefixes_that_the_fence_moves(steps):
+def test_grouped_fast_failover_moves_the_same_prefixes_as_per_pool_plan_execution(steps):
     state, cohorts = fence.FenceState(), CohortIndex()
     for number, ((pool, prefixes, gateways, plans, deleted), health) in enumerate(steps, 1):
         epoch = 10 * number

@@ -38,7 +38,7 @@ def is_grant(event: tuple[str, Any], device: str, peer: str) -> bool:
     )  # fmt: skip
 
 
-async def test_unplanned_move_revokes_then_grants_then_switches_the_route(world: EdgeWorld) -> None:
+async def test_failover_revokes_old_allowed_ips_then_grants_new_ones_then_switches_the_route(world: EdgeWorld) -> None:
     async with serving(world):
         mark = len(world.operations)
         world.deliver(("web", command("gw-b", 2)))
@@ -56,7 +56,7 @@ async def test_unplanned_move_revokes_then_grants_then_switches_the_route(world:
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g1"]
 
 
-async def test_planned_move_grants_then_switches_then_lingers_then_revokes(world: EdgeWorld) -> None:
+async def test_planned_move_grants_allowed_ips_switches_the_route_and_revokes_old_ones_later(world: EdgeWorld) -> None:
     async with serving(world):
         mark = len(world.operations)
         world.deliver(("web", command("gw-b", 2, planned=True)))
@@ -71,7 +71,7 @@ async def test_planned_move_grants_then_switches_then_lingers_then_revokes(world
         assert is_grant(steps[3], "bgplb-g0", PARKING)
 
 
-async def test_unplanned_move_overrides_a_running_linger(world: EdgeWorld) -> None:
+async def test_failover_cancels_the_delayed_allowed_ips_revocation_of_a_planned_move(world: EdgeWorld) -> None:
     async with serving(world):
         world.deliver(("web", command("gw-b", 2, planned=True)))
         await world.confirmed(command("gw-b", 2))
@@ -272,7 +272,7 @@ async def test_edge_reports_the_refusal_of_a_pools_first_command(world: EdgeWorl
         assert world.report("new") is None
 
 
-async def test_audit_racing_with_a_move_does_not_restore_the_old_owner(world: EdgeWorld) -> None:
+async def test_edge_drift_check_racing_with_a_move_does_not_restore_the_old_owner(world: EdgeWorld) -> None:
     async with serving(world) as agent:
         world.deliver(("mail", command("gw-a", 2, MAIL)))
         await world.confirmed(command("gw-a", 2), "mail")
@@ -452,7 +452,7 @@ async def test_failed_kernel_call_is_retried_until_it_succeeds(world: EdgeWorld)
         assert report.error == ""
 
 
-async def test_a_silent_peer_is_recreated_once_with_its_prefixes(world: EdgeWorld) -> None:
+async def test_edge_recreates_a_silent_wireguard_peer_once_and_keeps_its_allowed_ips(world: EdgeWorld) -> None:
     """That makes WireGuard forget the date of its last handshake."""
 
     def peer() -> PeerState:

@@ -197,7 +197,7 @@ async def interleaved(world, monkeypatch):
         yield moving
 
 
-async def test_a_mass_failover_grants_exactly_its_addresses_in_a_few_aggregates_first(world, monkeypatch):
+async def test_mass_failover_first_grants_allowed_ips_as_a_few_exact_aggregate_prefixes(world, monkeypatch):
     async with interleaved(world, monkeypatch) as moving:
         mark = len(world.operations)
         die(world)
@@ -234,7 +234,7 @@ async def test_aggregate_grant_left_by_an_error_is_removed_by_the_next_move(worl
         assert failed and addresses(world.wireguard.allowed("bgplb-g1", key_of("gw-b"))) == []
 
 
-async def test_precomputed_aggregates_are_discarded_when_pools_change(world, monkeypatch):
+async def test_edge_discards_precomputed_allowed_ips_aggregates_when_pools_change(world, monkeypatch):
     async with interleaved(world, monkeypatch) as moving:
         lost = {"pool-0003": POOLS["pool-0003"]}
         world.deliver(*commands_for(lost, "gw-a", 5))
@@ -258,7 +258,7 @@ async def test_a_failover_falls_back_to_single_routes_if_the_nexthop_is_refused(
         await wait_until_owned(world, POOLS, "gw-b", 4)
 
 
-async def test_the_announcements_of_many_pools_are_polled_and_end_with_the_session(world):
+async def test_edge_polls_bgp_routes_of_many_pools_and_clears_them_when_the_session_drops(world):
     def announcers():
         return {world.report(pool).announced_by for pool in POOLS}
 
@@ -281,7 +281,7 @@ async def test_the_announcements_of_many_pools_are_polled_and_end_with_the_sessi
         assert signalled() and announcers() == {()}
 
 
-async def test_a_restarted_agent_knows_polled_announcements_before_its_first_report(world):
+async def test_restarted_edge_agent_polls_bgp_routes_before_its_first_pool_report(world):
     world.monitor.learned["bgplb_bgp_gw_a"] = tuple(prefix for (prefix,) in POOLS.values())
     async with serving_pools(world, POOLS) as agent:
         world.deliver(base=make_tunnel_config("edge", "edge-1", *POOLS.values()))
@@ -293,7 +293,7 @@ async def test_a_restarted_agent_knows_polled_announcements_before_its_first_rep
         assert {report.announced_by for report in reports} == {("gw-a",)}
 
 
-async def test_new_epochs_and_plans_alone_cost_the_kernel_nothing(world, monkeypatch):
+async def test_edge_command_changing_only_epoch_and_failover_plans_makes_no_kernel_call(world, monkeypatch):
     async with serving_pools(world, FEW) as agent:
         await stop_reconciling(agent, monkeypatch)
         counted = CallCounter(world, monkeypatch)
@@ -324,7 +324,7 @@ async def test_edge_publishes_many_reports_in_batches(world, monkeypatch):
         assert counts == {0, 2, 4, 6}
 
 
-async def test_audit_of_hundreds_of_pools_reads_each_kernel_object_once(
+async def test_edge_drift_check_of_hundreds_of_pools_reads_each_kernel_object_once(
     world: EdgeWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with serving_pools(world, POOLS) as agent:
@@ -350,7 +350,7 @@ async def test_edge_restart_recovers_executed_plans_without_per_pool_reads(
         assert counted.calls["kernel route"] == 0
 
 
-async def test_batched_planned_moves_linger_and_finish_together(
+async def test_batch_of_planned_moves_grants_and_later_revokes_allowed_ips_in_one_call_each(
     world: EdgeWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with serving_pools(world, FEW):
@@ -363,7 +363,7 @@ async def test_batched_planned_moves_linger_and_finish_together(
         assert kinds == ["save", "wireguard", *["kernel"] * len(FEW), "wireguard"]
 
 
-async def test_ending_a_batched_linger_spares_a_pool_that_moved_again(world: EdgeWorld) -> None:
+async def test_delayed_batch_revocation_of_allowed_ips_spares_a_pool_that_moved_back(world: EdgeWorld) -> None:
     async with serving_pools(world, FEW):
         world.deliver(*commands_for(FEW, "gw-b", 4, planned=True))
         await wait_until_owned(world, FEW, "gw-b", 4)
@@ -461,7 +461,7 @@ async def test_saved_commands_are_applied_after_a_crash_before_the_kernel_update
         assert all(world.senders(p) == {"gw-b"} for (p,) in FEW.values())
 
 
-async def test_a_dead_sessions_routes_are_reported_together(world: EdgeWorld) -> None:
+async def test_edge_batches_its_reports_of_a_mass_bgp_route_withdrawal(world: EdgeWorld) -> None:
     async with serving_pools(world, POOLS) as agent:
         on_route = agent.route_events._on_route
         for (prefix,) in POOLS.values():

@@ -289,7 +289,7 @@ def test_edge_reports_only_health_details_that_affect_decisions(
     assert as_reported(seen) == told
 
 
-def test_a_lossy_owner_is_not_dead_when_it_is_silent_for_a_moment() -> None:
+def test_edge_does_not_treat_a_lossy_gateway_as_dead_after_three_missed_probes() -> None:
     held = {"web": AcceptedCommand(replace(ARMED, plan=(Plan("gw-b", 4, 3),)), 101)}
     assert due_plans(held, {"gw-a": LOSSY, "gw-b": WELL}) == {}
     assert due_plans(held, {"gw-a": DEAD, "gw-b": LOSSY}) == {"web": 4}
@@ -303,7 +303,7 @@ def test_a_deleted_pool_does_not_fail_over() -> None:
     assert due_plans({"web": AcceptedCommand(replace(ARMED, deleted=True), 101)}, {"gw-a": DEAD, "gw-b": WELL}) == {}
 
 
-async def test_a_revoked_plan_is_not_carried_out(world: EdgeWorld) -> None:
+async def test_edge_does_not_execute_a_revoked_failover_plan(world: EdgeWorld) -> None:
     async with armed(world):
         world.deliver(("web", replace(ARMED, plan=())))
         await eventually(lambda: (r := world.report()) is not None and r.armed_plan is None, "revoked")
@@ -312,7 +312,7 @@ async def test_a_revoked_plan_is_not_carried_out(world: EdgeWorld) -> None:
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g0"]
 
 
-async def test_audit_during_plan_execution_does_not_restore_the_dead_owner(world: EdgeWorld) -> None:
+async def test_edge_reconcile_during_a_failover_does_not_restore_the_dead_owner(world: EdgeWorld) -> None:
     async with armed(world) as agent:
         auditing = asyncio.create_task(agent.runtime.reconcile())
         die(world)

@@ -50,7 +50,7 @@ def test_egress_route_is_reported_until_it_has_left_the_kernel():
     assert verify_attachments(CONFIG, EgressState(), empty, empty, before)[0].route == ""
 
 
-async def test_only_a_complete_and_valid_file_changes_the_attachments(tmp_path):
+async def test_egress_attachments_are_reloaded_only_from_a_complete_and_valid_config_file(tmp_path):
     path, applied, problems = tmp_path / "node-agent.yaml", [], Problems(lambda *_, **__: None)
 
     def write(**egress):

@@ -81,7 +81,7 @@ async def test_edge_configures_no_ipv6_without_ipv6_pools(edge: EdgeWorld) -> No
 
 
 @pytest.mark.parametrize("planned", [False, True])
-async def test_both_families_move_in_one_command(edge: EdgeWorld, planned: bool) -> None:
+async def test_one_edge_command_moves_both_ipv4_and_ipv6_prefixes_of_a_pool(edge: EdgeWorld, planned: bool) -> None:
     async with edge.running():
         edge.deliver(("web", command("gw-a", 1, BOTH)), base=edge_base())
         await edge.confirmed(command("gw-a", 1, BOTH))
@@ -116,7 +116,7 @@ async def test_probe_failure_in_either_family_marks_the_gateway_failing(edge: Ed
         assert (agent.health.observation("gw-b").probe, agent.health.observation("gw-b").family) == (Probe.PASSING, "")
 
 
-async def test_a_plan_moves_both_families(edge: EdgeWorld) -> None:
+async def test_failover_plan_moves_both_ipv4_and_ipv6_prefixes_of_a_pool(edge: EdgeWorld) -> None:
     async with edge.running():
         armed = command("gw-a", 1, BOTH, plan=(Plan("gw-b", 2, 1),))
         edge.deliver(("web", armed), base=edge_base())
@@ -183,7 +183,9 @@ async def test_gateway_configures_and_announces_both_address_families(gateway: N
         ("1", "0", False, True),
     ],
 )
-def test_forwarding_is_needed_of_each_family_in_use(ipv4: str, ipv6: str, in_use: bool, ok: bool) -> None:
+def test_gateway_requires_the_forwarding_sysctl_of_each_ip_version_in_use(
+    ipv4: str, ipv6: str, in_use: bool, ok: bool
+) -> None:
     found = preconditions.forwarding({"net.ipv4.ip_forward": ipv4, IPV6_FORWARDING: ipv6}, in_use)
     assert found.ok is ok
     assert (f"{IPV6_FORWARDING} = {ipv6}" in found.detail) is in_use
@@ -227,7 +229,7 @@ NEVER = state("failing", missed=GRACE_MISSES, good=0, answered_s=None)
 
 
 @pytest.mark.parametrize("one", [PASSING, DOUBTFUL, FAILING, NEW])
-def test_worst_of_a_single_probe_state_is_that_state(one: ProbeState) -> None:
+def test_combining_the_probe_state_of_a_single_address_family_leaves_it_unchanged(one: ProbeState) -> None:
     assert combine_families([one]) == one
 
 
@@ -239,7 +241,7 @@ def test_worst_probe_status_of_both_families_wins(better: ProbeState, worse: Pro
         assert found.full_size == worse.full_size
 
 
-def test_an_outage_begins_with_the_first_family_that_is_silent() -> None:
+def test_dual_stack_probe_state_takes_its_last_reply_time_from_the_failing_family() -> None:
     assert combine_families([PASSING, FAILING]).stats.last_reply_s == 3.0
 
 

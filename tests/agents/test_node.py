@@ -68,7 +68,7 @@ async def test_standby_installs_reply_routing_and_announces_nothing(world: NodeW
 
 
 @pytest.mark.parametrize("planned", [True, False])
-async def test_a_planned_move_is_confirmed_only_after_the_fabric_had_time_to_follow(
+async def test_gateway_confirms_a_planned_egress_move_only_after_the_fabric_convergence_delay(
     world: NodeWorld, monkeypatch: pytest.MonkeyPatch, planned: bool
 ) -> None:
     """The target of a planned move announces the pool to the edges before it serves; that of a failover does not."""
@@ -98,7 +98,7 @@ async def test_gateway_announces_nothing_before_it_has_read_the_store(world: Nod
         assert anew.applier.announced is None
 
 
-async def test_an_agents_restart_keeps_the_announcement_and_disturbs_nothing(world: NodeWorld) -> None:
+async def test_gateway_agent_restart_keeps_its_bgp_announcement_and_changes_nothing(world: NodeWorld) -> None:
     async with gateway(world):
         pass
     mark = len(world.operations)
@@ -219,7 +219,7 @@ async def test_deleted_tunnel_config_key_tears_nothing_down(world: NodeWorld) ->
         assert "last group config deleted; keeping the tunnels" in [event for event, _ in world.logged]
 
 
-async def test_forwarding_that_is_switched_off_is_repaired(world: NodeWorld) -> None:
+async def test_gateway_reenables_the_ip_forward_sysctl_after_it_is_switched_off(world: NodeWorld) -> None:
     async with gateway(world):
         world.sysctl("net.ipv4.ip_forward", "0")
         await eventually(lambda: world.kernel.state.sysctls["net.ipv4.ip_forward"] == "1", "repaired")
@@ -452,7 +452,7 @@ async def test_gateway_reports_an_unreadable_record_until_it_is_fixed(world: Nod
         await eventually(lambda: (r := world.agent_report()) is not None and not r.problems, "mended")
 
 
-async def test_the_config_key_of_store_format_1_applies_until_there_is_one_per_group(world: NodeWorld) -> None:
+async def test_gateway_uses_the_legacy_tunnel_config_key_until_a_per_group_key_exists(world: NodeWorld) -> None:
     config = make_tunnel_config("node", "gw-a", ("192.0.2.0/26",))
     legacy = change(TUNNEL_CONFIG_KEY.partition("group/")[0] + "base", replace(config, mtu=1333), 300)
     async with world.running() as agent:
@@ -463,7 +463,7 @@ async def test_the_config_key_of_store_format_1_applies_until_there_is_one_per_g
             assert legacy.key not in agent.runtime.problems
 
 
-async def test_an_unknown_key_is_a_problem_only_until_it_is_deleted(world: NodeWorld) -> None:
+async def test_agent_reports_an_unknown_desired_state_key_until_it_is_deleted(world: NodeWorld) -> None:
     unknown = change(f"{TUNNEL_CONFIG_KEY}/more", TunnelConfig(), 300)
     async with world.running() as agent:
         agent.runtime.on_desired((unknown,))

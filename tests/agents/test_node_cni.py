@@ -53,7 +53,7 @@ async def test_chosen_mark_mask_survives_a_reboot_but_yields_to_configuration(tm
 
 
 @pytest.mark.parametrize(("interface", "expected"), [("cilium_host", ["cni-marks"]), ("vxlan.calico", [])])
-async def test_a_configured_mask_is_kept_and_a_certain_overlap_reported(
+async def test_configured_fwmark_mask_is_kept_and_a_definite_cni_overlap_is_reported(
     tmp_path: Path, interface: str, expected: list[str]
 ) -> None:
     world = NodeWorld(tmp_path, marks={"mask": 0xFF00_0000})
@@ -62,7 +62,7 @@ async def test_a_configured_mask_is_kept_and_a_certain_overlap_reported(
         assert (matched(world), faults(world)) == (DEFAULT, expected)
 
 
-def test_no_edge_loses_its_mark_to_a_change_of_mask(tmp_path: Path) -> None:
+def test_gateway_keeps_its_fwmark_mask_if_the_cni_safe_one_cannot_fit_every_edge(tmp_path: Path) -> None:
     config = NodeWorld(tmp_path).config
     seventh, eighth = (replace(BASE, tunnels=(replace(BASE.tunnels[0], edge_index=index),)) for index in (6, 7))
     assert marks.plugin_forcing_change(config, seventh, [CILIUM]) and not marks.plugin_forcing_change(

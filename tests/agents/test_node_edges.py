@@ -140,7 +140,7 @@ async def test_untracked_replies_use_the_first_edge_when_all_are_silent(world: N
         assert (10078, WEB[0], None, 10077) in rules(world)
 
 
-async def test_the_router_id_stays_when_an_edge_goes_or_is_not_known_yet(world: NodeWorld) -> None:
+async def test_gateway_keeps_its_bgp_router_id_when_its_first_edge_is_removed(world: NodeWorld) -> None:
     async with two_edges(world):
         first = world.applier.text
         world.deliver(base=make_tunnel_config("node", "gw-a", WEB, edges=EDGES[1:]))
@@ -153,7 +153,9 @@ async def test_the_router_id_stays_when_an_edge_goes_or_is_not_known_yet(world: 
         assert (10078, WEB[0], None, 10078) in rules(world)
 
 
-async def test_more_edges_than_marks_make_the_gateway_unready(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_gateway_is_unready_if_an_edge_does_not_fit_its_fwmark_mask(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The agent lives, the edges that fit are served."""
     monkeypatch.setattr(runtime, "TICK_S", 0.025)
     narrow = NodeWorld(tmp_path, marks={"mask": 0xF000_0000})

@@ -25,7 +25,9 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("hanging", [set(), {NAME}], ids=["DNS fails", "DNS hangs"])
-async def test_an_unresolved_name_is_one_problem_until_it_resolves(tmp_path: Path, hanging: set[str]) -> None:
+async def test_unresolvable_edge_hostname_is_reported_once_until_dns_resolves_it(
+    tmp_path: Path, hanging: set[str]
+) -> None:
     world = NodeWorld(tmp_path)
     with private_dns() as dns:
         dns.hanging = hanging

@@ -55,7 +55,7 @@ async def test_gateway_follows_a_new_lan_subnet_also_after_a_reboot(tmp_path):
 
 
 @pytest.mark.parametrize(("prefix", "host"), [("10.10.0.8/29", "10.10.0.11"), ("10.10.0.1/32", "10.10.0.1")])
-async def test_a_pool_that_contains_the_gateway_or_its_router_is_refused(tmp_path, prefix, host):
+async def test_gateway_refuses_a_pool_containing_its_own_or_its_routers_address(tmp_path, prefix, host):
     world = NodeWorld(tmp_path, lan={"address": "10.10.0.11", "targets": ["10.10.0.1"]})
 
     def sources():

@@ -20,7 +20,9 @@ from tests.agents.node_world import NodeWorld, gateway, node_pool
 POOLS = {f"p{n}": node_pool(False, 1, (f"198.18.0.{n}/32",)) for n in range(node_state.MAX_DEDICATED_PROTOCOLS + 1)}
 
 
-async def test_a_change_of_owner_touches_only_its_pool(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_gateway_agent_reprocesses_only_the_pool_whose_owner_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(announcer, "READ_BACK_INTERVAL_S", 3600.0)
     world = NodeWorld(tmp_path)
     async with gateway(world) as agent:
@@ -67,7 +69,7 @@ async def test_gateway_pauses_between_reconciles_of_many_pools(tmp_path: Path, m
         assert agent.runtime.wake.is_set()
 
 
-def test_many_pools_share_two_protocols_except_those_with_a_locator() -> None:
+def test_many_pools_share_two_bird_protocols_except_pools_with_an_srv6_locator() -> None:
     pools = {name: replace(pool, announce=name != "p3") for name, pool in POOLS.items()}
     pools["egress"] = NodePool(("203.0.113.1/32",), True, 1, "fd00:1::/64", serves=1)
     text = announcements_text(node_state.announcements(pools))

@@ -26,7 +26,7 @@ def pools(**changes):
 
 
 @pytest.mark.parametrize("change", [{"deleted": True}, {"owner": None}, {"epoch": 9}])
-def test_a_deleted_ownerless_or_renumbered_pool_has_no_plan(change):
+def test_edge_ignores_failover_plans_of_a_deleted_or_ownerless_pool_or_another_epoch(change):
     assert next_plans(COMMAND) == CHAIN
     assert next_plans(replace(COMMAND, **change)) == ()
 
@@ -45,11 +45,11 @@ def test_a_deleted_ownerless_or_renumbered_pool_has_no_plan(change):
         (DEAD, UNKNOWN, None),
     ],
 )
-def test_a_healthy_standby_is_preferred_to_one_that_only_replies(first, second, chosen):
+def test_edge_prefers_a_healthy_standby_to_one_that_only_answers_probes(first, second, chosen):
     assert choose_plan(CHAIN, {"gw-b": first, "gw-c": second}) == chosen
 
 
-def test_a_standby_without_a_tunnel_is_passed_over():
+def test_edge_skips_a_failover_target_without_a_tunnel():
     assert choose_plan(CHAIN, {"gw-c": HEALTHY}) == TO_C
 
 
@@ -65,7 +65,7 @@ def test_a_standby_without_a_tunnel_is_passed_over():
     ],
     ids=["healthy", "unknown", "replies", "has a session", "lossy", "awaited after a shared outage"],
 )
-def test_a_pool_stays_unless_its_owner_is_dead(owner):
+def test_edge_does_not_fail_a_pool_over_unless_its_owner_is_dead(owner):
     assert due_plans(pools(), {"gw-a": owner, "gw-b": HEALTHY, "gw-c": DEAD}) == {}
 
 
@@ -104,11 +104,11 @@ DEVICES = {"gw-a": "wg-a", "gw-b": "wg-b", "gw-c": "wg-c"}
         (None, None, {}),
     ],
 )
-def test_a_plan_counts_as_executed_if_all_routes_lead_to_its_target(ipv4, ipv6, found):
+def test_failover_plan_counts_as_executed_if_all_kernel_routes_lead_to_its_target(ipv4, ipv6, found):
     assert executed_plans(pools(prefixes=(V4, V6)), {V4: ipv4, V6: ipv6}, DEVICES) == found
 
 
-def test_routes_to_the_owner_are_not_taken_for_a_plan_that_returns_to_it():
+def test_routes_to_the_current_owner_are_not_mistaken_for_an_executed_failback_plan():
     assert executed_plans(pools(plan=(TO_B, Plan("gw-a", 5, 4))), {V4: "wg-a"}, DEVICES) == {}
 
 

@@ -71,7 +71,7 @@ async def test_a_port_in_use_at_the_end_of_a_range_leaves_no_empty_range(prepare
 @pytest.mark.parametrize(
     ("sshd", "to", "taken"), [(OWN, POOL6, False), (OWN6, POOL, False), (OWN6, POOL6, True), ("0.0.0.0", POOL6, False)]
 )
-async def test_a_listener_takes_a_port_only_in_its_ip_version(prepared, sshd, to, taken):
+async def test_listening_socket_blocks_a_port_mapping_only_in_its_own_ip_version(prepared, sshd, to, taken):
     edge = await prepared(pool(replace(mapping("", 22), to=to)), sshd, [f"{OWN6}/64"])
     assert [fault.kind for fault in edge.faults()] == ["in-use"] * taken
 
@@ -107,7 +107,7 @@ async def test_the_edge_never_answers_arp_for_its_router_or_itself(prepared):
 
 
 @pytest.mark.parametrize("change", [{"deleted": True}, {"owner": None}])
-async def test_a_deleted_or_ownerless_pool_gives_its_ports_back(prepared, change):
+async def test_edge_removes_the_port_mappings_of_a_deleted_or_ownerless_pool(prepared, change):
     command = pool(mapping("", 443))
     assert (await prepared(command)).desired_state().kernel.nft == rules(mapping("", 443))
     assert (await prepared(replace(command, **change))).desired_state().kernel.nft is None

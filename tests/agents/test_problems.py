@@ -21,7 +21,7 @@ def problems() -> Problems:
     return Problems(lambda *_, **__: None)
 
 
-def test_problems_that_only_an_operator_can_fix_cause_no_retry(problems: Problems) -> None:
+def test_agent_does_not_retry_problems_that_only_an_operator_can_fix(problems: Problems) -> None:
     for key in (STORE_IDENTITY, FABRIC_MTU, PORTS, PROBLEM, BROKEN_ATTACHMENT):
         problems.set(key, "broken")
     for category in (REJECTED, REJECTED_ON_DISK, ENDPOINT, INVALID_PODS, INVALID_TENANTS):
@@ -31,6 +31,8 @@ def test_problems_that_only_an_operator_can_fix_cause_no_retry(problems: Problem
 
 
 @pytest.mark.parametrize("component", ["kernel", "ports of pods", "endpoint slices", "rejected by BIRD"])
-def test_any_other_problem_causes_a_retry_whatever_its_name(problems: Problems, component: str) -> None:
+def test_agent_problems_are_retryable_by_default_whatever_the_component_name(
+    problems: Problems, component: str
+) -> None:
     problems.replace_all(component, {"web": "broken"})
     assert problems.has_retryable

@@ -55,7 +55,7 @@ async def test_failed_route_poll_is_reported_until_one_succeeds(edge):
     assert edge.errors[-1] == ""
 
 
-async def test_announcements_outlast_a_silent_bird_but_not_their_session(edge):
+async def test_polled_bgp_routes_are_kept_while_bird_is_unreachable_and_dropped_once_withdrawn(edge):
     edge.bird.silent, edge.bird.learned = BirdUnreachable(Path("/run/bgplb/bird.ctl"), "no such file"), {}
     await edge.poller.poll()
     assert edge.poller.announcers(FIRST) == ["gw-a"]
@@ -64,7 +64,7 @@ async def test_announcements_outlast_a_silent_bird_but_not_their_session(edge):
     assert (edge.poller.announcers(FIRST), edge.changed) == ([], [FIRST])
 
 
-async def test_a_removed_gateway_announces_nothing(edge):
+async def test_route_poller_drops_the_announcements_of_a_removed_gateway(edge):
     edge.poller.set_gateways(["gw-b"])
     assert (edge.poller.announcers(FIRST), edge.changed) == ([], [FIRST])
 

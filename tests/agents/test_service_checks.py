@@ -182,7 +182,7 @@ def test_agent_rejects_an_invalid_health_check(check):
         check_pool(NodePool(("192.0.2.0/26",), False, 1, health_check=check))
 
 
-async def test_a_failed_port_of_a_long_range_is_found_and_stays_failed(monkeypatch):
+async def test_port_range_health_check_finds_a_closed_port_and_fails_until_it_reopens(monkeypatch):
     closed, tried = {1090}, []
 
     async def port(_self, number, _timeout_s):
@@ -214,7 +214,7 @@ async def test_a_silent_udp_port_passes_only_if_no_reply_is_required():
 @pytest.mark.parametrize(
     "wrong", [{"address": "10.0.0.1"}, {"protocol": "sctp"}, {"end_port": 79}, {"to": "fd00::1"}, {"to_port": 65535}]
 )
-def test_an_agent_rejects_an_invalid_forward(wrong):
+def test_agent_rejects_a_pool_with_an_invalid_port_forward(wrong):
     good = Forward("192.0.2.1", "tcp", 80, 81, "", 80)
     check_pool(NodePool(("192.0.2.0/26",), False, 1, forwards=(good,)))
     with pytest.raises(ValueError):
@@ -240,7 +240,7 @@ async def test_local_socket_check_fails_while_the_accept_queue_is_stuck(bound, a
                 assert await failures(5) == 5 * [False], "it serves one client at a time"
 
 
-async def test_host_and_none_checks_send_nothing_to_a_udp_service():
+async def test_health_check_types_host_and_none_send_no_packet_to_a_udp_service():
     with socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as server:
         server.bind(("127.0.0.1", 0))
         port = server.getsockname()[1]
@@ -251,7 +251,7 @@ async def test_host_and_none_checks_send_nothing_to_a_udp_service():
             server.recv(1)
 
 
-async def test_each_forward_has_its_interval_and_the_first_result_comes_early(monkeypatch):
+async def test_port_forward_health_checks_start_fast_and_then_use_their_own_intervals(monkeypatch):
     clock, times = VirtualClock(), {80: [], 22: []}
 
     async def port(_self, number, _timeout_s):
@@ -280,7 +280,7 @@ def test_port_forward_digest_equals_that_of_earlier_releases():
 @pytest.mark.parametrize(
     ("behaviour", "error"), [("greets", ""), ("waits", ""), ("closes", "closed at once, without a response")]
 )
-async def test_a_connect_check_notices_a_proxy_whose_program_is_dead(behaviour, error):
+async def test_tcp_connect_health_check_fails_if_the_server_accepts_and_closes_at_once(behaviour, error):
     async def serve(reader, writer):
         if behaviour == "greets":
             writer.write(b"220 ready\r\n")

@@ -15,7 +15,7 @@ def gateway(owner, notices=True):
 
 
 @pytest.mark.parametrize("owner", [True, False])
-def test_edge_notice_moves_session_addresses_without_a_leader(owner):
+def test_ownership_notice_from_the_edge_moves_session_addresses_without_a_leader(owner):
     claim = gateway(owner)
     claim.on_notice(6, not owner, 100.1)
     claim.on_notice(5, owner, 100.2)  # reordered
@@ -23,7 +23,7 @@ def test_edge_notice_moves_session_addresses_without_a_leader(owner):
 
 
 @pytest.mark.parametrize("owner", [True, False])
-def test_session_address_assignment_waits_for_the_edge_unless_notices_stop(owner):
+def test_session_address_assignment_is_deferred_until_the_edges_ownership_notices_stop(owner):
     claim = gateway(owner)
     claim.assign(6, not owner, 100.1)
     assert (claim.holds(100.1), claim.holds(102)) == (owner, not owner)
@@ -47,7 +47,7 @@ def test_owner_yields_contested_session_addresses_until_the_edge_confirms_it():
     assert claim.holds(100.25)
 
 
-def test_the_former_owners_last_announcement_does_not_fence_the_new_one():
+def test_new_owner_keeps_its_session_address_despite_a_conflict_just_after_takeover():
     claim = gateway(False, notices=False)
     claim.assign(6, True, 100)
     claim.on_conflict(100.01)

@@ -114,7 +114,9 @@ async def test_command_is_applied_only_after_it_is_on_disk(world: EdgeWorld, dis
         await world.confirmed(command("gw-b", 5))
 
 
-async def test_plan_executed_while_a_command_is_being_saved_wins(world: EdgeWorld, disk: Disk) -> None:
+async def test_failover_executed_during_a_slow_disk_write_overrides_the_command_being_saved(
+    world: EdgeWorld, disk: Disk
+) -> None:
     """The same order without the plan, as a hold has it: it was allowed when it came, and is not any more."""
     async with armed(world):
         disk.free.clear()
@@ -178,7 +180,7 @@ async def test_slow_disk_writes_only_the_newest_pending_state(disk: Disk) -> Non
     assert written == [1, 99]
 
 
-async def test_refusal_during_a_full_disk_is_reported_afterwards(world: EdgeWorld) -> None:
+async def test_edge_reports_a_refused_command_after_its_full_disk_recovers(world: EdgeWorld) -> None:
     async with serving(world, epoch=7) as agent:
         agent.persisted.save = save_to_full_disk
         world.deliver(("mail", command("gw-b", 8, MAIL)), ("new", command("gw-b", 5)))

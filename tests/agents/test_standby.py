@@ -10,7 +10,7 @@ from tests.agents.node_world import NodeWorld
 KEY = KEYS.desired("node", "gw-a", "standby", "answer")
 
 
-async def test_standby_query_starts_on_demand_and_ends_when_confirmed(tmp_path: Path) -> None:
+async def test_gateway_queries_its_standby_readiness_on_demand_until_the_leader_confirms_it(tmp_path: Path) -> None:
     world = NodeWorld(tmp_path)
     async with world.running() as agent:
         standby = StandbyQuery(agent.runtime, "new")

@@ -66,7 +66,7 @@ def test_state_file_is_complete_despite_short_writes(tmp_path: Path, monkeypatch
     assert load(tmp_path / "edge.json", EdgeState, None) == EDGE
 
 
-def test_instance_id_persists_and_admits_one_process(tmp_path: Path) -> None:
+def test_agent_instance_id_persists_and_its_state_dir_admits_only_one_process(tmp_path: Path) -> None:
     first = Instance(tmp_path / "state", lambda: "id-1")
     with pytest.raises(InstanceError, match="another process with this state_dir"):
         Instance(tmp_path / "state", lambda: "id-2")

@@ -99,7 +99,7 @@ async def test_brief_tunnel_silence_is_reported_without_a_reset(
 
 @pytest.mark.parametrize("down_s", [0.5, 2.1, 3.6, 6.6, 30, 31, 300])
 @pytest.mark.parametrize(("round_trip_s", "within_s"), [(0.001, 3), (0.33, 3.5), (1.33, 7), (2.33, 9)])
-async def test_data_flows_again_after_the_edge_reboots(
+async def test_tunnel_resets_restore_traffic_in_bounded_time_after_an_edge_reboot(
     clock: Clock, tunnel: Tunnel, resetter: TunnelResetter, down_s: float, round_trip_s: float, within_s: float
 ) -> None:
     """Only the latest handshake counts. Its response takes one round trip, and the first data another."""
@@ -115,7 +115,7 @@ async def test_data_flows_again_after_the_edge_reboots(
 
 
 @pytest.mark.parametrize("down_s", [0.5, 2.1, 3.6, 4.4])
-async def test_a_quick_reboot_costs_less_than_five_seconds(
+async def test_tunnel_is_reset_within_five_seconds_when_the_edge_reboots_quickly(
     clock: Clock, tunnel: Tunnel, resetter: TunnelResetter, down_s: float
 ) -> None:
     up_s = clock.now() + down_s
@@ -132,7 +132,9 @@ async def test_tunnel_resets_stop_once_traffic_returns(clock: Clock, tunnel: Tun
     assert resetter.resets == 1
 
 
-async def test_missing_device_is_not_reset(clock: Clock, tunnel: Tunnel, resetter: TunnelResetter) -> None:
+async def test_tunnel_without_a_wireguard_device_is_not_reset(
+    clock: Clock, tunnel: Tunnel, resetter: TunnelResetter
+) -> None:
     tunnel.exists = False
     await poll_for(resetter, clock, 3 * SILENT_S)
     assert tunnel.done == []
@@ -179,7 +181,7 @@ class DeadFlow(Tunnel):
 
 
 @pytest.mark.parametrize(("inbound", "session", "within_s"), [(False, True, 5), (True, False, 10)])
-async def test_a_dead_flow_is_replaced_by_one_from_a_new_port(clock, inbound, session, within_s) -> None:
+async def test_tunnel_with_a_dead_udp_flow_changes_its_source_port_once(clock, inbound, session, within_s) -> None:
     tunnel = DeadFlow(clock, inbound)
     tunnel.handshake_s = tunnel.handshake_s if session else None
     reviver = TunnelResetter(tunnel, clock, tunnel.change_port)
@@ -196,7 +198,9 @@ async def test_a_dead_flow_is_replaced_by_one_from_a_new_port(clock, inbound, se
     [(False, False, False, [3, 15]), (False, False, True, []), (True, False, False, []), (False, True, False, [])],
     ids=["one way", "BIRD is down on the edge", "healthy", "silent"],
 )
-async def test_only_a_tunnel_that_works_one_way_gets_a_new_port(session_up, silent, edge_answers, changes) -> None:
+async def test_gateway_changes_a_tunnels_udp_port_only_if_traffic_passes_in_just_one_direction(
+    session_up, silent, edge_answers, changes
+) -> None:
     changed = []
 
     async def protocols():

@@ -40,7 +40,7 @@ def test_valid_tunnel_config_passes_unchanged() -> None:
     assert validate_tunnel_config(GOOD, TunnelConfig(), DEVICE) == (GOOD, {})
 
 
-def test_validation_keeps_existing_tunnels_first() -> None:
+def test_tunnel_config_validation_orders_existing_tunnels_before_new_ones() -> None:
     """BIRD's router id follows from the first one: with another id it would drop all sessions."""
     there, new = GOOD.tunnels
     told = replace(GOOD, tunnels=(new, there))
@@ -150,7 +150,9 @@ async def test_edge_starts_from_a_state_file_with_invalid_entries(world: EdgeWor
         await world.confirmed(command("gw-a", 5, MAIL), "mail")
 
 
-async def test_unexpected_exception_is_reported_and_retried(world: EdgeWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_edge_agent_reports_an_unexpected_exception_and_retries(
+    world: EdgeWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def broken(*_args: object) -> None:
         raise KeyError("something")
 
@@ -203,13 +205,13 @@ async def test_gateway_starts_from_a_state_file_with_invalid_entries(tmp_path: P
         assert "bgplb-e9" not in {link.name for link in world.kernel.state.links}
 
 
-def test_problem_text_is_truncated() -> None:
+def test_agent_truncates_an_overlong_problem_message() -> None:
     problems = Problems(lambda *_args, **_fields: None)
     problems.set("bird", "x" * 1_000_000)
     assert len(problems.messages()[0]) < MAX_CHARS + 20
 
 
-async def test_error_capture_lets_cancellation_through() -> None:
+async def test_agent_error_capture_does_not_swallow_asyncio_cancellation() -> None:
     problems = Problems(lambda *_args, **_fields: None)
 
     async def work() -> None:

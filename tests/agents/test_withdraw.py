@@ -244,7 +244,7 @@ async def test_refused_bgp_address_is_retried_and_blocks_no_other() -> None:
     assert set(kernel.until_s) == {first} and not kernel.problems, "the others were given for good already"
 
 
-async def test_returning_tunnel_gets_its_permanent_address_again() -> None:
+async def test_self_fencing_restores_the_permanent_address_of_a_readded_tunnel() -> None:
     kernel = Kernel()
     permit = kernel.self_fencing()
     for ends in (LEASED, frozenset[Address](), LEASED):
@@ -294,7 +294,7 @@ def test_self_fencing_margin_covers_kernel_delay_and_the_slowest_bfd() -> None:
     assert MIN_TTL_MS / 1000 - MIN_TTL_MS / 3000 >= MARGIN_S + 1, "with a renewal that is just due, it is lent"
 
 
-def test_permanent_addresses_collide_with_no_tunnel_address() -> None:
+def test_permanent_self_fencing_addresses_collide_with_no_tunnel_address() -> None:
     spec = group()
     told = make_tunnel_config("node", "gw-a", WEB).tunnels[0]
     taken: set[str] = set()

@@ -82,7 +82,9 @@ def test_bird_client_timeout_must_be_positive(socket_path: Path) -> None:
 
 
 @pytest.mark.parametrize("greeting", [b"SSH-2.0-OpenSSH\n", b"0013 not a greeting\n"])
-async def test_another_daemons_socket_is_a_protocol_error(socket_path: Path, greeting: bytes) -> None:
+async def test_bird_client_raises_a_protocol_error_on_another_daemons_greeting(
+    socket_path: Path, greeting: bytes
+) -> None:
     async with server(socket_path, greeting=greeting):
         with pytest.raises(ProtocolError):
             await BirdClient(socket_path).command("show status")
@@ -175,7 +177,7 @@ async def test_bird_configure_outcome_follows_the_reply_code(
         await bird.client.close()
 
 
-async def test_a_bird_that_shuts_down_has_not_taken_the_configuration(socket_path: Path) -> None:
+async def test_bird_reconfigure_raises_a_refusal_while_bird_is_shutting_down(socket_path: Path) -> None:
     async with server(socket_path, b"0002-Reading\n0006 Reconfiguration ignored, shutting down\n"):
         bird = Bird(BirdClient(socket_path))
         with pytest.raises(BirdRefused, match="0006"):

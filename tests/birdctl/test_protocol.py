@@ -123,6 +123,6 @@ def test_bird_reply_selects_lines_by_code() -> None:
     assert not reply.refused
 
 
-def test_bird_refusal_codes_are_errors_and_shutting_down() -> None:
+def test_only_bird_error_codes_and_the_shutdown_code_count_as_refusals() -> None:
     refusals = {code for code in Code if is_refusal(code)}
     assert refusals == {code for code in Code if code >= 8000} | {Code.SHUTTING_DOWN}

@@ -104,13 +104,13 @@ def test_bird_parses_the_rendered_configs(hooks: Path, versions: tuple[int, ...]
     bird_reads(path)
 
 
-def test_bird_reads_an_edge_without_sessions(tmp_path: Path) -> None:
+def test_bird_parses_an_edge_config_without_bgp_sessions(tmp_path: Path) -> None:
     path = tmp_path / "bird.conf"
     path.write_text(edge_text(EdgeConfig(IPv4Address("203.0.113.1"), 64512, sessions=())))
     bird_reads(path)
 
 
-def test_bird_reads_a_session_over_ipv6(tmp_path: Path) -> None:
+def test_bird_parses_a_config_with_a_bgp_session_over_ipv6(tmp_path: Path) -> None:
     accept = (ip_network("10.78.0.1/32"), *POOL.prefixes)
     session = BgpSession("gw-a", "bgplb-g0", ip_address("fd77::"), ip_address("fd77::1"), 64513, accept)
     path = tmp_path / "bird.conf"
@@ -124,7 +124,7 @@ _dns = st.from_regex(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?", fullmatch=True)
 @pytest.mark.many
 @settings(max_examples=15, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(pools=st.sets(_dns, min_size=1, max_size=60))
-def test_bird_reads_any_pool_name(tmp_path: Path, pools: set[str]) -> None:
+def test_bird_parses_the_announcement_config_for_any_pool_name(tmp_path: Path, pools: set[str]) -> None:
     path = tmp_path / "bird.conf"
     wanted = tuple(
         PoolAnnouncement(pool, (ip_network(f"10.0.{index}.0/24"), ip_network(f"fd00:{index:x}::/64")), bool(index % 2))
@@ -155,7 +155,7 @@ def test_bgp_sessions_disable_graceful_restart() -> None:
             assert "\tlong lived graceful restart off;" in session
 
 
-def test_each_session_accepts_its_own_prefixes_only() -> None:
+def test_each_bgp_import_filter_accepts_only_its_own_gateways_exact_prefixes() -> None:
     text = edge_text(edge(Path("/run"), hooks=False))
     filters = {block.split()[1]: block for block in text.split("\n\n") if block.startswith("filter")}
     assert sorted(filters) == ["bgplb_in6_gw_a", "bgplb_in_gw_a", "bgplb_in_gw_b"]

@@ -52,7 +52,7 @@ def test_every_untrusted_record_field_has_a_validation_rule() -> None:
 
 
 @pytest.mark.parametrize("key", VALID_RECORDS)
-def test_valid_record_is_admitted_unchanged(key: str) -> None:
+def test_valid_etcd_record_passes_validation_unchanged(key: str) -> None:
     assert admit(KEYS.parse(key), key, encode(VALID_RECORDS[key])) == VALID_RECORDS[key]
 
 
@@ -88,7 +88,7 @@ def test_reported_error_text_is_truncated_and_stripped_of_control_characters() -
 
 
 @pytest.mark.parametrize("text", ["", "short", "x" * 10, "x" * 11, "x" * 500, "\n" * 500, "é" * 10])
-def test_shown_text_is_short_and_printable(text: str) -> None:
+def test_untrusted_text_is_truncated_and_made_printable_for_display(text: str) -> None:
     assert len(printable(text, 10)) <= 10 and printable(text, 10).isprintable()
     assert len(text) > 10 or printable(text, 10) == text
 

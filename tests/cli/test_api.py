@@ -67,7 +67,7 @@ def test_importing_the_api_does_not_load_the_command_line() -> None:
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "set()\n"
 
 
-def test_move_returns_only_when_the_pool_has_arrived(
+def test_python_api_move_returns_only_when_the_pool_is_healthy_on_the_target_gateway(
     client: api.Client, cli_site: FakeSite, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sleep, began_s = cli_site.clock.sleep, cli_site.clock.now()
@@ -92,7 +92,9 @@ def test_move_returns_only_when_the_pool_has_arrived(
         ("gw-b", "accepted, but the pool never moves", True, api.ExitCode.TIMED_OUT),
     ],
 )
-def test_a_failed_move_raises_with_its_code(client: api.Client, cli_site: FakeSite, to, answer, accepted, code) -> None:
+def test_failed_python_api_move_raises_an_error_with_the_matching_exit_code(
+    client: api.Client, cli_site: FakeSite, to, answer, accepted, code
+) -> None:
     cli_site.leader.answer, cli_site.leader.accepted = answer, accepted
     with pytest.raises(api.BgplbError) as raised:
         client.move(POOL, to=to, reason="maintenance", timeout_s=1)
@@ -108,7 +110,7 @@ def test_history_is_ordered_across_pools_and_can_be_limited_to_one(client: api.C
     assert client.history("unknown") == []
 
 
-def test_a_watch_yields_each_later_transition_once(client: api.Client, cli_site: FakeSite) -> None:
+def test_watch_history_yields_each_new_transition_of_a_pool_once(client: api.Client, cli_site: FakeSite) -> None:
     watch = client.watch_history(POOL)
     first, _, second = record_hold(cli_site), record_hold(cli_site, "another"), record_hold(cli_site)
     assert [next(watch)["revision"], next(watch)["revision"]] == [first, second]
@@ -116,7 +118,9 @@ def test_a_watch_yields_each_later_transition_once(client: api.Client, cli_site:
     assert next(watch)["revision"] == third
 
 
-def test_a_watch_raises_without_etcd_and_resumes_from_a_revision(client: api.Client, cli_site: FakeSite) -> None:
+def test_watch_history_raises_without_etcd_and_can_resume_from_a_revision(
+    client: api.Client, cli_site: FakeSite
+) -> None:
     seen, missed = record_hold(cli_site), record_hold(cli_site)
     watch = client.watch_history()
     cli_site.store.reachable = False
@@ -127,14 +131,14 @@ def test_a_watch_raises_without_etcd_and_resumes_from_a_revision(client: api.Cli
     assert next(client.watch_history(after_revision=seen))["revision"] == missed
 
 
-def test_the_pool_table_explains_a_recorded_history(client: api.Client) -> None:
+def test_python_api_pool_fsm_contains_every_transition_of_a_recorded_history(client: api.Client) -> None:
     steps = {(each["event"], each["from"], each["to"]) for each in client.history()}
     assert steps
     assert steps <= api.POOL_FSM.transitions
     assert set(api.POOL_FSM.states) == set(api.PoolState)
 
 
-def test_the_policy_table_leads_from_its_initial_state_to_described_states() -> None:
+def test_egress_policy_fsm_lists_exactly_its_initial_state_and_transition_targets() -> None:
     table = api.EGRESS_POLICY_FSM
     assert table.states.keys() != api.POOL_FSM.states.keys()
     assert {table.initial, *(destination for _, _, destination in table.transitions)} == table.states.keys()

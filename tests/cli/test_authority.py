@@ -38,7 +38,7 @@ def folder(tmp_path):
     return made
 
 
-def test_a_member_certificate_has_the_shared_name_and_its_addresses(folder):
+def test_etcd_member_certificate_has_the_shared_common_name_and_its_addresses_as_sans(folder):
     member, root = (read_certificate(folder.path / f"{name}.pem") for name in ("etcd-1", "root"))
     assert member.subject.rfc4514_string() == "OU=etcd-1,CN=bgplb-etcd-member"
     assert (extensions(member), extensions(root)) == ([*CLIENT, ("SubjectAlternativeName", False)], CLIENT)
@@ -89,6 +89,6 @@ def test_certificate_renewal_changes_only_the_validity_period(folder):
     assert validity(new) == (earlier - SKEW, earlier + timedelta(days=7))
 
 
-def test_the_module_that_old_daemons_load_on_demand_does_not_import_the_pki_package():
+def test_importing_store_certificates_does_not_import_the_pki_package():
     code = "import sys, orchestrator.store.certificates; sys.exit('orchestrator.pki' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -154,7 +154,7 @@ def test_cli_finds_etcd_in_any_daemons_config_file(bgplb: Run, cli_site: FakeSit
     assert bgplb("status", "--config", str(cli_site.folder / "elsewhere.yaml")).exit_code == 0
 
 
-def test_the_configuration_may_come_from_the_environment(
+def test_cli_reads_its_config_path_from_the_bgplb_config_variable(
     bgplb: Run, cli_site: FakeSite, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (cli_site.folder / "cli.yaml").rename(cli_site.folder / "mine.yaml")
@@ -361,7 +361,9 @@ def test_manifests_check_accepts_a_valid_folder_and_rejects_a_bad_one(bgplb: Run
     assert bgplb("manifests", "check", str(intent / "absent")).exit_code == 3
 
 
-def test_manifests_check_says_what_would_change(bgplb: Run, cli_site: FakeSite, intent: Path) -> None:
+def test_manifests_check_prints_a_diff_against_the_applied_objects(
+    bgplb: Run, cli_site: FakeSite, intent: Path
+) -> None:
     (intent / "gateway.yaml").write_text((intent / "gateway.yaml").read_text() + "  standbys: 2\n")
     (intent / "pool.yaml").unlink()
     said = bgplb("manifests", "check", str(intent)).stdout.splitlines()
@@ -398,7 +400,7 @@ def test_manifests_apply_refuses_deletions_without_prune(bgplb: Run, cli_site: F
     assert cli_site.leader.requests == []
 
 
-def test_apply_with_prune_asks_the_leader_to_delete(
+def test_manifests_apply_with_prune_sends_a_prune_request_to_the_leader(
     bgplb: Run, cli_site: FakeSite, intent: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (intent / "pool.yaml").unlink()

@@ -48,7 +48,7 @@ def test_doctor_all_shows_each_daemons_version_and_certificate_expiry(cli_site: 
     assert f"expired on {ends[-2]}" in found["edge edge-1"][1]
 
 
-def test_a_path_fault_of_another_host_is_shown_once_with_its_fix(cli_site: FakeSite, bgplb: Run) -> None:
+def test_doctor_all_shows_an_edges_forwarding_fault_once_with_its_fix(cli_site: FakeSite, bgplb: Run) -> None:
     key, fault = KEYS.host_report("edge", "edge-1"), PathFault("dropped", "chain x drops", certain=False, fix="ufw y")
     cli_site.put(key, replace(decode(cli_site.server.items[key].value, EdgeReport, key), faults=(fault,)))
     findings = json.loads(bgplb("doctor", "--all", "-o", "json").stdout)["findings"]

@@ -147,7 +147,9 @@ def test_each_reason_in_the_status_verdict_has_a_reason_code(
 
 
 @pytest.mark.parametrize("situation", SITUATIONS)
-def test_rewording_the_messages_changes_no_decision(cli_site: FakeSite, situation: Callable[[FakeSite], None]) -> None:
+def test_decisions_based_on_the_status_do_not_depend_on_its_message_texts(
+    cli_site: FakeSite, situation: Callable[[FakeSite], None]
+) -> None:
     situation(cli_site)
     original, spec = status(cli_site), pool_spec(cli_site)
     assert reworded(original) != original
@@ -156,7 +158,7 @@ def test_rewording_the_messages_changes_no_decision(cli_site: FakeSite, situatio
 
 @pytest.mark.parametrize("released", [False, True], ids=["current daemon", "released daemon"])
 @pytest.mark.parametrize(("situation", "waits"), [(settling, True), (dead_standby, False)])
-def test_expose_waits_only_for_a_gateway_whose_probes_are_settling(
+def test_expose_waits_for_a_gateway_with_pending_probe_results_but_not_for_a_dead_one(
     cli_site: FakeSite, situation: Callable[[FakeSite], None], waits: bool, released: bool
 ) -> None:
     situation(cli_site)
@@ -165,7 +167,7 @@ def test_expose_waits_only_for_a_gateway_whose_probes_are_settling(
         assert outcome(fetch_status(cli_site.environment, None, None, socket), pool_spec(cli_site)).settling == waits
 
 
-def test_a_pool_of_a_daemon_that_names_no_group_keeps_its_gateways(cli_site: FakeSite) -> None:
+def test_status_of_one_pool_lists_its_gateways_when_an_older_daemon_omits_the_group(cli_site: FakeSite) -> None:
     sent, socket = without_codes(status(cli_site)), cli_site.folder / "orch-1.sock"
     del sent["pools"][0]["group"]
     with serving(socket, replying(sent)):
@@ -200,7 +202,7 @@ def test_doctor_finds_the_fix_for_a_failed_precondition(cli_site: FakeSite, rele
     assert [each.cure for each in findings] == ["", FIXES["bird"], FAULT.fix]
 
 
-def test_kubernetes_and_the_leader_decide_on_a_gateways_codes(cli_site: FakeSite) -> None:
+def test_gateway_drain_is_recognised_by_its_reason_code_and_not_its_message(cli_site: FakeSite) -> None:
     cli_site.put(KEYS.spec("GatewayDrain", "gw-b"), GatewayDrain("gw-b", "new disks", "root"))
 
     def drained_gateway():
@@ -218,7 +220,7 @@ def test_kubernetes_and_the_leader_decide_on_a_gateways_codes(cli_site: FakeSite
     assert ready["message"] == "<Drained> by root: new disks"
 
 
-def test_a_status_with_every_optional_part_matches_its_type(cli_site: FakeSite) -> None:
+def test_status_document_with_optional_sections_matches_its_declared_type(cli_site: FakeSite) -> None:
     rule = "tcp", 443, 443
     spec = replace(
         pool_spec(cli_site),
@@ -252,7 +254,9 @@ def test_an_agents_own_status_matches_its_type() -> None:
 
 
 @pytest.mark.parametrize("change", [{"undeclared": 1}, {"epoch": "7"}])
-def test_the_conformance_check_rejects_a_wrong_pool(cli_site: FakeSite, change: dict[str, object]) -> None:
+def test_status_type_check_rejects_an_undeclared_or_mistyped_pool_field(
+    cli_site: FakeSite, change: dict[str, object]
+) -> None:
     found = status(cli_site)
     found["pools"][0] |= change
     with pytest.raises((AssertionError, msgspec.ValidationError)):

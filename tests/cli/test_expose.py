@@ -183,14 +183,14 @@ def test_expose_adds_and_removes_several_ports_in_one_command(folder, ports, tar
     assert files(folder) == before
 
 
-def test_each_check_option_applies_to_its_protocol(folder):
+def test_expose_applies_http_path_only_to_tcp_and_udp_request_only_to_udp(folder):
     expose(folder, "443/tcp+udp --to gateway --http-path /up --udp-request 00")
     tcp, udp = read_folder(folder).pools[:2]
     assert (tcp.health_check.path, tcp.forwards[0].udp_request) == ("/up", "")
     assert (udp.health_check, udp.forwards[0].udp_request) == (None, "00")
 
 
-def test_a_failed_write_restores_the_other_manifests(folder, monkeypatch):
+def test_expose_rolls_back_all_manifests_when_one_write_fails(folder, monkeypatch):
     expose(folder, WEB)
     before, write = files(folder), atomic_file.write
 
@@ -204,7 +204,7 @@ def test_a_failed_write_restores_the_other_manifests(folder, monkeypatch):
     assert files(folder) == before
 
 
-def test_an_ipv6_target_that_looks_like_a_port_gets_a_note(folder):
+def test_expose_suggests_brackets_for_an_ipv6_target_that_seems_to_end_in_a_port(folder):
     assert "write [2001:db8::20]:443" in expose(folder, "443 --to 2001:db8::20:443")
     assert "note" not in expose(folder, "443 --to 2001:db8::443")
 
@@ -221,7 +221,7 @@ def on_edge(monkeypatch):
 
 
 @pytest.mark.parametrize("address", ["", "--address 203.0.113.1"])
-def test_a_port_in_use_on_the_server_stops_the_whole_command(folder, on_edge, address):
+def test_expose_changes_no_manifest_if_one_port_is_in_use_on_the_server(folder, on_edge, address):
     before = files(folder)
     assert "port 22/tcp is in use" in expose(folder, f"80,22 --to gateway {address}", 6)
     assert files(folder) == before
@@ -238,7 +238,9 @@ def test_a_port_in_use_on_the_server_stops_the_whole_command(folder, on_edge, ad
         (None, "fd79::20", "", "fd62:6770:79::1"),
     ],
 )
-def test_the_pool_address_avoids_the_sites_networks(folder, on_edge, network, target, lan_address, chosen):
+def test_expose_chooses_a_pool_address_outside_the_sites_networks(
+    folder, on_edge, network, target, lan_address, chosen
+):
     on_edge += filter(None, [network])
     expose(folder, f"443 --to {target}", lan_address=lan_address)
     assert read_folder(folder).pools[0].port_mappings[0].to == chosen

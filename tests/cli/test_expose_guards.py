@@ -50,7 +50,7 @@ BARE = replace(HTTPS, implied=True)
         (request(address="192.0.2.5"), [DIRECT], [DIRECT]),
     ],
 )
-def test_only_pools_that_expose_exactly_these_ports_are_selected(asked, pools, selected):
+def test_expose_selects_only_pools_matching_the_requested_ports_address_and_ip_version(asked, pools, selected):
     assert asked.select(pools) == selected
 
 
@@ -91,7 +91,7 @@ def folder(*pools, **fields):
 SAVED = (Skipped("saved.txt", "not YAML", frozenset({("EIPPool", "shop")})),)
 
 
-def test_a_pool_without_a_manifest_is_removed_only_if_it_is_a_single_exposure_in_no_skipped_file():
+def test_expose_remove_refuses_a_pool_kept_by_a_skipped_file_or_undeclared_and_not_a_single_forward():
     manifests = folder(DIRECT)
     removal._delete(Mock(), manifests, [DIRECT, SHOP])
     manifests.delete_all.assert_called_once_with([DIRECT])
@@ -169,7 +169,7 @@ UNCONFIRMED = ["the edge edge-1 has not confirmed it", "no leader"]
         ([status(agent={"role": "node"})], UNCONFIRMED),
     ],
 )
-def test_a_removal_is_confirmed_only_by_a_current_status_without_the_pool_and_its_ports(site, statuses, expected):
+def test_expose_remove_is_confirmed_only_by_a_fresh_status_without_the_pool_and_its_ports(site, statuses, expected):
     assert (doubts(*statuses, asked=request()), site.asked) == (expected, [])
 
 

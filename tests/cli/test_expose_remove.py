@@ -103,7 +103,7 @@ def test_expose_remove_prunes_a_pool_whose_manifest_is_already_gone(running, bgp
     assert bgplb("expose", "remove", what, "--wait=2").exit_code == 0
 
 
-def test_nothing_is_pruned_while_other_manifests_are_missing_too(running, folder, bgplb):
+def test_expose_remove_prunes_nothing_while_another_pools_manifest_is_missing(running, folder, bgplb):
     (folder / "pool.yaml").unlink()
     result = bgplb("expose", "remove", "443/tcp", "--wait=2")
     assert (result.exit_code, running.leader.requests) == (7, [])
@@ -129,7 +129,7 @@ def test_expose_remove_fails_until_the_edge_confirms(folder, cli_site, bgplb, fa
     assert result.exit_code == 7 and "the edge edge-1 has not confirmed it" in result.stderr
 
 
-def test_a_port_in_use_on_a_remote_edge_undoes_the_whole_command(folder, bgplb, monkeypatch):
+def test_expose_rolls_back_all_ports_if_one_is_in_use_on_a_remote_edge(folder, bgplb, monkeypatch):
     expose(folder, "443 --to 192.168.1.20")
     before = files(folder)
     in_use = Outcome(State.DOWN, faults=(("edge-1", asdict(PathFault("in-use", "the edge listens on port 22"))),))

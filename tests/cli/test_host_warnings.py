@@ -77,7 +77,7 @@ async def test_ca_expiry_warns_without_suggesting_renewal(host):
     assert "not renewed" in host.monitor.warnings[0].fix
 
 
-async def test_a_short_lived_certificate_is_no_permanent_warning(host):
+async def test_short_lived_certificate_raises_an_expiry_warning_only_near_its_end(host):
     host.issue("bgplb-edge-a", 7)
     assert await host.levels("day", [0, 4, 6.5]) == [None, None, True]
 
@@ -89,7 +89,7 @@ async def test_resource_warnings_have_hysteresis(host):
     assert await host.levels("db_mb", [1400, 1500, 1300, 1900, 1600, 1300, 1000]) == rising_and_falling
 
 
-async def test_warning_texts_stay_the_same_as_readings_change(host):
+async def test_host_resource_warning_texts_do_not_change_with_the_measured_values(host):
     host.entries, host.free_mb, host.db_mb = 7500, 200, 1900
     before = await host.monitor.check()
     assert [each.kind for each in before] == ["conntrack", "disk", "etcd-quota"]
@@ -103,7 +103,7 @@ async def test_etcd_quota_warning_uses_the_configured_quota(host):
 
 
 @pytest.mark.parametrize("state", ["inactive\nenabled", "active\ndisabled", "inactive\n"])
-async def test_renewal_is_checked_only_where_it_was_set_up(host, state):
+async def test_disabled_certificate_renewal_units_raise_a_warning_only_where_joining_is_set_up(host, state):
     host.units = state
     assert await host.monitor.check() == ()
     (host.etc / "join").mkdir()

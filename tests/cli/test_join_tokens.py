@@ -32,7 +32,7 @@ def test_join_token_expires_after_its_ttl():
 
 
 @pytest.mark.parametrize("cluster", [False, True])
-def test_a_token_admits_either_gateways_or_a_cluster(cluster):
+def test_join_token_is_valid_for_either_gateways_or_a_kubernetes_cluster_but_not_both(cluster):
     assert use(issued(cluster=cluster), cluster=cluster)
     with pytest.raises(Denied, match="is for"):
         use(issued(cluster=cluster), cluster=not cluster)
@@ -46,7 +46,7 @@ def test_a_token_admits_only_its_number_of_gateways():
         use(records, "gw-c")
 
 
-def test_a_token_needs_its_secret_and_name_and_can_be_revoked():
+def test_join_token_is_denied_with_a_wrong_secret_or_gateway_name_or_after_revocation():
     records = issued(name="gw-a")
     with pytest.raises(Denied, match="is wrong"):
         use(records, secret="d" * 32)
@@ -98,7 +98,7 @@ CLUSTER_USERS = {"orch-user": "bgplb-orchestrator", "pod-user": "bgplb-node-pod-
         (CLUSTER, [CLUSTER_KEY], GATEWAY_USERS),
     ],
 )
-def test_members_have_an_etcd_role_until_their_key_is_revoked(cluster, revoked, users):
+def test_joined_gateways_and_clusters_have_etcd_users_until_their_key_is_revoked(cluster, revoked, users):
     assert Records(gateways={"gw-a": Member(GATEWAY_KEY)}, revoked=revoked, cluster=cluster).etcd_users() == users
 
 
@@ -106,7 +106,7 @@ def test_joined_cluster_maps_each_etcd_user_to_its_daemon():
     assert CLUSTER.users() == {"orch-user": ("orchestrator", "orch-1"), "pod-user": ("node", "pod-a")}
 
 
-def test_the_registry_starts_empty_and_keeps_tokens_without_their_secrets(tmp_path):
+def test_join_registry_starts_empty_and_stores_tokens_without_their_secrets(tmp_path):
     with Registry(tmp_path).locked() as records:
         assert records == Records()
         Registry(tmp_path).save(issued())
@@ -114,7 +114,7 @@ def test_the_registry_starts_empty_and_keeps_tokens_without_their_secrets(tmp_pa
     assert TOKEN.secret not in (tmp_path / "registry.json").read_text()
 
 
-def test_fields_missing_from_the_file_mean_no_limit_and_no_member(tmp_path):
+def test_fields_missing_from_the_join_registry_file_get_their_defaults(tmp_path):
     token = '{"digest": "d", "expires": "2030-01-02T00:00:00Z"}'
     (tmp_path / "registry.json").write_text(f'{{"tokens": {{"a": {token}}}, "gateways": {{"gw-a": {{"key": "k"}}}}}}')
     records = Registry(tmp_path).read()
@@ -124,14 +124,14 @@ def test_fields_missing_from_the_file_mean_no_limit_and_no_member(tmp_path):
     assert Cluster(CLUSTER_KEY).users() == {}
 
 
-def test_a_damaged_registry_is_an_error_and_not_an_empty_one(tmp_path):
+def test_corrupt_join_registry_raises_an_error_instead_of_reading_as_empty(tmp_path):
     (tmp_path / "registry.json").write_text("{")
     with pytest.raises(OSError, match="damaged") as raised:
         Registry(tmp_path).read()
     assert (raised.value.errno, raised.value.filename) == (errno.EINVAL, str(tmp_path / "registry.json"))
 
 
-def test_nobody_else_can_lock_the_registry_while_it_is_locked(tmp_path):
+def test_join_registry_lock_is_exclusive(tmp_path):
     other = os.open(tmp_path, os.O_RDONLY)
     try:
         with Registry(tmp_path).locked(), pytest.raises(BlockingIOError):
@@ -141,7 +141,7 @@ def test_nobody_else_can_lock_the_registry_while_it_is_locked(tmp_path):
 
 
 @pytest.mark.parametrize("uid", [0, 1000])
-def test_only_root_hands_the_file_to_the_owner_of_the_folder(tmp_path, monkeypatch, uid):
+def test_join_registry_file_is_chowned_to_its_folders_owner_only_when_saved_by_root(tmp_path, monkeypatch, uid):
     """The unprivileged join service must be able to read what a command wrote."""
     owners, folder = [], tmp_path.stat()
     monkeypatch.setattr(os, "geteuid", lambda: uid)

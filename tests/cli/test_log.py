@@ -106,7 +106,7 @@ def test_transition_log_line_has_states_trigger_and_epoch() -> None:
     }
 
 
-def test_failures_are_logged_above_info(stream: io.StringIO) -> None:
+def test_failure_events_are_logged_at_warning_or_error_level(stream: io.StringIO) -> None:
     log.configure("warning", "json", role="orchestrator", name="orch-1", stream=stream)
     for before, after in [("ActiveHealthy", "FailureDetected"), ("Idle", "Stranded"), ("Stranded", "Stranded")]:
         log.log_event("transition", **{"from": before, "to": after})
@@ -118,7 +118,7 @@ def test_failures_are_logged_above_info(stream: io.StringIO) -> None:
     assert levels == ["warning", "error", "warning", "warning"]
 
 
-def test_every_event_with_a_level_is_logged_somewhere() -> None:
+def test_every_log_event_listed_as_a_warning_or_error_occurs_in_the_source() -> None:
     files = [each for each in Path(log.__file__).parents[1].rglob("*.py") if each != Path(log.__file__)]
     source = "".join(map(Path.read_text, files))
     assert [event for event in log.WARNINGS | log.ERRORS if f'"{event}"' not in source] == []

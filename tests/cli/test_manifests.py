@@ -30,7 +30,9 @@ def test_manifests_check_reads_standard_input(cli_site: FakeSite) -> None:
         assert result.exit_code == code and "standard input: " in result.output
 
 
-def test_prune_spares_a_pool_in_a_subfolder(bgplb: Run, cli_site: FakeSite, tmp_path: Path) -> None:
+def test_manifests_apply_refuses_to_prune_a_pool_whose_file_is_in_a_subfolder(
+    bgplb: Run, cli_site: FakeSite, tmp_path: Path
+) -> None:
     folder = tmp_path / "manifests"
     (folder / "pools").mkdir(parents=True)
     (folder / "gateway.yaml").write_text(EDGE_GATEWAY)
@@ -61,7 +63,7 @@ def test_an_object_only_in_a_skipped_file_is_a_warning_or_with_strict_an_error(b
         assert "EIPPool/typo is not applied, because p.json is skipped" in result.stderr
 
 
-def test_apply_does_not_overlook_an_egress_policy(bgplb, cli_site, tmp_path):
+def test_manifests_apply_prunes_an_egress_policy_and_reports_if_it_is_not_deleted(bgplb, cli_site, tmp_path):
     folder = tmp_path / "manifests"
     folder.mkdir()
     (folder / "all.yaml").write_text(f"{EDGE_GATEWAY}---\n{POOL}")
@@ -71,7 +73,7 @@ def test_apply_does_not_overlook_an_egress_policy(bgplb, cli_site, tmp_path):
     assert "not deleted within 10 s: NetworkEgressPolicy/default.old" in result.stderr
 
 
-def test_a_session_address_in_use_is_an_error(bgplb, cli_site, tmp_path):
+def test_manifests_check_rejects_a_session_address_used_by_a_gateway_or_another_pool(bgplb, cli_site, tmp_path):
     folder = tmp_path / "manifests"
     folder.mkdir()
     pool = f"{POOL}  sessionAddresses: [10.10.0.200]\n"

@@ -129,18 +129,18 @@ def test_restore_on_a_configured_host_needs_force(restore, tmp_path):
     assert [path.name for path in (tmp_path / "etc").iterdir()] == ["joined.json"]
 
 
-def test_a_backup_that_was_packed_again_with_tar_is_the_same():
+def test_backup_repacked_with_tar_unpacks_to_the_same_content():
     assert unpack(repacked(extra=("./etc", tarfile.DIRTYPE))) == BACKUP
 
 
-def test_each_restore_skips_more_epochs_than_the_one_before():
+def test_later_restore_of_a_backup_sets_a_higher_epoch_counter_that_fits_32_bits():
     created, epoch = BACKUP.header.created, BACKUP.etcd.epoch()
     early, first, second, late = (next_counter(BACKUP, created + timedelta(hours=each)) for each in (-5, 0, 1, 10**6))
     assert epoch + 1000 < early == first < second - 1000
     assert late < 2**31, "BGP carries the epoch in 32 bits"
 
 
-def test_a_daemon_follows_the_latest_restore_and_rejects_earlier_servers():
+def test_daemon_accepts_the_most_recently_restored_etcd_and_rejects_earlier_generations():
     original, created = BACKUP.etcd.meta(), BACKUP.header.created
     first, second = (next_meta(BACKUP, f"restore-{n}", created + timedelta(hours=n)) for n in (1, 2))
     assert original.generation in first.accepts, "for daemons that do not know the time of a restore"

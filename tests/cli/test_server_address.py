@@ -64,13 +64,13 @@ def test_restored_server_chooses_its_address_on_a_new_host(host_has, before, own
     assert (found and (found.address, found.public)) == after
 
 
-def test_a_private_address_is_not_taken_for_the_public_one(host_has):
+def test_moved_server_with_only_a_private_address_requires_the_address_option(host_has):
     host_has("10.0.0.5")
     with pytest.raises(BgplbError, match="--address"):
         new_location(server(OLD), None, None)
 
 
-def test_gateways_need_a_command_only_for_a_new_public_address():
+def test_instructions_to_repoint_gateways_are_given_only_if_the_servers_public_address_changes():
     assert move_instructions(server(OLD, NAME), server(NEW, NAME)) == ""
     assert move_instructions(server(OLD), server(NEW, port=8443)).endswith(f"bgplb join {NEW}:8443")
     for_cluster = move_instructions(server(OLD, kubernetes=True), server(NEW, kubernetes=True))

@@ -52,7 +52,7 @@ async def test_wait_until_returns_the_last_result_when_done_or_out_of_time(timeo
     assert (seen, clock.now()) == (retried, len(retried))
 
 
-def test_a_health_check_may_run_its_own_event_loop_and_each_reason_is_reported_once(env, messages):
+def test_wait_until_healthy_allows_an_asyncio_check_and_reports_each_reason_once(env, messages):
     async def check():
         return [("tunnel", "it is down", "open the port")] if env.clock.now() < bundle.QUIET_S + 5 else []
 
@@ -60,19 +60,19 @@ def test_a_health_check_may_run_its_own_event_loop_and_each_reason_is_reported_o
     assert messages == ["waiting: the services are starting", "waiting: it is down"]
 
 
-def test_a_host_that_stays_unhealthy_times_out_with_the_fix(env):
+def test_wait_until_healthy_times_out_with_the_failed_check_and_its_fix(env):
     with pytest.raises(BgplbError, match="tunnel: it is down\n  -> open the port\ngw-a is not healthy") as raised:
         bundle.wait_until_healthy(env, "gw-a", lambda: [("tunnel", "it is down", "open the port")])
     assert (raised.value.code, env.clock.now()) == (ExitCode.TIMED_OUT, bundle.HEALTHY_TIMEOUT_S)
 
 
-def test_a_workflow_reports_through_its_callback_and_prints_nothing(env, messages, capsys):
+def test_reset_host_reports_progress_through_its_callback_and_prints_nothing(env, messages, capsys):
     reset_host(env, confirm=pytest.fail, cleanup=None)
     assert [each.partition(":")[0] for each in messages] == ["nothing to undo"]
     assert tuple(capsys.readouterr()) == ("", "")
 
 
-def test_a_declined_reset_keeps_the_files(env, monkeypatch):
+def test_reset_host_keeps_the_install_record_when_confirmation_is_declined(env, monkeypatch):
     monkeypatch.setattr("orchestrator.site.setup.reset.setup_lock", lambda _: pytest.fail("it would change this host"))
     write_record(env.etc, InstallRecord("gw-a"))
     with pytest.raises(BgplbError, match="deletes its keys; confirm with --yes"):
@@ -80,7 +80,7 @@ def test_a_declined_reset_keeps_the_files(env, monkeypatch):
     assert (env.etc / RECORD_FILE).exists()
 
 
-def test_a_workflow_raises_the_errors_of_lower_layers_as_its_own(env):
+def test_reset_host_reports_a_corrupt_install_record_as_a_bgplb_error(env):
     (env.etc / RECORD_FILE).write_text("{")
     with pytest.raises(BgplbError, match="is damaged") as raised:
         reset_host(env, confirm=pytest.fail, cleanup=None)
@@ -96,7 +96,7 @@ def test_no_command_imports_grpc_before_it_can_turn_its_logging_off():
     assert "grpc" not in loaded_by("from orchestrator.cli.main import Commands; list(Commands().values())")
 
 
-def test_no_workflow_loads_the_command_line():
+def test_site_setup_modules_import_neither_the_cli_nor_typer():
     modules = "pkgutil.walk_packages(site.__path__, 'orchestrator.site.')"
     loaded = loaded_by(f"import pkgutil; from orchestrator import site; [__import__(each.name) for each in {modules}]")
     assert "orchestrator.site.setup.server" in loaded

@@ -382,7 +382,7 @@ def test_pending_restart_is_remembered_by_the_next_site_join(gateway: dict[str, 
     assert put(tmp_path, gateway).record.restart == ("bgplb-node-agent",)
 
 
-def test_files_of_an_interrupted_join_are_not_taken_for_operator_edits(
+def test_files_written_by_an_interrupted_site_join_are_not_mistaken_for_operator_edits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     me = pwd.getpwuid(os.getuid()).pw_name

@@ -96,7 +96,7 @@ def test_store_accept_ignores_edge_registrations_from_the_backup(bgplb: Run, cli
     assert KEYS.meta not in server.items
 
 
-def test_store_accept_changes_nothing_if_no_daemon_refuses(bgplb: Run, cli_site: FakeSite) -> None:
+def test_store_accept_changes_nothing_if_no_daemon_rejects_the_store(bgplb: Run, cli_site: FakeSite) -> None:
     before = dict(cli_site.server.items)
     result = bgplb("store", "accept")
     assert (result.exit_code, "no daemon refuses" in result.stderr) == (6, True)

@@ -55,7 +55,9 @@ def test_healthy_site_has_verdict_ok(bgplb: Run) -> None:
     )
 
 
-def test_a_note_is_shown_and_leaves_the_verdict_ok(cli_site: FakeSite, capsys: pytest.CaptureFixture[str]) -> None:
+def test_informational_note_is_printed_in_the_status_and_leaves_the_verdict_ok(
+    cli_site: FakeSite, capsys: pytest.CaptureFixture[str]
+) -> None:
     found = status(cli_site) | {"notes": ["the disk is 85 % full"]}
     found["verdict"] = verdict(found)
     assert (found["verdict"]["word"], found["verdict"]["reasons"]) == ("OK", [])
@@ -157,7 +159,7 @@ def confirmed_policy(stage: FakeSite) -> EgressPolicySpec:
     return policy
 
 
-def test_policies_without_a_confirmed_route_are_named(bgplb: Run, cli_site: FakeSite) -> None:
+def test_status_lists_orphaned_and_unattached_egress_policies(bgplb: Run, cli_site: FakeSite) -> None:
     policy = confirmed_policy(cli_site)
     assert "egress         1 of 1 policies active" in bgplb("status").stdout
     for each in (
@@ -171,7 +173,7 @@ def test_policies_without_a_confirmed_route_are_named(bgplb: Run, cli_site: Fake
     assert "egress         1 of 3 policies active" in said
 
 
-def test_a_thousand_pools_with_one_cause_are_one_reason(cli_site: FakeSite) -> None:
+def test_status_verdict_merges_a_thousand_pools_with_the_same_cause_into_one_reason(cli_site: FakeSite) -> None:
     record = Reader(items(cli_site), KEYS).one(KEYS.machine("pool", POOL), PoolRecord)
     assert record is not None
     for number in range(1000):

@@ -103,7 +103,7 @@ MAIL = pool(name="mail")
         ),
     ],
 )
-def test_the_summary_says_what_is_served_and_what_a_failure_would_do(status, word, text):
+def test_status_summary_states_how_many_pools_are_served_and_which_gateway_would_take_over(status, word, text):
     found = verdict(status)
     assert (found["word"], found["text"]) == (word, text)
 
@@ -122,12 +122,12 @@ def test_verdict_is_unknown_and_lists_only_problems_before_etcd_is_read():
     }
 
 
-def test_an_outage_is_found_without_a_leader():
+def test_status_verdict_is_outage_when_the_pools_owner_is_dead():
     assert verdict(site(a=DEAD_A))["word"] == "OUTAGE"
     assert verdict(site())["cause"] == ""
 
 
-def test_the_leaders_record_decides_about_an_owner_that_is_not_among_the_gateways():
+def test_status_verdict_is_outage_when_an_unlisted_owner_is_recorded_as_down():
     assert verdict(site(pool("OwnerDown", owner="gw-c")))["word"] == "OUTAGE"
 
 
@@ -140,7 +140,7 @@ def test_the_leaders_record_decides_about_an_owner_that_is_not_among_the_gateway
     ],
     ids=["fits", "a word ends just in time", "a word ends too late"],
 )
-def test_the_cause_is_cut_to_100_characters_between_words(problem, cause):
+def test_status_verdict_cause_is_truncated_to_100_characters_at_a_word_boundary(problem, cause):
     assert verdict(site(problems=[problem]))["cause"] == cause
 
 
@@ -225,14 +225,14 @@ DRAINED_B = gateway("gw-b", ready=False, drained=True)
         ),
     ],
 )
-def test_each_fault_is_one_reason_with_a_code(status, code, text, cause, host):
+def test_each_fault_adds_one_reason_and_its_code_to_the_status_verdict(status, code, text, cause, host):
     found = verdict(status)
     (reason,) = found["reasons"]
     assert found["word"] != "OK" and reason.startswith(text)
     assert (found["reason_codes"], found["cause"], ranked_reasons(status)[0].host) == ([code], cause or reason, host)
 
 
-def test_only_the_failing_signals_of_a_dead_gateway_are_named():
+def test_status_verdict_lists_only_the_failing_health_signals_of_a_dead_gateway():
     (reason,) = verdict(site(b=gateway("gw-b", "dead", evidence=EVIDENCE)))["reasons"]
     assert reason == "gateway gw-b is dead: session down, probe family IPv6"
 
@@ -251,7 +251,7 @@ def test_harmless_situations_add_no_reason_to_the_verdict(status):
     assert verdict(status)["reasons"] == []
 
 
-def test_causes_are_listed_before_their_consequences():
+def test_status_verdict_lists_root_causes_before_their_consequences():
     status = site(
         pool("Damped", "Other"),
         problems=["bad"],
@@ -325,7 +325,7 @@ STRANDED, STALE_EDGE = pool(state="Stranded"), [edge(agent="stale")]
         *((site(pool(kind)), kind, True) for kind in ("ServiceDown", "OwnerUnfit", "OwnerDown", "OrderAwaited")),
     ],
 )
-def test_a_reason_that_explains_an_outage_precedes_even_a_configuration_error(status, code, first):
+def test_status_verdict_ranks_the_cause_of_an_outage_above_a_configuration_error(status, code, first):
     codes = verdict(status | {"problems": ["bad"]})["reason_codes"]
     assert (codes.index(code) < codes.index("Problem")) == first
 
@@ -346,13 +346,13 @@ def test_a_reason_that_explains_an_outage_precedes_even_a_configuration_error(st
         ({"prefixes": [V4, V6]}, [probe("failing", ipv6=probe("passing"))], True),
     ],
 )
-def test_a_pool_is_unconfirmed_if_nothing_shows_that_new_connections_pass(fields, seen, unconfirmed):
+def test_pool_is_unconfirmed_when_neither_tcp_probe_nor_health_check_passes(fields, seen, unconfirmed):
     edges = [edge(agent="stale", gateways={"gw-a": probe("passing")}), *(edge(gateways={"gw-a": x}) for x in seen)]
     status = site(pool(name="lost", owner=None), pool(**fields), edges=edges)
     assert unconfirmed_pools(status) == ({"web": "gw-a"} if unconfirmed else {})
 
 
-def test_a_fault_is_displayed_in_place_of_a_healthy_state():
+def test_status_displays_service_down_instead_of_a_pools_healthy_state():
     pools = pool("ServiceDown"), pool("ServiceDown", name="held", state="Held"), MAIL
     assert displayed_states(site(*pools)) == {"web": "ServiceDown", "held": "Held", "mail": "ActiveHealthy"}
     assert displayed_states(site(*pools, machine=ON_GATEWAY))["web"] == "ActiveHealthy"
@@ -372,6 +372,6 @@ BOTH = [pool(condition("SingleGateway", "only one"), "ServiceAbsent", name=name)
         (site(machine=ON_GATEWAY), ["does not know the standby"]),
     ],
 )
-def test_notes_leave_the_verdict_ok(status, notes):
+def test_each_kind_of_informational_note_leaves_the_status_verdict_ok(status, notes):
     found = verdict(status)
     assert found["word"] == "OK" and all(part in note for part, note in zip(notes, found["notes"], strict=True))

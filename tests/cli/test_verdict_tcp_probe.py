@@ -34,7 +34,9 @@ def change_spec(on_stage: FakeSite, **changes: object) -> None:
 
 
 @pytest.mark.parametrize(("check", "word"), [("passing", "DEGRADED"), ("unknown", "UNKNOWN"), ("failing", "OUTAGE")])
-def test_the_health_check_decides_when_the_tcp_probe_fails(cli_site: FakeSite, check: str, word: str) -> None:
+def test_status_verdict_follows_the_service_health_check_when_the_tcp_probe_fails(
+    cli_site: FakeSite, check: str, word: str
+) -> None:
     set_observations(cli_site, gw_a=NO_TCP, gw_b=NO_TCP)
     change_spec(cli_site, health_check=HealthCheck("192.0.2.10", 80))
     cli_site.put(KEYS.observed("node", "gw-a", "pool", POOL), NodePoolReport(7, True, True, service=check))
@@ -50,7 +52,7 @@ def test_the_health_check_decides_when_the_tcp_probe_fails(cli_site: FakeSite, c
         pytest.param(GatewayObservation("up", "passing"), UP, 1, id="not settled"),
     ],
 )
-def test_only_the_tcp_probe_on_the_pools_own_path_counts(
+def test_pool_counts_as_served_by_the_tcp_probe_of_its_own_gateway_and_ip_family_only(
     cli_site: FakeSite, owner: GatewayObservation, standby: GatewayObservation, served: int
 ) -> None:
     change_spec(cli_site, addresses=("192.0.2.0/26",))

@@ -91,7 +91,7 @@ def test_verify_datapath_times_out_on_a_silent_service(bgplb, monkeypatch):
         assert bgplb("verify", "datapath", "127.0.0.1", *ports).exit_code == 7
 
 
-def test_lab_mode_needs_the_lab_plugin(bgplb, monkeypatch):
+def test_verify_datapath_without_an_address_exits_8_if_the_lab_plugin_is_missing(bgplb, monkeypatch):
     assert callable(main.plugin_hook("lab", "verify_datapath"))
     monkeypatch.setattr(main, "_plugins", dict)
     result = bgplb("verify", "datapath")
@@ -127,7 +127,7 @@ def test_verify_failover_defaults_to_exposed_services_or_the_only_pool():
         ({"check": "Host"}, {}, None),
     ],
 )
-def test_the_client_connects_to_the_public_side_of_a_port(forward, mapping, service):
+def test_verify_client_targets_the_public_address_and_port_of_an_exposed_tcp_service(forward, mapping, service):
     assert clients.exposed_service({"forwards": [FORWARD | forward], "port_mappings": [MAPPING | mapping]}) == service
 
 

@@ -141,7 +141,7 @@ class Path:
 
 @pytest.mark.parametrize("rate", [0.005, 0.03])
 @pytest.mark.parametrize("seed", range(5))
-def test_background_loss_is_not_blamed_on_a_move(monkeypatch, rate, seed):
+def test_verify_failover_passes_despite_random_background_packet_loss(monkeypatch, rate, seed):
     random = Random(seed)
     failed, _ = Path(monkeypatch, lambda *_: random.random() < rate).drill(unplanned=True)
     assert failed == []
@@ -154,11 +154,11 @@ def test_verify_failover_fails_on_loss_above_the_background(monkeypatch, rate, o
     assert failed == ["planned", "planned"]
 
 
-def test_total_loss_on_the_standby_is_not_taken_for_background_loss(monkeypatch):
+def test_verify_failover_does_not_mistake_total_loss_on_the_standby_for_background_loss(monkeypatch):
     assert Path(monkeypatch, lambda _, owner: owner == "gw-b").drill()[0] == ["planned"]
 
 
-def test_a_slow_failover_fails_on_a_lossy_path_too(monkeypatch):
+def test_verify_failover_fails_a_slow_failover_even_with_background_packet_loss(monkeypatch):
     random = Random(1)
     path = Path(monkeypatch, lambda since_s, owner: (owner == "gw-a" and since_s < 4) or random.random() < 0.03)
     assert path.drill(unplanned=True)[0] == ["unplanned"]
@@ -172,7 +172,7 @@ def test_a_slow_failover_fails_on_a_lossy_path_too(monkeypatch):
         ((Result.UNPROVEN, Result.UNPROVEN), [], True),
     ],
 )
-def test_the_application_is_asked_once_through_each_gateway(monkeypatch, results, failed, partly):
+def test_verify_failover_probes_the_application_once_through_each_gateway(monkeypatch, results, failed, partly):
     path = Path(monkeypatch, lambda *_: False)
     replies = dict(zip(("gw-a", "gw-b"), results, strict=True))
     found, gaps = path.drill(lambda: Reply(replies.pop(path.owner), ""))
@@ -186,7 +186,7 @@ def test_verify_failover_moves_nothing_if_the_application_is_already_down(monkey
     assert path.moved_s < 0
 
 
-def test_the_service_accepts_none_of_the_handshakes_that_measure_loss():
+def test_verify_failover_loss_probes_never_reach_the_services_accept_queue():
     with socket.create_server(("127.0.0.1", 0)) as service:
         with drill.connect_attempts(*service.getsockname()) as attempts:
             until_s = time.monotonic() + 30
@@ -275,7 +275,7 @@ def test_application_probe_completes_the_tls_handshake(tmp_path):
 
 
 @pytest.mark.parametrize(("path", "result"), [("/healthz", Result.ANSWERED), ("/busy", Result.FAILED)])
-def test_the_configured_check_is_run_at_the_public_address(path, result):
+def test_application_probe_runs_the_pools_http_health_check_against_the_public_address(path, result):
     with serving(http) as (address, port):
         forward = UDP | {"protocol": "tcp", "port": port, "end_port": port}
         check = {"address": UDP["address"], "port": port, "path": path, "of_a_later_version": 1}

@@ -98,7 +98,7 @@ def test_dump_history_stops_at_the_oldest_retained_entry(cli_site: FakeSite) -> 
     assert [entry["seq"] for entry in dump(cli_site, history=200)["machines"][0]["history"]] == [3, 4, 5, 6, 7]
 
 
-def test_an_outage_is_given_with_its_margin_and_left_out_when_unknown(cli_site: FakeSite) -> None:
+def test_status_gives_the_last_moves_outage_estimate_an_error_margin_only_if_known(cli_site: FakeSite) -> None:
     move = status(cli_site)["pools"][0]["last_move"]
     assert (move["outage_estimate_ms"], move["outage_estimate_plus_minus_ms"]) == (151.4, 50)
     put_pool(cli_site, last_move={"from": "", "to": "gw-a", "epoch": 1})
@@ -121,7 +121,7 @@ def test_a_gateway_with_a_silent_agent_is_suspect_and_not_ready(cli_site: FakeSi
     assert gw_a["carries"] == [POOL]
 
 
-def test_without_a_fresh_edge_nothing_is_known_of_a_gateway(cli_site: FakeSite) -> None:
+def test_status_shows_gateway_health_as_unseen_when_the_edge_has_no_heartbeat(cli_site: FakeSite) -> None:
     cli_site.server.items.pop(KEYS.heartbeat("edge", "edge-1"))
     gw_a = status(cli_site)["gateways"][0]
     assert (gw_a["session"], gw_a["probe"], gw_a["judgement"]) == ("unseen", "unseen", "none")
@@ -145,7 +145,7 @@ def test_status_shows_no_leader_when_the_leader_key_is_absent(cli_site: FakeSite
     assert status(cli_site)["leader"] is None
 
 
-def test_an_unreadable_record_hides_no_other(cli_site: FakeSite) -> None:
+def test_status_reports_a_corrupt_edge_report_and_still_lists_the_pools(cli_site: FakeSite) -> None:
     cli_site.put(KEYS.host_report("edge", "edge-1"), b"{")
     found = status(cli_site)
     assert [pool["name"] for pool in found["pools"]] == [POOL]

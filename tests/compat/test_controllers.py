@@ -18,7 +18,7 @@ SECTIONS = {"sync": SyncReport({"gw-b": "ok"}), "cluster": ClusterReport(True)}
 
 
 @pytest.mark.parametrize("fields", [["sync"], ["cluster"], ["sync", "cluster"]])
-def test_released_report_hooks_fill_their_fields(fields):
+def test_legacy_controller_report_hooks_still_fill_their_node_report_fields(fields):
     hooks = {f"{field}_report": lambda _self, field=field: SECTIONS[field] for field in fields}
     released = type("Released", (controller.Controller,), hooks)
     shell = Mock(controllers=(controller.Controller(), released()), preconditions=(), faults=tuple)
@@ -26,7 +26,7 @@ def test_released_report_hooks_fill_their_fields(fields):
     assert [report.sync, report.cluster] == [SECTIONS[field] if field in fields else None for field in SECTIONS]
 
 
-def test_a_released_report_hook_returns_only_its_own_section():
+def test_legacy_controller_report_hook_returns_only_its_own_report_section():
     class Syncing(controller.Controller):
         def report_sections(self):
             return [SECTIONS["sync"]]
@@ -39,7 +39,7 @@ def test_a_released_report_hook_returns_only_its_own_section():
     assert Extended().report_sections() == list(SECTIONS.values())
 
 
-async def test_released_failovers_class_still_calls_its_hooks():
+async def test_legacy_failovers_class_still_calls_its_hooks():
     command = EdgePool(("192.0.2.0/28",), "gw-a", 1, plan=(Plan("gw-b", 2, 1),))
     kept = Mock(state=EdgeState("key", fence=FenceState({"web": AcceptedCommand(command, 1)})))
     seen = {"gw-a": GatewayObservation("down", "failing", missed=5), "gw-b": GatewayObservation("up", "passing")}

@@ -39,7 +39,7 @@ def breaks(module, entry):
     return [each.name for each in current[: len(positional)]] != positional
 
 
-def test_released_names_import_and_take_their_released_arguments():
+def test_python_names_of_earlier_releases_still_import_and_accept_their_old_arguments():
     modules = [(path, import_module(path), entries) for path, *entries in RELEASED]
     assert [f"{path}.{each}" for path, module, entries in modules for each in entries if breaks(module, each)] == []
 

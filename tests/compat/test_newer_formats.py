@@ -41,7 +41,7 @@ def run(site, line):
 
 @pytest.mark.parametrize("running_s", [0, 2], ids=["at start", "while leading"])
 @pytest.mark.parametrize("newer", NEWER.values(), ids=NEWER)
-async def test_an_orchestrator_stands_down_until_it_can_read_the_store(plane, newer, running_s):
+async def test_orchestrator_does_not_lead_while_the_store_has_a_newer_format(plane, newer, running_s):
     plane.server.commit(SITE.puts())
     await plane.start()
     await plane.run(running_s)
@@ -62,7 +62,7 @@ async def test_an_orchestrator_stands_down_until_it_can_read_the_store(plane, ne
     assert plane.lives.unready_reason() == "" and KEYS.leader in plane.server.items
 
 
-async def test_keys_of_agents_and_operators_cannot_stop_an_orchestrator(plane):
+async def test_newer_format_records_from_agents_or_operators_do_not_stop_an_orchestrator(plane):
     keys = (KEYS.agent("node", "gw-a"), KEYS.host_report("node", "gw-a"), KEYS.request("1"))
     plane.server.commit([*SITE.puts(), *(Put(key, NEWER_RECORD) for key in keys)])
     await plane.start()
@@ -121,7 +121,7 @@ def test_one_unreadable_pool_among_others_is_counted_and_named(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["edge-1/edge.json", "edge-1/edge.journal", "gw-a/node.json", "gw-a/store.json"])
-def test_a_newer_state_file_is_not_moved_aside_as_damaged(tmp_path, name):
+def test_state_file_with_a_newer_schema_raises_an_error_and_is_left_unchanged(tmp_path, name):
     SITE.unpack(tmp_path)
     path = tmp_path / name
     line = b"%08x %s\n" % (crc32(NEWER_RECORD), NEWER_RECORD)
@@ -138,7 +138,7 @@ def test_a_newer_state_file_is_not_moved_aside_as_damaged(tmp_path, name):
 
 
 @pytest.mark.parametrize("key", ["spec/EdgeGateway/edge-gateway", "spec/EIPPool/external-ip-pool-1"])
-async def test_a_spec_that_cannot_be_decoded_is_not_taken_for_deleted(plane, tmp_path, key):
+async def test_leader_does_not_treat_an_undecodable_pool_or_edge_gateway_spec_as_deleted(plane, tmp_path, key):
     plane.server.commit(SITE.puts())
     await plane.start()
     await plane.run(2)

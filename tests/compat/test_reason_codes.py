@@ -34,7 +34,7 @@ def stored(site, prefix, type_):
 
 
 @pytest.mark.parametrize("site", SITES.values(), ids=SITES)
-def test_a_released_pool_record_needs_neither_a_move_reason_nor_an_incarnation_mark(site):
+def test_pool_record_of_an_earlier_release_keeps_its_edge_incarnations_and_resumes_undamped(site):
     incarnations = {agent.incarnation for agent in stored(site, KEYS.agent("edge", "edge-1"), AgentRecord)}
     records = stored(site, KEYS.machines_prefix, PoolRecord)
     assert {edge.incarnation for record in records for edge in record.edges.values()} == incarnations
@@ -43,7 +43,7 @@ def test_a_released_pool_record_needs_neither_a_move_reason_nor_an_incarnation_m
         assert not is_damped(resume(damped_by_endpoints, Instant(1.0, 0), "ours", record.term + 1), 1.0)
 
 
-async def test_the_incarnation_mark_is_never_stored():
+async def test_any_incarnation_flag_is_never_stored_in_a_pool_record():
     world, leader = await settled()
     world.submit("move", "web", other(world.machine().owner))
     await world.round(leader, ticks=4)
@@ -54,7 +54,7 @@ async def test_the_incarnation_mark_is_never_stored():
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_released_leader_takes_over_our_record_and_leaves_no_stale_reason(release, tmp_path):
+def test_leader_of_an_earlier_release_adopts_a_current_pool_record_and_clears_its_move_reason(release, tmp_path):
     edges = {"edge-1": EdgeView(1, "gw-a", "installed", "6f0c@0")}
     ours = PoolRecord("web", "ActiveHealthy", "gw-a", epoch=1, plan=(Plan("gw-b", 2, 1),), edges=edges)
     ours = replace(ours, move_reason=MoveReason.ENDPOINTS, moves_s=(1.0,), backoff_ms=4000)
@@ -70,7 +70,7 @@ def test_edge_incarnation_id_shows_whether_its_saved_state_survived(incarnation,
     assert AgentRecord("edge-1", "edge", "6f0c", "1", incarnation=incarnation).kept_state == kept
 
 
-def test_the_fault_of_a_released_edge_names_its_port_mapping():
+def test_port_in_use_fault_from_an_older_edge_is_decoded_with_its_port_mapping():
     released = {"kind": "in-use", "detail": "111/tcp is not forwarded: the edge itself listens on port 111"}
     label = PortMapping("", "tcp", 111, 111, "192.0.2.12").label
     assert decode(json.dumps(released).encode(), PathFault).mapping == label

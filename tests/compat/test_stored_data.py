@@ -68,7 +68,7 @@ def restore_with_upgraded_agents(plane, site):
         plane.register(*key.rpartition("/")[2].split("."))
 
 
-def test_every_release_has_a_fixture():
+def test_every_release_has_a_stored_data_compatibility_fixture():
     assert SITES.keys() >= set(RELEASES)
     assert {name.partition("/")[2] for site in SITES.values() for name in site.files} >= STATE_FILES.keys()
     assert len(LEGACY) == 4
@@ -146,7 +146,7 @@ async def test_the_next_leader_finishes_a_migration_that_was_interrupted_at_any_
     assert after > len(LEGACY)
 
 
-async def test_agents_that_are_old_or_offline_keep_a_current_key_until_they_are_upgraded(plane):
+async def test_leader_keeps_legacy_etcd_keys_updated_until_old_or_offline_agents_are_upgraded(plane):
     plane.server.commit(OLDEST.puts())
     plane.register("node", "gw-a", FORMAT_1_VERSION)
     plane.register("node", "gw-b")

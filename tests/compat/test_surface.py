@@ -36,7 +36,7 @@ def surface_of(python, source, sites):
 
 
 @pytest.mark.servers
-def test_nothing_released_is_removed_and_nothing_becomes_required():
+def test_public_interface_loses_no_released_item_and_gains_no_required_field():
     released, current = set(RELEASED.read_text().splitlines()), surface_of(sys.executable, REPOSITORY, SITES)
     assert sorted(item for item in released - current if not item.endswith(" required")) == []
     parents = {item.removesuffix(": object") for item in released}

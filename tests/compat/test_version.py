@@ -23,7 +23,7 @@ def test_cli_and_package_metadata_report_the_build_version():
     assert Version(version) > Version(FORMAT_1_VERSION)
 
 
-def test_this_version_follows_every_release():
+def test_current_version_is_higher_than_every_released_version():
     versions = [Version(version) for version in (*RELEASES, RELEASE)]
     assert versions == sorted(set(versions))
 

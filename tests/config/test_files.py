@@ -263,7 +263,7 @@ def test_example_config_is_valid_with_every_option_uncommented(model: type[BaseM
     assert set(model.model_fields) <= {line.lstrip("# ").split(":")[0] for line in settings}
 
 
-def test_marks_are_within_the_mask_and_differ_per_edge() -> None:
+def test_firewall_marks_fit_the_configured_mask_and_differ_per_edge() -> None:
     marks = Marks(mask=0x0000_0FF0)
     assert [marks.value(0), marks.value(1), marks.value(254)] == [0x10, 0x20, 0xFF0]
     with pytest.raises(ValueError, match="no room for edge number 255"):

@@ -87,7 +87,7 @@ def test_dangling_manifest_symlink_is_reported_as_unreadable(folder: Path) -> No
         read_files(folder)
 
 
-def test_the_fingerprint_sees_a_change_of_equal_size_and_time(folder: Path) -> None:
+def test_manifest_folder_fingerprint_detects_a_replaced_file_of_equal_size_and_mtime(folder: Path) -> None:
     before = fingerprint(folder)
     path = folder / "pool.yml"
     stat = path.stat()
@@ -98,7 +98,7 @@ def test_the_fingerprint_sees_a_change_of_equal_size_and_time(folder: Path) -> N
     assert fingerprint(folder) != before
 
 
-async def test_manifest_folder_is_read_only_after_writes_settle(folder: Path) -> None:
+async def test_manifest_folder_watcher_debounces_writes_before_reading(folder: Path) -> None:
     clock = SteppedClock()
     half = EDGE_GATEWAY[: len(EDGE_GATEWAY) // 2]
     clock.meanwhile, clock.texts = [folder / "gateway.yaml"], [half, half + "\n", EDGE_GATEWAY]
@@ -109,7 +109,7 @@ async def test_manifest_folder_is_read_only_after_writes_settle(folder: Path) ->
     assert clock.slept == [DEBOUNCE_MS / 1000] * 4
 
 
-async def test_constantly_changing_folder_is_reported_and_read_once_it_settles(folder: Path) -> None:
+async def test_constantly_changing_manifest_folder_is_reported_and_read_once_writes_stop(folder: Path) -> None:
     clock = SteppedClock()
     clock.meanwhile, clock.texts = [folder / "gateway.yaml"], [f"# {number}" * number for number in range(1, 52)]
     async with aclosing(IntentFolder(folder, clock).changes()) as stream:
@@ -120,7 +120,7 @@ async def test_constantly_changing_folder_is_reported_and_read_once_it_settles(f
         assert (await next_intent(stream)).ok
 
 
-async def test_folder_watcher_yields_intent_only_on_changes(folder: Path) -> None:
+async def test_manifest_folder_watcher_yields_only_when_the_parsed_result_changes(folder: Path) -> None:
     clock = SteppedClock()
     async with aclosing(IntentFolder(folder, clock).changes()) as stream:
         first = await next_intent(stream)

@@ -127,7 +127,7 @@ def test_the_example_manifests_are_valid_also_with_every_option() -> None:
 
 @seed(1)
 @given(st.from_regex(r"\+?0{0,2}[0-9]{1,5}([_:.][0-5][0-9])?", fullmatch=True))
-def test_a_number_is_read_as_decimal_or_rejected(number: str) -> None:
+def test_manifest_integer_is_parsed_as_decimal_or_rejected(number: str) -> None:
     intent = read({"a.yaml": PLAIN.replace("priority: 10", f"priority: {number}")})
     if intent.ok or re.fullmatch("[1-9][0-9]*", number):
         assert intent.pools[0].priority == int(number)
@@ -135,7 +135,7 @@ def test_a_number_is_read_as_decimal_or_rejected(number: str) -> None:
 
 @seed(2)
 @given(st.sampled_from(["192.0.2.0", "2001:db8::"]), st.integers(0, 255), st.integers(0, 255))
-def test_a_range_covers_exactly_its_addresses(base: str, first: int, last: int) -> None:
+def test_pool_address_range_becomes_prefixes_covering_exactly_its_addresses(base: str, first: int, last: int) -> None:
     start = ip_address(base)
     intent = read({"a.yaml": with_addresses(f"{start + first}-{start + last}")})
     assert intent.ok == (first <= last)
@@ -153,7 +153,7 @@ VALUES = st.recursive(
 
 @seed(3)
 @given(VALUES, st.booleans())
-def test_dumped_values_read_back_unchanged(value: object, flow: bool) -> None:
+def test_yaml_loader_round_trips_values_written_by_safe_dump(value: object, flow: bool) -> None:
     twice = {"a": value, "b": value}  # the dumper writes an alias
     assert documents(yaml.safe_dump(twice, default_flow_style=flow).encode())[0].value == twice
 
@@ -196,7 +196,7 @@ def config_errors(data: bytes, role: str) -> list[str]:
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 @pytest.mark.parametrize("second", ["      - 192.0.2.200", "     -192.0.2.200"])
-def test_a_misindented_list_item_does_not_make_a_range(second, newline):
+def test_misindented_yaml_list_item_is_rejected_instead_of_read_as_an_address_range(second, newline):
     text = "# Zürich\n" + POOL.replace("192.0.2.0/26", f"192.0.2.11\n{second}")
     (error,) = refusal({"a.yaml": EDGE_GATEWAY, "b.yaml": text.replace("\n", newline)})
     assert "spec.addresses[0]" in error and "line 10 looks like a list item" in error
@@ -209,7 +209,7 @@ def test_a_misindented_list_item_is_rejected_in_every_file():
         documents(b"- a\n  - b\n")
 
 
-def test_wrapped_text_and_ranges_are_still_read():
+def test_yaml_loader_accepts_line_wrapped_strings_and_address_ranges():
     note = "  annotations:\n    note: as kubectl\n      - which wraps text - prints it\nspec:"
     text = POOL.replace("spec:", note).replace("192.0.2.0/26", "192.0.2.8 -\n      192.0.2.15")
     assert read({"a.yaml": EDGE_GATEWAY, "b.yaml": text}).pools[0].addresses == ("192.0.2.8/29",)

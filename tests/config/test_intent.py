@@ -217,7 +217,7 @@ def test_truncated_manifest_is_rejected(cut: int) -> None:
     assert refusal({"a.yaml": EDGE_GATEWAY[:cut], "b.yaml": POOL})
 
 
-def test_an_empty_folder_is_a_problem_and_no_deletion() -> None:
+def test_empty_manifest_folder_is_an_error_and_deletes_nothing() -> None:
     assert refusal({}) == ["/etc/intent: holds no *.yaml, *.yml or *.json file; an empty folder deletes nothing"]
 
 
@@ -232,7 +232,7 @@ def test_errors_of_all_manifest_files_are_reported_together() -> None:
     assert [line.split(": ")[0] for line in found] == ["a.yaml", "a.yaml", "b.yaml", "c.yaml:1"]
 
 
-def test_detection_must_be_faster_than_the_lease() -> None:
+def test_failover_profile_is_rejected_unless_its_detection_time_is_below_the_lease_ttl() -> None:
     files = {"a.yaml": EDGE_GATEWAY + "  failover: {profile: wan}\n", "b.yaml": POOL}
     assert read(files, lease_ttl_ms=2000).ok
     assert [str(problem) for problem in read(files, lease_ttl_ms=900).problems] == [

@@ -63,7 +63,7 @@ def test_a_manifest_may_be_larger_than_a_configuration_file(tmp_path: Path) -> N
     assert "larger than 16777216 bytes; split it" in str(problem)
 
 
-def test_only_changed_files_are_parsed_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_manifest_cache_reparses_only_changed_files(monkeypatch: pytest.MonkeyPatch) -> None:
     cache, parsed = ParseCache(), list[bytes]()
     read_intent(files(3), "folder", cache=cache)
     changed = {**files(2), "pool-2.yaml": yaml.safe_dump({**pool(9), "metadata": {"name": "pool-2"}}).encode()}
@@ -81,7 +81,7 @@ def test_only_changed_files_are_parsed_again(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize(("limit", "most"), [("MAX_POOLS", 3), ("MAX_GROUP_PREFIXES", 7)])
-def test_nothing_is_validated_or_parsed_further_beyond_a_limit(monkeypatch, limit, most):
+def test_manifest_parsing_stops_once_the_pool_or_prefix_limit_is_exceeded(monkeypatch, limit, most):
     text = yaml.safe_dump_all([GROUP, *map(pool, range(1, 6))]).encode()
     monkeypatch.setattr(limits, limit, most)
     monkeypatch.setattr(EIPPool, "model_validate", None)
@@ -92,7 +92,7 @@ def test_nothing_is_validated_or_parsed_further_beyond_a_limit(monkeypatch, limi
     assert loader.read_single("a.yaml", text).problems == (problem,)
 
 
-def test_each_pool_on_a_taken_port_is_one_error_and_errors_are_capped():
+def test_each_pool_with_a_conflicting_port_mapping_gives_one_error_and_errors_are_capped():
     pools = [pool(n) for n in range(1, 101)]
     for each in pools:
         each["spec"]["portMappings"] = [{"protocol": "TCP", "port": 443, "to": each["spec"]["addresses"][0][:-3]}]

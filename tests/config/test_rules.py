@@ -73,7 +73,7 @@ def test_accepted_pools_never_overlap_and_the_oldest_is_kept(blocks: list[tuple[
 
 
 @given(st.lists(st.tuples(st.sampled_from(["TCP", "UDP"]), st.integers(1, 30), st.integers(0, 8)), max_size=10))
-def test_a_pool_is_rejected_exactly_if_an_accepted_one_has_one_of_its_ports(ranges):
+def test_pool_is_rejected_exactly_if_its_port_mapping_overlaps_an_accepted_pools(ranges):
     pools, expected, taken = [], [], set()
     for n, (protocol, first, more) in enumerate(ranges):
         pools.append(pool(f"p{n}", f"192.0.2.{n}"))

@@ -33,12 +33,12 @@ def test_power_cut_of_a_busy_gateway_is_detected_without_extra_delay():
     assert excused_for(100_000, 1280, until=LAST_REPLY + 0.04) < 2 * INTERVAL + 0.011
 
 
-def test_bfd_traffic_alone_does_not_excuse_missing_probe_replies():
+def test_bfd_traffic_alone_does_not_delay_probe_failure_detection():
     assert excused_for(20, 52, until=99) < 2 * INTERVAL + 0.011
 
 
 @pytest.mark.parametrize(("rate", "size", "queued"), [(100, 1280, False), (400, 52, False), (5, 52, True)])
-def test_traffic_excuses_missing_probe_replies_for_a_bounded_time(rate, size, queued):
+def test_tunnel_traffic_delays_probe_failure_detection_for_a_bounded_time(rate, size, queued):
     assert excused_for(rate, size, 99, queued) == pytest.approx(MAX_SILENCE_S, abs=0.011)
 
 
@@ -47,21 +47,21 @@ def test_a_congested_tunnel_is_dead_once_nothing_arrives():
 
 
 @pytest.mark.parametrize(("falls_after", "dead_after"), [(0.11, 0.11), (0.15, 0.15), (0.02, QUIET_S), (-1.0, QUIET_S)])
-def test_congestion_does_not_delay_a_session_that_times_out_in_silence(falls_after, dead_after):
+def test_congestion_does_not_delay_failover_when_bfd_times_out_on_a_silent_tunnel(falls_after, dead_after):
     """A session that the gateway closed with its last packet, or that was down before, proves nothing."""
     excused = excused_for(800, 1280, LAST_REPLY, queued=True, session_falls=LAST_REPLY + falls_after)
     assert excused == pytest.approx(dead_after, abs=0.011)
 
 
 @pytest.mark.parametrize(("ends_after", "dead_after"), [(0.0, 0.15), (0.002, 0.195), (0.049, 0.195)])
-def test_stopped_traffic_marks_a_tunnel_dead_if_load_already_dropped_its_session(ends_after, dead_after):
+def test_congested_tunnel_with_its_bgp_session_down_is_dead_once_traffic_stops(ends_after, dead_after):
     arguments = 5000, 1280, LAST_REPLY + ends_after
     assert excused_for(*arguments, queued=True, session_falls=1.0) == pytest.approx(dead_after, abs=0.011)
     assert excused_for(*arguments, queued=True) >= QUIET_S - 0.011, "a session that is up decides by itself"
 
 
 @pytest.mark.parametrize(("rate_after", "congested"), [(5_000_000, True), (500_000, False)])
-def test_loss_is_congestion_near_the_peak_rate_and_a_bad_line_far_below_it(rate_after, congested):
+def test_probe_loss_counts_as_congestion_only_near_the_tunnels_peak_rate(rate_after, congested):
     window, received = ProbeWindow(INTERVAL), 0
     congestion = Congestion(INTERVAL, window)
     for number in range(400):

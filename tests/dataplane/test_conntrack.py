@@ -88,7 +88,7 @@ def connection(source: str = "10.0.0.2", port: int = 20_000, protocol: int = UDP
     return Connection(protocol, *ends, 3 if protocol == TCP else 0, wire.SEEN_REPLY | wire.ASSURED, timeout_s)
 
 
-def test_flow_filter_selects_by_blocks_and_ignores_own_addresses() -> None:
+def test_conntrack_filter_selects_configured_prefixes_and_ignores_own_addresses() -> None:
     of_tenants = FlowFilter(SyncConfig("lan0", "10.10.0.1", blocks=("10.0.0.0/24", "fd00::/64")))
     assert connection() in of_tenants
     assert connection("10.0.1.2") not in of_tenants
@@ -97,7 +97,7 @@ def test_flow_filter_selects_by_blocks_and_ignores_own_addresses() -> None:
     assert connection("10.10.0.1") not in all_but_own
 
 
-def test_only_flows_whose_replies_follow_the_pool_are_replicated() -> None:
+def test_conntrack_sync_replicates_only_flows_whose_replies_can_reach_the_new_owner() -> None:
     wanted = FlowFilter(SyncConfig("lan0", "10.10.0.1", ignored=("10.10.0.1",), session_addresses=("192.0.2.200",)))
     flow = connection()
     assert flow in wanted
@@ -107,7 +107,7 @@ def test_only_flows_whose_replies_follow_the_pool_are_replicated() -> None:
     assert flow._replace(status=wire.SEQ_ADJUST) not in wanted, "sequence offsets are not replicated"
 
 
-def test_sync_certificate_depends_only_on_the_wireguard_key() -> None:
+def test_conntrack_sync_certificate_depends_only_on_the_wireguard_key() -> None:
     key = PrivateKey.generate()
     assert TlsIdentity(key).certificate == TlsIdentity(key).certificate
     assert TlsIdentity(key).certificate != TlsIdentity(PrivateKey.generate()).certificate
@@ -124,7 +124,7 @@ def handshake(client: ssl.SSLContext, server: ssl.SSLContext) -> bytes:
     return ends[1].read()
 
 
-def test_only_the_expected_peers_complete_a_handshake() -> None:
+def test_conntrack_sync_tls_handshake_succeeds_only_between_the_expected_peers() -> None:
     one, other, stranger = (TlsIdentity(PrivateKey.generate()) for _ in range(3))
     client, server = one.context(other.certificate, server=False), other.context(one.certificate, server=True)
     assert handshake(client, server) == b"flow"

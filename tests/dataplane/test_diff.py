@@ -136,7 +136,9 @@ def test_applying_a_diff_converges_and_keeps_foreign_objects(
 
 
 @given(desired_states(), desired_states())
-def test_a_rule_never_selects_a_table_before_its_routes_are_there(before: KernelState, wanted: KernelState) -> None:
+def test_kernel_diff_adds_routes_before_policy_rules_and_deletes_them_after(
+    before: KernelState, wanted: KernelState
+) -> None:
     kinds = [type(op) for op in diff(before, wanted)]
     order = [SetLink, AddAddress, ReplaceNft, (AddRoute, ReplaceRoute), AddRule, DeleteRule, DeleteRoute,
              DeleteAddress, DeleteLink]  # fmt: skip
@@ -145,7 +147,7 @@ def test_a_rule_never_selects_a_table_before_its_routes_are_there(before: Kernel
     assert ranks == sorted(ranks)
 
 
-def test_a_moved_route_is_one_replace_without_a_gap() -> None:
+def test_kernel_diff_moves_a_route_with_a_single_replace_operation() -> None:
     links = frozenset(Link(name, "wireguard", 1280, "bgplb:x") for name in OURS)
     old = Route("192.0.2.0/26", 254, "bgplb-g0", mtu_lock=1280)
     new = replace(old, device="bgplb-g1")
@@ -162,7 +164,7 @@ def test_route_is_moved_before_its_old_interface_is_deleted() -> None:
     assert diff(before, wanted) == (ReplaceRoute(new), DeleteLink("bgplb-g1"))
 
 
-def test_diff_reports_all_conflicts_at_once() -> None:
+def test_kernel_diff_reports_all_conflicts_with_foreign_objects_at_once() -> None:
     actual = KernelState(
         links=frozenset({Link("bgplb-g0", "veth", 1500, "somebody")}),
         routes=frozenset({Route("192.0.2.0/26", 10077, "eth0", protocol=4)}),

@@ -75,7 +75,7 @@ def test_uncreatable_key_folder_is_reported(tmp_path: Path) -> None:
         ensure_private_key(tmp_path / "file" / "private.key")
 
 
-def test_two_parking_keys_differ() -> None:
+def test_placeholder_wireguard_peer_key_differs_on_each_call() -> None:
     assert parking_key() != parking_key()
 
 

@@ -33,7 +33,7 @@ def link_names():
         return [each.name for each in reader.read_links().values()]
 
 
-def test_replies_to_an_earlier_request_are_skipped(reply):
+def test_netlink_reader_skips_replies_to_an_earlier_request(reply):
     for nth, name in enumerate(("old", "new")):
         reply(nth, wire.RTM_NEWLINK, link(name))
         reply(nth, wire.NLMSG_DONE, bytes(4))
@@ -41,7 +41,7 @@ def test_replies_to_an_earlier_request_are_skipped(reply):
 
 
 @pytest.mark.parametrize("kind", [wire.NLMSG_DONE, wire.NLMSG_ERROR])
-def test_a_dump_that_fails_midway_raises_its_errno(reply, kind):
+def test_netlink_dump_that_fails_midway_raises_its_errno(reply, kind):
     reply(1, wire.RTM_NEWLINK, link("first"))
     reply(1, kind, struct.pack("=i", -errno.EPERM))
     with pytest.raises(KernelRefused, match="read links") as caught:
@@ -49,20 +49,20 @@ def test_a_dump_that_fails_midway_raises_its_errno(reply, kind):
     assert caught.value.errno == errno.EPERM
 
 
-def test_a_routing_table_that_does_not_exist_is_empty(reply):
+def test_netlink_reader_returns_no_routes_for_a_nonexistent_table(reply):
     for nth in (1, 2):
         reply(nth, wire.NLMSG_ERROR, struct.pack("=i", -errno.ENOENT))
     assert RtnetlinkReader().read(10177) == set()
 
 
-def test_a_dump_without_an_end_is_a_timeout(reply):
+def test_netlink_dump_without_a_done_message_times_out(reply):
     reply(1, wire.RTM_NEWLINK, link("first"))
     with pytest.raises(KernelTimeout, match="read links"):
         link_names()
 
 
 @pytest.mark.parametrize("acknowledged", [1, 2])
-def test_a_missing_acknowledgement_of_a_route_is_a_timeout(reply, acknowledged):
+def test_missing_netlink_ack_for_a_route_write_raises_a_timeout(reply, acknowledged):
     reply(acknowledged, wire.NLMSG_ERROR, bytes(4))
     with pytest.raises(KernelTimeout, match="and 1 more"):
         RouteWriter().write_all([("add", Route(f"192.0.2.{n}/32", 10177, "lo")) for n in (1, 2)])

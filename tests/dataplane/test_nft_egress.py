@@ -15,7 +15,7 @@ def rules(ruleset: str, chain: str) -> list[list[dict[str, Any]]]:
     return [item["rule"]["expr"] for item in parts_of(ruleset)[1] if item["rule"]["chain"] == chain]
 
 
-def test_nft_drops_tenant_packets_addressed_to_segments() -> None:
+def test_nft_drops_tenant_packets_addressed_to_srv6_segments() -> None:
     text = ComputeEgressRules("out0", SEGMENTS, {"tenant1": 1001, "tenant2": 1002}, {}).ruleset()
     first = rules(text, "egress_first")
     assert [rule[0]["match"]["right"] for rule in first[:2]] == ["tenant1", "tenant2"]
@@ -42,7 +42,7 @@ def test_compute_node_lets_only_inner_source_addresses_out(
     assert all(rule[-1] == {"drop": None} for rule in last)
 
 
-def test_a_gateway_keeps_tenants_out_of_itself_and_of_closed_networks() -> None:
+def test_gateway_nft_rules_block_tenant_traffic_to_the_gateway_and_to_denied_networks() -> None:
     exits = (SnatMapping("100.64.0.0/18", "192.0.2.200"), SnatMapping("fd64::/64", "2001:db8:2::1"))
     text = GatewayEgressRules("fab0", ("tun0",), SEGMENTS, exits, ("10.0.0.0/8", "fc00::/7")).ruleset()
     assert len(rules(text, "egress_input")) == 2

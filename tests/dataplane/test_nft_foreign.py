@@ -34,7 +34,9 @@ def test_iptables_connmark_without_a_direction_is_a_conflict() -> None:
         ({"xt": None},),
     ],
 )
-def test_other_iptables_rules_are_no_conflict(expressions: tuple[dict[str, Any], ...]) -> None:
+def test_harmless_iptables_rules_are_not_reported_as_connmark_conflicts(
+    expressions: tuple[dict[str, Any], ...],
+) -> None:
     assert find_conflicts(listing(*expressions), OURS) == ()
 
 

@@ -88,7 +88,7 @@ async def test_prober_reads_pending_replies_before_evaluating_after_a_stall(wire
     assert (state.status, state.stats.missed, list(wire.answers)) == ("passing", 0, [])
 
 
-async def test_prober_notifies_when_a_doubtful_path_passes_again(wire: FakeEchoSocket) -> None:
+async def test_prober_notifies_when_an_overdue_reply_restores_the_passing_status(wire: FakeEchoSocket) -> None:
     clock, told = VirtualClock(), list[ProbeState]()
     prober = a_prober(clock, told.append)
     await run_until_settled(prober, wire, clock, told)
@@ -144,7 +144,7 @@ async def test_dead_path_is_reported_after_two_missed_probes_at_any_rtt(wire: Fa
     assert max(in_vain) <= 3, f"questions asked in vain before it was told: {in_vain}"
 
 
-async def test_under_load_one_ip_version_fails_alone_only_after_five_misses(
+async def test_probe_of_one_ip_version_on_a_loaded_dual_stack_tunnel_fails_after_five_misses(
     wire: FakeEchoSocket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two probes lost in a full queue, with the session down, would move the pools of a busy gateway."""

@@ -94,7 +94,7 @@ def play(round_trip, count, cut=10**9, lost=lambda n: False):
 
 
 @pytest.mark.parametrize("round_trip", [0.001, 0.04, 0.07, 0.16, 0.3, 0.9])
-def test_detection_does_not_depend_on_the_round_trip(round_trip):
+def test_probe_failure_detection_time_is_independent_of_the_round_trip_time(round_trip):
     random, jitter = Random(1), min(round_trip / 10, 0.03)
     _, results = play(lambda n: round_trip + random.uniform(-jitter, jitter), 440, cut=400)
     failed_at, result = next((now, r) for now, r in results if r.status == "failing")
@@ -106,13 +106,13 @@ def test_detection_does_not_depend_on_the_round_trip(round_trip):
     assert result.loss == 0
 
 
-def test_growing_queue_is_detected_without_failing_the_probe():
+def test_growing_queueing_delay_is_detected_without_failing_the_probe():
     window, results = play(lambda n: 0.01 + min(max(n - 100, 0) * 0.04, 1.0), 200)
     assert not any(r.status == "failing" for _, r in results)
     assert window.delay.queued_at_s > 9
 
 
-def test_burst_of_late_replies_is_not_taken_for_a_queue():
+def test_single_probe_latency_spike_is_not_mistaken_for_queueing_delay():
     window, _ = play(lambda n: 0.5 if n == 100 else 0.001, 200)
     assert window.delay.queued_at_s < 0
 
@@ -131,7 +131,7 @@ def test_probed_path_stays_stable_despite_occasional_loss():
     assert results[-1][1].loss == pytest.approx(1 / 40, rel=0.3)
 
 
-def test_probed_path_counts_as_stable_fifty_replies_after_an_outage():
+def test_probed_path_is_marked_stable_again_after_fifty_probe_replies_since_an_outage():
     _, results = play(lambda n: 0.001, 200, lost=lambda n: 100 <= n < 105)
     settled_at = next(now for now, r in results if now > 103 * INTERVAL and r.settled)
     assert settled_at == pytest.approx((104 + PROBE_SETTLED_AFTER) * INTERVAL, abs=0.01)
@@ -186,7 +186,7 @@ def test_probe_status_is_unknown_after_a_long_gap_in_probing() -> None:
     assert (after.status, after.settled) == ("unknown", False)
 
 
-def test_unanswered_flag_depends_only_on_the_newest_probe() -> None:
+def test_probe_window_has_a_pending_reply_only_while_the_newest_probe_is_unanswered() -> None:
     window = ProbeWindow(INTERVAL)
     said = [window.has_pending]
     for number in (1, 2, 3):

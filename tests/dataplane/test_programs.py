@@ -27,7 +27,7 @@ def test_program_outside_the_allowlist_is_refused() -> None:
         programs.path_of("sh")  # type: ignore[arg-type]
 
 
-def test_a_missing_program_names_its_package(folder: Path) -> None:
+def test_missing_executable_error_names_the_package_to_install(folder: Path) -> None:
     with pytest.raises(ProgramMissing, match="install the package nftables"):
         programs.path_of("nft")
 

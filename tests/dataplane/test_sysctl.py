@@ -75,7 +75,7 @@ def listening(conf: Path) -> dict[str, str]:
     return {path.parent.name: path.read_text().strip() for path in conf.glob("*/accept_ra")}
 
 
-def test_forwarding_ipv6_keeps_listening_to_router_advertisements(ipv6: Path, store: SysctlStore) -> None:
+def test_enabling_ipv6_forwarding_keeps_router_advertisements_accepted(ipv6: Path, store: SysctlStore) -> None:
     before = listening(ipv6)
     sysctls = Sysctls(store=store)
     assert sysctls.write(IPV6_FORWARDING, "1")
@@ -85,7 +85,7 @@ def test_forwarding_ipv6_keeps_listening_to_router_advertisements(ipv6: Path, st
     assert Sysctls().read([IPV6_FORWARDING]) == {IPV6_FORWARDING: "0"}
 
 
-def test_accept_ra_originals_are_saved_ahead_with_ipv6_forwarding(
+def test_original_accept_ra_values_are_saved_before_ipv6_forwarding_is_enabled(
     ipv6: Path, store: SysctlStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = listening(ipv6)

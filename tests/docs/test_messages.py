@@ -10,7 +10,7 @@ from tests.style.sources import PRODUCT, sources
 PLACEHOLDER = re.compile(r"\b(?:POOL|GATEWAY|EDGE|PROBE|MEMBER|NUMBER|NAME|LEADER)\b")
 
 
-def test_pages_named_outside_the_manual_exist() -> None:
+def test_docs_pages_and_anchors_referenced_in_code_and_deploy_files_exist() -> None:
     argv = ["git", "grep", "-IhoE", r"docs/[a-z0-9/-]+\.md(#[a-z0-9-]+)?", "--", *PRODUCT, "deploy", "Makefile"]
     named = set(subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=True).stdout.split())
     missing = []

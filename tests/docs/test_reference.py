@@ -24,7 +24,7 @@ def generated() -> dict[Path, str]:
 
 
 @pytest.mark.parametrize(("path", "text"), generated().items(), ids=lambda value: getattr(value, "name", ""))
-def test_generated_pages_are_fresh(path: Path, text: str) -> None:
+def test_generated_docs_pages_are_up_to_date(path: Path, text: str) -> None:
     assert path.read_text(encoding="utf-8") == text, f"{path.name} is stale: `make docs` renews it"
 
 

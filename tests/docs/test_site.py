@@ -49,7 +49,7 @@ def test_site_has_navigation_search_and_diagrams(tmp_path: Path) -> None:
         "![picture](absent.svg)",
     ],
 )
-def test_broken_link_fails_the_build(tmp_path: Path, link: str) -> None:
+def test_broken_link_fails_the_docs_site_build(tmp_path: Path, link: str) -> None:
     done = build_site(tmp_path, {"docs/README.md": INDEX, "docs/first.md": FIRST + link})
     assert done.returncode != 0
     assert re.search(r"first\.md.*WARNING.*absent", done.stderr), done.stderr
@@ -62,7 +62,7 @@ def listed(name: str) -> list[str]:
     return [(folder / link).resolve().relative_to(REPOSITORY).as_posix() for link in links]
 
 
-def test_indexes_list_every_page_once() -> None:
+def test_docs_indexes_list_every_page_exactly_once() -> None:
     found = ["docs/README.md", *listed("docs/README.md"), *listed("docs/decisions/README.md")]
     assert sorted(found) == sorted([*(page.name for page in pages()), "deploy/lab/README.md"])
 

@@ -90,7 +90,9 @@ def test_egress_fails_over_through_all_three_gateways(demo_record: dict[str, Any
     assert sorted(served) == ["gw-a", "gw-b", "gw-c"]
 
 
-def test_a_policy_goes_through_its_states_while_other_tenants_lose_nothing(demo_record: dict[str, Any]) -> None:
+def test_egress_policy_passes_through_its_lifecycle_states_without_loss_for_other_tenants(
+    demo_record: dict[str, Any],
+) -> None:
     passed = {check["name"] for check in demo_record["checks"] if check["ok"]}
     assert passed >= {
         "policy created: ActiveHealthy",

@@ -35,7 +35,7 @@ def armed(target, base=5):
     return replace(RECORD, plan=(Plan(target, 6, base),))
 
 
-def test_the_two_best_standbys_are_chosen_and_never_the_owner():
+def test_failover_plans_target_the_two_best_standbys_and_never_the_owner():
     assert plan_targets(RECORD, view(ready(THIRD), ready(SECOND), ready(FIRST))) == (FIRST, SECOND)
     assert plan_targets(RECORD, view(ready(FIRST))) == (FIRST,)
 
@@ -44,28 +44,28 @@ def test_the_two_best_standbys_are_chosen_and_never_the_owner():
     ("spec", "edges", "chosen"),
     [(SPEC, (), ()), (SPEC, (FRESH, FRESH), ()), (PER_EDGE, (FRESH, FRESH), (FIRST,))],
 )
-def test_several_edges_get_plans_only_if_they_fail_over_independently(spec, edges, chosen):
+def test_multi_edge_pool_gets_failover_plans_only_with_per_edge_failover(spec, edges, chosen):
     assert plan_targets(RECORD, view(ready(FIRST), spec=spec, edges=edges)) == chosen
 
 
 @pytest.mark.parametrize(("drained", "chosen"), [(False, ()), (True, (FIRST,))])
-def test_a_manual_pool_gets_plans_only_once_its_owner_is_drained(drained, chosen):
+def test_manual_failover_pool_gets_failover_plans_only_once_its_owner_is_drained(drained, chosen):
     manual = view(ready(FIRST), spec=replace(SPEC, manual=True), owner=ready("gw-a", drained=drained))
     assert plan_targets(RECORD, manual) == chosen
 
 
-def test_a_manual_pool_moves_if_its_owner_or_its_spec_is_gone():
+def test_manual_failover_pool_moves_automatically_if_its_owner_or_spec_is_removed():
     assert is_automatic(replace(RECORD, owner="removed"), view(spec=replace(SPEC, manual=True)))
     assert is_automatic(RECORD, view(spec=None))
 
 
-def test_a_late_heartbeat_costs_a_standby_its_rank_only_if_it_is_not_armed_yet():
+def test_late_heartbeat_demotes_a_standby_only_if_no_failover_plan_targets_it_yet():
     late = view(ready(FIRST, ready=False), ready(SECOND))
     assert plan_targets(armed(FIRST), late) == (FIRST, SECOND)
     assert plan_targets(RECORD, late) == (SECOND, FIRST)
 
 
-def test_a_standby_of_unknown_health_stays_armed_but_is_not_chosen():
+def test_standby_of_unknown_health_keeps_its_failover_plan_but_gets_no_new_one():
     unknown = view(GatewayView(FIRST, Health.NONE, ready=False))
     assert (plan_targets(armed(FIRST), unknown), plan_targets(RECORD, unknown)) == ((FIRST,), ())
 
@@ -75,7 +75,7 @@ def test_a_dead_standby_does_not_stay_armed():
 
 
 @pytest.mark.parametrize(("reachable", "cut_off"), [(FIRST, SECOND), (SECOND, FIRST)])
-def test_a_degraded_standby_must_be_reachable_from_the_edges_that_lost_the_owner(reachable, cut_off):
+def test_failover_plans_prefer_a_degraded_standby_reachable_from_the_edge_that_lost_the_owner(reachable, cut_off):
     owner, *standbys = (
         ready(name, ready=False, unreachable_from=(edge,))
         for name, edge in (("gw-a", "edge-1"), (cut_off, "edge-1"), (reachable, "edge-2"))
@@ -94,7 +94,7 @@ def test_a_pool_of_local_services_prefers_a_degraded_standby_with_an_endpoint():
     [(RECORD, True), (armed(SECOND), True), (armed(FIRST, base=4), True), (armed(FIRST), False)],
     ids=["no plan", "another target", "another base epoch", "up to date"],
 )
-def test_plans_are_replaced_unless_targets_and_base_epoch_are_current(record, outdated):
+def test_failover_plans_are_replaced_when_their_targets_or_starting_epoch_are_outdated(record, outdated):
     expected = Event(PoolEvent.PLAN_OUTDATED, f"next: {FIRST}", targets=(FIRST,))
     assert _plan_outdated(record, view(ready(FIRST))) == (expected if outdated else None)
 
@@ -109,7 +109,7 @@ def test_plans_are_replaced_unless_targets_and_base_epoch_are_current(record, ou
         ({"edges": (FRESH, SILENT), "spec": PER_EDGE}, True),
     ],
 )
-def test_plans_stay_while_the_leader_cannot_judge_the_standbys(conditions, replaced):
+def test_failover_plans_are_kept_while_the_leader_cannot_assess_standby_health(conditions, replaced):
     assert (_plan_outdated(armed(SECOND), view(ready(FIRST), **conditions)) is not None) == replaced
 
 
@@ -120,7 +120,7 @@ def after(action, record, targets=()):
     return draft.record, draft.epoch_counter
 
 
-def test_each_plan_reserves_a_new_epoch_and_builds_on_the_one_before():
+def test_each_failover_plan_reserves_a_new_epoch_and_chains_to_the_previous_one():
     chain = (Plan(FIRST, 9, 5), Plan(SECOND, 10, 9))
     assert after(arm_plans, armed(THIRD), (FIRST, SECOND)) == (replace(RECORD, plan=chain), 10)
 

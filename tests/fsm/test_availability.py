@@ -44,7 +44,7 @@ def gateway(name="gw-a", **fields):
         ("Held", "gw-a", {"EdgeDown": ""}, "", (False, "EdgeDown", "EdgeDown")),
     ],
 )
-def test_a_pool_is_served_by_a_working_owner_unless_a_condition_cuts_it_off(state, owner, conditions, health, expected):
+def test_pool_is_available_with_a_working_owner_and_no_outage_condition(state, owner, conditions, health, expected):
     assert availability(state, owner, conditions, health) == expected
 
 
@@ -59,11 +59,11 @@ def test_pool_availability_follows_its_conditions_except_an_ignored_one():
     ("fault", "blocked"),
     [(DROPS, True), (DECLINED, True), (ELSEWHERE, False), (replace(DECLINED, certain=False), False)],
 )
-def test_only_a_certain_fault_for_the_pools_addresses_blocks_it(fault, blocked):
+def test_only_a_confirmed_forwarding_fault_on_a_pools_addresses_blocks_the_pool(fault, blocked):
     assert blocks(fault, SPEC.addresses) == blocked
 
 
-def test_a_gateway_that_does_not_forward_is_no_standby_unless_none_does():
+def test_gateway_with_a_forwarding_fault_is_ineligible_unless_no_gateway_forwards():
     a, b = gateway(faults=(DROPS,)), gateway("gw-b", faults=(ELSEWHERE,))
     found = health_for_pool({"gw-a": a, "gw-b": b}, SPEC, {})
     unfit = a.not_ready_because(NotReady.NOT_FORWARDING, "it does not forward the pool's traffic")
@@ -71,7 +71,7 @@ def test_a_gateway_that_does_not_forward_is_no_standby_unless_none_does():
     assert health_for_pool({"gw-a": a}, SPEC, {}) == {"gw-a": a}
 
 
-def test_a_gateway_whose_health_check_fails_is_blocked():
+def test_gateway_with_a_failing_service_health_check_is_marked_blocked_for_the_pool():
     forwards = (Forward("192.0.2.1", "tcp", 443, 443, "", 443),)
     report = NodePoolReport(1, announcing=True, answers=True, service="failing", forwarded=digest(forwards))
     assert health_for_pool({"gw-a": gateway()}, replace(SPEC, forwards=forwards), {"gw-a": report})["gw-a"].blocked
@@ -114,13 +114,13 @@ APPLIED, NOT_FORWARDED, NOT_MAPPED = (
         (SPEC, gateway(lost_family="IPv6"), None, ("FamilyDown", "NoGatewayServesIt"), "IPv6 is down on gw-a"),
     ],
 )
-def test_a_condition_is_raised_if_no_path_through_the_owner_works(spec, owner, reported, expected, text):
+def test_pool_gets_a_condition_if_no_traffic_path_through_its_owner_works(spec, owner, reported, expected, text):
     found = path_conditions(spec, owner, EDGES, reported)
     assert [(each.type, each.reason) for each in found] == ([expected] if expected else [])
     assert all(each.message.startswith(text) for each in found)
 
 
-def test_services_without_an_endpoint_or_a_port_are_named():
+def test_pool_conditions_report_kubernetes_services_without_a_local_endpoint_or_port():
     local = (LocalService("ns/here", "192.0.2.2", ("gw-a",)), LocalService("ns/there", "192.0.2.3", ("gw-b",)))
     spec = replace(CLAIMED, services=replace(CLAIMED.services, local=local))
     found = kubernetes_conditions(spec, gateway(edge_faults=on_edges(DECLINED, "edge-1")))

@@ -53,7 +53,7 @@ def test_backoff_follows_the_number_of_recent_moves(times_s: list[float], backof
         ("following the endpoints of shop", MoveReason.OTHER, 64_000),
     ],
 )
-def test_the_backoff_depends_on_the_reason_code_and_not_on_the_message(cause, reason, backoff_ms) -> None:
+def test_move_backoff_depends_on_the_reason_code_and_not_on_the_message(cause, reason, backoff_ms) -> None:
     record = replace(moved([100]), state=S.ACTIVE_HEALTHY, target=None, backoff_ms=32_000)
     after = handle(record, Event(E.MOVE_WANTED, cause, "gw-b", reason=reason), Instant(101, 0), record.epoch).record
     assert (after.backoff_ms, after.move_reason) == (backoff_ms, reason)

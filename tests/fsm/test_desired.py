@@ -165,7 +165,7 @@ def test_slot_allocation_rejects_more_than_255_gateways() -> None:
         allocate_indices({}, [*full, "gw-late"], MAX_GATEWAYS)
 
 
-def test_an_edge_keeps_its_addresses_when_another_goes() -> None:
+def test_edge_keeps_its_tunnel_addresses_when_another_edge_is_removed() -> None:
     numbered = replace(GROUP, edge_numbers={"edge-1": 0, "edge-2": 1})
     before = tunnel_configs(numbered, [SPEC], agents())
     after = tunnel_configs(replace(numbered, edges=GROUP.edges[1:]), [SPEC], agents())

@@ -35,7 +35,7 @@ def test_diagrams_highlight_the_given_state(state: str) -> None:
     assert svg(POOL, POOL_LAYOUT, [state]).count("#ffd54d") == 1
 
 
-def test_markdown_table_explains_every_state_and_transition() -> None:
+def test_state_machine_markdown_table_explains_every_state_and_transition() -> None:
     text = markdown_table(POOL)
     for row in POOL.rows:
         assert row.reason in text
@@ -45,7 +45,7 @@ def test_markdown_table_explains_every_state_and_transition() -> None:
         assert f"| `{state.name}` | {state.description} |" in text
 
 
-def test_svg_is_xml_with_every_state_and_event() -> None:
+def test_state_diagram_svg_is_valid_xml_with_every_state_and_event() -> None:
     root = ElementTree.fromstring(svg(POOL, POOL_LAYOUT))
     words = {element.text for element in root.iter("{http://www.w3.org/2000/svg}text")}
     assert {str(s.name) for s in STATES} | {str(r.event) for r in ROWS} <= words

@@ -122,7 +122,7 @@ def test_target_of_an_empty_pool_is_prepared_without_announcing() -> None:
 ADVERTISING = record(S.STANDBY_ADVERTISING, owner="gw-b", target=None)
 
 
-def test_announced_needs_the_announcement_and_a_passing_probe() -> None:
+def test_pool_counts_as_announced_only_with_the_new_owners_route_and_a_passing_probe() -> None:
     assert next_event_name(ADVERTISING, view(MOVED)) == E.ANNOUNCED
     assert next_event_name(ADVERTISING, view(replace(MOVED, announced_by=("gw-a",)))) is None
     assert next_event_name(ADVERTISING, view(replace(MOVED, epoch=4))) is None

@@ -56,12 +56,12 @@ def test_fence_accepts_the_first_command_and_records_its_epoch() -> None:
     assert FENCE.pools["web"].command is WEB
 
 
-def test_a_new_fence_has_no_epoch_and_the_schema_of_earlier_releases() -> None:
+def test_empty_fence_state_has_epoch_0_and_schema_version_1() -> None:
     assert (FenceState().highest_epoch, FenceState().reserved_epoch, FenceState().schema) == (0, 0, 1)
 
 
 @pytest.mark.parametrize("prefixes", [(), WEB.prefixes])
-def test_a_pool_that_never_had_an_owner_is_accepted_under_epoch_0(prefixes: tuple[str, ...]) -> None:
+def test_fence_accepts_a_command_for_an_ownerless_pool_with_epoch_0(prefixes: tuple[str, ...]) -> None:
     assert must_accept(FenceState(), "web", EdgePool(prefixes, None, 0), 1).highest_epoch == 0
 
 
@@ -178,12 +178,12 @@ def test_plan_based_on_another_epoch_is_not_executed(plan: tuple[Plan, ...]) -> 
         execute(must_accept(FenceState(), "web", replace(WEB, plan=plan), 100), "web")
 
 
-def test_a_whole_chain_is_executed_at_once_for_its_last_epoch() -> None:
+def test_executing_the_last_failover_plan_of_a_chain_records_all_its_plans_as_executed() -> None:
     web = execute_plans(ARMED, {"web": 7})[0].pools["web"]
     assert (web.command.owner, web.command.epoch, web.carried_out) == ("gw-c", 7, CHAIN)
 
 
-def test_the_health_of_the_old_owner_is_kept_as_evidence_across_commands() -> None:
+def test_fence_keeps_the_failed_owners_health_report_across_later_commands() -> None:
     dead = GatewayObservation("down", "failing")
     after, _ = execute_plans(ARMED, {"web": 6}, {"gw-a": dead, "gw-b": GatewayObservation("up", "passing")})
     assert after.pools["web"].left == dead
@@ -224,12 +224,12 @@ def test_pool_deletion_passes_the_prefix_fence_and_leaves_other_pools_intact() -
     assert must_refuse(state, "old", EdgePool((P, Q), None, 1, deleted=True), 30).stale
 
 
-def test_a_deletion_covers_prefixes_that_the_edge_never_had() -> None:
+def test_pool_deletion_fences_prefixes_that_the_edge_never_routed() -> None:
     after = must_accept(FenceState(), "old", EdgePool((P,), None, 3, deleted=True), 30)
     assert after.pools["old"].command.prefixes == (P,) and after.floor == {P: 3}
 
 
-def test_a_prefix_that_a_pool_gave_up_is_not_taken_from_it_later_in_the_same_batch() -> None:
+def test_fence_batch_hands_a_released_prefix_to_another_pool_without_a_conflict() -> None:
     state = must_accept(FenceState(), "old", EdgePool((P, Q), "gw-b", 2), 10)
     after, _ = accept_all(state, [("old", EdgePool((Q,), "gw-b", 3), 20), ("new", EdgePool((P,), "gw-a", 8), 21)])
     assert after.pools["old"] == AcceptedCommand(EdgePool((Q,), "gw-b", 3), 20)
@@ -248,7 +248,7 @@ def test_a_deletion_does_not_lower_the_highest_epoch_of_a_prefix() -> None:
     assert must_refuse(state, "new", EdgePool((P,), "gw-b", 7), 15).above == 8
 
 
-def test_the_reserved_epoch_includes_plans_that_are_not_yet_executed() -> None:
+def test_fence_counts_unexecuted_failover_plans_in_its_highest_reserved_epoch() -> None:
     state = must_accept(FENCE, "web", replace(WEB, plan=(Plan("gw-b", 9, 5),)), 101)
     assert (state.highest_epoch, state.reserved_epoch) == (5, 9)
 

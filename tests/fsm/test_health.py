@@ -215,7 +215,7 @@ def test_gateway_health_is_unknown_until_every_edge_has_reported() -> None:
     )
 
 
-def test_down_at_lists_edges_only_for_a_partial_failure() -> None:
+def test_gateway_health_lists_the_edges_that_lost_it_only_for_a_partial_failure() -> None:
     assert assess_gateway("gw-a", TWO, two_edge_snapshot(report(DEAD), report(GOOD))).down_at == ("edge-1",)
     assert assess_gateway("gw-a", TWO, two_edge_snapshot(report(DEAD), report(DEAD))).down_at == ()
 

@@ -46,7 +46,7 @@ def s1(**changes: object) -> list[str]:
         {"accepts_from": ("gw-a", "gw-b"), "predecessor": "gw-b", "linger_left_ms": 20.0},
     ],
 )
-def test_s1_check_accepts_a_single_path_per_prefix(changes: dict[str, object]) -> None:
+def test_invariant_check_accepts_a_single_path_per_prefix(changes: dict[str, object]) -> None:
     assert s1(**changes) == []
 
 
@@ -67,13 +67,13 @@ def test_s1_check_accepts_a_single_path_per_prefix(changes: dict[str, object]) -
         ({"owner": None}, "is sent to gw-a"),
     ],
 )
-def test_s1_check_reports_an_inconsistent_path(changes: dict[str, object], complaint: str) -> None:
+def test_invariant_check_reports_an_inconsistent_path_for_a_prefix(changes: dict[str, object], complaint: str) -> None:
     found = s1(**changes)
     assert found and all(f.startswith("S1: edge-1: 192.0.2.0/26") for f in found)
     assert any(complaint in f for f in found)
 
 
-def test_s1_check_reports_one_epoch_commanded_for_two_owners() -> None:
+def test_invariant_check_reports_edge_commands_with_one_epoch_and_two_owners() -> None:
     a, b = EdgePool((), "gw-a", 5), EdgePool((), "gw-b", 5)
     assert check_single_command({"edge-1": a, "edge-2": a}) == []
     assert check_single_command({"edge-1": a, "edge-2": replace(b, epoch=6)}) == []
@@ -84,7 +84,7 @@ def entry(seq: int, state: str, epoch: int, owner: str | None, target: str | Non
     return HistoryEntry(seq, "x", state, "e", "c", {}, epoch, owner, target, 0)
 
 
-def test_s2_check_reports_an_epoch_with_two_owners() -> None:
+def test_invariant_check_reports_pool_histories_with_two_owners_for_one_epoch() -> None:
     real = settled()
     real.power_cut("gw-a")
     real.run(2)
@@ -108,12 +108,12 @@ def test_s2_check_reports_an_epoch_with_two_owners() -> None:
         (entry(2, S.ACTIVE_HEALTHY, 5, "gw-b"), "gives epoch 5 to gw-b after gw-a"),
     ],
 )
-def test_s2_check_reports_a_history_whose_epochs_do_not_rise(second: HistoryEntry, complaint: str) -> None:
+def test_invariant_check_reports_a_pool_history_whose_epochs_do_not_rise(second: HistoryEntry, complaint: str) -> None:
     found = check_epochs_increase("web", [entry(1, S.ACTIVE_HEALTHY, 5, "gw-a"), second])
     assert len(found) == 1 and complaint in found[0]
 
 
-def test_s2_check_reports_an_agent_that_applies_a_lower_epoch() -> None:
+def test_invariant_check_reports_an_agent_that_applies_a_lower_epoch() -> None:
     a, b = AppliedEpoch("edge-1", "192.0.2.0/26", 5), AppliedEpoch("edge-1", "192.0.2.0/26", 4)
     assert check_applied_epochs([b, a, a, replace(b, agent="edge-2"), replace(b, prefix="192.0.2.64/26")]) == []
     assert check_applied_epochs([a, b]) == ["S2: edge-1 applied epoch 4 for 192.0.2.0/26 after 5"]
@@ -134,11 +134,11 @@ COMMAND = EdgePool((), "gw-a", 5)
         ((Plan("gw-b", 6, 5), Plan("gw-b", 7, 6)), ["S2: plan 7 for gw-b names a gateway that had its turn"]),
     ],
 )
-def test_s2_check_reports_invalid_plan_chains(plan: tuple[Plan, ...], complaints: list[str]) -> None:
+def test_invariant_check_reports_invalid_failover_plan_chains(plan: tuple[Plan, ...], complaints: list[str]) -> None:
     assert check_plan_chain(replace(COMMAND, plan=plan)) == complaints
 
 
-def test_s2_check_reports_misuse_of_a_reserved_epoch() -> None:
+def test_invariant_check_reports_a_reserved_epoch_used_for_another_gateway() -> None:
     plans = [Plan("gw-b", 6, 5), Plan("gw-c", 7, 6)]
     moved = entry(1, S.FAILURE_DETECTED, 6, "gw-a", "gw-b")
     gone = entry(2, S.TERMINATING, 7, "gw-a")
@@ -149,7 +149,7 @@ def test_s2_check_reports_misuse_of_a_reserved_epoch() -> None:
     assert check_reserved_epochs([*plans, Plan("gw-d", 7, 5)], []) == ["S2: number 7 was reserved for gw-c and gw-d"]
 
 
-def test_s3_check_reports_changed_or_removed_foreign_objects() -> None:
+def test_invariant_check_reports_changed_or_removed_foreign_kernel_objects() -> None:
     before = {"rule 100": "from all lookup 100", "table inet filter": "chain input"}
     assert check_foreign_untouched(before, {**before, "rule 10077": "ours"}) == []
     assert check_foreign_untouched(before, {"rule 100": "from all lookup 101"}) == [
@@ -158,7 +158,7 @@ def test_s3_check_reports_changed_or_removed_foreign_objects() -> None:
     ]
 
 
-def test_s4_check_reports_differences_from_the_desired_state() -> None:
+def test_invariant_check_reports_differences_from_the_desired_state() -> None:
     assert check_converged({"route": "gw-a"}, {"route": "gw-a"}) == []
     assert check_converged({"route": "gw-a", "rule": "x"}, {"route": "gw-b", "peer": "y"}) == [
         "S4: rule is missing",
@@ -167,7 +167,7 @@ def test_s4_check_reports_differences_from_the_desired_state() -> None:
     ]
 
 
-def test_s5_check_reports_writes_not_guarded_by_leadership() -> None:
+def test_invariant_check_reports_writes_not_guarded_by_leadership() -> None:
     good = CommittedWrite(10, "/machines/web", "o-1", 3, 3)
     assert check_leader_writes([good], [KubernetesWrite("pool/web", "o-1", 9, 10, "77")]) == []
     assert len(check_leader_writes([replace(good, leader_term=8), replace(good, leader_term=None)])) == 2
@@ -178,7 +178,7 @@ def test_s5_check_reports_writes_not_guarded_by_leadership() -> None:
     ]
 
 
-def test_s6_check_reports_unrecorded_reassignments_and_double_nat() -> None:
+def test_invariant_check_reports_unrecorded_egress_reassignments_and_double_nat() -> None:
     observed = [Assignment("p", "a"), Assignment("p", "a"), Assignment("p", "b"), Assignment("p", "a")]
     recorded = [("p", "a", "b"), ("p", "b", "a")]
     assert check_changes_recorded(observed, recorded) == []
@@ -189,5 +189,5 @@ def test_s6_check_reports_unrecorded_reassignments_and_double_nat() -> None:
     assert check_single_translator({"pair": ["b", "a"]}) == ["S6: pair is translated on a, b"]
 
 
-def test_every_invariant_is_stated() -> None:
+def test_all_six_safety_invariants_have_a_description() -> None:
     assert list(STATEMENTS) == [f"S{n}" for n in range(1, 7)]

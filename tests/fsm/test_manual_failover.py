@@ -86,7 +86,7 @@ def test_manual_pool_stays_on_a_degraded_owner() -> None:
         assert world.machine.owner == "gw-a"
 
 
-def test_manual_pending_condition_names_an_edge_that_may_still_have_a_plan() -> None:
+def test_switch_to_manual_failover_stays_pending_and_names_the_unreachable_edge() -> None:
     world = settled()
     world.edge_lost("edge-1")
     world.run(5)

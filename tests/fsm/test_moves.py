@@ -32,7 +32,7 @@ def test_one_edge_report_advances_a_failover_through_several_states() -> None:
 
 
 @pytest.mark.parametrize("state", [S.FAILURE_DETECTED, S.WITHDRAWN])
-def test_old_owner_returning_half_way_does_not_stop_a_move(state: str) -> None:
+def test_failover_completes_even_if_the_old_owner_returns_midway(state: str) -> None:
     world = settled()
     world.edges["edge-1"].moves_in_one_step = False
     world.power_cut("gw-a")
@@ -61,7 +61,7 @@ def stall_gateways(world: ModelWorld) -> None:
 # ---- preempt -----------------------------------------------------------------------------------------------------
 
 
-def test_preempt_waits_for_its_delay() -> None:
+def test_preferred_gateway_takes_its_pool_back_only_after_the_preempt_delay() -> None:
     world = settled()
     world.group = replace(world.group, preempt=True, preempt_delay_s=30)
     world.power_cut("gw-a")
@@ -136,7 +136,7 @@ def test_owner_death_during_a_drain_becomes_a_failover() -> None:
     assert world.states(mark) == UNPLANNED and world.machine.owner == "gw-b"
 
 
-def test_target_dies_after_the_switch_and_the_owner_takes_it_back() -> None:
+def test_pool_returns_to_its_old_owner_if_the_move_target_dies_after_the_route_switch() -> None:
     world = settled()
     world.reconcile(Event(PoolEvent.MOVE_WANTED, "move by operator", target="gw-b"))
     world.run_agents("gw-b")
@@ -166,7 +166,7 @@ def test_killing_the_owners_agent_causes_no_move() -> None:
 
 
 @pytest.mark.parametrize("trouble", [False, True])
-def test_suspect_action_move_leaves_a_suspect_owner_unless_the_store_is_in_trouble(trouble: bool) -> None:
+def test_suspect_action_move_evicts_an_owner_with_a_dead_agent_unless_etcd_is_degraded(trouble: bool) -> None:
     world = settled()
     world.group = replace(world.group, suspect_action="move")
     world.agent_kill("gw-a")

@@ -157,7 +157,7 @@ def test_recreated_pool_gets_a_higher_epoch() -> None:
 
 
 @pytest.mark.parametrize("name", [S.PENDING, S.ACTIVE_HEALTHY, S.STRANDED, S.IDLE])
-def test_release_returns_a_pool_to_the_state_it_was_held_in(name: str) -> None:
+def test_releasing_a_hold_returns_the_pool_to_its_previous_state(name: str) -> None:
     world = WORLDS[name]()
     before = world.machine
     world.reconcile()
@@ -185,7 +185,7 @@ def test_release_returns_a_pool_to_the_state_it_was_held_in(name: str) -> None:
         "Draining, switched",
     ],
 )
-def test_hold_in_mid_move_applies_at_its_end(name: str) -> None:
+def test_hold_requested_during_a_pool_move_takes_effect_when_the_move_ends(name: str) -> None:
     world = WORLDS[name]()
     world.hold("hold by operator: inspection")
     world.reconcile()
@@ -257,7 +257,7 @@ def test_idle_pool_is_routed_but_not_announced() -> None:
     assert world.state == S.ACTIVE_HEALTHY and world.gateways["gw-a"].announcing
 
 
-def test_pool_that_came_into_use_while_it_moved_is_announced() -> None:
+def test_idle_pool_that_comes_into_use_during_a_failover_is_announced() -> None:
     world = idle()
     world.power_cut("gw-a")
     world.spec = replace(world.spec, empty=False)
@@ -266,7 +266,7 @@ def test_pool_that_came_into_use_while_it_moved_is_announced() -> None:
     assert world.state == S.ACTIVE_HEALTHY and world.gateways["gw-b"].announcing
 
 
-def test_advance_helper_stops_at_the_requested_state() -> None:
+def test_scenario_helper_advances_a_pool_only_to_the_requested_state() -> None:
     world = settled()
     world.drain("gw-a")
     advance(world, S.DRAINING)

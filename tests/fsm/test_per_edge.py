@@ -90,7 +90,7 @@ def test_edge_split_ends_by_a_planned_move_to_a_common_gateway(edge, gateway):
     assert all(each.report.armed_plan for each in world.edges.values())
 
 
-def test_edges_that_reach_different_standbys_keep_them():
+def test_per_edge_failover_leaves_each_edge_on_the_standby_that_it_can_reach():
     world = per_edge(THREE)
     first, second = (plan.target for plan in world.machine.plan)
     world.link_cut("edge-1", second)
@@ -103,7 +103,7 @@ def test_edges_that_reach_different_standbys_keep_them():
     assert (world.state, world.machine.owner) == (PoolState.ACTIVE_HEALTHY, first)
 
 
-def test_an_edge_without_plans_that_loses_its_gateway_returns_to_an_owner_that_is_not_ready():
+def test_edge_without_failover_plans_falls_back_to_the_unready_owner_when_its_gateway_dies():
     world = split()
     world.agent_kill("gw-a")
     world.run(2)
@@ -132,7 +132,7 @@ def test_edge_that_failed_over_alone_still_gets_new_port_mappings():
     assert routes(world) == ["gw-a", "gw-b"]
 
 
-def test_a_flapping_link_does_not_make_its_edge_flap():
+def test_flapping_link_causes_a_bounded_number_of_per_edge_failovers():
     world = per_edge()
     world.link_cut("edge-1", "gw-b")
     for _ in range(20):

@@ -119,7 +119,7 @@ def test_losing_the_last_standby_revokes_the_plans() -> None:
     assert chain(world) == [("gw-b", 3, 1)], "a number that was revoked is not handed out again"
 
 
-def test_a_pool_of_several_edges_has_no_plan() -> None:
+def test_multi_edge_pool_has_no_failover_plan_by_default() -> None:
     world = settled(edges=("edge-1", "edge-2"))
     world.run(5)
     assert chain(world) == [] and world.counter == 1
@@ -397,7 +397,7 @@ def test_leader_failover_records_the_outage_duration() -> None:
     assert len(entries(world, E.OUTAGE_MEASURED)) == 1
 
 
-def test_a_planned_move_has_no_outage() -> None:
+def test_planned_move_records_no_outage_duration() -> None:
     world = settled()
     world.drain("gw-a")
     world.run(5)

@@ -17,7 +17,7 @@ def test_pool_without_plans_is_held_immediately() -> None:
     assert world.state == S.HELD and "HoldPending" not in conditions(world)
 
 
-def test_hold_is_in_force_once_every_edge_has_acknowledged() -> None:
+def test_pool_hold_stays_pending_until_every_edge_has_acknowledged_it() -> None:
     """Even one that needs no plan: what it was told before may have had one."""
     world = settled(edges=("edge-1", "edge-2"))
     world.spec = replace(world.spec, addresses=("192.0.2.0/26", "192.0.2.64/26"))
@@ -32,7 +32,7 @@ def test_hold_is_in_force_once_every_edge_has_acknowledged() -> None:
     assert "HoldPending" not in conditions(world)
 
 
-def test_hold_stays_pending_while_an_armed_edge_is_away() -> None:
+def test_pool_hold_stays_pending_while_an_edge_with_a_failover_plan_is_unreachable() -> None:
     world = settled()
     world.edge_lost("edge-1")
     world.hold()
@@ -47,7 +47,7 @@ def test_hold_stays_pending_while_an_armed_edge_is_away() -> None:
     assert_converged(world)
 
 
-def test_release_rearms_plans_and_reuses_epochs_that_are_still_valid() -> None:
+def test_releasing_a_hold_restores_failover_plans_and_reuses_their_valid_epochs() -> None:
     world = settled(gateways=THREE)
     before = chain(world)
     world.hold()

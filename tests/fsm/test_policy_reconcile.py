@@ -59,7 +59,7 @@ def events(policy, seen, manifest=MANIFEST):
     return [entry.event for entry in history]
 
 
-def test_a_transition_is_recorded_with_its_position_in_the_history_of_both_pools():
+def test_egress_policy_transition_records_the_sequence_numbers_of_its_old_and_new_pool():
     seen = view(node())
     seen.pools["old"] = PoolRecord("old", "Draining", "gw-a", seq=4)
     after = handle(replace(ACTIVE, pool="old"), Trigger(PolicyEvent.ROUTE_OUTDATED, "why"), seen, NOW)
@@ -70,7 +70,7 @@ def test_a_transition_is_recorded_with_its_position_in_the_history_of_both_pools
     assert (entry.pool_seq, entry.previous_pool_seq) == (0, 0)
 
 
-def test_the_last_16_transitions_are_kept():
+def test_egress_policy_history_keeps_the_last_16_transitions():
     policy = ACTIVE
     for _ in range(18):
         policy = handle(policy, Trigger(PolicyEvent.ROUTE_OUTDATED, "why"), view(), NOW)
@@ -106,7 +106,7 @@ def test_egress_policy_events_follow_from_gateways_and_node_reports(policy, seen
     assert events(policy, seen) == expected
 
 
-def test_a_changed_manifest_moves_the_policy_to_the_new_network():
+def test_egress_policy_moves_to_the_attachment_named_in_its_changed_manifest():
     manifest = replace(MANIFEST, attachment="dmz")
     assert events(ACTIVE, view(node()), manifest) == ["SpecChanged"]
     after = settled(ACTIVE, view(node()), manifest)
@@ -126,15 +126,15 @@ def test_a_changed_manifest_moves_the_policy_to_the_new_network():
     ],
     ids=["no route", "older agent", "another policy's", "detached", "still there", "still desired", "silent node"],
 )
-def test_a_deleted_policy_is_finished_once_the_node_has_removed_its_route(seen, removed):
+def test_egress_policy_deletion_completes_once_the_node_has_removed_its_route(seen, removed):
     assert is_finished(settled(TERMINATING, seen, None)) == removed
 
 
-def test_a_live_policy_is_never_finished():
+def test_active_egress_policy_does_not_count_as_fully_deleted():
     assert not is_finished(ACTIVE)
 
 
-def test_a_retired_address_stays_reserved_until_the_node_has_the_new_route():
+def test_egress_policys_old_inner_address_stays_reserved_until_the_node_has_the_new_route():
     assert settled(replace(ACTIVE, retired=(RETIRED,)), view(node(OUTDATED))).retired == (RETIRED,)
 
 
@@ -184,20 +184,20 @@ def test_egress_policy_state_includes_the_latest_reports_and_is_explained(policy
         (view(node(), gateway=None), (False, "")),
     ],
 )
-def test_a_route_is_confirmed_by_its_hash_or_by_the_precondition_of_an_older_agent(seen, confirmation):
+def test_node_confirms_an_egress_route_by_hash_or_by_an_older_agents_readiness_check(seen, confirmation):
     assert seen.confirmation(ACTIVE, "node-1") == confirmation
 
 
-def test_a_foreign_route_is_never_confirmed():
+def test_egress_route_is_not_confirmed_by_a_report_of_another_policys_route():
     assert view(node(FOREIGN)).confirmation(ACTIVE, "node-1")[0] is False
 
 
-def test_the_route_hash_is_the_one_that_agents_of_other_versions_report():
+def test_egress_route_hash_matches_its_pinned_value():
     assert route_id("team.web", ROUTE) == "1b0b1568b42d8045"
     assert belongs_to(OUTDATED, "team.web") and not belongs_to(FOREIGN, "team.web")
 
 
-def test_only_the_first_dot_of_a_name_ends_the_namespace():
+def test_egress_policy_display_name_splits_off_the_namespace_at_the_first_dot():
     assert display_name("team.web.v2") == "team/web.v2"
 
 
@@ -205,20 +205,20 @@ def numbers(addresses, policy, seen):
     return {name: place.number for name, place in addresses.allocate_slots(policy, seen).items()}
 
 
-def test_addresses_in_use_or_retired_are_not_allocated_again():
+def test_egress_address_allocator_skips_addresses_in_use_or_awaiting_release():
     addresses = InnerAddressAllocator([replace(ACTIVE, retired=(replace(RETIRED, number=1),))])
     mail, chat = (replace(UNATTACHED, name=name) for name in ("team.mail", "team.chat"))
     assert addresses.allocate_slots(mail, view(node())) == {"node-1": TenantSlot(2, SID)}
     assert numbers(addresses, chat, view(node(), node())) == {"node-1": 3, "node-2": 4}
 
 
-def test_an_address_allocated_in_this_pass_stays_with_its_policy():
+def test_egress_address_allocator_keeps_an_address_that_it_just_gave_to_a_policy():
     addresses = InnerAddressAllocator([])
     placed = replace(UNATTACHED, places=addresses.allocate_slots(UNATTACHED, view(node())))
     assert addresses.allocate_slots(placed, view(node())) == placed.places == {"node-1": TenantSlot(0, SID)}
 
 
-def test_a_node_keeps_its_address_while_it_is_silent_and_when_its_sid_changes():
+def test_compute_node_keeps_its_egress_address_without_a_report_or_with_a_new_srv6_sid():
     policy = replace(ACTIVE, places={"node-1": TenantSlot(2, SID), "node-2": TenantSlot(3, "2001:db8:c2::")})
     assert InnerAddressAllocator([policy]).allocate_slots(policy, view(None, node())) == {
         "node-1": TenantSlot(2, SID),
@@ -226,7 +226,7 @@ def test_a_node_keeps_its_address_while_it_is_silent_and_when_its_sid_changes():
     }
 
 
-def test_an_address_that_two_policies_have_or_that_no_longer_fits_is_replaced():
+def test_egress_address_allocator_replaces_a_duplicate_or_out_of_range_address():
     assert numbers(InnerAddressAllocator([ACTIVE, replace(ACTIVE, name="team.mail")]), ACTIVE, view(node())) == {
         "node-1": 1
     }
@@ -234,5 +234,5 @@ def test_an_address_that_two_policies_have_or_that_no_longer_fits_is_replaced():
     assert numbers(InnerAddressAllocator([outside]), outside, view(node())) == {"node-1": 0}
 
 
-def test_nodes_get_no_address_once_the_block_is_used_up():
+def test_compute_nodes_get_no_egress_address_once_the_address_block_is_exhausted():
     assert sorted(numbers(InnerAddressAllocator([]), UNATTACHED, view(*[node()] * 9)).values()) == list(range(6))

@@ -108,7 +108,7 @@ def test_every_egress_policy_event_has_a_test_case():
     assert set(POLICY.events) == {event for event, _, _ in CASES}
 
 
-def test_guards_are_named_for_the_diagram():
+def test_egress_route_confirmation_guards_are_named_after_pool_states():
     names = {row.guard.__name__ for row in POLICY.rows if row.event == "RouteConfirmed"}
     assert names == {f"pool_is_{state}" for state in FOLLOWING}
 
@@ -118,12 +118,12 @@ def test_a_tenant_reaches_the_internet_only_while_the_edges_route_to_a_working_g
 
 
 @pytest.mark.parametrize("state", ["ActiveHealthy", "Held", "Draining", "PeerUpdated", "StandbyAdvertising"])
-def test_a_pool_that_is_not_served_has_no_owner_for_its_policies(state):
+def test_unserved_pool_gives_its_egress_policies_the_no_owner_event(state):
     assert event_for(state, served=True) == FOLLOWING.get(state, "OwnerServing")
     assert latest_event(PoolRecord("pool", state, "gw-a", conditions=(Condition("OwnerDown", "", ""),))) == "NoOwner"
 
 
-def test_a_pool_without_a_record_has_no_owner():
+def test_missing_pool_record_gives_egress_policies_the_no_owner_event():
     assert latest_event(None) == "NoOwner"
 
 

@@ -48,7 +48,7 @@ def test_unreported_plan_of_an_edge_that_lost_its_state_is_superseded() -> None:
     assert world.violations() == []
 
 
-def test_plan_epoch_does_not_count_as_renewal_of_an_edge_that_lost_its_state() -> None:
+def test_failover_by_a_reserved_epoch_does_not_count_as_resyncing_a_wiped_edge() -> None:
     """The leader takes over by the plan, which the edge that is there now never had."""
     world = settled()
     (plan,) = world.machine.plan

@@ -116,7 +116,7 @@ def test_restarted_leader_restarts_the_deadline_of_a_move() -> None:
     assert (world.machine.epoch, world.machine.target, world.machine.retries) == (number, target, 0)
 
 
-def test_uncommitted_decision_is_repeated_with_the_same_epoch() -> None:
+def test_uncommitted_failover_decision_is_repeated_with_the_same_epoch() -> None:
     """The record before, seen again: the same decision under the same number, since neither was written."""
     world = power_cut()
     before, counter = world.machine, world.counter

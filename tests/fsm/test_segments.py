@@ -29,7 +29,7 @@ def test_different_srv6_functions_have_different_sids(locator: str, one: int, ot
 
 @pytest.mark.parametrize("block", ["100.64.0.0/18", "10.1.0.0/30", "fd64:0:0:1::/64"])
 @given(data=st.data())
-def test_inner_addresses_count_from_the_second_address_of_the_block(block: str, data: st.DataObject) -> None:
+def test_srv6_inner_addresses_start_at_the_second_address_of_their_block(block: str, data: st.DataObject) -> None:
     number = data.draw(st.integers(0, srv6.capacity(block) - 1))
     address = srv6.inner_address(block, number)
     assert address == str(ip_network(block)[number + 1])
@@ -60,6 +60,6 @@ def test_srv6_function_out_of_range_is_rejected(function: int) -> None:
         srv6.sid("2001:db8::/32", function)
 
 
-def test_an_inner_address_beyond_the_block_is_refused() -> None:
+def test_srv6_inner_address_index_beyond_its_block_is_rejected() -> None:
     with pytest.raises(ValueError, match="no inner address number"):
         srv6.inner_address("10.0.0.0/30", 2)

@@ -279,7 +279,7 @@ CASES = [(e, state, before, to or state, after) for e, states, before, to, after
 @pytest.mark.parametrize(
     ("fired", "state", "before", "to", "after"), CASES, ids=[f"{c[0].name}-{c[1]}-{n}" for n, c in enumerate(CASES)]
 )
-def test_each_transition_reaches_its_expected_state_and_fields(
+def test_each_pool_transition_reaches_its_expected_state_and_fields(
     fired: Event, state: str, before: Fields, to: str, after: Fields
 ) -> None:
     record = replace(record_in(state), **before)
@@ -295,13 +295,13 @@ def test_each_transition_reaches_its_expected_state_and_fields(
     assert (entry.epoch, entry.owner, entry.target) == (step.record.epoch, step.record.owner, step.record.target)
 
 
-def test_every_transition_has_a_test_case() -> None:
+def test_every_pool_state_transition_has_a_test_case() -> None:
     """A row that no case takes is untested: each (event, source, destination) of the table is expected somewhere."""
     rows = {(row.event, source, row.dest) for row in ROWS for source in row.sources}
     assert rows == {(fired.name, state, to) for fired, state, _, to, _ in CASES}
 
 
-def test_transition_writes_counter_record_and_history() -> None:
+def test_pool_transition_writes_the_epoch_counter_the_record_and_a_history_entry() -> None:
     step = handle(record_in(S.ACTIVE_HEALTHY), event(E.OWNER_UNFIT, "gw-c"), NOW, COUNTER)
     taken, saved, appended = step.effects
     assert taken == Write(CounterKey(), 8) and step.epoch_counter == 8
@@ -314,18 +314,18 @@ def test_paths_removed_event_deletes_the_pool_record() -> None:
     assert step.deleted and step.effects == (Write(MACHINE, None),)
 
 
-def test_settle_stops_at_an_ignored_event() -> None:
+def test_pool_event_processing_stops_at_an_ignored_event() -> None:
     record = record_in(S.ACTIVE_HEALTHY)
     step = settle(record, lambda _: event(E.ANNOUNCED), NOW, COUNTER)
     assert step.record is record and step.effects == ()
 
 
-def test_settle_fails_on_an_endless_event_loop() -> None:
+def test_pool_event_processing_raises_on_an_endless_sequence_of_events() -> None:
     with pytest.raises(AssertionError, match="events without end"):
         settle(record_in(S.FAILURE_DETECTED), lambda _: event(E.TARGET_LOST, "gw-c"), NOW, COUNTER)
 
 
-def test_settle_saves_once_and_records_every_transition() -> None:
+def test_consecutive_pool_transitions_save_the_record_once_and_each_add_a_history_entry() -> None:
     events = iter([event(E.OLD_PATH_REMOVED), event(E.NEW_PATH_INSTALLED)])
     step = settle(record_in(S.FAILURE_DETECTED), lambda _: next(events, None), NOW, COUNTER)
     saved, first, second = step.effects
@@ -339,7 +339,7 @@ def _ignored_pairs() -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize(("name", "state"), _ignored_pairs())
-def test_ignored_event_changes_nothing_and_says_why(name: str, state: str) -> None:
+def test_ignored_pool_event_changes_nothing_and_gives_a_reason(name: str, state: str) -> None:
     record = replace(record_in(state), switched=True)  # with a switched Draining, guarded rows do not hold either
     step = handle(record, Event(PoolEvent(name), "a cause"), NOW, COUNTER)
     assert step.record is record and step.epoch_counter == COUNTER

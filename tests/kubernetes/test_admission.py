@@ -122,7 +122,7 @@ def test_admission_enforces_pool_namespace_and_service_selectors(guarded: Contro
         guarded.kubectl("delete", "eip", "adm-labels")
 
 
-def test_a_reserved_address_is_for_one_service_only(guarded: ControlPlane) -> None:
+def test_admission_allows_a_reserved_address_only_for_the_service_it_is_reserved_for(guarded: ControlPlane) -> None:
     kept = [{"address": "192.0.2.230", "namespace": "adm-web", "name": "own"}]
     guarded.apply(pool("adm-kept", "192.0.2.224/27", reservations=kept))
     try:
@@ -161,7 +161,9 @@ def test_admission_keeps_the_metallb_pool_annotation_in_step(guarded: ControlPla
         guarded.kubectl("delete", "eip", "adm-second")
 
 
-def test_a_local_service_without_a_class_draws_no_warning(guarded: ControlPlane) -> None:
+def test_admission_gives_no_warning_for_a_local_policy_service_without_a_load_balancer_class(
+    guarded: ControlPlane,
+) -> None:
     made = service("adm-web", "adm-pool", externalTrafficPolicy="Local")
     del made["spec"]["loadBalancerClass"]
     done = guarded.run("create", "--dry-run=server", "-f", "-", given=json.dumps(made))

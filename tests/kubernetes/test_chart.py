@@ -102,7 +102,9 @@ def test_chart_values_reach_the_pods() -> None:
         ("[2001:db8::1]:8", "[2001:db8::1]"),
     ],
 )
-def test_with_a_server_the_orchestrators_are_configured_and_can_be_drained(server: str, host: str) -> None:
+def test_chart_with_a_server_value_configures_orchestrators_that_do_not_block_node_drains(
+    server: str, host: str
+) -> None:
     values = f"--set=server={server},metallbNamespace=lb,orchestratorConfig.kubernetes.follow_nodes=false"
     found = {(each["kind"], each["metadata"]["name"]): each for each in objects(values)}
     config = parse(found["ConfigMap", "orchestrators"]["data"]["orch-3.yaml"].encode(), OrchestratorConfig, "")
@@ -113,7 +115,7 @@ def test_with_a_server_the_orchestrators_are_configured_and_can_be_drained(serve
         assert "DoNotSchedule" not in str(found[workload])
 
 
-def test_the_values_of_an_earlier_release_render_the_same_objects(tmp_path: Path) -> None:
+def test_chart_renders_the_same_objects_with_an_earlier_releases_values_file(tmp_path: Path) -> None:
     """`helm upgrade --reuse-values` replaces the chart's values.yaml with the installed release's."""
     copy = shutil.copytree(CHART, tmp_path / "chart")
     values = yaml.safe_load((CHART / "values.yaml").read_text())
@@ -128,7 +130,7 @@ def test_no_rule_uses_a_cel_function_that_is_broken_in_kubernetes_1_32() -> None
 
 
 @pytest.mark.parametrize("server", ["", "192.0.2.1"])
-def test_the_receivers_secret_appears_beside_the_configuration(server: str) -> None:
+def test_chart_mounts_the_notification_secret_in_the_orchestrators_config_volume(server: str) -> None:
     found = objects(f"--set=notificationsSecret=mine,server={server}")
     (pod,) = (each["spec"]["template"]["spec"] for each in found if each["kind"] == "StatefulSet")
     volume = next(each["projected"] for each in pod["volumes"] if each["name"] == "config")

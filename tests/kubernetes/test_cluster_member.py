@@ -91,7 +91,7 @@ async def site(api: ControlPlane, server: tuple[Path, EtcdCluster]) -> AsyncIter
         yield made
 
 
-async def test_a_failure_to_join_is_logged_once(site: Installed) -> None:
+async def test_enroller_logs_each_kind_of_cluster_join_failure_once(site: Installed) -> None:
     good, expired = await new_token(site), await new_token(site, -2)
     closed = site.enter_context(socket.socket())
     closed.bind((HOST, 0))
@@ -152,7 +152,7 @@ async def test_a_removed_cluster_returns_only_with_a_new_token_and_new_keys(site
     assert not await is_refused(site.store(chain.decode(), key.decode()), KEYS.heartbeat("node", "gw-a"))
 
 
-async def test_only_a_nodes_newest_request_is_issued(accounts: ControlPlane) -> None:
+async def test_enroller_approves_only_a_nodes_newest_csr_and_denies_the_older_one(accounts: ControlPlane) -> None:
     """An earlier one has the key from before the node was reinstalled."""
     issued, login, api = list[str](), pod_login(accounts, "reinstalled"), Api(accounts.kubeconfig())
 

@@ -404,7 +404,7 @@ async def test_status_is_published_within_seconds_of_api_server_recovery(
         await beside.api.close()
 
 
-async def test_a_broken_or_restored_server_holds_up_no_failover_and_deletes_no_pool(
+async def test_frozen_or_restored_api_server_blocks_no_failover_and_deletes_no_pool(
     own_kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await asyncio.to_thread(define, own_kubernetes)

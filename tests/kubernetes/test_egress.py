@@ -42,7 +42,7 @@ def published(writes: Iterator[patches.Write]) -> tuple[Json, dict[str, str], li
     return status, conditions, [(event["type"], event["reason"]) for event in write.events]
 
 
-def test_an_address_that_runs_out_of_ports_is_a_condition_and_one_event() -> None:
+def test_network_gateway_low_on_snat_ports_gets_a_condition_and_one_event() -> None:
     found = Object(Metadata("one"))
     first, conditions, events = published(
         for_network_gateway(found, cache_with(EgressReport(srv6_address="2001:db8:a::")), {}, "now")
@@ -79,7 +79,7 @@ def test_network_gateway_needs_pool_and_sid_together(half: Json) -> None:
 
 
 @pytest.mark.parametrize("gateway_written", [True, False])
-def test_a_policys_status_waits_for_its_gateways_but_not_for_ever(gateway_written: bool) -> None:
+def test_egress_policy_status_waits_for_the_network_gateways_status_until_a_timeout(gateway_written: bool) -> None:
     cache, clock, subject = cache_with(), ManualClock(), (POLICIES.kind, "team.web")
     cache.apply_committed([Write(SpecKey(*subject), EgressPolicySpec("team.web", "vpc-1", "lan", "one"))], 2)
     controller = EgressController(None, clock, cache, "", lambda: None, lambda _: None)

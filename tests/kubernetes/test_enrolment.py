@@ -88,7 +88,7 @@ def signed(ca: bytes, ca_key: bytes, key: bytes, now: datetime) -> bytes:
     return Authority("ca", now, LIFETIME.days, (ca, ca_key)).sign(x509.load_pem_x509_csr(node_csr("gw-a", key)), now)
 
 
-async def test_a_node_gets_a_certificate_for_itself_alone(
+async def test_enroller_issues_a_node_an_etcd_certificate_only_for_its_own_name(
     accounts: ControlPlane, guarded: SecuredEtcd, run: Run
 ) -> None:
     authority = guarded.authority_key()

@@ -159,7 +159,7 @@ async def test_node_maintenance_moves_the_pool_by_planned_moves(
     assert "FailureDetected" not in history
 
 
-async def test_without_the_api_server_a_cordon_stays_and_blocks_no_failover(
+async def test_node_cordon_is_remembered_during_an_api_outage_and_blocks_no_failover(
     nodes: ControlPlane, operator: Operator, tmp_path: Path
 ) -> None:
     orchestrators = operator.orchestrators

@@ -47,7 +47,7 @@ def test_gateway_pod_has_minimal_privileges() -> None:
     assert mounted == {path: path.removeprefix("/host") for path in needed}
 
 
-def test_the_values_become_a_valid_configuration_and_a_change_restarts_the_pods(tmp_path: Path) -> None:
+def test_chart_values_give_a_valid_gateway_config_and_changing_them_restarts_the_pods(tmp_path: Path) -> None:
     (values := tmp_path / "values.yaml").write_text("gateways: {config: {marks: {mask: 0xf0000000}}}")
     (shared := tmp_path / "shared.yaml").write_text(one("ConfigMap", "gateway", f"-f{values}")["data"]["shared.yaml"])
     _, config = node_config(shared, HOST, "gw-a", "10.10.0.11", (), public=False)
@@ -55,7 +55,7 @@ def test_the_values_become_a_valid_configuration_and_a_change_restarts_the_pods(
     assert one("DaemonSet", "gateway", f"-f{values}")["spec"] != one("DaemonSet", "gateway")["spec"]
 
 
-def test_the_probe_follows_the_address_that_metrics_are_served_on() -> None:
+def test_gateway_pods_readiness_probe_targets_the_metrics_listen_address() -> None:
     monitored = "--set=podMonitor.enabled=true"
     for options, host in (((), "127.0.0.1"), ((monitored,), None)):
         (agent,) = one("DaemonSet", "gateway", *options)["spec"]["template"]["spec"]["containers"]
@@ -65,7 +65,7 @@ def test_the_probe_follows_the_address_that_metrics_are_served_on() -> None:
     assert one("PodMonitor", "gateway", monitored)["spec"]["namespaceSelector"] == {"matchNames": ["bgplb-nodes"]}
 
 
-def test_with_agents_on_the_hosts_there_is_no_pod_and_no_clean_up() -> None:
+def test_chart_renders_no_gateway_or_cleanup_workloads_when_agents_run_on_the_hosts() -> None:
     names = {each["metadata"]["name"] for each in objects(SERVER, "--set=gateways.inPods=false")}
     assert "enrolment" in names and not names & {"gateway", "cleanup", "uninstall"}
 
@@ -76,11 +76,11 @@ def test_gateway_pods_without_a_server_need_more_chart_values(option: str, said:
     assert done.returncode != 0 and said in done.stderr
 
 
-def test_the_nodes_are_purged_after_the_pods_have_ended() -> None:
+def test_chart_uninstall_hooks_stop_the_gateway_pods_before_purging_the_nodes() -> None:
     assert [each["metadata"]["name"] for each in hooks()][-3:] == ["stop-all", "cleanup", "await-purge"]
 
 
-async def test_an_uninstallation_names_a_dead_node_and_does_not_wait_for_it(kubernetes: ControlPlane) -> None:
+async def test_chart_uninstall_reports_a_dead_node_and_finishes_without_it(kubernetes: ControlPlane) -> None:
     namespace = "gateway-pods"
     text = json.dumps([*hooks(), one("DaemonSet", "gateway"), one("DaemonSet", "enrolment")])
     # Controllers may be running: they must neither adopt this test's pods nor make any.

@@ -39,7 +39,7 @@ async def user_of(config: Path) -> str:
     return str(json.loads(answers[0])["status"]["userInfo"]["username"])
 
 
-async def test_a_token_file_may_end_in_a_newline(kubernetes: ControlPlane, tmp_path: Path, token: str) -> None:
+async def test_kubeconfig_token_file_may_end_in_a_newline(kubernetes: ControlPlane, tmp_path: Path, token: str) -> None:
     (tmp_path / "token").write_text(f"{token}\n")
     assert await user_of(written(kubernetes, tmp_path, {"tokenFile": "token"})) == USER
 
@@ -50,7 +50,7 @@ async def test_tls_server_name_is_verified(kubernetes: ControlPlane, tmp_path: P
         await user_of(written(kubernetes, tmp_path, {"token": token}, **{"tls-server-name": "other.example"}))
 
 
-async def test_an_exec_plugin_runs_once_and_its_failure_is_named(
+async def test_kubeconfig_exec_plugin_runs_once_and_its_failure_is_reported(
     kubernetes: ControlPlane, tmp_path: Path, token: str
 ) -> None:
     (tmp_path / "login").write_text(f"#!/bin/sh\ncd {tmp_path} && cat credential && echo run >> runs\n")

@@ -212,7 +212,9 @@ async def has(operator: Operator, name: str, wanted: str) -> None:
     await operator.until(OURS, name, lambda found: annotations(found).get(ADDRESSES_ANNOTATION) == wanted, kept)
 
 
-async def test_an_address_stays_with_its_service(operator: Operator) -> None:
+async def test_recreated_service_gets_its_old_address_and_reservations_and_exclusions_are_honoured(
+    operator: Operator,
+) -> None:
     """Over its deletion too; one that is reserved waits for its Service, and nobody gets what is excluded."""
     mine = [{"address": "192.0.2.2", "namespace": "default", "name": "own"}]
     await operator.apply(GROUPS, "group", GROUP)
@@ -240,7 +242,9 @@ async def test_an_address_stays_with_its_service(operator: Operator) -> None:
     ],
     ids=["field", "older annotation"],
 )
-async def test_a_pinned_address_gives_way_to_a_requested_one(operator: Operator, change: dict[str, Any]) -> None:
+async def test_service_that_requests_another_address_gets_it_and_loses_the_pinning_annotation(
+    operator: Operator, change: dict[str, Any]
+) -> None:
     await operator.apply(GROUPS, "group", GROUP)
     await operator.apply(POOLS, "web", pool_of("192.0.2.0/29"))
     await serve(operator, "shop", "web")

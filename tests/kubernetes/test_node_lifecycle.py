@@ -30,7 +30,7 @@ def marked(lifecycle: NodeLifecycle, stored: EdgeGatewaySpec = GROUP) -> EdgeGat
     return lifecycle.apply(Intent(edge_gateways=(GROUP,)), {"group": stored}).edge_gateways[0]
 
 
-def test_not_ready_counts_only_while_another_node_is_ready_and_the_api_server_answers() -> None:
+def test_gateway_node_is_marked_not_ready_only_while_another_is_ready_and_the_api_server_is_up() -> None:
     nodes = {"gw-a": NOT_READY, "gw-b": NOT_READY}
     lifecycle = NodeLifecycle(nodes.get)
 
@@ -52,7 +52,7 @@ def test_node_drain_state_survives_a_new_leader_and_node_deletion() -> None:
     assert marked(NodeLifecycle(lambda _: READY), stored) == replace(GROUP, pods=())
 
 
-def test_the_exclude_label_is_ignored_if_every_gateway_has_it() -> None:
+def test_node_exclude_label_is_ignored_if_every_gateway_node_has_it() -> None:
     assert marked(NodeLifecycle(lambda _: EXCLUDED)).cordoned == {}
     assert list(marked(NodeLifecycle({"gw-a": EXCLUDED, "gw-b": READY}.get)).cordoned) == ["gw-a"]
 
@@ -74,13 +74,13 @@ def test_pod_sample_is_small_stable_and_prefers_other_nodes() -> None:
     assert set(without_one) - set(first) == {PodTarget("10.244.1.7", "w-1", 80)}
 
 
-def test_the_sample_has_only_pod_addresses_each_with_a_tcp_port_if_it_has_one() -> None:
+def test_pod_probe_sample_skips_invalid_addresses_and_prefers_endpoints_with_a_tcp_port() -> None:
     invalid = [Endpoint(address, "w-1") for address in ("127.0.0.1", "fe80::1", "224.0.0.1", "shop.example.org")]
     both = [Endpoint("10.244.1.5", "w-1"), Endpoint("10.244.1.5", "w-1", port=80), Endpoint("10.0.0.9")]
     assert sample([*invalid, *both], (), ()) == (PodTarget("10.244.1.5", "w-1", 80),)
 
 
-def test_pod_churn_changes_the_sample_seldom_and_unknown_endpoints_never() -> None:
+def test_pod_probe_sample_updates_are_rate_limited_and_skipped_while_endpoints_are_unknown() -> None:
     stored = replace(GROUP, pods=(PodTarget("10.244.1.200", "w-1"),))
     ready: list[Endpoint] | None = None
     lifecycle = NodeLifecycle(lambda _: READY, lambda: ready)
@@ -95,5 +95,5 @@ def test_pod_churn_changes_the_sample_seldom_and_unknown_endpoints_never() -> No
     assert marked(lifecycle, stored).pods == (PodTarget("10.244.1.99", "w-1"),)
 
 
-def test_gateways_that_are_not_nodes_get_no_checks() -> None:
+def test_gateways_that_are_not_kubernetes_nodes_get_no_pods_to_probe() -> None:
     assert marked(NodeLifecycle(lambda _: None)).pods is None

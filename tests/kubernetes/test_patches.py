@@ -177,7 +177,7 @@ def test_unchanged_state_plans_no_api_write() -> None:
     assert apply_plan(api, found, LATER) == []
 
 
-def test_a_condition_keeps_its_time_until_its_status_changes() -> None:
+def test_pool_conditions_last_transition_time_changes_only_with_its_status() -> None:
     api, found = started()
     commit(found, (MachineKey("pool", "web"), replace(RECORD, state="Stranded")))
     apply_plan(api, found, LATER)
@@ -298,7 +298,7 @@ def test_deleted_pool_is_finalized_once_its_records_are_gone() -> None:
     assert not api.shelf(POOLS)
 
 
-def test_a_store_that_was_emptied_takes_no_address_from_a_service() -> None:
+def test_emptied_etcd_leaves_the_metallb_pool_addresses_and_the_pool_finalizer_in_place() -> None:
     api, _ = started()
     apply_plan(api, cache_with())
     assert api.shelf(METALLB)["web"].spec["addresses"] == ["192.0.2.0/26"]

@@ -41,7 +41,7 @@ def cluster(nodes: ControlPlane) -> Iterator[ControlPlane]:  # noqa: F811
     nodes.kubectl("delete", "endpointslice/probed", "service/shop", "-n", OURS.namespace, "--ignore-not-found")
 
 
-async def test_the_pool_leaves_a_gateway_that_misses_the_pods_and_returns_as_a_last_resort(
+async def test_pool_leaves_a_gateway_that_cannot_reach_pods_and_returns_only_as_a_last_resort(
     cluster: ControlPlane,
     operator: Operator,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,

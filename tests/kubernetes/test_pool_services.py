@@ -68,7 +68,7 @@ SHOP = service("shop", "10.79.0.1", local=True)
         ({"ready": False}, None),
     ],
 )
-def test_a_slice_keeps_the_endpoints_that_kube_proxy_uses(conditions, ready):
+def test_endpoint_slice_parser_keeps_only_the_endpoints_that_kube_proxy_uses(conditions, ready):
     def packed(*endpoints):
         return read_slice(json.dumps({"addressType": "IPv4", "endpoints": endpoints}).encode()).packed
 
@@ -77,7 +77,7 @@ def test_a_slice_keeps_the_endpoints_that_kube_proxy_uses(conditions, ready):
     assert kinds.get(packed(pod | {"conditions": conditions}), False) is ready
 
 
-def test_an_endpoint_is_starting_until_kube_proxy_has_had_time_and_only_once():
+def test_new_local_endpoint_counts_as_ready_after_a_kube_proxy_delay_not_repeated_by_a_new_leader():
     leader, pods = Leader(WEB), [Endpoint("10.244.0.5", "gw-a", False), Endpoint("10.244.1.5", "gw-b")]
     pods.append(Endpoint("10.244.2.5", "worker"))
     (found,) = leader.observe(SHOP, endpoints=pods).services.local
@@ -88,7 +88,7 @@ def test_an_endpoint_is_starting_until_kube_proxy_has_had_time_and_only_once():
     assert leader.observe(SHOP, endpoints=pods).services.local == (found,), "a new leader does not start over"
 
 
-def test_each_ip_version_needs_its_own_endpoint():
+def test_dual_stack_local_service_needs_an_endpoint_in_each_ip_family():
     leader, both = Leader(WEB), service("shop", "10.79.0.1 fd79::1", local=True)
     pool = leader.observe(both, service("plain", "10.79.0.2"), endpoints=[Endpoint("10.244.0.5", "gw-a")])
     assert {each.address: each.gateways for each in pool.services.local} == {"10.79.0.1": ("gw-a",), "fd79::1": ()}
@@ -107,14 +107,14 @@ def test_unknown_endpoints_leave_the_stored_spec_unchanged():
     assert leader.observe(endpoints=None) == SHARED, "a deleted Service is forgotten all the same"
 
 
-def test_a_pool_with_a_rejected_edit_still_gets_its_services():
+def test_pool_with_a_rejected_edit_still_gets_port_mappings_for_new_services():
     leader = Leader(SHARED)
     leader.observe(service("old", "10.79.0.1", "80/TCP"))
     leader.intent = Intent(refused={("EIPPool", "web"): ()})
     assert mapped(leader.observe(service("new", "10.79.0.2", "53/UDP"))) == ["53/udp 10.79.0.2"]
 
 
-def test_a_port_stays_with_its_holder_even_against_an_older_service_of_another_pool():
+def test_service_keeps_its_shared_port_even_against_an_older_service_of_another_pool():
     leader = Leader(SHARED, replace(SHARED, name="second", addresses=("10.79.8.0/24",)))
     first, older = service("first", "10.79.0.1", "80/TCP"), service("older", "10.79.8.1", "80/TCP", "53/UDP", age=9)
     leader.observe(first)
@@ -133,7 +133,7 @@ def test_service_is_denied_ports_that_the_pool_forbids_or_already_maps():
     assert pool.as_declared() == leader.intent.pools[0]
 
 
-def test_tenants_cannot_make_a_spec_grow_without_bounds():
+def test_port_mappings_and_local_addresses_that_services_add_to_a_pool_are_capped():
     leader = Leader(SHARED)
     wide = [service(f"w{n}", f"10.79.3.{n}", *(f"{1000 + 100 * n + p}/TCP" for p in range(100))) for n in range(6)]
     many = [service(f"s{n}", f"10.79.{n // 200}.{n % 200}", local=True) for n in range(MAX_LOCAL_ADDRESSES + 1)]

@@ -78,7 +78,7 @@ def test_service_accounts_have_exactly_the_permissions_they_need(
     assert wrong == []
 
 
-def test_only_the_enroller_signs_and_only_for_nodes(accounts: ControlPlane) -> None:
+def test_only_the_enroller_may_approve_or_sign_csrs_and_only_for_the_bgplb_signer(accounts: ControlPlane) -> None:
     signers = Resource(REQUESTS.api_version, "Signer", "signers")
     people = ("bgplb-system:bgplb-enroller", "bgplb-system:bgplb-orchestrator", "bgplb-nodes:bgplb-node")
     names = (SIGNER, "kubernetes.io/kube-apiserver-client", "kubernetes.io/kubelet-serving")

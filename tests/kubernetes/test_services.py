@@ -190,7 +190,7 @@ def test_pending_reason_emits_one_event_and_is_cleared_later() -> None:
     assert [write.body for write in patches.for_waiting(told, None, now)] == [{}]
 
 
-def test_an_unknown_metallb_class_hides_no_other_reason() -> None:
+def test_pending_service_reason_is_still_reported_when_the_metallb_class_is_unknown() -> None:
     service = Service(BasicMetadata("shop", "shops"), "web")
     full, free = (
         pending_reason(service, TIGHT, using(other=held), ("", ""), None) for held in ("192.0.2.6 192.0.2.7", "")

@@ -44,7 +44,7 @@ def test_accepted_pool_wins_against_one_created_in_the_same_second() -> None:
     assert found.refused.keys() == {("EIPPool", "a")}
 
 
-def test_a_label_that_metallb_could_not_read_is_refused() -> None:
+def test_pool_with_an_invalid_label_in_its_namespace_selector_is_rejected() -> None:
     """It would take no change of any pool any more."""
     bad = pool("web", "192.0.2.0/26")
     for labels in ({"a b": "c"}, {"a": "b c"}, {"/a": "b"}):

@@ -151,7 +151,7 @@ def cut(floor_ms: float, outage_ms: float) -> report.CutResult:
     return report.CutResult(floor_ms, outage_ms, int(outage_ms), 0, 1.0, 4.0, 0, 0, 0, {"detect": floor_ms})
 
 
-def test_the_bench_takes_the_median_of_the_ratios_and_the_nearest_rank() -> None:
+def test_failover_benchmark_reports_median_p99_and_worst_outage_to_baseline_ratio() -> None:
     document = report.bench_json([cut(100.0, 110.0), cut(200.0, 204.0), cut(100.0, 130.0)], None, "lan")
     assert document["profile"] == "lan" and document["flaps"] == [0, 0, 0]
     assert document["ratio"] == [1.1, 1.02, 1.3]

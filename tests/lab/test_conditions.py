@@ -25,7 +25,7 @@ def test_jitter_keeps_order_bounds_and_mean_at_a_high_packet_rate() -> None:
     assert mean(delays) == pytest.approx(0.150, abs=0.002)
 
 
-def test_a_burst_leaves_at_the_rate_and_overflows_the_queue() -> None:
+def test_link_emulator_paces_a_burst_at_its_rate_and_drops_what_overflows_the_queue() -> None:
     link = Direction(0.04, 0, 10e6, 0.4005)
     arrivals = [link.arrival(0, 1250) for _ in range(500)]
     assert arrivals[:400] == pytest.approx([0.04 + n / 1000 for n in range(1, 401)])
@@ -52,7 +52,7 @@ def test_tunnels_and_etcd_traffic_cross_the_same_emulator(shared: bool) -> None:
     assert TOPOLOGY_ADAPTER.validate_json(TOPOLOGY_ADAPTER.dump_json(lab)) == lab
 
 
-def test_a_reply_is_late_only_beyond_the_paths_own_delay() -> None:
+def test_probe_reply_counts_as_late_only_beyond_the_emulated_path_delay() -> None:
     run = ProbeRun(0, 2.0, [0, 0, 0], {"4": [349_000_000, 351_000_000, None]}, LONG.late_after_ms())
     assert (run.subrange(0, 3).counts.late, run.counts.lost) == (1, 1)
 
@@ -63,6 +63,8 @@ def test_baseline_includes_the_one_way_delay(floor_ms: int, ok: bool) -> None:
 
 
 @pytest.mark.parametrize(("network", "floor_ms", "limit_ms"), [(IDEAL, 100, 105), (LONG, 250, 415)])
-def test_the_outage_target_counts_the_delay_once(network: Conditions, floor_ms: int, limit_ms: int) -> None:
+def test_benchmark_outage_limit_includes_the_network_delay_only_once(
+    network: Conditions, floor_ms: int, limit_ms: int
+) -> None:
     cuts = [report.CutResult(floor_ms, limit_ms + extra, 0, 0, 0, 0, 0, 0, 0, {}) for extra in (-1, 1)]
     assert [report.outage_target([cut], network).ok for cut in cuts] == [True, False]

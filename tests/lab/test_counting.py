@@ -23,7 +23,7 @@ def answers_after(sent: list[int], delay_ms: float) -> list[int | None]:
     return [stamp + int(delay_ms * MS) for stamp in sent]
 
 
-def test_a_clean_run_has_no_outage() -> None:
+def test_probe_run_without_loss_reports_no_outage() -> None:
     sent = stamps(100)
     counts = count(sent, answers_after(sent, 0.4), 1.0)
     assert (counts.sent, counts.lost, counts.late, counts.outage_ms, counts.outage_first) == (100, 0, 0, 0.0, None)
@@ -46,7 +46,7 @@ def test_outage_scales_with_the_probe_interval() -> None:
     assert count(sent, arrived, 5.0).outage_ms == 10.0
 
 
-def test_a_late_answer_counts_for_the_outage_but_not_as_lost() -> None:
+def test_late_probe_reply_counts_towards_the_outage_but_not_as_lost() -> None:
     sent = stamps(10)
     arrived = answers_after(sent, 1.0)
     arrived[4], arrived[5], arrived[6] = None, sent[5] + 21 * MS, sent[6] + 20 * MS

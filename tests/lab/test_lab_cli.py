@@ -105,7 +105,7 @@ def test_unwritable_result_path_is_refused_before_the_demo_runs(tmp_path: Path) 
     assert lab("demo", "--json", str(tmp_path), timeout_s=20.0).returncode == 2
 
 
-def test_an_interrupted_demo_leaves_nothing(standing: Lab) -> None:
+def test_lab_demo_stopped_by_sigterm_removes_its_own_lab_only(standing: Lab) -> None:
     interrupted = Lab(f"{LAB_ID}d", quiet)
     demo = subprocess.Popen(
         [COMMAND, "lab", "demo", "--id", interrupted.lab_id], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL

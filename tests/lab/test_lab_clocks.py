@@ -51,7 +51,7 @@ def test_clock_jump_on_the_owner_causes_no_move(whole_lab: Lab, healthy: dict[st
 
 
 @pytest.mark.parametrize(("way", "sign"), [("+1h", 1), ("-1h", -1)])
-def test_an_edge_with_a_wrong_clock_carries_out_its_plan(
+def test_edge_with_a_clock_jump_still_executes_its_failover_plan(
     whole_lab: Lab, healthy: dict[str, Any], way: str, sign: int
 ) -> None:
     """Plans, probes and deadlines count on a clock that never jumps."""

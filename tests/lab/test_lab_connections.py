@@ -119,7 +119,7 @@ def run_workload(lab: Lab, happen: Callable[[], object]) -> dict[str, Any]:
     return found
 
 
-def test_planned_moves_reset_nothing_although_ports_are_used_again(session_lab: Lab, pair: tuple[str, str]) -> None:
+def test_planned_moves_reset_no_connection_despite_client_port_reuse(session_lab: Lab, pair: tuple[str, str]) -> None:
     first, other = pair
     for target in (other, first):
         found = run_workload(session_lab, lambda target=target: demo.move_pool(session_lab, target, "a test"))  # type: ignore[misc]
@@ -134,7 +134,7 @@ def test_planned_moves_reset_nothing_although_ports_are_used_again(session_lab: 
     [pytest.param(True, marks=pytest.mark.chaos), False],
     ids=["with a leader", "without etcd and orchestrators"],
 )
-def test_flows_of_every_placement_survive_moves_and_power_cuts(
+def test_connections_to_backends_of_every_placement_survive_pool_moves_and_power_cuts(
     session_lab: Lab, pair: tuple[str, str], leader: bool
 ) -> None:
     owner, standby = pair
@@ -171,7 +171,7 @@ def test_owner_cut_off_from_edge_and_etcd_releases_its_session_addresses(
 
 
 @pytest.mark.chaos
-def test_a_hung_owner_loses_the_addresses_with_the_pool(session_lab: Lab, pair: tuple[str, str]) -> None:
+def test_hung_owner_loses_its_session_addresses_when_the_pool_moves(session_lab: Lab, pair: tuple[str, str]) -> None:
     owner, standby = pair
     with flows.opened(session_lab.pid("client"), 5, PLACEMENTS, SERVICES) as survivors:
         watches = {name: RouteWatch(session_lab, name, (LOCAL_TABLE,)) for name in pair}
@@ -195,7 +195,9 @@ def test_a_hung_owner_loses_the_addresses_with_the_pool(session_lab: Lab, pair: 
         watch.stop()
 
 
-def test_strict_rp_filter_behind_the_overlay_is_served_and_reported(session_lab: Lab, pair: tuple[str, str]) -> None:
+def test_overlay_backend_with_strict_rp_filter_is_reachable_but_degrades_the_status(
+    session_lab: Lab, pair: tuple[str, str]
+) -> None:
     session_lab.run_on("worker-1", "sysctl", "-w", "net.ipv4.conf.all.rp_filter=1")
     session_lab.run_on(pair[0], "ip", "neighbour", "flush", "dev", "vx0")  # as after a boot
     try:
@@ -208,7 +210,9 @@ def test_strict_rp_filter_behind_the_overlay_is_served_and_reported(session_lab:
 
 
 @pytest.mark.chaos
-def test_flows_survive_restarts_without_etcd_behind_firewalls(session_lab: Lab, pair: tuple[str, str]) -> None:
+def test_connections_survive_agent_restarts_and_failover_without_etcd_behind_stateful_firewalls(
+    session_lab: Lab, pair: tuple[str, str]
+) -> None:
     owner, standby = pair
     stateful = "table inet wall { chain c { type filter hook input priority 0; udp dport 3779 ct state new drop; }; }"
     with flows.opened(session_lab.pid("client"), 5, (OVERLAY, ROUTED), SERVICES) as survivors:
@@ -225,7 +229,9 @@ def test_flows_survive_restarts_without_etcd_behind_firewalls(session_lab: Lab, 
 
 
 @pytest.mark.chaos
-def test_new_flows_work_after_the_addresses_expired_under_a_dead_agent(session_lab: Lab, pair: tuple[str, str]) -> None:
+def test_new_connections_work_after_a_dead_agents_session_addresses_expire(
+    session_lab: Lab, pair: tuple[str, str]
+) -> None:
     stop_control_plane(session_lab)
     faults.inject(session_lab, "agent-kill", pair[0])
     held_by(session_lab, None)

@@ -53,7 +53,7 @@ def uses_transport(lab, mixed, legacy):
     return (warns, udp) == (mixed, {legacy}) or None
 
 
-def test_a_closed_port_is_diagnosed_and_sync_needs_no_etcd() -> None:
+def test_blocked_conntrack_sync_port_is_diagnosed_and_sync_resumes_after_restarts_without_etcd() -> None:
     with site(LOCAL_PROGRAMS.bgplb) as lab:
         wait_status(lab, "OK")
         lab.run_on("gw-b", "nft", WALL)
@@ -75,7 +75,7 @@ def test_a_closed_port_is_diagnosed_and_sync_needs_no_etcd() -> None:
 
 
 @pytest.mark.chaos
-def test_connections_survive_the_upgrade_to_tls_and_the_rollback(tmp_path: Path) -> None:
+def test_connections_survive_upgrading_conntrack_sync_to_tls_and_rolling_back(tmp_path: Path) -> None:
     released = releases.install("0.2.0", tmp_path)
     with site(released, Profile.WAN) as lab:  # so many daemons start that a throttled host can stall for 150 ms
 

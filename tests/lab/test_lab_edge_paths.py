@@ -151,7 +151,7 @@ def per_edge(whole_lab, healthy):
     control.wait_for("the pool to have no plan", lambda: not observe.pool(whole_lab)["plan"] or None, LONG_S)
 
 
-def test_two_gateways_serve_a_split_pool_until_the_edges_can_rejoin(whole_lab, per_edge):
+def test_edges_that_reach_different_gateways_both_serve_the_pool_and_reconverge_after_repair(whole_lab, per_edge):
     """Each edge reaches a different gateway, first without a leader and then with one."""
     prober = Prober(whole_lab)
     prober.wait_until(QUIET_PROBES)
@@ -177,7 +177,7 @@ def test_two_gateways_serve_a_split_pool_until_the_edges_can_rejoin(whole_lab, p
     assert not condition(whole_lab, "EdgesSplit")
 
 
-def test_a_drain_loses_nothing_at_either_edge(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+def test_planned_pool_move_loses_no_packet_through_either_edge(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     move_pool(whole_lab, OTHER, "a test")
     observe.wait_settled(whole_lab, MOVE_TIMEOUT_S, OTHER)
     drain = drain_back(whole_lab, 4_000, QUIET_PROBES)

@@ -18,7 +18,7 @@ OPTIONS = Options(edges=2, family=Family.IPV4)
 """One family through two edges is as much work for the processors as two through one."""
 
 
-def test_a_power_cut_is_one_move_at_both_edges(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+def test_owner_power_cut_moves_the_pool_once_on_both_edges(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     assert healthy["plan"] == [], "no edge may act on what it alone sees"
     watch = RouteWatches(whole_lab)
     cut = cut_and_return(whole_lab, watch, healthy, lambda: None)

@@ -194,7 +194,7 @@ def test_running_udp_flow_follows_every_expose_change(lab):
 
 
 @pytest.mark.chaos
-def test_firewall_rules_are_named_and_the_printed_fixes_work(lab):
+def test_expose_reports_blocking_firewall_rules_and_its_printed_fixes_work(lab):
     blocks = {EDGE: ("forward", 6001), **dict.fromkeys(GATEWAYS, ("input", 8081))}
     for host, (hook, port) in blocks.items():
         chain = f"chain c {{ type filter hook {hook} priority 0; udp dport {port} drop; }}"
@@ -215,7 +215,7 @@ def test_firewall_rules_are_named_and_the_printed_fixes_work(lab):
 
 
 @pytest.mark.chaos
-def test_the_edge_keeps_its_own_ports_and_proxies_a_pool(lab):
+def test_edge_does_not_forward_ports_it_listens_on_and_serves_an_on_link_pool_address(lab):
     assert "the edge itself listens on port 22" in expose(lab, f"22/tcp --to {WORKER}:443", code=6, on="orch-1")
     assert "nothing is exposed" in expose(lab, "list")
     text = expose(lab, f"21-22/tcp --to {WORKER}:6000 --pool-address {ON_LINK} --dry-run", on="orch-1")
@@ -227,7 +227,7 @@ def test_the_edge_keeps_its_own_ports_and_proxies_a_pool(lab):
 
 
 @pytest.mark.chaos
-def test_a_session_address_replaces_the_gateways_as_the_source(lab):
+def test_backend_sees_the_session_address_as_source_instead_of_the_gateways_address(lab):
     text = expose(lab, f"443/tcp --to {WORKER} --dry-run")
     (lab.disk_folder / "manifests/expose-edited.yaml").write_text(text + "  sessionAddresses: [10.10.0.200]\n")
     wait_status(lab, "OK", "1 of 1")

@@ -146,7 +146,9 @@ def test_leftover_check_finds_a_pools_routes_on_its_owner(lab: Lab, before: dict
     assert observe.leftovers_on(lab, OTHER, OWNER) == ()
 
 
-def test_a_link_cut_moves_the_pool_and_leaves_nothing_behind(lab: Lab, before: dict[str, Any]) -> None:
+def test_owner_link_cut_moves_the_pool_and_leaves_no_stale_state_on_the_old_owner(
+    lab: Lab, before: dict[str, Any]
+) -> None:
     faults.inject(lab, "link-cut", OWNER)
     wait_for_move(lab, OWNER)
     assert states_entered(lab, before) == UNPLANNED_STATES
@@ -227,7 +229,7 @@ def test_dead_leader_is_replaced_without_packet_loss(lab: Lab, before: dict[str,
     assert states_entered(lab, before) == ()
 
 
-def test_without_orchestrators_and_then_etcd_traffic_goes_on(lab: Lab, before: dict[str, Any]) -> None:
+def test_stopping_all_orchestrators_and_then_etcd_loses_no_packet(lab: Lab, before: dict[str, Any]) -> None:
     prober = Prober(lab)
     prober.wait_until(QUIET_PROBES)
     faults.inject(lab, "orchestrators-stop", "all")

@@ -38,7 +38,7 @@ def lan_cut(whole_lab: Lab) -> FaultOutcome:
     return run_fault(whole_lab, before, "cluster-link-cut", OWNER, until=lambda: moved(whole_lab), ends_at=OTHER)
 
 
-def test_a_lost_cluster_lan_costs_one_move(lan_cut: FaultOutcome) -> None:
+def test_owner_losing_its_cluster_lan_causes_exactly_one_failover(lan_cut: FaultOutcome) -> None:
     """Healthy on paper: tunnel, BFD, store and heartbeat are fine, and no packet reaches a pod."""
     assert lan_cut.states == UNPLANNED_STATES
     assert lan_cut.owner == OTHER

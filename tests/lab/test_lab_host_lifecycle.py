@@ -122,7 +122,7 @@ def test_a_gateways_shutdown_is_a_planned_move(site):
     site.wait_healthy()
 
 
-def test_the_servers_shutdown_moves_nothing(site):
+def test_restarting_the_servers_units_keeps_the_pool_on_its_gateway(site):
     units, (before,) = "etcd bgplb-bird bgplb-orchestrator bgplb-edge-agent", site.status()["pools"]
     site.enter(SERVER, shutdown(units))
     assert [site[SERVER].property(unit, "Result") for unit in units.split()] == ["success"] * 4
@@ -174,7 +174,7 @@ def test_package_removal_closes_everything_and_reinstalling_restores_it(site):
     site.enter("gw-a", "bgplb renew --force")
 
 
-def test_purging_leaves_no_rule_port_or_etcd(site):
+def test_package_purge_leaves_no_firewall_rule_listening_port_or_etcd_data(site):
     site["gw-a"].type("apt-get purge bgplb-gateway")
     site["gw-b"].type("dpkg --purge bgplb bgplb-gateway")
     site[SERVER].type("apt-get purge 'bgplb*'")

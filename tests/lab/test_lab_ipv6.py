@@ -50,7 +50,7 @@ def announced(lab: Lab, prefix: str) -> bool | None:
 # ---- joining and leaving -----------------------------------------------------------------------------------------
 
 
-def test_an_ipv6_prefix_leaves_and_joins_a_pool_that_is_in_use(whole_lab: Lab, healthy: Settled) -> None:
+def test_removing_and_re_adding_a_pools_ipv6_prefix_loses_no_ipv4_packet(whole_lab: Lab, healthy: Settled) -> None:
     prober = Prober(whole_lab, services=Family.IPV4.services())
     prober.wait_until(QUIET_PROBES)
     write_pool_manifest(whole_lab, without_ipv6())
@@ -86,7 +86,7 @@ def both_at(lab: Lab, gateway: str) -> bool | None:
 
 
 @pytest.mark.parametrize(("protocol", "version"), [("ip6", "6"), ("ip", "4")])
-def test_a_gateway_that_loses_one_family_loses_the_whole_pool(
+def test_gateway_that_stops_forwarding_one_ip_family_loses_the_whole_dual_stack_pool(
     whole_lab: Lab, healthy: Settled, protocol: str, version: str
 ) -> None:
     rules = f"table {protocol} broken {{\n chain c {{\n type filter hook forward priority -10; policy drop;\n }}\n}}\n"
@@ -170,7 +170,9 @@ def ask(lab: Lab, version: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("version", ["4", "6"])
-def test_large_packets_pass_before_and_right_after_a_move(whole_lab: Lab, healthy: Settled, version: str) -> None:
+def test_path_mtu_discovery_and_fragments_work_before_and_right_after_a_pool_move(
+    whole_lab: Lab, healthy: Settled, version: str
+) -> None:
     for owner in (OWNER, OTHER):
         if owner == OTHER:
             move_pool(whole_lab, OTHER, "large packets")

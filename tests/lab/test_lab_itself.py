@@ -58,7 +58,7 @@ def service(lab: Lab, machine: str, name: str) -> dict[str, Any]:
     return next(dict(state) for state in states if state["name"] == name)
 
 
-def test_the_transit_session_carries_the_aggregate(lab: Lab) -> None:
+def test_lab_edge_announces_the_aggregate_prefix_to_the_transit_router(lab: Lab) -> None:
     control.wait_for("the aggregate at the transit", lambda: established(lab), 20.0)
     assert "default via 203.0.113.2" in lab.run_on("edge-1", "ip", "route")
 
@@ -122,7 +122,7 @@ def test_route_monitor_timestamps_a_deletion_accurately(lab: Lab) -> None:
     watch.stop()
 
 
-def test_a_power_cut_leaves_neighbours_and_the_disk_alone(lab: Lab) -> None:
+def test_lab_power_cut_keeps_the_hosts_disk_and_leaves_other_hosts_running(lab: Lab) -> None:
     (lab.path_in("gw-b", "/run") / "in-memory").write_text("gone with the power")
     (lab.path_in("gw-b", "/var/lib/bgplb") / "on-disk").write_text("kept")
     before = lab.pids()
@@ -141,7 +141,7 @@ def test_a_power_cut_leaves_neighbours_and_the_disk_alone(lab: Lab) -> None:
     assert "10.0.2.12/24" in lab.run_on("gw-b", "ip", "addr", "show", "under0")
 
 
-def test_a_link_cut_keeps_routes_and_processes(lab: Lab) -> None:
+def test_lab_link_cut_drops_the_carrier_but_keeps_addresses_and_processes(lab: Lab) -> None:
     routes, pid = lab.run_on("worker-1", "ip", "-j", "addr"), service(lab, "worker-1", "echo-udp")["pid"]
     addresses = [(link["ifname"], [a["local"] for a in link["addr_info"]]) for link in json.loads(routes)]
     faults.inject(lab, "link-cut", "worker-1")

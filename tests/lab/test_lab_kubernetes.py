@@ -49,7 +49,9 @@ def cut_power(lab: Lab, before: dict[str, Any], on_return: Callable[[], None] = 
     assert cut.recovery.lost == 0
 
 
-def test_the_doctor_passes_the_cluster(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+def test_doctor_passes_all_custom_resource_and_metallb_checks_on_a_healthy_cluster(
+    whole_lab: Lab, healthy: dict[str, Any]
+) -> None:
     """The list of what must be so before clients come; the lab's administrator may read all of it."""
     wait_for_api_owner(whole_lab, OWNER)
     asked = (COMMAND, "doctor", "--kubeconfig", whole_lab.environment["KUBECONFIG"], "-o", "json")
@@ -96,7 +98,9 @@ def test_kubernetes_status_catches_up_after_an_api_outage(whole_lab: Lab, health
 
 
 @pytest.mark.chaos
-def test_a_service_answers_from_outside_within_a_second_of_its_address(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+def test_new_service_is_reachable_from_outside_within_a_second_of_getting_its_address(
+    whole_lab: Lab, healthy: dict[str, Any]
+) -> None:
     """That is kube-proxy's time alone: the whole pool is steered before anybody has an address of it."""
     addresses = ("192.0.2.33", "2001:db8:2::33")
     wanted = cluster.service(2, addresses)

@@ -41,7 +41,7 @@ def verdict_changes(socket):
         thread.join()
 
 
-def test_a_power_cut_a_stopped_service_and_their_repairs_are_one_message_each(run_id):
+def test_power_cut_service_stop_and_each_recovery_send_one_notification_each(run_id):
     with home_lab(f"{run_id}nt") as lab, inside(lab.pid("orch-1"), HttpReceiver) as web:
         assert lab.expose("443/tcp", "--to", ECHO).returncode == 0
         lab.wait_until_ok()

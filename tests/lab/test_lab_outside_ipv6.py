@@ -59,7 +59,7 @@ def test_failover_and_drain_work_over_an_ipv6_underlay(lab: Lab) -> None:
     assert clean(drain.counts), drain.counts
 
 
-def test_a_rebooted_edge_finds_its_gateways(lab: Lab) -> None:
+def test_rebooted_edge_reconnects_to_its_gateways_over_an_ipv6_underlay(lab: Lab) -> None:
     settle_at_owner(lab, "a test begins")
     faults.inject(lab, "edge-reboot", EDGE)
 

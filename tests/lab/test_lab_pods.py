@@ -93,7 +93,7 @@ def test_the_cluster_gets_certificates_from_a_server_that_has_renewed_its_own(la
     lab.server.wait(lambda: login.read_text() != old_login, "a node's new certificate", events.SETTLE_TIMEOUT_S)
 
 
-def test_a_drain_and_a_rolling_update_lose_nothing(lab: RentedServerLab) -> None:
+def test_draining_or_rolling_the_gateway_pods_loses_no_packet_or_connection(lab: RentedServerLab) -> None:
     events.enable_session_addresses(lab)
     for event in (events.drain_owner, events.restart_gateways):
         wait_ok(lab)
@@ -109,7 +109,7 @@ def test_a_cordoned_node_does_not_hold_up_a_rolling_update(lab: RentedServerLab)
     assert (cost.lost, cost.broken) == (0, 0), cost
 
 
-def test_a_service_shares_the_servers_address(lab: RentedServerLab) -> None:
+def test_kubernetes_service_is_reachable_on_a_shared_port_of_the_edge_servers_address(lab: RentedServerLab) -> None:
     ports = [{"protocol": "UDP", "port": addresses.UDP_PORT}]
     spec = {"gatewayRef": "default", "addresses": ["10.80.0.0/24"], "sharedPorts": ports}
     service = cluster.service(1, ())
@@ -182,7 +182,7 @@ def test_uninstalling_leaves_nothing_on_the_nodes(lab: RentedServerLab) -> None:
 
 
 @pytest.mark.chaos
-def test_a_second_installation_serves_with_agents_on_the_hosts(lab: RentedServerLab) -> None:
+def test_chart_reinstalled_with_agents_on_the_hosts_serves_and_drains_without_loss(lab: RentedServerLab) -> None:
     if chart.helm(lab, "list", "--short"):
         assert events.uninstall(lab) == []
     chart.run_echo(lab, lab.topology.with_role(Role.WORKER)[0])  # on a gateway, the drain would evict the only backend

@@ -41,7 +41,7 @@ def wait_ok(lab):
     lab.server.run("bgplb", "status", "--wait", "120")
 
 
-def test_pods_send_one_message_for_a_move(lab):
+def test_orchestrator_pods_send_one_notification_per_pool_move_across_a_restart(lab):
     create, test = (
         shlex.split(line)[1:]
         for line in read_page("docs/notifications.md").section("Kubernetes").blocks("sh")[0].splitlines()
@@ -70,7 +70,7 @@ def test_pods_send_one_message_for_a_move(lab):
         assert SECRET not in kubectl.kubectl(lab, "logs", f"--namespace={chart.NAMESPACE}", name)
 
 
-def test_the_printed_commands_bring_the_cluster_to_a_restored_server(lab):
+def test_commands_printed_by_restore_reconnect_the_cluster_to_the_servers_new_address(lab):
     wait_ok(lab)
     epoch = observe.pool(lab)["epoch"]
     lab.server.type("bgplb backup /root/site.tar.gz")

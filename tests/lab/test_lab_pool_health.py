@@ -53,7 +53,7 @@ def test_pool_follows_the_health_of_a_service_on_the_gateway(whole_lab, healthy)
     control.wait_for("the check's rules to go", lambda: observe.bgplb_rules(whole_lab, OWNER) == rules or None, 10, 0.2)
 
 
-def test_checks_pass_on_standbys_where_only_the_session_address_is_translated(whole_lab, healthy):
+def test_health_checks_pass_on_standbys_if_the_pool_has_session_addresses_and_no_output_nat(whole_lab, healthy):
     for gateway in (OWNER, OTHER):
         whole_lab.run_on(gateway, "nft", "flush chain ip service out; flush chain ip6 service out")
     set_check(whole_lab, SERVICE)

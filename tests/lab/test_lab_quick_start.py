@@ -85,7 +85,7 @@ def test_repeating_the_quick_start_commands_changes_nothing(site: QuickStart) ->
     assert site.served()
 
 
-def test_the_server_keeps_its_other_ports(site: QuickStart) -> None:
+def test_quick_start_server_keeps_its_ssh_port_and_firewalls_unexposed_ports(site: QuickStart) -> None:
     assert "in use" in site.enter(SERVER, "bgplb expose 22/tcp --to 192.168.1.20:443", ExitCode.REFUSED)
     assert site.fetch(22) == [SERVER, CLIENT]
     site.listen(site[SERVER], 5432)
@@ -105,7 +105,7 @@ def test_verify_does_not_pass_while_the_server_drops_clients(site: QuickStart) -
     site.wait_healthy()
 
 
-def test_the_server_restores_service_after_a_power_cut(site: QuickStart) -> None:
+def test_quick_start_server_serves_clients_again_after_its_own_power_cut(site: QuickStart) -> None:
     site.power_off(SERVER)
     site.power_on(SERVER)
     print(f"served {site.wait(site.served, 'service after the reboot', 120):.1f} s after the server's boot")

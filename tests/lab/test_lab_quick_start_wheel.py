@@ -37,7 +37,7 @@ def printed_rules(output: str) -> str:
     return "\n".join(re.findall(r"^ +(ufw .*)$", output, re.MULTILINE))
 
 
-def test_a_wheel_serves_clients_behind_one_to_one_nat(tmp_path: Path) -> None:
+def test_quick_start_installed_from_python_wheels_serves_clients_behind_one_to_one_nat(tmp_path: Path) -> None:
     files = wheels(tmp_path)
 
     def install(host: SystemdMachine) -> None:

@@ -15,7 +15,7 @@ from tests.lab.under_fault import OTHER, moved, run_fault
 pytestmark = [pytest.mark.lab, pytest.mark.chaos]
 
 
-def test_a_short_stall_with_a_frozen_bird_is_a_failover(whole_lab, healthy):
+def test_short_tunnel_stall_on_an_owner_with_a_frozen_bird_causes_a_failover(whole_lab, healthy):
     tunnels = processes_in(whole_lab.pid(OWNER), "wireguard-go")
     if not tunnels:
         pytest.skip("needs wireguard-go: a kernel tunnel cannot be stopped")

@@ -63,7 +63,7 @@ def tunnel(status: dict[str, Any], gateway: str) -> Any:
     return status["edges"][0]["tunnels"][gateway]
 
 
-def test_packets_are_counted_exactly_across_a_move(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+def test_traffic_metrics_count_packets_exactly_across_a_pool_move(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     lab = whole_lab
     until(lab, "the first reports", lambda s: all(host["traffic"] for host in (*s["edges"], *s["gateways"])))
     before = control.wait_for("all series", lambda: found if len(found := traffic(lab)) == 22 else None, WITHIN_S, 0.5)
@@ -95,7 +95,9 @@ def test_packets_are_counted_exactly_across_a_move(whole_lab: Lab, healthy: dict
         print(lab.run_on(host, "sh", "-c", '"$@" || true', "-", lab.programs.bgplb, "status", "-o", "wide", *socket))
 
 
-def test_delay_loss_and_a_power_cut_show_in_the_tunnels(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+def test_tunnel_telemetry_shows_delay_packet_loss_and_a_gateway_power_cut(
+    whole_lab: Lab, healthy: dict[str, Any]
+) -> None:
     lab = whole_lab
     up = {"bgp": "Established", "bfd": "Up"}.items()
     clean = tunnel(

@@ -55,7 +55,7 @@ def test_verify_does_not_blame_a_move_for_background_loss(lab, bgplb):
         lab.run_on(EDGE, "nft", "delete table ip lossy")
 
 
-def test_service_on_one_gateway_is_ok_and_a_lost_service_is_not(lab, bgplb):
+def test_verdict_is_ok_for_a_service_set_up_on_one_gateway_but_not_after_an_instance_stops(lab, bgplb):
     def start(host):
         lab.start(host, Service("web", (sys.executable, "-I", "-S", "-c", SERVER, host, "7000")))
 

@@ -19,7 +19,7 @@ def failing(times):
     return attempt
 
 
-def test_a_paused_lan_run_is_repeated_and_counted(monkeypatch):
+def test_lan_benchmark_run_that_fails_during_a_host_pause_is_retried_and_counted(monkeypatch):
     monkeypatch.setattr(pauses, "stolen_ms", count(step=100).__next__)
     repeats = pauses.PauseRetrier(Profile.LAN, print)
     assert (repeats.run(failing(2)), repeats.count) == ("measured", 2)

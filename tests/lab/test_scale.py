@@ -16,14 +16,14 @@ def test_scale_benchmark_prefixes_are_distinct_and_in_the_aggregate() -> None:
     assert found[-1] == "198.18.19.135/32"
 
 
-def test_the_manifests_hold_dual_stack_pools_and_fit_the_file_limit() -> None:
+def test_scale_benchmark_manifests_hold_dual_stack_pools_and_fit_the_file_size_limit() -> None:
     pools = list(yaml.safe_load_all(scale.manifest(2)))
     assert [pool["metadata"]["name"] for pool in pools] == ["many-0000", "many-0001"]
     assert pools[1]["spec"]["addresses"] == ["198.18.0.1/32", "2001:db8:18:2::/64"]
     assert len(scale.manifest(2)) / 2 * scale.POOLS_PER_FILE * 1.1 < 1 << 20
 
 
-def test_a_route_moves_with_its_nexthop_object() -> None:
+def test_scale_benchmark_counts_a_nexthop_object_change_as_rerouting_its_prefixes() -> None:
     events = [{"event": "nexthop", "t_ns": t_ns, "id": number} for t_ns, number in ((5, 1), (12, 1), (13, 2), (20, 1))]
     assert scale.reroute_times(events, 10, {"a", "b", "c"}, {"a": 1, "b": 2, "c": 3, "other": 1}) == {"a": 12, "b": 13}
 
@@ -37,7 +37,7 @@ def test_scale_benchmark_counts_a_record_once_its_line_is_complete() -> None:
     assert scale.first_records(chunks, "new") == ({"/a": 2}, {"/a": 3})
 
 
-def test_a_pool_is_steered_by_the_first_new_route_after_the_cut() -> None:
+def test_scale_benchmark_times_a_reroute_by_the_first_new_route_after_the_power_cut() -> None:
     def event(kind: str, t_ns: int, prefix: str, table: int = 254) -> dict[str, Any]:
         return {"event": kind, "t_ns": t_ns, "table": table, "prefix": prefix}
 

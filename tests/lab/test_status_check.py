@@ -37,16 +37,16 @@ def test_status_check_fails_on_unreported_traffic_loss(name: str) -> None:
     assert "edge-1 not reported" in check.detail
 
 
-def test_a_loss_without_any_fault_must_be_reported_too() -> None:
+def test_status_check_fails_on_unreported_traffic_loss_even_without_an_injected_fault() -> None:
     assert not status_check.check([(0, 30 * S)], samples(range(0)), []).ok
 
 
-def test_older_and_healed_faults_do_not_explain_a_loss() -> None:
+def test_status_check_does_not_attribute_traffic_loss_to_older_or_healed_faults() -> None:
     injections = [Injection(("gw-b",), -S), EDGE, Injection(("gw-a",), S, 2 * S)]
     assert status_check.suspect_hosts(injections, 3 * S, 9 * S) == ("edge-1",)
 
 
-def test_only_uninterrupted_losses_over_the_limit_count() -> None:
+def test_status_check_counts_only_continuous_traffic_loss_longer_than_the_limit() -> None:
     attempts = [(t * S, t in (0, 12)) for t in reversed(range(25))]
     assert status_check.long_losses(attempts) == [(13 * S, 24 * S)]
 

@@ -33,7 +33,7 @@ CLUSTER = standard.topology(Options(edges=2, kubernetes=True), PROGRAMS)
 EVERY = list(CLUSTER.machines.values())
 
 
-def test_interface_names_fit_the_kernel() -> None:
+def test_lab_interface_names_fit_the_kernels_15_character_limit() -> None:
     names = [port_name(machine.name, port) for machine in EVERY for port in machine.ports]
     names += [port.name for machine in EVERY for port in machine.ports] + list(LAB.bridges)
     assert [name for name in names if len(name) > 15] == []
@@ -108,7 +108,7 @@ def test_underlay_is_a_lab_gateways_first_port_so_a_power_cut_drops_it_first(mac
 
 
 @pytest.mark.parametrize("auth", list(Auth))
-def test_the_daemons_accept_their_configs(auth: Auth) -> None:
+def test_daemon_configs_generated_for_the_lab_are_valid(auth: Auth) -> None:
     models: dict[str, type[BaseModel]] = {
         "edge-agent.yaml": EdgeAgentConfig,
         "node-agent.yaml": NodeAgentConfig,
@@ -145,7 +145,7 @@ def test_lab_manifests_are_valid(edges: int, tmp_path: Path) -> None:
     ],
     ids=["transit", "transit of two", *LAB.edges],
 )
-def test_bird_accepts_the_operators_config(text: str, tmp_path: Path) -> None:
+def test_bird_accepts_the_labs_transit_and_edge_router_configs(text: str, tmp_path: Path) -> None:
     if shutil.which("bird") is None:
         pytest.skip("needs bird")
     config = tmp_path / "bird.conf"

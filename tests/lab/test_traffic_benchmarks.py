@@ -28,7 +28,7 @@ def test_missing_benchmark_program_is_reported_with_a_fix() -> None:
         traffic.require_programs("sh", "no-such-program")
 
 
-def test_paired_rounds_cancel_a_drift_and_keep_a_real_difference() -> None:
+def test_throughput_benchmark_cancels_host_speed_drift_but_detects_a_real_slowdown() -> None:
     speed = count(1000, -40)
     assert throughput.compare(lambda _: next(speed), 6)["ratio"] == pytest.approx(1, abs=0.01)
     slower = throughput.compare(lambda address: 90 if address == addresses.SERVICE else 100, 3)
@@ -36,7 +36,7 @@ def test_paired_rounds_cancel_a_drift_and_keep_a_real_difference() -> None:
     assert failed(throughput.checks(cases, moves=0)) == ["bulk TCP (Mbit/s), 1 pool"]
 
 
-def test_the_outage_ends_when_both_families_answer_again() -> None:
+def test_load_benchmark_outage_ends_when_both_ip_families_answer_again() -> None:
     sent = [n * 10 * MS for n in range(8)]
     arrived = {"4": [1, None, 1, None, None, 1, 1, 1], "6": [1, 1, 1, None, None, None, 1, 1]}
     assert loaded.outage_ms(ProbeRun(0, 10, sent, arrived), 25 * MS) == 35

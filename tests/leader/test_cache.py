@@ -54,7 +54,7 @@ def mutable_parts(value: object) -> dict[int, object]:
     return found | {key: each for part in parts for key, each in mutable_parts(part).items()}
 
 
-async def test_a_snapshot_shares_nothing_mutable_with_the_cache() -> None:
+async def test_leader_cache_snapshot_shares_no_mutable_object_with_the_cache() -> None:
     world, leader = await settled()
     world.submit("hold", "web")
     await world.round(leader)

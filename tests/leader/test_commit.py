@@ -151,7 +151,7 @@ async def test_late_commit_reply_does_not_hide_a_new_leaders_writes() -> None:
 
 
 @pytest.mark.parametrize("damaged", [b'{"schema": 99}', b'{"schema": 1, "name": "web", "state": "Resting"}'])
-async def test_an_unreadable_record_stops_its_own_pool_only(damaged: bytes) -> None:
+async def test_unreadable_pool_record_is_reported_and_does_not_block_other_pools(damaged: bytes) -> None:
     world, leader = await settled(group(), WEB, MAIL)
     owner = world.machine("mail").owner
     world.server.commit([Put(KEYS.machine("pool", "web"), damaged)])
@@ -205,7 +205,7 @@ async def test_cache_does_not_grow_with_the_number_of_transitions(follows: bool)
     assert held() <= before + 3, "the requests"
 
 
-async def test_one_pool_whose_guard_fails_does_not_hold_up_the_others() -> None:
+async def test_write_conflict_on_one_pool_does_not_delay_the_failover_of_others() -> None:
     world, leader = await settled(group(), WEB, MAIL)
     for name in ("web", "mail"):
         world.submit("move", name, "gw-a")

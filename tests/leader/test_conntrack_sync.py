@@ -22,7 +22,7 @@ SESSION_POOL = replace(WEB, session_addresses=("10.10.0.200",))
         ("gw-b", {"gw-a": "stopped"}, "SyncStopped"),
     ],
 )
-async def test_impaired_sync_is_a_condition_and_prevents_no_failover(reporter, peers, reason):
+async def test_impaired_conntrack_sync_raises_a_condition_but_does_not_block_failover(reporter, peers, reason):
     world, leader = await settled_on_gw_a(SESSION_POOL, MAIL)
     world.lan[reporter] = NodeReport(f"i-{reporter}", True, sync=SyncReport(peers))
     await world.round(leader, ticks=4)
@@ -35,7 +35,7 @@ async def test_impaired_sync_is_a_condition_and_prevents_no_failover(reporter, p
     assert world.state() == ("ActiveHealthy", "gw-b") and conditions(world) == {"NoStandby"}
 
 
-async def test_the_legacy_transport_is_visible_but_does_not_hold_up_an_upgrade():
+async def test_unencrypted_conntrack_sync_is_noted_in_status_without_degrading_it():
     world, leader = await settled_on_gw_a(SESSION_POOL)
     world.lan["gw-b"] = NodeReport("i-gw-b", True, sync=SyncReport({"gw-a": "ok"}, ("gw-a",)))
     await world.round(leader, ticks=4)

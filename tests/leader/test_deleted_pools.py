@@ -64,7 +64,7 @@ async def test_history_expiry_spares_a_pool_recreated_by_an_older_version(monkey
     assert [entry.seq for entry in world.history()] == list(range(1, world.machine().seq + 1))
 
 
-async def test_the_number_of_kept_histories_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_number_of_histories_kept_for_deleted_pools_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deleted_pools, "MAX_DELETED_POOLS", 1)
     world, leader = await settled(group(), WEB, MAIL)
     await apply(leader, MAIL)

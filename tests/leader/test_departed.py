@@ -65,7 +65,7 @@ async def test_dead_group_member_keeps_its_identity_keys() -> None:
     assert durable_keys_of(world, "gw-b") == before
 
 
-async def test_adding_gateways_and_new_leaders_move_nothing() -> None:
+async def test_adding_gateways_or_changing_the_leader_moves_no_pool() -> None:
     """A pool stays where it is, whoever would be placed first now, and whoever decides."""
     world = World(("gw-a", "gw-b"))
     pools = [replace(WEB, name=f"pool-{n:02}", addresses=(f"192.0.2.{n}/32",)) for n in range(40)]

@@ -36,7 +36,7 @@ async def test_edge_keeps_its_index_when_other_edges_join_or_leave() -> None:
     assert leader.cache.groups()["group"].edge_numbers == {"edge-3": 0, "edge-2": 1}
 
 
-async def test_both_edges_are_commanded_in_one_transaction_and_have_no_plan() -> None:
+async def test_two_edge_failover_writes_both_edge_commands_in_one_transaction() -> None:
     world, leader = await two_edges()
     owner = world.machine().owner
     assert owner is not None and world.machine().plan == ()

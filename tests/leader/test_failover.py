@@ -276,7 +276,7 @@ async def test_tunnel_slots_are_stable_when_gateways_join_and_leave() -> None:
     assert leader.cache.groups()["group"].slots == after
 
 
-async def test_a_tunnel_outlives_its_agents_lease() -> None:
+async def test_tunnel_config_is_kept_after_the_gateways_etcd_lease_expires() -> None:
     world, leader = await settled()
     before = world.server.items[KEYS.desired("edge", "edge-1", "group", "group")]
     world.power_cut("gw-b")

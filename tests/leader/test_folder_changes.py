@@ -71,7 +71,9 @@ async def site(tmp_path: Path) -> Site:
     ],
     ids=lambda value: value[:17],
 )
-async def test_a_pool_in_a_skipped_file_is_kept_until_that_file_is_removed(site: Site, name: str, text: str) -> None:
+async def test_pool_in_a_skipped_manifest_file_is_kept_until_that_file_is_removed(
+    site: Site, name: str, text: str
+) -> None:
     before = site.specs()
     assert (await site.change({"pool.yaml": None, name: text})).startswith(f"{name}: EIPPool/web: kept unchanged")
     await site.prune()
@@ -122,7 +124,7 @@ async def test_emptied_manifest_file_deletes_its_pool_only_on_prune(site: Site, 
     assert site.world.history()[-2].cause == "pruned by jane: returned"
 
 
-async def test_a_subfolder_that_was_not_searched_prevents_deletion(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unscanned_manifest_subfolder_prevents_pool_deletion(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(skipped, "MAX_ENTRIES", 1)
     assert "it may be in pools/" in await site.change({"pool.yaml": None, "pools/pool.yaml": WEB})
     assert site.world.state()[0] == "ActiveHealthy"

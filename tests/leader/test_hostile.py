@@ -106,7 +106,7 @@ async def test_edge_that_never_confirms_does_not_cycle_the_pool_through_gateways
     assert len(sent_to) == 1 and owner not in sent_to, sent_to
 
 
-async def test_owner_agreed_by_all_edges_is_kept_after_a_restore() -> None:
+async def test_leader_keeps_the_owner_that_all_edges_use_after_an_old_pool_record_is_restored() -> None:
     """The record is behind all of them, which agree: nothing moves at them."""
     edges = ("edge-1", "edge-2")
     world, leader = await settled(group(edges=edges), WEB, world=World(edges=edges))
@@ -308,7 +308,7 @@ async def test_request_whose_id_differs_from_its_key_is_ignored(id_: str) -> Non
     assert f"its id is {id_!r}, but its key says 'x'" in leader.loop.problems()[0]
 
 
-async def test_flood_of_requests_is_answered_in_batches() -> None:
+async def test_leader_answers_a_flood_of_operator_requests_in_batches() -> None:
     world, leader = await settled()
     asked = [world.submit("hold", f"nobody-{number}") for number in range(500)]
     leader.sync()

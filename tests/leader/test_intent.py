@@ -144,7 +144,7 @@ async def test_pending_manifest_removal_is_dropped_when_the_leader_steps_down() 
     assert accepted(world) == {"web": False, "mail": False}
 
 
-async def test_stepping_down_keeps_manifest_problems() -> None:
+async def test_leader_still_reports_manifest_errors_after_stepping_down() -> None:
     _, leader = await settled()
     leader.loop.intent.submit(BAD)
     leader.loop._step_down()
@@ -177,7 +177,7 @@ async def test_concurrent_prune_requests_are_both_answered() -> None:
     assert accepted(world) == {"mail": False}
 
 
-async def test_answered_prune_completes_even_if_its_leader_dies() -> None:
+async def test_acknowledged_manifest_prune_completes_after_a_leader_change() -> None:
     world, _ = await settled(group(), WEB, MAIL)
     heir = world.leader("orchestrator-2")
     heir.offer(group(), MAIL)
@@ -357,7 +357,7 @@ async def test_pool_absent_from_kubernetes_is_deleted_only_on_explicit_request()
     assert leader.loop.intent.missing(leader.cache) == (("EIPPool", "web"),)
 
 
-async def test_a_new_leader_finishes_a_deletion_that_was_asked_for_before() -> None:
+async def test_new_leader_finishes_a_pool_deletion_requested_before_its_term() -> None:
     world, leader = await settled(group(), WEB, MAIL)
     leader.loop.intent.submit(Intent((WEB,), (group(),), deleting=frozenset({("EIPPool", "mail")})))
     leader.loop.intent.reset_term()
@@ -365,7 +365,7 @@ async def test_a_new_leader_finishes_a_deletion_that_was_asked_for_before() -> N
     assert accepted(world) == {"web": False}
 
 
-async def test_withdrawn_intent_leaves_stored_specs_unchanged() -> None:
+async def test_clearing_the_loaded_manifests_leaves_stored_specs_unchanged() -> None:
     world, leader = await settled(group(), WEB, MAIL)
     leader.offer(group(), replace(WEB, hold=True), MAIL)
     leader.loop.intent.clear()

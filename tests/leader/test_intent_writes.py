@@ -109,7 +109,7 @@ def conflicts(keeper, cache):
 # ---- removed manifests -------------------------------------------------------------------------------------------
 
 
-def test_nothing_is_missing_or_written_before_the_first_valid_load():
+def test_no_spec_is_written_or_reported_missing_before_the_first_valid_manifest_load():
     for keeper in (leader(), leader(INVALID)):
         keeper.reset_term()
         cache = store(WEB)
@@ -122,14 +122,14 @@ def test_nothing_is_missing_or_written_before_the_first_valid_load():
     assert leader().problems == ()
 
 
-def test_an_invalid_load_changes_nothing_and_is_reported():
+def test_invalid_manifest_load_is_reported_and_the_last_valid_one_still_applies():
     keeper = leader(manifests(WEB, MAIL))
     assert (keeper.is_loaded, keeper.problems) == (True, ())
     keeper.submit(INVALID)
     assert (keeper.is_loaded, keeper.problems, keeper.writes(store(WEB))) == (False, (str(ERROR),), (put(MAIL),))
 
 
-def test_a_rejected_object_keeps_its_spec():
+def test_rejected_manifest_is_reported_and_its_stored_spec_is_kept():
     keeper = leader(manifests(WEB), manifests(refused={key(WEB): (ERROR,)}))
     assert (keeper.problems, keeper.writes(store(WEB)), keeper.missing(store(WEB))) == ((str(ERROR),), (), ())
 
@@ -138,29 +138,29 @@ def test_a_rejected_object_keeps_its_spec():
     ("spec", "deletion"),
     [(WEB, mark_deleted(WEB)), (STORED_GROUP, put(replace(STORED_GROUP, deleted=True))), (NETWORK, drop(NETWORK))],
 )
-def test_an_object_is_deleted_once_if_this_leader_saw_its_manifest_go(spec, deletion):
+def test_leader_deletes_an_object_once_after_seeing_its_manifest_removed(spec, deletion):
     keeper = leader(manifests(spec, MAIL), manifests(MAIL), manifests(MAIL))
     assert (keeper.writes(store(spec, MAIL)), keeper.missing(store(spec, MAIL))) == ((deletion,), ())
     assert keeper.writes(store(deletion, MAIL)) == ()
 
 
-def test_a_manifest_that_returns_before_the_deletion_is_written_keeps_its_object():
+def test_manifest_restored_before_the_deletion_is_committed_keeps_its_object():
     assert leader(manifests(WEB), manifests(), manifests(WEB)).writes(store(WEB)) == ()
 
 
-def test_a_deletion_has_a_cause_even_if_the_file_is_unknown():
+def test_pool_deletion_records_a_cause_even_if_the_manifests_file_name_is_unknown():
     keeper = leader(manifests(WEB, origins={}), manifests())
     assert keeper.writes(store(WEB)) == (mark_deleted(WEB, "manifest removed"),)
 
 
-def test_a_new_leader_only_reports_what_its_folder_lacks_until_it_is_asked_to_prune():
+def test_new_leader_reports_objects_without_a_manifest_and_deletes_them_only_on_prune():
     keeper, cache = leader(manifests(MAIL)), store(WEB, MAIL, NETWORK, replace(GROUP, deleted=True))
     assert (keeper.writes(cache), keeper.missing(cache)) == ((), (key(WEB), key(NETWORK)))
     assert keeper.prune(cache) == (mark_deleted(WEB, "pruned"), drop(NETWORK))
     assert keeper.prune(cache, cause="by jane")[0] == mark_deleted(WEB, "by jane")
 
 
-def test_removals_seen_before_a_change_of_leadership_are_not_carried_out():
+def test_manifest_removal_seen_in_an_earlier_leader_term_deletes_nothing():
     keeper, cache = leader(manifests(WEB, MAIL), manifests(MAIL)), store(WEB, MAIL)
     assert keeper.missing(cache) == ()
     keeper.reset_term()
@@ -178,14 +178,14 @@ def test_list_of_missing_manifests_follows_changes_of_folder_and_store():
     assert keeper.missing(cache) == (key(MAIL),)
 
 
-def test_with_kubernetes_only_an_explicit_deletion_counts_also_for_a_new_leader():
+def test_only_explicit_kubernetes_deletions_remove_pools_even_after_a_leader_change():
     keeper = leader(manifests(WEB, MAIL, deleting=frozenset()), manifests(deleting=frozenset({key(WEB)})))
     for _ in range(2):
         assert keeper.writes(store(WEB, MAIL)) == (mark_deleted(WEB, "deleted through the Kubernetes API"),)
         keeper.reset_term()
 
 
-def test_an_unavailable_source_deletes_nothing_then_or_on_its_return():
+def test_manifest_source_outage_deletes_no_pool_during_or_after_it():
     keeper, cache = leader(manifests(WEB, MAIL), manifests(skipped=(Skipped("x", "why", None),)), INVALID), store(WEB)
     keeper.clear()
     assert (keeper.is_loaded, keeper.problems, keeper.writes(cache), keeper.conflicts(cache)) == (False, (), (), ())
@@ -207,7 +207,7 @@ PRUNE = "; 'bgplb manifests apply --prune' deletes it"
         ((UNSEARCHED,), f"EIPPool/web: not deleted, because it may be in big.txt (too large){PRUNE}", True),
     ],
 )
-def test_a_removal_that_may_be_an_accident_is_only_reported(skipped, problem, pruned):
+def test_possibly_accidental_manifest_removal_is_reported_and_deletes_nothing(skipped, problem, pruned):
     keeper, cache = leader(manifests(WEB, MAIL), manifests(MAIL), manifests(WEB, MAIL)), store(WEB, MAIL)
     for _ in range(2):
         keeper.submit(manifests(MAIL, skipped=skipped))
@@ -215,14 +215,14 @@ def test_a_removal_that_may_be_an_accident_is_only_reported(skipped, problem, pr
     assert conflicts(keeper, store()) == conflicts(keeper, store(replace(WEB, deleted=True))) == []
 
 
-def test_a_skipped_file_protects_its_object_until_it_is_removed_too():
+def test_object_in_a_skipped_manifest_file_is_deleted_only_when_the_file_is_removed():
     keeper = leader(manifests(WEB), manifests(MAIL), manifests(MAIL, skipped=(KEPT,)))
     assert keeper.writes(store(WEB, MAIL)) == ()
     keeper.submit(manifests(MAIL))
     assert keeper.writes(store(WEB, MAIL)) == (mark_deleted(WEB, "manifest removed (was in old/web.yaml)"),)
 
 
-def test_skipped_path_protects_neither_earlier_removals_nor_other_files_objects():
+def test_skipped_manifest_path_does_not_block_earlier_or_unrelated_deletions():
     assert leader(manifests(WEB), manifests(), manifests(skipped=(UNSEARCHED,))).writes(store(WEB)) == (
         mark_deleted(WEB),
     )
@@ -230,7 +230,7 @@ def test_skipped_path_protects_neither_earlier_removals_nor_other_files_objects(
     assert keeper.writes(store(WEB, MAIL)) == (mark_deleted(MAIL),)
 
 
-def test_object_protected_by_a_skipped_folder_is_reported_only_if_stored():
+def test_skipped_manifest_folder_is_reported_only_for_objects_stored_in_etcd():
     keeper = leader(manifests(WEB, MAIL), manifests(skipped=(UNSEARCHED,)))
     assert [each.object for each in keeper.conflicts(store(WEB))] == ["EIPPool/web"]
 
@@ -247,7 +247,7 @@ def last_step(writes):
 
 
 @pytest.mark.parametrize(("now", "at_ms"), [((), 0), ((7,), 7)])
-def test_a_policy_is_advanced_and_deleted_by_its_state_machine(now, at_ms):
+def test_manifest_sync_updates_and_deletes_egress_policies_through_their_state_machine(now, at_ms):
     cache = store(NETWORK, ATTACHED)
     assert last_step(leader(manifests(NETWORK, POLICY)).writes(store(NETWORK), *now)) == ("Unattached", at_ms)
     assert last_step(leader().writes(cache, *now)) == ("NodeSilent", at_ms), "even without manifests"
@@ -258,11 +258,11 @@ def test_a_policy_is_advanced_and_deleted_by_its_state_machine(now, at_ms):
     assert last_step(leader(manifests(NETWORK)).prune(cache, *now)) == ("Terminating", at_ms)
 
 
-def test_a_terminating_policy_is_not_missing():
+def test_terminating_egress_policy_is_not_reported_as_missing_its_manifest():
     assert leader(manifests()).missing(store(replace(ATTACHED, state="Terminating"))) == ()
 
 
-def test_a_network_gateway_is_stored():
+def test_network_gateway_manifest_is_written_to_etcd():
     assert leader(manifests(NETWORK)).writes(store()) == (put(NETWORK),)
 
 
@@ -304,7 +304,7 @@ def test_running_pools_swap_prefixes_at_once():
     assert keeper.writes(store(WEB, running(WEB), MAIL, running(MAIL))) == (put(web), put(mail))
 
 
-def test_a_waiting_pool_makes_others_wait_for_its_old_prefix():
+def test_pool_with_a_blocked_prefix_change_keeps_its_old_prefix_from_other_pools():
     old = PoolSpec("old", "", (C,), "group")
     keeper = leader(manifests(replace(WEB, addresses=(B,)), replace(MAIL, addresses=(A, C))))
     cache = store(WEB, MAIL, old, *map(running, (WEB, MAIL, old)))
@@ -332,7 +332,7 @@ GATEWAY = Write(SpecKey(IDENTITY_KIND, "node.gw-a"), Identity("node", "gw-a", "k
         ((replace(MAIL, session_addresses=(SESSION,), deleted=True),), {"refused": {key(MAIL): ()}}, False),
     ],
 )
-def test_a_session_address_is_left_out_while_a_stored_object_uses_it(stored, fields, in_use):
+def test_pool_spec_omits_a_session_address_that_another_stored_object_uses(stored, fields, in_use):
     web = replace(WEB, session_addresses=(SESSION,))
     keeper, cache = leader(manifests(web, **fields)), store(*stored)
     assert keeper.writes(cache) == (put(WEB if in_use else web),)
@@ -340,7 +340,7 @@ def test_a_session_address_is_left_out_while_a_stored_object_uses_it(stored, fie
     assert [each.file for each in leader(manifests(web, **fields, origins={})).conflicts(cache)] == [""] * in_use
 
 
-def test_a_session_conflict_hides_no_other_problem():
+def test_session_address_conflict_is_reported_alongside_other_manifest_conflicts():
     keeper = leader(manifests(replace(WEB, gateway_ref="other"), replace(MAIL, session_addresses=(SESSION,))))
     found = keeper.conflicts(store(WEB, running(WEB), GATEWAY, STORED_GROUP))
     assert [each.field for each in found] == ["spec.gatewayRef", "spec.sessionAddresses[0]"]
@@ -353,7 +353,7 @@ def test_a_pool_keeps_its_locator_while_its_network_gateway_stays_without_a_mani
     assert leader(manifests(located, NETWORK), manifests(WEB)).writes(cache) == (put(WEB), drop(NETWORK))
 
 
-def test_gateways_and_edges_keep_their_indices():
+def test_manifest_sync_assigns_gateway_and_edge_indices_and_keeps_stored_ones():
     assert leader(manifests(GROUP)).writes(store()) == (put(STORED_GROUP),)
     assert (
         leader(manifests(GROUP)).writes(store(replace(GROUP, slots={"gw-a": 7, "gw-b": 3}, edge_numbers={"edge-1": 5})))
@@ -415,7 +415,7 @@ def test_deleted_spec_is_removed_from_etcd_once_nothing_needs_it():
     )
 
 
-def test_an_identity_is_written_when_an_agent_has_a_new_key_address_or_certificate():
+def test_agent_identity_is_stored_only_when_its_key_address_or_certificate_changes():
     registered = agent("node", "gw-a", public_key="key", lan_address=SESSION, sync_certificate="certificate")
     write = replace(GATEWAY, value=replace(GATEWAY.value, sync_certificate="certificate"))
     assert identity_writes(store(registered, GATEWAY)) == (write,)

@@ -25,7 +25,7 @@ async def test_local_service_without_endpoints_is_reported_and_affects_no_other_
         assert (world.state(), conditions(world, "mail")) == (("ActiveHealthy", "gw-b"), set())
 
 
-async def test_an_operator_cannot_move_a_pool_away_from_its_endpoints_by_accident():
+async def test_move_request_to_a_gateway_without_endpoints_is_refused_unless_the_owner_is_drained():
     world, leader = await settled(group(), with_shop("gw-b"))
     request = world.submit("move", "web", "gw-a")
     await world.round(leader, ticks=2)
@@ -43,7 +43,7 @@ async def test_an_operator_cannot_move_a_pool_away_from_its_endpoints_by_acciden
     assert (world.state(), status_verdict(world)[0]) == (("ActiveHealthy", "gw-a"), "OUTAGE")
 
 
-async def test_frequent_deployments_never_build_up_a_long_backoff():
+async def test_pool_moves_that_follow_service_endpoints_have_a_capped_backoff():
     world, leader = await settled(group(), with_shop("gw-a"))
     for _ in range(8):
         target = other(world.machine().owner)
@@ -54,7 +54,7 @@ async def test_frequent_deployments_never_build_up_a_long_backoff():
     assert world.machine().backoff_ms == MAX_ENDPOINT_BACKOFF_MS
 
 
-async def test_the_backoff_of_other_moves_does_not_delay_following_endpoints():
+async def test_backoff_from_operator_moves_does_not_delay_a_pool_following_its_endpoints():
     world, leader = await settled()
     for _ in range(8):
         world.submit("move", "web", other(world.machine().owner))
@@ -68,7 +68,7 @@ async def test_the_backoff_of_other_moves_does_not_delay_following_endpoints():
     assert world.state() == ("ActiveHealthy", target)
 
 
-async def test_gateways_learn_which_addresses_the_session_address_must_not_hide():
+async def test_local_service_addresses_are_sent_to_gateways_as_exempt_from_session_snat():
     world, _ = await settled(group(), with_shop("gw-a", pool=replace(WEB, session_addresses=("10.10.0.200",))))
     for gateway in ("gw-a", "gw-b"):
         assert world.read(KEYS.desired("node", gateway, "pool", "web"), NodePool).direct == ("192.0.2.10",)

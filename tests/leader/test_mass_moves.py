@@ -77,7 +77,7 @@ def evaluations(leader: Replica, monkeypatch: pytest.MonkeyPatch) -> Counter[str
     return counted
 
 
-async def test_a_failover_costs_one_evaluation_a_pool_and_few_parallel_transactions(
+async def test_mass_failover_evaluates_each_pool_once_in_few_parallel_transactions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world, leader, store = await all_on_gw_a()
@@ -93,7 +93,7 @@ async def test_a_failover_costs_one_evaluation_a_pool_and_few_parallel_transacti
 
 
 @pytest.mark.parametrize("successor", [False, True], ids=["same leader", "new leader"])
-async def test_under_a_backlog_moves_are_recorded_before_their_desired_state(monkeypatch, successor):
+async def test_backlogged_leader_records_pool_moves_before_writing_gateway_commands(monkeypatch, successor):
     def announcing():
         desired = (leader.cache.desired(MachineId("pool", spec.name)) for spec in POOLS)
         return sum(each["node", "gw-b"].announce for each in desired)
@@ -113,7 +113,7 @@ async def test_under_a_backlog_moves_are_recorded_before_their_desired_state(mon
     assert {(m.state, m.owner) for m in leader.cache.pools.values()} == {("ActiveHealthy", "gw-b")}
 
 
-async def test_a_report_that_arrives_during_a_commit_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_agent_report_that_arrives_during_a_leader_commit_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     world, leader, store = await all_on_gw_a()
     name, real = POOLS[0].name, store.txn
 
@@ -130,7 +130,7 @@ async def test_a_report_that_arrives_during_a_commit_is_not_lost(monkeypatch: py
 
 
 @pytest.mark.parametrize("fails", [False, True])
-async def test_a_chunk_is_computed_while_the_previous_one_is_committed(
+async def test_leader_evaluates_the_next_batch_of_pools_while_the_previous_one_commits(
     monkeypatch: pytest.MonkeyPatch, fails: bool
 ) -> None:
     world, leader, store = await all_on_gw_a()
@@ -226,7 +226,9 @@ async def test_new_pools_do_not_rebuild_the_prefix_index(monkeypatch: pytest.Mon
     assert leader.cache.prefix_index().holders("198.18.0.0/31") == {MachineId("pool", p.name) for p in POOLS[:2]}
 
 
-async def test_a_query_decodes_only_part_of_a_followers_backlog_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_follower_decodes_a_bounded_number_of_pending_etcd_changes_per_query(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     world, _, _ = await all_on_gw_a()
     monkeypatch.setattr(pacing, "MAX_SYNC_DECODES", 20)
     follower = Replica(world, "orchestrator-2")
@@ -250,7 +252,7 @@ def test_the_largest_tunnel_configurations_fit_into_etcds_requests() -> None:
         assert most * len(encode(base)) < ETCD_REQUEST_BYTES - 128 * 1024, "with room for the tunnels"
 
 
-def test_the_backlog_serves_by_priority_and_starves_nobody() -> None:
+def test_reconcile_queue_serves_by_priority_without_starving_low_priority_pools() -> None:
     backlog, pools = Backlog(), [MachineId("pool", str(n)) for n in range(60)]
     for machine in pools:
         backlog.add(machine, "group", Priority.PERIODIC)

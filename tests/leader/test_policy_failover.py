@@ -76,7 +76,7 @@ async def test_leader_fires_every_event_of_the_egress_policy_table(monkeypatch):
 
 
 @pytest.mark.parametrize("state", CONFIRMED)
-async def test_a_changed_failover_row_changes_the_state_in_status_and_kubernetes(state, monkeypatch):
+async def test_egress_policy_state_in_status_and_kubernetes_comes_from_the_transition_table(state, monkeypatch):
     site = await active(WEB)
     stored = S.STRANDED if state == S.ACTIVE_HEALTHY else S.ACTIVE_HEALTHY
     site.put(KEY, replace(site.replica.cache.egress_policies()[WEB.name], state=stored))
@@ -87,7 +87,7 @@ async def test_a_changed_failover_row_changes_the_state_in_status_and_kubernetes
 
 
 @pytest.mark.parametrize(("state", "event"), FAILOVER_EVENTS.items())
-async def test_a_changed_failover_row_changes_the_history(state, event, monkeypatch):
+async def test_egress_policy_failover_history_comes_from_the_transition_table(state, event, monkeypatch):
     site = await active(WEB)
     await drain_and_lose_both_gateways(site)
     found = dump(site)
@@ -103,7 +103,7 @@ async def test_a_changed_failover_row_changes_the_history(state, event, monkeypa
 
 
 @pytest.mark.parametrize("stored", CONFIRMED)
-def test_a_policy_catches_up_with_its_pool_from_any_stored_state(stored):
+def test_egress_policy_reaches_its_pools_state_from_any_stored_state(stored):
     for state, event in FAILOVER_EVENTS.items():
         assert failover.state_after(stored, event) == state
         assert set(failover.follow(stored, event)) <= POLICY.transitions
@@ -118,13 +118,13 @@ def test_each_pool_transition_causes_at_most_one_egress_policy_transition():
         assert len(failover.follow(state, event(destination))) <= 1, (source, destination)
 
 
-def test_failover_rows_have_no_guards_or_actions():
+def test_egress_policy_failover_transitions_have_no_guards_or_actions():
     """Their results are shared by all policies, and never stored."""
     rows = [row for row in ROWS if row.event in FAILOVER_EVENTS.values()]
     assert {(row.guard, row.actions) for row in rows} == {(None, ())}
 
 
-async def test_steps_that_the_pools_history_has_lost_are_shown_without_a_time():
+async def test_egress_policy_history_shows_steps_trimmed_from_the_pool_history_without_a_time():
     site = await active(WEB)
     site.power_cut(site.machine(ONE.pool).owner)
     await site.round(site.replica, ticks=4)

@@ -37,7 +37,7 @@ async def test_a_policy_is_healthy_only_while_every_node_confirms_its_route():
     assert site.transitions()[-4:] == ["ActiveHealthy", "RouteFailed", "ActiveHealthy", "NodeSilent"]
 
 
-async def test_a_failover_takes_as_many_writes_with_1000_policies_as_with_one():
+async def test_failover_takes_as_many_etcd_writes_with_1000_egress_policies_as_with_one():
     written = []
     for count in (1, 1000):
         site = await active(*(EgressPolicySpec(f"team.p{n}", f"vpc-{n}", "lan") for n in range(count)))
@@ -88,7 +88,7 @@ async def test_a_pool_held_on_a_dead_gateway_strands_its_policies(own_transition
 
 
 @pytest.mark.parametrize("left", [(TWO,), (replace(ONE, pool="", locator=""), TWO)], ids=["deleted", "no egress"])
-async def test_orphaned_policy_names_its_gateway_and_the_fix(left):
+async def test_status_of_an_orphaned_egress_policy_names_its_deleted_gateway_and_the_fix(left):
     site = await active(WEB)
     await site.apply(left, WEB)
     state, message = site.status()
@@ -118,7 +118,7 @@ async def test_an_unreadable_gateway_record_orphans_no_policy():
     assert site.status()[0] == "Unattached", "the manifest has repaired the record"
 
 
-async def test_a_report_in_the_same_pass_does_not_undo_a_reassignment():
+async def test_node_report_in_the_same_reconcile_pass_does_not_undo_an_egress_reassignment():
     site = await active(WEB)
     await site.apply((ONE, TWO), WEB)
     site.submit("egress-reassign", WEB.name, "two")
@@ -149,7 +149,7 @@ async def test_a_policy_can_be_recreated_while_it_terminates():
     assert site.status()[0] == "ActiveHealthy"
 
 
-async def test_a_decommissioned_node_is_forgotten_by_more_policies_than_fit_one_transaction():
+async def test_egress_forget_request_detaches_a_dead_node_from_150_policies():
     policies = [EgressPolicySpec(f"team.p{n}", f"vpc-{n}", "lan") for n in range(150)]
     site = await active(WEB, *policies)
     assert "still reports" in (await site.request("egress-forget", "node-1")).answer
@@ -161,7 +161,7 @@ async def test_a_decommissioned_node_is_forgotten_by_more_policies_than_fit_one_
     assert site.keys_under("desired/node/node-1") == []
 
 
-async def test_records_and_agents_of_the_previous_release_keep_their_routes():
+async def test_egress_routes_are_kept_with_records_and_agents_of_the_previous_release():
     site = await active(WEB)
     route = site.server.items[KEYS.desired("node", "node-1", "tenant", WEB.name)]
     record = json.loads(site.server.items[KEY].value)

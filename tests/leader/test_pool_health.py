@@ -104,21 +104,21 @@ async def test_pool_still_fails_over_when_ipv6_is_broken_everywhere():
 
 
 @pytest.mark.parametrize(("feature", "standby"), [("conntrack-sync", "gw-b"), ("", None), ("of-a-later-version", None)])
-async def test_a_missing_feature_takes_readiness_only_from_pools_that_use_it(feature, standby):
+async def test_failed_gateway_feature_check_makes_it_unready_only_for_pools_using_the_feature(feature, standby):
     world, leader = await settled_on_gw_a(replace(WEB, session_addresses=("10.10.0.200",)), MAIL)
     world.lan["gw-b"] = NodeReport("i-gw-b", False, (Precondition("connections", False, "why", feature),))
     await world.round(leader, ticks=4)
     assert (world.machine().standby, world.machine("mail").standby) == (None, standby)
 
 
-async def test_a_lost_fabric_does_not_move_a_pool_without_tenants():
+async def test_loss_of_the_egress_fabric_does_not_move_a_pool_without_tenants():
     world, leader = await settled_on_gw_a(WEB)
     world.lan["gw-a"] = NodeReport("i-gw-a", True, lacking=("no fabric",), lacking_features={"no fabric": "egress"})
     await world.round(leader, ticks=8)
     assert world.state() == ("ActiveHealthy", "gw-a") and "no fabric" in status_verdict(world)[1]
 
 
-async def test_a_silent_edge_is_an_outage_once_the_owner_confirms_it():
+async def test_unreachable_edge_is_an_outage_once_the_pool_owner_also_reports_it_down():
     world, leader = await settled_on_gw_a(WEB)
     world.edges["edge-1"].reachable = False
     assert status_verdict(world)[0] == "DEGRADED", "only its agent is known to be gone"
@@ -189,7 +189,7 @@ async def test_owner_with_broken_ipv6_keeps_the_pool_if_no_standby_is_eligible(s
     assert world.state() == ("ActiveHealthy", "gw-a") and "FamilyDown" in conditions(world)
 
 
-async def test_a_dead_service_moves_to_a_degraded_standby_on_which_it_works():
+async def test_pool_with_a_failing_service_moves_to_a_degraded_standby_where_the_service_works():
     world, leader = await settled_on_gw_a(CHECKED)
     world.gateways["gw-a"].service, world.gateways["gw-b"].passes_large_packets = "failing", False
     await world.round(leader, ticks=40)

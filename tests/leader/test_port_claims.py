@@ -32,24 +32,24 @@ def reasons(assignment):
     return {service: [reason for reason, _ in found] for (_, service), found in assignment.denied.items()}
 
 
-def test_each_port_is_mapped_to_each_address_in_a_stable_order():
+def test_each_service_port_is_mapped_to_each_service_address_in_a_stable_order():
     result = assign([member("a", ("udp", 443), HTTPS, ("udp", 53), addresses=(V6, V4))], [], {})
     ports = [("udp", 53), HTTPS, ("udp", 443)]
     assert result.claims == {"web": [claim("a", *port, to) for port in ports for to in (V4, V6)]}
     assert result.denied == {}
 
 
-def test_a_free_port_goes_to_the_oldest_service_and_the_other_keeps_its_remaining_ports():
+def test_contested_port_goes_to_the_oldest_service_and_the_loser_keeps_its_other_ports():
     result = assign([member("a", HTTPS, ("tcp", 80), year=2031), member("b", HTTPS)], [], {})
     assert result.claims == {"web": [claim("a", "tcp", 80), claim("b", *HTTPS)]}
     assert result.denied == {("web", "ns/a"): [("PortTaken", "port 443/tcp belongs to the Service ns/b")]}
 
 
-def test_the_name_decides_between_services_of_the_same_age():
+def test_port_conflict_between_services_of_the_same_age_is_decided_by_name():
     assert assign([member("b", HTTPS), member("a", HTTPS)], [], {}).claims == {"web": [claim("a", *HTTPS)]}
 
 
-def test_a_port_stays_with_its_holder_when_an_older_service_asks_for_it():
+def test_service_keeps_its_assigned_port_when_an_older_service_claims_it():
     stored = {"plain": POOL, "web": replace(POOL, services=PoolServices(claims=(claim("new", *HTTPS),)))}
     result = assign([member("old", HTTPS), member("new", HTTPS, year=2031)], [], stored)
     assert (result.claims, reasons(result)) == ({"web": [claim("new", *HTTPS)]}, {"ns/old": ["PortTaken"]})
@@ -78,7 +78,7 @@ def test_a_port_outside_shared_ports_is_denied_with_the_allowed_ranges(protocol,
     ("edges", "port", "denied"),
     [("edges", HTTPS, True), ("edges", ("udp", 443), False), ("edges", ("tcp", 446), False), ("other", HTTPS, False)],
 )
-def test_a_port_mapping_of_a_manifest_takes_precedence_even_over_the_holder(edges, port, denied):
+def test_manifest_port_mapping_overrides_a_port_already_assigned_to_a_service(edges, port, denied):
     fixed = replace(POOL, name="admin", gateway_ref=edges, port_mappings=(PortMapping("", "tcp", 440, 445, V4),))
     stored = {"web": replace(POOL, services=PoolServices(claims=(claim("a", *port),)))}
     result = assign([member("a", port)], [fixed], stored)
@@ -89,12 +89,12 @@ def test_a_port_mapping_of_a_manifest_takes_precedence_even_over_the_holder(edge
 @pytest.mark.parametrize(
     ("used", "addresses", "fits"), [(255, (V4,), True), (256, (V4,), False), (255, (V4, V6), False)]
 )
-def test_a_pool_has_at_most_256_claims(used, addresses, fits):
+def test_pool_accepts_at_most_256_service_port_claims(used, addresses, fits):
     first = member("a", *(("tcp", 500 + number) for number in range(used)))
     result = assign([first, member("b", HTTPS, addresses=addresses)], [], {})
     assert (len(result.claims["web"]), reasons(result)) == (used + fits, {} if fits else {"ns/b": ["TooManyPorts"]})
 
 
-def test_service_gets_a_reason_if_some_of_its_ports_were_not_read():
+def test_service_with_a_truncated_port_list_gets_the_reason_too_many_ports():
     assert [reason for reason, _ in excess_port_reasons(Service(more_ports=True))] == ["TooManyPorts"]
     assert excess_port_reasons(Service()) == []

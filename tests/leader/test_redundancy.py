@@ -57,12 +57,12 @@ async def test_single_gateway_status_is_ok_with_a_note():
     assert conditions(world) == {"SingleGateway"} and fixes(world) == []
 
 
-async def test_one_gateway_is_degraded_if_the_manifest_asks_for_several_standbys():
+async def test_status_is_degraded_with_one_gateway_if_the_manifest_requires_two_standbys():
     world, _ = await settled(replace(group("gw-a"), standbys=2), WEB, world=World(("gw-a",)))
     assert status_level(world) == "DEGRADED"
 
 
-async def test_a_dead_standby_is_degraded_until_it_is_removed():
+async def test_status_is_degraded_until_a_dead_standby_gateway_is_removed():
     world, leader = await settled_on_gw_a(WEB)
     world.power_cut("gw-b")
     await world.round(leader, ticks=8)
@@ -74,14 +74,14 @@ async def test_a_dead_standby_is_degraded_until_it_is_removed():
     assert status_level(world) == "OK"
 
 
-async def test_a_drained_standby_is_named_as_the_cause():
+async def test_status_names_a_drained_standby_gateway_as_the_cause():
     world, leader = await settled_on_gw_a(WEB)
     await request(world, leader, "gateway-drain", "gw-b")
     assert status(world)["verdict"]["cause"] == "gateway gw-b is drained"
 
 
 @pytest.mark.parametrize("gateway", ["gw-a", "gw-b"])
-async def test_a_service_on_one_of_two_gateways_is_owned_by_it_and_ok(gateway):
+async def test_pool_goes_to_the_only_gateway_running_its_service_and_status_is_ok(gateway):
     world = World()
     for each in world.gateways.values():
         each.service = "unknown"
@@ -119,7 +119,7 @@ async def test_status_puts_a_dead_service_before_unrelated_faults():
     assert fixes(world)[0].startswith("start the service")
 
 
-async def test_a_lost_service_stays_degraded_across_restarts_until_it_is_accepted():
+async def test_service_loss_on_a_standby_degrades_status_across_restarts_until_acknowledged():
     world, leader = await settled_on_gw_a(CHECKED)
     for result in ("failing", "unknown", "failing"):  # the agent restarts in between
         world.gateways["gw-b"].service = result
@@ -139,7 +139,7 @@ async def test_a_lost_service_stays_degraded_across_restarts_until_it_is_accepte
     assert status_level(world) == "DEGRADED", "it had come back"
 
 
-async def test_accept_request_is_refused_during_an_outage():
+async def test_pool_accept_request_is_refused_while_the_service_fails_on_all_gateways():
     world, leader = await settled_on_gw_a(CHECKED)
     for gateway in world.gateways.values():
         gateway.service = "failing"
@@ -148,7 +148,7 @@ async def test_accept_request_is_refused_during_an_outage():
 
 
 @pytest.mark.parametrize(("change", "expected"), [({"port": 8443}, "OK"), ({"path": "/healthz"}, "DEGRADED")])
-async def test_service_baseline_resets_for_a_new_target_but_not_for_other_check_changes(change, expected):
+async def test_gateways_expected_to_pass_a_health_check_are_reset_only_by_a_new_check_target(change, expected):
     world, leader = await settled_on_gw_a(CHECKED)
     world.gateways["gw-b"].service = "failing"
     leader.offer(group(), replace(CHECKED, health_check=replace(CHECKED.health_check, **change)))
@@ -156,14 +156,14 @@ async def test_service_baseline_resets_for_a_new_target_but_not_for_other_check_
     assert status_level(world) == expected
 
 
-async def test_lost_service_standby_is_detected_with_an_older_leaders_record():
+async def test_service_loss_on_a_standby_degrades_status_with_an_older_releases_pool_record():
     world, _ = await settled_on_gw_a(CHECKED)
     world.put(KEYS.machine("pool", "web"), replace(world.machine(), service_id="", service_passed_on=()))
     world.gateways["gw-b"].service = "failing"
     assert status_level(world) == "DEGRADED"
 
 
-async def test_a_deleted_kubernetes_node_is_a_lost_standby_until_it_is_accepted():
+async def test_deleted_kubernetes_node_raises_no_standby_until_the_operator_accepts_the_loss():
     world, leader = await settled(replace(group(), pods=()), WEB)
     leader.offer(replace(group(world.state()[1]), pods=()), WEB)
     await world.round(leader, ticks=8)
@@ -173,7 +173,7 @@ async def test_a_deleted_kubernetes_node_is_a_lost_standby_until_it_is_accepted(
 
 
 @pytest.mark.parametrize("owner_recovers", [True, False])
-async def test_the_owner_gets_time_to_recover_from_a_fault_that_all_gateways_had(owner_recovers):
+async def test_pool_owner_gets_a_grace_period_after_an_mtu_fault_on_all_gateways(owner_recovers):
     world, leader = await settled_on_gw_a(WEB)
     before = moves(world)
     for gateway in world.gateways.values():
@@ -188,7 +188,7 @@ async def test_the_owner_gets_time_to_recover_from_a_fault_that_all_gateways_had
     assert moves(world) == (before if owner_recovers else [*before, "gw-a -> gw-b"])
 
 
-async def test_disabled_check_does_not_add_a_gateway_to_the_service_baseline():
+async def test_disabled_health_check_records_no_gateway_as_running_the_service():
     forward = Forward("192.0.2.10", "tcp", 80, 80, "", 80, check=NO_CHECK)
     world, _ = await settled_on_gw_a(WEB)
     passing = {name: GatewayView(name, Health.HEALTHY, True, service="passing") for name in world.gateways}
@@ -197,6 +197,6 @@ async def test_disabled_check_does_not_add_a_gateway_to_the_service_baseline():
     )
 
 
-async def test_a_restarted_gateway_need_not_wait_for_a_service_that_it_never_had():
+async def test_standby_readiness_query_ignores_a_service_that_never_ran_on_the_gateway():
     world, leader = await service_only_on("gw-a")
     assert await answer(world, leader) == ""

@@ -61,7 +61,7 @@ async def test_hold_request_during_a_move_applies_when_the_move_ends() -> None:
     assert world.state() == ("Held", other(owner))
 
 
-async def test_a_hold_outlives_its_leader() -> None:
+async def test_pool_stays_held_after_a_leader_change() -> None:
     world, leader = await settled()
     await submit_and_wait(world, leader, "hold", "web")
     heir = world.leader("orchestrator-2")
@@ -269,7 +269,7 @@ async def test_pool_name_cannot_collide_with_the_leaders_internal_work_items(nam
     assert [world.answer(id_).accepted for id_ in asked] == [True, True]
 
 
-async def test_a_drill_silences_the_owner_once() -> None:
+async def test_failover_drill_request_sends_the_owner_a_one_time_silence_command() -> None:
     world, leader = await settled()
     owner = world.machine().owner or ""
     name = world.submit("gateway-silence", owner, reason="test", by="ann")
@@ -282,7 +282,7 @@ async def test_a_drill_silences_the_owner_once() -> None:
     assert key not in world.server.items, "an agent that is started later would obey it again"
 
 
-async def test_a_drill_is_refused_where_it_would_be_an_outage() -> None:
+async def test_failover_drill_is_refused_for_a_gateway_without_a_pool_or_a_standby() -> None:
     world, leader = await settled()
     owner = world.machine().owner or ""
     assert "carries no pool" in (await submit_and_wait(world, leader, "gateway-silence", other(owner))).answer

@@ -78,7 +78,7 @@ def answers(site, status):
 
 
 @pytest.mark.parametrize("state", PoolState)
-async def test_all_views_agree_whether_a_pool_is_served_in_every_state_and_condition(state):
+async def test_all_status_outputs_agree_on_pool_availability_in_every_state_and_condition(state):
     site = await active(WEB)
     record, spec = site.machine(POOL), site.read(KEYS.spec("EIPPool", POOL), PoolSpec)
     without_endpoints = replace(spec, services=PoolServices((LocalService("team/shop", "192.0.2.1"),)))
@@ -118,7 +118,7 @@ async def test_a_pool_that_was_held_while_stranded_is_served_once_its_owner_is_b
     assert all(answers(site, status_of(site)).values())
 
 
-async def test_no_condition_says_that_a_failed_owner_serves_the_pool():
+async def test_kubernetes_conditions_report_a_pool_with_a_failed_owner_as_unserved():
     site = await active(WEB)
     site.put(KEYS.machine("pool", POOL), replace(site.machine(POOL), state="FailureDetected", owner="gw-a", cause=""))
     site.replica.sync()
@@ -126,7 +126,7 @@ async def test_no_condition_says_that_a_failed_owner_serves_the_pool():
     assert messages == {"no gateway carries the pool: gw-a has failed"}
 
 
-async def test_status_sees_a_dead_owner_without_a_leader():
+async def test_status_reports_a_dead_pool_owner_as_an_outage_even_without_a_leader():
     site = await active(WEB)
     site.power_cut(site.machine(POOL).owner)
     await site.round(ticks=8)

@@ -28,7 +28,7 @@ def impaired(gateway, text, feature):
     ],
     ids=["reworded", "0.2.0 and reworded", "0.2.0", "same words for another feature"],
 )
-async def test_the_owner_gets_time_to_recover_only_from_a_fault_in_the_same_feature(owner, standby, shared):
+async def test_pool_owner_gets_a_grace_period_only_if_the_standby_had_the_same_feature_fault(owner, standby, shared):
     world, leader = await settled_on_gw_a(replace(WEB, locator="fc00:0:1::/48"))
     before = moves(world)
     world.lan["gw-a"], world.lan["gw-b"] = impaired("gw-a", *owner), impaired("gw-b", *standby)
@@ -40,7 +40,7 @@ async def test_the_owner_gets_time_to_recover_only_from_a_fault_in_the_same_feat
     assert moves(world) == [*before, "gw-a -> gw-b"], "the grace period ends"
 
 
-async def test_an_agents_message_is_not_taken_for_a_fault_of_the_path():
+async def test_agent_message_worded_like_an_mtu_fault_gives_the_owner_no_grace_period():
     world, leader = await settled_on_gw_a(WEB)
     before = moves(world)
     world.gateways["gw-a"].passes_large_packets = False

@@ -21,7 +21,7 @@ async def answer(world, leader, name="gw-b", **fields) -> str:
     return found.missing
 
 
-async def test_standby_answer_exists_only_while_the_gateway_asks():
+async def test_leader_stores_a_standby_readiness_reply_only_while_the_gateways_query_is_open():
     world, leader = await settled_on_gw_a(WEB, MAIL)
     assert not world.keys_under(key())
     assert await answer(world, leader) == ""
@@ -30,7 +30,7 @@ async def test_standby_answer_exists_only_while_the_gateway_asks():
     assert not world.keys_under(key())
 
 
-async def test_standby_answer_names_the_pool_and_what_is_missing():
+async def test_standby_readiness_reply_names_the_pool_and_the_failed_precondition():
     world, leader = await settled_on_gw_a(WEB)
     failed = (Precondition("bird", False),)
     assert await answer(world, leader, ready=False, preconditions=failed) == "pool web: preconditions: bird"
@@ -59,7 +59,7 @@ async def test_standby_for_session_addresses_needs_conntrack_sync_with_the_owner
     assert await answer(world, leader, sync=SyncReport({"gw-a": "ok"})) == ""
 
 
-async def test_the_last_gateway_does_not_wait_for_a_peer_or_for_the_end_of_a_drain():
+async def test_last_live_gateway_passes_the_readiness_query_despite_a_drain_and_a_dead_peer():
     world, leader = await settled_on_gw_a(SESSION_POOL)
     world.power_cut("gw-b")
     world.submit("gateway-drain", "gw-a")
@@ -67,7 +67,7 @@ async def test_the_last_gateway_does_not_wait_for_a_peer_or_for_the_end_of_a_dra
     assert await answer(world, leader, "gw-a", sync=SyncReport({"gw-b": "silent"})) == ""
 
 
-async def test_standby_query_is_confirmed_when_there_are_no_pools():
+async def test_standby_readiness_query_passes_when_there_are_no_pools():
     world = World()
     leader = world.leader()
     assert await answer(world, leader, ready=False) == ""

@@ -31,7 +31,7 @@ def panel_queries() -> dict[str, tuple[str, str]]:
     return {f"{p['title']} {t['refId']}": (t["expr"], t["legendFormat"]) for p in panels for t in p["targets"]}
 
 
-def test_every_metric_exists_with_its_labels() -> None:
+def test_alerts_and_dashboard_use_only_existing_metrics_and_labels() -> None:
     known, asked = metrics(), {alert: (rule["expr"], "") for alert, rule in RULES.items()} | panel_queries()
     assert len(known) > 40
     assert len(asked) > 25
@@ -45,7 +45,7 @@ def test_every_metric_exists_with_its_labels() -> None:
         assert set(re.findall(r"\{\{(\w+)\}\}", legend)) <= labels, f"{place}: there are {labels}"
 
 
-def test_each_alert_has_a_case_and_a_page_that_says_what_to_do() -> None:
+def test_each_prometheus_alert_has_a_test_case_and_a_section_in_the_monitoring_docs() -> None:
     assert CASES.keys() == RULES.keys()
     page = (REPOSITORY / "docs" / "monitoring.md").read_text()
     assert re.findall(r"^#+ (Bgplb\w+)$", page, re.M) == list(RULES), "in the same order"
@@ -92,7 +92,7 @@ RESULTS = {
 
 
 @pytest.mark.servers
-def test_prometheus_accepts_every_panel_and_computes_the_traffic(tmp_path: Path) -> None:
+def test_prometheus_accepts_every_dashboard_query_and_computes_the_expected_traffic(tmp_path: Path) -> None:
     queries = {
         panel: expression.replace("$__rate_interval", "4m") for panel, (expression, _) in panel_queries().items()
     }

@@ -141,7 +141,7 @@ async def test_health_checks_that_fail_one_after_another_are_one_outage(site):
     assert [job.message["title"] for job in site.sent] == ["bgplb OUTAGE: nobody serves web"] * 2
 
 
-async def test_a_second_pool_that_is_lost_is_reported(site):
+async def test_outage_of_a_second_pool_sends_another_notification(site):
     for pools in (["web"], ["web", "mail"]):
         site.show("OUTAGE", condition="ServiceDown", pools=pools)
         await site.run(6)
@@ -159,7 +159,7 @@ async def test_new_and_deleted_pools_and_glitches_send_no_notification(site):
     assert site.sent[0].message["title"] == "bgplb OK: new moved to gw-b"
 
 
-async def test_a_mass_move_is_one_short_message(site):
+async def test_failover_of_a_thousand_pools_sends_one_short_notification(site):
     pools = [f"pool-{number}" for number in range(1000)]
     site.show("OK", pools=pools)
     await site.run(2)
@@ -209,7 +209,7 @@ async def test_reboot_sends_no_notification_unless_the_site_stays_down(site):
         assert site.verdicts() == expected
 
 
-async def test_the_last_sender_reports_the_loss_of_etcd_and_the_next_leader_its_return(site):
+async def test_last_active_notifier_reports_an_etcd_outage_and_the_next_leader_its_recovery(site):
     site.start("orch-2")
     await site.run(2)
     site.etcd_up = False
@@ -223,7 +223,7 @@ async def test_the_last_sender_reports_the_loss_of_etcd_and_the_next_leader_its_
     assert [(each["verdict"], each["orchestrator"]) for each in site.events()[1:]] == [("OK", "orch-2")]
 
 
-async def test_a_hanging_receiver_delays_no_other_and_gets_its_messages_in_order(site):
+async def test_hanging_notification_receiver_delays_no_other_and_later_gets_messages_in_order(site):
     site.hanging.add("mail")
     for word in ("OUTAGE", "OK"):
         site.show(word)
@@ -234,7 +234,7 @@ async def test_a_hanging_receiver_delays_no_other_and_gets_its_messages_in_order
     assert site.verdicts("mail") == ["OUTAGE", "OK"]
 
 
-async def test_retries_are_bounded_and_visible_and_no_url_is_stored_or_logged(site):
+async def test_notification_retries_are_bounded_and_reported_without_exposing_the_url(site):
     site.failing.add("mail")
     site.show("OUTAGE")
     with capture_logs() as logs:

@@ -34,7 +34,7 @@ def mail_url(server, scheme="mailto", more=""):
     return f"{scheme}://user:hunter2@example.net:{server.port}?smtp=127.0.0.1&to=me@example.net{more}"
 
 
-async def test_webhooks_ntfy_and_mail_get_the_message(web):
+async def test_notification_is_delivered_to_webhook_ntfy_and_email_receivers(web):
     with SmtpReceiver() as smtp:
         urls = {
             "plain": f"{web.url}/plain?token=a%2Fb",
@@ -55,7 +55,7 @@ async def test_webhooks_ntfy_and_mail_get_the_message(web):
         assert "web moved from gw-a to gw-b: bfd down" in text
 
 
-async def test_markup_and_headers_stay_text_in_mail():
+async def test_email_notification_prevents_markup_and_header_injection():
     with SmtpReceiver() as smtp:
         assert await errors({"mail": mail_url(smtp)}, HOSTILE) == {"mail": ""}
     (mail,) = smtp.mails
@@ -86,7 +86,7 @@ def chats(web, monkeypatch):
     return send
 
 
-def test_markup_and_mentions_stay_text_in_chats(chats):
+def test_chat_notification_escapes_markup_and_mentions(chats):
     slack = chats(f"slack://T{'A' * 8}/B{'B' * 8}/{'C' * 24}")
     assert slack["mrkdwn"] is False
     for text in (slack["attachments"][0]["title"], slack["attachments"][0]["text"]):
@@ -99,7 +99,7 @@ def test_markup_and_mentions_stay_text_in_chats(chats):
     assert "@everyone" not in discord["content"] and "](" not in discord["content"]
 
 
-def test_a_long_message_is_cut_to_the_services_limit(chats):
+def test_long_notification_is_truncated_to_the_discord_and_telegram_limits(chats):
     long = message(replace(EVENT, reasons=("<&> " * 150,) * 8))
     discord = chats(f"discord://{'1' * 24}/{'a' * 64}", long)["content"]
     telegram = html.unescape(re.sub("</?b>", "", chats("tgram://123456789:abcdefg_hijklmnop/12345", long)["text"]))
@@ -109,14 +109,14 @@ def test_a_long_message_is_cut_to_the_services_limit(chats):
 
 
 @pytest.mark.parametrize(("status", "rejected"), [(301, False), (400, True), (429, False)])
-async def test_redirect_counts_as_failed_delivery_and_only_bad_request_is_final(web, status, rejected):
+async def test_notification_redirect_is_a_failure_and_only_bad_request_is_not_retried(web, status, rejected):
     web.status = status
     urls = web.url, f"json://127.0.0.1:{web.port}/", f"ntfy://127.0.0.1:{web.port}/topic?mode=private"
     jobs = [Job("send", url, url, message(EVENT)) for url in urls]
     assert [(x.error, x.rejected) async for x in run_jobs(jobs, 60)] == [(f"HTTP status {status}", rejected)] * 3
 
 
-async def test_errors_name_the_cause_and_no_part_of_the_url(web):
+async def test_notification_delivery_errors_name_the_cause_without_leaking_the_url(web):
     web.status, (closed,) = 403, free_ports(1)
     urls = {
         "plain": f"{web.url}/hunter2",
@@ -133,7 +133,7 @@ async def test_errors_name_the_cause_and_no_part_of_the_url(web):
     }
 
 
-async def test_certificates_are_verified_against_the_trust_store(web, tmp_path, monkeypatch):
+async def test_notification_sender_verifies_tls_certificates_against_the_trust_store(web, tmp_path, monkeypatch):
     authority, tls = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     authority.issue_cert("127.0.0.1").configure_cert(tls)
     with HttpReceiver(tls) as https, SmtpReceiver(tls) as smtp:
@@ -149,7 +149,7 @@ async def test_certificates_are_verified_against_the_trust_store(web, tmp_path, 
         assert await errors(urls) == dict.fromkeys(urls, "")
 
 
-async def test_a_slow_receiver_delays_no_other_and_the_process_shows_no_url(web):
+async def test_notification_sender_delivers_in_parallel_and_keeps_urls_out_of_argv_and_environ(web):
     before = set(psutil.Process().children())
     jobs = [Job("send", name, f"{web.url}/{name}/hunter2", message(EVENT)) for name in ("slow", "fast")]
     results = run_jobs(jobs, 60)
@@ -160,5 +160,5 @@ async def test_a_slow_receiver_delays_no_other_and_the_process_shows_no_url(web)
     assert not child.is_running()
 
 
-async def test_a_receiver_that_never_answers_times_out(web):
+async def test_notification_to_an_unresponsive_receiver_times_out(web):
     assert await errors({"slow": f"{web.url}/slow"}, timeout_s=1) == {"slow": "no answer within 1 s"}

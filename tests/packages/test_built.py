@@ -57,7 +57,7 @@ def test_packages_contain_no_build_host_paths(unpacked: Path) -> None:
     assert named == {}
 
 
-def test_each_unit_is_in_one_package() -> None:
+def test_each_systemd_unit_ships_in_exactly_one_debian_package() -> None:
     listed = [
         subprocess.run(["dpkg-deb", "--contents", str(package)], capture_output=True, text=True, check=True).stdout
         for package in packages()

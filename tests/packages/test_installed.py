@@ -68,7 +68,9 @@ def before(machine: SystemdMachine) -> set[str]:
     return everything(machine)
 
 
-def test_installing_starts_and_enables_nothing(machine: SystemdMachine, before: set[str]) -> None:
+def test_installing_the_debian_packages_starts_and_enables_no_bgplb_unit(
+    machine: SystemdMachine, before: set[str]
+) -> None:
     machine.type("apt-get install ./*.deb", "/root/older")
     units = machine.run("systemctl", "list-unit-files", "--no-legend", "bgplb*").split("\n")[:-1]
     assert len(units) == 9
@@ -77,7 +79,7 @@ def test_installing_starts_and_enables_nothing(machine: SystemdMachine, before: 
     machine.run("systemd-analyze", "verify", "--man=no", *(line.split()[0] for line in units))
 
 
-def test_the_program_runs_with_debians_python(machine: SystemdMachine) -> None:
+def test_packaged_bgplb_command_runs_with_debians_python(machine: SystemdMachine) -> None:
     assert re.match(rf"bgplb \S+, Python {PYTHON}\.", machine.run("bgplb", "version"))
     assert "no bgplb configuration" in machine.ask("bgplb", "doctor").stdout
     assert machine.run("bash", "-c", COMPLETE) == "drain\n"
@@ -85,7 +87,9 @@ def test_the_program_runs_with_debians_python(machine: SystemdMachine) -> None:
         machine.run("bgplb", "config", "check", role, f"/usr/share/doc/bgplb-{package}/examples/{role}.yaml")
 
 
-def test_an_upgrade_leaves_a_running_agent_alone_and_says_so(machine: SystemdMachine) -> None:
+def test_package_upgrade_does_not_restart_a_running_agent_and_prints_the_restart_command(
+    machine: SystemdMachine,
+) -> None:
     machine.write("/etc/bgplb/edge-agent.yaml", CONFIG)
     machine.run("systemctl", "enable", "--now", "bgplb-bird", "bgplb-edge-agent")
     machine.wait(lambda: '"registered"' in machine.journal("bgplb-edge-agent"), "the agent in etcd")

@@ -56,7 +56,7 @@ def test_maintainer_scripts_are_valid_shell(script: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_no_script_enables_or_starts_anything_itself() -> None:
+def test_no_package_maintainer_script_directly_enables_or_starts_a_unit() -> None:
     """Only `resume_units` does, and only the units that an earlier removal has disabled."""
     assert len(SCRIPTS) == 9
     for script in SCRIPTS:

@@ -10,7 +10,7 @@ FILES = sorted(Path(__file__).parent.glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda p: p.stem)
-def test_script_output_matches_its_golden_file(path: Path, request: pytest.FixtureRequest) -> None:
+def test_scenario_script_output_matches_its_golden_file(path: Path, request: pytest.FixtureRequest) -> None:
     answered = list(run_script(list(read(path))))
     if request.config.getoption("--rewrite", default=False):
         path.write_text("\n".join(format_block(block, output) for block, output in answered), encoding="utf-8")
@@ -26,7 +26,7 @@ def test_script_files_are_in_canonical_format() -> None:
         assert path.read_text(encoding="utf-8") == text, path.name
 
 
-def test_script_block_without_a_separator_is_rejected(tmp_path: Path) -> None:
+def test_scenario_script_block_without_an_output_separator_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "broken.txt"
     path.write_text("think\n")
     with pytest.raises(ValueError, match="has no line ----"):
@@ -34,6 +34,6 @@ def test_script_block_without_a_separator_is_rejected(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("command", ["dance", "gateway gw-a dance"])
-def test_unknown_script_command_is_rejected(command: str) -> None:
+def test_scenario_script_runner_rejects_an_unknown_command_or_fault(command: str) -> None:
     with pytest.raises(ValueError, match=r"no (command|fault)"):
         ScriptRunner().execute(command)

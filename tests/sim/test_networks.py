@@ -8,7 +8,7 @@ from tests.sim.networks import CASES, RTTS_MS
 
 @pytest.mark.many
 @pytest.mark.parametrize("case", CASES)
-def test_the_pool_moves_only_when_its_owner_fails(case):
+def test_pool_moves_only_on_owner_failure_under_each_simulated_network_condition(case):
     answer = run("--network", case, "--seeds", str(len(RTTS_MS)))
     assert answer.returncode == 0, answer.stdout + answer.stderr
     assert f"{len(RTTS_MS)} seeds, findings {{}}" in answer.stdout

@@ -26,13 +26,13 @@ def tier(name):
 @pytest.mark.many
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", [pytest.param(name, marks=tier(name)) for name in PLANTED])
-def test_simulation_finds_each_planted_fault(name: str) -> None:
+def test_simulation_detects_each_deliberately_injected_bug(name: str) -> None:
     answer = run("--plant", name, "--seeds", "5")
     assert answer.returncode == 0, answer.stdout + answer.stderr
     assert "found by trial" in answer.stdout
 
 
-def test_planted_faults_patch_names_that_still_exist() -> None:
+def test_injected_simulation_bugs_patch_only_symbols_that_still_exist() -> None:
     """A name of the product that was changed is noticed here, and not by a fault that nobody finds."""
     code = "from tests.sim.planted import PLANTED\nfor planted in PLANTED.values(): planted.plant()"
     subprocess.run([sys.executable, "-c", code], cwd=REPOSITORY, check=True)

@@ -69,7 +69,7 @@ def lock(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize(("known", "code"), [(("ill",), 1), ((), 0)], ids=["one has", "none has"])
-def test_audit_fails_and_names_a_known_vulnerability(
+def test_dependency_audit_fails_and_names_a_known_vulnerability(
     audit: ModuleType, source: list[str], lock: Path, capfd: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch, known: tuple[str, ...], code: int,
 ) -> None:  # fmt: skip
@@ -80,14 +80,14 @@ def test_audit_fails_and_names_a_known_vulnerability(
     assert f"2 packages checked, {code or 'no'} known" in said.out
 
 
-def test_audit_warns_and_passes_without_a_vulnerability_database(
+def test_dependency_audit_warns_and_passes_if_the_vulnerability_database_is_unreachable(
     audit: ModuleType, lock: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert audit.main(["--vulnerability-service", "osv", "--osv-url", "http://127.0.0.1:9/v1/query"], lock) == 0
     assert "not checked: no vulnerability database is reachable" in capfd.readouterr().out
 
 
-def test_vulnerability_audit_warns_if_every_package_was_skipped(
+def test_dependency_audit_warns_if_pip_audit_skipped_every_package(
     audit: ModuleType, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """pip-audit itself calls that "no known vulnerabilities found"."""

@@ -28,7 +28,7 @@ def test_surviving_mutant_is_a_problem_unless_listed_as_equivalent():
     assert summary("x", [KILLED, SURVIVOR], [SURVIVOR.name]) == "x: 2 mutants, 1 killed, 1 equivalent, 0 surviving"
 
 
-def test_a_listed_mutant_that_is_killed_is_stale():
+def test_killed_mutant_listed_as_equivalent_is_reported_as_a_stale_entry():
     (problem,) = problems([KILLED], [KILLED.name])
     assert problem.startswith("stale entry") and "killed by test_f" in problem
 

@@ -70,7 +70,9 @@ def test_missing_go_toolchain_fails_only_in_ci(
     assert outcome in last
 
 
-def test_make_test_prepares_exactly_what_its_tests_may_use(module: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_make_test_prepares_every_pinned_tool_except_the_slow_builds(
+    module: ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
     made = set()
     monkeypatch.setattr(module, "make", lambda program: made.add(program.name))
     assert module.start(with_builds=False) == 0

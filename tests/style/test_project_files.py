@@ -33,7 +33,7 @@ def test_make_target_check_detects_an_unknown_target() -> None:
     assert "frobnicate" not in TARGETS
 
 
-def test_every_target_has_a_line_in_help_and_is_phony() -> None:
+def test_every_makefile_target_has_a_help_line_and_is_phony() -> None:
     phony = re.search(r"^\.PHONY: (.*)$", MAKEFILE, re.MULTILINE)
     assert phony
     rules = set(re.findall(r"^([a-z0-9-]+):", MAKEFILE, re.MULTILINE))

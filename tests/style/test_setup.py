@@ -91,7 +91,7 @@ def enable(units: Any, name: str) -> Path:
     return link
 
 
-def test_setup_disables_only_newly_enabled_units(units: Any, tmp_path: Path) -> None:
+def test_setup_disables_only_systemd_units_enabled_during_its_run(units: Any, tmp_path: Path) -> None:
     with units.disable_newly_enabled(tmp_path / "record.json"):
         assert units.POLICY.read_text() == units.OURS
         new = enable(units, "bird.service")
@@ -104,7 +104,7 @@ def test_setup_disables_only_newly_enabled_units(units: Any, tmp_path: Path) -> 
     assert not (tmp_path / "record.json").exists()
 
 
-def test_setup_disables_new_units_after_a_failure_too(units: Any, tmp_path: Path) -> None:
+def test_setup_disables_newly_enabled_systemd_units_even_after_a_failure(units: Any, tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="broken"), units.disable_newly_enabled(tmp_path / "record.json"):
         new = enable(units, "bird.service")
         raise ValueError("broken")
@@ -133,7 +133,9 @@ def test_setup_keeps_an_existing_denying_policy_rc_d(units: Any, tmp_path: Path)
     assert units.POLICY.read_text() == text
 
 
-def test_packages_are_listed_before_any_is_installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_setup_without_root_lists_missing_apt_packages_and_installs_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Without root nothing is started, and the sentence names what is missing."""
     module, steps = script("setup"), script("steps")
     said: list[str] = []
@@ -147,7 +149,7 @@ def test_packages_are_listed_before_any_is_installed(tmp_path: Path, monkeypatch
     assert module.set_up(check_only=True, more=[]) == module.EXIT_MISSING
 
 
-def test_building_packages_installs_no_server(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_make_packages_does_not_install_the_etcd_server(monkeypatch: pytest.MonkeyPatch) -> None:
     module, said = script("setup"), []
     monkeypatch.setattr(module, "say", said.append)
     monkeypatch.setitem(module.missing_packages.__globals__, "is_installed", lambda name: False)
@@ -159,7 +161,7 @@ def test_building_packages_installs_no_server(monkeypatch: pytest.MonkeyPatch) -
     assert [line.split("setup.py")[1] for line in plan.stdout.splitlines() if "setup.py" in line] == [" --venv-only"]
 
 
-def test_vm_packages_are_required_only_on_request(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_setup_requires_qemu_packages_only_on_request(monkeypatch: pytest.MonkeyPatch) -> None:
     module, steps = script("packages"), script("steps")
     monkeypatch.setattr(module, "is_installed", lambda name: False)
     assert "qemu-system-x86" not in module.missing_packages(need_venv=False, more=[])

@@ -15,20 +15,20 @@ from tests.conftest import REPOSITORY, TIERS, rank_of, sweep_namespaces, tier_of
 from tests.pinned import pinned
 
 
-def test_quick_tiers_come_first_and_the_lab_last() -> None:
+def test_suite_runs_fast_test_directories_first_and_lab_tests_last() -> None:
     order = sorted([*TIERS, "something-new"], key=rank_of)
     assert order[:2] == ["style", "fsm"]
     assert order[-3:] == ["contract", "kubernetes", "lab"]
     assert order.index("dataplane") < order.index("something-new") < order.index("contract")
 
 
-def test_tier_of_a_test_is_its_top_folder() -> None:
+def test_tier_of_a_test_file_is_its_top_level_directory_under_tests() -> None:
     assert tier_of(REPOSITORY / "tests" / "contract" / "store" / "test_x.py") == "contract"
     assert tier_of(REPOSITORY / "tests" / "test_x.py") == ""
 
 
 @pytest.mark.root
-def test_namespaces_of_dead_runs_are_swept_and_no_others() -> None:
+def test_network_namespace_cleanup_removes_only_those_of_dead_test_runs() -> None:
     ended = subprocess.Popen([sys.executable, "-c", ""])
     ended.wait()
     dead, alive, foreign = f"bgplb-t{ended.pid}-x", f"bgplb-t{os.getppid()}-x", f"bgplb-other{os.getpid()}"
@@ -92,7 +92,7 @@ print("/bin/true")
 
 @pytest.mark.many
 @pytest.mark.parametrize("call", ["pinned('etcd')", "programs.find(['etcd'], print)"])
-def test_the_time_limit_pauses_for_a_build_and_resumes(suite: Path, call: str) -> None:
+def test_pytest_timeout_pauses_while_a_pinned_tool_is_built(suite: Path, call: str) -> None:
     body = f"{call}; open('built', 'w').close(); time.sleep(60)"
     output = run_with_maker(suite, SLOW_MAKER, "egress/test_x.py", body, "--timeout=3")
     assert (suite / "built").exists(), output
@@ -101,7 +101,7 @@ def test_the_time_limit_pauses_for_a_build_and_resumes(suite: Path, call: str) -
 
 @pytest.mark.many
 @pytest.mark.parametrize(("ci", "outcome"), [("", "1 skipped"), ("true", "1 failed")])
-def test_a_failed_build_fails_its_test_in_ci(
+def test_failed_pinned_tool_build_fails_the_dependent_test_in_ci(
     suite: Path, monkeypatch: pytest.MonkeyPatch, ci: str, outcome: str
 ) -> None:
     monkeypatch.setenv("CI", ci)

@@ -81,7 +81,7 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
         yield made
 
 
-def test_new_site_is_protected_before_the_second_apply(hosts: Hosts) -> None:
+def test_new_sites_etcd_is_secured_without_a_second_site_apply(hosts: Hosts) -> None:
     hosts.boot(*ORCHESTRATORS, EDGE)
     hosts.describe()
     hosts.enter("orch-1", "bgplb site apply site.yaml")

@@ -100,7 +100,7 @@ def test_hardened_node_agent_can_set_up_its_probe_responder(box: Box) -> None:
     assert "169.254.77.2/30" in inside
 
 
-def test_sockets_and_folders_have_their_modes(box: Box) -> None:
+def test_daemon_sockets_folders_and_state_files_have_the_expected_permissions(box: Box) -> None:
     need("bird")
     box.bgplb("orchestrator", box.config("orchestrator"))
     started(box, "edge-agent")

@@ -148,7 +148,7 @@ def test_site_survives_interrupted_setup_renewal_removal_and_reset(hosts: dict[s
         assert join.split()[3].split(".")[1] not in journal
 
 
-def test_init_leaves_a_used_etcd_alone(hosts: dict[str, Host]) -> None:
+def test_init_refuses_an_etcd_with_existing_data_or_settings_and_changes_nothing(hosts: dict[str, Host]) -> None:
     server = hosts["server"]
     assert "10.0.0.4 is private" in server.bgplb("init", ExitCode.BAD_INPUT)
     server.type("systemctl start etcd; etcdctl put mine precious")

@@ -50,7 +50,7 @@ def owner(installed: Installation) -> str:
 
 
 @pytest.mark.chaos
-def test_a_verified_failover_takes_fifteen_commands(installed: Installation) -> None:
+def test_install_guide_reaches_a_verified_failover_in_at_most_fifteen_commands(installed: Installation) -> None:
     report = installed.verify()
     assert "PASSED" in report
     assert "unplanned" in report
@@ -74,7 +74,9 @@ def no_packet_lost(installed: Installation) -> Iterator[None]:
 
 
 @pytest.mark.chaos
-def test_every_service_runs_under_its_unit(installed: Installation, owner: str) -> None:
+def test_installed_systemd_units_all_run_without_unexpected_restarts_or_errors(
+    installed: Installation, owner: str
+) -> None:
     for name, units in UNITS.items():
         for unit in units:
             service = f"bgplb-{unit}"
@@ -150,7 +152,7 @@ def test_unplugged_owner_fails_over_without_any_orchestrator(installed: Installa
     "how", [("restart",), ("kill", "--kill-whom=main", "--signal=KILL")], ids=["restarted", "killed"]
 )
 @pytest.mark.chaos
-def test_an_edge_agent_that_ends_leaves_everything_in_place(
+def test_restarted_or_killed_edge_agent_keeps_its_tunnels_and_loses_no_packet(
     installed: Installation, owner: str, how: tuple[str, ...]
 ) -> None:
     edge = installed[EDGE]
@@ -165,7 +167,9 @@ def test_an_edge_agent_that_ends_leaves_everything_in_place(
 
 
 @pytest.mark.chaos
-def test_a_node_agent_that_is_stopped_hands_over_first(installed: Installation, owner: str) -> None:
+def test_stopping_the_owners_node_agent_unit_moves_the_pool_without_packet_loss(
+    installed: Installation, owner: str
+) -> None:
     with no_packet_lost(installed):
         installed[owner].run("systemctl", "stop", "bgplb-node-agent")
         installed.wait(lambda: installed.pool()["owner"] == other(owner), "the move")
@@ -185,7 +189,9 @@ def test_killed_node_agent_is_restarted_without_packet_loss(installed: Installat
 
 
 @pytest.mark.chaos
-def test_an_orchestrator_that_is_stopped_hands_over(installed: Installation, owner: str) -> None:
+def test_stopping_the_leaders_orchestrator_unit_hands_over_leadership_without_packet_loss(
+    installed: Installation, owner: str
+) -> None:
     first = installed.leader()
     assert first is not None
     with no_packet_lost(installed):
@@ -247,7 +253,7 @@ def backend(installed: Installation) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("backend", "owner")
-def test_connections_survive_a_failover_under_the_units(installed: Installation) -> None:
+def test_connections_survive_a_failover_with_the_daemons_running_under_systemd(installed: Installation) -> None:
     def holders() -> list[str]:
         return [name for name in GATEWAYS if SESSION_ADDRESS in installed[name].run("ip", "address")]
 

@@ -80,7 +80,7 @@ def test_data_path_units_have_high_cpu_priority(unit: str) -> None:
         ("orchestrator", "etcd.service"),
     ],
 )
-def test_a_shutdown_stops_a_daemon_before_what_it_needs(role: str, needed: str) -> None:
+def test_systemd_units_are_ordered_to_stop_before_their_dependencies(role: str, needed: str) -> None:
     after = " ".join(setting((FOLDER / f"bgplb-{role}.service").read_text(), "After")).split()
     assert {"network.target", *needed.split()} <= set(after)
 

@@ -98,7 +98,9 @@ def healthy(edge: SystemdMachine) -> bool:
     return "ActiveHealthy" in edge.ask("bgplb", "status").stdout
 
 
-def test_under_their_units_the_daemons_bring_a_pool_up(edge_and_gateway: tuple[SystemdMachine, SystemdMachine]) -> None:
+def test_daemons_bring_a_pool_up_under_their_hardened_systemd_units(
+    edge_and_gateway: tuple[SystemdMachine, SystemdMachine],
+) -> None:
     """Registration, the tunnel, the session through it, the probe and the route: all that the hardening may forbid."""
     edge, gateway = edge_and_gateway
     edge.wait(lambda: healthy(edge), "a healthy pool", 60)
@@ -111,7 +113,9 @@ def test_under_their_units_the_daemons_bring_a_pool_up(edge_and_gateway: tuple[S
     assert owner == ["root", "root", "bgplb"]
 
 
-def test_under_their_units_the_agents_count_traffic(edge_and_gateway: tuple[SystemdMachine, SystemdMachine]) -> None:
+def test_agents_count_traffic_under_their_hardened_systemd_units(
+    edge_and_gateway: tuple[SystemdMachine, SystemdMachine],
+) -> None:
     edge = edge_and_gateway[0]
 
     def status() -> Any:

@@ -130,7 +130,7 @@ def test_a_power_cut_moves_the_pool_once_and_its_return_moves_nothing(
     assert observe.leftovers_on(lab, owner, target) == ()
 
 
-def test_a_deleted_tunnel_is_made_again_and_clients_are_served(lab: Lab, before: dict[str, Any]) -> None:
+def test_deleted_wireguard_device_is_recreated_and_traffic_resumes(lab: Lab, before: dict[str, Any]) -> None:
     owner = before["owner"]
     index = tunnels(lab, owner)[0]["ifindex"]
     prober = Prober(lab, interval_us=PROBE_INTERVAL_US)

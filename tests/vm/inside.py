@@ -13,7 +13,7 @@ JOBS: dict[str, tuple[str, ...]] = {
     "wireguard": (
         "tests/contract/kernel/test_wireguard.py",
         "tests/contract/kernel/test_endpoint_names.py",
-        "tests/contract/kernel/test_transport.py::test_every_kind_of_dump_is_repeated_when_interrupted[wireguard_device]",
+        "tests/contract/kernel/test_transport.py::test_every_kind_of_netlink_dump_is_retried_when_interrupted[wireguard_device]",
         "tests/wiring/test_backend.py",
         # wireguard-go is tested on the host. It cannot run on virtual time (see deploy/lab/usermode.sh).
         *("-k", "not userspace and not fake and not wireguard_go"),

@@ -27,7 +27,7 @@ POD = {
 
 
 @pytest.mark.system
-def test_a_node_runs_a_static_pod_in_its_own_control_group(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lab_kubernetes_node_runs_a_static_pod_inside_its_own_cgroup(monkeypatch: pytest.MonkeyPatch) -> None:
     """An API server and bgplb's image are too slow under emulation."""
     (cgroups.ROOT / "cgroup.subtree_control").write_text(" ".join(f"+{name}" for name in cgroups.REQUIRED_CONTROLLERS))
     DISK_ROOT.mkdir()

@@ -17,7 +17,9 @@ def test_missing_vm_prerequisites_are_listed_in_one_line() -> None:
     assert "\n" not in str(told.value)
 
 
-def test_the_newest_kernel_of_the_distribution_is_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_vm_uses_the_newest_stock_kernel_whose_modules_are_installed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(machine, "MODULES", tmp_path)
     with pytest.raises(machine.Missing, match="linux-image-amd64"):
         machine.stock_kernel(tmp_path)

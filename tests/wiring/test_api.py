@@ -60,7 +60,7 @@ def is_healthy(client: api.Client) -> bool:
     return False
 
 
-async def test_the_example_moves_a_pool_and_prints_what_the_page_shows(config: Path) -> None:
+async def test_python_api_example_moves_a_pool_and_prints_the_documented_output(config: Path) -> None:
     page = read_page("docs/reference/python.md").section("Example")
     (program,), (output,) = page.blocks("python"), page.blocks("text")
     before = await asyncio.to_thread(api.Client(config).status)

@@ -81,11 +81,15 @@ async def test_auto_backend_keeps_wireguard_go_while_its_tunnels_exist(
         await netlink.delete_link(device)
 
 
-async def test_userspace_backend_is_used_regardless_of_the_kernel(netlink: Netlink, tmp_path: Path) -> None:
+async def test_userspace_wireguard_setting_is_honoured_regardless_of_kernel_support(
+    netlink: Netlink, tmp_path: Path
+) -> None:
     assert isinstance(await wireguard_for(config("userspace", tmp_path), netlink), UserspaceWireGuard)
 
 
-async def test_kernel_backend_is_used_or_fails_if_unsupported(namespace: str, netlink: Netlink, tmp_path: Path) -> None:
+async def test_kernel_wireguard_setting_is_honoured_or_fails_if_unsupported(
+    namespace: str, netlink: Netlink, tmp_path: Path
+) -> None:
     with suppress(FeatureMissing):
         assert isinstance(await wireguard_for(config("kernel", tmp_path), netlink), KernelWireGuard)
         assert kernel_has_it(namespace)

@@ -38,19 +38,19 @@ def states(pid: int) -> str:
     return "".join(text.rpartition(")")[2].split()[0] for text in texts)
 
 
-def test_freeze_stops_all_threads(pid: int) -> None:
+def test_process_freeze_helper_stops_all_threads(pid: int) -> None:
     freeze(pid)
     assert states(pid) == "T" * THREADS
 
 
-def test_freeze_waits_for_a_delayed_signal(pid: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_freeze_helper_waits_for_a_delayed_stop_signal(pid: int, monkeypatch: pytest.MonkeyPatch) -> None:
     kill = os.kill
     monkeypatch.setattr(os, "kill", lambda *arguments: Timer(0.1, kill, arguments).start())
     freeze(pid)
     assert states(pid) == "T" * THREADS
 
 
-def test_freeze_fails_if_the_process_keeps_running(pid: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_freeze_helper_fails_if_the_process_keeps_running(pid: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "kill", lambda *_: None)
     monkeypatch.setattr(freezing, "WITHIN_S", 0.05)
     with pytest.raises(AssertionError, match=f"process {pid}: threads {pid}, .* were not stopped"):

@@ -35,7 +35,7 @@ def test_status_names_each_daemon_whose_disk_is_nearly_full(box):
     box.wait(lambda: "warnings" not in status(), "the end of the warnings")
 
 
-def test_an_agent_does_not_take_its_routers_address(box):
+def test_edge_agent_refuses_a_tunnel_address_that_belongs_to_its_default_router(box):
     need("wireguard-go")
     box.run("sh", "-ec", """ip link add lan up type veth peer name far; ip link set far up
         ip address add 10.77.0.9/24 dev lan; ip route add default via 10.77.0.1""")  # fmt: skip

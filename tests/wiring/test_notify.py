@@ -134,7 +134,7 @@ def test_next_leader_delivers_queued_notifications_and_repeats_none(tmp_path):
         assert [failing.events()[-1]] == web.events()
 
 
-def test_page_on_command_enables_the_status_page_persistently(server):
+def test_cli_enables_the_status_page_across_restarts_and_disables_it_again(server):
     wait(lambda: server.daemon.events("started"), "the HTTP server")
     status, text = get(server.port)
     assert status == 404 and "bgplb page on" in text

@@ -113,7 +113,7 @@ def test_gateway_pod_starts_and_purge_restores_the_host(box: Box, node: NodeFile
     assert (ours(box), files(node), sysctls(box)) == ({}, set(), before)
 
 
-def test_a_pod_that_ends_just_after_its_gateway_was_removed_cleans_the_node(box: Box, node: NodeFiles) -> None:
+def test_gateway_pod_stopped_just_after_its_gateway_was_removed_cleans_up_the_node(box: Box, node: NodeFiles) -> None:
     pod = gateway(box, node)
     try:
         box.wait(lambda: pod.events("waiting for the certificate"), "the agent")
@@ -124,7 +124,7 @@ def test_a_pod_that_ends_just_after_its_gateway_was_removed_cleans_the_node(box:
     assert (code, files(node)) == (0, {node.network_lock.name}), pod.log.read_text()
 
 
-def test_a_pod_does_not_start_beside_an_agent_on_the_host(tmp_path: Path) -> None:
+def test_gateway_pod_refuses_to_start_if_an_agent_is_installed_on_the_host(tmp_path: Path) -> None:
     node = node_in(tmp_path)
     (node.certificates / "node-agent.yaml").touch()
     config = NodeAgentConfig.model_validate({"name": "gw-a", "lan": {"address": "10.10.0.11"}, **SHARED})
@@ -134,7 +134,7 @@ def test_a_pod_does_not_start_beside_an_agent_on_the_host(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("sign", ["etc/bgplb/node-agent.yaml", "etc/bgplb/edge-agent.yaml", "var/lib/bgplb/instance"])
-def test_an_installation_on_the_host_is_not_purged(tmp_path: Path, sign: str) -> None:
+def test_pod_purge_leaves_the_files_of_a_host_installed_agent_untouched(tmp_path: Path, sign: str) -> None:
     node = node_in(tmp_path)
     for path in (node.root / sign, node.certificates / "etcd.key", node.state / "wireguard.key", node.network_lock):
         path.touch()

@@ -172,7 +172,7 @@ async def network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
     await made.server.close()
 
 
-async def test_a_pool_is_placed_fails_over_and_is_drained_back(network: Network) -> None:
+async def test_pool_fails_over_on_a_power_cut_and_returns_when_the_new_owner_is_drained(network: Network) -> None:
     first = await network.settle(*DEVICES)
     second = next(name for name in DEVICES if name != first)
     # A gateway that takes the pool before it is ready hands it back to the first ready one.

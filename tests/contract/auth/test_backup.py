@@ -133,7 +133,7 @@ def test_interrupted_restore_is_completed_and_a_complete_one_is_kept(etc, monkey
     assert again.etcd.keys.keys() == SAMPLE.etcd.keys.keys()
 
 
-def test_a_store_in_use_is_not_overwritten(etc):
+def test_restore_does_not_overwrite_an_etcd_in_use_without_force(etc):
     put(etc, KEYS.meta, encode(Meta("other")))
     with pytest.raises(InstallConflict, match="--force"):
         load(etc)
@@ -209,7 +209,7 @@ def test_a_gateway_that_joined_after_the_backup_joins_again_with_a_token(etc):
     assert "bgplb-node-gw-c" in back_up(etc)[0].etcd.users.values()
 
 
-def test_a_clusters_logins_are_restored_with_their_permissions(etc):
+def test_restore_recreates_a_kubernetes_clusters_etcd_users_with_their_permissions(etc):
     async def users_after(step):
         await access.set_cluster_users({})
         await step()
@@ -230,7 +230,7 @@ def test_a_clusters_logins_are_restored_with_their_permissions(etc):
     assert Records(cluster=cluster, revoked=["key"]).etcd_users() == {}
 
 
-def test_a_moved_member_gets_its_new_peer_url(etc):
+def test_etcd_members_peer_url_is_updated_to_the_servers_new_address(etc):
     async def peer_urls():
         login = Credentials(access.tls)
         await update_peer_url(ControlHost(name="server", address=HOST), access.clock, access.endpoints[0], login)
@@ -241,7 +241,7 @@ def test_a_moved_member_gets_its_new_peer_url(etc):
     assert asyncio.run(peer_urls()) == [(f"https://{HOST}:2380",)]
 
 
-def test_a_clusters_server_can_be_backed_up_before_the_cluster_joins(tmp_path):
+def test_server_for_kubernetes_can_be_backed_up_and_restored_before_the_cluster_joins(tmp_path):
     with cluster_server(etc := tmp_path / "etc"):
         (etc / "joined.json").write_text('{"machine": "server"}')
         backup, _ = back_up(etc)

@@ -79,7 +79,7 @@ async def is_refused(store: EtcdStore, key: str) -> bool:
     return False
 
 
-async def test_the_server_runs_no_orchestrator_and_points_to_the_cluster(site: Site) -> None:
+async def test_server_for_kubernetes_runs_no_orchestrator_and_refuses_expose_and_gateway_joins(site: Site) -> None:
     machine = read(site.etc / SITE_FILE).bundle("server", "orchestrator", site.etc / "site/pki")
     assert list(machine.units) == ["etcd", "bgplb-bird", "bgplb-edge-agent"]
     assert {name for name in bundle_files(machine, site.etc) if name.endswith(".yaml")} == {
@@ -92,7 +92,7 @@ async def test_the_server_runs_no_orchestrator_and_points_to_the_cluster(site: S
         await site.host("gw-a").request(await new_token(site))
 
 
-async def test_each_login_has_the_rights_of_its_role_only(cluster: Cluster) -> None:
+async def test_etcd_users_issued_to_a_kubernetes_cluster_have_only_their_roles_permissions(cluster: Cluster) -> None:
     keys = KEYS.leader, *(KEYS.heartbeat(*who) for who in (("node", "gw-a"), ("node", "gw-b"), ("edge", "server")))
     for role, name, allowed in (("orchestrator", "orch-1", keys[0]), ("node", "gw-a", keys[1])):
         store = await cluster.login(role, name)
@@ -105,7 +105,7 @@ async def test_each_login_has_the_rights_of_its_role_only(cluster: Cluster) -> N
             await cluster.login(role, "server")
 
 
-async def test_only_a_valid_cluster_token_admits_and_only_one_cluster(site: Site) -> None:
+async def test_kubernetes_cluster_join_needs_a_valid_cluster_token_and_a_second_cluster_is_denied(site: Site) -> None:
     good, spare, expired, gateways = *[await new_token(site, days) for days in (0, 0, -2)], await new_token(site)
     with (registry := Registry(site.etc / "join")).locked() as records:
         records.add_token(gateways, datetime.now(UTC), timedelta(days=1))
@@ -122,7 +122,9 @@ async def test_only_a_valid_cluster_token_admits_and_only_one_cluster(site: Site
     assert "cluster remove" in await site.run("token create", ExitCode.REFUSED)
 
 
-async def test_a_renewal_keeps_a_login_and_a_new_key_replaces_it(cluster: Cluster) -> None:
+async def test_node_certificate_renewal_keeps_its_etcd_user_and_a_new_key_revokes_the_old_user(
+    cluster: Cluster,
+) -> None:
     names = [f"ip-10-100-100-100.eu-central-1.compute.internal-{letter}" for letter in "ab"]
     key, own = new_key(), KEYS.heartbeat("node", names[0])
     first, other = await cluster.login("node", names[0], key), await cluster.login("node", names[1])
@@ -135,7 +137,9 @@ async def test_a_renewal_keeps_a_login_and_a_new_key_replaces_it(cluster: Cluste
     assert await is_refused(reinstalled, own)
 
 
-async def test_a_removed_node_returns_with_a_new_certificate_and_no_restart(cluster: Cluster, tmp_path: Path) -> None:
+async def test_removed_node_regains_etcd_access_with_a_new_certificate_without_a_restart(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     files, key = {name: tmp_path / name for name in ("cert", "key")}, new_key()
     files["key"].touch(0o600)
     files["key"].write_bytes(key)
@@ -153,7 +157,7 @@ async def test_a_removed_node_returns_with_a_new_certificate_and_no_restart(clus
     assert await is_refused(site.store(old, key.decode()), own)
 
 
-async def test_a_removed_cluster_stays_out_when_another_joins(site: Site) -> None:
+async def test_removed_kubernetes_cluster_stays_locked_out_of_etcd_after_another_cluster_joins(site: Site) -> None:
     old, new, first, spare = Cluster(site), Cluster(site), await new_token(site), await new_token(site)
     await old.ask(first)
     logins = ("orchestrator", "orch-1", new_key()), ("node", "gw-a", new_key())

@@ -229,7 +229,7 @@ async def test_running_daemon_survives_enabling_etcd_authentication(unguarded: S
         await store.close()
 
 
-async def test_a_daemon_with_the_wrong_password_says_so(
+async def test_daemon_with_a_wrong_etcd_password_exits_5_without_printing_the_password(
     auth_enabled: SecuredEtcd, orchestrators: Orchestrators
 ) -> None:
     if auth_enabled.login == "certificate":

@@ -148,7 +148,7 @@ async def site(server_files: tuple[Path, EtcdCluster]) -> AsyncIterator[Site]:
         yield made
 
 
-async def test_a_gateway_gets_its_own_permissions_and_the_server_no_secret(site: Site) -> None:
+async def test_joined_gateway_gets_only_its_own_etcd_permissions_and_the_server_stores_no_secret(site: Site) -> None:
     host, token = site.host("first"), await site.token()
     store = site.store((await host.request(token)).certificate, host.key)
     await store.delete(KEYS.heartbeat("node", "first"))
@@ -191,7 +191,7 @@ async def test_a_failed_join_is_one_error_and_changes_neither_host(site: Site, t
     assert (os.listdir(tmp_path), site.files()) == ([], before)
 
 
-async def test_the_token_is_not_sent_to_an_impostor(site: Site, tmp_path: Path) -> None:
+async def test_join_does_not_send_its_token_to_a_server_with_the_wrong_certificate(site: Site, tmp_path: Path) -> None:
     token, other = await site.token(), Authority("bgplb-ca", datetime.now(UTC), 1)
     foreign = endpoint.server_context(other.pem.encode(), other.key.encode(), datetime.now(UTC))
     member = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -240,7 +240,7 @@ async def test_a_retry_completes_a_join_that_used_up_its_token(site: Site, monke
     assert site.gateways().count("retried") == 1
 
 
-async def test_a_removed_gateway_stays_out_when_its_name_is_reused(site: Site) -> None:
+async def test_removed_gateway_stays_locked_out_of_etcd_when_its_name_is_reused(site: Site) -> None:
     old, new, token = site.host("reused"), site.host("reused"), await site.token()
     connected = site.store((await old.request(token)).certificate, old.key)
     await connected.get(KEYS.meta)

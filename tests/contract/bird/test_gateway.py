@@ -186,7 +186,9 @@ async def test_adding_or_removing_a_pool_keeps_the_bgp_session_up(
     assert POOL_4 not in await bird.exported(GATEWAY_SESSION)
 
 
-async def test_hundreds_of_pools_are_turned_on_and_off_by_commands(gateway: Gateway, applier: Applier) -> None:
+async def test_hundreds_of_pools_are_announced_and_withdrawn_without_a_bird_reload(
+    gateway: Gateway, applier: Applier
+) -> None:
     """BIRD drops a connection that brings it more than a kilobyte of commands at once."""
 
     def many(announced: bool) -> Announcements:
@@ -225,7 +227,9 @@ async def test_without_an_announcement_file_nothing_is_announced(
     assert not [row for row in await bird.protocols() if row.name.startswith("bgplb_pool")]
 
 
-async def test_a_restarted_bird_announces_what_the_file_says(gateway: Gateway, applier: Applier) -> None:
+async def test_restarted_bird_announces_the_pools_last_saved_in_the_announcement_file(
+    gateway: Gateway, applier: Applier
+) -> None:
     await applier.announce(web(False, b(False)))
     await applier.announce(web(True, b(False)))
     await gateway.kill()
@@ -246,7 +250,7 @@ async def test_rejected_bird_config_leaves_the_last_good_one(gateway: Gateway, a
     assert not (await applier.configure(good)).reloaded
 
 
-async def test_a_withdrawal_is_not_held_up_by_a_broken_configuration(
+async def test_pool_is_withdrawn_from_bgp_even_if_birds_config_is_broken(
     gateway: Gateway, applier: Applier, bird: Bird
 ) -> None:
     """Somebody broke another file that BIRD includes; a pool must leave all the same, and stay away."""
@@ -404,7 +408,9 @@ async def test_bird_client_reconnects_after_a_restart_without_losing_a_command(g
     assert (await bird.status()).router_id == first.router_id
 
 
-async def test_a_cancelled_command_does_not_give_its_reply_to_the_next(gateway: Gateway, bird: Bird) -> None:
+async def test_reply_to_a_cancelled_bird_command_is_not_returned_to_the_next_command(
+    gateway: Gateway, bird: Bird
+) -> None:
     await bird.status()
     gateway.freeze()
     asked = asyncio.create_task(bird.client.command("show protocols"))
@@ -432,7 +438,9 @@ async def test_read_only_bird_client_cannot_change_anything(gateway: Gateway) ->
     await client.close()
 
 
-async def test_bird_absent_while_announcing_leaves_the_file_for_its_start(gateway: Gateway, applier: Applier) -> None:
+async def test_pool_withdrawn_while_bird_is_down_stays_withdrawn_when_bird_starts(
+    gateway: Gateway, applier: Applier
+) -> None:
     await applier.announce(web(True))
     await gateway.kill()
     with pytest.raises(BirdUnreachable):
@@ -462,7 +470,7 @@ async def test_unconverged_announcement_is_reported_with_prefix_and_session(gate
     assert [(pool.complete, pool.partial) for pool in await applier.exported(web(True))] == [((), (GATEWAY_SESSION,))]
 
 
-async def test_pools_that_share_protocols_are_announced_one_by_one(
+async def test_pools_sharing_a_bird_protocol_are_announced_and_withdrawn_independently(
     gateway: Gateway, applier: Applier, bird: Bird
 ) -> None:
     def shared(web_announced: bool, b_announced: bool) -> Announcements:

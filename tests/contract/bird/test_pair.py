@@ -278,7 +278,7 @@ async def test_the_operators_bird_with_wildcard_bfd_keeps_its_sessions(pair: Pai
         await theirs.client.close()
 
 
-async def test_a_changed_hold_time_is_the_only_thing_that_drops_the_session(
+async def test_bgp_session_survives_a_bird_include_change_but_resets_on_a_hold_time_change(
     pair: Pair, real: RealGateway, applier: Applier
 ) -> None:
     bird = Bird(BirdClient(real.socket_path, timeout_s=10))

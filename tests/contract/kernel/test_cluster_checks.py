@@ -136,7 +136,7 @@ async def test_unreachable_pod_is_reported_but_impairs_no_gateway(cluster) -> No
     await eventually(lambda: unimpaired_and(a.report.reached == b.report.reached == ADDRESSES), "it is back")
 
 
-async def test_a_pod_that_drops_pings_is_reached_by_tcp(cluster) -> None:
+async def test_pod_reachability_check_uses_tcp_for_a_pod_that_drops_pings(cluster) -> None:
     a, _, worker = cluster
     drop(worker, *PINGS)
     await eventually(lambda: a.report.missed == ADDRESSES, "a closed port is no answer")
@@ -146,7 +146,7 @@ async def test_a_pod_that_drops_pings_is_reached_by_tcp(cluster) -> None:
         await eventually(lambda: a.report.reached == ADDRESSES, "reached")
 
 
-async def test_a_missing_kube_proxy_is_a_fault_only_in_kubernetes_and_without_a_replacement(namespace: str) -> None:
+async def test_missing_kube_proxy_is_a_fault_only_on_a_kubernetes_node_without_cilium(namespace: str) -> None:
     outside, member = node(namespace, None), node(namespace, ())
     for each in (outside, member):
         await each.checks.check(KernelState())
@@ -156,7 +156,7 @@ async def test_a_missing_kube_proxy_is_a_fault_only_in_kubernetes_and_without_a_
     assert member.faults() == []
 
 
-async def test_invalid_pods_are_named_and_not_probed(namespace: str) -> None:
+async def test_pod_probe_targets_with_an_invalid_address_or_port_are_reported_and_skipped(namespace: str) -> None:
     member = node(namespace, (PodTarget("127.0.0.1", "worker"), PodTarget("10.244.0.3", "worker", 70000), PODS[1]))
     try:
         await eventually(lambda: member.report.missed, "the valid one is missed")
@@ -197,7 +197,7 @@ def test_kube_proxy_in_ipvs_mode_needs_an_address_and_its_masquerading_rule(name
     assert not kube_proxy.synced_families(KernelState())
 
 
-async def test_rules_for_only_one_of_the_pods_families_impair_a_gateway(cluster) -> None:
+async def test_gateway_is_impaired_if_kube_proxy_rules_are_missing_for_one_ip_family_of_the_pods(cluster) -> None:
     a, b, _ = cluster
     run(a.namespace, "nft", "delete table ip6 kube-proxy")
     await a.checks.check(KernelState())

@@ -101,7 +101,7 @@ async def test_conntrack_replicas_expire_with_their_originals(pair: Pair) -> Non
     assert not any(owner.table.get(flows))
 
 
-def test_a_replica_follows_the_timeout_of_unacknowledged_data(pair: Pair) -> None:
+def test_conntrack_replica_timeout_follows_an_original_with_unacknowledged_data(pair: Pair) -> None:
     owner, standby = pair
     for original_s, replica_s in ((300, DAY_S), (280, 280), (DAY_S, DAY_S)):
         owner.packet(FLOW._replace(timeout_s=original_s), event=False)
@@ -122,7 +122,7 @@ def test_conntrack_scan_sends_only_changed_entries(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("age_s", [AGE_REPLICA, 0, 500])
-def test_a_peer_never_resurrects_a_flow_on_its_owner(pair: Pair, age_s: int) -> None:
+def test_conntrack_sync_does_not_recreate_an_entry_that_the_owner_deleted(pair: Pair, age_s: int) -> None:
     owner, standby = pair
     owner.outside.delete([FLOW])
     owner.replicator.on_events(owner.table.events())  # the deletion does not reach the standby
@@ -132,7 +132,7 @@ def test_a_peer_never_resurrects_a_flow_on_its_owner(pair: Pair, age_s: int) -> 
 
 
 @pytest.mark.parametrize("move_known_to", ["former owner", "new owner", "nobody"])
-def test_a_flush_on_the_former_owner_spares_the_flows_that_moved(pair: Pair, move_known_to: str) -> None:
+def test_conntrack_flush_on_the_former_owner_keeps_the_entries_on_the_new_owner(pair: Pair, move_known_to: str) -> None:
     former, new = pair
     if move_known_to == "former owner":
         former.replicator.configure(STANDBY)
@@ -145,7 +145,7 @@ def test_a_flush_on_the_former_owner_spares_the_flows_that_moved(pair: Pair, mov
     assert new.timeout_s()
 
 
-def test_an_idle_flow_that_moved_reaches_a_rebooted_gateway(pair: Pair) -> None:
+def test_new_owner_replicates_an_idle_conntrack_entry_to_the_rebooted_former_owner(pair: Pair) -> None:
     former, new = pair
     former.replicator.configure(STANDBY)
     new.replicator.configure(OWNER)
@@ -172,7 +172,7 @@ def test_received_conntrack_entries_are_filtered_and_their_timeouts_capped(pair:
     assert standby.timeout_s() == about(DAY_S)
 
 
-def test_flows_are_counted_by_tenant_and_ports_by_service(pair: Pair) -> None:
+def test_conntrack_scan_counts_flows_per_tenant_and_snat_ports_per_destination(pair: Pair) -> None:
     owner, standby = pair
     for one in (*(connection("10.0.0.3", port) for port in (1, 2, 3)), connection("10.1.0.3")):
         owner.packet(one)
@@ -210,7 +210,7 @@ def test_rewritten_conntrack_replica_is_not_counted_as_lost(pair: Pair) -> None:
     assert standby.replicator.lost_replicas
 
 
-def test_a_standby_that_restarts_while_a_client_reuses_its_port_gets_the_new_translation(pair: Pair) -> None:
+def test_restarted_conntrack_standby_gets_the_new_nat_mapping_of_a_reused_client_port(pair: Pair) -> None:
     """Both entries have had a packet within a second, and the new process does not know its own for a replica."""
     owner, standby = pair
     reused = FLOW._replace(answered_port=b"\x12\x34")

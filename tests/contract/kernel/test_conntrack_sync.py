@@ -148,7 +148,7 @@ async def test_gateway_returning_with_a_stale_conntrack_table_breaks_no_connecti
     await eventually(gateways.tables_match, "both tables are equal")
 
 
-async def test_deleted_replicas_return_and_deleted_originals_do_not(gateways: Gateways) -> None:
+async def test_conntrack_flush_is_repaired_on_the_standby_and_replicated_from_the_owner(gateways: Gateways) -> None:
     one, other = gateways.names
     gateways.configure(one, active=(PUBLIC,))
     with in_namespace(one), closing(Table()) as table:
@@ -201,7 +201,7 @@ def multicast(gateways: Gateways, source: str, *datagrams: bytes) -> None:
             lan.sendto(data, (GROUP, SYNC_PORT))
 
 
-async def test_unauthenticated_or_replayed_traffic_installs_nothing(gateways: Gateways) -> None:
+async def test_unauthenticated_or_replayed_sync_messages_install_no_conntrack_entry(gateways: Gateways) -> None:
     one, other = gateways.names
     gateways.power_off(one)
     ip("-n", one, "address", "add", "10.10.0.9/24", "dev", "lan0")
@@ -246,7 +246,7 @@ async def test_conntrack_peer_with_the_wrong_key_receives_nothing(gateways: Gate
 
 
 @pytest.mark.system
-async def test_the_legacy_transport_accepts_only_listed_peers(gateways: Gateways) -> None:
+async def test_legacy_multicast_conntrack_sync_accepts_only_listed_peers(gateways: Gateways) -> None:
     one, other = gateways.names
     ip("-n", one, "address", "add", "10.10.0.9/24", "dev", "lan0")
     gateways.configure(other, legacy_peer=True)

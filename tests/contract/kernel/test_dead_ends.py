@@ -155,7 +155,9 @@ async def test_unserved_packet_does_not_loop_through_the_tunnel(topology: LoopTo
 
 
 @pytest.mark.parametrize("version", [4, 6])
-async def test_the_gateway_s_own_processes_reach_the_service(topology: LoopTopology, version: int) -> None:
+async def test_gateways_local_processes_can_reach_a_service_at_its_pool_address(
+    topology: LoopTopology, version: int
+) -> None:
     """Theirs is translated after it was routed: a route in the main table would refuse it before that."""
     await topology.make()
     assert topology.ask(USED[version], SERVED_PORT, topology.gateway)

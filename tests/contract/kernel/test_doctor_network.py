@@ -14,7 +14,7 @@ from tests.contract.kernel.tunnel_path import tunnel_path, warm
 
 
 @pytest.mark.root
-async def test_closed_etcd_ports_are_named_on_members_only(namespace):
+async def test_doctor_reports_firewalled_etcd_ports_only_on_etcd_member_hosts(namespace):
     need("nft")
     etcd = Etcd(endpoints=("http://10.99.0.11:2379", "http://10.99.0.12:2379"))
     inside(namespace, "nft", "table ip f { chain i { type filter hook input priority 0; iif lo accept; drop; }; }")
@@ -37,7 +37,7 @@ async def test_doctor_blames_the_udp_port_only_without_a_recent_handshake(make_n
 
 
 @pytest.mark.root
-async def test_verify_warns_on_an_edge_or_gateway(make_namespace, tmp_path, capsys):
+async def test_verify_warns_when_run_on_an_edge_or_gateway_instead_of_an_outside_host(make_namespace, tmp_path, capsys):
     assert not warn_if_inside("192.0.2.10", make_namespace())
     async with tunnel_path(make_namespace, tmp_path) as path:
         for host in (path.edge, path.gateway):

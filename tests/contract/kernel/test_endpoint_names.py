@@ -104,7 +104,7 @@ async def test_wireguard_backend_resolves_an_endpoint_name_or_reports_why_not(tu
     assert (await tunnel.state()).endpoint == f"{EDGE}:{PORT}"
 
 
-async def test_the_tunnel_follows_the_name_to_a_new_address(tunnel: Tunnel) -> None:
+async def test_wireguard_tunnel_follows_its_endpoints_dns_name_to_a_new_address(tunnel: Tunnel) -> None:
     tunnel.dns.records[NAME] = [EDGE]
     assert await tunnel.next_handshake() == f"{EDGE}:{PORT}"
     ip("-n", tunnel.edge.namespace, "address", "del", f"{EDGE}/24", "dev", "wan")

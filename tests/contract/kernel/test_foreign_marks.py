@@ -106,7 +106,7 @@ async def test_suggested_command_removes_only_the_conflicting_mark_rule(namespac
 
 
 @pytest.mark.root
-async def test_a_foreign_policy_rule_on_our_mark_is_named_and_ours_is_not(namespace: str) -> None:
+async def test_foreign_ip_rule_matching_the_bgplb_fwmark_is_reported_but_bgplbs_own_is_not(namespace: str) -> None:
     for family in ("-4", "-6"):
         ip(family, "-n", namespace, "rule", "add", "fwmark", "0x1000000/0xff000000", "lookup", "100", "pref", "900")
     ip("-n", namespace, "rule", "add", "fwmark", "0x1/0xff", "lookup", "100", "pref", "901")

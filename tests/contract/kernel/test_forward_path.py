@@ -74,7 +74,7 @@ def everything(kind, certain):
 
 
 @both_hosts
-async def test_a_closed_forward_chain_is_named_without_traffic_and_the_fix_opens_it(site, host):
+async def test_blocking_forward_chain_is_reported_without_traffic_and_the_suggested_fix_works(site, host):
     for rules in BLOCKING:
         site.filter(host, rules)
         assert await site.faults(host, rounds=1) == (), "a reload in progress is no fault"
@@ -133,7 +133,9 @@ async def test_path_counters_ignore_service_checks_and_blocked_egress(site):
 
 @both_hosts
 @pytest.mark.parametrize("match", ["tcp dport 443", "tcp sport 443"])
-async def test_counters_find_a_rule_that_blocks_the_service_and_forget_it_when_idle(site, host, match):
+async def test_packet_counters_detect_a_firewall_rule_dropping_a_service_and_the_fault_clears_when_idle(
+    site, host, match
+):
     site.filter(host, f"{PROBES}; {match} drop")
     assert await site.faults(host) == ()
     faults = await site.faults(host, site.connect)
@@ -155,7 +157,7 @@ async def test_counters_find_iptables_legacy_also_after_a_flush(site):
     assert await site.faults("edge", site.connect, 1) == ()
 
 
-async def test_a_match_that_nft_cannot_list_does_not_make_a_rule_unconditional(site, monkeypatch):
+async def test_drop_rule_with_an_iptables_match_that_nft_cannot_list_is_not_seen_as_unconditional(site, monkeypatch):
     """kube-proxy writes such a rule from its container, also on nodes without iptables' extensions."""
     site.run("gateway", "iptables-nft -A FORWARD -m conntrack --ctstate INVALID -j DROP")
     monkeypatch.setitem(programs._ENVIRONMENT, "XTABLES_LIBDIR", "/nonexistent")
@@ -164,7 +166,7 @@ async def test_a_match_that_nft_cannot_list_does_not_make_a_rule_unconditional(s
     assert summary(await site.faults("gateway", site.connect)) == [("dropped", ("0.0.0.0/0",), True)]
 
 
-async def test_one_blocked_prefix_among_a_thousand_is_named_alone(site):
+async def test_firewall_check_reports_only_the_one_blocked_prefix_among_a_thousand(site):
     many = {f"2001:db8:2::{n:x}:0/112": "bgplb-g0" for n in range(1000)}
     site.layouts["edge"] = replace(site.layouts["edge"], prefixes=many)
     site.filter("edge", "ip6 daddr 2001:db8:2::7:0/112 drop", "prerouting")
@@ -181,14 +183,14 @@ async def test_a_blocked_standby_tunnel_is_a_warning(site):
     assert "through bgplb-g1" in faults[0].detail
 
 
-async def test_a_chain_that_admits_only_private_sources_is_a_warning_until_one_is_served(site):
+async def test_firewall_accepting_only_private_sources_is_a_warning_until_a_client_gets_through(site):
     site.filter("edge", f"{STATEFUL}; meta nfproto ipv6 accept; ip saddr 10.8.0.0/24 accept")
     assert summary(await site.faults("edge")) == everything("dropped", False)[:1]
     site.run("client", "ip addr add 10.8.0.2/32 dev lo; ip route change default via 203.0.113.2 src 10.8.0.2")
     assert await site.faults("edge", site.connect) == ()
 
 
-async def test_a_pool_without_an_owner_is_no_path_fault(site):
+async def test_pool_without_an_owner_raises_no_forwarding_fault_on_the_edge(site):
     site.run("edge", f"ip route del {POOLS[0]}; ip route del {POOLS[1]}")
     assert await site.faults("edge", site.connect, 1) == ()
     site.layouts["edge"] = replace(site.layouts["edge"], prefixes=dict.fromkeys(POOLS, ""))
@@ -196,7 +198,7 @@ async def test_a_pool_without_an_owner_is_no_path_fault(site):
 
 
 @both_hosts
-async def test_a_vpn_rule_is_named_and_the_fixes_bypass_it(site, host):
+async def test_vpn_ip_rule_diverting_pool_traffic_is_reported_and_the_suggested_fixes_bypass_it(site, host):
     site.run(host, VPN + "for v in 4 6; do ip -$v rule add priority 5270 lookup 52; done")
     assert site.connect() == 0
     faults = await site.faults(host)
@@ -236,7 +238,7 @@ async def test_firewallds_reverse_path_rule_blocks_a_gateway_but_not_an_edge(sit
     assert await site.faults("edge") == ()
 
 
-async def test_disabled_ipv6_is_not_blamed_on_a_route(site):
+async def test_gateway_with_ipv6_disabled_reports_no_routing_fault(site):
     site.run("gateway", "sysctl net.ipv6.conf.all.disable_ipv6=1")
     assert await site.faults("gateway") == ()
 
@@ -273,7 +275,7 @@ async def test_pool_containing_the_edges_own_address_is_a_path_fault(site):
 
 
 @pytest.mark.parametrize(("prefix", "via"), [("203.0.113.9/32", "10.77.0.2"), ("2001:db8:113::9/128", "fd77::2")])
-async def test_an_on_link_address_needs_a_proxy_entry(site, prefix, via):
+async def test_on_link_pool_address_without_a_proxy_neighbour_entry_is_reported_with_a_working_fix(site, prefix, via):
     address, ip = prefix.partition("/")[0], "ip6" if ":" in prefix else "ip"
     site.layouts["edge"] = replace(site.layouts["edge"], prefixes={prefix: "bgplb-g0"})
     site.run("edge", f"ip route add {prefix} via {via}")
@@ -286,7 +288,7 @@ async def test_an_on_link_address_needs_a_proxy_entry(site, prefix, via):
 
 
 @pytest.mark.parametrize("host", ["edge", "gateway"])
-async def test_an_exposed_port_for_private_sources_only_is_reported_while_others_work(make_namespace, host):
+async def test_firewall_limiting_one_exposed_port_to_private_sources_is_reported(make_namespace, host):
     async with forward_path(make_namespace) as site:
         mapping, forward = (
             PortMapping("", "udp", 53, 53, SERVICES[0]),

@@ -66,7 +66,7 @@ def test_summary_route_is_no_conflict_with_tunnel_ranges(host, namespace):
     ]
 
 
-def test_an_operators_range_is_not_replaced():
+def test_custom_tunnel_range_is_kept_even_if_it_overlaps_a_host_network():
     ranges = address_plan.DEFAULTS | {"ipv4": "10.50.0.0/16"}
     assert address_plan.changed_ranges(address_plan.avoid_overlaps(ranges, ["10.0.0.0/8"]), ranges).keys() == {
         "probe.ipv4"
@@ -82,7 +82,7 @@ def test_an_operators_range_is_not_replaced():
         "  tunnel:\n    ipv4: 10.77.0.0/16  # x\n    probe:\n      ipv6: fd01::/64\n",
     ],
 )
-def test_new_ranges_are_merged_into_the_manifest(tmp_path, tunnel):
+def test_new_tunnel_ranges_are_merged_into_the_edge_gateway_manifest(tmp_path, tunnel):
     (tmp_path / "g.yaml").write_text(MANIFEST + tunnel)
     (before,) = valid_manifests(tmp_path).edge_gateways
     set_tunnel(tmp_path, "default", address_plan.as_manifest({"ipv4": "10.177.0.0/16", "probe.ipv4": "10.178.0.0/24"}))
@@ -155,7 +155,7 @@ def test_an_agent_refuses_a_tunnel_that_would_cut_off_a_network(host, namespace,
         assert expected in refused["tunnel edge"] if expected else not refused
 
 
-def test_only_an_edge_routes_the_probe_address(host, namespace):
+def test_probe_address_overlapping_a_host_network_is_a_conflict_only_on_an_edge(host, namespace):
     host("address add 10.78.0.5/24 dev lan")
     assert not TunnelGuard((), edge=False, namespace=namespace)(TunnelConfig((TUNNEL,)))[1]
     assert "10.78.0.1" in TunnelGuard((), edge=True, namespace=namespace)(TunnelConfig((TUNNEL,)))[1]["tunnel edge"]

@@ -108,7 +108,9 @@ def without_source_rule(wanted: KernelState) -> KernelState:
 
 @pytest.mark.root
 @pytest.mark.parametrize("version", [4, 6])
-async def test_answers_of_ipvs_leave_by_the_source_rule_and_only_when_rerouted(path: TunnelPath, version: int) -> None:
+async def test_ipvs_replies_reach_the_client_only_with_the_source_rule_and_the_reroute_sysctl(
+    path: TunnelPath, version: int
+) -> None:
     kernel, tables = path.gateway_kernel, [254, 10077]
     async with ipvs_service(path, version) as questions:
         await warm(path, version)
@@ -124,7 +126,7 @@ async def test_answers_of_ipvs_leave_by_the_source_rule_and_only_when_rerouted(p
 
 @pytest.mark.root
 @pytest.mark.parametrize("version", [4, 6])
-async def test_answers_of_tracked_ipvs_connections_leave_by_the_tunnel_too(path: TunnelPath, version: int) -> None:
+async def test_ipvs_replies_leave_by_the_tunnel_with_ipvs_conntrack_enabled(path: TunnelPath, version: int) -> None:
     """As kube-proxy sets IPVS up: requests are tracked, and so marked, and must not turn back into the tunnel."""
     async with ipvs_service(path, version) as questions:
         await warm(path, version)

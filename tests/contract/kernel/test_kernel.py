@@ -220,7 +220,7 @@ async def test_tampered_nft_table_is_detected_and_restored(namespace: str) -> No
     await kernel.close()
 
 
-async def test_a_refused_ruleset_leaves_the_old_one(namespace: str) -> None:
+async def test_rejected_nft_ruleset_leaves_the_previous_ruleset_in_place(namespace: str) -> None:
     need("nft", "ip")
     kernel = LinuxKernel.of(namespace)
     await kernel.nft.apply(RULES)

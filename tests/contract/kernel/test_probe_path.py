@@ -69,7 +69,7 @@ async def test_converging_the_probe_path_twice_changes_nothing(path: TunnelPath)
     assert await converge(path.edge_kernel, path.edge_state(), [254]) == ()
 
 
-async def test_a_fresh_agents_first_routes_do_not_change_the_tunnels_own_address(path: TunnelPath) -> None:
+async def test_new_edge_agents_first_route_change_keeps_the_wireguard_source_address(path: TunnelPath) -> None:
     """The gateway's NAT lets in only what comes from the address that it spoke to."""
     await warm(path)
     for _ in range(3):
@@ -111,7 +111,7 @@ async def test_prober_reports_passing_then_failing_then_passing(path: TunnelPath
         prober.close()
 
 
-async def test_a_narrow_path_fails_only_the_full_size_probe(path: TunnelPath) -> None:
+async def test_reduced_path_mtu_fails_only_the_full_size_probe(path: TunnelPath) -> None:
     """And it is told, though every small question is answered before its answer is due."""
     await warm(path)
     told: list[ProbeState] = []
@@ -126,7 +126,9 @@ async def test_a_narrow_path_fails_only_the_full_size_probe(path: TunnelPath) ->
         prober.close()
 
 
-async def test_a_flow_from_before_the_rules_is_answered_once_they_are_there(path: TunnelPath) -> None:
+async def test_probe_flow_started_before_the_gateways_nft_rules_passes_once_they_are_installed(
+    path: TunnelPath,
+) -> None:
     """Tracked without mark and translation, and kept alive by the questions themselves: must not stay lost."""
     await warm(path)
     await path.gateway_kernel.nft.apply(None)
@@ -155,7 +157,7 @@ def service(path: TunnelPath) -> None:
         assert done.returncode == 0, done.stderr
 
 
-async def test_a_connection_from_before_the_rules_is_marked_by_its_next_packet(path: TunnelPath) -> None:
+async def test_connection_older_than_the_gateways_nft_rules_is_marked_by_its_next_packet(path: TunnelPath) -> None:
     """An agent that starts on a gateway in use must not wait for new connections."""
     await warm(path)
     service(path)

@@ -94,7 +94,7 @@ def site(request, make_namespace):
 
 
 @pytest.mark.parametrize("protocol", ["tcp", "udp"])
-async def test_a_published_port_and_a_local_socket_both_see_the_client(site, protocol):
+async def test_port_forward_preserves_the_client_address_for_containers_and_local_sockets(site, protocol):
     forwards = (
         Forward(site.pool, protocol, 8443, 8444, site.lan, 8090),
         Forward(site.pool, protocol, 7000, 7000, site.lan, 7000),
@@ -109,7 +109,7 @@ async def test_a_published_port_and_a_local_socket_both_see_the_client(site, pro
 
 @pytest.mark.parametrize("published", [False, True], ids=["local", "container"])
 @pytest.mark.parametrize("site", [4], indirect=True)
-async def test_a_datagram_without_a_checksum_stays_valid(site, published):
+async def test_port_forward_delivers_a_udp_datagram_that_has_no_checksum(site, published):
     forwards = (Forward(site.pool, "udp", 53, 53, site.lan, 5353),)
     await Nft(site.gateway).apply(forward_rules(forwards, forwards))
     if published:
@@ -135,7 +135,7 @@ async def test_containers_udp_flow_is_deleted_only_when_its_forward_changes(site
     assert flows_after(replace(forward, to_port=5354)) == 0
 
 
-async def test_a_closed_input_chain_is_no_fault_of_a_published_port(site):
+async def test_input_chain_drop_policy_is_not_reported_for_a_containers_published_port(site):
     async def faults():
         forward = Forward(site.pool, "tcp", 443, 443, site.lan, 8090)
         prefixes = {f"{site.pool}/{ip_address(site.pool).max_prefixlen}": ""}
@@ -151,7 +151,7 @@ async def test_a_closed_input_chain_is_no_fault_of_a_published_port(site):
     assert "chain FORWARD" in (await faults())[0]
 
 
-async def test_a_published_range_is_used_only_at_its_own_port_numbers(site):
+async def test_forward_to_a_containers_published_port_range_is_used_only_if_the_port_is_unchanged(site):
     same, shifted = (Forward(site.pool, "tcp", port, port, site.lan, 9001) for port in (9001, 80))
     ranges = PublishedRanges("bgplb-", site.gateway)
     site.publish("tcp", "9000:9001", "80-81/9000")

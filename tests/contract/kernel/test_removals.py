@@ -88,7 +88,7 @@ async def test_removed_kernel_object_is_reported_and_restored(bench: Bench, what
     assert not await bench.kernel.restore(DESIRED, [254, TABLE])
 
 
-async def test_after_a_flush_of_all_routes_the_edge_is_reached_again(bench: Bench) -> None:
+async def test_gateway_restores_its_routes_to_the_edge_after_a_main_table_flush(bench: Bench) -> None:
     """Those of the machine itself are for others to put back. Ours must not wait for a new address until then."""
     told = make_tunnel_config("node", "gw-a", POOLS)
     config = NodeAgentConfig.model_validate(

@@ -93,7 +93,7 @@ async def test_a_mapped_ephemeral_port_breaks_no_connection_of_the_edge_itself(h
         listen(edge, version, free[0]).close()  # a program can still take the port
 
 
-def test_clients_keep_their_ports_if_few_lie_below_the_ephemeral_range():
+def test_gateway_snat_uses_ports_below_the_ephemeral_range_only_if_there_are_enough():
     assert nat_ports(range(32768, 61000)) == range(1024, 32768)
     assert not nat_ports(range(15000, 65536))
     assert not guard_rules([(Forward(POOL[4], "tcp", 443, 443, CLIENT[4], 443), ())], range(0))
@@ -121,7 +121,7 @@ def accepted(site, namespace, address, port, source=("", 0)):
 
 
 @pytest.mark.parametrize("guarded", [True, False])
-async def test_a_backend_that_sends_during_a_flush_keeps_its_connection(gateway, guarded):
+async def test_reset_guard_keeps_a_backend_connection_alive_during_an_nft_flush(gateway, guarded):
     client, backend = accepted(gateway, gateway.client, gateway.pool, 443)
     await install(gateway.gateway, gateway.rules if guarded else frozenset())
     inside(gateway.gateway, "nft", "flush ruleset").check_returncode()
@@ -134,19 +134,19 @@ async def test_a_backend_that_sends_during_a_flush_keeps_its_connection(gateway,
             backend.recv(9)
 
 
-async def test_the_gateways_own_connections_and_privileged_ports_are_left_alone(gateway):
+async def test_reset_guard_spares_the_gateways_own_connections_and_privileged_client_ports(gateway):
     for source in (("", 0), ("", 8080), ("", 700)):
         accepted(gateway, gateway.gateway, gateway.inner, 8080, source)
     assert accepted(gateway, gateway.client, gateway.pool, 443, ("", 900))[1].getpeername()[1] == 900
 
 
-async def test_only_the_audits_probe_leaves_from_a_session_address(gateway):
+async def test_gateway_blocks_local_connections_from_a_session_address_except_its_backend_probe(gateway):
     probe = partial(path_error, gateway.inner, 8080, gateway.lan, gateway.gateway, 3)
     assert await probe(UNMATCHABLE_PORT) == 0
     assert await probe(50000) == errno.EINVAL
 
 
-async def test_a_session_address_that_is_the_gateways_own_blocks_none_of_its_connections(gateway):
+async def test_session_address_equal_to_the_gateways_lan_address_does_not_block_local_connections(gateway):
     forwards = [(gateway.forward, [gateway.lan])]
     await install(gateway.gateway, guard_rules(forwards, range(1024, 32768), lan_address=gateway.lan))
     assert await path_error(gateway.inner, 8080, gateway.lan, gateway.gateway, 3, 50000) == 0

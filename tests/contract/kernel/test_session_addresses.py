@@ -114,7 +114,9 @@ async def test_owner_releases_a_session_address_that_another_host_announces(host
 
 
 @pytest.mark.parametrize("address", ADDRESSES)
-async def test_a_host_that_keeps_announcing_the_address_is_reported(hosts, gateway, monkeypatch, address):
+async def test_host_that_keeps_announcing_a_session_address_is_reported_as_a_conflict(
+    hosts, gateway, monkeypatch, address
+):
     def conflicts():
         return [fault.detail for fault in gateway.controller.faults() if fault.kind == "session-address-conflict"]
 
@@ -151,7 +153,7 @@ def quick_probes(monkeypatch):
 
 
 @pytest.mark.parametrize("address", ADDRESSES)
-async def test_the_address_of_another_device_is_never_taken(hosts, quick_probes, address):
+async def test_gateway_never_claims_a_session_address_used_by_another_lan_device(hosts, quick_probes, address):
     give_to_neighbour(hosts, "add", "fd10::12/64")
     give_to_neighbour(hosts, "add", address)
     await eventually(lambda: "tentative" not in ip("-6", "address", "show", "dev", "lan0"), "IPv6")
@@ -175,7 +177,7 @@ async def test_an_address_that_dhcp_gives_to_another_device_is_released(hosts, q
     await eventually(lambda: taken(gateway) and held() == ADDRESSES[1:], "the release")
 
 
-async def test_another_gateway_that_holds_the_address_delays_no_takeover(hosts, quick_probes):
+async def test_session_address_still_announced_by_another_gateway_does_not_delay_the_takeover(hosts, quick_probes):
     give_to_neighbour(hosts, "add", ADDRESSES[0])
     async with started(hosts) as gateway:
         for _ in range(10):
@@ -186,7 +188,7 @@ async def test_another_gateway_that_holds_the_address_delays_no_takeover(hosts, 
         assert not taken(gateway)
 
 
-async def test_a_gateway_that_no_longer_announces_its_addresses_is_no_other_device(hosts, quick_probes):
+async def test_session_address_held_silently_by_a_peer_gateway_is_not_an_address_conflict(hosts, quick_probes):
     for address in ("10.10.0.13", "fd10::12/64", *ADDRESSES):
         give_to_neighbour(hosts, "add", address)
     await eventually(lambda: "tentative" not in ip("-6", "address", "show", "dev", "lan0"), "IPv6")
@@ -239,13 +241,13 @@ async def test_a_node_with_strict_rp_filter_behind_an_overlay_answers_arp(hosts,
         await eventually(lambda: "lladdr" in ip("neighbour", "show", "10.245.0.12"), "the ARP reply", 5)
 
 
-async def test_missing_owner_notices_are_reported(gateway, monkeypatch):
+async def test_gateway_reports_a_fault_while_the_edges_ownership_notices_are_missing(gateway, monkeypatch):
     monkeypatch.setattr(session_addresses, "NOTICES_MISSING_S", 0.3)
     await eventually(lambda: [f.kind for f in gateway.controller.faults()] == ["owner-notices-missing"], "the warning")
     await eventually(lambda: gateway.notify(5, True) or not gateway.controller.faults(), "its end")
 
 
-async def test_forwarded_and_malformed_notices_are_ignored(hosts):
+async def test_gateway_ignores_ownership_notices_that_are_malformed_or_have_a_ttl_below_255(hosts):
     received = []
     with ExitStack() as stack:
         stack.enter_context(closing(Channel(TUNNEL, GATEWAY, EDGE, received.append))).send()
@@ -289,7 +291,7 @@ async def test_the_owner_reports_live_connections_that_bypass_the_session_addres
     assert "connections to 192.0.2.12 will not survive" in fault.detail
 
 
-async def test_a_standby_reports_a_backend_without_route_and_frees_its_udp_flows_after_the_move(audit):
+async def test_standby_reports_an_unroutable_backend_and_deletes_its_udp_flows_after_takeover(audit):
     for backend in ("10.10.0.12", "172.17.0.2"):
         track(wire.UDP, backend, ADDRESSES[0])
     await audit.survey(POOLS, {})
@@ -299,7 +301,7 @@ async def test_a_standby_reports_a_backend_without_route_and_frees_its_udp_flows
     assert [socket.inet_ntoa(entry.answering) for entry in query.entries(wire.ASSURED, wire.ASSURED)] == ["10.10.0.12"]
 
 
-async def test_the_flows_of_a_removed_address_are_deleted_and_no_others(audit):
+async def test_removing_a_session_address_deletes_only_its_own_conntrack_entries(audit):
     sources = "10.10.0.11", "10.10.0.200", "10.10.0.201"
     for source in sources:
         track(wire.UDP, "10.10.0.12", source)

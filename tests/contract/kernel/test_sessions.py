@@ -39,7 +39,7 @@ RULES: dict[str, SessionRules | GatewayEgressRules | ComputeEgressRules] = {
 }
 
 
-def test_the_rules_that_every_packet_passes_do_not_grow_with_the_pools() -> None:
+def test_number_of_per_packet_nft_rules_does_not_grow_with_the_number_of_pools() -> None:
     _, listed = parts_of(RULES["many pools"].ruleset())
     assert sum(each["rule"]["chain"].startswith("transit") for each in listed) == 4
 

@@ -79,7 +79,7 @@ async def test_firewall_openings_are_restored_once_after_a_reload(make_namespace
         assert firewall.missing_rules(await firewall.list_ruleset(edge), openings) == []
 
 
-async def test_a_rule_for_private_sources_does_not_cover_another_tunnel_range(namespace):
+async def test_firewall_rule_accepting_one_private_range_does_not_cover_a_tunnel_range_outside_it(namespace):
     chain = "type filter hook input priority 0; policy drop; ip saddr 10.0.0.0/8 accept;"
     inside(namespace, "nft", f"table inet own {{ chain in {{ {chain} }}; }}")
     ruleset = await firewall.list_ruleset(namespace)
@@ -87,7 +87,7 @@ async def test_a_rule_for_private_sources_does_not_cover_another_tunnel_range(na
     assert len(firewall.missing_rules(ruleset, [replace(BFD, tunnel_range="172.29.0.0/16")])) == 1
 
 
-async def test_an_operators_equal_rule_is_not_removed(namespace, tmp_path):
+async def test_firewall_cleanup_keeps_an_operators_rule_for_the_same_port(namespace, tmp_path):
     if not shutil.which("iptables"):
         unavailable("needs iptables")
     inside(namespace, "iptables", "-P", "INPUT", "DROP")
@@ -174,7 +174,7 @@ async def test_ports_of_foreign_nat_rules_count_as_in_use(make_namespace):
     assert find("tcp", range(1, 443)) is None
 
 
-async def test_an_ipv6_forward_policy_needs_rules_too(make_namespace):
+async def test_firewall_setup_proposes_ip6tables_rules_for_an_ipv6_forward_drop_policy(make_namespace):
     if not shutil.which("ip6tables"):
         unavailable("needs iptables")
     async with forward_path(make_namespace) as site:

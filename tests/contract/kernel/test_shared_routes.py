@@ -54,7 +54,9 @@ async def devices(routes):
     return {prefix: route.device for prefix, route in (await routes.read()).items()}
 
 
-async def test_all_routes_follow_their_nexthops_without_being_written(namespace, netlink, routes, monkeypatch):
+async def test_routes_sharing_a_nexthop_object_switch_device_without_being_rewritten(
+    namespace, netlink, routes, monkeypatch
+):
     assert [nexthop.family for nexthop in netlink.nexthops.read()] == ["ipv6"]
     assert lookup(namespace, *SAMPLE) == [("left", 1280)] * 4
     assert await devices(routes) == dict.fromkeys(ALL, "left")

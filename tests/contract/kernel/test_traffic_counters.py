@@ -131,7 +131,7 @@ async def test_every_packet_is_counted_once_in_its_pool_family_and_direction(cou
     assert astuple(inbound) == (size, 127, 0, round(size * 8 / 10), 12.7, 0)
 
 
-async def test_drops_are_counted_where_they_happen(counted: Counted) -> None:
+async def test_dropped_packets_are_counted_on_the_edge_or_gateway_that_drops_them(counted: Counted) -> None:
     site, edge, gateway = counted.site, counted.edge, counted.gateway
     site.filter("gateway", "meta l4proto icmp drop; icmpv6 type destination-unreachable drop", "output")
     counted.send("192.0.2.11", 9)  # no service has this address
@@ -171,7 +171,7 @@ async def test_local_untracked_and_egress_traffic_is_no_drop_on_a_gateway(counte
     assert await counted.gateway.totals() == passed(9, 7)
 
 
-async def test_counters_outlast_other_pools_and_are_restored_after_a_flush(counted: Counted) -> None:
+async def test_traffic_counters_survive_pool_changes_and_are_restored_after_an_nft_flush(counted: Counted) -> None:
     site, edge = counted.site, counted.edge
     counted.exchange(SERVICES[0], 3, 3)
     edge.pools = {"web": POOLS, "new": ("198.51.100.128/25", "2001:db8:3::/48")}
@@ -194,7 +194,7 @@ async def test_counters_outlast_other_pools_and_are_restored_after_a_flush(count
     assert TABLE not in site.run("edge", "nft list tables")
 
 
-async def test_many_pools_add_no_rule_no_drift_and_little_to_the_report(
+async def test_counting_traffic_of_a_thousand_pools_adds_no_nft_rules_and_caps_the_report(
     counted: Counted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site, edge = counted.site, counted.edge

@@ -40,19 +40,19 @@ def sock(namespace):
         yield opened
 
 
-def test_a_refused_request_raises_its_errno_and_the_next_one_works(sock):
+def test_refused_netlink_request_raises_its_errno_and_the_next_request_works(sock):
     with pytest.raises(KernelRefused) as caught:
         sock.ask(wire.RTM_GETLINK, wire.IFINFOMSG.pack(0, 0, ABSENT, 0, 0), {})
     assert caught.value.errno == errno.ENODEV
     assert [index_of(body) for body in sock.request(get_link(LOOPBACK))] == [LOOPBACK]
 
 
-def test_an_unread_acknowledgement_is_not_taken_for_the_next_reply(sock):
+def test_unread_netlink_ack_is_not_mistaken_for_the_next_reply(sock):
     for _ in range(2):
         assert [index_of(body) for body in sock.request(get_link(LOOPBACK, flags=wire.ACK))] == [LOOPBACK]
 
 
-def test_a_batch_returns_the_result_of_each_request_in_order(sock):
+def test_netlink_batch_returns_the_result_of_each_request_in_order(sock):
     def encode(request, sequence):
         return wire.message(*request, sequence)
 
@@ -63,7 +63,7 @@ def test_a_batch_returns_the_result_of_each_request_in_order(sock):
     assert (index_of(found), others) == (LOOPBACK, [errno.ENODEV, 0, None])
 
 
-def test_an_overrun_raises_enobufs_and_the_same_socket_recovers(namespace):
+def test_netlink_buffer_overrun_raises_enobufs_and_the_same_socket_recovers(namespace):
     with closing(NetlinkSocket(socket.NETLINK_ROUTE, namespace, buffer_bytes=4096)) as sock:
         before = sock.open()
         with pytest.raises(OSError, match="No buffer space") as caught:
@@ -73,7 +73,7 @@ def test_an_overrun_raises_enobufs_and_the_same_socket_recovers(namespace):
         assert sock.open() is before
 
 
-def test_sequence_numbers_wrap_to_the_range_that_wireguard_go_ignores(sock):
+def test_netlink_sequence_numbers_wrap_to_the_range_that_wireguard_go_ignores(sock):
     used = []
 
     def encode(index, sequence):
@@ -131,7 +131,7 @@ def tap(monkeypatch):
     return made
 
 
-def test_a_dump_that_a_real_change_interrupts_is_repeated(namespace, tap, tmp_path):
+def test_netlink_dump_interrupted_by_an_address_deletion_is_retried(namespace, tap, tmp_path):
     hosts = [f"10.77.{n >> 8}.{n & 255}/32" for n in range(2000)]
     (tmp_path / "batch").write_text("".join(f"address add {host} dev lo\n" for host in hosts))
     ip("-n", namespace, "-batch", str(tmp_path / "batch"))
@@ -240,7 +240,7 @@ async def monitored_routes(namespace):
         *(listening_sockets, nft_counters, nft_sets, nft_rules, wireguard_device),
     ],
 )
-async def test_every_kind_of_dump_is_repeated_when_interrupted(namespace, tap, read):
+async def test_every_kind_of_netlink_dump_is_retried_when_interrupted(namespace, tap, read):
     expected, undisturbed = await read(namespace), tap.dumps
     assert expected
     tap.mark_interrupted(DUMP_ATTEMPTS - 1)
@@ -249,7 +249,7 @@ async def test_every_kind_of_dump_is_repeated_when_interrupted(namespace, tap, r
 
 
 @pytest.mark.parametrize(("read", "error"), [(links, KernelTimeout), (nexthops, KernelRefused)])
-async def test_a_dump_that_is_always_interrupted_fails(namespace, tap, read, error):
+async def test_netlink_dump_that_is_always_interrupted_fails_after_the_retry_limit(namespace, tap, read, error):
     tap.mark_interrupted(DUMP_ATTEMPTS)
     with pytest.raises(error):
         await read(namespace)

@@ -37,7 +37,7 @@ async def test_uplink_firewall_rules_apply_to_the_verify_client(make_namespace, 
         assert site.run("edge", state) == before
 
 
-async def test_with_a_strict_reverse_path_filter_the_forward_chain_still_applies(make_namespace):
+async def test_edges_forward_chain_applies_to_the_verify_client_under_strict_rp_filter(make_namespace):
     async with forward_path(make_namespace) as site:
         site.run("edge", "sysctl -q net.ipv4.conf.all.rp_filter=1")
         assert await attempt(site, 4) == (1, "")

@@ -104,7 +104,7 @@ async def test_wireguard_device_changes_its_port_and_keeps_its_peers(
     assert state.peers[peer].allowed_ips == {POOL}
 
 
-async def test_an_endpoint_and_prefixes_of_ipv6_are_read_back(subject: Subject, device: str) -> None:
+async def test_wireguard_peers_ipv6_endpoint_and_allowed_ips_are_read_back(subject: Subject, device: str) -> None:
     key = parking_key()
     both = frozenset({POOL, "2001:db8:2::/64", "::/0"})
     await subject.wireguard.update(device, [PeerUpdate(key, both, endpoint="[2001:db8::9]:4000")])
@@ -112,7 +112,7 @@ async def test_an_endpoint_and_prefixes_of_ipv6_are_read_back(subject: Subject, 
     assert (peer.endpoint, peer.allowed_ips) == ("[2001:db8::9]:4000", both)
 
 
-async def test_an_ipv6_prefix_moves_to_the_peer_that_it_is_added_to(subject: Subject, device: str) -> None:
+async def test_ipv6_allowed_ip_moves_to_the_wireguard_peer_it_is_added_to(subject: Subject, device: str) -> None:
     gateway, parking = parking_key(), parking_key()
     await subject.wireguard.update(device, [PeerUpdate(gateway, frozenset({POOL, "2001:db8:2::/64"}))])
     await subject.wireguard.update(device, [PeerUpdate(parking, frozenset({POOL, "2001:db8:2::/64"}))])
@@ -121,7 +121,7 @@ async def test_an_ipv6_prefix_moves_to_the_peer_that_it_is_added_to(subject: Sub
     assert peers[parking].allowed_ips == {POOL, "2001:db8:2::/64"}
 
 
-async def test_more_prefixes_than_a_netlink_attribute_holds_move_and_are_replaced(
+async def test_wireguard_allowed_ips_exceeding_one_netlink_attribute_are_set_and_replaced(
     subject: Subject, device: str
 ) -> None:
     gateway, parking = parking_key(), parking_key()
@@ -148,7 +148,7 @@ async def test_ensuring_a_wireguard_device_again_updates_it_and_keeps_peers(
     assert (after.listen_port, after.peers) == (51821, before.peers)
 
 
-async def test_adding_a_prefix_takes_it_from_the_other_peer_and_touches_nothing_else(
+async def test_adding_an_allowed_ip_takes_it_from_the_other_wireguard_peer_and_changes_nothing_else(
     subject: Subject, device: str
 ) -> None:
     gateway, parking = parking_key(), parking_key()
@@ -216,7 +216,7 @@ def open_key_file(key_file: Path) -> Path:
     return key_file
 
 
-async def test_a_key_file_that_others_may_read_is_refused(subject: Subject, open_key_file: Path) -> None:
+async def test_group_readable_wireguard_key_file_is_rejected(subject: Subject, open_key_file: Path) -> None:
     with pytest.raises(KeyFileError, match="0640"):
         await subject.wireguard.ensure_device(subject.device, open_key_file, 51820, 1280, ALIAS)
 

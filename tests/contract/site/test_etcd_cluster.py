@@ -106,7 +106,7 @@ def http_status(site: LoopbackSite, method: str, path: str) -> int:
 
 
 @pytest.mark.system
-def test_client_port_stays_closed_until_access_control_is_on(site: LoopbackSite) -> None:
+def test_etcd_client_port_stays_closed_until_authentication_is_enabled(site: LoopbackSite) -> None:
     site.describe(3)
     site.apply()
     site.join(3)
@@ -127,7 +127,7 @@ def test_client_port_stays_closed_until_access_control_is_on(site: LoopbackSite)
 
 
 @pytest.mark.system
-def test_old_site_migrates_one_member_at_a_time(site: LoopbackSite, old_bgplb: Path) -> None:
+def test_older_sites_etcd_peer_security_is_migrated_one_member_at_a_time(site: LoopbackSite, old_bgplb: Path) -> None:
     def restart(number: int) -> None:
         site.install(f"orch-{number}")
         site.stop(number)
@@ -153,7 +153,7 @@ def test_old_site_migrates_one_member_at_a_time(site: LoopbackSite, old_bgplb: P
 
 
 @pytest.mark.chaos
-def test_old_site_with_one_member_migrates_in_one_round(site: LoopbackSite, old_bgplb: Path) -> None:
+def test_older_site_with_one_etcd_member_is_secured_in_one_round(site: LoopbackSite, old_bgplb: Path) -> None:
     start_old_site(site, old_bgplb, 1)
     assert is_open(site, 1, 2380)
     assert "last round" in site.apply()
@@ -208,7 +208,7 @@ def test_etcd_cluster_grows_from_one_member_to_three(site: LoopbackSite) -> None
 
 
 @pytest.mark.chaos
-def test_lost_member_is_replaced_from_a_snapshot(site: LoopbackSite) -> None:
+def test_etcd_member_that_lost_its_data_is_replaced_from_a_raft_snapshot(site: LoopbackSite) -> None:
     async def outrun_the_raft_log() -> None:
         store = open_store(site.gateway(), BootClock())
         for _ in range(550):
@@ -245,7 +245,7 @@ def test_lost_member_is_replaced_from_a_snapshot(site: LoopbackSite) -> None:
 
 
 @pytest.mark.chaos
-def test_grown_site_starts_again_without_any_data(site: LoopbackSite) -> None:
+def test_etcd_cluster_grown_to_three_members_can_bootstrap_without_any_data(site: LoopbackSite) -> None:
     for size in (1, 3):
         site.describe(size)
         site.apply()

@@ -59,7 +59,7 @@ async def cluster_of(*names: str) -> AsyncIterator[ElectionCluster]:
         await scene.server.close()
 
 
-async def test_one_replica_is_elected_and_the_others_know_it() -> None:
+async def test_one_orchestrator_is_elected_leader_and_all_replicas_agree() -> None:
     async with cluster_of("a", "b", "c") as scene:
         assert scene.leaders() == ["a"]
         for replica in scene.replicas.values():
@@ -295,7 +295,7 @@ async def test_restarted_leader_is_replaced_without_waiting_for_its_old_lease() 
         assert scene.server.items[KEYS.leader].create_revision > old.create_revision
 
 
-async def test_a_lost_lease_ends_leadership_and_a_new_one_starts_it_again() -> None:
+async def test_lost_etcd_lease_ends_leadership_and_a_new_lease_regains_it() -> None:
     async with cluster_of("a") as scene:
         replica = scene.replicas["a"]
         scene.server.end_lease(replica.session.lease_id)

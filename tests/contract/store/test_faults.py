@@ -86,7 +86,9 @@ async def test_dead_etcd_endpoint_is_skipped(one_member: EtcdCluster, prefix: st
         assert await store.keepalive(lease_id) == 10
 
 
-async def test_a_write_to_a_frozen_member_is_indeterminate(breakable: EtcdCluster, prefix: str) -> None:
+async def test_write_to_a_frozen_etcd_member_raises_indeterminate_and_the_next_uses_another_member(
+    breakable: EtcdCluster, prefix: str
+) -> None:
     follower = next(index for index in range(3) if index != breakable.leader())
     async with client(from_member(breakable, follower)) as store:
         await store.put(prefix + "warm", b"")
@@ -98,7 +100,7 @@ async def test_a_write_to_a_frozen_member_is_indeterminate(breakable: EtcdCluste
         assert (await store.status()).endpoint != breakable.endpoints[follower].split("://")[1]
 
 
-async def test_a_read_from_a_frozen_member_is_repeated_elsewhere(breakable: EtcdCluster, prefix: str) -> None:
+async def test_read_from_a_frozen_etcd_member_is_retried_on_another_member(breakable: EtcdCluster, prefix: str) -> None:
     follower = next(index for index in range(3) if index != breakable.leader())
     async with client(from_member(breakable, follower)) as store:
         await store.put(prefix + "a", b"x")
@@ -197,7 +199,9 @@ async def test_concurrent_lease_renewals_share_one_stream(one_member: EtcdCluste
     await members.close()
 
 
-async def test_a_frozen_member_is_noticed_by_the_watch_itself(breakable: EtcdCluster, prefix: str) -> None:
+async def test_watch_detects_a_frozen_etcd_member_before_the_grpc_keepalive_does(
+    breakable: EtcdCluster, prefix: str
+) -> None:
     """Long before the pings of the transport, which are 10 s apart, could tell."""
     follower = (breakable.leader() + 1) % 3
     other = (follower + 1) % 3
@@ -223,7 +227,9 @@ async def test_lease_renewals_fail_over_to_another_etcd_member(breakable: EtcdCl
         await store.revoke(lease_id)
 
 
-async def test_a_watch_refuses_a_store_that_lost_everything(single_member: EtcdCluster, prefix: str) -> None:
+async def test_watch_raises_store_changed_after_etcd_loses_all_its_data(
+    single_member: EtcdCluster, prefix: str
+) -> None:
     async with client(single_member.endpoints) as store:
         for _ in range(5):
             last = await store.put(prefix + "a", b"")
@@ -285,6 +291,6 @@ async def test_malformed_etcd_endpoint_is_rejected(endpoint: str) -> None:
         EtcdStore([endpoint], BootClock())
 
 
-async def test_an_empty_list_of_endpoints_is_refused() -> None:
+async def test_etcd_client_rejects_an_empty_endpoint_list() -> None:
     with pytest.raises(ValueError, match="at least one"):
         EtcdStore([], BootClock())

@@ -65,7 +65,7 @@ def test_unknown_store_key_is_rejected(key: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "a/b", "/"])
-def test_a_name_can_not_change_the_shape_of_a_key(name: str) -> None:
+def test_store_key_rejects_an_empty_name_or_one_containing_a_slash(name: str) -> None:
     with pytest.raises(ValueError, match="part of a store key"):
         KEYS.machine("pool", name)
 

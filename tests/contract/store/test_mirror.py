@@ -59,7 +59,7 @@ async def running(scene: MirrorHarness) -> AsyncIterator["asyncio.Task[None]"]:
         await scene.server.close()
 
 
-async def test_a_large_first_read_is_delivered_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_etcd_mirror_delivers_a_large_initial_read_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror_module, "_KEYS_PER_SLICE", 4)
     scene, calls = MirrorHarness(), list[tuple[int, bool]]()
 

@@ -21,7 +21,7 @@ LAYOUTS = {
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-async def test_a_list_is_complete_and_visits_each_key_a_few_times(
+async def test_paged_etcd_list_returns_every_key_without_quadratic_scanning(
     one_member: EtcdCluster, prefix: str, layout: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keys, visited = sorted(prefix + key for key in LAYOUTS[layout]), list[int]()

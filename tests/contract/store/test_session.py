@@ -58,7 +58,7 @@ async def running() -> AsyncIterator[SessionHarness]:
         await scene.server.close()
 
 
-async def test_a_working_process_keeps_its_lease() -> None:
+async def test_responsive_daemon_keeps_renewing_its_etcd_lease() -> None:
     async with running() as scene:
         lease_id = scene.session.lease_id
         for _ in range(200):
@@ -89,7 +89,7 @@ async def test_lease_deadline_counts_from_when_the_renewal_was_sent() -> None:
     await scene.server.close()
 
 
-async def test_a_hanging_loop_loses_its_lease() -> None:
+async def test_daemon_with_a_hung_main_loop_lets_its_etcd_lease_expire() -> None:
     async with running() as scene:
         await scene.clock.advance(5)
         scene.works = False
@@ -122,7 +122,7 @@ async def test_short_etcd_outage_does_not_end_the_lease_session() -> None:
         assert scene.left_s > 2
 
 
-async def test_closing_the_session_removes_its_keys_at_once() -> None:
+async def test_closing_the_etcd_lease_session_deletes_its_keys_at_once() -> None:
     async with running() as scene:
         await scene.clock.advance(1)
         assert KEY in scene.server.items

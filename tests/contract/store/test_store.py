@@ -115,7 +115,7 @@ async def test_transaction_with_too_many_operations_is_rejected(bench: Bench) ->
     assert len((await bench.store.list(bench.prefix)).items) == MAX_TXN_OPS
 
 
-async def test_a_transaction_writes_no_key_twice(bench: Bench) -> None:
+async def test_store_transaction_that_writes_a_key_twice_is_rejected(bench: Bench) -> None:
     key = bench.prefix + "a"
     for twin in (Put(key, b"2"), Delete(key), DeletePrefix(bench.prefix)):
         with pytest.raises(ValueError, match="transaction writes"):
@@ -172,7 +172,7 @@ async def test_watch_from_a_compacted_revision_fails(bench: Bench) -> None:
         assert [change.value for item in await take(stream, 1) for change in item] == [b"2"]
 
 
-async def test_keys_die_with_their_lease(bench: Bench) -> None:
+async def test_revoking_a_store_lease_deletes_its_keys(bench: Bench) -> None:
     p = bench.prefix
     grant = await bench.store.grant(60)
     assert grant.ttl_s >= 60
@@ -188,7 +188,7 @@ async def test_keys_die_with_their_lease(bench: Bench) -> None:
     await bench.store.revoke(grant.lease_id)
 
 
-async def test_a_lost_lease_is_an_error_everywhere(bench: Bench) -> None:
+async def test_store_operations_on_a_revoked_lease_raise_lease_lost(bench: Bench) -> None:
     key = bench.prefix + "a"
     lease_id = (await bench.store.grant(60)).lease_id
     await bench.store.revoke(lease_id)
@@ -252,7 +252,7 @@ async def test_thousands_of_keys_are_listed_as_of_one_revision(bench: Bench) -> 
         writer.cancel()
 
 
-async def test_only_desired_state_may_be_large(bench: Bench) -> None:
+async def test_store_returns_oversized_values_only_for_desired_state_keys(bench: Bench) -> None:
     ours, forged = f"{bench.prefix}desired/edge/e/group/g", f"{bench.prefix}observed/edge/e/desired/edge/e/group/g"
     large = b"x" * 600_000
     before = await bench.store.put(bench.prefix, b"")

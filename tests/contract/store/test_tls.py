@@ -65,11 +65,11 @@ async def test_mutual_tls_connection_to_etcd_succeeds(secure: Secure, prefix: st
     assert await reaches(secure, tls, prefix, call_timeout_s=2)
 
 
-async def test_a_server_of_another_authority_is_not_trusted(secure: Secure, prefix: str) -> None:
+async def test_etcd_server_certificate_from_another_ca_is_rejected(secure: Secure, prefix: str) -> None:
     assert not await reaches(secure, identity(secure.authority, trustme.CA()), prefix, call_timeout_s=2)
 
 
-async def test_a_server_by_another_name_is_not_trusted(secure: Secure, prefix: str) -> None:
+async def test_etcd_server_certificate_for_another_host_name_is_rejected(secure: Secure, prefix: str) -> None:
     other = identity(secure.authority, secure.authority, server_name="other.example")
     assert not await reaches(secure, other, prefix, call_timeout_s=2)
     right = identity(secure.authority, secure.authority, server_name="localhost")
