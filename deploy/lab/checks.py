@@ -194,7 +194,6 @@ CHECKS: tuple[Callable[[Measurements], CheckResult], ...] = (
 
 def run_checks(measured: Measurements) -> tuple[Check, ...]:
     """Run all applicable checks. A check's name is its function's name with spaces."""
-    applicable = [
-        check for check in CHECKS if measured.service_ips_before or check is not services_keep_their_addresses
-    ]
+    skipped = "" if measured.service_ips_before else services_keep_their_addresses.__name__
+    applicable = [check for check in CHECKS if check.__name__ != skipped]
     return tuple(Check(check.__name__.replace("_", " "), *check(measured)) for check in applicable)

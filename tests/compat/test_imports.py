@@ -4,6 +4,7 @@ A line of python_names.txt is a module and its names. Functions carry their para
 A release adds to that file, and nothing is ever removed from it.
 """
 
+import ast
 import inspect
 import re
 import subprocess
@@ -13,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from fsm._compat.tables import MODULES
+from fsm._compat.tables import MODULES, NAMES
 
 RELEASED = [line.split() for line in Path(__file__).with_name("python_names.txt").read_text().splitlines()]
 
@@ -60,3 +61,15 @@ def test_released_module_path_runs_as_a_program():
         for path in ("bgplb_lab.echo", "bgplb_lab.guest.echo")
     )
     assert (old.returncode, old.stderr.splitlines()[-1]) == (new.returncode, new.stderr.splitlines()[-1])
+
+
+def test_no_module_compares_a_function_that_the_compatibility_layer_wraps():
+    """A module's own tables hold the function from before it was wrapped, so such a comparison would be false."""
+    compared = []
+    for path, names in NAMES.items():
+        wrapped = {entry.partition("(")[0] for entry in names if "(" in entry} - set(names.values())
+        for node in ast.walk(ast.parse(inspect.getsource(import_module(path)))) if wrapped else ():
+            operands = [node.left, *node.comparators] if isinstance(node, ast.Compare) else []
+            operands += [node.slice] if isinstance(node, ast.Subscript) else []
+            compared += [f"{path}.{each.id}" for each in operands if isinstance(each, ast.Name) and each.id in wrapped]
+    assert compared == []
