@@ -42,11 +42,10 @@ PYTEST := env --unset=MAKEFLAGS $(BIN)/pytest -n auto
 check: setup ## lint, and the quick tests that need neither root nor servers
 	$(BESIDE) quick
 
-test: setup ## lint, unit, contract and API-server tests, 50 simulation seeds, a pool failover; compiles nothing
-	@$(PYTHON) deploy/setup/pinned.py --no-build
+test: setup ## lint, unit, contract and API-server tests, a short simulation, a pool failover; five minutes
 	$(BESIDE) every
 
-test-system: setup site ## the rest: the manual, daemons, labs, packages, real nodes, egress, kernel WireGuard; builds a kernel and Go programs once
+test-system: setup site ## the rest: long sweeps, the manual, daemons, labs, packages, real nodes, egress, kernel WireGuard; builds a kernel and Go programs once
 	@$(PYTHON) deploy/setup/setup.py --browser --firewalls || [ "$$CI" != true ] # outside CI, their tests are skipped by name
 	@$(PYTHON) deploy/setup/pinned.py
 	$(BIN)/python deploy/image/build.py || [ "$$CI" != true ] # fills the cache of its layers

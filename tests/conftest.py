@@ -24,6 +24,7 @@ from xdist.workermanage import WorkerController
 from fsm._compat import members
 from tests import pinned
 from tests.scheduler import EXCLUSIVE, SCHEDULED_PER_FOLDER, TierScheduler
+from tests.tiers import NOT_SYSTEM, SYSTEM
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 
@@ -55,21 +56,6 @@ TIERS = {
 QUICK = ("style", "fsm", "scripts", "sim")
 LAST = ("contract", "kubernetes", "lab")
 SERVERS = ("wiring", "trust", "contract", "kubernetes", "egress", "containers", "vm", "lab")
-# Tests of `make test-system`, by the start of their ids, and the exceptions. Single cases carry the marker themselves.
-SYSTEM = (
-    "tests/contract/kernel/test_ufw.py",
-    "tests/egress/",
-    "tests/kubernetes/test_install.py",
-    "tests/kubernetes/test_metallb.py",
-    "tests/lab/test_lab_",
-    "tests/packages/",
-    "tests/sim/test_planted.py::test_simulation_detects_each_deliberately_injected_bug",
-    "tests/style/test_from_nothing.py",
-    "tests/trust/",
-    "tests/vm/test_lab_kernel.py",
-    "tests/wiring/",
-)
-NOT_SYSTEM = ("tests/lab/test_lab_failover.py", "tests/packages/test_sources.py")
 # Markers of tests that have a make target of their own.
 ON_DEMAND = ("chaos", "vm", "containers")
 # A hung lab or system test must end the run with a traceback. Beside other workers, one may take minutes.
@@ -195,8 +181,9 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 def pytest_itemcollected(item: pytest.Item) -> None:
     if tier_of(item.path) in SERVERS:
         item.add_marker(pytest.mark.servers)
-    on_demand = any(map(item.get_closest_marker, ON_DEMAND))
-    if item.nodeid.startswith(SYSTEM) and not item.nodeid.startswith(NOT_SYSTEM) and not on_demand:
+    if any(map(item.get_closest_marker, ON_DEMAND)):
+        return
+    if item.get_closest_marker("many") or (item.nodeid.startswith(SYSTEM) and not item.nodeid.startswith(NOT_SYSTEM)):
         item.add_marker(pytest.mark.system)
 
 

@@ -49,7 +49,7 @@ def ensure_built(name: str) -> subprocess.CompletedProcess[str]:
 def pinned(name: str) -> str:
     """The component's path."""
     # Checked even when it is cached: otherwise only a fresh machine would show the mistake.
-    assert may_build or name not in BUILT, f"{name} takes a build: add this test to SYSTEM in tests/conftest.py"
+    assert may_build or name not in BUILT, f"{name} takes a build: add this test to SYSTEM in tests/tiers.py"
     done = ensure_built(name)
     if done.returncode != 0:
         unavailable(f"needs {name}: {done.stderr.strip()[-300:] or f'not made within {BUILD_TIMEOUT_S} s'}")

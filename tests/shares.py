@@ -1,4 +1,4 @@
-"""How much of a long sweep `make check` runs; `make test` runs all of it."""
+"""How much of a long sweep `make check` and `make test` run; `make test-system` runs the rest."""
 
 from collections.abc import Iterable
 from typing import Any

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-SEEDS, BATCH_SIZE = 275, 25
-BATCHES = range(0, SEEDS, BATCH_SIZE)
+BATCH_SIZE = 25
+BATCHES = range(50, 275, BATCH_SIZE)
 """The first seed of each."""
 
 

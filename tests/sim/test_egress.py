@@ -9,7 +9,7 @@ from tests.sim.batches import run
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("first", "seeds"),
-    [(0, 2), pytest.param(2, 10, marks=pytest.mark.system), pytest.param(12, 48, marks=pytest.mark.chaos)],
+    [(0, 12), pytest.param(12, 48, marks=pytest.mark.chaos)],
 )
 def test_egress_survives_random_faults(first: int, seeds: int) -> None:
     result = run("--egress", "--first", str(first), "--seeds", str(seeds))

@@ -8,19 +8,18 @@ import pytest
 from tests.sim.batches import REPOSITORY, run
 from tests.sim.planted import PLANTED
 
-QUICK = (
+IN_CI = (
+    "edges get no plans",
     "an old command is obeyed",
     "a write without the leader's guard",
     "a number is taken twice",
     "commands are obeyed before they are written down",
 )
-"""Those that are looked for at each run of all tests; the others are in `make test-system` or `make chaos`."""
+"""`make test-system` plants these and the faults of egress, `make chaos` the others."""
 
 
 def tier(name):
-    if name in QUICK:
-        return ()
-    return pytest.mark.system if PLANTED[name].egress or name == "edges get no plans" else pytest.mark.chaos
+    return pytest.mark.system if name in IN_CI or PLANTED[name].egress else pytest.mark.chaos
 
 
 @pytest.mark.many

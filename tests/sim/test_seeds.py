@@ -5,19 +5,21 @@ import pytest
 from tests.sim.aims import ROWS
 from tests.sim.batches import BATCH_SIZE, BATCHES, batch, run
 
-SYSTEM_BATCHES = [first for first in BATCHES if first >= 50]
-"""`make test` runs the first 50 seeds, `make test-system` the others."""
 MIN_COVERAGE = 0.9
 """Of the rows of the pool's table. 83 of 87 were met when this was written, some by one trial alone: a change of the
 product may lose those, as all trials differ then. No way leads yet to PlanSuperseded in Withdrawn, PeerUpdated and
 StandbyAdvertising."""
 
 
+def test_a_few_simulation_seeds_keep_invariants_and_converge() -> None:
+    answer = run("--seeds", "3")
+    assert answer.returncode == 0, answer.stdout + answer.stderr
+    assert "3 seeds, findings {}" in answer.stdout
+
+
 @pytest.mark.many
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "first", [pytest.param(first, marks=pytest.mark.system if first in SYSTEM_BATCHES else ()) for first in BATCHES]
-)
+@pytest.mark.parametrize("first", BATCHES)
 def test_simulation_keeps_invariants_and_converges_under_random_faults(
     first: int, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -27,14 +29,9 @@ def test_simulation_keeps_invariants_and_converges_under_random_faults(
 
 
 @pytest.mark.many
-@pytest.mark.system
 @pytest.mark.timeout(3600)
 def test_simulation_covers_most_pool_transitions(tmp_path_factory: pytest.TempPathFactory) -> None:
-    met = {
-        (source, event, dest)
-        for first in SYSTEM_BATCHES
-        for source, event, dest, _ in batch(first, tmp_path_factory).rows
-    }
+    met = {(source, event, dest) for first in BATCHES for source, event, dest, _ in batch(first, tmp_path_factory).rows}
     assert len(met) >= MIN_COVERAGE * len(ROWS), f"{len(met)} of {len(ROWS)}; not met: {sorted(ROWS - met)}"
 
 

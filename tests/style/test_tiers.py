@@ -13,6 +13,7 @@ import pytest
 
 from tests.conftest import REPOSITORY, TIERS, rank_of, sweep_namespaces, tier_of
 from tests.pinned import pinned
+from tests.tiers import NOT_SYSTEM, SYSTEM
 
 
 def test_suite_runs_fast_test_directories_first_and_lab_tests_last() -> None:
@@ -48,7 +49,7 @@ def test_network_namespace_cleanup_removes_only_those_of_dead_test_runs() -> Non
 def suite(tmp_path: Path) -> Path:
     """A folder of tests that is run as this one is."""
     (tmp_path / "tests").mkdir()
-    for name in ("conftest.py", "scheduler.py", "pinned.py"):
+    for name in ("conftest.py", "scheduler.py", "pinned.py", "tiers.py"):
         (tmp_path / "tests" / name).write_text((REPOSITORY / "tests" / name).read_text())
     return tmp_path
 
@@ -214,3 +215,11 @@ def test_parallel_run_schedules_exclusive_tests_last_and_serially(suite: Path) -
     assert max(ended for _, ended in others) <= alone[0][0]
     assert any(following[0] < earlier[1] for earlier, following in pairwise(others)), "side by side"
     assert all(following[0] >= earlier[1] for earlier, following in pairwise(alone)), "one after the other"
+
+
+def test_every_entry_of_the_tier_lists_names_existing_tests() -> None:
+    for entry in (*SYSTEM, *NOT_SYSTEM):
+        path, _, name = entry.partition("::")
+        files = list(REPOSITORY.glob(f"{path}*"))
+        assert files, entry
+        assert not name or f"def {name}(" in files[0].read_text(), entry
