@@ -235,6 +235,12 @@ def test_fence_batch_hands_a_released_prefix_to_another_pool_without_a_conflict(
     assert after.pools["old"] == AcceptedCommand(EdgePool((Q,), "gw-b", 3), 20)
 
 
+def test_command_that_lists_a_prefix_twice_is_replaced_by_the_next_one() -> None:
+    state = must_accept(FenceState(), "web", EdgePool((P, P), "gw-a", 2), 10)
+    command = EdgePool((Q,), "gw-b", 3)
+    assert must_accept(state, "web", command, 20) == FenceState({"web": AcceptedCommand(command, 20)}, {P: 2, Q: 3})
+
+
 def test_pool_that_lost_a_prefix_to_a_higher_epoch_fails_over_with_the_rest() -> None:
     state = must_accept(FenceState(), "old", EdgePool((P, Q), "gw-b", 2, plan=(Plan("gw-c", 3, 2),)), 10)
     old = execute(must_accept(state, "new", EdgePool((P,), "gw-a", 8), 20), "old").pools["old"]
