@@ -55,7 +55,7 @@ test-debian13: setup ## setup, demo, BIRD 2 and 3, etcd and packages inside a fr
 	$(BIN)/python -m tests.debian13 $(STEPS)
 
 quick: setup ## the tests of 'check', without lint
-	$(PYTEST) -m "not servers and not root and not many" tests
+	$(PYTEST) -m "not system and not chaos and not servers and not root and not many" tests
 
 every: setup ## the tests of 'test', without lint
 	$(PYTEST) --durations=15 -m "not system and not chaos and not vm and not containers" tests

@@ -163,9 +163,17 @@ def sweep_namespaces(own: bool = False) -> list[str]:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """`make check` does not even read the folders that it leaves out."""
-    left_out = "not servers" in config.option.markexpr and collection_path.name in SERVERS
-    return True if left_out and collection_path.parent == REPOSITORY / "tests" else None
+    """`make check` and `make test` do not even read the folders and files that they leave out."""
+    selection = config.option.markexpr
+    if (
+        "not servers" in selection
+        and collection_path.name in SERVERS
+        and collection_path.parent == REPOSITORY / "tests"
+    ):
+        return True
+    path = os.path.relpath(collection_path, REPOSITORY)
+    is_system = path.startswith(SYSTEM) and not any(exception.startswith(path) for exception in NOT_SYSTEM)
+    return True if is_system and "not system and not chaos" in selection else None
 
 
 def pytest_collection(session: pytest.Session) -> None:

@@ -10,6 +10,7 @@ def _files(folder: str, names: str) -> tuple[str, ...]:
 
 
 SYSTEM = (
+    "tests/cli/test_site.py::test_concurrent_site_applies_create_one_ca",
     "tests/contract/auth/",
     *_files("contract/bird", "pair"),
     *_files("contract/kernel", "connect_probe conntrack_sync dead_ends endpoint_names forward_path lan_probe"),
@@ -23,7 +24,7 @@ SYSTEM = (
     *_files("monitoring", "alerts"),
     *_files("notify", "sender"),
     "tests/packages/",
-    *_files("style", "audit from_nothing tiers"),
+    *_files("style", "audit from_nothing lock tiers"),
     "tests/trust/",
     *_files("vm", "lab_kernel"),
     "tests/wiring/",

@@ -9,7 +9,9 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from interpreter import Interpreter
 from steps import run_logged, say
@@ -20,6 +22,8 @@ STAMP = VENV / "bgplb-setup.json"
 LOG = ROOT / "build" / "setup.log"
 LOCK = ROOT / "requirements.lock"
 FINGERPRINTED = ("requirements.lock", "pyproject.toml", "setup.py")
+DOWNLOADS = 4
+"""The number of downloads that run at the same time."""
 NOT_LOCKED = ("bgplb", "pip")
 """Packages that stay in `.venv` even if the lock omits them. If it lists pip, that version is enforced."""
 
@@ -29,10 +33,15 @@ def canonical(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
+def pins(text: str) -> dict[str, str]:
+    """The packages that the text of a requirements file pins, and their versions."""
+    found = re.findall(r"^([\w.-]+)(?:\[[^]]*\])?==(\S+)", text, re.MULTILINE)
+    return {canonical(name): version for name, version in found}
+
+
 def locked() -> dict[str, str]:
     """The lock's packages and their versions."""
-    pins = re.findall(r"^([\w.-]+)(?:\[[^]]*\])?==(\S+)", LOCK.read_text(), re.MULTILINE)
-    return {canonical(name): version for name, version in pins}
+    return pins(LOCK.read_text())
 
 
 def installed() -> dict[str, str]:
@@ -71,6 +80,29 @@ def environment_state(python: Interpreter | None) -> str:
     return "ready" if complete and stamp == fingerprint(python) else "stale"
 
 
+def install_locked(pip: list[str]) -> None:
+    """Install the locked packages that `.venv` lacks. pip alone would fetch and compile them one by one."""
+    failure = "cannot install the Python packages"
+    # No resolver: with one, what is installed depends on what was released since the lock was made.
+    exactly = ["--no-deps", "--require-hashes", "-r"]
+    entries = LOCK.read_text().replace("\\\n", " ").splitlines()
+    options = [entry for entry in entries if entry.startswith("-")]
+    present = installed().items()
+    missing = [entry for entry in entries if not pins(entry).items() <= present]
+    with TemporaryDirectory(dir=LOG.parent) as folder, ThreadPoolExecutor(DOWNLOADS) as pool:
+
+        def download(index: int) -> None:
+            part = Path(folder, f"part-{index}.txt")
+            part.write_text("\n".join([*options, *missing[index::DOWNLOADS]]))
+            run_logged([*pip, "download", "--dest", folder, *exactly, str(part)], LOG, failure, quiet=index > 0)
+
+        list(pool.map(download, range(min(DOWNLOADS, len(missing)))))
+        local = ["--no-index", "--find-links", folder]
+        run_logged([*pip, "install", "--no-compile", *local, *exactly, LOCK.name], LOG, failure)
+    # Some packages ship files that are not valid Python, which pip ignores too.
+    run_logged([pip[0], "-m", "compileall", "-qq", "-j0", str(VENV / "lib")], LOG, failure, tolerate_failure=True)
+
+
 def build_environment(python: Interpreter, state: str) -> None:
     """Sync `.venv` with the lock file and install this repository into it.
 
@@ -83,12 +115,7 @@ def build_environment(python: Interpreter, state: str) -> None:
     STAMP.unlink(missing_ok=True)
     pip = [str(VENV / "bin" / "python"), "-m", "pip", "--disable-pip-version-check", "--no-input"]
     say(f"installing {len(locked())} Python packages into .venv (about 30 s on a fast connection)")
-    run_logged(
-        # No resolver: with one, what is installed depends on what was released since the lock was made.
-        [*pip, "install", "--no-deps", "--require-hashes", "-r", LOCK.name],
-        LOG,
-        "cannot install the Python packages",
-    )
+    install_locked(pip)
     if strangers():
         run_logged([*pip, "uninstall", "--yes", *strangers()], LOG, "cannot remove packages that are not in the lock")
     say("installing bgplb itself into .venv (editable)")

@@ -38,8 +38,8 @@ def say(text: str, stream: TextIO | None = None) -> None:
     print(f"setup: {text}", file=stream or sys.stdout, flush=True)
 
 
-def run_logged(argv: list[str], log: Path, failure: str, tolerate_failure: bool = False) -> bool:
-    """Run `argv` with its output appended to `log`, showing its last line every few seconds.
+def run_logged(argv: list[str], log: Path, failure: str, tolerate_failure: bool = False, quiet: bool = False) -> bool:
+    """Run `argv` with its output appended to `log`, showing its last line every few seconds unless `quiet`.
 
     Returns whether it succeeded; False only with `tolerate_failure`.
 
@@ -61,7 +61,8 @@ def run_logged(argv: list[str], log: Path, failure: str, tolerate_failure: bool 
                 code = process.wait(timeout=PROGRESS_EVERY_S)
                 break
             except subprocess.TimeoutExpired:
-                say(f"  {time.monotonic() - started_s:3.0f} s  {last_line(log, start)[:100]}")
+                if not quiet:
+                    say(f"  {time.monotonic() - started_s:3.0f} s  {last_line(log, start)[:100]}")
             except BaseException:
                 process.terminate()
                 process.wait()

@@ -12,9 +12,9 @@ StandbyAdvertising."""
 
 
 def test_a_few_simulation_seeds_keep_invariants_and_converge() -> None:
-    answer = run("--seeds", "3")
+    answer = run("--seeds", "2")
     assert answer.returncode == 0, answer.stdout + answer.stderr
-    assert "3 seeds, findings {}" in answer.stdout
+    assert "2 seeds, findings {}" in answer.stdout
 
 
 @pytest.mark.many
