@@ -99,6 +99,15 @@ def _resolve(module: ModuleType, name: str) -> tuple[ModuleType, str] | None:
             return home, name
         if found := _resolve(home, name):
             return found
+    return _imported(module, name)
+
+
+def _imported(module: ModuleType, name: str) -> tuple[ModuleType, str] | None:
+    """Resolve a released name that `module` only imports, since programs patch a name where it is used."""
+    for path, names in NAMES.items():
+        current = names.get(name, "")
+        if current in vars(module) and getattr(sys.modules.get(path), current, None) is vars(module)[current]:
+            return module, current
     return None
 
 

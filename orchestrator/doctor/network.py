@@ -34,7 +34,7 @@ NETWORKD_SETTINGS = ("ManageForeignRoutes", "ManageForeignRoutingPolicyRules")
 
 def path_faults(status: RawStatus) -> Iterator[Finding]:
     """Yield a finding, with its fix, for each packet forwarding fault of an edge or gateway in the status JSON."""
-    for role, hosts in (("edge", status["edges"]), ("gateway", status["gateways"])):
+    for role, hosts in (("edge", status.get("edges", [])), ("gateway", status.get("gateways", []))):
         for host in hosts:
             for fault in host.get("faults", ()):
                 yield fail(f"{role} {host['name']}", fault["detail"], fault["fix"] or "see docs/firewall.md")

@@ -121,7 +121,5 @@ def test_doctor_all_accepts_an_older_daemons_status_without_agents() -> None:
         "verdict": {"word": "OK", "text": "1 of 1 pools served.", "reasons": []},
         "leader": None,
         "edges": [],
-        "gateways": [],
-        "pools": [],
     }
     assert [finding.part for finding in check_all_hosts(told, NOON_MS)] == ["pools"]

@@ -6,13 +6,14 @@ It must not be edited to follow renames. Where it has to call a controller as th
 # ruff: noqa: I001
 import asyncio
 import dataclasses
+import inspect
 import pickle
 from unittest import mock
 
 import pytest
 
 import fsm.listing
-from fsm import core, pool
+from fsm import core, desired, pool
 from fsm.effects import Write
 from fsm.places import CounterPlace, MachineId
 from fsm.records import AgentBase
@@ -20,7 +21,7 @@ from fsm.table import Row
 from fsm.types import Instant
 from fsm.wording import shown
 from orchestrator.agents.controller import Duty, Wanted, together
-from orchestrator.leader import backoff
+from orchestrator.leader import backoff, housekeeping
 
 
 def hook(controller, released, current):
@@ -101,6 +102,10 @@ def patched_constant():
     return setbacks.waits("web", now=59.0), setbacks.waits("shop", now=29.0), backoff.ASIDE_S
 
 
+def imported_name():
+    return inspect.unwrap(housekeeping.agent_bases) is inspect.unwrap(desired.agent_bases)
+
+
 def patched_instance():
     duty = Duty()
     with mock.patch.object(duty, "lacking", return_value=["patched"]):
@@ -124,6 +129,7 @@ for case in (
     dataclass_subclass,
     overrides,
     patched_constant,
+    imported_name,
     patched_instance,
     star_import,
     pickled_class,

@@ -41,7 +41,7 @@ def output(*command):
 
 def test_a_program_for_0_3_0_prints_the_same_results_as_under_that_release(pythons):
     expected = output(pythons["0.3.0"], "-I", PROGRAM)
-    assert len(expected) == 8
+    assert len(expected) == 9
     assert output(sys.executable, "-I", PROGRAM) == expected
 
 
