@@ -1,9 +1,8 @@
 """The Python API: read a site's status, move pools, follow their history, and inspect the state machines.
 
-docs/reference/python.md describes it. The calls block, and must not be made from a running event loop.
+docs/reference/python.md describes it. The calls block their thread, including an event loop that runs in it.
 """
 
-import asyncio
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -12,7 +11,7 @@ from fsm.policy.table import POLICY
 from fsm.pool.table import POOL
 from fsm.table import Table
 from fsm.types import PoolState
-from orchestrator.client.environment import Environment
+from orchestrator.client.environment import Environment, run_blocking
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.history import whole_history
 from orchestrator.client.requests import send_request
@@ -79,7 +78,7 @@ class Client:
             while True:
                 transitions, revision = self._read_history(pool, revision)
                 yield from transitions
-                asyncio.run(self._env.clock.sleep(interval_s))
+                run_blocking(self._env.clock.sleep(interval_s))
 
         return poll(start)
 

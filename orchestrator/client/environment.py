@@ -2,7 +2,7 @@
 
 import os
 import pwd
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -107,6 +107,25 @@ def cli_config(env: Environment, path: Path | None) -> "CliConfig":
         raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
 
 
+def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine on a private event loop, leaving the caller's loop alone, whether or not it is running."""
+    import asyncio
+    from concurrent.futures import ThreadPoolExecutor
+
+    def run() -> T:
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # asyncio.run unsets the thread's loop
+            return runner.run(coroutine)
+
+    try:
+        loop = asyncio.get_running_loop()
+    except RuntimeError:
+        loop = None
+    if loop is None:
+        return run()
+    with ThreadPoolExecutor(1) as executor:  # a thread runs only one loop at a time
+        return executor.submit(run).result()
+
+
 def with_store(
     env: Environment, path: Path | None, action: Callable[["Store", "CliConfig"], Awaitable[T]], *, check: bool = True
 ) -> T:
@@ -115,8 +134,6 @@ def with_store(
     Store errors are raised as BgplbError. Data in a newer format than this version supports is refused before `action`
     runs; with `check` off, `action` must call `check_format` itself.
     """
-    import asyncio
-
     from orchestrator.store.identity.generation import check_format
     from orchestrator.store.port import StoreError, Unavailable
     from orchestrator.store.schema.keys import Keys
@@ -140,7 +157,7 @@ def with_store(
             await store.close()
 
     try:
-        return asyncio.run(run())
+        return run_blocking(run())
     except StoreError as error:
         members = ", ".join(config.etcd.endpoints)
         raise BgplbError(ExitCode.UNREACHABLE, f"{error} (etcd: {members})") from error

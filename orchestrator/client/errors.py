@@ -22,3 +22,7 @@ class BgplbError(Exception):
     def __init__(self, code: ExitCode, text: str) -> None:
         self.code = code
         super().__init__(text)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """Support pickle and copy. A process pool hangs if it cannot rebuild a worker's exception."""
+        return type(self), (self.code, str(self)), vars(self)

@@ -5,7 +5,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from orchestrator.client.environment import Environment
+from orchestrator.client.environment import Environment, run_blocking
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.sources import fetch_document, read_keys, require_readable
 from orchestrator.status.document import PoolStatus, RawStatus, Status
@@ -33,14 +33,12 @@ def wait_for_pool(
     env: Environment, config: Path | None, name: str, done: Callable[[PoolStatus], bool], what: str, timeout_s: float
 ) -> PoolStatus:
     """Poll until a pool's status satisfies `done`, and return it. On timeout, raises BgplbError naming `what`."""
-    import asyncio
-
     until_s = env.clock.now() + timeout_s
     while not done(pool := fetch_status(env, name, config, None)["pools"][0]):
         if env.clock.now() > until_s:
             now = f"it is {pool['state']} at {pool['owner']}, standby {pool['standby'] or 'none'}"
             raise BgplbError(ExitCode.TIMED_OUT, f"pool {name}: {what} took over {timeout_s:.0f} s; {now}")
-        asyncio.run(env.clock.sleep(POLL_S))
+        run_blocking(env.clock.sleep(POLL_S))
     return pool
 
 

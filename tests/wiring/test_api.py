@@ -3,7 +3,7 @@
 import asyncio
 import subprocess
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
@@ -16,14 +16,20 @@ from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.wiring import orchestrator
 from tests.agents.fakes import RealClock
 from tests.cli.test_document import assert_conforms
-from tests.contract.store.cluster import running
+from tests.contract.store.cluster import EtcdCluster, running
 from tests.docs.pages import read_page
 from tests.wiring.test_replicas import MANIFESTS
 from tests.wiring.test_together import DEVICES, Network
 
 
 @pytest.fixture
-async def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Path]:
+def cluster() -> Iterator[EtcdCluster]:
+    with running(1) as made:
+        yield made
+
+
+@pytest.fixture
+async def config(cluster: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Path]:
     """The CLI configuration of a running site, whose pool `web` has an owner and a standby."""
     (tmp_path / "manifests").mkdir()
     (tmp_path / "manifests" / "all.yaml").write_text(MANIFESTS)
@@ -31,7 +37,7 @@ async def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     monkeypatch.setattr(orchestrator, "shutdown_event", lambda: stop)
     monkeypatch.setattr("orchestrator.wiring.replica.tune_gc", lambda: None)
     async with AsyncExitStack() as stack:
-        etcd = {"endpoints": stack.enter_context(running(1)).endpoints}
+        etcd = {"endpoints": cluster.endpoints}
         store = EtcdStore(etcd["endpoints"], RealClock())
         stack.push_async_callback(store.close)
         monkeypatch.setattr(network, "client", lambda: store)
@@ -78,3 +84,60 @@ async def test_python_api_example_moves_a_pool_and_prints_the_documented_output(
     assert after["pools"][0]["owner"] == before["pools"][0]["standby"]
     assert_conforms(after, api.Status)
     assert await run("mail") == (api.ExitCode.NOT_FOUND, "", "there is no pool 'mail'; 'bgplb status' lists all\n")
+
+
+EMBEDDING_PROGRAM = """
+import asyncio, multiprocessing, sys
+from orchestrator.api import BgplbError, Client
+
+def read(name):
+    return client.status(name)["pools"][0]
+
+async def move(to):
+    transitions = client.watch_history("web", interval_s=0.1)
+    return client.move("web", to=to, reason="from a notebook")["owner"] == to, next(transitions)["to"]
+
+client, loop = Client(sys.argv[1]), asyncio.new_event_loop()
+asyncio.set_event_loop(loop)
+standby = read("web")["standby"]
+print("same loop:", asyncio.get_event_loop() is loop)
+with multiprocessing.get_context("fork").Pool(1) as workers:
+    print("forked:", workers.apply_async(read, ["web"]).get(30)["name"])
+    try:
+        workers.apply_async(read, ["mail"]).get(30)
+    except BgplbError as error:
+        print(error.code.name, error)
+print("moved:", *loop.run_until_complete(move(standby)))
+loop.close()
+"""
+
+
+async def test_python_api_works_in_a_forked_worker_and_in_a_running_event_loop(config: Path) -> None:
+    command = [sys.executable, "-c", EMBEDDING_PROGRAM, str(config)]
+    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=120)
+    assert done.stdout.splitlines() == [
+        "same loop: True",
+        "forked: web",
+        "NOT_FOUND there is no pool 'mail'; 'bgplb status' lists all",
+        "moved: True Draining",
+    ], done.stderr
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+async def test_watch_history_misses_nothing_across_a_compaction_and_a_restart_of_etcd(
+    config: Path, cluster: EtcdCluster
+) -> None:
+    def scenario() -> None:
+        client = api.Client(config)
+        watch, known = client.watch_history("web"), len(client.history("web"))
+        client.move("web", to=client.status("web")["pools"][0]["standby"], reason="maintenance")
+        expected = client.history("web")[known:]
+        assert expected[0]["to"] == "Draining"
+        cluster.compact(expected[-1]["revision"])
+        cluster.kill(0)
+        cluster.start(0)
+        cluster.wait_ready(0)
+        assert [next(watch) for _ in expected] == expected
+        assert next(client.watch_history("web", after_revision=expected[0]["revision"])) == expected[1]
+
+    await asyncio.to_thread(scenario)
