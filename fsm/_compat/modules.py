@@ -6,6 +6,7 @@ from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
+from typing import Any
 
 from fsm._compat import members
 from fsm._compat.tables import MODULES, NAMES, SPLIT
@@ -58,7 +59,17 @@ def _get(module: ModuleType, name: str) -> object:
     home, current = found
     value = getattr(home, current)
     keywords = members.keywords_of(NAMES.get(home.__name__, {}), current)
-    return members.translating(value, keywords) if keywords else value
+    key = module.__name__, name
+    if not keywords or _patches.get(key):  # a patch was written for the released keywords
+        return value
+    if key not in _wrappers or _wrappers[key].__wrapped__ is not value:
+        wrapper = _wrappers[key] = members.translating(value, keywords)
+        wrapper.__module__, wrapper.__name__, wrapper.__qualname__ = module.__name__, name, name
+    return _wrappers[key]
+
+
+_wrappers: dict[tuple[str, str], Any] = {}
+"""One wrapper for each released function, because pickle looks a function up by name and compares identities."""
 
 
 class _Module(ModuleType):

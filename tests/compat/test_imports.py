@@ -6,11 +6,13 @@ A release adds to that file, and nothing is ever removed from it.
 
 import ast
 import inspect
+import pickle
 import re
 import subprocess
 import sys
 from importlib import import_module
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -61,6 +63,21 @@ def test_released_module_path_runs_as_a_program():
         for path in ("bgplb_lab.echo", "bgplb_lab.guest.echo")
     )
     assert (old.returncode, old.stderr.splitlines()[-1]) == (new.returncode, new.stderr.splitlines()[-1])
+
+
+def test_released_functions_keep_their_identity_through_pickle():
+    values = [getattr(import_module(path), name) for path in NAMES for name in NAMES[path] if name.isidentifier()]
+    functions = [each for each in values if inspect.isfunction(each) and "<" not in each.__qualname__]
+    assert any(hasattr(each, "released_keywords") for each in functions)
+    assert [each for each in functions if pickle.loads(pickle.dumps(each)) is not each] == []
+
+
+def test_patched_released_function_is_the_mock_until_the_patch_ends():
+    fence = import_module("fsm.fence")
+    original = fence.execute_all
+    with mock.patch("fsm.fence.execute_all") as patched:
+        assert fence.execute_all is fence.execute_plans is patched
+    assert fence.execute_all is original
 
 
 def test_no_module_compares_a_function_that_the_compatibility_layer_wraps():
