@@ -227,7 +227,8 @@ class Term:
 
 def _intent_fields(obj: Object) -> tuple[object, ...]:
     """The fields whose change requires rebuilding the desired configuration."""
-    return obj.spec, obj.metadata.finalizers, obj.metadata.deletion_timestamp, obj.metadata.uid
+    metadata = obj.metadata
+    return obj.spec, metadata.generation, metadata.finalizers, metadata.deletion_timestamp, metadata.uid
 
 
 def _name(old: Object | None, new: Object | None) -> str:

@@ -121,6 +121,29 @@ async def test_applied_pool_is_served_and_reports_ready(operator: Operator) -> N
     assert peer["status"]["edges"][0]["bgp"] == "ESTABLISHED"
 
 
+async def test_status_names_a_generation_only_once_it_is_stored_or_refused(
+    operator_on_fake_api: tuple[Operator, FakeApiServer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    operator, _ = operator_on_fake_api
+    await operator.serving()
+    first: dict[int, tuple[int, str]] = {}
+    apply = Api.apply
+
+    async def record(self: Api, path: str, body: Any, *arguments: Any, **options: Any) -> Any:
+        if path == f"{POOLS.path}/web/status":
+            status = body["status"]
+            first.setdefault(status["observedGeneration"], (status["addressesFree"], condition_of(body, "Degraded")))
+        return await apply(self, path, body, *arguments, **options)
+
+    monkeypatch.setattr(Api, "apply", record)
+    for change in ({"gatewayRef": "absent"}, {"addresses": ["192.0.2.0/25"]}):
+        await operator.apply(POOLS, "web", WEB | change)
+        await operator.until(
+            POOLS, "web", lambda found: found["status"]["observedGeneration"] == found["metadata"]["generation"], "seen"
+        )
+    assert (first[2], first[3]) == ((64, "True Refused"), (128, "False ActiveHealthy"))
+
+
 async def test_failover_is_published_to_the_pool_status(operator: Operator) -> None:
     await operator.serving()
     owner = operator.orchestrators.state()[1]

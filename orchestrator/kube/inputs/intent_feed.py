@@ -8,6 +8,7 @@ from math import inf
 
 from fsm.overlap import span
 from fsm.ports import Clock
+from fsm.records import PoolSpec
 from orchestrator.config.problems import Problem
 from orchestrator.intent.loader import Intent, ValidationCache
 from orchestrator.kube.api.informer import ObjectKey
@@ -27,7 +28,7 @@ MIN_INTERVAL_S = 0.05
 
 
 class IntentFeed:
-    """Offers the leader a configuration after each relevant change. `on_problems` gets objects whose errors changed."""
+    """Offers the leader a configuration after each relevant change. `on_problems` gets objects with a stale status."""
 
     def __init__(
         self,
@@ -48,6 +49,9 @@ class IntentFeed:
         self.problems: Mapping[WorkItem, tuple[str, ...]] = {}
         self._intent: Intent | None = None
         self._intent_stale = False
+        self._generations: Mapping[WorkItem, int] = {}
+        """The generation of each EIPPool and EdgeGateway from which `_intent` was built."""
+        self._pools: Mapping[str, PoolSpec] = {}
         self._tracker = ServiceTracker()
         self._lifecycle = NodeLifecycle(watched.nodes.get, endpoints=self._ready_endpoints)
 
@@ -84,6 +88,7 @@ class IntentFeed:
         """Submit the cluster's desired configuration to the leader whenever it changes."""
         informers, nodes = (self._watched.objects[POOLS], self._watched.objects[GROUPS]), self._watched.nodes
         declared, before = Intent(), ValidationCache()
+        generations: Mapping[WorkItem, int] = {}
         while True:
             due_s = self._tracker.due_s
             await wait_for_event(self.wake, None if due_s == inf else due_s - self._clock.now())
@@ -95,6 +100,11 @@ class IntentFeed:
             if self._intent_stale:
                 self._intent_stale = False
                 pools, groups = (tuple(informer.objects.values()) for informer in informers)
+                generations = {
+                    (informer.resource.kind, name): obj.metadata.generation
+                    for informer in informers
+                    for (_, name), obj in informer.objects.items()
+                }
                 inputs = (pools, groups, tuple(nodes.objects.values()), self._accepted())
                 # Validating a thousand pools takes about 100 ms, too long to block the leader's event loop.
                 ttl_ms, egress_objects = self._lease_ttl_ms, self._watched.egress.declared_objects()
@@ -103,10 +113,23 @@ class IntentFeed:
             if self._follow_nodes:
                 intent = self._lifecycle.apply(intent, self._cache.groups())
             if intent != self._intent:
-                self._intent = intent
+                self._intent, self._pools = intent, {pool.name: pool for pool in intent.pools}
                 self._leader.submit(intent)
                 self.update_problems()
+            self._generations = generations
+            for informer in informers:
+                for (_, name), obj in informer.objects.items():
+                    if obj.status.get("observedGeneration", obj.metadata.generation) != obj.metadata.generation:
+                        self._on_problems((informer.resource.kind, name))
             await self._clock.sleep(MIN_INTERVAL_S)
+
+    def processed_generation(self, subject: WorkItem) -> int:
+        """Return an object's last validated generation, or 0 if there is none or a pool is not yet in etcd as such."""
+        kind, name = subject
+        pool = self._pools.get(name) if kind == POOLS.kind and subject not in self.problems else None
+        if pool is not None and pool != self._cache.pool_specs().get(name):
+            return 0
+        return self._generations.get(subject, 0)
 
     def _with_services(self, intent: Intent) -> Intent:
         """Return the desired configuration with the endpoints and ports of each pool's Services."""

@@ -100,6 +100,15 @@ class StatusContext:
     """Why the pool's IPAddressPool cannot be written, for example because MetalLB's webhook is down."""
     handshake_times: bool = True
     """False if the installed TunnelPeer CRD lacks the field for them."""
+    processed_generation: int | None = None
+    """The object's generation that the leader has accepted or refused; None stands for the current one."""
+
+    def observed_generation(self, obj: Object) -> int:
+        """Return the generation that a status describes. `kubectl wait` trusts conditions with the current one."""
+        current = obj.metadata.generation
+        if self.processed_generation in (None, current):
+            return current
+        return int(obj.status.get("observedGeneration", current))
 
 
 def for_pool(name: str, cache: StoreCache, objects: ClusterObjects, context: StatusContext) -> Iterator[Write]:
@@ -121,7 +130,7 @@ def for_pool(name: str, cache: StoreCache, objects: ClusterObjects, context: Sta
         metallb = _allocatable(name, objects, pool, context.metallb_error)
         if spec is not None and spec.locator:
             metallb = condition("Allocatable", False, "EgressPool", "a NetworkGateway uses it for SNAT")
-        status = pool_status(cache, name, obj.metadata.generation, problems, context.used, metallb)
+        status = pool_status(cache, name, context.observed_generation(obj), problems, context.used, metallb)
         status["released"] = list(context.released)
         if address := public_address(spec, cache.groups().get(spec.gateway_ref) if spec is not None else None):
             status["publicAddress"] = address
@@ -202,7 +211,7 @@ def for_group(name: str, cache: StoreCache, objects: ClusterObjects, context: St
     if _is_finalised(obj, cleaned_up):
         return
     problems = context.problems.get((GROUPS.kind, name), ())
-    status = group_status(cache, name, obj.metadata.generation, problems, context.gateways)
+    status = group_status(cache, name, context.observed_generation(obj), problems, context.gateways)
     yield from status_write(GROUPS, obj, status, context.now)
 
 

@@ -118,6 +118,7 @@ class StatusWriter:
         now = iso(self._wall_ms()) or ""
         planner = {POOLS.kind: patches.for_pool, GROUPS.kind: patches.for_group, PEERS.kind: patches.for_peer}[kind]
         context = patches.StatusContext(now, self._feed.problems, self._watched.used(), self._views)
+        context = replace(context, processed_generation=self._feed.processed_generation(subject))
         if kind == POOLS.kind:
             by_kind = {each.resource.kind: each.objects.values() for each in self._watched.advertisements}
             announced = advertisements.selecting(name, by_kind)
