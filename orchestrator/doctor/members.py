@@ -52,7 +52,8 @@ def check_all_hosts(status: Status, now_ms: int) -> Iterator[Finding]:
     for reason in ranked_reasons(status) if verdict["reasons"] else ():
         if reason.code not in (ReasonCode.PATH_FAULT, ReasonCode.HOST_WARNING):  # listed above, with their own fixes
             yield fail("status", reason.text, _fix(reason))
-    yield from (ok("note", note) for note in (pool_notes(status) if "pools" in status else ()))
+    if status.get("pools"):
+        yield from (ok("note", note) for note in pool_notes(status))
     agents = status.get("agents", [])  # absent in the status of older daemons
     for agent in agents:
         yield from _check_agent(agent, datetime.fromtimestamp(now_ms / 1000, UTC))

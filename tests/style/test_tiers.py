@@ -112,7 +112,8 @@ def test_failed_pinned_tool_build_fails_the_dependent_test_in_ci(
     assert "needs etcd: no compiler" in output
 
 
-def test_tests_in_make_test_cannot_trigger_a_pinned_tool_build() -> None:
+def test_tests_in_make_test_cannot_trigger_a_pinned_tool_build(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.pinned.may_build", False)  # as conftest.py does for a test without the marker `system`
     with pytest.raises(AssertionError, match="lab-kernel takes a build"):
         pinned("lab-kernel")
 
