@@ -9,12 +9,13 @@ import errno
 import socket
 import struct
 from contextlib import closing
+from http import HTTPStatus
 from pathlib import Path
 
 from dataplane.errors import KernelRefused
 from dataplane.host.namespace import in_namespace
 from dataplane.model import KernelState
-from dataplane.probe.service import attempt
+from dataplane.probe.service import run_check
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from dataplane.rtnetlink.wire import DUMP
 from fsm.records import HealthCheck
@@ -60,8 +61,8 @@ class KubeProxy:
 
     async def is_current(self) -> bool | None:
         """Return whether kube-proxy says that it applies changes, or None if it does not answer."""
-        error = await attempt(LIVENESS, self._namespace, _LIVENESS_TIMEOUT_S)
-        return False if error.endswith("HTTP status 503") else None if error else True
+        error, status = await run_check(LIVENESS, self._namespace, _LIVENESS_TIMEOUT_S)
+        return False if status == HTTPStatus.SERVICE_UNAVAILABLE else None if error else True
 
     def _has_rules(self, netlink: NetlinkSocket, family: socket.AddressFamily, ipvs: bool) -> bool:
         if any(_has_chain(netlink, family, *chain) for chain in _CHAINS):

@@ -13,6 +13,7 @@ import ssl
 from contextlib import ExitStack, suppress
 from functools import cache
 from http import HTTPStatus
+from typing import NamedTuple
 
 from dataplane.errors import KernelRefused
 from dataplane.host.namespace import in_namespace
@@ -27,18 +28,30 @@ _DRAIN_S = 0.25
 """How long the rest of a response is read. Closing with unread data sends a reset, which servers log as an error."""
 
 
-async def attempt(check: HealthCheck, namespace: str | None, timeout_s: float) -> str:
-    """Run a TCP, HTTP or HTTPS health check once, and return the reason for its failure, or "" if it passed.
+class CheckResult(NamedTuple):
+    """The reason why a health check failed, or "" if it passed, and the HTTP status code if there was one."""
 
-    The reason includes nothing from the service's response except the HTTP status code.
+    error: str
+    http_status: int | None = None
+
+
+async def attempt(check: HealthCheck, namespace: str | None, timeout_s: float) -> str:
+    """Run a health check once, and return the reason for its failure, or "" if it passed."""
+    return (await run_check(check, namespace, timeout_s)).error
+
+
+async def run_check(check: HealthCheck, namespace: str | None, timeout_s: float) -> CheckResult:
+    """Run a TCP, HTTP or HTTPS health check once.
+
+    The result includes nothing from the service's response except the HTTP status code.
     """
     ipv6 = ":" in check.address
     target = f"[{check.address}]:{check.port}" if ipv6 else f"{check.address}:{check.port}"
-    error = "connect timed out"
+    error, status = "connect timed out", None
     try:
         if not check.path:
             await handshake(check.address, check.port, timeout_s, namespace=namespace)
-            return ""
+            return CheckResult("")
         context = await asyncio.to_thread(_tls_context, verify=check.verify_certificate) if check.tls else None
         with in_namespace(namespace):
             sock = socket.socket(socket.AF_INET6 if ipv6 else socket.AF_INET)
@@ -52,7 +65,7 @@ async def attempt(check: HealthCheck, namespace: str | None, timeout_s: float) -
                 reader, writer = await asyncio.open_connection(sock=sock, ssl=context, server_hostname=name)
                 stack.callback(writer.transport.abort)
                 error = "no HTTP response in time"
-                error = await _get(reader, writer, check.path, check.host or target)
+                error, status = await _get(reader, writer, check.path, check.host or target)
             await _finish(reader, writer)
     except TimeoutError:
         pass
@@ -66,7 +79,7 @@ async def attempt(check: HealthCheck, namespace: str | None, timeout_s: float) -
         error = os.strerror(failure.errno or errno.ECONNRESET).lower()
     except KernelRefused as failure:
         error = str(failure)
-    return f"{target}: {error}" if error else ""
+    return CheckResult(f"{target}: {error}" if error else "", status)
 
 
 async def path_error(
@@ -110,7 +123,7 @@ async def _finish(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
             await writer.wait_closed()
 
 
-async def _get(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path: str, host: str) -> str:
+async def _get(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path: str, host: str) -> CheckResult:
     request = f"GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: bgplb-health-check\r\nConnection: close\r\n\r\n"
     writer.write(request.encode("ascii"))
     skipped = 0
@@ -118,11 +131,11 @@ async def _get(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path:
         while match := _STATUS_LINE.match(line := await reader.readline()):
             status = int(match[1])
             if status >= 200 or status == HTTPStatus.SWITCHING_PROTOCOLS or skipped == _MAX_INTERIM:
-                return "" if 200 <= status < 400 else f"HTTP status {status}"
+                return CheckResult("" if 200 <= status < 400 else f"HTTP status {status}", status)
             skipped += 1
             for _ in range(_MAX_INTERIM_FIELDS):
                 if not (await reader.readline()).strip():
                     break
         if not line:
-            return "closed without a response"
-    return "the response is not HTTP"
+            return CheckResult("closed without a response")
+    return CheckResult("the response is not HTTP")

@@ -1,6 +1,6 @@
 """The store writes that a state machine step requests, and the outcomes of committing them."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 
 from fsm.keys import Key
@@ -40,6 +40,8 @@ class Failed:
     seq: int
     kind: FailureKind
     reason: str
+    conflict: bool | None = field(default=None, compare=False)
+    """Whether a guard of the transaction failed. None if the writer does not say."""
 
 
 Outcome = Committed | Failed

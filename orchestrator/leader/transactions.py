@@ -98,7 +98,7 @@ class TransactionWriter:
         except StoreError as error:
             return _failed(batches, FailureKind.RETRYABLE, str(error))
         if not result.succeeded:
-            return _failed(batches, FailureKind.RETRYABLE, GUARD_FAILED)
+            return _failed(batches, FailureKind.RETRYABLE, GUARD_FAILED, conflict=True)
         return _committed(batches, result.revision)
 
     def _transaction(
@@ -139,9 +139,14 @@ class TransactionWriter:
         return _failed(batches, FailureKind.RETRYABLE, reason)
 
 
+def is_conflict(failed: Failed) -> bool:
+    """Whether a guard failed. A writer that subclasses an earlier release says so only through the reason."""
+    return failed.reason == GUARD_FAILED if failed.conflict is None else failed.conflict
+
+
 def _committed(batches: Sequence[Batch], revision: int) -> tuple[Outcome, ...]:
     return tuple(Committed(str(b.machine or ""), b.epoch, b.seq, revision) for b in batches)
 
 
-def _failed(batches: Sequence[Batch], kind: FailureKind, reason: str) -> tuple[Outcome, ...]:
-    return tuple(Failed(str(b.machine or ""), b.epoch, b.seq, kind, reason) for b in batches)
+def _failed(batches: Sequence[Batch], kind: FailureKind, reason: str, conflict: bool = False) -> tuple[Outcome, ...]:
+    return tuple(Failed(str(b.machine or ""), b.epoch, b.seq, kind, reason, conflict) for b in batches)

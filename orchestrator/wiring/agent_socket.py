@@ -29,12 +29,13 @@ UNRESPONSIVE_AFTER_S = 2.0
 def agent_socket(
     config: AgentConfig,
     pools: EdgePoolController | GatewayPoolController,
-    unready_reason: Callable[[], str],
+    unready_reasons: Callable[[], Sequence[str] | str],
     warnings: Callable[[], Sequence[HostWarning]] = tuple,
 ) -> AdminServer:
     """Create the agent's admin socket server without starting it.
 
-    It serves the agent's latest status reports, even those not written to etcd.
+    It serves the agent's latest status reports, even those not written to etcd. `unready_reasons` returns one
+    message per problem; callers written for an earlier release return them joined with "; ".
     """
     runtime = pools.runtime
     prefix = runtime.keys.observed_prefix(runtime.role, runtime.name)
@@ -42,7 +43,9 @@ def agent_socket(
     def build() -> Callable[[], RawStatus]:
         """Snapshot the reports, and return a function that decodes them. That is slow enough to need a thread."""
         reports = runtime.store_session.reports.with_prefix(prefix) if runtime.store_session is not None else {}
-        problems = [text for text in (*unready_reason().split("; "), _etcd_problem(runtime)) if text]
+        reasons = unready_reasons()
+        reasons = reasons.split("; ") if isinstance(reasons, str) else reasons
+        problems = [text for text in (*reasons, _etcd_problem(runtime)) if text]
         if isinstance(pools, EdgePoolController):
             return partial(_edge, config.name, reports, pools.readings().fence.pools, problems)
         return partial(_gateway, config.name, reports, problems)

@@ -430,7 +430,7 @@ async def _serve(
     registry.register(CallbackCollector(partial(common_metrics, config.etcd)))
     registry.register(CallbackCollector(conntrack_metrics))
     http = HttpServer(config.http.listen, registry, not_ready, BootClock(), handler) if config.http.listen else None
-    admin = agent_socket(config, pools, not_ready, lambda: monitor.warnings)
+    admin = agent_socket(config, pools, partial(unready_reasons, runtime), lambda: monitor.warnings)
     running = [asyncio.create_task(run_unless_duplicate(runtime, config, store), name="agent")]
     running.append(asyncio.create_task(monitor.run(runtime.clock), name="host warnings"))
     if config.etcd.discover:
@@ -453,6 +453,12 @@ async def _serve(
         await parts.kernel.close()
         await store.close()
         parts.instance.close()
+
+
+def unready_reasons(runtime: AgentRuntime) -> list[str]:
+    """Return one message for each reason why the agent is not ready."""
+    refusal = runtime.store_session.refusal if runtime.store_session is not None else ""
+    return [text for text in (*runtime.problems.messages(), refusal) if text]
 
 
 def unready_reason(runtime: AgentRuntime) -> str:

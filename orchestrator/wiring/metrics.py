@@ -64,8 +64,7 @@ def _traffic(runtime: AgentRuntime) -> TrafficReadings:
 
 
 def _store_session_stats(runtime: AgentRuntime) -> StoreSessionStats:
-    session, reason = runtime.store_session, runtime.unready_reason()
-    problems = len(reason.split("; ")) if reason else 0
+    session, problems = runtime.store_session, len(runtime.problems.messages())
     if session is None:
         return StoreSessionStats(problems=problems)
     return StoreSessionStats(session.heartbeat_age_s(), bool(session.refusal), session.gate.stalls, problems)

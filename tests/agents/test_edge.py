@@ -5,6 +5,7 @@ import errno
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -16,6 +17,8 @@ from dataplane.wireguard.port import PeerState, PeerUpdate
 from orchestrator.agents.edge import controller as edge_module
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.daemon.state_file import StateFileError
+from orchestrator.wiring.agents import unready_reasons
+from orchestrator.wiring.metrics import _store_session_stats
 from tests.agents.edge_world import EdgeWorld, command, serving
 from tests.agents.fakes import KEYS, MAIL, PARKING, WEB, command_change, eventually, key_of, make_tunnel_config
 
@@ -216,6 +219,15 @@ async def test_foreign_route_for_a_pools_prefix_is_never_replaced(world: EdgeWor
         await agent.runtime.reconcile()
         assert {probe, foreign} <= world.kernel.state.routes, "one pool's conflict holds up no other repair"
         assert MAIL[0] in agent.runtime.unready_reason()
+
+
+async def test_problem_with_a_semicolon_counts_once(world: EdgeWorld) -> None:
+    async with serving(world) as agent:
+        before = len(agent.runtime.problems.messages())
+        agent.runtime.problems.set("disk", "it is full; free some space")
+        with mock.patch.object(agent.runtime, "store_session", None):
+            assert "disk: it is full; free some space" in unready_reasons(agent.runtime)
+            assert _store_session_stats(agent.runtime).problems == before + 1
 
 
 async def test_dropped_prefix_is_removed_after_a_transient_kernel_failure(world: EdgeWorld) -> None:

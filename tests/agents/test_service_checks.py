@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 import pytest
 from cryptography.x509 import DNSName
 
-from dataplane.probe import service
+from dataplane.probe import kube_proxy, service
 from dataplane.probe.forwards import ForwardProbe
 from dataplane.probe.service import attempt, path_error
 from fsm.records import HealthCheck, NodePool
@@ -293,3 +293,17 @@ async def test_tcp_connect_health_check_fails_if_the_server_accepts_and_closes_a
         forward = Forward("127.0.0.1", "tcp", port, port, "127.0.0.1", port, check="Connect")
         found = await ForwardProbe(forward, None, asyncio.Semaphore()).attempt(20 if error else 1.5)
     assert found == (error and f"127.0.0.1:{port}/tcp: {error}")
+
+
+@pytest.mark.parametrize(("response", "current"), [(b"200", True), (b"503", False), (b"500", None), (b"none", None)])
+async def test_kube_proxy_is_stale_only_if_it_answers_503(monkeypatch, response, current):
+    async def serve(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 %s\r\n\r\n" % response)
+        writer.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        monkeypatch.setattr(
+            kube_proxy, "LIVENESS", replace(kube_proxy.LIVENESS, port=server.sockets[0].getsockname()[1])
+        )
+        assert await kube_proxy.KubeProxy().is_current() is current
