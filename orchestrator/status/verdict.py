@@ -158,7 +158,7 @@ def _summary(status: RawStatus, level: Level) -> tuple[Level, str]:
         level, text = Level.UNKNOWN, f"{text}, neither an edge nor the owner reports on {name_list(unseen)}"
     if lost:
         level, text = Level.OUTAGE, f"{text}, nobody serves {name_list(lost)}"
-    down = unseen | set(unconfirmed) | {pool["name"] for pool in pools if _is_cut_off(pool)}
+    down = unseen | set(unconfirmed) | {pool["name"] for pool in pools if _has_blocking_fault(pool)}
     outlook = _failover_outlook([pool for pool in pools if pool["name"] not in down], status)
     return level, ". ".join([text, *outlook, *_legacy_sync(status)]) + "."
 
@@ -260,21 +260,28 @@ def unconfirmed_pools(status: RawStatus) -> dict[str, str]:
     return unconfirmed
 
 
-def _is_cut_off(pool: PoolStatus) -> bool:
+def _has_blocking_fault(pool: PoolStatus) -> bool:
+    """Whether a condition keeps clients from the pool, whatever its state and its owner's health.
+
+    This asks for a cause, not whether the pool is served: `availability` names only the first of several causes.
+    """
     return any(condition["type"] in UNSERVED_CONDITIONS for condition in pool["conditions"])
 
 
 def _failover_outlook(pools: Sequence[PoolStatus], status: RawStatus) -> list[str]:
-    """Return sentences that say whether the given pools would fail over if their current gateway failed."""
-    served = [pool for pool in pools if pool["owner"] and pool["state"] not in UNSERVED]
-    held = [pool["name"] for pool in served if pool["state"] == PoolState.HELD]
-    manual = [pool["name"] for pool in served if _has_condition(pool, MANUAL)]
-    unprotected = {str(pool["owner"]) for pool in served if pool["standby"] is None and pool["name"] not in manual}
+    """Return sentences that say whether the given pools would fail over if their current gateway failed.
+
+    It covers every pool that is assigned to a gateway, served or not: a hold matters most when the owner is down.
+    """
+    assigned = [pool for pool in pools if pool["owner"] and pool["state"] not in UNSERVED]
+    held = [pool["name"] for pool in assigned if pool["state"] == PoolState.HELD]
+    manual = [pool["name"] for pool in assigned if _has_condition(pool, MANUAL)]
+    unprotected = {str(pool["owner"]) for pool in assigned if pool["standby"] is None and pool["name"] not in manual}
     outlook = f"he next failure of {name_list(unprotected)} is an outage"
     # An edge's local status knows only its own failover plans, not what a leader would do.
     messages = [f"Without a leader t{outlook}" if "machine" in status else f"T{outlook}"] if unprotected else []
     if not unprotected and not held and not manual and "machine" not in status:
-        pairs = {(str(pool["owner"]), str(pool["standby"])) for pool in served}
+        pairs = {(str(pool["owner"]), str(pool["standby"])) for pool in assigned}
         if len(pairs) == 1:
             messages = [f"If {owner} fails, {standby} takes over" for owner, standby in pairs]
     if held:
@@ -358,7 +365,7 @@ def _gateway_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[
 def _explains_outage(pool: PoolStatus, gateway: GatewayStatus) -> bool:
     if pool["group"] != gateway["group"]:
         return False
-    if not _is_cut_off(pool):
+    if not _has_blocking_fault(pool):
         return pool["owner"] in (None, gateway["name"]) or pool["state"] == PoolState.STRANDED
     expected = pool.get("service_expected_on", ())
     only_copy = gateway["name"] in expected and pool["owner"] not in expected
@@ -373,7 +380,7 @@ def _path_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Rea
             behind = [p for p in lost if (p["group"] == host["group"] if role == "edge" else p["owner"] == name)]
             for fault in host.get("faults", []):
                 blocks = fault["certain"] and any(_has_condition(pool, PATH_BLOCKED) for pool in behind)
-                no_tunnel = fault["kind"] == "closed" and not all(map(_is_cut_off, behind))
+                no_tunnel = fault["kind"] == "closed" and not all(map(_has_blocking_fault, behind))
                 text = f"{role} {name}: {fault['detail']}"
                 yield Reason(layer, ReasonCode.PATH_FAULT, text, host=name, decisive=blocks or no_tunnel)
             for text in host.get("unproven", []):
