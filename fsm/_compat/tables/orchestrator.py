@@ -50,7 +50,12 @@ NAMES: dict[str, dict[str, str]] = {
         "POLL_S": "orchestrator.site.setup.revocation:POLL_S",
     },
     "orchestrator.cli.operate.manifests": {
-        "Difference": "ManifestDiff",
+        "ACCEPT_TIMEOUT_S": "orchestrator.client.manifests:ACCEPT_TIMEOUT_S",
+        "Difference": "orchestrator.client.manifests:ManifestDiff",
+        "POLL_S": "orchestrator.client.manifests:POLL_S",
+    },
+    "orchestrator.client.manifests": {
+        "ManifestDiff.show": "orchestrator._compat.manifests:show",
     },
     "orchestrator.cli.output": {
         "BAD": "UNHEALTHY_VALUES",
@@ -86,7 +91,7 @@ NAMES: dict[str, dict[str, str]] = {
         "unicast": "orchestrator.site.setup.host:parse_unicast",
     },
     "orchestrator.cli.setup.etcd": {
-        "Names": "PrincipalNames",
+        "Names": "orchestrator.site.etcd.principals:PrincipalNames",
         "bootstrap": "orchestrator._compat.setup:bootstrap",
         "names_option(who)": "description",
     },
@@ -1403,7 +1408,7 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "orchestrator.wiring.agent_socket": {
         "SILENT_S": "UNRESPONSIVE_AFTER_S",
-        "agent_socket(lacking)": "unready_reason",
+        "agent_socket(lacking)": "unready_reasons",
     },
     "orchestrator.wiring.agents": {
         "BEGUN_ANEW": "STATE_LOST",

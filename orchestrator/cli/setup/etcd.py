@@ -1,11 +1,8 @@
 """`bgplb etcd`: create etcd users and roles that restrict each daemon to its own keys."""
 
 import asyncio
-import re
-from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -13,23 +10,10 @@ from orchestrator.cli.environment import ConfigOption, command_group, environmen
 from orchestrator.cli.run.enrolment import enroller
 from orchestrator.cli.run.etcd_prepare import prepare
 from orchestrator.client.environment import cli_config, silence_grpc
-from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.site.etcd.principals import PrincipalNames, principals, read_passwords
 from orchestrator.status.units import count
 
-if TYPE_CHECKING:
-    from orchestrator.store.auth import Principal
-
 app = command_group("Create users and roles in etcd, so that each daemon may write only its own data.")
-
-
-@dataclass(frozen=True, slots=True)
-class PrincipalNames:
-    """The daemons and operators that need an etcd user."""
-
-    orchestrators: Sequence[str]
-    edges: Sequence[str]
-    nodes: Sequence[str]
-    operators: Sequence[str]
 
 
 def names_option(option: str, description: str) -> typer.models.OptionInfo:
@@ -77,7 +61,7 @@ def bootstrap_auth(
     silence_grpc()
     from orchestrator.site.etcd.users import bootstrap
 
-    changes = asyncio.run(bootstrap(env, section, desired, _passwords(passwords), enable))
+    changes = asyncio.run(bootstrap(env, section, desired, read_passwords(passwords), enable))
     print(*changes, f"{count(len(changes), 'change')} applied" if changes else "nothing to do", sep="\n")
     if section.endpoints[0].startswith("http:"):
         print("warning: the endpoints are http: passwords cross the network unencrypted")
@@ -85,36 +69,3 @@ def bootstrap_auth(
 
 app.command("enroller")(enroller)
 app.command("prepare")(prepare)
-
-
-def principals(prefix: str, names: PrincipalNames) -> "list[Principal]":
-    """Return the etcd users and their permissions for `names`. Raises BgplbError for an invalid name."""
-    from orchestrator.config.sections import DNS_LABEL, NAME_RULE, NODE_NAME, NODE_NAME_RULE
-    from orchestrator.store import auth
-    from orchestrator.store.schema.keys import Keys
-
-    roles = {"orchestrator": names.orchestrators, "edge": names.edges, "node": names.nodes, "operator": names.operators}
-    for role, values in roles.items():
-        pattern, rule = (NODE_NAME, NODE_NAME_RULE) if role == "node" else (DNS_LABEL, NAME_RULE)
-        if invalid := [f"--{role} {name!r}" for name in values if len(name) > 63 or not re.match(pattern, name)]:
-            raise BgplbError(ExitCode.BAD_INPUT, f"{', '.join(invalid)}: not a name; allowed is {rule}")
-    users = (f"{auth.NAME_PREFIX}{role}-{name}" for role, values in roles.items() for name in values)
-    return [auth.principal_of(Keys(prefix), user) for user in dict.fromkeys(users)]
-
-
-def _passwords(folder: Path | None) -> dict[str, str]:
-    """Read one password file per user. Raises BgplbError if a file is empty, readable by others, or misnamed."""
-    from orchestrator.store.auth import NAME_PREFIX, ROOT
-    from orchestrator.store.secret_files import read_password
-
-    if folder is None:
-        return {}
-    try:
-        files = sorted(path for path in folder.iterdir() if not path.name.startswith("."))
-        unknown = [path.name for path in files if path.name != ROOT and not path.name.startswith(NAME_PREFIX)]
-        if unknown:
-            text = f"{folder}: {', '.join(unknown)}: no user has this name; name each file after its user"
-            raise BgplbError(ExitCode.BAD_INPUT, text)
-        return {path.name: read_password(path) for path in files}
-    except OSError as error:
-        raise BgplbError(ExitCode.BAD_INPUT, f"{error.filename}: cannot be used: {error.strerror}") from error

@@ -9,11 +9,12 @@ import typer
 
 from orchestrator.cli.environment import command_group
 from orchestrator.cli.output import Format, FormatOption, print_structured, table
-from orchestrator.cli.setup.etcd import PrincipalNames, names_option, principals
+from orchestrator.cli.setup.etcd import names_option
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.pki.authority import CA, CA_DAYS, LEAF_DAYS
 from orchestrator.pki.folder import Folder
 from orchestrator.site.errors import folder_errors
+from orchestrator.site.etcd.principals import PrincipalNames, principals
 from orchestrator.status.units import count
 from orchestrator.store.auth import ROOT
 

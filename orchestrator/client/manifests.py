@@ -1,0 +1,118 @@
+"""Compares manifests with the specs in etcd, and waits until the leader has applied them."""
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import asdict, dataclass
+from typing import TypeVar
+
+from fsm.policy.table import PolicyState
+from fsm.records import EdgeGatewaySpec, EgressPolicySpec, Identity, NetworkGatewaySpec, PoolSpec
+from fsm.text import printable
+from orchestrator.client.environment import Environment
+from orchestrator.config.cli import CliConfig
+from orchestrator.config.problems import cap_problems
+from orchestrator.config.yaml_text import escaped
+from orchestrator.intent.loader import Intent
+from orchestrator.intent.session_addresses import conflicts
+from orchestrator.intent.skipped import RETAINED_MESSAGE
+from orchestrator.store.cache import ManifestSpec
+from orchestrator.store.port import Store
+from orchestrator.store.schema import keys
+from orchestrator.store.schema.records import decode
+
+T = TypeVar("T")
+ACCEPT_TIMEOUT_S = 10.0
+POLL_S = 0.2
+_SpecsByKind = tuple[Iterable[ManifestSpec], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ManifestDiff:
+    """The differences between a manifest folder and the objects that the leader has stored in etcd.
+
+    Objects are named KIND/NAME. `changed` also lists the differing fields, and `missing` objects are only in etcd.
+    """
+
+    new: tuple[str, ...]
+    changed: Mapping[str, tuple[str, ...]]
+    missing: tuple[str, ...]
+    retained: tuple[str, ...] = ()
+    """One message for each object in force that only a skipped file defines. Such an object is not `missing`."""
+    conflicts: tuple[str, ...] = ()
+    """One error for each session address that the leader leaves out, because it is in use."""
+
+
+def address_conflicts(
+    intent: Intent, stored: Mapping[str, PoolSpec], identities: Collection[Identity]
+) -> tuple[str, ...]:
+    """Return an error for each session address of the manifests that is in use. `stored` are the pools in force."""
+    declared = {pool.name: pool for pool in intent.pools}
+    found = conflicts({**stored, **declared}.values(), intent.edge_gateways, stored, identities)
+    problems = [each.problem(intent.origins.get(("EIPPool", each.pool), "")) for each in found if each.pool in declared]
+    return tuple(map(str, cap_problems(problems)))
+
+
+async def compare(store: Store, cli: CliConfig, intent: Intent) -> ManifestDiff:
+    """Return how the manifests differ from the specs in etcd. Deleted specs count as absent."""
+    prefix = keys.Keys(cli.etcd.prefix).specs_prefix
+    stored = {kv.key.removeprefix(prefix): kv for kv in (await store.list(prefix)).items}
+
+    def specs(kind: str, record: type[T]) -> list[T]:
+        return [decode(kv.value, record, kv.key) for name, kv in stored.items() if name.startswith(f"{kind}/")]
+
+    pools = {pool.name: pool for pool in specs(keys.POOL_KIND, PoolSpec) if not pool.deleted}
+    groups = [group.as_declared() for group in specs(keys.EDGE_GATEWAY_KIND, EdgeGatewaySpec) if not group.deleted]
+    policies = [
+        EgressPolicySpec(policy.name, policy.vpc, policy.attachment)
+        for policy in specs(keys.EGRESS_POLICY_KIND, EgressPolicySpec)
+        if policy.state != PolicyState.TERMINATING
+    ]
+    gateways = specs(keys.NETWORK_GATEWAY_KIND, NetworkGatewaySpec)
+    applied: _SpecsByKind = (pools.values(), groups, gateways, policies)
+    with_egress = [each for each in intent.network_gateways if each.locator]  # the others are not stored
+    declared: _SpecsByKind = (intent.pools, intent.edge_gateways, with_egress, intent.egress_policies)
+    kinds = keys.POOL_KIND, keys.EDGE_GATEWAY_KIND, keys.NETWORK_GATEWAY_KIND, keys.EGRESS_POLICY_KIND
+    accepted, desired = (
+        {f"{kind}/{spec.name}": spec for kind, found in zip(kinds, side, strict=True) for spec in found}
+        for side in (applied, declared)
+    )
+    for each in intent.network_gateways:
+        if (name := f"{keys.NETWORK_GATEWAY_KIND}/{each.name}") in accepted:
+            desired[name] = each
+    retained = {name: file for ref, file in intent.retained().items() if (name := "/".join(ref)) in stored}
+    # A folder's pool may take over the session address of one that it deletes.
+    surviving = {*desired, *retained}
+    remaining_pools = {name: pool for name, pool in pools.items() if f"{keys.POOL_KIND}/{name}" in surviving}
+    return ManifestDiff(
+        new=tuple(sorted(set(desired) - set(accepted))),
+        changed={
+            name: _field_changes(accepted[name], desired[name])
+            for name in sorted(set(desired) & set(accepted))
+            if desired[name] != accepted[name]
+        },
+        missing=tuple(sorted(set(accepted) - set(desired) - set(retained))),
+        retained=tuple(escaped(f"{file}: {name}: {RETAINED_MESSAGE}") for name, file in sorted(retained.items())),
+        conflicts=address_conflicts(intent, remaining_pools, specs(keys.IDENTITY_KIND, Identity)),
+    )
+
+
+def _field_changes(before: object, after: object) -> tuple[str, ...]:
+    """Return a `field: old -> new` line for each field that differs between two versions of a spec."""
+    current, desired = asdict(before), asdict(after)  # type: ignore[call-overload]
+    return tuple(
+        f"{name}: {printable(str(current[name]), 60)} -> {printable(str(value), 60)}"
+        for name, value in desired.items()
+        if current[name] != value
+    )
+
+
+async def wait_until_applied(
+    env: Environment, store: Store, cli: CliConfig, intent: Intent, *, pruned: bool
+) -> ManifestDiff:
+    """Poll until the specs in etcd match the manifests or ACCEPT_TIMEOUT_S passes, and return what still differs."""
+    deadline_s = env.clock.now() + ACCEPT_TIMEOUT_S
+    while True:
+        remaining = await compare(store, cli, intent)
+        done = not remaining.new and not remaining.changed and (not pruned or not remaining.missing)
+        if done or env.clock.now() >= deadline_s:
+            return remaining
+        await env.clock.sleep(POLL_S)
