@@ -2,7 +2,7 @@
 
 Terms used throughout:
 
-- An epoch is a fencing token: a number that rises with every change of a pool's owning gateway.
+- An epoch is a number that orders the decisions about a pool.
 - A command is the leader's instruction to an edge to route a pool's prefixes to one gateway, under an epoch.
 - A failover plan authorises an edge in advance to move a pool to a given gateway without the leader.
 - A hold is an operator's pause of a pool's automatic moves.

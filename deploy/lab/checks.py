@@ -1,8 +1,7 @@
 """Pass/fail checks of the failover demo, written as pure functions of its measurements.
 
-A pool's owner is the gateway that serves its addresses. An epoch is a number that rises with each assignment of a pool
-to a gateway, so that stale ones can be rejected. The BFD baseline is the time that BIRD and BFD alone need to withdraw
-a failed gateway's route.
+A pool's owner is the gateway that serves its addresses. The BFD baseline is the time that BIRD and BFD alone need to
+withdraw a failed gateway's route.
 """
 
 from collections.abc import Callable, Mapping
@@ -84,7 +83,7 @@ def states_in_order(measured: Measurements) -> CheckResult:
 
 
 def epoch_is_higher(measured: Measurements) -> CheckResult:
-    """Check that the failover raised the pool's epoch, the counter used to reject outdated gateway assignments."""
+    """Check that the failover raised the pool's epoch."""
     return measured.epoch_after > measured.epoch_before, f"{measured.epoch_before} -> {measured.epoch_after}"
 
 

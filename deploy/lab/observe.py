@@ -1,8 +1,7 @@
 """Reads a running lab's state: orchestrators through their admin sockets, edges through routes and WireGuard.
 
 A pool's owner is the gateway that serves its addresses. Its record is its state machine's entry in `fsm dump`. A plan
-is a failover that the leader prepares in advance, for the edge to carry out on its own. An epoch is a number that rises
-with each assignment of a pool to a gateway, so that stale ones can be rejected.
+is a failover that the leader prepares in advance, for the edge to carry out on its own.
 """
 
 import json

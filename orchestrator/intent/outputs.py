@@ -213,7 +213,7 @@ class RouteAdvertisementStatus(Manifest):
     state: str | None = setting(None, "State of the pool", allowed="ActiveHealthy and the others", max_length=64)
     active_peer: NodeName | None = setting(None, "Gateway that carries the pool", allowed=NODE_NAME_RULE)
     standby_peer: NodeName | None = setting(None, "Gateway that would take over", allowed=NODE_NAME_RULE)
-    epoch: int | None = setting(None, "Fencing token of the last change of owner", allowed="a number")
+    epoch: int | None = setting(None, "Epoch of the last change of owner", allowed="a number")
     prefixes: Annotated[tuple[Annotated[str, Field(max_length=43)], ...], Field(strict=False), Keyed()] = setting(
         (), "Prefixes that the edges send to the active gateway", allowed="a list of prefixes", max_length=64
     )

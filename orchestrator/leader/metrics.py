@@ -90,7 +90,7 @@ def replica_metrics(source: ReplicaSnapshot) -> Iterator[Metric]:
     yield counter("takeovers", "Times this orchestrator took over from a silent leader", value=source.takeovers)
     yield counter("mirror_repairs", "Times a missed etcd event was found and repaired", value=source.repairs)
     yield counter("mirror_reloads", "Full reloads of the etcd cache, at startup or for a repair", value=source.reloads)
-    yield gauge("epoch", "Newest epoch (fencing number) in etcd", value=source.epoch)
+    yield gauge("epoch", "Newest epoch in etcd; epochs order the decisions about a pool", value=source.epoch)
     yield gauge("requests_waiting", "Operators' requests without an answer", value=source.requests_waiting)
     text = "Problems with manifests or with data in etcd; 'bgplb status' names them"
     yield gauge("problems", text, value=source.problems)

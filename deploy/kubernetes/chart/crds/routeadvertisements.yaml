@@ -82,7 +82,7 @@ spec:
                 - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               epoch:
-                description: 'Fencing token of the last change of owner. Allowed: a number.'
+                description: 'Epoch of the last change of owner. Allowed: a number.'
                 type: integer
                 format: int64
               prefixes:
