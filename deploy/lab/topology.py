@@ -11,7 +11,6 @@ from pathlib import Path
 
 from bgplb_lab.conditions import IDEAL, Conditions
 
-from fsm._compat.tables import MODULES
 from fsm.types import PROFILES
 from orchestrator.cli import verify
 
@@ -215,10 +214,9 @@ class Programs:
 
     def script(self, name: str, *arguments: str) -> tuple[str, ...]:
         """Return the argument list that runs one of the lab's standard-library-only scripts."""
-        current = MODULES.get(f"bgplb_lab.{name}", name).rpartition(".")[2]
-        in_product = current in ("echo_client", "tcp_connect")
+        in_product = name in ("echo_client", "tcp_connect")
         folder = Path(verify.__file__).parent if in_product else f"{self.scripts}/guest"
-        return (self.python, "-I", "-S", f"{folder}/{current}.py", *arguments)
+        return (self.python, "-I", "-S", f"{folder}/{name}.py", *arguments)
 
 
 LOCAL_PROGRAMS = Programs(sys.executable, str(Path(sys.executable).parent / "bgplb"), str(Path(__file__).parent))

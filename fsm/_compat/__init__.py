@@ -16,6 +16,7 @@ A file in `tables` may define:
       "Controller.sync_report": "MODULE:function"  a method or property that an adapter implements; if a subclass
                                                    overrides it, `function.on_override(subclass)` is called
       "Controller.on_update(place)": "key"         a keyword argument; a constructor is `Class.__init__`
+      "Programs.script(name=ask)": "echo_client"   a string value of a method's argument
 
 Type checkers do not see these names, so mypy rejects them in our source. `tests/conftest.py` rejects them in tests.
 """

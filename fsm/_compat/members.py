@@ -1,9 +1,9 @@
-"""Released names of class members and keyword arguments."""
+"""Released names of class members, keyword arguments and argument values."""
 
 from collections.abc import Callable, Mapping
 from functools import reduce, wraps
 from importlib import import_module
-from inspect import iscoroutinefunction, unwrap
+from inspect import iscoroutinefunction, signature, unwrap
 from types import FunctionType, ModuleType
 from typing import Any
 
@@ -23,7 +23,10 @@ def install(module: ModuleType, names: Mapping[str, str]) -> None:
     for released, current in names.items():
         path, _, keyword = released.removesuffix(")").partition("(")
         owner, _, name = path.rpartition(".")
-        if keyword:
+        if "=" in keyword:
+            parameter, _, value = keyword.partition("=")
+            _translate_value(getattr(module, owner), name, parameter, value, current)
+        elif keyword:
             keywords.setdefault(owner, {}).setdefault(name, {})[keyword] = current
         elif owner:
             members.setdefault(owner, {})[name] = current
@@ -65,6 +68,22 @@ def translating(function: Any, keywords: Mapping[str, str]) -> Any:
         if hasattr(function, name):
             setattr(wrapper, name, getattr(function, name))
     return wrapper
+
+
+def _translate_value(owner: type, name: str, parameter: str, released: str, current: str) -> None:
+    """Make a method receive `current` where its caller passes `released` for `parameter`."""
+    method = getattr(owner, name)
+    method_signature = signature(method)
+
+    @wraps(method)
+    def call(*arguments: Any, **given: Any) -> Any:
+        bound = method_signature.bind(*arguments, **given)
+        if bound.arguments.get(parameter) == released:
+            note_use(f"{owner.__name__}.{name}({parameter}={released})")
+            bound.arguments[parameter] = current
+        return method(*bound.args, **bound.kwargs)
+
+    setattr(owner, name, call)
 
 
 class _Class:

@@ -141,6 +141,10 @@ WRONG_IMPORTS = (
     ("orchestrator.leader", "orchestrator.agents"),
     ("orchestrator.leader", "orchestrator.wiring"),
     ("orchestrator", "bgplb_lab"),
+    ("bgplb_lab", "fsm._compat"),
+    ("fsm", "fsm._compat"),
+    ("orchestrator.leader", "dataplane._compat"),
+    ("orchestrator.cli", "orchestrator._compat"),
 )
 
 
@@ -153,7 +157,8 @@ def import_lint_output(tmp_path_factory: pytest.TempPathFactory) -> str:
     folder = tmp_path_factory.mktemp("packages")
     parts = [found.name for found in pkgutil.iter_modules([REPOSITORY / "orchestrator"])]
     parts += ["agents.edge", "agents.node"]
-    for name in ("fsm", "birdctl", "dataplane", "orchestrator", "bgplb_lab", *(f"orchestrator.{p}" for p in parts)):
+    roots = ("fsm", "birdctl", "dataplane", "orchestrator", "bgplb_lab")
+    for name in (*roots, "fsm._compat", "dataplane._compat", *(f"orchestrator.{p}" for p in parts)):
         package = folder / name.replace(".", "/")
         package.mkdir(parents=True)
         (package / "__init__.py").write_text("")
