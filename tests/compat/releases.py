@@ -16,20 +16,26 @@ PREVIOUS = os.environ.get("BGPLB_FROM", list(RELEASES)[-1])
 """The release, or any commit, that the rolling upgrade tests start from."""
 
 
+def unpack(release: str, folder: Path, *paths: str) -> None:
+    """Unpack a release or a commit, or only its `paths`, into `folder`. Skips without git history."""
+    commit = RELEASES.get(release, release)
+    command = ["git", "-C", str(REPOSITORY), "archive", commit, *paths]
+    archive = subprocess.run(command, capture_output=True, check=False)
+    if archive.returncode != 0:
+        pytest.skip(f"needs commit {commit} in the git history: {archive.stderr.decode().strip()}")
+    folder.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["tar", "-xC", str(folder)], input=archive.stdout, check=True)
+
+
 def install(release: str, folder: Path) -> str:
     """Unpack a release or a commit into `folder`/source and return its `bgplb` command. Skips without git history.
 
     Its virtual environment borrows this one's dependencies, so nothing is downloaded. Python does not process the .pth
     files of a borrowed directory, so no module can come from the editable installation of this checkout.
     """
-    commit = RELEASES.get(release, release)
-    archive = subprocess.run(["git", "-C", str(REPOSITORY), "archive", commit], capture_output=True, check=False)
-    if archive.returncode != 0:
-        pytest.skip(f"needs commit {commit} in the git history: {archive.stderr.decode().strip()}")
-    venv.create(folder, symlinks=True)
     source = folder / "source"
-    source.mkdir()
-    subprocess.run(["tar", "-xC", str(source)], input=archive.stdout, check=True)
+    unpack(release, source)
+    venv.create(folder, symlinks=True)
     for package in ("fsm", "birdctl", "dataplane", "orchestrator"):
         compileall.compile_dir(source / package, quiet=1)  # on the lab's kernel, the folder is read-only
     (packages,) = folder.glob("lib/*/site-packages")
