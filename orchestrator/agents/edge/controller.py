@@ -196,6 +196,7 @@ class EdgePoolController(Controller):
             self._synced = True
             self._problems.replace_all(REJECTED_ON_DISK, {})
             valid = self._validated_tunnels(tunnel_config, self.state.base)
+            # `groups.joined` names the gateway groups that currently include this edge.
             self.persisted.save_async(edge_state.with_tunnel_config(self.state, valid, self.runtime.groups.joined))
             self.runtime.wake.set()
         self._remover.on_batch_end()
@@ -217,6 +218,8 @@ class EdgePoolController(Controller):
             async with self.runtime.kernel_lock:
                 in_use = (prefix for pool in edge_state.commands(self.state).values() for prefix in pool.prefixes)
                 await self._steering.sync_allowed_ips(self.tunnels.links, self.command_queue.prefixes().union(in_use))
+        # BIRD exports the gateways' routes to the signal table, a kernel table that the agent watches for changes.
+        # With too many pool prefixes for that (`is_polled`), the agent polls BIRD for them instead.
         if edge_state.is_polled(tunnel_config) and tunnel_config is not self._applied_config:
             self.reporter.poller.set_gateways(tunnel.name for tunnel in tunnel_config.tunnels)
             await self.reporter.poller.poll()  # before the routes leave the signal table, and before the first reports

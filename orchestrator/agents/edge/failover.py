@@ -92,6 +92,7 @@ class FailoverExecutor:
                 self._begin_moves(updates, began_s)
                 # Read the kernel back, and repeat the moves that are not in force.
                 remaining = await self._moves.confirm(updates, phases) if phases and updates else updates
+                # "peer_move" is the time in ms until AllowedIPs and routes pointed to the new gateway.
                 switched_s = switching_s + phases.get("peer_move", 0.0) / 1000
                 self._moves.finish({*moved} - {update.pool for update in remaining}, switched_s)
                 failed = await self._moves.apply(remaining)
