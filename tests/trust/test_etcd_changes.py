@@ -114,7 +114,7 @@ def test_etcd_security_migration_loses_no_packet(hosts: Hosts, tmp_path: Path) -
 
 def test_growing_etcd_to_three_members_loses_no_packet(hosts: Hosts) -> None:
     page, folder = read_page("docs/operations.md").section("Growing to three members"), "/etc/bgplb/site"
-    _, prepare, _, finish = page.blocks("sh")
+    prepare, _, finish = page.blocks("sh")
     hosts.boot(EDGE, *GATEWAYS, "orch-2", "orch-3")
     server = hosts[EDGE]
     output = hosts.enter(EDGE, "bgplb init --name server --address 203.0.113.1")
