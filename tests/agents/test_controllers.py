@@ -114,9 +114,9 @@ async def test_controller_conflict_is_reported_as_a_problem(world: NodeWorld) ->
     async with gateway(world) as answers:
         answers.runtime.controllers += (Rival(),)
 
-        def told() -> list[str]:
+        def matching_problems() -> list[str]:
             return [problem for problem in getattr(world.agent_report(), "problems", ()) if "ip_forward" in problem]
 
-        await eventually(told, "the problem")
-        assert "GatewayPoolController" in told()[0] and "Rival" in told()[0]
+        await eventually(matching_problems, "the problem")
+        assert "GatewayPoolController" in matching_problems()[0] and "Rival" in matching_problems()[0]
         assert world.kernel.state.sysctls["net.ipv4.ip_forward"] == "1"

@@ -34,10 +34,10 @@ def world(tmp_path: Path) -> EdgeWorld:
 
 
 @asynccontextmanager
-async def armed(world: EdgeWorld, told: EdgePool = ARMED, link: bool = True) -> AsyncIterator[EdgePoolController]:
+async def armed(world: EdgeWorld, command: EdgePool = ARMED, link: bool = True) -> AsyncIterator[EdgePoolController]:
     """An agent with a plan, whose sessions are both up."""
     async with world.running(link) as agent:
-        world.deliver(("web", told), base=make_tunnel_config("edge", "edge-1", WEB, MAIL))
+        world.deliver(("web", command), base=make_tunnel_config("edge", "edge-1", WEB, MAIL))
         await eventually(lambda: world.kernel.routes_to(PREFIX), "the route")
         await eventually(lambda: set(agent.tunnels.links) == {"gw-a", "gw-b"}, "the tunnels")
         await asyncio.sleep(0.05)
@@ -72,17 +72,17 @@ async def test_edge_executes_its_plan_immediately_and_reports_it(world: EdgeWorl
 async def test_executed_plan_is_reported_before_the_owners_failure(world: EdgeWorld) -> None:
     """A leader that heard of the death alone would decide the same once more, and take time from who is doing it."""
     async with armed(world):
-        told: list[str] = []
+        messages: list[str] = []
 
         async def meanwhile() -> None:
             world.agent.observe()
-            told.append(world.agent_report().gateways["gw-a"].session)
+            messages.append(world.agent_report().gateways["gw-a"].session)
 
         world.kernel.before_write = meanwhile
         mark = len(world.link.writes)
         die(world)
         await world.confirmed(command("gw-b", 4))
-        assert set(told) == {"up"}
+        assert set(messages) == {"up"}
         await eventually(lambda: world.agent_report().gateways["gw-a"].session == "down", "then it is told")
         keys = [key for key, _ in world.link.writes[mark:]]
         base_key, pool_key = KEYS.host_report("edge", "edge-1"), KEYS.observed("edge", "edge-1", "pool", "web")
@@ -224,10 +224,12 @@ async def test_plan_is_executed_only_with_a_dead_owner_and_a_live_target(
 
 
 @pytest.mark.parametrize(
-    "told", [replace(ARMED, plan=()), replace(ARMED, plan=(Plan("gw-b", 4, 2),))], ids=["no plan", "another base"]
+    "edge_command",
+    [replace(ARMED, plan=()), replace(ARMED, plan=(Plan("gw-b", 4, 2),))],
+    ids=["no plan", "another base"],
 )
-async def test_edge_without_a_plan_for_its_epoch_waits_for_the_leader(world: EdgeWorld, told: EdgePool) -> None:
-    async with armed(world, told):
+async def test_edge_without_a_plan_for_its_epoch_waits_for_the_leader(world: EdgeWorld, edge_command: EdgePool) -> None:
+    async with armed(world, edge_command):
         mark = len(world.operations)
         die(world)
         await asyncio.sleep(0.2)
@@ -274,7 +276,7 @@ def test_edge_chooses_the_healthiest_reachable_plan_target(
 
 
 @pytest.mark.parametrize(
-    ("seen", "told"),
+    ("seen", "expected_report"),
     [
         (replace(LATE, family="IPv6"), WELL),
         (replace(DEAD, missed=3), replace(DEAD, missed=0)),
@@ -284,9 +286,9 @@ def test_edge_chooses_the_healthiest_reachable_plan_target(
     ids=["a doubt beside a session", "on the way down", "down", "a doubt that decides"],
 )
 def test_edge_reports_only_health_details_that_affect_decisions(
-    seen: GatewayObservation, told: GatewayObservation
+    seen: GatewayObservation, expected_report: GatewayObservation
 ) -> None:
-    assert as_reported(seen) == told
+    assert as_reported(seen) == expected_report
 
 
 def test_edge_does_not_treat_a_lossy_gateway_as_dead_after_three_missed_probes() -> None:

@@ -149,13 +149,13 @@ async def test_gateway_keeps_working_on_a_full_disk_and_reports_it(world: NodeWo
 async def test_peer_endpoint_is_written_only_when_the_desired_one_changes(world: NodeWorld) -> None:
     async with gateway(world):
         mark = len(world.operations)
-        told = make_tunnel_config("node", "gw-a", ("192.0.2.0/26",), keepalive_s=20)
-        world.deliver(base=told)
+        tunnel_config = make_tunnel_config("node", "gw-a", ("192.0.2.0/26",), keepalive_s=20)
+        world.deliver(base=tunnel_config)
         await eventually(lambda: world.since(mark, "wireguard"), "the keepalive")
         update = world.since(mark, "wireguard")[0][1][1][0]
         assert (update.endpoint, update.keepalive_s, update.replace_allowed_ips) == (None, 20, None)
         mark = len(world.operations)
-        moved = replace(told, tunnels=tuple(replace(t, endpoint="203.0.113.9") for t in told.tunnels))
+        moved = replace(tunnel_config, tunnels=tuple(replace(t, endpoint="203.0.113.9") for t in tunnel_config.tunnels))
         world.deliver(base=moved)
         await eventually(lambda: world.since(mark, "wireguard"), "the endpoint")
         assert world.since(mark, "wireguard")[0][1][1][0].endpoint == "203.0.113.9:51820"

@@ -86,12 +86,14 @@ async def test_each_edge_has_a_tunnel_a_table_a_mark_and_a_session(world: NodeWo
     ],
 )
 def test_each_edge_has_its_own_tunnel_and_probe_source_addresses(edge: str, own: set[str], gateway: str) -> None:
-    told = make_tunnel_config("edge", edge, (*WEB, "2001:db8:2::/64"), edges=EDGES)
+    tunnel_config = make_tunnel_config("edge", edge, (*WEB, "2001:db8:2::/64"), edges=EDGES)
     config = EdgeAgentConfig.model_validate({"name": edge, "etcd": {"endpoints": ["http://127.0.0.1:1"]}})
-    state = edge_state.kernel_state(config, edge_state.EdgeState("parking", told), {})
+    state = edge_state.kernel_state(config, edge_state.EdgeState("parking", tunnel_config), {})
     assert {address.cidr for address in state.addresses if address.device == "bgplb-g1"} == own
-    assert gateway in edge_state.permanent_allowed_ips(told.tunnels[1])
-    assert [tunnel.port for tunnel in told.tunnels] == [51820, 51821], "the same at each edge: it is another machine"
+    assert gateway in edge_state.permanent_allowed_ips(tunnel_config.tunnels[1])
+    assert [tunnel.port for tunnel in tunnel_config.tunnels] == [51820, 51821], (
+        "the same at each edge: it is another machine"
+    )
 
 
 async def test_replies_are_routed_by_connection_mark_before_source(world: NodeWorld) -> None:
@@ -159,8 +161,10 @@ async def test_gateway_is_unready_if_an_edge_does_not_fit_its_fwmark_mask(
     """The agent lives, the edges that fit are served."""
     monkeypatch.setattr(runtime, "TICK_S", 0.025)
     narrow = NodeWorld(tmp_path, marks={"mask": 0xF000_0000})
-    told = make_tunnel_config("node", "gw-a", WEB, edges=EDGES)
-    crowded = replace(told, tunnels=(told.tunnels[0], replace(told.tunnels[1], edge_index=15)))
+    tunnel_config = make_tunnel_config("node", "gw-a", WEB, edges=EDGES)
+    crowded = replace(
+        tunnel_config, tunnels=(tunnel_config.tunnels[0], replace(tunnel_config.tunnels[1], edge_index=15))
+    )
     async with narrow.running():
         narrow.deliver(("web", node_pool(True, 1)), base=crowded)
         await eventually(lambda: "marks" in narrow.failed(), "noticed")
@@ -172,7 +176,7 @@ async def test_gateway_is_unready_if_an_edge_does_not_fit_its_fwmark_mask(
 async def test_gateway_cut_off_from_all_edges_yields_tenant_traffic(world: NodeWorld) -> None:
     """While nobody leads, nobody could tell it that the edges go by another gateway."""
 
-    def told() -> list[tuple[int, int]]:
+    def announced_values() -> list[tuple[int, int]]:
         wanted = world.applier.announced
         return [(pool.rank, pool.egress_epoch) for pool in wanted.pools] if wanted else []
 
@@ -180,10 +184,12 @@ async def test_gateway_cut_off_from_all_edges_yields_tenant_traffic(world: NodeW
         async with traffic_on(world, ["bgplb-e1"]):
             pool = replace(node_pool(True, 7), locator="2001:db8:50a1::/48")
             world.deliver(("web", replace(pool, serves=7)), ("mail", replace(pool, announce=False, turn=1)))
-            await eventually(lambda: told() == [(1, 0), (0, 7)], "it serves by the edge that speaks")
+            await eventually(lambda: announced_values() == [(1, 0), (0, 7)], "it serves by the edge that speaks")
             await asyncio.sleep(0.3)
-            assert told() == [(1, 0), (0, 7)]
-        await eventually(lambda: told() == [(0, 0), (0, 0)], "none speaks: it is the last, also where it was the next")
+            assert announced_values() == [(1, 0), (0, 7)]
+        await eventually(
+            lambda: announced_values() == [(0, 0), (0, 0)], "none speaks: it is the last, also where it was the next"
+        )
         assert world.announced() == {"web"}, "edges may come back to it"
         async with traffic_on(world, DEVICES):
-            await eventually(lambda: told() == [(1, 0), (0, 7)], "they do")
+            await eventually(lambda: announced_values() == [(1, 0), (0, 7)], "they do")

@@ -195,19 +195,19 @@ async def test_hung_disk_delays_only_the_sysctls_of_a_new_tunnel(
     """Their old values have to be on disk first. The tunnel, its routes and all else need not wait for that."""
     monkeypatch.setattr(reconciler, "DISK_TIMEOUT_S", 0.05)
     free, name = threading.Event(), "net.ipv4.conf.bgplb-g1.rp_filter"
-    told = make_tunnel_config("edge", "edge-1", WEB, MAIL)
+    tunnel_config = make_tunnel_config("edge", "edge-1", WEB, MAIL)
 
     def hang(_values: dict[str, str]) -> None:
         assert free.wait(30), "the disk was never let go"
 
     async with world.running():
-        world.deliver(("web", command("gw-a", 1)), base=replace(told, tunnels=told.tunnels[:1]))
+        world.deliver(("web", command("gw-a", 1)), base=replace(tunnel_config, tunnels=tunnel_config.tunnels[:1]))
         await world.confirmed(command("gw-a", 1))
         await eventually(lambda: world.kernel.state.sysctls["net.ipv4.ip_forward"] == "1", "the first look")
         monkeypatch.setattr(world.kernel.sysctls, "save_originals", hang)
-        world.deliver(("web", command("gw-b", 2)), base=told)
+        world.deliver(("web", command("gw-b", 2)), base=tunnel_config)
         await world.confirmed(command("gw-b", 2))
-        probed = f"{told.tunnels[1].probe_ipv4}/32"
+        probed = f"{tunnel_config.tunnels[1].probe_ipv4}/32"
         await eventually(lambda: world.kernel.routes_to(probed) == ["bgplb-g1"], "the new tunnel's own route", 5.0)
         await eventually(lambda: any(name in problem for problem in world.agent_report().problems), "the problem", 5.0)
         assert world.kernel.state.sysctls[name] == "0", "nobody could ever undo it"

@@ -24,11 +24,11 @@ DEVICE = attrgetter("slot")
 """Each gateway's tunnel has an interface of its own on an edge."""
 
 
-def with_bad_tunnel(told: TunnelConfig, gateway: int = 1, **fields: Any) -> TunnelConfig:
+def with_bad_tunnel(tunnel_config: TunnelConfig, gateway: int = 1, **fields: Any) -> TunnelConfig:
     """The base with other values in one tunnel."""
-    tunnels = list(told.tunnels)
+    tunnels = list(tunnel_config.tunnels)
     tunnels[gateway] = replace(tunnels[gateway], **fields)
-    return replace(told, tunnels=tuple(tunnels))
+    return replace(tunnel_config, tunnels=tuple(tunnels))
 
 
 @pytest.fixture
@@ -43,8 +43,8 @@ def test_valid_tunnel_config_passes_unchanged() -> None:
 def test_tunnel_config_validation_orders_existing_tunnels_before_new_ones() -> None:
     """BIRD's router id follows from the first one: with another id it would drop all sessions."""
     there, new = GOOD.tunnels
-    told = replace(GOOD, tunnels=(new, there))
-    assert validate_tunnel_config(told, replace(GOOD, tunnels=(there,)), DEVICE) == (GOOD, {})
+    tunnel_config = replace(GOOD, tunnels=(new, there))
+    assert validate_tunnel_config(tunnel_config, replace(GOOD, tunnels=(there,)), DEVICE) == (GOOD, {})
 
 
 @pytest.mark.parametrize(
@@ -76,15 +76,15 @@ def test_validation_drops_only_the_invalid_tunnel(field: str, value: Any) -> Non
 
 
 def test_out_of_range_settings_keep_their_previous_values() -> None:
-    told = replace(GOOD, mtu=0, probe_interval_ms=0, hold_time_s=60)
-    found, faults = validate_tunnel_config(told, replace(GOOD, mtu=1400), DEVICE)
+    tunnel_config = replace(GOOD, mtu=0, probe_interval_ms=0, hold_time_s=60)
+    found, faults = validate_tunnel_config(tunnel_config, replace(GOOD, mtu=1400), DEVICE)
     assert (found.mtu, found.probe_interval_ms, found.hold_time_s) == (1400, GOOD.probe_interval_ms, 60)
     assert faults == {"mtu": "0 is not within 1280 to 65535", "probe_interval_ms": "0 is not within 10 to 10000"}
 
 
 def test_validation_keeps_only_usable_unicast_lan_peers() -> None:
-    told = ("10.10.0.12", "slow.example.org", "127.0.0.1", "224.0.0.1", "0.0.0.0", "2001:DB8::0001", "")
-    found, faults = validate_tunnel_config(replace(GOOD, lan_peers=told), TunnelConfig(), DEVICE)
+    endpoints = ("10.10.0.12", "slow.example.org", "127.0.0.1", "224.0.0.1", "0.0.0.0", "2001:DB8::0001", "")
+    found, faults = validate_tunnel_config(replace(GOOD, lan_peers=endpoints), TunnelConfig(), DEVICE)
     assert found.lan_peers == ("10.10.0.12", "2001:db8::1")
     assert len(faults) == 5
 
@@ -172,8 +172,10 @@ async def test_gateway_probes_neither_host_names_nor_its_own_addresses(tmp_path:
     """Another gateway may claim an address that always answers, such as one of this very machine."""
     world = NodeWorld(tmp_path)
     async with gateway(world):
-        told = make_tunnel_config("node", "gw-a", WEB)
-        world.deliver(base=replace(told, lan_peers=("gw-b.example.org", "10.10.0.11", "10.77.0.1", "10.10.0.12")))
+        tunnel_config = make_tunnel_config("node", "gw-a", WEB)
+        world.deliver(
+            base=replace(tunnel_config, lan_peers=("gw-b.example.org", "10.10.0.11", "10.77.0.1", "10.10.0.12"))
+        )
         await eventually(lambda: "10.10.0.12" in world.lan_probe.watched, "the question")
         assert world.lan_probe.watched == ["10.10.0.12"]
         await eventually(lambda: (r := world.agent_report()) is not None and r.problems, "the problem")
@@ -193,8 +195,11 @@ async def test_pool_without_prefixes_does_not_block_other_announcements(tmp_path
 
 async def test_gateway_starts_from_a_state_file_with_invalid_entries(tmp_path: Path) -> None:
     world = NodeWorld(tmp_path)
-    told = make_tunnel_config("node", "gw-a", WEB)
-    nonsense = replace(told, tunnels=(*told.tunnels, replace(told.tunnels[0], name="edge-9", edge_index=9, port=-1)))
+    tunnel_config = make_tunnel_config("node", "gw-a", WEB)
+    nonsense = replace(
+        tunnel_config,
+        tunnels=(*tunnel_config.tunnels, replace(tunnel_config.tunnels[0], name="edge-9", edge_index=9, port=-1)),
+    )
     save(
         tmp_path / "node.json", NodeState(nonsense, {"web": node_pool(True, 1), "mail": node_pool(True, 1, ("mail",))})
     )

@@ -47,9 +47,9 @@ def world(tmp_path: Path) -> NodeWorld:
 
 
 def withdrawing(world: NodeWorld, on_store_loss: str = "withdraw") -> None:
-    told = make_tunnel_config("node", "gw-a", WEB, on_store_loss=on_store_loss)
-    assert told.on_store_loss == on_store_loss
-    world.deliver(("web", node_pool(True, 1)), base=told)
+    tunnel_config = make_tunnel_config("node", "gw-a", WEB, on_store_loss=on_store_loss)
+    assert tunnel_config.on_store_loss == on_store_loss
+    world.deliver(("web", node_pool(True, 1)), base=tunnel_config)
 
 
 def running(world: NodeWorld) -> AbstractAsyncContextManager[GatewayPoolController]:
@@ -296,11 +296,11 @@ def test_self_fencing_margin_covers_kernel_delay_and_the_slowest_bfd() -> None:
 
 def test_permanent_self_fencing_addresses_collide_with_no_tunnel_address() -> None:
     spec = group()
-    told = make_tunnel_config("node", "gw-a", WEB).tunnels[0]
+    tunnel_config = make_tunnel_config("node", "gw-a", WEB).tunnels[0]
     taken: set[str] = set()
     for slot in (0, 1, 254):
         for number in range(MAX_EDGES):
             edge, gateway, _ = tunnel_addresses(spec, slot, number)
-            tunnel: Tunnel = replace(told, slot=slot, edge_ipv4=edge, gateway_ipv4=gateway, edge_index=number)
+            tunnel: Tunnel = replace(tunnel_config, slot=slot, edge_ipv4=edge, gateway_ipv4=gateway, edge_index=number)
             taken |= {edge, gateway, permanent_address(tunnel)}
     assert len(taken) == 3 * MAX_EDGES * 3

@@ -485,7 +485,7 @@ def test_pool_addresses_lists_the_service_of_each_address(bgplb: Run, cli_site: 
             "2001:db8::1  shops/web  -",
             "Excluded: 192.0.2.0",
         ]
-        told = json.loads(bgplb("pool", "addresses", "web", "-o", "json").stdout)
-        assert [each["services"] for each in told["addresses"]] == [["shops/web"], [], ["shops/web"]]
+        document = json.loads(bgplb("pool", "addresses", "web", "-o", "json").stdout)
+        assert [each["services"] for each in document["addresses"]] == [["shops/web"], [], ["shops/web"]]
         refused = bgplb("pool", "addresses", "mail")
         assert (refused.exit_code, "there is no such pool" in refused.stderr) == (6, True)

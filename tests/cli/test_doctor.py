@@ -61,15 +61,15 @@ etcd:
 
 
 def test_doctor_reports_expiring_expired_and_not_yet_valid_certificates(edge: EdgeAgentConfig) -> None:
-    told = {days: next(files.check_login("edge-agent", edge, now_ms() + days * DAY_MS)) for days in (-3, 0, 3)}
-    assert {days: finding.word for days, finding in told.items()} == {
+    result = {days: next(files.check_login("edge-agent", edge, now_ms() + days * DAY_MS)) for days in (-3, 0, 3)}
+    assert {days: finding.word for days, finding in result.items()} == {
         -3: Severity.FAIL,
         0: Severity.WARN,
         3: Severity.FAIL,
     }
-    assert "is not valid until" in told[-3].text
-    assert "expired on" in told[3].text
-    assert "issue a new one" in told[3].cure
+    assert "is not valid until" in result[-3].text
+    assert "expired on" in result[3].text
+    assert "issue a new one" in result[3].cure
 
 
 def test_doctor_fails_a_certificate_issued_to_another_user(edge: EdgeAgentConfig) -> None:
@@ -154,12 +154,12 @@ async def test_doctor_suggests_restarting_a_daemon_of_another_version(edge: Edge
     server = AdminServer(edge.agent_socket, {"version": nonsense, "status": nonsense})
     await server.start()
     try:
-        _, told = await daemons.check_daemon("edge-agent", edge)
+        _, result = await daemons.check_daemon("edge-agent", edge)
     finally:
         await server.close()
-    assert told.word is Severity.WARN
-    assert "another version is running" in told.text
-    assert "systemctl restart bgplb-edge-agent" in told.cure
+    assert result.word is Severity.WARN
+    assert "another version is running" in result.text
+    assert "systemctl restart bgplb-edge-agent" in result.cure
 
 
 def test_doctor_has_a_fix_for_every_precondition() -> None:

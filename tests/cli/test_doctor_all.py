@@ -117,9 +117,9 @@ def test_support_bundle_in_a_missing_folder_exits_3(cli_site: FakeSite, bgplb: R
 
 def test_doctor_all_accepts_an_older_daemons_status_without_agents() -> None:
     """While etcd is away it is the one that is asked, and has no list of agents."""
-    told: dict[str, object] = {
+    result: dict[str, object] = {
         "verdict": {"word": "OK", "text": "1 of 1 pools served.", "reasons": []},
         "leader": None,
         "edges": [],
     }
-    assert [finding.part for finding in check_all_hosts(told, NOON_MS)] == ["pools"]
+    assert [finding.part for finding in check_all_hosts(result, NOON_MS)] == ["pools"]

@@ -22,18 +22,18 @@ def test_doctor_reports_cluster_objects_that_are_not_ready() -> None:
         "web", POOL, {"conditions": [{"type": "Ready", "status": "False", "message": "nobody carries it"}]}
     )
     late = objects_with("web", POOL, READY | {"observedGeneration": 1}, generation=2)
-    group, told = objects_with("edge-gateway", {}), {}
+    group, result = objects_with("edge-gateway", {}), {}
     for name, pools in {"lame": lame, "late": late, "none": {}, "well": objects_with("web", POOL)}.items():
-        told[name] = list(cluster.check_ready(group, pools, objects_with("web", {})))[1]
-    assert {name: found.word for name, found in told.items()} == {
+        result[name] = list(cluster.check_ready(group, pools, objects_with("web", {})))[1]
+    assert {name: found.word for name, found in result.items()} == {
         "lame": Severity.FAIL,
         "late": Severity.FAIL,
         "none": Severity.WARN,
         "well": Severity.OK,
     }
-    assert told["lame"].text == "web is not ready: nobody carries it"
-    assert told["lame"].cure == "kubectl describe eippool web"
-    assert "seen its last change" in told["late"].text
+    assert result["lame"].text == "web is not ready: nobody carries it"
+    assert result["lame"].cure == "kubectl describe eippool web"
+    assert "seen its last change" in result["late"].text
 
 
 def test_doctor_checks_the_active_gateways_tunnel_peer() -> None:
@@ -47,7 +47,7 @@ def test_doctor_checks_the_active_gateways_tunnel_peer() -> None:
 
 
 @pytest.mark.parametrize(
-    ("spec", "told", "word"),
+    ("spec", "pool_addresses", "word"),
     [
         ({}, {"web": ["192.0.2.0/26"]}, Severity.OK),
         ({}, {"web": ["192.0.2.0-192.0.2.31", "192.0.2.32/27"]}, Severity.OK),
@@ -60,8 +60,10 @@ def test_doctor_checks_the_active_gateways_tunnel_peer() -> None:
         ({}, {"web": ["192.0.2.0-192.0.2.62"], "web.reserved": ["192.0.2.63/32"]}, Severity.OK),
     ],
 )
-def test_doctor_compares_pool_addresses_with_metallb(spec: Any, told: dict[str, list[str]], word: Severity) -> None:
-    theirs = {name: Object(spec={"addresses": addresses}) for name, addresses in told.items()}
+def test_doctor_compares_pool_addresses_with_metallb(
+    spec: Any, pool_addresses: dict[str, list[str]], word: Severity
+) -> None:
+    theirs = {name: Object(spec={"addresses": addresses}) for name, addresses in pool_addresses.items()}
     assert cluster.check_addresses(objects_with("web", POOL | spec), theirs).word is word
 
 

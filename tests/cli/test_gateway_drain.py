@@ -56,8 +56,8 @@ def test_gateway_drain_waits_until_the_edge_confirms_the_move(
     later(6, lambda: report(cli_site, "gw-b"))
     result = bgplb(*DRAIN)
     assert (result.exit_code, result.stdout) == (0, "done\n" + SAFE)
-    told = f"gw-a still carries {POOL}, because its move has not finished\n"
-    assert result.stderr == told, "told once, after two seconds"
+    message = f"gw-a still carries {POOL}, because its move has not finished\n"
+    assert result.stderr == message, "told once, after two seconds"
     assert 6 <= cli_site.clock.now() - began < 7
 
 

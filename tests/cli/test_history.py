@@ -83,10 +83,10 @@ def test_history_lists_events_and_explains_the_last_move(bgplb: Run) -> None:
     assert shown.exit_code == 0
     assert "gw-b -> gw-a" in shown.stdout.splitlines()[-1]
     assert "about 151 ms" in shown.stdout
-    told = bgplb("history", "explain", POOL).stdout.splitlines()
-    assert told[0].startswith(f"{POOL} moved from gw-b to gw-a on 20")
-    assert told[1] == "Clients got no replies for about 151 ms."
-    assert "detect 120.0 ms" in told[3]
-    assert told[4] == "Now    OK: 1 of 1 pools served. If gw-a fails, gw-b takes over."
+    output = bgplb("history", "explain", POOL).stdout.splitlines()
+    assert output[0].startswith(f"{POOL} moved from gw-b to gw-a on 20")
+    assert output[1] == "Clients got no replies for about 151 ms."
+    assert "detect 120.0 ms" in output[3]
+    assert output[4] == "Now    OK: 1 of 1 pools served. If gw-a fails, gw-b takes over."
     nobody = bgplb("history", "explain", "other")
     assert (nobody.exit_code, nobody.stderr) == (4, "bgplb: pool 'other' has not moved yet\n")

@@ -237,5 +237,5 @@ def test_status_watch_prints_each_change_once(bgplb: Run, cli_site: FakeSite, mo
     set_observations(cli_site, gw_a=UP, gw_b=UP)
     steps = (nothing, partial(set_observations, cli_site, gw_a=UP, gw_b=DEAD), nothing, stop)
     at_each_pause(cli_site, monkeypatch, *steps)
-    told = bgplb("status", "--watch")
-    assert (told.exit_code, [line.split()[1] for line in told.stdout.splitlines()]) == (0, ["OK:", "DEGRADED:"])
+    result = bgplb("status", "--watch")
+    assert (result.exit_code, [line.split()[1] for line in result.stdout.splitlines()]) == (0, ["OK:", "DEGRADED:"])

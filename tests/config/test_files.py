@@ -62,8 +62,8 @@ def test_each_role_listens_on_a_port_of_its_own() -> None:
 
 def test_status_page_is_opt_in_and_only_for_orchestrators() -> None:
     assert parse(ORCHESTRATOR.encode(), OrchestratorConfig, "f").http.page is False
-    told = ORCHESTRATOR + "http: {page: true, page_names: [status.example.net]}\n"
-    assert parse(told.encode(), OrchestratorConfig, "f").http.page_names == ("status.example.net",)
+    config_text = ORCHESTRATOR + "http: {page: true, page_names: [status.example.net]}\n"
+    assert parse(config_text.encode(), OrchestratorConfig, "f").http.page_names == ("status.example.net",)
     for text, model, problem in (
         (NODE_AGENT + "http: {page: true}\n", NodeAgentConfig, "f: http.page: .*unknown field"),
         (ORCHESTRATOR + "http: {page: true, listen: null}\n", OrchestratorConfig, "f: http.page: .*false where listen"),

@@ -33,9 +33,9 @@ def connections(draw: Any) -> Connection:
 
 
 @given(st.lists(connections(), max_size=15), st.sampled_from([AGE_LIVE, AGE_REPLICA, 0, 17]))
-def test_conntrack_records_round_trip(told: list[Connection], age_s: int) -> None:
-    records = b"".join(wire.pack(age_s, one, MASK) for one in told)
-    assert list(wire.unpack(records, MASK)) == [(age_s, one) for one in told]
+def test_conntrack_records_round_trip(originals: list[Connection], age_s: int) -> None:
+    records = b"".join(wire.pack(age_s, one, MASK) for one in originals)
+    assert list(wire.unpack(records, MASK)) == [(age_s, one) for one in originals]
 
 
 @given(connections())

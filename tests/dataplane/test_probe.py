@@ -58,7 +58,9 @@ def a_prober(clock: Clock, hear: Callable[[ProbeState], None]) -> Prober:
     return Prober("wg0", "10.0.0.1", "10.0.0.2", INTERVAL_MS, clock, hear)
 
 
-async def run_until_settled(prober: Prober, wire: FakeEchoSocket, clock: VirtualClock, told: list[ProbeState]) -> None:
+async def run_until_settled(
+    prober: Prober, wire: FakeEchoSocket, clock: VirtualClock, received: list[ProbeState]
+) -> None:
     """Every question is answered until nothing more can be said."""
     prober.start()
     for _ in range(2 * PROBE_SETTLED_AFTER):
@@ -67,7 +69,7 @@ async def run_until_settled(prober: Prober, wire: FakeEchoSocket, clock: Virtual
         wire.readable()
         clock._now += INTERVAL_MS / 1000
         prober._tick()
-    assert told[-1].stats.settled and told[-1].full_size == "passing"
+    assert received[-1].stats.settled and received[-1].full_size == "passing"
     wire.answers.extend(wire.asked)
     wire.readable()
     wire.asked.clear()
@@ -75,9 +77,9 @@ async def run_until_settled(prober: Prober, wire: FakeEchoSocket, clock: Virtual
 
 async def test_prober_reads_pending_replies_before_evaluating_after_a_stall(wire: FakeEchoSocket) -> None:
     """Whoever asks for the word then must not hear of answers that lie in the socket as of lost ones."""
-    clock, told = VirtualClock(), list[ProbeState]()
-    prober = a_prober(clock, told.append)
-    await run_until_settled(prober, wire, clock, told)
+    clock, received = VirtualClock(), list[ProbeState]()
+    prober = a_prober(clock, received.append)
+    await run_until_settled(prober, wire, clock, received)
     for _ in range(3):
         clock._now += INTERVAL_MS / 1000
         prober._tick()
@@ -89,28 +91,28 @@ async def test_prober_reads_pending_replies_before_evaluating_after_a_stall(wire
 
 
 async def test_prober_notifies_when_an_overdue_reply_restores_the_passing_status(wire: FakeEchoSocket) -> None:
-    clock, told = VirtualClock(), list[ProbeState]()
-    prober = a_prober(clock, told.append)
-    await run_until_settled(prober, wire, clock, told)
+    clock, received = VirtualClock(), list[ProbeState]()
+    prober = a_prober(clock, received.append)
+    await run_until_settled(prober, wire, clock, received)
     clock._now += INTERVAL_MS / 1000
     prober._tick()
     clock._now += INTERVAL_MS / 2000
     assert prober.evaluate().status == "doubtful", "its answer is due, and somebody asked just then"
-    before = len(told)
+    before = len(received)
     wire.answers.extend(wire.asked)
     wire.readable()
     prober.close()
-    assert [state.status for state in told[before:]] == ["passing"]
+    assert [state.status for state in received[before:]] == ["passing"]
 
 
 async def test_dead_path_is_reported_after_two_missed_probes_at_any_rtt(wire: FakeEchoSocket) -> None:
     """Where an answer takes half an interval it is due when the next question goes, to within what timers are late."""
-    told = list[ProbeState]()
+    received = list[ProbeState]()
     answered = asked = 0
 
     def hear(state: ProbeState) -> None:
         nonlocal asked
-        told.append(state)
+        received.append(state)
         asked = wire.small
 
     async def answer() -> None:
@@ -135,9 +137,9 @@ async def test_dead_path_is_reported_after_two_missed_probes_at_any_rtt(wire: Fa
     in_vain: list[int] = []
     for _ in range(8):
         answering = asyncio.create_task(answer())
-        await until(lambda: bool(told) and told[-1].status == "passing" and told[-1].stats.settled)
+        await until(lambda: bool(received) and received[-1].status == "passing" and received[-1].stats.settled)
         answering.cancel()
-        await until(lambda: told[-1].status == "failing")
+        await until(lambda: received[-1].status == "failing")
         in_vain.append(asked - answered)
         wire.asked.clear()
     prober.close()
@@ -148,14 +150,14 @@ async def test_probe_of_one_ip_version_on_a_loaded_dual_stack_tunnel_fails_after
     wire: FakeEchoSocket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two probes lost in a full queue, with the session down, would move the pools of a busy gateway."""
-    clock, told = VirtualClock(), list[ProbeState]()
+    clock, received = VirtualClock(), list[ProbeState]()
 
     def bulk(_self: object) -> Traffic:
         return Traffic(int(clock.now() * 1e6), int(clock.now() * 1e3), 0, 0)
 
     monkeypatch.setattr(probe_module.Counters, "read", bulk)
-    prober = a_prober(clock, told.append)
-    await run_until_settled(prober, wire, clock, told)
+    prober = a_prober(clock, received.append)
+    await run_until_settled(prober, wire, clock, received)
     prober.sibling = a_prober(clock, lambda _: None)  # misses nothing
     words = []
     for _ in range(6):

@@ -48,18 +48,18 @@ PROJECTIONS = [
 ]
 
 
-@pytest.mark.parametrize(("state", "changes", "owner", "epoch", "planned", "told"), PROJECTIONS)
+@pytest.mark.parametrize(("state", "changes", "owner", "epoch", "planned", "expected_announcers"), PROJECTIONS)
 def test_each_pool_state_gives_the_expected_edge_and_gateway_commands(
-    state: str, changes: dict[str, object], owner: str, epoch: int, planned: bool, told: set[str]
+    state: str, changes: dict[str, object], owner: str, epoch: int, planned: bool, expected_announcers: set[str]
 ) -> None:
     record = replace(record_in(state), **changes)  # type: ignore[arg-type]
     armed = record.plan if state in (S.ACTIVE_HEALTHY, S.IDLE, S.STRANDED) else ()
     assert edge_pool(record, SPEC) == EdgePool(PREFIXES, owner, epoch, planned, armed)
-    assert announcers(record) == told
+    assert announcers(record) == expected_announcers
     wanted = pool_desired(record, SPEC, GROUP)
     assert wanted["edge", "edge-1"] == wanted["edge", "edge-2"] == replace(edge_pool(record, SPEC), plan=())
     for gateway in GROUP.gateways:
-        assert wanted["node", gateway] == NodePool(PREFIXES, gateway in told, 5)
+        assert wanted["node", gateway] == NodePool(PREFIXES, gateway in expected_announcers, 5)
 
 
 SERVING = [
@@ -108,7 +108,7 @@ def test_session_addresses_are_held_by_one_gateway_that_edges_accept_traffic_fro
     """An edge that has turned takes the old owner's for a while, one that has not takes none of the new one's."""
     spec = replace(SPEC, session_addresses=("10.10.0.200",))
     wanted = pool_desired(replace(record_in(state), **changes), spec, GROUP)  # type: ignore[arg-type]
-    found = {gateway for (_, gateway), told in wanted.items() if isinstance(told, NodePool) and told.holds}
+    found = {gateway for (_, gateway), result in wanted.items() if isinstance(result, NodePool) and result.holds}
     assert found == ({holder} if holder else set())
 
 
@@ -128,12 +128,12 @@ def test_terminating_pool_sends_edges_a_tombstone() -> None:
     assert announcers(record) == frozenset()
 
 
-@pytest.mark.parametrize(("edges", "told"), [(1, True), (2, False)])
-def test_plans_are_sent_only_to_the_edge_of_a_single_edge_group(edges: int, told: bool) -> None:
+@pytest.mark.parametrize(("edges", "has_plan"), [(1, True), (2, False)])
+def test_plans_are_sent_only_to_the_edge_of_a_single_edge_group(edges: int, has_plan: bool) -> None:
     plan = (Plan("gw-b", 6, 5), Plan("gw-c", 7, 6))
     record = replace(record_in(S.ACTIVE_HEALTHY), plan=plan)
     command = pool_desired(record, SPEC, replace(GROUP, edges=GROUP.edges[:edges]))["edge", "edge-1"]
-    assert isinstance(command, EdgePool) and command.plan == (plan if told else ())
+    assert isinstance(command, EdgePool) and command.plan == (plan if has_plan else ())
 
 
 def test_edge_command_always_names_an_owner_unless_pending_or_terminating() -> None:

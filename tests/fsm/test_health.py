@@ -199,8 +199,8 @@ DEAD = GatewayObservation("down", "failing", PROBE_UNFIT_AFTER)
 
 def two_edge_snapshot(*reports: EdgeReport | None, **changes: object) -> HealthSnapshot:
     """Each of two edges reports that, or has not reported yet."""
-    told = {f"edge-{number}": report for number, report in enumerate(reports, 1) if report is not None}
-    return world(edges=dict.fromkeys(("edge-1", "edge-2"), FRESH_LIVENESS), edge_reports=told, **changes)
+    edge_reports = {f"edge-{number}": report for number, report in enumerate(reports, 1) if report is not None}
+    return world(edges=dict.fromkeys(("edge-1", "edge-2"), FRESH_LIVENESS), edge_reports=edge_reports, **changes)
 
 
 def report(gw_a: GatewayObservation, gw_b: GatewayObservation = GOOD) -> EdgeReport:

@@ -56,7 +56,7 @@ def test_standby_condition_gives_the_count_and_the_reasons() -> None:
     assert condition.message == "gw-b: drained; gw-c: drained"
 
 
-def test_standby_condition_clears_when_enough_are_ready() -> None:
+def test_standby_shortage_condition_clears_when_enough_standby_gateways_are_ready() -> None:
     world = world_with_standbys(2, "gw-b")
     world.undrain("gw-b")
     world.run()

@@ -104,20 +104,20 @@ class FakeApiServer:
         return web.json_response({"metadata": {"resourceVersion": str(self.revision)}, "items": items})
 
     async def _watch(self, request: web.Request, kind: str) -> web.StreamResponse:
-        told = web.StreamResponse()
-        await told.prepare(request)
+        response = web.StreamResponse()
+        await response.prepare(request)
         seen = int(request.query["resourceVersion"])
         while seen >= self.oldest:
             for revision, event, of, found in self.log[:]:
                 if revision > seen and of == kind:
-                    await told.write(json.dumps({"type": event, "object": found}).encode() + b"\n")
+                    await response.write(json.dumps({"type": event, "object": found}).encode() + b"\n")
             seen = self.revision
             async with self._changed:
                 while self.revision == seen:
                     await self._changed.wait()
         expired = {"type": "ERROR", "object": {"code": 410, "message": "too old resource version"}}
-        await told.write(json.dumps(expired).encode() + b"\n")
-        return told
+        await response.write(json.dumps(expired).encode() + b"\n")
+        return response
 
     def _write(self, method: str, kind: str, name: str, part: str, body: Json, namespace: str) -> web.Response:
         before = self.objects.get((kind, name))

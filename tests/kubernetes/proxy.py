@@ -36,19 +36,19 @@ class Proxy:
         headers = {name: request.headers[name] for name in HEADERS if name in request.headers}
         url, body = f"{self._url}{request.path_qs}", await request.read()
         async with self._session.request(request.method, url, data=body, headers=headers, ssl=self._tls) as found:
-            told = web.StreamResponse(status=found.status, headers={"Content-Type": found.content_type})
-            await told.prepare(request)
+            response = web.StreamResponse(status=found.status, headers={"Content-Type": found.content_type})
+            await response.prepare(request)
             if "watch" not in request.query:
-                await told.write(await found.read())
-                return told
+                await response.write(await found.read())
+                return response
             self.watches += 1
             try:
                 async for piece in found.content.iter_any():
                     await self.hearing.wait()
-                    await told.write(piece)
+                    await response.write(piece)
             finally:
                 self.watches -= 1
-            return told
+            return response
 
 
 @asynccontextmanager

@@ -56,9 +56,9 @@ def pool(name: str, *addresses: str, **spec: Any) -> Any:
 
 def service(namespace: str, named: str, address: str = "", **spec: Any) -> Any:
     annotations = ({OURS: named} if named else {}) | ({"metallb.io/loadBalancerIPs": address} if address else {})
-    told = {"type": "LoadBalancer", "loadBalancerClass": "metallb.io/metallb", "ports": [{"port": 80}]}
+    service_spec = {"type": "LoadBalancer", "loadBalancerClass": "metallb.io/metallb", "ports": [{"port": 80}]}
     metadata = {"name": "web", "namespace": namespace, "annotations": annotations}
-    return {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": told | spec}
+    return {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": service_spec | spec}
 
 
 def advertisement(spec: Any) -> Any:
@@ -142,20 +142,20 @@ def test_admission_keeps_the_metallb_pool_annotation_in_step(guarded: ControlPla
     try:
         guarded.kubectl("apply", "-f", "-", given=json.dumps(service("adm-web", "adm-pool")))
 
-        def told() -> Any:
+        def annotated_pool() -> Any:
             return guarded.get("service", "web", "--namespace=adm-web")["metadata"]["annotations"].get(THEIRS)
 
-        assert told() == "adm-pool"
+        assert annotated_pool() == "adm-pool"
         guarded.kubectl("annotate", "--overwrite", "service", "web", "--namespace=adm-web", f"{OURS}=adm-second")
-        assert told() == "adm-second"
+        assert annotated_pool() == "adm-second"
         guarded.kubectl("annotate", "service", "web", "--namespace=adm-web", f"{OURS}-")
-        assert told() is None
+        assert annotated_pool() is None
         guarded.kubectl("annotate", "service", "web", "--namespace=adm-web", f"{THEIRS}=theirs")
-        assert told() == "theirs", "whoever speaks to MetalLB alone is left alone"
+        assert annotated_pool() == "theirs", "whoever speaks to MetalLB alone is left alone"
         guarded.kubectl(
             "annotate", "--overwrite", "service", "web", "--namespace=adm-web", f"{OURS}=adm-pool", f"{THEIRS}="
         )
-        assert told() == "", "so that MetalLB finds a reserved address"
+        assert annotated_pool() == "", "so that MetalLB finds a reserved address"
     finally:
         guarded.kubectl("delete", "--ignore-not-found", "service", "web", "--namespace=adm-web")
         guarded.kubectl("delete", "eip", "adm-second")

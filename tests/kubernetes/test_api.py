@@ -41,9 +41,9 @@ def folder_errors(made: Json) -> tuple[Problem, ...]:
     return read_intent({"a.yaml": yaml.safe_dump(made).encode(), "b.yaml": other.encode()}, "folder").problems
 
 
-def same(told: str, problem: Problem) -> bool:
+def same(message: str, problem: Problem) -> bool:
     """Whether both say the same of the same field. A rule can't name an entry of a list or mapping, nor count in it."""
-    field, _, text = told.partition(": ")
+    field, _, text = message.partition(": ")
     problem = replace(problem, field=re.sub(r"\.matchLabels\..*", ".matchLabels", problem.field))
     field = re.sub(r"\.matchLabels\[.*", ".matchLabels", field)
     whole = problem.allowed.partition(", as number ")[0]
@@ -72,14 +72,14 @@ ELSEWHERE = ("unknown gateway reference", "tunnels over a pool", "probes over a 
 @pytest.mark.parametrize(("label", "text"), [case[:2] for case in (*ONE, *GROUPS)], ids=lambda value: value[:40])
 def test_api_server_rejects_bad_manifests_with_the_folders_messages(api: ControlPlane, label: str, text: str) -> None:
     made = yaml.safe_load(text)
-    told = refusals(api, made)
+    result = refusals(api, made)
     if label in ELSEWHERE:
-        assert told == []
+        assert result == []
     elif label in API_MESSAGES:
-        assert API_MESSAGES[label] in told[0]
+        assert API_MESSAGES[label] in result[0]
     else:
-        assert len(told) == 1, told
-        assert same(told[0], folder_errors(made)[0]), f"{told[0]}\n{folder_errors(made)[0]}"
+        assert len(result) == 1, result
+        assert same(result[0], folder_errors(made)[0]), f"{result[0]}\n{folder_errors(made)[0]}"
 
 
 ACCEPTED = FORMS | {entry: with_addresses(entry) for entry in ADDRESSES}
@@ -155,11 +155,11 @@ def test_api_server_and_folder_validate_every_field_alike(api: ControlPlane, kin
     tried, odd = 0, []
     for path, value in wrong(kind):
         made = put(good, path, value)
-        told, said = refusals(api, made), folder_errors(made)
+        result, said = refusals(api, made), folder_errors(made)
         tried += 1
-        agree = any(same(one, each) for one in told for each in said) or (value == "x" * 300 and told and said)
-        if (told or said) and not agree:
-            odd.append(f"{path} = {value!r:.20}: {told} / {[str(each) for each in said]}")
+        agree = any(same(one, each) for one in result for each in said) or (value == "x" * 300 and result and said)
+        if (result or said) and not agree:
+            odd.append(f"{path} = {value!r:.20}: {result} / {[str(each) for each in said]}")
     assert tried > 20
     assert not odd, "\n".join(odd)
 

@@ -271,8 +271,8 @@ async def test_a_pool_is_announced_while_a_service_has_an_address_of_it(operator
     await operator.serve("192.0.2.10")
     found = await operator.until(POOLS, "web", lambda found: ready(found) == "ActiveHealthy", "somebody does")
     assert found["status"].get("addressesUsed") == 1
-    told = await asked(operator, {"cmd": "addresses", "pool": "web"})
-    assert told["addresses"] == [{"address": "192.0.2.10", "services": ["default/shop"], "reserved": ""}]
+    result = await asked(operator, {"cmd": "addresses", "pool": "web"})
+    assert result["addresses"] == [{"address": "192.0.2.10", "services": ["default/shop"], "reserved": ""}]
     await operator.api.call("DELETE", f"{OURS.path}/shop")
     await operator.until(POOLS, "web", lambda found: ready(found) == "Idle", "and nobody again")
 

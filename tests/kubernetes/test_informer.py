@@ -33,13 +33,13 @@ def stream(*events: tuple[str, dict[str, Any]], ends: bool = False) -> Answer:
     """A watch that says this and then nothing more, or ends."""
 
     async def answer(request: web.Request) -> web.StreamResponse:
-        told = web.StreamResponse()
-        await told.prepare(request)
+        response = web.StreamResponse()
+        await response.prepare(request)
         for kind, value in events:
-            await told.write(json.dumps({"type": kind, "object": value}).encode() + b"\n")
+            await response.write(json.dumps({"type": kind, "object": value}).encode() + b"\n")
         if not ends:
             await asyncio.sleep(3600)
-        return told
+        return response
 
     return answer
 
@@ -136,12 +136,12 @@ async def test_informer_reads_a_very_deeply_nested_object(tmp_path: Path) -> Non
     listed = as_deep(json.dumps({"metadata": {"resourceVersion": "10"}, "items": [{"metadata": first}]}))
 
     async def watched(request: web.Request) -> web.StreamResponse:
-        told = web.StreamResponse()
-        await told.prepare(request)
+        response = web.StreamResponse()
+        await response.prepare(request)
         second = item("b", 11)["metadata"] | {"managedFields": "DEEP"}
-        await told.write(as_deep(json.dumps({"type": "ADDED", "object": {"metadata": second}})) + b"\n")
+        await response.write(as_deep(json.dumps({"type": "ADDED", "object": {"metadata": second}})) + b"\n")
         await asyncio.sleep(3600)
-        return told
+        return response
 
     server = Server(web.Response(body=listed, content_type="application/json"), watched)
     async with running_informer(server, tmp_path) as (found, _):
@@ -222,11 +222,11 @@ async def test_timeout_of_an_earlier_api_call_does_not_abort_a_later_one(tmp_pat
     async def answer(request: web.Request) -> web.StreamResponse:
         if request.path == "/small":
             return web.Response(text="{}")
-        told = web.StreamResponse(headers={"Content-Length": str(40 * client.CHUNK_BYTES)})
-        await told.prepare(request)
+        response = web.StreamResponse(headers={"Content-Length": str(40 * client.CHUNK_BYTES)})
+        await response.prepare(request)
         for _ in range(40):
-            await told.write(bytes(client.CHUNK_BYTES))
-        return told
+            await response.write(bytes(client.CHUNK_BYTES))
+        return response
 
     async with serving(answer, tmp_path) as config:
         api = Api(config)

@@ -198,8 +198,10 @@ async def test_pending_service_gets_a_condition_and_one_event(operator: Operator
     await operator.until(OURS, "second", lambda found: reason(found, WAITING) == "PoolFull", "it says why")
     await operator.until(OURS, "lost", lambda found: reason(found, WAITING) == "NoSuchPool", "it says why")
     events = json.loads(await operator.api.call("GET", replace(EVENTS, namespace="default").path))["items"]
-    told = [each["note"] for each in events if (each["regarding"]["name"], each["reason"]) == ("second", "PoolFull")]
-    assert told == ["all 1 assignable IPv4 addresses of EIPPool small are in use"]
+    messages = [
+        each["note"] for each in events if (each["regarding"]["name"], each["reason"]) == ("second", "PoolFull")
+    ]
+    assert messages == ["all 1 assignable IPv4 addresses of EIPPool small are in use"]
     await operator.api.call("DELETE", f"{OURS.path}/first")
     await operator.until(OURS, "second", lambda found: address(found) == "192.0.2.0", "it gets the one that is free")
     await operator.until(OURS, "second", lambda found: not reason(found, WAITING), "there is nothing more to say")
@@ -264,8 +266,8 @@ async def test_removed_prefix_is_released_after_its_last_service(operator: Opera
     assert "192.0.2.0/30 will be removed once no Service uses it; used by: default/last" in json.dumps(
         shrinking["status"]
     )
-    told = await operator.until(METALLB, "web", lambda found: len(found["spec"]["addresses"]) == 2, "it has both")
-    assert sorted(told["spec"]["addresses"]) == ["192.0.2.0/32", "192.0.2.4/30"]
+    result = await operator.until(METALLB, "web", lambda found: len(found["spec"]["addresses"]) == 2, "it has both")
+    assert sorted(result["spec"]["addresses"]) == ["192.0.2.0/32", "192.0.2.4/30"]
     assert address(await operator.get(OURS, "last")) == "192.0.2.0"
     await operator.api.call("DELETE", f"{OURS.path}/last")
     await operator.until(METALLB, "web", lambda found: found["spec"]["addresses"] == ["192.0.2.4/30"], "it is gone")

@@ -139,7 +139,7 @@ def conditions(found: Object) -> dict[str, tuple[str, str]]:
 
 
 def events(done: Iterable[Write]) -> list[tuple[str, str]]:
-    return [(told["type"], told["reason"]) for write in done for told in write.events]
+    return [(result["type"], result["reason"]) for write in done for result in write.events]
 
 
 def test_pool_status_and_route_object_have_all_fields() -> None:
@@ -244,16 +244,16 @@ def test_metallb_pool_gets_deduplicated_selectors() -> None:
     """It takes no change of any pool any more where one is given twice."""
     front = (LabelRequirement("tier", "In", ("front",)),)
     spec = replace(WEB, namespace_selectors=(front, front), service_selectors=(front,), avoid_buggy_ips=True)
-    told = pools.address_pools(spec, AddressesInUse())["web"]
+    result = pools.address_pools(spec, AddressesInUse())["web"]
     selector = {"matchExpressions": [{"key": "tier", "operator": "In", "values": ["front"]}]}
-    assert told["avoidBuggyIPs"]
-    assert told["serviceAllocation"] == {
+    assert result["avoidBuggyIPs"]
+    assert result["serviceAllocation"] == {
         "priority": 0, "namespaces": ["ingress"], "namespaceSelectors": [selector], "serviceSelectors": [selector],
     }  # fmt: skip
 
 
 @pytest.mark.parametrize(
-    ("wanted", "told", "ours", "annotations"),
+    ("wanted", "metallb_pool", "ours", "annotations"),
     [
         ("web", None, False, {METALLB_ANNOTATION: "web"}),
         ("web", "old", True, {METALLB_ANNOTATION: "web"}),
@@ -264,10 +264,10 @@ def test_metallb_pool_gets_deduplicated_selectors() -> None:
     ],
 )
 def test_metallb_annotation_is_set_as_desired_and_removed_only_if_ours(
-    wanted: str | None, told: str | None, ours: bool, annotations: dict[str, str] | None
+    wanted: str | None, metallb_pool: str | None, ours: bool, annotations: dict[str, str] | None
 ) -> None:
     service = Service(
-        BasicMetadata("shop", "web"), metallb_pool=told, ours=frozenset({METALLB_ANNOTATION} if ours else ())
+        BasicMetadata("shop", "web"), metallb_pool=metallb_pool, ours=frozenset({METALLB_ANNOTATION} if ours else ())
     )
     calls = patches.for_service(service, {METALLB_ANNOTATION: wanted} if wanted else {})
     done = [(write.resource.namespace, write.subresource, write.body) for write in calls]

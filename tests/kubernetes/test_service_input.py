@@ -82,7 +82,7 @@ def test_overlong_pool_annotation_matches_no_pool() -> None:
 
 
 def test_oversized_watch_line_is_skipped_and_the_next_is_read() -> None:
-    lines, told = LineSplitter(), b"a\n" + b"x" * (MAX_OBJECT_BYTES + 1) + b"\nb" + b"y" * 10 + b"\nc"
-    pieces = [told[at : at + 1000] for at in range(0, len(told), 1000)]
+    lines, data = LineSplitter(), b"a\n" + b"x" * (MAX_OBJECT_BYTES + 1) + b"\nb" + b"y" * 10 + b"\nc"
+    pieces = [data[at : at + 1000] for at in range(0, len(data), 1000)]
     assert [line for piece in pieces for line in lines.feed(piece)] == [b"a", b"b" + b"y" * 10]
     assert lines.dropped

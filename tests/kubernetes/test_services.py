@@ -183,11 +183,11 @@ def test_pending_reason_emits_one_event_and_is_cleared_later() -> None:
     new, now = Service(BasicMetadata("shop", "web"), "web"), "2030-03-17T10:00:00Z"
     full = ("PoolFull", "all 2")
     (first,) = patches.for_waiting(new, full, now)
-    assert [(told["reason"], told["regarding"]["namespace"]) for told in first.events] == [("PoolFull", "web")]
-    told = Service(new.metadata, "web", waits=full)
-    assert not list(patches.for_waiting(told, full, now))
-    assert [write.events for write in patches.for_waiting(told, ("PoolFull", "all 4"), now)] == [()]
-    assert [write.body for write in patches.for_waiting(told, None, now)] == [{}]
+    assert [(service["reason"], service["regarding"]["namespace"]) for service in first.events] == [("PoolFull", "web")]
+    service = Service(new.metadata, "web", waits=full)
+    assert not list(patches.for_waiting(service, full, now))
+    assert [write.events for write in patches.for_waiting(service, ("PoolFull", "all 4"), now)] == [()]
+    assert [write.body for write in patches.for_waiting(service, None, now)] == [{}]
 
 
 def test_pending_service_reason_is_still_reported_when_the_metallb_class_is_unknown() -> None:

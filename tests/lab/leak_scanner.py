@@ -73,8 +73,8 @@ class LeakScanner:
                 self.record(f"command line of {name}", (process / "cmdline").read_text(errors="replace"))
                 words = (process / "environ").read_text(errors="replace").split("\0")
                 # The lab's way to look past our daemons is etcd's own command, which takes a password no better way.
-                told = [word for word in words if not word.startswith("ETCDCTL_PASSWORD=")]
-                self.record(f"environment of {name}", "\n".join(told))
+                arguments = [word for word in words if not word.startswith("ETCDCTL_PASSWORD=")]
+                self.record(f"environment of {name}", "\n".join(arguments))
 
     def scan_lab(self) -> None:
         """What a lab at work answers: all that the store holds, and each daemon's metrics."""

@@ -146,9 +146,9 @@ def assert_planted_secrets_are_found(lab: Lab) -> None:
     log.write_text(f'{{"event": "log-in", "password": "{word}"}}\n')
     etcdctl(lab, "put", "/planted", word)
     sleeping = [sys.executable, "-c", "import time; time.sleep(60)"]
-    with subprocess.Popen([*sleeping, word]) as told, subprocess.Popen(sleeping, env={"PLANTED": word}) as given:
+    with subprocess.Popen([*sleeping, word]) as result, subprocess.Popen(sleeping, env={"PLANTED": word}) as given:
         look.scan_host()
-        told.kill()
+        result.kill()
         given.kill()
     look.scan_lab()
     log.unlink()

@@ -41,8 +41,8 @@ async def test_refused_write_for_one_pool_does_not_block_other_pools() -> None:
     await world.round(leader, ticks=12)
     assert world.machine("web").owner != owners["web"] and world.machine("mail").owner == owners["mail"]
     assert leader.loop.problems() == ("pool mail: reconcile failed: request is too large",)
-    told = [event for event, _ in leader.logged if "reconcile failed" in event]
-    assert len(told) == 1, "one line for one trouble, not one a try"
+    messages = [event for event, _ in leader.logged if "reconcile failed" in event]
+    assert len(messages) == 1, "one line for one trouble, not one a try"
     store.refused = ()
     await world.round(leader, ticks=12)
     assert world.machine("mail").owner != owners["mail"] and leader.loop.problems() == ()

@@ -291,8 +291,8 @@ async def test_failed_store_writes_are_retried_and_logged_once() -> None:
     world.run_agents()
     for _ in range(5):
         assert not await leader.run_pass()
-    told = [event for event, _ in leader.logged if "write" in event]
-    assert len(told) == 1, f"one line for one trouble, not one a try: {leader.logged[-6:]}"
+    messages = [event for event, _ in leader.logged if "write" in event]
+    assert len(messages) == 1, f"one line for one trouble, not one a try: {leader.logged[-6:]}"
     leader.store.txn = real  # type: ignore[method-assign]
     await world.round(leader, ticks=2)
     assert world.state() == ("ActiveHealthy", other(owner))

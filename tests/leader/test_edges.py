@@ -57,7 +57,7 @@ async def test_failover_is_committed_on_the_last_edges_report_and_not_before() -
     leader.sync()
     await leader.loop.run_pass()
 
-    async def told(edge: str, session: str, probe: str, missed: int) -> int:
+    async def report_health(edge: str, session: str, probe: str, missed: int) -> int:
         """So many transactions follow from that edge's word, in the turn that it begins."""
         key = KEYS.host_report("edge", edge)
         report: EdgeReport = world.read(key, EdgeReport)
@@ -72,9 +72,9 @@ async def test_failover_is_committed_on_the_last_edges_report_and_not_before() -
         return world.server.revision - before
 
     for word in (("up", "doubtful", 1), ("up", "failing", 2), ("up", "failing", 3)):
-        assert [await told(edge, *word) for edge in TWO] == [0, 0]
-    assert await told("edge-2", "down", "failing", 3) == 0, "one edge does not speak for the other"
-    assert await told("edge-1", "down", "failing", 3) == 1
+        assert [await report_health(edge, *word) for edge in TWO] == [0, 0]
+    assert await report_health("edge-2", "down", "failing", 3) == 0, "one edge does not speak for the other"
+    assert await report_health("edge-1", "down", "failing", 3) == 1
     assert {world.read(KEYS.desired("edge", edge, "pool", "web"), EdgePool).owner for edge in TWO} == {other(owner)}
 
 
@@ -121,8 +121,8 @@ async def test_joining_edge_revokes_plans_and_gets_the_pool_command() -> None:
     assert command.plan
     leader.offer(group(edges=TWO), WEB)
     await world.round(leader, ticks=4)
-    told = [world.read(KEYS.desired("edge", edge, "pool", "web"), EdgePool) for edge in TWO]
-    assert [t.plan for t in told] == [(), ()] and {t.owner for t in told} == {command.owner}
+    commands = [world.read(KEYS.desired("edge", edge, "pool", "web"), EdgePool) for edge in TWO]
+    assert [t.plan for t in commands] == [(), ()] and {t.owner for t in commands} == {command.owner}
     assert world.machine().plan == () and world.state() == ("ActiveHealthy", command.owner)
     leader.offer(group(), WEB)
     await world.round(leader, ticks=4)

@@ -87,8 +87,8 @@ async def test_outage_history_entries_are_rate_limited() -> None:
         world.put(KEYS.observed("edge", "edge-2", "pool", "web"), said)
         await world.round(leader)
         world.clock.seconds += 0.1
-    told = [entry for entry in world.history() if entry.event == "OutageMeasured"]
-    assert 5 < len(told) <= BURST_SIZE + 1
+    entries = [entry for entry in world.history() if entry.event == "OutageMeasured"]
+    assert 5 < len(entries) <= BURST_SIZE + 1
 
 
 async def test_edge_that_never_confirms_does_not_cycle_the_pool_through_gateways() -> None:
@@ -129,8 +129,8 @@ async def test_history_entries_for_superseded_plans_are_bounded() -> None:
     plans = tuple(Plan("gw-a", epoch, 0) for epoch in range(1, record.epoch))
     world.put(WEB_AT_EDGE, EdgePoolReport(record.epoch, record.owner, True, True, carried_out=plans))
     await world.round(leader, ticks=2)
-    told = [entry for entry in world.history() if entry.event == "PlanSuperseded"]
-    assert 1 <= len(told) <= 4, told
+    entries = [entry for entry in world.history() if entry.event == "PlanSuperseded"]
+    assert 1 <= len(entries) <= 4, entries
 
 
 async def test_false_lan_report_from_a_standby_causes_no_move() -> None:

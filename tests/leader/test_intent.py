@@ -280,13 +280,13 @@ async def test_pool_gets_a_deleted_pools_prefix_only_after_the_deletion_ends(nam
     assert accepted(world) == {names[1]: False}
     assert world.machine(names[1]).addresses == (*one.addresses, *two.addresses)
     assert leader.loop.problems() == ()
-    told: dict[str, tuple[str, ...]] = {}
+    received: dict[str, tuple[str, ...]] = {}
     for revision, changes in world.server.log:
         for change in changes:
             if change.key.startswith(KEYS.desired("edge", "edge-1", "pool", "x")[:-1]):
-                told[change.key] = decode(change.value, EdgePool, change.key).prefixes if change.value else ()
-        prefixes = [prefix for some in told.values() for prefix in some]
-        assert revision <= before or len(prefixes) == len(set(prefixes)), told
+                received[change.key] = decode(change.value, EdgePool, change.key).prefixes if change.value else ()
+        prefixes = [prefix for some in received.values() for prefix in some]
+        assert revision <= before or len(prefixes) == len(set(prefixes)), received
 
 
 async def test_pool_without_a_manifest_keeps_its_prefix_until_pruned() -> None:

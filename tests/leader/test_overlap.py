@@ -19,9 +19,9 @@ prefixes = st.builds(
 
 
 @given(st.lists(prefixes, max_size=20), prefixes)
-def test_prefix_index_finds_exactly_the_overlapping_pools(told: list[str], prefix: str) -> None:
+def test_prefix_index_finds_exactly_the_overlapping_pools(pool_prefixes: list[str], prefix: str) -> None:
     pools: dict[str, set[str]] = {}
-    for number, other in enumerate(told):
+    for number, other in enumerate(pool_prefixes):
         pools.setdefault(other, set()).add(f"pool-{number}")
     one = ip_network(prefix)
     expected: set[str] = set()

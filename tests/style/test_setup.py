@@ -47,7 +47,7 @@ def test_setup_prefers_the_existing_virtualenvs_interpreter(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(
-    ("output", "told"),
+    ("output", "expected_cause"),
     [
         ("Err:1 mirror\n  Temporary failure resolving 'mirror'\nE: Unable to fetch\n", "no network: Temporary failure"),
         ("Reading package lists...\nE: Unable to locate package bird2\n", "E: Unable to locate package bird2"),
@@ -55,13 +55,13 @@ def test_setup_prefers_the_existing_virtualenvs_interpreter(tmp_path: Path) -> N
         ("", "no output"),
     ],
 )
-def test_failed_setup_step_reports_the_cause(tmp_path: Path, output: str, told: str) -> None:
+def test_failed_setup_step_reports_the_cause(tmp_path: Path, output: str, expected_cause: str) -> None:
     steps, log = script("steps"), tmp_path / "log"
     log.write_text("E: of an earlier step\n")
     program = write_program(tmp_path / "step", f"#!/bin/sh\ncat <<'END'\n{output}END\nexit 3\n")
     with pytest.raises(steps.SetupError) as caught:
         steps.run_logged([program], log, "cannot do it")
-    assert str(caught.value).startswith(f"cannot do it: {told}")
+    assert str(caught.value).startswith(f"cannot do it: {expected_cause}")
     assert steps.run_logged([program], log, "cannot do it", tolerate_failure=True) is False
 
 

@@ -217,8 +217,8 @@ def collect_outputs(scene: Deployment) -> None:
     scene.run("bootstrap again", "etcd", "bootstrap-auth", "--edge", "edge-3", "--config", root)
     for port in (9177, 9178, 9179):
         machine = scene.gateway if port == 9179 else box
-        told = machine.run(PYTHON, "-c", METRICS, f"http://127.0.0.1:{port}/metrics").stdout
-        scene.record(f"metrics of {port}", told)
+        output = machine.run(PYTHON, "-c", METRICS, f"http://127.0.0.1:{port}/metrics").stdout
+        scene.record(f"metrics of {port}", output)
     page = box.run(PYTHON, "-c", METRICS, "http://127.0.0.1:9177/status.json").stdout
     assert '"verdict"' in page
     scene.record("live page", page)
@@ -259,7 +259,7 @@ def every_command(scene: Deployment) -> None:
     site = scene.box.folder / "site"
     site.mkdir()
     (site / "site.yaml").write_text(SITE)
-    told = {
+    result = {
         "cli": f"--config {scene.write({'etcd': scene.store.section('bgplb-operator-alice')})}",
         "root": f"--config {scene.write({'etcd': scene.store.section('root')})}",
         "pki": f"--folder {scene.box.folder}/pki",
@@ -273,10 +273,10 @@ def every_command(scene: Deployment) -> None:
     }
     for name, lines in COMMANDS.items():
         for line in lines:
-            code = scene.run(f"{name} {line}", *name.split(), *line.format(**told).split())
+            code = scene.run(f"{name} {line}", *name.split(), *line.format(**result).split())
             assert code != WRONG_USAGE, scene.outputs[f"{name} {line}"]
     assert "gw-a.yaml is for gw-a" in scene.outputs["site join {machine}"]
-    with tarfile.open(told["bundle"]) as tar:
+    with tarfile.open(result["bundle"]) as tar:
         for member in tar:
             content = tar.extractfile(member)
             assert content is not None

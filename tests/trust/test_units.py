@@ -39,7 +39,7 @@ def test_systemd_analyze_accepts_each_unit(unit: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("role", "privileges"), DAEMONS.items(), ids=DAEMONS)
-def test_unit_grants_exactly_the_daemons_capabilities(role: str, privileges: Privileges) -> None:
+def test_systemd_unit_grants_exactly_the_daemons_capabilities(role: str, privileges: Privileges) -> None:
     text = (FOLDER / f"bgplb-{role}.service").read_text()
     (listed,) = setting(text, "CapabilityBoundingSet")
     wanted = {f"CAP_{each.name}" for each in privileges.always | privileges.on_demand}
@@ -48,7 +48,7 @@ def test_unit_grants_exactly_the_daemons_capabilities(role: str, privileges: Pri
 
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.stem)
-def test_unit_restarts_promptly_and_disables_core_dumps(unit: Path) -> None:
+def test_systemd_unit_restarts_promptly_and_disables_core_dumps(unit: Path) -> None:
     text = unit.read_text()
     wanted = {"Restart": "always", "RestartSec": "1", "LimitCORE": "0", "UMask": "0077", "NoNewPrivileges": "yes"}
     if unit.stem in ("bgplb-join", "bgplb-renew"):  # started on demand
@@ -58,7 +58,7 @@ def test_unit_restarts_promptly_and_disables_core_dumps(unit: Path) -> None:
 
 
 @pytest.mark.parametrize("role", ["edge-agent", "node-agent", "bird"])
-def test_units_preserve_announcements_across_a_restart(role: str) -> None:
+def test_systemd_units_preserve_announcements_across_a_restart(role: str) -> None:
     text = (FOLDER / f"bgplb-{role}.service").read_text()
     assert setting(text, "RuntimeDirectoryPreserve") == ["yes"]
     if role != "bird":
@@ -95,7 +95,7 @@ def test_node_agent_unit_has_no_private_mount_namespace() -> None:
     assert MOUNTS.findall((FOLDER / "bgplb-edge-agent.service").read_text()), "the look must see something"
 
 
-def test_units_run_commands_that_exist() -> None:
+def test_systemd_units_run_only_bgplb_commands_that_exist() -> None:
     root = typer.main.get_command(app)
     for role in DAEMONS:
         (start,) = setting((FOLDER / f"bgplb-{role}.service").read_text(), "ExecStart")

@@ -225,10 +225,10 @@ def pregenerate_writes(seed: int) -> list[UntrustedWrite]:
         suppress_health_check=list(HealthCheck),
     )  # fmt: skip
     @given(claims(COMPROMISED, (*POOLS[:3], *GATEWAYS, "gw-a", "theirs")))
-    def think(claim: UntrustedWrite) -> None:
+    def collect(claim: UntrustedWrite) -> None:
         found.append(claim)
 
-    hypothesis.seed(seed)(think)()
+    hypothesis.seed(seed)(collect)()
     return found
 
 

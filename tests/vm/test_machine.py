@@ -10,11 +10,11 @@ from tests.vm.conftest import Case, read
 
 
 def test_missing_vm_prerequisites_are_listed_in_one_line() -> None:
-    with pytest.raises(machine.Missing) as told:
+    with pytest.raises(machine.Missing) as result:
         machine.check(lambda name: None)
     for package in (*machine.PROGRAMS.values(), "virtme-ng", "`make vm`"):
-        assert package in str(told.value)
-    assert "\n" not in str(told.value)
+        assert package in str(result.value)
+    assert "\n" not in str(result.value)
 
 
 def test_vm_uses_the_newest_stock_kernel_whose_modules_are_installed(

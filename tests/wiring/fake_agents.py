@@ -110,10 +110,10 @@ class FakeAgents:
 
     def _changed_reports(self, pool: str, seen: Mapping[str, GatewayObservation]) -> Iterator[tuple[str, bytes | None]]:
         """What agents that live say of a pool, where it is not what they said last; None: nothing any more."""
-        told = self._edge.pool_report(pool, self._gateways.values(), seen)
-        if told is not None and pool in self._churned:
-            told = replace(told, phases_ms={"babble": self._churned[pool]})
-        reports: dict[str, object] = {KEYS.observed("edge", EDGE, "pool", pool): told}
+        result = self._edge.pool_report(pool, self._gateways.values(), seen)
+        if result is not None and pool in self._churned:
+            result = replace(result, phases_ms={"babble": self._churned[pool]})
+        reports: dict[str, object] = {KEYS.observed("edge", EDGE, "pool", pool): result}
         for name, gateway in self._gateways.items():
             if gateway.powered:
                 reports[KEYS.observed("node", name, "pool", pool)] = gateway.pool_report(pool)

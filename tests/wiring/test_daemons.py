@@ -45,9 +45,9 @@ def write_saved_state(box: Box, role: str) -> None:
         save(state_dir / "node.json", NodeState(with_keys(make_tunnel_config("node", "gw-a", WEB)), pools))
 
 
-def with_keys(told: TunnelConfig) -> TunnelConfig:
+def with_keys(tunnel_config: TunnelConfig) -> TunnelConfig:
     """The base with keys that WireGuard takes."""
-    return replace(told, tunnels=tuple(replace(t, public_key=parking_key()) for t in told.tunnels))
+    return replace(tunnel_config, tunnels=tuple(replace(t, public_key=parking_key()) for t in tunnel_config.tunnels))
 
 
 @pytest.mark.parametrize("role", ["orchestrator", "edge-agent", "node-agent"])
@@ -115,8 +115,8 @@ def test_agent_starts_despite_a_corrupt_state_file(box: Box, role: str) -> None:
     damaged.write_text("{half")
     daemon = box.bgplb(role, config)
     box.wait(lambda: daemon.events("started"), "its start")
-    (told,) = [line["lost"] for line in daemon.lines() if "lost" in line]
-    assert str(damaged) in told and damaged.with_name(f"{name}.damaged").read_text() == "{half"
+    (result,) = [line["lost"] for line in daemon.lines() if "lost" in line]
+    assert str(damaged) in result and damaged.with_name(f"{name}.damaged").read_text() == "{half"
     box.wait(lambda: daemon.events("the store does not answer"), "its work")
     assert before <= there()
 

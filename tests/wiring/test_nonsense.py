@@ -43,9 +43,9 @@ def test_edge_agent_survives_a_gateway_with_an_invalid_key(box: Box) -> None:
     box.wait(lambda: {"bgplb-g0", "bgplb-g1"} <= set(box.links()), "both tunnels")
     deciding.terminate()
     where = "/bgplb/v1/desired/edge/edge-1/group/edge-gateway"
-    told = json.loads(box.stored()[where])
-    told["tunnels"][1]["public_key"] = "no key"
-    box.run("etcdctl", "put", where, json.dumps(told))
+    document = json.loads(box.stored()[where])
+    document["tunnels"][1]["public_key"] = "no key"
+    box.run("etcdctl", "put", where, json.dumps(document))
     box.wait(lambda: any("gw-b: public_key: 'no key'" in p for p in problems(box, "edge", "edge-1")), "the problem")
     box.wait(lambda: "bgplb-g1" not in box.links(), "the tunnel to go")
     assert "bgplb-g0" in box.links()
@@ -53,7 +53,7 @@ def test_edge_agent_survives_a_gateway_with_an_invalid_key(box: Box) -> None:
     etcd.terminate()
     state = config.parent / "state-edge-agent" / "edge.json"
     text = json.loads(state.read_text())
-    text["base"] = told  # as an older version kept it
+    text["base"] = document  # as an older version kept it
     state.write_text(json.dumps(text))
     state.with_suffix(".journal").unlink()
     box.run("ip", "link", "del", "bgplb-g0")

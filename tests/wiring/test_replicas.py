@@ -173,13 +173,13 @@ async def test_orchestrator_survives_refused_store_writes(
     monkeypatch.setattr(FakeStore, "put", put)
     socket = orchestrators.folder / "orch-1" / "orch-1.sock"
 
-    async def told() -> bool:
+    async def is_reported() -> bool:
         status = await asyncio.to_thread(query_admin, socket, {"cmd": "status"})
         assert [pool["name"] for pool in status["pools"]] == ["web"]
         return any("space exceeded" in problem for problem in status.get("problems", []))
 
     async with asyncio.timeout(20):
-        while not await told():
+        while not await is_reported():
             await asyncio.sleep(0.1)
     assert not orchestrators.tasks["orch-1"].done()
     refusing = False

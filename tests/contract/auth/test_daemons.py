@@ -149,10 +149,10 @@ async def test_daemons_work_with_only_their_own_etcd_roles(
     tasks = (edge_task, node_task)
     try:
 
-        async def told() -> bool:
+        async def both_received_config() -> bool:
             return bool(edge.delivered and node.delivered)
 
-        await until(told, orchestrators, *tasks)
+        await until(both_received_config, orchestrators, *tasks)
         assert edge.delivered[0].key == KEYS.desired("edge", "edge-1", "group", "edge-gateway")
         for role, name in (("edge", "edge-1"), ("node", "gw-a")):
             for key in (KEYS.agent(role, name), KEYS.heartbeat(role, name), KEYS.host_report(role, name)):

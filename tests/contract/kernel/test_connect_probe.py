@@ -39,21 +39,21 @@ async def test_firewall_blocking_new_connections_fails_only_the_connect_probe(
     monkeypatch.setattr(connect_probe, "PASSING_INTERVAL_S", 0.2)
     await warm(path, version)
     source, to = FROM_TO[version]
-    told: list[str] = []
-    new = ConnectProbe(path.edge_device, source, to, BootClock(), lambda: told.append(new.status), path.edge)
+    messages: list[str] = []
+    new = ConnectProbe(path.edge_device, source, to, BootClock(), lambda: messages.append(new.status), path.edge)
     known = Prober(path.edge_device, source, to, 20, BootClock(), lambda _: None, MTU, path.edge)
     assert new.status == "unknown"
     new.start()
     known.start()
     try:
-        await eventually(lambda: told == ["passing"] and known.evaluate().status == "passing", "both pass")
+        await eventually(lambda: messages == ["passing"] and known.evaluate().status == "passing", "both pass")
         for verdict in ("drop", "reject", "reject with tcp reset", "reject with icmpx type admin-prohibited"):
             done = inside(path.gateway, "nft", FIREWALL.format(verdict=verdict))
             assert done.returncode == 0, done.stderr
-            await eventually(lambda: told[-1] == "failing", f"failing: {verdict}")
+            await eventually(lambda: messages[-1] == "failing", f"failing: {verdict}")
             assert known.evaluate().status == "passing"
             inside(path.gateway, "nft", "delete", "table", "inet", "firewall")
-            await eventually(lambda: told[-1] == "passing", f"passing after: {verdict}")
+            await eventually(lambda: messages[-1] == "passing", f"passing after: {verdict}")
     finally:
         new.close()
         known.close()

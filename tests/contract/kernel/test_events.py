@@ -52,10 +52,10 @@ async def bench(namespace: str) -> AsyncIterator[Bench]:
     await netlink.create_veth(Link("bgplb-p0", "veth", 1400, "bgplb:test"), "p0")
     ip("-n", namespace, "link", "set", "p0", "up")
     await netlink.apply([AddAddress(Address("bgplb-p0", "10.77.0.0/31"))])
-    told = Recorder()
-    events = RouteEvents(TABLE, told.changes.append, told.resynced, namespace)
+    recorder = Recorder()
+    events = RouteEvents(TABLE, recorder.changes.append, recorder.resynced, namespace)
     await events.start()
-    yield Bench(namespace, netlink, events, told)
+    yield Bench(namespace, netlink, events, recorder)
     events.close()
     await netlink.close()
 
@@ -113,12 +113,12 @@ async def test_existing_routes_are_reported_at_startup(bench: Bench) -> None:
     await bench.netlink.change_routes([ReplaceRoute(Route(PREFIX, TABLE, "bgplb-p0"))])
     await bench.netlink.change_routes([ReplaceRoute(Route("fd78::1/128", TABLE, "bgplb-p0"))])
     await bench.netlink.change_routes([ReplaceRoute(Route("192.0.2.0/24", 10178, "bgplb-p0"))])
-    told = Recorder()
-    late = RouteEvents(TABLE, told.changes.append, told.resynced, bench.namespace)
+    recorder = Recorder()
+    late = RouteEvents(TABLE, recorder.changes.append, recorder.resynced, bench.namespace)
     await late.start()
-    assert {change.prefix for change in told.changes} == {PREFIX, "fd78::1/128"}
-    assert all(change.added and change.device == "bgplb-p0" for change in told.changes)
-    assert told.resyncs == 1
+    assert {change.prefix for change in recorder.changes} == {PREFIX, "fd78::1/128"}
+    assert all(change.added and change.device == "bgplb-p0" for change in recorder.changes)
+    assert recorder.resyncs == 1
     late.close()
 
 
@@ -161,15 +161,15 @@ async def test_burst_of_ten_thousand_routes_is_reported_completely(bench: Bench,
 
 
 async def test_route_events_resync_after_a_socket_overrun(bench: Bench, tmp_path: Path) -> None:
-    told = Recorder()
-    small = RouteEvents(TABLE, told.changes.append, told.resynced, bench.namespace, rcvbuf_bytes=4096)
+    recorder = Recorder()
+    small = RouteEvents(TABLE, recorder.changes.append, recorder.resynced, bench.namespace, rcvbuf_bytes=4096)
     await small.start()
     write_batch(tmp_path / "batch")
     ip("-n", bench.namespace, "-batch", str(tmp_path / "batch"))
     await eventually(lambda: small.overruns > 0, "an overrun")
     await eventually(lambda: len(small.routes) == MANY, "all routes, by reading the table anew", 30)
     await small.wait_synced()
-    assert told.resyncs >= 2
+    assert recorder.resyncs >= 2
     inside(bench.namespace, "ip", "route", "flush", "table", str(TABLE))
     await eventually(lambda: small.routes == {}, "all gone", 30)
     small.close()

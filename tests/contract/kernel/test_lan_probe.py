@@ -31,11 +31,11 @@ async def lan(make_namespace: Callable[[], str]) -> AsyncIterator[tuple[str, str
 @asynccontextmanager
 async def probing(reach: LanProbe) -> AsyncIterator[list[frozenset[str]]]:
     """It runs meanwhile; what it told, one after the other."""
-    told: list[frozenset[str]] = []
-    reach.on_change = lambda: told.append(reach.reached())
+    received: list[frozenset[str]] = []
+    reach.on_change = lambda: received.append(reach.reached())
     reach.start()
     try:
-        yield told
+        yield received
     finally:
         reach.close()
 
@@ -44,14 +44,14 @@ async def test_lan_probe_tracks_which_targets_answer(lan: tuple[str, str]) -> No
     here, there = lan
     reach = LanProbe(BootClock(), device="lan0", namespace=here)
     reach.set_targets([NEAR, OTHER, ABSENT], 20)
-    async with probing(reach) as told:
+    async with probing(reach) as result:
         await eventually(lambda: reach.reached() == {NEAR, OTHER}, "both families")
         ip("-n", there, "addr", "del", "fd10::2/64", "dev", "lan0")
         await eventually(lambda: reach.reached() == {NEAR}, "one of them")
         ip("-n", there, "link", "set", "lan0", "down")
         await eventually(lambda: reach.reached() == frozenset(), "nobody any more")
         await asyncio.sleep(0.1)
-        assert told[-2:] == [{NEAR}, frozenset()], "told once, and only what changed"
+        assert result[-2:] == [{NEAR}, frozenset()], "told once, and only what changed"
         ip("-n", there, "link", "set", "lan0", "up")
         await eventually(lambda: reach.reached() == {NEAR}, "it is back")
         reach.set_targets([ABSENT], 20)
@@ -70,11 +70,11 @@ async def test_lan_probe_reports_a_silent_lan_after_three_rounds(lan: tuple[str,
     clock = BootClock()
     reach = LanProbe(clock, device="lan0", namespace=here)
     reach.set_targets([NEAR, ABSENT], 200)
-    async with probing(reach) as told:
-        await eventually(lambda: told == [{NEAR}], "it is there")
+    async with probing(reach) as result:
+        await eventually(lambda: result == [{NEAR}], "it is there")
         began_s = clock.now()
         silence(there)
-        await eventually(lambda: told[-1] == frozenset(), "it is gone")
+        await eventually(lambda: result[-1] == frozenset(), "it is gone")
         assert clock.now() - began_s > 2 * 0.2
 
 
@@ -83,10 +83,10 @@ async def test_lan_probe_reports_one_silent_target_while_others_answer(lan: tupl
     here, there = lan
     reach = LanProbe(BootClock(), device="lan0", namespace=here)
     reach.set_targets([NEAR, OTHER], 20)
-    async with probing(reach) as told:
-        await eventually(lambda: told and told[-1] == {NEAR, OTHER}, "both are there")
+    async with probing(reach) as result:
+        await eventually(lambda: result and result[-1] == {NEAR, OTHER}, "both are there")
         ip("-n", there, "addr", "del", "fd10::2/64", "dev", "lan0")
-        await eventually(lambda: told[-1] == {NEAR}, "one of them is gone")
+        await eventually(lambda: result[-1] == {NEAR}, "one of them is gone")
 
 
 async def test_lan_probe_reports_nothing_before_its_first_result(lan: tuple[str, str]) -> None:
@@ -94,22 +94,22 @@ async def test_lan_probe_reports_nothing_before_its_first_result(lan: tuple[str,
         reach = LanProbe(BootClock(), device="lan0", namespace=lan[0])
         reach.set_targets(addresses, 20)
         assert not reach.has_result()
-        async with probing(reach) as told:
+        async with probing(reach) as result:
             await eventually(reach.has_result, "a judgement")
-            await eventually(lambda: bool(told), "a word about it")
-            assert told == [{NEAR} & set(addresses)]
+            await eventually(lambda: bool(result), "a word about it")
+            assert result == [{NEAR} & set(addresses)]
 
 
 async def test_lan_probe_does_not_blame_targets_for_its_own_stall(lan: tuple[str, str]) -> None:
     reach = LanProbe(BootClock(), device="lan0", namespace=lan[0])
     reach.set_targets([NEAR], 20)
-    async with probing(reach) as told:
+    async with probing(reach) as result:
         await eventually(lambda: reach.reached() == {NEAR}, "it is there")
         for _ in range(5):
             time.sleep(0.3)  # noqa: ASYNC251 - the whole process stands still
             assert reach.reached() == {NEAR}
             await asyncio.sleep(0.03)
-        assert told == [{NEAR}]
+        assert result == [{NEAR}]
 
 
 async def test_lan_probe_reaches_all_of_twenty_targets(lan: tuple[str, str]) -> None:

@@ -87,21 +87,21 @@ async def test_prober_reports_passing_then_failing_then_passing(path: TunnelPath
     source, to = FROM_TO[version]
     await warm(path, version)
     clock = BootClock()
-    told: list[ProbeState] = []
-    prober = Prober(path.edge_device, source, to, 20, clock, told.append, mtu=MTU, namespace=path.edge)
+    received: list[ProbeState] = []
+    prober = Prober(path.edge_device, source, to, 20, clock, received.append, mtu=MTU, namespace=path.edge)
     prober.start()
     try:
         await eventually(lambda: prober.evaluate().stats.settled, "50 answers in a row")
         await eventually(lambda: prober.evaluate().full_size == "passing", "a full-size answer")
         ip("-n", path.gateway, "link", "set", "u0", "down")
         cut = clock.now()
-        await eventually(lambda: told[-1].status == "failing", "failing after the cut")
+        await eventually(lambda: received[-1].status == "failing", "failing after the cut")
         last = prober.evaluate().stats.last_reply_s
         assert last is not None and last <= cut + 0.5
         ip("-n", path.gateway, "link", "set", "u0", "up")
         ip("-n", path.gateway, "route", "replace", "default", "via", "203.0.113.5")
-        await eventually(lambda: told[-1].status == "passing", "passing after the repair", 20)
-        words = [state.status for state in told if state.status in ("passing", "failing")]
+        await eventually(lambda: received[-1].status == "passing", "passing after the repair", 20)
+        words = [state.status for state in received if state.status in ("passing", "failing")]
         assert [word for word, before in zip(words, [None, *words], strict=False) if word != before] == [
             "passing",
             "failing",
@@ -114,13 +114,15 @@ async def test_prober_reports_passing_then_failing_then_passing(path: TunnelPath
 async def test_reduced_path_mtu_fails_only_the_full_size_probe(path: TunnelPath) -> None:
     """And it is told, though every small question is answered before its answer is due."""
     await warm(path)
-    told: list[ProbeState] = []
-    prober = Prober(path.edge_device, EDGE_SOURCE, PROBE_ADDRESS, 20, BootClock(), told.append, MTU, path.edge)
+    received: list[ProbeState] = []
+    prober = Prober(path.edge_device, EDGE_SOURCE, PROBE_ADDRESS, 20, BootClock(), received.append, MTU, path.edge)
     prober.start()
     try:
-        await eventually(lambda: told and told[-1].stats.settled and told[-1].full_size == "passing", "all is well")
+        await eventually(
+            lambda: received and received[-1].stats.settled and received[-1].full_size == "passing", "all is well"
+        )
         ip("-n", path.gateway, "link", "set", path.responder.host_device, "mtu", "1000")
-        await eventually(lambda: told[-1].full_size == "failing", "full size failing")
+        await eventually(lambda: received[-1].full_size == "failing", "full size failing")
         assert prober.evaluate().status == "passing"
     finally:
         prober.close()

@@ -90,17 +90,19 @@ async def test_removed_kernel_object_is_reported_and_restored(bench: Bench, what
 
 async def test_gateway_restores_its_routes_to_the_edge_after_a_main_table_flush(bench: Bench) -> None:
     """Those of the machine itself are for others to put back. Ours must not wait for a new address until then."""
-    told = make_tunnel_config("node", "gw-a", POOLS)
+    tunnel_config = make_tunnel_config("node", "gw-a", POOLS)
     config = NodeAgentConfig.model_validate(
         {"name": "gw-a", "etcd": {"endpoints": ["http://127.0.0.1:1"]}, "lan": {"address": "10.10.0.11"}}
     )
-    wanted = replace(node_state.kernel_state(config, NodeState(told), ProbeNamespace(), False), links=DESIRED.links)
+    wanted = replace(
+        node_state.kernel_state(config, NodeState(tunnel_config), ProbeNamespace(), False), links=DESIRED.links
+    )
     await bench.kernel.restore(wanted, [254, TABLE])
     bench.run("ip", "route", "flush", "table", "main")
     bench.run("ip", "-6", "route", "flush", "table", "main")
     await eventually(lambda: bench.reported, "a removal", 1.0)
     await bench.kernel.restore(wanted, [254, TABLE])
-    for end in (told.tunnels[0].edge_ipv4, told.tunnels[0].edge_ipv6):
+    for end in (tunnel_config.tunnels[0].edge_ipv4, tunnel_config.tunnels[0].edge_ipv6):
         assert f"dev {DEVICE}" in inside(bench.namespace, "ip", "route", "get", end).stdout
 
 

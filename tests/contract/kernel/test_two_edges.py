@@ -35,10 +35,10 @@ class Gateway:
 
     def desired(self, silent: tuple[str, ...] = ()) -> KernelState:
         """What the agent would make but for the tunnels, which are plain wires here."""
-        told = make_tunnel_config("node", "gw-a", (POOL,), edges=EDGES)
-        state = NodeState(told, {"web": node_pool(True, 1, (POOL,))})
+        tunnel_config = make_tunnel_config("node", "gw-a", (POOL,), edges=EDGES)
+        state = NodeState(tunnel_config, {"web": node_pool(True, 1, (POOL,))})
         whole = node_state.kernel_state(self.config, state, ProbeNamespace(host_device="lo"), False, silent)
-        rules = node_state.nft_table(self.config, told, ProbeNamespace())
+        rules = node_state.nft_table(self.config, tunnel_config, ProbeNamespace())
         return replace(whole, links=frozenset(), addresses=frozenset(), nft=rules)
 
     async def make(self, wanted: KernelState) -> None:

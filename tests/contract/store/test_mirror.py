@@ -63,11 +63,11 @@ async def test_etcd_mirror_delivers_a_large_initial_read_in_chunks(monkeypatch: 
     monkeypatch.setattr(mirror_module, "_KEYS_PER_SLICE", 4)
     scene, calls = MirrorHarness(), list[tuple[int, bool]]()
 
-    def told(changes: tuple[Change, ...]) -> None:
+    def record_changes(changes: tuple[Change, ...]) -> None:
         calls.append((len(changes), scene.mirror.ready.is_set()))
         scene.delivered += changes
 
-    scene.mirror = Mirror(scene.watched, P, scene.clock, 10, told, sliced=True)
+    scene.mirror = Mirror(scene.watched, P, scene.clock, 10, record_changes, sliced=True)
     await scene.writer.txn([], [Put(f"{P}{n}", b"") for n in range(10)])
     async with running(scene):
         await scene.clock.settle()
@@ -318,8 +318,8 @@ async def test_full_read_overtaken_by_the_watch_is_not_a_store_change(monkeypatc
 
 
 async def test_mirror_follows_a_real_etcd(bench: Bench) -> None:
-    told = asyncio.Event()
-    mirror = Mirror(bench.store, bench.prefix, BootClock(), repair_interval_s=0.3, on_changes=lambda _: told.set())
+    notified = asyncio.Event()
+    mirror = Mirror(bench.store, bench.prefix, BootClock(), repair_interval_s=0.3, on_changes=lambda _: notified.set())
     writer = bench.client()
     await writer.put(bench.prefix + "before", b"")
     task = asyncio.create_task(mirror.run())
@@ -331,8 +331,8 @@ async def test_mirror_follows_a_real_etcd(bench: Bench) -> None:
                 if number % 7 == 0:
                     last = await writer.delete(f"{bench.prefix}{number % 10}")
             while mirror.revision < last:
-                told.clear()
-                await told.wait()
+                notified.clear()
+                await notified.wait()
         assert mirror.items() == (await writer.list(bench.prefix)).items
         assert mirror.repairs == 0
     finally:
