@@ -49,6 +49,7 @@ def cut_power(lab: Lab, before: dict[str, Any], on_return: Callable[[], None] = 
     assert cut.recovery.lost == 0
 
 
+@pytest.mark.chaos
 def test_doctor_passes_all_custom_resource_and_metallb_checks_on_a_healthy_cluster(
     whole_lab: Lab, healthy: dict[str, Any]
 ) -> None:
@@ -62,6 +63,7 @@ def test_doctor_passes_all_custom_resource_and_metallb_checks_on_a_healthy_clust
     assert {word for part, word in words if part in kinds} == {"ok"}, found
 
 
+@pytest.mark.chaos
 def test_power_cut_failover_is_as_fast_with_the_api_server_down(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     given = kubectl.addresses(whole_lab)
     faults.inject(whole_lab, "api-kill", PLANE)
@@ -87,7 +89,8 @@ def test_power_cut_fails_over_and_updates_the_kubernetes_status(whole_lab: Lab, 
     kubectl.wait_for_proxy(whole_lab, OWNER)
 
 
-@pytest.mark.parametrize("fault", ["api-freeze", pytest.param("api-slow", marks=pytest.mark.chaos)])
+@pytest.mark.chaos
+@pytest.mark.parametrize("fault", ["api-freeze", "api-slow"])
 def test_kubernetes_status_catches_up_after_an_api_outage(whole_lab: Lab, healthy: dict[str, Any], fault: str) -> None:
     wait_for_api_owner(whole_lab, OWNER)
     faults.inject(whole_lab, fault, PLANE)

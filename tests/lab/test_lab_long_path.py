@@ -29,6 +29,7 @@ def connect_ms(lab: Lab, machine: str, address: str, port: int) -> float:
     return float(lab.run_on(machine, lab.programs.python, "-c", CONNECT, address, str(port)))
 
 
+@pytest.mark.chaos
 def test_long_path_site_survives_power_cut_reboot_and_planned_move(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     lab, status = whole_lab, StatusRecorder(whole_lab)
     with status:

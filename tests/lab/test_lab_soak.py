@@ -14,6 +14,7 @@ MOVES = 6
 MAX_GROWTH = 1.05
 
 
+@pytest.mark.chaos
 def test_repeated_moves_leak_no_state_or_memory(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     found = soak.soak(whole_lab, MOVES, MOVES // 2, MAX_GROWTH)
     assert found.failures() == []
@@ -21,6 +22,7 @@ def test_repeated_moves_leak_no_state_or_memory(whole_lab: Lab, healthy: dict[st
     assert len(found.warm_mb) == 6, "three orchestrators, an edge agent, two node agents"
 
 
+@pytest.mark.chaos
 def test_soak_inventory_detects_planted_leftovers(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """Each kind of thing, planted by hand between two looks."""
     before = soak.inventory(whole_lab)

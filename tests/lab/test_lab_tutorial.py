@@ -45,6 +45,7 @@ def run(command: str, lab_id: str) -> str:
     return "".join(" ".join(line.split()) + "\n" for line in done.stdout.splitlines())
 
 
+@pytest.mark.chaos
 def test_tutorial_commands_print_what_the_page_shows() -> None:
     need_prerequisites()
     lab = Lab(lab_id := f"tuto{os.getpid()}", print)

@@ -68,6 +68,7 @@ def test_each_systemd_unit_ships_in_exactly_one_debian_package() -> None:
     assert {line.split()[1] for text in listed for line in text.splitlines()} == {"root/root"}
 
 
+@pytest.mark.chaos
 def test_the_same_commit_gives_the_same_packages(tmp_path: Path) -> None:
     """In another folder, from files with other times, and for another user's habits."""
     clone = tmp_path / "clone"

@@ -12,7 +12,7 @@ import pytest
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 BATCH_SIZE = 25
-BATCHES = range(50, 275, BATCH_SIZE)
+BATCHES = range(0, 275, BATCH_SIZE)
 """The first seed of each."""
 
 

@@ -5,6 +5,8 @@ import pytest
 from tests.sim.aims import ROWS
 from tests.sim.batches import BATCH_SIZE, BATCHES, batch, run
 
+SEEDS_IN_CI = 100
+"""`make test-system` runs these, and `make chaos` the others."""
 MIN_COVERAGE = 0.9
 """Of the rows of the pool's table. 83 of 87 were met when this was written, some by one trial alone: a change of the
 product may lose those, as all trials differ then. No way leads yet to PlanSuperseded in Withdrawn, PeerUpdated and
@@ -19,7 +21,9 @@ def test_a_few_simulation_seeds_keep_invariants_and_converge() -> None:
 
 @pytest.mark.many
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("first", BATCHES)
+@pytest.mark.parametrize(
+    "first", [pytest.param(first, marks=pytest.mark.chaos if first >= SEEDS_IN_CI else ()) for first in BATCHES]
+)
 def test_simulation_keeps_invariants_and_converges_under_random_faults(
     first: int, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -28,7 +32,7 @@ def test_simulation_keeps_invariants_and_converges_under_random_faults(
     assert f"{BATCH_SIZE} seeds, findings {{}}" in found.said
 
 
-@pytest.mark.many
+@pytest.mark.chaos
 @pytest.mark.timeout(3600)
 def test_simulation_covers_most_pool_transitions(tmp_path_factory: pytest.TempPathFactory) -> None:
     met = {(source, event, dest) for first in BATCHES for source, event, dest, _ in batch(first, tmp_path_factory).rows}
