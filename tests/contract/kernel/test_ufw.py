@@ -55,7 +55,10 @@ async def test_the_rules_printed_for_ufw_serve_clients(make_namespace, tmp_path,
         confined("ufw route prepend deny to any port 7005 proto udp")
         exposed = {
             "edge": {"mappings": (PortMapping("", "udp", 7000, 7010, SERVICES[0]),)},
-            "gateway": {"forwards": (Forward(SERVICES[0], "udp", 1, 12, address, 6000),), "own": frozenset({address})},
+            "gateway": {
+                "forwards": (Forward(SERVICES[0], "udp", 1, 12, address, 6000),),
+                "own_addresses": frozenset({address}),
+            },
         }
         site.layouts[host] = replace(site.layouts[host], **exposed[host])
         (fault,) = await site.faults(host)
