@@ -74,7 +74,9 @@ async def test_extra_controller_plugs_into_the_runtime_unchanged(world: NodeWorl
         answers.runtime.on_desired((change(DESIRED_KEY, node_pool(True, 1), 300),))
         await eventually(lambda: stub_routes(world) == {"198.51.100.0/24"}, "its route")
         await eventually(lambda: KEYS.observed("node", "gw-a", "stub", "one") in world.link.published, "its report")
-        assert world.applier.text.endswith("# stub\n") and "protocol bgp" in world.applier.text
+        # A pass that was already running can publish that report, and the next one writes routes before BIRD's file.
+        await eventually(lambda: world.applier.text.endswith("# stub\n"), "its BIRD fragment")
+        assert "protocol bgp" in world.applier.text
         chains, rules = parts_of(world.kernel.ruleset or "")
         assert {"probe", "output"} <= chains.keys() and "stub0" in repr(rules) and "bgplb-e0" in repr(rules)
         assert before.routes <= world.kernel.state.routes, "all that pools need is as it was"
