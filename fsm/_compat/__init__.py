@@ -1,7 +1,7 @@
 """The compatibility layer: keeps the Python names of earlier releases working. Our own code never uses them.
 
 It is an import hook, and lives here because every package imports `fsm`. No other module of `fsm` depends on it.
-A file in `tables` may define:
+`tables/modules.py` has the first two tables, and the other files there share the third by package:
 
 - `MODULES`: released module path to current path.
 - `SPLIT`: current module to the modules that took over some of its released names. A released function without a
@@ -10,9 +10,9 @@ A file in `tables` may define:
   current names::
 
       "Duty": "Controller"                         a name in the module
-      "Issued": "orchestrator.pki.issue:Issued"    a name that is now in another module
+      "Issued": "orchestrator.pki.folder:Issued"   a name that is now in another module
       "Controller.told": "on_update"               a method, attribute or field; subclasses may override it
-      "LeaderLoop.turns": "pacer.passes"           a member that is now in a collaborator
+      "LeaderLoop.turns": "pacer.progress"         a member that is now in a collaborator
       "Controller.sync_report": "MODULE:function"  a method or property that an adapter implements; if a subclass
                                                    overrides it, `function.on_override(subclass)` is called
       "Controller.on_update(place)": "key"         a keyword argument; a constructor is `Class.__init__`

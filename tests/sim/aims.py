@@ -29,7 +29,7 @@ ROWS: frozenset[Row] = frozenset(
 class Step:
     """A fault or an order on the way: so many seconds after the beginning, or after some pool has entered `state`.
 
-    `victim` and `duration_scale` are as in `Chart`.
+    `victim` and `duration_scale` are as in `FaultContext`.
     """
 
     kind: str
