@@ -35,16 +35,16 @@ POLL_INTERVAL_S = 0.5
 class SimEdgeController(EdgePoolController):
     """The edge controller, registered with its simulated host."""
 
-    def __init__(self, shell: AgentRuntime, **parts: Any) -> None:
-        super().__init__(shell, **parts)
+    def __init__(self, runtime: AgentRuntime, **parts: Any) -> None:
+        super().__init__(runtime, **parts)
         current_host().agent = self
 
 
 class SimGatewayController(GatewayPoolController):
     """The node controller, registered with its simulated host."""
 
-    def __init__(self, shell: AgentRuntime, **parts: Any) -> None:
-        super().__init__(shell, **parts)
+    def __init__(self, runtime: AgentRuntime, **parts: Any) -> None:
+        super().__init__(runtime, **parts)
         current_host().agent = self
 
 

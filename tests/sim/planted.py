@@ -110,11 +110,11 @@ def _unguarded(part: str) -> Callable[[], None]:
 
 
 def _synced_from_the_start(agent: Any) -> Any:
-    def begin(self: Any, shell: Any, **parts: Any) -> None:
-        agent(self, shell, **parts)
-        self._synced = True
+    def init(self: Any, runtime: Any, **parts: Any) -> None:
+        agent(self, runtime, **parts)
+        self._reconciler._synced = True
 
-    return begin
+    return init
 
 
 def _reads_once(reload: Any) -> Any:

@@ -5,7 +5,7 @@ A pool moves in one of two ways, and both write to the kernel at once instead of
 - A BGP session or a probe fails. `observe` starts the failover that the leader planned in advance (`failover`).
 - The leader names a new owner. `_command_loop` applies its command (`commands`).
 
-Either way, `reporting` then tells the leader.
+Either way, `reporting` then tells the leader. The periodic work is in `reconciler`.
 
 A pool is a set of public prefixes that move together. `state.fence` holds the command in force for each pool, and
 rejects commands with an older epoch. `state.base` is the tunnel config.
@@ -16,8 +16,6 @@ sessions are up. To revoke a gateway's prefix, it is *parked*: given to a dummy 
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable
-from dataclasses import replace
-from functools import partial
 
 from birdctl.commands import Bird
 from dataplane.rtnetlink.events import RouteChange, RouteEvents
@@ -25,24 +23,22 @@ from dataplane.wireguard.port import WireGuard
 from fsm.keys import DesiredKey
 from fsm.records import EdgePool, TunnelConfig
 from orchestrator.agents.controller import Controller, DesiredState
-from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge.bgp_sessions import BgpSessions
 from orchestrator.agents.edge.commands import TICK_S, CommandQueue
 from orchestrator.agents.edge.failover import FailoverExecutor
 from orchestrator.agents.edge.health import HealthMonitor
 from orchestrator.agents.edge.moves import PoolMover, PoolUpdate
 from orchestrator.agents.edge.orphans import PoolRemover
+from orchestrator.agents.edge.reconciler import EdgeReconciler, validate_state
 from orchestrator.agents.edge.reporting import Reporter
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.edge.steering import Steering
 from orchestrator.agents.edge.tasks import Tasks
 from orchestrator.agents.edge.tunnels import Tunnels
-from orchestrator.agents.families import disabled_ipv6
 from orchestrator.agents.persistence import PersistedState
-from orchestrator.agents.problems import REJECTED_ON_DISK
 from orchestrator.agents.readings import EdgeReadings
 from orchestrator.agents.runtime import AgentRuntime
-from orchestrator.agents.validation import check_pool, validate_fence
+from orchestrator.agents.validation import check_pool
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.store.port import Change
 from orchestrator.store.schema.records import decode
@@ -72,15 +68,15 @@ class EdgePoolController(Controller):
         `route_reader` is a third one, for long listings of routes.
         """
         self.runtime, self._config, self._problems, clock = runtime, config, runtime.problems, runtime.clock
-        self.persisted = PersistedState(self._validated(state), save, runtime.problems)
+        self.persisted = PersistedState(validate_state(runtime, config, state), save, runtime.problems)
         self._tasks = Tasks(runtime)
-        self._steering = Steering(wireguard, runtime.kernel.netlink, clock, config.tables.main, state.parking_key)
+        steering = Steering(wireguard, runtime.kernel.netlink, clock, config.tables.main, state.parking_key)
         self.route_events = RouteEvents(config.tables.signal, self._on_route, self._report_all)
         self.sessions = BgpSessions(session_reader, clock, self._on_session)
         self.health = HealthMonitor(config, clock, self.sessions, self.observe)
         self.tunnels = Tunnels(config, wireguard, state.parking_key, state.endpoints)
         self.moves = PoolMover(
-            steering=self._steering,
+            steering=steering,
             tunnels=self.tunnels,
             clock=clock,
             kernel_lock=runtime.kernel_lock,
@@ -108,15 +104,25 @@ class EdgePoolController(Controller):
             is_busy=lambda: bool(self.failovers.running),
         )
         self.failovers: FailoverExecutor = FailoverExecutor(
-            runtime, self.persisted, self._steering, self.tunnels, self.moves, self.health, self.reporter, self._tasks
+            runtime, self.persisted, steering, self.tunnels, self.moves, self.health, self.reporter, self._tasks
         )
         self._remover = PoolRemover(runtime, self.persisted, self.command_queue, self.moves)
-        self._desired = edge_state.DesiredStateCache(config)
+        self._reconciler = EdgeReconciler(
+            runtime=runtime,
+            config=config,
+            persisted=self.persisted,
+            steering=steering,
+            tunnels=self.tunnels,
+            moves=self.moves,
+            queue=self.command_queue,
+            remover=self._remover,
+            sessions=self.sessions,
+            health=self.health,
+            route_events=self.route_events,
+            poller=self.reporter.poller,
+        )
         self.check_new_pool: Callable[[EdgePool], None] = lambda pool: None
         """Raises ValueError for a pool that this host must not route."""
-        self._applied_config: TunnelConfig | None = None
-        self._synced = False
-        """Whether a tunnel config has arrived from the store. Without any desired state, nothing may be removed."""
 
     @property
     def progress(self) -> int:
@@ -193,69 +199,21 @@ class EdgePoolController(Controller):
     def on_batch_end(self, tunnel_config: TunnelConfig | None) -> None:
         """Persist a changed tunnel config, and drop the pools whose deletion is complete."""
         if tunnel_config is not None:
-            self._synced = True
-            self._problems.replace_all(REJECTED_ON_DISK, {})
-            valid = self._validated_tunnels(tunnel_config, self.state.base)
-            # `groups.joined` names the gateway groups that currently include this edge.
-            self.persisted.save_async(edge_state.with_tunnel_config(self.state, valid, self.runtime.groups.joined))
-            self.runtime.wake.set()
+            self._reconciler.on_tunnel_config(tunnel_config)
         self._remover.on_batch_end()
 
     async def prepare(self) -> None:
-        """Create the WireGuard tunnels, cache their AllowedIPs and revoke prefixes that no pool has any more."""
-        await self.persisted.flush()
-        self.persisted.state = edge_state.without_idle_tunnels(self.state)
-        tunnel_config = self.state.base
-        self._remover.remove_missed()
-        await self.tunnels.ensure(tunnel_config)
-        if self.tunnels.endpoints != self.state.endpoints:
-            self.persisted.save_async(replace(self.state, endpoints=self.tunnels.endpoints))
-        if silent := self.tunnels.silent(self.runtime.clock.now()):
-            async with self.runtime.kernel_lock:
-                await self.tunnels.reset(silent)
-        self._problems.replace_all("tunnel", self.tunnels.problems)
-        with self._problems.capture("steering"):
-            async with self.runtime.kernel_lock:
-                in_use = (prefix for pool in edge_state.commands(self.state).values() for prefix in pool.prefixes)
-                await self._steering.sync_allowed_ips(self.tunnels.links, self.command_queue.prefixes().union(in_use))
-        # BIRD exports the gateways' routes to the signal table, a kernel table that the agent watches for changes.
-        # With too many pool prefixes for that (`is_polled`), the agent polls BIRD for them instead.
-        if edge_state.is_polled(tunnel_config) and tunnel_config is not self._applied_config:
-            self.reporter.poller.set_gateways(tunnel.name for tunnel in tunnel_config.tunnels)
-            await self.reporter.poller.poll()  # before the routes leave the signal table, and before the first reports
-        self._applied_config = tunnel_config if tunnel_config.tunnels or self._synced else None
+        await self._reconciler.prepare()
 
     def desired_state(self) -> DesiredState:
-        """Return the kernel and BIRD configuration that the edge needs for its tunnels and current pool owners."""
-        state = self.state
-        if not state.base.tunnels and not self._synced:
-            return DesiredState(is_complete=False)
-        kernel, bird = self._desired.kernel(state, frozenset(self.tunnels.links)), self._desired.bird(state.base)
-        is_complete = self._applied_config is state.base and not self.tunnels.problems
-        tables, pending = frozenset({self._config.tables.main}), self.command_queue.prefixes()
-        return DesiredState(kernel, tables, bird, pending_prefixes=pending, is_complete=is_complete)
+        return self._reconciler.desired_state()
 
     async def after_apply(self) -> None:
-        """Update the set of monitored gateways, and repair pool routes and AllowedIPs that have drifted."""
-        tunnel_config = self.state.base
-        self.sessions.set_tunnels(tunnel_config.tunnels, self.route_events.routes)
-        self.health.configure(tunnel_config)
-        if not edge_state.is_polled(tunnel_config):
-            self.reporter.poller.set_gateways(())
-        dual_stack = (edge_state.device_name(self._config, t) for t in tunnel_config.tunnels if t.edge_ipv6)
-        failed_checks = disabled_ipv6(self.runtime.kernel.sysctls, dual_stack)
-        self._problems.set_or_clear("ipv6", "".join(check.detail for check in failed_checks))
+        self._reconciler.after_apply()
         await self.audit()
 
     async def audit(self) -> None:
-        """Check that each pool's routes and WireGuard AllowedIPs point at its owner gateway, and repair them if not."""
-        async with self.runtime.kernel_lock:
-            in_progress = {*self.moves.draining, *self.command_queue.pending}
-            commands = edge_state.commands(self.state)
-            audited = {pool: command for pool, command in commands.items() if pool not in in_progress}
-            await self.moves.audit(audited)
-            # This completes the move of a plan that the kernel rejected earlier.
-            self.moves.finish(pool for pool in audited if not self.moves.entry_for(pool).error)
+        await self._reconciler.audit()
 
     def report(self) -> None:
         """Publish the edge and pool reports once the BGP routes are loaded; until then sessions would look down."""
@@ -270,15 +228,6 @@ class EdgePoolController(Controller):
         return EdgeReadings(self.state.fence, self.health.probes(self.tunnels.links), self.route_events.overruns)
 
     # ---- starting and stopping -------------------------------------------------------------------------------------
-
-    def _validated(self, state: EdgeState) -> EdgeState:
-        """Return the state loaded from disk without its invalid entries, which are reported as problems."""
-        valid, errors = validate_fence(state.fence)
-        self._problems.replace_all(REJECTED_ON_DISK, errors)
-        return replace(state, base=self._validated_tunnels(state.base, TunnelConfig()), fence=valid)
-
-    def _validated_tunnels(self, received: TunnelConfig, before: TunnelConfig) -> TunnelConfig:
-        return self.runtime.validate_tunnel_config(received, before, partial(edge_state.device_name, self._config))
 
     async def setup(self) -> None:
         """Recover unsaved failovers. Retries until that succeeds, since reconciling first would undo them."""
