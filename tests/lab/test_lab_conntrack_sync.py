@@ -53,6 +53,7 @@ def uses_transport(lab, mixed, legacy):
     return (warns, udp) == (mixed, {legacy}) or None
 
 
+@pytest.mark.chaos
 def test_blocked_conntrack_sync_port_is_diagnosed_and_sync_resumes_after_restarts_without_etcd() -> None:
     with site(LOCAL_PROGRAMS.bgplb) as lab:
         wait_status(lab, "OK")

@@ -292,6 +292,7 @@ def test_unserved_packet_crosses_the_lab_tunnel_only_once(lab: Lab, before: dict
 # The last ones: a pool that moved so often lately does not leave a gateway that is only lame.
 
 
+@pytest.mark.chaos
 def test_prometheus_sees_a_failover_and_no_outage(lab: Lab, before: dict[str, Any], tmp_path: Path) -> None:
     prometheus, owners = Prometheus(lab, EDGE, tmp_path), "bgplb_edge_pool_owner == 1"
     assert prometheus.wait(owners) == {OWNER: 1}

@@ -136,6 +136,7 @@ def renumber(lab, host, address):
     lab.ip_batch(host, [f"route replace default via {ROUTER_ADDRESS}"])
 
 
+@pytest.mark.chaos
 def test_gateways_follow_dhcp_and_never_publish_the_device_that_gets_their_old_address(lab):
     def move(old, new):
         for host, number in zip(GATEWAYS, new, strict=True):

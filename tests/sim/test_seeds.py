@@ -1,16 +1,15 @@
-"""The whole system on virtual time: whatever breaks, S1 to S5 hold at each step, and all comes to rest afterwards."""
+"""The whole system on virtual time: under random faults, S1 to S5 hold at each step and the site converges."""
 
 import pytest
 
 from tests.sim.aims import ROWS
 from tests.sim.batches import BATCH_SIZE, BATCHES, batch, run
 
-SEEDS_IN_CI = 100
+SEEDS_IN_CI = 50
 """`make test-system` runs these, and `make chaos` the others."""
 MIN_COVERAGE = 0.9
-"""Of the rows of the pool's table. 83 of 87 were met when this was written, some by one trial alone: a change of the
-product may lose those, as all trials differ then. No way leads yet to PlanSuperseded in Withdrawn, PeerUpdated and
-StandbyAdvertising."""
+"""The share of the pool's transitions that the seeds must cover. Some are reached by one seed only, and any change to
+the product alters every run. No seed reaches PlanSuperseded in Withdrawn, PeerUpdated or StandbyAdvertising."""
 
 
 def test_a_few_simulation_seeds_keep_invariants_and_converge() -> None:

@@ -175,7 +175,7 @@ class Deployment:
         self.box.wait(lambda: daemon.events("registered"), f"registration: {daemon.log.read_text()}")
 
 
-@pytest.fixture(params=["password", "certificate"])
+@pytest.fixture(params=[pytest.param("password", marks=pytest.mark.chaos), "certificate"])
 def scene(request: pytest.FixtureRequest, box: Box, other: Box, tmp_path: Path) -> Iterator[Deployment]:
     need("etcd", "wireguard-go", "bird")
     made = Deployment(box, other, tmp_path, request.param)
