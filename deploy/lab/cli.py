@@ -49,7 +49,7 @@ from bgplb_lab.standard import Family, Options
 from bgplb_lab.topology import Auth, ProxyMode
 from rich.table import Table
 
-from orchestrator.cli.verify.datapath import ResultRow
+from orchestrator.verify.datapath import ResultRow
 
 app = typer.Typer(
     name="lab",

@@ -24,7 +24,7 @@ from bgplb_lab.pauses import PauseRetrier
 from bgplb_lab.probes import INTERVAL_US, Prober, ProbeRun, RouteWatch, RouteWatches
 from bgplb_lab.topology import Role
 
-from orchestrator.cli.verify import picture
+from orchestrator.verify import picture
 
 OWNER = "gw-a"
 """The gateway whose power is cut. It also announces the unmanaged prefix used to measure the BFD baseline."""

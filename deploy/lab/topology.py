@@ -12,7 +12,7 @@ from pathlib import Path
 from bgplb_lab.conditions import IDEAL, Conditions
 
 from fsm.types import PROFILES
-from orchestrator.cli import verify
+from orchestrator import verify
 
 FABRIC = "fabric"
 """The host that contains all bridges."""

@@ -15,7 +15,7 @@ from bgplb_lab.demo import EDGE, OWNER, cut_and_return, settle_at_owner
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatches
 
-from orchestrator.cli.verify.datapath import (
+from orchestrator.verify.datapath import (
     CLIENT_TIMEOUT_S,
     EchoClient,
     EchoResult,

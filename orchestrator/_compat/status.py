@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import Any
 
 from fsm.records import PoolSpec
-from orchestrator.cli.expose.progress import Outcome, await_outcomes
 from orchestrator.client.environment import Environment
 from orchestrator.client.history import fetch_dump
+from orchestrator.site.expose.progress import Outcome, await_outcomes
 
 Json = dict[str, Any]
 Entry = Mapping[str, Any]

@@ -29,8 +29,6 @@ from fsm.records.sync import SyncReport
 from fsm.records.telemetry import FlowStats, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
 from fsm.types import NotReady
 from orchestrator.agents import local_status
-from orchestrator.cli.expose.progress import outcome
-from orchestrator.cli.verify.readiness import find_obstacle
 from orchestrator.client.status import fetch_status
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.daemon.process import VERSION
@@ -38,12 +36,14 @@ from orchestrator.doctor.daemons import FIXES, check_daemon
 from orchestrator.doctor.members import check_all_hosts
 from orchestrator.kube.status.pools import tunnel_peer
 from orchestrator.notify.changes import Snapshot, observe
+from orchestrator.site.expose.progress import outcome
 from orchestrator.status.document import RawStatus, Status
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.telemetry import add_local_telemetry
 from orchestrator.status.verdict import displayed_states, with_verdict
 from orchestrator.status.view import cache_from_snapshots
 from orchestrator.store.schema.records import decode
+from orchestrator.verify.readiness import find_obstacle
 from tests.cli.fakes import KEYS, NOON_MS, POOL, FakeSite
 from tests.cli.test_commands import serving
 from tests.cli.test_sources import edge, replying

@@ -6,9 +6,9 @@ import pytest
 
 from fsm.records import AgentRecord, Condition, PathFault, PoolRecord
 from orchestrator.cli.expose import command
-from orchestrator.cli.expose.progress import Outcome, State
 from orchestrator.intent.folder import read_folder
 from orchestrator.intent.manifests import API_VERSION
+from orchestrator.site.expose.progress import Outcome, State
 from orchestrator.store.port import Delete
 from tests.cli.fakes import KEYS, POOL
 from tests.cli.test_expose import expose, files, folder, routes

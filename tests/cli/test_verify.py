@@ -12,10 +12,11 @@ import pytest
 import typer
 
 from orchestrator.cli import main
-from orchestrator.cli.verify import clients, datapath, echo_client, tcp_connect
-from orchestrator.cli.verify.drill import Step, is_settled, junit, outage_ms
-from orchestrator.cli.verify.picture import Point
+from orchestrator.cli.verify.command import default_pools
 from orchestrator.client.errors import BgplbError
+from orchestrator.verify import clients, datapath, echo_client, tcp_connect
+from orchestrator.verify.drill import Step, is_settled, junit, outage_ms
+from orchestrator.verify.picture import Point
 
 
 def test_outage_lasts_from_first_failed_to_next_successful_connection() -> None:
@@ -109,11 +110,11 @@ MAPPING = {"address": "", "protocol": "tcp", "port": 400, "end_port": 500, "to":
 
 def test_verify_failover_defaults_to_exposed_services_or_the_only_pool():
     web, mail, exposed = {"name": "web"}, {"name": "mail"}, {"name": "expose-tcp-443", "forwards": [FORWARD]}
-    assert clients.default_pools([web]) == [web]
-    assert clients.default_pools([web, exposed, exposed]) == [exposed, exposed]
+    assert default_pools([web]) == [web]
+    assert default_pools([web, exposed, exposed]) == [exposed, exposed]
     for pools, message in (([web, mail], "name the pool"), ([], "bgplb expose")):
         with pytest.raises((BgplbError, typer.BadParameter), match=message):
-            clients.default_pools(pools)
+            default_pools(pools)
 
 
 @pytest.mark.parametrize(

@@ -14,10 +14,11 @@ from types import SimpleNamespace
 import pytest
 import typer
 
-from orchestrator.cli.verify import application, clients, command, drill
-from orchestrator.cli.verify.application import Protocol, Reply, Result
-from orchestrator.cli.verify.picture import Point
+from orchestrator.cli.verify import command
 from orchestrator.client.errors import BgplbError
+from orchestrator.verify import application, clients, drill
+from orchestrator.verify.application import Protocol, Reply, Result
+from orchestrator.verify.picture import Point
 
 UDP = {"address": "10.79.0.1", "protocol": "udp", "port": 53, "end_port": 53, "to_port": 53, "check": "EveryPort"}
 GATEWAY = {"name": "gw-b", "group": "g", "agent": "fresh", "judgement": "none", "drained": False, "leaving": False}

@@ -13,7 +13,7 @@ from bgplb_lab.counting import ProbeStats, SchedulingGap
 from bgplb_lab.observe import Steering, last_seq, parse_allowed_ips, phases_since, states_since
 from rich.console import Console
 
-from orchestrator.cli.verify import picture
+from orchestrator.verify import picture
 
 CLEAN = ProbeStats(1.0, 2000, 0, 0, 0.0, None, ())
 GOOD = Measurements(

@@ -9,8 +9,8 @@ from fsm.health.redundancy import record_redundancy
 from fsm.records import LeaderStatus
 from fsm.records.forwarding import NO_CHECK, Forward
 from fsm.types import Health
-from orchestrator.cli.expose.progress import outcome
 from orchestrator.doctor.members import check_all_hosts
+from orchestrator.site.expose.progress import outcome
 from orchestrator.status import view
 from orchestrator.status.verdict import displayed_states, verdict
 from tests.leader.model import KEYS, WEB, World, group, other, settled

@@ -7,7 +7,6 @@ import pytest
 from fsm.records import Condition, PoolSpec
 from fsm.records.services import LocalService, PoolServices
 from fsm.types import PoolState
-from orchestrator.cli.verify.readiness import find_obstacle
 from orchestrator.kube.api.resources import BasicMetadata, Metadata, Object
 from orchestrator.kube.services.service import Service
 from orchestrator.kube.status import egress_status, service_status
@@ -17,6 +16,7 @@ from orchestrator.notify.changes import Snapshot, observe
 from orchestrator.status import view
 from orchestrator.status.egress import summary
 from orchestrator.status.verdict import displayed_states, verdict
+from orchestrator.verify.readiness import find_obstacle
 from tests.leader.model import KEYS
 from tests.leader.policy_site import ONE, WEB, active
 

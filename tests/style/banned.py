@@ -17,6 +17,7 @@ OUTERMOST = (
     "orchestrator/wiring/*",
     "orchestrator/cli/*",
     "orchestrator/client/*",
+    "orchestrator/verify/*",
     "deploy/lab/*",
 )
 ADAPTERS = (

@@ -24,7 +24,7 @@ from bgplb_lab.lab import Lab, LogFn
 from bgplb_lab.options import write
 from bgplb_lab.topology import FABRIC, LOCAL_PROGRAMS, Profile, Programs, Topology
 
-from orchestrator.cli.verify import picture
+from orchestrator.verify import picture
 
 SCHEMA = 1
 SETTLE_TIMEOUT_S = 60.0

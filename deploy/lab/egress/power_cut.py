@@ -13,7 +13,7 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.probes import INTERVAL_US, Prober, ProbeRun, RouteWatch
 
 from birdctl.render import SIGNAL_TABLE
-from orchestrator.cli.verify import picture
+from orchestrator.verify import picture
 
 MAIN_TABLE = 254
 """The kernel's table of ordinary routes."""

@@ -24,7 +24,7 @@ NAMES: dict[str, dict[str, str]] = {
         "DEFAULT_FILES": "orchestrator.client.environment:DEFAULT_CONFIG_FILES",
         "Exit": "orchestrator.client.errors:ExitCode",
     },
-    "orchestrator.cli.expose.progress": {
+    "orchestrator.site.expose.progress": {
         "await_outcome": "orchestrator._compat.status:await_outcome",
         "find": "find_pool",
         "polls": "poll_status",
@@ -171,13 +171,16 @@ NAMES: dict[str, dict[str, str]] = {
     "orchestrator.cli.show.status_telemetry": {
         "Json": "orchestrator._compat.status:Json",
     },
-    "orchestrator.cli.verify.application": {
+    "orchestrator.verify.application": {
         "ask": "probe",
     },
     "orchestrator.cli.verify.command": {
         "STANDBY_WITHIN_S": "STANDBY_TIMEOUT_S",
     },
-    "orchestrator.cli.verify.datapath": {
+    "orchestrator.verify.clients": {
+        "default_pools": "orchestrator.cli.verify.command:default_pools",
+    },
+    "orchestrator.verify.datapath": {
         "ASK_TIMEOUT_S": "CLIENT_TIMEOUT_S",
         "Answers": "EchoResult",
         "Ask": "EchoClient",
@@ -189,10 +192,10 @@ NAMES: dict[str, dict[str, str]] = {
         "installed": "run_site_tests",
         "passing": "traffic_tests",
         "result_row(answers)": "results",
-        "table": "result_table",
+        "table": "orchestrator.cli.verify.reports:result_table",
         "traffic_tests(ask)": "client",
     },
-    "orchestrator.cli.verify.drill": {
+    "orchestrator.verify.drill": {
         "AFTERWARDS_S": "POST_STEP_S",
         "ConnectAttempts.__init__(said)": "log_file",
         "ConnectAttempts.said": "log_file",
@@ -212,7 +215,7 @@ NAMES: dict[str, dict[str, str]] = {
         "knocking": "connect_attempts",
         "settled": "is_settled",
     },
-    "orchestrator.cli.verify.echo_client": {
+    "orchestrator.verify.echo_client": {
         "ALWAYS": "PMTUDISC_DO",
         "ANSWER_S": "REPLY_TIMEOUT_S",
         "GIVE_UP": "MAX_CONSECUTIVE_FAILURES",
@@ -221,7 +224,7 @@ NAMES: dict[str, dict[str, str]] = {
         "count_answers": "count_replies",
         "returned": "is_echoed",
     },
-    "orchestrator.cli.verify.picture": {
+    "orchestrator.verify.picture": {
         "Chart.__init__(floor_ms)": "baseline_ms",
         "Chart.floor_ms": "baseline_ms",
         "Scene": "Chart",
@@ -230,13 +233,13 @@ NAMES: dict[str, dict[str, str]] = {
         "outage_band(scene)": "chart",
         "text(words)": "label",
     },
-    "orchestrator.cli.verify.readiness": {
+    "orchestrator.verify.readiness": {
         "Kind": "ObstacleKind",
     },
     "orchestrator.cli.verify.reports": {
         "say": "print_progress",
     },
-    "orchestrator.cli.verify.tcp_connect": {
+    "orchestrator.verify.tcp_connect": {
         "MOST": "MAX_ATTEMPTS",
         "PATIENCE_S": "CONNECT_TIMEOUT_S",
         "SENT_AGAIN_AT": "RETRANS_OFFSET",

@@ -15,7 +15,6 @@ from typer.core import TyperGroup
 from fsm.records.forwarding import MAX_CHECK_INTERVAL_S
 from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
-from orchestrator.cli.expose.progress import Outcome, State, await_outcomes, outcome, poll_status
 from orchestrator.cli.expose.report import report, rows, shared_source_warning
 from orchestrator.cli.output import Format, OutputOption, print_structured, table
 from orchestrator.cli.setup.common import OpenFirewallOption, reporting
@@ -27,6 +26,7 @@ from orchestrator.intent.exposures import Ports
 from orchestrator.site.expose import adding, removal, selection, server
 from orchestrator.site.expose.folder import locate, locked, render
 from orchestrator.site.expose.networks import site_networks
+from orchestrator.site.expose.progress import Outcome, State, await_outcomes, outcome, poll_status
 
 
 class _AddByDefault(TyperGroup):
@@ -188,6 +188,7 @@ def add(
         labels = ", ".join(spec.port_mappings[0].label for spec in specs)
         raise BgplbError(ExitCode.CHECK_FAILED, f"{labels} is not served until a gateway joins")
     if wait:
+        env.progress("waiting for the edge and the health check")
         results = await_outcomes(env, config, specs, wait)
         adding.undo_if_in_use(folder.path, changes, [each.faults for each in results])
         report(list(zip(specs, results, strict=True)), edges, own)

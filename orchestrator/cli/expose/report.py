@@ -6,9 +6,9 @@ from dataclasses import asdict, replace
 
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records.forwarding import HOST, NO_CHECK
-from orchestrator.cli.expose.progress import Outcome, State, check_text
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.exposures import Json
+from orchestrator.site.expose.progress import Outcome, State, check_text
 
 _LOCKOUT_WARNING = (
     "so a few failed logins lock out everyone. Exempt the gateways in PerSourcePenaltyExemptList, fail2ban and ufw"

@@ -5,6 +5,7 @@ import json
 import sys
 from contextlib import ExitStack, closing
 from dataclasses import asdict, replace
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Annotated
@@ -16,10 +17,6 @@ from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.main import plugin_hook
 from orchestrator.cli.show.status import REFRESH_INTERVAL_S
-from orchestrator.cli.verify import clients, drill
-from orchestrator.cli.verify.application import Protocol
-from orchestrator.cli.verify.datapath import ECHO_PORT, result_table, run_site_tests
-from orchestrator.cli.verify.readiness import ObstacleKind, find_obstacle
 from orchestrator.cli.verify.reports import (
     JsonOption,
     KeepOption,
@@ -28,12 +25,17 @@ from orchestrator.cli.verify.reports import (
     check_writable,
     out,
     print_progress,
+    result_table,
     write,
 )
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
 from orchestrator.status.document import EdgeStatus, PoolStatus, Status
+from orchestrator.verify import clients, drill
+from orchestrator.verify.application import Protocol
+from orchestrator.verify.datapath import ECHO_PORT, run_site_tests
+from orchestrator.verify.readiness import ObstacleKind, find_obstacle
 
 STANDBY_TIMEOUT_S = 30
 """How long a test without arguments waits for a gateway that is starting to become a standby."""
@@ -156,7 +158,7 @@ def failover(
     env, steps = environment(ctx), list[drill.Step]()
     service = _parse_service(connect) if connect is not None else None
     status = fetch_status(env, pool, config, None)
-    pools = status["pools"] if pool is not None else clients.default_pools(status["pools"])
+    pools = status["pools"] if pool is not None else default_pools(status["pools"])
     names = name_list([each["name"] for each in pools])
     if len(pools) > 1 and (service or picture):
         raise typer.BadParameter(f"--connect and --picture apply to one pool; name it: {names}")
@@ -191,6 +193,16 @@ def failover(
     write(junit, drill.junit(steps, took_s))
     if not good:
         raise typer.Exit(1)
+
+
+def default_pools(pools: list[PoolStatus]) -> list[PoolStatus]:
+    """Return the pools to test if none is named: those of `bgplb expose`, or the only one."""
+    if not pools:
+        raise BgplbError(ExitCode.NOT_FOUND, "there is no pool to test; publish a service with 'bgplb expose'")
+    exposed = [pool for pool in pools if pool.get("forwards")]
+    if not exposed and len(pools) > 1:
+        raise typer.BadParameter(f"name the pool to test: {name_list([pool['name'] for pool in pools])}")
+    return exposed or pools
 
 
 def _testable_pools(
@@ -262,7 +274,7 @@ def _start_client(
     """
     if clients.is_edge_of(pool) and (target := service or clients.exposed_service(pool)):
         try:
-            attempts, on_uplink = clients.connect_by_uplink(stack, target)
+            attempts, on_uplink = clients.connect_by_uplink(stack, target, partial(print, flush=True))
         except BgplbError:
             if service is None:
                 raise

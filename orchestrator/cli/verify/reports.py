@@ -1,11 +1,15 @@
-"""Progress messages and result files of `bgplb verify`. The lab's commands use them too."""
+"""Progress messages, tables and result files of `bgplb verify`. The lab's commands use them too."""
 
 import os
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
 
 import typer
 from rich.console import Console
+from rich.table import Table
+
+from orchestrator.verify.datapath import ResultRow
 
 out, err = Console(soft_wrap=True), Console(stderr=True, soft_wrap=True)
 
@@ -37,3 +41,13 @@ def check_writable(*paths: Path | None) -> None:
     for path in paths:
         if path is not None and (path.is_dir() or (path.exists() and not os.access(path, os.W_OK))):
             raise typer.BadParameter(f"{path} can't be written")
+
+
+def result_table(rows: Sequence[ResultRow]) -> Table:
+    result = Table(title="data path tests", title_justify="left")
+    for column in ("", "test", "condition", "specification", "measured"):
+        result.add_column(column)
+    labels = {True: "[green]ok[/]", False: "[bold red]WORSE[/]", None: "-"}
+    for row in rows:
+        result.add_row(labels[row.ok], row.test, row.condition, row.wanted, row.found)
+    return result

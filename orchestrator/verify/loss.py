@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import exp, lgamma, log
 
-from orchestrator.cli.verify.picture import Point
+from orchestrator.verify.picture import Point
 
 SIGNIFICANCE = 0.001
 """A move is blamed if background loss explains its loss with less than this probability. Loss comes in bursts."""

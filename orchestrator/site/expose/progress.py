@@ -1,7 +1,6 @@
 """Polls the site's status until a port forward works or is removed, and reports what prevents that."""
 
 import asyncio
-import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from enum import StrEnum
@@ -23,7 +22,7 @@ SETTLE_S = 6.0
 
 
 class State(StrEnum):
-    """Whether a port forward is working."""
+    """Whether a port forward is working. SERVED needs a served pool (`fsm.health.served`) and a passing check."""
 
     SERVED = "served"
     PENDING = "pending"
@@ -107,7 +106,6 @@ def poll_status(env: Environment, config: Path | None, wait_s: float) -> Iterato
 
 def await_outcomes(env: Environment, config: Path | None, specs: Sequence[PoolSpec], wait_s: float) -> list[Outcome]:
     """Wait until each of the pools is served or clearly down, or `wait_s` has passed."""
-    print("waiting for the edge and the health check", file=sys.stderr, flush=True)
     results, since_s = [Outcome(State.PENDING)] * len(specs), env.clock.now()
     for status in poll_status(env, config, wait_s):
         previous, results = results, [outcome(status, spec) for spec in specs]

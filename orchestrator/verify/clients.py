@@ -7,32 +7,20 @@ from functools import partial
 from ipaddress import ip_address
 
 import msgspec
-import typer
 
 from dataplane.errors import KernelRefused
 from dataplane.host.namespace import in_namespace
 from dataplane.model import ALIAS_PREFIX
 from dataplane.rtnetlink.reader import RtnetlinkReader
 from fsm.records import HealthCheck
-from fsm.text import name_list
-from orchestrator.cli.verify import application
-from orchestrator.cli.verify.application import Protocol, Reply
-from orchestrator.cli.verify.drill import ConnectAttempts, connect_attempts
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.status.document import PoolStatus
+from orchestrator.verify import application
+from orchestrator.verify.application import Protocol, Reply
+from orchestrator.verify.drill import ConnectAttempts, connect_attempts
 
 Service = tuple[str, int]
 """A TCP address and port. The unspecified address stands for the edge's own."""
-
-
-def default_pools(pools: list[PoolStatus]) -> list[PoolStatus]:
-    """Return the pools to test if none is named: those of `bgplb expose`, or the only one."""
-    if not pools:
-        raise BgplbError(ExitCode.NOT_FOUND, "there is no pool to test; publish a service with 'bgplb expose'")
-    exposed = [pool for pool in pools if pool.get("forwards")]
-    if not exposed and len(pools) > 1:
-        raise typer.BadParameter(f"name the pool to test: {name_list([pool['name'] for pool in pools])}")
-    return exposed or pools
 
 
 def exposed_service(pool: PoolStatus) -> Service | None:
@@ -78,7 +66,9 @@ def is_edge_of(pool: PoolStatus) -> bool:
         return any(link.alias == f"{ALIAS_PREFIX}{pool['owner']}" for link in reader.read_links().values())
 
 
-def connect_by_uplink(stack: ExitStack, service: Service) -> tuple[ConnectAttempts, bool]:
+def connect_by_uplink(
+    stack: ExitStack, service: Service, report: Callable[[str], None] = print
+) -> tuple[ConnectAttempts, bool]:
     """Keep opening TCP connections to the service from a network namespace on this edge, until `stack` closes.
 
     Returns a reader of the results, and whether the packets arrive on the uplink, as a real client's do. Raises
@@ -94,7 +84,7 @@ def connect_by_uplink(stack: ExitStack, service: Service) -> tuple[ConnectAttemp
         raise BgplbError(ExitCode.PREREQUISITE, text) from error
     address = client.edge_address if target.is_unspecified else str(target)
     entry = f"on {client.uplink}" if client.uplink else "on a temporary interface"
-    print(f"{'client':<11}{client.address} -> {address} port {port}, arriving {entry}", flush=True)
+    report(f"{'client':<11}{client.address} -> {address} port {port}, arriving {entry}")
     with in_namespace(client.namespace):
         attempts = stack.enter_context(connect_attempts(address, port))
     return replace(attempts, namespace=client.namespace), bool(client.uplink)

@@ -10,15 +10,15 @@ from statistics import median
 from xml.etree import ElementTree
 
 from dataplane.host.programs import start_script
-from orchestrator.cli.verify import loss, tcp_connect
-from orchestrator.cli.verify.application import Reply, Result
-from orchestrator.cli.verify.picture import Chart, Point, draw
-from orchestrator.cli.verify.readiness import find_obstacle
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.requests import send_request
 from orchestrator.client.status import fetch_status, wait_for_pool
 from orchestrator.status.document import PoolStatus
+from orchestrator.verify import loss, tcp_connect
+from orchestrator.verify.application import Reply, Result
+from orchestrator.verify.picture import Chart, Point, draw
+from orchestrator.verify.readiness import find_obstacle
 
 CONNECT_INTERVAL_MS = 10
 REASON = "drill: bgplb verify failover"

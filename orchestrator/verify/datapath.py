@@ -6,11 +6,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from rich.table import Table
-
 from dataplane.host.programs import start_script
-from orchestrator.cli.verify import echo_client
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.verify import echo_client
 
 ECHO_PORT = 7
 """The echo service's port (RFC 862)."""
@@ -92,13 +90,3 @@ def run_site_tests(address: str, udp_port: int, tcp_port: int) -> list[ResultRow
     rows.append(ResultRow("return path", "pod on a non-gateway node", "source address preserved", "not tested", None))
     rows.append(ResultRow("failover", "power cut of the active gateway", "about 3 s, same address", "not tested", None))
     return rows
-
-
-def result_table(rows: Sequence[ResultRow]) -> Table:
-    result = Table(title="data path tests", title_justify="left")
-    for column in ("", "test", "condition", "specification", "measured"):
-        result.add_column(column)
-    labels = {True: "[green]ok[/]", False: "[bold red]WORSE[/]", None: "-"}
-    for row in rows:
-        result.add_row(labels[row.ok], row.test, row.condition, row.wanted, row.found)
-    return result
