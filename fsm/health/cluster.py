@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from fsm.records.cluster import ClusterReport, PodTarget
 from fsm.text import name_list
-from fsm.types import Feature
+from fsm.types import Feature, Impairment
 
 NO_KUBE_PROXY = "kube-proxy has not programmed its Services"
 
@@ -38,21 +38,21 @@ def for_family(report: ClusterReport, family: str) -> ClusterReport:
     return replace(report, reached=reached, missed=missed, unsynced=(family,) * (family in report.unsynced))
 
 
-def impairments(
+def find_impairments(
     name: str, pods: Sequence[PodTarget], reports: Mapping[str, ClusterReport], observers: Iterable[str]
-) -> tuple[str, ...]:
-    """Return a message for each way in which the gateway `name` serves Services worse than another gateway.
+) -> dict[str, str]:
+    """Return each way in which the gateway `name` serves Services worse than another gateway, message to code.
 
     `observers` are the live gateways. A dead one's last report still shows that the cluster uses kube-proxy, but not
     that a pod is alive.
     """
     own = reports.get(name)
     if own is None:
-        return ()
-    messages = []
+        return {}
+    found: dict[str, str] = {}
     synced = [report for report in reports.values() if report.kube_proxy]
     if any(own.kube_proxy is False or {*own.unsynced} > {*other.unsynced} for other in synced):
-        messages.append(NO_KUBE_PROXY)
+        found[NO_KUBE_PROXY] = Impairment.NO_KUBE_PROXY
     if own.missed:
         addresses, lost = addresses_by_path(pods), set[Path]()
         for other in (peer for peer in observers if peer in reports):
@@ -64,8 +64,8 @@ def impairments(
             if _severity(worse, other) > _severity(better, name):
                 lost |= worse
         if lost:
-            messages.append(f"it cannot reach the pods on {name_list({node for node, _ in lost})}")
-    return tuple(messages)
+            found[f"it cannot reach the pods on {name_list({node for node, _ in lost})}"] = Impairment.PODS_UNREACHABLE
+    return found
 
 
 def _severity(lost: set[Path], observer: str) -> tuple[int, int]:

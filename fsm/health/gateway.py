@@ -235,9 +235,7 @@ def _kubernetes_impairments(name: str, group: EdgeGatewaySpec, snapshot: HealthS
         return impairments
     reports = {n: r.cluster for n in group.gateways if (r := snapshot.node_reports.get(n)) and r.cluster is not None}
     observers = (other for other in reports if other != name and _is_live_observer(other, group, snapshot))
-    for text in cluster.impairments(name, group.pods, reports, observers):
-        impairments[text] = Impairment.NO_KUBE_PROXY if text == cluster.NO_KUBE_PROXY else Impairment.PODS_UNREACHABLE
-    return impairments
+    return impairments | cluster.find_impairments(name, group.pods, reports, observers)
 
 
 def _reported_impairments(report: NodeReport | None) -> dict[str, str]:

@@ -1,11 +1,14 @@
 """Released functions and constants of `fsm` and the status writers that bgplb no longer uses."""
 
+from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import IPv6Address, ip_address
 
+from fsm.health.cluster import find_impairments
 from fsm.health.served import OWNER_UNFIT, UNSERVED
 from fsm.policy.srv6 import FUNCTIONS, MAX_LOCATOR_BITS, _network, capacity, locator, sid
 from fsm.policy.table import CONFIRMED, PolicyState
 from fsm.records import PoolRecord
+from fsm.records.cluster import ClusterReport, PodTarget
 from fsm.types import UNSERVED_CONDITIONS, PoolState
 
 SERVED = frozenset(PoolState) - UNSERVED - {PoolState.TERMINATING}
@@ -49,3 +52,10 @@ def number_of(block: str, address: str) -> int:
     if found.version != net.version or not 0 <= number < capacity(block):
         raise ValueError(f"{address} is not an inner address of {block}")
     return number
+
+
+def impairments(
+    name: str, pods: Sequence[PodTarget], reports: Mapping[str, ClusterReport], witnesses: Iterable[str]
+) -> tuple[str, ...]:
+    """Return the messages of `find_impairments`."""
+    return tuple(find_impairments(name, pods, reports, witnesses))

@@ -21,7 +21,7 @@ NAMES: dict[str, dict[str, str]] = {
         "outage": "orchestrator._compat.fsm:outage",
     },
     "fsm.health.cluster": {
-        "impairments(witnesses)": "observers",
+        "impairments": "orchestrator._compat.fsm:impairments",
         "over": "for_family",
         "paths": "addresses_by_path",
     },

@@ -13,7 +13,7 @@ from dataplane.host.namespace import in_namespace
 from dataplane.model import Address, KernelState, Link
 from dataplane.probe.kube_proxy import LIVENESS, KubeProxy
 from dataplane.probe.pods import PodProbe
-from fsm.health.cluster import NO_KUBE_PROXY, impairments
+from fsm.health.cluster import NO_KUBE_PROXY, find_impairments
 from fsm.records import TunnelConfig
 from fsm.records.cluster import ClusterReport, PodTarget
 from orchestrator.agents.node import cluster as cluster_checks
@@ -109,7 +109,8 @@ async def cluster(make_namespace: Callable[[], str]) -> AsyncIterator[tuple[Node
 
 def impaired(a: Node, b: Node) -> dict[str, tuple[str, ...]]:
     reports = {"a": a.report, "b": b.report}
-    return {name: found for name in reports if (found := impairments(name, PODS, reports, reports.keys() - {name}))}
+    found = {name: find_impairments(name, PODS, reports, reports.keys() - {name}) for name in reports}
+    return {name: tuple(messages) for name, messages in found.items() if messages}
 
 
 async def test_the_gateway_with_a_broken_overlay_is_impaired_until_it_is_repaired(cluster) -> None:
