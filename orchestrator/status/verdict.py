@@ -226,13 +226,14 @@ def unserved_pools(status: RawStatus) -> list[str]:
 
 def _availabilities(status: RawStatus) -> dict[str, Availability]:
     """Return whether each pool is served, by name. Pools that are being deleted are left out."""
-    health = {gateway["name"]: gateway["judgement"] for gateway in status["gateways"]}
-    answers = {}
-    for pool in _pools(status):
-        conditions = {each["type"]: each["message"] for each in pool["conditions"]}
-        owner_health = pool.get("owner_judgement") or health.get(pool["owner"] or "", "")
-        answers[pool["name"]] = availability(pool["state"], pool["owner"], conditions, owner_health)
-    return answers
+    return {pool["name"]: pool_availability(pool, status["gateways"]) for pool in _pools(status)}
+
+
+def pool_availability(pool: PoolStatus, gateways: Sequence[GatewayStatus]) -> Availability:
+    """Return whether a pool of a status document is served, given its owner's current health."""
+    conditions = {each["type"]: each["message"] for each in pool["conditions"]}
+    health = pool.get("owner_judgement") or next((x["judgement"] for x in gateways if x["name"] == pool["owner"]), "")
+    return availability(pool["state"], pool["owner"], conditions, health)
 
 
 def unconfirmed_pools(status: RawStatus) -> dict[str, str]:

@@ -3,9 +3,9 @@
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from fsm.health.served import availability
 from fsm.types import MANUAL, SERVICE_ABSENT, SINGLE_GATEWAY, Health, PoolState
 from orchestrator.status.document import GatewayStatus, PoolStatus
+from orchestrator.status.verdict import pool_availability
 
 
 class ObstacleKind(Enum):
@@ -29,8 +29,8 @@ class Obstacle:
 def find_obstacle(pool: PoolStatus, gateways: list[GatewayStatus]) -> Obstacle | None:
     """Return why the pool's failover cannot be tested now, or None if it can."""
     conditions = {each["type"]: each["message"] for each in pool["conditions"]}
-    answer = availability(pool["state"], pool["owner"], conditions)
-    if answer.reason in conditions:  # an outage that is due to the pool's state may be over soon
+    answer = pool_availability(pool, gateways)
+    if answer.reason != pool["state"]:  # an outage that is due to the pool's state may be over soon
         return Obstacle(ObstacleKind.FAULT, f"is not served ({answer.message})")
     if pool["state"] == PoolState.ACTIVE_HEALTHY and pool["standby"] is not None:
         return None

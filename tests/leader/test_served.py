@@ -13,6 +13,7 @@ from orchestrator.kube.status import egress_status, service_status
 from orchestrator.kube.status import pools as kube_status
 from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
 from orchestrator.notify.changes import Snapshot, observe
+from orchestrator.site.expose.progress import State, outcome
 from orchestrator.status import view
 from orchestrator.status.egress import summary
 from orchestrator.status.verdict import displayed_states, verdict
@@ -71,6 +72,8 @@ def answers(site, status):
         samples = (each for metric in replica_metrics(ReplicaSnapshot(pools=known.pools)) for each in metric.samples)
         found["metric"] = POOL not in {each.labels["pool"] for each in samples if each.name == "bgplb_pool_unserved"}
         found["verdict"] = status["verdict"]["word"] != "OUTAGE"
+        forward = replace(known.pool_specs()[POOL], port_mappings=(), forwards=())
+        found["expose"] = outcome(status, forward).state is State.SERVED
         found["notification"] = POOL not in observe(status, Snapshot(), 0).snapshot.unserved
     if known.pools[POOL].state in SERVING_STATES and known.pools[POOL].owner:  # otherwise it waits for the move
         found["verify"] = "is not served" not in getattr(find_obstacle(pool_in(status), status["gateways"]), "text", "")
@@ -132,3 +135,5 @@ async def test_status_reports_a_dead_pool_owner_as_an_outage_even_without_a_lead
     await site.round(ticks=8)
     assert site.machine(POOL).state == "ActiveHealthy"
     assert (verdict(status_of(site))["word"], displayed_states(status_of(site))[POOL]) == ("OUTAGE", "OwnerDown")
+    status = status_of(site)
+    assert "is not served" in find_obstacle(pool_in(status), status["gateways"]).text
