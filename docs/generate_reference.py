@@ -176,8 +176,8 @@ RELATIONS = """
 
 - `lease.renew_every_ms` must be at most a third of `lease.ttl_ms`.
 - `lease.stale_after_ms` must be less than `lease.ttl_ms`, and at least twice `lease.heartbeat_every_ms`.
-- With `onStoreLoss: withdraw`, `lease.ttl_ms` of the gateways must be at least 6000. A gateway with less is not ready
-  ([Loss of the store](../architecture.md#loss-of-the-store)).
+- With `onStoreLoss: withdraw`, `lease.ttl_ms` of the gateways must be at least 6000; start with 10000, and restart the
+  agent. A gateway with less is not ready ([Loss of the store](../architecture.md#loss-of-the-store)).
 - `etcd.cert` needs `etcd.key`, and `etcd.username` needs `etcd.password_file`.
 - The endpoints must all be `http://` or all `https://`; with `ca` or `cert` they must be `https://`.
 - All routing tables must differ from each other and from the kernel's own. `tables.first` takes 65 numbers in a row.

@@ -1,8 +1,7 @@
 """The pure failover logic: state machines, gateway health, placement and desired state. No I/O, clock or randomness.
 
-Terms used throughout:
+docs/introduction.md explains epochs and fencing. Other terms used throughout:
 
-- An epoch is a number that orders the decisions about a pool.
 - A command is the leader's instruction to an edge to route a pool's prefixes to one gateway, under an epoch.
 - A failover plan authorises an edge in advance to move a pool to a given gateway without the leader.
 - A hold is an operator's pause of a pool's automatic moves.

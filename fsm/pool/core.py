@@ -113,6 +113,7 @@ def resume(record: PoolRecord, instant: Instant, leader: str, term: int) -> Pool
     if record.term == term:
         return record
     deadline_s = _deadline(record.state, record.retries, instant)
+    # `moves_s`, the times of recent moves for flap damping, are on the previous leader's clock.
     return replace(record, leader=leader, term=term, deadline_s=deadline_s, moves_s=(), backoff_ms=0)
 
 

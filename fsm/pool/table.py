@@ -6,9 +6,9 @@ fires. Guards and actions are in `fsm.pool.actions`. `fsm.pool.evaluate` derives
 A failover goes from ActiveHealthy through FailureDetected, Withdrawn, PeerUpdated and StandbyAdvertising back to
 ActiveHealthy. A planned move has Draining in place of FailureDetected and Withdrawn.
 
-The *owner* is the gateway that serves the pool, and the *target* the one that it is moving to. Each change of owner has
-a higher *epoch*, and an edge rejects a lower one (NUMBER_REFUSED). EDGE_RENEWED means that an edge is new, has lost its
-saved state or is ahead of etcd. To *arm* a plan is to send an edge a failover, with a reserved epoch, in advance.
+The *owner* is the gateway that serves the pool, and the *target* the one that it is moving to. NUMBER_REFUSED means
+that an edge rejected an outdated epoch. EDGE_RENEWED means that an edge is new, has lost its saved state or is ahead of
+etcd. To *arm* a plan is to send an edge a failover in advance; the ARMED states are those with plans.
 """
 
 from fsm.pool.actions import (
@@ -72,7 +72,9 @@ def _all_except(*states: str) -> tuple[str, ...]:
 
 
 MOVING = (S.FAILURE_DETECTED, S.WITHDRAWN)
+"""The steps of a failover before the edges route to the target."""
 CONVERGING = (S.PEER_UPDATED, S.STANDBY_ADVERTISING)
+"""The steps of any move after that."""
 STABLE = (S.ACTIVE_HEALTHY, S.IDLE)
 LIVE = _all_except(S.TERMINATING)
 _DRAINING, _ADVERTISING = (S.DRAINING,), (S.STANDBY_ADVERTISING,)
@@ -98,7 +100,7 @@ ROWS: tuple[Row[PoolDraft], ...] = (
     Row(E.OWNER_UNFIT, _DRAINING, S.STRANDED, "no gateway can take over", None, (abort_move,)),
     # Failover plans, which an edge executes without the leader.
     *(Row(E.PLAN_OUTDATED, (state,), state, "the standbys changed", None, (arm_plans,)) for state in STABLE),
-    Row(E.PLAN_EXECUTED, (*ARMED, *CONVERGING), S.FAILURE_DETECTED, "adopt", None, _ADOPT_PLAN),
+    Row(E.PLAN_EXECUTED, (*ARMED, *CONVERGING), S.FAILURE_DETECTED, "the edge executed a plan", None, _ADOPT_PLAN),
     Row(
         E.PLAN_EXECUTED, MOVING, S.FAILURE_DETECTED, "the edge executed the next plan", None, (abort_move, *_ADOPT_PLAN)
     ),
@@ -129,7 +131,7 @@ ROWS: tuple[Row[PoolDraft], ...] = (
     Row(
         E.DEADLINE_PASSED, _DRAINING, S.ACTIVE_HEALTHY, "nothing moved yet: stay", not_switched, (cancel_planned_move,)
     ),
-    Row(E.DEADLINE_PASSED, _DRAINING, S.FAILURE_DETECTED, "force it", has_target, _FORCE_MOVE),
+    Row(E.DEADLINE_PASSED, _DRAINING, S.FAILURE_DETECTED, "the planned move timed out", has_target, _FORCE_MOVE),
     Row(E.DEADLINE_PASSED, _DRAINING, S.STRANDED, "no candidate", None, (abort_move,)),
     Row(E.DEADLINE_PASSED, (S.PEER_UPDATED,), S.STANDBY_ADVERTISING, "no reply from its agent; traffic may still flow"),
     Row(E.DEADLINE_PASSED, _ADVERTISING, S.ACTIVE_HEALTHY, "packets pass; AdvertisementPending", is_serving),
@@ -144,9 +146,7 @@ ROWS: tuple[Row[PoolDraft], ...] = (
     Row(E.HOLD_RELEASED, (S.HELD,), S.ACTIVE_HEALTHY, "resume the previous state", None, (clear_held_state,)),
     Row(E.BECAME_EMPTY, (S.ACTIVE_HEALTHY,), S.IDLE, "no address in use: stop announcing", None, (stop_announcing,)),
     Row(E.BECAME_USED, (S.IDLE,), S.STANDBY_ADVERTISING, "the first address is in use", None, _ANNOUNCE),
-    Row(
-        E.BECAME_USED, (S.ACTIVE_HEALTHY,), S.STANDBY_ADVERTISING, "it had moved while empty", not_announcing, _ANNOUNCE
-    ),
+    Row(E.BECAME_USED, (S.ACTIVE_HEALTHY,), S.STANDBY_ADVERTISING, "it moved while Idle", not_announcing, _ANNOUNCE),
     *(
         Row(E.ADDRESSES_CHANGED, (state,), state, "same owner, other prefixes", None, (update_prefixes,))
         for state in (*STABLE, S.STRANDED, S.HELD)

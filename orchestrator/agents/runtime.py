@@ -100,7 +100,7 @@ class AgentRuntime:
             (self._desired_keys.discard if change.value is None else self._desired_keys.add)(change.key)
             try:
                 key_ref = None if legacy_config_owner(self.keys, change.key) else self.keys.parse(change.key)
-                if key_ref is None:
+                if key_ref is None:  # a tunnel config in the key layout of 0.1.0
                     self.groups.on_legacy_update(change)
                     groups_changed = True
                 elif isinstance(key_ref, DesiredKey) and key_ref.type == "group":

@@ -97,7 +97,7 @@ class Committer:
         ok = await self._commit(batches)
         self.pacer.schedule([batch.machine for batch in batches if batch.machine and batch.more])
         if any(batch.deletes_record for batch in batches):
-            self.pacer.schedule(RESYNC)  # its spec must go, and another pool may wait for its prefixes
+            self.pacer.schedule(RESYNC)  # to remove the deleted pool's spec, and to free its prefixes for others
         return ok and self.leads()
 
     async def _commit(self, batches: list[Batch]) -> bool:

@@ -31,7 +31,7 @@ class Pacer:
         self._clock, self._cache, self._backlog, self._period_s = clock, cache, backlog, period_s
         self.work = WorkSet()
         self.progress = 0
-        """Advances even within a pass, because with a thousand pools and little CPU one pass can outlast the lease."""
+        """A counter for the liveness check. It advances within a pass too, because a long one can outlast the lease."""
         self._wake = asyncio.Event()
         self._resync_due_s = self._config_due_s = 0.0
         self._deferred_before = 0
@@ -94,5 +94,6 @@ class Pacer:
     async def decode_after_burst(self) -> None:
         """Decode a follower's deferred events once a burst of them is over, so that it can take over quickly."""
         before, self._deferred_before = self._deferred_before, self._cache.deferred
-        if self._cache.deferred == before > MAX_SYNC_DECODES:
+        burst_ended = self._cache.deferred == before
+        if burst_ended and before > MAX_SYNC_DECODES:
             await self.decode_all()

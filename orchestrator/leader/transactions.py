@@ -140,7 +140,7 @@ class TransactionWriter:
 
 
 def is_conflict(failed: Failed) -> bool:
-    """Whether a guard failed. A writer that subclasses an earlier release says so only through the reason."""
+    """Whether a guard failed. Subclasses of the writer that were written for 0.3.0 do not set `conflict`."""
     return failed.reason == GUARD_FAILED if failed.conflict is None else failed.conflict
 
 

@@ -41,7 +41,7 @@ def test_kustomize_base_is_admitted_with_a_custom_image(accounts: ControlPlane, 
     (tmp_path / "cluster" / "kustomization.yaml").write_text(file)
     options = ("--server-side", "--force-conflicts", "--dry-run=server", "--output=yaml")
     found = accounts.kubectl("apply", *options, "-k", str(tmp_path / "cluster"))
-    assert "image: registry.example.net/bgplb:0.1.0" in found
+    assert "image: registry.example.net/bgplb:VERSION" in found
 
 
 class GuideRunner:

@@ -213,6 +213,7 @@ class EdgePoolController(Controller):
         await self.audit()
 
     async def audit(self) -> None:
+        """Check every pool's routes and AllowedIPs, and repair them."""
         await self._reconciler.audit()
 
     def report(self) -> None:

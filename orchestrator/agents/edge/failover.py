@@ -54,6 +54,7 @@ class FailoverExecutor:
         """The version of the cohorts that the kernel's nexthop objects match."""
         self.running: set[CohortKey] = set()
         self.since_s = 0.0
+        """When the latest failover started."""
 
     @property
     def _pools(self) -> Mapping[str, AcceptedCommand]:
@@ -126,7 +127,7 @@ class FailoverExecutor:
     ) -> list[str]:
         """Record in memory that pools fail over to their standby gateways, and return the pools that may move.
 
-        `plans` maps each pool to the epoch of its plan. A pool that lost its prefixes to another gets an error instead.
+        `plans` maps each pool to the epoch of its plan. A pool that lost its prefixes to another pool gets an error.
         """
         if not plans:
             return []
