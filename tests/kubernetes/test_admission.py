@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import yaml
 
+from orchestrator.intent.pools import MAX_PREFIXES
 from tests.config.texts import POOL
 from tests.kubernetes.chart import objects
 from tests.kubernetes.cluster import ControlPlane, Refused
@@ -78,6 +79,55 @@ def test_admission_rejects_a_prefix_that_overlaps_another_pool(guarded: ControlP
     assert refusal(guarded, pool("adm-other", "192.0.2.64/26")) == ""
     guarded.apply(pool("adm-pool", "192.0.2.0/26", "192.0.2.128/26", serviceAllocation={"namespaces": ["adm-web"]}))
     guarded.apply(pool("adm-pool", "192.0.2.0/26", serviceAllocation={"namespaces": ["adm-web"]}))
+
+
+def test_admission_compares_single_addresses_and_ranges_like_prefixes(guarded: ControlPlane) -> None:
+    def any_pool(name: str, *addresses: str) -> Any:
+        made = pool(name, *addresses)
+        made["spec"].pop("aggregate")
+        return made
+
+    single, span, single6, span6 = "192.0.2.70", "192.0.2.90 - 192.0.2.110", "2001:DB8::5", "2001:db8::ff-2001:db8::1:0"
+    overlaps = {
+        "192.0.2.70": single,
+        "192.0.2.68/30": single,
+        "192.0.2.69-192.0.2.71": single,
+        "192.0.2.100": span,
+        "192.0.2.96/30": span,
+        "192.0.2.110-192.0.2.120": span,
+        "192.0.2.80-192.0.2.90": span,
+        "192.0.2.9-192.0.2.10": "192.0.2.0/26",
+        "2001:db8:0::5": single6,
+        "2001:db8::a00/120": span6,
+        "2001:db8:0:0:0:0:1:0": span6,
+    }
+    free = ["192.0.2.71", "192.0.2.71-192.0.2.89", "192.0.2.111", "192.0.2.112/28", "2001:db8::fe", "2001:db8::1:1"]
+    guarded.apply(any_pool("adm-forms", single, span, single6, span6))
+    try:
+        eventually(lambda: "EIPPool/adm-forms" in refusal(guarded, any_pool("adm-other", single)))
+        for entry, taken in overlaps.items():
+            assert f"does not overlap {taken} of" in refusal(guarded, any_pool("adm-other", entry)), entry
+        for entry in free:
+            assert refusal(guarded, any_pool("adm-other", entry)) == "", entry
+        for address in (single, "192.0.2.90", "192.0.2.110", "2001:db8::5", "2001:db8::ffff"):
+            assert refusal(guarded, service("adm-web", "adm-forms", address)) == "", address
+        for address in ("192.0.2.89", "192.0.2.111", "2001:db8::1:1"):
+            assert f"adm-forms; got {address}" in refusal(guarded, service("adm-web", "adm-forms", address))
+    finally:
+        guarded.kubectl("delete", "eip", "adm-forms")
+
+
+def test_admission_compares_two_pools_of_the_largest_size_within_the_cost_limit(guarded: ControlPlane) -> None:
+    def largest(name: str, group: int) -> Any:
+        entries = (f"2001:db8:aaaa:bbbb:{number:x}:{group}::/96" for number in range(1, MAX_PREFIXES + 1))
+        return pool(name, *entries, aggregate="2001:db8::/32")
+
+    guarded.apply(largest("adm-large", 1))
+    try:
+        eventually(lambda: "EIPPool/adm-large" in refusal(guarded, largest("adm-other", 1)))
+        assert refusal(guarded, largest("adm-other", 2)) == ""
+    finally:
+        guarded.kubectl("delete", "eip", "adm-large")
 
 
 def test_admission_blocks_deleting_a_pool_in_use_without_the_annotation(guarded: ControlPlane) -> None:

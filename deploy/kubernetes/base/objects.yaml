@@ -2648,8 +2648,12 @@ spec:
     - name: prefixes-are-new
       expression: "oldObject == null || object.spec.addresses != oldObject.spec.addresses"
   variables:
+    - name: ours
+      expression: "object.spec.addresses.map(a, [string(a), a.find('^[^-/ ]*')] + [a.find('^[^-/ ]*'), a.find('^[^/]*').find('[^- ]*$')].map(end, string(ip(end)).replace('.', ':').split('::').map(half, half.split(':').filter(g, g != '').map(g, '0000'.substring(size(g)) + g).join())).map(halves, halves.join('00000000000000000000000000000000'.substring(size(halves.join())))))"
+    - name: theirs
+      expression: "params.spec.addresses.map(a, [string(a), a.find('^[^-/ ]*')] + [a.find('^[^-/ ]*'), a.find('^[^/]*').find('[^- ]*$')].map(end, string(ip(end)).replace('.', ':').split('::').map(half, half.split(':').filter(g, g != '').map(g, '0000'.substring(size(g)) + g).join())).map(halves, halves.join('00000000000000000000000000000000'.substring(size(halves.join())))))"
     - name: taken
-      expression: "params.metadata.name == object.metadata.name ? [] : params.spec.addresses.filter(b, object.spec.addresses.exists(a, cidr(a).containsIP(cidr(b).ip()) || cidr(b).containsIP(cidr(a).ip())))"
+      expression: "params.metadata.name == object.metadata.name ? [] : variables.theirs.filter(b, variables.ours.exists(a, (size(a[2]) == size(b[2]) && a[2] <= b[2] && (b[2] <= a[3] || a[0].contains('/') && cidr(a[0]).containsIP(b[1]))) || (size(b[2]) == size(a[2]) && b[2] <= a[2] && (a[2] <= b[3] || b[0].contains('/') && cidr(b[0]).containsIP(a[1]))))).map(b, b[0])"
   validations:
     - expression: "size(variables.taken) == 0"
       messageExpression: "'spec.addresses: a prefix that does not overlap ' + variables.taken[0] + ' of EIPPool/' + params.metadata.name"
@@ -2704,8 +2708,12 @@ spec:
       expression: "oldObject != null && oldObject.metadata.?annotations.orValue({})[?'metallb.io/loadBalancerIPs'].orValue('') == object.metadata.annotations[?'metallb.io/loadBalancerIPs'].orValue('')"
     - name: reserved
       expression: "variables.kept ? [] : params.spec.?reservations.orValue([]).filter(r, !(r.namespace == object.metadata.namespace && r.name == object.metadata.name) && variables.wanted.exists(a, isIP(a) && ip(a) == ip(r.address)))"
+    - name: wantedSpans
+      expression: "variables.wanted.filter(a, isIP(a)).map(a, [string(a), a.find('^[^-/ ]*')] + [a.find('^[^-/ ]*'), a.find('^[^/]*').find('[^- ]*$')].map(end, string(ip(end)).replace('.', ':').split('::').map(half, half.split(':').filter(g, g != '').map(g, '0000'.substring(size(g)) + g).join())).map(halves, halves.join('00000000000000000000000000000000'.substring(size(halves.join())))))"
+    - name: poolSpans
+      expression: "params.spec.addresses.map(a, [string(a), a.find('^[^-/ ]*')] + [a.find('^[^-/ ]*'), a.find('^[^/]*').find('[^- ]*$')].map(end, string(ip(end)).replace('.', ':').split('::').map(half, half.split(':').filter(g, g != '').map(g, '0000'.substring(size(g)) + g).join())).map(halves, halves.join('00000000000000000000000000000000'.substring(size(halves.join())))))"
     - name: outside
-      expression: "variables.kept ? [] : variables.wanted.filter(a, isIP(a) && !params.spec.addresses.exists(p, cidr(p).containsIP(a)))"
+      expression: "variables.kept ? [] : variables.wantedSpans.filter(a, !variables.poolSpans.exists(p, (size(p[2]) == size(a[2]) && p[2] <= a[2] && (a[2] <= p[3] || p[0].contains('/') && cidr(p[0]).containsIP(a[1]))))).map(a, a[0])"
     - name: namespaces
       expression: "params.spec.?serviceAllocation.?namespaces.orValue([])"
     - name: namespaceSelectors

@@ -14,8 +14,12 @@ spec:
     - name: prefixes-are-new
       expression: "oldObject == null || object.spec.addresses != oldObject.spec.addresses"
   variables:
+    - name: ours
+      expression: "{{ include "bgplb.spans" "object.spec.addresses" }}"
+    - name: theirs
+      expression: "{{ include "bgplb.spans" "params.spec.addresses" }}"
     - name: taken
-      expression: "params.metadata.name == object.metadata.name ? [] : params.spec.addresses.filter(b, object.spec.addresses.exists(a, cidr(a).containsIP(cidr(b).ip()) || cidr(b).containsIP(cidr(a).ip())))"
+      expression: "params.metadata.name == object.metadata.name ? [] : variables.theirs.filter(b, variables.ours.exists(a, {{ include "bgplb.spanContains" (list "a" "b") }} || {{ include "bgplb.spanContains" (list "b" "a") }})).map(b, b[0])"
   validations:
     - expression: "size(variables.taken) == 0"
       messageExpression: "'spec.addresses: a prefix that does not overlap ' + variables.taken[0] + ' of EIPPool/' + params.metadata.name"

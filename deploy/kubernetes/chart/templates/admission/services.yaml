@@ -26,8 +26,12 @@ spec:
       expression: "oldObject != null && oldObject.metadata.?annotations.orValue({})[?'metallb.io/loadBalancerIPs'].orValue('') == object.metadata.annotations[?'metallb.io/loadBalancerIPs'].orValue('')"
     - name: reserved
       expression: "variables.kept ? [] : params.spec.?reservations.orValue([]).filter(r, !(r.namespace == object.metadata.namespace && r.name == object.metadata.name) && variables.wanted.exists(a, isIP(a) && ip(a) == ip(r.address)))"
+    - name: wantedSpans
+      expression: "{{ include "bgplb.spans" "variables.wanted.filter(a, isIP(a))" }}"
+    - name: poolSpans
+      expression: "{{ include "bgplb.spans" "params.spec.addresses" }}"
     - name: outside
-      expression: "variables.kept ? [] : variables.wanted.filter(a, isIP(a) && !params.spec.addresses.exists(p, cidr(p).containsIP(a)))"
+      expression: "variables.kept ? [] : variables.wantedSpans.filter(a, !variables.poolSpans.exists(p, {{ include "bgplb.spanContains" (list "p" "a") }})).map(a, a[0])"
     - name: namespaces
       expression: "params.spec.?serviceAllocation.?namespaces.orValue([])"
     - name: namespaceSelectors
