@@ -166,16 +166,18 @@ def test_lab_leaks_no_secret_under_any_fault_or_command(scanner: LeakScanner, au
         pinned(name)
     assert [run(scanner, "lab up", line, auth) for line in IN_A_LAB["lab up"]] == [0, 6]
     scanner.lab = Lab(scanner.lab.lab_id, print)
-    observe.wait_settled(scanner.lab, 2 * MOVE_TIMEOUT_S)
+    settled = observe.wait_settled(scanner.lab, 2 * MOVE_TIMEOUT_S)
     run_each(scanner, "lab status", "lab shell", "lab exec")
     for line in IN_A_LAB["lab fault"]:
         possible = faults.FAULTS[line.split()[0]].is_supported_by(scanner.lab.topology)
-        assert run(scanner, "lab fault", line) == (0 if possible else NotFound.exit_code), scanner.printed
+        # The previous fault may be detected only after it was healed, which leaves the role vacant for a moment.
+        named = line.replace("--on standby", f"--on {settled['standby']}")
+        assert run(scanner, "lab fault", named) == (0 if possible else NotFound.exit_code), scanner.printed
         time.sleep(IN_FORCE_S)
         scanner.scan_host()
         run(scanner, "lab exec", "orch-1 --id {lab} -- bgplb status")
         assert run(scanner, "lab heal", IN_A_LAB["lab heal"][0]) == 0, scanner.printed
-        observe.wait_settled(scanner.lab, 2 * MOVE_TIMEOUT_S)
+        settled = observe.wait_settled(scanner.lab, 2 * MOVE_TIMEOUT_S)
     run_each(scanner, "lab logs", "lab heal")
     scanner.scan_host()
     scanner.scan_lab()
