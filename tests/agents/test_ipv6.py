@@ -169,6 +169,7 @@ async def test_gateway_configures_and_announces_both_address_families(gateway: N
         assert gateway.wireguard.allowed("bgplb-e0", key_of("edge-1")) == {"0.0.0.0/0", "::/0"}
         assert gateway.kernel.ruleset is not None and '"fd78::1"' in gateway.kernel.ruleset
         assert "fd78::1/128" in gateway.applier.text
+        await eventually(lambda: gateway.applier.announced is not None, "the pool is announced")
         announced = gateway.applier.announced
         assert announced is not None and {str(prefix) for prefix in announced.pools[0].prefixes} == set(BOTH)
 
