@@ -26,6 +26,8 @@ DOWNLOADS = 4
 """The number of downloads that run at the same time."""
 NOT_LOCKED = ("bgplb", "pip")
 """Packages that stay in `.venv` even if the lock omits them. If it lists pip, that version is enforced."""
+NOT_PRECOMPILED = r"/site-packages/kubernetes/(aio/)?client/(api|models)/"
+"""Generated modules that bgplb does not use. They have 40 % of all lines in `.venv`."""
 
 
 def canonical(name: str) -> str:
@@ -100,7 +102,8 @@ def install_locked(pip: list[str]) -> None:
         local = ["--no-index", "--find-links", folder]
         run_logged([*pip, "install", "--no-compile", *local, *exactly, LOCK.name], LOG, failure)
     # Some packages ship files that are not valid Python, which pip ignores too.
-    run_logged([pip[0], "-m", "compileall", "-qq", "-j0", str(VENV / "lib")], LOG, failure, tolerate_failure=True)
+    compile_all = [pip[0], "-m", "compileall", "-qq", "-j0", "-x", NOT_PRECOMPILED, str(VENV / "lib")]
+    run_logged(compile_all, LOG, failure, tolerate_failure=True)
 
 
 def build_environment(python: Interpreter, state: str) -> None:
