@@ -23,7 +23,7 @@ from xdist.workermanage import WorkerController
 
 from fsm._compat import members
 from tests import pinned
-from tests.scheduler import EXCLUSIVE, SCHEDULED_PER_FOLDER, TierScheduler
+from tests.scheduler import EXCLUSIVE, SCHEDULED_EARLY, TierScheduler
 from tests.tiers import NOT_SYSTEM, SYSTEM
 
 REPOSITORY = Path(__file__).resolve().parents[1]
@@ -231,12 +231,11 @@ def lab_programs() -> Iterator[None]:
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Order the tiers, give labs and system tests their time, and skip by name what this user may not do."""
-    # One worker has all of these, and mostly waits: with others beside it, the sooner it begins the better.
-    soon = SCHEDULED_PER_FOLDER if hasattr(config, "workerinput") else ()
+    early = SCHEDULED_EARLY if hasattr(config, "workerinput") else ()
     items.sort(
         key=lambda item: (
             item.nodeid.startswith(EXCLUSIVE),
-            not item.nodeid.startswith(soon),
+            not item.nodeid.startswith(early),
             rank_of(tier_of(item.path)),
         )
     )

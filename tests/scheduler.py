@@ -13,8 +13,17 @@ SCHEDULED_PER_TEST = tuple(
 """Where each test has all for itself; elsewhere a file stays together, since its tests may share a server."""
 
 
-SCHEDULED_PER_FOLDER = ("tests/egress/", "tests/kubernetes/", "tests/packages/", "tests/vm/")
-"""Folders whose tests share what is started or built once for all of them: one worker has them, and begins early."""
+SCHEDULED_EARLY = (
+    # The tests of each folder share servers or builds.
+    "tests/egress/",
+    "tests/kubernetes/",
+    "tests/packages/",
+    "tests/vm/",
+    # These wait for BIRD's and etcd's timers. At the end of a run they would leave the processors idle.
+    "tests/contract/bird/test_gateway.py",
+    "tests/contract/store/test_store.py",
+)
+"""Each of these goes to one worker as a whole, at the start of the run, so that CPU-bound tests run beside it."""
 
 
 class TierScheduler(LoadScopeScheduling):
@@ -26,8 +35,8 @@ class TierScheduler(LoadScopeScheduling):
         config.option.loadscopereorder = False  # as it would: the largest files first
 
     def _split_scope(self, nodeid: str) -> str:
-        if folder := next((each for each in SCHEDULED_PER_FOLDER if nodeid.startswith(each)), None):
-            return folder
+        if scope := next((each for each in SCHEDULED_EARLY if nodeid.startswith(each)), None):
+            return scope
         return nodeid if nodeid.startswith(SCHEDULED_PER_TEST) else nodeid.split("::", 1)[0]
 
     def _assign_work_unit(self, node: WorkerController) -> None:

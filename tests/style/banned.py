@@ -166,7 +166,9 @@ def dotted(node: ast.expr, names: dict[str, str]) -> str | None:
 
 def is_banned(name: str, ban: Ban) -> bool:
     """Whether a dotted name is one that the ban lists, or below one that ends in a dot."""
-    return any(name == call or (call.endswith(".") and f"{name}.".startswith(call)) for call in ban.calls)
+    return f"{name}.".startswith(ban.calls) and any(
+        name == call or (call.endswith(".") and f"{name}.".startswith(call)) for call in ban.calls
+    )
 
 
 def is_home(path: str, ban: Ban) -> bool:
@@ -193,16 +195,20 @@ def banned_calls(source: Source) -> list[Finding]:
     """Every use of a banned means outside its home, one finding a line and ban."""
     found: dict[tuple[int, str], Finding] = {}
     used = list(used_names(source))
+    method_calls = [
+        (node.lineno, node.func.attr)
+        for node in source.nodes
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute)
+    ]
     for ban in BANS:
         if is_home(source.path, ban):
             continue
         for line, name in used:
             if is_banned(name, ban):
                 found.setdefault((line, ban.what), Finding(source.path, line, f"{name} {ban.what}: {ban.instead}"))
-        for node in source.nodes:
-            if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in ban.methods:
-                text = f".{node.func.attr}() {ban.what}: {ban.instead}"
-                found.setdefault((node.lineno, ban.what), Finding(source.path, node.lineno, text))
+        for line, method in method_calls:
+            if method in ban.methods:
+                found.setdefault((line, ban.what), Finding(source.path, line, f".{method}() {ban.what}: {ban.instead}"))
     return [*found.values(), *shell_arguments(source), *loop_clocks(source)]
 
 

@@ -34,8 +34,7 @@ FORBIDDEN_WORDS = tuple(
 def forbidden_words(path: str, text: str) -> list[Finding]:
     """Paths of somebody's machine, hosts of package registries, and other words that say where a text comes from."""
     return [
-        Finding(path, number, f"holds {match.group(0)!r}")
-        for number, line in enumerate(text.splitlines(), 1)
+        Finding(path, text.count("\n", 0, match.start()) + 1, f"holds {match.group(0)!r}")
         for pattern in FORBIDDEN_WORDS
-        if (match := pattern.search(line))
+        for match in pattern.finditer(text)
     ]
