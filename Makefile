@@ -1,7 +1,11 @@
 # `make help` lists the targets. Those that need .venv run the setup first (deploy/setup), which does nothing if
 # everything is up to date.
 
-PYTHON ?= python3
+# Prefer the distribution's Python to one earlier on PATH: the packages and the image run on it, and need its version.
+SYSTEM_PYTHON := /usr/bin/python3
+ifndef PYTHON
+PYTHON := $(shell $(SYSTEM_PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo $(SYSTEM_PYTHON) || echo python3)
+endif
 BIN := .venv/bin
 BUILD := build
 

@@ -161,6 +161,26 @@ def test_make_packages_does_not_install_the_etcd_server(monkeypatch: pytest.Monk
     assert [line.split("setup.py")[1] for line in plan.stdout.splitlines() if "setup.py" in line] == [" --venv-only"]
 
 
+@pytest.mark.parametrize(
+    ("system_python", "options", "expected"),
+    [
+        ("exit 0", [], "system"),
+        ("exit 1", [], "python3"),  # too old
+        (None, [], "python3"),
+        ("exit 0", ["PYTHON=python3.13"], "python3.13"),
+    ],
+)
+def test_make_prefers_a_recent_system_python_unless_another_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, system_python: str | None, options: list[str], expected: str
+) -> None:
+    monkeypatch.delenv("PYTHON", raising=False)
+    if system_python:
+        write_program(tmp_path / "system", f"#!/bin/sh\n{system_python}\n")
+    argv = ["make", "--dry-run", "setup", f"SYSTEM_PYTHON={tmp_path}/system", *options]
+    plan = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=True).stdout
+    assert [Path(line.split()[0]).name for line in plan.splitlines() if "setup.py" in line] == [expected]
+
+
 def test_setup_requires_qemu_packages_only_on_request(monkeypatch: pytest.MonkeyPatch) -> None:
     module, steps = script("packages"), script("steps")
     monkeypatch.setattr(module, "is_installed", lambda name: False)
