@@ -69,7 +69,7 @@ chaos: setup ## the full fault injection suite, with packet counts; needs an idl
 	$(BIN)/pytest tests -m chaos
 
 fuzz: setup ## fuzz etcd for ten minutes as compromised agents and operators; other pools must be unaffected (root)
-	BGPLB_FUZZ_S=600 $(BIN)/pytest tests/trust/test_untrusted_writes.py -s
+	BGPLB_FUZZ_S=600 $(BIN)/pytest tests/trust/test_untrusted_writes.py -s -m "" -k "not untimed"
 
 mutants: setup $(BUILD)/mutants/tool ## check that quick tests catch mutations of the safety code (minutes; TARGETS=fencing; SURVIVORS=1: only those)
 	$(BIN)/python -m tests.mutants $(TARGETS) $(if $(SURVIVORS),--survivors)
