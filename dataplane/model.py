@@ -19,7 +19,13 @@ LAST_RULES = (32764, 32765)
 FABRIC_RULE = 977
 """Priority of the rule for packets into the fabric: before 1000, where a VRF would keep them (ip-vrf(8))."""
 
-RULE_PRIORITIES = frozenset({FABRIC_RULE, *range(10077, 10100), *LAST_RULES})
+OUTBOUND_RULES = (10100, 10101, 10102, 10103)
+"""Priorities of the rules for outbound sources, which follow those of the return path."""
+
+POD_RULES = (10104, 10105, 10106, 10107, 10108)
+"""Priorities of the rules for a gateway's own outbound pods. 10110 to 10114 belong to the outbound agent."""
+
+RULE_PRIORITIES = frozenset({FABRIC_RULE, *range(10077, 10100), *OUTBOUND_RULES, *POD_RULES, *LAST_RULES})
 """The only rule priorities that we use; a rule is ours when its priority is in here *and* its protocol is 77."""
 
 UNMATCHABLE_PORT = 65535
@@ -29,6 +35,7 @@ ALIAS_PREFIX = "bgplb:"
 """An interface is ours exactly when its alias (``ip link show``: ``alias``) begins with this."""
 
 TABLE_MAIN = 254
+TABLE_LOCAL = 255
 
 Family = Literal["ipv4", "ipv6"]
 RouteKind = Literal["unicast", "blackhole", "unreachable"]

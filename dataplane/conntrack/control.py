@@ -42,12 +42,16 @@ class SyncConfig:
     session_addresses: tuple[str, ...] = ()
     """Flows that are source-NATed to one of these are replicated."""
     active: tuple[str, ...] = ()
-    """The source NAT prefixes that this gateway serves now. Its table is authoritative for their flows."""
+    """The `floating_address` prefixes that this gateway serves now. Its table is authoritative for their flows."""
     peers: tuple[SyncPeer, ...] = ()
     key_file: str = ""
     """The WireGuard key, from which the TLS identity is derived. Only an agent from before TLS leaves it empty."""
     certificate: str = ""
     """The certificate that the agent has published; it changes with the key."""
+    outbound: tuple[str, ...] = ()
+    """Pool addresses to which outbound flows are source-NATed. Those flows are replicated."""
+    direct: tuple[tuple[str, str], ...] = ()
+    """(pool address, backend) pairs whose flows have no source NAT. They are replicated too."""
 
     @property
     def restart_settings(self) -> tuple[str, str, int, str]:
@@ -74,22 +78,33 @@ class PrefixSet:
         return False
 
 
+def floating_address(flow: Connection) -> bytes:
+    """Return the address with which a replicated flow moves: that of its source NAT, or else the pool's."""
+    return flow.target if flow.answered == flow.source else flow.answered
+
+
 class FlowFilter:
     """Selects the conntrack entries to replicate: flows that another gateway can continue after a failover.
 
-    It applies to sent and received entries. A flow's replies must go to an address that moves with the pool. A replica
-    of any other flow would send them to the former owner, and so hang a flow that would otherwise start afresh.
+    It applies to sent and received entries. A flow's replies must go to, or through, an address that moves with the
+    pool. A replica of any other flow would send them to the former owner, and so hang a flow that would otherwise start
+    afresh.
     """
 
     def __init__(self, config: SyncConfig) -> None:
         self._ignored = frozenset(ip_address(address).packed for address in config.ignored)
-        self._sessions = frozenset(ip_address(address).packed for address in config.session_addresses)
+        self._sessions = frozenset(
+            ip_address(address).packed for address in (*config.session_addresses, *config.outbound)
+        )
+        self._direct = frozenset((ip_address(a).packed, ip_address(b).packed) for a, b in config.direct)
         self._tenant_prefixes = PrefixSet(config.blocks)
 
     def __contains__(self, flow: object) -> bool:
         assert isinstance(flow, Connection)
-        if flow.answered == flow.source or flow.status & SEQ_ADJUST:
+        if flow.status & SEQ_ADJUST:
             return False
+        if flow.answered == flow.source:
+            return (flow.target, flow.answering) in self._direct and flow.source not in self._ignored
         if flow.answered in self._sessions:
             return flow.source not in self._ignored
         # An agent from before TLS lists no session addresses, and its host's own addresses as `ignored`.

@@ -14,7 +14,7 @@ from ipaddress import ip_address
 from itertools import compress
 
 from dataplane.conntrack import wire
-from dataplane.conntrack.control import FlowFilter, PrefixSet, SyncConfig, SyncStatus
+from dataplane.conntrack.control import FlowFilter, PrefixSet, SyncConfig, SyncStatus, floating_address
 from dataplane.conntrack.table import STICKY_BITS, TOLERANCE_S, Events, Table
 from dataplane.conntrack.wire import Connection
 from fsm.ports import Clock
@@ -82,7 +82,7 @@ class Replicator:
         # We may have written a new entry with the same tuple since, and our own writes raise no event.
         for flow in self._table.missing(early):
             left_s = self._untrack(flow.key) - now
-            if flow.answered in self._active:
+            if floating_address(flow) in self._active:
                 deletions.append(self._deletion(flow, int(left_s)))
             else:
                 self.lost_replicas = True
@@ -133,7 +133,7 @@ class Replicator:
         if not full and (abs(timeout_s - left_s) <= TOLERANCE_S or timeout_s > left_s > _REFRESH_BELOW_S):
             return None
         self._track(key, now + timeout_s)
-        return wire.AGE_LIVE if full and age_s <= TOLERANCE_S and flow.answered in self._active else age_s
+        return wire.AGE_LIVE if full and age_s <= TOLERANCE_S and floating_address(flow) in self._active else age_s
 
     def install(self, received: Iterable[tuple[int, Connection]]) -> list[bytes]:
         """Write a peer's (age, entry) pairs to the local conntrack table.
@@ -147,7 +147,7 @@ class Replicator:
                 continue
             self._status.taken += 1
             # Live events always count: during a move, the last packets still pass the former owner.
-            if age_s != wire.AGE_LIVE and flow.answered in self._active:
+            if age_s != wire.AGE_LIVE and floating_address(flow) in self._active:
                 if flow.key not in self._expiry_s:
                     unknown.append(flow)
             elif timeout_s := self._table.replica_timeout_s(age_s, flow):
@@ -178,7 +178,7 @@ class Replicator:
         An entry also counts as unused if its timeout matches the peer's. That covers replicas installed before this
         process started, and flows that have been idle since their pool moved.
         """
-        entries = [flow for flow in received if flow in self._filter and flow.answered not in self._active]
+        entries = [flow for flow in received if flow in self._filter and floating_address(flow) not in self._active]
         ended = [
             local
             for flow, local in zip(entries, self._table.get(entries), strict=True)

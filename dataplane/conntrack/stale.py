@@ -5,12 +5,14 @@ NAT is decided by a flow's first packet. A UDP client that keeps sending would k
 
 from collections.abc import Collection, Iterable, Sequence
 from ipaddress import ip_address
+from typing import TypeVar
 
 from dataplane.conntrack import query, wire
 from dataplane.conntrack.wire import Connection
 from fsm.records.forwarding import Forward, PortRule
 
-_PROTOCOL_NUMBERS = {"tcp": wire.TCP, "udp": wire.UDP}
+PROTOCOL_NUMBERS = {"tcp": wire.TCP, "udp": wire.UDP}
+R = TypeVar("R", bound=PortRule)
 
 
 def delete_outdated(before: Sequence[PortRule], now: Sequence[PortRule], own: Collection[str] = ()) -> None:
@@ -44,10 +46,16 @@ def delete_untranslated(rules: Sequence[PortRule], own: Collection[str]) -> None
 
 
 def _target(rules: Iterable[PortRule], flow: Connection, own_addresses: Collection[str]) -> tuple[str, int] | None:
+    rule = matching_rule(rules, flow, own_addresses)
+    return (rule.to, rule.translated(int.from_bytes(flow.target_port))) if rule else None
+
+
+def matching_rule(rules: Iterable[R], flow: Connection, own_addresses: Collection[str]) -> R | None:
+    """Return the first DNAT rule that matches the flow's original destination."""
     port = int.from_bytes(flow.target_port)
     for rule in rules:
-        if rule.port <= port <= rule.end_port and _PROTOCOL_NUMBERS[rule.protocol] == flow.protocol:
+        if rule.port <= port <= rule.end_port and PROTOCOL_NUMBERS[rule.protocol] == flow.protocol:
             address = ip_address(flow.target)
             if address.version == rule.version and str(address) in ((rule.address,) if rule.address else own_addresses):
-                return rule.to, rule.translated(port)
+                return rule
     return None

@@ -5,11 +5,10 @@ from contextlib import closing
 from ipaddress import ip_interface, ip_network
 from typing import NamedTuple
 
-from dataplane.model import TABLE_MAIN, Address, Link, Route
+from dataplane.model import TABLE_LOCAL, TABLE_MAIN, Address, Link, Route
 from dataplane.rtnetlink.reader import RtnetlinkReader
 from fsm.overlap import intersects, span
 
-_TABLE_LOCAL = 255
 _CONFIGURED = 3, 4, 9, 16
 """The route protocols boot, static, ra and dhcp."""
 _MIN_PREFIX_LENGTH = {4: 8, 6: 16}
@@ -64,7 +63,7 @@ def host_networks(namespace: str | None = None, *, routes: bool = True, learned:
     """
     with closing(RtnetlinkReader(namespace)) as reader:
         links = reader.read_links()
-        tables = {TABLE_MAIN, *(rule.table for rule in reader.read_rules())} - {0, _TABLE_LOCAL} if routes else ()
+        tables = {TABLE_MAIN, *(rule.table for rule in reader.read_rules())} - {0, TABLE_LOCAL} if routes else ()
         protocols = (0,) if learned else _CONFIGURED
         all_routes = [route for table in tables for protocol in protocols for route in reader.read(table, protocol)]
         return foreign_networks(links.values(), reader.read_addresses(links), all_routes)

@@ -2,8 +2,12 @@
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from dataplane.nft.allow_lists import allow_list_rules
+from dataplane.nft.matches import address, arrives_at, family, not_hairpin, one_of, port, span
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
+from dataplane.nft.source_nat import source_nat_rules
 from fsm.records.forwarding import Forward, PortMapping, PortRule
+from fsm.records.outbound import SourceNat
 
 _BEFORE_DSTNAT = -101
 """Only a connection's first DNAT counts, and that of another program must not divert an exposed port unnoticed."""
@@ -11,22 +15,44 @@ _AFTER_DSTNAT = 100
 """After the DNAT of container engines, kube-proxy and firewalls."""
 _SRCNAT = 100
 """After the source NAT to a pool's session address, which therefore takes precedence."""
-_LOOPBACK = {4: "127.0.0.0/8", 6: "::1/128"}
+_LAST = 300
+TRANSLATING_MARK = 0x10
+"""The packet mark bit that tells an edge's policy rules that its source NAT is in place. Common CNIs leave it alone."""
 
 
-def mapping_rules(mappings: Sequence[PortMapping], interface_prefix: str) -> str | None:
-    """Render an edge's rules that DNAT incoming and locally generated traffic to pool addresses.
+def mapping_rules(
+    mappings: Sequence[PortMapping],
+    interface_prefix: str,
+    source_nat: Sequence[SourceNat] = (),
+    own: Collection[str] = (),
+) -> str | None:
+    """Render an edge's rules that DNAT incoming and locally generated traffic to pool addresses, with its allow-lists.
 
-    The first matching rule wins.
+    The first matching rule wins. The outbound connections in `source_nat` get their public address, and reach the
+    mappings like any client. `own` lists the edge's addresses.
     """
-    if not mappings:
-        return None
-    dnat_rules = [[*_matches(mapping), _dnat(mapping)] for mapping in mappings]
-    # BGP, BFD and replies to probes arrive through the tunnels, and belong to the edge whatever is mapped.
-    tunnels: list[Json] = [is_(meta("iifname"), f"{interface_prefix}*"), {"accept": None}]
-    hooks = {"mappings": "prerouting", "mappings_output": "output"}
-    chains = [chain(name, "nat", hook, _BEFORE_DSTNAT) for name, hook in hooks.items()]
-    return ruleset_of(chains, [*rules("mappings", [tunnels, *dnat_rules]), *rules("mappings_output", dnat_rules)])
+    chains, listed = source_nat_rules(source_nat, mappings, own, interface_prefix)
+    if mappings:
+        dnat_rules = [[*arrives_at(mapping), _dnat(mapping)] for mapping in mappings]
+        hooks = {"mappings": "prerouting", "mappings_output": "output"}
+        filters, filter_rules = allow_list_rules(mappings, source_nat, interface_prefix)
+        chains += [*(chain(name, "nat", hook, _BEFORE_DSTNAT) for name, hook in hooks.items()), *filters]
+        listed += rules("mappings", [*not_hairpin(source_nat, interface_prefix), *dnat_rules])
+        listed += [*rules("mappings_output", dnat_rules), *filter_rules]
+    return ruleset_of(chains, listed) if chains else None
+
+
+def marking_rules(prefixes: Sequence[str]) -> str:
+    """Render an edge's rules that set TRANSLATING_MARK for `prefixes`, which must not overlap.
+
+    Packets to them get it too, for a firewall that checks their reverse path in its forward chain.
+    """
+    mark = _assign(meta("mark"), {"|": [meta("mark"), TRANSLATING_MARK]})
+    listed: list[list[Json]] = []
+    for version in (4, 6):
+        if same := [prefix_of(each) for each in prefixes if (":" in each) == (version == 6)]:
+            listed += [[is_(address(version, side), one_of(same)), mark] for side in ("saddr", "daddr")]
+    return ruleset_of([chain("source_nat_mark", "filter", "prerouting", _LAST)], rules("source_nat_mark", listed))
 
 
 def forward_rules(
@@ -67,35 +93,35 @@ def forward_rules(
 
 def _masquerade(rule: Forward, ports: range | None) -> Iterator[list[Json]]:
     if ports:  # a client with a privileged port keeps one, because NFS servers check that
-        source = is_({"payload": {"protocol": rule.protocol, "field": "sport"}}, ports[0], ">=")
-        yield [*_after_translation(rule), source, {"masquerade": {"port": _span(ports[0], ports[-1])}}]
+        source = is_(port(rule.protocol, "sport"), ports[0], ">=")
+        yield [*_after_translation(rule), source, {"masquerade": {"port": span(ports[0], ports[-1])}}]
     yield [*_after_translation(rule), {"masquerade": None}]
 
 
 def _after_translation(rule: Forward) -> list[Json]:
     return [
-        is_({"ct": {"key": f"{_family(rule)} daddr", "dir": "original"}}, rule.address),
+        is_({"ct": {"key": f"{family(rule.version)} daddr", "dir": "original"}}, rule.address),
         is_(_destination(rule), rule.to),
-        is_(_port(rule), _span(rule.to_port, rule.translated(rule.end_port))),
+        is_(_port(rule), span(rule.to_port, rule.translated(rule.end_port))),
     ]
 
 
 def _arriving(rule: Forward, *, local: bool) -> Iterator[list[Json]]:
     if not local:
-        yield [*_matches(rule), _dnat(rule)]
+        yield [*arrives_at(rule), _dnat(rule)]
         return
     changes = [_assign(_destination(rule), rule.to)]
     if rule.to_port != rule.port:
         changes.append(_assign(_port(rule), _translated_port(rule)))
         if (rule.protocol, rule.version) == ("udp", 4):  # nft would adjust a checksum of 0, which means "none"
             checksum = {"payload": {"protocol": "udp", "field": "checksum"}}
-            yield [*_matches(rule), is_(checksum, 0), *changes, _assign(checksum, 0), {"accept": None}]
-    yield [*_matches(rule), *changes, {"accept": None}]
+            yield [*arrives_at(rule), is_(checksum, 0), *changes, _assign(checksum, 0), {"accept": None}]
+    yield [*arrives_at(rule), *changes, {"accept": None}]
 
 
 def _dnat_as_rewritten(rule: Forward) -> list[Json]:
     """Restore the address first: writing an IPv6 address leaves a wrong receive checksum until it is undone."""
-    target = {"family": _family(rule), "addr": rule.to, "port": _port(rule)}
+    target = {"family": family(rule.version), "addr": rule.to, "port": _port(rule)}
     return [_assign(_destination(rule), rule.address), {"dnat": target}]
 
 
@@ -103,16 +129,8 @@ def _assign(key: Json, value: object) -> Json:
     return {"mangle": {"key": key, "value": value}}
 
 
-def _matches(rule: PortRule) -> list[Json]:
-    ports = is_(_port(rule), _span(rule.port, rule.end_port))
-    if rule.address:
-        return [is_(_destination(rule), rule.address), ports]
-    local = is_({"fib": {"result": "type", "flags": ["daddr"]}}, "local")
-    return [is_(_destination(rule), prefix_of(_LOOPBACK[rule.version]), "!="), ports, local]
-
-
 def _dnat(rule: PortRule) -> Json:
-    target: Json = {"family": _family(rule), "addr": rule.to}
+    target: Json = {"family": family(rule.version), "addr": rule.to}
     if rule.translated(rule.port) != rule.port:
         target["port"] = _translated_port(rule)
     return {"dnat": target}
@@ -120,21 +138,13 @@ def _dnat(rule: PortRule) -> Json:
 
 def _translated_port(rule: PortRule) -> Json | int:
     # Given a range, the kernel would pick any port of it.
-    pairs = [[port, rule.translated(port)] for port in rule.ports]
+    pairs = [[number, rule.translated(number)] for number in rule.ports]
     return pairs[0][1] if len(pairs) == 1 else {"map": {"key": _port(rule), "data": {"set": pairs}}}
 
 
-def _family(rule: PortRule) -> str:
-    return "ip" if rule.version == 4 else "ip6"
-
-
 def _destination(rule: PortRule) -> Json:
-    return {"payload": {"protocol": _family(rule), "field": "daddr"}}
+    return address(rule.version, "daddr")
 
 
 def _port(rule: PortRule) -> Json:
-    return {"payload": {"protocol": rule.protocol, "field": "dport"}}
-
-
-def _span(first: int, last: int) -> Json | int:
-    return first if first == last else {"range": [first, last]}
+    return port(rule.protocol, "dport")

@@ -1,4 +1,4 @@
-"""Builds the marking, probe DNAT and MSS rules of the nftables table ``inet bgplb``. No I/O, and no drop rules.
+"""Builds the marking, probe DNAT and MSS rules of the nftables table ``inet bgplb``. No I/O.
 
 A rule set is held as the JSON objects that ``nft -j list table`` would print for it (libnftables-json(5)), so that what
 should be there and what is there compare as text. Chains, in the order in which a packet meets them:
@@ -25,6 +25,7 @@ FAMILY = "inet"
 _TCP_IP_HEADERS = {"ipv4": 40, "ipv6": 60}
 _MANGLE, _DSTNAT = -150, -100
 _ALL_BITS = 0xFFFFFFFF
+_PROTOCOL_NUMBERS = {"icmp": 1, "tcp": 6, "udp": 17, "icmpv6": 58, "ipv6-icmp": 58}
 
 Json = dict[str, Any]
 
@@ -66,7 +67,7 @@ class GatewayRules:
                 chain("probe", "nat", "prerouting", _DSTNAT),
                 chain("output", "route", "output", _MANGLE),
                 chain("postrouting", "filter", "postrouting", _MANGLE),
-                *_regular_chains("clamp_in", "clamp_out"),
+                *regular_chains("clamp_in", "clamp_out"),
                 *rules("prerouting", [*prerouting, _if_syn("clamp_in")]),
                 *rules("probe", self._probe_rules(devices)),
                 *rules("output", [_copy_mark(tunnel.mark, self.mask) for tunnel in self.tunnels]),
@@ -109,7 +110,7 @@ class EdgeRules:
         return _render(
             [
                 chain("forward", "filter", "forward", _MANGLE),
-                *_regular_chains("clamp"),
+                *regular_chains("clamp"),
                 *rules("forward", [_if_syn("clamp")]),
                 *rules("clamp", clamps),
             ]
@@ -136,6 +137,14 @@ def ruleset_of(chains: Iterable[Json], rules: Iterable[Json]) -> str:
     return _render([*chains, *sorted(rules, key=lambda item: order.index(item["rule"]["chain"]))])
 
 
+def joined(*rulesets: str | None) -> str | None:
+    """Join rule sets that have no chain in common. Returns None if all are None."""
+    if len(given := [each for each in rulesets if each is not None]) < 2:
+        return given[0] if given else None
+    parts = [parts_of(each) for each in given]
+    return ruleset_of((x for chains, _ in parts for x in chains.values()), (x for _, listed in parts for x in listed))
+
+
 def transaction(ruleset: str | None) -> str:
     """Build the JSON transaction that atomically replaces the table with `ruleset`, or deletes it if None.
 
@@ -158,6 +167,8 @@ def _without_handles(item: Any) -> Any:
     if isinstance(item, dict):
         if isinstance(item.get("counter"), dict):
             item = {**item, "counter": None}
+        if item.get("left") == meta("l4proto"):
+            item = {**item, "right": _numbered(item["right"])}
         return {key: _without_handles(value) for key, value in item.items() if key != "handle"}
     if isinstance(item, list):
         return [_without_handles(value) for value in item]
@@ -174,7 +185,7 @@ def rules(name: str, given: Iterable[list[Json]]) -> list[Json]:
     return [{"rule": {"family": FAMILY, "table": TABLE, "chain": name, "expr": expressions}} for expressions in given]
 
 
-def _regular_chains(*names: str) -> list[Json]:
+def regular_chains(*names: str) -> list[Json]:
     return [{"chain": {"family": FAMILY, "table": TABLE, "name": name}} for name in names]
 
 
@@ -228,7 +239,14 @@ def _ct(key: str) -> Json:
 
 
 def is_(left: Json, right: object, operator: str = "==") -> Json:
-    return {"match": {"op": operator, "left": left, "right": right}}
+    return {"match": {"op": operator, "left": left, "right": _numbered(right) if left == meta("l4proto") else right}}
+
+
+def _numbered(protocols: object) -> object:
+    """Replace protocol names by numbers. nft reads and prints names by /etc/protocols, which a minimal host lacks."""
+    if isinstance(protocols, dict) and "set" in protocols:
+        return {"set": [_numbered(each) for each in protocols["set"]]}
+    return _PROTOCOL_NUMBERS.get(protocols, protocols) if isinstance(protocols, str) else protocols
 
 
 def _mangle(key: Json, value: object) -> Json:

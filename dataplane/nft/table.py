@@ -12,9 +12,10 @@ from dataplane.nft.rules import FAMILY, TABLE, normalise, transaction
 
 
 class Nft:
-    """One namespace's table ``inet bgplb``. Other tables are never touched."""
+    """One namespace's table ``inet bgplb``, or `table` in its place. Other tables are never touched."""
 
-    def __init__(self, namespace: str | None = None, deadline_s: float = 5.0) -> None:
+    def __init__(self, namespace: str | None = None, deadline_s: float = 5.0, table: str = TABLE) -> None:
+        self._table = table
         self._namespace = namespace
         self._deadline_s = deadline_s
         self._applied_by_listing: dict[str, str] = {}
@@ -27,7 +28,7 @@ class Nft:
         differently.
         """
         try:
-            listing = await self._nft("list", "table", FAMILY, TABLE)
+            listing = await self._nft("list", "table", FAMILY, self._table)
         except KernelRefused as error:
             if "No such file or directory" in str(error):
                 return None
@@ -40,10 +41,10 @@ class Nft:
 
         Raises KernelRefused with nft's message if it is rejected. The old table then stays.
         """
-        await self._nft("-f", "-", stdin=transaction(ruleset))
+        await self._nft("-f", "-", stdin=self._renamed(transaction(ruleset)))
         if ruleset is None:
             return
-        normalised = normalise(await self._nft("list", "table", FAMILY, TABLE))
+        normalised = normalise(await self._nft("list", "table", FAMILY, self._table))
         self._applied_by_listing = {normalised: ruleset}
 
     async def ensure(self, ruleset: str | None) -> bool:
@@ -53,12 +54,17 @@ class Nft:
                 return False
             await self.apply(ruleset)
             if await self.read() != ruleset:
-                raise KernelError(f"table {FAMILY} {TABLE} was changed by another program during the update")
+                raise KernelError(f"table {FAMILY} {self._table} was changed by another program during the update")
             return True
 
     async def conflicts(self, ours: MarkUsage) -> tuple[ForeignRule, ...]:
         """Return the foreign rules that conflict with our marks. Expensive: it lists the whole ruleset."""
         return find_conflicts(await self._nft("--terse", "list", "ruleset"), ours)
+
+    def _renamed(self, commands: str) -> str:
+        for key in ("table", "name") if self._table != TABLE else ():
+            commands = commands.replace(f'"{key}": "{TABLE}"', f'"{key}": "{self._table}"')
+        return commands
 
     async def _nft(self, *arguments: str, stdin: str = "") -> str:
         return await run("nft", "-j", *arguments, stdin=stdin, namespace=self._namespace, deadline_s=self._deadline_s)

@@ -194,13 +194,19 @@ def _udp_flows(address: str, port: int) -> dict[_Endpoint, list[wire.Connection]
     return found
 
 
-async def _is_alive(address: str, port: int, timeout_s: float) -> bool:
-    """Return whether a host answers a ping, or answers or refuses a TCP handshake."""
+async def answers_ping(address: str, timeout_s: float, namespace: str | None = None) -> bool:
     answered = asyncio.Event()
-    with suppress(TimeoutError, KernelRefused), closing(EchoSocket(None, address)) as echo:
+    with suppress(TimeoutError, KernelRefused), closing(EchoSocket(None, address, namespace=namespace)) as echo:
         echo.listen(lambda: echo.receive(lambda _number, _sender: answered.set()))
         echo.send(address, 0)
-        await asyncio.wait_for(answered.wait(), timeout_s / 3)
+        await asyncio.wait_for(answered.wait(), timeout_s)
+    return answered.is_set()
+
+
+async def _is_alive(address: str, port: int, timeout_s: float) -> bool:
+    """Return whether a host answers a ping, or answers or refuses a TCP handshake."""
     with suppress(OSError):
-        return answered.is_set() or not await path_error(address, port, None, None, timeout_s / 3)
+        return await answers_ping(address, timeout_s / 3) or not await path_error(
+            address, port, None, None, timeout_s / 3
+        )
     return False

@@ -10,7 +10,9 @@ import os
 import re
 import socket
 import ssl
+from collections.abc import Iterable
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from functools import cache
 from http import HTTPStatus
 from typing import NamedTuple
@@ -35,6 +37,22 @@ class CheckResult(NamedTuple):
     http_status: int | None = None
 
 
+def by_node_port(check: HealthCheck, own_addresses: Iterable[str]) -> HealthCheck:
+    """Point a check that has a `node_port` at the first of this gateway's addresses that has its IP version.
+
+    kube-proxy applies a Service's traffic policy to its node ports too, but not its source ranges.
+    """
+    ipv6 = ":" in check.address
+    own = next((each for each in own_addresses if each and (":" in each) == ipv6), "")
+    if not (check.node_port and own):
+        return check
+    return replace(check, address=own, port=check.node_port, host=check.host or _target(check))
+
+
+def _target(check: HealthCheck) -> str:
+    return f"[{check.address}]:{check.port}" if ":" in check.address else f"{check.address}:{check.port}"
+
+
 async def attempt(check: HealthCheck, namespace: str | None, timeout_s: float) -> str:
     """Run a health check once, and return the reason for its failure, or "" if it passed."""
     return (await run_check(check, namespace, timeout_s)).error
@@ -46,7 +64,7 @@ async def run_check(check: HealthCheck, namespace: str | None, timeout_s: float)
     The result includes nothing from the service's response except the HTTP status code.
     """
     ipv6 = ":" in check.address
-    target = f"[{check.address}]:{check.port}" if ipv6 else f"{check.address}:{check.port}"
+    target = _target(check)
     error, status = "connect timed out", None
     try:
         if not check.path:

@@ -33,7 +33,7 @@ from dataplane.diff import (
 from dataplane.errors import Conflict, KernelError, KernelRefused, KernelTimeout
 from dataplane.host.loop_thread import in_side_thread
 from dataplane.host.namespace import in_namespace, open_namespace
-from dataplane.model import ROUTE_PROTOCOL, TABLE_MAIN, Address, KernelState, Link, Route
+from dataplane.model import ROUTE_PROTOCOL, TABLE_LOCAL, TABLE_MAIN, Address, KernelState, Link, Route
 from dataplane.rtnetlink.nexthops import Nexthops
 from dataplane.rtnetlink.reader import RtnetlinkReader
 from dataplane.rtnetlink.route_writer import Attempt, Change, RouteWriter
@@ -46,8 +46,8 @@ DEADLINE_S = 2.0
 _ABSENT = frozenset({errno.ENOENT, errno.ESRCH, errno.ENODEV, errno.EADDRNOTAVAIL})
 _IFA_F_NODAD = 0x02
 _FOREVER = 0xFFFFFFFF
-_TABLE_LOCAL, _LOCAL_ROUTE_LIFETIME_S = 255, 2
-"""The kernel's local table, and the lifetime of the temporary local route that `add_local_route` adds."""
+_LOCAL_ROUTE_LIFETIME_S = 2
+"""The lifetime of the temporary local route that `add_local_route` adds."""
 _LINK_LOCAL = ip_network("fe80::/10")
 
 
@@ -215,7 +215,7 @@ class Netlink:
         """
         host = ip_interface(address.cidr).ip
         fields: dict[str, object] = {"dst": str(host), "dst_len": 128, "family": socket.AF_INET6, "type": "local"}
-        fields |= {"table": _TABLE_LOCAL, "priority": 1, "proto": ROUTE_PROTOCOL}
+        fields |= {"table": TABLE_LOCAL, "priority": 1, "proto": ROUTE_PROTOCOL}
         fields["RTA_EXPIRES"] = struct.pack("=I", _LOCAL_ROUTE_LIFETIME_S)
         op = f"add local route for {address}"
         await self._call(op, lambda ip: ip.route("replace", oif=self._index(address.device), **fields), missing_ok=True)

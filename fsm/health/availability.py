@@ -41,7 +41,7 @@ def path_conditions(
 
     A fault on one edge raises no condition while another edge works. `reports` are the edges' reports on the pool.
     """
-    expected = "" if spec.deleted else digest(spec.port_mappings, spec.proxy_neighbors)
+    expected = "" if spec.deleted else digest(spec.port_mappings, spec.proxy_neighbors, spec.source_nat)
     unmapped = [edge for edge, report in reports.items() if report.mapped != expected] if expected and reports else []
     if not (unmapped or owner.dead_edges or owner.faults or owner.edge_faults or owner.lost_family):
         return []
@@ -59,12 +59,19 @@ def path_conditions(
         text = "; ".join(f"{host}: {fault.detail}" for host, fault in blocking.items())
         conditions.append(Condition(PATH_BLOCKED, "NotForwarded", text))
     elif unmapped:
-        text = f"{', '.join(unmapped)} has not applied portMappings or proxyNeighbors; if this lasts, upgrade its agent"
+        text = f"{', '.join(unmapped)} has not applied {_edge_settings(spec)}; if this lasts, upgrade its agent"
         conditions.append(Condition(PATH_BLOCKED, NOT_MAPPED, text))
     if owner.lost_family:
         text = f"{owner.lost_family} is down on {owner.name} and on every standby; the other family works"
         conditions.append(Condition(FAMILY_DOWN, "NoGatewayServesIt", text))
     return conditions
+
+
+def _edge_settings(spec: PoolSpec) -> str:
+    """Name the pool's settings that an edge is most likely too old for."""
+    if any(mapping.sources for mapping in spec.port_mappings):
+        return "the allow-list, and an agent that is too old to filter keeps the port closed"
+    return "the source NAT for outbound traffic" if spec.source_nat else "portMappings or proxyNeighbors"
 
 
 def kubernetes_conditions(spec: PoolSpec, owner: GatewayView) -> list[Condition]:

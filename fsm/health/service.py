@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from fsm.health.gateway import UNREACHABLE, GatewayView
 from fsm.records import Condition, NodePoolReport, PoolSpec
-from fsm.records.forwarding import digest
+from fsm.records.return_routes import gateway_digest
 from fsm.types import SERVICE_ABSENT, SERVICE_DOWN, Health, NotReady, Probe
 
 SERVICE_DEGRADED = "ServiceDegraded"
@@ -28,7 +28,9 @@ def with_service(
     """
     if not spec.has_service_check or (spec.empty and not spec.forwards):
         return gateways
-    reports = {name: report for name, report in reports.items() if report.forwarded == digest(spec.forwards)}
+    outbound = spec.outbound is not None and bool(spec.session_addresses)
+    expected = gateway_digest(spec.forwards, spec.session_addresses, outbound=outbound)
+    reports = {name: report for name, report in reports.items() if report.forwarded == expected}
     results: dict[str, str] = dict.fromkeys(gateways, Probe.UNKNOWN)
     for name, view in gateways.items():
         if name in reports and (view.heartbeat_fresh or reports[name].service == Probe.FAILING):

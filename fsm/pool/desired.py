@@ -52,6 +52,7 @@ def edge_pool(record: PoolRecord, spec: PoolSpec) -> EdgePool:
         plan=plan,
         port_mappings=spec.port_mappings,
         proxy_neighbors=spec.proxy_neighbors,
+        source_nat=spec.source_nat,
     )
 
 
@@ -126,11 +127,14 @@ def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> 
             spec.locator,
             position,
             egress_epoch(record, spec, gateway),
-            spec.session_addresses,
+            () if spec.outbound else spec.session_addresses,
             holds,
-            health_check=None if spec.empty else spec.health_check,
+            health_check=None if spec.empty else spec.gateway_check,
             forwards=spec.forwards,
             direct=direct,
+            outbound=spec.outbound_sources,
+            outbound_excluded=spec.outbound.excluded if spec.outbound else (),
+            next_hops=spec.session_addresses if spec.outbound else (),
         )
     return desired
 

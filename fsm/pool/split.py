@@ -12,7 +12,6 @@ from fsm.health.gateway import FORWARDING, UNREACHABLE, GatewayView
 from fsm.health.local_traffic import loses_endpoints
 from fsm.pool.view import PoolView, fresh_edges
 from fsm.records import Condition, EdgePoolReport, PoolRecord, PoolSpec
-from fsm.records.forwarding import digest
 
 EDGES_SPLIT = "EdgesSplit"
 
@@ -60,7 +59,7 @@ def _misses_mappings(edge: str, report: EdgePoolReport, view: PoolView) -> bool:
     if edge not in view.commands:
         return False
     command, revision = view.commands[edge]
-    return revision > report.revision and report.mapped != digest(command.port_mappings, command.proxy_neighbors)
+    return revision > report.revision and report.mapped != command.mapped
 
 
 def rejoining_edges(record: PoolRecord, view: PoolView, damped: bool) -> tuple[str, ...]:

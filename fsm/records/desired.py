@@ -4,7 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from fsm.records.cluster import PodTarget
-from fsm.records.forwarding import Forward, PortMapping
+from fsm.records.forwarding import Forward, PortMapping, digest
+from fsm.records.outbound import SourceNat
 from fsm.records.schema import SCHEMA
 from fsm.records.specs import HealthCheck
 from fsm.records.sync import SyncPeer
@@ -89,6 +90,13 @@ class EdgePool:
     """Whether the edge tells the gateways where it routes the pool, so that its session addresses follow."""
     port_mappings: tuple[PortMapping, ...] = ()
     proxy_neighbors: bool = False
+    source_nat: tuple[SourceNat, ...] = ()
+    """Translates the pool's outbound connections to a public address."""
+
+    @property
+    def mapped(self) -> str:
+        """The digest that an edge reports once it applies the pool's mappings, proxy entries and source NAT."""
+        return digest(self.port_mappings, self.proxy_neighbors, self.source_nat)
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +124,19 @@ class NodePool:
     forwards: tuple[Forward, ...] = ()
     direct: tuple[str, ...] = ()
     """Pool addresses whose backends must see the client, so that `session_addresses` do not apply to them."""
+    outbound: tuple[SourceNat, ...] = ()
+    """The hosts and pods whose traffic to the internet leaves from a pool address."""
+    outbound_excluded: tuple[str, ...] = ()
+    next_hops: tuple[str, ...] = ()
+    """Takes the place of `session_addresses` in a pool that allows outbound traffic.
+
+    An agent that knows nothing of outbound traffic must not hold them, because it would pass it to the home router.
+    """
+
+    @property
+    def floating_addresses(self) -> tuple[str, ...]:
+        """The pool's session addresses, whichever field has them."""
+        return self.session_addresses or self.next_hops
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,12 @@
 """Records for the two halves of port forwarding: from an edge's address to a pool, and from a pool to a service."""
 
+from bisect import bisect_right
 from dataclasses import astuple, dataclass
 from functools import lru_cache
 from hashlib import sha256
+from ipaddress import collapse_addresses, ip_address, ip_network
+
+from fsm.records.outbound import SourceNat
 
 EVERY_PORT, FIRST_PORT, CONNECT, HOST, NO_CHECK = "EveryPort", "FirstPort", "Connect", "Host", "None"
 """The values of `Forward.check`."""
@@ -12,6 +16,8 @@ MAX_REMAPPED_PORTS = 1024
 """The longest range that can be forwarded to other port numbers, since each port takes an entry in an nftables map."""
 MAX_PROXIED_ADDRESSES = 256
 """The most addresses of one pool for which an edge answers ARP and NDP; each takes a neighbour entry."""
+MAX_ALLOWED, MAX_ALLOWED_PER_POOL = 1024, 4096
+"""The most prefixes in one allow-list, and in all those of a pool, whose spec must fit in an etcd request."""
 
 
 def format_ports(host: str, first: int, last: int) -> str:
@@ -59,6 +65,13 @@ class PortRule:
 class PortMapping(PortRule):
     """On an edge: sends ports of `address` to the pool address `to`. An empty `address` means all of the edge's own."""
 
+    sources: tuple[str, ...] = ()
+    """The allow-list: prefixes of the clients that may connect. Empty if everyone may."""
+
+    def allows(self, client: str) -> bool:
+        """Return whether the address `client`, of the mapping's IP version, may connect."""
+        return not self.sources or bisect_right(_bounds(self.sources), int(ip_address(client))) % 2 == 1
+
     def decline_message(self, reason: str) -> str:
         """Return the text of the fault by which an edge declines this mapping. Released leaders match its beginning."""
         return f"{self.label} is not forwarded: {reason}"
@@ -85,18 +98,33 @@ class Forward(PortRule):
         return format_ports(self.to or "gateway", self.to_port, self.translated(self.end_port))
 
 
+@lru_cache(maxsize=1024)
+def merged(prefixes: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the fewest prefixes that cover the same addresses, in order. All must be of one IP version."""
+    return tuple(map(str, collapse_addresses(map(ip_network, prefixes))))  # type: ignore[type-var]
+
+
+@lru_cache(maxsize=1024)
+def _bounds(prefixes: tuple[str, ...]) -> tuple[int, ...]:
+    """Return the first address of each merged prefix and the one after its last, in order."""
+    networks = map(ip_network, merged(prefixes))
+    return tuple(int(net.network_address) + offset for net in networks for offset in (0, net.num_addresses))
+
+
 @lru_cache(maxsize=4096)
-def digest(rules: tuple[PortRule, ...], proxy_neighbors: bool = False) -> str:
+def digest(rules: tuple[PortRule, ...], proxy_neighbors: bool = False, source_nat: tuple[SourceNat, ...] = ()) -> str:
     """Return the hash by which an agent confirms that it applies these settings; "" if there is nothing to apply.
 
     An older agent ignores them and reports no hash, so it cannot seem to work.
     """
-    if not rules and not proxy_neighbors:
+    if not (rules or proxy_neighbors or source_nat):
         return ""
-    return sha256(repr(([_hashed_fields(rule) for rule in rules], proxy_neighbors)).encode()).hexdigest()[:16]
+    settings = [_hashed_fields(rule) for rule in rules], proxy_neighbors, *map(astuple, source_nat)
+    return sha256(repr(settings).encode()).hexdigest()[:16]
 
 
 def _hashed_fields(rule: PortRule) -> tuple[object, ...]:
-    """Return a rule's fields without a default check interval, so that releases that lack the field agree."""
+    """Return a rule's fields without a default check interval or empty sources, so that older releases agree."""
     default = isinstance(rule, Forward) and rule.check_interval_s == CHECK_INTERVAL_S
-    return astuple(rule)[:-1] if default else astuple(rule)
+    unrestricted = isinstance(rule, PortMapping) and not rule.sources
+    return astuple(rule)[:-1] if default or unrestricted else astuple(rule)

@@ -3,6 +3,10 @@
 from dataclasses import dataclass
 
 from fsm.records.forwarding import PortMapping
+from fsm.records.outbound import SourceNat
+
+OUTBOUND_PODS = "outbound-pods"
+"""The capability of a node agent that steers its outbound pods, and the kind of its faults in doing so."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,3 +60,7 @@ class PoolServices:
     """Their mappings are also in the pool's `port_mappings`."""
     refused: tuple[str, ...] = ()
     """Why Services do not get what they ask for; the first few messages."""
+    outbound: tuple[SourceNat, ...] = ()
+    """The pods whose outbound traffic leaves from their Service's address."""
+    check_node_port: int = 0
+    """The node port that gateways check instead of the pool's address, which `loadBalancerSourceRanges` closes."""

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 
 from fsm.records.cluster import PodTarget
 from fsm.records.forwarding import NO_CHECK, Forward, PortMapping
+from fsm.records.outbound import Outbound, SourceNat
 from fsm.records.policy import PolicyTransition, RetiredRoute
 from fsm.records.schema import SCHEMA
 from fsm.records.services import PoolServices, PortRange
@@ -59,6 +60,8 @@ class EdgeGatewaySpec:
     """Gateways that count as impaired because their Kubernetes Node is NotReady."""
     pods: tuple[PodTarget, ...] | None = None
     """A sample of ready pods for the gateways to probe; None unless the gateways are Kubernetes Nodes."""
+    session_ranges: tuple[str, ...] = ()
+    """The LAN addresses, prefixes and ranges from which `bgplb expose` takes session addresses."""
 
     def as_declared(self) -> "EdgeGatewaySpec":
         """Return the spec as its manifest states it, without what the leader added, such as tunnel indices."""
@@ -108,6 +111,8 @@ class HealthCheck:
     tls: bool = False
     """Whether the GET uses HTTPS, with `host` as the server name."""
     verify_certificate: bool = False
+    node_port: int = 0
+    """If set, gateways connect to this port of their own address instead; see `PoolServices.check_node_port`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,6 +166,7 @@ class PoolSpec:
     """What its Services require of it, if anything. Only set with Kubernetes."""
     per_edge: bool = False
     """`failover: PerEdge`: each of several edges executes the failover plans on its own observations."""
+    outbound: Outbound | None = None
 
     def as_declared(self) -> "PoolSpec":
         """Return the spec without `services` and the port mappings that were derived from them."""
@@ -177,6 +183,25 @@ class PoolSpec:
         return replace(self, services=services, port_mappings=(*self.port_mappings, *derived))
 
     @property
+    def gateway_check(self) -> HealthCheck | None:
+        """The health check as the gateways run it."""
+        if self.health_check is None or self.services is None:
+            return self.health_check
+        return replace(self.health_check, node_port=self.services.check_node_port)
+
+    @property
+    def outbound_sources(self) -> tuple[SourceNat, ...]:
+        """The hosts and pods whose traffic to the internet leaves from this pool."""
+        if self.outbound is None:
+            return ()
+        return (*self.outbound.hosts, *(self.services.outbound if self.services and self.outbound.services else ()))
+
+    @property
+    def source_nat(self) -> tuple[SourceNat, ...]:
+        """The edges' translations of the pool's outbound connections."""
+        return self.outbound.edge if self.outbound else ()
+
+    @property
     def may_split(self) -> bool:
         """Whether its edges may use different gateways, which session addresses and egress rule out.
 
@@ -187,8 +212,8 @@ class PoolSpec:
 
     @property
     def has_service_check(self) -> bool:
-        """Whether gateways check a service of this pool: by its health check, or because they forward to one."""
-        return self.health_check is not None or bool(self.forwards)
+        """Whether gateways report a result: of the pool's health check, its forwards, or its outbound rules."""
+        return self.health_check is not None or bool(self.forwards) or self.outbound is not None
 
     @property
     def check_disabled(self) -> bool:

@@ -84,7 +84,7 @@ def foreign_states(draw: st.DrawFn) -> KernelState:
     )
     rule = st.one_of(
         st.builds(Rule, st.just("ipv4"), st.integers(10077, 10099), st.just(10077), protocol=st.just(4)),
-        st.builds(Rule, st.just("ipv4"), st.sampled_from((10076, 10100, 5)), st.just(10077), protocol=st.just(77)),
+        st.builds(Rule, st.just("ipv4"), st.sampled_from((10076, 10109, 5)), st.just(10077), protocol=st.just(77)),
     )
     return KernelState(
         links=links,

@@ -12,7 +12,7 @@ from fsm.pool.evaluate import next_event
 from fsm.pool.events import Event, PoolEvent
 from fsm.pool.selection import candidates
 from fsm.pool.table import DEADLINES_MS
-from fsm.pool.view import may_split
+from fsm.pool.view import all_edges_fresh, may_split
 from fsm.types import PoolState
 from tests.fake_agents import SETTLE_S
 from tests.fsm.plan_accounts import unrecorded_plans
@@ -271,13 +271,15 @@ class RandomWorld(RuleBasedStateMachine):
     def edge_ahead_is_adopted_next(self) -> None:
         """What follows from an edge that is ahead is its adoption, unless the pool is being deleted.
 
-        One that went to a gateway which has left the group meanwhile is outbid.
+        One that went to a gateway which has left the group meanwhile is outbid, once it can be told so.
         """
         world = self.world
         reports = [edge.report for edge in world.edges.values() if edge.report]
         ahead = [report for report in reports if (report.executed_plan or 0) > world.machine.epoch]
         if ahead and not may_split(world.view()):
             member = all(report.owner in world.group.gateways for report in ahead)
+            if not member and not all_edges_fresh(world.view()):
+                return
             following = next_event(world.machine, world.view())
             wanted = E.PLAN_EXECUTED if member else E.EDGE_RENEWED
             assert following is not None and following.name == wanted, (world.machine, following)
@@ -341,3 +343,21 @@ RandomWorld.TestCase.settings = settings(
     suppress_health_check=list(HealthCheck),
 )
 TestRandomWorld = pytest.mark.many(RandomWorld.TestCase)
+
+
+def test_a_silent_edge_that_failed_over_to_a_removed_gateway_is_outbid_when_it_returns():
+    world = ModelWorld(GATEWAYS, ("edge-1",))
+    world.run(1)
+    steps = RandomWorld()
+    steps.world = world
+    world.power_cut("gw-a")
+    steps.all_agents()
+    assert world.edges["edge-1"].routed_to == "gw-b"
+    world.edge_lost("edge-1")
+    steps.membership("gw-b")
+    world.tick(1.1)
+    steps.edge_ahead_is_adopted_next()
+    assert next_event(world.machine, world.view()) is None
+    world.edge_back("edge-1")
+    world.run(LIVENESS_S)
+    assert (world.machine.owner, world.edges["edge-1"].routed_to, world.violations()) == ("gw-c", "gw-c", [])

@@ -1,0 +1,64 @@
+"""Builds a gateway's nftables rules for services that see their clients and reply through a session address. No I/O.
+
+Only the holder of the session address receives such replies. The pool's health check is therefore masqueraded, so that
+it works on standbys too, and the holder tests the service's route with a separate check.
+"""
+
+from collections.abc import Sequence
+from ipaddress import ip_address
+
+from dataplane.nft.matches import address, family, span
+from dataplane.nft.rules import Json, chain, is_, meta, rules, ruleset_of
+from fsm.records.forwarding import Forward
+from fsm.records.return_routes import ReturnRoute
+
+_DSTNAT, _BEFORE_CHECKS = -100, 97
+"""Only a connection's first source NAT counts, so ours precedes that of health checks, session addresses and CNIs."""
+_ALIASES = {4: ip_address("169.254.128.1"), 6: ip_address("fd62:6770:6c62:1::1")}
+
+
+def check_alias(route: ReturnRoute, index: int) -> str:
+    """Return the address at which the probe namespace reaches the host of route number `index` as a client would."""
+    return str(_ALIASES[ip_address(route.host).version] + index)
+
+
+def return_route_rules(direct: Sequence[Forward], checked: Sequence[ReturnRoute], probe_device: str) -> str | None:
+    """Render the rules that keep the clients' addresses for `direct`, and give each check its own client address."""
+    if not direct and not checked:
+        return None
+    from_probe = is_(meta("iifname"), probe_device)
+    to_host, as_client = [], []
+    for index, route in enumerate(checked):
+        version, alias = ip_address(route.host).version, check_alias(route, index)
+        to_host.append([from_probe, is_(address(version, "daddr"), alias), _nat("dnat", version, route.host)])
+        as_client.append([from_probe, _original_address(version, alias), _nat("snat", version, route.check_source)])
+    masqueraded = [[from_probe, *_connections(each), {"masquerade": None}] for each in direct]
+    unchanged = [[*_connections(each), _nat("snat", each.version, address(each.version, "saddr"))] for each in direct]
+    return ruleset_of(
+        [
+            chain("route_checks", "nat", "prerouting", _DSTNAT),
+            chain("clients", "nat", "postrouting", _BEFORE_CHECKS),
+            chain("clients_input", "nat", "input", _BEFORE_CHECKS),
+        ],
+        [
+            *rules("route_checks", to_host),
+            *rules("clients", [*as_client, *masqueraded, *unchanged]),
+            *rules("clients_input", unchanged),
+        ],
+    )
+
+
+def _connections(forward: Forward) -> list[Json]:
+    return [
+        _original_address(forward.version, forward.address),
+        is_(meta("l4proto"), forward.protocol),
+        is_({"ct": {"key": "proto-dst", "dir": "original"}}, span(forward.port, forward.end_port)),
+    ]
+
+
+def _original_address(version: int, destination: str) -> Json:
+    return is_({"ct": {"key": f"{family(version)} daddr", "dir": "original"}}, destination)
+
+
+def _nat(kind: str, version: int, to: Json | str) -> Json:
+    return {kind: {"family": family(version), "addr": to}}

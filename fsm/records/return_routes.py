@@ -1,0 +1,66 @@
+"""Derives which LAN hosts must route through a pool's session address, for their setup and its checks."""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from ipaddress import ip_network
+from zlib import crc32
+
+from fsm.records.forwarding import HOST, Forward, digest
+from fsm.records.outbound import SourceNat
+
+RETURN_ROUTE, OUTBOUND_ROUTE = "return-route", "outbound-route"
+"""The kinds of `PathFault` for a missing route."""
+CHECK_SOURCES = {4: "198.18.0.0/16", 6: "2001:2::/112"}
+"""The sources of the checks. Hosts route these benchmarking ranges (RFC 2544, RFC 5180) as they route the internet."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReturnRoute:
+    """The LAN host `host` must send its replies for `forward` via `next_hop`; without one, all its internet traffic."""
+
+    host: str
+    next_hop: str
+    forward: Forward | None = None
+
+    @property
+    def check_source(self) -> str:
+        """The client address that the check uses. It differs by port, so that a host's rule can name one check."""
+        ports = f"{self.forward.target}/{self.forward.protocol}" if self.forward else ""
+        network = ip_network(CHECK_SOURCES[6 if ":" in self.host else 4])
+        return str(network[crc32(f"{self.next_hop} {ports}".encode()) % (network.num_addresses - 2) + 1])
+
+    @property
+    def checked_by_ping(self) -> bool:
+        """Whether the check is a ping, because there is no port that is sure to reply."""
+        forward = self.forward
+        return forward is None or (forward.protocol == "udp" and (not forward.udp_request or forward.check == HOST))
+
+
+def next_hop(session_addresses: Iterable[str], like: str) -> str:
+    """Return the session address of the same IP version as the address `like`, or ""."""
+    return next((each for each in session_addresses if (":" in each) == (":" in like)), "")
+
+
+def direct_forwards(forwards: Iterable[Forward], session_addresses: Sequence[str]) -> tuple[Forward, ...]:
+    """Return the forwards whose service sees its clients although the pool has a session address."""
+    return tuple(each for each in forwards if not each.masquerade and next_hop(session_addresses, each.address))
+
+
+def return_routes(
+    forwards: Iterable[Forward], sources: Iterable[SourceNat], session_addresses: Sequence[str]
+) -> list[ReturnRoute]:
+    """Return the routes that a pool needs on other hosts. Sources that are pods or whole prefixes are left out."""
+    direct = (each for each in direct_forwards(forwards, session_addresses) if each.to)
+    routes = [ReturnRoute(each.to, next_hop(session_addresses, each.to), each) for each in direct]
+    for network in (ip_network(each.source) for each in sources if each.on_lan):
+        if network.num_addresses == 1 and (hop := next_hop(session_addresses, host := str(network.network_address))):
+            routes.append(ReturnRoute(host, hop))
+    return routes
+
+
+def gateway_digest(forwards: tuple[Forward, ...], session_addresses: Sequence[str], *, outbound: bool) -> str:
+    """Return what a gateway reports once it applies these settings.
+
+    An agent that would hide the clients' addresses or ignore outbound sources reports something else.
+    """
+    return digest(forwards) + ("r" if outbound or direct_forwards(forwards, session_addresses) else "")
