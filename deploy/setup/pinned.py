@@ -81,6 +81,7 @@ PROGRAMS = {
         Program("promtool", "prometheus", "prometheus", "usr/bin/promtool"),
         Program("prometheus", "prometheus", "prometheus", "usr/bin/prometheus"),
         Program("etcd", "etcd", "go.etcd.io/etcd/server/v3"),
+        Program("etcd35", "etcd-3.5", "go.etcd.io/etcd/server/v3"),
         Program("lab-kernel", "kernel", "linux-source"),
         Program("debian", "debian", "debian"),
         Program("debian13", "debian-13", "debian"),
@@ -89,7 +90,7 @@ PROGRAMS = {
     )
 }
 """All pinned programs, in the order in which tests need them."""
-ON_DEMAND = ("debian13",)
+ON_DEMAND = ("debian13", "etcd35")
 """Programs that are prepared only when named, because a single make target needs them."""
 CODENAMES = {"12": "bookworm", "13": "trixie"}
 

@@ -1,7 +1,8 @@
 """The certificate authority (CA) that signs every certificate of etcd's members and clients."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
+from hashlib import sha256
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
@@ -10,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from orchestrator.pki.keys import MEMBER, key_pem, new_key, subject_of
+from orchestrator.pki.keys import MEMBER, USER, key_pem, new_key, subject_of
 
 CA = "ca"
 """File stem of the CA. `ca.pem` is copied to every host, `ca.key` to none."""
@@ -37,6 +38,15 @@ CA_KEY_USAGE, LEAF_KEY_USAGE = (
 
 _Extension = tuple[x509.ExtensionType, bool]
 """An extension, and whether it is critical."""
+
+
+def serial_of(user: str) -> int:
+    """Return the serial number that all certificates of an etcd user share.
+
+    RFC 5280 wants one for each certificate. But etcd revokes by serial number alone, and a record of issued numbers
+    would miss the renewals since the last backup. This way one CRL entry covers them all.
+    """
+    return int.from_bytes(sha256(user.encode()).digest()[:19]) | 1 << 152
 
 
 class Authority:
@@ -70,7 +80,13 @@ class Authority:
         return key_pem(self._key).decode()
 
     def issue(
-        self, common_name: str, stem: str, names: Sequence[x509.GeneralName] = (), group: str = ""
+        self,
+        common_name: str,
+        stem: str,
+        names: Sequence[x509.GeneralName] = (),
+        group: str = "",
+        *,
+        serial: int | None = None,
     ) -> dict[str, str]:
         """Create a private key and a signed certificate. Returns their PEM texts, keyed `STEM.key` and `STEM.pem`."""
         key, parts = new_key(), list(subject_of(common_name))
@@ -80,11 +96,14 @@ class Authority:
             parts.append(x509.NameAttribute(NameOID.ORGANIZATION_NAME, group))
         public_key = load_pem_private_key(key, None).public_key()
         assert isinstance(public_key, ec.EllipticCurvePublicKey)
-        return {f"{stem}.pem": self._certify(x509.Name(parts), public_key, names), f"{stem}.key": key.decode()}
+        if serial is None and common_name.startswith(USER):
+            serial = serial_of(common_name)
+        pem = self._certify(x509.Name(parts), public_key, names, serial=serial)
+        return {f"{stem}.pem": pem, f"{stem}.key": key.decode()}
 
     def certify(self, common_name: str, key: ec.EllipticCurvePublicKey) -> str:
         """Return a PEM client certificate for a key that was made on another host."""
-        return self._certify(subject_of(common_name), key)
+        return self._certify(subject_of(common_name), key, serial=serial_of(common_name))
 
     def sign(self, csr: x509.CertificateSigningRequest, now: datetime) -> bytes:
         """Answer a Kubernetes node's CSR with a PEM client certificate valid from `now`, followed by the CA's."""
@@ -96,12 +115,35 @@ class Authority:
         return pem.encode() + self._certificate.public_bytes(Encoding.PEM)
 
     def renew(self, old: x509.Certificate) -> str:
-        """Return a PEM certificate with the subject, key and extensions of `old`."""
+        """Return a PEM certificate with the subject, key and extensions of `old`. A gateway's keeps its serial."""
         extensions = [(each.value, each.critical) for each in old.extensions]
-        return self._sign(old.subject, old.public_key(), extensions, self._now)
+        names = old.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+        serial = old.serial_number if any(str(each.value).startswith(USER) for each in names) else None
+        return self._sign(old.subject, old.public_key(), extensions, self._now, serial)
+
+    def sign_crl(self, revoked: Mapping[int, datetime], number: int) -> str:
+        """Return the PEM CRL with this `number`, of serial numbers with their times of revocation."""
+        builder = (
+            x509.CertificateRevocationListBuilder()
+            .issuer_name(self._name)
+            .last_update(self._now - CLOCK_SKEW)
+            .next_update(self._now + self._lifetime)
+            .add_extension(x509.CRLNumber(number), critical=False)
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
+        )
+        for serial, since in revoked.items():
+            entry = x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(since)
+            builder = builder.add_revoked_certificate(entry.build())
+        return builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM).decode()
 
     def _certify(
-        self, subject: x509.Name, key: PublicKey, names: Sequence[x509.GeneralName] = (), *, is_ca: bool = False
+        self,
+        subject: x509.Name,
+        key: PublicKey,
+        names: Sequence[x509.GeneralName] = (),
+        *,
+        is_ca: bool = False,
+        serial: int | None = None,
     ) -> str:
         extensions: list[_Extension] = [
             (x509.BasicConstraints(ca=is_ca, path_length=None), True),
@@ -111,15 +153,22 @@ class Authority:
         ]
         if names:
             extensions.append((x509.SubjectAlternativeName(names), False))
-        return self._sign(subject, key, extensions, self._now)
+        return self._sign(subject, key, extensions, self._now, serial)
 
-    def _sign(self, subject: x509.Name, key: PublicKey, extensions: Iterable[_Extension], now: datetime) -> str:
+    def _sign(
+        self,
+        subject: x509.Name,
+        key: PublicKey,
+        extensions: Iterable[_Extension],
+        now: datetime,
+        serial: int | None = None,
+    ) -> str:
         builder = (
             x509.CertificateBuilder()
             .subject_name(subject)
             .issuer_name(self._name)
             .public_key(key)
-            .serial_number(x509.random_serial_number())
+            .serial_number(serial or x509.random_serial_number())
             .not_valid_before(now - CLOCK_SKEW)
             .not_valid_after(now + self._lifetime)
         )

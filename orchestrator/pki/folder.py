@@ -1,7 +1,7 @@
 """The directory in which a CA keeps its key and the certificates that it issued."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from datetime import datetime
 from ipaddress import ip_address
 from pathlib import Path
@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from dataplane.host import atomic_file
 from dataplane.host.folder_lock import locked_folder
 from orchestrator.pki.authority import CA, Authority
-from orchestrator.pki.keys import MEMBER, is_member, renewal_time
+from orchestrator.pki.keys import MEMBER, USER, is_member, renewal_time
 from orchestrator.store.auth import NAME_PREFIX
 
 
@@ -58,7 +58,11 @@ class Folder:
     def issue(self, authority: Authority, name: str, addresses: Sequence[str] = ()) -> None:
         """Issue a certificate and key for `name`, replacing any existing ones."""
         common_name = MEMBER if _names_a_member(name, addresses) else name
-        self._write(authority.issue(common_name, name, [_alternative_name(each) for each in addresses]))
+        serial = None
+        if name.startswith(USER):  # a gateway keeps its serial number, so that a removal revokes the old pair too
+            with suppress(FileNotFoundError, ValueError):
+                serial = read_certificate(self.path / f"{name}.pem").serial_number
+        self._write(authority.issue(common_name, name, [_alternative_name(each) for each in addresses], serial=serial))
 
     def complete(self, wanted: Mapping[str, Sequence[str]], now: datetime, days: float) -> Iterator[str]:
         """Issue the missing certificates of `wanted` (name -> addresses), yielding each name once it is written."""

@@ -47,12 +47,15 @@ async def _shake_hands(etcd: Etcd, now_ms: int, scheme: str, host: str, port: in
     if etcd.cert is not None and etcd.key is not None:
         context.load_cert_chain(str(etcd.cert), etcd.key, password="")
     try:
-        await _talk(context, host, port)
+        answer = await _talk(context, host, port)
     except ssl.SSLCertVerificationError as error:
         return f"its certificate is not trusted: {error.verify_message}; is {etcd.ca} the CA that signed it?"
     except ssl.SSLError as error:
         return _refused(etcd.cert, now_ms) if ALERT in str(error.reason) else ""
-    return ""
+    if answer or etcd.cert is None:
+        return ""
+    # etcd checks its revocation list after the handshake, and sends no alert.
+    return f"it hangs up on our certificate {etcd.cert}: this host was removed, or etcd cannot read its revocation list"
 
 
 def _refused(cert: Path | None, now_ms: int) -> str:
@@ -67,11 +70,11 @@ def _refused(cert: Path | None, now_ms: int) -> str:
     return f"it rejects our certificate {cert}: was it signed by a CA that etcd trusts?"
 
 
-async def _talk(context: ssl.SSLContext, host: str, port: int) -> None:
+async def _talk(context: ssl.SSLContext, host: str, port: int) -> bytes:
     """Connect and read a byte: in TLS 1.3 (RFC 8446) a client certificate is rejected only after the handshake."""
     context.set_alpn_protocols(["h2"])
     reader, writer = await asyncio.open_connection(host, port, ssl=context)
     try:
-        await reader.read(1)
+        return await reader.read(1)
     finally:
         writer.close()

@@ -78,8 +78,9 @@ def remove(
 ) -> None:
     """Move a gateway's pools away, remove it from the site and revoke its access. Run it on the server.
 
-    The gateway loses its etcd user, its tunnel, conntrack sync and certificate renewal. It need not be reachable.
-    Another host may then join under its name. Safe to run again.
+    The gateway loses its certificates, its etcd user, its tunnel and conntrack sync. It need not be reachable. etcd
+    restarts on this host, to end open connections; warnings name any access that remains. Another host may then join
+    under its name. Safe to run again.
 
     In Kubernetes, remove the node's gateway label first.
 

@@ -29,7 +29,7 @@ def remove(ctx: typer.Context) -> None:
         from orchestrator.site.setup.revocation import remove_cluster
 
         remove_cluster(env)
-    print("the cluster is cut off, and all tokens are revoked; 'bgplb token create' admits a cluster again")
+    print("all tokens are revoked; 'bgplb token create' admits a cluster again")
     print("the edge keeps forwarding to it; to stop that: systemctl stop bgplb-edge-agent && bgplb edge-agent cleanup")
 
 

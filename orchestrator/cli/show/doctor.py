@@ -162,6 +162,7 @@ async def _run_checks(env: Environment, kubeconfig: Path | None) -> AsyncIterato
         findings.append(fail("configuration", f"{env.etc} has no bgplb configuration", fix))
     yield findings
     yield host.check_clock()
+    yield etcd_exposure.check_revocation_list(env.etc)
     checked = list[object]()
     health: list[Finding] = []
     for role, config in configurations.items():

@@ -5,7 +5,8 @@ from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 
-from orchestrator.pki.authority import CA, LEAF_DAYS
+from orchestrator.pki.authority import CA, LEAF_DAYS, serial_of
+from orchestrator.pki.crl import update_crl
 from orchestrator.pki.folder import Folder
 from orchestrator.pki.keys import is_member
 from orchestrator.site.etcd.settings import CLIENT_PORT, member_name, url
@@ -27,6 +28,8 @@ def issue_certificates(
     state = next_state(read_state(pki), desired, folder.issued())
     write_state(pki, state)  # first: a member counts as added only while it has no certificate
     list(folder.complete(desired, now, LEAF_DAYS))
+    if (pki / f"{CA}.key").exists():
+        update_crl(pki, now, drop=map(serial_of, desired))  # a removed name returns only once the operator allows it
     for issued in folder.outdated_members():
         if not (pki / f"{CA}.key").exists():
             report(f"note: etcd's peer port accepts clients; to restrict it, restore {pki}/{CA}.key and run this again")

@@ -15,6 +15,8 @@ from orchestrator.store.auth import NAME_PREFIX
 CLIENT_PORT, PEER_PORT = 2379, 2380
 LOOPBACK = "127.0.0.1"
 DATA_DIR = Path("/var/lib/etcd/bgplb")
+ENV_FILE, CRL_FILE = "etcd.env", "etcd.crl"
+"""A member's settings and revocation list, within the configuration directory."""
 USER = r"^bgplb-(orchestrator|edge|node|operator)-[a-z0-9][-.a-z0-9]{0,62}$"
 User = Annotated[str, Field(pattern=USER)]
 
@@ -27,6 +29,7 @@ class MemberOptions(Section):
     )
     added: bool = setting(False, "The member joins a running cluster", allowed="true or false")
     restrict_peers: bool = setting(False, "The peer port accepts only members", allowed="true or false")
+    crl: str = setting("", "The revoked client certificates", allowed="a PEM-encoded certificate revocation list")
 
 
 def member_name(orchestrator: str) -> str:
@@ -54,6 +57,11 @@ def etcd_section(orchestrators: Sequence[ControlHost], folder: Path, user: str, 
     if len(orchestrators) == 1 and user.startswith((f"{NAME_PREFIX}edge-", f"{NAME_PREFIX}node-")):
         section["discover"] = True  # the cluster can then grow without a restart of the agents
     return section
+
+
+def crl_setting(etc: Path) -> str:
+    """Return the line of a member's environment file that makes it refuse revoked client certificates."""
+    return f"ETCD_CLIENT_CRL_FILE={etc / CRL_FILE}\n"
 
 
 def member_environment(
@@ -89,4 +97,5 @@ def member_environment(
     if options is not None and options.restrict_peers:
         settings["PEER_CERT_ALLOWED_CN"] = MEMBER
     users = "" if options is None else f"BGPLB_ETCD_USERS={','.join(options.users)}\n"
-    return "".join(f"ETCD_{key}={value}\n" for key, value in settings.items()) + users
+    crl = crl_setting(etc) if options is not None and options.crl else ""  # last, where a revocation appends it
+    return "".join(f"ETCD_{key}={value}\n" for key, value in settings.items()) + users + crl

@@ -9,6 +9,7 @@ import msgspec
 
 from dataplane.host import atomic_file
 from orchestrator.config.problems import ConfigError, Problem, quoted
+from orchestrator.pki.crl import read_crl
 from orchestrator.pki.folder import Issued
 from orchestrator.site.etcd.settings import USER, MemberOptions, member_name
 from orchestrator.store.auth import ROOT
@@ -43,7 +44,7 @@ def member_options(pki: Path, orchestrator: str) -> MemberOptions | None:
     if (state := read_state(pki)) is None:
         return None
     added = member_name(orchestrator) in state.added
-    return MemberOptions(users=state.users, added=added, restrict_peers=state.restrict_peers)
+    return MemberOptions(users=state.users, added=added, restrict_peers=state.restrict_peers, crl=read_crl(pki))
 
 
 def write_state(pki: Path, state: ClusterState) -> None:

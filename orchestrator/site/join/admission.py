@@ -61,7 +61,7 @@ class Admission:
             raise Denied(f"the server does not know {name}, as after a restore from an older backup; {NEW_TOKEN_HINT}")
         if member is None or member.key != applicant.key:
             token = records.authorise(request.token_id, request.token_secret, name, self._utc_now())
-            member = Member(applicant.key)
+            member = Member(applicant.key, unlisted_until=self._utc_now())
         access = self._access(server)
         if token is not None:
             if name in records.gateways or name in _names_in_use(server) or await access.users(name):
@@ -78,6 +78,9 @@ class Admission:
                 structlog.get_logger().info("tunnel ranges changed", gateway=name, ranges=changed)
             token.used_by.append(name)
             records.gateways[name] = member
+            self._registry.save(records)
+        if member.unlisted_until is None:
+            member.unlisted_until = self._utc_now() + LIFETIME
             self._registry.save(records)
         await access.grant(name, user_of(name, member.key))  # also on renewal: etcd may have been restored
         if not member.listed:  # only once, so that a renewal does not undo the operator's edit

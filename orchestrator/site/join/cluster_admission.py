@@ -11,7 +11,7 @@ import structlog
 
 from fsm.text import printable
 from orchestrator.config.sections import NODE_NAME, NODE_NAME_RULE
-from orchestrator.pki.authority import Authority
+from orchestrator.pki.authority import LIFETIME, Authority
 from orchestrator.site.address_plan import new_tunnel
 from orchestrator.site.join.access import EtcdAccess
 from orchestrator.site.join.protocol import (
@@ -87,7 +87,10 @@ class ClusterAdmission:
         if name not in logins or logins[name].key != applicant.key:
             unique = sha256(f"{cluster.key} {name} {applicant.key} {self._now.isoformat()}".encode()).hexdigest()
             short = name if len(name) <= MAX_NAME_LENGTH else f"{name[: MAX_NAME_LENGTH - 1]}+"
-            logins[name] = Login(applicant.key, f"{NAME_PREFIX}{role}-{short}_{unique[:KEY_ID_DIGITS]}")
+            if name in logins:
+                cluster.retire(logins[name], self._now)
+            logins[name] = Login(applicant.key, f"{NAME_PREFIX}{role}-{short}_{unique[:KEY_ID_DIGITS]}", self._now)
+        logins[name].unlisted_until = logins[name].unlisted_until or self._now + LIFETIME
         return logins[name].user
 
 

@@ -13,6 +13,7 @@ import msgspec
 
 from dataplane.host import atomic_file
 from dataplane.host.folder_lock import locked_folder
+from orchestrator.pki.authority import LIFETIME
 from orchestrator.site.join.protocol import Denied, Token, user_of
 from orchestrator.store.auth import NAME_PREFIX
 
@@ -47,6 +48,8 @@ class Member(msgspec.Struct):
 
     key: str
     listed: bool = False
+    unlisted_until: datetime | None = None
+    """When the last certificate with a random serial number, from 0.3.0 or earlier, expires. None is unknown."""
 
 
 class Login(msgspec.Struct):
@@ -54,6 +57,8 @@ class Login(msgspec.Struct):
 
     key: str
     user: str
+    unlisted_until: datetime | None = None
+    """As for a `Member`."""
 
 
 class Cluster(msgspec.Struct):
@@ -62,6 +67,12 @@ class Cluster(msgspec.Struct):
     key: str
     orchestrators: dict[str, Login] = {}
     nodes: dict[str, Login] = {}
+    replaced: list[Login] = []
+    """Logins that a new key has replaced. Only root can revoke their certificates, which the next removal does."""
+
+    def retire(self, login: Login, now: datetime) -> None:
+        """Remember a login that gets no further certificate."""
+        self.replaced.append(Login(login.key, login.user, login.unlisted_until or now + LIFETIME))
 
     def users(self) -> dict[str, tuple[str, str]]:
         """Map each etcd user to its daemon's role and name."""

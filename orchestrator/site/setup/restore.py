@@ -103,7 +103,8 @@ def notes_after_restore(env: SetupEnv, server: Server) -> list[str]:
     joined = records.cluster.nodes if records.cluster else records.gateways
     notes = [
         f"Gateways: {name_list(sorted({*joined, *(each.name for each in server.site.gateways)}))}. "
-        "Any that joined after the backup must join again; remove again any that you removed after it."
+        "Any that joined after the backup must join again. "
+        "Any that you removed after it has access again: remove it again."
     ]
     pools = () if server.kubernetes else valid_manifests(server.manifests).pools
     if foreign := {each.address for pool in pools for each in pool.port_mappings} - {"", *local_network.addresses()}:

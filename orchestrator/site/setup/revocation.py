@@ -1,6 +1,7 @@
 """Takes a gateway or a Kubernetes cluster out of the site, and revokes its access."""
 
 import asyncio
+from collections.abc import Iterable
 from contextlib import nullcontext
 from functools import partial
 from operator import not_
@@ -15,16 +16,21 @@ from orchestrator.config.cli import CliConfig
 from orchestrator.config.files import load
 from orchestrator.config.problems import ConfigError
 from orchestrator.intent.folder import read_folder
+from orchestrator.pki.authority import LIFETIME, serial_of
+from orchestrator.pki.folder import read_certificate
 from orchestrator.site.description import Site
 from orchestrator.site.environment import SetupEnv
-from orchestrator.site.errors import expected_errors
+from orchestrator.site.errors import expected_errors, folder_errors
+from orchestrator.site.etcd.lockout import Certificates, Outcome, lock_out
 from orchestrator.site.etcd.users import root_access
 from orchestrator.site.gateway_lists import edit_group, remove_from_site, valid_manifests
 from orchestrator.site.generate import revoked_certificate
-from orchestrator.site.join.registry import Records, Registry
+from orchestrator.site.join.protocol import user_of
+from orchestrator.site.join.registry import Login, Records, Registry
 from orchestrator.site.server import GATEWAY_LABEL, REGISTRY_DIR, ROOT_LOGIN, SITE_FILE
-from orchestrator.site.setup.host import require_server
+from orchestrator.site.setup.host import require_server, utc_now
 from orchestrator.site.waiting import wait_until
+from orchestrator.store.auth import NAME_PREFIX
 from orchestrator.store.port import Store
 from orchestrator.store.schema.keys import Keys
 
@@ -39,18 +45,34 @@ def remove_gateway(env: SetupEnv, gateway: str, site_file: Path | None, *, force
     site = load(file, Site)
     removal = _GatewayRemoval(env, gateway, file, site)
     if site.kubernetes:
-        removal.revoke_node(force)
+        state = _report(env, removal.revoke_node(force))
         removal.await_edges(timeout_s)
-        env.report(f"{gateway}'s access is revoked; it enrols again if an EdgeGateway selects it")
+        env.report(f"{gateway}'s access is {state}; it enrols again if an EdgeGateway selects it")
         return
     removal.require_known()
     if not force:
         removal.drain(timeout_s)
-    removal.revoke()
+    state = _report(env, removal.revoke())
+    removal.unlist()
     removal.await_edges(timeout_s)
-    env.report(f"{gateway} is removed and its access revoked; 'bgplb reset' on that host cleans it up")
+    env.report(f"{gateway} is removed and its access {state}; 'bgplb reset' on that host cleans it up")
     if site.join is None or len(site.orchestrators) > 1:
         env.report(f"next: bgplb site apply {file}, to bring the changed manifest to all orchestrators")
+
+
+def _report(env: SetupEnv, outcome: Outcome) -> str:
+    """Tell the operator what a revocation has left open, and return the state of the access in a few words."""
+    for gap in outcome.gaps:
+        env.report(f"warning: {gap}")
+    for risk in outcome.risks:
+        env.report(f"{'warning' if outcome.gaps else 'note for the other hosts'}: {risk}")
+    return "NOT fully ended (see the warnings)" if outcome.gaps else "revoked"
+
+
+def _certificates_of(env: SetupEnv, logins: Iterable[Login]) -> Certificates:
+    """Return the certificates that the join endpoint has issued to `logins`."""
+    until = {each.user: each.unlisted_until or utc_now(env) + LIFETIME for each in logins}
+    return Certificates(set(until), unlisted_until=list(until.values()))
 
 
 class _GatewayRemoval:
@@ -91,31 +113,65 @@ class _GatewayRemoval:
             except BgplbError as error:
                 raise BgplbError(error.code, f"{error}\n{fix}") from error
 
-    def revoke(self) -> None:
-        """Revoke the gateway's key and etcd user, and remove it from the site file and the manifests."""
+    def revoke(self) -> Outcome:
+        """Revoke the gateway's key, certificates and etcd user, and remove it from the site file."""
         registry = self._registry
         with registry.locked() if (self._env.etc / REGISTRY_DIR).exists() else nullcontext(Records()) as records:
             if member := records.gateways.get(self._gateway):  # first, or a renewal would create its etcd user again
                 records.revoked = sorted({*records.revoked, member.key})
                 registry.save(records)
-            asyncio.run(self._access.revoke(self._gateway))
+            logins = [Login(member.key, user_of(self._gateway, member.key), member.unlisted_until)] if member else []
+            outcome = self._cut_off(logins)
             self._forget_bundle()
-            self._unlist()
             if records.gateways.pop(self._gateway, None):
                 registry.save(records)
+        return outcome
 
-    def revoke_node(self, force: bool) -> None:
+    def _cut_off(self, logins: list[Login]) -> Outcome:
+        """Revoke the certificates of `logins` and of the gateway's other etcd users, then delete its users.
+
+        In this order, no open connection can undo the deletions, and a repeat still finds the users.
+        """
+        certificates = _certificates_of(self._env, logins)
+        others = set(asyncio.run(self._access.users(self._gateway))) - certificates.users
+        revoked, user = revoked_certificate(self._file, self._gateway), f"{NAME_PREFIX}node-{self._gateway}"
+        # A file that is marked as revoked, and has no etcd user, belongs to an earlier gateway of this name.
+        files = [path for path in (revoked.with_suffix(".pem"), *[revoked] * (user in others)) if path.exists()]
+        with folder_errors(revoked.parent):
+            for issued in map(read_certificate, files):
+                others.discard(user)
+                certificates.users.add(user)
+                certificates.serials.add(issued.serial_number)
+                if issued.serial_number != serial_of(user):  # it may have replaced one that is still valid
+                    certificates.unlisted_until.append(issued.not_valid_after_utc)
+        certificates.users |= others
+        outcome = lock_out(self._env, self._file, self._access, certificates)
+        if others:
+            text = "so they may pass TLS until they expire; see docs/etcd.md#certificates-from-earlier-versions"
+            outcome.gaps.append(f"this host has no record of the certificates of {', '.join(sorted(others))}, {text}")
+        elif not certificates.users:
+            outcome.gaps.append(f"{self._gateway} has no etcd user or certificate left, so this run revoked none")
+        asyncio.run(self._access.revoke(self._gateway))
+        return outcome
+
+    def revoke_node(self, force: bool) -> Outcome:
         """Revoke the access of a Kubernetes node. Which nodes are gateways is decided in the cluster."""
         gateway = self._gateway
         if not force and any(each["name"] == gateway for each in self._status()["gateways"]):
             fix = f"run 'kubectl label node {gateway} {GATEWAY_LABEL}-' first, or cut it off now with --force"
             raise BgplbError(ExitCode.REFUSED, f"an EdgeGateway in the cluster still selects {gateway}; {fix}")
         with self._registry.locked() as records:
-            if records.cluster and records.cluster.nodes.pop(gateway, None):
+            cluster = records.cluster
+            if cluster and (login := cluster.nodes.pop(gateway, None)):
+                cluster.retire(login, utc_now(self._env))
                 self._registry.save(records)  # first, or the cluster's next request would create its etcd user again
             else:
                 self._require_trace(listed=False)
-            asyncio.run(self._access.revoke(gateway))
+            outcome = self._cut_off(cluster.replaced if cluster else [])
+            if cluster and not outcome.gaps:
+                cluster.replaced = []
+                self._registry.save(records)
+        return outcome
 
     def _forget_bundle(self) -> None:
         """Remove the gateway from the site file, and delete the key and bundle that `site apply` generated for it.
@@ -130,20 +186,22 @@ class _GatewayRemoval:
             (self._file.parent / "machines" / f"{self._gateway}.yaml").unlink(missing_ok=True)
             remove_from_site(self._file, self._gateway)
 
-    def _unlist(self) -> None:
+    def unlist(self) -> None:
+        """Remove the gateway from the manifests, which the join endpoint edits too."""
         try:
-            for group in valid_manifests(self._manifests).edge_gateways:
-                if self._gateway in group.gateways:
-                    edit_group(self._manifests, group.name, self._gateway, member=False)
+            with self._registry.locked() if (self._env.etc / REGISTRY_DIR).exists() else nullcontext():
+                for group in valid_manifests(self._manifests).edge_gateways:
+                    if self._gateway in group.gateways:
+                        edit_group(self._manifests, group.name, self._gateway, member=False)
         except ConfigError as error:
-            text = "access is revoked, but it is still in the manifests; correct them and run this again"
+            text = "etcd user is deleted, but it is still in the manifests; correct them and run this again"
             raise BgplbError(ExitCode.BAD_INPUT, f"{error}\n{self._gateway}'s {text}") from error
 
     def await_edges(self, timeout_s: float) -> None:
         """Wait until no edge has a working tunnel to the gateway."""
         read = partial(asyncio.to_thread, self._tunnels)
         if edges := asyncio.run(wait_until(self._env.clock, read, not_, timeout_s, POLL_S)):
-            text = f"{self._gateway} has lost its access to etcd, but its tunnel on {', '.join(edges)} may still work"
+            text = f"{self._gateway} has lost its etcd user, but its tunnel on {', '.join(edges)} may still work"
             fix = "it closes once an orchestrator leads and the edge agent runs"
             raise BgplbError(ExitCode.TIMED_OUT, f"{text}; {fix}")
 
@@ -163,7 +221,7 @@ class _GatewayRemoval:
 
 @expected_errors()
 def remove_cluster(env: SetupEnv) -> None:
-    """Revoke the cluster's key, all tokens, and its daemons' access to etcd."""
+    """Revoke the cluster's key, all tokens, and its daemons' certificates and etcd users."""
     if not require_server(env).kubernetes:
         raise BgplbError(ExitCode.NOT_FOUND, "this server has no cluster: it was set up without --kubernetes")
     access, registry = root_access(env), Registry(env.etc / REGISTRY_DIR)
@@ -179,6 +237,11 @@ def remove_cluster(env: SetupEnv) -> None:
         if records.cluster:  # first, or a renewal would create the etcd users again
             records.revoked = sorted({*records.revoked, records.cluster.key})
         registry.save(records)
+        outcome = None
+        if cluster := records.cluster:
+            logins = (*cluster.orchestrators.values(), *cluster.nodes.values(), *cluster.replaced)
+            outcome = lock_out(env, env.etc / SITE_FILE, access, _certificates_of(env, logins))
         asyncio.run(revoke_users(records))
         records.cluster = None
         registry.save(records)
+    env.report(f"the cluster's access is {_report(env, outcome)}" if outcome else "no cluster has joined")

@@ -1,9 +1,10 @@
-"""Queries etcd's ports below gRPC: the certificate that a member presents, and the HTTP API of its peer port."""
+"""Queries etcd's ports below gRPC: a member's certificate and version, and the HTTP API of its peer port."""
 
 import http.client
 import ssl
 from contextlib import closing
 from pathlib import Path
+from typing import Annotated
 from urllib.parse import urlsplit
 
 import msgspec
@@ -19,6 +20,10 @@ class _Entry(msgspec.Struct, rename={"peer_urls": "peerURLs", "learner": "isLear
     peer_urls: tuple[str, ...]
     name: str = ""
     learner: bool = False
+
+
+class _Versions(msgspec.Struct):
+    etcdserver: Annotated[str, msgspec.Meta(pattern=r"^\d+\.\d+\.\d+[-+.\w]{0,30}\Z")]
 
 
 def tls_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SSLContext:
@@ -44,6 +49,16 @@ def presented_certificate(url: str, context: ssl.SSLContext) -> str | None:
             assert isinstance(connection.sock, ssl.SSLSocket)
             return ssl.DER_cert_to_PEM_cert(connection.sock.getpeercert(binary_form=True) or b"")
     except OSError:
+        return None
+
+
+def server_version(url: str, context: ssl.SSLContext) -> str | None:
+    """Return the version of the member at a client URL; None if it is down or rejects the certificate. It blocks."""
+    try:
+        with closing(_connection(url, context)) as connection:
+            connection.request("GET", "/version")
+            return msgspec.json.decode(connection.getresponse().read(_MAX_BYTES), type=_Versions).etcdserver
+    except (OSError, http.client.HTTPException, msgspec.DecodeError):
         return None
 
 

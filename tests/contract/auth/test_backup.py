@@ -106,7 +106,7 @@ def test_restored_backup_round_trips_through_a_new_backup(etc):
     assert again.etcd.epoch() > SAMPLE.etcd.epoch()
     assert SAMPLE.etcd.meta().generation in again.etcd.meta().accepts
     assert again.etcd.users == SAMPLE.etcd.users
-    assert again.files.keys() - SAMPLE.files.keys() == {"more", "more/secret"}
+    assert again.files.keys() - SAMPLE.files.keys() == {"more", "more/secret", "site/pki/revoked.crl"}
     assert (again.read("more/secret"), again.files["more/secret"].mode) == (b"a URL", 0o640)
     records = Registry(etc / "join").read()
     assert {token.revoked for token in records.tokens.values()} == {True}

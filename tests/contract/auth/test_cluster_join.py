@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -21,7 +22,7 @@ from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import SITE_FILE
 from orchestrator.store.connect import open_store
 from orchestrator.store.etcd.client import EtcdStore
-from orchestrator.store.port import Refused
+from orchestrator.store.port import Refused, StoreError
 from tests.contract.auth.server import PUBLIC, cluster_server, helm_values
 from tests.contract.auth.test_join import Site
 from tests.contract.store.cluster import EtcdCluster
@@ -151,10 +152,23 @@ async def test_removed_node_regains_etcd_access_with_a_new_certificate_without_a
     await site.run("gateway remove gw-a")
     await site.run("gateway remove gw-a", ExitCode.NOT_FOUND)
     files["cert"].write_text(await cluster.certificate("node", "gw-a", key))
+    site.etcd.kill(0)  # as the removal does under systemd
+    site.etcd.start(0)
     async with asyncio.timeout(30):
-        while await is_refused(running, own):
+        while True:
+            with suppress(StoreError):
+                await running.delete(own)
+                break
             await asyncio.sleep(0.1)
-    assert await is_refused(site.store(old, key.decode()), own)
+    assert not site.passes_tls(old, key.decode())
+
+
+async def test_cluster_removal_revokes_its_certificates_and_those_that_a_new_key_replaced(cluster: Cluster) -> None:
+    logins = [(role, name, new_key()) for role, name in (("orchestrator", "orch-1"), ("node", "a"), ("node", "a"))]
+    pairs = [(await cluster.certificate(*each), each[2].decode()) for each in logins]
+    assert [cluster.site.passes_tls(*each) for each in pairs] == [True] * 3
+    await cluster.site.run("cluster remove")
+    assert [cluster.site.passes_tls(*each) for each in pairs] == [False] * 3
 
 
 async def test_removed_kubernetes_cluster_stays_locked_out_of_etcd_after_another_cluster_joins(site: Site) -> None:
@@ -162,6 +176,8 @@ async def test_removed_kubernetes_cluster_stays_locked_out_of_etcd_after_another
     await old.ask(first)
     logins = ("orchestrator", "orch-1", new_key()), ("node", "gw-a", new_key())
     stores = [await old.login(*each) for each in logins]
+    for store in stores:  # a connection that stays open has lost its etcd user
+        await store.get(KEYS.meta)
     await site.run("cluster remove")
     assert all([await is_refused(store, KEYS.heartbeat(*each[:2])) for store, each in zip(stores, logins, strict=True)])
     with pytest.raises(Denied, match="is revoked"):

@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 
 import aiohttp
 import pytest
@@ -23,11 +24,13 @@ from orchestrator.client.errors import ExitCode
 from orchestrator.daemon.clock import BootClock
 from orchestrator.intent.folder import read_folder
 from orchestrator.pki.authority import Authority
+from orchestrator.pki.crl import read_crl
 from orchestrator.pki.keys import build_csr, expiry_of, new_key, node_csr
 from orchestrator.site import install
 from orchestrator.site.description import ControlHost, Join
+from orchestrator.site.etcd.settings import CRL_FILE, ENV_FILE, crl_setting
 from orchestrator.site.generate import read
-from orchestrator.site.host_bundle import File
+from orchestrator.site.host_bundle import File, crl_file
 from orchestrator.site.join import endpoint
 from orchestrator.site.join.access import KEYS
 from orchestrator.site.join.admission import Admission
@@ -44,9 +47,11 @@ from orchestrator.site.join.protocol import (
     make_csr,
     read_csr,
 )
+from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import GROUP_FILE, SITE_FILE, group_text, read_server, site_text
 from orchestrator.site.setup.apply import generate
 from orchestrator.store.etcd.client import EtcdStore, Tls
+from orchestrator.store.etcd.ports import server_version
 from orchestrator.store.port import Refused
 from tests.contract.store.cluster import EtcdCluster, need_etcd
 
@@ -61,6 +66,11 @@ def invoke(etc: Path, line: str, days: float = 0) -> tuple[int, str]:
     return done.exit_code, done.output
 
 
+def revocation_files(etc: Path) -> dict[str, File]:
+    """The installed files by which a removal finds this host's etcd member. No service manager restarts it here."""
+    return {CRL_FILE: crl_file(read_crl(etc / "site/pki")), ENV_FILE: File(crl_setting(etc))}
+
+
 @pytest.fixture(scope="module")
 def server_files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, EtcdCluster]]:
     need_etcd()
@@ -71,13 +81,17 @@ def server_files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Pat
     file.write_text(site_text(ControlHost(name="server", address=HOST), Join(host="server")))
     (etc / GROUP_FILE).write_text(group_text(read_server(etc)).replace(HOST, "203.0.113.10"))
     flags = f"--cert-file={pki}/etcd-server.pem --key-file={pki}/etcd-server.key --trusted-ca-file={pki}/ca.pem"
-    cluster = EtcdCluster(1, (*flags.split(), "--client-cert-auth=true"), scheme="https")
+    cluster = EtcdCluster(
+        1, (*flags.split(), "--client-cert-auth=true", f"--client-crl-file={etc}/{CRL_FILE}"), scheme="https"
+    )
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("orchestrator.site.etcd.settings.CLIENT_PORT", int(cluster.endpoints[0].rpartition(":")[2]))
         patch.setattr("orchestrator.site.preflight.check_programs", lambda: pytest.fail("it would change this host"))
         patch.setattr(install, "_user", lambda name: pwd.getpwuid(os.getuid())[2:4])
         generate(reporting(Environment()), read(file), file)
-        copies = {name: File((pki / name).read_text()) for name in ("ca.pem", "etcd-server.pem")}
+        copies = {name: File((pki / name).read_text()) for name in ("ca.pem", "etcd-server.pem")} | revocation_files(
+            etc
+        )
         install.apply_change(etc, install.plan_change(etc, "server", copies))
         try:
             cluster.start_all()
@@ -137,6 +151,13 @@ class Site(AsyncExitStack):
         store = EtcdStore(self.etcd.endpoints, BootClock(), Tls(self.ca, certificate.encode(), key.encode()))
         self.push_async_callback(store.close)
         return store
+
+    def passes_tls(self, certificate: str, key: str) -> bool:
+        context = ssl.create_default_context(cadata=self.ca.decode())
+        with NamedTemporaryFile("w") as file:
+            print(certificate, key, sep="", file=file, flush=True)
+            context.load_cert_chain(file.name)
+        return server_version(self.etcd.endpoints[0], context) is not None
 
     def files(self) -> dict[Path, bytes]:
         return {path: path.read_bytes() for path in self.etc.rglob("*") if path.is_file()}
@@ -255,12 +276,37 @@ async def test_removed_gateway_stays_locked_out_of_etcd_when_its_name_is_reused(
             await old.request(proof)
 
 
+async def test_removal_revokes_every_renewal_but_not_the_next_gateway_of_that_name(site: Site) -> None:
+    old, new, token = site.host("stolen"), site.host("stolen"), await site.token()
+    certificates = [(await old.request(proof)).certificate for proof in (token, None)]
+    assert [site.passes_tls(each, old.key) for each in certificates] == [True, True]
+    output = await site.run("gateway remove stolen")
+    assert [site.passes_tls(each, old.key) for each in certificates] == [False, False]
+    assert ("restart etcd yourself" in output, "not recorded" in output, "still accepts" in output) == (
+        True,
+        False,
+        False,
+    )
+    assert site.passes_tls((await new.request(token)).certificate, new.key)
+
+
+async def test_removal_says_until_when_an_earlier_versions_certificates_pass_tls(site: Site) -> None:
+    host = site.host("veteran")
+    await host.request(await site.token())
+    with (registry := Registry(site.etc / "join")).locked() as records:
+        records.gateways["veteran"].unlisted_until = None
+        registry.save(records)
+    end = expiry_of((await host.request(None)).certificate)
+    assert f"may pass TLS until {end:%Y-%m-%d}" in await site.run("gateway remove veteran", days=30)
+
+
 async def test_a_broken_manifest_does_not_prevent_revocation(site: Site) -> None:
     host, broken = site.host("urgent"), site.etc / "manifests/broken.yaml"
     store = site.store((await host.request(await site.token())).certificate, host.key)
+    await store.get(KEYS.meta)
     broken.write_text("[")
     site.callback(broken.unlink, missing_ok=True)
-    assert "access is revoked" in await site.run("gateway remove urgent --force", ExitCode.BAD_INPUT)
+    assert "etcd user is deleted" in await site.run("gateway remove urgent --force", ExitCode.BAD_INPUT)
     with pytest.raises(Refused):
         await store.get(KEYS.meta)
     broken.unlink()

@@ -61,7 +61,7 @@ class LoopbackSite:
         etc = self.folder / host
         for name, file in bundle_files(read_bundle(self.folder / f"machines/{host}.yaml"), etc).items():
             (etc / name).parent.mkdir(parents=True, exist_ok=True)
-            (etc / name).write_text(file.text)
+            (etc / name).write_bytes(file.content)
             (etc / name).chmod(0o600)
         return etc
 
@@ -76,7 +76,7 @@ class LoopbackSite:
         self.stop(number)
         self.start(number)
 
-    def start(self, number: int) -> None:
+    def start(self, number: int, program: str | Path = "") -> None:
         etc = self.folder / f"orch-{number}"
         text = (etc / "etcd.env").read_text().replace("//127.0.0.1:", f"//{self.address(100)}:")
         settings = dict(line.split("=", 1) for line in text.splitlines())
@@ -84,6 +84,9 @@ class LoopbackSite:
         # All loopback connections come from 127.0.0.1, which is in no member's certificate.
         settings["ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION"] = "true"
         command = ["sh", "-c", '"$0" etcd prepare && exec "$1"', BGPLB, str(path_of("etcd"))]
+        if program:  # in the place of Debian's, where `etcd prepare` finds it too
+            swap = f'mount --bind "$0" {path_of("etcd")} && exec "$@"'
+            command = ["unshare", "--mount", "sh", "-c", swap, str(program), *command]
         with (etc / "log").open("ab") as log:
             self.processes[number] = subprocess.Popen(
                 command, env=os.environ | settings, stdout=log, stderr=log, start_new_session=True
