@@ -355,8 +355,8 @@ class Lab:
             fabric.append(f"link add {end} mtu {port.mtu} type veth peer {peer}")
             fabric.append(f"link set {end} master {port.segment or port.bridge} up")
             inside.append(f"link set {port.name} up")
-            inside += [f"addr add {address} dev {port.name}" for address in port.addresses]
-        inside += [f"addr add {address} dev lo" for address in host.extra_addresses]
+            inside += [_add_address(address, port.name) for address in port.addresses]
+        inside += [_add_address(address, "lo") for address in host.extra_addresses]
         inside += [f"route add {route}" for route in host.routes]
         self.ip_batch(FABRIC, fabric)
         self.ip_batch(host.name, inside)
@@ -375,6 +375,11 @@ class Lab:
         for service in host.services:
             if daemons or not service.daemon_of_ours:
                 self.command(host.name, {"cmd": "start", "name": service.name})
+
+
+def _add_address(address: str, device: str) -> str:
+    """Return the batch line. Without `nodad`, an IPv6 address is tentative at first, even with `accept_dad=0`."""
+    return f"addr add {address} dev {device}{' nodad' if ':' in address else ''}"
 
 
 def _mac(port: str) -> str:

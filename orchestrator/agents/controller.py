@@ -6,6 +6,7 @@ of all its controllers and applies it to the kernel and BIRD.
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from typing import TypeVar
 
 from dataplane.model import Address, KernelState
@@ -114,6 +115,10 @@ def merge_desired(states: Mapping[str, DesiredState]) -> tuple[DesiredState, dic
     states = {controller: part for controller, part in states.items() if part != DesiredState()} or states
     if len(states) == 1:
         return next(iter(states.values())), {}
+    nft, conflicts = _merge_rulesets(tuple((c, s.kernel.nft) for c, s in states.items() if s.kernel.nft is not None))
+    others = [part for part in states.values() if part != DesiredState(KernelState(nft=part.kernel.nft))]
+    if len(others) == 1:  # the rest are only nft rules, so thousands of routes need no comparison
+        return replace(others[0], kernel=replace(others[0].kernel, nft=nft)), dict(conflicts)
     resolver = _ConflictResolver()
     kernels = {controller: part.kernel for controller, part in states.items()}
     links = resolver.resolve("interface", {c: ((x.name, x) for x in k.links) for c, k in kernels.items()})
@@ -126,7 +131,7 @@ def merge_desired(states: Mapping[str, DesiredState]) -> tuple[DesiredState, dic
         routes=frozenset(routes),
         rules=frozenset(rules),
         sysctls=dict(sysctls),
-        nft=_merge_rulesets(resolver, {controller: k.nft for controller, k in kernels.items() if k.nft is not None}),
+        nft=nft,
     )
     parts = states.values()
     merged = DesiredState(
@@ -137,16 +142,18 @@ def merge_desired(states: Mapping[str, DesiredState]) -> tuple[DesiredState, dic
         pending_prefixes=frozenset(prefix for part in parts for prefix in part.pending_prefixes),
         is_complete=all(part.is_complete for part in parts),
     )
-    return merged, resolver.conflicts
+    return merged, resolver.conflicts | conflicts
 
 
-def _merge_rulesets(resolver: "_ConflictResolver", rulesets: Mapping[str, str]) -> str | None:
-    """Merge the controllers' nftables rulesets into one table; rules in a shared chain keep the controllers' order."""
+@lru_cache(maxsize=1)  # a pool move changes routes, and leaves the rules as they are
+def _merge_rulesets(rulesets: tuple[tuple[str, str], ...]) -> tuple[str | None, dict[str, str]]:
+    """Merge (controller, ruleset) pairs into one table, and return conflicts too. A shared chain keeps their order."""
     if len(rulesets) < 2:
-        return next(iter(rulesets.values()), None)
-    parts = {controller: parts_of(ruleset) for controller, ruleset in rulesets.items()}
+        return (rulesets[0][1] if rulesets else None), {}
+    resolver = _ConflictResolver()
+    parts = {controller: parts_of(ruleset) for controller, ruleset in rulesets}
     chains = resolver.resolve("nft chain", {controller: parsed[0].items() for controller, parsed in parts.items()})
-    return ruleset_of(chains, [rule for _, rules in parts.values() for rule in rules])
+    return ruleset_of(chains, [rule for _, rules in parts.values() for rule in rules]), resolver.conflicts
 
 
 class _ConflictResolver:

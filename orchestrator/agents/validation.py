@@ -6,6 +6,7 @@ other tunnels, whether it comes from the store or later from the state file.
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
+from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 
 from dataplane.model import canonical
@@ -15,7 +16,16 @@ from fsm.policy import srv6
 from fsm.pool.desired import MAX_EDGES, MAX_GATEWAYS
 from fsm.records import EdgePool, HealthCheck, NodePool, Tunnel, TunnelConfig
 from fsm.records.cluster import MAX_PODS, PodTarget, is_pod_address
-from fsm.records.forwarding import MAX_CHECK_INTERVAL_S, MAX_PROXIED_ADDRESSES, MAX_REMAPPED_PORTS, Forward, PortRule
+from fsm.records.forwarding import (
+    MAX_ALLOWED,
+    MAX_CHECK_INTERVAL_S,
+    MAX_PROXIED_ADDRESSES,
+    MAX_REMAPPED_PORTS,
+    Forward,
+    PortMapping,
+    PortRule,
+)
+from fsm.records.outbound import MAX_SOURCES, SourceNat
 
 MAX_EPOCH = 2**63 - 1
 _MAX_NAME = 200
@@ -122,6 +132,18 @@ def check_pool(pool: EdgePool | NodePool) -> None:
         if not any(ip_address(address) in ip_network(prefix) for prefix in pool.prefixes):
             raise ValueError(f"forwarded address {address} is not in the pool")
     _check_values(pool)
+    if isinstance(pool, EdgePool):
+        translated = [each.source for each in pool.source_nat]
+    else:
+        translated = [each.to for each in pool.outbound]
+    for text in dict.fromkeys(translated):
+        if text not in pool.prefixes and not any(_is_within(text, prefix) for prefix in pool.prefixes):
+            raise ValueError(f"outbound address {text} is not in the pool")
+
+
+def _is_within(text: str, prefix: str) -> bool:
+    inner, outer = ip_network(text), ip_network(prefix)
+    return inner.network_address in outer and inner.prefixlen >= outer.prefixlen
 
 
 def _check_values(pool: EdgePool | NodePool) -> None:
@@ -134,14 +156,59 @@ def _check_values(pool: EdgePool | NodePool) -> None:
     for rule in pool.port_mappings if isinstance(pool, EdgePool) else pool.forwards:
         _check_port_rule(rule)
     for address in pool.direct if isinstance(pool, NodePool) else ():
-        if "%" in address or str(ip_address(address)) != address:
-            raise ValueError(f"{_truncate(address)} is not a plain IP address")
+        _check_plain_address(address)
+    _check_outbound(pool)
     if isinstance(pool, EdgePool) and pool.proxy_neighbors:
         _range_check(0, MAX_PROXIED_ADDRESSES)(sum(ip_network(prefix).num_addresses for prefix in pool.prefixes))
     plans = pool.plan if isinstance(pool, EdgePool) else ()
     serves = (pool.serves,) if isinstance(pool, NodePool) else ()
     for epoch in (pool.epoch, *serves, *(number for plan in plans for number in (plan.epoch, plan.base))):
         _range_check(0, MAX_EPOCH)(epoch)
+
+
+def _check_outbound(pool: EdgePool | NodePool) -> None:
+    if isinstance(pool, EdgePool):
+        for each in pool.source_nat:
+            _check_source_nat(each, needs_address=False)
+        return
+    if max(len(pool.outbound), len(pool.outbound_excluded)) > MAX_SOURCES:
+        raise ValueError(f"it has more than {MAX_SOURCES} outbound sources or excluded destinations")
+    for each in pool.outbound:
+        _check_source_nat(each, needs_address=True)
+    for prefix in pool.outbound_excluded:
+        _check_plain_prefix(prefix)
+    for address in pool.next_hops:
+        _check_plain_address(address)
+        _check_host(address)
+
+
+def _check_source_nat(rule: SourceNat, *, needs_address: bool) -> None:
+    _check_plain_prefix(rule.source)
+    if rule.to or needs_address:
+        _check_plain_address(rule.to)
+        _check_host(rule.to)
+        if ip_address(rule.to).version != rule.version:
+            raise ValueError(f"{rule.source} cannot be translated to {rule.to}, which is of another IP version")
+
+
+def _check_plain_address(text: str) -> None:
+    if "%" in text or str(ip_address(text)) != text:
+        raise ValueError(f"{_truncate(text)} is not a plain IP address")
+
+
+def _check_plain_prefix(text: str) -> None:
+    if "%" in text or str(ip_network(text)) != text:
+        raise ValueError(f"{_truncate(text)} is not a plain prefix")
+
+
+@lru_cache(maxsize=1024)  # every command repeats its lists, also in a failover
+def _check_allow_list(sources: tuple[str, ...], version: int) -> None:
+    if len(sources) > MAX_ALLOWED:
+        raise ValueError(f"an allow-list has more than {MAX_ALLOWED} prefixes")
+    for prefix in sources:
+        _check_plain_prefix(prefix)
+        if (":" in prefix) != (version == 6):
+            raise ValueError(f"allowed source {prefix} is not an IPv{version} prefix")
 
 
 def _check_port_rule(rule: PortRule) -> None:
@@ -155,6 +222,8 @@ def _check_port_rule(rule: PortRule) -> None:
     for port in (rule.port, rule.translated(rule.port), rule.translated(rule.end_port)):
         _range_check(1, 65535)(port)
     _range_check(rule.port, 65535)(rule.end_port)
+    if isinstance(rule, PortMapping):
+        _check_allow_list(rule.sources, rule.version)
     if isinstance(rule, Forward):
         bytes.fromhex(rule.udp_request)
         _range_check(1, MAX_CHECK_INTERVAL_S)(rule.check_interval_s)
@@ -169,6 +238,8 @@ def _check_health_check(check: HealthCheck, prefixes: tuple[str, ...]) -> None:
     if not any(ip_address(check.address) in ip_network(prefix) for prefix in prefixes):
         raise ValueError(f"health check address {check.address} is not in the pool")
     _range_check(1, 65535)(check.port)
+    if check.node_port:
+        _range_check(1024, 65535)(check.node_port)
     _range_check(1, MAX_CHECK_INTERVAL_S)(check.interval_s)
     if not all("!" <= character <= "~" for character in check.path + check.host):
         raise ValueError("health check path and host must be printable ASCII without spaces")

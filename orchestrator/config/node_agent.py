@@ -3,11 +3,17 @@
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import AfterValidator, Field, model_validator
 
+from fsm.targets import TARGET_RULE, Target
 from orchestrator.config.egress import Egress
 from orchestrator.config.problems import raise_if_invalid, ranged, setting
 from orchestrator.config.sections import NODE_NAME, NODE_NAME_RULE, AbsolutePath, AgentConfig, IpAddress, Section
+
+
+def _target(text: str) -> str:
+    Target.parse(text)
+    return text
 
 
 class Lan(Section):
@@ -50,6 +56,11 @@ class NodeAgentConfig(AgentConfig):
             "segments": "2001:db8:5000::/36",
             "locator": "2001:db8:500a::/48",
         },
+    )
+    allowed_targets: Annotated[tuple[Annotated[str, AfterValidator(_target)], ...], Field(strict=False)] = setting(
+        (),
+        "The only services that traffic from the tunnels and health checks may reach, whatever etcd says. Empty: all",
+        allowed=f"a list, each {TARGET_RULE}",
     )
     shutdown: Literal["drain", "leave"] = setting(
         "drain",

@@ -61,6 +61,12 @@ def canonical(parse: Callable[[str], object], allowed: str) -> Callable[[str], s
     return validate
 
 
+def _prefix(text: str) -> object:
+    if "%" in text:
+        raise ValueError("an IPv6 zone has no meaning in a filter")
+    return ipaddress.ip_network(text)
+
+
 def _absolute(path: Path) -> Path:
     if not path.is_absolute():
         raise ValueError("an absolute path")
@@ -71,6 +77,7 @@ def _absolute(path: Path) -> Path:
 
 AbsolutePath = Annotated[Path, Field(strict=False), AfterValidator(_absolute)]
 IpAddress = Annotated[str, AfterValidator(canonical(ipaddress.ip_address, "an IPv4 or IPv6 address"))]
+IpPrefix = Annotated[str, AfterValidator(canonical(_prefix, "an address, or a prefix without host bits"))]
 Ipv6Address = Annotated[str, AfterValidator(canonical(ipaddress.IPv6Address, "an IPv6 address"))]
 Interface = Annotated[str, Field(pattern=r"^[^\s/]{1,15}$")]
 EtcdEndpoint = Annotated[str, AfterValidator(_etcd_endpoint)]
@@ -348,6 +355,17 @@ class DaemonConfig(Section):
         return self.run_dir / f"{self.name}.sock"
 
 
+class TunnelFilter(Section):
+    """What the peer may reach through a tunnel, besides pool, probe and tunnel addresses."""
+
+    enabled: bool = flag(True, "Drop other traffic that arrives through a tunnel")
+    allow: Annotated[tuple[IpPrefix, ...], Field(strict=False)] = setting(
+        (),
+        "Further destinations that the peer may reach through a tunnel",
+        allowed="a list of IPv4 or IPv6 addresses or prefixes",
+    )
+
+
 class AgentConfig(DaemonConfig):
     """Base model with the configuration fields that edge agents and node (gateway) agents share."""
 
@@ -355,6 +373,7 @@ class AgentConfig(DaemonConfig):
     wireguard: WireGuard = setting(WireGuard(), "The tunnels", allowed="a mapping")
     marks: Marks = setting(Marks(), "Packet marks for the return path", allowed="a mapping")
     tables: Tables = setting(Tables(), "Routing tables", allowed="a mapping")
+    tunnel_filter: TunnelFilter = setting(TunnelFilter(), "The filter on traffic from the tunnels", allowed="a mapping")
 
     @property
     def agent_socket(self) -> Path:

@@ -1,11 +1,12 @@
 """Turns the arguments of `bgplb expose` into EIPPool manifests. No I/O; bad input raises ValueError.
 
 The command forwards a public port or port range of the edges to a service. Each such port forward gets its own pool
-with one private address, so that it is health-checked and fails over independently.
+with one private address, so that it is health-checked and fails over independently, unless the user has it share one.
 """
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 from typing import Any
@@ -14,7 +15,7 @@ from fsm.overlap import intersects, span
 from fsm.records import PoolSpec
 from fsm.records.forwarding import HOST, NO_CHECK, PortMapping, format_ports
 from orchestrator.config.problems import quoted
-from orchestrator.intent.forwarding import unicast
+from orchestrator.intent.forwarding import client_prefix, unicast
 from orchestrator.intent.loader import Intent
 from orchestrator.intent.manifests import API_VERSION
 
@@ -25,6 +26,8 @@ SPARE_RANGES = {4: ("10.179.0.0/16", "172.25.79.0/24", "198.19.79.0/24"), 6: ("f
 """Used in this order where a site's own networks cover `POOL_RANGES`."""
 GATEWAY = "gateway"
 """The target that stands for each gateway itself."""
+ANYONE = "any"
+"""The value of --allow that lifts an allow-list."""
 MAX_RANGES = 64
 """The most ports or port ranges in one command. Each becomes a pool."""
 _RANGE = r"([0-9]{1,5})(?:-([0-9]{1,5}))?"
@@ -170,12 +173,98 @@ def ports_in_name(name: str) -> Ports | None:
 
 
 def is_single_forward(pool: PoolSpec) -> bool:
-    """Return whether the pool has one address and one forwarded port range, so that `bgplb expose` may edit it."""
-    if not len(pool.port_mappings) == len(pool.forwards) == 1:
+    """Return whether the pool is just one port forward, as `bgplb expose` writes it without --share-pool."""
+    return len(pool.forwards) == 1 and not pool.outbound and is_editable(pool)
+
+
+def is_editable(pool: PoolSpec) -> bool:
+    """Return whether the pool has the form that `bgplb expose` writes.
+
+    That is one address, and for each port mapping, in order, a forward of the same ports to one host.
+    """
+    if len(pool.port_mappings) != len(pool.forwards) or len({each.to for each in pool.forwards}) > 1:
         return False
-    (mapping,), (forward,) = pool.port_mappings, pool.forwards
-    same_ports = (mapping.protocol, mapping.ports) == (forward.protocol, forward.ports)
-    return same_ports and pool.addresses == (str(ip_network(mapping.to)),)
+    pairs = zip(pool.port_mappings, pool.forwards, strict=True)
+    paired = all((mapping.protocol, mapping.ports) == (each.protocol, each.ports) for mapping, each in pairs)
+    one_address = len(pool.addresses) == 1 and ip_network(pool.addresses[0]).num_addresses == 1
+    return paired and one_address and bool(pool.forwards or pool.outbound)
+
+
+def shared_pool_name(host: str, version: int) -> str:
+    """Return the name of the pool for several ports of one service host, such as `expose-host-192-168-1-20`."""
+    return f"expose-host-{_dashed(host) or (GATEWAY if version == 4 else f'{GATEWAY}-ipv6')}"
+
+
+def outbound_pool_name(version: int, public: str) -> str:
+    return "-".join(filter(None, ("outbound", _dashed(public) or ("ipv6" if version == 6 else ""))))
+
+
+def _dashed(address: str) -> str:
+    return re.sub("[.:]", "-", address).rstrip("-")
+
+
+def outbound_manifest(name: str, group: str, address: str, next_hop: str, public: str) -> Json:
+    """Build an EIPPool manifest whose sources leave from `public`, or from the edges' own addresses if it is empty."""
+    outbound = {"publicAddresses": [public]} if public else {"masquerade": True}
+    spec = {"gatewayRef": group, "addresses": [address], "sessionAddresses": [next_hop], "outbound": outbound}
+    return {"apiVersion": API_VERSION, "kind": "EIPPool", "metadata": {"name": name}, "spec": spec}
+
+
+def with_sources(document: Json, prefixes: Sequence[str]) -> Json:
+    """Return a copy of a manifest with these outbound sources."""
+    sources = [each.removesuffix("/128" if ":" in each else "/32") for each in prefixes]
+    return with_fields(document, {"outbound": document["spec"]["outbound"] | {"sources": sources}})
+
+
+def with_fields(document: Json, fields: Json) -> Json:
+    """Return a copy of a manifest with these fields of `spec`. None removes a field."""
+    return document | {"spec": _drop_none(document["spec"] | fields)}
+
+
+def with_ports(document: Json, mapping: PortMapping) -> Json:
+    """Return a copy of a `bgplb expose` manifest with a further port mapping and its forward."""
+    added = manifest("", "", mapping)["spec"]
+    return with_fields(document, {x: [*document["spec"][x], *added[x]] for x in ("portMappings", "forwards")})
+
+
+def without_ports(document: Json, indices: Collection[int]) -> Json:
+    """Return a copy of a `bgplb expose` manifest without these port mappings, their forwards and their HTTP check."""
+    spec = document["spec"]
+    fields: Json = {x: [y for i, y in enumerate(spec[x]) if i not in indices] for x in ("portMappings", "forwards")}
+    if any(_is_checked(spec, spec["forwards"][index]) for index in indices):
+        fields["healthCheck"] = None
+    if not fields["forwards"] and "outbound" in spec:  # its default depends on the port mappings
+        fields["outbound"] = {"masquerade": True} | spec["outbound"]
+    return with_fields(document, fields)
+
+
+def _is_checked(spec: Json, forward: Json) -> bool:
+    """Return whether the pool's `healthCheck`, if it has one, concerns this forward."""
+    port = (spec.get("healthCheck") or {}).get("port", 0)
+    ports = range(forward["port"], (forward.get("endPort") or forward["port"]) + 1)
+    return len(spec["forwards"]) == 1 or (forward["protocol"] == "TCP" and port in ports)
+
+
+def with_allow_list(document: Json, index: int, prefixes: Sequence[str]) -> Json:
+    """Return a copy of a manifest whose port mapping `index` admits these sources, or everyone if there are none."""
+    mappings = list(document["spec"]["portMappings"])
+    mappings[index] = _drop_none(mappings[index] | {"sources": list(prefixes) or None})
+    return with_fields(document, {"portMappings": mappings})
+
+
+def parse_allow_list(texts: Sequence[str], version: int) -> list[str]:
+    """Parse the values of --allow into prefixes; none for `any`."""
+    entries = [entry.strip() for text in texts for entry in text.split(",")]
+    if entries == [ANYONE]:
+        return []
+    for entry in entries:
+        with suppress(ValueError):
+            if ip_network(client_prefix(entry)).version == version:
+                continue
+        example = "198.51.100.0/24" if version == 4 else "2001:db8::/32"
+        rule = f"an IPv{version} address, a prefix without host bits such as {example}, or '{ANYONE}' alone"
+        raise ValueError(f"--allow: {quoted(entry)}: must be {rule}")
+    return list(dict.fromkeys(map(client_prefix, entries)))
 
 
 def manifest(name: str, group: str, mapping: PortMapping) -> Json:
@@ -193,22 +282,30 @@ def manifest(name: str, group: str, mapping: PortMapping) -> Json:
 
 
 def with_target(
-    document: Json, target: tuple[str, int], settings: Json, http_path: str | None, http: Json | None = None
+    document: Json,
+    target: tuple[str, int],
+    settings: Json,
+    http_path: str | None,
+    http: Json | None = None,
+    index: int = 0,
 ) -> Json:
     """Return a copy of a `bgplb expose` manifest that forwards to `target`, an (address, port) pair.
 
-    Values in `settings` other than None override fields of its `forwards` entry; turning the check off also removes an
-    earlier HTTP check. `http_path` sets an HTTP health check, and values in `http` other than None override its fields.
-    Raises ValueError if there is no such check for them.
+    Values in `settings` other than None override fields of entry `index` of `forwards`; turning the check off also
+    removes an earlier HTTP check. `http_path` sets an HTTP health check, and values in `http` other than None override
+    its fields. Raises ValueError if there is no such check for them, or if the pool has one for another port.
     """
     spec, settings, http = dict(document["spec"]), _drop_none(settings), _drop_none(http or {})
-    forward = spec["forwards"][0] | {"to": target[0] or None, "toPort": target[1]}
+    forward = spec["forwards"][index] | {"to": target[0] or None, "toPort": target[1]}
+    of_other_port = bool(spec.get("healthCheck")) and not _is_checked(spec, forward)
+    if of_other_port and (http or http_path is not None):
+        raise ValueError(f"a pool has one HTTP check, and this one checks port {spec['healthCheck']['port']} already")
     if settings.get("check") in (HOST, NO_CHECK):
         forward["udpRequest"] = None
-    if settings.get("check") == NO_CHECK:
+    if settings.get("check") == NO_CHECK and not of_other_port:
         spec.pop("healthCheck", None)
-    spec["forwards"] = [_drop_none(forward | settings)]
-    check = spec.get("healthCheck") or {}
+    spec["forwards"] = [_drop_none(forward | settings) if i == index else x for i, x in enumerate(spec["forwards"])]
+    check = {} if of_other_port else spec.get("healthCheck") or {}
     if http_path is not None:
         check = check | {"address": forward["address"], "port": forward["port"], "path": http_path}
     if http and "path" not in check:

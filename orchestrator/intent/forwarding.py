@@ -1,14 +1,16 @@
 """Models the `portMappings`, `sharedPorts` and `forwards` of an EIPPool."""
 
 from collections.abc import Iterator, Sequence
-from ipaddress import ip_address
-from typing import Annotated, Literal, Self
+from ipaddress import ip_address, ip_network
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import ConfigDict, JsonValue, model_validator
+from pydantic import ConfigDict, Field, JsonValue, model_validator
 
 from fsm.records.forwarding import (
     CHECK_INTERVAL_S,
     HOST,
+    MAX_ALLOWED,
+    MAX_ALLOWED_PER_POOL,
     MAX_CHECK_INTERVAL_S,
     MAX_REMAPPED_PORTS,
     NO_CHECK,
@@ -18,7 +20,7 @@ from fsm.records.forwarding import (
 )
 from fsm.records.services import PortRange
 from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting
-from orchestrator.intent.fields import MAX_PREFIX_LENGTH, RULES, Check, Manifest, matching
+from orchestrator.intent.fields import MAX_PREFIX_LENGTH, RULES, Check, Manifest, matching, network
 
 UNICAST_RULE = "a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20"
 REQUEST_RULE = "1 to 512 bytes in hexadecimal, such as 70696e67"
@@ -26,6 +28,10 @@ ASCENDING_RULE = "at least port"
 SAME_FAMILY_RULE = "of the same IP version as address"
 SHIFTED_RULE = f"equal to port, or the start of at most {MAX_REMAPPED_PORTS} ports that end at or below 65535"
 UDP_ONLY_RULE = "left out unless protocol is UDP and check is neither Host nor None"
+CLIENT_RULE = "an address, or a prefix without host bits, such as 198.51.100.7 or 203.0.113.0/24"
+ALLOW_LIST_RULE = f"a list of 1 to {MAX_ALLOWED} addresses and prefixes; leave it out to allow everyone"
+CLIENT_FAMILY_RULE = "of the same IP version as to"
+ALLOWED_TOTAL_RULE = f"mappings with at most {MAX_ALLOWED_PER_POOL} sources in total"
 
 
 def unicast(text: str) -> str:
@@ -40,6 +46,30 @@ def unicast(text: str) -> str:
     return str(address)
 
 
+def client_prefix(text: str) -> str:
+    """Return an entry of an allow-list as a normalised prefix. Raises ValueError."""
+    address, slash, length = text.partition("/")
+    try:
+        parsed = ip_address(address)
+    except ValueError:
+        raise ValueError(CLIENT_RULE) from None
+    padded = len(length) > 1 and length.startswith("0")
+    if padded or "%" in text or len(text) > MAX_PREFIX_LENGTH or getattr(parsed, "ipv4_mapped", None):
+        raise ValueError(CLIENT_RULE)
+    return str(network(text, CLIENT_RULE) if slash else ip_network(parsed))
+
+
+def _within_total(mappings: "tuple[PortMappingSpec, ...]") -> "tuple[PortMappingSpec, ...]":
+    if sum(len(each.sources or ()) for each in mappings) > MAX_ALLOWED_PER_POOL:
+        raise ValueError(ALLOWED_TOTAL_RULE)
+    return mappings
+
+
+_CEL_CLIENT = "isIP(self) || (isCIDR(self) && cidr(self) == cidr(self).masked())"
+_CEL_TOTAL = f"self.map(m, has(m.sources) ? size(m.sources) : 0).sum() <= {MAX_ALLOWED_PER_POOL}"
+ALLOWED_TOTAL = Check(_within_total, _CEL_TOTAL, ALLOWED_TOTAL_RULE)
+_Client = Annotated[str, Check(client_prefix, _CEL_CLIENT, CLIENT_RULE, max_length=MAX_PREFIX_LENGTH)]
+_AllowList = Annotated[tuple[_Client, ...], Field(strict=False, min_length=1, max_length=MAX_ALLOWED)]
 Unicast = Annotated[
     str, Check(unicast, "isIP(self) && ip(self).isGlobalUnicast()", UNICAST_RULE, max_length=MAX_PREFIX_LENGTH)
 ]
@@ -53,6 +83,11 @@ _RELATIONS: list[JsonValue] = [
         "fieldPath": ".to",
     },
 ]
+_CLIENT_RELATION: JsonValue = {
+    "rule": "!has(self.sources) || self.sources.all(s, s.contains(':') == self.to.contains(':'))",
+    "message": CLIENT_FAMILY_RULE,
+    "fieldPath": ".sources",
+}
 _FORWARD_RELATIONS: list[JsonValue] = [
     {
         "rule": "!has(self.toPort) || !has(self.endPort) || self.toPort == self.port || "
@@ -81,7 +116,7 @@ class _Ports(Manifest):
 class PortMappingSpec(_Ports):
     """Public ports that the edges DNAT to a pool address, keeping the port number and the client's address."""
 
-    model_config = ConfigDict(json_schema_extra={RULES: _RELATIONS})
+    model_config = ConfigDict(json_schema_extra={RULES: [*_RELATIONS, _CLIENT_RELATION]})
 
     address: Unicast | None = setting(
         None,
@@ -89,13 +124,23 @@ class PortMappingSpec(_Ports):
         allowed="an IP address",
     )
     to: Unicast = setting(..., "Where the edges send these ports", allowed="an address of the pool")
+    sources: _AllowList | None = setting(
+        None, "The clients that may connect; the edges drop all others. Default: everyone", allowed=ALLOW_LIST_RULE
+    )
 
     def record(self) -> PortMapping:
-        return PortMapping(self.address or "", *self._range(), self.to)
+        return PortMapping(self.address or "", *self._range(), self.to, tuple(dict.fromkeys(self.sources or ())))
+
+    @model_validator(mode="before")
+    @classmethod
+    def _keep_null_sources(cls, data: Any) -> Any:
+        """Treat `sources:` whose entries were all deleted as the empty list, which is an error, and not as absent."""
+        return data | {"sources": []} if isinstance(data, dict) and data.get("sources", ()) is None else data
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
-        raise_if_invalid(list(_errors(self.record())))
+        foreign = (n for n, source in enumerate(self.sources or ()) if (":" in source) != (":" in self.to))
+        raise_if_invalid([*_errors(self.record()), *((f"sources.{n}", CLIENT_FAMILY_RULE) for n in foreign)])
         return self
 
 

@@ -9,7 +9,7 @@ from pydantic import ConfigDict, Field, JsonValue, model_validator
 from fsm.pool.desired import MAX_EDGES, MAX_GATEWAYS
 from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting
 from orchestrator.config.sections import NAME_RULE
-from orchestrator.intent.addresses import ROUTABLE
+from orchestrator.intent.addresses import ROUTABLE, Entry
 from orchestrator.intent.fields import (
     ASN_RULE,
     RULES,
@@ -203,6 +203,12 @@ class EdgeGatewayManifestSpec(Manifest):
     bgp: Bgp = setting(Bgp(), "The private BGP", allowed="a mapping with holdTimeSeconds")
     failover: Failover = setting(Failover(), "When and how a pool moves", allowed="a mapping")
     standbys: int = ranged(1, "How many ready standbys you want; with fewer, status warns", 0, 255)
+    session_address_ranges: Annotated[tuple[Entry, ...], Field(strict=False), Keyed()] = setting(
+        (),
+        "Unused addresses of the gateways' LAN, from which `bgplb expose` takes session addresses",
+        allowed="a list of up to 8 addresses, prefixes and ranges",
+        max_length=8,
+    )
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:

@@ -64,6 +64,9 @@ class Intent:
     notes: tuple[str, ...] = field(default=(), compare=False)
     """One line for each skipped file or object."""
 
+    def pools_of(self, group: EdgeGatewaySpec) -> list[PoolSpec]:
+        return [pool for pool in self.pools if pool.gateway_ref == group.name]
+
     def retained(self) -> dict[ObjectRef, str]:
         """Map each object that is defined only in a skipped manifest file to that file's name.
 
@@ -85,6 +88,8 @@ class Intent:
         encoded = encoded.replace(b',"port_mappings":[],"forwards":[],"proxy_neighbors":false', b"")  # newer defaults
         encoded = encoded.replace(b',"cordoned":{},"nodes_not_ready":[]', b"")  # only set with Kubernetes
         encoded = encoded.replace(b',"pods":null', b"")
+        encoded = encoded.replace(b',"sources":[]}', b"}").replace(b',"outbound":null', b"")
+        encoded = encoded.replace(b',"node_port":0', b"").replace(b',"session_ranges":[]', b"")
         encoded = encoded.replace(b',"check_interval_s":2}', b"}")
         encoded = encoded.replace(b',"tls":false,"verify_certificate":false', b"")
         encoded = encoded.replace(b',"shared_ports":[],"services":null', b"")

@@ -77,6 +77,7 @@ class EIPPool(Manifest):
             shared_ports=tuple(each.record() for each in spec.shared_ports),
             forwards=tuple(each.record() for each in spec.forwards),
             proxy_neighbors=spec.proxy_neighbors,
+            outbound=spec.outbound_record(),
         )
 
 
@@ -114,6 +115,7 @@ class EdgeGateway(Manifest):
             suspect_action=failover.suspect_action,
             drain_linger_ms=failover.drain_linger_milliseconds,
             standbys=spec.standbys,
+            session_ranges=spec.session_address_ranges,
         )
 
 

@@ -55,6 +55,27 @@ class Released(Manifest):
     )
 
 
+class OutboundPod(Manifest):
+    """A pod whose traffic to the internet leaves from the pool."""
+
+    address: str = setting(..., "One of its addresses", allowed="an IP address", max_length=45)
+    node: str = setting(..., "Its node", allowed=NODE_NAME_RULE, max_length=253)
+
+
+class OutboundStatus(Manifest):
+    """The input of the outbound agents on nodes that are not the pool's gateways."""
+
+    next_hops: Annotated[tuple[str, ...], Field(strict=False)] = setting(
+        (), "The pool's session addresses", allowed="a list of addresses", max_length=2
+    )
+    excluded: Annotated[tuple[str, ...], Field(strict=False)] = setting(
+        (), "Destinations that keep their usual route", allowed="a list of prefixes", max_length=64
+    )
+    pods: Annotated[tuple[OutboundPod, ...], Field(strict=False)] = setting(
+        (), "The pods on those nodes", allowed="a list", max_length=1024
+    )
+
+
 class EIPPoolStatus(Manifest):
     """Observed state of the pool."""
 
@@ -73,6 +94,7 @@ class EIPPoolStatus(Manifest):
         allowed="the edges' endpoints, separated by commas",
         max_length=1000,
     )
+    outbound: OutboundStatus | None = setting(None, "Outbound pods on worker nodes", allowed="an object")
     released: Annotated[tuple[Released, ...], Field(strict=False), Keyed("service")] = setting(
         (),
         "Deleted Services that get their addresses back when they are created again",

@@ -7,6 +7,7 @@ from pydantic import ConfigDict, Field, JsonValue, model_validator
 
 from fsm.records import HealthCheck, LabelRequirement
 from fsm.records.forwarding import MAX_PROXIED_ADDRESSES
+from fsm.records.outbound import Outbound
 from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting
 from orchestrator.config.sections import NAME_RULE
 from orchestrator.intent.addresses import Entry, PoolEntry, cel_range_bounds, prefixes_of
@@ -25,7 +26,8 @@ from orchestrator.intent.fields import (
     matching,
     prefix,
 )
-from orchestrator.intent.forwarding import ForwardSpec, PortMappingSpec, SharedPortsSpec, overlap_errors
+from orchestrator.intent.forwarding import ALLOWED_TOTAL, ForwardSpec, PortMappingSpec, SharedPortsSpec, overlap_errors
+from orchestrator.intent.outbound import OUTBOUND_RELATION, OutboundSpec
 
 MAX_PREFIXES = 64
 AGGREGATE_RULE = "an IPv4 or IPv6 prefix without host bits, such as 192.0.2.0/24"
@@ -272,6 +274,7 @@ RELATIONS: JsonValue = [
         "message": SINGLE_OWNER_RULE,
         "fieldPath": ".failover",
     },
+    OUTBOUND_RELATION,
     {
         "rule": "self.gatewayRef == oldSelf.gatewayRef",
         "messageExpression": ("'\\'' + oldSelf.gatewayRef + '\\' as before; to change it, delete the pool first'"),
@@ -325,6 +328,7 @@ class EIPPoolSpec(Manifest):
         "Unused addresses on the cluster LAN, one per IP version. With them, established connections survive a move "
         "of the pool",
         allowed="a list of up to two addresses, such as 10.10.0.200",
+        example=["10.10.0.200"],
         max_length=2,
     )
     health_check: HealthCheckSpec | None = setting(
@@ -332,7 +336,7 @@ class EIPPoolSpec(Manifest):
         "A service check. The pool moves if it fails on the owner and passes on a standby",
         allowed="a mapping with address and port",
     )
-    port_mappings: Annotated[tuple[PortMappingSpec, ...], Field(strict=False)] = setting(
+    port_mappings: Annotated[tuple[PortMappingSpec, ...], Field(strict=False), ALLOWED_TOTAL] = setting(
         (),
         "Ports of a shared public address that the edges send to this pool",
         allowed="a list of up to 64 mappings with protocol, port and to",
@@ -350,6 +354,11 @@ class EIPPoolSpec(Manifest):
         "Ports of the pool that the gateways send to a service. Each is checked like a healthCheck",
         allowed="a list of up to 64 mappings with address, protocol and port",
         max_length=64,
+    )
+    outbound: OutboundSpec | None = setting(
+        None,
+        "Hosts and pods that reach the internet from the pool's address. Needs `sessionAddresses`, their next hop",
+        allowed="a mapping with sources or allowServices",
     )
     proxy_neighbors: bool = flag(
         False,
@@ -376,6 +385,10 @@ class EIPPoolSpec(Manifest):
     def prefixes(self) -> list[tuple[int, str]]:
         """The pool's addresses as (index in `addresses`, CIDR prefix) pairs. A range may expand to several prefixes."""
         return [(index, each) for index, entry in enumerate(self.addresses) for each in prefixes_of(entry)]
+
+    def outbound_record(self) -> Outbound | None:
+        shares_address = bool(self.port_mappings or self.shared_ports)
+        return self.outbound.record([text for _, text in self.prefixes], shares_address) if self.outbound else None
 
     def _aggregate_errors(self, nets: list[tuple[int, Network]]) -> list[tuple[str, str]]:
         """Return (field, allowed values) errors for pool prefixes that lie outside the pool's aggregates."""
@@ -430,11 +443,14 @@ class EIPPoolSpec(Manifest):
             ("excluded.{}", self.excluded),
             ("reservations.{}.address", reserved),
             ("healthCheck.address", [check.address] if check else []),
+            ("outbound.addresses.{}", self.outbound.addresses if self.outbound else []),
         ):
             for index, text in enumerate(given):
                 parts = map(ipaddress.ip_network, prefixes_of(text))
                 if not all(any(is_subnet(part, net) for _, net in nets) for part in parts):
                     broken.append((field.format(index), IN_POOL_RULE))
+        if self.outbound:
+            broken += self.outbound.errors([text for _, text in self.prefixes], self.session_addresses)
         if check and "%" in check.address:
             broken.append(("healthCheck.address", "an address without a zone"))
         if check and check.host and not check.path:

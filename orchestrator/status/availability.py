@@ -64,7 +64,7 @@ class Availability:
         if spec.session_addresses:
             health["session_addresses"] = list(spec.session_addresses)
         if spec.health_check is not None:
-            health["health_check_spec"] = to_builtins(spec.health_check)
+            health["health_check_spec"] = to_builtins(spec.gateway_check)
         if owner.service:
             unchecked = spec.check_disabled and owner.service == Probe.PASSING
             health["health_check"] = UNCHECKED if unchecked else str(owner.service)

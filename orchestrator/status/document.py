@@ -103,6 +103,8 @@ class PortRuleStatus(TypedDict):
     port: int
     end_port: int
     to: str
+    sources: NotRequired[list[str]]
+    """The allow-list of a port mapping that has one."""
 
 
 class ForwardStatus(PortRuleStatus):
@@ -113,6 +115,17 @@ class ForwardStatus(PortRuleStatus):
     check: str
     udp_request: NotRequired[str]
     check_interval_s: NotRequired[int]
+
+
+class OutboundStatus(TypedDict):
+    """A host or pod that reaches the internet from the pool's `address`.
+
+    `public_address` is what the edges replace that with: "" for their own, None if they keep it.
+    """
+
+    source: str
+    address: str
+    public_address: str | None
 
 
 class PoolHealth(TypedDict, total=False):
@@ -147,6 +160,7 @@ class PoolStatus(PoolHealth):
     superseded: SupersededPlan | None
     port_mappings: NotRequired[list[PortRuleStatus]]
     forwards: NotRequired[list[ForwardStatus]]
+    outbound: NotRequired[list[OutboundStatus]]
     traffic: NotRequired[TrafficStatus | None]
 
 

@@ -1,9 +1,11 @@
-"""Lists where each forwarded port leads, for the live page."""
+"""Lists where each forwarded port leads, and from which address each outbound source leaves."""
 
 from collections.abc import Iterator, Sequence
 
+from fsm.overlap import intersects, span
+from fsm.records import PoolSpec
 from fsm.records.forwarding import format_ports
-from orchestrator.status.document import ForwardStatus, PortRuleStatus, RawStatus
+from orchestrator.status.document import ForwardStatus, OutboundStatus, PortRuleStatus, RawStatus
 
 
 def exposures(status: RawStatus) -> list[dict[str, str]]:
@@ -43,3 +45,12 @@ def _public(rule: PortRuleStatus, first: int, last: int) -> str:
 def _target(forward: ForwardStatus, first: int, last: int) -> str:
     shift = forward["to_port"] - forward["port"]
     return format_ports(forward["to"] or "gateway", first + shift, last + shift)
+
+
+def outbound_sources(spec: PoolSpec) -> list[OutboundStatus]:
+    edge = spec.outbound.edge if spec.outbound else ()
+    public = {
+        address: next((each.to for each in edge if intersects(span(each.source), span(address))), None)
+        for address in {each.to for each in spec.outbound_sources}
+    }
+    return [{"source": x.source, "address": x.to, "public_address": public[x.to]} for x in spec.outbound_sources]

@@ -45,6 +45,7 @@ from orchestrator.status.document import (
 )
 from orchestrator.status.duplicates import duplicate_problems
 from orchestrator.status.egress import dump_egress, summary
+from orchestrator.status.exposures import outbound_sources
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.records import Reader
 from orchestrator.status.service_history import service_changes
@@ -52,7 +53,7 @@ from orchestrator.status.telemetry import add_telemetry
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.identity.generation import Meta
 from orchestrator.store.port import Change, KeyValue
-from orchestrator.store.schema.keys import DELETED_POOL_KIND, Keys
+from orchestrator.store.schema.keys import DELETED_POOL_KIND, POOL_KIND, Keys
 from orchestrator.store.session.election import ROLE
 
 Json = dict[str, Any]
@@ -87,6 +88,10 @@ def dump(
         {**machine_json(record), "history": _history(reader, record, history), **service_changes(record, history)}
         for record in records
     ]
+    specs = reader.all(f"{keys.specs_prefix}{POOL_KIND}/", PoolSpec)
+    for machine in machines:
+        if (spec := specs.get(machine["name"])) and spec.outbound_sources:
+            machine["outbound"] = outbound_sources(spec)
     dumped: Json = {"schema": SCHEMA, "revision": revision, "age_ms": age_ms, "machines": machines}
     dumped |= dump_egress(reader, pool, history)
     if history:
@@ -328,13 +333,19 @@ def _pool(
         "superseded": superseded(record),
         "port_mappings": to_builtins(list(spec.port_mappings)) if spec is not None else [],
         "forwards": to_builtins(list(spec.forwards)) if spec is not None else [],
+        "outbound": outbound_sources(spec) if spec is not None and spec.outbound else [],
         "traffic": None,
         **availability.of_pool(record),
     }
+    for mapping in result["port_mappings"]:
+        if sources := mapping.pop("sources"):
+            mapping["sources"] = list(sources)
     if not result["port_mappings"]:
         del result["port_mappings"]
     if not result["forwards"]:
         del result["forwards"]
+    if not result["outbound"]:
+        del result["outbound"]
     return result
 
 

@@ -21,14 +21,14 @@ def run_orchestrator(config: OrchestratorConfig, folder: Path | None = None) -> 
 
 def run_edge_agent(config: EdgeAgentConfig) -> int:
     """Run an edge agent until SIGTERM. Routes and tunnels stay installed after it exits."""
-    from orchestrator.wiring.agents import edge_main
+    from orchestrator.wiring.edge_agent import edge_main
 
     return run(edge_main(config), EDGE)
 
 
 def run_node_agent(config: NodeAgentConfig, config_file: Path | None = None) -> int:
     """Run a node agent until SIGTERM. With `shutdown: drain` its pools move to other gateways before it exits."""
-    from orchestrator.wiring.agents import node_main
+    from orchestrator.wiring.node_agent import node_main
 
     return run(node_main(config, config_file), NODE)
 

@@ -1,8 +1,8 @@
-"""Assembles and runs the edge agent and the node agent."""
+"""What both agents share: the host's resources, the etcd session, and serving until a signal arrives."""
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -10,77 +10,43 @@ from typing import TypeVar
 import structlog
 from prometheus_client import CollectorRegistry
 
-from birdctl import names
 from birdctl.apply import Applier
 from birdctl.client import BirdClient
 from birdctl.commands import Bird
-from dataplane.conntrack.identity import TlsIdentity
 from dataplane.errors import FeatureMissing
 from dataplane.host.atomic_file import write_for_bird
 from dataplane.host.sysctl import NET, Sysctls, SysctlStore
 from dataplane.kernel import LinuxKernel
-from dataplane.nft import silence
-from dataplane.nft.counters import PrefixCounters, edge_counts, gateway_counts
 from dataplane.nft.table import Nft
-from dataplane.probe.kube_proxy import KubeProxy
-from dataplane.probe.lan import LanProbe
-from dataplane.probe.pods import PodProbe
-from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.removals import RemovalMonitor
 from dataplane.wireguard.kernel import KernelWireGuard, has_userspace_tunnels, kernel_has_wireguard
-from dataplane.wireguard.keys import ensure_private_key, parking_key, read_private_key
+from dataplane.wireguard.keys import ensure_private_key
 from dataplane.wireguard.port import WireGuard
 from dataplane.wireguard.userspace import UserspaceWireGuard
-from fsm.health.features import PER_FAMILY_HEALTH
 from fsm.records import AgentRecord
-from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge.controller import EdgePoolController
-from orchestrator.agents.edge.journal import EdgeJournal, journal_path
-from orchestrator.agents.edge.owner_notices import OwnerNotices
-from orchestrator.agents.edge.port_mappings import PortMappings
-from orchestrator.agents.edge.state import EdgeState
+from orchestrator.agents.edge.journal import journal_path
 from orchestrator.agents.metrics import CountingLog
-from orchestrator.agents.node.cluster import ClusterChecks
-from orchestrator.agents.node.conntrack_sync import ConntrackSyncController
 from orchestrator.agents.node.controller import GatewayPoolController
-from orchestrator.agents.node.drill import Drill
-from orchestrator.agents.node.egress import TenantEgress
-from orchestrator.agents.node.egress_reload import AttachmentReloader
-from orchestrator.agents.node.egress_state import EgressState
-from orchestrator.agents.node.forwards import PortForwards
-from orchestrator.agents.node.one_way import OneWayTunnels
-from orchestrator.agents.node.session_addresses import SessionAddresses
-from orchestrator.agents.node.standby import StandbyQuery
-from orchestrator.agents.node.state import NODE_STATE, NodeState
-from orchestrator.agents.path import layout
-from orchestrator.agents.path.controller import PathController
-from orchestrator.agents.path.inspector import Inspector
+from orchestrator.agents.node.state import NODE_STATE
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.store_session import StoreSession
-from orchestrator.agents.telemetry.meter import Meter
-from orchestrator.agents.telemetry.traffic import TrafficCounters
-from orchestrator.agents.telemetry.tunnels import TunnelMonitor
-from orchestrator.agents.tunnel_guard import TunnelGuard
-from orchestrator.config.edge_agent import EdgeAgentConfig
-from orchestrator.config.egress import Egress
 from orchestrator.config.node_agent import NodeAgentConfig
-from orchestrator.config.sections import AgentConfig, Etcd
+from orchestrator.config.sections import AgentConfig
 from orchestrator.daemon.admin_client import AdminError
-from orchestrator.daemon.clock import BootClock, wall_ms
+from orchestrator.daemon.clock import BootClock
 from orchestrator.daemon.hardening import make_folder
 from orchestrator.daemon.host_warnings import HostMonitor
-from orchestrator.daemon.http import TEXT, HttpServer, Reply, RouteHandler
+from orchestrator.daemon.http import HttpServer, RouteHandler
 from orchestrator.daemon.instance import Instance
 from orchestrator.daemon.log import log_event
 from orchestrator.daemon.metric_families import CallbackCollector
 from orchestrator.daemon.network_lock import lock_network
-from orchestrator.daemon.process import DONE, VERSION, new_id, shutdown_event, tune_gc, wait_first
-from orchestrator.daemon.registry import common_metrics, conntrack_metrics, registry_of
-from orchestrator.daemon.sharing import SyncSupervisor
-from orchestrator.daemon.state_file import load, load_or_reset, save
+from orchestrator.daemon.process import new_id, tune_gc, wait_first
+from orchestrator.daemon.registry import common_metrics, conntrack_metrics
+from orchestrator.daemon.state_file import load_or_reset
 from orchestrator.daemon.store_identity import STORE_STATE, load_store_identity
-from orchestrator.store.connect import certificate_expiry_ms, open_store
 from orchestrator.store.discovery import follow_members
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Store
@@ -90,12 +56,10 @@ from orchestrator.store.session.lease import LeaseSession
 from orchestrator.store.session.registration import Registration
 from orchestrator.wiring.agent_socket import agent_socket
 from orchestrator.wiring.duplicates import run_unless_duplicate
-from orchestrator.wiring.metrics import edge_metrics_of, gateway_metrics_of
 
 T = TypeVar("T")
 EDGE_STATE, EGRESS_STATE = "edge.json", "egress.json"
-CERTIFICATE_POLL_S = 0.25
-BIRD_TIMEOUT_S, ROUTE_LISTING_TIMEOUT_S = 1.0, 5.0
+BIRD_TIMEOUT_S = 1.0
 STATE_LOST = "the state on disk was damaged: leaving the kernel and BIRD unchanged until desired state arrives"
 """Logged after losing the state file. Nothing is pruned, and an edge waits for the leader to issue a higher epoch."""
 
@@ -221,7 +185,7 @@ def create_runtime(
     )
 
 
-def _saved_state(log: CountingLog, read: Callable[[T], T], default: T, *files: Path) -> T:
+def saved_state(log: CountingLog, read: Callable[[T], T], default: T, *files: Path) -> T:
     """Return `read(default)`. If the `files` are damaged, set them aside, log that and return `default`."""
     state, lost = load_or_reset(partial(read, default), default, *files)
     if lost:
@@ -229,192 +193,7 @@ def _saved_state(log: CountingLog, read: Callable[[T], T], default: T, *files: P
     return state
 
 
-async def edge_main(config: EdgeAgentConfig) -> int:
-    """Run an edge agent until a signal arrives. Routes and tunnels stay installed after it exits."""
-    stop, clock, log = shutdown_event(), BootClock(), CountingLog(log_event)
-    parts = await acquire_host(config, clock)
-    path = config.state_dir / EDGE_STATE
-    journal = EdgeJournal(path)
-    state = _saved_state(log, journal.load, EdgeState(""), path, journal_path(path))
-    if not state.parking_key:
-        state = EdgeState(parking_key())
-        journal.save(state)
-    monitor = Bird(BirdClient(config.bird.socket, timeout_s=BIRD_TIMEOUT_S, read_only=True))
-    reader = Bird(BirdClient(config.bird.socket, timeout_s=ROUTE_LISTING_TIMEOUT_S, read_only=True))
-    runtime = create_runtime("edge", config, parts, clock, log)
-    runtime.tunnel_guard = TunnelGuard(state.base.tunnels, edge=True)
-    pools = EdgePoolController(
-        runtime,
-        config=config,
-        wireguard=parts.wireguard,
-        session_reader=monitor,
-        state=state,
-        save=journal.save,
-        route_reader=reader,
-    )
-    path_controller = PathController(
-        runtime, Inspector(clock, edge=True), lambda: pools.state, partial(layout.edge_layout, config)
-    )
-    runtime.controllers = (pools, OwnerNotices(config, pools), PortMappings(config, pools), path_controller)
-    runtime.controllers += _edge_telemetry(config, pools)
-    store = open_store(config.etcd, clock)
-    host = HostMonitor(config, wall_ms, store.status)
-
-    def describe() -> AgentRecord:
-        highest = pools.readings().fence.reserved_epoch
-        record = AgentRecord(config.name, "edge", parts.instance.id, VERSION, parts.public_key, highest_epoch=highest)
-        expiry_ms = certificate_expiry_ms(config.etcd)
-        return replace(record, capabilities=(PER_FAMILY_HEALTH,), certificate_ends_ms=expiry_ms)
-
-    attach_store_session(config, store, clock, describe, runtime, lambda: not pools.state.fence.floor, host)
-    log("started", version=VERSION, instance=parts.instance.id)
-    await _serve(config, stop, pools, parts, store, host, registry_of(edge_metrics_of(pools, log.counts)))
-    return DONE
-
-
-def _edge_telemetry(config: EdgeAgentConfig, controller: EdgePoolController) -> tuple[Controller, ...]:
-
-    def pools() -> Iterator[tuple[str, Sequence[str]]]:
-        accepted = dict(controller.state.fence.pools)
-        return ((name, entry.command.prefixes) for name, entry in accepted.items() if not entry.command.deleted)
-
-    meter = Meter(PrefixCounters(edge_counts(config.wireguard.interface_prefix)), controller.runtime.clock)
-    bird = Bird(BirdClient(config.bird.socket, timeout_s=BIRD_TIMEOUT_S, read_only=True))
-    return TrafficCounters(controller.runtime, meter, pools), TunnelMonitor(controller, bird, wall_ms)
-
-
-def _gateway_telemetry(config: NodeAgentConfig, pools: GatewayPoolController) -> Controller:
-    meter = Meter(PrefixCounters(gateway_counts(config.wireguard.interface_prefix)), pools.runtime.clock)
-    return TrafficCounters(pools.runtime, meter, lambda: ((n, p.prefixes) for n, p in pools.pools().items()))
-
-
-async def node_main(config: NodeAgentConfig, config_file: Path | None = None) -> int:
-    """Run a node agent until a signal arrives. With `shutdown: drain` it hands its pools over before it exits."""
-    stop, clock, log = shutdown_event(), BootClock(), CountingLog(log_event)
-    if not await _wait_for_certificate(config.etcd, stop, clock):
-        return DONE
-    parts = await acquire_host(config, clock)
-    path = config.state_dir / NODE_STATE
-    state = _saved_state(log, partial(load, path, NodeState), NodeState(), path)
-    runtime = create_runtime("node", config, parts, clock, log)
-    runtime.tunnel_guard = TunnelGuard(state.base.tunnels, edge=False)
-    pools = GatewayPoolController(
-        runtime,
-        config=config,
-        wireguard=parts.wireguard,
-        lan_probe=LanProbe(clock, source=config.lan.address, device=config.lan.interface),
-        responder=ProbeNamespace(),
-        state=state,
-        save=lambda value: save(path, value),
-    )
-    certificate = TlsIdentity(read_private_key(config.wireguard.private_key_file)).certificate
-    sync = session_sync(config, certificate)
-    standby = StandbyQuery(runtime, new_id())
-    runtime.controllers = (pools, *_extra_controllers(config, runtime, pools, parts.bird, sync, log), standby)
-    runtime.controllers += (ClusterChecks(runtime, KubeProxy(), PodProbe(clock), pools.report),)
-    runtime.controllers += (_gateway_telemetry(config, pools), OneWayTunnels(runtime, pools.tunnels, parts.bird))
-    store = open_store(config.etcd, clock)
-    host = HostMonitor(config, wall_ms, store.status)
-
-    def describe() -> AgentRecord:
-        record = AgentRecord(config.name, "node", parts.instance.id, VERSION, parts.public_key, pools.lan_address)
-        return replace(record, sync_certificate=certificate, certificate_ends_ms=certificate_expiry_ms(config.etcd))
-
-    attach_store_session(config, store, clock, describe, runtime, host=host)
-    egress = runtime.controller_of(TenantEgress)
-    if egress is not None and config_file is not None:
-        runtime.controllers += (AttachmentReloader(runtime, config_file, config, egress.set_attachments),)
-    networks = egress.networks if egress is not None else ()
-    registry = registry_of(gateway_metrics_of(pools, sync.status, networks))
-    log("started", version=VERSION, instance=parts.instance.id)
-    await _serve(config, stop, pools, parts, store, host, registry, partial(_standby_page, runtime, standby))
-    return DONE
-
-
-async def _wait_for_certificate(etcd: Etcd, stop: asyncio.Event, clock: BootClock) -> bool:
-    """Wait for a client certificate that enrolment has yet to write into its folder. Returns False on a signal."""
-    if etcd.cert is not None and etcd.cert.parent.is_dir() and not etcd.cert.exists():
-        structlog.get_logger().warning("waiting for the certificate", file=str(etcd.cert))
-        while not etcd.cert.exists() and not stop.is_set():
-            await clock.sleep(CERTIFICATE_POLL_S)
-    return not stop.is_set()
-
-
-async def _standby_page(runtime: AgentRuntime, standby: StandbyQuery, path: str, _: Mapping[str, str]) -> Reply | None:
-    """Serve /standbyz, which succeeds once the leader has counted this process as a standby for all its pools."""
-    if path != "/standbyz":
-        return None
-    if reason := standby.pending_reason():
-        return Reply(503, TEXT, "; ".join(filter(None, (reason, unready_reason(runtime)))).encode() + b"\n")
-    return Reply(200, TEXT, b"standby\n")
-
-
-async def _fabric_session_up(bird: Bird, config: Egress) -> bool:
-    """Return True if the BGP session to the fabric router is up, or none is configured. Raises BirdError."""
-    return config.address is None or any(row.name == names.FABRIC and row.up for row in await bird.protocols())
-
-
-def _extra_controllers(
-    config: NodeAgentConfig,
-    runtime: AgentRuntime,
-    pools: GatewayPoolController,
-    bird: Bird,
-    sync: SyncSupervisor,
-    log: CountingLog,
-) -> tuple[Controller, ...]:
-    """Create a node's controllers for tenant egress (if configured), conntrack sync, drills and forwarding checks."""
-    tenants: tuple[TenantEgress, ...] = ()
-    if config.egress is not None:
-        path = config.state_dir / EGRESS_STATE
-        state = _saved_state(log, partial(load, path, EgressState), EgressState(), path)
-        fabric, full_size = (
-            LanProbe(runtime.clock, source=config.egress.address, device=config.egress.interface, packet_bytes=size)
-            for size in (None, config.egress.mtu)
-        )
-        save_state, read_session = partial(save, path), partial(_fabric_session_up, bird, config.egress)
-        egress = TenantEgress(
-            runtime, config.egress, pools.uplink, fabric, full_size, read_session, sync.status, state, save_state
-        )
-        tenants = (egress,)
-
-    def tenant_prefixes() -> tuple[str, ...]:
-        return tuple(block for controller in tenants for block in controller.tenant_prefixes())
-
-    conntrack_sync = ConntrackSyncController(
-        runtime,
-        config.lan,
-        config.marks.mask,
-        pools.lan_device,
-        pools.own_addresses,
-        tenant_prefixes,
-        sync,
-        lambda: pools.state,
-        lambda: pools.lan_address,
-    )
-    drill = Drill(runtime, pools.devices, silence.block, silence.unblock)
-    ports = PortForwards(config, pools)
-    path_controller = PathController(
-        runtime,
-        Inspector(runtime.clock, edge=False),
-        lambda: (
-            pools.state,
-            pools.lan_device() if sync.status() else None,
-            ports.active,
-            frozenset(pools.own_addresses()),
-            pools.lan_address,
-        ),
-        lambda state: layout.gateway_layout(config, *state),
-    )
-    session_addresses = SessionAddresses(runtime, config, pools, sync.heartbeat)
-    return (*tenants, conntrack_sync, drill, ports, path_controller, session_addresses)
-
-
-def session_sync(config: NodeAgentConfig, certificate: str = "") -> SyncSupervisor:
-    key_file = str(config.wireguard.private_key_file.absolute())
-    return SyncSupervisor(config.run_dir / "sessions", BootClock(), VERSION, key_file, certificate)
-
-
-async def _serve(
+async def serve(
     config: AgentConfig,
     stop: asyncio.Event,
     pools: EdgePoolController | GatewayPoolController,

@@ -17,6 +17,8 @@ from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.proxies import ensure_proxies
 from orchestrator.agents.node import egress_state
 from orchestrator.agents.node.egress_state import EgressState
+from orchestrator.agents.node.pod_outbound import GATEWAY_NUMBERS
+from orchestrator.agents.pod_routes import tables_in_use
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import AgentConfig
@@ -24,7 +26,8 @@ from orchestrator.daemon.instance import Instance
 from orchestrator.daemon.network_lock import lock_network
 from orchestrator.daemon.process import DONE, new_id
 from orchestrator.daemon.state_file import StateFileError, load
-from orchestrator.wiring.agents import EGRESS_STATE, session_sync, state_files, sysctls
+from orchestrator.wiring.agents import EGRESS_STATE, state_files, sysctls
+from orchestrator.wiring.node_agent import session_sync
 
 
 async def edge(config: EdgeAgentConfig) -> int:
@@ -48,6 +51,7 @@ async def _clean(config: AgentConfig, tables: set[int], responder: ProbeNamespac
     instance, network_lock = Instance(config.state_dir, new_id), lock_network()
     kernel = LinuxKernel(Netlink(), Nft(), sysctls(config))
     try:
+        tables |= tables_in_use((await kernel.netlink.read(())).rules, GATEWAY_NUMBERS)
         ops = diff(await kernel.netlink.read(sorted(tables)), KernelState())
         for op in ops:
             log.info("removing", what=str(op))

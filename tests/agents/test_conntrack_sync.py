@@ -6,8 +6,10 @@ from types import SimpleNamespace
 import pytest
 
 from dataplane.conntrack.control import PeerStatus, SyncStatus
+from dataplane.host.networks import HostNetwork
 from fsm.records import NodePool, SyncPeer, SyncReport, TunnelConfig
 from orchestrator.agents.metrics import _conntrack_sync_metrics
+from orchestrator.agents.node import conntrack_sync
 from orchestrator.agents.node.conntrack_sync import ConntrackSyncController
 from orchestrator.agents.node.state import NodeState
 from orchestrator.agents.problems import Problems
@@ -23,12 +25,12 @@ SAVED = NodeState(
 class Host:
     """A controller that has not reached etcd, with its clock and a stand-in for the process."""
 
-    def __init__(self, saved=SAVED):
+    def __init__(self, saved=SAVED, **options):
         self.now_s, self.wanted, self.last_status = 0.0, None, None
         shell = SimpleNamespace(clock=self, problems=Problems(print), log=lambda *_, **__: None)
         lan = Lan(address="10.10.0.11")
         self.controller = ConntrackSyncController(
-            shell, lan, 0, lambda: "lan0", lambda: [SESSION], tuple, self, lambda: saved
+            shell, lan, 0, lambda: "lan0", lambda: [SESSION], tuple, self, lambda: saved, **options
         )
 
     def now(self):
@@ -57,6 +59,18 @@ async def test_conntrack_sync_uses_saved_peers_and_pools_until_etcd_answers():
     host.controller.on_batch_end(None)
     await host.ready_at(3)
     assert (host.wanted, host.controller.report_sections()) == (None, [])
+
+
+@pytest.mark.parametrize("on_link_only", [False, True])
+async def test_a_gateway_with_allowed_targets_syncs_only_within_its_lan(monkeypatch, on_link_only):
+    networks = [HostNetwork("10.10.0.0/24", "lan0", "10.10.0.11"), HostNetwork("198.51.100.0/24", "eth1", "")]
+    monkeypatch.setattr(conntrack_sync, "host_networks", lambda **_: networks)
+    peers = (PEER, SyncPeer("gw-c", "198.51.100.7", "AAAA"))
+    base = TunnelConfig(lan_peers=tuple(peer.address for peer in peers), sync_peers=peers)
+    host = Host(replace(SAVED, base=base), on_link_only=on_link_only)
+    await host.ready_at(1, "ok")
+    assert host.wanted.peers == (peers[:1] if on_link_only else peers)
+    assert host.controller.report_sections() == [SyncReport({"gw-b": "ok", "gw-c": "silent"})]
 
 
 @pytest.mark.parametrize(("state", "wait_s"), [("silent", 5), ("syncing", 15)])

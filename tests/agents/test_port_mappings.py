@@ -6,14 +6,18 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from dataplane.errors import KernelError
 from dataplane.host.sockets import Listener
 from dataplane.nft.forwarding import mapping_rules
 from dataplane.rtnetlink.lookup import Hop
 from fsm.fence import AcceptedCommand, FenceState
-from fsm.records import EdgePool
+from fsm.records import EdgePool, NodePool
 from fsm.records.forwarding import PortMapping
+from fsm.records.outbound import SourceNat
+from orchestrator.agents.edge.leak_guard import is_diverting
 from orchestrator.agents.edge.port_mappings import PortMappings, _HostNetwork
 from orchestrator.agents.edge.state import EdgeState
+from orchestrator.agents.validation import check_pool
 from tests.agents.edge_world import EdgeWorld
 from tests.agents.fakes import EDGES, make_tunnel_config
 
@@ -38,10 +42,12 @@ async def prepared(tmp_path):
     """Return a function that prepares a pool's mappings on an edge behind 1:1 NAT, where sshd listens on port 22."""
     steering = SimpleNamespace(runtime=AsyncMock(), reporter=SimpleNamespace(), tunnels=SimpleNamespace(links={}))
     controller = PortMappings(EdgeWorld(tmp_path).config, steering)
+    controller._lookup.read_rules, steering.runtime.kernel.sysctls.read = tuple, lambda names: {}
 
     async def prepare(command, sshd="0.0.0.0", more=()):
         subnets = dict.fromkeys((f"{OWN}/24", f"{SECOND}/24", *more), 2)
-        host = _HostNetwork(subnets, {4: Hop(2, 254, ROUTER)}, [Listener("tcp", sshd, 22)])
+        host = _HostNetwork(subnets, {4: Hop(2, 254, ROUTER)}, [Listener("tcp", sshd, 22)], {4: OWN})
+        host = replace(host, ipv4_devices={2: "eth0"})
         controller._read_host = AsyncMock(return_value=host)
         steering.state = EdgeState(
             "key", make_tunnel_config("edge", "edge-1"), FenceState({"web": AcceptedCommand(command, 1)})
@@ -111,3 +117,86 @@ async def test_edge_removes_the_port_mappings_of_a_deleted_or_ownerless_pool(pre
     command = pool(mapping("", 443))
     assert (await prepared(command)).desired_state().kernel.nft == rules(mapping("", 443))
     assert (await prepared(replace(command, **change))).desired_state().kernel.nft is None
+
+
+@pytest.mark.parametrize(
+    ("source", "stated", "used", "kinds"),
+    [
+        (f"{POOL}/32", "", OWN, []),
+        (f"{POOL}/32", EXTRA, EXTRA, []),
+        (f"{POOL}/32", ROUTER, "", ["in-use"]),
+        (f"{POOL6}/128", "", "", ["uplink"]),
+    ],
+)
+async def test_pool_with_only_source_nat_gets_its_public_address_or_a_fault(prepared, source, stated, used, kinds):
+    command = EdgePool((source,), "gw-a", 1, source_nat=(SourceNat(source, stated),))
+    edge = await prepared(command)
+    assert edge.desired_state().kernel.nft == mapping_rules((), "bgplb-", [SourceNat(source, used)])
+    assert ([fault.kind for fault in edge.faults()], edge._proxied) == (kinds, {used} & {EXTRA})
+    assert edge._controller.reporter.mapped == {"web": command.mapped}
+
+
+@pytest.fixture
+async def guarded(prepared):
+    """An edge with a tunnel, before its first pool with source NAT. `rp_filter` is what all its sysctls read."""
+    edge = await prepared(pool())
+    edge.rp_filter, edge._controller.tunnels.links = "2", {"gw-a": SimpleNamespace(device="bgplb-g0")}
+    edge._runtime.kernel.sysctls.read = lambda names: dict.fromkeys(names, edge.rp_filter)
+    edge._lookup.read_rules = lambda: edge.desired_state().kernel.rules
+    return edge
+
+
+OUTBOUND = replace(pool(), source_nat=(SourceNat(f"{POOL}/32", ""),))
+
+
+def diverted(edge):
+    return [(rule.source, rule.iif) for rule in edge.desired_state().kernel.rules if is_diverting(rule)]
+
+
+async def test_leak_guard_diverts_a_pool_only_once_the_table_marks_it_and_outlasts_the_agent(prepared, guarded):
+    guarded._runtime.reconciler.ensure_rules.side_effect = KernelError("refused")
+    with pytest.raises(KernelError):
+        await prepared(OUTBOUND)
+    assert diverted(guarded) == []
+    guarded._runtime.reconciler.ensure_rules.side_effect = None
+    await prepared(OUTBOUND)
+    assert diverted(guarded) == [(f"{POOL}/32", "bgplb-g0")]
+    assert "source_nat_mark" in guarded.desired_state().kernel.nft
+    await guarded.close()
+    guarded._runtime.kernel.netlink.apply.assert_awaited_once_with([])
+
+
+async def test_leak_guard_yields_to_strict_rp_filter_before_its_marks_go(prepared, guarded):
+    runtime = (await prepared(OUTBOUND))._runtime
+    for value, clash in (("2", False), ("1", True)):
+        guarded.rp_filter, runtime.reconcile_soon = value, False
+        guarded.observe()
+        assert runtime.reconcile_soon is clash
+    runtime.reset_mock()
+    await prepared(OUTBOUND)
+    assert diverted(guarded) == []
+    assert [call[0] for call in runtime.mock_calls] == ["kernel.netlink.apply", "reconciler.ensure_rules"]
+
+
+LAN_HOST = SourceNat("192.168.1.20/32", POOL)
+GATEWAY = NodePool((f"{POOL}/32",), True, 1, outbound=(LAN_HOST,), next_hops=("192.168.1.240",))
+
+
+@pytest.mark.parametrize(
+    ("invalid", "error"),
+    [
+        (pool(replace(mapping("", 22), sources=("::/0",))), "not an IPv4 prefix"),
+        (pool(replace(mapping("", 22), sources=("10.0.0.1/8",))), "host bits"),
+        (replace(pool(), source_nat=(SourceNat("10.79.0.0/24", ""),)), "not in the pool"),
+        (replace(pool(), source_nat=(SourceNat(f"{POOL}/32", OWN6),)), "another IP version"),
+        (replace(GATEWAY, outbound=(replace(LAN_HOST, to=OWN),)), "not in the pool"),
+        (replace(GATEWAY, outbound=(replace(LAN_HOST, to=""),)), "does not appear to be"),
+        (replace(GATEWAY, outbound=(LAN_HOST,) * 1025), "more than 1024"),
+        (replace(GATEWAY, outbound_excluded=("fe80::%eth0/64",)), "not a plain prefix"),
+        (replace(GATEWAY, next_hops=("127.0.0.1",)), "not an address of another host"),
+    ],
+)
+def test_agent_rejects_an_invalid_allow_list_or_outbound_setting(invalid, error):
+    check_pool(GATEWAY)
+    with pytest.raises(ValueError, match=error):
+        check_pool(invalid)

@@ -17,6 +17,11 @@ ONE = [
         for field, entry, error in (
             ("portMappings", "to: 192.0.2.200", "to: value '192.0.2.200': must be an address within"),
             ("portMappings", "to: 192.0.2.1, endPort: 79", "endPort: value '79': must be at least port"),
+            ("portMappings", "to: 192.0.2.1, sources: []", "sources: value '[]': must be a list of 1"),
+            ("portMappings", "to: 192.0.2.1, sources: ['::/0']", "sources[0]: value '::/0': must be of the same IP"),
+            ("portMappings", "to: 192.0.2.1, sources: [any]", "sources[0]: value 'any': must be an address, or"),
+            ("portMappings", "to: 192.0.2.1, sources: [10.0.0.1/8]", "sources[0]: value '10.0.0.1/8': "),
+            ("portMappings", "to: 192.0.2.1, sources: [10.0.0.0/08]", "sources[0]: value '10.0.0.0/08': must be"),
             ("sharedPorts", "endPort: 79", "endPort: value '79': must be at least port"),
             ("forwards", "address: 192.0.2.200", "address: value '192.0.2.200': must be an address within"),
             ("forwards", "address: 192.0.2.1, to: 127.0.0.1", "to: value '127.0.0.1': must be a unicast"),

@@ -7,7 +7,7 @@ from dataplane.model import Link
 from fsm.records import EgressPolicySpec, NetworkGatewaySpec
 from orchestrator.agents.node.egress_state import EgressState, Uplink, kernel_state
 from orchestrator.config.node_agent import NodeAgentConfig
-from orchestrator.wiring import agents
+from orchestrator.wiring import node_agent
 from tests.agents.test_egress import ORDER
 from tests.sim.egress_checker import EgressChecker
 from tests.sim.faults import FaultContext
@@ -63,7 +63,7 @@ class FabricHost(GatewayHost):
     async def main(self):
         self.write_config()
         config = NodeAgentConfig.model_validate(self.config(self.attached))
-        return await agents.node_main(config, self.folder / "node-agent.yaml")
+        return await node_agent.node_main(config, self.folder / "node-agent.yaml")
 
 
 class EgressInstallation(Installation):

@@ -16,7 +16,7 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.daemon import process
 from orchestrator.daemon.state_file import StateFileError
-from orchestrator.wiring import agents, orchestrator
+from orchestrator.wiring import agents, edge_agent, node_agent, orchestrator
 from tests.agents.fakes import key_of
 from tests.sim.etcd import EtcdLink, SimStore
 from tests.sim.inputs import Probe, SimLanProbe, SimRemovalMonitor, SimRouteEvents
@@ -241,7 +241,7 @@ class EdgeHost(AgentHost):
 
     async def main(self) -> int:
         self.probes, self.found = [], self.routes()
-        return await agents.edge_main(EdgeAgentConfig.model_validate(self.settings()))
+        return await edge_agent.edge_main(EdgeAgentConfig.model_validate(self.settings()))
 
     def wipe_disk(self) -> None:
         super().wipe_disk()
@@ -268,6 +268,6 @@ class GatewayHost(AgentHost):
         self.wires.changed()
 
     async def main(self) -> int:
-        return await agents.node_main(
+        return await node_agent.node_main(
             NodeAgentConfig.model_validate(self.settings() | {"lan": {"address": self.lan_address}})
         )

@@ -21,7 +21,7 @@ from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.intent.loader import Intent
 from orchestrator.leader.loop import LeaderLoop
-from orchestrator.wiring import agents, orchestrator, replica
+from orchestrator.wiring import agents, edge_agent, node_agent, orchestrator, replica
 from tests.agents.fakes import key_of
 from tests.agents.node_world import FakeResponder
 from tests.contract.kernel import fakes as kernel
@@ -109,6 +109,9 @@ def _capture_log(_logger: object, _method: str, event: Any) -> Any:
     raise structlog.DropEvent
 
 
+AGENT_WIRING = agents, edge_agent, node_agent
+"""A patch of `agents` applies to each of these modules that has the name."""
+
 REPLACED: dict[tuple[Any, str], Any] = {
     (agents, "BootClock"): _clock,
     (agents, "shutdown_event"): lambda: current_host().shutdown,
@@ -157,8 +160,10 @@ REPLACED: dict[tuple[Any, str], Any] = {
 def install_patches(capture_logs: bool = False) -> None:
     """Apply the patches. With `capture_logs`, the daemons' logs are captured."""
     for (module, name), value in REPLACED.items():
-        assert hasattr(module, name), f"{module.__name__} has no {name} any more"
-        setattr(module, name, value)
+        users = [each for each in (AGENT_WIRING if module is agents else (module,)) if hasattr(each, name)]
+        assert users, f"{module.__name__} has no {name} any more"
+        for each in users:
+            setattr(each, name, value)
     least = 0 if capture_logs else 50
     structlog.configure(
         processors=[_capture_log],

@@ -1,4 +1,6 @@
-"""The edge controller that maps public ports to pool addresses, and answers ARP and NDP for addresses on its link.
+"""The edge controller that maps public ports to pool addresses, and pools' outbound traffic to public addresses.
+
+It also answers ARP and NDP for addresses on the edge's link.
 
 A failover changes nothing here: the DNAT target is a pool address, and only the route to that address changes.
 """
@@ -10,23 +12,29 @@ from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_interface, ip_network
 from itertools import pairwise
 
+from dataplane.conntrack.edge_flows import FlowPolicy
 from dataplane.conntrack.stale import delete_outdated, delete_untranslated
+from dataplane.conntrack.unanswered import delete_mistranslated
 from dataplane.diff import DeleteRule
 from dataplane.errors import DataplaneError
 from dataplane.host.networks import foreign_networks, overlapping
 from dataplane.host.sockets import REMOTE, Listener, PortReservations, default_source, listeners, ports_in_use
-from dataplane.model import KernelState, Route
+from dataplane.model import LAST_RULES, KernelState, Route
 from dataplane.nft.forwarding import mapping_rules
+from dataplane.nft.rules import joined
 from dataplane.rtnetlink.lookup import Hop, RouteLookup
 from dataplane.rtnetlink.proxies import Proxy, ensure_proxies
 from fsm.overlap import intersects, span
 from fsm.records import EdgePool, PathFault
-from fsm.records.forwarding import PortMapping, digest
+from fsm.records.forwarding import PortMapping
+from fsm.records.outbound import SourceNat
 from fsm.text import name_list
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge.controller import EdgePoolController
+from orchestrator.agents.edge.leak_guard import is_diverting, leak_guard
 from orchestrator.agents.edge.reset_guard import ResetGuard
+from orchestrator.agents.pod_routes import strict_devices
 from orchestrator.config.edge_agent import EdgeAgentConfig
 
 PROXY_NDP = "net.ipv6.conf.all.proxy_ndp"
@@ -43,6 +51,11 @@ class _HostNetwork:
     uplinks: Mapping[int, Hop] = field(default_factory=dict)
     """The default route of each IP version."""
     listening: Sequence[Listener] = ()
+    sources: Mapping[int, str] = field(default_factory=dict)
+    """The address from which the edge reaches the internet, by IP version."""
+    tunnel_addresses: frozenset[str] = frozenset()
+    ipv4_devices: Mapping[int, str] = field(default_factory=dict)
+    """The interfaces that have an IPv4 address, by index."""
 
     @property
     def addresses(self) -> set[str]:
@@ -61,7 +74,7 @@ class _HostNetwork:
 
 
 class PortMappings(Controller):
-    """Applies the `portMappings` and `proxyNeighbors` of the pools in the edge's saved state.
+    """Applies the `portMappings`, `proxyNeighbors` and source NAT of the pools in the edge's saved state.
 
     A port on which the edge itself listens is never mapped, so that no manifest can lock out SSH.
     """
@@ -75,34 +88,37 @@ class PortMappings(Controller):
         self._desired = DesiredState()
         self._active: list[PortMapping] = []
         self._applied = self._active
+        self._installed = self._enforced = FlowPolicy()
         self._proxied: set[str] = set()
         self._faults: list[PathFault] = []
         self._may_have_proxies = True
+        self._guards_ipv4 = False
         controller.check_new_pool = self._refuse_own_networks
 
     def _refuse_own_networks(self, pool: EdgePool) -> None:
-        """Raise ValueError if a mapping's pool address lies in one of the edge's subnets.
+        """Raise ValueError if a pool address that the edge translates lies in one of the edge's subnets.
 
         Its route would cut the edge off from the neighbour that has the address.
         """
-        if pool.port_mappings and not pool.proxy_neighbors and not pool.deleted:
+        translated = [*(each.to for each in pool.port_mappings), *(each.source for each in pool.source_nat)]
+        if translated and not pool.proxy_neighbors and not pool.deleted:
             links = self._lookup.read_links()
             networks = foreign_networks(links.values(), self._lookup.read_addresses(links))
-            for mapping in pool.port_mappings:
-                if used := overlapping(mapping.to, networks):
-                    raise ValueError(f"the pool address {mapping.to} lies in {used[0]}: choose another one")
+            for address in translated:
+                if used := overlapping(address, networks):
+                    raise ValueError(f"the pool address {address} lies in {used[0]}: choose another one")
 
     def _pools(self) -> dict[str, EdgePool]:
         commands = edge_state.commands(self._controller.state).items()
-        return {n: c for n, c in commands if (c.port_mappings or c.proxy_neighbors) and c.owner and not c.deleted}
+        return {n: c for n, c in commands if c.mapped and c.owner and not c.deleted}
 
     def observe(self) -> None:
-        """Request a reconcile pass if a pool's port mappings or proxy ARP and NDP setting have changed."""
-        if _digests(self._pools()) != self._digests:
+        """Request a reconcile pass if the pools' settings have changed, or `rp_filter` and the leak guard now clash."""
+        if _digests(self._pools()) != self._digests or (self._guards_ipv4 and not self._can_guard_ipv4()):
             self._runtime.reconcile_soon = True
 
     async def prepare(self) -> None:
-        """Install the port mappings' DNAT rules, and compute the routes and the addresses for proxy ARP and NDP."""
+        """Install the NAT rules and allow-lists, and compute the routes and the addresses for proxy ARP and NDP."""
         pools = self._pools()
         if not (pools or self._applied or self._digests):
             return
@@ -111,20 +127,45 @@ class PortMappings(Controller):
         self._digests, self._faults, self._active = _digests(pools), [], []
         for mapping in sorted(stated, key=lambda each: not each.address):  # one address takes precedence over all
             self._active.extend(self._usable(mapping))
-        extra = {mapping.address for mapping in self._active if mapping.address} - host.addresses
+        source_nat = [self._resolved(each) for _, pool in sorted(pools.items()) for each in _source_nat(pool)]
+        extra = {*(each.address for each in self._active), *(each.to for each in source_nat)} - {"", *host.addresses}
         prefixes = (ip_network(prefix) for pool in pools.values() if pool.proxy_neighbors for prefix in pool.prefixes)
         self._proxied = extra.union(str(address) for net in prefixes for address in net) - host.addresses - host.routers
         reachable = [address for address in host.addresses if _is_reachable(address, ip_address(address).version)]
-        self._desired = DesiredState(
-            KernelState(
-                rules=self._reset_guard.rules(self._active, reachable),
-                routes=frozenset(self._routes(extra)),
-                sysctls={PROXY_NDP: "1"} if any(":" in address for address in self._proxied) else {},
-                nft=mapping_rules(self._active, self._config.wireguard.interface_prefix),
-            )
+        kernel = KernelState(
+            rules=self._reset_guard.rules(self._active, reachable),
+            routes=frozenset(self._routes(extra)),
+            sysctls={PROXY_NDP: "1"} if any(":" in address for address in self._proxied) else {},
+            nft=mapping_rules(self._active, self._config.wireguard.interface_prefix, source_nat, host.addresses),
         )
-        await self._runtime.reconciler.ensure_rules()
+        await self._install(kernel, self._leak_guard(source_nat))
+        self._installed = FlowPolicy(self._active, source_nat, host.addresses | host.tunnel_addresses)
         self._controller.reporter.mapped = self._digests
+
+    async def _install(self, kernel: KernelState, guard: KernelState) -> None:
+        """Make both the desired state, and apply the table. A diverting rule without its mark would cut a pool off."""
+        present = set(filter(is_diverting, self._lookup.read_rules()))
+        tables = self._desired.tables | {route.table for route in guard.routes}
+        kernel = replace(kernel, routes=kernel.routes | guard.routes, nft=joined(kernel.nft, guard.nft))
+        safe = {rule for rule in guard.rules if rule in present or not is_diverting(rule)}
+        self._desired = DesiredState(replace(kernel, rules=kernel.rules | safe), tables)
+        if obsolete := present - guard.rules:
+            await self._runtime.kernel.netlink.apply([DeleteRule(rule) for rule in obsolete])
+        await self._runtime.reconciler.ensure_rules()
+        self._desired = DesiredState(replace(kernel, rules=kernel.rules | guard.rules), tables)
+
+    def _leak_guard(self, source_nat: Sequence[SourceNat]) -> KernelState:
+        tunnels = sorted(link.device for link in self._controller.tunnels.links.values())
+        self._guards_ipv4 = any(each.version == 4 for each in source_nat) and self._can_guard_ipv4()
+        has_ipv6 = any(":" in address for address in self._host.tunnel_addresses)
+        prefixes = [each.source for each in source_nat if (self._guards_ipv4 if each.version == 4 else has_ipv6)]
+        return leak_guard(prefixes, tunnels, self._config.tables.first)
+
+    def _can_guard_ipv4(self) -> bool:
+        """Return whether no interface has strict `rp_filter`. On an uplink without an address, loose acts as strict."""
+        devices, uplink = self._host.ipv4_devices, self._host.uplinks.get(4)
+        numbered = uplink is not None and uplink.index in devices
+        return numbered and not strict_devices(devices.values(), self._runtime.kernel.sysctls.read)
 
     async def _read_host(self, protocols: set[str]) -> _HostNetwork:
         links = self._lookup.read_links()
@@ -137,7 +178,32 @@ class PortMappings(Controller):
             {entry.cidr: external[entry.device] for entry in addresses if entry.device in external},
             {version: hop for version, hop in hops.items() if hop},
             [entry for entry in await asyncio.to_thread(listeners, protocols) if entry.address not in tunnel_addresses],
+            {version: default_source(version, stable=True) for version in REMOTE},
+            frozenset(tunnel_addresses),
+            {external[x.device]: x.device for x in addresses if x.device in external and ":" not in x.cidr},
         )
+
+    def _unusable(self, address: str) -> tuple[str, str] | None:
+        """Return (reason, fix) if `address` cannot serve as a public address."""
+        if address in self._host.routers:
+            return "that is the address of the edge's router", "choose another address"
+        if address in {tunnel.endpoint for tunnel in self._controller.state.base.tunnels} - self._host.addresses:
+            return "behind 1:1 NAT the edge never sees that address", "leave the address out"
+        return None
+
+    def _resolved(self, rule: SourceNat) -> SourceNat:
+        """Return `rule` with the public address to use. If there is none, `to` is empty and a fault is recorded."""
+        if rule.to:
+            if (problem := self._unusable(rule.to)) is None:
+                return rule
+            kind, text, fix = "in-use", f"from {rule.to}: {problem[0]}", problem[1]
+        elif (own := self._host.sources.get(rule.version, "")) in self._host.addresses:
+            return replace(rule, to=own)
+        else:
+            kind, fix = "uplink", "add one to its uplink"
+            text = f"the edge: it has no IPv{rule.version} address with a default route"
+        self._faults.append(PathFault(kind, f"outbound traffic cannot leave {text}", (rule.source,), fix=fix))
+        return replace(rule, to="")
 
     def _usable(self, mapping: PortMapping) -> Iterator[PortMapping]:
         """Yield the port ranges of `mapping` on which the edge itself does not listen, and record conflicts as faults.
@@ -145,11 +211,8 @@ class PortMappings(Controller):
         Yields nothing if the mapping's address is that of the edge's router, or the edge's public address behind NAT.
         """
         host = self._host
-        if mapping.address in host.routers:
-            self._fault(mapping, "in-use", "that is the address of the edge's router", "choose another address")
-            return
-        if mapping.address in {tunnel.endpoint for tunnel in self._controller.state.base.tunnels} - host.addresses:
-            self._fault(mapping, "in-use", "behind 1:1 NAT the edge never sees that address", "leave the address out")
+        if problem := self._unusable(mapping.address):
+            self._fault(mapping, "in-use", *problem)
             return
         if not mapping.address and not any(_is_reachable(address, mapping.version) for address in host.addresses):
             self._fault(mapping, "uplink", f"the edge has no IPv{mapping.version} address", "add one to its uplink")
@@ -166,7 +229,7 @@ class PortMappings(Controller):
         self._faults.append(PathFault(kind, mapping.decline_message(reason), (target,), fix=fix, mapping=mapping.label))
 
     def _routes(self, extra: set[str]) -> Iterator[Route]:
-        """Yield routes into a tunnel for `extra`, the port mappings' public addresses that the edge does not have.
+        """Yield routes into a tunnel for `extra`, the public addresses in use that the edge does not have.
 
         WireGuard then discards packets to unmapped ports, which would otherwise loop between the edge and its router.
         Proxy ARP also needs the route: the kernel answers only for an address that it routes to another interface.
@@ -181,7 +244,7 @@ class PortMappings(Controller):
         return self._desired
 
     async def after_apply(self) -> None:
-        """Update the proxy ARP and NDP entries, and delete conntrack entries that contradict the port mappings."""
+        """Update the proxy ARP and NDP entries, and delete conntrack entries that contradict the rules."""
         with self._runtime.problems.capture("port mappings"):
             # An agent that lost its state file removes nothing until it knows its pools again.
             if self._proxied or (self._may_have_proxies and self._controller.desired_state().is_complete):
@@ -194,20 +257,31 @@ class PortMappings(Controller):
                 await asyncio.to_thread(delete_outdated, self._applied, self._active, self._host.addresses)
                 await asyncio.to_thread(delete_untranslated, self._active, self._host.addresses)
                 self._applied = self._active
+        with self._runtime.problems.capture("allow-lists and source NAT"):
+            if (policy := self._installed).is_needed or self._enforced.is_needed:
+                await asyncio.to_thread(policy.enforce, self._enforced)
+                await asyncio.to_thread(delete_mistranslated, policy.source_nat)
+                self._enforced = policy
 
     def faults(self) -> Sequence[PathFault]:
         return self._faults
 
     async def close(self) -> None:
         """Remove the reset guard: without an agent nothing restores the DNAT rules, or yields a port to a program."""
+        resets = (rule for rule in self._desired.kernel.rules if rule.priority not in LAST_RULES)
         with suppress(DataplaneError):
-            await self._runtime.kernel.netlink.apply([DeleteRule(rule) for rule in self._desired.kernel.rules])
+            await self._runtime.kernel.netlink.apply([DeleteRule(rule) for rule in resets])
         self._reset_guard.close()
         self._lookup.close()
 
 
+def _source_nat(pool: EdgePool) -> Iterator[SourceNat]:
+    """Yield the pool's translations, except those of prefixes that another pool has taken over."""
+    return (x for x in pool.source_nat if any(intersects(span(x.source), span(prefix)) for prefix in pool.prefixes))
+
+
 def _digests(pools: Mapping[str, EdgePool]) -> dict[str, str]:
-    return {name: digest(pool.port_mappings, pool.proxy_neighbors) for name, pool in pools.items()}
+    return {name: pool.mapped for name, pool in pools.items()}
 
 
 def _is_reachable(text: str, version: int) -> bool:

@@ -35,6 +35,8 @@ class Announcer:
         self.progress = 0
         self.announced: frozenset[str] = frozenset()
         """Pools that BIRD was last seen to announce."""
+        self.held: set[str] = set()
+        """New pools, which are neither announced nor reported until the tunnel filter admits their addresses."""
         self._read_back_due_s = 0.0
         self._applied: dict[str, NodePool] = {}
         self._last: tuple[Announcements, Applied] | None = None
@@ -74,7 +76,7 @@ class Announcer:
 
     async def _announce(self, is_isolated: bool) -> bool:
         """Apply the desired announcements and report what BIRD exports. Returns False if a retry is needed."""
-        pools = dict(self._pools)
+        pools = {name: pool for name, pool in self._pools.items() if name not in self.held}
         try:
             applied = await self._apply(announcements(pools, is_isolated))
         except Exception as error:  # noqa: BLE001 - reported and retried

@@ -4,11 +4,13 @@ from collections.abc import Callable, Iterable, Sequence
 from ipaddress import ip_address
 
 from dataplane.conntrack.control import SYSCTLS, PeerStatus, SyncConfig
+from dataplane.host.networks import host_networks, overlapping
 from dataplane.model import KernelState
 from dataplane.probe.responder import ProbeNamespace
 from fsm.health.conntrack_sync import sync_peers
 from fsm.keys import DesiredKey
-from fsm.records import NodePool, Precondition, SyncReport, TunnelConfig
+from fsm.records import NodePool, Precondition, SyncPeer, SyncReport, TunnelConfig
+from fsm.records.return_routes import direct_forwards
 from fsm.types import Feature, SyncState
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node import preconditions
@@ -34,7 +36,8 @@ class ConntrackSyncController(Controller):
     `lan_device` returns the cluster LAN interface, `own_addresses` this host's addresses, and `tenant_prefixes` the
     source prefixes of tenant traffic before SNAT. `saved_state` returns the persisted state, which keeps sync going
     after a restart without etcd. `mask` selects the conntrack mark bits that identify the edge from which a flow came.
-    `lan_address` returns this host's LAN address, if that may differ from `lan.address`.
+    `lan_address` returns this host's LAN address, if that may differ from `lan.address`. With `on_link_only`, a peer
+    outside this host's own networks is ignored: its entries could make any packet from a tunnel pass as a reply.
     """
 
     types = frozenset({"pool"})
@@ -51,7 +54,10 @@ class ConntrackSyncController(Controller):
         sync: SyncSupervisor,
         saved_state: Callable[[], NodeState] = NodeState,
         lan_address: Callable[[], str] | None = None,
+        *,
+        on_link_only: bool = False,
     ) -> None:
+        self._on_link_only = on_link_only
         self._lan_address = lan_address or (lambda: lan.address)
         self.runtime, self._mask, self._lan_device, self._own_addresses = runtime, mask, lan_device, own_addresses
         self._tenant_prefixes, self._sync, self._saved_state = tenant_prefixes, sync, saved_state
@@ -67,8 +73,8 @@ class ConntrackSyncController(Controller):
     def on_update(self, key: DesiredKey, change: Change) -> None:
         """Track an updated pool if it needs conntrack sync (for floating SNAT addresses or egress), else forget it."""
         pool = decode(change.value, NodePool, change.key) if change.value is not None else None
-        if pool is not None and (pool.session_addresses or pool.locator):
-            for address in pool.session_addresses:
+        if pool is not None and (pool.floating_addresses or pool.locator):
+            for address in pool.floating_addresses:
                 ip_address(address)
             check_pool(pool)
             self._pools[key.name] = pool
@@ -78,9 +84,13 @@ class ConntrackSyncController(Controller):
     def on_batch_end(self, tunnel_config: TunnelConfig | None) -> None:
         self._store_read = True
 
+    def _known_pools(self) -> Iterable[NodePool]:
+        return (self._pools if self._store_read else self._saved_state().pools).values()
+
     def _session_addresses(self) -> tuple[str, ...]:
-        pools = self._pools if self._store_read else self._saved_state().pools
-        return tuple(sorted({str(ip_address(each)) for pool in pools.values() for each in pool.session_addresses}))
+        return tuple(
+            sorted({str(ip_address(each)) for pool in self._known_pools() for each in pool.floating_addresses})
+        )
 
     def desired_state(self) -> DesiredState:
         """Return the sysctls for syncing session addresses. For egress pools, the egress controller sets the same."""
@@ -101,6 +111,13 @@ class ConntrackSyncController(Controller):
         if not addresses and not tenant_prefixes:
             return None
         egress = {prefix for pool in self._pools.values() if pool.serves for prefix in pool.prefixes}
+        routed, outbound, direct = set[str](), set[str](), set[tuple[str, str]]()
+        for pool in (pool for pool in self._known_pools() if pool.floating_addresses):
+            forwards = direct_forwards(pool.forwards, pool.floating_addresses)
+            direct.update((each.address, each.to) for each in forwards if each.to)
+            outbound.update(each.to for each in pool.outbound)
+            if (forwards or pool.outbound) and own_addresses.intersection(pool.floating_addresses):
+                routed.update(pool.prefixes)
         return SyncConfig(
             device,
             self._lan_address(),
@@ -108,9 +125,18 @@ class ConntrackSyncController(Controller):
             _HEALTH_CHECK_SOURCES if addresses else (),
             self._saved_state().mask or self._mask,
             session_addresses=addresses,
-            active=() if self._restoring else tuple(sorted(own_addresses.intersection(addresses) | egress)),
-            peers=sync_peers(self._saved_state().base),
+            active=() if self._restoring else tuple(sorted(own_addresses.intersection(addresses) | egress | routed)),
+            peers=self._admitted_peers(device),
+            outbound=tuple(sorted(outbound)),
+            direct=tuple(sorted(direct)),
         )
+
+    def _admitted_peers(self, device: str) -> tuple[SyncPeer, ...]:
+        peers = sync_peers(self._saved_state().base)
+        if not self._on_link_only:
+            return peers
+        lan = [each for each in host_networks(routes=False) if each.device == device]
+        return tuple(peer for peer in peers if overlapping(peer.address, lan))
 
     async def check(self, observed: KernelState | None) -> tuple[Precondition, ...]:
         """Return a precondition that fails until the other gateways' conntrack tables have arrived.

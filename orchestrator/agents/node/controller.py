@@ -16,6 +16,7 @@ from dataplane.host.sysctl import IPVS_REROUTE
 from dataplane.model import Address, KernelState
 from dataplane.probe.lan import LanProbe
 from dataplane.probe.responder import ProbeNamespace
+from dataplane.probe.service import by_node_port
 from dataplane.wireguard.port import WireGuard
 from fsm.keys import DesiredKey
 from fsm.records import NodePool, PathFault, Precondition, TunnelConfig
@@ -100,6 +101,8 @@ class GatewayPoolController(Controller):
             runtime.kernel.netlink, self._clock, self._problems, self._lease_remaining_s, ttl_s
         )
         self._passes = 0
+        self._admitting: frozenset[str] = frozenset()
+        """The new pools whose rules the current pass installs."""
         lan_probe.on_change = self.report
 
     @property
@@ -131,9 +134,11 @@ class GatewayPoolController(Controller):
 
     def on_batch_end(self, tunnel_config: TunnelConfig | None) -> None:
         """Have the announcements updated. Changes that affect the kernel are persisted, and start a reconcile pass."""
+        state = self.state
+        if self._synced:  # in the first batch, BIRD may already announce a pool that the state file lacks
+            self._announcer.held |= {name for name in self._changed if name in self._pools and name not in state.pools}
         self._synced = True
         self._problems.replace_all(REJECTED_ON_DISK, {})
-        state = self.state
         valid = state.base if tunnel_config is None else self._validated(tunnel_config, state.base)
         changed, self._changed, settings = self._changed, set(), node_state.host_settings
         differs = any(settings(self._pools.get(name)) != settings(state.pools.get(name)) for name in changed)
@@ -206,6 +211,7 @@ class GatewayPoolController(Controller):
         The rules precede the tunnels, because a flow that arrived before its NAT rule would never be translated.
         """
         self._passes += 1
+        self._admitting = frozenset(self._announcer.held)
         self._remove_orphans()
         await self._avoid_cni_marks()
         await self.persisted.flush()
@@ -244,9 +250,13 @@ class GatewayPoolController(Controller):
         await self._responder.ensure(self.runtime.kernel.netlink)
 
     async def after_apply(self) -> None:
-        """Start or stop the pools' service health checks, now that their routes and rules are installed."""
+        """Announce new pools and update the service health checks, now that their routes and rules are installed."""
+        if self._admitting:
+            self._announcer.held -= self._admitting
+            self._announcer.wake.set()
         if self._prepared is not None:
-            self._services.configure(node_state.health_checks(self._prepared.pools))
+            checks, own = node_state.health_checks(self._prepared.pools), self._host.lan_addresses
+            self._services.configure({name: by_node_port(check, own) for name, check in checks.items()})
 
     def _remove_orphans(self) -> None:
         session = self.runtime.store_session

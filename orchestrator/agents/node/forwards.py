@@ -13,9 +13,11 @@ from dataplane.model import TABLE_MAIN, KernelState, Route
 from dataplane.nft.forwarding import forward_rules
 from dataplane.probe.responder import ProbeNamespace
 from fsm.records import PathFault
-from fsm.records.forwarding import Forward, digest
+from fsm.records.forwarding import Forward
+from fsm.records.return_routes import gateway_digest
+from fsm.targets import Target, permits
+from fsm.types import Probe
 from orchestrator.agents.controller import Controller, DesiredState
-from orchestrator.agents.node import state as node_state
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.published_ports import PublishedRanges
 from orchestrator.agents.node.reset_guard import can_guard, guard_rules, nat_ports
@@ -31,6 +33,7 @@ class PortForwards(Controller):
     def __init__(self, config: NodeAgentConfig, pools: GatewayPoolController) -> None:
         self._pools, self._runtime = pools, pools.runtime
         self._services = ServiceChecks(self._runtime.clock, _RESPONDER.name, self._publish)
+        self._targets = tuple(map(Target.parse, config.allowed_targets))
         self._checks: Mapping[str, ForwardCheck] = {}
         self._desired = DesiredState()
         self.active: tuple[Forward, ...] = ()
@@ -76,11 +79,13 @@ class PortForwards(Controller):
 
     def _publish(self, pool: str) -> None:
         if isinstance(check := self._services.running(pool), ForwardCheck):
-            self._pools.reports.on_forwards_checked(pool, check.digest, *self._services.result(pool))
+            result = self._services.result(pool) if check.forwards else (Probe.PASSING, "")
+            self._pools.reports.on_forwards_checked(pool, check.digest, *result)
 
     async def _compute(self) -> None:
         state = self._pools.state
-        stated = node_state.forwards(state.pools) if state.base.tunnels else {}
+        pools = state.pools.items() if state.base.tunnels else ()
+        stated = {name: pool.forwards for name, pool in pools if pool.forwards or pool.next_hops}
         local_udp = any(each.protocol == "udp" and not each.to for rules in stated.values() for each in rules)
         bound = await asyncio.to_thread(listeners, ["udp"]) if local_udp else []
         own = {"", self._pools.lan_address, *self._pools.own_addresses()}
@@ -88,13 +93,17 @@ class PortForwards(Controller):
         for pool, rules in sorted(stated.items()):
             forwards = tuple(replace(x, to=x.to or self._local_target(x, bound)) for x in rules)
             here = frozenset(each for each, rule in zip(forwards, rules, strict=True) if each.to and rule.to in own)
-            checks[pool] = ForwardCheck(forwards, digest(rules), local=here)
+            spec = state.pools[pool]
+            digest = gateway_digest(rules, spec.floating_addresses, outbound=bool(spec.next_hops))
+            limited = (each for each in forwards if each.to and self._targets)
+            refused = frozenset(each for each in limited if not permits(self._targets, each, each in here))
+            checks[pool] = ForwardCheck(forwards, digest, local=here, refused=refused)
         local = frozenset(each for check in checks.values() for each in check.local)
         await self._ranges.refresh(local)
         active = tuple(each for check in checks.values() for each in check.forwards if each.to)
         rewritten = local - self._ranges.excluded
         guarded = [
-            (each, state.pools[pool].session_addresses)
+            (each, state.pools[pool].floating_addresses)
             for pool, check in checks.items()
             for each in check.forwards
             if each.to and each not in local and can_guard(each)

@@ -22,6 +22,8 @@ class HostChecks:
         self._foreign = ForeignRules(runtime.kernel.nft, runtime.clock)
         self.links: frozenset[Link] | None = None
         self.addresses: frozenset[str] = frozenset()
+        self.lan_addresses: tuple[str, ...] = ()
+        """The addresses of the LAN interface, the configured one first, without single ones such as floating ones."""
         self.lan_device: str | None = None
         """The interface that has the LAN address; None while the host has no such address."""
         self.lan = lan_address.LanAddress("", "")
@@ -30,6 +32,8 @@ class HostChecks:
     def find_lan(self, configured: Lan, actual: KernelState) -> None:
         address = lan_address.find(configured, actual, self.lan)
         self.lan, self.lan_device = address or self.lan, address.device if address else None
+        cidrs = sorted(each.cidr for each in actual.addresses if each.device == self.lan_device)
+        self.lan_addresses = self.lan.address, *(x.split("/")[0] for x in cidrs if not x.endswith(("/32", "/128")))
 
     async def run(
         self,

@@ -94,7 +94,7 @@ class PoolReports:
                 continue  # deleted, along with its report, while BIRD was being reconfigured
             return_path = prepared.issuperset(pool.prefixes) and family_of(pool.prefixes) in self._families
             inputs = (pool, name in exported, return_path, error, applied is None)
-            if self._inputs.get(name) == inputs and pool.health_check is None and not pool.forwards:
+            if self._inputs.get(name) == inputs and not (pool.health_check or pool.forwards or pool.next_hops):
                 continue
             self._inputs[name], serves = inputs, pool.serves if applied else 0
             self._reports[name] = NodePoolReport(pool.epoch, name in exported, return_path, error, serves)
@@ -105,7 +105,7 @@ class PoolReports:
         if (report := self._reports.get(name)) is None:
             return
         results = [self._services.result(name)] if self._pools[name].health_check is not None else []
-        if self._pools[name].forwards:
+        if self._pools[name].forwards or self._pools[name].next_hops:
             digest, result = self._forwards.get(name, ("", (Probe.UNKNOWN, "")))
             report = replace(report, forwarded=digest)
             results.append(result)

@@ -13,7 +13,7 @@ from dataplane.probe.service import attempt
 from fsm.health.service import worst_result
 from fsm.ports import Clock
 from fsm.records import HealthCheck
-from fsm.records.forwarding import CHECK_INTERVAL_S, Forward
+from fsm.records.forwarding import CHECK_INTERVAL_S, NO_CHECK, Forward
 from fsm.types import Probe
 
 CONSECUTIVE_RESULTS = 3
@@ -37,13 +37,15 @@ class ForwardCheck:
     """A health check of all of a pool's forwarded ports, which fails if any of them fails.
 
     `digest` tells the leader which version of the forwarding rules was checked. `local` lists the forwards whose target
-    is an address of this gateway. `interval_s` is unused: each forward has its own.
+    is an address of this gateway. `refused` lists those outside its allowed targets, which fail without a packet being
+    sent. `interval_s` is unused: each forward has its own.
     """
 
     forwards: tuple[Forward, ...]
     digest: str
     interval_s: int = CHECK_INTERVAL_S
     local: frozenset[Forward] = frozenset()
+    refused: frozenset[Forward] = frozenset()
 
 
 Check = HealthCheck | ForwardCheck
@@ -86,7 +88,10 @@ class ServiceChecks:
         attempts: dict[int, Callable[[], Awaitable[str]]] = {}
         if isinstance(check, ForwardCheck):
             for interval_s in {each.check_interval_s for each in check.forwards}:
-                forwards = (each for each in check.forwards if each.check_interval_s == interval_s)
+                forwards = [each for each in check.forwards if each.check_interval_s == interval_s]
+                if refused := [each for each in forwards if each in check.refused and each.check != NO_CHECK]:
+                    attempts[interval_s] = partial(_refusal, refused[0])
+                    continue
                 probes = [ForwardProbe(x, self._namespace, self._slots, local=x in check.local) for x in forwards]
                 attempts[interval_s] = partial(_first_error, probes, TIMEOUT_FRACTION * interval_s)
         else:
@@ -123,6 +128,11 @@ class ServiceChecks:
 async def _first_error(probes: Sequence[ForwardProbe], timeout_s: float) -> str:
     errors = await asyncio.gather(*(probe.attempt(min(timeout_s, MAX_FORWARD_TIMEOUT_S)) for probe in probes))
     return next(filter(None, errors), "")
+
+
+async def _refusal(forward: Forward) -> str:
+    """A probe would also ping the target from the gateway itself, which no filter limits."""
+    return f"{forward.target}/{forward.protocol} is not among the gateway's allowed targets"
 
 
 def _state(errors: Sequence[str]) -> Probe:

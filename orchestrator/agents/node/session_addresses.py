@@ -5,15 +5,15 @@ backends' replies follow the pool to its next owner.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network
 
 from dataplane.conntrack.fence import HUNG_AFTER_S
-from dataplane.diff import DeleteAddress
+from dataplane.diff import DeleteAddress, DeleteRoute
 from dataplane.errors import DataplaneError
-from dataplane.model import Address, KernelState
+from dataplane.model import TABLE_LOCAL, Address, KernelState, Route
 from dataplane.neighbours import Announcer
 from dataplane.nft.service_check import with_checks
 from dataplane.nft.sessions import SessionNat, SessionRules
@@ -116,11 +116,11 @@ class SessionAddresses(Controller):
 
     def _update(self, name: str, spec: NodePool | None) -> _Pool | None:
         key = pool_id(name)
-        if spec is None or not spec.session_addresses:
+        if spec is None or not spec.floating_addresses:
             self._pools.pop(key, None)
             return None
         check_pool(spec)
-        addresses = tuple(str(ip_address(address)) for address in spec.session_addresses)
+        addresses = tuple(str(ip_address(address)) for address in spec.floating_addresses)
         self._pools[key] = _Pool(spec, addresses, self._pools[key].claim if key in self._pools else Claim())
         return self._pools[key]
 
@@ -171,7 +171,9 @@ class SessionAddresses(Controller):
             return DesiredState()
         exempt = tuple(sorted(self._audit.exempt))
         self._audit.mask = self._gateway.state.mask or self._config.marks.mask
-        direct = self._audit.direct = tuple(sorted({a for pool in self._pools.values() for a in pool.spec.direct}))
+        direct = tuple(sorted({a for pool in self._pools.values() for a in pool.spec.direct}))
+        unmasqueraded = (x.address for pool in self._pools.values() for x in pool.spec.forwards if not x.masquerade)
+        self._audit.direct = (*direct, *unmasqueraded)
         rules = SessionRules(self._device, self._translations(), self._audit.mask, self._own_addresses, exempt, direct)
         checked = [pool.spec.health_check.address for pool in self._pools.values() if pool.spec.health_check]
         nft = with_checks(rules.ruleset(), ProbeNamespace().host_device, checked)
@@ -181,6 +183,14 @@ class SessionAddresses(Controller):
         pairs = ((p, a) for pool in self._pools.values() for p in pool.spec.prefixes for a in pool.addresses)
         usable = ((p, a) for p, a in pairs if a not in self._taken)
         return tuple(sorted(SessionNat(p, a) for p, a in usable if ip_network(p).version == ip_address(a).version))
+
+    def held(self) -> set[str]:
+        """Return the session addresses that this gateway has now."""
+        return set(map(_ip, self._held))
+
+    def taken(self) -> Mapping[str, str]:
+        """Return the session addresses that another device has, each with that device."""
+        return self._taken
 
     def faults(self) -> Sequence[PathFault]:
         """Return warnings about client connections that would break if their pool moved to another gateway."""
@@ -250,6 +260,9 @@ class SessionAddresses(Controller):
             raise errors[0]
 
     async def _release(self, address: Address) -> None:
+        if ":" in address.cidr:
+            # The temporary route of a recent takeover would keep this host's backends from replying to the new owner.
+            await self._netlink.apply([DeleteRoute(Route(address.cidr, TABLE_LOCAL, address.device))])
         await self._netlink.apply([DeleteAddress(address)])
         del self._held[address]
         self._runtime.log("session address released", address=_ip(address))

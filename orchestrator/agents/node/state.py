@@ -94,7 +94,10 @@ def prefixes(pools: Mapping[str, NodePool]) -> tuple[str, ...]:
 
 def host_settings(pool: NodePool | None) -> tuple[object, ...]:
     """Return the parts of a pool that the host's configuration depends on, which a failover does not change."""
-    return () if pool is None else (pool.prefixes, pool.health_check, pool.session_addresses, pool.forwards)
+    if pool is None:
+        return ()
+    outbound = pool.outbound, pool.outbound_excluded, pool.next_hops
+    return pool.prefixes, pool.health_check, pool.session_addresses, pool.forwards, *outbound
 
 
 def health_checks(pools: Mapping[str, NodePool]) -> dict[str, HealthCheck]:

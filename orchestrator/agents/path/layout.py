@@ -14,10 +14,10 @@ from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.node import state as node_state
 from orchestrator.agents.node.marks import with_mask
+from orchestrator.agents.tunnel_ends import BFD_PORT as BFD_PORT
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 
-BFD_PORT = 3784
 MAX_FAULTS, MAX_PREFIXES, MAX_TEXT = 16, 64, 400
 DEFAULT_PREFIX = {4: "0.0.0.0/0", 6: "::/0"}
 RESPONDER = ProbeNamespace().with_ipv6()

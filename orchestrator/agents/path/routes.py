@@ -5,10 +5,12 @@ from ipaddress import IPv4Address, IPv6Address, ip_network
 
 from dataplane.host.sysctl import Sysctls
 from dataplane.model import TABLE_MAIN, Link, Rule
+from dataplane.nft.forwarding import TRANSLATING_MARK
 from dataplane.rtnetlink.lookup import Hop, RouteLookup
 from fsm.overlap import intersects, span
 from fsm.records import PathFault
 from fsm.text import name_list
+from orchestrator.agents.edge.leak_guard import is_diverting
 from orchestrator.agents.node.state import MARK_RULE
 from orchestrator.agents.path.layout import DEFAULT_PREFIX, MAX_PREFIXES, RESPONDER, Layout
 
@@ -106,7 +108,9 @@ class EdgeRoutes:
         if prefix is None:
             return
         source, tunnel = _sample(prefix), routes.indexes[layout.prefixes[prefix]]
-        found = {routes.lookup.route(source, client, tunnel): client for client in CLIENTS[routes.version]}
+        guarded = (x.source for x in routes.lookup.read_rules() if is_diverting(x) and x.source)
+        mark = TRANSLATING_MARK if any(intersects(span(source), span(each)) for each in guarded) else 0
+        found = {routes.lookup.route(source, client, tunnel, mark): client for client in CLIENTS[routes.version]}
         hops = {h: c for h, c in found.items() if h and not h.local and routes.device(h) not in layout.tunnels}
         self.uplinks = tuple(sorted({routes.device(hop) for hop in hops}))
         if hops or replying:

@@ -8,6 +8,7 @@ import msgspec
 
 from fsm import records
 from fsm.text import printable
+from orchestrator.store.schema.restricted import rejoin, set_apart
 
 T = TypeVar("T")
 
@@ -42,7 +43,7 @@ class _Schema(msgspec.Struct):
 
 
 def encode(value: object) -> bytes:
-    return _encoder.encode(value)
+    return set_apart(_encoder.encode(value))
 
 
 def decode(data: bytes, type_: type[T], key: str = "") -> T:
@@ -51,7 +52,7 @@ def decode(data: bytes, type_: type[T], key: str = "") -> T:
     Raises RecordError for invalid JSON, a field of the wrong type, or an unsupported schema version.
     """
     try:
-        value: T = _decoder(type_).decode(data)
+        value: T = _decoder(type_).decode(rejoin(data))
     except msgspec.MsgspecError as error:
         _check_schema(data, key)
         raise RecordError(key, f"not a {type_.__name__}: {error}") from error

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import os
+import re
 import subprocess
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
@@ -39,7 +40,13 @@ def unique(stem: str) -> str:
 
 
 def ip(*arguments: str) -> str:
-    """Run iproute2 and return what it prints; an error fails the test."""
+    """Run iproute2 and return what it prints; an error fails the test.
+
+    IPv6 addresses are added with `nodad`. Even with `accept_dad=0`, a new address is otherwise tentative until a kernel
+    worker has run, and `bind` fails meanwhile.
+    """
+    if re.search(r"\baddr(ess)? (add|replace) \S*:", " ".join(arguments)) and "nodad" not in arguments:
+        arguments += ("nodad",)
     done = subprocess.run([str(path_of("ip")), *arguments], capture_output=True, text=True, timeout=20, check=False)
     assert done.returncode == 0, f"ip {' '.join(arguments)}: {done.stderr}"
     return done.stdout

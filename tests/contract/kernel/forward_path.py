@@ -109,7 +109,7 @@ async def forward_path(make_namespace: Callable[[], str]) -> AsyncIterator[Site]
         for one, near, other, far, ipv4, ipv6 in CABLES:
             site.run(one, f"ip link add {near} type veth peer name {far} netns {site.hosts[other]}")
             for host, device, n in ((one, near, 1), (other, far, 2)):
-                addresses = f"ip addr add {ipv4}{n}/24 dev {device}; ip addr add {ipv6}{n}/64 dev {device}"
+                addresses = f"ip addr add {ipv4}{n}/24 dev {device}; ip addr add {ipv6}{n}/64 dev {device} nodad"
                 site.run(host, f"{addresses}; ip link set {device} up")
         for host, script in SETUP.items():
             site.run(host, script)

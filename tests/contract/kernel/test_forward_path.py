@@ -269,7 +269,7 @@ async def test_dead_router_fault_is_raised_and_cleared_without_traffic(site):
 async def test_pool_containing_the_edges_own_address_is_a_path_fault(site):
     prefixes = dict.fromkeys([*POOLS, "203.0.113.2/32"], "bgplb-g0")
     site.layouts["edge"] = replace(site.layouts["edge"], prefixes=prefixes)
-    site.run("edge", "ip addr add 2001:db8:2::1/128 dev lo")
+    site.run("edge", "ip addr add 2001:db8:2::1/128 dev lo nodad")
     found = summary(await site.faults("edge"))
     assert found == [("own-address", ("203.0.113.2/32",), True), ("own-address", ("::/0",), False)]
 

@@ -132,7 +132,7 @@ async def test_empty_desired_state_removes_only_our_kernel_objects(subject: Subj
         rules=frozenset(
             {
                 Rule("ipv4", 10080, 10077, source="192.0.2.64/26", protocol=4),
-                Rule("ipv4", 10100, 10077, source="192.0.2.0/26", protocol=77),
+                Rule("ipv4", 10109, 10077, source="192.0.2.0/26", protocol=77),
                 Rule("ipv4", 9999, 10077, source="192.0.2.0/26", protocol=77),
             }
         ),

@@ -103,6 +103,14 @@ async def test_session_addresses_follow_edge_notices_and_are_never_the_default_s
     await eventually(lambda: not held(), "the release", 5)
 
 
+async def test_session_addresses_released_just_after_a_takeover_are_no_longer_local(gateway):
+    """Otherwise this gateway would keep its backends' replies from the new owner."""
+    gateway.notify(6, False)
+    await eventually(lambda: not held(), "the release", 5)
+    assert [address for address in ADDRESSES if "local" in ip("route", "get", address)] == []
+    assert ADDRESSES[1] not in ip("-6", "route", "show", "table", "local"), "not even an expired route is left"
+
+
 async def test_isolated_owner_releases_its_session_addresses(gateway):
     gateway.is_isolated = lambda: True
     await eventually(lambda: not held(), "the release", 7)

@@ -1,0 +1,134 @@
+"""Keeps the clients' addresses for forwards without masquerading, and checks the routes that LAN hosts need for that.
+
+A missing route is a fault, not a failed health check: no other gateway would do better, so the pool must not move.
+"""
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from ipaddress import ip_network
+from itertools import islice
+
+from dataplane.model import KernelState
+from dataplane.nft.return_routes import check_alias, return_route_rules
+from dataplane.probe.responder import ProbeNamespace
+from dataplane.probe.return_route import RouteResult, check_route
+from fsm.records import PathFault
+from fsm.records.forwarding import CHECK_INTERVAL_S, NO_CHECK
+from fsm.records.return_routes import OUTBOUND_ROUTE, RETURN_ROUTE, ReturnRoute, direct_forwards, return_routes
+from fsm.targets import Target, permits
+from orchestrator.agents.controller import Controller, DesiredState
+from orchestrator.agents.node.controller import GatewayPoolController
+from orchestrator.agents.node.session_addresses import SessionAddresses
+from orchestrator.config.node_agent import NodeAgentConfig
+
+MAX_DETAILED, MAX_PREFIXES = 3, 64
+_PROBE = ProbeNamespace()
+
+
+class ReturnRoutes(Controller):
+    """Supplies the nftables rules on every gateway, and checks the routes via the addresses that it holds."""
+
+    def __init__(self, config: NodeAgentConfig, gateway: GatewayPoolController, addresses: SessionAddresses) -> None:
+        self._gateway, self._addresses, self._runtime = gateway, addresses, gateway.runtime
+        self._targets = tuple(map(Target.parse, config.allowed_targets))
+        self._routes: dict[ReturnRoute, str] = {}
+        """The routes to check, each with its pool's address."""
+        self._inputs: object = None
+        self._desired = DesiredState()
+        self._tasks: dict[tuple[ReturnRoute, str], asyncio.Task[None]] = {}
+        self._results: dict[ReturnRoute, RouteResult] = {}
+
+    async def setup(self) -> None:
+        self._compute()
+
+    async def prepare(self) -> None:
+        if self._compute():
+            await self._runtime.reconciler.ensure_rules()
+
+    def _compute(self) -> bool:
+        """Update the desired state, and return whether it has changed."""
+        pools = [pool for pool in self._gateway.state.pools.values() if pool.floating_addresses]
+        own = {self._gateway.lan_address, *self._gateway.own_addresses()}
+        direct = [each for pool in pools for each in direct_forwards(pool.forwards, pool.floating_addresses)]
+        self._routes = {
+            route: route.forward.address if route.forward else pool.prefixes[0]
+            for pool in pools
+            for route in return_routes(pool.forwards, pool.outbound, pool.floating_addresses)
+            if route.host not in own and self._may_check(route)
+        }
+        if (inputs := (direct, list(self._routes))) == self._inputs:
+            return False
+        before, self._inputs = self._desired, inputs
+        self._desired = DesiredState(KernelState(nft=return_route_rules(*inputs, _PROBE.host_device)))
+        return self._desired != before
+
+    def _may_check(self, route: ReturnRoute) -> bool:
+        """A check also sends from the gateway itself, which the filter of the allowed targets does not see."""
+        if (forward := route.forward) is None:
+            return True
+        return forward.check != NO_CHECK and (not self._targets or permits(self._targets, forward, local=False))
+
+    def desired_state(self) -> DesiredState:
+        return self._desired
+
+    async def after_apply(self) -> None:
+        """Start and stop the checks, as their rules change and session addresses come and go."""
+        held = self._addresses.held()
+        due = {(x, check_alias(x, index)) for index, x in enumerate(self._routes) if x.next_hop in held}
+        for key in self._tasks.keys() - due:
+            self._tasks.pop(key).cancel()
+        self._results = {route: self._results[route] for route, _ in due if route in self._results}
+        for key in due - self._tasks.keys():
+            self._tasks[key] = asyncio.create_task(self._repeat(*key), name=f"return route of {key[0].host}")
+
+    async def _repeat(self, route: ReturnRoute, alias: str) -> None:
+        while True:
+            result, before = await check_route(route, alias, _PROBE.name), self._results.get(route)
+            if result is not before and (result is not RouteResult.SILENT or before is None):
+                self._results[route] = result
+                self._runtime.log("return route checked", host=route.host, via=route.next_hop, result=result.name)
+                self._runtime.wake.set()
+            await self._runtime.clock.sleep(route.forward.check_interval_s if route.forward else CHECK_INTERVAL_S)
+
+    def faults(self) -> Sequence[PathFault]:
+        """Return the first few faults, and one for all further ones that block clients."""
+        found = sorted(self._faults(), key=lambda fault: not fault.certain)
+        if further := [fault for fault in found[MAX_DETAILED:] if fault.certain]:
+            prefixes = tuple(islice(dict.fromkeys(x for fault in further for x in fault.prefixes), MAX_PREFIXES))
+            detail = f"{len(further)} more forwards lack their return route"
+            return (*found[:MAX_DETAILED], PathFault(RETURN_ROUTE, detail, prefixes, subject="more"))
+        return found[:MAX_DETAILED]
+
+    def _faults(self) -> Iterator[PathFault]:
+        held, taken = self._addresses.held(), self._addresses.taken()
+        for route, address in self._routes.items():
+            result = self._results.get(route)
+            if route.next_hop in taken:
+                text = f"its next hop {route.next_hop} belongs to {taken[route.next_hop]}"
+                yield _fault(route, address, text, "choose a free session address", certain=True)
+            elif route.next_hop in held and result is RouteResult.MISSING:
+                fix = f"run on {route.host} the script that 'bgplb expose routes {route.host}' prints"
+                text = (
+                    f"it has no route via {route.next_hop}, a VPN's rules come first, "
+                    f"or its firewall drops or limits the check from {route.check_source}"
+                )
+                yield _fault(route, address, text, fix, certain=True)
+            elif route.next_hop in held and (result is None or (result is RouteResult.SILENT and route.forward)):
+                fix = "let the host answer ping, or give --udp-request" if result and route.checked_by_ping else ""
+                yield _fault(route, address, "its route is not confirmed", fix, certain=False)
+
+    async def close(self) -> None:
+        for task in self._tasks.values():
+            task.cancel()
+        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+
+
+def _fault(route: ReturnRoute, pool_address: str, reason: str, fix: str, *, certain: bool) -> PathFault:
+    """Build the fault of a route. That of an outbound source is never certain, because no client depends on it."""
+    prefixes, forward = (str(ip_network(pool_address)),), route.forward
+    if forward is None:
+        detail = f"{route.host} {'does' if certain else 'may'} not leave from the pool's address: {reason}"
+        return PathFault(OUTBOUND_ROUTE, detail, prefixes, certain=False, fix=fix, subject=route.host)
+    subject = f"{forward.target}/{forward.protocol}"
+    detail = f"the replies of {subject} {'do' if certain else 'may'} not reach clients: {reason}"
+    return PathFault(RETURN_ROUTE, detail, prefixes, certain, fix, subject=subject)

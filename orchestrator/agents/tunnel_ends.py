@@ -1,0 +1,14 @@
+"""Describes a host's ends of its tunnels for the tunnel filters of both agents."""
+
+from collections.abc import Iterable
+
+from birdctl.render import BGP_PORT
+from dataplane import owner_notices
+from dataplane.nft.tunnel_filter import TunnelEnds
+
+BFD_PORT = 3784
+
+
+def tunnel_ends(devices: Iterable[str], addresses: Iterable[str]) -> TunnelEnds:
+    """Return the ends with the ports of BGP, BFD and owner notices. Empty addresses, as without IPv6, are left out."""
+    return TunnelEnds(tuple(devices), tuple(filter(None, addresses)), BGP_PORT, (BFD_PORT, owner_notices.PORT))

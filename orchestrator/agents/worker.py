@@ -1,0 +1,64 @@
+"""Routes the outbound pods of a node that is not their pool's gateway to the pool's session address.
+
+It has its own nftables table, rule priorities and routing tables, so that it can share a node with a gateway's agent.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
+
+from dataplane.conntrack.pods import delete_stale
+from dataplane.diff import AddRule, DeleteRoute, DeleteRule, diff
+from dataplane.host.sysctl import Sysctls
+from dataplane.kernel import LinuxKernel
+from dataplane.model import ROUTE_PROTOCOL, KernelState
+from dataplane.nft.pod_outbound import PodGroup, pod_rules
+from dataplane.nft.table import Nft
+from dataplane.rtnetlink.netlink import Netlink
+from orchestrator.agents import pod_routes
+
+TABLE = "bgplb_pods"
+NUMBERS = pod_routes.Numbers(tuple(range(10110, 10115)), 21200)
+MASK = 0x70
+"""Mark bits that Calico, Cilium and kube-proxy leave alone."""
+
+
+class WorkerPods:
+    """Reconciles one network namespace. It changes nothing before `apply`, and nothing when it is closed."""
+
+    def __init__(self, namespace: str | None = None) -> None:
+        self._namespace = namespace
+        self._kernel = LinuxKernel(Netlink(namespace), Nft(namespace, table=TABLE), Sysctls(namespace))
+        self._applied: Sequence[PodGroup] | None = None
+        self._tables = {NUMBERS.sink}
+
+    async def apply(self, groups: Sequence[PodGroup]) -> list[str]:
+        """Steer exactly these pods, and return what keeps that from working. Raises DataplaneError or OSError.
+
+        Without pods, nothing of bgplb's stays in the kernel.
+        """
+        if not groups and self._applied == groups:
+            return []
+        kernel = self._kernel
+        host = await kernel.netlink.read(())
+        desired = pod_routes.routing(groups, host, NUMBERS, MASK)
+        rules = {rule for rule in host.rules if rule.protocol == ROUTE_PROTOCOL and rule.priority in NUMBERS.priorities}
+        self._tables |= pod_routes.tables_in_use((*rules, *desired.rules), NUMBERS)
+        routes = frozenset([route for table in self._tables for route in await kernel.netlink.routes(table)])
+        changes = diff(KernelState(routes=routes), replace(desired, rules=frozenset()))
+        rewritten = await kernel.nft.ensure(pod_rules(groups, MASK))
+        await kernel.apply(
+            (
+                *(op for op in changes if not isinstance(op, DeleteRoute)),
+                *map(AddRule, sorted(desired.rules - rules, key=lambda rule: rule.priority)),
+                *map(DeleteRule, sorted(rules - desired.rules, key=lambda rule: -rule.priority)),
+                *(op for op in changes if isinstance(op, DeleteRoute)),
+            )
+        )
+        if rewritten or groups != self._applied:
+            await asyncio.to_thread(delete_stale, groups, self._applied or (), self._namespace)
+        self._applied = groups
+        return [f"{detail}; {fix}" for detail, fix in pod_routes.obstacles(groups, host, kernel.sysctls.read)]
+
+    async def close(self) -> None:
+        await self._kernel.close()

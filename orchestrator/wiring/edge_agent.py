@@ -1,0 +1,101 @@
+"""Assembles and runs the edge agent."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+
+from birdctl.client import BirdClient
+from birdctl.commands import Bird
+from dataplane.nft.counters import PrefixCounters, edge_counts
+from dataplane.wireguard.keys import parking_key
+from fsm.health.features import PER_FAMILY_HEALTH
+from fsm.records import AgentRecord
+from orchestrator.agents.controller import Controller
+from orchestrator.agents.edge.controller import EdgePoolController
+from orchestrator.agents.edge.journal import EdgeJournal, journal_path
+from orchestrator.agents.edge.owner_notices import OwnerNotices
+from orchestrator.agents.edge.port_mappings import PortMappings
+from orchestrator.agents.edge.state import EdgeState
+from orchestrator.agents.edge.tunnel_filter import EdgeTunnelFilter
+from orchestrator.agents.metrics import CountingLog
+from orchestrator.agents.path import layout
+from orchestrator.agents.path.controller import PathController
+from orchestrator.agents.path.inspector import Inspector
+from orchestrator.agents.telemetry.meter import Meter
+from orchestrator.agents.telemetry.traffic import TrafficCounters
+from orchestrator.agents.telemetry.tunnels import TunnelMonitor
+from orchestrator.agents.tunnel_guard import TunnelGuard
+from orchestrator.config.edge_agent import EdgeAgentConfig
+from orchestrator.daemon.clock import BootClock, wall_ms
+from orchestrator.daemon.host_warnings import HostMonitor
+from orchestrator.daemon.log import log_event
+from orchestrator.daemon.process import DONE, VERSION, shutdown_event
+from orchestrator.daemon.registry import registry_of
+from orchestrator.store.connect import certificate_expiry_ms, open_store
+from orchestrator.wiring.agents import (
+    BIRD_TIMEOUT_S,
+    EDGE_STATE,
+    acquire_host,
+    attach_store_session,
+    create_runtime,
+    saved_state,
+    serve,
+)
+from orchestrator.wiring.metrics import edge_metrics_of
+
+ROUTE_LISTING_TIMEOUT_S = 5.0
+
+
+async def edge_main(config: EdgeAgentConfig) -> int:
+    """Run an edge agent until a signal arrives. Routes and tunnels stay installed after it exits."""
+    stop, clock, log = shutdown_event(), BootClock(), CountingLog(log_event)
+    parts = await acquire_host(config, clock)
+    path = config.state_dir / EDGE_STATE
+    journal = EdgeJournal(path)
+    state = saved_state(log, journal.load, EdgeState(""), path, journal_path(path))
+    if not state.parking_key:
+        state = EdgeState(parking_key())
+        journal.save(state)
+    monitor = Bird(BirdClient(config.bird.socket, timeout_s=BIRD_TIMEOUT_S, read_only=True))
+    reader = Bird(BirdClient(config.bird.socket, timeout_s=ROUTE_LISTING_TIMEOUT_S, read_only=True))
+    runtime = create_runtime("edge", config, parts, clock, log)
+    runtime.tunnel_guard = TunnelGuard(state.base.tunnels, edge=True)
+    pools = EdgePoolController(
+        runtime,
+        config=config,
+        wireguard=parts.wireguard,
+        session_reader=monitor,
+        state=state,
+        save=journal.save,
+        route_reader=reader,
+    )
+    path_controller = PathController(
+        runtime, Inspector(clock, edge=True), lambda: pools.state, partial(layout.edge_layout, config)
+    )
+    runtime.controllers = (pools, OwnerNotices(config, pools), PortMappings(config, pools), path_controller)
+    runtime.controllers += (EdgeTunnelFilter(config, pools),)
+    runtime.controllers += _edge_telemetry(config, pools)
+    store = open_store(config.etcd, clock)
+    host = HostMonitor(config, wall_ms, store.status)
+
+    def describe() -> AgentRecord:
+        highest = pools.readings().fence.reserved_epoch
+        record = AgentRecord(config.name, "edge", parts.instance.id, VERSION, parts.public_key, highest_epoch=highest)
+        expiry_ms = certificate_expiry_ms(config.etcd)
+        return replace(record, capabilities=(PER_FAMILY_HEALTH,), certificate_ends_ms=expiry_ms)
+
+    attach_store_session(config, store, clock, describe, runtime, lambda: not pools.state.fence.floor, host)
+    log("started", version=VERSION, instance=parts.instance.id)
+    await serve(config, stop, pools, parts, store, host, registry_of(edge_metrics_of(pools, log.counts)))
+    return DONE
+
+
+def _edge_telemetry(config: EdgeAgentConfig, controller: EdgePoolController) -> tuple[Controller, ...]:
+
+    def pools() -> Iterator[tuple[str, Sequence[str]]]:
+        accepted = dict(controller.state.fence.pools)
+        return ((name, entry.command.prefixes) for name, entry in accepted.items() if not entry.command.deleted)
+
+    meter = Meter(PrefixCounters(edge_counts(config.wireguard.interface_prefix)), controller.runtime.clock)
+    bird = Bird(BirdClient(config.bird.socket, timeout_s=BIRD_TIMEOUT_S, read_only=True))
+    return TrafficCounters(controller.runtime, meter, pools), TunnelMonitor(controller, bird, wall_ms)

@@ -1,0 +1,206 @@
+"""Assembles and runs the node agent."""
+
+import asyncio
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import structlog
+
+from birdctl import names
+from birdctl.commands import Bird
+from dataplane.conntrack.identity import TlsIdentity
+from dataplane.nft import silence
+from dataplane.nft.counters import PrefixCounters, gateway_counts
+from dataplane.probe.kube_proxy import KubeProxy
+from dataplane.probe.lan import LanProbe
+from dataplane.probe.pods import PodProbe
+from dataplane.probe.responder import ProbeNamespace
+from dataplane.wireguard.keys import read_private_key
+from fsm.records import AgentRecord
+from fsm.records.services import OUTBOUND_PODS
+from orchestrator.agents.controller import Controller
+from orchestrator.agents.metrics import CountingLog
+from orchestrator.agents.node.cluster import ClusterChecks
+from orchestrator.agents.node.conntrack_sync import ConntrackSyncController
+from orchestrator.agents.node.controller import GatewayPoolController
+from orchestrator.agents.node.drill import Drill
+from orchestrator.agents.node.egress import TenantEgress
+from orchestrator.agents.node.egress_reload import AttachmentReloader
+from orchestrator.agents.node.egress_state import EgressState
+from orchestrator.agents.node.forwards import PortForwards
+from orchestrator.agents.node.one_way import OneWayTunnels
+from orchestrator.agents.node.outbound import OutboundSources
+from orchestrator.agents.node.pod_outbound import GatewayPods
+from orchestrator.agents.node.return_routes import ReturnRoutes
+from orchestrator.agents.node.session_addresses import SessionAddresses
+from orchestrator.agents.node.standby import StandbyQuery
+from orchestrator.agents.node.state import NODE_STATE, NodeState
+from orchestrator.agents.node.tunnel_filter import GatewayTunnelFilter
+from orchestrator.agents.path import layout
+from orchestrator.agents.path.controller import PathController
+from orchestrator.agents.path.inspector import Inspector
+from orchestrator.agents.runtime import AgentRuntime
+from orchestrator.agents.telemetry.meter import Meter
+from orchestrator.agents.telemetry.traffic import TrafficCounters
+from orchestrator.agents.tunnel_guard import TunnelGuard
+from orchestrator.config.egress import Egress
+from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.config.sections import Etcd
+from orchestrator.daemon.clock import BootClock, wall_ms
+from orchestrator.daemon.host_warnings import HostMonitor
+from orchestrator.daemon.http import TEXT, Reply
+from orchestrator.daemon.log import log_event
+from orchestrator.daemon.process import DONE, VERSION, new_id, shutdown_event
+from orchestrator.daemon.registry import registry_of
+from orchestrator.daemon.sharing import SyncSupervisor
+from orchestrator.daemon.state_file import load, save
+from orchestrator.store.connect import certificate_expiry_ms, open_store
+from orchestrator.wiring.agents import (
+    EGRESS_STATE,
+    acquire_host,
+    attach_store_session,
+    create_runtime,
+    saved_state,
+    serve,
+    unready_reason,
+)
+from orchestrator.wiring.metrics import gateway_metrics_of
+
+CERTIFICATE_POLL_S = 0.25
+
+
+async def node_main(config: NodeAgentConfig, config_file: Path | None = None) -> int:
+    """Run a node agent until a signal arrives. With `shutdown: drain` it hands its pools over before it exits."""
+    stop, clock, log = shutdown_event(), BootClock(), CountingLog(log_event)
+    if not await _wait_for_certificate(config.etcd, stop, clock):
+        return DONE
+    parts = await acquire_host(config, clock)
+    path = config.state_dir / NODE_STATE
+    state = saved_state(log, partial(load, path, NodeState), NodeState(), path)
+    runtime = create_runtime("node", config, parts, clock, log)
+    runtime.tunnel_guard = TunnelGuard(state.base.tunnels, edge=False)
+    pools = GatewayPoolController(
+        runtime,
+        config=config,
+        wireguard=parts.wireguard,
+        lan_probe=LanProbe(clock, source=config.lan.address, device=config.lan.interface),
+        responder=ProbeNamespace(),
+        state=state,
+        save=lambda value: save(path, value),
+    )
+    certificate = TlsIdentity(read_private_key(config.wireguard.private_key_file)).certificate
+    sync = session_sync(config, certificate)
+    standby = StandbyQuery(runtime, new_id())
+    runtime.controllers = (pools, *_extra_controllers(config, runtime, pools, parts.bird, sync, log), standby)
+    runtime.controllers += (ClusterChecks(runtime, KubeProxy(), PodProbe(clock), pools.report),)
+    runtime.controllers += (_gateway_telemetry(config, pools), OneWayTunnels(runtime, pools.tunnels, parts.bird))
+    store = open_store(config.etcd, clock)
+    host = HostMonitor(config, wall_ms, store.status)
+
+    def describe() -> AgentRecord:
+        record = AgentRecord(config.name, "node", parts.instance.id, VERSION, parts.public_key, pools.lan_address)
+        record = replace(record, capabilities=(OUTBOUND_PODS,))
+        return replace(record, sync_certificate=certificate, certificate_ends_ms=certificate_expiry_ms(config.etcd))
+
+    attach_store_session(config, store, clock, describe, runtime, host=host)
+    egress = runtime.controller_of(TenantEgress)
+    if egress is not None and config_file is not None:
+        runtime.controllers += (AttachmentReloader(runtime, config_file, config, egress.set_attachments),)
+    networks = egress.networks if egress is not None else ()
+    registry = registry_of(gateway_metrics_of(pools, sync.status, networks))
+    log("started", version=VERSION, instance=parts.instance.id)
+    await serve(config, stop, pools, parts, store, host, registry, partial(_standby_page, runtime, standby))
+    return DONE
+
+
+def _gateway_telemetry(config: NodeAgentConfig, pools: GatewayPoolController) -> Controller:
+    meter = Meter(PrefixCounters(gateway_counts(config.wireguard.interface_prefix)), pools.runtime.clock)
+    return TrafficCounters(pools.runtime, meter, lambda: ((n, p.prefixes) for n, p in pools.pools().items()))
+
+
+async def _wait_for_certificate(etcd: Etcd, stop: asyncio.Event, clock: BootClock) -> bool:
+    """Wait for a client certificate that enrolment has yet to write into its folder. Returns False on a signal."""
+    if etcd.cert is not None and etcd.cert.parent.is_dir() and not etcd.cert.exists():
+        structlog.get_logger().warning("waiting for the certificate", file=str(etcd.cert))
+        while not etcd.cert.exists() and not stop.is_set():
+            await clock.sleep(CERTIFICATE_POLL_S)
+    return not stop.is_set()
+
+
+async def _standby_page(runtime: AgentRuntime, standby: StandbyQuery, path: str, _: Mapping[str, str]) -> Reply | None:
+    """Serve /standbyz, which succeeds once the leader has counted this process as a standby for all its pools."""
+    if path != "/standbyz":
+        return None
+    if reason := standby.pending_reason():
+        return Reply(503, TEXT, "; ".join(filter(None, (reason, unready_reason(runtime)))).encode() + b"\n")
+    return Reply(200, TEXT, b"standby\n")
+
+
+async def _fabric_session_up(bird: Bird, config: Egress) -> bool:
+    """Return True if the BGP session to the fabric router is up, or none is configured. Raises BirdError."""
+    return config.address is None or any(row.name == names.FABRIC and row.up for row in await bird.protocols())
+
+
+def _extra_controllers(
+    config: NodeAgentConfig,
+    runtime: AgentRuntime,
+    pools: GatewayPoolController,
+    bird: Bird,
+    sync: SyncSupervisor,
+    log: CountingLog,
+) -> tuple[Controller, ...]:
+    """Create a node's controllers for tenant egress (if configured), conntrack sync, drills and forwarding checks."""
+    tenants: tuple[TenantEgress, ...] = ()
+    if config.egress is not None:
+        path = config.state_dir / EGRESS_STATE
+        state = saved_state(log, partial(load, path, EgressState), EgressState(), path)
+        fabric, full_size = (
+            LanProbe(runtime.clock, source=config.egress.address, device=config.egress.interface, packet_bytes=size)
+            for size in (None, config.egress.mtu)
+        )
+        save_state, read_session = partial(save, path), partial(_fabric_session_up, bird, config.egress)
+        egress = TenantEgress(
+            runtime, config.egress, pools.uplink, fabric, full_size, read_session, sync.status, state, save_state
+        )
+        tenants = (egress,)
+
+    def tenant_prefixes() -> tuple[str, ...]:
+        return tuple(block for controller in tenants for block in controller.tenant_prefixes())
+
+    conntrack_sync = ConntrackSyncController(
+        runtime,
+        config.lan,
+        config.marks.mask,
+        pools.lan_device,
+        pools.own_addresses,
+        tenant_prefixes,
+        sync,
+        lambda: pools.state,
+        lambda: pools.lan_address,
+        on_link_only=bool(config.allowed_targets),
+    )
+    drill = Drill(runtime, pools.devices, silence.block, silence.unblock)
+    ports = PortForwards(config, pools)
+    tunnel_filter = GatewayTunnelFilter(config, pools, lambda: ports.active)
+    path_controller = PathController(
+        runtime,
+        Inspector(runtime.clock, edge=False),
+        lambda: (
+            pools.state,
+            pools.lan_device() if sync.status() else None,
+            ports.active,
+            frozenset(pools.own_addresses()),
+            pools.lan_address,
+        ),
+        lambda state: layout.gateway_layout(config, *state),
+    )
+    session_addresses = SessionAddresses(runtime, config, pools, sync.heartbeat)
+    routed = OutboundSources(config, pools), GatewayPods(config, pools), ReturnRoutes(config, pools, session_addresses)
+    return (*tenants, conntrack_sync, drill, ports, tunnel_filter, path_controller, session_addresses, *routed)
+
+
+def session_sync(config: NodeAgentConfig, certificate: str = "") -> SyncSupervisor:
+    key_file = str(config.wireguard.private_key_file.absolute())
+    return SyncSupervisor(config.run_dir / "sessions", BootClock(), VERSION, key_file, certificate)

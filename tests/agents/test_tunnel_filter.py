@@ -1,0 +1,100 @@
+"""How a gateway keeps its tunnel filter in step with its pools, and reports forwards that it refuses."""
+
+import asyncio
+from dataclasses import replace
+
+from dataplane.probe.forwards import ForwardProbe
+from fsm.records.forwarding import Forward
+from orchestrator.agents.node.forwards import PortForwards
+from orchestrator.agents.node.return_routes import ReturnRoutes
+from orchestrator.agents.node.service_checks import ServiceChecks
+from orchestrator.agents.node.tunnel_filter import GatewayTunnelFilter
+from tests.agents.fakes import eventually
+from tests.agents.node_world import NodeWorld, gateway, node_pool
+from tests.contract.store.clocks import VirtualClock
+
+
+async def test_a_new_pool_is_announced_only_once_the_filter_admits_it(tmp_path, monkeypatch):
+    world = NodeWorld(tmp_path)
+    async with gateway(world) as agent:
+        agent.runtime.controllers += (GatewayTunnelFilter(world.config, agent, tuple),)
+        nft, released = agent.runtime.kernel.nft, asyncio.Event()
+        ensure = nft.ensure
+
+        async def slow(ruleset):
+            await released.wait()
+            return await ensure(ruleset)
+
+        monkeypatch.setattr(nft, "ensure", slow)
+        world.deliver(("mail", node_pool(True, 1, ("198.51.100.25/32",))), ("web", node_pool(False, 2)))
+        await eventually(lambda: "web" not in world.announced(), "the move of the other pool")
+        assert (world.announced(), world.report("mail")) == (set(), None)
+        released.set()
+        await eventually(lambda: world.announced() == {"mail"}, "the announcement")
+        assert "198.51.100.25" in await nft.read()
+
+
+async def test_allowed_targets_apply_without_the_filter_and_refused_forwards_are_faults(tmp_path):
+    world = NodeWorld(tmp_path, allowed_targets=["gateway:80"], tunnel_filter={"enabled": False})
+    local = Forward("192.0.2.1", "tcp", 80, 80, "10.10.0.11", 80)
+    async with gateway(world) as agent:
+        forwards = local, replace(local, address="192.0.2.2", to="10.10.0.20")
+        controller = GatewayTunnelFilter(world.config, agent, lambda: forwards)
+        await controller.prepare()
+        (fault,) = controller.faults()
+        assert (fault.kind, fault.prefixes, fault.certain) == ("target-refused", ("192.0.2.2/32",), True)
+        assert "--allow-target 10.10.0.20:80/tcp" in fault.fix
+        ruleset = controller.desired_state().kernel.nft
+        assert "targets_forward" in ruleset
+        assert "tunnel_in" not in ruleset
+
+
+async def test_a_forward_outside_the_allowed_targets_fails_its_check_without_a_packet(tmp_path, monkeypatch):
+    """A probe falls back to a ping from the gateway itself, whose result would let the server scan the LAN."""
+    probed = set()
+
+    async def attempt(probe, timeout_s):
+        probed.add(probe._forward.to)
+        return ""
+
+    monkeypatch.setattr(ForwardProbe, "attempt", attempt)
+    world, clock = NodeWorld(tmp_path, allowed_targets=["10.10.0.20:53"]), VirtualClock()
+    hosts = {"web": ("192.0.2.1", "10.10.0.20"), "scan": ("192.0.2.2", "10.10.0.21")}
+    async with gateway(world) as agent:
+        for name, (address, to) in hosts.items():
+            forward = Forward(address, "udp", 53, 53, to, 53)
+            world.deliver((name, replace(node_pool(True, 2, (f"{address}/32",)), forwards=(forward,))))
+        await eventually(lambda: "scan" in agent.state.pools, "the pools")
+        ports = PortForwards(world.config, agent)
+        checks = ports._services = ServiceChecks(clock, None, lambda pool: None)
+        await ports.setup()
+        await ports.after_apply()
+        await clock.advance(10)
+        results = checks.result("web"), checks.result("scan")
+        await checks.close()
+    assert probed == {"10.10.0.20"}
+    assert results == (("passing", ""), ("failing", "10.10.0.21:53/udp is not among the gateway's allowed targets"))
+
+
+async def test_allowed_targets_limit_the_health_checks_of_a_gateway_without_tunnels(tmp_path):
+    world = NodeWorld(tmp_path, allowed_targets=["gateway:80"])
+    async with gateway(world) as agent:
+        controller = GatewayTunnelFilter(world.config, agent, tuple)
+        world.deliver(base=replace(agent.state.base, tunnels=()))
+        await eventually(lambda: not agent.state.base.tunnels, "the tunnels to go")
+        assert "targets_input" in (controller.desired_state().kernel.nft or "")
+
+
+async def test_the_route_of_a_forward_outside_the_allowed_targets_is_not_checked(tmp_path):
+    """That check falls back to sending the forward's UDP request from the gateway itself."""
+    world = NodeWorld(tmp_path, allowed_targets=["10.10.0.20:53"])
+    hosts = {53: "10.10.0.20", 54: "10.10.0.21"}
+    forwards = tuple(Forward("192.0.2.1", "udp", n, n, to, 53, masquerade=False) for n, to in hosts.items())
+    async with gateway(world) as agent:
+        world.deliver(
+            ("dns", replace(node_pool(True, 2, ("192.0.2.1/32",)), forwards=forwards, next_hops=("10.10.0.200",)))
+        )
+        await eventually(lambda: "dns" in agent.state.pools, "the pool")
+        routes = ReturnRoutes(world.config, agent, None)
+        await routes.setup()
+        assert [route.host for route in routes._routes] == ["10.10.0.20"]

@@ -1,0 +1,100 @@
+"""The script of `bgplb expose routes` on the kernel. Packets are tested in tests/lab/test_lab_routed_hosts.py."""
+
+import subprocess
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+
+from fsm.records import PoolSpec
+from fsm.records.forwarding import Forward
+from fsm.records.outbound import Outbound, SourceNat
+from orchestrator.site.expose.host_routes import host_routes
+from orchestrator.site.expose.host_script import script
+from tests.trust.small_internet import Holder
+from tests.wiring.box import need
+
+pytestmark = pytest.mark.root
+
+FAMILIES = {
+    "ipv4": ("192.168.1.{}", "/24", "10.79.0.1", "198.51.100.10"),
+    "ipv6": ("fd00::{}", "/64", "fd79::1", "2001:db8:51::10"),
+}
+
+
+class Host:
+    """It has the addresses 20 and 21, and its router has 1. The pools' session addresses are 240 and 241."""
+
+    def __init__(self, namespace, folder, family):
+        pattern, length, pool, self.client = FAMILIES[family]
+        self.namespace, self.folder, self.lan, self.option = namespace, folder, pattern.format, f"-{family[-1]}"
+        self.ip("link set lo up", "link add lan0 up type veth peer name guests", "link set guests up")
+        for number in (20, 21):
+            self.ip(f"address add {self.lan(number)}{length} dev lan0 {'nodad' * (family == 'ipv6')}")
+        self.ip(f"route add default via {self.lan(1)}")
+        forwards = tuple(Forward(pool, each, 53, 53, self.lan(20), 53, masquerade=False) for each in ("tcp", "udp"))
+        base = PoolSpec("dns", "", (pool,), "g")
+        self.inbound = replace(base, forwards=forwards, session_addresses=(self.lan(240),))
+        outbound = Outbound((SourceNat(self.lan(20), pool, on_lan=True),))
+        self.outbound = replace(base, name="out", outbound=outbound, session_addresses=(self.lan(241),))
+
+    def ip(self, *commands):
+        return "".join(self.namespace.run("ip", self.option, *each.split()) for each in commands)
+
+    def install(self, *pools, number=20, mtu=1280):
+        text = script(host_routes(self.lan(number), pools, mtu)).replace("/run/systemd/system", "/nonexistent")
+        text = text.replace("/etc/systemd/system/", "/etc/").replace("/etc/", f"{self.folder}/")
+        command = ["nsenter", f"--target={self.namespace.pid}", "--net", "sh"]
+        return subprocess.run(command, input=text, text=True, capture_output=True, timeout=30, check=False)
+
+    def state(self):
+        routes = [line for line in self.ip("route show table all").splitlines() if "table 77" in line]
+        files = sorted(file.name for file in self.folder.iterdir())
+        return sorted(self.ip("rule").splitlines()), sorted(routes), self.namespace.run("nft", "list ruleset"), files
+
+    def next_hop(self, options=""):
+        return self.ip(f"route get {self.client} {options}").split(" via ")[1].split()[0]
+
+
+@pytest.fixture(params=FAMILIES)
+def host(request, tmp_path):
+    need("nft")
+    with closing(Holder("host")) as namespace:
+        yield Host(namespace, tmp_path, request.param)
+
+
+def test_the_kernel_takes_every_rule_and_a_later_script_leaves_only_its_own(host):
+    empty = host.state()
+    assert host.install(host.inbound).returncode == 0
+    inbound = host.state()
+    assert host.install(host.outbound, host.inbound, mtu=1400).returncode == 0
+    commands = host_routes(host.lan(20), (host.outbound, host.inbound), 1400).commands
+    rules, routes, *_ = host.state()
+    assert len(rules) - len(empty[0]) + len(routes) == len(commands)
+    assert host.install(host.inbound).returncode == 0
+    assert host.state() == inbound
+    assert host.install().returncode == 0
+    assert host.state() == empty
+
+
+def test_only_the_listed_address_and_unbound_sockets_leave_by_the_session_address(host):
+    host.install(host.inbound)
+    assert host.next_hop("ipproto udp sport 53") == host.lan(1), "a flow that the service starts"
+    host.install(host.inbound, host.outbound)
+    sources = ("", f"from {host.lan(20)}", f"from {host.lan(21)}")
+    assert list(map(host.next_hop, sources)) == [host.lan(241), host.lan(241), host.lan(1)]
+
+
+def test_a_host_without_a_default_route_can_reply(host):
+    host.ip("route del default")
+    host.install(host.inbound)
+    assert host.next_hop("ipproto udp sport 53") == host.lan(240)
+
+
+def test_the_script_changes_nothing_on_another_host_or_another_lan(host):
+    before = host.state()
+    elsewhere = replace(host.outbound, session_addresses=(host.client,))
+    assert "is not on this host's LAN" in host.install(elsewhere).stderr
+    host.ip(f"address flush dev lan0 to {host.lan(20)}" if ":" in host.client else "address flush dev lan0")
+    assert "This host does not have" in host.install(host.outbound).stderr
+    assert host.state() == before

@@ -1,0 +1,75 @@
+"""While an edge's table is missing, a pool's private address stays off the uplink, and no flow from then lingers."""
+
+import socket
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+
+from dataplane.conntrack.unanswered import delete_mistranslated
+from dataplane.diff import diff
+from dataplane.host.namespace import in_namespace
+from dataplane.kernel import LinuxKernel
+from dataplane.nft.forwarding import mapping_rules
+from dataplane.nft.rules import joined
+from fsm.records.outbound import SourceNat
+from orchestrator.agents.edge.leak_guard import leak_guard
+from tests.contract.kernel.test_edge_translation import TCP, UDP, host, passes, seen_as, site
+
+__all__ = ["site"]
+SINK = 10077
+
+
+async def install(site):
+    """Apply the rules that give the first pool the edge's second address, and sweep conntrack as the agent does."""
+    source_nat = [SourceNat(host(site.pool), site.second)]
+    guard = leak_guard([host(site.pool)], ["bgplb-g0"], SINK)
+    nft = joined(mapping_rules([site.mapping(TCP, 443)], "bgplb-", source_nat, site.own), guard.nft)
+    kernel, desired = LinuxKernel.of(site.edge), replace(guard, nft=nft)
+    try:
+        await kernel.apply(diff(await kernel.read([SINK]), desired))
+        assert diff(await kernel.read([SINK]), desired) == ()
+    finally:
+        await kernel.close()
+    with in_namespace(site.edge):
+        delete_mistranslated(source_nat)
+
+
+def source_of(server):
+    with suppress(TimeoutError):
+        return server.recvfrom(99)[1][0]
+    return None
+
+
+async def test_nothing_leaves_without_the_table_and_other_pools_are_not_affected(site):
+    site.run(site.edge, "sysctl -q net.ipv4.conf.all.rp_filter=2")
+    await install(site)
+    peer = site.listen(site.internet, site.friend, 53, UDP)
+    inbound = site.open(site.internet, site.friend, site.public, site.listen(site.gateway, site.pool, 443))
+    near, far = outbound = site.open(site.gateway, site.pool, site.friend, peer)
+    assert seen_as(outbound)[0] == site.second
+    site.run(site.edge, "nft flush ruleset")
+    assert not passes(near, far) and source_of(peer) is None
+    assert site.open(site.gateway, site.other_pool, site.friend, peer)
+    await install(site)
+    assert passes(near, far) and passes(*inbound)
+
+
+@pytest.mark.parametrize("foreign", ["counter", "masquerade"])
+async def test_flows_that_began_without_the_table_are_translated_once_it_is_back(site, foreign):
+    site.run(site.edge, f"nft 'table inet nat {{ chain c {{ type nat hook postrouting priority 100; {foreign}; }}; }}'")
+    await install(site)
+    site.run(site.edge, "nft delete table inet bgplb")
+    family, other = socket.AF_INET if site.version == 4 else socket.AF_INET6, 253  # a protocol for experiments
+    ends = []
+    for namespace, address in ((site.gateway, site.pool), (site.internet, site.friend)):
+        with in_namespace(namespace):
+            ends.append(site.enter_context(socket.socket(family, socket.SOCK_RAW, other)))
+        ends[-1].bind((address, 0))
+        ends[-1].settimeout(0.05)
+    flows = [ends, (site.socket(site.gateway, site.pool, kind=UDP), site.listen(site.internet, site.friend, 53, UDP))]
+    for expected in (None, site.second):
+        for client, server in flows:
+            client.sendto(b"x", (site.friend, 0 if client is ends[0] else 53))
+            assert source_of(server) == expected
+        await install(site)

@@ -1,0 +1,156 @@
+"""A node steers its outbound pod to the session address, past a CNI plugin that masquerades, or drops its packets."""
+
+import socket
+from contextlib import ExitStack
+from dataclasses import replace
+
+import pytest
+
+from dataplane.conntrack import wire
+from dataplane.conntrack.pods import copy_to_pod_zone
+from dataplane.host.namespace import in_namespace
+from dataplane.nft.pod_outbound import PodGroup, pod_rules
+from dataplane.nft.table import Nft
+from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
+from orchestrator.agents.worker import MASK, TABLE, WorkerPods
+from tests.contract.kernel.conftest import inside, ip, need
+
+pytestmark = pytest.mark.root
+
+ADDRESSES = {
+    4: ("10.244.3.{}", "10.10.0.{}", "10.0.1.{}", "198.51.100.{}", 24),
+    6: ("fd10:244::{}", "fd10::{}", "fd00:1::{}", "2001:db8:51::{}", 64),
+}
+CNI = """table inet cni { chain nat { type nat hook postrouting priority 100; oifname != "cni0" masquerade; }; }"""
+
+
+class Site:
+    """pod - node, which has a home router and a pool's owner. Both of these have the far end's address."""
+
+    def __init__(self, make_namespace, stack, version):
+        self.pod, self.node, self.owner, self.home = (make_namespace() for _ in range(4))
+        pods, lan, uplink, internet, length = ADDRESSES[version]
+        self.stack, self.family = stack, socket.AF_INET if version == 4 else socket.AF_INET6
+        self.address, self.far, self.masqueraded = pods.format(2), internet.format(10), uplink.format(1)
+        self.group = PodGroup((self.address,), lan.format(2))
+        self.internal, self.public = uplink.format(2), internet.format(99)
+        self.servers = {}
+        for name, namespace in (("owner", self.owner), ("home", self.home)):
+            ip("-n", namespace, "address", "add", self.far, "dev", "lo")
+            self.servers[name] = self.bind(namespace, self.far, 7)
+        inside(self.node, "sysctl", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
+        inside(self.node, "sysctl", "net.ipv4.conf.all.rp_filter=2")
+        for device, peer, net in (("cni0", self.pod, pods), ("lan0", self.owner, lan), ("up0", self.home, uplink)):
+            ip("-n", self.node, "link", "add", device, "type", "veth", "peer", "name", "eth0", "netns", peer)
+            for namespace, name, host in ((self.node, device, 1), (peer, "eth0", 2)):
+                inside(namespace, "sysctl", f"net.ipv6.conf.{name}.accept_dad=0")
+                ip("-n", namespace, "address", "add", f"{net.format(host)}/{length}", "dev", name)
+                ip("-n", namespace, "link", "set", name, "up")
+            ip("-n", peer, "route", "add", "default", "via", net.format(1))
+        ip("-n", self.node, "route", "add", "default", "via", uplink.format(2))
+        assert inside(self.node, "nft", CNI).returncode == 0
+
+    def bind(self, namespace, address, port):
+        with in_namespace(namespace):
+            sock = self.stack.enter_context(socket.socket(self.family, socket.SOCK_DGRAM))
+        sock.bind((address, port))
+        return sock
+
+    def arrivals(self, client=None):
+        """Send one datagram from the pod, and return its source address by where it has arrived."""
+        (client or self.bind(self.pod, self.address, 0)).sendto(b"?", (self.far, 7))
+        found = {name: received(server) for name, server in self.servers.items()}
+        return {name: peer[0] for name, peer in found.items() if peer}
+
+
+def received(sock, within_s=0.05):
+    sock.settimeout(within_s)
+    try:
+        return sock.recvfrom(9)[1]
+    except TimeoutError:
+        return None
+
+
+@pytest.fixture(params=[4, 6])
+async def site(request, make_namespace):
+    need("nft")
+    with ExitStack() as stack:
+        site = Site(make_namespace, stack, request.param)
+        site.worker = WorkerPods(site.node)
+        site.bind(site.pod, site.address, 0).sendto(b"?", (site.far, 7))
+        assert received(site.servers["home"], 5)[0] == site.masqueraded
+        yield site
+        await site.worker.close()
+
+
+async def test_only_outbound_traffic_is_steered_and_removal_leaves_nothing(site):
+    def state():
+        listings = (("-4", "rule"), ("-6", "rule"), ("route", "show", "table", "all", "proto", "77"))
+        return [ip("-n", site.node, *each) for each in listings], inside(site.node, "nft", "list", "tables").stdout
+
+    before, client = state(), site.bind(site.pod, site.address, 5000)
+    assert site.arrivals(client) == {"home": site.masqueraded}
+    assert await site.worker.apply([site.group]) == []
+    assert site.arrivals(client) == {"owner": site.address}
+    site.servers["owner"].sendto(b"!", (site.address, 5000))
+    assert received(client, 5)
+
+    internal, server = site.bind(site.home, site.internal, 8), site.bind(site.pod, site.address, 80)
+    client.sendto(b"?", (site.internal, 8))
+    assert received(internal, 5)[0] == site.masqueraded
+    site.servers["home"].sendto(b"?", (site.address, 80))
+    server.sendto(b"!", received(server, 5))
+    assert received(site.servers["home"], 5)[0] == site.address
+
+    await site.worker.apply([PodGroup(site.group.addresses, site.group.next_hop, (site.far,))])
+    assert site.arrivals() == {"home": site.masqueraded}
+    await site.worker.apply([site.group])
+    await site.worker.apply([])
+    assert site.arrivals(client) == {"home": site.masqueraded}
+    assert state() == before
+
+
+async def test_nothing_leaves_when_a_part_is_removed_and_the_next_pass_restores_it(site):
+    version = "-4" if site.family == socket.AF_INET else "-6"
+    await site.worker.apply([site.group])
+    for command in (
+        ("nft", "delete", "table", "inet", TABLE),
+        ("ip", version, "rule", "flush", "protocol", "77"),
+        ("ip", version, "route", "flush", "table", "21201"),
+    ):
+        assert inside(site.node, *command).returncode == 0
+        assert site.arrivals() == {}, command
+        await site.worker.apply([site.group])
+        assert site.arrivals() == {"owner": site.address}, command
+
+
+async def test_obstacles_are_named(site):
+    inside(site.node, "sysctl", "net.ipv4.conf.all.rp_filter=1")
+    assert ("strict rp_filter on lan0" in str(await site.worker.apply([site.group]))) == (site.family == socket.AF_INET)
+    elsewhere = PodGroup(site.group.addresses, "10.99.0.1" if site.family == socket.AF_INET else "fd99::1")
+    assert "on none of this node's subnets" in str(await site.worker.apply([elsewhere]))
+    assert site.arrivals() == {}
+
+
+async def test_nothing_leaves_a_former_owner_whose_route_has_changed_before_its_table(site):
+    await site.worker.apply([site.group])
+    await Nft(site.node, table=TABLE).apply(pod_rules([replace(site.group, held=True)], MASK, ()))
+    assert site.arrivals() == {}
+
+
+async def test_a_former_owner_passes_its_pods_flow_on_untranslated_whichever_end_sends_first(site):
+    await site.worker.apply([site.group])
+    await Nft(site.node, table=TABLE).apply(pod_rules([site.group], MASK, ()))
+    pod, far, public = (socket.inet_pton(site.family, each) for each in (site.address, site.far, site.public))
+    ports, status = ((5000).to_bytes(2), (7).to_bytes(2)), wire.SEEN_REPLY | wire.ASSURED
+    replica = wire.Connection(wire.UDP, pod, ports[0], far, ports[1], far, ports[1], public, ports[0], 0, status, 60)
+    netlink = NetlinkSocket(NETLINK_NETFILTER, site.node)
+    netlink.batch([wire.create_request(replica)], wire.with_sequence)
+    netlink.close()
+    client = site.bind(site.pod, site.address, 5000)
+    site.servers["owner"].sendto(b"!", (site.address, 5000))
+    assert received(client) is None, "it must not arrive from another port"
+    copy_to_pod_zone([site.group], site.node)
+    site.servers["owner"].sendto(b"!", (site.address, 5000))
+    assert received(client, 5)[:2] == (site.far, 7)
+    assert site.arrivals(client) == {"owner": site.address}
