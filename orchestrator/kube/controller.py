@@ -25,6 +25,7 @@ from orchestrator.kube.egress_controller import EgressController
 from orchestrator.kube.inputs.endpoints import Endpoints
 from orchestrator.kube.inputs.intent_feed import IntentFeed
 from orchestrator.kube.inputs.node_lifecycle import ClusterNode
+from orchestrator.kube.inputs.pods import Pods
 from orchestrator.kube.metallb import advertisements
 from orchestrator.kube.services.allocation import LOAD_BALANCER_SELECTOR, PoolLookup, ServiceController
 from orchestrator.kube.services.in_use import AddressesInUse
@@ -151,6 +152,7 @@ class Term:
             EgressController(
                 api, clock, self._cache, label, lambda: self._feed.invalidate(), self._enqueue, self._enqueue_now
             ),
+            Pods(api, clock, lambda namespace: self._feed.pods_changed(namespace)),
         )
 
     def problems(self) -> tuple[str, ...]:
@@ -164,6 +166,7 @@ class Term:
             and not watched.egress.is_absent(informer)
         ]
         errors += [*writer.address_pools.errors().values(), watched.endpoints.problem(), writer.queue.error]
+        errors += [] if watched.pods.informer.forbidden else [watched.pods.informer.error]  # else shown on Services
         return tuple(f"Kubernetes: {text}" for text in dict.fromkeys(errors) if text)
 
     def used(self) -> AddressesInUse | None:
@@ -180,6 +183,7 @@ class Term:
             asyncio.create_task(self._writer.address_pools.queue.run(), name="MetalLB work queue"),
             asyncio.create_task(self._watched.services.queue.run(), name="Service work queue"),
             asyncio.create_task(self._watched.endpoints.informer.run(), name="endpointslices"),
+            asyncio.create_task(self._watched.pods.run(), name="pods"),
             *(asyncio.create_task(each.run(), name=each.resource.plural) for each in self._watched.informers),
         )
 

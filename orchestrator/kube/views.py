@@ -11,6 +11,7 @@ from orchestrator.kube.api.resources import Object, Resource
 from orchestrator.kube.egress_controller import EgressController
 from orchestrator.kube.inputs.endpoints import Endpoints
 from orchestrator.kube.inputs.node_lifecycle import ClusterNode
+from orchestrator.kube.inputs.pods import Pods
 from orchestrator.kube.services.allocation import ServiceController
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.store.cache import StoreCache
@@ -43,10 +44,11 @@ class Informers:
     services: ServiceController
     endpoints: Endpoints
     egress: EgressController
+    pods: Pods
 
     @property
     def informers(self) -> tuple[Informer[Any], ...]:
-        """All informers but that of the EndpointSlices, whose errors are reported differently."""
+        """All informers but those of the EndpointSlices and Pods, whose errors are reported differently."""
         core: tuple[Informer[Any], ...] = *self.objects.values(), self.metallb, self.nodes, self.services.informer
         return *core, *self.advertisements, *self.egress.informers
 

@@ -73,7 +73,8 @@ class Installed(Site):
         return {key: base64.b64decode(value).decode() for key, value in data.items()}
 
     async def may_lead(self, logins: dict[str, str]) -> bool:
-        return not await is_refused(self.store(logins["orch-2.pem"], logins["orch-2.key"]), KEYS.leader)
+        pair = logins["orch-2.pem"], logins["orch-2.key"]
+        return self.passes_tls(*pair) and not await is_refused(self.store(*pair), KEYS.leader)
 
 
 @pytest.fixture

@@ -7,9 +7,12 @@ from typing import Any
 
 import pytest
 from bgplb_lab import cluster, control, kubectl, observe
+from bgplb_lab.addresses import SERVICE, TCP_PORT
 from bgplb_lab.demo import EDGE, MOVE_TIMEOUT_S, OWNER, cut_and_return, move_pool
+from bgplb_lab.errors import LabError
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
+from bgplb_lab.pods import events
 from bgplb_lab.probes import RouteWatch
 from bgplb_lab.standard import Options
 
@@ -116,3 +119,38 @@ def test_new_service_is_reachable_from_outside_within_a_second_of_getting_its_ad
     kubectl.kubectl(whole_lab, "delete", namespace, service)
     print(f"answered {answered_s - given_s:.2f} s after MetalLB's word")
     assert answered_s - given_s < 1.0
+
+
+@pytest.mark.chaos
+def test_health_check_passes_behind_source_ranges_and_still_notices_a_dead_backend(
+    whole_lab: Lab, healthy: dict[str, Any]
+) -> None:
+    lab, pool, service = whole_lab, f"eippool/{whole_lab.topology.pool}", f"service/{cluster.SERVICE}"
+    connect = "import socket, sys; socket.create_connection((sys.argv[1], int(sys.argv[2])), 1)"
+    client = (lab.programs.python, "-ISc", connect, SERVICE, str(TCP_PORT))
+
+    def wait_for_check(result: str) -> None:
+        def reached() -> bool | None:
+            (status,) = observe.query_orchestrator(lab, {"cmd": "status"})["pools"]
+            return (status.get("health_check") == result and status["health_check_spec"]["node_port"] > 0) or None
+
+        control.wait_for(f"a {result} health check", reached, 30, 0.2)
+
+    def target(port: int) -> None:
+        change = [{"op": "replace", "path": "/spec/ports/1/targetPort", "value": port}]
+        args = ("patch", service, f"--namespace={cluster.NAMESPACE}", "--type=json", f"--patch={json.dumps(change)}")
+        kubectl.kubectl(lab, *args)
+
+    lab.run_on("client", *client)
+    try:
+        events.patch(lab, service, {"loadBalancerSourceRanges": ["203.0.113.128/25"]})
+        events.patch(lab, pool, {"healthCheck": {"address": SERVICE, "port": TCP_PORT, "intervalSeconds": 1}})
+        wait_for_check("passing")
+        with pytest.raises(LabError, match="timed out"):
+            lab.run_on("client", *client)
+        target(TCP_PORT + 7)
+        wait_for_check("failing")
+    finally:
+        target(TCP_PORT)
+        events.patch(lab, pool, {"healthCheck": None})
+        events.patch(lab, service, {"loadBalancerSourceRanges": None})

@@ -429,6 +429,36 @@ spec:
                 x-kubernetes-validations:
                 - rule: self >= 0 && self <= 255
                   message: 0 to 255
+              sessionAddressRanges:
+                description: 'Unused addresses of the gateways'' LAN, from which `bgplb expose` takes session addresses. Allowed:
+                  a list of up to 8 addresses, prefixes and ranges.'
+                type: array
+                maxItems: 8
+                x-kubernetes-list-type: set
+                items:
+                  type: string
+                  maxLength: 81
+                  x-kubernetes-validations:
+                  - message: an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26
+                      or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20
+                    messageExpression: 'self.contains(''-'') ? ''a range of two full addresses of one IP version, the lower
+                      one first, such as 192.0.2.10-192.0.2.20'' : isCIDR(self) && !(cidr(self) == cidr(self).masked()) ?
+                      ''host bits are set; the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4
+                      prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64,
+                      a single address, or a range such as 192.0.2.10-192.0.2.20; a single address is %s/%d''.format([self,
+                      ip(self).family() == 4 ? 32 : 128]) : ''an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128
+                      without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20'''
+                    rule: 'self.contains(''-'') ? (isIP(self.substring(0, self.indexOf(''-'')).trim()) && isIP(self.substring(self.indexOf(''-'')
+                      + 1).trim()) && ip(self.substring(0, self.indexOf(''-'')).trim()).family() == ip(self.substring(self.indexOf(''-'')
+                      + 1).trim()).family() && (self.contains('':'') || int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[0])
+                      * 16777216 + int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[1]) * 65536 + int(self.substring(0,
+                      self.indexOf(''-'')).trim().split(''.'')[2]) * 256 + int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[3])
+                      * 1 <= int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[0]) * 16777216 + int(self.substring(self.indexOf(''-'')
+                      + 1).trim().split(''.'')[1]) * 65536 + int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[2])
+                      * 256 + int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[3]) * 1)) : (isIP(self) || (isCIDR(self)
+                      && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
+                      >= 16 && cidr(self).prefixLength() <= 32) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
+                      >= 32 && cidr(self).prefixLength() <= 128))))'
             required:
             - edges
             - gatewayASN
@@ -873,6 +903,20 @@ spec:
                       x-kubernetes-validations:
                       - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
                         rule: isIP(self) && ip(self).isGlobalUnicast()
+                    sources:
+                      description: 'The clients that may connect; the edges drop all others. Default: everyone. Allowed: a
+                        list of 1 to 1024 addresses and prefixes; leave it out to allow everyone.'
+                      type: array
+                      maxItems: 1024
+                      items:
+                        type: string
+                        maxLength: 43
+                        x-kubernetes-validations:
+                        - message: an address, or a prefix without host bits, such as 198.51.100.7 or 203.0.113.0/24
+                          rule: isIP(self) || (isCIDR(self) && cidr(self) == cidr(self).masked())
+                      x-kubernetes-validations:
+                      - rule: size(self) >= 1
+                        message: a list of 1 to 1024 addresses and prefixes; leave it out to allow everyone
                   required:
                   - protocol
                   - port
@@ -884,6 +928,12 @@ spec:
                   - fieldPath: .to
                     message: of the same IP version as address
                     rule: '!has(self.address) || !has(self.to) || self.address.contains('':'') == self.to.contains('':'')'
+                  - fieldPath: .sources
+                    message: of the same IP version as to
+                    rule: '!has(self.sources) || self.sources.all(s, s.contains('':'') == self.to.contains('':''))'
+                x-kubernetes-validations:
+                - message: mappings with at most 4096 sources in total
+                  rule: 'self.map(m, has(m.sources) ? size(m.sources) : 0).sum() <= 4096'
               sharedPorts:
                 description: 'Ports of the edges'' own addresses that the pool''s Kubernetes Services may claim. A Service
                   gets those of its ports that are listed and free. Allowed: a list of up to 64 mappings with protocol and
@@ -1021,6 +1071,68 @@ spec:
                     message: left out unless protocol is UDP and check is neither Host nor None
                     rule: '!has(self.udpRequest) || (self.protocol == ''UDP'' && (!has(self.check) || !(self.check in [''Host'',
                       ''None''])))'
+              outbound:
+                description: 'Hosts and pods that reach the internet from the pool''s address. Needs `sessionAddresses`, their
+                  next hop. Allowed: a mapping with sources or allowServices.'
+                type: object
+                properties:
+                  sources:
+                    description: 'Hosts on the gateways'' LAN. Allowed: a list of up to 64 addresses and prefixes.'
+                    type: array
+                    maxItems: 64
+                    x-kubernetes-list-type: set
+                    items:
+                      type: string
+                      maxLength: 43
+                      x-kubernetes-validations:
+                      - message: an address, or a prefix of /8 or longer without host bits, such as 192.168.1.20 or 192.168.1.64/28
+                        rule: 'isIP(self) ? ip(self).isGlobalUnicast() : isCIDR(self) && cidr(self) == cidr(self).masked()
+                          && cidr(self).prefixLength() >= 8 && cidr(self).ip().isGlobalUnicast()'
+                  allowServices:
+                    description: 'Services of the pool may add their pods, by an annotation. Allowed: true or false. Default:
+                      false.'
+                    type: boolean
+                  addresses:
+                    description: 'The pool address from which `sources` leave, one per IP version. Default: the first. Allowed:
+                      a list of up to two addresses of the pool.'
+                    type: array
+                    maxItems: 2
+                    x-kubernetes-list-type: set
+                    items:
+                      type: string
+                      maxLength: 43
+                      x-kubernetes-validations:
+                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                        rule: isIP(self) && ip(self).isGlobalUnicast()
+                  masquerade:
+                    description: 'The edges replace the pool''s address with their own. Default: true if the pool has portMappings
+                      or sharedPorts, or if `publicAddresses` is given. Allowed: true or false.'
+                    type: boolean
+                  publicAddresses:
+                    description: 'The address that the edges use for that, one per IP version: their own, on their link or
+                      routed to them. Default: the source address of their route. Allowed: a list of up to two addresses.'
+                    type: array
+                    maxItems: 2
+                    x-kubernetes-list-type: set
+                    items:
+                      type: string
+                      maxLength: 43
+                      x-kubernetes-validations:
+                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                        rule: isIP(self) && ip(self).isGlobalUnicast()
+                  excluded:
+                    description: 'Destinations that keep their usual route, as private addresses always do. Allowed: a list
+                      of up to 64 addresses and prefixes.'
+                    type: array
+                    maxItems: 64
+                    x-kubernetes-list-type: set
+                    items:
+                      type: string
+                      maxLength: 43
+                      x-kubernetes-validations:
+                      - message: an address, or a prefix of /8 or longer without host bits, such as 192.168.1.20 or 192.168.1.64/28
+                        rule: 'isIP(self) ? ip(self).isGlobalUnicast() : isCIDR(self) && cidr(self) == cidr(self).masked()
+                          && cidr(self).prefixLength() >= 8 && cidr(self).ip().isGlobalUnicast()'
               proxyNeighbors:
                 description: 'The edges answer ARP and NDP for the pool''s addresses (at most 256), which are on their link.
                   Allowed: true or false. Default: false.'
@@ -1281,6 +1393,9 @@ spec:
               message: Automatic or Manual in a pool with sessionAddresses, which need all edges to use the same gateway
               rule: '!has(self.failover) || self.failover != ''PerEdge'' || !has(self.sessionAddresses) || size(self.sessionAddresses)
                 == 0'
+            - fieldPath: .outbound
+              message: left out unless the pool has sessionAddresses, through which the sources are routed
+              rule: '!has(self.outbound) || (has(self.sessionAddresses) && size(self.sessionAddresses) > 0)'
             - fieldPath: .gatewayRef
               messageExpression: '''\'''' + oldSelf.gatewayRef + ''\'' as before; to change it, delete the pool first'''
               rule: self.gatewayRef == oldSelf.gatewayRef
@@ -1317,6 +1432,44 @@ spec:
                   separated by commas.'
                 type: string
                 maxLength: 1000
+              outbound:
+                description: 'Outbound pods on worker nodes. Allowed: an object.'
+                type: object
+                properties:
+                  nextHops:
+                    description: 'The pool''s session addresses. Allowed: a list of addresses.'
+                    type: array
+                    maxItems: 2
+                    items:
+                      type: string
+                      maxLength: 253
+                  excluded:
+                    description: 'Destinations that keep their usual route. Allowed: a list of prefixes.'
+                    type: array
+                    maxItems: 64
+                    items:
+                      type: string
+                      maxLength: 253
+                  pods:
+                    description: 'The pods on those nodes. Allowed: a list.'
+                    type: array
+                    maxItems: 1024
+                    items:
+                      description: A pod whose traffic to the internet leaves from the pool.
+                      type: object
+                      properties:
+                        address:
+                          description: 'One of its addresses. Allowed: an IP address.'
+                          type: string
+                          maxLength: 45
+                        node:
+                          description: 'Its node. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots,
+                            63 characters at most.'
+                          type: string
+                          maxLength: 253
+                      required:
+                      - address
+                      - node
               released:
                 description: 'Deleted Services that get their addresses back when they are created again. Allowed: a list.'
                 type: array

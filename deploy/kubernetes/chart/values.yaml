@@ -19,6 +19,15 @@ gateways:
   tolerations: [{operator: Exists}]
   priorityClassName: system-node-critical
 
+# Services whose pods reach the internet from the Service's address.
+outboundServices:
+  # Let the orchestrators read all pods, and run an agent with NET_ADMIN on the nodes.
+  enabled: false
+  # The nodes of that agent. Gateways need none for their own pools.
+  nodeSelector: {}
+  # Its loopback port on each node, for the readiness probe.
+  port: 9181
+
 # Number of orchestrator pods, at most 3; 0 if they run outside the cluster. Without `server` they need the Secret
 # `orchestrators`.
 orchestrators: 3

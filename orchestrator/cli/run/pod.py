@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from orchestrator.cli.environment import command_group, environment
-from orchestrator.cli.run.enrolment import KubeconfigOption
+from orchestrator.cli.run.enrolment import DEFAULT_GROUP, GroupOption, KubeconfigOption
 from orchestrator.client.errors import BgplbError, ExitCode
 
 app = command_group("Commands that the Helm chart runs in gateway pods.\n\n\b\nExample:\n  bgplb node-agent pod bird")
@@ -62,6 +62,33 @@ def bird() -> None:
 
     with _logged("pod", "bird"):
         raise typer.Exit(pod.run_bird())
+
+
+@app.command("outbound")
+def outbound(
+    name: Annotated[str, typer.Option("--node", envvar="NODE_NAME", metavar="NAME", help="This node's name.")],
+    port: Annotated[
+        int, typer.Option("--port", metavar="PORT", min=1, max=65535, help="Loopback port of /readyz.")
+    ] = 9181,
+    kubeconfig: KubeconfigOption = None,
+    group: GroupOption = DEFAULT_GROUP,
+) -> None:
+    """Route this node's outbound pods to the gateway that carries their pool.
+
+    The rules stay when it stops, unless its DaemonSet has been deleted.
+
+    \b
+    Example:
+      bgplb node-agent pod outbound --node worker-1
+    """
+    from dataplane.host.capabilities import Capability
+    from orchestrator.daemon import process
+    from orchestrator.daemon.hardening import Privileges
+    from orchestrator.wiring import pod_outbound
+
+    with _logged("outbound", name):
+        main = pod_outbound.main(name, f"127.0.0.1:{port}", kubeconfig, group)
+        raise typer.Exit(process.run(main, Privileges(frozenset({Capability.NET_ADMIN}))))
 
 
 @app.command("purge")

@@ -9,6 +9,7 @@ from math import inf
 from fsm.overlap import span
 from fsm.ports import Clock
 from fsm.records import PoolSpec
+from fsm.records.services import OUTBOUND_PODS
 from orchestrator.config.problems import Problem
 from orchestrator.intent.loader import Intent, ValidationCache
 from orchestrator.kube.api.informer import ObjectKey
@@ -16,8 +17,10 @@ from orchestrator.kube.api.resources import GROUPS, POOLS
 from orchestrator.kube.api.workqueue import WorkItem
 from orchestrator.kube.inputs.endpoints import Endpoint
 from orchestrator.kube.inputs.node_lifecycle import NodeLifecycle
+from orchestrator.kube.inputs.pods import AGENT_NAMESPACE
 from orchestrator.kube.inputs.pool_services import Cluster, ServiceTracker
 from orchestrator.kube.inputs.source import AcceptedNames, apply_usage, build_intent
+from orchestrator.kube.services.outbound import NOT_ENABLED, PodView
 from orchestrator.kube.services.service import Served, Service
 from orchestrator.kube.status.service_status import served_condition
 from orchestrator.kube.views import POLL_INTERVAL_S, Informers, LeaderHandle
@@ -25,6 +28,8 @@ from orchestrator.store.tasks import wait_for_event
 
 MIN_INTERVAL_S = 0.05
 """The minimum interval between two computations of the desired configuration, which tenants can trigger."""
+POD_INTERVAL_S = 1.0
+"""After a change of outbound pods, further ones within this time wait for the next periodic `wake`."""
 
 
 class IntentFeed:
@@ -53,6 +58,7 @@ class IntentFeed:
         """The generation of each EIPPool and EdgeGateway from which `_intent` was built."""
         self._pools: Mapping[str, PoolSpec] = {}
         self._tracker = ServiceTracker()
+        self._pods_changed_s = -inf
         self._lifecycle = NodeLifecycle(watched.nodes.get, endpoints=self._ready_endpoints)
 
     def tick(self) -> None:
@@ -66,6 +72,26 @@ class IntentFeed:
             self.endpoints_stale = True
             if service.local:  # its pool may have to move at once
                 self.wake.set()
+
+    def pods_changed(self, namespace: str) -> None:
+        watched = self._tracker.outbound_namespaces
+        if namespace in watched or (watched and namespace == AGENT_NAMESPACE):
+            self.endpoints_stale = True
+            if self._clock.now() - self._pods_changed_s >= POD_INTERVAL_S:
+                self._pods_changed_s = self._clock.now()
+                self.wake.set()
+
+    def _pod_view(self, intent: Intent) -> PodView:
+        pools, pods = (*intent.pools, *self._cache.pool_specs().values()), self._watched.pods
+        if any(pool.outbound is not None and pool.outbound.services for pool in pools):
+            pods.needed.set()
+        if pods.informer.forbidden or not pods.informer.synced:
+            return PodView(error=NOT_ENABLED if pods.informer.forbidden else "")
+        return PodView(pods.index, steers=self._steers_pods)
+
+    def _steers_pods(self, gateway: str) -> bool:
+        agent = self._cache.agents.get(("node", gateway))
+        return agent is not None and OUTBOUND_PODS in agent.capabilities
 
     def _ready_endpoints(self) -> list[Endpoint] | None:
         """Return the ready endpoints of the Services that have an address of a pool, sorted; None while unknown."""
@@ -138,7 +164,8 @@ class IntentFeed:
             gateways.setdefault(group.name, set()).update(group.gateways)
         services = self._watched.services.informer
         endpoints = self._watched.endpoints.of if self._watched.endpoints.synced else None
-        cluster = Cluster(services.objects, self._watched.services.used, endpoints) if services.synced else None
+        pods = self._pod_view(intent)
+        cluster = Cluster(services.objects, self._watched.services.used, endpoints, pods) if services.synced else None
         return self._tracker.apply(intent, self._cache.pool_specs(), gateways, cluster, self._clock.now())
 
     def served(self, service: Service) -> Served | None:
@@ -148,6 +175,9 @@ class IntentFeed:
         pool = self._tracker.pools.get(service.key)
         if pool is None:
             return None
+        pods = self._watched.pods.informer
+        if service.outbound is not None and not (pods.synced or self._tracker.refused[service.key]):
+            return service.served
         return served_condition(service, pool, self._tracker.refused[service.key], self._cache)
 
     def _accepted(self) -> AcceptedNames:

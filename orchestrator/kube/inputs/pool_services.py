@@ -1,10 +1,10 @@
-"""Records in each pool's spec what its Services require: gateways with local endpoints, and shared ports.
+"""Records in each pool's spec what its Services require: local endpoints, shared ports and outbound pods.
 
 The result is stored in etcd, so it stays as it is while the API server is unreachable, also under a new leader.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from math import inf
 
 from fsm.health.local_traffic import local_services
@@ -16,6 +16,7 @@ from orchestrator.kube.api.informer import ObjectKey
 from orchestrator.kube.api.resources import POOLS
 from orchestrator.kube.inputs.endpoints import Endpoint
 from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.kube.services.outbound import PodView, assign_sources
 from orchestrator.kube.services.port_claims import PoolMember, assign, excess_port_reasons
 from orchestrator.kube.services.service import Service
 from orchestrator.kube.services.service_annotations import Reason
@@ -29,6 +30,10 @@ exit at once. Waiting half of that second bounds the outage in both cases.
 MAX_LOCAL_ADDRESSES = 256
 """Local Service addresses that one pool follows. This bounds the size of its spec."""
 MAX_REFUSALS = 8
+CHECK_BLOCKED = (
+    "loadBalancerSourceRanges keeps out the pool's health check, and there is no node port to check instead; "
+    "set allocateLoadBalancerNodePorts, or allow 169.254.77.2/32 and fd62:6770:6c62::2/128"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +43,7 @@ class Cluster:
     services: Mapping[ObjectKey, Service]
     used: AddressesInUse
     endpoints: Callable[[ObjectKey], Iterable[Endpoint]] | None
+    pods: PodView = field(default_factory=PodView)
 
 
 class ServiceTracker:
@@ -49,9 +55,11 @@ class ServiceTracker:
         self.due_s = inf
         """When `apply` must be called again, because an endpoint stops counting as starting."""
         self.pools: dict[str, str] | None = None
-        """The pool of each Local or port-sharing Service, by NAMESPACE/NAME; None until the Services are known."""
+        """The pool of each Service that requires something, by NAMESPACE/NAME; None until the Services are known."""
         self.refused: dict[str, list[Reason]] = {}
         """What these Services were denied."""
+        self.outbound_namespaces: set[str] = set()
+        """The namespaces of the Services that ask for outbound traffic."""
 
     def apply(
         self,
@@ -87,6 +95,9 @@ class ServiceTracker:
         sharing = [member for pool_members in members.values() for member in pool_members if member.pool.shared_ports]
         without_manifest = (pool for name, pool in stored.items() if name not in pools)
         ports = assign(sharing, (*pools.values(), *without_manifest), stored)
+        outbound = [each for found in members.values() for each in found if each.service.outbound is not None]
+        sources = assign_sources(outbound, cluster.pods, gateways, stored)
+        self.outbound_namespaces = {member.service.metadata.namespace for member in outbound}
         before, self._ready_s, self.due_s = self._ready_s, {}, inf
         self.pools, self.refused = {}, {}
         for name, pool_members in members.items():
@@ -94,7 +105,9 @@ class ServiceTracker:
             previous = {(each.name, each.address): each for each in local_services(stored.get(name))}
             for member in pool_members:
                 key = member.service.key
-                reasons = list(ports.denied.get((name, key), ()))
+                reasons = [*ports.denied.get((name, key), ()), *sources.denied.get((name, key), ())]
+                if _check_node_port(member) == 0:
+                    reasons.append(("HealthCheckBlocked", CHECK_BLOCKED))
                 if pool.shared_ports:
                     reasons += excess_port_reasons(member.service)
                 if member.service.local and len(local) + len(member.addresses) > MAX_LOCAL_ADDRESSES:
@@ -112,7 +125,9 @@ class ServiceTracker:
                 refused += (f"{key}: {message}" for _, message in reasons[:1])
             mixed = bool(local) and _has_other_traffic(pool, local, cluster.used)
             claims = tuple(ports.claims.get(name, ()))
-            yield name, PoolServices(tuple(local), mixed, claims, tuple(refused[:MAX_REFUSALS]))
+            pods = tuple(sorted(sources.listed.get(name, ())))
+            node_port = next(filter(None, map(_check_node_port, pool_members)), 0)
+            yield name, PoolServices(tuple(local), mixed, claims, tuple(refused[:MAX_REFUSALS]), pods, node_port)
 
     def _with_gateways(
         self, last: LocalService, endpoints: Sequence[Endpoint], before: Mapping[tuple[str, str], float], now_s: float
@@ -131,12 +146,12 @@ class ServiceTracker:
 
 
 def _members(pools: Collection[PoolSpec], services: Collection[Service]) -> dict[str, list[PoolMember]]:
-    """Return, by pool and oldest first, the Services that have an address of it and are Local or share its ports."""
+    """Return, by pool and oldest first, the Services that have an address of it and require something of it."""
     sharing = _index(pool for pool in pools if pool.shared_ports)
-    every = _index(pools) if any(service.local for service in services) else None
+    every = _index(pools) if any(map(_concerns_any_pool, services)) else None
     by_name, by_pool = {pool.name: pool for pool in pools}, dict[str, list[PoolMember]]()
     for service in services:
-        index, addresses = every if service.local else sharing, dict[str, dict[int, str]]()
+        index, addresses = every if _concerns_any_pool(service) else sharing, dict[str, dict[int, str]]()
         if index is None:
             continue
         for address in sorted(service.addresses):
@@ -145,6 +160,18 @@ def _members(pools: Collection[PoolSpec], services: Collection[Service]) -> dict
         for name, by_version in addresses.items():
             by_pool.setdefault(name, []).append(PoolMember(service, by_name[name], tuple(by_version.values())))
     return {name: sorted(members, key=lambda each: each.seniority) for name, members in by_pool.items()}
+
+
+def _concerns_any_pool(service: Service) -> bool:
+    return service.local or service.outbound is not None or bool(service.restricted)
+
+
+def _check_node_port(member: PoolMember) -> int | None:
+    """If the Service's source ranges apply to the pool's health check, return the checked port's node port, or 0."""
+    check = member.pool.health_check
+    if check is None or check.address not in member.addresses or span(check.address)[0] in member.service.admits_check:
+        return None
+    return dict(member.service.restricted).get(check.port)
 
 
 def _index(pools: Iterable[PoolSpec]) -> PrefixIndex[str] | None:

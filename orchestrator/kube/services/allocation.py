@@ -172,7 +172,10 @@ class ServiceController:
 
 
 def _requirements(service: Service | None) -> tuple[object, ...]:
-    return (service.local, service.ports, service.more_ports) if service is not None else ()
+    if service is None:
+        return ()
+    outbound, ranges = (service.outbound, service.selector), (service.restricted, service.admits_check)
+    return service.local, service.ports, service.more_ports, outbound, ranges
 
 
 def _is_pending(service: Service) -> bool:

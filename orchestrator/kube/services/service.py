@@ -5,8 +5,9 @@ package sees Services only through `read_service`.
 """
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import cache
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 
 import msgspec
 
@@ -24,6 +25,11 @@ SERVED = f"{GROUP}/Served"
 """The type of the condition that says whether clients reach a Local or port-sharing Service."""
 PUBLIC_ANNOTATION = f"{GROUP}/public-address"
 """Where clients reach a port-sharing Service. `status.loadBalancer` belongs to MetalLB."""
+OUTBOUND_ANNOTATION = f"{GROUP}/outbound"
+OUTBOUND_VALUES = {"true": (4, 6), "IPv4": (4,), "IPv6": (6,)}
+"""The IP versions for which each value makes the Service's pods use its address as their source."""
+MAX_SELECTOR_LABELS = MAX_RANGES = 64
+CHECK_SOURCES = (ip_address("169.254.77.2"), ip_address("fd62:6770:6c62::2"))
 
 MAX_NAME_LENGTH = 64
 """Pool names are cut to this length, one above the maximum, so that a truncated name never matches a real pool."""
@@ -77,6 +83,14 @@ class Service(msgspec.Struct, frozen=True):
     """Its first ports, as (protocol in lower case, number)."""
     more_ports: bool = False
     served: Served | None = None
+    outbound: str | None = None
+    """The value of the outbound annotation, unless that is absent or `false`."""
+    selector: frozenset[tuple[str, str]] = frozenset()
+    """Only read with `outbound`; empty if it has too many labels."""
+    restricted: tuple[tuple[int, int], ...] = ()
+    """If it has source ranges: its first TCP ports, as (port, node port or 0)."""
+    admits_check: tuple[int, ...] = ()
+    """The IP versions in which those ranges include the source of the gateways' health checks."""
 
     @property
     def key(self) -> str:
@@ -87,6 +101,8 @@ class Service(msgspec.Struct, frozen=True):
 class _Annotations(msgspec.Struct, frozen=True):
     pool: str = msgspec.field(name=POOL_ANNOTATION, default="")
     public: str = msgspec.field(name=PUBLIC_ANNOTATION, default="")
+    outbound: str = msgspec.field(name=OUTBOUND_ANNOTATION, default="false")
+    source_ranges: str = msgspec.field(name="service.beta.kubernetes.io/load-balancer-source-ranges", default="")
     metallb_pool: str | None = msgspec.field(name=METALLB_ANNOTATION, default=None)
     addresses: str = msgspec.field(name=ADDRESSES_ANNOTATION, default="")
     legacy_addresses: str = msgspec.field(name="metallb.universe.tf/loadBalancerIPs", default="")
@@ -120,6 +136,7 @@ class _Status(msgspec.Struct, rename="camel", frozen=True):
 class _Port(msgspec.Struct, frozen=True, gc=False):
     protocol: str = "TCP"
     port: int = 0
+    node_port: int = msgspec.field(name="nodePort", default=0)
 
 
 class _Spec(msgspec.Struct, rename="camel", frozen=True):
@@ -128,6 +145,8 @@ class _Spec(msgspec.Struct, rename="camel", frozen=True):
     ip_families: list[str] = []
     external_traffic_policy: str = ""
     ports: list[_Port] = []
+    selector: dict[str, str] = {}
+    load_balancer_source_ranges: list[str] = []
 
 
 class _RawService(msgspec.Struct, frozen=True):
@@ -146,6 +165,7 @@ def _decoder(group: str) -> Callable[[bytes | msgspec.Raw], _RawService]:
     class Annotations(_Annotations, frozen=True):
         pool: str = msgspec.field(name=f"{group}/eip-pool", default="")
         public: str = msgspec.field(name=f"{group}/public-address", default="")
+        outbound: str = msgspec.field(name=f"{group}/outbound", default="false")
 
     class Metadata(_Metadata, frozen=True):
         annotations: Annotations = Annotations()
@@ -169,6 +189,11 @@ def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
     waiting = next((each for each in raw.status.conditions if each.type == waiting_type), None)
     served_type, public = SERVED.replace(GROUP, group), annotations.public[:MAX_MESSAGE_LENGTH]
     served = next((each for each in raw.status.conditions if each.type == served_type), None)
+    outbound = None if annotations.outbound == "false" else annotations.outbound[:MAX_NAME_LENGTH]
+    selects = outbound is not None and len(spec.selector) <= MAX_SELECTOR_LABELS
+    ranges = spec.load_balancer_source_ranges or annotations.source_ranges.split(",", MAX_RANGES)
+    ranges = [each.strip() for each in ranges[:MAX_RANGES] if each.strip()]
+    closed = spec.ports[:MAX_PORTS] if ranges else []
     return Service(
         metadata=BasicMetadata(head.name, head.namespace, head.uid, head.resource_version),
         pool=annotations.pool[:MAX_NAME_LENGTH],
@@ -186,7 +211,18 @@ def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
         ports=tuple(dict.fromkeys((each.protocol.lower(), each.port) for each in spec.ports[:MAX_PORTS])),
         more_ports=len(spec.ports) > MAX_PORTS,
         served=Served(served.reason, served.message[:MAX_MESSAGE_LENGTH], public) if served is not None else None,
+        outbound=outbound,
+        admits_check=tuple(_versions_admitting_check(ranges)),
+        selector=frozenset(spec.selector.items() if selects else ()),
+        restricted=tuple((each.port, each.node_port) for each in closed if each.protocol == "TCP"),
     )
+
+
+def _versions_admitting_check(ranges: Iterable[str]) -> Iterator[int]:
+    for text in ranges:
+        with suppress(ValueError):
+            network = ip_network(text, strict=False)
+            yield from (source.version for source in CHECK_SOURCES if source in network)
 
 
 def _addresses(texts: Iterable[str]) -> Iterator[str]:

@@ -10,6 +10,7 @@ from orchestrator.kube.api.client import MANAGER
 from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES, SERVICES, Json, Object, Resource
 from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.kube.services.outbound import worker_status
 from orchestrator.kube.services.service import (
     ADDRESSES_ANNOTATION,
     ANNOTATION_MANAGER,
@@ -132,8 +133,11 @@ def for_pool(name: str, cache: StoreCache, objects: ClusterObjects, context: Sta
             metallb = condition("Allocatable", False, "EgressPool", "a NetworkGateway uses it for SNAT")
         status = pool_status(cache, name, context.observed_generation(obj), problems, context.used, metallb)
         status["released"] = list(context.released)
-        if address := public_address(spec, cache.groups().get(spec.gateway_ref) if spec is not None else None):
+        group = cache.groups().get(spec.gateway_ref) if spec is not None else None
+        if address := public_address(spec, group):
             status["publicAddress"] = address
+        if spec is not None and (outbound := worker_status(spec, group.gateways if group is not None else ())):
+            status["outbound"] = outbound
         if context.announced and not problems:
             degrade(status, "AlsoAnnouncedByMetalLB", f"{name_list(context.announced)} must exclude this pool")
         yield from status_write(POOLS, obj, status, context.now, tuple(pool_events(obj, status)))

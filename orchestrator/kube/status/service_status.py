@@ -1,4 +1,4 @@
-"""Computes the Served condition and the public address of Local and port-sharing Services. No I/O."""
+"""Computes the Served condition and the public address of Local, port-sharing and outbound Services. No I/O."""
 
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -6,6 +6,7 @@ from fsm.health.local_traffic import NOT_ON_OWNER, ON_NO_GATEWAY, local_services
 from fsm.health.served import availability_of
 from fsm.health.shared_ports import claim_faults
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
+from fsm.records.services import OUTBOUND_PODS
 from fsm.text import name_list
 from fsm.types import NO_ENDPOINTS, PoolState
 from orchestrator.kube.services.service import MAX_MESSAGE_LENGTH, Served, Service
@@ -40,15 +41,28 @@ def served_condition(service: Service, pool: str, refused: Sequence[Reason], cac
         *refused,
         *((_DECLINED.get(fault.kind, "PortInUse"), f"on {edge}, {fault.detail}") for _, edge, fault in declined),
         *_without_endpoint(key, spec, record),
-        *_pool_down(record),
+        *(_outbound_faults(group, cache) if service.outbound is not None else ()),
     ]
+    # Source ranges alone give a Service no condition, which every failover would have to rewrite.
+    if reasons or not service.restricted or spec.shared_ports or service.local or service.outbound is not None:
+        reasons += _pool_down(record)
     if reasons:
         message = "; ".join(dict.fromkeys(message for _, message in reasons))
         return Served(reasons[0][0], message[:MAX_MESSAGE_LENGTH], address)
     if service.local and not any(each.name == key for each in local_services(spec)):
         return Served("EndpointsUnknown", "bgplb cannot read its EndpointSlices; see 'bgplb status'", address)
-    text = f"clients connect to {address} on {name_list(ports)}" if ports else "the gateway of its pool has an endpoint"
-    return Served(SERVED_REASON, text[:MAX_MESSAGE_LENGTH], address) if ports or service.local else None
+    texts = [f"clients connect to {address} on {name_list(ports)}"] if ports else []
+    texts += ["the gateway of its pool has an endpoint"] if service.local and not ports else []
+    texts += ["its pods reach the internet from its address"] if service.outbound is not None else []
+    return Served(SERVED_REASON, "; ".join(texts)[:MAX_MESSAGE_LENGTH], address) if texts else None
+
+
+def _outbound_faults(group: EdgeGatewaySpec, cache: StoreCache) -> Iterator[Reason]:
+    for gateway in group.gateways:
+        report = cache.reports.get(("node", gateway))
+        for fault in report.faults if report is not None else ():
+            if fault.kind == OUTBOUND_PODS:
+                yield "OutboundBlocked", f"on {gateway}, {fault.detail}; {fault.fix}"
 
 
 def _without_endpoint(key: str, spec: PoolSpec, record: PoolRecord) -> Iterator[Reason]:

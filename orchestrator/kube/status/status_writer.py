@@ -63,6 +63,7 @@ class StatusWriter:
         while True:
             before = available
             available = metallb.listed, not self.metallb_unavailable()[0], services.informer.synced, endpoints.synced
+            available += self._watched.pods.informer.synced, self._watched.pods.informer.forbidden
             if available != before:
                 self._feed.wake.set()
                 for name in self._cache.pools:

@@ -427,6 +427,36 @@ spec:
                 x-kubernetes-validations:
                 - rule: self >= 0 && self <= 255
                   message: 0 to 255
+              sessionAddressRanges:
+                description: 'Unused addresses of the gateways'' LAN, from which `bgplb expose` takes session addresses. Allowed:
+                  a list of up to 8 addresses, prefixes and ranges.'
+                type: array
+                maxItems: 8
+                x-kubernetes-list-type: set
+                items:
+                  type: string
+                  maxLength: 81
+                  x-kubernetes-validations:
+                  - message: an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26
+                      or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20
+                    messageExpression: 'self.contains(''-'') ? ''a range of two full addresses of one IP version, the lower
+                      one first, such as 192.0.2.10-192.0.2.20'' : isCIDR(self) && !(cidr(self) == cidr(self).masked()) ?
+                      ''host bits are set; the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4
+                      prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64,
+                      a single address, or a range such as 192.0.2.10-192.0.2.20; a single address is %s/%d''.format([self,
+                      ip(self).family() == 4 ? 32 : 128]) : ''an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128
+                      without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20'''
+                    rule: 'self.contains(''-'') ? (isIP(self.substring(0, self.indexOf(''-'')).trim()) && isIP(self.substring(self.indexOf(''-'')
+                      + 1).trim()) && ip(self.substring(0, self.indexOf(''-'')).trim()).family() == ip(self.substring(self.indexOf(''-'')
+                      + 1).trim()).family() && (self.contains('':'') || int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[0])
+                      * 16777216 + int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[1]) * 65536 + int(self.substring(0,
+                      self.indexOf(''-'')).trim().split(''.'')[2]) * 256 + int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[3])
+                      * 1 <= int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[0]) * 16777216 + int(self.substring(self.indexOf(''-'')
+                      + 1).trim().split(''.'')[1]) * 65536 + int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[2])
+                      * 256 + int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[3]) * 1)) : (isIP(self) || (isCIDR(self)
+                      && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
+                      >= 16 && cidr(self).prefixLength() <= 32) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
+                      >= 32 && cidr(self).prefixLength() <= 128))))'
             required:
             - edges
             - gatewayASN

@@ -24,6 +24,10 @@ rules:
   - {apiGroups: [""], resources: [nodes, services, namespaces], verbs: [list, watch]}
   # Pools follow the endpoints of Services with externalTrafficPolicy Local, and gateways check that they reach pods.
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
+  {{- if (.Values.outboundServices | default dict).enabled }}
+  # Outbound sources come from Pods, because anyone who may write an EndpointSlice can put any address into it.
+  - {apiGroups: [""], resources: [pods], verbs: [list, watch]}
+  {{- end }}
   # For the Waiting condition and MetalLB's annotations. The status subresource cannot change ports or selectors.
   - {apiGroups: [""], resources: [services/status], verbs: [patch]}
   # Events are kept in the namespace of the object that they are about.
