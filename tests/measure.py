@@ -50,6 +50,7 @@ MEASUREMENTS = {
     "kubernetes": f"{TEST} tests/lab/test_lab_kubernetes.py -k 'power_cut or from_outside'",
     "services": "python -m tests.kubernetes.figures",
     "policies": "python -m tests.kubernetes.figures --policies 1000",
+    "pods-outbound": f"{TEST} tests/lab/test_lab_pods_outbound.py",
     "pods-failover": f"{CUTS} --pods",
     "pods": f"{BENCH} pods --profile wan --runs 3",
 }

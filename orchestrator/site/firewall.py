@@ -41,6 +41,8 @@ class Opening:
     version: int = 4
     tunnel_range: str = ""
     """The IPv4 sources of packets in a tunnel, if not the default range."""
+    lan: str = ""
+    """The prefix from which alone the ports are opened, if any."""
 
     def ports(self, separator: str) -> str:
         """Format the port or range."""
@@ -95,6 +97,8 @@ def missing_rules(
             if opening.in_tunnel:
                 sources = span(opening.tunnel_range or TUNNEL_RANGES["ipv4"])
                 packets = replace(packets, iif=tunnel, saddr=sources, public=False)
+            elif opening.lan:
+                packets = replace(packets, saddr=span(opening.lan), public=False)
             ports = range(opening.port, opening.port + opening.count)
             if drops := _drops(firewall, (replace(packets, dport=port) for port in ports), "input"):
                 rules += _allow_input(base, opening, _by_ufw_rule(drops))
@@ -120,21 +124,26 @@ def _with_reload(rules: Iterable[Rule]) -> list[Rule]:
 
 
 def _allow_input(base: Chain, opening: Opening, first: bool) -> Iterator[Rule]:
-    protocol, in_tunnel = opening.protocol, opening.in_tunnel
+    protocol, in_tunnel, lan = opening.protocol, opening.in_tunnel, opening.lan
     match manager(base):
         case "ufw":
-            where = f"on {TUNNEL_PREFIX}+" if in_tunnel else ""
+            where = f"on {TUNNEL_PREFIX}+" if in_tunnel else f"from {lan}" if lan else ""
             yield _ufw("", f"allow in {where} to any port {opening.ports(':')} proto {protocol}", first)
         case "firewalld" if in_tunnel:
             yield from _zone()
             yield _firewalld(f"--zone=bgplb --add-port={opening.ports('-')}/{protocol}")
+        case "firewalld" if lan:
+            ports = f"port port={opening.ports('-')} protocol={protocol}"
+            rich = f"rich-rule=rule family=ipv{opening.version} source address={lan} {ports} accept"
+            yield Rule("firewall-cmd", ("--permanent", f"--add-{rich}"), ("--permanent", f"--remove-{rich}"))
         case "firewalld":
             yield _firewalld(*(f"--{verb}-port={opening.ports('-')}/{protocol}" for verb in ("add", "remove")))
         case "nftables":
             where = f'iifname "{TUNNEL_PREFIX}*" ' if in_tunnel else ""
+            where += f"{'ip6' if ':' in lan else 'ip'} saddr {lan} " if lan else ""
             yield _nft(base, f"{where}{protocol} dport {opening.ports('-')}")
         case _:
-            where = f"-i {TUNNEL_PREFIX}+" if in_tunnel else ""
+            where = f"-i {TUNNEL_PREFIX}+" if in_tunnel else f"-s {lan}" if lan else ""
             yield _iptables(base, f"{base.name} {where} -p {protocol} --dport {opening.ports(':')}")
 
 

@@ -37,18 +37,24 @@ def edit_group(folder: Path, group: str, gateway: str, *, member: bool, dry_run:
 
 def set_tunnel(folder: Path, group: str, fields: Mapping[str, Any]) -> None:
     """Merge `fields` into `spec.tunnel` of the EdgeGateway manifest named `group`. Raises as `edit_group` does."""
-    _edit_spec(folder, group, lambda text, spec, _: _with_fields(text, spec, {"tunnel": fields}), False)
+    set_fields(folder, group, {"tunnel": fields})
+
+
+def set_fields(folder: Path, group: str, fields: Mapping[str, Any]) -> None:
+    """Merge `fields` into `spec` of the EdgeGateway manifest named `group`. Raises as `edit_group` does."""
+    _edit_spec(folder, group, lambda text, spec, _: _with_fields(text, spec, fields), False)
 
 
 def _with_fields(text: str, parent: yaml.Node, fields: Mapping[str, Any]) -> str:
     """Return `text` with `fields` merged into the mapping `parent`. New values are written as JSON, which is YAML."""
     present = {key.value: value for key, value in parent.value}
+    key_ends = {key.value: key.end_mark.index for key, _ in parent.value}
     for name in sorted(fields.keys() & present.keys(), key=lambda name: -present[name].start_mark.index):
         node = present[name]
         if isinstance(node, yaml.MappingNode) and node.value:
             text = _with_fields(text, node, fields[name])
         else:
-            text = text[: node.start_mark.index] + json.dumps(fields[name]) + text[node.end_mark.index :]
+            text = f"{text[: key_ends[name]]}: {json.dumps(fields[name])}{text[_end(node) :]}"
     first, flow = parent.value[0][0].start_mark, getattr(parent, "flow_style", False)
     new = (
         f"{json.dumps(name)}: {json.dumps(value)}, " if flow else f"{name}: {json.dumps(value)}\n{' ' * first.column}"

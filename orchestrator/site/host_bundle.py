@@ -14,8 +14,16 @@ from pydantic import Field, model_validator
 from orchestrator.config.node_agent import Lan
 from orchestrator.config.problems import raise_if_invalid, setting
 from orchestrator.config.sections import NODE_NAME, NODE_NAME_RULE, Section
+from orchestrator.pki.crl import as_der
 from orchestrator.site.description import ControlHost, Name
-from orchestrator.site.etcd.settings import MemberOptions, etcd_section, member_environment, member_name
+from orchestrator.site.etcd.settings import (
+    CRL_FILE,
+    ENV_FILE,
+    MemberOptions,
+    etcd_section,
+    member_environment,
+    member_name,
+)
 from orchestrator.store.auth import NAME_PREFIX
 
 Role = Literal["orchestrator", "edge-agent", "node-agent"]
@@ -162,6 +170,17 @@ class File(NamedTuple):
     owner: str = "root"
     secret: bool = False
     unit: str = ""
+    der: bytes = b""
+    """The binary form of a PEM `text`, for a reader that needs it."""
+
+    @property
+    def content(self) -> bytes:
+        return self.der or self.text.encode()
+
+
+def crl_file(pem: str) -> File:
+    """Return etcd's revocation list. etcd needs no restart to read it, but only a restart ends open connections."""
+    return File(pem, unit="etcd", der=as_der(pem))
 
 
 def bundle_files(bundle: HostBundle, etc: Path) -> dict[str, File]:
@@ -172,7 +191,9 @@ def bundle_files(bundle: HostBundle, etc: Path) -> dict[str, File]:
         files[f"{name}.pem"] = File(pair.cert)
         files[f"{name}.key"] = File(pair.key, owners.get(field, "root"), secret=True)
     if bundle.role == "orchestrator":
-        files["etcd.env"] = File(member_environment(bundle.name, bundle.orchestrators, etc, bundle.etcd), unit="etcd")
+        if bundle.etcd is not None and bundle.etcd.crl:  # before the setting that names it
+            files[CRL_FILE] = crl_file(bundle.etcd.crl)
+        files[ENV_FILE] = File(member_environment(bundle.name, bundle.orchestrators, etc, bundle.etcd), unit="etcd")
         files |= {f"{MANIFESTS}/{name}": File(text) for name, text in bundle.manifests.items()}
     if bundle.operator is not None:
         user = f"{NAME_PREFIX}operator-{bundle.operator.name}"

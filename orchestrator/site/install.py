@@ -76,7 +76,7 @@ def plan_change(etc: Path, host: str, desired: Mapping[str, File]) -> Change:
     before = read_record(etc) or InstallRecord(host)
     if before.machine != host:
         raise InstallConflict(f"this host has already joined as {before.machine}, but the file is for {host}")
-    new = {name: sha256(file.text.encode()).hexdigest() for name, file in desired.items()}
+    new = {name: sha256(file.content).hexdigest() for name, file in desired.items()}
     on_disk = {name: digest(etc / name) for name in {*new, *before.files, *before.coming}}
     recorded = {name: (None, before.files.get(name), *before.coming.get(name, ())) for name in on_disk}
     ours = {name for name in on_disk if on_disk[name] in recorded[name]}
@@ -117,7 +117,7 @@ def apply_change(etc: Path, change: Change) -> None:
     for name, file in change.write.items():
         path = etc / name
         path.parent.mkdir(mode=0o755, exist_ok=True)
-        atomic_file.write(path, file.text.encode(), mode=0o600 if file.secret else 0o644, owner=users[file.owner])
+        atomic_file.write(path, file.content, mode=0o600 if file.secret else 0o644, owner=users[file.owner])
     for name in change.remove:
         (etc / name).unlink(missing_ok=True)
     write_record(etc, change.record)
@@ -129,7 +129,7 @@ def replace_files(etc: Path, files: Mapping[str, File]) -> None:
         return
     if (record := read_record(etc)) is None:
         raise InstallConflict(f"{etc / RECORD_FILE} is missing; repeat 'bgplb init' or 'bgplb join' to restore it")
-    digests = {name: sha256(file.text.encode()).hexdigest() for name, file in files.items()}
+    digests = {name: sha256(file.content).hexdigest() for name, file in files.items()}
     apply_change(etc, Change(files, (), (), replace(record, files=record.files | digests)))
 
 

@@ -10,6 +10,7 @@ import msgspec
 
 from dataplane.errors import KernelRefused
 from dataplane.host.namespace import in_namespace
+from dataplane.host.sockets import default_source
 from dataplane.model import ALIAS_PREFIX
 from dataplane.rtnetlink.reader import RtnetlinkReader
 from fsm.records import HealthCheck
@@ -40,6 +41,28 @@ def exposed_service(pool: PoolStatus) -> Service | None:
     return None
 
 
+def has_source_ranges(pool: PoolStatus, service: Service) -> bool:
+    """Return whether the pool's health check tests this Kubernetes Service, and it has `loadBalancerSourceRanges`."""
+    check = msgspec.convert(pool.get("health_check_spec"), HealthCheck | None)
+    return check is not None and check.node_port > 0 and check.address == service[0]
+
+
+def is_restricted(pool: PoolStatus, service: Service) -> bool:
+    """Return whether an allow-list of the pool covers the service's TCP port in its IP version."""
+    address, port = service
+    return any(
+        each.get("sources") and each["port"] <= port <= each["end_port"] and (":" in each["to"]) == (":" in address)
+        for each in pool.get("port_mappings", ())
+        if each["protocol"] == "tcp" and (not each["address"] or address in (each["address"], each["to"]))
+    )
+
+
+def replies_via_session_address(pool: PoolStatus) -> bool:
+    """Return whether a TCP service of the pool is on a LAN host that sees its clients."""
+    forwards = pool.get("forwards", ()) if pool.get("session_addresses") else ()
+    return any(each["protocol"] == "tcp" and each["to"] and not each["masquerade"] for each in forwards)
+
+
 def application_probe(pool: PoolStatus, attempts: ConnectAttempts, protocol: Protocol) -> Callable[[], Reply] | None:
     """Return a function that asks the application to which `attempts` connect for an answer, if they connect at all.
 
@@ -64,6 +87,16 @@ def is_edge_of(pool: PoolStatus) -> bool:
     """Return whether this host is an edge with a tunnel to the gateway that owns the pool."""
     with closing(RtnetlinkReader(None)) as reader:
         return any(link.alias == f"{ALIAS_PREFIX}{pool['owner']}" for link in reader.read_links().values())
+
+
+def connect_from_edge(stack: ExitStack, service: Service, report: Callable[[str], None]) -> ConnectAttempts:
+    """Keep opening TCP connections from this edge itself, which no allow-list filters. Raises BgplbError."""
+    target, port = ip_address(service[0]), service[1]
+    address = default_source(target.version) if target.is_unspecified else str(target)
+    if not address:
+        raise BgplbError(ExitCode.PREREQUISITE, f"on an edge the test needs an IPv{target.version} default route")
+    report(f"{'client':<11}this edge -> {address} port {port}; the allow-list would drop a simulated client")
+    return stack.enter_context(connect_attempts(address, port))
 
 
 def connect_by_uplink(

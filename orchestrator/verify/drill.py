@@ -22,6 +22,7 @@ from orchestrator.verify.readiness import find_obstacle
 
 CONNECT_INTERVAL_MS = 10
 REASON = "drill: bgplb verify failover"
+ALLOW_LIST_HINT = "the port has an allow-list, so run the test on the edge or on a host that is listed"
 SETTLE_TIMEOUT_S = 90.0
 POST_STEP_S = 2.0
 """How long to keep measuring after each step."""
@@ -29,6 +30,8 @@ BASELINE_S, SECOND_BASELINE_S = 2.0, 8.0
 """How long background loss is measured before the first move, and again after a move that coincides with loss."""
 MAX_OUTAGE_MS = 3000
 """Longest acceptable outage: the specification's failover time."""
+HANDOVER_MS = 50
+"""How long a session address may take to follow its pool. Only services that see their clients lose new flows then."""
 
 
 @dataclass(frozen=True)
@@ -52,6 +55,8 @@ class ConnectAttempts:
     """The address and port that the attempts go to."""
     namespace: str | None = None
     """The network namespace in which they start, if it is not this process's."""
+    restricted: bool = False
+    """Whether the port has an allow-list, which may exclude this host."""
 
     def points(self, since_s: float) -> list[Point]:
         """Return the TCP connection attempts started since `since_s`, in order, with times in ms relative to it."""
@@ -101,6 +106,7 @@ class Drill:
     gaps: list[str] = field(default_factory=list)
     """What the test could not prove."""
     background: loss.BackgroundLoss = field(default_factory=loss.BackgroundLoss)
+    replies_via_session_address: bool = False
 
     def record_step(self, name: str, text: str, ok: bool = True) -> None:
         self.steps.append(Step(name, text, ok))
@@ -123,7 +129,8 @@ class Drill:
         self.background = loss.BackgroundLoss(self._sample(BASELINE_S))
         answered = [point.rtt_ms for point in self.background.points if point.rtt_ms is not None]
         if self.attempts.log_file is not None and not answered:
-            text = "cannot connect to the service from this host: test not started; see 'bgplb doctor --all'"
+            hint = ALLOW_LIST_HINT if self.attempts.restricted else "see 'bgplb doctor --all'"
+            text = f"cannot connect to the service from this host: test not started; {hint}"
             raise BgplbError(ExitCode.REFUSED, text)
         latency = f"; TCP connect time {median(answered):.1f} ms" if answered else ""
         self.record_step("before", f"owner {original}, standby {standby}{latency}")
@@ -174,6 +181,10 @@ class Drill:
         points = self.attempts.points(started_s)
         lost = loss.lost(points)
         summary = f"{lost} of {len(points)} connections lost" if points else "loss not measured (no --connect)"
+        brief = 0 < lost == loss.lost(loss.longest_outage(points)) <= HANDOVER_MS / CONNECT_INTERVAL_MS
+        if brief and self.replies_via_session_address:
+            self.record_step("planned", f"{owner} -> {to}: {summary} while the session address moved; clients retry")
+            return
         if lost:
             self.background.extend(self._sample(SECOND_BASELINE_S))
         ok = self.background.explains(points)

@@ -100,7 +100,7 @@ def test_expose_options_configure_or_disable_the_health_check(folder):
     ("words", "warned"), [("2200 --to 192.168.1.20:22", True), ("22 --to gateway", False), (WEB, False)]
 )
 def test_exposing_ssh_on_another_host_warns_of_the_shared_address(folder, words, warned):
-    assert ("PerSourcePenaltyExemptList" in expose(folder, f"{words} --address 203.0.113.11")) == warned
+    assert ("lock out everyone; --keep-client-address" in expose(folder, f"{words} --address 203.0.113.11")) == warned
 
 
 @pytest.mark.parametrize(

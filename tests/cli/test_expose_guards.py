@@ -93,11 +93,11 @@ SAVED = (Skipped("saved.txt", "not YAML", frozenset({("EIPPool", "shop")})),)
 
 def test_expose_remove_refuses_a_pool_kept_by_a_skipped_file_or_undeclared_and_not_a_single_forward():
     manifests = folder(DIRECT)
-    removal._delete(Mock(), manifests, [DIRECT, SHOP])
-    manifests.delete_all.assert_called_once_with([DIRECT])
+    removal._delete(Mock(), manifests, [DIRECT, SHOP], {})
+    manifests.delete_all.assert_called_once_with([DIRECT], {})
     for manifests, pool, text in ((folder(UDP), DIRECT, "not just this"), (folder(UDP, skipped=SAVED), SHOP, "saved")):
         with pytest.raises(BgplbError, match=text) as raised:
-            removal._delete(Mock(), manifests, [UDP, pool])
+            removal._delete(Mock(), manifests, [UDP, pool], {})
         assert (raised.value.code, manifests.delete_all.called) == (ExitCode.REFUSED, False)
 
 

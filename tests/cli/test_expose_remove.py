@@ -5,9 +5,9 @@ from dataclasses import asdict, replace
 import pytest
 
 from fsm.records import AgentRecord, Condition, PathFault, PoolRecord
-from orchestrator.cli.expose import command
 from orchestrator.intent.folder import read_folder
 from orchestrator.intent.manifests import API_VERSION
+from orchestrator.site.expose import workflow
 from orchestrator.site.expose.progress import Outcome, State
 from orchestrator.store.port import Delete
 from tests.cli.fakes import KEYS, POOL
@@ -133,6 +133,6 @@ def test_expose_rolls_back_all_ports_if_one_is_in_use_on_a_remote_edge(folder, b
     expose(folder, "443 --to 192.168.1.20")
     before = files(folder)
     in_use = Outcome(State.DOWN, faults=(("edge-1", asdict(PathFault("in-use", "the edge listens on port 22"))),))
-    monkeypatch.setattr(command, "await_outcomes", lambda *_: [in_use, Outcome(State.SERVED), Outcome(State.SERVED)])
+    monkeypatch.setattr(workflow, "await_outcomes", lambda *_: [in_use, Outcome(State.SERVED), Outcome(State.SERVED)])
     assert bgplb("expose", "22,80,443", "--to=gateway").exit_code == 6
     assert files(folder) == before

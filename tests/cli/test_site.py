@@ -250,6 +250,7 @@ def test_site_apply_and_manual_setup_give_the_same_configuration(site: Path) -> 
         assert parse(made[f"{role}.yaml"].text.encode(), config_model(role), "made") == said
     settings = set(by_hand.blocks("ini")[0].replace("/etc/etcd", str(ETC)).splitlines())
     made = bundle_files(read_bundle(site.parent / "machines" / "orch-1.yaml"), ETC)
+    settings.add(f"ETCD_CLIENT_CRL_FILE={ETC}/etcd.crl")  # a manual setup has no command that revokes
     assert {line for line in made["etcd.env"].text.splitlines() if line.startswith("ETCD_")} == settings
     load(site.parent / "etcd-root.yaml", config_model("cli"))
     assert made["manifests/web.yaml"].text == MANIFESTS

@@ -132,6 +132,22 @@ def test_verify_client_targets_the_public_address_and_port_of_an_exposed_tcp_ser
     assert clients.exposed_service({"forwards": [FORWARD | forward], "port_mappings": [MAPPING | mapping]}) == service
 
 
+@pytest.mark.parametrize(
+    ("mapping", "service", "restricted"),
+    [
+        ({}, ("203.0.113.10", 443), True),
+        ({}, ("203.0.113.10", 80), False),
+        ({}, ("::", 443), False),
+        ({"address": "203.0.113.11"}, ("203.0.113.10", 443), False),
+        ({"address": "203.0.113.11"}, ("10.79.0.1", 443), True),
+        ({"protocol": "udp"}, ("203.0.113.10", 443), False),
+    ],
+)
+def test_verify_knows_which_services_have_an_allow_list(mapping, service, restricted):
+    pool = {"port_mappings": [MAPPING, MAPPING | mapping | {"sources": ["198.51.100.0/24"]}]}
+    assert clients.is_restricted(pool, service) is restricted
+
+
 def test_echo_requests_overlap_on_a_slow_path_and_stop_at_a_dead_service() -> None:
     full, asked = threading.Barrier(echo_client.MAX_IN_FLIGHT, timeout=30), []
     assert echo_client.count_replies(lambda _: full.wait() >= 0, 20) == 20

@@ -133,11 +133,20 @@ class Path:
     def status(self, *_):
         return {"pools": [pool(owner=self.owner, standby=self.standby(), last_move=None)]}
 
-    def drill(self, ask=None, unplanned=False):
-        run = drill.Drill(SimpleNamespace(clock=self), None, "dns", self, print, probe_application=ask)
+    def drill(self, ask=None, unplanned=False, **options):
+        run = drill.Drill(SimpleNamespace(clock=self), None, "dns", self, print, probe_application=ask, **options)
         run.run(unplanned=unplanned)
         assert self.owner == "gw-a"
         return [step.name for step in run.steps if not step.ok], run.gaps
+
+
+@pytest.mark.parametrize(("restricted", "hint"), [(False, "bgplb doctor"), (True, "the port has an allow-list")])
+def test_verify_failover_names_the_allow_list_if_this_host_cannot_connect(monkeypatch, restricted, hint):
+    path = Path(monkeypatch, lambda *_: True)
+    path.restricted = restricted
+    with pytest.raises(BgplbError, match=hint):
+        path.drill()
+    assert path.moved_s < 0
 
 
 @pytest.mark.parametrize("rate", [0.005, 0.03])
@@ -153,6 +162,19 @@ def test_verify_failover_fails_on_loss_above_the_background(monkeypatch, rate, o
     random = Random(1)
     failed, _ = Path(monkeypatch, lambda since_s, _: since_s < outage_s or random.random() < rate).drill()
     assert failed == ["planned", "planned"]
+
+
+@pytest.mark.parametrize(
+    ("is_lost", "failed"),
+    [
+        (lambda since_s: since_s < 0.015, []),
+        (lambda since_s: since_s < 0.1, ["planned", "planned"]),
+        (lambda since_s: since_s < 0.015 or 1 < since_s < 1.015, ["planned", "planned"]),
+    ],
+)
+def test_verify_failover_allows_a_service_that_sees_its_clients_one_brief_gap(monkeypatch, is_lost, failed):
+    path = Path(monkeypatch, lambda since_s, _: is_lost(since_s))
+    assert path.drill(replies_via_session_address=True)[0] == failed
 
 
 def test_verify_failover_does_not_mistake_total_loss_on_the_standby_for_background_loss(monkeypatch):

@@ -78,11 +78,11 @@ def _overlay(node: str) -> str:
     return f"""
         ip link add vx0 address 02:45:00:00:00:{n} up type vxlan id 1 dev lan0 local 10.10.0.{n} dstport 8472
         ip address add 10.245.0.{n}/24 dev vx0
-        ip address add fd45::{n}/64 dev vx0 {peers}
+        ip address add fd45::{n}/64 dev vx0 nodad {peers}
         ip netns add pod
         ip link add cni0 up type veth peer name eth0 netns pod
         ip address add 10.245.{n}.1/24 dev cni0
-        ip address add fd45:{n}::1/64 dev cni0
+        ip address add fd45:{n}::1/64 dev cni0 nodad
         ip -n pod link set eth0 up
         ip -n pod address add 10.245.{n}.2/24 dev eth0
         ip -n pod address add fd45:{n}::2/64 dev eth0 nodad

@@ -1,8 +1,10 @@
 """What a home network does to a site in the course of a year, with real packets."""
 
+import re
 import shutil
 import sys
 from dataclasses import replace
+from ipaddress import ip_address
 
 import pytest
 import yaml
@@ -65,6 +67,26 @@ def site():
 def lab(site):
     site.wait_until_ok()
     return site
+
+
+def test_the_server_reaches_no_port_that_is_not_exposed(lab):
+    def connects(host, address):
+        script = f"import socket; socket.create_connection(({address!r}, 8081), 0.5)"
+        return lab.run(host, sys.executable, "-I", "-S", "-c", script).returncode == 0
+
+    gateway, service = lab.run_on(EDGE, "ip", "-4", "-br", "address", "show", "bgplb-g0"), ADDRESSES[SERVICE_HOST]
+    gateway = str(ip_address(re.search(r"(\S+)/31", gateway)[1]) + 1)
+    peers = (line.split() for line in lab.run_on(EDGE, "wg", "show", "bgplb-g0", "allowed-ips").splitlines())
+    key, *allowed = next(peer for peer in peers if f"{gateway}/32" in peer)
+    lab.run_on(EDGE, "ip", "route", "add", service, "dev", "bgplb-g0")
+    lab.run_on(EDGE, "wg", "set", "bgplb-g0", "peer", key, "allowed-ips", ",".join([*allowed, service]))
+    reached = [connects(EDGE, service), connects(EDGE, gateway)]
+    lab.run_on(EDGE, "wg", "set", "bgplb-g0", "peer", key, "allowed-ips", ",".join(allowed))
+    lab.run_on(EDGE, "ip", "route", "delete", service)
+    assert reached == [False, False]
+    assert connects(GATEWAYS[0], service)
+    chains = "".join(lab.run_on(host, "nft", "list chain inet bgplb tunnel_in") for host in GATEWAYS)
+    assert re.search("counter packets [1-9]", chains)
 
 
 @pytest.mark.parametrize("rule", ["", "ct state established,related accept;"], ids=["stateless", "stateful"])

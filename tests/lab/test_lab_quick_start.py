@@ -130,7 +130,7 @@ def test_a_removed_gateway_hands_over_and_loses_its_access(site: QuickStart) -> 
     assert site.fetch() == ["service", site.addresses[kept]]
     assert [gateway["name"] for gateway in site.status()["gateways"]] == [kept]
     site.enter(removed, "bgplb renew --force", ExitCode.REFUSED)
-    assert "permission denied" in site.enter(removed, "bgplb doctor", ExitCode.CHECK_FAILED)
+    assert "this host was removed" in site.enter(removed, "bgplb doctor", ExitCode.CHECK_FAILED)
     site.enter(removed, "bgplb reset --yes")
     assert "bgplb" not in site[removed].type("ufw status; ip link; nft list tables")
     assert "22/tcp" in site[removed].run("ufw", "status")

@@ -101,7 +101,8 @@ def start_nginx(lab, debian: Unpacked, folder: Path):
     paths = " ".join(f"{x}_temp_path {folder}/{x};" for x in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     (folder / "nginx.conf").write_text(
         f"daemon off; master_process off; user root; pid {folder}/nginx.pid; error_log {folder}/nginx.log info;"
-        f"events {{}} http {{ {paths} access_log {folder}/access.log; server {{ listen 80; return 200 works; }} }}"
+        f"events {{}} http {{ {paths} access_log {folder}/access.log; "
+        "server { listen 80; listen [::]:80; return 200 works; } }"
     )
     argv = debian.program("usr/sbin/nginx"), "-e", str(folder / "nginx.log"), "-c", str(folder / "nginx.conf")
     lab.start(SERVICE_HOST, Service("nginx", argv))
@@ -123,7 +124,7 @@ def test_health_checks_leave_real_services_unharmed_and_detect_a_stopped_one(lab
         return {name: (tmp_path / f"{name}.log").read_text() for name in ("sshd", "mariadb", "nginx", "access")}
 
     before = logs()
-    assert "PerSourcePenaltyExemptList" in expose(lab, f"22,80,3306/tcp --to {SERVICE}")
+    assert "--keep-client-address prevents" in expose(lab, f"22,80,3306/tcp --to {SERVICE}")
     time.sleep(IDLE_S)
     assert logs() == before
     wait_for_verdict(lab, "OK", "3 of 3")

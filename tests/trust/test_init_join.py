@@ -13,8 +13,10 @@ from pathlib import Path
 import pytest
 
 from orchestrator.client.errors import ExitCode
+from tests.pinned import pinned
 from tests.trust.small_internet import Holder
 from tests.trust.systemd_machine import SystemdMachine
+from tests.wiring.box import REPOSITORY
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(600)]
 ADDRESSES = {"server": "10.0.0.4", "gw-a": "192.168.1.11", "gw-b": "192.168.1.12"}
@@ -43,6 +45,8 @@ spec:
 """
 FOOTPRINT = """find /etc/bgplb /etc/systemd/system /var/lib/bgplb* /var/lib/etcd/bgplb* ! -type d 2>/dev/null |
     grep -v manifests.old | sort; nft list ruleset; ip -brief link; ip rule; pgrep -l 'bgplb|bird|wireguard' || true"""
+ASK_ETCD = f"""cd /etc/bgplb; curl -sf --noproxy '*' -m 10 --cacert ca.pem --cert bgplb-node-*.pem \\
+    --key bgplb-node-*.key https://{NAME}:2379/version || echo refused"""
 
 
 class Host(SystemdMachine):
@@ -128,7 +132,17 @@ def test_site_survives_interrupted_setup_renewal_removal_and_reset(hosts: dict[s
 
     removed = hosts[owner(server)]
     other = second if removed is first else first
-    server.bgplb(f"gateway remove {removed.name}")
+    assert "ok" in next(line for line in server.ask("bgplb", "doctor").stdout.splitlines() if "etcd revocation" in line)
+    assert removed.type(ASK_ETCD).startswith('{"etcdserver"')
+    server.type("sed -i /CRL/d /etc/bgplb/etcd.env; rm /etc/bgplb/etcd.crl")  # as 0.3.0 left it
+    record = json.loads(server.read("/etc/bgplb/joined.json"))
+    record["files"]["etcd.env"] = server.run("sha256sum", "/etc/bgplb/etcd.env").split()[0]
+    server.write("/etc/bgplb/joined.json", json.dumps(record), 0o600)
+    server.run("systemctl", "restart", "etcd")
+    etcd = server.main_pid("etcd")
+    assert "its access revoked" in server.bgplb(f"gateway remove {removed.name}")
+    assert server.main_pid("etcd") != etcd, "only a restart ends open connections"
+    assert (removed.type(ASK_ETCD).strip(), "etcdserver" in other.type(ASK_ETCD)) == ("refused", True)
     server.wait(lambda: f"bgplb:{removed.name}" not in server.run("ip", "link"), "the tunnel's removal")
     assert "was removed" in removed.bgplb("renew --force", ExitCode.REFUSED)
     assert "no other gateway is ready" in server.bgplb(f"gateway remove {other.name}", ExitCode.REFUSED)
@@ -146,6 +160,29 @@ def test_site_survives_interrupted_setup_renewal_removal_and_reset(hosts: dict[s
         journal = host.run("journalctl", "-o", "cat")
         assert not any(line in host.output + journal for line in keys if len(line) > 40)
         assert join.split()[3].split(".")[1] not in journal
+
+
+def test_documented_commands_replace_debians_etcd_under_a_running_site(hosts: dict[str, Host]) -> None:
+    server, first, second = hosts.values()
+    server.receive([fixed := Path(pinned("etcd35"))], "/root")
+    server.type(f"""mv {fixed.name} etcd; mkdir -p /var/bin /var/bin-work /var/lib/dpkg/updates
+        touch /var/lib/dpkg/status
+        mount -t overlay -o lowerdir=/usr/bin,upperdir=/var/bin,workdir=/var/bin-work bin /usr/bin""")
+    join = join_line(server.bgplb(f"init --address {NAME}"))
+    for host in (first, second):
+        host.bgplb(join)
+    server.write("/etc/bgplb/manifests/web.yaml", POOL)
+    server.wait(lambda: "OK: 1 of 1" in server.ask("bgplb", "status").stdout, "a served pool", 90)
+    assert "lacks security fixes" in server.bgplb("doctor")
+    before = owner(server)
+    (commands,) = re.findall(r"(?s)```sh\n(.*?)```", (REPOSITORY / "docs/etcd.md").read_text())
+    server.type(commands)
+    server.wait(lambda: "OK: 1 of 1" in server.ask("bgplb", "status").stdout, "a served pool", 90)
+    assert "etcd 3.5.33 has the security fixes" in server.bgplb("doctor")
+    assert owner(server) == before
+    assert "its access revoked" in server.bgplb(f"gateway remove {before}")
+    assert hosts[before].type(ASK_ETCD).strip() == "refused"
+    server.wait(lambda: "1 of 1 pools served" in server.ask("bgplb", "status").stdout, "a served pool", 90)
 
 
 def test_init_refuses_an_etcd_with_existing_data_or_settings_and_changes_nothing(hosts: dict[str, Host]) -> None:

@@ -42,6 +42,9 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     "gateway undrain": ("gw-a {why} {cli}",),
     "expose add": ("443/tcp --to 192.168.1.20 --dry-run --manifests {manifests} {cli}",),
     "expose list": ("--manifests {manifests} {cli}",),
+    "expose outbound": ("192.168.1.20 --dry-run --manifests {manifests} {cli}",),
+    "expose range": ("--manifests {manifests} {cli}",),
+    "expose routes": ("192.168.1.20 --manifests {manifests}",),
     "expose remove": ("443/tcp --manifests {manifests} {cli}",),
     "history": ("{cli}", "-o json {cli}"),
     "history check": ("--live {cli}",),
@@ -78,7 +81,7 @@ manifests: ../manifests
 """None of our machines has such an address: who joins is refused, after his file was read."""
 ENROLMENT = ("etcd enroller", "node-agent enrol", "cluster enroller", "cluster remove")
 """They need a cluster, and are looked behind in `tests/kubernetes`: `test_enrolment.py` and `test_install.py`."""
-IN_PODS = tuple(f"node-agent pod {verb}" for verb in ("run", "bird", "purge", "stop-all", "await-purge"))
+IN_PODS = tuple(f"node-agent pod {verb}" for verb in ("run", "bird", "purge", "stop-all", "await-purge", "outbound"))
 """`run` and `purge` are looked behind in `tests/wiring/test_pod.py`; the others read no key of bgplb's."""
 FIREWALL = ("firewall close", "firewall open", "firewall watch")
 """They read no key, and no file but the list of added rules."""

@@ -2,31 +2,37 @@
 
 import re
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from enum import StrEnum
 from functools import partial
-from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 from typer.core import TyperGroup
 
 from fsm.records.forwarding import MAX_CHECK_INTERVAL_S
+from fsm.records.return_routes import return_routes
 from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
-from orchestrator.cli.expose.report import report, rows, shared_source_warning
-from orchestrator.cli.output import Format, OutputOption, print_structured, table
+from orchestrator.cli.expose import lan
+from orchestrator.cli.expose.options import Address, DryRun, Group, Ipv6, Manifests, Wait, user_input
+from orchestrator.cli.expose.report import (
+    outbound_rows,
+    print_list,
+    print_route_hints,
+    report,
+    rows,
+    warnings,
+)
+from orchestrator.cli.output import Format, OutputOption, print_structured
 from orchestrator.cli.setup.common import OpenFirewallOption, reporting
-from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.errors import BgplbError
 from orchestrator.client.status import fetch_status
 from orchestrator.config.problems import quoted
 from orchestrator.intent import exposures
 from orchestrator.intent.exposures import Ports
-from orchestrator.site.expose import adding, removal, selection, server
+from orchestrator.site.expose import adding, removal, selection, workflow
 from orchestrator.site.expose.folder import locate, locked, render
-from orchestrator.site.expose.networks import site_networks
-from orchestrator.site.expose.progress import Outcome, State, await_outcomes, outcome, poll_status
+from orchestrator.site.expose.progress import Outcome, State, outcome, poll_status
 
 
 class _AddByDefault(TyperGroup):
@@ -67,30 +73,6 @@ class Check(StrEnum):
     NONE = "none"
 
 
-Address = Annotated[
-    str | None,
-    typer.Option(
-        "--address", metavar="IP", help="One address of the edge, on its link or routed to it. Default: all its own."
-    ),
-]
-Ipv6 = Annotated[bool, typer.Option("--ipv6", help="IPv6 instead of IPv4; an IPv6 address implies it.")]
-Group = Annotated[str | None, typer.Option("--group", metavar="NAME", help="The EdgeGateway, if there are several.")]
-Wait = Annotated[
-    int, typer.Option("--wait", metavar="SECONDS", min=0, max=86_400, help="Time limit for the result; 0: don't wait.")
-]
-Manifests = Annotated[
-    Path | None, typer.Option("--manifests", metavar="DIR", help="The manifest folder. Default: the orchestrator's.")
-]
-
-
-@contextmanager
-def _user_input() -> Iterator[None]:
-    try:
-        yield
-    except ValueError as error:
-        raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
-
-
 @app.command()
 def add(
     ctx: typer.Context,
@@ -103,6 +85,26 @@ def add(
     ],
     address: Address = None,
     ipv6: Ipv6 = False,
+    allow: Annotated[
+        list[str] | None, typer.Option(metavar="CIDR", help="Admit only these clients; repeatable. 'any' admits all.")
+    ] = None,
+    keep_client_address: Annotated[
+        bool | None,
+        typer.Option(
+            "--keep-client-address/--no-keep-client-address",
+            help="The service sees its clients' addresses. Its host needs a route, which is printed.",
+        ),
+    ] = None,
+    keep_connections: Annotated[
+        bool | None,
+        typer.Option(
+            "--keep-connections/--no-keep-connections",
+            help="Connections survive a failover. Default for new exposures after 'bgplb expose range'.",
+        ),
+    ] = None,
+    share_pool: Annotated[
+        bool, typer.Option("--share-pool", help="Put new ports in one pool with the host's others, to save addresses.")
+    ] = False,
     check: Annotated[
         Check | None,
         typer.Option(metavar="WHAT", help="What must pass: every-port (default), first-port, connect, host or none."),
@@ -132,7 +134,7 @@ def add(
     ] = None,
     group: Group = None,
     open_firewall: OpenFirewallOption = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the manifest, and change nothing.")] = False,
+    dry_run: DryRun = False,
     wait: Wait = 60,
     manifests: Manifests = None,
     config: ConfigOption = None,
@@ -152,9 +154,10 @@ def add(
       bgplb expose 443/tcp --to 192.168.1.20 --https-path / --http-host www.example.com
       bgplb expose 10000-10100/udp --to 192.168.1.30 --check host
       bgplb expose 22/tcp --to 192.168.1.20 --address 203.0.113.11
+      bgplb expose 22/tcp --to 192.168.1.20 --keep-client-address --allow 198.51.100.0/24
     """
-    env = reporting(environment(ctx))
-    with _user_input():
+    env, target = reporting(environment(ctx)), workflow.Target(manifests, group, config)
+    with user_input():
         ranges = exposures.parse_port_list(ports)
         settings = {"check": check and check.title().replace("-", ""), "checkIntervalSeconds": check_interval}
         http_check = adding.http_check(http_path, https_path, http_host, verify=verify_certificate)
@@ -162,36 +165,24 @@ def add(
         requested = adding.build_exposures(ranges, targets, settings, udp_request, http_check)
         public = exposures.parse_address("--address", address)
         private = exposures.parse_address("--pool-address", pool_address)
-        if private and len(ranges) > 1:
+        if private and len(ranges) > 1 and not share_pool:
             raise ValueError("--pool-address: each port or range needs its own; give one command for each")
         version = exposures.ip_version((requested[0].target[0], public, private), ipv6=ipv6)
+        sources = exposures.parse_allow_list(allow, version) if allow else None
     if suggestion := exposures.bracketed_form(to):
         print(f"note: --to {to} is an address without a port; for a port, write {suggestion}", file=sys.stderr)
-    with locked(locate(env, manifests)) as folder, _user_input():
-        edges, own = folder.group(group), server.edge_addresses(env)
-        in_use = partial(site_networks, env, config, edges.gateways, on_edge=bool(own))
-        changes = adding.plan(folder, edges, requested, adding.Addresses(version, public, private), own, in_use)
-        if dry_run:
-            print("---\n".join(render(each.document) for each in changes), end="")
-            return
-        if open_firewall:
-            server.open_firewall(env, on_edge=bool(own))
-        changed = adding.save(folder, changes)
-    for change in changes:
-        print(f"{folder.file_of(change.spec.name)}: {change.summary}")
-    for warning in dict.fromkeys(filter(None, (shared_source_warning(each.spec) for each in changes))):
+    options = adding.Options(keep_connections, keep_client_address, share_pool, sources)
+    plan = partial(adding.plan, requested, adding.Addresses(version, public, private), options)
+    with user_input():
+        planned = workflow.apply(env, target, plan, dry_run=dry_run, open_firewall=open_firewall)
+    if dry_run:
+        print("---\n".join(render(each.document) for each in planned.changes), end="")
+        return
+    for warning in dict.fromkeys(warnings(planned)):
         print(f"warning: {warning}", file=sys.stderr)
-    if changed:
-        server.note_other_orchestrators(env)
-    specs = [each.spec for each in changes]
-    if wait and not edges.gateways:
-        labels = ", ".join(spec.port_mappings[0].label for spec in specs)
-        raise BgplbError(ExitCode.CHECK_FAILED, f"{labels} is not served until a gateway joins")
+    print_route_hints(planned)
     if wait:
-        env.progress("waiting for the edge and the health check")
-        results = await_outcomes(env, config, specs, wait)
-        adding.undo_if_in_use(folder.path, changes, [each.faults for each in results])
-        report(list(zip(specs, results, strict=True)), edges, own)
+        report(workflow.await_results(env, target, planned, wait), planned.group, planned.own)
 
 
 @app.command("list")
@@ -207,19 +198,17 @@ def list_(
     """
     env = environment(ctx)
     with locked(locate(env, manifests)) as folder:
-        pools = [pool for pool in folder.intent.pools if pool.port_mappings]
+        pools = [pool for pool in folder.intent.pools if pool.port_mappings or pool.outbound_sources]
     try:
         status = fetch_status(env, None, config, None) if pools else None
     except BgplbError as error:
         status = None
         print(f"warning: the state is unknown: {error}", file=sys.stderr)
-    entries = [row for pool in pools for row in rows(pool, outcome(status, pool) if status else Outcome(State.UNKNOWN))]
-    if not print_structured({"schema": 1, "exposures": entries}, output):
-        columns = ("ports", "target", "state", "gateway", "pool", "check")
-        cells = [[row[column] for column in columns] for row in entries]
-        table([column.upper() for column in columns], cells, "nothing is exposed")
-        for reason in dict.fromkeys(reason for row in entries for reason in row["reasons"]):
-            print(f"- {reason}")
+    results = [(pool, outcome(status, pool) if status else Outcome(State.UNKNOWN)) for pool in pools]
+    entries = [row for result in results for row in rows(*result)]
+    sources = [row for result in results for row in outbound_rows(*result)]
+    if not print_structured({"schema": 1, "exposures": entries, "outbound": sources}, output):
+        print_list(entries, sources)
 
 
 @app.command()
@@ -249,7 +238,7 @@ def remove(
     """
     env = reporting(environment(ctx))
     path = locate(env, manifests)
-    with _user_input():
+    with user_input():
         is_name = re.fullmatch(r"(?=.*[a-z])[-a-z0-9]+", ports) is not None
         ranges = [] if is_name else exposures.parse_port_list(ports)
         public = exposures.parse_address("--address", address)
@@ -266,3 +255,11 @@ def remove(
         print(f"note: still exposed: {name_list(map(str, others))}", file=sys.stderr)
     for forward in (each for pool in done.deleted for each in pool.forwards if not each.to):
         print(f"If you opened {forward.target}/{forward.protocol} in the gateways' firewalls, you can close it again.")
+    routed = (x for pool in done.deleted for x in return_routes(pool.forwards, (), pool.session_addresses))
+    for host in dict.fromkeys(route.host for route in routed):
+        print(f"On {host}, run what 'bgplb expose routes {host}' now prints, to remove the route of its replies.")
+
+
+app.command("range")(lan.range_)
+app.command()(lan.routes)
+app.command("outbound")(lan.outbound_)

@@ -1,18 +1,24 @@
 """Prints whether port forwards work, for `bgplb expose add` and `bgplb expose list`."""
 
 import sys
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import asdict, replace
+from ipaddress import ip_network
 
 from fsm.records import EdgeGatewaySpec, PoolSpec
-from fsm.records.forwarding import HOST, NO_CHECK
+from fsm.records.forwarding import HOST, NO_CHECK, Forward, PortMapping
+from fsm.records.return_routes import CHECK_SOURCES, OUTBOUND_ROUTE, RETURN_ROUTE, return_routes
+from fsm.text import name_list
+from orchestrator.cli.output import table
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.exposures import Json
+from orchestrator.site.expose import host_script
+from orchestrator.site.expose.host_routes import host_routes
 from orchestrator.site.expose.progress import Outcome, State, check_text
+from orchestrator.site.expose.workflow import Planned
+from orchestrator.status.exposures import outbound_sources
 
-_LOCKOUT_WARNING = (
-    "so a few failed logins lock out everyone. Exempt the gateways in PerSourcePenaltyExemptList, fail2ban and ufw"
-)
+_LOCKOUT_WARNING = "so a few failed logins lock out everyone"
 _TRUST_WARNING = "which the service may trust as part of its LAN"
 _SHARED_SOURCE_RISKS = {
     **dict.fromkeys((22, 2222), _LOCKOUT_WARNING),
@@ -28,23 +34,14 @@ def report(results: Sequence[tuple[PoolSpec, Outcome]], group: EdgeGatewaySpec, 
 
     `own` are the edge's addresses, if they are known.
     """
-    fixes = ((host, x["kind"], x["fix"]) for _, result in results for host, x in result.faults if x["fix"])
-    for host, kind, fix in dict.fromkeys(fixes):
-        print(f"On {host}, run:\n    {fix}" if kind in ("dropped", "closed") else f"On {host}: {fix}")
+    _print_fixes(result for _, result in results)
     served = [(spec, result) for spec, result in results if result.state is State.SERVED]
     for spec, result in served:
-        (forward,) = spec.forwards
-        verb = "forwarded" if spec.check_disabled else "served"
-        print(f"{_route(spec, group)} is {verb} by {result.owner}; standby: {result.standby or 'none'}")
-        if result.absent:
-            print(f"Note: {result.absent}.")
-        if spec.check_disabled:
-            print("The service is not checked: if it stops, the status stays OK and the pool does not move.")
-        else:
-            print(f"Checked from the gateways: {check_text(spec, forward)}.")
-        if forward.protocol == "udp" and not forward.udp_request and forward.check not in (HOST, NO_CHECK):
-            print("A hung or firewalled UDP service passes that check; --udp-request makes it require a reply.")
-    for address in dict.fromkeys(spec.port_mappings[0].address for spec, _ in served):
+        for mapping, forward in zip(spec.port_mappings, spec.forwards, strict=True):
+            _print_served(spec, group, result, mapping, forward)
+        if result.keeps_connections:
+            print(f"Connections survive a failover, through {', '.join(spec.session_addresses)}.")
+    for address in dict.fromkeys(each.address for spec, _ in served for each in spec.port_mappings):
         extra = address and address not in own
         provider = f"delivers {address} to the server" if extra else "lets this traffic reach the server"
         print(f"Not checked: that your provider {provider}.")
@@ -56,29 +53,152 @@ def report(results: Sequence[tuple[PoolSpec, Outcome]], group: EdgeGatewaySpec, 
         raise BgplbError(ExitCode.CHECK_FAILED if down else ExitCode.TIMED_OUT, "\n".join(lines))
 
 
+def _print_fixes(results: Iterable[Outcome]) -> None:
+    fixes = ((host, x["kind"], x["fix"]) for result in results for host, x in result.faults if x["fix"])
+    for host, kind, fix in dict.fromkeys(fixes):
+        if kind not in (RETURN_ROUTE, OUTBOUND_ROUTE):  # their fix is for another host
+            print(f"On {host}, run:\n    {fix}" if kind in ("dropped", "closed") else f"On {host}: {fix}")
+        else:
+            print(f"To fix it, {fix}.")
+
+
+def _print_served(
+    spec: PoolSpec, group: EdgeGatewaySpec, result: Outcome, mapping: PortMapping, forward: Forward
+) -> None:
+    unchecked = forward.check == NO_CHECK and spec.health_check is None
+    verb = "forwarded" if unchecked else "served"
+    print(f"{_route(mapping, forward, group)} is {verb} by {result.owner}; standby: {result.standby or 'none'}")
+    if mapping.sources:
+        print(f"Only these clients may connect: {name_list(mapping.sources)}.")
+    if result.absent:
+        print(f"Note: {result.absent}.")
+    if unchecked:
+        print("The service is not checked: if it stops, the status stays OK and the pool does not move.")
+    else:
+        print(f"Checked from the gateways: {check_text(spec, forward)}.")
+    if forward.protocol == "udp" and not forward.udp_request and forward.check not in (HOST, NO_CHECK):
+        print("A hung or firewalled UDP service passes that check; --udp-request makes it require a reply.")
+
+
+def report_outbound(source: str, spec: PoolSpec, result: Outcome, group: EdgeGatewaySpec) -> None:
+    """Print whether the prefix `source` leaves from the public address. Raises BgplbError unless it does."""
+    _print_fixes([result])
+    host = source.partition("/")[0]
+    unrouted = any(x["kind"] == OUTBOUND_ROUTE and x.get("subject") == host for _, x in result.faults)
+    if result.state is not State.SERVED or unrouted:
+        code = ExitCode.CHECK_FAILED if unrouted or result.state is State.DOWN else ExitCode.TIMED_OUT
+        raise BgplbError(code, "\n".join([f"{source} does not leave from the public address yet:", *result.reasons]))
+    (row,) = (row for row in outbound_rows(spec, result) if row["source"] == source)
+    endpoint = group.edges[0].endpoint
+    own = endpoint if ":" not in source and ":" not in endpoint else "the server's address"
+    public = row["public_address"] or own
+    print(f"{source} leaves from {public}, through {result.owner}; standby: {result.standby or 'none'}")
+    print("Its route is checked only if it is a single host that answers ping.")
+    for reason in result.reasons:
+        print(f"warning: {reason}", file=sys.stderr)
+
+
+def print_route_hints(planned: Planned) -> None:
+    """Print the script for each LAN host whose routes the command has changed."""
+    before = planned.folder.intent.pools_of(planned.group)
+    specs = [*planned.specs, *(each.before for each in planned.changes if each.before)]
+    hosts = {each.to for spec in specs for each in spec.forwards if each.to}
+    for network in {ip_network(each.source) for spec in specs for each in spec.outbound_sources}:
+        if network.num_addresses == 1:
+            hosts.add(str(network.network_address))
+        else:
+            print(f"On each host of {network}, run what 'bgplb expose routes HOST' prints.")
+    for host in sorted(hosts):
+        needed = host_routes(host, planned.pools, planned.group.mtu)
+        if needed != host_routes(host, before, planned.group.mtu):
+            print(f"\nOn {host}, run this script as root; 'bgplb expose routes {host}' prints it again:\n")
+            print(host_script.script(needed), flush=True)
+
+
+def warnings(planned: Planned) -> Iterator[str]:
+    """Yield what the changed exposures may do that their user does not expect."""
+    yield from filter(None, map(shared_source_warning, planned.specs))
+    for change in planned.changes:
+        known = return_routes(change.before.forwards, (), change.before.session_addresses) if change.before else ()
+        for route in return_routes(change.spec.forwards, (), change.spec.session_addresses):
+            if route.forward and route not in known:
+                unseen = "; the check of a UDP port sees no firewall without --udp-request" * route.checked_by_ping
+                yield (
+                    f"the firewall of {route.host} must now admit the clients themselves, and the checks from "
+                    f"{CHECK_SOURCES[route.forward.version]} without a rate limit{unseen}"
+                )
+    open_to_all = [each for pool in planned.pools for each in pool.port_mappings if not each.sources]
+    for mapping in (each for spec in planned.specs for each in spec.port_mappings if each.sources):
+        for other in (x for x in open_to_all if x.version != mapping.version and x.protocol == mapping.protocol):
+            if other.port <= mapping.end_port and mapping.port <= other.end_port:
+                yield f"{other.label} is still open to everyone over IPv{other.version}"
+
+
 def shared_source_warning(spec: PoolSpec) -> str:
-    """Return a warning if the service sees all clients at one address, and its port suggests that this does harm."""
-    forward = spec.forwards[0]
-    risk = _SHARED_SOURCE_RISKS.get(forward.to_port) or _SHARED_SOURCE_RISKS.get(forward.port)
-    if not (risk and forward.to and forward.masquerade):
-        return ""
-    return f"{forward.target} sees every client at a gateway's address, {risk} (docs/expose.md, 'Client addresses')"
+    """Return a warning if a service sees all clients at one address, and its port suggests that this does harm."""
+    for forward in (each for each in spec.forwards if each.to and each.masquerade):
+        if risk := _SHARED_SOURCE_RISKS.get(forward.to_port) or _SHARED_SOURCE_RISKS.get(forward.port):
+            source = ", ".join(spec.session_addresses) or "a gateway's address"
+            return f"{forward.target} sees every client at {source}, {risk}; --keep-client-address prevents that"
+    return ""
 
 
-def _route(spec: PoolSpec, group: EdgeGatewaySpec) -> str:
-    (mapping,), endpoint = spec.port_mappings, group.edges[0].endpoint
+def _route(mapping: PortMapping, forward: Forward, group: EdgeGatewaySpec) -> str:
+    endpoint = group.edges[0].endpoint
     if not mapping.address and (":" in endpoint) == (mapping.version == 6):
         mapping = replace(mapping, address=endpoint)
-    return f"{mapping.label} -> {spec.forwards[0].target}"
+    return f"{mapping.label} -> {forward.target}"
 
 
 def _failure(spec: PoolSpec, group: EdgeGatewaySpec, result: Outcome) -> Iterator[str]:
-    (forward,) = spec.forwards
-    yield f"{_route(spec, group)} is not served:"
+    routes = [
+        _route(mapping, forward, group) for mapping, forward in zip(spec.port_mappings, spec.forwards, strict=True)
+    ]
+    yield f"{routes[0]} is not served:" if len(routes) == 1 else f"not all of {', '.join(routes)} are served:"
     yield from result.reasons
-    if result.service_failing and len(forward.ports) > 1 and forward.check != HOST:
+    if result.service_failing and any(len(each.ports) > 1 and each.check != HOST for each in spec.forwards):
         yield "if the service opens its ports on demand, repeat with --check first-port or --check host"
-    yield f"it will be once that is fixed; to give up: bgplb expose remove {spec.name}"
+    yield f"it will be once that is fixed; to give up: bgplb expose remove {spec.name if len(routes) == 1 else 'PORTS'}"
+
+
+def print_list(exposures: Sequence[Json], sources: Sequence[Json]) -> None:
+    """Print the tables of `bgplb expose list` from the entries of `rows` and `outbound_rows`."""
+    columns = ("ports", "target", "state", "gateway", "pool")
+    cells = [[*(row[column] for column in columns), _kept(row), _allowed(row), row["check"]] for row in exposures]
+    table([column.upper() for column in (*columns, "keeps", "allow", "check")], cells, "nothing is exposed")
+    if sources:
+        cells = [[x["source"], _public(x), x["state"], x["gateway"], x["pool"], _kept(x)] for x in sources]
+        print()
+        table(["OUTBOUND", "LEAVES FROM", "STATE", "GATEWAY", "POOL", "KEEPS"], cells, "")
+    for reason in dict.fromkeys(reason for row in (*exposures, *sources) for reason in row["reasons"]):
+        print(f"- {reason}")
+
+
+def _kept(row: Json) -> str:
+    names = {"keeps_connections": "connections", "keeps_client_address": "client-address"}
+    return ",".join(name for key, name in names.items() if row.get(key)) or "-"
+
+
+def _allowed(row: Json) -> str:
+    return name_list(row["mapping"].get("sources") or ["any"])
+
+
+def _public(row: Json) -> str:
+    return str(row["address"] if row["public_address"] is None else row["public_address"] or "server")
+
+
+def outbound_rows(pool: PoolSpec, result: Outcome) -> Iterator[Json]:
+    """Yield the entry of `bgplb expose list` for each outbound source of a pool."""
+    unrouted = {fault.get("subject") for _, fault in result.faults if fault["kind"] == OUTBOUND_ROUTE}
+    for each in outbound_sources(pool):
+        yield {
+            **each,
+            "state": str(State.DOWN if each["source"].partition("/")[0] in unrouted else result.state),
+            "gateway": result.owner,
+            "pool": pool.name,
+            "keeps_connections": result.keeps_connections,
+            "reasons": list(result.reasons),
+        }
 
 
 def rows(pool: PoolSpec, result: Outcome) -> Iterator[Json]:
@@ -94,4 +214,7 @@ def rows(pool: PoolSpec, result: Outcome) -> Iterator[Json]:
             "check": "; ".join(check_text(pool, forward) for forward in forwards),
             "reasons": list(result.reasons),
             "mapping": asdict(mapping),
+            "session_addresses": list(pool.session_addresses),
+            "keeps_connections": result.keeps_connections and all(each.to for each in forwards),
+            "keeps_client_address": bool(forwards) and not any(each.to and each.masquerade for each in forwards),
         }

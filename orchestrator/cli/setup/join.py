@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from fsm.targets import Target
 from orchestrator.cli.environment import environment
 from orchestrator.cli.setup.common import OpenFirewallOption, as_root
 from orchestrator.cli.show.doctor import failed_checks
@@ -37,6 +38,15 @@ def join(
         ),
     ] = None,
     open_firewall: OpenFirewallOption = False,
+    allowed_targets: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--allow-target",
+            metavar="TARGET",
+            help="Let the server reach only this address, prefix or 'gateway', optionally with :PORTS and /tcp or "
+            "/udp; may be repeated. Replaces the earlier list. Default: that list, or no limit.",
+        ),
+    ] = None,
 ) -> None:
     """Make this host a gateway of the server that printed this command, and wait until its tunnel is up.
 
@@ -54,7 +64,8 @@ def join(
         client, secret = parse_server(server), None if token is None else _parse_token(token)
         address = lan_address and parse_unicast("--lan-address", lan_address, local=True)
         ping_targets = tuple(parse_unicast("--target", each) for each in targets or ())
-        options = GatewayOptions(client, secret, name, address, ping_targets, open_firewall)
+        allowed = tuple(map(_check_target, allowed_targets or ()))
+        options = GatewayOptions(client, secret, name, address, ping_targets, open_firewall, allowed)
         name = join_with_token(env, options, partial(failed_checks, env))
     print(f"{name} has joined {client}. When all gateways have, run 'bgplb expose' on the server.")
 
@@ -66,6 +77,14 @@ def parse_server(server: str) -> JoinClient:
     except ValueError:
         text = f"SERVER {server[:24]!r}: must be an IP address or a host name, with an optional :PORT"
         raise BgplbError(ExitCode.BAD_INPUT, text) from None
+
+
+def _check_target(text: str) -> str:
+    try:
+        Target.parse(text)
+    except ValueError as error:
+        raise BgplbError(ExitCode.BAD_INPUT, f"--allow-target {text[:64]!r}: must be {error}") from None
+    return text
 
 
 def _parse_token(token: str) -> Token:

@@ -19,6 +19,7 @@ from orchestrator.client.history import MAX_HISTORY, fetch_dump
 from orchestrator.client.sources import require_readable
 from orchestrator.status.egress_history import merged_history
 from orchestrator.status.history import format_history, format_request
+from orchestrator.status.outbound_text import outbound_lines
 
 app = command_group("Show the state machines of pools and egress policies, their history, and their tables.")
 
@@ -178,6 +179,9 @@ def _show(document: dict[str, Any], *, wide: bool) -> None:
             row.append([f"{key}={value}" for key, value in machine["evidence"].items()])
         rows.append(row)
     table(columns, rows, "no pools")
+    for machine in document["machines"]:
+        for line in outbound_lines(machine["name"], machine.get("outbound", ())):
+            print(f"  {line}")
     if document.get("ways_out") or document.get("policies"):
         print()
         egress.show(document, wide=wide)

@@ -19,6 +19,7 @@ from orchestrator.status.document import (
     SupersededPlan,
 )
 from orchestrator.status.history import format_reason
+from orchestrator.status.outbound_text import outbound_lines
 from orchestrator.status.units import duration
 from orchestrator.status.verdict import displayed_states, on_gateway
 
@@ -82,6 +83,7 @@ def _print_pools(status: Status, now_ms: int, *, wide: bool) -> None:
             row.append(plan_text(pool["superseded"]))
         rows.append(row)
     table(columns, rows, "no pools")
+    _print_lines(line for pool in status["pools"] for line in outbound_lines(pool["name"], pool.get("outbound", ())))
 
 
 def _print_gateways(gateways: Sequence[GatewayStatus], *, wide: bool) -> None:

@@ -3,8 +3,8 @@
 import asyncio
 import json
 import sys
-from contextlib import ExitStack, closing
-from dataclasses import asdict, replace
+from contextlib import closing
+from dataclasses import asdict
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
@@ -31,10 +31,11 @@ from orchestrator.cli.verify.reports import (
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
-from orchestrator.status.document import EdgeStatus, PoolStatus, Status
+from orchestrator.status.document import PoolStatus, Status
 from orchestrator.verify import clients, drill
 from orchestrator.verify.application import Protocol
 from orchestrator.verify.datapath import ECHO_PORT, run_site_tests
+from orchestrator.verify.failover import FailoverTest
 from orchestrator.verify.readiness import ObstacleKind, find_obstacle
 
 STANDBY_TIMEOUT_S = 30
@@ -99,6 +100,8 @@ def datapath(
         rows = run_site_tests(address, udp_port, tcp_port)
     write(json_file, json.dumps({"schema": 1, "rows": [asdict(row) for row in rows]}, indent=2) + "\n")
     out.print(result_table(rows))
+    if address is not None and not any(row.ok for row in rows):
+        print_progress("No test passed. If the ports have an allow-list, this host's public address must be on it.")
     if any(row.ok is False for row in rows):
         raise typer.Exit(1)
 
@@ -155,7 +158,7 @@ def failover(
       bgplb verify failover web --connect 192.0.2.10:443 --unplanned --picture drill.svg
     """
     check_writable(junit, picture)
-    env, steps = environment(ctx), list[drill.Step]()
+    env = environment(ctx)
     service = _parse_service(connect) if connect is not None else None
     status = fetch_status(env, pool, config, None)
     pools = status["pools"] if pool is not None else default_pools(status["pools"])
@@ -166,31 +169,21 @@ def failover(
     _confirm(pools, unplanned=unplanned, yes=yes)
     began_s = env.clock.now()
 
-    def show(step: drill.Step) -> None:
-        print(f"{step.name:<11}{step.text}{'' if step.ok else '   <- failed'}", flush=True)
+    def refresh(name: str) -> PoolStatus:
+        return _await_standby(env, config, name)["pools"][0]
 
-    for each in pools:
-        if pool is None:
-            print(f"{'pool':<11}{each['name']}", flush=True)
-            each.update(_await_standby(env, config, each["name"])["pools"][0])
-        with ExitStack() as stack:
-            attempts, gap = _start_client(stack, each, service, status["edges"])
-            if attempts.log_file is None and pool is None:
-                gap = f"no connections to {each['name']}"
-            run = drill.Drill(env, config, each["name"], attempts, show)
-            run.probe_application = clients.application_probe(each, attempts, protocol)
-            run.run(unplanned=unplanned)
-        gaps = list(dict.fromkeys(filter(None, (*gaps, gap, *run.gaps))))
-        steps += [replace(step, name=f"{run.pool} {step.name}") if len(pools) > 1 else step for step in run.steps]
-        if run.picture:
-            write(picture, run.picture)
-    took_s, good = env.clock.now() - began_s, all(step.ok for step in steps)
-    passed = f"PARTLY TESTED ({'; '.join(gaps)})" if gaps else "PASSED"
+    report = partial(print, flush=True)
+    test = FailoverTest(env, config, status["edges"], service, protocol, report, warn_if_inside, gaps)
+    test.run(pools, unplanned=unplanned, refresh=refresh if pool is None else None)
+    if test.picture:
+        write(picture, test.picture)
+    took_s, good = env.clock.now() - began_s, all(step.ok for step in test.steps)
+    passed = f"PARTLY TESTED ({'; '.join(test.gaps)})" if test.gaps else "PASSED"
     print(f"{passed if good else 'FAILED'} in {took_s:.0f} s", flush=True)
     if any(map(clients.is_edge_of, pools)):
         note = "A test on the edge cannot see your provider's firewall or routing: also connect once from outside."
         print_progress(note)
-    write(junit, drill.junit(steps, took_s))
+    write(junit, drill.junit(test.steps, took_s))
     if not good:
         raise typer.Exit(1)
 
@@ -263,29 +256,6 @@ def _confirm(pools: list[PoolStatus], *, unplanned: bool, yes: bool) -> None:
         typer.confirm(question, abort=True)
     elif reset and not yes and sys.stdin.isatty() and sys.stdout.isatty():
         typer.confirm("Continue?", abort=True)
-
-
-def _start_client(
-    stack: ExitStack, pool: PoolStatus, service: clients.Service | None, edges: list[EdgeStatus]
-) -> tuple[drill.ConnectAttempts, str]:
-    """Keep opening TCP connections to `service` (on an edge, by default the pool's public port) until `stack` closes.
-
-    Returns a reader of the results, and a reason why real clients might fail even if these connections succeed, or "".
-    """
-    if clients.is_edge_of(pool) and (target := service or clients.exposed_service(pool)):
-        try:
-            attempts, on_uplink = clients.connect_by_uplink(stack, target, partial(print, flush=True))
-        except BgplbError:
-            if service is None:
-                raise
-        else:
-            if any(edge.get("faults") for edge in edges if edge["group"] == pool["group"]):
-                return attempts, "an edge reports a fault, see 'bgplb status'"
-            return attempts, "" if on_uplink else "not through the uplink's rules"
-    if service is None:
-        return drill.ConnectAttempts(), ""
-    attempts = stack.enter_context(drill.connect_attempts(*service))
-    return attempts, "not from outside" if warn_if_inside(service[0]) else ""
 
 
 def warn_if_inside(address: str, namespace: str | None = None) -> bool:

@@ -1,18 +1,21 @@
 """Plans and saves the manifests of `bgplb expose add`. The ports of one command are saved together or not at all."""
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cache
+from itertools import product
 from pathlib import Path
 
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records.forwarding import PortMapping
+from fsm.records.return_routes import return_routes
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent import exposures
 from orchestrator.intent.exposures import Json, Ports
 from orchestrator.intent.loader import Intent
-from orchestrator.site.expose import networks, server
+from orchestrator.site.expose import networks, server, session_range
 from orchestrator.site.expose.folder import Folder, locked, render
+from orchestrator.site.expose.host_routes import conflict
 from orchestrator.status.document import FaultStatus
 
 
@@ -37,6 +40,17 @@ class Addresses:
 
 
 @dataclass(frozen=True)
+class Options:
+    """What a command asks for all its ports. None leaves an exposure as it is, or gives a new one the default."""
+
+    keep_connections: bool | None = None
+    keep_client_address: bool | None = None
+    share_pool: bool = False
+    allow: Sequence[str] | None = None
+    """The prefixes that may connect; empty for everyone."""
+
+
+@dataclass(frozen=True)
 class Change:
     """A pool's manifest and spec after the command, and its spec and file before, which a new pool lacks."""
 
@@ -46,13 +60,19 @@ class Change:
     content_before: bytes | None
 
     @property
+    def adds_ports(self) -> bool:
+        return self.before is None or len(self.spec.port_mappings) > len(self.before.port_mappings)
+
+    @property
     def summary(self) -> str:
         """What saving does, with the target that it replaces."""
         if self.before is None or self.before == self.spec:
             return "unchanged" if self.before else "created"
-        old, new = self.before.forwards[0].target, self.spec.forwards[0].target
-        label = self.spec.port_mappings[0].label
-        return "updated" if old == new else f"updated: {label} goes to {new}, no longer to {old}"
+        before = dict(zip((x.label for x in self.before.port_mappings), self.before.forwards, strict=True))
+        for mapping, new in zip(self.spec.port_mappings, self.spec.forwards, strict=True):
+            if (old := before.get(mapping.label, new)).target != new.target:
+                return f"updated: {mapping.label} goes to {new.target}, no longer to {old.target}"
+        return "updated"
 
 
 def http_check(http_path: str | None, https_path: str | None, host: str | None, *, verify: bool | None) -> Json:
@@ -82,10 +102,11 @@ def build_exposures(
 
 
 def plan(
-    folder: Folder,
-    group: EdgeGatewaySpec,
     requests: Sequence[Exposure],
     addresses: Addresses,
+    options: Options,
+    folder: Folder,
+    group: EdgeGatewaySpec,
     own: set[str],
     site_networks: Callable[[], Sequence[networks.Network]],
 ) -> list[Change]:
@@ -97,36 +118,142 @@ def plan(
     target, public = requests[0].target[0], addresses.public
     if target and target in {public, *(edge.endpoint for edge in group.edges)}:
         raise ValueError(f"--to: {target} is where clients connect; give the service's address on the gateways' LAN")
-    for pool in (pool for pool in folder.intent.pools if pool.gateway_ref == group.name):
+    for pool in folder.intent.pools_of(group):
         if target in pool.session_addresses:
             raise ValueError(f"--to: {target} is a session address of {pool.name}; give the service's own address")
     reserved = [target, public, *own]
     if addresses.pool and addresses.pool in reserved:
         raise ValueError(f"--pool-address: {addresses.pool} is in use; it must be a private address that no host has")
+    if options.keep_client_address and options.keep_connections is False:
+        raise ValueError("--keep-client-address needs a session address, so --no-keep-connections cannot be given")
     in_use = cache(lambda: [*site_networks(), *(networks.likely_networks(target, "the target") if target else ())])
-    manifests: dict[str, Json] = {}
+    planner = _Planner(folder, group, addresses, options, own, reserved, in_use)
     for item in requests:
-        ports, any_address = item.ports, exposures.POOL_RANGES[addresses.version]
-        address = server.mapping_address(public, group, own)
-        mapping = PortMapping(address, ports.protocol, ports.first, ports.last, any_address)
-        if existing := _existing(folder, group, mapping):
-            document = folder.document(existing)
-            if addresses.pool not in ("", current := existing.port_mappings[0].to):
-                text = f"--pool-address: {existing.name} has {current}; to change that, remove the exposure first"
-                raise BgplbError(ExitCode.REFUSED, text)
-        else:
-            if own and mapping.address in {"", *own}:
-                server.require_free(mapping, own)
-            mapping = replace(mapping, to=_pool_address(folder.intent, addresses, reserved, in_use()))
-            document = exposures.manifest(_free_name(folder, mapping), group.name, mapping)
-            reserved.append(mapping.to)
-        name = document["metadata"]["name"]
-        manifests[name] = exposures.with_target(document, item.target, item.settings, item.http_path, item.http)
+        planner.add(item)
+    return changes(folder, planner.manifests.values())
+
+
+def changes(folder: Folder, documents: Iterable[Json]) -> list[Change]:
+    """Validate these manifests together with the rest of the folder. Raises BgplbError."""
+    manifests = {document["metadata"]["name"]: document for document in documents}
     before, after = {pool.name: pool for pool in folder.intent.pools}, folder.preview_all(manifests)
+    for name in (name for name in manifests if not exposures.is_editable(after[name])):
+        text = f"{name} has other ports of its present host; remove this port from it first"
+        raise BgplbError(ExitCode.REFUSED, text)
+    _refuse_second_return_route([after[name] for name in manifests], [*(before | after).values()])
     return [Change(item, after[name], before.get(name), folder.content(name)) for name, item in manifests.items()]
 
 
-def _pool_address(
+def _refuse_second_return_route(changed: Iterable[PoolSpec], pools: Sequence[PoolSpec]) -> None:
+    routes = {pool.name: return_routes(pool.forwards, (), pool.session_addresses) for pool in pools}
+    for pool, other in product(changed, pools):
+        pairs = product(routes[pool.name], routes[other.name]) if pool.gateway_ref == other.gateway_ref else ()
+        if forward := next((one.forward for one, two in pairs if conflict(one, two)), None):
+            text = f"{forward.target}/{forward.protocol} cannot reply through both {pool.name} and {other.name}"
+            raise BgplbError(ExitCode.REFUSED, f"{text}; expose its public ports in one pool, with --share-pool")
+
+
+@dataclass
+class _Planner:
+    """Collects the manifests of one command. `reserved` are the addresses that it must not allocate."""
+
+    folder: Folder
+    group: EdgeGatewaySpec
+    addresses: Addresses
+    options: Options
+    own: set[str]
+    reserved: list[str]
+    in_use: Callable[[], Sequence[networks.Network]]
+    manifests: dict[str, Json] = field(default_factory=dict)
+
+    def add(self, item: Exposure) -> None:
+        ports, host = item.ports, item.target[0]
+        address = server.mapping_address(self.addresses.public, self.group, self.own)
+        any_address = exposures.POOL_RANGES[self.addresses.version]
+        mapping = PortMapping(address, ports.protocol, ports.first, ports.last, any_address)
+        if existing := _existing(self.folder, self.group, mapping):
+            document, is_new = self._document(existing), False
+            index = next(index for index, other in enumerate(existing.port_mappings) if mapping.overlaps(other))
+        else:
+            if self.own and mapping.address in {"", *self.own}:
+                server.require_free(mapping, self.own)
+            document, is_new = self._with_new_ports(mapping, host), True
+            index = len(document["spec"]["forwards"]) - 1
+        keep = self.options.keep_client_address
+        settings = item.settings | {"masquerade": None if keep is None else not keep}
+        document = exposures.with_target(document, item.target, settings, item.http_path, item.http, index)
+        if self.options.allow is not None:
+            document = exposures.with_allow_list(document, index, self.options.allow)
+        self.manifests[document["metadata"]["name"]] = self._with_session_address(document, host, is_new=is_new)
+
+    def _document(self, pool: PoolSpec) -> Json:
+        document = self.manifests.get(pool.name) or self.folder.document(pool)
+        if self.addresses.pool not in ("", current := pool.port_mappings[0].to):
+            text = f"--pool-address: {pool.name} has {current}; to change that, remove the exposure first"
+            raise BgplbError(ExitCode.REFUSED, text)
+        return document
+
+    def _with_new_ports(self, mapping: PortMapping, host: str) -> Json:
+        """Return the manifest of a new pool for these ports or, with --share-pool, that of the host's with them."""
+        if self.options.share_pool and (shared := self._shared(host)):
+            return exposures.with_ports(shared, replace(mapping, to=shared["spec"]["portMappings"][0]["to"]))
+        mapping = replace(mapping, to=pool_address(self.folder.intent, self.addresses, self.reserved, self.in_use()))
+        self.reserved.append(mapping.to)
+        shared_name = exposures.shared_pool_name(host, mapping.version)
+        name = free_name(self.folder, shared_name if self.options.share_pool else exposures.pool_name(mapping))
+        return exposures.manifest(name, self.group.name, mapping)
+
+    def _shared(self, host: str) -> Json | None:
+        """Return the manifest of a pool of this host, preferring one with a session address or with more ports."""
+        if self.manifests:  # a command has one host
+            return next(iter(self.manifests.values()))
+        pools = [
+            pool
+            for pool in self.folder.intent.pools_of(self.group)
+            if pool.forwards and exposures.is_editable(pool)
+            if (pool.forwards[0].to, pool.forwards[0].version) == (host, self.addresses.version)
+        ]
+        best = max(pools, key=lambda pool: (bool(pool.session_addresses), len(pool.forwards)), default=None)
+        return self._document(best) if best else None
+
+    def _with_session_address(self, document: Json, host: str, *, is_new: bool) -> Json:
+        """Add or remove the pool's session address. A service on the gateways needs none: it dies with its gateway."""
+        spec, options, version = document["spec"], self.options, self.addresses.version
+        if options.keep_connections is False:
+            if spec.get("sessionAddresses") and any(x.get("masquerade") is False for x in spec["forwards"]):
+                raise ValueError("--no-keep-connections: the pool keeps client addresses; add --no-keep-client-address")
+            return exposures.with_fields(document, {"sessionAddresses": None})
+        if not host and options.keep_connections:
+            raise ValueError("--keep-connections: a connection to a service on the gateways ends with its gateway")
+        by_default = is_new and len(spec["forwards"]) == 1 and session_range.has_range(self.group, version)
+        wanted = options.keep_connections or options.keep_client_address or by_default
+        if not host or not wanted or any((":" in x) == (version == 6) for x in spec.get("sessionAddresses") or ()):
+            return document
+        self.reserved.append(address := session_range.allocate(self.folder.intent, self.group, version, self.reserved))
+        return exposures.with_fields(document, {"sessionAddresses": [*(spec.get("sessionAddresses") or ()), address]})
+
+
+def lacks_session_address(pool: PoolSpec, group: EdgeGatewaySpec) -> bool:
+    """Return whether the pool exposes a LAN host without keeping connections, although the group has a range for it.
+
+    One that keeps client addresses in its own way would need a new route, and does not count.
+    """
+    forwards = pool.forwards if exposures.is_editable(pool) and not (pool.session_addresses or pool.per_edge) else ()
+    on_lan = bool(forwards) and all(each.to and each.masquerade for each in forwards)
+    return on_lan and pool.gateway_ref == group.name and session_range.has_range(group, forwards[0].version)
+
+
+def plan_existing(folder: Folder, group: EdgeGatewaySpec) -> list[Change]:
+    """Return the changes that give a session address to every exposure that lacks one. Raises BgplbError."""
+    taken: list[str] = []
+    documents = []
+    for pool in (pool for pool in folder.intent.pools if lacks_session_address(pool, group)):
+        taken.append(session_range.allocate(folder.intent, group, pool.forwards[0].version, taken))
+        documents.append(exposures.with_fields(folder.document(pool), {"sessionAddresses": taken[-1:]}))
+    return changes(folder, documents)
+
+
+def pool_address(
     intent: Intent, addresses: Addresses, reserved: Sequence[str], in_use: Sequence[networks.Network]
 ) -> str:
     """Return the address for a new pool: the requested one if it is usable, or else a free one. Raises ValueError."""
@@ -145,7 +272,7 @@ def _pool_address(
 
 def _existing(folder: Folder, group: EdgeGatewaySpec, mapping: PortMapping) -> PoolSpec | None:
     """Return the pool that exposes these ports already. Raises BgplbError if one exposes only some, or more."""
-    for pool in (pool for pool in folder.intent.pools if pool.gateway_ref == group.name):
+    for pool in folder.intent.pools_of(group):
         for other in filter(mapping.overlaps, pool.port_mappings):
             if other.ports != mapping.ports:
                 text = f"{mapping.label} overlaps {other.label} of {pool.name}; remove that first"
@@ -154,9 +281,8 @@ def _existing(folder: Folder, group: EdgeGatewaySpec, mapping: PortMapping) -> P
     return None
 
 
-def _free_name(folder: Folder, mapping: PortMapping) -> str:
-    name = stem = exposures.pool_name(mapping)
-    copies = 1
+def free_name(folder: Folder, stem: str) -> str:
+    name, copies = stem, 1
     while folder.file_of(name).exists():  # another group has these ports, or the file was edited to have others
         copies += 1
         name = f"{stem[:58]}-n{copies}"
@@ -176,10 +302,14 @@ def undo_if_in_use(path: Path, changes: Sequence[Change], faults: Sequence[Seque
 
     `faults` has the (host, fault) pairs of each change. A remote edge's ports cannot be checked before saving.
     """
-    of_new = (x for each, result in zip(changes, faults, strict=True) if each.before is None for x in result)
+    of_new = (x for each, result in zip(changes, faults, strict=True) if each.adds_ports for x in result)
     if conflicts := [f"{host}: {x['detail']}; {x['fix']}" for host, x in of_new if x["kind"] == "in-use"]:
         with locked(path) as folder:
             written = [each for each in changes if each.spec != each.before and each.spec in folder.intent.pools]
             folder.replace_all({each.spec.name: each.content_before for each in written})
-        undone = "the manifest was deleted again" if len(changes) == 1 else "all manifests are as before"
+        undone = (
+            "the manifest was deleted again"
+            if [each.before for each in changes] == [None]
+            else "all manifests are as before"
+        )
         raise BgplbError(ExitCode.REFUSED, "\n".join([*conflicts, undone]))

@@ -18,7 +18,7 @@ from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.problems import ConfigError
 from orchestrator.config.yaml_text import documents
 from orchestrator.intent import skipped
-from orchestrator.intent.exposures import Json, is_single_forward
+from orchestrator.intent.exposures import Json, is_editable
 from orchestrator.intent.folder import FolderUnreadable, read_files
 from orchestrator.intent.loader import Intent, ParseCache, read_intent
 from orchestrator.site.server import SITE_FILE, read_server
@@ -93,13 +93,13 @@ class Folder:
         return self.path / self.intent.origins.get(("EIPPool", pool), f"{pool}.yaml")
 
     def document(self, pool: PoolSpec) -> Json:
-        """Return the parsed manifest of a pool that holds a single port forward.
+        """Return the parsed manifest of a pool in the form that `bgplb expose` writes.
 
         Raises BgplbError if the file is a symlink, or if the pool or file holds more, which an edit might destroy.
         """
         file = self.file_of(pool.name)
         found = [each.value for each in documents(self._files[file.name], keep_ambiguous=True)]
-        if not is_single_forward(pool) or len(found) != 1 or found[0]["kind"] != "EIPPool" or file.is_symlink():
+        if not is_editable(pool) or len(found) != 1 or found[0]["kind"] != "EIPPool" or file.is_symlink():
             raise BgplbError(ExitCode.REFUSED, f"{file} is not a plain file with just this exposure; edit it by hand")
         return dict(found[0])
 
@@ -112,8 +112,9 @@ class Folder:
         """Return a pool's file as it was when the folder was read, or None if there was none."""
         return self._files.get(self.file_of(name).name)
 
-    def delete_all(self, pools: Collection[PoolSpec]) -> None:
-        """Delete the manifests of all these port forwards, or of none if another file needs or repeats one."""
+    def delete_all(self, pools: Collection[PoolSpec], edited: Mapping[str, Json] | None = None) -> None:
+        """Delete these pools' manifests and save the `edited` ones, unless another file needs or repeats one."""
+        self.preview_all(edited or {})
         for pool in pools:
             self.document(pool)
         deleted = {self.file_of(pool.name).name for pool in pools}
@@ -123,7 +124,8 @@ class Folder:
             if file := defined.get(("EIPPool", pool.name)):
                 text = f"{self.path / file} also defines {pool.name}, which would keep its ports open"
                 raise BgplbError(ExitCode.REFUSED, f"{text}; move that file out of the folder first")
-        self.replace_all(dict.fromkeys(pool.name for pool in pools))
+        contents = {name: render(document).encode() for name, document in (edited or {}).items()}
+        self.replace_all({**contents, **dict.fromkeys(pool.name for pool in pools)})
 
     def replace_all(self, contents: Mapping[str, bytes | None]) -> None:
         """Write the files of these pools, or delete those given as None. If one fails, the others are restored."""

@@ -17,6 +17,7 @@ from fsm.records import Identity
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.cli import CliConfig
+from orchestrator.intent.addresses import prefixes_of
 from orchestrator.store.port import Store
 from orchestrator.store.schema.keys import IDENTITY_KIND, Keys
 from orchestrator.store.schema.records import decode
@@ -52,10 +53,26 @@ def site_networks(env: Environment, config: Path | None, gateways: Collection[st
         ]
     except DataplaneError as error:
         raise BgplbError(ExitCode.PREREQUISITE, f"cannot read this server's networks: {error}") from error
-    with suppress(BgplbError):  # manifests can be edited while etcd is down
-        for identity in with_store(env, config, partial(_identities, gateways)) if gateways else ():
-            networks += likely_networks(identity.lan_address, f"the gateway {identity.name}")
+    for name, address in gateway_addresses(env, config, gateways).items():
+        networks += likely_networks(address, f"the gateway {name}")
     return networks
+
+
+def gateway_addresses(env: Environment, config: Path | None, gateways: Collection[str]) -> dict[str, str]:
+    """Return the gateways' LAN addresses by name, or none if etcd is down: manifests can still be edited then."""
+    with suppress(BgplbError):
+        identities = with_store(env, config, partial(_identities, gateways)) if gateways else ()
+        return {identity.name: identity.lan_address for identity in identities}
+    return {}
+
+
+def outside_lan(entries: Iterable[str], hosts: Collection[str]) -> Iterator[str]:
+    """Yield the address ranges that are not in the likely LAN of any of `hosts`, if one has their IP version."""
+    lans = [span(next(likely_networks(host, "")).prefix) for host in hosts]
+    for entry in entries:
+        first = span(prefixes_of(entry)[0])
+        if any(lan[0] == first[0] for lan in lans) and not any(intersects(lan, first) for lan in lans):
+            yield entry
 
 
 def _is_summary(prefix: str) -> bool:

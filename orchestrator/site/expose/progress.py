@@ -2,11 +2,14 @@
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
+from msgspec import json
+
 from fsm.health.availability import blocks
+from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
 from fsm.records import PathFault, PoolSpec
 from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, PortRule
 from fsm.types import SERVICE_ABSENT, NotReady, Probe
@@ -16,6 +19,7 @@ from orchestrator.client.status import fetch_status
 from orchestrator.status.document import FaultStatus, HostStatus, PoolStatus, PortRuleStatus, Status
 from orchestrator.status.verdict import UNCHECKED, Level, gateway_problem, verdict
 
+_SESSION_FAULTS = ("session-address-taken", "session-address-refused", "session-address-conflict")
 POLL_S = 0.5
 SETTLE_S = 6.0
 """How long an imperfect result must last to be final: standbys report later, and a fault takes time to clear."""
@@ -44,6 +48,8 @@ class Outcome:
     """On which gateways the service does not work although that is no fault, and why."""
     settling: bool = False
     """A gateway is about to become ready: it only waits for its probes to settle."""
+    keeps_connections: bool = False
+    """Established connections would survive a failover now."""
 
 
 def find_pool(status: Status, name: str) -> PoolStatus | None:
@@ -54,7 +60,7 @@ def outcome(status: Status, spec: PoolSpec) -> Outcome:
     """Determine from the site's status whether the pool's port forward works. Other pools' faults are ignored."""
     pool = find_pool(status, spec.name)
     mapped = pool is not None and _matches_rules(pool.get("port_mappings", []), spec.port_mappings)
-    if pool is None or not (mapped and _matches_rules(pool.get("forwards", []), spec.forwards)):
+    if pool is None or not (mapped and _matches_rules(pool.get("forwards", []), spec.forwards) and _routes(pool, spec)):
         return Outcome(State.PENDING, ("the leader has not accepted the manifest", *status.get("problems", ())))
     edges = [x | {"faults": _faults(x, spec)} for x in status["edges"] if x["group"] == spec.gateway_ref]
     gateways = [x | {"faults": _faults(x, spec)} for x in status["gateways"] if x["group"] == spec.gateway_ref]
@@ -74,13 +80,26 @@ def outcome(status: Status, spec: PoolSpec) -> Outcome:
         gateway_problem(gateway) and gateway.get("not_ready_codes") == [NotReady.PROBES_SETTLING]
         for gateway in gateways
     )
-    return Outcome(state, reasons, pool["owner"], pool["standby"], faults, check == Probe.FAILING, absent, settling)
+    unprotected = any(each["type"] == FLOWS_UNPROTECTED for each in pool["conditions"])
+    unprotected |= any(fault["kind"] in _SESSION_FAULTS for _, fault in faults)
+    keeps = bool(pool.get("session_addresses")) and not unprotected
+    return Outcome(
+        state, reasons, pool["owner"], pool["standby"], faults, check == Probe.FAILING, absent, settling, keeps
+    )
+
+
+def _routes(pool: PoolStatus, spec: PoolSpec) -> bool:
+    """Return whether the leader has accepted the outbound sources of `spec`."""
+    shown = {each["source"] for each in pool.get("outbound", ())}
+    return shown.issuperset(each.source for each in spec.outbound_sources)
 
 
 def _matches_rules(shown: Sequence[PortRuleStatus], rules: Sequence[PortRule]) -> bool:
     """Return whether the status lists exactly these rules. An older orchestrator omits the fields that it lacks."""
+    expected = json.decode(json.encode(rules))
     return len(shown) == len(rules) and all(
-        asdict(rule) | each == asdict(rule) for each, rule in zip(shown, rules, strict=True)
+        rule | each == rule and each.get("sources", []) == rule.get("sources", [])
+        for each, rule in zip(shown, expected, strict=True)
     )
 
 

@@ -1,7 +1,7 @@
 """Deletes the manifests of exposures, and follows the running site until the edges have closed their ports."""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -10,16 +10,17 @@ import msgspec
 from fsm.records import PoolSpec
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.text import name_list
+from fsm.types import NOT_MAPPED
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.requests import send_request
 from orchestrator.client.status import fetch_status
 from orchestrator.config.cli import CliConfig
-from orchestrator.intent.exposures import Ports, is_single_forward
+from orchestrator.intent.exposures import Json, Ports, is_single_forward, without_ports
 from orchestrator.intent.folder import read_folder
 from orchestrator.intent.manifests import KINDS
 from orchestrator.site.environment import SetupEnv
-from orchestrator.site.expose import server
+from orchestrator.site.expose import adding, outbound, server
 from orchestrator.site.expose.folder import Folder, locked
 from orchestrator.site.expose.selection import RemovalRequest, by_name, open_ports
 from orchestrator.status.document import PoolStatus, Status
@@ -49,6 +50,8 @@ class Removal:
     names: set[str]
     request: RemovalRequest | None
     edges: list[str]
+    edited: set[str] = field(default_factory=set)
+    """The pools that stay for their other ports. `deleted` and `remaining` each have their part."""
 
 
 def running_pools(env: Environment, config: Path | None) -> list[PoolSpec]:
@@ -76,14 +79,43 @@ def delete_manifests(env: SetupEnv, path: Path, selector: Selector, running: Seq
         declared = {pool.name: pool for pool in folder.intent.pools}
         pools = ({pool.name: pool for pool in running} | declared).values()
         request = None if selector.name else _request(env, folder, selector)
-        chosen = request.select(pools) if request else by_name(selector.name or "", pools)
-        _delete(env, folder, chosen)
+        chosen = list(dict.fromkeys(request.select(pools))) if request else by_name(selector.name or "", pools)
+        closing = {pool.name: request.indices(pool) for pool in chosen if request and pool.name in declared}
+        shared = [x for x in chosen if x.name in closing and (x.outbound or len(x.forwards) > len(closing[x.name]))]
+        edited = {pool.name: without_ports(folder.document(pool), closing[pool.name]) for pool in shared}
+        _delete(env, folder, [pool for pool in chosen if pool.name not in edited], edited)
     if any(pool.name in declared for pool in chosen):
         server.note_other_orchestrators(env)
     groups = {request.group} if request else {pool.gateway_ref for pool in chosen}
     edges = [x.name for each in folder.intent.edge_gateways if each.name in groups or not groups for x in each.edges]
-    names = {selector.name} if selector.name else {pool.name for pool in chosen}
-    return Removal(path, chosen, [pool for pool in pools if pool.name not in names], names, request, edges)
+    names = {selector.name} if selector.name else {pool.name for pool in chosen} - edited.keys()
+    deleted = [_part(x, closing[x.name], listed=True) if x.name in edited else x for x in chosen]
+    remaining = [
+        _part(x, closing[x.name], listed=False) if x.name in edited else x for x in pools if x.name not in names
+    ]
+    return Removal(path, deleted, remaining, names, request, edges, set(edited))
+
+
+def _part(pool: PoolSpec, indices: Collection[int], *, listed: bool) -> PoolSpec:
+    """Return the pool with only the port mappings and forwards that are, or are not, `listed` in `indices`."""
+    kept = [index for index in range(len(pool.forwards)) if (index in indices) == listed]
+    mappings, forwards = tuple(pool.port_mappings[i] for i in kept), tuple(pool.forwards[i] for i in kept)
+    return replace(pool, port_mappings=mappings, forwards=forwards)
+
+
+def remove_source(env: SetupEnv, path: Path, group: str | None, source: str) -> Removal:
+    """Take the prefix `source` off its pool's outbound sources, and delete the pool if it has no other use."""
+    with locked(path) as folder:
+        edges = folder.group(group)
+        pool, deleted = outbound.listing_pool(folder, edges, source), []
+        if pool and (change := outbound.plan_removal(folder, pool, source)):
+            adding.save(folder, [change])
+            env.report(f"{folder.file_of(pool.name)}: updated")
+        elif pool:
+            _delete(env, folder, deleted := [pool], {})
+    if pool:
+        server.note_other_orchestrators(env)
+    return Removal(path, deleted, [], {each.name for each in deleted}, None, [edge.name for edge in edges.edges])
 
 
 def _request(env: Environment, folder: Folder, selector: Selector) -> RemovalRequest:
@@ -93,8 +125,8 @@ def _request(env: Environment, folder: Folder, selector: Selector) -> RemovalReq
     return RemovalRequest(selector.ranges, group.name, address, selector.versions, edge_addresses)
 
 
-def _delete(env: SetupEnv, folder: Folder, pools: Sequence[PoolSpec]) -> None:
-    """Delete the manifests of these pools. One that has none left must be a single port forward too."""
+def _delete(env: SetupEnv, folder: Folder, pools: Sequence[PoolSpec], edited: dict[str, Json]) -> None:
+    """Delete the manifests of `pools`, and save the `edited` ones. A pool without one must be just an exposure."""
     declared = [pool for pool in pools if pool in folder.intent.pools]
     retained = folder.intent.retained()
     for pool in (pool for pool in pools if pool not in declared):
@@ -104,7 +136,9 @@ def _delete(env: SetupEnv, folder: Folder, pools: Sequence[PoolSpec]) -> None:
         if not is_single_forward(pool):
             text = f"{pool.name} has no manifest, and is not just this exposure"
             raise BgplbError(ExitCode.REFUSED, f"{text}; 'bgplb manifests apply --prune' deletes it")
-    folder.delete_all(declared)
+    folder.delete_all(declared, edited)
+    for name in edited:
+        env.report(f"{folder.file_of(name)}: updated")
     for pool in declared:
         env.report(f"{folder.file_of(pool.name)}: deleted")
 
@@ -122,6 +156,8 @@ def await_removal(
         running = open_ports(list(map(_spec, status["pools"])))
         reasons = [f"{x} is still forwarded" for x in running if request is not None and request.is_served_by(x)]
         reasons += _unconfirmed_reasons(status, names, removal.edges)
+        changed = (x for pool in status["pools"] if pool["name"] in removal.edited for x in pool["conditions"])
+        reasons += [condition["message"] for condition in changed if condition["reason"] == NOT_MAPPED]
         if not remaining and not reasons:
             return
         if any(condition["type"] == "IntentMissing" for pool in remaining for condition in pool["conditions"]):

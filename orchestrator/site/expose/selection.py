@@ -55,6 +55,11 @@ class RemovalRequest:
         all_open = list(open_ports(pools))
         return [pool for ports in self.ranges for pool in self._select(ports, all_open, pools)]
 
+    def indices(self, pool: PoolSpec) -> set[int]:
+        """Return the positions of the pool's port mappings that are exactly the requested ports."""
+        wanted = {(self.address, ports.protocol, ports.first, ports.last) for ports in self.ranges}
+        return {i for i, x in enumerate(pool.port_mappings) if (x.address, x.protocol, x.port, x.end_port) in wanted}
+
     def _select(self, ports: Ports, all_open: Sequence[OpenPorts], pools: Collection[PoolSpec]) -> list[PoolSpec]:
         requested = PortRule(self.address, ports.protocol, ports.first, ports.last, "")
         similar = [entry for entry in all_open if self._is_similar(ports, entry, ports.protocol)]

@@ -12,11 +12,13 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.files import parse
 from orchestrator.config.problems import ConfigError, Problem
 from orchestrator.config.yaml_text import MAX_BYTES
+from orchestrator.pki import crl
 from orchestrator.pki.keys import check_pair, expiry_of
 from orchestrator.site import install, local_network, preflight, systemd
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
 from orchestrator.site.etcd.members import await_member, check_restart
+from orchestrator.site.etcd.settings import CRL_FILE
 from orchestrator.site.host_bundle import File, HostBundle, bundle_files
 from orchestrator.site.local_settings import with_local_settings
 from orchestrator.site.waiting import wait_until
@@ -74,6 +76,11 @@ def read_bundle(file: Path) -> HostBundle:
             check_pair(pair.cert, pair.key, bundle.ca, name)
         except ValueError as error:
             problems.append(str(Problem(str(file), "", field, "value hidden", str(error))))
+    if bundle.etcd is not None and bundle.etcd.crl:
+        try:
+            crl.as_der(bundle.etcd.crl)
+        except ValueError:
+            problems.append(str(Problem(str(file), "", "etcd.crl", "value hidden", "a revocation list in PEM")))
     if problems:
         raise BgplbError(ExitCode.BAD_INPUT, "\n".join([*problems, "copy the file again: it was modified in transit"]))
     return bundle
@@ -103,6 +110,9 @@ async def _check_host(bundle: HostBundle, file: Path) -> None:
 
 
 async def install_and_start(env: SetupEnv, bundle: HostBundle, fill_etcd: FillEtcd | None = None) -> None:
+    if bundle.etcd is not None:  # an old bundle must not undo a revocation
+        options = bundle.etcd.model_copy(update={"crl": crl.newest(bundle.etcd.crl, env.etc / CRL_FILE)})
+        bundle = bundle.model_copy(update={"etcd": options})
     restart = set(await install_files(env, bundle, bundle_files(bundle, env.etc)))
     if bundle.role == "orchestrator":
         await systemd.separate_orchestrator(bundle.agent is not None)

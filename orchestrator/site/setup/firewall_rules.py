@@ -3,10 +3,21 @@
 from collections.abc import Sequence
 from pathlib import Path
 
+from dataplane.conntrack.control import PORT as SYNC_PORT
+from dataplane.host.networks import host_networks
 from orchestrator.site import firewall, firewall_service, systemd
 from orchestrator.site.environment import SetupEnv
 
 _NOT_PERSISTENT = "A reboot clears nft and iptables rules, so also add them to your firewall's configuration."
+
+
+def sync_openings(lan_address: str) -> list[firewall.Opening]:
+    """Return the port of conntrack sync, for the LAN in which this gateway has that address.
+
+    Nothing listens there until a pool has a session address. `bgplb expose` runs on the server, and could not open it.
+    """
+    lans = (each.prefix for each in host_networks(routes=False) if each.address == lan_address)
+    return [firewall.Opening("tcp", SYNC_PORT, version=6 if ":" in lan else 4, lan=lan) for lan in lans]
 
 
 async def check_firewall(env: SetupEnv, openings: Sequence[firewall.Opening], *, add: bool) -> bool:

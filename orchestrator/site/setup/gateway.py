@@ -19,13 +19,13 @@ from orchestrator.site.description import ControlHost
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
 from orchestrator.site.etcd import settings
-from orchestrator.site.host_bundle import UNITS, HostBundle, bundle_files
+from orchestrator.site.host_bundle import UNITS, HostBundle, as_yaml, bundle_files
 from orchestrator.site.join.client import JoinClient, connect
 from orchestrator.site.join.membership import Membership
 from orchestrator.site.join.protocol import Denied, Token
 from orchestrator.site.server import DISTRIBUTE_MANIFESTS
 from orchestrator.site.setup.bundle import Failure, HealthCheck, install_files, start_units, wait_until_healthy
-from orchestrator.site.setup.firewall_rules import check_firewall
+from orchestrator.site.setup.firewall_rules import check_firewall, sync_openings
 from orchestrator.site.setup.host import ca_pin, host_name, require_unconfigured, setup_lock
 
 _UNITS = (*UNITS["node-agent"], systemd.RENEW_TIMER)
@@ -41,6 +41,7 @@ class GatewayOptions:
     lan_address: str | None
     targets: tuple[str, ...]
     open_firewall: bool
+    allowed_targets: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,10 +78,11 @@ async def _plan(env: SetupEnv, options: GatewayOptions) -> _Plan:
 async def _install(env: SetupEnv, options: GatewayOptions, plan: _Plan) -> bool:
     """Enrol and start the services. Returns False if the firewall lacks rules."""
     lan, bfd = plan.lan, replace(firewall.BFD, tunnel_range=plan.tunnel_range)
-    restart = await _enrol(env, plan.member, options.token, lan)
+    restart = await _enrol(env, plan.member, options.token, lan, options.allowed_targets)
     env.report(f"{plan.member.name}: LAN address {lan.address}, ping targets {', '.join(lan.targets) or 'none'}")
     await systemd.install_units(plan.unit_files)
-    passable = await check_firewall(env, [bfd], add=options.open_firewall)
+    optional = sync_openings(lan.address) if options.open_firewall else []
+    passable = await check_firewall(env, [bfd, *optional], add=options.open_firewall)
     await start_units(env, _UNITS, restart)
     return passable
 
@@ -137,7 +139,9 @@ async def _lan(env: SetupEnv, server_ip: str, address: str | None, targets: tupl
     return Lan(address=address, targets=targets)
 
 
-async def _enrol(env: SetupEnv, member: Membership, token: Token | None, lan: Lan) -> tuple[str, ...]:
+async def _enrol(
+    env: SetupEnv, member: Membership, token: Token | None, lan: Lan, allowed_targets: tuple[str, ...] = ()
+) -> tuple[str, ...]:
     """Get the certificate and install the gateway's files. Returns the services that need a restart."""
     saved = Membership.read(env.etc)
     if saved is None:
@@ -156,7 +160,16 @@ async def _enrol(env: SetupEnv, member: Membership, token: Token | None, lan: La
     fields = {"schema": 1, "name": member.name, "role": "node-agent", "orchestrators": reply.orchestrators, "lan": lan}
     login = {"cert": reply.certificate, "key": member.key}
     bundle = HostBundle.model_validate({**fields, "ca": member.ca, "login": login})
-    return await install_files(env, bundle, bundle_files(bundle, env.etc) | member.files())
+    files = bundle_files(bundle, env.etc) | member.files()
+    if allowed_targets:
+        agent = files["node-agent.yaml"]
+        files["node-agent.yaml"] = agent._replace(text=agent.text + as_yaml({"allowed_targets": list(allowed_targets)}))
+    restart = await install_files(env, bundle, files)
+    path = env.etc / "node-agent.yaml"
+    if allowed_targets and load(path, NodeAgentConfig).allowed_targets != allowed_targets:
+        text = f"--allow-target has no effect, because {path} was modified locally"
+        raise BgplbError(ExitCode.REFUSED, f"{text}; set allowed_targets there and restart bgplb-node-agent")
+    return restart
 
 
 async def _tunnel_failures(env: SetupEnv) -> list[Failure]:

@@ -1,0 +1,133 @@
+"""The subcommands of `bgplb expose` that concern the gateways' LAN: `range`, `routes` and `outbound`."""
+
+import sys
+from functools import partial
+from typing import Annotated
+
+import typer
+
+from fsm.text import name_list
+from orchestrator.cli.environment import ConfigOption, environment
+from orchestrator.cli.expose.options import Address, DryRun, Group, Manifests, Wait, user_input
+from orchestrator.cli.expose.report import print_route_hints, report_outbound
+from orchestrator.cli.setup.common import reporting
+from orchestrator.config.problems import quoted
+from orchestrator.intent import exposures
+from orchestrator.intent.outbound import host_prefix
+from orchestrator.site.expose import adding, host_script, networks, outbound, removal, session_range, workflow
+from orchestrator.site.expose.folder import locate, locked, render
+from orchestrator.site.expose.host_routes import host_routes
+from orchestrator.site.expose.progress import poll_status
+
+
+def range_(
+    ctx: typer.Context,
+    ranges: Annotated[
+        list[str] | None, typer.Argument(metavar="[RANGE]...", help="Such as 192.168.1.240-250, or 'none'.")
+    ] = None,
+    *,
+    existing: Annotated[bool, typer.Option("--existing", help="Also give existing exposures an address.")] = False,
+    group: Group = None,
+    manifests: Manifests = None,
+    config: ConfigOption = None,
+) -> None:
+    """Name free LAN addresses, so that connections survive a failover.
+
+    Each new exposure of a LAN host then takes one, and the host sees it as the source. Choose addresses outside the
+    router's DHCP range. The ranges replace the earlier ones; without any, they are shown.
+
+    \b
+    Examples:
+      bgplb expose range 192.168.1.240-250
+      bgplb expose range 192.168.1.240-250 fd00::f0-fd00::ff --existing
+    """
+    env = reporting(environment(ctx))
+    if ranges:
+        with user_input(), locked(locate(env, manifests)) as folder:
+            entries = [] if ranges == ["none"] else list(dict.fromkeys(map(session_range.parse, ranges)))
+            gateways = networks.gateway_addresses(env, config, (edges := folder.group(group)).gateways)
+            session_range.save(folder, edges, entries, [(x, f"the gateway {name}") for name, x in gateways.items()])
+        for entry in networks.outside_lan(entries, gateways.values()):
+            print(f"warning: {entry} may not be on the gateways' LAN ({name_list(gateways.values())})", file=sys.stderr)
+    target = workflow.Target(manifests, group, config)
+    done = workflow.apply(
+        env, target, lambda folder, edges, *_: adding.plan_existing(folder, edges) if existing else []
+    )
+    taken = [address for spec in done.specs for address in spec.session_addresses]
+    free = sum(1 for _ in session_range.free_addresses(done.folder.intent, done.group, taken))
+    print(f"{', '.join(done.group.session_ranges)}: {free} free" if done.group.session_ranges else "no range is named")
+    if without := [pool.name for pool in done.pools if adding.lacks_session_address(pool, done.group)]:
+        print(f"A failover still resets the connections of {name_list(without)}; --existing changes that.")
+
+
+def routes(
+    ctx: typer.Context,
+    host: Annotated[str, typer.Argument(metavar="HOST", help="The host's address, as it was exposed or listed.")],
+    *,
+    group: Group = None,
+    manifests: Manifests = None,
+) -> None:
+    """Print the script that routes a LAN host's replies or outbound traffic through the gateways.
+
+    Run the script as root on that host, and again after each change. Its routes last through reboots. If the host needs
+    none, the script removes those of an earlier one.
+
+    \b
+    Examples:
+      bgplb expose routes 192.168.1.20
+    """
+    with user_input(), locked(locate(environment(ctx), manifests)) as folder:
+        edges = folder.group(group)
+        pools = folder.intent.pools_of(edges)
+        print(host_script.script(host_routes(exposures.parse_address("HOST", host), pools, edges.mtu)), end="")
+
+
+def outbound_(
+    ctx: typer.Context,
+    source: Annotated[str, typer.Argument(metavar="HOST", help="An address or prefix on the gateways' LAN.")],
+    *,
+    address: Address = None,
+    remove: Annotated[bool, typer.Option("--remove", help="Take the host off the list.")] = False,
+    group: Group = None,
+    dry_run: DryRun = False,
+    wait: Wait = 60,
+    manifests: Manifests = None,
+    config: ConfigOption = None,
+) -> None:
+    """Have a LAN host reach the internet from the server's public address, or not at all.
+
+    It needs `bgplb expose range`, and a route on the host, which it prints.
+
+    \b
+    Examples:
+      bgplb expose outbound 192.168.1.20
+      bgplb expose outbound 192.168.1.64/28 --address 203.0.113.11
+      bgplb expose outbound 192.168.1.20 --remove
+    """
+    env, target = reporting(environment(ctx)), workflow.Target(manifests, group, config)
+    with user_input():
+        try:
+            prefix = host_prefix(source)
+        except ValueError as error:
+            raise ValueError(f"HOST: {quoted(source)}: must be {error}") from None
+        if remove and dry_run:
+            raise ValueError("give either --remove or --dry-run")
+        public = exposures.parse_address("--address", address)
+        if public and (":" in public) != (":" in prefix):
+            raise ValueError("HOST and --address must agree: IPv4 is not translated to IPv6")
+    if remove:
+        done = removal.remove_source(env, locate(env, manifests), group, prefix)
+        if wait and done.names:
+            removal.await_removal(env, config, done, poll_status(env, config, wait), wait)
+        print(f"{source} is not listed. If it has bgplb's route, run on it what 'bgplb expose routes' now prints.")
+        return
+    with user_input():
+        planned = workflow.apply(env, target, partial(outbound.plan, prefix, public), dry_run=dry_run)
+    if dry_run:
+        print(render(planned.changes[0].document), end="")
+        return
+    other = 4 if ":" in prefix else 6
+    print(f"warning: the host's IPv{other} and other addresses keep the home line unless listed too", file=sys.stderr)
+    print_route_hints(planned)
+    if wait:
+        report_outbound(prefix, *workflow.await_results(env, target, planned, wait)[0], planned.group)

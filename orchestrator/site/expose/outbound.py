@@ -1,0 +1,64 @@
+"""Plans the manifest of `bgplb expose outbound`. All hosts that leave from one public address share a pool."""
+
+from collections.abc import Callable, Sequence
+from ipaddress import ip_network
+
+from fsm.overlap import intersects, span
+from fsm.records import EdgeGatewaySpec, PoolSpec
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.intent import exposures
+from orchestrator.site.expose import adding, networks, server, session_range
+from orchestrator.site.expose.adding import Change
+from orchestrator.site.expose.folder import Folder
+
+
+def listing_pool(folder: Folder, group: EdgeGatewaySpec, source: str) -> PoolSpec | None:
+    """Return the pool that lists exactly this prefix. Raises BgplbError if one lists a part of it, or more."""
+    for pool in folder.intent.pools_of(group):
+        for other in (each.source for each in pool.outbound_sources if intersects(span(each.source), span(source))):
+            if other != source:
+                raise BgplbError(ExitCode.REFUSED, f"{source} overlaps the source {other} of {pool.name}; remove that")
+            return pool
+    return None
+
+
+def plan(
+    source: str,
+    public: str,
+    folder: Folder,
+    group: EdgeGatewaySpec,
+    own: set[str],
+    site_networks: Callable[[], Sequence[networks.Network]],
+) -> list[Change]:
+    """Return the change that has the prefix `source` leave from `public`, or from the edge's own address if empty."""
+    version, public = ip_network(source).version, server.mapping_address(public, group, own)
+    pools = folder.intent.pools_of(group)
+    listed = listing_pool(folder, group, source)
+    pool = next((x for x in ([listed] if listed else pools) if _leaves_from(x, version, public)), None)
+    if listed and not pool:
+        text = f"{source} leaves from another address, in {listed.name}; remove it there first, with --remove"
+        raise BgplbError(ExitCode.REFUSED, text)
+    if pool is not None:
+        document = folder.document(pool)
+    else:
+        host = source.partition("/")[0]
+        in_use = [*site_networks(), *networks.likely_networks(host, "the source")]
+        address = adding.pool_address(folder.intent, adding.Addresses(version, public, ""), [public, *own], in_use)
+        hop = session_range.allocate(folder.intent, group, version, [host])
+        name = adding.free_name(folder, exposures.outbound_pool_name(version, public))
+        document = exposures.outbound_manifest(name, group.name, address, hop, public)
+    sources = dict.fromkeys((*(each.source for each in (pool.outbound_sources if pool else ())), source))
+    return adding.changes(folder, [exposures.with_sources(document, list(sources))])
+
+
+def _leaves_from(pool: PoolSpec, version: int, public: str) -> bool:
+    edge = pool.outbound.edge if pool.outbound and not pool.forwards else ()
+    return any((ip_network(each.source).version, each.to) == (version, public) for each in edge)
+
+
+def plan_removal(folder: Folder, pool: PoolSpec, source: str) -> Change | None:
+    """Return the change that takes `source` out of `pool`, or None if nothing would be left of the pool."""
+    sources = [each.source for each in pool.outbound_sources if each.source != source]
+    if not sources and not pool.forwards:
+        return None
+    return adding.changes(folder, [exposures.with_sources(folder.document(pool), sources)])[0]

@@ -1,0 +1,196 @@
+"""The options and subcommands of `bgplb expose` for LAN hosts. Packets are tested in tests/lab."""
+
+import json
+import re
+from dataclasses import replace
+
+import pytest
+from typer.testing import CliRunner
+
+from orchestrator.cli.main import app
+from orchestrator.intent.folder import read_folder
+from tests.cli.test_expose import environment, expose, files, folder
+
+__all__ = ["folder"]
+
+HOST = "192.168.1.20"
+RANGE = "range 192.168.1.240-242"
+
+
+def run(folder, words, code=0, lan_address=""):
+    """Run a subcommand that has no --wait."""
+    env = environment(folder, lan_address)
+    result = CliRunner().invoke(app, ["expose", *words.split()], obj=env, catch_exceptions=False)
+    assert result.exit_code == code, result.output
+    return result.stdout if "json" in words else result.output
+
+
+def pools(folder):
+    return {pool.name: pool for pool in read_folder(folder).pools if pool.port_mappings or pool.outbound}
+
+
+def session_addresses(folder):
+    return {name: pool.session_addresses for name, pool in pools(folder).items()}
+
+
+def test_new_exposures_take_addresses_of_the_range_and_existing_ones_only_on_request(folder):
+    expose(folder, f"25 --to {HOST}")
+    assert "resets the connections of expose-tcp-25" in run(folder, RANGE)
+    for words in (f"25 --to {HOST}", f"80 --to {HOST}", "81 --to gateway", f"82 --to {HOST} --no-keep-connections"):
+        expose(folder, words)
+    assert [name for name, each in session_addresses(folder).items() if each] == ["expose-tcp-80"]
+    assert "0 free" in run(folder, "range --existing")
+    taken = sorted(x for each in session_addresses(folder).values() for x in each)
+    assert taken == ["192.168.1.240", "192.168.1.241", "192.168.1.242"]
+
+    before = files(folder)
+    assert "--share-pool or --no-keep-connections" in expose(folder, f"83 --to {HOST}", 6)
+    assert files(folder) == before
+    expose(folder, "remove 80/tcp")
+    expose(folder, f"83 --to {HOST}")
+    assert session_addresses(folder)["expose-tcp-83"] == ("192.168.1.240",)
+
+
+def test_the_range_leaves_the_rest_of_the_group_alone_and_can_be_withdrawn(folder):
+    before = read_folder(folder)
+    run(folder, f"{RANGE} fd00::f0-fd00::ff")
+    (group,) = read_folder(folder).edge_gateways
+    assert group.session_ranges == ("192.168.1.240-192.168.1.242", "fd00::f0-fd00::ff")
+    assert (replace(group, session_ranges=()),) == before.edge_gateways
+    assert "19 free" in run(folder, "range")
+    assert "no range is named" in run(folder, "range none")
+    assert read_folder(folder).digest() == before.digest()
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("192.168.1.250-240", "at most 1024 unused LAN addresses"),
+        ("192.168.0.0/16", "at most 1024"),
+        ("224.0.0.1-9", "at most 1024"),
+        ("192.168.1.1-fd00::1", "at most 1024"),
+        ("lan", "'lan'"),
+        ("192.168.1.10-12", "192.168.1.11 is the gateway gw-a"),
+        ("192.168.1.16/29", f"{HOST} is the target of expose-tcp-80"),
+    ],
+)
+def test_a_bad_range_changes_nothing(folder, text, message):
+    expose(folder, f"80 --to {HOST}")
+    before = files(folder)
+    assert message in run(folder, f"range {text}", 3, "192.168.1.11")
+    assert files(folder) == before
+
+
+def test_a_range_outside_the_gateways_lan_gets_a_warning(folder):
+    assert "may not be on the gateways' LAN" in run(folder, RANGE, lan_address="10.10.0.11")
+    assert "warning" not in run(folder, RANGE, lan_address="192.168.1.11")
+
+
+def test_ports_of_one_host_share_a_pool_and_leave_it_one_by_one(folder):
+    run(folder, RANGE)
+    before = files(folder)
+    expose(folder, f"80,443/tcp --to {HOST} --share-pool")
+    expose(folder, f"443/udp --to {HOST} --share-pool")
+    expose(folder, f"80 --to {HOST}:8080 --http-path /up")
+    expose(folder, "25 --to 192.168.1.21 --share-pool")
+    shared = "expose-host-192-168-1-20"
+    assert session_addresses(folder) == {shared: ("192.168.1.240",), "expose-host-192-168-1-21": ("192.168.1.241",)}
+    assert [each.to_port for each in pools(folder)[shared].forwards] == [8080, 443, 443]
+    assert "checks port 80 already" in expose(folder, f"443 --to {HOST} --http-path /", 3)
+    assert "remove this port from it first" in expose(folder, "443/tcp --to 192.168.1.21", 6)
+
+    expose(folder, "remove 80/tcp")
+    pool = pools(folder)[shared]
+    assert ([each.label for each in pool.port_mappings], pool.health_check) == (["443/tcp", "443/udp"], None)
+    expose(folder, "remove 443/tcp+udp")
+    expose(folder, "remove 25/tcp")
+    assert files(folder) == before
+
+
+def test_keeping_client_addresses_needs_a_range_and_prints_the_hosts_script_when_it_changes(folder):
+    words = f"2222 --to {HOST}:22 --keep-client-address"
+    assert "bgplb expose range 192.168.1.240" in expose(folder, words, 8)
+    run(folder, RANGE)
+    printed = expose(folder, words)
+    assert run(folder, f"routes {HOST}") in printed and "lock out" not in printed
+    assert "default via 192.168.1.240" in printed and "tcp ct original proto-dst 22 " in printed
+    assert "the checks from 198.18.0.0/16" in printed
+    assert "#!/bin/sh" not in expose(folder, f"2222 --to {HOST}:22")
+    (row,) = json.loads(run(folder, "list -o json"))["exposures"]
+    assert (row["keeps_client_address"], row["session_addresses"]) == (True, ["192.168.1.240"])
+    assert "add --no-keep-client-address" in expose(folder, f"2222 --to {HOST}:22 --no-keep-connections", 3)
+    assert "rm -f $routes $unit" in expose(folder, f"2222 --to {HOST}:22 --no-keep-client-address")
+    assert pools(folder)["expose-tcp-2222"].forwards[0].masquerade
+
+
+def test_removing_a_port_that_kept_client_addresses_names_the_host_to_clean(folder):
+    run(folder, RANGE)
+    expose(folder, f"22,80 --to {HOST} --keep-client-address")
+    expose(folder, f"25 --to {HOST}")
+    assert f"bgplb expose routes {HOST}" in expose(folder, "remove 22/tcp")
+    assert "routes" not in expose(folder, "remove 25/tcp")
+
+
+def test_one_port_of_a_host_cannot_reply_through_two_pools(folder):
+    run(folder, RANGE)
+    expose(folder, f"500-510/udp --to {HOST} --keep-client-address")
+    second = f"600/udp --to {HOST}:505 --keep-client-address"
+    assert "--share-pool" in expose(folder, second, 6)
+    assert "sees no firewall without --udp-request" in expose(folder, f"{second} --share-pool")
+    expose(folder, f"700/udp --to {HOST}:505")
+
+    file = folder / "expose-udp-700.yaml"  # by hand: its check must then fail
+    file.write_text(file.read_text().replace("toPort: 505", "toPort: 505\n    masquerade: false"))
+    assert not pools(folder)["expose-udp-700"].forwards[0].masquerade
+    assert len(set(re.findall("meta mark set .*", run(folder, f"routes {HOST}")))) == 1
+
+
+def test_an_allow_list_warns_of_the_same_port_in_the_other_ip_version(folder):
+    expose(folder, "22 --to fd00::20")
+    assert "still open to everyone over IPv6" in expose(folder, f"22 --to {HOST} --allow 203.0.113.0/24")
+    assert "still open" not in expose(folder, "22 --to fd00::20 --allow 2001:db8::/32")
+
+
+def test_an_allow_list_is_replaced_kept_and_lifted(folder):
+    def allowed(options):
+        expose(folder, f"22 --to {HOST} {options}")
+        return pools(folder)["expose-tcp-22"].port_mappings[0].sources
+
+    assert allowed("--allow 203.0.113.0/24 --allow 198.51.100.7") == ("203.0.113.0/24", "198.51.100.7/32")
+    assert allowed("--allow 203.0.113.0/25") == allowed("--check-interval 5") == ("203.0.113.0/25",)
+    assert "203.0.113.0/25" in run(folder, "list")
+    assert allowed("--allow any") == ()
+
+
+@pytest.mark.parametrize("text", ["203.0.113.1/24", "2001:db8::/32", "any,198.51.100.7", "example.com", ","])
+def test_a_bad_allow_list_opens_no_port(folder, text):
+    assert "--allow" in expose(folder, f"22 --to {HOST} --allow {text}", 3)
+    assert not pools(folder)
+
+
+def test_outbound_hosts_of_one_public_address_share_a_pool_until_the_last_is_removed(folder):
+    assert "bgplb expose range" in expose(folder, f"outbound {HOST}", 8)
+    run(folder, RANGE)
+    before = files(folder)
+    assert "default via 192.168.1.240" in expose(folder, f"outbound {HOST}")
+    assert "On each host of 192.168.1.64/28" in expose(folder, "outbound 192.168.1.64/28")
+    assert "default via 192.168.1.240 src 192.168.1.70" in run(folder, "routes 192.168.1.70")
+    expose(folder, "outbound 192.168.1.21 --address 203.0.113.11")
+    rows = json.loads(run(folder, "list -o json"))["outbound"]
+    assert {(row["source"], row["public_address"], row["pool"]) for row in rows} == {
+        (f"{HOST}/32", "", "outbound"),
+        ("192.168.1.64/28", "", "outbound"),
+        ("192.168.1.21/32", "203.0.113.11", "outbound-203-0-113-11"),
+    }
+    assert "overlaps the source 192.168.1.64/28" in expose(folder, "outbound 192.168.1.70", 6)
+    assert "leaves from another address" in expose(folder, "outbound 192.168.1.21", 6)
+    for source in (HOST, HOST, "192.168.1.64/28", "192.168.1.21"):
+        expose(folder, f"outbound {source} --remove")
+    assert files(folder) == before
+
+
+@pytest.mark.parametrize("words", ["0.0.0.0/0", "192.168.1.20/24", "mail", f"{HOST} --address 2001:db8::1"])
+def test_a_bad_outbound_host_changes_nothing(folder, words):
+    run(folder, RANGE)
+    assert "HOST" in expose(folder, f"outbound {words}", 3)
+    assert not pools(folder)
