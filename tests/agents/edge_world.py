@@ -1,8 +1,8 @@
 """An edge agent with everything around it in memory."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -151,6 +151,23 @@ class EdgeWorld(AgentWorld[EdgePoolController]):
         finally:
             patch.undo()
 
+    def _is_idle(self) -> bool:
+        return super()._is_idle() and not self.agent.command_queue.pending and not self.agent.failovers.running
+
+    @contextmanager
+    def lingering(self) -> Iterator[None]:
+        """Keep the old owners of the block's planned moves lingering: their timers start when the block ends."""
+        drain, released = self.agent.moves._drain, asyncio.Event()
+
+        async def held(commands: Mapping[str, EdgePool]) -> None:
+            await released.wait()
+            await drain(commands)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(self.agent.moves, "_drain", held)
+            yield
+        released.set()
+
     def session(self, gateway: str, up: bool) -> None:
         """Its BGP session comes up, or falls."""
         tunnel = next(t for t in self.agent.state.base.tunnels if t.name == gateway)
@@ -217,5 +234,5 @@ async def serving(world: EdgeWorld, owner: str = "gw-a", epoch: int = 1) -> Asyn
         world.deliver(("web", command(owner, epoch)), base=make_tunnel_config("edge", "edge-1", WEB, MAIL))
         await world.confirmed(command(owner, epoch))
         await eventually(lambda: "rp_filter" in repr(world.operations) or world.kernel.ruleset, "the first reconcile")
-        await asyncio.sleep(0.02)
+        await world.idle()
         yield agent

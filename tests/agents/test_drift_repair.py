@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import replace
-from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -12,17 +11,16 @@ import pytest
 from dataplane.errors import KernelRefused
 from dataplane.model import KernelState
 from dataplane.rtnetlink.removals import Removal
-from orchestrator.agents import drift_repair
+from orchestrator.agents import drift_repair, runtime
 from orchestrator.agents.drift_repair import DriftRepair
 from orchestrator.agents.node import tunnels
 from orchestrator.agents.problems import Problems
 from tests.agents.edge_world import EdgeWorld, serving
-from tests.agents.fakes import FakeRemovals, RealClock, eventually
+from tests.agents.fakes import FakeRemovals, eventually
 from tests.agents.node_world import NodeWorld, gateway
+from tests.contract.store.clocks import VirtualClock
 
 BY_HAND = Removal("a route", "ip (process 7)")
-SOON_S = 0.5
-"""Far below the seconds between two looks of an agent."""
 
 
 class DriftingHost:
@@ -32,7 +30,8 @@ class DriftingHost:
         self.source, self.repairs, self.gone = FakeRemovals(), 0, False
         self.logged: list[str] = []
         self.problems = Problems(lambda event, **fields: None)
-        self.repair = DriftRepair(self.source, self.restore, RealClock(), self.problems, self.log)
+        self.clock = VirtualClock()
+        self.repair = DriftRepair(self.source, self.restore, self.clock, self.problems, self.log)
 
     def log(self, event: str, **fields: object) -> None:
         self.logged.append(f"{event}: {fields['what']} by {fields['taken_by']}")
@@ -47,6 +46,11 @@ class DriftingHost:
         self.gone = True
         self.source.notify(removal)
 
+    async def next_repair(self) -> float:
+        """Advance the clock to the next repair, and return the virtual seconds that passed."""
+        before = self.repairs
+        return await self.clock.advance_until(lambda: self.repairs > before, limit_s=1)
+
 
 @pytest.fixture
 async def host() -> AsyncIterator[DriftingHost]:
@@ -60,12 +64,11 @@ async def host() -> AsyncIterator[DriftingHost]:
 
 
 async def test_burst_of_kernel_removals_triggers_one_repair(host: DriftingHost) -> None:
-    for _ in range(1000):
-        host.remove()
-        if host.repairs == 0:
-            await asyncio.sleep(0)
-    await eventually(lambda: host.repairs, "a look")
-    await asyncio.sleep(3 * drift_repair.MIN_BACKOFF_S)
+    for _ in range(50):
+        for _ in range(20):
+            host.remove()
+        await host.clock.advance(0.001)
+    await host.clock.advance(1)
     assert host.repairs == 1
     assert host.logged == ["kernel state restored: a route by ip (process 7)"]
 
@@ -73,39 +76,34 @@ async def test_burst_of_kernel_removals_triggers_one_repair(host: DriftingHost) 
 async def test_repeated_removals_are_repaired_with_backoff_and_name_the_program(
     host: DriftingHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(drift_repair, "MIN_BACKOFF_S", 0.01)
-    monkeypatch.setattr(drift_repair, "BACKOFF_RESET_S", 0.4)
-    loop, stamps = asyncio.get_running_loop(), [0.0]
-    while len(stamps) <= drift_repair.BACKOFF_AFTER_REPAIRS + 4:
+    waited = []
+    for _ in range(drift_repair.BACKOFF_AFTER_REPAIRS + 4):
         host.remove()
-        await eventually(lambda: not host.gone, "it is back")
-        stamps.append(loop.time())
+        waited.append(await host.next_repair())
     assert "a route of bgplb is removed repeatedly, last by ip (process 7)" in host.problems.get(
         drift_repair.PROBLEM_KEY
     )
-    waited = [after - before for before, after in pairwise(stamps[1:])]
     assert waited[-1] > 4 * drift_repair.MIN_BACKOFF_S
+    monkeypatch.setattr(drift_repair, "BACKOFF_RESET_S", 0.01)  # real time, counted from the next repair
+    host.remove()
+    await host.next_repair()
     await eventually(lambda: not host.problems, "no problem any more once it is calm")
     host.remove()
-    began = loop.time()
-    await eventually(lambda: not host.gone, "it is back")
-    assert loop.time() - began < waited[-1]
+    assert await host.next_repair() < 2 * drift_repair.MIN_BACKOFF_S
 
 
 async def test_drift_repair_backoff_does_not_overflow_after_days(host: DriftingHost) -> None:
     host.repair._consecutive_repairs = 5000
     host.repair._last_repair_s = -1e9
     host.remove()
-    await eventually(lambda: host.repairs == 1, "the next look")
+    await host.next_repair()
+    assert host.repairs == 1
 
 
-async def test_agents_own_removals_are_not_reported_as_drift(
-    host: DriftingHost, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(drift_repair, "MIN_BACKOFF_S", 0.001)
-    for looks in range(1, 2 * drift_repair.BACKOFF_AFTER_REPAIRS):
+async def test_agents_own_removals_are_not_reported_as_drift(host: DriftingHost) -> None:
+    for _ in range(2 * drift_repair.BACKOFF_AFTER_REPAIRS):
         host.source.notify(BY_HAND)
-        await eventually(lambda wanted=looks: host.repairs == wanted, "a look")  # type: ignore[misc]
+        await host.next_repair()
     assert (host.logged, bool(host.problems)) == ([], False)
 
 
@@ -116,7 +114,7 @@ async def test_failed_removal_subscription_is_reported_and_not_fatal() -> None:
 
     machine = DriftingHost()
     machine.source = Deaf()
-    await DriftRepair(machine.source, machine.restore, RealClock(), machine.problems, machine.log).run()
+    await DriftRepair(machine.source, machine.restore, machine.clock, machine.problems, machine.log).run()
     assert "subscribe" in machine.problems.get(drift_repair.PROBLEM_KEY)
 
 
@@ -124,31 +122,43 @@ def without_routes_and_rules(state: KernelState) -> KernelState:
     return replace(state, routes=frozenset(), rules=frozenset())
 
 
-async def test_edge_restores_removed_routes_immediately(tmp_path: Path) -> None:
+async def stop_periodic_passes(world: EdgeWorld | NodeWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+    """From now on, only a removal event can cause a repair."""
+    monkeypatch.setattr(runtime, "TICK_S", 3600.0)
+    world.agent.runtime.wake.set()
+    await world.idle()
+
+
+async def test_edge_restores_removed_routes_immediately(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     world = EdgeWorld(tmp_path)
     async with serving(world):
-        await asyncio.sleep(0.1)
+        await stop_periodic_passes(world, monkeypatch)
         before = world.kernel.state.routes
         world.kernel.kernel.state = without_routes_and_rules(world.kernel.state)
         world.removals.notify(BY_HAND)
-        await eventually(lambda: world.kernel.state.routes == before, "all routes", SOON_S)
+        await eventually(lambda: world.kernel.state.routes == before, "all routes")
 
 
-async def test_gateway_restores_removed_routes_rules_and_nft_table_immediately(tmp_path: Path) -> None:
+async def test_gateway_restores_removed_routes_rules_and_nft_table_immediately(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tunnels, "POLL_INTERVAL_S", 3600.0)  # a silent tunnel would start a pass too
     world = NodeWorld(tmp_path)
     async with gateway(world):
+        await stop_periodic_passes(world, monkeypatch)
         before, table = world.kernel.state, world.kernel.ruleset
         assert before.rules and before.routes and table
         world.kernel.kernel.state, world.kernel.ruleset = without_routes_and_rules(before), None
         world.removals.notify(BY_HAND)
-        await eventually(lambda: world.kernel.state == before and world.kernel.ruleset == table, "all", SOON_S)
+        await eventually(lambda: world.kernel.state == before and world.kernel.ruleset == table, "all")
 
 
 async def test_deleted_tunnel_is_recreated_immediately(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tunnels, "POLL_INTERVAL_S", 60.0)  # who looks for silent tunnels would find it too
+    monkeypatch.setattr(tunnels, "POLL_INTERVAL_S", 3600.0)  # a silent tunnel would start a pass too
     world = NodeWorld(tmp_path)
     async with gateway(world):
+        await stop_periodic_passes(world, monkeypatch)
         before = world.kernel.state
         world.wireguard.vanish("bgplb-e0")
         world.removals.notify(Removal("interface bgplb-e0"))
-        await eventually(lambda: world.kernel.state == before, "the tunnel and all that was on it", SOON_S)
+        await eventually(lambda: world.kernel.state == before, "the tunnel and all that was on it")

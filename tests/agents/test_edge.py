@@ -62,10 +62,11 @@ async def test_failover_revokes_old_allowed_ips_then_grants_new_ones_then_switch
 async def test_planned_move_grants_allowed_ips_switches_the_route_and_revokes_old_ones_later(world: EdgeWorld) -> None:
     async with serving(world):
         mark = len(world.operations)
-        world.deliver(("web", command("gw-b", 2, planned=True)))
-        report = await world.confirmed(command("gw-b", 2))
-        assert report.lingering
-        assert world.senders(PREFIX) == {"gw-a", "gw-b"}, "answers under way may still come"
+        with world.lingering():
+            world.deliver(("web", command("gw-b", 2, planned=True)))
+            report = await world.confirmed(command("gw-b", 2))
+            assert report.lingering
+            assert world.senders(PREFIX) == {"gw-a", "gw-b"}, "answers under way may still come"
         await eventually(lambda: world.senders(PREFIX) == {"gw-b"}, "the linger ends")
         steps = world.since(mark)
         assert [step[0] for step in steps] == ["save", "wireguard", "kernel", "wireguard"]
@@ -76,11 +77,12 @@ async def test_planned_move_grants_allowed_ips_switches_the_route_and_revokes_ol
 
 async def test_failover_cancels_the_delayed_allowed_ips_revocation_of_a_planned_move(world: EdgeWorld) -> None:
     async with serving(world):
-        world.deliver(("web", command("gw-b", 2, planned=True)))
-        await world.confirmed(command("gw-b", 2))
-        world.deliver(("web", command("gw-a", 3)))
-        await world.confirmed(command("gw-a", 3))
-        assert world.senders(PREFIX) == {"gw-a"}
+        with world.lingering():
+            world.deliver(("web", command("gw-b", 2, planned=True)))
+            await world.confirmed(command("gw-b", 2))
+            world.deliver(("web", command("gw-a", 3)))
+            await world.confirmed(command("gw-a", 3))
+            assert world.senders(PREFIX) == {"gw-a"}
         await asyncio.sleep(0.06)
         assert world.senders(PREFIX) == {"gw-a"}, "the old linger must not end the new one"
 
@@ -91,7 +93,7 @@ async def test_edge_refuses_an_old_epoch_without_touching_the_kernel(world: Edge
         world.deliver(("other", command("gw-b", 4)))
         await eventually(lambda: any(event == "command refused" for event, _ in world.logged), "a refusal")
         world.deliver(("web", command("gw-b", 4)))
-        await asyncio.sleep(0.05)
+        await world.idle()
         assert world.since(mark) == []
         assert world.senders(PREFIX) == {"gw-a"}
 
@@ -102,6 +104,7 @@ async def test_edge_restart_without_the_store_changes_nothing(world: EdgeWorld) 
     mark = len(world.operations)
     async with world.running(link=False):
         await asyncio.sleep(0.1)
+        await world.idle()
         assert world.since(mark) == [], "all is as it should be: not one operation"
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g0"]
 
@@ -121,7 +124,7 @@ async def test_edge_epoch_fence_survives_an_agent_restart(world: EdgeWorld) -> N
     async with world.running():
         mark = len(world.operations)
         world.deliver(("web", command("gw-b", 6)))
-        await asyncio.sleep(0.1)
+        await world.idle()
         assert world.since(mark) == []
         assert world.agent_report().highest_epoch == 7
 
@@ -133,10 +136,12 @@ async def test_edge_keeps_live_routes_after_losing_its_state_file(world: EdgeWor
     mark = len(world.operations)
     async with world.running():
         await asyncio.sleep(0.1)
+        await world.idle()
         assert world.since(mark, "kernel", "wireguard", "nft") == [], "it knows nothing yet, so it tidies nothing"
         world.deliver(("web", command("gw-a", 1)), base=make_tunnel_config("edge", "edge-1", WEB, MAIL))
         await world.confirmed(command("gw-a", 1))
         await asyncio.sleep(0.05)
+        await world.idle()
         gone = [op for _, op in world.since(mark, "kernel") if isinstance(op, DeleteRoute | DeleteLink)]
         assert gone == []
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g0"]
@@ -299,7 +304,7 @@ async def test_edge_drift_check_racing_with_a_move_does_not_restore_the_old_owne
         world.kernel.before_write = meanwhile
         await agent.audit()
         await world.confirmed(command("gw-b", 3), "mail")
-        await asyncio.sleep(0.05)
+        await world.idle()
         assert world.kernel.routes_to(MAIL[0]) == ["bgplb-g1"]
         assert world.senders(MAIL[0]) == {"gw-b"}
 
@@ -326,7 +331,9 @@ async def test_one_pool_whose_command_fails_does_not_hold_up_the_others(
         world.deliver(("mail", command("gw-c", 2, MAIL)))
         await eventually(lambda: (r := world.report("mail")) is not None and r.error, "no tunnel to gw-c")
         monkeypatch.setattr(edge_module, "RETRY_S", 30.0)  # were the retry waited for, the next one would be late
-        await asyncio.sleep(0.25)
+        turns = world.agent.command_queue.progress
+        world.agent.command_queue.wake.set()
+        await eventually(lambda: world.agent.command_queue.progress > turns, "another attempt")
         world.deliver(("web", command("gw-b", 3)))
         await world.confirmed(command("gw-b", 3))
         report = world.report("mail")

@@ -21,6 +21,7 @@ from orchestrator.agents.edge import backlog, cohorts, steering
 from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.pool import PoolEntry
+from orchestrator.agents.edge.steering import REVOKE_TIMEOUT_S
 from tests.agents.edge_world import EdgeWorld, command
 from tests.agents.fakes import KEYS, MAIL, PARKING, WEB, eventually, key_of, make_tunnel_config
 
@@ -355,9 +356,10 @@ async def test_batch_of_planned_moves_grants_and_later_revokes_allowed_ips_in_on
 ) -> None:
     async with serving_pools(world, FEW):
         mark = len(world.operations)
-        world.deliver(*commands_for(FEW, "gw-b", 4, planned=True))
-        await wait_until_owned(world, FEW, "gw-b", 4)
-        assert all(world.report(pool).lingering for pool in FEW)  # type: ignore[union-attr]
+        with world.lingering():
+            world.deliver(*commands_for(FEW, "gw-b", 4, planned=True))
+            await wait_until_owned(world, FEW, "gw-b", 4)
+            assert all(world.report(pool).lingering for pool in FEW)  # type: ignore[union-attr]
         await eventually(lambda: not any(world.report(pool).lingering for pool in FEW), "the linger ends")  # type: ignore[union-attr]
         kinds = [kind for kind, _ in world.since(mark)]
         assert kinds == ["save", "wireguard", *["kernel"] * len(FEW), "wireguard"]
@@ -365,11 +367,12 @@ async def test_batch_of_planned_moves_grants_and_later_revokes_allowed_ips_in_on
 
 async def test_delayed_batch_revocation_of_allowed_ips_spares_a_pool_that_moved_back(world: EdgeWorld) -> None:
     async with serving_pools(world, FEW):
-        world.deliver(*commands_for(FEW, "gw-b", 4, planned=True))
-        await wait_until_owned(world, FEW, "gw-b", 4)
-        back = dict(list(FEW.items())[:1])
-        world.deliver(*commands_for(back, "gw-a", 5))
-        await wait_until_owned(world, back, "gw-a", 5)
+        with world.lingering():
+            world.deliver(*commands_for(FEW, "gw-b", 4, planned=True))
+            await wait_until_owned(world, FEW, "gw-b", 4)
+            back = dict(list(FEW.items())[:1])
+            world.deliver(*commands_for(back, "gw-a", 5))
+            await wait_until_owned(world, back, "gw-a", 5)
         rest = {pool: prefixes for pool, prefixes in FEW.items() if pool not in back}
         await eventually(lambda: not any(world.report(p).lingering for p in rest), "the linger ends")  # type: ignore[union-attr]
         for pool, (prefix,) in FEW.items():
@@ -405,14 +408,16 @@ async def test_hung_tunnel_does_not_keep_pools_from_moving_off_it(
     world: EdgeWorld, monkeypatch: pytest.MonkeyPatch, by_plan: bool
 ) -> None:
     whole = world.wireguard.update
+    timed_out = asyncio.Event()
 
     async def update(name: str, updates: Any) -> None:
         if name == "bgplb-g0" and name in world.wireguard.broken:
-            await asyncio.sleep(1.0)
+            await timed_out.wait()
         await whole(name, updates)
 
     async with serving_pools(world, FEW, plan=(Plan("gw-b", 4, 3),)):
         monkeypatch.setattr(world.wireguard, "update", update)
+        monkeypatch.setattr(steering, "REVOKE_TIMEOUT_S", REVOKE_TIMEOUT_S)
         world.wireguard.broken["bgplb-g0"] = KernelTimeout("set peers", 1.0)
         if by_plan:
             die(world)
@@ -420,8 +425,9 @@ async def test_hung_tunnel_does_not_keep_pools_from_moving_off_it(
             world.deliver(*commands_for(FEW, "gw-b", 4))
         prefixes = [prefix for found in FEW.values() for prefix in found]
         await eventually(
-            lambda: all(world.kernel.routes_to(prefix) == ["bgplb-g1"] for prefix in prefixes), "the routes", 0.7
+            lambda: all(world.kernel.routes_to(prefix) == ["bgplb-g1"] for prefix in prefixes), "the routes"
         )
+        timed_out.set()
         await eventually(lambda: all((r := world.report(p)) is not None and r.error for p in FEW), "no confirmation")
         assert not any((r := world.report(p)) is not None and r.installed and r.epoch == 4 for p in FEW)
         del world.wireguard.broken["bgplb-g0"]

@@ -40,7 +40,7 @@ async def armed(world: EdgeWorld, command: EdgePool = ARMED, link: bool = True) 
         world.deliver(("web", command), base=make_tunnel_config("edge", "edge-1", WEB, MAIL))
         await eventually(lambda: world.kernel.routes_to(PREFIX), "the route")
         await eventually(lambda: set(agent.tunnels.links) == {"gw-a", "gw-b"}, "the tunnels")
-        await asyncio.sleep(0.05)
+        await world.idle()
         for gateway in ("gw-a", "gw-b"):
             world.session(gateway, up=True)
         await eventually(
@@ -69,8 +69,11 @@ async def test_edge_executes_its_plan_immediately_and_reports_it(world: EdgeWorl
         assert agent.state.fence.highest_epoch == 4
 
 
-async def test_executed_plan_is_reported_before_the_owners_failure(world: EdgeWorld) -> None:
+async def test_executed_plan_is_reported_before_the_owners_failure(
+    world: EdgeWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A leader that heard of the death alone would decide the same once more, and take time from who is doing it."""
+    monkeypatch.setattr(failover, "REPORT_DELAY_S", 3600.0)
     async with armed(world):
         messages: list[str] = []
 
@@ -90,7 +93,7 @@ async def test_executed_plan_is_reported_before_the_owners_failure(world: EdgeWo
 
 
 async def test_hung_plan_does_not_block_the_health_report(world: EdgeWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(failover, "REPORT_DELAY_S", 0.05)
+    monkeypatch.setattr(failover, "REPORT_DELAY_S", 3600.0)
     async with armed(world):
         go = asyncio.Event()
 
@@ -101,6 +104,7 @@ async def test_hung_plan_does_not_block_the_health_report(world: EdgeWorld, monk
         die(world)
         await asyncio.sleep(0.1)
         assert world.agent_report().gateways["gw-a"].session == "up"
+        monkeypatch.setattr(failover, "REPORT_DELAY_S", 0.05)  # has passed by now
         world.agent.observe()  # as with each further probe that is not answered
         assert world.agent_report().gateways["gw-a"].session == "down"
         go.set()
@@ -112,7 +116,7 @@ async def test_edge_executes_its_plan_without_the_store(world: EdgeWorld) -> Non
         pass
     async with world.running(link=False) as agent:
         await eventually(lambda: set(agent.tunnels.links) == {"gw-a", "gw-b"}, "the tunnels")
-        await asyncio.sleep(0.05)
+        await world.idle()
         for gateway in ("gw-a", "gw-b"):
             world.session(gateway, up=True)
         await eventually(lambda: agent.health.observation("gw-a").session == "up", "the session")
@@ -129,7 +133,7 @@ async def test_executed_plan_survives_an_edge_restart(world: EdgeWorld) -> None:
         report = await world.confirmed(command("gw-b", 4))
         assert report.executed_plan == 4
         world.deliver(("web", ARMED))
-        await asyncio.sleep(0.1)
+        await world.idle()
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g1"], "the old command is below what it did"
 
 
@@ -330,7 +334,7 @@ async def test_plan_is_refused_harmlessly_after_another_pool_took_its_prefix(wor
         world.deliver(("mail", command("gw-b", 7)))
         await world.confirmed(command("gw-b", 7), "mail")
         die(world)
-        await asyncio.sleep(0.1)
+        await eventually(lambda: world.agent.moves.entry_for("web").error, "the refusal")
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g1"], "as the other pool has it"
         world.deliver(("mail", command("gw-b", 8)))
         await world.confirmed(command("gw-b", 8), "mail")

@@ -104,9 +104,11 @@ async def test_gateway_agent_restart_keeps_its_bgp_announcement_and_changes_noth
     mark = len(world.operations)
     async with world.running():
         await asyncio.sleep(0.1)
+        await world.idle()
         assert world.announced() == {"web"}
         world.deliver(("web", node_pool(True, 1)), base=make_tunnel_config("node", "gw-a", ("192.0.2.0/26",)))
         await asyncio.sleep(0.1)
+        await world.idle()
         assert world.announced() == {"web"}
         assert world.since(mark) == [], "not one operation on what is right"
 
@@ -118,6 +120,7 @@ async def test_gateway_keeps_live_routes_after_losing_its_state_file(world: Node
     mark = len(world.operations)
     async with world.running():
         await asyncio.sleep(0.1)
+        await world.idle()
         assert world.since(mark) == [], "it knows nothing yet, so it tidies nothing"
         world.deliver(("web", node_pool(True, 1)), base=make_tunnel_config("node", "gw-a", ("192.0.2.0/26",)))
         await eventually(lambda: (r := world.agent_report()) is not None and r.ready, "ready")
@@ -183,18 +186,21 @@ async def test_pool_deleted_during_a_bird_update_leaves_no_report(
     async with gateway(world):
         world.deliver(("mail", node_pool(False, 2, ("192.0.2.64/26",))))
         await eventually(lambda: world.report("mail"), "the report")
-        announce, begun = world.applier.announce, asyncio.Event()
+        announce, begun, deleted = world.applier.announce, asyncio.Event(), asyncio.Event()
 
         async def slow(wanted: Announcements) -> Applied:
             begun.set()
-            await asyncio.sleep(0.05)
+            await deleted.wait()
             return await announce(wanted)
 
         monkeypatch.setattr(world.applier, "announce", slow)
         world.deliver(("web", None))
         await begun.wait()
         world.deliver(("mail", None))
-        await asyncio.sleep(0.2)
+        deleted.set()
+        await eventually(lambda: not world.applier.announced.pools, "BIRD has neither pool")
+        await eventually(lambda: not world.report("web") and not world.report("mail"), "no reports")
+        await asyncio.sleep(0.05)  # neither may come back
         assert (world.report("web"), world.report("mail")) == (None, None)
 
 
@@ -416,7 +422,10 @@ async def test_an_agent_that_has_just_started_does_not_seem_to_have_lost_its_lan
         assert report is not None and (report.lan_targets, report.lan_reached) == (1, 0)
 
 
-async def test_gateway_shutdown_waits_for_handover_and_bird_withdrawal(world: NodeWorld) -> None:
+async def test_gateway_shutdown_waits_for_handover_and_bird_withdrawal(
+    world: NodeWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(node_module, "DRAIN_TIMEOUT_S", 3600.0)
     async with gateway(world) as agent:
         leaving = asyncio.create_task(agent.drain())
         await eventually(lambda: (r := world.agent_report()) is not None and r.leaving, "it says so")
@@ -426,21 +435,22 @@ async def test_gateway_shutdown_waits_for_handover_and_bird_withdrawal(world: No
         await asyncio.sleep(0.1)
         assert not leaving.done(), "BIRD announces it still"
         world.applier.failing = None
-        await asyncio.wait_for(leaving, 2)
+        await asyncio.wait_for(leaving, 20)
         assert world.announced() == set()
 
 
 async def test_gateway_shutdown_times_out_without_a_takeover(world: NodeWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_module, "DRAIN_TIMEOUT_S", 0.1)
     async with gateway(world) as agent:
-        await asyncio.wait_for(agent.drain(), 2)
+        await asyncio.wait_for(agent.drain(), 20)
         assert world.announced() == {"web"}, "nothing is withdrawn without a target"
     assert ("left without a handover", {"pools": ["web"]}) in world.logged
 
 
-async def test_standby_shuts_down_immediately(world: NodeWorld) -> None:
+async def test_standby_shuts_down_immediately(world: NodeWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(node_module, "DRAIN_TIMEOUT_S", 3600.0)
     async with gateway(world, announce=False) as agent:
-        await asyncio.wait_for(agent.drain(), 1)
+        await asyncio.wait_for(agent.drain(), 20)
 
 
 async def test_gateway_reports_an_unreadable_record_until_it_is_fixed(world: NodeWorld) -> None:

@@ -138,7 +138,7 @@ async def test_untracked_replies_use_the_first_edge_when_all_are_silent(world: N
         await eventually(
             lambda: ("silent edges changed", {"silent": ["edge-1", "edge-2"], "of": 2}) in world.logged, "all silent"
         )
-        await asyncio.sleep(0.1)
+        await world.idle()
         assert (10078, WEB[0], None, 10077) in rules(world)
 
 

@@ -130,5 +130,5 @@ async def test_cloned_agent_is_reported_and_waits_through_a_restart_of_the_origi
     assert not waiting.done()
     await net.stop(again)
     await net.clock.advance(FREE_FOR_S + 6)
-    await asyncio.wait_for(waiting, 1)
+    await asyncio.wait_for(waiting, 20)
     assert key not in net.server.items

@@ -126,7 +126,7 @@ async def test_failover_executed_during_a_slow_disk_write_overrides_the_command_
         die(world)
         await eventually(lambda: moved(world), "the plan")
         disk.free.set()
-        await asyncio.sleep(0.3)
+        await world.idle()
         assert moved(world)
         report = world.report()
         assert report is not None and (report.epoch, report.executed_plan) == (4, 4)
@@ -161,17 +161,20 @@ async def test_hung_disk_is_reported_until_it_recovers(world: EdgeWorld, disk: D
         await eventually(lambda: not world.agent_report().problems, "no problem", 10.0)
 
 
-async def test_slow_disk_writes_only_the_newest_pending_state(disk: Disk) -> None:
+async def test_slow_disk_writes_only_the_newest_pending_state(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(persistence, "DISK_TIMEOUT_S", 20.0)
     written: list[int] = []
+    writing = threading.Event()
 
     def save(state: int) -> None:
+        writing.set()
         assert disk.free.wait(10)
         written.append(state)
 
     kept = PersistedState(0, save, Problems(lambda *_args, **_fields: None))
     disk.free.clear()
     kept.save_async(1)
-    await asyncio.sleep(0.05)
+    await eventually(writing.is_set, "the first write")
     for state in range(2, 100):
         kept.save_async(state)
     assert kept.state == 99

@@ -18,11 +18,23 @@ from tests.agents.fakes import (
     FakeStoreSession,
     RealClock,
     RecordingWireGuard,
+    eventually,
     key_file,
     linux,
 )
 
 Controller = TypeVar("Controller", EdgePoolController, GatewayPoolController)
+
+
+class ObservedRuntime(AgentRuntime):
+    """A runtime that shows whether it is between two reconcile passes."""
+
+    between_passes = False
+
+    async def _wait_for_pass(self) -> None:
+        self.between_passes = True
+        await super()._wait_for_pass()
+        self.between_passes = False
 
 
 class AgentWorld(Generic[Controller]):
@@ -40,6 +52,15 @@ class AgentWorld(Generic[Controller]):
         """Creates a session with a store, to use instead of the one that only records."""
         self.agent: Controller
 
+    async def idle(self) -> None:
+        """Wait until the agent has started and has finished the reconcile passes and disk writes that are due."""
+        await eventually(self._is_idle, "an idle agent")
+
+    def _is_idle(self) -> bool:
+        runtime = self.agent.runtime
+        assert isinstance(runtime, ObservedRuntime)
+        return runtime.between_passes and not runtime.wake.is_set() and not self.agent.persisted.write_lock.locked()
+
     def _settings(self, name: str) -> dict[str, Any]:
         return {
             "name": name,
@@ -50,7 +71,7 @@ class AgentWorld(Generic[Controller]):
         }
 
     def _runtime(self, role: str, name: str) -> AgentRuntime:
-        return AgentRuntime(
+        return ObservedRuntime(
             role=role,
             name=name,
             instance="i-1",
