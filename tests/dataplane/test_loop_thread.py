@@ -2,7 +2,10 @@
 
 import asyncio
 import sys
+import threading
 import time
+
+import pytest
 
 from dataplane.host.loop_thread import in_side_thread
 
@@ -30,12 +33,33 @@ async def wait_beside_work() -> float:
     return sorted(waits)[len(waits) // 4]
 
 
+async def test_main_loop_runs_while_the_side_thread_is_blocked() -> None:
+    started, released = threading.Event(), threading.Event()
+
+    async def block() -> bool:
+        started.set()
+        return released.wait(20)
+
+    work = asyncio.create_task(in_side_thread(block()))
+    assert await asyncio.to_thread(started.wait, 20)
+    released.set()
+    assert await work
+
+
+async def test_side_thread_shortens_the_gil_switch_interval() -> None:
+    await in_side_thread(asyncio.sleep(0))
+    assert sys.getswitchinterval() <= PYTHONS_OWN_S / 5
+
+
+@pytest.mark.benchmark
 async def test_busy_worker_thread_barely_delays_the_main_loop() -> None:
     waited = await wait_beside_work()
-    assert waited < 0.004
     ours_s = sys.getswitchinterval()
     sys.setswitchinterval(PYTHONS_OWN_S)
     try:
-        assert waited < await wait_beside_work() / 2
+        baseline = await wait_beside_work()
     finally:
         sys.setswitchinterval(ours_s)
+    print(f"1 ms sleep beside a busy thread: {waited * 1000:.1f} ms; with Python's default: {baseline * 1000:.1f} ms")
+    assert waited < 0.004
+    assert waited < baseline / 2

@@ -353,38 +353,52 @@ def huge_service(number: int) -> msgspec.Raw:
     return msgspec.Raw(text.replace('"DEEP"', '{"f:a":' * 9000 + "{}" + "}" * 9000).encode())
 
 
+async def told_s(operator: Operator, tries: int) -> float:
+    """The shortest time until a Service that names a pool is told to MetalLB."""
+    took = []
+    for number in range(tries):
+        name = f"plain-{number}"
+        metadata = {"name": name, "annotations": {POOL_ANNOTATION: "web"}}
+        spec = {"type": "LoadBalancer", "ports": [{"port": 80}]}
+        begin = asyncio.get_running_loop().time()
+        body = {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}
+        await operator.api.call("POST", OURS.path, body=body)
+        await operator.until(OURS, name, lambda each: METALLB_ANNOTATION in str(each["metadata"]), "it is told")
+        took.append(asyncio.get_running_loop().time() - begin)
+        await operator.delete(OURS, name)
+    return min(took)
+
+
+@pytest.mark.benchmark
+async def test_huge_services_barely_delay_other_services(
+    real: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with operating(real.kubeconfig(), tmp_path, monkeypatch) as operator:
+        await operator.serving()
+        usual_s = await told_s(operator, 3)
+        for number in range(6):
+            await operator.api.call("POST", OURS.path, body=huge_service(number))
+        among_s = await told_s(operator, 3)
+        for number in range(6):
+            await operator.delete(OURS, f"monster-{number}")
+    print(f"annotating a Service: {among_s * 1000:.0f} ms among huge Services, {usual_s * 1000:.0f} ms without them")
+    assert among_s < 10 * usual_s
+
+
 async def test_huge_services_do_not_block_the_controller(
     real: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While they come and change, everybody else's pool is told of, and a new leader can read them all."""
     async with operating(real.kubeconfig(), tmp_path, monkeypatch) as operator:
         await operator.serving()
-
-        async def told_s(tries: int) -> float:
-            """The shortest time until a Service that names a pool is told to MetalLB."""
-            took = []
-            for number in range(tries):
-                name = f"plain-{number}"
-                metadata = {"name": name, "annotations": {POOL_ANNOTATION: "web"}}
-                spec = {"type": "LoadBalancer", "ports": [{"port": 80}]}
-                begin = asyncio.get_running_loop().time()
-                body = {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}
-                await operator.api.call("POST", OURS.path, body=body)
-                await operator.until(OURS, name, lambda each: METALLB_ANNOTATION in str(each["metadata"]), "it is told")
-                took.append(asyncio.get_running_loop().time() - begin)
-                await operator.delete(OURS, name)
-            return min(took)
-
-        usual_s = await told_s(3)
         for number in range(6):
             await operator.api.call("POST", OURS.path, body=huge_service(number))
-        among_s = await told_s(3)
-        assert among_s < 10 * usual_s
+        await told_s(operator, 1)
         status = await asked(operator, {"cmd": "status"})
         assert not status.get("problems")
         await operator.start("orch-2")
         await operator.orchestrators.kill("orch-1")
-        await told_s(1)
+        await told_s(operator, 1)
         for number in range(6):
             await operator.delete(OURS, f"monster-{number}")
 

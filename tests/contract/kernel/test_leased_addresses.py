@@ -12,7 +12,7 @@ import pytest
 from dataplane.host.namespace import in_namespace
 from dataplane.model import Address
 from dataplane.rtnetlink.netlink import Netlink
-from orchestrator.agents.node.self_fencing import MARGIN_S
+from orchestrator.agents.node.self_fencing import EXPIRY_LAG_S, MARGIN_S
 from tests.contract.kernel.conftest import ip, need, wire
 
 LEASED = Address("tunnel0", "10.77.0.1/31")
@@ -66,6 +66,7 @@ async def test_kernel_removes_only_the_leased_address_on_expiry(machine: Machine
 
 
 @pytest.mark.root
+@pytest.mark.benchmark
 async def test_leased_address_expires_within_the_safety_margin(machine: Machine) -> None:
     """It looks for addresses that are over once a second at most, and each new one anywhere has it look."""
     began = asyncio.get_running_loop().time()
@@ -74,7 +75,12 @@ async def test_leased_address_expires_within_the_safety_margin(machine: Machine)
     ip("-n", machine.namespace, "address", "add", "10.78.0.1/32", "dev", "far0")
     await wait_for_expiry(machine, 10.0)
     late_s = asyncio.get_running_loop().time() - began - 2
+    print(f"a leased address expired {late_s:.2f} s late; the margin is {MARGIN_S} s")
     assert late_s < MARGIN_S
+
+
+def test_safety_margin_covers_the_kernels_expiry_lag() -> None:
+    assert EXPIRY_LAG_S < MARGIN_S
 
 
 @pytest.mark.root
