@@ -17,6 +17,7 @@ from orchestrator.daemon.exposition import SAMPLE_BATCH_SIZE, Exposition
 from orchestrator.daemon.http import HttpServer
 from orchestrator.daemon.registry import registry_of
 from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
+from tests.agents.fakes import eventually
 
 MANY = 1000
 REPORT = EdgePoolReport(1, "gw-a", True, True, phases_ms={"detect": 150.0, "peer_move": 2.0})
@@ -91,14 +92,14 @@ async def test_concurrent_scrapes_share_one_render_and_do_not_block_the_loop(mon
 
 
 async def test_scraper_that_does_not_read_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orchestrator.daemon.http.READ_TIMEOUT_S", 0.5)
+    monkeypatch.setattr("orchestrator.daemon.http.READ_TIMEOUT_S", 1.0)
     server = HttpServer("127.0.0.1:0", CollectorRegistry(), lambda: "", BootClock())
     monkeypatch.setattr(server._metrics, "text", lambda: asyncio.sleep(0, b"x" * TOO_MUCH))
     await server.start()
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port, limit=1024)
     writer.write(b"GET /metrics HTTP/1.1\r\n\r\n")
-    await asyncio.sleep(1.0)
-    assert not server._connections
+    assert b" 200 " in await reader.readline()
+    await eventually(lambda: not server._connections, "the disconnection")
     taken = 0
     with suppress(ConnectionError):
         while some := await reader.read(1 << 20):

@@ -57,7 +57,7 @@ async def test_program_gets_stdin_and_returns_stdout(folder: Path) -> None:
 async def test_program_past_its_deadline_is_killed(folder: Path) -> None:
     script(folder, "nft", f"echo $$ > {folder}/pid; while :; do read x < {folder}/pid; done")
     with pytest.raises(KernelTimeout, match="may still have been applied"):
-        await programs.run("nft", deadline_s=0.3)
+        await programs.run("nft", deadline_s=1.0)
     assert not os.path.exists(f"/proc/{(folder / 'pid').read_text().strip()}")  # noqa: ASYNC240
 
 

@@ -4,6 +4,7 @@ import asyncio
 
 from dataplane.probe.timer import Timer
 from orchestrator.daemon.clock import BootClock
+from tests.agents.fakes import eventually
 
 STEP_S = 0.02
 
@@ -15,7 +16,7 @@ async def test_timer_fires_for_each_of_several_overlapping_deadlines() -> None:
     due.schedule(began + 2 * STEP_S)
     await clock.sleep(STEP_S)
     due.schedule(began + 1.5 * STEP_S)  # its answer is due before that of the first
-    await clock.sleep(2 * STEP_S)
+    await eventually(lambda: len(came) >= 2, "both calls")
     assert len(came) == 2
     assert came[0] - began >= 1.5 * STEP_S and came[1] - began >= 2 * STEP_S
     assert not due._timers, "what came is not kept: a probe asks for years"
@@ -31,7 +32,7 @@ async def test_timer_never_fires_early() -> None:
 
     for step in range(200):
         wait_for(clock.now() + 0.005 + step / 10_000)
-    await clock.sleep(0.05)
+    await eventually(lambda: len(early) >= 200, "all calls")
     assert len(early) == 200 and max(early) <= 0
 
 
@@ -46,5 +47,5 @@ async def test_cancelled_timer_never_fires() -> None:
     await asyncio.sleep(2 * STEP_S)
     assert came == []
     due.schedule(clock.now())
-    await asyncio.sleep(STEP_S)
+    await eventually(lambda: came, "the call")
     assert came == [True], "later ones do"

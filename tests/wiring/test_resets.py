@@ -13,6 +13,7 @@ import pytest
 
 from dataplane.wireguard import userspace
 from orchestrator.daemon.admin import AdminServer
+from tests.agents.fakes import eventually
 
 
 @pytest.fixture
@@ -105,8 +106,7 @@ async def test_wireguard_go_client_reconnects_after_a_reset(
 
     resetting_peer.serve(half_read, whole)
     assert await control.exchange("get=1\n\n", "get") == "errno=0\n\n"
-    await asyncio.sleep(0.05)
-    assert control._streams is not None and control._streams[1].is_closing(), "no reset, so this test shows nothing"
+    await eventually(lambda: control._streams is not None and control._streams[1].is_closing(), "the reset")
     assert await control.exchange("get=1\n\n", "get") == "listen_port=7\nerrno=0\n\n"
     assert resetting_peer.callers == 2
     control.close()
@@ -124,5 +124,4 @@ async def test_tls_reset_during_the_handshake_leaves_no_stale_socket() -> None:
             await asyncio.get_running_loop().create_connection(
                 asyncio.Protocol, sock=caller, ssl=ssl.create_default_context(), server_hostname="gw-a.example"
             )
-        await asyncio.sleep(0.05)
-        assert caller.fileno() == -1
+        await eventually(lambda: caller.fileno() == -1, "the socket is released")

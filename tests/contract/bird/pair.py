@@ -29,6 +29,8 @@ LOCAL_4 = ip_network("192.0.2.240/28")
 LOCAL_6 = ip_network("2001:db8:9::/48")
 EDGE_SESSION = "bgplb_bgp_gw_a"
 GATEWAY_SESSION = "bgplb_bgp_edge_1"
+BFD = Bfd(interval_ms=100, multiplier=10)
+"""Detection takes a second, so that sessions survive a short stall of the host."""
 START_S = 20.0
 
 _numbers = itertools.count()
@@ -50,7 +52,7 @@ def gateway_config(interface: str, announce_file: Path, local_include: Path | No
         sessions=(BgpSession("edge-1", interface, ip_address("10.77.0.1"), ip_address("10.77.0.0"), 64512),),
         probe_prefixes=PROBES,
         announce_file=announce_file,
-        bfd=Bfd(interval_ms=100),
+        bfd=BFD,
         local_include=local_include,
     )
 
@@ -123,7 +125,7 @@ class Pair:
             router_id=IPv4Address("10.77.0.0"),
             asn=64512,
             sessions=(session,),
-            bfd=Bfd(interval_ms=100),
+            bfd=BFD,
             import_extra=extra,
         )
 

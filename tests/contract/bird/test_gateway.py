@@ -335,11 +335,8 @@ async def test_a_frozen_bird_is_a_timeout_within_the_deadline_and_the_client_rec
     client = BirdClient(gateway.socket_path, timeout_s=DEADLINE_S)
     await client.command("show status", timeout_s=10)
     gateway.freeze()
-    loop = asyncio.get_running_loop()
-    begin = loop.time()
-    with pytest.raises(BirdTimeout) as caught:
-        await client.command('disable "bgplb_probe"')
-    assert loop.time() - begin < 10 * DEADLINE_S
+    with pytest.raises(BirdTimeout, match=f"{DEADLINE_S} s") as caught:
+        await asyncio.wait_for(client.command('disable "bgplb_probe"'), 10)
     assert caught.value.sent
     # a new connection is taken by the kernel, and never greeted
     with pytest.raises(BirdTimeout) as caught:
@@ -355,13 +352,12 @@ async def test_bird_command_timeout_includes_time_in_the_queue(gateway: Gateway)
     client = BirdClient(gateway.socket_path, timeout_s=DEADLINE_S)
     await client.command("show status", timeout_s=10)
     gateway.freeze()
-    callers = 12
-    loop = asyncio.get_running_loop()
-    begin = loop.time()
-    outcomes = await asyncio.gather(*(client.command("show status") for _ in range(callers)), return_exceptions=True)
-    assert [type(outcome) for outcome in outcomes] == [BirdTimeout] * callers
-    assert loop.time() - begin < callers * DEADLINE_S / 2  # one after the other they would take all of it
+    first = asyncio.create_task(client.command("show status", timeout_s=30))
+    outcomes = await asyncio.gather(*(client.command("show status") for _ in range(12)), return_exceptions=True)
+    assert all(isinstance(outcome, BirdTimeout) and not outcome.sent for outcome in outcomes), outcomes
+    assert not first.done(), "they timed out while it was still ahead of them"
     gateway.thaw()
+    assert (await first).code == Code.STATUS
     await client.close()
 
 

@@ -158,12 +158,11 @@ async def test_edge_rejects_prefixes_outside_its_accept_list(pair: Pair, real: R
 async def test_bfd_ends_a_silent_neighbour_long_before_the_hold_time(pair: Pair, real: RealGateway, edge: Bird) -> None:
     bfd = await until_bfd(edge)
     assert bfd.interface == pair.interface("edge")
-    assert (bfd.interval_ms, bfd.timeout_ms) == (100, 300)
-    loop = asyncio.get_running_loop()
-    begin = loop.time()
+    assert (bfd.interval_ms, bfd.timeout_ms) == (100, 1000)
     real.freeze()
     await until_signals(pair, set(), {"10.78.0.1"})
-    assert loop.time() - begin < 10  # BGP's hold time is 15 s
+    reply = await edge.client.command(f"show protocols all {EDGE_SESSION}")
+    assert "BFD session down" in " ".join(line.text for line in reply.lines), "BFD ended it, not the hold timer"
     real.thaw()
     await until_seen(real, set(PROBES))
 
@@ -214,7 +213,7 @@ OPERATOR = """\
 log stderr all;
 router id 203.0.113.1;
 protocol device operator_device { scan time 10; }
-protocol bfd operator_bfd { interface "*" { interval 100 ms; multiplier 3; }; }
+protocol bfd operator_bfd { interface "*" { interval 100 ms; multiplier 10; }; }
 protocol bgp operator_transit {
     local 10.77.9.0 as 64512;
     neighbor 10.77.9.1 as 64601;
@@ -247,7 +246,8 @@ def operators_bird(pair: Pair) -> None:
     with pair.local_include.open("a") as include:
         include.write(TRANSIT)
         # the transit's end lives in the gateway's BIRD; its BFD needs the interface there
-        include.write(f'protocol bfd local_bfd {{ strict bind on; interface "{far}" {{ interval 100 ms; }}; }}\n')
+        timers = "interval 100 ms; multiplier 10;"
+        include.write(f'protocol bfd local_bfd {{ strict bind on; interface "{far}" {{ {timers} }}; }}\n')
 
 
 @pytest.mark.parametrize("ours_first", [True, False])
@@ -268,7 +268,7 @@ async def test_the_operators_bird_with_wildcard_bfd_keeps_its_sessions(pair: Pai
         pair.start("edge")
         await until_up(ours, EDGE_SESSION)
         bfd = await until_bfd(ours)
-        await asyncio.sleep(2)  # several detection times of both
+        await asyncio.sleep(2)  # twice the detection time of both
         assert same_timestamp(await until_up(theirs, "operator_transit"), since)
         assert [session.up for session in await theirs.bfd_sessions()] == [True]
         (again,) = await ours.bfd_sessions()

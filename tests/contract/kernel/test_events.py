@@ -76,15 +76,19 @@ async def test_route_addition_and_removal_are_reported_in_order(bench: Bench) ->
 IPV6 = "2001:db8:2::/64"
 
 
-async def test_quick_ipv6_route_delete_and_add_is_reported_as_a_replacement(bench: Bench) -> None:
+async def test_quick_ipv6_route_delete_and_add_is_reported_as_a_replacement(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """As BIRD replaces one: no end is told, and the new route is."""
+    monkeypatch.setattr("dataplane.rtnetlink.events.REPLACED_WITHIN_S", 3600.0)
     await bench.netlink.change_routes([ReplaceRoute(Route(IPV6, TABLE, "bgplb-p0"))])
     await eventually(lambda: bench.recorder.has(IPV6, added=True), "the route")
     await bench.netlink.change_routes([DeleteRoute(Route(IPV6, TABLE, "bgplb-p0"))])
     bench.events.poll()
+    timer = bench.events._deletions[IPV6]
     await bench.netlink.change_routes([ReplaceRoute(Route(IPV6, TABLE, "bgplb-p0", mtu_lock=1280))])
     await eventually(lambda: len(bench.recorder.changes) == 2, "the new route")
-    await asyncio.sleep(5 * REPLACED_WITHIN_S)
+    assert timer.cancelled(), "or the deletion would be reported later"
     assert [change.added for change in bench.recorder.changes] == [True, True]
     assert IPV6 in bench.events.routes
 

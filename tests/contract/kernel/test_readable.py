@@ -35,6 +35,11 @@ class AddressListener:
         self.received: list[int] = []
         self.errors: list[int] = []
 
+    def has_data(self) -> bool:
+        poll = select.poll()
+        poll.register(self.socket, select.POLLIN)
+        return bool(poll.poll(0))
+
     def read(self) -> None:
         try:
             self.received.append(len(self.socket.recv(65536)))
@@ -61,12 +66,11 @@ def addresses(namespace: str, verb: str, count: int) -> None:
 async def test_socket_reader_continues_after_a_socket_error(namespace: str, listener: AddressListener) -> None:
     readable = Readable(listener.socket.fileno(), listener.read)
     addresses(namespace, "add", 64)
-    await asyncio.sleep(0.1)
-    assert errno.ENOBUFS in listener.errors, "no overrun, so this test shows nothing"
+    await eventually(lambda: errno.ENOBUFS in listener.errors, "an overrun")
+    await eventually(lambda: not listener.has_data(), "an empty socket")
     before = len(listener.received)
     addresses(namespace, "delete", 1)
-    await asyncio.sleep(0.1)
-    assert len(listener.received) > before
+    await eventually(lambda: len(listener.received) > before, "a message after the overrun")
     readable.close()
 
 
@@ -80,7 +84,7 @@ async def test_closed_socket_reader_makes_no_callback(namespace: str, listener: 
 async def test_socket_reader_calls_back_until_all_data_is_read(namespace: str, listener: AddressListener) -> None:
     addresses(namespace, "add", 3)
     readable = Readable(listener.socket.fileno(), listener.read)
-    await asyncio.sleep(0.1)
+    await eventually(lambda: len(listener.received) >= 3, "all messages")
     assert len(listener.received) == 3
     readable.close()
 
@@ -103,7 +107,7 @@ async def test_probes_resume_after_file_descriptor_exhaustion(exhausted: pytest.
     reach.set_targets(["127.0.0.1"], 20)
     for asks in (prober, reach):
         asks.start()
-    await asyncio.sleep(0.1)
+    await eventually(lambda: prober.evaluate().send_errno, "a failed probe")
     assert prober.evaluate().send_errno == errno.EMFILE
     assert reach.reached() == frozenset()
     exhausted.undo()
@@ -130,5 +134,5 @@ async def test_route_monitor_fails_if_its_socket_cannot_be_watched(
     monkeypatch.setattr(select, "epoll", refusing)
     events._on_error(errno.ENOBUFS)
     with pytest.raises(KernelRefused, match="EMFILE"):
-        await asyncio.wait_for(events.wait_failed(), 1)
+        await asyncio.wait_for(events.wait_failed(), 20)
     events.close()

@@ -79,7 +79,7 @@ async def test_removed_kernel_object_is_reported_and_restored(bench: Bench, what
     before = await bench.state()
     sysctls = bench.kernel.sysctls.read(DESIRED.sysctls)
     bench.run(*LOSSES[what])
-    await eventually(lambda: bench.reported, "a removal", 1.0)
+    await eventually(lambda: bench.reported, "a removal")
     assert bench.reported[0].what == what.removesuffix(" of IPv6")
     missing = await bench.kernel.restore(DESIRED, [254, TABLE])
     assert await bench.kernel.nft.ensure(RULES) or missing
@@ -100,7 +100,7 @@ async def test_gateway_restores_its_routes_to_the_edge_after_a_main_table_flush(
     await bench.kernel.restore(wanted, [254, TABLE])
     bench.run("ip", "route", "flush", "table", "main")
     bench.run("ip", "-6", "route", "flush", "table", "main")
-    await eventually(lambda: bench.reported, "a removal", 1.0)
+    await eventually(lambda: bench.reported, "a removal")
     await bench.kernel.restore(wanted, [254, TABLE])
     for end in (tunnel_config.tunnels[0].edge_ipv4, tunnel_config.tunnels[0].edge_ipv6):
         assert f"dev {DEVICE}" in inside(bench.namespace, "ip", "route", "get", end).stdout
@@ -108,13 +108,13 @@ async def test_gateway_restores_its_routes_to_the_edge_after_a_main_table_flush(
 
 async def test_nftables_removal_names_the_responsible_process(bench: Bench) -> None:
     bench.run("nft", "delete", "table", "inet", "bgplb")
-    await eventually(lambda: bench.reported, "a removal", 1.0)
+    await eventually(lambda: bench.reported, "a removal")
     assert bench.reported[0].by.startswith("nft (process ")
 
 
 async def test_missing_link_does_not_block_restoring_other_objects(bench: Bench) -> None:
     bench.run("ip", "link", "del", DEVICE)
-    await eventually(lambda: Removal(f"interface {DEVICE}") in bench.reported, "the interface", 1.0)
+    await eventually(lambda: Removal(f"interface {DEVICE}") in bench.reported, "the interface")
     bench.run("ip", "rule", "flush")
     assert await bench.kernel.restore(DESIRED, [254, TABLE])
     assert (await bench.state())[0].rules >= {rule for rule in DESIRED.rules if rule.family == "ipv4"}
@@ -144,5 +144,5 @@ async def test_changes_to_foreign_kernel_objects_are_not_reported(bench: Bench) 
 async def test_default_policy_rules_are_not_restored_on_a_host_with_custom_rules(bench: Bench) -> None:
     bench.run("ip", "rule", "add", "priority", "900", "lookup", "main")
     bench.run("ip", "rule", "del", "priority", "32766")
-    await eventually(lambda: bench.reported, "a removal", 1.0)
+    await eventually(lambda: bench.reported, "a removal")
     assert not await bench.kernel.restore(replace(DESIRED, rules=frozenset()), [254, TABLE])

@@ -4,7 +4,6 @@ import asyncio
 import os
 import signal
 import socket
-import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -230,7 +229,7 @@ async def test_reading_a_missing_wireguard_device_fails(subject: Subject) -> Non
 async def userspace(namespace: str, key_file: Path) -> AsyncIterator[tuple[UserspaceWireGuard, LinuxKernel, str]]:
     need("ip", "wireguard-go")
     kernel = LinuxKernel.of(namespace)
-    wireguard = UserspaceWireGuard(kernel.netlink, namespace, deadline_s=0.5)
+    wireguard = UserspaceWireGuard(kernel.netlink, namespace, deadline_s=1.0)
     name = unique("wg")
     ensure_private_key(key_file)
     await wireguard.ensure_device(name, key_file, 51820, 1280, ALIAS)
@@ -257,10 +256,9 @@ async def test_dead_wireguard_go_is_restarted(
 ) -> None:
     wireguard, kernel, name = userspace
     os.kill(process_of(name), signal.SIGKILL)
-    for _ in range(200):
-        if await kernel.netlink.link(name) is None:
-            break
-        await asyncio.sleep(0.01)
+    async with asyncio.timeout(20):
+        while await kernel.netlink.link(name) is not None:
+            await asyncio.sleep(0.01)
     with pytest.raises(KernelRefused, match="no wireguard-go answers"):
         await wireguard.read(name)
     await wireguard.ensure_device(name, key_file, 51820, 1280, ALIAS)
@@ -273,16 +271,13 @@ async def test_frozen_wireguard_go_causes_a_timeout_not_a_refusal(
     wireguard, _, name = userspace
     process = process_of(name)
     freeze(process)
-    took_s: list[float] = []
     try:
-        for _ in range(2):
-            began = time.monotonic()
-            with pytest.raises(KernelTimeout, match="may still have been applied"):
+        for timeout_s in (1, 0.25):  # a process that was silent gets less time
+            with pytest.raises(KernelTimeout, match=f"after {timeout_s} s; it may still have been applied"):
                 await wireguard.read(name)
-            took_s.append(time.monotonic() - began)
     finally:
         os.kill(process, signal.SIGCONT)
-    assert took_s[1] < 0.75 * took_s[0], "who was silent is not waited for that long again"
+    wireguard._controls[name]._timeout_s = 20.0  # resuming may take longer than the shortened timeout
     assert (await wireguard.read(name)).listen_port == 51820
     assert wireguard._controls[name]._timeout_s == wireguard._deadline_s, "until it answers"
 

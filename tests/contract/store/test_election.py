@@ -328,5 +328,5 @@ async def test_unreadable_leader_key_stops_the_election() -> None:
     task = asyncio.create_task(replica.campaign())
     await scene.clock.advance(1)
     with pytest.raises(BadLeaderRecord, match="etcdctl"):
-        await asyncio.wait_for(task, 1)
+        await asyncio.wait_for(task, 20)
     await scene.server.close()

@@ -34,7 +34,8 @@ async def real_replicas(cluster: EtcdCluster, prefix: str, ttl_ms: int) -> Async
             await replica.start()
             replicas.append(replica)
         await until(lambda: sum(replica.leads for replica in replicas) == 1, 20)
-        await asyncio.sleep(1)
+        beats = [Keys(prefix).heartbeat("orchestrator", replica.name) for replica in replicas]
+        await until(lambda: all(each.election.leader and all(map(each.beats.get, beats)) for each in replicas), 20)
         yield replicas
 
 

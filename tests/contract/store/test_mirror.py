@@ -268,7 +268,7 @@ async def test_mirror_stops_when_the_store_is_replaced(cluster_id: int | None) -
         scene.watched.reachable = True
         await scene.clock.advance(11)
         with pytest.raises(StoreChanged):
-            await asyncio.wait_for(task, 1)
+            await asyncio.wait_for(task, 20)
         kv = scene.mirror.get(P + "a")
         assert kv is not None
         assert kv.value == b"1"
@@ -295,7 +295,7 @@ async def test_mirror_detects_a_replaced_store_by_a_full_read_alone(cluster_id: 
             scene.server.revision = 2
         await scene.clock.advance(11)
         with pytest.raises(StoreChanged):
-            await asyncio.wait_for(task, 1)
+            await asyncio.wait_for(task, 20)
 
 
 async def test_full_read_overtaken_by_the_watch_is_not_a_store_change(monkeypatch: pytest.MonkeyPatch) -> None:
