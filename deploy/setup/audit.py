@@ -2,11 +2,10 @@
 
     python deploy/setup/audit.py [OPTION OF PIP-AUDIT...]
 
-Each package in requirements.lock is looked up at its exact version. If no vulnerability database is reachable, the
-script reports that nothing was checked and succeeds. Options are passed to pip-audit, for example for another database:
-`--vulnerability-service osv --osv-url URL`.
+Each package in requirements.lock is looked up at its exact version. Options are passed to pip-audit, for example for
+another database: `--vulnerability-service osv --osv-url URL`.
 
-Exit codes: 0 no known vulnerability, or no database reachable; 1 a package is vulnerable.
+Exit codes: 0 no known vulnerability; 1 a package is vulnerable; 8 no package could be checked.
 """
 
 from __future__ import annotations
@@ -20,6 +19,7 @@ from typing import Any
 ROOT = Path(__file__).resolve().parents[2]
 LOCK = ROOT / "requirements.lock"
 LIMIT_S = 60
+NOT_CHECKED = 8
 NAMED = 5
 """Maximum number of unchecked packages to list by name."""
 
@@ -57,14 +57,14 @@ def main(options: list[str], lock: Path = LOCK) -> int:
     """Run the audit, print the findings and return the exit code."""
     document, why = ask(lock, options)
     if document is None:
-        print(f"audit: not checked: no vulnerability database is reachable ({why})")
-        return 0
+        print(f"audit: not checked: pip-audit gave no report ({why})")
+        return NOT_CHECKED
     packages = document["dependencies"]
     skipped = [package["name"] for package in packages if "skip_reason" in package]
     checked = len(packages) - len(skipped)
     if not checked:
         print(f"audit: not checked: the database knows none of the {len(packages)} packages")
-        return 0
+        return NOT_CHECKED
     lines = vulnerable(packages)
     for line in lines:
         print(f"audit: {line}", file=sys.stderr)
