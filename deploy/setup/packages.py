@@ -46,7 +46,7 @@ NEEDED_FOR_TRAFFIC = {
     "nginx-light": "the server of short connections",
     "wrk": "short connections",
 }
-# For the live page's test: 100 MB that only `make test-system` fetches.
+# For the live page's test: 100 MB that only `make setup-system` fetches.
 NEEDED_FOR_BROWSER = {"chromium-headless-shell": "the live page in a real browser"}
 # For the firewall tests; ufw is enabled only in their own namespaces.
 NEEDED_FOR_FIREWALLS = {"iptables": "the back end of ufw", "ufw": "a default-deny host firewall"}

@@ -174,11 +174,16 @@ def debian_mirror() -> list[str]:
     return [url for url in mirrors if url.startswith(("http://", "https://"))][:1]
 
 
+def package_lists(program: Program) -> list[str]:
+    """A Debian system's comma-separated package lists: first the installed packages, then those only downloaded."""
+    return re.findall(r"^[a-z]+ .*?(\S+)$", program.pins.decode(), re.MULTILINE)
+
+
 def bootstrap(program: Program, _go: str, folder: Path) -> Path:
     """Build a minimal Debian root file system for test hosts."""
     if missing := missing_packages(False, ("mmdebstrap",)):
         install_packages(missing, LOG)
-    included, *fetched = re.findall(r"^[a-z]+ .*?(\S+)$", program.pins.decode(), re.MULTILINE)
+    included, *fetched = package_lists(program)
     # Download Recommends too: apt-get will want them, and mmdebstrap disables them by default.
     fetch = 'APT_CONFIG="$MMDEBSTRAP_APT_CONFIG" apt-get -o APT::Install-Recommends=1 install -y --download-only'
     options = ["--variant=minbase", f"--include={included}", "--skip=cleanup/apt"]
