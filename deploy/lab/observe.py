@@ -15,7 +15,9 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.topology import BGPLB_BIRD_SOCKET, OPERATOR_BIRD_SOCKET, Role
 
 from birdctl.render import SIGNAL_TABLE
+from dataplane.probe.window import WINDOW
 from fsm.pool.events import PoolEvent
+from fsm.types import PROBE_SETTLED_AFTER
 
 HISTORY = 60
 POD_RUN_FOLDER = "/dev/shm/run"  # noqa: S108
@@ -88,6 +90,11 @@ def check_settled(lab: Lab, owner: str | None, with_standby: bool) -> tuple[dict
     return (record if settled else None), summary
 
 
+def _settling_s(lab: Lab) -> float:
+    """How long the edge may probe a recovered gateway before it is ready. Waits for readiness get this much longer."""
+    return (WINDOW + PROBE_SETTLED_AFTER) * lab.topology.profile.interval_ms / 1000
+
+
 def wait_settled(lab: Lab, timeout_s: float, owner: str | None = None, with_standby: bool = True) -> dict[str, Any]:
     """Wait until the pool is healthy, on gateway `owner` if given, and return its state and history.
 
@@ -101,6 +108,7 @@ def wait_settled(lab: Lab, timeout_s: float, owner: str | None = None, with_stan
 
     description = f"pool {lab.topology.pool} to be ActiveHealthy at {owner or 'any gateway'}"
     description += " with a ready standby" if with_standby else ""
+    timeout_s += _settling_s(lab) if with_standby else 0
     try:
         return control.wait_for(description, probe, timeout_s, 0.05)
     except LabError as error:
@@ -117,7 +125,7 @@ def wait_ready(lab: Lab, timeout_s: float) -> None:
             return None
         return {gateway["name"] for gateway in gateways if gateway["ready"]}.issuperset(lab.topology.gateways) or None
 
-    control.wait_for("every gateway to be ready", probe, timeout_s, 0.05)
+    control.wait_for("every gateway to be ready", probe, timeout_s + _settling_s(lab), 0.05)
 
 
 def wait_armed(lab: Lab, timeout_s: float, owner: str) -> dict[str, Any]:
@@ -131,7 +139,9 @@ def wait_armed(lab: Lab, timeout_s: float, owner: str) -> dict[str, Any]:
         record, _ = check_settled(lab, owner, with_standby=True)
         return record if record is not None and (record["plan"] or unplanned) else None
 
-    return control.wait_for(f"pool {lab.topology.pool} at {owner} to have a plan", probe, timeout_s, 0.05)
+    return control.wait_for(
+        f"pool {lab.topology.pool} at {owner} to have a plan", probe, timeout_s + _settling_s(lab), 0.05
+    )
 
 
 def states_since(record: dict[str, Any], seq: int) -> tuple[str, ...]:
