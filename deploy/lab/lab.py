@@ -29,6 +29,8 @@ PRIVATE_ETC_FOLDERS = ["bgplb", "bird", "keepalived", "kubernetes"]
 BOOT_TIMEOUT_S = 60.0
 BOOTSTRAP_TIMEOUT_S = 60.0
 """Time to create etcd's users and roles; includes an election and slow password hashing."""
+LOGS_VARIABLE = "BGPLB_LAB_LOGS"
+"""Names a folder to which a lab's logs, status and history are copied before the lab is removed."""
 
 LogFn = Callable[[str], None]
 TOPOLOGY_ADAPTER = TypeAdapter(Topology)
@@ -227,6 +229,15 @@ class Lab:
         """Kill the lab's hosts and delete its directories, in any state; raises NotFound if the lab does not exist."""
         if not self.exists():
             raise NotFound(f"no lab {self.lab_id}")
+        try:
+            if folder := os.environ.get(LOGS_VARIABLE):
+                from bgplb_lab import evidence
+
+                evidence.save(self, Path(folder))
+        finally:
+            self.__remove()
+
+    def __remove(self) -> None:
         # Repeat until none is left: a killed `up` may have left hosts that are still starting.
         while processes := control.processes_of(self.specs_folder):
             for pid, name in processes.items():

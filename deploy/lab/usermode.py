@@ -6,6 +6,7 @@ therefore never late under load, and measured times exclude processing.
 
 import os
 import shlex
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -16,13 +17,14 @@ from pathlib import Path
 
 from bgplb_lab import programs
 from bgplb_lab.errors import LabError
-from bgplb_lab.lab import LogFn
+from bgplb_lab.lab import LOGS_VARIABLE, LogFn
 
 KERNEL = "lab-kernel"
 """The guest kernel's name in `deploy/setup/pinned.py`."""
 INIT_SCRIPT = Path(__file__).resolve().parent / "usermode.sh"
 REQUIRED_FEATURES = "SRv6 and VRF (CONFIG_IPV6_SEG6_LWTUNNEL, CONFIG_NET_VRF)"
 VIRTUAL_TIME = "time-travel=inf-cpu"
+GUEST_LOGS = "lab-logs"
 MEMORY = "4G"
 NICE = "-15"
 SHARED_MEMORY = "/dev/shm"  # noqa: S108 (the guest kernel creates its file with mkstemp)
@@ -49,6 +51,8 @@ def run(argv: Sequence[str], results: Path, log: LogFn, timeout_s: float, real_t
     """
     kernel = programs.find((KERNEL,), log)[KERNEL]
     results.mkdir(parents=True, exist_ok=True)
+    if logs := os.environ.get(LOGS_VARIABLE):
+        argv = ("env", f"{LOGS_VARIABLE}={results / GUEST_LOGS}", *argv)
     (results / "job").write_text(f"exec {shlex.join(argv)}\n")
     output, code = results / "said", results / "code"
     for stale in (output, code):
@@ -59,7 +63,7 @@ def run(argv: Sequence[str], results: Path, log: LogFn, timeout_s: float, real_t
     scheduling = _pin_to_cpu() if real_time else ()
     started, offset = time.monotonic(), 0
     with tempfile.TemporaryDirectory(prefix="bgplb-kernel-") as folder, (results / "console").open("wb") as console:
-        environment = {**os.environ, "TMPDIR": _memory_folder(folder) if real_time else folder, "HOME": folder}
+        environment = {**os.environ, "TMPDIR": _memory_folder(folder), "HOME": folder}
         process = subprocess.Popen(
             [*DIE_WITH_PARENT, *scheduling, str(kernel), *options], cwd=folder, env=environment, start_new_session=True,
             stdin=subprocess.DEVNULL, stdout=console, stderr=console,
@@ -77,6 +81,8 @@ def run(argv: Sequence[str], results: Path, log: LogFn, timeout_s: float, real_t
             if process.poll() is None:
                 os.killpg(process.pid, 9)
                 process.wait()
+            if logs:
+                _save_logs(results, Path(logs), log)
         _print_new_lines(output, offset, log)
     if not code.exists():
         last = (results / "console").read_text(errors="replace").strip().splitlines()[-1:]
@@ -84,8 +90,21 @@ def run(argv: Sequence[str], results: Path, log: LogFn, timeout_s: float, real_t
     return int(code.read_text())
 
 
+def _save_logs(results: Path, folder: Path, log: LogFn) -> None:
+    """Move the logs of the guest's labs to a new directory in `folder`, and add its console and output."""
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        target = tempfile.mkdtemp(prefix="guest-", dir=folder)
+        for path in list((results / GUEST_LOGS).glob("*")):
+            shutil.move(path, target)
+        for name in ("console", "said"):
+            shutil.copy(results / name, target)
+    except OSError as error:
+        log(f"cannot save the guest kernel's logs to {folder}: {error}")
+
+
 def _memory_folder(fallback: str) -> str:
-    """Return /dev/shm if it can hold the file behind the guest's memory. On a disk, writeback would stall the guest."""
+    """Return /dev/shm if it can hold the file behind the guest's memory. Writeback to a disk stalls it, and etcd."""
     with suppress(OSError):
         stats = os.statvfs(SHARED_MEMORY)
         if not stats.f_flag & os.ST_NOEXEC and stats.f_bavail * stats.f_frsize >= int(MEMORY.removesuffix("G")) << 30:

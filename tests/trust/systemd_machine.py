@@ -8,12 +8,15 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
+from typing import ClassVar
 
-import pytest
 from bgplb_lab.control import wait_for
 from bgplb_lab.errors import TimedOut
+from bgplb_lab.lab import LOGS_VARIABLE
 
+from tests.pinned import unavailable
 from tests.wiring.box import REPOSITORY, need
 
 SYSTEMD = Path("/lib/systemd/systemd")
@@ -33,6 +36,12 @@ BOOT = str(Path(__file__).with_name("boot.py"))
 BOOT_S = 30.0
 COMMAND_S = 120.0
 """The longest are installations, on several machines at a time."""
+EVIDENCE = {
+    "journal.log": "journalctl --no-pager -o short-iso-precise",
+    "units.txt": "systemctl list-units --all --no-pager bgplb* etcd*",
+    "status.txt": "bgplb status -o wide",
+    "history.txt": "bgplb history",
+}
 
 
 def cgroup_mount() -> Path:
@@ -41,17 +50,19 @@ def cgroup_mount() -> Path:
         _, target, kind, options, *_ = line.split()
         if kind == "cgroup2" and "rw" in options.split(","):
             return Path(target)
-    pytest.skip("needs a cgroup2 mount that can be written")
+    unavailable("needs a cgroup2 mount that can be written")
 
 
 class SystemdMachine:
     """Up when made; `close` ends every process of it. Its network is empty but for what a test wires."""
 
+    running: ClassVar[set["SystemdMachine"]] = set()
+
     def __init__(self, folder: Path, name: str, debian: str = "") -> None:
         """Start it; `debian` is the folder with the system that it has, instead of one like this machine's."""
         need("unshare", "nsenter", "ip", *(() if debian else ("etcd", "bird", "wireguard-go")))
         if not debian and not SYSTEMD.exists():
-            pytest.skip("needs systemd")
+            unavailable("needs systemd")
         self.name, self.pid = name, 0
         self.group = cgroup_mount() / f"bgplb-t{os.getpid()}-{name}"
         root = folder / f"root-{name}"
@@ -106,6 +117,7 @@ class SystemdMachine:
         for child in children:
             if Path(f"/proc/{child}/comm").read_text().strip() == "systemd":
                 self.pid = int(child)
+                self.running.add(self)
                 return True
         return False
 
@@ -167,8 +179,19 @@ class SystemdMachine:
         """Its process as the machine counts, 0 while there is none."""
         return int(self.property(unit, "MainPID"))
 
+    def save_evidence(self, folder: Path) -> None:
+        """Write the journal, and the status and history that this host can see, to `folder`/host-NAME."""
+        target = folder / f"host-{self.name}"
+        with suppress(OSError, subprocess.TimeoutExpired):
+            target.mkdir(parents=True, exist_ok=True)
+            for name, command in EVIDENCE.items():
+                done = self.ask("timeout", "15", *command.split())
+                (target / name).write_text(done.stdout + done.stderr)
+
     def close(self) -> None:
-        """Power off and discard the disk."""
+        """Power off and discard the disk. If an exception is the reason, save the evidence first."""
+        if self.pid and sys.exception() and (folder := os.environ.get(LOGS_VARIABLE)):
+            self.save_evidence(Path(folder))
         self.power_off()
         if self._disk.returncode is None:
             self._disk.communicate(timeout=10)
@@ -180,6 +203,7 @@ class SystemdMachine:
         self.process.kill() if self.pid == 0 else os.kill(self.pid, signal.SIGKILL)
         self.process.wait(10)
         self.pid = 0
+        self.running.discard(self)
         folders = [path for path in self.group.rglob("*") if path.is_dir()]
         for folder in [*sorted(folders, key=lambda path: -len(path.parts)), self.group]:
             self._remove(folder)
