@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export MYPY_CACHE_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bgplb/mypy
 
 .DEFAULT_GOAL := help
-.PHONY: help python setup demo demo-kubernetes demo-egress check test test-system test-debian13 chaos fuzz mutants sim vm image packages containers lint quick every docs site crds bench bench-rivals setup-traffic bench-traffic measure figures soak lock clean
+.PHONY: help python setup demo demo-kubernetes demo-egress check test setup-system test-smoke test-system test-debian13 chaos fuzz mutants sim vm image packages containers lint audit quick every docs site crds bench bench-latency bench-rivals setup-traffic bench-traffic measure figures soak lock clean
 
 help: ## list the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 17
@@ -41,7 +41,8 @@ demo-egress: setup ## SRv6 egress demo: tenant connections survive a gateway fai
 
 # Run lint and tests in parallel. MAKEFLAGS is unset so that tests that call make do not inherit it.
 BESIDE = @env --unset=MAKEFLAGS $(MAKE) --no-print-directory --jobs=2 PYTHON=$(PYTHON) lint
-PYTEST := env --unset=MAKEFLAGS $(BIN)/pytest -n auto
+PYTEST := env --unset=MAKEFLAGS $(BIN)/pytest -p tests.evidence
+IN_AREA = $(if $(AREA),--area='$(AREA)')
 
 check: setup ## lint, and the quick tests that need neither root nor servers
 	$(BESIDE) quick
@@ -49,24 +50,29 @@ check: setup ## lint, and the quick tests that need neither root nor servers
 test: setup ## lint, unit, contract and API-server tests, a short simulation, a pool failover; five minutes
 	$(BESIDE) every
 
-test-system: setup site ## the rest: long sweeps, the manual, daemons, labs, packages, real nodes, egress, kernel WireGuard; builds a kernel and Go programs once
+setup-system: setup ## prepare the slow tests: a browser, firewalls, the image; builds a kernel and Go programs once
 	@$(PYTHON) deploy/setup/setup.py --browser --firewalls || [ "$$CI" != true ] # outside CI, their tests are skipped by name
+	@$(PYTHON) deploy/setup/apt_lists.py
 	@$(PYTHON) deploy/setup/pinned.py
 	$(BIN)/python deploy/image/build.py || [ "$$CI" != true ] # fills the cache of its layers
-	$(PYTEST) --durations=15 -m system tests
+
+test-smoke: setup-system site ## each real path once: packages, chart, egress, upgrade; stops at the first failure (root; ten minutes)
+	$(PYTEST) -n auto --exitfirst --durations=15 -m smoke tests
+
+test-system: setup-system $(if $(filter-out tooling,$(AREA)),,site) ## long sweeps, the manual, daemons, labs, packages, real nodes, egress (root; AREA=...: one area of CONTRIBUTING.md)
+	$(PYTEST) -n auto --durations=15 -m system $(IN_AREA) tests
 
 test-debian13: setup ## setup, demo, BIRD 2 and 3, etcd and packages inside a fresh Debian 13 (root; STEPS=...: only these)
 	$(BIN)/python -m tests.debian13 $(STEPS)
 
 quick: setup ## the tests of 'check', without lint
-	$(PYTEST) -m "not system and not chaos and not servers and not root and not many" tests
+	$(PYTEST) -n auto -m "not system and not chaos and not benchmark and not servers and not root and not many" tests
 
 every: setup ## the tests of 'test', without lint
-	$(PYTEST) --durations=15 -m "not system and not chaos and not vm and not containers" tests
+	$(PYTEST) -n auto --durations=15 -m "not system and not chaos and not benchmark and not vm and not containers" tests
 
-chaos: setup ## the full fault injection suite, with packet counts; needs an idle machine (root)
-	@$(PYTHON) deploy/setup/pinned.py
-	$(BIN)/pytest tests -m chaos
+chaos: setup-system ## the full fault injection suite, with packet counts; needs an idle machine (root; AREA=...: one area)
+	$(PYTEST) -m "chaos and not benchmark" $(IN_AREA) tests
 
 fuzz: setup ## fuzz etcd for ten minutes as compromised agents and operators; other pools must be unaffected (root)
 	BGPLB_FUZZ_S=600 $(BIN)/pytest tests/trust/test_untrusted_writes.py -s -m "" -k "not untimed"
@@ -96,11 +102,13 @@ containers: image ## test the image, and three orchestrators in containers if an
 	@$(PYTHON) deploy/setup/setup.py --containers
 	$(BIN)/pytest tests/containers -m containers
 
-lint: setup ## ruff with its security rules, mypy --strict on the source, import contracts, known vulnerabilities of packages
+lint: setup ## ruff with its security rules, mypy --strict on the source, import contracts
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+
+audit: setup ## look up the locked Python packages in a vulnerability database; fails if none could be checked
 	$(BIN)/python deploy/setup/audit.py
 
 docs: setup ## regenerate the reference pages and diagrams in docs/
@@ -116,6 +124,9 @@ crds: setup ## regenerate the CRDs and chart objects in deploy/kubernetes (GROUP
 bench: setup ## measure 30 failovers against the baseline of BIRD and BFD alone (root)
 	@mkdir -p $(BUILD)
 	$(BIN)/bgplb lab bench failover --runs 30 --json $(BUILD)/bench.json
+
+bench-latency: setup-system ## check the tests' speed targets on the default timers; needs an idle machine (root; AREA=...: one area)
+	BGPLB_BENCHMARK=1 $(PYTEST) -s -m "benchmark or timed" $(IN_AREA) tests
 
 bench-rivals: setup ## compare outages of bgplb, keepalived and plain BIRD on the same network (root; ten minutes)
 	@$(PYTHON) deploy/setup/setup.py --rivals

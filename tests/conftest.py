@@ -22,9 +22,9 @@ from xdist.remote import Producer
 from xdist.workermanage import WorkerController
 
 from fsm._compat import members
-from tests import pinned
+from tests import pinned, speed
 from tests.scheduler import EXCLUSIVE, SCHEDULED_EARLY, TierScheduler
-from tests.tiers import NOT_SYSTEM, SYSTEM
+from tests.tiers import AREAS, NOT_SYSTEM, SMOKE, SYSTEM
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 
@@ -57,7 +57,7 @@ QUICK = ("style", "fsm", "scripts", "sim")
 LAST = ("contract", "kubernetes", "lab")
 SERVERS = ("wiring", "trust", "contract", "kubernetes", "egress", "containers", "vm", "lab")
 # Markers of tests that have a make target of their own.
-ON_DEMAND = ("chaos", "vm", "containers")
+ON_DEMAND = ("chaos", "vm", "containers", "benchmark")
 # A hung lab or system test must end the run with a traceback. Beside other workers, one may take minutes.
 LAB_TIMEOUT_S = 600
 NAMESPACES = Path("/run/netns")
@@ -87,6 +87,10 @@ settings.register_profile("bgplb", deadline=None, suppress_health_check=[HealthC
 # `make check` tries a fifth of the examples that `make test` does, where a test does not say how many it needs.
 settings.register_profile("bgplb-check", settings.get_profile("bgplb"), max_examples=20)
 settings.load_profile("bgplb")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--area", choices=list(AREAS), help="collect only the files of this area (tests/tiers.py)")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -163,7 +167,7 @@ def sweep_namespaces(own: bool = False) -> list[str]:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """`make check` and `make test` do not even read the folders and files that they leave out."""
+    """Do not even read the folders and files that a tier or an area leaves out."""
     selection = config.option.markexpr
     if (
         "not servers" in selection
@@ -172,6 +176,11 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     ):
         return True
     path = os.path.relpath(collection_path, REPOSITORY)
+    if collection_path.is_file():
+        if (area := config.getoption("area")) and not path.startswith(AREAS[area]):
+            return True
+        if selection == "smoke" and not any(entry.startswith(path) for entry in SMOKE):
+            return True
     is_system = path.startswith(SYSTEM) and not any(exception.startswith(path) for exception in NOT_SYSTEM)
     return True if is_system and "not system and not chaos" in selection else None
 
@@ -193,11 +202,16 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         return
     if item.get_closest_marker("many") or (item.nodeid.startswith(SYSTEM) and not item.nodeid.startswith(NOT_SYSTEM)):
         item.add_marker(pytest.mark.system)
+    if item.nodeid.startswith(SMOKE) and item.get_closest_marker("system"):
+        item.add_marker(pytest.mark.smoke)
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     pinned.may_build = any(map(item.get_closest_marker, ("system", *ON_DEMAND)))
+    speed.in_timed_test = any(map(item.get_closest_marker, ("timed", "benchmark")))
+    if os.geteuid() != 0 and any(map(item.get_closest_marker, ("root", "lab"))):
+        pinned.unavailable("needs root")
 
 
 _released_names_used: list[str] = []
@@ -230,7 +244,7 @@ def lab_programs() -> Iterator[None]:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Order the tiers, give labs and system tests their time, and skip by name what this user may not do."""
+    """Order the tiers, and give labs and system tests their time."""
     early = SCHEDULED_EARLY if hasattr(config, "workerinput") else ()
     items.sort(
         key=lambda item: (
@@ -239,13 +253,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             rank_of(tier_of(item.path)),
         )
     )
-    no_root = pytest.mark.skip(reason="needs root")
     for item in items:
         slow = tier_of(item.path) == "lab" or item.get_closest_marker("system")
         if slow and item.get_closest_marker("timeout") is None and config.getoption("timeout") is None:
             item.add_marker(pytest.mark.timeout(LAB_TIMEOUT_S))
-        if os.geteuid() != 0 and (item.get_closest_marker("root") or item.get_closest_marker("lab")):
-            item.add_marker(no_root)
 
 
 class TierHeadings:

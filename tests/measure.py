@@ -73,7 +73,8 @@ def measure(name, log):
     with draft.open("w") as out:
         print(f"$ {MEASUREMENTS[name]}", file=out, flush=True)
         argv = [Path(sys.executable).with_name(program), *arguments]
-        code = subprocess.run(argv, cwd=REPOSITORY, stdout=out, stderr=out, check=False).returncode
+        environment = os.environ | {"BGPLB_BENCHMARK": "1"}  # see tests/speed.py
+        code = subprocess.run(argv, cwd=REPOSITORY, stdout=out, stderr=out, check=False, env=environment).returncode
         result = f"exit code {code} after {time.monotonic() - began_s:.0f} s, {stolen_ms() - steal_ms} ms stolen"
         print(result, file=out)
     draft.replace(log)

@@ -1,12 +1,12 @@
-"""Who runs a test, and when, with several workers: what only waits side by side, what is judged in time alone."""
+"""Who runs a test, and when, with several workers: what only waits side by side, labs alone."""
 
 import pytest
 from xdist.remote import Producer
 from xdist.scheduler import LoadScopeScheduling
 from xdist.workermanage import WorkerController
 
-EXCLUSIVE = ("tests/dataplane/test_loop_thread.py", "tests/lab/test_lab_")
-"""Where packets are counted or milliseconds judged: they come last, and nothing else runs meanwhile."""
+EXCLUSIVE = ("tests/lab/test_lab_",)
+"""Where packets are counted: they come last, and nothing else runs meanwhile."""
 SCHEDULED_PER_TEST = tuple(
     f"tests/{folder}/" for folder in ("agents", "contract/bird", "contract/kernel", "fsm", "leader", "sim", "wiring")
 )

@@ -1,4 +1,4 @@
-"""Which tests `make test-system` runs instead of `make test`, by the start of their ids.
+"""Assigns tests to the system tier, the smoke tests and the areas, by the start of their ids.
 
 `make test` has five minutes in a fresh clone. It leaves out what needs a build or a large download, and files that take
 more than about ten seconds. Single cases carry the marker `system` or `many` themselves.
@@ -7,6 +7,14 @@ more than about ten seconds. Single cases carry the marker `system` or `many` th
 
 def _files(folder: str, names: str) -> tuple[str, ...]:
     return tuple(f"tests/{folder}/test_{name}.py" for name in names.split())
+
+
+def _folders(names: str) -> tuple[str, ...]:
+    return tuple(f"tests/{name}/" for name in names.split())
+
+
+def _labs(names: str) -> tuple[str, ...]:
+    return tuple(f"tests/lab/test_lab_{name}.py" for name in names.split())
 
 
 SYSTEM = (
@@ -24,7 +32,7 @@ SYSTEM = (
     *_files("monitoring", "alerts"),
     *_files("notify", "sender"),
     "tests/packages/",
-    *_files("style", "audit from_nothing lock tiers"),
+    *_files("style", "apt_lists areas audit evidence from_nothing lock tiers"),
     "tests/trust/",
     *_files("vm", "lab_kernel"),
     "tests/wiring/",
@@ -35,3 +43,60 @@ NOT_SYSTEM = (
     "tests/packages/test_sources.py",
 )
 """The exceptions. They keep a failover with a real API server, and one with real packets, in `make test`."""
+
+SMOKE = (
+    # The README's five commands, from the packages and under their units.
+    "tests/lab/test_lab_quick_start.py::test_quick_start_commands_serve_an_outside_client",
+    "tests/lab/test_lab_quick_start.py::test_the_standby_serves_after_a_power_cut_of_the_owner",
+    *_files("trust", "hardening units"),
+    # The chart, on real nodes and on an API server.
+    "tests/lab/test_lab_pods.py::test_chart_install_gives_a_healthy_site_without_root_keys_or_privileged_pods",
+    "tests/lab/test_lab_pods.py::test_datapath_verification_passes_with_gateway_pods",
+    "tests/kubernetes/test_admission.py::test_admission_rejects_a_prefix_that_overlaps_another_pool",
+    *_files("kubernetes", "chart gateway_pods rights"),
+    # Egress and kernel WireGuard, in the guest kernel.
+    *_files("egress", "failover"),
+    "tests/vm/test_lab_kernel.py::test_vm_job_passes_with_kernel_wireguard[wireguard]",
+    # Two edges, an upgrade, and kept connections.
+    *_labs("edges upgrade"),
+    "tests/lab/test_lab_connections.py::test_planned_moves_reset_no_connection_despite_client_port_reuse",
+    # Real etcd and BIRD.
+    *_files("contract/auth", "backup join roles"),
+    *_files("contract/bird", "pair"),
+    *_files("contract/store", "election_etcd"),
+    # Notifications, the page and the Python API.
+    *_files("notify", "sender"),
+    *_files("wiring", "api page"),
+    *_files("style", "areas lock"),
+)
+"""The system tests among these are `make test-smoke`, which takes each real path once."""
+
+AREAS = {
+    "core": _folders("cli fsm leader sim"),
+    "etcd": _folders("contract/auth contract/site contract/store"),
+    "kernel": _folders("birdctl contract/bird contract/kernel vm"),
+    "daemons": _folders("monitoring notify wiring"),
+    "security": (*_folders("trust"), *_labs("keys login secrets")),
+    "failover": _labs("busy failover gateway_losses long_path lost_and_frozen manual outside_ipv6 stalled_tunnel"),
+    "edges": _labs("edge_paths edges"),
+    "control-plane": _labs("clocks control_plane_losses leadership withdraw"),
+    "health": _labs("gray_failure ipv6 pool_health telemetry"),
+    "connections": _labs("connections conntrack_sync"),
+    "scenarios": _labs("scenarios scenarios_with_options"),
+    "expose": _labs("expose home home_clock notify one_gateway real_services verdict"),
+    "routed-hosts": _labs("allow_lists edge_outbound haproxy routed_host_packages routed_hosts"),
+    "egress": _folders("egress"),
+    "kubernetes": (
+        *_files("kubernetes", "controller existing_cluster informer local_and_shared metallb plugin"),
+        *_labs("kubernetes"),
+    ),
+    "chart": _files("kubernetes", "admission chart cluster_member enrolment gateway_pods install pod_checks rights"),
+    "pods": _labs("pods pods_outbound pods_server"),
+    "packages": (
+        *_files("packages", "built existing_bird installed notify repository wheel"),
+        *_labs("host_lifecycle quick_start quick_start_wheel"),
+    ),
+    "upgrades": (*_files("packages", "restore"), *_labs("upgrade")),
+    "tooling": (*_folders("docs style"), *_labs("cli evidence itself rivals soak tutorial")),
+}
+"""Every system and chaos test is in exactly one area. An area's system tests take under ten minutes on two cores."""

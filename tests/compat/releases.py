@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.pinned import unavailable
+
 REPOSITORY = Path(__file__).resolve().parents[2]
 RELEASES = {"0.1.0": "7da83a8", "0.2.0": "ab92f21", "0.3.0": "efdd1f7"}
 """The commit of each release, oldest first."""
@@ -22,7 +24,7 @@ def unpack(release: str, folder: Path, *paths: str) -> None:
     command = ["git", "-C", str(REPOSITORY), "archive", commit, *paths]
     archive = subprocess.run(command, capture_output=True, check=False)
     if archive.returncode != 0:
-        pytest.skip(f"needs commit {commit} in the git history: {archive.stderr.decode().strip()}")
+        unavailable(f"needs commit {commit} in the git history: {archive.stderr.decode().strip()}")
     folder.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-xC", str(folder)], input=archive.stdout, check=True)
 

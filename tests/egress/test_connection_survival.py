@@ -1,7 +1,6 @@
 """Tenants with equal addresses, on a kernel with SRv6: their connections outlive the gateway that lets them out.
 
-The whole lab runs on the lab's own kernel where this machine's has no SRv6; its clock waits for the work, so that how
-busy this machine is shows in no figure.
+The lab runs in the guest kernel, on virtual time, so that the machine's speed shows in no figure.
 """
 
 import json
@@ -41,11 +40,13 @@ EVENTS = {
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The record and the picture of one run of the demonstration."""
-    if not usermode.has_srv6():
-        pinned(usermode.KERNEL)
+    pinned(usermode.KERNEL)
     found = tmp_path_factory.mktemp("egress")
     command = [str(Path(sys.executable).parent / "bgplb"), "lab", "demo", "--egress"]
     command += ["--json", str(found / "egress.json"), "--picture", str(found / "egress.svg")]
+    if usermode.has_srv6():  # the command would stay on this kernel, and on the wall clock
+        usermode.run(command, found, print, 2500)
+        return found
     done = subprocess.run(command, capture_output=True, text=True, timeout=2500, check=False)
     assert (found / "egress.json").exists(), done.stderr[-3000:]
     return found

@@ -11,7 +11,7 @@ from bgplb_lab.demo import settle_at_owner
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 
-from tests.lab.lifecycle import need_machine, running_lab
+from tests.lab.lifecycle import lab_options, need_machine, running_lab, stop_measurements
 
 
 @pytest.fixture(scope="module")
@@ -19,10 +19,17 @@ def whole_lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     """A lab with every daemon, named after the module and this process, made with the module's `OPTIONS`."""
     need_machine()
     module = Path(str(request.path)).stem.removeprefix("test_lab_")
-    topology = standard.topology(getattr(request.module, "OPTIONS", standard.DEFAULT_OPTIONS))
+    topology = standard.topology(getattr(request.module, "OPTIONS", lab_options()))
     lab = Lab(f"{module[:4]}{os.getpid()}", print, topology)
     with running_lab(lab):
         yield lab
+
+
+@pytest.fixture(autouse=True)
+def no_leftover_measurements(request: pytest.FixtureRequest) -> Iterator[None]:
+    yield
+    for lab in {value for value in request.node.funcargs.values() if isinstance(value, Lab)}:
+        stop_measurements(lab)
 
 
 @pytest.fixture

@@ -1,12 +1,29 @@
-"""A context manager that creates and removes a lab."""
+"""Creates and removes the labs of tests. A lab that cannot start skips its tests, or fails them under CI=true."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
-import pytest
-from bgplb_lab.errors import MissingPrerequisite
+from bgplb_lab.errors import MissingPrerequisite, Unreachable
 from bgplb_lab.faults import clocks as fault_clocks
 from bgplb_lab.lab import Lab, check_prerequisites, existing_labs
+from bgplb_lab.standard import Options
+
+from tests import speed
+from tests.pinned import unavailable
+
+
+def lab_options(**options) -> Options:
+    """Options for a lab whose subject is not detection time: a pause of the machine must not move its pools."""
+    return Options(profile=speed.PROFILE, **options)
+
+
+def stop_measurements(lab: Lab) -> None:
+    """End the probers and route monitors that a test left running, whose packets the next test would count."""
+    for host in lab.pids():
+        with suppress(Unreachable):  # a host with systemd, or one that is frozen
+            for service in lab.command(host, {"cmd": "status"})["services"]:
+                if service["pid"] and service["name"].startswith(("prober-", "floor-")):
+                    lab.command(host, {"cmd": "kill", "name": service["name"], "hold": True})
 
 
 @contextmanager
@@ -15,7 +32,7 @@ def or_skip() -> Iterator[None]:
     try:
         yield
     except MissingPrerequisite as missing:
-        pytest.skip(f"needs {missing}")
+        unavailable(f"needs {missing}")
 
 
 def need_prerequisites() -> None:
@@ -30,7 +47,7 @@ def need_machine() -> None:
     others = [name for name in existing_labs() if Lab(name, print).pids()]
     if others:
         # Measured: with three labs on two cores an idle one loses packets and moves pools without any fault.
-        pytest.skip(f"needs the machine for itself to count packets: lab {', '.join(others)} is running too")
+        unavailable(f"needs the machine for itself to count packets: lab {', '.join(others)} is running too")
 
 
 def need_movable_clocks() -> None:

@@ -9,6 +9,7 @@ from bgplb_lab.addresses import POD, POD_IPV6, SERVICE, SERVICE_IPV6
 from bgplb_lab.topology import Service, Topology
 
 from tests.lab import flows
+from tests.lab.lifecycle import lab_options
 
 NODES = {"gw-a": 11, "gw-b": 12, "worker-1": 13}
 """The last part of each node's LAN address, which also numbers its pod network."""
@@ -93,7 +94,7 @@ def _overlay(node: str) -> str:
 
 
 def topology() -> Topology:
-    plain = standard.topology()
+    plain = standard.topology(lab_options())
     machines = dict(plain.machines)
     for node in NODES:
         machine, on_host = machines[node], PLACEMENTS[ROUTED] if node == "worker-1" else _host(node)

@@ -43,7 +43,9 @@ def gateway_node(machine: Host) -> Host:
 
 def topology(mode: ProxyMode) -> Topology:
     """The lab with real nodes, without its etcd. The edge is a plain server with a routed prefix."""
-    lab = standard.topology(standard.Options(pods=True, proxy_mode=mode, network=NETWORK))
+    lab = standard.topology(
+        standard.Options(pods=True, profile=standard.HOME.profile, proxy_mode=mode, network=NETWORK)
+    )
     machines = {name: machine for name, machine in lab.machines.items() if machine.role is not Role.ETCD}
     machines |= {name: gateway_node(machines[name]) for name in lab.gateways}
     edge, worker = machines[EDGE], machines["worker-1"]

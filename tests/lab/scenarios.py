@@ -5,7 +5,7 @@ from dataclasses import replace
 from bgplb_lab import scenario_file, scenario_runner, standard
 from bgplb_lab.lab import Lab
 
-from tests.lab.under_fault import DETECTION_MS, assert_outage_within
+from tests.lab.under_fault import outage_target
 
 SCENARIOS = {
     path.stem: scenario_file.load(path, standard.topology()) for path in sorted(scenario_file.LIBRARY.glob("*.yaml"))
@@ -15,11 +15,11 @@ SCENARIOS = {
 def late(
     found: scenario_file.Scenario, outcome: scenario_runner.Outcome, broken: dict[str, str]
 ) -> list[tuple[float | None, float]]:
-    """Bounds of time that were not kept, as yardstick and multiple: they are judged with a view to the machine."""
+    """Bounds of time that were not kept, as yardstick and multiple: only a benchmark run fails for them."""
     bfd_ms = None if outcome.baseline_ms is None else outcome.network.bfd_ms(outcome.baseline_ms)
     bounds = {
         "outage_per_floor_max": (bfd_ms, found.expect.outage_per_floor_max),
-        "outage_per_detection_max": (DETECTION_MS, found.expect.outage_per_detection_max),
+        "outage_per_detection_max": (found.options.profile.detection_ms, found.expect.outage_per_detection_max),
     }
     return [(measure, bound) for name, (measure, bound) in bounds.items() if broken.pop(name, None) and bound]
 
@@ -32,6 +32,6 @@ def assert_scenario(lab: Lab, found: scenario_file.Scenario) -> None:
     missed = late(found, outcome, broken)
     assert broken == {}, f"{broken}: {outcome.owners} {outcome.states} {outcome.counts.outage_ms} ms"
     for measure, bound in missed:
-        assert_outage_within(
+        outage_target(
             replace(outcome.counts, outage_ms=outcome.counts.outage_ms - outcome.network.rtt_ms), measure, bound
         )

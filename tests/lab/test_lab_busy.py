@@ -12,12 +12,15 @@ from bgplb_lab.demo import OWNER, wait_for_move
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober
+from bgplb_lab.standard import Options
 from bgplb_lab.topology import Profile
 
 from tests.lab.under_fault import LONG_S, QUIET_PROBES
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
+OPTIONS = Options(profile=Profile.FAST)
+"""The subject is that CPU load does not trip the short timers."""
 LOOPS = 8
 
 

@@ -17,7 +17,7 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober, RouteWatch
 
 from tests.lab.lifecycle import need_movable_clocks
-from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, assert_outage_within, run_fault
+from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, outage_target, run_fault
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(180)]
 
@@ -51,6 +51,7 @@ def test_clock_jump_on_the_owner_causes_no_move(whole_lab: Lab, healthy: dict[st
 
 
 @pytest.mark.parametrize(("way", "sign"), [("+1h", 1), ("-1h", -1)])
+@pytest.mark.timed
 def test_edge_with_a_clock_jump_still_executes_its_failover_plan(
     whole_lab: Lab, healthy: dict[str, Any], way: str, sign: int
 ) -> None:
@@ -67,7 +68,7 @@ def test_edge_with_a_clock_jump_still_executes_its_failover_plan(
     assert cut.recovery.lost == 0
     faults.heal(whole_lab, "clock-jump", EDGE, way)
     observe.wait_settled(whole_lab, LONG_S, OTHER)
-    assert_outage_within(cut.outage, cut.baseline_ms, 1.3)
+    outage_target(cut.outage, cut.baseline_ms, 1.3)
 
 
 @pytest.mark.parametrize(("way", "sign"), [("+1h", 1), ("-1h", -1)])

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -95,6 +96,14 @@ def stop_control_plane(lab: Lab) -> None:
     faults.inject(lab, "etcd-stop", "all")
 
 
+def replicated(lab: Lab) -> bool:
+    """Whether every gateway's conntrack table has all of the workload's TCP connections."""
+    ports = set(map(str, range(FIRST_PORT, FIRST_PORT + CONNECTIONS)))
+    query = ("conntrack", "-L", "-p", "tcp", "--state", "ESTABLISHED", "--dport", str(TCP_PORT), "--reply-dst")
+    tables = (lab.run_on(name, *query, address) for name in lab.topology.gateways for address in SESSION_ADDRESSES)
+    return all(ports <= set(re.findall(r"sport=(\d+)", table)) for table in tables)
+
+
 def run_workload(lab: Lab, happen: Callable[[], object]) -> dict[str, Any]:
     """Run `happen` under open connections, and return the client's counts."""
     arguments = map(str, (CONNECTIONS, EVERY_MS, FIRST_PORT, f"{TCP_PORT},{UDP_PORT}"))
@@ -108,7 +117,7 @@ def run_workload(lab: Lab, happen: Callable[[], object]) -> dict[str, Any]:
     try:
         assert process.stdout is not None
         assert process.stdout.readline() == "ready\n"
-        time.sleep(1.0)  # for replication
+        control.wait_for("every gateway to track the connections", lambda: replicated(lab) or None, 30.0)
         happen()
         time.sleep(AFTER_MS / 1000)
         found: dict[str, Any] = json.loads(process.communicate("", timeout=30)[0])

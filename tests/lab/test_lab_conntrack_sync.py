@@ -27,11 +27,11 @@ WALL = "table inet wall { chain input { type filter hook input priority 0; tcp d
 
 
 @contextmanager
-def site(bgplb: str, profile: Profile = Profile.FAST) -> Iterator[Lab]:
+def site(bgplb: str) -> Iterator[Lab]:
     """A site with session addresses. It logs in to etcd by password, so it has no client certificates."""
     need_machine()
     programs = replace(LOCAL_PROGRAMS, bgplb=bgplb)
-    topology = standard.topology(standard.Options(auth=Auth.PASSWORD, profile=profile), programs)
+    topology = standard.topology(standard.Options(auth=Auth.PASSWORD, profile=Profile.WAN), programs)
     manifest = yaml.safe_load(topology.manifests[f"{POOL}.yaml"])
     manifest["spec"]["sessionAddresses"] = SESSION_ADDRESSES
     manifests = {**topology.manifests, f"{POOL}.yaml": yaml.safe_dump(manifest)}
@@ -78,7 +78,7 @@ def test_blocked_conntrack_sync_port_is_diagnosed_and_sync_resumes_after_restart
 @pytest.mark.chaos
 def test_connections_survive_upgrading_conntrack_sync_to_tls_and_rolling_back(tmp_path: Path) -> None:
     released = releases.install("0.2.0", tmp_path)
-    with site(released, Profile.WAN) as lab:  # so many daemons start that a throttled host can stall for 150 ms
+    with site(released) as lab:
 
         def replace_gateways(bgplb: str) -> None:
             """Each standby loses its table, so the move that follows depends on sync with its new version."""

@@ -14,7 +14,8 @@ from bgplb_lab.faults.control_plane import Component, ControlPlaneOutage
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import INTERVAL_US, Prober, RouteWatch
 
-from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, assert_outage_within, condition, run_fault
+from tests import speed
+from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, condition, outage_target, run_fault
 
 pytestmark = pytest.mark.chaos
 
@@ -58,6 +59,7 @@ def test_killed_or_frozen_leader_is_replaced_without_packet_loss(
     assert another_leads(whole_lab, first)
 
 
+@pytest.mark.benchmark
 def test_terminated_leader_is_replaced_sooner_than_a_killed_one(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     took_s = {}
     for name in ("orchestrator-kill", "orchestrator-term"):
@@ -83,6 +85,7 @@ def test_losing_one_etcd_member_costs_no_packet(whole_lab: Lab, healthy: dict[st
     assert (seen.lost, seen.states) == (0, ())
 
 
+@pytest.mark.timed
 def test_edge_fails_over_by_plan_while_the_etcd_leader_is_frozen(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """A lease outlives its holder, and writes hang: what the edge sees itself must not wait for either."""
     watch = RouteWatch(whole_lab, EDGE)
@@ -92,21 +95,23 @@ def test_edge_fails_over_by_plan_while_the_etcd_leader_is_frozen(whole_lab: Lab,
     prober.wait_until(QUIET_PROBES)
     faults.inject(whole_lab, "etcd-freeze", member)
     t0_ns = faults.inject(whole_lab, "power-cut", OWNER)
-    prober.wait_until(prober.current_seq() + 2 * QUIET_PROBES)
-    assert observe.steering(whole_lab).routes == (OTHER,)
+    prober.wait_until(prober.current_seq() + 2 * QUIET_PROBES)  # queries would slow the failover
+    control.wait_for("the edge to fail over", lambda: observe.steering(whole_lab).routes == (OTHER,) or None, LONG_S)
     counts = prober.stop().counts
     fell_ns = watch.baseline_after(t0_ns)
     assert fell_ns is not None
     faults.heal(whole_lab, "etcd-freeze", member)
     after = observe.wait_settled(whole_lab, LONG_S, OTHER, with_standby=False)
     assert observe.states_since(after, observe.last_seq(before)) == UNPLANNED_STATES
+    assert control_plane.count_edge_failovers(after, observe.last_seq(before)) == 1
     faults.heal(whole_lab, "power-cut", OWNER)
     observe.wait_settled(whole_lab, LONG_S, OTHER)
     watch.stop()
-    assert_outage_within(counts, (fell_ns - t0_ns) / 1e6, 1.3)
+    outage_target(counts, (fell_ns - t0_ns) / 1e6, 1.3)
 
 
 @pytest.mark.parametrize("part", list(Component))
+@pytest.mark.timed
 def test_failover_is_as_fast_without_part_of_the_control_plane(
     whole_lab: Lab, healthy: dict[str, Any], part: Component
 ) -> None:
@@ -120,7 +125,7 @@ def test_failover_is_as_fast_without_part_of_the_control_plane(
     assert observe.states_since(cut.returned, observe.last_seq(cut.after)) == ()
     assert control_plane.count_edge_failovers(cut.returned, observe.last_seq(cut.after)) == 0
     assert cut.recovery.lost == 0
-    assert_outage_within(cut.outage, cut.baseline_ms, 1.3)
+    outage_target(cut.outage, cut.baseline_ms, 1.3)
 
 
 def back_after_s(lab: Lab, without_etcd: bool) -> float:
@@ -140,9 +145,9 @@ def back_after_s(lab: Lab, without_etcd: bool) -> float:
 
 
 @pytest.mark.parametrize("without_etcd", [False, True], ids=["with the store", "without the store"])
+@pytest.mark.timed
 def test_rebooted_edge_serves_its_pools_again(whole_lab: Lab, healthy: dict[str, Any], without_etcd: bool) -> None:
     """Every tunnel is lost at once and every gateway is behind a NAT: the edge can't call, it must be called."""
     took_s = back_after_s(whole_lab, without_etcd)
-    print(f"the last probe is lost {took_s:.1f} s after the power went")
-    assert took_s <= BOOT_S
+    speed.target("seconds from the power cut to the last lost probe", took_s, BOOT_S)
     observe.wait_settled(whole_lab, LONG_S, OWNER)

@@ -13,23 +13,24 @@ from bgplb_lab.demo import MOVE_TIMEOUT_S, OWNER, drain_back, move_pool, wait_fo
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober, ProbeRun, RouteWatch
-from bgplb_lab.standard import Family, Options
+from bgplb_lab.standard import Family
 
+from tests.lab.lifecycle import lab_options
 from tests.lab.test_lab_manual import set_failover_mode
 from tests.lab.under_fault import (
     DETECTION_MS,
     LONG_S,
     OTHER,
     QUIET_PROBES,
-    assert_outage_within,
     condition,
+    outage_target,
     probe_index_at,
     states_entered,
 )
 
 pytestmark = pytest.mark.chaos
 
-OPTIONS = Options(edges=2, family=Family.IPV4)
+OPTIONS = lab_options(edges=2, family=Family.IPV4)
 FIRST, SECOND = (site.name for site in SITES)
 TUNNELS = {FIRST: "bgplb-e0", SECOND: "bgplb-e1"}
 REQUESTS = 1_000
@@ -187,6 +188,7 @@ def test_planned_pool_move_loses_no_packet_through_either_edge(whole_lab: Lab, h
     assert observe.leftovers_on(whole_lab, OTHER, OWNER) == ()
 
 
+@pytest.mark.timed
 def test_dead_edge_loses_only_its_own_traffic_and_blocks_no_failover(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """All comes in by the other until it is back; meanwhile the owner dies, and the edge finds the higher command."""
     prober = Prober(whole_lab)
@@ -213,7 +215,7 @@ def test_dead_edge_loses_only_its_own_traffic_and_blocks_no_failover(whole_lab: 
     assert lost(run, run.start_ns, t0_ns)["4"] == 0, "the other edge's packets did not notice"
     assert set(lost(run, rerouted_ns, t0_ns).values()) == {0}, "all came in by the other edge"
     outage = run.subrange(probe_index_at(run, t0_ns - 30_000_000), probe_index_at(run, moved_ns)).counts
-    assert_outage_within(outage, floor_ms(fell_ns, t0_ns), 1.3)
+    outage_target(outage, floor_ms(fell_ns, t0_ns), 1.3)
     assert states_entered(whole_lab, healthy) == UNPLANNED_STATES
     assert observe.steering(whole_lab).routes == observe.steering(whole_lab).allowed == (OTHER,)
 
@@ -229,6 +231,7 @@ def second_edge_moved(lab: Lab) -> bool | None:
     return True if observe.steering_at(lab, SECOND).routes == (OTHER,) else None
 
 
+@pytest.mark.timed
 def test_an_edge_that_no_gateway_reaches_holds_up_no_failover(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """Its agent lives and is heard; its word on the gateways counts for nothing."""
     faults.inject(whole_lab, "one-way-cut", SECOND, "in")
@@ -248,5 +251,5 @@ def test_an_edge_that_no_gateway_reaches_holds_up_no_failover(whole_lab: Lab, he
     faults.heal(whole_lab, "power-cut", OWNER)
     observe.wait_settled(whole_lab, LONG_S, OTHER)
     assert states_entered(whole_lab, healthy) == UNPLANNED_STATES
-    assert_outage_within(run.counts.families["4"], floor_ms(fell_ns, t0_ns), 1.3)
+    outage_target(run.counts.families["4"], floor_ms(fell_ns, t0_ns), 1.3)
     assert observe.steering(whole_lab).routes == (OTHER,)

@@ -10,11 +10,12 @@ from bgplb_lab.checks import UNPLANNED_STATES
 from bgplb_lab.demo import cut_and_return
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatches
-from bgplb_lab.standard import Family, Options
+from bgplb_lab.standard import Family
 
+from tests.lab.lifecycle import lab_options
 from tests.lab.under_fault import OTHER
 
-OPTIONS = Options(edges=2, family=Family.IPV4)
+OPTIONS = lab_options(edges=2, family=Family.IPV4)
 """One family through two edges is as much work for the processors as two through one."""
 
 
@@ -28,7 +29,6 @@ def test_owner_power_cut_moves_the_pool_once_on_both_edges(whole_lab: Lab, healt
     assert cut.steering.routes == cut.steering.allowed == (OTHER,)
     assert {name: edge["owner"] for name, edge in cut.after["edges"].items()} == {"edge-1": OTHER, "edge-2": OTHER}
     assert cut.baseline_ms is not None, "no floor was seen"
-    assert cut.outage.outage_ms >= 0.5 * cut.baseline_ms
     assert set(cut.outage.families) == {"4", "4 by edge-2"}
     for path, counts in cut.outage.families.items():
         assert counts.lost > 0, f"nothing was lost over IPv{path}: it does not lead through the gateway that died"

@@ -6,12 +6,11 @@ import re
 import signal
 import socket
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from bgplb_lab import control, observe, standard, verify
+from bgplb_lab import control, observe, verify
 from bgplb_lab.addresses import AGGREGATE, SITES, TCP_PORT
 from bgplb_lab.checks import UNPLANNED_STATES
 from bgplb_lab.demo import (
@@ -21,7 +20,6 @@ from bgplb_lab.demo import (
     cut_and_return,
     drain_back,
     move_pool,
-    settle_at_owner,
     wait_for_move,
 )
 from bgplb_lab.errors import LabError
@@ -29,15 +27,16 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.faults.services import processes_in
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober, ProbeRun, RouteWatch
-from bgplb_lab.standard import FAILOVER_NICE, Family, Options
+from bgplb_lab.standard import FAILOVER_NICE, Family
 from bgplb_lab.topology import Auth
 
 from tests.lab.leak_scanner import COMMAND
-from tests.lab.lifecycle import running_lab
+from tests.lab.lifecycle import lab_options
 from tests.lab.prometheus import Prometheus
 from tests.lab.test_lab_login import assert_access_is_enforced
+from tests.lab.under_fault import outage_target
 
-LAB_ID = f"f{os.getpid()}"
+OPTIONS = lab_options(auth=Auth.CERTIFICATE)
 OTHER = "gw-b"
 FIRST_ORCHESTRATOR = "orch-1"
 QUIET_PROBES = 250
@@ -49,15 +48,13 @@ NO_FRAGMENTS = """table inet drill {
 
 
 @pytest.fixture(scope="module")
-def lab() -> Iterator[Lab]:
-    with running_lab(Lab(LAB_ID, print, standard.topology(Options(auth=Auth.CERTIFICATE)))) as lab:
-        yield lab
+def lab(whole_lab: Lab) -> Lab:
+    return whole_lab
 
 
 @pytest.fixture
-def before(lab: Lab) -> dict[str, Any]:
-    """The pool healthy at its usual owner, with a ready standby."""
-    return settle_at_owner(lab, "a test begins")
+def before(healthy: dict[str, Any]) -> dict[str, Any]:
+    return healthy
 
 
 def states_entered(lab: Lab, before: dict[str, Any]) -> tuple[str, ...]:
@@ -112,17 +109,16 @@ def test_stalled_echo_pod_answers_late_but_loses_no_probe(lab: Lab, before: dict
     assert run.counts.late > WAITING_PROBES / 2
 
 
+@pytest.mark.timed
 def test_a_power_cut_moves_the_pool_once_and_its_return_moves_nothing(lab: Lab, before: dict[str, Any]) -> None:
     watch = RouteWatch(lab, EDGE)
     cut = cut_and_return(lab, watch, before, lambda: None)
     watch.stop()
     assert observe.states_since(cut.after, observe.last_seq(before)) == UNPLANNED_STATES
     assert cut.after["epoch"] > before["epoch"]
-    assert cut.steering.routes == cut.steering.allowed == (OTHER,)
-    assert cut.baseline_ms is not None
-    # The probes' sender is as late as this machine makes it; what remains is compared with the floor of the same cut.
-    assert cut.outage.outage_ms - cut.outage.sched_gap_ms <= 1.3 * cut.baseline_ms
-    assert cut.outage.outage_ms >= 0.5 * cut.baseline_ms
+    assert cut.steering.routes == cut.steering.allowed == (OTHER,), "the edge must revoke the old owner"
+    assert cut.outage.lost > 0, "the probes must have used the gateway that died"
+    outage_target(cut.outage, cut.baseline_ms, 1.3)
     assert observe.states_since(cut.returned, observe.last_seq(cut.after)) == ()
     assert cut.recovery.lost == 0
 
@@ -277,16 +273,21 @@ COUNT = """table inet drill {
 
 def test_unserved_packet_crosses_the_lab_tunnel_only_once(lab: Lab, before: dict[str, Any]) -> None:
     """And not 32 times: by the gateway's default route it would reach the edge again, until its TTL ends."""
+
+    def counted() -> list[int]:
+        listing = lab.run_on(OWNER, "nft", "list", "table", "inet", "drill")
+        return [int(number) for number in re.findall(r"counter packets (\d+)", listing)]
+
     lab.run_on(OWNER, "nft", "-f", "-", stdin=COUNT)
     try:
         for address, port in UNSERVED.items():
             family = socket.AF_INET6 if ":" in address else socket.AF_INET
             lab.run_on("client", "python3", "-c", ASK, str(int(family)), address, str(port))
-        time.sleep(1.0)
-        listing = lab.run_on(OWNER, "nft", "list", "table", "inet", "drill")
+        control.wait_for("the packets to arrive", lambda: min(counted()) >= 2 or None, MOVE_TIMEOUT_S)
+        time.sleep(1.0)  # a looping packet would return meanwhile
+        assert counted() == [2, 2]
     finally:
         lab.run_on(OWNER, "nft", "delete", "table", "inet", "drill")
-    assert [int(number) for number in re.findall(r"counter packets (\d+)", listing)] == [2, 2]
 
 
 # The last ones: a pool that moved so often lately does not leave a gateway that is only lame.

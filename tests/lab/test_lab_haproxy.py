@@ -16,6 +16,7 @@ from bgplb_lab.demo import EDGE
 from bgplb_lab.home import ADDRESSES, PUBLIC, ROUTER, ROUTER_ADDRESS, SERVICE_HOST
 from bgplb_lab.topology import Service
 
+from tests import speed
 from tests.docs.pages import read_page
 from tests.lab.home import SERVICE, HomeLab, home_lab
 from tests.lab.test_lab_real_services import GATEWAYS, expose, wait_for_verdict
@@ -158,13 +159,13 @@ def each_dead_site_is_an_outage(recipe):
     for fault, (survivor, inject, heal) in faults.items():
         inject()
         took_s = wait_for_verdict(lab, "OUTAGE", "HTTP status 503", "0 of 2")
-        print(f"a site {fault}: OUTAGE after {took_s:.1f} s")
-        assert took_s < 20
+        speed.target(f"a site {fault}: seconds until OUTAGE", took_s, 20)
         assert recipe.served() == [survivor]
         heal()
         wait_for_verdict(lab, "OK")
 
 
+@pytest.mark.timed
 def test_haproxy_recipe_serves_two_sites_with_client_addresses_and_reports_their_failures(tmp_path):
     need("ufw", "openssl")
     with home_lab("haproxy", with_ipv6) as lab:

@@ -14,6 +14,7 @@ from bgplb_lab.probes import Prober
 from bgplb_lab.standard import Family
 
 from birdctl.render import SIGNAL_TABLE
+from tests import speed
 from tests.lab.under_fault import OTHER, QUIET_PROBES, states_entered
 
 IPV4, IPV6 = POOL_PREFIXES
@@ -86,6 +87,7 @@ def both_at(lab: Lab, gateway: str) -> bool | None:
 
 
 @pytest.mark.parametrize(("protocol", "version"), [("ip6", "6"), ("ip", "4")])
+@pytest.mark.timed
 def test_gateway_that_stops_forwarding_one_ip_family_loses_the_whole_dual_stack_pool(
     whole_lab: Lab, healthy: Settled, protocol: str, version: str
 ) -> None:
@@ -105,8 +107,9 @@ def test_gateway_that_stops_forwarding_one_ip_family_loses_the_whole_dual_stack_
     broken = counts.families[version]
     sound = counts.families["4" if version == "6" else "6"]
     # The probe alone decides, after five unanswered ones; the rest is the way through the leader and the sender's own.
-    assert broken.outage_ms - counts.gap_in_outage_ms <= 3 * 5 * 50
-    assert sound.lost <= 50, "the sound family loses only what was under way"
+    speed.target("outage in ms", broken.outage_ms - counts.gap_in_outage_ms, 3 * 5 * speed.PROFILE.interval_ms)
+    speed.target("probes lost in flight by the sound family", sound.lost, 50)
+    assert sound.lost < broken.lost / 2, "the sound family loses only what was under way"
 
 
 # ---- sizes -------------------------------------------------------------------------------------------------------

@@ -14,14 +14,16 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.pods import events
 from bgplb_lab.probes import RouteWatch
-from bgplb_lab.standard import Options
 
 from fsm.health.cluster import NO_KUBE_PROXY
+from tests import speed
 from tests.lab.leak_scanner import COMMAND
+from tests.lab.lifecycle import lab_options
+from tests.lab.under_fault import outage_target
 from tests.pinned import pinned
 
 pytestmark = pytest.mark.timeout(300, func_only=True)  # the servers may have to be made first
-OPTIONS = Options(kubernetes=True)
+OPTIONS = lab_options(kubernetes=True)
 OTHER, PLANE = "gw-b", kubectl.CONTROL_PLANE
 RIGHT_AFTER_S = 5
 """So soon after its return the API server has to know what happened without it."""
@@ -48,7 +50,7 @@ def cut_power(lab: Lab, before: dict[str, Any], on_return: Callable[[], None] = 
     assert cut.target == OTHER
     assert cut.baseline_ms is not None
     print(f"outage {cut.outage.outage_ms:.0f} ms, floor {cut.baseline_ms:.0f} ms")
-    assert cut.outage.outage_ms - cut.outage.sched_gap_ms <= 1.3 * cut.baseline_ms
+    outage_target(cut.outage, cut.baseline_ms, 1.3)
     assert cut.recovery.lost == 0
 
 
@@ -67,6 +69,7 @@ def test_doctor_passes_all_custom_resource_and_metallb_checks_on_a_healthy_clust
 
 
 @pytest.mark.chaos
+@pytest.mark.timed
 def test_power_cut_failover_is_as_fast_with_the_api_server_down(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     given = kubectl.addresses(whole_lab)
     faults.inject(whole_lab, "api-kill", PLANE)
@@ -86,6 +89,7 @@ def test_power_cut_failover_is_as_fast_with_the_api_server_down(whole_lab: Lab, 
 
 
 @pytest.mark.chaos
+@pytest.mark.timed
 def test_power_cut_fails_over_and_updates_the_kubernetes_status(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     cut_power(whole_lab, healthy)
     wait_for_api_owner(whole_lab, OTHER)
@@ -104,6 +108,7 @@ def test_kubernetes_status_catches_up_after_an_api_outage(whole_lab: Lab, health
 
 
 @pytest.mark.chaos
+@pytest.mark.timed
 def test_new_service_is_reachable_from_outside_within_a_second_of_getting_its_address(
     whole_lab: Lab, healthy: dict[str, Any]
 ) -> None:
@@ -117,8 +122,7 @@ def test_new_service_is_reachable_from_outside_within_a_second_of_getting_its_ad
     given_s = time.monotonic()
     answered_s = kubectl.wait_reachable(whole_lab, *addresses) / 1e9
     kubectl.kubectl(whole_lab, "delete", namespace, service)
-    print(f"answered {answered_s - given_s:.2f} s after MetalLB's word")
-    assert answered_s - given_s < 1.0
+    speed.target("seconds from the address to the first answer", answered_s - given_s, 1.0)
 
 
 @pytest.mark.chaos

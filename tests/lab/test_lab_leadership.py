@@ -78,8 +78,8 @@ def test_leadership_benchmark_reports_median_and_worst() -> None:
     assert leadership.table(document).row_count == 5
 
 
-@pytest.mark.chaos
 @pytest.mark.usefixtures("healthy")
+@pytest.mark.benchmark
 def test_new_leader_acts_within_the_handover_bound(whole_lab: Lab) -> None:
     """One of each kind, with room for a busy machine: as multiples of what the followers wait before they accuse."""
     document = leadership.measure(whole_lab, 1)

@@ -18,10 +18,9 @@ from bgplb_lab.faults import control_plane
 from bgplb_lab.faults.control_plane import Component, ControlPlaneOutage
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatch
-from bgplb_lab.standard import Options
 from bgplb_lab.topology import Auth
 
-from tests.lab.lifecycle import running_lab
+from tests.lab.lifecycle import lab_options, running_lab
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(180)]
 
@@ -31,7 +30,7 @@ GUARDED = (Auth.CERTIFICATE, Auth.PASSWORD)
 @pytest.fixture
 def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     """A lab of one test's own; the parameter says how daemons log in."""
-    with running_lab(Lab(f"t{os.getpid()}", print, standard.topology(Options(auth=request.param)))) as lab:
+    with running_lab(Lab(f"t{os.getpid()}", print, standard.topology(lab_options(auth=request.param)))) as lab:
         yield lab
 
 
@@ -76,7 +75,7 @@ def test_pool_fails_over_across_an_etcd_restart_that_drops_logins(lab: Lab) -> N
 
 @pytest.mark.parametrize("auth", GUARDED)
 def test_lab_host_gets_only_its_own_etcd_credentials(auth: Auth) -> None:
-    topology = standard.topology(Options(auth=auth))
+    topology = standard.topology(lab_options(auth=auth))
     issuer = credentials.Issuer(topology)
     dealt = {name: dict(issuer.files(machine)) for name, machine in topology.machines.items()}
     secret = {name: {text for path, text in files.items() if path != "ca.pem"} for name, files in dealt.items()}

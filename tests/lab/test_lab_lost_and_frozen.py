@@ -17,6 +17,7 @@ from bgplb_lab.faults.services import processes_in
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober
 
+from tests import speed
 from tests.freezing import freeze
 from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, condition, moved, states_entered
 
@@ -40,6 +41,7 @@ def reserved(machine: dict[str, Any]) -> int:
     return max(int(epoch) for epoch in (machine["epoch"], *(plan["epoch"] for plan in machine["plan"] or [])))
 
 
+@pytest.mark.timed
 def test_edge_that_lost_its_disk_is_commanded_with_a_higher_epoch(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     before = observe.wait_armed(whole_lab, LONG_S, OWNER)
     prober = Prober(whole_lab)
@@ -60,7 +62,7 @@ def test_edge_that_lost_its_disk_is_commanded_with_a_higher_epoch(whole_lab: Lab
     lost = [sent for sent, at in zip(run.sent_ns, run.arrived_ns, strict=True) if at is None]
     took_s = (lost[-1] - began) / 1e9 if lost else 0.0
     print(f"{len(lost)} packets lost, the last {took_s:.1f} s after the agent was started again")
-    assert took_s <= BACK_S
+    speed.target("seconds until traffic passes", took_s, BACK_S)
     assert run.arrived_ns[-1] is not None
     assert states_entered(whole_lab, before) == (), "nothing moved"
     assert after["edges"][EDGE]["epoch"] == after["epoch"], "and the edge obeys the new number"
@@ -119,6 +121,7 @@ def command_line(pid: int) -> list[str]:
     return Path(f"/proc/{pid}/cmdline").read_bytes().decode().split("\0")
 
 
+@pytest.mark.timed
 def test_hung_tunnel_process_on_the_edge_does_not_block_failover(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """Its interface is there, its socket takes what it is told, and nothing follows: no prefix can be taken from it."""
     before = observe.wait_armed(whole_lab, LONG_S, OWNER)
@@ -131,7 +134,8 @@ def test_hung_tunnel_process_on_the_edge_does_not_block_failover(whole_lab: Lab,
         run = prober.stop()
         outage_ms = run.counts.outage_ms
         print(f"outage {outage_ms:.0f} ms, {run.counts.lost} packets lost")
-        assert 0 < outage_ms < 1000, "an answer of the hung process is not waited for"
+        assert outage_ms > 0
+        speed.target("outage in ms", outage_ms, 1000)
         assert run.arrived_ns[-1] is not None
         assert observe.pool(whole_lab)["state"] != "ActiveHealthy", "nobody can confirm that the old one may not send"
     finally:

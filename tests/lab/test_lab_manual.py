@@ -14,7 +14,7 @@ from tests.lab.under_fault import OTHER
 pytestmark = pytest.mark.chaos
 
 STILL_S = 3.0
-"""Twenty times what the edge takes to move a pool by itself."""
+"""Three times what the edge takes to move a pool by itself."""
 
 
 def set_failover_mode(lab: Lab, how: str) -> None:

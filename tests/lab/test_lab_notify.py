@@ -12,6 +12,7 @@ from bgplb_lab.home import SERVICE_HOST
 from orchestrator.daemon.admin_client import AdminError, query_admin
 from orchestrator.notify.changes import SETTLE_S
 from orchestrator.status.verdict import verdict
+from tests import speed
 from tests.lab.home import ECHO, home_lab
 from tests.notify.receivers import HttpReceiver, inside
 
@@ -41,6 +42,7 @@ def verdict_changes(socket):
         thread.join()
 
 
+@pytest.mark.timed
 def test_power_cut_service_stop_and_each_recovery_send_one_notification_each(run_id):
     with home_lab(f"{run_id}nt") as lab, inside(lab.pid("orch-1"), HttpReceiver) as web:
         assert lab.expose("443/tcp", "--to", ECHO).returncode == 0
@@ -71,7 +73,8 @@ def test_power_cut_service_stop_and_each_recovery_send_one_notification_each(run
             assert message_after("service started", service("start"), "OK")["recovered_pools"] == [POOL]
         time.sleep(2 * SETTLE_S)
         print(f"seconds from the verdict to the message: {delays}")
-        assert len(web.at("/hook")) == 4 and max(delays.values()) < WITHIN_S
+        assert len(web.at("/hook")) == 4
+        speed.target("seconds until the slowest notification", max(delays.values()), WITHIN_S)
         print(lab.bgplb("history").stdout, lab.bgplb("notify", "list").stdout)
         stories = json.loads(lab.bgplb("history", "-o", "json").stdout)["stories"]
         assert [each["what"] for each in stories if not each["moved"]][-2:] == ["service down", "service up"]

@@ -10,10 +10,10 @@ from bgplb_lab.demo import EDGE, cut_and_return, drain_back, settle_at_owner
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober, RouteWatch
-from bgplb_lab.standard import Family, Options
+from bgplb_lab.standard import Family
 
-from tests.lab.lifecycle import running_lab
-from tests.lab.under_fault import QUIET_PROBES
+from tests.lab.lifecycle import lab_options, running_lab
+from tests.lab.under_fault import QUIET_PROBES, outage_target
 
 pytestmark = pytest.mark.chaos
 
@@ -23,7 +23,7 @@ BOOT_S = 20.0
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
     """A lab whose tunnels travel over IPv6."""
-    with running_lab(Lab(f"out6{os.getpid()}", print, standard.topology(Options(outside=Family.IPV6)))) as lab:
+    with running_lab(Lab(f"out6{os.getpid()}", print, standard.topology(lab_options(outside=Family.IPV6)))) as lab:
         yield lab
 
 
@@ -45,15 +45,14 @@ def clean(counts: ProbeStats) -> bool:
     return counts.sent > 0 and counts.lost == 0
 
 
+@pytest.mark.timed
 def test_failover_and_drain_work_over_an_ipv6_underlay(lab: Lab) -> None:
     before = settle_at_owner(lab, "a test begins")
     assert heard_over_ipv6(lab), endpoints(lab)
     watch = RouteWatch(lab, EDGE)
     cut = cut_and_return(lab, watch, before, lambda: None)
     watch.stop()
-    assert cut.baseline_ms is not None
-    # The probes' sender is as late as this machine makes it; what remains is compared with the floor of the same cut.
-    assert cut.outage.outage_ms - cut.outage.gap_in_outage_ms <= 1.3 * cut.baseline_ms
+    outage_target(cut.outage, cut.baseline_ms, 1.3)
     assert clean(cut.recovery), cut.recovery
     drain = drain_back(lab, 4_000, QUIET_PROBES)
     assert clean(drain.counts), drain.counts

@@ -14,6 +14,7 @@ from bgplb_lab.pods import chart, events
 from bgplb_lab.topology import ProxyMode, Role
 
 from fsm.health.cluster import NO_KUBE_PROXY
+from tests import speed
 from tests.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.lab.rented_server import FOOTPRINT, SITE, RentedServerLab
 
@@ -126,6 +127,7 @@ def test_kubernetes_service_is_reachable_on_a_shared_port_of_the_edge_servers_ad
 
 
 @pytest.mark.chaos
+@pytest.mark.timed
 def test_a_node_that_lost_power_returns_as_a_standby_once_it_has_kube_proxy(lab: RentedServerLab) -> None:
     owner, standby = events.wait_settled(lab)
 
@@ -134,7 +136,8 @@ def test_a_node_that_lost_power_returns_as_a_standby_once_it_has_kube_proxy(lab:
         kubectl.wait_reachable(lab, *addresses.SERVICES)
 
     print(cost := events.measure(lab, power_cut))
-    assert 0 < cost.outage_ms <= verify.RECOVERY_MS, "the failover row of the verification table"
+    assert cost.outage_ms > 0
+    speed.target("outage in ms", cost.outage_ms, verify.RECOVERY_MS)
     machine = lab.machines[owner]
     proxy, node = machine.services
     lab.machines[owner] = replace(machine, services=(node,))

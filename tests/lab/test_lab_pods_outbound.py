@@ -20,7 +20,7 @@ from bgplb_lab.pods import chart, events
 from bgplb_lab.topology import Port
 
 from dataplane.host.namespace import in_namespace
-from tests.lab.lifecycle import need_machine, or_skip, running_lab
+from tests.lab.lifecycle import lab_options, need_machine, or_skip, running_lab
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400, func_only=True)]
 
@@ -122,7 +122,7 @@ class FarEnd:
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
     need_machine()
-    topology = standard.topology(standard.Options(pods=True))
+    topology = standard.topology(lab_options(pods=True))
     worker, home = topology.machines["worker-1"], topology.machines["gw-a"].ports[0].bridge
     ports = (*worker.ports, Port("und0", home, ("10.0.1.13/24",)))
     worker = replace(worker, ports=ports, routes=("default via 10.0.1.1",))

@@ -16,6 +16,7 @@ from bgplb_lab.home import ADDRESSES, PUBLIC, SERVICE_HOST
 from bgplb_lab.topology import Service
 
 from orchestrator.status.verdict import verdict
+from tests import speed
 from tests.lab.home import SERVICE, home_lab
 from tests.lab.test_lab_expose import CLIENT, SERVER, ask, eventually
 from tests.unpacked import Podman, Unpacked
@@ -109,6 +110,7 @@ def start_nginx(lab, debian: Unpacked, folder: Path):
     return sys.executable, "-I", "-c", GET, f"http://{PUBLIC}/"
 
 
+@pytest.mark.timed
 def test_health_checks_leave_real_services_unharmed_and_detect_a_stopped_one(lab, tmp_path):
     packages = "openssh-server", "openssh-client", "mariadb-server-core", "mariadb-client-core", "nginx"
     debian = Unpacked(tmp_path / "debian", *packages)
@@ -134,8 +136,7 @@ def test_health_checks_leave_real_services_unharmed_and_detect_a_stopped_one(lab
     for name, served in (("sshd", "2 of 3"), ("nginx", "1 of 3"), ("mariadb", "0 of 3")):
         lab.command(SERVICE_HOST, {"cmd": "stop", "name": name})
         took_s = wait_for_verdict(lab, "OUTAGE", served)
-        print(f"{name} stopped: OUTAGE after {took_s:.1f} s")
-        assert took_s < 15
+        speed.target(f"{name} stopped: seconds until OUTAGE", took_s, 15)
 
     assert "The service is not checked" in expose(lab, f"22,80,3306/tcp --to {SERVICE} --check none")
     wait_for_verdict(lab, "OK", "3 of 3", "the service is not checked")

@@ -22,6 +22,7 @@ pytestmark = [
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.benchmark
 def test_rivals_benchmark_measures_each_system_against_its_own_baseline() -> None:
     need_prerequisites()
     document = rivals_bench.bench(LAB_ID, print, 1)

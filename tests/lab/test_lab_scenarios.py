@@ -13,6 +13,8 @@ from tests.lab.under_fault import condition
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
+OPTIONS = DEFAULT_OPTIONS
+"""The scenarios' schedules and loss bounds are written for the detection time of the default profile."""
 LIBRARY = [name for name, found in SCENARIOS.items() if found.options == DEFAULT_OPTIONS]
 DAMPED = ("bird-dies-on-the-active", "cluster-lan-lost-on-the-active", "large-packets-lost-on-the-active")
 """Their moves wait if the pool has moved often just before."""
@@ -25,6 +27,7 @@ def is_undamped(lab: Lab) -> bool | None:
 
 
 @pytest.mark.parametrize("name", [*DAMPED, *(name for name in LIBRARY if name not in DAMPED)])
+@pytest.mark.timed
 def test_library_scenario_meets_its_expectations(whole_lab: Lab, healthy: dict[str, Any], name: str) -> None:
     """Every step happens in its time, the right gateway has the pool at the end, and no more is lost than it says."""
     found = SCENARIOS[name]

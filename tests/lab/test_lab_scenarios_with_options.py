@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 @pytest.mark.parametrize(
     "name", [name for name, found in SCENARIOS.items() if found.options != standard.DEFAULT_OPTIONS]
 )
+@pytest.mark.timed
 def test_scenario_with_custom_lab_options_meets_its_expectations(name: str) -> None:
     need_machine()
     with running_lab(Lab(f"opti{os.getpid()}", print, standard.topology(SCENARIOS[name].options))) as lab:

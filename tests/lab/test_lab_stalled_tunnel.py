@@ -9,10 +9,14 @@ import pytest
 from bgplb_lab.checks import UNPLANNED_STATES
 from bgplb_lab.demo import OWNER
 from bgplb_lab.faults.services import processes_in
+from bgplb_lab.standard import Options
+from bgplb_lab.topology import Profile
 
 from tests.lab.under_fault import OTHER, moved, run_fault
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos]
+OPTIONS = Options(profile=Profile.FAST)
+"""The subject is a stall just above the detection time."""
 
 
 def test_short_tunnel_stall_on_an_owner_with_a_frozen_bird_causes_a_failover(whole_lab, healthy):

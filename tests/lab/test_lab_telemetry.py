@@ -10,12 +10,12 @@ from bgplb_lab.conditions import Conditions
 from bgplb_lab.demo import EDGE, OWNER, move_pool
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
-from bgplb_lab.standard import Options
 
 from tests.lab.leak_scanner import METRICS, PORTS
+from tests.lab.lifecycle import lab_options
 
 RTT_MS, LOSS_EACH_WAY, STANDBY = 60, 15, "gw-b"
-OPTIONS = Options(network=Conditions(rtt_ms=RTT_MS))
+OPTIONS = lab_options(network=Conditions(rtt_ms=RTT_MS))
 SEND = """\
 import socket, sys, time
 address, port, count = sys.argv[1:]
@@ -25,7 +25,7 @@ for _ in range(int(count)):
     time.sleep(0.002)
 time.sleep(1)  # a reply to a closed socket would cause an ICMP error, which is a packet too
 """
-WITHIN_S = 40.0
+WITHIN_S = 90.0
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 

@@ -5,19 +5,19 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-import pytest
 from bgplb_lab import control, observe
 from bgplb_lab.counting import ProbeStats
 from bgplb_lab.demo import EDGE, OWNER
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober, ProbeRun, RouteWatch
-from bgplb_lab.topology import Profile
+
+from tests import speed
 
 OTHER = "gw-b"
 QUIET_PROBES = 250
 LONG_S = 40.0
-DETECTION_MS = float(Profile.FAST.detection_ms)
+DETECTION_MS = float(speed.PROFILE.detection_ms)
 """What BFD needs by its own numbers: the floor of a fault of which the unmanaged prefix feels nothing."""
 
 
@@ -44,17 +44,10 @@ class FaultOutcome:
         return self.during.lost + self.since_heal.lost
 
 
-def assert_outage_within(counts: ProbeStats, floor_ms: float | None, bound: float) -> None:
-    """Assert that the outage is at most `bound` times the floor, without what the probes' sender was late by itself.
-
-    Where it is not, and that sender, which comes before all else, had to pause longer than a BFD interval, then nothing
-    on this machine was on time, BFD included: skipped by name.
-    """
+def outage_target(counts: ProbeStats, floor_ms: float | None, bound: float) -> None:
+    """The benchmark target of an outage: `bound` times the floor, less the time that the prober itself was late."""
     assert floor_ms is not None, "no floor was seen"
-    ratio = (counts.outage_ms - counts.gap_in_outage_ms) / floor_ms
-    if ratio > bound and counts.sched_gap_ms > Profile.FAST.interval_ms:
-        pytest.skip(f"needs a quieter machine: the probes' sender had to pause for {counts.sched_gap_ms:.0f} ms")
-    assert ratio <= bound, f"{counts.outage_ms:.0f} ms are {ratio:.2f} x the floor of {floor_ms:.0f} ms, not {bound}"
+    speed.target("outage over baseline", (counts.outage_ms - counts.gap_in_outage_ms) / floor_ms, bound)
 
 
 def states_entered(lab: Lab, before: dict[str, Any]) -> tuple[str, ...]:

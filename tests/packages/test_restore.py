@@ -9,11 +9,12 @@ from pathlib import Path
 import pytest
 
 from orchestrator.client.errors import ExitCode
+from tests import speed
 from tests.packages.built import packages
 from tests.packages.home_site import FETCH, GATEWAYS, PUBLIC, SERVER
 from tests.packages.quick_start import INSTALL, PRINTED_JOIN, QuickStart
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timed, pytest.mark.timeout(900)]
 
 SECOND, THIRD, NAME = "203.0.113.20", "203.0.113.30", "edge.example.net"
 FILE = "/root/bgplb.tar.gz"
@@ -68,9 +69,7 @@ class Site(QuickStart):
 
     def served_in_time(self, case: str, began: float) -> None:
         self.wait(self.served, "an answer from the service", 2 * SERVED_WITHIN_S)
-        took = time.monotonic() - began
-        print(f"{case}: clients are served {took:.1f} s after the command began", flush=True)
-        assert took < SERVED_WITHIN_S
+        speed.target(f"{case}: seconds until clients are served", time.monotonic() - began, SERVED_WITHIN_S)
         self.wait_healthy()
 
     def epoch(self) -> int:

@@ -2,6 +2,7 @@
 
 import importlib.util
 import json
+import subprocess
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -80,22 +81,24 @@ def test_dependency_audit_fails_and_names_a_known_vulnerability(
     assert f"2 packages checked, {code or 'no'} known" in said.out
 
 
-def test_dependency_audit_warns_and_passes_if_the_vulnerability_database_is_unreachable(
+def test_dependency_audit_fails_if_the_vulnerability_database_is_unreachable(
     audit: ModuleType, lock: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    assert audit.main(["--vulnerability-service", "osv", "--osv-url", "http://127.0.0.1:9/v1/query"], lock) == 0
-    assert "not checked: no vulnerability database is reachable" in capfd.readouterr().out
+    assert audit.main(["--vulnerability-service", "osv", "--osv-url", "http://127.0.0.1:9/v1/query"], lock) == 8
+    assert "not checked: pip-audit gave no report" in capfd.readouterr().out
 
 
-def test_dependency_audit_warns_if_pip_audit_skipped_every_package(
+def test_dependency_audit_fails_if_pip_audit_skipped_every_package(
     audit: ModuleType, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """pip-audit itself calls that "no known vulnerabilities found"."""
     packages = [{"name": name, "skip_reason": "not found"} for name in ("sound", "ill")]
     monkeypatch.setattr(audit, "ask", lambda lock, options: ({"dependencies": packages, "fixes": []}, ""))
-    assert audit.main([]) == 0
+    assert audit.main([]) == 8
     assert "not checked: the database knows none of the 2 packages" in capfd.readouterr().out
 
 
-def test_makefile_runs_the_vulnerability_audit() -> None:
-    assert "deploy/setup/audit.py" in (REPOSITORY / "Makefile").read_text()
+@pytest.mark.parametrize(("target", "audits"), [("audit", True), ("lint", False)])
+def test_makefile_runs_the_vulnerability_audit_only_on_demand(target: str, audits: bool) -> None:
+    commands = subprocess.check_output(["make", "--dry-run", target], cwd=REPOSITORY, text=True)
+    assert ("deploy/setup/audit.py" in commands) == audits

@@ -49,7 +49,7 @@ def test_network_namespace_cleanup_removes_only_those_of_dead_test_runs() -> Non
 def suite(tmp_path: Path) -> Path:
     """A folder of tests that is run as this one is."""
     (tmp_path / "tests").mkdir()
-    for name in ("conftest.py", "scheduler.py", "pinned.py", "tiers.py"):
+    for name in ("conftest.py", "scheduler.py", "pinned.py", "speed.py", "tiers.py"):
         (tmp_path / "tests" / name).write_text((REPOSITORY / "tests" / name).read_text())
     return tmp_path
 

@@ -10,6 +10,7 @@ import typer.main
 
 from orchestrator.cli.main import app
 from orchestrator.daemon.hardening import EDGE, NODE, ORCHESTRATOR, Privileges
+from tests.pinned import unavailable
 
 FOLDER = Path(__file__).resolve().parents[2] / "deploy" / "systemd"
 UNITS = sorted(FOLDER.glob("*.service"))
@@ -27,7 +28,7 @@ def setting(text: str, name: str) -> list[str]:
 @pytest.mark.parametrize("unit", sorted(FOLDER.glob("bgplb-*")), ids=lambda unit: unit.name)
 def test_systemd_analyze_accepts_each_unit(unit: Path, tmp_path: Path) -> None:
     if shutil.which("systemd-analyze") is None:
-        pytest.skip("needs systemd-analyze")
+        unavailable("needs systemd-analyze")
     for each in FOLDER.glob("bgplb-*"):  # the programs may not be installed here
         text = re.sub(r"^ExecStart=\S+", "ExecStart=/bin/true", each.read_text(), flags=re.M)
         (tmp_path / each.name).write_text(text)

@@ -232,7 +232,7 @@ def pregenerate_writes(seed: int) -> list[UntrustedWrite]:
     return found
 
 
-@pytest.mark.parametrize("timed", [False, pytest.param(True, marks=pytest.mark.chaos)], ids=["untimed", "timed"])
+@pytest.mark.parametrize("timed", [False, pytest.param(True, marks=pytest.mark.benchmark)], ids=["untimed", "timed"])
 def test_compromised_agents_and_operator_do_not_disrupt_other_pools(scene: Deployment, timed: bool) -> None:
     """Every failover completes, no pool moves by itself, and no daemon exits: `moved_meanwhile` asserts that.
 

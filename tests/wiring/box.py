@@ -11,9 +11,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import pytest
 import yaml
 from bgplb_lab.control import wait_for
+
+from tests.pinned import unavailable
 
 PYTHON = sys.executable
 BGPLB = (PYTHON, "-c", "from orchestrator.cli.main import main; main()")
@@ -23,10 +24,10 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 def need(*programs: str) -> None:
     """Skip by name without root or one of these programs."""
     if os.geteuid() != 0:
-        pytest.skip("needs root")
+        unavailable("needs root")
     for program in programs:
         if shutil.which(program) is None:
-            pytest.skip(f"needs {program}")
+            unavailable(f"needs {program}")
 
 
 class Daemon:

@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-import pytest
+from tests.pinned import unavailable
 
 PROGRAMS = ("chromium-headless-shell", "chromium")
 FLAGS = (
@@ -87,7 +87,7 @@ async def browser(folder: Path) -> AsyncIterator[Page]:
     """A page of a browser that knows nothing. Skips the test by name where there is no browser."""
     program = next(filter(None, map(shutil.which, PROGRAMS)), None)
     if program is None:
-        pytest.skip("needs chromium-headless-shell or chromium")
+        unavailable("needs chromium-headless-shell or chromium")
     ours, theirs = socket.socketpair()
     # Chromium does not start as root with its sandbox.
     flags = [*FLAGS, f"--user-data-dir={folder / 'browser'}", *(["--no-sandbox"] if os.geteuid() == 0 else [])]

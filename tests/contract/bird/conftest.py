@@ -13,6 +13,7 @@ from birdctl.commands import Bird
 from dataplane.host.atomic_file import write_for_bird
 from tests.contract.bird.gateways import FakeGateway, Gateway, LoopClock, RealGateway, until_seen, until_up
 from tests.contract.bird.pair import GATEWAY_SESSION, PROBES, Pair, missing
+from tests.pinned import unavailable
 
 
 @pytest.fixture
@@ -28,7 +29,7 @@ def pair() -> Iterator[Pair]:
     """Two namespaces with a link; no BIRD runs yet."""
     lacking = missing()
     if lacking is not None:
-        pytest.skip(lacking)
+        unavailable(lacking)
     pair = Pair()
     try:
         pair.up()

@@ -21,6 +21,7 @@ from birdctl.render import (
     gateway_text,
 )
 from tests.contract.bird.pair import POOL_4, PROBES, START_S, missing
+from tests.pinned import unavailable
 
 pytestmark = pytest.mark.root
 ROUTER = "2001:db8:f0::1"
@@ -89,7 +90,7 @@ class FabricNetwork:
 @pytest.fixture
 def fabric_net(run_id: str, tmp_path: Path) -> Iterator[FabricNetwork]:
     if lacking := missing():
-        pytest.skip(lacking)
+        unavailable(lacking)
     made = FabricNetwork(run_id, tmp_path)
     running = []
     try:

@@ -12,11 +12,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import grpc
-import pytest
 
 from orchestrator.store.stubs import etcd_pb2 as pb
 from orchestrator.store.stubs import etcd_pb2_grpc as rpc
 from tests.freezing import freeze
+from tests.pinned import unavailable
 
 _START_LIMIT_S = 40.0
 _held: list[socket.socket] = []
@@ -25,7 +25,7 @@ _held: list[socket.socket] = []
 def need_etcd() -> None:
     """Skip, by name, where there is no real etcd."""
     if shutil.which("etcd") is None:
-        pytest.skip("needs etcd (package etcd-server)")
+        unavailable("needs etcd (package etcd-server)")
 
 
 def free_ports(count: int) -> list[int]:
@@ -136,7 +136,7 @@ class EtcdCluster:
     def etcdctl(self, *arguments: str) -> None:
         """Run etcdctl against the first member; skips the test if it is not there."""
         if shutil.which("etcdctl") is None:
-            pytest.skip("needs etcdctl (package etcd-client)")
+            unavailable("needs etcdctl (package etcd-client)")
         command = ["etcdctl", f"--endpoints={self.client_urls[0]}", *arguments]
         result = subprocess.run(
             command, env={**os.environ, "ETCDCTL_API": "3"}, capture_output=True, text=True, timeout=20, check=False
