@@ -11,7 +11,10 @@ from bgplb_lab.lab import Lab
 
 LOG_PATTERNS = ("*/log/*.log", "*/var-log/pods/*/*/*.log")
 """The logs of services and pods. Nothing else is copied, because the hosts' disks hold keys."""
-QUERIES = {"status.json": {"cmd": "status"}, "history.json": {"cmd": "dump", "history": observe.HISTORY}}
+QUERIES: dict[str, dict[str, object]] = {
+    "status.json": {"cmd": "status"},
+    "history.json": {"cmd": "dump", "history": observe.HISTORY},
+}
 
 
 def save(lab: Lab, folder: Path) -> None:
