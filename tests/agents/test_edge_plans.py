@@ -64,7 +64,9 @@ async def test_edge_executes_its_plan_immediately_and_reports_it(world: EdgeWorl
         assert report.executed_plan == 4
         await eventually(lambda: world.since(mark, "save"), "the disk, which nobody waited for")
         kinds = [kind for kind, _ in world.since(mark)]
-        assert kinds == ["wireguard", "wireguard", "kernel", "save"], "no disk before the packets"
+        assert kinds == ["wireguard", "wireguard", "kernel", "save"], (
+            "expected: revoke the old owner, grant the new one, reroute, and only then save"
+        )
         assert world.senders(PREFIX) == {"gw-b"}
         assert agent.state.fence.highest_epoch == 4
 
