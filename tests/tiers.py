@@ -99,4 +99,4 @@ AREAS = {
     "upgrades": (*_files("packages", "restore"), *_labs("upgrade")),
     "tooling": (*_folders("docs style"), *_labs("cli evidence itself rivals soak tutorial")),
 }
-"""Every system and chaos test is in exactly one area. An area's system tests take under ten minutes on two cores."""
+"""Every system and chaos test is in exactly one area. Split one whose system tests take ten minutes on two cores."""
