@@ -337,6 +337,7 @@ async def test_plan_is_refused_harmlessly_after_another_pool_took_its_prefix(wor
         await world.confirmed(command("gw-b", 7), "mail")
         die(world)
         await eventually(lambda: world.agent.moves.entry_for("web").error, "the refusal")
+        await world.idle()  # the refusal must not trigger one reconcile pass after another
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g1"], "as the other pool has it"
         world.deliver(("mail", command("gw-b", 8)))
         await world.confirmed(command("gw-b", 8), "mail")

@@ -52,6 +52,8 @@ class FailoverExecutor:
         self._cohorts = CohortIndex()
         self._prepared_version = -1
         """The version of the cohorts that the kernel's nexthop objects match."""
+        self._refused: set[tuple[str, int]] = set()
+        """The pools and epochs of the plans that the fence refused in the latest failover."""
         self.running: set[CohortKey] = set()
         self.since_s = 0.0
         """When the latest failover started."""
@@ -101,8 +103,11 @@ class FailoverExecutor:
                 if moved:
                     self._persisted.save_async(self._persisted.state)
             self._reporter.report_failover(moved, failed)
-            if failed or len(moved) < len(plans):
+            # A refused plan stays due, and every reconcile pass tries it again. Only the first refusal starts a pass.
+            refused = {(pool, plans[pool]) for pool in plans.keys() - moved}
+            if failed or refused - self._refused:
                 self._runtime.wake.set()
+            self._refused = refused
         finally:
             self.running -= keys
 
