@@ -23,7 +23,7 @@ from xdist.workermanage import WorkerController
 
 from fsm._compat import members
 from tests import pinned, speed
-from tests.scheduler import EXCLUSIVE, SCHEDULED_EARLY, TierScheduler
+from tests.scheduler import SCHEDULED_EARLY, TierScheduler, is_exclusive
 from tests.tiers import AREAS, NOT_SYSTEM, SMOKE, SYSTEM
 
 REPOSITORY = Path(__file__).resolve().parents[1]
@@ -64,6 +64,8 @@ NAMESPACES = Path("/run/netns")
 # Where compiled files may not be kept, each of the hundreds of processes that tests start compiles all anew.
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+# This run has read its options. Tests that start pytest themselves must not pass them on.
+os.environ.pop("PYTEST_ADDOPTS", None)
 # The name of a test's namespace: bgplb-t, the pid of the run that made it, a dash, anything.
 TEST_NAMESPACE = re.compile(r"bgplb-t(?P<pid>\d+)-")
 
@@ -138,6 +140,7 @@ def pytest_timeout_set_timer(item: pytest.Item) -> Generator[None, object, objec
     assert callable(fail), f"{item.nodeid}: pytest-timeout set no handler"
 
     def end(number: int, frame: types.FrameType | None) -> None:
+        __tracebackhide__ = True  # report the line that hangs
         try:
             fail(number, frame)
         except pytest.fail.Exception as error:
@@ -248,7 +251,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     early = SCHEDULED_EARLY if hasattr(config, "workerinput") else ()
     items.sort(
         key=lambda item: (
-            item.nodeid.startswith(EXCLUSIVE),
+            is_exclusive(item.nodeid),
             not item.nodeid.startswith(early),
             rank_of(tier_of(item.path)),
         )
