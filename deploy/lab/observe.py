@@ -98,7 +98,8 @@ def _settling_s(lab: Lab) -> float:
 def wait_settled(lab: Lab, timeout_s: float, owner: str | None = None, with_standby: bool = True) -> dict[str, Any]:
     """Wait until the pool is healthy, on gateway `owner` if given, and return its state and history.
 
-    With `with_standby`, both owner and standby must also be ready. Raises TimedOut with the last state seen.
+    With `with_standby`, both owner and standby must also be ready, and the edge's time to probe a recovered gateway is
+    added to `timeout_s`. Raises TimedOut with the last state seen.
     """
     last = ["nothing"]
 
@@ -116,7 +117,7 @@ def wait_settled(lab: Lab, timeout_s: float, owner: str | None = None, with_stan
 
 
 def wait_ready(lab: Lab, timeout_s: float) -> None:
-    """Wait until an orchestrator reports every gateway as ready."""
+    """Wait until an orchestrator reports every gateway as ready. The timeout is extended as in `wait_settled`."""
 
     def probe() -> bool | None:
         try:
@@ -131,7 +132,8 @@ def wait_ready(lab: Lab, timeout_s: float) -> None:
 def wait_armed(lab: Lab, timeout_s: float, owner: str) -> dict[str, Any]:
     """Wait until the pool is healthy on gateway `owner` with a failover prepared on the edge; return its record.
 
-    With several edges only `failover: PerEdge` prepares one; otherwise a ready standby is enough.
+    With several edges only `failover: PerEdge` prepares one; otherwise a ready standby is enough. The timeout is
+    extended as in `wait_settled`.
     """
     unplanned = len(lab.topology.edges) > 1 and not lab.topology.per_edge
 

@@ -257,8 +257,11 @@ async def test_pool_deleted_during_a_gateway_or_etcd_outage_is_removed_afterward
 
 async def test_idle_controller_makes_no_api_writes(operator: Operator) -> None:
     await operator.serving()
-    await asyncio.sleep(3)
-    before = await operator.writes()
+    before = None
+    async with asyncio.timeout(40):  # until the writes of the start have ended
+        while (now := await operator.writes()) != before:
+            before = now
+            await asyncio.sleep(3)
     await asyncio.sleep(10)
     assert await operator.writes() == before
 
@@ -331,10 +334,12 @@ async def test_loss_of_all_api_objects_deletes_no_pool(operator_on_fake_api: tup
     operator, server = operator_on_fake_api
     await operator.serving()
     await server.forget()
-    await asyncio.sleep(3)
+    problem = "not in this replica's manifests: EIPPool/web"
+    async with asyncio.timeout(30):
+        while problem not in " ".join((await asked(operator, {"cmd": "status"})).get("problems", ())):
+            await asyncio.sleep(0.1)
+    await asyncio.sleep(2)  # a wrong deletion would happen meanwhile
     assert operator.orchestrators.state()[0] == "ActiveHealthy"
-    status = await asked(operator, {"cmd": "status"})
-    assert "not in this replica's manifests: EIPPool/web" in " ".join(status["problems"])
 
 
 def huge_service(number: int) -> msgspec.Raw:

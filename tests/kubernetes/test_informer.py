@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -171,10 +172,10 @@ async def test_informer_honours_retry_after(tmp_path: Path, monkeypatch: pytest.
     monkeypatch.setattr(informer, "MIN_BACKOFF_S", 0.01)
     server = Server(refusal(429, **{"Retry-After": "1"}), page(item("a", 1)))
     async with running_informer(server, tmp_path) as (found, _):
+        began = time.monotonic()
         await eventually(lambda: "429" in found.error, "the refusal")
-        await asyncio.sleep(0.5)
-        assert len(server.asked) == 1
         await eventually(lambda: names(found) == {"a"}, "the list")
+        assert time.monotonic() - began > 0.9
         assert found.error == ""
 
 
@@ -231,9 +232,9 @@ async def test_timeout_of_an_earlier_api_call_does_not_abort_a_later_one(tmp_pat
     async with serving(answer, tmp_path) as config:
         api = Api(config)
         for _ in range(5):
-            async with api.open("GET", "/large", idle_timeout_s=0.3) as pieces:
+            async with api.open("GET", "/large", idle_timeout_s=1.5) as pieces:
                 async for _ in pieces:
                     await asyncio.sleep(0.002)
-            await asyncio.sleep(0.35)
+            await asyncio.sleep(1.55)
             assert await api.call("GET", "/small") == b"{}"
         await api.close()

@@ -13,6 +13,7 @@ import pytest
 from orchestrator.kube.api.resources import EVENTS, GROUPS, PEERS, POOLS, ROUTES, SERVICES
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION, WAITING
 from orchestrator.kube.status import status_writer
+from tests.agents.fakes import eventually
 from tests.config.texts import EDGE_GATEWAY, POOL
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.kubectl import GROUP, METALLB, OURS, Operator, ready
@@ -144,7 +145,10 @@ async def test_outdated_metallb_is_reported_and_blocks_nothing_else(
     field = known["properties"]["spec"]["properties"]["serviceAllocation"]
     await asyncio.to_thread(cluster.kubectl, *words, json.dumps([{"op": "remove", "path": at}]))
     try:
-        await asyncio.sleep(2)  # until the API server goes by it
+        spec = {"addresses": ["192.0.2.0/26"], "serviceAllocation": {"priority": 7}}
+        sample = {"apiVersion": "metallb.io/v1beta1", "kind": "IPAddressPool", "metadata": {"name": "x"}, "spec": spec}
+        trial = f"{METALLB.path}?dryRun=All&fieldValidation=Strict"
+        await eventually(lambda: "unknown field" in str(cluster.call("POST", trial, sample)), "the changed schema")
         await operator.apply(GROUPS, "group", GROUP)
         await operator.apply(POOLS, "web", pool_of("192.0.2.0/26") | {"serviceAllocation": {"priority": 7}})
         pool = await operator.until(

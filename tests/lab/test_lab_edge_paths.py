@@ -191,11 +191,12 @@ def test_planned_pool_move_loses_no_packet_through_either_edge(whole_lab: Lab, h
 @pytest.mark.timed
 def test_dead_edge_loses_only_its_own_traffic_and_blocks_no_failover(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """All comes in by the other until it is back; meanwhile the owner dies, and the edge finds the higher command."""
+    assert transit_routes(whole_lab)
     prober = Prober(whole_lab)
     prober.wait_until(QUIET_PROBES)
     faults.inject(whole_lab, "power-cut", SECOND)
     control.wait_for("EdgeUnreachable", lambda: condition(whole_lab, "EdgeUnreachable"), LONG_S, 0.1)
-    time.sleep(4)  # the transit provider has noticed as well: 5 x 300 ms of BFD
+    control.wait_for("the transit provider to notice", lambda: not transit_routes(whole_lab) or None, LONG_S, 0.1)
     rerouted_ns = time.monotonic_ns()
     watch = RouteWatch(whole_lab, FIRST)
     prober.wait_until(prober.current_seq() + QUIET_PROBES)
@@ -218,6 +219,11 @@ def test_dead_edge_loses_only_its_own_traffic_and_blocks_no_failover(whole_lab: 
     outage_target(outage, floor_ms(fell_ns, t0_ns), 1.3)
     assert states_entered(whole_lab, healthy) == UNPLANNED_STATES
     assert observe.steering(whole_lab).routes == observe.steering(whole_lab).allowed == (OTHER,)
+
+
+def transit_routes(lab: Lab) -> list[str]:
+    """The transit provider's IPv4 routes through the second edge."""
+    return [line for line in lab.run_on("transit", "ip", "route").splitlines() if f"via {SITES[1].address} " in line]
 
 
 def floor_ms(fell_ns: int | None, t0_ns: int) -> float:

@@ -22,7 +22,7 @@ def test_standby_wireguard_key_rotation_loses_no_packet(whole_lab: Lab, healthy:
     whole_lab.run_on(OTHER, "rm", KEY)
     faults.heal(whole_lab, "agent-kill", OTHER)
     path = whole_lab.path_in(OTHER, KEY)
-    control.wait_for("a new key", lambda: path.exists() and path.read_text() != before, MOVE_TIMEOUT_S)
+    control.wait_for("a new key", lambda: (path.exists() and path.read_text() != before) or None, MOVE_TIMEOUT_S)
     prober.wait_until(prober.current_seq() + 500)  # until the edge has heard of it
     observe.wait_settled(whole_lab, MOVE_TIMEOUT_S, OWNER)
     move_pool(whole_lab, OTHER, "a test")

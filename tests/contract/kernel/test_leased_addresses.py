@@ -13,7 +13,8 @@ from dataplane.host.namespace import in_namespace
 from dataplane.model import Address
 from dataplane.rtnetlink.netlink import Netlink
 from orchestrator.agents.node.self_fencing import EXPIRY_LAG_S, MARGIN_S
-from tests.contract.kernel.conftest import ip, need, wire
+from tests.agents.fakes import eventually
+from tests.contract.kernel.conftest import inside, ip, need, wire
 
 LEASED = Address("tunnel0", "10.77.0.1/31")
 PERMANENT = Address("tunnel0", "10.77.0.254/32")
@@ -108,7 +109,10 @@ async def test_first_packet_from_a_new_ipv6_address_resolves_its_neighbour(
     for name, address in ((gateway, "fd10::11/64"), (service, "fd10::13/64")):
         ip("-n", name, "link", "set", "lan0", "up")
         ip("-n", name, "address", "add", address, "dev", "lan0", "nodad")
-    await asyncio.sleep(2.0)  # until the links' own addresses are in use
+    ready = ("-6", "address", "show", "dev", "lan0", "scope", "link", "-tentative")
+    await eventually(lambda: all(ip("-n", name, *ready).strip() for name in (gateway, service)), "link-local addresses")
+    # Only the first solicitation can succeed within the wait below.
+    inside(gateway, "sysctl", "-qw", "net.ipv6.neigh.lan0.retrans_time_ms=60000").check_returncode()
 
     def send_at_once() -> None:
         with in_namespace(gateway), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as sender:
@@ -124,9 +128,7 @@ async def test_first_packet_from_a_new_ipv6_address_resolves_its_neighbour(
         await netlink.add_local_route(came)
         await netlink.lease_address(came, 30)
         await sent
-        async with asyncio.timeout(0.5):
-            while "lladdr" not in ip("-n", gateway, "neigh", "show", "fd10::13"):
-                await asyncio.sleep(0.01)
+        await eventually(lambda: "lladdr" in ip("-n", gateway, "neigh", "show", "fd10::13"), "the neighbour")
         ip("-n", gateway, "address", "del", came.cidr, "dev", "lan0")
         ip("-n", gateway, "neigh", "del", "fd10::13", "dev", "lan0")
     await netlink.close()
