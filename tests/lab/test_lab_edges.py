@@ -5,6 +5,7 @@ How quick it is says `bgplb lab bench failover --edges 2`.
 
 from typing import Any
 
+import pytest
 from bgplb_lab import observe
 from bgplb_lab.checks import UNPLANNED_STATES
 from bgplb_lab.demo import cut_and_return
@@ -12,6 +13,7 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatches
 from bgplb_lab.standard import Family
 
+from tests import speed
 from tests.lab.lifecycle import lab_options
 from tests.lab.under_fault import OTHER
 
@@ -19,6 +21,7 @@ OPTIONS = lab_options(edges=2, family=Family.IPV4)
 """One family through two edges is as much work for the processors as two through one."""
 
 
+@pytest.mark.timed
 def test_owner_power_cut_moves_the_pool_once_on_both_edges(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     assert healthy["plan"] == [], "no edge may act on what it alone sees"
     watch = RouteWatches(whole_lab)
@@ -32,5 +35,6 @@ def test_owner_power_cut_moves_the_pool_once_on_both_edges(whole_lab: Lab, healt
     assert set(cut.outage.families) == {"4", "4 by edge-2"}
     for path, counts in cut.outage.families.items():
         assert counts.lost > 0, f"nothing was lost over IPv{path}: it does not lead through the gateway that died"
+    speed.target("baseline over outage", cut.baseline_ms / cut.outage.outage_ms, 2.0)  # else it is no baseline
     assert observe.states_since(cut.returned, observe.last_seq(cut.after)) == ()
     assert cut.recovery.lost == 0

@@ -30,6 +30,7 @@ from bgplb_lab.probes import Prober, ProbeRun, RouteWatch
 from bgplb_lab.standard import FAILOVER_NICE, Family
 from bgplb_lab.topology import Auth
 
+from tests import speed
 from tests.lab.leak_scanner import COMMAND
 from tests.lab.lifecycle import lab_options
 from tests.lab.prometheus import Prometheus
@@ -119,6 +120,7 @@ def test_a_power_cut_moves_the_pool_once_and_its_return_moves_nothing(lab: Lab, 
     assert cut.steering.routes == cut.steering.allowed == (OTHER,), "the edge must revoke the old owner"
     assert cut.outage.lost > 0, "the probes must have used the gateway that died"
     outage_target(cut.outage, cut.baseline_ms, 1.3)
+    speed.target("baseline over outage", cut.baseline_ms / cut.outage.outage_ms, 2.0)  # else it is no baseline
     assert observe.states_since(cut.returned, observe.last_seq(cut.after)) == ()
     assert cut.recovery.lost == 0
 
