@@ -5,7 +5,6 @@ Emulation is slower by an unknown factor, so BFD and leases get longer timeouts,
 
 import json
 import os
-import shutil
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +12,7 @@ from typing import Any
 
 import pytest
 import yaml
-from bgplb_lab import control, minimal, observe, standard
+from bgplb_lab import control, evidence, minimal, observe, standard
 from bgplb_lab.checks import PLANNED_STATES, UNPLANNED_STATES
 from bgplb_lab.demo import EDGE, other_gateway
 from bgplb_lab.faults import catalog as faults
@@ -57,15 +56,8 @@ def lab() -> Iterator[Lab]:
         yield lab
     finally:
         if lab.exists():
-            keep_logs(lab)
+            evidence.save(lab, RESULTS / "logs")
             lab.down()
-
-
-def keep_logs(lab: Lab) -> None:
-    """Put what the services wrote where it outlives the virtual machine."""
-    for name in lab.machines:
-        if lab.log_folder(name).exists():
-            shutil.copytree(lab.log_folder(name), RESULTS / "logs" / name, dirs_exist_ok=True)
 
 
 @pytest.fixture
