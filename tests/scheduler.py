@@ -14,8 +14,10 @@ SCHEDULED_PER_TEST = tuple(
 
 
 SCHEDULED_EARLY = (
+    # Each of these keeps one processor busy for minutes, in a guest kernel.
+    "tests/egress/test_connection_survival.py",
+    "tests/egress/test_failover.py",
     # The tests of each folder share servers or builds.
-    "tests/egress/",
     "tests/kubernetes/",
     "tests/packages/",
     "tests/vm/",

@@ -97,7 +97,8 @@ AREAS = {
         *_files("packages", "built existing_bird installed notify repository wheel"),
         *_labs("host_lifecycle quick_start quick_start_wheel"),
     ),
-    "upgrades": (*_files("packages", "restore"), *_labs("upgrade")),
+    "restore": _files("packages", "restore"),
+    "upgrades": _labs("upgrade"),
     "tooling": (*_folders("docs style"), *_labs("cli evidence itself rivals soak tutorial")),
 }
 """Every system and chaos test is in exactly one area. Split one whose system tests take ten minutes on two cores."""
