@@ -15,7 +15,7 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.probes import INTERVAL_US, Prober, RouteWatch
 
 from tests import speed
-from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, condition, outage_target, run_fault
+from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, condition, outage_target, run_fault, wait_for_baseline
 
 pytestmark = pytest.mark.chaos
 
@@ -98,8 +98,7 @@ def test_edge_fails_over_by_plan_while_the_etcd_leader_is_frozen(whole_lab: Lab,
     prober.wait_until(prober.current_seq() + 2 * QUIET_PROBES)  # queries would slow the failover
     control.wait_for("the edge to fail over", lambda: observe.steering(whole_lab).routes == (OTHER,) or None, LONG_S)
     counts = prober.stop().counts
-    fell_ns = watch.baseline_after(t0_ns)
-    assert fell_ns is not None
+    fell_ns = wait_for_baseline(watch, t0_ns)
     faults.heal(whole_lab, "etcd-freeze", member)
     after = observe.wait_settled(whole_lab, LONG_S, OTHER, with_standby=False)
     assert observe.states_since(after, observe.last_seq(before)) == UNPLANNED_STATES

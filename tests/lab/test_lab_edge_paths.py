@@ -26,6 +26,7 @@ from tests.lab.under_fault import (
     outage_target,
     probe_index_at,
     states_entered,
+    wait_for_baseline,
 )
 
 pytestmark = pytest.mark.chaos
@@ -205,7 +206,7 @@ def test_dead_edge_loses_only_its_own_traffic_and_blocks_no_failover(whole_lab: 
     after = wait_for_move(whole_lab, OWNER)
     moved_ns = time.monotonic_ns()
     assert observe.states_since(after, observe.last_seq(healthy)) == UNPLANNED_STATES
-    fell_ns = watch.baseline_after(t0_ns)
+    fell_ns = wait_for_baseline(watch, t0_ns)
     watch.stop()
     faults.heal(whole_lab, "power-cut", SECOND)
     control.wait_for("edge-2 to be told", lambda: second_edge_moved(whole_lab), LONG_S, 0.1)
@@ -226,9 +227,8 @@ def transit_routes(lab: Lab) -> list[str]:
     return [line for line in lab.run_on("transit", "ip", "route").splitlines() if f"via {SITES[1].address} " in line]
 
 
-def floor_ms(fell_ns: int | None, t0_ns: int) -> float:
+def floor_ms(fell_ns: int, t0_ns: int) -> float:
     """What the witnesses needed: BFD as measured, and a probe up to three intervals, which BFD may have undercut."""
-    assert fell_ns is not None, "no floor was seen"
     return max((fell_ns - t0_ns) / 1e6, DETECTION_MS)
 
 
@@ -251,7 +251,7 @@ def test_an_edge_that_no_gateway_reaches_holds_up_no_failover(whole_lab: Lab, he
     prober.wait_until(prober.current_seq() + QUIET_PROBES)
     wait_for_move(whole_lab, OWNER)
     run = prober.stop()
-    fell_ns = watch.baseline_after(t0_ns)
+    fell_ns = wait_for_baseline(watch, t0_ns)
     watch.stop()
     faults.heal(whole_lab, "one-way-cut", SECOND, "in")
     faults.heal(whole_lab, "power-cut", OWNER)

@@ -50,6 +50,11 @@ def outage_target(counts: ProbeStats, floor_ms: float | None, bound: float) -> N
     speed.target("outage over baseline", (counts.outage_ms - counts.gap_in_outage_ms) / floor_ms, bound)
 
 
+def wait_for_baseline(watch: RouteWatch, t0_ns: int) -> int:
+    """When BIRD withdrew the unmanaged prefix. The monitor logs a burst only at its end, which may follow the move."""
+    return control.wait_for("the unmanaged prefix to be withdrawn", lambda: watch.baseline_after(t0_ns), LONG_S)
+
+
 def states_entered(lab: Lab, before: dict[str, Any]) -> tuple[str, ...]:
     """The states entered since `before`."""
     return observe.states_since(observe.pool(lab), observe.last_seq(before))
