@@ -23,7 +23,7 @@ from xdist.workermanage import WorkerController
 
 from fsm._compat import members
 from tests import pinned, speed
-from tests.scheduler import EXCLUSIVE, SCHEDULED_EARLY, TierScheduler
+from tests.scheduler import SCHEDULED_EARLY, TierScheduler, is_exclusive
 from tests.tiers import AREAS, NOT_SYSTEM, SMOKE, SYSTEM
 
 REPOSITORY = Path(__file__).resolve().parents[1]
@@ -251,7 +251,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     early = SCHEDULED_EARLY if hasattr(config, "workerinput") else ()
     items.sort(
         key=lambda item: (
-            item.nodeid.startswith(EXCLUSIVE),
+            is_exclusive(item.nodeid),
             not item.nodeid.startswith(early),
             rank_of(tier_of(item.path)),
         )

@@ -5,8 +5,8 @@ from xdist.remote import Producer
 from xdist.scheduler import LoadScopeScheduling
 from xdist.workermanage import WorkerController
 
-EXCLUSIVE = ("tests/lab/test_lab_",)
-"""Where packets are counted: they come last, and nothing else runs meanwhile."""
+from tests.tiers import FIRST_TIER_LAB
+
 SCHEDULED_PER_TEST = tuple(
     f"tests/{folder}/" for folder in ("agents", "contract/bird", "contract/kernel", "fsm", "leader", "sim", "wiring")
 )
@@ -14,16 +14,24 @@ SCHEDULED_PER_TEST = tuple(
 
 
 SCHEDULED_EARLY = (
+    # Each of these keeps one processor busy for minutes, in a guest kernel.
+    "tests/egress/test_connection_survival.py",
+    "tests/egress/test_failover.py",
     # The tests of each folder share servers or builds.
-    "tests/egress/",
     "tests/kubernetes/",
     "tests/packages/",
     "tests/vm/",
-    # These wait for BIRD's and etcd's timers. At the end of a run they would leave the processors idle.
+    # These wait for timers. At the end of a run they would leave the processors idle.
+    FIRST_TIER_LAB,
     "tests/contract/bird/test_gateway.py",
     "tests/contract/store/test_store.py",
 )
 """Each of these goes to one worker as a whole, at the start of the run, so that CPU-bound tests run beside it."""
+
+
+def is_exclusive(nodeid: str) -> bool:
+    """Whether a test runs last and alone. Labs do, because they count packets; that of `make test` tolerates load."""
+    return nodeid.startswith("tests/lab/test_lab_") and nodeid != FIRST_TIER_LAB
 
 
 class TierScheduler(LoadScopeScheduling):
@@ -40,7 +48,7 @@ class TierScheduler(LoadScopeScheduling):
         return nodeid if nodeid.startswith(SCHEDULED_PER_TEST) else nodeid.split("::", 1)[0]
 
     def _assign_work_unit(self, node: WorkerController) -> None:
-        if next(iter(self.workqueue)).startswith(EXCLUSIVE) and len(self.nodes) > 1:
+        if is_exclusive(next(iter(self.workqueue))) and len(self.nodes) > 1:
             # The first worker waits for the others, which end after what they have.
             if node is not self.nodes[0]:
                 node.shutdown()

@@ -37,9 +37,10 @@ SYSTEM = (
     *_files("vm", "lab_kernel"),
     "tests/wiring/",
 )
+FIRST_TIER_LAB = "tests/lab/test_lab_failover.py::test_a_power_cut_moves_the_pool_once_and_its_return_moves_nothing"
 NOT_SYSTEM = (
     "tests/kubernetes/test_controller.py::test_failover_is_published_to_the_pool_status",
-    "tests/lab/test_lab_failover.py::test_a_power_cut_moves_the_pool_once_and_its_return_moves_nothing",
+    FIRST_TIER_LAB,
     "tests/packages/test_sources.py",
 )
 """The exceptions. They keep a failover with a real API server, and one with real packets, in `make test`."""
