@@ -72,6 +72,7 @@ every: setup ## the tests of 'test', without lint
 	$(PYTEST) -n auto --durations=15 -m "not system and not chaos and not benchmark and not vm and not containers" tests
 
 chaos: setup-system ## the full fault injection suite, with packet counts; needs an idle machine (root; AREA=...: one area)
+	@$(PYTHON) deploy/setup/setup.py --rivals --traffic || [ "$$CI" != true ] # some tests run the benchmarks' labs
 	$(PYTEST) -m "chaos and not benchmark" $(IN_AREA) tests
 
 fuzz: setup ## fuzz etcd for ten minutes as compromised agents and operators; other pools must be unaffected (root)

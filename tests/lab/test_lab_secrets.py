@@ -19,7 +19,7 @@ from bgplb_lab.topology import Auth
 from tests.every_command import LAB_COMMANDS
 from tests.lab.leak_scanner import LeakScanner
 from tests.lab.lifecycle import need_prerequisites
-from tests.pinned import pinned
+from tests.pinned import pinned, unavailable
 
 FAULTS = {
     "power-cut": "--on standby",
@@ -196,7 +196,7 @@ def test_commands_that_create_a_lab_leak_no_secret(scanner: LeakScanner, tmp_pat
     line = LAB_CREATING_COMMANDS[name].format(folder=tmp_path)
     code = run(scanner, name, f"{line} --id {{lab}}")
     if code == MissingPrerequisite.exit_code:
-        pytest.skip(f"needs what is missing here: {scanner.printed.strip()}")
+        unavailable(f"needs what is missing here: {scanner.printed.strip()}")
     assert code in MEASURED, scanner.printed
     if scanner.lab.exists():
         scanner.lab = Lab(scanner.lab.lab_id, print)
