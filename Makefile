@@ -127,6 +127,7 @@ bench: setup ## measure 30 failovers against the baseline of BIRD and BFD alone 
 	$(BIN)/bgplb lab bench failover --runs 30 --json $(BUILD)/bench.json
 
 bench-latency: setup-system ## check the tests' speed targets on the default timers; needs an idle machine (root; AREA=...: one area)
+	@$(PYTHON) deploy/setup/setup.py --rivals || [ "$$CI" != true ]
 	BGPLB_BENCHMARK=1 $(PYTEST) -s -m "benchmark or timed" $(IN_AREA) tests
 
 bench-rivals: setup ## compare outages of bgplb, keepalived and plain BIRD on the same network (root; ten minutes)

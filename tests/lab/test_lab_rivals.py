@@ -13,12 +13,16 @@ from bgplb_lab.faults.services import processes_in
 from bgplb_lab.lab import Lab
 
 from tests.lab.lifecycle import need_prerequisites, running_lab
+from tests.pinned import unavailable
 
 LAB_ID = f"r{os.getpid()}"
-pytestmark = [
-    pytest.mark.chaos,
-    pytest.mark.skipif(shutil.which("keepalived", path=control.SERVICE_PATH) is None, reason="needs keepalived"),
-]
+pytestmark = pytest.mark.chaos
+
+
+@pytest.fixture(autouse=True)
+def need_keepalived():
+    if shutil.which("keepalived", path=control.SERVICE_PATH) is None:
+        unavailable("needs keepalived")
 
 
 @pytest.mark.timeout(300)

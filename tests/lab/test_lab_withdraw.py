@@ -20,6 +20,7 @@ from bgplb_lab.probes import RouteWatch
 
 from orchestrator.agents.node.self_fencing import MARGIN_S
 from tests.lab.under_fault import DETECTION_MS, OTHER, moved, run_fault, states_entered
+from tests.pinned import unavailable
 
 pytestmark = pytest.mark.chaos
 
@@ -117,7 +118,7 @@ def test_clock_jump_in_withdraw_mode_keeps_the_bgp_session(
     try:
         faults.inject(withdrawing_lab, "clock-jump", OWNER, way)
     except MissingPrerequisite as missing:
-        pytest.skip(f"needs {missing}")
+        unavailable(f"needs {missing}")
     assert_unmoved(withdrawing_lab, healthy, watch, began_ns)
     watch.stop()
 
