@@ -174,6 +174,10 @@ def test_expose_serves_ports_published_by_podman(lab, tmp_path):
     eventually(lambda: "accepts no connection" in json.dumps(verdict(status(lab))), True)
     for host in GATEWAYS:
         lab.run_on(host, *podman.command("network", "reload", "--all"))
-    served_by("second")
-    eventually(lambda: {pool.get("health_check") for pool in status(lab)["pools"]}, {"passing"})
+
+    def results():
+        served_by("second")  # the UDP service ignores the check, so only a recent client proves it
+        return {pool.get("health_check") for pool in status(lab)["pools"]}
+
+    eventually(results, {"passing"})
     assert "accepts no connection" not in json.dumps(verdict(status(lab)))
