@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 SHARED_FAULT, GATEWAY_DEAD = "SharedFault", "GatewayDead"
 GATEWAY_SHUT_DOWN, GATEWAY_NOT_READY = "GatewayShutDown", "GatewayNotReady"
 GATEWAY_STATES = {GATEWAY_DEAD: "dead", GATEWAY_SHUT_DOWN: "shut down", GATEWAY_NOT_READY: "not ready"}
+DEAD_OR_CUT_OFF = "dead, or its line is down"
+"""The state of a silent gateway while no other one is running to tell the two apart."""
 ALL_UNREACHABLE = "{} reaches no gateway: their line or power is out, or the server's network"
 
 
@@ -42,6 +44,8 @@ def owner_failure(owner: str, gateways: Mapping[str, "GatewayView"], stopped: Co
         code = GATEWAY_SHUT_DOWN
     elif view.in_grace_period or (len(running) > 1 and view.by_edge and not any(each.reachable for each in running)):
         return Cause(SHARED_FAULT, ALL_UNREACHABLE.format(name_list(view.by_edge)))
+    elif view.health is Health.DEAD and len(running) == 1:
+        return Cause(GATEWAY_DEAD, f"gateway {owner} is {DEAD_OR_CUT_OFF}")
     else:
         code = GATEWAY_DEAD if view.health is Health.DEAD else GATEWAY_NOT_READY
     return Cause(code, f"gateway {owner} is {GATEWAY_STATES[code]}")

@@ -1,8 +1,9 @@
 """The reasons of a verdict that are about edges, gateways and orchestrators."""
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
-from fsm.health.causes import GATEWAY_STATES, Shutdown
+from fsm.health.causes import DEAD_OR_CUT_OFF, GATEWAY_STATES, Shutdown
 from fsm.overlap import intersects, span
 from fsm.types import EDGE_DOWN, PATH_BLOCKED, SERVICE_ABSENT, UNSERVED_CONDITIONS, Health, NotReady, PoolState
 from orchestrator.status.document import FaultStatus, GatewayStatus, HostStatus, PoolStatus, RawStatus, ReasonCode
@@ -54,27 +55,32 @@ def gateway_problem(gateway: GatewayStatus) -> str:
     fails_pools = gateway["judgement"] in DOWN and gateway.get("carries")
     if gateway["ready"] or ((gateway["drained"] or gateway["leaving"]) and not fails_pools):
         return ""
-    return ": ".join(_state(gateway, cut_off=False)[1:])
+    return ": ".join(_state(gateway, {})[1:])
 
 
 def gateway_problems(status: RawStatus) -> dict[str, str]:
     """Map each gateway that has a problem to its text, which does not blame it for a fault that all share."""
-    cut_off, failed = _cut_off(status), filter(gateway_problem, status["gateways"])
-    return {each["name"]: ": ".join(_state(each, cut_off=each["name"] in cut_off)[1:]) for each in failed}
+    in_doubt, failed = _in_doubt(status), filter(gateway_problem, status["gateways"])
+    return {each["name"]: ": ".join(_state(each, in_doubt)[1:]) for each in failed}
 
 
-def _cut_off(status: RawStatus) -> set[str | None]:
-    return {name for reason in shared_reasons(status) for _, name in reason.breaks}
+def _in_doubt(status: RawStatus) -> dict[str | None, str]:
+    """Return what to say instead of "dead" for the gateways whose silence may be the fault of their line."""
+    running = [each for each in status["gateways"] if not is_shut_down(each)]
+    sizes = Counter(each["group"] for each in running)
+    alone = {each["name"]: DEAD_OR_CUT_OFF for each in running if sizes[each["group"]] == 1}
+    return alone | {name: "unreachable" for reason in shared_reasons(status) for _, name in reason.breaks}
 
 
-def _state(gateway: GatewayStatus, *, cut_off: bool) -> tuple[ReasonCode, str, str]:
+def _state(gateway: GatewayStatus, in_doubt: Mapping[str | None, str]) -> tuple[ReasonCode, str, str]:
     """Return the code, the state and the details of a gateway that is not ready."""
     if is_shut_down(gateway):
         code = ReasonCode.GATEWAY_SHUT_DOWN
         return code, GATEWAY_STATES[code], "its agent was stopped cleanly"
     if gateway["judgement"] == Health.DEAD and gateway.get("shutdown") != Shutdown.STARTING:
         code = ReasonCode.GATEWAY_DEAD
-        return code, "unreachable" if cut_off else GATEWAY_STATES[code], ", ".join(failing_signals(gateway["evidence"]))
+        state = in_doubt.get(gateway["name"], GATEWAY_STATES[code])
+        return code, state, ", ".join(failing_signals(gateway["evidence"]))
     if gateway["drained"] and gateway["judgement"] not in DOWN:
         return (
             ReasonCode.GATEWAY_DRAINED,
@@ -87,12 +93,12 @@ def _state(gateway: GatewayStatus, *, cut_off: bool) -> tuple[ReasonCode, str, s
 
 def _gateway_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
     """Yield a reason for each gateway that has a problem, or that is out of service while a pool needs it."""
-    cut_off = _cut_off(status)
+    in_doubt = _in_doubt(status)
     for gateway in (each for each in status["gateways"] if not each["ready"]):
         name, outages = gateway["name"], _outages([pool for pool in lost if _explains_outage(pool, gateway)])
         if not (outages or gateway_problem(gateway)):
             continue
-        code, state, details = _state(gateway, cut_off=name in cut_off)
+        code, state, details = _state(gateway, in_doubt)
         breaks = [*outages, (Part.READINESS, name), (Part.STANDBYS, gateway["group"])]
         if gateway["judgement"] in DOWN or gateway.get("agent") != "fresh" or gateway.get("shutdown"):
             breaks.append((Part.CHECKS, name))

@@ -119,6 +119,7 @@ def test_gateway_that_was_shut_down_is_no_evidence_of_a_shared_fault():
     status = both(SILENT, "dead", "expired", STRANDED)
     status["gateways"][1]["shutdown"] = "stopped"
     assert causes(status) == ["GatewayDead", "GatewayShutDown"]
+    assert verdict(status)["cause"] == "gateway gw-a is dead, or its line is down"
 
 
 def test_awaited_gateway_that_works_leaves_the_verdict_ok():

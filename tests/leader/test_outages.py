@@ -99,6 +99,7 @@ async def test_outage_without_a_move_has_a_start_an_end_and_a_cause(gateways, co
     assert site.outages() == [("web", code, 8)]
     (row,) = [each for each in site.stories() if each["outage_ms"]]
     assert row["at"] < row["until"] and row["outage_ms"] == 8000 and not row["moved"]
+    assert " line " in row["why"]
     assert site.dump()["availability"][0]["percent"] == 50
 
 
