@@ -235,10 +235,11 @@ def lab_programs() -> Iterator[None]:
     """A lab that a test starts gets its programs as the test would: outside the time limit."""
     find = programs.find
 
-    def find_made(names: Sequence[str], say: Callable[[str], None]) -> dict[str, Path]:
+    @functools.wraps(find)
+    def find_made(names: Sequence[str], log: Callable[[str], None]) -> dict[str, Path]:
         for name in names:
             pinned.pinned(name)
-        return find(names, say)
+        return find(names, log)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(programs, "find", find_made)

@@ -12,7 +12,7 @@ import pytest
 from tests.pinned import unavailable
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-RELEASES = {"0.1.0": "7da83a8", "0.2.0": "ab92f21", "0.3.0": "efdd1f7"}
+RELEASES = {"0.1.0": "7da83a8", "0.2.0": "ab92f21", "0.3.0": "efdd1f7", "0.4.0": "29697f2"}
 """The commit of each release, oldest first."""
 PREVIOUS = os.environ.get("BGPLB_FROM", list(RELEASES)[-1])
 """The release, or any commit, that the rolling upgrade tests start from."""
@@ -42,7 +42,7 @@ def install(release: str, folder: Path) -> str:
         compileall.compile_dir(source / package, quiet=1)  # on the lab's kernel, the folder is read-only
     (packages,) = folder.glob("lib/*/site-packages")
     (packages / "bgplb.pth").write_text(f"{source}\n{source}/deploy/python\n{Path(pytest.__file__).parents[1]}\n")
-    metadata = packages / "bgplb-0.1.0.dev0.dist-info"  # 0.1.0 to 0.3.0 all report this version
+    metadata = packages / "bgplb-0.1.0.dev0.dist-info"  # 0.1.0 to 0.3.0 read their version here
     metadata.mkdir()
     (metadata / "METADATA").write_text("Name: bgplb\nVersion: 0.1.0.dev0\n")
     plugins = tomllib.loads((source / "pyproject.toml").read_text())["project"]["entry-points"]["bgplb.cli"]

@@ -1,7 +1,7 @@
-"""Every module path and public name of 0.2.0 and 0.3.0 still imports, and those of 0.1.0 that were only moved.
+"""Every module path and public name of the releases since 0.2.0 still imports, as do the moved ones of 0.1.0.
 
 A line of python_names.txt is a module and its names. Functions carry their parameters; `name=` is keyword-only.
-A release adds to that file, and nothing is ever removed from it.
+record_names.py adds a release to that file, and nothing is ever removed from it.
 """
 
 import ast

@@ -1,4 +1,4 @@
-"""The notifier's names and calls as of 29697f26."""
+"""The notifier's names and calls as of 0.4.0."""
 
 from orchestrator.notify import sender
 from orchestrator.notify.events import Event

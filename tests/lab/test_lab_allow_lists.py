@@ -32,7 +32,7 @@ def set_sources(lab, sources):
 
 
 def test_allow_list_filters_and_stays_closed_on_an_edge_that_is_rolled_back(tmp_path):
-    old = other_version(tmp_path, "0.3.0")
+    old = other_version(tmp_path, "0.4.0")
     with home_lab("allow") as lab:
         assert lab.expose("443/tcp", "--to", ECHO).returncode == 0
         assert lab.ask()

@@ -36,7 +36,7 @@ def until(what, condition):
 
 
 def test_a_flushed_edge_leaks_nothing_and_its_guard_yields_to_strict_rp_filter_and_a_rollback(tmp_path):
-    old = other_version(tmp_path, "0.3.0")
+    old = other_version(tmp_path, "0.4.0")
     with home_lab("flush") as lab:
 
         def counts():

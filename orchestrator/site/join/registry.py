@@ -49,7 +49,7 @@ class Member(msgspec.Struct):
     key: str
     listed: bool = False
     unlisted_until: datetime | None = None
-    """When the last certificate with a random serial number, from 0.3.0 or earlier, expires. None is unknown."""
+    """When the last certificate with a random serial number, from 0.4.0 or earlier, expires. None is unknown."""
 
 
 class Login(msgspec.Struct):

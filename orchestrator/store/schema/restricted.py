@@ -1,6 +1,6 @@
 """The stored form of port mappings with an allow-list.
 
-Releases up to 0.3.0 ignore `sources`, and would open such a port to everyone. In etcd and in state files these mappings
+Releases up to 0.4.0 ignore `sources`, and would open such a port to everyone. In etcd and in state files these mappings
 are therefore kept in `restricted_mappings`, which those releases ignore as a whole. Each has its `index` in the full
 list. In memory, `port_mappings` holds all of them.
 """

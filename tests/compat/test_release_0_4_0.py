@@ -1,0 +1,79 @@
+"""What 0.4.0 added, beside the release itself: the notifier's files, and the planning of exposures."""
+
+import json
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from orchestrator.daemon import state_file
+from orchestrator.notify import receivers
+from orchestrator.notify.state import Recipient, State
+from orchestrator.status.mute import Mute
+from tests.compat.releases import install
+from tests.compat.stored import SITES
+from tests.compat.test_released_programs import output
+from tests.compat.test_stored_data import assert_whole
+
+WRITE_FILES = """
+import sys
+from pathlib import Path
+from orchestrator.daemon import state_file
+from orchestrator.notify import changes, events, receivers, state
+
+mail = receivers.Receiver(name="mail", url="mailto://mail.example.net?to=a@example.net,b@example.net")
+monitor = receivers.Receiver(name="monitor", url="https://monitor.example.net/ping", heartbeat_s=60)
+Path(sys.argv[1], receivers.FILE).write_text(receivers.as_text([mail, monitor]))
+moves = (events.Move("gw-a", "gw-b", "bfd down", ("web",)),)
+event = events.Event("e1", "change", "2026-01-01T00:00:00Z", "orch-1", "OUTAGE", "OK", "text", ("why",), moves, ("db",))
+reported = changes.Snapshot("OUTAGE", {"web": "gw-b"}, ("db",), ("gw-a",))
+queued = state.State(3, "orch-1", reported, (5,), (state.QueuedEvent(event, 5, ("mail",)),))
+state_file.save(Path(sys.argv[1], state.FILE), queued.after_attempt("mail", "e1", "timed out", 6))
+"""
+
+READ_QUEUE = """
+import sys
+from pathlib import Path
+from orchestrator.daemon import state_file
+from orchestrator.notify.state import State
+
+print(*(event.id for event in state_file.load(Path(sys.argv[1]), State, None).waiting_for("mail")))
+"""
+
+PLAN = """
+import json, sys
+from pathlib import Path
+from orchestrator.intent import exposures
+from orchestrator.site.expose import adding, folder
+
+manifests, ranges = folder.Folder(Path(sys.argv[1])), exposures.parse_port_list("53/tcp+udp")
+requests = adding.build_exposures(ranges, exposures.parse_targets("192.168.7.5", ranges), {}, None, {})
+(group,) = manifests.intent.edge_gateways
+for change in adding.plan(manifests, group, requests, adding.Addresses(4, "", ""), set(), list):
+    print(json.dumps([change.summary, change.document], sort_keys=True))
+"""
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory):
+    return Path(install("0.4.0", tmp_path_factory.mktemp("release"))).with_name("python")
+
+
+def test_receivers_and_an_undelivered_message_survive_an_upgrade_and_a_rollback(released, tmp_path):
+    output(released, "-I", "-c", WRITE_FILES, tmp_path)
+    config, file = tmp_path / "notifications.yaml", tmp_path / "notifications.json"
+    assert receivers.as_text(receivers.parse(config.read_bytes(), config)) == config.read_text()
+    assert_whole(state := state_file.load(file, State, None), file.read_text())
+
+    state = state.after_delivery(Recipient("mail", 0, 2), ["e1"], "", 7)
+    assert [event.id for event in state.pending_for(Recipient("mail", 1, 2))] == ["e1"]
+    state_file.save(file, replace(state, mute=Mute(1, 7, 8)))
+    assert output(released, "-I", "-c", READ_QUEUE, file) == ["e1"]
+
+
+def test_planning_exposures_gives_the_same_manifests_as_under_the_release(released, tmp_path):
+    SITES["0.3.0"].unpack(tmp_path)
+    expected = output(released, "-I", "-c", PLAN, tmp_path / "manifests")
+    assert [json.loads(line)[0] for line in expected] == ["created", "created"]
+    assert output(sys.executable, "-I", "-c", PLAN, tmp_path / "manifests") == expected
