@@ -11,6 +11,7 @@ from fsm.pool.evaluate import is_damped
 from fsm.pool.events import MoveReason
 from fsm.records import AgentRecord, EdgeView, PathFault, Plan, PoolRecord
 from fsm.records.forwarding import PortMapping
+from fsm.records.outages import Uptime
 from fsm.types import Instant
 from orchestrator.store.schema.records import decode, encode
 from tests.compat.releases import RELEASES, install
@@ -54,15 +55,16 @@ async def test_any_incarnation_flag_is_never_stored_in_a_pool_record():
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_leader_of_an_earlier_release_adopts_a_current_pool_record_and_clears_its_move_reason(release, tmp_path):
+def test_leader_of_an_earlier_release_adopts_a_current_pool_record_and_restarts_flap_damping(release, tmp_path):
     edges = {"edge-1": EdgeView(1, "gw-a", "installed", "6f0c@0")}
     ours = PoolRecord("web", "ActiveHealthy", "gw-a", epoch=1, plan=(Plan("gw-b", 2, 1),), edges=edges)
-    ours = replace(ours, move_reason=MoveReason.ENDPOINTS, moves_s=(1.0,), backoff_ms=4000)
+    ours = replace(ours, move_reason=MoveReason.ENDPOINTS, moves_s=(1.0,), backoff_ms=4000, uptime=Uptime(1, {0: 5}))
     install(release, tmp_path)
     command = [tmp_path / "bin/python", "-I", "-c", TAKE_OVER]
     theirs = decode(subprocess.run(command, input=encode(ours), capture_output=True, check=True).stdout, PoolRecord)
     assert (theirs.owner, theirs.epoch, theirs.plan, theirs.edges) == (ours.owner, ours.epoch, ours.plan, edges)
-    assert (theirs.move_reason, theirs.moves_s) == ("", ())
+    knows_reasons = release not in ("0.1.0", "0.2.0", "0.3.0")
+    assert (theirs.move_reason, theirs.moves_s) == (ours.move_reason if knows_reasons else "", ())
 
 
 @pytest.mark.parametrize(("incarnation", "kept"), [("6f0c@0", True), ("6f0c@10", False), ("", False)])
