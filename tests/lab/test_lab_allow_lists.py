@@ -31,8 +31,9 @@ def set_sources(lab, sources):
     path.write_text(yaml.safe_dump(manifest))
 
 
-def test_allow_list_filters_and_stays_closed_on_an_edge_that_is_rolled_back(tmp_path):
-    old = other_version(tmp_path, "0.4.0")
+@pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
+def test_allow_list_filters_and_stays_closed_on_an_edge_that_is_rolled_back(tmp_path, release):
+    old = other_version(tmp_path, release)
     with home_lab("allow") as lab:
         assert lab.expose("443/tcp", "--to", ECHO).returncode == 0
         assert lab.ask()

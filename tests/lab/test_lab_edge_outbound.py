@@ -35,8 +35,9 @@ def until(what, condition):
     control.wait_for(what, lambda: condition() or None, 30)
 
 
-def test_a_flushed_edge_leaks_nothing_and_its_guard_yields_to_strict_rp_filter_and_a_rollback(tmp_path):
-    old = other_version(tmp_path, "0.4.0")
+@pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
+def test_a_flushed_edge_leaks_nothing_and_its_guard_yields_to_strict_rp_filter_and_a_rollback(tmp_path, release):
+    old = other_version(tmp_path, release)
     with home_lab("flush") as lab:
 
         def counts():
