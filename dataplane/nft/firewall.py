@@ -15,6 +15,8 @@ from fsm.overlap import Span, intersects, span
 _PRIVATE = tuple(map(span, ("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
 _NO_CLIENTS = tuple(map(span, ("127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "fe80::/10", "ff00::/8")))
 _PROTOCOLS = {"1": "icmp", "6": "tcp", "17": "udp", "58": "ipv6-icmp", "icmpv6": "ipv6-icmp"}
+_IPSET = re.compile(r'(?<!! )match-set \S+ src|xt match "?set')
+_FEW_PORTS = 4096
 _PER_CLIENT = re.compile(r"saddr|sport|limit|recent|ct count|quota|match \"?(set|geoip)|tcp option|ttl|hoplimit")
 
 
@@ -41,6 +43,8 @@ class Packets:
     """An unknown interface is not loopback, and its name does not start with this."""
     asymmetric: bool | None = None
     """Whether the route to the source leads through another interface than `iif`."""
+    ordinary: bool = False
+    """Whether an unknown address or port is one that no rule singles out, as a ban or a container's opening does."""
 
     def replies(self) -> "Packets":
         """Return the packet class of the reply direction, with interfaces, addresses and ports swapped."""
@@ -128,13 +132,13 @@ class _Evaluator:
         given = self._given
         translated = base.hook == "prerouting" and base.after_dnat and given.dnat is not False
         self._packets = replace(given, daddr=None) if translated else given
-        verdicts = self._verdicts(base, base)
+        verdicts = self.verdicts(base, base)
         if "return" in verdicts and base.policy == "drop":
             self.outcome.drops.append(Drop(base, base))
             return "accept" in verdicts
         return bool(verdicts)
 
-    def _verdicts(self, base: Chain, chain: Chain | None) -> set[str]:
+    def verdicts(self, base: Chain, chain: Chain | None) -> set[str]:
         """Return the verdicts other than drop that the evaluated packets can get from `chain`: `accept`, `return`."""
         if chain is None:
             return {"accept", "return"}
@@ -148,7 +152,7 @@ class _Evaluator:
             if rule.verdict == "drop":
                 self.outcome.drops.append(Drop(base, chain, rule))
             elif rule.verdict in ("jump", "goto"):
-                below = self._verdicts(base, chain.siblings.get(rule.target))
+                below = self.verdicts(base, chain.siblings.get(rule.target))
                 if rule.verdict == "jump" and "return" in below:
                     verdicts |= below - {"return"}
                     if "accept" not in below and not self.outcome.drops:
@@ -166,6 +170,8 @@ class _Evaluator:
 
     def applies(self, rule: FilterRule) -> bool | None:
         """Return True if the rule matches all of the evaluated packets, False if none, otherwise None."""
+        if self._packets.ordinary and self._singles_out(rule):
+            return False
         certain = not rule.opaque
         for match in rule.matches:
             result = None if match.values[0].startswith("@") else self._matches(match)
@@ -173,6 +179,20 @@ class _Evaluator:
                 return False
             certain = certain and result is not None
         return certain or None
+
+    def _singles_out(self, rule: FilterRule) -> bool:
+        """Whether the rule applies only to listed values of a field that is unknown."""
+        packets, matches = self._packets, [match for match in rule.matches if not match.negated]
+        if rule.verdict == "accept" and any(match.values[0].startswith(packets.not_via) for match in matches):
+            return False  # the operator's own, narrower rule for the tunnels
+        for match in matches:
+            name = match.key.split()[-1]
+            if name in ("saddr", "daddr") and match.values[0].startswith("@"):
+                return name == "saddr" and (packets.saddr is None or packets.reply)
+            is_unknown = name in ("saddr", "daddr", "sport", "dport") and getattr(packets, name) is None
+            if is_unknown and not any(map(_is_wide, match.values)):
+                return True
+        return bool(_IPSET.search(rule.text))
 
     def _matches(self, match: Match) -> bool | None:
         packets, values, name = self._packets, match.values, match.key.split()[-1]
@@ -213,6 +233,22 @@ class _Evaluator:
         return None if partly else False
 
 
+def obstacles(chain: Chain, packets: Packets) -> list[FilterRule]:
+    """Return the rules of `chain` that may drop ordinary `packets` or make them leave it, with jumps to such drops."""
+    found, packets = [], replace(packets, ordinary=True)
+    for rule in chain.rules:
+        evaluator = _Evaluator(packets, untracked=False)
+        if (matched := evaluator.applies(rule)) is False:
+            continue
+        if rule.verdict == "jump":
+            evaluator.verdicts(chain, chain.siblings.get(rule.target))
+        if rule.verdict in ("drop", "return", "goto") or evaluator.outcome.drops:
+            found.append(rule)
+        if matched and rule.verdict != "jump":
+            break
+    return found
+
+
 def redirected_port(listing: str, addresses: Iterable[str], protocol: str, ports: range) -> tuple[int, str] | None:
     """Return one of `ports` that a foreign NAT rule redirects on one of the local `addresses`, and that rule."""
     destinations = [each for each in map(span, addresses) if not _within(each, (*_NO_CLIENTS, span("::1")))]
@@ -241,6 +277,12 @@ def _port(port: int | None, values: tuple[str, ...]) -> bool | None:
     if port is None or not all(value.replace("-", "").isdigit() for value in values):
         return None
     return any(int(value.split("-")[0]) <= port <= int(value.split("-")[-1]) for value in values)
+
+
+def _is_wide(value: str) -> bool:
+    """Whether a value of a match covers all addresses, or more ports than one service has."""
+    first, _, last = value.partition("-")
+    return value.endswith("/0") or (last.isdigit() and first.isdigit() and int(last) - int(first) >= _FEW_PORTS)
 
 
 def _matches_name(device: str, pattern: str) -> bool:

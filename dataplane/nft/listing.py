@@ -27,6 +27,8 @@ _KEYS = re.compile(
 )
 STRICT_RPF = re.compile(r"fib saddr (\. mark )?\. iif oif (missing|0) ")
 """The match of a strict reverse path filter."""
+_SYN = re.compile(r"tcp flags (syn / fin,syn,rst,ack|& \(fin ?\| ?syn ?\| ?rst ?\| ?ack\) == syn) ")
+"""iptables' `--syn`, as different versions of nft list it."""
 _REDIRECT = re.compile(r'(.* )(?:(?<!status )dnat|redirect|xt target "?(?:DNAT|REDIRECT))\b[^#]*')
 _NO_DNAT_EXTENSION = re.compile(r"^XT target (DNAT|REDIRECT) not found", re.MULTILINE)
 """nft's warning if it cannot translate the target, as 1.0.6 cannot for ip6tables. The rule then has no statement."""
@@ -79,6 +81,20 @@ class Chain:
     def rules(self) -> tuple[FilterRule, ...]:
         """The chain's rules, parsed lazily: kube-proxy has thousands of NAT chains that no filter jumps to."""
         return tuple(rule for line in self.lines for rule in _rules(line))
+
+    def number(self, rule: FilterRule) -> int:
+        """Return the number that iptables gives `rule`, counting from 1."""
+        handles = [line.rpartition(" # handle ")[2] for line in self.lines if " # handle " in line]
+        return handles.index(rule.handle) + 1
+
+    def below(self, rule: FilterRule) -> set["Chain"]:
+        """Return the chains that `rule` leads to, directly or not."""
+        found, pending = set[Chain](), [rule]
+        while pending:
+            if (chain := self.siblings.get(pending.pop().target)) and chain not in found:
+                found.add(chain)
+                pending += chain.rules
+        return found
 
 
 def base_chains(listing: str) -> tuple[Chain, ...]:
@@ -141,6 +157,9 @@ def _rules(line: str) -> Iterator[FilterRule]:
     while tokens:
         if found := STRICT_RPF.match(" ".join(tokens)):
             rule, tokens = _with(rule, Match("fib", ("missing",))), tokens[len(found[0].split()) :]
+        if found := _SYN.match(" ".join(tokens)):
+            rule = _with(_with(rule, Match("meta l4proto", ("tcp",))), Match("ct direction", ("original",)))
+            tokens = tokens[len(found[0].split()) :]
         if tokens[0] in _HEADERS:
             rule = _with(rule, Match("meta l4proto", (_HEADERS[tokens[0]],)))
         elif tokens[0] in ("ip", "ip6"):

@@ -6,7 +6,10 @@ from contextlib import suppress
 
 from dataplane.errors import DataplaneError
 from dataplane.host.networks import host_networks, overlapping
+from dataplane.nft.advice import one_line
 from dataplane.nft.handshakes import Handshakes
+from dataplane.nft.host_rules import DOCKER_USER, missing_rules
+from dataplane.nft.listing import base_chains
 from dataplane.nft.ufw import shadowed_rules
 from fsm.ports import Clock
 from fsm.records import Tunnel
@@ -94,4 +97,18 @@ async def check_ufw_order(namespace: str | None = None) -> list[Finding]:
         return [
             warn("firewall", f"ufw's rule '{rule}' comes after bgplb's, and has no effect on it", fix) for rule in rules
         ]
+    return []
+
+
+async def check_docker_order(namespace: str | None = None) -> list[Finding]:
+    """Warn if the tunnels' traffic passes only because Docker found forwarding turned on, and left the policy alone."""
+    with suppress(DataplaneError):  # other checks report a missing nft
+        listing = await Handshakes(namespace).listing()
+        chains = (each for each in base_chains(listing) if each.hook == "forward" and DOCKER_USER in each.siblings)
+        if any(each.policy == "accept" and each.family == "ip" for each in chains):
+            rules = missing_rules(listing, (), thorough=True)
+            if rules := [rule for rule in rules if rule.program in ("ufw", "iptables")]:
+                text = "Docker will drop bgplb's traffic after a boot at which it starts before the agent"
+                fix = f"repeat 'bgplb init' or 'join' with --open-firewall, or run at each boot: {one_line(rules)}"
+                return [warn("firewall", text, fix)]
     return []

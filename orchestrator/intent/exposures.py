@@ -12,6 +12,7 @@ from ipaddress import ip_address, ip_network
 from typing import Any
 
 from fsm.overlap import intersects, span
+from fsm.ranges import POOL_RANGES as POOL_RANGES
 from fsm.records import PoolSpec
 from fsm.records.forwarding import FIRST_PORT, HOST, NO_CHECK, PortMapping, format_ports
 from orchestrator.config.problems import quoted
@@ -22,7 +23,6 @@ from orchestrator.intent.pools import valid_label
 
 Json = dict[str, Any]
 
-POOL_RANGES = {4: "10.79.0.0/16", 6: "fd79::/112"}
 SPARE_RANGES = {4: ("10.179.0.0/16", "172.25.79.0/24", "198.19.79.0/24"), 6: ("fd62:6770:79::/112",)}
 """Used in this order where a site's own networks cover `POOL_RANGES`."""
 GATEWAY = "gateway"

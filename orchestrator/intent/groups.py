@@ -7,6 +7,7 @@ from typing import Annotated, Literal, Self
 from pydantic import ConfigDict, Field, JsonValue, model_validator
 
 from fsm.pool.desired import MAX_EDGES, MAX_GATEWAYS
+from fsm.ranges import TUNNEL_RANGES as TUNNEL_RANGES
 from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting
 from orchestrator.config.sections import NAME_RULE
 from orchestrator.intent.addresses import ROUTABLE, Entry
@@ -35,7 +36,6 @@ class Edge(Manifest):
     asn: Asn = setting(..., "Its AS number in the private BGP", allowed=ASN_RULE)
 
 
-TUNNEL_RANGES = {"ipv4": "10.77.0.0/16", "ipv6": "fd77::/48"}
 PROBE_RANGES = {"ipv4": "10.78.0.0/24", "ipv6": "fd78::/64"}
 """Defaults by IP version. The CEL rules repeat them, because the CRDs declare no defaults."""
 

@@ -5,9 +5,11 @@ from dataclasses import replace
 from ipaddress import ip_network
 from itertools import groupby
 
-from dataplane.nft.advice import allow_forwarding, allow_input, manager
+from dataplane.nft.advice import allow_forwarding, allow_input
 from dataplane.nft.firewall import Drop, Firewall, Packets, is_private
+from dataplane.nft.host_rules import manager
 from dataplane.probe import connect
+from fsm.health.availability import blocks
 from fsm.overlap import span
 from fsm.records import PathFault
 from fsm.records.forwarding import PortRule
@@ -65,6 +67,16 @@ def edge_faults(firewall: Firewall, layout: Layout, clients: Packets, *, certain
     for mapping in layout.mappings:
         if mapping.version == clients.version and explained.isdisjoint(layout.index.holders(mapping.to)):
             yield from _blocked_mapping(firewall, layout, clients, mapping, certain=certain)
+
+
+def public_client_faults(firewall: Firewall, layout: Layout, clients: Packets) -> Iterator[PathFault]:
+    """Like `edge_faults`, for `clients` with public addresses.
+
+    A fault is certain only for a port that is exposed to them alone, because a routed pool may be meant for a VPN.
+    """
+    exposed = [each.to for each in layout.mappings if not any(is_private(span(source)) for source in each.sources)]
+    for fault in edge_faults(firewall, layout, clients, certain=True):
+        yield replace(fault, certain=bool(exposed) and blocks(fault, exposed))
 
 
 def _blocked_mapping(

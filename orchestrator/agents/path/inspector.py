@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from dataplane.host.sysctl import Sysctls
 from dataplane.model import Link
 from dataplane.nft import handshakes, silence
-from dataplane.nft.advice import allow_forwarding
+from dataplane.nft.advice import allow_forwarding, allow_in_legacy
 from dataplane.nft.firewall import Firewall, Outcome, Packets
 from dataplane.rtnetlink.lookup import RouteLookup
 from fsm.health.availability import blocks
@@ -130,8 +130,7 @@ class Inspector:
             any_client = Packets(version, iif=external, not_via=layout.interface_prefix)
             typical_client = replace(any_client, iif=uplinks, public=True)
             family.proven = await _collect_in_thread(filters.edge_faults(firewall, layout, any_client, certain=True))
-            likely = filters.edge_faults(firewall, layout, typical_client, certain=False)
-            family.likely = await _collect_in_thread(likely)
+            family.likely = await _collect_in_thread(filters.public_client_faults(firewall, layout, typical_client))
         else:
             proven = filters.gateway_faults(firewall, layout, version, forwards=traffic.reached)
             family.proven = await _collect_in_thread(proven)
@@ -169,7 +168,7 @@ class Inspector:
         elif self._nft.has_legacy_filter(host_routes.version):
             program = "iptables-legacy" if host_routes.version == 4 else "ip6tables-legacy"
             suspect = f"the firewall: chain FORWARD of {program}"
-            fix = "; ".join(f"{program} -I FORWARD -{direction} {prefix}+ -j ACCEPT" for direction in "io")
+            fix = "; ".join(allow_in_legacy(host_routes.version, prefix=prefix))
         else:
             suspect, fix = "routing or rp_filter", f"{host_routes.ip} route get CLIENT must find a route"
         detail = f"{what} enter this host and do not leave it, probably because of {suspect}"

@@ -213,6 +213,7 @@ async def _check_daemon(role: str, config: DaemonConfig) -> AsyncIterator[Iterab
         yield network.check_networkd()
         yield await network.check_unreadable_rules(config)
         yield await conflicts.check_ufw_order()
+        yield await conflicts.check_docker_order()
         yield conflicts.check_conflicts(config)
     if isinstance(config, NodeAgentConfig):
         yield await host.check_gateway(config)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from dataplane.conntrack.control import PORT as SYNC_PORT
 from dataplane.host.networks import host_networks
+from dataplane.nft.host_rules import unmarked
 from orchestrator.site import firewall, firewall_service, systemd
 from orchestrator.site.environment import SetupEnv
 
@@ -27,7 +28,7 @@ async def check_firewall(env: SetupEnv, openings: Sequence[firewall.Opening], *,
         await _add_rules(env, openings)
     elif rules := firewall.missing_rules(await firewall.list_ruleset(), openings):
         head = "\nThis host's firewall blocks bgplb. Run these commands, or repeat this one with --open-firewall:"
-        env.report("\n    ".join([head, *map(str, rules)]))
+        env.report("\n    ".join([head, *(str(unmarked(rule)) for rule in rules)]))
         if not all(rule.persistent for rule in rules):
             env.report(_NOT_PERSISTENT)
         return False
@@ -44,7 +45,8 @@ def report_legacy_firewall(env: SetupEnv, openings: Sequence[firewall.Opening]) 
 async def _add_rules(env: SetupEnv, openings: Sequence[firewall.Opening]) -> None:
     async def add(etc: Path) -> list[firewall.Rule]:
         added = [*await firewall.reopen(etc), *await firewall.move_behind_ufw_rules(etc)]
-        if rules := firewall.missing_rules(await firewall.list_ruleset(), openings, ufw_folder=firewall.UFW):
+        ruleset = await firewall.list_ruleset()
+        if rules := firewall.missing_rules(ruleset, openings, ufw_folder=firewall.UFW, thorough=True):
             await firewall.add(etc, rules)
         return added + rules
 

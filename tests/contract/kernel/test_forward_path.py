@@ -298,7 +298,9 @@ async def test_firewall_limiting_one_exposed_port_to_private_sources_is_reported
         chain = "type filter hook forward priority 0; ip saddr 192.168.1.0/24 accept; udp dport 53 drop;"
         site.run(host, f"nft 'table inet wall {{ chain c {{ {chain} }}; }}'")
         (fault,) = await site.faults(host, site.connect)
-        assert "53/udp" in fault.detail and not fault.certain
+        assert "53/udp" in fault.detail and fault.certain == (host == "edge")
+        site.layouts[host] = replace(site.layouts[host], mappings=(replace(mapping, sources=("192.168.1.0/24",)),))
+        assert not any(each.certain for each in await site.faults(host, site.connect))
 
 
 async def test_vpn_rule_that_takes_the_lan_is_a_fault_only_while_the_lan_is_silent(site):

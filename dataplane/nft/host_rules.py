@@ -1,0 +1,230 @@
+"""Generates the rules that open a host's firewall. `--open-firewall` adds them, and all advice prints them. Pure."""
+
+import shlex
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Literal
+
+from dataplane.nft.firewall import Drop, Firewall
+from dataplane.nft.listing import Chain
+from dataplane.nft.openings import TUNNEL_PREFIX, Opening, Transit, blocking_rules, last_deny_rule, versions
+
+DOCKER_USER = "DOCKER-USER"
+NFT_COMMENT = 'comment "added by bgplb"'
+_IPTABLES_COMMENT = "-m", "comment", "--comment", "added-by-bgplb"
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """A firewall rule, as the arguments of `program` that add and remove it. For nft, `undo` only names the chain."""
+
+    program: Literal["ufw", "firewall-cmd", "nft", "iptables", "ip6tables"]
+    add: tuple[str, ...]
+    undo: tuple[str, ...] = ()
+    file: str = ""
+    """A file in iptables-restore format that also gets the rule, so that the firewall loads it itself."""
+    opening: Opening | None = field(default=None, compare=False)
+    transit: Transit | None = field(default=None, compare=False)
+    """What an nft or iptables rule admits. That decides its place in the chain; with neither, it comes first."""
+    placed: tuple[str, ...] = field(default=(), compare=False)
+    """`add` with that place, in the rule set for which the rule was generated."""
+
+    def __str__(self) -> str:
+        return shlex.join((self.program, *(self.placed or self.add)))
+
+    @property
+    def persistent(self) -> bool:
+        """Whether the rule survives a reboot, and a reload of its firewall."""
+        return self.program in ("ufw", "firewall-cmd") or bool(self.file)
+
+    @property
+    def chain(self) -> tuple[str, ...]:
+        """The family, table and name of the chain of an nft or iptables rule."""
+        if self.program == "nft":
+            return self.undo
+        table = self.undo[1] if self.undo[0] == "-t" else "filter"
+        return "ip" if self.program == "iptables" else "ip6", table, self.undo[self.undo.index("-D") + 1]
+
+    def placed_in(self, chain: Chain | None, drop: Drop | None = None) -> "Rule":
+        """Return the rule with its place in `chain`: after the operator's deny rules, and before `drop`."""
+        traffic = self.opening or self.transit
+        if not (chain and traffic and (after := last_deny_rule(chain, traffic, drop)) and after.handle):
+            return replace(self, placed=())
+        if self.program == "nft":
+            where = f"rule {' '.join(self.chain)}"
+            return replace(self, placed=(self.add[0].replace(f"insert {where}", f"add {where} handle {after.handle}"),))
+        at = self.add.index("-I") + 2
+        return replace(self, placed=(*self.add[:at], str(chain.number(after) + 1), *self.add[at:]))
+
+
+RELOAD = Rule("firewall-cmd", ("--reload",), ("--reload",))
+
+
+def manager(base: Chain) -> str:
+    """Return the program that manages a base chain: firewalld, ufw, Docker, iptables or nftables."""
+    if base.table == "firewalld":
+        return "firewalld"
+    if base.family == "inet" or base.name != base.hook.upper():
+        return "nftables"
+    if {"ufw-user-input", "ufw6-user-input"} & base.siblings.keys():
+        return "ufw"
+    return "Docker" if base.hook == "forward" and DOCKER_USER in base.siblings else "iptables"
+
+
+def missing_rules(
+    ruleset: str,
+    openings: Sequence[Opening],
+    *,
+    forwarding: bool = True,
+    ufw_folder: Path | None = None,
+    has_ufw: bool = True,
+    thorough: bool = False,
+) -> list[Rule]:
+    """Return the commands that make each blocking chain accept `openings` and forward to and from the tunnels.
+
+    With `ufw_folder`, ufw's forwarding rules go into its after.rules, where they follow every `ufw route` rule.
+    Without `has_ufw`, neither its command nor its files are at hand, and iptables changes its chains.
+    With `thorough`, a chain also blocks if it forwards only what was opened for other programs, or if it would after
+    a boot at which Docker starts first.
+    """
+    firewall, rules = Firewall(ruleset), list[Rule]()
+    for base in firewall.chains:
+        firewall.chains = (base,)
+        for opening in openings:
+            drops = [drop for each in opening.packets() if (drop := firewall.evaluate(each, "input").blocked)]
+            if drops:
+                rules += input_rules(max(drops, key=_is_ufw_rule), opening, has_ufw=has_ufw)
+        if forwarding and base.hook == "forward":
+            if thorough and DOCKER_USER in base.siblings:
+                base.policy = "drop"  # Docker sets it if it is the first to turn forwarding on
+            if drops := list(_forwarding_drops(firewall, base, ordinary=thorough)):
+                rules += forwarding_rules(max(drops, key=_is_ufw_rule), ufw_folder=ufw_folder, has_ufw=has_ufw)
+    return with_reload(rules)
+
+
+def _forwarding_drops(firewall: Firewall, base: Chain, *, ordinary: bool) -> Iterator[Drop]:
+    inward, outward = Transit("in"), Transit("out")
+    for version in versions(base):
+        entering, leaving = inward.packets(version), outward.packets(version)
+        between = replace(entering, oif=leaving.oif)
+        for classes in ([entering], [leaving], [between], inward.requests(version), outward.requests(version)):
+            drops = [firewall.evaluate(replace(each, ordinary=ordinary), "forward").blocked for each in classes]
+            if all(drops):
+                yield from filter(None, drops)
+
+
+def _is_ufw_rule(drop: Drop) -> bool:
+    """Whether an operator's ufw rule blocks, not the default policy. Only then must bgplb's rule come first."""
+    return "-user-" in drop.chain.name
+
+
+def with_reload(rules: Iterable[Rule]) -> list[Rule]:
+    unique = [rule for rule in dict.fromkeys(rules) if rule != RELOAD]
+    return [*unique, RELOAD] if any(rule.program == RELOAD.program for rule in unique) else unique
+
+
+def input_rules(drop: Drop, opening: Opening, *, has_ufw: bool = True) -> Iterator[Rule]:
+    """Yield the rules that take the packets of `opening` past `drop`."""
+    protocol, interface, lan = opening.protocol, opening.interface, opening.lan
+    match manager(drop.base):
+        case "ufw" if has_ufw:
+            where = f"on {interface.replace('*', '+')}" if interface else f"from {lan}" if lan else ""
+            yield _ufw("", f"allow in {where} to any port {opening.ports(':')} proto {protocol}", _is_ufw_rule(drop))
+        case "firewalld" if interface.endswith("*"):
+            yield from _zone(interface[:-1])
+            yield _firewalld(f"--zone=bgplb --add-port={opening.ports('-')}/{protocol}")
+        case "firewalld" if lan:
+            ports = f"port port={opening.ports('-')} protocol={protocol}"
+            rich = f"rich-rule=rule family=ipv{opening.version} source address={lan} {ports} accept"
+            yield Rule("firewall-cmd", ("--permanent", f"--add-{rich}"), ("--permanent", f"--remove-{rich}"))
+        case "firewalld":
+            yield _firewalld(*(f"--{verb}-port={opening.ports('-')}/{protocol}" for verb in ("add", "remove")))
+        case "nftables":
+            where = f'iifname "{interface}" ' if interface else ""
+            where += f"{'ip6' if ':' in lan else 'ip'} saddr {lan} " if lan else ""
+            rule = _nft(drop.base, f"{where}{protocol} dport {opening.ports('-')}")
+            yield replace(rule, opening=opening).placed_in(drop.base, drop)
+        case _:
+            yield _iptables(drop.base, opening, drop)
+
+
+def forwarding_rules(
+    drop: Drop, prefix: str = TUNNEL_PREFIX, *, ufw_folder: Path | None = None, has_ufw: bool = True
+) -> Iterator[Rule]:
+    """Yield the rules that take packets to and from the tunnels past `drop`. For the options, see `missing_rules`."""
+    base = drop.base
+    for transit in (Transit("in", prefix), Transit("out", prefix)):
+        match manager(base):
+            case "ufw" if has_ufw or not _is_ufw_rule(drop):
+                yield from _ufw_forwarding(drop, transit, ufw_folder, has_ufw)
+            case "firewalld":
+                policy = f"bgplb-{transit.direction}"
+                ingress, egress = ("bgplb", "ANY") if transit.direction == "in" else ("ANY", "bgplb")
+                yield from _zone(prefix)
+                yield _firewalld(f"--new-policy={policy}", f"--delete-policy={policy}")
+                for option in ("set-target=ACCEPT", f"add-ingress-zone={ingress}", f"add-egress-zone={egress}"):
+                    yield _firewalld(f"--policy={policy} --{option}")
+            case "nftables":
+                rule = _nft(base, f'{transit.direction[0]}ifname "{prefix}*"')
+                yield replace(rule, transit=transit).placed_in(base, drop)
+            case other:
+                yield _iptables(base.siblings[DOCKER_USER] if other == "Docker" else base, transit, drop)
+
+
+def _ufw_forwarding(drop: Drop, transit: Transit, folder: Path | None, has_ufw: bool) -> Iterator[Rule]:
+    suffix = "6" if drop.base.family == "ip6" else ""
+    if by_command := has_ufw and (folder is None or _is_ufw_rule(drop)):
+        yield _ufw("route", f"allow {transit.direction} on {transit.prefix}+", _is_ufw_rule(drop))
+    else:
+        rule = f"ufw{suffix}-after-forward", *iptables_match(transit), *_IPTABLES_COMMENT, "-j", "ACCEPT"
+        file = str(folder / f"after{suffix}.rules") if folder else ""
+        yield Rule("ip6tables" if suffix else "iptables", ("-A", *rule), ("-D", *rule), file)
+    # DOCKER-USER comes before ufw's chains. If it drops, as with ufw-docker, leave it and let ufw decide.
+    docker = drop.base.siblings.get(DOCKER_USER)
+    if not docker or (by_command and docker.rules and docker.rules[0].target == f"ufw{suffix}-user-forward"):
+        return
+    if drop.chain is docker or any(each.verdict != "return" for each in blocking_rules(docker, transit)):
+        yield _iptables(docker, transit, drop, "RETURN")
+
+
+def iptables_match(traffic: Opening | Transit) -> list[str]:
+    if isinstance(traffic, Transit):
+        return [f"-{traffic.direction[0]}", f"{traffic.prefix}+"]
+    interface, lan = traffic.interface.replace("*", "+"), traffic.lan
+    where = ["-i", interface] if interface else ["-s", lan] if lan else []
+    return [*where, "-p", traffic.protocol, "--dport", traffic.ports(":")]
+
+
+def _ufw(kind: str, rule: str, prepend: bool) -> Rule:
+    add, undo = (tuple(f"{kind} {verb} {rule}".split()) for verb in ("prepend" if prepend else "", "delete"))
+    return Rule("ufw", add, undo)
+
+
+def _firewalld(add: str, undo: str = "") -> Rule:
+    return Rule("firewall-cmd", ("--permanent", *add.split()), ("--permanent", undo) if undo else ())
+
+
+def _zone(prefix: str) -> Iterator[Rule]:
+    """Yield the rules that put the tunnels into a zone of their own. The zone `trusted` would open every port."""
+    yield _firewalld("--new-zone=bgplb", "--delete-zone=bgplb")
+    yield _firewalld(f"--zone=bgplb --add-interface={prefix}+")
+
+
+def _nft(base: Chain, match: str) -> Rule:
+    chain = base.family, base.table, base.name
+    return Rule("nft", (f"insert rule {' '.join(chain)} {match} accept {NFT_COMMENT}",), chain)
+
+
+def _iptables(chain: Chain, traffic: Opening | Transit, drop: Drop, target: str = "ACCEPT") -> Rule:
+    words = chain.name, *iptables_match(traffic), *_IPTABLES_COMMENT, "-j", target
+    add, undo = (("-t", chain.table, verb, *words) for verb in ("-I", "-D"))
+    rule = Rule("iptables" if chain.family == "ip" else "ip6tables", add, undo)
+    rule = replace(rule, transit=traffic) if isinstance(traffic, Transit) else replace(rule, opening=traffic)
+    return rule.placed_in(chain, drop)
+
+
+def unmarked(rule: Rule) -> Rule:
+    """Return the rule without the comment by which bgplb recognises its own, for an operator to add."""
+    words = [word.removesuffix(f" {NFT_COMMENT}") for word in rule.placed or rule.add if word not in _IPTABLES_COMMENT]
+    return Rule(rule.program, tuple(words[2:] if words[:2] == ["-t", "filter"] else words))

@@ -1,0 +1,102 @@
+"""The traffic that a host's firewall must admit for bgplb, and where in a chain the rule for it belongs. Pure."""
+
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from dataplane.nft.firewall import Drop, Packets, obstacles
+from dataplane.nft.listing import Chain, FilterRule
+from fsm.overlap import span
+from fsm.ranges import POOL_RANGES, TUNNEL_RANGES
+
+TUNNEL_PREFIX = "bgplb-"
+_LANS = {4: ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"), 6: ("fd00::/8",)}
+_SELECTORS = ("saddr", "daddr", "dport")
+
+
+@dataclass(frozen=True, slots=True)
+class Opening:
+    """`count` consecutive ports that must accept packets from the internet, or only from bgplb's tunnels."""
+
+    protocol: str
+    port: int
+    count: int = 1
+    in_tunnel: bool = False
+    version: int = 4
+    tunnel_range: str = ""
+    """The IPv4 sources of packets in a tunnel, if not the default range."""
+    lan: str = ""
+    """The prefix from which alone the ports are opened, if any."""
+    device: str = ""
+    """The interface on which alone they are opened, if any. It may end in `*`."""
+
+    @property
+    def interface(self) -> str:
+        return self.device or (f"{TUNNEL_PREFIX}*" if self.in_tunnel else "")
+
+    def packets(self) -> list[Packets]:
+        """Return the class of packets to each port."""
+        source = (self.tunnel_range or TUNNEL_RANGES["ipv4"]) if self.in_tunnel else self.lan
+        iif = (self.interface.replace("*", "0"),) if self.interface else ()
+        packets = Packets(self.version, self.protocol, iif, dnat=False, public=not source, not_via=TUNNEL_PREFIX)
+        packets = replace(packets, saddr=span(source) if source else None)
+        return [replace(packets, dport=port) for port in range(self.port, self.port + self.count)]
+
+    def ports(self, separator: str) -> str:
+        """Format the port or range."""
+        return str(self.port) if self.count == 1 else f"{self.port}{separator}{self.port + self.count - 1}"
+
+
+@dataclass(frozen=True, slots=True)
+class Transit:
+    """The packets that a host forwards from (`in`) or to (`out`) the interfaces whose names start with `prefix`."""
+
+    direction: Literal["in", "out"]
+    prefix: str = TUNNEL_PREFIX
+
+    def packets(self, version: int) -> Packets:
+        tunnel = (f"{self.prefix}0",)
+        iif, oif = (tunnel, ()) if self.direction == "in" else ((), tunnel)
+        return Packets(version, "tcp", iif, oif, not_via=self.prefix)
+
+    def requests(self, version: int) -> list[Packets]:
+        """Return a public client's requests: to a pool on an edge, and to each range that a gateway's LAN may have."""
+        destinations = _LANS[version] if self.direction == "in" else (POOL_RANGES[version],)
+        return [replace(self.packets(version), daddr=span(each), public=True) for each in destinations]
+
+
+def versions(chain: Chain) -> tuple[int, ...]:
+    return {"ip": (4,), "ip6": (6,)}.get(chain.family, (4, 6))
+
+
+def blocking_rules(chain: Chain, traffic: Opening | Transit) -> list[FilterRule]:
+    """Return the rules of `chain` that may drop the traffic of an ordinary client, or make it leave the chain."""
+    if isinstance(traffic, Opening):
+        return [rule for packets in traffic.packets() for rule in obstacles(chain, packets)]
+    found = list[FilterRule]()
+    for version in versions(chain):
+        for protocol in ("tcp", "udp"):
+            by_range = [obstacles(chain, replace(each, protocol=protocol)) for each in traffic.requests(version)]
+            if all(any(rule.verdict != "return" for rule in rules) for rules in by_range):  # else one range is denied
+                found += (rule for rules in by_range for rule in rules)
+            packets = replace(traffic.packets(version), protocol=protocol, public=True)
+            found += obstacles(chain, packets)
+            found += obstacles(chain, replace(packets, reply=True, saddr=span(POOL_RANGES[version])))
+    return found
+
+
+def last_deny_rule(chain: Chain, traffic: Opening | Transit, drop: Drop | None = None) -> FilterRule | None:
+    """Return the rule of `chain` that the rule for `traffic` must follow, or None if it can come first.
+
+    It follows the operator's rules against certain clients, addresses or ports, and jumps to chains that may get
+    some, as fail2ban's do. It precedes the first rule that blocks ordinary clients, and `drop`.
+    """
+    blocking, last = blocking_rules(chain, traffic), None
+    for rule in chain.rules:
+        if rule in blocking or (drop and drop.rule and (rule == drop.rule or drop.chain in chain.below(rule))):
+            break
+        selective = rule.opaque or any(match.key.endswith(_SELECTORS) for match in rule.matches)
+        if rule.verdict in ("jump", "goto") or (rule.verdict == "drop" and selective):
+            last = rule
+    else:
+        return last
+    return None if last and last.handle == rule.handle else last  # the entries of a verdict map share one handle

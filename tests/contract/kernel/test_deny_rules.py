@@ -1,0 +1,142 @@
+"""Added and printed firewall rules serve a public client at a private pool address, and a denied client stays out."""
+
+import shlex
+import shutil
+from dataclasses import replace
+
+import pytest
+
+from fsm.records.forwarding import PortMapping
+from orchestrator.doctor.conflicts import check_docker_order
+from orchestrator.site import firewall
+from tests.contract.kernel.forward_path import SERVICES, forward_path
+from tests.pinned import unavailable
+
+pytestmark = [pytest.mark.root, pytest.mark.system]
+ALLOWED, DENIED, POOL = "198.51.100.2", "198.51.100.3", "10.79.0.1"
+PRIVATE = "10.0.0.0/8,172.16.0.0/12,192.168.0.0/16"
+DOCKER = """iptables -N DOCKER-USER; iptables -I FORWARD -i docker0 ! -o docker0 -j ACCEPT
+    iptables -I FORWARD -j DOCKER-USER"""
+UFW = f"ufw --force enable; ufw route deny from {DENIED}"
+
+
+def no_public_to_private(opening, first="iptables -A DOCKER-USER -j ufw-user-forward"):
+    """Rules that keep the internet away from containers, in the manner of ufw-docker."""
+    return f"""{DOCKER}; {first}; iptables -N refuse; iptables -A refuse -j DROP
+        iptables -A DOCKER-USER -s {PRIVATE} -j RETURN; iptables -A DOCKER-USER -d {PRIVATE} {opening} -j refuse
+        iptables -A DOCKER-USER -j RETURN"""
+
+
+FIREWALLS = {
+    "ufw": UFW,
+    "ufw-docker": f"{UFW}; {no_public_to_private('-m conntrack --ctstate NEW')}",
+    "ufw-docker by flags": f"{UFW}; {no_public_to_private('-p tcp --syn')}",
+    "Docker before ufw": f"{UFW}; {no_public_to_private('-p tcp --syn', 'true')}",
+    "Docker": f"""{DOCKER}; iptables -P FORWARD DROP; iptables -A DOCKER-USER
+        iptables -A DOCKER-USER -s {DENIED} -j DROP; iptables -A DOCKER-USER -j RETURN""",
+    "iptables": f"""iptables -N bans; iptables -A bans -s {DENIED} -j DROP
+        iptables -A FORWARD -j bans; iptables -A FORWARD -j REJECT""",
+    "nftables": f"""nft 'table ip own {{ set bans {{ type ipv4_addr; elements = {{ {DENIED} }}; }}
+        chain through {{ type filter hook forward priority 0; policy drop; ip saddr @bans drop
+            limit rate 5/second reject; tcp dport 25 drop; }}; }}'""",
+}
+
+
+@pytest.fixture
+async def site(make_namespace, tmp_path):
+    """An edge that maps the service's address to a private pool address, as for an exposure."""
+    if not shutil.which("ufw"):
+        unavailable("needs ufw")
+    async with forward_path(make_namespace) as made:
+        made.ufw = shutil.copytree("/etc/ufw", tmp_path / "ufw")
+        (made.ufw / "sysctl.conf").write_text("")
+        for host, old, new in (("edge", SERVICES[0], POOL), ("gateway", POOL, "10.10.0.2")):
+            chain = f"type nat hook prerouting priority dstnat; ip daddr {old} dnat to {new};"
+            made.run(host, f"nft 'table ip mapping {{ chain c {{ {chain} }}; }}'")
+        made.run("edge", f"ip route add {POOL} via 10.77.0.2")
+        made.run("client", f"ip addr add {DENIED}/32 dev lo")
+        mappings = (PortMapping(SERVICES[0], "tcp", 443, 443, POOL),)
+        made.layouts["edge"] = replace(made.layouts["edge"], prefixes={f"{POOL}/32": "bgplb-g0"}, mappings=mappings)
+        assert served(made) == (10, 10)
+        yield made
+
+
+def configure(site, host, script):
+    mounts = f"mount --bind {site.ufw} /etc/ufw; mount -t tmpfs none /run"
+    site.run(host, f"unshare --mount sh -ec {shlex.quote(f'{mounts}; {script}')}")
+
+
+def served(site):
+    """How many of ten connections succeed, for the allowed and the denied client."""
+    counts = []
+    for source in (ALLOWED, DENIED):
+        site.run("client", f"ip route change default via 203.0.113.2 src {source}")
+        counts.append(site.connect(SERVICES[:1], [443] * 10))
+    return tuple(counts)
+
+
+async def open_firewall(site, host):
+    ruleset = await firewall.list_ruleset(site.hosts[host])
+    rules = firewall.missing_rules(ruleset, (), ufw_folder=site.ufw, thorough=True)
+    await firewall.add(site.ufw.parent, rules, site.hosts[host])
+    return rules
+
+
+@pytest.mark.parametrize("host", ["edge", "gateway"])
+@pytest.mark.parametrize("kind", FIREWALLS)
+async def test_added_rules_follow_the_operators_deny_rules(site, tmp_path, kind, host):
+    configure(site, host, FIREWALLS[kind])
+    before = await firewall.list_ruleset(site.hosts[host])
+    assert served(site) == (0, 0)
+    await open_firewall(site, host)
+    assert served(site) == (10, 0)
+    assert await open_firewall(site, host) == []
+    assert await firewall.remove_added(tmp_path, site.hosts[host]) == []
+    assert await firewall.list_ruleset(site.hosts[host]) == before
+
+
+@pytest.mark.parametrize("kind", FIREWALLS)
+async def test_dropping_all_public_clients_is_certain_and_the_fix_follows_deny_rules(site, kind):
+    configure(site, "edge", FIREWALLS[kind])
+    (fault,) = await site.faults("edge")
+    assert fault.certain
+    configure(site, "edge", fault.fix)
+    assert served(site) == (10, 0)
+    assert await site.faults("edge") == ()
+
+
+async def test_rules_in_after_rules_alone_are_an_outage_that_a_repeat_repairs(site):
+    configure(site, "edge", "ufw --force enable")
+    await open_firewall(site, "edge")
+    configure(site, "edge", no_public_to_private("-p tcp --syn") + "; ufw route allow proto tcp to any port 8080")
+    assert served(site) == (0, 0)
+    assert [fault.certain for fault in await site.faults("edge")] == [True]
+    await open_firewall(site, "edge")
+    assert served(site) == (10, 10)
+    configure(site, "edge", f"ufw route deny from {DENIED}")
+    assert served(site) == (10, 0)
+
+
+async def test_restored_rules_follow_the_deny_rules_of_the_reloaded_firewall(site, tmp_path):
+    configure(site, "edge", "iptables -A FORWARD -j REJECT")
+    rules = await open_firewall(site, "edge")
+    configure(site, "edge", "iptables -F; " + FIREWALLS["iptables"])
+    assert await firewall.restore(tmp_path, site.hosts["edge"]) == rules
+    assert served(site) == (10, 0)
+
+
+async def test_rules_are_added_before_docker_sets_its_drop_policy(site):
+    configure(site, "edge", DOCKER)
+    assert firewall.missing_rules(await firewall.list_ruleset(site.hosts["edge"]), ()) == []
+    assert len(await check_docker_order(site.hosts["edge"])) == 1
+    await open_firewall(site, "edge")
+    assert await check_docker_order(site.hosts["edge"]) == []
+    configure(site, "edge", "iptables -P FORWARD DROP")
+    assert served(site) == (10, 10)
+
+
+async def test_the_operators_narrower_rules_for_the_tunnels_are_not_widened(site):
+    rules = f"iptables -A FORWARD -i bgplb-+ -j ACCEPT; iptables -A FORWARD -o bgplb-+ -s {ALLOWED} -j ACCEPT"
+    configure(site, "edge", f"iptables -P FORWARD DROP; {rules}")
+    assert await open_firewall(site, "edge") == []
+    assert served(site) == (10, 0)
