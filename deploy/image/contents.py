@@ -153,13 +153,15 @@ def _install(place: Path, *what: str) -> None:
 
 
 def command(root: Path) -> None:
-    """Install the `bgplb` launcher and create its state and runtime directories."""
+    """Install the `bgplb` launcher and create its configuration, state and runtime directories."""
     path = root / "usr/bin/bgplb"
     path.parent.mkdir(parents=True)
     path.write_text(LAUNCHER)
     path.chmod(0o755)
     for name in OWNED:
         (root / name).mkdir(parents=True)
+    # A new volume gets the owner of its mount point, or else the user of the first container that mounts it.
+    (root / "etc/bgplb").mkdir(parents=True)
 
 
 def compile_in(root: Path, name: str, python: Sequence[str] = (sys.executable,)) -> None:

@@ -140,8 +140,8 @@ def site(tmp_path_factory):
 
 def test_a_missing_option_is_named_and_changes_nothing(site):
     sysctls, volume = "--volume /proc/sys/net:/host/proc/sys/net", "--volume bgplb:/etc/bgplb"
+    assert "add --user 0" in site.refusal(ExitCode.PREREQUISITE, ("--user 0", "")), "this run creates the volume"
     cases = (
-        {"--user 0": ""},
         {volume: "", sysctls: ""},
         {"--network host": "--network none", "--cap-add SYS_ADMIN": ""},
     )
