@@ -9,6 +9,7 @@ from pathlib import Path
 import yaml
 
 from dataplane.host import atomic_file
+from orchestrator.config.page import FILE as PAGE_FILE
 from orchestrator.config.problems import ConfigError
 from orchestrator.config.yaml_text import YamlError, decode
 from orchestrator.intent.folder import read_files
@@ -112,7 +113,7 @@ def _apply(text: str, edits: list[Edit]) -> str:
 def _edited_configuration(etc: Path, old: Server, new: ControlHost) -> dict[Path, str]:
     """Return the new text of the installed files that the operator has edited, which `init` does not replace."""
     record, texts = install.read_record(etc), {}
-    for name in (*_RESTARTS, "cli.yaml"):
+    for name in (*_RESTARTS, "cli.yaml", PAGE_FILE):
         path = etc / name
         if record is None or install.digest(path) in (None, "", record.files.get(name)):
             continue

@@ -5,6 +5,7 @@ import io
 import json
 import tarfile
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
@@ -14,6 +15,7 @@ from orchestrator.client.environment import Environment
 from orchestrator.client.errors import ExitCode
 from orchestrator.site.backup import archive
 from orchestrator.site.backup.archive import ETCD, HEADER, pack, unpack
+from orchestrator.site.backup.outside import outside_paths
 from orchestrator.site.backup.restore import next_counter, next_meta
 from orchestrator.store.identity.generation import Meta, SavedIdentity, compare
 from orchestrator.store.identity.recovery import RecoveryState
@@ -23,7 +25,7 @@ from tests.compat.backup_samples import CURRENT
 
 KEYS = Keys()
 GOOD = CURRENT.read_bytes()
-BACKUP = unpack(GOOD)
+BACKUP, PLAIN = unpack(GOOD), gzip.decompress(GOOD)
 
 
 def repacked(changes=(), extra=None):
@@ -65,6 +67,9 @@ BAD = {
     "no tar": (gzip.compress(b"text" * 500), "no valid tar archive"),
     "half": (GOOD[: len(GOOD) // 2], "truncated"),
     "last byte missing": (GOOD[:-1], "truncated"),
+    "two backups": (GOOD + GOOD, "must hold one backup"),
+    "greeting": (b"Welcome\n" + GOOD, "tail -c +9"),
+    "tar without its end": (PLAIN[: PLAIN.rindex(b"ustar") - 257], "truncated"),
     "flipped bit": (flipped(len(GOOD) // 2), "damaged"),
     "wrong checksum": (flipped(-6), "damaged"),
     "foreign archive": (repacked({HEADER: None}), "not a bgplb backup"),
@@ -119,6 +124,27 @@ def test_a_bad_backup_gets_one_error_and_changes_nothing(case, restore, tmp_path
 def test_backup_decompression_is_bounded(restore, monkeypatch):
     monkeypatch.setattr(archive, "MAX_BYTES", 1 << 20)
     assert "too large" in restore(gzip.compress(bytes(2 << 20))).output
+    assert "too large" in restore(GOOD + bytes(2 << 20)).output
+
+
+def test_backup_that_was_gunzipped_or_got_a_newline_is_whole():
+    assert unpack(PLAIN) == unpack(GOOD + b"\r\n") == BACKUP
+
+
+def test_configured_paths_outside_the_backup_are_named():
+    etc = Path("/etc/bgplb")
+    assert outside_paths(BACKUP.files, etc) == {}
+    edits = {
+        "orchestrator.yaml": b"manifests: /etc/bgplb/../pools\nstate_dir: /srv/state\netcd: {prefix: /own/}",
+        "edge-agent.yaml": b"bird: {local_include: /etc/bird/own.conf}",
+        "etcd.env": b'ETCD_KEY_FILE="/srv/etcd.key"',
+        "cli.yaml": b"[",
+    }
+    assert outside_paths({name: archive.Entry(data, 0o600) for name, data in edits.items()}, etc) == {
+        "/etc/bgplb/../pools": "manifests in orchestrator.yaml",
+        "/etc/bird/own.conf": "bird.local_include in edge-agent.yaml",
+        "/srv/etcd.key": "ETCD_KEY_FILE in etcd.env",
+    }
 
 
 def test_restore_on_a_configured_host_needs_force(restore, tmp_path):

@@ -1,6 +1,7 @@
 """`bgplb backup`: save a server's state in one file."""
 
 import errno
+import re
 import sys
 from pathlib import Path
 from typing import Annotated
@@ -15,6 +16,9 @@ from orchestrator.client.errors import BgplbError, ExitCode
 
 STANDARD_STREAM = "-"
 MOUNT_ADVICE = "mount it with file_mode=0600 (SMB) or fmask=0177 (FAT)"
+_REMOTE = re.compile(r"(?![^/:]*[0-9]{2}:[0-9]{2})[^/:]+:")
+"""A destination of scp or rclone, or a URL, but not a name with the time of day."""
+_VERBS = ("create", "help", "list", "ls", "now", "restore", "run", "save", "show", "status", "verify")
 
 
 def backup(
@@ -29,7 +33,7 @@ def backup(
     \b
     Examples:
       bgplb backup /root/bgplb.tar.gz
-      ssh root@server bgplb backup - > bgplb.tar.gz
+      ssh root@server bgplb backup - > bgplb.new && mv bgplb.new bgplb.tar.gz
     """
     with as_root(environment(ctx)) as env:
         from orchestrator.site.backup.create import backup_of
@@ -38,7 +42,7 @@ def backup(
         with backup_of(env, file) as (name, data):
             if file != STANDARD_STREAM:
                 _save(Path(file), data)
-                print(f"{file}: backup of {name}, {len(data) // 1000 + 1} kB; it holds the CA's key")
+                print(f"{Path(file).absolute()}: backup of {name}, {len(data) // 1000 + 1} kB; it holds the CA's key")
                 return
         sys.stdout.buffer.write(data)  # outside the lock: the reader may be slow
         sys.stdout.buffer.flush()
@@ -51,7 +55,8 @@ def _save(path: Path, data: bytes) -> None:
     except OSError as error:
         if error.errno not in (errno.EPERM, errno.EOPNOTSUPP):
             raise
-        text = f"{path}: {error.strerror}. If its file system has no modes, {MOUNT_ADVICE}, or use 'backup - > FILE'"
+        fix = f"{MOUNT_ADVICE}, or use 'backup - > NEW && mv NEW FILE'"
+        text = f"{path}: {error.strerror}. If its file system has no modes, {fix}"
         raise BgplbError(ExitCode.CHECK_FAILED, text) from error
     if (mode := path.stat().st_mode & 0o777) & 0o044:
         text = f"other users can read {path}, because its file system gave it mode {mode:04o}"
@@ -62,6 +67,12 @@ def _check_destination(env: Environment, file: str) -> None:
     path, problem = Path(file), ""
     if file == STANDARD_STREAM:
         problem = "standard output is a terminal; redirect it" if sys.stdout.isatty() else ""
+    elif _REMOTE.match(file):
+        problem = "must be on this host; copy it afterwards, or start with ./ if that is its name"
+    elif file in _VERBS:
+        problem = "'bgplb backup' has no subcommands; give a file, such as /root/bgplb.tar.gz"
+    elif file.endswith(("/", "/.")):
+        problem = f"names a directory; give a file, such as {path / 'bgplb.tar.gz'}"
     elif path.is_symlink() or (path.exists() and not path.is_file()):
         problem = "must be a plain file or a new one, because it is replaced; - is standard output"
     elif not path.absolute().parent.is_dir():

@@ -8,11 +8,12 @@ import io
 import re
 import tarfile
 import zlib
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import PurePosixPath
-from typing import Annotated, TypeVar
+from typing import Annotated, BinaryIO, TypeVar
 
 import msgspec
 
@@ -39,13 +40,15 @@ FORMAT = 1
 """The version of the archive's layout. Raise it if an earlier release would restore a new backup incorrectly."""
 HEADER, ETCD, FILES = "bgplb-backup.json", "etcd.json", "etc"
 """The archive's top-level members."""
-MAX_BYTES = 256 << 20
-"""The largest archive, uncompressed. A thousand pools with full histories take about half."""
+MAX_BYTES = 2 << 30
+"""The largest archive, uncompressed. A pool with a full history takes about 65 KiB, and a site has up to 15,000."""
+_SMALL_BYTES, _MAX_RATIO = 256 << 20, 200
+"""A larger archive that compresses better than this is no backup, and must not fill a small server's memory."""
 MAX_VALUE_BYTES = 1 << 20
 """The largest etcd value, and the size at which a restore starts another transaction. etcd allows 1.5 MiB."""
 _MAX_NAME_BYTES, _MAX_PATH_BYTES = 250, 1024
 _SUFFIXES = (*SUFFIXES, ".json")
-_GZIP = b"\x1f\x8b"
+_GZIP, _TAR, _TAR_AT = b"\x1f\x8b", b"ustar", 257
 
 
 class BadBackup(Exception):
@@ -143,9 +146,10 @@ def pack(backup: Backup) -> bytes:
 def unpack(data: bytes) -> Backup:
     """Parse a backup file, and check all that can be checked without a host. Raises BadBackup."""
     try:
-        with tarfile.open(fileobj=io.BytesIO(_decompress(data)), mode="r:") as archive:
+        with _open_tar(data) as stream, tarfile.open(fileobj=stream, mode="r:") as archive:
             header = _header(archive)
             members = _members(archive)
+            _check_end(stream, archive.offset)
     except (tarfile.TarError, ValueError, RecursionError):
         raise BadBackup("not a bgplb backup: it is no valid tar archive") from None
     etcd = _decode(ETCD, members[ETCD].data if ETCD in members else None, EtcdContent)
@@ -156,19 +160,48 @@ def unpack(data: bytes) -> Backup:
     return backup
 
 
-def _decompress(data: bytes) -> bytes:
-    """Decompress to the end, where gzip has the checksum and the length of the whole archive."""
+def read_bounded(stream: BinaryIO, limit: int) -> bytes:
+    """Read to the end, without reserving memory for `limit` bytes. Raises BadBackup if there are more."""
+    return b"".join(_chunks(stream, limit))
+
+
+def _chunks(stream: BinaryIO | gzip.GzipFile, limit: int) -> Iterator[bytes]:
+    size = 0
+    while chunk := stream.read(1 << 20):
+        if (size := size + len(chunk)) > limit:
+            raise BadBackup(f"too large: at most {limit >> 20} MiB are allowed, uncompressed")
+        yield chunk
+
+
+def _open_tar(data: bytes) -> BinaryIO | gzip.GzipFile:
+    """Return the uncompressed archive. It is first read to the end, where gzip has its checksum and length."""
     if not data.startswith(_GZIP):
+        if data.startswith(_TAR, _TAR_AT):  # as some browsers save it
+            return io.BytesIO(data)
+        if (start := data.find(_GZIP + b"\x08", 0, 1 << 16)) > 0:
+            fix = f"remove them with 'tail -c +{start + 1}'"
+            raise BadBackup(f"{start} bytes precede its data, such as a login shell's greeting; {fix}")
         raise BadBackup("not a bgplb backup: it is " + ("no gzip file" if data else "empty"))
+    stream = gzip.GzipFile(fileobj=io.BytesIO(data))
     try:
-        plain = gzip.GzipFile(fileobj=io.BytesIO(data)).read(MAX_BYTES + 1)
+        deque(_chunks(stream, min(MAX_BYTES, max(_SMALL_BYTES, _MAX_RATIO * len(data)))), maxlen=0)
     except EOFError:
         raise BadBackup("truncated: its end is missing") from None
     except (OSError, zlib.error):
+        if (bare := data.rstrip(b"\r\n")) != data:
+            return _open_tar(bare)
         raise BadBackup("damaged: its compressed data or checksum is wrong") from None
-    if len(plain) > MAX_BYTES:
-        raise BadBackup(f"too large: at most {MAX_BYTES >> 20} MiB are allowed, uncompressed")
-    return plain
+    stream.seek(0)
+    return stream
+
+
+def _check_end(stream: BinaryIO | gzip.GzipFile, offset: int) -> None:
+    """Require that only tar's padding follows the last member, which ends at `offset`."""
+    stream.seek(offset)
+    if any(chunk.strip(b"\0") for chunk in _chunks(stream, MAX_BYTES)):
+        raise BadBackup("more follows its first archive, as after 'backup - >> FILE'; a file must hold one backup")
+    if stream.tell() < offset + tarfile.BLOCKSIZE:
+        raise BadBackup("truncated: its end is missing")
 
 
 def _header(archive: tarfile.TarFile) -> Header:

@@ -18,6 +18,7 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.site import firewall
 from orchestrator.site.backup import archive
 from orchestrator.site.backup.archive import FORMAT, MAX_BYTES, Backup, Entry, EtcdContent, Header, manifest_problem
+from orchestrator.site.backup.outside import outside_paths
 from orchestrator.site.backup.restore import PROGRESS, require_finished
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
@@ -73,6 +74,10 @@ async def collect(etc: Path, server: Server, access: EtcdAccess, now: datetime, 
         raise Refused("etcd is empty, so there is nothing to back up; 'bgplb status' says why")
     if problem := "" if server.kubernetes else manifest_problem(files):
         warn(f"a restore will stop until you correct this manifest: {problem}")
+    for path, setting in outside_paths(files, etc).items():
+        warn(
+            f"{printable(path)} ({printable(setting)}) is not in the backup; copy it too, or name a link to it in {etc}"
+        )
     return Backup(Header(FORMAT, build_version(), now.replace(microsecond=0), not problem), etcd, files)
 
 

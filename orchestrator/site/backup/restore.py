@@ -57,6 +57,12 @@ class Progress(msgspec.Struct, frozen=True):
         atomic_file.write(etc / PROGRESS, msgspec.json.encode(self))
 
 
+def next_step(etc: Path, digest: str) -> str:
+    """Return the step at which the restore of the file with this `digest` continues, or "" if it has not begun."""
+    progress = Progress.read(etc)
+    return progress.step if progress and progress.digest == digest else ""
+
+
 def require_finished(etc: Path) -> None:
     """Raise InstallConflict if a restore was interrupted, because etcd may lack the site's data."""
     if (progress := Progress.read(etc)) is not None and progress.step != "done":

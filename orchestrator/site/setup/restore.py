@@ -1,19 +1,21 @@
 """Rebuilds a server from a backup, with the steps of `bgplb init`."""
 
 import asyncio
+import os.path
 from collections.abc import Callable
 from hashlib import sha256
 from pathlib import Path
 from typing import BinaryIO
 
-from fsm.text import name_list
+from fsm.text import name_list, printable
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.sections import UNIT_USER
 from orchestrator.pki.authority import LEAF_DAYS
 from orchestrator.pki.folder import renew_folder
 from orchestrator.site import firewall, install, local_network, preflight, systemd
 from orchestrator.site.backup import archive
-from orchestrator.site.backup.restore import Progress, load_etcd, write_files
+from orchestrator.site.backup.outside import outside_paths
+from orchestrator.site.backup.restore import Progress, load_etcd, next_step, write_files
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors, folder_errors
 from orchestrator.site.etcd.users import root_access
@@ -29,7 +31,7 @@ def read_backup(file: str, stream: BinaryIO | None) -> tuple[archive.Backup, str
     """Return the checked backup in `file`, or in `stream` if that is given, and its SHA-256. Raises BgplbError."""
     try:
         with stream or Path(file).open("rb") as source:
-            data = source.read(archive.MAX_BYTES)
+            data = archive.read_bounded(source, archive.MAX_BYTES)
         return archive.unpack(data), sha256(data).hexdigest()
     except (OSError, archive.BadBackup) as error:
         reason = error.strerror if isinstance(error, OSError) else error
@@ -49,8 +51,12 @@ def restore_server(
 
     `generation` is the new identity of etcd's content. `reset`, if given, removes the site on this host first.
     """
-    progress = None if reset else Progress.read(env.etc)
-    step = progress.step if progress and progress.digest == digest else ""
+    step = "" if reset else next_step(env.etc, digest)
+    for path, setting in outside_paths(backup.files, env.etc).items():
+        if not os.path.exists(path):
+            env.progress(
+                f"warning: {printable(path)} ({printable(setting)}) is not in the backup; copy it to this host"
+            )
     saved, open_firewall = server_of(env.etc, backup.site()), options.open_firewall
     current = require_server(env) if step in ("services", "done") else saved
     location = new_location(current, options.address, options.local_address)
@@ -80,7 +86,6 @@ def restore_server(
 
 
 def _require_no_site(env: SetupEnv) -> None:
-
     if (env.etc / install.RECORD_FILE).exists():
         text = "this host already belongs to a site; nothing was changed. To delete that site here, give --force"
         raise BgplbError(ExitCode.REFUSED, text)

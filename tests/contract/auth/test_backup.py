@@ -155,6 +155,20 @@ def test_a_failed_backup_keeps_the_last_good_one(etc):
         assert invoke(etc, f"backup {wrong}")[0] == ExitCode.BAD_INPUT
 
 
+def test_backup_is_written_only_where_it_was_meant(etc, monkeypatch):
+    load(etc)
+    (folder := etc.parent / "work").mkdir()
+    monkeypatch.chdir(folder)
+    for wrong in ("root@nas:bgplb.tar.gz", "192.168.1.20:bgplb", "s3://bucket/x", "list", "create", "backups/"):
+        assert invoke(etc, f"backup {wrong}")[0] == ExitCode.BAD_INPUT
+    assert not list(folder.iterdir())
+    (etc / "orchestrator.yaml").write_text("manifests: /srv/pools")
+    for name in ("./list", "bgplb-2026-01-01T03:00:00.tar.gz"):
+        code, output = invoke(etc, f"backup {name}")
+        assert code == 0 and f"{folder / name}: backup of" in output
+        assert "/srv/pools (manifests in orchestrator.yaml) is not in the backup" in output
+
+
 def test_backup_handles_a_destination_whose_mount_fixes_the_file_mode(etc, monkeypatch):
     def back_up_to(mode, chmod):
         def create(path, flags, wanted=0o777, **options):
@@ -176,7 +190,7 @@ def test_backup_handles_a_destination_whose_mount_fixes_the_file_mode(etc, monke
     code, output = back_up_to(0o755, refuse)
     assert code == ExitCode.CHECK_FAILED and "file_mode=0600" in output and not (etc.parent / "share").exists()
     code, output = back_up_to(0o600, refuse)
-    assert code == 0 and "warning" not in output
+    assert code == 0 and "other users" not in output
     code, output = back_up_to(0o755, lambda *arguments: None)
     assert code == 0 and "other users can read" in output
 

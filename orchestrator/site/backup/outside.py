@@ -1,0 +1,37 @@
+"""Finds the paths that a server's configuration names outside its configuration directory, which no backup holds."""
+
+import os.path
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from orchestrator.config.yaml_text import YamlError, documents
+from orchestrator.site.backup.archive import Entry
+
+_CONFIGURATION = ("orchestrator.yaml", "edge-agent.yaml", "node-agent.yaml", "cli.yaml")
+_WRITTEN_AGAIN = ("socket", "config_dir", "private_key_file", "state_dir", "run_dir", "net_sysctl_dir", "prefix")
+"""Settings whose paths the daemons create, and etcd's key prefix, which only looks like a path."""
+_ETCD_FILE = re.compile(r"""(?m)^(ETCD_\w+_FILE)=["']?(/[^"'\r\n]*)""")
+
+
+def outside_paths(files: Mapping[str, Entry], etc: Path) -> dict[str, str]:
+    """Return each such path among a backup's `files`, with a setting that names it."""
+    named = {}
+    for name, entry in files.items():
+        settings = list[tuple[str, str]]()
+        if name == "etcd.env":
+            settings += _ETCD_FILE.findall((entry.data or b"").decode(errors="replace"))
+        elif name in _CONFIGURATION:
+            with suppress(YamlError):  # `doctor` reports it, and a backup must not fail for it
+                settings += (pair for each in documents(entry.data or b"") for pair in _paths(each.value, ()))
+        named |= {path: f"{setting} in {name}" for setting, path in settings}
+    return {path: where for path, where in named.items() if not Path(os.path.normpath(path)).is_relative_to(etc)}
+
+
+def _paths(value: object, keys: tuple[str, ...]) -> Iterator[tuple[str, str]]:
+    if isinstance(value, dict):
+        for key in (key for key in value if key not in _WRITTEN_AGAIN):
+            yield from _paths(value[key], (*keys, key))
+    elif isinstance(value, str) and value.startswith("/"):
+        yield ".".join(keys), value
