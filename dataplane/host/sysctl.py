@@ -4,7 +4,9 @@ Network sysctls belong to the calling thread's namespace.
 """
 
 import json
+import re
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from dataplane.errors import DataplaneError, KernelRefused
@@ -13,9 +15,14 @@ from dataplane.host.namespace import in_namespace
 
 _PROC_SYS = Path("/proc/sys")
 NET = _PROC_SYS / "net"
+IPV4_FORWARDING = "net.ipv4.ip_forward"
 IPV6_FORWARDING = "net.ipv6.conf.all.forwarding"
 IPVS_REROUTE = "net.ipv4.vs.snat_reroute"
 """Whether IPVS reroutes a reply after rewriting its source. Exists only while the ip_vs module is loaded."""
+_REDIRECTS = "net.ipv4.conf.all.accept_redirects"
+"""The kernel sets it to the opposite of IPV4_FORWARDING whenever that changes."""
+_BOOT_FOLDERS = ("lib", "usr/lib", "usr/local/lib", "run", "etc")
+"""Those that have a sysctl.d, by rising precedence."""
 
 
 class SysctlStoreError(DataplaneError):
@@ -32,6 +39,18 @@ def path_of(name: str) -> Path:
     if any(part in ("", ".", "..") for part in parts):
         raise ValueError(f"{name!r} is not the name of a sysctl")
     return _PROC_SYS.joinpath(*parts)
+
+
+def forwarding_at_boot(root: Path = Path("/")) -> set[int]:
+    """Return the IP versions for which the host's own configuration, or ufw's, turns forwarding on."""
+    files = {path.name: path for folder in _BOOT_FOLDERS for path in (root / folder).glob("sysctl.d/*.conf")}
+    versions = {IPV4_FORWARDING: 4, "net.ipv4.conf.all.forwarding": 4, IPV6_FORWARDING: 6}
+    enabled = {}
+    for path in (*(files[name] for name in sorted(files)), root / "etc/sysctl.conf", root / "etc/ufw/sysctl.conf"):
+        with suppress(OSError):
+            for name, value in re.findall(r"(?m)^\s*-?([\w./]+)\s*=\s*(\d+)", path.read_text(errors="replace")):
+                enabled[versions.get(name.replace("/", "."))] = value != "0"
+    return {version for version in (4, 6) if enabled.get(version)}
 
 
 class Sysctls:
@@ -72,7 +91,7 @@ class Sysctls:
             for accept_ra in self._accept_ra_sysctls():
                 self.write(accept_ra, "2")
         if self._store is not None and before is not None:
-            self._store.remember({name: before})
+            self._store.remember({name: before} | self.read([_REDIRECTS] if name == IPV4_FORWARDING else []))
         self._write(name, value)
         return True
 
@@ -86,6 +105,8 @@ class Sysctls:
             changing = {name: value for name, value in present.items() if value != desired[name]}
             if changing.get(IPV6_FORWARDING) == "0":
                 changing |= dict.fromkeys(self._accept_ra_sysctls(), "1")
+            if IPV4_FORWARDING in changing:
+                changing |= self.read([_REDIRECTS])
             self._store.remember(changing)
 
     def restore(self) -> dict[str, str]:
@@ -96,18 +117,23 @@ class Sysctls:
         if self._store is None:
             return {}
         restored: dict[str, str] = {}
-        for name, value in self._store.values().items():
+        saved = self._store.values()
+        if IPV4_FORWARDING in saved:
+            saved = self.read([_REDIRECTS]) | saved  # earlier releases did not save it
+        for name, value in sorted(saved.items(), key=lambda item: item[0] == _REDIRECTS):
             if self.read([name]):
                 self._write(name, value)
                 restored[name] = value
         self._store.clear()
         return restored
 
-    def keep_forwarding(self) -> list[str]:
-        """Make `restore` leave IP forwarding on, and accept_ra, which depends on it. Returns the names concerned."""
+    def keep_forwarding(self, versions: Iterable[int] = (4, 6)) -> list[str]:
+        """Make `restore` leave IP forwarding on, and the sysctls that depend on it. Returns the names concerned."""
         if self._store is None:
             return []
-        kept = [name for name in self._store.values() if name.endswith((".ip_forward", ".forwarding", ".accept_ra"))]
+        starts = tuple(f"net.ipv{version}." for version in versions)
+        ends = IPV4_FORWARDING, _REDIRECTS, ".forwarding", ".accept_ra"
+        kept = [name for name in self._store.values() if name.startswith(starts) and name.endswith(ends)]
         for name in kept:
             self._store.forget(name)
         return kept

@@ -6,6 +6,7 @@ from contextlib import suppress
 import structlog
 
 from dataplane.diff import diff
+from dataplane.host.sysctl import forwarding_at_boot
 from dataplane.kernel import LinuxKernel
 from dataplane.model import TABLE_MAIN, KernelState
 from dataplane.nft.counters import PrefixCounters
@@ -40,8 +41,7 @@ async def edge(config: EdgeAgentConfig) -> int:
 async def node(config: NodeAgentConfig, *, resumable: bool = False) -> int:
     """Stop conntrack sync, remove a node's tunnels, routes, responder, nft tables and files, and restore sysctls.
 
-    `resumable` is for a container that stops. Its state files stay, as over a reboot. So does IP forwarding, if other
-    containers or a VPN may have come to rely on it.
+    `resumable` is for a container that stops. Its state files stay, as over a reboot.
     """
     tables = {TABLE_MAIN, *config.tables.gateway_tables, *(egress_state.tables(config.egress) if config.egress else ())}
     with suppress(StateFileError):  # tables of attachments that were removed while the agent was down
@@ -71,9 +71,9 @@ async def _clean(
         await unblock()
         await Handshakes().apply(REMOVAL)
         await PrefixCounters(()).remove()
-        routes_others = resumable and any(link.kind in _ROUTED_KINDS for link in (await kernel.netlink.read(())).links)
-        if routes_others and (kept := kernel.sysctls.keep_forwarding()):
-            log.info("IP forwarding stays on, for this host's bridges or VPNs", sysctls=kept)
+        routes_others = any(link.kind in _ROUTED_KINDS for link in (await kernel.netlink.read(())).links)
+        if kept := kernel.sysctls.keep_forwarding((4, 6) if routes_others else forwarding_at_boot()):
+            log.info("IP forwarding stays on, for this host's bridges, VPNs or sysctl settings", sysctls=kept)
         for name, value in kernel.sysctls.restore().items():
             log.info("restored", sysctl=name, value=value)
         for path in (config.bird.config_file, config.bird.announce_file, *(() if resumable else state_files(config))):

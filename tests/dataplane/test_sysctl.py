@@ -145,3 +145,28 @@ def test_corrupt_sysctl_store_is_reported_and_blocks_changes(tree: Path, store: 
 def test_sysctl_name_with_path_traversal_is_rejected(name: str) -> None:
     with pytest.raises(ValueError, match="not the name of a sysctl"):
         sysctl.path_of(name)
+
+
+@pytest.mark.parametrize(
+    ("files", "versions"),
+    [
+        ({"etc/sysctl.conf": "#net.ipv4.ip_forward=1"}, set()),
+        ({"etc/sysctl.d/vpn.conf": " net.ipv4.ip_forward = 1\r\n"}, {4}),
+        ({"etc/ufw/sysctl.conf": "net/ipv6/conf/all/forwarding=1"}, {6}),
+        ({"usr/lib/sysctl.d/a.conf": "net.ipv4.ip_forward=1", "etc/sysctl.d/a.conf": ""}, set()),
+        (
+            {"etc/sysctl.d/a.conf": "net.ipv4.ip_forward=0", "run/sysctl.d/b.conf": "net.ipv4.conf.all.forwarding=1"},
+            {4},
+        ),
+        ({"etc/sysctl.d/a.conf": "net.ipv4.ip_forward=1", "etc/sysctl.d/b.conf": "net.ipv4.ip_forward=0"}, set()),
+    ],
+)
+def test_forwarding_that_the_host_configures_is_not_restored(tmp_path, tree, store, files, versions):
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert sysctl.forwarding_at_boot(tmp_path) == versions
+    (sysctls := Sysctls(store=store)).write(FORWARD, "1")
+    sysctls.keep_forwarding(versions)
+    sysctls.restore()
+    assert sysctls.read([FORWARD]) == {FORWARD: "1" if 4 in versions else "0"}

@@ -68,3 +68,13 @@ async def test_kernel_drops_the_ra_default_route_on_plain_ipv6_forwarding(neighb
     await eventually(neighbours.advertise, "a default route from the router")
     inside(neighbours.machine, "sysctl", "-qw", f"{IPV6_FORWARDING}=1")
     assert neighbours.default_route() == ""
+
+
+@pytest.mark.parametrize("accepted", "01")
+def test_turning_forwarding_off_again_restores_whether_redirects_are_accepted(namespace, tmp_path, accepted):
+    before = {"net.ipv4.ip_forward": "0", "net.ipv4.conf.all.accept_redirects": accepted}
+    inside(namespace, "sysctl", "-qw", *(f"{name}={value}" for name, value in before.items()))
+    sysctls = Sysctls(namespace, SysctlStore(tmp_path / "sysctls.json"))
+    sysctls.write("net.ipv4.ip_forward", "1")
+    sysctls.restore()
+    assert sysctls.read(before) == before
