@@ -14,6 +14,8 @@ REMOTE = {4: "198.51.100.77", 6: "2001:db8:c11e::77"}
 """Stand-ins for a client in route lookups. Nothing is sent to them."""
 _LISTENING = {"tcp": "0A", "udp": "07"}
 """The states in /proc/net of a listening TCP socket and of an unconnected UDP socket."""
+_CONNECTED = ("01", "04", "05", "08", "09")
+"""ESTABLISHED, and the closing states in which data may still flow."""
 _UNIX_LISTENING = b"00010000"
 _IPV6_ADDR_PREFERENCES, _PREFER_SRC_PUBLIC = 72, 2
 _SO_RCVBUFFORCE = 33
@@ -46,6 +48,16 @@ def _read(protocol: str, suffix: str) -> Iterator[Listener]:
                     yield Listener(protocol, str(address), int(port, 16))
             elif protocol == "tcp":
                 return  # the kernel lists listeners before connections
+
+
+def connected_ports() -> set[int]:
+    """Return the local ports of this network namespace's open TCP connections. Blocks while it reads them all."""
+    ports = set[int]()
+    for suffix in ("", "6"):
+        with suppress(FileNotFoundError), Path(f"/proc/thread-self/net/tcp{suffix}").open() as table:
+            rows = (line.split(maxsplit=4) for line in table)
+            ports.update(int(row[1].partition(":")[2], 16) for row in rows if row[3] in _CONNECTED)
+    return ports
 
 
 def unix_listeners() -> list[str]:

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from dataplane.nft.allow_lists import allow_list_rules
-from dataplane.nft.matches import address, arrives_at, family, not_hairpin, one_of, port, span
+from dataplane.nft.matches import address, arrives_at, family, not_hairpin, one_of, port, span, syn
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
 from dataplane.nft.source_nat import source_nat_rules
 from fsm.records.forwarding import Forward, PortMapping, PortRule
@@ -26,15 +26,19 @@ def mapping_rules(
     interface_prefix: str,
     source_nat: Sequence[SourceNat] = (),
     own: Collection[str] = (),
+    connected: Collection[int] = (),
 ) -> str | None:
     """Render an edge's rules that DNAT incoming and locally generated traffic to pool addresses, with its allow-lists.
 
     The first matching rule wins. The outbound connections in `source_nat` get their public address, and reach the
-    mappings like any client. `own` lists the edge's addresses.
+    mappings like any client. `own` lists the edge's addresses. On the TCP ports `connected`, only a SYN starts a
+    translation, because the edge has connections of its own there that conntrack may not have seen yet.
     """
     chains, listed = source_nat_rules(source_nat, mappings, own, interface_prefix)
     if mappings:
         dnat_rules = [[*arrives_at(mapping), _dnat(mapping)] for mapping in mappings]
+        if connected:
+            dnat_rules.insert(0, [is_(port("tcp", "dport"), one_of(sorted(connected))), syn("!="), {"accept": None}])
         hooks = {"mappings": "prerouting", "mappings_output": "output"}
         filters, filter_rules = allow_list_rules(mappings, source_nat, interface_prefix)
         chains += [*(chain(name, "nat", hook, _BEFORE_DSTNAT) for name, hook in hooks.items()), *filters]

@@ -133,11 +133,13 @@ class PortMappings(Controller):
         prefixes = (ip_network(prefix) for pool in pools.values() if pool.proxy_neighbors for prefix in pool.prefixes)
         self._proxied = extra.union(str(address) for net in prefixes for address in net) - host.addresses - host.routers
         reachable = [address for address in host.addresses if _is_reachable(address, ip_address(address).version)]
+        guard_rules = await asyncio.to_thread(self._reset_guard.rules, self._active, reachable)
+        prefix, connected = self._config.wireguard.interface_prefix, self._reset_guard.connected
         kernel = KernelState(
-            rules=self._reset_guard.rules(self._active, reachable),
+            rules=guard_rules,
             routes=frozenset(self._routes(extra)),
             sysctls={PROXY_NDP: "1"} if any(":" in address for address in self._proxied) else {},
-            nft=mapping_rules(self._active, self._config.wireguard.interface_prefix, source_nat, host.addresses),
+            nft=mapping_rules(self._active, prefix, source_nat, host.addresses, connected),
         )
         await self._install(kernel, self._leak_guard(source_nat))
         self._installed = FlowPolicy(self._active, source_nat, host.addresses | host.tunnel_addresses)

@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
 
-from dataplane.host.sockets import PortReservations, ephemeral_ports
+from dataplane.host.sockets import PortReservations, connected_ports, ephemeral_ports
 from dataplane.model import UNMATCHABLE_PORT, Rule, canonical
 from fsm.records.forwarding import PortMapping
 
@@ -32,17 +32,26 @@ class ResetGuard:
 
     def __init__(self, reservations: PortReservations) -> None:
         self._reservations = reservations
+        self._idle: set[int] = set()
+        self.connected: set[int] = set()
+        """The mapped ports on which the edge still has connections, as after sshd has moved. They get no rule."""
 
     def rules(self, mappings: Iterable[PortMapping], own: Collection[str]) -> frozenset[Rule]:
-        """Return the rules for `mappings`. `own` lists the edge's addresses outside its tunnels."""
+        """Return the rules for `mappings`. `own` lists the edge's addresses outside its tunnels. May block."""
         ports: dict[str, set[int]] = {}
         for mapping in (each for each in mappings if each.protocol == "tcp"):
             for address in own:
                 if mapping.address in ("", address) and (":" in address) == (mapping.version == 6):
                     ports.setdefault(address, set()).update(mapping.ports)
+        mapped = set[int]().union(*ports.values())
+        unchecked = mapped - self._idle  # a mapped port accepts no new local connection
+        self.connected = unchecked & connected_ports() if unchecked else set()
+        self._idle = mapped - self.connected
         ephemeral = ephemeral_ports()
-        shared = {port for each in ports.values() for port in each if port in ephemeral}
-        unsafe = shared - self._reservations.hold(sorted(shared)[:MAX_RESERVED_PORTS]) | {UNMATCHABLE_PORT}
+        shared = {port for port in mapped if port in ephemeral}
+        unsafe = (
+            shared - self._reservations.hold(sorted(shared)[:MAX_RESERVED_PORTS]) | {UNMATCHABLE_PORT} | self.connected
+        )
         every = (rule for address, each in sorted(ports.items()) for rule in _blackhole_rules(address, each - unsafe))
         listed = set(islice(every, MAX_RULES))
         for family in {rule.family for rule in listed}:

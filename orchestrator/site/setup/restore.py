@@ -1,7 +1,7 @@
 """Rebuilds a server from a backup, with the steps of `bgplb init`."""
 
 import asyncio
-import os.path
+import os
 from collections.abc import Callable
 from hashlib import sha256
 from pathlib import Path
@@ -53,7 +53,7 @@ def restore_server(
     """
     step = "" if reset else next_step(env.etc, digest)
     for path, setting in outside_paths(backup.files, env.etc).items():
-        if not os.path.exists(path):
+        if not os.access(path, os.F_OK):
             env.progress(
                 f"warning: {printable(path)} ({printable(setting)}) is not in the backup; copy it to this host"
             )

@@ -34,7 +34,7 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
         (MarkedTunnel(TUNNELS[0], 0x10), MarkedTunnel(TUNNELS[1], 0x20)), MASK, 1280, {pool: public}
     ).ruleset()
     yield EdgeRules(TUNNELS, 1280).ruleset()
-    yield forwarding.mapping_rules(mappings, PREFIX, source_nat, [public])
+    yield forwarding.mapping_rules(mappings, PREFIX, source_nat, [public], [22, 443])
     yield forwarding.marking_rules(prefixes)
     yield forwarding.forward_rules(forwards)
     yield forwarding.forward_rules(forwards, local=forwards)

@@ -11,7 +11,7 @@ from dataplane.host.namespace import in_namespace
 from dataplane.host.sockets import PortReservations
 from dataplane.kernel import LinuxKernel
 from dataplane.model import TABLE_MAIN, UNMATCHABLE_PORT, KernelState
-from dataplane.nft.forwarding import forward_rules
+from dataplane.nft.forwarding import forward_rules, mapping_rules
 from dataplane.nft.table import Nft
 from dataplane.probe.service import path_error
 from fsm.records.forwarding import Forward, PortMapping
@@ -91,6 +91,29 @@ async def test_a_mapped_ephemeral_port_breaks_no_connection_of_the_edge_itself(h
             assert guarded == set(free[:8])
             assert {connect(edge, CLIENT[version], 80) for _ in range(3)} == set(free[8:])
         listen(edge, version, free[0]).close()  # a program can still take the port
+
+
+@pytest.mark.parametrize("sources", [(), ("192.0.2.0/24",)], ids=["open", "allow-list"])
+async def test_mapping_a_port_keeps_the_edges_open_connection_on_it(hosts, sources):
+    """The connection predates connection tracking, and the client speaks first."""
+    edge, client = hosts
+    mappings = [PortMapping("", "tcp", 22, 22, POOL[4], sources)]
+    with listen(edge, 4, 22) as listener, in_namespace(client):
+        near, far = socket.create_connection((EDGE[4], 22), 3), listener.accept()[0]
+    with closing(ResetGuard(PortReservations())) as guard:
+        with near, far:
+            with in_namespace(edge):
+                rules = guard.rules(mappings, [EDGE[4]])
+            await install(edge, rules)
+            table = mapping_rules(mappings, "bgplb-", (), [EDGE[4]], guard.connected)
+            assert await Nft(edge).ensure(table)
+            far.settimeout(3)
+            for sender, receiver in ((near, far), (far, near)):
+                sender.send(b"x")
+                assert receiver.recv(9) == b"x"
+            assert connect(client, EDGE[4], 22, 0.2) is not ConnectionRefusedError, "a new connection is translated"
+        with in_namespace(edge):
+            assert (22, 22) in {rule.source_ports for rule in guard.rules(mappings, [EDGE[4]])}
 
 
 def test_gateway_snat_uses_ports_below_the_ephemeral_range_only_if_there_are_enough():
