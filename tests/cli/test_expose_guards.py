@@ -78,9 +78,12 @@ def test_expose_remove_is_refused_if_a_similar_port_would_stay_open(asked, pools
 def test_expose_remove_rejects_an_unknown_name_unless_its_port_is_closed():
     assert by_name("shop", [UDP, SHOP]) == [SHOP]
     assert by_name("expose-tcp-443", [UDP, exposure(first=22, last=22)]) == by_name("typo", [ROUTED]) == []
+    assert by_name("gone", [SHOP], was_deleted=True) == []
+    with pytest.raises(BgplbError):
+        by_name("gone", [SHOP])
     for name in ("typo", "expose-tcp-443"):
         with pytest.raises(BgplbError, match="443/tcp") as raised:
-            by_name(name, [SHOP])
+            by_name(name, [SHOP], was_deleted=name != "typo")
         assert raised.value.code == ExitCode.NOT_FOUND
 
 

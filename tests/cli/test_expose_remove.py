@@ -103,6 +103,14 @@ def test_expose_remove_prunes_a_pool_whose_manifest_is_already_gone(running, bgp
     assert bgplb("expose", "remove", what, "--wait=2").exit_code == 0
 
 
+@pytest.mark.parametrize("wait", [0, 2])
+def test_expose_remove_by_name_can_be_repeated_but_a_typing_error_fails(folder, cli_site, bgplb, wait):
+    expose(folder, "443 --to gateway")
+    cli_site.put(KEYS.spec("DeletedPool", "shop.7"), {"name": "shop"})
+    codes = [bgplb("expose", "remove", name, f"--wait={wait}").exit_code for name in ("shop", "sho", "shop-")]
+    assert codes == [0, 4, 4]
+
+
 def test_expose_remove_prunes_nothing_while_another_pools_manifest_is_missing(running, folder, bgplb):
     (folder / "pool.yaml").unlink()
     result = bgplb("expose", "remove", "443/tcp", "--wait=2")

@@ -27,7 +27,6 @@ from orchestrator.cli.output import Format, OutputOption, print_structured
 from orchestrator.cli.setup.common import OpenFirewallOption, reporting
 from orchestrator.client.errors import BgplbError
 from orchestrator.client.status import fetch_status
-from orchestrator.config.problems import quoted
 from orchestrator.intent import exposures
 from orchestrator.intent.exposures import Ports
 from orchestrator.site.expose import adding, removal, selection, workflow
@@ -48,7 +47,7 @@ class _AddByDefault(TyperGroup):
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         if self.get_command(ctx, args[0]) is None and not ctx.resilient_parsing:
             commands = ", ".join(self.list_commands(ctx))
-            ctx.fail(f"No such command {quoted(args[0])}. Give {commands}, or ports by number, such as 443/tcp.")
+            ctx.fail(f"No such command {args[0][:60]!r}. Give {commands}, or ports by number, such as 443/tcp.")
         return super().resolve_command(ctx, args)
 
 
@@ -248,7 +247,7 @@ def remove(
         public = exposures.parse_address("--address", address)
         versions = [exposures.ip_version([public], ipv6=ipv6)] if public or ipv6 else [4, 6]
     selector = removal.Selector(ports if is_name else None, ranges, group, public, versions)
-    done = removal.delete_manifests(env, path, selector, removal.running_pools(env, config) if wait else [])
+    done = removal.remove(env, config, path, selector, waits=bool(wait))
     if wait:
         removal.await_removal(env, config, done, poll_status(env, config, wait), wait)
         print(f"{ports} is {'no longer' if done.deleted else 'not'} exposed")

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 
+from fsm.keys import SpecKey
 from fsm.records import PoolSpec
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.text import name_list
@@ -26,7 +27,7 @@ from orchestrator.site.expose.selection import RemovalRequest, by_name, open_por
 from orchestrator.status.document import PoolStatus, Status
 from orchestrator.status.verdict import STALE_CACHE_MS
 from orchestrator.store.port import Store
-from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.keys import DELETED_POOL_KIND, Keys
 
 
 @dataclass(frozen=True)
@@ -38,6 +39,8 @@ class Selector:
     group: str | None
     address: str
     versions: Collection[int]
+    was_deleted: bool = False
+    """Whether the site has had a pool of that name, so that it is no typing error."""
 
 
 @dataclass(frozen=True)
@@ -62,6 +65,31 @@ def running_pools(env: Environment, config: Path | None) -> list[PoolSpec]:
         return []  # the manifests can still be deleted, and `await_removal` reports the error
 
 
+def remove(env: SetupEnv, config: Path | None, path: Path, selector: Selector, *, waits: bool) -> Removal:
+    """Delete the manifests that `selector` means. Unless the caller `waits`, only an unknown name needs etcd."""
+    running = running_pools(env, config) if waits else []
+    try:
+        return delete_manifests(env, path, selector, running)
+    except BgplbError as error:
+        if error.code != ExitCode.NOT_FOUND or not selector.name or not _is_known(env, config, selector.name):
+            raise
+    return delete_manifests(env, path, replace(selector, was_deleted=True), running)
+
+
+def _is_known(env: Environment, config: Path | None, name: str) -> bool:
+    """Return whether etcd has a pool of this name, or the history of a deleted one."""
+
+    async def look(store: Store, cli: CliConfig) -> bool:
+        keys = Keys(cli.etcd.prefix)
+        deleted = await store.list(f"{keys.prefix_of(SpecKey, DELETED_POOL_KIND)}{name}.")
+        return bool(deleted.items or await store.get(keys.machine("pool", name)))
+
+    try:
+        return with_store(env, config, look)
+    except (BgplbError, ValueError):  # no etcd, or no valid name
+        return False
+
+
 def _spec(pool: PoolStatus) -> PoolSpec:
     return PoolSpec(
         name=pool["name"],
@@ -79,7 +107,8 @@ def delete_manifests(env: SetupEnv, path: Path, selector: Selector, running: Seq
         declared = {pool.name: pool for pool in folder.intent.pools}
         pools = ({pool.name: pool for pool in running} | declared).values()
         request = None if selector.name else _request(env, folder, selector)
-        chosen = list(dict.fromkeys(request.select(pools))) if request else by_name(selector.name or "", pools)
+        named = [] if request else by_name(selector.name or "", pools, was_deleted=selector.was_deleted)
+        chosen = list(dict.fromkeys(request.select(pools))) if request else named
         closing = {pool.name: request.indices(pool) for pool in chosen if request and pool.name in declared}
         shared = [x for x in chosen if x.name in closing and (x.outbound or len(x.forwards) > len(closing[x.name]))]
         edited = {pool.name: without_ports(folder.document(pool), closing[pool.name]) for pool in shared}

@@ -11,7 +11,6 @@ from fsm.records import PoolSpec
 from fsm.records.forwarding import PortRule
 from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.config.problems import quoted
 from orchestrator.intent import exposures
 from orchestrator.intent.exposures import Ports
 
@@ -94,7 +93,7 @@ class RemovalRequest:
         return len(pair) == 1 or ("" in pair and any(each in self.edge_addresses for each in pair))
 
 
-def by_name(name: str, pools: Collection[PoolSpec]) -> list[PoolSpec]:
+def by_name(name: str, pools: Collection[PoolSpec], *, was_deleted: bool = False) -> list[PoolSpec]:
     """Return the pool of this name, or nothing if there is none and the name cannot mean an open port."""
     if matches := [pool for pool in pools if pool.name == name]:
         return matches
@@ -102,8 +101,8 @@ def by_name(name: str, pools: Collection[PoolSpec]) -> list[PoolSpec]:
     if ports := exposures.ports_in_name(name):
         same_protocol = (entry for entry in candidates if entry.rule.protocol == ports.protocol)
         candidates = [entry for entry in same_protocol if ports.overlaps(entry.rule.port, entry.rule.end_port)]
-    if candidates:
-        text = f"there is no pool {quoted(name)}; give one of these ports or names: {name_list(map(str, candidates))}"
+    if candidates and (ports or not was_deleted):
+        text = f"there is no pool {name!r}; give one of these ports or names: {name_list(map(str, candidates))}"
         raise BgplbError(ExitCode.NOT_FOUND, text)
     return []
 
