@@ -27,6 +27,8 @@ _PASTE_ERRORS = (
     (re.compile("```"), "a Markdown code fence"),
     (re.compile(r"\s*//"), "a // comment, which neither YAML nor JSON allows"),
 )
+_JOINED_BOM = re.compile("(?m)^\ufeff")
+"""The byte order mark of a Windows file that was appended to another."""
 _UNQUOTED_IPV6 = re.compile(
     r"""(?:^|[\s,{\[])((?:\[(?P<host>[0-9A-Fa-f:.]+)\]:[0-9]+)|(?P<open>[0-9A-Fa-f:]*::))(?=[\s,}\]]|$)"""
 )
@@ -75,7 +77,7 @@ def decode(data: bytes, errors: str = "strict") -> str:
     """Decode UTF-8, or UTF-16 with a byte order mark, which Windows PowerShell writes. Raises YamlError."""
     utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        return data.decode("utf-16" if utf16 else "utf-8-sig", errors)
+        return _JOINED_BOM.sub("", data.decode("utf-16" if utf16 else "utf-8-sig", errors))
     except UnicodeDecodeError as error:
         raise _plain_error(data[: error.start].count(b"\n") + 1, "the text is not UTF-8") from error
 
