@@ -18,6 +18,8 @@ It is an import hook, and lives here because every package imports `fsm`. No oth
       "Controller.on_update(place)": "key"         a keyword argument; a constructor is `Class.__init__`
       "Programs.script(name=ask)": "echo_client"   a string value of a method's argument
 
+`tables/imports.py` is generated. It lists what a module no longer imports, which a program may patch there.
+
 Type checkers do not see these names, so mypy rejects them in our source. `tests/conftest.py` rejects them in tests.
 """
 

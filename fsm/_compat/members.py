@@ -1,11 +1,14 @@
 """Released names of class members, keyword arguments and argument values."""
 
 from collections.abc import Callable, Mapping
-from functools import reduce, wraps
+from functools import partial, reduce, wraps
 from importlib import import_module
-from inspect import iscoroutinefunction, signature, unwrap
+from inspect import getattr_static, iscoroutinefunction, signature, unwrap
 from types import FunctionType, ModuleType
 from typing import Any
+
+from fsm._compat import stand_ins
+from fsm._compat.collisions import Shared, helpers, is_ours
 
 observer: Callable[[str], None] | None = None
 """Called with each released name that is used. Our tests set it, to fail if they rely on one."""
@@ -34,8 +37,19 @@ def install(module: ModuleType, names: Mapping[str, str]) -> None:
     for name, translation in keywords.pop("", {}).items():
         if name not in renamed:  # otherwise only its released name translates, and our own calls pay nothing
             setattr(module, name, translating(getattr(module, name), translation))
+    for owner, pairs in members.items():
+        stand_ins.RENAMED[getattr(module, owner)] = [
+            (released, current, partial(_with_released_keywords, keywords.get(owner, {}).get(current, {})))
+            for released, current in pairs.items()
+            if current.isidentifier()
+        ]
+    stand_ins.install(module)
     for owner in members | keywords:
         _Class(getattr(module, owner), members.get(owner, {}), keywords.get(owner, {})).install()
+
+
+def _with_released_keywords(keywords: Mapping[str, str], method: Any) -> Any:
+    return translating(method, {new: old for old, new in keywords.items()}) if keywords else method
 
 
 def keywords_of(names: Mapping[str, str], function: str) -> dict[str, str]:
@@ -109,6 +123,15 @@ class _Class:
 
     def _adapt(self, owner: type) -> None:
         """Keep each implementation under its current name, and make the released name an alias of it."""
+        names = () if is_ours(owner.__module__) else helpers(owner, self._root, self._members)
+        own = {name: vars(owner)[name] for name in names}
+        for name in own:
+            delattr(owner, name)
+        self._adapt_members(owner)
+        for name, helper in own.items():
+            setattr(owner, name, Shared(getattr_static(owner, name), helper))
+
+    def _adapt_members(self, owner: type) -> None:
         for released, current in self._members.items():
             definition = self._definition(owner, released)
             if ":" in current:
@@ -132,7 +155,7 @@ class _Class:
         """Return `owner` or its mixin, if it implements a member under the released name."""
         for candidate in owner.__mro__:
             if released in vars(candidate):
-                return None if isinstance(vars(candidate)[released], (_Alias, _Adapter)) else candidate
+                return None if isinstance(vars(candidate)[released], (_Alias, _Adapter, Shared)) else candidate
         return None
 
     def _adapt_keywords(self, owner: type, name: str, keywords: dict[str, str]) -> None:
@@ -185,6 +208,7 @@ class _Alias:
 
     def __set__(self, instance: object, value: object) -> None:
         note_use(self._label)
+        stand_ins.adopt_attribute(self._owner, self._current, value)
         setattr(reduce(getattr, self._path, instance), self._current, value)
 
     def __delete__(self, instance: object) -> None:

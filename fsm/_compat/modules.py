@@ -6,23 +6,27 @@ from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
-from fsm._compat import members
-from fsm._compat.tables import MODULES, NAMES, SPLIT
+from fsm._compat import members, stand_ins
+from fsm._compat.collisions import is_ours
+from fsm._compat.tables import IMPORTS, MODULES, NAMES, SPLIT
+
+if TYPE_CHECKING:
+    from importlib.abc import Loader
 
 
 class Finder:
-    """A meta path finder for the modules that the tables name."""
+    """A meta path finder for bgplb's modules."""
 
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in MODULES and name not in SPLIT and name not in NAMES:
+        if not is_ours(name):
             return None
         spec = PathFinder.find_spec(name, path)
         if spec is None or spec.origin is None:
             return ModuleSpec(name, _MovedLoader(name, "")) if name in MODULES else None
-        spec.loader = _AliasingLoader(name, spec.origin)
+        spec.loader = cast("Loader", _AliasingLoader(spec.loader))
         return spec
 
 
@@ -38,12 +42,22 @@ class _MovedLoader(SourceFileLoader):
         return compile(f"import runpy; runpy.run_module({MODULES[fullname]!r}, run_name='__main__')", fullname, "exec")
 
 
-class _AliasingLoader(SourceFileLoader):
-    def exec_module(self, module: ModuleType) -> None:
-        super().exec_module(module)
-        names = NAMES.get(self.name, {})
+class _AliasingLoader:
+    """Wraps the loader that found a module, which may read a zip archive or bytecode."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: Any) -> None:
+        module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        names = NAMES.get(module.__name__, {})
         members.install(module, names)
-        if _successors(module) or any(map(str.isidentifier, names)):  # a plain module's attributes are faster
+        has_aliases = _successors(module) or module.__name__ in IMPORTS or any(map(str.isidentifier, names))
+        if has_aliases or any(map(stand_ins.is_renamed, vars(module).values())):  # a plain module is faster
             vars(module)["__getattr__"] = partial(_get, module)
             module.__class__ = _Module
 
@@ -78,6 +92,7 @@ class _Module(ModuleType):
     def __setattr__(self, name: str, value: object) -> None:
         found = None if name in vars(self) or isinstance(value, ModuleType) else _resolve(self, name)
         if found is None:
+            stand_ins.adopt_class(value, vars(self).get(name))
             super().__setattr__(name, value)
             return
         members.note_use(f"{self.__name__}.{name}")
@@ -85,12 +100,20 @@ class _Module(ModuleType):
         if current in vars(self):  # imported from `home`, so this module's code reads its own copy
             home = self
         _patches.setdefault((self.__name__, name), []).append((home, current, getattr(home, current)))
-        setattr(home, current, value)
+        self._rebind(home, current, value)
+
+    def _rebind(self, home: ModuleType, name: str, value: object) -> None:
+        """Set `name` in `home`. If it has left this module, so has the code that uses it: set every imported copy."""
+        stand_ins.adopt_class(value, old := getattr(home, name))
+        for path, module in list(sys.modules.items()) if home is not self else ():
+            if is_ours(path) and vars(module).get(name, self) is old:
+                vars(module)[name] = value
+        setattr(home, name, value)
 
     def __delattr__(self, name: str) -> None:
         """Undo the last patch of a released name. That is how mock and pytest restore a name that `vars` lacks."""
         if patches := _patches.get((self.__name__, name)):
-            setattr(*patches.pop())
+            self._rebind(*patches.pop())
         else:
             super().__delattr__(name)
 
@@ -114,11 +137,14 @@ def _resolve(module: ModuleType, name: str) -> tuple[ModuleType, str] | None:
 
 
 def _imported(module: ModuleType, name: str) -> tuple[ModuleType, str] | None:
-    """Resolve a released name that `module` only imports, since programs patch a name where it is used."""
-    for path, names in NAMES.items():
-        current = names.get(name, "")
-        if current in vars(module) and getattr(sys.modules.get(path), current, None) is vars(module)[current]:
-            return module, current
+    """Resolve a released name that `module` only imported, since programs patch a name where it is used."""
+    for entry in IMPORTS.get(module.__name__, "").split():
+        path, _, listed = entry.partition(":")
+        if name in listed.split(","):
+            home = import_module(path)
+            if name in vars(home) or not (found := _resolve(home, name)):
+                return home, name
+            return (module, found[1]) if found[1] in vars(module) else found
     return None
 
 

@@ -47,6 +47,8 @@ TunnelFilter = Callable[[TunnelConfig], tuple[TunnelConfig, dict[str, str]]]
 class AgentRuntime:
     """The runtime of one agent. Create it, assign its controllers to `controllers`, then call `run`."""
 
+    store_session: StoreSession | None
+
     def __init__(
         self,
         *,
@@ -76,7 +78,7 @@ class AgentRuntime:
         """Published in a gateway's report, to ask the leader whether it counts as a standby."""
         self.tunnel_guard: TunnelFilter = lambda config: (config, {})
         """Removes the tunnels that would harm the host's own networks. Set it before creating the controllers."""
-        self.store_session: StoreSession | None = None
+        self.store_session = None
         self.reconciler = Reconciler(kernel, self.kernel_lock, self.desired_state, log)
         self.groups = GroupConfigs(log)
         self._drift_repair = DriftRepair(removals, self._restore, clock, self.problems, log)

@@ -1,8 +1,9 @@
 """The tables of released names. `fsm._compat` describes their format."""
 
 from fsm._compat.tables import adapters, agents, core, lab, orchestrator
+from fsm._compat.tables.imports import IMPORTS
 from fsm._compat.tables.modules import MODULES, SPLIT
 
-__all__ = ["MODULES", "NAMES", "SPLIT"]
+__all__ = ["IMPORTS", "MODULES", "NAMES", "SPLIT"]
 
 NAMES = adapters.NAMES | agents.NAMES | core.NAMES | lab.NAMES | orchestrator.NAMES
