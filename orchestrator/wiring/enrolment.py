@@ -35,8 +35,7 @@ async def enroller(
         login = read_credentials(etcd)
         access = await EtcdAuth.connect(etcd.endpoints, clock, login.tls, login.username, login.password)
         async with aclosing(access):
-            for step in auth.plan_steps(await access.read(), [auth.agent(Keys(etcd.prefix), "node", node)], ()):
-                await access.apply(step, {})
+            await access.ensure_users([auth.agent(Keys(etcd.prefix), "node", node)])
 
     ca = Authority(CA, utc_now(), LIFETIME.days, (etcd.ca.read_bytes(), read_secret(authority)))
     signer = Enroller(api, clock, ca, admit, utc_now, namespace)

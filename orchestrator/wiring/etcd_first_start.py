@@ -112,8 +112,8 @@ class FirstStart:
                 if not await unknown_user.may_read("health", local=True):
                     return ""
             async with aclosing(await EtcdAuth.connect([endpoint], self._clock, self._tls(auth.ROOT))) as access:
-                for step in () if access.enabled else auth.plan_steps(await access.read(), principals, (), enable=True):
-                    await access.apply(step, {})
+                if not access.enabled:
+                    await access.ensure_users(principals, enable=True)
         except StoreError as error:
             return str(error)
         return "the users are created"

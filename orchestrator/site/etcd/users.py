@@ -29,13 +29,8 @@ async def bootstrap(
     """Create or update etcd users and roles, and return a description of each change. Raises BgplbError."""
     try:
         async with aclosing(await _connect(env, section)) as access:
-            current = await access.read()
-            _reject_lockout(section, principals, current, passwords)
-            new = {user: secret for user, secret in passwords.items() if not await access.check_password(user, secret)}
-            steps = auth.plan_steps(current, principals, new, enable=enable)
-            for step in steps:
-                await access.apply(step, passwords)
-            return list(map(str, steps))
+            _reject_lockout(section, principals, await access.read(), passwords)
+            return list(map(str, await access.ensure_users(principals, passwords, enable=enable)))
     except Refused as error:
         raise BgplbError(ExitCode.REFUSED, str(error)) from error
     except StoreError as error:

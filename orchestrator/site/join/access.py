@@ -64,8 +64,7 @@ class EtcdAccess:
         """Create the missing users and roles of a mapping from user to role."""
         desired = [principal_for(user, role) for user, role in roles.items()]
         async with self._connected() as etcd:
-            for step in auth.plan_steps(await etcd.read(), desired, ()):
-                await etcd.apply(step, {})
+            await etcd.ensure_users(desired)
 
     async def set_cluster_users(self, users: Mapping[str, tuple[str, str]]) -> None:
         """Create a cluster's users, given with their daemon's role and name, and delete its earlier ones.
@@ -77,11 +76,10 @@ class EtcdAccess:
             for user, (role, name) in users.items()
         ]
         async with self._connected() as etcd:
-            current = await etcd.read()
             cluster_user = re.compile(rf"{auth.NAME_PREFIX}(orchestrator|node)-.+_[0-9a-f]+")
-            obsolete = [user for user in current.users if cluster_user.fullmatch(user) and user not in users]
-            for step in (*map(auth.DeleteUser, obsolete), *auth.plan_steps(current, desired, ())):
-                await etcd.apply(step, {})
+            for user in filter(cluster_user.fullmatch, sorted((await etcd.read()).users.keys() - users.keys())):
+                await etcd.apply(auth.DeleteUser(user), {})
+            await etcd.ensure_users(desired)
 
     async def revoke(self, gateway: str) -> None:
         """Delete the gateway's users and role, and cut off its tunnels and conntrack sync."""

@@ -18,11 +18,13 @@ from orchestrator.store.auth import (
     Enable,
     GrantPermission,
     GrantRole,
+    Principal,
     Range,
     RevokePermission,
     RevokeRole,
     SetPassword,
     Step,
+    plan_steps,
 )
 from orchestrator.store.etcd.login import Credentials, NotConnected, Tls
 from orchestrator.store.etcd.members import Member, MemberPool, Metadata
@@ -93,6 +95,18 @@ class EtcdAuth:
         except (grpc.aio.AioRpcError, NotConnected):
             return False  # in doubt it is set again, which does no harm
         return True
+
+    async def ensure_users(
+        self, principals: Sequence[Principal], passwords: Mapping[str, str] | None = None, *, enable: bool = False
+    ) -> list[Step]:
+        """Create or update these users and their roles, and return the changes. `enable` turns access control on."""
+        new = {
+            user: secret for user, secret in (passwords or {}).items() if not await self.check_password(user, secret)
+        }
+        steps = list(plan_steps(await self.read(), principals, new, enable=enable))
+        for step in steps:
+            await self.apply(step, passwords or {})
+        return steps
 
     async def apply(self, step: Step, passwords: Mapping[str, str]) -> None:
         """Apply one change to etcd's users or roles. Creating an existing one or deleting a missing one succeeds."""
