@@ -236,3 +236,9 @@ NOT_MAPPED = "PortsNotMapped"
 UNSERVED_CONDITIONS = frozenset({EDGE_DOWN, PATH_BLOCKED, FAMILY_DOWN, SERVICE_DOWN, NO_ENDPOINTS})
 """Conditions that mean an outage, whatever the pool's state."""
 SERVER_DOWN, RESTORED, NOT_OBSERVED = "ServerDown", "Restored", "NotObserved"
+
+
+STABLE = (PoolState.ACTIVE_HEALTHY, PoolState.IDLE)
+"""The states in which a move ends, and from which the next can begin."""
+SETTLED = frozenset({*STABLE, PoolState.HELD})
+"""The states of a pool that rests with its owner."""

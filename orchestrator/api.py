@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from fsm.policy.table import POLICY
 from fsm.pool.table import POOL
 from fsm.table import Table
-from fsm.types import PoolState
+from fsm.types import SETTLED, PoolState
 from orchestrator.client.environment import Environment, run_blocking
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.history import whole_history
@@ -60,7 +60,7 @@ class Client:
         send_request(self._env, self._config, "move", pool, reason, to)
 
         def arrived(status: PoolStatus) -> bool:
-            return status["owner"] == to and status["state"] in (PoolState.ACTIVE_HEALTHY, PoolState.HELD)
+            return status["owner"] == to and status["state"] in SETTLED
 
         return wait_for_pool(self._env, self._config, pool, arrived, f"the move to {to}", timeout_s)
 

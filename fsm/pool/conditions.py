@@ -20,9 +20,9 @@ from fsm.pool.split import detours, split_conditions
 from fsm.pool.view import PoolView, all_edges_fresh, fresh_edges, still_announcing
 from fsm.records import Condition, EdgePoolReport, EdgeView, PoolRecord, PoolSpec
 from fsm.text import printable
-from fsm.types import MANUAL, SINGLE_GATEWAY, Health, Heartbeat, PoolState
+from fsm.types import MANUAL, SINGLE_GATEWAY, STABLE, Health, Heartbeat, PoolState
 
-STEADY_STATES = (PoolState.ACTIVE_HEALTHY, PoolState.IDLE, PoolState.STRANDED)
+STEADY_STATES = (*STABLE, PoolState.STRANDED)
 
 
 def update_status(record: PoolRecord, view: PoolView) -> PoolRecord:

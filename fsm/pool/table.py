@@ -45,6 +45,7 @@ from fsm.pool.actions import (
 from fsm.pool.desired import ARMED
 from fsm.pool.events import PoolEvent
 from fsm.table import Ignore, Row, State, Table
+from fsm.types import STABLE as STABLE
 from fsm.types import PoolState
 
 S, E = PoolState, PoolEvent
@@ -75,7 +76,6 @@ MOVING = (S.FAILURE_DETECTED, S.WITHDRAWN)
 """The steps of a failover before the edges route to the target."""
 CONVERGING = (S.PEER_UPDATED, S.STANDBY_ADVERTISING)
 """The steps of any move after that."""
-STABLE = (S.ACTIVE_HEALTHY, S.IDLE)
 LIVE = _all_except(S.TERMINATING)
 _DRAINING, _ADVERTISING = (S.DRAINING,), (S.STANDBY_ADVERTISING,)
 

@@ -14,12 +14,11 @@ from fsm.pool.selection import candidates, is_automatic, reachable_gateways
 from fsm.pool.view import PoolView
 from fsm.records import FailureDrill, GatewayDrain, PoolRecord, Request
 from fsm.text import name_list
-from fsm.types import MANUAL, POOL_VERBS, PoolState, Probe
+from fsm.types import MANUAL, POOL_VERBS, STABLE, PoolState, Probe
 from orchestrator.leader import egress
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.schema.keys import DRAIN_KIND
 
-STABLE = (PoolState.ACTIVE_HEALTHY, PoolState.IDLE)
 PRUNE = "prune"
 _FORGET_BATCH_SIZE = 100
 DRILL_DURATION_MS = 5000

@@ -27,7 +27,7 @@ from fsm.records import (
     Request,
 )
 from fsm.text import limit_problems, name_list
-from fsm.types import GATEWAY_VERBS, PROFILES, STALE_AFTER_MS, PoolState
+from fsm.types import GATEWAY_VERBS, PROFILES, SETTLED, STALE_AFTER_MS, PoolState
 from orchestrator.daemon.clock import iso
 from orchestrator.status.availability import Availability
 from orchestrator.status.document import (
@@ -179,7 +179,7 @@ def _requests(reader: Reader, pool: str | None) -> list[Json]:
     ]
 
 
-STEADY_STATES = frozenset({PoolState.PENDING, PoolState.ACTIVE_HEALTHY, PoolState.IDLE, PoolState.HELD})
+STEADY_STATES = SETTLED | {PoolState.PENDING}
 
 
 def _starts_episode(entry: HistoryEntry) -> bool:

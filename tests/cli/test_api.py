@@ -67,18 +67,19 @@ def test_importing_the_api_does_not_load_the_command_line() -> None:
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "set()\n"
 
 
-def test_python_api_move_returns_only_when_the_pool_is_healthy_on_the_target_gateway(
-    client: api.Client, cli_site: FakeSite, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("end", ["ActiveHealthy", "Idle", "Held"])
+def test_python_api_move_returns_only_when_the_pool_has_settled_on_the_target_gateway(
+    client: api.Client, cli_site: FakeSite, monkeypatch: pytest.MonkeyPatch, end
 ) -> None:
     sleep, began_s = cli_site.clock.sleep, cli_site.clock.now()
 
     async def progress(seconds: float) -> None:
         await sleep(seconds)
-        put_pool(cli_site, owner="gw-b", state="ActiveHealthy" if cli_site.clock.now() > began_s + 2 else "Draining")
+        put_pool(cli_site, owner="gw-b", state=end if cli_site.clock.now() > began_s + 2 else "Draining")
 
     monkeypatch.setattr(cli_site.clock, "sleep", progress)
     pool = client.move(POOL, to="gw-b", reason="maintenance")
-    assert (pool["owner"], pool["state"]) == ("gw-b", "ActiveHealthy")
+    assert (pool["owner"], pool["state"]) == ("gw-b", end)
     (request,) = cli_site.leader.requests
     assert (request.verb, request.subject, request.target, request.reason) == ("move", POOL, "gw-b", "maintenance")
 

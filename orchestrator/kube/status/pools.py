@@ -16,6 +16,7 @@ from fsm.text import name_list
 from fsm.types import (
     FRAGMENTS_DROPPED,
     INFORMATIONAL_CONDITIONS,
+    SETTLED,
     UNSERVED_CONDITIONS,
     NotReady,
     PoolState,
@@ -29,7 +30,7 @@ from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.store.cache import StoreCache
 
 S = PoolState
-STEADY_STATES = frozenset({S.ACTIVE_HEALTHY, S.IDLE, S.HELD, S.STRANDED})
+STEADY_STATES = SETTLED | {S.STRANDED}
 NOT_ANNOUNCED = "AdvertisementPending"
 UNCONFIRMED = "Unconfirmed"
 """The reason of a condition whose status is Unknown."""
