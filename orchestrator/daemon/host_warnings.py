@@ -8,7 +8,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from pathlib import Path
 
 from dataplane.errors import DataplaneError
@@ -17,12 +17,10 @@ from dataplane.host.programs import run
 from fsm.ports import Clock
 from fsm.records.host import MAX_WARNINGS, HostWarning
 from orchestrator.config.sections import DaemonConfig
-from orchestrator.daemon.container import in_container
+from orchestrator.daemon.certificates import expiry_warning, renewal_units
 from orchestrator.store.port import Status, StoreError
 
 CHECK_INTERVAL_S, RENEWAL_INTERVAL_S = 10.0, 60.0
-EXPIRY_WARNING, EXPIRY_URGENT = timedelta(days=30), timedelta(days=14)
-"""For short-lived certificates these shrink to a third and a sixth of the lifetime."""
 CONNTRACK_THRESHOLDS, QUOTA_THRESHOLDS = (0.75, 0.9), (0.7, 0.9)
 """The used shares at which a warning begins, and at which it becomes urgent."""
 HYSTERESIS = 0.8
@@ -101,38 +99,12 @@ class HostMonitor:
             paths.update(self._etc.glob("*.pem"))
         for path in sorted(paths.difference(self._ignored)):
             with suppress(OSError, ValueError):  # connecting reports an unusable file
-                yield from self._expiry(path)
-
-    def _expiry(self, path: Path) -> Iterator[HostWarning]:
-        from cryptography.x509 import load_pem_x509_certificates  # only when TLS is used
-
-        found, now = load_pem_x509_certificates(path.read_bytes()), datetime.fromtimestamp(self._wall_ms() / 1000, UTC)
-        is_ca = path == self._config.etcd.ca
-        # A bundle of CAs may keep an old one beside its successor.
-        certificate = max(found, key=lambda each: each.not_valid_after_utc) if is_ca else found[0]
-        end = certificate.not_valid_after_utc
-        lifetime = end - certificate.not_valid_before_utc
-        if end - now > min(EXPIRY_WARNING, lifetime / 3):
-            return
-        if is_ca:
-            fix = "a CA is not renewed: issue all certificates from a new one, or set the site up again"
-        elif in_container():
-            fix = "the container's log shows why it was not renewed"
-        elif self._renewal_units():
-            fix = "run 'bgplb renew' there; 'journalctl -u bgplb-renew' shows why the timer did not"
-        else:
-            fix = "issue a new one, as with 'bgplb pki renew', and copy it over the old one"
-        detail = f"the certificate {path} {'expires' if now < end else 'expired'} on {end:%Y-%m-%d}"
-        yield HostWarning("certificate", detail, fix, end - now <= min(EXPIRY_URGENT, lifetime / 6))
-
-    def _renewal_units(self) -> tuple[str, ...]:
-        if self._has_file("join"):
-            return "bgplb-renew.timer", "bgplb-join.socket"
-        return ("bgplb-renew.timer",) if self._has_file("membership.yaml") else ()
+                if warning := expiry_warning(path, etcd, datetime.fromtimestamp(self._wall_ms() / 1000, UTC)):
+                    yield warning
 
     async def _check_renewal(self) -> list[HostWarning]:
         warnings = []
-        for unit in self._renewal_units():
+        for unit in renewal_units(self._config.etcd):
             states = (await run("systemctl", "show", "--value", "--property=ActiveState,UnitFileState", unit)).split()
             if not {"active", "enabled"} <= set(states):
                 whose = "this host's" if unit.endswith(".timer") else "the gateways'"

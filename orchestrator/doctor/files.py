@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
-from cryptography.x509 import load_pem_x509_certificate, load_pem_x509_certificates
+from cryptography.x509 import load_pem_x509_certificate
 from cryptography.x509.oid import NameOID
 
 from orchestrator.config.cli import CliConfig
@@ -12,6 +12,7 @@ from orchestrator.config.files import load
 from orchestrator.config.problems import ConfigError
 from orchestrator.config.roles import MODELS
 from orchestrator.config.sections import DaemonConfig, Etcd
+from orchestrator.daemon.certificates import EXPIRY_WARNING, expiry_warning, validity
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
 from orchestrator.store.auth import NAME_PREFIX
 from orchestrator.store.connect import as_daemon
@@ -20,8 +21,7 @@ from orchestrator.store.secret_files import SecretFileError
 Config = CliConfig | DaemonConfig
 USERS = {"orchestrator": "orchestrator", "edge-agent": "edge", "node-agent": "node", "cli": "operator"}
 """The ROLE part of the etcd user name bgplb-ROLE-NAME."""
-EXPIRY_WARNING_DAYS = 30
-"""Warn about certificates that expire within this many days."""
+EXPIRY_WARNING_DAYS = EXPIRY_WARNING.days
 
 
 def read_configurations(folder: Path) -> tuple[dict[str, Config], list[Finding]]:
@@ -68,16 +68,11 @@ def check_login(role: str, config: Config, now_ms: int) -> Iterator[Finding]:
 def _check_expiry(etcd: Etcd, now_ms: int) -> Iterator[Finding]:
     now = datetime.fromtimestamp(now_ms / 1000, UTC)
     for path in (path for path in (etcd.ca, etcd.cert) if path is not None):
-        found = load_pem_x509_certificates(path.read_bytes())
-        begin, end = max(each.not_valid_before_utc for each in found), min(each.not_valid_after_utc for each in found)
-        days = (end - now).days
-        renew = "run 'bgplb renew', or issue a new one and copy it over the old one, no restart needed"
+        begin, end = validity(path, etcd, now)
         if now < begin:
             yield fail("certificates", f"{path} is not valid until {begin:%Y-%m-%d}", "check the system clock")
-        elif end <= now:
-            yield fail("certificates", f"{path} expired on {end:%Y-%m-%d}", renew)
-        elif days < EXPIRY_WARNING_DAYS:
-            yield warn("certificates", f"{path} expires on {end:%Y-%m-%d}", renew)
+        elif warning := expiry_warning(path, etcd, now):
+            yield (fail if end <= now else warn)("certificates", warning.detail, warning.fix)
         else:
             yield ok("certificates", f"{path} valid until {end:%Y-%m-%d}")
 

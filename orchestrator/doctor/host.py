@@ -13,6 +13,8 @@ from orchestrator.agents.node import lan_address
 from orchestrator.agents.node.state import NODE_STATE, NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import AgentConfig, DaemonConfig
+from orchestrator.daemon.clock import wall_ms
+from orchestrator.daemon.host_warnings import HostMonitor
 from orchestrator.daemon.state_file import StateFileError, load
 from orchestrator.doctor.finding import Finding, fail, ok, warn
 
@@ -50,6 +52,8 @@ def check_disk(config: DaemonConfig) -> Iterator[Finding]:
     elif _filesystem_type(existing) in ("tmpfs", "ramfs"):
         text = f"{config.state_dir} is in memory: a reboot would delete the daemon's state"
         yield fail("disk", text, "set state_dir to a folder on persistent storage")
+    elif low := [each for each in HostMonitor(config, wall_ms).warnings if each.kind == "disk"]:
+        yield from (warn("disk", each.detail, each.fix) for each in low)
     else:
         yield ok("disk", f"{config.state_dir}, {free >> 20} MB free")
 

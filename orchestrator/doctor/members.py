@@ -15,7 +15,9 @@ from orchestrator.store.session.election import ROLE
 
 UNITS = {ROLE: "bgplb-orchestrator", "edge": "bgplb-edge-agent", "node": "bgplb-node-agent"}
 PROBE_FIX = "that gateway must forward ICMP and TCP 443 from its tunnels to bgplb-p0: see docs/firewall.md"
-RENEW_FIX = "bgplb pki renew; copy the new files to that host, no restart needed"
+RENEW_FIX = "run 'bgplb renew' on a host that joined by token; otherwise 'bgplb pki renew', and copy the files there"
+_WITHOUT_WARNINGS = ("0.1.", "0.2.", "0.3.")
+"""Later versions judge their own certificates, knowing their lifetime, and report a warning."""
 MIN_MTU = 1280
 WIREGUARD_OVERHEAD = {4: 60, 6: 80}
 """Bytes that a tunnel adds to a packet, by the IP version of the path."""
@@ -119,7 +121,8 @@ def _check_agent(agent: DaemonStatus, now: datetime) -> Iterator[Finding]:
         yield fail(part, "is not reporting", fix)
         return
     expiry = agent["certificate_ends"]
-    if not expiry or (remaining := datetime.fromisoformat(expiry) - now) > timedelta(days=EXPIRY_WARNING_DAYS):
+    notice = timedelta(days=EXPIRY_WARNING_DAYS if str(agent["version"]).startswith(_WITHOUT_WARNINGS) else 0)
+    if not expiry or (remaining := datetime.fromisoformat(expiry) - now) > notice:
         until = f", certificate valid until {expiry[:10]}" if expiry else ""
         yield ok(part, f"version {agent['version']}{until}")
     elif remaining > timedelta(0):

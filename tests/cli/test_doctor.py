@@ -6,10 +6,11 @@ import os
 import pwd
 import re
 from collections.abc import Callable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from fsm.records.reports import TUNNEL_KNOWN
 from orchestrator.cli.output import print_finding
@@ -20,9 +21,11 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.daemon.admin import AdminServer
 from orchestrator.daemon.clock import BootClock
+from orchestrator.daemon.host_warnings import HostMonitor
 from orchestrator.doctor import daemons, files, host
 from orchestrator.doctor.finding import Finding, Severity
 from orchestrator.pki.authority import Authority
+from orchestrator.pki.keys import new_key
 from orchestrator.store import connect
 from tests.cli.conftest import Run
 from tests.cli.fakes import FakeSite
@@ -64,12 +67,23 @@ def test_doctor_reports_expiring_expired_and_not_yet_valid_certificates(edge: Ed
     result = {days: next(files.check_login("edge-agent", edge, now_ms() + days * DAY_MS)) for days in (-3, 0, 3)}
     assert {days: finding.word for days, finding in result.items()} == {
         -3: Severity.FAIL,
-        0: Severity.WARN,
+        0: Severity.OK,
         3: Severity.FAIL,
     }
     assert "is not valid until" in result[-3].text
     assert "expired on" in result[3].text
-    assert "issue a new one" in result[3].cure
+    assert "a CA is not renewed" in result[3].cure
+
+
+@pytest.mark.parametrize(("age_days", "word"), [(1, Severity.OK), (6, Severity.WARN), (8, Severity.FAIL)])
+def test_doctor_and_the_daemon_judge_a_ca_bundle_alike(edge: EdgeAgentConfig, age_days, word) -> None:
+    authorities = (Authority("ca", datetime.now(UTC) - timedelta(days=days), 7) for days in (100, age_days))
+    edge.etcd.ca.write_text(
+        "".join(each.certify("ca", load_pem_private_key(new_key(), None).public_key()) for each in authorities)
+    )
+    finding = next(files.check_login("edge-agent", edge, now_ms()))
+    warnings = [(x.detail, x.fix) for x in HostMonitor(edge, now_ms).warnings if x.kind == "certificate"]
+    assert (finding.word, warnings) == (word, [] if word is Severity.OK else [(finding.text, finding.cure)])
 
 
 def test_doctor_fails_a_certificate_issued_to_another_user(edge: EdgeAgentConfig) -> None:

@@ -302,6 +302,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "orchestrator.cli.operate.drain_progress": ("orchestrator.client.drain_progress",),
     "orchestrator.cli.show.status": ("orchestrator.cli.show.status_tables",),
     "orchestrator.daemon.admin": ("orchestrator.daemon.admin_client",),
+    "orchestrator.daemon.host_warnings": ("orchestrator.daemon.certificates",),
     "orchestrator.intent.manifests": (
         "orchestrator.intent.fields",
         "orchestrator.intent.groups",
