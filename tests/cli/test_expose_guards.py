@@ -10,6 +10,7 @@ import pytest
 
 from fsm.records import PoolSpec
 from fsm.records.forwarding import Forward, PortMapping
+from fsm.types import NOT_MAPPED
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.exposures import Ports
 from orchestrator.intent.loader import Intent
@@ -191,3 +192,12 @@ def test_expose_remove_requests_a_prune_only_if_no_other_object_would_be_deleted
     reasons = doubts(status(SHOP, condition="IntentMissing"))
     assert site.asked == [("env", "config", "prune", "intent")] * pruned
     assert ("the folder also lacks" in reasons[0]) == lacking
+
+
+def test_a_port_of_a_shared_pool_is_closed_only_once_the_edge_has_the_new_mappings():
+    shared = replace(SHOP, port_mappings=UDP.port_mappings + SHOP.port_mappings)
+    assert request().indices(shared) == {1}
+    pending, edit = status(UDP), removal.Removal(FOLDER, [], [], set(), None, ["edge-1"], {UDP.name})
+    pending["pools"][0]["conditions"] = [{"reason": NOT_MAPPED, "message": "edge-1 has not applied it"}]
+    with pytest.raises(BgplbError, match="edge-1 has not applied it"):
+        removal.await_removal("env", "config", edit, [pending], 2)

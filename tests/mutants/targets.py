@@ -43,6 +43,20 @@ GROUPS = {
         },
         ("tests/cli/test_expose_guards.py",),
     ),
+    "restore": Group(
+        {
+            "orchestrator/site/setup/restore.py": ("restore_server", "_require_no_site"),
+            "orchestrator/site/backup/restore.py": ("next_step", "require_finished"),
+        },
+        ("tests/cli/test_restore_steps.py",),
+    ),
+    "clones": Group(
+        {
+            "orchestrator/store/session/duplicates.py": ("is_renewed", "wait_until_free"),
+            "orchestrator/wiring/duplicates.py": ("run_unless_duplicate", "_is_duplicate"),
+        },
+        ("tests/agents/test_duplicates.py",),
+    ),
     "policy": Group(
         {"fsm/policy/table.py": (), "fsm/policy/failover.py": (), "fsm/policy/core.py": (), "fsm/policy/view.py": ()},
         ("tests/fsm/test_policy_table.py", "tests/fsm/test_policy_reconcile.py"),

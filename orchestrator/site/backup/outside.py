@@ -17,7 +17,7 @@ _ETCD_FILE = re.compile(r"""(?m)^(ETCD_\w+_FILE)=["']?(/[^"'\r\n]*)""")
 
 def outside_paths(files: Mapping[str, Entry], etc: Path) -> dict[str, str]:
     """Return each such path among a backup's `files`, with a setting that names it."""
-    named = {}
+    named: dict[str, str] = {}
     for name, entry in files.items():
         settings = list[tuple[str, str]]()
         if name == "etcd.env":

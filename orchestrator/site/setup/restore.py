@@ -52,11 +52,6 @@ def restore_server(
     `generation` is the new identity of etcd's content. `reset`, if given, removes the site on this host first.
     """
     step = "" if reset else next_step(env.etc, digest)
-    for path, setting in outside_paths(backup.files, env.etc).items():
-        if not os.access(path, os.F_OK):
-            env.progress(
-                f"warning: {printable(path)} ({printable(setting)}) is not in the backup; copy it to this host"
-            )
     saved, open_firewall = server_of(env.etc, backup.site()), options.open_firewall
     current = require_server(env) if step in ("services", "done") else saved
     location = new_location(current, options.address, options.local_address)
@@ -100,6 +95,11 @@ def _write_files(env: SetupEnv, backup: archive.Backup, digest: str) -> None:
     with folder_errors(pki := env.etc / PKI):
         list(renew_folder(pki, utc_now(env), LEAF_DAYS))
     Progress(digest, "services").save(env.etc)
+    for path, setting in outside_paths(backup.files, env.etc).items():
+        if not os.access(path, os.F_OK):
+            env.progress(
+                f"warning: {printable(path)} ({printable(setting)}) is not in the backup; copy it to this host"
+            )
 
 
 def notes_after_restore(env: SetupEnv, server: Server) -> list[str]:
