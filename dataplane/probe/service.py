@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from dataplane.errors import KernelRefused
 from dataplane.host.namespace import in_namespace
+from dataplane.host.trust import DEBIAN_BUNDLE, ca_bundle
 from dataplane.probe.connect import Rejected, connect, handshake
 from fsm.records import HealthCheck
 
@@ -146,6 +147,7 @@ def _tls_context(*, verify: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if verify:
         context.load_default_certs()
+        context.load_verify_locations(ca_bundle(DEBIAN_BUNDLE))
     else:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context

@@ -5,26 +5,23 @@ It reads a JSON list of jobs from standard input, runs them in parallel, and pri
 
 import os
 import re
-import ssl
 import sys
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import certifi
 import msgspec
 import requests
 
+from dataplane.host.trust import DEBIAN_BUNDLE, ca_bundle
 from orchestrator.notify.failures import Failure, apprise_log, describe_error, http_failure
 from orchestrator.notify.jobs import HTTP_TIMEOUT_S, Job, Result, describe_errors
 
 if TYPE_CHECKING:
     from orchestrator.notify.services import Plugin
 
-DEBIAN_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 _SEPARATOR_LENGTH = 2
 """Of the line break between the title and the body, where a service takes them as one text."""
 _IGNORED_PINGS = {
@@ -131,10 +128,8 @@ def _request(method: str, url: str, document: dict[str, Any] | None) -> Failure:
 
 
 def _choose_certificates() -> None:
-    """Use the same CAs for HTTPS and SMTP: the system's, or certifi's where it has none, as in the image."""
-    system = str(DEBIAN_BUNDLE) if DEBIAN_BUNDLE.is_file() else None
-    bundle = ssl.get_default_verify_paths().cafile or system or certifi.where()
-    os.environ["SSL_CERT_FILE"] = os.environ["REQUESTS_CA_BUNDLE"] = bundle
+    """Use the same CAs for HTTPS and SMTP."""
+    os.environ["SSL_CERT_FILE"] = os.environ["REQUESTS_CA_BUNDLE"] = ca_bundle(DEBIAN_BUNDLE)
 
 
 def main() -> None:

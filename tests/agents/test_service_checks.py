@@ -307,3 +307,10 @@ async def test_kube_proxy_is_stale_only_if_it_answers_503(monkeypatch, response,
             kube_proxy, "LIVENESS", replace(kube_proxy.LIVENESS, port=server.sockets[0].getsockname()[1])
         )
         assert await kube_proxy.KubeProxy().is_current() is current
+
+
+def test_certificates_can_be_verified_on_a_host_without_cas(monkeypatch, tmp_path):
+    for name in ("SSL_CERT_FILE", "SSL_CERT_DIR"):
+        monkeypatch.setenv(name, str(tmp_path / "missing"))
+    monkeypatch.setattr(service, "DEBIAN_BUNDLE", tmp_path / "missing")
+    assert service._tls_context.__wrapped__(verify=True).get_ca_certs()
