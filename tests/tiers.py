@@ -108,6 +108,7 @@ AREAS = {
     "restore": _files("packages", "restore"),
     "reboot": _files("packages", "reboot"),
     "upgrades": _labs("upgrade"),
+    "releases": _folders("compat"),
     "tooling": (*_folders("docs style"), *_labs("cli demos evidence itself rivals soak tutorial")),
 }
 """Every system and chaos test is in exactly one area. Split one whose system tests take ten minutes on two cores."""

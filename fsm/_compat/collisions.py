@@ -35,8 +35,8 @@ class Shared:
     """A descriptor that gives bgplb the member of this name, and all other code the subclass's helper."""
 
     def __init__(self, member: Any, helper: Any) -> None:
-        self.member, self._helper = member, helper
+        self._member, self.helper = member, helper
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         caller = sys._getframe(1).f_globals.get("__name__", "")
-        return (self.member if is_ours(caller) else self._helper).__get__(instance, owner)
+        return (self._member if is_ours(caller) else self.helper).__get__(instance, owner)

@@ -127,6 +127,9 @@ class _Class:
         own = {name: vars(owner)[name] for name in names}
         for name in own:
             delattr(owner, name)
+        for name in () if is_ours(owner.__module__) else (*self._members, *self._members.values()):
+            if isinstance(inherited := getattr_static(owner, name, None), Shared):
+                own.setdefault(name, inherited.helper)
         self._adapt_members(owner)
         for name, helper in own.items():
             setattr(owner, name, Shared(getattr_static(owner, name), helper))

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from fsm._compat import members, stand_ins
 from fsm._compat.collisions import is_ours
-from fsm._compat.tables import IMPORTS, MODULES, NAMES, SPLIT
+from fsm._compat.tables import IMPORTS, MODULES, NAMES, PATCHES, SPLIT
 
 if TYPE_CHECKING:
     from importlib.abc import Loader
@@ -109,6 +109,8 @@ class _Module(ModuleType):
             if is_ours(path) and vars(module).get(name, self) is old:
                 vars(module)[name] = value
         setattr(home, name, value)
+        if name in PATCHES.get(self.__name__, ()):
+            getattr(import_module("orchestrator._compat.patches"), name)(value)
 
     def __delattr__(self, name: str) -> None:
         """Undo the last patch of a released name. That is how mock and pytest restore a name that `vars` lacks."""

@@ -152,9 +152,6 @@ class FakeLinux:
         await asyncio.sleep(0)
         return next((r for r in self.state.routes if r.prefix == prefix and r.table == table and r.ours), None)
 
-    async def link(self, name: str):
-        return next((link for link in self.state.links if link.name == name), None)
-
     async def routes(self, table: int, protocol: int = 0) -> frozenset[Route]:
         await asyncio.sleep(0)
         return frozenset(r for r in self.state.routes if r.table == table and protocol in (0, r.protocol))

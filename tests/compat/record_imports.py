@@ -3,6 +3,7 @@
 import ast
 import tempfile
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 
@@ -34,11 +35,17 @@ def released_imports():
                         yield from ((module, node.module, name) for name in names)
 
 
+def _is_module(home, name):
+    if hasattr(home, name):
+        return isinstance(getattr(home, name), ModuleType)
+    return hasattr(home, "__path__") and find_spec(f"{home.__name__}.{name}") is not None
+
+
 def lost_imports():
     """Those that their importer lacks, apart from imported modules."""
     for importer, source, name in sorted(set(released_imports())):
         module, home = import_module(importer), import_module(source)
-        if not hasattr(module, name) and not isinstance(getattr(home, name, home), ModuleType):
+        if not hasattr(module, name) and not _is_module(home, name):
             yield module.__name__, home.__name__, name
 
 

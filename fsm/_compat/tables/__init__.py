@@ -2,8 +2,8 @@
 
 from fsm._compat.tables import adapters, agents, core, lab, orchestrator
 from fsm._compat.tables.imports import IMPORTS
-from fsm._compat.tables.modules import MODULES, SPLIT
+from fsm._compat.tables.modules import MODULES, PATCHES, SPLIT
 
-__all__ = ["IMPORTS", "MODULES", "NAMES", "SPLIT"]
+__all__ = ["IMPORTS", "MODULES", "NAMES", "PATCHES", "SPLIT"]
 
 NAMES = adapters.NAMES | agents.NAMES | core.NAMES | lab.NAMES | orchestrator.NAMES

@@ -307,6 +307,7 @@ IMPORTS: dict[str, str] = {
     "orchestrator.status.view": "fsm.health.gateway:World,restless,view_gateway fsm.keys:MachinePlace,SpecPlace fsm.text:few,listed orchestrator.status.egress:leaving orchestrator.store.cache:Knowledge",
     "orchestrator.store.cache": "fsm.health.gateway:Sight,World fsm.keys:AgentPlace,CounterPlace,DesiredPlace,HeartbeatPlace,HistoryPlace,MachinePlace,ObservedPlace,Place,ReportPlace,RequestPlace,SpecPlace fsm.records:AgentBase,Notes,Silence,WayOut orchestrator.store.rate_limit:Pace orchestrator.store.schema.keys:NOTES_KIND",
     "orchestrator.store.certificates": "orchestrator.store.auth:OWN",
+    "orchestrator.store.connect": "orchestrator.store.etcd:Login",
     "orchestrator.store.egress": "orchestrator.store.cache:Knowledge",
     "orchestrator.store.etcd": "orchestrator.store.etcd.login:Login,ReadAgain orchestrator.store.etcd.members:AnswerTooLarge,Members orchestrator.store.schema.key_text:value_kept",
     "orchestrator.store.etcd.auth": "orchestrator.store.auth:Allow,Disallow,Found,GiveRole,OWN,TakeRole orchestrator.store.etcd.login:Login orchestrator.store.etcd.members:Members",

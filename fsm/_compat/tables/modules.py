@@ -317,3 +317,6 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "orchestrator.wiring.agents": ("orchestrator.wiring.edge_agent", "orchestrator.wiring.node_agent"),
 }
 """Current path to the modules that took over some of its released names."""
+
+PATCHES = {"orchestrator.cli.setup.site": ("listening",), "orchestrator.leader.reconciler": ("pool_desired",)}
+"""Functions that a module no longer calls. `orchestrator._compat.patches` gives a patch of them its effect."""

@@ -32,7 +32,7 @@ def has_cni_plugin(links: Iterable[Link]) -> bool:
 
 async def ensure_holder(netlink: Netlink) -> None:
     """Create `ADDRESS_HOLDER`, or finish an interrupted creation. Raises Conflict or KernelError."""
-    link = await netlink.link(ADDRESS_HOLDER.name)
+    link = next((each for each in (await netlink.read(())).links if each.name == ADDRESS_HOLDER.name), None)
     if link is None:
         await netlink.apply([CreateLink(ADDRESS_HOLDER)])
     elif not link.ours and (link.alias or link.up or link.kind != ADDRESS_HOLDER.kind):
