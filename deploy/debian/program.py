@@ -51,13 +51,15 @@ def install(root: Path, folder: Path) -> None:
 
 
 def _install_docs(root: Path) -> None:
-    """Install bash completion, the man page, the changelog and the monitoring examples."""
+    """Install bash completion, the man page, the manual, the changelog and the monitoring examples."""
     words = {"prog_name": "bgplb", "complete_var": COMPLETE_VAR, "shell": "bash"}
     put(root / "usr/share/bash-completion/completions/bgplb").write_text(get_completion_script(**words) + "\n")
-    pressed(root / "usr/share/man/man1/bgplb.1.gz", manual((ROOT / "docs/reference/cli.md").read_text()))
+    write_gzip(root / "usr/share/man/man1/bgplb.1.gz", manual((ROOT / "docs/reference/cli.md").read_text()))
     documents = root / "usr/share/doc/bgplb"
-    pressed(documents / "changelog.gz", (ROOT / "CHANGELOG.md").read_text())
+    write_gzip(documents / "changelog.gz", (ROOT / "CHANGELOG.md").read_text())
     shutil.copytree(ROOT / "deploy/monitoring", documents / "examples")
+    for page in (ROOT / "docs").rglob("*.md"):  # messages cite them as docs/NAME.md
+        shutil.copyfile(page, put(documents / page.relative_to(ROOT)))
 
 
 def put(path: Path) -> Path:
@@ -66,7 +68,7 @@ def put(path: Path) -> Path:
     return path
 
 
-def pressed(path: Path, text: str) -> None:
+def write_gzip(path: Path, text: str) -> None:
     """Write gzip-compressed text, as Debian policy requires for man pages."""
     put(path).write_bytes(gzip.compress(text.encode(), mtime=0))
 

@@ -87,6 +87,12 @@ def test_packaged_bgplb_command_runs_with_debians_python(machine: SystemdMachine
         machine.run("bgplb", "config", "check", role, f"/usr/share/doc/bgplb-{package}/examples/{role}.yaml")
 
 
+def test_the_pages_that_messages_cite_are_installed(machine: SystemdMachine) -> None:
+    cited = set(machine.run("sh", "-c", r"grep -rIoh 'docs/[-a-z/]*\.md' /usr/lib/bgplb/lib/*/*/orchestrator").split())
+    assert "docs/firewall.md" in cited
+    machine.run("ls", *(f"/usr/share/doc/bgplb/{page}" for page in cited))
+
+
 def test_package_upgrade_does_not_restart_a_running_agent_and_prints_the_restart_command(
     machine: SystemdMachine,
 ) -> None:
