@@ -117,6 +117,8 @@ async def run_check(check: HealthCheck, namespace: str | None, timeout_s: float)
         error = f"invalid certificate: {failure.verify_message}"
     except ssl.SSLError as failure:
         error = f"TLS failed: {(failure.reason or 'protocol error').lower().replace('_', ' ')}"
+        if not check.host and failure.reason in ("TLSV1_ALERT_INTERNAL_ERROR", "TLSV1_UNRECOGNIZED_NAME"):
+            error += "; it may need a server name (--http-host)"
     except ValueError:
         error = "the host is not a valid TLS server name"
     except OSError as failure:

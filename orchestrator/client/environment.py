@@ -37,8 +37,12 @@ def open_etcd(etcd: "Etcd", clock: Clock) -> "Store":
         with as_daemon("orchestrator", etcd):  # root may be using the orchestrator's credentials
             return open_store(etcd, clock)
     except OSError as error:
-        text = f"{error.filename}: cannot be read: {error.strerror}; it is named in the section etcd"
-        raise BgplbError(ExitCode.BAD_INPUT, text) from error
+        raise unreadable_credentials(error) from error
+
+
+def unreadable_credentials(error: OSError) -> BgplbError:
+    hint = "use sudo" if isinstance(error, PermissionError) and os.geteuid() else "it is named in the section etcd"
+    return BgplbError(ExitCode.BAD_INPUT, f"{error.filename}: cannot be read: {error.strerror}; {hint}")
 
 
 def _user() -> str:

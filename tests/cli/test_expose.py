@@ -296,3 +296,9 @@ def test_two_manifests_cannot_map_the_same_port(folder):
     (folder / "second.yaml").write_text(text.replace("expose-tcp-443", "second").replace("10.79.0.1", "10.79.0.2"))
     (problem,) = read_folder(folder).problems
     assert "spec.portMappings[0].port: value '443': must be ports that do not overlap 443/tcp" in str(problem)
+
+
+def test_expose_warns_of_an_http_check_that_is_probably_not_meant(folder):
+    printed = expose(folder, "80,443 --to gateway --https-path /")
+    assert "port 80 is checked by HTTPS" in printed and "port 443 is checked" not in printed
+    assert "despite --check none" in expose(folder, "8080 --to gateway --check none --http-path /")

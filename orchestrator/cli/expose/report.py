@@ -125,6 +125,7 @@ def print_route_hints(planned: Planned) -> None:
 def warnings(planned: Planned) -> Iterator[str]:
     """Yield what the changed exposures may do that their user does not expect."""
     yield from filter(None, map(shared_source_warning, planned.specs))
+    yield from filter(None, map(http_check_warning, planned.specs))
     for change in planned.changes:
         known = return_routes(change.before.forwards, (), change.before.session_addresses) if change.before else ()
         for route in return_routes(change.spec.forwards, (), change.spec.session_addresses):
@@ -139,6 +140,18 @@ def warnings(planned: Planned) -> Iterator[str]:
         for other in (x for x in open_to_all if x.version != mapping.version and x.protocol == mapping.protocol):
             if other.port <= mapping.end_port and mapping.port <= other.end_port:
                 yield f"{other.label} is still open to everyone over IPv{other.version}"
+
+
+def http_check_warning(spec: PoolSpec) -> str:
+    """Return a warning if the HTTP check's scheme does not suit its port, or if the operator asked for no check."""
+    if (check := spec.health_check) is None or not check.path:
+        return ""
+    scheme, other = ("HTTPS", "--http-path") if check.tls else ("HTTP", "--https-path")
+    if check.port == (80 if check.tls else 443):
+        return f"port {check.port} is checked by {scheme}, which usually fails; repeat this for that port with {other}"
+    if any(forward.check == NO_CHECK and check.port in forward.ports for forward in spec.forwards):
+        return f"the {scheme} check of port {check.port} runs despite --check none"
+    return ""
 
 
 def shared_source_warning(spec: PoolSpec) -> str:

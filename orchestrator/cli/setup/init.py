@@ -102,11 +102,12 @@ def move_instructions(before: Server, server: Server) -> str:
     if server.endpoint == before.endpoint:
         return ""
     target = JoinClient(server.endpoint, server.port)
+    moved = f"The address was {before.endpoint}; update the DNS records that lead to it."
     if not server.kubernetes:
-        return f"The address was {before.endpoint}. Run this on each gateway:\n\n    bgplb join {target}"
+        return f"{moved} Run this on each gateway:\n\n    bgplb join {target}"
     patch = f'''[{{"op": "replace", "path": "/spec/edges/0/endpoint", "value": "{server.endpoint}"}}]'''
     return (
-        f"The address was {before.endpoint}. Run this for the cluster:\n\n"
+        f"{moved} Run this for the cluster:\n\n"
         f"    {HELM_UPGRADE} --set server={target}\n"
         f"    kubectl patch edgegateway {server.group} --type json --patch '{patch}'"
     )

@@ -164,7 +164,7 @@ async def _run_checks(env: Environment, kubeconfig: Path | None, *, tunnels: boo
 
     configurations, findings = files.read_configurations(env.etc)
     if not findings and kubeconfig is None:
-        fix = f"bgplb config example cli > {env.etc}/cli.yaml, and the same for each daemon that is to run here"
+        fix = f"run 'bgplb init' or 'bgplb join'; or by hand: bgplb config example cli > {env.etc}/cli.yaml"
         findings.append(fail("configuration", f"{env.etc} has no bgplb configuration", fix))
     yield findings
     yield host.check_clock()

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from contextlib import aclosing
 from pathlib import Path
 
-from orchestrator.client.environment import Environment, cli_config
+from orchestrator.client.environment import Environment, cli_config, unreadable_credentials
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.sections import Etcd
 from orchestrator.site.join.access import EtcdAccess
@@ -36,8 +36,7 @@ async def bootstrap(
     except StoreError as error:
         raise BgplbError(ExitCode.UNREACHABLE, f"{error} (etcd: {', '.join(section.endpoints)})") from error
     except OSError as error:
-        text = f"{error.filename}: cannot be read: {error.strerror}; it is named in the section etcd"
-        raise BgplbError(ExitCode.BAD_INPUT, text) from error
+        raise unreadable_credentials(error) from error
 
 
 async def _connect(env: Environment, section: Etcd) -> EtcdAuth:
