@@ -353,6 +353,7 @@ async def test_gateway_computes_its_desired_kernel_state_once_per_change(
     world: NodeWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with gateway(world):
+        await wait_for_checks(world, 2)  # the first pass saves the LAN interface, which is a change for the second
         worked: list[str] = []
         real = node_state.kernel_state
 
