@@ -6,11 +6,11 @@ from inspect import signature
 from types import FunctionType
 from typing import Any
 
-PACKAGES = ("fsm", "birdctl", "dataplane", "orchestrator", "bgplb_lab")
+_TOP_LEVEL = ("fsm", "birdctl", "dataplane", "orchestrator", "bgplb_lab")
 
 
 def is_ours(module: str) -> bool:
-    return module.partition(".")[0] in PACKAGES
+    return module.partition(".")[0] in _TOP_LEVEL
 
 
 def helpers(owner: type, root: type, members: Mapping[str, str]) -> set[str]:

@@ -100,13 +100,17 @@ class _Module(ModuleType):
         if current in vars(self):  # imported from `home`, so this module's code reads its own copy
             home = self
         _patches.setdefault((self.__name__, name), []).append((home, current, getattr(home, current)))
-        self._rebind(home, current, value)
+        self._rebind(name, home, current, value)
 
-    def _rebind(self, home: ModuleType, name: str, value: object) -> None:
-        """Set `name` in `home`. If it has left this module, so has the code that uses it: set every imported copy."""
+    def _rebind(self, released: str, home: ModuleType, name: str, value: object) -> None:
+        """Set `name` in `home`. If it has left this module, also set the copies of the code that left with it.
+
+        That code is in the module's parts or, for a name that the module only imported, anywhere.
+        """
         stand_ins.adopt_class(value, old := getattr(home, name))
-        for path, module in list(sys.modules.items()) if home is not self else ():
-            if is_ours(path) and vars(module).get(name, self) is old:
+        users = list(filter(is_ours, sys.modules)) if _imported(self, released) else _successors(self)
+        for module in map(import_module, users if home is not self else ()):
+            if vars(module).get(name, self) is old:
                 vars(module)[name] = value
         setattr(home, name, value)
         if name in PATCHES.get(self.__name__, ()):
@@ -115,7 +119,7 @@ class _Module(ModuleType):
     def __delattr__(self, name: str) -> None:
         """Undo the last patch of a released name. That is how mock and pytest restore a name that `vars` lacks."""
         if patches := _patches.get((self.__name__, name)):
-            self._rebind(*patches.pop())
+            self._rebind(name, *patches.pop())
         else:
             super().__delattr__(name)
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import wraps
+from functools import partial, wraps
 from types import FunctionType, ModuleType, UnionType
 from typing import Any, get_args
 
@@ -83,10 +83,15 @@ def adopt(value: object, expected: type, depth: int = _MAX_DEPTH) -> None:
                 setattr(kind, current, _Forwarder(released, translate))
             except TypeError:  # a built-in class, such as SimpleNamespace
                 with suppress(AttributeError):
-                    setattr(value, current, translate(getattr(value, released)))
+                    member = getattr(value, released)
+                    setattr(value, current, partial(_call, value, released, translate) if callable(member) else member)
     for name, part in _parts(expected, depth):
         if name in dir(value):
             adopt(getattr(value, name), part, depth - 1)
+
+
+def _call(value: object, name: str, translate: Callable[[Any], Any], /, *arguments: Any, **given: Any) -> Any:
+    return translate(getattr(value, name))(*arguments, **given)
 
 
 class _Forwarder:
