@@ -68,7 +68,7 @@ def version_of(project: str, committed_s: int, commit: str, changed: bool) -> st
     return f"{upstream}+{when:%Y%m%d%H%M%S}.{commit}{'+changed' if changed else ''}"
 
 
-def role(root: Path, name: str) -> None:
+def install_example_config(root: Path, name: str) -> None:
     """Install the example configuration of the package `name` into `root`."""
     examples = root / "usr/share/doc" / name / "examples"
     examples.mkdir(parents=True)
@@ -77,7 +77,7 @@ def role(root: Path, name: str) -> None:
         (root / "etc/bgplb/manifests").mkdir(parents=True)
 
 
-def units(root: Path, name: str) -> None:
+def install_units(root: Path, name: str) -> None:
     """Install the systemd units and drop-ins of the package `name` into `root`."""
     source = ROOT / "deploy/systemd"
     for path in filter(Path.is_file, source.rglob("*")):
@@ -146,8 +146,8 @@ def build(key: str | None) -> None:
             if package == "bgplb":
                 program.install(root, folder)
             elif package in ROLES:
-                role(root, package)
-            units(root, package)
+                install_example_config(root, package)
+            install_units(root, package)
             pack(root, stanza, version, committed_s)
     group_by_host()
     repository.index(OUT, committed_s)

@@ -54,7 +54,7 @@ def _install_docs(root: Path) -> None:
     """Install bash completion, the man page, the manual, the changelog and the monitoring examples."""
     words = {"prog_name": "bgplb", "complete_var": COMPLETE_VAR, "shell": "bash"}
     put(root / "usr/share/bash-completion/completions/bgplb").write_text(get_completion_script(**words) + "\n")
-    write_gzip(root / "usr/share/man/man1/bgplb.1.gz", manual((ROOT / "docs/reference/cli.md").read_text()))
+    write_gzip(root / "usr/share/man/man1/bgplb.1.gz", to_man_page((ROOT / "docs/reference/cli.md").read_text()))
     documents = root / "usr/share/doc/bgplb"
     write_gzip(documents / "changelog.gz", (ROOT / "CHANGELOG.md").read_text())
     shutil.copytree(ROOT / "deploy/monitoring", documents / "examples")
@@ -73,7 +73,7 @@ def write_gzip(path: Path, text: str) -> None:
     put(path).write_bytes(gzip.compress(text.encode(), mtime=0))
 
 
-def manual(page: str) -> str:
+def to_man_page(page: str) -> str:
     """Convert the text of docs/reference/cli.md to a man(7) page."""
     sections = re.findall(r"^## ([^\n]+)\n\n```\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     lines = [".TH BGPLB 1", ".SH NAME", "bgplb \\- failover of public address pools between BGP gateways"]

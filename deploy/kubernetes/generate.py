@@ -17,7 +17,7 @@ COPY = HERE.parents[1] / "build" / "kubernetes"
 PINNED = HERE.parent / "setup" / "pinned.py"
 
 
-def copied(group: str) -> Path:
+def copy_with_group(group: str) -> Path:
     """Copy the chart and the base to build/kubernetes, replacing the API group in every file."""
     shutil.rmtree(COPY, ignore_errors=True)
     for name in ("chart", "base"):
@@ -38,7 +38,7 @@ def rendered(helm: str, chart: Path) -> str:
 def main() -> None:
     """Write the CRDs and the rendered chart."""
     group = (sys.argv[1:] or [GROUP])[0]
-    folder = HERE if group == GROUP else copied(group)
+    folder = HERE if group == GROUP else copy_with_group(group)
     for name, text in files(group).items():
         (folder / "chart" / "crds" / name).write_text(text, encoding="utf-8")
     helm = subprocess.run(

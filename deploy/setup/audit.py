@@ -30,7 +30,7 @@ NAMED = 5
 """Maximum number of unchecked packages to list by name."""
 
 
-def ask(lock: Path, options: list[str]) -> tuple[dict[str, Any] | None, str]:
+def run_pip_audit(lock: Path, options: list[str]) -> tuple[dict[str, Any] | None, str]:
     """Run pip-audit and return (report, ""), or (None, reason) if it produced none."""
     command = [
         *(sys.executable, "-m", "pip_audit", "--requirement", str(lock), "--no-deps", "--disable-pip"),
@@ -48,7 +48,7 @@ def ask(lock: Path, options: list[str]) -> tuple[dict[str, Any] | None, str]:
     return document, ""
 
 
-def vulnerable(packages: list[dict[str, Any]]) -> list[str]:
+def format_vulnerabilities(packages: list[dict[str, Any]]) -> list[str]:
     """One line per vulnerability: package, version, identifiers and fixed versions."""
     lines = []
     for package in packages:
@@ -61,7 +61,7 @@ def vulnerable(packages: list[dict[str, Any]]) -> list[str]:
 
 def audit_lock(options: list[str], lock: Path) -> int:
     """Check the lock file, print the findings and return the exit code."""
-    document, why = ask(lock, options)
+    document, why = run_pip_audit(lock, options)
     if document is None:
         print(f"audit: not checked: pip-audit gave no report ({why})")
         return NOT_CHECKED
@@ -71,7 +71,7 @@ def audit_lock(options: list[str], lock: Path) -> int:
     if not checked:
         print(f"audit: not checked: the database knows none of the {len(packages)} packages")
         return NOT_CHECKED
-    lines = vulnerable(packages)
+    lines = format_vulnerabilities(packages)
     for line in lines:
         print(f"audit: {line}", file=sys.stderr)
     if skipped:

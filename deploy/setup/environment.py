@@ -52,7 +52,7 @@ def installed() -> dict[str, str]:
     return {canonical(name): version for name, _, version in (each.partition("-") for each in names)}
 
 
-def strangers() -> list[str]:
+def extraneous_packages() -> list[str]:
     """Packages in `.venv` that are not in the lock, usually left from an older one."""
     return sorted(set(installed()) - set(locked()) - set(NOT_LOCKED))
 
@@ -119,8 +119,10 @@ def build_environment(python: Interpreter, state: str) -> None:
     pip = [str(VENV / "bin" / "python"), "-m", "pip", "--disable-pip-version-check", "--no-input"]
     say(f"installing {len(locked())} Python packages into .venv (about 30 s on a fast connection)")
     install_locked(pip)
-    if strangers():
-        run_logged([*pip, "uninstall", "--yes", *strangers()], LOG, "cannot remove packages that are not in the lock")
+    if extraneous_packages():
+        run_logged(
+            [*pip, "uninstall", "--yes", *extraneous_packages()], LOG, "cannot remove packages that are not in the lock"
+        )
     say("installing bgplb itself into .venv (editable)")
     # The build back end is one of the locked packages: no second, unpinned download for it.
     run_logged(

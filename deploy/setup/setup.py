@@ -40,7 +40,7 @@ from units import disable_newly_enabled
 EXIT_MISSING, EXIT_PREREQUISITE = 1, 8
 
 
-def announce(missing: list[str], state: str, python: Interpreter | None) -> None:
+def print_plan(missing: list[str], state: str, python: Interpreter | None) -> None:
     """Print what setup is about to install."""
     say("this will be installed:")
     if missing:
@@ -65,7 +65,7 @@ def set_up(check_only: bool, more: list[str], venv_only: bool = False) -> int:
     if not missing and state == "ready":
         say(f"everything is there: system packages, and {len(locked())} Python packages in .venv")
         return 0
-    announce(missing, state, python)
+    print_plan(missing, state, python)
     if check_only:
         return EXIT_MISSING
     if missing:

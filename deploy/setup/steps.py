@@ -69,7 +69,7 @@ def run_logged(argv: list[str], log: Path, failure: str, tolerate_failure: bool 
                 raise
     if code == 0 or tolerate_failure:
         return code == 0
-    raise SetupError(f"{failure}: {reason(log, start)} (full log: {log})")
+    raise SetupError(f"{failure}: {failure_reason(log, start)} (full log: {log})")
 
 
 def written_since(log: Path, start: int) -> list[str]:
@@ -86,7 +86,7 @@ def last_line(log: Path, start: int) -> str:
     return lines[-1] if lines else ""
 
 
-def reason(log: Path, start: int) -> str:
+def failure_reason(log: Path, start: int) -> str:
     """The line of output that best says why a step failed."""
     lines = written_since(log, start)
     for line in lines:

@@ -39,7 +39,7 @@ def disable_newly_enabled(record: Path) -> Iterator[None]:
         yield
     finally:
         restore_policy()
-        undo(sorted(enabling_links() - before))
+        disable_services(sorted(enabling_links() - before))
         record.unlink()
 
 
@@ -51,7 +51,7 @@ def enabling_links() -> set[str]:
     return found | {str(path) for path in RUNLEVELS.glob("rc[2-5S].d/S*")}
 
 
-def undo(links: list[str]) -> None:
+def disable_services(links: list[str]) -> None:
     """Disable the services that these systemd or SysV symlinks start at boot."""
     services = set()
     for name in links:
