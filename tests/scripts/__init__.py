@@ -1,1 +1,1 @@
-"""Conversations with the core, compared with golden output."""
+"""Scripted state machine scenarios, compared with golden output."""

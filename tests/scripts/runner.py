@@ -1,9 +1,9 @@
-"""Conversations: commands to a model world, what the core made of each one below it.
+"""Runs golden scripts: commands to a model world, each followed by the core's expected output.
 
 A file is a sequence of blocks: one or more commands, a line of four dashes, the expected output, an empty line.
-Commands: `world`, `gateway NAME FAULT`, `edge NAME FAULT [GATEWAY]`, `think`, `obey [AGENT ...]`, `act [EDGE ...]`
-(edges do what their plans say), `run SECONDS`, `tick SECONDS`, `hold REASON`, `release`, `addresses PREFIX ...`,
-`another-had PREFIX` (a pool that is gone, under the newest number),
+Commands: `world`, `gateway NAME FAULT`, `edge NAME FAULT [GATEWAY]`, `reconcile`, `run-agents [AGENT ...]`,
+`execute-plans [EDGE ...]`, `run SECONDS`, `tick SECONDS`, `hold REASON`, `release`, `addresses PREFIX ...`,
+`fence-prefix PREFIX` (for a deleted pool, at the newest epoch),
 `delete`, `move TARGET REASON`, `leader NAME`, `status`,
 `endpoints SERVICE [GATEWAY[:starting|:terminating] ...]` (of a Local Service), `mixed` (other Services too), `manual`.
 """
@@ -55,7 +55,7 @@ def format_block(block: Block, output: str) -> str:
 
 
 class ScriptRunner:
-    """Speaks for one file; each command answers with lines."""
+    """Runs one script. Each command returns its output lines."""
 
     def __init__(self) -> None:
         self._world = ModelWorld()
@@ -65,15 +65,15 @@ class ScriptRunner:
             "world": self._new_world,
             "gateway": self._gateway,
             "edge": self._edge,
-            "think": self._reconcile,
-            "obey": self._run_agents,
-            "act": self._execute_plans,
+            "reconcile": self._reconcile,
+            "run-agents": self._run_agents,
+            "execute-plans": self._execute_plans,
             "run": self._run,
             "tick": self._tick,
             "hold": self._hold,
             "release": self._release,
             "addresses": self._addresses,
-            "another-had": self._another_had,
+            "fence-prefix": self._fence_prefix,
             "endpoints": self._endpoints,
             "mixed": self._mixed,
             "manual": self._manual,
@@ -123,12 +123,14 @@ class ScriptRunner:
             "drain": world.drain,
             "undrain": world.undrain,
         }
-        if fault in ("deaf", "obedient"):
-            world.gateways[name].applies_commands = fault == "obedient"
+        if fault in ("agent-stall", "agent-resume"):
+            world.gateways[name].applies_commands = fault == "agent-resume"
         elif fault in simple:
             simple[fault](name)
         else:
-            raise ValueError(f"no fault {fault!r}; there are: {', '.join(sorted([*simple, 'deaf', 'obedient']))}")
+            raise ValueError(
+                f"no fault {fault!r}; there are: {', '.join(sorted([*simple, 'agent-stall', 'agent-resume']))}"
+            )
         return []
 
     def _edge(self, words: list[str]) -> list[str]:
@@ -151,7 +153,7 @@ class ScriptRunner:
         self._world.change_leader(words[0])
         return []
 
-    # ---- orders ----------------------------------------------------------------------------------------------------
+    # ---- requests --------------------------------------------------------------------------------------------------
 
     def _hold(self, words: list[str]) -> list[str]:
         self._world.hold("hold: " + " ".join(words))
@@ -183,7 +185,7 @@ class ScriptRunner:
         self._world.spec = replace(self._world.spec, manual=True)
         return []
 
-    def _another_had(self, words: list[str]) -> list[str]:
+    def _fence_prefix(self, words: list[str]) -> list[str]:
         self._world.fence_prefix_for_other_pool(words[0])
         return []
 
@@ -239,7 +241,7 @@ class ScriptRunner:
             f"  {edges}; announcing: {announcing}",
         ]
 
-    # ---- answers ---------------------------------------------------------------------------------------------------
+    # ---- output ----------------------------------------------------------------------------------------------------
 
     def _transitions(self) -> list[str]:
         new, self._seen = self._world.history[self._seen :], len(self._world.history)
@@ -250,7 +252,7 @@ class ScriptRunner:
         ]
 
     def _changes(self) -> list[str]:
-        """Desired state that is different now."""
+        """The changes in desired state since the last call."""
         before, now = self._last_desired, self._world.desired
         self._last_desired = dict(now)
         lines = [f"  {key[1]}: {_format_command(value)}" for key, value in now.items() if before.get(key) != value]

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.scripts.conversation import ScriptRunner, format_block, read, run_script
+from tests.scripts.runner import ScriptRunner, format_block, read, run_script
 
 FILES = sorted(Path(__file__).parent.glob("*.txt"))
 
@@ -28,7 +28,7 @@ def test_script_files_are_in_canonical_format() -> None:
 
 def test_scenario_script_block_without_an_output_separator_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "broken.txt"
-    path.write_text("think\n")
+    path.write_text("reconcile\n")
     with pytest.raises(ValueError, match="has no line ----"):
         list(read(path))
 
