@@ -34,7 +34,7 @@ SYSTEM = (
     *_files("monitoring", "alerts"),
     *_files("notify", "sender"),
     "tests/packages/",
-    *_files("style", "apt_lists areas audit evidence from_nothing lock tiers"),
+    *_files("style", "apt_lists areas audit evidence fresh_setup lock tiers"),
     "tests/trust/",
     *_files("vm", "lab_kernel"),
     "tests/wiring/",

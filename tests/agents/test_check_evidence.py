@@ -87,14 +87,14 @@ def backend(monkeypatch):
     monkeypatch.setattr(service_checks, "run_check", connect)
 
 
-def judged(owner, standby):
+def evaluate_service(owner, standby):
     reports = {"gw-a": owner.report(), "gw-b": standby.report()}
     views = with_service({x: replace(gateway(), name=x) for x in reports}, replace(SPEC, forwards=(SSH,)), reports)
     return views, service_conditions("gw-a", views, reports)
 
 
 def would_move(owner, standby):
-    return [view.service for view in judged(owner, standby)[0].values()] == ["failing", "passing"]
+    return [view.service for view in evaluate_service(owner, standby)[0].values()] == ["failing", "passing"]
 
 
 async def test_a_rate_limit_is_found_before_the_first_pass_and_not_again_after_a_restart():
@@ -175,7 +175,7 @@ async def test_answered_clients_outrank_the_check_until_one_is_not_answered():
         for each in (one, two):  # a former owner has such records too
             each.client("requested", "answered")
         assert (await one.after(2), await two.after(100)) == ("passing", "failing")
-        views, (condition,) = judged(one, two)
+        views, (condition,) = evaluate_service(one, two)
         assert (condition.type, condition.reason) == ("ServiceDegraded", "AnswersOnlyClients")
         assert (views["gw-b"].ready, views["gw-b"].usable) == (True, True)
         two.reply = PASSED

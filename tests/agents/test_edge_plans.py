@@ -207,7 +207,7 @@ def probe_only(world: EdgeWorld) -> None:
     world.reply("gw-a", passes=False)
 
 
-def target_too(world: EdgeWorld) -> None:
+def fail_owner_and_target(world: EdgeWorld) -> None:
     world.reply("gw-b", passes=False)
     die(world)
 
@@ -218,7 +218,7 @@ def bird_is_silent(world: EdgeWorld) -> None:
     die(world)
 
 
-@pytest.mark.parametrize("happens", [session_only, probe_only, target_too, bird_is_silent])
+@pytest.mark.parametrize("happens", [session_only, probe_only, fail_owner_and_target, bird_is_silent])
 async def test_plan_is_executed_only_with_a_dead_owner_and_a_live_target(
     world: EdgeWorld, happens: Callable[[EdgeWorld], None]
 ) -> None:

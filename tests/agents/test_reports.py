@@ -90,9 +90,9 @@ async def harness() -> AsyncIterator[WriterHarness]:
     await server.close()
 
 
-def set_reports(desk: WriterHarness, epoch: int, keys: Sequence[str] = POOLS) -> None:
+def set_reports(writer_harness: WriterHarness, epoch: int, keys: Sequence[str] = POOLS) -> None:
     for key in keys:
-        desk.reports.set(key, EdgePoolReport(epoch, "gw-a"))
+        writer_harness.reports.set(key, EdgePoolReport(epoch, "gw-a"))
 
 
 async def test_a_thousand_agent_reports_are_batched_into_few_transactions(harness: WriterHarness) -> None:
@@ -162,14 +162,14 @@ async def test_report_changed_during_a_write_is_written_again(harness: WriterHar
     assert harness.pools()[1] == [*POOLS[3:5], POOLS[0]], "behind those that were not written yet"
 
 
-async def overtake(desk: WriterHarness) -> None:
+async def overtake(writer_harness: WriterHarness) -> None:
     """While an older report is under way, the urgent one takes the newer one along."""
-    desk.store.open.clear()
-    set_reports(desk, 1, POOLS[:1])
-    await desk.clock.settle()
-    set_reports(desk, 2, POOLS[:1])
-    desk.reports.set(BASE, EdgeReport("i-1"))
-    await desk.clock.settle()
+    writer_harness.store.open.clear()
+    set_reports(writer_harness, 1, POOLS[:1])
+    await writer_harness.clock.settle()
+    set_reports(writer_harness, 2, POOLS[:1])
+    writer_harness.reports.set(BASE, EdgeReport("i-1"))
+    await writer_harness.clock.settle()
 
 
 async def test_old_report_that_lands_after_a_newer_one_is_overwritten(harness: WriterHarness) -> None:

@@ -36,7 +36,7 @@ def run(host, digest="same", reset=None, *, open_firewall=False):
     return restore.restore_server(host.env, BACKUP, digest, options, "generation", reset)
 
 
-def left_at(etc, step):
+def save_progress_at(etc, step):
     Progress("same", step).save(etc)
     (etc / install.RECORD_FILE).touch()
 
@@ -45,7 +45,7 @@ def left_at(etc, step):
 @pytest.mark.parametrize("step", ["", "files", "services", "done"])
 def test_a_repeated_restore_continues_at_its_step(host, tmp_path, step, moves):
     if step:
-        left_at(tmp_path, step)
+        save_progress_at(tmp_path, step)
     with (
         pytest.raises(install.InstallConflict, match="interrupted") if step in ("files", "services") else nullcontext()
     ):
@@ -71,7 +71,7 @@ def test_a_repeated_restore_continues_at_its_step(host, tmp_path, step, moves):
 
 @pytest.mark.parametrize("step", ["files", "services", "done"])
 def test_another_backup_neither_continues_a_restore_nor_counts_as_restored(host, tmp_path, step):
-    left_at(tmp_path, step)
+    save_progress_at(tmp_path, step)
     with pytest.raises(BgplbError, match="--force") as raised:
         run(host, "another")
     assert raised.value.code == ExitCode.REFUSED
@@ -86,7 +86,7 @@ def test_a_forced_restore_checks_the_host_resets_it_and_runs_every_step(host, tm
         for name in (install.RECORD_FILE, firewall.ADDED_FILE):
             (tmp_path / name).unlink(missing_ok=True)
 
-    left_at(tmp_path, "done")
+    save_progress_at(tmp_path, "done")
     if had_rules:
         (tmp_path / firewall.ADDED_FILE).touch()
     run(host, reset=reset, open_firewall=asked)

@@ -337,10 +337,10 @@ def test_site_join_rejects_a_bundle_with_expired_certificates(site: Path, tmp_pa
 def gateway(site: Path) -> dict[str, File]:
     """The files of gw-a, which belong to whoever runs this."""
     apply(site)
-    return own(read_bundle(site.parent / "machines" / "gw-a.yaml"))
+    return files_owned_by_current_user(read_bundle(site.parent / "machines" / "gw-a.yaml"))
 
 
-def own(machine: HostBundle) -> dict[str, File]:
+def files_owned_by_current_user(machine: HostBundle) -> dict[str, File]:
     me = pwd.getpwuid(os.getuid()).pw_name
     return {name: replace_owner(file, me) for name, file in bundle_files(machine, ETC).items()}
 

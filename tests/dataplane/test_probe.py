@@ -54,7 +54,7 @@ def wire(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeEchoSocket]:
     yield made
 
 
-def a_prober(clock: Clock, hear: Callable[[ProbeState], None]) -> Prober:
+def make_prober(clock: Clock, hear: Callable[[ProbeState], None]) -> Prober:
     return Prober("wg0", "10.0.0.1", "10.0.0.2", INTERVAL_MS, clock, hear)
 
 
@@ -78,7 +78,7 @@ async def run_until_settled(
 async def test_prober_reads_pending_replies_before_evaluating_after_a_stall(wire: FakeEchoSocket) -> None:
     """Whoever asks for the word then must not hear of answers that lie in the socket as of lost ones."""
     clock, received = VirtualClock(), list[ProbeState]()
-    prober = a_prober(clock, received.append)
+    prober = make_prober(clock, received.append)
     await run_until_settled(prober, wire, clock, received)
     for _ in range(3):
         clock._now += INTERVAL_MS / 1000
@@ -92,7 +92,7 @@ async def test_prober_reads_pending_replies_before_evaluating_after_a_stall(wire
 
 async def test_prober_notifies_when_an_overdue_reply_restores_the_passing_status(wire: FakeEchoSocket) -> None:
     clock, received = VirtualClock(), list[ProbeState]()
-    prober = a_prober(clock, received.append)
+    prober = make_prober(clock, received.append)
     await run_until_settled(prober, wire, clock, received)
     clock._now += INTERVAL_MS / 1000
     prober._tick()
@@ -132,7 +132,7 @@ async def test_dead_path_is_reported_after_two_missed_probes_at_any_rtt(wire: Fa
             while not holds():
                 await asyncio.sleep(0.001)
 
-    prober = a_prober(BootClock(), hear)
+    prober = make_prober(BootClock(), hear)
     prober.start()
     in_vain: list[int] = []
     while len(in_vain) < 8:
@@ -158,9 +158,9 @@ async def test_probe_of_one_ip_version_on_a_loaded_dual_stack_tunnel_fails_after
         return Traffic(int(clock.now() * 1e6), int(clock.now() * 1e3), 0, 0)
 
     monkeypatch.setattr(probe_module.Counters, "read", bulk)
-    prober = a_prober(clock, received.append)
+    prober = make_prober(clock, received.append)
     await run_until_settled(prober, wire, clock, received)
-    prober.sibling = a_prober(clock, lambda _: None)  # misses nothing
+    prober.sibling = make_prober(clock, lambda _: None)  # misses nothing
     words = []
     for _ in range(6):
         clock._now += INTERVAL_MS / 1000

@@ -75,7 +75,7 @@ def test_reply_to_the_newest_probe_is_enough_to_pass() -> None:
     assert window.evaluate(0.556).status == "passing"
 
 
-def play(round_trip, count, cut=10**9, lost=lambda n: False):
+def simulate_path(round_trip, count, cut=10**9, lost=lambda n: False):
     """Results, sampled every 5 ms, of a path on which probe `n` takes `round_trip(n)` and order is kept."""
     window, events, last = ProbeWindow(INTERVAL, 1.0), [], 0.0
     for n in range(count):
@@ -96,7 +96,7 @@ def play(round_trip, count, cut=10**9, lost=lambda n: False):
 @pytest.mark.parametrize("round_trip", [0.001, 0.04, 0.07, 0.16, 0.3, 0.9])
 def test_probe_failure_detection_time_is_independent_of_the_round_trip_time(round_trip):
     random, jitter = Random(1), min(round_trip / 10, 0.03)
-    _, results = play(lambda n: round_trip + random.uniform(-jitter, jitter), 440, cut=400)
+    _, results = simulate_path(lambda n: round_trip + random.uniform(-jitter, jitter), 440, cut=400)
     failed_at, result = next((now, r) for now, r in results if r.status == "failing")
     assert result.last_reply_s > 399 * INTERVAL, "never before the cut"
     assert 2 * INTERVAL < failed_at - result.last_reply_s < 3 * INTERVAL + 0.006
@@ -107,13 +107,13 @@ def test_probe_failure_detection_time_is_independent_of_the_round_trip_time(roun
 
 
 def test_growing_queueing_delay_is_detected_without_failing_the_probe():
-    window, results = play(lambda n: 0.01 + min(max(n - 100, 0) * 0.04, 1.0), 200)
+    window, results = simulate_path(lambda n: 0.01 + min(max(n - 100, 0) * 0.04, 1.0), 200)
     assert not any(r.status == "failing" for _, r in results)
     assert window.delay.queued_at_s > 9
 
 
 def test_single_probe_latency_spike_is_not_mistaken_for_queueing_delay():
-    window, _ = play(lambda n: 0.5 if n == 100 else 0.001, 200)
+    window, _ = simulate_path(lambda n: 0.5 if n == 100 else 0.001, 200)
     assert window.delay.queued_at_s < 0
 
 
@@ -126,13 +126,13 @@ def test_process_stall_does_not_lengthen_the_probe_timeout():
 
 
 def test_probed_path_stays_stable_despite_occasional_loss():
-    _, results = play(lambda n: 0.02, 600, lost=lambda n: n % 40 == 39)
+    _, results = simulate_path(lambda n: 0.02, 600, lost=lambda n: n % 40 == 39)
     assert all(r.settled for now, r in results if now > 3)
     assert results[-1][1].loss == pytest.approx(1 / 40, rel=0.3)
 
 
 def test_probed_path_is_marked_stable_again_after_fifty_probe_replies_since_an_outage():
-    _, results = play(lambda n: 0.001, 200, lost=lambda n: 100 <= n < 105)
+    _, results = simulate_path(lambda n: 0.001, 200, lost=lambda n: 100 <= n < 105)
     settled_at = next(now for now, r in results if now > 103 * INTERVAL and r.settled)
     assert settled_at == pytest.approx((104 + PROBE_SETTLED_AFTER) * INTERVAL, abs=0.01)
 

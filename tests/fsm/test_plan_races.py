@@ -11,7 +11,7 @@ import pytest
 
 from fsm.pool.events import Event, PoolEvent
 from fsm.types import PoolState
-from tests.fsm.plan_accounts import unrecorded_plans
+from tests.fsm.plan_history import unrecorded_plans
 from tests.fsm.world import ModelWorld, settled
 from tests.shares import first_in_check
 
@@ -50,11 +50,11 @@ def move_to_the_third(world: ModelWorld) -> None:
         world.reconcile(Event(E.MOVE_WANTED, "move by operator", target="gw-c"))
 
 
-def no_order(_: ModelWorld) -> None:
+def no_request(_: ModelWorld) -> None:
     pass
 
 
-REQUESTS = (drain, drain_target, hold, delete, addresses, become_empty, move_to_the_third, no_order)
+REQUESTS = (drain, drain_target, hold, delete, addresses, become_empty, move_to_the_third, no_request)
 
 
 def reconcile(world: ModelWorld) -> None:
@@ -188,7 +188,7 @@ def cut(name: str) -> Action:
     return lambda world: world.power_cut(name)
 
 
-def act(world: ModelWorld) -> None:
+def execute_plans(world: ModelWorld) -> None:
     world.execute_plans()
 
 
@@ -216,7 +216,7 @@ def test_leader_and_edge_racing_to_the_second_plan_agree_on_its_epoch(leader: li
     Each step of the leader, of the edge and of fate before, between and behind each of the others.
     """
     ways, late_start = Counter[tuple[bytes, bool]](), after(START, delay_reports)
-    for whole in merges([cut("gw-a"), cut("gw-b")], [act, act, deliver_reports], leader):
+    for whole in merges([cut("gw-a"), cut("gw-b")], [execute_plans, execute_plans, deliver_reports], leader):
         passed = list(accumulate(whole, after, initial=late_start))
         ways[passed[-1], any(epoch(world) == 2 for world in passed)] += 1
     met = 0
@@ -224,7 +224,7 @@ def test_leader_and_edge_racing_to_the_second_plan_agree_on_its_epoch(leader: li
         world: ModelWorld = pickle.loads(end)
         deliver_reports(world)
         world.run(3, step_s=3.0)
-        assert_converged(world, no_order)
+        assert_converged(world, no_request)
         assert world.machine.owner == "gw-c"
         # A leader that saw both of them dead before it had moved anything does not come by way of the chain.
         assert not by_chain or world.machine.epoch == 3, world.history

@@ -308,7 +308,7 @@ def test_plan_replaced_while_the_edge_executed_it_is_still_adopted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("carried_out", "told_of"),
+    ("carried_out", "expected_epoch"),
     [
         ((Plan("gw-b", 8, 6),), 8),
         ((Plan("gw-b", 8, 6), Plan("gw-c", 9, 7)), 8),
@@ -317,10 +317,10 @@ def test_plan_replaced_while_the_edge_executed_it_is_still_adopted() -> None:
         ((Plan("gw-b", 4, 3),), None),
         ((Plan("gw-b", 10, 6),), None),
     ],
-    ids=["one", "the oldest first", "of a chain its end", "told already", "too old to know", "in force"],
+    ids=["one", "the oldest first", "of a chain its end", "already recorded", "too old to know", "in force"],
 )
 def test_superseded_event_is_raised_only_for_unrecorded_executed_plans(
-    carried_out: tuple[Plan, ...], told_of: int | None
+    carried_out: tuple[Plan, ...], expected_epoch: int | None
 ) -> None:
     world = settled()
     record = replace(world.machine, epoch=10, plan=(), plans_told=(5, 7))
@@ -329,7 +329,7 @@ def test_superseded_event_is_raised_only_for_unrecorded_executed_plans(
     report = replace(report, epoch=10, carried_out=carried_out)
     event = next_event(record, replace(world.view(), edge_reports={"edge-1": report}))
     found = event.epoch if event is not None and event.name == E.PLAN_SUPERSEDED else None
-    assert found == told_of
+    assert found == expected_epoch
 
 
 def test_list_of_recorded_plan_epochs_drops_the_oldest() -> None:

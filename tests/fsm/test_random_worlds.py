@@ -15,7 +15,7 @@ from fsm.pool.table import DEADLINES_MS
 from fsm.pool.view import all_edges_fresh, may_split
 from fsm.types import PoolState
 from tests.fake_agents import SETTLE_S
-from tests.fsm.plan_accounts import unrecorded_plans
+from tests.fsm.plan_history import unrecorded_plans
 from tests.fsm.world import ModelWorld
 
 S, E = PoolState, PoolEvent

@@ -41,7 +41,7 @@ def folder_errors(made: Json) -> tuple[Problem, ...]:
     return read_intent({"a.yaml": yaml.safe_dump(made).encode(), "b.yaml": other.encode()}, "folder").problems
 
 
-def same(message: str, problem: Problem) -> bool:
+def is_same_error(message: str, problem: Problem) -> bool:
     """Whether both say the same of the same field. A rule can't name an entry of a list or mapping, nor count in it."""
     field, _, text = message.partition(": ")
     problem = replace(problem, field=re.sub(r"\.matchLabels\..*", ".matchLabels", problem.field))
@@ -81,7 +81,7 @@ def test_api_server_rejects_bad_manifests_with_the_folders_messages(api: Control
         assert API_MESSAGES[label] in result[0]
     else:
         assert len(result) == 1, result
-        assert same(result[0], folder_errors(made)[0]), f"{result[0]}\n{folder_errors(made)[0]}"
+        assert is_same_error(result[0], folder_errors(made)[0]), f"{result[0]}\n{folder_errors(made)[0]}"
 
 
 ACCEPTED = FORMS | {entry: with_addresses(entry) for entry in ADDRESSES}
@@ -119,7 +119,7 @@ BEYOND = {"integer": (-1, 2**40), "string": ("", "Ä b", "x" * 300), "array": ([
 """By type what hardly any field takes."""
 
 
-def wrong(kind: str) -> Iterator[tuple[str, Any]]:
+def invalid_values(kind: str) -> Iterator[tuple[str, Any]]:
     """Each field of a kind with each value that it may not take."""
     model = next(each.spec for each in KINDS if each.name == kind)
     for path, field in fields(model_schema(model), "spec"):
@@ -155,11 +155,13 @@ def test_api_server_and_folder_validate_every_field_alike(api: ControlPlane, kin
     good = yaml.safe_load(text)
     assert refusals(api, good) == []
     tried, odd = 0, []
-    for path, value in wrong(kind):
+    for path, value in invalid_values(kind):
         made = put(good, path, value)
         result, said = refusals(api, made), folder_errors(made)
         tried += 1
-        agree = any(same(one, each) for one in result for each in said) or (value == "x" * 300 and result and said)
+        agree = any(is_same_error(one, each) for one in result for each in said) or (
+            value == "x" * 300 and result and said
+        )
         if (result or said) and not agree:
             odd.append(f"{path} = {value!r:.20}: {result} / {[str(each) for each in said]}")
     assert tried > 20

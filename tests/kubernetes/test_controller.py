@@ -60,7 +60,7 @@ async def config(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterato
         yield request.getfixturevalue("real").kubeconfig()
 
 
-async def asked(operator: Operator, request: dict[str, str]) -> Any:
+async def query_orchestrator(operator: Operator, request: dict[str, str]) -> Any:
     """What orch-1 answers at its socket."""
     return await asyncio.to_thread(query_admin, operator.orchestrators.folder / "orch-1" / "orch-1.sock", request)
 
@@ -254,7 +254,7 @@ async def test_pool_is_removed_on_deletion_but_not_when_its_object_vanishes(oper
     await operator.delete(POOLS, "mail")
     await operator.until(POOLS, "mail", lambda found: found is None, "it is gone")
     assert KEYS.spec("EIPPool", "mail") not in operator.orchestrators.world.server.items
-    (deleted,) = (await asked(operator, {"cmd": "dump", "history": 1}))["deleted"]
+    (deleted,) = (await query_orchestrator(operator, {"cmd": "dump", "history": 1}))["deleted"]
     assert (deleted["name"], deleted["history"][0]["cause"]) == ("mail", "deleted through the Kubernetes API")
     await operator.delete_unseen(POOLS, "web")
     await asyncio.sleep(2)
@@ -302,7 +302,7 @@ async def test_a_pool_is_announced_while_a_service_has_an_address_of_it(operator
     await operator.serve("192.0.2.10")
     found = await operator.until(POOLS, "web", lambda found: ready(found) == "ActiveHealthy", "somebody does")
     assert found["status"].get("addressesUsed") == 1
-    result = await asked(operator, {"cmd": "addresses", "pool": "web"})
+    result = await query_orchestrator(operator, {"cmd": "addresses", "pool": "web"})
     assert result["addresses"] == [{"address": "192.0.2.10", "services": ["default/shop"], "reserved": ""}]
     await operator.api.call("DELETE", f"{OURS.path}/shop")
     await operator.until(POOLS, "web", lambda found: ready(found) == "Idle", "and nobody again")
@@ -364,7 +364,7 @@ async def test_loss_of_all_api_objects_deletes_no_pool(operator_on_fake_api: tup
     await server.forget()
     problem = "not in this replica's manifests: EIPPool/web"
     async with asyncio.timeout(30):
-        while problem not in " ".join((await asked(operator, {"cmd": "status"})).get("problems", ())):
+        while problem not in " ".join((await query_orchestrator(operator, {"cmd": "status"})).get("problems", ())):
             await asyncio.sleep(0.1)
     await asyncio.sleep(2)  # a wrong deletion would happen meanwhile
     assert operator.orchestrators.state()[0] == "ActiveHealthy"
@@ -386,7 +386,7 @@ def huge_service(number: int) -> msgspec.Raw:
     return msgspec.Raw(text.replace('"DEEP"', '{"f:a":' * 9000 + "{}" + "}" * 9000).encode())
 
 
-async def told_s(operator: Operator, tries: int) -> float:
+async def annotation_delay_s(operator: Operator, tries: int) -> float:
     """The shortest time until a Service that names a pool is told to MetalLB."""
     took = []
     for number in range(tries):
@@ -408,10 +408,10 @@ async def test_huge_services_barely_delay_other_services(
 ) -> None:
     async with operating(real.kubeconfig(), tmp_path, monkeypatch) as operator:
         await operator.serving()
-        usual_s = await told_s(operator, 3)
+        usual_s = await annotation_delay_s(operator, 3)
         for number in range(6):
             await operator.api.call("POST", OURS.path, body=huge_service(number))
-        among_s = await told_s(operator, 3)
+        among_s = await annotation_delay_s(operator, 3)
         for number in range(6):
             await operator.delete(OURS, f"monster-{number}")
     print(f"annotating a Service: {among_s * 1000:.0f} ms among huge Services, {usual_s * 1000:.0f} ms without them")
@@ -426,12 +426,12 @@ async def test_huge_services_do_not_block_the_controller(
         await operator.serving()
         for number in range(6):
             await operator.api.call("POST", OURS.path, body=huge_service(number))
-        await told_s(operator, 1)
-        status = await asked(operator, {"cmd": "status"})
+        await annotation_delay_s(operator, 1)
+        status = await query_orchestrator(operator, {"cmd": "status"})
         assert not status.get("problems")
         await operator.start("orch-2")
         await operator.orchestrators.kill("orch-1")
-        await told_s(operator, 1)
+        await annotation_delay_s(operator, 1)
         for number in range(6):
             await operator.delete(OURS, f"monster-{number}")
 

@@ -22,7 +22,7 @@ from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.fake_api import refusal
 from tests.kubernetes.kubectl import GROUP, METALLB, OURS, WEB, Operator, ready
 from tests.kubernetes.proxy import proxied
-from tests.kubernetes.test_controller import asked, condition_of, delete_all_objects, operating
+from tests.kubernetes.test_controller import condition_of, delete_all_objects, operating, query_orchestrator
 from tests.leader.model import KEYS, other
 
 WEBHOOKS = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations"
@@ -62,7 +62,7 @@ async def test_a_broken_metallb_webhook_is_reported_and_delays_no_status(
             await operator.until(
                 POOLS, "web", lambda found: condition_of(found, "Allocatable") == "False WriteFailed", "shown"
             )
-            assert "failed calling webhook" in str((await asked(operator, {"cmd": "status"}))["problems"])
+            assert "failed calling webhook" in str((await query_orchestrator(operator, {"cmd": "status"}))["problems"])
             port.listen()
             owner = operator.orchestrators.state()[1] or ""
             operator.orchestrators.world.power_cut(owner)
@@ -157,7 +157,7 @@ async def test_node_maintenance_moves_the_pool_by_planned_moves(
     await kubectl(f"uncordon {second}")
     await kubectl(f"label node {first} {node_lifecycle.EXCLUDE_LABEL}=")
     await owned_by(operator, second)
-    history = json.dumps(await asked(operator, {"cmd": "dump", "history": 100}))
+    history = json.dumps(await query_orchestrator(operator, {"cmd": "dump", "history": 100}))
     assert all(f"Node is {cause}" in history for cause in ("NotReady", "cordoned", "excluded"))
     assert "FailureDetected" not in history
 

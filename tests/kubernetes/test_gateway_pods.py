@@ -20,7 +20,7 @@ HOOKS = "--set=uninstallHooks=true"
 HOST = NodeFiles(Path("/host"))
 
 
-def one(kind: str, name: str, *options: str) -> dict[str, Any]:
+def chart_object(kind: str, name: str, *options: str) -> dict[str, Any]:
     (found,) = (each for each in objects(SERVER, *options) if (each["kind"], each["metadata"]["name"]) == (kind, name))
     return found
 
@@ -31,7 +31,7 @@ def hooks() -> list[dict[str, Any]]:
 
 
 def test_gateway_pod_has_minimal_privileges() -> None:
-    pod = one("DaemonSet", "gateway")["spec"]["template"]["spec"]
+    pod = chart_object("DaemonSet", "gateway")["spec"]["template"]["spec"]
     (_, bird), (agent,) = pod["initContainers"], pod["containers"]
     assert bird["restartPolicy"] == "Always", "BIRD must outlast the handover"
     assert pod["automountServiceAccountToken"] is False
@@ -51,7 +51,7 @@ def test_gateway_pod_has_minimal_privileges() -> None:
 
 @pytest.mark.parametrize("name", ["gateway", "enrolment"])
 def test_only_an_init_container_sees_the_nodes_etc_and_cannot_write_it(name: str) -> None:
-    pod = one("DaemonSet", name)["spec"]["template"]["spec"]
+    pod = chart_object("DaemonSet", name)["spec"]["template"]["spec"]
     (etc,) = (each for each in pod["volumes"] if each.get("hostPath", {}).get("path", "").startswith("/etc"))
     assert etc["hostPath"] == {"path": "/etc", "type": "Directory"}
     users = [
@@ -77,20 +77,24 @@ def test_helm_renders_the_uninstaller_for_a_cluster_unless_it_is_turned_off(kube
 
 def test_chart_values_give_a_valid_gateway_config_and_changing_them_restarts_the_pods(tmp_path: Path) -> None:
     (values := tmp_path / "values.yaml").write_text("gateways: {config: {marks: {mask: 0xf0000000}}}")
-    (shared := tmp_path / "shared.yaml").write_text(one("ConfigMap", "gateway", f"-f{values}")["data"]["shared.yaml"])
+    (shared := tmp_path / "shared.yaml").write_text(
+        chart_object("ConfigMap", "gateway", f"-f{values}")["data"]["shared.yaml"]
+    )
     _, config = node_config(shared, HOST, "gw-a", "10.10.0.11", (), public=False)
     assert (config.etcd.endpoints, config.marks.mask) == (("https://203.0.113.10:2379",), 0xF000_0000)
-    assert one("DaemonSet", "gateway", f"-f{values}")["spec"] != one("DaemonSet", "gateway")["spec"]
+    assert chart_object("DaemonSet", "gateway", f"-f{values}")["spec"] != chart_object("DaemonSet", "gateway")["spec"]
 
 
 def test_gateway_pods_readiness_probe_targets_the_metrics_listen_address() -> None:
     monitored = "--set=podMonitor.enabled=true"
     for options, host in (((), "127.0.0.1"), ((monitored,), None)):
-        (agent,) = one("DaemonSet", "gateway", *options)["spec"]["template"]["spec"]["containers"]
+        (agent,) = chart_object("DaemonSet", "gateway", *options)["spec"]["template"]["spec"]["containers"]
         probe = agent["readinessProbe"]["httpGet"]
         assert (probe["path"], probe.get("host"), agent["ports"][0]["containerPort"]) == ("/standbyz", host, PORT)
         assert ("--public-metrics" in agent["command"]) == (host is None)
-    assert one("PodMonitor", "gateway", monitored)["spec"]["namespaceSelector"] == {"matchNames": ["bgplb-nodes"]}
+    assert chart_object("PodMonitor", "gateway", monitored)["spec"]["namespaceSelector"] == {
+        "matchNames": ["bgplb-nodes"]
+    }
 
 
 def test_chart_renders_no_gateway_or_cleanup_workloads_when_agents_run_on_the_hosts() -> None:
@@ -110,7 +114,7 @@ def test_chart_uninstall_hooks_stop_the_gateway_pods_before_purging_the_nodes() 
 
 async def test_chart_uninstall_reports_a_dead_node_and_finishes_without_it(kubernetes: ControlPlane) -> None:
     namespace = "gateway-pods"
-    text = json.dumps([*hooks(), one("DaemonSet", "gateway"), one("DaemonSet", "enrolment")])
+    text = json.dumps([*hooks(), chart_object("DaemonSet", "gateway"), chart_object("DaemonSet", "enrolment")])
     # Controllers may be running: they must neither adopt this test's pods nor make any.
     text = text.replace('name": "bgplb-', 'name": "unused-').replace("example.net/gateway", "example.net/unused")
     text = text.replace('"backoffLimit"', '"suspend": true, "backoffLimit"')

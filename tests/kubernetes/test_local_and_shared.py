@@ -16,7 +16,7 @@ from orchestrator.kube.status import status_writer
 from tests.kubernetes.fake_api import refusal
 from tests.kubernetes.kubectl import GROUP, WEB, ready
 from tests.kubernetes.proxy import proxied
-from tests.kubernetes.test_controller import asked, condition_of, operating, real  # noqa: F401 - `real` is a fixture
+from tests.kubernetes.test_controller import condition_of, operating, query_orchestrator, real  # noqa: F401 - `real` is a fixture
 from tests.leader.model import KEYS, other
 
 OURS, PODS = SERVICES.in_namespace("kube-public"), SLICES.in_namespace("kube-public")
@@ -73,7 +73,9 @@ async def test_a_pool_follows_the_endpoints_of_a_local_service(site):
     await serve(operator, "shop", "192.0.2.10", 80, externalTrafficPolicy="Local")
     await operator.serving()
     await wait_for_served(operator, "shop", "False EndpointsUnknown")
-    assert "may not list and watch endpointslices" in str((await asked(operator, {"cmd": "status"}))["problems"])
+    assert "may not list and watch endpointslices" in str(
+        (await query_orchestrator(operator, {"cmd": "status"}))["problems"]
+    )
 
     proxy.refuse = lambda _: None
     await wait_for_served(operator, "shop", "False NoEndpointOnAnyGateway")

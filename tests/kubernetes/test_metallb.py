@@ -63,7 +63,7 @@ def reason(pool: Any, kind: str) -> str:
     return next((each["reason"] for each in conditions if each["type"] == kind), "")
 
 
-def uses(count: int) -> Callable[[Any], bool]:
+def reports_addresses_used(count: int) -> Callable[[Any], bool]:
     """Whether a pool says that so many of its addresses are in use."""
     return lambda pool: pool.get("status", {}).get("addressesUsed") == count
 
@@ -89,7 +89,7 @@ async def test_specification_manifests_give_the_service_its_address(operator: Op
     given = f"{EDGE_GATEWAY}---\n{POOL}---\n{SERVICE}"
     await asyncio.to_thread(cluster.kubectl, "apply", "-f", "-", given=given)
     await operator.until(INGRESS, "public-ingress", lambda found: address(found) == "192.0.2.10", "it is given")
-    pool = await operator.until(POOLS, "external-ip-pool-1", uses(1), "it is counted")
+    pool = await operator.until(POOLS, "external-ip-pool-1", reports_addresses_used(1), "it is counted")
     assert pool["status"]["addressesFree"] == 63
     assert pool["status"]["metallbPool"] == "metallb-system/external-ip-pool-1"
     made = await operator.get(METALLB, "external-ip-pool-1")
@@ -211,7 +211,7 @@ async def test_pending_service_gets_a_condition_and_one_event(operator: Operator
     await operator.until(OURS, "second", lambda found: not reason(found, WAITING), "there is nothing more to say")
 
 
-async def has(operator: Operator, name: str, wanted: str) -> None:
+async def wait_for_address(operator: Operator, name: str, wanted: str) -> None:
     """Wait until that Service has this address, and asks for it by name from then on."""
     await operator.until(OURS, name, lambda found: address(found) == wanted, f"{name} has {wanted}")
     kept = f"{name} keeps it"
@@ -228,15 +228,15 @@ async def test_recreated_service_gets_its_old_address_and_reservations_and_exclu
     await operator.apply(POOLS, "web", picky)
     for number, name in enumerate(("first", "second")):
         await serve(operator, name, "web")
-        await has(operator, name, f"192.0.2.{(1, 3)[number]}")
+        await wait_for_address(operator, name, f"192.0.2.{(1, 3)[number]}")
     for name in ("first", "second"):
         await operator.api.call("DELETE", f"{OURS.path}/{name}")
     await operator.until(POOLS, "web", lambda found: len(found["status"].get("released", ())) == 2, "both are known")
     await serve(operator, "second", "web")
-    await has(operator, "second", "192.0.2.3")
+    await wait_for_address(operator, "second", "192.0.2.3")
     await serve(operator, "own", "web")
-    await has(operator, "own", "192.0.2.2")
-    found = await operator.until(POOLS, "web", uses(2), "both are counted")
+    await wait_for_address(operator, "own", "192.0.2.2")
+    found = await operator.until(POOLS, "web", reports_addresses_used(2), "both are counted")
     assert found["status"]["addressesFree"] == 3
 
 
@@ -254,7 +254,7 @@ async def test_service_that_requests_another_address_gets_it_and_loses_the_pinni
     await operator.apply(GROUPS, "group", GROUP)
     await operator.apply(POOLS, "web", pool_of("192.0.2.0/29"))
     await serve(operator, "shop", "web")
-    await has(operator, "shop", "192.0.2.0")
+    await wait_for_address(operator, "shop", "192.0.2.0")
     await operator.api.call("PATCH", f"{OURS.path}/shop", body=change, content="application/merge-patch+json")
     found = await operator.until(OURS, "shop", lambda found: address(found) == "192.0.2.5", "it has the new address")
     assert ADDRESSES_ANNOTATION not in annotations(found)
@@ -264,7 +264,7 @@ async def test_removed_prefix_is_released_after_its_last_service(operator: Opera
     await operator.apply(GROUPS, "group", GROUP)
     await operator.apply(POOLS, "web", pool_of("192.0.2.0/30"))
     await serve(operator, "last", "web")
-    await has(operator, "last", "192.0.2.0")
+    await wait_for_address(operator, "last", "192.0.2.0")
     await operator.apply(POOLS, "web", pool_of("192.0.2.4/30"))
     shrinking = await operator.until(POOLS, "web", lambda found: reason(found, "Shrinking"), "it says so")
     assert "192.0.2.0/30 will be removed once no Service uses it; used by: default/last" in json.dumps(
@@ -317,7 +317,7 @@ async def test_idle_cluster_of_twenty_pools_and_fifty_services_causes_no_write(o
     for n in range(50):
         await serve(operator, f"shop-{n}", f"pool-{n % 20}")
     for n in range(20):
-        await operator.until(POOLS, f"pool-{n}", uses(3 if n < 10 else 2), "all are counted")
+        await operator.until(POOLS, f"pool-{n}", reports_addresses_used(3 if n < 10 else 2), "all are counted")
     before: dict[str, str] = {}
     async with asyncio.timeout(40):  # MetalLB has still to tell all Services what they have already
         while (now := await state(operator)) != before:

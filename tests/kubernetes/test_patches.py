@@ -53,37 +53,37 @@ NOW, LATER = "2030-03-17T10:00:00Z", "2030-03-17T11:00:00Z"
 class Api:
     """A fake API server: it keeps what is applied, and makes up the rest."""
 
-    shelves: dict[str, dict[str, Object]] = field(default_factory=dict)
+    by_kind: dict[str, dict[str, Object]] = field(default_factory=dict)
     absent: str = ""
 
-    def shelf(self, resource: Resource) -> dict[str, Object]:
-        return self.shelves.setdefault(resource.kind, {})
+    def objects_of(self, resource: Resource) -> dict[str, Object]:
+        return self.by_kind.setdefault(resource.kind, {})
 
     def present(self) -> ClusterObjects:
         return ClusterObjects(
             METALLB,
             ("MetalLBAbsent", self.absent) if self.absent else ("", ""),
-            *(self.shelf(each) for each in (POOLS, GROUPS, PEERS, ROUTES, METALLB)),
+            *(self.objects_of(each) for each in (POOLS, GROUPS, PEERS, ROUTES, METALLB)),
         )
 
     def make(self, resource: Resource, name: str, spec: dict[str, Any] | None = None, **metadata: Any) -> None:
         head = Metadata(name=name, uid=f"uid-{name}", generation=3, **metadata)
-        self.shelf(resource)[name] = Object(head, spec or {})
+        self.objects_of(resource)[name] = Object(head, spec or {})
 
-    def take(self, write: Write) -> None:
-        shelf = self.shelf(write.resource)
+    def apply_write(self, write: Write) -> None:
+        stored = self.objects_of(write.resource)
         if write.body is None:
-            assert shelf.pop(write.name).metadata.uid == write.uid
+            assert stored.pop(write.name).metadata.uid == write.uid
             return
-        if write.name not in shelf:
+        if write.name not in stored:
             assert not write.subresource
             self.make(write.resource, write.name)
-        found, body = shelf[write.name], write.body
+        found, body = stored[write.name], write.body
         given = {name: tuple(v) if isinstance(v, list) else v for name, v in body.get("metadata", {}).items()}
         metadata = msgspec.structs.replace(found.metadata, **given)
-        shelf[write.name] = Object(metadata, found.spec | body.get("spec", {}), body.get("status", found.status))
+        stored[write.name] = Object(metadata, found.spec | body.get("spec", {}), body.get("status", found.status))
         if metadata.deletion_timestamp is not None and not metadata.finalizers:
-            del shelf[write.name]
+            del stored[write.name]
 
 
 def cache_with(*puts: tuple[Key, object | None]) -> StoreCache:
@@ -121,7 +121,7 @@ def apply_plan(api: Api, found: StoreCache, now: str = NOW, **beside: Any) -> li
     for look, name in ((patches.for_pool, "web"), (patches.for_group, "group"), (patches.for_peer, "gw-a")):
         while write := next(iter(look(name, found, api.present(), about)), None):
             done.append(write)
-            api.take(write)
+            api.apply_write(write)
             assert len(done) < 30, "it never comes to rest"
     return done
 
@@ -144,7 +144,7 @@ def events(done: Iterable[Write]) -> list[tuple[str, str]]:
 
 def test_pool_status_and_route_object_have_all_fields() -> None:
     api, _ = started()
-    pool, route = api.shelf(POOLS)["web"], api.shelf(ROUTES)["web"]
+    pool, route = api.objects_of(POOLS)["web"], api.objects_of(ROUTES)["web"]
     assert pool.metadata.finalizers == (FINALIZER,)
     assert {name: pool.status[name] for name in ("observedGeneration", "owner", "addressesUsed", "addressesFree")} == {
         "observedGeneration": 3, "owner": "gw-a", "addressesUsed": 3, "addressesFree": 61,
@@ -164,12 +164,12 @@ def test_pool_status_and_route_object_have_all_fields() -> None:
 
 def test_tunnel_peer_object_has_all_fields() -> None:
     api, _ = started()
-    peer = api.shelf(PEERS)["gw-a"]
+    peer = api.objects_of(PEERS)["gw-a"]
     assert peer.spec == {"gatewayRef": "group", "nodeName": "gw-a"}
     assert peer.status["publicKey"] == "k"
     edge = {"name": "edge-1", "address": "10.77.0.1", "handshake": "Fresh", "bgp": "ESTABLISHED"}
     assert peer.status["edges"] == [edge]
-    assert api.shelf(GROUPS)["group"].status["gateways"] == 2
+    assert api.objects_of(GROUPS)["group"].status["gateways"] == 2
 
 
 def test_unchanged_state_plans_no_api_write() -> None:
@@ -181,7 +181,7 @@ def test_pool_conditions_last_transition_time_changes_only_with_its_status() -> 
     api, found = started()
     commit(found, (MachineKey("pool", "web"), replace(RECORD, state="Stranded")))
     apply_plan(api, found, LATER)
-    times = {each["type"]: each["lastTransitionTime"] for each in api.shelf(POOLS)["web"].status["conditions"]}
+    times = {each["type"]: each["lastTransitionTime"] for each in api.objects_of(POOLS)["web"].status["conditions"]}
     assert (times["Ready"], times["Progressing"]) == (LATER, NOW)
 
 
@@ -208,28 +208,28 @@ def test_manual_failover_does_not_mark_a_pool_degraded() -> None:
     api, found = started()
     commit(found, (MachineKey("pool", "web"), replace(RECORD, conditions=(Condition(MANUAL, "ByOrderOnly", "so"),))))
     assert events(apply_plan(api, found)) == []
-    assert conditions(api.shelf(POOLS)["web"])["Degraded"] == ("False", "ActiveHealthy")
+    assert conditions(api.objects_of(POOLS)["web"])["Degraded"] == ("False", "ActiveHealthy")
 
 
 def test_rejected_pool_edit_sets_a_condition_and_the_pool_stays_ready() -> None:
     api, found = started()
     said = {("EIPPool", "web"): ("spec.addresses[0]: a prefix",)}
     assert events(apply_plan(api, found, problems=said)) == [("Warning", "Refused")]
-    assert conditions(api.shelf(POOLS)["web"])["Ready"] == ("True", "ActiveHealthy")
-    assert conditions(api.shelf(POOLS)["web"])["Degraded"] == ("True", "Refused")
+    assert conditions(api.objects_of(POOLS)["web"])["Ready"] == ("True", "ActiveHealthy")
+    assert conditions(api.objects_of(POOLS)["web"])["Degraded"] == ("True", "Refused")
 
 
 def test_metallb_pool_mirrors_our_prefixes_and_drift_is_reverted() -> None:
     api, found = started()
-    pool = api.shelf(METALLB)["web"]
+    pool = api.objects_of(METALLB)["web"]
     assert (pool.spec["addresses"], pool.spec["autoAssign"], pool.metadata.labels) == (
         ["192.0.2.0/26"],
         False,
         MANAGED_LABELS,
     )
-    api.shelf(METALLB)["web"] = Object(pool.metadata, pool.spec | {"addresses": ["198.51.100.0/24"]})
+    api.objects_of(METALLB)["web"] = Object(pool.metadata, pool.spec | {"addresses": ["198.51.100.0/24"]})
     assert [write.resource for write in apply_plan(api, found)] == [METALLB]
-    assert api.shelf(METALLB)["web"].spec == pool.spec
+    assert api.objects_of(METALLB)["web"].spec == pool.spec
 
 
 def test_foreign_metallb_pool_is_not_written_and_is_reported() -> None:
@@ -237,7 +237,7 @@ def test_foreign_metallb_pool_is_not_written_and_is_reported() -> None:
     api.make(POOLS, "web")
     api.make(METALLB, "web", {"addresses": ["198.51.100.0/24"]})
     assert METALLB not in {write.resource for write in apply_plan(api, found)}
-    assert conditions(api.shelf(POOLS)["web"])["Allocatable"] == ("False", "ForeignPool")
+    assert conditions(api.objects_of(POOLS)["web"])["Allocatable"] == ("False", "ForeignPool")
 
 
 def test_metallb_pool_gets_deduplicated_selectors() -> None:
@@ -279,27 +279,27 @@ def test_pool_is_ready_but_not_allocatable_without_metallb() -> None:
     api, found = Api(absent="MetalLB is not installed here"), settled()
     api.make(POOLS, "web")
     apply_plan(api, found)
-    assert conditions(api.shelf(POOLS)["web"])["Allocatable"] == ("False", "MetalLBAbsent")
-    assert conditions(api.shelf(POOLS)["web"])["Ready"] == ("True", "ActiveHealthy")
+    assert conditions(api.objects_of(POOLS)["web"])["Allocatable"] == ("False", "MetalLBAbsent")
+    assert conditions(api.objects_of(POOLS)["web"])["Ready"] == ("True", "ActiveHealthy")
 
 
 def test_deleted_pool_is_finalized_once_its_records_are_gone() -> None:
     api, found = started()
-    pool = api.shelf(POOLS)["web"]
+    pool = api.objects_of(POOLS)["web"]
     going = msgspec.structs.replace(pool.metadata, deletion_timestamp=LATER)
-    api.shelf(POOLS)["web"] = Object(going, pool.spec, pool.status)
+    api.objects_of(POOLS)["web"] = Object(going, pool.spec, pool.status)
     commit(found, (SpecKey("EIPPool", "web"), replace(WEB, deleted=True)))
     apply_plan(api, found)
-    assert api.shelf(POOLS) and api.shelf(METALLB), "an edge may still send to it"
+    assert api.objects_of(POOLS) and api.objects_of(METALLB), "an edge may still send to it"
     commit(found, (SpecKey("EIPPool", "web"), None), (MachineKey("pool", "web"), None))
     assert [(write.resource, write.body is None) for write in apply_plan(api, found)] == [
         (METALLB, True), (POOLS, False), (ROUTES, True),
     ]  # fmt: skip
-    assert not api.shelf(POOLS)
+    assert not api.objects_of(POOLS)
 
 
 def test_emptied_etcd_leaves_the_metallb_pool_addresses_and_the_pool_finalizer_in_place() -> None:
     api, _ = started()
     apply_plan(api, cache_with())
-    assert api.shelf(METALLB)["web"].spec["addresses"] == ["192.0.2.0/26"]
-    assert api.shelf(POOLS)["web"].metadata.finalizers == (FINALIZER,)
+    assert api.objects_of(METALLB)["web"].spec["addresses"] == ["192.0.2.0/26"]
+    assert api.objects_of(POOLS)["web"].metadata.finalizers == (FINALIZER,)

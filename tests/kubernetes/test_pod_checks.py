@@ -12,7 +12,7 @@ from orchestrator.kube.api.resources import PEERS
 from orchestrator.kube.inputs import node_lifecycle
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.kubectl import OURS, Operator
-from tests.kubernetes.test_controller import asked
+from tests.kubernetes.test_controller import query_orchestrator
 from tests.kubernetes.test_existing_cluster import nodes, operator, owned_by  # noqa: F401 - fixtures
 from tests.leader.model import KEYS, other
 
@@ -61,7 +61,7 @@ async def test_pool_leaves_a_gateway_that_cannot_reach_pods_and_returns_only_as_
         world.lan[name] = NodeReport(f"i-{name}", True, cluster=found)
     await owned_by(operator, second)
     await operator.until(PEERS, first, lambda found: "cannot reach the pods on worker" in str(found), "the cause")
-    assert "FailureDetected" not in json.dumps(await asked(operator, {"cmd": "dump", "history": 100}))
+    assert "FailureDetected" not in json.dumps(await query_orchestrator(operator, {"cmd": "dump", "history": 100}))
     world.power_cut(second)
     await orchestrators.until(lambda: orchestrators.state() == ("ActiveHealthy", first), "it has failed over")
     local = json.dumps({"spec": {"externalTrafficPolicy": "Local"}})

@@ -43,7 +43,9 @@ OTHERS = (
 )
 
 
-def may(cluster: ControlPlane, account: str, verb: str, resource: Resource, part: str = "", name: str = "") -> bool:
+def is_allowed(
+    cluster: ControlPlane, account: str, verb: str, resource: Resource, part: str = "", name: str = ""
+) -> bool:
     """What the authorizer says to a call of the account NAMESPACE:NAME."""
     group = resource.api_version.rpartition("/")[0].partition("/")[0]
     call = {"group": group, "resource": resource.plural, "subresource": part, "verb": verb, "name": name}
@@ -73,7 +75,7 @@ def test_service_accounts_have_exactly_the_permissions_they_need(
     parts = ("", *dict.fromkeys(["status", *(part for _, part in needed if part)]))
     for resource, part, verb in itertools.product(resources, parts, VERBS):
         wanted = verb in needed.get((resource, part), ())
-        if may(accounts, account, verb, resource, part) != wanted:
+        if is_allowed(accounts, account, verb, resource, part) != wanted:
             wrong.append(f"{verb} {resource.path}/{part} is {'refused' if wanted else 'allowed'}")
     assert wrong == []
 
@@ -85,6 +87,6 @@ def test_only_the_enroller_may_approve_or_sign_csrs_and_only_for_the_bgplb_signe
     allowed = {
         (account, name)
         for account, name, verb in itertools.product(people, names, ("approve", "sign"))
-        if may(accounts, account, verb, signers, name=name)
+        if is_allowed(accounts, account, verb, signers, name=name)
     }
     assert allowed == {("bgplb-system:bgplb-enroller", SIGNER)}

@@ -20,7 +20,7 @@ def text(metadata: dict[str, Any], spec: dict[str, Any], status: dict[str, Any])
     return json.dumps(value, separators=(",", ":")).encode()
 
 
-def normal() -> bytes:
+def typical_service() -> bytes:
     """With what kubectl and controllers leave on a Service."""
     written = {"manager": "kubectl", "fieldsV1": {"f:spec": {f"f:{n}": {} for n in range(40)}}}
     annotations = {POOL_ANNOTATION: "web", "kubectl.kubernetes.io/last-applied-configuration": "x" * 800}
@@ -41,7 +41,7 @@ HOSTILE: dict[str, Callable[[int], bytes]] = {
 }
 
 
-def handled(data: bytes) -> Service:
+def process_service(data: bytes) -> Service:
     """All that a Service goes through."""
     found = read_service(data)
     used = AddressesInUse()
@@ -56,7 +56,7 @@ def took_s(data: bytes, times: int) -> float:
     for _ in range(10):
         begin = time.thread_time()
         for _ in range(times):
-            handled(data)
+            process_service(data)
         found.append((time.thread_time() - begin) / times)
     return min(found)
 
@@ -64,7 +64,7 @@ def took_s(data: bytes, times: int) -> float:
 @pytest.mark.parametrize("kind", HOSTILE)
 def test_parsing_a_hostile_service_costs_time_proportional_to_its_size(kind: str) -> None:
     """And there are no more than `MAX_OBJECT_BYTES` of these: what is larger is not read."""
-    usual, hostile = normal(), HOSTILE[kind](MAX_OBJECT_BYTES - 300)
+    usual, hostile = typical_service(), HOSTILE[kind](MAX_OBJECT_BYTES - 300)
     assert MAX_OBJECT_BYTES / 2 < len(hostile) <= MAX_OBJECT_BYTES
     longer, larger = took_s(hostile, 1) / took_s(usual, 50), len(hostile) / len(usual)
     assert longer < 3 * larger, f"it is {larger:.0f} times as large and takes {longer:.0f} times as long"

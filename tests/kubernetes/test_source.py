@@ -9,7 +9,7 @@ GROUP = {"edges": [{"name": "edge-1", "endpoint": "203.0.113.1", "asn": 64512}],
 LEASE_MS = 3000
 
 
-def made(name: str, spec: dict[str, Any], age: int = 0, **metadata: Any) -> Object:
+def make_object(name: str, spec: dict[str, Any], age: int = 0, **metadata: Any) -> Object:
     at = f"2030-03-17T10:00:{age:02}Z"
     metadata = {"finalizers": (FINALIZER,), "creation_timestamp": at} | metadata
     return Object(Metadata(name=name, uid=f"uid-{name}", generation=1, **metadata), spec)
@@ -17,11 +17,11 @@ def made(name: str, spec: dict[str, Any], age: int = 0, **metadata: Any) -> Obje
 
 def pool(name: str, prefix: str, **metadata: Any) -> Object:
     spec = {"aggregate": "192.0.2.0/24", "addresses": [prefix], "gatewayRef": "group"}
-    return made(name, spec, **metadata)
+    return make_object(name, spec, **metadata)
 
 
 def group(**fields: Any) -> Object:
-    return made("group", GROUP | {"gateways": ["gw-a", "gw-b"]} | fields)
+    return make_object("group", GROUP | {"gateways": ["gw-a", "gw-b"]} | fields)
 
 
 def node(name: str, **labels: str) -> Node:
@@ -69,14 +69,14 @@ def test_only_a_deletion_timestamp_deletes_a_pool_never_absence() -> None:
 
 
 def test_node_selector_picks_the_gateways() -> None:
-    chosen = made("group", GROUP | {"nodeSelector": {"role": "gateway"}})
+    chosen = make_object("group", GROUP | {"nodeSelector": {"role": "gateway"}})
     nodes = [node("gw-b", role="gateway"), node("gw-a", role="gateway"), node("worker-1")]
     found = build_intent([], [chosen], nodes, AcceptedNames(), LEASE_MS)
     assert found.edge_gateways[0].gateways == ("gw-a", "gw-b")
 
 
 def test_node_selector_matching_no_node_is_reported_and_changes_nothing() -> None:
-    chosen = made("group", GROUP | {"nodeSelector": {"role": "gateway"}})
+    chosen = make_object("group", GROUP | {"nodeSelector": {"role": "gateway"}})
     found = build_intent([pool("web", "192.0.2.0/26")], [chosen], [node("worker-1")], AcceptedNames(), LEASE_MS)
     assert found.refused.keys() == {("EdgeGateway", "group")}
     assert "spec.nodeSelector" in str(found.refused["EdgeGateway", "group"][0])

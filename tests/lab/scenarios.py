@@ -12,7 +12,7 @@ SCENARIOS = {
 }
 
 
-def late(
+def missed_time_bounds(
     found: scenario_file.Scenario, outcome: scenario_runner.Outcome, broken: dict[str, str]
 ) -> list[tuple[float | None, float]]:
     """Bounds of time that were not kept, as yardstick and multiple: only a benchmark run fails for them."""
@@ -29,7 +29,7 @@ def assert_scenario(lab: Lab, found: scenario_file.Scenario) -> None:
     play = scenario_runner.ScenarioRunner(lab, found)
     outcome = play.run()
     broken = {c.name: c.detail for c in scenario_runner.run_checks(found, outcome, play.role_hosts) if not c.ok}
-    missed = late(found, outcome, broken)
+    missed = missed_time_bounds(found, outcome, broken)
     assert broken == {}, f"{broken}: {outcome.owners} {outcome.states} {outcome.counts.outage_ms} ms"
     for measure, bound in missed:
         outage_target(

@@ -163,7 +163,7 @@ def test_failover_benchmark_reports_median_p99_and_worst_outage_to_baseline_rati
         report.bench_json([])
 
 
-def scene(lost: range = range(150, 281)) -> picture.Chart:
+def sample_chart(lost: range = range(150, 281)) -> picture.Chart:
     points = [picture.Point(float(n - 150), None if n in lost else 0.6) for n in range(500)]
     return picture.Chart(
         "gw-a & gw-b", "one < two", points, float(len(lost)), 126.0, [("BFD", 0.0, 126.0)], {"moved": 128.0}
@@ -171,7 +171,7 @@ def scene(lost: range = range(150, 281)) -> picture.Chart:
 
 
 def test_demo_chart_is_an_svg_with_a_tick_per_lost_probe() -> None:
-    root = ElementTree.fromstring(picture.draw(scene()))
+    root = ElementTree.fromstring(picture.draw(sample_chart()))
     space = "{http://www.w3.org/2000/svg}"
     assert root.tag == f"{space}svg"
     red = [line for line in root.iter(f"{space}line") if line.get("stroke") == picture.RED]
@@ -185,9 +185,9 @@ def test_demo_chart_is_an_svg_with_a_tick_per_lost_probe() -> None:
 
 
 def test_demo_chart_without_loss_has_no_outage_band() -> None:
-    assert "outage" not in picture.draw(scene(range(0)))
+    assert "outage" not in picture.draw(sample_chart(range(0)))
     with pytest.raises(ValueError):
-        picture.draw(replace(scene(), points=[]))
+        picture.draw(replace(sample_chart(), points=[]))
 
 
 MACHINE = {

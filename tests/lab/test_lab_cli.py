@@ -28,7 +28,7 @@ def lab(*arguments: str, timeout_s: float = 60.0) -> "subprocess.CompletedProces
 
 
 @pytest.fixture(scope="module")
-def standing() -> Iterator[Lab]:
+def lab_without_daemons() -> Iterator[Lab]:
     need_prerequisites()
     made = Lab(LAB_ID, quiet)
     try:
@@ -39,17 +39,17 @@ def standing() -> Iterator[Lab]:
             made.down()
 
 
-def test_second_lab_up_is_refused(standing: Lab) -> None:
+def test_second_lab_up_is_refused(lab_without_daemons: Lab) -> None:
     again = lab("up", "--id", LAB_ID)
     assert again.returncode == 6
     assert f"bgplb lab down --id {LAB_ID}" in again.stderr.replace("\n", " ")
-    assert standing.pids()
+    assert lab_without_daemons.pids()
 
 
-def test_lab_status_lists_every_host_and_fault(standing: Lab) -> None:
+def test_lab_status_lists_every_host_and_fault(lab_without_daemons: Lab) -> None:
     document = json.loads(lab("status", "--json", "--id", LAB_ID).stdout)
     assert document["schema"] == 1
-    assert set(document["machines"]) == set(standing.machines)
+    assert set(document["machines"]) == set(lab_without_daemons.machines)
     assert "etcd up" in document["machines"]["etcd-1"]["services"]
     assert "edge-agent held" in document["machines"]["edge-1"]["services"]
     assert lab("fault", "link-cut", "--on", "nat-a", "--id", LAB_ID).returncode == 0
@@ -59,14 +59,14 @@ def test_lab_status_lists_every_host_and_fault(standing: Lab) -> None:
     assert json.loads(lab("status", "--json", "--id", LAB_ID).stdout)["faults"] == []
 
 
-def test_lab_exec_runs_in_the_host_with_bgplb_on_the_path(standing: Lab) -> None:
+def test_lab_exec_runs_in_the_host_with_bgplb_on_the_path(lab_without_daemons: Lab) -> None:
     found = lab("exec", "gw-a", "--id", LAB_ID, "--", "hostname")
     assert (found.returncode, found.stdout) == (0, "gw-a\n")
     assert lab("exec", "orch-1", "--id", LAB_ID, "--", "bgplb", "version").returncode == 0
     assert lab("exec", "gw-a", "--id", LAB_ID, "--", "false").returncode == 1
 
 
-def test_lab_logs_survive_a_power_cut(standing: Lab) -> None:
+def test_lab_logs_survive_a_power_cut(lab_without_daemons: Lab) -> None:
     assert lab("fault", "power-cut", "--on", "transit", "--id", LAB_ID).returncode == 0
     assert "Started" in lab("logs", "transit", "operator-bird", "--id", LAB_ID).stdout
     assert lab("exec", "transit", "--id", LAB_ID, "--", "true").returncode == 6
@@ -85,7 +85,7 @@ def test_lab_logs_survive_a_power_cut(standing: Lab) -> None:
     ],
 )
 def test_invalid_lab_command_is_refused_with_a_hint(
-    standing: Lab, arguments: tuple[str, ...], code: int, word: str
+    lab_without_daemons: Lab, arguments: tuple[str, ...], code: int, word: str
 ) -> None:
     if "--" in arguments:
         at = arguments.index("--")
@@ -105,7 +105,7 @@ def test_unwritable_result_path_is_refused_before_the_demo_runs(tmp_path: Path) 
     assert lab("demo", "--json", str(tmp_path), timeout_s=20.0).returncode == 2
 
 
-def test_lab_demo_stopped_by_sigterm_removes_its_own_lab_only(standing: Lab) -> None:
+def test_lab_demo_stopped_by_sigterm_removes_its_own_lab_only(lab_without_daemons: Lab) -> None:
     interrupted = Lab(f"{LAB_ID}d", quiet)
     demo = subprocess.Popen(
         [COMMAND, "lab", "demo", "--id", interrupted.lab_id], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
@@ -115,7 +115,7 @@ def test_lab_demo_stopped_by_sigterm_removes_its_own_lab_only(standing: Lab) -> 
         demo.send_signal(signal.SIGTERM)
         assert demo.wait(30.0) == 1
         assert not interrupted.exists()
-        assert standing.pids()
+        assert lab_without_daemons.pids()
     finally:
         demo.kill()
         demo.wait()
@@ -123,7 +123,7 @@ def test_lab_demo_stopped_by_sigterm_removes_its_own_lab_only(standing: Lab) -> 
             interrupted.down()
 
 
-def test_a_lab_that_fails_half_way_is_removed(standing: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lab_that_fails_half_way_is_removed(lab_without_daemons: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     broken = Lab(f"{LAB_ID}e", quiet)
     monkeypatch.setattr(Lab, "make_bridges", failing)
     with pytest.raises(LabError, match="no bridges today"):

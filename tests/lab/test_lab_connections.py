@@ -85,7 +85,7 @@ def pair(session_lab: Lab, healthy: dict[str, Any]) -> tuple[str, str]:
     return owner, next(name for name in session_lab.topology.gateways if name != owner)
 
 
-def fewest(event: str, survivors: dict[int, tuple[int, int]]) -> int:
+def min_survivors(event: str, survivors: dict[int, tuple[int, int]]) -> int:
     for port, (tcp, udp) in survivors.items():
         print(f"{event}: {PLACEMENTS[port].kind} on {PLACEMENTS[port].node}: {tcp} TCP and {udp} UDP survive")
     return min(map(min, survivors.values()))
@@ -150,14 +150,14 @@ def test_connections_to_backends_of_every_placement_survive_pool_moves_and_power
     with flows.opened(session_lab.pid("client"), CONNECTIONS, PLACEMENTS, SERVICES) as survivors:
         for target in (standby, owner):
             demo.move_pool(session_lab, target, "a test")
-            assert fewest(f"planned move to {target}", survivors()) == 2 * CONNECTIONS
+            assert min_survivors(f"planned move to {target}", survivors()) == 2 * CONNECTIONS
             held_by(session_lab, target)
         wait_protected(session_lab)
         if not leader:
             stop_control_plane(session_lab)
         faults.inject(session_lab, "power-cut", owner)
         living = [port for port, placement in PLACEMENTS.items() if placement.node != owner]
-        assert fewest(f"power cut of {owner}, {leader=}", survivors(living)) >= 0.99 * 2 * CONNECTIONS
+        assert min_survivors(f"power cut of {owner}, {leader=}", survivors(living)) >= 0.99 * 2 * CONNECTIONS
     faults.heal_all(session_lab, print)
     assert observe.wait_settled(session_lab, 60.0)["owner"] == standby
     held_by(session_lab, standby)
@@ -173,9 +173,9 @@ def test_owner_cut_off_from_edge_and_etcd_releases_its_session_addresses(
         faults.inject(session_lab, "edge-link-cut", owner, "edge-1")
         held_by(session_lab, standby)
         session_lab.run_on("worker-1", "ip", "neighbour", "flush", "dev", "lan0")
-        assert fewest("owner cut off", survivors()) == 10
+        assert min_survivors("owner cut off", survivors()) == 10
         faults.heal(session_lab, "edge-link-cut", owner)  # its last assignment still says that it is the owner
-        assert fewest("edge back", survivors()) == 10
+        assert min_survivors("edge back", survivors()) == 10
         assert held(session_lab, owner) == []
 
 
@@ -189,11 +189,11 @@ def test_hung_owner_loses_its_session_addresses_when_the_pool_moves(session_lab:
         demo.move_pool(session_lab, standby, "a test")
         held_by(session_lab, standby)
         session_lab.run_on("worker-1", "ip", "neighbour", "flush", "dev", "lan0")
-        assert fewest("owner hung", survivors()) == 10
+        assert min_survivors("owner hung", survivors()) == 10
         status = json.loads(session_lab.run_on(owner, "cat", "/run/bgplb/sessions/status.json"))
         assert status["fenced"] == len(SESSION_ADDRESSES), "they were removed, and did not expire"
         faults.heal(session_lab, "agent-freeze", owner)
-        assert fewest("former owner resumed", survivors()) == 10
+        assert min_survivors("former owner resumed", survivors()) == 10
     local_route = LOCAL_TABLE, f"{SESSION_ADDRESSES[0]}/32"
     taken_ns = watches[standby].first_after(frozen_ns, "new", *local_route)
     released_ns = watches[owner].first_after(frozen_ns, "del", *local_route)
@@ -233,7 +233,7 @@ def test_connections_survive_agent_restarts_and_failover_without_etcd_behind_sta
         time.sleep(LIFETIME_S + 2)
         assert held(session_lab, owner) == SESSION_ADDRESSES
         faults.inject(session_lab, "power-cut", owner)
-        assert fewest("power cut after restarts", survivors()) == 10
+        assert min_survivors("power cut after restarts", survivors()) == 10
         held_by(session_lab, standby)
 
 

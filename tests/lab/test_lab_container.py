@@ -91,14 +91,14 @@ class Site(QuickStart):
         self.footprints = {name: self[name].type(FOOTPRINT) for name in GATEWAYS}
         self.token = self.enter(SERVER, "bgplb token create --uses 2").partition("--token ")[2].split()[0]
 
-    def filled(self, command):
+    def fill_placeholders(self, command):
         for before in " =":
             command = command.replace(f"{before}SERVER", before + PUBLIC).replace(f"{before}TOKEN", before + self.token)
         return command
 
     def refusal(self, code, *changes, host="gw-a"):
         """Run the page's command in the foreground, with (old, new) `changes`, and return its output."""
-        command = self.filled(RUN).replace("--detach --name bgplb-gateway --restart always", "--rm")
+        command = self.fill_placeholders(RUN).replace("--detach --name bgplb-gateway --restart always", "--rm")
         for old, new in changes:
             assert old in command
             command = command.replace(old, new)
@@ -154,8 +154,8 @@ def test_a_missing_option_is_named_and_changes_nothing(site):
 
 
 def test_the_documented_command_and_the_compose_file_serve_a_client(site):
-    site.enter("gw-a", site.filled(RUN))
-    site.enter("gw-b", site.filled(COMPOSE))
+    site.enter("gw-a", site.fill_placeholders(RUN))
+    site.enter("gw-b", site.fill_placeholders(COMPOSE))
     site.wait(lambda: [each["agent"] for each in site.status()["gateways"]] == ["fresh"] * 2, "both gateways")
     site.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE}:443")
     site.enter(SERVER, f"bgplb expose 7/udp --to {SERVICE}:7")
@@ -188,7 +188,7 @@ def test_replacing_each_container_loses_no_packet_and_keeps_its_identity(site):
             site.enter(name, stop)
             assert site.owners() == set(GATEWAYS) - {name}
             assert site[name].type(FOOTPRINT) == site.footprints[name]
-            site.enter(name, site.filled(start))
+            site.enter(name, site.fill_placeholders(start))
             site.wait_healthy()
             assert site.identity(name) == before
             assert "saved settings" not in site.log(name)

@@ -86,7 +86,7 @@ def answers_by(lab: Lab, address: str, port: int = UDP_PORT) -> Mapping[str, int
     return {edge: count - before[edge] for edge, count in sent(lab, OWNER).items()}
 
 
-def only_by(edge: str, answers: Mapping[str, int]) -> None:
+def assert_replies_only_via(edge: str, answers: Mapping[str, int]) -> None:
     assert answers[edge] >= REQUESTS, answers
     assert all(count < BACKGROUND for other, count in answers.items() if other != edge), answers
 
@@ -96,8 +96,8 @@ def test_replies_leave_by_the_edge_that_the_request_came_through(
     whole_lab: Lab, healthy: dict[str, Any], version: str
 ) -> None:
     services = Family.BOTH.services(OPTIONS.edges)
-    only_by(FIRST, answers_by(whole_lab, services[version]))
-    only_by(SECOND, answers_by(whole_lab, services[f"{version} by {SECOND}"]))
+    assert_replies_only_via(FIRST, answers_by(whole_lab, services[version]))
+    assert_replies_only_via(SECOND, answers_by(whole_lab, services[f"{version} by {SECOND}"]))
 
 
 def test_gateways_own_replies_leave_by_the_requests_edge(whole_lab: Lab, healthy: dict[str, Any]) -> None:
@@ -109,7 +109,7 @@ def test_gateways_own_replies_leave_by_the_requests_edge(whole_lab: Lab, healthy
         control.wait_for(
             "the gateway's own service to answer", lambda: ask(whole_lab, OWN_ADDRESS, OWN_PORT) or None, 10.0
         )
-        only_by(SECOND, answers_by(whole_lab, OWN_ADDRESS, OWN_PORT))
+        assert_replies_only_via(SECOND, answers_by(whole_lab, OWN_ADDRESS, OWN_PORT))
     finally:
         whole_lab.command(OWNER, {"cmd": "kill", "name": "own", "hold": True})
         whole_lab.run_on(OWNER, "ip", "addr", "del", f"{OWN_ADDRESS}/32", "dev", "lo")

@@ -69,7 +69,7 @@ def test_removing_and_re_adding_a_pools_ipv6_prefix_loses_no_ipv4_packet(whole_l
     observe.wait_settled(whole_lab, MOVE_TIMEOUT_S, OWNER)
     assert prober.stop().counts.lost == 0
     assert states_entered(whole_lab, healthy) == ()
-    control.wait_for("both to be steered", lambda: both_at(whole_lab, OWNER), MOVE_TIMEOUT_S, 0.1)
+    control.wait_for("both to be steered", lambda: both_families_routed_to(whole_lab, OWNER), MOVE_TIMEOUT_S, 0.1)
 
 
 def only_ipv4(lab: Lab) -> bool | None:
@@ -78,7 +78,7 @@ def only_ipv4(lab: Lab) -> bool | None:
     return True if seen.routes == seen.allowed == tuple(sorted((OWNER, nobody))) else None
 
 
-def both_at(lab: Lab, gateway: str) -> bool | None:
+def both_families_routed_to(lab: Lab, gateway: str) -> bool | None:
     seen = observe.steering(lab)
     return True if seen.routes == seen.allowed == (gateway,) else None
 

@@ -17,7 +17,7 @@ LEFT = """nft list tables | sort; ip rule; ip route show table all | grep -v loc
 ls /etc/bgplb* /etc/systemd/system/*/bgplb* 2>&1 || true"""
 
 
-def play(site, page, section=None):
+def run_page_commands(site, page, section=None):
     """Run the page's first commands on the server, and the script that they print on the LAN host."""
     text = read_page(page).section(section) if section else read_page(page)
     printed = site.enter(SERVER, text.blocks("sh")[0].replace(SERVICE, HOST))
@@ -42,7 +42,7 @@ def test_a_lan_host_keeps_its_routes_through_a_reboot_and_loses_all_of_them_at_t
         site.listen(site.client, 25)
         before = mail.type(LEFT)
 
-        script = play(site, "docs/client-addresses.md", "Keep the client's address")
+        script = run_page_commands(site, "docs/client-addresses.md", "Keep the client's address")
         refused = site[SERVER].ask("sh", "-c", script)
         assert (refused.returncode, refused.stderr) == (1, f"This host does not have {HOST}.\n")
         site.wait_healthy()
@@ -50,7 +50,7 @@ def test_a_lan_host_keeps_its_routes_through_a_reboot_and_loses_all_of_them_at_t
         (row,) = json.loads(site[SERVER].run("bgplb", "expose", "list", "-o", "json"))["exposures"]
         assert row["keeps_connections"], "join has opened the port of conntrack sync"
 
-        play(site, "docs/outbound.md")
+        run_page_commands(site, "docs/outbound.md")
         assert f"leaves from {PUBLIC}" in site.enter(SERVER, f"bgplb expose outbound {HOST}")
         assert leaves_from(site) == [PUBLIC]
 

@@ -60,13 +60,13 @@ class Store:
         return self.cache.egress.get(DesiredKey("node", node, type_, name))
 
 
-def on(node: int, policy: EgressPolicySpec) -> Attachment:
+def attachment_on(node: int, policy: EgressPolicySpec) -> Attachment:
     return Attachment(policy.vpc, policy.attachment, f"2001:db8:c{node}:{len(policy.name):x}::")
 
 
 def test_egress_policies_configure_compute_nodes_and_gateways() -> None:
     store = Store()
-    store.report_attachments("node-1", on(1, WEB), on(1, MAIL))
+    store.report_attachments("node-1", attachment_on(1, WEB), attachment_on(1, MAIL))
     store.settle((ONE,), WEB, MAIL)
     mail, web = (store.cache.egress_policies()[policy.name].places["node-1"] for policy in (MAIL, WEB))
     assert {mail.number, web.number} == {0, 1}
@@ -76,7 +76,7 @@ def test_egress_policies_configure_compute_nodes_and_gateways() -> None:
         order = store.desired(gateway, "egress", "one")
         assert isinstance(order, GatewayEgress)
         assert order.addresses == POOLS[0].addresses
-        assert {order.tenants[address] for address in inner} == {on(1, WEB).sid}
+        assert {order.tenants[address] for address in inner} == {attachment_on(1, WEB).sid}
 
 
 def test_egress_policy_keeps_its_gateway_when_others_are_added() -> None:
@@ -92,7 +92,7 @@ def test_egress_policy_keeps_its_gateway_when_others_are_added() -> None:
 
 def test_only_an_operator_request_reassigns_an_egress_policy() -> None:
     store = Store()
-    store.report_attachments("node-1", on(1, WEB), on(1, MAIL))
+    store.report_attachments("node-1", attachment_on(1, WEB), attachment_on(1, MAIL))
     store.settle((ONE, TWO), WEB, MAIL)
     before = store.cache.egress_policies()[WEB.name].gateway
     other = {"one": "two", "two": "one"}[before]
@@ -115,7 +115,7 @@ def test_only_an_operator_request_reassigns_an_egress_policy() -> None:
 
 def test_pending_egress_policy_is_assigned_to_the_first_gateway() -> None:
     store = Store()
-    store.report_attachments("node-1", on(1, WEB))
+    store.report_attachments("node-1", attachment_on(1, WEB))
     store.settle((), WEB)
     assert store.cache.egress_policies()[WEB.name].gateway == ""
     assert store.desired("node-1", "tenant", WEB.name) is None
@@ -125,17 +125,17 @@ def test_pending_egress_policy_is_assigned_to_the_first_gateway() -> None:
 
 def test_removed_attachment_loses_only_its_own_egress_routes() -> None:
     store = Store()
-    store.report_attachments("node-1", on(1, WEB), on(1, MAIL))
-    store.report_attachments("node-2", on(2, WEB))
+    store.report_attachments("node-1", attachment_on(1, WEB), attachment_on(1, MAIL))
+    store.report_attachments("node-2", attachment_on(2, WEB))
     store.settle((ONE,), WEB, MAIL)
     before = store.cache.egress_policies()[WEB.name].places["node-2"]
-    store.report_attachments("node-1", on(1, MAIL))
+    store.report_attachments("node-1", attachment_on(1, MAIL))
     store.settle((ONE,), WEB, MAIL)
     assert store.desired("node-1", "tenant", WEB.name) is None
     assert store.cache.egress_policies()[WEB.name].places == {"node-2": before}
     order = store.desired("gw-a", "egress", "one")
     assert isinstance(order, GatewayEgress)
-    assert {*order.tenants.values()} == {on(2, WEB).sid, on(1, MAIL).sid}
+    assert {*order.tenants.values()} == {attachment_on(2, WEB).sid, attachment_on(1, MAIL).sid}
 
 
 def test_egress_policy_waits_when_inner_addresses_are_exhausted() -> None:
@@ -166,7 +166,7 @@ def test_thousand_egress_policies_need_one_key_per_gateway() -> None:
 def test_status_and_metrics_map_inner_addresses_to_tenants() -> None:
     """Metrics of gateways know tenants by that alone."""
     store = Store()
-    store.report_attachments("node-1", on(1, WEB))
+    store.report_attachments("node-1", attachment_on(1, WEB))
     store.settle((ONE,), WEB)
     shown = policy_json(store.cache.egress_policies()[WEB.name], ONE)
     assert shown["inner"] == {"node-1": ["100.64.0.1", "fd64::1"]}
@@ -176,7 +176,7 @@ def test_status_and_metrics_map_inner_addresses_to_tenants() -> None:
 
 def test_shrunk_inner_block_keeps_as_many_egress_policies_as_fit() -> None:
     store, policies = Store(), [replace(WEB, name=f"team.web-{n}", vpc=f"vpc-{n}") for n in range(5)]
-    store.report_attachments("node-1", *(on(1, policy) for policy in policies))
+    store.report_attachments("node-1", *(attachment_on(1, policy) for policy in policies))
     store.settle((ONE,), *policies)
     assert len(inner_addresses(store.cache)) == 2 * len(policies)
     smaller = replace(ONE, inner=("100.64.0.0/30", "fd64::/64"))

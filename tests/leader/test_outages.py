@@ -75,7 +75,7 @@ class Site(World):
     def outages(self):
         return [(x["pool"], x["code"], round(x["duration_ms"] / 1000)) for x in self.dump().get("outages", ())]
 
-    def stories(self):
+    def history_summaries(self):
         return with_outages(summaries(self.dump()["machines"]), self.dump()["outages"])
 
     def down_and_unobserved_s(self):
@@ -94,10 +94,10 @@ async def running(*gateways, **options):
 async def test_outage_without_a_move_has_a_start_an_end_and_a_cause(gateways, code):
     site = await running(*gateways)
     await site.cut(8)
-    assert site.stories()[-1]["until"] is None and site.down_and_unobserved_s() == (8, 0)
+    assert site.history_summaries()[-1]["until"] is None and site.down_and_unobserved_s() == (8, 0)
     await site.heal()
     assert site.outages() == [("web", code, 8)]
-    (row,) = [each for each in site.stories() if each["outage_ms"]]
+    (row,) = [each for each in site.history_summaries() if each["outage_ms"]]
     assert row["at"] < row["until"] and row["outage_ms"] == 8000 and not row["moved"]
     assert " line " in row["why"]
     assert site.dump()["availability"][0]["percent"] == 50
@@ -109,8 +109,8 @@ async def test_service_outage_lasts_from_the_first_missed_check_to_the_first_pas
         site.gateways["gw-a"].service = result
         await site.run(seconds)
     assert site.outages() == [("web", "ServiceDown", 6)] and site.down_and_unobserved_s() == (6, 0)
-    assert [each["what"] for each in site.stories()[1:]] == ["service down", "service up"]
-    (down, up), (outage,) = site.stories()[1:], site.dump()["outages"]
+    assert [each["what"] for each in site.history_summaries()[1:]] == ["service down", "service up"]
+    (down, up), (outage,) = site.history_summaries()[1:], site.dump()["outages"]
     assert (down["at"], down["until"], up["outage_ms"]) == (outage["start"], outage["end"], 6000)
 
 
@@ -119,7 +119,10 @@ async def test_service_that_failed_during_a_stall_is_listed_once():
     for result, live in ("passing", True), ("failing", False), ("failing", True), ("doubtful", True), ("passing", True):
         site.gateways["gw-a"].service, site.live = result, live
         await site.run(2)
-    assert [(x["what"], x["outage_ms"]) for x in site.stories()[1:]] == [("service down", None), ("service up", 2000)]
+    assert [(x["what"], x["outage_ms"]) for x in site.history_summaries()[1:]] == [
+        ("service down", None),
+        ("service up", 2000),
+    ]
 
 
 @pytest.mark.parametrize(("spec", "hung", "unobserved_s"), [(CHECKED, 2, 9), (CHECKED, 1, 0), (WEB, 2, 0)])
@@ -207,7 +210,7 @@ async def test_gateway_is_not_blamed_until_it_has_connected_to_a_new_server(code
     await site.cut(5)
     await site.heal()
     assert site.outages() == [(None, code, 60), ("web", code, 6)]
-    assert all("the server" in each["why"] for each in site.stories()[1:])
+    assert all("the server" in each["why"] for each in site.history_summaries()[1:])
     await site.cut(2)
     assert site.outages()[-1][1] != code
 

@@ -54,11 +54,11 @@ class Chaos:
 
     async def step(self) -> None:
         gateway, pool, edge = (self.random.choice(of) for of in (GATEWAYS, POOLS, EDGES))
-        deeds: dict[str, Any] = {
+        actions: dict[str, Any] = {
             "cut": lambda: self.world.power_cut(gateway),
             "on": lambda: self.power_on(gateway),
             "path": lambda: setattr(self.world.gateways[gateway], "path", self.random.random() < 0.7),
-            "obedient": lambda: setattr(self.world.gateways[gateway], "applies_commands", self.random.random() < 0.8),
+            "stall": lambda: setattr(self.world.gateways[gateway], "applies_commands", self.random.random() < 0.8),
             "move": lambda: self.world.submit("move", pool, gateway),
             "drain": lambda: self.world.submit("drain", pool),
             "hold": lambda: self.world.submit(self.random.choice(["hold", "release"]), pool),
@@ -69,10 +69,10 @@ class Chaos:
             "applied": lambda: setattr(self.leader.store, "lose_answer", "applied"),
             "lost": lambda: setattr(self.leader.store, "lose_answer", "not applied"),
         }
-        name = self.random.choice([*deeds, "elect", "deposed", "obey", "obey", "turn", "turn", "time", "time"])
+        name = self.random.choice([*actions, "elect", "deposed", "agents", "agents", "pass", "pass", "time", "time"])
         self.trace.append(f"{name} {gateway} {pool} {edge}")
-        if name in deeds:
-            deeds[name]()
+        if name in actions:
+            actions[name]()
         elif name == "elect":
             self.leader = self.elect()
         elif name == "deposed":
@@ -80,9 +80,9 @@ class Chaos:
             before = dict(self.world.server.items)
             await old.run_pass()
             assert dict(self.world.server.items) == before, f"S5: a deposed leader wrote: {self.trace}"
-        elif name == "obey":
+        elif name == "agents":
             self.world.run_agents()
-        elif name == "turn":
+        elif name == "pass":
             await self.leader.run_pass()
         else:
             self.world.clock.seconds += self.random.choice([0.1, 0.5, 1.5, 5.0])

@@ -70,5 +70,7 @@ async def test_drain_and_shutdown_learn_at_once_whether_a_handover_is_possible(o
     assert ("cannot finish" in answer.answer) == ("DrainPending" in conditions(world)) == (obstacle != "settling")
     world.gateways["gw-a"].leaving = True
     await world.round(leader, ticks=4)
-    told = world.read(KEYS.desired("node", "gw-a", "standby", "handover"), StandbyAnswer)
-    assert bool(told.missing) == (obstacle not in ("settling", "drained")), "a drained gateway takes over at a shutdown"
+    handover = world.read(KEYS.desired("node", "gw-a", "standby", "handover"), StandbyAnswer)
+    assert bool(handover.missing) == (obstacle not in ("settling", "drained")), (
+        "a drained gateway takes over at a shutdown"
+    )

@@ -332,7 +332,7 @@ async def test_rejected_backlog_is_dropped_and_the_newest_message_is_tried_alone
     assert [(each["verdict"], each.get("missed")) for each in site.events("mail")] == [("OUTAGE", None)]
 
 
-async def test_first_receiver_is_told_of_an_etcd_outage_after_a_reboot(tmp_path):
+async def test_first_receiver_is_notified_of_an_etcd_outage_after_a_reboot(tmp_path):
     site = Site(tmp_path)
     site.configure()
     await site.run(3)

@@ -28,7 +28,7 @@ echo "${COMPREPLY[@]}"
 """
 
 
-def older(package: Path, folder: Path) -> Path:
+def repack_as_older_version(package: Path, folder: Path) -> Path:
     """The same package as one that was built before."""
     root = folder / package.name.partition("_")[0]
     subprocess.run(["dpkg-deb", "--raw-extract", str(package), str(root)], check=True)
@@ -39,7 +39,7 @@ def older(package: Path, folder: Path) -> Path:
     return root.with_name(f"{root.name}.deb")
 
 
-def everything(machine: SystemdMachine) -> set[str]:
+def system_snapshot(machine: SystemdMachine) -> set[str]:
     """All files and users of it, and what its kernel has of ours."""
     left_out = [word for path in NOT_OURS for word in ("-path", path, "-prune", "-o")]
     files = machine.run("find", "/", "-xdev", *left_out, "-print").splitlines()
@@ -56,7 +56,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SystemdMachine
     try:
         made.run("ip", "link", "set", "lo", "up")
         made.run("apt-get", "install", *NEEDED)
-        made.receive([older(package, folder) for package in packages()], "/root/older")
+        made.receive([repack_as_older_version(package, folder) for package in packages()], "/root/older")
         made.receive(packages(), "/root/newer")
         yield made
     finally:
@@ -65,7 +65,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SystemdMachine
 
 @pytest.fixture(scope="module")
 def before(machine: SystemdMachine) -> set[str]:
-    return everything(machine)
+    return system_snapshot(machine)
 
 
 def test_installing_the_debian_packages_starts_and_enables_no_bgplb_unit(
@@ -128,5 +128,5 @@ def test_purging_leaves_what_the_operator_wrote_and_nothing_else(machine: System
     machine.run("systemctl", "enable", "bgplb-firewall")
     machine.run("apt-get", "purge", "bgplb*")
     assert machine.run("stat", "--format=%U:%G", "/etc/bgplb/etcd.key") == "root:root\n"
-    assert everything(machine) - before == {"/etc/bgplb", "/etc/bgplb/edge-agent.yaml", "/etc/bgplb/etcd.key"}
-    assert before - everything(machine) == set()
+    assert system_snapshot(machine) - before == {"/etc/bgplb", "/etc/bgplb/edge-agent.yaml", "/etc/bgplb/etcd.key"}
+    assert before - system_snapshot(machine) == set()

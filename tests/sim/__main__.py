@@ -10,11 +10,11 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
-from tests.sim.aims import ROWS, Row
 from tests.sim.networks import CASES, network_task
 from tests.sim.partitions import partition_task
 from tests.sim.patches import install_patches
 from tests.sim.planted import PLANTED
+from tests.sim.row_coverage import ROWS, Row
 from tests.sim.run import format_failure, kind_of, run, shrink, trials
 from tests.sim.shared_faults import shared_fault_task
 from tests.sim.trial import Task, TrialResult

@@ -56,7 +56,7 @@ class InvariantChecker:
         self.findings: list[str] = []
         self.histories: dict[str, list[HistoryEntry]] = {}
         """Of each life of a pool: one that is made anew begins with nothing."""
-        self._lives: dict[str, int] = {}
+        self._incarnations: dict[str, int] = {}
         self._plans: dict[str, dict[int, Plan]] = {}
         self._commands: dict[str, dict[str, EdgePool]] = {}
         self._routed: dict[tuple[str, int], str | None] = {}
@@ -94,7 +94,7 @@ class InvariantChecker:
                     case DesiredKey("edge", edge, "pool", pool):
                         self._commanded(edge, pool, decode(change.value, EdgePool))
             elif change.value is None and isinstance(key := KEYS.parse(change.key), MachineKey):
-                self._lives[key.name] = self._lives.get(key.name, 0) + 1
+                self._incarnations[key.name] = self._incarnations.get(key.name, 0) + 1
                 self._commands.pop(key.name, None)
 
     def restored(self) -> None:
@@ -103,30 +103,30 @@ class InvariantChecker:
         for key, kv in sorted(self._world.etcd.items.items()):
             if key.startswith(KEYS.prefix_of(HistoryKey, "pool")) and isinstance(place := KEYS.parse(key), HistoryKey):
                 entry = decode(kv.value, HistoryEntry)
-                self.histories.setdefault(self._life(place.name), []).append(entry)
+                self.histories.setdefault(self._incarnation(place.name), []).append(entry)
                 if entry.event == PoolEvent.PATHS_REMOVED:
-                    self._lives[place.name] = self._lives.get(place.name, 0) + 1
+                    self._incarnations[place.name] = self._incarnations.get(place.name, 0) + 1
 
-    def _life(self, pool: str) -> str:
-        return f"{pool}#{self._lives.get(pool, 0)}"
+    def _incarnation(self, pool: str) -> str:
+        return f"{pool}#{self._incarnations.get(pool, 0)}"
 
     def _recorded(self, pool: str, entry: HistoryEntry) -> None:
-        life = self._life(pool)
-        entries = self.histories.setdefault(life, [])
+        incarnation = self._incarnation(pool)
+        entries = self.histories.setdefault(incarnation, [])
         entries.append(entry)
         self.covered_rows.add((entry.from_state, entry.event, entry.to_state))
-        self.report(check_epochs_increase(life, entries[-2:]))
+        self.report(check_epochs_increase(incarnation, entries[-2:]))
         self.report(check_epoch_owners(self.histories))
-        self.report(check_reserved_epochs(self._plans.get(life, {}).values(), entries[-1:]))
+        self.report(check_reserved_epochs(self._plans.get(incarnation, {}).values(), entries[-1:]))
         self._world.entered(pool, entry)
 
     def _commanded(self, edge: str, pool: str, command: EdgePool) -> None:
-        life = self._life(pool)
+        incarnation = self._incarnation(pool)
         commands = self._commands.setdefault(pool, {})
         commands[edge] = command
         self.report(check_single_command(commands))
         self.report(check_plan_chain(command))
-        known = self._plans.setdefault(life, {})
+        known = self._plans.setdefault(incarnation, {})
         self.report(check_reserved_epochs([*known.values(), *command.plan], ()))
         known |= {plan.epoch: plan for plan in command.plan}
 

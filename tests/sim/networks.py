@@ -1,6 +1,6 @@
 """Trials on long and congested paths, in which the number of moves is known beforehand."""
 
-from tests.sim.aims import Step
+from tests.sim.row_coverage import Step
 from tests.sim.trial import Task
 
 RTTS_MS = (0, 40, 160, 300)

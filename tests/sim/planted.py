@@ -36,8 +36,8 @@ from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import ModifiedAt
 from orchestrator.store.session.lease import LeaseSession
 from orchestrator.store.session.registration import Registration
-from tests.sim.aims import SUPERSEDED_MID_MOVE, Step
 from tests.sim.checker import KEYS
+from tests.sim.row_coverage import SUPERSEDED_MID_MOVE, Step
 
 TRUE_GUARD = ModifiedAt("/nothing", 0)
 """A guard that is true."""

@@ -55,7 +55,7 @@ class SharedFaultTrial(Trial):
                 phase(random)
                 world.run(10 + 50 * self.interval_s)
 
-    def _say(self, text):
+    def _annotate_step(self, text):
         self.done[-1] += f", {text}"
 
     def _routes(self):
@@ -91,7 +91,7 @@ class SharedFaultTrial(Trial):
     def _pause(self, random, meanwhile=lambda: None):
         """The edge, etcd and the orchestrators stand still. The gateways reset their tunnels, and return one by one."""
         world, length_s = self.world, random.choice(PAUSES_S)
-        self._say(f"a pause of {length_s} s")
+        self._annotate_step(f"a pause of {length_s} s")
         server = (self.edge, *world.orchestrators.values())
         for host in server:
             host.freeze()
@@ -112,7 +112,7 @@ class SharedFaultTrial(Trial):
 
     def _pause_with_clock(self, random):
         """For a server whose clock stood still too, no time has passed. But its tunnels and sessions are gone."""
-        self._say("a pause that stops the clock")
+        self._annotate_step("a pause that stops the clock")
         wires = self.world.wires
         for gateway, back_s in self._disconnect(random, 0.0, random.choice((FAST_RETRY_S, SLOW_RETRY_S))).items():
             self.world.later(back_s, partial(wires.end_session, self.edge.name, gateway))
@@ -128,9 +128,9 @@ class SharedFaultTrial(Trial):
     def _share(self, kind, random):
         world = self.world
         length_s = 150 * self.interval_s if kind == "loss" else random.choice((3.5, 10.0))
-        self._say(f"all gateways: {kind} for {length_s} s")
+        self._annotate_step(f"all gateways: {kind} for {length_s} s")
         spread_s = random.choice((0.002, 0.002, 0.1, 1.2))
-        self._say(f"within {spread_s} s")
+        self._annotate_step(f"within {spread_s} s")
 
         def hit(gateway):
             probed_s = world.wires.uplinks[gateway].probed_s
@@ -155,7 +155,7 @@ class SharedFaultTrial(Trial):
 
     def _impair_owner(self, random):
         kind, owner = random.choice(GRAY), self._routes()[self.pool]
-        self._say(f"{owner} alone: {kind}")
+        self._annotate_step(f"{owner} alone: {kind}")
         self._set(kind, owner, True)
         self.world.run(150 * self.interval_s if kind == "loss" else 9.0)
         if owner in self._routes().values():

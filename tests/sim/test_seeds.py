@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.sim.aims import ROWS
 from tests.sim.batches import BATCH_SIZE, BATCHES, batch, run
+from tests.sim.row_coverage import ROWS
 
 SEEDS_IN_CI = 50
 """`make test-system` runs these, and `make chaos` the others."""

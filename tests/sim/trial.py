@@ -9,12 +9,12 @@ from pathlib import Path
 from random import Random
 
 from fsm.records import HistoryEntry
-from tests.sim.aims import ENTERED_BY, ROWS, Step, steps
-from tests.sim.aims import size as needed
 from tests.sim.egress import EGRESS_STEPS, EgressInstallation
 from tests.sim.faults import FAULTS, FaultContext
 from tests.sim.installation import Installation, StopTrial
-from tests.sim.orders import OPERATOR_ACTIONS
+from tests.sim.operator_actions import OPERATOR_ACTIONS
+from tests.sim.row_coverage import ENTERED_BY, ROWS, Step, steps
+from tests.sim.row_coverage import size as needed
 from tests.sim.virtual_time import BEGIN_S, Livelock
 
 KINDS, MIN_FAULTS = 3, 5

@@ -71,7 +71,7 @@ def make_devices(folder: Path) -> None:
     (folder / "ptmx").symlink_to("pts/ptmx")
 
 
-def lay_over(system: str, root: Path) -> None:
+def mount_overlay(system: str, root: Path) -> None:
     """Show a whole system at a place, and keep its changes in the folder that this hides."""
     for name in ("changed", "aside"):
         (root / name).mkdir(exist_ok=True)
@@ -79,7 +79,7 @@ def lay_over(system: str, root: Path) -> None:
     (root / "old").mkdir()
 
 
-def like_the_host(spec: dict[str, object], root: Path) -> None:
+def make_root_from_host(spec: dict[str, object], root: Path) -> None:
     """Make a system of the host's own programs."""
     mount("root", root, "tmpfs", 0, "mode=755")
     for name in FOLDERS:
@@ -115,7 +115,7 @@ def configure(spec: dict[str, object], root: Path) -> None:
 
 def make_root(spec: dict[str, object], root: Path) -> None:
     first_boot = not (root / "changed").exists()
-    lay_over(str(spec["debian"]), root) if spec["debian"] else like_the_host(spec, root)
+    mount_overlay(str(spec["debian"]), root) if spec["debian"] else make_root_from_host(spec, root)
     if first_boot:
         configure(spec, root)
     make_devices(root / "dev")

@@ -181,7 +181,7 @@ class Deployment:
 
 
 @pytest.fixture(params=[pytest.param("password", marks=pytest.mark.chaos), "certificate"])
-def scene(request: pytest.FixtureRequest, box: Box, other: Box, tmp_path: Path) -> Iterator[Deployment]:
+def deployment(request: pytest.FixtureRequest, box: Box, other: Box, tmp_path: Path) -> Iterator[Deployment]:
     need("etcd", "wireguard-go", "bird")
     made = Deployment(box, other, tmp_path, request.param)
     key = box.folder / "wireguard.key"
@@ -191,55 +191,55 @@ def scene(request: pytest.FixtureRequest, box: Box, other: Box, tmp_path: Path) 
     made.store.cluster.close()
 
 
-def start_site(scene: Deployment) -> None:
+def start_site(deployment: Deployment) -> None:
     """Users and roles made, all daemons started and doing what they do."""
-    box = scene.box
-    scene.outputs["bootstrap"] = scene.store.bootstrap(*PRINCIPAL_FLAGS, "--enable")
+    box = deployment.box
+    deployment.outputs["bootstrap"] = deployment.store.bootstrap(*PRINCIPAL_FLAGS, "--enable")
     manifests = box.folder / "manifests"
     manifests.mkdir()
     for name, text in standard.topology().manifests.items():
         (manifests / name).write_text(text)
-    orchestrator = scene.settings("orchestrator", "bgplb-orchestrator-orch-1", manifests=str(manifests))
-    scene.files["orchestrator"] = scene.write(orchestrator)
-    scene.start("orchestrator")
+    orchestrator = deployment.settings("orchestrator", "bgplb-orchestrator-orch-1", manifests=str(manifests))
+    deployment.files["orchestrator"] = deployment.write(orchestrator)
+    deployment.start("orchestrator")
     for role, user in (("edge-agent", "bgplb-edge-edge-1"), ("node-agent", "bgplb-node-gw-a")):
         write_saved_state(box, role)
-        scene.files[role] = scene.write(scene.settings(role, user))
-        scene.start(role)
+        deployment.files[role] = deployment.write(deployment.settings(role, user))
+        deployment.start(role)
     box.start("bird", "-f", "-c", "/run/edge-agent/bird/bird.conf", "-s", "/run/edge-agent/bird.ctl", name="bird")
-    box.wait(lambda: "bgplb-g0" in box.links() and "bgplb-e0" in scene.gateway.links(), "the tunnels")
+    box.wait(lambda: "bgplb-g0" in box.links() and "bgplb-e0" in deployment.gateway.links(), "the tunnels")
 
 
-def collect_outputs(scene: Deployment) -> None:
+def collect_outputs(deployment: Deployment) -> None:
     """The commands' output, sockets, metrics, process lists, and all that the store holds."""
-    box = scene.box
-    cli = str(scene.write({"etcd": scene.store.section("bgplb-operator-alice")}))
-    root = str(scene.write({"etcd": scene.store.section("root")}))
-    assert scene.run("status", "status", "-o", "json", "--config", cli) in (0, 1), scene.outputs["status"]
-    assert scene.run("dump", "fsm", "dump", "-o", "json", "--history", "5", "--config", cli) == 0
-    scene.run("drain", "gateway", "drain", "gw-a", "--no-wait", "--reason", "a test", "--config", cli)
-    assert scene.run("socket", "fsm", "dump", "-o", "json", "--socket", "/run/orchestrator/orch-1.sock") == 0
-    scene.run("bootstrap again", "etcd", "bootstrap-auth", "--edge", "edge-3", "--config", root)
+    box = deployment.box
+    cli = str(deployment.write({"etcd": deployment.store.section("bgplb-operator-alice")}))
+    root = str(deployment.write({"etcd": deployment.store.section("root")}))
+    assert deployment.run("status", "status", "-o", "json", "--config", cli) in (0, 1), deployment.outputs["status"]
+    assert deployment.run("dump", "fsm", "dump", "-o", "json", "--history", "5", "--config", cli) == 0
+    deployment.run("drain", "gateway", "drain", "gw-a", "--no-wait", "--reason", "a test", "--config", cli)
+    assert deployment.run("socket", "fsm", "dump", "-o", "json", "--socket", "/run/orchestrator/orch-1.sock") == 0
+    deployment.run("bootstrap again", "etcd", "bootstrap-auth", "--edge", "edge-3", "--config", root)
     for port in (9177, 9178, 9179):
-        machine = scene.gateway if port == 9179 else box
+        machine = deployment.gateway if port == 9179 else box
         output = machine.run(PYTHON, "-c", METRICS, f"http://127.0.0.1:{port}/metrics").stdout
-        scene.record(f"metrics of {port}", output)
+        deployment.record(f"metrics of {port}", output)
     page = box.run(PYTHON, "-c", METRICS, "http://127.0.0.1:9177/status.json").stdout
     assert '"verdict"' in page
-    scene.record("live page", page)
+    deployment.record("live page", page)
     processes = 0
-    networks = {box.network, scene.gateway.network}
+    networks = {box.network, deployment.gateway.network}
     for process in Path("/proc").iterdir():
         try:
             if process.name.isdigit() and (process / "ns" / "net").readlink() in networks:
                 for file in ("cmdline", "environ", "comm"):
-                    scene.record(f"{process.name} {file}", (process / file).read_text(errors="replace"))
+                    deployment.record(f"{process.name} {file}", (process / file).read_text(errors="replace"))
                 processes += 1
         except OSError:
             continue  # it ended meanwhile
     assert processes >= 6
     stored = box.run(PYTHON, "-c", DUMP, root).stdout
-    scene.record("store", stored)
+    deployment.record("store", stored)
     assert "observed/edge/edge-1/base" in stored
 
 
@@ -259,80 +259,83 @@ asyncio.run(main())
 """
 
 
-def every_command(scene: Deployment) -> None:
+def every_command(deployment: Deployment) -> None:
     """All of COMMANDS, one after the other."""
-    site = scene.box.folder / "site"
+    site = deployment.box.folder / "site"
     site.mkdir()
     (site / "site.yaml").write_text(SITE)
     result = {
-        "cli": f"--config {scene.write({'etcd': scene.store.section('bgplb-operator-alice')})}",
-        "root": f"--config {scene.write({'etcd': scene.store.section('root')})}",
-        "pki": f"--folder {scene.box.folder}/pki",
-        "manifests": str(scene.box.folder / "manifests"),
+        "cli": f"--config {deployment.write({'etcd': deployment.store.section('bgplb-operator-alice')})}",
+        "root": f"--config {deployment.write({'etcd': deployment.store.section('root')})}",
+        "pki": f"--folder {deployment.box.folder}/pki",
+        "manifests": str(deployment.box.folder / "manifests"),
         "site": str(site / "site.yaml"),
         "machine": str(site / "machines" / "gw-a.yaml"),
-        "bundle": str(scene.box.folder / "case.tar.gz"),
+        "bundle": str(deployment.box.folder / "case.tar.gz"),
         "pool": standard.topology().pool,
         "why": "--reason test",
-        **{role: str(file) for role, file in scene.files.items()},
+        **{role: str(file) for role, file in deployment.files.items()},
     }
     for name, lines in COMMANDS.items():
         for line in lines:
-            code = scene.run(f"{name} {line}", *name.split(), *line.format(**result).split())
-            assert code != WRONG_USAGE, scene.outputs[f"{name} {line}"]
-    assert "gw-a.yaml is for gw-a" in scene.outputs["site join {machine}"]
+            code = deployment.run(f"{name} {line}", *name.split(), *line.format(**result).split())
+            assert code != WRONG_USAGE, deployment.outputs[f"{name} {line}"]
+    assert "gw-a.yaml is for gw-a" in deployment.outputs["site join {machine}"]
     with tarfile.open(result["bundle"]) as tar:
         for member in tar:
             content = tar.extractfile(member)
             assert content is not None
-            scene.record(member.name, content.read().decode())
+            deployment.record(member.name, content.read().decode())
 
 
-def inject_faults(scene: Deployment) -> None:
+def inject_faults(deployment: Deployment) -> None:
     """What happens to daemons: killed, crashed, told to end; the store gone and back, a log-in spoilt meanwhile."""
-    box = scene.box
+    box = deployment.box
     for role, number in (
         ("node-agent", signal.SIGKILL),
         ("edge-agent", signal.SIGABRT),
         ("orchestrator", signal.SIGTERM),
     ):
-        scene.daemons[role].terminate(20.0, number)
-        scene.start(role)
+        deployment.daemons[role].terminate(20.0, number)
+        deployment.start(role)
     assert not [path for folder in (box.folder, REPOSITORY) for path in folder.glob("core*")]
     secret = Path(
-        str(scene.store.section("bgplb-edge-edge-1").get("key") or f"{scene.store.folder}/passwords/bgplb-edge-edge-1")
+        str(
+            deployment.store.section("bgplb-edge-edge-1").get("key")
+            or f"{deployment.store.folder}/passwords/bgplb-edge-edge-1"
+        )
     )
     secret.chmod(0o640)
-    scene.store.cluster.kill(0)
-    box.wait(lambda: "others may read" in scene.daemons["edge-agent"].log.read_text(), "the edge's complaint", 30)
-    scene.store.cluster.start(0)
+    deployment.store.cluster.kill(0)
+    box.wait(lambda: "others may read" in deployment.daemons["edge-agent"].log.read_text(), "the edge's complaint", 30)
+    deployment.store.cluster.start(0)
     secret.chmod(0o600)
     sequence = "heartbeats/edge/edge-1"
-    root = str(scene.write({"etcd": scene.store.section("root")}))
+    root = str(deployment.write({"etcd": deployment.store.section("root")}))
     box.wait(lambda: sequence in box.run(PYTHON, "-c", DUMP, root, check=False).stdout, "the edge to be back", 30)
 
 
-def clean_up(scene: Deployment) -> None:
+def clean_up(deployment: Deployment) -> None:
     """The commands for the end, and their refusals."""
     for role in AGENTS:
-        scene.run(f"cleanup beside a running {role}", role, "cleanup", "--config", str(scene.files[role]))
-        scene.daemons[role].terminate(20.0)
-        scene.run(f"cleanup of the {role}", role, "cleanup", "--config", str(scene.files[role]))
+        deployment.run(f"cleanup beside a running {role}", role, "cleanup", "--config", str(deployment.files[role]))
+        deployment.daemons[role].terminate(20.0)
+        deployment.run(f"cleanup of the {role}", role, "cleanup", "--config", str(deployment.files[role]))
 
 
-def provoke_secret_errors(scene: Deployment) -> None:
+def provoke_secret_errors(deployment: Deployment) -> None:
     """Every secret where it is refused: readable by others, damaged, wrong, typed into the wrong place."""
-    folder = scene.box.folder
+    folder = deployment.box.folder
     user = "bgplb-edge-edge-2"
-    fit = scene.settings(
+    fit = deployment.settings(
         "edge-agent", user, state_dir=str(folder / "wrong"), run_dir="/run/wrong", http={"listen": None}
     )
 
     def fails(what: str, code: int, **changed: Any) -> None:
         settings = {**fit, **changed}
-        found = scene.run(what, "edge-agent", "--config", str(scene.write(settings)))
-        assert found == code, scene.outputs[what]
-        assert "Traceback" not in scene.outputs[what], scene.outputs[what]
+        found = deployment.run(what, "edge-agent", "--config", str(deployment.write(settings)))
+        assert found == code, deployment.outputs[what]
+        assert "Traceback" not in deployment.outputs[what], deployment.outputs[what]
 
     def file(name: str, text: str, mode: int = 0o600) -> str:
         path = folder / name
@@ -345,44 +348,44 @@ def provoke_secret_errors(scene: Deployment) -> None:
     fails("private key with more", 3, wireguard={"private_key_file": file("more.key", WIREGUARD_KEY + TYPED)})
     fails("typed as a field", 3, etcd={**fit["etcd"], "password": TYPED})
     fails("typed as a path", 3, wireguard={"private_key_file": TYPED})
-    certificate = scene.store.login == "certificate"
+    certificate = deployment.store.login == "certificate"
     secret = "key" if certificate else "password_file"
     content = Path(str(fit["etcd"][secret])).read_text()
     fails("secret readable", 3, etcd={**fit["etcd"], secret: file("open.secret", content, 0o640)})
     fails("secret absent", 3, etcd={**fit["etcd"], secret: str(folder / "absent")})
     if certificate:
         fails("tls key damaged", 3, etcd={**fit["etcd"], "key": file("half.pem", content[: len(content) // 2])})
-        other = (scene.store.folder / "bgplb-node-gw-b.key").read_text()
+        other = (deployment.store.folder / "bgplb-node-gw-b.key").read_text()
         fails("tls key of another", 3, etcd={**fit["etcd"], "key": file("other.pem", other)})
     else:
-        wrong = scene.write({**fit, "etcd": {**fit["etcd"], "password_file": file("wrong.secret", TYPED + "\n")}})
-        agent = scene.box.start(*BGPLB, "edge-agent", "--config", str(wrong), name="wrong-password")
+        wrong = deployment.write({**fit, "etcd": {**fit["etcd"], "password_file": file("wrong.secret", TYPED + "\n")}})
+        agent = deployment.box.start(*BGPLB, "edge-agent", "--config", str(wrong), name="wrong-password")
         # It goes on with what it was told before, and says why it hears nothing new.
-        scene.box.wait(lambda: "log-in of 'bgplb-edge-edge-2'" in agent.log.read_text(), "the refusal")
+        deployment.box.wait(lambda: "log-in of 'bgplb-edge-edge-2'" in agent.log.read_text(), "the refusal")
         agent.terminate()
         fails("no password", 3, etcd={**fit["etcd"], "password_file": file("empty.secret", "\n")})
 
 
-def assert_no_leak(scene: Deployment) -> None:
+def assert_no_leak(deployment: Deployment) -> None:
     """No secret in anything that came out."""
-    for log in sorted([*scene.box.folder.glob("*.log"), *scene.store.cluster.folder.glob("*.log")]):
-        scene.record(log.name, log.read_text(errors="replace"))
-    assert len(scene.secrets()) >= 8
+    for log in sorted([*deployment.box.folder.glob("*.log"), *deployment.store.cluster.folder.glob("*.log")]):
+        deployment.record(log.name, log.read_text(errors="replace"))
+    assert len(deployment.secrets()) >= 8
     found = {
         f"{name} in {source}"
-        for source, text in scene.outputs.items()
-        for name, secret in scene.secrets().items()
+        for source, text in deployment.outputs.items()
+        for name, secret in deployment.secrets().items()
         if secret in text
     }
     assert found == set()
 
 
-def test_daemons_leak_no_secret_at_work_or_on_errors(scene: Deployment) -> None:
-    start_site(scene)
-    collect_outputs(scene)
-    scene.daemons["edge-agent"].terminate()  # two agents can't share a machine
-    provoke_secret_errors(scene)
-    assert_no_leak(scene)
+def test_daemons_leak_no_secret_at_work_or_on_errors(deployment: Deployment) -> None:
+    start_site(deployment)
+    collect_outputs(deployment)
+    deployment.daemons["edge-agent"].terminate()  # two agents can't share a machine
+    provoke_secret_errors(deployment)
+    assert_no_leak(deployment)
 
 
 def test_secret_leak_tests_cover_every_command() -> None:
@@ -393,20 +396,20 @@ def test_secret_leak_tests_cover_every_command() -> None:
 
 @pytest.mark.chaos
 @pytest.mark.timeout(400)
-def test_no_secret_comes_out_of_any_command_or_fault(scene: Deployment) -> None:
-    start_site(scene)
-    collect_outputs(scene)
-    every_command(scene)
-    inject_faults(scene)
-    collect_outputs(scene)
-    clean_up(scene)
-    assert_no_leak(scene)
+def test_no_secret_comes_out_of_any_command_or_fault(deployment: Deployment) -> None:
+    start_site(deployment)
+    collect_outputs(deployment)
+    every_command(deployment)
+    inject_faults(deployment)
+    collect_outputs(deployment)
+    clean_up(deployment)
+    assert_no_leak(deployment)
 
 
-@pytest.mark.parametrize("scene", ["certificate"], indirect=True)
-def test_leak_scan_finds_a_planted_secret(scene: Deployment) -> None:
+@pytest.mark.parametrize("deployment", ["certificate"], indirect=True)
+def test_leak_scan_finds_a_planted_secret(deployment: Deployment) -> None:
     """A marker that is put into a command line is found there, or the test above proves nothing."""
-    scene.box.start(PYTHON, "-c", "import time; time.sleep(60)", TYPED, name="told")
-    start_site(scene)
-    collect_outputs(scene)
-    assert any(TYPED in text for text in scene.outputs.values())
+    deployment.box.start(PYTHON, "-c", "import time; time.sleep(60)", TYPED, name="told")
+    start_site(deployment)
+    collect_outputs(deployment)
+    assert any(TYPED in text for text in deployment.outputs.values())

@@ -89,8 +89,8 @@ class Deployment:
         self.guarded.bootstrap(*PRINCIPAL_FLAGS, "--enable")
         self.intent = manifests(self.folder / "manifests")
         self.start()
-        self.crowd = self.do(self._crowd())
-        self._living = asyncio.run_coroutine_threadsafe(self.crowd.run(), self.loop)
+        self.fake_agents = self.do(self._make_fake_agents())
+        self._living = asyncio.run_coroutine_threadsafe(self.fake_agents.run(), self.loop)
         self.do(self.settled())
 
     def start(self) -> None:
@@ -112,7 +112,7 @@ class Deployment:
         """Its result, from the loop of the others."""
         return asyncio.run_coroutine_threadsafe(work, self.loop).result(3 * WITHIN_S)
 
-    async def _crowd(self) -> FakeAgents:
+    async def _make_fake_agents(self) -> FakeAgents:
         for speaker in COMPROMISED:  # a log-in takes etcd a second of work
             await self.store(speaker.user).get(KEYS.request("none") if speaker.role == "operator" else KEYS.meta)
         return FakeAgents(self.store("root"), GATEWAYS)
@@ -136,16 +136,16 @@ class Deployment:
 
         Then the power comes back, and the pools are left alone for a while: none of them may move.
         """
-        (owner,) = set(self.crowd.owners().values())
+        (owner,) = set(self.fake_agents.owners().values())
         heir = next(gateway for gateway in GATEWAYS if gateway != owner)
-        await self.crowd.cut(str(owner))
+        await self.fake_agents.cut(str(owner))
         began = time.monotonic()
-        await self._until(lambda: set(self.crowd.owners().values()) == {heir}, f"all pools are sent to {heir}")
+        await self._until(lambda: set(self.fake_agents.owners().values()) == {heir}, f"all pools are sent to {heir}")
         took = time.monotonic() - began
         await asyncio.sleep(0.3)
-        await self.crowd.cut()
+        await self.fake_agents.cut()
         await asyncio.sleep(0.7)
-        assert set(self.crowd.owners().values()) == {heir}, f"a pool moved by itself: {self.crowd.owners()}"
+        assert set(self.fake_agents.owners().values()) == {heir}, f"a pool moved by itself: {self.fake_agents.owners()}"
         return took
 
     async def moved_meanwhile(self, said: list[UntrustedWrite]) -> list[float]:
@@ -167,11 +167,11 @@ class Deployment:
 
     async def settled(self) -> None:
         """Every pool is somewhere, and then all at one gateway."""
-        await self._until(lambda: set(self.crowd.owners()) == set(POOLS), "every pool has an owner")
+        await self._until(lambda: set(self.fake_agents.owners()) == set(POOLS), "every pool has an owner")
         await asyncio.sleep(1.0)
-        await self.crowd.cut("gw-2")
-        await self._until(lambda: set(self.crowd.owners().values()) == {"gw-1"}, "all pools are on gw-1")
-        await self.crowd.cut()
+        await self.fake_agents.cut("gw-2")
+        await self._until(lambda: set(self.fake_agents.owners().values()) == {"gw-1"}, "all pools are on gw-1")
+        await self.fake_agents.cut()
         await asyncio.sleep(1.0)
 
     async def _until(self, holds: Any, what: str) -> None:
@@ -180,7 +180,7 @@ class Deployment:
             self.check()
             if time.monotonic() >= deadline:
                 said = "\n".join(f"{name}: {self.errors(name)}" for name in self.running)
-                raise AssertionError(f"not within {WITHIN_S} s: {what}: {self.crowd.owners()}\n{said}")
+                raise AssertionError(f"not within {WITHIN_S} s: {what}: {self.fake_agents.owners()}\n{said}")
             await asyncio.sleep(0.002)
 
     def check(self) -> None:
@@ -207,7 +207,7 @@ class Deployment:
 
 
 @pytest.fixture(scope="module")
-def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
+def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
     made = Deployment(tmp_path_factory.mktemp("intake"))
     try:
         made.begin()
@@ -233,22 +233,22 @@ def pregenerate_writes(seed: int) -> list[UntrustedWrite]:
 
 
 @pytest.mark.parametrize("timed", [False, pytest.param(True, marks=pytest.mark.benchmark)], ids=["untimed", "timed"])
-def test_compromised_agents_and_operator_do_not_disrupt_other_pools(scene: Deployment, timed: bool) -> None:
+def test_compromised_agents_and_operator_do_not_disrupt_other_pools(deployment: Deployment, timed: bool) -> None:
     """Every failover completes, no pool moves by itself, and no daemon exits: `moved_meanwhile` asserts that.
 
     Durations are compared only on an idle machine. A move takes 25 ms, and another test's disk writes can stall etcd
     for twenty times as long.
     """
-    quiet = [scene.do(scene.moved()) for _ in range(QUIET_MOVES)]
+    quiet = [deployment.do(deployment.moved()) for _ in range(QUIET_MOVES)]
     busy: list[float] = []
     written, rounds, end = 0, 0, time.monotonic() + SECONDS
     while time.monotonic() < end or len(busy) < QUIET_MOVES:
         rounds += 1
-        quiet += [scene.do(scene.moved())]  # again in each round: what else this machine does changes
+        quiet += [deployment.do(deployment.moved())]  # again in each round: what else this machine does changes
         said = pregenerate_writes(SEED + rounds)
         written += len(said)
         try:
-            busy += scene.do(scene.moved_meanwhile(said))
+            busy += deployment.do(deployment.moved_meanwhile(said))
         except BaseException as error:
             error.add_note(f"round {SEED + rounds} wrote:\n" + "\n".join(map(str, said)))
             raise
@@ -261,39 +261,41 @@ def test_compromised_agents_and_operator_do_not_disrupt_other_pools(scene: Deplo
         assert during < SLOWER * before
 
 
-def test_agent_flooding_its_prefix_does_not_block_a_new_leader(scene: Deployment) -> None:
+def test_agent_flooding_its_prefix_does_not_block_a_new_leader(deployment: Deployment) -> None:
     """Whoever begins to lead reads everything first: 40 MB of it are of no use, and thousands of keys."""
     evil = COMPROMISED[0]
     below = f"{KEYS.observed_prefix(evil.role, evil.name)}pool/"
 
     async def fill() -> None:
         for number in range(30):
-            refused = await scene.write(
+            refused = await deployment.write(
                 UntrustedWrite(evil, f"{below}large-{number}", b'{"x":"%s"}' % (b"x" * 1_400_000))
             )
             assert not refused
         for number in range(0, 5000, 100):
             puts = [Put(f"{below}many-{number + more}", b"{}") for more in range(100)]
             with suppress(Indeterminate):  # 40 MB have to reach the disk first; whether all are there is not the point
-                assert (await scene.store(evil.user).txn([], puts)).succeeded
+                assert (await deployment.store(evil.user).txn([], puts)).succeeded
 
-    scene.do(fill())
-    for process in scene.running.values():
+    deployment.do(fill())
+    for process in deployment.running.values():
         process.kill()
         process.wait(10)
-    scene.start()
-    scene.do(scene.moved())
-    scene.check()
+    deployment.start()
+    deployment.do(deployment.moved())
+    deployment.check()
 
 
-def test_status_reports_rejected_records_and_shows_the_rest(scene: Deployment) -> None:
+def test_status_reports_rejected_records_and_shows_the_rest(deployment: Deployment) -> None:
     bad = UntrustedWrite(
         COMPROMISED[0],
         KEYS.agent(COMPROMISED[0].role, COMPROMISED[0].name),
         b'{"x":' + b"[" * 2000 + b"]" * 2000 + b"}",
     )
-    assert not scene.do(scene.write(bad))
-    shown = scene.guarded.bgplb("status", "-o", "json", config=scene.guarded.config("bgplb-operator-alice", "cli"))
+    assert not deployment.do(deployment.write(bad))
+    shown = deployment.guarded.bgplb(
+        "status", "-o", "json", config=deployment.guarded.config("bgplb-operator-alice", "cli")
+    )
     assert shown.returncode in (0, 1) and not shown.stderr, "whatever it thinks of that"
     found = json.loads(shown.stdout)
     assert {pool["name"] for pool in found["pools"]} >= set(POOLS)

@@ -119,12 +119,12 @@ def boot(kernel: Path, program: list[str], results: Path, within_s: float, say: 
     up = threading.Event()
     reader = threading.Thread(target=_read, args=(process, said, up, say), daemon=True)
     reader.start()
-    began, told_s = time.monotonic(), 0.0
+    began, last_progress_s = time.monotonic(), 0.0
     try:
         while process.poll() is None:
             took_s = time.monotonic() - began
-            if not up.is_set() and took_s > told_s + PROGRESS_INTERVAL_S:
-                told_s = took_s
+            if not up.is_set() and took_s > last_progress_s + PROGRESS_INTERVAL_S:
+                last_progress_s = took_s
                 say("still booting")
             if not up.is_set() and took_s > BOOT_WITHIN_S:
                 said.append(f"no word from it in {BOOT_WITHIN_S:.0f} s")

@@ -110,48 +110,48 @@ class Deployment:
         assert self.steers()
 
 
-def write_many(scene: Deployment) -> None:
+def write_many(deployment: Deployment) -> None:
     """What an etcd that others use does in a second or two: each write is a revision."""
-    scene.box.run(PYTHON, "-c", WRITE_MANY)
+    deployment.box.run(PYTHON, "-c", WRITE_MANY)
 
 
-def emptied(scene: Deployment) -> None:
-    scene.stop_etcd()
-    shutil.rmtree(scene.box.folder / "etcd")
-    scene.start_etcd()
+def wipe_etcd(deployment: Deployment) -> None:
+    deployment.stop_etcd()
+    shutil.rmtree(deployment.box.folder / "etcd")
+    deployment.start_etcd()
 
 
-def put_back(scene: Deployment) -> None:
+def restore_old_backup(deployment: Deployment) -> None:
     """From a backup that was taken before the edge's last minutes."""
-    backup = scene.box.folder / "backup.db"
-    scene.box.run("etcdctl", "snapshot", "save", str(backup))
-    write_many(scene)
+    backup = deployment.box.folder / "backup.db"
+    deployment.box.run("etcdctl", "snapshot", "save", str(backup))
+    write_many(deployment)
     time.sleep(1.0)  # some heartbeats, which are how the edge knows
-    scene.stop_etcd()
-    folder = scene.box.folder / "etcd"
+    deployment.stop_etcd()
+    folder = deployment.box.folder / "etcd"
     shutil.rmtree(folder)
-    scene.box.run("etcdctl", "snapshot", "restore", str(backup), f"--data-dir={folder}")
-    scene.start_etcd()
+    deployment.box.run("etcdctl", "snapshot", "restore", str(backup), f"--data-dir={folder}")
+    deployment.start_etcd()
 
 
-def another(scene: Deployment) -> None:
+def replace_cluster(deployment: Deployment) -> None:
     """Another cluster behind the same address, with a history that is longer."""
-    scene.stop_etcd()
-    shutil.rmtree(scene.box.folder / "etcd")
-    scene.start_etcd("--initial-cluster-token=another")
-    write_many(scene)
-    write_many(scene)
+    deployment.stop_etcd()
+    shutil.rmtree(deployment.box.folder / "etcd")
+    deployment.start_etcd("--initial-cluster-token=another")
+    write_many(deployment)
+    write_many(deployment)
 
 
-@pytest.mark.parametrize("lose", [emptied, put_back, another], ids=lambda lose: lose.__name__)
+@pytest.mark.parametrize("lose", [wipe_etcd, restore_old_backup, replace_cluster], ids=lambda lose: lose.__name__)
 def test_replaced_store_is_rejected_without_traffic_loss_until_accepted(
     box: Box, lose: Callable[[Deployment], None]
 ) -> None:
-    scene = Deployment(box)
-    lose(scene)
-    scene.assert_rejected()
-    scene.accept()
-    scene.restart_agent()
-    scene.box.wait(lambda: scene.edge.events("registered"), "the edge again")
-    assert not scene.edge.events("store rejected"), "and it remembers the new one"
-    assert scene.steers()
+    deployment = Deployment(box)
+    lose(deployment)
+    deployment.assert_rejected()
+    deployment.accept()
+    deployment.restart_agent()
+    deployment.box.wait(lambda: deployment.edge.events("registered"), "the edge again")
+    assert not deployment.edge.events("store rejected"), "and it remembers the new one"
+    assert deployment.steers()

@@ -18,8 +18,8 @@ from tests.agents.fakes import RealClock
 from tests.cli.test_document import assert_conforms
 from tests.contract.store.cluster import EtcdCluster, running
 from tests.docs.pages import read_page
+from tests.wiring.test_orchestrator_with_agents import DEVICES, Network
 from tests.wiring.test_replicas import MANIFESTS
-from tests.wiring.test_together import DEVICES, Network
 
 
 @pytest.fixture

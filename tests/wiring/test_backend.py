@@ -35,7 +35,7 @@ async def netlink(namespace: str) -> AsyncIterator[Netlink]:
     await made.close()
 
 
-def kernel_has_it(namespace: str) -> bool:
+def kernel_supports_wireguard(namespace: str) -> bool:
     """Asked of iproute2, so that our own question is not its own witness."""
     device = ("-n", namespace, "link", "add", "witness", "type", "wireguard")
     return subprocess.run([path_of("ip"), *device], capture_output=True, timeout=20, check=False).returncode == 0
@@ -55,7 +55,7 @@ def config(backend: str, folder: Path) -> NodeAgentConfig:
 
 async def test_auto_backend_prefers_kernel_wireguard(namespace: str, netlink: Netlink, tmp_path: Path) -> None:
     taken = await wireguard_for(config("auto", tmp_path), netlink)
-    assert isinstance(taken, KernelWireGuard if kernel_has_it(namespace) else UserspaceWireGuard)
+    assert isinstance(taken, KernelWireGuard if kernel_supports_wireguard(namespace) else UserspaceWireGuard)
     links = {link.name for link in (await netlink.read([])).links}
     assert links <= {"lo", "witness"}, "nothing is left of the question"
 
@@ -70,7 +70,7 @@ async def test_auto_backend_keeps_wireguard_go_while_its_tunnels_exist(
     await program.ensure_device(device, key, None, 1280, "bgplb:edge-1")
     try:
         assert isinstance(await wireguard_for(config("auto", tmp_path), netlink, namespace), UserspaceWireGuard)
-        if kernel_has_it(namespace):
+        if kernel_supports_wireguard(namespace):
             kernel = await wireguard_for(config("kernel", tmp_path), netlink, namespace)
             with pytest.raises(Conflict, match=f"{device} was made by wireguard-go"):
                 await kernel.ensure_device(device, key, None, 1280, "bgplb:edge-1")
@@ -92,6 +92,6 @@ async def test_kernel_wireguard_setting_is_honoured_or_fails_if_unsupported(
 ) -> None:
     with suppress(FeatureMissing):
         assert isinstance(await wireguard_for(config("kernel", tmp_path), netlink), KernelWireGuard)
-        assert kernel_has_it(namespace)
+        assert kernel_supports_wireguard(namespace)
         return
-    assert not kernel_has_it(namespace)
+    assert not kernel_supports_wireguard(namespace)

@@ -29,7 +29,7 @@ FOREIGN_NFT = """table inet theirs {
 """
 
 
-def plant(box: Box) -> None:
+def add_foreign_objects(box: Box) -> None:
     """Things that look like ours and are not: one of the marks of what is ours is always missing."""
     box.run("ip", "link", "add", "lan0", "type", "veth", "peer", "name", "lan1")
     box.run("ip", "address", "add", "10.10.0.11/24", "dev", "lan0")
@@ -42,7 +42,7 @@ def plant(box: Box) -> None:
     box.run("nft", "-f", "-", stdin=FOREIGN_NFT)
 
 
-def foreign(box: Box) -> dict[str, str]:
+def foreign_objects(box: Box) -> dict[str, str]:
     """All that was planted, as the kernel prints it."""
     routes = json.loads(box.run("ip", "-j", "route", "show", "table", "all").stdout)
     rules = json.loads(box.run("ip", "-j", "-d", "rule", "show").stdout)
@@ -60,7 +60,7 @@ def sysctls(box: Box) -> str:
     return "".join(box.run("cat", f"/proc/sys/{name.replace('.', '/')}").stdout for name in names)
 
 
-def ours(box: Box) -> dict[str, str]:
+def owned_objects(box: Box) -> dict[str, str]:
     """What of ours is there."""
     routes = json.loads(box.run("ip", "-j", "-d", "route", "show", "table", "all").stdout)
     rules = json.loads(box.run("ip", "-j", "-d", "rule", "show").stdout)
@@ -79,13 +79,16 @@ def ours(box: Box) -> dict[str, str]:
 @pytest.mark.parametrize("role", ["edge-agent", "node-agent"])
 def test_cleanup_removes_own_objects_restores_sysctls_and_keeps_foreign_ones(box: Box, role: str) -> None:
     need("wireguard-go")
-    plant(box)
-    before, values = foreign(box), sysctls(box)
+    add_foreign_objects(box)
+    before, values = foreign_objects(box), sysctls(box)
     write_saved_state(box, role)
     config = box.config(role)
     daemon = box.bgplb(role, config)
     wanted = "route 192.0.2.0/26" if role == "edge-agent" else "rule 10077"
-    box.wait(lambda: wanted in ours(box) and "nft" in ours(box), f"the agent's work: {daemon.log.read_text()}")
+    box.wait(
+        lambda: wanted in owned_objects(box) and "nft" in owned_objects(box),
+        f"the agent's work: {daemon.log.read_text()}",
+    )
     running = box.run(*BGPLB, role, "--config", str(config), "cleanup", check=False)
     assert running.returncode == 6, f"not while the agent runs: {daemon.log.read_text()}"
     assert "another process" in running.stderr
@@ -93,24 +96,24 @@ def test_cleanup_removes_own_objects_restores_sysctls_and_keeps_foreign_ones(box
     assert code == 0, daemon.log.read_text()
     assert sysctls(box) != values
     box.run(*BGPLB, role, "--config", str(config), "cleanup")
-    assert ours(box) == {}
+    assert owned_objects(box) == {}
     assert sysctls(box) == values
-    assert not check_foreign_untouched(before, foreign(box))
+    assert not check_foreign_untouched(before, foreign_objects(box))
     left = [path.name for path in (box.folder / f"state-{role}").iterdir()]
     assert sorted(left) == ["instance", "wireguard.key"], "who it is, and its key, stay"
 
 
 @pytest.mark.parametrize("role", ["edge-agent", "node-agent"])
 def test_cleanup_of_a_clean_host_changes_nothing(box: Box, role: str) -> None:
-    plant(box)
-    before, values = foreign(box), sysctls(box)
+    add_foreign_objects(box)
+    before, values = foreign_objects(box), sysctls(box)
     for _ in range(2):
         box.run(*BGPLB, role, "--config", str(box.config(role)), "cleanup")
-    assert (foreign(box), sysctls(box)) == (before, values)
+    assert (foreign_objects(box), sysctls(box)) == (before, values)
 
 
 def test_cleanup_removes_egress_and_conntrack_sync_state(box: Box) -> None:
-    plant(box)
+    add_foreign_objects(box)
     fabric = {"interface": "lan0", "router": "2001:db8:f0::1", "segments": "2001:db8:5000::/36"}
     network = {"vpc": "vpc-1", "name": "lan", "interface": "tenant1", "vrf": "vrf1", "table": 1001}
     config = box.config("node-agent", egress={**fabric, "locator": "2001:db8:500a::/48", "tenants": [network]})
@@ -118,6 +121,6 @@ def test_cleanup_removes_egress_and_conntrack_sync_state(box: Box) -> None:
     box.run(PYTHON, "-c", SHARING, str(box.folder / "sync.key"))
     assert ":3780" in box.run("ss", "-Htln").stdout
     box.run(*BGPLB, "node-agent", "--config", str(config), "cleanup")
-    assert ours(box) == {}
+    assert owned_objects(box) == {}
     assert box.run("ls", "/run/bgplb/sessions").stdout == ""
     assert ":3780" not in box.run("ss", "-Htuln").stdout

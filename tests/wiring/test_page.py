@@ -30,7 +30,7 @@ from tests.leader.model import WEB, group, settled
 from tests.wiring.box import BGPLB, REPOSITORY
 from tests.wiring.browser import Page, browser
 from tests.wiring.fake_agents import KEYS, FakeAgents
-from tests.wiring.test_short_of_time import API, in_background
+from tests.wiring.test_cpu_starvation import API, in_background
 
 PICTURE = os.environ.get("BGPLB_PAGE_PNG")
 HOSTILE = "</p><script>document.title = 1</script><img src=x onerror='document.title = 1'>"

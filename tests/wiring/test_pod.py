@@ -18,7 +18,7 @@ from orchestrator.wiring.pod import run_agent
 from orchestrator.wiring.pod_cleanup import CERTIFICATES, purge
 from tests.agents.fakes import WEB, make_tunnel_config
 from tests.wiring.box import PYTHON, Box, Daemon, need
-from tests.wiring.test_cleanup import ours, plant, sysctls
+from tests.wiring.test_cleanup import add_foreign_objects, owned_objects, sysctls
 from tests.wiring.test_daemons import with_keys
 
 pytestmark = [pytest.mark.root]
@@ -73,7 +73,7 @@ def agent_of(pod: Daemon) -> int:
 def node(box: Box) -> NodeFiles:
     need("wireguard-go", "setpriv")
     made = node_in(box.folder)
-    plant(box)
+    add_foreign_objects(box)
     box.run("ip", "route", "replace", "198.51.100.0/24", "via", "10.10.0.1")  # stands for the default route
     box.run("mount", "--bind", "/proc/sys/net", str(made.net_sysctls))
     box.run("mount", "--bind", "-o", "ro", "/proc/sys", "/proc/sys")
@@ -89,7 +89,9 @@ def test_gateway_pod_starts_and_purge_restores_the_host(box: Box, node: NodeFile
     try:
         box.wait(lambda: pod.events("waiting for the certificate"), "the wait")
         enrol(node)
-        box.wait(lambda: {"rule 10077", "link bgplb-e0", "link bgplb-p0"} <= ours(box).keys(), "the agent's work")
+        box.wait(
+            lambda: {"rule 10077", "link bgplb-e0", "link bgplb-p0"} <= owned_objects(box).keys(), "the agent's work"
+        )
         assert json.loads(node.saved_config.read_text())["lan"]["targets"] == ["10.10.0.1"]
         assert os.getpriority(os.PRIO_PROCESS, agent_of(pod)) == -15
         tunnel, responder = (box.run("cat", f"/sys/class/net/bgplb-{name}/ifindex").stdout for name in ("e0", "p0"))
@@ -110,7 +112,7 @@ def test_gateway_pod_starts_and_purge_restores_the_host(box: Box, node: NodeFile
     cleanup = container(box, node, "+net_admin", "purge")
     assert cleanup.end() == 0
     assert not [key for key in keys if key in pod.log.read_text() + cleanup.log.read_text()]
-    assert (ours(box), files(node), sysctls(box)) == ({}, set(), before)
+    assert (owned_objects(box), files(node), sysctls(box)) == ({}, set(), before)
 
 
 def test_gateway_pod_stopped_just_after_its_gateway_was_removed_cleans_up_the_node(box: Box, node: NodeFiles) -> None:

@@ -34,11 +34,11 @@ def web(announced: bool, *more: PoolAnnouncement) -> Announcements:
     return Announcements((PoolAnnouncement("web-1", (POOL_4, POOL_6), announced), *more))
 
 
-def b(announced: bool) -> PoolAnnouncement:
+def pool_b(announced: bool) -> PoolAnnouncement:
     return PoolAnnouncement("b", (POOL_B,), announced)
 
 
-async def since(bird: Bird) -> str:
+async def session_since(bird: Bird) -> str:
     (session,) = [row for row in await bird.protocols() if row.name == GATEWAY_SESSION]
     assert session.up
     return session.since
@@ -175,13 +175,13 @@ async def test_adding_or_removing_a_pool_keeps_the_bgp_session_up(
     gateway: Gateway, applier: Applier, bird: Bird
 ) -> None:
     await applier.announce(web(True))
-    before = await since(bird)
-    added = await applier.announce(web(True, b(True)))
+    before = await session_since(bird)
+    added = await applier.announce(web(True, pool_b(True)))
     assert added.reloaded
     await until_seen(gateway, {POOL_4, POOL_6, POOL_B})
-    await applier.announce(Announcements((b(True),)))
+    await applier.announce(Announcements((pool_b(True),)))
     await until_seen(gateway, {POOL_B}, {POOL_4, POOL_6})
-    assert same_timestamp(await since(bird), before)
+    assert same_timestamp(await session_since(bird), before)
     assert not [row for row in await bird.protocols() if "web" in row.name]
     assert POOL_4 not in await bird.exported(GATEWAY_SESSION)
 
@@ -206,13 +206,13 @@ async def test_restarted_agent_adopts_birds_existing_announcements(
     gateway: Gateway, applier: Applier, bird: Bird
 ) -> None:
     await applier.announce(web(True))
-    before = await since(bird)
+    before = await session_since(bird)
     successor = Applier(
         bird, LoopClock(), config_file=gateway.config_file, announce_file=gateway.announce_file, write=write_for_bird
     )
     taken = await successor.announce(web(True))
     assert (taken.changed, taken.reloaded) == (False, True)
-    assert same_timestamp(await since(bird), before)
+    assert same_timestamp(await session_since(bird), before)
     await until_seen(gateway, {POOL_4, POOL_6})
 
 
@@ -230,8 +230,8 @@ async def test_without_an_announcement_file_nothing_is_announced(
 async def test_restarted_bird_announces_the_pools_last_saved_in_the_announcement_file(
     gateway: Gateway, applier: Applier
 ) -> None:
-    await applier.announce(web(False, b(False)))
-    await applier.announce(web(True, b(False)))
+    await applier.announce(web(False, pool_b(False)))
+    await applier.announce(web(True, pool_b(False)))
     await gateway.kill()
     await gateway.start()
     await until_seen(gateway, {POOL_4, POOL_6}, {POOL_B})
@@ -239,13 +239,13 @@ async def test_restarted_bird_announces_the_pools_last_saved_in_the_announcement
 
 async def test_rejected_bird_config_leaves_the_last_good_one(gateway: Gateway, applier: Applier, bird: Bird) -> None:
     good = gateway.config_file.read_text()
-    before = await since(bird)
+    before = await session_since(bird)
     with pytest.raises(BirdRefused, match=r"bird\.conf:\d+:\d+") as caught:
         await applier.configure(good + "\nprotocol nonsense {}\n")
     assert caught.value.code == Code.CONFIGURATION_ERROR
     assert gateway.config_file.read_text() == good
     await bird.check()
-    assert same_timestamp(await since(bird), before)
+    assert same_timestamp(await session_since(bird), before)
     assert (await applier.configure(good)).reloaded
     assert not (await applier.configure(good)).reloaded
 
@@ -254,15 +254,15 @@ async def test_pool_is_withdrawn_from_bgp_even_if_birds_config_is_broken(
     gateway: Gateway, applier: Applier, bird: Bird
 ) -> None:
     """Somebody broke another file that BIRD includes; a pool must leave all the same, and stay away."""
-    await applier.announce(web(True, b(True)))
+    await applier.announce(web(True, pool_b(True)))
     good = gateway.config_file.read_text()
     gateway.config_file.write_text(good + "\nprotocol nonsense {}\n")
     with pytest.raises(BirdRefused):
-        await applier.announce(Announcements((b(True),)))
+        await applier.announce(Announcements((pool_b(True),)))
     await until_seen(gateway, {POOL_B}, {POOL_4, POOL_6})
     gateway.config_file.write_text(good)
     await bird.configure_soft()
-    await applier.announce(Announcements((b(True),)))
+    await applier.announce(Announcements((pool_b(True),)))
     await until_seen(gateway, {POOL_B}, {POOL_4, POOL_6})
 
 
@@ -273,7 +273,7 @@ async def test_rejected_announcement_file_is_rolled_back(
     good = gateway.announce_file.read_text()
     monkeypatch.setattr("birdctl.apply.announcements_text", lambda _: "protocol nonsense {}\n")
     with pytest.raises(BirdRefused, match=r"announce\.conf:1:"):
-        await applier.announce(web(True, b(True)))
+        await applier.announce(web(True, pool_b(True)))
     assert gateway.announce_file.read_text() == good
     await until_seen(gateway, {POOL_4, POOL_6})
 
@@ -290,7 +290,7 @@ async def test_bird_config_check_reports_file_and_line_and_changes_nothing(gatew
 
 
 async def test_bird_enable_and_disable_report_what_changed(applier: Applier, bird: Bird) -> None:
-    await applier.announce(web(False, b(True)))
+    await applier.announce(web(False, pool_b(True)))
     assert await bird.enable("bgplb_pool_web_1", "bgplb_pool_b") == (True, False)
     assert await bird.disable("bgplb_pool_web_1", "bgplb_pool6_web_1") == (True, False)
     assert await bird.enable() == ()
@@ -470,10 +470,12 @@ async def test_pools_sharing_a_bird_protocol_are_announced_and_withdrawn_indepen
     gateway: Gateway, applier: Applier, bird: Bird
 ) -> None:
     def shared(web_announced: bool, b_announced: bool) -> Announcements:
-        return Announcements(tuple(replace(pool, shared=True) for pool in web(web_announced, b(b_announced)).pools))
+        return Announcements(
+            tuple(replace(pool, shared=True) for pool in web(web_announced, pool_b(b_announced)).pools)
+        )
 
-    session = await since(bird)
-    await applier.announce(web(True, b(False)))
+    session = await session_since(bird)
+    await applier.announce(web(True, pool_b(False)))
     await until_seen(gateway, {POOL_4, POOL_6}, {POOL_B})
     applied = await applier.announce(shared(True, False))
     assert [pool.complete for pool in applied.pools] == [(GATEWAY_SESSION,), ()]
@@ -481,7 +483,7 @@ async def test_pools_sharing_a_bird_protocol_are_announced_and_withdrawn_indepen
     names = {row.name for row in await bird.protocols() if row.name.startswith("bgplb_pool")}
     assert names == {"bgplb_pool__shared", "bgplb_pool6__shared"}
     assert not (await applier.announce(shared(True, False))).reloaded
-    await applier.announce(web(True, b(True)))
+    await applier.announce(web(True, pool_b(True)))
     await until_seen(gateway, {POOL_4, POOL_6, POOL_B})
     if isinstance(gateway, RealGateway):
         assert await gateway.withdrawals() == 0, "an edge takes a burst of withdrawals for a failing session"
@@ -489,6 +491,6 @@ async def test_pools_sharing_a_bird_protocol_are_announced_and_withdrawn_indepen
     assert not await applier._switch(shared(True, False), shared(False, True)), "no command can do that"
     await applier.announce(shared(False, True))
     await until_seen(gateway, {POOL_B}, {POOL_4, POOL_6})
-    await applier.announce(web(True, b(False)))
+    await applier.announce(web(True, pool_b(False)))
     await until_seen(gateway, {POOL_4, POOL_6}, {POOL_B})
-    assert await since(bird) == session
+    assert await session_since(bird) == session

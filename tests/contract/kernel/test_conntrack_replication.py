@@ -67,7 +67,7 @@ def decoded(records: list[bytes]) -> list[tuple[int, Connection]]:
     return list(wire.unpack(b"".join(records), 0))
 
 
-def about(seconds: int) -> object:
+def approx_timeout(seconds: int) -> object:
     return pytest.approx(seconds - 10, abs=10)
 
 
@@ -80,7 +80,7 @@ def pair(make_namespace: Callable[[], str]) -> Iterator[Pair]:
     owner, standby = made = Gateway(make_namespace(), OWNER), Gateway(make_namespace(), STANDBY)
     owner.packet(FLOW)
     owner.send_events(standby)
-    assert standby.timeout_s() == about(DAY_S)
+    assert standby.timeout_s() == approx_timeout(DAY_S)
     yield made
     for each in made:
         each.table.close()
@@ -106,7 +106,7 @@ def test_conntrack_replica_timeout_follows_an_original_with_unacknowledged_data(
     for original_s, replica_s in ((300, DAY_S), (280, 280), (DAY_S, DAY_S)):
         owner.packet(FLOW._replace(timeout_s=original_s), event=False)
         owner.scan(standby)
-        assert standby.timeout_s() == about(replica_s)
+        assert standby.timeout_s() == approx_timeout(replica_s)
 
 
 def test_conntrack_scan_sends_only_changed_entries(pair: Pair) -> None:
@@ -117,7 +117,7 @@ def test_conntrack_scan_sends_only_changed_entries(pair: Pair) -> None:
     assert owner.scan(standby) == standby.scan(owner) == []
     owner.packet(stream._replace(timeout_s=120), event=False)
     assert len(owner.scan(standby)) == 1
-    assert standby.timeout_s(stream) == about(120)
+    assert standby.timeout_s(stream) == approx_timeout(120)
     assert [age_s for age_s, _ in standby.scan(owner, full=True)] == [AGE_REPLICA, AGE_REPLICA]
 
 
@@ -151,7 +151,7 @@ def test_new_owner_replicates_an_idle_conntrack_entry_to_the_rebooted_former_own
     new.replicator.configure(OWNER)
     former.table.delete([FLOW])
     new.scan(former, full=True)
-    assert former.timeout_s() == about(DAY_S)
+    assert former.timeout_s() == approx_timeout(DAY_S)
 
 
 def test_conntrack_dump_does_not_undo_a_later_event(pair: Pair) -> None:
@@ -169,7 +169,7 @@ def test_received_conntrack_entries_are_filtered_and_their_timeouts_capped(pair:
         [(AGE_LIVE, foreign), (AGE_LIVE, untranslated), (50, FLOW._replace(timeout_s=5 * DAY_S))]
     )
     assert not any(standby.table.get([foreign, untranslated]))
-    assert standby.timeout_s() == about(DAY_S)
+    assert standby.timeout_s() == approx_timeout(DAY_S)
 
 
 def test_conntrack_scan_counts_flows_per_tenant_and_snat_ports_per_destination(pair: Pair) -> None:

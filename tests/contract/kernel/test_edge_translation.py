@@ -100,12 +100,12 @@ class Site(ExitStack):
         except TimeoutError:
             assert not near.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
             return None
-        far = self.socket(self.home_of(server), *server.getsockname()[:2], UDP)
+        far = self.socket(self.namespace_of(server), *server.getsockname()[:2], UDP)
         far.connect(peer)
         assert passes(far, near)
         return near, far
 
-    def home_of(self, server):
+    def namespace_of(self, server):
         address = server.getsockname()[0]
         return self.edge if address in self.own else self.gateway if "79" in address else self.internet
 

@@ -69,7 +69,7 @@ def summary(faults):
     return [(fault.kind, fault.prefixes, fault.certain) for fault in faults]
 
 
-def everything(kind, certain):
+def faults_for_all_addresses(kind, certain):
     return [(kind, ("0.0.0.0/0",), certain), (kind, ("::/0",), certain)]
 
 
@@ -79,7 +79,7 @@ async def test_blocking_forward_chain_is_reported_without_traffic_and_the_sugges
         site.filter(host, rules)
         assert await site.faults(host, rounds=1) == (), "a reload in progress is no fault"
         faults = await site.faults(host, rounds=1)
-        assert summary(faults) == everything("dropped", True), rules
+        assert summary(faults) == faults_for_all_addresses("dropped", True), rules
         assert "of chain forward in table inet fw" in faults[0].detail
         assert site.connect() == 0, rules
         await repair(site, host, faults)
@@ -139,7 +139,7 @@ async def test_packet_counters_detect_a_firewall_rule_dropping_a_service_and_the
     site.filter(host, f"{PROBES}; {match} drop")
     assert await site.faults(host) == ()
     faults = await site.faults(host, site.connect)
-    assert summary(faults) == everything("lost", False)
+    assert summary(faults) == faults_for_all_addresses("lost", False)
     assert f"({match} drop) of chain forward" in faults[0].detail
     site.run(host, "nft delete table inet fw")
     assert await site.faults(host, rounds=QUIET_ROUNDS + 1) == ()
@@ -179,13 +179,13 @@ async def test_a_blocked_standby_tunnel_is_a_warning(site):
     site.layouts["edge"] = replace(site.layouts["edge"], tunnels={"bgplb-g0": 0, "bgplb-g1": 0})
     site.filter("edge", f'{STATEFUL}; oifname "bgplb-g0" accept')
     faults = await site.faults("edge", site.connect)
-    assert summary(faults) == everything("dropped", False)
+    assert summary(faults) == faults_for_all_addresses("dropped", False)
     assert "through bgplb-g1" in faults[0].detail
 
 
 async def test_firewall_accepting_only_private_sources_is_a_warning_until_a_client_gets_through(site):
     site.filter("edge", f"{STATEFUL}; meta nfproto ipv6 accept; ip saddr 10.8.0.0/24 accept")
-    assert summary(await site.faults("edge")) == everything("dropped", False)[:1]
+    assert summary(await site.faults("edge")) == faults_for_all_addresses("dropped", False)[:1]
     site.run("client", "ip addr add 10.8.0.2/32 dev lo; ip route change default via 203.0.113.2 src 10.8.0.2")
     assert await site.faults("edge", site.connect) == ()
 
@@ -202,12 +202,12 @@ async def test_vpn_ip_rule_diverting_pool_traffic_is_reported_and_the_suggested_
     site.run(host, VPN + "for v in 4 6; do ip -$v rule add priority 5270 lookup 52; done")
     assert site.connect() == 0
     faults = await site.faults(host)
-    assert summary(faults) == everything("misrouted", True)
+    assert summary(faults) == faults_for_all_addresses("misrouted", True)
     assert all("leave by vpn0 (table 52, ip rule 5270)" in fault.detail for fault in faults)
     if host == "edge":  # requests first, then replies
         site.run(host, "\n".join(fault.fix for fault in faults))
         faults = await site.faults(host, site.connect)
-        assert summary(faults) == everything("misrouted", False)
+        assert summary(faults) == faults_for_all_addresses("misrouted", False)
     await repair(site, host, faults)
 
 
@@ -215,7 +215,7 @@ async def test_replies_that_a_foreign_mark_diverts_are_found_by_counters(site):
     site.run("gateway", VPN + "for v in 4 6; do ip -$v rule add priority 100 fwmark 7 lookup 52; done")
     site.filter("gateway", 'iifname "lan0" meta mark set 7', "prerouting")
     faults = await site.faults("gateway", site.connect)
-    assert summary(faults) == everything("misrouted", False)
+    assert summary(faults) == faults_for_all_addresses("misrouted", False)
     assert "leave by vpn0" in faults[0].detail
 
 
@@ -245,14 +245,14 @@ async def test_gateway_with_ipv6_disabled_reports_no_routing_fault(site):
 
 async def test_lost_default_route_is_a_path_fault(site):
     site.run("edge", "ip route del default; ip route del ::/0")
-    assert summary(await site.faults("edge", site.connect)) == everything("uplink", True)
+    assert summary(await site.faults("edge", site.connect)) == faults_for_all_addresses("uplink", True)
     site.run("edge", "ip route add default via 203.0.113.1; ip route add ::/0 via 2001:db8:113::1")
     await repair(site, "edge", ())
 
 
 async def test_lost_uplink_carrier_is_a_path_fault(site):
     site.run("client", "ip link set eth0 down")
-    assert summary(await site.faults("edge")) == everything("uplink", True)
+    assert summary(await site.faults("edge")) == faults_for_all_addresses("uplink", True)
 
 
 async def test_dead_router_fault_is_raised_and_cleared_without_traffic(site):

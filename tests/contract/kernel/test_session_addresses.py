@@ -186,7 +186,7 @@ def give_to_neighbour(hosts, verb, address):
     ip("-n", hosts[1], "address", verb, address, "dev", "lan0", *(["nodad"] if ":" in address else []))
 
 
-def taken(gateway):
+def address_conflicts(gateway):
     gateway.notify(5, True)
     return [fault.detail for fault in gateway.controller.faults() if fault.kind == "session-address-taken"]
 
@@ -209,8 +209,8 @@ async def test_gateway_never_claims_a_session_address_used_by_another_lan_device
     await eventually(lambda: "tentative" not in ip("-6", "address", "show", "dev", "lan0"), "IPv6")
     mac, seen = ip("-n", hosts[1], "-br", "link", "show", "lan0").split()[2], set()
     async with started(hosts) as gateway:
-        await eventually(lambda: seen.update(held()) or taken(gateway), "the warning")
-        assert taken(gateway) == [
+        await eventually(lambda: seen.update(held()) or address_conflicts(gateway), "the warning")
+        assert address_conflicts(gateway) == [
             f"connections will not survive a failover: session address {address} belongs to {mac}"
         ]
         assert seen == set(ADDRESSES) - {address}
@@ -219,12 +219,12 @@ async def test_gateway_never_claims_a_session_address_used_by_another_lan_device
             seen
         )
         give_to_neighbour(hosts, "del", address)
-        await eventually(lambda: not taken(gateway) and held() == ADDRESSES, "the free address")
+        await eventually(lambda: not address_conflicts(gateway) and held() == ADDRESSES, "the free address")
 
 
 async def test_an_address_that_dhcp_gives_to_another_device_is_released(hosts, quick_probes, gateway):
     give_to_neighbour(hosts, "add", ADDRESSES[0])
-    await eventually(lambda: taken(gateway) and held() == ADDRESSES[1:], "the release")
+    await eventually(lambda: address_conflicts(gateway) and held() == ADDRESSES[1:], "the release")
 
 
 async def test_session_address_still_announced_by_another_gateway_does_not_delay_the_takeover(hosts, quick_probes):
@@ -235,7 +235,7 @@ async def test_session_address_still_announced_by_another_gateway_does_not_delay
             announce(hosts, ADDRESSES[0])
             await asyncio.sleep(0.2)
         await eventually(lambda: gateway.notify(6, True) or held() == ADDRESSES, "the takeover", 5)
-        assert not taken(gateway)
+        assert not address_conflicts(gateway)
 
 
 async def test_session_address_held_silently_by_a_peer_gateway_is_not_an_address_conflict(hosts, quick_probes):
@@ -247,7 +247,7 @@ async def test_session_address_held_silently_by_a_peer_gateway_is_not_an_address
             gateway.notify(5, False)
             await asyncio.sleep(0.2)
         await eventually(lambda: gateway.notify(6, True) or held() == ADDRESSES, "the takeover", 5)
-        assert not taken(gateway)
+        assert not address_conflicts(gateway)
 
 
 @pytest.mark.parametrize("device", ["lan0", "lo-bgplb"])

@@ -104,7 +104,7 @@ async def counted(make_namespace: Callable[[], str]) -> AsyncIterator[Counted]:
         yield made
 
 
-def passed(inbound: int, outbound: int, version: int = 4, drops: tuple[int, int] = (0, 0)) -> object:
+def expected_counters(inbound: int, outbound: int, version: int = 4, drops: tuple[int, int] = (0, 0)) -> object:
     return (inbound * SIZE[version], inbound, drops[0]), (outbound * SIZE[version], outbound, drops[1])
 
 
@@ -112,8 +112,8 @@ async def test_every_packet_is_counted_once_in_its_pool_family_and_direction(cou
     counted.exchange(SERVICES[0], 70, 30)
     counted.exchange(SERVICES[1], 50, 20)
     for host in (counted.edge, counted.gateway):
-        assert await host.totals() == passed(70, 30)
-        assert await host.totals(version=6) == passed(50, 20, 6)
+        assert await host.totals() == expected_counters(70, 30)
+        assert await host.totals(version=6) == expected_counters(50, 20, 6)
         assert await host.totals("idle") == NOTHING
 
     # A port mapping, and a client on the edge itself.
@@ -122,7 +122,7 @@ async def test_every_packet_is_counted_once_in_its_pool_family_and_direction(cou
     )
     counted.exchange("203.0.113.2", 5, 3)
     counted.exchange(SERVICES[0], 2, 1, host="edge")
-    assert await counted.edge.totals() == await counted.gateway.totals() == passed(77, 34)
+    assert await counted.edge.totals() == await counted.gateway.totals() == expected_counters(77, 34)
 
     counted.edge.now_s = 10
     await counted.edge.totals()
@@ -136,12 +136,15 @@ async def test_dropped_packets_are_counted_on_the_edge_or_gateway_that_drops_the
     site.filter("gateway", "meta l4proto icmp drop; icmpv6 type destination-unreachable drop", "output")
     counted.send("192.0.2.11", 9)  # no service has this address
     counted.send("2001:db8:2::11", 4)
-    assert (await edge.totals(), await gateway.totals()) == (passed(9, 0), passed(0, 0, drops=(9, 0)))
-    assert await gateway.totals(version=6) == passed(0, 0, 6, (4, 0))
+    assert (await edge.totals(), await gateway.totals()) == (
+        expected_counters(9, 0),
+        expected_counters(0, 0, drops=(9, 0)),
+    )
+    assert await gateway.totals(version=6) == expected_counters(0, 0, 6, (4, 0))
 
     site.run("edge", "ip route add blackhole 192.0.2.128/26")
     counted.send("192.0.2.130", 6)
-    assert await edge.totals("idle") == passed(0, 0, drops=(6, 0))
+    assert await edge.totals("idle") == expected_counters(0, 0, drops=(6, 0))
 
     site.filter("edge", f"udp sport {PORT} drop")
     with counted.udp("pod", "") as service, counted.udp("client", "") as client:
@@ -150,7 +153,10 @@ async def test_dropped_packets_are_counted_on_the_edge_or_gateway_that_drops_the
         data, peer = service.recvfrom(999)
         for _ in range(3):
             service.sendto(data, peer)
-    assert (await edge.totals(), await gateway.totals()) == (passed(10, 0, drops=(0, 3)), passed(1, 3, drops=(9, 0)))
+    assert (await edge.totals(), await gateway.totals()) == (
+        expected_counters(10, 0, drops=(0, 3)),
+        expected_counters(1, 3, drops=(9, 0)),
+    )
 
 
 async def test_local_untracked_and_egress_traffic_is_no_drop_on_a_gateway(counted: Counted) -> None:
@@ -163,19 +169,19 @@ async def test_local_untracked_and_egress_traffic_is_no_drop_on_a_gateway(counte
         counted.send("192.0.2.12", 3)
         site.run("gateway", "nft delete table ip raw")
     counted.exchange(SERVICES[0], 2, 2, host="probe")  # a health check is not the pool's traffic
-    assert await counted.gateway.totals() == passed(5, 0)
+    assert await counted.gateway.totals() == expected_counters(5, 0)
 
     snat = "type nat hook postrouting priority srcnat; ip saddr 10.10.0.2 snat to 192.0.2.13"
     site.run("gateway", f"ip rule add from 10.10.0.2 lookup 10077; nft 'table ip egress {{ chain c {{ {snat}; }}; }}'")
     counted.exchange("198.51.100.2", 7, 4, server="client", host="pod")
-    assert await counted.gateway.totals() == passed(9, 7)
+    assert await counted.gateway.totals() == expected_counters(9, 7)
 
 
 async def test_traffic_counters_survive_pool_changes_and_are_restored_after_an_nft_flush(counted: Counted) -> None:
     site, edge = counted.site, counted.edge
     counted.exchange(SERVICES[0], 3, 3)
     edge.pools = {"web": POOLS, "new": ("198.51.100.128/25", "2001:db8:3::/48")}
-    assert await edge.totals() == passed(3, 3), "counted before the change, read after it"
+    assert await edge.totals() == expected_counters(3, 3), "counted before the change, read after it"
     assert edge.counters.readings().pools.keys() == {"web", "new"}
     assert "192.0.2.128" not in site.run("edge", f"nft list table inet {TABLE}")
 
@@ -184,9 +190,9 @@ async def test_traffic_counters_survive_pool_changes_and_are_restored_after_an_n
         site.run("edge", f"nft {damage}")
         assert await edge.totals() is None and edge.report is None and edge.counters.readings().failing, damage
         await edge.totals()
-        assert await edge.totals() == passed(done - 1, done - 1), "the totals continue"
+        assert await edge.totals() == expected_counters(done - 1, done - 1), "the totals continue"
         counted.exchange(SERVICES[0], 1, 1)
-        assert await edge.totals() == passed(done, done) and edge.report is not None
+        assert await edge.totals() == expected_counters(done, done) and edge.report is not None
 
     edge.pools = {}
     edge.now_s = 100
@@ -224,7 +230,7 @@ async def test_counting_traffic_of_a_thousand_pools_adds_no_nft_rules_and_caps_t
     site.filter("gateway", "ip daddr 10.200.0.0/16 drop", "prerouting")
     counted.send("10.200.3.231", 8)
     edge.now_s = 100
-    assert await edge.totals("a999") == passed(8, 0)
+    assert await edge.totals("a999") == expected_counters(8, 0)
     report = admit_as(TrafficReport, "", encode(edge.report))
     assert (len(report.pools), report.pools["a999"].inbound.packets, report.total.inbound.packets) == (MAX_POOLS, 8, 8)
     assert len(edge.counters.latest()) == 1002

@@ -45,7 +45,7 @@ class Gateway:
         await converge(self.kernel, wanted, TABLES)
 
     @contextmanager
-    def asked(self) -> Iterator[tuple[socket.socket, list[socket.socket]]]:
+    def service_and_clients(self) -> Iterator[tuple[socket.socket, list[socket.socket]]]:
         """The service on the gateway, and the client as it looks through each edge: the same address and port."""
         with in_namespace(self.namespace):
             service = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -113,7 +113,7 @@ async def test_reply_leaves_by_the_requests_edge_even_after_an_edge_change(
     gateway: Gateway,
 ) -> None:
     await gateway.make(gateway.desired())
-    with gateway.asked() as (service, clients):
+    with gateway.service_and_clients() as (service, clients):
         assert [reply_edges(service, clients, asking) for asking in (0, 1, 1, 0)] == [[0], [1], [1], [0]]
 
 
@@ -123,7 +123,7 @@ async def test_source_rule_before_mark_rule_sends_all_replies_to_the_first_edge(
     turned = {MARK_RULE: SOURCE_RULE, SOURCE_RULE: MARK_RULE}
     rules = frozenset(replace(rule, priority=turned.get(rule.priority, rule.priority)) for rule in wanted.rules)
     await gateway.make(replace(wanted, rules=rules))
-    with gateway.asked() as (service, clients):
+    with gateway.service_and_clients() as (service, clients):
         assert reply_edges(service, clients, 1) == [0]
 
 
@@ -157,5 +157,5 @@ async def test_cni_marks_do_not_route_into_a_tunnel_but_replies_do(gateway: Gate
     gateway.config = marks.with_mask(gateway.config, marks.CNI_SAFE_MARKS.mask)
     await gateway.make(gateway.desired())
     assert captured() == set()
-    with gateway.asked() as (service, clients):
+    with gateway.service_and_clients() as (service, clients):
         assert reply_edges(service, clients, 1) == [1]

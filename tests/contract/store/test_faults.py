@@ -36,11 +36,11 @@ def single_member() -> Iterator[EtcdCluster]:
         yield cluster
 
 
-def breakers(cluster: EtcdCluster) -> dict[str, Callable[[int], None]]:
+def member_faults(cluster: EtcdCluster) -> dict[str, Callable[[int], None]]:
     return {"killed": cluster.kill, "frozen": cluster.freeze}
 
 
-def from_member(cluster: EtcdCluster, index: int) -> list[str]:
+def endpoints_starting_with(cluster: EtcdCluster, index: int) -> list[str]:
     """All endpoints, that member first, so that a new client uses it."""
     return [*cluster.endpoints[index:], *cluster.endpoints[:index]]
 
@@ -90,7 +90,7 @@ async def test_write_to_a_frozen_etcd_member_raises_indeterminate_and_the_next_u
     breakable: EtcdCluster, prefix: str
 ) -> None:
     follower = next(index for index in range(3) if index != breakable.leader())
-    async with client(from_member(breakable, follower)) as store:
+    async with client(endpoints_starting_with(breakable, follower)) as store:
         await store.put(prefix + "warm", b"")
         breakable.freeze(follower)
         with pytest.raises(Indeterminate, match="read the key"):
@@ -102,7 +102,7 @@ async def test_write_to_a_frozen_etcd_member_raises_indeterminate_and_the_next_u
 
 async def test_read_from_a_frozen_etcd_member_is_retried_on_another_member(breakable: EtcdCluster, prefix: str) -> None:
     follower = next(index for index in range(3) if index != breakable.leader())
-    async with client(from_member(breakable, follower)) as store:
+    async with client(endpoints_starting_with(breakable, follower)) as store:
         await store.put(prefix + "a", b"x")
         breakable.freeze(follower)
         kv = await store.get(prefix + "a")
@@ -146,7 +146,7 @@ async def test_etcd_without_quorum_serves_no_stale_reads(breakable: EtcdCluster,
 async def test_unreachable_etcd_members_are_listed(breakable: EtcdCluster, how: str) -> None:
     async with client(breakable.endpoints) as store:
         assert await store.silent_members() == ()
-    breakers(breakable)[how](1)
+    member_faults(breakable)[how](1)
     async with client(breakable.endpoints) as store:
         assert await store.silent_members() == (breakable.endpoints[1].removeprefix("http://"),)
 
@@ -168,14 +168,14 @@ async def test_watch_continues_after_its_etcd_member_fails(
                 if any(change.key == prefix + "end" for change in changes):
                     return
 
-    others = from_member(breakable, (victim + 1) % 3)[:2]
-    async with client(from_member(breakable, victim)) as watching, client(others) as writing:
+    others = endpoints_starting_with(breakable, (victim + 1) % 3)[:2]
+    async with client(endpoints_starting_with(breakable, victim)) as watching, client(others) as writing:
         start = await watching.put(prefix + "start", b"")
         assert (await watching.status()).endpoint == breakable.endpoints[victim].split("://")[1]
         task = asyncio.create_task(collect(watching, start + 1, interrupted))
         for number in range(40):
             if number == 20:
-                breakers(breakable)[how](victim)
+                member_faults(breakable)[how](victim)
             await eventually_put(writing, f"{prefix}{number:03}", b"")
         await eventually_put(writing, prefix + "end", b"")
         async with asyncio.timeout(LIMIT_S):
@@ -205,7 +205,10 @@ async def test_watch_detects_a_frozen_etcd_member_before_the_grpc_keepalive_does
     """Long before the pings of the transport, which are 10 s apart, could tell."""
     follower = (breakable.leader() + 1) % 3
     other = (follower + 1) % 3
-    async with client(from_member(breakable, follower)) as watching, client([breakable.endpoints[other]]) as writing:
+    async with (
+        client(endpoints_starting_with(breakable, follower)) as watching,
+        client([breakable.endpoints[other]]) as writing,
+    ):
         start = await watching.put(prefix + "start", b"")
         async with aclosing(watching.watch(prefix, start)) as stream:
             async with asyncio.timeout(LIMIT_S):
@@ -219,7 +222,7 @@ async def test_watch_detects_a_frozen_etcd_member_before_the_grpc_keepalive_does
 
 async def test_lease_renewals_fail_over_to_another_etcd_member(breakable: EtcdCluster) -> None:
     follower = next(index for index in range(3) if index != breakable.leader())
-    async with client(from_member(breakable, follower)) as store:
+    async with client(endpoints_starting_with(breakable, follower)) as store:
         lease_id = (await store.grant(20)).lease_id
         await store.keepalive(lease_id)
         breakable.freeze(follower)

@@ -27,7 +27,7 @@ from tests.contract.store.cluster import running
 SAMPLE = unpack(CURRENT.read_bytes())
 
 
-def on(etcd, call):
+def call_store(etcd, call):
     async def run():
         async with aclosing(EtcdStore(etcd.endpoints, BootClock())) as store:
             return await call(store)
@@ -54,11 +54,11 @@ def test_history_and_cursors_survive_restores(tmp_path):
         (tmp_path / "cli.yaml").write_text(yaml.safe_dump({"etcd": {"endpoints": etcd.endpoints}}))
 
     def items(etcd):
-        return on(etcd, lambda store: store.list(KEYS.prefix)).items
+        return call_store(etcd, lambda store: store.list(KEYS.prefix)).items
 
     def restore(etcd, content, days):
         backup, now = unpack(pack(replace(SAMPLE, etcd=content))), datetime.now(UTC) + timedelta(days)
-        on(etcd, lambda store: load_keys(store, backup, f"day-{days}", now))
+        call_store(etcd, lambda store: load_keys(store, backup, f"day-{days}", now))
         use(etcd)
 
     def page(etcd):
@@ -68,11 +68,11 @@ def test_history_and_cursors_survive_restores(tmp_path):
     client = api.Client(tmp_path / "cli.yaml")
     with running(1) as lost:
         use(lost)
-        on(lost, lambda store: store.put(KEYS.meta, encode(Meta("first"))))
-        on(lost, lambda store: hold(store, range(1, 71)))
+        call_store(lost, lambda store: store.put(KEYS.meta, encode(Meta("first"))))
+        call_store(lost, lambda store: hold(store, range(1, 71)))
         before, shown = client.history(), page(lost)
         content = EtcdContent(durable_keys(items(lost)), SAMPLE.etcd.users, transition_revisions(items(lost)))
-        on(lost, lambda store: hold(store, range(71, 75)))
+        call_store(lost, lambda store: hold(store, range(71, 75)))
         cursor, watch = client.history()[-1]["revision"], client.watch_history()
     assert len(shown) == MAX_EPISODES
 
@@ -81,7 +81,7 @@ def test_history_and_cursors_survive_restores(tmp_path):
         assert (client.history(), page(second)) == (before, shown)
         assert transition_revisions(items(second)) == content.revisions, "the next backup keeps them"
         assert next(client.watch_history(after_revision=before[9]["revision"])) == before[10]
-        on(second, lambda store: hold(store, [71]))
+        call_store(second, lambda store: hold(store, [71]))
         new = client.history()[len(before) :]
         assert names(new) == [("web", 71), ("mail", 71)] and cursor < new[0]["revision"] < 2**53
         assert next(client.watch_history(after_revision=cursor)) == new[0]
@@ -90,7 +90,7 @@ def test_history_and_cursors_survive_restores(tmp_path):
     with running(1) as third:
         restore(third, EtcdContent(content.keys, content.users), 2)  # as an earlier version wrote it
         assert (names(client.history()), page(third)) == (names(before), shown)
-        on(third, lambda store: hold(store, [71]))
+        call_store(third, lambda store: hold(store, [71]))
         assert client.history()[-2]["revision"] > new[-1]["revision"]
         assert names([next(watch), next(watch)]) == names(new)
 

@@ -160,7 +160,7 @@ class Deployment:
         self.replicas.start("orch-2")
         await until(lambda: is_there(KEYS.agent("orchestrator", "orch-2")), "a rival", 20.0)
 
-    async def everything_moves(self) -> None:
+    async def move_all_pools(self) -> None:
         """First every report changes once a second for some time, and then half of the pools have to move."""
 
         async def moved() -> bool:
@@ -183,7 +183,7 @@ class Deployment:
 
 
 @pytest.fixture
-async def scene(etcd: EtcdCluster, tmp_path: Path) -> AsyncIterator[Deployment]:
+async def deployment(etcd: EtcdCluster, tmp_path: Path) -> AsyncIterator[Deployment]:
     store = EtcdStore(etcd.endpoints, RealClock())
     made = Deployment(store, FakeAgents(store, ("gw-a", "gw-b")), Replicas(tmp_path, etcd.endpoints))
     try:
@@ -196,13 +196,13 @@ async def scene(etcd: EtcdCluster, tmp_path: Path) -> AsyncIterator[Deployment]:
         await store.close()
 
 
-async def test_leader_keeps_leadership_with_a_fifth_of_a_core(scene: Deployment) -> None:
-    async with scene.leader_unchanged():
-        with quota(scene.leader.process.pid, PERCENT) as group:
-            await scene.everything_moves()
+async def test_leader_keeps_leadership_with_a_fifth_of_a_core(deployment: Deployment) -> None:
+    async with deployment.leader_unchanged():
+        with quota(deployment.leader.process.pid, PERCENT) as group:
+            await deployment.move_all_pools()
             assert throttled(group) > 20, "it was not short of time at all: this shows nothing"
 
 
-async def test_leader_keeps_leadership_under_heavy_status_queries(scene: Deployment) -> None:
-    async with scene.leader_unchanged(), in_background(query_forever(scene.replicas.socket("orch-1"))):
-        await scene.everything_moves()
+async def test_leader_keeps_leadership_under_heavy_status_queries(deployment: Deployment) -> None:
+    async with deployment.leader_unchanged(), in_background(query_forever(deployment.replicas.socket("orch-1"))):
+        await deployment.move_all_pools()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.trust.by_hand import ManualInstallation
+from tests.trust.manual_installation import ManualInstallation
 from tests.wiring.box import need
 
 pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(600)]
