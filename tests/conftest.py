@@ -97,7 +97,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Turn SIGTERM into an interrupt, so that a run that is told to stop still tears down what its tests made."""
+    """Turn SIGTERM into an interrupt, so that a terminated run still tears down its fixtures."""
 
     def interrupt() -> None:
         raise KeyboardInterrupt
@@ -190,7 +190,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_collection(session: pytest.Session) -> None:
-    """What is read stays until the end: nobody has to look through it for garbage, now or later."""
+    """Collected objects live until the run ends, so the garbage collector need not scan them."""
     gc.disable()
 
 

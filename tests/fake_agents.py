@@ -32,7 +32,7 @@ class FakeGateway:
     """A third of the packets is lost: its session does not stay, its probes are answered now and then."""
     agent: bool = True
     applies_commands: bool = True
-    """Its agent does what it is told; if not, it only lives."""
+    """Whether its agent applies commands. If not, it only stays alive."""
     leaving: bool = False
     healthy_since_s: float = 0.0
     ipv6: bool = True
@@ -53,7 +53,7 @@ class FakeGateway:
         return self.powered and self.path
 
     def apply(self, commands: Mapping[str, NodePool]) -> None:
-        """These are all that it is told."""
+        """Apply the complete set of commands."""
         for pool in {*self.commands, *commands}:
             self.apply_pool(pool, commands.get(pool))
 
@@ -73,11 +73,11 @@ class FakeGateway:
         return NodePoolReport(command.epoch, command.announce, True, serves=command.serves, service=service)
 
     def die(self) -> None:
-        """Its power goes, and its announcement file with it: that lived on tmpfs."""
+        """Cut the power, which loses the announcement file on tmpfs."""
         self.powered, self.commands, self.announcing = False, {}, set()
 
     def observation(self, now_s: float) -> GatewayObservation:
-        """What an edge sees of it whose own link is well."""
+        """This gateway as observed by an edge with a healthy link."""
         session = "up" if self.powered and self.bird and not self.lossy else "down"
         observed = GatewayObservation(
             session=session,
@@ -124,7 +124,7 @@ class FakeEdge:
     outage_ms: dict[str, float | None] = field(default_factory=dict)
 
     def observe(self, gateways: Iterable[FakeGateway], now_s: float) -> dict[str, GatewayObservation]:
-        """What it sees of these gateways through its own links."""
+        """Observe these gateways through this edge's links."""
         return {gateway.name: self.observation(gateway, now_s) for gateway in gateways}
 
     def observation(self, gateway: FakeGateway, now_s: float) -> GatewayObservation:
@@ -164,7 +164,7 @@ class FakeEdge:
         return acted
 
     def drop(self, commanded: Iterable[str]) -> None:
-        """Forget the pools that it removed and is told of no more."""
+        """Forget removed pools that are no longer in the desired state."""
         gone = [pool for pool, a in self.fence.pools.items() if a.command.deleted and pool not in set(commanded)]
         self.fence = remove_pools(self.fence, *gone)
 
@@ -198,7 +198,7 @@ class FakeEdge:
     def pool_report(
         self, pool: str, gateways: Iterable[FakeGateway], observed: Mapping[str, GatewayObservation]
     ) -> EdgePoolReport | None:
-        """What it says of a pool; None of one that it knows nothing of."""
+        """The report for a pool, or None if the pool is unknown."""
         accepted, refused = self.fence.pools.get(pool), self.refused.get(pool)
         needs_above = refused.above if refused else 0
         if accepted is None:

@@ -1,4 +1,4 @@
-"""Who runs a test, and when, with several workers: what only waits side by side, labs alone."""
+"""Schedules tests across workers: those that mostly wait run in parallel, and labs run alone."""
 
 import pytest
 from xdist.remote import Producer

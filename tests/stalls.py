@@ -1,4 +1,4 @@
-"""Records when the machine stood still, which tells a paused host from a fault of the product.
+"""Records host stalls, to distinguish a paused host from a product fault.
 
 One real-time thread per CPU sleeps briefly, and logs how late it woke up. Without the right to real-time priority, the
 figures include the wait behind other work.

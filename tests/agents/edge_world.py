@@ -169,19 +169,19 @@ class EdgeWorld(AgentWorld[EdgePoolController]):
         released.set()
 
     def session(self, gateway: str, up: bool) -> None:
-        """Its BGP session comes up, or falls."""
+        """Bring a gateway's BGP session up or down."""
         tunnel = next(t for t in self.agent.state.base.tunnels if t.name == gateway)
         self.monitor.up |= {tunnel.gateway_ipv4}
         events = self.agent.route_events
         events._on_route(RouteChange(f"{tunnel.probe_ipv4}/32", 10177, up, f"bgplb-g{tunnel.slot}", None))
 
     def reply(self, gateway: str, passes: bool) -> None:
-        """Its probes are answered, or not."""
+        """Set whether a gateway answers probes."""
         tunnel = next(t for t in self.agent.state.base.tunnels if t.name == gateway)
         (FakeProber.silent.discard if passes else FakeProber.silent.add)(tunnel.probe_ipv4)
 
     def deliver(self, *commands: tuple[str, EdgePool | None], base: TunnelConfig | None = None) -> None:
-        """What the mirror brings in one go."""
+        """Deliver one batch of changes from the mirror."""
         self.revision += 1
         changes = [change(TUNNEL_CONFIG_KEY, base, self.revision)] if base is not None else []
         changes += [command_change(pool, command, self.revision) for pool, command in commands]
@@ -229,7 +229,7 @@ def command(owner: str | None, epoch: int, prefixes: tuple[str, ...] = WEB, **fi
 
 @asynccontextmanager
 async def serving(world: EdgeWorld, owner: str = "gw-a", epoch: int = 1) -> AsyncIterator[EdgePoolController]:
-    """An agent that has been told of its tunnels and of one pool, and is at rest."""
+    """An idle agent that has received its tunnels and one pool."""
     async with world.running() as agent:
         world.deliver(("web", command(owner, epoch)), base=make_tunnel_config("edge", "edge-1", WEB, MAIL))
         await world.confirmed(command(owner, epoch))

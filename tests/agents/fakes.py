@@ -238,7 +238,7 @@ class FakeSysctls:
 
 
 def linux(done: list[Event]) -> Netlink:
-    """A kernel whose parts are told apart."""
+    """A fake kernel with separate components."""
     made = Netlink(done)
     made.nft, made.sysctls = FakeNft(made), FakeSysctls(made)  # type: ignore[assignment]
     return made
@@ -294,7 +294,7 @@ class RecordingWireGuard(FakeWireGuard):
         self._devices[name] = replace(device, peers={**device.peers, peer: replace(found, rx_bytes=found.rx_bytes + 1)})
 
     def vanish(self, name: str) -> None:
-        """Its process is killed: the interface goes, with its routes."""
+        """Simulate a killed process: the interface and its routes disappear."""
         self._devices.pop(name, None)
         self._kernel._delete_link(name)
 

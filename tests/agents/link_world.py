@@ -24,7 +24,7 @@ DESIRED = KEYS.desired("edge", "edge-1", "group", "group")
 
 @dataclass
 class RunningSession:
-    """A link, what it was told and what it said."""
+    """A running store session, with its recorded input and output."""
 
     store: FakeStore
     session: LeaseSession

@@ -28,7 +28,7 @@ TUNNEL_CONFIG_KEY = KEYS.desired("node", "gw-a", "group", "group")
 
 @dataclass
 class FakeLanProbe:
-    """Who is reached on the LAN."""
+    """A LAN probe whose results the test sets."""
 
     answering: set[str] = field(default_factory=set)
     watched: list[str] = field(default_factory=list)
@@ -51,7 +51,7 @@ class FakeLanProbe:
         return self.has_enough_samples
 
     def now(self, *answering: str) -> None:
-        """These answer from now on, and nobody else."""
+        """Make only these targets reachable."""
         self.answering = set(answering)
         self.on_change()
 
@@ -111,7 +111,7 @@ class NodeWorld(AgentWorld[GatewayPoolController]):
             yield self.agent
 
     def deliver(self, *pools: tuple[str, NodePool | None], base: TunnelConfig | None = None) -> None:
-        """What the mirror brings in one go."""
+        """Deliver one batch of changes from the mirror."""
         self.revision += 1
         changes = [change(TUNNEL_CONFIG_KEY, base, self.revision)] if base is not None else []
         changes += [change(KEYS.desired("node", "gw-a", "pool", n), v, self.revision) for n, v in pools]
@@ -150,7 +150,7 @@ def node_pool(announce: bool, epoch: int, prefixes: tuple[str, ...] = ("192.0.2.
 
 @asynccontextmanager
 async def gateway(world: NodeWorld, announce: bool = True) -> AsyncIterator[GatewayPoolController]:
-    """An agent that has been told of its tunnel and of one pool, and is ready."""
+    """A ready agent that has received its tunnel and one pool."""
     async with world.running() as agent:
         world.deliver(("web", node_pool(announce, 1)), base=make_tunnel_config("node", "gw-a", ("192.0.2.0/26",)))
         await eventually(

@@ -23,7 +23,7 @@ DESIRED_KEY = KEYS.desired("node", "gw-a", "stub", "one")
 
 @dataclass
 class StubController(Controller):
-    """Sends a prefix into the gateway's tunnel once it is told to."""
+    """Routes a prefix into the gateway's tunnel on command."""
 
     shell: AgentRuntime
     types = frozenset({"stub"})

@@ -1,4 +1,4 @@
-"""What another hand takes from the kernel: back at once, once for a storm, and ever later in a fight."""
+"""Repair of externally removed kernel objects: immediate, once per burst, and with backoff if removals persist."""
 
 import asyncio
 from collections.abc import AsyncIterator

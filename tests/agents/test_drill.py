@@ -1,4 +1,4 @@
-"""A gateway that is told to play dead does so once, for no longer than it may."""
+"""A gateway runs a requested failure drill once, and within its time limit."""
 
 import asyncio
 from collections.abc import Sequence

@@ -371,7 +371,7 @@ async def test_busy_tunnel_port_does_not_affect_the_other_tunnels(tmp_path: Path
     world = EdgeWorld(tmp_path, taken_ports=(51821,))
     async with serving(world):
         world.deliver(("mail", command("gw-b", 2, MAIL)))
-        await eventually(lambda: any("51821" in p for p in world.agent_report().problems), "the problem is told")
+        await eventually(lambda: any("51821" in p for p in world.agent_report().problems), "the problem is reported")
         assert set(world.agent_report().gateways) == {"gw-a"}
         await eventually(lambda: (r := world.report("mail")) is not None and "gw-b" in r.error, "no tunnel to gw-b")
     lines = [fields for event, fields in world.logged if event == "problem" and "51821" in str(fields)]
@@ -383,7 +383,7 @@ async def test_edge_reports_and_keeps_a_foreign_interface_with_its_tunnels_name(
     world.kernel.add(links=[stranger])
     async with serving(world):
         await eventually(
-            lambda: any("not managed by bgplb" in p for p in world.agent_report().problems), "the problem is told"
+            lambda: any("not managed by bgplb" in p for p in world.agent_report().problems), "the problem is reported"
         )
         assert stranger in world.kernel.state.links
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g0"]
@@ -396,7 +396,7 @@ async def test_edge_removes_no_routes_while_a_tunnel_is_unreadable(world: EdgeWo
     mark = len(world.operations)
     world.wireguard.broken["bgplb-g0"] = KernelTimeout("get on bgplb-g0", 2.0)
     async with world.running():
-        await eventually(lambda: world.link.published and world.agent_report().problems, "the problem is told")
+        await eventually(lambda: world.link.published and world.agent_report().problems, "the problem is reported")
         gone = [op for _, op in world.since(mark, "kernel") if isinstance(op, DeleteRoute | DeleteLink)]
         assert gone == []
         assert world.kernel.routes_to(PREFIX) == ["bgplb-g0"]

@@ -45,7 +45,7 @@ def commands_for(
 async def serving_pools(
     world: EdgeWorld, pools: dict[str, tuple[str, ...]], **fields: Any
 ) -> AsyncIterator[EdgePoolController]:
-    """An agent at rest that has all these pools on gw-a, with both sessions up."""
+    """An idle agent with all these pools on gw-a and both sessions up."""
     async with world.running() as agent:
         world.deliver(*commands_for(pools, "gw-a", 3, **fields), base=make_tunnel_config("edge", "edge-1", WEB, MAIL))
         await wait_until_owned(world, pools, "gw-a", 3)
@@ -66,7 +66,7 @@ async def wait_until_owned(world: EdgeWorld, pools: dict[str, tuple[str, ...]], 
 
 
 class CallCounter:
-    """How often the kernel and WireGuard are asked, and told."""
+    """Counts reads and writes of the kernel and WireGuard."""
 
     def __init__(self, world: EdgeWorld, monkeypatch: pytest.MonkeyPatch) -> None:
         self.calls: Counter[str] = Counter()

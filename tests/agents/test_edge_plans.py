@@ -90,7 +90,7 @@ async def test_executed_plan_is_reported_before_the_owners_failure(
         die(world)
         await world.confirmed(command("gw-b", 4))
         assert set(messages) == {"up"}
-        await eventually(lambda: world.agent_report().gateways["gw-a"].session == "down", "then it is told")
+        await eventually(lambda: world.agent_report().gateways["gw-a"].session == "down", "then it is reported")
         keys = [key for key, _ in world.link.writes[mark:]]
         base_key, pool_key = KEYS.host_report("edge", "edge-1"), KEYS.observed("edge", "edge-1", "pool", "web")
         assert keys.index(pool_key) < keys.index(base_key)

@@ -105,7 +105,7 @@ def test_snat_port_exhaustion_is_warned_of_early() -> None:
     warning = port_usage_warning(SyncStatus(ports=58_100, busiest=towards))
     assert warning.startswith(f"{towards} uses 90 % of its 64,512 ports")
     assert warning == port_usage_warning(SyncStatus(ports=58_900, busiest=towards)), (
-        "not told anew with each connection"
+        "not reported again with each connection"
     )
 
 

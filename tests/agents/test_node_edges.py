@@ -108,7 +108,7 @@ async def test_replies_are_routed_by_connection_mark_before_source(world: NodeWo
 
 
 def marks(ruleset: str | None) -> dict[str, int]:
-    """What connections through each tunnel are marked with."""
+    """The connection mark of each tunnel."""
     found: dict[str, int] = {}
     for item in json.loads(ruleset or "")["nftables"]:
         expressions: list[dict[str, Any]] = item.get("rule", {}).get("expr", [])
@@ -146,7 +146,7 @@ async def test_gateway_keeps_its_bgp_router_id_when_its_first_edge_is_removed(wo
     async with two_edges(world):
         first = world.applier.text
         world.deliver(base=make_tunnel_config("node", "gw-a", WEB, edges=EDGES[1:]))
-        await eventually(lambda: world.applier.text != first, "told BIRD")
+        await eventually(lambda: world.applier.text != first, "BIRD is reconfigured")
         both, one = (
             [line for line in t.splitlines() if line.startswith("router id")] for t in (first, world.applier.text)
         )

@@ -1,4 +1,4 @@
-"""What of other hands a gateway notices: rules in its way, and IPVS switched another way than answers need."""
+"""A gateway detects foreign rules and IPVS settings that break its traffic."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Agents that nobody could tell for a while, and what was deleted meanwhile."""
+"""Agents clean up what was deleted while they were disconnected."""
 
 import asyncio
 from pathlib import Path
@@ -76,14 +76,14 @@ async def test_edge_keeps_a_groups_pool_whose_command_is_missing(
 
 
 async def deleted(world: EdgeWorld) -> None:
-    """Only the pool that it was told of again is left."""
+    """Check that only the pool that was delivered again remains."""
 
     def over() -> bool:
         world.agent.runtime.wake.set()
         return world.kernel.routes_to(WEB[0]) == [] and world.senders(WEB[0]) == set()
 
     await eventually(over, "the deleted pool is gone")
-    await eventually(lambda: world.kernel.routes_to(MAIL[0]) == ["bgplb-g0"], "the other one is where it was told")
+    await eventually(lambda: world.kernel.routes_to(MAIL[0]) == ["bgplb-g0"], "the other one is routed as commanded")
     await eventually(lambda: over() and "web" not in world.agent.state.fence.pools, "it is forgotten")
 
 
@@ -91,7 +91,7 @@ async def deleted(world: EdgeWorld) -> None:
 async def test_gateway_withdraws_pools_unknown_to_a_restored_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, taken_over: bool
 ) -> None:
-    """But for a prefix that the group still has, and that no pool which the gateway is told of announces."""
+    """The exception is a prefix that the group still has and that no delivered pool announces."""
     shorten_grace(monkeypatch, 0.1)
     monkeypatch.setattr(runtime, "TICK_S", 0.025)
     world = NodeWorld(tmp_path)

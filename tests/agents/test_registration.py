@@ -1,4 +1,4 @@
-"""What an agent has in the store while its lease lives: put back where another hand took it, and nobody else's."""
+"""An agent restores its own deleted store keys while its lease is valid, and no other agent's."""
 
 import asyncio
 

@@ -76,7 +76,7 @@ def moved(world: EdgeWorld) -> bool:
 
 @pytest.mark.parametrize("writing", ["endpoints", "base", "command"])
 async def test_plan_execution_does_not_wait_for_the_disk(world: EdgeWorld, disk: Disk, writing: str) -> None:
-    """Whatever is being written: nothing comes of it before the plan is carried out, told and followed by reports."""
+    """No pending write completes before the plan is executed and reported."""
     async with armed(world) as agent:
         disk.free.clear()
         before = disk.syncs

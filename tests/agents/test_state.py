@@ -1,4 +1,4 @@
-"""What an agent keeps on disk: whole or not at all, and one process at a time."""
+"""An agent's saved state: atomic writes, and one process at a time."""
 
 import os
 from dataclasses import replace

@@ -27,7 +27,7 @@ class Clock:
 
 
 class Tunnel:
-    """One device with one peer. `rx_bytes`: bytes it has received; `resets_s`: when its peer was made anew."""
+    """One device with one peer. `rx_bytes`: bytes received; `resets_s`: when the peer was recreated."""
 
     def __init__(self, clock: Clock) -> None:
         self.clock, self.rx_bytes, self.present = clock, 1000, True

@@ -1,4 +1,4 @@
-"""What one speaker says wrongly of himself costs the others nothing, neither when it is told nor from the disk."""
+"""One peer's invalid data does not affect the others, whether it comes from the store or from disk."""
 
 import asyncio
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""`onStoreLoss: withdraw`: sessions hang on addresses that are lent as long as the lease lives."""
+"""`onStoreLoss: withdraw`: sessions depend on addresses that expire with the lease."""
 
 import asyncio
 from collections.abc import Iterable
@@ -119,7 +119,7 @@ async def test_gateway_reenables_a_session_that_bird_disabled(world: NodeWorld) 
         world.applier.disabled_peers = {"edge-1"}
         await eventually(lambda: not world.applier.disabled_peers, "enabled")
         said = "re-enabled sessions that BIRD had disabled"
-        await eventually(lambda: said in [event for event, _ in world.logged], "and told of")
+        await eventually(lambda: said in [event for event, _ in world.logged], "it is logged")
 
 
 async def test_switching_back_to_hold_makes_the_bgp_address_permanent(world: NodeWorld) -> None:

@@ -58,7 +58,7 @@ class InstantClock:
 
 @dataclass
 class FakeLeader:
-    """What the leader answers to whom; None: nobody leads. `requests` has every request that was put."""
+    """The leader's canned answers; None means no leader. `requests` records every request."""
 
     answer: str | None = "done"
     accepted: bool = True
@@ -94,7 +94,7 @@ class StoreWithLeader(FakeStore):
 
 @dataclass
 class FakeSite:
-    """All that a command meets."""
+    """The fake environment in which a command runs."""
 
     environment: Environment
     server: FakeEtcd

@@ -33,7 +33,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Path]:
 
 
 async def raw(path: Path, *lines: bytes) -> list[bytes]:
-    """What comes back for these bytes until the other side closes."""
+    """Send raw bytes and read the response until the server closes."""
     reader, writer = await asyncio.open_unix_connection(path)
     writer.write(b"".join(lines))
     writer.write_eof()

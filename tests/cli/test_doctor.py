@@ -1,4 +1,4 @@
-"""What the doctor finds on a machine: each fault made once, and told with its cure."""
+"""The doctor's host checks: each fault is injected once and reported with its fix."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""What the doctor finds on all machines at once, and the archive that it packs for others."""
+"""The doctor's checks across all hosts, and its support archive."""
 
 import json
 import tarfile
@@ -18,7 +18,7 @@ Change = Callable[[AgentRecord], AgentRecord]
 
 
 def register(stage: FakeSite, role: str, name: str, **changes: object) -> None:
-    """An agent registers anew, with something else to say."""
+    """Register an agent again with changed fields."""
     key = KEYS.agent(role, name)
     record = decode(stage.server.items[key].value, AgentRecord, key)
     stage.put(key, replace(record, **changes))  # type: ignore[arg-type]

@@ -57,7 +57,7 @@ def test_gateway_drain_waits_until_the_edge_confirms_the_move(
     result = bgplb(*DRAIN)
     assert (result.exit_code, result.stdout) == (0, "done\n" + SAFE)
     message = f"gw-a still carries {POOL}, because its move has not finished\n"
-    assert result.stderr == message, "told once, after two seconds"
+    assert result.stderr == message, "reported once, after two seconds"
     assert 6 <= cli_site.clock.now() - began < 7
 
 

@@ -1,4 +1,4 @@
-"""The stream that a log is written to: never a wait, never an error, and what was dropped is told."""
+"""The log stream never blocks or raises, and reports dropped lines."""
 
 import fcntl
 import json

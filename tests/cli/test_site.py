@@ -269,7 +269,7 @@ def test_an_orchestrator_behind_nat_may_also_run_an_agent(site: Path, name: str,
 
 
 def tampered(text: str) -> Iterator[tuple[str, str]]:
-    """Files that somebody has changed on their way, with what is said of each."""
+    """Files modified in transit, each with its expected error."""
     other = yaml.safe_load(text)
     yield text.replace("lan:", "files: {../../etc/shadow: x}\nlan:"), "files: value 'a mapping': unknown field"
     yield text.replace("lan:", "manifests: {../../etc/shadow: x}\nlan:"), "names such as web.yaml, without a folder"
@@ -335,7 +335,7 @@ def test_site_join_rejects_a_bundle_with_expired_certificates(site: Path, tmp_pa
 
 @pytest.fixture
 def gateway(site: Path) -> dict[str, File]:
-    """The files of gw-a, which belong to whoever runs this."""
+    """The files of gw-a, owned by the current user."""
     apply(site)
     return files_owned_by_current_user(read_bundle(site.parent / "machines" / "gw-a.yaml"))
 

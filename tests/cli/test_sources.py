@@ -1,4 +1,4 @@
-"""Views without etcd: the daemons of this machine answer, and nobody says "none" where he does not know."""
+"""Views without etcd: local daemons answer, and unknown values are not shown as "none"."""
 
 import json
 import socket

@@ -21,7 +21,7 @@ GOLDEN = Path(__file__).parent / "golden"
 
 
 def items(on_stage: FakeSite) -> Mapping[str, KeyValue]:
-    """What the store on the stage holds."""
+    """The contents of the fake site's store."""
     return on_stage.server.items
 
 

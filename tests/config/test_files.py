@@ -1,4 +1,4 @@
-"""Configuration files: what is good is read with its defaults, and all that is bad is said at once, in these words."""
+"""Configuration files: valid ones load with defaults, and invalid ones report all their errors at once."""
 
 import re
 from pathlib import Path
@@ -18,7 +18,7 @@ from tests.config.texts import NODE_AGENT, ORCHESTRATOR
 
 
 def problems(text: str, model: type[BaseModel] = NodeAgentConfig) -> list[str]:
-    """What is said about a text; a text that is good fails the test."""
+    """The errors reported for a text. Fails the test if the text is valid."""
     with pytest.raises(ConfigError) as caught:
         parse(text.encode(), model, "f.yaml")
     return str(caught.value).splitlines()

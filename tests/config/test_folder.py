@@ -1,4 +1,4 @@
-"""The folder on the disk: read at rest, followed for ever, and never taken for empty when it can't be read."""
+"""The manifest folder is read once stable, watched continuously, and never treated as empty when unreadable."""
 
 import asyncio
 import os

@@ -18,7 +18,7 @@ def read(files: Mapping[str, str], lease_ttl_ms: int = 3000) -> Intent:
 
 
 def refusal(files: Mapping[str, str]) -> list[str]:
-    """What is said; a refused folder gives no object at all."""
+    """The reported errors. A rejected folder yields no objects."""
     intent = read(files)
     assert not intent.ok
     assert intent.pools == ()

@@ -42,7 +42,7 @@ def engine(archive: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def leader(containers: dict[str, DockerContainer]) -> str | None:
-    """Who leads, in the words of one that runs."""
+    """The leader, according to a running replica."""
     asked = next(iter(containers.values()))
     answer = asked.exec(["bgplb", "status", "--output", "json"])
     try:

@@ -1,4 +1,4 @@
-"""Writing in a folder of somebody else: whatever he puts there, nothing is written but the file that is meant."""
+"""Atomic writes in another user's directory change only the intended file, whatever that user puts there."""
 
 import errno
 import os

@@ -72,7 +72,7 @@ def desired_states(draw: st.DrawFn) -> KernelState:
 
 @st.composite
 def foreign_states(draw: st.DrawFn) -> KernelState:
-    """What others keep in the same kernel: nothing in it is in our way, all of it looks like ours in something."""
+    """Foreign kernel objects that resemble ours but do not conflict with them."""
     links = frozenset(Link(name, "veth", 1500) for name in FOREIGN)
     addresses = frozenset(draw(st.sets(st.sampled_from([Address(name, "10.77.0.0/31") for name in FOREIGN]))))
     route = st.builds(

@@ -14,7 +14,7 @@ PYTHONS_OWN_S = 0.005
 
 
 async def wait_beside_work() -> float:
-    """How long a turn of a millisecond takes here while somebody computes there.
+    """How long a one-millisecond wait takes while another thread is computing.
 
     The quarter that was fastest: in the others the machine may have had other things to do.
     """

@@ -1,4 +1,4 @@
-"""Rules that iptables wrote, of which nft tells little: as nft 1.0.6 lists them."""
+"""Rules written by iptables, as nft 1.0.6 lists them: with little detail."""
 
 import json
 from typing import Any

@@ -1,4 +1,4 @@
-"""The prober between a socket that a test answers and a clock that it moves: what is told, and when."""
+"""What the prober reports and when, with a fake socket and a virtual clock."""
 
 import asyncio
 from collections import deque
@@ -61,7 +61,7 @@ def make_prober(clock: Clock, hear: Callable[[ProbeState], None]) -> Prober:
 async def run_until_settled(
     prober: Prober, wire: FakeEchoSocket, clock: VirtualClock, received: list[ProbeState]
 ) -> None:
-    """Every question is answered until nothing more can be said."""
+    """Answer every probe until the result is stable."""
     prober.start()
     for _ in range(2 * PROBE_SETTLED_AFTER):
         wire.answers.extend(wire.asked)
@@ -145,7 +145,7 @@ async def test_dead_path_is_reported_after_two_missed_probes_at_any_rtt(wire: Fa
             in_vain.append(asked - answered)
         wire.asked.clear()
     prober.close()
-    assert max(in_vain) <= 3, f"questions asked in vain before it was told: {in_vain}"
+    assert max(in_vain) <= 3, f"unanswered probes before the report: {in_vain}"
 
 
 async def test_probe_of_one_ip_version_on_a_loaded_dual_stack_tunnel_fails_after_five_misses(

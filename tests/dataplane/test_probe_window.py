@@ -151,7 +151,7 @@ def test_failing_path_is_unstable_even_before_a_probe_counts_as_lost() -> None:
 
 
 def lossy(window: ProbeWindow, lost: Callable[[int], bool], first: int, count: int) -> list[bool]:
-    """What a window says of itself after each further question, of which `lost` ones have no answer."""
+    """The window's state after each further probe; the `lost` ones get no reply."""
     said: list[bool] = []
     for number in range(first, first + count):
         window.record_sent(number, number * INTERVAL)

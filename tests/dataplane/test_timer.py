@@ -1,4 +1,4 @@
-"""Each question is told of when its answer is due, whatever is asked meanwhile."""
+"""The timer fires at each probe's deadline, regardless of probes sent in between."""
 
 import asyncio
 

@@ -17,7 +17,7 @@ S, E = PoolState, PoolEvent
 
 
 def moved(times_s: list[float]) -> PoolRecord:
-    """A pool that was told to move at each of these times."""
+    """A pool for which a move was requested at each of these times."""
     record = PoolRecord("web", S.ACTIVE_HEALTHY, owner="gw-a", epoch=1)
     for time_s in times_s:
         at = replace(record, state=S.ACTIVE_HEALTHY, target=None)

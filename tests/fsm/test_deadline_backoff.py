@@ -1,4 +1,4 @@
-"""Deadlines that pass again and again: an edge that can't do what it is told is not told ever more."""
+"""Repeatedly missed deadlines: the leader backs off when an edge cannot apply its commands."""
 
 from itertools import pairwise
 
@@ -11,7 +11,7 @@ S = PoolState
 
 
 def stuck(world: ModelWorld) -> ModelWorld:
-    """From here on the owner is dead, and the edge can't do what it is told."""
+    """From here on the owner is dead, and the edge cannot apply commands."""
     world.edges["edge-1"].stuck = True
     world.power_cut("gw-a")
     return world

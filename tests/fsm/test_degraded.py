@@ -1,4 +1,4 @@
-"""With nobody ready the best of those that answer serves, by the edge's plan or the leader's word, and not for ever."""
+"""With no ready gateway, the best responding one serves temporarily, by the edge's plan or the leader's command."""
 
 import pytest
 

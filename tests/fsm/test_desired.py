@@ -1,4 +1,4 @@
-"""What agents are told: the projection of each state, tunnels, slots and addresses."""
+"""The agents' desired state: the projection of each pool state, tunnels, slots and addresses."""
 
 from dataclasses import replace
 from ipaddress import ip_address, ip_network

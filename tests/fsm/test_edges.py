@@ -1,4 +1,4 @@
-"""Edges that cannot be asked, and groups of several: who has a say, who is told, what is said of it."""
+"""Unreachable and multiple edges: whose observations count, which get commands, and the resulting conditions."""
 
 from dataclasses import replace
 
@@ -83,7 +83,7 @@ def test_partial_paths_that_alternate_are_damped():
 
 
 def test_edge_that_reaches_no_gateway_does_not_block_a_failover() -> None:
-    """Its uplink to all of them is gone while its agent lives: it has no say, and is told all the same."""
+    """Its uplink is down but its agent runs: its observations are ignored, and it still gets commands."""
     world = settled(edges=("edge-1", "edge-2"))
     for gateway in world.gateways:
         world.link_cut("edge-2", gateway)
@@ -129,7 +129,7 @@ def test_pool_is_stranded_when_no_edge_reaches_any_gateway() -> None:
 
 
 def test_drain_is_make_before_break_on_every_edge() -> None:
-    """No edge is told of the target before that is prepared, and the old owner announces until all have switched."""
+    """No edge gets the target before it is prepared, and the old owner announces until all have switched."""
     world = settled(edges=("edge-1", "edge-2"))
     world.drain("gw-a")
     world.reconcile()

@@ -260,7 +260,12 @@ def test_gateways_stay_healthy_if_all_lost_the_lan() -> None:
             nodes={"gw-a": replace(FRESH_LIVENESS, record=LOCATED), "gw-b": FRESH_LIVENESS},
         ),
     ],
-    ids=["nobody to reach", "the other is silent", "the other was just lost", "the other may be lost, not told yet"],
+    ids=[
+        "nobody to reach",
+        "the other is silent",
+        "the other was just lost",
+        "the other may be lost, not reported yet",
+    ],
 )
 def test_dead_peers_lan_report_is_ignored(of: HealthSnapshot) -> None:
     """The last report of a standby that was cut from power says that it reaches others: it proves nothing now."""

@@ -1,4 +1,4 @@
-"""Moves in a world that obeys, as far as `tests/scripts` does not tell them: variants, records, boundaries."""
+"""Moves with responsive agents, beyond what `tests/scripts` covers: variants, records, boundaries."""
 
 from dataclasses import replace
 
@@ -53,7 +53,7 @@ def advance(world: ModelWorld, state: str) -> None:
 
 
 def stall_gateways(world: ModelWorld) -> None:
-    """Nobody confirms by himself any more: states are passed one at a time."""
+    """Stop automatic confirmations, so that the pool advances one state at a time."""
     for gateway in world.gateways.values():
         gateway.applies_commands = False
 
@@ -203,7 +203,7 @@ def test_failover_takes_the_next_candidate_when_its_target_dies(state: str) -> N
 
 
 def reach(world: ModelWorld, state: str) -> None:
-    """As `advance`, with announcements unheard, so that StandbyAdvertising is not passed in the same look."""
+    """Like `advance`, but hide announcements, so that the same pass does not leave StandbyAdvertising."""
     for _ in range(12):
         world.reconcile()
         if world.state == state:

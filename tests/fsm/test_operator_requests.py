@@ -1,4 +1,4 @@
-"""Operators' orders: hold and release, deletion, in every state and in mid-move."""
+"""Operator requests: hold and release, deletion, in every state and in mid-move."""
 
 from collections.abc import Callable
 from dataclasses import replace

@@ -76,7 +76,7 @@ def short_cut(world: ModelWorld) -> None:
 
 
 def second_cut(world: ModelWorld) -> None:
-    """And the plan's target right after."""
+    """Also cut the power of the plan's target right afterwards."""
     power_cut(world)
     world.power_cut("gw-b")
     world.execute_plans()

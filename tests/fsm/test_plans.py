@@ -29,7 +29,7 @@ def chain(world: ModelWorld) -> list[tuple[str, int, int]]:
 
 
 def edge_plans(world: ModelWorld, edge: str = "edge-1") -> tuple[Plan, ...]:
-    """The plans that the edge is told."""
+    """The plans sent to the edge."""
     command = world.desired[EDGE, edge]
     assert isinstance(command, EdgePool)
     return command.plan

@@ -18,7 +18,7 @@ def test_pool_without_plans_is_held_immediately() -> None:
 
 
 def test_pool_hold_stays_pending_until_every_edge_has_acknowledged_it() -> None:
-    """Even one that needs no plan: what it was told before may have had one."""
+    """This includes an edge that needs no plan: its previous command may have had one."""
     world = settled(edges=("edge-1", "edge-2"))
     world.spec = replace(world.spec, addresses=("192.0.2.0/26", "192.0.2.64/26"))
     world.reconcile()

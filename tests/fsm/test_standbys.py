@@ -1,4 +1,4 @@
-"""How many ready standbys a group wants, and what is said when there are fewer."""
+"""How many ready standbys a group requires, and the conditions when there are fewer."""
 
 from dataclasses import replace
 

@@ -85,12 +85,12 @@ class ModelEdge(FakeEdge):
         return self.routes.get(POOL)
 
     def registered(self) -> AgentRecord:
-        """As it stands in the store."""
+        """The edge as recorded in the store."""
         incarnation = f"i-{self.instance}@{self.first_revision}"
         return AgentRecord(self.name, "edge", f"i-{self.instance}", "1", "key", incarnation=incarnation)
 
     def snapshot(self) -> EdgeSnapshot | None:
-        """Its kernel as it stands, for S1. Paper has no linger. One whose kernel refuses says so itself."""
+        """The edge's kernel state, for S1. The model has no linger. An edge reports its own kernel failures."""
         taken = self.fence.pools.get(POOL)
         if taken is None or self.failed:
             return None
@@ -128,7 +128,7 @@ class ModelWorld:
         self.foreign_epochs: set[int] = set()
         """Numbers that were given to other pools."""
         self.armed: dict[int, Plan] = {}
-        """Every plan that an edge was ever told, by its number."""
+        """Every plan ever sent to an edge, by epoch."""
         self.last_step: core.Step | None = None
         self._update_reports()
 
@@ -222,7 +222,7 @@ class ModelWorld:
         self.desired = dict(desired)
 
     def change_leader(self, name: str = "orchestrator-2") -> None:
-        """It takes over what the store holds; it may be the one that led before, started anew."""
+        """Start a leader from the stored state. It may be the previous leader, restarted."""
         if not self.forgotten and self.record is not None:
             self.record = decode(encode(self.record), PoolRecord)
         self.leader, self.term = name, self.term + 1
@@ -239,7 +239,7 @@ class ModelWorld:
     # ---- the agents ------------------------------------------------------------------------------------------------
 
     def run_agents(self, *only: str) -> None:
-        """Every agent that lives (or those named) does what it is told and reports what came of it."""
+        """Let every running agent (or those named) apply its commands and report the result."""
         for gateway in self.gateways.values():
             if gateway.alive and gateway.applies_commands and (not only or gateway.name in only):
                 self._run_gateway(gateway)
@@ -259,7 +259,7 @@ class ModelWorld:
         gateway.report = gateway.pool_report(POOL)
 
     def _run_edge(self, edge: ModelEdge) -> None:
-        """What it is told, and then what its plan says, should there be reason to."""
+        """Apply the edge's command, then execute its plan if that is due."""
         key = (EDGE, edge.name)
         command = self.desired.get(key)
         commands = {POOL: (command, self.desired_revision[key])} if isinstance(command, EdgePool) else {}
@@ -288,13 +288,13 @@ class ModelWorld:
         self._update_reports()
 
     def deliver_reports(self) -> None:
-        """What edges had to say arrives."""
+        """Deliver the edges' delayed reports."""
         for edge in self.edges.values():
             edge.reports_delayed = False
         self._update_reports()
 
     def _update_reports(self) -> None:
-        """Edges that reach etcd tell what they see and what they do."""
+        """Update the reports of the edges that reach etcd."""
         for edge in (edge for edge in self.edges.values() if edge.reachable):
             edge.witnesses = self._observe(edge)
             if not edge.reports_delayed:
@@ -315,7 +315,7 @@ class ModelWorld:
         self._update_reports()
 
     def power_on(self, name: str) -> None:
-        """It comes back empty: its announcement file lived on tmpfs."""
+        """Boot a gateway without announcements: its announcement file was on tmpfs."""
         self.gateways[name] = ModelGateway(name, healthy_since_s=self.now_s)
         self._update_reports()
 
@@ -336,12 +336,12 @@ class ModelWorld:
         self._update_reports()
 
     def narrow(self, name: str, narrow: bool = True) -> None:
-        """Its tunnel's way takes small packets only, or all of them again."""
+        """Make the gateway's tunnel path drop large packets, or restore it."""
         self.gateways[name].passes_large_packets = not narrow
         self._update_reports()
 
     def lossy(self, name: str, lossy: bool = True) -> None:
-        """Its tunnel's way loses a third of the packets, or none any more."""
+        """Make the gateway's tunnel path lose a third of its packets, or restore it."""
         self.gateways[name].lossy, self.gateways[name].healthy_since_s = lossy, self.now_s
         self._update_reports()
 
@@ -365,7 +365,7 @@ class ModelWorld:
         self.edges[name].reachable, self.edges[name].lost_s = False, self.now_s
 
     def wipe_edge_state(self, name: str) -> None:
-        """Its disk is lost; its kernel stands as it did. Its lease is another one: what it had reported is gone."""
+        """Wipe the edge's disk but keep its kernel state. It gets a new lease, so its reports are lost."""
         edge = self.edges[name]
         edge.fence, edge.report = FenceState(), None
         edge.instance, edge.first_revision = edge.instance + 1, self.revision
@@ -426,7 +426,7 @@ class ModelWorld:
         return (*(e.report for e in self.edges.values()), *(g.report for g in self.gateways.values()))
 
     def violations(self) -> list[str]:
-        """What of S1 and S2 does not hold now."""
+        """The current violations of S1 and S2."""
         found = [text for e in self.edges.values() if (seen := e.snapshot()) for text in check_single_path(seen)]
         found += check_single_command({agent: w for (_, agent), w in self.desired.items() if isinstance(w, EdgePool)})
         found += [*check_epoch_owners({POOL: self.history}), *check_epochs_increase(POOL, self.history)]

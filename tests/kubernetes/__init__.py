@@ -1,1 +1,1 @@
-"""What is said to a real Kubernetes API server, and what it answers."""
+"""Tests against a real Kubernetes API server."""

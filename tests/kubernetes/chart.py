@@ -21,7 +21,7 @@ def helm(*words: str) -> subprocess.CompletedProcess[str]:
 
 @functools.cache
 def objects(*options: str) -> list[dict[str, Any]]:
-    """What the chart installs with these options, but for the definitions of kinds."""
+    """The objects that the chart installs with these options, except CRDs."""
     done = helm("template", "bgplb", str(CHART), "--namespace=bgplb-system", f"--api-versions={MUTATING}", *options)
     assert done.returncode == 0, done.stderr
     return [each for each in yaml.safe_load_all(done.stdout) if each]

@@ -31,7 +31,7 @@ NAMES = ("localhost", "kubernetes", "kubernetes.default", "kubernetes.default.sv
 
 
 class Refused(Exception):
-    """The API server said no, or kubectl did; the text is what it printed."""
+    """The API server or kubectl rejected a request. The message is its output."""
 
 
 class ControlPlane:
@@ -126,7 +126,7 @@ class ControlPlane:
             )  # fmt: skip
 
     def log(self, name: str) -> str:
-        """What a server has written."""
+        """A server's log."""
         return (self.folder / f"{name}.log").read_text(errors="replace")
 
     def freeze(self, name: str = "kube-apiserver") -> None:
@@ -201,7 +201,7 @@ class ControlPlane:
         )  # fmt: skip
 
     def kubectl(self, *words: str, given: str = "", config: Path | None = None) -> str:
-        """What kubectl prints. Raises Refused when it fails."""
+        """Run kubectl and return its output. Raises Refused on failure."""
         done = self.run(*words, given=given, config=config)
         if done.returncode != 0:
             raise Refused(done.stderr.strip())
@@ -250,5 +250,5 @@ class ControlPlane:
         )  # fmt: skip
 
     def get(self, *words: str) -> Any:
-        """What `kubectl get` finds, as values."""
+        """The parsed output of `kubectl get`."""
         return json.loads(self.kubectl("get", *words, "--output=json"))

@@ -45,7 +45,7 @@ async def serving(answer: Callable[[web.Request], Any], folder: Path) -> AsyncIt
 
 
 def refusal(code: int, text: str = "no", **headers: str) -> web.Response:
-    """What an API server answers when it refuses."""
+    """An API server's error response."""
     return web.json_response({"code": code, "message": text}, status=code, headers=headers)
 
 
@@ -91,7 +91,7 @@ class FakeApiServer:
         return answer
 
     async def forget(self) -> None:
-        """As after a restore from an old backup: nothing is there, nobody is told so, and no version is known."""
+        """Simulate a restore from an old backup: drop all objects and versions without notifying watchers."""
         async with self._changed:
             self.objects.clear()
             self.log.clear()

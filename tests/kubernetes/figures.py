@@ -84,7 +84,7 @@ class Deployment:
         process.wait(10)
 
     def memory_mb(self, name: str) -> float:
-        """What the process holds, by the kernel's word."""
+        """The process's memory use, according to the kernel."""
         status = Path(f"/proc/{self.running[name].pid}/status").read_text()
         return int(re.findall(r"VmRSS:\s+(\d+) kB", status)[0]) / 1024
 
@@ -151,7 +151,7 @@ async def fill(stage: Deployment, pools: int, services: int) -> None:
 
 
 async def settled(stage: Deployment, pools: int) -> None:
-    """Wait until every pool is served, all is told, and nothing is written any more."""
+    """Wait until every pool is served, all statuses are published, and writes have stopped."""
 
     async def served() -> bool:
         items = json.loads(await stage.api.call("GET", POOLS.path))["items"]

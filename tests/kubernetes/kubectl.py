@@ -57,7 +57,7 @@ class Operator:
         await self.api.call("DELETE", f"{resource.path}/{name}")
 
     async def delete_unseen(self, resource: Resource, name: str) -> None:
-        """Delete an object so that nobody sees it going: in a version without the finalizer, which soon comes back."""
+        """Delete an object unnoticed, by removing its finalizer before the controller restores it."""
         path = f"{resource.path}/{name}"
         body = {"apiVersion": resource.api_version, "kind": resource.kind, "metadata": {"name": name, "finalizers": []}}
         async with asyncio.timeout(30):
@@ -82,7 +82,7 @@ class Operator:
         return found
 
     async def writes(self) -> dict[str, str]:
-        """How often the server was told something about our objects, by its own count."""
+        """The number of writes to our objects, by the API server's own count."""
         text = (await self.api.call("GET", "/metrics")).decode()
         lines = re.findall(r"^(apiserver_request_total\{.*\}) (.*)$", text, re.MULTILINE)
         found = {line: count for line, count in lines if "networking.example.net" in line and 'verb="APPLY"' in line}

@@ -16,7 +16,7 @@ HEADERS = ("Content-Type", "Accept")
 
 
 class Proxy:
-    """Speaks to the server as the admin; whoever comes is he."""
+    """Forwards every client's requests to the API server as the admin."""
 
     def __init__(self, kubernetes: ControlPlane, session: aiohttp.ClientSession, tls: ssl.SSLContext) -> None:
         self._url, self._session, self._tls = kubernetes.url, session, tls

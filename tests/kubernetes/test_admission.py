@@ -1,4 +1,4 @@
-"""What objects must be to each other is refused by the API server itself: admission policies, and no webhook."""
+"""The API server enforces constraints between objects through admission policies, without a webhook."""
 
 import json
 import time
@@ -68,7 +68,7 @@ def advertisement(spec: Any) -> Any:
 
 
 def refusal(api: ControlPlane, made: Any) -> str:
-    """What kubectl says against an object; empty when it would be taken. Nothing is kept."""
+    """kubectl's error for an object in a dry run; empty if it is accepted."""
     done = api.run("create", "--dry-run=server", "-f", "-", given=json.dumps(made))
     return done.stderr if done.returncode != 0 else ""
 

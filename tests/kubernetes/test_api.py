@@ -27,7 +27,7 @@ def path_of(kind: str) -> str:
 
 
 def refusals(api: ControlPlane, made: Json) -> list[str]:
-    """What the API server has against an object, `FIELD: TEXT` each; nothing is kept of it."""
+    """The API server's errors for an object in a dry run, each as `FIELD: TEXT`."""
     status, answer = api.call("POST", path_of(made["kind"]) + "?dryRun=All&fieldValidation=Strict", made)
     if status in (200, 201):
         return []
@@ -36,7 +36,7 @@ def refusals(api: ControlPlane, made: Json) -> list[str]:
 
 
 def folder_errors(made: Json) -> tuple[Problem, ...]:
-    """What the folder has against it, beside the other object that it needs."""
+    """The manifest folder's errors for an object, loaded together with the object that it needs."""
     other = EDGE_GATEWAY if made["kind"] == "EIPPool" else POOL
     return read_intent({"a.yaml": yaml.safe_dump(made).encode(), "b.yaml": other.encode()}, "folder").problems
 

@@ -1,4 +1,4 @@
-"""The whole way: an object that somebody applies, the leader and its agents, and what the object says then."""
+"""End to end: an applied object, the leader and its agents, and the resulting status."""
 
 import asyncio
 import itertools
@@ -61,7 +61,7 @@ async def config(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterato
 
 
 async def query_orchestrator(operator: Operator, request: dict[str, str]) -> Any:
-    """What orch-1 answers at its socket."""
+    """Query orch-1's admin socket."""
     return await asyncio.to_thread(query_admin, operator.orchestrators.folder / "orch-1" / "orch-1.sock", request)
 
 
@@ -71,7 +71,7 @@ def define(kubernetes: ControlPlane) -> None:
 
 
 async def delete_all_objects(config: Path) -> None:
-    """Remove all objects of ours, also those that nobody lets go of any more."""
+    """Delete all our objects, including those with a stuck finalizer."""
     api = Api(config)
     for resource in (POOLS, GROUPS, PEERS, ROUTES, NETWORK_GATEWAYS, POLICIES):
         for found in json.loads(await api.call("GET", resource.path))["items"]:
@@ -86,7 +86,7 @@ async def delete_all_objects(config: Path) -> None:
 
 @asynccontextmanager
 async def operating(config: Path, folder: Path, patch: pytest.MonkeyPatch) -> AsyncIterator[Operator]:
-    """Somebody with orchestrators of his own."""
+    """An operator with dedicated orchestrators."""
     made = Operator(config, Orchestrators(folder, patch))
     try:
         yield made
@@ -105,7 +105,7 @@ async def operator(config: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 async def operator_on_fake_api(
     fake_server: tuple[FakeApiServer, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[tuple[Operator, FakeApiServer]]:
-    """With a server that fails when it is told to."""
+    """An operator on a fake API server that fails on demand."""
     async with operating(fake_server[1], tmp_path, monkeypatch) as made:
         yield made, fake_server[0]
 
@@ -115,9 +115,9 @@ async def test_applied_pool_is_served_and_reports_ready(operator: Operator) -> N
     owner = operator.orchestrators.state()[1]
     pool = await operator.get(POOLS, "web")
     assert (pool["status"]["owner"], pool["status"]["observedGeneration"]) == (owner, 1)
-    route = await operator.until(ROUTES, "web", lambda found: found and "status" in found, "its route is told")
+    route = await operator.until(ROUTES, "web", lambda found: found and "status" in found, "its route has a status")
     assert route["status"]["activePeer"] == owner
-    peer = await operator.until(PEERS, "gw-a", lambda found: ready(found) == "Healthy", "gateways are told")
+    peer = await operator.until(PEERS, "gw-a", lambda found: ready(found) == "Healthy", "gateways have a status")
     assert peer["status"]["edges"][0]["bgp"] == "ESTABLISHED"
 
 
@@ -322,7 +322,7 @@ async def test_failover_during_an_api_outage_is_published_afterwards(
     await asyncio.sleep(2)
     server.refuse = lambda request: None
     async with asyncio.timeout(10):
-        await operator.until(POOLS, "web", lambda found: found["status"]["owner"] == other(owner), "it is told")
+        await operator.until(POOLS, "web", lambda found: found["status"]["owner"] == other(owner), "it is published")
 
 
 async def test_status_is_published_despite_intermittent_api_errors(
@@ -338,7 +338,7 @@ async def test_status_is_published_despite_intermittent_api_errors(
 
     server.refuse = moody
     await operator.serving()
-    await operator.until(ROUTES, "web", lambda found: found and "status" in found, "its route is told")
+    await operator.until(ROUTES, "web", lambda found: found and "status" in found, "its route has a status")
 
 
 async def test_controller_starts_when_an_empty_kind_is_the_last_to_sync(
@@ -387,7 +387,7 @@ def huge_service(number: int) -> msgspec.Raw:
 
 
 async def annotation_delay_s(operator: Operator, tries: int) -> float:
-    """The shortest time until a Service that names a pool is told to MetalLB."""
+    """The shortest time until a Service that names a pool gets its MetalLB annotation."""
     took = []
     for number in range(tries):
         name = f"plain-{number}"
@@ -396,7 +396,7 @@ async def annotation_delay_s(operator: Operator, tries: int) -> float:
         begin = asyncio.get_running_loop().time()
         body = {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}
         await operator.api.call("POST", OURS.path, body=body)
-        await operator.until(OURS, name, lambda each: METALLB_ANNOTATION in str(each["metadata"]), "it is told")
+        await operator.until(OURS, name, lambda each: METALLB_ANNOTATION in str(each["metadata"]), "it is published")
         took.append(asyncio.get_running_loop().time() - begin)
         await operator.delete(OURS, name)
     return min(took)
@@ -421,7 +421,7 @@ async def test_huge_services_barely_delay_other_services(
 async def test_huge_services_do_not_block_the_controller(
     real: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While they come and change, everybody else's pool is told of, and a new leader can read them all."""
+    """While they are created and changed, other Services are still annotated, and a new leader can read them all."""
     async with operating(real.kubeconfig(), tmp_path, monkeypatch) as operator:
         await operator.serving()
         for number in range(6):
@@ -461,7 +461,7 @@ async def test_status_is_published_within_seconds_of_api_server_recovery(
         await eventually(lambda: proxy.refused > 2 * 4, "each code twice", 20.0)
         proxy.refuse = lambda _: None
         async with asyncio.timeout(5):
-            await beside.until(POOLS, "web", lambda found: found["status"]["owner"] == owner, "it is told")
+            await beside.until(POOLS, "web", lambda found: found["status"]["owner"] == owner, "it is published")
         await eventually(lambda: proxy.watches >= 6, "all are watched again")
         proxy.hearing.clear()
         owner = await moves()
@@ -490,7 +490,9 @@ async def test_frozen_or_restored_api_server_blocks_no_failover_and_deletes_no_p
             world.power_on(owner)
             await asyncio.to_thread(go_on)
             async with asyncio.timeout(5):
-                await operator.until(POOLS, "web", lambda found: found["status"]["owner"] == other(owner), "it is told")
+                await operator.until(
+                    POOLS, "web", lambda found: found["status"]["owner"] == other(owner), "it is published"
+                )
 
         await fails_over(own_kubernetes.freeze, own_kubernetes.thaw)
         await fails_over(own_kubernetes.back_up, own_kubernetes.start)

@@ -1,4 +1,4 @@
-"""What is said of ways out and of policies, and which events that makes: without a server."""
+"""The statuses and events of network gateways and egress policies, without a server."""
 
 from collections.abc import Iterator
 

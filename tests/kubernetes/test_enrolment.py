@@ -34,7 +34,7 @@ Run = Callable[..., subprocess.Popen[bytes]]
 
 @pytest.fixture
 def guarded(tmp_path: Path) -> Iterator[SecuredEtcd]:
-    """An etcd that knows nobody but root."""
+    """An etcd whose only user is root."""
     need_etcd()
     made = SecuredEtcd(tmp_path, "certificate")
     try:
@@ -71,7 +71,7 @@ def token(cluster: ControlPlane, node: str) -> Path:
 
 
 def ask(cluster: ControlPlane, name: str, node: str, login: Path) -> None:
-    """Ask for a certificate of that node, by whoever's login."""
+    """Request a certificate for that node with the given login."""
     request = base64.b64encode(node_csr(node, new_key())).decode()
     spec = {"signerName": SIGNER, "usages": USAGES, "request": request}
     head = {"apiVersion": REQUESTS.api_version, "kind": REQUESTS.kind, "metadata": {"name": name}}
@@ -79,7 +79,7 @@ def ask(cluster: ControlPlane, name: str, node: str, login: Path) -> None:
 
 
 def conditions(cluster: ControlPlane, name: str) -> list[dict[str, Any]]:
-    """What was said to a request."""
+    """The conditions of a signing request."""
     return list(cluster.get("csr", name)["status"].get("conditions", []))
 
 

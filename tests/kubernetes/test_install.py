@@ -45,7 +45,7 @@ def test_kustomize_base_is_admitted_with_a_custom_image(accounts: ControlPlane, 
 
 
 class GuideRunner:
-    """Somebody who types what the page says, in a clone, with certificates as docs/install.md makes them."""
+    """Runs the page's commands in a clone, with certificates created as in docs/install.md."""
 
     def __init__(self, cluster: ControlPlane, folder: Path) -> None:
         self.folder = folder
@@ -61,7 +61,7 @@ class GuideRunner:
         (folder / ".kube" / "config").symlink_to(cluster.kubeconfig())
 
     def type(self, commands: str) -> str:
-        """What they print; each of them must work."""
+        """Run the commands and return their output. Each must succeed."""
         place = {"PATH": f"{self.folder}:{os.environ['PATH']}", "HOME": str(self.folder)}
         done = subprocess.run(
             ["sh", "-eu", "-c", commands], env={**os.environ, **place}, cwd=self.folder,
@@ -72,7 +72,7 @@ class GuideRunner:
 
 
 async def fails_over(cluster: ControlPlane, orchestrators: Orchestrators) -> None:
-    """The pool moves, and an event tells it."""
+    """Check that the pool moves and that an event reports it."""
     owner = orchestrators.state()[1] or ""
     orchestrators.world.power_cut(owner)
     await orchestrators.until(lambda: orchestrators.state() == ("ActiveHealthy", other(owner)), "it has moved")

@@ -52,7 +52,7 @@ def clear(cluster: ControlPlane) -> None:
 
 
 def address(service: Any) -> str:
-    """What MetalLB gave it."""
+    """The address that MetalLB assigned."""
     given = service.get("status", {}).get("loadBalancer", {}).get("ingress", ()) if service else ()
     return " ".join(each["ip"] for each in given)
 
@@ -137,7 +137,7 @@ async def test_pool_also_announced_by_metallb_gets_a_condition(operator: Operato
 async def test_outdated_metallb_is_reported_and_blocks_nothing_else(
     operator: Operator, cluster: ControlPlane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its definition lacks a field: an API server answers as if it were broken itself, and all else must be told."""
+    """Its CRD lacks a field, so the API server returns an internal error. Everything else must still be published."""
     monkeypatch.setattr(status_writer, "OLD_METALLB_PAUSE_S", 5.0)
     at = "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties/serviceAllocation"
     words = ("patch", "crd", "ipaddresspools.metallb.io", "--type=json", "-p")
@@ -279,7 +279,7 @@ async def test_removed_prefix_is_released_after_its_last_service(operator: Opera
 
 
 async def test_only_one_of_two_services_gets_a_contested_address(operator: Operator) -> None:
-    """A hundred times at once: one has it, and the other is told who."""
+    """In a hundred races, one Service gets the address and the other reports which one has it."""
     await operator.apply(GROUPS, "group", GROUP)
     await operator.apply(POOLS, "web", pool_of("192.0.2.0/25"))
     await operator.until(METALLB, "web", bool, "MetalLB has it")
@@ -328,7 +328,7 @@ async def test_idle_cluster_of_twenty_pools_and_fifty_services_causes_no_write(o
 
 
 async def state(operator: Operator) -> dict[str, str]:
-    """The version of each object that is ours to write, and how often the server was told anything by apply."""
+    """The version of each object that we write, and the API server's count of apply requests."""
     found = {}
     for resource in KINDS:
         for each in json.loads(await operator.api.call("GET", resource.path))["items"]:

@@ -1,4 +1,4 @@
-"""Which pods become outbound sources, what a Service is told, and the health check behind source ranges."""
+"""Which pods become outbound sources, what a Service reports, and the health check behind source ranges."""
 
 import json
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""What the API is told, as a function of what etcd and the API hold: nothing at rest, and never others' objects."""
+"""API writes as a function of the state in etcd and the API: none in a steady state, and none to foreign objects."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace

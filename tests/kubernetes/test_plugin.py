@@ -9,7 +9,7 @@ from tests.pinned import pinned
 
 
 def kubectl(*words: str) -> subprocess.CompletedProcess[str]:
-    """Run it as somebody does who has the commands on the PATH."""
+    """Run kubectl with our commands on the PATH."""
     place = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     return subprocess.run(
         [pinned("kubectl"), *words], env=os.environ | place, capture_output=True, text=True, timeout=60

@@ -46,7 +46,7 @@ OTHERS = (
 def is_allowed(
     cluster: ControlPlane, account: str, verb: str, resource: Resource, part: str = "", name: str = ""
 ) -> bool:
-    """What the authorizer says to a call of the account NAMESPACE:NAME."""
+    """Whether the authorizer allows this call by the account NAMESPACE:NAME."""
     group = resource.api_version.rpartition("/")[0].partition("/")[0]
     call = {"group": group, "resource": resource.plural, "subresource": part, "verb": verb, "name": name}
     namespace = account.partition(":")[0]

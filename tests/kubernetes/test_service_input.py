@@ -1,4 +1,4 @@
-"""What tenants write costs everybody else next to nothing: objects as large as an API server takes them, and larger."""
+"""Tenants' objects are cheap to process, even at and above the API server's size limit."""
 
 import json
 import time
@@ -42,7 +42,7 @@ HOSTILE: dict[str, Callable[[int], bytes]] = {
 
 
 def process_service(data: bytes) -> Service:
-    """All that a Service goes through."""
+    """Run a Service through every processing step."""
     found = read_service(data)
     used = AddressesInUse()
     used.update("web/shop", frozenset(), found.addresses)

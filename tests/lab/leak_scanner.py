@@ -77,7 +77,7 @@ class LeakScanner:
                 self.record(f"environment of {name}", "\n".join(arguments))
 
     def scan_lab(self) -> None:
-        """What a lab at work answers: all that the store holds, and each daemon's metrics."""
+        """Scan a running lab: the store's contents and each daemon's metrics."""
         self.record("the store", etcdctl(self.lab, "get", "--prefix", ""))
         for machine in self.lab.pids().keys() & set(self.lab.topology.with_role(*PORTS)):
             what = f"metrics of {machine}"

@@ -15,7 +15,7 @@ SCENARIOS = {
 def missed_time_bounds(
     found: scenario_file.Scenario, outcome: scenario_runner.Outcome, broken: dict[str, str]
 ) -> list[tuple[float | None, float]]:
-    """Bounds of time that were not kept, as yardstick and multiple: only a benchmark run fails for them."""
+    """The missed time bounds, as baseline and multiple: only a benchmark run fails for them."""
     bfd_ms = None if outcome.baseline_ms is None else outcome.network.bfd_ms(outcome.baseline_ms)
     bounds = {
         "outage_per_floor_max": (bfd_ms, found.expect.outage_per_floor_max),

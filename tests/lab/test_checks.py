@@ -1,4 +1,4 @@
-"""Each check of the demo is sabotaged and seen to fail; the reports and the picture tell what was found."""
+"""Each check of the demo fails when its fault is injected, and the reports and the chart show the findings."""
 
 import io
 import json

@@ -1,4 +1,4 @@
-"""Counting probes, and taking what is said for what it is worth: pure."""
+"""Pure tests of probe counting and of the interpretation of results."""
 
 from types import SimpleNamespace
 from typing import Any, cast

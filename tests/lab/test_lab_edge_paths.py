@@ -209,7 +209,7 @@ def test_dead_edge_loses_only_its_own_traffic_and_blocks_no_failover(whole_lab: 
     fell_ns = wait_for_baseline(watch, t0_ns)
     watch.stop()
     faults.heal(whole_lab, "power-cut", SECOND)
-    control.wait_for("edge-2 to be told", lambda: second_edge_moved(whole_lab), LONG_S, 0.1)
+    control.wait_for("edge-2 to switch", lambda: second_edge_moved(whole_lab), LONG_S, 0.1)
     faults.heal(whole_lab, "power-cut", OWNER)
     observe.wait_settled(whole_lab, LONG_S, OTHER)
     prober.wait_until(prober.current_seq() + QUIET_PROBES)
@@ -228,12 +228,12 @@ def transit_routes(lab: Lab) -> list[str]:
 
 
 def floor_ms(fell_ns: int, t0_ns: int) -> float:
-    """What the witnesses needed: BFD as measured, and a probe up to three intervals, which BFD may have undercut."""
+    """The detection time: BFD as measured, and up to three probe intervals, which BFD may have undercut."""
     return max((fell_ns - t0_ns) / 1e6, DETECTION_MS)
 
 
 def second_edge_moved(lab: Lab) -> bool | None:
-    """True once edge-2 sends to the new owner and to nobody else."""
+    """True once edge-2 routes only to the new owner."""
     return True if observe.steering_at(lab, SECOND).routes == (OTHER,) else None
 
 

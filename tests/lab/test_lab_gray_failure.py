@@ -1,4 +1,4 @@
-"""A gateway that looks well and carries nothing, and one that is told to go while it carries everything."""
+"""A gateway that looks healthy but forwards nothing, and one that is drained while it carries all traffic."""
 
 from typing import Any
 

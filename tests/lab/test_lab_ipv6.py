@@ -162,7 +162,7 @@ print(json.dumps(found))
 
 
 def ask(lab: Lab, version: str) -> dict[str, Any]:
-    """What becomes of large packets to the service, with the client having forgotten what it knew of the path."""
+    """The outcome of large packets to the service, after the client's cached path MTU is cleared."""
     for family in ("-4", "-6"):
         lab.run_on("client", "ip", family, "route", "flush", "cache")
     address = Family.BOTH.services()[version]

@@ -1,4 +1,4 @@
-"""What the bench of leaders counts, without a lab; and one round of it in a lab."""
+"""The leadership benchmark: its counting without a lab, and one round in a lab."""
 
 import base64
 import json
@@ -19,7 +19,7 @@ from bgplb_lab.lab import Lab
 
 
 def line(key: str, value: dict[str, Any] | None, revision: int) -> str:
-    """As `etcdctl watch -w json` prints a change."""
+    """A change in the format of `etcdctl watch -w json`."""
     kv: dict[str, Any] = {"key": base64.b64encode(key.encode()).decode(), "mod_revision": revision}
     event: dict[str, Any] = {"kv": kv}
     if value is None:

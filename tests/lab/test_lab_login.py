@@ -51,7 +51,7 @@ def fail_over(lab: Lab, missing: Component) -> PowerCut:
 
 
 def assert_access_is_enforced(lab: Lab) -> None:
-    """Whoever has no log-in, or another's, gets no further: the failover above was really one under access control."""
+    """Check that missing or wrong credentials are rejected, so the failover really ran under access control."""
     command = ("env", "ETCDCTL_API=3", "etcdctl", f"--endpoints={lab.topology.etcd_urls['etcd-1']}")
     ask = ("get", "--prefix", "/bgplb/v1/leader")
     with pytest.raises(LabError):

@@ -28,7 +28,7 @@ BACK_S = 15.0
 
 
 def lose_state(lab: Lab, node: str) -> Path:
-    """What the agent keeps in its state directory is gone, its keys included."""
+    """Wipe the agent's state directory, including its keys."""
     folder = lab.disk_folder / node / "lib"
     assert any(folder.iterdir()), "there was something to lose"
     for entry in folder.iterdir():
@@ -96,7 +96,7 @@ def test_edge_frozen_while_the_owner_died_moves_the_pool_once_when_thawed(
     control.wait_for("the edge to be missed", lambda: condition(whole_lab, "EdgeUnreachable"), LONG_S, 0.1)
     faults.inject(whole_lab, "power-cut", OWNER)
     time.sleep(4.0)  # longer than a lease
-    assert states_entered(whole_lab, before) == (), "nobody moves what the edge can't be told"
+    assert states_entered(whole_lab, before) == (), "no move while the edge is unreachable"
     assert observe.steering(whole_lab).routes == (OWNER,)
     faults.heal(whole_lab, "agent-freeze", EDGE)
     control.wait_for("the move", lambda: moved(whole_lab), LONG_S, 0.1)
@@ -123,7 +123,7 @@ def command_line(pid: int) -> list[str]:
 
 @pytest.mark.timed
 def test_hung_tunnel_process_on_the_edge_does_not_block_failover(whole_lab: Lab, healthy: dict[str, Any]) -> None:
-    """Its interface is there, its socket takes what it is told, and nothing follows: no prefix can be taken from it."""
+    """Its interface exists and its socket accepts commands, but none takes effect: no prefix can be removed from it."""
     before = observe.wait_armed(whole_lab, LONG_S, OWNER)
     pid = tunnel_process(whole_lab, EDGE, OWNER)
     prober = Prober(whole_lab)

@@ -96,7 +96,7 @@ class FarEnd:
                 self.links.append(self._stack.enter_context(server.accept()[0]))
 
     def wait_for_datagrams(self, nodes: Collection[str], sources: Collection[str], timeout_s: float = 20) -> None:
-        """Wait until the pod of each node sends anew from each of these addresses."""
+        """Wait until each node's pod sends again from each of these addresses."""
         expected = {(f"mail-{node}", source) for source in sources for node in nodes}
         self.senders.clear()
         try:

@@ -16,7 +16,7 @@ WITHIN_S = 40
 
 
 def wait_status(lab, word, *texts, owner=None):
-    """Wait for this verdict, with the lab's pool at rest at `owner`."""
+    """Wait for this verdict, with the lab's pool stable on `owner`."""
     end = time.monotonic() + WITHIN_S
     while True:
         found = observe.query_orchestrator(lab, {"cmd": "status"})

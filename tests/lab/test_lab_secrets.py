@@ -79,7 +79,7 @@ IN_A_LAB = {
     "verify failover": ("no-such-pool",),
     "lab down": ("--id {lab}", "--id {lab}"),
 }
-"""What the commands are told that need a lab; what comes second is refused, or another form."""
+"""Arguments of the commands that need a lab. A second entry is rejected, or is another form."""
 LAB_CREATING_COMMANDS = {
     "lab demo": "--auth password --keep --json {folder}/record.json --picture {folder}/demo.svg",
     "lab scenario": "leader-killed-at-the-cut --keep --json {folder}/record.json",
@@ -98,7 +98,7 @@ LAB_CREATING_COMMANDS = {
     "lab bench soak": "--moves 2 --warm-after 1 --json {folder}/record.json",
     "verify datapath": "--keep --json {folder}/record.json",
 }
-"""What the commands are told that make a lab for themselves."""
+"""Arguments of the commands that create their own lab."""
 IN_FORCE_S = 1.5
 MEASURED = (0, 1)
 """Done, or done with a check that failed: what is measured is not judged here."""
@@ -138,7 +138,7 @@ def run_each(look: LeakScanner, *names: str) -> None:
 
 
 def assert_planted_secrets_are_found(lab: Lab) -> None:
-    """One that is put into a log, the store, a command line and an environment is seen in each; it is taken away."""
+    """Plant a secret in a log, the store, a command line and an environment, find each, and remove it."""
     look = LeakScanner(lab)
     look.scan_host()
     word = next(word for name, word in look.secrets.items() if name.startswith("gw-a/etc/bgplb/etcd."))

@@ -1,4 +1,4 @@
-"""What bgplb is measured beside, without a lab: one network for all, good configurations, fair turns, the table."""
+"""The comparison benchmark, without a lab: a common network, valid configurations, fair ordering, the table."""
 
 import shutil
 import subprocess
@@ -29,7 +29,7 @@ CHECKS = {"bird.conf": ("bird", "-p", "-c"), "keepalived.conf": ("keepalived", "
 
 
 def wires(machine: Host) -> tuple[object, ...]:
-    """What packets meet on a machine, whoever runs on it."""
+    """A host's network setup, independent of the software under test."""
     return machine.ports, machine.sysctls, machine.nft
 
 

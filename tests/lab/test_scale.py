@@ -1,4 +1,4 @@
-"""What the benches of many pools count, without a lab."""
+"""The scale benchmarks' counting, without a lab."""
 
 import os
 from typing import Any

@@ -1,4 +1,4 @@
-"""What the lab counts as lost for tenants at work is lost, and not merely under way when the count ends."""
+"""The tenant workload does not count packets as lost that are still in flight when counting ends."""
 
 import asyncio
 import json

@@ -35,7 +35,7 @@ class FaultOutcome:
 
     @property
     def owner(self) -> str:
-        """Who has the pool at the end."""
+        """The pool's final owner."""
         return str(self.machine["owner"])
 
     @property

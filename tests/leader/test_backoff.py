@@ -1,4 +1,4 @@
-"""What fails for one pool alone, in the store or in here, keeps no other one."""
+"""A failure of one pool, in the store or in the leader, does not block the others."""
 
 from collections.abc import Sequence
 from dataclasses import replace

@@ -262,7 +262,7 @@ def test_write_batch_is_never_split_across_transactions() -> None:
 
 @pytest.mark.many
 async def test_pool_lifecycle_works_with_150_gateways() -> None:
-    """One pool is told to every gateway: with more of them than a transaction holds, it takes several."""
+    """Every gateway gets a command for the pool. If they do not fit in one transaction, it takes several."""
     names = tuple(f"gw-{n}" for n in range(150))
     world, leader = await settled(group(*names), WEB, world=World(names))
     assert world.state()[0] == "ActiveHealthy"

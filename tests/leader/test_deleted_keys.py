@@ -1,4 +1,4 @@
-"""A key that another hand deleted while everybody lives: it is written anew, and no number is given twice."""
+"""A key deleted externally while all daemons run is rewritten, and no epoch is issued twice."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What is left in the store of gateways and edges that nobody names any more."""
+"""What remains in the store of gateways and edges that no manifest names any more."""
 
 from dataclasses import replace
 from typing import Any

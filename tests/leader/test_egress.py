@@ -1,4 +1,4 @@
-"""Tenants that leave to the internet: each policy has one gateway for good, and all nodes are told what follows."""
+"""Tenant egress: each policy has one fixed gateway, and all nodes get the resulting desired state."""
 
 from dataclasses import replace
 

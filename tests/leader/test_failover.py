@@ -151,7 +151,7 @@ async def test_a_deleted_pool_leaves_no_key() -> None:
     for agent in agents:
         log = (change for _, changes in world.server.log for change in changes)
         configs = [change.value for change in log if change.key == KEYS.desired(*agent, "group", "group")]
-        assert configs[-2:] == [encode(TunnelConfig()), None], "told that it is let go: a key that is gone says nothing"
+        assert configs[-2:] == [encode(TunnelConfig()), None], "released explicitly: agents ignore a deleted key"
     assert [gateway.tunnels for gateway in world.gateways.values()] == [0, 0]
     specs = [key for key in world.keys_under("spec") if "/DeletedPool/" not in key]
     assert specs == [KEYS.spec("Identity", f"{role}.{name}") for role, name in agents]

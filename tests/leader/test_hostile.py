@@ -31,7 +31,7 @@ WEB_AT_EDGE = KEYS.observed("edge", "edge-1", "pool", "web")
 
 
 async def two_edges() -> tuple[World, Replica]:
-    """At rest; edge-2 obeys nobody any more, and its agent looks alive."""
+    """A converged world in which edge-2 looks alive but no longer applies commands."""
     edges = ("edge-1", "edge-2")
     world, leader = await settled(group(edges=edges), WEB, world=World(edges=edges))
     world.edges["edge-2"].applies_commands = False

@@ -25,7 +25,7 @@ def accepted(world: World) -> dict[str, bool]:
 
 
 def probe_ipv6(world: World) -> set[str]:
-    """IPv6 addresses of the probes that an edge is told of."""
+    """The IPv6 probe addresses sent to an edge."""
     base = world.read(KEYS.desired("edge", "edge-1", "group", "group"), TunnelConfig)
     return {tunnel.probe_ipv6 for tunnel in base.tunnels}
 
@@ -269,7 +269,7 @@ async def test_prefix_moves_between_pools_without_a_refusal(names: tuple[str, st
 
 @pytest.mark.parametrize("names", [("aaa", "zzz"), ("zzz", "aaa")])
 async def test_pool_gets_a_deleted_pools_prefix_only_after_the_deletion_ends(names: tuple[str, str]) -> None:
-    """At no time is an edge told of one prefix twice: taking it away might have the higher number."""
+    """An edge never has two commands for one prefix: the removal might have the higher epoch."""
     one, two = (replace(WEB, name=n, addresses=a) for n, a in zip(names, PREFIXES, strict=True))
     world, leader = await settled(group(), one, two)
     before = world.server.revision
@@ -323,7 +323,7 @@ async def test_pool_waiting_for_a_prefix_is_reconciled_as_soon_as_it_is_free() -
 
 
 async def test_changing_gateway_ref_of_a_live_pool_is_rejected() -> None:
-    """The edges of the old group would be told of nothing any more, and go on as they were."""
+    """The edges of the old group would get no more commands, and keep their stale state."""
     world, leader = await settled()
     there = replace(group("gw-c", edges=("edge-2",)), name="there")
     leader.offer(group(), there, replace(WEB, gateway_ref="there"))

@@ -49,7 +49,7 @@ class BadgeView(PoolView):
 
 
 def badge_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> Mapping[AgentId, NodePool]:
-    """One gateway at most is told to wear it."""
+    """The badge is assigned to at most one gateway."""
     wearer = record.target if record.state == S.WITHDRAWN or record.switched else record.owner
     if record.state in (S.PENDING, S.FAILURE_DETECTED, S.TERMINATING):
         wearer = None
@@ -79,7 +79,7 @@ class BadgeWorld(World):
 
 @pytest.fixture
 async def settled_badge(monkeypatch: pytest.MonkeyPatch) -> tuple[BadgeWorld, Replica]:
-    """A badge and a pool of one name, both at rest."""
+    """A badge and a pool with the same name, both converged."""
     monkeypatch.setitem(KINDS, "badge", MachineType("Badge", BadgeView, badge_desired))
     world = BadgeWorld()
     leader = world.leader()

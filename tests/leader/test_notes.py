@@ -1,4 +1,4 @@
-"""What the leader notes down for whoever asks etcd: problems that only it knows, and orchestrators that are gone."""
+"""The leader's notes in etcd: problems that only it knows, and departed orchestrators."""
 
 from fsm.records import AgentRecord, LeaderStatus
 from orchestrator.config.problems import Problem

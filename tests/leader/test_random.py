@@ -29,7 +29,7 @@ class Chaos:
         self.trace: list[str] = []
 
     def elect(self) -> Replica:
-        """Somebody else leads; the old one still thinks that it does."""
+        """Elect a new leader while the old one still considers itself leader."""
         self.leaders += 1
         leader = self.world.leader(f"orchestrator-{self.leaders}")
         self.offer_manifests(leader)

@@ -12,7 +12,7 @@ NEW = pool("new", "192.0.2.128/26")
 
 
 async def with_unconfirmed_pool() -> tuple[World, Replica]:
-    """Two pools at rest on the only gateway, and a third that can't be confirmed: a foreign route is in its place."""
+    """Two stable pools on the only gateway, and a third that cannot be confirmed because a foreign route blocks it."""
     world, leader = await settled(group(), WEB, MAIL)
     world.power_cut(other(world.machine().owner))
     world.edges["edge-1"].foreign_prefixes = set(NEW.addresses)
@@ -42,7 +42,7 @@ async def test_unconfirmed_pool_can_take_the_prefix_of_a_deleted_pool() -> None:
 
 @pytest.mark.parametrize("held", [False, True])
 async def test_stable_or_held_pool_gets_an_epoch_above_the_edges_fence(held: bool) -> None:
-    """An edge that was told of a prefix by a store of which a backup was put back."""
+    """The edge received a prefix, and then the store was restored from a backup."""
     world, leader = await settled()
     leader.offer(group(), replace(WEB, hold=held))
     await world.round(leader, ticks=2)

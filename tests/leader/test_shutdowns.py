@@ -1,4 +1,4 @@
-"""What operators and agents are told about a gateway that is drained, shut down or loses its power."""
+"""What is reported to operators and agents about a gateway that is drained, shut down or loses power."""
 
 from dataclasses import replace
 

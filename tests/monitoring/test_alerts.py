@@ -126,7 +126,7 @@ def test_dashboard_panels_do_not_overlap_and_stats_have_thresholds() -> None:
 
 
 def expected(alert: str, fires: bool, series: dict[str, str]) -> list[dict[str, Any]]:
-    """The alert as Prometheus tells it: labels of the first series, as far as the rule keeps them."""
+    """The alert as Prometheus reports it, with the labels of the first series that the rule keeps."""
     if not fires:
         return []
     rule = RULES[alert]

@@ -40,7 +40,7 @@ def repack_as_older_version(package: Path, folder: Path) -> Path:
 
 
 def system_snapshot(machine: SystemdMachine) -> set[str]:
-    """All files and users of it, and what its kernel has of ours."""
+    """The machine's files, users, groups, rules, links and nftables ruleset."""
     left_out = [word for path in NOT_OURS for word in ("-path", path, "-prune", "-o")]
     files = machine.run("find", "/", "-xdev", *left_out, "-print").splitlines()
     kernel = machine.run("ip", "rule") + machine.run("ip", "link") + machine.run("nft", "list", "ruleset")
@@ -49,7 +49,7 @@ def system_snapshot(machine: SystemdMachine) -> set[str]:
 
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SystemdMachine]:
-    """It has what ours depend on, and nothing of ours."""
+    """A host with our packages' dependencies, but without our packages."""
     need("dpkg-deb")
     folder = tmp_path_factory.mktemp("installed")
     made = SystemdMachine(folder, "edge-1", debian())

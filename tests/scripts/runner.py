@@ -25,7 +25,7 @@ SEPARATOR = "----"
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """Commands with the output that they shall have; `comment` is kept when a file is rewritten."""
+    """Commands and their expected output. `comment` is kept when a file is rewritten."""
 
     comment: str
     commands: tuple[str, ...]
@@ -84,7 +84,7 @@ class ScriptRunner:
         }
 
     def execute(self, command: str) -> list[str]:
-        """Carry one command out. Raises ValueError for one that there is not."""
+        """Execute one command. Raises ValueError if it is unknown."""
         verb, *words = command.split()
         if verb not in self._verbs:
             raise ValueError(f"no command {verb!r}; there are: {', '.join(sorted(self._verbs))}")
@@ -211,7 +211,7 @@ class ScriptRunner:
         return []
 
     def _execute_plans(self, words: list[str]) -> list[str]:
-        """act [EDGE ...]: tells what they did, whether the leader can know of it yet or not."""
+        """execute-plans [EDGE ...]: prints the executed plans, even if the leader has not seen them yet."""
         edges = self._world.edges.values()
         before = {edge.name: len(edge.executed) for edge in edges}
         self._world.execute_plans(*words)
@@ -222,7 +222,7 @@ class ScriptRunner:
         ] or ["nothing"]
 
     def _run(self, words: list[str]) -> list[str]:
-        """run SECONDS: leader and agents take turns; only transitions and the state at the end are told."""
+        """run SECONDS: alternates leader and agents, and prints only the transitions and the final state."""
         self._world.run(float(words[0]))
         self._last_desired = dict(self._world.desired)
         return [*self._transitions(), *self._status([])]

@@ -1,4 +1,4 @@
-"""Every conversation in this folder comes out as it is written there; `--rewrite` writes it anew."""
+"""Every script in this folder produces its golden output; `--rewrite` updates that output."""
 
 from pathlib import Path
 

@@ -24,7 +24,7 @@ def run(*options: str) -> subprocess.CompletedProcess[str]:
 
 @dataclass(frozen=True)
 class Batch:
-    """What became of it; `rows` of the pool's table that it met: from, event, to, how often."""
+    """A batch's results. `rows` are the covered rows of the pool's table: from, event, to, count."""
 
     code: int
     said: str

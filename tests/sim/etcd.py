@@ -122,11 +122,11 @@ class SimEtcd(FakeEtcd):
         self.elects_until = self.loop.now + seconds
 
     def backup(self) -> Backup:
-        """What `restore` takes."""
+        """Take a snapshot for `restore`."""
         return self.revision, dict(self.items), dict(self.leases)
 
     def restore(self, backup: Backup) -> None:
-        """Everything as it was then, and no history. Leases begin anew, and later ones are unknown."""
+        """Restore a snapshot without its history. Its leases restart, and later ones are unknown."""
         self.revision, self.items, leases = backup[0], SortedDict(backup[1]), backup[2]
         self.log, self.compacted = [], self.revision + 1
         self.leases = {lease: (ttl_s, self.loop.now + ttl_s) for lease, (ttl_s, _) in leases.items()}
@@ -191,7 +191,7 @@ class Watch:
             self.wake()
 
     async def next(self) -> tuple[Change, ...] | None:
-        """What has arrived, nothing as a sign of life, or None while the line is cut."""
+        """The received changes; empty for a progress notification, or None while disconnected."""
         server = self.client.server
         if not self.arrived and not (self.missed and self.client.can_receive):
             self.waiter, self.waits_since_s = server.loop.create_future(), server.loop.now

@@ -26,7 +26,7 @@ class FaultContext:
     duration_scale: float = 1.0
 
     def gateway(self) -> GatewayHost:
-        """Most often the one that carries the pool, or that shall carry it."""
+        """Pick a gateway, usually the pool's owner or its next one."""
         record, gateways = self.world.record(self.pool), self.world.gateways
         owner, target = (record.owner, record.target or record.standby) if record is not None else (None, None)
         likely = [gateways[name] for name in (owner, target) if name in gateways]
@@ -177,7 +177,7 @@ def kernel_refuses(context: FaultContext) -> None:
 
 
 def flush(context: FaultContext) -> None:
-    """Somebody types `ip route flush proto 77` on an edge."""
+    """Simulate `ip route flush proto 77` on an edge."""
     edge = context.edge()
     state = edge.kernel.state
     ours = {route for route in state.routes if route.table == TABLE_MAIN and route.protocol == ROUTE_PROTOCOL}
@@ -189,7 +189,7 @@ def flush(context: FaultContext) -> None:
 
 
 def clock_set(context: FaultContext) -> None:
-    """Somebody sets the time of day."""
+    """Step the wall clock."""
     context.world.wall_offset_ms += context.random.choice((-1, 1)) * context.random.randrange(10**7)
 
 
@@ -292,7 +292,7 @@ def store_cut(context: FaultContext) -> None:
 
 
 def store_mute(context: FaultContext) -> None:
-    """What is sent to etcd arrives, and no answer comes back."""
+    """Requests reach etcd, but its responses are lost."""
     _line(context, "mute", True, 6.0)
 
 
@@ -365,7 +365,7 @@ def _reinstall_edges(context: FaultContext) -> None:
 
 
 def wipe(context: FaultContext) -> None:
-    """The edges and etcd are installed anew, so nobody knows the highest epoch. The operator accepts the store."""
+    """Reinstall the edges and etcd, which loses the highest epoch. The operator accepts the store."""
     _reinstall_edges(context)
     context.world.restore((1, {}, {}))
 

@@ -128,7 +128,7 @@ class Host:
                 self.store.drop()
 
     def restart(self) -> None:
-        """End it, if it still lives, and start it."""
+        """Kill the process if it is running, then start it."""
         self.kill()
         self.start()
 

@@ -175,7 +175,7 @@ def make_lan_probe(clock: Clock, **settings: Any) -> FakeLanProbe:
 
 
 class SimRemovalMonitor(FakeRemovals):
-    """In place of `dataplane.rtnetlink.removals`: tells of what a fault takes from the kernel."""
+    """Replaces `dataplane.rtnetlink.removals`: reports the kernel objects that a fault removes."""
 
     def __init__(self, *_settings: object) -> None:
         super().__init__()

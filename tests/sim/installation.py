@@ -201,7 +201,7 @@ class Installation:
 
     @property
     def leader(self) -> OrchestratorHost | None:
-        """Who holds the leader key."""
+        """The holder of the leader key."""
         kv = self.etcd.items.get(KEYS.leader)
         return self.orchestrators[decode(kv.value, dict)["name"]] if kv else None
 

@@ -27,7 +27,7 @@ ROWS: frozenset[Row] = frozenset(
 
 @dataclass(frozen=True)
 class Step:
-    """A fault or an order on the way: so many seconds after the beginning, or after some pool has entered `state`.
+    """A fault or operator action, run `after_s` seconds after the start or after a pool has entered `state`.
 
     `victim` and `duration_scale` are as in `FaultContext`.
     """
@@ -38,7 +38,7 @@ class Step:
     state: str = ""
     duration_scale: float = 1.0
     from_s: float = 0.0
-    """Seconds after the beginning of the trial: before that the step is not thought of."""
+    """The step is inactive until this many seconds into the trial."""
 
 
 OWNER_DIES = Step("power_cut", 0.2, "owner")
@@ -90,7 +90,7 @@ def _restored(state: S, then: Step) -> tuple[Step, ...]:
 
 
 def _restored_without_prefix(state: S) -> tuple[Step, ...]:
-    """The backup tells of a pool whose prefixes an edge has accepted for another one since."""
+    """The backup contains a pool whose prefixes an edge has since accepted for another pool."""
     return _restored(state, Step("bequeath", 0.01, state=state))
 
 

@@ -56,7 +56,7 @@ def start(task: Task) -> RunningTrial:
         if task.plant:
             PLANTED[task.plant].plant()
         verdict = (PartitionTrial if task.partitions else SharedFaultTrial if task.shared_faults else Trial)(task).run()
-    except BaseException:  # noqa: BLE001 - a fault of the simulation itself is told, too
+    except BaseException:  # noqa: BLE001 - a fault of the simulation itself is reported, too
         verdict = TrialResult(task.seed, [], [f"simulation: {traceback.format_exc()[-1500:]}"])
     with os.fdopen(write, "wb") as stream:
         pickle.dump(verdict, stream)

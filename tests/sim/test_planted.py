@@ -1,4 +1,4 @@
-"""The simulation finds faults: each that is planted in the product is told by its invariant, within a few trials."""
+"""Each bug planted in the product is caught by its invariant within a few trials."""
 
 import subprocess
 import sys

@@ -206,7 +206,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                 raise Livelock(f"time stands still at {self.now - BEGIN_S:.4f} s: {self.busy()}")
             try:
                 context.run(call.call, *call.values)
-            except Exception as error:  # noqa: BLE001 - it is told at the end
+            except Exception as error:  # noqa: BLE001 - it is reported at the end
                 self.errors.append(f"{call.call!r}: {error!r}")
 
     def _may_run(self, process: Process, call: Call) -> bool:
@@ -219,7 +219,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return False
 
     def busy(self) -> list[tuple[str, int]]:
-        """Whose callbacks are due, the most frequent first."""
+        """The owners of the due callbacks, most frequent first."""
         names = Counter[str]()
         for call in list(self._ready)[:200]:
             owner = getattr(call.call, "__self__", None)
@@ -244,7 +244,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         ]
 
     def thaw(self, process: Process) -> None:
-        """All that became due meanwhile happens at once."""
+        """Resume the process, running at once everything that became due."""
         process.state = ProcessState.RUNS
         due, process.deferred = process.deferred, []
         self._ready.extend(call for call in due if isinstance(call, Call))

@@ -30,12 +30,12 @@ def locked(text: str) -> dict[str, Requirement]:
 
 
 def needs_of(name: str) -> Iterable[str]:
-    """What the installed package asks for."""
+    """The installed package's requirements."""
     return metadata.requires(name) or ()
 
 
 def gaps(lock: dict[str, Requirement], wanted: Iterable[str], python: str, needs: Needs = needs_of) -> list[str]:
-    """What is asked for on a machine with this Python, by `wanted` or a locked package, and is not locked that way."""
+    """Requirements of `wanted` or of a locked package that the lock does not satisfy on this Python."""
     asked_by = [("pyproject.toml", "", line) for line in wanted]
     # An extra that is asked for is locked with its name, so one look at each package finds all.
     asked_by += [

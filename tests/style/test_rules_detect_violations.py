@@ -1,4 +1,4 @@
-"""Each rule finds the offence it is there for: a planted one must not pass."""
+"""Each style rule detects a planted violation."""
 
 import pkgutil
 import shutil
@@ -150,7 +150,7 @@ WRONG_IMPORTS = (
 
 @pytest.fixture(scope="module")
 def import_lint_output(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """What the contracts say of a small copy of the package tree with all of the wrong imports, each in its own file.
+    """The import linter's output for a small copy of the package tree with one file per forbidden import.
 
     Nothing else imports anything there, so none can be found by way of another.
     """

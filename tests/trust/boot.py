@@ -72,7 +72,7 @@ def make_devices(folder: Path) -> None:
 
 
 def mount_overlay(system: str, root: Path) -> None:
-    """Show a whole system at a place, and keep its changes in the folder that this hides."""
+    """Mount `system` at `root` as an overlay, with its changes stored under the mount point."""
     for name in ("changed", "aside"):
         (root / name).mkdir(exist_ok=True)
     mount("root", root, "overlay", 0, f"lowerdir={system},upperdir={root}/changed,workdir={root}/aside")

@@ -20,7 +20,7 @@ MAX_VALUE_BYTES = 1_400_000
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """Somebody with a user of his own in etcd. An operator has the role `operator`."""
+    """The holder of an etcd user. An operator has the role `operator`."""
 
     role: str
     name: str
@@ -115,7 +115,7 @@ def _anything(type_: type, names: tuple[str, ...]) -> st.SearchStrategy[Any]:
 
 @st.composite
 def claims(draw: st.DrawFn, speakers: tuple[Principal, ...], names: tuple[str, ...]) -> UntrustedWrite:
-    """`names`: of pools and gateways. What an operator may order of them he does not: that would be obeyed."""
+    """`names` are pools and gateways. Valid operator requests for them are left out, since they would be executed."""
     speaker = draw(st.sampled_from(speakers))
     key, type_ = draw(records(speaker, names))
     kind = draw(st.sampled_from(("likely", "likely", "record", "damaged", "json", "deleted")))

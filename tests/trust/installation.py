@@ -120,12 +120,12 @@ class Installation:
         self[gateway].run("ip", "link", "set", "eth0", "down")
 
     def plug_in(self, gateway: str) -> None:
-        """And put it back; the default route went with the cable."""
+        """Reconnect the host and restore the default route, which was lost with the link."""
         self[gateway].run("ip", "link", "set", "eth0", "up")
         self[gateway].run("ip", "route", "add", "default", "via", f"10.0.{GATEWAYS.index(gateway) + 1}.1")
 
     def leader(self) -> str | None:
-        """Who leads, None while nobody does or nobody answers."""
+        """The leader, or None if there is none or the status is unavailable."""
         found = self.status().get("leader")
         return str(found["name"]) if found else None
 
@@ -137,7 +137,7 @@ class Installation:
         return f"bgplb:{gateway}" in self[EDGE].run("ip", "link", "show", route[route.index("dev") + 1])
 
     def status(self) -> dict[str, Any]:
-        """`bgplb status` as alice sees it; empty while nobody answers."""
+        """`bgplb status` as alice sees it; empty while it is unavailable."""
         done = self["orch-1"].ask("bgplb", "status", "-o", "json")
         return dict(json.loads(done.stdout)) if done.stdout else {}
 

@@ -155,11 +155,11 @@ class SystemdMachine:
         return done.stdout
 
     def property(self, unit: str, name: str) -> str:
-        """What systemd says of a unit."""
+        """A systemd property of a unit."""
         return self.run("systemctl", "show", "--value", "--property", name, unit).strip()
 
     def journal(self, unit: str) -> str:
-        """What a unit wrote."""
+        """A unit's journal."""
         return self.run("journalctl", "-u", unit, "-o", "cat", "--no-pager")
 
     def wait(self, condition: Callable[[], object], what: str, within_s: float = 20.0) -> None:
@@ -176,7 +176,7 @@ class SystemdMachine:
         return subprocess.Popen(enter, stdin=subprocess.DEVNULL, env={"PATH": PATH, "LD_LIBRARY_PATH": LIBRARIES})
 
     def main_pid(self, unit: str) -> int:
-        """Its process as the machine counts, 0 while there is none."""
+        """The unit's main PID inside the machine, or 0 if there is none."""
         return int(self.property(unit, "MainPID"))
 
     def save_evidence(self, folder: Path) -> None:

@@ -1,4 +1,4 @@
-"""What each daemon has given up, read from the kernel's own account of the real processes."""
+"""The privileges that each daemon has dropped, as the kernel reports them for the real processes."""
 
 import stat
 import subprocess

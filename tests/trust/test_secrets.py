@@ -73,7 +73,7 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     "store init": ("{cli}", "{root}"),
     "version": ("",),
 }
-"""What each command is told, as the operator ({cli}) or as root; some are refused, and say why."""
+"""Each command's arguments, as the operator ({cli}) or as root; some are refused, and say why."""
 SITE = """\
 orchestrators: [{name: orch-1, address: 192.0.2.1}]
 edges: [edge-1]
@@ -289,7 +289,7 @@ def every_command(deployment: Deployment) -> None:
 
 
 def inject_faults(deployment: Deployment) -> None:
-    """What happens to daemons: killed, crashed, told to end; the store gone and back, a log-in spoilt meanwhile."""
+    """Kill, crash and terminate daemons; stop and restart the store, invalidating a login in between."""
     box = deployment.box
     for role, number in (
         ("node-agent", signal.SIGKILL),
@@ -360,7 +360,7 @@ def provoke_secret_errors(deployment: Deployment) -> None:
     else:
         wrong = deployment.write({**fit, "etcd": {**fit["etcd"], "password_file": file("wrong.secret", TYPED + "\n")}})
         agent = deployment.box.start(*BGPLB, "edge-agent", "--config", str(wrong), name="wrong-password")
-        # It goes on with what it was told before, and says why it hears nothing new.
+        # It keeps its last desired state, and reports why it gets no updates.
         deployment.box.wait(lambda: "log-in of 'bgplb-edge-edge-2'" in agent.log.read_text(), "the refusal")
         agent.terminate()
         fails("no password", 3, etcd={**fit["etcd"], "password_file": file("empty.secret", "\n")})

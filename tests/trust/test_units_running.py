@@ -34,7 +34,7 @@ POOL = {
 
 
 def drop_in() -> str:
-    """What the orchestrator's unit says of a machine that has another role too."""
+    """The orchestrator unit's drop-in for a host that also has another role."""
     text = (UNITS / "bgplb-orchestrator.service").read_text()
     return "\n".join(re.findall(r"^#   (.+)$", text, re.MULTILINE)) + "\n"
 

@@ -109,7 +109,7 @@ class Deployment:
             )  # fmt: skip
 
     def do(self, work: Coroutine[Any, Any, T]) -> T:
-        """Its result, from the loop of the others."""
+        """Run a coroutine on the background loop and return its result."""
         return asyncio.run_coroutine_threadsafe(work, self.loop).result(3 * WITHIN_S)
 
     async def _make_fake_agents(self) -> FakeAgents:
@@ -123,7 +123,7 @@ class Deployment:
         return self.stores[user]
 
     async def write(self, claim: UntrustedWrite) -> str:
-        """Write it with the speaker's own rights; what etcd said to it, if it did not take it."""
+        """Write with the principal's own permissions. Returns etcd's error if it rejects the write."""
         store = self.store(claim.principal.user)
         try:
             await (store.delete(claim.key) if claim.value is None else store.put(claim.key, claim.value))
@@ -132,7 +132,7 @@ class Deployment:
         return ""
 
     async def moved(self) -> float:
-        """Cut the gateway that has the pools from power; the seconds until the edge is told to send all to the other.
+        """Cut the owner's power; return the seconds until the edge is commanded to route all pools to the other.
 
         Then the power comes back, and the pools are left alone for a while: none of them may move.
         """
@@ -149,7 +149,7 @@ class Deployment:
         return took
 
     async def moved_meanwhile(self, said: list[UntrustedWrite]) -> list[float]:
-        """How long moves take while this is written, each speaker at his own pace."""
+        """Measure moves during these writes, each principal writing at its own pace."""
 
         async def write(speaker: Principal) -> None:
             for claim in said:
@@ -184,7 +184,7 @@ class Deployment:
             await asyncio.sleep(0.002)
 
     def check(self) -> None:
-        """Nobody has ended."""
+        """Check that nothing has exited."""
         for name, process in self.running.items():
             assert process.poll() is None, f"{name} ended:\n{self.errors(name)}"
         assert not self._living.done(), self._living.exception()
@@ -217,7 +217,7 @@ def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]
 
 
 def pregenerate_writes(seed: int) -> list[UntrustedWrite]:
-    """What they will write next. Thought of beforehand: that takes a processor, which the others need as well."""
+    """Generate the writes in advance, so that generation does not compete for CPU during the test."""
     found: list[UntrustedWrite] = []
 
     @settings(

@@ -151,7 +151,7 @@ def _read(process: "subprocess.Popen[str]", said: list[str], up: threading.Event
 
 
 def _end(process: "subprocess.Popen[str]") -> None:
-    """End the virtual machine with all that belongs to it: its own session, so nobody else's."""
+    """Stop the virtual machine and the other processes of its own session."""
     if process.poll() is None:
         os.killpg(process.pid, 15)
         try:

@@ -37,7 +37,7 @@ class Daemon:
         self.process, self.log = process, log
 
     def lines(self) -> list[dict[str, Any]]:
-        """What it logged so far; a line that is no JSON fails the test: a traceback, most likely."""
+        """The log records so far. A line that is not JSON, most likely a traceback, fails the test."""
         return [json.loads(line) for line in self.log.read_text().splitlines() if line.strip()]
 
     def events(self, event: str) -> list[dict[str, Any]]:
@@ -89,7 +89,7 @@ class Box:
 
     @property
     def network(self) -> Path:
-        """Its network namespace, as a process of it shows it."""
+        """The box's network namespace, through one of its processes."""
         return Path(f"/proc/{self._holder.pid}/ns/net").readlink()
 
     def run(self, *command: str, check: bool = True, stdin: str = "") -> subprocess.CompletedProcess[str]:

@@ -76,7 +76,7 @@ class Page:
             raise AssertionError(f"not true: {script}\n{await self.run('document.body.innerText')}") from None
 
     async def screenshot(self, width: int, height: int) -> bytes:
-        """What is seen in a window of that size, as PNG."""
+        """A PNG screenshot at that window size."""
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
         await self.call("Emulation.setDeviceMetricsOverride", **size)
         return b64decode((await self.call("Page.captureScreenshot"))["data"])

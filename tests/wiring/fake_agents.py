@@ -27,7 +27,7 @@ class FakeAgents:
         self._gateways = {name: FakeGateway(name) for name in gateways}
         self._edge = FakeEdge(EDGE)
         self._commands: dict[str, dict[str, NodePool]] = {name: {} for name in gateways}
-        """What gateways are told, also while their power is off."""
+        """The gateways' desired state, also while their power is off."""
         self.churn = 0
         self._beats = 0
         self._churned: dict[str, float] = {}
@@ -109,7 +109,7 @@ class FakeAgents:
             await asyncio.sleep(HEARTBEAT_INTERVAL_S)
 
     def _changed_reports(self, pool: str, seen: Mapping[str, GatewayObservation]) -> Iterator[tuple[str, bytes | None]]:
-        """What agents that live say of a pool, where it is not what they said last; None: nothing any more."""
+        """The running agents' changed reports for a pool. None means that a report is deleted."""
         result = self._edge.pool_report(pool, self._gateways.values(), seen)
         if result is not None and pool in self._churned:
             result = replace(result, phases_ms={"babble": self._churned[pool]})

@@ -68,14 +68,14 @@ class Deployment:
         self.box.wait(lambda: self.box.run("etcdctl", "get", "x", check=False).returncode == 0, "etcd", 30)
 
     def restart_agent(self) -> Daemon:
-        """The edge agent is killed and started anew."""
+        """Kill and restart the edge agent."""
         self.edge.process.kill()
         self.edge.process.wait(10)
         self.edge = self.box.bgplb("edge-agent", self.steering)
         return self.edge
 
     def assert_rejected(self) -> None:
-        """Edge and orchestrator refuse, also after a restart, and nobody moved anything."""
+        """Check that edge and orchestrator reject the store, also after a restart, and that nothing moved."""
         self.box.wait(lambda: (self.stored(EDGE) or {}).get("refuses"), "the edge: " + self.edge.log.read_text(), 30)
         log = self.orchestrator.log
         self.box.wait(lambda: self.orchestrator.events("store rejected"), "it refuses: " + log.read_text(), 30)
@@ -111,7 +111,7 @@ class Deployment:
 
 
 def write_many(deployment: Deployment) -> None:
-    """What an etcd that others use does in a second or two: each write is a revision."""
+    """Advance the revision as much as a shared etcd does in a second or two."""
     deployment.box.run(PYTHON, "-c", WRITE_MANY)
 
 

@@ -36,7 +36,7 @@ async def netlink(namespace: str) -> AsyncIterator[Netlink]:
 
 
 def kernel_supports_wireguard(namespace: str) -> bool:
-    """Asked of iproute2, so that our own question is not its own witness."""
+    """Ask iproute2, to be independent of the detection under test."""
     device = ("-n", namespace, "link", "add", "witness", "type", "wireguard")
     return subprocess.run([path_of("ip"), *device], capture_output=True, timeout=20, check=False).returncode == 0
 

@@ -43,7 +43,7 @@ def add_foreign_objects(box: Box) -> None:
 
 
 def foreign_objects(box: Box) -> dict[str, str]:
-    """All that was planted, as the kernel prints it."""
+    """The foreign objects, as the kernel lists them."""
     routes = json.loads(box.run("ip", "-j", "route", "show", "table", "all").stdout)
     rules = json.loads(box.run("ip", "-j", "-d", "rule", "show").stdout)
     found = {f"route {r['dst']} {r.get('table')}": json.dumps(r) for r in routes if str(r["dst"]).startswith("198.51.")}
@@ -61,7 +61,7 @@ def sysctls(box: Box) -> str:
 
 
 def owned_objects(box: Box) -> dict[str, str]:
-    """What of ours is there."""
+    """The objects that bgplb owns."""
     routes = json.loads(box.run("ip", "-j", "-d", "route", "show", "table", "all").stdout)
     rules = json.loads(box.run("ip", "-j", "-d", "rule", "show").stdout)
     found = {f"route {r['dst']}": "" for r in routes if r.get("protocol") == "77"}

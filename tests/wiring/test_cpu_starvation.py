@@ -1,4 +1,4 @@
-"""A leader with a fifth of a core: a thousand pools move, reports change all the time, and somebody asks for it all."""
+"""A leader with a fifth of a core: a thousand pools move while reports keep changing and a client keeps querying."""
 
 import asyncio
 import subprocess
@@ -95,7 +95,7 @@ class Replicas:
 
 
 async def owners(store: Store) -> dict[str, int]:
-    """How many pools are at rest at each gateway."""
+    """The number of stable pools on each gateway."""
     found: dict[str, int] = {}
     for kv in (await store.list(f"{KEYS.machines_prefix}pool/")).items:
         record = msgspec.json.decode(kv.value)
@@ -115,7 +115,7 @@ async def until(condition: Any, what: str, within_s: float) -> None:
 
 
 async def query_forever(path: Path) -> None:
-    """Ask for everything, again and again, as somebody who is worried does."""
+    """Query the full state in a loop."""
     while True:
         for request in ({"cmd": "status"}, {"cmd": "dump", "history": 20}):
             with suppress(AdminError):  # it may take longer than who asks has patience
@@ -125,7 +125,7 @@ async def query_forever(path: Path) -> None:
 
 @asynccontextmanager
 async def in_background(*work: Any) -> AsyncIterator[None]:
-    """These run while the block lasts; one that ends in an error is told of."""
+    """Run these during the block, and report any that fails."""
     tasks = [asyncio.create_task(each) for each in work]
     try:
         yield
@@ -139,7 +139,7 @@ async def in_background(*work: Any) -> AsyncIterator[None]:
 
 
 class Deployment:
-    """A leader, a rival, and fake agents, with all pools at rest."""
+    """A leader, a second replica and fake agents, with all pools stable."""
 
     def __init__(self, store: Store, crowd: FakeAgents, replicas: Replicas) -> None:
         self.store, self.crowd, self.replicas = store, crowd, replicas
@@ -173,7 +173,7 @@ class Deployment:
 
     @asynccontextmanager
     async def leader_unchanged(self) -> AsyncIterator[None]:
-        """Nobody else leads, and nobody leads anew, while the block lasts."""
+        """Check that no election takes place during the block."""
         before = await self.store.get(KEYS.leader)
         yield
         after = await self.store.get(KEYS.leader)

@@ -23,7 +23,7 @@ PROMPTLY_S = 8.0
 
 
 def assert_exits(daemon: Daemon, code: int, *words: str) -> None:
-    """It ended by itself with this code and one line that says why."""
+    """Check that the daemon exits with this code and one line that gives the reason."""
     assert daemon.end() == code, daemon.log.read_text()
     ended = daemon.events("ended")
     assert len(ended) == 1, daemon.log.read_text()
@@ -32,7 +32,7 @@ def assert_exits(daemon: Daemon, code: int, *words: str) -> None:
 
 
 def write_saved_state(box: Box, role: str) -> None:
-    """A state directory as an agent leaves it that was told of its tunnels and of one pool."""
+    """Write the state directory of an agent that has received its tunnels and one pool."""
     state_dir = box.folder / f"state-{role}"
     if role == "edge-agent":
         fence = FenceState({"web": AcceptedCommand(EdgePool(WEB, "gw-a", 3), 7)}, {WEB[0]: 3})

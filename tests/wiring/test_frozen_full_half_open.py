@@ -55,7 +55,7 @@ class Edge:
         self.box.wait(lambda: self.stored(AGENT), "the registration: " + self.agent.log.read_text())
 
     def order(self, epoch: int, owner: str) -> None:
-        """What a leader would write."""
+        """Write a command as a leader would."""
         key = KEYS.desired("edge", "edge-agent", "pool", "web")
         self.box.run("etcdctl", "put", key, encode(EdgePool(WEB, owner, epoch)).decode())
 
@@ -136,7 +136,7 @@ def test_edge_with_a_full_disk_acknowledges_no_unsaved_command(edge: Edge) -> No
 
 
 def problems(edge: Edge) -> str:
-    """What its report names, as `bgplb status` shows it."""
+    """The problems in the edge's report, as `bgplb status` shows them."""
     return "; ".join((edge.stored(KEYS.host_report("edge", "edge-agent")) or {"problems": []})["problems"])
 
 

@@ -1,4 +1,4 @@
-"""Real agents beside a gateway that registers nonsense: it is named, and costs nobody but itself."""
+"""With real agents, a gateway's invalid registration is reported and affects only that gateway."""
 
 import json
 
@@ -14,7 +14,7 @@ KEY = "3Zt5yWJOmpXQZ5YJdnB5v3D0bTqGkXjC6V1Xn5uJ2nQ="
 
 
 def registered(box: Box, role: str, name: str, public_key: str, lan_address: str = "") -> None:
-    """What an agent of that name says of itself, by whatever hand."""
+    """Write a registration for that agent directly to etcd."""
     record = AgentRecord(name, role, f"i-{name}", "1", public_key, lan_address)
     box.run("etcdctl", "put", f"/bgplb/v1/agents/{role}/{name}", encode(record).decode())
 
@@ -33,7 +33,7 @@ def orchestrator(box: Box) -> Daemon:
 
 
 def test_edge_agent_survives_a_gateway_with_an_invalid_key(box: Box) -> None:
-    """Told by the store, and started from its disk without one. By hand: an orchestrator refuses such a key itself."""
+    """From the store, then from disk without a store. The test writes the key, since an orchestrator rejects it."""
     etcd = box.etcd()
     deciding = orchestrator(box)
     config = box.config("edge-agent", name="edge-1", wireguard={"backend": "userspace"})

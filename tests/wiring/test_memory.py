@@ -1,4 +1,4 @@
-"""What a daemon remembers of its store, while its disk takes nothing, or all other threads hang."""
+"""A daemon's saved record of its store, while disk writes fail or all other threads hang."""
 
 import asyncio
 import threading

@@ -86,7 +86,7 @@ class Network:
         await self._powered.pop(name).aclose()
 
     async def play(self) -> None:
-        """What wire and BIRDs do, for ever."""
+        """Simulate the network and the BIRDs until cancelled."""
         while True:
             known = {tunnel.name for tunnel in self.edge.agent.state.base.tunnels}
             for name in known & DEVICES.keys():
@@ -121,7 +121,7 @@ class Network:
         return [decode(kv.value, HistoryEntry, kv.key) for kv in found]
 
     def settled_on(self, *names: str) -> bool:
-        """The pool is at rest on one of these, for the leader, the edge's kernel and the gateways alike."""
+        """The pool is stable on one of these, according to the leader, the edge's kernel and the gateways."""
         record = self.record()
         if record is None or record.state != "ActiveHealthy" or record.owner not in names:
             return False

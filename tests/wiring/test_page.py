@@ -1,4 +1,4 @@
-"""The live page in a real browser: it follows a real orchestrator, runs nothing of strangers, and says when it is old.
+"""The live page in a real browser: it follows a real orchestrator, runs no injected script, and shows when it is stale.
 
 `BGPLB_PAGE_PNG=docs/page.png` draws the picture of docs/monitoring.md.
 """
@@ -111,7 +111,7 @@ class Deployment:
 
     @asynccontextmanager
     async def orchestrator(self) -> AsyncIterator[asyncio.subprocess.Process]:
-        """Its process; ended with the block, if it was not before."""
+        """Run an orchestrator process until the block ends, at the latest."""
         with (self.folder / "orch-1.log").open("wb") as log:
             command = [*BGPLB, "orchestrator", "--config", str(self.config)]
             process = await asyncio.create_subprocess_exec(*command, cwd=REPOSITORY, stdout=log, stderr=log)
@@ -210,7 +210,7 @@ async def shows_a_dead_service(page: Page, folder: Path) -> None:
 
 
 async def assert_no_script_injection(scene: Deployment, page: Page) -> None:
-    """What a stranger wrote is text, by the page's own care, and the browser would not take it for anything else."""
+    """The page renders untrusted input as text, and the browser would also refuse to execute it."""
     order = Request("r1", "hold", "web", None, HOSTILE, "mallory", at_ms=1)
     await scene.store.put(KEYS.request("r1"), encode(order))
     await page.until(f"byId('reasons').innerText.includes({HOSTILE!r})")

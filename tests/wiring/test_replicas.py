@@ -1,4 +1,4 @@
-"""Whole orchestrators, put together as the command does it, on a fake store: who leads, and what its loss changes."""
+"""Orchestrators wired as by the command, on a fake store: election, and the effects of losing the leader."""
 
 import asyncio
 import json
@@ -91,7 +91,7 @@ class Orchestrators:
         return next((name for name in self.tasks if kv is not None and f'"{name}"'.encode() in kv.value), None)
 
     async def kill(self, name: str) -> None:
-        """It is gone without a word: not even its last writes get through."""
+        """Kill an orchestrator abruptly, losing even its pending writes."""
         self.stores[name].reachable = False
         self.tasks[name].cancel()
         with suppress(asyncio.CancelledError):
@@ -119,7 +119,7 @@ async def orchestrators(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Asyn
 
 
 async def active(made: Orchestrators, *names: str) -> str:
-    """These run, the pool is placed; who owns it."""
+    """Start these orchestrators, wait until the pool is placed, and return its owner."""
     for name in names:
         await made.start(name)
     await made.until(lambda: made.state()[0] == "ActiveHealthy", "the pool is placed")

@@ -18,14 +18,14 @@ from tests.agents.fakes import eventually
 
 @pytest.fixture
 async def unhandled_errors() -> list[Mapping[str, Any]]:
-    """What tasks and callbacks ended with that nobody was there to see."""
+    """Collect the unhandled exceptions of tasks and callbacks."""
     seen: list[Mapping[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: seen.append(context))
     return seen
 
 
 class ResettingPeer:
-    """A server that, with each caller, does as it was told and closes with bytes unread: a reset."""
+    """A server that follows its script on each connection, then closes with unread bytes to cause a reset."""
 
     def __init__(self, path: Path) -> None:
         self._listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)

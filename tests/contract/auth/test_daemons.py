@@ -33,7 +33,7 @@ LIMIT_S = 30.0
 
 
 class StubAgent:
-    """What a link asks of an agent, and no more."""
+    """The minimal agent interface that a store session needs."""
 
     def __init__(self) -> None:
         self.delivered: list[Change] = []

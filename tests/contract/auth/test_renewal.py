@@ -1,4 +1,4 @@
-"""What is replaced in its file is used at the next connection or log-in, by a store and by a daemon that runs."""
+"""A store and a running daemon use replaced credential files at the next connection or login."""
 
 import asyncio
 import secrets
@@ -56,7 +56,7 @@ def new_password(guarded: SecuredEtcd) -> None:
 
 
 def invalidate_credentials(guarded: SecuredEtcd) -> None:
-    """What USER logs in with is good no more, and nobody is connected as him: as after a night with etcd's restart."""
+    """Invalidate USER's credentials and drop their connections, as an etcd restart would."""
     if guarded.login == "certificate":
         guarded.distrust()
         guarded.cluster.kill(0)

@@ -1,4 +1,4 @@
-"""What a command says of certificates that do not fit: one sentence, and nothing of gRPC's own."""
+"""A command reports a certificate mismatch in one sentence, without gRPC's own output."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta

@@ -70,7 +70,7 @@ async def bird(gateway: Gateway) -> AsyncIterator[Bird]:
 
 @pytest.fixture
 def applier(gateway: Gateway, bird: Bird) -> Applier:
-    """What keeps the gateway equal to its files."""
+    """The applier that keeps the gateway in sync with its files."""
     return Applier(
         bird,
         LoopClock(),

@@ -24,7 +24,7 @@ class LoopClock:
 
 
 class Gateway(Protocol):
-    """What the suite may do to the gateway's BIRD, whichever it is."""
+    """The operations on a gateway's BIRD, fake or real."""
 
     socket_path: Path
     config_file: Path
@@ -122,7 +122,7 @@ async def until_seen(gateway: Gateway, present: set[Network], absent: set[Networ
 
 
 def same_timestamp(one: str, other: str) -> bool:
-    """Whether two of BIRD's times of day are of one instant: it reckons each anew from two clocks, to a millisecond."""
+    """Whether two BIRD timestamps are the same instant. BIRD recomputes each from two clocks, to a millisecond."""
     clock = [[float(part) for part in text[-12:].split(":")] for text in (one, other)]
     seconds = [hour * 3600 + minute * 60 + second for hour, minute, second in clock]
     return abs(seconds[0] - seconds[1]) <= 0.01

@@ -158,7 +158,7 @@ class Pair:
         self._birds[side].send_signal(signal.SIGCONT)
 
     def ip(self, side: Side, *arguments: str) -> str:
-        """What `ip` says in that namespace."""
+        """Run `ip` in that namespace and return its output."""
         return _ip("-n", self.netns(side), *arguments)
 
     def down(self) -> None:

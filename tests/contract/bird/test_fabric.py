@@ -68,7 +68,7 @@ class FabricNetwork:
         (self.folder / f"{name}.conf").write_text(gateway_text(config))
 
     def announce(self, name: str, turn: int, serves: int) -> None:
-        """What a gateway was told last; its BIRD knows it at once if it runs."""
+        """Set a gateway's announcements. A running BIRD applies them at once."""
         pool = PoolAnnouncement("egress-1", (POOL_4,), serves > 0, ip_network(LOCATOR), turn, serves)
         (self.folder / f"{name}.announce").write_text(announcements_text(Announcements((pool,))))
         if (self.folder / f"{name}.ctl").exists():

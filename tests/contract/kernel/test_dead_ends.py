@@ -98,7 +98,7 @@ WIRES = (
 
 
 def wired(names: dict[str, str]) -> None:
-    """These namespaces with wires and routes, all of them routers."""
+    """Connect these namespaces as routers, with links and routes."""
     for namespace in names.values():
         settings = ("net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1", "net.ipv4.conf.all.rp_filter=0")
         inside(namespace, "sysctl", "-qw", *settings, "net.ipv6.conf.default.accept_dad=0")

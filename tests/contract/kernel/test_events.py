@@ -24,7 +24,7 @@ MANY = 10_000
 
 @dataclass
 class Recorder:
-    """What the callbacks were told, in order."""
+    """Records callback arguments in order."""
 
     changes: list[RouteChange] = field(default_factory=list)
     resyncs: int = 0
@@ -79,7 +79,7 @@ IPV6 = "2001:db8:2::/64"
 async def test_quick_ipv6_route_delete_and_add_is_reported_as_a_replacement(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As BIRD replaces one: no end is told, and the new route is."""
+    """This is how BIRD replaces a route: only the new route is reported, not the deletion."""
     monkeypatch.setattr("dataplane.rtnetlink.events.REPLACED_WITHIN_S", 3600.0)
     await bench.netlink.change_routes([ReplaceRoute(Route(IPV6, TABLE, "bgplb-p0"))])
     await eventually(lambda: bench.recorder.has(IPV6, added=True), "the route")

@@ -1,4 +1,4 @@
-"""A silence ends by itself: the kernel counts it, whatever becomes of whoever ordered it."""
+"""The kernel ends a failure drill on time, whatever happens to the process that started it."""
 
 import errno
 import sys

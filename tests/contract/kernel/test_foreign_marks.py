@@ -25,7 +25,7 @@ def nft(namespace: str, *arguments: str, stdin: str = "") -> str:
 
 
 async def found_in(namespace: str, *rules: str, hook: str = "prerouting", more: str = "") -> list[tuple[int, str]]:
-    """Which of these rules (by their number) are found, and what they do: in a table of somebody else beside ours."""
+    """The detected rules (by index) and their effects, when installed in a foreign table next to ours."""
     need("ip", "nft")
     kernel = LinuxKernel.of(namespace)
     try:

@@ -30,7 +30,7 @@ async def lan(make_namespace: Callable[[], str]) -> AsyncIterator[tuple[str, str
 
 @asynccontextmanager
 async def probing(reach: LanProbe) -> AsyncIterator[list[frozenset[str]]]:
-    """It runs meanwhile; what it told, one after the other."""
+    """Run the probe during the block, and collect its results in order."""
     received: list[frozenset[str]] = []
     reach.on_change = lambda: received.append(reach.reached())
     reach.start()
@@ -51,7 +51,7 @@ async def test_lan_probe_tracks_which_targets_answer(lan: tuple[str, str]) -> No
         ip("-n", there, "link", "set", "lan0", "down")
         await eventually(lambda: reach.reached() == frozenset(), "nobody any more")
         await asyncio.sleep(0.1)
-        assert result[-2:] == [{NEAR}, frozenset()], "told once, and only what changed"
+        assert result[-2:] == [{NEAR}, frozenset()], "reported once, and only what changed"
         ip("-n", there, "link", "set", "lan0", "up")
         await eventually(lambda: reach.reached() == {NEAR}, "it is back")
         reach.set_targets([ABSENT], 20)

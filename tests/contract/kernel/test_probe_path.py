@@ -112,7 +112,7 @@ async def test_prober_reports_passing_then_failing_then_passing(path: TunnelPath
 
 
 async def test_reduced_path_mtu_fails_only_the_full_size_probe(path: TunnelPath) -> None:
-    """And it is told, though every small question is answered before its answer is due."""
+    """The failure is reported although every small probe is answered in time."""
     await warm(path)
     received: list[ProbeState] = []
     prober = Prober(path.edge_device, EDGE_SOURCE, PROBE_ADDRESS, 20, BootClock(), received.append, MTU, path.edge)

@@ -1,4 +1,4 @@
-"""What iproute2 makes is read as it is: links, addresses, and routes of kinds and with parts that we seldom make."""
+"""Links, addresses and routes created by iproute2 are read correctly, including types and attributes we rarely use."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""Removals against the real kernel: what of ours goes is told at once, with who did it, and can be put back."""
+"""On a real kernel, removals of our objects are reported at once with the responsible process, and can be repaired."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -33,7 +33,7 @@ RULES = EdgeRules((DEVICE,), 1400).ruleset()
 
 @dataclass
 class Bench:
-    """A namespace that is as it should be, and what was told of it since."""
+    """A converged namespace, and the removals reported since."""
 
     namespace: str
     kernel: LinuxKernel

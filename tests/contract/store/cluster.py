@@ -29,7 +29,7 @@ def need_etcd() -> None:
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that nothing listens on, all different, and nobody else's while this process lives.
+    """Distinct unused ports, reserved for the lifetime of this process.
 
     Each stays bound, without listening: whoever asks the kernel for any port gets another one, and a server that is
     told this one can have it, since it allows reuse, as we do.

@@ -64,7 +64,7 @@ class Replica:
             beats.cancel()
 
     async def kill(self) -> None:
-        """End all tasks and tell nobody."""
+        """Cancel all tasks without a graceful shutdown."""
         tasks, self._tasks = self._tasks, []
         for task in tasks:
             task.cancel()

@@ -32,11 +32,11 @@ class ElectionCluster:
         return replica
 
     def leaders(self) -> list[str]:
-        """Who believes to lead."""
+        """The replicas that consider themselves leader."""
         return [name for name, replica in self.replicas.items() if replica.leads and replica.running]
 
     async def until_other_leads(self, than: str, limit_s: float) -> float:
-        """Seconds until somebody else leads."""
+        """Seconds until another replica leads."""
         return await self.clock.advance_until(lambda: any(name != than for name in self.leaders()), limit_s)
 
     async def may_write(self, name: str) -> bool:

@@ -1,4 +1,4 @@
-"""Every key is built and parsed here; a stranger is refused."""
+"""Every store key is built and parsed, and unknown keys are rejected."""
 
 import pytest
 

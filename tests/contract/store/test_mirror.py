@@ -29,7 +29,7 @@ class MirrorHarness:
         self.mirror = Mirror(self.watched, P, self.clock, repair_interval_s=10, on_changes=self.delivered.extend)
 
     def replayed(self) -> dict[str, bytes]:
-        """What a listener that applies every change has."""
+        """The state obtained by replaying every change."""
         copy: dict[str, bytes] = {}
         for change in self.delivered:
             if change.value is None:

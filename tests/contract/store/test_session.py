@@ -1,4 +1,4 @@
-"""Session and heartbeat: a lease that tells the truth about the process that holds it."""
+"""Session and heartbeat: a lease reflects the liveness of the process that holds it."""
 
 import asyncio
 import json

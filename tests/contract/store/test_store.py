@@ -1,4 +1,4 @@
-"""What `Store` promises, asked of the fake and of real etcd alike."""
+"""The `Store` contract, tested against both the fake and real etcd."""
 
 import asyncio
 from collections.abc import AsyncGenerator
