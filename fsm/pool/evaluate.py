@@ -12,8 +12,8 @@ from dataclasses import replace
 
 from fsm.health.gateway import GatewayView
 from fsm.health.local_traffic import gained_services, gains_endpoints, is_all_local, loses_endpoints
-from fsm.placement import rank
 from fsm.pool import edge_epochs, selection, split
+from fsm.pool.affinity import REJOIN_AFTER_S, move_epoch
 from fsm.pool.events import Event, MoveReason, PoolEvent
 from fsm.pool.selection import (
     best_reachable,
@@ -92,7 +92,23 @@ def _planned_move(record: PoolRecord, view: PoolView) -> Event | None:
     if (owner := _owner(record, view)) is None:
         gone = view.group is not None and record.owner not in view.group.gateways
         return Event(E.MOVE_WANTED, "gateway removed", target=target) if gone else None
-    return _evacuation(view, owner, target) or _automatic_move(record, view, owner)
+    return _evacuation(view, owner, target) or _automatic_move(record, view, owner) or _affinity_move(record, view)
+
+
+def _affinity_move(record: PoolRecord, view: PoolView) -> Event | None:
+    """Return MoveWanted if the other pools of the backend are on another gateway, and the pool works there too."""
+    if (affinity := view.affinity) is None or (target := affinity.gateway) == record.owner:
+        return None
+    if target not in candidates(record, view, selection.unproven(record, view)) or not is_automatic(record, view):
+        return None
+    if record.owner == selection.preferred_gateway(record, view) or loses_endpoints(view.spec, record.owner, target):
+        return None  # it would only move back
+    requested = record.owner == affinity.requested_from and move_epoch(record) < affinity.requested_epoch
+    may_return = record.placement_key and record.move_reason != MoveReason.REQUESTED_ALONE
+    if requested or (may_return and view.affinity_ready_s >= REJOIN_AFTER_S and not is_damped(record, view.now_s)):
+        cause = f"following {affinity.anchor}, which has the same backend"
+        return Event(E.MOVE_WANTED, cause, target=target, reason=MoveReason.AFFINITY)
+    return None
 
 
 def _evacuation(view: PoolView, owner: GatewayView, target: str) -> Event | None:
@@ -182,11 +198,10 @@ def _should_leave_suspect(owner: GatewayView, view: PoolView) -> bool:
 
 def _preempt_move(record: PoolRecord, view: PoolView, target: str) -> Event | None:
     """Return MoveWanted if `target` is the pool's preferred gateway and has been ready for the preemption delay."""
-    if view.group is None or not view.group.preempt:
+    if view.group is None or target != selection.preferred_gateway(record, view):
         return None
-    first = next(iter(rank(record.name, view.group.gateways)), None)
     since = view.ready_since_s.get(target)
-    if target != first or since is None or view.now_s - since < view.group.preempt_delay_s:
+    if since is None or view.now_s - since < view.group.preempt_delay_s:
         return None
     return Event(E.MOVE_WANTED, "preempt", target=target)
 

@@ -39,6 +39,12 @@ class MoveReason(StrEnum):
     OTHER = ""
     ENDPOINTS = "FollowEndpoints"
     """The target has endpoints of Local Services that the owner lacks."""
+    REQUESTED = "Requested"
+    """An operator asked for it. The other pools of its backend follow."""
+    REQUESTED_ALONE = "RequestedAlone"
+    """The same without them. The pool does not return to them by itself."""
+    AFFINITY = "FollowBackend"
+    """The other pools of its backend are there."""
 
 
 @dataclass(frozen=True, slots=True)

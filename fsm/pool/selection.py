@@ -122,8 +122,19 @@ def reachable_gateways(
 
 
 def _ranked(record: PoolRecord, view: PoolView, gateways: Iterable[str]) -> tuple[str, ...]:
-    """Order equally healthy gateways: by the endpoints of the pool's Local Services, then by its placement."""
-    return sort_by_endpoints(view.spec, rank(record.name, gateways))
+    """Order equally healthy gateways: by the pool's Local Services, its backend, then its placement."""
+    if view.affinity is None:
+        return sort_by_endpoints(view.spec, rank(record.name, gateways))
+    ranked = rank(view.affinity.placement_key, gateways)
+    used = (name for name in view.affinity.gateways if name in ranked)
+    return sort_by_endpoints(view.spec, tuple(dict.fromkeys((*used, *ranked))))
+
+
+def preferred_gateway(record: PoolRecord, view: PoolView) -> str | None:
+    """Return the gateway to which the pool returns by itself, if preemption is on."""
+    if view.group is None or not view.group.preempt:
+        return None
+    return next(iter(rank(record.placement_key or record.name, view.group.gateways)), None)
 
 
 def _endpoints_first(view: PoolView, gateways: Iterable[str]) -> tuple[str, ...]:

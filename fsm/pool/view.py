@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from fsm.health.gateway import GatewayView, Liveness
+from fsm.pool.affinity import Affinity
 from fsm.pool.desired import egress_epoch
 from fsm.records import EdgeGatewaySpec, EdgePool, EdgePoolReport, NodePoolReport, PoolRecord, PoolSpec
 from fsm.types import Heartbeat
@@ -36,6 +37,9 @@ class PoolView:
     """An edge still has a command for another pool with an overlapping prefix, which must be released first."""
     grace_s: float = 0.0
     """The time by which deadlines are extended, because many pools are in transition at once."""
+    affinity: Affinity | None = None
+    affinity_ready_s: float = 0.0
+    """For how long `affinity.gateway` has been ready for the pool, if the pool is elsewhere."""
 
     # These methods are all that the state machine knows about the data plane.
 

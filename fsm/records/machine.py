@@ -136,9 +136,11 @@ class PoolRecord:
     service_changes: tuple[ServiceChange, ...] = ()
     """The latest changes, oldest first; see `fsm.pool.service_history`."""
     move_reason: str = ""
-    """The `MoveReason` of `last_move`. Only flap damping reads it, which starts afresh under each leader."""
+    """The `MoveReason` of `last_move`."""
     uptime: Uptime | None = None
     """None until the pool is first served; see `fsm.pool.outages`."""
+    placement_key: str = ""
+    """What it shares with the other pools of its backend, once it has been with them; see `fsm.pool.affinity`."""
 
     @property
     def id(self) -> MachineId:

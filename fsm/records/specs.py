@@ -172,6 +172,8 @@ class PoolSpec:
     outbound: Outbound | None = None
     label: str = ""
     """What the user calls the service, for display only."""
+    backend_affinity: bool = True
+    """Whether it uses the same gateway as other pools with the same backend."""
 
     def as_declared(self) -> "PoolSpec":
         """Return the spec without `services` and the port mappings that were derived from them."""
@@ -302,3 +304,5 @@ class Request:
     accepted: bool = False
     at_ms: int = 0
     schema: int = SCHEMA
+    alone: bool = False
+    """With a move: leave the other pools of the backend where they are."""

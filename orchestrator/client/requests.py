@@ -18,7 +18,13 @@ POLL_S = 0.05
 
 
 def send_request(
-    env: Environment, config: Path | None, verb: str, subject: str, reason: str, target: str | None = None
+    env: Environment,
+    config: Path | None,
+    verb: str,
+    subject: str,
+    reason: str,
+    target: str | None = None,
+    alone: bool = False,
 ) -> str:
     """Send an operator request, such as a pool move, to the leading orchestrator through etcd and return its reply.
 
@@ -39,6 +45,7 @@ def send_request(
             reason=reason.strip(),
             by=cli.name or env.user(),
             at_ms=env.wall_ms(),
+            alone=alone,
         )
         return await _put_and_wait(env, store, keys, request)
 

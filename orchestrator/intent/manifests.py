@@ -77,6 +77,7 @@ class EIPPool(Manifest):
             shared_ports=tuple(each.record() for each in spec.shared_ports),
             forwards=tuple(each.record() for each in spec.forwards),
             proxy_neighbors=spec.proxy_neighbors,
+            backend_affinity=spec.backend_affinity,
             outbound=spec.outbound_record(),
             label=spec.label,
         )

@@ -399,6 +399,7 @@ class EIPPoolSpec(Manifest):
         allowed="Automatic, PerEdge or Manual",
     )
     hold: bool = flag(False, "Keep the pool where it is, also if its gateway dies; moves and drains are refused, too")
+    backend_affinity: bool = flag(True, "Use the same gateway as other pools whose `forwards` go to the same host")
 
     @property
     def prefixes(self) -> list[tuple[int, str]]:

@@ -7,8 +7,9 @@ from fsm.health.local_traffic import gained_services, gains_endpoints, service_n
 from fsm.health.redundancy import lost_node, lost_on
 from fsm.keys import DesiredKey, MachineId, SpecKey
 from fsm.policy.table import PolicyEvent, PolicyState, Trigger
+from fsm.pool.affinity import backend_of
 from fsm.pool.effects import Write
-from fsm.pool.events import Event, PoolEvent
+from fsm.pool.events import Event, MoveReason, PoolEvent
 from fsm.pool.handover import handover_obstacle
 from fsm.pool.selection import candidates, is_automatic, reachable_gateways
 from fsm.pool.view import PoolView
@@ -21,6 +22,8 @@ from orchestrator.store.schema.keys import DRAIN_KIND
 
 PRUNE = "prune"
 _FORGET_BATCH_SIZE = 100
+FOLLOWED_S = 30.0
+"""For this long after a pool has followed its backend, a drain means the gateway that it has left."""
 DRILL_DURATION_MS = 5000
 """How long a drill silences a gateway: well above any profile's detection time, yet only a brief disruption."""
 
@@ -63,7 +66,7 @@ def decide(request: Request, cache: StoreCache, views: Mapping[MachineId, PoolVi
     if record.state == PoolState.TERMINATING:
         return refuse(f"pool {record.name} is being deleted")
     if request.verb in ("drain", "move"):
-        return _move(request, record, view)
+        return _already_followed(request, record, view) or _move(request, record, view, _followers(cache, record, view))
     if request.verb == "hold":
         return _hold(request, record)
     if request.verb == "accept":
@@ -71,7 +74,27 @@ def decide(request: Request, cache: StoreCache, views: Mapping[MachineId, PoolVi
     return _release(request, record, view)
 
 
-def _move(request: Request, record: PoolRecord, view: PoolView) -> Decision:
+def _followers(cache: StoreCache, record: PoolRecord, view: PoolView) -> list[str]:
+    """Return the pools that share this one's backend and gateway, and that may move by themselves."""
+    if view.spec is None or view.spec.manual or (backend := backend_of(view.spec)) is None:
+        return []
+    specs = cache.pool_specs()
+    beside = (x.name for x in cache.pools.values() if x.owner == record.owner and x.state in STABLE and x is not record)
+    return [name for name in beside if name in specs and backend_of(specs[name]) == backend and not specs[name].manual]
+
+
+def _already_followed(request: Request, record: PoolRecord, view: PoolView) -> Decision | None:
+    """Accept a move that the pool has made with its backend, so that a script can move such pools one by one."""
+    gateway = record.target or record.owner
+    if record.move_reason != MoveReason.AFFINITY or record.last_move.get("to") != gateway:
+        return None
+    recent = bool(record.moves_s) and view.now_s - record.moves_s[-1] < FOLLOWED_S
+    if request.target == gateway or (request.target is None and recent):
+        return Decision(True, f"pool {record.name} has followed the other pools of its backend to {gateway}")
+    return None
+
+
+def _move(request: Request, record: PoolRecord, view: PoolView, followers: list[str]) -> Decision:
     manual_failover = record.state == PoolState.STRANDED and not is_automatic(record, view)
     if record.state not in STABLE and not manual_failover:
         hints = {PoolState.HELD: "release it first", PoolState.STRANDED: "it fails over once a gateway is ready"}
@@ -96,8 +119,11 @@ def _move(request: Request, record: PoolRecord, view: PoolView) -> Decision:
     answer = f"pool {record.name} moves from {record.owner} to {target}"
     if missing:
         answer += f"; warning: {target} has no ready endpoint of {service_names(missing)}, so clients get nothing"
+    if followers and not request.alone:
+        answer += f", and with it the other pools of its backend that work there: {name_list(followers)}"
+    reason = MoveReason.REQUESTED_ALONE if request.alone else MoveReason.REQUESTED
     name = PoolEvent.CANDIDATE_READY if manual_failover else PoolEvent.MOVE_WANTED
-    event = Event(name, _cause(request), target=target, degraded=not view.gateways[target].usable)
+    event = Event(name, _cause(request), target=target, degraded=not view.gateways[target].usable, reason=reason)
     return Decision(True, answer, event)
 
 

@@ -13,6 +13,7 @@ from fsm.pool.table import MOVING
 from fsm.pool.view import PoolView
 from fsm.records import EdgeGatewaySpec, EdgePoolReport, PoolRecord
 from fsm.types import Heartbeat
+from orchestrator.leader.affinity import AffinityTracker
 from orchestrator.leader.backlog import Backlog, Priority
 from orchestrator.leader.deadlines import Deadlines
 from orchestrator.leader.epochs import highest_reported, was_allocated
@@ -43,12 +44,14 @@ class ViewBuilder:
         self.backlog = Backlog()
         """The pools that `next_batch` was given and has not returned yet."""
         self._deadlines = Deadlines(cache.timed, cache.pools)
+        self._affinities = AffinityTracker(cache)
         self._refreshed_s = 0.0
         self._synced_s = 0.0
         """When the store cache was last known to be current, as of the last pass."""
 
     def reset(self) -> None:
         """Reset the record of how long each gateway has been ready and reachable, when this replica becomes leader."""
+        self._affinities = AffinityTracker(self._cache)
         for trackers in self._trackers.values():
             for tracker in trackers.values():
                 tracker.ready_since_s.clear()
@@ -65,7 +68,7 @@ class ViewBuilder:
         snapshot = self._cache.health_snapshot(self._synced_s)
         elapsed_s, self._refreshed_s = now - self._refreshed_s, now
         unobserved_s = elapsed_s if now - self._synced_s > STALL_S else elapsed_s - STALL_S
-        affected: WorkItems = set()
+        affected: WorkItems = {*self._affinities.begin_pass()}
         before, self.flapping = self.flapping, set()
         self._trackers = {name: self._trackers.get(name, {}) for name in self._cache.groups()}
         for group in self._cache.groups().values():
@@ -134,7 +137,7 @@ class ViewBuilder:
             record.owner if record else None,
         )
         tracker = self._tracker_for(group, required, now)
-        return KINDS[machine.type].view(
+        view = KINDS[machine.type].view(
             now_s=now,
             spec=spec,
             group=group,
@@ -149,6 +152,10 @@ class ViewBuilder:
             intent_missing=machine in missing,
             grace_s=self._deadlines.grace_s,
         )
+        if machine.type != "pool" or (affinity := self._affinities.affinity(spec)) is None:
+            return view
+        ready_s = self._affinities.ready_for_s(record, affinity, gateways, now) if record else 0.0
+        return replace(view, affinity=affinity, affinity_ready_s=ready_s)
 
     def _edge_reports(self, machine: MachineId, edges: Sequence[str], now: float) -> dict[str, EdgePoolReport]:
         """Return each edge's report on a pool, omitting reports with epochs that were never allocated.

@@ -30,6 +30,7 @@ from fsm.text import limit_problems, name_list
 from fsm.types import GATEWAY_VERBS, PROFILES, SETTLED, STALE_AFTER_MS, PoolState
 from orchestrator.daemon.clock import iso
 from orchestrator.status.availability import Availability
+from orchestrator.status.backends import session_address_notes, split_notes
 from orchestrator.status.document import (
     SCHEMA,
     DaemonStatus,
@@ -310,7 +311,8 @@ def status(
         all_problems.append(f"accepted, waiting for a leader: pool {name_list(waiting)}")
     if all_problems:
         document["problems"] = limit_problems(all_problems)
-    if notes := mute_notes(items.get(keys.notifications)):
+    on_pools = [*split_notes(specs.values(), records), *session_address_notes(specs.values())]
+    if notes := [*mute_notes(items.get(keys.notifications)), *limit_problems(on_pools)]:
         document["notes"] = notes
     return add_host_warnings(document, ((name, agent.warnings) for (_, name), agent in sorted(cache.agents.items())))
 

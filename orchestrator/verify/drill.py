@@ -21,6 +21,8 @@ from orchestrator.verify.picture import Chart, Point, draw
 from orchestrator.verify.readiness import find_obstacle
 
 CONNECT_INTERVAL_MS = 10
+ALONE = True
+"""The other pools of the backend stay in place during a test, and keep their connections."""
 REASON = "drill: bgplb verify failover"
 ALLOW_LIST_HINT = "the port has an allow-list, so run the test on the edge or on a host that is listed"
 SETTLE_TIMEOUT_S = 90.0
@@ -175,7 +177,7 @@ class Drill:
     def planned_move(self, owner: str, to: str) -> None:
         """Move the pool from gateway `owner` to `to`, as a test step that fails if the move loses connections."""
         started_s = self.env.clock.now()
-        send_request(self.env, self.config, "move", self.pool, REASON, to)
+        send_request(self.env, self.config, "move", self.pool, REASON, to, ALONE)
         self.wait(lambda pool: is_settled(pool) and pool["owner"] == to, f"the move to {to}")
         self.pause()
         points = self.attempts.points(started_s)
@@ -223,7 +225,7 @@ class Drill:
         with suppress(BgplbError):
             if self.fetch_pool()["owner"] != first:
                 self.wait(is_settled, "the standby's return")
-                send_request(self.env, self.config, "move", self.pool, f"{REASON}, back again", first)
+                send_request(self.env, self.config, "move", self.pool, f"{REASON}, back again", first, ALONE)
         self.wait(lambda pool: is_settled(pool) and pool["owner"] == first, f"the move back to {first}")
 
 

@@ -110,7 +110,7 @@ IMPORTS: dict[str, str] = {
     "fsm.pool.desired": "fsm.health.features:needs_of fsm.records:AgentBase",
     "fsm.pool.edge_epochs": "fsm.fence:REMEMBERED fsm.health.gateway:Sight fsm.pool.view:phases",
     "fsm.pool.effects": "fsm.keys:Place",
-    "fsm.pool.evaluate": "fsm.health.local_traffic:FOLLOWS_ENDPOINTS,gained,gains,loses fsm.pool.selection:awaits_owner,best,heir,moves_itself,rescuer,successors fsm.types:FIRST_LAME_AFTER_MS,Judgement,REPORTS_AGREE_AFTER_MS",
+    "fsm.pool.evaluate": "fsm.health.local_traffic:FOLLOWS_ENDPOINTS,gained,gains,loses fsm.placement:rank fsm.pool.selection:awaits_owner,best,heir,moves_itself,rescuer,successors fsm.types:FIRST_LAME_AFTER_MS,Judgement,REPORTS_AGREE_AFTER_MS",
     "fsm.pool.selection": "fsm.health.local_traffic:by_endpoints,unserved fsm.types:Judgement",
     "fsm.pool.split": "fsm.health.gateway:CARRIES fsm.health.local_traffic:loses fsm.records.forwarding:digest",
     "fsm.pool.view": "fsm.health.gateway:Sight fsm.pool.desired:served",

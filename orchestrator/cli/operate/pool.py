@@ -18,6 +18,7 @@ app = command_group(
 
 Pool = Annotated[str, typer.Argument(metavar="POOL", help="Name of the EIPPool.")]
 ReasonOption = Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason; kept in the history.")]
+AloneOption = Annotated[bool, typer.Option("--alone", help="Leave the other pools of the same backend where they are.")]
 
 
 @app.command()
@@ -29,6 +30,7 @@ def drain(
         str | None, typer.Option("--to", metavar="GATEWAY", help="Target gateway. Default: the best one that is ready.")
     ] = None,
     config: ConfigOption = None,
+    alone: AloneOption = False,
 ) -> None:
     """Move a pool off its gateway without packet loss.
 
@@ -39,7 +41,7 @@ def drain(
       bgplb pool drain external-ip-pool-1 --reason "kernel update on gw-a"
       bgplb pool drain external-ip-pool-1 --to gw-b --reason "kernel update on gw-a"
     """
-    print(send_request(environment(ctx), config, "drain", pool, reason, to))
+    print(send_request(environment(ctx), config, "drain", pool, reason, to, alone=alone))
 
 
 @app.command()
@@ -49,6 +51,7 @@ def move(
     to: Annotated[str, typer.Option("--to", metavar="GATEWAY", help="Target gateway.")],
     reason: ReasonOption,
     config: ConfigOption = None,
+    alone: AloneOption = False,
 ) -> None:
     """Move a pool to the gateway that you name, without packet loss.
 
@@ -56,7 +59,7 @@ def move(
     Example:
       bgplb pool move external-ip-pool-1 --to gw-b --reason "gw-b has the bigger link"
     """
-    print(send_request(environment(ctx), config, "move", pool, reason, to))
+    print(send_request(environment(ctx), config, "move", pool, reason, to, alone=alone))
 
 
 @app.command()

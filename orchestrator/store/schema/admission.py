@@ -382,6 +382,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "by": text,
         "answer": text,
         "accepted": unchecked,
+        "alone": unchecked,
         "at_ms": timestamp,
     },
     Identity: {"public_key": public_key, "lan_address": address, "sync_certificate": certificate},

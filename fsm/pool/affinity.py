@@ -1,0 +1,97 @@
+"""Backend affinity: pools that forward to the same backend use the same gateway.
+
+A gateway masquerades clients, so a backend would see one client at two addresses if its ports used two gateways.
+Passive FTP, SIP and others refuse that. Each pool still has its own state machine and health check, and leaves the
+others if it works only elsewhere.
+"""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from fsm.pool.events import MoveReason
+from fsm.records import PoolRecord, PoolSpec
+from fsm.types import PoolState
+
+REJOIN_AFTER_S = 30.0
+"""How long the others' gateway must have been ready for a pool before that returns to them."""
+
+
+class BackendId(NamedTuple):
+    group: str
+    host: str
+    """Empty for a service on the gateways."""
+
+
+@dataclass(frozen=True, slots=True)
+class Affinity:
+    """Where a backend's pools are. The others follow one of them, the anchor."""
+
+    anchor: str
+    placement_key: str
+    """The key by which all of them rank the gateways, so that their failover plans agree."""
+    gateways: tuple[str, ...]
+    """The gateways that they use, the anchor's first."""
+    requested_from: str = ""
+    requested_epoch: int = 0
+    """If an operator moved the anchor: from where, and under which epoch."""
+
+    @property
+    def gateway(self) -> str | None:
+        """Where they all belong."""
+        return next(iter(self.gateways), None)
+
+
+def backend_of(spec: PoolSpec) -> BackendId | None:
+    """Return the pool's only backend, unless the choice of gateway makes no difference to it."""
+    if not spec.forwards or not spec.backend_affinity or spec.deleted:
+        return None
+    host, *others = {forward.to for forward in spec.forwards}
+    sees_gateway = not spec.session_addresses and any(forward.masquerade for forward in spec.forwards)
+    return BackendId(spec.gateway_ref, host) if not others and (sees_gateway or not host) else None
+
+
+def pools_by_backend(specs: Iterable[PoolSpec]) -> dict[BackendId, list[PoolSpec]]:
+    pools: dict[BackendId, list[PoolSpec]] = {}
+    for spec in specs:
+        if backend := backend_of(spec):
+            pools.setdefault(backend, []).append(spec)
+    return pools
+
+
+def affinity_of(pools: Iterable[PoolSpec], records: Mapping[str, PoolRecord]) -> Affinity:
+    """Return the affinity of one backend's pools.
+
+    The anchor is the pool that an operator moved last, or else the one that has been in place longest. So a pool that
+    leaves because of its own health check takes no other along, and one that could not fail over calls none back.
+    """
+
+    def precedence(spec: PoolSpec) -> tuple[bool, bool, int, str]:
+        if (record := records.get(spec.name)) is None or not (record.owner or record.target):
+            return True, True, 0, spec.name
+        pinned, epoch = spec.manual or record.state == PoolState.HELD, move_epoch(record)
+        return False, pinned, -epoch if _was_requested(record) else epoch, spec.name
+
+    names = [spec.name for spec in sorted(pools, key=precedence)]
+    used = (records[name].owner or records[name].target for name in names if name in records)
+    gateways, anchor = tuple(dict.fromkeys(filter(None, used))), records.get(names[0])
+    key = anchor.placement_key if anchor and anchor.placement_key else names[0]
+    if anchor is None or not _was_requested(anchor):
+        return Affinity(names[0], key, gateways)
+    return Affinity(names[0], key, gateways, str(anchor.last_move.get("from", "")), move_epoch(anchor))
+
+
+def move_epoch(record: PoolRecord) -> int:
+    """Return the epoch of the pool's last move or first assignment. Epochs order the moves of all pools."""
+    return epoch if isinstance(epoch := record.last_move.get("epoch"), int) else 0
+
+
+def _was_requested(record: PoolRecord) -> bool:
+    return record.move_reason == MoveReason.REQUESTED and record.last_move.get("to") == record.owner
+
+
+def placement_key(record: PoolRecord, affinity: Affinity | None) -> str:
+    """Return the pool's new `placement_key`. Pools that an earlier release split get none until they have met."""
+    if affinity is None or not (record.placement_key or record.owner in (None, affinity.gateway)):
+        return ""
+    return affinity.placement_key

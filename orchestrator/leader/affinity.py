@@ -1,0 +1,55 @@
+"""Tracks where each backend's pools are, for `fsm.pool.affinity`."""
+
+from collections.abc import Mapping
+
+from fsm.health.gateway import GatewayView
+from fsm.keys import MachineId
+from fsm.pool.affinity import Affinity, BackendId, affinity_of, backend_of, pools_by_backend
+from fsm.records import PoolRecord, PoolSpec
+from fsm.types import STABLE
+from orchestrator.store.cache import StoreCache
+
+
+class AffinityTracker:
+    """Computes a backend's affinity at most once per reconcile pass, however many pools it has."""
+
+    def __init__(self, cache: StoreCache) -> None:
+        self._cache = cache
+        self._specs: Mapping[str, PoolSpec] = {}
+        self._pools: dict[BackendId, list[PoolSpec]] = {}
+        self._affinities: dict[BackendId, Affinity] = {}
+        self._current: set[BackendId] = set()
+        self._affected: set[MachineId] = set()
+        self._ready_since: dict[str, tuple[str, float]] = {}
+
+    def begin_pass(self) -> set[MachineId]:
+        """Return the pools whose affinity changed in the last pass."""
+        affected, self._affected, self._current = self._affected, set(), set()
+        return affected
+
+    def affinity(self, spec: PoolSpec) -> Affinity | None:
+        if (backend := backend_of(spec)) is None:
+            return None
+        if (specs := self._cache.pool_specs()) is not self._specs:
+            self._specs, self._pools, self._current = specs, pools_by_backend(specs.values()), set()
+            self._affinities = {key: each for key, each in self._affinities.items() if key in self._pools}
+            self._ready_since = {name: each for name, each in self._ready_since.items() if name in specs}
+        if backend not in self._current:
+            self._current.add(backend)
+            before, affinity = self._affinities.get(backend), affinity_of(self._pools[backend], self._cache.pools)
+            self._affinities[backend] = affinity
+            if before is None or before.gateways != affinity.gateways:
+                self._affected.update(MachineId("pool", each.name) for each in self._pools[backend])
+        return self._affinities[backend]
+
+    def ready_for_s(
+        self, record: PoolRecord, affinity: Affinity, gateways: Mapping[str, GatewayView], now: float
+    ) -> float:
+        """Return for how long the pool could have returned to the gateway of the others, without a break."""
+        target = gateways.get(affinity.gateway or "")
+        name, since_s = self._ready_since.pop(record.name, ("", now))
+        if target is None or not target.ready or target.name == record.owner or record.state not in STABLE:
+            return 0.0
+        since_s = since_s if name == target.name else now
+        self._ready_since[record.name] = target.name, since_s
+        return now - since_s

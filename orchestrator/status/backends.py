@@ -1,0 +1,44 @@
+"""Notes on backends that see one client at several addresses."""
+
+from collections.abc import Iterable, Iterator, Mapping
+
+from fsm.pool.affinity import affinity_of, pools_by_backend
+from fsm.records import PoolRecord, PoolSpec
+from fsm.records.forwarding import HOST
+from fsm.text import name_list
+
+_EFFECT = "which breaks protocols that pair connections, such as passive FTP"
+
+
+def split_notes(specs: Iterable[PoolSpec], records: Mapping[str, PoolRecord]) -> Iterator[str]:
+    """Yield a note for each backend whose pools use different gateways, unless one of them is moving."""
+    for backend, pools in sorted(pools_by_backend(specs).items()):
+        placed = [record for spec in pools if (record := records.get(spec.name)) and record.owner]
+        if len({record.owner for record in placed}) < 2 or any(record.target for record in placed):
+            continue
+        target = affinity_of(pools, records).gateway
+        apart = sorted(record.name for record in placed if record.owner != target)
+        yield (
+            f"the ports of {backend.host or 'the service on the gateways'} use different gateways, {_EFFECT}; "
+            f"not on {target}: {name_list(apart)}. "
+            f"If it works there, run: bgplb pool move {apart[0]} --to {target} --reason TEXT"
+        )
+
+
+def session_address_notes(specs: Iterable[PoolSpec]) -> Iterator[str]:
+    """Yield a note for each range of on-demand ports whose session address none of its host's other ports shares."""
+    by_host: dict[str, list[PoolSpec]] = {}
+    for spec in specs:
+        for host in {forward.to for forward in spec.forwards if forward.to and forward.masquerade}:
+            by_host.setdefault(host, []).append(spec)
+    for host, pools in sorted(by_host.items()):
+        alone = [x.name for x in pools if x.session_addresses and x.backend_affinity and _is_on_demand_range(x)]
+        if alone and len(pools) > 1:
+            yield (
+                f"{name_list(alone)}: {host} sees its clients at another session address than on its other ports, "
+                f"{_EFFECT}; to put such ports in one pool, remove them and expose them with --share-pool"
+            )
+
+
+def _is_on_demand_range(spec: PoolSpec) -> bool:
+    return all(forward.check == HOST and len(forward.ports) > 1 for forward in spec.forwards)

@@ -1,0 +1,182 @@
+"""The pools of one backend share a gateway, unless one of them works only elsewhere."""
+
+from dataclasses import replace
+
+import pytest
+
+from fsm.placement import rank
+from fsm.pool.affinity import REJOIN_AFTER_S
+from fsm.records.forwarding import HOST, Forward
+from fsm.records.return_routes import gateway_digest
+from tests.leader.model import KEYS, Gateway, World, group, other, pool, settled
+from tests.leader.test_redundancy import status
+
+NAS, TWO, THREE = "192.168.1.20", ("gw-a", "gw-b"), ("gw-a", "gw-b", "gw-c")
+
+
+def port(number, host=NAS, **fields):
+    forward = Forward(f"192.0.2.{number}", "tcp", number, number, host, number)
+    return pool(f"p{number}", f"{forward.address}/32", forwards=(forward,), **fields)
+
+
+def ports(host=NAS, **fields):
+    return [port(number, host, **fields) for number in range(1, 9)]
+
+
+@pytest.fixture(autouse=True)
+def failing(monkeypatch):
+    """The (pool, gateway) pairs whose health check fails."""
+    pairs, plain = set(), Gateway.pool_report
+
+    def report(self, name):
+        result, command = "failing" if (name, self.name) in pairs else "passing", self.commands[name]
+        return replace(
+            plain(self, name), service=result, forwarded=gateway_digest(command.forwards, (), outbound=False)
+        )
+
+    monkeypatch.setattr(Gateway, "pool_report", report)
+    return pairs
+
+
+def owners(world, pools=None):
+    return [world.machine(each.name).owner for each in pools or ports()]
+
+
+def moves(world):
+    return sum(entry.event == "MoveWanted" for each in ports() for entry in world.history(each.name))
+
+
+async def wait(world, leader, seconds=REJOIN_AFTER_S + 5):
+    for _ in range(int(seconds / 5)):
+        await world.round(leader, ticks=11, step_s=0.5)
+        leader.loop.reconcile_all()
+    await world.round(leader, ticks=2)
+
+
+async def request(world, leader, *words, alone=False):
+    asked = world.submit(*words)
+    world.put(KEYS.request(asked), replace(world.answer(asked), alone=alone))
+    await world.round(leader, ticks=3)
+    return world.answer(asked)
+
+
+@pytest.mark.parametrize("host", [NAS, ""])
+async def test_ports_start_on_one_gateway(host):
+    world, _ = await settled(group(), *ports(host))
+    assert (len(set(owners(world))), moves(world), status(world)["verdict"]["notes"]) == (1, 0, [])
+
+
+@pytest.mark.parametrize("pools", [ports(backend_affinity=False), [port(n, f"192.168.1.{n}") for n in range(1, 9)]])
+async def test_unrelated_pools_are_spread_by_name(pools):
+    world, _ = await settled(group(), *pools)
+    assert owners(world) == [rank(each.name, TWO)[0] for each in pools] and set(owners(world)) == set(TWO)
+
+
+@pytest.mark.parametrize("gateway", TWO)
+async def test_later_ports_start_where_the_first_is(gateway):
+    world, leader = await settled(group(), port(8))
+    await request(world, leader, "move", "p8", gateway)
+    before = moves(world)
+    leader.offer(group(), *ports())
+    await world.round(leader, ticks=4)
+    assert (set(owners(world)), moves(world)) == ({gateway}, before)
+
+
+@pytest.mark.parametrize("by_edge", [False, True])
+async def test_ports_fail_over_to_one_gateway_and_stay_there(by_edge):
+    world, leader = await settled(group(*THREE), *ports(), world=World(THREE))
+    world.edges["edge-1"].autonomous = by_edge
+    world.power_cut(first := owners(world)[0])
+    world.execute_plans()
+    await world.round(leader, ticks=8)
+    (second,) = set(owners(world))
+    world.power_on(first)
+    await wait(world, leader)
+    assert second != first and (set(owners(world)), moves(world)) == ({second}, 0)
+
+
+async def test_ports_follow_each_requested_move():
+    world, leader = await settled(group(*THREE), *ports(), world=World(THREE))
+    for name, target in zip(("p5", "p2"), sorted(set(THREE) - set(owners(world))), strict=True):
+        assert "other pools of its backend" in (await request(world, leader, "move", name, target)).answer
+        assert set(owners(world)) == {target}
+    await wait(world, leader)
+    assert moves(world) == 16
+
+
+@pytest.mark.parametrize("verb", ["move", "drain"])
+async def test_script_can_move_the_pools_one_by_one(verb):
+    world, leader = await settled(group(), *ports())
+    target = other(owners(world)[0])
+    for each in ports():
+        assert (await request(world, leader, verb, each.name, target if verb == "move" else None)).accepted
+    assert (set(owners(world)), moves(world)) == ({target}, 8)
+
+
+async def test_pool_that_is_moved_alone_stays_apart():
+    world, leader = await settled(group(), *ports())
+    first = owners(world)[0]
+    await request(world, leader, "move", "p1", other(first), alone=True)
+    await wait(world, leader)
+    assert owners(world) == [other(first), *[first] * 7]
+
+
+@pytest.mark.parametrize("setting", ["hold", "manual"])
+async def test_pinned_pool_neither_follows_nor_calls_the_others_back(setting):
+    world, leader = await settled(group(), *ports())
+    leader.offer(group(), port(1, **{setting: True}), *ports()[1:])
+    await world.round(leader, ticks=2)
+    world.power_cut(first := owners(world)[0])
+    await world.round(leader, ticks=8)
+    world.power_on(first)
+    await wait(world, leader, 45)
+    assert owners(world) == [first, *[other(first)] * 7]
+
+
+async def test_port_that_works_only_elsewhere_leaves_alone_and_returns_once_it_is_stable(failing):
+    world, leader = await settled(group(), *ports())
+    first = owners(world)[0]
+    for _ in range(3):
+        failing.add(("p1", first))
+        await wait(world, leader, 5)
+        failing.clear()
+        await wait(world, leader, REJOIN_AFTER_S - 10)
+    assert (owners(world), moves(world)) == ([other(first), *[first] * 7], 1)
+    found = status(world)["verdict"]
+    assert found["word"] == "OK" and f"bgplb pool move p1 --to {first}" in found["notes"][0]
+    await wait(world, leader, 15)
+    assert (set(owners(world)), moves(world), status(world)["verdict"]["notes"]) == ({first}, 2, [])
+
+
+async def test_dead_service_moves_nothing(failing):
+    world, leader = await settled(group(), *ports())
+    failing.update(("p1", gateway) for gateway in TWO)
+    await wait(world, leader)
+    assert moves(world) == 0 and "7 of 8 pools served" in status(world)["verdict"]["text"]
+
+
+@pytest.mark.parametrize("preempt", [False, True])
+async def test_upgrade_moves_nothing_and_notes_the_split(preempt):
+    edges = group(preempt=preempt, preempt_delay_s=0)
+    world, _ = await settled(edges, *ports(backend_affinity=False))  # the records of an earlier release
+    leader = world.leader("orchestrator-2")
+    leader.offer(edges, *ports())
+    await wait(world, leader)
+    assert moves(world) == 0 and "different gateways" in status(world)["verdict"]["notes"][0]
+
+
+async def test_preemption_returns_all_ports_and_does_not_fight_the_affinity(failing):
+    world, leader = await settled(group(preempt=True, preempt_delay_s=1), *ports())
+    world.power_cut(first := owners(world)[0])
+    await world.round(leader, ticks=8)
+    failing.add(("p1", first))
+    world.power_on(first)
+    await wait(world, leader, 45)
+    assert (owners(world), moves(world)) == ([other(first), *[first] * 7], 7)
+
+
+async def test_status_notes_a_passive_range_with_a_session_address_of_its_own():
+    passive = port(2, session_addresses=("192.168.1.241",))
+    passive = replace(passive, forwards=(replace(passive.forwards[0], end_port=9, check=HOST),))
+    world, _ = await settled(group(), port(1, session_addresses=("192.168.1.240",)), passive)
+    assert any(note.startswith("p2: ") and "--share-pool" in note for note in status(world)["notes"])
