@@ -91,7 +91,7 @@ AREAS = {
     "connections": _labs("connections conntrack_sync"),
     "scenarios": _labs("scenarios scenarios_with_options"),
     "expose": _labs("expose home home_clock notify one_gateway real_services verdict"),
-    "routed-hosts": _labs("allow_lists edge_outbound haproxy routed_host_packages routed_hosts"),
+    "routed-hosts": _labs("allow_lists edge_outbound haproxy recipes routed_host_packages routed_hosts"),
     "egress": _folders("egress"),
     "kubernetes": (
         *_files("kubernetes", "controller existing_cluster informer local_and_shared metallb platform_settings plugin"),

@@ -4,6 +4,7 @@ Packets without SYN cost one comparison per hook. The rules name no pool, and ne
 gateway, the table also holds the rules of `dataplane.nft.clients`.
 """
 
+import errno
 import json
 import socket
 import struct
@@ -12,8 +13,9 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
+from dataplane.errors import suppress_errno
 from dataplane.host.namespace import in_namespace
-from dataplane.nft import clients, program
+from dataplane.nft import clients, program, too_big
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from dataplane.rtnetlink.wire import DUMP, attributes
 
@@ -28,15 +30,19 @@ _GETGEN, _GETOBJ, _INET = 10 << 8 | 16, 10 << 8 | 19, b"\x01\0\0\0"
 _GEN_ID, _OBJ_TABLE, _OBJ_NAME, _OBJ_DATA, _COUNTER_PACKETS = 1, 1, 2, 4, 2
 
 
-def edge_table(prefix: str) -> str:
-    """Render the nft table that counts TCP handshakes on an edge whose tunnel names start with `prefix`."""
+def edge_table(prefix: str, *, tracked: bool = False) -> str:
+    """Render the nft table that counts TCP handshakes on an edge whose tunnel names start with `prefix`.
+
+    `tracked` means that the edge needs conntrack anyway, so that `dataplane.nft.too_big` may use it.
+    """
     inward, outward = f'oifname "{prefix}*"', f'iifname "{prefix}*"'
     return _table(
         {
             "prerouting priority -350": _count(f"{_SYN_ACK} {outward} fib daddr type != local", "replies_in"),
             "forward priority -500": [f"{_SYN} {inward} update @links {{ iifname }}", *_requests(inward, outward)],
             "postrouting priority -500": ["fib saddr type local return", *_leaving(inward, outward)],
-        }
+        },
+        too_big.declarations(edge=True) if tracked else (),
     )
 
 
@@ -56,7 +62,7 @@ def gateway_table(prefix: str, probe_device: str, mask: int, marks: Iterable[int
             "forward priority -500": [*probes, *_requests(inward, outward)],
             "postrouting priority -500": [*probes, *_leaving(inward, outward), bypass],
         },
-        clients.declarations(prefix),
+        (*clients.declarations(prefix), *too_big.declarations(edge=False)),
     )
 
 
@@ -152,6 +158,12 @@ class Handshakes:
             packets = dict(attributes(fields[_OBJ_DATA], 0))[_COUNTER_PACKETS]
             counts[fields[_OBJ_NAME].rstrip(b"\0").decode()] = struct.unpack(">Q", packets)[0]
         return counts
+
+    def too_big(self) -> list[str]:
+        """Return the addresses whose UDP datagrams were repeatedly dropped for their size."""
+        with suppress_errno(errno.ENOENT):
+            return too_big.addresses(self._socket, TABLE)
+        return []
 
     def has_legacy_filter(self, version: int) -> bool:
         """Whether iptables-legacy has a filter table, which nft can't list."""

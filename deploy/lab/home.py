@@ -15,6 +15,8 @@ from bgplb_lab import configs, minimal
 from bgplb_lab.addresses import SITES, TCP_PORT, UDP_PORT
 from bgplb_lab.topology import LAN, MANAGEMENT, Host, Port, Programs, Role, Topology
 
+from fsm.health.path_mtu import NEW_SITE_MAX_MTU
+
 ROUTER, SERVICE_HOST = "nat-a", "worker-1"
 NETWORK = "192.168.1"
 ROUTER_ADDRESS = f"{NETWORK}.1"
@@ -52,7 +54,9 @@ def reshape(topology: Topology, programs: Programs) -> Topology:
     hosts |= {name: replace(hosts[name], routes=(f"default via {SITES[0].management}",)) for name in topology.members}
     hosts[SERVICE_HOST] = _service_host(hosts[SERVICE_HOST], programs)
     hosts[ROUTER] = _router(hosts[ROUTER])
-    manifests = {"edge-gateway.yaml": topology.manifests["edge-gateway.yaml"]}
+    group = yaml.safe_load(topology.manifests["edge-gateway.yaml"])
+    group["spec"].setdefault("tunnel", {})["maxMtu"] = NEW_SITE_MAX_MTU
+    manifests = {"edge-gateway.yaml": configs.to_yaml(group)}
     return replace(topology, machines=hosts, manifests=manifests, services={}, pool="", prefixes=(), unmanaged="")
 
 

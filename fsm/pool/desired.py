@@ -253,6 +253,7 @@ def _tunnel_config(
     return TunnelConfig(
         tunnels=tuple(tunnels),
         mtu=group.mtu,
+        max_mtu=group.max_mtu,
         keepalive_s=group.keepalive_s,
         hold_time_s=group.hold_time_s,
         bfd_interval_ms=profile.interval_ms,

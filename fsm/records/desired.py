@@ -71,6 +71,18 @@ class TunnelConfig:
     """The pods that a gateway probes; None unless it is a Kubernetes Node."""
     host_backends: tuple[Backend, ...] = ()
     """The ports of a gateway's `hostNetwork` pods that serve a pool."""
+    max_mtu: int = 0
+    path_mtu: int = 0
+    """The MTU above `mtu` that probes may try, and the one that they have proven; otherwise 0."""
+
+    @property
+    def device_mtu(self) -> int:
+        return max(self.mtu, self.max_mtu)
+
+    @property
+    def route_mtu(self) -> int:
+        """The MTU for the pools' traffic."""
+        return max(self.mtu, min(self.path_mtu, self.max_mtu))
 
 
 @dataclass(frozen=True, slots=True)

@@ -138,6 +138,10 @@ class EdgeReport:
     problems: tuple[str, ...] = ()
     schema: int = SCHEMA
     faults: tuple[PathFault, ...] = ()
+    path_mtus: Mapping[str, int] = field(default_factory=dict)
+    """The proven MTU of the tunnel to each gateway, with `tunnel.maxMtu`."""
+    too_big: tuple[str, ...] = ()
+    """Pool addresses, as prefixes, whose UDP datagrams it has repeatedly dropped for their size."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,6 +238,8 @@ class NodeReport:
     """Its kube-proxy and its path to pods; None outside Kubernetes, and from versions that do not report them."""
     replacement: ReplacementReport | None = None
     """What it has instead of kube-proxy; None in the same cases."""
+    too_big: tuple[str, ...] = ()
+    """As in `EdgeReport`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,12 +65,18 @@ class EdgeGatewaySpec:
     """The LAN addresses, prefixes and ranges from which `bgplb expose` takes session addresses."""
     host_backends: Mapping[str, tuple[Backend, ...]] = field(default_factory=dict)
     """By gateway, the backends of the pools' Services at its Node's own addresses."""
+    max_mtu: int = 0
+    """How far probes may raise the MTU above `mtu`, or 0; see `fsm.health.path_mtu`."""
 
     def as_declared(self) -> "EdgeGatewaySpec":
         """Return the spec as its manifest states it, without what the leader added, such as tunnel indices."""
         declared = tuple(gateway for gateway in self.gateways if gateway not in self.leaving)
         spec = replace(self, cordoned={}, nodes_not_ready=(), pods=None, host_backends={})
         return replace(spec, gateways=declared, leaving=(), slots={}, edge_numbers={}, deleted=False, ipv6=False)
+
+    @property
+    def device_mtu(self) -> int:
+        return max(self.mtu, self.max_mtu)
 
     def edge_index(self, edge: str) -> int:
         """Return the index that determines the edge's tunnel addresses, fwmark and return routing table.

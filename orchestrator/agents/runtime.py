@@ -76,6 +76,8 @@ class AgentRuntime:
         """The latest precondition results of all controllers."""
         self.standby_query = ""
         """Published in a gateway's report, to ask the leader whether it counts as a standby."""
+        self.too_big: tuple[str, ...] = ()
+        """Published in the host's report: the pool addresses whose UDP datagrams do not fit the tunnels."""
         self.tunnel_guard: TunnelFilter = lambda config: (config, {})
         """Removes the tunnels that would harm the host's own networks. Set it before creating the controllers."""
         self.store_session = None

@@ -33,6 +33,8 @@ _MAX_NAME = 200
 
 _NUMERIC_RANGES = {
     "mtu": (1280, 65535),
+    "max_mtu": (0, 65535),
+    "path_mtu": (0, 65535),
     "keepalive_s": (0, 65535),
     "hold_time_s": (3, 65535),
     "bfd_interval_ms": (10, 10_000),

@@ -81,6 +81,13 @@ class TunnelSettings(Manifest):
     model_config = ConfigDict(json_schema_extra={RULES: [*_no_overlap_rules("ipv4"), *_no_overlap_rules("ipv6")]})
 
     mtu: int = ranged(1280, "MTU of the tunnels, in bytes", 1280, 1420, "bytes")
+    max_mtu: int = ranged(
+        1280,
+        "If above `mtu`: the MTU for all but TCP, as far as probes prove that every path carries it",
+        1280,
+        1420,
+        "bytes",
+    )
     keepalive_seconds: int = ranged(
         25, "WireGuard's persistent keepalive; it keeps the NAT mapping open", 1, 3600, "seconds"
     )

@@ -87,7 +87,7 @@ class Intent:
         encoded = msgspec.json.encode(specs, order="deterministic")
         encoded = encoded.replace(b',"port_mappings":[],"forwards":[],"proxy_neighbors":false', b"")  # newer defaults
         encoded = encoded.replace(b',"cordoned":{},"nodes_not_ready":[]', b"")  # only set with Kubernetes
-        encoded = encoded.replace(b',"pods":null', b"").replace(b',"label":""', b"")
+        encoded = encoded.replace(b',"pods":null', b"").replace(b',"label":""', b"").replace(b',"max_mtu":0', b"")
         encoded = encoded.replace(b',"sources":[]}', b"}").replace(b',"outbound":null', b"")
         encoded = encoded.replace(b',"node_port":0', b"").replace(b',"session_ranges":[]', b"")
         encoded = encoded.replace(b',"check_interval_s":2}', b"}").replace(b',"host_backends":{}', b"")

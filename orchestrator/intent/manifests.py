@@ -103,6 +103,7 @@ class EdgeGateway(Manifest):
             gateways=spec.gateways or (),
             gateway_asn=spec.gateway_asn,
             mtu=tunnel.mtu,
+            max_mtu=tunnel.max_mtu if tunnel.max_mtu > tunnel.mtu else 0,
             keepalive_s=tunnel.keepalive_seconds,
             port_base=tunnel.port_base,
             tunnel_ipv4=tunnel.ipv4,

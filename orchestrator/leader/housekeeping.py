@@ -3,11 +3,12 @@
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
+from fsm.health.path_mtu import path_mtu
 from fsm.keys import DesiredKey, MachineId, RequestKey
 from fsm.pool.desired import tunnel_configs
 from fsm.pool.effects import Write
 from fsm.pool.view import PoolView
-from fsm.records import Request, TunnelConfig
+from fsm.records import EdgeReport, Request, TunnelConfig
 from orchestrator.leader import deleted_pools, egress
 from orchestrator.leader.backoff import Backoff
 from orchestrator.leader.epochs import last_epoch
@@ -82,10 +83,12 @@ class Housekeeping:
         writes += status
         stored = self._cache.tunnel_configs
         desired: dict[DesiredKey, TunnelConfig] = {}
+        reports = {name: report for (_, name), report in self._cache.reports.items() if isinstance(report, EdgeReport)}
         for group in self._cache.groups().values():  # one that is being deleted, too: its pools may not be gone yet
             pools = [p for p in self._cache.pool_specs().values() if p.gateway_ref == group.name]
+            mtu = path_mtu(group, reports, self._cache.route_mtu(group))
             for agent, config in tunnel_configs(group, pools, self._cache.identities()).items():
-                desired[DesiredKey(*agent, "group", group.name)] = config
+                desired[DesiredKey(*agent, "group", group.name)] = replace(config, path_mtu=mtu)
         # A removed agent gets an empty configuration: a missing key removes no tunnel, and the agent may be offline.
         members = {(key.role, key.agent) for key in desired}
         desired |= {key: TunnelConfig() for key in stored if (key.role, key.agent) not in members}

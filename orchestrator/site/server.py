@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from fsm.health.path_mtu import NEW_SITE_MAX_MTU
 from orchestrator.config.files import load
 from orchestrator.intent.manifests import GROUP
 from orchestrator.site.description import ControlHost, Join, Site
@@ -92,4 +93,5 @@ def group_manifest(server: Server, tunnel: dict[str, Any] | None = None) -> dict
 def group_text(server: Server, tunnel: dict[str, Any] | None = None) -> str:
     """Return the first file in a new server's manifest folder."""
     header = "# Edits apply at once. 'bgplb join' and 'bgplb gateway remove' change only its gateways and ranges."
+    tunnel = {"maxMtu": NEW_SITE_MAX_MTU, **(tunnel or {})}
     return f"{header}\n{as_yaml(group_manifest(server, tunnel))}"

@@ -262,6 +262,7 @@ class EdgeStatus(HostStatus):
     bird: str
     highest_epoch: int | None
     mtu: NotRequired[int]
+    path_mtu: NotRequired[int]
     gateways: dict[str, ObservationStatus]
     problems: list[str]
     tunnels: NotRequired[dict[str, TunnelStatus]]

@@ -49,6 +49,7 @@ from orchestrator.status.duplicates import duplicate_problems
 from orchestrator.status.egress import dump_egress, summary
 from orchestrator.status.exposures import outbound_sources
 from orchestrator.status.host_warnings import add_host_warnings
+from orchestrator.status.mtu import too_big_notes
 from orchestrator.status.mute import mute_notes
 from orchestrator.status.outages import OutageReport
 from orchestrator.status.records import Reader
@@ -283,7 +284,9 @@ def status(
             if phase := leader_status.shutdowns.get(name):
                 is_back = name in snapshot.node_reports and not view.leaving  # true even if no leader has noticed
                 gateways[-1]["shutdown"] = str(Shutdown.STARTING) if is_back else phase
-        edges += [_edge(name, group, snapshot) for name in sorted(edge.name for edge in group.edges)]
+        edges += [
+            _edge(name, group, snapshot, cache.route_mtu(group)) for name in sorted(edge.name for edge in group.edges)
+        ]
     document: RawStatus = {
         "schema": SCHEMA,
         "store": {"revision": revision, "age_ms": age_ms, "generation": _generation(reader)},
@@ -312,6 +315,7 @@ def status(
     if all_problems:
         document["problems"] = limit_problems(all_problems)
     on_pools = [*split_notes(specs.values(), records), *session_address_notes(specs.values())]
+    on_pools += too_big_notes(cache, snapshot)
     if notes := [*mute_notes(items.get(keys.notifications)), *limit_problems(on_pools)]:
         document["notes"] = notes
     return add_host_warnings(document, ((name, agent.warnings) for (_, name), agent in sorted(cache.agents.items())))
@@ -447,7 +451,7 @@ def _gateway(
     }
 
 
-def _edge(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> EdgeStatus:
+def _edge(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot, path_mtu: int) -> EdgeStatus:
     report = snapshot.edge_reports.get(name)
     return {
         "name": name,
@@ -456,6 +460,7 @@ def _edge(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> EdgeSt
         "bird": report.bird if report is not None else "unseen",
         "highest_epoch": report.highest_epoch if report is not None else None,
         "mtu": group.mtu,
+        "path_mtu": path_mtu,
         "gateways": json.decode(json.encode(dict(sorted(report.gateways.items())))) if report is not None else {},
         "problems": list(report.problems) if report is not None else ["no report from its agent"],
         "faults": _faults(report),

@@ -308,7 +308,8 @@ class StoreCache:
                     del self._desired[machine]
                 return touched
             case ReportKey(role, agent):
-                return _put(self.reports, (role, agent), value, {Job.HEALTH})
+                same = _path_mtus(value) == _path_mtus(self.reports.get((role, agent)))
+                return _put(self.reports, (role, agent), value, {Job.HEALTH} if same else {Job.HEALTH, Job.CONFIG})
             case ObservedKey(agent=agent, type="egress"):
                 return _put(self.attachments, agent, value, {Job.CONFIG})
             case ObservedKey(role, agent, type_, name):
@@ -392,6 +393,11 @@ class StoreCache:
     def groups(self) -> Mapping[str, EdgeGatewaySpec]:
         """Return the accepted EdgeGateway specs by name, including those being deleted."""
         return self._specs(EDGE_GATEWAY_KIND, EdgeGatewaySpec)
+
+    def route_mtu(self, group: EdgeGatewaySpec) -> int:
+        """Return the MTU that the leader last published for the traffic of the group's pools."""
+        configs = (self.tunnel_configs.get(DesiredKey("edge", edge.name, "group", group.name)) for edge in group.edges)
+        return max((group.mtu, *(config.path_mtu for config in configs if config is not None)))
 
     def network_gateways(self) -> Mapping[str, NetworkGatewaySpec]:
         return self._specs(NETWORK_GATEWAY_KIND, NetworkGatewaySpec)
@@ -499,6 +505,10 @@ class StoreCache:
 def _significant_fields(agent: object | None) -> tuple[str, ...] | None:
     """Return the fields of an agent's registration whose change triggers reconciliation; None if unregistered."""
     return (agent.public_key, agent.lan_address, agent.incarnation) if isinstance(agent, AgentRecord) else None
+
+
+def _path_mtus(report: object | None) -> Mapping[str, int]:
+    return report.path_mtus if isinstance(report, EdgeReport) else {}
 
 
 def _put(into: dict, key: object, value: object | None, touched: WorkItems) -> WorkItems:  # type: ignore[type-arg]

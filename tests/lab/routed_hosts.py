@@ -120,13 +120,23 @@ def _enable_ufw(lab, host, folder: Path, openings):
     confined("; ".join(map(str, firewall.missing_rules(ruleset, openings))))
 
 
+def enable_gateway_ufw(lab, gateway, folder: Path):
+    _enable_ufw(lab, gateway, folder, [firewall.BFD, firewall.Opening("tcp", 3780, lan=f"{NETWORK}.0/24")])
+
+
 @contextmanager
-def routed_lab(lab_id, folder: Path):
+def ufw_lab(lab_id, folder: Path):
     need("ufw")
     with home_lab(lab_id, _with_ipv6) as lab:
         _enable_ufw(lab, EDGE, folder, [firewall.BFD, firewall.BGP, firewall.Opening("udp", 51820, 2)])
         for gateway in GATEWAYS:
-            _enable_ufw(lab, gateway, folder, [firewall.BFD, firewall.Opening("tcp", 3780, lan=f"{NETWORK}.0/24")])
+            enable_gateway_ufw(lab, gateway, folder)
+        yield lab
+
+
+@contextmanager
+def routed_lab(lab_id, folder: Path):
+    with ufw_lab(lab_id, folder) as lab:
         expose(lab, "range 192.168.1.240-249 fd00::f0-fd00::f9")
         yield lab
 

@@ -38,7 +38,7 @@ def lab(site):
     site.wait_until_ok(85)
     for port, gateway in OWNERS.items():
         if site.owner(f"expose-tcp-{port}") != gateway:
-            done = site.bgplb("pool", "move", f"expose-tcp-{port}", "--to", gateway, "--reason", "test")
+            done = site.bgplb("pool", "move", f"expose-tcp-{port}", "--to", gateway, "--alone", "--reason", "test")
             assert done.returncode == 0, done.stdout + done.stderr
     site.wait_until_ok()
     return site

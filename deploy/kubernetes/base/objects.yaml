@@ -132,6 +132,14 @@ spec:
                     x-kubernetes-validations:
                     - rule: self >= 1280 && self <= 1420
                       message: 1280 to 1420 bytes
+                  maxMtu:
+                    description: 'If above `mtu`: the MTU for all but TCP, as far as probes prove that every path carries
+                      it. Allowed: 1280 to 1420 bytes. Default: 1280.'
+                    type: integer
+                    format: int64
+                    x-kubernetes-validations:
+                    - rule: self >= 1280 && self <= 1420
+                      message: 1280 to 1420 bytes
                   keepaliveSeconds:
                     description: 'WireGuard''s persistent keepalive; it keeps the NAT mapping open. Allowed: 1 to 3600 seconds.
                       Default: 25.'
@@ -1318,6 +1326,10 @@ spec:
               hold:
                 description: 'Keep the pool where it is, also if its gateway dies; moves and drains are refused, too. Allowed:
                   true or false. Default: false.'
+                type: boolean
+              backendAffinity:
+                description: 'Use the same gateway as other pools whose `forwards` go to the same host. Allowed: true or false.
+                  Default: true.'
                 type: boolean
             required:
             - addresses

@@ -124,7 +124,7 @@ class FailoverExecutor:
         covers = {gateway: grant for gateway, grant in grants.items() if len(grant) < len(targets[gateway])}
         if targets:
             with suppress(DataplaneError):  # the caller repeats the move, and finds the pool at fault
-                return await self._steering.fail_over(targets, links, self._persisted.state.base.mtu, covers)
+                return await self._steering.fail_over(targets, links, self._persisted.state.base.route_mtu, covers)
         return {}
 
     def record_executed(

@@ -5,9 +5,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
+from dataplane.probe.path_mtu import MtuProber, MtuTarget
 from dataplane.probe.prober import Prober, ProbeState
 from dataplane.probe.timer import Timer
 from dataplane.probe.window import ProbeStats
+from fsm.health.path_mtu import probe_sizes
 from fsm.ports import Clock
 from fsm.records import GatewayObservation, Tunnel, TunnelConfig
 from fsm.types import PROBE_UNFIT_AFTER, Feature
@@ -126,6 +128,7 @@ class HealthMonitor:
         self._probers: dict[str, dict[_ProbeSpec, Prober]] = {}
         """Each gateway's probers, IPv4 first."""
         self._tcp_probes = TcpProbes(config, clock, on_change)
+        self._mtu_probers: dict[str, MtuProber] = {}
         self._outages = {family: SharedOutage() for family in _FAMILIES}
         self._recheck = Timer(clock, on_change)
         self._interval_s = 0.0
@@ -133,6 +136,7 @@ class HealthMonitor:
     def configure(self, tunnel_config: TunnelConfig) -> None:
         """Start and stop probers to match the tunnels in `tunnel_config`. Unchanged probers keep their history."""
         self._tcp_probes.configure(tunnel_config)
+        self._configure_mtu_probers(tunnel_config)
         self._interval_s = tunnel_config.probe_interval_ms / 1000
         tunnels: Mapping[str, Tunnel] = edge_state.by_gateway(tunnel_config)
         desired = {name: self._specs(tunnel, tunnel_config) for name, tunnel in tunnels.items()}
@@ -151,6 +155,22 @@ class HealthMonitor:
         for obsolete in before.values():
             for prober in obsolete.values():
                 prober.close()
+
+    def _configure_mtu_probers(self, config: TunnelConfig) -> None:
+        sizes = probe_sizes(config.mtu, config.max_mtu)
+        targets = {
+            x.name: MtuTarget(edge_state.device_name(self._config, x), x.edge_ipv4, x.probe_ipv4, config.mtu, sizes)
+            for x in (config.tunnels if sizes else ())
+        }
+        for name in [name for name, prober in self._mtu_probers.items() if prober.target != targets.get(name)]:
+            self._mtu_probers.pop(name).close()
+        for name in targets.keys() - self._mtu_probers.keys():
+            is_reliable = partial(self.is_reliable, name, 4)
+            self._mtu_probers[name] = MtuProber(targets[name], self._clock, is_reliable, self._on_change)
+
+    def path_mtus(self) -> dict[str, int]:
+        """Return the proven MTU of each tunnel that has one, by gateway."""
+        return {name: prober.search.mtu for name, prober in sorted(self._mtu_probers.items()) if prober.search.mtu}
 
     def _specs(self, tunnel: Tunnel, tunnel_config: TunnelConfig) -> list[_ProbeSpec]:
         device = edge_state.device_name(self._config, tunnel)
@@ -251,6 +271,7 @@ class HealthMonitor:
 
     def close(self) -> None:
         self._tcp_probes.close()
+        self._configure_mtu_probers(TunnelConfig())
         self._recheck.cancel()
         for probers in self._probers.values():
             for prober in probers.values():

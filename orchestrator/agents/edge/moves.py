@@ -198,7 +198,9 @@ class PoolMover:
         gone = {p for u in updates if u.previous for p in u.previous.prefixes if p not in u.command.prefixes}
         if gone:
             gone -= {prefix for command in edge_state.commands(state).values() for prefix in command.prefixes}
-        read_backs = await self._steering.apply([update.command for update in updates], gone, links, state.base.mtu)
+        read_backs = await self._steering.apply(
+            [update.command for update in updates], gone, links, state.base.route_mtu
+        )
         for update, read_back in zip(updates, read_backs, strict=True):
             entry = self.entry_for(update.pool)
             entry.forwarding, entry.error, entry.removed = read_back, "", update.command.deleted

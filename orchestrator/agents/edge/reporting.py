@@ -67,7 +67,8 @@ class Reporter:
         bird = "up" if self.health.sessions.is_bird_up else "silent"
         gateways = {name: as_reported(observation) for name, observation in observations.items()}
         problems, faults = runtime.problems.messages(), runtime.faults()[:MAX_FAULTS]
-        runtime.publish(EdgeReport(runtime.instance, gateways, bird, highest, problems, faults=faults))
+        report = EdgeReport(runtime.instance, gateways, bird, highest, problems, faults=faults)
+        runtime.publish(replace(report, path_mtus=self.health.path_mtus(), too_big=runtime.too_big))
 
     def report_pools(self, pools: Collection[str]) -> None:
         if pools:

@@ -151,12 +151,12 @@ class DesiredStateCache:
 
 def kernel_state(config: EdgeAgentConfig, state: EdgeState, pools: Mapping[str, EdgePool]) -> KernelState:
     """Return the edge's desired links, addresses, routes and sysctls. A pool without an owner gets no route."""
-    mtu, tunnels = state.base.mtu, by_gateway(state.base)
+    mtu, tunnels = state.base.route_mtu, by_gateway(state.base)
     links, addresses, routes = set(), set(), set()
     sysctls = {"net.ipv4.ip_forward": "1"}
     for name, tunnel in tunnels.items():
         device = device_name(config, tunnel)
-        links.add(Link(device, "wireguard", mtu, f"bgplb:{name}"))
+        links.add(Link(device, "wireguard", state.base.device_mtu, f"bgplb:{name}"))
         addresses |= {Address(device, f"{tunnel.edge_ipv4}/31"), Address(device, f"{probe_source(tunnel)}/32")}
         # The peer address too: the kernel recreates a flushed connected route only when the address is added again.
         routes |= {Route(f"{to}/32", config.tables.main, device) for to in (tunnel.probe_ipv4, tunnel.gateway_ipv4)}

@@ -48,7 +48,7 @@ class Tunnels:
             device = edge_state.device_name(self._config, tunnel)
             link = TunnelLink(name, device, tunnel.public_key, edge_state.permanent_allowed_ips(tunnel))
             try:
-                await self._ensure(tunnel_config.mtu, tunnel, link)
+                await self._ensure(tunnel_config.device_mtu, tunnel, link)
                 links[name] = link
             except Exception as error:  # noqa: BLE001 - one tunnel's failure must not affect the others
                 problems[name] = format_error(error)

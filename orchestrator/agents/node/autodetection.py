@@ -53,6 +53,6 @@ def mtu_faults(links: Collection[Link], tunnel_mtu: int) -> tuple[PathFault, ...
     for interfaces, overheads, plugin, fix in _DERIVED_MTUS:
         derived = {tunnel_mtu - each for each in overheads} - {mtu - each for mtu in others for each in overheads}
         if found := [link.mtu for link in links if link.mtu in derived and interfaces.fullmatch(link.name)]:
-            detail = f"{plugin} limits the pods' MTU to {min(found)}, which matches tunnel.mtu {tunnel_mtu}"
+            detail = f"{plugin} limits the pods' MTU to {min(found)}, which matches the tunnels' {tunnel_mtu}"
             return (PathFault("pod-mtu", f"{detail}: {fix}", certain=False, fix=fix),)
     return ()

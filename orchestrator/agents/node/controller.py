@@ -398,7 +398,9 @@ class GatewayPoolController(Controller):
         if (links := self._host.links) is not None:
             changes = marks.plugin_forcing_change(config, tunnel_config, links)  # in the next pass
             self._cni_faults = () if changes else marks.overlap_faults(config, links)
-            self._cni_faults += autodetection.mtu_faults(links, tunnel_config.mtu) if tunnel_config.tunnels else ()
+            self._cni_faults += (
+                autodetection.mtu_faults(links, tunnel_config.device_mtu) if tunnel_config.tunnels else ()
+            )
         if self.reports.is_stale(self._preconditions) or await self._announcer.needs_read_back():
             self._announcer.wake.set()
         return self._preconditions

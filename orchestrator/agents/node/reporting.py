@@ -52,6 +52,7 @@ def node_report(
         standby_query=runtime.standby_query,
         problems=runtime.problems.messages(),
         faults=runtime.faults()[:MAX_FAULTS],
+        too_big=runtime.too_big,
         lacking_features=dict(impairments),
         sync=next((each for each in sections if isinstance(each, SyncReport)), None),
         cluster=next((each for each in sections if isinstance(each, ClusterReport)), None),

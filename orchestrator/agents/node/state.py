@@ -64,7 +64,7 @@ class NodeState:
     @property
     def device_mtu(self) -> int:
         """The MTU of the tunnel interfaces. Their routes always have that of the tunnel config."""
-        return max(self.base.mtu, self.min_device_mtu)
+        return max(self.base.device_mtu, self.min_device_mtu)
 
 
 def device_name(config: NodeAgentConfig, tunnel: Tunnel) -> str:
@@ -202,9 +202,11 @@ def _tunnel_routes(config: NodeAgentConfig, state: NodeState, tunnel: Tunnel) ->
     families = ("0.0.0.0/0", tunnel.edge_ipv4, tunnel.gateway_ipv4), ("::/0", tunnel.edge_ipv6, tunnel.gateway_ipv6)
     for default, edge, own in families if tunnel.gateway_ipv6 else families[:1]:
         source = own if state.unnumbered else None
-        yield Route(default, reply_table(config, tunnel), device, mtu_lock=mtu, source=source)
+        yield Route(default, reply_table(config, tunnel), device, mtu_lock=state.base.route_mtu, source=source)
         # Explicit, because the kernel recreates a flushed connected route only when the address is added again.
         yield Route(edge, TABLE_MAIN, device, mtu_lock=mtu if state.device_mtu > mtu else None, source=source)
+    if state.base.max_mtu:  # replies to the MTU probes must cross the path whole, before it is proven
+        yield Route(tunnel.edge_ipv4, reply_table(config, tunnel), device, mtu_lock=state.base.device_mtu)
 
 
 def kernel_state(

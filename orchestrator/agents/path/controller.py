@@ -6,7 +6,7 @@ from typing import Generic, TypeVar
 from dataplane.host.loop_thread import in_side_thread
 from fsm.records import PathFault
 from orchestrator.agents.controller import Controller
-from orchestrator.agents.path.inspector import Inspector
+from orchestrator.agents.path.inspector import TOO_BIG, Inspector
 from orchestrator.agents.path.layout import MAX_FAULTS, MAX_TEXT, Layout
 from orchestrator.agents.runtime import AgentRuntime
 
@@ -33,7 +33,7 @@ class PathController(Controller, Generic[T]):
         self._failed = False
 
     def faults(self) -> Sequence[PathFault]:
-        return self._faults
+        return tuple(fault for fault in self._faults if fault.kind != TOO_BIG)
 
     async def run(self) -> None:
         """Inspect the host every INSPECT_INTERVAL_S, and wake the agent when the faults change."""
@@ -41,6 +41,7 @@ class PathController(Controller, Generic[T]):
             faults = await in_side_thread(self._inspect(self._state()))
             if faults != self._faults:
                 self._faults = faults
+                self._runtime.too_big = next((fault.prefixes for fault in faults if fault.kind == TOO_BIG), ())
                 self._runtime.log("forward path changed", faults=[fault.detail for fault in faults])
                 self._runtime.wake.set()
             await self._runtime.clock.sleep(INSPECT_INTERVAL_S)

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from ipaddress import ip_network
 
 from dataplane.host.sysctl import Sysctls
 from dataplane.model import Link
@@ -16,10 +17,12 @@ from fsm.ports import Clock
 from fsm.records import PathFault
 from fsm.text import name_list
 from orchestrator.agents.path import filters, routes
-from orchestrator.agents.path.layout import RESPONDER, Layout
+from orchestrator.agents.path.layout import MAX_PREFIXES, RESPONDER, Layout
 from orchestrator.agents.path.routes import EdgeRoutes, Routes
 from orchestrator.agents.path.traffic import Traffic
 
+TOO_BIG = "too-big"
+"""The kind of a finding that is reported as a note instead of a fault."""
 LISTING_S_PER_BYTE = 10e-6
 """Pause between two ruleset listings, per byte listed: kube-proxy may change megabytes of rules every second."""
 
@@ -45,7 +48,7 @@ class Inspector:
         self._nft, self._lookup = handshakes.Handshakes(namespace), RouteLookup(namespace)
         self._sysctls, self._families = Sysctls(namespace), dict[int, _FamilyState]()
         self._table, self._listing, self._generation, self._list_at_s = "", "", b"", 0.0
-        self._firewall = Firewall()
+        self._firewall, self._mtu = Firewall(), 0
         self._closed: tuple[object, tuple[PathFault, ...]] = None, ()
         self._previous_faults: set[tuple[str, str]] = set()
 
@@ -76,7 +79,14 @@ class Inspector:
                 family.traffic.replies.record(0, 1)
             lost += await self._losses(family.traffic, host_routes)
         before, self._previous_faults = self._previous_faults, {_identity(fault) for fault in faults}
-        return tuple(dict.fromkeys([*(fault for fault in faults if _identity(fault) in before), *lost]))
+        return tuple(
+            dict.fromkeys([*(fault for fault in faults if _identity(fault) in before), *lost, *self._too_big(layout)])
+        )
+
+    def _too_big(self, layout: Layout) -> Iterator[PathFault]:
+        recorded = (str(ip_network(address)) for address in self._nft.too_big())
+        if ours := sorted(filter(layout.index.holders, recorded))[:MAX_PREFIXES]:
+            yield PathFault(TOO_BIG, f"UDP datagrams exceed the MTU of {layout.mtu}", tuple(ours), certain=False)
 
     async def close(self) -> None:
         self._nft.close()
@@ -86,14 +96,14 @@ class Inspector:
         """Install the nftables table that counts TCP handshakes if needed, and reread the firewall if it changed."""
         prefix, table = layout.interface_prefix, handshakes.REMOVAL
         if layout.tunnels and self._edge:
-            table = handshakes.edge_table(prefix)
+            table = handshakes.edge_table(prefix, tracked=bool(layout.mappings))
         elif layout.tunnels:
             table = handshakes.gateway_table(prefix, RESPONDER.host_device, layout.mask, layout.tunnels.values())
         if not self._table:
             await silence.remove_incompatible(self._namespace)
-        if table != self._table:
+        if (table, layout.mtu) != (self._table, self._mtu):  # drops under another MTU no longer count
             await self._nft.apply(table)
-            self._table = table
+            self._table, self._mtu = table, layout.mtu
         generation = self._nft.generation()
         if layout.tunnels and generation != self._generation and self._clock.now() >= self._list_at_s:
             listing = await self._nft.listing()

@@ -52,6 +52,7 @@ class Layout:
     """A gateway's addresses. A forward to one of them passes the input hook instead of the forward hook."""
     silent_lan: tuple[str, ...] = ()
     """The hosts that a gateway probes on its LAN, while none of them answers."""
+    mtu: int = 0
 
     @cached_property
     def families(self) -> dict[int, list[str]]:
@@ -95,7 +96,9 @@ def edge_layout(config: EdgeAgentConfig, state: edge_state.EdgeState) -> Layout:
             ports += [Port("BGP", "tcp", bird.bgp_port, *inside), Port("BFD", "udp", BFD_PORT, *inside)]
     tunnels = dict.fromkeys(devices.values(), 0)
     mappings = tuple(mapping for pool in pools for mapping in pool.port_mappings)
-    return Layout(config.wireguard.interface_prefix, tunnels, prefixes, tuple(ports), mappings=mappings)
+    return Layout(
+        config.wireguard.interface_prefix, tunnels, prefixes, tuple(ports), mappings=mappings, mtu=state.base.route_mtu
+    )
 
 
 def gateway_layout(
@@ -124,5 +127,13 @@ def gateway_layout(
     prefixes = dict.fromkeys(node_state.prefixes(state.pools), "")
     prefix, mask = config.wireguard.interface_prefix, config.marks.mask
     return Layout(
-        prefix, marks, prefixes, tuple(ports), mask, forwards=forwards, own_addresses=own, silent_lan=silent_lan
+        prefix,
+        marks,
+        prefixes,
+        tuple(ports),
+        mask,
+        forwards=forwards,
+        own_addresses=own,
+        silent_lan=silent_lan,
+        mtu=state.base.route_mtu,
     )

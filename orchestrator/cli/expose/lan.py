@@ -79,7 +79,7 @@ def routes(
     with user_input(), locked(locate(environment(ctx), manifests)) as folder:
         edges = folder.group(group)
         pools = folder.intent.pools_of(edges)
-        print(host_script.script(host_routes(exposures.parse_address("HOST", host), pools, edges.mtu)), end="")
+        print(host_script.script(host_routes(exposures.parse_address("HOST", host), pools, edges.device_mtu)), end="")
 
 
 def outbound_(

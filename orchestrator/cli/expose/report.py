@@ -116,8 +116,8 @@ def print_route_hints(planned: Planned) -> None:
         else:
             print(f"On each host of {network}, run what 'bgplb expose routes HOST' prints.")
     for host in sorted(hosts):
-        needed = host_routes(host, planned.pools, planned.group.mtu)
-        if needed != host_routes(host, before, planned.group.mtu):
+        needed = host_routes(host, planned.pools, planned.group.device_mtu)
+        if needed != host_routes(host, before, planned.group.device_mtu):
             print(f"\nOn {host}, run this script as root; 'bgplb expose routes {host}' prints it again:\n")
             print(host_script.script(needed), flush=True)
 

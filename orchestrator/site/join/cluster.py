@@ -14,6 +14,7 @@ import structlog
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from fsm.health.path_mtu import NEW_SITE_MAX_MTU
 from fsm.ports import Clock
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.resources import GROUPS, Json, Resource
@@ -140,7 +141,9 @@ class ClusterMember:
             if error.code != 404:
                 raise
             labels = {self._api.in_group(name): value for name, value in manifest["spec"]["nodeSelector"].items()}
-            spec = manifest["spec"] | {"nodeSelector": labels}
+            # The server leaves maxMtu out, because the CRD of an older chart would reject it.
+            tunnel = {"maxMtu": NEW_SITE_MAX_MTU, **manifest["spec"].get("tunnel", {})}
+            spec = manifest["spec"] | {"nodeSelector": labels, "tunnel": tunnel}
             body = manifest | {"apiVersion": self._api.in_group(GROUPS.api_version), "spec": spec}
             await self._api.apply(path, body, "bgplb-enroller")
             self._log.info("EdgeGateway created", group=manifest["metadata"]["name"])

@@ -61,7 +61,10 @@ async def write_each(namespace: str) -> AsyncIterator[str]:
             assert ruleset
             await Nft(namespace, table=table).apply(ruleset)
             yield table
-    for script in (handshakes.edge_table(PREFIX), handshakes.gateway_table(PREFIX, PROBE, MASK, (0x10, 0x20))):
+    for script in (
+        handshakes.edge_table(PREFIX, tracked=True),
+        handshakes.gateway_table(PREFIX, PROBE, MASK, (0x10, 0x20)),
+    ):
         await handshakes.Handshakes(namespace).apply(script)
         yield handshakes.TABLE
     for counts in (counters.edge_counts(PREFIX), counters.gateway_counts(PREFIX)):

@@ -130,6 +130,14 @@ spec:
                     x-kubernetes-validations:
                     - rule: self >= 1280 && self <= 1420
                       message: 1280 to 1420 bytes
+                  maxMtu:
+                    description: 'If above `mtu`: the MTU for all but TCP, as far as probes prove that every path carries
+                      it. Allowed: 1280 to 1420 bytes. Default: 1280.'
+                    type: integer
+                    format: int64
+                    x-kubernetes-validations:
+                    - rule: self >= 1280 && self <= 1420
+                      message: 1280 to 1420 bytes
                   keepaliveSeconds:
                     description: 'WireGuard''s persistent keepalive; it keeps the NAT mapping open. Allowed: 1 to 3600 seconds.
                       Default: 25.'

@@ -751,6 +751,10 @@ spec:
                 description: 'Keep the pool where it is, also if its gateway dies; moves and drains are refused, too. Allowed:
                   true or false. Default: false.'
                 type: boolean
+              backendAffinity:
+                description: 'Use the same gateway as other pools whose `forwards` go to the same host. Allowed: true or false.
+                  Default: true.'
+                type: boolean
             required:
             - addresses
             - gatewayRef
