@@ -36,6 +36,8 @@ from orchestrator.version import build_version
 HOST_FILES = (firewall.ADDED_FILE, firewall.CLOSED_FILE, "suspended", PROGRESS)
 """These describe what was done to this host, and would be wrong on another."""
 MAX_DEPTH = 16
+READ_TIMEOUT_S = 60.0
+"""For one page. etcd counts all keys of the range for it, and a site at the pool limit has millions."""
 
 Warn = Callable[[str], None]
 
@@ -66,9 +68,13 @@ async def collect(etc: Path, server: Server, access: EtcdAccess, now: datetime, 
     and are read last: the leader applies a manifest that is newer than etcd.
     """
     with Registry(etc / REGISTRY_DIR).locked() as records:
-        async with aclosing(EtcdStore(access.endpoints, access.clock, access.tls)) as store:
+        roles = await access.roles_by_user()  # first, because it fails quickly if etcd is down
+        store = EtcdStore(
+            access.endpoints, access.clock, access.tls, attempt_timeout_s=READ_TIMEOUT_S, call_timeout_s=READ_TIMEOUT_S
+        )
+        async with aclosing(store):
             items = (await store.list(KEYS.prefix)).items
-        etcd = EtcdContent(durable_keys(items), await access.roles_by_user(), transition_revisions(items))
+        etcd = EtcdContent(durable_keys(items), roles, transition_revisions(items))
         files = _read_files(etc, warn)
     if KEYS.meta not in etcd.keys and not (server.kubernetes and records.cluster is None):
         raise Refused("etcd is empty, so there is nothing to back up; 'bgplb status' says why")
