@@ -1,5 +1,6 @@
 """Write docs/reference/cli.md from the command line itself: `python docs/generate_cli.py`."""
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,8 @@ from orchestrator.cli.main import app
 
 FILE = Path(__file__).resolve().parent / "reference" / "cli.md"
 WIDTH = 100
+_SHARED = re.compile(r"\n+Commands:(\n  .*)+|(?<=address of etcd\.) Default:[^]]+BGPLB_CONFIG]")
+"""A group's list of commands, each of which has its own section, and what HEAD says about --config."""
 
 HEAD = """# Command line
 
@@ -44,11 +47,12 @@ def _pages(command: Any, path: str, parent: Any = None) -> Iterator[str]:
         parent=parent,
         terminal_width=WIDTH,
         max_content_width=WIDTH,
-        help_option_names=["-h", "--help"],
+        help_option_names=[],
     )
     children = getattr(command, "commands", {})
     if parent is not None:
         text = "\n".join(line.rstrip() for line in command.get_help(context).splitlines())
+        text = _SHARED.sub("", text)
         yield f"\n## {path}\n\n```\n{text}\n```\n"
     names = [name for name in command.list_commands(context) if name in children] if children else []
     for name in names:

@@ -170,7 +170,7 @@ class Lab:
             raise InvalidState(f"lab {self.lab_id} already exists: `bgplb lab down --id {self.lab_id}` removes it")
         pinned = programs.find(self.topology.pinned, self.log)
         members = len(self.topology.members)
-        self.log(f"lab {self.lab_id}: {len(self.machines) - 1} hosts, including {members} etcd members")
+        self.log(f"starting '{self.lab_id}': {len(self.machines) - 1} hosts, {members} of them for etcd")
         if self.topology.network != IDEAL:
             self.log(f"network: {self.topology.network}")
         try:
