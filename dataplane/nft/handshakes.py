@@ -161,9 +161,10 @@ class Handshakes:
 
     def too_big(self) -> list[str]:
         """Return the addresses whose UDP datagrams were repeatedly dropped for their size."""
+        found: list[str] = []
         with suppress_errno(errno.ENOENT):
-            return too_big.addresses(self._socket, TABLE)
-        return []
+            found = too_big.addresses(self._socket, TABLE)
+        return found
 
     def has_legacy_filter(self, version: int) -> bool:
         """Whether iptables-legacy has a filter table, which nft can't list."""

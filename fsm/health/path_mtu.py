@@ -17,7 +17,7 @@ NEW_SITE_MAX_MTU = 1380
 
 def probe_sizes(mtu: int, max_mtu: int) -> tuple[int, ...]:
     """Return the packet sizes above `mtu` that are worth proving."""
-    return tuple(size for size in sorted({QUIC_MTU, max_mtu}) if mtu < size <= max_mtu)
+    return tuple(size for size in sorted({QUIC_MTU, NEW_SITE_MAX_MTU, max_mtu}) if mtu < size <= max_mtu)
 
 
 def proven_mtus(group: EdgeGatewaySpec, reports: Mapping[str, EdgeReport]) -> dict[tuple[str, str], int | None]:

@@ -50,5 +50,5 @@ def test_group_takes_the_smallest_proven_mtu(results, standby, before, mtu):
 
 
 def test_only_sizes_between_the_limits_are_probed():
-    limits = (1280, 0), (1280, 1300), (1280, 1380), (1340, 1380)
-    assert [probe_sizes(*each) for each in limits] == [(), (1300,), (1328, 1380), (1380,)]
+    limits = (1280, 0), (1280, 1300), (1280, 1380), (1340, 1420)
+    assert [probe_sizes(*each) for each in limits] == [(), (1300,), (1328, 1380), (1380, 1420)]
