@@ -66,11 +66,12 @@ def affinity_of(pools: Iterable[PoolSpec], records: Mapping[str, PoolRecord]) ->
     leaves because of its own health check takes no other along, and one that could not fail over calls none back.
     """
 
-    def precedence(spec: PoolSpec) -> tuple[bool, bool, int, str]:
+    def precedence(spec: PoolSpec) -> tuple[bool, bool, bool, int, str]:
         if (record := records.get(spec.name)) is None or not (record.owner or record.target):
-            return True, True, 0, spec.name
+            return True, True, True, 0, spec.name
         pinned, epoch = spec.manual or record.state == PoolState.HELD, move_epoch(record)
-        return False, pinned, -epoch if _was_requested(record) else epoch, spec.name
+        retargeted = bool(record.placement_key) and record.placement_host != spec.forwards[0].to
+        return False, retargeted, pinned, -epoch if _was_requested(record) else epoch, spec.name
 
     names = [spec.name for spec in sorted(pools, key=precedence)]
     used = (records[name].owner or records[name].target for name in names if name in records)
@@ -90,8 +91,13 @@ def _was_requested(record: PoolRecord) -> bool:
     return record.move_reason == MoveReason.REQUESTED and record.last_move.get("to") == record.owner
 
 
-def placement_key(record: PoolRecord, affinity: Affinity | None) -> str:
-    """Return the pool's new `placement_key`. Pools that an earlier release split get none until they have met."""
-    if affinity is None or not (record.placement_key or record.owner in (None, affinity.gateway)):
-        return ""
-    return affinity.placement_key
+def with_placement(record: PoolRecord, spec: PoolSpec | None, affinity: Affinity | None) -> PoolRecord:
+    """Record that the pool is with the others of its backend. Until then, a split by an earlier release stays."""
+    if spec is None or affinity is None:
+        key, host = "", ""
+    elif record.owner in (None, affinity.gateway):
+        key, host = affinity.placement_key, spec.forwards[0].to
+    else:
+        key, host = record.placement_key and affinity.placement_key, record.placement_host
+    unchanged = (key, host) == (record.placement_key, record.placement_host)
+    return record if unchanged else record.updated(placement_key=key, placement_host=host)

@@ -12,7 +12,7 @@ from fsm.health.replacement import limit_conditions
 from fsm.health.served import OWNER_DOWN, OWNER_UNFIT, UNSERVED, owner_is_down
 from fsm.health.service import service_conditions
 from fsm.health.service_probe import probe_results, unreachable_conditions
-from fsm.pool.affinity import placement_key
+from fsm.pool.affinity import with_placement
 from fsm.pool.edge_epochs import incarnation_of, kept_state
 from fsm.pool.evaluate import hold_requested, is_damped
 from fsm.pool.handover import DRAIN_PENDING, NO_HANDOVER, handover_obstacle
@@ -32,8 +32,7 @@ def update_status(record: PoolRecord, view: PoolView) -> PoolRecord:
     standby = next(iter(ready), None)
     if record.makeshift and _last_resort_ended(record, view):
         record = replace(record, makeshift="")
-    if (key := placement_key(record, view.affinity)) != record.placement_key:
-        record = replace(record, placement_key=key)
+    record = with_placement(record, view.spec, view.affinity)
     if view.spec is not None and view.group is not None:
         record = record_redundancy(record, view.spec, view.group, view.gateways)
     edges, active = _edge_views(record, view), pool_conditions(record, view)

@@ -141,6 +141,8 @@ class PoolRecord:
     """None until the pool is first served; see `fsm.pool.outages`."""
     placement_key: str = ""
     """What it shares with the other pools of its backend, once it has been with them; see `fsm.pool.affinity`."""
+    placement_host: str = ""
+    """The host of that backend. After a change of target it is the old one, until the pool has joined the others."""
 
     @property
     def id(self) -> MachineId:

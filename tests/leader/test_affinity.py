@@ -180,3 +180,12 @@ async def test_status_notes_a_passive_range_with_a_session_address_of_its_own():
     passive = replace(passive, forwards=(replace(passive.forwards[0], end_port=9, check=HOST),))
     world, _ = await settled(group(), port(1, session_addresses=("192.168.1.240",)), passive)
     assert any(note.startswith("p2: ") and "--share-pool" in note for note in status(world)["notes"])
+
+
+async def test_retargeted_port_joins_the_others_and_leaves_them_in_place():
+    world, leader = await settled(group(), port(1, "192.168.1.21"), *ports()[1:])
+    first = owners(world)[1]
+    await request(world, leader, "move", "p1", other(first))
+    leader.offer(group(), *ports())
+    await wait(world, leader)
+    assert set(owners(world)) == {first}
