@@ -56,6 +56,7 @@ class Controller:
     term: "Term | None" = field(default=None, init=False)
     """The controller state of the current leadership term; None on a follower."""
     _changed: set[str] = field(default_factory=set, init=False)
+    publish_problems: Callable[[tuple[str, ...]], None] = lambda problems: None
 
     def on_changes(self, changes: Iterable[Change]) -> None:
         """Note which etcd keys changed. The Kubernetes status updates follow later, so that they delay no failover."""
@@ -104,6 +105,7 @@ class Controller:
                     self.log("restarting the Kubernetes controller", reason=f"{type(error).__name__}: {error}")
                 finally:
                     self.term = None
+                    self.publish_problems(())
                     self.leader.submit(None)
                     await api.close()
             await self.clock.sleep(RETRY_S)
@@ -182,6 +184,7 @@ class Term:
         """Run the informers and work queues until this replica loses leadership."""
         await wait_first(
             asyncio.create_task(self._until_leadership_lost(), name="leadership"),
+            asyncio.create_task(self._publish_problems(), name="problems"),
             asyncio.create_task(self._feed.run(), name="cluster intent"),
             asyncio.create_task(self._writer.run(self._controller.changed_keys), name="store changes"),
             asyncio.create_task(self._writer.queue.run(), name="status work queue"),
@@ -196,6 +199,15 @@ class Term:
     async def _until_leadership_lost(self) -> None:
         while self._controller.leader.leads():
             await self._clock.sleep(POLL_INTERVAL_S)
+
+    async def _publish_problems(self) -> NoReturn:
+        """Publish the problems that outlast a retry, so that followers and `bgplb status` have them too."""
+        before: tuple[str, ...] = ()
+        while True:
+            problems = self.problems()
+            self._controller.publish_problems(problems if before else ())
+            before = problems
+            await self._clock.sleep(RETRY_S)
 
     def _enqueue(self, subject: WorkItem) -> None:
         self._writer.queue.add(subject)

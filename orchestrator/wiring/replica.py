@@ -181,7 +181,8 @@ class Replica:
 
         conflicts = partial(self.loop.intent.conflicts, self.cache)
         leader = LeaderHandle(self._is_leader, self.cache, self._seen_s, conflicts, offer, self.unrenewed)
-        return Controller(settings, self.keys, leader, self.clock, wall_ms, self.config.lease.ttl_ms, log_event)
+        ttl_ms, publish = self.config.lease.ttl_ms, self.loop.publish_source_problems
+        return Controller(settings, self.keys, leader, self.clock, wall_ms, ttl_ms, log_event, publish)
 
     def _seen_s(self) -> float:
         """Return when the cached etcd state was last known to be current."""

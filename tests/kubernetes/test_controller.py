@@ -13,6 +13,7 @@ import msgspec
 import pytest
 from aiohttp import web
 
+from fsm.records import LeaderStatus
 from orchestrator.daemon.admin_client import query_admin
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.resources import (
@@ -31,6 +32,7 @@ from tests.kubernetes.fake_api import FakeApiServer, refusal, serving
 from tests.kubernetes.kubectl import EVERY, GROUP, METALLB, OURS, WEB, Operator, ready
 from tests.kubernetes.proxy import proxied
 from tests.leader.model import KEYS, other
+from tests.leader.test_notes import KEY as STATUS_KEY
 from tests.wiring.test_replicas import Orchestrators
 
 
@@ -513,3 +515,18 @@ async def test_pool_with_a_conflicting_session_address_is_served_without_it(oper
         POOLS, "web", lambda found: condition_of(found, "Degraded") == "True Refused", "the conflict"
     )
     assert ready(found) == "ActiveHealthy" and "the session address of EIPPool/mail" in str(found["status"])
+
+
+async def test_lasting_api_errors_reach_etcd_for_followers_and_commands(operator_on_fake_api) -> None:
+    operator, server = operator_on_fake_api
+    server.refuse = lambda request: refusal(503, "not yet") if request.path == POLICIES.path else None
+    await operator.start()
+
+    async def wait(published):
+        async with asyncio.timeout(30):
+            while ("Kubernetes: " in str(operator.orchestrators.read(STATUS_KEY, LeaderStatus))) != published:
+                await asyncio.sleep(0.1)
+
+    await wait(True)
+    server.refuse = lambda request: None
+    await wait(False)
