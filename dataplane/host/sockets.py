@@ -16,6 +16,7 @@ _LISTENING = {"tcp": "0A", "udp": "07"}
 """The states in /proc/net of a listening TCP socket and of an unconnected UDP socket."""
 _CONNECTED = ("01", "04", "05", "08", "09")
 """ESTABLISHED, and the closing states in which data may still flow."""
+_WIDE_RANGE = 100
 _UNIX_LISTENING = b"00010000"
 _IPV6_ADDR_PREFERENCES, _PREFER_SRC_PUBLIC = 72, 2
 _SO_RCVBUFFORCE = 33
@@ -82,6 +83,11 @@ def ports_in_use(rule: PortRule, listeners: Iterable[Listener]) -> list[int]:
         listener for listener in listeners if listener.protocol == rule.protocol and listener.port in rule.ports
     )
     return sorted({listener.port for listener in candidates if reached(listener.address)})
+
+
+def may_be_clients(rule: PortRule) -> bool:
+    """Whether sockets in the rule's ports may be clients, such as a resolver, which look like UDP listeners."""
+    return rule.protocol == "udp" and len(rule.ports) >= _WIDE_RANGE
 
 
 def default_source(version: int, *, stable: bool = False) -> str:

@@ -18,7 +18,15 @@ from dataplane.conntrack.unanswered import delete_mistranslated
 from dataplane.diff import DeleteRule
 from dataplane.errors import DataplaneError
 from dataplane.host.networks import foreign_networks, overlapping
-from dataplane.host.sockets import REMOTE, Listener, PortReservations, default_source, listeners, ports_in_use
+from dataplane.host.sockets import (
+    REMOTE,
+    Listener,
+    PortReservations,
+    default_source,
+    listeners,
+    may_be_clients,
+    ports_in_use,
+)
 from dataplane.model import LAST_RULES, KernelState, Route
 from dataplane.nft.forwarding import mapping_rules
 from dataplane.nft.rules import joined
@@ -39,6 +47,8 @@ from orchestrator.agents.pod_routes import strict_devices
 from orchestrator.config.edge_agent import EdgeAgentConfig
 
 PROXY_NDP = "net.ipv6.conf.all.proxy_ndp"
+LISTENER_AFTER_S = 60.0
+"""A socket that appears in a mapped UDP range gets its port at once, but is a fault only if it stays this long."""
 _FALLBACK_METRIC = 4096
 """Lets another program's route to an extra address, such as a blackhole for BGP, stay in force."""
 
@@ -84,6 +94,7 @@ class PortMappings(Controller):
         self._config, self._controller, self._runtime = config, controller, controller.runtime
         self._lookup = RouteLookup()
         self._host = _HostNetwork()
+        self._bound_since_s: dict[Listener, float] = {}
         self._reset_guard = ResetGuard(PortReservations())
         self._digests: dict[str, str] = {}
         self._desired = DesiredState()
@@ -125,6 +136,8 @@ class PortMappings(Controller):
             return
         stated = [mapping for _, pool in sorted(pools.items()) for mapping in pool.port_mappings]
         host = self._host = await self._read_host({mapping.protocol for mapping in stated})
+        now, known = self._runtime.clock.now(), self._bound_since_s
+        self._bound_since_s = {each: known.get(each, now) for each in host.listening}
         self._digests, self._faults, self._active = _digests(pools), [], []
         for mapping in sorted(stated, key=lambda each: not each.address):  # one address takes precedence over all
             self._active.extend(self._usable(mapping))
@@ -222,12 +235,19 @@ class PortMappings(Controller):
         taken = ports_in_use(mapping, host.listening) if mapping.address in {"", *host.addresses} else []
         if conflict := tunnel_conflict(mapping.protocol, taken, [x.port for x in self._controller.state.base.tunnels]):
             self._fault(mapping, "in-use", *conflict)
-        elif taken:
-            fix = f"choose another port, or stop the program that 'ss -lnp sport = {taken[0]}' shows"
-            self._fault(mapping, "in-use", f"the edge itself listens on port {name_list(map(str, taken))}", fix)
+        elif lasting := self._lasting(mapping, taken):
+            fix = f"choose another port, or stop the program that 'ss -lnp sport = {lasting[0]}' shows"
+            self._fault(mapping, "in-use", f"the edge itself listens on port {name_list(map(str, lasting))}", fix)
         for below, above in pairwise([mapping.port - 1, *taken, mapping.end_port + 1]):
             if above - below > 1:
                 yield replace(mapping, port=below + 1, end_port=above - 1)
+
+    def _lasting(self, mapping: PortMapping, taken: list[int]) -> list[int]:
+        """Return the `taken` ports without those that a client may have borrowed."""
+        if not taken or not may_be_clients(mapping):
+            return taken
+        limit_s = self._runtime.clock.now() - LISTENER_AFTER_S
+        return ports_in_use(mapping, (each for each, since_s in self._bound_since_s.items() if since_s <= limit_s))
 
     def _fault(self, mapping: PortMapping, kind: str, reason: str, fix: str) -> None:
         target = str(ip_network(mapping.to))

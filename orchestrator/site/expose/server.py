@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from dataplane.errors import DataplaneError
-from dataplane.host.sockets import listeners, ports_in_use
+from dataplane.host.sockets import listeners, may_be_clients, ports_in_use
 from dataplane.nft.firewall import redirected_port
 from fsm.health.causes import tunnel_conflict
 from fsm.records import EdgeGatewaySpec
@@ -50,7 +50,8 @@ def require_free(mapping: PortMapping, own: set[str], groups: Iterable[EdgeGatew
             raise BgplbError(ExitCode.REFUSED, "; ".join(conflict))
         text = f"port {name_list(map(str, taken))}/{mapping.protocol} is in use on this server"
         message = f"{text} (see 'ss -lnp sport = {taken[0]}'); choose another port or --address"
-        raise BgplbError(ExitCode.REFUSED, message)
+        hint = ", or try again if that was a client's socket" if may_be_clients(mapping) else ""
+        raise BgplbError(ExitCode.REFUSED, message + hint)
     try:
         ruleset = asyncio.run(firewall.list_ruleset())
     except DataplaneError as error:
