@@ -3,6 +3,7 @@
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import product
 from pathlib import Path
 from typing import Literal
 
@@ -105,11 +106,12 @@ def missing_rules(
 
 def _forwarding_drops(firewall: Firewall, base: Chain, *, ordinary: bool) -> Iterator[Drop]:
     inward, outward = Transit("in"), Transit("out")
-    for version in versions(base):
+    for version, protocol in product(versions(base), ("tcp", "udp")):
         entering, leaving = inward.packets(version), outward.packets(version)
         between = replace(entering, oif=leaving.oif)
         for classes in ([entering], [leaving], [between], inward.requests(version), outward.requests(version)):
-            drops = [firewall.evaluate(replace(each, ordinary=ordinary), "forward").blocked for each in classes]
+            packets = (replace(each, protocol=protocol, ordinary=ordinary) for each in classes)
+            drops = [firewall.evaluate(each, "forward").blocked for each in packets]
             if all(drops):
                 yield from filter(None, drops)
 

@@ -117,7 +117,7 @@ def _enable_ufw(lab, host, folder: Path, openings):
     lab_links = "ufw route allow in on nat-a0; ufw route allow in on mgmt0;" if host == EDGE else ""
     confined(f"ufw --force reset; {lab_links} ufw --force enable")
     ruleset = lab.run_on(host, "nft", "--handle", "--stateless", "--terse", "list", "ruleset")
-    confined("; ".join(map(str, firewall.missing_rules(ruleset, openings))))
+    confined("; ".join(map(str, firewall.missing_rules(ruleset, openings, ufw_folder=settings, thorough=True))))
 
 
 def enable_gateway_ufw(lab, gateway, folder: Path):

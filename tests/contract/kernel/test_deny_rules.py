@@ -140,3 +140,9 @@ async def test_the_operators_narrower_rules_for_the_tunnels_are_not_widened(site
     configure(site, "edge", f"iptables -P FORWARD DROP; {rules}")
     assert await open_firewall(site, "edge") == []
     assert served(site) == (10, 0)
+
+
+async def test_firewall_that_forwards_only_tcp_is_opened(site):
+    configure(site, "edge", "iptables -P FORWARD DROP; iptables -A FORWARD -p tcp -j ACCEPT")
+    assert await open_firewall(site, "edge") != []
+    assert await open_firewall(site, "edge") == []
