@@ -263,6 +263,7 @@ class EdgeStatus(HostStatus):
     highest_epoch: int | None
     mtu: NotRequired[int]
     path_mtu: NotRequired[int]
+    endpoint: NotRequired[str]
     gateways: dict[str, ObservationStatus]
     problems: list[str]
     tunnels: NotRequired[dict[str, TunnelStatus]]

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from fsm.overlap import intersects, span
 from fsm.records import PoolSpec
 from fsm.records.forwarding import format_ports
-from orchestrator.status.document import ForwardStatus, OutboundStatus, PortRuleStatus, RawStatus
+from orchestrator.status.document import ForwardStatus, OutboundStatus, PoolStatus, PortRuleStatus, RawStatus
 
 
 def exposures(status: RawStatus) -> list[dict[str, str]]:
@@ -13,7 +13,17 @@ def exposures(status: RawStatus) -> list[dict[str, str]]:
     return [
         {"public": public, "target": target, "pool": pool["name"]}
         for pool in status["pools"]
-        for public, target in _paths(pool.get("port_mappings", ()), pool.get("forwards", ()))
+        for public, target in _paths(_with_endpoint(status, pool), pool.get("forwards", ()))
+    ]
+
+
+def _with_endpoint(status: RawStatus, pool: PoolStatus) -> list[PortRuleStatus]:
+    """Return the pool's port mappings. One without an address gets that of the only edge, if the IP versions match."""
+    endpoints = [edge.get("endpoint", "") for edge in status.get("edges", ()) if edge["group"] == pool["group"]]
+    public = endpoints[0] if len(endpoints) == 1 else ""
+    return [
+        each | {"address": public} if not each["address"] and (":" in public) == (":" in each["to"]) else each
+        for each in pool.get("port_mappings", ())
     ]
 
 

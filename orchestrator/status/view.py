@@ -461,6 +461,7 @@ def _edge(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot, path_mtu:
         "highest_epoch": report.highest_epoch if report is not None else None,
         "mtu": group.mtu,
         "path_mtu": path_mtu,
+        "endpoint": next(edge.endpoint for edge in group.edges if edge.name == name),
         "gateways": json.decode(json.encode(dict(sorted(report.gateways.items())))) if report is not None else {},
         "problems": list(report.problems) if report is not None else ["no report from its agent"],
         "faults": _faults(report),

@@ -24,3 +24,10 @@ def test_status_page_lists_each_port_range_with_its_target():
         ("edge:80/udp", "10.79.0.1:80"),
         ("192.0.2.7:22/tcp", "192.168.1.20:22"),
     ]
+
+
+def test_status_page_shows_the_public_address_of_the_only_edge():
+    mappings = [asdict(PortMapping("", "tcp", 80, 80, to)) for to in ("10.79.0.1", "fd79::1")]
+    pools, edge = [{"name": "web", "group": "g", "port_mappings": mappings}], {"group": "g", "endpoint": "203.0.113.1"}
+    shown = [[each["public"] for each in exposures({"pools": pools, "edges": [edge] * n})] for n in (1, 2)]
+    assert shown == [["203.0.113.1:80/tcp", "edge:80/tcp"], ["edge:80/tcp"] * 2]

@@ -524,7 +524,7 @@ async def test_lasting_api_errors_reach_etcd_for_followers_and_commands(operator
 
     async def wait(published):
         async with asyncio.timeout(30):
-            while ("Kubernetes: " in str(operator.orchestrators.read(STATUS_KEY, LeaderStatus))) != published:
+            while ("Kubernetes: " in str(operator.orchestrators.world.read(STATUS_KEY, LeaderStatus))) != published:
                 await asyncio.sleep(0.1)
 
     await wait(True)

@@ -198,7 +198,7 @@ async def shows_a_dead_service(page: Page, folder: Path) -> None:
     await page.run(f"show({data}); receivedAt = Infinity")
     (folder / "outage.png").write_bytes(await page.screenshot(1280, 800))
     text = " ".join((await page.run("document.body.innerText")).split())
-    assert "edge:443/tcp 192.168.100.120:8443 not served <b>cloud (expose-tcp-443)" in text
+    assert "203.0.113.1:443/tcp 192.168.100.120:8443 not served <b>cloud (expose-tcp-443)" in text
     assert "ServiceDown" in await page.run("byId('pools').innerText") and "ActiveHealthy" not in text
     assert "Note: a remark" in text and "expose-tcp-443 service down" in text
     assert f"expose-tcp-443 {pools[0]['percent']:g} % ~32 s" in text and "(ongoing)" in text

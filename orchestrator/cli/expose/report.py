@@ -78,6 +78,10 @@ def _print_served(
         print("The service is not checked: if it stops, the status stays OK and the pool does not move.")
     else:
         print(f"Checked from the gateways: {check_text(spec, forward)}.")
+    if (check := spec.health_check) and check.path and not check.tls and check.port == forward.port:
+        print(
+            "A redirect passes that check too; for a proxy that redirects to HTTPS, use --https-path on its TLS port."
+        )
     if (
         forward.protocol == "udp"
         and not forward.udp_request

@@ -12,6 +12,7 @@ from orchestrator.cli.operate.local_orchestrator import LocalOrchestrator, Orche
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.files import parse
 from orchestrator.config.page import FILE, PageSettings
+from orchestrator.site.setup.firewall_rules import commands_to_open
 
 app = command_group(
     """Turn the live status page on or off. It is read-only and has no login.
@@ -57,6 +58,8 @@ def on(
         print(f"the live page is on: http://{address}/")
         if not ip_address(host.strip("[]")).is_loopback:
             print("  it has no login: whoever reaches that address sees the site's names and addresses")
+            if commands := commands_to_open(host.strip("[]"), int(port)):
+                print("\n    ".join(["  this host's firewall blocks it; to open the port, run:", *commands]))
         elif len(addresses) == 1:
             print(f"  from another computer: ssh -L {port}:{address} THIS-HOST, then open http://localhost:{port}/")
 

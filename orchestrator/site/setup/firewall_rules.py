@@ -1,11 +1,16 @@
 """Reports the firewall rules that this host lacks, or adds them."""
 
+import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 
 from dataplane.conntrack.control import PORT as SYNC_PORT
+from dataplane.errors import DataplaneError
 from dataplane.host.networks import host_networks
+from dataplane.nft.firewall import Firewall
 from dataplane.nft.host_rules import unmarked
+from orchestrator.agents.path.filters import closed_ports
+from orchestrator.agents.path.layout import Port
 from orchestrator.site import firewall, firewall_service, systemd
 from orchestrator.site.environment import SetupEnv
 
@@ -33,6 +38,17 @@ async def check_firewall(env: SetupEnv, openings: Sequence[firewall.Opening], *,
             env.report(_NOT_PERSISTENT)
         return False
     return True
+
+
+def commands_to_open(address: str, port: int) -> list[str]:
+    """Return the commands that open a TCP port on the interface with this address, if it is known to be closed."""
+    try:
+        rules = Firewall(asyncio.run(firewall.list_ruleset()))
+        device = next((each.device for each in host_networks(routes=False) if each.address == address), "")
+    except DataplaneError:
+        return []
+    wanted = Port("", "tcp", port, device, address if device else "", 6 if ":" in address else 4)
+    return [fault.fix for fault in closed_ports(rules, [wanted])]
 
 
 def report_legacy_firewall(env: SetupEnv, openings: Sequence[firewall.Opening]) -> None:

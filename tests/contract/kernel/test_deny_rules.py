@@ -2,6 +2,7 @@
 
 import shlex
 import shutil
+import sys
 from dataclasses import replace
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from fsm.records.forwarding import PortMapping
 from orchestrator.doctor.conflicts import check_docker_order
 from orchestrator.site import firewall
+from orchestrator.site.setup.firewall_rules import commands_to_open
 from tests.contract.kernel.forward_path import SERVICES, forward_path
 from tests.pinned import unavailable
 
@@ -146,3 +148,14 @@ async def test_firewall_that_forwards_only_tcp_is_opened(site):
     configure(site, "edge", "iptables -P FORWARD DROP; iptables -A FORWARD -p tcp -j ACCEPT")
     assert await open_firewall(site, "edge") != []
     assert await open_firewall(site, "edge") == []
+
+
+async def test_advice_for_the_live_page_opens_only_the_interface_of_its_address(site):
+    configure(site, "edge", "ufw --force enable")
+    site.listen("edge", 8080)
+    script = f"from {commands_to_open.__module__} import *; print(*commands_to_open('203.0.113.2', 8080))"
+    advise = shlex.join([sys.executable, "-c", script])
+    assert site.connect(["203.0.113.2"], [8080]) == 0
+    configure(site, "edge", site.run("edge", advise))
+    assert (site.connect(["203.0.113.2"], [8080]), site.connect(["10.77.0.1"], [8080], host="gateway")) == (1, 0)
+    assert site.run("edge", advise).strip() == ""
