@@ -167,6 +167,8 @@ def _rules(line: str) -> Iterator[FilterRule]:
         width = 1 if _KEYS.fullmatch(tokens[0]) else 2
         key, negated = " ".join(tokens[:width]), tokens[width : width + 1] == ["!="]
         rest = tokens[width + negated :]
+        if key.endswith("port"):
+            rest = _with_port_range(rest)
         if not _KEYS.fullmatch(key) or len(rest) < 2 or _OPERATORS.intersection(rest[:2]):
             break
         if rest[0] == "vmap":
@@ -178,6 +180,16 @@ def _rules(line: str) -> Iterator[FilterRule]:
             return
         rule, tokens = _with(rule, Match(key, _values(rest[0]), negated)), rest[1:]
     yield from _with_verdict(rule, tokens)
+
+
+def _with_port_range(tokens: list[str]) -> list[str]:
+    """Rewrite a leading comparison as a range. nft lists iptables' `--dport 0:32767` as `dport <= 32767`."""
+    match tokens:
+        case ["<" | "<=" as operator, port, *rest] if port.isdecimal() and int(port):
+            return [f"0-{int(port) - (operator == '<')}", *rest]
+        case [">" | ">=" as operator, port, *rest] if port.isdecimal():
+            return [f"{int(port) + (operator == '>')}-65535", *rest]
+    return tokens
 
 
 def _with_verdict(rule: FilterRule, tokens: list[str]) -> Iterator[FilterRule]:

@@ -156,6 +156,18 @@ def test_mtu_follows_a_line_that_narrows_and_moves_no_pool(lab, download):
     eventually(lambda: [note for note in status(lab).get("notes", ()) if "too big" in note], [])
 
 
+def test_socket_in_a_wide_range_is_an_outage_only_if_it_stays(lab):
+    expose(lab, f"53000-65535/udp --to {SERVICE} --check host")
+    bind = "import socket, time; s = socket.socket(type=socket.SOCK_DGRAM); s.bind(('', 54000)); time.sleep(300)"
+    lab.start(EDGE, Service("lookup", (sys.executable, "-I", "-c", bind)))
+    try:
+        eventually(lambda: "54001-65535" in lab.run_on(EDGE, "nft", "list", "table", "inet", "bgplb"), True)
+        lab.wait_until_ok(5)
+        wait_status(lab, "OUTAGE", "listens on port 54000")
+    finally:
+        lab.command(EDGE, {"cmd": "stop", "name": "lookup"})
+
+
 def test_turn(lab, debian, tmp_path):
     """It runs last: it gives the site a range of session addresses."""
     assert "bgplb's own WireGuard" in expose(lab, f"49152-65535/udp --to {SERVICE} --check host", code=6)

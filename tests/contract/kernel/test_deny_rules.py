@@ -159,3 +159,10 @@ async def test_advice_for_the_live_page_opens_only_the_interface_of_its_address(
     configure(site, "edge", site.run("edge", advise))
     assert (site.connect(["203.0.113.2"], [8080]), site.connect(["10.77.0.1"], [8080], host="gateway")) == (1, 0)
     assert site.run("edge", advise).strip() == ""
+
+
+@pytest.mark.parametrize(("ports", "blocked"), [("0:443", True), ("0:442", False), ("443:", True), ("444:", False)])
+async def test_open_ended_port_ranges_are_evaluated(site, ports, blocked):
+    configure(site, "edge", f"iptables -A FORWARD -d {POOL} -p tcp --dport {ports} -j DROP")
+    assert served(site)[0] == (0 if blocked else 10)
+    assert any(fault.certain for fault in await site.faults("edge")) == blocked
