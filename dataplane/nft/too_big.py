@@ -20,7 +20,7 @@ def declarations(*, edge: bool) -> Iterator[str]:
     rules = []
     for v, ip in ((4, "ip"), (6, "ip6")):
         for name in ("too_big_rate", "too_big"):
-            yield f"set {name}{v} {{ type ipv{v}_addr; size 1024; flags dynamic,timeout; timeout {REMEMBERED_S}s; }}"
+            yield f"set {name}{v} {{ typeof {ip} daddr; size 1024; flags dynamic,timeout; timeout {REMEMBERED_S}s; }}"
         pool = f"ct reply {ip} saddr" if edge else f"ct original {ip} daddr"
         record = f"update @too_big_rate{v} {{ {pool} {_REPEATED} }} update @too_big{v} {{ {pool} }}"
         rules.append(f"{_ERRORS[v]} ct protocol 17 {record}")
