@@ -164,7 +164,7 @@ def test_the_documented_command_and_the_compose_file_serve_a_client(site):
     secret = site.token.split(".")[1]
     for name in GATEWAYS:
         printed = site.enter(name, CHECK)
-        assert not any(word in printed for word in (secret, "systemctl", "journalctl", "Traceback"))
+        assert not any(word in printed for word in (secret, "PRIVATE KEY", "systemctl", "journalctl", "Traceback"))
         assert site[name].ask("grep", "-rqe", secret, VOLUME).returncode == 1
     site.enter(SERVER, "bgplb doctor --all")
 

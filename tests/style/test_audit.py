@@ -97,7 +97,7 @@ def test_dependency_audit_fails_if_pip_audit_skipped_every_package(
 ) -> None:
     """pip-audit itself calls that "no known vulnerabilities found"."""
     packages = [{"name": name, "skip_reason": "not found"} for name in ("sound", "ill")]
-    monkeypatch.setattr(audit, "ask", lambda lock, options: ({"dependencies": packages, "fixes": []}, ""))
+    monkeypatch.setattr(audit, "run_pip_audit", lambda lock, options: ({"dependencies": packages, "fixes": []}, ""))
     assert audit.main([]) == 8
     assert "not checked: the database knows none of the 2 packages" in capfd.readouterr().out
 

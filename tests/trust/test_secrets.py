@@ -83,13 +83,16 @@ manifests: ../manifests
 """None of our machines has such an address: who joins is refused, after his file was read."""
 ENROLMENT = ("etcd enroller", "node-agent enrol", "cluster enroller", "cluster remove")
 """They need a cluster, and are looked behind in `tests/kubernetes`: `test_enrolment.py` and `test_install.py`."""
-IN_PODS = tuple(f"node-agent pod {verb}" for verb in ("run", "bird", "purge", "stop-all", "await-purge", "outbound"))
-"""`run` and `purge` are looked behind in `tests/wiring/test_pod.py`; the others read no key of bgplb's."""
+IN_PODS = tuple(
+    f"node-agent pod {verb}" for verb in ("run", "bird", "purge", "stop-all", "await-purge", "outbound", "prepare")
+)
+"""`test_pod.py` and `test_pod_prepare.py` search the output of `run`, `purge` and `prepare`; the rest read no key."""
 FIREWALL = ("firewall close", "firewall open", "firewall watch")
 """They read no key, and no file but the list of added rules."""
 HOST_SETUP = (
     "init",
     "join",
+    "container",
     "backup",
     "restore",
     "renew",
@@ -100,7 +103,7 @@ HOST_SETUP = (
     "token list",
     "token revoke",
 )
-"""They change their host, so `test_init_join.py` and `test_restore.py` run them and search their output."""
+"""They change their host, so `test_init_join.py`, `test_restore.py` and `test_lab_container.py` search their output."""
 WRONG_USAGE = 2
 METRICS = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().decode())"
 

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 import trustme
+from structlog.testing import capture_logs
 
 from orchestrator.config.pod import NodeFiles
 from orchestrator.daemon.instance import InstanceError
@@ -73,3 +74,11 @@ def test_purge_finishes_on_a_read_only_etc_and_names_what_stays(box: Box) -> Non
     cleanup = container(box, node, "+net_admin", "purge")
     assert (cleanup.end(), node.state.exists()) == (0, False)
     assert len(cleanup.events("not removed: the file system is read-only")) == 1
+
+
+def test_copying_a_login_logs_no_part_of_its_key(tmp_path: Path) -> None:
+    node = NodeFiles(tmp_path)
+    key = issue(node.certificates)["etcd.key"].decode()
+    with capture_logs() as logs:
+        prepare(node)
+    assert logs and not any(line in str(logs) for line in key.splitlines())
