@@ -1,6 +1,7 @@
 """Checks tenant isolation: which hosts their datagrams reach, and that none leaves without SNAT."""
 
 import json
+import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
@@ -12,6 +13,8 @@ from bgplb_lab.topology import Role
 
 DATAGRAMS, CONTROL_DATAGRAMS, PORT = 610, 50, 7777
 """Datagrams per tenant to each forbidden address (100,000 in total) and to each internet address, and their port."""
+DRAIN_S = 0.1
+"""Lets the tunnels' queues drain after a burst. On virtual time, a sleep ends only once the kernel is idle."""
 INNER = ("100.64.0.0/18", "fd64:0:0:1::/64")
 """The default inner prefixes. Addresses are allocated from the start."""
 PRIVATE = ("ip saddr { 10.0.0.0/24, 100.64.0.0/10 } ", "ip6 saddr { fd00::/64, fd64::/16 } ")
@@ -77,7 +80,9 @@ class UpstreamCounters:
 
 
 def _send(lab: Lab, tenant: str, count: int, targets: Iterable[str]) -> int:
-    return int(lab.run_on(tenant, *lab.programs.script("intruder", str(count), str(PORT), *targets)))
+    sent = int(lab.run_on(tenant, *lab.programs.script("intruder", str(count), str(PORT), *targets)))
+    time.sleep(DRAIN_S)
+    return sent
 
 
 def _arrived(lab: Lab, name: str) -> int:
