@@ -136,8 +136,8 @@ class PortMappings(Controller):
             return
         stated = [mapping for _, pool in sorted(pools.items()) for mapping in pool.port_mappings]
         host = self._host = await self._read_host({mapping.protocol for mapping in stated})
-        now, known = self._runtime.clock.now(), self._bound_since_s
-        self._bound_since_s = {each: known.get(each, now) for each in host.listening}
+        timed = host.listening if any(map(may_be_clients, stated)) else ()
+        self._bound_since_s = {each: self._bound_since_s.get(each, self._runtime.clock.now()) for each in timed}
         self._digests, self._faults, self._active = _digests(pools), [], []
         for mapping in sorted(stated, key=lambda each: not each.address):  # one address takes precedence over all
             self._active.extend(self._usable(mapping))
