@@ -337,6 +337,22 @@ def _transient_reasons(liveness: Liveness, observations: list[GatewayObservation
     """Yield the short-lived reasons why a gateway is not ready; these alone do not remove it from failover plans."""
     if liveness.heartbeat is not Heartbeat.FRESH:
         yield NotReady.HEARTBEAT_LATE, f"heartbeat {liveness.heartbeat}"
+    yield from _probe_reasons(observations)
+
+
+def not_ready_at_edge(observation: GatewayObservation) -> dict[str, NotReady]:
+    """Return those reasons why a gateway is not ready that one edge can tell without etcd, message to code."""
+    seen = [replace(observation, family=observation.family or "all")]
+    return {message: code for code, message in (*_path_reasons(seen), *_probe_reasons(seen))}
+
+
+def _path_reasons(observations: list[GatewayObservation]) -> Iterator[tuple[NotReady, str]]:
+    if not_up := sorted({obs.reason or obs.session for obs in observations if obs.session != Session.UP}):
+        yield NotReady.SESSION_DOWN, f"session not up ({', '.join(not_up)})"
+    yield from dict.fromkeys((NotReady.IMPAIRED, message) for obs in observations for message in path_impairments(obs))
+
+
+def _probe_reasons(observations: list[GatewayObservation]) -> Iterator[tuple[NotReady, str]]:
     if failing := sorted({obs.family for obs in observations if obs.family and obs.probe == Probe.FAILING}):
         yield NotReady.PROBES_FAILING, f"{' and '.join(failing)} probes fail"
     elif any(not obs.settled for obs in observations):
@@ -354,9 +370,7 @@ def _persistent_reasons(
         yield NotReady.PRECONDITIONS, f"preconditions: {', '.join(failed) or 'not all checked'}"
     if not observations:
         yield NotReady.NO_EDGE, "no edge agent is sending heartbeats"
-    if not_up := sorted({obs.reason or obs.session for obs in observations if obs.session != Session.UP}):
-        yield NotReady.SESSION_DOWN, f"session not up ({', '.join(not_up)})"
-    yield from dict.fromkeys((NotReady.IMPAIRED, message) for obs in observations for message in path_impairments(obs))
+    yield from _path_reasons(observations)
     if lan_lost:
         yield NotReady.LAN_LOST, "cluster LAN lost"
     if drained:

@@ -10,10 +10,10 @@ from msgspec import to_builtins
 
 from fsm.fence import AcceptedCommand
 from fsm.health.availability import blocks
-from fsm.health.gateway import assess, evidence_of, path_impairments
+from fsm.health.gateway import assess, evidence_of, not_ready_at_edge
 from fsm.health.service_probe import unreachable_conditions
 from fsm.records import EdgePoolReport, EdgeReport, GatewayObservation, NodePoolReport, NodeReport
-from fsm.types import PATH_BLOCKED, Health, Heartbeat, NotReady, Probe, Session, family_of
+from fsm.types import PATH_BLOCKED, Health, Heartbeat, NotReady, family_of
 from orchestrator.agents.edge.plans import next_plans
 from orchestrator.status.document import SCHEMA, EdgeStatus, GatewayStatus, MoveStatus, PoolStatus, RawStatus
 
@@ -120,13 +120,7 @@ def _pool(name: str, state: str, owner: str | None, epoch: int, error: str) -> P
 
 
 def _gateway(name: str, observed: GatewayObservation, owned_pools: Sequence[str]) -> GatewayStatus:
-    not_ready: dict[str, NotReady] = {}
-    if observed.session != Session.UP:
-        not_ready[f"session not up ({observed.reason or observed.session})"] = NotReady.SESSION_DOWN
-    if observed.probe != Probe.PASSING:
-        code = NotReady.PROBES_FAILING if observed.probe == Probe.FAILING else NotReady.PROBES_SETTLING
-        not_ready[f"probe {observed.probe}"] = code
-    not_ready |= dict.fromkeys(path_impairments(observed), NotReady.IMPAIRED)
+    not_ready = not_ready_at_edge(observed)
     return {
         "name": name,
         "group": None,

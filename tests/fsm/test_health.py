@@ -7,6 +7,7 @@ import pytest
 from fsm.health.gateway import GatewayView, HealthSnapshot, Liveness, assess, assess_gateway, combine, lan_is_lost
 from fsm.records import AgentRecord, EdgeReport, GatewayDrain, GatewayObservation, NodeReport, Precondition
 from fsm.types import PROBE_UNFIT_AFTER, Health, Heartbeat, Probe, Session
+from orchestrator.agents.local_status import edge_status
 from tests.fsm.world import ModelWorld
 
 J = Health
@@ -164,6 +165,18 @@ def test_unready_gateway_gives_the_reason(of: HealthSnapshot, reason: str) -> No
     view = gw_a(of)
     assert not view.ready and reason in view.not_ready
     assert assess_gateway("gw-b", GROUP, of).ready or "edge" in reason
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{}, {"session": "down"}, {"settled": False}, {"probe": "doubtful"}, {"probe": "failing", "family": "IPv6"}],
+    ids=str,
+)
+def test_an_edge_without_etcd_gives_the_leaders_reasons(change) -> None:
+    reports = edge_reports_with(**change)
+    local = edge_status("edge-1", reports["edge-1"], {}, {}, [])["gateways"][0]
+    view = gw_a(world(edge_reports=reports))
+    assert (local["ready"], local["not_ready"]) == (view.ready, list(view.not_ready))
 
 
 PASSES = ("heartbeat stale", "probes not settled")

@@ -136,7 +136,7 @@ IMPORTS: dict[str, str] = {
     "orchestrator.agents.edge.tcp_probe": "fsm.records:AgentBase",
     "orchestrator.agents.edge.tunnels": "fsm.records:AgentBase orchestrator.agents.edge.steering:Lane orchestrator.agents.problems:brief",
     "orchestrator.agents.groups": "fsm.records:AgentBase",
-    "orchestrator.agents.local_status": "fsm.fence:Accepted fsm.health.gateway:judge,lacking fsm.records:Condition,GatewayWitness fsm.types:Judgement",
+    "orchestrator.agents.local_status": "fsm.fence:Accepted fsm.health.gateway:judge,lacking,path_impairments fsm.records:Condition,GatewayWitness fsm.types:Judgement,Probe,Session",
     "orchestrator.agents.metrics": "dataplane.conntrack.control:Status orchestrator.agents.node.egress_state:MOST_PORTS orchestrator.agents.readings:measured",
     "orchestrator.agents.node": "dataplane.host.sysctl:IPV6_FORWARDING dataplane.probe.lan:Reach fsm.keys:DesiredPlace fsm.records:AgentBase,TUNNEL_KNOWN orchestrator.agents.controller:BirdPart,Duty,Wanted orchestrator.agents.edge.orphans:Untold orchestrator.agents.node.egress_state:Outside orchestrator.agents.node.foreign_rules:ForeignRules orchestrator.agents.node.self_fencing:Permit orchestrator.agents.node.tunnel_reset:Reviver orchestrator.agents.persistence:Kept orchestrator.agents.problems:ON_DISK,brief orchestrator.agents.runtime:Shell orchestrator.agents.validation:sound_pools",
     "orchestrator.agents.node.announcer": "orchestrator.agents.bursts:pause_after_s orchestrator.agents.node.state:MOST_WITH_OWN_PROTOCOLS orchestrator.agents.problems:brief orchestrator.agents.runtime:Shell",
