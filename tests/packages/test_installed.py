@@ -93,6 +93,19 @@ def test_the_pages_that_messages_cite_are_installed(machine: SystemdMachine) -> 
     machine.run("ls", *(f"/usr/share/doc/bgplb/{page}" for page in cited))
 
 
+def test_bird_idles_until_it_is_configured_and_a_restart_keeps_its_configuration(machine: SystemdMachine) -> None:
+    def restart(router_id: str) -> None:
+        machine.run("systemctl", "restart", "bgplb-bird")
+        status = "birdc", "-s", "/run/bgplb/bird.ctl", "show", "status"
+        machine.wait(lambda: f"Router ID is {router_id}" in machine.ask(*status).stdout, "BIRD")
+        assert machine.property("bgplb-bird", "NRestarts") == "0"
+
+    restart("127.0.0.1")
+    machine.write("/run/bgplb/bird/bird.conf", "router id 192.0.2.1; protocol device {}", 0o640)
+    restart("192.0.2.1")
+    assert machine.run("stat", "--format=%a", "/run/bgplb/bird", "/run/bgplb/bird/bird.conf").split() == ["755", "640"]
+
+
 def test_package_upgrade_does_not_restart_a_running_agent_and_prints_the_restart_command(
     machine: SystemdMachine,
 ) -> None:

@@ -80,6 +80,8 @@ def test_reboot_sends_no_message_and_is_in_the_history(site, clean):
     site.power_on(SERVER)
     site.wait_until_quiet()
     assert (site.titles(), site.owner()) == ([], owner)
+    assert site[SERVER].property("bgplb-bird", "NRestarts") == "0"
+    assert "bird.ctl is unreachable" not in site[SERVER].journal("bgplb-edge-agent")
     assert "server down" in site.enter(SERVER, "bgplb history")
     (downtime,) = (each for each in site.downtimes() if each not in before)
     assert downtime["duration_ms"] >= DOWN_S * 1000

@@ -86,8 +86,8 @@ def test_systemd_units_are_ordered_to_stop_before_their_dependencies(role: str, 
     assert {"network.target", *needed.split()} <= set(after)
 
 
-def test_unconfigured_bird_does_not_fail_its_units_start() -> None:
-    """It ends at once until the agent has written one; any type but this may make that the end of the start's job."""
+def test_a_rejected_bird_configuration_does_not_fail_the_units_start() -> None:
+    """BIRD then exits at once, which may fail the start job of any other type."""
     assert setting((FOLDER / "bgplb-bird.service").read_text(), "Type") == ["simple"]
 
 
