@@ -13,6 +13,8 @@ from orchestrator.cli.setup.common import reporting
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import ExitCode
 from orchestrator.daemon.clock import BootClock
+from orchestrator.intent.limits import MAX_POOLS
+from orchestrator.leader.transactions import MAX_HISTORY_ENTRIES
 from orchestrator.pki.folder import Folder
 from orchestrator.pki.keys import new_key
 from orchestrator.site.backup.archive import EtcdContent, unpack
@@ -112,6 +114,19 @@ def test_restored_backup_round_trips_through_a_new_backup(etc):
     assert {token.revoked for token in records.tokens.values()} == {True}
     assert len(records.gateways) == 2
     assert records.etcd_users().items() <= again.etcd.users.items()
+
+
+@pytest.mark.chaos
+@pytest.mark.timeout(1200)
+def test_the_largest_site_with_full_histories_is_restored_and_backed_up(etc):
+    sample = "expose-203-0-113-10-tcp-443"
+    keys = {key: value for key, value in SAMPLE.etcd.keys.items() if sample in key}
+    entry = keys[KEYS.history("pool", sample, 10)]
+    keys |= {KEYS.history("pool", sample, seq + 1): entry for seq in range(MAX_HISTORY_ENTRIES)}
+    many = {key.replace(sample, f"pool-{n}"): value for n in range(MAX_POOLS - 1) for key, value in keys.items()}
+    load(etc, replace(SAMPLE, etcd=EtcdContent(SAMPLE.etcd.keys | many, SAMPLE.etcd.users)))
+    again = back_up(etc)[0].etcd.keys
+    assert next((key for key, value in many.items() if again.get(key) != value), None) is None
 
 
 def test_interrupted_restore_is_completed_and_a_complete_one_is_kept(etc, monkeypatch):
