@@ -107,7 +107,7 @@ AREAS = {
     "container": _labs("container"),
     "restore": _files("packages", "restore"),
     "reboot": _files("packages", "reboot"),
-    "upgrades": _labs("upgrade"),
+    "upgrades": (*_labs("upgrade"), *_files("packages", "upgrade")),
     "releases": _folders("compat"),
     "tooling": (*_folders("docs style"), *_labs("cli demos evidence itself rivals soak tutorial")),
 }

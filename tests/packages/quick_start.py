@@ -3,6 +3,7 @@
 import json
 import re
 import time
+from pathlib import Path
 from typing import Any
 
 from tests.docs.pages import read_page
@@ -29,8 +30,9 @@ class QuickStart(HomeSite):
 
     join = ""
 
-    def install_packages(self) -> None:
-        built = packages()[0].parent
+    def install_packages(self, folder: Path | None = None) -> None:
+        """Install the packages that `make packages` wrote to `folder`, by default this checkout's."""
+        built = folder or packages()[0].parent
 
         def install(host: SystemdMachine) -> None:
             kind = "gateway" if host.name in GATEWAYS else "server"

@@ -1,0 +1,98 @@
+"""A site that the latest release installed from its packages is upgraded to these. The tests run in order."""
+
+import subprocess
+import time
+
+import pytest
+import yaml
+
+from fsm.pool.affinity import REJOIN_AFTER_S
+from orchestrator.version import build_version
+from tests.compat.releases import PREVIOUS, RELEASES, REPOSITORY, unpack
+from tests.packages.built import build
+from tests.packages.home_site import GATEWAYS, SERVER, SERVICE
+from tests.packages.quick_start import COMMANDS, QuickStart
+
+pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+
+PORTS = 443, 8443
+
+
+def released_packages(folder):
+    """Build the release's packages, and return their folder. The build takes its version from git."""
+    unpack(PREVIOUS, folder)
+    for command in (["init"], ["fetch", str(REPOSITORY)], ["reset", RELEASES.get(PREVIOUS, PREVIOUS)]):
+        subprocess.run(["git", "-C", str(folder), *command, "--quiet"], check=True)
+    return build(folder)[0].parent
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    """Two ports of one backend, on different gateways."""
+    released = released_packages(tmp_path_factory.mktemp("release"))
+    with QuickStart(tmp_path_factory.mktemp("upgrade")) as site:
+        site.install_packages(released)
+        site.play([*COMMANDS[:-1], (SERVER, f"bgplb expose {PORTS[1]}/tcp --to {SERVICE}:443")])
+        site.wait_healthy()
+        if len(sources(site)) == 1:
+            site.enter(SERVER, f"bgplb pool drain expose-tcp-{PORTS[1]} --reason split")
+            site.wait_healthy()
+        assert len(sources(site)) == 2
+        yield site
+
+
+def sources(site):
+    """The addresses at which the backend sees the client. Every port must answer."""
+    answers = [site.fetch(port) for port in PORTS]
+    assert all(answers), site.diagnosis()
+    return {source for _, source in answers}
+
+
+def last_moves(site):
+    return [(pool["owner"], pool["last_move"]["epoch"]) for pool in site.status()["pools"]]
+
+
+def test_upgrading_the_server_moves_no_pool_and_notes_the_split(site):
+    before = last_moves(site)
+    site.in_parallel(lambda host: host.type("rm /root/*/*.deb"))
+    site.install_packages()
+    assert build_version() in site.enter(SERVER, "bgplb version")
+    for unit in ("bgplb-orchestrator", "bgplb-edge-agent"):
+        site.enter(SERVER, f"systemctl restart {unit}")
+        site.wait_healthy()
+    deadline = time.monotonic() + REJOIN_AFTER_S + 10
+    while time.monotonic() < deadline:
+        assert len(sources(site)) == 2
+        time.sleep(0.5)
+    assert last_moves(site) == before
+    assert "use different gateways" in site.enter(SERVER, "bgplb status")
+
+
+def test_upgrading_the_gateways_ends_the_split_and_keeps_the_mtu(site):
+    for name in GATEWAYS:
+        site.enter(name, "systemctl restart bgplb-node-agent")
+        site.wait_healthy()
+        assert len(sources(site)) == 1
+        assert "mtu 1280" in site[name].run("ip", "link", "show", "bgplb-e0")
+    for name in site.hosts:
+        site.enter(name, "bgplb doctor")
+
+
+def test_setting_max_mtu_raises_the_mtu_and_moves_no_pool(site):
+    before, path = last_moves(site), "/etc/bgplb/manifests/gateways.yaml"
+    group = yaml.safe_load(site[SERVER].read(path))
+    group["spec"].setdefault("tunnel", {})["maxMtu"] = 1380
+    site[SERVER].write(path, yaml.safe_dump(group))
+    site.wait(lambda: sources(site) and site.status()["edges"][0].get("path_mtu") == 1380, "the larger MTU")
+    site.wait_healthy()
+    assert last_moves(site) == before
+
+
+def test_both_ports_fail_over_and_the_gateway_returns_after_a_boot(site):
+    before = sources(site)
+    site.power_off(owner := site.owner())
+    site.wait(lambda: all(map(site.fetch, PORTS)), "the failover")
+    assert len(sources(site) - before) == 1
+    site.power_on(owner)
+    site.wait_healthy()
+    assert site[owner].property("bgplb-bird", "NRestarts") == "0"
