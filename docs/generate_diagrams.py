@@ -1,4 +1,4 @@
-"""Write the drawings and the table of the pool's machine into docs/: `python docs/generate_diagrams.py`.
+"""Write the drawings of the state machines into docs/: `python docs/generate_diagrams.py`.
 
 The SVG is made here, with places and bends given as data: the same bytes on every machine, and no program needed. A
 state without a place is an error; an arrow without a bend is drawn straight, so that a new row shows up at once.
@@ -13,7 +13,7 @@ from math import hypot
 from pathlib import Path
 from typing import Any
 
-from fsm.diagram import arrows, dot, markdown_table, mermaid, ordered_arrows
+from fsm.diagram import arrows, dot, mermaid, ordered_arrows
 from fsm.policy.table import POLICY
 from fsm.policy.table import PolicyState as P
 from fsm.pool.events import PoolEvent as E
@@ -336,11 +336,9 @@ def generated() -> dict[Path, str]:
         DOCS / "diagrams" / "pool.dot": dot(POOL),
         DOCS / "diagrams" / "pool.svg": svg(POOL, POOL_LAYOUT),
         DOCS / "diagrams" / "failover.svg": failover(),
-        DOCS / "reference" / "pool-table.md": markdown_table(POOL),
         DOCS / "diagrams" / "egress-policy.mmd": mermaid(POLICY),
         DOCS / "diagrams" / "egress-policy.dot": dot(POLICY),
         DOCS / "diagrams" / "egress-policy.svg": policy_overview(),
-        DOCS / "reference" / "egress-policy-table.md": markdown_table(POLICY),
     }
 
 

@@ -50,7 +50,14 @@ LABELS = {
 
 def generated() -> dict[Path, str]:
     """The generated file with the text that it must have."""
-    return {FILE: HEAD + "".join(_section(daemon, found) for daemon, found in families().items())}
+    sections = families()
+    node_rows = {_row(metric) for metric in sections["Node agent"]}
+    shared = [metric for metric in sections["Edge agent"] if _row(metric) in node_rows]
+    names = {metric.name for metric in shared}
+    sections["Both agents"] = shared
+    for agent in ("Edge agent", "Node agent"):
+        sections[agent] = [metric for metric in sections.pop(agent) if metric.name not in names]
+    return {FILE: HEAD + "".join(_section(daemon, found) for daemon, found in sections.items())}
 
 
 def _section(daemon: str, found: Iterable[Metric]) -> str:

@@ -13,12 +13,12 @@ from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.problems import allowed_values, inner_models
-from orchestrator.config.sections import AgentConfig, DaemonConfig
+from orchestrator.config.sections import NAME_RULE, NODE_NAME_RULE, AgentConfig, DaemonConfig
 from orchestrator.intent.egress import NetworkEgressPolicyManifestSpec, NetworkGatewayManifestSpec
 from orchestrator.intent.groups import EdgeGatewayManifestSpec
 from orchestrator.intent.manifests import KINDS as WRITTEN_BY_PEOPLE
 from orchestrator.intent.outputs import StatedCondition
-from orchestrator.intent.pools import EIPPoolSpec
+from orchestrator.intent.pools import EIPPoolSpec, LabelSelector
 from orchestrator.kube.crds import KINDS
 from orchestrator.site.description import Site
 
@@ -31,26 +31,35 @@ WITHOUT_KUBERNETES = {
     "avoidBuggyIPs": "Accepted, without effect outside Kubernetes",
     "nodeSelector": "Refused outside Kubernetes",
     "advertiseWhenEmpty": "Without effect outside Kubernetes: the pool is always announced",
-    "serviceAllocation": "Accepted, without effect outside Kubernetes",
+    "serviceAllocation": "All of `serviceAllocation` is accepted, without effect outside Kubernetes",
 }
 """Fields that a folder of manifests may have, and that only a cluster goes by."""
+
+TYPES = {
+    NAME_RULE: "a [DNS label](manifests.md#names)",
+    NODE_NAME_RULE: "a [node name](manifests.md#names)",
+    "label selectors": "[label selectors](manifests.md#label-selectors)",
+}
+"""Descriptions of values that many fields share, each with the link that replaces it."""
+
+NAMES = f"""
+## Names
+
+- Most names, including `metadata.name`, must be {NAME_RULE}.
+- A gateway or compute node has {NODE_NAME_RULE}.
+"""
 
 MANIFESTS = """# Manifests
 
 Generated from the models (`make docs`); do not edit.
 
 You describe pools and gateways in a folder of manifests. Every orchestrator needs the same folder (`manifests` in its
-configuration, or `bgplb orchestrator --manifests DIR`). The leader applies it.
+configuration, or `bgplb orchestrator --manifests DIR`). The leader applies it. [Input files](../input.md) says which
+files are read, how to check them, and [what deletes an object](../input.md#what-deletes-a-pool).
 
-- Orchestrators read the `*.yaml`, `*.yml` and `*.json` files directly in the folder. A file may hold several objects.
-  [input.md](../input.md) lists the accepted forms, the skipped files and the rules for deletion.
 - A change takes effect 200 ms after the last edit, and **as a whole or not at all**: with one error anywhere, the last
-  good state stays in force, and `bgplb status` names every error. An empty folder deletes nothing.
+  good state stays in force, and `bgplb status` names every error.
 - If you move a prefix from a deleted pool to another one, the other pool gets it once the deletion has finished.
-- To delete an object, remove it from the folders while a leader runs. If no leader saw the removal, the object stays,
-  with the condition `IntentMissing`; `bgplb manifests apply DIR --prune` deletes it.
-- `bgplb manifests check DIR` applies the same rules and changes nothing.
-- bgplb writes `TunnelPeer` and `RouteAdvertisement` itself, in Kubernetes. In the folder they are an error.
 
 Further rules:
 
@@ -58,7 +67,7 @@ Further rules:
 - `gatewayRef` must name an EdgeGateway of the folder.
 - An edge or a gateway must belong to one EdgeGateway only.
 - A pool with `failover: PerEdge` must have no `sessionAddresses`, and no NetworkGateway may refer to it.
-- A pool's prefixes must be within the `aggregate` of their IP version.
+- A pool's prefixes must be within the aggregate of their IP version.
 - There must not be more gateways than addresses in the probe range.
 - The detection time of the `profile` must be below the orchestrator's `lease.ttl_ms`.
 
@@ -83,39 +92,13 @@ metadata:
   name: external-ip-pool-1
 spec:
   aggregate: 192.0.2.0/24
-  addresses: [192.0.2.0/26]
+  aggregateIPv6: 2001:db8::/32
+  addresses: [192.0.2.0/26, "2001:db8:2::/64"]
   gatewayRef: edge-gateway
 ```
 
-A pool may have IPv4 and IPv6 prefixes; they move together. The IPv6 ones must be within `aggregateIPv6`. With the first
-IPv6 prefix, the tunnels get IPv6 addresses, and the agents turn IPv6 forwarding on.
-
-```yaml
-apiVersion: networking.example.net/v1alpha1
-kind: EdgeGateway
-metadata:
-  name: both
-spec:
-  edges:
-    - name: edge-2
-      endpoint: 2001:db8:113::1
-      asn: 64512
-  gateways: [gw-c, gw-d]
-  gatewayASN: 64513
----
-apiVersion: networking.example.net/v1alpha1
-kind: EIPPool
-metadata:
-  name: external-ip-pool-2
-spec:
-  aggregate: 198.51.100.0/24
-  aggregateIPv6: 2001:db8::/32
-  addresses: [198.51.100.64/26, "2001:db8:2::/64"]
-  gatewayRef: both
-```
-
-`apiVersion` is `networking.example.net/v1alpha1`, or has the group of your own definitions. `metadata.name` must be a
-DNS label.
+A pool may have IPv4 prefixes, IPv6 prefixes or both. With the first IPv6 prefix, the tunnels get IPv6 addresses, and
+the agents turn IPv6 forwarding on. `apiVersion` may also have the group of your own definitions.
 """
 
 API = """# Objects in Kubernetes
@@ -153,7 +136,8 @@ condition `networking.example.net/Waiting`.
 
 ## Conditions
 
-Every `status` has `conditions`; `kubectl wait --for=condition=Ready eip/NAME` waits for one.
+Every `status` has `conditions`; `kubectl wait --for=condition=Ready eip/NAME` waits for one. The kinds that you
+write also have `status.observedGeneration`, the generation of `spec` that the status describes.
 
 """
 
@@ -174,13 +158,11 @@ file.
 RELATIONS = """
 ## Relations
 
-- `lease.renew_every_ms` must be at most a third of `lease.ttl_ms`.
-- `lease.stale_after_ms` must be less than `lease.ttl_ms`, and at least twice `lease.heartbeat_every_ms`.
 - With `onStoreLoss: withdraw`, `lease.ttl_ms` of the gateways must be at least 6000; start with 10000, and restart the
   agent. A gateway with less is not ready ([Loss of the store](../architecture.md#loss-of-the-store)).
 - `etcd.cert` needs `etcd.key`, and `etcd.username` needs `etcd.password_file`.
 - The endpoints must all be `http://` or all `https://`; with `ca` or `cert` they must be `https://`.
-- All routing tables must differ from each other and from the kernel's own. `tables.first` takes 65 numbers in a row.
+- The routing tables, including all 65 from `tables.first`, must differ from each other and from the kernel's own.
 """
 
 
@@ -196,6 +178,7 @@ def manifests() -> str:
     for kind, model in specs.items():
         parts.append(f"\n## {kind}: `spec`\n\n")
         parts.append(_table(_rows(model, "")))
+    parts += ["\n## Label selectors\n\n", _table(_rows(LabelSelector, "")), NAMES]
     return "".join(parts)
 
 
@@ -210,7 +193,8 @@ def api() -> str:
         if kind.name in WRITTEN_BY_PEOPLE:
             parts.append(f"`spec` is the same as in the [manifests](manifests.md#{kind.name.lower()}-spec).\n")
         spec = [] if kind.name in WRITTEN_BY_PEOPLE else _rows(kind.spec, "spec.")
-        status = [row for row in _rows(kind.status, "status.") if not row[0].startswith("status.conditions")]
+        shared = ("status.conditions", "status.observedGeneration")
+        status = [row for row in _rows(kind.status, "status.") if not row[0].startswith(shared)]
         parts.append("\n" + _table([*spec, *status]))
     return "".join(parts)
 
@@ -222,7 +206,11 @@ def configuration() -> str:
         ("All daemons", "In the files of the three daemons.", list(_rows(DaemonConfig, ""))),
         ("Orchestrator", "`orchestrator.yaml`", _own(OrchestratorConfig)),
         ("Both agents", "`edge-agent.yaml` and `node-agent.yaml`", _own(AgentConfig)),
-        ("Node agent", "`node-agent.yaml`", _own(NodeAgentConfig, AgentConfig)),
+        (
+            "Node agent",
+            f"`node-agent.yaml`. Its `name` is {TYPES[NODE_NAME_RULE]}.",
+            _own(NodeAgentConfig, AgentConfig),
+        ),
         ("Edge agent", "`edge-agent.yaml`", _own(EdgeAgentConfig, AgentConfig)),
         (
             "Command line",
@@ -256,7 +244,7 @@ def _rows(model: type[BaseModel], prefix: str) -> Iterator[Row]:
             yield from _rows(inner[0], f"{path}.")
             continue
         yield path, f"{field.description}.", allowed_values(field), _default(path, field)
-        if inner:
+        if inner and inner[0] is not LabelSelector:
             yield from _rows(inner[0], f"{path}[].")
 
 
@@ -278,19 +266,20 @@ def _default(path: str, field: FieldInfo) -> str:
     return f"`{text.removesuffix(chr(10)).removesuffix(chr(10) + '...')}`"
 
 
-def _note(path: str) -> str:
-    for field, note in WITHOUT_KUBERNETES.items():
-        if path == field or path.startswith(f"{field}."):
-            return f" *{note}.*"
-    return ""
-
-
 def _table(rows: Iterable[Row]) -> str:
     lines = ["| field | meaning | allowed | default |", "| --- | --- | --- | --- |"]
+    notes = dict(WITHOUT_KUBERNETES)
     for path, meaning, allowed, default in rows:
-        cells = (f"`{path}`", meaning + _note(path), allowed, default)
+        note = notes.pop(path.partition(".")[0], "")  # only in a section's first row
+        cells = (f"`{path}`", f"{meaning} *{note}.*" if note else meaning, _linked(allowed), default)
         lines.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
     return "\n".join(lines) + "\n"
+
+
+def _linked(allowed: str) -> str:
+    for description, link in TYPES.items():
+        allowed = allowed.replace(description, link)
+    return allowed
 
 
 def generated() -> dict[Path, str]:

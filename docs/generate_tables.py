@@ -1,0 +1,99 @@
+"""Write the pages of the transition tables: `python docs/generate_tables.py`.
+
+They have the content of `bgplb fsm table`, with rows merged where only the state differs.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
+from pathlib import Path
+from typing import Any
+
+from fsm.policy.table import POLICY
+from fsm.pool.table import POOL
+from fsm.table import Row, Table
+
+REFERENCE = Path(__file__).resolve().parent / "reference"
+
+PAGE = """# The {name} table
+
+Generated from the code (`make docs`); do not edit. `bgplb fsm table --kind {name}` prints every row in full.
+
+## States
+
+{states}
+## Rows
+
+The first row whose guard holds is taken.
+
+{rows}
+## Ignored, and why
+
+{ignored}"""
+
+
+def page(table: Table[Any]) -> str:
+    """The states of `table`, its transitions in match order, and its ignored events."""
+    ignored = ((_names(ignore.events), _states(table, ignore.states), ignore.reason) for ignore in table.ignores)
+    return PAGE.format(
+        name=table.name,
+        states=_state_table(table),
+        rows=_markdown(("event", "in", "leads to", "if", "acts", "why"), _transitions(table)),
+        ignored=_markdown(("events", "in", "reason"), ignored),
+    )
+
+
+def _state_table(table: Table[Any]) -> str:
+    states = table.states.values()
+    if all(state.deadline_ms is None for state in states):
+        rows = ((f"`{state.name}`", state.description) for state in states)
+        return "No state has a deadline.\n\n" + _markdown(("state", "meaning"), rows)
+    timed = ((f"`{state.name}`", state.description, _seconds(state.deadline_ms)) for state in states)
+    return _markdown(("state", "meaning", "deadline"), timed)
+
+
+def _seconds(duration_ms: int | None) -> str:
+    return "none" if duration_ms is None else f"{duration_ms / 1000:g} s"
+
+
+def _transitions(table: Table[Any]) -> Iterator[Sequence[str]]:
+    # Only neighbours are merged, because the order of the rows decides which one matches.
+    for (event, *outcome), rows in groupby(table.rows, _cells_without_sources):
+        yield event, _states(table, [source for row in rows for source in row.sources]), *outcome
+
+
+def _cells_without_sources(row: Row[Any]) -> tuple[str, ...]:
+    dest = "no change" if row.sources == (row.dest,) else f"`{row.dest}`"
+    guard = row.guard.__name__ if row.guard else ""
+    actions = ", then ".join(action.__name__ for action in row.actions)
+    return f"`{row.event}`", dest, guard.replace("_", " "), actions.replace("_", " "), row.reason
+
+
+def _states(table: Table[Any], states: Sequence[str]) -> str:
+    """Name the states, or the exceptions if those are at most half as many."""
+    others = [name for name in table.states if name not in states]
+    if not others:
+        return "all"
+    return f"all except {_names(others)}" if 2 * len(others) <= len(states) else _names(states)
+
+
+def _names(names: Iterable[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)
+
+
+def _markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    return "".join(f"| {' | '.join(cells)} |\n" for cells in (head, ["---"] * len(head), *rows))
+
+
+def generated() -> dict[Path, str]:
+    """Each generated file with the text that it must have."""
+    return {REFERENCE / f"{table.name}-table.md": page(table) for table in (POOL, POLICY)}
+
+
+def main() -> None:
+    """Write them."""
+    for path, text in generated().items():
+        path.write_text(text, encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()
