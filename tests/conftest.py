@@ -1,4 +1,4 @@
-"""What all tests share: the order of the tiers, what a tier needs, and cleaning up after a run that was killed."""
+"""Shared pytest hooks: the order and requirements of the tiers, and cleanup after a killed run."""
 
 import asyncio
 import functools
@@ -62,7 +62,7 @@ ON_DEMAND = ("chaos", "vm", "containers", "benchmark")
 # A hung lab or system test must end the run with a traceback. Beside other workers, one may take minutes.
 LAB_TIMEOUT_S = 600
 NAMESPACES = Path("/run/netns")
-# Where compiled files may not be kept, each of the hundreds of processes that tests start compiles all anew.
+# Without a bytecode cache, each of the hundreds of processes that tests start would recompile everything.
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 # This run has read its options. Tests that start pytest themselves must not pass them on.
@@ -85,7 +85,7 @@ def rank_of(tier: str) -> tuple[int, int, str]:
     return group, known.index(tier) if tier in known else len(known), tier
 
 
-# How long an example takes says something of the machine and its other work, and nothing of what is tested.
+# An example's duration reflects the host's load, not the code under test.
 settings.register_profile("bgplb", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 # `make check` tries a fifth of the examples that `make test` does, where a test does not say how many it needs.
 settings.register_profile("bgplb-check", settings.get_profile("bgplb"), max_examples=20)
@@ -119,12 +119,12 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """With `-n auto` two for each processor, since most tests wait more than they work; one with `-n logical`."""
+    """Use two workers per CPU for `-n auto`, since most tests mainly wait, and one for `-n logical`."""
     return (os.cpu_count() or 1) * (1 if config.option.numprocesses == "logical" else 2)
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> TierScheduler:
-    """With `-n`: who runs what, and when."""
+    """Use the tier scheduler for parallel runs."""
     return TierScheduler(config, log)
 
 
@@ -135,7 +135,7 @@ def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEv
 
 @pytest.hookimpl(wrapper=True)
 def pytest_timeout_set_timer(item: pytest.Item) -> Generator[None, object, object]:
-    """End a test that hangs by SystemExit: of what a signal's handler raises, uvloop passes on little else."""
+    """End a hung test with SystemExit, one of the few exceptions that uvloop propagates from a signal handler."""
     done = yield
     fail = signal.getsignal(signal.SIGALRM)
     assert callable(fail), f"{item.nodeid}: pytest-timeout set no handler"
@@ -152,12 +152,12 @@ def pytest_timeout_set_timer(item: pytest.Item) -> Generator[None, object, objec
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:
-    """Remove what a test of this very run left behind in spite of its fixtures; also of workers that were ended."""
+    """Remove what this run's tests leaked, including the leftovers of killed workers."""
     sweep_namespaces(own=True)
 
 
 def sweep_namespaces(own: bool = False) -> list[str]:
-    """Delete namespaces of test runs that live no more (and, with `own`, of this one). Returns their names."""
+    """Delete the namespaces of dead test runs (and, with `own`, of this one), and return their names."""
     swept = []
     for path in sorted(NAMESPACES.glob("bgplb-t*")) if os.geteuid() == 0 else []:
         match = TEST_NAMESPACE.match(path.name)
@@ -249,7 +249,7 @@ def lab_programs() -> Iterator[None]:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Order the tiers, and give labs and system tests their time."""
+    """Order the tests by tier, and set the timeouts of lab and system tests."""
     early = SCHEDULED_EARLY if hasattr(config, "workerinput") else ()
     items.sort(
         key=lambda item: (
@@ -265,7 +265,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 class TierHeadings:
-    """Prints a line when a tier begins, so that a long run says where it is; with `-n` several may go on."""
+    """Prints a heading when a tier begins, to show progress. With `-n`, tiers may overlap."""
 
     def __init__(self, reporter: pytest.TerminalReporter) -> None:
         self.reporter = reporter

@@ -12,7 +12,7 @@ LAB = ("lab", "verify")
 
 
 def command_paths(command: Any, path: tuple[str, ...] = ()) -> Iterator[str]:
-    """Every command that does something, by its words; also a group that is a command itself, as the agents are."""
+    """The words of every runnable command, including groups that are commands themselves, such as the agents."""
     context = type(command).context_class(command)
     names = command.list_commands(context) if hasattr(command, "list_commands") else []
     for name in names:

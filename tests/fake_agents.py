@@ -20,7 +20,7 @@ UNREACHABLE = GatewayObservation("down", "failing", PROBE_UNFIT_AFTER)
 
 @dataclass
 class FakeGateway:
-    """A gateway: what works of it, and what its agent has done."""
+    """A gateway's faults, and the state that its agent has applied."""
 
     name: str
     powered: bool = True
@@ -40,9 +40,9 @@ class FakeGateway:
     service: str = "passing"
     """The result of every health check that it runs."""
     commands: dict[str, NodePool] = field(default_factory=dict)
-    """What it carries out, by pool."""
+    """The applied command of each pool."""
     announcing: set[str] = field(default_factory=set)
-    """Pools that edges hear of it."""
+    """The pools that it announces to the edges."""
 
     @property
     def alive(self) -> bool:
@@ -58,7 +58,7 @@ class FakeGateway:
             self.apply_pool(pool, commands.get(pool))
 
     def apply_pool(self, pool: str, command: NodePool | None) -> None:
-        """Do this with one pool; None: nothing any more."""
+        """Apply one pool's command. None removes the pool."""
         if command is None:
             self.commands.pop(pool, None)
         else:
@@ -101,26 +101,26 @@ class FakeEdge:
     moves_in_one_step: bool = True
     """It withdraws and installs in one go."""
     stuck: bool = False
-    """Its agent lives and reports, but the kernel refuses what it asks."""
+    """If true, the agent runs and reports, but the kernel rejects its changes."""
     failed: set[str] = field(default_factory=set)
-    """Pools for which it did so when they were last turned."""
+    """The pools whose last route change the kernel rejected."""
     foreign_prefixes: set[str] = field(default_factory=set)
     """Prefixes for which the kernel has somebody else's route: nothing can be confirmed for them."""
     first_revision: int = 0
-    """It came without a past when the store stood there: what was written before is not meant for it."""
+    """The store revision at which the edge registered without state. It ignores older commands."""
     cut_off: set[str] = field(default_factory=set)
     """Gateways to which its own link is cut; others may reach them."""
     healed_s: dict[str, float] = field(default_factory=dict)
     fence: FenceState = field(default_factory=FenceState)
     routes: dict[str, str | None] = field(default_factory=dict)
     executed: list[int] = field(default_factory=list)
-    """Numbers of the plans that it carried out."""
+    """The epochs of the executed plans."""
     refused: dict[str, Refusal] = field(default_factory=dict)
-    """Pools whose newest order the fence did not let pass."""
+    """The pools whose newest command the fence rejected."""
     refusals: list[Refusal] = field(default_factory=list)
-    """Each of them once."""
+    """All refusals, without duplicates."""
     outage_began_s: dict[str, float] = field(default_factory=dict)
-    """When a pool turned away from a gateway that did not answer, until the next one does."""
+    """When each pool left an unresponsive gateway. The entry remains until the new owner responds."""
     outage_ms: dict[str, float | None] = field(default_factory=dict)
 
     def observe(self, gateways: Iterable[FakeGateway], now_s: float) -> dict[str, GatewayObservation]:
@@ -133,12 +133,12 @@ class FakeEdge:
         observed = gateway.observation(now_s)
         return replace(observed, settled=observed.settled and now_s >= self.healed_s.get(gateway.name, 0.0) + SETTLE_S)
 
-    # ---- orders ----------------------------------------------------------------------------------------------------
+    # ---- commands --------------------------------------------------------------------------------------------------
 
     def apply(
         self, commands: Mapping[str, tuple[EdgePool, int]], observed: Mapping[str, GatewayObservation], now_s: float
     ) -> list[str]:
-        """Take these orders, each with the revision that it was written at; answers the pools that it acted for."""
+        """Apply these commands, each with its store revision, and return the pools that were acted on."""
         applicable = {p: order for p, order in commands.items() if self.fence.floor or order[1] > self.first_revision}
         self.fence, refused = accept_all(self.fence, [(pool, *order) for pool, order in applicable.items()])
         for pool in applicable:
@@ -152,7 +152,7 @@ class FakeEdge:
         return [pool for pool in applicable if pool not in self.refused]
 
     def execute_plans(self, observed: Mapping[str, GatewayObservation], now_s: float) -> list[str]:
-        """Carry out what plans say, one after the other, as long as an owner is dead and a target answers."""
+        """Execute plans in order for as long as an owner is dead and a target responds."""
         acted: list[str] = []
         while due := due_plans(self.fence.pools, observed):
             self.fence, reasons = execute_plans(self.fence, due, observed)
@@ -169,7 +169,7 @@ class FakeEdge:
         self.fence = remove_pools(self.fence, *gone)
 
     def _switch_route(self, pool: str, observed: Mapping[str, GatewayObservation], now_s: float) -> None:
-        """Make the kernel what the fence accepted last. From a gateway that does not answer there is an outage."""
+        """Route the pool as the fence last accepted. Leaving an unresponsive gateway counts as an outage."""
         if self.stuck:
             self.failed.add(pool)
             return
@@ -187,7 +187,7 @@ class FakeEdge:
         self.routes[pool] = owner
 
     def end_outages(self, observed: Mapping[str, GatewayObservation], now_s: float) -> None:
-        """Time has passed: an outage is over if the owner answers, and only now it is known how long it was."""
+        """End the outages of pools whose owner responds, and record their duration."""
         for pool, left_s in list(self.outage_began_s.items()):
             if observed.get(self.routes[pool] or "", UNREACHABLE).probe == "passing":
                 self.outage_ms[pool] = round((now_s - left_s) * 1000, 1)

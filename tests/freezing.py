@@ -9,7 +9,7 @@ WITHIN_S = 5.0
 
 
 def freeze(pid: int) -> None:
-    """SIGSTOP, and wait until every thread stands still; the process goes on with SIGCONT. Raises AssertionError."""
+    """Send SIGSTOP and wait until every thread has stopped. Raises AssertionError if one does not."""
     os.kill(pid, signal.SIGSTOP)
     end = time.monotonic() + WITHIN_S
     while running := [path.parent.name for path in Path(f"/proc/{pid}/task").glob("*/stat") if not _is_stopped(path)]:

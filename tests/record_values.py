@@ -8,7 +8,7 @@ from typing import Any, get_args, get_origin, get_type_hints
 from hypothesis import strategies as st
 
 Plain = Mapping[object, st.SearchStrategy[Any]]
-"""What there may be of texts, numbers, truths and None."""
+"""Strategies for strings, numbers, booleans and None."""
 
 
 def values(hint: Any, plain: Plain, within: tuple = ()) -> st.SearchStrategy[Any]:

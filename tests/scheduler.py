@@ -10,7 +10,7 @@ from tests.tiers import FIRST_TIER_LAB
 SCHEDULED_PER_TEST = tuple(
     f"tests/{folder}/" for folder in ("agents", "contract/bird", "contract/kernel", "fsm", "leader", "sim", "wiring")
 )
-"""Where each test has all for itself; elsewhere a file stays together, since its tests may share a server."""
+"""Folders with independent tests. Other files stay on one worker, since their tests may share a server."""
 
 
 SCHEDULED_EARLY = (
@@ -35,12 +35,11 @@ def is_exclusive(nodeid: str) -> bool:
 
 
 class TierScheduler(LoadScopeScheduling):
-    """Gives out the tests in the order in which they were collected; those that need the machine for themselves come
-    last, to one worker, when the others are done."""
+    """Assigns tests in collection order. Exclusive tests run last on one worker, after the others have finished."""
 
     def __init__(self, config: pytest.Config, log: Producer | None = None) -> None:
         super().__init__(config, log)
-        config.option.loadscopereorder = False  # as it would: the largest files first
+        config.option.loadscopereorder = False  # the default would run the largest files first
 
     def _split_scope(self, nodeid: str) -> str:
         if scope := next((each for each in SCHEDULED_EARLY if nodeid.startswith(each)), None):
@@ -49,7 +48,7 @@ class TierScheduler(LoadScopeScheduling):
 
     def _assign_work_unit(self, node: WorkerController) -> None:
         if is_exclusive(next(iter(self.workqueue))) and len(self.nodes) > 1:
-            # The first worker waits for the others, which end after what they have.
+            # The first worker waits until the others have finished their queues.
             if node is not self.nodes[0]:
                 node.shutdown()
             return

@@ -1,4 +1,4 @@
-"""An edge agent with everything around it in memory."""
+"""An edge agent with in-memory fakes of all its dependencies."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
@@ -61,7 +61,7 @@ class FakeEvents:
 
 
 class FakeProber:
-    """A probe that passes, unless its destination is among the `silent`."""
+    """A probe that passes unless its destination is in `silent`."""
 
     silent: ClassVar[set[str]] = set()
 
@@ -83,7 +83,7 @@ class FakeProber:
 
 
 class FakeConnectProbe:
-    """Connections that are let in, unless their destination is among the `blocked`."""
+    """A TCP probe that passes unless its destination is in `blocked`."""
 
     blocked: ClassVar[set[str]] = set()
     instances: ClassVar[list["FakeConnectProbe"]] = []
@@ -114,7 +114,7 @@ class FakeConnectProbe:
 
 
 class EdgeWorld(AgentWorld[EdgePoolController]):
-    """The machine, its disk, and the agents that run on it one after the other."""
+    """An edge host whose kernel and disk survive restarts of its agent."""
 
     def __init__(self, tmp_path: Path, taken_ports: tuple[int, ...] = ()) -> None:
         super().__init__(tmp_path, taken_ports)
@@ -132,7 +132,7 @@ class EdgeWorld(AgentWorld[EdgePoolController]):
 
     @asynccontextmanager
     async def running(self, link: bool = True) -> AsyncIterator[EdgePoolController]:
-        """An agent from its disk, until the block ends: then it is killed."""
+        """Start an agent from its saved state, and kill it when the block ends."""
         patch = pytest.MonkeyPatch()
         patch.setattr(edge_module, "RouteEvents", FakeEvents)
         patch.setattr(health, "Prober", FakeProber)
@@ -202,7 +202,7 @@ class EdgeWorld(AgentWorld[EdgePoolController]):
         return found
 
     async def confirmed(self, command: EdgePool, pool: str = "web") -> EdgePoolReport:
-        """Wait until the agent has reported that it is so."""
+        """Wait until the agent's report confirms the command."""
 
         def is_so() -> bool:
             report = self.report(pool)
@@ -215,7 +215,7 @@ class EdgeWorld(AgentWorld[EdgePoolController]):
         return found
 
     def senders(self, prefix: str) -> set[str]:
-        """Gateways that may send from it."""
+        """The gateways whose allowed IPs include the prefix."""
         lanes = {"gw-a": "bgplb-g0", "gw-b": "bgplb-g1"}
         return {name for name, device in lanes.items() if prefix in self.wireguard.allowed(device, key_of(name))}
 

@@ -36,7 +36,7 @@ EDGES = (EdgeSpec("edge-1", "203.0.113.1", 64512), EdgeSpec("edge-2", "203.0.113
 
 
 def group(edges: tuple[EdgeSpec, ...] = EDGES[:1], **fields: Any) -> EdgeGatewaySpec:
-    """One edge, or those given, and two gateways."""
+    """An EdgeGateway with two gateways and the given edges, by default one."""
     return EdgeGatewaySpec(
         "group",
         edges,
@@ -55,7 +55,7 @@ def key_of(name: str) -> str:
 
 
 def make_tunnel_config(role: str, name: str, *pools: tuple[str, ...], **fields: Any) -> TunnelConfig:
-    """The base of an agent of that group."""
+    """The tunnel configuration of an agent in that group."""
     identities = {("edge", edge.name): Identity("edge", edge.name, key_of(edge.name)) for edge in EDGES}
     identities |= {("node", n): Identity("node", n, key_of(n), f"10.10.0.{i}") for i, n in enumerate(("gw-a", "gw-b"))}
     specs = [PoolSpec(f"pool-{n}", "192.0.2.0/24", prefixes, "group") for n, prefixes in enumerate(pools)]
@@ -73,7 +73,7 @@ class RealClock:
 
 
 async def eventually(condition: Callable[[], object], what: str, within_s: float = 20.0) -> None:
-    """Wait for a condition; raises when it does not come."""
+    """Wait for a condition, and raise on timeout."""
     try:
         async with asyncio.timeout(within_s):
             while not condition():
@@ -111,7 +111,7 @@ class FakeNexthops:
 
 
 class FakeLinux:
-    """The shape of `LinuxKernel` over a `FakeKernel`; every change goes into `done`."""
+    """The `LinuxKernel` interface on top of a `FakeKernel`. Every change is logged in `done`."""
 
     def __init__(self, done: list[Event]) -> None:
         self.done = done
@@ -122,7 +122,7 @@ class FakeLinux:
         self.netlink, self.nft, self.sysctls = self, self, self
         self.nexthops = FakeNexthops(self.kernel, done)
         self.before_write: Callable[[], Awaitable[None]] | None = None
-        """Called before each change of a route: where a test lets something else happen."""
+        """A test hook that is called before each route change."""
         self.ruleset: str | None = None
         self.failing: Exception | None = None
         self.lifetimes: dict[Address, int | None] = {}
@@ -133,7 +133,7 @@ class FakeLinux:
         return self.kernel.state
 
     def add(self, **fields: Iterable[Any]) -> None:
-        """Put things there as another hand would."""
+        """Add kernel objects as another program would."""
         merged = {name: getattr(self.state, name) | frozenset(values) for name, values in fields.items()}
         self.kernel.state = replace(self.state, **merged)
 
@@ -163,10 +163,10 @@ class FakeLinux:
         await self.apply(ops)
 
     async def add_local_route(self, address: Address) -> None:
-        """Nothing to see here: such a route ends by itself."""
+        """The route is not modelled, because it expires by itself."""
 
     async def lease_address(self, address: Address, seconds: int | None) -> bool:
-        """The time that it is lent for is only noted: here no clock takes it away."""
+        """Record the address's lifetime. Addresses never expire in this fake."""
         await asyncio.sleep(0)
         if not any(link.name == address.device for link in self.state.links):
             return False
@@ -195,7 +195,7 @@ class FakeLinux:
 
 
 class Netlink(FakeLinux):
-    """Reading, as `Netlink` does; the sysctls and nft have their own."""
+    """A fake netlink reader. Sysctls and nftables have separate fakes."""
 
     async def read(self, tables: Iterable[int]) -> KernelState:
         await asyncio.sleep(0)
@@ -203,7 +203,7 @@ class Netlink(FakeLinux):
 
 
 class FakeNft:
-    """Our table of nft, and what of others' is in its way."""
+    """A fake of bgplb's nftables table and of the foreign rules that conflict with it."""
 
     def __init__(self, linux: FakeLinux) -> None:
         self._linux = linux
@@ -225,7 +225,7 @@ class FakeNft:
 
 
 class FakeSysctls:
-    """Parameters by name."""
+    """An in-memory map of sysctl names to values."""
 
     def __init__(self, linux: FakeLinux) -> None:
         self._linux = linux
@@ -245,7 +245,7 @@ def linux(done: list[Event]) -> Netlink:
 
 
 class FakeRemovals:
-    """Tells of a removal when a test says so."""
+    """A removal monitor whose events the test triggers."""
 
     def __init__(self) -> None:
         self.notify: Callable[[Removal], None] = lambda removal: None
@@ -258,7 +258,7 @@ class FakeRemovals:
 
 
 class RecordingWireGuard(FakeWireGuard):
-    """WireGuard in memory, with its updates in the common record."""
+    """An in-memory WireGuard that records its updates in the shared call log."""
 
     def __init__(self, kernel: FakeKernel, done: list[Event], taken_ports: Iterable[int] = ()) -> None:
         super().__init__(kernel, taken_ports)
@@ -288,7 +288,7 @@ class RecordingWireGuard(FakeWireGuard):
         return device.peers[peer].allowed_ips if device and peer in device.peers else frozenset()
 
     def receive_from(self, name: str, peer: str) -> None:
-        """Something comes from that peer."""
+        """Simulate traffic from that peer."""
         device = self._devices[name]
         found = device.peers[peer]
         self._devices[name] = replace(device, peers={**device.peers, peer: replace(found, rx_bytes=found.rx_bytes + 1)})
@@ -312,13 +312,13 @@ class FakeApplier:
     announced: Announcements | None = None
     failing: BirdError | None = None
     started: int = 0
-    """How often BIRD was started, or configured by another hand."""
+    """How often BIRD was started or reconfigured externally."""
     read_back: int = -1
-    """`started` as it was when all was read back last."""
+    """The value of `started` at the last full read-back."""
     disabled_peers: set[str] = field(default_factory=set)
     """Peers with whom it has disabled its session itself."""
     announce_calls: int = 0
-    """How often it was asked for all that it announces."""
+    """The number of calls to `announce`."""
 
     async def configure(self, text: str) -> Applied:
         await asyncio.sleep(0)
@@ -359,7 +359,7 @@ SINCE = "2001-01-01T00:00:00.000"
 
 @dataclass
 class FakeMonitor:
-    """What `BgpSessions` asks of BIRD. `silent`: every question fails."""
+    """Answers the BIRD queries of `BgpSessions`. While `silent` is set, every query fails."""
 
     process: str = "first"
     up: set[str] = field(default_factory=set)
@@ -388,7 +388,7 @@ class FakeMonitor:
 
 @dataclass
 class FakeStoreSession:
-    """The link with the store: what was reported, and a mirror that a test fills."""
+    """A store session that records reports, and whose mirror the test fills."""
 
     published: dict[str, Any] = field(default_factory=dict)
     writes: list[tuple[str, Any]] = field(default_factory=list)
@@ -421,7 +421,7 @@ class FakeStoreSession:
 
 
 def change(key: str, value: object | None, revision: int) -> Change:
-    """A change as the mirror brings it."""
+    """Build a change event as the mirror delivers it."""
     return Change(key, None if value is None else encode(value), 1, revision, 0)
 
 

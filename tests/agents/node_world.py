@@ -1,4 +1,4 @@
-"""A node agent with everything around it in memory."""
+"""A node agent with in-memory fakes of all its dependencies."""
 
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
@@ -63,7 +63,7 @@ class FakeLanProbe:
 
 
 class FakeResponder(ProbeNamespace):
-    """The responder without a namespace: its end on the host alone."""
+    """A probe responder that has only its host-side interface, and no namespace."""
 
     async def ensure(self, host: Netlink) -> None:  # type: ignore[override]
         if self.host_link not in host.state.links:
@@ -74,7 +74,7 @@ class FakeResponder(ProbeNamespace):
 
 
 class NodeWorld(AgentWorld[GatewayPoolController]):
-    """The machine, its disk, its BIRD, and the agents that run on it one after the other."""
+    """A gateway host whose kernel, disk and BIRD survive restarts of its agent."""
 
     def __init__(self, tmp_path: Path, **settings: Any) -> None:
         super().__init__(tmp_path)
@@ -97,7 +97,7 @@ class NodeWorld(AgentWorld[GatewayPoolController]):
 
     @asynccontextmanager
     async def running(self, link: bool = True) -> AsyncIterator[GatewayPoolController]:
-        """An agent from its disk, until the block ends: then it is killed."""
+        """Start an agent from its saved state, and kill it when the block ends."""
         self.agent = GatewayPoolController(
             self._runtime("node", self.config.name),
             config=self.config,
@@ -128,7 +128,7 @@ class NodeWorld(AgentWorld[GatewayPoolController]):
         return found
 
     def failed(self) -> dict[str, str]:
-        """Preconditions that do not hold."""
+        """The failed preconditions."""
         report = self.agent_report()
         return {p.name: p.detail for p in report.preconditions if not p.ok} if report else {}
 

@@ -1,4 +1,4 @@
-"""Announcements that came or went: reported together, and not while something more urgent is under way."""
+"""Changed announcements are reported in batches, and wait for more urgent work."""
 
 import asyncio
 from collections.abc import AsyncIterator, Collection
@@ -14,7 +14,7 @@ from tests.contract.store.clocks import VirtualClock
 
 
 class Agent:
-    """Two pools, what is reported of them, and whether it is busy."""
+    """A stub agent with two pools, its reports and a busy flag."""
 
     def __init__(self) -> None:
         self.clock = VirtualClock()

@@ -24,7 +24,7 @@ BY_HAND = Removal("a route", "ip (process 7)")
 
 
 class DriftingHost:
-    """A kernel from which something can be taken, and an upkeep of it."""
+    """A fake kernel from which the test removes objects, and the loop that repairs it."""
 
     def __init__(self) -> None:
         self.source, self.repairs, self.gone = FakeRemovals(), 0, False

@@ -1,4 +1,4 @@
-"""The duty towards tenants beside a gateway's own: what it lacks matters once there are tenants."""
+"""A gateway's egress controller: its failed preconditions count only once there are tenants."""
 
 from dataclasses import replace
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""An agent in several groups: it has the tunnels of all of them, and loses those of a group that lets it go."""
+"""An agent in several groups has the tunnels of all of them, and drops those of a group that it leaves."""
 
 from dataclasses import replace
 from pathlib import Path

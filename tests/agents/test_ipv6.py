@@ -1,4 +1,4 @@
-"""Pools with an IPv6 prefix: both families in everything, one move for all of a pool, the worst word of a gateway."""
+"""Dual-stack pools: both address families move together, and a gateway's worse probe result counts."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -42,7 +42,7 @@ def gateway(tmp_path: Path) -> NodeWorld:
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Checks come often."""
+    """Shorten the check interval."""
     monkeypatch.setattr(runtime, "TICK_S", 0.025)
 
 
@@ -215,7 +215,7 @@ def test_ipv6_probe_source_is_outside_all_tunnel_subnets() -> None:
     assert sources == {"fd77:0:0:ff::1"}
 
 
-# ---- one word from two probes ------------------------------------------------------------------------------------
+# ---- combining two probe results ---------------------------------------------------------------------------------
 
 
 def state(word: ProbeStatus, missed: int = 0, good: int = 60, answered_s: float | None = 5.0) -> ProbeState:

@@ -47,7 +47,7 @@ def loaded(journal: EdgeJournal) -> EdgeState:
 
 
 def changes(state: EdgeState) -> list[EdgeState]:
-    """States that follow one another, in every way that a state changes."""
+    """A sequence of states that covers every kind of change."""
     moved, refused = execute_plans(fenced(state, 2, 5, 6).fence, {"pool-5": 10**9})
     assert not refused
     steps = [fenced(state, 2, 5, 6)]
@@ -115,7 +115,7 @@ def test_torn_journal_line_restores_the_previous_state(journal: EdgeJournal) -> 
         assert again.load(DEFAULT) == first, cut
         again.save(third)
         assert loaded(again) == third, "and what comes after is not lost behind the torn line"
-        journal.path.write_bytes(b"")  # back to the scene before
+        journal.path.write_bytes(b"")  # back to the previous state
         save(journal.path, BIG)
         journal.log_path.write_bytes(log)
 

@@ -59,7 +59,7 @@ async def test_edge_changing_groups_removes_pools_deleted_meanwhile(
 async def test_edge_keeps_a_groups_pool_whose_command_is_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The store may be gone before it, or a record unreadable: the group still has the pool, and the route stays."""
+    """The store may have failed, or a record be unreadable. The group still lists the pool, so its route stays."""
     shorten_grace(monkeypatch, 0.0)
     world = EdgeWorld(tmp_path)
     async with serving(world) as agent:

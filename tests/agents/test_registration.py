@@ -54,7 +54,7 @@ async def test_agent_keeps_reporting_when_it_may_not_read_its_reports(net: Sessi
 
 
 async def test_one_of_two_cloned_agents_exits_with_a_reason(net: SessionWorld) -> None:
-    """A machine was cloned, state directory and all. The one that starts can't tell the other from its former life."""
+    """The clone includes the state directory, so the new agent cannot tell the other from its own previous run."""
     first = net.start("i-1")
     first.report(EdgeReport("i-1", bird="up"))
     await net.clock.advance(1.0)
@@ -68,7 +68,7 @@ async def test_one_of_two_cloned_agents_exits_with_a_reason(net: SessionWorld) -
 
 
 async def test_registration_without_a_lease_does_not_block_an_agent(net: SessionWorld) -> None:
-    """Written by hand, or left by a lease that ended and took no key along: it names somebody who is dead."""
+    """Such a key was written by hand or outlived its lease, so no live agent holds it."""
     net.server.commit([Put(AGENT, encode(AgentRecord("edge-1", "edge", "i-dead", "1", "key")))])
     linked = net.start("i-1")
     await net.clock.advance(1.0)

@@ -1,4 +1,4 @@
-"""Reports of a thousand pools: few transactions, the urgent one by itself, nothing lost."""
+"""Reports of a thousand pools are batched without loss, and an urgent one gets its own transaction."""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
@@ -31,7 +31,7 @@ POOLS = [KEYS.observed("edge", "edge-1", "pool", f"pool-{n:04d}") for n in range
 
 
 class CountingStore(FakeStore):
-    """Keeps what each transaction writes, and holds them up on demand."""
+    """Records each transaction's writes, and can delay transactions."""
 
     def __init__(self, server: FakeEtcd) -> None:
         super().__init__(server)
@@ -39,7 +39,7 @@ class CountingStore(FakeStore):
         self.open = asyncio.Event()
         self.open.set()
         self.silent = 0
-        """So many transactions are done and not answered."""
+        """The number of transactions to apply without replying."""
         self.down = False
 
     async def txn(self, guards: Sequence[Guard], ops: Sequence[Op]) -> TxnResult:
@@ -127,7 +127,7 @@ async def test_urgent_report_bypasses_queued_reports(harness: WriterHarness) -> 
 
 
 async def test_health_and_pool_reports_are_written_in_one_transaction(harness: WriterHarness) -> None:
-    """Else a leader would decide on the first what the second says was done already."""
+    """Otherwise the leader would act on the health report before it learns that the edge has acted already."""
     harness.reports.set(BASE, EdgeReport("i-1"))
     set_reports(harness, 7, POOLS[:3])
     await harness.clock.settle()
@@ -163,7 +163,7 @@ async def test_report_changed_during_a_write_is_written_again(harness: WriterHar
 
 
 async def overtake(writer_harness: WriterHarness) -> None:
-    """While an older report is under way, the urgent one takes the newer one along."""
+    """Send a newer report with the urgent one while an older report is still in flight."""
     writer_harness.store.open.clear()
     set_reports(writer_harness, 1, POOLS[:1])
     await writer_harness.clock.settle()
@@ -181,7 +181,7 @@ async def test_old_report_that_lands_after_a_newer_one_is_overwritten(harness: W
 
 
 async def test_out_of_order_write_replies_do_not_leave_a_stale_report(harness: WriterHarness) -> None:
-    """The store has the older report last, though its answer was the first to be read."""
+    """The store applies the older report last, although its reply arrives first."""
     through, answer = harness.store.txn, asyncio.Event()
 
     async def slow(guards: Sequence[Guard], ops: Sequence[Op]) -> TxnResult:
@@ -208,7 +208,7 @@ async def test_report_write_without_a_reply_is_retried(harness: WriterHarness) -
 
 
 async def test_delayed_report_write_cannot_overwrite_a_newer_one() -> None:
-    """The first write gets no answer and reaches the store only after the second: then its guard is gone."""
+    """The first write times out and reaches the store after the second, where its guard fails."""
     clock = VirtualClock()
     server = FakeEtcd(clock)
     store, key, beat = server.client(), POOLS[0], KEYS.agent("edge", "edge-1")

@@ -1,4 +1,4 @@
-"""A disk that takes its time, or never answers: plans wait for none, commands for theirs, and the fence holds."""
+"""With a slow or hung disk, plans execute at once, commands wait until they are saved, and fencing holds."""
 
 import asyncio
 import os
@@ -24,7 +24,7 @@ ARMED = command("gw-a", 3, plan=(Plan("gw-b", 4, 3),))
 
 
 class Disk:
-    """A disk whose every sync waits until it is let go."""
+    """A disk on which every fsync blocks until the test releases it."""
 
     def __init__(self) -> None:
         self.free, self.syncs, self._real = threading.Event(), 0, os.fsync
@@ -117,7 +117,7 @@ async def test_command_is_applied_only_after_it_is_on_disk(world: EdgeWorld, dis
 async def test_failover_executed_during_a_slow_disk_write_overrides_the_command_being_saved(
     world: EdgeWorld, disk: Disk
 ) -> None:
-    """The same order without the plan, as a hold has it: it was allowed when it came, and is not any more."""
+    """The command revokes the plan, as for a hold. It was valid on arrival, but is stale once it is saved."""
     async with armed(world):
         disk.free.clear()
         before = disk.syncs
@@ -135,7 +135,7 @@ async def test_failover_executed_during_a_slow_disk_write_overrides_the_command_
 
 
 async def test_route_is_not_removed_as_an_orphan_while_its_command_is_being_saved(world: EdgeWorld, disk: Disk) -> None:
-    """An edge without its state learns its commands anew, while the routes of its former life carry packets."""
+    """An edge that lost its state receives its commands again, while its old routes still carry traffic."""
     async with serving(world):
         pass
     world.journal.path.unlink()

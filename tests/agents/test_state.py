@@ -81,7 +81,7 @@ def test_state_dir_that_is_a_file_is_rejected(tmp_path: Path) -> None:
 
 
 def with_tunnels(state: EdgeState, *gateways: str, **fields: object) -> EdgeState:
-    """A base with the tunnels of these gateways only."""
+    """A tunnel configuration for these gateways only."""
     whole = make_tunnel_config("edge", "edge-1", WEB)
     tunnels = tuple(replace(t, **fields) for t in whole.tunnels if t.name in gateways)  # type: ignore[arg-type]
     return with_tunnel_config(state, replace(whole, tunnels=tunnels), frozenset({"group"}))

@@ -1,4 +1,4 @@
-"""An agent's link with the store: one live name, reports as levels, and a store that comes and goes."""
+"""An agent's store session: exclusive registration, level-triggered reports, and store outages."""
 
 import asyncio
 from typing import Any
@@ -163,7 +163,7 @@ async def test_idle_store_is_not_reported_as_unreachable(net: SessionWorld) -> N
 
 
 async def test_unreadable_registration_is_replaced_after_its_lease_expires(net: SessionWorld) -> None:
-    """It may be a newer version's, that lives."""
+    """It may belong to a running agent of a newer version."""
     lease = (await net.server.client().grant(5)).lease_id
     net.server.commit([Put(AGENT, b'{"schema": 99}', lease)])
     linked = net.start()
@@ -319,7 +319,7 @@ async def test_edge_without_state_ignores_commands_older_than_its_registration(
 
 
 async def test_stalled_agent_rereads_desired_state_before_applying_it(net: SessionWorld) -> None:
-    """A frozen process finds old orders in its buffers: played by a clock that jumps while nobody runs."""
+    """A frozen process finds stale commands in its buffers. A clock jump simulates the freeze."""
     pool = KEYS.desired("edge", "edge-1", "pool", "web")
     net.server.commit([Put(pool, b"first"), Put(DESIRED, b"{}")])
     linked = net.start()
@@ -340,7 +340,7 @@ async def test_stalled_agent_rereads_desired_state_before_applying_it(net: Sessi
 
 
 async def test_agent_applies_a_restored_store_after_a_stall(net: SessionWorld) -> None:
-    """What it holds then is older than what was read after the gap. Found by seed 9270 of the simulation."""
+    """The restored store is older than the state read after the stall. Simulation seed 9270 found this."""
     pool = KEYS.desired("edge", "edge-1", "pool", "web")
     net.server.commit([Put(pool, b"first")])
     linked = net.start()
@@ -376,7 +376,7 @@ async def test_stalled_agent_applies_nothing_while_the_store_is_unreachable(net:
 
 
 async def test_command_arriving_during_a_resync_is_not_lost(net: SessionWorld, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The read is as of a moment before it; the watch brings the order first, and brings it once."""
+    """The read predates the command, but the watch delivers the command first, and only once."""
     pool = KEYS.desired("edge", "edge-1", "pool", "web")
     net.server.commit([Put(pool, b"first")])
     linked = net.start()
@@ -399,7 +399,7 @@ async def test_command_arriving_during_a_resync_is_not_lost(net: SessionWorld, m
 
 
 async def test_replaced_store_discovered_after_a_lost_reply_is_rejected(net: SessionWorld) -> None:
-    """After a write without an answer an agent registers anew, and looks at what the store is."""
+    """After a lost reply, an agent registers again and checks the store's identity."""
     write_meta(net, "one")
     linked = net.start()
     await net.clock.advance(1.0)
@@ -416,7 +416,7 @@ async def test_replaced_store_discovered_after_a_lost_reply_is_rejected(net: Ses
 async def test_concurrent_write_is_not_mistaken_for_a_store_rollback(
     net: SessionWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The look is as of a moment; a heartbeat may be confirmed after that and before the look's answer is there."""
+    """A heartbeat may be acknowledged after the identity read is served, but before that read's reply arrives."""
     write_meta(net, "one")
     linked = net.start()
     await net.clock.advance(1.0)

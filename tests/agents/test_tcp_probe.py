@@ -1,4 +1,4 @@
-"""A gateway that lets no new connection in is found, and one that never had to is left in peace."""
+"""The TCP probe detects a gateway that blocks new connections, without false alarms."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -25,7 +25,7 @@ DEVICE = attrgetter("slot")
 
 
 def with_bad_tunnel(tunnel_config: TunnelConfig, gateway: int = 1, **fields: Any) -> TunnelConfig:
-    """The base with other values in one tunnel."""
+    """The tunnel configuration with one tunnel's fields replaced."""
     tunnels = list(tunnel_config.tunnels)
     tunnels[gateway] = replace(tunnels[gateway], **fields)
     return replace(tunnel_config, tunnels=tuple(tunnels))
@@ -123,7 +123,7 @@ async def test_edge_keeps_serving_when_one_gateways_key_is_invalid(world: EdgeWo
 
 
 async def test_owner_with_an_invalid_new_key_keeps_its_tunnel(world: EdgeWorld) -> None:
-    """It harms itself only once it carries nothing: clients have no part in what it says."""
+    """The invalid key takes effect only once the gateway owns no pool, so clients are not affected."""
     async with serving(world) as agent:
         world.deliver(base=with_bad_tunnel(GOOD, 0, public_key="no key"))
         await eventually(lambda: world.agent_report().problems, "the problem")
@@ -232,7 +232,7 @@ async def test_agent_error_capture_does_not_swallow_asyncio_cancellation() -> No
 
 
 def test_validation_covers_every_tunnel_field_but_the_endpoint() -> None:
-    """Or is one that may hold any text: an endpoint may be a name."""
+    """The endpoint is exempt because it may be a host name."""
     from orchestrator.agents.validation import _TUNNEL_CHECKS
 
     assert set(Tunnel.__dataclass_fields__) - set(_TUNNEL_CHECKS) == {"endpoint"}

@@ -75,7 +75,7 @@ async def test_bgp_address_is_not_renewed_near_lease_expiry_and_removed_after_it
         withdrawing(world)
         await eventually(lambda: TUNNEL in world.kernel.lifetimes, "lent")
         world.link.lease_s = 2.9
-        await asyncio.sleep(LEND_EVERY_S)  # one may be on its way
+        await asyncio.sleep(LEND_EVERY_S)  # a renewal may be in flight
         lendings = world.kernel.renewals
         await asyncio.sleep(5 * LEND_EVERY_S)
         assert world.kernel.renewals == lendings, "no more lending"
@@ -103,7 +103,7 @@ async def test_restarted_agent_keeps_the_bgp_address_until_it_has_a_lease(world:
 
 
 async def test_agent_restarted_in_hold_mode_makes_the_bgp_address_permanent(world: NodeWorld, tmp_path: Path) -> None:
-    """By its configuration alone: with a shorter lease it can't withdraw. What was lent would run out under it."""
+    """The configuration alone can cause this: a shorter lease rules out withdrawal. The address must not expire."""
     async with running(world):
         withdrawing(world)
         await eventually(lambda: world.kernel.lifetimes.get(TUNNEL) == 4, "lent")
@@ -156,7 +156,7 @@ async def test_hold_mode_gives_the_bgp_address_no_lifetime(world: NodeWorld) -> 
 
 
 class Kernel:
-    """A kernel with a clock that a test turns, which takes lent addresses away as late as Linux may."""
+    """A kernel on a manual clock that expires leased addresses as late as Linux may."""
 
     LATEST_S = 1.0
 
@@ -165,7 +165,7 @@ class Kernel:
         self.until_s: dict[Address, float] = {}
         self.problems = Problems(lambda *_, **__: None)
         self.stall_s = 0.0
-        """How long the agent is stopped once it has said for how long it lends, and before the kernel hears it."""
+        """How long the agent stalls between computing an address's lifetime and sending it to the kernel."""
 
     def now(self) -> float:
         return self.now_s
@@ -207,7 +207,7 @@ async def test_stall_during_renewal_cannot_extend_the_bgp_address_past_the_lease
 
 
 async def test_each_bgp_address_lifetime_uses_the_lease_remaining_at_that_time() -> None:
-    """The kernel takes its time for one: the next ones are lent for less."""
+    """One slow kernel call shortens the lifetimes of the following addresses."""
     kernel, many = Kernel(), frozenset(Address(f"bgplb-e{n}", f"10.77.0.{2 * n + 1}/31") for n in range(20))
     kernel.lease_until_s = kernel.now_s + 8.0
 
@@ -278,7 +278,7 @@ async def test_permanent_bgp_address_is_removed_once_any_old_lease_has_expired()
 
 
 async def test_bgp_address_is_removed_immediately_after_a_host_suspend() -> None:
-    """The kernel's count stands still then; the clock that the lease is judged by does not."""
+    """Address lifetimes stop during a suspend, but the lease's clock keeps running."""
     kernel = Kernel()
     kernel.lease_until_s = kernel.now_s + 6.0
     permit = kernel.self_fencing()

@@ -1,4 +1,4 @@
-"""The client and the typed rows, against servers that say odd things."""
+"""The BIRD client and its row parsers, tested with unusual replies."""
 
 import asyncio
 import shutil
@@ -26,7 +26,7 @@ def socket_path() -> Iterator[Path]:
 
 @asynccontextmanager
 async def server(path: Path, *answers: bytes, greeting: bytes = GREETING) -> AsyncIterator[list[str]]:
-    """A server that gives one answer a command, then hangs up; yields the commands it was given."""
+    """A server that sends one reply per command and then disconnects. Yields the commands received."""
     heard: list[str] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -1,4 +1,4 @@
-"""Files that BIRD reads, on a file system that takes nothing."""
+"""Writing BIRD's configuration files on a file system that rejects writes."""
 
 from pathlib import Path
 

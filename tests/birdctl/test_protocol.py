@@ -62,7 +62,7 @@ _texts = st.text(st.characters(codec="utf-8", exclude_categories=("Cc", "Cs")), 
 
 @given(st.lists(st.tuples(st.integers(0, 9999), _texts, st.booleans()), min_size=1, max_size=8), st.integers(1, 7))
 def test_bird_parser_round_trips_arbitrary_reply_lines(rows: list[tuple[int, str, bool]], step: int) -> None:
-    """Any lines, some as continuations, cut into steps of any size."""
+    """The lines include continuations, and arrive in chunks of any size."""
     raw = b""
     expected: list[Line] = []
     for index, (code, text, continued) in enumerate(rows):

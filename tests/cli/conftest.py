@@ -1,4 +1,4 @@
-"""Fixtures of the command line's tests."""
+"""Fixtures for the CLI tests."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -14,13 +14,13 @@ Run = Callable[..., Result]
 
 @pytest.fixture
 def cli_site(tmp_path: Path) -> FakeSite:
-    """A store with a pool, and a leader who grants everything."""
+    """A store with one pool, and a leader that grants every request."""
     return make_site(tmp_path)
 
 
 @pytest.fixture
 def bgplb(cli_site: FakeSite, monkeypatch: pytest.MonkeyPatch) -> Run:
-    """Runs a command line on that stage."""
+    """A function that runs a `bgplb` command on the fake site."""
     monkeypatch.delenv("BGPLB_CONFIG", raising=False)
 
     def run(*args: str) -> Result:

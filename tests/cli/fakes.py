@@ -41,17 +41,17 @@ LIVE_AGENTS = (("orchestrator", "orch-1"), ("edge", "edge-1"), ("node", "gw-a"),
 
 
 class InstantClock:
-    """Waiting moves the clock and takes no time."""
+    """A clock whose sleeps advance the time and return at once."""
 
     def __init__(self) -> None:
         self.seconds = 1000.0
 
     def now(self) -> float:
-        """Seconds of all waiting so far."""
+        """The total time slept, in seconds."""
         return self.seconds
 
     async def sleep(self, seconds: float) -> None:
-        """Let others run once."""
+        """Advance the clock and yield to the event loop once."""
         self.seconds += seconds
         await asyncio.sleep(0)
 
@@ -66,7 +66,7 @@ class FakeLeader:
 
 
 class StoreWithLeader(FakeStore):
-    """A store whose leader answers each request at once, and whose agents beat at each look."""
+    """A store whose leader answers each request at once, and whose agents send a heartbeat after each listing."""
 
     def __init__(self, server: FakeEtcd, leader: FakeLeader, beating: Sequence[str]) -> None:
         super().__init__(server)
@@ -74,7 +74,7 @@ class StoreWithLeader(FakeStore):
         self.heartbeat_keys = beating
 
     async def txn(self, guards: Sequence[Guard], ops: Sequence[Op]) -> TxnResult:
-        """Do it, and answer what was asked."""
+        """Apply the transaction, and answer any request in it."""
         result = await super().txn(guards, ops)
         for op in ops:
             if result.succeeded and isinstance(op, Put) and isinstance(KEYS.parse(op.key), RequestKey):
@@ -86,7 +86,7 @@ class StoreWithLeader(FakeStore):
         return result
 
     async def list(self, prefix: str) -> Snapshot:
-        """List, and let the living agents beat afterwards."""
+        """List the keys, and then renew the live agents' heartbeats."""
         found = await super().list(prefix)
         self.server.commit([Put(key, b"{}") for key in self.heartbeat_keys])
         return found
@@ -166,9 +166,9 @@ def _agents(found: FakeSite) -> None:
 
 
 def _machine(found: FakeSite) -> None:
-    """What the leader writes after gw-b, the owner, died: edge-1 carried out its plan, and something answers again.
+    """The leader's writes after the owner gw-b died, edge-1 executed its plan, and traffic resumed.
 
-    By the core itself, so that no view is shown what no leader writes.
+    The real state machine produces them, so that views are tested only with realistic records.
     """
     report = EdgePoolReport(
         epoch=7,

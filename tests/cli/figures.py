@@ -19,7 +19,7 @@ RUNS = 21
 
 
 def cpu_time_ms(command: list[str]) -> float:
-    """Processor time of one run, in milliseconds. Raises RuntimeError for a command that says nothing but errors."""
+    """The CPU time of one run in milliseconds. Raises RuntimeError if the command prints only errors."""
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     _, ended, used = os.wait4(process.pid, 0)
     process.returncode = os.waitstatus_to_exitcode(ended)

@@ -14,18 +14,18 @@ from orchestrator.daemon.admin_client import AdminError, CommandRefused, query_a
 
 
 async def dump(request: Mapping[str, Any]) -> object:
-    """Answers with what it was asked."""
+    """A handler that echoes its request."""
     return {"schema": 1, "history": requested_history(request)}
 
 
 async def refuse(request: Mapping[str, Any]) -> object:
-    """Has no answer."""
+    """A handler that rejects every request."""
     raise CommandRefused("not the leader")
 
 
 @pytest.fixture
 async def served(tmp_path: Path) -> AsyncIterator[Path]:
-    """The path of a socket that is served."""
+    """Serve an admin socket and yield its path."""
     server = AdminServer(tmp_path / "run" / "orch-1.sock", {"dump": dump, "status": refuse})
     await server.start()
     yield tmp_path / "run" / "orch-1.sock"

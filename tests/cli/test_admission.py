@@ -1,4 +1,4 @@
-"""The gate for what others write: each field has its rule, what is honest passes as it is, and the rest is named."""
+"""Validation of untrusted records: every field has a rule, valid records pass unchanged, and errors are reported."""
 
 import dataclasses
 from typing import Any, get_args, get_type_hints
@@ -42,7 +42,7 @@ VALID_RECORDS: dict[str, Any] = {
 
 
 def test_every_untrusted_record_field_has_a_validation_rule() -> None:
-    """A new field is decided upon where all the others are."""
+    """A new field must be added to the table of rules."""
     types: list[Any] = list(UNTRUSTED_TYPES)
     for type_ in types:
         hints = get_type_hints(type_)

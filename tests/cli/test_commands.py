@@ -1,4 +1,4 @@
-"""The commands on a store with a leader: what they ask, print, and end with."""
+"""The requests, output and exit codes of commands, on a fake store with a leader."""
 
 import asyncio
 import json
@@ -343,7 +343,7 @@ def test_daemon_with_missing_or_invalid_config_exits_3(bgplb: Run, cli_site: Fak
 
 @pytest.fixture
 def intent(tmp_path: Path) -> Path:
-    """A folder that says what the store on the stage has accepted."""
+    """A manifest folder that matches the specs in the fake store."""
     folder = tmp_path / "intent"
     folder.mkdir()
     (folder / "gateway.yaml").write_text(EDGE_GATEWAY)
@@ -421,7 +421,7 @@ def test_manifests_apply_with_prune_sends_a_prune_request_to_the_leader(
 
 
 def test_orchestrator_socket_serves_views_without_etcd(bgplb: Run, cli_site: FakeSite) -> None:
-    """The daemon's side runs in a thread with a loop of its own, as it does in a process of its own."""
+    """A thread with its own event loop stands in for the daemon's process."""
     path = cli_site.folder / "orch-2.sock"
     items = dict(cli_site.server.items)
     cli_site.store.reachable = False

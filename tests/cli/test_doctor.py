@@ -38,7 +38,7 @@ def severities(found: list[Finding]) -> list[Severity]:
 
 
 def now_ms() -> int:
-    """Now, not when this file was read: that may be long ago, and certificates begin minutes before they are made."""
+    """The current time. The import time could precede the validity of a newly issued certificate."""
     return round(datetime.now(UTC).timestamp() * 1000)
 
 
@@ -115,7 +115,7 @@ def test_doctor_fails_an_unusable_private_key(
 def test_doctor_as_root_can_use_a_key_owned_by_the_service_user(
     tmp_path: Path, edge: EdgeAgentConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Root asks, and the unit runs as somebody else, whose key it is."""
+    """Root runs the command, but the key belongs to the unit's user."""
     if os.geteuid() != 0:
         pytest.skip("needs root")
     somebody = next(each for each in pwd.getpwall() if each.pw_uid != 0)
@@ -130,7 +130,7 @@ def test_doctor_as_root_can_use_a_key_owned_by_the_service_user(
     async def log_in() -> None:
         await open_etcd(edge.etcd, BootClock()).close()
 
-    asyncio.run(log_in())  # as every command does, on a machine where root has no log-in of his own
+    asyncio.run(log_in())  # as for any command on a host where root has no etcd login
     assert os.geteuid() == 0
 
 
@@ -177,7 +177,7 @@ async def test_doctor_suggests_restarting_a_daemon_of_another_version(edge: Edge
 
 
 def test_doctor_has_a_fix_for_every_precondition() -> None:
-    """By the sources: a new precondition is not forgotten here."""
+    """The preconditions are read from the source code, so that a new one cannot be missed."""
     folder = Path(daemons.__file__).parents[1] / "agents"
     text = "".join(path.read_text() for path in folder.rglob("*.py"))
     named = set(re.findall(r'(?:Precondition|matches_desired)\(\s*"([a-z0-9-]+)"', text)) | {TUNNEL_KNOWN}

@@ -25,7 +25,7 @@ def register(stage: FakeSite, role: str, name: str, **changes: object) -> None:
 
 
 def findings_by_part(bgplb: Run) -> dict[str, tuple[str, str]]:
-    """The last finding on each part: its word and its text."""
+    """The severity and text of the last finding for each part."""
     return {
         one["part"]: (one["word"], one["text"])
         for one in json.loads(bgplb("doctor", "--all", "-o", "json").stdout)["findings"]
@@ -116,7 +116,7 @@ def test_support_bundle_in_a_missing_folder_exits_3(cli_site: FakeSite, bgplb: R
 
 
 def test_doctor_all_accepts_an_older_daemons_status_without_agents() -> None:
-    """While etcd is away it is the one that is asked, and has no list of agents."""
+    """While etcd is down, the status comes from that daemon, which has no list of agents."""
     result: dict[str, object] = {
         "verdict": {"word": "OK", "text": "1 of 1 pools served.", "reasons": []},
         "leader": None,

@@ -1,4 +1,4 @@
-"""Metrics of a thousand pools are made beside the daemon's work, and once for all who ask."""
+"""Rendering the metrics of a thousand pools does not block the daemon, and concurrent scrapes share the result."""
 
 import asyncio
 from collections.abc import Iterable, Iterator
@@ -23,7 +23,7 @@ MANY = 1000
 REPORT = EdgePoolReport(1, "gw-a", True, True, phases_ms={"detect": 150.0, "peer_move": 2.0})
 PHASES = 4
 TOO_MUCH = 20_000_000
-"""Bytes: more than sockets hold."""
+"""More bytes than the socket buffers hold."""
 
 
 def edge() -> Iterable[Metric]:
@@ -59,7 +59,7 @@ async def test_histograms_and_counters_render_as_in_prometheus_client() -> None:
 
 
 async def test_concurrent_scrapes_share_one_render_and_do_not_block_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """32 at once cost one text, and no turn of the loop more than a few samples of it."""
+    """32 concurrent scrapes cause one render, which yields to the event loop every few samples."""
     turn, made, written = 0, 0, {0: 0}
 
     def counted() -> Iterator[Metric]:

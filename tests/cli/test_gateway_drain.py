@@ -1,4 +1,4 @@
-"""`bgplb gateway drain` is done when the edges read back that the gateway is empty, and not when that was ordered."""
+"""`bgplb gateway drain` returns only once the edges confirm that the gateway has no pools."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -17,7 +17,7 @@ DRAIN = ("gateway", "drain", "gw-a", "--reason", "new disks")
 
 @pytest.fixture
 def later(cli_site: FakeSite, monkeypatch: pytest.MonkeyPatch) -> Callable[[float, Callable[[], None]], None]:
-    """Something that happens so many seconds from now. The order is noted already."""
+    """Schedule an action after a delay. The drain request is already recorded."""
     cli_site.put(KEYS.spec("GatewayDrain", "gw-a"), GatewayDrain("gw-a", "new disks", "operator"))
     report(cli_site, "gw-a")
     due: list[tuple[float, Callable[[], None]]] = []
@@ -34,7 +34,7 @@ def later(cli_site: FakeSite, monkeypatch: pytest.MonkeyPatch) -> Callable[[floa
 
 
 def report(stage: FakeSite, owner: str, withdrawn: bool = True, lingering: bool = False) -> None:
-    """What the edge reads back."""
+    """Write the edge's pool report."""
     said = EdgePoolReport(8, owner, withdrawn=withdrawn, installed=withdrawn, lingering=lingering)
     stage.put(KEYS.observed("edge", "edge-1", "pool", POOL), said)
 

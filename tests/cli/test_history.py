@@ -1,4 +1,4 @@
-"""`bgplb history check`: what holds is counted, what does not has a line, and what is no history is refused."""
+"""`bgplb history check` counts valid entries, prints each violation, and rejects input that is not a history."""
 
 import json
 from pathlib import Path

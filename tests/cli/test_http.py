@@ -11,7 +11,7 @@ from orchestrator.daemon.http import MAX_CONNECTIONS, MAX_HEAD_BYTES, HttpError,
 
 
 class RunningServer:
-    """A running server, and what it says of itself."""
+    """A running HTTP server and the health that it reports."""
 
     def __init__(self) -> None:
         self.missing = ""
@@ -76,7 +76,7 @@ async def test_http_server_rejects_other_requests_and_keeps_serving(
 
 
 async def test_idle_http_connections_do_not_block_health_checks(served: RunningServer) -> None:
-    """A daemon that does not answer /healthz is taken for dead, and started anew."""
+    """A daemon that does not answer /healthz is considered dead and restarted."""
     silent = [await asyncio.open_connection("127.0.0.1", served.server.port) for _ in range(2 * MAX_CONNECTIONS)]
     assert await served.get("/healthz") == (200, b"ok\n")
     assert len(served.server._connections) <= MAX_CONNECTIONS

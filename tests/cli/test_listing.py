@@ -1,4 +1,4 @@
-"""Sentences that name things stay readable with a thousand of them."""
+"""Messages that list names stay readable with a thousand names."""
 
 from fsm.text import MAX_PROBLEMS, limit_problems, name_list
 

@@ -1,4 +1,4 @@
-"""The log: one line an event, and no secret in it."""
+"""The log has one line per event and contains no secrets."""
 
 import io
 import json
@@ -18,7 +18,7 @@ from orchestrator.daemon import log
 
 @pytest.fixture
 def stream() -> Iterator[io.StringIO]:
-    """Where the log goes; everything is as before afterwards."""
+    """Capture the log, and restore the logging configuration afterwards."""
     handlers, level = logging.root.handlers[:], logging.root.level
     yield io.StringIO()
     structlog.reset_defaults()

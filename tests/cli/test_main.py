@@ -1,4 +1,4 @@
-"""The program itself: start, plug-ins, help, the last door for errors, and the page that is made from it."""
+"""The CLI's entry point: startup, plugins, help, the top-level error handler and the generated reference."""
 
 import json
 import os

@@ -12,7 +12,7 @@ from tests.config import texts
 from tests.config.texts import EDGE_GATEWAY
 
 POOL = texts.POOL.replace("    namespaces:\n      - ingress-system\n", "")
-"""The pool that the stage's store holds."""
+"""The pool in the fake site's store."""
 
 
 def test_manifests_check_accepts_a_file_that_refers_to_another(bgplb: Run, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The live page without a browser: who gets it, with which head, and that what it says is what the commands say."""
+"""The live page without a browser: access control, response headers, and consistency with the CLI."""
 
 import asyncio
 import gzip
@@ -23,7 +23,7 @@ Answer = tuple[int, dict[str, str], bytes]
 
 
 class PageServer:
-    """The page of the stage on a port that the kernel chose; `renders` counts how often its data was put together."""
+    """Serves the fake site's page on an ephemeral port. `renders` counts how often its data was built."""
 
     def __init__(self, on_stage: FakeSite) -> None:
         self.renders, self._stage, self._past = 0, on_stage, HistoryCache(KEYS)
@@ -39,7 +39,7 @@ class PageServer:
         return encode_status(status(self._stage), self._past.episodes(found, records), "orch-1", NOON_MS)
 
     async def get(self, path: str, host: str = "127.0.0.1:9177", more: str = "") -> Answer:
-        """Status, head and body of the answer."""
+        """The status, headers and body of the response."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.server.port)
         writer.write(f"GET {path} HTTP/1.1\r\nHost: {host}\r\n{more}\r\n".encode())
         async with asyncio.timeout(10):
@@ -107,7 +107,7 @@ async def test_concurrent_status_page_requests_share_one_response(served: PageSe
     ],
 )
 async def test_status_page_rejects_unknown_host_headers(served: PageServer, host: str, code: int) -> None:
-    """His page in an operator's browser could read ours under such a name (DNS rebinding)."""
+    """Otherwise an attacker's page in the operator's browser could read ours through DNS rebinding."""
     assert [(await served.get(path, host))[0] for path in ("/", "/status.json")] == [code, code]
     assert (await served.get("/healthz", host))[0] == 200
 

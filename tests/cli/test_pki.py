@@ -1,4 +1,4 @@
-"""`bgplb pki`: certificates that openssl takes, that stay where they are wanted, and that are renewed in time."""
+"""`bgplb pki`: openssl accepts the certificates, existing ones are kept, and they are renewed in time."""
 
 import json
 import subprocess

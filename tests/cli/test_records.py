@@ -1,4 +1,4 @@
-"""Records as bytes: what is written is read again, and what is no record is refused by the name of its key."""
+"""Records survive encoding and decoding, and an invalid value is rejected with the name of its key."""
 
 import dataclasses
 from typing import Any

@@ -17,7 +17,7 @@ from orchestrator.site.waiting import wait_until
 
 
 class SkippingClock:
-    """Sleeping only advances it."""
+    """A clock whose sleeps advance the time and return at once."""
 
     def __init__(self) -> None:
         self.time = 0.0

@@ -1,4 +1,4 @@
-"""`bgplb site`: one description, a file for each machine, and nothing that such a file could do beyond its machine."""
+"""`bgplb site` turns one description into a bundle per host, and a bundle cannot affect other hosts."""
 
 import errno
 import json
@@ -102,7 +102,7 @@ def test_the_example_manifests_fit_the_example_site(site: Path) -> None:
 
 
 def test_concurrent_site_applies_create_one_ca(site: Path) -> None:
-    """Each would sign with its own, and half of the machines would refuse the other half."""
+    """With two CAs, half of the hosts would reject the other half."""
     place = Folder(site.parent / "pki")
     command = (str(Path(sys.executable).parent / "bgplb"), "site", "apply", str(site))
     with place.lock():
@@ -201,7 +201,7 @@ def test_site_apply_does_not_replace_a_ca_whose_key_is_missing(site: Path) -> No
 def test_missing_ca_certificate_is_recreated_and_issued_ones_are_kept(site: Path) -> None:
     apply(site)
     pki = site.parent / "pki"
-    (pki / "ca.pem").unlink()  # as after an early end; 'ca.key' is written first
+    (pki / "ca.pem").unlink()  # as after an interrupted run; 'ca.key' is written first
     before = {path: path.read_bytes() for path in pki.iterdir()}
     code, said = apply(site)
     assert code == ExitCode.DONE, said
@@ -212,7 +212,9 @@ def test_missing_ca_certificate_is_recreated_and_issued_ones_are_kept(site: Path
 def test_site_apply_repairs_a_key_that_does_not_match_its_certificate(site: Path) -> None:
     apply(site)
     pki = site.parent / "pki"
-    (pki / "bgplb-node-gw-a.key").write_bytes((pki / "bgplb-node-gw-b.key").read_bytes())  # as an early end of renew
+    (pki / "bgplb-node-gw-a.key").write_bytes(
+        (pki / "bgplb-node-gw-b.key").read_bytes()
+    )  # as after an interrupted renewal
     apply(site)
     assert read_bundle(site.parent / "machines" / "gw-a.yaml").name == "gw-a"
 

@@ -39,7 +39,7 @@ ETCD_UNREACHABLE = "etcd has not answered for 63 s"
 
 
 def replying(status: Any) -> dict[str, Command]:
-    """A daemon that answers so."""
+    """A fake daemon that sends this reply."""
 
     async def tell(request: Mapping[str, Any]) -> object:
         return status if request["cmd"] == "status" else local_status.dump(status)
@@ -137,7 +137,7 @@ def test_status_prefers_the_freshest_source_and_stale_data_is_not_ok(bgplb: Run,
 def with_local_orchestrator(
     on_stage: FakeSite, age_ms: int = 900, endpoint: str = "http://127.0.0.1:1", without: str = "", **store
 ) -> Iterator[None]:
-    """The stage as the machine of orch-1, which follows the store at `endpoint`."""
+    """Make the fake site look like the host of orch-1, which uses the store at `endpoint`."""
 
     async def etcd(_request: Mapping[str, Any]) -> object:
         return {"members": 1, "silent": []}
@@ -185,7 +185,7 @@ def test_status_queries_etcd_if_the_local_orchestrator_is_stale_old_or_foreign(
 
 
 def trickle(link: socket.socket) -> None:
-    """Answers a byte every tenth of a second, which is never silent and not done for long."""
+    """Send one byte every 100 ms, so that the reply neither stalls nor completes in time."""
     for _ in range(50):
         link.sendall(b" ")
         time.sleep(0.1)
@@ -205,14 +205,14 @@ BAD_RESPONDERS = {
 def test_status_queries_etcd_when_the_local_socket_misbehaves(
     bgplb: Run, cli_site: FakeSite, answer: Callable[[socket.socket], object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each question gets the answer, also the one for etcd's members."""
+    """The socket sends the same reply to every query, including the one for etcd's members."""
     monkeypatch.setattr(sources, "LOCAL_TIMEOUT_S", 0.5)
     (cli_site.folder / "orchestrator.yaml").write_text("name: orch-1\netcd: {endpoints: ['http://127.0.0.1:1']}\n")
 
     heard_out = []
 
     def serve(server: socket.socket) -> None:
-        with suppress(OSError):  # closed at the end, or by who has had enough
+        with suppress(OSError):  # closed at teardown, or by a client that gave up
             while True:
                 link, _ = server.accept()
                 with link, suppress(OSError):

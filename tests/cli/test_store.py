@@ -1,4 +1,4 @@
-"""`bgplb store`: a store that is refused gets a generation that is obeyed, and numbers above all that were used."""
+"""`bgplb store` gives a rejected store a generation that daemons accept, and epochs above all earlier ones."""
 
 from fsm.records import AgentRecord
 from orchestrator.store.identity.generation import Meta
@@ -25,7 +25,7 @@ def counter(stage: FakeSite) -> int:
 
 
 def rejoin_when_accepted(stage: FakeSite) -> None:
-    """The daemons that are played here look again at each turn of the clock."""
+    """Make the fake daemons check the store again at each clock tick."""
     sleep = stage.clock.sleep
 
     async def and_look(seconds: float) -> None:

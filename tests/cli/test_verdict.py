@@ -1,4 +1,4 @@
-"""The verdict of `bgplb status`: in every bad situation it says so first, with exit code 1, and what comes next."""
+"""The verdict of `bgplb status`: every fault is reported first, with exit code 1 and the next step."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -41,7 +41,7 @@ def set_observations(on_stage: FakeSite, **gateways: GatewayObservation) -> None
 
 
 def lines(bgplb: Run, *words: str) -> list[str]:
-    """The output, for a situation that is not well."""
+    """The output lines for an unhealthy site."""
     result = bgplb("status", *words)
     assert result.exit_code == 1
     return result.stdout.splitlines()
@@ -74,7 +74,7 @@ def test_verdict_is_degraded_without_a_standby(bgplb: Run, cli_site: FakeSite) -
 
 
 def test_flapping_gateway_does_not_count_as_a_standby(bgplb: Run, cli_site: FakeSite) -> None:
-    """It looks well just now, and the leader, which has seen it change, takes it for no standby."""
+    """The gateway is healthy at the moment, but the leader has seen it flap."""
     set_observations(cli_site, gw_a=UP, gw_b=UP)
     put_pool(cli_site, standby=None)
     cli_site.put(KEYS.spec("Notes", "leader"), LeaderStatus(restless=("gw-b",)))
@@ -85,7 +85,7 @@ def test_flapping_gateway_does_not_count_as_a_standby(bgplb: Run, cli_site: Fake
 
 @pytest.mark.parametrize("state", ["Stranded", "Held", "ActiveHealthy"])
 def test_verdict_is_outage_when_no_gateway_serves_the_pool(bgplb: Run, cli_site: FakeSite, state: str) -> None:
-    """Also where its state sounds well: it is held, or the leader has not written yet."""
+    """This holds even if the pool's state looks healthy, because it is held or the leader has not updated it."""
     set_observations(cli_site, gw_a=DEAD, gw_b=DEAD)
     put_pool(cli_site, state=state, standby=None)
     output = lines(bgplb)
@@ -195,7 +195,7 @@ def test_status_output_fits_80_columns(bgplb: Run) -> None:
 
 
 def at_each_pause(on_stage: FakeSite, monkeypatch: pytest.MonkeyPatch, *steps: Callable[[], None]) -> None:
-    """Between two looks of a command that looks again and again, the next of these happens."""
+    """Run the next of these actions each time a polling command sleeps."""
     left, pause = list(steps), on_stage.clock.sleep
 
     async def sleep(seconds: float) -> None:

@@ -42,7 +42,7 @@ def test_junit_report_lists_failed_steps() -> None:
 
 @pytest.mark.parametrize("turns", range(1, 5))
 def test_client_stall_is_not_counted_as_a_lost_connection(turns: int, capsys: pytest.CaptureFixture[str]) -> None:
-    """On a busy machine the process that knocks may have to wait for longer than it has patience."""
+    """On a busy host, the probing process may be descheduled for longer than its timeout."""
 
     async def stand_still(port: int) -> None:
         knocking = asyncio.create_task(tcp_connect.connect_once(socket.AF_INET, ("127.0.0.1", port)))

@@ -1,4 +1,4 @@
-"""The JSON of `fsm dump` and `status`: a golden of each, and the rules behind single fields."""
+"""The JSON of `fsm dump` and `status`: golden files, and the rules for individual fields."""
 
 import json
 from collections.abc import Mapping
@@ -26,13 +26,13 @@ def items(on_stage: FakeSite) -> Mapping[str, KeyValue]:
 
 
 def status(on_stage: FakeSite, **said: Any) -> dict[str, Any]:
-    """The status of the stage, where all agents are alive that beat there."""
+    """The fake site's status, in which every agent with a heartbeat is alive."""
     found = items(on_stage)
     return view.status(found, KEYS, view.cache_from_snapshots({}, found, KEYS), **{"revision": 42, "age_ms": 3, **said})
 
 
 def dump(on_stage: FakeSite, **options: Any) -> dict[str, Any]:
-    """The dump of the stage."""
+    """The fake site's `fsm dump` document."""
     return view.dump(items(on_stage), KEYS, revision=42, age_ms=3, **options)
 
 

@@ -42,7 +42,7 @@ def _is_module(home, name):
 
 
 def lost_imports():
-    """Those that their importer lacks, apart from imported modules."""
+    """The released imports that the importing module no longer has, except for imported modules."""
     for importer, source, name in sorted(set(released_imports())):
         module, home = import_module(importer), import_module(source)
         if not hasattr(module, name) and not _is_module(home, name):

@@ -1,4 +1,4 @@
-"""What the releases stored opens whole, and is migrated automatically."""
+"""Data stored by earlier releases loads without loss, and is migrated automatically."""
 
 import json
 from itertools import count

@@ -1,4 +1,4 @@
-"""The definitions of our objects that Kubernetes gets: fresh, and without what it would refuse at once."""
+"""The generated CRDs are up to date, and contain nothing that Kubernetes would reject outright."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -29,7 +29,7 @@ def test_custom_api_group_replaces_the_default_in_every_crd() -> None:
 
 
 def levels(schema: Any) -> Iterator[dict[str, Any]]:
-    """Every mapping in it."""
+    """Yield every nested mapping."""
     if isinstance(schema, dict):
         yield schema
         for value in schema.values():

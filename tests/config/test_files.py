@@ -239,7 +239,7 @@ def test_missing_config_file_is_reported(tmp_path: Path) -> None:
 
 
 ABSENT = {"egress", "lan", "manifests"}
-"""Sections whose example is not what counts where they are left out."""
+"""Sections whose example differs from the default."""
 
 
 @pytest.mark.parametrize(

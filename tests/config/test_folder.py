@@ -23,7 +23,7 @@ from tests.config.texts import EDGE_GATEWAY, POOL
 
 
 class SteppedClock:
-    """A clock on which each sleep passes at once, after whatever the test does in that moment."""
+    """A clock whose sleeps run the test's scheduled action and return at once."""
 
     def __init__(self) -> None:
         self.seconds = 0.0
@@ -32,11 +32,11 @@ class SteppedClock:
         self.texts: list[str] = []
 
     def now(self) -> float:
-        """Seconds of all sleeps so far."""
+        """The total time slept, in seconds."""
         return self.seconds
 
     async def sleep(self, seconds: float) -> None:
-        """Do what was planned for this sleep, and let others run."""
+        """Run the action scheduled for this sleep, and yield to the event loop."""
         self.seconds += seconds
         self.slept.append(seconds)
         if self.texts and seconds == DEBOUNCE_MS / 1000:

@@ -1,4 +1,4 @@
-"""The folder's objects: accepted whole or refused whole, and each refusal in these very words."""
+"""A manifest folder is accepted or rejected as a whole, with exact error messages."""
 
 from collections.abc import Mapping
 
@@ -13,7 +13,7 @@ GROUP = "EdgeGateway/edge-gateway"
 
 
 def read(files: Mapping[str, str], lease_ttl_ms: int = 3000) -> Intent:
-    """The intent of some texts."""
+    """Parse manifest texts into an intent."""
     return read_intent({name: text.encode() for name, text in files.items()}, "/etc/intent", lease_ttl_ms)
 
 

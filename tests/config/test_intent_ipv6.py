@@ -1,4 +1,4 @@
-"""IPv6 in the folder's objects: prefixes and ranges, accepted or refused in these very words."""
+"""IPv6 prefixes and ranges in manifests, with exact error messages."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Objects of a source that offers them one by one: each is refused for itself, and the younger gives way."""
+"""Objects from an API server are validated individually, and the newer one loses a conflict."""
 
 import ipaddress
 from itertools import combinations
@@ -16,7 +16,7 @@ GROUP: dict[str, Any] = yaml.safe_load(EDGE_GATEWAY)
 
 
 def pool(name: str, *addresses: str, group: str = "edge-gateway") -> dict[str, Any]:
-    """A pool as an API server gives it out."""
+    """A pool object as an API server returns it."""
     found: dict[str, Any] = yaml.safe_load(POOL)
     found["metadata"] = {"name": name}
     found["spec"] |= {"addresses": list(addresses), "gatewayRef": group, "aggregate": "192.0.2.0/24"}
@@ -40,7 +40,7 @@ def test_invalid_object_is_rejected_without_affecting_the_others() -> None:
 
 
 def test_overlaps_are_resolved_by_rejecting_the_newer_pool_in_turn() -> None:
-    """The wide one covers two that overlap each other: it goes first, and then the younger of those."""
+    """The wide pool covers two that overlap each other. It is rejected first, and then the newer of those."""
     narrow, inner = pool("a-narrow", "192.0.2.0/27"), pool("b-inner", "192.0.2.0/28")
     found = read(GROUP, narrow, inner, pool("c-wide", "192.0.2.0/25"))
     assert names(found) == ["a-narrow"]
@@ -48,7 +48,7 @@ def test_overlaps_are_resolved_by_rejecting_the_newer_pool_in_turn() -> None:
 
 
 def test_pool_that_overlaps_only_a_rejected_pool_is_accepted() -> None:
-    """Else a tenant could freeze the changes of others by an object that is refused itself."""
+    """Otherwise a tenant could block other tenants' changes with an invalid object."""
     found = read(GROUP, pool("old", "192.0.2.0/26"), pool("wide", "192.0.2.0/24"), pool("young", "192.0.2.128/25"))
     assert names(found) == ["old", "young"]
 

@@ -4,7 +4,7 @@ ONE_EDGE = "{name: edge-1, endpoint: 203.0.113.1, asn: 64512}"
 
 
 def edges_text(count: int) -> str:
-    """So many edges, for the list."""
+    """The YAML list entries for the given number of edges."""
     return ", ".join(f"{{name: edge-{n}, endpoint: 203.0.113.{n}, asn: {64600 + n}}}" for n in range(1, count + 1))
 
 

@@ -1,4 +1,4 @@
-"""An OCI archive, read as an engine reads it: by digests from the index down."""
+"""Reads an OCI archive as an engine does, following digests from the index."""
 
 import hashlib
 import io
@@ -13,7 +13,7 @@ IMAGE = REPOSITORY / "build" / "image.tar"
 
 
 class Archive:
-    """The one image in it. A blob that is not what its digest says is an error."""
+    """An archive with one image. A blob that does not match its digest is an error."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -33,7 +33,7 @@ class Archive:
         return stream.read()
 
     def blob(self, descriptor: dict[str, Any]) -> bytes:
-        """What a descriptor refers to."""
+        """The content of the blob that a descriptor refers to."""
         kind, _, digest = descriptor["digest"].partition(":")
         data = self._files[f"blobs/{kind}/{digest}"]
         assert hashlib.new(kind, data).hexdigest() == digest
@@ -42,5 +42,5 @@ class Archive:
 
     @property
     def layers(self) -> list[io.BytesIO]:
-        """Each as a compressed tar."""
+        """The layers, as compressed tar files."""
         return [io.BytesIO(self.blob(each)) for each in self._manifest["layers"]]

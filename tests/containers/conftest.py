@@ -1,4 +1,4 @@
-"""The image that `make image` has written: `archive`, and `unpacked` as a folder that one can run it in."""
+"""Fixtures for the image from `make image`: the archive, and its unpacked root file system."""
 
 import shutil
 import subprocess

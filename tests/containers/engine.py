@@ -1,4 +1,4 @@
-"""A container engine of the tests' own, in a machine of its own: nothing is added to this one's network."""
+"""A private container engine in its own namespaces, which leaves the host's network unchanged."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,11 +12,11 @@ START_S = 60.0
 
 
 def running(folder: Path) -> Iterator[docker.DockerClient]:
-    """Start one, and end it with all that runs in it. Skips by name where none can start."""
+    """Run an engine for the block, then stop it and its containers. Skips the test if it cannot start."""
     need("dockerd", "containerd")
     box = Box(folder)
     try:
-        box.run("umount", "/sys")  # the machine's own has the control groups
+        box.run("umount", "/sys")  # the host's mount has the cgroups
         socket = f"unix://{folder}/docker.sock"
         daemon = box.start(
             "dockerd", f"--data-root={folder}/data", f"--exec-root={folder}/exec", f"--host={socket}",

@@ -1,4 +1,4 @@
-"""The image, without an engine: what is in it, and that it runs as a user without rights."""
+"""The image's contents, and that it runs unprivileged. These tests need no engine."""
 
 import gzip
 import hashlib

@@ -1,4 +1,4 @@
-"""Three orchestrators in containers, without any right, on an etcd in a fourth: one leads, and another after it."""
+"""Leader election and takeover among three unprivileged orchestrator containers, with etcd in a fourth."""
 
 import json
 import shutil

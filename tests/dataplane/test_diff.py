@@ -1,4 +1,4 @@
-"""The comparison as properties: idempotent, complete, and blind to what is not ours."""
+"""Property tests of the kernel diff: it is idempotent and complete, and ignores foreign objects."""
 
 import asyncio
 from dataclasses import replace
@@ -42,7 +42,7 @@ def our_links() -> st.SearchStrategy[frozenset[Link]]:
 
 @st.composite
 def desired_states(draw: st.DrawFn) -> KernelState:
-    """A state that could be asked for: addresses and routes only on interfaces that it names."""
+    """A valid desired state, whose addresses and routes use only its own interfaces."""
     links = draw(our_links())
     names = sorted(link.name for link in links)
     addresses: list[Address] = []

@@ -1,4 +1,4 @@
-"""Private keys: made once, kept tight, never shown."""
+"""Private keys are generated once, stored with strict permissions, and never printed."""
 
 import base64
 import stat

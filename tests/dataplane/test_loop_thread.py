@@ -1,4 +1,4 @@
-"""Work in the second thread: what it costs those in the daemon's own."""
+"""The latency that work in a second thread adds to the daemon's event loop."""
 
 import asyncio
 import sys
@@ -10,13 +10,13 @@ import pytest
 from dataplane.host.loop_thread import in_side_thread
 
 PYTHONS_OWN_S = 0.005
-"""The interval of a Python that is left as it comes."""
+"""Python's default thread switch interval."""
 
 
 async def wait_beside_work() -> float:
-    """How long a one-millisecond wait takes while another thread is computing.
+    """The duration of a 1 ms sleep while another thread computes.
 
-    The quarter that was fastest: in the others the machine may have had other things to do.
+    The lower quartile is used, because other load on the host may inflate the slower samples.
     """
 
     async def compute(until: float) -> None:

@@ -1,4 +1,4 @@
-"""The rule sets: golden text, and what must never be in them."""
+"""The nftables rule sets match their golden files, and contain no forbidden rules."""
 
 import json
 import os

@@ -18,12 +18,12 @@ INTERVAL_MS = 20
 
 
 class FakeEchoSocket:
-    """The socket of a prober: keeps what is asked, and has the answers that a test put there."""
+    """A probe socket that records requests and returns the replies that the test has queued."""
 
     def __init__(self) -> None:
         self.asked: list[int] = []
         self.small = 0
-        """Small questions so far."""
+        """The number of small probes sent."""
         self.answers: deque[int] = deque()
         self.readable: Callable[[], None] = lambda: None
 
@@ -76,7 +76,7 @@ async def run_until_settled(
 
 
 async def test_prober_reads_pending_replies_before_evaluating_after_a_stall(wire: FakeEchoSocket) -> None:
-    """Whoever asks for the word then must not hear of answers that lie in the socket as of lost ones."""
+    """Replies that wait in the socket buffer must not count as lost."""
     clock, received = VirtualClock(), list[ProbeState]()
     prober = make_prober(clock, received.append)
     await run_until_settled(prober, wire, clock, received)
@@ -106,7 +106,7 @@ async def test_prober_notifies_when_an_overdue_reply_restores_the_passing_status
 
 
 async def test_dead_path_is_reported_after_two_missed_probes_at_any_rtt(wire: FakeEchoSocket) -> None:
-    """Where an answer takes half an interval it is due when the next question goes, to within what timers are late."""
+    """With an RTT of half an interval, a reply is due just as the next probe is sent, within timer jitter."""
     received = list[ProbeState]()
     answered = asked = 0
 

@@ -1,4 +1,4 @@
-"""The probe's judgement, instant by instant."""
+"""How the probe window's result changes over time."""
 
 from collections.abc import Callable
 from random import Random
@@ -15,7 +15,7 @@ ROUND_TRIP = 0.001
 
 
 def answered(count: int, start: float = 0.0, first: int = 1) -> ProbeWindow:
-    """A window with `count` questions, an interval apart, each answered after a round trip."""
+    """A window with `count` probes, one interval apart, each answered after one round trip."""
     window = ProbeWindow(INTERVAL)
     for n in range(count):
         window.record_sent(first + n, start + n * INTERVAL)
@@ -138,7 +138,7 @@ def test_probed_path_is_marked_stable_again_after_fifty_probe_replies_since_an_o
 
 
 def test_failing_path_is_unstable_even_before_a_probe_counts_as_lost() -> None:
-    """After a delay the next question goes half an interval later: then two are due before one is lost."""
+    """After a delay, the next probe follows in half an interval, so two are overdue before one counts as lost."""
     window = answered(PROBE_SETTLED_AFTER)
     first = PROBE_SETTLED_AFTER * INTERVAL
     window.record_sent(PROBE_SETTLED_AFTER + 1, first)

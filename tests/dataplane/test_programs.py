@@ -1,4 +1,4 @@
-"""Programs: only those on the list, only from trusted folders, always to an end."""
+"""External programs run only if they are on the allow-list and in a trusted folder, and always terminate."""
 
 import os
 from pathlib import Path

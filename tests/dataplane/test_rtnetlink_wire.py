@@ -1,4 +1,4 @@
-"""rtnetlink as bytes: what a datagram is read as."""
+"""Decoding of rtnetlink datagrams."""
 
 import socket
 import struct

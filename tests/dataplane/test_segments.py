@@ -1,4 +1,4 @@
-"""SRv6 on a route: the text that we keep and the kernel's attributes say the same."""
+"""The text form of an SRv6 route is equivalent to its kernel attributes."""
 
 import struct
 

@@ -1,4 +1,4 @@
-"""Sysctls: the old values are on disk before a change, and come back."""
+"""The original sysctl values are saved before a change, and restored later."""
 
 from pathlib import Path
 
@@ -99,7 +99,7 @@ def test_original_accept_ra_values_are_saved_before_ipv6_forwarding_is_enabled(
 
 
 def test_accept_ra_is_set_before_ipv6_forwarding(ipv6: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The other way round the kernel drops the default route that it learnt."""
+    """In the opposite order, the kernel would drop the default route that it learned."""
     written: list[str] = []
     monkeypatch.setattr(Sysctls, "_write", lambda _self, name, _value: written.append(name))
     Sysctls().write(IPV6_FORWARDING, "1")

@@ -23,7 +23,7 @@ async def test_timer_fires_for_each_of_several_overlapping_deadlines() -> None:
 
 
 async def test_timer_never_fires_early() -> None:
-    """uvloop's timers may be early, and who looks early sees no answer missing, and does not look again."""
+    """uvloop's timers can fire early. An early check would find no missing reply, and would not be repeated."""
     clock = BootClock()
     early: list[float] = []
 

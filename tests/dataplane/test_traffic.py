@@ -1,4 +1,4 @@
-"""Counts of interfaces, read where a test's own namespace has them."""
+"""Interface traffic counters, read in the test's namespace."""
 
 from dataplane.host.traffic import traffic
 

@@ -1,4 +1,4 @@
-"""The control socket's text: what is written, and above all what is not."""
+"""What is written to WireGuard's control socket, and what must be left out."""
 
 import pytest
 

@@ -18,7 +18,7 @@ from tests.pinned import pinned
 pytestmark = [pytest.mark.root, pytest.mark.timeout(2600)]
 
 RETRANSMITTED_MS = 450
-"""TCP asks again after 200 ms at least, and after twice that time if the first comes too early (RFC 6298)."""
+"""TCP retransmits after at least 200 ms, and doubles that if the first retransmission fails (RFC 6298)."""
 MANY, FEW = 1002, 120
 """Connections under each event."""
 EVENTS = {

@@ -1,4 +1,4 @@
-"""Tenants notice nothing while every daemon on their way is replaced by another version, and replaced back."""
+"""Tenant traffic is unaffected by a rolling upgrade of all daemons, and by the rollback."""
 
 import json
 import sys

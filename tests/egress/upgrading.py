@@ -23,12 +23,12 @@ from tests.lab.versions import change_all, in_order
 
 
 def print_line(text: str) -> None:
-    """Progress, at once."""
+    """Print and flush a line of progress."""
     print(text, flush=True)
 
 
 def main(other: str, record: Path) -> None:
-    """Play it, and write what became of the tenants' probes, datagrams and connections in each direction."""
+    """Run the upgrade and the rollback, and record the tenants' probes, datagrams and connections for each."""
     lab = Lab("upgrade", print_line, egress.topology(replace(LOCAL_PROGRAMS, bgplb=other)))
     done = []
     with running_lab(lab):

@@ -9,8 +9,7 @@ from tests.fsm.world import POOL, ModelWorld
 def unrecorded_plans(world: ModelWorld) -> list[str]:
     """Plans that edges have executed but that the history does not record exactly once.
 
-    It tells of one by an entry under its number, by one that says it was superseded, or by telling of the next one of
-    its chain.
+    A plan counts as recorded if an entry has its epoch, marks it as superseded, or records the next plan of its chain.
     """
     stood = {entry.epoch for entry in world.history}
     superseded = Counter(int(e.evidence["plan"]) for e in world.history if e.event == PoolEvent.PLAN_SUPERSEDED)

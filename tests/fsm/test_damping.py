@@ -75,7 +75,7 @@ def test_new_leader_discards_the_previous_leaders_move_timestamps() -> None:
 
 @pytest.mark.parametrize("now_s", [7.0, 500.0], ids=["stamps ahead", "stamps behind"])
 def test_leader_discards_its_own_move_timestamps_from_before_a_reboot(now_s: float) -> None:
-    """CLOCK_BOOTTIME starts at zero again: stamps ahead of it would hold a pool back for days, others are over."""
+    """CLOCK_BOOTTIME restarts at zero. Future timestamps would delay a pool for days, and the rest have expired."""
     record = replace(moved([100, 110, 120]), leader="o-1", term=17, deadline_s=121.0)
     again = resume(record, Instant(now_s, 0), "o-1", 18)
     assert (again.moves_s, again.deadline_s, again.term) == ((), now_s + 1.0, 18) and not is_damped(again, now_s)

@@ -18,7 +18,7 @@ def stuck(world: ModelWorld) -> ModelWorld:
 
 
 def test_stuck_move_to_the_only_candidate_keeps_its_epoch_and_backs_off() -> None:
-    """An edge whose kernel always refuses goes on trying by itself: another number would change nothing."""
+    """An edge retries failed kernel changes by itself, so a new epoch would not help."""
     world = stuck(settled())
     mark = len(world.history)
     world.run(60)
@@ -33,7 +33,7 @@ def test_stuck_move_to_the_only_candidate_keeps_its_epoch_and_backs_off() -> Non
 
 
 def test_move_deadline_doubles_up_to_32_seconds() -> None:
-    """Or an edge that is mended after a day would be waited for another day."""
+    """Without the cap, an edge that is repaired after a day could wait another day."""
     world = stuck(settled())
     mark = len(world.history)
     world.run(130)

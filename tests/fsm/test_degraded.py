@@ -13,7 +13,7 @@ THREE = ("gw-a", "gw-b", "gw-c")
 
 @pytest.mark.parametrize("lame", ["agent_kill", "lossy", "narrow", "drain", "bird_kill"])
 def test_reachable_unready_standby_is_planned_after_the_ready_ones(lame: str) -> None:
-    """It is better than none: the pool is served by it from the moment on in which its owner dies."""
+    """An unready standby is better than none: it serves the pool as soon as the owner dies."""
     world = settled(gateways=THREE)
     getattr(world, lame)("gw-b")
     world.run(5)

@@ -27,7 +27,7 @@ WORLD = ModelWorld(gateways=("gw-a", "gw-b", "gw-c"), edges=("edge-1", "edge-2")
 GROUP, SPEC = WORLD.group, WORLD.spec
 SWITCHED = {"switched": True}
 
-# state, changes, whom the edge points at, under which epoch, planned, who announces
+# state, changes, the edge's gateway, its epoch, planned, announcing gateways
 PROJECTIONS = [
     (S.ACTIVE_HEALTHY, {}, "gw-a", 5, False, {"gw-a"}),
     (S.ACTIVE_HEALTHY, SWITCHED, "gw-a", 5, True, {"gw-a"}),
@@ -79,9 +79,9 @@ SERVING = [
 def test_tenant_traffic_is_served_by_the_gateways_that_edges_accept_it_from(
     state: str, changes: dict[str, object], serving: dict[str, int]
 ) -> None:
-    """In a planned move that is the old owner until all edges have turned, though both announce the pool.
+    """In a planned move, that is the old owner until all edges have switched, although both announce the pool.
 
-    Then it is both, until the new owner has said that it calls the fabric: routers take the later epoch.
+    Both then serve until the new owner reports that it announces to the fabric. Routers prefer the higher epoch.
     """
     spec = replace(SPEC, locator="2001:db8:50a1::/48")
     wanted = pool_desired(replace(record_in(state), **changes), spec, GROUP)  # type: ignore[arg-type]
@@ -105,7 +105,7 @@ HOLDING = [
 def test_session_addresses_are_held_by_one_gateway_that_edges_accept_traffic_from(
     state: str, changes: dict[str, object], holder: str | None
 ) -> None:
-    """An edge that has turned takes the old owner's for a while, one that has not takes none of the new one's."""
+    """A switched edge accepts the old owner's packets for a while. The other edges reject the new owner's."""
     spec = replace(SPEC, session_addresses=("10.10.0.200",))
     wanted = pool_desired(replace(record_in(state), **changes), spec, GROUP)  # type: ignore[arg-type]
     found = {gateway for (_, gateway), result in wanted.items() if isinstance(result, NodePool) and result.holds}
@@ -137,7 +137,7 @@ def test_plans_are_sent_only_to_the_edge_of_a_single_edge_group(edges: int, has_
 
 
 def test_edge_command_always_names_an_owner_unless_pending_or_terminating() -> None:
-    """Nothing is withdrawn without a target: in each state with an owner, an edge points at somebody."""
+    """Nothing is withdrawn without a target: in each state with an owner, the edge routes to a gateway."""
     for state in S:
         record: PoolRecord = record_in(state)
         if state not in (S.PENDING, S.TERMINATING):
@@ -233,7 +233,7 @@ def test_one_ipv6_prefix_gives_every_tunnel_of_the_group_its_ipv6_addresses() ->
 
 
 def test_group_keeps_ipv6_tunnel_addresses_while_its_ipv6_flag_is_set() -> None:
-    """Its gateways would give it up before its edges stop to ask."""
+    """Otherwise its gateways would drop the addresses before its edges stop probing them."""
     for base in tunnel_configs(replace(GROUP, ipv6=True), [SPEC], agents()).values():
         assert all(tunnel.probe_ipv6 for tunnel in base.tunnels)
     assert not replace(GROUP, ipv6=True).as_declared().ipv6

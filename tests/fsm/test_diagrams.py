@@ -1,4 +1,4 @@
-"""Drawings are made from the table that runs; those in docs/ are fresh."""
+"""The diagrams are generated from the transition table, and those in docs/ are up to date."""
 
 from pathlib import Path
 from xml.etree import ElementTree

@@ -107,7 +107,7 @@ def test_pool_fails_over_to_a_standby_that_only_one_edge_reaches() -> None:
 
 
 def test_edge_without_probe_results_yet_blocks_a_failover() -> None:
-    """Its agent was started anew: the owner may be well there, so the other edge alone decides nothing."""
+    """Its agent has restarted and may still reach the owner, so the other edge's report is not enough."""
     world = settled(edges=("edge-1", "edge-2"))
     world.link_cut("edge-2", "gw-a")
     world.tick(2)

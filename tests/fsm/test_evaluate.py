@@ -1,4 +1,4 @@
-"""Confirmations: only a report of this epoch, this gateway and every edge that can be asked counts."""
+"""A move is confirmed only by reports of its epoch and gateway from every reachable edge."""
 
 from dataclasses import replace
 
@@ -20,7 +20,7 @@ FRESH, STALE = Liveness(Heartbeat.FRESH), Liveness(Heartbeat.STALE, 2.0)
 
 
 def record(state: str, **changes: object) -> PoolRecord:
-    """A pool on its way from gw-a to gw-b under number 5."""
+    """A pool that is moving from gw-a to gw-b at epoch 5."""
     before = PoolRecord("web", state, owner="gw-a", target="gw-b", epoch=5, base_epoch=3, deadline_s=NOW_S + 1)
     return replace(before, **changes)  # type: ignore[arg-type]
 
@@ -90,7 +90,7 @@ def test_edge_report_with_another_owner_does_not_confirm_a_move(of: PoolRecord) 
 def test_old_owner_is_released_once_the_new_one_announces_to_the_fabric(
     serves: int | None, expected: str | None
 ) -> None:
-    """An agent of the version before does not say whether it does."""
+    """An agent of the previous version does not report that announcement."""
     moved = record(S.PEER_UPDATED, owner="gw-b", target=None, previous="gw-a", switched=True)
     seen = view(MOVED, node=replace(PREPARED, serves=serves))
     assert seen.spec is not None
@@ -147,7 +147,7 @@ STRANDED = record(S.STRANDED, target=None, deadline_s=None)
 def test_stranded_pool_recovers_in_place_only_if_edges_route_to_its_owner(
     report: EdgePoolReport | None, expected: str
 ) -> None:
-    """A healthy owner whom the edges do not point at is a candidate like any other: it gets a move and a number."""
+    """A healthy owner that the edges do not route to is an ordinary candidate, and needs a move and a new epoch."""
     assert next_event_name(STRANDED, view(report)) == expected
 
 

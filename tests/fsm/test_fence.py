@@ -1,4 +1,4 @@
-"""The edge's fence: what is older is refused, whatever prefix it names; the same again is harmless."""
+"""The edge's fence rejects older commands for any prefix, and repeated commands are idempotent."""
 
 from dataclasses import replace
 from ipaddress import ip_network
@@ -96,7 +96,7 @@ def test_fence_accepts_a_lower_epoch_for_an_unrelated_prefix(prefix: str) -> Non
 
 
 def test_highest_epoch_of_a_prefix_outlives_its_pool() -> None:
-    """A deleted pool's prefix can't be taken with an old number."""
+    """A deleted pool's prefix cannot be claimed with an old epoch."""
     gone = remove_pools(FENCE, "web")
     assert gone.pools == {} and gone.highest_epoch == 5
     assert not must_refuse(gone, "web", replace(WEB, epoch=4), 300).stale
@@ -128,7 +128,7 @@ commands = st.lists(
 
 @given(commands)
 def test_fenced_epoch_of_a_prefix_never_decreases(sent: list[tuple[str, str, int, int]]) -> None:
-    """Whatever arrives in whatever order, floors only rise and an accepted epoch is at no overlapping floor's loss."""
+    """For any order of commands, fenced epochs only rise, and no accepted epoch is below an overlapping one."""
     state = FenceState()
     for pool, prefix, epoch, revision in sent:
         after = accept(state, pool, EdgePool((prefix,), "gw-a", epoch), revision)
@@ -141,7 +141,7 @@ def test_fenced_epoch_of_a_prefix_never_decreases(sent: list[tuple[str, str, int
         state = after
 
 
-# ---- plans carried out -------------------------------------------------------------------------------------------
+# ---- executed plans ----------------------------------------------------------------------------------------------
 
 CHAIN = (Plan("gw-b", 6, 5), Plan("gw-c", 7, 6))
 ARMED = must_accept(FenceState(), "web", replace(WEB, plan=CHAIN), 100)
@@ -277,20 +277,20 @@ def test_overlapping_claims_in_an_old_fence_state_are_resolved_by_epoch() -> Non
 
 @pytest.mark.parametrize("planned", [False, True])
 def test_executed_plan_is_break_before_make(planned: bool) -> None:
-    """Also where the owner came by a planned move: nobody lingers in a tunnel that is dead."""
+    """This also holds after a planned move, because a dead tunnel needs no linger."""
     state = must_accept(FenceState(), "web", replace(WEB, plan=CHAIN, planned=planned), 100)
     assert execute(state, "web").pools["web"].command.planned is False
 
 
 def test_commands_of_the_previous_epoch_are_stale_after_a_plan_is_executed() -> None:
-    """The command that armed it, seen again, and the one that revokes it: too late, both."""
+    """That includes a replay of the command that armed the plan, and the command that revokes it."""
     after = execute(ARMED, "web")
     assert must_refuse(after, "web", replace(WEB, plan=CHAIN), 100).stale
     assert must_refuse(after, "web", WEB, 150).stale
 
 
 def test_leader_command_with_the_plans_epoch_clears_the_executed_flag() -> None:
-    """Adopted, or decided at the same time: same number, same target, later revision."""
+    """An adoption or a concurrent decision has the same epoch and target, and a later revision."""
     after = must_accept(execute(ARMED, "web"), "web", EdgePool(WEB.prefixes, "gw-b", 6), 150)
     assert after.pools["web"].executed is False and after.pools["web"].command.owner == "gw-b"
     with pytest.raises(ValueError, match="no failover plan is based on epoch 6"):
@@ -310,8 +310,7 @@ steps = st.lists(
 def test_epochs_only_rise_for_any_mix_of_commands_and_executed_plans(
     sent: list[tuple[int, int, list[int]] | None],
 ) -> None:
-    """Commands with chains in any order, and plans carried out at any moment: each accepted number is above the last,
-    each plan carried out is of the chain of the command in force, and none is carried out twice."""
+    """Each accepted epoch exceeds the last, and only plans of the current command execute, each at most once."""
     state, done = FenceState(), []
     for step in sent:
         before = state.pools.get("web")

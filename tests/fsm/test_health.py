@@ -1,4 +1,4 @@
-"""From witnesses to judgements: the whole judgement table, several edges, the LAN, and what makes a gateway ready."""
+"""Gateway health from observations: the full decision table, several edges, the LAN, and readiness."""
 
 from dataclasses import replace
 
@@ -189,7 +189,7 @@ def test_gateway_is_usable_if_it_is_only_briefly_unready(of: HealthSnapshot, rea
 
 
 def test_gateway_health_is_unknown_without_a_live_edge() -> None:
-    """An edge that nobody hears from proves nothing, whatever its last report says."""
+    """The last report of an unreachable edge is ignored."""
     dead = EdgeReport("1", {"gw-a": GatewayObservation("down", "failing", 5)}, "up")
     view = gw_a(world(edges={"edge-1": Liveness(Heartbeat.EXPIRED, 9.0)}, edge_reports={"edge-1": dead}))
     assert view.health is J.NONE and not view.reachable
@@ -221,7 +221,7 @@ def report(gw_a: GatewayObservation, gw_b: GatewayObservation = GOOD) -> EdgeRep
 
 
 def test_gateway_health_is_unknown_until_every_edge_has_reported() -> None:
-    """It may see the gateway well in a moment: the other edge alone decides nothing."""
+    """The missing edge may still reach the gateway, so the other edge's report is not enough."""
     assert assess_gateway("gw-a", TWO, two_edge_snapshot(report(DEAD), None)).health is J.NONE
     assert assess_gateway("gw-a", TWO, two_edge_snapshot(report(DEAD), report(DEAD, DEAD))).health is J.DEAD, (
         "this one is"
@@ -298,7 +298,7 @@ def three_gateway_snapshot(*answering: tuple[str, ...]) -> HealthSnapshot:
 
 
 def test_single_peers_report_does_not_prove_a_lost_lan() -> None:
-    """A standby that is deaf to the owner, and says that it reaches others, would get all its pools."""
+    """Otherwise a standby could take all pools by reporting that it reaches every host but the owner."""
     assert not lan_is_lost("gw-a", THREE, three_gateway_snapshot(("10.10.0.99",), ()))
     assert lan_is_lost("gw-a", THREE, three_gateway_snapshot(("10.10.0.13",), ("10.10.0.12",))), (
         "two that reach each other"

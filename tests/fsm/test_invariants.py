@@ -1,4 +1,4 @@
-"""Each predicate accepts what is right and names what is wrong."""
+"""Each invariant accepts valid states and describes violations."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""`failover: Manual`: a pool that only people move, also when its owner is dead."""
+"""`failover: Manual`: only operators move the pool, even when its owner is dead."""
 
 from dataclasses import replace
 

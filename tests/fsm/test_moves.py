@@ -115,7 +115,7 @@ def test_pool_stays_on_its_owner_if_the_target_is_lost_before_the_switch(cut: st
 def test_planned_move_is_aborted_if_the_target_never_prepares() -> None:
     world = settled()
     world.gateways["gw-b"].applies_commands = False
-    world.bird_kill("gw-a")  # a flap, not an order: it is not tried again at once
+    world.bird_kill("gw-a")  # a flap, not a request, so it is not retried at once
     mark = len(world.history)
     world.run(9.5)
     assert world.state == S.DRAINING

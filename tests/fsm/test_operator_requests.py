@@ -220,7 +220,7 @@ def test_operator_move_records_its_target_and_reason() -> None:
 
 
 def test_pool_gets_a_higher_epoch_to_take_over_another_pools_prefix() -> None:
-    """The other pool had it under a higher number, so that this pool's number has to rise above it."""
+    """The other pool held the prefix at a higher epoch, which this pool's epoch must exceed."""
     world = settled()
     edge = world.edges["edge-1"]
     theirs = accept(edge.fence, "mail", EdgePool(("192.0.2.64/26",), "gw-b", 9), 1)

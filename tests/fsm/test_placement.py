@@ -1,4 +1,4 @@
-"""Placement: the same answer everywhere, and a join moves no more than its share."""
+"""Placement is deterministic, and a new gateway takes no more than its share of pools."""
 
 from itertools import permutations
 

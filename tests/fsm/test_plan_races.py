@@ -1,4 +1,4 @@
-"""A plan is carried out at any moment while an order is on its way: every interleaving ends right."""
+"""Every interleaving of a plan's execution with an operator request converges correctly."""
 
 import pickle
 from collections import Counter
@@ -63,14 +63,14 @@ def reconcile(world: ModelWorld) -> None:
 
 
 def power_cut(world: ModelWorld) -> None:
-    """The owner dies, the edge acts at once if it may, and its report is under way for a while."""
+    """The owner dies, the edge executes its plan if it has one, and its report is delayed."""
     world.edges["edge-1"].reports_delayed = True
     world.power_cut("gw-a")
     world.execute_plans()
 
 
 def short_cut(world: ModelWorld) -> None:
-    """The owner was gone for less than the leader's attention."""
+    """The owner recovers before the leader notices its failure."""
     power_cut(world)
     world.power_on("gw-a")
 
@@ -83,7 +83,7 @@ def second_cut(world: ModelWorld) -> None:
 
 
 def leader_dies(world: ModelWorld) -> None:
-    """Another one reads what the store holds."""
+    """A new leader takes over from the stored state."""
     world.change_leader()
 
 
@@ -95,7 +95,7 @@ FAULTS = (power_cut, short_cut, second_cut)
 
 
 def actions_for(order: Action) -> list[Action]:
-    """The order, the leader's look, the edge's obedience, and so on."""
+    """The request, followed by alternating steps of the leader and the agents."""
     return [order, reconcile, lambda w: w.run_agents("edge-1"), reconcile, lambda w: w.run_agents()]
 
 
@@ -113,7 +113,7 @@ def interleavings(order: Action, fault: Action) -> list[list[Action]]:
 
 
 def assert_converged(world: ModelWorld, order: Action) -> None:
-    """S1, S2 held all along, every pool came to rest (L1), and the record ends with the edge's truth."""
+    """Assert that S1 and S2 always held, every pool converged (L1), and the record matches the edge."""
     assert world.violations() == []
     edge = world.edges["edge-1"]
     if order is delete:
@@ -141,7 +141,7 @@ def assert_converged(world: ModelWorld, order: Action) -> None:
 
 
 def merges(*lanes: Sequence[Action]) -> Iterator[list[Action]]:
-    """Every way in which these can happen beside each other, each in its own order."""
+    """Every interleaving of these sequences that preserves the order within each."""
     if not any(lanes):
         yield []
     for number, lane in enumerate(lanes):
@@ -155,8 +155,10 @@ START = pickle.dumps(settled(gateways=("gw-a", "gw-b", "gw-c")))
 
 @lru_cache(maxsize=2048)
 def after(world: bytes, turn: Action) -> bytes:
-    """A pickled world after one more turn. What follows depends on the world alone, and thousands of interleavings go
-    through the same ones: each is worked out once."""
+    """A pickled world after one more step.
+
+    The result depends only on the world, and is cached because thousands of interleavings share the same states.
+    """
     now: ModelWorld = pickle.loads(world)
     turn(now)
     assert now.violations() == [], (turn, now.history)
@@ -179,7 +181,7 @@ def test_every_interleaving_of_a_request_and_a_plan_converges_safely(order: Acti
 
 @lru_cache(maxsize=2048)
 def epoch(world: bytes) -> int:
-    """The number in force in a pickled world."""
+    """The current epoch in a pickled world."""
     now: ModelWorld = pickle.loads(world)
     return now.machine.epoch
 
@@ -201,7 +203,7 @@ def run_edge(world: ModelWorld) -> None:
 
 
 def overdue(world: ModelWorld) -> None:
-    """The leader looks after the deadline of whatever is under way."""
+    """Run the leader after the current deadline has passed."""
     world.tick(1.1)
     reconcile(world)
 
@@ -211,9 +213,9 @@ LEADERS = {"target lost": [reconcile, run_edge, reconcile, run_edge], "deadline 
 
 @pytest.mark.parametrize("leader", first_in_check(1, LEADERS.values()), ids=LEADERS)
 def test_leader_and_edge_racing_to_the_second_plan_agree_on_its_epoch(leader: list[Action]) -> None:
-    """The owner dies, and then the first target: whoever of the two comes to the third gateway takes the same number.
+    """The owner dies, and then the first target. Leader and edge must use the same epoch for the third gateway.
 
-    Each step of the leader, of the edge and of fate before, between and behind each of the others.
+    All interleavings of the leader's steps, the edge's steps and the faults are tested.
     """
     ways, late_start = Counter[tuple[bytes, bool]](), after(START, delay_reports)
     for whole in merges([cut("gw-a"), cut("gw-b")], [execute_plans, execute_plans, deliver_reports], leader):
@@ -226,7 +228,7 @@ def test_leader_and_edge_racing_to_the_second_plan_agree_on_its_epoch(leader: li
         world.run(3, step_s=3.0)
         assert_converged(world, no_request)
         assert world.machine.owner == "gw-c"
-        # A leader that saw both of them dead before it had moved anything does not come by way of the chain.
+        # A leader that sees both gateways dead before its first move does not follow the chain.
         assert not by_chain or world.machine.epoch == 3, world.history
         met += number if by_chain and world.edges["edge-1"].executed == [2, 3] else 0
     assert ways.total() >= 500 and met >= 10, (ways.total(), met)

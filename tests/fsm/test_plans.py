@@ -1,4 +1,4 @@
-"""Plans: when they are armed, when they are revoked, and that one which an edge carried out is adopted exactly once."""
+"""When plans are armed and revoked, and that an executed plan is adopted exactly once."""
 
 from dataclasses import replace
 
@@ -24,7 +24,7 @@ FOUR = (*THREE, "gw-d")
 
 
 def chain(world: ModelWorld) -> list[tuple[str, int, int]]:
-    """The record's plans as (target, number, the number that it stands on)."""
+    """The record's plans as (target, epoch, base epoch)."""
     return [(plan.target, plan.epoch, plan.base) for plan in world.machine.plan]
 
 
@@ -40,7 +40,7 @@ def entries(world: ModelWorld, name: PoolEvent) -> list[HistoryEntry]:
 
 
 def assert_converged(world: ModelWorld) -> None:
-    """Record and edge say the same, and nothing that must never happen has happened."""
+    """Assert that the record matches the edge, and that no invariant was violated."""
     report = world.edges["edge-1"].report
     assert report is not None and report.executed_plan is None
     assert (report.epoch, report.owner) == (world.machine.epoch, world.machine.owner)
@@ -166,7 +166,7 @@ def test_idle_pool_is_armed_and_fails_over_by_plan() -> None:
 
 
 def test_edge_can_execute_the_plan_of_a_stranded_pool() -> None:
-    """The leader finds nobody who answers; a moment later the edge sees packets pass."""
+    """The leader finds no responding gateway, but a moment later the edge's probes pass."""
     world = settled()
     world.power_cut("gw-b")
     world.power_cut("gw-a")
@@ -221,7 +221,7 @@ def test_operator_changes_get_an_epoch_above_all_plans(order: str) -> None:
 
 
 def test_deletion_supersedes_a_revoked_plan_that_the_edge_executed() -> None:
-    """Disarmed, and carried out by the edge before it heard of that: the deletion's number has to be above it."""
+    """The edge executed the plan before the revocation arrived, so the deletion needs a higher epoch."""
     world = settled()
     world.power_cut("gw-b")
     world.reconcile()
@@ -271,7 +271,7 @@ def test_executed_plan_is_adopted_once_despite_repeated_reports() -> None:
 
 @pytest.mark.parametrize("looked", [False, True], ids=["unheard", "confirmed"])
 def test_edge_can_execute_the_second_plan_while_the_first_is_being_adopted(looked: bool) -> None:
-    """The leader's command for the first is under way; the edge is one number ahead of it and refuses it as old."""
+    """The leader's command for the first plan is in flight. The edge is one epoch ahead, and rejects it."""
     world = settled(gateways=THREE)
     world.edges["edge-1"].reports_delayed = not looked
     world.power_cut("gw-a")
@@ -289,7 +289,7 @@ def test_edge_can_execute_the_second_plan_while_the_first_is_being_adopted(looke
 
 
 def test_plan_replaced_while_the_edge_executed_it_is_still_adopted() -> None:
-    """Otherwise the edge would refuse every command of the old number, and nobody would ever come to a higher one."""
+    """Otherwise the edge would reject every command of the old epoch, and no higher one would be issued."""
     world = settled(gateways=THREE)
     world.drain("gw-b")
     world.reconcile()
@@ -388,7 +388,7 @@ def test_adopted_plan_records_the_edges_evidence_and_the_outage_duration() -> No
 
 
 def test_leader_failover_records_the_outage_duration() -> None:
-    """By the slowest of its edges; several have no plan."""
+    """The slowest edge determines the duration. Pools with several edges have no plan."""
     world = settled(edges=("edge-1", "edge-2"))
     world.power_cut("gw-a")
     world.run(5)

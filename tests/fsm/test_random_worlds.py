@@ -1,4 +1,4 @@
-"""Random worlds: whatever breaks in whatever order, S1 and S2 hold; once faults stop, every pool comes to rest (L1)."""
+"""Under random faults S1 and S2 hold, and once the faults stop, every pool converges (L1)."""
 
 from dataclasses import replace
 
@@ -27,7 +27,7 @@ LIVENESS_S = sum(limit or 0 for state, limit in DEADLINES_MS.items() if state !=
 
 
 class RandomWorld(RuleBasedStateMachine):
-    """Faults, orders, and turns of leader and agents, one at a time; edges act alone while the leader sleeps."""
+    """Interleaves faults, requests, and steps of the leader and the agents. Edges also act without the leader."""
 
     world: ModelWorld
     read: int
@@ -74,12 +74,12 @@ class RandomWorld(RuleBasedStateMachine):
 
     @rule(name=gateways, lossy=st.booleans())
     def loss(self, name: str, lossy: bool) -> None:
-        """A third of the packets is lost on the way, or none any more."""
+        """Toggle the loss of a third of a gateway's packets."""
         self.world.lossy(name, lossy)
 
     @rule(edge=edges, name=gateways)
     def link(self, edge: str, name: str) -> None:
-        """Between one edge and one gateway, as long as there is another edge."""
+        """Toggle the link between one edge and one gateway, if there is a second edge."""
         if len(self.world.edges) < 2:
             return
         if name in self.world.edges[edge].cut_off:
@@ -113,7 +113,7 @@ class RandomWorld(RuleBasedStateMachine):
 
     @rule(name=edges)
     def disk_of_an_edge(self, name: str) -> None:
-        """It is lost, and what the edge knew with it; the leader hears of it when the edge is back."""
+        """Wipe an edge's saved state. The leader finds out when the edge returns."""
         if name in self.world.edges:
             self.world.wipe_edge_state(name)
 
@@ -123,7 +123,7 @@ class RandomWorld(RuleBasedStateMachine):
         if edge is not None:
             edge.stuck = not edge.stuck
 
-    # ---- orders ----------------------------------------------------------------------------------------------------
+    # ---- requests --------------------------------------------------------------------------------------------------
 
     @rule(name=gateways)
     def drain(self, name: str) -> None:
@@ -141,7 +141,7 @@ class RandomWorld(RuleBasedStateMachine):
 
     @rule()
     def failover(self) -> None:
-        """It is left to people, or no longer."""
+        """Toggle manual failover."""
         self.world.spec = replace(self.world.spec, manual=not self.world.spec.manual)
 
     @rule(name=gateways)
@@ -170,14 +170,14 @@ class RandomWorld(RuleBasedStateMachine):
 
     @rule(prefix=st.sampled_from(("192.0.2.0/26", "192.0.2.64/26")))
     def prefix_of_another(self, prefix: str) -> None:
-        """An edge that does not have it for this pool had it for another one, which is gone."""
+        """Fence a prefix for a deleted pool, on an edge that does not have it for this one."""
         self.world.fence_prefix_for_other_pool(prefix)
 
     @rule()
     def leader_change(self) -> None:
         self.world.change_leader()
 
-    # ---- turns -----------------------------------------------------------------------------------------------------
+    # ---- steps -----------------------------------------------------------------------------------------------------
 
     @rule()
     def reconcile(self) -> None:
@@ -193,12 +193,12 @@ class RandomWorld(RuleBasedStateMachine):
 
     @rule(name=edges)
     def plan(self, name: str) -> None:
-        """It acts by itself if there is reason to, whether it reaches the store or not."""
+        """Let an edge execute a plan that is due, whether or not it reaches the store."""
         self.world.execute_plans(name)
 
     @rule(name=edges)
     def toggle_delayed_reports(self, name: str) -> None:
-        """What it says of pools arrives later, or does so now."""
+        """Start delaying an edge's pool reports, or deliver them."""
         edge = self.world.edges.get(name)
         if edge is not None and edge.reports_delayed:
             self.world.deliver_reports()
@@ -207,7 +207,7 @@ class RandomWorld(RuleBasedStateMachine):
 
     @rule(times=st.integers(1, 3), back=st.booleans())
     def failures_while_nobody_leads(self, times: int, back: bool) -> None:
-        """Whoever carries the pool dies, and the edges act at once, again and again; one may be back before a look."""
+        """Kill successive owners while only the edges react. One may recover before the leader runs."""
         for _ in range(times):
             name = self.world.edges["edge-1"].routed_to
             if name is None:
@@ -219,7 +219,7 @@ class RandomWorld(RuleBasedStateMachine):
 
     @rule()
     def heal_all(self) -> None:
-        """All gateways work, and there is time to come to rest and to arm, as far as orders and edges let it."""
+        """Heal all gateways, and allow time to converge and arm plans, as far as requests and edges permit."""
         for name, gateway in self.world.gateways.items():
             if not (gateway.powered and gateway.bird and gateway.path and gateway.alive):
                 self.world.power_on(name)
@@ -232,7 +232,7 @@ class RandomWorld(RuleBasedStateMachine):
     def time(self, seconds: float) -> None:
         self.world.tick(seconds)
 
-    # ---- what must hold --------------------------------------------------------------------------------------------
+    # ---- invariants ------------------------------------------------------------------------------------------------
 
     @invariant()
     @precondition(lambda self: hasattr(self, "world"))
@@ -269,9 +269,9 @@ class RandomWorld(RuleBasedStateMachine):
     @invariant()
     @precondition(lambda self: hasattr(self, "world"))
     def edge_ahead_is_adopted_next(self) -> None:
-        """What follows from an edge that is ahead is its adoption, unless the pool is being deleted.
+        """The leader next adopts the epoch of an edge that is ahead, unless the pool is being deleted.
 
-        One that went to a gateway which has left the group meanwhile is outbid, once it can be told so.
+        If the edge's gateway has left the group, the edge gets a higher epoch once it is reachable.
         """
         world = self.world
         reports = [edge.report for edge in world.edges.values() if edge.report]
@@ -285,7 +285,7 @@ class RandomWorld(RuleBasedStateMachine):
             assert following is not None and following.name == wanted, (world.machine, following)
 
     def _assert_record_matches_edges(self) -> None:
-        """At rest: same number, same owner, no plan unadopted, and the plan of the record armed where there is one."""
+        """Assert that the record and the edges agree on epoch, owner and armed plans, with no plan left to adopt."""
         record = self.world.machine
         armed = record.plan[0].epoch if record.plan else None
         for edge in self.world.edges.values():

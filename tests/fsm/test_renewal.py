@@ -1,4 +1,4 @@
-"""Edges that have lost their memory, and stores that have: every number that is used afterwards is above all before."""
+"""After an edge or the store loses its state, every new epoch is higher than all earlier ones."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -31,7 +31,7 @@ def test_edge_that_lost_its_state_gets_an_epoch_above_all_reserved_ones() -> Non
 
 
 def test_unreported_plan_of_an_edge_that_lost_its_state_is_superseded() -> None:
-    """The case that the rule is for: its kernel has moved under a number of which no record is left."""
+    """The edge's kernel has switched at an epoch of which no record remains."""
     world = settled()
     edge, owner = world.edges["edge-1"], world.machine.owner or ""
     edge.reports_delayed = True
@@ -49,7 +49,7 @@ def test_unreported_plan_of_an_edge_that_lost_its_state_is_superseded() -> None:
 
 
 def test_failover_by_a_reserved_epoch_does_not_count_as_resyncing_a_wiped_edge() -> None:
-    """The leader takes over by the plan, which the edge that is there now never had."""
+    """The leader uses the epoch of a plan that the wiped edge never received."""
     world = settled()
     (plan,) = world.machine.plan
     world.wipe_edge_state("edge-1")
@@ -121,7 +121,7 @@ def test_edge_that_joins_late_is_given_the_current_owner() -> None:
 
 
 def restore_store(world: ModelWorld, record: PoolRecord | None, counter: int) -> None:
-    """A backup of the store; what agents report is theirs and stays. `accept` has raised the counter."""
+    """Restore a backup but keep the agents' reports. `accept` has raised the epoch counter."""
     world.record, world.counter = record, max(counter, world.edges["edge-1"].fence.reserved_epoch)
     world.desired, world.history = {}, []
 

@@ -1,4 +1,4 @@
-"""A leader dies at every point of a move; another takes the record as it stands in the store, and finishes."""
+"""A leader dies at each point of a move, and its successor completes the move from the stored record."""
 
 from collections.abc import Callable
 from itertools import count
@@ -27,7 +27,7 @@ def drain() -> ModelWorld:
 
 
 def round_of_actions(world: ModelWorld) -> list[Action]:
-    """One round in the smallest steps: the leader's look, then each agent by itself."""
+    """One round in single steps: the leader's reconcile pass, and then each agent."""
     agents: list[Action] = [lambda w, name=name: w.run_agents(name) for name in (*world.edges, *world.gateways)]  # type: ignore[misc]
     return [lambda w: _reconcile(w), *agents]
 
@@ -78,7 +78,7 @@ def test_new_leader_finishes_a_move_interrupted_at_any_step(make: Callable[[], M
 
 @pytest.mark.parametrize("make", [power_cut, drain])
 def test_new_leader_recovers_an_interrupted_move_whose_target_died(make: Callable[[], ModelWorld]) -> None:
-    """The same, and the target dies together with the leader."""
+    """The move's target dies together with the leader."""
     for steps in count(1):
         world, done = run_until(make, steps)
         world.power_cut("gw-b")
@@ -102,7 +102,7 @@ def test_deadlines_restart_on_the_new_leaders_clock() -> None:
 
 
 def test_restarted_leader_restarts_the_deadline_of_a_move() -> None:
-    """Its clock may even be the same one, and the deadline long over: no edge had a leader to answer meanwhile."""
+    """The old deadline may have passed on the same clock, but meanwhile the edges had no leader to report to."""
     world = power_cut()
     world.reconcile()
     number, target = world.machine.epoch, world.machine.target
@@ -117,7 +117,7 @@ def test_restarted_leader_restarts_the_deadline_of_a_move() -> None:
 
 
 def test_uncommitted_failover_decision_is_repeated_with_the_same_epoch() -> None:
-    """The record before, seen again: the same decision under the same number, since neither was written."""
+    """Neither the decision nor its epoch was written, so the old record yields the same ones."""
     world = power_cut()
     before, counter = world.machine, world.counter
     first = world.reconcile().record

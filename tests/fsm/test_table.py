@@ -27,7 +27,7 @@ BASE = PoolRecord(
 
 
 def record_in(state: str) -> PoolRecord:
-    """A record as it may stand in that state."""
+    """A valid record in that state."""
     if state == S.PENDING:
         return replace(BASE, state=state, owner=None, epoch=0, base_epoch=0, plan=())
     if state in (S.FAILURE_DETECTED, S.WITHDRAWN, S.DRAINING):
@@ -435,7 +435,7 @@ FAULTS: list[tuple[Callable[[Parts], None], str]] = [
 
 
 def test_state_table_engine_works_for_a_model_other_than_pools() -> None:
-    """The engine knows nothing of pools: another record type and other words work as well."""
+    """The engine is generic over the record type, the states and the events."""
     model = Lamp("off")
     table = Table[Lamp](**lamp())
     assert table.fire(model, "press") and model.state == "on"

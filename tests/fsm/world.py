@@ -57,7 +57,7 @@ STALE_S, EXPIRED_S = 1.0, 3.0
 
 @dataclass
 class ModelGateway(FakeGateway):
-    """A gateway, and what the store has of it."""
+    """A fake gateway and its records in the store."""
 
     lan_targets: int = 1
     lan: tuple[str, ...] = ("10.10.0.13",)
@@ -68,11 +68,11 @@ class ModelGateway(FakeGateway):
 
 @dataclass
 class ModelEdge(FakeEdge):
-    """An edge, and what the store has of it."""
+    """A fake edge and its state in the store."""
 
     reachable: bool = True
     reports_delayed: bool = False
-    """Its reports of pools are under way: `deliver_reports` brings them."""
+    """If true, its pool reports are held until `deliver_reports`."""
     lost_s: float | None = None
     fresh_since_s: float = 0.0
     instance: int = 1
@@ -81,7 +81,7 @@ class ModelEdge(FakeEdge):
 
     @property
     def routed_to(self) -> str | None:
-        """Where it sends the pool."""
+        """The gateway to which the edge routes the pool."""
         return self.routes.get(POOL)
 
     def registered(self) -> AgentRecord:
@@ -126,7 +126,7 @@ class ModelWorld:
         self.desired_revision: dict[AgentId, int] = {}
         self.applied: list[AppliedEpoch] = []
         self.foreign_epochs: set[int] = set()
-        """Numbers that were given to other pools."""
+        """The epochs allocated to other pools."""
         self.armed: dict[int, Plan] = {}
         """Every plan ever sent to an edge, by epoch."""
         self.last_step: core.Step | None = None
@@ -187,7 +187,7 @@ class ModelWorld:
         return Instant(self.now_s, int(self.now_s * 1000))
 
     def reconcile(self, first: Event | None = None) -> core.Step:
-        """One look: settle, commit. `first` is an operator's event."""
+        """Run and commit one reconcile pass. `first` is an operator's event."""
         if self.forgotten:
             raise AssertionError("the machine is forgotten")
         before = self.record or core.new_record(MachineId("pool", POOL), self.instant(), self.leader, self.term)
@@ -272,7 +272,7 @@ class ModelWorld:
         self._record_applied(edge, edge.execute_plans(self._observe(edge), self.now_s))
 
     def _record_applied(self, edge: ModelEdge, acted: list[str]) -> None:
-        """For the invariants: what it has obeyed."""
+        """Record the applied command for the invariant checks."""
         if acted and not edge.failed:
             command = edge.fence.pools[POOL].command
             self.applied += [AppliedEpoch(edge.name, prefix, command.epoch) for prefix in command.prefixes]
@@ -346,7 +346,7 @@ class ModelWorld:
         self._update_reports()
 
     def link_cut(self, edge: str, gateway: str) -> None:
-        """Between these two alone."""
+        """Cut the link between one edge and one gateway."""
         self.edges[edge].cut_off.add(gateway)
         self._update_reports()
 
@@ -372,7 +372,7 @@ class ModelWorld:
         self._update_reports()
 
     def fence_prefix_for_other_pool(self, prefix: str) -> None:
-        """Another pool had it under the newest number, and is gone: only the edges' fences remember."""
+        """Fence the prefix on the edges at the newest epoch, for a pool that has since been deleted."""
         self.counter += 1
         self.foreign_epochs.add(self.counter)
         for edge in self.edges.values():

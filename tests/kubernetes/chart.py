@@ -1,4 +1,4 @@
-"""The Helm chart as helm sees it, without a cluster."""
+"""Renders the Helm chart without a cluster."""
 
 import functools
 import subprocess
@@ -15,7 +15,7 @@ MUTATING = "admissionregistration.k8s.io/v1beta1/MutatingAdmissionPolicy"
 
 
 def helm(*words: str) -> subprocess.CompletedProcess[str]:
-    """Run it to its end."""
+    """Run helm and wait for it to exit."""
     return subprocess.run([pinned("helm"), *words], capture_output=True, text=True, timeout=60, check=False)
 
 

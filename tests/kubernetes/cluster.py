@@ -1,4 +1,4 @@
-"""A real Kubernetes control plane for a test: etcd, API server with RBAC and TLS, and controllers where one asks.
+"""A real Kubernetes control plane: etcd, an API server with RBAC and TLS, and optional controllers.
 
 There is no kubelet: a pod runs once the test says so in its status.
 """
@@ -91,7 +91,7 @@ class ControlPlane:
             "--api-audiences=https://kubernetes.default.svc,bgplb",
             "--service-cluster-ip-range=10.96.0.0/16,fd96::/112",
             "--endpoint-reconciler-type=none", "--allow-privileged=true",
-            # On by itself, as v1, since 1.36.
+            # Enabled by default, as v1, since 1.36.
             "--feature-gates=MutatingAdmissionPolicy=true",
             "--runtime-config=admissionregistration.k8s.io/v1beta1=true",
         )  # fmt: skip
@@ -102,9 +102,9 @@ class ControlPlane:
             time.sleep(0.2)
 
     def start_controllers(self) -> None:
-        """Start the controller-manager: from then on Services get EndpointSlices, and a namespace can be deleted.
+        """Start the controller manager, which creates EndpointSlices and completes the deletion of namespaces.
 
-        Without the controller that ends pods on nodes that say nothing: no kubelet speaks for ours.
+        The controller that evicts pods from unresponsive nodes is disabled, because these nodes have no kubelet.
         """
         f, config = self.folder, self.kubeconfig(MANAGER)
         self._run(
@@ -134,7 +134,7 @@ class ControlPlane:
         freeze(self._running[name].pid)
 
     def thaw(self, name: str = "kube-apiserver") -> None:
-        """Let a frozen server go on."""
+        """Resume a frozen server."""
         self._running[name].send_signal(signal.SIGCONT)
 
     def kill(self, name: str = "kube-apiserver") -> None:
@@ -144,13 +144,13 @@ class ControlPlane:
         process.wait(10)
 
     def back_up(self) -> None:
-        """Kill the API server and its etcd, and keep what they held; both are to be started again."""
+        """Kill the API server and its etcd, and back up their data. The caller must restart both."""
         self.kill()
         self._etcd.kill(0)
         shutil.copytree(self.folder / "m0", self.folder / "backup")
 
     def restore(self) -> None:
-        """Kill both, and put the data back to what it was then."""
+        """Kill the API server and its etcd, and restore the backup."""
         self.kill()
         self._etcd.kill(0)
         self._etcd.wipe(0)
@@ -163,7 +163,7 @@ class ControlPlane:
         self._etcd.close()
 
     def kubeconfig(self, user: str = "admin", group: str = "") -> Path:
-        """A client's file for this user, who logs in by certificate; `admin` may do everything."""
+        """A kubeconfig with a client certificate for this user. `admin` has all permissions."""
         path = self.folder / f"{user.replace(':', '-')}.kubeconfig"
         if not path.exists():
             name = path.stem
@@ -174,7 +174,7 @@ class ControlPlane:
         return path
 
     def account_kubeconfig(self, namespace: str, account: str, pod: str = "") -> Path:
-        """A client's file for a ServiceAccount, with a token as a pod has one; with `pod`, bound to that one."""
+        """A kubeconfig with a ServiceAccount token, which is bound to `pod` if that is given."""
         path = self.folder / f"{namespace}-{account}-{pod}.kubeconfig"
         bound = (f"--bound-object-name={pod}", "--bound-object-kind=Pod") if pod else ()
         token = self.kubectl("create", "token", account, "--namespace", namespace, *bound).strip()
@@ -193,7 +193,7 @@ class ControlPlane:
         path.write_text(yaml.safe_dump(config))
 
     def run(self, *words: str, given: str = "", config: Path | None = None) -> subprocess.CompletedProcess[str]:
-        """kubectl to its end, whatever comes of it; `given` is what it reads with `-f -`."""
+        """Run kubectl without checking its exit code. `given` is the input for `-f -`."""
         options = [f"--kubeconfig={config or self.kubeconfig()}", f"--cache-dir={self.folder}/cache"]
         return subprocess.run(
             [*self._inside, self._kubectl, *options, *words],
@@ -208,7 +208,7 @@ class ControlPlane:
         return done.stdout
 
     def call(self, method: str, path: str, body: Any = None) -> tuple[int, Any]:
-        """One request as the admin, without a program in between: (status, answer)."""
+        """Send one HTTP request as the admin, and return (status, body)."""
         if self._tls is None:
             self.kubeconfig()
             self._tls = ssl.create_default_context(cafile=str(self.ca))
@@ -223,17 +223,17 @@ class ControlPlane:
             connection.close()
 
     def apply(self, *objects: Mapping[str, Any], config: Path | None = None) -> str:
-        """Server-side apply of objects; what kubectl says. Raises Refused."""
+        """Apply objects server-side, and return kubectl's output. Raises Refused."""
         given = "\n---\n".join(json.dumps(each) for each in objects)
         return self.kubectl("apply", "--server-side", "-f", "-", given=given, config=config)
 
     def install_kinds(self) -> None:
-        """Make our kinds known, as an operator does."""
+        """Install bgplb's CRDs as an operator would."""
         self.kubectl("apply", "--server-side", "-f", str(CRDS))
         self.kubectl("wait", "--for=condition=Established", "--timeout=60s", "-f", str(CRDS))
 
     def install_metallb(self) -> None:
-        """Make MetalLB's kinds and roles known, by its own manifest, but for what would have to run in pods."""
+        """Install the CRDs and roles from MetalLB's manifest, without its workloads."""
         found = list(yaml.safe_load_all(Path(pinned("metallb-manifest")).read_text()))
         kept = ("Namespace", "CustomResourceDefinition", "ServiceAccount", "Role", "RoleBinding", "ClusterRole",
                 "ClusterRoleBinding")  # fmt: skip
@@ -242,7 +242,7 @@ class ControlPlane:
         self.kubectl("wait", "--for=condition=Established", "--timeout=60s", "crd", "--all")
 
     def start_metallb(self, lb_class: str = "metallb.io/metallb") -> None:
-        """Start its controller, which gives Services of this class their addresses; MetalLB's default is none."""
+        """Start MetalLB's controller for Services of this load balancer class. Its default is no class."""
         config = self.account_kubeconfig("metallb-system", "controller")
         self._run(
             "metallb-controller", f"-kubeconfig={config}", "-namespace=metallb-system", "-webhook-mode=disabled",

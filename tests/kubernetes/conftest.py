@@ -44,21 +44,21 @@ def kubernetes() -> Iterator[ControlPlane]:
 
 @pytest.fixture(scope="session")
 def controllers(kubernetes: ControlPlane) -> ControlPlane:
-    """The same one, with controllers from now on."""
+    """The shared control plane, with the controller manager running."""
     kubernetes.start_controllers()
     return kubernetes
 
 
 @pytest.fixture(scope="session")
 def api(kubernetes: ControlPlane) -> ControlPlane:
-    """The same one, with our kinds."""
+    """The shared control plane, with bgplb's CRDs."""
     kubernetes.install_kinds()
     return kubernetes
 
 
 @pytest.fixture(scope="session")
 def accounts(api: ControlPlane) -> ControlPlane:
-    """The same one, with the accounts that the chart makes and their rights, and without its policies."""
+    """The shared control plane, with the chart's accounts and RBAC rules but not its admission policies."""
     api.install_metallb()
     kinds = ("Namespace", "ServiceAccount", "Role", "RoleBinding", "ClusterRole", "ClusterRoleBinding")
     api.kubectl("apply", "--server-side", "-f", str(CHART.parent / "base" / "namespace.yaml"))
@@ -69,7 +69,7 @@ def accounts(api: ControlPlane) -> ControlPlane:
 
 @pytest.fixture(scope="session")
 def metallb(controllers: ControlPlane, api: ControlPlane) -> ControlPlane:
-    """The same one, with MetalLB's controller."""
+    """The shared control plane, with MetalLB's controller."""
     api.install_metallb()
     api.start_metallb()
     return api
@@ -77,5 +77,5 @@ def metallb(controllers: ControlPlane, api: ControlPlane) -> ControlPlane:
 
 @pytest.fixture
 def own_kubernetes() -> Iterator[ControlPlane]:
-    """One test's own, to be broken."""
+    """A private control plane for a test that injects faults."""
     yield from running()

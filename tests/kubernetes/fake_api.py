@@ -17,7 +17,7 @@ Json = dict[str, Any]
 
 
 def kubeconfig(folder: Path, url: str) -> Path:
-    """A client's file for a server that asks for no log-in."""
+    """A kubeconfig for a server without authentication."""
     config = {
         "current-context": "c",
         "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],
@@ -31,7 +31,7 @@ def kubeconfig(folder: Path, url: str) -> Path:
 
 @asynccontextmanager
 async def serving(answer: Callable[[web.Request], Any], folder: Path) -> AsyncIterator[Path]:
-    """A server on loopback; a client's file for it."""
+    """Run a server on loopback, and yield its kubeconfig."""
     app = web.Application()
     app.router.add_route("*", "/{path:.*}", answer)
     runner = web.AppRunner(app, shutdown_timeout=0.1)
@@ -63,7 +63,7 @@ class FakeApiServer:
         self._changed = asyncio.Condition()
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
-        """One call."""
+        """Handle one request."""
         if (refused := self.refuse(request)) is not None:
             return refused
         if request.path == "/metrics":
@@ -151,7 +151,7 @@ class FakeApiServer:
         return web.json_response(after)
 
     def _store(self, event: str, kind: str, name: str, found: Json) -> None:
-        """Keep it, unless it is to go and nothing holds it."""
+        """Store the object, or remove it if it is being deleted and has no finalizer."""
         self.revision += 1
         found["metadata"]["resourceVersion"] = str(self.revision)
         gone = "deletionTimestamp" in found["metadata"] and not found["metadata"].get("finalizers")

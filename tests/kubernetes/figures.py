@@ -89,14 +89,14 @@ class Deployment:
         return int(re.findall(r"VmRSS:\s+(\d+) kB", status)[0]) / 1024
 
     async def apply(self, resource: Resource, name: str, part: str = "", **body: Any) -> None:
-        """Server-side apply, as a person's."""
+        """Apply an object server-side, as a user would."""
         metadata = {"name": name} | body.pop("metadata", {})
         head = {"apiVersion": resource.api_version, "kind": resource.kind, "metadata": metadata}
         path = "/".join(filter(None, (resource.path, name, part)))
         await self.api.apply(path, head | body, "kubectl")
 
     async def calls(self) -> dict[str, float]:
-        """How many writes the API server has counted, by kind, but for those that it makes of others by itself."""
+        """The API server's count of writes by kind, without those that it makes itself."""
         text = (await self.api.call("GET", "/metrics")).decode()
         found: dict[str, float] = {}
         for labels, count in re.findall(r"^apiserver_request_total(\{.*\}) (.*)$", text, re.MULTILINE):
@@ -106,7 +106,7 @@ class Deployment:
         return found
 
     async def until(self, holds: Callable[[], Awaitable[bool]], what: str, pause_s: float = 0.2) -> None:
-        """Wait. Raises TimeoutError."""
+        """Wait for a condition, and raise on timeout."""
         end = time.monotonic() + LIMIT_S
         while not await holds():
             if time.monotonic() > end:
@@ -115,7 +115,7 @@ class Deployment:
 
 
 async def many(count: int, make: Callable[[int], Awaitable[None]]) -> None:
-    """All of them, some at a time."""
+    """Run all calls with limited concurrency."""
     gate = asyncio.Semaphore(BATCH_SIZE)
 
     async def one(number: int) -> None:
@@ -126,12 +126,12 @@ async def many(count: int, make: Callable[[int], Awaitable[None]]) -> None:
 
 
 def prefix(number: int, change: int = 0) -> str:
-    """Of a pool; with `change` another half of it."""
+    """A pool's prefix. `change` selects the other half of its range."""
     return f"10.{number // 256}.{number % 256}.{128 * change}/25"
 
 
 async def fill(stage: Deployment, pools: int, services: int) -> None:
-    """The objects, as people and MetalLB would have made them."""
+    """Create the objects that users and MetalLB would have created."""
     await stage.apply(GROUPS, "group", spec=GROUP)
 
     async def pool(number: int) -> None:
@@ -196,7 +196,7 @@ async def takeover(stage: Deployment, old: str, new: str) -> float:
 
 
 async def measure(stage: Deployment, pools: int, services: int, rest_s: float) -> AsyncIterator[tuple[str, str, str]]:
-    """(what, figure, wanted), each as soon as it is known."""
+    """Yield (label, measurement, target) as each result becomes available."""
     stage.start("orch-1")
     begin = time.monotonic()
     await fill(stage, pools, services)
@@ -286,7 +286,7 @@ async def tenants(stage: Deployment, count: int, rounds: int) -> AsyncIterator[t
 
 @asynccontextmanager
 async def deployed(folder: Path) -> AsyncIterator[Deployment]:
-    """All of it, until the block ends."""
+    """Run the whole deployment until the block ends."""
     kubernetes = ControlPlane()
     with running(1) as etcd:
         store = EtcdStore(etcd.endpoints, RealClock())

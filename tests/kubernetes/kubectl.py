@@ -36,7 +36,7 @@ WEB = {"aggregate": "192.0.2.0/24", "addresses": ["192.0.2.0/26"], "gatewayRef":
 
 
 class Operator:
-    """A person with kubectl, and the orchestrators beside him."""
+    """A user of the Kubernetes API, with the orchestrators that watch it."""
 
     def __init__(self, config: Path, orchestrators: Orchestrators) -> None:
         self.config, self.api, self.orchestrators = config, Api(config), orchestrators
@@ -72,7 +72,7 @@ class Operator:
                         raise
 
     async def until(self, resource: Resource, name: str, condition: Callable[[Any], object], what: str) -> Any:
-        """The object once it is so."""
+        """Wait until the object meets the condition, and return it."""
         try:
             async with asyncio.timeout(30):
                 while not condition(found := await self.get(resource, name)):

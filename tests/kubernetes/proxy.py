@@ -22,14 +22,14 @@ class Proxy:
         self._url, self._session, self._tls = kubernetes.url, session, tls
         self.refuse: Callable[[web.Request], web.Response | None] = lambda _: None
         self.hearing = asyncio.Event()
-        """While this is not set, watches say nothing, and their connections stay."""
+        """While this is clear, watches stall but stay connected."""
         self.hearing.set()
         self.refused = 0
         self.watches = 0
-        """How many are open."""
+        """The number of open watches."""
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
-        """One call."""
+        """Handle one request."""
         if (refused := self.refuse(request)) is not None:
             self.refused += 1
             return refused
@@ -53,7 +53,7 @@ class Proxy:
 
 @asynccontextmanager
 async def proxied(kubernetes: ControlPlane, folder: Path) -> AsyncIterator[tuple[Proxy, Path]]:
-    """The proxy, and a client's file for it."""
+    """Run the proxy, and yield it with its kubeconfig."""
     kubernetes.kubeconfig()
     tls = ssl.create_default_context(cafile=str(kubernetes.ca))
     tls.load_cert_chain(kubernetes.folder / "admin.pem", kubernetes.folder / "admin.key")

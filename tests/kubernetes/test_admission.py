@@ -20,7 +20,7 @@ LIMIT_S = 60.0
 
 @pytest.fixture(scope="module")
 def guarded(api: ControlPlane) -> Iterator[ControlPlane]:
-    """With a pool, MetalLB's kinds, and the policies, of which a mistake in CEL refuses everything here."""
+    """A cluster with a pool, MetalLB's CRDs and the admission policies. A CEL error rejects every request here."""
     api.install_metallb()
     api.apply(*({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": {"team": name}}}
                 for name in ("adm-web", "adm-db")))  # fmt: skip

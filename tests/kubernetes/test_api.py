@@ -1,4 +1,4 @@
-"""Our kinds on a real API server: what it takes, what it refuses in which words, and what people see of them."""
+"""bgplb's CRDs on a real API server: validation, error messages and kubectl's output."""
 
 import copy
 import json
@@ -42,7 +42,7 @@ def folder_errors(made: Json) -> tuple[Problem, ...]:
 
 
 def is_same_error(message: str, problem: Problem) -> bool:
-    """Whether both say the same of the same field. A rule can't name an entry of a list or mapping, nor count in it."""
+    """Whether both errors match in field and text. A CEL rule cannot name or index an entry of a list or mapping."""
     field, _, text = message.partition(": ")
     problem = replace(problem, field=re.sub(r"\.matchLabels\..*", ".matchLabels", problem.field))
     field = re.sub(r"\.matchLabels\[.*", ".matchLabels", field)
@@ -116,7 +116,7 @@ def fields(schema: Json, path: str) -> Iterator[tuple[str, Json]]:
 
 
 BEYOND = {"integer": (-1, 2**40), "string": ("", "Ä b", "x" * 300), "array": ([],), "object": ({},)}
-"""By type what hardly any field takes."""
+"""For each type, values that almost no field accepts."""
 
 
 def invalid_values(kind: str) -> Iterator[tuple[str, Any]]:
@@ -151,7 +151,7 @@ WHOLE = BOTH + f"    namespaceSelectors: {SELECTORS}\n    serviceSelectors: {SEL
 
 @pytest.mark.parametrize(("kind", "text"), [("EIPPool", WHOLE), ("EdgeGateway", EDGE_GATEWAY)])
 def test_api_server_and_folder_validate_every_field_alike(api: ControlPlane, kind: str, text: str) -> None:
-    """And in the same words, but for a text that is too long, whose schema answers first."""
+    """The messages match too, except for an overlong string, which the schema rejects first."""
     good = yaml.safe_load(text)
     assert refusals(api, good) == []
     tried, odd = 0, []
@@ -193,7 +193,7 @@ spec:
 
 @pytest.fixture(scope="module")
 def example(api: ControlPlane) -> Iterator[ControlPlane]:
-    """The specification's own objects, as they stand there."""
+    """The specification's example objects, unchanged."""
     api.kubectl("create", "namespace", "ingress-system")
     api.kubectl("apply", "-f", "-", given=f"{EDGE_GATEWAY}---\n{POOL}---\n{SERVICE}")
     yield api
@@ -227,7 +227,7 @@ NOW = "2026-01-02T03:04:05Z"
 
 
 def test_pool_name_must_be_a_dns_label(api: ControlPlane) -> None:
-    """It becomes part of others' names."""
+    """The name becomes part of other objects' names."""
     assert "metadata.name: a DNS label" in refusals(api, put(yaml.safe_load(POOL), "metadata.name", "a.example"))[0]
 
 

@@ -1,4 +1,4 @@
-"""The Helm chart: helm takes it, and the kustomize base is what comes out of it."""
+"""The Helm chart is valid, and the kustomize base matches its rendered output."""
 
 import importlib.util
 import shutil

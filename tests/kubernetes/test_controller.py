@@ -45,7 +45,7 @@ async def fake_server(tmp_path: Path) -> AsyncIterator[tuple[FakeApiServer, Path
 
 @pytest.fixture
 def real(kubernetes: ControlPlane) -> Iterator[ControlPlane]:
-    """The real one, without objects of ours afterwards."""
+    """The real API server. bgplb's objects are deleted after the test."""
     define(kubernetes)
     yield kubernetes
     asyncio.run(delete_all_objects(kubernetes.kubeconfig()))
@@ -53,7 +53,7 @@ def real(kubernetes: ControlPlane) -> Iterator[ControlPlane]:
 
 @pytest.fixture(params=["fake", "real"])
 async def config(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Path]:
-    """A client's file for an API server that knows our kinds: the fake and the real one."""
+    """A kubeconfig for an API server with bgplb's CRDs, parametrized over the fake and the real one."""
     if request.param == "fake":
         server = FakeApiServer(*(replace(each, namespace="").path for each in EVERY))
         async with serving(server.answer, tmp_path) as file:
@@ -68,7 +68,7 @@ async def query_orchestrator(operator: Operator, request: dict[str, str]) -> Any
 
 
 def define(kubernetes: ControlPlane) -> None:
-    """Install our kinds, and wait until the server has them: one that it does not know is left alone for a minute."""
+    """Install the CRDs and wait until they are served, because an unknown kind is retried only after a minute."""
     kubernetes.install_kinds()
 
 
@@ -189,7 +189,7 @@ def condition_of(found: Any, type_: str) -> str:
 
 
 async def test_egress_policy_is_assigned_a_gateway_once_and_only_for_an_owned_vpc(operator: Operator) -> None:
-    """As the specification has it: set once, refused without ownership, woken by the first gateway."""
+    """As specified, the gateway is set once, needs VPC ownership, and is assigned when the first one appears."""
     mine, theirs = (POLICIES.in_namespace(name) for name in ("egr-a", "egr-b"))
     owned = {"metadata": {"name": "egr-a", "labels": {"vpc.networking.example.net/vpc-1": ""}}}
     for body in (owned, {"metadata": {"name": "egr-b"}}):
@@ -346,7 +346,7 @@ async def test_status_is_published_despite_intermittent_api_errors(
 async def test_controller_starts_when_an_empty_kind_is_the_last_to_sync(
     operator_on_fake_api: tuple[Operator, FakeApiServer],
 ) -> None:
-    """It has nothing to tell of: that all is known by now has to be seen all the same."""
+    """An empty kind produces no event, but the end of the initial sync must still be noticed."""
     operator, server = operator_on_fake_api
     server.refuse = lambda request: refusal(503, "not yet") if request.path == POLICIES.path else None
     await operator.apply(GROUPS, "group", GROUP)
@@ -441,7 +441,7 @@ async def test_huge_services_do_not_block_the_controller(
 async def test_status_is_published_within_seconds_of_api_server_recovery(
     real: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It refuses everything with one code after the other; then its watches say nothing, and break off."""
+    """The server fails all requests with a series of status codes. Its watches then stall and disconnect."""
     async with (
         proxied(real, tmp_path) as (proxy, config),
         operating(config, tmp_path, monkeypatch) as operator,

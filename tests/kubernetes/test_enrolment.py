@@ -62,7 +62,7 @@ def run(tmp_path: Path) -> Iterator[Run]:
 
 
 def token(cluster: ControlPlane, node: str) -> Path:
-    """A client's file with the token of a pod on that node, as a kubelet gives it one."""
+    """A kubeconfig with the token that a kubelet would give a pod on that node."""
     named = {"name": f"enrolment-{node}", "namespace": NODES}
     spec = {"nodeName": node, "serviceAccountName": "bgplb-node", "containers": [{"name": "enrol", "image": "bgplb"}]}
     cluster.apply({"apiVersion": "v1", "kind": "Node", "metadata": {"name": node}})

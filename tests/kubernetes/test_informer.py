@@ -1,4 +1,4 @@
-"""List and watch against a server that misbehaves on purpose, as a real one does once a year."""
+"""List and watch against a server that simulates rare API server faults."""
 
 import asyncio
 import json
@@ -31,7 +31,7 @@ def page(*items: dict[str, Any], version: int = 10, more: str = "") -> web.Respo
 
 
 def stream(*events: tuple[str, dict[str, Any]], ends: bool = False) -> Answer:
-    """A watch that says this and then nothing more, or ends."""
+    """A watch that sends these events, and then stalls or ends."""
 
     async def answer(request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse()
@@ -127,7 +127,7 @@ async def test_informer_skips_a_malformed_object(tmp_path: Path) -> None:
 
 
 async def test_informer_reads_a_very_deeply_nested_object(tmp_path: Path) -> None:
-    """Brackets in what nobody reads: a tenant may write nine thousand of them into the owners of his fields."""
+    """A tenant can nest nine thousand levels in `managedFields`, which bgplb does not use."""
     written = '{"f:a":' * 9000 + "{}" + "}" * 9000
 
     def as_deep(text: str) -> bytes:
@@ -218,7 +218,7 @@ async def test_unreachable_api_server_gives_a_one_line_error(tmp_path: Path) -> 
 
 
 async def test_timeout_of_an_earlier_api_call_does_not_abort_a_later_one(tmp_path: Path) -> None:
-    """The time that the last answer was given must not run on while its connection rests."""
+    """The previous call's timeout must not keep running while the connection is idle."""
 
     async def answer(request: web.Request) -> web.StreamResponse:
         if request.path == "/small":

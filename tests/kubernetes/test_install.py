@@ -1,4 +1,4 @@
-"""Installing in a cluster: docs/kubernetes.md and its manual setup, typed on a real one."""
+"""Runs the commands of docs/kubernetes.md and its manual setup on a real cluster."""
 
 import asyncio
 import json
@@ -84,7 +84,7 @@ async def fails_over(cluster: ControlPlane, orchestrators: Orchestrators) -> Non
 
 
 async def admitted(cluster: ControlPlane) -> None:
-    """The orchestrators' pods are let in where others, which ask for more, are not."""
+    """Check that the orchestrators' pods are admitted where more privileged pods are rejected."""
     names: set[str] = set()
     async with asyncio.timeout(30):
         while not {"orch-1", "orch-2", "orch-3"} <= names:

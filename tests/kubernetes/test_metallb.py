@@ -26,7 +26,7 @@ KINDS = (POOLS, GROUPS, PEERS, ROUTES, METALLB, SERVICES)
 
 @pytest.fixture(scope="module")
 def cluster(metallb: ControlPlane) -> Iterator[ControlPlane]:
-    """With the namespace of the specification's example, which another test may have left on its way out."""
+    """A cluster with the example's namespace, which another test may have left terminating."""
     metallb.kubectl("wait", "--for=delete", "--timeout=60s", "namespace/ingress-system")
     metallb.kubectl("create", "namespace", "ingress-system")
     yield metallb
@@ -35,7 +35,7 @@ def cluster(metallb: ControlPlane) -> Iterator[ControlPlane]:
 
 @pytest.fixture
 async def operator(cluster: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Operator]:
-    """With an orchestrator, and no pool of anybody's: where two overlap, MetalLB gives no address at all."""
+    """An operator with an orchestrator and no pools, because MetalLB assigns nothing while two pools overlap."""
     clear(cluster)
     async with operating(cluster.kubeconfig(), tmp_path, monkeypatch) as made:
         await made.start()
@@ -58,7 +58,7 @@ def address(service: Any) -> str:
 
 
 def reason(pool: Any, kind: str) -> str:
-    """Why a condition is as it is."""
+    """The reason field of a condition."""
     conditions = pool.get("status", {}).get("conditions", ())
     return next((each["reason"] for each in conditions if each["type"] == kind), "")
 
@@ -77,7 +77,7 @@ def annotations(found: Any) -> Any:
 
 
 async def serve(operator: Operator, name: str, pool: str, **labels: str) -> None:
-    """Apply a Service that names a pool to us alone."""
+    """Apply a Service that has only bgplb's pool annotation."""
     metadata = {"name": name, "labels": labels, "annotations": {POOL_ANNOTATION: pool} if pool else {}}
     spec = {"type": "LoadBalancer", "loadBalancerClass": "metallb.io/metallb", "ports": [{"port": 80}]}
     body = {"apiVersion": OURS.api_version, "kind": OURS.kind, "metadata": metadata, "spec": spec}
@@ -85,7 +85,7 @@ async def serve(operator: Operator, name: str, pool: str, **labels: str) -> None
 
 
 async def test_specification_manifests_give_the_service_its_address(operator: Operator, cluster: ControlPlane) -> None:
-    """Applied as they stand there; and what somebody changes in MetalLB's pool is put right."""
+    """The manifests are applied unchanged, and external changes to MetalLB's pool are reverted."""
     given = f"{EDGE_GATEWAY}---\n{POOL}---\n{SERVICE}"
     await asyncio.to_thread(cluster.kubectl, "apply", "-f", "-", given=given)
     await operator.until(INGRESS, "public-ingress", lambda found: address(found) == "192.0.2.10", "it is given")
@@ -115,7 +115,7 @@ async def test_foreign_metallb_pool_of_the_same_name_is_left_alone(operator: Ope
 
 
 async def test_pool_also_announced_by_metallb_gets_a_condition(operator: Operator, cluster: ControlPlane) -> None:
-    """One that was there before the admission policy, and names no pool: its speakers would answer for ours."""
+    """An advertisement that predates the admission policy and names no pool would also cover bgplb's pools."""
     head = {"apiVersion": "metallb.io/v1beta1", "kind": "L2Advertisement"}
     catch_all = {**head, "metadata": {"name": "all", "namespace": "metallb-system"}, "spec": {}}
 
@@ -185,7 +185,7 @@ async def test_service_with_only_our_pool_annotation_gets_an_address(operator: O
 
 
 async def test_pending_service_gets_a_condition_and_one_event(operator: Operator) -> None:
-    """In a condition, and in one event; both of them true as long as they are there."""
+    """The condition and the event stay accurate for as long as they exist."""
     await operator.apply(GROUPS, "group", GROUP)
     await operator.apply(POOLS, "small", pool_of("192.0.2.0/32"))
     await serve(operator, "first", "small")
@@ -221,7 +221,7 @@ async def wait_for_address(operator: Operator, name: str, wanted: str) -> None:
 async def test_recreated_service_gets_its_old_address_and_reservations_and_exclusions_are_honoured(
     operator: Operator,
 ) -> None:
-    """Over its deletion too; one that is reserved waits for its Service, and nobody gets what is excluded."""
+    """A reserved address waits for its Service, and an excluded one is never assigned."""
     mine = [{"address": "192.0.2.2", "namespace": "default", "name": "own"}]
     await operator.apply(GROUPS, "group", GROUP)
     picky = pool_of("192.0.2.0/29") | {"excluded": ["192.0.2.0", "192.0.2.6/31"], "reservations": mine}
@@ -319,7 +319,7 @@ async def test_idle_cluster_of_twenty_pools_and_fifty_services_causes_no_write(o
     for n in range(20):
         await operator.until(POOLS, f"pool-{n}", reports_addresses_used(3 if n < 10 else 2), "all are counted")
     before: dict[str, str] = {}
-    async with asyncio.timeout(40):  # MetalLB has still to tell all Services what they have already
+    async with asyncio.timeout(40):  # MetalLB still has to reconcile the existing Services
         while (now := await state(operator)) != before:
             before = now
             await asyncio.sleep(2)

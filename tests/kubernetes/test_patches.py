@@ -241,7 +241,7 @@ def test_foreign_metallb_pool_is_not_written_and_is_reported() -> None:
 
 
 def test_metallb_pool_gets_deduplicated_selectors() -> None:
-    """It takes no change of any pool any more where one is given twice."""
+    """A duplicate selector makes MetalLB reject changes to all pools."""
     front = (LabelRequirement("tier", "In", ("front",)),)
     spec = replace(WEB, namespace_selectors=(front, front), service_selectors=(front,), avoid_buggy_ips=True)
     result = pools.address_pools(spec, AddressesInUse())["web"]

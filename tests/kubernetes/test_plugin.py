@@ -1,4 +1,4 @@
-"""`kubectl bgplb`: kubectl finds our command by its name, and gives it all that follows."""
+"""`kubectl bgplb`: kubectl finds the plugin and passes its arguments on."""
 
 import os
 import subprocess

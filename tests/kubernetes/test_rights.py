@@ -1,4 +1,4 @@
-"""What each account of ours may do in a cluster, by the API server's authorizer: what it calls, and nothing else."""
+"""The API server's authorizer allows each bgplb account only the calls that it makes."""
 
 import itertools
 from collections.abc import Mapping, Sequence

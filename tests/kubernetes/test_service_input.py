@@ -21,7 +21,7 @@ def text(metadata: dict[str, Any], spec: dict[str, Any], status: dict[str, Any])
 
 
 def typical_service() -> bytes:
-    """With what kubectl and controllers leave on a Service."""
+    """A Service with the metadata that kubectl and controllers add."""
     written = {"manager": "kubectl", "fieldsV1": {"f:spec": {f"f:{n}": {} for n in range(40)}}}
     annotations = {POOL_ANNOTATION: "web", "kubectl.kubernetes.io/last-applied-configuration": "x" * 800}
     given = {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}
@@ -51,7 +51,7 @@ def process_service(data: bytes) -> Service:
 
 
 def took_s(data: bytes, times: int) -> float:
-    """The shortest of some tries."""
+    """The shortest duration of several runs."""
     found = []
     for _ in range(10):
         begin = time.thread_time()
@@ -63,7 +63,7 @@ def took_s(data: bytes, times: int) -> float:
 
 @pytest.mark.parametrize("kind", HOSTILE)
 def test_parsing_a_hostile_service_costs_time_proportional_to_its_size(kind: str) -> None:
-    """And there are no more than `MAX_OBJECT_BYTES` of these: what is larger is not read."""
+    """The size is bounded too, because objects above `MAX_OBJECT_BYTES` are not parsed."""
     usual, hostile = typical_service(), HOSTILE[kind](MAX_OBJECT_BYTES - 300)
     assert MAX_OBJECT_BYTES / 2 < len(hostile) <= MAX_OBJECT_BYTES
     longer, larger = took_s(hostile, 1) / took_s(usual, 50), len(hostile) / len(usual)

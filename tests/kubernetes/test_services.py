@@ -1,4 +1,4 @@
-"""Addresses in use and left, against the plain way to count them; what a Service gets, and why it has none."""
+"""Address counts compared with a naive implementation, address assignment, and why a Service is pending."""
 
 from dataclasses import replace
 from ipaddress import ip_address, ip_network
@@ -180,7 +180,7 @@ def test_released_addresses_are_capped_without_evicting_other_namespaces() -> No
 
 
 def test_pending_reason_emits_one_event_and_is_cleared_later() -> None:
-    """An event for each new reason; a new sentence for the same one is none."""
+    """Each new reason emits an event, but a new message for the same reason does not."""
     new, now = Service(BasicMetadata("shop", "web"), "web"), "2030-03-17T10:00:00Z"
     full = ("PoolFull", "all 2")
     (first,) = patches.for_waiting(new, full, now)

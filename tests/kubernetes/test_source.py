@@ -1,4 +1,4 @@
-"""Objects of the API as intent: one by one, and deleted only by those who say so."""
+"""API objects become intent individually, and are deleted only on explicit request."""
 
 from typing import Any
 
@@ -45,7 +45,7 @@ def test_accepted_pool_wins_against_one_created_in_the_same_second() -> None:
 
 
 def test_pool_with_an_invalid_label_in_its_namespace_selector_is_rejected() -> None:
-    """It would take no change of any pool any more."""
+    """MetalLB would otherwise reject changes to all pools."""
     bad = pool("web", "192.0.2.0/26")
     for labels in ({"a b": "c"}, {"a": "b c"}, {"/a": "b"}):
         spec = bad.spec | {"serviceAllocation": {"namespaceSelectors": [{"matchLabels": labels}]}}

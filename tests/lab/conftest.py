@@ -35,6 +35,6 @@ def no_leftover_measurements(request: pytest.FixtureRequest) -> Iterator[None]:
 
 @pytest.fixture
 def healthy(whole_lab: Lab) -> Iterator[dict[str, Any]]:
-    """The pool at its usual owner with a ready standby; whatever a failed test left broken is mended afterwards."""
+    """Start with the pool on its usual owner and a ready standby, and repair any faults after the test."""
     yield settle_at_owner(whole_lab, "a test begins")
     faults.heal_all(whole_lab, print)

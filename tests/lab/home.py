@@ -1,4 +1,4 @@
-"""The home network lab, used as its owner would: expose, look at the status, be a client."""
+"""Drives the home network lab as its owner would: exposes ports, reads the status and connects as a client."""
 
 import json
 import subprocess

@@ -18,30 +18,30 @@ COMMAND = str(Path(sys.executable).parent / "bgplb")
 METRICS = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().decode())"
 PORTS = {Role.ORCHESTRATOR: 9177, Role.EDGE: 9178, Role.GATEWAY: 9179}
 SHORT = 20
-"""A line of a key's file that is no longer may be in other texts too."""
+"""Key file lines up to this length are ignored, because they can occur in other texts."""
 SCAN_INTERVAL_S = 0.5
 TIMEOUT_S = 480.0
 ANSWER_TIMEOUT_S = 20.0
 
 
 class LeakScanner:
-    """`outputs` is what came out, by source; `secrets` what must not be in it, by file. Both grow with each look."""
+    """Accumulates `outputs` by source, and by file the `secrets` that must not appear in them."""
 
     def __init__(self, lab: Lab) -> None:
         self.lab = lab
         self.outputs: dict[str, set[str]] = {}
         self.secrets: dict[str, str] = {}
         self.printed = ""
-        """By the last command."""
+        """The output of the last command."""
 
     def run(self, *arguments: str) -> int:
-        """`bgplb` to its end, its exit code; what it prints is seen, and what is seen while it runs."""
+        """Run `bgplb` and return its exit code. Records its output, and scans the host while it runs."""
         command = [COMMAND, *arguments]
         with subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         ) as process:
             assert process.stdin is not None
-            process.stdin.write("bgplb status\nexit\n")  # of interest to a shell alone
+            process.stdin.write("bgplb status\nexit\n")  # only a shell uses it
             end = time.monotonic() + TIMEOUT_S
             while True:
                 try:
@@ -56,7 +56,7 @@ class LeakScanner:
         return process.returncode
 
     def record(self, source: str, text: str) -> None:
-        """Keep a text that came out."""
+        """Add a text to the recorded output of its source."""
         self.outputs.setdefault(source, set()).add(text)
 
     def scan_host(self) -> None:
@@ -65,14 +65,14 @@ class LeakScanner:
             self._secrets()
         for path in self.lab.disk_folder.glob("*/log/*"):
             with suppress(OSError):
-                # A log only grows: what it says now is all that it ever said.
+                # Logs are append-only, so the current content includes all earlier content.
                 self.outputs[f"{path.parent.parent.name}/{path.name}"] = {path.read_text(errors="replace")}
         for process in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):  # it ended meanwhile
                 name = (process / "comm").read_text().strip()
                 self.record(f"command line of {name}", (process / "cmdline").read_text(errors="replace"))
                 words = (process / "environ").read_text(errors="replace").split("\0")
-                # The lab's way to look past our daemons is etcd's own command, which takes a password no better way.
+                # The lab reads the store with etcdctl, which has no safer way to take a password.
                 arguments = [word for word in words if not word.startswith("ETCDCTL_PASSWORD=")]
                 self.record(f"environment of {name}", "\n".join(arguments))
 
@@ -97,7 +97,7 @@ class LeakScanner:
         }
 
     def _metrics(self, machine: str) -> str | None:
-        """None while its daemon, that may just have been started again, does not answer."""
+        """A daemon's metrics, or None while it does not respond, as after a restart."""
         url = f"http://127.0.0.1:{PORTS[self.lab.host(machine).role]}/metrics"
         with suppress(LabError):
             return self.lab.run_on(machine, sys.executable, "-c", METRICS, url)

@@ -28,7 +28,7 @@ def stop_measurements(lab: Lab) -> None:
 
 @contextmanager
 def or_skip() -> Iterator[None]:
-    """Skip, by name, where this machine lacks what the block asks for."""
+    """Skip the test if the block fails for lack of a prerequisite."""
     try:
         yield
     except MissingPrerequisite as missing:
@@ -58,7 +58,7 @@ def need_movable_clocks() -> None:
 
 @contextmanager
 def running_lab(lab: Lab) -> Iterator[Lab]:
-    """Up, and down again whatever happened."""
+    """Start a lab, and always remove it when the block ends."""
     need_prerequisites()
     try:
         lab.up()

@@ -17,7 +17,7 @@ SEEN_S = 20.0
 
 
 class Prometheus:
-    """Started at once; it is a service of the machine, so it can't outlive the lab. Skips where there is none."""
+    """Starts at once as a service of a lab host, so it cannot outlive the lab. Skips if it is unavailable."""
 
     def __init__(self, lab: Lab, machine: str, folder: Path) -> None:
         self._lab, self._machine = lab, machine
@@ -45,9 +45,9 @@ class Prometheus:
         return {metric.get("gateway") or metric.get("alertname", ""): value for metric, value in series} or None
 
     def wait(self, expression: str) -> dict[str, float]:
-        """The same, once there is something. Raises TimedOut."""
+        """Wait until the query has a result, and return it. Raises TimedOut."""
         return control.wait_for(f"Prometheus to see {expression}", partial(self.found, expression), SEEN_S)
 
     def stop(self) -> None:
-        """End it."""
+        """Stop Prometheus."""
         self._lab.command(self._machine, {"cmd": "kill", "name": "prometheus", "hold": True})

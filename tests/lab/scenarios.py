@@ -1,4 +1,4 @@
-"""The library of scenarios, and how a test judges one."""
+"""Runs the lab's scenarios and checks their results."""
 
 from dataclasses import replace
 

@@ -18,7 +18,7 @@ OTHER = "gw-b"
 QUIET_PROBES = 250
 LONG_S = 40.0
 DETECTION_MS = float(speed.PROFILE.detection_ms)
-"""What BFD needs by its own numbers: the floor of a fault of which the unmanaged prefix feels nothing."""
+"""BFD's nominal detection time, which is the baseline for faults that do not affect the unmanaged prefix."""
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,7 @@ class FaultOutcome:
 
     @property
     def lost(self) -> int:
-        """Of all probes, from before the fault to after its cure."""
+        """The probes lost from before the fault until after it was healed."""
         return self.during.lost + self.since_heal.lost
 
 
@@ -61,7 +61,7 @@ def states_entered(lab: Lab, before: dict[str, Any]) -> tuple[str, ...]:
 
 
 def condition(lab: Lab, name: str) -> bool | None:
-    """True once the pool says so, None before: for `control.wait_for`."""
+    """A predicate for `control.wait_for`: True once the pool has the condition, and None before."""
     return True if any(name in str(found) for found in observe.pool(lab)["conditions"]) else None
 
 
@@ -71,7 +71,7 @@ def moved(lab: Lab) -> bool | None:
 
 
 def probe_index_at(run: ProbeRun, stamp_ns: int) -> int:
-    """The probe that is due at that stamp."""
+    """The index of the probe that is due at that time."""
     return max(0, int((stamp_ns - run.start_ns) / (run.interval_ms * 1e6)))
 
 
@@ -86,7 +86,7 @@ def run_fault(
     last_s: float = 2.0,
     ends_at: str | None = OWNER,
 ) -> FaultOutcome:
-    """Strike under probes, wait `until` something is so (or `last_s`), heal, wait for a settled pool with a standby."""
+    """Inject a fault under probes, wait for `until` or `last_s`, heal it, and wait for a stable pool and standby."""
     watch = RouteWatch(lab, EDGE)
     prober = Prober(lab)
     prober.wait_until(QUIET_PROBES)
@@ -94,7 +94,7 @@ def run_fault(
     if until is None:
         time.sleep(last_s)
     else:
-        # Asking a replica costs it time: the first look comes after the move.
+        # A query slows the replica down, so the first poll comes after the move.
         prober.wait_until(prober.current_seq() + QUIET_PROBES)
         control.wait_for(f"what {name} on {node} must lead to", until, LONG_S, 0.1)
     prober.wait_until(prober.current_seq() + QUIET_PROBES)

@@ -1,4 +1,4 @@
-"""Another version of bgplb in a lab, and the change of every daemon from one to the other under a client's probes."""
+"""Rolling upgrades of a lab's daemons to another bgplb version, under probe traffic."""
 
 import time
 from functools import partial

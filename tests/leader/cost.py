@@ -18,7 +18,7 @@ TURNS = 12
 
 
 async def settled_pools(number: int) -> tuple[World, Replica, list[PoolSpec]]:
-    """So many pools, each with an owner."""
+    """A converged world with the given number of pools."""
     world = World()
     leader = world.leader()
     specs = [pool(f"pool-{n:04d}", f"198.18.{n // 256}.{n % 256}/32") for n in range(number)]
@@ -31,7 +31,7 @@ async def settled_pools(number: int) -> tuple[World, Replica, list[PoolSpec]]:
 
 
 async def run_passes(world: World, leader: Replica) -> float:
-    """The leader's turns until nothing follows from them any more; their processor time in milliseconds."""
+    """Run reconcile passes until nothing changes, and return their CPU time in milliseconds."""
     began, before = time.process_time(), -1
     while before != world.server.revision or leader.loop._backlog:
         before = world.server.revision
@@ -41,11 +41,11 @@ async def run_passes(world: World, leader: Replica) -> float:
 
 
 async def costs(number: int) -> dict[str, list[float]]:
-    """Of some orders and some changes of a prefix, one after the other, with so many pools."""
+    """The CPU time of several requests and prefix changes, for the given number of pools."""
     world, leader, specs = await settled_pools(number)
 
     async def cost_ms(change: Callable[[], object]) -> float:
-        for _ in range(TURNS):  # what was left to do before it
+        for _ in range(TURNS):  # finish pending work first
             await run_passes(world, leader)
         change()
         took_ms = await run_passes(world, leader)

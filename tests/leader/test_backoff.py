@@ -16,7 +16,7 @@ from tests.leader.model import MAIL, WEB, World, group, other, pool, settled
 
 
 class RefusingStore(FakeStore):
-    """Refuses every transaction that writes of certain pools, or all."""
+    """Rejects the transactions that write certain pools, or all transactions."""
 
     refused: tuple[str, ...] = ()
 
@@ -69,7 +69,7 @@ async def test_leader_retries_when_the_store_refuses_every_write() -> None:
 
 
 async def test_exception_in_one_pool_does_not_block_other_pools(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever it is: it is logged with its place, named, and tried again."""
+    """Any exception is logged with its location and reported, and the pool is retried."""
     world, leader = await settled(group(), WEB, MAIL)
 
     def broken(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> Any:

@@ -1,4 +1,4 @@
-"""Writes: guarded by leadership, whole or not at all, and neither lost nor repeated when an answer is."""
+"""The leader's writes are guarded and atomic, and a lost reply neither drops nor repeats them."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -105,7 +105,7 @@ async def test_request_is_applied_once_when_its_commit_reply_is_lost(fate: Fate)
 
 
 async def test_deposed_leader_does_not_treat_a_lost_reply_as_a_commit() -> None:
-    """Its transaction failed; that the new leader wrote an equal base meanwhile proves nothing about it."""
+    """Its transaction failed, although the new leader has since written the same tunnel configuration."""
     world, deposed = await settled()
     heir = world.leader("orchestrator-2")
     heir.offer(group(), WEB)
@@ -310,7 +310,7 @@ async def test_deletion_completes_when_commit_replies_are_lost() -> None:
 
 
 async def test_late_applied_write_does_not_duplicate_an_epoch() -> None:
-    """It was not there when it was read back: it came into etcd only with the next write, ahead of that."""
+    """The write was missing when it was read back, and reached etcd just before the next one."""
     world, leader = await settled(group(), WEB, MAIL)
     for name in ("web", "mail"):
         world.submit("move", name, "gw-a")
@@ -329,7 +329,7 @@ async def test_late_applied_write_does_not_duplicate_an_epoch() -> None:
     leader.store.txn = txn  # type: ignore[method-assign]
     world.submit("move", "web", "gw-b")
     await leader.run_pass()
-    first_in_line = Request("first-in-line", "move", "mail", "gw-b", at_ms=1)  # it would get the very same number
+    first_in_line = Request("first-in-line", "move", "mail", "gw-b", at_ms=1)  # it would get the same epoch
     world.put(KEYS.request(first_in_line.id), first_in_line)
     leader.sync()
     await leader.loop.run_pass()

@@ -7,11 +7,11 @@ from fsm.records import NodePoolReport, TunnelConfig
 from tests.leader.model import KEYS, WEB, World, group, settled
 
 RECONCILE: dict[str, Any] = {"ticks": 15, "step_s": 0.75}
-"""Until everything was looked at once more; no heartbeat gets old meanwhile."""
+"""Long enough for a full reconcile, without any heartbeat expiring."""
 
 
 def durable_keys_of(world: World, name: str) -> list[str]:
-    """Keys about it that no lease takes away."""
+    """The agent's keys that have no lease."""
     leased = (KEYS.agents_prefix, KEYS.heartbeats_prefix, KEYS.observed_prefix("node", name))
     keys = (key for key in world.keys_under() if not key.startswith(leased))
     return [key for key in keys if name in key.replace(".", "/").split("/")]
@@ -22,7 +22,7 @@ async def test_removed_gateway_leaves_no_key_after_it_confirms_and_stops() -> No
     _, leader = await settled(group("gw-a", "gw-b", "gw-c"), WEB, world=world)
     world.submit("gateway-drain", "gw-c", reason="it goes")
     await world.round(leader, ticks=4)
-    assert len(durable_keys_of(world, "gw-c")) == 4  # identity, drain, base and pool
+    assert len(durable_keys_of(world, "gw-c")) == 4  # identity, drain, tunnel configuration and pool
     leader.offer(group("gw-a", "gw-b"), WEB)
     await world.round(leader, **RECONCILE)
     assert world.gateways["gw-c"].tunnels == 0
@@ -84,7 +84,7 @@ async def test_adding_gateways_or_changing_the_leader_moves_no_pool() -> None:
 
 
 async def test_a_pool_is_deleted_while_its_gateway_is_dead() -> None:
-    """What a dead gateway said last, that it announces, must not hold up a deletion; the edge has let go of it."""
+    """A dead gateway's stale announcement must not block the deletion once the edge has removed the pool."""
     world, leader = await settled(group(), WEB)
     owner = world.machine().owner or ""
     for name in ("gw-a", "gw-b"):

@@ -1,4 +1,4 @@
-"""Groups of several edges through the leader's loop: numbers, and what becomes of an edge that comes or goes."""
+"""The leader loop with several edges: slots, and edges that join or leave."""
 
 from dataclasses import replace
 
@@ -50,7 +50,7 @@ async def test_two_edge_failover_writes_both_edge_commands_in_one_transaction() 
 
 
 async def test_failover_is_committed_on_the_last_edges_report_and_not_before() -> None:
-    """Each look that waits for the next tick, and each write that is under way by then, makes the outage longer."""
+    """A pass that waits for the next tick, or a write that is in flight by then, prolongs the outage."""
     world, leader = await two_edges()
     owner = world.machine().owner
     assert owner is not None
@@ -79,7 +79,7 @@ async def test_failover_is_committed_on_the_last_edges_report_and_not_before() -
 
 
 async def test_partial_path_condition_appears_only_when_edges_keep_disagreeing() -> None:
-    """In a power cut they do so until the last has noticed: a write at that moment would be in the move's way."""
+    """After a power cut, edges disagree until the last one notices. A write at that time would delay the move."""
     world, leader = await two_edges()
     owner = world.machine().owner
     assert owner is not None

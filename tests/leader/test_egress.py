@@ -44,7 +44,7 @@ class Store:
         self.cache.apply_committed(writes, self._revision)
 
     def settle(self, gateways: tuple[NetworkGatewaySpec, ...], *policies: EgressPolicySpec) -> int:
-        """Let the leader do what there is to do; how many turns that took."""
+        """Reconcile until nothing changes, and return the number of passes."""
         for turn in range(20):
             writes = [*egress.spec_writes(self.cache, gateways, policies), *egress.desired_writes(self.cache)]
             if not writes:
@@ -164,7 +164,7 @@ def test_thousand_egress_policies_need_one_key_per_gateway() -> None:
 
 
 def test_status_and_metrics_map_inner_addresses_to_tenants() -> None:
-    """Metrics of gateways know tenants by that alone."""
+    """The gateways' metrics identify tenants only by inner address."""
     store = Store()
     store.report_attachments("node-1", attachment_on(1, WEB))
     store.settle((ONE,), WEB)

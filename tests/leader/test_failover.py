@@ -182,7 +182,7 @@ async def test_pool_recreated_while_terminating_becomes_healthy() -> None:
 
 
 class Crash(Exception):
-    """The process of a leader is gone."""
+    """Simulates the death of the leader's process."""
 
 
 def crashing(store: FakeStore, at: int, applied: bool) -> None:
@@ -235,7 +235,7 @@ async def test_new_leader_finishes_the_work_of_one_that_crashed_at_any_transacti
         if how == "delete" and not world.keys_under("machines"):
             assert world.leftovers() == []
         elif how == "delete":
-            # It died before the order was on record: a folder orders nothing.
+            # It died before the deletion was recorded, and a missing manifest alone deletes nothing.
             assert at == 1 and not applied
             assert world.state() == ("ActiveHealthy", owner)
         else:

@@ -1,6 +1,6 @@
-"""Agents and operators who say with their own rights what they should not: they harm themselves at most.
+"""Compromised agents and operators can harm only themselves with the records that they may write.
 
-`tests/trust/test_untrusted_writes.py` does the same with a real etcd, its roles and whatever else comes to mind.
+`tests/trust/test_untrusted_writes.py` tests the same with a real etcd, its roles and arbitrary writes.
 """
 
 from dataclasses import replace
@@ -38,7 +38,7 @@ async def two_edges() -> tuple[World, Replica]:
     return world, leader
 
 
-# ---- what an edge says it did ------------------------------------------------------------------------------------
+# ---- false reports from an edge ----------------------------------------------------------------------------------
 
 
 async def test_false_plan_report_from_one_edge_does_not_move_other_edges() -> None:
@@ -59,7 +59,7 @@ async def test_false_plan_report_from_one_edge_does_not_move_other_edges() -> No
 
 @pytest.mark.parametrize("field", ["needs_above", "epoch"])
 async def test_epochs_for_an_edge_that_always_claims_to_be_ahead_are_rate_limited(field: str) -> None:
-    """Each costs the other edges a new order, and the pool's history its place."""
+    """Each new epoch costs the other edges a command, and takes an entry in the pool's history."""
     world, leader = await two_edges()
     taken = len(world.issued_epochs())
     for _ in range(100):
@@ -107,7 +107,7 @@ async def test_edge_that_never_confirms_does_not_cycle_the_pool_through_gateways
 
 
 async def test_leader_keeps_the_owner_that_all_edges_use_after_an_old_pool_record_is_restored() -> None:
-    """The record is behind all of them, which agree: nothing moves at them."""
+    """The record is older than the state on which all edges agree, so no route changes."""
     edges = ("edge-1", "edge-2")
     world, leader = await settled(group(edges=edges), WEB, world=World(edges=edges))
     before = world.server.items[KEYS.machine("pool", "web")].value
@@ -134,7 +134,7 @@ async def test_history_entries_for_superseded_plans_are_bounded() -> None:
 
 
 async def test_false_lan_report_from_a_standby_causes_no_move() -> None:
-    """It is deaf to the owner, which truthfully reaches nobody then, and says that it reaches others itself."""
+    """The standby drops the owner's LAN probes, so the owner reaches no host, and claims to reach others itself."""
     world, leader = await settled()
     owner = world.machine().owner
     evil = other(owner)
@@ -161,11 +161,11 @@ async def test_long_agent_errors_do_not_bloat_the_pool_record_or_block_moves() -
     assert "AgentError" in {condition.type for condition in world.machine().conditions}
 
 
-# ---- who says something else all the time ------------------------------------------------------------------------
+# ---- flapping reports --------------------------------------------------------------------------------------------
 
 
 async def test_flapping_lan_address_causes_rate_limited_config_writes() -> None:
-    """Each time every other gateway gets another neighbour on the LAN."""
+    """Each change updates the LAN peers of every other gateway."""
     world, leader = await settled()
     to = KEYS.desired("node", "gw-a", "group", "group")
     since = world.server.revision
@@ -250,7 +250,7 @@ async def test_unresponsive_gateway_delays_a_deletion_for_a_bounded_time() -> No
     assert not world.keys_under("machines"), world.machine()
 
 
-# ---- what does not pass the gate ---------------------------------------------------------------------------------
+# ---- invalid records ---------------------------------------------------------------------------------------------
 
 REGISTRATION = b'{"name":"gw-b","role":"node","instance":"i-gw-b","version":"1","public_key":"%s"%s}'
 KEY = key_of("gw-b").encode()
@@ -319,7 +319,7 @@ async def test_leader_answers_a_flood_of_operator_requests_in_batches() -> None:
 
 
 async def test_edge_with_an_unreadable_report_does_not_block_a_failover() -> None:
-    """Else what it leaves unsaid would keep the others' pools on a dead gateway."""
+    """Otherwise its missing observations would keep the other edges' pools on a dead gateway."""
     world, leader = await two_edges()
     owner = world.machine().owner
     world.edges["edge-2"].reachable = False

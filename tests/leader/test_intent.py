@@ -1,4 +1,4 @@
-"""From the folder to accepted specs: what is taken up, what stays, and what alone may delete."""
+"""How manifests become accepted specs: what is applied, what is kept, and what may cause a deletion."""
 
 from dataclasses import replace
 
@@ -121,7 +121,7 @@ async def test_new_leader_reports_a_missing_manifest_and_does_not_delete_it() ->
 
 
 async def test_manifest_removal_seen_as_a_follower_deletes_nothing_after_election() -> None:
-    """Its folder may have lost the file by itself: only what goes while it leads is an order."""
+    """Its folder may have lost the file by accident. Only a removal during its leadership counts as a deletion."""
     world, leader = await settled(group(), WEB, MAIL)
     follower = Replica(world, "orchestrator-2")
     follower.offer(group(), WEB, MAIL)
@@ -290,7 +290,7 @@ async def test_pool_gets_a_deleted_pools_prefix_only_after_the_deletion_ends(nam
 
 
 async def test_pool_without_a_manifest_keeps_its_prefix_until_pruned() -> None:
-    """Two would claim it for ever, and whoever has the higher number would take it from the other."""
+    """Otherwise two pools would keep claiming the prefix, and the higher epoch would take it each time."""
     one, two = (replace(WEB, name=n, addresses=a) for n, a in zip(("one", "two"), PREFIXES, strict=True))
     three = replace(WEB, name="three", addresses=("192.0.2.192/28",))
     world, _ = await settled(group(), one, two, three)
@@ -309,7 +309,7 @@ async def test_pool_without_a_manifest_keeps_its_prefix_until_pruned() -> None:
 
 
 async def test_pool_waiting_for_a_prefix_is_reconciled_as_soon_as_it_is_free() -> None:
-    """Not only when everything is looked at again, some seconds later."""
+    """It must not wait for the periodic full reconcile."""
     world, leader = await settled()
     leader.offer(group(), replace(WEB, name="zzz"))
     leader.loop.wake()

@@ -1,4 +1,4 @@
-"""Overlaps are found as by comparing with each prefix."""
+"""The overlap search gives the same results as a comparison with every prefix."""
 
 from ipaddress import ip_network
 

@@ -19,7 +19,7 @@ async def armed(*gateways: str) -> tuple[World, Replica]:
 
 
 def assert_invariants(world: World) -> None:
-    """Histories and numbers are as they must be."""
+    """Assert the invariants of histories and epochs."""
     histories = {name: world.history(name) for name in ("web", "mail")}
     assert not check_epoch_owners(histories)
     for name, entries in histories.items():
@@ -85,7 +85,7 @@ async def test_newer_leader_move_supersedes_the_plan_that_the_edge_executed() ->
     world.submit("move", "web", third)
     leader.sync()
     leader.loop.wake()
-    await leader.loop.run_pass()  # under way in etcd; the edge has not heard of it
+    await leader.loop.run_pass()  # committed to etcd, but not yet received by the edge
     edge.autonomous = True
     world.power_cut(owner)
     world.execute_plans()
@@ -100,10 +100,7 @@ async def test_newer_leader_move_supersedes_the_plan_that_the_edge_executed() ->
 
 
 async def supersede_unreported_plan(world: World, leader: Replica) -> int:
-    """The pool is on its way to a third gateway when its owner dies and the edge, which has not heard of that, acts.
-
-    Returns the number of the plan.
-    """
+    """Kill the owner during a move to a third gateway that the edge has not received. Returns the plan's epoch."""
     owner, plan = world.machine().owner or "", world.machine().plan[0]
     world.submit("move", "web", next(g for g in world.gateways if g not in (owner, plan.target)))
     await leader.run_pass()

@@ -21,7 +21,7 @@ def conditions(world, pool="web"):
 
 
 def status_verdict(world):
-    """The verdict as the command works it out from etcd alone: its word, and all of its text."""
+    """The level and full text of the verdict that `bgplb status` derives from etcd."""
     before = dict(world.server.items)
     world.put(KEYS.leader, {"name": "orchestrator-1"})
     world.run_agents()

@@ -1,4 +1,4 @@
-"""Random orders, deaths and lost answers over the real loop: numbers and histories stay sound, and all ends well."""
+"""Under random requests, crashes and lost replies, the real loop keeps epochs and histories valid and converges."""
 
 import random
 from typing import Any
@@ -16,7 +16,7 @@ EDGES = ("edge-1", "edge-2")
 
 
 class Chaos:
-    """One random history, from its seed alone."""
+    """One random run, determined by its seed."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -39,12 +39,12 @@ class Chaos:
         leader.offer(group(*GATEWAYS, edges=self.edges), WEB, MAIL)
 
     def toggle_second_edge(self) -> None:
-        """The second edge comes into the manifest, or is taken out of it."""
+        """Remove the second edge from the manifest, or add it again."""
         self.edges = EDGES if len(self.edges) == 1 else EDGES[:1]
         self.offer_manifests(self.leader)
 
     def link(self, edge: str, gateway: str) -> None:
-        """Between these two alone, as long as there are two edges."""
+        """Toggle the link between one edge and one gateway, if there is a second edge."""
         if len(self.edges) > 1:
             self.world.edges[edge].cut_off ^= {gateway}
 
@@ -103,7 +103,7 @@ class Chaos:
                 assert edge.routes[name] == accepted.command.owner, where
 
     async def heal_all(self) -> None:
-        """Faults stop."""
+        """Heal all faults."""
         world = self.world
         self.leader.store.lose_answer = "no"
         for gateway in GATEWAYS:

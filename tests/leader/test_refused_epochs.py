@@ -1,4 +1,4 @@
-"""An edge that has accepted a higher number for a prefix gets a command above it, wherever the pool stands."""
+"""An edge that has fenced a prefix at a higher epoch gets a command above it, in every pool state."""
 
 from dataclasses import replace
 
@@ -58,7 +58,7 @@ async def test_refusal_citing_a_never_issued_epoch_is_ignored() -> None:
     before = world.machine()
     key = KEYS.observed("edge", "edge-1", "pool", "web")
     said = world.read(key, EdgePoolReport)
-    world.edges["edge-1"].reachable = False  # from here on somebody else speaks for it
+    world.edges["edge-1"].reachable = False  # the test writes its reports from now on
     for number, outbid in ((10**9, False), (before.epoch + 1, True)):
         world.put(key, replace(said, needs_above=number))
         await world.round(leader)

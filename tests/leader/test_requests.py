@@ -189,7 +189,7 @@ async def test_requests_for_several_pools_share_one_transaction() -> None:
 
 
 async def test_epochs_reserved_by_a_request_are_not_reused_in_the_same_pass() -> None:
-    """A pool that is released takes numbers for its plan, which are above its own."""
+    """A released pool reserves epochs above its own for its plans."""
     world, leader = await settled(group(), WEB, MAIL)
     world.submit("move", "web", other(world.machine().owner))
     world.run_agents()
@@ -234,7 +234,7 @@ async def test_unanswered_request_is_handled_by_the_next_leader() -> None:
 
 
 async def test_answered_requests_expire_after_an_hour_except_the_newest(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They alone tell why a gateway was undrained, or an order was refused."""
+    """They are the only record of why a gateway was undrained or a request was rejected."""
     monkeypatch.setattr(housekeeping, "MIN_RETAINED_REQUESTS", 2)
     world, leader = await settled()
     for verb in ("hold", "release", "hold"):
@@ -260,7 +260,7 @@ async def test_the_reasons_of_a_release_and_a_drain_are_in_the_history() -> None
 
 @pytest.mark.parametrize("name", ["mail", "base"])
 async def test_pool_name_cannot_collide_with_the_leaders_internal_work_items(name: str) -> None:
-    """What has to be looked at is noted beside the names of pools: none of them may be taken for such a note."""
+    """Internal work items are queued together with pool names."""
     world, leader = await settled(group(), WEB, replace(MAIL, name=name))
     asked = [world.submit(verb, "web", reason="test", by="ann") for verb in ("hold", "release")]
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""Alerts: on metrics that exist, each fires when it should and not before, and the docs say what to do about it."""
+"""Every alert uses existing metrics, fires at the right time, and has a documented remedy."""
 
 import json
 import re
@@ -26,7 +26,7 @@ def metrics() -> dict[str, set[str]]:
 
 
 def panel_queries() -> dict[str, tuple[str, str]]:
-    """Each panel of the dashboard: what it asks for, and how it names that."""
+    """The query and legend of each dashboard panel."""
     panels = json.loads(DASHBOARD.read_text())["panels"]
     return {f"{p['title']} {t['refId']}": (t["expr"], t["legendFormat"]) for p in panels for t in p["targets"]}
 

@@ -149,7 +149,7 @@ class ScriptRunner:
         return []
 
     def _leader(self, words: list[str]) -> list[str]:
-        """Another leader takes over what the store holds."""
+        """A new leader takes over from the stored state."""
         self._world.change_leader(words[0])
         return []
 
@@ -196,7 +196,7 @@ class ScriptRunner:
     def _move(self, words: list[str]) -> list[str]:
         return self._reconcile_with(Event(PoolEvent.MOVE_WANTED, "move: " + " ".join(words[1:]), target=words[0]))
 
-    # ---- turns -----------------------------------------------------------------------------------------------------
+    # ---- steps -----------------------------------------------------------------------------------------------------
 
     def _reconcile(self, _: list[str]) -> list[str]:
         return self._reconcile_with(None)
@@ -284,7 +284,7 @@ def _format_command(value: EdgePool | NodePool) -> str:
 
 
 def run_script(blocks: list[Block]) -> Iterator[tuple[Block, str]]:
-    """Each block with the output that it has now."""
+    """Yield each block with its actual output."""
     runner = ScriptRunner()
     for block in blocks:
         lines = [line for command in block.commands for line in runner.execute(command)]

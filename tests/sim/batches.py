@@ -1,4 +1,4 @@
-"""Batches of trials in processes of their own. Tests that ask for the same one share it, in whatever worker."""
+"""Runs batches of trials in separate processes, and shares each result among all tests and workers."""
 
 import fcntl
 import json

@@ -43,7 +43,7 @@ LEADER_PREFIXES = (
     KEYS.specs_prefix,
     KEYS.epoch_counter,
 )
-"""Where only leaders write."""
+"""The key prefixes that only the leader may write."""
 MAX_DRIFT_S = 12.5
 """How long kernel drift may last: the reconcile interval of 10 s, plus a margin."""
 
@@ -55,7 +55,7 @@ class InvariantChecker:
         self._world, self._loop = world, loop
         self.findings: list[str] = []
         self.histories: dict[str, list[HistoryEntry]] = {}
-        """Of each life of a pool: one that is made anew begins with nothing."""
+        """The history of each incarnation of a pool. A recreated pool starts with an empty one."""
         self._incarnations: dict[str, int] = {}
         self._plans: dict[str, dict[int, Plan]] = {}
         self._commands: dict[str, dict[str, EdgePool]] = {}
@@ -75,7 +75,7 @@ class InvariantChecker:
     # ---- etcd: S2, S5 ------------------------------------------------------------------------------------------------
 
     def on_commit(self, writer: str, guards: Sequence[Guard], revision: int, changes: Sequence[Change]) -> None:
-        """A transaction is in etcd."""
+        """Check a transaction that etcd commits."""
         if writer in self._world.orchestrators:
             terms = [g.revision for g in guards if isinstance(g, CreatedAt) and g.key == KEYS.leader]
             leader = self._world.etcd.items.get(KEYS.leader)
@@ -158,7 +158,7 @@ class InvariantChecker:
         return replace(at, epoch=plan.epoch, owner=plan.target) if plan and agent.failovers.running else at
 
     def _snapshots(self, edge: EdgeHost) -> dict[str, PrefixSnapshot]:
-        """Each prefix of a pool on an edge, as its kernel has it beside what its agent accepted."""
+        """For each pool prefix on an edge, the kernel's state and the command that the agent accepted."""
         agent = edge.agent
         assert agent is not None
         names = {f"bgplb-g{tunnel.slot}": tunnel.name for tunnel in agent.state.base.tunnels}
@@ -216,7 +216,7 @@ class InvariantChecker:
                     f"{text} on {host.name}" for text in check_foreign_untouched({FOREIGN.prefix: repr(FOREIGN)}, there)
                 )
 
-    # ---- when all is quiet: S4, L1 -----------------------------------------------------------------------------------
+    # ---- after convergence: S4, L1 -----------------------------------------------------------------------------------
 
     def unsettled(self) -> list[str]:
         """The differences from the converged state, for use after all faults are healed."""

@@ -1,7 +1,7 @@
-"""The fake etcd on virtual time, behind a network that delays, loses and cuts: each process has a client of its own.
+"""The fake etcd on virtual time. Each process has its own client, whose link can delay, drop or disconnect.
 
-A write may arrive after its client gave up on it, also when that client is dead. Watches keep their order and go on
-after a cut from where they were, if that was not compacted away.
+A write may arrive after its client has timed out or died. Watches keep their order, and resume after a disconnection
+unless their revision was compacted.
 """
 
 from collections.abc import AsyncGenerator, Callable, Sequence
@@ -43,7 +43,7 @@ MIN_TTL_S = 2
 
 class OnWrite(Protocol):
     def __call__(self, writer: str, guards: Sequence[Guard], revision: int, changes: Sequence[Change]) -> None:
-        """Changes are about to be in the store."""
+        """Called just before changes are committed."""
 
 
 @dataclass
@@ -53,11 +53,11 @@ class EtcdLink:
     cut: bool = False
     """Requests fail immediately."""
     mute: bool = False
-    """What is sent arrives; no answer does."""
+    """Requests arrive, but responses are lost."""
     void: bool = False
     """Requests are lost silently; watch events still arrive."""
     loses: int = 0
-    """So many of the next transactions do not arrive."""
+    """The number of upcoming transactions to drop."""
     lossy: bool = False
     deaf: bool = False
     """Watches stay open but miss their events."""
@@ -66,7 +66,7 @@ class EtcdLink:
 
 
 class SimEtcd(FakeEtcd):
-    """The servers: all of them together, as clients see them."""
+    """The etcd cluster, modelled as a single server."""
 
     def __init__(self, loop: VirtualLoop, random: Random, on_write: OnWrite) -> None:
         super().__init__(VirtualClock(loop))
@@ -110,7 +110,7 @@ class SimEtcd(FakeEtcd):
             return
         ttl_s, until = self.leases[lease]
         if not self.up or self.loop.now < self.elects_until:
-            until = self.loop.now + ttl_s  # a new leader gives every lease its whole time again
+            until = self.loop.now + ttl_s  # a new etcd leader resets every lease's TTL
             self.leases[lease] = ttl_s, until
         if until - self.loop.now <= 1e-9:  # its holder did not renew it
             self.end_lease(lease)
@@ -118,7 +118,7 @@ class SimEtcd(FakeEtcd):
             self.loop.call_at(until, self._check_lease, lease, context=NO_PROCESS)
 
     def elect(self, seconds: float) -> None:
-        """Lose the leader: another one is there after that time."""
+        """Simulate an etcd leader election of this duration."""
         self.elects_until = self.loop.now + seconds
 
     def backup(self) -> Backup:
@@ -149,7 +149,7 @@ class Watch:
     due: int
     """The next revision to deliver."""
     broken: bool = False
-    """The store is another one than when it began."""
+    """Whether the store was replaced after the watch began."""
     arrived: list[tuple[Change, ...]] = field(default_factory=list)
     missed: bool = False
     """Something did not arrive while the line was cut: it is read again from the server's history."""
@@ -160,7 +160,7 @@ class Watch:
     """Whether the progress timer is running."""
 
     def offer(self, revision: int, mine: tuple[Change, ...]) -> None:
-        """The server sends what is new."""
+        """Send new changes to the client."""
         client = self.client
         late_s = 0.0 if self.prefix.endswith("/leader") else client.line.late_s
         when = max(self.last_s + 1e-6, client.server.loop.now + client.trip_s() + late_s)
@@ -221,7 +221,7 @@ class Watch:
 
 
 class SimStore:
-    """The port `Store` for one process."""
+    """The `Store` implementation of one simulated process."""
 
     def __init__(self, server: SimEtcd, name: str, line: EtcdLink) -> None:
         self.server, self.name, self.line = server, name, line
@@ -236,7 +236,7 @@ class SimStore:
         return self.connected and not self.line.mute
 
     def trip_s(self) -> float:
-        """One way: most packets are quick, one in fifty is not."""
+        """Draw a one-way delay. One packet in fifty is slow."""
         random = self.server.random
         chance = random.random()
         late_s = 0.05 * random.random() if chance > 0.98 else 0.0
@@ -269,7 +269,7 @@ class SimStore:
                 loop.call_later(back_s, give, (value,), context=NO_PROCESS)
 
         if fate >= 0.04 and not self.line.void:
-            longer_s = 3.0 * server.random.random() if fate < 0.06 else 0.0  # on its way for longer than anybody waits
+            longer_s = 3.0 * server.random.random() if fate < 0.06 else 0.0  # delayed beyond every timeout
             loop.call_later(self.trip_s() + longer_s, arrive, context=NO_PROCESS)
         timer = loop.call_later(REQUEST_TIMEOUT_S, give, None, context=NO_PROCESS)
         value = await answer
@@ -370,5 +370,5 @@ class SimStore:
         self.drop()
 
     def drop(self) -> None:
-        """The process is gone, and its watches with it."""
+        """Cancel the watches of a process that has ended."""
         self.server.watches = [watch for watch in self.server.watches if watch.client is not self]

@@ -1,4 +1,4 @@
-"""Faults: what may break in an installation, each healed by itself after a while."""
+"""The faults that the simulation injects. Each heals by itself after a while."""
 
 import errno
 from collections.abc import Callable
@@ -38,7 +38,7 @@ class FaultContext:
         return edges[0] if self.victim == "edge" else self.random.choice(edges)
 
     def orchestrator(self) -> OrchestratorHost:
-        """Most often the leader."""
+        """Pick an orchestrator, usually the leader."""
         every, leader = list(self.world.orchestrators.values()), self.world.leader
         if self.victim == "follower":
             return next(host for host in every if host is not leader)
@@ -52,7 +52,7 @@ class FaultContext:
         return self.random.choice([self.gateway, self.edge, self.orchestrator])()
 
     def after_random_delay(self, min_s: float, max_s: float, heal: Callable[[], object]) -> None:
-        """Heal it after so many seconds."""
+        """Schedule `heal` after a random delay, scaled by `duration_scale`."""
         self.world.later(self.duration_scale * self.random.uniform(min_s, max_s), heal)
 
 
@@ -82,7 +82,7 @@ def kill_all_orchestrators(context: FaultContext) -> None:
 
 
 def stuck_leader(context: FaultContext) -> None:
-    """The loop that decides stands still, for good; all else in that process goes on."""
+    """Hang the leader loop permanently, while the rest of its process keeps running."""
     if not any(host.stuck for host in context.world.orchestrators.values()):
         context.orchestrator().stuck = True
 
@@ -99,7 +99,7 @@ def freeze(context: FaultContext) -> None:
 
 
 def forget(context: FaultContext) -> None:
-    """The edge agent begins without its disk, while its kernel stands."""
+    """Restart an edge agent without its saved state. Its kernel state remains."""
     edge = context.edge()
     edge.kill()
     edge.wipe_disk()
@@ -123,7 +123,7 @@ def dark(context: FaultContext) -> None:
 
 
 def power_cut_of_all(context: FaultContext) -> None:
-    """All gateways, one after the other."""
+    """Cut the power of all gateways, one after the other."""
     for gateway in context.world.gateways.values():
         context.after_random_delay(0.0, 1.5, gateway.cut_power)
         context.after_random_delay(3.0, 9.0, gateway.power_on)
@@ -157,9 +157,9 @@ def disk_slow(context: FaultContext) -> None:
 
 
 def disk_stops(context: FaultContext) -> None:
-    """An edge's disk does not answer any more, and then it does."""
+    """Stall an edge's disk for a while."""
     edge = context.edge()
-    edge.disk_s = 4.0  # half as much again at most, and what has begun goes on so long: a look comes every 10 s
+    edge.disk_s = 4.0  # up to 6 s with jitter, which stays below the 10 s reconcile interval
     context.after_random_delay(0.5, 6.0, lambda: setattr(edge, "disk_s", 0.0005))
 
 
@@ -170,7 +170,7 @@ def kernel_slow(context: FaultContext) -> None:
 
 
 def kernel_refuses(context: FaultContext) -> None:
-    """An edge's kernel takes no change."""
+    """Make an edge's kernel reject all changes."""
     kernel = context.edge().kernel
     kernel.failing = KernelRefused(errno.ENOBUFS, "any change")
     context.after_random_delay(0.5, 5.0, lambda: setattr(kernel, "failing", None))
@@ -193,7 +193,7 @@ def clock_set(context: FaultContext) -> None:
     context.world.wall_offset_ms += context.random.choice((-1, 1)) * context.random.randrange(10**7)
 
 
-# ---- wires -------------------------------------------------------------------------------------------------------
+# ---- network -----------------------------------------------------------------------------------------------------
 
 
 def _cut(context: FaultContext, pairs: set[tuple[str, str]]) -> None:
@@ -276,14 +276,14 @@ def forwards_nothing(context: FaultContext) -> None:
     context.after_random_delay(0.5, 8.0, lambda: gateway.set_forwarding(True))
 
 
-# ---- etcd and the way there --------------------------------------------------------------------------------------
+# ---- etcd and its links ------------------------------------------------------------------------------------------
 
 
 def _line(context: FaultContext, name: str, value: object, most_s: float) -> None:
     line = context.host().line
     healthy = getattr(line, name)
     setattr(line, name, value)
-    least_s = 2.0 if context.victim else 0.2  # what was aimed at has to happen meanwhile
+    least_s = 2.0 if context.victim else 0.2  # the targeted transition must happen during the fault
     context.after_random_delay(least_s, most_s, lambda: setattr(line, name, type(healthy)()))
 
 
@@ -351,7 +351,7 @@ def etcd_slow(context: FaultContext) -> None:
 
 
 def restore(context: FaultContext) -> None:
-    """A backup is put back. Everybody refuses it, until the operator accepts it."""
+    """Restore an etcd backup. All daemons reject it until the operator accepts it."""
     world = context.world
     backup = world.etcd.backup()
     context.after_random_delay(0.5, 5.0, lambda: world.restore(backup))

@@ -32,7 +32,7 @@ FOREIGN = Route("203.0.113.128/25", TABLE_MAIN, "lan0", protocol=4)
 
 
 class Host:
-    """A machine with its disk, its clock and its line to etcd."""
+    """A host with a disk, a clock and a link to etcd."""
 
     role = ""
 
@@ -45,7 +45,7 @@ class Host:
         self.folder: Path = world.folder / name
         self.disk_s, self.disk_full = 0.0005, False
         self.kernel_s = 0.0
-        """Up to so long takes each change of the kernel."""
+        """The maximum duration of a kernel change."""
         self.powered = True
         self.process: Process | None = None
         self.starts = 0
@@ -95,7 +95,7 @@ class Host:
         raise NotImplementedError
 
     def start(self) -> None:
-        """Let systemd start it, if it does not run."""
+        """Start the daemon as systemd would, unless it is running."""
         if self.process is None and self.powered:
             self.starts += 1
             self.process = Process(f"{self.name}/{self.starts}", self, self)
@@ -133,7 +133,7 @@ class Host:
         self.start()
 
     def kill_after(self, callbacks: int) -> None:
-        """Kill it after so many more callbacks: also in the middle of what happens at one instant."""
+        """Kill the daemon after this many more callbacks, even within one instant of virtual time."""
         if self.process is not None and self.process.state == ProcessState.RUNS:
             self.process.state, self.process.left = ProcessState.DOOMED, callbacks
 
@@ -194,7 +194,7 @@ class AgentHost(Host):
         return self.loop.now if self.wires.can_receive(self, public_key) else None
 
     def routed(self, prefixes: Sequence[str]) -> None:
-        """Routes were written."""
+        """Called after the agent has written routes."""
 
     def machine(self) -> agents.HostResources:
         """The adapters that the agent gets in place of real ones."""
@@ -204,7 +204,7 @@ class AgentHost(Host):
         return agents.HostResources(instance, 0, self.public_key, kernel, self.tunnels, bird, bird)
 
     def cut_power(self) -> None:
-        """Everything but the disk is gone."""
+        """Cut the power, which loses everything but the disk."""
         if self.powered:
             self.kill()
             self.powered = False

@@ -42,7 +42,7 @@ class SimRouteEvents:
         self._on_resync()
 
     def notify(self, prefix: str, device: str | None) -> None:
-        """A route came, changed, or went. In the agent's context."""
+        """Report an added, changed or deleted route, in the agent's context."""
         if device is None:
             if self.known.pop(prefix, None) is not None:
                 self._on_route(RouteChange(prefix, SIGNAL, False, None, None))
@@ -59,7 +59,7 @@ class SimRouteEvents:
 
 
 class Probe:
-    """In place of `Prober`: its word follows from how long the path has been good or bad.
+    """Replaces `Prober`, and derives the result from how long the path has been up or down.
 
     That is cheap. Trials with network conditions run the real prober instead, over `tests.sim.uplinks`.
     """
@@ -86,7 +86,7 @@ class Probe:
         begun_s = max(self.born_s, host.thawed_s)
         asked = int((host.loop.now - max(since_s, begun_s)) / self.interval_s)
         if asked < 1:
-            # The newest question is still on its way: what was before holds, if anything was.
+            # The newest probe is still in flight, so the previous result holds, if there is one.
             word = "unknown" if begun_s >= since_s else "failing" if good else "passing"
             return ProbeState(ProbeStats(word, 0, 0, False, None, None), "unknown", 0)  # type: ignore[arg-type]
         if good:
@@ -113,7 +113,7 @@ class Probe:
 
 
 class SimConnectProbe:
-    """In place of `ConnectProbe`: new connections are let in wherever packets pass."""
+    """Replaces `ConnectProbe`. Connections succeed wherever packets pass."""
 
     def __new__(cls, *settings):
         return ConnectProbe(*settings) if current_host().wires.packets else super().__new__(cls)
@@ -143,7 +143,7 @@ class SimConnectProbe:
 
 
 class SimLanProbe(FakeLanProbe):
-    """In place of `LanProbe`: who answers on the cluster's LAN."""
+    """Replaces `LanProbe`, and reports the reachable hosts on the cluster's LAN."""
 
     def __init__(self, clock: Clock, **_settings: Any) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""A whole installation: etcd, orchestrators, edges and gateways with the wires between them, and its operator."""
+"""A simulated site: etcd, orchestrators, edges, gateways, their network and an operator."""
 
 import asyncio
 import re
@@ -96,7 +96,7 @@ class Installation:
         """The wall clock, which faults can step."""
         return int(self.loop.now * 1000) + self.wall_offset_ms
 
-    # ---- what is said ------------------------------------------------------------------------------------------------
+    # ---- logs and findings -------------------------------------------------------------------------------------------
 
     def log(self, name: str, event: dict[str, Any]) -> None:
         """Record a line of a daemon's log. Daemons survive a programming error, but the run must not pass with one."""
@@ -134,7 +134,7 @@ class Installation:
         self.etcd.restore(backup)
         self.checker.restored()
         if self._accepting is not None:
-            self._accepting.cancel()  # one operator, who puts a store back or accepts it
+            self._accepting.cancel()  # serializes restoring and accepting the store
         self._accepting = self.loop.create_task(self._accept(), context=NO_PROCESS.copy())
 
     def server_backup(self) -> archive.Backup:
@@ -193,7 +193,7 @@ class Installation:
                 return
         self.report_violation("L1: not at rest 30 s after the first start")
 
-    # ---- what is there -----------------------------------------------------------------------------------------------
+    # ---- current state -----------------------------------------------------------------------------------------------
 
     def record(self, name: str) -> PoolRecord | None:
         kv = self.etcd.items.get(KEYS.machine("pool", name))

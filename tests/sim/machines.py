@@ -118,11 +118,11 @@ class Bird(fakes.FakeApplier):
 
     @property
     def process(self) -> str:
-        """Which BIRD it is: another one after each start."""
+        """The identity of the BIRD process, which changes at each start."""
         return f"bird-{self.number}"
 
     def stop(self) -> None:
-        """Killed; its files stay."""
+        """Kill BIRD, and keep its files."""
         self.alive, self.failing = False, BirdUnreachable(Path("bird.ctl"), "no BIRD")
         self._changed()
 

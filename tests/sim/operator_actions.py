@@ -20,7 +20,7 @@ def drain(context: FaultContext) -> None:
 
 
 def drain_all(context: FaultContext) -> None:
-    """Every pool, one after the other."""
+    """Drain every pool in turn."""
     for name in context.world.pools:
         context.after_random_delay(0.0, 0.3, lambda name=name: context.world.submit("drain", name))  # type: ignore[misc]
 
@@ -128,7 +128,7 @@ def bequeath(context: FaultContext) -> None:
 
 
 def leave_out_gateway(context: FaultContext) -> None:
-    """A gateway is taken from the manifest, or given back."""
+    """Remove a gateway from the manifest, or add it again."""
     world, name = context.world, context.gateway().name
     named = tuple(n for n in world.gateways if (n in world.group.gateways) != (n == name))
     if named:
@@ -136,7 +136,7 @@ def leave_out_gateway(context: FaultContext) -> None:
 
 
 def leave_out_edge(context: FaultContext) -> None:
-    """The second edge is taken from the manifest, or given back."""
+    """Remove the second edge from the manifest, or add it again."""
     world = context.world
     world.change(edges=world.every_edge if len(world.group.edges) == 1 else world.every_edge[:1])
 

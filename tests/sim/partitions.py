@@ -61,7 +61,7 @@ class PartitionTrial(Trial):
         world.change({**world.pools, PER_EDGE: replace(world.pools[PER_EDGE], per_edge=True)})
         return world
 
-    # ---- what is there -------------------------------------------------------------------------------------------
+    # ---- current state -------------------------------------------------------------------------------------------
 
     def _routes(self):
         """The gateway in each edge's kernel route, by (pool, edge)."""

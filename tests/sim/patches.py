@@ -59,7 +59,7 @@ class SimLeaderLoop(LeaderLoop):
 
 
 class Manifests:
-    """In place of `IntentFolder`: what the operator's files amount to."""
+    """Replaces `IntentFolder` with the operator's current manifests."""
 
     def __init__(self, *_settings: object) -> None:
         self._host = current_host()

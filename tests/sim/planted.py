@@ -78,12 +78,12 @@ def _both(one: Callable[[], None], other: Callable[[], None]) -> Callable[[], No
 
 
 def _returns(owner: Any, name: str, value: object = None) -> Callable[[], None]:
-    """A function does nothing, and always gives this."""
+    """A patch that makes a function do nothing and return `value`."""
     return _patch(owner, name, lambda *_args, **_options: value)
 
 
 def _returns_async(owner: Any, name: str, value: object = None) -> Callable[[], None]:
-    """The same for a coroutine."""
+    """A patch that makes a coroutine function do nothing and return `value`."""
 
     async def idle(*_args: object, **_options: object) -> object:
         return value
@@ -92,7 +92,7 @@ def _returns_async(owner: Any, name: str, value: object = None) -> Callable[[], 
 
 
 def _hangs(owner: Any, name: str) -> Callable[[], None]:
-    """A coroutine that does nothing, for ever."""
+    """A patch that makes a coroutine function block forever."""
 
     async def wait(*_args: object, **_options: object) -> None:
         await asyncio.Event().wait()
@@ -106,7 +106,7 @@ def _wrapped(owner: Any, name: str, wrap: Callable[[Any], Any]) -> Callable[[], 
 
 
 def _unguarded(part: str) -> Callable[[], None]:
-    """Writes of the leader are not guarded by the revision of such a key any more."""
+    """A patch that removes the leader's revision guards on keys that contain `part`."""
     return _wrapped(
         transactions,
         "ModifiedAt",

@@ -14,7 +14,7 @@ Row = tuple[str, str, str]
 UNREACHABLE_ROWS: dict[Row, str] = {
     (S.DRAINING, E.DEADLINE_PASSED, S.STRANDED): "a drain that takes too long is forced, to its own target at least",
 }
-"""Rows that the core can't come to, and why: the table has them for events that nobody derives from a world."""
+"""Rows that cannot be reached, each with the reason why its event is never derived."""
 
 ROWS: frozenset[Row] = frozenset(
     (str(source), str(row.event), str(row.dest))
@@ -44,7 +44,7 @@ class Step:
 OWNER_DIES = Step("power_cut", 0.2, "owner")
 REFUSES = Step("kernel_refuses", duration_scale=1.5)
 UNREADY = (Step("dark", duration_scale=1.5), Step("create", 0.3))
-"""A new pool, and nobody to give it to."""
+"""Creates a pool while no gateway is ready."""
 
 ENTERED_BY: dict[str, tuple[Step, ...]] = {
     S.PENDING: UNREADY,
@@ -71,21 +71,21 @@ TRIGGERED_BY: dict[str, tuple[Step, ...]] = {
     E.PLAN_EXECUTED: (Step("power_cut", 0.0, "owner"),),
     E.TARGET_LOST: (Step("power_cut", 0.0, "target"),),
 }
-"""What makes an event come; the others come by themselves, if the state lasts."""
+"""Steps that trigger each event. The other events occur by themselves if the state lasts."""
 
 SUPERSEDED_MID_MOVE = (
     Step("power_cut", 0.0, "target", duration_scale=3.0),
     Step("create_in_the_way", 2.0, duration_scale=4.0),
     Step("inherit", 4.5, "newest", duration_scale=0.3),
 )
-"""A new pool can't be placed, with nobody else to try; it gets a prefix that was in use under a higher number."""
+"""A new pool that cannot be placed, and has no other candidate, gets a prefix that is fenced at a higher epoch."""
 EDGE_AWAY = Step("store_cut", 0.0, "edge", duration_scale=0.8)
 STUCK_DRAIN = (Step("kernel_refuses", duration_scale=5.0), Step("drain", 0.1))
 WITHIN_A_MOVE = (S.WITHDRAWN, S.PEER_UPDATED, S.STANDBY_ADVERTISING)
 
 
 def _restored(state: S, then: Step) -> tuple[Step, ...]:
-    """A backup of the store is put back that was made in that state; what came `then` the edges alone know."""
+    """Restore a backup taken in that state, so that only the edges know the result of `then`."""
     return (*ENTERED_BY[state], Step("restore", state=state, duration_scale=2.5), then)
 
 
@@ -101,7 +101,7 @@ SPECIAL_STEPS: dict[tuple[str, str, str] | tuple[str, str], tuple[Step, ...]] = 
     (S.HELD, E.HOLD_RELEASED, S.STRANDED): (Step("dark", duration_scale=1.5), Step("hold", 0.5, duration_scale=0.1)),
     (S.DRAINING, E.TARGET_LOST, S.FAILURE_DETECTED): (*STUCK_DRAIN, Step("power_cut", 1.0, "target")),
     (S.DRAINING, E.TARGET_LOST, S.STRANDED): (*STUCK_DRAIN, Step("dark", 1.0)),
-    # Who leads next finds them all dead at once: else the first that is missed decides.
+    # The next leader finds all gateways dead at once. Otherwise the first detected failure would decide.
     (S.DRAINING, E.OWNER_UNFIT, S.STRANDED): (
         *STUCK_DRAIN, Step("kill_all_orchestrators", 0.9), Step("dark", 1.0, duration_scale=4.0)
     ),
@@ -127,7 +127,7 @@ SPECIAL_STEPS: dict[tuple[str, str, str] | tuple[str, str], tuple[Step, ...]] = 
     ),
     (S.TERMINATING, E.DEADLINE_PASSED): (Step("kernel_refuses", duration_scale=12.0), Step("delete", 0.1)),
     (S.FAILURE_DETECTED, E.NUMBER_REFUSED): SUPERSEDED_MID_MOVE,
-    # While the edge carries out a plan that nobody hears of, the record goes on to a higher number.
+    # While a disconnected edge executes a plan, the record advances to a higher epoch.
     (S.ACTIVE_HEALTHY, E.PLAN_SUPERSEDED): (EDGE_AWAY, Step("renumber", 0.2), Step("power_cut", 1.0, "owner")),
     (S.HELD, E.PLAN_SUPERSEDED): (
         EDGE_AWAY, Step("renumber", 0.2), Step("hold", 0.9, duration_scale=2.0),
@@ -146,7 +146,7 @@ SPECIAL_STEPS: dict[tuple[str, str, str] | tuple[str, str], tuple[Step, ...]] = 
         for s in (S.FAILURE_DETECTED, *WITHIN_A_MOVE)
     },
     **{(s, E.NUMBER_REFUSED): _restored_without_prefix(s) for s in (*WITHIN_A_MOVE, S.DRAINING)},
-    # An edge that began with this store begins anew with the first backup, and the next one finds it as it was.
+    # The first restore resets an edge that started with this store, so the second one finds it unchanged.
     **{
         (state, E.NUMBER_REFUSED): (
             Step("restore"), *(replace(step, after_s=step.after_s + 12.0) for step in entered),
@@ -161,7 +161,7 @@ SPECIAL_STEPS: dict[tuple[str, str, str] | tuple[str, str], tuple[Step, ...]] = 
     (S.HELD, E.OUTAGE_MEASURED): (OWNER_DIES, Step("hold", state=S.FAILURE_DETECTED)),
     (S.HELD, E.PLAN_EXECUTED): (EDGE_AWAY, Step("hold", 0.2, duration_scale=16.0), Step("power_cut", 0.5, "owner")),
 }  # fmt: skip
-"""Where entering the state and bringing the event is not enough."""
+"""Steps for the rows that need more than entering the state and triggering the event."""
 
 DURATION_FACTORS: dict[str, float] = {E.DEADLINE_PASSED: 3.0}
 """Events for which the trouble has to last longer."""

@@ -20,7 +20,7 @@ CPU_LIMIT_S = 60.0
 
 
 class Hung(BaseException):
-    """A trial comes to no end. Nothing in the product or the simulation may catch it."""
+    """A trial exceeded its CPU time limit. Neither the product nor the simulation may catch this."""
 
 
 def _give_up(_signal: int, frame: FrameType | None) -> None:
@@ -29,13 +29,13 @@ def _give_up(_signal: int, frame: FrameType | None) -> None:
 
 @dataclass(frozen=True)
 class RunningTrial:
-    """A trial at work in a child process."""
+    """A trial that runs in a child process."""
 
     child: int
     pipe: int
 
     def verdict(self) -> TrialResult:
-        """Wait for it. Nothing of the trial is left in this process."""
+        """Wait for the child process and return its result."""
         with os.fdopen(self.pipe, "rb") as stream:
             verdict = pickle.load(stream)
         os.waitpid(self.child, 0)
@@ -64,7 +64,7 @@ def start(task: Task) -> RunningTrial:
 
 
 def run(task: Task) -> TrialResult:
-    """The verdict on one trial."""
+    """Run one trial and return its result."""
     return start(task).verdict()
 
 
@@ -83,7 +83,7 @@ def trials(tasks: Iterable[Task], parallel: int = 1) -> Iterator[TrialResult]:
 
 
 def kind_of(finding: str) -> str:
-    """What sort of finding it is, such as S1: with fewer faults the same one differs in its time, names and numbers."""
+    """The category of a finding, such as S1. Its time, names and epochs change when a trial is shrunk."""
     return finding.partition(" s ")[2].partition(":")[0] or finding.partition(":")[0]
 
 

@@ -32,6 +32,6 @@ def test_simulation_detects_each_deliberately_injected_bug(name: str) -> None:
 
 
 def test_injected_simulation_bugs_patch_only_symbols_that_still_exist() -> None:
-    """A name of the product that was changed is noticed here, and not by a fault that nobody finds."""
+    """This detects a renamed product symbol without running any trial."""
     code = "from tests.sim.planted import PLANTED\nfor planted in PLANTED.values(): planted.plant()"
     subprocess.run([sys.executable, "-c", code], cwd=REPOSITORY, check=True)

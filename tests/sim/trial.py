@@ -24,7 +24,7 @@ SOON_S = (0.0, 0.0005, 0.002, 0.05, 0.5)
 SPAN_S = 46.0
 """Faults begin within this time, and are healed some ten seconds later at most."""
 STATE_TIMEOUT_S = 11.0
-"""So long a step waits for the state in which it shall happen."""
+"""How long a step waits for its trigger state."""
 QUIET_S = 2.0
 """How long the system must stay converged, since a planned move may still follow."""
 CONVERGE_TIMEOUT_S = 150.0
@@ -228,7 +228,7 @@ class Trial:
             world.submit("release", name)
 
     def _settle(self) -> None:
-        """Liveness: everything comes to rest, and stays there."""
+        """Check liveness: the site converges and stays converged."""
         world, end = self.world, self.world.loop.now + CONVERGE_TIMEOUT_S
         prune_s, quiet_s = world.loop.now + 12.0, world.loop.now
         while world.loop.now < quiet_s + QUIET_S:

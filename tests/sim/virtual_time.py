@@ -1,7 +1,7 @@
-"""An event loop on virtual time: one thread, no input or output, and the same order at each run.
+"""A deterministic, single-threaded event loop on virtual time, without I/O.
 
-Every callback belongs to a process, by a context variable that tasks inherit. So a kill is a real one (no `finally`
-runs and nothing more is sent), and a freeze keeps what becomes due for later, all at once.
+Every callback belongs to a process, through a context variable that tasks inherit. A kill is therefore abrupt: no
+`finally` runs and nothing more is sent. A freeze defers the callbacks that become due until the process resumes.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ NO_PROCESS = Context()
 
 
 class Livelock(Exception):
-    """Much happens and no time passes."""
+    """Too many callbacks ran while virtual time hardly advanced."""
 
 
 class ProcessState(IntEnum):
@@ -43,19 +43,19 @@ class Disk(Protocol):
         """How long the next piece of work takes."""
 
     def perform(self, work: Callable[[], T]) -> T:
-        """Do it; raises what a broken disk raises."""
+        """Run a disk operation, or raise the error of a faulty disk."""
 
 
 class Process:
-    """One life of a daemon on a host."""
+    """One run of a daemon on a host."""
 
     def __init__(self, name: str, host: Any, disk: Disk) -> None:
         self.name, self.host, self.disk = name, host, disk
         self.state = ProcessState.RUNS
         self.left = 0
-        """Callbacks that a doomed one still runs."""
+        """The number of callbacks to run before a scheduled kill."""
         self.deferred: list[object] = []
-        """What became due while it was frozen, and whatever a dead one must not let go: that would run `finally`."""
+        """Callbacks deferred by a freeze. Those of a dead process stay referenced, so that no `finally` runs."""
 
 
 CURRENT: ContextVar[Process | None] = ContextVar("process", default=None)
@@ -80,7 +80,7 @@ class Call(asyncio.TimerHandle):
 
 
 class Task(asyncio.Task[T]):
-    """A task whose place in a set depends on no address in memory."""
+    """A task whose hash does not depend on its memory address, so that set order is deterministic."""
 
     numbers = count()
 
@@ -94,17 +94,17 @@ class Task(asyncio.Task[T]):
 
 
 class VirtualLoop(asyncio.AbstractEventLoop):
-    """Runs what is due, then lets time pass to what is due next."""
+    """Runs the due callbacks, and then advances the time to the next one."""
 
     def __init__(self) -> None:
         self.now = BEGIN_S
         self.errors: list[str] = []
-        """What tasks and callbacks raised with nobody there to hear it."""
+        """The unhandled exceptions of tasks and callbacks."""
         self._ready: deque[Call] = deque()
         self._later: list[tuple[float, int, Call]] = []
         self._number = count()
 
-    # ---- what asyncio asks for ---------------------------------------------------------------------------------------
+    # ---- the event loop interface ------------------------------------------------------------------------------------
 
     def time(self) -> float:
         return self.now
@@ -145,7 +145,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return Task(coro, self, **options)
 
     def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
-        """A thread of the process: what it does takes the time of the host's disk, and ends with the process."""
+        """Simulate a worker thread, which takes the host's disk latency and ends with its process."""
         process, done = CURRENT.get(), self.create_future()
 
         def work() -> None:
@@ -166,7 +166,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self.call_exception_handler(context)
 
     async def shutdown_asyncgens(self) -> None:
-        """They end with their process."""
+        """Do nothing, because async generators end with their process."""
 
     # ---- running -----------------------------------------------------------------------------------------------------
 
@@ -251,7 +251,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
 
 class VirtualClock:
-    """A host's clock: it began at another time than others, and goes a little faster or slower than true time."""
+    """A host's clock, with its own offset and drift."""
 
     def __init__(self, loop: VirtualLoop, origin_s: float = 0.0, rate: float = 1.0) -> None:
         self._loop, self._origin_s, self.rate = loop, origin_s, rate
@@ -274,7 +274,7 @@ def _wake(sleeper: asyncio.Future[None]) -> None:
 
 
 def current_host() -> Any:
-    """The host on which the process at work runs."""
+    """The host of the currently running process."""
     process = CURRENT.get()
     assert process is not None, "only processes ask for their host"
     return process.host

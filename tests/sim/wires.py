@@ -32,7 +32,7 @@ class SimNetwork:
         self._up: dict[tuple[str, str], str] = {}
         """Sessions that are up: edge and gateway to the edge's device."""
         self._turning: dict[tuple[str, str], Call] = {}
-        """Sessions that are about to come or to fall."""
+        """Sessions that are about to go up or down."""
         self._noted = False
         self.random = random
         self.packets = False
@@ -51,7 +51,7 @@ class SimNetwork:
             self._noted = True
             self._loop.call_later(DEBOUNCE_S, self._update, context=NO_PROCESS)
 
-    # ---- who hears whom ----------------------------------------------------------------------------------------------
+    # ---- reachability ------------------------------------------------------------------------------------------------
 
     def can_receive(self, host: "AgentHost", public_key: str) -> bool:
         """Whether packets of that peer arrive at a host."""
@@ -90,7 +90,7 @@ class SimNetwork:
             if other is not host and other.powered and other.name not in self.lan_cut
         }
 
-    # ---- what follows from it ----------------------------------------------------------------------------------------
+    # ---- sessions and routes -----------------------------------------------------------------------------------------
 
     def _update(self) -> None:
         self._noted = False
@@ -122,7 +122,7 @@ class SimNetwork:
             if key in self._turning:
                 self._turning.pop(key).cancel()
         elif key not in self._turning:
-            # A dead BIRD closes its connections; a dead machine or wire says nothing.
+            # A killed BIRD's connections are closed, but a dead host or link is silent.
             falls_s = 0.003 if passes else self.detect_s * self._random.uniform(0.75, 1.05)
             seconds = self._random.uniform(0.3, 1.5) + 4 * self.rtt_s if able else falls_s + self.rtt_s / 2
             self._turning[key] = self._loop.call_later(

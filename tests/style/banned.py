@@ -1,7 +1,6 @@
-"""The lint for calls that code which also runs in virtual time must not make.
+"""A lint rule that bans calls which would bypass virtual time.
 
-Time, chance, sockets, processes: each comes in through a port, and only the files
-named here, the adapters behind those ports, may touch the real thing.
+Clocks, randomness, sockets and processes are injected. Only the adapters listed here may use the real ones.
 """
 
 import ast
@@ -37,7 +36,7 @@ PURE = ("dataplane/diff*.py", "dataplane/model.py", "dataplane/errors.py")
 
 @dataclass(frozen=True)
 class Ban:
-    """One means that is banned outside the files that are its home.
+    """An API that is banned outside the listed files.
 
     `calls` are dotted names as they are after imports are resolved; a name that ends in a dot stands for
     everything below it. `methods` are attribute names banned on whatever object.
@@ -172,7 +171,7 @@ def is_banned(name: str, ban: Ban) -> bool:
 
 
 def is_home(path: str, ban: Ban) -> bool:
-    """Whether a file is where the banned means may be used."""
+    """Whether a file may use the banned API."""
     return any(fnmatch(path, home) for home in ban.homes) and not any(fnmatch(path, pure) for pure in PURE)
 
 
@@ -192,7 +191,7 @@ def used_names(source: Source) -> Iterator[tuple[int, str]]:
 
 
 def banned_calls(source: Source) -> list[Finding]:
-    """Every use of a banned means outside its home, one finding a line and ban."""
+    """Every use of a banned API outside its allowed files, with one finding per line and ban."""
     found: dict[tuple[int, str], Finding] = {}
     used = list(used_names(source))
     method_calls = [

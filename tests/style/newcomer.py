@@ -1,4 +1,4 @@
-"""A machine's first day: the set-up in a folder of its own, and a package index in which all has newer releases."""
+"""Runs setup in a fresh clone, against a package index that has a newer release of every package."""
 
 import hashlib
 import os
@@ -16,7 +16,7 @@ from tests.style.sources import REPOSITORY, SETUP
 
 LOCKED, NEWER = "1.0", "2.0"
 NEEDS = {
-    # What befell pip-audit: it wants an extra of a package whose line in the lock does not name that extra.
+    # Like pip-audit, it requires an extra that the dependency's line in the lock does not name.
     "auditor": ("cache[files]>=1",),
     "cache": ("files-store>=1; extra == 'files'",),
     "files-store": (),
@@ -41,7 +41,7 @@ class FreshClone:
         shutil.copytree(REPOSITORY / SETUP, self.folder / SETUP, ignore=shutil.ignore_patterns("__pycache__"))
         (self.folder / "setup.py").touch()
         (self.folder / "pyproject.toml").write_text(PYPROJECT)
-        # Debian's own packages are another matter: here all of them are installed.
+        # System packages are out of scope, so all of them appear installed.
         for program, says in {"dpkg-query": "installed", "apt-get": ""}.items():
             path = folder / "bin" / program
             path.parent.mkdir(exist_ok=True)
@@ -74,7 +74,7 @@ class FreshClone:
         return path
 
     def run(self, *command: str) -> subprocess.CompletedProcess[str]:
-        """Type a command in the clone; what was fetched before is forgotten."""
+        """Clear the list of downloads, and run a command in the clone."""
         self.fetched.clear()
         environment = {**self.environment, "PIP_INDEX_URL": self.url}
         return subprocess.run(command, cwd=self.folder, env=environment, capture_output=True, text=True, check=False)
@@ -90,7 +90,7 @@ class FreshClone:
                 path.unlink() if path.is_file() else shutil.rmtree(path)
 
     def installed(self) -> dict[str, str]:
-        """Packages in the environment and their versions, but for what Python itself puts into each."""
+        """The installed packages and their versions, except those that every virtual environment has."""
         folders = self.folder.glob(".venv/lib/python3*/site-packages/*.dist-info")
         found = dict(folder.stem.replace("_", "-").rsplit("-", 1) for folder in folders)
         return {name: version for name, version in found.items() if name not in ("pip", "setuptools")}
@@ -98,7 +98,7 @@ class FreshClone:
 
 @contextmanager
 def index(newcomer: FreshClone) -> Iterator[None]:
-    """Serve the newcomer's wheels as an index does (PEP 503), on the loopback."""
+    """Serve the wheels as a PEP 503 index on loopback."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:

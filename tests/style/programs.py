@@ -1,4 +1,4 @@
-"""Which programs the product may start: a short list, and no way around it."""
+"""A lint rule that limits the programs that the product may start to an allow-list."""
 
 import ast
 
@@ -21,7 +21,7 @@ ALLOWED = frozenset(
         "ip6tables",
     }
 )
-# The names of a file's own table of what it may start.
+# The names that a file's allow-list of programs may have.
 GUARDS = frozenset({"PROGRAMS", "PACKAGES"})
 STARTERS = frozenset(
     {"asyncio.create_subprocess_exec"}
@@ -76,9 +76,9 @@ def guarded_programs(tree: ast.Module) -> frozenset[str] | None:
 
 
 def started_programs(source: Source) -> list[Finding]:
-    """Process starts whose program is not on the list, or not to be read off the file.
+    """Process starts whose program is not on the allow-list, or cannot be determined statically.
 
-    A file with one starter for several programs keeps a table of them (GUARDS) and compares with it.
+    A file that starts several programs through one function must check them against a table (see GUARDS).
     """
     tree = source.tree
     names, constants, guarded = imported_names(tree), module_constants(tree), guarded_programs(tree)

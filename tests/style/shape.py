@@ -32,7 +32,7 @@ FORBIDDEN_WORDS = tuple(
 
 
 def forbidden_words(path: str, text: str) -> list[Finding]:
-    """Paths of somebody's machine, hosts of package registries, and other words that say where a text comes from."""
+    """Find machine-specific paths, registry hosts, and other traces of the environment in which a text was written."""
     return [
         Finding(path, text.count("\n", 0, match.start()) + 1, f"holds {match.group(0)!r}")
         for pattern in FORBIDDEN_WORDS

@@ -27,7 +27,7 @@ class Finding:
 
 @functools.cache
 def parsed(path: str, text: str) -> tuple[ast.Module, tuple[ast.AST, ...]]:
-    """A file's tree and all nodes in it, worked out once for all rules."""
+    """A file's syntax tree and its nodes, cached for all rules."""
     tree = ast.parse(text, path)
     return tree, tuple(ast.walk(tree))
 
@@ -55,7 +55,7 @@ def is_generated(path: Path) -> bool:
 
 
 def sources(*folders: str) -> Iterator[Source]:
-    """Every Python file below these folders that people wrote."""
+    """Every Python file in these folders that is not generated."""
     for folder in folders:
         for path in sorted((REPOSITORY / folder).rglob("*.py")):
             if not is_generated(path):

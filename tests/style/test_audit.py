@@ -1,4 +1,4 @@
-"""The look for known vulnerabilities: a real pip-audit, asking a source of this test's own."""
+"""The dependency audit, with the real pip-audit and a fake vulnerability service."""
 
 import importlib.util
 import json
@@ -24,7 +24,7 @@ REPORT = {
 
 
 class Source(BaseHTTPRequestHandler):
-    """Answers as OSV does; `known` are the packages that have something."""
+    """A fake OSV service. `known` lists the vulnerable packages."""
 
     known: tuple[str, ...] = ()
 
@@ -39,7 +39,7 @@ class Source(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: object) -> None:
-        """Say nothing."""
+        """Suppress the request log."""
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""The set-up on a machine that has nothing yet, on a day on which all packages have newer releases than the locked."""
+"""Setup on a fresh host, when every locked package has a newer release."""
 
 import re
 from collections.abc import Iterator
@@ -23,7 +23,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FreshClone]:
 
 @pytest.fixture
 def newcomer(machine: FreshClone) -> FreshClone:
-    """It, with the lock as it should be and an environment that has none of its packages."""
+    """The shared clone, with a correct lock file and none of its packages installed."""
     machine.lock()
     if not (machine.folder / ".venv").exists():
         assert machine.set_up().returncode == 0
@@ -52,7 +52,7 @@ def test_setup_brings_an_outdated_environment_to_the_lock_file(newcomer: FreshCl
 
 
 def refuse(newcomer: FreshClone) -> str:
-    """Run the set-up, which must fail; its one sentence."""
+    """Run setup, assert that it fails, and return its error message."""
     done = newcomer.set_up()
     assert done.returncode == 8, done.stdout
     (sentence,) = done.stderr.splitlines()

@@ -1,4 +1,4 @@
-"""The locks are whole: whatever a locked package asks for, for each Python that is supported, is locked too."""
+"""The lock files include every transitive dependency, for each supported Python version."""
 
 import re
 import sys
@@ -101,7 +101,7 @@ def test_lock_file_has_hashes_only_binaries_and_no_urls(name: str) -> None:
 
 
 def test_lock_check_detects_missing_and_outdated_dependencies() -> None:
-    """What befell pip-audit, an old version, and a package that only one Python needs."""
+    """The cases are a missing extra, an outdated version, and a package that only one Python version needs."""
     needs = {
         "auditor": ["cache[files]>=2", "backport; python_version < '3.12'"],
         "cache": ["store>=1; extra == 'files'", "never; extra == 'other'"],

@@ -1,4 +1,4 @@
-"""Servers and tools that tests need are made once, from what is pinned, and kept where no clone's clean-up looks."""
+"""Pinned servers and tools are built once, and cached outside the clone."""
 
 import hashlib
 import importlib
@@ -34,7 +34,7 @@ def home(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def module(home: Path, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    """The step, with an empty cache."""
+    """The `pinned` module, with an empty cache."""
     monkeypatch.syspath_prepend(str(REPOSITORY / SETUP))
     found = importlib.import_module("pinned")
     monkeypatch.setattr(found, "CACHE", home / "cache")

@@ -1,4 +1,4 @@
-"""The files around the code agree with each other and with what is installed."""
+"""The project's metadata and build files agree with each other and with the installed package."""
 
 import importlib
 import importlib.metadata

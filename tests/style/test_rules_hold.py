@@ -1,4 +1,4 @@
-"""The rules of the house hold for every file of the repository."""
+"""Every file in the repository follows the style rules."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""The set-up scripts: what they say when something is missing, and that they leave services as they were."""
+"""The setup scripts report missing prerequisites, and leave services unchanged."""
 
 import importlib
 import json

@@ -1,4 +1,4 @@
-"""The order of the tests, and what is cleaned up after a run that could not do so itself."""
+"""Test ordering, and cleanup after an interrupted run."""
 
 import getpass
 import os
@@ -47,7 +47,7 @@ def test_network_namespace_cleanup_removes_only_those_of_dead_test_runs() -> Non
 
 @pytest.fixture
 def suite(tmp_path: Path) -> Path:
-    """A folder of tests that is run as this one is."""
+    """A temporary test suite with this project's pytest hooks."""
     (tmp_path / "tests").mkdir()
     for name in ("conftest.py", "scheduler.py", "pinned.py", "speed.py", "tiers.py"):
         (tmp_path / "tests" / name).write_text((REPOSITORY / "tests" / name).read_text())
@@ -200,7 +200,7 @@ def test_stamped(number):
 
 @pytest.mark.many
 def test_parallel_run_schedules_exclusive_tests_last_and_serially(suite: Path) -> None:
-    """What may runs side by side; what needs the machine for itself comes afterwards, and from one worker."""
+    """Other tests run in parallel. Exclusive ones follow on a single worker."""
     for tier, name in (("lab", "one"), ("lab", "two"), ("leader", "three"), ("scripts", "four"), ("scripts", "five")):
         (suite / "tests" / tier).mkdir(exist_ok=True)
         (suite / "tests" / tier / f"test_{tier}_{name}.py").write_text(STAMPED.format(name=tier, seconds=0.3))

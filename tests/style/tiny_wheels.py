@@ -1,6 +1,6 @@
-"""Wheels of a few lines, and the back end that builds the stand-in project: this very file, packed into one of them.
+"""Builds minimal wheels. This file is also packed into one, as the build back end of the stand-in project.
 
-It runs where nothing is installed yet, so it knows the standard library alone.
+It runs before anything is installed, so it may use only the standard library.
 """
 
 import zipfile

@@ -1,4 +1,4 @@
-"""The first process of a machine that systemd runs: a root of its own in memory, then systemd takes the process over.
+"""PID 1 of a test host: builds an in-memory root file system, and then executes systemd.
 
 Run as ``unshare --mount --pid --net --uts --ipc --cgroup --fork python boot.py SPEC``, SPEC being JSON: ``root`` (an
 empty folder), ``binds`` (source, target, both absolute; read-only), ``files`` (target -> text), ``modes`` (target ->
@@ -34,7 +34,7 @@ MASKED = (
     "systemd-udevd-control.socket", "systemd-udevd-kernel.socket", "systemd-udevd.service",
     "systemd-update-utmp.service", "e2scrub_reap.service", "getty.target", "systemd-update-utmp-runlevel.service",
 )  # fmt: skip
-"""What would look at the machine's hardware or at what machines share, and has nothing to do with a unit of ours."""
+"""Units that would touch hardware or shared resources, and that bgplb's units do not need."""
 
 libc = ctypes.CDLL(None, use_errno=True)
 
@@ -51,7 +51,7 @@ def mount(source: str, target: Path, kind: str | None, flags: int, data: str | N
 
 
 def read_only(source: str, target: Path) -> None:
-    """Show a folder of the host at a place in the new root, not to be written."""
+    """Bind-mount a host folder read-only into the new root."""
     target.mkdir(parents=True, exist_ok=True)
     mount(source, target, None, MS_BIND)
     mount("", target, None, MS_BIND | MS_REMOUNT | MS_RDONLY)
@@ -100,7 +100,7 @@ def make_root_from_host(spec: dict[str, object], root: Path) -> None:
 
 
 def configure(spec: dict[str, object], root: Path) -> None:
-    # An id, or systemd takes this for the first start ever and enables every service of /usr.
+    # Without a machine ID, systemd assumes a first boot and enables every service in /usr.
     (root / "etc/machine-id").write_text(secrets.token_hex(16) + "\n")
     units = root / "etc/systemd/system"
     units.mkdir(parents=True, exist_ok=True)
@@ -124,7 +124,7 @@ def make_root(spec: dict[str, object], root: Path) -> None:
 
 
 def make_kernel_views(root: Path) -> None:
-    """/proc and /sys of these namespaces; of the settings only the network's own can be written."""
+    """Mount /proc and /sys for these namespaces. Only the network's sysctls are writable."""
     mount("proc", root / "proc", "proc", MS_NOSUID | MS_NODEV | MS_NOEXEC)
     mount(str(root / "proc/sys"), root / "proc/sys", None, MS_BIND)
     mount(str(root / "proc/sys/net"), root / "proc/sys/net", None, MS_BIND)

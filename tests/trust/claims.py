@@ -47,7 +47,7 @@ WORDS = ("up", "down", "unknown", "passing", "failing", "edge", "node", "orchest
 
 
 def plain(names: tuple[str, ...]) -> Plain:
-    """Texts and numbers, and among them those that mean something: names that are in use, numbers that were given."""
+    """Strategies for strings and numbers, including names and epochs that are in use."""
     odd = ("\x1b[2J", "\u202e", "x" * 100_000, "../" * 9, "10.10.0.250", "0.0.0.0/0", key_of("somebody"))
     numbers = (2**31, 2**53 + 1, 2**62, 2**63, 2**64, 10**18, 10**4200, -(2**63))
     return {
@@ -68,7 +68,7 @@ JSON = st.recursive(
 
 @st.composite
 def damaged(draw: st.DrawFn, good: bytes) -> bytes:
-    """JSON that is none, or is more than it should be."""
+    """Malformed or oversized JSON."""
     nested = draw(st.sampled_from((90, 900, 1500, 50_000)))
     unknown = draw(
         st.sampled_from(
@@ -92,7 +92,7 @@ def damaged(draw: st.DrawFn, good: bytes) -> bytes:
 
 
 def records(speaker: Principal, names: tuple[str, ...]) -> st.SearchStrategy[tuple[str, type]]:
-    """(key, what should be there) of all that this speaker may write."""
+    """The (key, record type) pairs that this principal may write."""
     if speaker.role == "operator":
         return st.sampled_from(("1", "2", "3")).map(lambda id_: (KEYS.request(id_), Request))
     base, pool = (EdgeReport, EdgePoolReport) if speaker.role == "edge" else (NodeReport, NodePoolReport)
@@ -109,7 +109,7 @@ def records(speaker: Principal, names: tuple[str, ...]) -> st.SearchStrategy[tup
 
 @cache
 def _anything(type_: type, names: tuple[str, ...]) -> st.SearchStrategy[Any]:
-    """Made once: to make one takes longer than to draw from it."""
+    """The strategy is cached, because building it takes longer than drawing from it."""
     return values(type_, plain(names))
 
 
@@ -124,7 +124,7 @@ def claims(draw: st.DrawFn, speakers: tuple[Principal, ...], names: tuple[str, .
     if kind == "json":
         return UntrustedWrite(speaker, key, text_of(draw(JSON)))
     value: Any = draw(_anything(type_, () if type_ is Request else names))
-    if kind == "likely":  # so that it passes the gate more often, and what it says is looked at
+    if kind == "likely":  # so that it passes validation more often and is processed
         value = replace(value, schema=1)
         if type_ is AgentRecord:
             value = replace(value, name=speaker.name, role=speaker.role, public_key=key_of(speaker.name))

@@ -1,4 +1,4 @@
-"""docs/install-hosts.md, typed into six machines that have a bare Debian: each step takes its text from the page."""
+"""Runs the commands of docs/install-hosts.md on six minimal Debian hosts."""
 
 import array
 import json
@@ -33,7 +33,7 @@ def blocks(section: str, language: str) -> list[str]:
 
 
 class Installation:
-    """The machines, wired; `install` goes through the page up to its section 4."""
+    """The hosts and their network. `install` follows the guide up to section 4."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -74,7 +74,7 @@ class Installation:
         return self.type("orch-1", failover.replace("\n", " --yes\n"))
 
     def type(self, name: str, script: str, folder: str = "/root") -> str:
-        """Type lines of the page at a machine, and count them."""
+        """Run commands from the guide on a host, and count them."""
         self.typed += [f"{name}: {line}" for line in script.splitlines()]
         return self[name].type(script, folder)
 
@@ -97,9 +97,9 @@ class Installation:
                 self[name].start("/usr/lib/bgplb/bin/python3", "-I", "-m", "bgplb_lab.guest.echo", how, port, SERVICE)
 
     def _describe(self) -> None:
-        """Write the two files of the page, and let it make the machines'."""
+        """Write the guide's two files, and generate the hosts' bundles."""
         site, self._manifests = blocks("2. Describe the site", "yaml")
-        # Nobody else is on this LAN: each gateway looks for the other one.
+        # The LAN has no other hosts, so each gateway pings the other.
         for number in (1, 2):
             own = f"address: 10.10.0.1{number}, targets: "
             site = site.replace(f"{own}[10.10.0.21]", f"{own}[10.10.0.1{3 - number}]")
@@ -116,7 +116,7 @@ class Installation:
             self[name].run("bgplb", "site", "join", f"{ARRIVED}/{name}.yaml")
 
     def unplug(self, gateway: str) -> None:
-        """Pull its cable to the world."""
+        """Disconnect the host's uplink."""
         self[gateway].run("ip", "link", "set", "eth0", "down")
 
     def plug_in(self, gateway: str) -> None:
@@ -147,7 +147,7 @@ class Installation:
         return dict(pools[0]) if pools else {}
 
     def settled(self, owner: str | None = None) -> bool:
-        """Whether the pool is well, with a ready standby, at this owner if one is named."""
+        """Whether the pool is healthy and has a ready standby and, if given, this owner."""
         status = self.status()
         ready = [gateway["name"] for gateway in status.get("gateways", []) if gateway["ready"]]
         pools = status.get("pools", [])
@@ -155,7 +155,7 @@ class Installation:
         return good and owner in (None, pools[0]["owner"])
 
     def wait(self, condition: Callable[[], object], what: str, within_s: float = 40.0) -> None:
-        """Ask until it holds; raises AssertionError saying how things stand."""
+        """Poll until the condition holds. Raises AssertionError with the current state on timeout."""
         try:
             wait_for(what, lambda: condition() or None, within_s, interval_s=0.2)
         except TimedOut as error:
@@ -176,7 +176,7 @@ class Probes:
             time.sleep(0.01)
 
     def lost(self) -> tuple[int, int]:
-        """End it; how many were lost, of how many."""
+        """Stop probing, and return the numbers of lost and sent probes."""
         os.kill(self.process.pid, signal.SIGTERM)
         self.process.wait(10)
         sent, answers = array.array("q"), array.array("q")

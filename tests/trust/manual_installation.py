@@ -1,4 +1,4 @@
-"""docs/install-manual.md, typed into the same six machines: each step takes its text from the page."""
+"""Runs the commands of docs/install-manual.md on six minimal Debian hosts."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -6,7 +6,7 @@ from tests.trust.installation import ARRIVED, EDGE, GATEWAYS, ORCHESTRATORS, Ins
 
 
 class ManualInstallation(Installation):
-    """The same machines, set up file by file."""
+    """An installation whose hosts are configured file by file."""
 
     def install(self) -> None:
         self.programs()
@@ -26,7 +26,7 @@ class ManualInstallation(Installation):
         self["orch-1"].type(blocks("Operator", "sh")[0], ARRIVED)
 
     def copy_credentials(self, name: str, *files: str) -> None:
-        """Carry `ca.pem` and files of a machine's own there."""
+        """Copy `ca.pem` and a host's own credentials to it."""
         for file in ("ca.pem", *files):
             self[name].write(f"{ARRIVED}/{file}", self["orch-1"].read(f"/root/pki/{file}"), 0o600)
 

@@ -1,4 +1,4 @@
-"""Wires between systemd machines: a provider in the middle, two NAT boxes, a LAN that the gateways share."""
+"""The network of the systemd hosts: a provider's router, two NAT routers, and the gateways' LAN."""
 
 import subprocess
 import time
@@ -19,7 +19,7 @@ table ip nat {
 
 
 class Holder:
-    """A network namespace with nothing in it but its wires."""
+    """A network namespace that has only interfaces."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -44,7 +44,7 @@ class Holder:
 
 
 def wire(one: Holder | SystemdMachine, end: str, other: Holder | SystemdMachine, far_end: str) -> None:
-    """A cable with both ends up."""
+    """Create a veth pair with both ends up."""
     pair = ("peer", "name", far_end, "netns", str(other.pid))
     subprocess.run(
         ["nsenter", f"--target={one.pid}", "--net", "ip", "link", "add", end, "type", "veth", *pair], check=True

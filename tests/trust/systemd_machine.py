@@ -1,4 +1,4 @@
-"""A machine whose first process is systemd: with the programs of this one, or a Debian with nothing installed yet."""
+"""A test host with systemd as PID 1, which runs either this host's programs or a minimal Debian."""
 
 import json
 import os
@@ -45,7 +45,7 @@ EVIDENCE = {
 
 
 def cgroup_mount() -> Path:
-    """Where the unified hierarchy of control groups is; skips by name where there is none that can be written."""
+    """The mount point of the cgroup v2 hierarchy. Skips the test if none is writable."""
     for line in Path("/proc/self/mounts").read_text().splitlines():
         _, target, kind, options, *_ = line.split()
         if kind == "cgroup2" and "rw" in options.split(","):
@@ -54,12 +54,12 @@ def cgroup_mount() -> Path:
 
 
 class SystemdMachine:
-    """Up when made; `close` ends every process of it. Its network is empty but for what a test wires."""
+    """A host that boots on creation, with no network links. `close` ends all its processes."""
 
     running: ClassVar[set["SystemdMachine"]] = set()
 
     def __init__(self, folder: Path, name: str, debian: str = "") -> None:
-        """Start it; `debian` is the folder with the system that it has, instead of one like this machine's."""
+        """Boot the host. `debian` is a root file system to use instead of this host's programs."""
         need("unshare", "nsenter", "ip", *(() if debian else ("etcd", "bird", "wireguard-go")))
         if not debian and not SYSTEMD.exists():
             unavailable("needs systemd")
@@ -107,7 +107,7 @@ class SystemdMachine:
             raise
 
     def _join(self) -> None:
-        """In the new process: into a control group of the machine's own, which is then the root of what it sees."""
+        """Move the new process into the host's cgroup, which becomes the root of its cgroup namespace."""
         (self.group / "cgroup.procs").write_text(str(os.getpid()))
 
     def _find(self) -> bool:
@@ -122,34 +122,34 @@ class SystemdMachine:
         return False
 
     def ask(self, *command: str) -> subprocess.CompletedProcess[str]:
-        """Run a program inside, whatever comes of it."""
+        """Run a program on the host without checking its exit code."""
         enter = ["nsenter", f"--target={self.pid}", "--all", "--", *command]
         environment = {"PATH": PATH, "LC_ALL": "C.UTF-8", "HOME": "/root", "LD_LIBRARY_PATH": LIBRARIES}
         return subprocess.run(enter, capture_output=True, text=True, timeout=COMMAND_S, check=False, env=environment)
 
     def type(self, script: str, folder: str = "/root") -> str:
-        """Type lines at a root prompt; what they print. Raises AssertionError at the first that fails."""
+        """Run shell commands as root and return their output. Raises AssertionError at the first failure."""
         return self.run("sh", "-e", "-c", f"cd {folder}\n{script}")
 
     def write(self, path: str, text: str, mode: int = 0o644) -> None:
-        """Put a file there, as with an editor."""
+        """Write a file on the host."""
         self.run("mkdir", "-p", str(Path(path).parent))
         target = Path(f"/proc/{self.pid}/root{path}")
         target.write_text(text)
         target.chmod(mode)
 
     def receive(self, files: Iterable[Path], folder: str) -> None:
-        """Get copies of files from here."""
+        """Copy local files to the host."""
         self.run("mkdir", "-p", folder)
         for file in files:
             shutil.copy(file, f"/proc/{self.pid}/root{folder}")
 
     def read(self, path: str) -> str:
-        """A file of it."""
+        """Read a file on the host."""
         return Path(f"/proc/{self.pid}/root{path}").read_text()
 
     def run(self, *command: str) -> str:
-        """Run a program inside; its output. Raises AssertionError with its complaint."""
+        """Run a program on the host and return its output. Raises AssertionError with its error output."""
         done = self.ask(*command)
         assert done.returncode == 0, f"{self.name}: {' '.join(command)}: {done.returncode}\n{done.stdout}{done.stderr}"
         return done.stdout
@@ -163,7 +163,7 @@ class SystemdMachine:
         return self.run("journalctl", "-u", unit, "-o", "cat", "--no-pager")
 
     def wait(self, condition: Callable[[], object], what: str, within_s: float = 20.0) -> None:
-        """Ask until it holds; raises AssertionError with the journal's end."""
+        """Poll until the condition holds. Raises AssertionError with the end of the journal on timeout."""
         try:
             wait_for(what, lambda: condition() or None, within_s, interval_s=0.1)
         except TimedOut as error:

@@ -32,7 +32,7 @@ def mask(capabilities: frozenset[Capability]) -> int:
 
 
 def started(box: Box, role: str) -> Daemon:
-    """The daemon at work: an agent has its tunnels, a node agent its responder as well."""
+    """Start a daemon, and wait until an agent has its tunnels and a node agent also its responder."""
     if role == "orchestrator":
         return box.bgplb(role, box.config(role))
     need("wireguard-go")
@@ -48,10 +48,10 @@ def test_daemon_keeps_only_the_privileges_it_needs(box: Box, role: str, privileg
     process = Path(f"/proc/{started(box, role).process.pid}")
     threads = {}
     for task in (process / "task").iterdir():
-        with suppress(FileNotFoundError, ProcessLookupError):  # one that had little to do has ended
+        with suppress(FileNotFoundError, ProcessLookupError):  # a short-lived one has ended
             threads[task] = status(task)
     assert process / "task" / process.name in threads
-    for task, found in threads.items():  # a thread that was started before would still have everything
+    for task, found in threads.items():  # a thread started earlier would keep its privileges
         assert masks(found) == {
             "CapInh": 0,
             "CapPrm": mask(privileges.always | privileges.on_demand),

@@ -1,4 +1,4 @@
-"""docs/install-hosts.md on machines with systemd: what it promises of the site, and of each unit, comes true."""
+"""A site installed on systemd hosts by docs/install-hosts.md behaves as that guide says."""
 
 import subprocess
 import time
@@ -20,9 +20,9 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 
 UNITS = {"orch-1": ["orchestrator"], EDGE: ["bird", "edge-agent"], "gw-a": ["bird", "node-agent"]}
 MAX_COMMANDS = 15
-"""Of the page, on all machines together, from the first package to the failover."""
+"""The limit on the guide's commands across all hosts, from the first package to the failover."""
 AFTERWARDS_S = 2.0
-"""Packets are counted for so long after all is said to be well."""
+"""How long packets are still counted after the status is healthy."""
 SESSION_ADDRESS, PROXIED, BACKEND, BACKEND_PORT = "10.10.0.200", "192.0.2.20", "10.10.0.21", 9000
 SERVICE_NFT = f"""table ip service {{
   chain in {{ type nat hook prerouting priority -100; ip daddr {PROXIED} dnat to {BACKEND}; }}
@@ -32,7 +32,7 @@ SERVICE_NFT = f"""table ip service {{
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
-    """The page typed once; each test leaves it healthy."""
+    """A site that is installed once from the guide. Each test leaves it healthy."""
     need("nft", "sysctl")
     made = Installation(tmp_path_factory.mktemp("installation"))
     try:
@@ -44,7 +44,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation
 
 @pytest.fixture
 def owner(installed: Installation) -> str:
-    """The pool is well; who has it."""
+    """Wait until the pool is healthy, and return its owner."""
     installed.wait(installed.settled, "a healthy pool with a ready standby", 60)
     return str(installed.pool()["owner"])
 
@@ -81,7 +81,7 @@ def test_installed_systemd_units_all_run_without_unexpected_restarts_or_errors(
         for unit in units:
             service = f"bgplb-{unit}"
             assert installed[name].property(service, "SubState") == "running"
-            # The page says so of BIRD: it comes too early, and again, until the agent has written what it reads.
+            # As the guide says, BIRD starts too early, and restarts until the agent has written its configuration.
             assert unit == "bird" or installed[name].property(service, "NRestarts") == "0"
         text = "".join(installed[name].journal(f"bgplb-{unit}") for unit in units if unit != "bird")
         assert "Traceback" not in text
@@ -276,7 +276,7 @@ def test_connections_survive_a_failover_with_the_daemons_running_under_systemd(i
 
 @pytest.mark.chaos
 def test_package_removal_leaves_nothing_on_the_host(installed: Installation, owner: str) -> None:
-    """The last test. The package does what the page tells for the end, and says nothing of a failure."""
+    """This test must run last. Removing the package performs the guide's cleanup without errors."""
     with no_packet_lost(installed):
         said = installed[owner].run("apt-get", "remove", "bgplb-gateway")
     assert "was not removed" not in said

@@ -1,4 +1,4 @@
-"""Which files with a secret are taken, by owner, group and mode."""
+"""Which owners, groups and modes are accepted for files that contain secrets."""
 
 import os
 from pathlib import Path

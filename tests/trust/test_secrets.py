@@ -1,4 +1,4 @@
-"""Marker secrets, through every command and daemon and their errors: none comes out anywhere."""
+"""Canary secrets appear in no output of any command or daemon, including their errors."""
 
 import base64
 import signal
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.root]
 
 RAW_MARKER = "marker of a private key"
 RAW_KEY = RAW_MARKER.encode().ljust(32, b"\x07")
-"""What fills it up is written in many ways, as by JSON: it is looked for without."""
+"""The search omits the padding, because formats such as JSON encode it in different ways."""
 WIREGUARD_KEY = base64.b64encode(RAW_KEY).decode()
 HALF_KEY = WIREGUARD_KEY[:30]
 TYPED = "marker-typed-where-it-does-not-belong"
@@ -80,9 +80,9 @@ edges: [edge-1]
 gateways: [{name: gw-a, address: 192.0.2.2}, {name: gw-b, address: 192.0.2.3}]
 manifests: ../manifests
 """
-"""None of our machines has such an address: who joins is refused, after his file was read."""
+"""No test host has such an address, so a join is rejected after its bundle has been read."""
 ENROLMENT = ("etcd enroller", "node-agent enrol", "cluster enroller", "cluster remove")
-"""They need a cluster, and are looked behind in `tests/kubernetes`: `test_enrolment.py` and `test_install.py`."""
+"""They need a cluster, so `test_enrolment.py` and `test_install.py` in `tests/kubernetes` search their output."""
 IN_PODS = tuple(
     f"node-agent pod {verb}" for verb in ("run", "bird", "purge", "stop-all", "await-purge", "outbound", "prepare")
 )
@@ -109,9 +109,9 @@ METRICS = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().
 
 
 class Deployment:
-    """A guarded store and the daemons of a whole installation, by role; `outputs` is all that came out, by source.
+    """A secured etcd and all daemons of a site, by role. `outputs` collects their output by source.
 
-    The gateway is a machine of its own, all else shares a box.
+    The gateway has its own host, and everything else shares another.
     """
 
     def __init__(self, box: Box, gateway: Box, folder: Path, login: Login) -> None:
@@ -122,7 +122,7 @@ class Deployment:
         box.wire(gateway, "10.99.0.1/24", "10.99.0.2/24")
         store_folder = folder / "store"
         store_folder.mkdir()
-        # etcd hashes each password that it is shown; how well it does so is not looked at here.
+        # etcd hashes every password that it receives. The strength of that hash is not under test.
         quick = ("--bcrypt-cost=4",)
         self.store = SecuredEtcd(store_folder, login, inside=tuple(box._inside(())), host="10.99.0.1", more_flags=quick)
         self.store.cluster.start_all()
@@ -167,11 +167,11 @@ class Deployment:
         return path
 
     def record(self, what: str, text: str) -> None:
-        """This came out there, and what came out before still did."""
+        """Add a text to the recorded output of its source."""
         self.outputs[what] = self.outputs.get(what, "") + text
 
     def run(self, what: str, *command: str) -> int:
-        """A command to its end; all that it prints is kept."""
+        """Run a command and record its output."""
         done = self.box.run(*BGPLB, *command, check=False)
         self.record(what, done.stdout + done.stderr)
         return done.returncode
@@ -195,7 +195,7 @@ def deployment(request: pytest.FixtureRequest, box: Box, other: Box, tmp_path: P
 
 
 def start_site(deployment: Deployment) -> None:
-    """Users and roles made, all daemons started and doing what they do."""
+    """Create the etcd users and roles, and start all daemons."""
     box = deployment.box
     deployment.outputs["bootstrap"] = deployment.store.bootstrap(*PRINCIPAL_FLAGS, "--enable")
     manifests = box.folder / "manifests"
@@ -319,7 +319,7 @@ def inject_faults(deployment: Deployment) -> None:
 
 
 def clean_up(deployment: Deployment) -> None:
-    """The commands for the end, and their refusals."""
+    """Run the cleanup commands, including calls that are rejected."""
     for role in AGENTS:
         deployment.run(f"cleanup beside a running {role}", role, "cleanup", "--config", str(deployment.files[role]))
         deployment.daemons[role].terminate(20.0)
@@ -370,7 +370,7 @@ def provoke_secret_errors(deployment: Deployment) -> None:
 
 
 def assert_no_leak(deployment: Deployment) -> None:
-    """No secret in anything that came out."""
+    """Assert that no recorded output contains a secret."""
     for log in sorted([*deployment.box.folder.glob("*.log"), *deployment.store.cluster.folder.glob("*.log")]):
         deployment.record(log.name, log.read_text(errors="replace"))
     assert len(deployment.secrets()) >= 8
@@ -392,7 +392,7 @@ def test_daemons_leak_no_secret_at_work_or_on_errors(deployment: Deployment) -> 
 
 
 def test_secret_leak_tests_cover_every_command() -> None:
-    """A new one has to be put into COMMANDS; the lab's own are looked behind in `tests/lab/test_lab_secrets.py`."""
+    """Add a new command to COMMANDS. `tests/lab/test_lab_secrets.py` covers the lab's commands."""
     cleanups = (f"{role} cleanup" for role in AGENTS)
     assert {*COMMANDS, *ENROLMENT, *IN_PODS, *FIREWALL, *HOST_SETUP, *DAEMONS, *cleanups} == NON_LAB_COMMANDS
 

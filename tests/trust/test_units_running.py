@@ -1,4 +1,4 @@
-"""The units of deploy/systemd, hardening and all, started by a real systemd: an edge with everything, and a gateway."""
+"""Runs the hardened units of deploy/systemd under a real systemd, on a server and a gateway."""
 
 import json
 import re
@@ -101,7 +101,7 @@ def healthy(edge: SystemdMachine) -> bool:
 def test_daemons_bring_a_pool_up_under_their_hardened_systemd_units(
     edge_and_gateway: tuple[SystemdMachine, SystemdMachine],
 ) -> None:
-    """Registration, the tunnel, the session through it, the probe and the route: all that the hardening may forbid."""
+    """This covers all that the hardening could break: registration, tunnel, BGP session, probe and route."""
     edge, gateway = edge_and_gateway
     edge.wait(lambda: healthy(edge), "a healthy pool", 60)
     for machine, units in ((edge, ("orchestrator", "edge-agent", "bird")), (gateway, ("node-agent", "bird"))):
@@ -183,7 +183,7 @@ def registered_since(edge: SystemdMachine, pid: int) -> bool:
 def test_stopped_units_exit_cleanly_and_the_edge_keeps_its_routes(
     edge_and_gateway: tuple[SystemdMachine, SystemdMachine],
 ) -> None:
-    """The last test. What an edge has made stays when its agent goes."""
+    """This test must run last. An edge's kernel state remains after its agent stops."""
     edge, gateway = edge_and_gateway
     for machine, unit in ((edge, "edge-agent"), (gateway, "node-agent"), (edge, "orchestrator"), (edge, "bird")):
         machine.run("systemctl", "stop", f"bgplb-{unit}")

@@ -1,8 +1,8 @@
-"""Two agents and an operator who were taken over write whatever they may, while a leader moves other people's pools.
+"""Two compromised agents and an operator write arbitrary records while the leader moves other pools.
 
-They have their own users in a real etcd with access control, and the whole rest of the world obeys: an edge, its two
-gateways and their pools. None of these may notice. `BGPLB_FUZZ_S` says for how many seconds (`make fuzz`: 600), and
-`BGPLB_FUZZ_SEED` where hypothesis begins: each round has the next number.
+Each has its own user in a real etcd with access control. An honest edge, its two gateways and their pools must not be
+affected. `BGPLB_FUZZ_S` sets the duration in seconds (600 for `make fuzz`). `BGPLB_FUZZ_SEED` sets Hypothesis's first
+seed, which each round increments.
 """
 
 import asyncio
@@ -34,15 +34,15 @@ GATEWAYS = ("gw-1", "gw-2")
 POOLS = tuple(f"web-{n}" for n in range(20))
 ORCHESTRATORS = ("orch-1", "orch-2")
 COMPROMISED = (Principal("node", "gw-a"), Principal("edge", "edge-2"), Principal("operator", "alice"))
-"""A standby of the honest group; an edge of a group of its own; somebody at a command line."""
+"""A standby of the honest group, an edge in its own group, and an operator."""
 QUIET_MOVES = 5
 WITHIN_S = 60.0
-"""What is awaited comes sooner, or never."""
+"""The timeout of each wait."""
 WRITES_PER_ROUND = 200
 PAUSE_S = 0.01
-"""Between two writes of one speaker."""
+"""The pause between two writes of one principal."""
 SLOWER = 4.0
-"""Times as long as in the quiet phase that a move may take while they write: they use the processor as well."""
+"""The factor by which a move may slow down during the writes, which compete for the CPU."""
 API = "networking.example.net/v1alpha1"
 T = TypeVar("T")
 
@@ -50,7 +50,7 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(SECONDS + 400)]
 
 
 def manifests(folder: Path) -> Path:
-    """Two groups: one of honest people with a standby that is not, one that belongs to the others."""
+    """Two groups: an honest one with a compromised standby, and one that belongs to the attackers."""
 
     def group(name: str, edge: str, gateways: tuple[str, ...], number: int) -> dict[str, Any]:
         spec = {
@@ -84,7 +84,7 @@ class Deployment:
         self.guarded = SecuredEtcd(folder, "password")
 
     def begin(self) -> None:
-        """All of them work together, and every pool is at its place."""
+        """Start everything, and wait until every pool has an owner."""
         self.guarded.cluster.start_all()
         self.guarded.bootstrap(*PRINCIPAL_FLAGS, "--enable")
         self.intent = manifests(self.folder / "manifests")
@@ -94,7 +94,7 @@ class Deployment:
         self.do(self.settled())
 
     def start(self) -> None:
-        """Both orchestrators."""
+        """Start both orchestrators."""
         self.running |= {name: self._start(name) for name in ORCHESTRATORS}
 
     def _start(self, name: str) -> subprocess.Popen[bytes]:
@@ -166,7 +166,7 @@ class Deployment:
         return took
 
     async def settled(self) -> None:
-        """Every pool is somewhere, and then all at one gateway."""
+        """Wait until every pool has an owner, and then gather them on one gateway."""
         await self._until(lambda: set(self.fake_agents.owners()) == set(POOLS), "every pool has an owner")
         await asyncio.sleep(1.0)
         await self.fake_agents.cut("gw-2")
@@ -190,7 +190,7 @@ class Deployment:
         assert not self._living.done(), self._living.exception()
 
     def errors(self, name: str) -> str:
-        """The last of what it calls errors, or of all that it says."""
+        """The last error lines of the log, or else its last lines."""
         lines = (self.folder / f"{name}.log").read_text().splitlines()
         return "\n".join([line for line in lines if '"level": "error"' in line][-3:] or lines[-20:])
 
@@ -244,7 +244,7 @@ def test_compromised_agents_and_operator_do_not_disrupt_other_pools(deployment: 
     written, rounds, end = 0, 0, time.monotonic() + SECONDS
     while time.monotonic() < end or len(busy) < QUIET_MOVES:
         rounds += 1
-        quiet += [deployment.do(deployment.moved())]  # again in each round: what else this machine does changes
+        quiet += [deployment.do(deployment.moved())]  # measured in each round, because the host's load changes
         said = pregenerate_writes(SEED + rounds)
         written += len(said)
         try:
@@ -262,7 +262,7 @@ def test_compromised_agents_and_operator_do_not_disrupt_other_pools(deployment: 
 
 
 def test_agent_flooding_its_prefix_does_not_block_a_new_leader(deployment: Deployment) -> None:
-    """Whoever begins to lead reads everything first: 40 MB of it are of no use, and thousands of keys."""
+    """A new leader first reads all keys, including thousands of junk keys with 40 MB of values."""
     evil = COMPROMISED[0]
     below = f"{KEYS.observed_prefix(evil.role, evil.name)}pool/"
 

@@ -1,4 +1,4 @@
-"""One boot for all outer tests; what happened inside, read from its records."""
+"""Fixtures that boot the guest once and read the results of the tests that ran in it."""
 
 import shutil
 import sys
@@ -26,7 +26,7 @@ class Case:
 
 
 def read(record: Path) -> list[Case]:
-    """The cases of one job; none when it did not come to its end."""
+    """The test cases of one job, or none if it did not finish."""
     if not record.exists():
         return []
     found = []
@@ -47,14 +47,14 @@ def assert_passed(job: str, cases: list[Case]) -> None:
 
 @pytest.fixture(scope="session")
 def jobs(request: pytest.FixtureRequest) -> list[str]:
-    """The jobs that the selected tests ask for, so that one alone takes the time of one."""
+    """The jobs that the selected tests need. The others are not run."""
     asked = {item.callspec.params.get("job") for item in request.session.items if hasattr(item, "callspec")}
     return [name for name in inside.JOBS if name in asked]
 
 
 @pytest.fixture(scope="session")
 def ran(jobs: list[str], pytestconfig: pytest.Config) -> dict[str, list[Case]]:
-    """Boots, lets the jobs run, and answers what each test in there did. A missing program ends the run with exit 8."""
+    """Boot the guest, run the jobs and return their results. A missing program ends the run with exit code 8."""
     shutil.rmtree(RESULTS, ignore_errors=True)
     terminal = pytestconfig.pluginmanager.get_plugin("terminalreporter")
     began = time.monotonic()

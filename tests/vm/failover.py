@@ -1,4 +1,4 @@
-"""A whole lab on a kernel that has WireGuard: every agent takes it by itself, and the pool fails over. For guests only.
+"""A lab on a kernel with WireGuard: every agent selects that back end, and the pool fails over. For guests only.
 
 Emulation is slower by an unknown factor, so BFD and leases get longer timeouts, and timings are printed, not checked.
 """
@@ -41,7 +41,7 @@ def slow() -> Topology:
 
 
 def with_long_lease(files: dict[str, str]) -> dict[str, str]:
-    """A machine's files, the daemon's own with a long lease."""
+    """A host's files, with a long lease in the daemon's configuration."""
     return {
         path: yaml.safe_dump({**yaml.safe_load(text), "lease": LEASE}) if Path(path).stem in DAEMONS else text
         for path, text in files.items()
@@ -74,7 +74,7 @@ def tunnels(lab: Lab, machine: str) -> list[dict[str, Any]]:
 
 
 def moved(lab: Lab, before: dict[str, Any], target: str, *ways: tuple[str, ...]) -> None:
-    """The pool went from its owner to the target by one move, in one of these ways, and the edge believes it alone."""
+    """Check that the pool reached the target through one of `ways`, and that the edge accepts only the target."""
     after = observe.wait_settled(lab, SETTLE_TIMEOUT_S, target, with_standby=False)
     assert observe.states_since(after, observe.last_seq(before)) in ways
     assert after["epoch"] > before["epoch"]

@@ -1,4 +1,4 @@
-"""What runs in a guest kernel: each job is a run of pytest whose record the outer test reads.
+"""The entry point in a guest kernel. Each job is a pytest run whose report the outer test reads.
 
 python -m tests.vm.inside JOB...
 """
@@ -25,15 +25,15 @@ JOBS: dict[str, tuple[str, ...]] = {
     "kube-proxy": ("tests/vm/kube_proxy.py",),
     "cgroup-v2": ("tests/vm/node.py",),
 }
-"""Name to the tests that belong to it. `failover.py` is no name that pytest finds by itself: it is for in here only."""
+"""The tests of each job. pytest does not collect `failover.py` by default, because it runs only in a guest."""
 MIN_CASES = {"wireguard": 20, "both-backends": 4, "answers": 4, "failover": 3, "kube-proxy": 1, "cgroup-v2": 1}
-"""How many tests each job has at least: one that vanished must not pass for one that went well."""
+"""The minimum number of tests per job, so that a missing test cannot count as passed."""
 TIMEOUT_S = "600"
-"""Of one test: under emulation all is some ten times slower."""
+"""The timeout per test. Emulation is about ten times slower."""
 
 
 def main(jobs: list[str]) -> int:
-    """Run the jobs one after the other; how they went is in RESULTS/JOB.xml."""
+    """Run the jobs in order, and write their results to RESULTS/JOB.xml."""
     for job in jobs:
         print(f"job {job}", flush=True)
         command = [sys.executable, "-m", "pytest", "-v", "--no-header", "--tb=short", "-p", "no:cacheprovider"]

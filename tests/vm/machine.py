@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 BOOTED = "the stock kernel is up"
-"""What the guest's first words are."""
+"""The first line that the guest prints."""
 BOOT_WITHIN_S, PROGRESS_INTERVAL_S = 300.0, 10.0
 MEMORY = "3G"
 PROGRAMS = {
@@ -25,7 +25,7 @@ PROGRAMS = {
     "udevadm": "udev",
     "ipvsadm": "ipvsadm",
 }
-"""What has to be there, and the package that brings it."""
+"""The required programs, each with its package."""
 PATH = f"{Path(sys.executable).parent}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 MODULES, KVM = Path("/lib/modules"), Path("/dev/kvm")
 FIRST = Path(__file__).parent / "first.sh"
@@ -35,8 +35,8 @@ FILES = (
     "-device virtio-9p-pci,fsdev=files,mount_tag=bgplb-files"
 )
 
-# Emulated, the guest's clock follows the instructions that were executed, one a nanosecond, and real time while it has
-# nothing to do: it sees a slow machine of one processor, and not one that stumbles with whatever else this one does.
+# Under emulation, the guest's clock advances 1 ns per instruction, and follows real time while it is idle.
+# The guest thus sees one slow but steady CPU, whatever the host's load.
 STEADY_CLOCK = "-icount shift=0,sleep=on"
 
 LogFn = Callable[[str], None]
@@ -47,7 +47,7 @@ class VmError(Exception):
 
 
 class Missing(VmError):
-    """Something that has to be installed first is not there."""
+    """A prerequisite is not installed."""
 
 
 def stock_kernel(folder: Path = Path("/boot")) -> Path:

@@ -1,4 +1,4 @@
-"""The outer side of the virtual machine, without one: what it needs, and how it reads what happened inside."""
+"""The host side of the VM tests, without a VM: prerequisite checks and result parsing."""
 
 import re
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""On the distribution's own kernel, in a virtual machine: what this machine's kernel may lack. Minutes: `make vm`."""
+"""Tests kernel features that the host may lack, in a VM with Debian's kernel. `make vm` takes minutes."""
 
 import pytest
 

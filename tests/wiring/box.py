@@ -22,7 +22,7 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 
 
 def need(*programs: str) -> None:
-    """Skip by name without root or one of these programs."""
+    """Skip the test unless it runs as root and the programs are installed."""
     if os.geteuid() != 0:
         unavailable("needs root")
     for program in programs:
@@ -31,7 +31,7 @@ def need(*programs: str) -> None:
 
 
 class Daemon:
-    """One of our processes, its log in a file."""
+    """A bgplb process that logs to a file."""
 
     def __init__(self, process: subprocess.Popen[bytes], log: Path) -> None:
         self.process, self.log = process, log
@@ -44,18 +44,18 @@ class Daemon:
         return [line for line in self.lines() if line.get("event") == event]
 
     def terminate(self, within_s: float = 45.0, number: int = signal.SIGTERM) -> tuple[int, float]:
-        """Send a signal; the exit code and the seconds that it took."""
+        """Send a signal, and return the exit code and the seconds until the exit."""
         began = time.monotonic()
         self.process.send_signal(number)
         return self.process.wait(within_s), time.monotonic() - began
 
     def end(self, within_s: float = 45.0) -> int:
-        """Wait until it ends by itself; its exit code."""
+        """Wait for the process to exit, and return its exit code."""
         return self.process.wait(within_s)
 
 
 class Box:
-    """The machine. `run` waits for a command, `start` leaves a daemon running; `close` ends all of it."""
+    """An isolated host. `run` waits for a command, `start` launches a daemon, and `close` ends all processes."""
 
     def __init__(self, folder: Path) -> None:
         need("unshare", "nsenter", "ip", "nft")
@@ -80,7 +80,7 @@ class Box:
         return ["nsenter", f"--target={self._holder.pid}", "--net", "--mount", "--", *command]
 
     def wire(self, other: "Box", ours: str, theirs: str) -> None:
-        """A cable to another box, with an address (CIDR) at each end."""
+        """Connect to another host with a veth pair that has an address (CIDR) at each end."""
         name = f"w{self._holder.pid}"
         self.run("ip", "link", "add", name, "type", "veth", "peer", "name", name, "netns", str(other._holder.pid))
         for box, address in ((self, ours), (other, theirs)):
@@ -112,7 +112,7 @@ class Box:
         return daemon
 
     def bgplb(self, role: str, config: Path) -> Daemon:
-        """Start one of our daemons and wait until it took its signals over."""
+        """Start a bgplb daemon, and wait until it has installed its signal handlers."""
         daemon = self.start(*BGPLB, role, "--config", str(config), name=role)
         self.wait(
             lambda: daemon.process.poll() is not None or daemon.events("started") or daemon.events("ended"),
@@ -121,7 +121,7 @@ class Box:
         return daemon
 
     def config(self, role: str, **fields: Any) -> Path:
-        """A configuration file; what is not given fits a test. Each `state_dir` stands for an installation."""
+        """Write a configuration file with test defaults. Each `state_dir` stands for an installation."""
         settings: dict[str, Any] = {
             "name": role,
             "etcd": {"endpoints": ["http://127.0.0.1:2379"]},
@@ -155,11 +155,11 @@ class Box:
         return sorted(link["ifname"] for link in listing)
 
     def wait(self, condition: Callable[[], object], what: str, within_s: float = 45.0) -> None:
-        """Wait for a condition; raises when it does not come."""
+        """Wait for a condition, and raise on timeout."""
         wait_for(what, lambda: condition() or None, within_s)
 
     def close(self) -> None:
-        """End what was started, and with the last interface the programs behind them."""
+        """End the started processes, and remove the interfaces so that the programs serving them exit."""
         for daemon in self._daemons:
             if daemon.process.poll() is None:
                 daemon.process.kill()

@@ -20,7 +20,7 @@ FLAGS = (
     "--remote-debugging-pipe",
     "--disable-gpu",
     "--hide-scrollbars",
-    # It speaks to nobody but the page.
+    # The browser connects only to the page.
     "--disable-quic",
     "--no-first-run",
     "--disable-background-networking",
@@ -42,7 +42,7 @@ class Page:
         self._session: dict[str, str] = {}
 
     async def attach(self) -> None:
-        """Open it."""
+        """Open the page and attach to it."""
         target = await self.call("Target.createTarget", url="about:blank")
         found = await self.call("Target.attachToTarget", targetId=target["targetId"], flatten=True)
         self._session = {"sessionId": found["sessionId"]}
@@ -67,7 +67,7 @@ class Page:
         return found["result"].get("value")
 
     async def until(self, script: str, within_s: float = WITHIN_S) -> None:
-        """Wait until an expression is true in the page; raises with what is shown when it does not come to be."""
+        """Wait until an expression is true in the page. Raises with the page's text on timeout."""
         try:
             async with asyncio.timeout(within_s):
                 while not await self.run(script):
@@ -84,7 +84,7 @@ class Page:
 
 @asynccontextmanager
 async def browser(folder: Path) -> AsyncIterator[Page]:
-    """A page of a browser that knows nothing. Skips the test by name where there is no browser."""
+    """A page in a browser with a fresh profile. Skips the test if no browser is installed."""
     program = next(filter(None, map(shutil.which, PROGRAMS)), None)
     if program is None:
         unavailable("needs chromium-headless-shell or chromium")

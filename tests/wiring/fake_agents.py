@@ -20,7 +20,7 @@ HEARTBEAT_INTERVAL_S = 0.25
 
 
 class FakeAgents:
-    """`run` beside the test. `churn`: how many pools' reports change at each beat."""
+    """Agents whose `run` is a background task. `churn` is the number of pool reports that change per heartbeat."""
 
     def __init__(self, store: Store, gateways: tuple[str, ...]) -> None:
         self._store, self._clock = store, RealClock()
@@ -32,13 +32,13 @@ class FakeAgents:
         self._beats = 0
         self._churned: dict[str, float] = {}
         self._due: dict[str, None] = {}
-        """Pools of which there may be something new to say, in that order."""
+        """The pools whose reports may have changed, in order."""
         self._published: dict[str, bytes] = {}
         self._wake = asyncio.Event()
         self._mirror = Mirror(store, f"{KEYS.prefix}desired/", self._clock, 10.0, self._on_changes)
 
     async def run(self) -> None:
-        """For ever."""
+        """Run the agents until cancelled."""
         for name, role in ((EDGE, "edge"), *((gateway, "node") for gateway in self._gateways)):
             record = AgentRecord(name, role, f"i-{name}", "1", key_of(name), "10.10.0.1", incarnation=f"i-{name}@0")
             await self._store.put(KEYS.agent(role, name), encode(record))
@@ -75,7 +75,7 @@ class FakeAgents:
         return dict(self._edge.routes)
 
     async def cut(self, *gateways: str) -> None:
-        """The power of these is off, that of the others on; the edge says so at once."""
+        """Power these gateways off and the others on. The edge reports the change at once."""
         for name, gateway in self._gateways.items():
             if name in gateways:
                 gateway.die()
@@ -140,7 +140,7 @@ class FakeAgents:
                     self._published.pop(key, None)
 
     async def _write(self, ops: list[Op]) -> bool:
-        """Whether the store has taken them: on a machine that is short of time it may take too long."""
+        """Write to the store, and return whether that succeeded. It may time out on a busy host."""
         try:
             await self._store.txn([], ops)
         except (Unavailable, Indeterminate):

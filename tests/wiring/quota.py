@@ -1,4 +1,4 @@
-"""A share of one core for a process, and no more: a control group with a quota (cgroups v1 and v2)."""
+"""Limits a process to a share of one CPU with a cgroup quota (v1 or v2)."""
 
 import os
 from collections.abc import Iterator
@@ -12,7 +12,7 @@ _ROOT = Path("/sys/fs/cgroup")
 
 
 def _home() -> Path:
-    """Where groups with a quota are made; skips by name where there is no such place."""
+    """The parent folder for cgroups with a CPU quota. Skips the test if there is none."""
     if os.geteuid() != 0:
         pytest.skip("needs root")
     if (_ROOT / "cpu" / "cpu.cfs_quota_us").exists() or (_ROOT / "cpu" / "cpu.shares").exists():
@@ -25,7 +25,7 @@ def _home() -> Path:
 
 @contextmanager
 def quota(pid: int, percent: int) -> Iterator[Path]:
-    """Let that process have so much of one core while the block lasts. Gives the group's folder."""
+    """Limit the process to this share of one CPU during the block. Yields the cgroup's folder."""
     home = _home()
     group = home / f"bgplb-test-{os.getpid()}-{pid}"
     group.mkdir()
@@ -44,6 +44,6 @@ def quota(pid: int, percent: int) -> Iterator[Path]:
 
 
 def throttled(group: Path) -> int:
-    """In how many periods the group was held up."""
+    """The number of periods in which the cgroup was throttled."""
     stat = dict(line.split() for line in (group / "cpu.stat").read_text().splitlines())
     return int(stat["nr_throttled"])

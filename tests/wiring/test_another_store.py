@@ -1,6 +1,6 @@
-"""Real daemons and a real etcd that loses its data, is put back from a backup, or is another one: traffic stays.
+"""Real daemons keep traffic flowing when etcd is wiped, restored from a backup, or replaced.
 
-The edge agent works from its disk, so that there is a route in the kernel that must not move.
+The edge agent starts from saved state, so that the kernel has a route that must not move.
 """
 
 import json
@@ -29,7 +29,7 @@ for _ in range(60):
     assert etcd.getresponse().read()
 """
 HELD = 3
-"""The number that the edge has accepted, as `write_saved_state` leaves it."""
+"""The edge's accepted epoch after `write_saved_state`."""
 
 
 class Deployment:
@@ -92,7 +92,7 @@ class Deployment:
         assert self.stored(KEYS.host_report("edge", "edge-agent")) is None
 
     def assert_last_state_shown(self) -> None:
-        """The replica goes on, with its last good state for who asks, and says why it is not obeyed."""
+        """Assert that the replica keeps serving its last good state, and reports why the store is rejected."""
         assert self.orchestrator.process.poll() is None
         done = self.box.run(*BGPLB, "status", "--socket", "/run/bgplb/orchestrator.sock", "-o", "json", check=False)
         status = json.loads(done.stdout)
@@ -100,7 +100,7 @@ class Deployment:
         assert any("'bgplb store accept'" in problem for problem in status["problems"])
 
     def accept(self) -> None:
-        """After `store accept` there is a leader, the edge obeys, and every number is a new one."""
+        """Run `store accept`, and check that there is a leader, the edge applies commands, and all epochs are new."""
         done = self.box.run(*BGPLB, "store", "accept", "--edge", "edge-agent", "--config", str(self.deciding))
         assert f"edge edge-agent: highest epoch {HELD}" in done.stdout
         assert "all registered daemons have accepted it" in done.stdout
@@ -122,7 +122,7 @@ def wipe_etcd(deployment: Deployment) -> None:
 
 
 def restore_old_backup(deployment: Deployment) -> None:
-    """From a backup that was taken before the edge's last minutes."""
+    """Restore a backup that predates the edge's latest state."""
     backup = deployment.box.folder / "backup.db"
     deployment.box.run("etcdctl", "snapshot", "save", str(backup))
     write_many(deployment)

@@ -1,4 +1,4 @@
-"""Which WireGuard an agent takes: what the configuration asks for, and the kernel's where it may choose."""
+"""An agent uses the configured WireGuard back end, and prefers the kernel's by default."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""`cleanup` removes all that is ours and gives back what it changed; what is not ours it does not even look at."""
+"""`cleanup` removes bgplb's kernel objects, restores changed settings, and leaves foreign objects alone."""
 
 import json
 
@@ -30,7 +30,7 @@ FOREIGN_NFT = """table inet theirs {
 
 
 def add_foreign_objects(box: Box) -> None:
-    """Things that look like ours and are not: one of the marks of what is ours is always missing."""
+    """Add objects that resemble bgplb's, but each lack one of its ownership markers."""
     box.run("ip", "link", "add", "lan0", "type", "veth", "peer", "name", "lan1")
     box.run("ip", "address", "add", "10.10.0.11/24", "dev", "lan0")
     box.run("ip", "link", "set", "lan0", "up")

@@ -6,7 +6,7 @@ from orchestrator.daemon.clock import BootClock
 
 
 async def test_clock_sleep_is_never_shorter_than_requested() -> None:
-    """uvloop's timers may be early by a millisecond: who then looks what is due finds nothing."""
+    """uvloop's timers can fire a millisecond early, and the caller would then find nothing due."""
     clock = BootClock()
 
     async def slept(seconds: float) -> float:

@@ -1,4 +1,4 @@
-"""Files of the process that shares connections: it outlives the agent, and may be of another version."""
+"""The files of the conntrack sync process, which outlives the agent and may be of another version."""
 
 from pathlib import Path
 

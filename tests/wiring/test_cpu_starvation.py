@@ -105,7 +105,7 @@ async def owners(store: Store) -> dict[str, int]:
 
 
 async def until(condition: Any, what: str, within_s: float) -> None:
-    """Wait until that coroutine function says yes; raises when it does not in time."""
+    """Wait for a condition, and raise on timeout."""
     try:
         async with asyncio.timeout(within_s):
             while not await condition():
@@ -118,7 +118,7 @@ async def query_forever(path: Path) -> None:
     """Query the full state in a loop."""
     while True:
         for request in ({"cmd": "status"}, {"cmd": "dump", "history": 20}):
-            with suppress(AdminError):  # it may take longer than who asks has patience
+            with suppress(AdminError):  # the query may time out
                 await asyncio.to_thread(query_admin, path, request)
         await asyncio.sleep(0.5)
 

@@ -1,4 +1,4 @@
-"""The real commands as real processes: what ends them, with which code and in how many words, and what does not."""
+"""The daemons as real processes: which errors are fatal, and their exit codes and messages."""
 
 import json
 import signal
@@ -19,7 +19,7 @@ from tests.wiring.box import BGPLB, REPOSITORY, Box, Daemon, need
 pytestmark = [pytest.mark.root]
 
 PROMPTLY_S = 8.0
-"""Two of the store's time limits, and a machine that is busy."""
+"""Two store timeouts, plus a margin for a busy host."""
 
 
 def assert_exits(daemon: Daemon, code: int, *words: str) -> None:
@@ -46,7 +46,7 @@ def write_saved_state(box: Box, role: str) -> None:
 
 
 def with_keys(tunnel_config: TunnelConfig) -> TunnelConfig:
-    """The base with keys that WireGuard takes."""
+    """The tunnel configuration with valid WireGuard keys."""
     return replace(tunnel_config, tunnels=tuple(replace(t, public_key=parking_key()) for t in tunnel_config.tunnels))
 
 
@@ -97,7 +97,7 @@ def test_agent_refuses_a_world_readable_key_file(box: Box, role: str) -> None:
 
 @pytest.mark.parametrize("role", ["edge-agent", "node-agent"])
 def test_agent_starts_despite_a_corrupt_state_file(box: Box, role: str) -> None:
-    """It takes nothing away of what carries packets, and begins anew once the store tells it."""
+    """The agent keeps the kernel's forwarding state, and rebuilds its own from the store."""
     need("wireguard-go")
     write_saved_state(box, role)
     config = box.config(role)
@@ -123,7 +123,7 @@ def test_agent_starts_despite_a_corrupt_state_file(box: Box, role: str) -> None:
 
 @pytest.mark.parametrize("role", ["orchestrator", "edge-agent", "node-agent"])
 def test_daemon_refuses_a_corrupt_store_identity_file(box: Box, role: str) -> None:
-    """Without it the daemon would obey whatever store it finds."""
+    """Without that file, the daemon would trust any store."""
     state_dir = box.folder / f"state-{role}"
     state_dir.mkdir()
     (state_dir / "store.json").write_text("{half")
@@ -133,7 +133,7 @@ def test_daemon_refuses_a_corrupt_store_identity_file(box: Box, role: str) -> No
 @pytest.mark.parametrize("command", [("edge-agent",), ("node-agent",), ("edge-agent", "cleanup")])
 def test_agent_refuses_to_run_without_root(command: tuple[str, ...]) -> None:
     need("unshare")
-    # In a user namespace: whoever we are outside, inside we are somebody else, and our Python may be anywhere.
+    # A user namespace changes the user ID, while the interpreter stays readable wherever it is installed.
     other = ["unshare", "--user", "--map-user=1000", "--map-group=1000"]
     if subprocess.run([*other, "true"], capture_output=True, timeout=60, check=False).returncode:
         pytest.skip("needs user namespaces")
@@ -176,7 +176,7 @@ def test_second_agent_in_one_network_namespace_is_refused(box: Box, role: str) -
 
 
 def test_unprivileged_user_cannot_block_the_agents_network_lock(box: Box) -> None:
-    """Names that anybody may take, and the lock's own file: he gets hold of none that counts."""
+    """The user tries both unprotected names and the lock file itself."""
     box.bgplb("edge-agent", box.config("edge-agent")).terminate()
     squat = (
         "import socket, time, fcntl\n"

@@ -1,4 +1,4 @@
-"""That a process stands still when a test says so: all its threads, and at once."""
+"""`freeze` returns only once all threads of the process have stopped."""
 
 import os
 import subprocess

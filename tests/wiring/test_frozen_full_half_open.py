@@ -1,6 +1,6 @@
-"""A real edge agent that slept, whose disk or store is full, whose member of the store is cut off, whose BIRD hangs.
+"""A real edge agent under a freeze, a full disk or store, an unreachable etcd member, and a hung BIRD.
 
-It works from its disk, so that there is a route in the kernel that must or must not move.
+It starts from saved state, so that the kernel has a route that must or must not move.
 """
 
 import json
@@ -31,7 +31,7 @@ OBSERVED = KEYS.observed("edge", "edge-agent", "pool", "web")
 TTL_S = 2.0
 """The least that etcd grants."""
 HELD = 3
-"""The number that the edge has accepted, as `write_saved_state` leaves it."""
+"""The edge's accepted epoch after `write_saved_state`."""
 
 
 class Edge:
@@ -141,7 +141,7 @@ def problems(edge: Edge) -> str:
 
 
 def on_disk(edge: Edge) -> int:
-    """The number that a restart would begin with."""
+    """The saved epoch, which a restarted agent would load."""
     path = Path(f"/proc/{edge.agent.process.pid}/root/run/small/edge.json")
     return EdgeJournal(path).load(EdgeState("")).fence.pools["web"].command.epoch
 
@@ -185,7 +185,7 @@ while True:
 
 @pytest.mark.chaos
 def test_edge_keeps_working_while_bird_hangs(edge: Edge) -> None:
-    """A BIRD that hangs makes sessions unknown, never down; and it holds up neither commands nor signs of life."""
+    """A hung BIRD makes sessions unknown rather than down, and delays neither commands nor heartbeats."""
     edge.box.etcd()
     edge.box.run("mkdir", "-p", "/run/bgplb")
     edge.box.start("python3", "-c", SILENT, "/run/bgplb/bird.ctl", name="silent-bird")
@@ -253,6 +253,6 @@ def test_edge_leaves_a_half_open_etcd_member_within_its_lease(edge: Edge) -> Non
 
 
 def seen(box: Box, members: str) -> int:
-    """The agent's last sign of life."""
+    """The agent's last heartbeat."""
     found = box.run("etcdctl", members, "get", "--print-value-only", BEAT).stdout
     return int(json.loads(found)["seq"])

@@ -1,4 +1,4 @@
-"""Real daemons whose log goes nowhere: its reader is gone, asleep, or its disk is full. They work all the same."""
+"""Real daemons keep working when their log's reader has exited or stalled, or the log's disk is full."""
 
 import fcntl
 import json
@@ -52,7 +52,7 @@ def test_daemon_runs_with_a_full_log_disk(box: Box) -> None:
 
 
 def test_daemon_runs_with_a_blocked_log_pipe_and_reports_lost_lines(box: Box) -> None:
-    """Nobody reads, and the pipe is full before it says its first word."""
+    """The pipe has no active reader, and is full before the first log line."""
     reader, writer = os.pipe()
     size = fcntl.fcntl(writer, fcntl.F_GETPIPE_SZ)
     os.write(writer, b"." * (size - 1) + b"\n")
@@ -64,7 +64,7 @@ def test_daemon_runs_with_a_blocked_log_pipe_and_reports_lost_lines(box: Box) ->
     assert process.poll() is None
     os.set_blocking(reader, False)
     os.read(reader, size)
-    (box.folder / "bad.yaml").write_text("half a fi: [")  # something to speak of
+    (box.folder / "bad.yaml").write_text("half a fi: [")  # causes a log line
     lines: list[bytes] = []
 
     def spoken() -> list[bytes]:

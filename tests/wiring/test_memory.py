@@ -32,7 +32,7 @@ async def test_failed_store_identity_write_is_reported_and_retried(tmp_path: Pat
 
 
 async def test_blocked_executor_threads_do_not_delay_store_identity_writes(tmp_path: Path) -> None:
-    """Where names are not resolved, those who ask hang for many seconds each, and all of the loop's own threads ask."""
+    """During a DNS outage, slow lookups can occupy every thread of the default executor."""
     over, loop = threading.Event(), asyncio.get_running_loop()
     hanging = [loop.run_in_executor(None, over.wait, 30) for _ in range(100)]
     try:

@@ -1,7 +1,7 @@
-"""Orchestrator, edge agent and node agents, all of them the real ones, on a fake store, kernels and BIRDs.
+"""The real orchestrator, edge agent and node agents, with a fake store, fake kernels and fake BIRDs.
 
-What the network does is played here: a gateway with power has its session, answers probes, and the edge's signal table
-has what its BIRD announces.
+The network is simulated: a powered gateway has a session and answers probes, and its announcements appear in the edge's
+signal table.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ DEVICES = {"gw-a": "bgplb-g0", "gw-b": "bgplb-g1"}
 
 
 class Network:
-    """Everything, and the power of each gateway."""
+    """All daemons, and the power state of each gateway."""
 
     def __init__(self, folder: Path) -> None:
         self.folder, self.clock = folder, RealClock()
@@ -53,7 +53,7 @@ class Network:
         self._clients: list[FakeStore] = []
 
     def client(self) -> FakeStore:
-        """A way to the store, that `store_reachable` shuts."""
+        """A store client that `store_reachable` can disconnect."""
         self._clients.append(self.server.client())
         return self._clients[-1]
 
@@ -76,7 +76,7 @@ class Network:
         )  # fmt: skip
 
     async def power_on(self, name: str) -> None:
-        """Kernel and tmpfs are empty, the disk is as it was."""
+        """Boot a gateway with an empty kernel and tmpfs, and its previous disk."""
         node = self.nodes[name] = NodeWorld(self.folder / name, name=name)
         node.make_link = lambda agent: self._link(agent, "node", name)
         stack = self._powered[name] = AsyncExitStack()
@@ -193,7 +193,7 @@ def answered(network: Network, key: str) -> bool:
 
 
 async def drained(network: Network) -> None:
-    """Ask until it is granted: a gateway that has just come may be ready, and not yet, and ready again."""
+    """Retry the drain until it is granted, because a new gateway's readiness may flap."""
     for attempt in range(20):
         key = KEYS.request(f"r{attempt}")
         request = Request(f"r{attempt}", "drain", "web", reason="maintenance", at_ms=1)

@@ -141,7 +141,7 @@ async def test_follower_replaces_a_dead_leader_and_fails_the_pool_over(orchestra
 async def test_a_leader_whose_loop_hangs_loses_its_lease_although_its_timers_run(
     orchestrators: Orchestrators, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It beats and would renew for ever; but who decides nothing must not keep others from deciding."""
+    """Its heartbeats and renewals could continue forever, which would keep other replicas from leading."""
     owner = await active(orchestrators, "orch-1", "orch-2")
     first = orchestrators.leader()
     assert first is not None
@@ -160,7 +160,7 @@ async def test_a_leader_whose_loop_hangs_loses_its_lease_although_its_timers_run
 async def test_orchestrator_survives_refused_store_writes(
     orchestrators: Orchestrators, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No space, no permission: it says so, shows what it knew, and goes on by itself once it may."""
+    """On a quota or permission error it reports the cause, serves its last state, and recovers by itself."""
     owner = await active(orchestrators, "orch-1")
     refusing = True
     whole = FakeStore.put
@@ -194,7 +194,7 @@ async def test_orchestrator_survives_refused_store_writes(
 
 
 async def test_orchestrator_keeps_reporting_a_rejected_store(orchestrators: Orchestrators) -> None:
-    """Not only for the time of a lease: who accepts the store has to see what it obeyed."""
+    """The report must outlast the lease, because the operator needs it in order to accept the store."""
     await active(orchestrators, "orch-1")
     server, key = orchestrators.world.server, KEYS.agent("orchestrator", "orch-1")
     server.commit([Put(KEYS.meta, encode(Meta("another")))])

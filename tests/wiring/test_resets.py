@@ -34,7 +34,7 @@ class ResettingPeer:
         self.callers = 0
 
     def serve(self, *acts: Callable[[socket.socket], None]) -> None:
-        """One act for each caller, in a thread."""
+        """Run one scripted action per connection, in a thread."""
 
         def work() -> None:
             for act in acts:

@@ -33,7 +33,7 @@ def guarded(folder: Path, version: str, login: Login) -> Iterator[SecuredEtcd]:
     ids=lambda way: f"{way[0]} etcd, {way[1]}",
 )
 def auth_enabled(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredEtcd]:
-    """Access control is on; tests write below names of their own and leave users and roles as they are."""
+    """A shared etcd with access control. Tests use unique key names and do not change users or roles."""
     version, login = request.param
     for made in guarded(tmp_path_factory.mktemp("guarded"), version, cast(Login, login)):
         made.bootstrap(*PRINCIPAL_FLAGS, "--enable")
@@ -42,14 +42,14 @@ def auth_enabled(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
 
 @pytest.fixture(params=VARIANTS[:2], ids=lambda way: way[1])
 def unguarded(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[SecuredEtcd]:
-    """A store of one test's own, without users."""
+    """A private etcd without users."""
     version, login = request.param
     yield from guarded(tmp_path, version, cast(Login, login))
 
 
 @pytest.fixture
 async def client(auth_enabled: SecuredEtcd) -> AsyncIterator[Client]:
-    """Stores by user, closed at the end."""
+    """A function that returns a user's store client. The clients are closed after the test."""
     stores: list[EtcdStore] = []
 
     def make(user: str) -> EtcdStore:

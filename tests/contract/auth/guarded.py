@@ -29,13 +29,13 @@ USERS = ("root", "bgplb-orchestrator-orch-1", "bgplb-orchestrator-orch-2", "bgpl
 
 @dataclass
 class SecuredEtcd:
-    """One member, its authority, and a folder with what each user logs in with."""
+    """A single etcd member, its CA, and a folder with each user's credentials."""
 
     folder: Path
     login: Login
     program: str | Path = "etcd"
     inside: tuple[str, ...] = ()
-    """What enters the machine that etcd and the commands run on, if it is not this one."""
+    """The command prefix that enters the namespaces of etcd and the commands, if they have their own."""
     host: str = "127.0.0.1"
     more_flags: tuple[str, ...] = ()
     passwords: dict[str, str] = field(default_factory=dict)
@@ -74,19 +74,19 @@ class SecuredEtcd:
         leaf.private_key_pem.write_to_path(key)
 
     def authority_key(self) -> Path:
-        """The key that signs users."""
+        """The CA key that signs user certificates."""
         path = self.folder / "ca.key"
         path.touch(mode=0o600)
         self._authority.private_key_pem.write_to_path(path)
         return path
 
     def distrust(self) -> None:
-        """From its next start etcd takes only certificates that are made after this."""
+        """Make etcd reject all existing certificates from its next start."""
         self._authority = trustme.CA()
         (self.folder / "clients.pem").write_bytes(self._authority.cert_pem.bytes())
 
     def issue_certificate(self, user: str, not_after: datetime | None = None) -> None:
-        """Another certificate for this user, in the place of the one before."""
+        """Replace this user's certificate with a new one."""
         begin = not_after - timedelta(days=1) if not_after else None
         leaf = self._authority.issue_cert("client.example", common_name=user, not_before=begin, not_after=not_after)
         self._keep(leaf, user)
@@ -105,11 +105,11 @@ class SecuredEtcd:
         return path
 
     def store(self, user: str) -> EtcdStore:
-        """The store as this user has it; call it in a running loop."""
+        """A store client that logs in as this user. Needs a running event loop."""
         return open_store(section_of(self.section(user)), BootClock())
 
     def bgplb(self, *arguments: str, config: Path | None = None) -> subprocess.CompletedProcess[str]:
-        """Run a command to its end."""
+        """Run a `bgplb` command and wait for it to exit."""
         more = ["--config", str(config)] if config is not None else []
         return subprocess.run(
             [*self.inside, *BGPLB, *arguments, *more],
@@ -132,5 +132,5 @@ class SecuredEtcd:
 
 
 def section_of(fields: dict[str, object]) -> Etcd:
-    """The section as a daemon has it after it has read its file."""
+    """The `etcd` section as a daemon parses it."""
     return Etcd.model_validate(fields)

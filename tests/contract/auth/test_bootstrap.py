@@ -107,7 +107,7 @@ def test_bootstrap_auth_rejects_bad_input_before_changing_etcd(unguarded: Secure
 
 
 def test_agent_role_ranges_cover_no_key_of_a_similarly_named_agent() -> None:
-    """By arithmetic, for names that begin alike: no range of one agent meets a key of the other."""
+    """The key ranges of agents whose names share a prefix are compared directly."""
 
     def meets(key: str, range_: Range) -> bool:
         return range_.key <= key < range_.end if range_.end else key == range_.key
@@ -124,7 +124,7 @@ def test_agent_role_ranges_cover_no_key_of_a_similarly_named_agent() -> None:
 
 
 async def test_only_etcd_3_4_writes_plaintext_passwords_to_disk(auth_enabled: SecuredEtcd) -> None:
-    """In its log, where they pass on their way to be hashed; what it keeps for good are hashes."""
+    """Passwords pass through etcd's write-ahead log before they are hashed. The database has only hashes."""
     files = [(path.parent.name, path.read_bytes()) for path in auth_enabled.cluster.folder.rglob("*") if path.is_file()]
     assert {"snap", "wal"} <= {folder for folder, _ in files}
     found = {folder for folder, text in files if any(word.encode() in text for word in auth_enabled.passwords.values())}

@@ -1,4 +1,4 @@
-"""Real orchestrators, and the links of an edge's and a gateway's agent, at a store where each has its own user."""
+"""Real orchestrators and agent store sessions, each with its own etcd user."""
 
 import asyncio
 import json
@@ -42,7 +42,7 @@ class StubAgent:
 
     @property
     def progress(self) -> int:
-        """An agent that always works."""
+        """A progress counter that always advances."""
         self._turns += 1
         return self._turns
 
@@ -51,7 +51,7 @@ class StubAgent:
 
 
 class Orchestrators:
-    """Started by the command, each as its own user."""
+    """Orchestrator processes, each with its own etcd user."""
 
     def __init__(self, store: SecuredEtcd, folder: Path) -> None:
         self.store, self.folder = store, folder
@@ -83,7 +83,7 @@ class Orchestrators:
         process_.wait(10)
 
     def check(self) -> None:
-        """None has ended by itself."""
+        """Assert that no orchestrator has exited."""
         for name, running in self.running.items():
             assert running.poll() is None, (self.folder / f"{name}.log").read_text()
 
@@ -101,7 +101,7 @@ def orchestrators(auth_enabled: SecuredEtcd, tmp_path: Path) -> Iterator[Orchest
 
 @pytest.fixture
 async def root(auth_enabled: SecuredEtcd) -> AsyncIterator[EtcdStore]:
-    """The store as root has it, empty at the end."""
+    """A root client of the store, which is emptied after the test."""
     store = auth_enabled.store("root")
     yield store
     for kv in (await store.list(KEYS.prefix)).items:
@@ -110,7 +110,7 @@ async def root(auth_enabled: SecuredEtcd) -> AsyncIterator[EtcdStore]:
 
 
 async def until(condition: Callable[[], Any], orchestrators: Orchestrators, *tasks: asyncio.Task[None]) -> None:
-    """Wait for it; raises what ended a link, and fails when an orchestrator ended."""
+    """Wait for a condition. Fails if a store session or an orchestrator ends meanwhile."""
     async with asyncio.timeout(LIMIT_S):
         while not await condition():
             orchestrators.check()
@@ -123,7 +123,7 @@ async def until(condition: Callable[[], Any], orchestrators: Orchestrators, *tas
 def start_session(
     shut: SecuredEtcd, role: str, name: str, folder: Path
 ) -> tuple[StubAgent, asyncio.Task[None], EtcdStore]:
-    """A link as the agent's own wiring makes it."""
+    """Start a store session, wired as in a real agent."""
     section, state_dir = shut.section(f"bgplb-{role}-{name}"), folder / f"state-{role}"
     state_dir.mkdir()
     fields: dict[str, object] = {"name": name, "etcd": section, "state_dir": str(state_dir)}
@@ -200,7 +200,7 @@ async def test_daemons_work_with_only_their_own_etcd_roles(
 
 
 async def test_running_daemon_survives_enabling_etcd_authentication(unguarded: SecuredEtcd, tmp_path: Path) -> None:
-    """Its configuration has the log-in already; while the store wants none, none is made."""
+    """Its configuration already has credentials, which it does not use until etcd requires them."""
     folder = tmp_path / "daemons"
     folder.mkdir()
     running = Orchestrators(unguarded, folder)

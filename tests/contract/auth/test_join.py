@@ -102,7 +102,7 @@ def server_files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Pat
 
 
 class ManualClock(BootClock):
-    """Stands still, so that rate windows and deadlines end only when the test says so."""
+    """A clock that only the test advances, which controls when rate windows and deadlines end."""
 
     time_s = 0.0
 

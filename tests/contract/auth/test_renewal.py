@@ -24,12 +24,12 @@ BCRYPT_COST = 13
 """Each step up doubles the work; etcd's own choice is 10."""
 LIMIT_S = 40.0
 ATTEMPT_S = 0.2
-"""What one try at a member may take here: less than such a hash takes on any machine."""
+"""The timeout of one attempt, which is shorter than such a hash takes on any host."""
 
 
 @pytest.fixture
 async def store(unguarded: SecuredEtcd) -> AsyncIterator[EtcdStore]:
-    """The store as orch-1 has it, with access control on."""
+    """A store client for orch-1, with access control enabled."""
     unguarded.bootstrap(*PRINCIPAL_FLAGS, "--enable")
     made = unguarded.store(USER)
     yield made
@@ -51,7 +51,7 @@ async def until_it_works(store: EtcdStore) -> None:
 
 
 def new_password(guarded: SecuredEtcd) -> None:
-    """Think of one, for etcd and for the file."""
+    """Set a new password in etcd and in the password file."""
     guarded.passwords[USER] = secrets.token_hex(16)
 
 
@@ -72,7 +72,7 @@ def invalidate_credentials(guarded: SecuredEtcd) -> None:
 
 
 def renew(guarded: SecuredEtcd) -> None:
-    """Put the new one where the configuration says."""
+    """Write the new credentials to the configured path."""
     if guarded.login == "certificate":
         guarded.issue_certificate(USER)
     else:
@@ -96,7 +96,7 @@ async def test_renewed_credentials_are_used_without_a_restart(unguarded: Secured
 
 
 async def test_login_succeeds_when_etcd_hashes_passwords_slowly(tmp_path: Path) -> None:
-    """A hash that takes longer than one try may. Many calls at once are one log-in, or none would ever end."""
+    """Hashing outlasts one attempt's timeout. Concurrent calls must share one login, or none would finish."""
     need_etcd()
     slow = SecuredEtcd(tmp_path, "password", more_flags=(f"--bcrypt-cost={BCRYPT_COST}",))
     slow.cluster.start_all()
@@ -117,7 +117,7 @@ async def test_login_succeeds_when_etcd_hashes_passwords_slowly(tmp_path: Path) 
 
 
 async def test_daemon_survives_credential_renewal(unguarded: SecuredEtcd, tmp_path: Path) -> None:
-    """Its registration may end with its lease meanwhile; afterwards it is there again, of the same process."""
+    """Its registration may expire meanwhile, but the same process registers again."""
     unguarded.bootstrap(*PRINCIPAL_FLAGS, "--enable")
     folder = tmp_path / "daemons"
     folder.mkdir()

@@ -1,4 +1,4 @@
-"""What each role may do in a real etcd, and what not; and what etcd's roles do not cover."""
+"""The permissions of each role in a real etcd, and what etcd's roles cannot restrict."""
 
 import asyncio
 from contextlib import aclosing
@@ -81,7 +81,7 @@ async def test_agent_role_permits_registering_reporting_and_watching(
         await leader.put(f"{orders}base", b"{}")
         async with asyncio.timeout(10):
             while not (changes := await anext(stream)):
-                pass  # a sign of life
+                pass  # a progress notification
     assert [change.key for change in changes] == [f"{orders}base"]
     await store.revoke(lease)
     assert await store.get(own) is None
@@ -106,7 +106,7 @@ async def test_agent_role_reads_only_its_own_desired_state(client: Client, prefi
 
 
 async def test_agent_role_cannot_probe_foreign_keys_with_txn_guards(client: Client) -> None:
-    """A guard is a read: whether another's key exists can't be found out by a transaction that does nothing."""
+    """A guard counts as a read, so an empty transaction cannot reveal whether another agent's key exists."""
     with pytest.raises(Refused, match="permission denied"):
         await client(EDGE).txn([CreatedAt(KEYS.leader, 0)], [])
 
@@ -125,8 +125,10 @@ async def test_lease_can_be_revoked_only_by_a_user_who_may_write_its_keys(client
 
 
 async def test_etcd_roles_do_not_protect_leases_from_other_users(client: Client) -> None:
-    """Leases have no owner. etcd 3.4 lets everybody renew any lease whose number he knows, and hang a key of his own
-    on it by a transaction; newer ones look at the lease's keys. A lease without keys anybody may end, in all of them.
+    """Leases have no owner.
+
+    In etcd 3.4, any user who knows a lease's ID can renew it, and attach a key to it in a transaction. Newer versions
+    check the lease's keys. In all versions, any user can revoke a lease without keys.
     """
     edge, node = client(EDGE), client(NODE)
     lease, own = (await node.grant(10)).lease_id, KEYS.heartbeat("edge", "edge-1")
@@ -137,7 +139,7 @@ async def test_etcd_roles_do_not_protect_leases_from_other_users(client: Client)
         assert await edge.keepalive(lease) > 0
         assert (await edge.txn([], [Put(own, b"{}", lease)])).succeeded
         with pytest.raises(Refused, match="permission denied"):
-            await node.revoke(lease)  # a stranger's key hangs on it now: it has to expire
+            await node.revoke(lease)  # another user's key is attached now, so it has to expire
         await edge.delete(own)
     else:
         with pytest.raises(Refused, match="permission denied"):

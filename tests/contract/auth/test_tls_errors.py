@@ -61,7 +61,7 @@ def test_plain_http_to_a_tls_etcd_is_explained(store: SecuredEtcd, tmp_path: Pat
 
 
 async def test_plaintext_etcd_gets_no_tls_diagnosis() -> None:
-    """Then it is something else that keeps it from answering, such as a lost majority."""
+    """The failure then has another cause, such as a lost quorum."""
     cluster = EtcdCluster(1)
     try:
         cluster.start_all()

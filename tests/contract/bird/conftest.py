@@ -62,7 +62,7 @@ async def gateway(request: pytest.FixtureRequest) -> AsyncIterator[Gateway]:
 
 @pytest.fixture
 async def bird(gateway: Gateway) -> AsyncIterator[Bird]:
-    """Typed commands to the gateway, with a deadline that a busy machine keeps."""
+    """A typed client of the gateway's BIRD, with a timeout long enough for a busy host."""
     client = BirdClient(gateway.socket_path, timeout_s=10)
     yield Bird(client)
     await client.close()

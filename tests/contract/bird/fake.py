@@ -63,11 +63,11 @@ class FakeBird:
             self._server = None
 
     def freeze(self) -> None:
-        """Answer nothing any more; connections are still taken."""
+        """Stop replying, but keep accepting connections."""
         self._running.clear()
 
     def thaw(self) -> None:
-        """Go on, with what was asked meanwhile."""
+        """Resume, and answer the commands received meanwhile."""
         self._running.set()
 
     def exported(self) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""One gateway's BIRD, real or fake, behind the same handle."""
+"""A common interface to a gateway's BIRD, real or fake."""
 
 import asyncio
 import re
@@ -31,7 +31,7 @@ class Gateway(Protocol):
     announce_file: Path
 
     async def start(self) -> None:
-        """Start it, its configuration being there already."""
+        """Start BIRD with its existing configuration."""
 
     async def kill(self) -> None:
         """SIGKILL."""
@@ -43,7 +43,7 @@ class Gateway(Protocol):
         """SIGCONT."""
 
     async def seen_by_neighbour(self) -> frozenset[Network]:
-        """What the edge has from this gateway now."""
+        """The routes that the edge currently has from this gateway."""
         ...
 
 

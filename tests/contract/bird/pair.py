@@ -37,7 +37,7 @@ _numbers = itertools.count()
 
 
 def missing() -> str | None:
-    """What this machine lacks to run a pair, by name; None when nothing."""
+    """The missing prerequisite for running a pair, or None."""
     if os.geteuid() != 0:
         return "needs root"
     lacking = [program for program in ("bird", "ip") if shutil.which(program) is None]
@@ -45,7 +45,7 @@ def missing() -> str | None:
 
 
 def gateway_config(interface: str, announce_file: Path, local_include: Path | None = None) -> GatewayConfig:
-    """The gateway of these tests."""
+    """The gateway's BIRD configuration for these tests."""
     return GatewayConfig(
         router_id=IPv4Address("10.77.0.1"),
         asn=64513,

@@ -56,7 +56,7 @@ class FabricNetwork:
             self.ip(name, "link", "set", "fab0", "up")
 
     def write(self, name: str) -> None:
-        """A gateway's whole configuration, whose edge is not there."""
+        """Write a gateway's configuration. Its edge does not exist."""
         number = int(HOSTS[name], 16)
         local, far = ip_address(f"2001:db8:f0::{HOSTS[name]}"), ip_address(ROUTER)
         own = ip_network(f"fcbb:bb00:e{HOSTS[name]}::/48")

@@ -1,4 +1,4 @@
-"""One suite for BIRD and for its fake: what we ask of a gateway's BIRD."""
+"""The contract of a gateway's BIRD, tested against both the real one and the fake."""
 
 import asyncio
 from collections import Counter
@@ -62,7 +62,7 @@ async def test_announce_and_withdraw_reach_the_neighbour(gateway: Gateway, appli
 
 
 async def test_announcement_change_survives_a_bird_reconfigure(gateway: Gateway, applier: Applier, bird: Bird) -> None:
-    """Neither a withdrawal nor an announcement by the fast way is undone by somebody's `configure`."""
+    """An external `configure` undoes neither a withdrawal nor an announcement made through the fast path."""
     for announced in (True, False, True):
         applied = await applier.announce(web(announced))
         await bird.configure_soft()
@@ -75,7 +75,7 @@ async def test_announcement_change_survives_a_bird_reconfigure(gateway: Gateway,
 
 
 async def test_bird_disable_command_is_undone_by_configure(gateway: Gateway, applier: Applier, bird: Bird) -> None:
-    """The habit of BIRD that makes the file the truth; if it changes, the fast way can become simpler."""
+    """This behaviour makes the file the source of truth. If it changes, the fast path can be simplified."""
     await applier.announce(web(True))
     await bird.disable("bgplb_pool_web_1")
     await until_seen(gateway, {POOL_6}, {POOL_4})
@@ -112,7 +112,7 @@ async def test_applier_detects_a_bird_restart_or_foreign_reconfigure(
 
     assert not await applier.is_unchanged(), "nothing was read back yet"
     await at_rest()
-    await asyncio.sleep(0.05)  # BIRD's stamps are of milliseconds: two in one are alike
+    await asyncio.sleep(0.05)  # BIRD's timestamps have millisecond resolution
     await bird.configure_soft()
     async with asyncio.timeout(10):
         while await applier.is_unchanged():
@@ -141,7 +141,7 @@ async def test_enable_sessions_returns_those_it_enabled_and_tolerates_a_dead_bir
 async def test_bird_reload_work_is_linear_in_the_number_of_pools(
     short_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Once it named all of them for each of them: with a thousand pools that was seconds of work."""
+    """Quadratic work would take seconds with a thousand pools."""
     gateway = FakeGateway(short_folder)
     await gateway.start()
     client = BirdClient(gateway.socket_path, timeout_s=10)
@@ -253,7 +253,7 @@ async def test_rejected_bird_config_leaves_the_last_good_one(gateway: Gateway, a
 async def test_pool_is_withdrawn_from_bgp_even_if_birds_config_is_broken(
     gateway: Gateway, applier: Applier, bird: Bird
 ) -> None:
-    """Somebody broke another file that BIRD includes; a pool must leave all the same, and stay away."""
+    """Another file that BIRD includes is broken. The pool must still be withdrawn, and stay withdrawn."""
     await applier.announce(web(True, pool_b(True)))
     good = gateway.config_file.read_text()
     gateway.config_file.write_text(good + "\nprotocol nonsense {}\n")
@@ -297,7 +297,7 @@ async def test_bird_enable_and_disable_report_what_changed(applier: Applier, bir
     with pytest.raises(BirdRefused) as caught:
         await bird.enable("bgplb_pool_nobody", "bgplb_pool_web_1")
     assert caught.value.code == Code.NO_PROTOCOL_MATCHES
-    # the later ones were given all the same
+    # the later commands were still sent
     assert await bird.enable("bgplb_pool_web_1") == (False,)
 
 
@@ -338,7 +338,7 @@ async def test_a_frozen_bird_is_a_timeout_within_the_deadline_and_the_client_rec
     with pytest.raises(BirdTimeout, match=f"{DEADLINE_S} s") as caught:
         await asyncio.wait_for(client.command('disable "bgplb_probe"'), 10)
     assert caught.value.sent
-    # a new connection is taken by the kernel, and never greeted
+    # the kernel accepts the connection, but no greeting follows
     with pytest.raises(BirdTimeout) as caught:
         await client.command("show status")
     assert not caught.value.sent
@@ -381,7 +381,7 @@ async def test_a_killed_bird_in_mid_command_is_unreachable_and_indeterminate(gat
 
 
 async def test_bird_process_identity_changes_only_on_restart(gateway: Gateway) -> None:
-    """Not by its clocks: what it tells of them differs between two answers now and then."""
+    """BIRD's timestamps cannot identify it, because they sometimes differ between two replies."""
     first = Bird(BirdClient(gateway.socket_path))
     processes = {(await first.status()).process for _ in range(20)}
     second = Bird(BirdClient(gateway.socket_path))

@@ -1,4 +1,4 @@
-"""What only two real BIRDs and a kernel can show."""
+"""Behaviour that needs two real BIRDs and a real kernel."""
 
 import asyncio
 import json
@@ -296,11 +296,11 @@ async def test_bgp_session_survives_a_bird_include_change_but_resets_on_a_hold_t
 
 
 async def test_bgp_session_ends_with_its_leased_address_and_returns_with_it(pair: Pair, real: RealGateway) -> None:
-    """Nobody renews it: kernel and BIRDs end the session by themselves. Lent again, it is back."""
+    """Without renewal the address expires, which ends the session. A new lease restores it."""
     netlink = Netlink(pair.netns("gw"))
     end = Address(pair.interface("gw"), "10.77.0.1/31")
     try:
-        await netlink.lease_address(end, None)  # as each start of an agent that holds does
+        await netlink.lease_address(end, None)  # as an agent in hold mode does at each start
         await netlink.lease_address(end, 3)
         await asyncio.sleep(1.0)
         assert "10.78.0.1" in signals(pair), "as long as it is lent, nothing changes"
@@ -316,7 +316,7 @@ async def test_bgp_session_ends_with_its_leased_address_and_returns_with_it(pair
 async def test_session_that_bird_disabled_after_a_bind_error_is_enabled_again(
     pair: Pair, real: RealGateway, applier: Applier
 ) -> None:
-    """It can't bind as its address is given: another's socket is in the way here, elsewhere the kernel is not ready."""
+    """Here another socket causes the bind error. In production, the kernel's new address may not be ready yet."""
     netlink, bird = Netlink(pair.netns("gw")), Bird(BirdClient(pair.socket_path("gw"), timeout_s=10))
     end = Address(pair.interface("gw"), "10.77.0.1/31")
 
@@ -335,7 +335,7 @@ async def test_session_that_bird_disabled_after_a_bind_error_is_enabled_again(
         with in_the_way:
             await netlink.lease_address(end, None)
             await until_state("down")
-        await asyncio.sleep(2.5)  # longer than it waits before it tries again to connect, or after an error
+        await asyncio.sleep(2.5)  # longer than BIRD's connect retry and error wait times
         await until_state("down")
         assert await applier.enable_sessions("edge-1") == ("edge-1",)
         await until_seen(real, set(PROBES))

@@ -24,7 +24,7 @@ _numbers = itertools.count()
 
 
 def need(*programs: Program) -> None:
-    """Skip by name when we aren't root or a program is missing."""
+    """Skip the test unless it runs as root and the programs are installed."""
     if os.geteuid() != 0:
         pytest.skip("needs root")
     for program in programs:
@@ -62,7 +62,7 @@ def inside(namespace: str, *command: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.fixture
 def make_namespace() -> Iterator[Callable[[], str]]:
-    """A function that makes empty namespaces; all go at the end, and with them what runs on their interfaces."""
+    """A factory for empty namespaces. Teardown removes them and the processes that serve their interfaces."""
     need("ip")
     made: list[str] = []
 
@@ -99,7 +99,7 @@ def key_file(tmp_path: Path) -> Path:
 
 
 async def eventually(condition: Callable[[], object], what: str, within_s: float = 30.0) -> None:
-    """Wait for a condition; raises when it does not come."""
+    """Wait for a condition, and raise on timeout."""
     try:
         async with asyncio.timeout(within_s):
             while not condition():
@@ -122,7 +122,7 @@ def announce_address(namespace: str, interface: str, address: str) -> None:
 
 
 async def converge(kernel: LinuxKernel | FakeKernel, desired: KernelState, tables: Iterable[int]) -> tuple[Op, ...]:
-    """Make the kernel as desired; the operations that it took, none when it was so already. Raises KernelError."""
+    """Apply the desired state, and return the operations that were needed. Raises KernelError."""
     ops = diff(await kernel.read(tables, desired.sysctls), desired)
     await kernel.apply(ops)
     return ops

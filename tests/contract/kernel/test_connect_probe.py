@@ -1,4 +1,4 @@
-"""New connections through a real tunnel: answered from behind the gateway, and not by a firewall that refuses them."""
+"""The TCP probe through a real tunnel passes if the responder answers, and fails if a firewall rejects it."""
 
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -22,7 +22,7 @@ table inet firewall {{
   }}
 }}
 """
-"""As many write it by hand, and as `ufw enable` makes it."""
+"""A typical manually written firewall, equivalent to what `ufw enable` installs."""
 
 
 @pytest.fixture

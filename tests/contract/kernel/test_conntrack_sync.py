@@ -71,7 +71,7 @@ async def test_conntrack_sync_replicates_the_edge_mark(gateways: Gateways) -> No
 
 
 async def test_connections_break_on_a_move_without_conntrack_sync(gateways: Gateways) -> None:
-    """Else the test above would show nothing."""
+    """This is the negative control for the test above."""
     _, other = gateways.names
     (gateways.folders[other] / CONFIG_FILE).unlink()
     await eventually(lambda: not (gateways.folders[other] / STATUS_FILE).exists(), "it ended")
@@ -121,7 +121,7 @@ async def test_stalled_conntrack_sync_process_catches_up(gateways: Gateways) -> 
 async def test_gateway_returning_with_a_stale_conntrack_table_breaks_no_connection(
     gateways: Gateways, how: str
 ) -> None:
-    """Clients have used their ports again meanwhile, by the other gateway: it alone knows how they are translated."""
+    """Clients have reused their ports through the other gateway, which alone has the current NAT mappings."""
     one, other = gateways.names
     process = gateways.process(one)
     await gateways.run_workload(20, lambda: None)

@@ -1,4 +1,4 @@
-"""Packets that nothing on a gateway serves, on real kernels: they end there, and do not go round through the tunnel."""
+"""A gateway drops packets that nothing serves, instead of looping them through the tunnel."""
 
 import json
 import socket
@@ -25,7 +25,7 @@ USED = {4: "192.0.2.10", 6: "2001:db8:2::10"}
 UNUSED = {4: "192.0.2.20", 6: "2001:db8:2::20"}
 SERVED_PORT, CLOSED_PORT = 7, 8
 MANY = 20
-"""Fewer than a packet makes of a TTL of 64, and far more than one."""
+"""Far more than one, but fewer than a looping packet with a TTL of 64 produces."""
 
 SERVICES = f"""
 table inet service {{
@@ -62,7 +62,7 @@ class LoopTopology:
         await converge(self.kernel, wanted or self.wanted, [254, 10077, 10141])
 
     def tunnel_packets(self) -> int:
-        """Packets for the pool, since the last question."""
+        """The number of packets for the pool since the last call."""
         listing = json.loads(inside(self.gateway, "nft", "-j", "list", "chain", "inet", "service", "count").stdout)
         rules = [item["rule"]["expr"] for item in listing["nftables"] if "rule" in item]
         before, self.counted = (
@@ -72,7 +72,7 @@ class LoopTopology:
         return self.counted - before
 
     def ask(self, address: str, port: int, where: str) -> bool:
-        """Send one packet from there; whether the pod got it."""
+        """Send one packet, and return whether the pod received it."""
         version = 6 if ":" in address else 4
         family = socket.AF_INET6 if version == 6 else socket.AF_INET
         with in_namespace(self.gateway):
@@ -134,7 +134,7 @@ async def topology(make_namespace: Callable[[], str]) -> AsyncIterator[LoopTopol
     wanted = node_state.kernel_state(config, state, ProbeNamespace(host_device="lo"), False)
     kernel = LinuxKernel.of(gateway)
     made = LoopTopology(names["client"], gateway, kernel, replace(wanted, links=frozenset(), addresses=frozenset()))
-    for address in USED.values():  # the neighbours have to find each other first
+    for address in USED.values():  # neighbour resolution comes first
         await eventually(partial(made.ask, address, SERVED_PORT, made.client), f"the service at {address}")
     made.tunnel_packets()
     yield made
@@ -158,13 +158,13 @@ async def test_unserved_packet_does_not_loop_through_the_tunnel(topology: LoopTo
 async def test_gateways_local_processes_can_reach_a_service_at_its_pool_address(
     topology: LoopTopology, version: int
 ) -> None:
-    """Theirs is translated after it was routed: a route in the main table would refuse it before that."""
+    """Local packets are routed before NAT, so a route in the main table would reject them too early."""
     await topology.make()
     assert topology.ask(USED[version], SERVED_PORT, topology.gateway)
 
 
 async def test_routed_service_without_nat_is_reachable(topology: LoopTopology) -> None:
-    """By any route but a default one, also one that is wider than the pool's prefix."""
+    """Any route but a default route counts, even one that is wider than the pool's prefix."""
     await topology.make()
     ip("-n", topology.gateway, "link", "add", "lan0", "type", "veth", "peer", "name", "lan1")
     ip("-n", topology.gateway, "link", "set", "lan0", "up")

@@ -1,4 +1,4 @@
-"""Route events against the real kernel: what it says, what it does not say, and overruns."""
+"""Route events on the real kernel: which changes it reports, and buffer overruns."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Rules of an older set-up that would send a gateway's requests astray: found by the real nft, and left alone."""
+"""Foreign rules that would misroute a gateway's traffic are detected with the real nft, and left unchanged."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""What bgplb takes for itself is checked against a real kernel's addresses, routes, sockets and tables."""
+"""The resources that bgplb claims are checked against a real kernel's addresses, routes, sockets and tables."""
 
 import socket
 from contextlib import ExitStack

@@ -1,4 +1,4 @@
-"""A service by IPVS on the gateway, behind a pool's address: its answers find the tunnel by the source rule."""
+"""Replies of an IPVS service on a pool address reach the tunnel through the source rule."""
 
 import asyncio
 import shutil
@@ -25,7 +25,7 @@ FAMILY = {4: socket.AF_INET, 6: socket.AF_INET6}
 
 @dataclass
 class UdpClient:
-    """A client behind the edge that hears only what comes through the tunnel, and a pod that echoes."""
+    """A client behind the edge that receives only through the tunnel, and an echo server in a pod."""
 
     client: socket.socket
     pod: socket.socket

@@ -1,4 +1,4 @@
-"""One suite for the kernel port: the fake and the real kernel answer alike."""
+"""The contract of the kernel adapter, tested against both the fake and the real kernel."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, replace

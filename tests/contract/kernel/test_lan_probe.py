@@ -18,7 +18,7 @@ NEAR, OTHER, ABSENT = "10.10.0.2", "fd10::2", "10.10.0.9"
 
 @pytest.fixture
 async def lan(make_namespace: Callable[[], str]) -> AsyncIterator[tuple[str, str]]:
-    """Two machines on one wire: ours and the one that answers."""
+    """Two hosts on one link: the prober and its target."""
     here, there = make_namespace(), make_namespace()
     ip("-n", here, "link", "add", "lan0", "type", "veth", "peer", "name", "lan0", "netns", there)
     for namespace, last in ((here, 1), (there, 2)):
@@ -59,13 +59,13 @@ async def test_lan_probe_tracks_which_targets_answer(lan: tuple[str, str]) -> No
 
 
 def silence(namespace: str) -> None:
-    """From now on nothing that comes in by lan0 is heard, and no carrier drops."""
+    """Drop everything that arrives on lan0, while the carrier stays up."""
     text = "table netdev t {\n chain c {\n type filter hook ingress device lan0 priority 0;\n drop\n }\n}\n"
     subprocess.run(["ip", "netns", "exec", namespace, "nft", "-f", "-"], input=text, text=True, check=True)
 
 
 async def test_lan_probe_reports_a_silent_lan_after_three_rounds(lan: tuple[str, str]) -> None:
-    """Packets that vanish while every carrier is up: one that was lost, or two, say nothing."""
+    """Packets are lost while the carrier is up. One or two losses are not a failure."""
     here, there = lan
     clock = BootClock()
     reach = LanProbe(clock, device="lan0", namespace=here)
@@ -79,7 +79,7 @@ async def test_lan_probe_reports_a_silent_lan_after_three_rounds(lan: tuple[str,
 
 
 async def test_lan_probe_reports_one_silent_target_while_others_answer(lan: tuple[str, str]) -> None:
-    """Every round is answered by somebody then, before its answer is due."""
+    """In that case, every round gets some reply before its deadline."""
     here, there = lan
     reach = LanProbe(BootClock(), device="lan0", namespace=here)
     reach.set_targets([NEAR, OTHER], 20)

@@ -1,4 +1,4 @@
-"""Addresses that are lent: the kernel takes them away by itself, and leaves alone what does not hang on them."""
+"""The kernel removes a leased address when it expires, and keeps the objects that do not depend on it."""
 
 import asyncio
 import json
@@ -22,7 +22,7 @@ PERMANENT = Address("tunnel0", "10.77.0.254/32")
 
 @dataclass
 class Machine:
-    """A namespace with an interface, an address that stays on it, and a table of answers."""
+    """A namespace with an interface, a permanent address, and a routing table for replies."""
 
     namespace: str
     netlink: Netlink
@@ -69,7 +69,7 @@ async def test_kernel_removes_only_the_leased_address_on_expiry(machine: Machine
 @pytest.mark.root
 @pytest.mark.benchmark
 async def test_leased_address_expires_within_the_safety_margin(machine: Machine) -> None:
-    """It looks for addresses that are over once a second at most, and each new one anywhere has it look."""
+    """The kernel checks for expired addresses at most once a second, and any new address triggers a check."""
     began = asyncio.get_running_loop().time()
     await machine.netlink.lease_address(LEASED, 2)
     await asyncio.sleep(1.85)

@@ -1,4 +1,4 @@
-"""A thousand routes: written in few calls, read in one, and one that fails keeps none of the others back."""
+"""A thousand routes are written in few calls and read in one, and a failed route does not block the others."""
 
 from collections.abc import AsyncIterator
 

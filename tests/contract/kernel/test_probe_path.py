@@ -1,4 +1,4 @@
-"""A packet's whole way: edge, WireGuard, gateway, translated probe address, responder, and back by the mark."""
+"""A probe's full path: edge, WireGuard, gateway, DNAT and responder, and the return by packet mark."""
 
 import asyncio
 import json
@@ -131,7 +131,7 @@ async def test_reduced_path_mtu_fails_only_the_full_size_probe(path: TunnelPath)
 async def test_probe_flow_started_before_the_gateways_nft_rules_passes_once_they_are_installed(
     path: TunnelPath,
 ) -> None:
-    """Tracked without mark and translation, and kept alive by the questions themselves: must not stay lost."""
+    """Its conntrack entry has no mark or NAT, and the probes themselves keep that entry alive."""
     await warm(path)
     await path.gateway_kernel.nft.apply(None)
     prober = Prober(path.edge_device, EDGE_SOURCE, PROBE_ADDRESS, 20, BootClock(), lambda _: None, MTU, path.edge)

@@ -1,4 +1,4 @@
-"""Being called when a socket has something to read: also after it had an error, on the event loop of the daemons."""
+"""Socket read callbacks on the daemons' event loop, including after a socket error."""
 
 import asyncio
 import errno
@@ -25,7 +25,7 @@ TIGHT_BYTES = 2048
 
 
 class AddressListener:
-    """A netlink socket that hears of addresses, and what was read from it: a length, or an error's number."""
+    """A netlink socket subscribed to address events. It records the length or errno of each read."""
 
     def __init__(self, namespace: str) -> None:
         with in_namespace(namespace):
@@ -91,7 +91,7 @@ async def test_socket_reader_calls_back_until_all_data_is_read(namespace: str, l
 
 @pytest.fixture
 def exhausted(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
-    """No descriptor is left to watch a socket with, until it is undone."""
+    """Simulate file descriptor exhaustion until it is undone."""
 
     def refuse() -> None:
         raise OSError(errno.EMFILE, "Too many open files")

@@ -44,7 +44,7 @@ def test_point_to_point_address_is_read_as_its_local_end(reader: RtnetlinkReader
 
 
 def test_address_on_an_unknown_link_is_listed_by_index(reader: RtnetlinkReader) -> None:
-    """The interface came between the two questions."""
+    """The interface was created between the two dumps."""
     index = next(number for number, link in reader.read_links().items() if link.name == "left")
     assert Address(f"#{index}", "10.9.0.1/24") in reader.read_addresses({})
 
@@ -69,7 +69,7 @@ def test_unsupported_route_types_are_skipped(reader: RtnetlinkReader, namespace:
 
 
 def test_cached_routes_follow_an_interface_rename(reader: RtnetlinkReader, namespace: str) -> None:
-    """Routes are remembered by their bytes, in which an interface is a number."""
+    """Routes are cached by their raw bytes, which contain only the interface index."""
     route(namespace, PREFIX, "dev", "left")
     assert reader.read(TABLE) == {Route(PREFIX, TABLE, "left")}
     for before, now in (("left", "other"), ("other", "left")):

@@ -89,7 +89,7 @@ async def test_removed_kernel_object_is_reported_and_restored(bench: Bench, what
 
 
 async def test_gateway_restores_its_routes_to_the_edge_after_a_main_table_flush(bench: Bench) -> None:
-    """Those of the machine itself are for others to put back. Ours must not wait for a new address until then."""
+    """bgplb does not restore the host's own routes, but its routes must not wait for those or for a new address."""
     tunnel_config = make_tunnel_config("node", "gw-a", POOLS)
     config = NodeAgentConfig.model_validate(
         {"name": "gw-a", "etcd": {"endpoints": ["http://127.0.0.1:1"]}, "lan": {"address": "10.10.0.11"}}

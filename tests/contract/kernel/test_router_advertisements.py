@@ -1,4 +1,4 @@
-"""A machine that learnt its default route from a router goes on to have it when it begins to forward IPv6."""
+"""A host keeps the default route from router advertisements when it enables IPv6 forwarding."""
 
 import socket
 import struct
@@ -64,7 +64,7 @@ async def test_enabling_ipv6_forwarding_keeps_the_ra_default_route(neighbours: N
 
 
 async def test_kernel_drops_the_ra_default_route_on_plain_ipv6_forwarding(neighbours: Neighbours) -> None:
-    """What the test above would not see if the kernel did otherwise."""
+    """This is the negative control for the test above."""
     await eventually(neighbours.advertise, "a default route from the router")
     inside(neighbours.machine, "sysctl", "-qw", f"{IPV6_FORWARDING}=1")
     assert neighbours.default_route() == ""

@@ -1,4 +1,4 @@
-"""What lets connections outlive their gateway, against the real kernel: rules as it lists them, and neighbours."""
+"""Connection survival on the real kernel: how its rules read back, and neighbour updates."""
 
 import asyncio
 import time
@@ -47,7 +47,7 @@ def test_number_of_per_packet_nft_rules_does_not_grow_with_the_number_of_pools()
 @pytest.mark.root
 @pytest.mark.parametrize("whose", RULES)
 async def test_session_nft_rules_read_back_unchanged(make_namespace: Callable[[], str], whose: str) -> None:
-    """Else they would be written again at each look."""
+    """Otherwise every reconcile pass would rewrite them."""
     need("nft")
     nft, wanted = Nft(make_namespace()), RULES[whose].ruleset()
     await nft.apply(wanted)

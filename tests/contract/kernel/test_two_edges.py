@@ -1,4 +1,4 @@
-"""A gateway of two edges on a real kernel, as its agent makes it: each answer leaves by the edge that was asked."""
+"""A gateway with two edges on a real kernel: each reply leaves through the edge that sent the request."""
 
 import socket
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -26,7 +26,7 @@ TABLES = [254, 10077, 10078, 10141]
 
 @dataclass
 class Gateway:
-    """The gateway's namespace with a wire to each edge's, named as tunnels are; the client is behind both edges."""
+    """A gateway namespace with a veth pair for each edge's tunnel. The client is behind both edges."""
 
     namespace: str
     edges: list[str]
@@ -34,7 +34,7 @@ class Gateway:
     config: NodeAgentConfig
 
     def desired(self, silent: tuple[str, ...] = ()) -> KernelState:
-        """What the agent would make but for the tunnels, which are plain wires here."""
+        """The agent's desired kernel state without the tunnels, which are veth pairs here."""
         tunnel_config = make_tunnel_config("node", "gw-a", (POOL,), edges=EDGES)
         state = NodeState(tunnel_config, {"web": node_pool(True, 1, (POOL,))})
         whole = node_state.kernel_state(self.config, state, ProbeNamespace(host_device="lo"), False, silent)
@@ -66,7 +66,7 @@ class Gateway:
 
 
 def reply_edges(service: socket.socket, clients: list[socket.socket], asking: int) -> list[int]:
-    """Edges at which the answer to a question through edge number `asking` arrives."""
+    """The edges that receive the reply to a request sent through edge number `asking`."""
     clients[asking].sendto(b"?", (SERVICE, PORT))
     data, client = service.recvfrom(64)
     service.sendto(data, client)
@@ -95,7 +95,7 @@ async def gateway(make_namespace: Callable[[], str], tmp_path: Path) -> AsyncIte
             inside(where, "sysctl", "-qw", "net.ipv4.conf.all.rp_filter=0", f"net.ipv4.conf.{name}.rp_filter=0")
         ip("-n", edge, "route", "add", POOL, "via", f"10.77.0.{2 * number + 1}")
     ip("-n", namespace, "addr", "add", f"{SERVICE}/32", "dev", "lo")
-    # Its way out to the world, without which the loose filter of the tunnels would drop every question.
+    # Without a default route, the tunnels' loose reverse path filter would drop every request.
     ip("-n", namespace, "link", "add", "under0", "type", "bridge")
     ip("-n", namespace, "link", "set", "under0", "up")
     ip("-n", namespace, "route", "add", "default", "dev", "under0")

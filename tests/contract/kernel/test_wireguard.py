@@ -77,7 +77,7 @@ async def subject(request: pytest.FixtureRequest) -> AsyncIterator[Subject]:
 
 @pytest.fixture
 async def device(subject: Subject, key_file: Path) -> str:
-    """The subject's device, made."""
+    """Create the WireGuard device under test."""
     ensure_private_key(key_file)
     await subject.wireguard.ensure_device(subject.device, key_file, 51820, 1280, ALIAS)
     return subject.device

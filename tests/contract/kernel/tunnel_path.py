@@ -96,7 +96,7 @@ class TunnelPath:
 
 @asynccontextmanager
 async def tunnel_path(make_namespace: Callable[[], str], tmp_path: Path) -> AsyncIterator[TunnelPath]:
-    """Make it; removed at the end of the block."""
+    """Build the path, and remove it when the block ends."""
     need("wireguard-go", "nft", "ip")
     edge, gateway = make_namespace(), make_namespace()
     ip("-n", edge, "link", "add", "u0", "type", "veth", "peer", "name", "u0", "netns", gateway)

@@ -19,7 +19,7 @@ class VirtualClock:
         return self._now
 
     async def sleep(self, seconds: float) -> None:
-        """Wait for the clock to be moved that far; even a zero sleep lets others run."""
+        """Wait until the clock has advanced that far. Even a zero sleep yields to the event loop."""
         if seconds <= 0:
             await asyncio.sleep(0)
             return

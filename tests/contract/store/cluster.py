@@ -1,4 +1,4 @@
-"""A real etcd of one or more members on loopback, made for a test and removed with it; members can be broken."""
+"""A temporary etcd cluster on loopback, with fault injection for each member."""
 
 import os
 import shutil
@@ -31,8 +31,8 @@ def need_etcd() -> None:
 def free_ports(count: int) -> list[int]:
     """Distinct unused ports, reserved for the lifetime of this process.
 
-    Each stays bound, without listening: whoever asks the kernel for any port gets another one, and a server that is
-    told this one can have it, since it allows reuse, as we do.
+    Each stays bound without listening, so the kernel does not assign it as an ephemeral port. A server can still bind
+    it, because both sockets allow address reuse.
     """
     for _ in range(count):
         held = socket.socket()
@@ -53,7 +53,7 @@ class EtcdCluster:
         command: Sequence[str] = ("etcd",),
         host: str = "127.0.0.1",
     ) -> None:
-        """`host`: the address that clients come to; `command` has to start etcd where that is its own."""
+        """`host` is the address that clients connect to. `command` must start etcd where that address is local."""
         shm = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
         self.folder = Path(tempfile.mkdtemp(prefix=f"bgplb-etcd-{os.getpid()}-", dir=shm))
         ports = free_ports(2 * size)
@@ -151,7 +151,7 @@ class EtcdCluster:
         freeze(process.pid)
 
     def thaw(self, index: int) -> None:
-        """Let a frozen member go on."""
+        """Resume a frozen member."""
         self._signal(index, signal.SIGCONT)
 
     def kill(self, index: int) -> None:
@@ -192,7 +192,7 @@ class EtcdCluster:
 
 @contextmanager
 def running(size: int, extra: tuple[str, ...] = (), scheme: str = "http") -> Iterator[EtcdCluster]:
-    """So many members for the time of the block; see `EtcdCluster`."""
+    """Run an `EtcdCluster` for the duration of the block."""
     need_etcd()
     cluster = EtcdCluster(size, extra, scheme)
     try:

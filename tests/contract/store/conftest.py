@@ -34,14 +34,14 @@ def one_member() -> Iterator[EtcdCluster]:
 
 @pytest.fixture(scope="session")
 def three_members() -> Iterator[EtcdCluster]:
-    """A real etcd of three members; who breaks one heals it, see `breakable`."""
+    """A shared three-member etcd. Tests that inject faults use `breakable`."""
     with running(3) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def breakable(three_members: EtcdCluster) -> Iterator[EtcdCluster]:
-    """The three members, whole at the start and healed afterwards."""
+    """The three-member etcd, healthy at the start of the test and repaired afterwards."""
     try:
         yield three_members
     finally:
@@ -50,7 +50,7 @@ def breakable(three_members: EtcdCluster) -> Iterator[EtcdCluster]:
 
 @pytest.fixture
 def prefix() -> str:
-    """A prefix of its own for each test."""
+    """A unique key prefix for each test."""
     return f"/test-{uuid.uuid4()}/"
 
 

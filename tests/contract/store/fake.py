@@ -1,4 +1,4 @@
-"""A store in memory with etcd's semantics: revisions, leases by a clock, watches, compaction; and faults on demand."""
+"""An in-memory store with etcd's revisions, leases, watches and compaction, and with fault injection."""
 
 import asyncio
 from bisect import bisect_right
@@ -92,7 +92,7 @@ class FakeEtcd:
         return self.below(op.prefix)
 
     def below(self, prefix: str) -> list[str]:
-        """The keys that begin so, in order."""
+        """The keys with this prefix, sorted."""
         ordered: Any = self.items
         return list(ordered.irange(prefix, prefix + LAST))
 
@@ -104,7 +104,7 @@ class FakeEtcd:
         return guard.revision == (kv.create_revision if isinstance(guard, CreatedAt) else kv.mod_revision)
 
     def grant(self, ttl_s: int) -> Grant:
-        """A new lease, and the task that ends it."""
+        """Grant a lease, and start the task that expires it."""
         self._next_lease += 1
         lease_id, ttl_s = self._next_lease, max(ttl_s, _MIN_TTL_S)
         self.leases[lease_id] = (ttl_s, self.clock.now() + ttl_s)
@@ -142,7 +142,7 @@ class FakeEtcd:
             waker.set()
 
     async def close(self) -> None:
-        """Stop the clocks of all leases."""
+        """Cancel the expiry timers of all leases."""
         for task in self._expiries:
             task.cancel()
         await asyncio.gather(*self._expiries, return_exceptions=True)
@@ -156,9 +156,9 @@ class FakeStore:
         self.reachable = True
         """False: calls raise Unavailable, watches are silent and go on later."""
         self.deaf = False
-        """True: watches show signs of life but bring no change, and never will bring those they missed."""
+        """If true, watches get progress notifications but permanently lose their events."""
         self.late = False
-        """True: watches hold everything back; they bring it once this is False again."""
+        """If true, watches buffer their events until it is false again."""
         self.lose_answer: Literal["no", "applied", "not applied"] = "no"
         """What became of the next write, which raises Indeterminate."""
         self.puts = 0
@@ -235,7 +235,7 @@ class FakeStore:
             server.wakers.discard(waker)
 
     async def _woken(self, waker: asyncio.Event) -> bool:
-        """Wait for a change or for the time of the next sign of life."""
+        """Wait for a change or for the next progress notification."""
         wake = asyncio.ensure_future(waker.wait())
         sleep = asyncio.ensure_future(self.server.clock.sleep(_HEARTBEAT_S))
         try:

@@ -1,4 +1,4 @@
-"""An orchestrator as far as the election sees it: session, heartbeat, election."""
+"""The parts of an orchestrator that take part in an election: session, heartbeat and campaign."""
 
 import asyncio
 
@@ -14,7 +14,7 @@ KEYS = Keys()
 
 
 class Replica:
-    """One orchestrator as far as the election sees it."""
+    """One candidate in the election."""
 
     def __init__(
         self, store: Store, clock: Clock, name: str, keys: Keys = KEYS, ttl_ms: int = 3000, instance: str | None = None
@@ -43,7 +43,7 @@ class Replica:
         self._tasks: list[asyncio.Task[None]] = []
 
     def progress(self) -> int:
-        """A loop that always works."""
+        """A progress counter that always advances."""
         self._progress += 1
         return self._progress
 
@@ -56,7 +56,7 @@ class Replica:
         ]
 
     async def campaign(self) -> None:
-        """The election alone, with the heartbeats that it looks at; for ever."""
+        """Run only the election and its watch of heartbeats, until cancelled."""
         beats = asyncio.create_task(self.beats.run())
         try:
             await self.election.run()
@@ -71,7 +71,7 @@ class Replica:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def check(self) -> None:
-        """Raise what ended a task, if one ended."""
+        """Re-raise the exception of any task that has ended."""
         for task in self._tasks:
             if task.done():
                 task.result()

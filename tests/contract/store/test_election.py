@@ -1,4 +1,4 @@
-"""The election: quick when the leader is dead, and never when it is not."""
+"""The election replaces a dead leader quickly, and never a live one."""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
@@ -23,7 +23,7 @@ class ElectionCluster:
         self.clients: dict[str, FakeStore] = {}
 
     async def add(self, name: str, instance: str | None = None) -> Replica:
-        """Start one more."""
+        """Start another replica."""
         self.clients[name] = self.server.client()
         replica = Replica(self.clients[name], self.clock, name, instance=instance)
         self.replicas[name] = replica
@@ -121,7 +121,7 @@ async def test_one_late_heartbeat_does_not_depose_the_leader() -> None:
 
 
 async def test_follower_with_a_stalled_watch_cannot_depose_the_leader() -> None:
-    """It sees no heartbeat of the leader and its own get through: the guard in the transaction knows better."""
+    """The follower misses the leader's heartbeats while its own succeed. The transaction's guard stops it."""
     async with cluster_of("a", "b") as scene:
         create_revision = scene.server.items[KEYS.leader].create_revision
         scene.clients["b"].deaf = True
@@ -153,7 +153,7 @@ async def test_follower_that_cannot_write_attempts_no_takeover() -> None:
         await scene.clock.advance(1.5)
         assert KEYS.leader in scene.server.items
         assert scene.leaders() == []
-        # Only the end of the dead one's lease opens the way.
+        # A new leader is possible only once the dead leader's lease expires.
         await scene.until_other_leads("a", limit_s=3)
         assert scene.replicas["b"].election.takeovers == 0
 
@@ -233,7 +233,7 @@ async def test_a_cut_off_leader_stops_and_comes_back_as_a_follower() -> None:
     async with cluster_of("a", "b") as scene:
         scene.clients["a"].reachable = False
         await scene.until_other_leads("a", limit_s=1)
-        # What it would still write is refused, and it stops believing when its lease's time is over.
+        # Its writes are rejected, and it steps down when its lease expires.
         scene.clients["a"].reachable = True
         assert not await scene.may_write("a")
         scene.clients["a"].reachable = False

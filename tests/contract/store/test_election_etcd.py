@@ -40,7 +40,7 @@ async def real_replicas(cluster: EtcdCluster, prefix: str, ttl_ms: int) -> Async
 
 
 def split_by_role(replicas: list[Replica]) -> tuple[Replica, list[Replica]]:
-    """Leader and followers."""
+    """Split the replicas into the leader and its followers."""
     (leader,) = (replica for replica in replicas if replica.leads)
     return leader, [replica for replica in replicas if replica is not leader]
 

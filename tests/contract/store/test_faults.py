@@ -31,7 +31,7 @@ async def client(endpoints: list[str], user: tuple[str, str] | None = None) -> A
 
 @pytest.fixture
 def single_member() -> Iterator[EtcdCluster]:
-    """A member of its own for a test that breaks it."""
+    """A private single-member etcd for a test that injects faults."""
     with running(1) as cluster:
         yield cluster
 
@@ -46,7 +46,7 @@ def endpoints_starting_with(cluster: EtcdCluster, index: int) -> list[str]:
 
 
 async def eventually_put(store: EtcdStore, key: str, value: bytes) -> None:
-    """Write until the store says yes; a value written twice is the same value."""
+    """Retry an idempotent write until it succeeds."""
     async with asyncio.timeout(LIMIT_S):
         while True:
             try:
@@ -187,7 +187,7 @@ async def test_watch_continues_after_its_etcd_member_fails(
 
 
 async def test_concurrent_lease_renewals_share_one_stream(one_member: EtcdCluster) -> None:
-    """Two writes at once would break it, each renewal would then open another."""
+    """Two concurrent writes would break the stream, and each renewal would then open a new one."""
     members = MemberPool(one_member.endpoints, BootClock(), Credentials(), attempt_timeout_s=5, call_timeout_s=20)
     keepalive = EtcdKeepalive(members)
     async with client(one_member.endpoints) as store:
@@ -202,7 +202,7 @@ async def test_concurrent_lease_renewals_share_one_stream(one_member: EtcdCluste
 async def test_watch_detects_a_frozen_etcd_member_before_the_grpc_keepalive_does(
     breakable: EtcdCluster, prefix: str
 ) -> None:
-    """Long before the pings of the transport, which are 10 s apart, could tell."""
+    """The transport's keepalive pings are 10 s apart."""
     follower = (breakable.leader() + 1) % 3
     other = (follower + 1) % 3
     async with (

@@ -1,4 +1,4 @@
-"""The mirror: same as the store, whatever happens to the watch."""
+"""The mirror matches the store, whatever happens to the watch."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -172,7 +172,7 @@ async def test_mirror_detects_a_single_lost_event_among_others(lost: str) -> Non
 
 @pytest.mark.parametrize("was_deleted", [False, True])
 async def test_mirror_detects_a_restored_store_whose_revision_caught_up(was_deleted: bool) -> None:
-    """Its revision says nothing any more; that a key is older than it was does."""
+    """The store's revision no longer reveals the restore, but a key with an older revision does."""
     scene = MirrorHarness()
     await scene.writer.put(P + "a", b"1")
     backup = scene.server.items[P + "a"]
@@ -299,7 +299,7 @@ async def test_mirror_detects_a_replaced_store_by_a_full_read_alone(cluster_id: 
 
 
 async def test_full_read_overtaken_by_the_watch_is_not_a_store_change(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The full read is answered, and while its answer is on its way the watch brings what came after it."""
+    """The watch delivers newer changes while the reply to the full read is in flight."""
     scene = MirrorHarness()
     async with running(scene) as task:
         await scene.clock.settle()

@@ -64,7 +64,7 @@ async def test_responsive_daemon_keeps_renewing_its_etcd_lease() -> None:
         for _ in range(200):
             await scene.clock.advance(0.1)
             assert 2.0 <= scene.left_s <= 3.0
-            # Never later than the server's own idea.
+            # The local deadline is never later than the server's.
             assert scene.clock.now() + scene.left_s <= scene.server.leases[lease_id][1]
         assert scene.session.renewals == 20
         assert scene.renewed == [3.0] * 21
@@ -197,7 +197,7 @@ async def test_slow_store_causes_no_heartbeat_burst() -> None:
         scene.store.put = put  # type: ignore[method-assign]
         sent = scene.heartbeat.seq
         await scene.clock.advance(1.6)
-        assert scene.heartbeat.seq - sent <= 1 + 1.6 / 0.25  # the beats that fell out are not made up for
+        assert scene.heartbeat.seq - sent <= 1 + 1.6 / 0.25  # missed heartbeats are not sent later
 
 
 async def test_heartbeat_detects_a_lost_lease() -> None:

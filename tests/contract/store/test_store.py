@@ -138,7 +138,7 @@ async def test_watch_from_now_delivers_only_new_changes(bench: Bench) -> None:
     p = bench.prefix
     await bench.store.put(p + "before", b"")
     async with aclosing(bench.store.watch(p, 0)) as stream:
-        # The first item, a sign of life, shows that the watch stands.
+        # The first item is a progress notification, which shows that the watch is established.
         async with asyncio.timeout(LIMIT_S):
             assert await anext(stream) == ()
         await bench.store.put(p + "after", b"")
@@ -228,7 +228,7 @@ async def test_many_leases_are_renewed_at_once(bench: Bench) -> None:
 
 
 async def test_thousands_of_keys_are_listed_as_of_one_revision(bench: Bench) -> None:
-    """However many answers that takes, and whatever is written and compacted meanwhile."""
+    """This holds across pages, and despite concurrent writes and compaction."""
     keys = [f"{bench.prefix}{n:05d}" for n in range(2500)]
     for start in range(0, len(keys), MAX_TXN_OPS):
         await bench.store.txn([], [Put(key, b"x" * 50) for key in keys[start : start + MAX_TXN_OPS]])
@@ -266,11 +266,11 @@ async def test_store_returns_oversized_values_only_for_desired_state_keys(bench:
 
 
 async def test_list_and_watch_skip_oversized_values(bench: Bench) -> None:
-    """Others may write them, more than one answer holds, and each would be kept: neither list nor watch chokes."""
+    """Other users can write more of them than fit in one response. That must break neither list nor watch."""
     keys = [f"{bench.prefix}{number:02d}" for number in range(12)]
     before = await bench.store.put(f"{bench.prefix}", b"first")
     for key in keys:
-        with suppress(Indeterminate):  # a busy machine may take longer than a call; then it is there all the same
+        with suppress(Indeterminate):  # on a busy host the call may time out although it was applied
             await bench.store.put(key, b"x" * 1_400_000)
     await bench.store.put(f"{bench.prefix}z", b"last")
     found = {kv.key: kv.value for kv in (await bench.store.list(bench.prefix)).items}

@@ -1,4 +1,4 @@
-"""The client over TLS: the server's name and authority are checked, our own certificate is shown."""
+"""The etcd client verifies the server's name and CA, and presents its own certificate."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ from tests.contract.store.cluster import EtcdCluster, running
 
 @dataclass(frozen=True)
 class Secure:
-    """A member that talks TLS and wants a certificate of its own authority."""
+    """An etcd member that requires TLS and a client certificate from its CA."""
 
     cluster: EtcdCluster
     authority: trustme.CA
