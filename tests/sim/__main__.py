@@ -38,21 +38,19 @@ class Tally:
         self.kinds.update(map(kind_of, verdict.findings[:1]))
 
     def __str__(self) -> str:
-        speed = (
-            f"{self.virtual_s:.0f} virtual s, {self.virtual_s / max(self.cpu_s, 1e-9):.0f} for each of the processor"
-        )
+        speed = f"{self.virtual_s:.0f} virtual s, {self.virtual_s / max(self.cpu_s, 1e-9):.0f} per CPU second"
         return f"{self.seeds} seeds, findings {dict(self.kinds)}; {speed}; {len(self.rows)} of {len(ROWS)} rows"
 
 
 def options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.sim", description="The whole system on virtual time.")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
-    parser.add_argument("--seeds", type=int, default=100, help="how many")
-    parser.add_argument("--beside", type=int, default=1, help="trials that run beside each other")
+    parser.add_argument("--seeds", type=int, default=100, help="the number of seeds")
+    parser.add_argument("--beside", type=int, default=1, help="the number of parallel trials")
     parser.add_argument("--rows", type=Path, help="a file for the rows of the pool's table that were met, as JSON")
-    parser.add_argument("--seed", type=int, help="this trial alone, with all that the daemons say")
+    parser.add_argument("--seed", type=int, help="run only this trial, and print the daemons' logs")
     parser.add_argument("--only", default="", help="with --seed: the faults that happen, by number, such as 0,3")
-    parser.add_argument("--plant", choices=PLANTED, default="", help="a fault of the product, to be found")
+    parser.add_argument("--plant", choices=PLANTED, default="", help="a bug to plant in the product and detect")
     parser.add_argument("--network", choices=CASES, default="", help="this case, at round trips of 0 to 300 ms")
     parser.add_argument("--egress", action="store_true", help="trials with compute nodes and egress policies")
     parser.add_argument("--partitions", action="store_true", help="trials that cut single edge-gateway links")

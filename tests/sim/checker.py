@@ -203,9 +203,7 @@ class InvariantChecker:
                 and not agent.state.fence.pools
             ):
                 gone = edge.found - edge.routes()
-                self.report(
-                    f"S4: {edge.name} took away {prefix}, of which it was told nothing" for prefix in sorted(gone)
-                )
+                self.report(f"S4: {edge.name} removed {prefix} without a command" for prefix in sorted(gone))
         now = self._loop.now
         self._wrong = {text: self._wrong.get(text, now) for text in wrong}
         self.report(text for text, since_s in self._wrong.items() if now - since_s > MAX_DRIFT_S)

@@ -52,14 +52,14 @@ class EtcdLink:
 
     cut: bool = False
     """Requests fail immediately."""
-    mute: bool = False
+    drops_responses: bool = False
     """Requests arrive, but responses are lost."""
-    void: bool = False
+    drops_requests: bool = False
     """Requests are lost silently; watch events still arrive."""
-    loses: int = 0
+    transactions_to_drop: int = 0
     """The number of upcoming transactions to drop."""
     lossy: bool = False
-    deaf: bool = False
+    drops_events: bool = False
     """Watches stay open but miss their events."""
     late_s: float = 0.0
     """Delay of all watch events except those of the leader key."""
@@ -163,12 +163,12 @@ class Watch:
         """Send new changes to the client."""
         client = self.client
         late_s = 0.0 if self.prefix.endswith("/leader") else client.line.late_s
-        when = max(self.last_s + 1e-6, client.server.loop.now + client.trip_s() + late_s)
+        when = max(self.last_s + 1e-6, client.server.loop.now + client.one_way_delay_s() + late_s)
         self.last_s = when
         client.server.loop.call_at(when, self._arrive, revision, mine, context=NO_PROCESS)
 
     def _arrive(self, revision: int, mine: tuple[Change, ...]) -> None:
-        if self.client.line.deaf or revision < self.due:
+        if self.client.line.drops_events or revision < self.due:
             return
         if not self.client.can_receive:
             self.missed = True
@@ -233,9 +233,9 @@ class SimStore:
     @property
     def can_receive(self) -> bool:
         """Whether anything comes from the servers."""
-        return self.connected and not self.line.mute
+        return self.connected and not self.line.drops_responses
 
-    def trip_s(self) -> float:
+    def one_way_delay_s(self) -> float:
         """Draw a one-way delay. One packet in fifty is slow."""
         random = self.server.random
         chance = random.random()
@@ -248,7 +248,7 @@ class SimStore:
         if not self.connected:
             await VirtualClock(loop).sleep(0.7)
             raise Unavailable("not connected")
-        answer, back_s = loop.create_future(), self.trip_s()
+        answer, back_s = loop.create_future(), self.one_way_delay_s()
         fate = server.random.random() if self.line.lossy else 1.0
 
         def give(value: Any) -> None:
@@ -268,9 +268,9 @@ class SimStore:
             if fate >= 0.08 and self.can_receive:
                 loop.call_later(back_s, give, (value,), context=NO_PROCESS)
 
-        if fate >= 0.04 and not self.line.void:
+        if fate >= 0.04 and not self.line.drops_requests:
             longer_s = 3.0 * server.random.random() if fate < 0.06 else 0.0  # delayed beyond every timeout
-            loop.call_later(self.trip_s() + longer_s, arrive, context=NO_PROCESS)
+            loop.call_later(self.one_way_delay_s() + longer_s, arrive, context=NO_PROCESS)
         timer = loop.call_later(REQUEST_TIMEOUT_S, give, None, context=NO_PROCESS)
         value = await answer
         timer.cancel()
@@ -309,8 +309,8 @@ class SimStore:
                 return TxnResult(False, server.revision)
             return TxnResult(True, server.write(self.name, guards, ops))
 
-        if self.line.loses:
-            self.line.loses -= 1
+        if self.line.transactions_to_drop:
+            self.line.transactions_to_drop -= 1
             await VirtualClock(server.loop).sleep(REQUEST_TIMEOUT_S)
             raise Indeterminate("no answer")
         result: TxnResult = await self._call(act, True)

@@ -61,18 +61,20 @@ Fault = Callable[[FaultContext], object]
 # ---- processes ---------------------------------------------------------------------------------------------------
 
 
-def _killed(context: FaultContext, host: Host) -> None:
+def _kill_and_restart(context: FaultContext, host: Host) -> None:
     """Kill the daemon at a random await, and restart it after a random delay."""
     host.kill_after(context.random.choice((0, context.random.randrange(40))))
     context.after_random_delay(0.0, context.random.choice((0.2, 5.0)), host.restart)
 
 
 def kill_agent(context: FaultContext) -> None:
-    _killed(context, context.host() if context.victim else context.random.choice([context.gateway, context.edge])())
+    _kill_and_restart(
+        context, context.host() if context.victim else context.random.choice([context.gateway, context.edge])()
+    )
 
 
 def kill_orchestrator(context: FaultContext) -> None:
-    _killed(context, context.orchestrator())
+    _kill_and_restart(context, context.orchestrator())
 
 
 def kill_all_orchestrators(context: FaultContext) -> None:
@@ -98,7 +100,7 @@ def freeze(context: FaultContext) -> None:
     context.after_random_delay(0.2, 6.0, host.thaw)
 
 
-def forget(context: FaultContext) -> None:
+def edge_state_lost(context: FaultContext) -> None:
     """Restart an edge agent without its saved state. Its kernel state remains."""
     edge = context.edge()
     edge.kill()
@@ -115,14 +117,14 @@ def power_cut(context: FaultContext) -> None:
     context.after_random_delay(1.0, 9.0, gateway.power_on)
 
 
-def dark(context: FaultContext) -> None:
+def simultaneous_power_cut(context: FaultContext) -> None:
     """Cut the power of all gateways at once."""
     for gateway in context.world.gateways.values():
         gateway.cut_power()
         context.after_random_delay(2.0, 7.0, gateway.power_on)
 
 
-def power_cut_of_all(context: FaultContext) -> None:
+def staggered_power_cut(context: FaultContext) -> None:
     """Cut the power of all gateways, one after the other."""
     for gateway in context.world.gateways.values():
         context.after_random_delay(0.0, 1.5, gateway.cut_power)
@@ -156,7 +158,7 @@ def disk_slow(context: FaultContext) -> None:
     context.after_random_delay(0.5, 6.0, lambda: setattr(host, "disk_s", 0.0005))
 
 
-def disk_stops(context: FaultContext) -> None:
+def disk_stall(context: FaultContext) -> None:
     """Stall an edge's disk for a while."""
     edge = context.edge()
     edge.disk_s = 4.0  # up to 6 s with jitter, which stays below the 10 s reconcile interval
@@ -176,7 +178,7 @@ def kernel_refuses(context: FaultContext) -> None:
     context.after_random_delay(0.5, 5.0, lambda: setattr(kernel, "failing", None))
 
 
-def flush(context: FaultContext) -> None:
+def flush_routes(context: FaultContext) -> None:
     """Simulate `ip route flush proto 77` on an edge."""
     edge = context.edge()
     state = edge.kernel.state
@@ -188,7 +190,7 @@ def flush(context: FaultContext) -> None:
         edge.loop.call_later(0.0005, lambda: tell(Removal("a route")), context=edge.removals.context)
 
 
-def clock_set(context: FaultContext) -> None:
+def clock_step(context: FaultContext) -> None:
     """Step the wall clock."""
     context.world.wall_offset_ms += context.random.choice((-1, 1)) * context.random.randrange(10**7)
 
@@ -217,7 +219,7 @@ def one_way_cut(context: FaultContext) -> None:
     _cut(context, {pair if context.random.random() < 0.5 else pair[::-1]})
 
 
-def deaf_gateway(context: FaultContext) -> None:
+def gateway_inbound_cut(context: FaultContext) -> None:
     """For ten seconds nothing reaches a gateway, while all that it sends arrives."""
     wires, pair = context.world.wires, (context.edge().name, context.gateway().name)
     wires.cut.add(pair)
@@ -269,7 +271,7 @@ def lan_cut(context: FaultContext) -> None:
     context.after_random_delay(0.5, 8.0, heal)
 
 
-def forwards_nothing(context: FaultContext) -> None:
+def forwarding_blackhole(context: FaultContext) -> None:
     """A gateway keeps its sessions but forwards nothing."""
     gateway = context.gateway()
     gateway.set_forwarding(False)
@@ -279,7 +281,7 @@ def forwards_nothing(context: FaultContext) -> None:
 # ---- etcd and its links ------------------------------------------------------------------------------------------
 
 
-def _line(context: FaultContext, name: str, value: object, most_s: float) -> None:
+def _impair_etcd_link(context: FaultContext, name: str, value: object, most_s: float) -> None:
     line = context.host().line
     healthy = getattr(line, name)
     setattr(line, name, value)
@@ -288,35 +290,35 @@ def _line(context: FaultContext, name: str, value: object, most_s: float) -> Non
 
 
 def store_cut(context: FaultContext) -> None:
-    _line(context, "cut", True, 8.0)
+    _impair_etcd_link(context, "cut", True, 8.0)
 
 
-def store_mute(context: FaultContext) -> None:
+def store_responses_lost(context: FaultContext) -> None:
     """Requests reach etcd, but its responses are lost."""
-    _line(context, "mute", True, 6.0)
+    _impair_etcd_link(context, "drops_responses", True, 6.0)
 
 
-def store_void(context: FaultContext) -> None:
+def store_requests_lost(context: FaultContext) -> None:
     """Requests to etcd are lost, but watch events still arrive."""
-    _line(context, "void", True, 4.0)
+    _impair_etcd_link(context, "drops_requests", True, 4.0)
 
 
 def transaction_lost(context: FaultContext) -> None:
     """Drop one host's next etcd transaction."""
-    context.host().line.loses += 1
+    context.host().line.transactions_to_drop += 1
 
 
 def store_lossy(context: FaultContext) -> None:
-    _line(context, "lossy", True, 8.0)
+    _impair_etcd_link(context, "lossy", True, 8.0)
 
 
-def store_deaf(context: FaultContext) -> None:
-    _line(context, "deaf", True, 15.0)
+def watch_events_lost(context: FaultContext) -> None:
+    _impair_etcd_link(context, "drops_events", True, 15.0)
 
 
-def store_late(context: FaultContext) -> None:
+def watch_events_delayed(context: FaultContext) -> None:
     """Delay one host's watch events."""
-    _line(context, "late_s", 4.0 if context.victim else context.random.choice((0.2, 1.0, 4.0)), 8.0)
+    _impair_etcd_link(context, "late_s", 4.0 if context.victim else context.random.choice((0.2, 1.0, 4.0)), 8.0)
 
 
 def compaction(context: FaultContext) -> None:
@@ -327,14 +329,14 @@ def compaction(context: FaultContext) -> None:
     context.after_random_delay(1.1, 3.0, lambda: setattr(line, "cut", False))
 
 
-def lease_ends(context: FaultContext) -> None:
+def lease_expiry(context: FaultContext) -> None:
     """Expire one host's lease."""
     etcd, name = context.world.etcd, context.host().name
     for lease in sorted({kv.lease for key, kv in etcd.items.items() if kv.lease and key.endswith(f"/{name}")}):
         etcd.end_lease(lease)
 
 
-def etcd_elects(context: FaultContext) -> None:
+def etcd_election(context: FaultContext) -> None:
     context.world.etcd.elect(context.random.uniform(0.2, 4.0))
 
 
@@ -364,13 +366,13 @@ def _reinstall_edges(context: FaultContext) -> None:
         context.after_random_delay(0.5, 4.0, edge.power_on)
 
 
-def wipe(context: FaultContext) -> None:
+def reinstall_server(context: FaultContext) -> None:
     """Reinstall the edges and etcd, which loses the highest epoch. The operator accepts the store."""
     _reinstall_edges(context)
     context.world.restore((1, {}, {}))
 
 
-def rebuild(context: FaultContext) -> None:
+def restore_server_backup(context: FaultContext) -> None:
     """`bgplb backup`; later the edges and etcd are lost, and `bgplb restore` follows. Nobody accepts the store."""
     world = context.world
     backup = world.server_backup()
@@ -380,12 +382,11 @@ def rebuild(context: FaultContext) -> None:
 FAULTS: dict[str, Fault] = {
     fault.__name__: fault
     for fault in (
-        kill_agent, kill_orchestrator, kill_all_orchestrators, stuck_leader, terminate, freeze, forget,
-        power_cut, dark, power_cut_of_all, edge_reboot, bird_killed, disk_full, disk_slow, disk_stops,
-        kernel_slow, kernel_refuses, flush, clock_set,
-        link_cut, one_way_cut, deaf_gateway, blip, saturate, lan_cut, forwards_nothing,
-        store_cut, store_mute, store_void, store_lossy, transaction_lost, store_deaf, store_late, compaction,
-        lease_ends,
-        etcd_elects, etcd_down, etcd_slow, restore, wipe, rebuild,
+        kill_agent, kill_orchestrator, kill_all_orchestrators, stuck_leader, terminate, freeze, edge_state_lost,
+        power_cut, simultaneous_power_cut, staggered_power_cut, edge_reboot, bird_killed, disk_full, disk_slow,
+        disk_stall, kernel_slow, kernel_refuses, flush_routes, clock_step, link_cut, one_way_cut, gateway_inbound_cut,
+        blip, saturate, lan_cut, forwarding_blackhole, store_cut, store_responses_lost, store_requests_lost,
+        store_lossy, transaction_lost, watch_events_lost, watch_events_delayed, compaction, lease_expiry, etcd_election,
+        etcd_down, etcd_slow, restore, reinstall_server, restore_server_backup,
     )
 }  # fmt: skip

@@ -56,7 +56,7 @@ class Host:
 
     # ---- the disk ----------------------------------------------------------------------------------------------------
 
-    def takes_s(self) -> float:
+    def latency_s(self) -> float:
         return float(self.disk_s * self.random.uniform(0.5, 1.5))
 
     def perform(self, work: Callable[[], T]) -> T:

@@ -134,7 +134,7 @@ class Installation:
         self.etcd.restore(backup)
         self.checker.restored()
         if self._accepting is not None:
-            self._accepting.cancel()  # serializes restoring and accepting the store
+            self._accepting.cancel()  # the single operator either restores the store or accepts it
         self._accepting = self.loop.create_task(self._accept(), context=NO_PROCESS.copy())
 
     def server_backup(self) -> archive.Backup:

@@ -82,7 +82,7 @@ def create(context: FaultContext) -> None:
         _apply(context.world, spec=pool(f"n{context.world.number()}", free_prefix(context)))
 
 
-def create_in_the_way(context: FaultContext) -> None:
+def create_with_route_conflict(context: FaultContext) -> None:
     """Create a pool whose prefix is blocked for a while by a foreign route on the edges."""
     world, prefix = context.world, free_prefix(context)
     theirs = Route(prefix, TABLE_MAIN, "lan0", protocol=FOREIGN.protocol)
@@ -92,7 +92,7 @@ def create_in_the_way(context: FaultContext) -> None:
     _apply(world, spec=pool(f"n{world.number()}", prefix))
 
 
-def make_anew(context: FaultContext) -> None:
+def recreate(context: FaultContext) -> None:
     """A pool is deleted, and soon there is one again with its prefixes, under the same name or another."""
     world, spec = context.world, context.world.pools.get(context.pool)
     if spec is None or len(world.pools) < 2:
@@ -107,7 +107,7 @@ def make_anew(context: FaultContext) -> None:
     context.after_random_delay(0.0, 3.0, back)
 
 
-def inherit(context: FaultContext) -> None:
+def take_over_prefixes(context: FaultContext) -> None:
     """Another pool is deleted, and this one gets its prefixes in place of its own."""
     world, spec = context.world, context.world.pools.get(context.pool)
     others = [other for other in world.pools.values() if other.name != context.pool]
@@ -117,7 +117,7 @@ def inherit(context: FaultContext) -> None:
         context.after_random_delay(0.0, 3.0, lambda: _apply_if_free(world, replace(spec, addresses=gone.addresses)))
 
 
-def bequeath(context: FaultContext) -> None:
+def hand_over_prefixes(context: FaultContext) -> None:
     """This pool is deleted, and another one gets its prefixes in place of its own."""
     world, gone = context.world, context.world.pools.get(context.pool)
     others = [other for other in world.pools.values() if other.name != context.pool]
@@ -127,7 +127,7 @@ def bequeath(context: FaultContext) -> None:
         context.after_random_delay(0.5, 1.5, lambda: _apply_if_free(world, replace(heir, addresses=gone.addresses)))
 
 
-def leave_out_gateway(context: FaultContext) -> None:
+def toggle_gateway_membership(context: FaultContext) -> None:
     """Remove a gateway from the manifest, or add it again."""
     world, name = context.world, context.gateway().name
     named = tuple(n for n in world.gateways if (n in world.group.gateways) != (n == name))
@@ -135,16 +135,16 @@ def leave_out_gateway(context: FaultContext) -> None:
         world.change(gateways=named)
 
 
-def leave_out_edge(context: FaultContext) -> None:
+def toggle_edge_membership(context: FaultContext) -> None:
     """Remove the second edge from the manifest, or add it again."""
     world = context.world
     world.change(edges=world.every_edge if len(world.group.edges) == 1 else world.every_edge[:1])
 
 
 OPERATOR_ACTIONS: dict[str, Fault] = {
-    order.__name__: order
-    for order in (
-        move, drain, drain_all, hold, drain_gateway, renumber, swap, delete, create, create_in_the_way, make_anew,
-        inherit, bequeath, leave_out_gateway, leave_out_edge,
+    action.__name__: action
+    for action in (
+        move, drain, drain_all, hold, drain_gateway, renumber, swap, delete, create, create_with_route_conflict,
+        recreate, take_over_prefixes, hand_over_prefixes, toggle_gateway_membership, toggle_edge_membership,
     )
 }  # fmt: skip

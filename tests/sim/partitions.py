@@ -195,10 +195,10 @@ class PartitionTrial(Trial):
         for pool in status["pools"]:
             name, said = pool["name"], {condition["type"] for condition in pool["conditions"]}
             split = len({routes[name, edge] for edge in reached}) > 1
-            dark = [edge for edge in reached if routes[name, edge] not in reached[edge]]
+            unserved = [edge for edge in reached if routes[name, edge] not in reached[edge]]
             if split != ("EdgesSplit" in said):
                 world.report_violation(f"P4: {name} is routed {routes}, and its conditions are {sorted(said)}")
-            if dark and pool["state"] != "Stranded" and not said & {"PartialPath", "EdgesSplit"}:
-                world.report_violation(f"P4: {dark} cannot serve {name}, and its conditions are {sorted(said)}")
-            if (split or dark) and verdict(status)["word"] == "OK":
+            if unserved and pool["state"] != "Stranded" and not said & {"PartialPath", "EdgesSplit"}:
+                world.report_violation(f"P4: {unserved} cannot serve {name}, and its conditions are {sorted(said)}")
+            if (split or unserved) and verdict(status)["word"] == "OK":
                 world.report_violation(f"P4: status is OK, but {name} is routed {routes}")

@@ -139,7 +139,7 @@ def _renews_always(renew: Any) -> Any:
 
 
 async def _writes_later(self: Any, state: EdgeState) -> bool:
-    asyncio.create_task(self._persisted.write(state))  # noqa: RUF006 - as whoever plants it would
+    asyncio.create_task(self._persisted.write(state))  # noqa: RUF006 - part of the planted bug
     return True
 
 
@@ -158,10 +158,11 @@ def _paths_removed(_record: object, _view: object) -> Event:
     return Event(PoolEvent.PATHS_REMOVED, "confirmed")
 
 
-NOBODY_LEADS = Step("kill_all_orchestrators", duration_scale=3.0)
+NO_LEADER = Step("kill_all_orchestrators", duration_scale=3.0)
 OWNER_DIES = Step("power_cut", 0.4, "owner")
 NEXT_LEADER_IS_LATE = (
-    Step("store_late", 0.0, "follower", duration_scale=2.0), Step("drain", 0.3), Step("terminate", 0.6, "leader"),
+    Step("watch_events_delayed", 0.0, "follower", duration_scale=2.0), Step("drain", 0.3),
+    Step("terminate", 0.6, "leader"),
     Step("create", 0.6),
 )  # fmt: skip
 
@@ -194,59 +195,59 @@ def _plans_differ_by_edge():
 
 
 PLANTED: dict[str, Planted] = {
-    "an old command is obeyed": Planted(
-        _returns(fence, "_refusal"), ("S1", "S2"), (NOBODY_LEADS, OWNER_DIES, Step("kill_agent", 1.0, "edge"))
+    "a stale command is applied": Planted(
+        _returns(fence, "_refusal"), ("S1", "S2"), (NO_LEADER, OWNER_DIES, Step("kill_agent", 1.0, "edge"))
     ),
     "a write without the leader's guard": Planted(
         _wrapped(TransactionWriter, "commit", lambda commit: lambda self, b, _, n: commit(self, b, TRUE_GUARD, n)),
         ("S5",),
     ),
-    "a number is taken twice": Planted(_unguarded("counter"), ("S2",), NEXT_LEADER_IS_LATE),
+    "an epoch is allocated twice": Planted(_unguarded("counter"), ("S2",), NEXT_LEADER_IS_LATE),
     "a record is written over a newer one": Planted(_unguarded("machines"), ("S2", "L1", "S4"), NEXT_LEADER_IS_LATE),
-    "a plan has the number that it stands on": Planted(
+    "a plan reuses its base epoch": Planted(
         _patch(pool_acts, "Plan", lambda target, _epoch, base: Plan(target, base, base)), ("S2",)
     ),
-    "a takeover keeps the number": Planted(
+    "a takeover keeps the epoch": Planted(
         _wrapped(pool_acts, "start_move", lambda _: lambda draft: draft.update(target=draft.event.target)),
         ("S2",), (Step("lan_cut", 0.0, "owner"),),
     ),
-    "what an edge did by its plan is neither adopted nor outbid": Planted(
+    "an executed plan is neither adopted nor superseded": Planted(
         _both(_returns(edge_epochs, "_executed_plan"), _returns(edge_epochs, "_edge_renewed")), ("L1", "S4"),
-        (NOBODY_LEADS, replace(OWNER_DIES, duration_scale=0.2)),
+        (NO_LEADER, replace(OWNER_DIES, duration_scale=0.2)),
     ),
-    "a refused number is not outbid": Planted(
+    "a refused epoch is not superseded": Planted(
         _returns(edge_epochs, "_epoch_refused"), ("L1", "S4"),
         (*(replace(step, duration_scale=60.0) for step in SUPERSEDED_MID_MOVE[:2]), SUPERSEDED_MID_MOVE[2]),
     ),
-    "an edge without its disk is not commanded anew": Planted(
-        _returns(edge_epochs, "renewed_edges", ()), ("L1", "S4"), (Step("edge_reboot"), Step("forget", 0.1))
+    "an edge that lost its state gets no new commands": Planted(
+        _returns(edge_epochs, "renewed_edges", ()), ("L1", "S4"), (Step("edge_reboot"), Step("edge_state_lost", 0.1))
     ),
     "an epoch counter of 0 is taken for an absent key": Planted(
         _wrapped(StoreCache, "mod_revision", _zero_is_absent),
-        ("L1",), (Step("wipe"),),
+        ("L1",), (Step("reinstall_server"),),
     ),
     "a restored server succeeds only the generations in its backup": Planted(
         _wrapped(generation, "compare", _ignores_restores), ("L1", "S4"),
-        (Step("rebuild", duration_scale=0.1), Step("rebuild", 0.0, duration_scale=8.0)),
+        (Step("restore_server_backup", duration_scale=0.1), Step("restore_server_backup", 0.0, duration_scale=8.0)),
     ),
-    "a deletion waits for nobody": Planted(
+    "a deletion skips confirmation": Planted(
         lambda: evaluate._BY_STATE.__setitem__(PoolState.TERMINATING, _paths_removed), ("L1", "S4"),
         (Step("store_cut", 0.0, "edge"), Step("delete", 0.1)),
     ),
     "the old gateway may go on sending": Planted(_returns_async(Steering, "_revoke"), ("S1", "S4"), (OWNER_DIES,)),
     "the linger of a move does not end": Planted(_returns_async(PoolMover, "_drain"), ("S1", "S4"), (Step("drain"),)),
-    "commands are obeyed before they are written down": Planted(
+    "commands are applied before they are saved": Planted(
         _patch(CommandQueue, "_persist", _writes_later), ("S1", "S2"),
-        (Step("disk_stops", 0.0, "edge"), Step("drain", 0.1),
+        (Step("disk_stall", 0.0, "edge"), Step("drain", 0.1),
          Step("kill_agent", 0.0, "edge", PoolState.PEER_UPDATED, 0.2)), edges=2,
     ),
     "a plan that the kernel shows is forgotten": Planted(
         _returns_async(FailoverExecutor, "recover"), ("S1", "S2"),
-        (NOBODY_LEADS, Step("disk_stops", 0.3), OWNER_DIES, Step("kill_agent", 0.8, "edge", duration_scale=0.2)),
+        (NO_LEADER, Step("disk_stall", 0.3), OWNER_DIES, Step("kill_agent", 0.8, "edge", duration_scale=0.2)),
     ),
-    "a deaf watch is believed": Planted(
+    "a watch that loses events is trusted": Planted(
         _returns_async(Mirror, "_lags", False), ("L1", "S4"),
-        (Step("store_deaf", 0.0, "edge", duration_scale=0.5), Step("delete", 0.1)),
+        (Step("watch_events_lost", 0.0, "edge", duration_scale=0.5), Step("delete", 0.1)),
     ),
     "what was compacted away is not read again": Planted(
         _wrapped(Mirror, "_reload", _reads_once), ("L1", "S4", "livelock"),
@@ -255,15 +256,15 @@ PLANTED: dict[str, Planted] = {
     "a lease is renewed without progress": Planted(
         _wrapped(LeaseSession, "renew", _renews_always), ("L1", "S4"), (Step("stuck_leader"), Step("delete", 0.5))
     ),
-    "a lost registration is not put back": Planted(
-        _hangs(Registration, "maintain"), ("L1",), (Step("lease_ends", 0.0, "edge"), Step("drain_all", 0.5))
+    "a lost registration is not restored": Planted(
+        _hangs(Registration, "maintain"), ("L1",), (Step("lease_expiry", 0.0, "edge"), Step("drain_all", 0.5))
     ),
-    "somebody else's routes are taken for ours": Planted(
+    "foreign routes are treated as ours": Planted(
         _patch(Route, "ours", property(lambda _: True)), ("S3",)
     ),
-    "an edge that knows nothing tidies up": Planted(
+    "an edge prunes routes before its first sync": Planted(
         _wrapped(EdgePoolController, "__init__", _synced_from_the_start), ("S4",),
-        (Step("store_cut", 0.0, "edge"), Step("forget", 0.1)),
+        (Step("store_cut", 0.0, "edge"), Step("edge_state_lost", 0.1)),
     ),
     "each edge has its own order of standbys": Planted(
         _plans_differ_by_edge, ("S2",), partitions=True

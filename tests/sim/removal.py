@@ -24,7 +24,7 @@ def main(folder: Path) -> None:
     for expected in ("ActiveHealthy", "Stranded"):
         owner = world.gateways[world.record("p1").owner]
         assert owner.public_key in repr(edge.tunnels.devices)
-        owner.line.cut = owner.line.deaf = True  # as without its etcd user
+        owner.line.cut = owner.line.drops_events = True  # as without its etcd user
         world.etcd.write("operator", (), revocation(owner.name))
         world.change(gateways=tuple(name for name in world.group.gateways if name != owner.name))
         world.run(8)

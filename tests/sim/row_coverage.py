@@ -42,31 +42,31 @@ class Step:
 
 
 OWNER_DIES = Step("power_cut", 0.2, "owner")
-REFUSES = Step("kernel_refuses", duration_scale=1.5)
-UNREADY = (Step("dark", duration_scale=1.5), Step("create", 0.3))
+KERNEL_REFUSES = Step("kernel_refuses", duration_scale=1.5)
+UNREADY = (Step("simultaneous_power_cut", duration_scale=1.5), Step("create", 0.3))
 """Creates a pool while no gateway is ready."""
 
 ENTERED_BY: dict[str, tuple[Step, ...]] = {
     S.PENDING: UNREADY,
     S.ACTIVE_HEALTHY: (),
-    S.FAILURE_DETECTED: (Step("create_in_the_way"),),
-    S.WITHDRAWN: (Step("create_in_the_way"),),
+    S.FAILURE_DETECTED: (Step("create_with_route_conflict"),),
+    S.WITHDRAWN: (Step("create_with_route_conflict"),),
     S.PEER_UPDATED: (Step("freeze", 0.0, "target"), OWNER_DIES),
     S.STANDBY_ADVERTISING: (OWNER_DIES, Step("bird_killed", 0.0, "edge", S.STANDBY_ADVERTISING, duration_scale=2.0)),
-    S.STRANDED: (Step("dark", duration_scale=1.5),),
+    S.STRANDED: (Step("simultaneous_power_cut", duration_scale=1.5),),
     S.DRAINING: (Step("freeze", 0.0, "target"), Step("drain", 0.1)),
     S.HELD: (Step("hold", duration_scale=2.0),),
-    S.TERMINATING: (REFUSES, Step("delete", 0.1)),
+    S.TERMINATING: (KERNEL_REFUSES, Step("delete", 0.1)),
 }
 """Steps that bring a pool into each state and keep it there."""
 
 TRIGGERED_BY: dict[str, tuple[Step, ...]] = {
     E.ADDRESSES_CHANGED: (Step("renumber"),),
     E.DELETE_REQUESTED: (Step("delete"),),
-    E.EDGE_RENEWED: (Step("forget"),),
+    E.EDGE_RENEWED: (Step("edge_state_lost"),),
     E.HOLD_REQUESTED: (Step("hold"),),
     E.MOVE_WANTED: (Step("drain"),),
-    E.NUMBER_REFUSED: (Step("inherit"),),
+    E.NUMBER_REFUSED: (Step("take_over_prefixes"),),
     E.OWNER_UNFIT: (Step("power_cut", 0.0, "owner"),),
     E.PLAN_EXECUTED: (Step("power_cut", 0.0, "owner"),),
     E.TARGET_LOST: (Step("power_cut", 0.0, "target"),),
@@ -75,11 +75,11 @@ TRIGGERED_BY: dict[str, tuple[Step, ...]] = {
 
 SUPERSEDED_MID_MOVE = (
     Step("power_cut", 0.0, "target", duration_scale=3.0),
-    Step("create_in_the_way", 2.0, duration_scale=4.0),
-    Step("inherit", 4.5, "newest", duration_scale=0.3),
+    Step("create_with_route_conflict", 2.0, duration_scale=4.0),
+    Step("take_over_prefixes", 4.5, "newest", duration_scale=0.3),
 )
 """A new pool that cannot be placed, and has no other candidate, gets a prefix that is fenced at a higher epoch."""
-EDGE_AWAY = Step("store_cut", 0.0, "edge", duration_scale=0.8)
+EDGE_DISCONNECTED = Step("store_cut", 0.0, "edge", duration_scale=0.8)
 STUCK_DRAIN = (Step("kernel_refuses", duration_scale=5.0), Step("drain", 0.1))
 WITHIN_A_MOVE = (S.WITHDRAWN, S.PEER_UPDATED, S.STANDBY_ADVERTISING)
 
@@ -91,19 +91,21 @@ def _restored(state: S, then: Step) -> tuple[Step, ...]:
 
 def _restored_without_prefix(state: S) -> tuple[Step, ...]:
     """The backup contains a pool whose prefixes an edge has since accepted for another pool."""
-    return _restored(state, Step("bequeath", 0.01, state=state))
+    return _restored(state, Step("hand_over_prefixes", 0.01, state=state))
 
 
 SPECIAL_STEPS: dict[tuple[str, str, str] | tuple[str, str], tuple[Step, ...]] = {
     (S.PENDING, E.DELETE_REQUESTED): (*UNREADY, Step("delete", 1.3, "newest")),
     (S.PENDING, E.HOLD_REQUESTED): (*UNREADY, Step("hold", 1.3, "newest")),
     (S.HELD, E.HOLD_RELEASED, S.PENDING): (*UNREADY, Step("hold", 1.3, "newest", duration_scale=0.1)),
-    (S.HELD, E.HOLD_RELEASED, S.STRANDED): (Step("dark", duration_scale=1.5), Step("hold", 0.5, duration_scale=0.1)),
+    (S.HELD, E.HOLD_RELEASED, S.STRANDED): (
+        Step("simultaneous_power_cut", duration_scale=1.5), Step("hold", 0.5, duration_scale=0.1)
+    ),
     (S.DRAINING, E.TARGET_LOST, S.FAILURE_DETECTED): (*STUCK_DRAIN, Step("power_cut", 1.0, "target")),
-    (S.DRAINING, E.TARGET_LOST, S.STRANDED): (*STUCK_DRAIN, Step("dark", 1.0)),
+    (S.DRAINING, E.TARGET_LOST, S.STRANDED): (*STUCK_DRAIN, Step("simultaneous_power_cut", 1.0)),
     # The next leader finds all gateways dead at once. Otherwise the first detected failure would decide.
     (S.DRAINING, E.OWNER_UNFIT, S.STRANDED): (
-        *STUCK_DRAIN, Step("kill_all_orchestrators", 0.9), Step("dark", 1.0, duration_scale=4.0)
+        *STUCK_DRAIN, Step("kill_all_orchestrators", 0.9), Step("simultaneous_power_cut", 1.0, duration_scale=4.0)
     ),
     (S.DRAINING, E.DEADLINE_PASSED, S.FAILURE_DETECTED): STUCK_DRAIN,
     # A target that one edge of two reaches is not dead, and does not answer either. The other gateway is drained, not
@@ -111,7 +113,7 @@ SPECIAL_STEPS: dict[tuple[str, str, str] | tuple[str, str], tuple[Step, ...]] = 
     **{
         (state, E.DEADLINE_PASSED, S.STRANDED): (
             Step("drain_gateway", 0.0, "target", duration_scale=4.0),
-            Step("create_in_the_way", 1.0, duration_scale=3.0),
+            Step("create_with_route_conflict", 1.0, duration_scale=3.0),
             Step("link_cut", after_s, "newest", duration_scale=4.0),
         )
         for state, after_s in {S.WITHDRAWN: 1.6, S.FAILURE_DETECTED: 2.6}.items()
@@ -128,19 +130,20 @@ SPECIAL_STEPS: dict[tuple[str, str, str] | tuple[str, str], tuple[Step, ...]] = 
     (S.TERMINATING, E.DEADLINE_PASSED): (Step("kernel_refuses", duration_scale=12.0), Step("delete", 0.1)),
     (S.FAILURE_DETECTED, E.NUMBER_REFUSED): SUPERSEDED_MID_MOVE,
     # While a disconnected edge executes a plan, the record advances to a higher epoch.
-    (S.ACTIVE_HEALTHY, E.PLAN_SUPERSEDED): (EDGE_AWAY, Step("renumber", 0.2), Step("power_cut", 1.0, "owner")),
+    (S.ACTIVE_HEALTHY, E.PLAN_SUPERSEDED): (EDGE_DISCONNECTED, Step("renumber", 0.2), Step("power_cut", 1.0, "owner")),
     (S.HELD, E.PLAN_SUPERSEDED): (
-        EDGE_AWAY, Step("renumber", 0.2), Step("hold", 0.9, duration_scale=2.0),
+        EDGE_DISCONNECTED, Step("renumber", 0.2), Step("hold", 0.9, duration_scale=2.0),
         Step("power_cut", 1.0, "owner", duration_scale=0.2),
     ),
     (S.TERMINATING, E.PLAN_SUPERSEDED): (
-        EDGE_AWAY, Step("delete", 0.2), Step("power_cut", 0.9, "owner"), Step("kernel_refuses", 1.8, duration_scale=6.0)
+        EDGE_DISCONNECTED, Step("delete", 0.2), Step("power_cut", 0.9, "owner"),
+        Step("kernel_refuses", 1.8, duration_scale=6.0)
     ),
-    (S.DRAINING, E.PLAN_SUPERSEDED): (EDGE_AWAY, Step("drain", 0.2), Step("power_cut", 0.3, "owner")),
+    (S.DRAINING, E.PLAN_SUPERSEDED): (EDGE_DISCONNECTED, Step("drain", 0.2), Step("power_cut", 0.3, "owner")),
     (S.FAILURE_DETECTED, E.PLAN_SUPERSEDED): (
-        EDGE_AWAY, Step("renumber", 0.2), Step("lan_cut", 1.0, "owner"), Step("power_cut", 1.4, "owner")
+        EDGE_DISCONNECTED, Step("renumber", 0.2), Step("lan_cut", 1.0, "owner"), Step("power_cut", 1.4, "owner")
     ),
-    (S.STRANDED, E.PLAN_SUPERSEDED): (EDGE_AWAY, Step("renumber", 0.2), Step("power_cut_of_all", 1.0)),
+    (S.STRANDED, E.PLAN_SUPERSEDED): (EDGE_DISCONNECTED, Step("renumber", 0.2), Step("staggered_power_cut", 1.0)),
     **{
         (s, E.PLAN_EXECUTED): _restored(s, Step("drain", 0.5, state=S.ACTIVE_HEALTHY))
         for s in (S.FAILURE_DETECTED, *WITHIN_A_MOVE)
@@ -150,16 +153,18 @@ SPECIAL_STEPS: dict[tuple[str, str, str] | tuple[str, str], tuple[Step, ...]] = 
     **{
         (state, E.NUMBER_REFUSED): (
             Step("restore"), *(replace(step, after_s=step.after_s + 12.0) for step in entered),
-            Step("restore", 13.0, duration_scale=2.5), Step("bequeath", 13.1),
+            Step("restore", 13.0, duration_scale=2.5), Step("hand_over_prefixes", 13.1),
         )
         for state, entered in {
             S.ACTIVE_HEALTHY: (),
             S.HELD: (Step("hold", duration_scale=4.0),),
-            S.STRANDED: (Step("dark", duration_scale=6.0),),
+            S.STRANDED: (Step("simultaneous_power_cut", duration_scale=6.0),),
         }.items()
     },
     (S.HELD, E.OUTAGE_MEASURED): (OWNER_DIES, Step("hold", state=S.FAILURE_DETECTED)),
-    (S.HELD, E.PLAN_EXECUTED): (EDGE_AWAY, Step("hold", 0.2, duration_scale=16.0), Step("power_cut", 0.5, "owner")),
+    (S.HELD, E.PLAN_EXECUTED): (
+        EDGE_DISCONNECTED, Step("hold", 0.2, duration_scale=16.0), Step("power_cut", 0.5, "owner")
+    ),
 }  # fmt: skip
 """Steps for the rows that need more than entering the state and triggering the event."""
 
@@ -175,7 +180,7 @@ def steps(row: Row) -> tuple[Step, ...]:
         return own
     brought = TRIGGERED_BY.get(event, ())
     if dest == S.STRANDED and event in (E.OWNER_UNFIT, E.TARGET_LOST, E.DEADLINE_PASSED):
-        brought = (Step("dark", 0.5 if event == E.DEADLINE_PASSED else 0.0),)
+        brought = (Step("simultaneous_power_cut", 0.5 if event == E.DEADLINE_PASSED else 0.0),)
     longer = DURATION_FACTORS.get(event, 1.0)
     way = tuple(replace(step, duration_scale=longer * step.duration_scale) for step in ENTERED_BY[source])
     return (*way, *(replace(step, state=source) for step in brought))

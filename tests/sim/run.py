@@ -19,12 +19,12 @@ CPU_LIMIT_S = 60.0
 """CPU time limit of a trial."""
 
 
-class Hung(BaseException):
+class TrialTimeout(BaseException):
     """A trial exceeded its CPU time limit. Neither the product nor the simulation may catch this."""
 
 
-def _give_up(_signal: int, frame: FrameType | None) -> None:
-    raise Hung("".join(traceback.format_stack(frame, 6)))
+def _raise_timeout(_signal: int, frame: FrameType | None) -> None:
+    raise TrialTimeout("".join(traceback.format_stack(frame, 6)))
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ def start(task: Task) -> RunningTrial:
     if child:
         os.close(write)
         return RunningTrial(child, read)
-    signal.signal(signal.SIGVTALRM, _give_up)
+    signal.signal(signal.SIGVTALRM, _raise_timeout)
     signal.setitimer(signal.ITIMER_VIRTUAL, CPU_LIMIT_S)
     try:
         if task.plant:
@@ -90,7 +90,7 @@ def kind_of(finding: str) -> str:
 def shrink(task: Task, verdict: TrialResult) -> TrialResult:
     """Remove faults from a failing trial for as long as the same kind of finding remains."""
     wanted, best = kind_of(verdict.findings[0]), verdict
-    keep = {int(strike.partition(":")[0]) for strike in verdict.faults}
+    keep = {int(fault.partition(":")[0]) for fault in verdict.faults}
     for number in sorted(keep):
         less = run(replace(task, only=keep - {number}))
         if wanted in map(kind_of, less.findings):
@@ -100,10 +100,10 @@ def shrink(task: Task, verdict: TrialResult) -> TrialResult:
 
 def format_failure(verdict: TrialResult) -> str:
     """Format a failure, with the command that reproduces it."""
-    found, strikes = "\n".join(verdict.findings[:5]), "\n".join(f"  {strike}" for strike in verdict.faults)
-    numbers = ",".join(strike.partition(":")[0] for strike in verdict.faults)
+    found, fault_lines = "\n".join(verdict.findings[:5]), "\n".join(f"  {fault}" for fault in verdict.faults)
+    numbers = ",".join(fault.partition(":")[0] for fault in verdict.faults)
     again = f"again: make sim SEED={verdict.seed} ONLY={numbers}"
     if verdict.egress or verdict.partitions or verdict.shared_faults:
         kind = "egress" if verdict.egress else "partitions" if verdict.partitions else "shared-faults"
         again = f"again: python -m tests.sim --{kind} --seed {verdict.seed} --only {numbers}"
-    return f"seed {verdict.seed} ({verdict.size}): {found}\nafter\n{strikes}\n{again}"
+    return f"seed {verdict.seed} ({verdict.size}): {found}\nafter\n{fault_lines}\n{again}"

@@ -10,10 +10,10 @@ from tests.sim.planted import PLANTED
 
 IN_CI = (
     "edges get no plans",
-    "an old command is obeyed",
+    "a stale command is applied",
     "a write without the leader's guard",
-    "a number is taken twice",
-    "commands are obeyed before they are written down",
+    "an epoch is allocated twice",
+    "commands are applied before they are saved",
 )
 """`make test-system` plants these and the faults of egress, `make chaos` the others."""
 

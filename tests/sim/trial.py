@@ -15,11 +15,12 @@ from tests.sim.installation import Installation, StopTrial
 from tests.sim.operator_actions import OPERATOR_ACTIONS
 from tests.sim.row_coverage import ENTERED_BY, ROWS, Step, steps
 from tests.sim.row_coverage import size as needed
+from tests.sim.seed_keys import seed_key
 from tests.sim.virtual_time import BEGIN_S, Livelock
 
 KINDS, MIN_FAULTS = 3, 5
 """Fault types and faults per trial. Repeating a few types makes them overlap more often."""
-SOON_S = (0.0, 0.0005, 0.002, 0.05, 0.5)
+TRIGGER_DELAYS_S = (0.0, 0.0005, 0.002, 0.05, 0.5)
 """Possible delays between a pool entering a state and a fault."""
 SPAN_S = 46.0
 """Faults begin within this time, and are healed some ten seconds later at most."""
@@ -86,27 +87,30 @@ def draw(task: Task) -> tuple[dict[str, int], list[Step]]:
     row, other = rows[task.seed % len(rows)], rows[(task.seed + len(rows) // 2) % len(rows)]
     way, then = (task.steps, ()) if task.steps else (steps(row), steps(other))
     size |= {"edges": task.edges, "pools": 2} if task.steps else needed(other) | needed(row)
-    if any(step.kind in ("delete", "inherit", "bequeath") for step in (*way, *then)):
+    if any(step.kind in ("delete", "take_over_prefixes", "hand_over_prefixes") for step in (*way, *then)):
         size["pools"] = max(size["pools"], 2)  # the last one is never deleted
     drawn = _timed(random, way, 0.0)
     if task.steps:
         return size, drawn
     if task.egress:
-        kinds = [sorted(EGRESS_STEPS)] * 8 + [sorted(FAULTS)] * 3 + [["power_cut"], ["move", "hold", "drain_gateway"]]
+        kinds = [sorted(EGRESS_STEPS, key=seed_key)] * 8 + [sorted(FAULTS, key=seed_key)] * 3
+        kinds += [["power_cut"], ["move", "hold", "drain_gateway"]]
         return size, [_random_step(random, each) for each in kinds]
     drawn += _timed(random, then, SPAN_S / 2)
-    some = random.sample(sorted(FAULTS), KINDS)
+    some = random.sample(sorted(FAULTS, key=seed_key), KINDS)
     drawn += [_random_step(random, [kind]) for kind in some]
     while len(drawn) < MIN_FAULTS:
         drawn.append(_random_step(random, some))
-    return size, [*drawn, _random_step(random, ["move"]), _random_step(random, sorted(OPERATOR_ACTIONS))]
+    return size, [*drawn, _random_step(random, ["move"]), _random_step(random, sorted(OPERATOR_ACTIONS, key=seed_key))]
 
 
 def _timed(random: Random, way: Sequence[Step], from_s: float) -> list[Step]:
     """Schedule a sequence of steps to begin at about `from_s`."""
     begin_s = random.uniform(0.0, 2.0)
     return [
-        replace(step, after_s=step.after_s + (random.choice(SOON_S) if step.state else begin_s), from_s=from_s)
+        replace(
+            step, after_s=step.after_s + (random.choice(TRIGGER_DELAYS_S) if step.state else begin_s), from_s=from_s
+        )
         for step in way
     ]
 
@@ -114,7 +118,9 @@ def _timed(random: Random, way: Sequence[Step], from_s: float) -> list[Step]:
 def _random_step(random: Random, kinds: Sequence[str]) -> Step:
     """A random step, at a random time or when a pool enters a random state."""
     state = random.choice(["", "", "", *ENTERED_BY])
-    return Step(random.choice(kinds), random.choice(SOON_S) if state else random.uniform(0, SPAN_S), state=state)
+    return Step(
+        random.choice(kinds), random.choice(TRIGGER_DELAYS_S) if state else random.uniform(0, SPAN_S), state=state
+    )
 
 
 class Trial:
@@ -170,7 +176,7 @@ class Trial:
             pass
         finally:
             world.close()
-        found = [*world.checker.findings, *(f"unheard: {text}" for text in world.loop.errors[:3])]
+        found = [*world.checker.findings, *(f"unhandled: {text}" for text in world.loop.errors[:3])]
         return TrialResult(
             self.seed, self.done, found, world.checker.covered_rows, world.loop.now - BEGIN_S,
             time.process_time() - began_s,
@@ -212,10 +218,10 @@ class Trial:
         if step.victim == "newest":
             pool = list(self.world.pools)[-1]
         self.done.append(f"{number}: at {self.world.loop.now - BEGIN_S:.4f} s {step.kind} ({pool})")
-        scene = FaultContext(
-            self.world, Random(f"{self.seed} {number} {step.kind}"), pool, step.victim, step.duration_scale
+        context = FaultContext(
+            self.world, Random(f"{self.seed} {number} {seed_key(step.kind)}"), pool, step.victim, step.duration_scale
         )
-        (FAULTS | OPERATOR_ACTIONS | EGRESS_STEPS)[step.kind](scene)
+        (FAULTS | OPERATOR_ACTIONS | EGRESS_STEPS)[step.kind](context)
 
     def _heal(self) -> None:
         """Wait for the faults to end, and undo holds, drains and membership changes."""
@@ -233,11 +239,11 @@ class Trial:
         prune_s, quiet_s = world.loop.now + 12.0, world.loop.now
         while world.loop.now < quiet_s + QUIET_S:
             world.run(0.5)
-            if open_ends := world.checker.unsettled():
+            if differences := world.checker.unsettled():
                 quiet_s = world.loop.now
-            if open_ends and world.loop.now > end:
-                world.checker.report(open_ends)
+            if differences and world.loop.now > end:
+                world.checker.report(differences)
                 return
-            if prune_s and open_ends and world.loop.now > prune_s:
+            if prune_s and differences and world.loop.now > prune_s:
                 world.submit("prune", "folder")  # a new leader deletes nothing by itself
                 prune_s = 0.0

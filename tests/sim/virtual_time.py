@@ -39,7 +39,7 @@ class ProcessState(IntEnum):
 class Disk(Protocol):
     """The simulated disk behind a process's worker threads."""
 
-    def takes_s(self) -> float:
+    def latency_s(self) -> float:
         """How long the next piece of work takes."""
 
     def perform(self, work: Callable[[], T]) -> T:
@@ -156,7 +156,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             except Exception as error:  # noqa: BLE001 - it is raised where the work was asked for
                 done.set_exception(error)
 
-        self.call_later(process.disk.takes_s() if process else 0.0, work)
+        self.call_later(process.disk.latency_s() if process else 0.0, work)
         return done
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:

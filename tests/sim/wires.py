@@ -31,7 +31,7 @@ class SimNetwork:
         """Gateways that are off the cluster's LAN."""
         self._up: dict[tuple[str, str], str] = {}
         """Sessions that are up: edge and gateway to the edge's device."""
-        self._turning: dict[tuple[str, str], Call] = {}
+        self._pending_sessions: dict[tuple[str, str], Call] = {}
         """Sessions that are about to go up or down."""
         self._noted = False
         self.random = random
@@ -119,25 +119,25 @@ class SimNetwork:
         able = passes and edge.bird.alive and gateway.bird.alive and bool(edge.bird.text and gateway.bird.text)
         able = able and gateway.name.replace("-", "_") in edge.bird.text and gateway.name not in self.starved
         if able == (key in self._up):
-            if key in self._turning:
-                self._turning.pop(key).cancel()
-        elif key not in self._turning:
+            if key in self._pending_sessions:
+                self._pending_sessions.pop(key).cancel()
+        elif key not in self._pending_sessions:
             # A killed BIRD's connections are closed, but a dead host or link is silent.
             falls_s = 0.003 if passes else self.detect_s * self._random.uniform(0.75, 1.05)
             seconds = self._random.uniform(0.3, 1.5) + 4 * self.rtt_s if able else falls_s + self.rtt_s / 2
-            self._turning[key] = self._loop.call_later(
+            self._pending_sessions[key] = self._loop.call_later(
                 seconds, self._set_session, key, device if able else "", context=NO_PROCESS
             )
 
     def end_session(self, edge: str, gateway: str) -> None:
         """The edge learns that the gateway has given up their session."""
         self._up.pop((edge, gateway), None)
-        if turning := self._turning.pop((edge, gateway), None):
+        if turning := self._pending_sessions.pop((edge, gateway), None):
             turning.cancel()
         self.changed()
 
     def _set_session(self, key: tuple[str, str], device: str) -> None:
-        self._turning.pop(key)
+        self._pending_sessions.pop(key)
         if device:
             self._up[key] = device
         else:
