@@ -49,7 +49,7 @@ HOSTS = {
     "gateway": ("bgplb", "bgplb-gateway"),
 }
 """The packages for `bgplb init` and for `bgplb join`."""
-ALSO = "Section: net\nPriority: optional\nMaintainer: the maintainers of bgplb\n"
+COMMON_FIELDS = "Section: net\nPriority: optional\nMaintainer: the maintainers of bgplb\n"
 
 
 def git(*words: str) -> str:
@@ -83,7 +83,7 @@ def install_units(root: Path, name: str) -> None:
     for path in filter(Path.is_file, source.rglob("*")):
         relative = path.relative_to(source)
         if UNITS.get(relative.parts[0].partition(".")[0], "bgplb") == name:
-            shutil.copyfile(path, program.put(root / "usr/lib/systemd/system" / relative))
+            shutil.copyfile(path, program.ensure_parent(root / "usr/lib/systemd/system" / relative))
 
 
 def group_by_host() -> None:
@@ -107,7 +107,7 @@ def pack(root: Path, stanza: str, version: str, committed_s: int) -> None:
     control = root / "DEBIAN"
     control.mkdir()
     text = stanza.replace("Architecture: any", f"Architecture: {architecture.stdout.strip()}")
-    text = text.replace("Depends:", f"Version: {version}\nInstalled-Size: {size}\n{ALSO}Depends:", 1)
+    text = text.replace("Depends:", f"Version: {version}\nInstalled-Size: {size}\n{COMMON_FIELDS}Depends:", 1)
     # pip chose the wheels for this Python and this C library.
     text = text.replace("@python@", contents.PYTHON).replace("@libc@", platform.libc_ver()[1])
     (control / "control").write_text(text.replace("@version@", version).strip() + "\n")

@@ -15,12 +15,12 @@ from orchestrator.cli.main import COMPLETE_VAR, HELP
 from orchestrator.cli.operate.config import config_model
 from orchestrator.config.example import example_text
 
-PLACE = Path("usr/lib/bgplb")
-PACKAGES = PLACE / "lib" / f"python{contents.PYTHON}" / "site-packages"
+INSTALL_DIR = Path("usr/lib/bgplb")
+PACKAGES = INSTALL_DIR / "lib" / f"python{contents.PYTHON}" / "site-packages"
 COMMANDS = ("bgplb", "kubectl-bgplb")
-SETTINGS = f"home = /usr/bin\ninclude-system-site-packages = false\nversion = {contents.PYTHON}\n"
+PYVENV_CFG = f"home = /usr/bin\ninclude-system-site-packages = false\nversion = {contents.PYTHON}\n"
 """Content of pyvenv.cfg, which marks a directory as a virtual environment."""
-LAUNCHER = f"""#!/{PLACE}/bin/python3 -IB
+LAUNCHER = f"""#!/{INSTALL_DIR}/bin/python3 -IB
 from orchestrator.cli.main import main
 
 main()
@@ -37,15 +37,15 @@ def install(root: Path, folder: Path) -> None:
     contents.libraries(root / PACKAGES)
     contents.product(root / PACKAGES, folder)
     contents.compile_in(root, str(PACKAGES))
-    (root / PLACE / "pyvenv.cfg").write_text(SETTINGS)
-    (root / PLACE / "bin").mkdir()
-    (root / PLACE / "bin/python3").symlink_to(f"/usr/bin/python{contents.PYTHON}")
+    (root / INSTALL_DIR / "pyvenv.cfg").write_text(PYVENV_CFG)
+    (root / INSTALL_DIR / "bin").mkdir()
+    (root / INSTALL_DIR / "bin/python3").symlink_to(f"/usr/bin/python{contents.PYTHON}")
     (root / "usr/bin").mkdir()
     for name in COMMANDS:
-        path = root / PLACE / "bin" / name
+        path = root / INSTALL_DIR / "bin" / name
         path.write_text(LAUNCHER)
         path.chmod(0o755)
-        (root / "usr/bin" / name).symlink_to(Path("..") / PLACE.relative_to("usr") / "bin" / name)
+        (root / "usr/bin" / name).symlink_to(Path("..") / INSTALL_DIR.relative_to("usr") / "bin" / name)
     (root / "etc/bgplb").mkdir(parents=True)
     _install_docs(root)
 
@@ -53,16 +53,18 @@ def install(root: Path, folder: Path) -> None:
 def _install_docs(root: Path) -> None:
     """Install bash completion, the man page, the manual, the changelog and the monitoring examples."""
     words = {"prog_name": "bgplb", "complete_var": COMPLETE_VAR, "shell": "bash"}
-    put(root / "usr/share/bash-completion/completions/bgplb").write_text(get_completion_script(**words) + "\n")
+    ensure_parent(root / "usr/share/bash-completion/completions/bgplb").write_text(
+        get_completion_script(**words) + "\n"
+    )
     write_gzip(root / "usr/share/man/man1/bgplb.1.gz", to_man_page((ROOT / "docs/reference/cli.md").read_text()))
     documents = root / "usr/share/doc/bgplb"
     write_gzip(documents / "changelog.gz", (ROOT / "CHANGELOG.md").read_text())
     shutil.copytree(ROOT / "deploy/monitoring", documents / "examples")
     for page in (ROOT / "docs").rglob("*.md"):  # messages cite them as docs/NAME.md
-        shutil.copyfile(page, put(documents / page.relative_to(ROOT)))
+        shutil.copyfile(page, ensure_parent(documents / page.relative_to(ROOT)))
 
 
-def put(path: Path) -> Path:
+def ensure_parent(path: Path) -> Path:
     """Create the parent directory and return `path`."""
     path.parent.mkdir(parents=True, exist_ok=True)
     return path
@@ -70,7 +72,7 @@ def put(path: Path) -> Path:
 
 def write_gzip(path: Path, text: str) -> None:
     """Write gzip-compressed text, as Debian policy requires for man pages."""
-    put(path).write_bytes(gzip.compress(text.encode(), mtime=0))
+    ensure_parent(path).write_bytes(gzip.compress(text.encode(), mtime=0))
 
 
 def to_man_page(page: str) -> str:

@@ -26,7 +26,7 @@ ROOT = Path(__file__).resolve().parents[2]
 LOCK = ROOT / "requirements.lock"
 LIMIT_S = 60
 NOT_CHECKED = 8
-NAMED = 5
+MAX_LISTED = 5
 """Maximum number of unchecked packages to list by name."""
 
 
@@ -75,8 +75,8 @@ def audit_lock(options: list[str], lock: Path) -> int:
     for line in lines:
         print(f"audit: {line}", file=sys.stderr)
     if skipped:
-        more = f" and {len(skipped) - NAMED} more" if len(skipped) > NAMED else ""
-        print(f"audit: not in the database, so not checked: {', '.join(skipped[:NAMED])}{more}")
+        more = f" and {len(skipped) - MAX_LISTED} more" if len(skipped) > MAX_LISTED else ""
+        print(f"audit: not in the database, so not checked: {', '.join(skipped[:MAX_LISTED])}{more}")
     print(f"audit: {checked} packages checked, {len(lines) or 'no'} known vulnerabilities")
     return 1 if lines else 0
 

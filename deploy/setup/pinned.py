@@ -104,12 +104,12 @@ def find_go() -> str | None:
     return shutil.which("go") or shutil.which("go", path="/usr/local/go/bin")
 
 
-def build(program: Program, go: str, folder: Path) -> Path:
+def build_go_program(program: Program, go: str, folder: Path) -> Path:
     """Build a Go program in `folder` and return its path."""
     # Build from a copy, since the checkout may change during the build.
     source, made = folder / "source", folder / program.name
     shutil.copytree(HERE / program.folder, source)
-    # No other toolchain, no C compiler, and nothing that go.sum does not have.
+    # Use only the local toolchain and the modules in go.sum, and no C compiler.
     settings = ["env", "GOTOOLCHAIN=local", "GOWORK=off", "CGO_ENABLED=0", "GOGC=400"]
     options = ["-mod=readonly", "-trimpath", "-ldflags", "-s -w", "-o", str(made)]
     command = [*settings, go, "build", "-C", str(source), *options, program.main]
@@ -117,7 +117,7 @@ def build(program: Program, go: str, folder: Path) -> Path:
     return made
 
 
-def copy(program: Program, go: str, folder: Path) -> Path:
+def copy_from_go_module(program: Program, go: str, folder: Path) -> Path:
     """Download a Go module and copy one file out of it."""
     command = [go, "mod", "download", "-json", program.module]
     settings = dict(os.environ, GOTOOLCHAIN="local", GOWORK="off", GOFLAGS="-mod=readonly")
@@ -127,7 +127,7 @@ def copy(program: Program, go: str, folder: Path) -> Path:
     return Path(shutil.copyfile(Path(json.loads(done.stdout)["Dir"]) / program.main, folder / program.name))
 
 
-def unpack(program: Program, _go: str, folder: Path) -> Path:
+def unpack_conda_package(program: Program, _go: str, folder: Path) -> Path:
     """Extract the program from its conda-forge package."""
     pin = next(line for line in program.pins.decode().splitlines() if line.startswith(f"{program.module} "))
     command = [str(VENV / "bin" / "python"), str(HERE / "conda_package.py"), *pin.split()[2:], str(folder)]
@@ -135,7 +135,7 @@ def unpack(program: Program, _go: str, folder: Path) -> Path:
     return folder / program.main
 
 
-def take_apart(program: Program, _go: str, folder: Path) -> Path:
+def unpack_debian_packages(program: Program, _go: str, folder: Path) -> Path:
     """Extract the program from the Debian packages in `package.txt`; installing them would start a service."""
     failure = f"cannot fetch {program.name}"
     names = re.findall(r"^[a-z]\S*", (HERE / program.folder / "package.txt").read_text(), re.MULTILINE)
@@ -187,7 +187,7 @@ def package_lists(program: Program) -> list[str]:
     return re.findall(r"^[a-z]+ .*?(\S+)$", program.pins.decode(), re.MULTILINE)
 
 
-def bootstrap(program: Program, _go: str, folder: Path) -> Path:
+def bootstrap_debian(program: Program, _go: str, folder: Path) -> Path:
     """Build a minimal Debian root file system for test hosts."""
     if missing := missing_packages(False, ("mmdebstrap",)):
         install_packages(missing, LOG)
@@ -207,14 +207,14 @@ def _recipe(program: Program) -> Callable[[Program, str, Path], Path]:
     if program.folder == "kernel":
         return compile_kernel
     if program.module == "debian":
-        return bootstrap
+        return bootstrap_debian
     if program.module == "nftables":
         return unpack_nft
     if (HERE / program.folder / "package.txt").exists():
-        return take_apart
+        return unpack_debian_packages
     if not (HERE / program.folder / "go.mod").exists():
-        return unpack
-    return copy if program.main.endswith(".yaml") else build
+        return unpack_conda_package
+    return copy_from_go_module if program.main.endswith(".yaml") else build_go_program
 
 
 def make(program: Program) -> Path:
@@ -226,11 +226,12 @@ def make(program: Program) -> Path:
     if program.path.exists():
         return program.path
     recipe, go = _recipe(program), find_go()
-    if recipe in (build, copy) and go is None:
+    if recipe in (build_go_program, copy_from_go_module) and go is None:
         raise SetupError(f"no {program.name} {program.version}, and no Go to build it")
     CACHE.mkdir(parents=True, exist_ok=True)
     # Builds use all CPUs, so they share one lock. Downloads do not wait for it.
-    with (CACHE / f"{'build' if recipe in (build, compile_kernel) else program.name}.lock").open("w") as lock:
+    lock_name = "build" if recipe in (build_go_program, compile_kernel) else program.name
+    with (CACHE / f"{lock_name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not program.path.exists():
             with tempfile.TemporaryDirectory(dir=str(CACHE)) as folder:
@@ -238,7 +239,7 @@ def make(program: Program) -> Path:
     return program.path
 
 
-def wait(names: list[str]) -> int:
+def prepare_named(names: list[str]) -> int:
     """Prepare the named programs and print their paths, one per line. Returns the exit code."""
     os.nice(10)  # give running tests priority
     try:
@@ -250,17 +251,17 @@ def wait(names: list[str]) -> int:
     return 0
 
 
-def takes_build(program: Program) -> bool:
+def needs_build(program: Program) -> bool:
     """Whether the program must be built, not just downloaded."""
-    return _recipe(program) in (build, compile_kernel, bootstrap)
+    return _recipe(program) in (build_go_program, compile_kernel, bootstrap_debian)
 
 
-def start(with_builds: bool = True) -> int:
+def prepare_all(with_builds: bool = True) -> int:
     """Prepare all missing programs before any test runs. Returns the exit code."""
     for program in PROGRAMS.values():
-        if program.path.exists() or program.name in ON_DEMAND or (takes_build(program) and not with_builds):
+        if program.path.exists() or program.name in ON_DEMAND or (needs_build(program) and not with_builds):
             continue
-        say(f"{'building' if takes_build(program) else 'fetching'} {program.name} {program.version}, once (log: {LOG})")
+        say(f"{'building' if needs_build(program) else 'fetching'} {program.name} {program.version}, once (log: {LOG})")
         try:
             make(program)
         except SetupError as problem:
@@ -277,4 +278,4 @@ if __name__ == "__main__":
     choice.add_argument("--no-build", action="store_true", help="skip programs that must be built")
     choice.add_argument("--wait", nargs="*", choices=list(PROGRAMS), metavar="NAME", help="prepare only these")
     options = parser.parse_args()
-    sys.exit(start(not options.no_build) if options.wait is None else wait(options.wait))
+    sys.exit(prepare_all(not options.no_build) if options.wait is None else prepare_named(options.wait))

@@ -6,7 +6,7 @@
 
 It lists what is missing before it installs any of it, does nothing when nothing is missing,
 and never leaves a service started or enabled that was not so before. Standard library only,
-and kept readable for old interpreters, so that a wrong one gets a sentence instead of a traceback.
+and kept parsable by old interpreters, so that they print an error message instead of a traceback.
 
 Exit codes: 0 everything is there; 1 (`--check` only) something is missing; 8 a prerequisite is missing.
 """
@@ -57,7 +57,7 @@ def set_up(check_only: bool, more: list[str], venv_only: bool = False) -> int:
     `venv_only` leaves out the programs that bgplb and its lab run, which a build host does not need.
 
     Raises:
-        SetupError: a prerequisite is missing; its text is the one sentence to show.
+        SetupError: a prerequisite is missing; the message is shown to the user.
     """
     python = find_interpreter(VENV)
     missing = missing_packages(python is None, more, base=()) if venv_only else missing_packages(python is None, more)
@@ -115,7 +115,7 @@ def main() -> int:
     LOG.parent.mkdir(exist_ok=True)
     try:
         with LOG.with_suffix(".lock").open("w") as lock:
-            # Two at the same time would install into each other's half-made .venv.
+            # Concurrent runs would corrupt each other's .venv.
             fcntl.flock(lock, fcntl.LOCK_EX)
             return set_up(arguments.check, more, arguments.venv_only)
     except SetupError as problem:

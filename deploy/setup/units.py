@@ -1,7 +1,7 @@
 """Install packages without starting or enabling the services they bring.
 
 Debian starts a new package's service and enables it for the next boot. The first is prevented by
-a `policy-rc.d` that refuses (invoke-rc.d(8), exit 101), put there for the time of the installation; the second is
+a `policy-rc.d` that refuses (invoke-rc.d(8), exit 101), which exists only during the installation; the second is
 undone afterwards, by comparing the links that enable services before and after. What an administrator
 had enabled before stays enabled.
 """
@@ -17,8 +17,8 @@ from pathlib import Path
 from steps import say
 
 POLICY = Path("/usr/sbin/policy-rc.d")
-POLICY_ASIDE = Path("/usr/sbin/policy-rc.d.before-bgplb-setup")
-OURS = "#!/bin/sh\n# Written by bgplb's set-up for the time of one installation; safe to delete.\nexit 101\n"
+POLICY_BACKUP = Path("/usr/sbin/policy-rc.d.before-bgplb-setup")
+DENY_POLICY = "#!/bin/sh\n# Written by bgplb's set-up for the time of one installation; safe to delete.\nexit 101\n"
 SYSTEMD = Path("/etc/systemd/system")
 RUNLEVELS = Path("/etc")
 
@@ -34,7 +34,7 @@ def disable_newly_enabled(record: Path) -> Iterator[None]:
         record.parent.mkdir(exist_ok=True)
         record.write_text(json.dumps(sorted(enabling_links())))
     before = set(json.loads(record.read_text()))
-    refuse_starts()
+    deny_service_starts()
     try:
         yield
     finally:
@@ -68,20 +68,20 @@ def disable_services(links: list[str]) -> None:
         say("left disabled: " + " ".join(sorted(services)))
 
 
-def refuse_starts() -> None:
+def deny_service_starts() -> None:
     """Install a policy-rc.d that denies service starts, unless the existing one already does."""
     if POLICY.exists():
         answer = subprocess.run([str(POLICY), "bird", "start"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         if answer.returncode == 101:
             return
-        POLICY.rename(POLICY_ASIDE)
-    POLICY.write_text(OURS)
+        POLICY.rename(POLICY_BACKUP)
+    POLICY.write_text(DENY_POLICY)
     POLICY.chmod(0o755)
 
 
 def restore_policy() -> None:
     """Remove our policy-rc.d, even one left by a killed setup, and restore the original."""
-    if POLICY.exists() and not POLICY.is_symlink() and POLICY.read_text(errors="replace") == OURS:
+    if POLICY.exists() and not POLICY.is_symlink() and POLICY.read_text(errors="replace") == DENY_POLICY:
         POLICY.unlink()
-    if POLICY_ASIDE.exists():
-        POLICY_ASIDE.rename(POLICY)
+    if POLICY_BACKUP.exists():
+        POLICY_BACKUP.rename(POLICY)

@@ -64,7 +64,7 @@ def test_missing_go_toolchain_fails_only_in_ci(
     monkeypatch.setenv("CI", ci)
     monkeypatch.setattr(module, "find_go", lambda: None)
     monkeypatch.setattr(module, "PROGRAMS", {"etcd": module.PROGRAMS["etcd"]})
-    assert module.start() == code
+    assert module.prepare_all() == code
     last = "".join(capfd.readouterr()).splitlines()[-1]
     assert re.search(r"no etcd 3\.\S+, and no Go to build it", last)
     assert outcome in last
@@ -75,7 +75,7 @@ def test_make_test_prepares_every_pinned_tool_except_the_slow_builds(
 ) -> None:
     made = set()
     monkeypatch.setattr(module, "make", lambda program: made.add(program.name))
-    assert module.start(with_builds=False) == 0
+    assert module.prepare_all(with_builds=False) == 0
     assert made == set(module.PROGRAMS) - BUILT - set(module.ON_DEMAND)
 
 
@@ -103,7 +103,7 @@ def test_pinned_tool_setup_is_silent_when_all_are_cached(
     module.CACHE.mkdir()
     for program in module.PROGRAMS.values():
         program.path.touch()
-    assert module.start() == 0
+    assert module.prepare_all() == 0
     assert capsys.readouterr().out == ""
 
 

@@ -81,7 +81,7 @@ def units(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr(module, "SYSTEMD", tmp_path / "systemd")
     monkeypatch.setattr(module, "RUNLEVELS", tmp_path / "runlevels")
     monkeypatch.setattr(module, "POLICY", tmp_path / "policy-rc.d")
-    monkeypatch.setattr(module, "POLICY_ASIDE", tmp_path / "policy-rc.d.aside")
+    monkeypatch.setattr(module, "POLICY_BACKUP", tmp_path / "policy-rc.d.aside")
     return module
 
 
@@ -93,7 +93,7 @@ def enable(units: Any, name: str) -> Path:
 
 def test_setup_disables_only_systemd_units_enabled_during_its_run(units: Any, tmp_path: Path) -> None:
     with units.disable_newly_enabled(tmp_path / "record.json"):
-        assert units.POLICY.read_text() == units.OURS
+        assert units.POLICY.read_text() == units.DENY_POLICY
         new = enable(units, "bird.service")
         masked = units.SYSTEMD / "masked.service"
         masked.symlink_to("/dev/null")
@@ -114,15 +114,15 @@ def test_setup_disables_newly_enabled_systemd_units_even_after_a_failure(units: 
 
 def test_setup_cleans_up_units_left_by_a_killed_run(units: Any, tmp_path: Path) -> None:
     (tmp_path / "record.json").write_text(json.dumps(sorted(units.enabling_links())))
-    units.POLICY.write_text(units.OURS)
-    units.POLICY_ASIDE.write_text("#!/bin/sh\nexit 0\n")
-    units.POLICY_ASIDE.chmod(0o755)
+    units.POLICY.write_text(units.DENY_POLICY)
+    units.POLICY_BACKUP.write_text("#!/bin/sh\nexit 0\n")
+    units.POLICY_BACKUP.chmod(0o755)
     left = enable(units, "bird.service")
     with units.disable_newly_enabled(tmp_path / "record.json"):
         pass
     assert not left.is_symlink()
     assert units.POLICY.read_text() == "#!/bin/sh\nexit 0\n"
-    assert not units.POLICY_ASIDE.exists()
+    assert not units.POLICY_BACKUP.exists()
 
 
 def test_setup_keeps_an_existing_denying_policy_rc_d(units: Any, tmp_path: Path) -> None:
