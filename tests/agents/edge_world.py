@@ -204,20 +204,20 @@ class EdgeWorld(AgentWorld[EdgePoolController]):
     async def confirmed(self, command: EdgePool, pool: str = "web") -> EdgePoolReport:
         """Wait until the agent's report confirms the command."""
 
-        def is_so() -> bool:
+        def is_confirmed() -> bool:
             report = self.report(pool)
             done = report is not None and (report.removed if command.deleted else report.installed)
             return report is not None and done and report.epoch == command.epoch and report.owner == command.owner
 
-        await eventually(is_so, f"{command} confirmed; the report is {self.report(pool)}")
+        await eventually(is_confirmed, f"{command} confirmed; the report is {self.report(pool)}")
         found = self.report(pool)
         assert found is not None
         return found
 
     def senders(self, prefix: str) -> set[str]:
         """The gateways whose allowed IPs include the prefix."""
-        lanes = {"gw-a": "bgplb-g0", "gw-b": "bgplb-g1"}
-        return {name for name, device in lanes.items() if prefix in self.wireguard.allowed(device, key_of(name))}
+        devices = {"gw-a": "bgplb-g0", "gw-b": "bgplb-g1"}
+        return {name for name, device in devices.items() if prefix in self.wireguard.allowed(device, key_of(name))}
 
     def since(self, mark: int, *kinds: str) -> list[Event]:
         return [event for event in self.operations[mark:] if not kinds or event[0] in kinds]

@@ -41,7 +41,7 @@ def gateway(tmp_path: Path) -> NodeWorld:
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the check interval."""
     monkeypatch.setattr(runtime, "TICK_S", 0.025)
 

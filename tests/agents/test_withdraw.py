@@ -34,7 +34,7 @@ LONG = {"ttl_ms": 7000, "renew_every_ms": 2000}
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runtime, "TICK_S", 0.025)
     monkeypatch.setattr(self_fencing, "RENEW_INTERVAL_S", LEND_EVERY_S)
 

@@ -68,7 +68,7 @@ def hooks(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def bird_reads(path: Path) -> None:
+def parse_with_bird(path: Path) -> None:
     """`bird -p`: parse only. Skips by name where there is no BIRD."""
     if shutil.which("bird") is None:
         pytest.skip("needs bird")
@@ -97,17 +97,17 @@ def test_bird_configs_match_golden_files(name: str) -> None:
 def test_bird_parses_the_rendered_configs(hooks: Path, versions: tuple[int, ...], with_hooks: bool) -> None:
     path = hooks / "bird.conf"
     path.write_text(edge_text(edge(hooks, versions=versions, hooks=with_hooks)))
-    bird_reads(path)
+    parse_with_bird(path)
     path.write_text(gateway_text(gateway(hooks, versions=versions, hooks=with_hooks)))
-    bird_reads(path)
+    parse_with_bird(path)
     (hooks / "announce.conf").write_text(announcements_text(Announcements((POOL, IDLE))))
-    bird_reads(path)
+    parse_with_bird(path)
 
 
 def test_bird_parses_an_edge_config_without_bgp_sessions(tmp_path: Path) -> None:
     path = tmp_path / "bird.conf"
     path.write_text(edge_text(EdgeConfig(IPv4Address("203.0.113.1"), 64512, sessions=())))
-    bird_reads(path)
+    parse_with_bird(path)
 
 
 def test_bird_parses_a_config_with_a_bgp_session_over_ipv6(tmp_path: Path) -> None:
@@ -115,7 +115,7 @@ def test_bird_parses_a_config_with_a_bgp_session_over_ipv6(tmp_path: Path) -> No
     session = BgpSession("gw-a", "bgplb-g0", ip_address("fd77::"), ip_address("fd77::1"), 64513, accept)
     path = tmp_path / "bird.conf"
     path.write_text(edge_text(EdgeConfig(IPv4Address("203.0.113.1"), 64512, sessions=(session,))))
-    bird_reads(path)
+    parse_with_bird(path)
 
 
 _dns = st.from_regex(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?", fullmatch=True)
@@ -131,7 +131,7 @@ def test_bird_parses_the_announcement_config_for_any_pool_name(tmp_path: Path, p
         for index, pool in enumerate(sorted(pools))
     )
     path.write_text("router id 10.77.0.1;\n" + announcements_text(Announcements(wanted)))
-    bird_reads(path)
+    parse_with_bird(path)
 
 
 def test_every_bird_protocol_name_has_the_bgplb_prefix() -> None:

@@ -31,16 +31,18 @@ def first_column(section: str) -> list[str]:
     return re.findall(r"(?m)^\| `([^`]+)` \|", PAGE.section(section).text)
 
 
-def record_hold(stage: FakeSite, pool: str = POOL) -> int:
+def record_hold(fake_site: FakeSite, pool: str = POOL) -> int:
     """Add a transition to a pool's history in one transaction, as the leader does, and return its revision."""
     key = KEYS.machine("pool", pool)
     record = (
-        decode(stage.server.items[key].value, PoolRecord) if key in stage.server.items else PoolRecord(pool, "Held")
+        decode(fake_site.server.items[key].value, PoolRecord)
+        if key in fake_site.server.items
+        else PoolRecord(pool, "Held")
     )
     entry = HistoryEntry(record.seq + 1, "ActiveHealthy", "Held", "HoldWanted", "", {}, 7, "gw-a", None, NOON_MS)
     record = replace(record, seq=entry.seq)
-    stage.server.commit([Put(key, encode(record)), Put(KEYS.history("pool", pool, entry.seq), encode(entry))])
-    return stage.server.items[key].mod_revision
+    fake_site.server.commit([Put(key, encode(record)), Put(KEYS.history("pool", pool, entry.seq), encode(entry))])
+    return fake_site.server.items[key].mod_revision
 
 
 def test_python_api_page_lists_exactly_the_exported_names() -> None:

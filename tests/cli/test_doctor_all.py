@@ -17,11 +17,11 @@ from tests.cli.fakes import KEYS, NOON_MS, FakeSite
 Change = Callable[[AgentRecord], AgentRecord]
 
 
-def register(stage: FakeSite, role: str, name: str, **changes: object) -> None:
+def register(fake_site: FakeSite, role: str, name: str, **changes: object) -> None:
     """Register an agent again with changed fields."""
     key = KEYS.agent(role, name)
-    record = decode(stage.server.items[key].value, AgentRecord, key)
-    stage.put(key, replace(record, **changes))  # type: ignore[arg-type]
+    record = decode(fake_site.server.items[key].value, AgentRecord, key)
+    fake_site.put(key, replace(record, **changes))  # type: ignore[arg-type]
 
 
 def findings_by_part(bgplb: Run) -> dict[str, tuple[str, str]]:

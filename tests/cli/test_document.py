@@ -78,36 +78,36 @@ def without_codes(value: Any) -> Any:
     return [without_codes(inner) for inner in value] if isinstance(value, list) else value
 
 
-def pool_spec(stage: FakeSite) -> PoolSpec:
-    return decode(stage.server.items[KEYS.spec("EIPPool", POOL)].value, PoolSpec)
+def pool_spec(fake_site: FakeSite) -> PoolSpec:
+    return decode(fake_site.server.items[KEYS.spec("EIPPool", POOL)].value, PoolSpec)
 
 
-def settling(stage: FakeSite) -> None:
-    set_observations(stage, gw_a=UP, gw_b=replace(UP, settled=False))
-    put_pool(stage, standby=None)
+def settling(fake_site: FakeSite) -> None:
+    set_observations(fake_site, gw_a=UP, gw_b=replace(UP, settled=False))
+    put_pool(fake_site, standby=None)
 
 
-def dead_standby(stage: FakeSite) -> None:
-    set_observations(stage, gw_a=UP, gw_b=DEAD)
-    put_pool(stage, standby=None, conditions=(Condition("NoStandby", "NobodyReady", "gw-b: probes not settled"),))
+def dead_standby(fake_site: FakeSite) -> None:
+    set_observations(fake_site, gw_a=UP, gw_b=DEAD)
+    put_pool(fake_site, standby=None, conditions=(Condition("NoStandby", "NobodyReady", "gw-b: probes not settled"),))
 
 
-def held(stage: FakeSite) -> None:
-    put_pool(stage, state="Held", cause="hold by root: fibre work")
+def held(fake_site: FakeSite) -> None:
+    put_pool(fake_site, state="Held", cause="hold by root: fibre work")
 
 
-def blocked(stage: FakeSite) -> None:
-    stage.put(KEYS.host_report("edge", "edge-1"), EdgeReport("i", {"gw-a": UP, "gw-b": UP}, faults=(FAULT,)))
+def blocked(fake_site: FakeSite) -> None:
+    fake_site.put(KEYS.host_report("edge", "edge-1"), EdgeReport("i", {"gw-a": UP, "gw-b": UP}, faults=(FAULT,)))
 
 
-def warned(stage: FakeSite) -> None:
+def warned(fake_site: FakeSite) -> None:
     warnings = DISK_FULL, HostWarning("conntrack", "the table is 80 % full", "enlarge it")
-    stage.put(KEYS.agent("node", "gw-b"), AgentRecord("gw-b", "node", "i", "0.1.0", warnings=warnings))
-    stage.put(KEYS.host_report("node", "gw-b"), NodeReport("i", ready=True, problems=("bird: no answer",)))
+    fake_site.put(KEYS.agent("node", "gw-b"), AgentRecord("gw-b", "node", "i", "0.1.0", warnings=warnings))
+    fake_site.put(KEYS.host_report("node", "gw-b"), NodeReport("i", ready=True, problems=("bird: no answer",)))
 
 
-def unproven(stage: FakeSite) -> None:
-    set_observations(stage, gw_a=replace(UP, new_connections="unknown"), gw_b=UP)
+def unproven(fake_site: FakeSite) -> None:
+    set_observations(fake_site, gw_a=replace(UP, new_connections="unknown"), gw_b=UP)
 
 
 SITUATIONS: dict[Callable[[FakeSite], None], list[str]] = {

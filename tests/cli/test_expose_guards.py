@@ -141,7 +141,7 @@ def site(monkeypatch):
     return site
 
 
-def doubts(*statuses, asked=None):
+def timeout_reason(*statuses, asked=None):
     """Return why the removal of `shop` timed out, or None if it was confirmed."""
     try:
         removal.await_removal(
@@ -174,7 +174,7 @@ UNCONFIRMED = ["the edge edge-1 has not confirmed it", "no leader"]
     ],
 )
 def test_expose_remove_is_confirmed_only_by_a_fresh_status_without_the_pool_and_its_ports(site, statuses, expected):
-    assert (doubts(*statuses, asked=request()), site.asked) == (expected, [])
+    assert (timeout_reason(*statuses, asked=request()), site.asked) == (expected, [])
 
 
 @pytest.mark.parametrize(
@@ -189,7 +189,7 @@ def test_expose_remove_is_confirmed_only_by_a_fresh_status_without_the_pool_and_
 )
 def test_expose_remove_requests_a_prune_only_if_no_other_object_would_be_deleted(site, stored, intent, pruned, lacking):
     site.stored, site.intent = [*site.stored, *stored], intent
-    reasons = doubts(status(SHOP, condition="IntentMissing"))
+    reasons = timeout_reason(status(SHOP, condition="IntentMissing"))
     assert site.asked == [("env", "config", "prune", "intent")] * pruned
     assert ("the folder also lacks" in reasons[0]) == lacking
 

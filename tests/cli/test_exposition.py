@@ -22,7 +22,7 @@ from tests.agents.fakes import eventually
 MANY = 1000
 REPORT = EdgePoolReport(1, "gw-a", True, True, phases_ms={"detect": 150.0, "peer_move": 2.0})
 PHASES = 4
-TOO_MUCH = 20_000_000
+OVERSIZED_BYTES = 20_000_000
 """More bytes than the socket buffers hold."""
 
 
@@ -94,7 +94,7 @@ async def test_concurrent_scrapes_share_one_render_and_do_not_block_the_loop(mon
 async def test_scraper_that_does_not_read_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orchestrator.daemon.http.READ_TIMEOUT_S", 1.0)
     server = HttpServer("127.0.0.1:0", CollectorRegistry(), lambda: "", BootClock())
-    monkeypatch.setattr(server._metrics, "text", lambda: asyncio.sleep(0, b"x" * TOO_MUCH))
+    monkeypatch.setattr(server._metrics, "text", lambda: asyncio.sleep(0, b"x" * OVERSIZED_BYTES))
     await server.start()
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port, limit=1024)
     writer.write(b"GET /metrics HTTP/1.1\r\n\r\n")
@@ -104,6 +104,6 @@ async def test_scraper_that_does_not_read_is_disconnected(monkeypatch: pytest.Mo
     with suppress(ConnectionError):
         while some := await reader.read(1 << 20):
             taken += len(some)
-    assert taken < TOO_MUCH, "the rest was not kept for him"
+    assert taken < OVERSIZED_BYTES, "the rest was not kept for him"
     writer.close()
     await server.close()

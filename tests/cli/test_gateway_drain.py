@@ -33,17 +33,17 @@ def later(cli_site: FakeSite, monkeypatch: pytest.MonkeyPatch) -> Callable[[floa
     return lambda seconds, happen: due.append((cli_site.clock.now() + seconds, happen))
 
 
-def report(stage: FakeSite, owner: str, withdrawn: bool = True, lingering: bool = False) -> None:
+def report(fake_site: FakeSite, owner: str, withdrawn: bool = True, lingering: bool = False) -> None:
     """Write the edge's pool report."""
     said = EdgePoolReport(8, owner, withdrawn=withdrawn, installed=withdrawn, lingering=lingering)
-    stage.put(KEYS.observed("edge", "edge-1", "pool", POOL), said)
+    fake_site.put(KEYS.observed("edge", "edge-1", "pool", POOL), said)
 
 
-def change(stage: FakeSite, **fields: object) -> None:
+def change(fake_site: FakeSite, **fields: object) -> None:
     """The pool's record, as the leader writes it."""
     key = KEYS.machine("pool", POOL)
-    record = decode(stage.server.items[key].value, PoolRecord, key)
-    stage.put(key, replace(record, **fields))  # type: ignore[arg-type]
+    record = decode(fake_site.server.items[key].value, PoolRecord, key)
+    fake_site.put(key, replace(record, **fields))  # type: ignore[arg-type]
 
 
 def test_gateway_drain_waits_until_the_edge_confirms_the_move(

@@ -184,7 +184,7 @@ def test_status_queries_etcd_if_the_local_orchestrator_is_stale_old_or_foreign(
     assert (found["store"]["revision"] != 42, "instead" in found) == (True, False)
 
 
-def trickle(link: socket.socket) -> None:
+def send_slowly(link: socket.socket) -> None:
     """Send one byte every 100 ms, so that the reply neither stalls nor completes in time."""
     for _ in range(50):
         link.sendall(b" ")
@@ -192,7 +192,7 @@ def trickle(link: socket.socket) -> None:
 
 
 BAD_RESPONDERS = {
-    "by drops": trickle,
+    "by drops": send_slowly,
     "no end": lambda link: [link.sendall(bytes(2**20)) for _ in range(2**10)],
     "the question": lambda link: link.sendall(b'{"cmd": "status"}\n'),
     "another version's": lambda link: link.sendall(b'{"schema": 2, "store": {"age_ms": 5}}\n'),
@@ -218,7 +218,7 @@ def test_status_queries_etcd_when_the_local_socket_misbehaves(
                 with link, suppress(OSError):
                     link.recv(4096)
                     answer(link)
-                    heard_out.append(answer is trickle)
+                    heard_out.append(answer is send_slowly)
 
     cli_site.environment.run.mkdir(exist_ok=True)
     with socket.socket(socket.AF_UNIX) as server:

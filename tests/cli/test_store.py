@@ -10,34 +10,34 @@ from tests.cli.fakes import KEYS, FakeSite
 REFUSAL = "the store went back to revision 5"
 
 
-def refuse(stage: FakeSite, *who: tuple[str, str], highest: int = 0, generation: str = "old") -> None:
+def refuse(fake_site: FakeSite, *who: tuple[str, str], highest: int = 0, generation: str = "old") -> None:
     for role, name in who:
         record = AgentRecord(name, role, "i", "1", generation=generation, refuses=REFUSAL, highest_epoch=highest)
-        stage.put(KEYS.agent(role, name), record)
+        fake_site.put(KEYS.agent(role, name), record)
 
 
-def meta(stage: FakeSite) -> Meta:
-    return decode(stage.server.items[KEYS.meta].value, Meta)
+def meta(fake_site: FakeSite) -> Meta:
+    return decode(fake_site.server.items[KEYS.meta].value, Meta)
 
 
-def counter(stage: FakeSite) -> int:
-    return int(stage.server.items[KEYS.epoch_counter].value)
+def counter(fake_site: FakeSite) -> int:
+    return int(fake_site.server.items[KEYS.epoch_counter].value)
 
 
-def rejoin_when_accepted(stage: FakeSite) -> None:
+def rejoin_when_accepted(fake_site: FakeSite) -> None:
     """Make the fake daemons check the store again at each clock tick."""
-    sleep = stage.clock.sleep
+    sleep = fake_site.clock.sleep
 
     async def and_look(seconds: float) -> None:
         await sleep(seconds)
-        if KEYS.meta in stage.server.items:
-            for key, kv in list(stage.server.items.items()):
+        if KEYS.meta in fake_site.server.items:
+            for key, kv in list(fake_site.server.items.items()):
                 if key.startswith(KEYS.agents_prefix):
                     record = decode(kv.value, AgentRecord)
-                    if record.generation in meta(stage).accepts:
-                        stage.put(key, AgentRecord(record.name, record.role, "i", "1", generation="new"))
+                    if record.generation in meta(fake_site).accepts:
+                        fake_site.put(key, AgentRecord(record.name, record.role, "i", "1", generation="new"))
 
-    stage.clock.sleep = and_look  # type: ignore[method-assign]
+    fake_site.clock.sleep = and_look  # type: ignore[method-assign]
 
 
 def test_store_accept_raises_the_epoch_counter_and_lists_old_generations(bgplb: Run, cli_site: FakeSite) -> None:

@@ -147,16 +147,16 @@ def test_verdict_of_stale_data_is_unknown(cli_site: FakeSite) -> None:
     )
 
 
-def confirmed_policy(stage: FakeSite) -> EgressPolicySpec:
+def confirmed_policy(fake_site: FakeSite) -> EgressPolicySpec:
     gateway = NetworkGatewaySpec("internet", POOL, "2001:db8:a1::/48", ("100.64.0.0/18",))
     entry = PolicyTransition(1, "Installing", "ActiveHealthy", "RouteConfirmed", "", 1, gateway.name, POOL)
     policy = EgressPolicySpec("team.web", "vpc-1", "lan", gateway.name, {"node-1": TenantSlot(0, "2001:db8:c1::")})
     policy = replace(policy, state=entry.to_state, pool=POOL, history=(entry,))
     route = route_id(policy.name, EgressRoute("vpc-1", "lan", gateway.locator, ("100.64.0.1/32",)))
     report = EgressReport((Attachment("vpc-1", "lan", "2001:db8:c1::", route),))
-    stage.put(KEYS.spec("NetworkGateway", gateway.name), gateway)
-    stage.put(KEYS.spec("NetworkEgressPolicy", policy.name), policy)
-    stage.put(KEYS.observed("node", "node-1", "egress", "node"), report)
+    fake_site.put(KEYS.spec("NetworkGateway", gateway.name), gateway)
+    fake_site.put(KEYS.spec("NetworkEgressPolicy", policy.name), policy)
+    fake_site.put(KEYS.observed("node", "node-1", "egress", "node"), report)
     return policy
 
 
@@ -194,7 +194,7 @@ def test_status_output_fits_80_columns(bgplb: Run) -> None:
     assert max(map(len, bgplb("status").stdout.splitlines())) <= 80
 
 
-def at_each_pause(on_stage: FakeSite, monkeypatch: pytest.MonkeyPatch, *steps: Callable[[], None]) -> None:
+def between_polls(on_stage: FakeSite, monkeypatch: pytest.MonkeyPatch, *steps: Callable[[], None]) -> None:
     """Run the next of these actions each time a polling command sleeps."""
     left, pause = list(steps), on_stage.clock.sleep
 
@@ -222,7 +222,7 @@ def test_status_wait_returns_once_the_verdict_is_ok(
     assert (late.exit_code, late.stderr.count("waiting: ")) == (7, 1)
     assert late.stdout.startswith("DEGRADED")
     cli_site.store.reachable = False
-    at_each_pause(cli_site, monkeypatch, etcd_is_back, well)
+    between_polls(cli_site, monkeypatch, etcd_is_back, well)
     done = bgplb("status", "--wait", "60")
     assert (done.exit_code, done.stderr.count("waiting: ")) == (0, 2)
     assert done.stdout.startswith("OK")
@@ -237,6 +237,6 @@ def test_status_watch_prints_each_change_once(bgplb: Run, cli_site: FakeSite, mo
 
     set_observations(cli_site, gw_a=UP, gw_b=UP)
     steps = (nothing, partial(set_observations, cli_site, gw_a=UP, gw_b=DEAD), nothing, stop)
-    at_each_pause(cli_site, monkeypatch, *steps)
+    between_polls(cli_site, monkeypatch, *steps)
     result = bgplb("status", "--watch")
     assert (result.exit_code, [line.split()[1] for line in result.stdout.splitlines()]) == (0, ["OK:", "DEGRADED:"])

@@ -24,7 +24,7 @@ from fsm.records import HealthCheck
 from fsm.records.cluster import Backend
 from fsm.records.replacement import Replacement
 from tests.contract.kernel.conftest import converge, inside, ip, wire
-from tests.contract.kernel.tunnel_path import FROM_TO, POOL_6, TunnelPath, tunnel_path, warm
+from tests.contract.kernel.tunnel_path import FROM_TO, POOL_6, TunnelPath, tunnel_path, wait_for_handshake
 from tests.lab.lifecycle import or_skip
 
 pytestmark = pytest.mark.root
@@ -100,7 +100,7 @@ async def node(make_namespace: Callable[[], str], tmp_path: Path, programs: str)
             ip("-n", namespace, "link", "set", device, "up")
             for address in (f"{own[4]}/24", f"{own[6]}/64", f"fe80::{own[4][-1]}/64"):
                 ip("-n", namespace, "addr", "add", address, "dev", device)
-        await warm(path, 6)
+        await wait_for_handshake(path, 6)
         proxy = ebpf_proxy.Proxy(programs)
         yield Node(path, pod, proxy)
         with in_namespace(path.gateway):

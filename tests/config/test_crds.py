@@ -28,22 +28,22 @@ def test_custom_api_group_replaces_the_default_in_every_crd() -> None:
         assert found["spec"]["group"] == "net.example.com"
 
 
-def levels(schema: Any) -> Iterator[dict[str, Any]]:
+def nested_mappings(schema: Any) -> Iterator[dict[str, Any]]:
     """Yield every nested mapping."""
     if isinstance(schema, dict):
         yield schema
         for value in schema.values():
-            yield from levels(value)
+            yield from nested_mappings(value)
     elif isinstance(schema, list):
         for value in schema:
-            yield from levels(value)
+            yield from nested_mappings(value)
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
 def test_every_crd_field_has_a_description(kind: Any) -> None:
     schema = definition(kind)["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]
     for part in ("spec", "status"):
-        for level in levels(schema[part]):
+        for level in nested_mappings(schema[part]):
             for name, field in level.get("properties", {}).items():
                 assert field.get("description"), f"{kind.name}: {part}: {name}"
 
@@ -51,4 +51,4 @@ def test_every_crd_field_has_a_description(kind: Any) -> None:
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
 def test_crds_define_no_defaults(kind: Any) -> None:
     """An orchestrator of the version before would refuse a field that it does not know, and with it the object."""
-    assert not [level for level in levels(definition(kind)) if "default" in level]
+    assert not [level for level in nested_mappings(definition(kind)) if "default" in level]

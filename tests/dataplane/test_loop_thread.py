@@ -9,11 +9,11 @@ import pytest
 
 from dataplane.host.loop_thread import in_side_thread
 
-PYTHONS_OWN_S = 0.005
+DEFAULT_SWITCH_INTERVAL_S = 0.005
 """Python's default thread switch interval."""
 
 
-async def wait_beside_work() -> float:
+async def sleep_latency_under_load() -> float:
     """The duration of a 1 ms sleep while another thread computes.
 
     The lower quartile is used, because other load on the host may inflate the slower samples.
@@ -48,16 +48,16 @@ async def test_main_loop_runs_while_the_side_thread_is_blocked() -> None:
 
 async def test_side_thread_shortens_the_gil_switch_interval() -> None:
     await in_side_thread(asyncio.sleep(0))
-    assert sys.getswitchinterval() <= PYTHONS_OWN_S / 5
+    assert sys.getswitchinterval() <= DEFAULT_SWITCH_INTERVAL_S / 5
 
 
 @pytest.mark.benchmark
 async def test_busy_worker_thread_barely_delays_the_main_loop() -> None:
-    waited = await wait_beside_work()
+    waited = await sleep_latency_under_load()
     ours_s = sys.getswitchinterval()
-    sys.setswitchinterval(PYTHONS_OWN_S)
+    sys.setswitchinterval(DEFAULT_SWITCH_INTERVAL_S)
     try:
-        baseline = await wait_beside_work()
+        baseline = await sleep_latency_under_load()
     finally:
         sys.setswitchinterval(ours_s)
     print(f"1 ms sleep beside a busy thread: {waited * 1000:.1f} ms; with Python's default: {baseline * 1000:.1f} ms")

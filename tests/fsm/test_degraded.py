@@ -11,11 +11,11 @@ E = PoolEvent
 THREE = ("gw-a", "gw-b", "gw-c")
 
 
-@pytest.mark.parametrize("lame", ["agent_kill", "lossy", "narrow", "drain", "bird_kill"])
-def test_reachable_unready_standby_is_planned_after_the_ready_ones(lame: str) -> None:
+@pytest.mark.parametrize("fault", ["agent_kill", "lossy", "drop_large_packets", "drain", "bird_kill"])
+def test_reachable_unready_standby_is_planned_after_the_ready_ones(fault: str) -> None:
     """An unready standby is better than none: it serves the pool as soon as the owner dies."""
     world = settled(gateways=THREE)
-    getattr(world, lame)("gw-b")
+    getattr(world, fault)("gw-b")
     world.run(5)
     assert [target for target, _, _ in chain(world)] == ["gw-c", "gw-b"]
     world.power_cut("gw-c")

@@ -26,15 +26,15 @@ def record(state: str, **changes: object) -> PoolRecord:
 
 
 def view(
-    *edges: EdgePoolReport | None, node: NodePoolReport | None = None, sights: tuple[Liveness, ...] = ()
+    *edges: EdgePoolReport | None, node: NodePoolReport | None = None, liveness: tuple[Liveness, ...] = ()
 ) -> PoolView:
-    """A world in which both gateways are ready; each edge with its report, each fresh unless `sights` says so."""
+    """A world in which both gateways are ready; each edge with its report, each fresh unless `liveness` says so."""
     names = tuple(f"edge-{n}" for n in range(1, len(edges) + 1))
     world = ModelWorld(edges=names or ("edge-1",))
     return replace(
         world.view(),
         now_s=NOW_S,
-        edges=dict(zip(names, sights or (FRESH,) * len(names), strict=True)),
+        edges=dict(zip(names, liveness or (FRESH,) * len(names), strict=True)),
         edge_reports={name: report for name, report in zip(names, edges, strict=True) if report is not None},
         node_reports={"gw-b": node} if node is not None else {},
     )
@@ -73,10 +73,10 @@ def test_move_waits_until_every_live_edge_confirms(
 ) -> None:
     assert next_event_name(of, view(report)) is None
     assert next_event_name(of, view(MOVED, report)) is None, "one edge is not all edges"
-    assert next_event_name(of, view(MOVED, report, sights=(FRESH, STALE))) == expected, (
+    assert next_event_name(of, view(MOVED, report, liveness=(FRESH, STALE))) == expected, (
         "a silent edge is not waited for"
     )
-    assert next_event_name(of, view(MOVED, report, sights=(STALE, STALE))) is None, "but somebody has to confirm"
+    assert next_event_name(of, view(MOVED, report, liveness=(STALE, STALE))) is None, "but somebody has to confirm"
 
 
 @pytest.mark.parametrize("of", [EFFECTIVE[1][0], EFFECTIVE[2][0]], ids=["installed", "drained"])

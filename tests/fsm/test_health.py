@@ -313,5 +313,5 @@ def test_dead_lan_node_does_not_mark_a_gateways_lan_as_lost() -> None:
 
 
 def test_lan_report_of_a_gateway_with_a_stale_heartbeat_is_ignored() -> None:
-    sights = {"gw-a": Liveness(Heartbeat.STALE, 1.5), "gw-b": FRESH_LIVENESS}
-    assert gw_a(world(node_reports=node(**LAN_LOST), nodes=sights)).health is J.SUSPECT
+    liveness = {"gw-a": Liveness(Heartbeat.STALE, 1.5), "gw-b": FRESH_LIVENESS}
+    assert gw_a(world(node_reports=node(**LAN_LOST), nodes=liveness)).health is J.SUSPECT

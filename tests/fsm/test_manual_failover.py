@@ -80,7 +80,7 @@ def test_drain_moves_a_manual_pool_off_a_dead_owner() -> None:
 
 def test_manual_pool_stays_on_a_degraded_owner() -> None:
     world = manual()
-    for trouble in (world.narrow, world.lossy, world.agent_kill):
+    for trouble in (world.drop_large_packets, world.lossy, world.agent_kill):
         trouble("gw-a")
         world.run(30)
         assert world.machine.owner == "gw-a"
@@ -100,7 +100,7 @@ def test_switch_to_manual_failover_stays_pending_and_names_the_unreachable_edge(
 
 def test_move_request_moves_a_manual_pool_from_a_dead_owner_to_a_degraded_gateway() -> None:
     world = manual()
-    world.narrow("gw-b")
+    world.drop_large_packets("gw-b")
     world.run(5)
     world.power_cut("gw-a")
     world.run(5)

@@ -69,13 +69,13 @@ def power_cut(world: ModelWorld) -> None:
     world.execute_plans()
 
 
-def short_cut(world: ModelWorld) -> None:
+def brief_owner_outage(world: ModelWorld) -> None:
     """The owner recovers before the leader notices its failure."""
     power_cut(world)
     world.power_on("gw-a")
 
 
-def second_cut(world: ModelWorld) -> None:
+def double_power_cut(world: ModelWorld) -> None:
     """Also cut the power of the plan's target right afterwards."""
     power_cut(world)
     world.power_cut("gw-b")
@@ -91,7 +91,7 @@ def deliver_reports(world: ModelWorld) -> None:
     world.deliver_reports()
 
 
-FAULTS = (power_cut, short_cut, second_cut)
+FAULTS = (power_cut, brief_owner_outage, double_power_cut)
 
 
 def actions_for(order: Action) -> list[Action]:
@@ -140,14 +140,14 @@ def assert_converged(world: ModelWorld, order: Action) -> None:
     assert unrecorded_plans(world) == []
 
 
-def merges(*lanes: Sequence[Action]) -> Iterator[list[Action]]:
+def ordered_merges(*lanes: Sequence[Action]) -> Iterator[list[Action]]:
     """Every interleaving of these sequences that preserves the order within each."""
     if not any(lanes):
         yield []
     for number, lane in enumerate(lanes):
         if lane:
             rest = [other if n != number else lane[1:] for n, other in enumerate(lanes)]
-            yield from ([lane[0], *others] for others in merges(*rest))
+            yield from ([lane[0], *others] for others in ordered_merges(*rest))
 
 
 START = pickle.dumps(settled(gateways=("gw-a", "gw-b", "gw-c")))
@@ -202,13 +202,16 @@ def run_edge(world: ModelWorld) -> None:
     world.run_agents("edge-1")
 
 
-def overdue(world: ModelWorld) -> None:
+def reconcile_after_deadline(world: ModelWorld) -> None:
     """Run the leader after the current deadline has passed."""
     world.tick(1.1)
     reconcile(world)
 
 
-LEADERS = {"target lost": [reconcile, run_edge, reconcile, run_edge], "deadline passed": [reconcile, overdue, run_edge]}
+LEADERS = {
+    "target lost": [reconcile, run_edge, reconcile, run_edge],
+    "deadline passed": [reconcile, reconcile_after_deadline, run_edge],
+}
 
 
 @pytest.mark.parametrize("leader", first_in_check(1, LEADERS.values()), ids=LEADERS)
@@ -218,7 +221,7 @@ def test_leader_and_edge_racing_to_the_second_plan_agree_on_its_epoch(leader: li
     All interleavings of the leader's steps, the edge's steps and the faults are tested.
     """
     ways, late_start = Counter[tuple[bytes, bool]](), after(START, delay_reports)
-    for whole in merges([cut("gw-a"), cut("gw-b")], [execute_plans, execute_plans, deliver_reports], leader):
+    for whole in ordered_merges([cut("gw-a"), cut("gw-b")], [execute_plans, execute_plans, deliver_reports], leader):
         passed = list(accumulate(whole, after, initial=late_start))
         ways[passed[-1], any(epoch(world) == 2 for world in passed)] += 1
     met = 0

@@ -67,10 +67,10 @@ class RandomWorld(RuleBasedStateMachine):
         else:
             self.world.path_heal(name)
 
-    @rule(name=gateways, narrow=st.booleans())
-    def toggle_large_packets(self, name: str, narrow: bool) -> None:
+    @rule(name=gateways, drop_large_packets=st.booleans())
+    def toggle_large_packets(self, name: str, drop_large_packets: bool) -> None:
         """Large packets are lost on the way, or pass again."""
-        self.world.narrow(name, narrow)
+        self.world.drop_large_packets(name, drop_large_packets)
 
     @rule(name=gateways, lossy=st.booleans())
     def loss(self, name: str, lossy: bool) -> None:
@@ -112,13 +112,13 @@ class RandomWorld(RuleBasedStateMachine):
             self.world.edge_back(name)
 
     @rule(name=edges)
-    def disk_of_an_edge(self, name: str) -> None:
+    def wipe_edge_disk(self, name: str) -> None:
         """Wipe an edge's saved state. The leader finds out when the edge returns."""
         if name in self.world.edges:
             self.world.wipe_edge_state(name)
 
     @rule(name=edges)
-    def kernel_of_an_edge(self, name: str) -> None:
+    def toggle_edge_kernel_fault(self, name: str) -> None:
         edge = self.world.edges.get(name)
         if edge is not None:
             edge.stuck = not edge.stuck
@@ -169,7 +169,7 @@ class RandomWorld(RuleBasedStateMachine):
         self.world.spec = replace(self.world.spec, addresses=prefixes)
 
     @rule(prefix=st.sampled_from(("192.0.2.0/26", "192.0.2.64/26")))
-    def prefix_of_another(self, prefix: str) -> None:
+    def fence_foreign_prefix(self, prefix: str) -> None:
         """Fence a prefix for a deleted pool, on an edge that does not have it for this one."""
         self.world.fence_prefix_for_other_pool(prefix)
 
@@ -206,7 +206,7 @@ class RandomWorld(RuleBasedStateMachine):
             edge.reports_delayed = True
 
     @rule(times=st.integers(1, 3), back=st.booleans())
-    def failures_while_nobody_leads(self, times: int, back: bool) -> None:
+    def failures_without_leader(self, times: int, back: bool) -> None:
         """Kill successive owners while only the edges react. One may recover before the leader runs."""
         for _ in range(times):
             name = self.world.edges["edge-1"].routed_to
@@ -320,7 +320,7 @@ class RandomWorld(RuleBasedStateMachine):
             gateway.applies_commands, gateway.agent, gateway.lost_s = True, True, None
             world.bird_start(name)
             world.path_heal(name)
-            world.narrow(name, False)
+            world.drop_large_packets(name, False)
             world.lossy(name, False)
         world.run(LIVENESS_S, step_s=0.5)
         assert world.violations() == []

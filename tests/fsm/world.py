@@ -335,9 +335,9 @@ class ModelWorld:
         self.gateways[name].path, self.gateways[name].healthy_since_s = True, self.now_s
         self._update_reports()
 
-    def narrow(self, name: str, narrow: bool = True) -> None:
+    def drop_large_packets(self, name: str, drop_large_packets: bool = True) -> None:
         """Make the gateway's tunnel path drop large packets, or restore it."""
-        self.gateways[name].passes_large_packets = not narrow
+        self.gateways[name].passes_large_packets = not drop_large_packets
         self._update_reports()
 
     def lossy(self, name: str, lossy: bool = True) -> None:

@@ -227,7 +227,7 @@ class ControlPlane:
         given = "\n---\n".join(json.dumps(each) for each in objects)
         return self.kubectl("apply", "--server-side", "-f", "-", given=given, config=config)
 
-    def install_kinds(self) -> None:
+    def install_crds(self) -> None:
         """Install bgplb's CRDs as an operator would."""
         self.kubectl("apply", "--server-side", "-f", str(CRDS))
         self.kubectl("wait", "--for=condition=Established", "--timeout=60s", "-f", str(CRDS))

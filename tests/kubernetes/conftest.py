@@ -52,7 +52,7 @@ def controllers(kubernetes: ControlPlane) -> ControlPlane:
 @pytest.fixture(scope="session")
 def api(kubernetes: ControlPlane) -> ControlPlane:
     """The shared control plane, with bgplb's CRDs."""
-    kubernetes.install_kinds()
+    kubernetes.install_crds()
     return kubernetes
 
 

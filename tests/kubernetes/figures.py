@@ -114,7 +114,7 @@ class Deployment:
             await asyncio.sleep(pause_s)
 
 
-async def many(count: int, make: Callable[[int], Awaitable[None]]) -> None:
+async def run_concurrently(count: int, make: Callable[[int], Awaitable[None]]) -> None:
     """Run all calls with limited concurrency."""
     gate = asyncio.Semaphore(BATCH_SIZE)
 
@@ -130,54 +130,54 @@ def prefix(number: int, change: int = 0) -> str:
     return f"10.{number // 256}.{number % 256}.{128 * change}/25"
 
 
-async def fill(stage: Deployment, pools: int, services: int) -> None:
+async def create_objects(deployment: Deployment, pools: int, services: int) -> None:
     """Create the objects that users and MetalLB would have created."""
-    await stage.apply(GROUPS, "group", spec=GROUP)
+    await deployment.apply(GROUPS, "group", spec=GROUP)
 
     async def pool(number: int) -> None:
         spec = {"aggregate": "10.0.0.0/8", "addresses": [prefix(number)], "gatewayRef": "group"}
-        await stage.apply(POOLS, f"pool-{number}", spec=spec)
+        await deployment.apply(POOLS, f"pool-{number}", spec=spec)
 
     async def service(number: int) -> None:
         at, name = number % pools, f"shop-{number}"
         spec = {"type": "LoadBalancer", "ports": [{"port": 80}], "allocateLoadBalancerNodePorts": False}
         spec |= {"loadBalancerClass": "metallb.io/metallb"}
-        await stage.apply(OURS, name, spec=spec, metadata={"annotations": {POOL_ANNOTATION: f"pool-{at}"}})
+        await deployment.apply(OURS, name, spec=spec, metadata={"annotations": {POOL_ANNOTATION: f"pool-{at}"}})
         ingress = [{"ip": f"10.{at // 256}.{at % 256}.{1 + number // pools}"}]
-        await stage.apply(OURS, name, "status", status={"loadBalancer": {"ingress": ingress}})
+        await deployment.apply(OURS, name, "status", status={"loadBalancer": {"ingress": ingress}})
 
-    await many(pools, pool)
-    await many(services, service)
+    await run_concurrently(pools, pool)
+    await run_concurrently(services, service)
 
 
-async def settled(stage: Deployment, pools: int) -> None:
+async def settled(deployment: Deployment, pools: int) -> None:
     """Wait until every pool is served, all statuses are published, and writes have stopped."""
 
     async def served() -> bool:
-        items = json.loads(await stage.api.call("GET", POOLS.path))["items"]
+        items = json.loads(await deployment.api.call("GET", POOLS.path))["items"]
         return sum(bool(each.get("status", {}).get("owner")) for each in items) == pools
 
     before: dict[str, float] = {}
 
     async def quiet() -> bool:
         nonlocal before
-        last, before = before, await stage.calls()
+        last, before = before, await deployment.calls()
         return before == last
 
-    await stage.until(served, "all pools are served", 1.0)
-    await stage.until(quiet, "nothing is written any more", 3.0)
+    await deployment.until(served, "all pools are served", 1.0)
+    await deployment.until(quiet, "nothing is written any more", 3.0)
 
 
-async def changes(stage: Deployment, tries: int, priority: int = 100) -> list[float]:
+async def changes(deployment: Deployment, tries: int, priority: int = 100) -> list[float]:
     """Milliseconds from the apply of one pool until etcd has it. `priority`: one that no pool has yet."""
     found = []
     for number in range(tries):
         name, wanted = f"pool-{number}", priority + number
         spec = {"aggregate": "10.0.0.0/8", "addresses": [prefix(number)], "gatewayRef": "group"}
         begin = time.monotonic()
-        await stage.apply(POOLS, name, spec=spec | {"serviceAllocation": {"priority": wanted}})
+        await deployment.apply(POOLS, name, spec=spec | {"serviceAllocation": {"priority": wanted}})
         while True:
-            kv = await stage.store.get(KEYS.spec("EIPPool", name))
+            kv = await deployment.store.get(KEYS.spec("EIPPool", name))
             if kv is not None and json.loads(kv.value).get("priority") == wanted:
                 break
             await asyncio.sleep(0.002)
@@ -186,43 +186,45 @@ async def changes(stage: Deployment, tries: int, priority: int = 100) -> list[fl
     return found
 
 
-async def takeover(stage: Deployment, old: str, new: str) -> float:
+async def takeover(deployment: Deployment, old: str, new: str) -> float:
     """Seconds from the death of a leader until a change that is applied at that moment is in etcd, by the next one."""
-    stage.start(new)
+    deployment.start(new)
     await asyncio.sleep(5)
-    stage.kill(old)
-    (took_ms,) = await changes(stage, 1, 500)
+    deployment.kill(old)
+    (took_ms,) = await changes(deployment, 1, 500)
     return took_ms / 1000
 
 
-async def measure(stage: Deployment, pools: int, services: int, rest_s: float) -> AsyncIterator[tuple[str, str, str]]:
+async def measure(
+    deployment: Deployment, pools: int, services: int, rest_s: float
+) -> AsyncIterator[tuple[str, str, str]]:
     """Yield (label, measurement, target) as each result becomes available."""
-    stage.start("orch-1")
+    deployment.start("orch-1")
     begin = time.monotonic()
-    await fill(stage, pools, services)
-    await settled(stage, pools)
+    await create_objects(deployment, pools, services)
+    await settled(deployment, pools)
     yield f"{pools} pools and {services} Services made, served and told", f"{time.monotonic() - begin:.0f} s", ""
-    yield "memory of the leader", f"{stage.memory_mb('orch-1'):.0f} MB", "< 300 MB"
-    took = await changes(stage, 20)
+    yield "memory of the leader", f"{deployment.memory_mb('orch-1'):.0f} MB", "< 300 MB"
+    took = await changes(deployment, 20)
     figure = f"{statistics.median(took):.0f} ms, worst of {len(took)}: {max(took):.0f} ms"
     yield "one pool changed until etcd has it", figure, "< 100 ms"
-    await settled(stage, pools)
-    before = await stage.calls()
+    await settled(deployment, pools)
+    before = await deployment.calls()
     await asyncio.sleep(rest_s)
-    after = await stage.calls()
+    after = await deployment.calls()
     yield f"writes in {rest_s:.0f} s at rest", f"{sum(after.values()) - sum(before.values()):.0f}", "0"
     spec = {"type": "LoadBalancer", "ports": [{"port": 80}], "allocateLoadBalancerNodePorts": False}
-    await many(100, lambda number: stage.apply(OURS, f"theirs-{number}", spec=spec))
+    await run_concurrently(100, lambda number: deployment.apply(OURS, f"theirs-{number}", spec=spec))
     await asyncio.sleep(5)
-    more = sum((await stage.calls()).values()) - sum(after.values()) - 100
+    more = sum((await deployment.calls()).values()) - sum(after.values()) - 100
     yield "writes for 100 Services that name no pool", f"{more:.0f}", "0"
-    took_s = await takeover(stage, "orch-1", "orch-2")
+    took_s = await takeover(deployment, "orch-1", "orch-2")
     yield "a change that is made when the leader dies, until the next one has taken it", f"{took_s:.1f} s", "< 10 s"
-    await settled(stage, pools)
-    yield "memory of the next leader", f"{stage.memory_mb('orch-2'):.0f} MB", "< 300 MB"
+    await settled(deployment, pools)
+    yield "memory of the next leader", f"{deployment.memory_mb('orch-2'):.0f} MB", "< 300 MB"
 
 
-async def tenants(stage: Deployment, count: int, rounds: int) -> AsyncIterator[tuple[str, str, str]]:
+async def tenants(deployment: Deployment, count: int, rounds: int) -> AsyncIterator[tuple[str, str, str]]:
     """Time the status updates of `count` policies after a failover, alternating with the same writes sent directly.
 
     The baseline writes to a copy of the CRD in another API group, which the leader ignores. Both sides have the same
@@ -230,13 +232,15 @@ async def tenants(stage: Deployment, count: int, rounds: int) -> AsyncIterator[t
     """
 
     async def create(resource: Resource, number: int) -> None:
-        await stage.apply(resource, f"tenant-{number}", spec={"vpcRef": f"vpc-{number}", "vpcAttachmentRef": "lan"})
+        await deployment.apply(
+            resource, f"tenant-{number}", spec={"vpcRef": f"vpc-{number}", "vpcAttachmentRef": "lan"}
+        )
 
     async def copy_status(number: int) -> None:
         name = f"tenant-{number}"
         head = {"apiVersion": BASELINE.api_version, "kind": BASELINE.kind, "metadata": {"name": name}}
         status = product.objects["default", name].status
-        await stage.api.apply(f"{BASELINE.path}/{name}/status", head | {"status": status})
+        await deployment.api.apply(f"{BASELINE.path}/{name}/status", head | {"status": status})
 
     async def timed(action: Awaitable[None], watch: Informer[Object], gateway: str) -> float:
         async def done() -> bool:
@@ -244,35 +248,36 @@ async def tenants(stage: Deployment, count: int, rounds: int) -> AsyncIterator[t
 
         begin = time.monotonic()
         await action
-        await stage.until(done, f"all policies name {gateway}", 0.05)
+        await deployment.until(done, f"all policies name {gateway}", 0.05)
         return time.monotonic() - begin
 
     crd = definition(next(kind for kind in KINDS if kind.name == POLICIES.kind), BASELINE_GROUP)
-    await stage.api.call("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", body=crd)
-    stage.start("orch-1")
-    await stage.apply(GROUPS, "group", spec=GROUP)
+    await deployment.api.call("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", body=crd)
+    deployment.start("orch-1")
+    await deployment.apply(GROUPS, "group", spec=GROUP)
     spec = {"aggregate": "10.0.0.0/8", "addresses": ["10.0.0.1/32"], "gatewayRef": "group"}
-    await stage.apply(POOLS, "out", spec=spec)
-    await stage.apply(NETWORK_GATEWAYS, "one", spec={"poolRef": "out", "egressSID": "2001:db8:50a1::/48"})
+    await deployment.apply(POOLS, "out", spec=spec)
+    await deployment.apply(NETWORK_GATEWAYS, "one", spec={"poolRef": "out", "egressSID": "2001:db8:50a1::/48"})
     for resource in (LEAVE, BASELINE):
-        await many(count, partial(create, resource))
+        await run_concurrently(count, partial(create, resource))
     product, baseline = (
-        Informer(stage.api, each, Decoder(Object).decode, RealClock(), lambda *_: None) for each in (LEAVE, BASELINE)
+        Informer(deployment.api, each, Decoder(Object).decode, RealClock(), lambda *_: None)
+        for each in (LEAVE, BASELINE)
     )
     watches = [asyncio.create_task(each.run()) for each in (product, baseline)]
     ratios = []
     try:
-        await settled(stage, 1)
-        owner = stage.crowd.owners()["out"] or ""
-        await timed(many(count, copy_status), baseline, owner)
+        await settled(deployment, 1)
+        owner = deployment.crowd.owners()["out"] or ""
+        await timed(run_concurrently(count, copy_status), baseline, owner)
         for number in range(1, rounds + 1):
             dead, owner = owner, "gw-b" if owner == "gw-a" else "gw-a"
-            before = sum((await stage.calls()).values())
-            took_s = await timed(stage.crowd.cut(dead), product, owner)
-            await stage.crowd.cut()
+            before = sum((await deployment.calls()).values())
+            took_s = await timed(deployment.crowd.cut(dead), product, owner)
+            await deployment.crowd.cut()
             await asyncio.sleep(2)  # the leader must be idle during the baseline
-            writes = sum((await stage.calls()).values()) - before
-            bare_s = await timed(many(count, copy_status), baseline, owner)
+            writes = sum((await deployment.calls()).values()) - before
+            bare_s = await timed(run_concurrently(count, copy_status), baseline, owner)
             ratios.append(took_s / bare_s)
             figure = f"{took_s:.1f} s, {writes:.0f} writes; baseline {bare_s:.1f} s; load {os.getloadavg()[0]:.1f}"
             yield f"failover {number}", figure, ""
@@ -294,14 +299,14 @@ async def deployed(folder: Path) -> AsyncIterator[Deployment]:
         crowd = asyncio.create_task(agents.run())
         try:
             await asyncio.to_thread(kubernetes.start)
-            await asyncio.to_thread(kubernetes.install_kinds)
-            stage = Deployment(folder, kubernetes, store, etcd.endpoints, agents)
+            await asyncio.to_thread(kubernetes.install_crds)
+            deployment = Deployment(folder, kubernetes, store, etcd.endpoints, agents)
             try:
-                yield stage
+                yield deployment
             finally:
-                for name in list(stage.running):
-                    stage.kill(name)
-                await stage.api.close()
+                for name in list(deployment.running):
+                    deployment.kill(name)
+                await deployment.api.close()
         finally:
             crowd.cancel()
             await asyncio.gather(crowd, return_exceptions=True)
@@ -319,9 +324,9 @@ async def main() -> None:
     parser.add_argument("--rounds", type=int, default=5, help="failovers to measure with --policies")
     wanted = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        async with deployed(Path(folder)) as stage:
-            everything = measure(stage, wanted.pools, wanted.services, wanted.rest)
-            policies = tenants(stage, wanted.policies, wanted.rounds)
+        async with deployed(Path(folder)) as deployment:
+            everything = measure(deployment, wanted.pools, wanted.services, wanted.rest)
+            policies = tenants(deployment, wanted.policies, wanted.rounds)
             async for what, figure, bar in policies if wanted.policies else everything:
                 print(f"{what}: {figure}" + (f" (wanted: {bar})" if bar else ""), flush=True)
 

@@ -21,9 +21,9 @@ class Proxy:
     def __init__(self, kubernetes: ControlPlane, session: aiohttp.ClientSession, tls: ssl.SSLContext) -> None:
         self._url, self._session, self._tls = kubernetes.url, session, tls
         self.refuse: Callable[[web.Request], web.Response | None] = lambda _: None
-        self.hearing = asyncio.Event()
+        self.watches_enabled = asyncio.Event()
         """While this is clear, watches stall but stay connected."""
-        self.hearing.set()
+        self.watches_enabled.set()
         self.refused = 0
         self.watches = 0
         """The number of open watches."""
@@ -44,7 +44,7 @@ class Proxy:
             self.watches += 1
             try:
                 async for piece in found.content.iter_any():
-                    await self.hearing.wait()
+                    await self.watches_enabled.wait()
                     await response.write(piece)
             finally:
                 self.watches -= 1

@@ -67,7 +67,7 @@ API_MESSAGES = {
     "portMappings: sources[0]: value '10.0.0.1/8': ": "a prefix without host bits",
 }
 """What a schema refuses before any rule of ours is asked."""
-ELSEWHERE = ("unknown gateway reference", "tunnels over a pool", "probes over a pool", "node selector")
+FOLDER_ONLY_ERRORS = ("unknown gateway reference", "tunnels over a pool", "probes over a pool", "node selector")
 """Errors that depend on other objects, or that apply only to a folder."""
 
 
@@ -75,7 +75,7 @@ ELSEWHERE = ("unknown gateway reference", "tunnels over a pool", "probes over a 
 def test_api_server_rejects_bad_manifests_with_the_folders_messages(api: ControlPlane, label: str, text: str) -> None:
     made = yaml.safe_load(text)
     result = refusals(api, made)
-    if label in ELSEWHERE:
+    if label in FOLDER_ONLY_ERRORS:
         assert result == []
     elif label in API_MESSAGES:
         assert API_MESSAGES[label] in result[0]
@@ -115,7 +115,7 @@ def fields(schema: Json, path: str) -> Iterator[tuple[str, Json]]:
                 yield from fields(field["items"], f"{path}.{name}.0")
 
 
-BEYOND = {"integer": (-1, 2**40), "string": ("", "Ä b", "x" * 300), "array": ([],), "object": ({},)}
+EXTREME_VALUES = {"integer": (-1, 2**40), "string": ("", "Ä b", "x" * 300), "array": ([],), "object": ({},)}
 """For each type, values that almost no field accepts."""
 
 
@@ -123,7 +123,7 @@ def invalid_values(kind: str) -> Iterator[tuple[str, Any]]:
     """Each field of a kind with each value that it may not take."""
     model = next(each.spec for each in KINDS if each.name == kind)
     for path, field in fields(model_schema(model), "spec"):
-        for value in BEYOND.get(field["type"], ()):
+        for value in EXTREME_VALUES.get(field["type"], ()):
             yield path, value
 
 

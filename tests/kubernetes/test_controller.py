@@ -46,7 +46,7 @@ async def fake_server(tmp_path: Path) -> AsyncIterator[tuple[FakeApiServer, Path
 @pytest.fixture
 def real(kubernetes: ControlPlane) -> Iterator[ControlPlane]:
     """The real API server. bgplb's objects are deleted after the test."""
-    define(kubernetes)
+    install_crds_and_wait(kubernetes)
     yield kubernetes
     asyncio.run(delete_all_objects(kubernetes.kubeconfig()))
 
@@ -67,9 +67,9 @@ async def query_orchestrator(operator: Operator, request: dict[str, str]) -> Any
     return await asyncio.to_thread(query_admin, operator.orchestrators.folder / "orch-1" / "orch-1.sock", request)
 
 
-def define(kubernetes: ControlPlane) -> None:
+def install_crds_and_wait(kubernetes: ControlPlane) -> None:
     """Install the CRDs and wait until they are served, because an unknown kind is retried only after a minute."""
-    kubernetes.install_kinds()
+    kubernetes.install_crds()
 
 
 async def delete_all_objects(config: Path) -> None:
@@ -87,7 +87,7 @@ async def delete_all_objects(config: Path) -> None:
 
 
 @asynccontextmanager
-async def operating(config: Path, folder: Path, patch: pytest.MonkeyPatch) -> AsyncIterator[Operator]:
+async def running_operator(config: Path, folder: Path, patch: pytest.MonkeyPatch) -> AsyncIterator[Operator]:
     """An operator with dedicated orchestrators."""
     made = Operator(config, Orchestrators(folder, patch))
     try:
@@ -99,7 +99,7 @@ async def operating(config: Path, folder: Path, patch: pytest.MonkeyPatch) -> As
 
 @pytest.fixture
 async def operator(config: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Operator]:
-    async with operating(config, tmp_path, monkeypatch) as made:
+    async with running_operator(config, tmp_path, monkeypatch) as made:
         yield made
 
 
@@ -108,7 +108,7 @@ async def operator_on_fake_api(
     fake_server: tuple[FakeApiServer, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[tuple[Operator, FakeApiServer]]:
     """An operator on a fake API server that fails on demand."""
-    async with operating(fake_server[1], tmp_path, monkeypatch) as made:
+    async with running_operator(fake_server[1], tmp_path, monkeypatch) as made:
         yield made, fake_server[0]
 
 
@@ -408,7 +408,7 @@ async def annotation_delay_s(operator: Operator, tries: int) -> float:
 async def test_huge_services_barely_delay_other_services(
     real: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with operating(real.kubeconfig(), tmp_path, monkeypatch) as operator:
+    async with running_operator(real.kubeconfig(), tmp_path, monkeypatch) as operator:
         await operator.serving()
         usual_s = await annotation_delay_s(operator, 3)
         for number in range(6):
@@ -424,7 +424,7 @@ async def test_huge_services_do_not_block_the_controller(
     real: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While they are created and changed, other Services are still annotated, and a new leader can read them all."""
-    async with operating(real.kubeconfig(), tmp_path, monkeypatch) as operator:
+    async with running_operator(real.kubeconfig(), tmp_path, monkeypatch) as operator:
         await operator.serving()
         for number in range(6):
             await operator.api.call("POST", OURS.path, body=huge_service(number))
@@ -444,7 +444,7 @@ async def test_status_is_published_within_seconds_of_api_server_recovery(
     """The server fails all requests with a series of status codes. Its watches then stall and disconnect."""
     async with (
         proxied(real, tmp_path) as (proxy, config),
-        operating(config, tmp_path, monkeypatch) as operator,
+        running_operator(config, tmp_path, monkeypatch) as operator,
     ):
         beside = Operator(real.kubeconfig(), operator.orchestrators)
         await operator.serving()
@@ -465,12 +465,12 @@ async def test_status_is_published_within_seconds_of_api_server_recovery(
         async with asyncio.timeout(5):
             await beside.until(POOLS, "web", lambda found: found["status"]["owner"] == owner, "it is published")
         await eventually(lambda: proxy.watches >= 6, "all are watched again")
-        proxy.hearing.clear()
+        proxy.watches_enabled.clear()
         owner = await moves()
         await beside.apply(POOLS, "mail", WEB | {"addresses": ["192.0.2.64/26"]})
         await beside.until(POOLS, "web", lambda found: found["status"]["owner"] == owner, "what we write is not silent")
         assert KEYS.spec("EIPPool", "mail") not in world.server.items, "nobody has heard of it"
-        proxy.hearing.set()
+        proxy.watches_enabled.set()
         async with asyncio.timeout(5):
             await beside.until(POOLS, "mail", ready, "it is heard of, and served")
         await beside.api.close()
@@ -479,8 +479,8 @@ async def test_status_is_published_within_seconds_of_api_server_recovery(
 async def test_frozen_or_restored_api_server_blocks_no_failover_and_deletes_no_pool(
     own_kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await asyncio.to_thread(define, own_kubernetes)
-    async with operating(own_kubernetes.kubeconfig(), tmp_path, monkeypatch) as operator:
+    await asyncio.to_thread(install_crds_and_wait, own_kubernetes)
+    async with running_operator(own_kubernetes.kubeconfig(), tmp_path, monkeypatch) as operator:
         await operator.serving()
         orchestrators, world = operator.orchestrators, operator.orchestrators.world
 

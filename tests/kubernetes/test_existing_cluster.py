@@ -22,7 +22,7 @@ from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.fake_api import refusal
 from tests.kubernetes.kubectl import GROUP, METALLB, OURS, WEB, Operator, ready
 from tests.kubernetes.proxy import proxied
-from tests.kubernetes.test_controller import condition_of, delete_all_objects, operating, query_orchestrator
+from tests.kubernetes.test_controller import condition_of, delete_all_objects, query_orchestrator, running_operator
 from tests.leader.model import KEYS, other
 
 WEBHOOKS = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations"
@@ -30,7 +30,7 @@ WEBHOOKS = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfiguration
 
 @pytest.fixture
 async def operator(api: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Operator]:
-    async with operating(api.kubeconfig(), tmp_path, monkeypatch) as made:
+    async with running_operator(api.kubeconfig(), tmp_path, monkeypatch) as made:
         yield made
     await delete_all_objects(api.kubeconfig())
 

@@ -16,7 +16,7 @@ from orchestrator.kube.status import status_writer
 from tests.kubernetes.fake_api import refusal
 from tests.kubernetes.kubectl import GROUP, WEB, ready
 from tests.kubernetes.proxy import proxied
-from tests.kubernetes.test_controller import condition_of, operating, query_orchestrator, real  # noqa: F401 - `real` is a fixture
+from tests.kubernetes.test_controller import condition_of, query_orchestrator, real, running_operator  # noqa: F401 - `real` is a fixture
 from tests.leader.model import KEYS, other
 
 OURS, PODS = SERVICES.in_namespace("kube-public"), SLICES.in_namespace("kube-public")
@@ -27,7 +27,7 @@ TERMINATING = {"ready": False, "serving": True, "terminating": True}
 async def site(real, tmp_path, monkeypatch):  # noqa: F811
     """An operator whose orchestrators reach the API server through a proxy, and that proxy."""
     monkeypatch.setattr(status_writer, "GATEWAY_INTERVAL_S", 0.1)
-    async with proxied(real, tmp_path) as (proxy, config), operating(config, tmp_path, monkeypatch) as operator:
+    async with proxied(real, tmp_path) as (proxy, config), running_operator(config, tmp_path, monkeypatch) as operator:
         try:
             yield operator, proxy
         finally:

@@ -18,7 +18,7 @@ from tests.config.texts import EDGE_GATEWAY, POOL
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.kubectl import GROUP, METALLB, OURS, Operator, ready
 from tests.kubernetes.test_api import SERVICE
-from tests.kubernetes.test_controller import delete_all_objects, operating
+from tests.kubernetes.test_controller import delete_all_objects, running_operator
 
 INGRESS = replace(SERVICES, namespace="ingress-system")
 KINDS = (POOLS, GROUPS, PEERS, ROUTES, METALLB, SERVICES)
@@ -37,7 +37,7 @@ def cluster(metallb: ControlPlane) -> Iterator[ControlPlane]:
 async def operator(cluster: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Operator]:
     """An operator with an orchestrator and no pools, because MetalLB assigns nothing while two pools overlap."""
     clear(cluster)
-    async with operating(cluster.kubeconfig(), tmp_path, monkeypatch) as made:
+    async with running_operator(cluster.kubeconfig(), tmp_path, monkeypatch) as made:
         await made.start()
         yield made
     clear(cluster)

@@ -170,7 +170,7 @@ def test_doctor_checks_a_cluster_before_and_after_the_installation(
         cluster.kubectl("patch", "service/web", "-p", json.dumps({"spec": {"loadBalancerSourceRanges": [allowed]}}))
         assert doctor()["Calico"][1] == finding
 
-    cluster.install_kinds()
+    cluster.install_crds()
     chart = objects("--set=server=203.0.113.10,gateways.config.wireguard.interface_prefix=lb-")
     wanted = (("Namespace", "bgplb-nodes"), ("ConfigMap", "gateway"))
     cluster.apply(*(each for each in chart if (each["kind"], each["metadata"]["name"]) in wanted))

@@ -50,7 +50,7 @@ def process_service(data: bytes) -> Service:
     return found
 
 
-def took_s(data: bytes, times: int) -> float:
+def best_duration_s(data: bytes, times: int) -> float:
     """The shortest duration of several runs."""
     found = []
     for _ in range(10):
@@ -66,7 +66,7 @@ def test_parsing_a_hostile_service_costs_time_proportional_to_its_size(kind: str
     """The size is bounded too, because objects above `MAX_OBJECT_BYTES` are not parsed."""
     usual, hostile = typical_service(), HOSTILE[kind](MAX_OBJECT_BYTES - 300)
     assert MAX_OBJECT_BYTES / 2 < len(hostile) <= MAX_OBJECT_BYTES
-    longer, larger = took_s(hostile, 1) / took_s(usual, 50), len(hostile) / len(usual)
+    longer, larger = best_duration_s(hostile, 1) / best_duration_s(usual, 50), len(hostile) / len(usual)
     assert longer < 3 * larger, f"it is {larger:.0f} times as large and takes {longer:.0f} times as long"
 
 

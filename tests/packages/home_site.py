@@ -21,7 +21,7 @@ from bgplb_lab.guest import link_emulator
 
 from tests.packages.built import debian
 from tests.pinned import BUILD_TIMEOUT_S, outside_time_limit
-from tests.trust.small_internet import MASQUERADE, Holder, wire
+from tests.trust.small_internet import MASQUERADE, NetworkNamespace, wire
 from tests.trust.systemd_machine import SystemdMachine
 from tests.wiring.box import need
 
@@ -95,7 +95,7 @@ class HomeSite(ExitStack):
 
     def _build_network(self, behind_nat: bool) -> None:
         self.internet, self.router, self.client, self.service = (
-            self.enter_context(closing(Holder(name))) for name in ("internet", "router", "client", "service")
+            self.enter_context(closing(NetworkNamespace(name))) for name in ("internet", "router", "client", "service")
         )
         for router, bridge, address in (
             (self.internet, "cloud", PRIVATE if behind_nat else PUBLIC),
@@ -121,12 +121,12 @@ class HomeSite(ExitStack):
         self._connect(self.service, SERVICE)
         self.listen(self.service, 443)
 
-    def _switch(self, address: str) -> tuple[Holder, str]:
+    def _switch(self, address: str) -> tuple[NetworkNamespace, str]:
         if first_hop(address) == first_hop(SERVICE):
             return self.router, "lan"
         return self.internet, "clients" if address == CLIENT else "cloud"
 
-    def _connect(self, host: Holder | SystemdMachine, address: str) -> None:
+    def _connect(self, host: NetworkNamespace | SystemdMachine, address: str) -> None:
         router, bridge = self._switch(address)
         wire(host, "eth0", router, host.name)
         ip(router, f"link set {host.name} master {bridge}")
@@ -134,7 +134,7 @@ class HomeSite(ExitStack):
         ip(host, "link set lo up", f"link set eth0 address {mac}", f"address add {address}/24 dev eth0")
         ip(host, f"route add default via {first_hop(address)}")
 
-    def _start(self, host: Holder | SystemdMachine, *arguments: str) -> None:
+    def _start(self, host: NetworkNamespace | SystemdMachine, *arguments: str) -> None:
         command = ["nsenter", f"--target={host.pid}", "--net", sys.executable, "-I", "-S", *arguments]
         self.callback(self.enter_context(subprocess.Popen(command)).kill)
 
@@ -168,7 +168,7 @@ class HomeSite(ExitStack):
         self._connect(self[name], self.addresses[name])
         self[name].run("systemctl", "start", "--no-block", "multi-user.target")
 
-    def listen(self, host: Holder | SystemdMachine, port: int) -> None:
+    def listen(self, host: NetworkNamespace | SystemdMachine, port: int) -> None:
         """Start a TCP service that answers with its host's name and the client's address."""
         self._start(host, "-c", GREET, host.name, str(port))
         wait_for(f"port {port}", lambda: host.run("ss", "-Hltn", f"sport = {port}") or None, 20)
@@ -197,6 +197,6 @@ def first_hop(address: str) -> str:
     return address.rpartition(".")[0] + ".1"
 
 
-def ip(host: Holder | SystemdMachine, *commands: str) -> None:
+def ip(host: NetworkNamespace | SystemdMachine, *commands: str) -> None:
     for command in commands:
         host.run("ip", *command.split())

@@ -116,8 +116,8 @@ class ScriptRunner:
             "path-heal": world.path_heal,
             "agent-kill": world.agent_kill,
             "agent-start": world.agent_start,
-            "narrow": world.narrow,
-            "wide": lambda gateway: world.narrow(gateway, False),
+            "mtu-blackhole": world.drop_large_packets,
+            "mtu-heal": lambda gateway: world.drop_large_packets(gateway, False),
             "lossy": world.lossy,
             "lossless": lambda gateway: world.lossy(gateway, False),
             "drain": world.drain,
@@ -138,8 +138,8 @@ class ScriptRunner:
         faults: dict[str, Callable[[str], None]] = {"lost": self._world.edge_lost, "back": self._world.edge_back}
         if fault in ("stuck", "unstuck"):
             self._world.edges[name].stuck = fault == "stuck"
-        elif fault in ("cut-off", "joined"):
-            (self._world.link_cut if fault == "cut-off" else self._world.link_heal)(name, gateway[0])
+        elif fault in ("link-cut", "link-heal"):
+            (self._world.link_cut if fault == "link-cut" else self._world.link_heal)(name, gateway[0])
         else:
             faults[fault](name)
         return []
@@ -204,7 +204,7 @@ class ScriptRunner:
     def _reconcile_with(self, first: Event | None) -> list[str]:
         step = self._world.reconcile(first)
         lines = [*self._transitions(), *(text for effect in step.effects if (text := self._effect(effect)))]
-        return [*lines, *self._changes()] or ["nothing"]
+        return [*lines, *self._changes()] or ["no change"]
 
     def _run_agents(self, words: list[str]) -> list[str]:
         self._world.run_agents(*words)
@@ -216,10 +216,10 @@ class ScriptRunner:
         before = {edge.name: len(edge.executed) for edge in edges}
         self._world.execute_plans(*words)
         return [
-            f"  {edge.name} by itself: point at {edge.routed_to}, epoch {', '.join(map(str, done))}"
+            f"  {edge.name} executed its plan: route to {edge.routed_to}, epoch {', '.join(map(str, done))}"
             for edge in edges
             if (done := edge.executed[before[edge.name] :])
-        ] or ["nothing"]
+        ] or ["no change"]
 
     def _run(self, words: list[str]) -> list[str]:
         """run SECONDS: alternates leader and agents, and prints only the transitions and the final state."""
@@ -230,11 +230,11 @@ class ScriptRunner:
     def _status(self, _: list[str]) -> list[str]:
         world = self._world
         if world.forgotten:
-            return ["forgotten"]
+            return ["deleted"]
         record = world.machine
         way = f"{record.owner or '-'}" + (f" -> {record.target}" if record.target else "")
-        edges = ", ".join(f"{edge.name} points at {edge.routed_to or 'nobody'}" for edge in world.edges.values())
-        announcing = ", ".join(g.name for g in world.gateways.values() if g.announcing) or "nobody"
+        edges = ", ".join(f"{edge.name} routes to {edge.routed_to or 'none'}" for edge in world.edges.values())
+        announcing = ", ".join(g.name for g in world.gateways.values() if g.announcing) or "none"
         conditions = ", ".join(c.type for c in record.conditions) or "none"
         return [
             f"= {record.state} {way} epoch {record.epoch} standby {record.standby or '-'}; conditions: {conditions}",
@@ -261,9 +261,9 @@ class ScriptRunner:
     def _effect(self, effect: Write) -> str:
         match effect:
             case Write(CounterKey(), epoch):
-                return f"  take epoch {epoch}"
+                return f"  allocate epoch {epoch}"
             case Write(MachineKey(), None):
-                return f"  forget {POOL}"
+                return f"  delete {POOL}"
             case Write(MachineKey(), PoolRecord() as record):
                 left_s = None if record.deadline_s is None else record.deadline_s - self._world.now_s
                 return f"  save {POOL}" + ("" if left_s is None else f", {left_s:g} s until its deadline")
@@ -275,12 +275,12 @@ class ScriptRunner:
 
 def _format_command(value: EdgePool | NodePool) -> str:
     if isinstance(value, NodePool):
-        return f"{'announce' if value.announce else 'be silent'}, epoch {value.epoch}"
+        return f"{'announce' if value.announce else 'withdraw'}, epoch {value.epoch}"
     if value.deleted:
         return f"remove, epoch {value.epoch}"
-    gently = ", gently" if value.planned else ""
-    plan = "".join(f", then {plan.target} as {plan.epoch}" for plan in value.plan)
-    return f"point at {value.owner}, epoch {value.epoch}{gently}, {' '.join(value.prefixes)}{plan}"
+    planned = ", planned" if value.planned else ""
+    plan = "".join(f", plan {plan.target} at epoch {plan.epoch}" for plan in value.plan)
+    return f"route to {value.owner}, epoch {value.epoch}{planned}, {' '.join(value.prefixes)}{plan}"
 
 
 def run_script(blocks: list[Block]) -> Iterator[tuple[Block, str]]:

@@ -170,7 +170,7 @@ def is_banned(name: str, ban: Ban) -> bool:
     )
 
 
-def is_home(path: str, ban: Ban) -> bool:
+def is_exempt(path: str, ban: Ban) -> bool:
     """Whether a file may use the banned API."""
     return any(fnmatch(path, home) for home in ban.homes) and not any(fnmatch(path, pure) for pure in PURE)
 
@@ -200,7 +200,7 @@ def banned_calls(source: Source) -> list[Finding]:
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute)
     ]
     for ban in BANS:
-        if is_home(source.path, ban):
+        if is_exempt(source.path, ban):
             continue
         for line, name in used:
             if is_banned(name, ban):
@@ -224,7 +224,7 @@ def shell_arguments(source: Source) -> list[Finding]:
 
 def loop_clocks(source: Source) -> list[Finding]:
     """`asyncio.get_running_loop().time()`: the loop's clock is real time by another name."""
-    if is_home(source.path, BANS[0]):
+    if is_exempt(source.path, BANS[0]):
         return []
     names = imported_names(source.tree)
     getters = {"asyncio.get_running_loop", "asyncio.get_event_loop"}

@@ -51,7 +51,7 @@ def test_setup_brings_an_outdated_environment_to_the_lock_file(newcomer: FreshCl
     assert newcomer.installed() == {**ALL, "bgplb": "0"}
 
 
-def refuse(newcomer: FreshClone) -> str:
+def setup_error(newcomer: FreshClone) -> str:
     """Run setup, assert that it fails, and return its error message."""
     done = newcomer.set_up()
     assert done.returncode == 8, done.stdout
@@ -61,21 +61,23 @@ def refuse(newcomer: FreshClone) -> str:
 
 def test_setup_rejects_an_incomplete_lock_file(newcomer: FreshClone) -> None:
     newcomer.lock("auditor", "files-store", "tiny-back-end")
-    assert re.search(r"requirements\.lock is incomplete .*make lock.*: auditor 1.0 requires cache", refuse(newcomer))
+    assert re.search(
+        r"requirements\.lock is incomplete .*make lock.*: auditor 1.0 requires cache", setup_error(newcomer)
+    )
 
 
 def test_setup_rejects_a_missing_or_wrong_package_hash(newcomer: FreshClone) -> None:
     lock = newcomer.lock()
     right = lock.read_text()
     lock.write_text(re.sub(r"^(cache==\S+).*$", r"\1", right, flags=re.MULTILINE))
-    assert "cannot install the Python packages" in refuse(newcomer)
+    assert "cannot install the Python packages" in setup_error(newcomer)
     lock.write_text(re.sub(r"^(cache==\S+ --hash=sha256:).*$", r"\g<1>" + "0" * 64, right, flags=re.MULTILINE))
-    assert re.search("cannot install the Python packages.*HASH", refuse(newcomer))
+    assert re.search("cannot install the Python packages.*HASH", setup_error(newcomer))
 
 
 def test_setup_reports_a_missing_network(newcomer: FreshClone, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(newcomer, "url", "http://127.0.0.1:9/simple")
-    assert "cannot install the Python packages: no network: " in refuse(newcomer)
+    assert "cannot install the Python packages: no network: " in setup_error(newcomer)
 
 
 def test_documented_install_from_a_clone_uses_the_lock_file(newcomer: FreshClone) -> None:

@@ -29,12 +29,14 @@ def locked(text: str) -> dict[str, Requirement]:
     return {canonicalize_name(requirement.name): requirement for requirement in map(Requirement, lines)}
 
 
-def needs_of(name: str) -> Iterable[str]:
+def requirements_of(name: str) -> Iterable[str]:
     """The installed package's requirements."""
     return metadata.requires(name) or ()
 
 
-def gaps(lock: dict[str, Requirement], wanted: Iterable[str], python: str, needs: Needs = needs_of) -> list[str]:
+def unsatisfied_requirements(
+    lock: dict[str, Requirement], wanted: Iterable[str], python: str, needs: Needs = requirements_of
+) -> list[str]:
     """Requirements of `wanted` or of a locked package that the lock does not satisfy on this Python."""
     asked_by = [("pyproject.toml", "", line) for line in wanted]
     # An extra that is asked for is locked with its name, so one look at each package finds all.
@@ -61,7 +63,7 @@ LOCKS = {name: locked((REPOSITORY / name).read_text()) for name in (ALL, RUN)}
 @pytest.mark.parametrize("python", PYTHONS)
 @pytest.mark.parametrize(("name", "wanted"), [(ALL, WANTED + WANTED_BY_DEVELOPERS), (RUN, WANTED)], ids=[ALL, RUN])
 def test_lock_file_covers_all_transitive_dependencies(name: str, wanted: list[str], python: str) -> None:
-    assert gaps(LOCKS[name], wanted, python) == [], "run `make lock`"
+    assert unsatisfied_requirements(LOCKS[name], wanted, python) == [], "run `make lock`"
 
 
 def test_installed_versions_match_the_lock_file() -> None:
@@ -113,7 +115,7 @@ def test_lock_check_detects_missing_and_outdated_dependencies() -> None:
     def missing(python: str = "3.13", **changed: str) -> list[str]:
         changes = {name: Requirement(line) for name, line in changed.items() if line}
         left = {name: pin for name, pin in lock.items() if name not in changed} | changes
-        return gaps(left, ["auditor"], python, lambda name: needs.get(name, []))
+        return unsatisfied_requirements(left, ["auditor"], python, lambda name: needs.get(name, []))
 
     assert missing() == missing(backport="") == []
     assert missing("3.11", backport="") == ["auditor asks for backport; python_version < '3.12'"]

@@ -46,7 +46,7 @@ class UntrustedWrite:
 WORDS = ("up", "down", "unknown", "passing", "failing", "edge", "node", "orchestrator", "drain", "prune", "a/b", "")
 
 
-def plain(names: tuple[str, ...]) -> Plain:
+def scalar_strategies(names: tuple[str, ...]) -> Plain:
     """Strategies for strings and numbers, including names and epochs that are in use."""
     odd = ("\x1b[2J", "\u202e", "x" * 100_000, "../" * 9, "10.10.0.250", "0.0.0.0/0", key_of("somebody"))
     numbers = (2**31, 2**53 + 1, 2**62, 2**63, 2**64, 10**18, 10**4200, -(2**63))
@@ -67,7 +67,7 @@ JSON = st.recursive(
 
 
 @st.composite
-def damaged(draw: st.DrawFn, good: bytes) -> bytes:
+def malformed_json(draw: st.DrawFn, good: bytes) -> bytes:
     """Malformed or oversized JSON."""
     nested = draw(st.sampled_from((90, 900, 1500, 50_000)))
     unknown = draw(
@@ -91,14 +91,14 @@ def damaged(draw: st.DrawFn, good: bytes) -> bytes:
     return draw(st.sampled_from((more, good[:at], good[:at] + draw(st.binary(max_size=8)) + good[at:], b"", b"null")))
 
 
-def records(speaker: Principal, names: tuple[str, ...]) -> st.SearchStrategy[tuple[str, type]]:
+def records(author: Principal, names: tuple[str, ...]) -> st.SearchStrategy[tuple[str, type]]:
     """The (key, record type) pairs that this principal may write."""
-    if speaker.role == "operator":
+    if author.role == "operator":
         return st.sampled_from(("1", "2", "3")).map(lambda id_: (KEYS.request(id_), Request))
-    base, pool = (EdgeReport, EdgePoolReport) if speaker.role == "edge" else (NodeReport, NodePoolReport)
-    own = (KEYS.agent(speaker.role, speaker.name), AgentRecord)
-    seen = (KEYS.host_report(speaker.role, speaker.name), base)
-    below = KEYS.observed_prefix(speaker.role, speaker.name)
+    base, pool = (EdgeReport, EdgePoolReport) if author.role == "edge" else (NodeReport, NodePoolReport)
+    own = (KEYS.agent(author.role, author.name), AgentRecord)
+    seen = (KEYS.host_report(author.role, author.name), base)
+    below = KEYS.observed_prefix(author.role, author.name)
     odd = st.one_of(st.text(min_size=1, max_size=30), st.sampled_from(("x/y/z", "pool//", "pool/" + "x" * 5000)))
     return st.one_of(
         st.sampled_from((own, seen)),
@@ -110,32 +110,32 @@ def records(speaker: Principal, names: tuple[str, ...]) -> st.SearchStrategy[tup
 @cache
 def _anything(type_: type, names: tuple[str, ...]) -> st.SearchStrategy[Any]:
     """The strategy is cached, because building it takes longer than drawing from it."""
-    return values(type_, plain(names))
+    return values(type_, scalar_strategies(names))
 
 
 @st.composite
 def claims(draw: st.DrawFn, speakers: tuple[Principal, ...], names: tuple[str, ...]) -> UntrustedWrite:
     """`names` are pools and gateways. Valid operator requests for them are left out, since they would be executed."""
-    speaker = draw(st.sampled_from(speakers))
-    key, type_ = draw(records(speaker, names))
+    author = draw(st.sampled_from(speakers))
+    key, type_ = draw(records(author, names))
     kind = draw(st.sampled_from(("likely", "likely", "record", "damaged", "json", "deleted")))
     if kind == "deleted":
-        return UntrustedWrite(speaker, key, None)
+        return UntrustedWrite(author, key, None)
     if kind == "json":
-        return UntrustedWrite(speaker, key, text_of(draw(JSON)))
+        return UntrustedWrite(author, key, lenient_json(draw(JSON)))
     value: Any = draw(_anything(type_, () if type_ is Request else names))
     if kind == "likely":  # so that it passes validation more often and is processed
         value = replace(value, schema=1)
         if type_ is AgentRecord:
-            value = replace(value, name=speaker.name, role=speaker.role, public_key=key_of(speaker.name))
+            value = replace(value, name=author.name, role=author.role, public_key=key_of(author.name))
             value = replace(value, lan_address=draw(st.sampled_from(("", "10.10.0.250", "10.10.0.251"))))
         if type_ is Request:
             value = replace(value, id=key.rpartition("/")[2])
-    data = text_of(value)
-    return UntrustedWrite(speaker, key, (draw(damaged(data)) if kind == "damaged" else data)[:MAX_VALUE_BYTES])
+    data = lenient_json(value)
+    return UntrustedWrite(author, key, (draw(malformed_json(data)) if kind == "damaged" else data)[:MAX_VALUE_BYTES])
 
 
-def text_of(value: Any) -> bytes:
+def lenient_json(value: Any) -> bytes:
     """JSON as a sloppy writer makes it: with NaN, Infinity, and numbers of any length."""
 
     def parts(inner: Any) -> Any:

@@ -18,7 +18,7 @@ table ip nat {
 """
 
 
-class Holder:
+class NetworkNamespace:
     """A network namespace that has only interfaces."""
 
     def __init__(self, name: str) -> None:
@@ -43,7 +43,9 @@ class Holder:
         self.process.communicate(timeout=10)
 
 
-def wire(one: Holder | SystemdMachine, end: str, other: Holder | SystemdMachine, far_end: str) -> None:
+def wire(
+    one: NetworkNamespace | SystemdMachine, end: str, other: NetworkNamespace | SystemdMachine, far_end: str
+) -> None:
     """Create a veth pair with both ends up."""
     pair = ("peer", "name", far_end, "netns", str(other.pid))
     subprocess.run(
@@ -59,8 +61,8 @@ class SmallInternet:
     wire = staticmethod(wire)
 
     def __init__(self) -> None:
-        self.provider = Holder("provider")
-        self.nats = {gateway: Holder(f"nat of {gateway}") for gateway in ("gw-a", "gw-b")}
+        self.provider = NetworkNamespace("provider")
+        self.nats = {gateway: NetworkNamespace(f"nat of {gateway}") for gateway in ("gw-a", "gw-b")}
         for holder in (self.provider, *self.nats.values()):
             holder.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
             holder.run("ip", "link", "set", "lo", "up")

@@ -14,7 +14,7 @@ import pytest
 
 from orchestrator.client.errors import ExitCode
 from tests.pinned import pinned
-from tests.trust.small_internet import Holder
+from tests.trust.small_internet import NetworkNamespace
 from tests.trust.systemd_machine import SystemdMachine
 from tests.wiring.box import REPOSITORY
 
@@ -71,7 +71,7 @@ class Host(SystemdMachine):
 def hosts(tmp_path: Path) -> Iterator[dict[str, Host]]:
     """A server that is behind 1:1 NAT and has a DNS name, and two hosts on a LAN."""
     with ExitStack() as stack:
-        router = stack.enter_context(closing(Holder("router")))
+        router = stack.enter_context(closing(NetworkNamespace("router")))
         router.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
         router.run("nft", NAT)
         for bridge, address in (("cloud", "10.0.0.1"), ("lan", "192.168.1.1")):

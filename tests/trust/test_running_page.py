@@ -13,7 +13,7 @@ from orchestrator.client.errors import ExitCode
 from tests.docs.pages import read_page
 from tests.lab import flows
 from tests.trust.installation import ARRIVED, EDGE, GATEWAYS, ORCHESTRATORS, Installation, Probes
-from tests.trust.small_internet import Holder
+from tests.trust.small_internet import NetworkNamespace
 from tests.wiring.box import need
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
@@ -240,7 +240,7 @@ def restored_on(name: str, restore: str) -> str:
 @pytest.fixture(scope="module")
 def backend(installed: Installation) -> Iterator[None]:
     """A server on the gateways' LAN, behind DNAT."""
-    with closing(Holder("backend")) as host:
+    with closing(NetworkNamespace("backend")) as host:
         installed.net.wire(host, "lan0", installed.net.provider, "backend")
         installed.net.provider.run("ip", "link", "set", "backend", "master", "lan")
         host.run("ip", "address", "add", f"{BACKEND}/24", "dev", "lan0")

@@ -41,7 +41,7 @@ WITHIN_S = 60.0
 WRITES_PER_ROUND = 200
 PAUSE_S = 0.01
 """The pause between two writes of one principal."""
-SLOWER = 4.0
+MAX_SLOWDOWN = 4.0
 """The factor by which a move may slow down during the writes, which compete for the CPU."""
 API = "networking.example.net/v1alpha1"
 T = TypeVar("T")
@@ -113,8 +113,8 @@ class Deployment:
         return asyncio.run_coroutine_threadsafe(work, self.loop).result(3 * WITHIN_S)
 
     async def _make_fake_agents(self) -> FakeAgents:
-        for speaker in COMPROMISED:  # a log-in takes etcd a second of work
-            await self.store(speaker.user).get(KEYS.request("none") if speaker.role == "operator" else KEYS.meta)
+        for author in COMPROMISED:  # a log-in takes etcd a second of work
+            await self.store(author.user).get(KEYS.request("none") if author.role == "operator" else KEYS.meta)
         return FakeAgents(self.store("root"), GATEWAYS)
 
     def store(self, user: str) -> EtcdStore:
@@ -131,7 +131,7 @@ class Deployment:
             return str(error)
         return ""
 
-    async def moved(self) -> float:
+    async def time_failover(self) -> float:
         """Cut the owner's power; return the seconds until the edge is commanded to route all pools to the other.
 
         Then the power comes back, and the pools are left alone for a while: none of them may move.
@@ -148,19 +148,19 @@ class Deployment:
         assert set(self.fake_agents.owners().values()) == {heir}, f"a pool moved by itself: {self.fake_agents.owners()}"
         return took
 
-    async def moved_meanwhile(self, said: list[UntrustedWrite]) -> list[float]:
+    async def time_failovers_during(self, said: list[UntrustedWrite]) -> list[float]:
         """Measure moves during these writes, each principal writing at its own pace."""
 
-        async def write(speaker: Principal) -> None:
+        async def write(author: Principal) -> None:
             for claim in said:
-                if claim.principal == speaker:
+                if claim.principal == author:
                     await self.write(claim)
                     await asyncio.sleep(PAUSE_S)
 
         writing = asyncio.gather(*map(write, COMPROMISED))
-        took = [await self.moved()]
+        took = [await self.time_failover()]
         while not writing.done():
-            took.append(await self.moved())
+            took.append(await self.time_failover())
         await writing
         self.check()
         return took
@@ -234,21 +234,21 @@ def pregenerate_writes(seed: int) -> list[UntrustedWrite]:
 
 @pytest.mark.parametrize("timed", [False, pytest.param(True, marks=pytest.mark.benchmark)], ids=["untimed", "timed"])
 def test_compromised_agents_and_operator_do_not_disrupt_other_pools(deployment: Deployment, timed: bool) -> None:
-    """Every failover completes, no pool moves by itself, and no daemon exits: `moved_meanwhile` asserts that.
+    """Every failover completes, no pool moves by itself, and no daemon exits: `time_failovers_during` asserts that.
 
     Durations are compared only on an idle machine. A move takes 25 ms, and another test's disk writes can stall etcd
     for twenty times as long.
     """
-    quiet = [deployment.do(deployment.moved()) for _ in range(QUIET_MOVES)]
+    quiet = [deployment.do(deployment.time_failover()) for _ in range(QUIET_MOVES)]
     busy: list[float] = []
     written, rounds, end = 0, 0, time.monotonic() + SECONDS
     while time.monotonic() < end or len(busy) < QUIET_MOVES:
         rounds += 1
-        quiet += [deployment.do(deployment.moved())]  # measured in each round, because the host's load changes
+        quiet += [deployment.do(deployment.time_failover())]  # measured in each round, because the host's load changes
         said = pregenerate_writes(SEED + rounds)
         written += len(said)
         try:
-            busy += deployment.do(deployment.moved_meanwhile(said))
+            busy += deployment.do(deployment.time_failovers_during(said))
         except BaseException as error:
             error.add_note(f"round {SEED + rounds} wrote:\n" + "\n".join(map(str, said)))
             raise
@@ -258,7 +258,7 @@ def test_compromised_agents_and_operator_do_not_disrupt_other_pools(deployment: 
         f"a move took {before * 1000:.0f} ms quiet, {during * 1000:.0f} ms meanwhile, {max(busy) * 1000:.0f} at worst"
     )
     if timed:
-        assert during < SLOWER * before
+        assert during < MAX_SLOWDOWN * before
 
 
 def test_agent_flooding_its_prefix_does_not_block_a_new_leader(deployment: Deployment) -> None:
@@ -282,7 +282,7 @@ def test_agent_flooding_its_prefix_does_not_block_a_new_leader(deployment: Deplo
         process.kill()
         process.wait(10)
     deployment.start()
-    deployment.do(deployment.moved())
+    deployment.do(deployment.time_failover())
     deployment.check()
 
 

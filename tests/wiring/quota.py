@@ -11,7 +11,7 @@ PERIOD_US = 100_000
 _ROOT = Path("/sys/fs/cgroup")
 
 
-def _home() -> Path:
+def _cgroup_parent() -> Path:
     """The parent folder for cgroups with a CPU quota. Skips the test if there is none."""
     if os.geteuid() != 0:
         pytest.skip("needs root")
@@ -26,7 +26,7 @@ def _home() -> Path:
 @contextmanager
 def quota(pid: int, percent: int) -> Iterator[Path]:
     """Limit the process to this share of one CPU during the block. Yields the cgroup's folder."""
-    home = _home()
+    home = _cgroup_parent()
     group = home / f"bgplb-test-{os.getpid()}-{pid}"
     group.mkdir()
     try:

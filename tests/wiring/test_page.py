@@ -34,7 +34,7 @@ from tests.wiring.test_cpu_starvation import API, in_background
 
 PICTURE = os.environ.get("BGPLB_PAGE_PNG")
 HOSTILE = "</p><script>document.title = 1</script><img src=x onerror='document.title = 1'>"
-SPOIL = f"""(() => {{
+INJECT_MARKUP = f"""(() => {{
   const spoilt = (value, key) => typeof value === "string" && key !== "at" ? {HOSTILE!r} + value
     : value && typeof value === "object" ? Array.isArray(value) ? value.map((one) => spoilt(one))
     : Object.fromEntries(Object.entries(value).map(([key, one]) => [key, spoilt(one, key)])) : value;
@@ -123,10 +123,10 @@ class Deployment:
                 await process.wait()
 
 
-async def assert_page_updates(scene: Deployment, page: Page) -> None:
+async def assert_page_updates(deployment: Deployment, page: Page) -> None:
     """The verdict changes on the page when it does in the orchestrator."""
     await page.until("document.title === 'OK - bgplb'")
-    await scene.crowd.cut("gw-a")
+    await deployment.crowd.cut("gw-a")
     await page.until("document.title === 'DEGRADED - bgplb'")
     assert "gateway gw-a is dead" in await page.run("document.body.innerText")
 
@@ -136,7 +136,7 @@ def flows(inbound_pps: int, outbound_pps: int, drops_pps: float = 0) -> PoolTraf
     return PoolTraffic(inbound, FlowStats(10**9, 10**6, 0, 9600 * outbound_pps, outbound_pps, 0))
 
 
-async def shows_telemetry(scene: Deployment, page: Page) -> None:
+async def shows_telemetry(deployment: Deployment, page: Page) -> None:
     """Addresses, traffic and tunnels are shown, what is not reported is unknown, and a phone needs no scrolling."""
 
     async def row(table: str, name: str) -> str:
@@ -157,7 +157,7 @@ async def shows_telemetry(scene: Deployment, page: Page) -> None:
         (KEYS.traffic("node", "gw-b"), TrafficReport(flows(0, 0), pools | {"web": flows(5200, 8100, 2.5)})),
         (KEYS.tunnels("edge-1"), TunnelsReport(tunnels)),
     ):
-        await scene.store.put(key, encode(report))
+        await deployment.store.put(key, encode(report))
     await page.until(
         "byId('tunnels').innerText.includes('Established') && !byId('pools').innerText.includes('unknown')"
     )
@@ -209,28 +209,32 @@ async def shows_a_dead_service(page: Page, folder: Path) -> None:
     assert HOSTILE in await page.run("byId('reasons').innerText")
 
 
-async def assert_no_script_injection(scene: Deployment, page: Page) -> None:
+async def assert_no_script_injection(deployment: Deployment, page: Page) -> None:
     """The page renders untrusted input as text, and the browser would also refuse to execute it."""
     order = Request("r1", "hold", "web", None, HOSTILE, "mallory", at_ms=1)
-    await scene.store.put(KEYS.request("r1"), encode(order))
+    await deployment.store.put(KEYS.request("r1"), encode(order))
     await page.until(f"byId('reasons').innerText.includes({HOSTILE!r})")
-    assert await page.run(SPOIL) == [0, 1, True]
+    assert await page.run(INJECT_MARKUP) == [0, 1, True]
     assert await page.run(AS_HTML) == "TypeError"
     await page.until("document.title === 'DEGRADED - bgplb'")
 
 
 async def test_status_page_updates_escapes_markup_and_shows_staleness(etcd: EtcdCluster, tmp_path: Path) -> None:
     store = EtcdStore(etcd.endpoints, RealClock())
-    scene = Deployment(tmp_path, store, etcd.endpoints)
+    deployment = Deployment(tmp_path, store, etcd.endpoints)
     try:
-        async with browser(tmp_path) as page, scene.orchestrator() as process, in_background(scene.crowd.run()):
+        async with (
+            browser(tmp_path) as page,
+            deployment.orchestrator() as process,
+            in_background(deployment.crowd.run()),
+        ):
             await page.screenshot(1280, 720)
-            address = f"http://127.0.0.1:{scene.port}"
+            address = f"http://127.0.0.1:{deployment.port}"
             await page.until(f"fetch('{address}/healthz', {{mode: 'no-cors'}}).then(() => true, () => false)")
             await page.call("Page.navigate", url=f"{address}/")
-            await assert_page_updates(scene, page)
-            await shows_telemetry(scene, page)
-            await assert_no_script_injection(scene, page)
+            await assert_page_updates(deployment, page)
+            await shows_telemetry(deployment, page)
+            await assert_no_script_injection(deployment, page)
             process.terminate()
             await page.until("document.title === 'NO ANSWER - bgplb'")
             shown = await page.run("document.body.innerText")

@@ -41,7 +41,7 @@ def auth_enabled(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
 
 
 @pytest.fixture(params=VARIANTS[:2], ids=lambda way: way[1])
-def unguarded(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[SecuredEtcd]:
+def etcd_without_auth(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[SecuredEtcd]:
     """A private etcd without users."""
     version, login = request.param
     yield from guarded(tmp_path, version, cast(Login, login))

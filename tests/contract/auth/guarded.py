@@ -80,7 +80,7 @@ class SecuredEtcd:
         self._authority.private_key_pem.write_to_path(path)
         return path
 
-    def distrust(self) -> None:
+    def reject_existing_certificates(self) -> None:
         """Make etcd reject all existing certificates from its next start."""
         self._authority = trustme.CA()
         (self.folder / "clients.pem").write_bytes(self._authority.cert_pem.bytes())

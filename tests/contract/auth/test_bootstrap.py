@@ -22,26 +22,26 @@ async def access_of(store: SecuredEtcd) -> EtcdAuth:
     )
 
 
-def test_bootstrap_auth_is_idempotent(unguarded: SecuredEtcd) -> None:
-    first = unguarded.bootstrap(*PRINCIPAL_FLAGS, "--enable")
+def test_bootstrap_auth_is_idempotent(etcd_without_auth: SecuredEtcd) -> None:
+    first = etcd_without_auth.bootstrap(*PRINCIPAL_FLAGS, "--enable")
     for user in USERS:
         assert f"user {user}: created" in first
     assert "role bgplb-node-gw-a: may read and write /bgplb/v1/observed/node/gw-a/*" in first
     assert first.index("access control: on") > first.index("user root: has role root")
-    assert all(password not in first for password in unguarded.passwords.values())
-    assert unguarded.bootstrap(*PRINCIPAL_FLAGS, "--enable").splitlines() == ["nothing to do"]
+    assert all(password not in first for password in etcd_without_auth.passwords.values())
+    assert etcd_without_auth.bootstrap(*PRINCIPAL_FLAGS, "--enable").splitlines() == ["nothing to do"]
 
 
-def test_bootstrap_auth_adds_a_user_and_leaves_the_others(unguarded: SecuredEtcd) -> None:
-    unguarded.bootstrap("--edge", "edge-1", "--enable")
-    second = unguarded.bootstrap("--edge", "edge-2")
+def test_bootstrap_auth_adds_a_user_and_leaves_the_others(etcd_without_auth: SecuredEtcd) -> None:
+    etcd_without_auth.bootstrap("--edge", "edge-1", "--enable")
+    second = etcd_without_auth.bootstrap("--edge", "edge-2")
     assert "user bgplb-edge-edge-2: created" in second
     assert "edge-1" not in second
 
 
-async def test_bootstrap_auth_revokes_extra_permissions_and_roles(unguarded: SecuredEtcd) -> None:
-    unguarded.bootstrap()
-    access = await access_of(unguarded)
+async def test_bootstrap_auth_revokes_extra_permissions_and_roles(etcd_without_auth: SecuredEtcd) -> None:
+    etcd_without_auth.bootstrap()
+    access = await access_of(etcd_without_auth)
     try:
         role, user = "bgplb-edge-edge-1", "bgplb-edge-edge-1"
         before = await access.read()
@@ -54,7 +54,7 @@ async def test_bootstrap_auth_revokes_extra_permissions_and_roles(unguarded: Sec
         ):
             await access.apply(change, {})
         assert (await access.read()).roles[role] != before.roles[role]
-        said = unguarded.bootstrap(*PRINCIPAL_FLAGS)
+        said = etcd_without_auth.bootstrap(*PRINCIPAL_FLAGS)
         assert f"role {role}: may no longer access /bgplb/v1/machines/*" in said
         assert f"user {user}: no longer has role bgplb-orchestrator" in said
         assert await access.read() == before
@@ -62,34 +62,34 @@ async def test_bootstrap_auth_revokes_extra_permissions_and_roles(unguarded: Sec
         await access.close()
 
 
-async def test_bootstrap_auth_applies_a_changed_password(unguarded: SecuredEtcd) -> None:
-    if unguarded.login == "certificate":
+async def test_bootstrap_auth_applies_a_changed_password(etcd_without_auth: SecuredEtcd) -> None:
+    if etcd_without_auth.login == "certificate":
         pytest.skip("needs a log-in by password")
-    unguarded.bootstrap(*PRINCIPAL_FLAGS, "--enable")
+    etcd_without_auth.bootstrap(*PRINCIPAL_FLAGS, "--enable")
     user = "bgplb-edge-edge-1"
-    (unguarded.folder / "passwords" / user).write_text("another one\n")
-    assert unguarded.bootstrap().splitlines()[0] == f"user {user}: password set"
-    store = unguarded.store(user)
+    (etcd_without_auth.folder / "passwords" / user).write_text("another one\n")
+    assert etcd_without_auth.bootstrap().splitlines()[0] == f"user {user}: password set"
+    store = etcd_without_auth.store(user)
     await store.list(KEYS.desired_prefix("edge", "edge-1"))
     await store.close()
-    (unguarded.folder / "passwords" / user).write_text("a wrong one\n")
-    store = unguarded.store(user)
+    (etcd_without_auth.folder / "passwords" / user).write_text("a wrong one\n")
+    store = etcd_without_auth.store(user)
     with pytest.raises(Refused, match=f"log-in of '{user}'") as caught:
         await store.list(KEYS.desired_prefix("edge", "edge-1"))
     assert "a wrong one" not in str(caught.value)
     await store.close()
 
 
-def test_bootstrap_auth_rejects_bad_input_before_changing_etcd(unguarded: SecuredEtcd) -> None:
-    root = unguarded.config("root", "root")
-    passwords = unguarded.folder / "passwords"
+def test_bootstrap_auth_rejects_bad_input_before_changing_etcd(etcd_without_auth: SecuredEtcd) -> None:
+    root = etcd_without_auth.config("root", "root")
+    passwords = etcd_without_auth.folder / "passwords"
     for user in USERS:
         path = passwords / user
         path.write_text("some password\n")
         path.chmod(0o600)
 
     def fails(*arguments: str) -> str:
-        done = unguarded.bgplb("etcd", "bootstrap-auth", *arguments, "--passwords", str(passwords), config=root)
+        done = etcd_without_auth.bgplb("etcd", "bootstrap-auth", *arguments, "--passwords", str(passwords), config=root)
         assert done.returncode == 3, done.stdout + done.stderr
         assert "some password" not in done.stdout + done.stderr
         return done.stderr

@@ -199,12 +199,14 @@ async def test_daemons_work_with_only_their_own_etcd_roles(
         await node_store.close()
 
 
-async def test_running_daemon_survives_enabling_etcd_authentication(unguarded: SecuredEtcd, tmp_path: Path) -> None:
+async def test_running_daemon_survives_enabling_etcd_authentication(
+    etcd_without_auth: SecuredEtcd, tmp_path: Path
+) -> None:
     """Its configuration already has credentials, which it does not use until etcd requires them."""
     folder = tmp_path / "daemons"
     folder.mkdir()
-    running = Orchestrators(unguarded, folder)
-    store = unguarded.store("root")
+    running = Orchestrators(etcd_without_auth, folder)
+    store = etcd_without_auth.store("root")
     try:
         running.start("orch-1")
 
@@ -212,7 +214,7 @@ async def test_running_daemon_survives_enabling_etcd_authentication(unguarded: S
             return await store.get(KEYS.heartbeat(ROLE, "orch-1")) is not None
 
         await until(beats, running)
-        unguarded.bootstrap(*PRINCIPAL_FLAGS, "--enable")
+        etcd_without_auth.bootstrap(*PRINCIPAL_FLAGS, "--enable")
         before = await store.get(KEYS.heartbeat(ROLE, "orch-1"))
         assert before is not None
 

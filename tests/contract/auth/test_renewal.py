@@ -28,10 +28,10 @@ ATTEMPT_S = 0.2
 
 
 @pytest.fixture
-async def store(unguarded: SecuredEtcd) -> AsyncIterator[EtcdStore]:
+async def store(etcd_without_auth: SecuredEtcd) -> AsyncIterator[EtcdStore]:
     """A store client for orch-1, with access control enabled."""
-    unguarded.bootstrap(*PRINCIPAL_FLAGS, "--enable")
-    made = unguarded.store(USER)
+    etcd_without_auth.bootstrap(*PRINCIPAL_FLAGS, "--enable")
+    made = etcd_without_auth.store(USER)
     yield made
     await made.close()
 
@@ -44,7 +44,7 @@ async def works(store: EtcdStore) -> bool:
     return False
 
 
-async def until_it_works(store: EtcdStore) -> None:
+async def wait_until_writable(store: EtcdStore) -> None:
     async with asyncio.timeout(LIMIT_S):
         while not await works(store):
             await asyncio.sleep(0.2)
@@ -58,7 +58,7 @@ def new_password(guarded: SecuredEtcd) -> None:
 def invalidate_credentials(guarded: SecuredEtcd) -> None:
     """Invalidate USER's credentials and drop their connections, as an etcd restart would."""
     if guarded.login == "certificate":
-        guarded.distrust()
+        guarded.reject_existing_certificates()
         guarded.cluster.kill(0)
         guarded.cluster.start(0)
     else:
@@ -79,20 +79,20 @@ def renew(guarded: SecuredEtcd) -> None:
         (guarded.folder / "passwords" / USER).write_text(guarded.passwords[USER] + "\n")
 
 
-async def test_renewed_credentials_are_used_without_a_restart(unguarded: SecuredEtcd, store: EtcdStore) -> None:
+async def test_renewed_credentials_are_used_without_a_restart(etcd_without_auth: SecuredEtcd, store: EtcdStore) -> None:
     assert await works(store)
-    new_password(unguarded)
-    invalidate_credentials(unguarded)
+    new_password(etcd_without_auth)
+    invalidate_credentials(etcd_without_auth)
     assert not await works(store), "or it was not useless"
-    name = f"{USER}.key" if unguarded.login == "certificate" else f"passwords/{USER}"
-    path = unguarded.folder / name
-    renew(unguarded)
+    name = f"{USER}.key" if etcd_without_auth.login == "certificate" else f"passwords/{USER}"
+    path = etcd_without_auth.folder / name
+    renew(etcd_without_auth)
     path.chmod(0o640)
     await asyncio.sleep(1.1)
     with pytest.raises(StoreError, match=f"{name}: others may read"):
         await store.put(KEYS.leader, b"{}")
     path.chmod(0o600)
-    await until_it_works(store)
+    await wait_until_writable(store)
 
 
 async def test_login_succeeds_when_etcd_hashes_passwords_slowly(tmp_path: Path) -> None:
@@ -116,12 +116,12 @@ async def test_login_succeeds_when_etcd_hashes_passwords_slowly(tmp_path: Path) 
         slow.cluster.close()
 
 
-async def test_daemon_survives_credential_renewal(unguarded: SecuredEtcd, tmp_path: Path) -> None:
+async def test_daemon_survives_credential_renewal(etcd_without_auth: SecuredEtcd, tmp_path: Path) -> None:
     """Its registration may expire meanwhile, but the same process registers again."""
-    unguarded.bootstrap(*PRINCIPAL_FLAGS, "--enable")
+    etcd_without_auth.bootstrap(*PRINCIPAL_FLAGS, "--enable")
     folder = tmp_path / "daemons"
     folder.mkdir()
-    running, root = Orchestrators(unguarded, folder), unguarded.store("root")
+    running, root = Orchestrators(etcd_without_auth, folder), etcd_without_auth.store("root")
 
     async def last_beat() -> int:
         with suppress(StoreError):
@@ -138,15 +138,15 @@ async def test_daemon_survives_credential_renewal(unguarded: SecuredEtcd, tmp_pa
     try:
         running.start("orch-1")
         await beats()
-        new_password(unguarded)
-        invalidate_credentials(unguarded)
+        new_password(etcd_without_auth)
+        invalidate_credentials(etcd_without_auth)
         async with asyncio.timeout(LIMIT_S):
             said = {"certificate": "the store does not answer", "password": "check user and password"}
-            while said[unguarded.login] not in (folder / "orch-1.log").read_text():
+            while said[etcd_without_auth.login] not in (folder / "orch-1.log").read_text():
                 await asyncio.sleep(0.2)
-        renew(unguarded)
-        if unguarded.login == "certificate":
-            unguarded.issue_certificate("root")
+        renew(etcd_without_auth)
+        if etcd_without_auth.login == "certificate":
+            etcd_without_auth.issue_certificate("root")
         await beats()
         running.check()
     finally:

@@ -10,7 +10,7 @@ from dataplane.probe.connect import ConnectProbe
 from dataplane.probe.prober import Prober
 from orchestrator.daemon.clock import BootClock
 from tests.contract.kernel.conftest import eventually, inside
-from tests.contract.kernel.tunnel_path import FROM_TO, MTU, TunnelPath, tunnel_path, warm
+from tests.contract.kernel.tunnel_path import FROM_TO, MTU, TunnelPath, tunnel_path, wait_for_handshake
 
 FIREWALL = """
 table inet firewall {{
@@ -37,7 +37,7 @@ async def test_firewall_blocking_new_connections_fails_only_the_connect_probe(
 ) -> None:
     monkeypatch.setattr(connect_probe, "INTERVAL_S", 0.1)
     monkeypatch.setattr(connect_probe, "PASSING_INTERVAL_S", 0.2)
-    await warm(path, version)
+    await wait_for_handshake(path, version)
     source, to = FROM_TO[version]
     messages: list[str] = []
     new = ConnectProbe(path.edge_device, source, to, BootClock(), lambda: messages.append(new.status), path.edge)

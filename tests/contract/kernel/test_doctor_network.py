@@ -10,7 +10,7 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import Etcd
 from orchestrator.doctor import network
 from tests.contract.kernel.conftest import inside, ip, need, wire
-from tests.contract.kernel.tunnel_path import tunnel_path, warm
+from tests.contract.kernel.tunnel_path import tunnel_path, wait_for_handshake
 
 
 @pytest.mark.root
@@ -31,7 +31,7 @@ async def test_doctor_reports_firewalled_etcd_ports_only_on_etcd_member_hosts(na
 @pytest.mark.root
 async def test_doctor_blames_the_udp_port_only_without_a_recent_handshake(make_namespace, tmp_path):
     async with tunnel_path(make_namespace, tmp_path) as path:
-        await warm(path)
+        await wait_for_handshake(path)
         assert "last handshake was" in await network.tunnel_advice("gw-a", time.time(), path.edge)
         assert "UDP port 51820" in await network.tunnel_advice("gw-a", time.time() + 600, path.edge)
 

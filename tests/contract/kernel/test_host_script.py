@@ -11,7 +11,7 @@ from fsm.records.forwarding import Forward
 from fsm.records.outbound import Outbound, SourceNat
 from orchestrator.site.expose.host_routes import host_routes
 from orchestrator.site.expose.host_script import script
-from tests.trust.small_internet import Holder
+from tests.trust.small_internet import NetworkNamespace
 from tests.wiring.box import need
 
 pytestmark = pytest.mark.root
@@ -59,7 +59,7 @@ class Host:
 @pytest.fixture(params=FAMILIES)
 def host(request, tmp_path):
     need("nft")
-    with closing(Holder("host")) as namespace:
+    with closing(NetworkNamespace("host")) as namespace:
         yield Host(namespace, tmp_path, request.param)
 
 

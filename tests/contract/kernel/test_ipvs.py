@@ -15,7 +15,7 @@ from dataplane.host.namespace import in_namespace
 from dataplane.host.sysctl import IPVS_REROUTE
 from dataplane.model import KernelState
 from tests.contract.kernel.conftest import converge, inside, ip
-from tests.contract.kernel.tunnel_path import FROM_TO, TunnelPath, tunnel_path, warm
+from tests.contract.kernel.tunnel_path import FROM_TO, TunnelPath, tunnel_path, wait_for_handshake
 
 SERVICE = {4: "192.0.2.10", 6: "2001:db8:2::10"}
 PORT = 7
@@ -114,7 +114,7 @@ async def test_ipvs_replies_reach_the_client_only_with_the_source_rule_and_the_r
 ) -> None:
     kernel, tables = path.gateway_kernel, [254, 10077]
     async with ipvs_service(path, version) as questions:
-        await warm(path, version)
+        await wait_for_handshake(path, version)
         kernel.sysctls.write(IPVS_REROUTE, "0")
         assert await questions.answered() == 0
         kernel.sysctls.write(IPVS_REROUTE, "1")
@@ -130,7 +130,7 @@ async def test_ipvs_replies_reach_the_client_only_with_the_source_rule_and_the_r
 async def test_ipvs_replies_leave_by_the_tunnel_with_ipvs_conntrack_enabled(path: TunnelPath, version: int) -> None:
     """As kube-proxy sets IPVS up: requests are tracked, and so marked, and must not turn back into the tunnel."""
     async with ipvs_service(path, version) as questions:
-        await warm(path, version)
+        await wait_for_handshake(path, version)
         for namespace, served in ((path.gateway, {SERVICE[version]}), (path.edge, set())):
             with in_namespace(namespace):
                 assert virtual_addresses() == served

@@ -28,7 +28,7 @@ from tests.contract.kernel.tunnel_path import (
     TunnelPath,
     echo,
     tunnel_path,
-    warm,
+    wait_for_handshake,
 )
 
 
@@ -55,7 +55,7 @@ def without_mark(wanted: KernelState) -> KernelState:
 async def test_probe_replies_return_only_with_the_connection_mark(
     path: TunnelPath, sabotage: Callable[[KernelState], KernelState], version: int
 ) -> None:
-    await warm(path, version)
+    await wait_for_handshake(path, version)
     assert await echo(path, version=version) == 10
     await converge(path.gateway_kernel, sabotage(path.gateway_state()), [254, 10077])
     assert await echo(path, version=version) == 0
@@ -71,7 +71,7 @@ async def test_converging_the_probe_path_twice_changes_nothing(path: TunnelPath)
 
 async def test_new_edge_agents_first_route_change_keeps_the_wireguard_source_address(path: TunnelPath) -> None:
     """The gateway's NAT lets in only what comes from the address that it spoke to."""
-    await warm(path)
+    await wait_for_handshake(path)
     for _ in range(3):
         fresh = Netlink(path.edge)
         await fresh.change_routes([ReplaceRoute(Route(POOL, 254, path.edge_device, mtu_lock=MTU))])
@@ -85,7 +85,7 @@ async def test_new_edge_agents_first_route_change_keeps_the_wireguard_source_add
 @pytest.mark.parametrize("version", [4, 6])
 async def test_prober_reports_passing_then_failing_then_passing(path: TunnelPath, version: int) -> None:
     source, to = FROM_TO[version]
-    await warm(path, version)
+    await wait_for_handshake(path, version)
     clock = BootClock()
     received: list[ProbeState] = []
     prober = Prober(path.edge_device, source, to, 20, clock, received.append, mtu=MTU, namespace=path.edge)
@@ -113,7 +113,7 @@ async def test_prober_reports_passing_then_failing_then_passing(path: TunnelPath
 
 async def test_reduced_path_mtu_fails_only_the_full_size_probe(path: TunnelPath) -> None:
     """The failure is reported although every small probe is answered in time."""
-    await warm(path)
+    await wait_for_handshake(path)
     received: list[ProbeState] = []
     prober = Prober(path.edge_device, EDGE_SOURCE, PROBE_ADDRESS, 20, BootClock(), received.append, MTU, path.edge)
     prober.start()
@@ -132,7 +132,7 @@ async def test_probe_flow_started_before_the_gateways_nft_rules_passes_once_they
     path: TunnelPath,
 ) -> None:
     """Its conntrack entry has no mark or NAT, and the probes themselves keep that entry alive."""
-    await warm(path)
+    await wait_for_handshake(path)
     await path.gateway_kernel.nft.apply(None)
     prober = Prober(path.edge_device, EDGE_SOURCE, PROBE_ADDRESS, 20, BootClock(), lambda _: None, MTU, path.edge)
     prober.start()
@@ -161,7 +161,7 @@ def service(path: TunnelPath) -> None:
 
 async def test_connection_older_than_the_gateways_nft_rules_is_marked_by_its_next_packet(path: TunnelPath) -> None:
     """An agent that starts on a gateway in use must not wait for new connections."""
-    await warm(path)
+    await wait_for_handshake(path)
     service(path)
     await path.gateway_kernel.nft.apply(None)
     flow = EchoSocket(EDGE_SOURCE, SERVICE, path.edge_device, path.edge)  # one identifier: one connection
@@ -202,7 +202,7 @@ def server_side_mss(path: TunnelPath, client: str) -> int:
 async def test_mss_is_clamped_for_connections_through_the_tunnel(
     path: TunnelPath, make_namespace: Callable[[], str]
 ) -> None:
-    await warm(path)
+    await wait_for_handshake(path)
     service(path)
     client = make_namespace()
     ip("-n", client, "link", "add", "c0", "type", "veth", "peer", "name", "c0", "netns", path.edge)

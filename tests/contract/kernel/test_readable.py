@@ -90,7 +90,7 @@ async def test_socket_reader_calls_back_until_all_data_is_read(namespace: str, l
 
 
 @pytest.fixture
-def exhausted(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
+def exhaust_descriptors(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
     """Simulate file descriptor exhaustion until it is undone."""
 
     def refuse() -> None:
@@ -101,7 +101,7 @@ def exhausted(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
         yield patch
 
 
-async def test_probes_resume_after_file_descriptor_exhaustion(exhausted: pytest.MonkeyPatch) -> None:
+async def test_probes_resume_after_file_descriptor_exhaustion(exhaust_descriptors: pytest.MonkeyPatch) -> None:
     prober = Prober("lo", "127.0.0.1", "127.0.0.1", 20, BootClock(), lambda _: None)
     reach = LanProbe(BootClock())
     reach.set_targets(["127.0.0.1"], 20)
@@ -110,14 +110,14 @@ async def test_probes_resume_after_file_descriptor_exhaustion(exhausted: pytest.
     await eventually(lambda: prober.evaluate().send_errno, "a failed probe")
     assert prober.evaluate().send_errno == errno.EMFILE
     assert reach.reached() == frozenset()
-    exhausted.undo()
+    exhaust_descriptors.undo()
     await eventually(lambda: prober.evaluate().stats.last_reply_s is not None, "an answer to the probe")
     await eventually(reach.reached, "an answer on the LAN")
     for asks in (prober, reach):
         asks.close()
 
 
-async def test_echo_socket_is_closed_if_it_cannot_be_watched(exhausted: pytest.MonkeyPatch) -> None:
+async def test_echo_socket_is_closed_if_it_cannot_be_watched(exhaust_descriptors: pytest.MonkeyPatch) -> None:
     sock = EchoSocket(None, "127.0.0.1")
     with pytest.raises(KernelRefused, match="EMFILE"):
         sock.listen(lambda: None)
@@ -125,11 +125,11 @@ async def test_echo_socket_is_closed_if_it_cannot_be_watched(exhausted: pytest.M
 
 
 async def test_route_monitor_fails_if_its_socket_cannot_be_watched(
-    namespace: str, exhausted: pytest.MonkeyPatch, monkeypatch: pytest.MonkeyPatch
+    namespace: str, exhaust_descriptors: pytest.MonkeyPatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     events = RouteEvents(4711, lambda _: None, lambda: None, namespace)
     refusing = select.epoll
-    exhausted.undo()
+    exhaust_descriptors.undo()
     await events.start()
     monkeypatch.setattr(select, "epoll", refusing)
     events._on_error(errno.ENOBUFS)

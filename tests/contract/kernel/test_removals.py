@@ -32,7 +32,7 @@ RULES = EdgeRules((DEVICE,), 1400).ruleset()
 
 
 @dataclass
-class Bench:
+class RemovalHarness:
     """A converged namespace, and the removals reported since."""
 
     namespace: str
@@ -48,11 +48,11 @@ class Bench:
 
 
 @pytest.fixture
-async def bench(namespace: str) -> AsyncIterator[Bench]:
+async def harness(namespace: str) -> AsyncIterator[RemovalHarness]:
     need("nft")
     wire(namespace, DEVICE, "other0")
     ip("-n", namespace, "link", "set", DEVICE, "mtu", "1400", "alias", "bgplb:edge-1")
-    made = Bench(namespace, LinuxKernel.of(namespace))
+    made = RemovalHarness(namespace, LinuxKernel.of(namespace))
     assert await made.kernel.restore(DESIRED, [254, TABLE])
     await made.kernel.nft.ensure(RULES)
     removals = RemovalMonitor("bgplb-", namespace)
@@ -75,20 +75,20 @@ LOSSES = {
 
 
 @pytest.mark.parametrize("what", LOSSES)
-async def test_removed_kernel_object_is_reported_and_restored(bench: Bench, what: str) -> None:
-    before = await bench.state()
-    sysctls = bench.kernel.sysctls.read(DESIRED.sysctls)
-    bench.run(*LOSSES[what])
-    await eventually(lambda: bench.reported, "a removal")
-    assert bench.reported[0].what == what.removesuffix(" of IPv6")
-    missing = await bench.kernel.restore(DESIRED, [254, TABLE])
-    assert await bench.kernel.nft.ensure(RULES) or missing
-    assert await bench.state() == before
-    assert bench.kernel.sysctls.read(DESIRED.sysctls) == sysctls
-    assert not await bench.kernel.restore(DESIRED, [254, TABLE])
+async def test_removed_kernel_object_is_reported_and_restored(harness: RemovalHarness, what: str) -> None:
+    before = await harness.state()
+    sysctls = harness.kernel.sysctls.read(DESIRED.sysctls)
+    harness.run(*LOSSES[what])
+    await eventually(lambda: harness.reported, "a removal")
+    assert harness.reported[0].what == what.removesuffix(" of IPv6")
+    missing = await harness.kernel.restore(DESIRED, [254, TABLE])
+    assert await harness.kernel.nft.ensure(RULES) or missing
+    assert await harness.state() == before
+    assert harness.kernel.sysctls.read(DESIRED.sysctls) == sysctls
+    assert not await harness.kernel.restore(DESIRED, [254, TABLE])
 
 
-async def test_gateway_restores_its_routes_to_the_edge_after_a_main_table_flush(bench: Bench) -> None:
+async def test_gateway_restores_its_routes_to_the_edge_after_a_main_table_flush(harness: RemovalHarness) -> None:
     """bgplb does not restore the host's own routes, but its routes must not wait for those or for a new address."""
     tunnel_config = make_tunnel_config("node", "gw-a", POOLS)
     config = NodeAgentConfig.model_validate(
@@ -97,31 +97,31 @@ async def test_gateway_restores_its_routes_to_the_edge_after_a_main_table_flush(
     wanted = replace(
         node_state.kernel_state(config, NodeState(tunnel_config), ProbeNamespace(), False), links=DESIRED.links
     )
-    await bench.kernel.restore(wanted, [254, TABLE])
-    bench.run("ip", "route", "flush", "table", "main")
-    bench.run("ip", "-6", "route", "flush", "table", "main")
-    await eventually(lambda: bench.reported, "a removal")
-    await bench.kernel.restore(wanted, [254, TABLE])
+    await harness.kernel.restore(wanted, [254, TABLE])
+    harness.run("ip", "route", "flush", "table", "main")
+    harness.run("ip", "-6", "route", "flush", "table", "main")
+    await eventually(lambda: harness.reported, "a removal")
+    await harness.kernel.restore(wanted, [254, TABLE])
     for end in (tunnel_config.tunnels[0].edge_ipv4, tunnel_config.tunnels[0].edge_ipv6):
-        assert f"dev {DEVICE}" in inside(bench.namespace, "ip", "route", "get", end).stdout
+        assert f"dev {DEVICE}" in inside(harness.namespace, "ip", "route", "get", end).stdout
 
 
-async def test_nftables_removal_names_the_responsible_process(bench: Bench) -> None:
-    bench.run("nft", "delete", "table", "inet", "bgplb")
-    await eventually(lambda: bench.reported, "a removal")
-    assert bench.reported[0].by.startswith("nft (process ")
+async def test_nftables_removal_names_the_responsible_process(harness: RemovalHarness) -> None:
+    harness.run("nft", "delete", "table", "inet", "bgplb")
+    await eventually(lambda: harness.reported, "a removal")
+    assert harness.reported[0].by.startswith("nft (process ")
 
 
-async def test_missing_link_does_not_block_restoring_other_objects(bench: Bench) -> None:
-    bench.run("ip", "link", "del", DEVICE)
-    await eventually(lambda: Removal(f"interface {DEVICE}") in bench.reported, "the interface")
-    bench.run("ip", "rule", "flush")
-    assert await bench.kernel.restore(DESIRED, [254, TABLE])
-    assert (await bench.state())[0].rules >= {rule for rule in DESIRED.rules if rule.family == "ipv4"}
-    assert await bench.kernel.restore(DESIRED, [254, TABLE]), "the interface is still missing"
+async def test_missing_link_does_not_block_restoring_other_objects(harness: RemovalHarness) -> None:
+    harness.run("ip", "link", "del", DEVICE)
+    await eventually(lambda: Removal(f"interface {DEVICE}") in harness.reported, "the interface")
+    harness.run("ip", "rule", "flush")
+    assert await harness.kernel.restore(DESIRED, [254, TABLE])
+    assert (await harness.state())[0].rules >= {rule for rule in DESIRED.rules if rule.family == "ipv4"}
+    assert await harness.kernel.restore(DESIRED, [254, TABLE]), "the interface is still missing"
 
 
-async def test_changes_to_foreign_kernel_objects_are_not_reported(bench: Bench) -> None:
+async def test_changes_to_foreign_kernel_objects_are_not_reported(harness: RemovalHarness) -> None:
     for command in (
         ("ip", "route", "add", "198.51.100.0/24", "dev", "other0"),
         ("ip", "route", "del", "198.51.100.0/24"),
@@ -135,14 +135,14 @@ async def test_changes_to_foreign_kernel_objects_are_not_reported(bench: Bench) 
         ("nft", "add", "table", "inet", "bgplb2"),
         ("nft", "delete", "table", "inet", "bgplb2"),
     ):
-        bench.run(*command)
-    await bench.kernel.nft.apply(EdgeRules((DEVICE,), 1300).ruleset())
+        harness.run(*command)
+    await harness.kernel.nft.apply(EdgeRules((DEVICE,), 1300).ruleset())
     await asyncio.sleep(0.1)
-    assert bench.reported == []
+    assert harness.reported == []
 
 
-async def test_default_policy_rules_are_not_restored_on_a_host_with_custom_rules(bench: Bench) -> None:
-    bench.run("ip", "rule", "add", "priority", "900", "lookup", "main")
-    bench.run("ip", "rule", "del", "priority", "32766")
-    await eventually(lambda: bench.reported, "a removal")
-    assert not await bench.kernel.restore(replace(DESIRED, rules=frozenset()), [254, TABLE])
+async def test_default_policy_rules_are_not_restored_on_a_host_with_custom_rules(harness: RemovalHarness) -> None:
+    harness.run("ip", "rule", "add", "priority", "900", "lookup", "main")
+    harness.run("ip", "rule", "del", "priority", "32766")
+    await eventually(lambda: harness.reported, "a removal")
+    assert not await harness.kernel.restore(replace(DESIRED, rules=frozenset()), [254, TABLE])

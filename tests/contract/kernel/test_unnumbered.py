@@ -14,7 +14,7 @@ from fsm.records import Tunnel, TunnelConfig
 from orchestrator.agents.node import state as node_state
 from orchestrator.config.node_agent import NodeAgentConfig
 from tests.contract.kernel.conftest import converge, ip
-from tests.contract.kernel.tunnel_path import echo, tunnel_path, warm
+from tests.contract.kernel.tunnel_path import echo, tunnel_path, wait_for_handshake
 
 pytestmark = pytest.mark.root
 
@@ -41,7 +41,7 @@ async def test_unnumbered_tunnel_keeps_its_sources_and_path_mtu(make_namespace, 
         visible = (ip_address(x["local"]) for link in links if "UP" in link["flags"] for x in link["addr_info"])
         assert [str(x) for x in visible if not (x.is_link_local or x.is_loopback)] == ["203.0.113.6"]
         for version in (4, 6):
-            await warm(path, version)
+            await wait_for_handshake(path, version)
             assert await echo(path, 3, version) == 3
         for family, edge, own, mtu in (
             (socket.AF_INET, "10.77.0.0", "10.77.0.1", (socket.IPPROTO_IP, IP_MTU)),

@@ -157,7 +157,7 @@ async def echo(path: TunnelPath, count: int = 10, version: int = 4) -> int:
     return len(answered)
 
 
-async def warm(path: TunnelPath, version: int = 4) -> None:
+async def wait_for_handshake(path: TunnelPath, version: int = 4) -> None:
     """Wait for the first handshake, and with IPv6 until the veth's link-local address may be used (RFC 4862)."""
     for _ in range(30):
         if await echo(path, 2, version) == 2:

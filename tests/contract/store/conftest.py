@@ -14,7 +14,7 @@ from tests.contract.store.fake import FakeEtcd
 
 
 @dataclass(frozen=True)
-class Bench:
+class StoreHarness:
     """One store under test."""
 
     store: Store
@@ -34,13 +34,13 @@ def one_member() -> Iterator[EtcdCluster]:
 
 @pytest.fixture(scope="session")
 def three_members() -> Iterator[EtcdCluster]:
-    """A shared three-member etcd. Tests that inject faults use `breakable`."""
+    """A shared three-member etcd. Tests that inject faults use `fault_cluster`."""
     with running(3) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def breakable(three_members: EtcdCluster) -> Iterator[EtcdCluster]:
+def fault_cluster(three_members: EtcdCluster) -> Iterator[EtcdCluster]:
     """The three-member etcd, healthy at the start of the test and repaired afterwards."""
     try:
         yield three_members
@@ -55,11 +55,11 @@ def prefix() -> str:
 
 
 @pytest.fixture(params=["fake", "one member", "three members"])
-async def bench(request: pytest.FixtureRequest, prefix: str) -> AsyncIterator[Bench]:
+async def backend(request: pytest.FixtureRequest, prefix: str) -> AsyncIterator[StoreHarness]:
     """The same suite for the fake and for real etcd."""
     if request.param == "fake":
         server = FakeEtcd(BootClock())
-        yield Bench(server.client(), server.client, server.compact, prefix)
+        yield StoreHarness(server.client(), server.client, server.compact, prefix)
         await server.close()
         return
     cluster: EtcdCluster = request.getfixturevalue("one_member" if request.param == "one member" else "three_members")
@@ -69,6 +69,6 @@ async def bench(request: pytest.FixtureRequest, prefix: str) -> AsyncIterator[Be
         stores.append(EtcdStore(cluster.endpoints, BootClock()))
         return stores[-1]
 
-    yield Bench(client(), client, cluster.compact, prefix)
+    yield StoreHarness(client(), client, cluster.compact, prefix)
     for store in stores:
         await store.close()

@@ -155,7 +155,7 @@ class FakeStore:
         self.server = server
         self.reachable = True
         """False: calls raise Unavailable, watches are silent and go on later."""
-        self.deaf = False
+        self.drops_events = False
         """If true, watches get progress notifications but permanently lose their events."""
         self.late = False
         """If true, watches buffer their events until it is false again."""
@@ -227,7 +227,7 @@ class FakeStore:
                     for revision, changes in server.since(due - 1):
                         due = revision + 1
                         mine = tuple(change for change in changes if change.key.startswith(prefix))
-                        if mine and not self.deaf:
+                        if mine and not self.drops_events:
                             yield mine
                 if not await self._woken(waker) and self.reachable and not self.late:
                     yield ()

@@ -69,9 +69,9 @@ async def test_resignation_on_real_etcd_hands_over_without_a_takeover(one_member
         assert sum(follower.election.takeovers for follower in followers) == 0
 
 
-async def test_the_leader_survives_the_loss_of_an_etcd_member(breakable: EtcdCluster, prefix: str) -> None:
-    async with real_replicas(breakable, prefix, ttl_ms=10_000) as replicas:
-        breakable.kill(breakable.leader())
+async def test_the_leader_survives_the_loss_of_an_etcd_member(fault_cluster: EtcdCluster, prefix: str) -> None:
+    async with real_replicas(fault_cluster, prefix, ttl_ms=10_000) as replicas:
+        fault_cluster.kill(fault_cluster.leader())
         await asyncio.sleep(3)
         await until(lambda: sum(replica.leads for replica in replicas) == 1, 20)
         leader, _ = split_by_role(replicas)

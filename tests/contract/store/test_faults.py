@@ -87,24 +87,26 @@ async def test_dead_etcd_endpoint_is_skipped(one_member: EtcdCluster, prefix: st
 
 
 async def test_write_to_a_frozen_etcd_member_raises_indeterminate_and_the_next_uses_another_member(
-    breakable: EtcdCluster, prefix: str
+    fault_cluster: EtcdCluster, prefix: str
 ) -> None:
-    follower = next(index for index in range(3) if index != breakable.leader())
-    async with client(endpoints_starting_with(breakable, follower)) as store:
+    follower = next(index for index in range(3) if index != fault_cluster.leader())
+    async with client(endpoints_starting_with(fault_cluster, follower)) as store:
         await store.put(prefix + "warm", b"")
-        breakable.freeze(follower)
+        fault_cluster.freeze(follower)
         with pytest.raises(Indeterminate, match="read the key"):
             await store.put(prefix + "a", b"x")
         # The next call goes to another member, at once.
         await store.put(prefix + "b", b"y")
-        assert (await store.status()).endpoint != breakable.endpoints[follower].split("://")[1]
+        assert (await store.status()).endpoint != fault_cluster.endpoints[follower].split("://")[1]
 
 
-async def test_read_from_a_frozen_etcd_member_is_retried_on_another_member(breakable: EtcdCluster, prefix: str) -> None:
-    follower = next(index for index in range(3) if index != breakable.leader())
-    async with client(endpoints_starting_with(breakable, follower)) as store:
+async def test_read_from_a_frozen_etcd_member_is_retried_on_another_member(
+    fault_cluster: EtcdCluster, prefix: str
+) -> None:
+    follower = next(index for index in range(3) if index != fault_cluster.leader())
+    async with client(endpoints_starting_with(fault_cluster, follower)) as store:
         await store.put(prefix + "a", b"x")
-        breakable.freeze(follower)
+        fault_cluster.freeze(follower)
         kv = await store.get(prefix + "a")
         assert kv is not None
         assert kv.value == b"x"
@@ -128,35 +130,35 @@ async def test_calls_to_a_frozen_single_member_fail_until_it_thaws(single_member
         assert kv is not None
 
 
-async def test_etcd_without_quorum_serves_no_stale_reads(breakable: EtcdCluster, prefix: str) -> None:
-    async with client(breakable.endpoints) as store:
+async def test_etcd_without_quorum_serves_no_stale_reads(fault_cluster: EtcdCluster, prefix: str) -> None:
+    async with client(fault_cluster.endpoints) as store:
         await store.put(prefix + "a", b"x")
         for index in (0, 1):
-            breakable.kill(index)
+            fault_cluster.kill(index)
         async with asyncio.timeout(LIMIT_S):
             with pytest.raises(Unavailable):
                 while True:  # the member left may still be in touch with a dead leader for an instant
                     await store.get(prefix + "a")
-        breakable.heal()
+        fault_cluster.heal()
         kv = await store.get(prefix + "a")
         assert kv is not None
 
 
 @pytest.mark.parametrize("how", ["killed", "frozen"])
-async def test_unreachable_etcd_members_are_listed(breakable: EtcdCluster, how: str) -> None:
-    async with client(breakable.endpoints) as store:
+async def test_unreachable_etcd_members_are_listed(fault_cluster: EtcdCluster, how: str) -> None:
+    async with client(fault_cluster.endpoints) as store:
         assert await store.silent_members() == ()
-    member_faults(breakable)[how](1)
-    async with client(breakable.endpoints) as store:
-        assert await store.silent_members() == (breakable.endpoints[1].removeprefix("http://"),)
+    member_faults(fault_cluster)[how](1)
+    async with client(fault_cluster.endpoints) as store:
+        assert await store.silent_members() == (fault_cluster.endpoints[1].removeprefix("http://"),)
 
 
 @pytest.mark.parametrize("how", ["killed", "frozen"])
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
 async def test_watch_continues_after_its_etcd_member_fails(
-    breakable: EtcdCluster, prefix: str, how: str, leads: bool
+    fault_cluster: EtcdCluster, prefix: str, how: str, leads: bool
 ) -> None:
-    leader = breakable.leader()
+    leader = fault_cluster.leader()
     victim = leader if leads else (leader + 1) % 3
     interrupted: list[Change] = []
     undisturbed: list[Change] = []
@@ -168,14 +170,14 @@ async def test_watch_continues_after_its_etcd_member_fails(
                 if any(change.key == prefix + "end" for change in changes):
                     return
 
-    others = endpoints_starting_with(breakable, (victim + 1) % 3)[:2]
-    async with client(endpoints_starting_with(breakable, victim)) as watching, client(others) as writing:
+    others = endpoints_starting_with(fault_cluster, (victim + 1) % 3)[:2]
+    async with client(endpoints_starting_with(fault_cluster, victim)) as watching, client(others) as writing:
         start = await watching.put(prefix + "start", b"")
-        assert (await watching.status()).endpoint == breakable.endpoints[victim].split("://")[1]
+        assert (await watching.status()).endpoint == fault_cluster.endpoints[victim].split("://")[1]
         task = asyncio.create_task(collect(watching, start + 1, interrupted))
         for number in range(40):
             if number == 20:
-                member_faults(breakable)[how](victim)
+                member_faults(fault_cluster)[how](victim)
             await eventually_put(writing, f"{prefix}{number:03}", b"")
         await eventually_put(writing, prefix + "end", b"")
         async with asyncio.timeout(LIMIT_S):
@@ -200,32 +202,32 @@ async def test_concurrent_lease_renewals_share_one_stream(one_member: EtcdCluste
 
 
 async def test_watch_detects_a_frozen_etcd_member_before_the_grpc_keepalive_does(
-    breakable: EtcdCluster, prefix: str
+    fault_cluster: EtcdCluster, prefix: str
 ) -> None:
     """The transport's keepalive pings are 10 s apart."""
-    follower = (breakable.leader() + 1) % 3
+    follower = (fault_cluster.leader() + 1) % 3
     other = (follower + 1) % 3
     async with (
-        client(endpoints_starting_with(breakable, follower)) as watching,
-        client([breakable.endpoints[other]]) as writing,
+        client(endpoints_starting_with(fault_cluster, follower)) as watching,
+        client([fault_cluster.endpoints[other]]) as writing,
     ):
         start = await watching.put(prefix + "start", b"")
         async with aclosing(watching.watch(prefix, start)) as stream:
             async with asyncio.timeout(LIMIT_S):
                 assert len(await anext(stream)) == 1
-            breakable.freeze(follower)
+            fault_cluster.freeze(follower)
             await eventually_put(writing, prefix + "a", b"")
             async with asyncio.timeout(6):
                 while not await anext(stream):
                     pass
 
 
-async def test_lease_renewals_fail_over_to_another_etcd_member(breakable: EtcdCluster) -> None:
-    follower = next(index for index in range(3) if index != breakable.leader())
-    async with client(endpoints_starting_with(breakable, follower)) as store:
+async def test_lease_renewals_fail_over_to_another_etcd_member(fault_cluster: EtcdCluster) -> None:
+    follower = next(index for index in range(3) if index != fault_cluster.leader())
+    async with client(endpoints_starting_with(fault_cluster, follower)) as store:
         lease_id = (await store.grant(20)).lease_id
         await store.keepalive(lease_id)
-        breakable.freeze(follower)
+        fault_cluster.freeze(follower)
         assert await store.keepalive(lease_id) == 20
         await store.revoke(lease_id)
 

@@ -11,7 +11,7 @@ from orchestrator.store import mirror as mirror_module
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import Change, DeletePrefix, Put, Snapshot, StoreChanged
 from tests.contract.store.clocks import VirtualClock
-from tests.contract.store.conftest import Bench
+from tests.contract.store.conftest import StoreHarness
 from tests.contract.store.fake import FakeEtcd, FakeStore
 
 P = "/m/"
@@ -49,49 +49,49 @@ class MirrorHarness:
 
 
 @asynccontextmanager
-async def running(scene: MirrorHarness) -> AsyncIterator["asyncio.Task[None]"]:
-    task = asyncio.create_task(scene.mirror.run())
+async def running(harness: MirrorHarness) -> AsyncIterator["asyncio.Task[None]"]:
+    task = asyncio.create_task(harness.mirror.run())
     try:
         yield task
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-        await scene.server.close()
+        await harness.server.close()
 
 
 async def test_etcd_mirror_delivers_a_large_initial_read_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror_module, "_KEYS_PER_SLICE", 4)
-    scene, calls = MirrorHarness(), list[tuple[int, bool]]()
+    harness, calls = MirrorHarness(), list[tuple[int, bool]]()
 
     def record_changes(changes: tuple[Change, ...]) -> None:
-        calls.append((len(changes), scene.mirror.ready.is_set()))
-        scene.delivered += changes
+        calls.append((len(changes), harness.mirror.ready.is_set()))
+        harness.delivered += changes
 
-    scene.mirror = Mirror(scene.watched, P, scene.clock, 10, record_changes, sliced=True)
-    await scene.writer.txn([], [Put(f"{P}{n}", b"") for n in range(10)])
-    async with running(scene):
-        await scene.clock.settle()
+    harness.mirror = Mirror(harness.watched, P, harness.clock, 10, record_changes, sliced=True)
+    await harness.writer.txn([], [Put(f"{P}{n}", b"") for n in range(10)])
+    async with running(harness):
+        await harness.clock.settle()
         assert calls == [(4, False)], "other tasks run now"
-        await scene.writer.delete(f"{P}9")
-        await scene.clock.advance(25)
+        await harness.writer.delete(f"{P}9")
+        await harness.clock.advance(25)
         assert calls == [(4, False), (4, False), (2, False), (1, True)]
-        assert scene.mirror.repairs == 0
-        scene.check()
+        assert harness.mirror.repairs == 0
+        harness.check()
 
 
 async def test_mirror_reports_every_change_once() -> None:
-    scene = MirrorHarness()
-    await scene.writer.put(P + "old", b"1")
-    async with running(scene):
-        await scene.clock.settle()
-        assert scene.mirror.ready.is_set()
-        await scene.writer.put(P + "new", b"2")
-        await scene.writer.put("/other", b"")
-        await scene.writer.txn([], [Put(P + "new", b"3"), Put(P + "x/1", b""), Put(P + "x/2", b"")])
-        await scene.writer.delete(P + "old")
-        await scene.clock.advance(25)  # two full reads find nothing to repair
-        scene.check()
-        assert [(change.key, change.value) for change in scene.delivered] == [
+    harness = MirrorHarness()
+    await harness.writer.put(P + "old", b"1")
+    async with running(harness):
+        await harness.clock.settle()
+        assert harness.mirror.ready.is_set()
+        await harness.writer.put(P + "new", b"2")
+        await harness.writer.put("/other", b"")
+        await harness.writer.txn([], [Put(P + "new", b"3"), Put(P + "x/1", b""), Put(P + "x/2", b"")])
+        await harness.writer.delete(P + "old")
+        await harness.clock.advance(25)  # two full reads find nothing to repair
+        harness.check()
+        assert [(change.key, change.value) for change in harness.delivered] == [
             (P + "old", b"1"),
             (P + "new", b"2"),
             (P + "new", b"3"),
@@ -99,92 +99,92 @@ async def test_mirror_reports_every_change_once() -> None:
             (P + "x/2", b""),
             (P + "old", None),
         ]
-        assert (scene.mirror.repairs, scene.mirror.reloads) == (0, 1)
-        assert [kv.key for kv in scene.mirror.items(P + "x/")] == [P + "x/1", P + "x/2"]
-        assert scene.mirror.revision == scene.server.revision
+        assert (harness.mirror.repairs, harness.mirror.reloads) == (0, 1)
+        assert [kv.key for kv in harness.mirror.items(P + "x/")] == [P + "x/1", P + "x/2"]
+        assert harness.mirror.revision == harness.server.revision
 
 
 async def test_mirror_recovers_from_compaction_with_a_full_read() -> None:
-    scene = MirrorHarness()
-    await scene.writer.put(P + "stays", b"1")
-    await scene.writer.put(P + "goes", b"1")
-    async with running(scene):
-        await scene.clock.settle()
-        scene.watched.reachable = False
-        await scene.writer.delete(P + "goes")
-        await scene.writer.put(P + "stays", b"2")
-        await scene.writer.put(P + "comes", b"1")
-        scene.server.compact(scene.server.revision)
-        await scene.clock.advance(3)
-        assert P + "goes" in {kv.key for kv in scene.mirror.items()}
-        scene.watched.reachable = True
-        await scene.clock.advance(1)
-        scene.check()
-        assert [(c.key, c.value) for c in scene.delivered[2:]] == [
+    harness = MirrorHarness()
+    await harness.writer.put(P + "stays", b"1")
+    await harness.writer.put(P + "goes", b"1")
+    async with running(harness):
+        await harness.clock.settle()
+        harness.watched.reachable = False
+        await harness.writer.delete(P + "goes")
+        await harness.writer.put(P + "stays", b"2")
+        await harness.writer.put(P + "comes", b"1")
+        harness.server.compact(harness.server.revision)
+        await harness.clock.advance(3)
+        assert P + "goes" in {kv.key for kv in harness.mirror.items()}
+        harness.watched.reachable = True
+        await harness.clock.advance(1)
+        harness.check()
+        assert [(c.key, c.value) for c in harness.delivered[2:]] == [
             (P + "goes", None),
             (P + "stays", b"2"),
             (P + "comes", b"1"),
         ]
-        assert scene.mirror.reloads == 2
+        assert harness.mirror.reloads == 2
 
 
 async def test_mirror_repairs_a_stalled_watch() -> None:
-    scene = MirrorHarness()
-    await scene.writer.put(P + "a", b"1")
-    await scene.writer.put(P + "b", b"1")
-    async with running(scene):
-        await scene.clock.settle()
-        scene.watched.deaf = True
-        await scene.writer.put(P + "a", b"2")
-        await scene.writer.txn([], [DeletePrefix(P + "b"), Put(P + "c", b"1")])
-        await scene.clock.advance(9)
-        assert scene.mirror.get(P + "a") != scene.server.items[P + "a"]
-        scene.watched.deaf = False
-        await scene.writer.put(P + "d", b"1")  # later events arrive; the lost ones never will
-        await scene.clock.advance(3)
-        scene.check()
-        assert scene.mirror.repairs == 1
-        await scene.writer.put(P + "e", b"1")
-        await scene.clock.advance(30)
-        scene.check()
-        assert scene.mirror.repairs == 1
+    harness = MirrorHarness()
+    await harness.writer.put(P + "a", b"1")
+    await harness.writer.put(P + "b", b"1")
+    async with running(harness):
+        await harness.clock.settle()
+        harness.watched.drops_events = True
+        await harness.writer.put(P + "a", b"2")
+        await harness.writer.txn([], [DeletePrefix(P + "b"), Put(P + "c", b"1")])
+        await harness.clock.advance(9)
+        assert harness.mirror.get(P + "a") != harness.server.items[P + "a"]
+        harness.watched.drops_events = False
+        await harness.writer.put(P + "d", b"1")  # later events arrive; the lost ones never will
+        await harness.clock.advance(3)
+        harness.check()
+        assert harness.mirror.repairs == 1
+        await harness.writer.put(P + "e", b"1")
+        await harness.clock.advance(30)
+        harness.check()
+        assert harness.mirror.repairs == 1
 
 
 @pytest.mark.parametrize("lost", ["creation", "deletion"])
 async def test_mirror_detects_a_single_lost_event_among_others(lost: str) -> None:
-    scene = MirrorHarness()
-    await scene.writer.put(P + "a", b"1")
-    async with running(scene):
-        await scene.clock.settle()
-        scene.watched.deaf = True
+    harness = MirrorHarness()
+    await harness.writer.put(P + "a", b"1")
+    async with running(harness):
+        await harness.clock.settle()
+        harness.watched.drops_events = True
         if lost == "creation":
-            await scene.writer.put(P + "b", b"1")
+            await harness.writer.put(P + "b", b"1")
         else:
-            await scene.writer.delete(P + "a")
-        await scene.clock.settle()
-        scene.watched.deaf = False
+            await harness.writer.delete(P + "a")
+        await harness.clock.settle()
+        harness.watched.drops_events = False
         for _ in range(60):  # a busy prefix: something newer is always there
-            await scene.writer.put(P + "busy", b"")
-            await scene.clock.advance(0.2)
-        scene.check()
-        assert scene.mirror.repairs == 1
+            await harness.writer.put(P + "busy", b"")
+            await harness.clock.advance(0.2)
+        harness.check()
+        assert harness.mirror.repairs == 1
 
 
 @pytest.mark.parametrize("was_deleted", [False, True])
 async def test_mirror_detects_a_restored_store_whose_revision_caught_up(was_deleted: bool) -> None:
     """The store's revision no longer reveals the restore, but a key with an older revision does."""
-    scene = MirrorHarness()
-    await scene.writer.put(P + "a", b"1")
-    backup = scene.server.items[P + "a"]
-    async with running(scene):
-        await scene.clock.settle()
-        await (scene.writer.delete(P + "a") if was_deleted else scene.writer.put(P + "a", b"2"))
-        await scene.clock.settle()
-        scene.server.items[P + "a"] = backup
-        await scene.writer.put(P + "b", b"1")
-        await scene.clock.advance(12)
-        scene.check()
-        assert scene.mirror.repairs == 1
+    harness = MirrorHarness()
+    await harness.writer.put(P + "a", b"1")
+    backup = harness.server.items[P + "a"]
+    async with running(harness):
+        await harness.clock.settle()
+        await (harness.writer.delete(P + "a") if was_deleted else harness.writer.put(P + "a", b"2"))
+        await harness.clock.settle()
+        harness.server.items[P + "a"] = backup
+        await harness.writer.put(P + "b", b"1")
+        await harness.clock.advance(12)
+        harness.check()
+        assert harness.mirror.repairs == 1
 
 
 @pytest.mark.parametrize("lost", ["creation", "deletion"])
@@ -193,147 +193,149 @@ async def test_large_mirror_is_verified_one_prefix_at_a_time(monkeypatch, lost):
         listed.append(prefix)
         return await real(prefix)
 
-    scene, listed, parts = MirrorHarness(), [], [P + "a/", P + "b/"]
-    real = scene.watched.list
+    harness, listed, parts = MirrorHarness(), [], [P + "a/", P + "b/"]
+    real = harness.watched.list
     monkeypatch.setattr(mirror_module, "_KEYS_PER_SLICE", 1)
-    monkeypatch.setattr(scene.watched, "list", listing)
-    scene.mirror = Mirror(scene.watched, P, scene.clock, 10, scene.delivered.extend, parts=parts)
+    monkeypatch.setattr(harness.watched, "list", listing)
+    harness.mirror = Mirror(harness.watched, P, harness.clock, 10, harness.delivered.extend, parts=parts)
     for key in ("a/1", "b/1", "other"):
-        await scene.writer.put(P + key, b"1")
-    async with running(scene):
-        await scene.clock.advance(25)
-        assert (listed, scene.mirror.repairs) == ([P, *parts], 0)
-        scene.watched.deaf = True
-        await (scene.writer.put(P + "b/2", b"1") if lost == "creation" else scene.writer.delete(P + "b/1"))
-        await scene.clock.settle()
-        scene.watched.deaf = False
-        await scene.clock.advance(20)
-        assert scene.mirror.repairs == 1
-        scene.check()
+        await harness.writer.put(P + key, b"1")
+    async with running(harness):
+        await harness.clock.advance(25)
+        assert (listed, harness.mirror.repairs) == ([P, *parts], 0)
+        harness.watched.drops_events = True
+        await (harness.writer.put(P + "b/2", b"1") if lost == "creation" else harness.writer.delete(P + "b/1"))
+        await harness.clock.settle()
+        harness.watched.drops_events = False
+        await harness.clock.advance(20)
+        assert harness.mirror.repairs == 1
+        harness.check()
 
 
 async def test_mirror_does_not_resync_for_a_merely_late_watch() -> None:
-    scene = MirrorHarness()
-    async with running(scene):
-        await scene.clock.advance(9.9)
-        scene.watched.late = True
-        await scene.writer.put(P + "a", b"1")
-        await scene.clock.advance(0.3)  # a full read at 10 s sees the key, the watch has not brought it
-        assert scene.mirror.get(P + "a") is None
-        await scene.writer.delete(P + "a")
-        scene.watched.late = False
-        await scene.clock.advance(5)
-        scene.check()
-        assert [change.value for change in scene.delivered] == [b"1", None]
-        assert (scene.mirror.repairs, scene.mirror.reloads) == (0, 1)
+    harness = MirrorHarness()
+    async with running(harness):
+        await harness.clock.advance(9.9)
+        harness.watched.late = True
+        await harness.writer.put(P + "a", b"1")
+        await harness.clock.advance(0.3)  # a full read at 10 s sees the key, the watch has not brought it
+        assert harness.mirror.get(P + "a") is None
+        await harness.writer.delete(P + "a")
+        harness.watched.late = False
+        await harness.clock.advance(5)
+        harness.check()
+        assert [change.value for change in harness.delivered] == [b"1", None]
+        assert (harness.mirror.repairs, harness.mirror.reloads) == (0, 1)
 
 
 async def test_mirror_age_is_the_time_since_it_was_last_current() -> None:
-    scene = MirrorHarness()
-    assert scene.mirror.age(scene.clock.now()) == float("inf")
-    async with running(scene):
-        await scene.clock.advance(5)
-        assert scene.mirror.age(scene.clock.now()) <= 0.5
-        scene.watched.reachable = False
-        await scene.clock.advance(4)
-        assert 3.5 <= scene.mirror.age(scene.clock.now()) <= 4.5
-        scene.watched.reachable = True
-        await scene.clock.advance(2)
-        assert scene.mirror.age(scene.clock.now()) <= 0.5
+    harness = MirrorHarness()
+    assert harness.mirror.age(harness.clock.now()) == float("inf")
+    async with running(harness):
+        await harness.clock.advance(5)
+        assert harness.mirror.age(harness.clock.now()) <= 0.5
+        harness.watched.reachable = False
+        await harness.clock.advance(4)
+        assert 3.5 <= harness.mirror.age(harness.clock.now()) <= 4.5
+        harness.watched.reachable = True
+        await harness.clock.advance(2)
+        assert harness.mirror.age(harness.clock.now()) <= 0.5
 
 
 async def test_mirror_waits_for_an_unreachable_store() -> None:
-    scene = MirrorHarness()
-    scene.watched.reachable = False
-    await scene.writer.put(P + "a", b"1")
-    async with running(scene):
-        await scene.clock.advance(5)
-        assert not scene.mirror.ready.is_set()
-        scene.watched.reachable = True
-        await scene.clock.advance(1)
-        scene.check()
+    harness = MirrorHarness()
+    harness.watched.reachable = False
+    await harness.writer.put(P + "a", b"1")
+    async with running(harness):
+        await harness.clock.advance(5)
+        assert not harness.mirror.ready.is_set()
+        harness.watched.reachable = True
+        await harness.clock.advance(1)
+        harness.check()
 
 
 @pytest.mark.parametrize("cluster_id", [None, 0xBEEF], ids=["went backwards", "another cluster"])
 async def test_mirror_stops_when_the_store_is_replaced(cluster_id: int | None) -> None:
-    scene = MirrorHarness()
+    harness = MirrorHarness()
     for _ in range(3):
-        await scene.writer.put(P + "a", b"1")
-    async with running(scene) as task:
-        await scene.clock.settle()
-        scene.watched.reachable = False
-        scene.server.wipe(cluster_id)
+        await harness.writer.put(P + "a", b"1")
+    async with running(harness) as task:
+        await harness.clock.settle()
+        harness.watched.reachable = False
+        harness.server.wipe(cluster_id)
         for _ in range(9 if cluster_id else 1):
-            await scene.writer.put(P + "a", b"2")
-        scene.watched.reachable = True
-        await scene.clock.advance(11)
+            await harness.writer.put(P + "a", b"2")
+        harness.watched.reachable = True
+        await harness.clock.advance(11)
         with pytest.raises(StoreChanged):
             await asyncio.wait_for(task, 20)
-        kv = scene.mirror.get(P + "a")
+        kv = harness.mirror.get(P + "a")
         assert kv is not None
         assert kv.value == b"1"
 
 
 @pytest.mark.parametrize("cluster_id", [None, 0xBEEF], ids=["went backwards", "another cluster"])
 async def test_mirror_detects_a_replaced_store_by_a_full_read_alone(cluster_id: int | None) -> None:
-    scene = MirrorHarness()
+    harness = MirrorHarness()
 
     async def oblivious(prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...], None]:
         assert (prefix, start_revision) == (P, 5)
         while True:
-            await scene.clock.sleep(0.5)
+            await harness.clock.sleep(0.5)
             yield ()
 
-    scene.watched.watch = oblivious  # type: ignore[method-assign]
+    harness.watched.watch = oblivious  # type: ignore[method-assign]
     for _ in range(3):
-        await scene.writer.put(P + "a", b"1")
-    async with running(scene) as task:
-        await scene.clock.settle()
+        await harness.writer.put(P + "a", b"1")
+    async with running(harness) as task:
+        await harness.clock.settle()
         if cluster_id is not None:
-            scene.server.cluster_id = cluster_id
+            harness.server.cluster_id = cluster_id
         else:
-            scene.server.revision = 2
-        await scene.clock.advance(11)
+            harness.server.revision = 2
+        await harness.clock.advance(11)
         with pytest.raises(StoreChanged):
             await asyncio.wait_for(task, 20)
 
 
 async def test_full_read_overtaken_by_the_watch_is_not_a_store_change(monkeypatch: pytest.MonkeyPatch) -> None:
     """The watch delivers newer changes while the reply to the full read is in flight."""
-    scene = MirrorHarness()
-    async with running(scene) as task:
-        await scene.clock.settle()
-        read = scene.watched.list
+    harness = MirrorHarness()
+    async with running(harness) as task:
+        await harness.clock.settle()
+        read = harness.watched.list
 
         async def slow(prefix: str) -> Snapshot:
             snapshot = await read(prefix)
-            await scene.writer.put(f"{P}later", b"1")
-            await scene.clock.sleep(0.5)
+            await harness.writer.put(f"{P}later", b"1")
+            await harness.clock.sleep(0.5)
             return snapshot
 
-        monkeypatch.setattr(scene.watched, "list", slow)
-        await scene.clock.advance(11)
+        monkeypatch.setattr(harness.watched, "list", slow)
+        await harness.clock.advance(11)
         assert not task.done()
-        assert scene.mirror.get(f"{P}later") is not None
+        assert harness.mirror.get(f"{P}later") is not None
 
 
-async def test_mirror_follows_a_real_etcd(bench: Bench) -> None:
+async def test_mirror_follows_a_real_etcd(backend: StoreHarness) -> None:
     notified = asyncio.Event()
-    mirror = Mirror(bench.store, bench.prefix, BootClock(), repair_interval_s=0.3, on_changes=lambda _: notified.set())
-    writer = bench.client()
-    await writer.put(bench.prefix + "before", b"")
+    mirror = Mirror(
+        backend.store, backend.prefix, BootClock(), repair_interval_s=0.3, on_changes=lambda _: notified.set()
+    )
+    writer = backend.client()
+    await writer.put(backend.prefix + "before", b"")
     task = asyncio.create_task(mirror.run())
     try:
         async with asyncio.timeout(20):
             await mirror.ready.wait()
             for number in range(100):
-                last = await writer.put(f"{bench.prefix}{number % 10}", b"%d" % number)
+                last = await writer.put(f"{backend.prefix}{number % 10}", b"%d" % number)
                 if number % 7 == 0:
-                    last = await writer.delete(f"{bench.prefix}{number % 10}")
+                    last = await writer.delete(f"{backend.prefix}{number % 10}")
             while mirror.revision < last:
                 notified.clear()
                 await notified.wait()
-        assert mirror.items() == (await writer.list(bench.prefix)).items
+        assert mirror.items() == (await writer.list(backend.prefix)).items
         assert mirror.repairs == 0
     finally:
         task.cancel()

@@ -45,167 +45,167 @@ class SessionHarness:
 
 @asynccontextmanager
 async def running() -> AsyncIterator[SessionHarness]:
-    scene = SessionHarness()
-    assert scene.left_s == float("-inf")
-    await scene.session.open()
-    tasks = [asyncio.create_task(scene.session.run()), asyncio.create_task(scene.heartbeat.run())]
+    harness = SessionHarness()
+    assert harness.left_s == float("-inf")
+    await harness.session.open()
+    tasks = [asyncio.create_task(harness.session.run()), asyncio.create_task(harness.heartbeat.run())]
     try:
-        yield scene
+        yield harness
     finally:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await scene.server.close()
+        await harness.server.close()
 
 
 async def test_responsive_daemon_keeps_renewing_its_etcd_lease() -> None:
-    async with running() as scene:
-        lease_id = scene.session.lease_id
+    async with running() as harness:
+        lease_id = harness.session.lease_id
         for _ in range(200):
-            await scene.clock.advance(0.1)
-            assert 2.0 <= scene.left_s <= 3.0
+            await harness.clock.advance(0.1)
+            assert 2.0 <= harness.left_s <= 3.0
             # The local deadline is never later than the server's.
-            assert scene.clock.now() + scene.left_s <= scene.server.leases[lease_id][1]
-        assert scene.session.renewals == 20
-        assert scene.renewed == [3.0] * 21
-        assert not scene.session.lost.is_set()
+            assert harness.clock.now() + harness.left_s <= harness.server.leases[lease_id][1]
+        assert harness.session.renewals == 20
+        assert harness.renewed == [3.0] * 21
+        assert not harness.session.lost.is_set()
 
 
 async def test_lease_deadline_counts_from_when_the_renewal_was_sent() -> None:
-    scene = SessionHarness()
-    await scene.session.open()
-    answer = scene.store.keepalive
+    harness = SessionHarness()
+    await harness.session.open()
+    answer = harness.store.keepalive
 
     async def slow(lease_id: int) -> int:
         ttl_s = await answer(lease_id)
-        await scene.clock.sleep(0.8)
+        await harness.clock.sleep(0.8)
         return ttl_s
 
-    scene.store.keepalive = slow  # type: ignore[method-assign]
-    renewal = asyncio.create_task(scene.session.renew())
-    await scene.clock.advance(0.8)
+    harness.store.keepalive = slow  # type: ignore[method-assign]
+    renewal = asyncio.create_task(harness.session.renew())
+    await harness.clock.advance(0.8)
     assert await renewal
-    assert scene.left_s == pytest.approx(2.2)
-    await scene.server.close()
+    assert harness.left_s == pytest.approx(2.2)
+    await harness.server.close()
 
 
 async def test_daemon_with_a_hung_main_loop_lets_its_etcd_lease_expire() -> None:
-    async with running() as scene:
-        await scene.clock.advance(5)
-        scene.works = False
-        took = await scene.clock.advance_until(lambda: scene.server.leases == {}, limit_s=5)
+    async with running() as harness:
+        await harness.clock.advance(5)
+        harness.works = False
+        took = await harness.clock.advance_until(lambda: harness.server.leases == {}, limit_s=5)
         assert took <= 3.0 + 1.0
-        assert scene.left_s <= 0
-        assert scene.session.withheld > 0
-        scene.works = True
-        await scene.clock.advance(1)
-        assert scene.session.lost.is_set()
-        assert scene.session.lease_id == 0
-        await scene.session.open()
-        assert not scene.session.lost.is_set()
-        await scene.clock.advance(10)
-        assert 2.0 <= scene.left_s <= 3.0
+        assert harness.left_s <= 0
+        assert harness.session.withheld > 0
+        harness.works = True
+        await harness.clock.advance(1)
+        assert harness.session.lost.is_set()
+        assert harness.session.lease_id == 0
+        await harness.session.open()
+        assert not harness.session.lost.is_set()
+        await harness.clock.advance(10)
+        assert 2.0 <= harness.left_s <= 3.0
 
 
 async def test_short_etcd_outage_does_not_end_the_lease_session() -> None:
-    async with running() as scene:
-        lease_id = scene.session.lease_id
-        await scene.clock.advance(2)
-        scene.store.reachable = False
-        scene.server.leases[lease_id] = (3, scene.clock.now() + 60)  # as a new leader of etcd extends all leases
-        await scene.clock.advance(10)
-        assert scene.left_s < 0
-        assert not scene.session.lost.is_set()
-        scene.store.reachable = True
-        await scene.clock.advance(0.5)
-        assert scene.session.lease_id == lease_id
-        assert scene.left_s > 2
+    async with running() as harness:
+        lease_id = harness.session.lease_id
+        await harness.clock.advance(2)
+        harness.store.reachable = False
+        harness.server.leases[lease_id] = (3, harness.clock.now() + 60)  # as a new leader of etcd extends all leases
+        await harness.clock.advance(10)
+        assert harness.left_s < 0
+        assert not harness.session.lost.is_set()
+        harness.store.reachable = True
+        await harness.clock.advance(0.5)
+        assert harness.session.lease_id == lease_id
+        assert harness.left_s > 2
 
 
 async def test_closing_the_etcd_lease_session_deletes_its_keys_at_once() -> None:
-    async with running() as scene:
-        await scene.clock.advance(1)
-        assert KEY in scene.server.items
-        await scene.session.close()
-        assert KEY not in scene.server.items
-        assert scene.left_s == float("-inf")
-        await scene.clock.advance(5)
-        assert scene.server.items == {}
+    async with running() as harness:
+        await harness.clock.advance(1)
+        assert KEY in harness.server.items
+        await harness.session.close()
+        assert KEY not in harness.server.items
+        assert harness.left_s == float("-inf")
+        await harness.clock.advance(5)
+        assert harness.server.items == {}
 
 
 async def test_opening_a_session_without_etcd_raises_unavailable() -> None:
-    scene = SessionHarness()
-    scene.store.reachable = False
+    harness = SessionHarness()
+    harness.store.reachable = False
     with pytest.raises(Unavailable):
-        await scene.session.open()
+        await harness.session.open()
 
 
 @pytest.mark.parametrize(("ttl_ms", "renew_every_ms"), [(3000, 1001), (3000, 0), (0, 0)])
 async def test_renewal_interval_above_a_third_of_the_ttl_is_rejected(ttl_ms: int, renew_every_ms: int) -> None:
-    scene = SessionHarness()
+    harness = SessionHarness()
     with pytest.raises(ValueError, match="third"):
-        LeaseSession(scene.store, scene.clock, ttl_ms, renew_every_ms, scene.progress)
+        LeaseSession(harness.store, harness.clock, ttl_ms, renew_every_ms, harness.progress)
 
 
 async def test_heartbeats_are_written_at_their_interval_under_the_lease() -> None:
-    async with running() as scene:
-        await scene.clock.advance(10)
-        assert scene.heartbeat.seq == 41
-        kv = scene.server.items[KEY]
-        assert kv.lease == scene.session.lease_id
-        assert json.loads(kv.value) == {"schema": 1, "seq": 41, "progress": scene._progress}
-        assert scene.committed[-1] == kv.mod_revision
-        assert scene.heartbeat.committed_since(scene.committed[-4]) == 3
-        assert scene.heartbeat.committed_since(kv.mod_revision) == 0
+    async with running() as harness:
+        await harness.clock.advance(10)
+        assert harness.heartbeat.seq == 41
+        kv = harness.server.items[KEY]
+        assert kv.lease == harness.session.lease_id
+        assert json.loads(kv.value) == {"schema": 1, "seq": 41, "progress": harness._progress}
+        assert harness.committed[-1] == kv.mod_revision
+        assert harness.heartbeat.committed_since(harness.committed[-4]) == 3
+        assert harness.heartbeat.committed_since(kv.mod_revision) == 0
 
 
 async def test_unconfirmed_heartbeat_is_not_counted() -> None:
-    async with running() as scene:
-        await scene.clock.advance(1)
-        before = scene.committed[-1]
+    async with running() as harness:
+        await harness.clock.advance(1)
+        before = harness.committed[-1]
         for fate in ("applied", "not applied"):
-            scene.store.lose_answer = fate
-            await scene.clock.advance(0.25)
-        scene.store.reachable = False
-        await scene.clock.advance(2)
-        assert scene.heartbeat.committed_since(before) == 0
-        assert scene.heartbeat.failures == 10
-        scene.store.reachable = True
-        await scene.clock.advance(0.25)
-        assert scene.heartbeat.committed_since(before) == 1
+            harness.store.lose_answer = fate
+            await harness.clock.advance(0.25)
+        harness.store.reachable = False
+        await harness.clock.advance(2)
+        assert harness.heartbeat.committed_since(before) == 0
+        assert harness.heartbeat.failures == 10
+        harness.store.reachable = True
+        await harness.clock.advance(0.25)
+        assert harness.heartbeat.committed_since(before) == 1
 
 
 async def test_slow_store_causes_no_heartbeat_burst() -> None:
-    async with running() as scene:
-        put = scene.store.put
+    async with running() as harness:
+        put = harness.store.put
         under_way = 0
 
         async def slow(key: str, value: bytes, lease: int = 0) -> int:
             nonlocal under_way
             under_way += 1
             assert under_way == 1
-            await scene.clock.sleep(0.6)
+            await harness.clock.sleep(0.6)
             revision = await put(key, value, lease)
             under_way -= 1
             return revision
 
-        await scene.clock.advance(1)
-        sent = scene.heartbeat.seq
-        scene.store.put = slow  # type: ignore[method-assign]
-        await scene.clock.advance(6)
-        assert scene.heartbeat.seq - sent in (10, 11)
-        scene.store.put = put  # type: ignore[method-assign]
-        sent = scene.heartbeat.seq
-        await scene.clock.advance(1.6)
-        assert scene.heartbeat.seq - sent <= 1 + 1.6 / 0.25  # missed heartbeats are not sent later
+        await harness.clock.advance(1)
+        sent = harness.heartbeat.seq
+        harness.store.put = slow  # type: ignore[method-assign]
+        await harness.clock.advance(6)
+        assert harness.heartbeat.seq - sent in (10, 11)
+        harness.store.put = put  # type: ignore[method-assign]
+        sent = harness.heartbeat.seq
+        await harness.clock.advance(1.6)
+        assert harness.heartbeat.seq - sent <= 1 + 1.6 / 0.25  # missed heartbeats are not sent later
 
 
 async def test_heartbeat_detects_a_lost_lease() -> None:
-    async with running() as scene:
-        await scene.clock.advance(1)
-        scene.server.end_lease(scene.session.lease_id)
-        await scene.clock.advance(0.25)
-        assert scene.session.lost.is_set()
-        sent = scene.heartbeat.seq
-        await scene.clock.advance(2)
-        assert scene.heartbeat.seq == sent
+    async with running() as harness:
+        await harness.clock.advance(1)
+        harness.server.end_lease(harness.session.lease_id)
+        await harness.clock.advance(0.25)
+        assert harness.session.lost.is_set()
+        sent = harness.heartbeat.seq
+        await harness.clock.advance(2)
+        assert harness.heartbeat.seq == sent

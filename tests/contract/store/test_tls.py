@@ -14,7 +14,7 @@ from tests.contract.store.cluster import EtcdCluster, running
 
 
 @dataclass(frozen=True)
-class Secure:
+class TlsEtcd:
     """An etcd member that requires TLS and a client certificate from its CA."""
 
     cluster: EtcdCluster
@@ -22,7 +22,7 @@ class Secure:
 
 
 @pytest.fixture(scope="module")
-def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secure]:
+def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsEtcd]:
     folder: Path = tmp_path_factory.mktemp("tls")
     authority = trustme.CA()
     server = authority.issue_cert("127.0.0.1", "localhost")
@@ -37,7 +37,7 @@ def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secure]:
         "--client-cert-auth=true",
     )
     with running(1, flags, "https") as cluster:
-        yield Secure(cluster, authority)
+        yield TlsEtcd(cluster, authority)
 
 
 def identity(authority: trustme.CA, trusted: trustme.CA, server_name: str | None = None) -> Tls:
@@ -47,7 +47,7 @@ def identity(authority: trustme.CA, trusted: trustme.CA, server_name: str | None
     return Tls(trusted.cert_pem.bytes(), chain, certificate.private_key_pem.bytes(), server_name)
 
 
-async def reaches(secure: Secure, tls: Tls, prefix: str, call_timeout_s: float) -> bool:
+async def reaches(secure: TlsEtcd, tls: Tls, prefix: str, call_timeout_s: float) -> bool:
     """Whether a write gets through."""
     store = EtcdStore(secure.cluster.endpoints, BootClock(), tls, call_timeout_s=call_timeout_s)
     try:
@@ -59,17 +59,17 @@ async def reaches(secure: Secure, tls: Tls, prefix: str, call_timeout_s: float) 
     return True
 
 
-async def test_mutual_tls_connection_to_etcd_succeeds(secure: Secure, prefix: str) -> None:
+async def test_mutual_tls_connection_to_etcd_succeeds(secure: TlsEtcd, prefix: str) -> None:
     tls = identity(secure.authority, secure.authority)
     assert await reaches(secure, tls, prefix, call_timeout_s=30)  # the member may still be starting
     assert await reaches(secure, tls, prefix, call_timeout_s=2)
 
 
-async def test_etcd_server_certificate_from_another_ca_is_rejected(secure: Secure, prefix: str) -> None:
+async def test_etcd_server_certificate_from_another_ca_is_rejected(secure: TlsEtcd, prefix: str) -> None:
     assert not await reaches(secure, identity(secure.authority, trustme.CA()), prefix, call_timeout_s=2)
 
 
-async def test_etcd_server_certificate_for_another_host_name_is_rejected(secure: Secure, prefix: str) -> None:
+async def test_etcd_server_certificate_for_another_host_name_is_rejected(secure: TlsEtcd, prefix: str) -> None:
     other = identity(secure.authority, secure.authority, server_name="other.example")
     assert not await reaches(secure, other, prefix, call_timeout_s=2)
     right = identity(secure.authority, secure.authority, server_name="localhost")
