@@ -7,22 +7,10 @@ from pathlib import Path
 from fsm.records.host import HostWarning
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.container import in_container
+from orchestrator.store.validity import validity
 
 EXPIRY_WARNING, EXPIRY_URGENT = timedelta(days=30), timedelta(days=14)
 """For short-lived certificates these shrink to a third and a sixth of the lifetime."""
-
-
-def validity(path: Path, etcd: Etcd, now: datetime) -> tuple[datetime, datetime]:
-    """Return the start and end of the certificate in `path`. Raises OSError and ValueError.
-
-    A bundle of CAs may keep an old one beside its successor, so the one that has begun and lasts longest counts.
-    """
-    from cryptography.x509 import load_pem_x509_certificates  # only when TLS is used
-
-    spans = [(x.not_valid_before_utc, x.not_valid_after_utc) for x in load_pem_x509_certificates(path.read_bytes())]
-    if path == etcd.ca:
-        return max(spans, key=lambda span: (span[0] <= now, span[1]))
-    return max(begin for begin, _ in spans), min(end for _, end in spans)
 
 
 def expiry_warning(path: Path, etcd: Etcd, now: datetime) -> HostWarning | None:

@@ -10,6 +10,7 @@ from dataplane.host import usage
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.metric_families import CallbackCollector, gauge
 from orchestrator.daemon.process import VERSION
+from orchestrator.store.validity import expiry_s
 
 
 def registry_of(callback: Callable[[], Iterable[Metric]]) -> CollectorRegistry:
@@ -24,11 +25,9 @@ def common_metrics(etcd: Etcd | None = None) -> Iterator[Metric]:
     yield gauge("build_info", "Always 1; the label has the running version", ("version",), [((VERSION,), 1)])
     expiry = []
     for path in (etcd.ca, etcd.cert) if etcd is not None else ():
-        from orchestrator.store.certificates import first_end  # import cryptography only on a scrape
-
         with suppress(OSError, ValueError):  # an unreadable file is reported elsewhere
-            if path is not None:
-                expiry.append(((str(path),), first_end(path).timestamp()))
+            if etcd and path:
+                expiry.append(((str(path),), expiry_s(path, etcd)))
     text = "Unix time at which a certificate for etcd expires, by its file"
     yield gauge("certificate_expires_timestamp_seconds", text, ("file",), expiry)
 

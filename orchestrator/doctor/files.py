@@ -12,11 +12,12 @@ from orchestrator.config.files import load
 from orchestrator.config.problems import ConfigError
 from orchestrator.config.roles import MODELS
 from orchestrator.config.sections import DaemonConfig, Etcd
-from orchestrator.daemon.certificates import EXPIRY_WARNING, expiry_warning, validity
+from orchestrator.daemon.certificates import EXPIRY_WARNING, expiry_warning
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
 from orchestrator.store.auth import NAME_PREFIX
 from orchestrator.store.connect import as_daemon
 from orchestrator.store.secret_files import SecretFileError
+from orchestrator.store.validity import validity
 
 Config = CliConfig | DaemonConfig
 USERS = {"orchestrator": "orchestrator", "edge-agent": "edge", "node-agent": "node", "cli": "operator"}

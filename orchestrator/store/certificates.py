@@ -1,6 +1,6 @@
 """Reads when a login's certificates expire.
 
-A daemon of an earlier release imports this file on demand, also after an upgrade has replaced it (docs/decisions/0049).
+Only daemons of earlier releases import this file, also after an upgrade has replaced it (docs/decisions/0049).
 So it stays at this path, and uses only names that every release has.
 """
 

@@ -13,6 +13,7 @@ from orchestrator.config.sections import UNIT_USER, Etcd
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.etcd.login import Credentials, Tls
 from orchestrator.store.secret_files import SecretFileError, read_password, read_secret
+from orchestrator.store.validity import expiry_s
 
 
 def read_tls(etcd: Etcd) -> Tls | None:
@@ -82,10 +83,8 @@ def certificate_expiry_ms(etcd: Etcd) -> int:
     paths = [path for path in (etcd.ca, etcd.cert) if path is not None]
     if not paths:
         return 0
-    from orchestrator.store.certificates import first_end  # import cryptography only when TLS is used
-
     try:
-        return round(min(first_end(path).timestamp() for path in paths) * 1000)
+        return round(min(expiry_s(path, etcd) for path in paths) * 1000)
     except (OSError, ValueError):  # connecting reports the problem
         return 0
 

@@ -22,11 +22,13 @@ from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.daemon.admin import AdminServer
 from orchestrator.daemon.clock import BootClock
 from orchestrator.daemon.host_warnings import HostMonitor
+from orchestrator.daemon.registry import common_metrics
 from orchestrator.doctor import daemons, files, host
 from orchestrator.doctor.finding import Finding, Severity
 from orchestrator.pki.authority import Authority
 from orchestrator.pki.keys import new_key
 from orchestrator.store import connect
+from orchestrator.store.connect import certificate_expiry_ms
 from tests.cli.conftest import Run
 from tests.cli.fakes import FakeSite
 
@@ -84,6 +86,9 @@ def test_doctor_and_the_daemon_judge_a_ca_bundle_alike(edge: EdgeAgentConfig, ag
     finding = next(files.check_login("edge-agent", edge, now_ms()))
     warnings = [(x.detail, x.fix) for x in HostMonitor(edge, now_ms).warnings if x.kind == "certificate"]
     assert (finding.word, warnings) == (word, [] if word is Severity.OK else [(finding.text, finding.cure)])
+    metric = {x.labels.get("file"): x.value for each in common_metrics(edge.etcd) for x in each.samples}
+    assert min(metric[str(path)] for path in (edge.etcd.ca, edge.etcd.cert)) * 1000 == certificate_expiry_ms(edge.etcd)
+    assert (certificate_expiry_ms(edge.etcd) < now_ms()) == (word is Severity.FAIL)
 
 
 def test_doctor_fails_a_certificate_issued_to_another_user(edge: EdgeAgentConfig) -> None:
