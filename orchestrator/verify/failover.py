@@ -54,6 +54,16 @@ class FailoverTest:
             self.steps += [replace(step, name=f"{name} {step.name}") if len(pools) > 1 else step for step in run.steps]
             self.picture = run.picture or self.picture
 
+    def check_service(self, pool: PoolStatus) -> None:
+        """Report the application's answer through the owner of a pool that cannot be moved. It is no test step."""
+        try:
+            with ExitStack() as stack:
+                attempts, _ = self._start_client(stack, pool)
+                if probe := clients.application_probe(pool, attempts, self.protocol):
+                    self.report(f"{'service':<11}{pool['name']} through {pool['owner']}: {probe().text}")
+        except BgplbError as error:
+            self.report(f"{'service':<11}{pool['name']} was not asked: {error}")
+
     def _show(self, step: drill.Step) -> None:
         self.report(f"{step.name:<11}{step.text}{'' if step.ok else '   <- failed'}")
 

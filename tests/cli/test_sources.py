@@ -93,6 +93,14 @@ def test_status_without_etcd_on_a_gateway_comes_from_its_agent(bgplb: Run, cli_s
     assert shown[2] == "  gateway gw-a is not ready: forwarding: net.ipv4.ip_forward is 0"
 
 
+def test_verify_failover_on_a_gateway_says_where_to_run_it(bgplb: Run, cli_site: FakeSite) -> None:
+    cli_site.store.reachable = False
+    status = local_status.gateway_status("gw-a", NodeReport("i", True), {POOL: NodePoolReport(4, True, True)}, [])
+    with serving(cli_site.environment.run / "gw-a.agent.sock", replying(status)):
+        result = bgplb("verify", "failover")
+    assert result.exit_code == 6 and "run it on the server" in result.stderr
+
+
 def test_status_with_restricted_etcd_access_uses_the_local_agent(
     bgplb: Run, cli_site: FakeSite, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,7 +17,8 @@ def test_single_gateway_site_has_verdict_ok():
         assert status.returncode == 0 and "note: gw-a is the only gateway" in status.stdout, status.stdout
         doctor = lab.bgplb("doctor", "--all")
         assert doctor.returncode == 0 and "gw-a is the only gateway" in doctor.stdout, doctor.stdout
-        assert "gw-a is the only gateway" in lab.bgplb("verify", "failover").stderr
+        verified = lab.bgplb("verify", "failover")
+        assert "gw-a is the only gateway" in verified.stderr and "expose-tcp-443 through gw-a: " in verified.stdout
 
         drain = lab.bgplb("gateway", "drain", "gw-a", "--reason", "reboot")
         assert drain.returncode == 6 and "gw-a is the only gateway" in drain.stderr, drain.stderr

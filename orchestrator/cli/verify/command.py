@@ -161,19 +161,21 @@ def failover(
     env = environment(ctx)
     service = _parse_service(connect) if connect is not None else None
     status = fetch_status(env, pool, config, None)
+    if "machine" in status:
+        text = f"test not started: {status['instead']}, which covers this host only"
+        raise BgplbError(ExitCode.REFUSED, f"{text}; run it on the server, or with an operator's cli.yaml")
     pools = status["pools"] if pool is not None else default_pools(status["pools"])
     names = name_list([each["name"] for each in pools])
     if len(pools) > 1 and (service or picture):
         raise typer.BadParameter(f"--connect and --picture apply to one pool; name it: {names}")
-    pools, gaps = _testable_pools(env, config, status, [each["name"] for each in pools], named=pool is not None)
+    test = FailoverTest(env, config, status["edges"], service, protocol, partial(print, flush=True), warn_if_inside)
+    pools = _testable_pools(test, status, [each["name"] for each in pools], named=pool is not None)
     _confirm(pools, unplanned=unplanned, yes=yes)
     began_s = env.clock.now()
 
     def refresh(name: str) -> PoolStatus:
         return _await_standby(env, config, name)["pools"][0]
 
-    report = partial(print, flush=True)
-    test = FailoverTest(env, config, status["edges"], service, protocol, report, warn_if_inside, gaps)
     test.run(pools, unplanned=unplanned, refresh=refresh if pool is None else None)
     if test.picture:
         write(picture, test.picture)
@@ -198,10 +200,8 @@ def default_pools(pools: list[PoolStatus]) -> list[PoolStatus]:
     return exposed or pools
 
 
-def _testable_pools(
-    env: Environment, config: Path | None, status: Status, names: list[str], *, named: bool
-) -> tuple[list[PoolStatus], list[str]]:
-    """Return the pools among `names` that can be tested, and a remark on those that were set up without a standby.
+def _testable_pools(test: FailoverTest, status: Status, names: list[str], *, named: bool) -> list[PoolStatus]:
+    """Return the pools among `names` that can be moved. Those set up without a standby only get a service check.
 
     Raises BgplbError if a fault prevents a test, or if nothing is left. Unless the pool was `named`, a gateway that is
     starting is waited for.
@@ -210,12 +210,13 @@ def _testable_pools(
     for pool in (each for each in status["pools"] if each["name"] in names):
         blocker = find_obstacle(pool, status["gateways"])
         if blocker is not None and blocker.kind is ObstacleKind.TRANSIENT and not named and not refused:
-            later = _await_standby(env, config, pool["name"])
+            later = _await_standby(test.env, test.config, pool["name"])
             blocker = find_obstacle(later["pools"][0], later["gateways"])
         if blocker is None:
             pools.append(pool)
         elif blocker.kind is ObstacleKind.BY_DESIGN:
             skipped[pool["name"]] = f"pool {pool['name']} {blocker.text}"
+            test.check_service(pool)
         else:
             refused.append(f"pool {pool['name']} {blocker.text}")
     if refused or not pools:
@@ -223,7 +224,8 @@ def _testable_pools(
         raise BgplbError(ExitCode.REFUSED, f"{reasons[0]}: test not started; see 'bgplb status'")
     for text in skipped.values():
         print(f"{'skipped':<11}{text}", flush=True)
-    return pools, [f"no failover of {name_list(skipped)}"] if skipped else []
+    test.gaps += [f"no failover of {name_list(skipped)}"] if skipped else []
+    return pools
 
 
 def _await_standby(env: Environment, config: Path | None, name: str) -> Status:
