@@ -299,6 +299,12 @@ def test_two_manifests_cannot_map_the_same_port(folder):
 
 
 def test_expose_warns_of_an_http_check_that_is_probably_not_meant(folder):
-    printed = expose(folder, "80,443 --to gateway --https-path /")
-    assert "port 80 is checked by HTTPS" in printed and "port 443 is checked" not in printed
+    assert "port 80 is checked by HTTPS" in expose(folder, "80 --to gateway --https-path / --dry-run")
     assert "despite --check none" in expose(folder, "8080 --to gateway --check none --http-path /")
+
+
+@pytest.mark.parametrize(("option", "checked"), [("--http-path", {80, 8000}), ("--https-path", {443, 8000})])
+def test_http_check_of_several_ports_skips_the_port_of_the_other_scheme(folder, option, checked):
+    expose(folder, f"80,443,8000 --to gateway {option} /")
+    texts = {port: (folder / f"expose-tcp-{port}.yaml").read_text() for port in (80, 443, 8000)}
+    assert {port for port, text in texts.items() if "healthCheck" in text} == checked

@@ -16,6 +16,7 @@ from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.expose import lan
 from orchestrator.cli.expose.options import Address, DryRun, Group, Ipv6, Manifests, Wait, user_input
 from orchestrator.cli.expose.report import (
+    http_check_warning,
     outbound_rows,
     print_list,
     print_route_hints,
@@ -178,11 +179,13 @@ def add(
     plan = partial(adding.plan_exposures, requested, adding.Addresses(version, public, private), options)
     with user_input():
         planned = workflow.apply(env, target, plan, dry_run=dry_run, open_firewall=open_firewall)
+    for warning in dict.fromkeys(
+        filter(None, map(http_check_warning, planned.specs)) if dry_run else warnings(planned)
+    ):
+        print(f"warning: {warning}", file=sys.stderr)
     if dry_run:
         print("---\n".join(render(each.document) for each in planned.changes), end="")
         return
-    for warning in dict.fromkeys(warnings(planned)):
-        print(f"warning: {warning}", file=sys.stderr)
     print_route_hints(planned)
     if wait:
         report(workflow.await_results(env, target, planned, wait), planned.group, planned.own)

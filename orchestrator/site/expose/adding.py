@@ -92,15 +92,21 @@ def http_check(http_path: str | None, https_path: str | None, host: str | None, 
 def build_exposures(
     ranges: Sequence[Ports], targets: Sequence[tuple[str, int]], settings: Json, udp_request: str | None, http: Json
 ) -> list[Exposure]:
-    """Return an exposure for each range, with the check options that suit its protocol. Raises ValueError."""
+    """Return an exposure for each range, with the check options that suit its protocol. Raises ValueError.
+
+    Among several TCP ports, 80 gets no HTTPS check and 443 no HTTP check.
+    """
     protocols = {ports.protocol for ports in ranges}
     if http and "tcp" not in protocols:
         option = "--https-path" if http.get("scheme") == "HTTPS" else "--http-path"
         raise ValueError(f"{option} needs a TCP port; for UDP there is --udp-request")
+    other_scheme = {"HTTP": 443, "HTTPS": 80}.get(http.get("scheme", ""))
+    tcp = {each: to_port for each, (_, to_port) in zip(ranges, targets, strict=True) if each.protocol == "tcp"}
+    checked = [each for each, to_port in tcp.items() if to_port != other_scheme] or list(tcp)
     result = []
     for ports, target in zip(ranges, targets, strict=True):
         request = udp_request if ports.protocol == "udp" or "udp" not in protocols else None
-        http_fields = http if ports.protocol == "tcp" else {}
+        http_fields = http if ports in checked else {}
         result.append(Exposure(ports, target, settings | {"udpRequest": request}, http_fields.get("path"), http_fields))
     return result
 
