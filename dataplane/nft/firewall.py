@@ -11,6 +11,7 @@ from functools import cached_property, lru_cache
 
 from dataplane.nft.listing import Chain, FilterRule, Match, base_chains, port_redirects
 from fsm.overlap import Span, intersects, span
+from fsm.records.forwarding import PortMapping
 
 _PRIVATE = tuple(map(span, ("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
 _NO_CLIENTS = tuple(map(span, ("127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "fe80::/10", "ff00::/8")))
@@ -98,6 +99,19 @@ class Firewall:
             for port in (max(int(start), ports[0]) for start in starts if start.isdigit() and int(start) <= ports[-1]):
                 if _Evaluator(replace(packets, dport=port), untracked=False).applies(rule) is not False:
                     yield port, where, rule
+
+    def redirected_port(self, addresses: Iterable[str], protocol: str, ports: range) -> tuple[int, str] | None:
+        """Return the first port and description among the `redirects` of clients that connect to local `addresses`."""
+        destinations = [each for each in map(span, addresses) if not _within(each, (*_NO_CLIENTS, span("::1")))]
+        classes = (Packets(to[0], protocol, daddr=to, not_via="bgplb-") for to in destinations)
+        return next((found[:2] for packets in classes for found in self.redirects(packets, ports)), None)
+
+    def nat_conflict(self, mapping: PortMapping, own: Iterable[str]) -> tuple[int, str] | None:
+        """Return a port of `mapping` that a foreign NAT rule claims, and that rule. `own` are the host's addresses."""
+        same_family = (address for address in own if (":" in address) == (mapping.version == 6))
+        return self.redirected_port(
+            [mapping.address] if mapping.address else same_family, mapping.protocol, mapping.ports
+        )
 
     def distinct_ports(self, first: int, last: int) -> list[int]:
         """Split `first`..`last` into port ranges that the rules treat alike, and return the first port of each."""
@@ -251,9 +265,7 @@ def obstacles(chain: Chain, packets: Packets) -> list[FilterRule]:
 
 def redirected_port(listing: str, addresses: Iterable[str], protocol: str, ports: range) -> tuple[int, str] | None:
     """Return one of `ports` that a foreign NAT rule redirects on one of the local `addresses`, and that rule."""
-    destinations = [each for each in map(span, addresses) if not _within(each, (*_NO_CLIENTS, span("::1")))]
-    firewall, classes = Firewall(listing), (Packets(to[0], protocol, daddr=to, not_via="bgplb-") for to in destinations)
-    return next((found[:2] for packets in classes for found in firewall.redirects(packets, ports)), None)
+    return Firewall(listing).redirected_port(addresses, protocol, ports)
 
 
 def is_private(addresses: Span) -> bool:

@@ -45,7 +45,10 @@ class HostMonitor:
         *,
         forwards: bool = True,
         ignored: Collection[Path | None] = (),
+        more: Callable[[], Collection[HostWarning]] = tuple,
     ) -> None:
+        self._more = more
+        """Returns the warnings of the daemon's other checks."""
         self._ignored = ignored
         """Certificates that are not checked."""
         self._config, self._wall_ms, self._etcd_status, self._forwards = config, wall_ms, etcd_status, forwards
@@ -78,6 +81,7 @@ class HostMonitor:
 
     def _update(self) -> None:
         warnings = [*self._certificates(), *self._conntrack(), *self._disks(), *self._renewal, *self._quota]
+        warnings += self._more()
         self.warnings = tuple(sorted(warnings, key=lambda warning: not warning.urgent)[:MAX_WARNINGS])
 
     def _has_file(self, name: str) -> bool:

@@ -70,14 +70,13 @@ async def edge_main(config: EdgeAgentConfig) -> int:
         save=journal.save,
         route_reader=reader,
     )
-    path_controller = PathController(
-        runtime, Inspector(clock, edge=True), lambda: pools.state, partial(layout.edge_layout, config)
-    )
+    inspector = Inspector(clock, edge=True)
+    path_controller = PathController(runtime, inspector, lambda: pools.state, partial(layout.edge_layout, config))
     runtime.controllers = (pools, OwnerNotices(config, pools), PortMappings(config, pools), path_controller)
     runtime.controllers += (EdgeTunnelFilter(config, pools), ServiceProbes(pools))
     runtime.controllers += _edge_telemetry(config, pools)
     store = open_store(config.etcd, clock)
-    host = HostMonitor(config, wall_ms, store.status)
+    host = HostMonitor(config, wall_ms, store.status, more=lambda: inspector.warnings)
 
     def describe() -> AgentRecord:
         highest = pools.readings().fence.reserved_epoch

@@ -259,6 +259,19 @@ def test_edge_does_not_forward_ports_it_listens_on_and_serves_an_on_link_pool_ad
 
 
 @pytest.mark.chaos
+def test_status_warns_of_a_nat_rule_that_is_added_for_an_exposed_port(lab):
+    expose(lab, f"443/tcp --to {WORKER}")
+    rule = "type nat hook prerouting priority dstnat; tcp dport 443 dnat to 172.17.0.2"
+    lab.run_on(EDGE, "nft", f"table ip containers {{ chain published {{ {rule}; }}; }}")
+    try:
+        wait_status(lab, "OK", "443/tcp takes the clients of the NAT rule", "chain published")
+        assert ask(lab, SHARED, 443).startswith("worker-1 443")
+    finally:
+        lab.run_on(EDGE, "nft", "delete table ip containers")
+    eventually(lambda: "NAT rule" in lab.run("orch-1", lab.programs.bgplb, "status").stdout, False)
+
+
+@pytest.mark.chaos
 def test_backend_sees_the_session_address_as_source_instead_of_the_gateways_address(lab):
     text = expose(lab, f"443/tcp --to {WORKER} --dry-run")
     (lab.disk_folder / "manifests/expose-edited.yaml").write_text(text + "  sessionAddresses: [10.10.0.200]\n")

@@ -282,6 +282,7 @@ IMPORTS: dict[str, str] = {
     "orchestrator.site.expose.folder": "orchestrator.intent.exposures:is_single_forward",
     "orchestrator.site.expose.progress": "fsm.records.forwarding:FIRST_PORT orchestrator.cli.environment:CliError,Exit orchestrator.cli.show.status:status_now orchestrator.intent.exposures:Json orchestrator.status.verdict:Word",
     "orchestrator.site.expose.selection": "orchestrator.config.problems:quoted",
+    "orchestrator.site.expose.server": "dataplane.nft.firewall:redirected_port",
     "orchestrator.site.firewall": "dataplane.nft.advice:manager dataplane.nft.firewall:Drop,Firewall,Packets fsm.overlap:span orchestrator.intent.groups:TUNNEL_RANGES",
     "orchestrator.site.gateway_lists": "orchestrator.intent.folder:read_now",
     "orchestrator.site.generate": "orchestrator.intent.folder:read_now orchestrator.site.host_bundle:Machine,Pair,Person orchestrator.store.auth:OWN orchestrator.store.certificates:Issued",

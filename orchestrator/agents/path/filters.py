@@ -12,8 +12,10 @@ from dataplane.probe import connect
 from fsm.health.availability import blocks
 from fsm.overlap import span
 from fsm.records import PathFault
-from fsm.records.forwarding import PortRule
-from orchestrator.agents.path.layout import RESPONDER, Layout, Port
+from fsm.records.forwarding import PortMapping, PortRule
+from fsm.records.host import HostWarning
+from fsm.text import printable
+from orchestrator.agents.path.layout import MAX_TEXT, RESPONDER, Layout, Port
 
 _FORWARD = ("forward",)
 
@@ -40,6 +42,14 @@ def closed_ports(firewall: Firewall, ports: Iterable[Port], interface_prefix: st
             detail = f"{port.protocol.upper()} port {port.number} ({port.purpose}) is closed by {cause(drop)}"
             fix = allow_input(drop, port.protocol, port.number, device)
             yield PathFault("closed", detail, certain=False, fix=fix, subject=f"{port.protocol}/{port.number}")
+
+
+def nat_conflicts(firewall: Firewall, mappings: Iterable[PortMapping], own: Sequence[str]) -> Iterator[HostWarning]:
+    """Yield a warning for each mapping that hides a foreign NAT rule, such as a port that Docker published later."""
+    for mapping in mappings:
+        if found := firewall.nat_conflict(mapping, own):
+            detail = f"the exposed port {found[0]}/{mapping.protocol} takes the clients of the NAT rule {found[1]}"
+            yield HostWarning("nat-conflict", printable(detail)[:MAX_TEXT], "give one of them another port or address")
 
 
 def edge_faults(firewall: Firewall, layout: Layout, clients: Packets, *, certain: bool) -> Iterator[PathFault]:

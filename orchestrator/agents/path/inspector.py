@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_network
+from itertools import islice
 
 from dataplane.host.sysctl import Sysctls
 from dataplane.model import Link
@@ -15,6 +16,7 @@ from fsm.health.availability import blocks
 from fsm.overlap import span
 from fsm.ports import Clock
 from fsm.records import PathFault
+from fsm.records.host import MAX_WARNINGS, HostWarning
 from fsm.text import name_list
 from orchestrator.agents.path import filters, routes
 from orchestrator.agents.path.layout import MAX_PREFIXES, RESPONDER, Layout
@@ -51,6 +53,9 @@ class Inspector:
         self._firewall, self._mtu = Firewall(), 0
         self._closed: tuple[object, tuple[PathFault, ...]] = None, ()
         self._previous_faults: set[tuple[str, str]] = set()
+        self._nat_inputs: object = None
+        self.warnings: tuple[HostWarning, ...] = ()
+        """What the last round found that costs no client of a pool."""
 
     async def inspect(self, layout: Layout) -> tuple[PathFault, ...]:
         """Run one round of firewall, routing and packet loss checks, and return the faults. Raises DataplaneError.
@@ -62,6 +67,7 @@ class Inspector:
             version: self._families.get(version) or _FamilyState(Traffic(version), EdgeRoutes(self._sysctls))
             for version in layout.families
         }
+        await self._check_nat(layout)
         if not layout.tunnels:
             return ()
         if self._closed[0] != (inputs := (self._firewall, layout.ports)):
@@ -82,6 +88,13 @@ class Inspector:
         return tuple(
             dict.fromkeys([*(fault for fault in faults if _identity(fault) in before), *lost, *self._too_big(layout)])
         )
+
+    async def _check_nat(self, layout: Layout) -> None:
+        if self._nat_inputs != (inputs := (self._firewall, layout.mappings)):
+            addresses = self._lookup.read_addresses(self._lookup.read_links()) if layout.mappings else ()
+            found = filters.nat_conflicts(*inputs, sorted(each.cidr.partition("/")[0] for each in addresses))
+            self.warnings = await asyncio.to_thread(lambda: tuple(islice(found, MAX_WARNINGS)))
+            self._nat_inputs = inputs
 
     def _too_big(self, layout: Layout) -> Iterator[PathFault]:
         recorded = (str(ip_network(address)) for address in self._nft.too_big())

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from dataplane.errors import DataplaneError
 from dataplane.host.sockets import listeners, may_be_clients, ports_in_use
-from dataplane.nft.firewall import redirected_port
+from dataplane.nft.firewall import Firewall
 from fsm.health.causes import tunnel_conflict
 from fsm.records import EdgeGatewaySpec
 from fsm.records.forwarding import PortMapping
@@ -56,8 +56,7 @@ def require_free(mapping: PortMapping, own: set[str], groups: Iterable[EdgeGatew
         ruleset = asyncio.run(firewall.list_ruleset())
     except DataplaneError as error:
         raise BgplbError(ExitCode.PREREQUISITE, f"cannot check this server's NAT rules: {error}") from error
-    addresses = [mapping.address] if mapping.address else [ip for ip in own if (":" in ip) == (mapping.version == 6)]
-    if redirect := redirected_port(ruleset, addresses, mapping.protocol, mapping.ports):
+    if redirect := Firewall(ruleset).nat_conflict(mapping, own):
         text = f"port {redirect[0]}/{mapping.protocol} is in use on this server by the NAT rule {redirect[1]}"
         raise BgplbError(ExitCode.REFUSED, f"{text}; choose another port or --address")
 
