@@ -6,6 +6,7 @@ It is synchronous because importing asyncio takes longer than a daemon takes to 
 import json
 import socket
 from collections.abc import Mapping
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -63,3 +64,14 @@ def _read_line(sock: socket.socket, deadline_s: float) -> bytes:
             break
         buffer += chunk
     return bytes(buffer)
+
+
+def pending_standby_reason(listen: str) -> str:
+    """Return why the node agent that serves HTTP at `listen` is no standby yet; "" if it is, or does not answer."""
+    from http.client import SERVICE_UNAVAILABLE, HTTPConnection, HTTPException  # slow to import, and rarely needed
+
+    with suppress(OSError, HTTPException), closing(HTTPConnection(listen, timeout=2)) as connection:
+        connection.request("GET", "/standbyz")
+        if (reply := connection.getresponse()).status == SERVICE_UNAVAILABLE:
+            return reply.read(500).decode(errors="replace")
+    return ""

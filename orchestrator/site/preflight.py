@@ -7,6 +7,8 @@ from pathlib import Path
 from dataplane.errors import ProgramMissing
 from dataplane.host.networks import host_networks
 from dataplane.host.programs import path_of
+from dataplane.rtnetlink.netlink import Netlink
+from dataplane.wireguard.kernel import kernel_has_wireguard
 from fsm.ports import Clock
 from orchestrator.agents import host_conflicts
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -36,6 +38,19 @@ def check_programs() -> None:
         raise ProgramMissing(BIRD.name, "bird2", (str(BIRD.parent),))
 
 
+async def check_wireguard() -> None:
+    """Raise ProgramMissing if an agent would find neither wireguard-go nor WireGuard in the kernel."""
+    try:
+        path_of("wireguard-go")
+    except ProgramMissing:
+        netlink = Netlink()
+        try:
+            if not await kernel_has_wireguard(netlink, "bgplb-check"):
+                raise
+        finally:
+            await netlink.close()
+
+
 async def runs_other_etcd() -> bool:
     """Whether etcd.service is up without the site's data, as after Debian's package has started it."""
     return not DATA_DIR.exists() and await systemd.show("etcd", "ActiveState") == "active"
@@ -61,6 +76,7 @@ async def etcd_in_use(clock: Clock) -> str:
 async def check_server(env: SetupEnv, new_port: int | None, kubernetes: bool) -> dict[str, str]:
     """Check the prerequisites and return the unit files to install. `new_port` is the join port on a first run."""
     check_programs()
+    await check_wireguard()
     if await systemd.show("etcd", "LoadState") != "loaded":
         raise BgplbError(ExitCode.PREREQUISITE, "etcd.service is missing or masked: install the package etcd-server")
     fix = "nothing was changed. To use your own etcd, see docs/install-manual.md"

@@ -5,13 +5,16 @@ import subprocess
 import sys
 from operator import not_
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
+from dataplane.errors import ProgramMissing
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.site import preflight
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.install import RECORD_FILE, InstallRecord, write_record
-from orchestrator.site.setup import bundle
+from orchestrator.site.setup import bundle, gateway
 from orchestrator.site.setup.reset import reset_host
 from orchestrator.site.waiting import wait_until
 
@@ -105,3 +108,26 @@ def test_site_setup_modules_import_neither_the_cli_nor_typer():
 
 def test_joining_with_a_token_loads_nothing_of_kubernetes():
     assert "orchestrator.kube" not in loaded_by("import orchestrator.cli.setup.join, orchestrator.site.setup.gateway")
+
+
+@pytest.mark.parametrize(
+    ("ready_at_s", "waited_s", "notes"),
+    [(3, 3, []), (99, gateway.STANDBY_TIMEOUT_S, ["note: this gateway is not a standby yet: drained"])],
+)
+async def test_join_waits_until_the_gateway_is_a_standby(env, messages, ready_at_s, waited_s, notes):
+    async def agent(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.0 %d -\r\n\r\ndrained\n" % (503 if env.clock.now() < ready_at_s else 200))
+        writer.close()
+
+    async with await asyncio.start_server(agent, "127.0.0.1", 0) as server:
+        await gateway.await_standby(env, f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+    assert (env.clock.now(), messages) == (waited_s, notes)
+
+
+async def test_setup_needs_wireguard_go_only_without_the_kernel_module(monkeypatch):
+    monkeypatch.setattr("dataplane.host.programs.FOLDERS", ())
+    monkeypatch.setattr(preflight, "kernel_has_wireguard", AsyncMock(side_effect=[True, False]))
+    await preflight.check_wireguard()
+    with pytest.raises(ProgramMissing, match="wireguard-go"):
+        await preflight.check_wireguard()

@@ -4,16 +4,20 @@ import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
+from operator import not_
 
 from birdctl.client import BirdClient
 from birdctl.commands import Bird
 from birdctl.errors import BirdError
 from dataplane.host.networks import host_networks
 from fsm.overlap import aggregate
+from fsm.text import printable
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.files import load
 from orchestrator.config.node_agent import Lan, NodeAgentConfig
 from orchestrator.config.problems import ConfigError
+from orchestrator.daemon.admin_client import pending_standby_reason
 from orchestrator.daemon.container import RESET, in_container
 from orchestrator.pki.keys import new_key
 from orchestrator.site import address_plan, firewall, install, local_network, preflight, systemd
@@ -29,8 +33,10 @@ from orchestrator.site.server import DISTRIBUTE_MANIFESTS
 from orchestrator.site.setup.bundle import Failure, HealthCheck, install_files, start_units, wait_until_healthy
 from orchestrator.site.setup.firewall_rules import check_firewall, sync_openings
 from orchestrator.site.setup.host import ca_pin, host_name, require_unconfigured, setup_lock
+from orchestrator.site.waiting import wait_until
 
 _UNITS = (*UNITS["node-agent"], systemd.RENEW_TIMER)
+STANDBY_TIMEOUT_S, STANDBY_POLL_S = 15.0, 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +69,7 @@ def join_with_token(env: SetupEnv, options: GatewayOptions, failures: HealthChec
         raise BgplbError(ExitCode.REFUSED, text)
     plan = asyncio.run(_plan(env, options))
     preflight.check_programs()
+    asyncio.run(preflight.check_wireguard())
     unit_files = asyncio.run(systemd.missing_units((*_UNITS, systemd.RENEW_SERVICE)))
     with setup_lock(env):
         passable = asyncio.run(_install(env, options, plan, unit_files))
@@ -70,6 +77,8 @@ def join_with_token(env: SetupEnv, options: GatewayOptions, failures: HealthChec
         text = "but carries no traffic until you add the firewall rules above"
         raise BgplbError(ExitCode.CHECK_FAILED, f"{plan.member.name} has joined {options.server}, {text}")
     wait_until_healthy(env, plan.member.name, lambda: failures() or asyncio.run(_tunnel_failures(env)))
+    if listen := load(env.etc / "node-agent.yaml", NodeAgentConfig).http.listen:
+        asyncio.run(await_standby(env, listen))
     return plan.member.name
 
 
@@ -201,3 +210,13 @@ async def _tunnel_failures(env: SetupEnv) -> list[Failure]:
         await client.close()
     fix = "run 'bgplb doctor' on the server: it names the UDP port that its firewall and its provider's must allow"
     return [("tunnel", "the tunnel to the server is not up yet", fix)]
+
+
+async def await_standby(env: SetupEnv, listen: str) -> None:
+    """Wait until the agent that serves HTTP at `listen` can take the site's pools, or report why it cannot.
+
+    That is no failure of the join: the gateway may be drained, or a service may be down.
+    """
+    read = partial(asyncio.to_thread, pending_standby_reason, listen)
+    if reason := await wait_until(env.clock, read, not_, STANDBY_TIMEOUT_S, STANDBY_POLL_S):
+        env.report(f"note: this gateway is not a standby yet: {printable(reason.strip())}")
