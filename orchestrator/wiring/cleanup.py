@@ -62,7 +62,7 @@ async def _clean(
         tables |= tables_in_use((await kernel.netlink.read(())).rules, GATEWAY_NUMBERS)
         ops = diff(await kernel.netlink.read(sorted(tables)), KernelState())
         for op in ops:
-            log.info("removing", what=str(op))
+            log.debug("removing", what=str(op))
         await kernel.apply(ops)
         if responder is not None:
             await responder.remove(kernel.netlink)
@@ -76,6 +76,8 @@ async def _clean(
             log.info("IP forwarding stays on, for this host's bridges, VPNs or sysctl settings", sysctls=kept)
         for name, value in kernel.sysctls.restore().items():
             log.info("restored", sysctl=name, value=value)
+            if value == "0" and name in ("net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"):
+                log.warning(f"IP forwarding is off again; if Docker or a VPN needs it: sysctl {name}=1")
         for path in (config.bird.config_file, config.bird.announce_file, *(() if resumable else state_files(config))):
             path.unlink(missing_ok=True)
     finally:

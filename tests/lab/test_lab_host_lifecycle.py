@@ -175,7 +175,8 @@ def test_package_removal_closes_everything_and_reinstalling_restores_it(site):
 
 
 def test_package_purge_leaves_no_firewall_rule_listening_port_or_etcd_data(site):
-    site["gw-a"].type("apt-get purge bgplb-gateway")
+    printed = site.enter("gw-a", "apt-get purge bgplb-gateway")
+    assert "IP forwarding is off again" in printed and "DeleteRule" not in printed
     site["gw-b"].type("dpkg --purge bgplb bgplb-gateway")
     site[SERVER].type("apt-get purge 'bgplb*'")
     for name, host in site.hosts.items():
