@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trustme
 from structlog.testing import capture_logs
 
 from orchestrator.config.pod import PORT, NodeFiles, node_config
@@ -28,6 +29,17 @@ def chart_object(kind: str, name: str, *options: str) -> dict[str, Any]:
 def hooks() -> list[dict[str, Any]]:
     found = [each for each in objects(SERVER, HOOKS) if "helm.sh/hook" in each["metadata"].get("annotations", {})]
     return sorted(found, key=lambda each: int(each["metadata"]["annotations"]["helm.sh/hook-weight"]))
+
+
+def test_a_private_ca_for_health_checks_reaches_the_agent_and_restarts_it() -> None:
+    pem = trustme.CA().cert_pem.bytes().decode()
+    option = f"gateways.healthCheckCA={pem}"
+    plain, pod = (chart_object("DaemonSet", "gateway", *given)["spec"]["template"] for given in ((), (option,)))
+    (agent,) = pod["spec"]["containers"]
+    (file,) = (Path(each["value"]) for each in agent["env"] if each["name"] == "SSL_CERT_FILE")
+    assert {"name": "config", "mountPath": str(file.parent), "readOnly": True} in agent["volumeMounts"]
+    assert chart_object("ConfigMap", "gateway", option)["data"][file.name] == pem
+    assert plain["metadata"] != pod["metadata"] and "SSL_CERT_FILE" not in str(plain)
 
 
 def test_gateway_pod_has_minimal_privileges() -> None:

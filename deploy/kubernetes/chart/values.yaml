@@ -14,6 +14,8 @@ gateways:
   etcdEndpoints: []
   # Merged into node-agent.yaml.
   config: {}
+  # CA certificates in PEM, which health checks with verifyCertificate trust instead of Mozilla's.
+  healthCheckCA: ""
   resources:
     requests: {cpu: 250m, memory: 150Mi}
   tolerations: [{operator: Exists}]

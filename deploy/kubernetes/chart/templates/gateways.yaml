@@ -17,6 +17,10 @@ metadata:
   labels: {app.kubernetes.io/part-of: bgplb}
 data:
   shared.yaml: {{ toJson $config | quote }}
+  {{- with $gateways.healthCheckCA }}
+  {{- if contains "PRIVATE KEY" . }}{{ fail "gateways.healthCheckCA has a private key; give only certificates" }}{{ end }}
+  health-check-ca.pem: {{ quote . }}
+  {{- end }}
 ---
 # The node agent and BIRD. docs/gateway-pods.md gives the reason for each privilege.
 apiVersion: apps/v1
@@ -35,7 +39,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: bgplb-gateway, app.kubernetes.io/part-of: bgplb}
       annotations:
-        checksum/config: {{ toJson $config | sha256sum | quote }}
+        checksum/config: {{ print (toJson $config) ($gateways.healthCheckCA | default "") | sha256sum | quote }}
         kubectl.kubernetes.io/default-container: agent
     spec:
       hostNetwork: true
@@ -75,6 +79,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: NODE_IP
               valueFrom: {fieldRef: {fieldPath: status.hostIP}}
+            {{- if $gateways.healthCheckCA }}
+            - {name: SSL_CERT_FILE, value: /config/health-check-ca.pem}
+            {{- end }}
           ports:
             - {name: http, containerPort: 9179}
           readinessProbe:
