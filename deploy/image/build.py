@@ -90,7 +90,7 @@ def build(out: Path) -> None:
             _product(folder, python),
         ]
     listed = out.with_suffix(".cdx.json")
-    listed.write_text(contents.bill([component for _, components in built for component in components]))
+    listed.write_text(contents.sbom([component for _, components in built for component in components]))
     digest = oci.write(out, f"bgplb:{RELEASE}", platform.machine(), CONFIG, [layer for layer, _ in built])
     say(f"image: {out}, {out.stat().st_size / 2**20:.0f} MiB, {digest}; its packages are in {listed}")
 

@@ -121,12 +121,15 @@ def _keep_programs(root: Path) -> None:
 
 
 def libraries(place: Path, python: str = PYTHON) -> None:
-    """Install requirements-run.lock into `place`, verifying hashes, and remove build-only packages."""
+    """Install requirements-run.lock into `place`, verifying hashes, and remove what never runs."""
     wheels = [] if python == PYTHON else ["--python-version", python, "--only-binary", ":all:"]
     _install(place, *wheels, "--no-deps", "--require-hashes", "-r", str(ROOT / "requirements-run.lock"))
     for name in BUILD_ONLY:
         for found in place.glob(f"{name}*"):
             shutil.rmtree(found) if found.is_dir() else found.unlink()
+    for name in ("api", "models"):  # imported on demand; bgplb uses only the library's credentials and TLS
+        for found in list(place.glob(f"kubernetes/**/client/{name}/[!_]*.py")):
+            found.unlink()
 
 
 def product(place: Path, folder: Path) -> None:
@@ -190,7 +193,7 @@ def python_components(root: Path) -> Iterator[Component]:
         yield {"type": "library", "bom-ref": purl, "name": found.name, "version": found.version, "purl": purl}
 
 
-def bill(found: list[Component]) -> str:
+def sbom(found: list[Component]) -> str:
     """The software bill of materials: CycloneDX 1.5, as JSON."""
     document = {"bomFormat": "CycloneDX", "specVersion": "1.5", "version": 1, "components": found}
     return json.dumps(document, indent=1) + "\n"

@@ -87,6 +87,11 @@ def test_packaged_bgplb_command_runs_with_debians_python(machine: SystemdMachine
         machine.run("bgplb", "config", "check", role, f"/usr/share/doc/bgplb-{package}/examples/{role}.yaml")
 
 
+def test_the_kubernetes_client_loads_without_its_generated_models(machine: SystemdMachine) -> None:
+    assert machine.run("find", "/usr/lib/bgplb", "-name", "v1_pod.*", "-o", "-name", "core_v1_api.*") == ""
+    machine.run("/usr/lib/bgplb/bin/python3", "-c", "from orchestrator.kube.api import client, credentials")
+
+
 def test_the_pages_that_messages_cite_are_installed(machine: SystemdMachine) -> None:
     cited = set(machine.run("sh", "-c", r"grep -rIoh 'docs/[-a-z/]*\.md' /usr/lib/bgplb/lib/*/*/orchestrator").split())
     assert "docs/firewall.md" in cited
