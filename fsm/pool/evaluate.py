@@ -32,6 +32,7 @@ from fsm.types import (
     MAX_REPORT_LAG_MS,
     PROBE_SETTLED_AFTER,
     PROFILES,
+    SETTLED,
     SUSPECT_MOVE_AFTER_MS,
     Health,
     NotReady,
@@ -233,7 +234,7 @@ def _plan_outdated(record: PoolRecord, view: PoolView) -> Event | None:
 
 def _addresses_changed(record: PoolRecord, spec: PoolSpec) -> bool:
     """Return whether the pool is in a stable state and its manifest lists different prefixes than its record."""
-    if record.state not in (S.ACTIVE_HEALTHY, S.IDLE, S.STRANDED, S.HELD) or not record.epoch:
+    if record.state not in (*SETTLED, S.STRANDED) or not record.epoch:
         return False
     return bool(record.addresses) and spec.addresses != record.addresses
 
