@@ -187,7 +187,7 @@ def down(
         labs = [Lab(name, print_progress) for name in existing_labs()] if every else [resolve_lab(lab_id)]
         for lab in labs:
             lab.down()
-            print_progress(f"lab {lab.lab_id} removed")
+            print_progress(f"removed the lab '{lab.lab_id}'")
 
 
 @app.command()

@@ -21,13 +21,14 @@ class StatedCondition(Manifest):
 
     `Ready`: the object works. `Advertised`: the edges announce the pool. `Progressing`: a change is under way.
     `Degraded`: the object works, but may soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses
-    of the pool to Services. `Shrinking`: a removed prefix stays until no Service uses it.
+    of the pool to Services. `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a
+    NetworkGateway has enough source ports. `Accepted`: a policy has a NetworkGateway.
     """
 
     type: str = setting(
         ...,
         "Type of the condition",
-        allowed="Ready, Advertised, Progressing, Degraded, Allocatable or Shrinking",
+        allowed="Ready, Advertised, Progressing, Degraded, Allocatable, Shrinking, Accepted or PortsAvailable",
         max_length=316,
     )
     status: Literal["True", "False", "Unknown"] = setting(

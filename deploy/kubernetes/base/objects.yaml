@@ -508,12 +508,13 @@ spec:
                   description: 'Condition of an object, in the usual form of Kubernetes. `Ready`: the object works. `Advertised`:
                     the edges announce the pool. `Progressing`: a change is under way. `Degraded`: the object works, but may
                     soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses of the pool to Services.
-                    `Shrinking`: a removed prefix stays until no Service uses it.'
+                    `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a NetworkGateway has enough
+                    source ports. `Accepted`: a policy has a NetworkGateway.'
                   type: object
                   properties:
                     type:
-                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable
-                        or Shrinking.'
+                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable,
+                        Shrinking, Accepted or PortsAvailable.'
                       type: string
                       maxLength: 316
                     status:
@@ -1531,12 +1532,13 @@ spec:
                   description: 'Condition of an object, in the usual form of Kubernetes. `Ready`: the object works. `Advertised`:
                     the edges announce the pool. `Progressing`: a change is under way. `Degraded`: the object works, but may
                     soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses of the pool to Services.
-                    `Shrinking`: a removed prefix stays until no Service uses it.'
+                    `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a NetworkGateway has enough
+                    source ports. `Accepted`: a policy has a NetworkGateway.'
                   type: object
                   properties:
                     type:
-                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable
-                        or Shrinking.'
+                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable,
+                        Shrinking, Accepted or PortsAvailable.'
                       type: string
                       maxLength: 316
                     status:
@@ -1707,12 +1709,13 @@ spec:
                   description: 'Condition of an object, in the usual form of Kubernetes. `Ready`: the object works. `Advertised`:
                     the edges announce the pool. `Progressing`: a change is under way. `Degraded`: the object works, but may
                     soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses of the pool to Services.
-                    `Shrinking`: a removed prefix stays until no Service uses it.'
+                    `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a NetworkGateway has enough
+                    source ports. `Accepted`: a policy has a NetworkGateway.'
                   type: object
                   properties:
                     type:
-                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable
-                        or Shrinking.'
+                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable,
+                        Shrinking, Accepted or PortsAvailable.'
                       type: string
                       maxLength: 316
                     status:
@@ -1950,12 +1953,13 @@ spec:
                   description: 'Condition of an object, in the usual form of Kubernetes. `Ready`: the object works. `Advertised`:
                     the edges announce the pool. `Progressing`: a change is under way. `Degraded`: the object works, but may
                     soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses of the pool to Services.
-                    `Shrinking`: a removed prefix stays until no Service uses it.'
+                    `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a NetworkGateway has enough
+                    source ports. `Accepted`: a policy has a NetworkGateway.'
                   type: object
                   properties:
                     type:
-                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable
-                        or Shrinking.'
+                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable,
+                        Shrinking, Accepted or PortsAvailable.'
                       type: string
                       maxLength: 316
                     status:
@@ -2194,12 +2198,13 @@ spec:
                   description: 'Condition of an object, in the usual form of Kubernetes. `Ready`: the object works. `Advertised`:
                     the edges announce the pool. `Progressing`: a change is under way. `Degraded`: the object works, but may
                     soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses of the pool to Services.
-                    `Shrinking`: a removed prefix stays until no Service uses it.'
+                    `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a NetworkGateway has enough
+                    source ports. `Accepted`: a policy has a NetworkGateway.'
                   type: object
                   properties:
                     type:
-                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable
-                        or Shrinking.'
+                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable,
+                        Shrinking, Accepted or PortsAvailable.'
                       type: string
                       maxLength: 316
                     status:
@@ -2391,12 +2396,13 @@ spec:
                   description: 'Condition of an object, in the usual form of Kubernetes. `Ready`: the object works. `Advertised`:
                     the edges announce the pool. `Progressing`: a change is under way. `Degraded`: the object works, but may
                     soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses of the pool to Services.
-                    `Shrinking`: a removed prefix stays until no Service uses it.'
+                    `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a NetworkGateway has enough
+                    source ports. `Accepted`: a policy has a NetworkGateway.'
                   type: object
                   properties:
                     type:
-                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable
-                        or Shrinking.'
+                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable,
+                        Shrinking, Accepted or PortsAvailable.'
                       type: string
                       maxLength: 316
                     status:
