@@ -73,6 +73,7 @@ def test_moved_server_with_only_a_private_address_requires_the_address_option(ho
 def test_instructions_to_repoint_gateways_are_given_only_if_the_servers_public_address_changes():
     assert move_instructions(server(OLD, NAME), server(NEW, NAME)) == ""
     assert move_instructions(server(OLD), server(NEW, port=8443)).endswith(f"bgplb join {NEW}:8443")
+    assert "update the DNS records" in move_instructions(server(OLD), server(NEW))
     for_cluster = move_instructions(server(OLD, kubernetes=True), server(NEW, kubernetes=True))
     assert f"--set server={NEW}\n" in for_cluster
     assert f'"value": "{NEW}"' in for_cluster
@@ -94,7 +95,9 @@ def test_server_address_change_leaves_other_settings_unchanged(etc):
     for name in ("site/site.yaml", "manifests/gateways.yaml", "etcd.env"):
         (etc / name).write_text((etc / name).read_text() + f"# mine: {OLD}\n")
     (etc / "orchestrator.yaml").write_text((etc / "orchestrator.yaml").read_text() + f"http: {{listen: {OLD}:9177}}\n")
+    (etc / "page.yaml").write_text(f"listen: {OLD}:8080\n")
     changed = move(etc, "10.0.0.5", NEW)
+    assert (etc / "page.yaml").read_text() == "listen: 10.0.0.5:8080\n"
     assert not changed & {"edge-agent.yaml", "cli.yaml"}, "init replaces the files that nobody has edited"
     assert (read_server(etc).address, read_server(etc).endpoint) == ("10.0.0.5", NEW)
     intent = valid_manifests(etc / "manifests")

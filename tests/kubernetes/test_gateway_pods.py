@@ -33,7 +33,7 @@ def hooks() -> list[dict[str, Any]]:
 
 def test_a_private_ca_for_health_checks_reaches_the_agent_and_restarts_it() -> None:
     pem = trustme.CA().cert_pem.bytes().decode()
-    option = f"gateways.healthCheckCA={pem}"
+    option = f"--set=gateways.healthCheckCA={pem}"
     plain, pod = (chart_object("DaemonSet", "gateway", *given)["spec"]["template"] for given in ((), (option,)))
     (agent,) = pod["spec"]["containers"]
     (file,) = (Path(each["value"]) for each in agent["env"] if each["name"] == "SSL_CERT_FILE")

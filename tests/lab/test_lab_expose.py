@@ -268,7 +268,7 @@ def test_status_warns_of_a_nat_rule_that_is_added_for_an_exposed_port(lab):
         assert ask(lab, SHARED, 443).startswith("worker-1 443")
     finally:
         lab.run_on(EDGE, "nft", "delete table ip containers")
-    eventually(lambda: "NAT rule" in lab.run("orch-1", lab.programs.bgplb, "status").stdout, False)
+    eventually(lambda: "NAT rule" in str(observe.query_orchestrator(lab, {"cmd": "status"})), False)
 
 
 @pytest.mark.chaos

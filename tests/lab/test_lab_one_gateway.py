@@ -1,6 +1,7 @@
 """A site with a single gateway is a valid site."""
 
 import pytest
+from bgplb_lab.demo import EDGE
 
 from tests.lab.home import ECHO, home_lab
 from tests.lab.test_lab_real_services import wait_for_verdict
@@ -17,7 +18,7 @@ def test_single_gateway_site_has_verdict_ok():
         assert status.returncode == 0 and "note: gw-a is the only gateway" in status.stdout, status.stdout
         doctor = lab.bgplb("doctor", "--all")
         assert doctor.returncode == 0 and "gw-a is the only gateway" in doctor.stdout, doctor.stdout
-        verified = lab.bgplb("verify", "failover")
+        verified = lab.bgplb("verify", "failover", on=EDGE)
         assert "gw-a is the only gateway" in verified.stderr and "expose-tcp-443 through gw-a: " in verified.stdout
 
         drain = lab.bgplb("gateway", "drain", "gw-a", "--reason", "reboot")
