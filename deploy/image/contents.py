@@ -169,8 +169,7 @@ def command(root: Path) -> None:
 
 def compile_in(root: Path, name: str, python: Sequence[str] = (sys.executable,)) -> None:
     """Compile `root/name` to reproducible bytecode, since it is read-only at run time."""
-    # Skip the Kubernetes client's models and APIs, which bgplb never imports.
-    options = ["-q", "--invalidation-mode", "unchecked-hash", "-x", r"/kubernetes/.*/(models|api)/|/test/"]
+    options = ["-q", "--invalidation-mode", "unchecked-hash", "-x", "/test/"]
     command = ["env", "PYTHONHASHSEED=0", *python, "-m", "compileall", *options]
     run_logged([*command, "-s", str(root), "-p", "/", str(root / name)], LOG, f"cannot compile {name}")
 
