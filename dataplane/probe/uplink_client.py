@@ -25,6 +25,7 @@ SOURCES = {4: ip_network("198.18.0.0/15"), 6: ip_network("2001:2::/48")}
 _MAC = "02:62:67:70:6c:62"
 """Both ends have this address, so they need neither ARP nor NDP, which a firewall might drop."""
 _IFF_UP, _IFF_NOARP, _IFA_F_NODAD, _ETH_P_ALL, _INGRESS = 0x1, 0x80, 0x2, 0x3, 0xFFFF0000
+_MAX_POLLS = 1000
 _IPV4_SETTINGS = Path("/proc/sys/net/ipv4/conf")
 
 
@@ -64,11 +65,19 @@ def uplink_client(version: int) -> Iterator[UplinkClient]:
                 client.link("set", index=inside, **flags)
                 client.addr("add", index=inside, address=address, prefixlen=bits, flags=_IFA_F_NODAD)
                 client.route("add", family=family, dst_len=0, oif=inside)
+            _await_up(host, outside)
         except NetlinkError as error:
             raise KernelRefused(error.code, f"to set up a test client with the address {address}") from error
         can_redirect = not (version == 4 and _has_strict_rp_filter(uplink.get("ifname")))
         redirected = can_redirect and _redirect(host, outside, uplink["index"])
         yield UplinkClient(namespace, address, uplink.get("ifname") if redirected else "", route.get("prefsrc"))
+
+
+def _await_up(host: Any, index: int) -> None:
+    """Poll until the interface can send. After its peer has come up, it drops packets until a kernel worker has run."""
+    for _ in range(_MAX_POLLS):
+        if host.link("get", index=index)[0].get("operstate") == "UP":
+            return
 
 
 def _has_strict_rp_filter(device: str) -> bool:

@@ -1,6 +1,8 @@
 """The test client of `bgplb verify failover` is served exactly when a client on the uplink is."""
 
 import asyncio
+import os
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -11,7 +13,7 @@ from tests.contract.kernel.forward_path import SERVICES, forward_path
 pytestmark = pytest.mark.root
 
 
-async def attempt(site, version):
+async def attempt(site, version, executor=None):
     """Connect once from a test client on the edge. Returns (connections made, interface of arrival)."""
 
     def connect():
@@ -19,7 +21,7 @@ async def attempt(site, version):
             site.hosts["test"] = client.namespace
             return site.connect([SERVICES[version == 6]], host="test"), client.uplink
 
-    return await asyncio.to_thread(connect)
+    return await asyncio.get_running_loop().run_in_executor(executor, connect)
 
 
 @pytest.mark.parametrize("version", [4, 6])
@@ -43,3 +45,12 @@ async def test_edges_forward_chain_applies_to_the_verify_client_under_strict_rp_
         assert await attempt(site, 4) == (1, "")
         site.filter("edge", "policy drop")
         assert await attempt(site, 4) == (0, "")
+
+
+async def test_the_first_reply_to_a_new_verify_client_is_not_dropped(make_namespace):
+    async with forward_path(make_namespace) as site:
+        site.run("edge", "sysctl -q net.ipv4.conf.all.rp_filter=1")
+        with ThreadPoolExecutor(1) as thread:
+            if thread.submit(os.sched_setscheduler, 0, os.SCHED_FIFO, os.sched_param(1)).exception():
+                pytest.skip("needs real-time priority, to outrun the kernel's link worker")
+            assert [await attempt(site, 4, thread) for _ in range(30)] == [(1, "")] * 30
