@@ -137,8 +137,9 @@ bench-rivals: setup ## compare outages of bgplb, keepalived and plain BIRD on th
 	@mkdir -p $(BUILD)
 	$(BIN)/bgplb lab bench rivals --json $(BUILD)/rivals.json
 
-setup-traffic: setup ## install what the benchmarks under traffic need: iperf3, wrk, nginx and conntrackd (no service started)
+setup-traffic: setup ## install what the benchmarks under traffic need: iperf3, wrk, nginx, conntrackd, wireguard-go (no service started)
 	@$(PYTHON) deploy/setup/setup.py --traffic
+	@$(PYTHON) deploy/setup/pinned.py --wait wireguard-go >/dev/null
 
 bench-traffic: setup-traffic ## throughput beside plain WireGuard, power cuts under load, sync beside conntrackd (root; 15 minutes)
 	@mkdir -p $(BUILD)

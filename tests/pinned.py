@@ -15,7 +15,7 @@ import pytest
 MAKER = Path(__file__).resolve().parents[1] / "deploy/setup/pinned.py"
 BUILD_TIMEOUT_S = 3600
 """The limit of one download or build, so that a hung one still ends the run."""
-BUILT = frozenset({"etcd", "etcd35", "lab-kernel", "debian", "debian13", "metallb-controller"})
+BUILT = frozenset({"etcd", "etcd35", "lab-kernel", "debian", "debian13", "metallb-controller", "wireguard-go"})
 """Components that take a build. The others are only downloaded."""
 may_build = True
 """False while a test of `make test` runs."""

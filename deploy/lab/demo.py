@@ -5,6 +5,7 @@ the edge to carry out on its own. The BFD baseline is the time that BIRD and BFD
 gateway's route.
 """
 
+import platform
 import signal
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -13,12 +14,13 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from bgplb_lab import checks, kubectl, observe, report
+from bgplb_lab import checks, kubectl, observe, report, wireguard_go
 from bgplb_lab.conditions import IDEAL, Conditions
 from bgplb_lab.counting import ProbeStats
 from bgplb_lab.errors import LabError
 from bgplb_lab.faults import catalog, control_plane
 from bgplb_lab.faults.control_plane import Component, ControlPlaneOutage
+from bgplb_lab.faults.services import processes_in
 from bgplb_lab.lab import Lab, LogFn
 from bgplb_lab.pauses import PauseRetrier
 from bgplb_lab.probes import INTERVAL_US, Prober, ProbeRun, RouteWatch, RouteWatches
@@ -49,6 +51,16 @@ def interrupt(signum: int, frame: object) -> None:
     raise Interrupted(signal.Signals(signum).name)
 
 
+def tunnel_backend(lab: Lab) -> str | None:
+    """Name the WireGuard implementation of the first edge with its version, or return None if it has no tunnel."""
+    if (init := lab.pids().get(EDGE)) is None:
+        return None
+    if pids := processes_in(init, wireguard_go.NAME):
+        return wireguard_go.version(pids[0])
+    in_kernel = lab.run_on(EDGE, "ip", "link", "show", "type", "wireguard").strip()
+    return f"the WireGuard of Linux {platform.release()}" if in_kernel else None
+
+
 @contextmanager
 def running_lab(lab: Lab, keep: bool = False) -> Iterator[None]:
     """Run a lab for the duration of the block and remove it afterwards, even on Ctrl-C, SIGTERM or SIGHUP.
@@ -61,6 +73,8 @@ def running_lab(lab: Lab, keep: bool = False) -> Iterator[None]:
         try:
             lab.up()
             yield
+            if backend := tunnel_backend(lab):
+                lab.log(f"the tunnels ran on {backend}")
         except LabError:
             if not keep:
                 lab.log("the run failed; use --keep to leave the lab running for inspection")

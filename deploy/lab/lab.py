@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from bgplb_lab import control, credentials, kubectl, programs, standard
+from bgplb_lab import control, credentials, kubectl, programs, standard, wireguard_go
 from bgplb_lab.cluster import ClusterIssuer
 from bgplb_lab.conditions import IDEAL
 from bgplb_lab.errors import InvalidState, LabError, MissingPrerequisite, NotFound
@@ -168,7 +168,7 @@ class Lab:
         check_prerequisites()
         if self.exists():
             raise InvalidState(f"lab {self.lab_id} already exists: `bgplb lab down --id {self.lab_id}` removes it")
-        pinned = programs.find(self.topology.pinned, self.log)
+        pinned = programs.find(self.topology.pinned, self.log) | wireguard_go.select()
         members = len(self.topology.members)
         self.log(f"starting '{self.lab_id}': {len(self.machines) - 1} hosts, {members} of them for etcd")
         if self.topology.network != IDEAL:
@@ -310,6 +310,7 @@ class Lab:
         binds = [
             [str(disk / "lib"), "/var/lib/bgplb"],
             *([str(disk / f"etc/{n}"), f"/etc/{n}"] for n in PRIVATE_ETC_FOLDERS),
+            *wireguard_go.binds(self.programs_folder),
         ]
         if host.role in (Role.ORCHESTRATOR, Role.CONTROL_PLANE):
             binds.append([str(self.disk_folder / "manifests"), "/etc/bgplb/manifests"])

@@ -29,6 +29,8 @@ ip link set lo up
 printf '#!/bin/sh\necho "wireguard-go cannot run in this kernel" >&2\nexit 1\n' >/run/no-wireguard-go
 chmod +x /run/no-wireguard-go
 mount --bind /run/no-wireguard-go "$(command -v wireguard-go)"
+BGPLB_LAB_WIREGUARD_GO="$(command -v wireguard-go)"
+export BGPLB_LAB_WIREGUARD_GO
 cd "$BGPLB_FOLDER" || exit 1
 sh "$BGPLB_RESULTS/job" >"$BGPLB_RESULTS/said" 2>&1 </dev/null
 echo $? >"$BGPLB_RESULTS/code"

@@ -1,9 +1,10 @@
 """Download or build, and cache, the pinned servers and tools that the tests need.
 
-    python3 deploy/setup/pinned.py [--no-build | --wait NAME...]
+    python3 deploy/setup/pinned.py [--no-build | --wait NAME... | --cached NAME]
 
 Prepares all of them, or with `--no-build` those that only need a download. A failure is reported, and is fatal under
-CI=true (exit code 8). `--wait` prepares the named ones and prints their paths, or fails.
+CI=true (exit code 8). `--wait` prepares the named ones and prints their paths, or fails. `--cached` prepares nothing,
+and prints the path only if it exists.
 
 They come from conda-forge packages (verified by hash), Debian packages, or Go sources pinned by `go.sum`. They are
 stored in the user's cache, which `make clean` leaves alone.
@@ -69,6 +70,7 @@ class Program:
 
 
 METALLB = "go.universe.tf/metallb"
+WIREGUARD = "golang.zx2c4.com/wireguard"
 PROGRAMS = {
     program.name: program
     for program in (
@@ -85,6 +87,7 @@ PROGRAMS = {
         Program("grype", "grype", "grype", "bin/grype"),
         Program("promtool", "prometheus", "prometheus", "usr/bin/promtool"),
         Program("prometheus", "prometheus", "prometheus", "usr/bin/prometheus"),
+        Program("wireguard-go", "wireguard-go", WIREGUARD, WIREGUARD),
         Program("etcd", "etcd", "go.etcd.io/etcd/server/v3"),
         Program("etcd35", "etcd-3.5", "go.etcd.io/etcd/server/v3"),
         Program("lab-kernel", "kernel", "linux-source"),
@@ -277,5 +280,10 @@ if __name__ == "__main__":
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument("--no-build", action="store_true", help="skip programs that must be built")
     choice.add_argument("--wait", nargs="*", choices=list(PROGRAMS), metavar="NAME", help="prepare only these")
+    choice.add_argument("--cached", choices=list(PROGRAMS), metavar="NAME", help="print its path if it is prepared")
     options = parser.parse_args()
+    if options.cached:
+        if PROGRAMS[options.cached].path.exists():
+            print(PROGRAMS[options.cached].path)
+        sys.exit(0)
     sys.exit(prepare_all(not options.no_build) if options.wait is None else prepare_named(options.wait))

@@ -10,6 +10,7 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
+from bgplb_lab import wireguard_go
 from rattler import Channel
 
 from tests.pinned import BUILT
@@ -89,6 +90,15 @@ def test_pinned_tool_is_built_once_and_cached(home: Path, name: str) -> None:
     (asked,) = (home / "asked").read_text().splitlines()
     assert asked.startswith("local build ")
     assert "-mod=readonly" in asked
+
+
+def test_lab_uses_the_pinned_wireguard_go_but_never_builds_it(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    put_go(home)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(home / ".cache"))
+    monkeypatch.delenv(wireguard_go.VARIABLE, raising=False)
+    assert wireguard_go.select() == {}
+    built = run(home, "--wait", "wireguard-go").stdout.splitlines()[-1]
+    assert wireguard_go.select() == {"wireguard-go": Path(built)}
 
 
 def test_pinned_tool_file_names_include_their_version(module: ModuleType) -> None:

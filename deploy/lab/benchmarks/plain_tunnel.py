@@ -81,7 +81,11 @@ def connect(lab: Lab) -> dict[str, object]:
         lab.run_on(host, "wg", "set", DEVICE, *interface_args, *peer_args, stdin=keys[host].secret_base64())
         lines = [f"link set {DEVICE} mtu {link['mtu']} up", f"address add {address} dev {DEVICE}"]
         lab.ip_batch(host, [*lines, f"route add {routed} dev {DEVICE}"])
-    return {"wireguard": "kernel" if in_kernel else "wireguard-go", "mtu": link["mtu"]}
+    return {
+        "wireguard": "kernel" if in_kernel else "wireguard-go",
+        "backend": demo.tunnel_backend(lab),
+        "mtu": link["mtu"],
+    }
 
 
 def _start_wireguard_go(lab: Lab, host: str) -> None:

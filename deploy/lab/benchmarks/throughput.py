@@ -114,7 +114,7 @@ def _title(case: Mapping[str, Any]) -> str:
 
 def table(result: Mapping[str, Any]) -> Table:
     """Render the result of `bench`."""
-    title = f"{result['wireguard']}, MTU {result['mtu']}, medians of {result['rounds']} rounds"
+    title = f"{result.get('backend', result['wireguard'])}, MTU {result['mtu']}, medians of {result['rounds']} rounds"
     result_table = report.numeric_table(title, "figure", "pool", "plain", "ratio", "range")
     for case in result["cases"]:
         rates = (f"{median(case[path]):.0f}" for path in ("pool", "plain"))

@@ -86,7 +86,8 @@ def set_up_mounts(spec: dict[str, Any]) -> None:
     for path, private in spec["private_folders"].items():
         private_folder(path, private)
     for source, target in spec["binds"]:
-        Path(target).mkdir(parents=True, exist_ok=True)
+        if not Path(target).is_file():
+            Path(target).mkdir(parents=True, exist_ok=True)
         mount(source, target, None, MS_BIND | MS_REC)
     for folder in spec["run_folders"]:
         Path(folder).mkdir(parents=True, exist_ok=True)
