@@ -75,6 +75,9 @@ class HomeSite(ExitStack):
     `tools`: more Debian packages for each host.
     """
 
+    on_disk: tuple[str, ...] = ()
+    """The hosts whose files are on a real disk."""
+
     def __init__(self, folder: Path, system: str = "", behind_nat: bool = False, tools: Iterable[str] = ()) -> None:
         super().__init__()
         need("nft", "sysctl", "apt-get")
@@ -142,7 +145,8 @@ class HomeSite(ExitStack):
         """Boot hosts, each on the home LAN or in the server's subnet."""
         self.addresses |= addresses
         for name, address in addresses.items():
-            self.hosts[name] = self.enter_context(closing(SystemdMachine(self.folder, name, self.system)))
+            machine = SystemdMachine(self.folder, name, self.system, name in self.on_disk)
+            self.hosts[name] = self.enter_context(closing(machine))
             self._connect(self[name], address)
         self.in_parallel(self._prepare, addresses)
 

@@ -58,8 +58,11 @@ class SystemdMachine:
 
     running: ClassVar[set["SystemdMachine"]] = set()
 
-    def __init__(self, folder: Path, name: str, debian: str = "") -> None:
-        """Boot the host. `debian` is a root file system to use instead of this host's programs."""
+    def __init__(self, folder: Path, name: str, debian: str = "", on_disk: bool = False) -> None:
+        """Boot the host. `debian` is a root file system to use instead of this host's programs.
+
+        With `on_disk`, a Debian host writes its files to `folder` instead of memory.
+        """
         need("unshare", "nsenter", "ip", *(() if debian else ("etcd", "bird", "wireguard-go")))
         if not debian and not SYSTEMD.exists():
             unavailable("needs systemd")
@@ -84,10 +87,11 @@ class SystemdMachine:
         }
         self._spec.write_text(json.dumps(document))
         self.log = folder / f"{name}.log"
-        # The disk is a tmpfs in a mount namespace that lasts through reboots, until this process's input closes.
-        hold = ["unshare", "--mount", "sh", "-ec", 'mount -t tmpfs -o mode=755 disk "$0"; echo; exec cat', str(root)]
+        # The disk is mounted in a mount namespace that lasts through reboots, until this process's input closes.
+        source = '--bind "$0"' if on_disk else "-t tmpfs -o mode=755 disk"
+        hold = ["unshare", "--mount", "sh", "-ec", f'mount {source} "$0"; echo; exec cat', str(root)]
         self._disk = subprocess.Popen(hold, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        assert self._disk.stdout.readline(), "cannot mount a tmpfs"
+        assert self._disk.stdout.readline(), "cannot mount the disk"
         self.power_on()
 
     def power_on(self) -> None:
