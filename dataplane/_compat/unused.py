@@ -10,6 +10,8 @@ from dataplane.host.capabilities import Capability, raised
 from dataplane.model import KernelState
 from dataplane.neighbours import _send
 
+RCVBUF_BYTES = 1 << 26
+
 SMALL_BYTES = 16
 """Payload of an ordinary echo request: the token and the number."""
 

@@ -1,6 +1,7 @@
 """A side thread with a standard asyncio event loop, for work that the daemon's uvloop cannot run.
 
-That means pyroute2's sockets and subprocesses with a umask (docs/decisions/0028). Route changes do not go through it.
+That means subprocesses with a umask (docs/decisions/0028), and slow changes of interfaces and addresses. Route changes
+do not go through it.
 """
 
 import asyncio
@@ -15,7 +16,7 @@ _T = TypeVar("_T")
 _SWITCH_S = 0.0005
 """The GIL switch interval: how long the side thread can delay the main thread at each event or system call.
 
-Python's default of 5 ms is as long as a whole failover decision, and pyroute2 computes for longer than that.
+Python's default of 5 ms is as long as a whole failover decision.
 """
 
 

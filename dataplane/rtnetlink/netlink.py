@@ -1,20 +1,15 @@
 """Manages links, addresses, routes and rules over persistent rtnetlink sockets.
 
-pyroute2 changes links and addresses, on a thread of its own. For speed, :mod:`dataplane.rtnetlink.route_writer` writes
-routes and rules and :mod:`dataplane.rtnetlink.reader` does all reading, both over :mod:`dataplane.rtnetlink.transport`.
+Links and addresses are changed on the side thread, because the kernel can take tens of milliseconds for that. For
+speed, :mod:`dataplane.rtnetlink.route_writer` writes routes and rules and :mod:`dataplane.rtnetlink.reader` does all
+reading on the caller's thread.
 """
 
-import asyncio
 import errno
 import socket
-import struct
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import ExitStack
+from contextlib import nullcontext
 from ipaddress import ip_interface, ip_network
-from typing import Any
-
-from pyroute2 import AsyncIPRoute  # type: ignore[import-untyped]
-from pyroute2.netlink.exceptions import NetlinkError  # type: ignore[import-untyped]
 
 from dataplane.diff import (
     AddAddress,
@@ -33,20 +28,16 @@ from dataplane.diff import (
 from dataplane.errors import Conflict, KernelError, KernelRefused, KernelTimeout
 from dataplane.host.loop_thread import in_side_thread
 from dataplane.host.namespace import in_namespace, open_namespace
-from dataplane.model import ROUTE_PROTOCOL, TABLE_LOCAL, TABLE_MAIN, Address, KernelState, Link, Route
+from dataplane.model import ROUTE_PROTOCOL, TABLE_MAIN, Address, KernelState, Link, Route
+from dataplane.rtnetlink import link_requests
 from dataplane.rtnetlink.nexthops import Nexthops
 from dataplane.rtnetlink.reader import RtnetlinkReader
 from dataplane.rtnetlink.route_writer import Attempt, Change, RouteWriter
-
-RCVBUF_BYTES = 1 << 26
-"""With less, a burst of 10,000 changes by another process kills the socket (ENOBUFS, measured)."""
+from dataplane.rtnetlink.transport import NetlinkSocket
 
 DEADLINE_S = 2.0
 
 _ABSENT = frozenset({errno.ENOENT, errno.ESRCH, errno.ENODEV, errno.EADDRNOTAVAIL})
-_IFA_F_NODAD, _IFA_F_NOPREFIXROUTE = 0x02, 0x200
-_SCOPE_HOST = 254
-_FOREVER = 0xFFFFFFFF
 _LOCAL_ROUTE_LIFETIME_S = 2
 """The lifetime of the temporary local route that `add_local_route` adds."""
 _LINK_LOCAL = ip_network("fe80::/10")
@@ -64,11 +55,12 @@ class Netlink:
         """Set up an rtnetlink client whose sockets open on first use.
 
         `make_link` performs :class:`~dataplane.diff.CreateLink`, which rtnetlink alone can't do for WireGuard.
+        `deadline_s` only appears in the error for a lost reply: the kernel replies within the call that sends.
         """
         self._namespace = namespace
         self._deadline_s = deadline_s
         self._make_link = make_link
-        self._socket: Any = None
+        self._socket = NetlinkSocket(socket.NETLINK_ROUTE, namespace)
         self._writer, self._reader = RouteWriter(namespace), RtnetlinkReader(namespace)
         self.nexthops = Nexthops(namespace)
 
@@ -125,22 +117,17 @@ class Netlink:
     async def delete_link(self, name: str) -> None:
         """Remove an interface; no error when it is gone already."""
         op = f"delete interface {name}"
-        await self._call(op, lambda ip: ip.link("del", index=self._index(name)), missing_ok=True)
+        await self._call(op, lambda: link_requests.delete_link(self._index(name)), missing_ok=True)
 
     async def create_link(self, name: str, kind: str) -> None:
         """Make an interface of that kind. Raises KernelRefused(EOPNOTSUPP) when this kernel lacks the kind."""
-        await self._call(f"create {kind} interface {name}", lambda ip: ip.link("add", ifname=name, kind=kind))
+        await self._call(f"create {kind} interface {name}", lambda: link_requests.create_link(name, kind))
 
     async def create_veth(self, link: Link, peer: str, peer_namespace: str | None = None) -> None:
         """Create a veth pair, with the peer in `peer_namespace` if given."""
-        peer_spec: dict[str, object] = {"ifname": peer}
-        with ExitStack() as stack:
-            if peer_namespace is not None:
-                peer_spec["net_ns_fd"] = stack.enter_context(open_namespace(peer_namespace))
-            await self._call(
-                f"create veth {link.name} with peer {peer}",
-                lambda ip: ip.link("add", ifname=link.name, kind="veth", peer=peer_spec),
-            )
+        with nullcontext() if peer_namespace is None else open_namespace(peer_namespace) as descriptor:
+            op = f"create veth {link.name} with peer {peer}"
+            await self._call(op, lambda: link_requests.create_veth(link.name, peer, descriptor))
         await self._set_link(link)
 
     async def close(self) -> None:
@@ -151,9 +138,7 @@ class Netlink:
         await in_side_thread(self._close())
 
     async def _close(self) -> None:
-        if self._socket is not None:
-            ip, self._socket = self._socket, None
-            ip.close()
+        self._socket.close()
 
     async def _perform(self, op: Op) -> None:
         match op:
@@ -177,14 +162,10 @@ class Netlink:
                 raise TypeError(f"{op} is not about links, addresses, routes or rules")
 
     async def _address(self, verb: str, address: Address) -> None:
-        interface, fields = ip_interface(address.cidr), _address_fields(address)
-        if interface.version == 6:
-            fields["family"] = socket.AF_INET6
-            if verb == "add":
-                fields["flags"] = _IFA_F_NODAD  # duplicates cannot occur on a tunnel, and DAD takes a second
+        encode = link_requests.add_address if verb == "add" else link_requests.delete_address
         await self._call(
             f"{verb} {address}",
-            lambda ip: ip.addr(verb, index=self._index(address.device), **fields),
+            lambda: encode(address, self._index(address.device)),
             missing_ok=verb == "del",
             exist_ok=verb == "add",
         )
@@ -194,14 +175,9 @@ class Netlink:
 
         Returns False if the interface does not exist. Raises KernelRefused or KernelTimeout.
         """
-        interface, lifetime = ip_interface(address.cidr), _FOREVER if seconds is None else seconds
-        fields = {**_address_fields(address), "preferred": lifetime, "valid": lifetime}
-        if interface.version == 6:
-            fields["flags"] = _IFA_F_NODAD  # the previous holder may still have the address briefly
-            fields["preferred"] = 0  # or the host would choose it as the source of its own connections (RFC 6724)
         return await self._call(
             f"set lifetime of {address}",
-            lambda ip: ip.addr("replace", index=self._index(address.device), **fields),
+            lambda: link_requests.lease_address(address, seconds, self._index(address.device)),
             missing_ok=True,
         )
 
@@ -212,75 +188,42 @@ class Netlink:
         the reply to the first neighbour solicitation is lost, and the retry takes a second. Raises KernelRefused or
         KernelTimeout.
         """
-        host = ip_interface(address.cidr).ip
-        fields: dict[str, object] = {"dst": str(host), "dst_len": 128, "family": socket.AF_INET6, "type": "local"}
-        fields |= {"table": TABLE_LOCAL, "priority": 1, "proto": ROUTE_PROTOCOL}
-        fields["RTA_EXPIRES"] = struct.pack("=I", _LOCAL_ROUTE_LIFETIME_S)
-        op = f"add local route for {address}"
-        await self._call(op, lambda ip: ip.route("replace", oif=self._index(address.device), **fields), missing_ok=True)
+        await self._call(
+            f"add local route for {address}",
+            lambda: link_requests.add_local_route(address, _LOCAL_ROUTE_LIFETIME_S, self._index(address.device)),
+            missing_ok=True,
+        )
 
     async def _set_link(self, link: Link) -> None:
-        fields = {"mtu": link.mtu, "ifalias": link.alias, "state": "up" if link.up else "down"}
-        await self._call(f"set {link}", lambda ip: ip.link("set", index=self._index(link.name), **fields))
-
-    def _open(self) -> Any:
-        # pyroute2 would fork this process to open a socket elsewhere, and would make a namespace that does not exist.
-        with in_namespace(self._namespace):
-            ip = AsyncIPRoute(rcvbuf=RCVBUF_BYTES, strict_check=True)
-            assert ip.socket is not None  # accessing the property opens the socket
-        return ip
+        await self._call(f"set {link}", lambda: link_requests.set_link(link, self._index(link.name)))
 
     def _index(self, name: str) -> int:
         with in_namespace(self._namespace):
             try:
                 return socket.if_nametoindex(name)
             except OSError as error:
-                raise NetlinkError(error.errno or errno.ENODEV, f"no interface {name}") from error
+                raise OSError(error.errno or errno.ENODEV, f"no interface {name}") from error
 
     async def _call(
-        self,
-        op: object,
-        exchange: Callable[[Any], Awaitable[object]],
-        *,
-        missing_ok: bool = False,
-        exist_ok: bool = False,
+        self, op: object, encode: Callable[[], bytes], *, missing_ok: bool = False, exist_ok: bool = False
     ) -> bool:
-        """Run one pyroute2 request with a timeout, translate its errors, and reset the socket after an overrun.
+        """Encode and send one request on the side thread, and translate its errors.
 
         Returns True on success, and False if the object is missing and `missing_ok` is set, or already exists and
         `exist_ok` is set.
         """
         try:
-            await in_side_thread(self._exchange(exchange))
-        except NetlinkError as error:
-            if (missing_ok and error.code in _ABSENT) or (exist_ok and error.code == errno.EEXIST):
-                return False
-            raise KernelRefused(error.code, op, str(error.args[-1])) from error
-        except TimeoutError as error:
-            await self.close()  # a late reply must not be matched to the next request
-            raise KernelTimeout(op, self._deadline_s) from error
+            await in_side_thread(self._exchange(encode))
         except OSError as error:
-            await self.close()
-            if error.errno == errno.ENOBUFS:
+            if (missing_ok and error.errno in _ABSENT) or (exist_ok and error.errno == errno.EEXIST):
+                return False
+            if error.errno in (errno.EAGAIN, errno.ENOBUFS):
                 raise KernelTimeout(op, self._deadline_s) from error
-            raise KernelRefused(error.errno or 0, op) from error
+            raise KernelRefused(error.errno or 0, op, error.strerror or "") from error
         return True
 
-    async def _exchange(self, exchange: Callable[[Any], Awaitable[object]]) -> None:
-        async with asyncio.timeout(self._deadline_s):
-            if self._socket is None:
-                self._socket = self._open()
-            await exchange(self._socket)
-
-
-def _address_fields(address: Address) -> dict[str, object]:
-    """An address with a peer only declares a neighbour: it gets no route, and is never chosen as a source."""
-    interface = ip_interface(address.cidr)
-    fields: dict[str, object] = {"address": str(interface.ip), "prefixlen": interface.network.prefixlen}
-    if address.peer:
-        fields |= {"local": str(interface.ip), "address": address.peer}
-        fields |= {"scope": _SCOPE_HOST, "flags": _IFA_F_NOPREFIXROUTE}
-    return fields
+    async def _exchange(self, encode: Callable[[], bytes]) -> None:
+        self._socket.request(encode())
 
 
 def _change(op: RouteOp) -> Change:

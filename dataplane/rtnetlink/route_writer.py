@@ -18,7 +18,7 @@ from dataplane.host.namespace import in_namespace
 from dataplane.model import Route, Rule
 from dataplane.rtnetlink import srv6, wire
 from dataplane.rtnetlink.transport import NetlinkSocket, kernel_error
-from dataplane.rtnetlink.wire import RTMSG, attribute
+from dataplane.rtnetlink.wire import RTMSG, attribute, number
 
 Verb = Literal["add", "replace", "del"]
 Change = tuple[Verb, Route | Rule]
@@ -54,7 +54,7 @@ def encode(verb: Verb, route: Route, index: int, sequence: int) -> bytes:
     body = RTMSG.pack(family, length, 0, 0, 0, route.protocol, scope, _TYPES[route.kind], 0)
     body += attribute(_RTA_DST, address)
     if route.nexthop:  # the kernel refuses an interface beside it, even in a deletion
-        body, index = body + _number(_RTA_NH_ID, route.nexthop), 0
+        body, index = body + number(_RTA_NH_ID, route.nexthop), 0
     body += _route_attributes(route.table, index, route.via, route.source, route.metric, route.mtu_lock, route.encap)
     return wire.message(kind, flags, body, sequence)
 
@@ -70,17 +70,17 @@ def _route_attributes(
     encap: str | None,
 ) -> bytes:
     """Encode a route's attributes except its destination. Cached, since pools that move together share them."""
-    body = _number(_RTA_TABLE, table)
+    body = number(_RTA_TABLE, table)
     if index:
-        body += _number(_RTA_OIF, index)
+        body += number(_RTA_OIF, index)
     if via is not None:
         body += attribute(_RTA_GATEWAY, ip_address(via).packed)
     if source is not None:
         body += attribute(_RTA_PREFSRC, ip_address(source).packed)
     if metric is not None:
-        body += _number(_RTA_PRIORITY, metric)
+        body += number(_RTA_PRIORITY, metric)
     if mtu_lock is not None:
-        metrics = _number(_RTAX_LOCK, 1 << _RTAX_MTU) + _number(_RTAX_MTU, mtu_lock)
+        metrics = number(_RTAX_LOCK, 1 << _RTAX_MTU) + number(_RTAX_MTU, mtu_lock)
         body += attribute(_RTA_METRICS, metrics)
     if encap is not None:
         kind, inner = srv6.encode(encap)
@@ -102,11 +102,11 @@ def encode_rule(verb: Verb, rule: Rule, sequence: int) -> bytes:
     action = _FR_ACT_TO_TBL if rule.table else _FR_ACT_GOTO if rule.goto else _FR_ACT_NOP
     action = _FR_ACT_BLACKHOLE if rule.blackhole else action
     body = RTMSG.pack(family, lengths["to"], lengths["source"], 0, 0, 0, 0, action, 0) + attributes
-    body += _number(_FRA_GOTO, rule.goto) if rule.goto else b""
-    body += _number(_FRA_TABLE, rule.table) + _number(_FRA_PRIORITY, rule.priority)
+    body += number(_FRA_GOTO, rule.goto) if rule.goto else b""
+    body += number(_FRA_TABLE, rule.table) + number(_FRA_PRIORITY, rule.priority)
     body += attribute(_FRA_PROTOCOL, bytes((rule.protocol,)))
     if rule.fwmark is not None:
-        body += _number(_FRA_FWMARK, rule.fwmark) + _number(_FRA_FWMASK, rule.fwmask or 0)
+        body += number(_FRA_FWMARK, rule.fwmark) + number(_FRA_FWMASK, rule.fwmask or 0)
     if rule.iif is not None:
         body += attribute(_FRA_IIFNAME, rule.iif.encode() + b"\0")
     if rule.tcp:
@@ -116,7 +116,7 @@ def encode_rule(verb: Verb, rule: Rule, sequence: int) -> bytes:
     if rule.destination_port:
         body += attribute(_FRA_DPORT_RANGE, struct.pack("=HH", rule.destination_port, rule.destination_port))
     if rule.min_prefix_length:
-        body += _number(_FRA_SUPPRESS_PREFIXLEN, rule.min_prefix_length - 1)
+        body += number(_FRA_SUPPRESS_PREFIXLEN, rule.min_prefix_length - 1)
     return wire.message(wire.RTM_NEWRULE if verb == "add" else wire.RTM_DELRULE, _VERBS[verb][1], body, sequence)
 
 
@@ -218,7 +218,3 @@ def _indexes(changes: Sequence[Change]) -> dict[str | None, int | None]:
             except OSError:
                 indexes[device] = None
     return indexes
-
-
-def _number(kind: int, value: int) -> bytes:
-    return attribute(kind, struct.pack("=I", value))

@@ -133,6 +133,11 @@ def attribute(kind: int, value: bytes) -> bytes:
     return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(value), kind) + value + bytes(-len(value) % 4)
 
 
+def number(kind: int, value: int) -> bytes:
+    """Encode an attribute that holds an unsigned 32-bit number."""
+    return attribute(kind, struct.pack("=I", value))
+
+
 def attributes(body: bytes, offset: int) -> Iterator[tuple[int, bytes]]:
     """Yield (type, value) for each netlink attribute in `body`, starting at byte `offset`."""
     while offset + _ATTRIBUTE.size <= len(body):

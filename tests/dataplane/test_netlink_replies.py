@@ -10,6 +10,7 @@ import pytest
 from dataplane.errors import KernelRefused, KernelTimeout
 from dataplane.model import Route
 from dataplane.rtnetlink import transport, wire
+from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.reader import RtnetlinkReader
 from dataplane.rtnetlink.route_writer import RouteWriter
 
@@ -66,3 +67,8 @@ def test_missing_netlink_ack_for_a_route_write_raises_a_timeout(reply, acknowled
     reply(acknowledged, wire.NLMSG_ERROR, bytes(4))
     with pytest.raises(KernelTimeout, match="and 1 more"):
         RouteWriter().write_all([("add", Route(f"192.0.2.{n}/32", 10177, "lo")) for n in (1, 2)])
+
+
+async def test_interface_change_without_an_acknowledgement_has_an_unknown_outcome(reply):
+    with pytest.raises(KernelTimeout):
+        await Netlink().create_link("test0", "dummy")

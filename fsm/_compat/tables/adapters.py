@@ -273,6 +273,7 @@ NAMES: dict[str, dict[str, str]] = {
     "dataplane.rtnetlink.netlink": {
         "Netlink.expect": "add_local_route",
         "Netlink.lend": "lease_address",
+        "RCVBUF_BYTES": "dataplane._compat.unused:RCVBUF_BYTES",
     },
     "dataplane.rtnetlink.proxies": {
         "ensure_proxies(wanted)": "desired",
