@@ -6,6 +6,7 @@ import sys
 import typer
 
 from orchestrator.cli.environment import environment
+from orchestrator.cli.run.imports import import_structlog_without_rich
 from orchestrator.cli.setup import join
 from orchestrator.cli.setup.common import OpenFirewallOption, reporting
 from orchestrator.client.errors import BgplbError
@@ -30,6 +31,7 @@ def container(
     Example:
       bgplb container 203.0.113.10 --open-firewall
     """
+    import_structlog_without_rich()
     env = reporting(environment(ctx))
     from orchestrator.daemon import log
     from orchestrator.site.errors import expected_errors

@@ -9,6 +9,7 @@ import typer
 from orchestrator.cli.environment import environment
 from orchestrator.cli.run import pod
 from orchestrator.cli.run.enrolment import enrol
+from orchestrator.cli.run.imports import import_structlog_without_rich
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 
@@ -150,10 +151,11 @@ def _run(daemon: Callable[..., int], config: "DaemonConfig", *arguments: object)
 
 
 def _load(env: Environment, path: Path | None, role: str) -> "DaemonConfig":
-    """Load a daemon's configuration. Raises BgplbError, also for an agent without root."""
+    """Load a daemon's logging library and configuration. Raises BgplbError, also for an agent without root."""
     if role != "orchestrator" and not env.is_root():
         text = f"{role} needs root: it creates interfaces, routes and rules; use sudo or its systemd unit"
         raise BgplbError(ExitCode.PREREQUISITE, text)
+    import_structlog_without_rich()
     from orchestrator.config.files import load
     from orchestrator.config.problems import ConfigError
     from orchestrator.config.roles import DAEMON_MODELS

@@ -9,6 +9,7 @@ import typer
 
 from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.run.enrolment import DEFAULT_GROUP, GroupOption, KubeconfigOption
+from orchestrator.cli.run.imports import import_structlog_without_rich
 from orchestrator.client.errors import BgplbError, ExitCode
 
 app = command_group("Commands that the Helm chart runs in gateway pods.\n\n\b\nExample:\n  bgplb node-agent pod bird")
@@ -36,6 +37,7 @@ def run(
     Example:
       bgplb node-agent pod run /config/shared.yaml --node gw-a --address 10.10.0.11
     """
+    import_structlog_without_rich()
     import asyncio
 
     from orchestrator.config.pod import NodeFiles, node_config
@@ -96,6 +98,7 @@ def outbound(
     Example:
       bgplb node-agent pod outbound --node worker-1
     """
+    import_structlog_without_rich()
     from dataplane.host.capabilities import Capability
     from orchestrator.daemon import process
     from orchestrator.daemon.hardening import Privileges
