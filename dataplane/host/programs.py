@@ -47,6 +47,9 @@ PACKAGES: dict[Program, str] = {
 FOLDERS = ("/usr/sbin", "/usr/bin", "/sbin", "/bin", "/usr/local/sbin", "/usr/local/bin")
 """The search path for programs. A privileged daemon must not trust PATH."""
 
+BUNDLED = Path(sys.prefix, "libexec")
+"""Where our Debian package has its wireguard-go. Only an administrator's own, in /usr/local, takes precedence."""
+
 _UMASK = 0o022
 """Looser than the daemons' umask: what `ip netns add` creates under /run is shared and holds no secret."""
 
@@ -57,7 +60,10 @@ def path_of(program: Program) -> Path:
     """The absolute path of an allowed program. Raises ProgramMissing with the package to install."""
     if program not in PACKAGES:
         raise ValueError(f"{program} is not among the programs that may be started: {', '.join(PACKAGES)}")
-    for folder in FOLDERS:
+    folders: Sequence[str] = FOLDERS
+    if program == "wireguard-go" and os.access(BUNDLED / program, os.X_OK):
+        folders = [*(folder for folder in FOLDERS if Path(folder).parent.name == "local"), str(BUNDLED)]
+    for folder in folders:
         path = Path(folder) / program
         if os.access(path, os.X_OK):
             return path

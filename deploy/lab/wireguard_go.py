@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 from bgplb_lab import control, programs
+from bgplb_lab.errors import MissingPrerequisite
 
 NAME = "wireguard-go"
 VARIABLE = "BGPLB_LAB_WIREGUARD_GO"
@@ -14,11 +15,14 @@ VARIABLE = "BGPLB_LAB_WIREGUARD_GO"
 
 def select() -> dict[str, Path]:
     """Return the program that replaces the distribution's, by name. The pinned one counts only if it has been built."""
-    path = os.environ.get(VARIABLE)
-    if not path and programs.PINNED_SCRIPT.exists():  # a wheel does not include the script
+    if path := os.environ.get(VARIABLE):
+        if not Path(path).is_file():
+            raise MissingPrerequisite(f"{VARIABLE} names {path}, which is not a file")
+        return {NAME: Path(path).absolute()}
+    if programs.PINNED_SCRIPT.exists():  # a wheel does not include the script
         command = [sys.executable, str(programs.PINNED_SCRIPT), "--cached", NAME]
         path = control.run(command, extra_environment=os.environ).strip()
-    return {NAME: Path(path).absolute()} if path else {}
+    return {NAME: Path(path, NAME)} if path else {}
 
 
 def binds(programs_folder: Path) -> list[list[str]]:

@@ -1,4 +1,4 @@
-"""Download or build, and cache, the pinned servers and tools that the tests need.
+"""Download or build, and cache, the pinned servers and tools that the tests need, and the wireguard-go that we ship.
 
     python3 deploy/setup/pinned.py [--no-build | --wait NAME... | --cached NAME]
 
@@ -120,6 +120,37 @@ def build_go_program(program: Program, go: str, folder: Path) -> Path:
     return made
 
 
+def _bootstrap_go(go: str, folder: Path) -> str:
+    """Return `go` if it can fetch the toolchain that a go.mod names, as Go 1.21 can. Otherwise unpack Debian 13's."""
+    if go and subprocess.run([go, "env", "GOTOOLCHAIN"], capture_output=True, check=False).stdout.strip():
+        return go
+    DebianArchive("13", CACHE, folder, LOG).unpack(["golang-go"], folder / "go")
+    return str(next((folder / "go").glob("usr/lib/go-*/bin/go")))
+
+
+def build_shipped_program(program: Program, go: str, folder: Path) -> Path:
+    """Build a Go program with the patches beside its go.mod, on a host that need not have Go.
+
+    Returns a directory with the program, the licences of its modules in `copyright`, and their versions in `modules`.
+    """
+    source, made, failure = folder / "source", folder / "made", f"cannot build {program.name}"
+    shutil.copytree(HERE / program.folder, source)
+    # Inside another repository, such as a home directory, git would silently skip the patches.
+    in_source = ["env", "-C", str(source), f"GIT_CEILING_DIRECTORIES={folder}"]
+    run_go = [*in_source, "GOTOOLCHAIN=auto", "GOWORK=off", "CGO_ENABLED=0", _bootstrap_go(go, folder)]
+    run_logged([*run_go, "mod", "vendor"], LOG, failure)
+    for patch in sorted(source.glob("*.patch")):
+        run_logged([*in_source, "git", "apply", f"--directory=vendor/{program.module}", patch.name], LOG, failure)
+    options = ["-mod=vendor", "-buildvcs=false", "-trimpath", "-ldflags", "-s -w", "-o", str(made / program.name)]
+    run_logged([*run_go, "build", *options, program.main], LOG, failure)
+    info = subprocess.check_output([*run_go, "version", "-m", str(made / program.name)], text=True)
+    modules = dict(re.findall(r"^\t(?:mod|dep)\t(\S+)\t(\S+)", info, re.MULTILINE))
+    licences = [f"{name}\n\n{(source / 'vendor' / name / 'LICENSE').read_text()}" for name in modules]
+    (made / "copyright").write_text("\n".join([*licences, "Go's standard library has the licence of golang.org/x.\n"]))
+    (made / "modules").write_text(json.dumps({**modules, "stdlib": re.findall(r": go(\S+)", info)[0]}))
+    return made
+
+
 def copy_from_go_module(program: Program, go: str, folder: Path) -> Path:
     """Download a Go module and copy one file out of it."""
     command = [go, "mod", "download", "-json", program.module]
@@ -209,6 +240,8 @@ def _recipe(program: Program) -> Callable[[Program, str, Path], Path]:
     """Select the function that downloads or builds the program."""
     if program.folder == "kernel":
         return compile_kernel
+    if program.module == WIREGUARD:
+        return build_shipped_program
     if program.module == "debian":
         return bootstrap_debian
     if program.module == "nftables":
@@ -233,7 +266,7 @@ def make(program: Program) -> Path:
         raise SetupError(f"no {program.name} {program.version}, and no Go to build it")
     CACHE.mkdir(parents=True, exist_ok=True)
     # Builds use all CPUs, so they share one lock. Downloads do not wait for it.
-    lock_name = "build" if recipe in (build_go_program, compile_kernel) else program.name
+    lock_name = "build" if recipe in (build_go_program, build_shipped_program, compile_kernel) else program.name
     with (CACHE / f"{lock_name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not program.path.exists():
@@ -256,7 +289,7 @@ def prepare_named(names: list[str]) -> int:
 
 def needs_build(program: Program) -> bool:
     """Whether the program must be built, not just downloaded."""
-    return _recipe(program) in (build_go_program, compile_kernel, bootstrap_debian)
+    return _recipe(program) in (build_go_program, build_shipped_program, compile_kernel, bootstrap_debian)
 
 
 def prepare_all(with_builds: bool = True) -> int:

@@ -75,3 +75,13 @@ async def test_death_by_a_signal_is_named_and_not_blamed_on_the_kernel(folder: P
     script(folder, "nft", "kill -KILL $$")
     with pytest.raises(ProgramKilled, match=r"^nft -f - died from signal 9 \(Killed\)"):
         await programs.run("nft", "-f", "-")
+
+
+def test_bundled_wireguard_go_ranks_between_the_distributions_and_a_local_one(tmp_path, monkeypatch) -> None:
+    system, bundled, local = (tmp_path / name for name in ("bin", "libexec", "local/bin"))
+    monkeypatch.setattr(programs, "FOLDERS", (str(system), str(local)))
+    monkeypatch.setattr(programs, "BUNDLED", bundled)
+    for place in (system, bundled, local):
+        place.mkdir(parents=True)
+        script(place, "wireguard-go", "")
+        assert programs.path_of("wireguard-go").parent == place

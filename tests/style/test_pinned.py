@@ -92,13 +92,15 @@ def test_pinned_tool_is_built_once_and_cached(home: Path, name: str) -> None:
     assert "-mod=readonly" in asked
 
 
-def test_lab_uses_the_pinned_wireguard_go_but_never_builds_it(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    put_go(home)
+def test_lab_uses_the_pinned_wireguard_go_but_never_builds_it(
+    module: ModuleType, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(home / ".cache"))
     monkeypatch.delenv(wireguard_go.VARIABLE, raising=False)
     assert wireguard_go.select() == {}
-    built = run(home, "--wait", "wireguard-go").stdout.splitlines()[-1]
-    assert wireguard_go.select() == {"wireguard-go": Path(built)}
+    built = home / ".cache/bgplb" / module.PROGRAMS["wireguard-go"].path.name
+    built.mkdir(parents=True)
+    assert wireguard_go.select() == {"wireguard-go": built / "wireguard-go"}
 
 
 def test_pinned_tool_file_names_include_their_version(module: ModuleType) -> None:

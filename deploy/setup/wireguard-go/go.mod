@@ -2,6 +2,8 @@ module wireguard-go
 
 go 1.26.0
 
+toolchain go1.26.8
+
 tool golang.zx2c4.com/wireguard
 
 require (
