@@ -32,6 +32,7 @@ MEASUREMENTS = {
     "rivals-lan": f"{BENCH} rivals --runs 3 --profile lan",
     **{f"pools-{n}": f"{BENCH} failover --pools {n} --runs {runs}" for n, runs in ((1000, 3), (5000, 1), (10_000, 1))},
     **{name: f"{BENCH} {name}" for name in ("throughput", "conntrack", "idle", "soak")},
+    "throughput-expose": f"{BENCH} throughput --expose",
     "loaded": f"{BENCH} loaded --runs 2",
     "loaded-light": f"{BENCH} loaded --runs 3 --flow-rate 1000 --bulk 30",
     "leader": f"{BENCH} leader --runs 5",

@@ -88,3 +88,15 @@ def test_traffic_generator_distinguishes_surviving_from_broken_connections(echoe
         result = json.loads(subprocess.run(argv, capture_output=True, check=True).stdout.splitlines()[-1])
         server.shutdown(socket.SHUT_RDWR)
     assert {survived for _, survived in result["kept"]} == {echoes > 1}
+
+
+def test_throughput_benchmark_judges_rathole_only_if_it_took_part() -> None:
+    paths = {"pool": "120", "plain": "50"}
+    for peers, failures in (({}, 0), ({"rathole": "100"}, 1), ({"rathole": "90", "haproxy": "200"}, 0)):
+        case = {"pools": 2, "figure": throughput.BULK, **throughput.compare(float, 2, paths | peers)}
+        assert len(failed(throughput.rathole_checks([case]))) == failures
+
+
+@pytest.mark.parametrize(("count", "ranks"), [(1, (1, 1)), (5, (1, 5)), (20, (6, 15)), (100, (40, 61))])
+def test_confidence_interval_of_a_median_matches_the_sign_tests_table(count, ranks) -> None:
+    assert throughput.median_interval(range(count, 0, -1)) == ranks

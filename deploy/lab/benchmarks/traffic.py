@@ -59,16 +59,19 @@ def require_programs(*programs: str) -> None:
         raise MissingPrerequisite(f"programs are missing: {', '.join(missing)}; `make setup-traffic` installs them")
 
 
-def with_servers(worker: Host) -> Host:
+def with_servers(worker: Host, address: str = POD) -> Host:
     """Return the worker host with iperf3 servers, and with nginx and a UDP echo server on each of FLOW_PORTS."""
     script = LOCAL_PROGRAMS.script
     servers = (
         Service("nginx", ("nginx", "-e", "stderr", "-c", "/etc/bgplb/nginx.conf")),
-        *(Service(f"iperf3-{port}", ("iperf3", "-s", "-i", "0", "-B", POD, "-p", str(port))) for port in IPERF_PORTS),
-        *(Service(f"echo-{port}", script("echo", "udp", str(port), POD)) for port in FLOW_PORTS),
+        *(
+            Service(f"iperf3-{port}", ("iperf3", "-s", "-i", "0", "-B", address, "-p", str(port)))
+            for port in IPERF_PORTS
+        ),
+        *(Service(f"echo-{port}", script("echo", "udp", str(port), address)) for port in FLOW_PORTS),
     )
     services = (*worker.services, *(replace(server, nice=LOAD_NICE) for server in servers))
-    return replace(worker, services=services, files={**worker.files, "bgplb/nginx.conf": NGINX})
+    return replace(worker, services=services, files={**worker.files, "bgplb/nginx.conf": NGINX.replace(POD, address)})
 
 
 def topology() -> Topology:

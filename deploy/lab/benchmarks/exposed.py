@@ -1,0 +1,41 @@
+"""The site of `bgplb lab bench throughput --expose`: the home network, with the traffic servers exposed."""
+
+from dataclasses import replace
+
+from bgplb_lab import demo, home, standard
+from bgplb_lab.benchmarks import plain_tunnel, traffic
+from bgplb_lab.lab import Lab
+from bgplb_lab.topology import LAN, Port, Topology
+
+SERVER = home.ADDRESSES[home.SERVICE_HOST]
+PLAIN_NAT = f"""\
+table ip service {{
+  chain in {{ type nat hook prerouting priority -100; ip daddr {plain_tunnel.SERVICE} dnat to {SERVER}; }}
+  chain out {{ type nat hook postrouting priority 100; oifname "lan0" ct status dnat masquerade; }}
+}}
+"""
+
+
+def topology() -> Topology:
+    """Return the home lab with the servers, and with the plain path's gateway on its LAN."""
+    site = plain_tunnel.with_plain_path(standard.topology(standard.HOME))
+    gateway = site.machines[plain_tunnel.GATEWAY]
+    ports = (gateway.ports[0], Port("lan0", LAN, (f"{home.NETWORK}.19/24",)))
+    gateway = replace(gateway, ports=ports, routes=gateway.routes[:1], nft=PLAIN_NAT)
+    worker = traffic.with_servers(site.machines[home.SERVICE_HOST], SERVER)
+    return replace(site, machines=site.machines | {host.name: host for host in (gateway, worker)})
+
+
+def expose_servers(lab: Lab) -> None:
+    """Run `bgplb expose` for the servers' ports, and wait until the status is OK."""
+
+    def bgplb(host: str, *args: str) -> None:
+        lab.run_on(host, lab.programs.bgplb, *args, timeout_s=2 * demo.READY_TIMEOUT_S)
+
+    wait = (lab.topology.orchestrators[0], "status", "--wait", f"{demo.READY_TIMEOUT_S:.0f}")
+    bgplb(*wait)
+    # iperf3 would take a health check for a client, and refuse the real one.
+    for ports, check in ((traffic.IPERF_PORTS, "none"), (traffic.FLOW_PORTS, "every-port")):
+        options = ("--to", SERVER, "--check", check, "--manifests", str(lab.disk_folder / "manifests"))
+        bgplb(demo.EDGE, "expose", f"{ports[0]}-{ports[-1]}/tcp", *options)
+    bgplb(*wait)
