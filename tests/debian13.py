@@ -32,7 +32,7 @@ STEPS = {
 CLONE = "root/bgplb"
 HOST_FILES = ("etc/resolv.conf", "etc/hosts", "etc/pip.conf", "etc/ssl/certs/ca-certificates.crt")
 """What apt and pip need in order to reach the host's mirrors."""
-HOST_VARIABLES = ("http_proxy", "https_proxy", "no_proxy", "PIP_INDEX_URL", "PYTEST_ADDOPTS")
+HOST_VARIABLES = ("http_proxy", "https_proxy", "no_proxy", "PIP_INDEX_URL", "GOPROXY", "PYTEST_ADDOPTS")
 ENVIRONMENT = {
     "PATH": "/usr/sbin:/usr/bin",
     "HOME": "/root",

@@ -1,4 +1,4 @@
-"""Contents of the `bgplb` package: a virtual environment in /usr/lib/bgplb, the commands and documentation."""
+"""The `bgplb` package: a virtual environment in /usr/lib/bgplb, wireguard-go, commands and documentation."""
 
 from __future__ import annotations
 
@@ -37,6 +37,7 @@ def install(root: Path, folder: Path) -> None:
     contents.libraries(root / PACKAGES)
     contents.product(root / PACKAGES, folder)
     contents.compile_in(root, str(PACKAGES))
+    contents.wireguard_go(root, INSTALL_DIR / "libexec")
     (root / INSTALL_DIR / "pyvenv.cfg").write_text(PYVENV_CFG)
     (root / INSTALL_DIR / "bin").mkdir()
     (root / INSTALL_DIR / "bin/python3").symlink_to(f"/usr/bin/python{contents.PYTHON}")

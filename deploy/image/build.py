@@ -46,6 +46,13 @@ def _system(folder: Path, archive: DebianArchive) -> Built:
     return oci.packed(root, contents.OWNED), components
 
 
+def _wireguard_go(folder: Path) -> Built:
+    say("image: wireguard-go")
+    root = folder / "wireguard-go"
+    components = contents.wireguard_go(root, Path("usr/bin"))
+    return oci.packed(root, contents.OWNED), components
+
+
 def _python_of(system: oci.Layer, root: Path) -> list[str]:
     """Unpack the system layer, and return the command that runs its Python."""
     root.mkdir()
@@ -86,6 +93,7 @@ def build(out: Path) -> None:
         python = _python_of(system[0], folder / "python")
         built = [
             system,
+            _wireguard_go(folder),
             cached("libraries", (ROOT / "requirements-run.lock").read_text(), lambda: _libraries(folder, python)),
             _product(folder, python),
         ]

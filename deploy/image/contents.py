@@ -1,4 +1,4 @@
-"""Builds the image's layers: Debian packages, locked Python packages and bgplb itself.
+"""Builds the image's layers: Debian packages, wireguard-go, locked Python packages and bgplb itself.
 
 Only the image's Python is run, to compile bytecode, so neither root nor an engine is needed.
 """
@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+import pinned
 from debian_archive import DebianArchive, unpacked_command
 from steps import SetupError, run_logged
 
@@ -27,14 +28,14 @@ IMAGE_RELEASE, IMAGE_PYTHON = "13", "3.13"
 """The same on every build host: Debian 12's nft crashes on sets that a node's newer nft has written."""
 DEBIAN = (
     *("base-files", f"python{IMAGE_PYTHON}-minimal", f"libpython{IMAGE_PYTHON}-stdlib", "libstdc++6"),
-    *("bird2", "nftables", "iproute2", "wireguard-go"),
+    *("bird2", "nftables", "iproute2"),
     "iptables",  # nft needs its extensions to list the matches of rules that iptables wrote
     "netbase",  # nft reads and prints protocol names by /etc/protocols
 )
 """Debian packages to include, along with their dependencies."""
 INSTALLERS = ("adduser", "awk", "debconf", "dpkg", "init-system-helpers", "libcap2-bin", "tar", "ucf")
 """Dependencies that only package installation needs. apt is told that they are installed, so it fetches no shell."""
-PROGRAMS = (f"python{IMAGE_PYTHON}", "bird", "birdc", "nft", "ip", "xtables-nft-multi", "wireguard-go")
+PROGRAMS = (f"python{IMAGE_PYTHON}", "bird", "birdc", "nft", "ip", "xtables-nft-multi")
 """The programs that stay, with the files that they link to."""
 LINKS = {
     "usr/bin/python3": f"python{IMAGE_PYTHON}",
@@ -118,6 +119,22 @@ def _keep_programs(root: Path) -> None:
     for path in found:
         if path.name not in kept:
             path.unlink(missing_ok=True)
+
+
+def wireguard_go(root: Path, folder: Path) -> list[Component]:
+    """Install the pinned wireguard-go into `root/folder` with its licences, and list its Go modules."""
+    built = pinned.make(pinned.PROGRAMS["wireguard-go"])
+    program, licences = root / folder / "wireguard-go", root / "usr/share/doc/bgplb/copyright.wireguard-go"
+    for name, target in (("wireguard-go", program), ("copyright", licences)):
+        target.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(built / name, target)
+    program.chmod(0o755)
+    return [_go_component(name, version) for name, version in json.loads((built / "modules").read_text()).items()]
+
+
+def _go_component(name: str, version: str) -> Component:
+    purl = f"pkg:golang/{name}@{quote(version)}"
+    return {"type": "library", "bom-ref": purl, "name": name, "version": version, "purl": purl}
 
 
 def libraries(place: Path, python: str = PYTHON) -> None:

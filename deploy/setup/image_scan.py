@@ -1,4 +1,4 @@
-"""Scans the image's Debian and Python packages for known vulnerabilities with Grype."""
+"""Scans the image's Debian, Python and Go packages for known vulnerabilities with Grype."""
 
 from __future__ import annotations
 

@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dataplane.errors import ProgramMissing
+from dataplane.host import programs
 from dataplane.host.programs import Program, path_of
 from dataplane.rtnetlink.netlink import Netlink
 from orchestrator.agents.node import lan_address
@@ -23,10 +24,13 @@ UNSYNCHRONISED = 5
 MIN_FREE_BYTES = 64 * 2**20
 """Minimum free bytes. The state is only kilobytes, but an edge cannot accept commands on a full disk."""
 MIN_RCVBUF_BYTES = 8 * 2**20
-"""Receive buffer, in bytes, that wireguard-go needs for bursts. It uses the kernel's default (docs/install.md)."""
+"""Receive buffer, in bytes, that a wireguard-go without offloads needs for bursts. It uses the kernel's default."""
 REQUIRED_PROGRAMS: tuple[Program, ...] = ("nft", "ip", "wireguard-go")
 """Programs that an agent starts."""
 MODULES = Path("/lib/modules")
+INTERFACES = Path("/sys/class/net")
+IFF_VNET_HDR = 0x4000
+"""The flag of a TUN device whose program handles segmentation offload."""
 BIRD_PATHS = ("/usr/sbin/bird", "/usr/local/sbin/bird", "/sbin/bird")
 
 
@@ -85,11 +89,16 @@ def check_programs(config: AgentConfig) -> Iterator[Finding]:
         yield fail("programs", f"missing: {', '.join(missing)}", f"apt-get install {' '.join(missing.values())}")
     else:
         yield ok("programs", "all installed")
+    offloads = _tunnel_offloads(config.wireguard.interface_prefix)
     if config.wireguard.backend == "kernel" and not in_kernel:
         text = "this kernel has no WireGuard, and wireguard.backend is kernel"
         yield fail("wireguard", text, "load the module, or set wireguard.backend to auto")
-    elif in_kernel:
+    elif slow := [name for name, offload in offloads.items() if not offload]:
+        yield _slow_tunnels(slow, in_kernel or _starts_bundled())
+    elif in_kernel and not offloads:
         yield ok("wireguard", "using the kernel module")
+    elif offloads or _starts_bundled():
+        yield ok("wireguard", "using wireguard-go with segmentation offload")
     else:
         yield from _check_userspace()
 
@@ -99,6 +108,28 @@ def kernel_has_wireguard() -> bool:
     modules = MODULES / os.uname().release
     lists = (path for path in (modules / "modules.builtin", modules / "modules.dep") if path.exists())
     return Path("/sys/module/wireguard").exists() or any("/wireguard.ko" in path.read_text() for path in lists)
+
+
+def _tunnel_offloads(prefix: str) -> dict[str, bool]:
+    """Return whether each running wireguard-go tunnel has segmentation offload. Tunnels outlive upgrades."""
+    offloads = {}
+    for path in sorted(INTERFACES.glob(f"{prefix}*/tun_flags")):
+        with suppress(OSError):  # the agent has just removed it
+            offloads[path.parent.name] = bool(int(path.read_text(), 16) & IFF_VNET_HDR)
+    return offloads
+
+
+def _starts_bundled() -> bool:
+    with suppress(ProgramMissing):
+        return path_of("wireguard-go").parent == programs.BUNDLED
+    return False
+
+
+def _slow_tunnels(names: list[str], faster_installed: bool) -> Finding:
+    text = f"an old wireguard-go serves {', '.join(names)}: it is several times slower, and may drop packets in a burst"
+    if faster_installed:
+        return warn("wireguard", text, "reboot when convenient: a faster WireGuard is installed (docs/platforms.md)")
+    return warn("wireguard", text, "install the kernel module or bgplb's wireguard-go, then reboot (docs/platforms.md)")
 
 
 def _check_userspace() -> Iterator[Finding]:

@@ -37,6 +37,9 @@ def test_image_sbom_lists_its_packages(unpacked: Path) -> None:
     assert {name: names.get(name) for name, _ in locked if name != "setuptools"} == {
         name: version for name, version in locked if name != "setuptools"
     }
+    assert {"golang.zx2c4.com/wireguard", "stdlib"} <= {
+        x.name for x in components if x.purl and x.purl.type == "golang"
+    }
     debian = set(
         subprocess.check_output(
             ["dpkg-query", f"--admindir={unpacked}/var/lib/dpkg", "-Wf${Package} "], text=True

@@ -35,6 +35,14 @@ def test_packages_contain_exactly_the_locked_dependencies(unpacked: Path) -> Non
     assert found == locked
 
 
+def test_packaged_agent_selects_the_private_wireguard_go(unpacked: Path) -> None:
+    (program,) = unpacked.rglob("wireguard-go")
+    script = "from dataplane.host.programs import path_of; print(path_of('wireguard-go'), end='')"
+    assert subprocess.check_output([unpacked / "usr/lib/bgplb/bin/python3", "-IBc", script], text=True) == str(program)
+    assert "-bgplb" in subprocess.check_output([program, "--version"], text=True)
+    assert "Permission is hereby granted" in (unpacked / "usr/share/doc/bgplb/copyright.wireguard-go").read_text()
+
+
 def test_declared_libc_version_covers_every_bundled_wheel(unpacked: Path) -> None:
     tags = [tag for wheel in unpacked.rglob("WHEEL") for tag in re.findall(r"^Tag: (.*)", wheel.read_text(), re.M)]
     needed = {(int(major), int(minor)) for major, minor in re.findall(r"manylinux_(\d+)_(\d+)_", " ".join(tags))}

@@ -95,6 +95,12 @@ def test_vulnerable_debian_and_python_packages_fail_the_audit(audit):
         assert expected in output
 
 
+def test_a_vulnerable_module_of_wireguard_go_fails_the_audit(audit):
+    install_database(*HARMLESS, ("go-module", "golang.org/x/crypto", "high", "99.0.0"))
+    code, output = audit()
+    assert code == 1 and "image: golang.org/x/crypto " in output, output
+
+
 def test_a_minor_vulnerability_without_a_fix_is_listed_and_passes(audit):
     install_database(*HARMLESS)
     code, output = audit()
