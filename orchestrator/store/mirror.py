@@ -40,11 +40,13 @@ class Mirror:
         on_changes: Callable[[tuple[Change, ...]], None] | None = None,
         sliced: bool = False,
         parts: Sequence[str] = (),
+        always: Sequence[str] = (),
     ) -> None:
         """A full read checks for missed watch events every ``repair_interval_s``.
 
         With `sliced`, a large first read is delivered in several calls, in key order, before `ready` is set. If the
-        copy is large, each check reads only one of the prefixes in `parts`: etcd delays writes during a long read.
+        copy is large, each check reads only one of the prefixes in `parts`, because etcd delays writes during a long
+        read, and the small ones in `always`.
         """
         if repair_interval_s <= 0:
             raise ValueError(f"repair period {repair_interval_s} s must be positive")
@@ -53,7 +55,7 @@ class Mirror:
         self._clock = clock
         self._repair_interval_s = repair_interval_s
         self._on_changes, self._sliced = on_changes, sliced
-        self._parts = cycle(parts or (prefix,))
+        self._parts, self._always = cycle(parts or (prefix,)), always
         self._items: dict[str, KeyValue] = {}
         self._deleted_at: dict[str, int] = {}
         self._cluster_id: int | None = None
@@ -161,12 +163,20 @@ class Mirror:
             prefix = next(self._parts) if len(self._items) > _KEYS_PER_SLICE else self._prefix
             snapshot = await self._read(prefix)
             took_s, size = self._clock.now() - began_s, len(snapshot.items)
-            if not await self._lags(snapshot, prefix):
-                continue
-            await self._clock.sleep(_CATCH_UP_S)
-            if await self._lags(snapshot, prefix):
-                self.repairs += 1
+            if await self._has_stalled(snapshot, prefix):
                 return
+            for small in self._always if prefix != self._prefix else ():
+                if await self._has_stalled(await self._read(small), small):
+                    return
+
+    async def _has_stalled(self, snapshot: Snapshot, prefix: str) -> bool:
+        """Return whether the copy lags behind `snapshot` even after a wait, and count that as a repair."""
+        if not await self._lags(snapshot, prefix):
+            return False
+        await self._clock.sleep(_CATCH_UP_S)
+        stalled = await self._lags(snapshot, prefix)
+        self.repairs += stalled
+        return stalled
 
     async def _lags(self, snapshot: Snapshot, prefix: str) -> bool:
         """Return whether the local copy lacks a change in `snapshot`, a read of `prefix`. Later changes are ignored.

@@ -88,6 +88,7 @@ class Replica:
             self._on_changes,
             sliced=True,
             parts=self.keys.audit_prefixes,
+            always=self.keys.single_keys,
         )
         self.election = Election(
             store,

@@ -149,6 +149,11 @@ class Keys:
         key_types = HeartbeatKey, MachineKey, SpecKey, DesiredKey, ObservedKey, AgentKey, RequestKey
         return tuple(map(self.prefix_of, key_types))
 
+    @property
+    def single_keys(self) -> tuple[str, ...]:
+        """The keys that exist only once, and so are under none of the `audit_prefixes`."""
+        return tuple(self.prefix + layout.template for layout in _PATTERNS.values() if not layout.fields)
+
     # ---- the same by name ------------------------------------------------------------------------------------------
 
     @property

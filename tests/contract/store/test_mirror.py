@@ -10,6 +10,7 @@ from orchestrator.daemon.clock import BootClock
 from orchestrator.store import mirror as mirror_module
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import Change, DeletePrefix, Put, Snapshot, StoreChanged
+from orchestrator.store.schema.keys import Keys
 from tests.contract.store.clocks import VirtualClock
 from tests.contract.store.conftest import StoreHarness
 from tests.contract.store.fake import FakeEtcd, FakeStore
@@ -208,6 +209,26 @@ async def test_large_mirror_is_verified_one_prefix_at_a_time(monkeypatch, lost):
         await harness.clock.settle()
         harness.watched.drops_events = False
         await harness.clock.advance(20)
+        assert harness.mirror.repairs == 1
+        harness.check()
+
+
+@pytest.mark.parametrize("key", ["meta", "leader", "counter/epoch"])
+@pytest.mark.parametrize("lost", ["update", "deletion"])
+async def test_every_check_of_a_large_mirror_covers_the_single_keys(monkeypatch, key, lost):
+    harness, keys = MirrorHarness(), Keys(P)
+    monkeypatch.setattr(mirror_module, "_KEYS_PER_SLICE", 1)
+    checked = {"parts": keys.audit_prefixes, "always": keys.single_keys}
+    harness.mirror = Mirror(harness.watched, P, harness.clock, 10, harness.delivered.extend, **checked)
+    await harness.writer.put(P + key, b"1")
+    await harness.writer.put(P + "other", b"1")
+    async with running(harness):
+        await harness.clock.advance(1)
+        harness.watched.drops_events = True
+        await (harness.writer.put(P + key, b"2") if lost == "update" else harness.writer.delete(P + key))
+        await harness.clock.settle()
+        harness.watched.drops_events = False
+        await harness.clock.advance(12)
         assert harness.mirror.repairs == 1
         harness.check()
 
