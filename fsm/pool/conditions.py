@@ -39,7 +39,12 @@ def update_status(record: PoolRecord, view: PoolView) -> PoolRecord:
     addresses = record.addresses or (view.spec.addresses if view.spec else ())
     if (standby, edges, active, addresses) == (record.standby, record.edges, record.conditions, record.addresses):
         return record  # the usual case; a thousand pools are reconciled every few seconds
-    return replace(record, standby=standby, edges=edges, conditions=active, addresses=addresses)
+    return record.updated(standby=standby, edges=edges, conditions=active, addresses=addresses)
+
+
+def with_known_edges(record: PoolRecord, view: PoolView) -> PoolRecord:
+    """Record the edges of a pool that has no epoch yet, so that they do not count as added after its first one."""
+    return record if record.epoch else record.updated(edges=_edge_views(record, view))
 
 
 def _last_resort_ended(record: PoolRecord, view: PoolView) -> bool:

@@ -7,7 +7,7 @@ from fsm.health.causes import Shutdown
 from fsm.keys import DesiredKey, MachineId, MachineKey
 from fsm.kinds import KINDS
 from fsm.pool import core
-from fsm.pool.conditions import update_status
+from fsm.pool.conditions import update_status, with_known_edges
 from fsm.pool.effects import Write
 from fsm.pool.evaluate import next_event
 from fsm.pool.events import Event, PoolEvent
@@ -68,7 +68,7 @@ class PoolReconciler:
         record = changed or before or core.new_record(machine, instant, self._name, self._term())
         if before is None and machine.type == "pool":
             record = replace(record, seq=deleted_pools.initial_seq(self._cache, machine.name))
-        record = core.resume(record, instant, self._name, self._term())
+        record = with_known_edges(core.resume(record, instant, self._name, self._term()), view)
         if record.state == PoolState.PENDING or any(r.needs_above for r in view.edge_reports.values()):
             view = replace(view, contested=self._overlaps_other_pool(machine, view))
         requested = iter([first] if first is not None else [])

@@ -23,7 +23,7 @@ from fsm.invariants import (
 )
 from fsm.keys import MachineId
 from fsm.pool import core
-from fsm.pool.conditions import update_status
+from fsm.pool.conditions import update_status, with_known_edges
 from fsm.pool.desired import EDGE, NODE, AgentId, pool_desired
 from fsm.pool.evaluate import next_event
 from fsm.pool.events import Event
@@ -201,7 +201,7 @@ class ModelWorld:
                 assert not ignored, f"{event.name} in {record.state} would hide all that is less urgent: {ignored}"
             return event
 
-        taken = core.resume(before, self.instant(), self.leader, self.term)
+        taken = with_known_edges(core.resume(before, self.instant(), self.leader, self.term), view)
         step = core.settle(taken, following, self.instant(), self.counter)
         self.last_step, self.counter = step, step.epoch_counter
         self.history += step.entries

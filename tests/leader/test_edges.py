@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from fsm.records import EdgePool, EdgeReport, GatewayObservation, TunnelConfig
+from fsm.records import AgentRecord, EdgePool, EdgeReport, GatewayObservation, TunnelConfig
 from tests.leader.model import KEYS, WEB, Replica, World, group, other, settled
 
 TWO = ("edge-1", "edge-2")
@@ -154,3 +154,19 @@ async def test_dead_edge_suspends_deadlines_until_it_is_removed() -> None:
     leader.offer(group(), WEB)
     await world.round(leader, ticks=4, step_s=0.5)
     assert world.state() == ("ActiveHealthy", owner), "given up after its deadline, nothing had moved"
+
+
+async def test_new_pool_takes_a_second_epoch_only_if_the_edge_loses_its_state_afterwards():
+    async def renewals(incarnation):
+        key = KEYS.agent("edge", "edge-1")
+        world.put(key, replace(world.read(key, AgentRecord), incarnation=incarnation))
+        for _ in range(8):
+            await world.round(leader)
+        assert world.machine().state == "ActiveHealthy"
+        return [entry.event for entry in world.history()].count("EdgeRenewed")
+
+    world = World()
+    leader = world.leader()
+    leader.offer(group(), WEB)
+    assert await renewals("first@2") == 0
+    assert await renewals("second@90") == 1
