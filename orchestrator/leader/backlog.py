@@ -16,7 +16,9 @@ class Priority(IntEnum):
     MOVED = 0
     """An edge has failed it over, and its record does not name the new owner yet."""
     CHANGED = 1
-    PERIODIC = 2
+    RECORDED = 2
+    """Its failover is complete and recorded, and only its agents have yet to be told."""
+    PERIODIC = 3
 
 
 _Queue = OrderedDict[MachineId, None]
@@ -49,13 +51,18 @@ class Backlog:
     def take(self, count: int) -> list[MachineId]:
         """Remove and return about `count` pools: an equal share from each group, most urgent and longest-waiting first.
 
-        A flapping edge keeps requeuing all pools of its group, which must not starve the other groups.
+        A flapping edge keeps requeuing all pools of its group, which must not starve the other groups. RECORDED pools
+        wait while MOVED ones fill the share, and then count as CHANGED.
         """
         self._queues = {group: queues for group, queues in self._queues.items() if any(queues)}
         share = max(count // max(len(self._queues), 1), 1)
         taken: list[MachineId] = []
-        for queues in self._queues.values():
-            top, *lower = filter(None, queues)
+        for group, queues in self._queues.items():
+            moved, changed, recorded, periodic = queues
+            # An agent's work for an update grows with all its pools, so a trickle of updates would keep it busy.
+            for machine in list(recorded) if len(moved) < share else ():
+                self.add(machine, group, Priority.CHANGED)
+            top, *lower = filter(None, (moved, changed, periodic))
             fits = sum(map(len, queues)) <= share
             limits = [min(len(queue), share if fits else LOW_PRIORITY_QUOTA) for queue in lower]
             for queue, limit in zip((top, *lower), (max(share - sum(limits), 1), *limits), strict=True):

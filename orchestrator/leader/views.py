@@ -12,7 +12,7 @@ from fsm.kinds import KINDS
 from fsm.pool.table import MOVING
 from fsm.pool.view import PoolView
 from fsm.records import EdgeGatewaySpec, EdgePoolReport, PoolRecord
-from fsm.types import Heartbeat
+from fsm.types import Heartbeat, PoolState
 from orchestrator.leader.affinity import AffinityTracker
 from orchestrator.leader.backlog import Backlog, Priority
 from orchestrator.leader.deadlines import Deadlines
@@ -108,17 +108,23 @@ class ViewBuilder:
         specs, groups = {type_: self._cache.specs_of(type_) for type_ in KINDS}, self._cache.groups()
         for machine in sorted(machines, key=attrgetter("name")):
             group = groups[specs[machine.type][machine.name].gateway_ref]
-            priority = Priority.MOVED if self._moved_by_edge(machine, group) else Priority.CHANGED
-            self.backlog.add(machine, group.name, priority)
+            self.backlog.add(machine, group.name, self._priority(machine, group))
         for machine in sorted(periodic, key=attrgetter("name")):
             self.backlog.add(machine, specs[machine.type][machine.name].gateway_ref, Priority.PERIODIC)
         return self.backlog.take(POOLS_PER_PASS)
 
-    def _moved_by_edge(self, machine: MachineId, group: EdgeGatewaySpec) -> bool:
+    def _priority(self, machine: MachineId, group: EdgeGatewaySpec) -> Priority:
+        if (record := self._cache.records[machine.type].get(machine.name)) is None:
+            return Priority.CHANGED
+        if self._moved_by_edge(machine, record, group):
+            return Priority.MOVED
+        if record.state == PoolState.PEER_UPDATED and record.epoch in record.plans_told:
+            told = any(each.epoch >= record.epoch for each in self._cache.desired(machine).values())
+            return Priority.CHANGED if told else Priority.RECORDED
+        return Priority.CHANGED
+
+    def _moved_by_edge(self, machine: MachineId, record: PoolRecord, group: EdgeGatewaySpec) -> bool:
         """Return whether an edge reports that it executed a plan whose target is not yet the pool's recorded owner."""
-        record = self._cache.records[machine.type].get(machine.name)
-        if record is None:
-            return False
         follows_plan = record.state in MOVING and record.owner is not None and record.epoch in record.plans_told
         lowest = record.epoch if follows_plan else record.epoch + 1
         reports = (self._cache.pool_reports.get(("edge", edge.name, machine)) for edge in group.edges)

@@ -105,6 +105,8 @@ async def test_backlogged_leader_records_pool_moves_before_writing_gateway_comma
     leader.sync()
     await leader.loop.run_pass()
     assert sum(world.machine(spec.name).owner == "gw-b" for spec in POOLS) == 16
+    await leader.loop.run_pass()
+    assert sum(world.machine(spec.name).owner == "gw-b" for spec in POOLS) == 32
     assert announcing() == 0
     if successor:
         store.leader, leader = None, world.leader("orch-2")
@@ -261,4 +263,16 @@ def test_reconcile_queue_serves_by_priority_without_starving_low_priority_pools(
         backlog.add(machine, "group", Priority.CHANGED)
     assert backlog.take(10 + LOW_PRIORITY_QUOTA) == [*pools[30:40], *pools[:LOW_PRIORITY_QUOTA]]
     assert backlog.take(99) == [*pools[40:], *pools[LOW_PRIORITY_QUOTA:30]]
+    assert not backlog
+
+
+def test_recorded_pools_wait_only_while_moves_of_their_group_fill_a_pass():
+    backlog, (recorded, changed, foreign, *moved) = Backlog(), (MachineId("pool", str(n)) for n in range(13))
+    backlog.add(recorded, "a", Priority.RECORDED)
+    backlog.add(changed, "a", Priority.CHANGED)
+    backlog.add(foreign, "b", Priority.RECORDED)
+    for machine in moved:
+        backlog.add(machine, "a", Priority.MOVED)
+    assert backlog.take(16) == [*moved[:7], changed, foreign]
+    assert backlog.take(8) == [*moved[7:], recorded]
     assert not backlog

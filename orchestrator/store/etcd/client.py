@@ -129,7 +129,9 @@ class EtcdStore:
 
     async def txn(self, guards: Sequence[Guard], ops: Sequence[Op]) -> TxnResult:
         check_txn(guards, ops)
-        request = pb.TxnRequest(compare=[_compare(guard) for guard in guards], success=[_request_op(op) for op in ops])
+        request = pb.TxnRequest(compare=[_compare(guard) for guard in guards])
+        for op in ops:
+            _fill(request.success.add(), op)
         lease_id = next((op.lease for op in ops if isinstance(op, Put) and op.lease), 0)
         operation = f"transaction of {len(ops)} operations{_first_key_suffix(ops)}"
         response = await self._members.send(operation, lambda m: m.kv.Txn, request, write=True, lease_id=lease_id)
@@ -220,10 +222,13 @@ def _compare(guard: Guard) -> pb.Compare:
     return pb.Compare(result=pb.Compare.EQUAL, target=pb.Compare.MOD, key=key, mod_revision=guard.revision)
 
 
-def _request_op(op: Op) -> pb.RequestOp:
+def _fill(request: pb.RequestOp, op: Op) -> None:
+    """Write `op` into a part of a transaction. Passing messages to constructors would copy each value twice more."""
     if isinstance(op, Put):
-        return pb.RequestOp(request_put=pb.PutRequest(key=op.key.encode(), value=op.value, lease=op.lease))
-    if isinstance(op, Delete):
-        return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=op.key.encode()))
-    start = op.prefix.encode()
-    return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=start, range_end=prefix_end(start)))
+        put = request.request_put
+        put.key, put.value, put.lease = op.key.encode(), op.value, op.lease
+    elif isinstance(op, Delete):
+        request.request_delete_range.key = op.key.encode()
+    else:
+        delete, start = request.request_delete_range, op.prefix.encode()
+        delete.key, delete.range_end = start, prefix_end(start)
