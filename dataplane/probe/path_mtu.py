@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from math import inf
 
 from dataplane.errors import KernelRefused
 from dataplane.probe.icmp import EchoSocket
@@ -10,7 +11,7 @@ from dataplane.probe.timer import Timer
 from fsm.ports import Clock
 
 ROUND_S = 1.0
-INTERVAL_S = 30.0
+INTERVAL_S, IDLE_INTERVAL_S = 30.0, 120.0
 """The pause after a round that confirms the result."""
 RAISE_AFTER, LOWER_AFTER = 2, 8
 """Rounds in a row that change the result. Chance can lose a packet, but cannot deliver one that is too big."""
@@ -56,6 +57,8 @@ class MtuProber:
         self._timer = Timer(clock, self._tick)
         self._timer.schedule(clock.now())
         self._unanswered = 0
+        self.is_idle: Callable[[], bool] = lambda: False
+        self._idle_until_s = -inf
 
     def close(self) -> None:
         self._timer.cancel()
@@ -64,10 +67,15 @@ class MtuProber:
             self._socket = None
 
     def _tick(self) -> None:
+        now = self._clock.now()
+        if self.is_idle() and now < self._idle_until_s:
+            self._timer.schedule(now + INTERVAL_S)
+            return
         can_pause = self._socket is not None and self._end_round(self._socket)
         if not can_pause and self._is_reliable():
             self._start_round()
-        self._timer.schedule(self._clock.now() + (INTERVAL_S if can_pause else ROUND_S))
+        self._idle_until_s = now + IDLE_INTERVAL_S if can_pause else -inf
+        self._timer.schedule(now + (INTERVAL_S if can_pause else ROUND_S))
 
     def _start_round(self) -> None:
         """Send one probe of each size, numbered by it. A new socket ignores late replies to an earlier round."""

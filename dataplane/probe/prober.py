@@ -21,7 +21,7 @@ from fsm.ports import Clock
 
 FIRST_REPLY_S = 1.0
 """Timeout while the round-trip time is unknown, as in RFC 6298."""
-FULL_SIZE_INTERVAL_S = 1.0
+FULL_SIZE_INTERVAL_S, FULL_SIZE_IDLE_INTERVAL_S = 1.0, 30.0
 FULL_SIZE_RETRY_S = 0.2
 """The interval of full-size probes after one was lost."""
 FULL_SIZE_MISSES = 3
@@ -114,6 +114,8 @@ class Prober:
         """Whether the tunnel's silence began with that of all others, so that its missed probes are not packet loss."""
         self.session_down_at_s: Callable[[], float | None] = lambda: None
         """Returns when the tunnel's BGP session went down, or None if it is up."""
+        self.is_idle: Callable[[], bool] = lambda: False
+        """Returns whether full-size probes may be rare for as long as they pass, here and in the other tunnels."""
         self._full_size: FullSizeStatus = "unknown"
         self._number = 0
         self._send_errno = 0
@@ -150,13 +152,21 @@ class Prober:
         self._tick_timer.schedule(next_probe_time(now, self._interval_s, self._phase_s))
         if (counters := self._counters.read()) is not None:
             self._congestion.sample(counters, now)
-        if now >= self._large_sent_s + (FULL_SIZE_RETRY_S if self._large_lost else FULL_SIZE_INTERVAL_S):
+        if now >= self._large_sent_s + self._full_size_interval_s():
             self._large_sent_s = now
             self._send(self._mtu)
         self._send(None)
         # A healthy path needs no timer per reply: the first overdue one decides nothing, and is noticed here.
         if self._is_impaired(now) or self._large_lost or self._notified != _HEALTHY:
             self._check_replies()
+
+    def _full_size_interval_s(self) -> float:
+        if self._large_lost:
+            return FULL_SIZE_RETRY_S
+        # `_large_passed_s` is reset by a loss, and is older than `_large_sent_s` while a reply is outstanding.
+        if self.is_idle() and self._large_passed_s >= self._large_sent_s and not any(x._large_lost for x in self.peers):
+            return FULL_SIZE_IDLE_INTERVAL_S
+        return FULL_SIZE_INTERVAL_S
 
     def _is_impaired(self, now: float) -> bool:
         return bool(self._window.overdue(now) or self._window.losses or self._congestion.is_congested(now))

@@ -39,6 +39,8 @@ class Liveness:
     age_s: float = 0.0
     fresh_since_s: float = 0.0
     record: AgentRecord | None = None
+    idle: bool = False
+    """It counts as fresh because of its lease, and may have been silent for that long."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -86,7 +86,9 @@ def one_hot(states: Mapping[str, str], choices: Labels) -> Samples:
 
 def store_session_metrics(stats: StoreSessionStats) -> Iterator[Metric]:
     yield gauge(
-        "store_silent_seconds", "Time since this agent last wrote its heartbeat to etcd", value=stats.heartbeat_age_s
+        "store_silent_seconds",
+        "Time since this agent last wrote its heartbeat to etcd; 0 while it is idle",
+        value=stats.heartbeat_age_s,
     )
     yield gauge(
         "store_refused",

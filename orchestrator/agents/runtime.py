@@ -24,6 +24,7 @@ from orchestrator.agents.reconciler import Reconciler
 from orchestrator.agents.store_session import StoreSession
 from orchestrator.agents.validation import validate_tunnel_config
 from orchestrator.store.identity.migrations import legacy_config_owner
+from orchestrator.store.pace import Pace
 from orchestrator.store.port import Change
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import RecordError
@@ -64,7 +65,7 @@ class AgentRuntime:
     ) -> None:
         self.role, self.name, self.instance, self.keys = role, name, instance, keys
         self.clock, self.kernel, self.applier, self.log = clock, kernel, applier, log
-        self.problems = Problems(log)
+        self.problems, self.pace = Problems(log), Pace()
         self.kernel_lock = asyncio.Lock()
         """Held while changing the kernel, so that a reconcile pass and a failover never interleave."""
         self.wake = asyncio.Event()

@@ -7,11 +7,13 @@ import asyncio
 from collections.abc import Callable
 
 from fsm.ports import Clock
+from orchestrator.agents.idle import IdlePermit
 from orchestrator.agents.problems import format_error
 from orchestrator.agents.reports import ReportWriter
 from orchestrator.agents.update_gate import UpdateGate
 from orchestrator.store.identity.generation import REPLACED
 from orchestrator.store.mirror import Mirror
+from orchestrator.store.pace import IDLE_REREAD_S
 from orchestrator.store.port import Change, Refused, Store, StoreChanged, Unavailable
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.heartbeat import HeartbeatWriter
@@ -44,7 +46,7 @@ class StoreSession:
         self._lease, self._heartbeat, self._registration = lease, heartbeat, registration
         self._clock, self._log, self._on_desired = clock, registration.log, on_desired
         self._store_identity = registration.store_identity
-        self._confirmed_s = clock.now()
+        self._pace = heartbeat.pace
         self._last_error = ""
         self._heartbeat_revision = 0
         heartbeat.on_commit = self._on_heartbeat
@@ -54,8 +56,12 @@ class StoreSession:
 
     def _reset_cache(self) -> None:
         prefix = self._keys.desired_prefix(self._role, self._name)
-        self.gate = UpdateGate(self._store, self._keys, prefix, self._clock, self._on_desired, self._log)
-        self.mirror = Mirror(self._store, prefix, self._clock, REPAIR_INTERVAL_S, self.gate.on_changes)
+        permit_key = self._keys.idle_permit(self._role, self._name)
+        self._permit = IdlePermit(permit_key, self._pace, self._lease, self._clock, self._on_desired)
+        self.gate = UpdateGate(
+            self._store, self._keys, prefix, self._clock, self._permit.on_changes, self._log, self._pace
+        )
+        self.mirror = Mirror(self._store, prefix, self._clock, REPAIR_INTERVAL_S, self.gate.on_changes, pace=self._pace)
         self._adoptions = self._store_identity.adoptions
 
     @property
@@ -113,6 +119,7 @@ class StoreSession:
         async with asyncio.TaskGroup() as group:
             group.create_task(self.gate.run(), name="gaps")
             group.create_task(self._lease.run(), name="lease")
+            group.create_task(self._permit.run(), name="idle")
             group.create_task(self._heartbeat.run(), name="heartbeat")
             group.create_task(self._heartbeat.run_extra_beats(), name="extra heartbeats")
             group.create_task(self.mirror.run(), name="desired")
@@ -120,10 +127,11 @@ class StoreSession:
             group.create_task(self._registration.maintain(self._on_reregistered), name="registration")
             group.create_task(self._registration.verify(), name="registration check")
             group.create_task(self._verify_reports(), name="reports check")
-            group.create_task(self._store_identity.maintain(self._store, self._clock), name="store memory")
+            group.create_task(self._store_identity.maintain(self._store, self._clock, self._pace), name="store memory")
             group.create_task(self._heartbeat.log_outages(self._log), name="silence")
 
     def _on_reregistered(self) -> None:
+        self._pace.wake()
         self._require_accepted()
         self.reports.requeue_all()
 
@@ -140,6 +148,7 @@ class StoreSession:
         """Periodically rewrite reports that someone else changed or deleted, which would otherwise stay wrong."""
         prefix = self._keys.observed_prefix(self._role, self._name)
         while True:
+            await self._pace.rest(IDLE_REREAD_S)
             await self._clock.sleep(VERIFY_INTERVAL_S * max(1, self.reports.count / REPORTS_PER_VERIFY_INTERVAL))
             try:
                 changed = await self.reports.verify(prefix)
@@ -158,17 +167,16 @@ class StoreSession:
 
     def heartbeat_age_s(self) -> float | None:
         """Seconds since etcd last confirmed a heartbeat; None if it never did."""
-        return self._clock.now() - self._confirmed_s if self._heartbeat_revision else None
+        return self._heartbeat.silent_s() if self._heartbeat_revision else None
 
     def _on_heartbeat(self, revision: int) -> None:
         """Record a committed heartbeat. Raises StoreChanged if its revision did not increase.
 
-        The watch may be idle for days, whereas heartbeats check for a restore four times a second.
+        The watch may be silent for days. Heartbeats are frequent after any outage of etcd, even on an idle site.
         """
         before, self._heartbeat_revision = self._heartbeat_revision, revision
         if revision <= before:
             raise StoreChanged(f"the store went back: a heartbeat at revision {revision}, the last was at {before}")
-        self._confirmed_s = self._clock.now()
         self._store_identity.observe_revision(revision)
         if self._last_error:
             self._last_error = ""

@@ -10,10 +10,11 @@ from collections.abc import Callable, Iterable
 
 from fsm.keys import DesiredKey
 from fsm.ports import Clock
+from orchestrator.store.pace import Pace
 from orchestrator.store.port import Change, Store, Unavailable
 from orchestrator.store.schema.keys import Keys
 
-TICK_S = 0.25
+TICK_S, IDLE_TICK_S = 0.25, 0.75
 STALL_S = 1.0
 """A pause this long is a stall: four heartbeats, after which the leader considers the agent stale."""
 RETRY_S = 0.2
@@ -30,9 +31,11 @@ class UpdateGate:
     `run` must be running for as long as the watch is.
     """
 
-    def __init__(self, store: Store, keys: Keys, prefix: str, clock: Clock, deliver: Deliver, log: Log) -> None:
+    def __init__(
+        self, store: Store, keys: Keys, prefix: str, clock: Clock, deliver: Deliver, log: Log, pace: Pace | None = None
+    ) -> None:
         self._store, self._keys, self._prefix, self._clock = store, keys, prefix, clock
-        self._deliver, self._log = deliver, log
+        self._deliver, self._log, self._pace = deliver, log, pace or Pace()
         self.born_revision = 0
         """Desired pool state written up to this revision is withheld."""
         self._last_tick_s = clock.now()
@@ -60,7 +63,8 @@ class UpdateGate:
         """
         self._last_tick_s, self._resync_revision = self._clock.now(), 0
         while True:
-            await self._clock.sleep(TICK_S)
+            if not await self._pace.rest(IDLE_TICK_S):
+                await self._clock.sleep(TICK_S)
             self._detect_stall()
             if self._resync_due.is_set():
                 await self._resync()
@@ -73,6 +77,7 @@ class UpdateGate:
         now = self._clock.now()
         if now - self._last_tick_s > TICK_S + STALL_S and not self._resync_due.is_set():
             self.stalls += 1
+            self._pace.wake()
             self._log("process stalled; rereading desired state", gap_s=round(now - self._last_tick_s, 2))
             self._resync_due.set()
         self._last_tick_s = now

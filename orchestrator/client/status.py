@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
+from itertools import compress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -59,7 +60,10 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig") -> dict[str,
     earlier = await read_keys(store, keys.heartbeats_prefix)
     from orchestrator.status import view  # slow import, overlapped with the wait for heartbeats
 
-    items = await _await_heartbeats(env, store, keys, earlier)  # first: a heartbeat does not confirm an earlier read
+    timeout_s = _stale_after_s(keys, earlier)
+    earlier = await _without_live_idlers(env, store, earlier)
+    # Heartbeats first, because they do not confirm an earlier read.
+    items = await _await_heartbeats(env, store, keys, earlier, timeout_s)
     began = env.clock.now()
     revision = 0
     prefixes = keys.agents_prefix, keys.specs_prefix, keys.machines_prefix, keys.observed_all_prefix
@@ -72,16 +76,36 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig") -> dict[str,
     return dict(view.status(items, keys, cache, revision=revision, age_ms=age_ms))
 
 
+def _stale_after_s(keys: "Keys", beats: "dict[str, KeyValue]") -> float:
+    """Return the orchestrators' longest `lease.stale_after_ms`, or its default if none of them publishes it."""
+    from fsm.types import STALE_AFTER_MS
+    from orchestrator.store.session.heartbeat import decode_beat
+
+    published = (decode_beat(kv.value) for key, kv in beats.items() if key.startswith(keys.heartbeats("orchestrator")))
+    return (max((beat.stale_after_ms for beat in published), default=0) or STALE_AFTER_MS) / 1000
+
+
+async def _without_live_idlers(env: Environment, store: "Store", beats: "dict[str, KeyValue]") -> "dict[str, KeyValue]":
+    """Return `beats` without those of idle daemons that are seen to renew their lease, which takes up to 2 s."""
+    import asyncio
+
+    from orchestrator.store.session.duplicates import is_renewed
+    from orchestrator.store.session.heartbeat import decode_beat
+
+    idle = [key for key, kv in beats.items() if decode_beat(kv.value).idle]
+    renewed = await asyncio.gather(*(is_renewed(store, key, env.clock, required=1) for key in idle))
+    alive = set(compress(idle, renewed))
+    return {key: kv for key, kv in beats.items() if key not in alive}
+
+
 async def _await_heartbeats(
-    env: Environment, store: "Store", keys: "Keys", earlier: "dict[str, KeyValue]"
+    env: Environment, store: "Store", keys: "Keys", earlier: "dict[str, KeyValue]", timeout_s: float
 ) -> "dict[str, KeyValue]":
     """Poll the daemons' heartbeat keys in etcd until all have changed since `earlier`, and return their latest values.
 
-    Polling stops after STALE_AFTER_MS even if some have not changed.
+    Polling stops after `timeout_s` even if some have not changed.
     """
-    from fsm.types import STALE_AFTER_MS
-
-    deadline_s = env.clock.now() + STALE_AFTER_MS / 1000
+    deadline_s = env.clock.now() + timeout_s
     while True:
         await env.clock.sleep(POLL_S)
         later = await read_keys(store, keys.heartbeats_prefix)

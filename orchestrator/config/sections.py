@@ -150,6 +150,11 @@ class Lease(Section):
         ge=100,
     )
 
+    @property
+    def allows_idle(self) -> bool:
+        """Whether no timer was set explicitly. One that was applies at all times."""
+        return not self.model_fields_set
+
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
         errors = []
@@ -334,7 +339,11 @@ class DaemonConfig(Section):
         allowed="an absolute path",
     )
     etcd: Etcd = setting(..., "Connection to etcd", allowed="a mapping with at least endpoints")
-    lease: Lease = setting(Lease(), "Lease and heartbeat in etcd", allowed="a mapping")
+    lease: Lease = setting(
+        Lease(),
+        "Lease and heartbeat in etcd. Setting any of these keeps the site from becoming idle",
+        allowed="a mapping",
+    )
     log: Log = setting(Log(), "The log", allowed="a mapping")
     http: Http = setting(Http(), "Metrics and health", allowed="a mapping")
 

@@ -70,6 +70,10 @@ class GapRecorder:
         if self.coverage().gaps != self._saved or self.clock.now() >= self._due_s:
             await self.save()
 
+    def is_overdue(self) -> bool:
+        """Return whether the leader has failed to write a checkpoint."""
+        return bool(self.cache.pools) and self.clock.now() > self._due_s + 2 * TICK_S
+
     def coverage(self) -> Coverage:
         """Return how the site has been watched, including a gap that ends now."""
         now, term, live = Instant(self.clock.now(), self.wall_ms()), self.term(), self.is_live()

@@ -8,10 +8,11 @@ from fsm.ports import Clock
 from orchestrator.leader.work import RESYNC, WorkSet
 from orchestrator.leader.writes import Batch
 from orchestrator.store.cache import Job, StoreCache
+from orchestrator.store.pace import Pace
 from orchestrator.store.tasks import wait_for_event
 
-TICK_S = 0.2
-"""The interval at which an idle loop checks heartbeat ages and deadlines."""
+TICK_S, IDLE_TICK_S = 0.2, 0.75
+"""The interval at which a loop without work checks heartbeat ages and deadlines. Each lease renewal needs a tick."""
 RETRY_S = 0.05
 """The delay after a failed commit. An incoming change cuts it short."""
 POOLS_PER_PERIOD = 2000
@@ -29,7 +30,7 @@ class Pacer:
 
     def __init__(self, clock: Clock, cache: StoreCache, backlog: Sized, period_s: float) -> None:
         self._clock, self._cache, self._backlog, self._period_s = clock, cache, backlog, period_s
-        self.work = WorkSet()
+        self.work, self.pace = WorkSet(), Pace()
         self.progress = 0
         """A counter for the liveness check. It advances within a pass too, because a long one can outlast the lease."""
         self._wake = asyncio.Event()
@@ -48,7 +49,7 @@ class Pacer:
 
     async def wait_for_pass(self) -> None:
         """Wait for work or the next tick. Once per period, make everything due whether it has changed or not."""
-        await wait_for_event(self._wake, TICK_S)
+        await wait_for_event(self._wake, IDLE_TICK_S if self.pace.is_idle else TICK_S)
         self._wake.clear()
         self.progress += 1
         if (now := self._clock.now()) >= self._resync_due_s:

@@ -53,7 +53,7 @@ class SharedFaults:
             if fault[1] in _SEEN_BY_EDGES:
                 return other not in views[fault[0]].unproven
             if fault[1] == NotReady.LAN_LOST:  # a gateway withdraws its `lan_answering` at the first missed round
-                return other in heard_s and other not in self._interrupted
+                return other in heard_s and other not in self._interrupted and not snapshot.nodes[other].idle
             # An agent reports a change at once, so a later heartbeat confirms its last result.
             return heard_s.get(other, float("-inf")) >= self._began_s[fault] + interval_s
 

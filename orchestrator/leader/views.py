@@ -86,6 +86,11 @@ class ViewBuilder:
                 affected |= _machines(self._cache, {group.name})
         return affected if self.flapping == before else affected | {Job.CONFIG}
 
+    def gateways_are_well(self) -> bool:
+        """Return whether the last pass found every gateway ready for all its pools, apart from drains."""
+        trackers = (tracker for each in self._trackers.values() for tracker in each.values())
+        return all(view.ready or view.only_drained for tracker in trackers for view in tracker.views.values())
+
     def _tracker_for(self, group: EdgeGatewaySpec, required: Requirements, now: float) -> HealthTracker:
         trackers = self._trackers.setdefault(group.name, {})
         if (tracker := trackers.get(required)) is None:

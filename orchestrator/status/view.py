@@ -66,7 +66,7 @@ Json = dict[str, Any]
 
 
 def cache_from_snapshots(earlier: Mapping[str, KeyValue], later: Mapping[str, KeyValue], keys: Keys) -> StoreCache:
-    """Decode two etcd snapshots, taken STALE_AFTER_MS apart, into a cache that shows which agents are alive.
+    """Decode two etcd snapshots, taken `stale_after_ms` apart, into a cache that shows which agents are alive.
 
     `later` is at time 0 on the cache's clock. An agent is fresh if its heartbeat changed between them, stale if it did
     not, and expired if it has none. This relies only on etcd revisions, never on another host's clock.
@@ -76,6 +76,7 @@ def cache_from_snapshots(earlier: Mapping[str, KeyValue], later: Mapping[str, Ke
     for items, at_s in (({key: earlier[key] for key in earlier if key in later}, -stale_after_s), (later, 0.0)):
         changes = (Change(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.lease) for kv in items.values())
         cache.apply(changes, at_s)
+        cache.end_idle(at_s)
     return cache
 
 

@@ -52,6 +52,7 @@ from fsm.records import (
     TunnelConfig,
 )
 from fsm.types import Heartbeat
+from orchestrator.store.pace import IDLE_HEARTBEAT_S
 from orchestrator.store.port import Change
 from orchestrator.store.rate_limit import RateLimiter
 from orchestrator.store.schema.admission import admit
@@ -67,6 +68,7 @@ from orchestrator.store.schema.keys import (
     Keys,
 )
 from orchestrator.store.schema.records import RecordError
+from orchestrator.store.session.heartbeat import decode_beat
 
 V = TypeVar("V")
 ManifestSpec = PoolSpec | EdgeGatewaySpec | NetworkGatewaySpec | EgressPolicySpec
@@ -137,6 +139,8 @@ class StoreCache:
         self._rejected_reports: set[tuple[str, str]] = set()
         """Agents whose report was rejected. They count as down, since no report would look like no faults."""
         self._last_seen_s: dict[tuple[str, str], float] = {}
+        self._idle_until_s: dict[tuple[str, str], float] = {}
+        """For each agent whose last heartbeat was an idle one, when it becomes stale."""
         self._fresh_since_s: dict[tuple[str, str], float] = {}
         self._leases: dict[str, int] = {}
         """The lease of each heartbeat, host report and pool report that has one."""
@@ -194,7 +198,7 @@ class StoreCache:
                 self._track_lease((key.role, key.agent), change)
             if isinstance(key, HeartbeatKey):
                 self._track_lease((key.role, key.name), change)
-                self._apply_heartbeat(key, change.value is not None, now_s)
+                self._apply_heartbeat(key, change.value, now_s)
                 continue
             if isinstance(key, AgentKey) and self._throttle(key, change, now_s):
                 continue
@@ -221,14 +225,28 @@ class StoreCache:
             touched |= self._decode_and_store(key, change)
         return touched
 
-    def _apply_heartbeat(self, key: HeartbeatKey, alive: bool, now_s: float) -> None:
+    def _apply_heartbeat(self, key: HeartbeatKey, value: bytes | None, now_s: float) -> None:
         agent_id = (key.role, key.name)
-        if not alive:
+        was_fresh = self._is_fresh(agent_id, now_s)
+        self._idle_until_s.pop(agent_id, None)
+        if value is None:
             self._last_seen_s.pop(agent_id, None)
             return
-        if now_s - self._last_seen_s.get(agent_id, float("-inf")) >= self._stale_after_s:
+        if not was_fresh:
             self._fresh_since_s[agent_id] = now_s
         self._last_seen_s[agent_id] = now_s
+        if decode_beat(value).idle:
+            self._idle_until_s[agent_id] = now_s + IDLE_HEARTBEAT_S + 2 * self._stale_after_s
+
+    def end_idle(self, now_s: float) -> None:
+        """Expect a heartbeat from each idle agent, as if it had sent an ordinary one at `now_s`."""
+        due_s = now_s + self._stale_after_s
+        self._idle_until_s = {agent_id: min(until_s, due_s) for agent_id, until_s in self._idle_until_s.items()}
+
+    def _is_fresh(self, agent_id: tuple[str, str], now_s: float) -> bool:
+        if agent_id in self._idle_until_s:
+            return now_s < self._idle_until_s[agent_id]
+        return now_s - self._last_seen_s.get(agent_id, float("-inf")) < self._stale_after_s
 
     def _track_lease(self, agent_id: tuple[str, str], change: Change) -> None:
         old, new = self._leases.get(change.key), change.lease or None
@@ -444,8 +462,8 @@ class StoreCache:
         if record is None or last_seen_s is None or agent_id in self._rejected_reports:
             return Liveness(Heartbeat.EXPIRED, record=record)
         age_s = max(0.0, now_s - last_seen_s)
-        state = Heartbeat.FRESH if age_s < self._stale_after_s else Heartbeat.STALE
-        return Liveness(state, age_s, self._fresh_since_s.get(agent_id, 0.0), record)
+        state = Heartbeat.FRESH if self._is_fresh(agent_id, now_s) else Heartbeat.STALE
+        return Liveness(state, age_s, self._fresh_since_s.get(agent_id, 0.0), record, agent_id in self._idle_until_s)
 
     def has_outdated_reports(self, role: str, name: str) -> bool:
         """Return whether an agent has restarted, and etcd still has keys under the lease of its previous process."""

@@ -12,6 +12,8 @@ from fsm.ports import Clock
 from orchestrator.config.sections import UNIT_USER, Etcd
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.etcd.login import Credentials, Tls
+from orchestrator.store.pace import Pace
+from orchestrator.store.port import Store
 from orchestrator.store.secret_files import SecretFileError, read_password, read_secret
 from orchestrator.store.validity import expiry_s
 
@@ -105,3 +107,9 @@ def open_store(etcd: Etcd, clock: Clock) -> EtcdStore:
     """
     credentials, reload = read_credentials(etcd), partial(read_credentials, etcd)
     return EtcdStore(etcd.endpoints, clock, credentials.tls, credentials.username, credentials.password, reload=reload)
+
+
+def slow_watch(store: Store, prefix: str, pace: Pace) -> None:
+    """Let the watch of `prefix` ask etcd for progress less often while `pace` is idle."""
+    if isinstance(store, EtcdStore):
+        store.watch_paces[prefix] = pace

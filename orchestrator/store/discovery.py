@@ -7,6 +7,7 @@ from pathlib import Path
 from dataplane.host import atomic_file
 from fsm.ports import Clock
 from orchestrator.store.etcd.client import EtcdStore
+from orchestrator.store.pace import IDLE_REREAD_S, Pace
 from orchestrator.store.port import StoreError
 
 FILE = "etcd-members"
@@ -14,7 +15,9 @@ FILE = "etcd-members"
 INTERVAL_S = 30.0
 
 
-async def follow_members(store: EtcdStore, state_dir: Path, clock: Clock, log: Callable[..., object]) -> None:
+async def follow_members(
+    store: EtcdStore, state_dir: Path, clock: Clock, log: Callable[..., object], pace: Pace | None = None
+) -> None:
     """Add each voting member to the store's endpoints, until cancelled.
 
     The list is saved, so that an agent can start while its configured members are down.
@@ -44,3 +47,5 @@ async def follow_members(store: EtcdStore, state_dir: Path, clock: Clock, log: C
         except OSError as error:
             log("etcd members not saved", reason=str(error))
         await clock.sleep(INTERVAL_S)
+        if pace is not None:  # the orchestrator of a new member wakes the site
+            await pace.rest(IDLE_REREAD_S)

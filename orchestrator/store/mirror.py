@@ -7,6 +7,7 @@ from contextlib import aclosing, suppress
 from itertools import cycle
 
 from fsm.ports import Clock
+from orchestrator.store.pace import IDLE_REREAD_S, Pace
 from orchestrator.store.port import Change, Compacted, KeyValue, Snapshot, Store, StoreChanged, Unavailable
 from orchestrator.store.tasks import run_until_first_exit
 
@@ -41,6 +42,7 @@ class Mirror:
         sliced: bool = False,
         parts: Sequence[str] = (),
         always: Sequence[str] = (),
+        pace: Pace | None = None,
     ) -> None:
         """A full read checks for missed watch events every ``repair_interval_s``.
 
@@ -52,7 +54,9 @@ class Mirror:
             raise ValueError(f"repair period {repair_interval_s} s must be positive")
         self._store = store
         self._prefix = prefix
-        self._clock = clock
+        self._clock, self._pace = clock, pace or Pace()
+        self.on_progress: Callable[[float], None] = lambda _now_s: None
+        """Called for each response of the watch, even one without changes."""
         self._repair_interval_s = repair_interval_s
         self._on_changes, self._sliced = on_changes, sliced
         self._parts, self._always = cycle(parts or (prefix,)), always
@@ -146,6 +150,7 @@ class Mirror:
         async with aclosing(self._store.watch(self._prefix, start_revision)) as stream:
             async for changes in stream:
                 self._synced_s = self._clock.now()
+                self.on_progress(self._synced_s)
                 fresh = tuple(change for change in changes if change.mod_revision > self.revision)
                 if fresh:
                     self.revision = max(change.mod_revision for change in fresh)
@@ -156,6 +161,7 @@ class Mirror:
         """Periodically compare the copy, or one part of it, with etcd. Returns when the watch has stalled."""
         took_s, size = 0.0, len(self._items)
         while True:
+            await self._pace.rest(IDLE_REREAD_S)
             interval_s = self._repair_interval_s * max(1.0, size / _KEYS_PER_PERIOD)
             await self._clock.sleep(max(interval_s, _AUDIT_PAUSE_FACTOR * took_s))
             self._deleted_at.clear()

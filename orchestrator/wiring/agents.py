@@ -47,8 +47,10 @@ from orchestrator.daemon.process import new_id, tune_gc, wait_first
 from orchestrator.daemon.registry import common_metrics, conntrack_metrics
 from orchestrator.daemon.state_file import load_or_reset
 from orchestrator.daemon.store_identity import STORE_STATE, load_store_identity
+from orchestrator.store.connect import slow_watch
 from orchestrator.store.discovery import follow_members
 from orchestrator.store.etcd.client import EtcdStore
+from orchestrator.store.pace import Pace
 from orchestrator.store.port import Store
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.heartbeat import HeartbeatWriter
@@ -130,17 +132,21 @@ def attach_store_session(
     runtime: AgentRuntime,
     is_stateless: Callable[[], bool] = lambda: False,
     host: HostMonitor | None = None,
+    pace: Pace | None = None,
 ) -> StoreSession:
     """Create the agent's etcd session. Its lease is renewed only while the agent's loop makes progress.
 
-    `is_stateless` returns True if the agent has no persisted state.
+    `is_stateless` returns True if the agent has no persisted state. Without a `pace` it is never idle.
     """
     role = describe().role
     keys = Keys(config.etcd.prefix)
     lease = config.lease
-    session = LeaseSession(store, clock, lease.ttl_ms, lease.renew_every_ms, lambda: runtime.progress)
+    session = LeaseSession(store, clock, lease.ttl_ms, lease.renew_every_ms, lambda: runtime.progress, pace=pace)
     key = keys.heartbeat(role, config.name)
-    heartbeat = HeartbeatWriter(store, key, clock, lease.heartbeat_every_ms, session, lambda: runtime.progress)
+    heartbeat = HeartbeatWriter(
+        store, key, clock, lease.heartbeat_every_ms, session, lambda: runtime.progress, pace=pace
+    )
+    slow_watch(store, keys.desired_prefix(role, config.name), heartbeat.pace)
     identity = load_store_identity(config.state_dir, keys, keys.desired_prefix(role, config.name), is_stateless)
     registration = Registration(
         store=store,
@@ -152,6 +158,7 @@ def attach_store_session(
         describe=describe,
         log=log_event,
         store_identity=identity,
+        pace=pace if lease.allows_idle else None,
     )
     if host is not None:
         registration.host_warnings = lambda: host.warnings
@@ -213,7 +220,7 @@ async def serve(
     running = [asyncio.create_task(run_unless_duplicate(runtime, config, store), name="agent")]
     running.append(asyncio.create_task(monitor.run(runtime.clock), name="host warnings"))
     if config.etcd.discover:
-        discovery = follow_members(store, config.state_dir, runtime.clock, structlog.get_logger().info)
+        discovery = follow_members(store, config.state_dir, runtime.clock, structlog.get_logger().info, runtime.pace)
         running.append(asyncio.create_task(discovery, name="etcd discovery"))
     try:
         try:

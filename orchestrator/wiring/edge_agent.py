@@ -84,7 +84,9 @@ async def edge_main(config: EdgeAgentConfig) -> int:
         expiry_ms = certificate_expiry_ms(config.etcd)
         return replace(record, capabilities=(PER_FAMILY_HEALTH,), certificate_ends_ms=expiry_ms)
 
-    attach_store_session(config, store, clock, describe, runtime, lambda: not pools.state.fence.floor, host)
+    attach_store_session(
+        config, store, clock, describe, runtime, lambda: not pools.state.fence.floor, host, runtime.pace
+    )
     log("started", version=VERSION, instance=parts.instance.id)
     await serve(config, stop, pools, parts, store, host, registry_of(edge_metrics_of(pools, log.counts)))
     return DONE
@@ -98,4 +100,6 @@ def _edge_telemetry(config: EdgeAgentConfig, controller: EdgePoolController) -> 
 
     meter = Meter(PrefixCounters(edge_counts(config.wireguard.interface_prefix)), controller.runtime.clock)
     bird = Bird(BirdClient(config.bird.socket, timeout_s=BIRD_TIMEOUT_S, read_only=True))
-    return TrafficCounters(controller.runtime, meter, pools), TunnelMonitor(controller, bird, wall_ms)
+    return TrafficCounters(controller.runtime, meter, pools), TunnelMonitor(
+        controller, bird, wall_ms, controller.runtime.pace
+    )

@@ -106,7 +106,7 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
         record = replace(record, capabilities=(OUTBOUND_PODS,))
         return replace(record, sync_certificate=certificate, certificate_ends_ms=certificate_expiry_ms(config.etcd))
 
-    attach_store_session(config, store, clock, describe, runtime, host=host)
+    attach_store_session(config, store, clock, describe, runtime, host=host, pace=runtime.pace)
     egress = runtime.controller_of(TenantEgress)
     if egress is not None and config_file is not None:
         runtime.controllers += (AttachmentReloader(runtime, config_file, config, egress.set_attachments),)

@@ -127,6 +127,8 @@ class _WatchedSite:
     def __init__(self, supervisor: ReplicaSupervisor) -> None:
         self._supervisor = supervisor
         self._members_due_s = 0.0
+        self._assessed: tuple[object, Status] | None = None
+        """While the site is idle, the last status and what it was built from."""
 
     def leads(self) -> bool:
         replica = self._supervisor.serving
@@ -148,7 +150,13 @@ class _WatchedSite:
         if members > 1 and replica.clock.now() >= self._members_due_s:
             silent = await replica.store.silent_members()
             self._members_due_s = 0.0 if silent else replica.clock.now() + MEMBERS_INTERVAL_S
-        return await replica.status_with_verdict(self._supervisor.error, {"members": members, "silent": list(silent)})
+        error = self._supervisor.error
+        inputs = replica.mirror.revision, replica.unrenewed(), silent, error
+        if self._assessed and replica.pace.is_idle and self._assessed[0] == inputs:
+            return self._assessed[1]
+        status = await replica.status_with_verdict(error, {"members": members, "silent": list(silent)})
+        self._assessed = (inputs, status) if replica.pace.is_idle and not error else None
+        return status
 
 
 def _notifier(

@@ -21,6 +21,7 @@ from orchestrator.daemon.process import VERSION, new_id, tune_gc, utc_timestamp,
 from orchestrator.intent.folder import IntentFolder
 from orchestrator.intent.loader import Intent
 from orchestrator.leader.gaps import GapRecorder
+from orchestrator.leader.idle import IdleCoordinator
 from orchestrator.leader.loop import LeaderLoop
 from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
 from orchestrator.leader.transactions import TransactionWriter
@@ -31,12 +32,13 @@ from orchestrator.status.egress import inner_addresses, policy_states
 from orchestrator.status.records import Reader
 from orchestrator.status.verdict import with_verdict
 from orchestrator.store.cache import Job, StoreCache
-from orchestrator.store.connect import certificate_expiry_ms
+from orchestrator.store.connect import certificate_expiry_ms, slow_watch
 from orchestrator.store.identity.bootstrap import StoreInitialiser
 from orchestrator.store.identity.generation import FORMAT, REPLACED, Meta, StoreIdentity
 from orchestrator.store.identity.migrations import Migrator
 from orchestrator.store.identity.recovery import decode_registrations
 from orchestrator.store.mirror import Mirror
+from orchestrator.store.pace import Pace
 from orchestrator.store.port import Refused, Store, StoreChanged
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.election import ROLE, Election
@@ -76,8 +78,17 @@ class Replica:
         self.history = page.HistoryCache(self.keys)
         lease, heartbeat_key = config.lease, self.keys.heartbeat(ROLE, config.name)
         self.session = LeaseSession(store, clock, lease.ttl_ms, lease.renew_every_ms, self._progress)
+        self.pace = Pace()
+        slow_watch(store, self.keys.leader, self.pace)
         self.heartbeat = HeartbeatWriter(
-            store, heartbeat_key, clock, lease.heartbeat_every_ms, self.session, self._progress
+            store,
+            heartbeat_key,
+            clock,
+            lease.heartbeat_every_ms,
+            self.session,
+            self._progress,
+            pace=self.pace,
+            stale_after_ms=lease.stale_after_ms,
         )
         self._renewals = Renewals(self.keys, self.heartbeat, lease.stale_after_ms / 1000)
         self.mirror = Mirror(
@@ -90,6 +101,7 @@ class Replica:
             parts=self.keys.audit_prefixes,
             always=self.keys.single_keys,
         )
+        self.mirror.on_progress = self._renewals.on_watch_progress
         self.election = Election(
             store,
             self.keys,
@@ -114,7 +126,7 @@ class Replica:
             stored=self.mirror.get,
             term=lambda: self.election.leader_create_revision if self._is_leader() else 0,
             guard=self.election.guard,
-            is_live=lambda: 0 <= self._age_ms() <= MAX_LIVE_AGE_MS and not self.unrenewed(),
+            is_live=self._is_live,
             on_live=lambda: self.loop.pacer.schedule([Job.PERIODIC]),
         )
         self.loop: LeaderLoop = LeaderLoop(
@@ -132,6 +144,18 @@ class Replica:
             reconcile_interval_s=config.reconcile_every_ms / 1000,
             coverage=self.gaps.coverage,
         )
+        self.loop.pacer.pace = self.pace
+        self._idle = IdleCoordinator(
+            store=store,
+            keys=self.keys,
+            cache=self.cache,
+            clock=clock,
+            session=self.session,
+            pace=self.pace,
+            leads=self._is_leader,
+            guard=self.election.guard,
+            is_well=lambda: self._is_live() and self.loop.is_well() and not self.gaps.is_overdue(),
+        )
         self.registration = Registration(
             store=store,
             keys=self.keys,
@@ -142,6 +166,7 @@ class Replica:
             describe=lambda: self._describe(instance),
             log=log_event,
             store_identity=self.store_identity,
+            pace=self.pace if lease.allows_idle else None,
         )
         self._adoptions = 0
         """The number of stores that had replaced another when this replica began to run."""
@@ -193,6 +218,9 @@ class Replica:
         """Return the daemons whose heartbeat is awaited after a start or stall. Meanwhile the cache proves nothing."""
         return self._renewals.pending(self.clock.now())
 
+    def _is_live(self) -> bool:
+        return 0 <= self._age_ms() <= MAX_LIVE_AGE_MS and not self.unrenewed()
+
     def _is_leader(self) -> bool:
         """Return True if this replica may write: it is the leader, and etcd is initialised with a generation ID."""
         return self.founder.is_initialised and self._is_elected()
@@ -226,6 +254,7 @@ class Replica:
         self.store_identity.observe_revision(self.mirror.revision)
         self.migrator.on_changes(changes)
         self.loop.on_changes(changes)
+        self._idle.on_changes(changes)
         self._renewals.on_changes(changes, self.clock.now())
         if self.kubernetes is not None:
             self.kubernetes.on_changes(changes)
@@ -247,6 +276,7 @@ class Replica:
             asyncio.create_task(self.election.run(), name="election"),
             asyncio.create_task(self.loop.run(), name="leader loop"),
             asyncio.create_task(self.gaps.run(), name="gaps"),
+            asyncio.create_task(self._idle.run(), name="idle"),
             asyncio.create_task(self.watch_intent(), name="intent"),
             asyncio.create_task(self.migrator.run(self.clock), name="migration"),
             asyncio.create_task(self.maintain_store_identity(), name="store identity"),
@@ -276,7 +306,7 @@ class Replica:
     async def maintain_store_identity(self) -> None:
         """Give a new etcd store a generation ID (leader only), then keep saving its latest revision to local disk."""
         await self.founder.run()
-        await self.store_identity.maintain(self.store, self.clock)
+        await self.store_identity.maintain(self.store, self.clock, self.pace)
 
     async def watch_intent(self) -> None:
         """Feed the leader loop with desired state from Kubernetes or the manifest folder, if either is configured."""

@@ -168,3 +168,26 @@ async def test_probe_of_one_ip_version_on_a_loaded_dual_stack_tunnel_fails_after
         words.append(prober.evaluate().status)
     prober.close()
     assert words == ["passing", *["doubtful"] * 4, "failing"]
+
+
+async def test_idle_prober_sends_few_full_size_probes_until_another_tunnel_loses_one(wire: FakeEchoSocket) -> None:
+    clock, received = VirtualClock(), list[ProbeState]()
+    prober, peer = make_prober(clock, received.append), make_prober(clock, received.append)
+    prober.is_idle, prober.peers = lambda: True, [peer]
+    await run_until_settled(prober, wire, clock, received)
+
+    def full_size_probes_in(seconds: int) -> int:
+        sent, wire.small = 0, 0
+        for _ in range(seconds * 1000 // INTERVAL_MS):
+            clock._now += INTERVAL_MS / 1000
+            prober._tick()
+            sent += len(wire.asked)
+            wire.answers.extend(wire.asked)
+            wire.asked.clear()
+            wire.readable()
+        return sent - wire.small
+
+    assert full_size_probes_in(40) == 1
+    peer._large_lost = 1
+    assert full_size_probes_in(3) == 3
+    prober.close()

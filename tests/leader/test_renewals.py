@@ -9,6 +9,7 @@ from fsm.records import EdgeReport, GatewayObservation
 from orchestrator.status import view
 from orchestrator.status.confirmation import confirmed_gateways
 from orchestrator.status.verdict import displayed_states, verdict
+from orchestrator.store.pace import Pace
 from orchestrator.store.port import Change
 from orchestrator.store.session.renewals import Renewals
 from tests.leader.model import KEYS
@@ -47,6 +48,23 @@ def test_stored_heartbeat_is_awaited_until_it_has_been_renewed_twice():
 def test_silent_agent_is_awaited_until_it_is_stale_and_not_again_when_it_returns():
     watch = Watch()
     assert [watch.beat(8), watch.beat(1), watch.beat(1, GATEWAY)] == [["gw-a"], [], []]
+
+
+def test_idle_agent_is_awaited_for_as_long_as_a_dead_ones_lease_could_last():
+    watch = Watch()
+    watch.renewals.on_changes([Change(GATEWAY, b'{"seq": 1, "idle": true}', 1, 2, 1)], watch.now_s)
+    assert [watch.beat(20), watch.beat(1)] == [["gw-a"], []]
+
+
+def test_idle_orchestrator_finds_a_stall_by_the_responses_of_its_watch():
+    watch = Watch()
+    watch.beat(3, GATEWAY)
+    watch.own.pace = Pace()
+    watch.own.pace.slow_down()
+    for pause_s, pending in [(0.5, [])] * 9 + [(1.5, ["gw-a", "vps"])]:
+        watch.now_s += pause_s
+        watch.renewals.on_watch_progress(watch.now_s)
+        assert watch.pending() == pending
 
 
 def test_expired_agent_is_not_awaited():

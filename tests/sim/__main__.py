@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
+from tests.sim.idle import idle_task
 from tests.sim.networks import CASES, network_task
 from tests.sim.partitions import partition_task
 from tests.sim.patches import install_patches
@@ -55,6 +56,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--egress", action="store_true", help="trials with compute nodes and egress policies")
     parser.add_argument("--partitions", action="store_true", help="trials that cut single edge-gateway links")
     parser.add_argument("--shared-faults", action="store_true", help="trials with pauses and faults of all gateways")
+    parser.add_argument("--idle", action="store_true", help="trials whose faults hit an idle site")
     return parser.parse_args()
 
 
@@ -87,6 +89,7 @@ def main() -> int:
     install_patches(capture_logs=asked.seed is not None)
     task = partial(network_task, asked.network) if asked.network else partial(Task, egress=asked.egress)
     task = partition_task if asked.partitions else shared_fault_task if asked.shared_faults else task
+    task = idle_task if asked.idle else task
     if asked.seed is not None:
         only = {int(number) for number in asked.only.split(",")} if asked.only else None
         verdict = run(replace(task_for_plant(asked.plant, asked.seed) if asked.plant else task(asked.seed), only=only))

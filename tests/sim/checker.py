@@ -87,6 +87,8 @@ class InvariantChecker:
                 )
             )
         for change in changes:
+            if KEYS.is_idle_permit(change.key):
+                continue
             if change.value is not None and change.key.startswith(LEADER_PREFIXES[:3]):
                 match KEYS.parse(change.key):
                     case HistoryKey(type="pool", name=pool):

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from types import FrameType
 
+from tests.sim.idle import IdleTrial
 from tests.sim.partitions import PartitionTrial
 from tests.sim.planted import PLANTED
 from tests.sim.shared_faults import SharedFaultTrial
@@ -55,7 +56,8 @@ def start(task: Task) -> RunningTrial:
     try:
         if task.plant:
             PLANTED[task.plant].plant()
-        verdict = (PartitionTrial if task.partitions else SharedFaultTrial if task.shared_faults else Trial)(task).run()
+        trial = PartitionTrial if task.partitions else SharedFaultTrial if task.shared_faults else Trial
+        verdict = (IdleTrial if task.idle else trial)(task).run()
     except BaseException:  # noqa: BLE001 - a fault of the simulation itself is reported, too
         verdict = TrialResult(task.seed, [], [f"simulation: {traceback.format_exc()[-1500:]}"])
     with os.fdopen(write, "wb") as stream:
@@ -103,7 +105,7 @@ def format_failure(verdict: TrialResult) -> str:
     found, fault_lines = "\n".join(verdict.findings[:5]), "\n".join(f"  {fault}" for fault in verdict.faults)
     numbers = ",".join(fault.partition(":")[0] for fault in verdict.faults)
     again = f"again: make sim SEED={verdict.seed} ONLY={numbers}"
-    if verdict.egress or verdict.partitions or verdict.shared_faults:
-        kind = "egress" if verdict.egress else "partitions" if verdict.partitions else "shared-faults"
-        again = f"again: python -m tests.sim --{kind} --seed {verdict.seed} --only {numbers}"
+    for kind in ("egress", "partitions", "shared_faults", "idle"):
+        if getattr(verdict, kind):
+            again = f"again: python -m tests.sim --{kind.replace('_', '-')} --seed {verdict.seed} --only {numbers}"
     return f"seed {verdict.seed} ({verdict.size}): {found}\nafter\n{fault_lines}\n{again}"

@@ -30,6 +30,9 @@ def shared_fault_task(seed):
 class SharedFaultTrial(Trial):
     """Each kind of shared fault once, then a fault of the owner alone. `only` selects among them."""
 
+    unnoticed_s = 0.0
+    """How much longer than usual the loss of large packets may go unnoticed."""
+
     def _draw(self):
         return {"gateways": 3 if self.seed % 5 == 4 else 2, "edges": 1, "pools": 3}, []
 
@@ -41,13 +44,21 @@ class SharedFaultTrial(Trial):
         self.edge = world.edges["edge-1"]
         return world
 
-    def _inject_faults(self):
-        world = self.world
+    def _phases(self):
+        """Those that must move no pool, and the others."""
         shared = [self._pause, self._pause, self._pauses, self._pause_with_clock]
         shared += [partial(self._share, kind) for kind in ("uplink", *GRAY)]
-        for number, phase in enumerate([*shared, self._die_in_pause, self._impair_owner]):
+        return shared, [self._die_in_pause, self._impair_owner]
+
+    def _before_phase(self):
+        pass
+
+    def _inject_faults(self):
+        world, (shared, others) = self.world, self._phases()
+        for number, phase in enumerate([*shared, *others]):
             if self.task.only is None or number in self.task.only:
                 random = Random(f"{self.seed} phase {number}")
+                self._before_phase()
                 world.run(random.random())
                 self.done.append(f"{number}: at {world.loop.now - BEGIN_S:.3f} s")
                 self.hit_s, self.passed_s = {}, {}
@@ -128,6 +139,7 @@ class SharedFaultTrial(Trial):
     def _share(self, kind, random):
         world = self.world
         length_s = 150 * self.interval_s if kind == "loss" else random.choice((3.5, 10.0))
+        length_s += self.unnoticed_s * (kind == "large packets")
         self._annotate_step(f"all gateways: {kind} for {length_s} s")
         spread_s = random.choice((0.002, 0.002, 0.1, 1.2))
         self._annotate_step(f"within {spread_s} s")
@@ -157,7 +169,7 @@ class SharedFaultTrial(Trial):
         kind, owner = random.choice(GRAY), self._routes()[self.pool]
         self._annotate_step(f"{owner} alone: {kind}")
         self._set(kind, owner, True)
-        self.world.run(150 * self.interval_s if kind == "loss" else 9.0)
+        self.world.run(150 * self.interval_s if kind == "loss" else 9.0 + self.unnoticed_s * (kind == "large packets"))
         if owner in self._routes().values():
             self.world.report_violation(f"M3: {owner} alone has a fault ({kind}), and keeps its pools")
         self._set(kind, owner, False)

@@ -14,3 +14,13 @@ def test_a_pool_moves_only_if_that_helps(first, seeds):
     answer = run("--shared-faults", "--first", str(first), "--seeds", str(seeds))
     assert answer.returncode == 0, answer.stdout + answer.stderr
     assert f"{seeds} seeds, findings {{}}" in answer.stdout
+
+
+@pytest.mark.many
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("first", "seeds"), [pytest.param(0, 2, marks=pytest.mark.system), pytest.param(2, 10, marks=pytest.mark.chaos)]
+)
+def test_an_idle_site_wakes_up_for_every_fault(first, seeds):
+    answer = run("--idle", "--first", str(first), "--seeds", str(seeds))
+    assert answer.returncode == 0, answer.stdout + answer.stderr

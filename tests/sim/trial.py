@@ -49,6 +49,7 @@ class TrialResult:
     egress: bool = False
     partitions: bool = False
     shared_faults: bool = False
+    idle: bool = False
 
 
 @dataclass(frozen=True)
@@ -74,6 +75,8 @@ class Task:
     """Whether it is a trial of `tests.sim.partitions`."""
     shared_faults: bool = False
     """Whether it is a trial of `tests.sim.shared_faults`."""
+    idle: bool = False
+    """Whether it is a trial of `tests.sim.idle`."""
 
 
 def draw(task: Task) -> tuple[dict[str, int], list[Step]]:
@@ -181,7 +184,7 @@ class Trial:
             self.seed, self.done, found, world.checker.covered_rows, world.loop.now - BEGIN_S,
             time.process_time() - began_s,
             world.etcd.revision, self.size, [f"{at:9.4f} {name:7} {event}" for at, name, event in world.logged],
-            isinstance(world, EgressInstallation), self.task.partitions, self.task.shared_faults,
+            isinstance(world, EgressInstallation), self.task.partitions, self.task.shared_faults, self.task.idle,
         )  # fmt: skip
 
     def _count_moves(self) -> None:

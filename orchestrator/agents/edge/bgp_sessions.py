@@ -15,8 +15,9 @@ from dataplane.rtnetlink.events import RouteChange
 from fsm.ports import Clock
 from fsm.records import Tunnel
 from fsm.types import Session
+from orchestrator.store.pace import Pace
 
-POLL_S = 0.2
+POLL_S, IDLE_POLL_S = 0.2, 1.0
 SIMULTANEOUS_S = 0.05
 """Sessions that go down within this time of each other count as simultaneous."""
 
@@ -36,7 +37,8 @@ class _Peer:
 class BgpSessions:
     """Tracks whether each session is up. When one goes down, the netlink reader calls `on_change` synchronously."""
 
-    def __init__(self, bird: Bird, clock: Clock, on_change: Callable[[str], None]) -> None:
+    def __init__(self, bird: Bird, clock: Clock, on_change: Callable[[str], None], pace: Pace | None = None) -> None:
+        self._pace = pace or Pace()
         self._bird, self._clock, self._on_change = bird, clock, on_change
         self._peers: dict[str, _Peer] = {}
         self._process: str | None = None
@@ -105,7 +107,8 @@ class BgpSessions:
     async def run(self) -> None:
         while True:
             await self.poll()
-            await self._clock.sleep(POLL_S)
+            if not await self._pace.rest(IDLE_POLL_S):
+                await self._clock.sleep(POLL_S)
 
     async def poll(self) -> None:
         """Read BIRD's BFD sessions once, and detect whether BIRD is unreachable or has restarted."""

@@ -44,6 +44,8 @@ from orchestrator.store.port import Change
 from orchestrator.store.schema.records import decode
 
 RETRY_S = 0.2
+IDLE_TICK_S = 0.75
+"""Each renewal of the lease needs a tick of the command loop."""
 
 
 class EdgePoolController(Controller):
@@ -72,8 +74,8 @@ class EdgePoolController(Controller):
         self._tasks = Tasks(runtime)
         steering = Steering(wireguard, runtime.kernel.netlink, clock, config.tables.main, state.parking_key)
         self.route_events = RouteEvents(config.tables.signal, self._on_route, self._report_all)
-        self.sessions = BgpSessions(session_reader, clock, self._on_session)
-        self.health = HealthMonitor(config, clock, self.sessions, self.observe)
+        self.sessions = BgpSessions(session_reader, clock, self._on_session, runtime.pace)
+        self.health = HealthMonitor(config, clock, self.sessions, self.observe, runtime.pace)
         self.tunnels = Tunnels(config, wireguard, state.parking_key, state.endpoints)
         self.moves = PoolMover(
             steering=steering,
@@ -143,6 +145,7 @@ class EdgePoolController(Controller):
     def _on_session(self, gateway: str) -> None:
         self.reporter.poller.session_changed(gateway)
         self.observe()
+        self.runtime.pace.wake()
 
     def observe(self) -> None:
         """Evaluate every gateway's health, fail over the pools of dead gateways, and publish the edge's report."""
@@ -174,7 +177,7 @@ class EdgePoolController(Controller):
                 if idle:
                     self.reporter.end_outages()
                 if not self.command_queue.pending or await self._apply_commands():
-                    pause_s = TICK_S
+                    pause_s = IDLE_TICK_S if idle and self.runtime.pace.is_idle else TICK_S
             if idle:
                 with self._problems.capture("nexthops"):
                     await self.failovers.prepare(self.command_queue.wake.is_set)

@@ -19,6 +19,7 @@ from orchestrator.agents.edge.proof import unproven_targets
 from orchestrator.agents.edge.shared_outage import SharedOutage
 from orchestrator.agents.edge.tcp_probe import TcpProbes
 from orchestrator.config.edge_agent import EdgeAgentConfig
+from orchestrator.store.pace import Pace
 
 GRACE_MISSES = 100
 """Missed probes that are ignored while IPv6 has never replied, since the gateway may still be setting it up."""
@@ -122,8 +123,14 @@ class HealthMonitor:
     """Derives each gateway's health from tunnel probes and its BGP session. Calls `on_change` on a new result."""
 
     def __init__(
-        self, config: EdgeAgentConfig, clock: Clock, sessions: BgpSessions, on_change: Callable[[], None]
+        self,
+        config: EdgeAgentConfig,
+        clock: Clock,
+        sessions: BgpSessions,
+        on_change: Callable[[], None],
+        pace: Pace | None = None,
     ) -> None:
+        self._pace = pace or Pace()
         self._config, self._clock, self.sessions, self._on_change = config, clock, sessions, on_change
         self._probers: dict[str, dict[_ProbeSpec, Prober]] = {}
         """Each gateway's probers, IPv4 first."""
@@ -148,6 +155,7 @@ class HealthMonitor:
             for prober, other in zip(probers, reversed(probers), strict=True):
                 prober.sibling = other if other is not prober else None
                 prober.session_down_at_s = partial(self.sessions.down_at_s, name)
+                prober.is_idle = lambda: self._pace.is_idle
         for name, own in self._probers.items():
             peers = [peer for gateway, theirs in self._probers.items() if gateway != name for peer in theirs.values()]
             for prober in own.values():
@@ -167,6 +175,7 @@ class HealthMonitor:
         for name in targets.keys() - self._mtu_probers.keys():
             is_reliable = partial(self.is_reliable, name, 4)
             self._mtu_probers[name] = MtuProber(targets[name], self._clock, is_reliable, self._on_change)
+            self._mtu_probers[name].is_idle = lambda: self._pace.is_idle
 
     def path_mtus(self) -> dict[str, int]:
         """Return the proven MTU of each tunnel that has one, by gateway."""

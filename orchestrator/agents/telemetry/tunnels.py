@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from math import inf
 
 from birdctl import names
 from birdctl.commands import Bird, ProtocolState
@@ -11,9 +12,10 @@ from fsm.records.telemetry import BfdState, BgpState, TunnelsReport, TunnelTelem
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.readings import has_measurements
+from orchestrator.store.pace import Pace
 
-POLL_S = 1.0
-REPORT_INTERVAL_S = 10.0
+POLL_S, IDLE_POLL_S = 1.0, 5.0
+REPORT_INTERVAL_S, IDLE_REPORT_INTERVAL_S = 10.0, 30.0
 """Measurements are published this often. A change of state is published at once."""
 
 _BGP = {str(state): str(state) for state in BgpState} | {"Passive": str(BgpState.ACTIVE)}
@@ -24,15 +26,19 @@ _BFD = frozenset(map(str, BfdState))
 class TunnelMonitor(Controller):
     """Publishes the state of an edge's tunnels. `bird` is a connection of its own, so that nothing waits for it."""
 
-    def __init__(self, pools: EdgePoolController, bird: Bird, wall_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, pools: EdgePoolController, bird: Bird, wall_ms: Callable[[], int], pace: Pace | None = None
+    ) -> None:
+        self._pace = pace or Pace()
         self._pools, self._runtime, self._bird, self._wall_ms = pools, pools.runtime, bird, wall_ms
         self.latest: Mapping[str, TunnelTelemetry] = {}
-        """By gateway, at most `POLL_S` old."""
-        self._due_s = 0.0
+        """By gateway, as of the last poll."""
+        self._reported_s = -inf
 
     async def run(self) -> None:
         while True:
             await self.poll()
+            await self._pace.rest(IDLE_POLL_S - POLL_S)
             await self._runtime.clock.sleep(POLL_S)
 
     async def poll(self) -> None:
@@ -42,8 +48,9 @@ class TunnelMonitor(Controller):
         found = {each.name: self._with_path(each.name, sessions.get(each.name, TunnelTelemetry())) for each in tunnels}
         before, self.latest = self.latest, found
         runtime, now = self._runtime, self._runtime.clock.now()
-        if runtime.store_session is not None and (now >= self._due_s or _states(found) != _states(before)):
-            self._due_s = now + REPORT_INTERVAL_S
+        due_s = self._reported_s + (IDLE_REPORT_INTERVAL_S if self._pace.is_idle else REPORT_INTERVAL_S)
+        if runtime.store_session is not None and (now >= due_s or _states(found) != _states(before)):
+            self._reported_s = now
             runtime.store_session.reports.set(runtime.keys.tunnels(runtime.name), TunnelsReport(found))
 
     async def _sessions(self, tunnels: Sequence[Tunnel]) -> dict[str, TunnelTelemetry]:

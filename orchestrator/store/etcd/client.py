@@ -11,6 +11,7 @@ from orchestrator.store.etcd.keepalive import EtcdKeepalive
 from orchestrator.store.etcd.login import Credentials, ReloadCredentials, Tls
 from orchestrator.store.etcd.members import Member, MemberPool, Metadata, ResponseTooLarge
 from orchestrator.store.etcd.watch import EtcdWatch, Head
+from orchestrator.store.pace import Pace
 from orchestrator.store.port import (
     Change,
     Compacted,
@@ -70,6 +71,8 @@ class EtcdStore:
         self._members = MemberPool(endpoints, clock, credentials, attempt_timeout_s, call_timeout_s, reload)
         self._keepalive = EtcdKeepalive(self._members)
         self.cluster = EtcdCluster(self._members)
+        self.watch_paces: dict[str, Pace] = {}
+        """By prefix, the watches that ask for progress less often while their daemon is idle."""
 
     def add_endpoint(self, endpoint: str) -> None:
         """Also fail over to this member. Raises ValueError if the endpoint is invalid."""
@@ -140,7 +143,9 @@ class EtcdStore:
     def watch(self, prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...], None]:
         start = prefix.encode()
         head = partial(self._head, prefix)
-        return EtcdWatch(self._members, head, start, prefix_end(start), start_revision).changes()
+        return EtcdWatch(
+            self._members, head, start, prefix_end(start), start_revision, self.watch_paces.get(prefix)
+        ).changes()
 
     async def grant(self, ttl_s: int) -> Grant:
         """Create a lease of at least `ttl_s` seconds. A lost reply causes a retry; the first lease expires unused."""

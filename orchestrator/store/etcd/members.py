@@ -190,6 +190,10 @@ class MemberPool:
         self._authenticator = Authenticator(credentials, clock, attempt_timeout_s, reload)
 
     @property
+    def size(self) -> int:
+        return len(self._members)
+
+    @property
     def current(self) -> Member:
         return self._members[self._current]
 

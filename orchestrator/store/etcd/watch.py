@@ -8,9 +8,11 @@ import grpc.aio
 
 from orchestrator.store.etcd.login import NotConnected
 from orchestrator.store.etcd.members import Member, MemberPool, needs_new_token
+from orchestrator.store.pace import IDLE_REREAD_S, Pace
 from orchestrator.store.port import Change, Compacted, Refused, StoreChanged, Unavailable
 from orchestrator.store.schema.key_text import capped_value, key_text
 from orchestrator.store.stubs import etcd_pb2 as pb
+from orchestrator.store.tasks import run_until_first_exit
 
 _IDLE_S = 0.5
 """Idle time after which a progress notification is requested. gRPC's pings need 2.5 s or more to detect a hang."""
@@ -42,8 +44,9 @@ class EtcdWatch:
         key: bytes,
         range_end: bytes,
         start_revision: int,
+        pace: Pace | None = None,
     ) -> None:
-        self._members = members
+        self._members, self._pace = members, pace or Pace()
         self._read_head = read_head
         self._key = key
         self._range_end = range_end
@@ -117,7 +120,10 @@ class EtcdWatch:
         read = asyncio.ensure_future(call.read())
         try:
             done, _ = await asyncio.wait({read}, timeout=_IDLE_S)
-            if not done:
+            # If the only member hangs, the lease's renewal is late, and that ends the rest.
+            if not done and self._pace.is_idle and self._members.size == 1:
+                await run_until_first_exit({"read": asyncio.wait({read}), "rest": self._pace.rest(IDLE_REREAD_S)})
+            if not read.done():
                 async with asyncio.timeout(_PROGRESS_TIMEOUT_S * self._members.timeout_scale):
                     await _write(call, pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
                     await asyncio.wait({read})

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 
 from fsm.ports import Clock
 from fsm.records import SCHEMA
+from orchestrator.store.pace import IDLE_REREAD_S, Pace
 from orchestrator.store.port import Change, Store, StoreChanged, Unavailable
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import RecordError, UnsupportedFormat, decode, require_supported
@@ -246,9 +247,11 @@ class StoreIdentity:
             if not self.save_error:
                 self._saved = saved
 
-    async def maintain(self, store: Store, clock: Clock) -> None:
+    async def maintain(self, store: Store, clock: Clock, pace: Pace | None = None) -> None:
         """Periodically check the store's format and save its latest revision to disk. Raises Refused, StoreChanged."""
         while True:
+            if pace is not None:
+                await pace.rest(IDLE_REREAD_S)
             await clock.sleep(SAVE_INTERVAL_S)
             try:
                 with suppress(Unavailable):

@@ -224,6 +224,13 @@ class Keys:
         """Key of an agent's desired state for one object, such as a pool or a group."""
         return self.path(DesiredKey(role, agent, type, name))
 
+    def idle_permit(self, role: str, agent: str) -> str:
+        """Key that exists while the agent may slow down. `parse` rejects it."""
+        return f"{self.desired_prefix(role, agent)}idle"
+
+    def is_idle_permit(self, key: str) -> bool:
+        return key.endswith("/idle") and key.removeprefix(self.prefix).split("/")[::3] == ["desired", "idle"]
+
     @property
     def observed_all_prefix(self) -> str:
         return self.prefix_of(ObservedKey)

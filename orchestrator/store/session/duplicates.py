@@ -27,21 +27,21 @@ def report_key(keys: Keys, role: str, name: str) -> str:
     return f"{keys.observed_prefix(role, name)}duplicate"
 
 
-async def is_renewed(store: Store, key: str, clock: Clock) -> bool:
+async def is_renewed(store: Store, key: str, clock: Clock, required: int = RENEWALS_TO_CONFIRM) -> bool:
     """Watch the lease of `key` until it has ended (False) or somebody renews it (True). Raises StoreError."""
     kv = await store.get(key)
     if kv is None or kv.lease == 0:
         return False
     expiry_s, renewals = math.inf, 0
     with suppress(LeaseLost):
-        while renewals < RENEWALS_TO_CONFIRM:
+        while renewals < required:
             queried_s = clock.now()
             remaining_s = await store.time_to_live(kv.lease)  # rounded down
             if queried_s + remaining_s > expiry_s and remaining_s:
                 expiry_s, renewals = math.inf, renewals + 1
             expiry_s = min(expiry_s, clock.now() + remaining_s + 1)
             await clock.sleep(POLL_S)
-    return renewals == RENEWALS_TO_CONFIRM
+    return renewals == required
 
 
 async def wait_until_free(

@@ -108,7 +108,9 @@ class Election:
         self._resigned = False
         self._wake = asyncio.Event()
         self._key = keys.leader
-        self._leaders = Mirror(store, self._key, clock, repair_interval_s, lambda _changes: self._wake.set())
+        self._leaders = Mirror(
+            store, self._key, clock, repair_interval_s, lambda _changes: self._wake.set(), pace=heartbeat.pace
+        )
         self._heartbeats = heartbeats
         heartbeat.on_commit = lambda _revision: self._wake.set()
         self.takeovers = 0
@@ -155,6 +157,7 @@ class Election:
     async def _ticks(self) -> None:
         while True:
             await self._clock.sleep(self._tick_s)
+            await self._heartbeat.pace.rest()
             self._wake.set()
 
     async def _campaign(self) -> None:

@@ -1,13 +1,15 @@
-"""Heartbeats: a sequence number written at a fixed interval under the daemon's lease."""
+"""Heartbeats: a sequence number written periodically under the daemon's lease."""
 
 import asyncio
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Annotated
 
 import msgspec
 
 from fsm.ports import Clock
+from orchestrator.store.pace import IDLE_HEARTBEAT_S, Pace
 from orchestrator.store.port import Indeterminate, LeaseLost, Store, StoreError, Unavailable
 from orchestrator.store.session.lease import LeaseSession
 
@@ -18,16 +20,29 @@ _UNREACHABLE_AFTER_S = 3.0
 """Time without a confirmed heartbeat after which etcd is logged as unreachable."""
 
 
-class _Beat(msgspec.Struct):
-    seq: int
+class Beat(msgspec.Struct, omit_defaults=True):
+    """A stored heartbeat."""
+
+    schema: int = 0
+    seq: int = 0
+    progress: int | None = None
+    idle: bool = False
+    """The next one may take IDLE_HEARTBEAT_S. Until then, the lease shows that the daemon is alive."""
+    stale_after_ms: Annotated[int, msgspec.Meta(ge=0, le=60_000)] = 0
+    """An orchestrator's setting, for other readers of etcd."""
+
+
+def decode_beat(value: bytes) -> Beat:
+    """Decode a stored heartbeat. An unreadable one has the default values."""
+    try:
+        return msgspec.json.decode(value, type=Beat)
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return Beat()
 
 
 def sequence_number(value: bytes) -> int:
     """Return the sequence number of a stored heartbeat, or 0 if it is unreadable."""
-    try:
-        return msgspec.json.decode(value, type=_Beat).seq
-    except (msgspec.DecodeError, ValueError, RecursionError):
-        return 0
+    return decode_beat(value).seq
 
 
 class HeartbeatWriter:
@@ -48,6 +63,8 @@ class HeartbeatWriter:
         session: LeaseSession,
         progress: Callable[[], int],
         on_commit: Callable[[int], None] | None = None,
+        pace: Pace | None = None,
+        stale_after_ms: int = 0,
     ) -> None:
         """``on_commit`` is called with the revision of each heartbeat that etcd confirms."""
         if interval_ms <= 0:
@@ -58,6 +75,8 @@ class HeartbeatWriter:
         self._interval_s = interval_ms / 1000
         self._session = session
         self._progress = progress
+        self.pace, self._stale_after_ms = pace or Pace(), stale_after_ms
+        self._resting = False
         self._commits: deque[int] = deque(maxlen=_MAX_TRACKED_COMMITS)
         self.on_commit = on_commit
         self._sent_s: float | None = None
@@ -78,9 +97,24 @@ class HeartbeatWriter:
         """Write heartbeats one at a time until cancelled. A slow write delays the next heartbeat."""
         due = self._clock.now()
         while True:
-            await self.beat()
+            announces_rest = self.pace.is_idle
+            if not await self.beat():
+                self.pace.wake()
+            elif announces_rest:
+                await self._rest()
             due = max(due + self._interval_s, self._clock.now())
             await self._clock.sleep(due - self._clock.now())
+
+    async def _rest(self) -> None:
+        self._resting = True
+        try:
+            await self.pace.rest(IDLE_HEARTBEAT_S)
+        finally:
+            self._resting, self._confirmed_s = False, self._clock.now()
+
+    def silent_s(self) -> float:
+        """Return the seconds since etcd confirmed a heartbeat. A rest does not count: a late lease renewal ends it."""
+        return 0.0 if self._resting else self._clock.now() - self._confirmed_s
 
     async def run_extra_beats(self) -> None:
         """Send extra heartbeats while etcd is slow to confirm a regular one. Runs alongside `run` until cancelled.
@@ -89,6 +123,7 @@ class HeartbeatWriter:
         """
         async with asyncio.TaskGroup() as group:
             while True:
+                await self.pace.rest()
                 await self._clock.sleep(2 * self._interval_s)
                 waiting = self._sent_s is not None and self._clock.now() - self._sent_s > self._interval_s
                 if waiting and (lease_id := self._session.lease_id):
@@ -100,15 +135,16 @@ class HeartbeatWriter:
 
     def _next_value(self) -> bytes:
         self.seq += 1
-        return msgspec.json.encode({"schema": SCHEMA, "seq": self.seq, "progress": self._progress()})
+        return msgspec.json.encode(Beat(SCHEMA, self.seq, self._progress(), self.pace.is_idle, self._stale_after_ms))
 
     async def log_outages(self, log: Callable[..., object]) -> None:
         """Log when etcd stops confirming heartbeats and when it recovers. Runs until cancelled."""
         self._confirmed_s = self._clock.now()
         silent = False
         while True:
+            await self.pace.rest(IDLE_HEARTBEAT_S)
             await self._clock.sleep(_CHECK_INTERVAL_S)
-            silent_s = self._clock.now() - self._confirmed_s
+            silent_s = self.silent_s()
             if not silent and silent_s > _UNREACHABLE_AFTER_S:
                 log("the store does not answer", silent_s=round(silent_s, 1), reason=self.last_error)
             elif silent and silent_s <= _UNREACHABLE_AFTER_S:

@@ -5,10 +5,15 @@ import math
 from collections.abc import Callable
 
 from fsm.ports import Clock
+from orchestrator.store.pace import Pace
 from orchestrator.store.port import Indeterminate, LeaseLost, Refused, Store, Unavailable
 
 _RETRY_FRACTION = 0.25
 """After a renewal that failed or was withheld, the next try comes after this share of the renewal interval."""
+_LATE_AFTER = 1.75
+"""Renewal intervals after which the next renewal should have been confirmed."""
+_IDLE_EXTRA = 0.5
+"""The share by which an idle daemon extends the renewal interval. That leaves at least half the TTL for a delay."""
 
 
 class LeaseSession:
@@ -35,12 +40,13 @@ class LeaseSession:
         renew_interval_ms: int,
         progress: Callable[[], int],
         on_renewed: Callable[[float], None] | None = None,
+        pace: Pace | None = None,
     ) -> None:
         """``ttl_ms`` is rounded up to seconds. ``on_renewed`` gets the seconds left after each grant and renewal."""
         if not 0 < renew_interval_ms * 3 <= ttl_ms:
             raise ValueError(f"renewal every {renew_interval_ms} ms must be at most a third of the lease's {ttl_ms} ms")
         self._store = store
-        self._clock = clock
+        self._clock, self._pace = clock, pace or Pace()
         self._ttl_s = math.ceil(ttl_ms / 1000)
         self._renew_interval_s = renew_interval_ms / 1000
         self._progress = progress
@@ -59,6 +65,12 @@ class LeaseSession:
     def remaining_s(self, now: float) -> float:
         """Return for how many seconds after `now` the lease is certainly valid; zero or less if it may have expired."""
         return self._valid_until - now
+
+    def late_in_s(self) -> float:
+        """Return the seconds until the next renewal is late; zero or less if it is."""
+        renewed_s = self._valid_until - self.granted_ttl_s
+        intervals = _LATE_AFTER + _IDLE_EXTRA * self._pace.is_idle
+        return round(renewed_s + intervals * self._renew_interval_s - self._clock.now(), 2)
 
     async def open(self) -> int:
         """Obtain a new lease from etcd and return its id. Raises as `Store.grant` does."""
@@ -79,6 +91,8 @@ class LeaseSession:
             await self._clock.sleep(delay_s)
             due = self._clock.now() + self._renew_interval_s  # a long round trip must not stretch the period
             ok = await self.renew()
+            if ok and self._pace.is_idle:
+                await self._pace.rest(due + _IDLE_EXTRA * self._renew_interval_s - self._clock.now())
             delay_s = max(due - self._clock.now(), 0.0) if ok else self._renew_interval_s * _RETRY_FRACTION
 
     async def renew(self) -> bool:

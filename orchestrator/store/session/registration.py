@@ -8,6 +8,7 @@ from fsm.ports import Clock
 from fsm.records import AgentRecord
 from fsm.records.host import HostWarning
 from orchestrator.store.identity.generation import StoreIdentity
+from orchestrator.store.pace import IDLE_CAPABILITY, IDLE_REREAD_S, Pace
 from orchestrator.store.port import (
     CreatedAt,
     Guard,
@@ -59,7 +60,10 @@ class Registration:
         describe: Callable[[], AgentRecord],
         log: Log,
         store_identity: StoreIdentity | None = None,
+        pace: Pace | None = None,
     ) -> None:
+        """With a `pace`, the registration says that this daemon can be idle."""
+        self._pace = pace
         self._store, self._keys, self._clock, self._session = store, keys, clock, session
         self._role, self._name, self._record, self.log = role, name, describe, log
         self.host_warnings: Callable[[], tuple[HostWarning, ...]] = tuple
@@ -72,7 +76,9 @@ class Registration:
         """Whether the next registration waits for the present one to end, which may be another host's."""
 
     def _describe(self) -> AgentRecord:
-        return replace(self._record(), warnings=self.host_warnings())
+        record = self._record()
+        capabilities = (*record.capabilities, IDLE_CAPABILITY) if self._pace else record.capabilities
+        return replace(record, warnings=self.host_warnings(), capabilities=capabilities)
 
     async def maintain(self, on_registered: Callable[[], None]) -> None:
         """Whenever the lease is lost, register under a new one and call `on_registered`. Runs until cancelled."""
@@ -87,9 +93,13 @@ class Registration:
 
         Lease renewals succeed even after the key is deleted, so they cannot detect this. Raises NameTaken.
         """
+        read_s = self._clock.now()
         while True:
             await self._clock.sleep(VERIFY_INTERVAL_S)
-            await self.refresh()
+            can_wait = self._pace and self._pace.is_idle and self._clock.now() - read_s < IDLE_REREAD_S
+            if not can_wait or _mutable_fields(self._describe()) != self._mutable_fields:
+                read_s = self._clock.now()
+                await self.refresh()
 
     async def refresh(self) -> None:
         """Rewrite our registration now if it is missing, altered or out of date. Raises NameTaken."""

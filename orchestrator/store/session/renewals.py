@@ -9,10 +9,12 @@ from math import inf
 
 from orchestrator.store.port import Change
 from orchestrator.store.schema.keys import Keys
-from orchestrator.store.session.heartbeat import HeartbeatWriter, sequence_number
+from orchestrator.store.session.heartbeat import HeartbeatWriter, decode_beat, sequence_number
 
 REQUIRED_BEATS = 2
 """The first heartbeat may have been in transit during the stall, and may overtake the reports that were queued."""
+IDLE_LEASE_S = 5.0
+"""How long the lease of a dead idle daemon can last after etcd has started: its TTL, and what etcd adds to that."""
 
 
 class Renewals:
@@ -25,6 +27,7 @@ class Renewals:
         self._prefix, self._own, self._stale_after_s = keys.heartbeats_prefix, own, stale_after_s
         self._missing: dict[str, int] = {}
         """For each heartbeat key in etcd, the number of renewals that are still required."""
+        self._idle: set[str] = set()
         self._last_beat_s = -inf
         self._seq_at_resume = 0
         self._caught_up_s: float | None = None
@@ -33,9 +36,12 @@ class Renewals:
         for change in changes:
             if not change.key.startswith(self._prefix):
                 continue
+            self._idle.discard(change.key)
             if change.value is None:
                 self._missing.pop(change.key, None)
                 continue
+            if decode_beat(change.value).idle:
+                self._idle.add(change.key)
             if self._is_stalled(now_s):
                 self._seq_at_resume, self._caught_up_s = self._own.seq, None
             self._last_beat_s = now_s
@@ -44,6 +50,11 @@ class Renewals:
             if is_candidate and self._seq_at_resume < sequence_number(change.value) <= self._own.seq:
                 self._caught_up_s = now_s
                 self._missing = dict.fromkeys(self._missing.keys() - {change.key}, REQUIRED_BEATS)
+
+    def on_watch_progress(self, now_s: float) -> None:
+        """Note a response of the etcd watch. While this orchestrator is idle, those stand in for its heartbeats."""
+        if self._own.pace.is_idle and not self._is_stalled(now_s):
+            self._last_beat_s = now_s
 
     def pending(self, now_s: float) -> list[str]:
         """Return the names of the daemons whose renewal is awaited. If there are none, the cache is live.
@@ -54,6 +65,8 @@ class Renewals:
             keys = [*self._missing, self._own.key]
         elif self._last_beat_s - self._caught_up_s < REQUIRED_BEATS * self._stale_after_s:
             keys = [key for key, missing in self._missing.items() if missing]
+        elif self._last_beat_s - self._caught_up_s < IDLE_LEASE_S:
+            keys = [key for key in self._idle if self._missing.get(key)]
         else:
             keys = []
         return sorted({key.rpartition("/")[2] for key in keys})

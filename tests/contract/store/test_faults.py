@@ -12,6 +12,7 @@ from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.etcd.keepalive import EtcdKeepalive
 from orchestrator.store.etcd.login import Credentials
 from orchestrator.store.etcd.members import MemberPool
+from orchestrator.store.pace import Pace
 from orchestrator.store.port import Change, CreatedAt, Indeterminate, Put, Refused, StoreChanged, Unavailable
 from tests.contract.store.cluster import EtcdCluster, free_ports, running
 
@@ -299,3 +300,19 @@ async def test_malformed_etcd_endpoint_is_rejected(endpoint: str) -> None:
 async def test_etcd_client_rejects_an_empty_endpoint_list() -> None:
     with pytest.raises(ValueError, match="at least one"):
         EtcdStore([], BootClock())
+
+
+async def test_idle_watch_delivers_changes_but_asks_for_progress_only_once_awake(
+    one_member: EtcdCluster, prefix: str
+) -> None:
+    async with client(one_member.endpoints) as store, asyncio.timeout(LIMIT_S):
+        pace = store.watch_paces[prefix] = Pace()
+        pace.slow_down()
+        async with aclosing(store.watch(prefix, await store.put(prefix + "a", b""))) as stream:
+            await anext(stream)
+            response = asyncio.ensure_future(anext(stream))
+            await asyncio.wait({response}, timeout=0.7)
+            await store.put(prefix + "b", b"")
+            assert [change.key for change in await response] == [prefix + "b"]
+            pace.wake()
+            assert await anext(stream) == ()

@@ -1,0 +1,124 @@
+"""Decides when a site is idle, and permits its agents to slow their heartbeats and rereads.
+
+Leases keep their TTL, so they still show a dead or hung daemon. The permits are attached to the leader's lease,
+and so never pass to a successor, which may be of a version that does not know them.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from math import inf
+
+from fsm.ports import Clock
+from fsm.records import EdgeGatewaySpec
+from fsm.types import SETTLED, Heartbeat
+from orchestrator.store.cache import StoreCache
+from orchestrator.store.pace import IDLE_AFTER_S, IDLE_CAPABILITY, Pace
+from orchestrator.store.port import MAX_TXN_OPS, Change, Delete, Guard, Op, Put, Store, StoreError
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.session.election import ROLE
+from orchestrator.store.session.lease import LeaseSession
+from orchestrator.store.tasks import wait_for_event
+
+TICK_S = 1.0
+PASS_S = 0.05
+"""After a change, the leader's loop goes first: it evaluates the gateways, and may have a move to commit."""
+
+
+@dataclass(kw_only=True)
+class IdleCoordinator:
+    """Runs in every replica, and writes while it `leads`. `is_well` covers the gateways and the replica's etcd session.
+
+    `pace` is the orchestrator's own. It slows down only if there is no other, which would take over.
+    """
+
+    store: Store
+    keys: Keys
+    cache: StoreCache
+    clock: Clock
+    session: LeaseSession
+    pace: Pace
+    leads: Callable[[], bool]
+    guard: Callable[[], Guard]
+    is_well: Callable[[], bool]
+    _permits: set[str] = field(default_factory=set, init=False)
+    _calm_since_s: float = field(default=inf, init=False)
+    _changed: asyncio.Event = field(default_factory=asyncio.Event, init=False)
+
+    def __post_init__(self) -> None:
+        keys = self.keys
+        self._routine = keys.heartbeats_prefix, keys.checkpoint, keys.notifications
+        self._reports = keys.observed_all_prefix
+
+    def on_changes(self, changes: Iterable[Change]) -> None:
+        """Follow the etcd watch. Reports change routinely, so they count only through what the leader makes of them."""
+        for change in changes:
+            if change.key.startswith(self._routine):
+                continue
+            if self._permits:
+                self._changed.set()
+            if change.key.startswith(self._reports):
+                continue
+            if not self.keys.is_idle_permit(change.key):
+                self._wake()
+            elif change.value is not None:
+                self._permits.add(change.key)
+            else:
+                self._permits.discard(change.key)
+                self.cache.end_idle(self.clock.now())
+                self._wake()
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        while True:
+            if await wait_for_event(self._changed, TICK_S):
+                await self.clock.sleep(PASS_S)
+            self._changed.clear()
+            await self.tick()
+
+    async def tick(self) -> None:
+        """Grant or withdraw the permits."""
+        await self._write(self._wanted_permits())
+
+    def _wanted_permits(self) -> set[str]:
+        now = self.clock.now()
+        if not (self.leads() and self._is_calm(now)):
+            self._wake()
+            return set()
+        self._calm_since_s = min(self._calm_since_s, now)
+        if now - self._calm_since_s < IDLE_AFTER_S:
+            return set()
+        permits = {self.keys.idle_permit(role, name) for role, name in self.cache.agents if role != ROLE}
+        if len(self.cache.agents) - len(permits) == 1:
+            self.pace.slow_down()
+        return permits
+
+    def _wake(self) -> None:
+        self._calm_since_s = inf
+        self.pace.wake()
+
+    def _is_calm(self, now: float) -> bool:
+        cache = self.cache
+        return (
+            all(map(_may_idle, cache.groups().values()))
+            and not cache.egress_policies()
+            and all(IDLE_CAPABILITY in agent.capabilities for agent in cache.agents.values())
+            and all(cache.liveness(role, name, now).heartbeat is Heartbeat.FRESH for role, name in cache.agents)
+            and all(record.state in SETTLED for record in cache.timed.values())
+            and self.session.late_in_s() > 0
+            and self.is_well()
+        )
+
+    async def _write(self, wanted: set[str]) -> None:
+        ops: list[Op] = [Delete(key) for key in sorted(self._permits - wanted)]
+        ops += [Put(key, b"{}", self.session.lease_id) for key in sorted(wanted - self._permits)]
+        with suppress(StoreError):  # the next tick retries
+            while ops and self.leads():
+                await self.store.txn([self.guard()], ops[:MAX_TXN_OPS])
+                del ops[:MAX_TXN_OPS]
+
+
+def _may_idle(group: EdgeGatewaySpec) -> bool:
+    """Whether the group has chosen slow timers, and none of its moves waits for a heartbeat to become stale."""
+    return group.profile == "wan" and len(group.edges) == 1 and group.suspect_action != "move"

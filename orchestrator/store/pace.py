@@ -1,0 +1,37 @@
+"""Lets a daemon's periodic tasks run less often while its site is idle. `orchestrator.leader.idle` decides when."""
+
+import asyncio
+
+from orchestrator.store.tasks import wait_for_event
+
+IDLE_CAPABILITY = "idle"
+"""In a registration: the daemon understands idle heartbeats, and has the default timers."""
+IDLE_AFTER_S = 30.0
+"""How long all must have been well."""
+IDLE_HEARTBEAT_S = 30.0
+IDLE_REREAD_S = 300.0
+"""The extra pause between two reads that only confirm what is known."""
+
+
+class Pace:
+    """Whether a daemon is idle. One that nobody slows down keeps the normal timers."""
+
+    def __init__(self) -> None:
+        self._awake = asyncio.Event()
+        self._awake.set()
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._awake.is_set()
+
+    def slow_down(self) -> None:
+        self._awake.clear()
+
+    def wake(self) -> None:
+        self._awake.set()
+
+    async def rest(self, seconds: float | None = None) -> bool:
+        """Wait while the daemon is idle, but at most `seconds`. Returns whether it was idle at all."""
+        if was_idle := self.is_idle:
+            await wait_for_event(self._awake, seconds)
+        return was_idle

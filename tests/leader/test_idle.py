@@ -1,0 +1,119 @@
+"""When a site becomes idle, and what an idle heartbeat proves. `tests.sim.idle` runs the whole site."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from fsm.records import AgentRecord, EdgeGatewaySpec, EdgeSpec
+from orchestrator.config.sections import Lease
+from orchestrator.leader.idle import IdleCoordinator
+from orchestrator.store.cache import StoreCache
+from orchestrator.store.pace import IDLE_AFTER_S, IDLE_CAPABILITY, Pace
+from orchestrator.store.port import CreatedAt, Put
+from orchestrator.store.schema.records import encode
+from tests.cli.fakes import KEYS, InstantClock
+from tests.contract.store.fake import FakeEtcd
+
+EDGE = EdgeSpec("vps", "203.0.113.1", 64512)
+GROUP = EdgeGatewaySpec("group", (EDGE,), ("gw-a",), 64513, profile="wan", slots={"gw-a": 0})
+LEASE, IDLE_BEAT = 7, b'{"seq": 1, "idle": true}'
+
+
+class Site:
+    """A leader, an edge and a gateway that all understand idle heartbeats."""
+
+    def __init__(self):
+        self.clock, self.cache, self.pace, self.well = InstantClock(), StoreCache(KEYS, 1.0), Pace(), True
+        self.etcd = FakeEtcd(self.clock)
+        self.etcd.leases[LEASE], self.seen = (3, 1e9), 0
+        self.coordinator = IdleCoordinator(
+            store=self.etcd.client(), keys=KEYS, cache=self.cache, clock=self.clock, pace=self.pace,
+            session=SimpleNamespace(lease_id=LEASE, late_in_s=lambda: 1.0),
+            leads=lambda: True, guard=lambda: CreatedAt(KEYS.leader, 0), is_well=lambda: self.well,
+        )  # fmt: skip
+        self.set_group()
+        for role, name in (("orchestrator", "vps"), ("edge", "vps"), ("node", "gw-a")):
+            self.register(role, name, IDLE_CAPABILITY)
+
+    def set_group(self, **fields):
+        self.put(KEYS.spec("EdgeGateway", "group"), encode(replace(GROUP, **fields)))
+
+    def register(self, role, name, *capabilities):
+        self.put(KEYS.agent(role, name), encode(AgentRecord(name, role, "i", "1", capabilities=capabilities)))
+
+    def put(self, key, value):
+        self.etcd.commit([Put(key, value)])
+        self.deliver()
+
+    def deliver(self):
+        for revision, changes in self.etcd.since(self.seen):
+            self.seen = revision
+            self.cache.apply(changes, self.clock.now())
+            self.coordinator.on_changes(changes)
+
+    async def permits_after(self, seconds):
+        """The lease of each permit."""
+        for _ in range(int(seconds)):
+            self.clock.seconds += 1
+            for agent in list(self.cache.agents):
+                self.put(KEYS.heartbeat(*agent), IDLE_BEAT)
+            await self.coordinator.tick()
+            self.deliver()
+        return [kv.lease for key, kv in self.etcd.items.items() if KEYS.is_idle_permit(key)]
+
+    def gateway_in(self, seconds):
+        return self.cache.liveness("node", "gw-a", self.clock.now() + seconds).heartbeat
+
+
+@pytest.fixture
+async def idle():
+    site = Site()
+    assert await site.permits_after(IDLE_AFTER_S) == []
+    assert (await site.permits_after(1), site.pace.is_idle) == ([LEASE, LEASE], True)
+    return site
+
+
+OBSTACLES = {
+    "an older orchestrator": lambda site: site.register("orchestrator", "old"),
+    "an older gateway": lambda site: site.register("node", "gw-a"),
+    "a fault": lambda site: setattr(site, "well", False),
+    "the default profile": lambda site: site.set_group(profile="fast"),
+    "moves on stale heartbeats": lambda site: site.set_group(suspect_action="move"),
+    "two edges": lambda site: site.set_group(edges=(EDGE, EdgeSpec("other", "203.0.113.2", 64512))),
+}
+
+
+@pytest.mark.parametrize("obstacle", OBSTACLES)
+async def test_site_wakes_and_stays_awake_with(idle, obstacle):
+    OBSTACLES[obstacle](idle)
+    assert (await idle.permits_after(1), await idle.permits_after(60), idle.pace.is_idle) == ([], [], False)
+
+
+async def test_leader_wakes_at_once_for_a_second_orchestrator_and_then_slows_only_the_agents(idle):
+    idle.register("orchestrator", "second", IDLE_CAPABILITY)
+    assert not idle.pace.is_idle
+    assert (await idle.permits_after(60), idle.pace.is_idle) == ([LEASE, LEASE], False)
+
+
+@pytest.mark.parametrize("key", [KEYS.checkpoint, KEYS.tunnels("vps"), KEYS.traffic("node", "gw-a")])
+async def test_routine_write_wakes_nobody(idle, key):
+    idle.put(key, b"{}")
+    assert await idle.permits_after(1)
+
+
+async def test_idle_agent_is_fresh_until_its_next_heartbeat_is_overdue_or_it_fails_to_wake(idle):
+    assert [idle.gateway_in(31), idle.gateway_in(33)] == ["fresh", "stale"]
+    idle.clock.seconds, idle.well = idle.clock.seconds + 20, False
+    await idle.coordinator.tick()
+    idle.deliver()
+    assert [idle.gateway_in(0.9), idle.gateway_in(1.1)] == ["fresh", "stale"]
+
+
+def test_timer_that_is_set_explicitly_applies_at_all_times():
+    assert [Lease().allows_idle, Lease(heartbeat_every_ms=250).allows_idle] == [True, False]
+
+
+@pytest.mark.parametrize("key", [KEYS.desired("node", "idle", "pool", "idle"), KEYS.machine("pool", "idle")])
+def test_pool_may_be_named_idle(key):
+    assert not KEYS.is_idle_permit(key)

@@ -1,0 +1,113 @@
+"""Trials in which every fault finds the site idle. The rules of `tests.sim.shared_faults` apply, and these:
+
+I1  A site on which all is well becomes idle, stays so, and then writes little.
+I2  Every agent is back to its normal heartbeats soon after a fault or a request.
+I3  Neither falling idle nor waking up makes a live agent look stale, or changes the leader.
+"""
+
+from functools import partial
+from random import Random
+
+from dataplane.probe.prober import FULL_SIZE_IDLE_INTERVAL_S
+from orchestrator.store.session.heartbeat import decode_beat
+from tests.sim.checker import KEYS
+from tests.sim.faults import FAULTS, FaultContext
+from tests.sim.installation import Installation
+from tests.sim.shared_faults import SharedFaultTrial
+from tests.sim.trial import Task
+
+IDLE_WITHIN_S = 150
+MAX_WRITES_PER_MINUTE = 15
+
+
+def idle_task(seed):
+    return Task(seed, idle=True, rtt_ms=(1, 30, 160)[seed % 3])
+
+
+class IdleTrial(SharedFaultTrial):
+    """Even seeds have one orchestrator, until a second one joins."""
+
+    unnoticed_s = FULL_SIZE_IDLE_INTERVAL_S
+
+    def _draw(self):
+        return {"gateways": 2, "edges": 1, "pools": 2}, []
+
+    def _install(self, folder, size):
+        world = Installation(self.seed, folder, **size, profile="wan")
+        self.interval_s, self.edge = 0.3, world.edges["edge-1"]
+        world.wires.detect_s, world.wires.lan_router = 3 * self.interval_s, "10.10.0.1"
+        self.second = world.orchestrators["orch-2"]
+        if self.seed % 2 == 0:
+            del world.orchestrators["orch-2"]
+        return world
+
+    def _phases(self):
+        harmless, others = super()._phases()
+        others += [self._cut_power, self._kill_leader, self._add_orchestrator, *[self._any_fault] * 3]
+        return [self._stay_idle, self._request, self._hang_agent, *harmless], others
+
+    def _before_phase(self):
+        for _ in range(IDLE_WITHIN_S):
+            if self._idlers() >= {*self.world.gateways, *self.world.edges}:
+                return
+            self.world.run(1.0)
+        self.world.report_violation(f"I1: only {sorted(self._idlers())} are idle")
+
+    def _idlers(self):
+        beats = (kv for key, kv in self.world.etcd.items.items() if key.startswith(KEYS.heartbeats_prefix))
+        return {kv.key.rpartition("/")[2] for kv in beats if decode_beat(kv.value).idle}
+
+    def _expect_awake(self, within_s, *dead):
+        self.world.run(within_s)
+        if idlers := self._idlers() - set(dead):
+            self.world.report_violation(f"I2: {sorted(idlers)} are still idle in {self.done[-1]}")
+
+    def _expect_no_change(self, act):
+        items, keys = self.world.etcd.items, (KEYS.leader, KEYS.machine("pool", self.pool))
+        before = [items[key] for key in keys]
+        act()
+        self.world.run(5.0)
+        if before != [items[key] for key in keys]:
+            self.world.report_violation(f"I3: the leader or the pool's record has changed in {self.done[-1]}")
+
+    def _stay_idle(self, _random):
+        world, before = self.world, self.world.etcd.revision
+        self._expect_no_change(partial(world.run, 115.0))
+        if len(world.orchestrators) > 1:
+            self._expect_awake(0.0, *world.gateways, *world.edges)
+        elif (writes := (world.etcd.revision - before) / 2) > MAX_WRITES_PER_MINUTE:
+            self.world.report_violation(f"I1: {writes} writes a minute")
+
+    def _request(self, _random):
+        self.world.run(10.0)
+        self.world.submit("gateway-undrain", "gw-a")
+        self._expect_no_change(partial(self._expect_awake, 0.5))
+
+    def _hang_agent(self, _random):
+        owner = self.world.gateways[self._routes()[self.pool]]
+        owner.freeze()
+        self._expect_awake(3.5)
+        owner.thaw()
+
+    def _cut_power(self, _random):
+        owner = self.world.gateways[self._routes()[self.pool]]
+        owner.cut_power()
+        self._expect_awake(1.5, owner.name)
+        if self._routes()[self.pool] == owner.name:
+            self.world.report_violation(f"M3: {owner.name} has no power, and keeps its pools")
+        owner.power_on()
+
+    def _kill_leader(self, _random):
+        leader = self.world.leader
+        leader.kill()
+        self._expect_awake(3.5)
+        leader.start()
+
+    def _add_orchestrator(self, _random):
+        self.world.orchestrators["orch-2"] = self.second
+        self._expect_no_change(self.second.start)
+
+    def _any_fault(self, random: Random):
+        kind = random.choice(sorted(FAULTS.keys() - {"stuck_leader"}))  # that one never ends
+        self._annotate_step(kind)
+        FAULTS[kind](FaultContext(self.world, random, self.pool))
