@@ -19,7 +19,7 @@ from tests.packages.quick_start import PRINTED_JOIN, QuickStart
 
 DAY_S = 86400
 MONTH_S = 30 * DAY_S
-DIRECTIONS = {"up": "saddr", "down": "daddr"}
+DIRECTIONS = {"up": ("saddr", "daddr"), "down": ("daddr", "saddr")}
 TRAFFIC = {"tunnel": "udp", "etcd": "tcp"}
 MORE_PORTS = (80, 2222, 8080, 8443)
 LONGEST_SILENCE = """
@@ -69,12 +69,13 @@ def cpu_s(process: Path) -> float:
 
 
 def traffic(site: Site, seconds: float) -> dict[str, float]:
-    """Bytes per second, with IP headers, that the home router forwards, by gateway, kind and direction."""
+    """Bytes per second, with IP headers, to and from the server, by gateway, kind and direction."""
     rules = "; ".join(
-        f'ip {side} {site.addresses[name]} ip protocol {protocol} counter comment "{name} {kind} {direction}"'
+        f"ip {near} {site.addresses[name]} ip {far} {PUBLIC} ip protocol {protocol} "
+        f'counter comment "{name} {kind} {direction}"'
         for name in GATEWAYS
         for kind, protocol in TRAFFIC.items()
-        for direction, side in DIRECTIONS.items()
+        for direction, (near, far) in DIRECTIONS.items()
     )
     site.router.run("nft", f"table ip usage {{ chain c {{ type filter hook forward priority 0; {rules}; }}; }}")
     time.sleep(seconds)
@@ -116,7 +117,7 @@ def report_power_cut(site: Site) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=120, help="idle time")
-    parser.add_argument("--settle", type=float, default=45, help="seconds to wait before that")
+    parser.add_argument("--settle", type=float, default=60, help="seconds to wait before that")
     parser.add_argument("--packages", type=Path, help="the output of 'make packages'; by default they are built")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(dir="/var/tmp") as folder, Site(Path(folder)) as measured:
