@@ -19,6 +19,8 @@ _PMTUDISC_PROBE = 3
 """Sets DF and ignores the cached path MTU, so that every packet tests the path again."""
 _HEADER = struct.Struct("!BBHHH")
 _PAYLOAD = struct.Struct("!8sQ")
+_SHORT_TOKEN_BYTES = 4
+"""That makes an IPv4 request 32 bytes long, which WireGuard does not pad."""
 _LIMIT = 256
 _HEAD_BYTES = 128
 """Bytes read of each reply: enough for the longest IPv4 header, the ICMP header, the token and the number."""
@@ -48,6 +50,9 @@ class EchoSocket:
     Each request carries a random token and a 64-bit number, so replies to other or earlier processes are ignored.
     """
 
+    compact = False
+    """Whether a request has only half the token, and 16 bits of its number. Numbers must then count up."""
+
     def __init__(
         self, source: str | None, destination_family: str, device: str | None = None, namespace: str | None = None
     ) -> None:
@@ -59,6 +64,7 @@ class EchoSocket:
         self._token = os.urandom(8)
         self._identifier = int.from_bytes(os.urandom(2), "big")
         self._readable: Readable | None = None
+        self._last_number = 0
         try:
             with in_namespace(namespace):
                 self._socket = self._open(source, device)
@@ -137,7 +143,8 @@ class EchoSocket:
         self._socket.close()
 
     def _request(self, number: int, packet_bytes: int | None) -> bytes:
-        payload = _PAYLOAD.pack(self._token, number)
+        self._last_number = number
+        payload = self._token[:_SHORT_TOKEN_BYTES] if self.compact else _PAYLOAD.pack(self._token, number)
         if packet_bytes is not None:
             payload = payload.ljust(packet_bytes - self._protocol.ip_header_bytes - _HEADER.size, b"\0")
         header = _HEADER.pack(self._protocol.request, 0, 0, self._identifier, number & 0xFFFF)
@@ -148,8 +155,12 @@ class EchoSocket:
 
     def _number_of(self, data: bytes) -> int | None:
         offset = (data[0] & 0x0F) * 4 if self._protocol is _V4 and data else 0
-        if len(data) < offset + _HEADER.size + _PAYLOAD.size or data[offset] != self._protocol.reply:
+        size = _SHORT_TOKEN_BYTES if self.compact else _PAYLOAD.size
+        if len(data) < offset + _HEADER.size + size or data[offset] != self._protocol.reply:
             return None
+        if self.compact:
+            behind: int = (self._last_number - _HEADER.unpack_from(data, offset)[-1]) & 0xFFFF
+            return self._last_number - behind if data.startswith(self._token[:size], offset + _HEADER.size) else None
         token, number = _PAYLOAD.unpack_from(data, offset + _HEADER.size)
         return int(number) if token == self._token else None
 

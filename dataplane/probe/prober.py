@@ -200,6 +200,7 @@ class Prober:
 
     def _open(self) -> EchoSocket:
         opened = EchoSocket(self._source, self._destination, self._device, self._namespace)
+        opened.compact = True
         opened.listen(self._on_readable)
         self._socket = opened
         return opened
