@@ -3,11 +3,13 @@
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator
+from unittest.mock import Mock
 
 import pytest
 
 import dataplane.probe.prober as probe_module
 from dataplane.host.traffic import Traffic
+from dataplane.probe import path_mtu
 from dataplane.probe.prober import Prober, ProbeState
 from fsm.ports import Clock
 from fsm.types import PROBE_SETTLED_AFTER
@@ -191,3 +193,17 @@ async def test_idle_prober_sends_few_full_size_probes_until_another_tunnel_loses
     peer._large_lost = 1
     assert full_size_probes_in(3) == 3
     prober.close()
+
+
+@pytest.mark.parametrize(("idle", "rounds"), [(False, 6), (True, 3)])
+def test_proven_mtu_is_confirmed_less_often_on_an_idle_site(monkeypatch, idle, rounds):
+    clock, timer = VirtualClock(), Mock()
+    sockets = Mock(return_value=Mock(receive=lambda on_reply: on_reply(1380, "")))
+    monkeypatch.setattr(path_mtu, "EchoSocket", sockets)
+    monkeypatch.setattr(path_mtu, "Timer", lambda *_: timer)
+    prober = path_mtu.MtuProber(path_mtu.MtuTarget("wg0", "", "", 1280, (1380,)), clock, lambda: True, Mock())
+    prober.is_idle, end_s = lambda: idle, clock.now() + 140
+    while clock.now() < end_s:
+        prober._tick()
+        (clock._now,) = timer.schedule.call_args.args
+    assert sockets.call_count == rounds

@@ -7,10 +7,12 @@ from contextlib import contextmanager
 import pytest
 from bgplb_lab.addresses import CLIENT, UDP_PORT
 from bgplb_lab.demo import EDGE
+from bgplb_lab.etcdctl import etcdctl
 from bgplb_lab.faults import catalog
 from bgplb_lab.home import PUBLIC, ROUTER, SERVICE_HOST
 from bgplb_lab.topology import Service
 
+from orchestrator.store.schema.keys import Keys
 from tests.docs.pages import read_page
 from tests.lab.home import SERVICE
 from tests.lab.routed_hosts import enable_gateway_ufw, expose, install_routes, ufw_lab
@@ -123,7 +125,11 @@ def download(site, debian):
 
 
 def wait_for_mtu(lab, mtu):
-    eventually(lambda: status(lab)["edges"][0]["path_mtu"], mtu)
+    def read():
+        etcdctl(lab, "put", f"{Keys().specs_prefix}awake", "{}")  # an idle site would take two minutes
+        return status(lab)["edges"][0]["path_mtu"]
+
+    eventually(read, mtu)
     for host in (EDGE, *lab.topology.gateways):
         routes = ("root", "10.79.0.0/16") if host == EDGE else ("default", "table", "all")
         eventually(lambda h=host, r=routes: f"mtu lock {mtu}" in lab.run_on(h, "ip", "-4", "route", "show", *r), True)

@@ -113,7 +113,7 @@ def test_a_firewall_rule_on_the_server_moves_nothing(lab, match):
         return not any(gateway["ready"] for gateway in lab.status()["gateways"]) or None
 
     with nothing_moves(lab), dropping(lab, match, "postrouting"):
-        control.wait_for("every gateway to fail", all_fail, 30)
+        control.wait_for("every gateway to fail", all_fail, 60)
 
 
 @pytest.mark.timed

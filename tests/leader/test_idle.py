@@ -5,9 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from fsm.records import AgentRecord, EdgeGatewaySpec, EdgeSpec
+from fsm.health.gateway import GatewayView, HealthSnapshot, Liveness
+from fsm.records import AgentRecord, EdgeGatewaySpec, EdgeSpec, NodeReport
+from fsm.types import Health, Heartbeat, NotReady
 from orchestrator.config.sections import Lease
 from orchestrator.leader.idle import IdleCoordinator
+from orchestrator.leader.shared_faults import SharedFaults
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.pace import IDLE_AFTER_S, IDLE_CAPABILITY, Pace
 from orchestrator.store.port import CreatedAt, Put
@@ -117,3 +120,14 @@ def test_timer_that_is_set_explicitly_applies_at_all_times():
 @pytest.mark.parametrize("key", [KEYS.desired("node", "idle", "pool", "idle"), KEYS.machine("pool", "idle")])
 def test_pool_may_be_named_idle(key):
     assert not KEYS.is_idle_permit(key)
+
+
+@pytest.mark.parametrize(("is_idle", "expected"), [(True, Health.NONE), (False, Health.UNFIT)])
+def test_standby_must_wake_up_before_it_proves_that_the_lan_works(is_idle, expected):
+    views = {
+        "gw-a": GatewayView("gw-a", Health.UNFIT, False, heartbeat_fresh=True, not_ready_codes=(NotReady.LAN_LOST,)),
+        "gw-b": GatewayView("gw-b", Health.HEALTHY, True, heartbeat_fresh=True),
+    }
+    nodes = dict.fromkeys(views, Liveness(Heartbeat.FRESH, idle=is_idle))
+    snapshot = HealthSnapshot(nodes=nodes, node_reports={"gw-a": NodeReport("i", True, lan_targets=1)})
+    assert SharedFaults().apply(views, snapshot, 0.3, 100.0)["gw-a"].health is expected

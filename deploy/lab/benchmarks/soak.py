@@ -15,6 +15,8 @@ from bgplb_lab.errors import LabError
 from bgplb_lab.etcdctl import etcdctl
 from bgplb_lab.lab import Lab
 
+from orchestrator.store.schema.keys import Keys
+
 MAX_GROWTH = 1.05
 """Limit for final memory use, as a multiple of that after warm-up."""
 MOVES, WARM_AFTER = 200, 50
@@ -68,6 +70,7 @@ def inventory(lab: Lab) -> Inventory:
         )
         snapshot[f"AllowedIPs of {host}"] = _allowed_ips(lab, host)
     keys = etcdctl(lab, "get", "--prefix", "--keys-only", "/bgplb/").splitlines()
+    keys = [key for key in keys if not Keys().is_idle_permit(key)]
     snapshot["keys in etcd"] = frozenset(key for key in keys if key and not key.startswith(BOUNDED_PREFIXES))
     return snapshot
 
