@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 
 from fsm.ports import Clock
-from orchestrator.store.pace import IDLE_AFTER_S, Pace
+from orchestrator.store.idle import IDLE_AFTER_S, Pace
 from orchestrator.store.port import Change
 from orchestrator.store.session.lease import LeaseSession
 

@@ -24,7 +24,7 @@ from orchestrator.agents.reconciler import Reconciler
 from orchestrator.agents.store_session import StoreSession
 from orchestrator.agents.validation import validate_tunnel_config
 from orchestrator.store.identity.migrations import legacy_config_owner
-from orchestrator.store.pace import Pace
+from orchestrator.store.idle import Pace
 from orchestrator.store.port import Change
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import RecordError

@@ -12,8 +12,8 @@ from orchestrator.agents.problems import format_error
 from orchestrator.agents.reports import ReportWriter
 from orchestrator.agents.update_gate import UpdateGate
 from orchestrator.store.identity.generation import REPLACED
+from orchestrator.store.idle import IDLE_REREAD_S
 from orchestrator.store.mirror import Mirror
-from orchestrator.store.pace import IDLE_REREAD_S
 from orchestrator.store.port import Change, Refused, Store, StoreChanged, Unavailable
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.heartbeat import HeartbeatWriter

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 
 from fsm.keys import DesiredKey
 from fsm.ports import Clock
-from orchestrator.store.pace import Pace
+from orchestrator.store.idle import Pace
 from orchestrator.store.port import Change, Store, Unavailable
 from orchestrator.store.schema.keys import Keys
 

@@ -14,7 +14,7 @@ from fsm.ports import Clock
 from fsm.records import EdgeGatewaySpec
 from fsm.types import SETTLED, Heartbeat
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.pace import IDLE_AFTER_S, IDLE_CAPABILITY, Pace
+from orchestrator.store.idle import IDLE_AFTER_S, IDLE_CAPABILITY, Pace
 from orchestrator.store.port import MAX_TXN_OPS, Change, Delete, Guard, Op, Put, Store, StoreError
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.election import ROLE

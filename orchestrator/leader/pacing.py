@@ -8,7 +8,7 @@ from fsm.ports import Clock
 from orchestrator.leader.work import RESYNC, WorkSet
 from orchestrator.leader.writes import Batch
 from orchestrator.store.cache import Job, StoreCache
-from orchestrator.store.pace import Pace
+from orchestrator.store.idle import Pace
 from orchestrator.store.tasks import wait_for_event
 
 TICK_S, IDLE_TICK_S = 0.2, 0.75

@@ -52,7 +52,7 @@ from fsm.records import (
     TunnelConfig,
 )
 from fsm.types import Heartbeat
-from orchestrator.store.pace import IDLE_HEARTBEAT_S
+from orchestrator.store.idle import IDLE_HEARTBEAT_S
 from orchestrator.store.port import Change
 from orchestrator.store.rate_limit import RateLimiter
 from orchestrator.store.schema.admission import admit

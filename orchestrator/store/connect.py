@@ -12,7 +12,7 @@ from fsm.ports import Clock
 from orchestrator.config.sections import UNIT_USER, Etcd
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.etcd.login import Credentials, Tls
-from orchestrator.store.pace import Pace
+from orchestrator.store.idle import Pace
 from orchestrator.store.port import Store
 from orchestrator.store.secret_files import SecretFileError, read_password, read_secret
 from orchestrator.store.validity import expiry_s

@@ -7,7 +7,7 @@ from pathlib import Path
 from dataplane.host import atomic_file
 from fsm.ports import Clock
 from orchestrator.store.etcd.client import EtcdStore
-from orchestrator.store.pace import IDLE_REREAD_S, Pace
+from orchestrator.store.idle import IDLE_REREAD_S, Pace
 from orchestrator.store.port import StoreError
 
 FILE = "etcd-members"

@@ -7,7 +7,7 @@ from contextlib import aclosing, suppress
 from itertools import cycle
 
 from fsm.ports import Clock
-from orchestrator.store.pace import IDLE_REREAD_S, Pace
+from orchestrator.store.idle import IDLE_REREAD_S, Pace
 from orchestrator.store.port import Change, Compacted, KeyValue, Snapshot, Store, StoreChanged, Unavailable
 from orchestrator.store.tasks import run_until_first_exit
 

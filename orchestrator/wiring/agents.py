@@ -50,7 +50,7 @@ from orchestrator.daemon.store_identity import STORE_STATE, load_store_identity
 from orchestrator.store.connect import slow_watch
 from orchestrator.store.discovery import follow_members
 from orchestrator.store.etcd.client import EtcdStore
-from orchestrator.store.pace import Pace
+from orchestrator.store.idle import Pace
 from orchestrator.store.port import Store
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.heartbeat import HeartbeatWriter

@@ -37,8 +37,8 @@ from orchestrator.store.identity.bootstrap import StoreInitialiser
 from orchestrator.store.identity.generation import FORMAT, REPLACED, Meta, StoreIdentity
 from orchestrator.store.identity.migrations import Migrator
 from orchestrator.store.identity.recovery import decode_registrations
+from orchestrator.store.idle import Pace
 from orchestrator.store.mirror import Mirror
-from orchestrator.store.pace import Pace
 from orchestrator.store.port import Refused, Store, StoreChanged
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.election import ROLE, Election

@@ -12,7 +12,7 @@ from orchestrator.config.sections import Lease
 from orchestrator.leader.idle import IdleCoordinator
 from orchestrator.leader.shared_faults import SharedFaults
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.pace import IDLE_AFTER_S, IDLE_CAPABILITY, Pace
+from orchestrator.store.idle import IDLE_AFTER_S, IDLE_CAPABILITY, Pace
 from orchestrator.store.port import CreatedAt, Put
 from orchestrator.store.schema.records import encode
 from tests.cli.fakes import KEYS, InstantClock

@@ -15,7 +15,7 @@ from dataplane.rtnetlink.events import RouteChange
 from fsm.ports import Clock
 from fsm.records import Tunnel
 from fsm.types import Session
-from orchestrator.store.pace import Pace
+from orchestrator.store.idle import Pace
 
 POLL_S, IDLE_POLL_S = 0.2, 1.0
 SIMULTANEOUS_S = 0.05

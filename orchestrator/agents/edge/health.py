@@ -19,7 +19,7 @@ from orchestrator.agents.edge.proof import unproven_targets
 from orchestrator.agents.edge.shared_outage import SharedOutage
 from orchestrator.agents.edge.tcp_probe import TcpProbes
 from orchestrator.config.edge_agent import EdgeAgentConfig
-from orchestrator.store.pace import Pace
+from orchestrator.store.idle import Pace
 
 GRACE_MISSES = 100
 """Missed probes that are ignored while IPv6 has never replied, since the gateway may still be setting it up."""

@@ -12,7 +12,7 @@ from fsm.records.telemetry import BfdState, BgpState, TunnelsReport, TunnelTelem
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.readings import has_measurements
-from orchestrator.store.pace import Pace
+from orchestrator.store.idle import Pace
 
 POLL_S, IDLE_POLL_S = 1.0, 5.0
 REPORT_INTERVAL_S, IDLE_REPORT_INTERVAL_S = 10.0, 30.0

@@ -11,7 +11,7 @@ from orchestrator.store.etcd.keepalive import EtcdKeepalive
 from orchestrator.store.etcd.login import Credentials, ReloadCredentials, Tls
 from orchestrator.store.etcd.members import Member, MemberPool, Metadata, ResponseTooLarge
 from orchestrator.store.etcd.watch import EtcdWatch, Head
-from orchestrator.store.pace import Pace
+from orchestrator.store.idle import Pace
 from orchestrator.store.port import (
     Change,
     Compacted,

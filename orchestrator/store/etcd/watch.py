@@ -8,7 +8,7 @@ import grpc.aio
 
 from orchestrator.store.etcd.login import NotConnected
 from orchestrator.store.etcd.members import Member, MemberPool, needs_new_token
-from orchestrator.store.pace import IDLE_REREAD_S, Pace
+from orchestrator.store.idle import IDLE_REREAD_S, Pace
 from orchestrator.store.port import Change, Compacted, Refused, StoreChanged, Unavailable
 from orchestrator.store.schema.key_text import capped_value, key_text
 from orchestrator.store.stubs import etcd_pb2 as pb

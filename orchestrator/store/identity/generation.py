@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 
 from fsm.ports import Clock
 from fsm.records import SCHEMA
-from orchestrator.store.pace import IDLE_REREAD_S, Pace
+from orchestrator.store.idle import IDLE_REREAD_S, Pace
 from orchestrator.store.port import Change, Store, StoreChanged, Unavailable
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import RecordError, UnsupportedFormat, decode, require_supported

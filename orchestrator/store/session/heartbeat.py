@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 
 from fsm.ports import Clock
-from orchestrator.store.pace import IDLE_HEARTBEAT_S, Pace
+from orchestrator.store.idle import IDLE_HEARTBEAT_S, Pace
 from orchestrator.store.port import Indeterminate, LeaseLost, Store, StoreError, Unavailable
 from orchestrator.store.session.lease import LeaseSession
 

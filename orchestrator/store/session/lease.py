@@ -5,7 +5,7 @@ import math
 from collections.abc import Callable
 
 from fsm.ports import Clock
-from orchestrator.store.pace import Pace
+from orchestrator.store.idle import Pace
 from orchestrator.store.port import Indeterminate, LeaseLost, Refused, Store, Unavailable
 
 _RETRY_FRACTION = 0.25

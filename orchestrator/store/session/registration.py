@@ -8,7 +8,7 @@ from fsm.ports import Clock
 from fsm.records import AgentRecord
 from fsm.records.host import HostWarning
 from orchestrator.store.identity.generation import StoreIdentity
-from orchestrator.store.pace import IDLE_CAPABILITY, IDLE_REREAD_S, Pace
+from orchestrator.store.idle import IDLE_CAPABILITY, IDLE_REREAD_S, Pace
 from orchestrator.store.port import (
     CreatedAt,
     Guard,

@@ -12,7 +12,7 @@ from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.etcd.keepalive import EtcdKeepalive
 from orchestrator.store.etcd.login import Credentials
 from orchestrator.store.etcd.members import MemberPool
-from orchestrator.store.pace import Pace
+from orchestrator.store.idle import Pace
 from orchestrator.store.port import Change, CreatedAt, Indeterminate, Put, Refused, StoreChanged, Unavailable
 from tests.contract.store.cluster import EtcdCluster, free_ports, running
 
