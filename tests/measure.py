@@ -50,6 +50,7 @@ MEASUREMENTS = {
     "cli": "python -m tests.cli.figures",
     "kubernetes": f"{TEST} tests/lab/test_lab_kubernetes.py -k 'power_cut or from_outside'",
     "services": "python -m tests.kubernetes.figures",
+    "services-10000-pools": "python -m tests.kubernetes.figures --pools 10000 --services 0 --only-changes",
     "policies": "python -m tests.kubernetes.figures --policies 1000",
     "pods-outbound": f"{TEST} tests/lab/test_lab_pods_outbound.py",
     "pods-wan": f"{TEST} tests/lab/test_lab_pods_server.py -k 'one_nat or owners_node'",

@@ -164,8 +164,10 @@ async def settled(deployment: Deployment, pools: int) -> None:
         last, before = before, await deployment.calls()
         return before == last
 
-    await deployment.until(served, "all pools are served", 1.0)
-    await deployment.until(quiet, "nothing is written any more", 3.0)
+    async def done() -> bool:
+        return await quiet() and await served()  # listing thousands of pools would slow down the writes
+
+    await deployment.until(done, "all pools are served and nothing is written any more", 3.0)
 
 
 async def changes(deployment: Deployment, tries: int, priority: int = 100) -> list[float]:
@@ -196,7 +198,7 @@ async def takeover(deployment: Deployment, old: str, new: str) -> float:
 
 
 async def measure(
-    deployment: Deployment, pools: int, services: int, rest_s: float
+    deployment: Deployment, pools: int, services: int, rest_s: float, only_changes: bool = False
 ) -> AsyncIterator[tuple[str, str, str]]:
     """Yield (label, measurement, target) as each result becomes available."""
     deployment.start("orch-1")
@@ -204,10 +206,12 @@ async def measure(
     await create_objects(deployment, pools, services)
     await settled(deployment, pools)
     yield f"{pools} pools and {services} Services made, served and told", f"{time.monotonic() - begin:.0f} s", ""
-    yield "memory of the leader", f"{deployment.memory_mb('orch-1'):.0f} MB", "< 300 MB"
+    yield "memory of the leader", f"{deployment.memory_mb('orch-1'):.0f} MB", "< 300 MB" if pools <= 1000 else ""
     took = await changes(deployment, 20)
     figure = f"{statistics.median(took):.0f} ms, worst of {len(took)}: {max(took):.0f} ms"
-    yield "one pool changed until etcd has it", figure, "< 100 ms"
+    yield "one pool changed until etcd has it", figure, "<= 40 ms"
+    if only_changes:
+        return
     await settled(deployment, pools)
     before = await deployment.calls()
     await asyncio.sleep(rest_s)
@@ -320,12 +324,13 @@ async def main() -> None:
     parser.add_argument("--pools", type=int, default=1000)
     parser.add_argument("--services", type=int, default=5000)
     parser.add_argument("--rest", type=float, default=60.0, help="seconds in which nothing may be written")
+    parser.add_argument("--only-changes", action="store_true", help="stop after timing the change of one pool")
     parser.add_argument("--policies", type=int, default=0, help="measure a failover of so many policies, and only that")
     parser.add_argument("--rounds", type=int, default=5, help="failovers to measure with --policies")
     wanted = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         async with deployed(Path(folder)) as deployment:
-            everything = measure(deployment, wanted.pools, wanted.services, wanted.rest)
+            everything = measure(deployment, wanted.pools, wanted.services, wanted.rest, wanted.only_changes)
             policies = tenants(deployment, wanted.policies, wanted.rounds)
             async for what, figure, bar in policies if wanted.policies else everything:
                 print(f"{what}: {figure}" + (f" (wanted: {bar})" if bar else ""), flush=True)

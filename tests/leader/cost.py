@@ -11,7 +11,7 @@ from fsm.records import PoolSpec
 from orchestrator.daemon.process import tune_gc
 from tests.leader.model import Replica, World, group, pool
 
-MANY, FEW = 1000, 20
+MOST, MANY, FEW = 10_000, 1000, 20
 CUT_SIZES = (1000, 10_000)
 TIMES = 7
 TURNS = 12
@@ -80,7 +80,7 @@ async def power_cut(number: int) -> str:
 async def main() -> None:
     """Print the costs with few pools and with many."""
     tune_gc()
-    for number in (FEW, MANY):
+    for number in (FEW, MANY, MOST):
         found = (await costs(number)).items()
         said = (f"{what} {statistics.median(times):.1f} ms, at worst {max(times):.1f}" for what, times in found)
         print(f"{number} pools: {', '.join(said)}")
