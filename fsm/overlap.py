@@ -19,7 +19,7 @@ class PrefixIndex(Generic[T]):
     """
 
     def __init__(self, holders: Mapping[str, Set[T]]) -> None:
-        self._holders: dict[Span, Set[T]] = {span(prefix): values for prefix, values in holders.items()}
+        self._holders: dict[Span, set[T]] = {span(prefix): set(values) for prefix, values in holders.items()}
         self._sorted_spans = sorted(self._holders)
         self._sizes = {last - first + 1 for _, first, last in self._sorted_spans}
 
@@ -29,7 +29,14 @@ class PrefixIndex(Generic[T]):
         if key not in self._holders:
             insort(self._sorted_spans, key)
             self._sizes.add(key[2] - key[1] + 1)
-        self._holders[key] = {holder, *self._holders.get(key, ())}
+        self._holders.setdefault(key, set()).add(holder)
+
+    def discard(self, prefix: str, holder: T) -> None:
+        """Remove `holder` from exactly this prefix, if it is indexed there."""
+        if (holders := self._holders.get(key := span(prefix))) is not None:
+            holders.discard(holder)
+            if not holders:
+                del self._holders[key], self._sorted_spans[bisect_left(self._sorted_spans, key)]
 
     def holders(self, prefix: str) -> set[T]:
         """Return all values that are indexed under `prefix`, its supernets or its subnets."""

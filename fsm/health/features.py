@@ -31,7 +31,11 @@ class Requirements:
 
 
 def requirements_of(spec: PoolSpec) -> Requirements:
-    return Requirements(family_of(spec.addresses), bool(spec.locator), bool(spec.locator or spec.session_addresses))
+    return Requirements(family_of(spec.addresses), bool(spec.locator), needs_conntrack_sync(spec))
+
+
+def needs_conntrack_sync(spec: PoolSpec) -> bool:
+    return bool(spec.locator or spec.session_addresses)
 
 
 def filter_snapshot(snapshot: HealthSnapshot, required: Requirements) -> HealthSnapshot:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_network
 
-from fsm.health.features import requirements_of
+from fsm.health.features import needs_conntrack_sync
 from fsm.health.local_traffic import local_services
 from fsm.records import (
     EdgeGatewaySpec,
@@ -188,6 +188,11 @@ def needs_ipv6(pools: Iterable[PoolSpec]) -> bool:
     return any(":" in prefix for pool in pools for prefix in pool.addresses)
 
 
+def tunnel_inputs(pool: PoolSpec) -> tuple[str, tuple[str, ...], bool]:
+    """Return everything about a pool that `tunnel_configs` depends on."""
+    return pool.gateway_ref, pool.addresses, needs_conntrack_sync(pool)
+
+
 def tunnel_configs(
     group: EdgeGatewaySpec, pools: Iterable[PoolSpec], agents: Mapping[AgentId, Identity]
 ) -> dict[AgentId, TunnelConfig]:
@@ -213,7 +218,7 @@ def tunnel_configs(
         configs[EDGE, name] = _tunnel_config(group, tunnels, accept, ())
     nodes = filter(None, (agents.get((NODE, name)) for name in sorted(group.gateways)))
     on_lan = [SyncPeer(node.name, node.lan_address, node.sync_certificate) for node in nodes if node.lan_address]
-    synced = any(requirements_of(pool).conntrack_sync for pool in pools)
+    synced = any(map(needs_conntrack_sync, pools))
     for name, tunnels in at_node.items():
         peers = tuple(peer for peer in on_lan if peer.name != name)
         config = _tunnel_config(group, tunnels, accept, tuple(sorted(peer.address for peer in peers)))

@@ -270,7 +270,7 @@ def _build_intent(objects: Iterable[Object]) -> Intent:
     return Intent(
         network_gateways=network_gateways,
         egress_policies=tuple(obj.record() for obj in ordered if isinstance(obj, NetworkEgressPolicy)),
-        pools=tuple(replace(pool, locator=locators.get(pool.name, "")) for pool in pools),
+        pools=tuple(replace(pool, locator=locators[pool.name]) if pool.name in locators else pool for pool in pools),
         edge_gateways=tuple(obj.record() for obj in ordered if isinstance(obj, EdgeGateway)),
     )
 

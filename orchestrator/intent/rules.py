@@ -1,6 +1,7 @@
 """Validates manifest objects against each other. When two objects conflict, the newer one is rejected.
 
 Each rule reports only the first conflict of a field, so that time and errors grow linearly with the objects.
+A new rule about pools must also be known to `orchestrator.kube.inputs.pool_index`, which leaves out unaffected ones.
 """
 
 from bisect import bisect_right
@@ -205,18 +206,21 @@ def _port_violations(pools: Sequence[EIPPool]) -> Iterator[Violation]:
                 claims.add(ports, label, pool)
 
 
+def reserved_ranges(group: EdgeGateway) -> Iterator[tuple[str, str]]:
+    """Yield the field and prefix of each range of an EdgeGateway that no pool may overlap."""
+    yield "tunnel.ipv4", group.spec.tunnel.ipv4
+    yield "tunnel.ipv6", group.spec.tunnel.ipv6
+    yield "tunnel.probe.ipv4", group.spec.tunnel.probe.ipv4
+    yield "tunnel.probe.ipv6", group.spec.tunnel.probe.ipv6
+
+
 def _range_violations(objects: Sequence[Object]) -> Iterator[Violation]:
     """Yield a violation for the newer of an EdgeGateway and a pool with addresses in its tunnel or probe range."""
     ranges = [
         (age, group, label, text)
         for age, group in enumerate(objects)
         if isinstance(group, EdgeGateway)
-        for label, text in (
-            ("tunnel.ipv4", group.spec.tunnel.ipv4),
-            ("tunnel.ipv6", group.spec.tunnel.ipv6),
-            ("tunnel.probe.ipv4", group.spec.tunnel.probe.ipv4),
-            ("tunnel.probe.ipv6", group.spec.tunnel.probe.ipv6),
-        )
+        for label, text in reserved_ranges(group)
     ]
     oldest_group = {text: (age, group, label) for age, group, label, text in reversed(ranges)}
     oldest_pool: dict[str, tuple[int, EIPPool, str]] = {}

@@ -41,6 +41,8 @@ def unallocated_epoch_problems(cache: StoreCache) -> Iterator[str]:
     for (_, edge), report in cache.reports.items():
         if isinstance(report, EdgeReport) and report.highest_epoch > last:
             yield f"edge {edge}: ignored: its highest epoch {report.highest_epoch}; the last allocated is {last}"
+    if cache.highest_in_pool_reports <= last:
+        return
     for (_, edge, pool), pool_report in cache.pool_reports.items():
         if isinstance(pool_report, EdgePoolReport) and not was_allocated(cache, pool_report):
             yield f"edge {edge}: ignored: its report on pool {pool} has an epoch that was never allocated"

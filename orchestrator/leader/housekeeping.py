@@ -3,9 +3,10 @@
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
+from fsm.derived import Derived
 from fsm.health.path_mtu import path_mtu
 from fsm.keys import DesiredKey, MachineId, RequestKey
-from fsm.pool.desired import tunnel_configs
+from fsm.pool.desired import AgentId, tunnel_configs, tunnel_inputs
 from fsm.pool.effects import Write
 from fsm.pool.view import PoolView
 from fsm.records import EdgeReport, Request, TunnelConfig
@@ -54,6 +55,9 @@ class Housekeeping:
         self._backoff = backoff
         self.shutdowns = ShutdownTracker(cache)
         self._answered_s: dict[str, float] = {}
+        self._pool_inputs = Derived[str, object](tunnel_inputs)
+        self._tunnel_inputs: object = None
+        self._tunnels: dict[str, dict[AgentId, TunnelConfig]] = {}
 
     def config_batches(self, now: float, flapping: Collection[str]) -> list[Batch]:
         """Return batches that update specs, the leader's status, and agents' public keys and tunnel configuration.
@@ -85,9 +89,8 @@ class Housekeeping:
         desired: dict[DesiredKey, TunnelConfig] = {}
         reports = {name: report for (_, name), report in self._cache.reports.items() if isinstance(report, EdgeReport)}
         for group in self._cache.groups().values():  # one that is being deleted, too: its pools may not be gone yet
-            pools = [p for p in self._cache.pool_specs().values() if p.gateway_ref == group.name]
             mtu = path_mtu(group, reports, self._cache.route_mtu(group))
-            for agent, config in tunnel_configs(group, pools, self._cache.identities()).items():
+            for agent, config in self._tunnel_configs()[group.name].items():
                 desired[DesiredKey(*agent, "group", group.name)] = replace(config, path_mtu=mtu)
         # A removed agent gets an empty configuration: a missing key removes no tunnel, and the agent may be offline.
         members = {(key.role, key.agent) for key in desired}
@@ -97,6 +100,20 @@ class Housekeeping:
         # Drill keys are deleted at once, so that an agent that starts later does not repeat the drill.
         writes += [Write(key, None) for key in (*left, *obsolete_config_keys(self._cache), *self._cache.drills)]
         return [Batch((write,)) for write in writes]
+
+    def forget_tunnel_configs(self) -> None:
+        self._tunnel_inputs = None
+
+    def _tunnel_configs(self) -> Mapping[str, Mapping[AgentId, TunnelConfig]]:
+        """Return the agents' configuration by group. It lists every prefix, so it is built only after a change."""
+        groups, pools, identities = self._cache.groups(), self._cache.pool_specs(), self._cache.identities()
+        if (inputs := (groups, self._pool_inputs.of(pools), identities)) != self._tunnel_inputs:
+            self._tunnels = {
+                name: tunnel_configs(group, [pool for pool in pools.values() if pool.gateway_ref == name], identities)
+                for name, group in groups.items()
+            }
+        self._tunnel_inputs = inputs
+        return self._tunnels
 
     def process_requests(self, views: Mapping[MachineId, PoolView], now: float) -> tuple[list[Batch], bool]:
         """Process pending operator requests, oldest first and at most one per pool, gateway or policy in each call.

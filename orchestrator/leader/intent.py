@@ -4,6 +4,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from itertools import chain
 
+from fsm.derived import Derived
 from fsm.health.features import PER_FAMILY_HEALTH
 from fsm.keys import DesiredKey, SpecKey
 from fsm.kinds import KINDS
@@ -52,6 +53,12 @@ class IntentReconciler:
 
     def __init__(self) -> None:
         self._intent: Intent | None = None
+        self._pools: dict[str, PoolSpec] = {}
+        self._pool_ids: set[ObjectId] = set()
+        self._other_ids: set[ObjectId] = set()
+        """The other objects in the manifests, including rejected pools."""
+        self._differences = Derived[str, bool](lambda intended, stored: intended != stored or None)
+        self._ipv6_groups = Derived[str, str](lambda pool: pool.gateway_ref if needs_ipv6((pool,)) else None)
         self._seen: set[ObjectId] = set()
         self._deleted: set[ObjectId] = set()
         self._files: dict[ObjectId, str] = {}
@@ -70,18 +77,22 @@ class IntentReconciler:
         self._valid = intent.ok
         if not intent.ok:
             return
-        present = _object_ids(intent)
-        removed = self._seen - present if intent.deleting is None else intent.deleting
+        before, self._pools = self._pools, {pool.name: pool for pool in intent.pools}
+        if list(before) != list(self._pools):
+            self._pool_ids = {(POOL_KIND, name) for name in self._pools}
+            self._seen |= self._pool_ids
+        self._other_ids = _other_ids(intent)
+        removed = self._absent(self._seen) if intent.deleting is None else intent.deleting
         self._retained = intent.retained()
         self._files |= {**intent.origins, **self._retained}
         self._suspect_removals = _suspect_removals(intent, removed - self._deleted - self._retained.keys(), self._files)
-        self._deleted = (self._deleted | removed).difference(present, self._retained, self._suspect_removals)
-        self._seen |= present
+        self._deleted = self._absent(self._deleted | removed).difference(self._retained, self._suspect_removals)
+        self._seen |= self._other_ids
         self._intent = intent
 
     def reset_term(self) -> None:
         """Forget observed manifest removals when leadership changes: a leader acts only on those of its own term."""
-        self._seen = self._present()
+        self._seen = self._pool_ids | self._other_ids
         self._deleted = set(self._intent.deleting or ()) if self._intent is not None else set()
         self._missing_cache = None
 
@@ -89,6 +100,7 @@ class IntentReconciler:
         """Discard the loaded manifests because their source is unavailable. The specs in etcd stay unchanged."""
         self._intent, self.problems, self._valid = None, (), False
         self._retained, self._suspect_removals = {}, {}
+        self._pools, self._pool_ids, self._other_ids = {}, set(), set()
         self.reset_term()
 
     @property
@@ -106,16 +118,16 @@ class IntentReconciler:
         These are a changed gatewayRef, a prefix that another pool still holds, a session address that is in use, and a
         removal that may be accidental.
         """
-        pools, accepted = self._intent.pools if self._intent else (), cache.pool_specs()
-        refused = []
+        pools = [self._pools[name] for name in self._differing(cache) if name in self._pools]
+        accepted, refused = cache.pool_specs(), []
         for pool in pools:
             if _changes_group(pool, accepted.get(pool.name), cache):
                 text = f"{accepted[pool.name].gateway_ref!r} as before; to change it, delete the pool first"
                 refused.append(_problem(pool.name, "spec.gatewayRef", f"value {pool.gateway_ref!r}", text))
         waiting = self._blocked_updates(pools, cache).items()
         blocked = (_problem(n, "spec.addresses", "", f"as before until {name_list(by)} is gone") for n, by in waiting)
-        if self._intent is not None and any(pool.session_addresses for pool in pools):
-            in_use = _session_conflicts(self._intent, self._desired_pools(self._intent, cache), cache)
+        if self._intent is not None and any(pool for pool in self._intent.pools if pool.session_addresses):
+            in_use = _session_conflicts(self._intent, (self._pools | self._kept(self._intent, cache)).values(), cache)
             refused += (each.problem(self._files.get((POOL_KIND, each.pool), "")) for each in in_use)
         return (*refused, *blocked, *self._not_deleted(cache))
 
@@ -132,20 +144,24 @@ class IntentReconciler:
                 text = f"not deleted, because {reason}; 'bgplb manifests apply --prune' deletes it"
                 yield Problem("", f"{kind}/{name}", "", "", text)
 
-    def _desired_pools(self, intent: Intent, cache: StoreCache) -> list[PoolSpec]:
-        """Return the pools in the manifests, plus stored pools that stay in service without a valid manifest.
+    def _differing(self, cache: StoreCache) -> list[str]:
+        """Return the sorted names of the pools whose manifest and stored spec differ, or that have only one of them."""
+        return sorted(self._differences.of(self._pools, cache.pool_specs()))
+
+    def _kept(self, intent: Intent, cache: StoreCache) -> dict[str, PoolSpec]:
+        """Return the exceptions from the manifests: stored pools that stay in service without a valid manifest.
 
         A pool likewise keeps the locator of a NetworkGateway that stays in service without its manifest.
         """
         retained = {*self._retained, *self.missing(cache)}
         gateways, specs = cache.network_gateways(), cache.pool_specs()
         locators = {g.pool: g.locator for name, g in gateways.items() if (NETWORK_GATEWAY_KIND, name) in retained}
-        unchanged = retained.union(intent.refused)
-        pools = {name: spec for name, spec in specs.items() if (POOL_KIND, name) in unchanged and not spec.deleted}
-        for pool in intent.pools:
-            orphaned = pool.name in locators and not pool.locator
-            pools[pool.name] = replace(pool, locator=locators[pool.name]) if orphaned else pool
-        return list(pools.values())
+        names = sorted(name for kind, name in retained.union(intent.refused) if kind == POOL_KIND and name in specs)
+        pools = {name: specs[name] for name in names if name not in self._pools and not specs[name].deleted}
+        for name, locator in locators.items():
+            if name in self._pools and not self._pools[name].locator:
+                pools[name] = replace(self._pools[name], locator=locator)
+        return pools
 
     def _blocked_updates(self, pools: Iterable[PoolSpec], cache: StoreCache) -> dict[str, set[str]]:
         """Map each existing pool whose update must wait to the pools that still hold its new prefixes.
@@ -153,13 +169,15 @@ class IntentReconciler:
         A holder is being deleted, is missing from the folder, or is waiting itself. Without the wait, the edges would
         get one prefix for two pools, and the higher epoch would take it from a pool that is serving traffic.
         """
-        intent = self._intent or Intent()
-        intended = {pool.name: pool for pool in intent.pools if (POOL_KIND, pool.name) not in intent.refused}
-        live = {name: spec for name, spec in cache.pool_specs().items() if name in cache.pools}
+        stored, intended = cache.pool_specs(), self._pools
+        refused = {name for kind, name in (self._intent or Intent()).refused if kind == POOL_KIND}
+        live = {
+            name: stored[name] for name in (*self._differing(cache), *refused) if name in stored and name in cache.pools
+        }
         holding = {
             name: spec
             for name, spec in live.items()
-            if spec.deleted or name not in intended or _changes_group(intended[name], spec, cache)
+            if spec.deleted or name in refused or name not in intended or _changes_group(intended[name], spec, cache)
         }
         changing = [(pool, live[pool.name]) for pool in pools if pool.name in live]
         found: dict[str, set[str]] = {}
@@ -178,8 +196,10 @@ class IntentReconciler:
             return ()
         specs, cached = cache.accepted_specs(), self._missing_cache
         if cached is None or any(cached[0].get(kind) is not of_kind for kind, of_kind in specs.items()):
-            accepted = {(kind, n) for kind, of_kind in specs.items() for n, s in of_kind.items() if not _is_deleting(s)}
-            absent = tuple(sorted(accepted - self._present() - self._deleted - self._retained.keys()))
+            pools = {name: specs[POOL_KIND][name] for name in self._differing(cache) if name not in self._pools}
+            by_kind = {**specs, POOL_KIND: pools}.items()
+            accepted = {(kind, n) for kind, of_kind in by_kind for n, s in of_kind.items() if not _is_deleting(s)}
+            absent = tuple(sorted(self._absent(accepted) - self._deleted - self._retained.keys()))
             cached = self._missing_cache = (specs, absent)  # needed on every reconcile pass
         return cached[1]
 
@@ -188,8 +208,8 @@ class IntentReconciler:
             return "deleted through the Kubernetes API"
         return f"manifest removed (was in {self._files[object_id]})" if object_id in self._files else "manifest removed"
 
-    def _present(self) -> set[ObjectId]:
-        return _object_ids(self._intent) if self._intent is not None else set()
+    def _absent(self, objects: set[ObjectId]) -> set[ObjectId]:
+        return objects - self._pool_ids - self._other_ids
 
     def writes(self, cache: StoreCache, now_ms: int = 0) -> tuple[Write, ...]:
         """Return the writes that make the specs in etcd match the loaded manifests."""
@@ -197,21 +217,25 @@ class IntentReconciler:
             return tuple(egress.spec_writes(cache, (), (), now_ms=now_ms))  # policies still follow their nodes
         writes: list[Write] = []
         groups, pools = cache.groups(), cache.pool_specs()
-        desired = self._desired_pools(self._intent, cache)
-        if in_use := _session_conflicts(self._intent, desired, cache):
-            desired = session_addresses.without_conflicts(desired, in_use)
+        exceptions = self._kept(self._intent, cache)
+        desired = self._pools | exceptions if exceptions else self._pools
+        if in_use := _session_conflicts(self._intent, desired.values(), cache):
+            reduced = session_addresses.without_conflicts((desired[each.pool] for each in in_use), in_use)
+            exceptions |= {pool.name: pool for pool in reduced}
+            desired = self._pools | exceptions
         for group in self._intent.edge_gateways:
             before = groups.get(group.name)
             leaving = _still_serving(cache, before, group.gateways) if before else ()
             gateways = (*group.gateways, *leaving)
             slots = allocate_indices(before.slots if before else {}, gateways, MAX_GATEWAYS)
             indices = allocate_indices(_edge_indices(before), (edge.name for edge in group.edges), MAX_EDGES)
-            ipv6 = needs_ipv6(pool for pool in desired if pool.gateway_ref == group.name)
+            ipv6 = group.name in self._ipv6_groups.of(desired).values()
             ipv6 = ipv6 or bool(before and before.ipv6 and not _can_drop_ipv6(group, cache))
             spec = replace(group, gateways=gateways, leaving=leaving, slots=slots, edge_numbers=indices, ipv6=ipv6)
             if spec != before:
                 writes.append(Write(SpecKey(EDGE_GATEWAY_KIND, group.name), spec))
-        pairs = ((pool, pools.get(pool.name)) for pool in desired)
+        suspects = {*self._differing(cache), *exceptions}
+        pairs = ((desired[name], pools.get(name)) for name in filter(suspects.__contains__, desired))
         changed = [pool for pool, before in pairs if pool != before and not _changes_group(pool, before, cache)]
         waiting = self._blocked_updates(changed, cache) if changed else {}
         writes += [Write(SpecKey(POOL_KIND, pool.name), pool) for pool in changed if pool.name not in waiting]
@@ -270,10 +294,9 @@ def _deletion(cache: StoreCache, kind: str, name: str, cause: str, now_ms: int =
     return Write(SpecKey(kind, name), tombstone)
 
 
-def _object_ids(intent: Intent) -> set[ObjectId]:
-    """Return the (kind, name) of every object in the manifests, including rejected ones."""
+def _other_ids(intent: Intent) -> set[ObjectId]:
+    """Return the (kind, name) of every object in the manifests but the valid pools."""
     declared: Mapping[str, Iterable[ManifestSpec]] = {
-        POOL_KIND: intent.pools,
         EDGE_GATEWAY_KIND: intent.edge_gateways,
         NETWORK_GATEWAY_KIND: intent.network_gateways,
         EGRESS_POLICY_KIND: intent.egress_policies,

@@ -112,6 +112,8 @@ class StoreCache:
         """The last allocated epoch; 0 if there is none. The counter key may exist even then."""
         self.highest_recorded = 0
         """The highest epoch seen in any state machine record, including its failover plans."""
+        self.highest_in_pool_reports = 0
+        """The highest epoch seen in any edge's report on a pool, plausible or not."""
         self.revisions: dict[str, int] = {}
         self._deleted: dict[str, None] = {}
         """The deleted keys in `revisions`, oldest first."""
@@ -332,6 +334,9 @@ class StoreCache:
                 return _put(self.attachments, agent, value, {Job.CONFIG})
             case ObservedKey(role, agent, type_, name):
                 machine = MachineId(type_, name)
+                if isinstance(value, EdgePoolReport):
+                    reported = value.epoch, value.executed_plan or 0, value.needs_above
+                    self.highest_in_pool_reports = max(self.highest_in_pool_reports, *reported)
                 return _put(self.pool_reports, (role, agent, machine), value, {machine})
             case RequestKey(id_):
                 return _put(self.requests, id_, value, {Job.REQUESTS})

@@ -469,3 +469,15 @@ def test_removed_agents_desired_state_is_deleted_once_it_reports_no_tunnels(role
         == ()
     )
     assert obsolete_config_keys(store(Write(place, TunnelConfig(accept=(A,))), status, agent(role, name))) == ()
+
+
+def test_nothing_is_written_for_an_unchanged_ipv4_pool_and_a_rejected_new_one():
+    keeper = IntentReconciler()
+    keeper.submit(Intent((MAIL,), (GROUP,), refused={key(WEB): (ERROR,)}))
+    assert keeper.writes(store(MAIL, STORED_GROUP)) == ()
+
+
+def test_pool_keeps_an_orphaned_locator_while_another_loses_a_session_address():
+    keeper, clashing = IntentReconciler(), replace(MAIL, session_addresses=("192.0.2.1",))
+    keeper.submit(Intent((WEB, clashing), (GROUP,)))
+    assert keeper.writes(store(replace(WEB, locator=NETWORK.locator), clashing, NETWORK, STORED_GROUP)) == (put(MAIL),)

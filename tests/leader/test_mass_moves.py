@@ -3,7 +3,9 @@
 import asyncio
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,7 +15,7 @@ from fsm.pool.effects import Write
 from fsm.pool.events import PoolEvent
 from fsm.records import NodePoolReport, PoolRecord, TunnelConfig
 from orchestrator.intent.limits import MAX_GROUP_PREFIXES
-from orchestrator.leader import committer, deadlines, pacing, views
+from orchestrator.leader import committer, deadlines, housekeeping, pacing, views
 from orchestrator.leader.backlog import LOW_PRIORITY_QUOTA, Backlog, Priority
 from orchestrator.leader.deadlines import Deadlines
 from orchestrator.leader.transactions import chunks
@@ -276,3 +278,22 @@ def test_recorded_pools_wait_only_while_moves_of_their_group_fill_a_pass():
     assert backlog.take(16) == [*moved[:7], changed, foreign]
     assert backlog.take(8) == [*moved[7:], recorded]
     assert not backlog
+
+
+async def test_tunnel_configs_are_rebuilt_only_for_a_pool_change_that_concerns_them(monkeypatch):
+    async def builds(**fields):
+        build.reset_mock()
+        specs[0] = replace(specs[0], **fields)
+        leader.offer(group(), *specs)
+        leader.loop.wake()
+        for _ in range(3):
+            await leader.loop.run_pass()
+        assert leader.cache.pool_specs()[specs[0].name] == specs[0]
+        return build.call_count
+
+    (_, leader, _), specs = await all_on_gw_a(), list(POOLS)
+    monkeypatch.setattr(housekeeping, "tunnel_configs", build := Mock(wraps=housekeeping.tunnel_configs))
+    assert await builds(priority=7) == 0
+    assert await builds(session_addresses=("10.10.0.200",)) == 1
+    assert await builds(addresses=("198.18.1.0/32",)) == 1
+    assert all("198.18.1.0/32" in config.accept for config in leader.cache.tunnel_configs.values())

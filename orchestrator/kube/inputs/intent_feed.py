@@ -14,16 +14,17 @@ from fsm.records.cluster import Backend
 from fsm.records.replacement import Replacement
 from fsm.records.services import OUTBOUND_PODS
 from orchestrator.config.problems import Problem
-from orchestrator.intent.loader import Intent, ValidationCache
+from orchestrator.intent.loader import Intent
 from orchestrator.kube.api.informer import ObjectKey
-from orchestrator.kube.api.resources import GROUPS, POOLS
+from orchestrator.kube.api.resources import GROUPS, POOLS, Object
 from orchestrator.kube.api.workqueue import WorkItem
 from orchestrator.kube.inputs.endpoints import Endpoint
 from orchestrator.kube.inputs.node_lifecycle import NodeLifecycle
 from orchestrator.kube.inputs.pods import AGENT_NAMESPACE
+from orchestrator.kube.inputs.pool_index import PoolIndex
 from orchestrator.kube.inputs.pool_services import Cluster, ServiceTracker
 from orchestrator.kube.inputs.service_targets import Candidates, TargetSelector
-from orchestrator.kube.inputs.source import AcceptedNames, apply_usage, build_intent
+from orchestrator.kube.inputs.source import AcceptedNames, apply_usage
 from orchestrator.kube.services.outbound import NOT_ENABLED, PodView
 from orchestrator.kube.services.service import Served, Service
 from orchestrator.kube.status.service_status import served_condition
@@ -58,8 +59,8 @@ class IntentFeed:
         self.problems: Mapping[WorkItem, tuple[str, ...]] = {}
         self._intent: Intent | None = None
         self._intent_stale = False
-        self._generations: Mapping[WorkItem, int] = {}
-        """The generation of each EIPPool and EdgeGateway from which `_intent` was built."""
+        self._validated: Mapping[str, Mapping[ObjectKey, Object]] = {}
+        """The EIPPools and EdgeGateways from which `_intent` was built, by kind."""
         self._pools: Mapping[str, PoolSpec] = {}
         self._tracker = ServiceTracker()
         self.targets = TargetSelector()
@@ -101,8 +102,8 @@ class IntentFeed:
                 self.wake.set()
 
     def _pod_view(self, intent: Intent) -> PodView:
-        pools, pods = (*intent.pools, *self._cache.pool_specs().values()), self._watched.pods
-        if any(pool.outbound is not None and pool.outbound.services for pool in pools):
+        pools, pods = chain(intent.pools, self._cache.pool_specs().values()), self._watched.pods
+        if any(pool.outbound.services for pool in pools if pool.outbound is not None):
             pods.needed.set()
         if pods.informer.forbidden or not pods.informer.synced:
             return PodView(error=NOT_ENABLED if pods.informer.forbidden else "")
@@ -137,8 +138,7 @@ class IntentFeed:
     async def run(self) -> None:
         """Submit the cluster's desired configuration to the leader whenever it changes."""
         informers, nodes = (self._watched.objects[POOLS], self._watched.objects[GROUPS]), self._watched.nodes
-        declared, before = Intent(), ValidationCache()
-        generations: Mapping[WorkItem, int] = {}
+        declared, index, objects = Intent(), PoolIndex(self._lease_ttl_ms), self._validated
         while True:
             due_s = min(self._tracker.due_s, self.targets.due_s if self._candidates() else inf)
             await wait_for_event(self.wake, None if due_s == inf else due_s - self._clock.now())
@@ -149,16 +149,11 @@ class IntentFeed:
                 await self._clock.sleep(POLL_INTERVAL_S)
             if self._intent_stale:
                 self._intent_stale = False
-                pools, groups = (tuple(informer.objects.values()) for informer in informers)
-                generations = {
-                    (informer.resource.kind, name): obj.metadata.generation
-                    for informer in informers
-                    for (_, name), obj in informer.objects.items()
-                }
-                inputs = (pools, groups, tuple(nodes.objects.values()), self._accepted())
-                # Validating a thousand pools takes about 100 ms, too long to block the leader's event loop.
-                ttl_ms, egress_objects = self._lease_ttl_ms, self._watched.egress.declared_objects()
-                declared = await asyncio.to_thread(build_intent, *inputs, ttl_ms, before, egress_objects)
+                objects = {informer.resource.kind: informer.objects.copy() for informer in informers}
+                inputs = objects[POOLS.kind], objects[GROUPS.kind].values(), tuple(nodes.objects.values())
+                accepted, egress = (self._accepted(), self._cache.pool_specs()), self._watched.egress.declared_objects()
+                # Validating a thousand new pools takes about 100 ms, too long to block the leader's event loop.
+                declared = await asyncio.to_thread(index.build_intent, *inputs, *accepted, egress)
             intent = self._with_services(apply_usage(declared, self._watched.used(), self._cache.pool_specs()))
             if self._follow_nodes:
                 intent = self._lifecycle.apply(intent, self._cache.groups())
@@ -166,12 +161,12 @@ class IntentFeed:
                 self._intent, self._pools = intent, {pool.name: pool for pool in intent.pools}
                 self._leader.submit(intent)
                 self.update_problems()
-            self._generations = generations
+            self._validated = objects
+            await self._clock.sleep(MIN_INTERVAL_S)  # the leader writes to etcd first
             for informer in informers:
                 for (_, name), obj in informer.objects.items():
                     if obj.status.get("observedGeneration", obj.metadata.generation) != obj.metadata.generation:
                         self._on_problems((informer.resource.kind, name))
-            await self._clock.sleep(MIN_INTERVAL_S)
 
     def processed_generation(self, subject: WorkItem) -> int:
         """Return an object's last validated generation, or 0 if there is none or a pool is not yet in etcd as such."""
@@ -179,7 +174,8 @@ class IntentFeed:
         pool = self._pools.get(name) if kind == POOLS.kind and subject not in self.problems else None
         if pool is not None and pool != self._cache.pool_specs().get(name):
             return 0
-        return self._generations.get(subject, 0)
+        validated = self._validated.get(kind, {}).get(("", name))
+        return validated.metadata.generation if validated is not None else 0
 
     def _with_services(self, intent: Intent) -> Intent:
         """Return the desired configuration with the endpoints and ports of each pool's Services."""
@@ -192,7 +188,7 @@ class IntentFeed:
         self._follow_plugin()
         cluster = Cluster(services.objects, used, endpoints, pods, self._calico_ebpf) if services.synced else None
         stored, now_s = self._cache.pool_specs(), self._clock.now()
-        pools = {**stored, **{pool.name: pool for pool in intent.pools}}.values()
+        pools = chain(stored.values(), intent.pools)
         targets = self.targets.select(pools, gateways, found, now_s) if (found := self._candidates()) else None
         return self._tracker.apply(intent, stored, gateways, cluster, now_s, targets)
 
@@ -218,7 +214,7 @@ class IntentFeed:
 
     def _accepted(self) -> AcceptedNames:
         cache = self._cache
-        names = {(kind, name) for kind, specs in cache.accepted_specs().items() for name in specs}
+        names = {(kind, name) for kind, specs in cache.accepted_specs().items() if kind != POOLS.kind for name in specs}
         gateways = {
             group.name: [name for name in group.as_declared().gateways if ("node", name) in cache.agents]
             for group in cache.groups().values()

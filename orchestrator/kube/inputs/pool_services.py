@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, field, replace
 from math import inf
 
+from fsm.derived import Derived
 from fsm.health.local_traffic import local_services
 from fsm.overlap import PrefixIndex, span
 from fsm.records import PoolSpec
@@ -18,7 +19,7 @@ from orchestrator.kube.api.resources import POOLS
 from orchestrator.kube.inputs.endpoints import Endpoint
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.outbound import PodView, assign_sources
-from orchestrator.kube.services.port_claims import PoolMember, assign, excess_port_reasons
+from orchestrator.kube.services.port_claims import Assignment, PoolMember, assign, excess_port_reasons
 from orchestrator.kube.services.service import Service
 from orchestrator.kube.services.service_annotations import Reason
 
@@ -59,8 +60,10 @@ class ServiceTracker:
     def __init__(self) -> None:
         self._ready_s: dict[tuple[str, str], float] = {}
         """Since when a gateway has had a ready endpoint, by (Service address, gateway)."""
-        self._specs: dict[str, tuple[object, PoolSpec]] = {}
-        """The last result for each pool, with its inputs. Copying thousands of specs would hold up the leader."""
+        self._specs = Derived[str, PoolSpec](_combined)
+        self._demanding = Derived[ObjectKey, Service](lambda service: service if _concerns_any_pool(service) else None)
+        self._addresses = Derived[str, tuple[str, ...]](lambda pool: pool.addresses)
+        self._indexed: tuple[object, PrefixIndex[str] | None] = None, None
         self.due_s = inf
         """When `apply` must be called again, because an endpoint stops counting as starting."""
         self.pools: dict[str, str] | None = None
@@ -84,20 +87,34 @@ class ServiceTracker:
         While `cluster` is None, pools keep what their specs in etcd (`stored`) have, and likewise for `targets`,
         the result of `TargetSelector`. A pool whose latest edit was rejected is updated from its stored spec.
         """
-        live = {name: pool for name, pool in stored.items() if not pool.deleted}
-        pools = {name: pool.as_declared() for name, pool in live.items() if (POOLS.kind, name) in intent.refused}
-        pools |= {pool.name: pool.as_declared() for pool in intent.pools}
+        live = stored
+        if deleted := {pool.name for pool in stored.values() if pool.deleted}:
+            live = {name: pool for name, pool in stored.items() if name not in deleted}
+        kept = [live[name] for kind, name in intent.refused if kind == POOLS.kind and name in live]
+        pools = {pool.name: pool.as_declared() for pool in (*kept, *intent.pools)}
         if cluster is None:
             services = {name: live[name].services for name in pools if name in live}
         else:
             services = dict(self._derive(pools, live, gateways, cluster, now_s))
-        before, self._specs = self._specs, {}
-        for name, pool in pools.items():
-            chosen = targets.get(name) if targets is not None else live.get(name, pool).services
-            inputs = pool, services.get(name), chosen
-            unchanged = name in before and before[name][0] == inputs
-            self._specs[name] = before[name] if unchanged else (inputs, _combined(*inputs))
-        return replace(intent, pools=tuple(spec for _, spec in self._specs.values()))
+        chosen = dict(targets) if targets is not None else {name: pool.services for name, pool in live.items()}
+        return replace(intent, pools=tuple(map(self._specs.of(pools, services, chosen).__getitem__, pools)))
+
+    def _members(self, pools: Mapping[str, PoolSpec], cluster: Cluster) -> dict[str, list[PoolMember]]:
+        """Return, by pool and oldest first, the Services that have an address of it and require something of it."""
+        sharing = _index(pool for pool in pools.values() if pool.shared_ports)
+        demanding, by_pool = self._demanding.of(dict(cluster.services)), dict[str, list[PoolMember]]()
+        if demanding and (prefixes := self._addresses.of(pools)) is not self._indexed[0]:
+            self._indexed = prefixes, _index(pools.values())
+        for key, service in (demanding if sharing is None else cluster.services).items():
+            index, addresses = self._indexed[1] if key in demanding else sharing, dict[str, dict[int, str]]()
+            if index is None:
+                continue
+            for address in sorted(service.addresses):
+                for name in index.holders(address):
+                    addresses.setdefault(name, {}).setdefault(span(address)[0], address)
+            for name, by_version in addresses.items():
+                by_pool.setdefault(name, []).append(PoolMember(service, pools[name], tuple(by_version.values())))
+        return {name: sorted(members, key=lambda each: each.seniority) for name, members in by_pool.items()}
 
     def _derive(
         self,
@@ -107,10 +124,10 @@ class ServiceTracker:
         cluster: Cluster,
         now_s: float,
     ) -> Iterator[tuple[str, PoolServices]]:
-        members = _members(pools.values(), cluster.services.values())
+        members = self._members(pools, cluster)
         sharing = [member for pool_members in members.values() for member in pool_members if member.pool.shared_ports]
         without_manifest = (pool for name, pool in stored.items() if name not in pools)
-        ports = assign(sharing, (*pools.values(), *without_manifest), stored)
+        ports = assign(sharing, (*pools.values(), *without_manifest), stored) if sharing else Assignment()
         outbound = [each for found in members.values() for each in found if each.service.outbound is not None]
         sources = assign_sources(outbound, cluster.pods, gateways, stored)
         self.outbound_namespaces = {member.service.metadata.namespace for member in outbound}
@@ -164,7 +181,9 @@ class ServiceTracker:
         return LocalService(last.name, last.address, *(tuple(sorted(group)) for group in groups))
 
 
-def _combined(pool: PoolSpec, services: PoolServices | None, chosen: PoolServices | None) -> PoolSpec:
+def _combined(pool: PoolSpec | None, services: PoolServices | None, chosen: PoolServices | None) -> PoolSpec | None:
+    if pool is None:
+        return None
     if chosen is not None:
         services = replace(services or PoolServices(), targets=chosen.targets, unprobed=chosen.unprobed)
     return pool.with_services(services)
@@ -175,23 +194,6 @@ def _invalid_annotations(service: Service) -> list[Reason]:
         return []
     allowed = f"'off', or {INTERVAL_S} to {MAX_INTERVAL_S} seconds as a plain number"
     return [("InvalidAnnotation", f"the annotation probe-interval is {service.probe_interval!r}; allowed: {allowed}")]
-
-
-def _members(pools: Collection[PoolSpec], services: Collection[Service]) -> dict[str, list[PoolMember]]:
-    """Return, by pool and oldest first, the Services that have an address of it and require something of it."""
-    sharing = _index(pool for pool in pools if pool.shared_ports)
-    every = _index(pools) if any(map(_concerns_any_pool, services)) else None
-    by_name, by_pool = {pool.name: pool for pool in pools}, dict[str, list[PoolMember]]()
-    for service in services:
-        index, addresses = every if _concerns_any_pool(service) else sharing, dict[str, dict[int, str]]()
-        if index is None:
-            continue
-        for address in sorted(service.addresses):
-            for name in index.holders(address):
-                addresses.setdefault(name, {}).setdefault(span(address)[0], address)
-        for name, by_version in addresses.items():
-            by_pool.setdefault(name, []).append(PoolMember(service, by_name[name], tuple(by_version.values())))
-    return {name: sorted(members, key=lambda each: each.seniority) for name, members in by_pool.items()}
 
 
 def _concerns_any_pool(service: Service) -> bool:

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from itertools import islice
 from math import inf
 
+from fsm.derived import changed_keys
 from fsm.overlap import span
 from fsm.records import PoolSpec
 from fsm.records.service_probes import INTERVAL_S, MAX_TARGETS, ServiceTarget
@@ -41,7 +42,10 @@ class TargetSelector:
         self.changed_namespaces: set[str] = set()
         """Those whose NetworkPolicies have changed."""
         self._updated_s = -UPDATE_INTERVAL_S
-        self._chosen: dict[tuple[tuple[str, ...], frozenset[str], bool], PoolServices] = {}
+        self._pools: Mapping[str, PoolSpec] = {}
+        self._context: object = None
+        self._inputs: dict[str, tuple[tuple[str, ...], frozenset[str], bool]] = {}
+        self._chosen: dict[str, PoolServices] = {}
 
     @property
     def due_s(self) -> float:
@@ -51,19 +55,25 @@ class TargetSelector:
     def select(
         self, pools: Iterable[PoolSpec], gateways: Mapping[str, Collection[str]], cluster: Candidates, now_s: float
     ) -> dict[str, PoolServices]:
-        """Return the `targets` and `unprobed` of each pool. `gateways` is by EdgeGateway."""
+        """Return the `targets` and `unprobed` of each pool, or of the last with its name. `gateways` is by group."""
         changed = AddressesInUse()
-        if now_s >= self.due_s:
+        if is_due := now_s >= self.due_s:
             local = (x for key, x in cluster.services.items() if x.local and key[0] in self.changed_namespaces)
             changed.update("", frozenset(), frozenset(self.changed).union(*(each.addresses for each in local)))
             self.changed, self.changed_namespaces, self._updated_s = set(), set(), now_s
         nodes = {group: frozenset(names) for group, names in gateways.items()}
-        before, self._chosen, result = self._chosen, {}, {}
-        for pool in pools:
-            key = pool.addresses, nodes.get(pool.gateway_ref, frozenset()), cluster.calico_ebpf
-            outdated = key not in before or any(changed.count(span(prefix)) for prefix in pool.addresses)
-            result[pool.name] = self._chosen[key] = _choose(*key[:2], cluster) if outdated else before[key]
-        return result
+        before, self._pools = self._pools, {pool.name: pool for pool in pools}
+        context = nodes, cluster.calico_ebpf
+        names = {*before, *self._pools} if is_due or context != self._context else changed_keys(before, self._pools)
+        self._context = context
+        for name in names:
+            if (pool := self._pools.get(name)) is None:
+                del self._inputs[name], self._chosen[name]
+                continue
+            inputs = pool.addresses, nodes.get(pool.gateway_ref, frozenset()), cluster.calico_ebpf
+            if inputs != self._inputs.get(name) or any(changed.count(span(prefix)) for prefix in pool.addresses):
+                self._inputs[name], self._chosen[name] = inputs, _choose(*inputs[:2], cluster)
+        return self._chosen.copy()
 
 
 def _choose(prefixes: tuple[str, ...], gateways: Collection[str], cluster: Candidates) -> PoolServices:

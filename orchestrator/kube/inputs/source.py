@@ -78,7 +78,7 @@ def build_intent(
                 else:  # an unresolved selector is rejected, whereas an empty list would remove every gateway
                     text = "labels that match at least one Node"
                     unmatched[key] = Problem("", "/".join(key), "spec.nodeSelector", quoted(str(selector)), text)
-            manifests.append(_manifest(resource, each, spec))
+            manifests.append(manifest_of(resource, each, spec))
     intent = read_objects([("", value) for value in manifests], lease_ttl_ms, parse_cache)
     refused = {key: (unmatched[key],) if key in unmatched else problems for key, problems in intent.refused.items()}
     return replace(intent, refused=refused, deleting=frozenset(deleting))
@@ -93,10 +93,12 @@ def apply_usage(intent: Intent, used: AddressesInUse | None, accepted: Mapping[s
     """
     pools = [_with_usage(pool, used, accepted.get(pool.name)) for pool in intent.pools]
     held = [(prefix, span(prefix), pool.name) for pool in pools if pool.leaving for prefix in pool.addresses]
+    if not held:
+        return replace(intent, pools=tuple(pools))
     refused = dict(intent.refused)
     eligible = []
     for pool in pools:
-        spans = [span(prefix) for prefix in pool.addresses] if held else []
+        spans = [span(prefix) for prefix in pool.addresses]
         others = (each for each in held if each[2] != pool.name)
         conflict = next((each for each in others if any(intersects(each[1], own) for own in spans)), None)
         if conflict is None:
@@ -109,14 +111,21 @@ def apply_usage(intent: Intent, used: AddressesInUse | None, accepted: Mapping[s
 
 
 def _with_usage(pool: PoolSpec, used: AddressesInUse | None, before: PoolSpec | None) -> PoolSpec:
-    if before is not None and not before.deleted and not set(before.addresses) <= set(pool.addresses):
+    if (
+        before
+        and before.addresses != pool.addresses
+        and not before.deleted
+        and not set(before.addresses) <= set(pool.addresses)
+    ):
         addresses, leaving = shrink(before.addresses, pool.addresses, used)
         pool = replace(pool, addresses=addresses, leaving=leaving)
     if pool.advertise_when_empty or pool.locator:  # an egress pool has no Services, but is in use
         return pool
     if used is None:
-        return replace(pool, empty=before is not None and before.empty)
-    return replace(pool, empty=not any(used.count(span(prefix)) for prefix in pool.addresses))
+        empty = before is not None and before.empty
+    else:
+        empty = not any(used.count(span(prefix)) for prefix in pool.addresses)
+    return pool if empty == pool.empty else replace(pool, empty=empty)
 
 
 def select_nodes(
@@ -131,7 +140,7 @@ def select_nodes(
     return sorted(chosen | {name for name in present if name not in labels})
 
 
-def _manifest(resource: Resource, obj: Object, spec: Json) -> Json:
+def manifest_of(resource: Resource, obj: Object, spec: Json) -> Json:
     """Reduce an API object to a manifest, without server-generated metadata or status."""
     metadata = {"name": obj.metadata.name}
     if obj.metadata.namespace:
