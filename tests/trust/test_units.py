@@ -103,3 +103,8 @@ def test_systemd_units_run_only_bgplb_commands_that_exist() -> None:
         assert start.split()[1] in root.commands  # type: ignore[attr-defined]
     (start,) = setting((FOLDER / "bgplb-bird.service").read_text(), "ExecStart")
     assert start == "/usr/sbin/bird -f -c /run/bgplb/bird/bird.conf -s /run/bgplb/bird.ctl"
+
+
+def test_etcd_collects_garbage_early_but_has_no_memory_limit_that_a_large_site_would_reach() -> None:
+    text = (FOLDER / "etcd.service.d/bgplb.conf").read_text()
+    assert setting(text, "Environment") == ["GOGC=50"]
