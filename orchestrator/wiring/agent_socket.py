@@ -3,14 +3,12 @@
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from fsm.records import EdgePoolReport, EdgeReport, NodePoolReport, NodeReport
 from fsm.records.host import HostWarning
 from fsm.records.telemetry import TrafficReport
 from orchestrator.agents import local_status
-from orchestrator.agents.edge.controller import EdgePoolController
-from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.telemetry.traffic import TrafficCounters
 from orchestrator.agents.telemetry.tunnels import TunnelMonitor
@@ -22,13 +20,17 @@ from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.telemetry import add_local_telemetry
 from orchestrator.store.schema.records import decode
 
+if TYPE_CHECKING:  # an agent does not load the other role's controller
+    from orchestrator.agents.edge.controller import EdgePoolController
+    from orchestrator.agents.node.controller import GatewayPoolController
+
 UNRESPONSIVE_AFTER_S = 2.0
 """Report etcd as unresponsive after this long, which is several missed heartbeats."""
 
 
 def agent_socket(
     config: AgentConfig,
-    pools: EdgePoolController | GatewayPoolController,
+    pools: "EdgePoolController | GatewayPoolController",
     unready_reasons: Callable[[], Sequence[str] | str],
     warnings: Callable[[], Sequence[HostWarning]] = tuple,
 ) -> AdminServer:
@@ -46,8 +48,9 @@ def agent_socket(
         reasons = unready_reasons()
         reasons = reasons.split("; ") if isinstance(reasons, str) else reasons
         problems = [text for text in (*reasons, _etcd_problem(runtime)) if text]
-        if isinstance(pools, EdgePoolController):
-            return partial(_edge, config.name, reports, pools.readings().fence.pools, problems)
+        if runtime.role == "edge":
+            commands = cast("EdgePoolController", pools).readings().fence.pools
+            return partial(_edge, config.name, reports, commands, problems)
         return partial(_gateway, config.name, reports, problems)
 
     async def status(_request: Mapping[str, Any]) -> object:

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar, cast
 
 import structlog
 from prometheus_client import CollectorRegistry
@@ -25,10 +25,8 @@ from dataplane.wireguard.keys import ensure_private_key
 from dataplane.wireguard.port import WireGuard
 from dataplane.wireguard.userspace import UserspaceWireGuard
 from fsm.records import AgentRecord
-from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.journal import journal_path
 from orchestrator.agents.metrics import CountingLog
-from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.state import NODE_STATE
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.store_session import StoreSession
@@ -58,6 +56,10 @@ from orchestrator.store.session.lease import LeaseSession
 from orchestrator.store.session.registration import Registration
 from orchestrator.wiring.agent_socket import agent_socket
 from orchestrator.wiring.duplicates import run_unless_duplicate
+
+if TYPE_CHECKING:  # an agent does not load the other role's controller
+    from orchestrator.agents.edge.controller import EdgePoolController
+    from orchestrator.agents.node.controller import GatewayPoolController
 
 T = TypeVar("T")
 EDGE_STATE, EGRESS_STATE = "edge.json", "egress.json"
@@ -203,7 +205,7 @@ def saved_state(log: CountingLog, read: Callable[[T], T], default: T, *files: Pa
 async def serve(
     config: AgentConfig,
     stop: asyncio.Event,
-    pools: EdgePoolController | GatewayPoolController,
+    pools: "EdgePoolController | GatewayPoolController",
     parts: HostResources,
     store: EtcdStore,
     monitor: HostMonitor,
@@ -254,19 +256,19 @@ def unready_reason(runtime: AgentRuntime) -> str:
 
 
 async def _shut_down(
-    config: AgentConfig, stop: asyncio.Event, pools: EdgePoolController | GatewayPoolController
+    config: AgentConfig, stop: asyncio.Event, pools: "EdgePoolController | GatewayPoolController"
 ) -> None:
     await stop.wait()
-    if isinstance(pools, GatewayPoolController) and isinstance(config, NodeAgentConfig) and config.shutdown == "drain":
+    if isinstance(config, NodeAgentConfig) and config.shutdown == "drain":
         stop.clear()  # a second signal aborts the handover
         again = asyncio.create_task(stop.wait(), name="second signal")
-        drain = asyncio.create_task(_drain(pools, config.linger_ms), name="leave")
+        drain = asyncio.create_task(_drain(cast("GatewayPoolController", pools), config.linger_ms), name="leave")
         await asyncio.wait({again, drain}, return_when=asyncio.FIRST_COMPLETED)
         again.cancel()
         drain.cancel()
 
 
-async def _drain(pools: GatewayPoolController, linger_ms: int) -> None:
+async def _drain(pools: "GatewayPoolController", linger_ms: int) -> None:
     await pools.drain()
     await pools.runtime.clock.sleep(linger_ms / 1000)
 

@@ -1,14 +1,13 @@
 """Connects running agents to their Prometheus collectors."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from prometheus_client.core import Metric
 
 from dataplane.conntrack.control import SyncStatus
 from dataplane.host.traffic import Traffic, traffic
 from fsm.records import EdgePoolReport, EdgeReport, NodePoolReport, NodeReport
-from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.metrics import (
     POOL_BATCH_SIZE,
     Batch,
@@ -18,7 +17,6 @@ from orchestrator.agents.metrics import (
     edge_metrics,
     node_metrics,
 )
-from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.readings import TrafficReadings
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.telemetry.traffic import TrafficCounters
@@ -27,10 +25,14 @@ from orchestrator.config.egress import TenantNetwork
 from orchestrator.daemon.metric_families import Labels, in_batches
 from orchestrator.store.schema.records import decode
 
+if TYPE_CHECKING:  # an agent does not load the other role's controller
+    from orchestrator.agents.edge.controller import EdgePoolController
+    from orchestrator.agents.node.controller import GatewayPoolController
+
 T = TypeVar("T")
 
 
-def edge_metrics_of(pools: EdgePoolController, counts: Mapping[str, int]) -> Callable[[], Iterable[Metric]]:
+def edge_metrics_of(pools: "EdgePoolController", counts: Mapping[str, int]) -> Callable[[], Iterable[Metric]]:
     """Return the metrics callback of an edge agent. `counts` maps each log event to how often it occurred."""
     runtime = pools.runtime
 
@@ -44,7 +46,7 @@ def edge_metrics_of(pools: EdgePoolController, counts: Mapping[str, int]) -> Cal
 
 
 def gateway_metrics_of(
-    controller: GatewayPoolController, sync_status: Callable[[], SyncStatus | None], tenants: Iterable[TenantNetwork]
+    controller: "GatewayPoolController", sync_status: Callable[[], SyncStatus | None], tenants: Iterable[TenantNetwork]
 ) -> Callable[[], Iterable[Metric]]:
     runtime = controller.runtime
 

@@ -26,7 +26,11 @@ UNUSED = {
 }
 LEADER = {"orchestrator.leader.loop", "orchestrator.intent", "orchestrator.notify", "transitions"}
 AGENT = {"orchestrator.agents", "dataplane.rtnetlink.link_requests", "dataplane.rtnetlink.route_writer"}
-NEEDED = {"orchestrator": LEADER, "edge-agent": AGENT, "node-agent": AGENT}
+NEEDED = {
+    "orchestrator": LEADER,
+    "edge-agent": AGENT | {"orchestrator.agents.edge.failover"},
+    "node-agent": AGENT | {"orchestrator.agents.node.controller"},
+}
 """These must be loaded at the start: later, a package upgrade may have replaced their files."""
 
 
