@@ -34,14 +34,14 @@ Activities = dict[tuple[str, str], dict[int, Activity]]
 
 
 def declarations(prefix: str) -> list[str]:
-    """Render the sets and chains, for tunnels whose names start with `prefix`."""
+    """Render the sets and chains, for tunnels whose names start with `prefix`. See also `request_rule`."""
     options = f"size {MAX_PORTS}; flags dynamic,timeout; timeout {LIFETIME_S}s;"
     sets, requests, replies = [], [], []
     for v, (ip, _) in _FAMILIES.items():
         sets += [f"set {name}{v} {{ type ipv{v}_addr . inet_proto . inet_service; {options} }}" for name in _SETS]
         target, source = (f"{ip} {side}addr . meta l4proto . th {side}port" for side in "ds")
         # Only for ports that have answered, so that a port scan cannot fill the set.
-        requested = f"{target} @answered{v} update @requested{v} {{ {target} }} accept"
+        requested = f"{target} @answered{v} update @requested{v} {{ {target} }} return"
         requests += [f"{match} {requested}" for match in ("meta l4proto udp", "tcp flags & (syn|rst|ack) == syn")]
         for match, name in (
             ("tcp flags & (syn|rst|psh) == psh", "sent_data"),
@@ -52,11 +52,15 @@ def declarations(prefix: str) -> list[str]:
     plain = "tcp flags & (syn|psh) == 0 accept"
     return [
         *sets,
-        "chain client_requests { type filter hook prerouting priority -190;",  # before the DNAT
-        *(f'iifname != "{prefix}e*" accept', "tcp flags ack accept", *requests, "}"),
+        *("chain client_requests {", *requests, "}"),
         "chain client_replies { type filter hook postrouting priority 2000000000;",  # after the NAT and all filters
         *(f'oifname != "{prefix}e*" accept', plain, *replies, "}"),
     ]
+
+
+def request_rule(prefix: str) -> str:
+    """Render the rule that must see SYNs and UDP datagrams on the prerouting hook, before the DNAT."""
+    return f'iifname "{prefix}e*" jump client_requests'
 
 
 def read(table: str, namespace: str | None = None) -> Activities:

@@ -1,14 +1,14 @@
 """The table ``inet bgplb_path``: it counts TCP handshakes before and after the host's firewall, and drops nothing.
 
-Packets without SYN cost one comparison per hook. The rules name no pool, and need no conntrack on an edge. On a
-gateway, the table also holds the rules of `dataplane.nft.clients`.
+The rules name no pool, and need no conntrack on an edge. The table also holds the rules of `dataplane.nft.clients` and
+`dataplane.nft.too_big`. They share its base chains where they can, because every packet of the host pays for each.
 """
 
 import errno
 import json
 import socket
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
@@ -25,6 +25,7 @@ COUNTERS = ("requests_in", "known_in", "requests_out", "replies_in", "replies_ou
 """Each exists per IP version, as `replies_in6`. `known_in`: requests for a service that replied in the last hour."""
 
 _KNOWN_S = 3600
+_LAST = 2_000_000_000
 _SYN, _SYN_ACK = (f"tcp flags & (fin|syn|rst|ack) == {flags}" for flags in ("syn", "syn|ack"))
 _GETGEN, _GETOBJ, _INET = 10 << 8 | 16, 10 << 8 | 19, b"\x01\0\0\0"
 _GEN_ID, _OBJ_TABLE, _OBJ_NAME, _OBJ_DATA, _COUNTER_PACKETS = 1, 1, 2, 4, 2
@@ -36,13 +37,14 @@ def edge_table(prefix: str, *, tracked: bool = False) -> str:
     `tracked` means that the edge needs conntrack anyway, so that `dataplane.nft.too_big` may use it.
     """
     inward, outward = f'oifname "{prefix}*"', f'iifname "{prefix}*"'
+    replies = _count(f"{_SYN_ACK} {outward} fib daddr type != local", "replies_in")
+    requests = [f"{_SYN} {inward} update @links {{ iifname }}", *_requests(inward, outward)]
+    errors = [*too_big.declarations(edge=True), _hook("output", -190, others=too_big.OUTPUT_RULES)]
     return _table(
-        {
-            "prerouting priority -350": _count(f"{_SYN_ACK} {outward} fib daddr type != local", "replies_in"),
-            "forward priority -500": [f"{_SYN} {inward} update @links {{ iifname }}", *_requests(inward, outward)],
-            "postrouting priority -500": ["fib saddr type local return", *_leaving(inward, outward)],
-        },
-        too_big.declarations(edge=True) if tracked else (),
+        _hook("prerouting", -350, replies),
+        _hook("forward", -500, requests),
+        _hook("forward", _LAST, _leaving(inward, outward), name="forwarded"),
+        *(errors if tracked else ()),
     )
 
 
@@ -55,14 +57,14 @@ def gateway_table(prefix: str, probe_device: str, mask: int, marks: Iterable[int
     probes = [f'{direction}ifname "{probe_device}" return' for direction in "io"]
     reply = f"{_SYN_ACK} ct direction reply ct mark & {mask} == {{ {', '.join(map(str, marks))} }}"
     bypass = f'{reply} oifname != "{prefix}*" update @links {{ oifname }}'
+    request, replies = clients.request_rule(prefix), _count(reply, "replies_in")
     return _table(
-        {
-            "prerouting priority -190": [probes[0], *_count(reply, "replies_in")],
-            "output priority -190": _count(reply, "replies_in"),
-            "forward priority -500": [*probes, *_requests(inward, outward)],
-            "postrouting priority -500": [*probes, *_leaving(inward, outward), bypass],
-        },
-        (*clients.declarations(prefix), *too_big.declarations(edge=False)),
+        *clients.declarations(prefix),
+        *too_big.declarations(edge=False),
+        _hook("prerouting", -190, [request, probes[0], *replies], [f"meta l4proto udp {request}"]),
+        _hook("output", -190, replies, too_big.OUTPUT_RULES),
+        _hook("forward", -500, [*probes, *_requests(inward, outward)]),
+        _hook("postrouting", -500, [*probes, *_leaving(inward, outward), bypass]),
     )
 
 
@@ -89,18 +91,22 @@ def _leaving(inward: str, outward: str) -> list[str]:
     return [rule for pair in zip(requests, replies, strict=True) for rule in pair]
 
 
-def _table(hooks: dict[str, list[str]], extra: Iterable[str] = ()) -> str:
+def _hook(hook: str, priority: int, syn: Sequence[str] = (), others: Sequence[str] = (), name: str = "") -> str:
+    """Render a base chain that runs the rules `syn` on packets with that flag, and `others` on the rest."""
+    name = name or hook
+    base = f"chain {name} {{ type filter hook {hook} priority {priority};"
+    first = [f"chain {name}_syn {{", *syn, "}", base, f"tcp flags syn goto {name}_syn"] if syn else [base]
+    return "\n".join([*first, *others, "}"])
+
+
+def _table(*declarations: str) -> str:
     lines = [f"counter {name}{version} {{ }}" for name in COUNTERS for version in (4, 6)]
     sets = [("links", "typeof iifname", 16, "15s")]
     for version in (4, 6):
         service = f"type ipv{version}_addr . inet_service"
         sets += [(f"known{version}", service, 4096, f"{_KNOWN_S}s"), (f"asked{version}", service, 16, "15s")]
     lines += [f"set {n} {{ {key}; size {size}; flags dynamic,timeout; timeout {t}; }}" for n, key, size, t in sets]
-    for hook, rules in hooks.items():
-        name = hook.split()[0]
-        lines += [f"chain {name}_syn {{", *rules, "}"]
-        lines.append(f"chain {name} {{ type filter hook {hook}; tcp flags syn goto {name}_syn; }}")
-    return "\n".join([f"{REMOVAL}table inet {TABLE} {{", *lines, *extra, "}\n"])
+    return "\n".join([f"{REMOVAL}table inet {TABLE} {{", *lines, *declarations, "}\n"])
 
 
 def answered_addresses(namespace: str | None = None) -> dict[str, float]:

@@ -23,7 +23,7 @@ TABLE = "bgplb"
 FAMILY = "inet"
 
 _TCP_IP_HEADERS = {"ipv4": 40, "ipv6": 60}
-_MANGLE, _DSTNAT = -150, -100
+MANGLE, _DSTNAT = -150, -100
 _ALL_BITS = 0xFFFFFFFF
 _PROTOCOL_NUMBERS = {"icmp": 1, "tcp": 6, "udp": 17, "icmpv6": 58, "ipv6-icmp": 58, "sctp": 132}
 
@@ -63,10 +63,10 @@ class GatewayRules:
         prerouting = [rule for tunnel in self.tunnels for rule in self._mark_rules(tunnel)]
         return _render(
             [
-                chain("prerouting", "filter", "prerouting", _MANGLE),
+                chain("prerouting", "filter", "prerouting", MANGLE),
                 chain("probe", "nat", "prerouting", _DSTNAT),
-                chain("output", "route", "output", _MANGLE),
-                chain("postrouting", "filter", "postrouting", _MANGLE),
+                chain("output", "route", "output", MANGLE),
+                chain("postrouting", "filter", "postrouting", MANGLE),
                 *regular_chains("clamp_in", "clamp_out"),
                 *rules("prerouting", [*prerouting, _if_syn("clamp_in")]),
                 *rules("probe", self._probe_rules(devices)),
@@ -109,7 +109,7 @@ class EdgeRules:
         clamps = [rule for side in ("iifname", "oifname") for rule in _clamp(side, list(self.tunnels), self.mtu)]
         return _render(
             [
-                chain("forward", "filter", "forward", _MANGLE),
+                chain("forward", "filter", "forward", MANGLE),
                 *regular_chains("clamp"),
                 *rules("forward", [_if_syn("clamp")]),
                 *rules("clamp", clamps),
@@ -138,11 +138,12 @@ def ruleset_of(chains: Iterable[Json], rules: Iterable[Json]) -> str:
 
 
 def joined(*rulesets: str | None) -> str | None:
-    """Join rule sets that have no chain in common. Returns None if all are None."""
+    """Join rule sets, whose rules keep their order in a shared chain. Returns None if all are None."""
     if len(given := [each for each in rulesets if each is not None]) < 2:
         return given[0] if given else None
     parts = [parts_of(each) for each in given]
-    return ruleset_of((x for chains, _ in parts for x in chains.values()), (x for _, listed in parts for x in listed))
+    chains = {name: item for named, _ in parts for name, item in named.items()}
+    return ruleset_of(chains.values(), (x for _, listed in parts for x in listed))
 
 
 def transaction(ruleset: str | None) -> str:

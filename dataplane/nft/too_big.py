@@ -12,19 +12,20 @@ from dataplane.rtnetlink.transport import NetlinkSocket
 REMEMBERED_S = 600
 _REPEATED = "limit rate over 1/minute burst 3 packets"
 """A sender that heeds the error causes only one."""
-_ERRORS = {4: "icmp type destination-unreachable icmp code 4", 6: "icmpv6 type packet-too-big"}
+OUTPUT_RULES = ("icmp type destination-unreachable icmp code 4 goto too_big", "icmpv6 type packet-too-big goto too_big")
+"""For a chain on the output hook, after conntrack."""
 
 
 def declarations(*, edge: bool) -> Iterator[str]:
-    """Yield the sets and chains. The pool address is a connection's destination after an edge's NAT."""
+    """Yield the sets, and the chain that `OUTPUT_RULES` enter. An edge's NAT translates to the pool address."""
     rules = []
     for v, ip in ((4, "ip"), (6, "ip6")):
         for name in ("too_big_rate", "too_big"):
             yield f"set {name}{v} {{ typeof {ip} daddr; size 1024; flags dynamic,timeout; timeout {REMEMBERED_S}s; }}"
         pool = f"ct reply {ip} saddr" if edge else f"ct original {ip} daddr"
         record = f"update @too_big_rate{v} {{ {pool} {_REPEATED} }} update @too_big{v} {{ {pool} }}"
-        rules.append(f"{_ERRORS[v]} ct protocol 17 {record}")
-    yield from ("chain too_big { type filter hook output priority -180;", *rules, "}")
+        rules.append(f"meta nfproto ipv{v} ct protocol 17 {record}")
+    yield from ("chain too_big {", *rules, "}")
 
 
 def addresses(sock: NetlinkSocket, table: str) -> list[str]:

@@ -1,9 +1,12 @@
 """The chains of the table ``inet bgplb`` that limit what a peer can reach through a tunnel. No I/O.
 
-``tunnel_filter`` runs after conntrack and before any DNAT. There a request still has its original destination, whether
+``tunnel_in`` runs after conntrack and before any DNAT. There a request still has its original destination, whether
 it is tracked or not, and one chain covers both forwarding and local delivery. The ``targets`` chains run after routing,
-and see the final destination, as does an edge's ``tunnel_forward``. The last rule of ``tunnel_in``, ``tunnel_out`` and
+and see the final destination, as does an edge's ``tunnel_out``. The last rule of ``tunnel_in``, ``tunnel_out`` and
 ``targets`` counts and drops.
+
+Every packet of the host pays for each base chain, so the filters share ``prerouting`` and ``forward`` with
+`dataplane.nft.rules`. They end the chain for a packet, and must therefore be joined after those rules.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -11,7 +14,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address
 
 from dataplane.nft.matches import family, one_of
-from dataplane.nft.rules import Json, chain, is_, meta, regular_chains, rules, ruleset_of
+from dataplane.nft.rules import MANGLE, Json, chain, is_, meta, regular_chains, rules, ruleset_of
 from fsm.overlap import span
 from fsm.records.outbound import INTERNAL_NETWORKS
 from fsm.targets import Target
@@ -54,9 +57,9 @@ def gateway_filter(ends: TunnelEnds, destinations: Collection[str], translated: 
     admitted = [[match, _ACCEPT] for match in _addresses("daddr", destinations)]
     admitted += ([*matches, _ACCEPT] for matches in translated)
     return ruleset_of(
-        [chain("tunnel_filter", "filter", "prerouting", _BEFORE_DNAT), *regular_chains("tunnel_in", "tunnel_ends")],
+        [chain("prerouting", "filter", "prerouting", MANGLE), *regular_chains("tunnel_in", "tunnel_ends")],
         [
-            *rules("tunnel_filter", [[_state("established", "related"), _ACCEPT], [_from(ends.devices), _goto()]]),
+            *rules("prerouting", [[_state("invalid", "new", "untracked"), _from(ends.devices), _goto()]]),
             *rules("tunnel_in", [*admitted, *_to_ends(ends, "tunnel_ends"), _REFUSE]),
             *rules("tunnel_ends", _gateway_end(ends)),
         ],
@@ -70,9 +73,12 @@ def edge_filter(ends: TunnelEnds, peers: Collection[str], pools: Collection[str]
     pool address to the internet. WireGuard admits no source but pool addresses and `peers`, the gateways' own
     addresses. Packets from those leave the tunnels only for `allowed`, or as ICMP errors, such as "packet too big".
     """
-    replies: list[Rule] = [
+    # These cover nearly all packets, including WireGuard's own, and cost less than looking up the interface.
+    common: list[Rule] = [
         [is_(_syn_and_ack(), "syn", "!="), _ACCEPT],
         [is_(_field("udp", "dport"), FIRST_CLIENT_PORT, ">="), _ACCEPT],
+    ]
+    replies: list[Rule] = [
         *_icmp(_ICMP_REPLIES),
         # Later fragments have no ports, and are useless without the first.
         [is_({"&": [_field("ip", "frag-off"), 0x1FFF]}, 0, "!="), _ACCEPT],
@@ -86,15 +92,15 @@ def edge_filter(ends: TunnelEnds, peers: Collection[str], pools: Collection[str]
     return ruleset_of(
         [
             chain("tunnel_filter", "filter", "prerouting", _BEFORE_DNAT),
-            chain("tunnel_forward", "filter", "forward", _FILTER),
+            chain("forward", "filter", "forward", MANGLE),
             *regular_chains("tunnel_sort", "tunnel_in", "tunnel_ends", "tunnel_out"),
         ],
         [
-            *rules("tunnel_filter", [[_from(ends.devices), _goto("tunnel_sort")]]),
+            *rules("tunnel_filter", [*common, [_from(ends.devices), _goto("tunnel_sort")]]),
             *rules("tunnel_sort", [*replies, *([match, _goto()] for match in closed)]),
             *rules("tunnel_in", [*_to_ends(ends, "tunnel_ends"), *admitted, _REFUSE]),
             *rules("tunnel_ends", own),
-            *rules("tunnel_forward", [[match, *leaving] for match in _addresses("saddr", peers)]),
+            *rules("forward", [[match, *leaving] for match in _addresses("saddr", peers)]),
             *rules("tunnel_out", [*exempt, _REFUSE]),
         ],
     )

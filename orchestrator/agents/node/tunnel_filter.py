@@ -5,7 +5,7 @@ from ipaddress import ip_network
 
 from dataplane.model import KernelState
 from dataplane.nft.replacement import host_requests, translated_requests
-from dataplane.nft.rules import parts_of, ruleset_of
+from dataplane.nft.rules import joined
 from dataplane.nft.tunnel_filter import gateway_filter, target_filter
 from dataplane.probe.responder import ProbeNamespace
 from fsm.records import PathFault
@@ -45,9 +45,7 @@ class GatewayTunnelFilter(Controller):
             return DesiredState()
         if state is not self._rendered or self._plugin() != self._rendered_plugin:
             self._rendered_plugin = self._plugin()
-            parts = [parts_of(ruleset) for ruleset in self._rulesets(state)]
-            chains = [chain for named, _ in parts for chain in named.values()]
-            nft = ruleset_of(chains, [rule for _, rules in parts for rule in rules]) if parts else None
+            nft = joined(*self._rulesets(state))
             self._rendered, self._desired = state, DesiredState(KernelState(nft=nft))
         return self._desired
 

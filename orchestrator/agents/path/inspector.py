@@ -120,7 +120,7 @@ class Inspector:
         generation = self._nft.generation()
         if layout.tunnels and generation != self._generation and self._clock.now() >= self._list_at_s:
             listing = await self._nft.listing()
-            if "goto postrouting_syn" not in listing:  # flushed by a firewall's reload
+            if "goto forward_syn" not in listing:  # flushed by a firewall's reload
                 await self._nft.apply(table)
             self._generation, self._list_at_s = generation, self._clock.now() + len(listing) * LISTING_S_PER_BYTE
             if listing != self._listing:
