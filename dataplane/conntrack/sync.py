@@ -42,6 +42,7 @@ class Sync:
         self.status = SyncStatus()
         self._interface = socket.if_nametoindex(config.interface)
         self._table = Table(config.mask)
+        self._event_watch: PollEntry = self._table.event_socket, select.POLLIN, self._send_events
         self._replicator = Replicator(self._table, config, self.status, clock)
         self._mesh = Mesh(config, self._replicator, self.status, clock)
         self._legacy = LegacyTransport(self._replicator, self.status, clock)
@@ -94,12 +95,15 @@ class Sync:
         watches = {watch[0].fileno(): watch for watch in self._watches(now)}
         for descriptor, (_, events, _) in watches.items():
             poll.register(descriptor, events)
-        deadline_s = self._next_events_s if now < self._next_events_s else self._next_tick_s
-        return [watches[descriptor] for descriptor, _ in poll.poll(max(0, math.ceil((deadline_s - now) * 1000)))]
+        batching = now < self._next_events_s
+        deadline_s = self._next_events_s if batching else self._next_tick_s
+        ready = [watches[descriptor] for descriptor, _ in poll.poll(max(0, math.ceil((deadline_s - now) * 1000)))]
+        # Under load the next batch is always waiting, so another turn of the loop to find that out is wasted.
+        return [self._event_watch] if batching and not ready else ready
 
     def _watches(self, now: float) -> Iterator[PollEntry]:
         if now >= self._next_events_s:
-            yield self._table.event_socket, select.POLLIN, self._send_events
+            yield self._event_watch
         if self._replicator.scanning:
             healthy = (session for session in self._mesh.sessions if session.lag_s(now) <= LAGGING_S)
             if all(session.channel.backlog < _SCAN_BACKLOG_BYTES for session in healthy):
@@ -167,8 +171,10 @@ class Sync:
         self._replicator.begin_scan(full=self._full_scan)
 
     def _send_events(self) -> None:
-        self._next_events_s = self._clock.now() + _BATCH_S
-        events = self._table.events()
+        now, events = self._clock.now(), self._table.events()
+        if not any(events):
+            return
+        self._next_events_s = now + _BATCH_S
         self._send(*self._replicator.on_events(events))
         if events.overrun:
             # The kernel drops events without further notice until the queue is empty, and the resync replaces them all.

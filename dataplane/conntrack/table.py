@@ -1,16 +1,15 @@
 """The kernel's conntrack table over ctnetlink: events, dumps, and batched reads and writes."""
 
 import errno
-import socket
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from dataplane.conntrack import wire
+from dataplane.conntrack.event_filter import event_filter
 from dataplane.conntrack.wire import Connection
 from dataplane.errors import KernelRefused
-from dataplane.host.socket_filter import ALL, IS, LOAD_4, NOTHING, RETURN
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket, open_socket
 from dataplane.rtnetlink.wire import HEADER
 
@@ -18,8 +17,6 @@ _EVENT_GROUPS = (1, 2, 3)
 """NFNLGRP_CONNTRACK_NEW, _UPDATE and _DESTROY."""
 _BUFFER_BYTES, _DUMP_BYTES, _MESSAGE_BYTES = 64 << 20, 1 << 16, 4096
 """The buffer holds some 50,000 events while this process is not scheduled."""
-_PORT_ID_OFFSET = 12
-"""In a netlink header. An event has the port ID of the request that caused it."""
 _EVENTS_PER_READ, _REQUESTS_PER_SEND = 4000, 200
 TOLERANCE_S = 2
 """Timeouts that differ by no more than this count as equal: the kernel reports whole seconds."""
@@ -48,11 +45,9 @@ class Table:
         """Open the netlink sockets. `mask` selects the conntrack mark bits that identify the edge a flow came from."""
         self._mask = mask
         self._requests = NetlinkSocket(NETLINK_NETFILTER, buffer_bytes=_BUFFER_BYTES)
-        # Reading the events of our own writes would cost a standby as much as the writes.
-        port_id = socket.htonl(self._requests.open().getsockname()[0])
-        others = (LOAD_4, 0, 0, _PORT_ID_OFFSET), (IS, 0, 1, port_id), (RETURN, 0, 0, NOTHING), (RETURN, 0, 0, ALL)
+        needed = event_filter(self._requests.open().getsockname()[0])
         self.event_socket = open_socket(
-            NETLINK_NETFILTER, buffer_bytes=_BUFFER_BYTES, groups=_EVENT_GROUPS, packet_filter=others
+            NETLINK_NETFILTER, buffer_bytes=_BUFFER_BYTES, groups=_EVENT_GROUPS, packet_filter=needed
         )
         self.dump_socket = open_socket(NETLINK_NETFILTER, buffer_bytes=_BUFFER_BYTES)
         """`event_socket` is readable when `events` has something, and `dump_socket` when `read_dump` has."""

@@ -3,6 +3,7 @@
 import asyncio
 from dataclasses import replace
 
+from dataplane.nft.rules import parts_of
 from dataplane.probe.forwards import ForwardProbe
 from dataplane.probe.service import CheckResult
 from fsm.records.cluster import Backend
@@ -35,6 +36,20 @@ async def test_a_new_pool_is_announced_only_once_the_filter_admits_it(tmp_path, 
         released.set()
         await eventually(lambda: world.announced() == {"mail"}, "the announcement")
         assert "198.51.100.25" in await nft.read()
+
+
+async def test_the_filter_follows_the_marks_in_their_base_chain(tmp_path):
+    world = NodeWorld(tmp_path)
+    async with gateway(world) as agent:
+        agent.runtime.controllers += (GatewayTunnelFilter(world.config, agent, tuple),)
+        world.deliver(("mail", node_pool(True, 1, ("198.51.100.25/32",))))
+        await eventually(lambda: "mail" in world.announced(), "the announcement")
+        chains, rules = parts_of(await agent.runtime.kernel.nft.read())
+    hooks = [(each["chain"].get("type"), each["chain"].get("hook")) for each in chains.values()]
+    assert hooks.count(("filter", "prerouting")) == 1
+    *marks, last = (each["rule"]["expr"][-1] for each in rules if each["rule"]["chain"] == "prerouting")
+    assert "mangle" in marks[0]
+    assert last == {"goto": {"target": "tunnel_in"}}
 
 
 async def test_allowed_targets_apply_without_the_filter_and_refused_forwards_are_faults(tmp_path):

@@ -57,7 +57,7 @@ IMPORTS: dict[str, str] = {
     "dataplane.conntrack.query": "dataplane.host.namespace:entered",
     "dataplane.conntrack.replication": "dataplane.conntrack.control:Filter,Prefixes,Sharing,Status dataplane.conntrack.table:STICKY",
     "dataplane.conntrack.sync": "dataplane.conntrack.channel:Watch dataplane.conntrack.control:Filter,STATUS,Sharing,Status dataplane.conntrack.legacy:Legacy dataplane.conntrack.session:SILENT_S dataplane.conntrack.wire:Connection",
-    "dataplane.conntrack.table": "dataplane.host.socket_filter:attach",
+    "dataplane.conntrack.table": "dataplane.host.socket_filter:ALL,IS,LOAD_4,NOTHING,RETURN,attach",
     "dataplane.host.programs": "dataplane.host.loop_thread:aside",
     "dataplane.host.sysctl": "dataplane.host.namespace:entered",
     "dataplane.host.traffic": "dataplane.host.namespace:entered",

@@ -162,6 +162,19 @@ async def test_conntrack_flush_is_repaired_on_the_standby_and_replicated_from_th
     assert not gateways.table(one)
 
 
+def test_only_own_writes_and_a_first_fin_raise_no_event(make_namespace):
+    with in_namespace(make_namespace()), closing(Table()) as reader, closing(Table()) as writer:
+        flows = [connection(protocol=wire.TCP)._replace(state=state) for state in range(1, wire.CLOSED + 1)]
+        changed, destroyed = [], 0
+        for flow in (connection(protocol=wire.UDP), *flows):
+            writer.put([(AGE_LIVE, flow)], bool)
+            changed += (each.state for each in reader.events().changed)
+            writer.delete([flow])
+            destroyed += len(reader.events().destroyed)
+        assert (changed, destroyed) == ([0, 1, 2, 3, 5, 6, 7, 8], 9)
+        assert not any(writer.events())
+
+
 RECORD = pack(AGE_LIVE, connection(), 0)
 ENTRY = FRAME.pack(Frame.ENTRIES, len(RECORD)) + RECORD
 LEGACY_ENTRY = b"bgpc\1\0" + bytes(14) + RECORD
