@@ -1,12 +1,14 @@
 """The patches of deploy/setup/wireguard-go, on a real tunnel."""
 
 import asyncio
+import socket
 import sys
 from pathlib import Path
 
 import pytest
 
 from dataplane.host import programs
+from dataplane.host.namespace import in_namespace
 from tests.contract.kernel import tunnel_path
 from tests.contract.kernel.conftest import inside, ip
 from tests.pinned import pinned
@@ -56,3 +58,21 @@ async def test_packets_that_exceed_a_buffer_do_not_end_the_tunnel(path):
     ip("-n", path.edge, "link", "set", path.edge_device, "mtu", "9000")
     inside(path.edge, sys.executable, "-c", OVERSIZED).check_returncode()
     await tunnel_path.wait_for_handshake(path)
+
+
+@pytest.mark.parametrize("segments", [1, 2])
+async def test_an_ipv6_datagram_whose_checksum_works_out_as_zero_arrives(path, segments):
+    with in_namespace(path.gateway):
+        receiver = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+    with receiver, in_namespace(path.edge), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as sender:
+        receiver.bind(("::", 9000))
+        receiver.settimeout(2)
+        sender.connect(("fd77::1", 9000))
+        sender.setsockopt(socket.SOL_UDP, 103, 2)  # UDP_SEGMENT
+        total = socket.IPPROTO_UDP + 2 * 10  # the length counts twice
+        for address, port, *_ in (sender.getsockname(), sender.getpeername()):
+            total += int.from_bytes(socket.inet_pton(socket.AF_INET6, address)) + port
+        for checksum in (1, 0):
+            payload = (-(total + checksum) % 0xFFFF).to_bytes(2)
+            sender.send(payload * segments)
+            assert [receiver.recv(9) for _ in range(segments)] == [payload] * segments
