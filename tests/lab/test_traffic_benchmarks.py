@@ -34,6 +34,8 @@ def test_throughput_benchmark_cancels_host_speed_drift_but_detects_a_real_slowdo
     slower = throughput.compare(lambda address: 90 if address == addresses.SERVICE else 100, 3)
     cases = [{"pools": 1, "figure": figure, **slower} for figure in (throughput.BULK, throughput.SYNCED)]
     assert failed(throughput.checks(cases, moves=0)) == ["bulk TCP (Mbit/s), 1 pool"]
+    assert failed(throughput.sync_checks(cases)) == []
+    assert failed(throughput.sync_checks([case | {"ratio": 0.8} for case in cases])) == [f"{throughput.SYNCED}, 1 pool"]
 
 
 def test_load_benchmark_outage_ends_when_both_ip_families_answer_again() -> None:

@@ -23,6 +23,7 @@ from bgplb_lab.recorders import OwnerRecorder
 from rich.table import Table
 
 TARGET = 0.95
+SYNC_TARGET = 0.85
 RATHOLE_TARGET = 1.25
 ROUND_S, CONCURRENCY = 1, 32
 BULK, CONNECTIONS, SYNCED = "bulk TCP (Mbit/s)", "connections/s", "connections/s with sync"
@@ -132,7 +133,7 @@ def bench(
                 traffic.set_session_addresses(lab, True)
                 series.measure((Case.SYNC,), count, with_peers=False)
         moves = len(owners.route_changes())
-    return series.document(checks(series.cases, moves))
+    return series.document([*sync_checks(series.cases), *checks(series.cases, moves)])
 
 
 def bench_exposed(lab: Lab, rounds: int, keep: bool, selected: Collection[Case], peers: bool) -> Json:
@@ -190,13 +191,18 @@ def rathole_checks(cases: list[Json]) -> list[Check]:
 
 
 def checks(cases: list[Json], moves: int) -> list[Check]:
-    """Judge the ratios. Conntrack sync has no target here, since the baseline replicates nothing."""
-    results = [
-        Check(_title(case), case["ratio"] >= TARGET, f"{case['ratio']:.3f} x plain WireGuard, target {TARGET}")
-        for case in cases
-        if case["figure"] != SYNCED
-    ]
+    """Judge the ratios without conntrack sync, and the number of moves."""
+    results = [_ratio_check(case, TARGET) for case in cases if case["figure"] != SYNCED]
     return [*results, Check("changes of owner", moves == 0, f"{moves} under this load, target 0")]
+
+
+def sync_checks(cases: list[Json]) -> list[Check]:
+    """Judge the ratios with conntrack sync. Their target is lower, since the baseline replicates nothing."""
+    return [_ratio_check(case, SYNC_TARGET) for case in cases if case["figure"] == SYNCED]
+
+
+def _ratio_check(case: Json, target: float) -> Check:
+    return Check(_title(case), case["ratio"] >= target, f"{case['ratio']:.3f} x plain WireGuard, target {target}")
 
 
 def _title(case: Mapping[str, Any]) -> str:
@@ -230,7 +236,7 @@ def command(
     """Compare bulk TCP and new connections through a pool with plain WireGuard and the same DNAT.
 
     The paths take short turns, with one pool and then with --pools, whose addresses cannot be aggregated.
-    Exits with 1 if a median ratio is below 0.95. New connections with conntrack sync are shown without a target.
+    Exits with 1 if a median ratio is below 0.95, or below 0.85 with conntrack sync.
 
     rathole with its noise transport, and HAProxy over plain WireGuard, take part if they are on PATH. With --expose,
     --pools has no effect, and the only target is 1.25 times rathole.
