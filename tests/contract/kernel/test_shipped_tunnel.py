@@ -1,6 +1,9 @@
 """The patches of deploy/setup/wireguard-go, on a real tunnel."""
 
 import asyncio
+import os
+import random
+import signal
 import socket
 import sys
 from pathlib import Path
@@ -9,6 +12,7 @@ import pytest
 
 from dataplane.host import programs
 from dataplane.host.namespace import in_namespace
+from dataplane.wireguard.port import PeerUpdate
 from tests.contract.kernel import tunnel_path
 from tests.contract.kernel.conftest import inside, ip
 from tests.pinned import pinned
@@ -44,14 +48,32 @@ async def path(make_namespace, tmp_path, monkeypatch):
         yield made
 
 
+def open_socket(namespace, kind=socket.SOCK_DGRAM):
+    with in_namespace(namespace):
+        sock = socket.socket(type=kind)
+    sock.settimeout(5)
+    return sock
+
+
+def assert_datagram_arrives(sender, receiver, address):
+    with open_socket(sender) as source, open_socket(receiver) as sink:
+        sink.bind((address, 9000))
+        source.sendto(b"hello", (address, 9000))
+        assert sink.recv(9) == b"hello"
+
+
+async def transfer(sender, receiver, address):
+    received, sent = await asyncio.gather(
+        asyncio.to_thread(inside, receiver, sys.executable, "-c", RECEIVE),
+        asyncio.to_thread(inside, sender, sys.executable, "-c", SEND, address),
+    )
+    assert received.stdout == "True\n", received.stderr + sent.stderr
+
+
 @pytest.mark.parametrize(("underlay_mtu", "address"), [(1500, "fd77::1"), (1300, "::ffff:10.77.0.1")])
 async def test_a_transfer_arrives_intact_even_if_the_underlay_needs_fragments(path, underlay_mtu, address):
     ip("-n", path.edge, "link", "set", "u0", "mtu", str(underlay_mtu))
-    received, sent = await asyncio.gather(
-        asyncio.to_thread(inside, path.gateway, sys.executable, "-c", RECEIVE),
-        asyncio.to_thread(inside, path.edge, sys.executable, "-c", SEND, address),
-    )
-    assert received.stdout == "True\n", received.stderr + sent.stderr
+    await transfer(path.edge, path.gateway, address)
 
 
 async def test_packets_that_exceed_a_buffer_do_not_end_the_tunnel(path):
@@ -76,3 +98,69 @@ async def test_an_ipv6_datagram_whose_checksum_works_out_as_zero_arrives(path, s
             payload = (-(total + checksum) % 0xFFFF).to_bytes(2)
             sender.send(payload * segments)
             assert [receiver.recv(9) for _ in range(segments)] == [payload] * segments
+
+
+@pytest.mark.parametrize("endpoint", [tunnel_path.EDGE_ENDPOINT, "[2001:db8:113::1]:51820"])
+async def test_the_edge_replies_from_the_address_that_the_gateway_dialled(path, endpoint):
+    """A NAT would drop a reply from any other. Here the gateway would adopt it as the endpoint."""
+    ip("-n", path.edge, "addr", "add", "2001:db8:5::5/64", "dev", "u0")
+    ip("-n", path.gateway, "addr", "add", "2001:db8:5::6/64", "dev", "u0")
+    ip("-n", path.gateway, "route", "add", "default", "via", "2001:db8:5::5")
+    key = (await path.edge_wireguard.read(path.edge_device)).public_key
+    await path.gateway_wireguard.update(path.gateway_device, [PeerUpdate(key, endpoint=endpoint)])
+    await transfer(path.gateway, path.edge, "fd77::")
+    assert (await path.gateway_wireguard.read(path.gateway_device)).peers[key].endpoint == endpoint
+
+
+async def test_a_gateway_sends_from_its_new_address_at_once(path):
+    ip("-n", path.gateway, "addr", "add", "198.51.100.6/32", "dev", "u0")
+    ip("-n", path.gateway, "addr", "del", "203.0.113.6/30", "dev", "u0")
+    ip("-n", path.gateway, "route", "replace", "default", "dev", "u0")
+    ip("-n", path.edge, "route", "add", "198.51.100.6", "dev", "u0")
+    assert_datagram_arrives(path.gateway, path.edge, "10.77.0.0")
+
+
+async def test_the_edge_replies_by_its_route_even_if_packets_arrive_on_another_link(path):
+    ip("-n", path.edge, "link", "add", "u1", "up", "type", "veth", "peer", "name", "u1", "netns", path.gateway)
+    ip("-n", path.gateway, "link", "set", "u1", "up")
+    inside(path.gateway, "sysctl", "-qw", "net.ipv4.conf.u1.arp_ignore=8").check_returncode()
+    ip("-n", path.gateway, "route", "add", tunnel_path.EDGE_SOURCE, "dev", "u1", "src", "203.0.113.6")
+    assert_datagram_arrives(path.gateway, path.edge, "10.77.0.0")
+    ip("-n", path.edge, "neigh", "flush", "dev", "u1")
+    assert_datagram_arrives(path.edge, path.gateway, "10.77.0.1")
+
+
+async def test_a_client_with_a_small_mss_loses_no_segments(path):
+    """The kernel hands over one packet with more segments than fit into a batch."""
+    ip("-n", path.edge, "route", "add", "10.77.0.1", "dev", path.edge_device, "initcwnd", "1000")
+    data = random.Random(1).randbytes(30_000)
+    with open_socket(path.gateway, socket.SOCK_STREAM) as server, open_socket(path.edge, socket.SOCK_STREAM) as sender:
+        server.setsockopt(socket.SOL_TCP, socket.TCP_MAXSEG, 100)
+        server.bind(("", 9000))
+        server.listen()
+        sender.connect(("10.77.0.1", 9000))
+        sender.sendall(data)
+        with server.accept()[0] as receiver:
+            assert receiver.recv(len(data), socket.MSG_WAITALL) == data
+        info = sender.getsockopt(socket.SOL_TCP, socket.TCP_INFO, 104)
+    assert int.from_bytes(info[100:], sys.byteorder) < 10  # tcpi_total_retrans; a stall may cause a few
+
+
+@pytest.mark.parametrize(("count", "segments"), [(31, 128), (1, 0)], ids=["more than a batch", "empty"])
+async def test_stray_datagrams_do_not_affect_the_next_packet(path, count, segments):
+    (pid,) = map(int, ip("netns", "pids", path.edge).split())
+    with open_socket(path.gateway) as source, open_socket(path.edge) as sink:
+        sink.bind(("", 9000))
+        source.setsockopt(socket.SOL_UDP, 103, 10)  # UDP_SEGMENT
+        os.kill(pid, signal.SIGSTOP)  # so that wireguard-go reads them together
+        try:
+            for _ in range(count):
+                source.sendto(bytes(10 * segments), (tunnel_path.EDGE_SOURCE, 51820))
+        except OSError:
+            pytest.skip("needs a kernel that merges 128 datagrams")
+        else:
+            source.sendto(b"hello", ("10.77.0.0", 9000))
+            await asyncio.sleep(0.05)
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        assert sink.recv(9) == b"hello"
