@@ -11,7 +11,6 @@ from fsm.records.telemetry import TrafficReport
 from orchestrator.agents import local_status
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.telemetry.traffic import TrafficCounters
-from orchestrator.agents.telemetry.tunnels import TunnelMonitor
 from orchestrator.config.sections import AgentConfig
 from orchestrator.daemon.admin import AdminServer
 from orchestrator.daemon.process import VERSION
@@ -19,6 +18,7 @@ from orchestrator.status.document import SCHEMA, RawStatus
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.telemetry import add_local_telemetry
 from orchestrator.store.schema.records import decode
+from orchestrator.wiring.metrics import tunnel_telemetry
 
 if TYPE_CHECKING:  # an agent does not load the other role's controller
     from orchestrator.agents.edge.controller import EdgePoolController
@@ -55,8 +55,8 @@ def agent_socket(
 
     async def status(_request: Mapping[str, Any]) -> object:
         build_status = build()
-        counters, monitor = runtime.controller_of(TrafficCounters), runtime.controller_of(TunnelMonitor)
-        traffic, tunnels = counters.latest() if counters else {}, monitor.latest if monitor else {}
+        counters = runtime.controller_of(TrafficCounters)
+        traffic, tunnels = counters.latest() if counters else {}, tunnel_telemetry(runtime)
         session = runtime.store_session
         report = session.reports.latest(runtime.keys.traffic(runtime.role, runtime.name)) if session else None
         total = decode(report, TrafficReport).total if report else None

@@ -8,6 +8,7 @@ from prometheus_client.core import Metric
 from dataplane.conntrack.control import SyncStatus
 from dataplane.host.traffic import Traffic, traffic
 from fsm.records import EdgePoolReport, EdgeReport, NodePoolReport, NodeReport
+from fsm.records.telemetry import TunnelTelemetry
 from orchestrator.agents.metrics import (
     POOL_BATCH_SIZE,
     Batch,
@@ -20,7 +21,6 @@ from orchestrator.agents.metrics import (
 from orchestrator.agents.readings import TrafficReadings
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.telemetry.traffic import TrafficCounters
-from orchestrator.agents.telemetry.tunnels import TunnelMonitor
 from orchestrator.config.egress import TenantNetwork
 from orchestrator.daemon.metric_families import Labels, in_batches
 from orchestrator.store.schema.records import decode
@@ -37,12 +37,21 @@ def edge_metrics_of(pools: "EdgePoolController", counts: Mapping[str, int]) -> C
     runtime = pools.runtime
 
     def metrics() -> Iterable[Metric]:
-        stats, monitor = _store_session_stats(runtime), runtime.controller_of(TunnelMonitor)
+        stats, tunnels = _store_session_stats(runtime), tunnel_telemetry(runtime)
         report, reports = _last_report(runtime, EdgeReport), _pools(runtime, EdgePoolReport)
-        tunnels = monitor.latest if monitor else {}
         return edge_metrics(EdgeSnapshot(stats, pools.readings(), report, reports, counts, _traffic(runtime), tunnels))
 
     return metrics
+
+
+def tunnel_telemetry(runtime: AgentRuntime) -> Mapping[str, TunnelTelemetry]:
+    """Return the latest state of an edge's tunnels, or nothing on a gateway."""
+    if runtime.role != "edge":
+        return {}
+    from orchestrator.agents.telemetry.tunnels import TunnelMonitor  # only an edge has loaded it
+
+    monitor = runtime.controller_of(TunnelMonitor)
+    return monitor.latest if monitor else {}
 
 
 def gateway_metrics_of(

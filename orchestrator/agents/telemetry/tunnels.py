@@ -3,7 +3,6 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from math import inf
-from typing import TYPE_CHECKING
 
 from birdctl import names
 from birdctl.commands import Bird, ProtocolState
@@ -11,11 +10,9 @@ from dataplane.probe.prober import ProbeState
 from fsm.records import Tunnel
 from fsm.records.telemetry import BfdState, BgpState, TunnelsReport, TunnelTelemetry
 from orchestrator.agents.controller import Controller
+from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.readings import has_measurements
 from orchestrator.store.idle import Pace
-
-if TYPE_CHECKING:  # an agent does not load the other role's controller
-    from orchestrator.agents.edge.controller import EdgePoolController
 
 POLL_S, IDLE_POLL_S = 1.0, 5.0
 REPORT_INTERVAL_S, IDLE_REPORT_INTERVAL_S = 10.0, 30.0
@@ -30,7 +27,7 @@ class TunnelMonitor(Controller):
     """Publishes the state of an edge's tunnels. `bird` is a connection of its own, so that nothing waits for it."""
 
     def __init__(
-        self, pools: "EdgePoolController", bird: Bird, wall_ms: Callable[[], int], pace: Pace | None = None
+        self, pools: EdgePoolController, bird: Bird, wall_ms: Callable[[], int], pace: Pace | None = None
     ) -> None:
         self._pace = pace or Pace()
         self._pools, self._runtime, self._bird, self._wall_ms = pools, pools.runtime, bird, wall_ms
