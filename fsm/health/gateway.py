@@ -32,7 +32,7 @@ _PATH_MESSAGES = {
 class Liveness:
     """An agent's liveness as seen by the leader.
 
-    `age_s` is the age of its last committed heartbeat; `fresh_since_s` is when its heartbeats last became fresh.
+    `age_s` is the age of its last committed heartbeat; `fresh_since_s` is when its heartbeats last resumed.
     """
 
     heartbeat: Heartbeat = Heartbeat.EXPIRED

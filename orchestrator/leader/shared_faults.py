@@ -12,6 +12,8 @@ from fsm.types import SHARED_FAULT_GRACE_MS, Health, Impairment, NotReady
 
 CATCH_UP_S = 0.5
 """For how long an agent's heartbeats must have resumed before its reports count as current."""
+GAP_S = 2.0
+"""Snapshots are this far apart only if etcd or the leader was away."""
 
 _SEEN_BY_EDGES = {Impairment.PACKET_LOSS, Impairment.CONGESTION, Impairment.LARGE_PACKETS, Impairment.NEW_CONNECTIONS}
 
@@ -28,6 +30,7 @@ class SharedFaults:
         """When each other gateway last had the same fault."""
         self._interrupted: set[str] = set()
         """The gateways whose heartbeats are late, or have only just resumed."""
+        self._snapshot_s: float | None = None
 
     def apply(
         self, views: Mapping[str, GatewayView], snapshot: HealthSnapshot, interval_s: float, now: float
@@ -38,6 +41,13 @@ class SharedFaults:
         """
         heard_s = {name: now - snapshot.nodes[name].age_s for name, view in views.items() if view.heartbeat_fresh}
         resumed = {name for name, at_s in heard_s.items() if at_s < snapshot.nodes[name].fresh_since_s + CATCH_UP_S}
+        idle = {name for name in heard_s if snapshot.nodes[name].idle}
+        resumed |= idle
+        if self._snapshot_s is None:
+            self._interrupted |= idle
+        elif now - self._snapshot_s >= GAP_S:  # no snapshot need have shown their heartbeats as late
+            self._interrupted |= resumed
+        self._snapshot_s = now
         self._interrupted = (views.keys() - heard_s) | (self._interrupted & resumed)
         faults = {name: _fault_codes(view, snapshot) for name, view in views.items()}
         self._began_s = {(name, code): self._began_s.get((name, code), now) for name in views for code in faults[name]}
@@ -53,7 +63,7 @@ class SharedFaults:
             if fault[1] in _SEEN_BY_EDGES:
                 return other not in views[fault[0]].unproven
             if fault[1] == NotReady.LAN_LOST:  # a gateway withdraws its `lan_answering` at the first missed round
-                return other in heard_s and other not in self._interrupted and not snapshot.nodes[other].idle
+                return other in heard_s and other not in self._interrupted | idle
             # An agent reports a change at once, so a later heartbeat confirms its last result.
             return heard_s.get(other, float("-inf")) >= self._began_s[fault] + interval_s
 

@@ -89,7 +89,8 @@ class ViewBuilder:
     def gateways_are_well(self) -> bool:
         """Return whether the last pass found every gateway ready for all its pools, apart from drains."""
         trackers = (tracker for each in self._trackers.values() for tracker in each.values())
-        return all(view.ready or view.only_drained for tracker in trackers for view in tracker.views.values())
+        views = (view for tracker in trackers for view in tracker.views.values())
+        return all((view.ready or view.only_drained) and not view.catching_up for view in views)
 
     def _tracker_for(self, group: EdgeGatewaySpec, required: Requirements, now: float) -> HealthTracker:
         trackers = self._trackers.setdefault(group.name, {})

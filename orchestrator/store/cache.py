@@ -230,11 +230,11 @@ class StoreCache:
     def _apply_heartbeat(self, key: HeartbeatKey, value: bytes | None, now_s: float) -> None:
         agent_id = (key.role, key.name)
         was_fresh = self._is_fresh(agent_id, now_s)
-        self._idle_until_s.pop(agent_id, None)
+        was_idle = self._idle_until_s.pop(agent_id, None) is not None
         if value is None:
             self._last_seen_s.pop(agent_id, None)
             return
-        if not was_fresh:
+        if was_idle or not was_fresh:
             self._fresh_since_s[agent_id] = now_s
         self._last_seen_s[agent_id] = now_s
         if decode_beat(value).idle:

@@ -131,3 +131,24 @@ def test_standby_must_wake_up_before_it_proves_that_the_lan_works(is_idle, expec
     nodes = dict.fromkeys(views, Liveness(Heartbeat.FRESH, idle=is_idle))
     snapshot = HealthSnapshot(nodes=nodes, node_reports={"gw-a": NodeReport("i", True, lan_targets=1)})
     assert SharedFaults().apply(views, snapshot, 0.3, 100.0)["gw-a"].health is expected
+
+
+@pytest.mark.parametrize(
+    ("last_beat", "gap_s", "expected"),
+    [(IDLE_BEAT, 8, [True, True, False]), (b"{}", 8, [True, True, False]), (IDLE_BEAT, 1.25, [False] * 3)],
+)
+def test_standby_is_no_proven_target_until_it_has_caught_up_after_an_outage_of_etcd(last_beat, gap_s, expected):
+    """The backend may have died meanwhile, and the owner may be the first to say so."""
+    site, faults = Site(), SharedFaults()
+    views = {"gw-a": GatewayView("gw-a", Health.HEALTHY, True, heartbeat_fresh=True)}
+
+    def is_catching_up(after_s, beat):
+        site.clock.seconds += after_s
+        if beat:
+            site.put(KEYS.heartbeat("node", "gw-a"), beat)
+        now = site.clock.now()
+        return faults.apply(views, site.cache.health_snapshot(now), 0.3, now)["gw-a"].catching_up
+
+    assert not any(is_catching_up(0.5, beat) for beat in (b"{}", b"{}", last_beat))
+    first = None if last_beat == IDLE_BEAT else b"{}"
+    assert [is_catching_up(gap_s, first), is_catching_up(0.25, b"{}"), is_catching_up(0.6, b"{}")] == expected
