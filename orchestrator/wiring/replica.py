@@ -76,98 +76,20 @@ class Replica:
         self.store_identity = store_identity
         self.cache = StoreCache(self.keys, config.lease.stale_after_ms / 1000)
         self.history = page.HistoryCache(self.keys)
-        lease, heartbeat_key = config.lease, self.keys.heartbeat(ROLE, config.name)
+        lease = config.lease
         self.session = LeaseSession(store, clock, lease.ttl_ms, lease.renew_every_ms, self._progress)
         self.pace = Pace()
         slow_watch(store, self.keys.leader, self.pace)
-        self.heartbeat = HeartbeatWriter(
-            store,
-            heartbeat_key,
-            clock,
-            lease.heartbeat_every_ms,
-            self.session,
-            self._progress,
-            pace=self.pace,
-            stale_after_ms=lease.stale_after_ms,
-        )
+        self.heartbeat = self._heartbeat_writer()
         self._renewals = Renewals(self.keys, self.heartbeat, lease.stale_after_ms / 1000)
-        self.mirror = Mirror(
-            store,
-            self.keys.prefix,
-            clock,
-            REPAIR_INTERVAL_S,
-            self._on_changes,
-            sliced=True,
-            parts=self.keys.audit_prefixes,
-            always=self.keys.single_keys,
-        )
+        self.mirror = self._store_mirror()
         self.mirror.on_progress = self._renewals.on_watch_progress
-        self.election = Election(
-            store,
-            self.keys,
-            clock,
-            config.name,
-            instance,
-            self.session,
-            self.heartbeat,
-            self.mirror,
-            utc_timestamp,
-            lambda _revision: self.loop.wake(),
-            extra_beats=self._extra_heartbeats,
-        )
-        self.gaps = GapRecorder(
-            name=config.name,
-            boot_id=boot_id(),
-            store=store,
-            keys=self.keys,
-            cache=self.cache,
-            clock=clock,
-            wall_ms=wall_ms,
-            stored=self.mirror.get,
-            term=lambda: self.election.leader_create_revision if self._is_leader() else 0,
-            guard=self.election.guard,
-            is_live=self._is_live,
-            on_live=lambda: self.loop.pacer.schedule([Job.PERIODIC]),
-        )
-        self.loop: LeaderLoop = LeaderLoop(
-            name=config.name,
-            keys=self.keys,
-            clock=clock,
-            wall_ms=wall_ms,
-            cache=self.cache,
-            writer=interpreter,
-            leads=lambda: self._is_leader(),
-            term=lambda: self.election.leader_create_revision,
-            guard=self.election.guard,
-            mirror_age_s=self.mirror.age,
-            log=log_event,
-            reconcile_interval_s=config.reconcile_every_ms / 1000,
-            coverage=self.gaps.coverage,
-        )
+        self.election = self._election(instance)
+        self.gaps = self._gap_recorder()
+        self.loop = self._leader_loop(interpreter)
         self.loop.pacer.pace = self.pace
-        self._idle = IdleCoordinator(
-            store=store,
-            keys=self.keys,
-            cache=self.cache,
-            clock=clock,
-            session=self.session,
-            pace=self.pace,
-            leads=self._is_leader,
-            guard=self.election.guard,
-            is_well=lambda: self._is_live() and self.loop.is_well() and not self.gaps.is_overdue(),
-        )
-        self.registration = Registration(
-            store=store,
-            keys=self.keys,
-            clock=clock,
-            session=self.session,
-            role=ROLE,
-            name=config.name,
-            describe=lambda: self._describe(instance),
-            log=log_event,
-            store_identity=self.store_identity,
-            pace=self.pace if lease.allows_idle else None,
-        )
+        self._idle = self._idle_coordinator()
+        self.registration = self._registration(instance)
         self._adoptions = 0
         """The number of stores that had replaced another when this replica began to run."""
         self._pools_in_folder = 0
@@ -176,10 +98,112 @@ class Replica:
         self.manifests_digest = ""  # digest of the manifest folder, to detect replicas that disagree
         self.kubernetes = self._controller(config.kubernetes) if config.kubernetes is not None else None
         self.migrator = Migrator(store, self.keys, self.cache, self._is_leader, self.election.guard, log_event)
-        self.founder = StoreInitialiser(
-            store,
+        self.founder = self._initialiser()
+
+    def _heartbeat_writer(self) -> HeartbeatWriter:
+        return HeartbeatWriter(
+            self.store,
+            self.keys.heartbeat(ROLE, self.config.name),
+            self.clock,
+            self.config.lease.heartbeat_every_ms,
+            self.session,
+            self._progress,
+            pace=self.pace,
+            stale_after_ms=self.config.lease.stale_after_ms,
+        )
+
+    def _store_mirror(self) -> Mirror:
+        return Mirror(
+            self.store,
+            self.keys.prefix,
+            self.clock,
+            REPAIR_INTERVAL_S,
+            self._on_changes,
+            sliced=True,
+            parts=self.keys.audit_prefixes,
+            always=self.keys.single_keys,
+        )
+
+    def _election(self, instance: str) -> Election:
+        return Election(
+            self.store,
             self.keys,
-            clock,
+            self.clock,
+            self.config.name,
+            instance,
+            self.session,
+            self.heartbeat,
+            self.mirror,
+            utc_timestamp,
+            lambda _revision: self.loop.wake(),
+            extra_beats=self._extra_heartbeats,
+        )
+
+    def _gap_recorder(self) -> GapRecorder:
+        return GapRecorder(
+            name=self.config.name,
+            boot_id=boot_id(),
+            store=self.store,
+            keys=self.keys,
+            cache=self.cache,
+            clock=self.clock,
+            wall_ms=wall_ms,
+            stored=self.mirror.get,
+            term=lambda: self.election.leader_create_revision if self._is_leader() else 0,
+            guard=self.election.guard,
+            is_live=self._is_live,
+            on_live=lambda: self.loop.pacer.schedule([Job.PERIODIC]),
+        )
+
+    def _leader_loop(self, writer: TransactionWriter) -> LeaderLoop:
+        return LeaderLoop(
+            name=self.config.name,
+            keys=self.keys,
+            clock=self.clock,
+            wall_ms=wall_ms,
+            cache=self.cache,
+            writer=writer,
+            leads=lambda: self._is_leader(),
+            term=lambda: self.election.leader_create_revision,
+            guard=self.election.guard,
+            mirror_age_s=self.mirror.age,
+            log=log_event,
+            reconcile_interval_s=self.config.reconcile_every_ms / 1000,
+            coverage=self.gaps.coverage,
+        )
+
+    def _idle_coordinator(self) -> IdleCoordinator:
+        return IdleCoordinator(
+            store=self.store,
+            keys=self.keys,
+            cache=self.cache,
+            clock=self.clock,
+            session=self.session,
+            pace=self.pace,
+            leads=self._is_leader,
+            guard=self.election.guard,
+            is_well=lambda: self._is_live() and self.loop.is_well() and not self.gaps.is_overdue(),
+        )
+
+    def _registration(self, instance: str) -> Registration:
+        return Registration(
+            store=self.store,
+            keys=self.keys,
+            clock=self.clock,
+            session=self.session,
+            role=ROLE,
+            name=self.config.name,
+            describe=lambda: self._describe(instance),
+            log=log_event,
+            store_identity=self.store_identity,
+            pace=self.pace if self.config.lease.allows_idle else None,
+        )
+
+    def _initialiser(self) -> StoreInitialiser:
+        return StoreInitialiser(
+            self.store,
+            self.keys,
+            self.clock,
             self.store_identity,
             self._is_elected,
             self.election.guard,
