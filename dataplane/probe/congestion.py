@@ -8,6 +8,8 @@ from dataplane.probe.window import WINDOW, ProbeWindow
 
 BULK_PACKETS, BULK_BYTES = 10, 3000
 """Thresholds for client traffic: more than BFD, BGP and probes send through a tunnel in two intervals."""
+IN_USE_BYTES_PER_S, IN_USE_HOLD_S = 20_000, 10.0
+"""The rate is above that of all probes at once. The hold covers a fault that stops the traffic."""
 LOADED_BYTES_PER_S = 250_000
 PEAK_HALF_LIFE_S = 600.0
 LOSSES_UNDER_LOAD = 3
@@ -33,7 +35,7 @@ class Congestion:
         self._rate_from: tuple[float, Traffic] | None = None
         self._peaks = [0.0, 0.0]
         """The highest recent rates, received and sent, in bytes per second."""
-        self._saturated_at_s = self._streamed_at_s = -inf
+        self._saturated_at_s = self._streamed_at_s = self._used_at_s = -inf
 
     def sample(self, counters: Traffic, now: float) -> None:
         """Record the tunnel's interface counters, and detect probe loss at a traffic rate near the recent peak."""
@@ -48,11 +50,17 @@ class Congestion:
             return
         self._rate_from = now, counters
         moved = counters.received_bytes - before.received_bytes, counters.sent_bytes - before.sent_bytes
+        if max(moved) >= IN_USE_BYTES_PER_S * span_s:
+            self._used_at_s = now
         for direction, rate in enumerate(size / span_s for size in moved):
             peak = self._peaks[direction] = max(rate, self._peaks[direction] * 0.5 ** (span_s / PEAK_HALF_LIFE_S))
             # A policer drops without queueing. Loss near the peak rate is congestion; on a bad line the rate collapses.
             if rate >= max(LOADED_BYTES_PER_S, peak / 2) and self._window.losses >= LOSSES_UNDER_LOAD:
                 self._saturated_at_s = now
+
+    def is_in_use(self, now: float) -> bool:
+        """Whether clients have recently moved data through the tunnel."""
+        return now - self._used_at_s < IN_USE_HOLD_S
 
     def is_congested(self, now: float) -> bool:
         """Whether the path recently had a standing queue, or lost probes under full load."""

@@ -115,7 +115,7 @@ class Prober:
         self.session_down_at_s: Callable[[], float | None] = lambda: None
         """Returns when the tunnel's BGP session went down, or None if it is up."""
         self.is_idle: Callable[[], bool] = lambda: False
-        """Returns whether full-size probes may be rare for as long as they pass, here and in the other tunnels."""
+        """Returns whether the site is idle."""
         self._full_size: FullSizeStatus = "unknown"
         self._number = 0
         self._send_errno = 0
@@ -133,6 +133,10 @@ class Prober:
         if _summary(state) != self._notified:
             self._notified = None
         return state
+
+    def can_rest(self) -> bool:
+        """Return whether large probes may be rare while they pass: the site is idle, and the tunnel is not in use."""
+        return self.is_idle() and not self._congestion.is_in_use(self._clock.now())
 
     def start(self) -> None:
         """Start pinging through the tunnel. A missing interface or address counts as a miss, not an error."""
@@ -164,7 +168,8 @@ class Prober:
         if self._large_lost:
             return FULL_SIZE_RETRY_S
         # `_large_passed_s` is reset by a loss, and is older than `_large_sent_s` while a reply is outstanding.
-        if self.is_idle() and self._large_passed_s >= self._large_sent_s and not any(x._large_lost for x in self.peers):
+        passed = self._large_passed_s >= self._large_sent_s
+        if passed and self.can_rest() and not any(x._large_lost for x in self.peers):
             return FULL_SIZE_IDLE_INTERVAL_S
         return FULL_SIZE_INTERVAL_S
 

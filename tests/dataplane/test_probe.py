@@ -172,15 +172,20 @@ async def test_probe_of_one_ip_version_on_a_loaded_dual_stack_tunnel_fails_after
     assert words == ["passing", *["doubtful"] * 4, "failing"]
 
 
-async def test_idle_prober_sends_few_full_size_probes_until_another_tunnel_loses_one(wire: FakeEchoSocket) -> None:
+async def test_idle_prober_sends_few_full_size_probes_without_clients_or_loss_elsewhere(wire: FakeEchoSocket) -> None:
     clock, received = VirtualClock(), list[ProbeState]()
     prober, peer = make_prober(clock, received.append), make_prober(clock, received.append)
     prober.is_idle, prober.peers = lambda: True, [peer]
     await run_until_settled(prober, wire, clock, received)
 
-    def full_size_probes_in(seconds: int) -> int:
+    carried = 0
+    prober._counters.read = lambda: Traffic(carried, 0, 0, 0)
+
+    def full_size_probes_in(seconds: int, bytes_per_s: int = 2000) -> int:
+        nonlocal carried
         sent, wire.small = 0, 0
         for _ in range(seconds * 1000 // INTERVAL_MS):
+            carried += bytes_per_s * INTERVAL_MS // 1000
             clock._now += INTERVAL_MS / 1000
             prober._tick()
             sent += len(wire.asked)
@@ -190,6 +195,8 @@ async def test_idle_prober_sends_few_full_size_probes_until_another_tunnel_loses
         return sent - wire.small
 
     assert full_size_probes_in(40) == 1
+    assert full_size_probes_in(3, bytes_per_s=50_000) == 3
+    assert full_size_probes_in(30) == 10, "the fault itself may be what has stopped the clients"
     peer._large_lost = 1
     assert full_size_probes_in(3) == 3
     prober.close()

@@ -175,7 +175,10 @@ class HealthMonitor:
         for name in targets.keys() - self._mtu_probers.keys():
             is_reliable = partial(self.is_reliable, name, 4)
             self._mtu_probers[name] = MtuProber(targets[name], self._clock, is_reliable, self._on_change)
-            self._mtu_probers[name].is_idle = lambda: self._pace.is_idle
+            self._mtu_probers[name].is_idle = partial(self._can_rest, name)
+
+    def _can_rest(self, gateway: str) -> bool:
+        return self._pace.is_idle and all(prober.can_rest() for prober in self._probers[gateway].values())
 
     def path_mtus(self) -> dict[str, int]:
         """Return the proven MTU of each tunnel that has one, by gateway."""
