@@ -1,8 +1,9 @@
 """What the prober reports and when, with a fake socket and a virtual clock."""
 
-import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator
+from random import Random
+from sched import scheduler
 from unittest.mock import Mock
 
 import pytest
@@ -11,9 +12,9 @@ import dataplane.probe.prober as probe_module
 from dataplane.host.traffic import Traffic
 from dataplane.probe import path_mtu
 from dataplane.probe.prober import Prober, ProbeState
+from dataplane.probe.window import MIN_TOLERANCE_S
 from fsm.ports import Clock
 from fsm.types import PROBE_SETTLED_AFTER
-from orchestrator.daemon.clock import BootClock
 from tests.contract.store.clocks import VirtualClock
 
 INTERVAL_MS = 20
@@ -107,47 +108,38 @@ async def test_prober_notifies_when_an_overdue_reply_restores_the_passing_status
     assert [state.status for state in received[before:]] == ["passing"]
 
 
-async def test_dead_path_is_reported_after_two_missed_probes_at_any_rtt(wire: FakeEchoSocket) -> None:
-    """With an RTT of half an interval, a reply is due just as the next probe is sent, within timer jitter."""
-    received = list[ProbeState]()
-    answered = asked = 0
+@pytest.mark.parametrize("rtt_ms", [1, 10, 15, 20, 35, 100])
+@pytest.mark.parametrize("seed", range(3))
+def test_dead_path_is_reported_after_two_missed_probes_at_any_rtt(wire, monkeypatch, rtt_ms, seed):
+    """At 15 and 35 ms, a reply is due just as another probe is sent, so timer jitter decides which comes first."""
+    clock, jitter, timer_slack_s = VirtualClock(), Random(seed), 0.002
+    events = scheduler(clock.now, lambda seconds: setattr(clock, "_now", clock.now() + seconds))
+    cut_s, lost, reports = clock.now() + 1, [], []
 
-    def hear(state: ProbeState) -> None:
-        nonlocal asked
-        received.append(state)
-        asked = wire.small
+    def timer(_clock, on_due):
+        return Mock(schedule=lambda at_s: events.enterabs(at_s + jitter.uniform(0, timer_slack_s), 0, on_due))
 
-    async def answer() -> None:
-        nonlocal answered
-        while True:
-            await asyncio.sleep(0.001)
-            if new := wire.asked[:]:
-                wire.asked.clear()
-                small = wire.small
-                await asyncio.sleep(INTERVAL_MS / 2000)
-                wire.answers.extend(new)
-                wire.readable()
-                answered = small
+    def reply(number):
+        wire.answers.append(number)
+        wire.readable()
 
-    async def until(holds: Callable[[], bool]) -> None:
-        async with asyncio.timeout(20):
-            while not holds():
-                await asyncio.sleep(0.001)
+    def send(_destination, number, packet_bytes):
+        if clock.now() < cut_s:
+            events.enter(rtt_ms / 1000, 0, reply, (number,))
+        elif packet_bytes is None:
+            lost.append(clock.now())
+        return 0
 
-    prober = make_prober(BootClock(), hear)
+    monkeypatch.setattr(probe_module, "Timer", timer)
+    wire.send = send
+    prober = make_prober(clock, lambda state: reports.append((clock.now(), state.status)))
     prober.start()
-    in_vain: list[int] = []
-    while len(in_vain) < 8:
-        answering = asyncio.create_task(answer())
-        await until(lambda: bool(received) and received[-1].status == "passing" and received[-1].stats.settled)
-        answering.cancel()
-        await until(lambda: received[-1].status == "failing")
-        stats = received[-1].stats
-        if stats.stall_s[1] < stats.last_reply_s - INTERVAL_MS / 1000:  # a stall excuses the probes in flight
-            in_vain.append(asked - answered)
-        wire.asked.clear()
+    events.enterabs(cut_s + 1, 0, lambda: [events.cancel(event) for event in events.queue])
+    events.run()
     prober.close()
-    assert max(in_vain) <= 3, f"unanswered probes before the report: {in_vain}"
+    reported_s = next(at_s for at_s, status in reports if status == "failing")
+    due_s = lost[1] + rtt_ms / 1000 + MIN_TOLERANCE_S
+    assert due_s <= reported_s <= due_s + 2 * timer_slack_s
 
 
 async def test_probe_of_one_ip_version_on_a_loaded_dual_stack_tunnel_fails_after_five_misses(
