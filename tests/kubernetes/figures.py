@@ -165,7 +165,8 @@ async def settled(deployment: Deployment, pools: int) -> None:
         return before == last
 
     async def done() -> bool:
-        return await quiet() and await served()  # listing thousands of pools would slow down the writes
+        # Listing thousands of pools would slow down the writes, and takes long enough for them to resume.
+        return await quiet() and await served() and await quiet()
 
     await deployment.until(done, "all pools are served and nothing is written any more", 3.0)
 
