@@ -165,10 +165,12 @@ async def settled(deployment: Deployment, pools: int) -> None:
         return before == last
 
     async def done() -> bool:
-        # Listing thousands of pools would slow down the writes, and takes long enough for them to resume.
-        return await quiet() and await served() and await quiet()
+        return await quiet() and await served()  # listing thousands of pools would slow down the writes
 
     await deployment.until(done, "all pools are served and nothing is written any more", 3.0)
+    # A long list keeps the API server busy and delays the fake agents' heartbeats, which causes more status writes.
+    before = {}
+    await deployment.until(quiet, "nothing is written after the list", pools / 1000)
 
 
 async def changes(deployment: Deployment, tries: int, priority: int = 100) -> list[float]:
