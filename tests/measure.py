@@ -30,7 +30,7 @@ MEASUREMENTS = {
     "lan-steady": f"{BENCH} steady --profile lan --seconds 600",
     "rivals": f"{BENCH} rivals --runs 5",
     "rivals-lan": f"{BENCH} rivals --runs 3 --profile lan",
-    **{f"pools-{n}": f"{BENCH} failover --pools {n} --runs {runs}" for n, runs in ((1000, 3), (5000, 1), (10_000, 1))},
+    **{f"pools-{n}": f"{BENCH} failover --pools {n} --runs {runs}" for n, runs in ((1000, 3), (10_000, 1))},
     **{name: f"{BENCH} {name}" for name in ("throughput", "conntrack", "idle", "soak")},
     "throughput-expose": f"{BENCH} throughput --expose",
     "loaded": f"{BENCH} loaded --runs 2",
