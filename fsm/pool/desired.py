@@ -109,7 +109,7 @@ def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> 
     desired: dict[AgentId, EdgePool | NodePool] = {}
     if record.epoch:
         command = edge_pool(record, spec)
-        if len(group.edges) > 1 and not spec.may_split:
+        if len(group.edges) > 1 and not spec.may_split_in(group):
             command = replace(command, plan=())  # edges acting on their own could disagree
         elif spec.session_addresses:
             command = replace(command, notify=True)

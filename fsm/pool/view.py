@@ -95,7 +95,7 @@ def fresh_edges(view: PoolView) -> list[str]:
 
 def may_split(view: PoolView) -> bool:
     """Whether the pool has several edges that fail over independently; see `fsm.pool.split`."""
-    return len(view.edges) > 1 and view.spec is not None and view.spec.may_split
+    return len(view.edges) > 1 and view.spec is not None and view.spec.may_split_in(view.group)
 
 
 def all_edges_fresh(view: PoolView) -> bool:

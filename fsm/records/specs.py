@@ -67,6 +67,7 @@ class EdgeGatewaySpec:
     """By gateway, the backends of the pools' Services at its Node's own addresses."""
     max_mtu: int = 0
     """How far probes may raise the MTU above `mtu`, or 0; see `fsm.health.path_mtu`."""
+    decided_by: str = "leader"
 
     def as_declared(self) -> "EdgeGatewaySpec":
         """Return the spec as its manifest states it, without what the leader added, such as tunnel indices."""
@@ -77,6 +78,11 @@ class EdgeGatewaySpec:
     @property
     def device_mtu(self) -> int:
         return max(self.mtu, self.max_mtu)
+
+    @property
+    def independent_edges(self) -> bool:
+        """Whether it has several edges that each fail over by themselves, and none waits for a silent one."""
+        return self.decided_by == "edges" and len(self.edges) > 1
 
     def edge_index(self, edge: str) -> int:
         """Return the index that determines the edge's tunnel addresses, fwmark and return routing table.
@@ -226,6 +232,10 @@ class PoolSpec:
         whose manifest is missing.
         """
         return self.per_edge and not self.session_addresses and not self.locator
+
+    def may_split_in(self, group: EdgeGatewaySpec | None) -> bool:
+        """Whether its edges may use different gateways, by its own setting or by that of its `group`."""
+        return self.may_split or (group is not None and group.independent_edges and not (self.locator or self.manual))
 
     @property
     def has_service_check(self) -> bool:

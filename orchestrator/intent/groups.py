@@ -133,6 +133,12 @@ class Failover(Manifest):
         "How fast BFD notices a dead gateway: fast 3 x 50 ms, lan 3 x 10 ms, wan 3 x 300 ms",
         allowed="fast, lan or wan",
     )
+    decided_by: Literal["leader", "edges"] = setting(
+        "leader",
+        "Who fails `Automatic` pools over if there are several edges: the `leader`, or the `edges`, each by itself "
+        "and even without etcd",
+        allowed="leader or edges",
+    )
     preempt: bool = flag(False, "Move pools back to their preferred gateway once it has recovered")
     preempt_delay_seconds: int = ranged(
         300, "How long that gateway must be ready before pools move back, in seconds", 0, 86_400, "seconds"

@@ -112,6 +112,7 @@ class EdgeGateway(Manifest):
             probe_ipv6=tunnel.probe.ipv6,
             hold_time_s=spec.bgp.hold_time_seconds,
             profile=failover.profile,
+            decided_by=failover.decided_by,
             preempt=failover.preempt,
             preempt_delay_s=failover.preempt_delay_seconds,
             on_store_loss=failover.on_store_loss,

@@ -391,6 +391,14 @@ spec:
                     x-kubernetes-validations:
                     - rule: self in ['fast', 'lan', 'wan']
                       message: fast, lan or wan
+                  decidedBy:
+                    description: 'Who fails `Automatic` pools over if there are several edges: the `leader`, or the `edges`,
+                      each by itself and even without etcd. Allowed: leader or edges. Default: leader.'
+                    type: string
+                    maxLength: 253
+                    x-kubernetes-validations:
+                    - rule: self in ['leader', 'edges']
+                      message: leader or edges
                   preempt:
                     description: 'Move pools back to their preferred gateway once it has recovered. Allowed: true or false.
                       Default: false.'
