@@ -8,6 +8,7 @@ from pydantic import Field, model_validator
 from orchestrator.config.node_agent import Lan
 from orchestrator.config.problems import raise_if_invalid, setting
 from orchestrator.config.sections import DNS_LABEL, NAME_RULE, NODE_NAME, NODE_NAME_RULE, IpAddress, Section
+from orchestrator.config.servers import ListedServer
 from orchestrator.intent.fields import ENDPOINT_RULE, Endpoint
 
 Name = Annotated[str, Field(pattern=DNS_LABEL)]
@@ -31,6 +32,16 @@ class ControlHost(Section):
     def public(self) -> str:
         """The IP address or host name at which other hosts reach this one."""
         return self.endpoint or self.address
+
+
+def host_of(server: ListedServer) -> ControlHost:
+    endpoint = None if server.public == server.address else server.public
+    return ControlHost(name=server.name, address=server.address, endpoint=endpoint)
+
+
+def voters_for(name: str, servers: Sequence[ListedServer]) -> tuple[ControlHost, ...]:
+    """Return the servers whose etcd members serve clients, beginning with the server `name` if it is one of them."""
+    return tuple(host_of(each) for each in sorted(servers, key=lambda each: each.name != name) if each.voter)
 
 
 class Gateway(Lan):

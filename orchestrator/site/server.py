@@ -1,14 +1,15 @@
 """The files of a server that `bgplb init` sets up: a site folder, the first manifest, and the join records."""
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from fsm.health.path_mtu import NEW_SITE_MAX_MTU
 from orchestrator.config.files import load
+from orchestrator.config.servers import ListedServer, read_servers
 from orchestrator.intent.manifests import GROUP
-from orchestrator.site.description import ControlHost, Join, Site
+from orchestrator.site.description import ControlHost, Join, Site, host_of, voters_for
 from orchestrator.site.host_bundle import MANIFESTS, as_yaml
 
 SITE_FILE, REGISTRY_DIR, GROUP_FILE = "site/site.yaml", "join", f"{MANIFESTS}/gateways.yaml"
@@ -35,6 +36,18 @@ class Server:
     group: str
     manifests: Path
     site: Site
+    servers: tuple[ListedServer, ...] = ()
+    """All servers, while the site has or expects several. `site` describes only this one."""
+
+    @property
+    def etcd_hosts(self) -> tuple[ControlHost, ...]:
+        """The hosts whose etcd members serve clients."""
+        return voters_for(self.name, self.servers) or self.site.orchestrators
+
+    @property
+    def all_hosts(self) -> tuple[ControlHost, ...]:
+        """The hosts of all etcd members, voters first."""
+        return (*self.etcd_hosts, *(host_of(each) for each in self.servers if not each.voter))
 
     @property
     def kubernetes(self) -> bool:
@@ -52,7 +65,7 @@ def read_server(etc: Path) -> Server | None:
     file = etc / SITE_FILE
     if not file.exists() or (site := load(file, Site)).join is None:
         return None
-    return server_of(etc, site)
+    return replace(server_of(etc, site), servers=read_servers(etc))
 
 
 def server_of(etc: Path, site: Site) -> Server:
