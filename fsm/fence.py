@@ -3,6 +3,9 @@
 A command is rejected if its epoch is below the highest one accepted for any overlapping prefix. Commands of one pool
 are ordered by (epoch, mod_revision). A command with a higher epoch takes its prefixes from any other pool, so no prefix
 is ever in two commands. A deletion claims no prefix: it is neither blocked by other pools nor affects them.
+
+The shards of a pool are the exception: they have its prefixes for as long as its own command counts them in, and
+otherwise none. Each shard's epoch is compared only with that shard's earlier ones.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -11,6 +14,7 @@ from functools import lru_cache
 from ipaddress import ip_network
 
 from fsm.records import EdgePool, GatewayObservation, Plan
+from fsm.shards import pool_name
 
 MAX_EXECUTED_PLANS = 4
 """How many executed failover plans are kept per pool: two chains of two."""
@@ -42,11 +46,13 @@ class FenceState:
     pools: Mapping[str, AcceptedCommand] = field(default_factory=dict)
     floor: Mapping[str, int] = field(default_factory=dict)
     schema: int = 1
+    shard_floor: Mapping[str, int] = field(default_factory=dict)
+    """The highest epoch accepted per shard other than 0."""
 
     @property
     def highest_epoch(self) -> int:
         """The highest epoch that this edge has ever accepted for any prefix."""
-        return max(self.floor.values(), default=0)
+        return max(max(floor.values(), default=0) for floor in (self.floor, self.shard_floor))
 
     @property
     def reserved_epoch(self) -> int:
@@ -87,11 +93,15 @@ def accept_all(
 
     Each command is (pool, command, mod_revision), at most one per pool. A refusal does not affect the other commands.
     """
-    pools, min_epochs = dict(state.pools), dict(state.floor)
+    pools, min_epochs, shard_floor = dict(state.pools), dict(state.floor), dict(state.shard_floor)
     overlaps = overlapping((prefix for _, command, _ in commands for prefix in command.prefixes), min_epochs)
-    holders = {prefix: pool for pool, current in pools.items() for prefix in current.command.prefixes}
+    holders = {p: pool for pool, each in pools.items() if not each.command.shard for p in each.command.prefixes}
     refused: dict[str, Refusal] = {}
     for pool, sent, mod_revision in commands:
+        if sent.shard:
+            if refusal := _accept_shard(pools, shard_floor, pool, AcceptedCommand(sent, mod_revision)):
+                refused[pool] = refusal
+            continue
         current = pools.get(pool)
         refusal = _refusal(current, min_epochs, overlaps, pool, sent, mod_revision)
         if refusal is not None:
@@ -108,7 +118,32 @@ def accept_all(
         _claim_prefixes(pools, holders, overlaps, pool)
         for prefix in command.prefixes:
             min_epochs[prefix] = max(command.epoch, min_epochs.get(prefix, 0))
-    return replace(state, pools=pools, floor=min_epochs), refused
+    _share_prefixes(pools, shard_floor)
+    return replace(state, pools=pools, floor=min_epochs, shard_floor=shard_floor), refused
+
+
+def _accept_shard(
+    pools: dict[str, AcceptedCommand], floor: dict[str, int], name: str, new: AcceptedCommand
+) -> Refusal | None:
+    current, command = pools.get(name), new.command
+    if refusal := _refusal(current, {}, {}, name, replace(command, prefixes=()), new.mod_revision):
+        return refusal
+    if command.epoch < floor.get(name, 0):
+        return Refusal(f"shard {name}: epoch {command.epoch} is below {floor[name]}", floor[name])
+    pools[name] = replace(new, carried_out=current.carried_out, left=current.left) if current else new
+    floor[name] = command.epoch
+    return None
+
+
+def _share_prefixes(pools: dict[str, AcceptedCommand], shards: Iterable[str]) -> None:
+    """Give each of the `shards` the prefixes of its pool, or none if the pool no longer has that shard."""
+    for name in filter(pools.__contains__, shards):
+        shard, pool = pools[name].command, pools.get(pool_name(name))
+        prefixes = (
+            pool.command.prefixes if pool and not pool.command.deleted and shard.shard < pool.command.spread else ()
+        )
+        if prefixes != shard.prefixes:
+            pools[name] = replace(pools[name], command=replace(shard, prefixes=prefixes))
 
 
 def _claim_prefixes(
@@ -134,7 +169,9 @@ def resolve_overlaps(state: FenceState) -> FenceState:
     pools, holders = dict(state.pools), dict[str, str]()
     overlaps = overlapping((prefix for current in pools.values() for prefix in current.command.prefixes), ())
     for pool in sorted(pools, key=lambda name: pools[name].command.epoch):
-        _claim_prefixes(pools, holders, overlaps, pool)
+        if not pools[pool].command.shard:
+            _claim_prefixes(pools, holders, overlaps, pool)
+    _share_prefixes(pools, state.shard_floor)
     return replace(state, pools=pools)
 
 
@@ -163,6 +200,12 @@ def _refusal(
 def remove_pools(state: FenceState, *pools: str) -> FenceState:
     """Return the fencing state without these deleted pools, keeping the highest epoch accepted for their prefixes."""
     return replace(state, pools={name: a for name, a in state.pools.items() if name not in pools})
+
+
+def spread_pools(state: FenceState) -> dict[str, int]:
+    """Return the number of shards by prefix, for the pools of which the edge has seen more than one."""
+    commands = (state.pools[pool].command for pool in map(pool_name, state.shard_floor) if pool in state.pools)
+    return {p: each.spread for each in commands if each.spread > 1 and not each.deleted for p in each.prefixes}
 
 
 def plan_chain(plans: Iterable[Plan], epoch: int) -> tuple[Plan, ...]:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from fsm.pool.events import MoveReason
 from fsm.records import PoolRecord, PoolSpec
+from fsm.shards import shard_index
 from fsm.types import PoolState
 
 REJOIN_AFTER_S = 30.0
@@ -21,6 +22,8 @@ class BackendId(NamedTuple):
     group: str
     host: str
     """Empty for a service on the gateways."""
+    shard: int = 0
+    """Pools with the same `spread` put a client into the same shard."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +51,8 @@ def backend_of(spec: PoolSpec) -> BackendId | None:
         return None
     host, *others = {forward.to for forward in spec.forwards}
     sees_gateway = not spec.session_addresses and any(forward.masquerade for forward in spec.forwards)
-    return BackendId(spec.gateway_ref, host) if not others and (sees_gateway or not host) else None
+    backend = BackendId(spec.gateway_ref, host, shard_index(spec.name))
+    return backend if not others and (sees_gateway or not host) else None
 
 
 def pools_by_backend(specs: Iterable[PoolSpec]) -> dict[BackendId, list[PoolSpec]]:

@@ -171,7 +171,7 @@ def _sanitised(condition: Condition) -> Condition:
 def _unannounced_edges(record: PoolRecord, view: PoolView) -> list[str]:
     """Return the edges with a fresh heartbeat that do not receive the pool's BGP announcement from its owner."""
     reports = {name: view.edge_reports.get(name) for name in fresh_edges(view)}
-    return [name for name, r in reports.items() if r is not None and record.owner not in r.announced_by]
+    return [name for name, r in reports.items() if r is not None and not view.shows_announcement(r, record.owner)]
 
 
 def _possibly_armed_edges(view: PoolView) -> list[str]:

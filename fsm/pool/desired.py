@@ -22,6 +22,7 @@ from fsm.records import (
     Tunnel,
     TunnelConfig,
 )
+from fsm.shards import shard_index
 from fsm.types import PROFILES, PoolState
 
 S = PoolState
@@ -44,6 +45,8 @@ def edge_pool(record: PoolRecord, spec: PoolSpec) -> EdgePool:
     elif record.state == S.DRAINING:
         owner, epoch = (record.target, epoch) if record.switched else (owner, record.base_epoch)
     plan = record.plan if record.state in ARMED else ()
+    if shard := shard_index(spec.name):
+        return EdgePool((), owner, epoch, record.switched, plan, service_targets=spec.service_targets, shard=shard)
     return EdgePool(
         spec.addresses,
         owner,
@@ -54,6 +57,7 @@ def edge_pool(record: PoolRecord, spec: PoolSpec) -> EdgePool:
         proxy_neighbors=spec.proxy_neighbors,
         source_nat=spec.source_nat,
         service_targets=spec.service_targets,
+        spread=spec.spread,
     )
 
 
@@ -115,6 +119,8 @@ def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> 
             command = replace(command, notify=True)
         for edge in group.edges:
             desired[EDGE, edge.name] = command
+    if shard_index(spec.name):
+        return desired  # gateways know only the pool
     holder = _session_address_holder(record)
     direct = tuple(sorted({service.address for service in local_services(spec)})) if spec.session_addresses else ()
     standbys = [plan.target for plan in record.plan] if spec.locator else []
@@ -138,6 +144,17 @@ def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> 
             next_hops=spec.session_addresses if spec.outbound else (),
         )
     return desired
+
+
+def with_shard_announcements(
+    desired: Mapping[AgentId, EdgePool | NodePool], shards: Iterable[PoolRecord]
+) -> dict[AgentId, EdgePool | NodePool]:
+    """Return a pool's desired state in which the gateways of its other `shards` announce it too."""
+    nodes = {(NODE, gateway) for shard in shards for gateway in announcers(shard)}
+    return {
+        agent: replace(value, announce=True) if agent in nodes and isinstance(value, NodePool) else value
+        for agent, value in desired.items()
+    }
 
 
 MAX_GATEWAYS = 255

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from fsm.health.gateway import GatewayView
 from fsm.health.local_traffic import gained_services, gains_endpoints, is_all_local, loses_endpoints
-from fsm.pool import edge_epochs, selection, split
+from fsm.pool import balance, edge_epochs, selection, split
 from fsm.pool.affinity import REJOIN_AFTER_S, move_epoch
 from fsm.pool.events import Event, MoveReason, PoolEvent
 from fsm.pool.selection import (
@@ -27,6 +27,7 @@ from fsm.pool.selection import (
 )
 from fsm.pool.view import PoolView, all_edges_fresh, fresh_edges, may_split
 from fsm.records import PoolRecord, PoolSpec
+from fsm.shards import shard_index
 from fsm.types import (
     ACCEPT_DEGRADED_AFTER_MS,
     MAX_REPORT_LAG_MS,
@@ -105,6 +106,8 @@ def _affinity_move(record: PoolRecord, view: PoolView) -> Event | None:
     if record.owner == selection.preferred_gateway(record, view) or loses_endpoints(view.spec, record.owner, target):
         return None  # it would only move back
     requested = record.owner == affinity.requested_from and move_epoch(record) < affinity.requested_epoch
+    if not requested and balance.load_gain(record, view.siblings, target) < 0:
+        return None
     may_return = record.placement_key and record.move_reason != MoveReason.REQUESTED_ALONE
     if requested or (may_return and view.affinity_ready_s >= REJOIN_AFTER_S and not is_damped(record, view.now_s)):
         cause = f"following {affinity.anchor}, which has the same backend"
@@ -137,6 +140,7 @@ def _automatic_move(record: PoolRecord, view: PoolView, owner: GatewayView) -> E
         _degraded_move(record, view, owner, target)
         or _partial_path_move(record, view, owner)
         or _preempt_move(record, view, target)
+        or _rebalance_move(record, view)
     )
 
 
@@ -207,6 +211,20 @@ def _preempt_move(record: PoolRecord, view: PoolView, target: str) -> Event | No
     return Event(E.MOVE_WANTED, "preempt", target=target)
 
 
+def _rebalance_move(record: PoolRecord, view: PoolView) -> Event | None:
+    """Return MoveWanted if a gateway that has been ready for a while has at least two shards fewer than the owner."""
+    if not view.siblings or not balance.is_next_to_move(record, view.siblings):
+        return None
+    ready = candidates(record, view, (record.owner, *selection.unproven(record, view)))
+    serving = (name for name in ready if not loses_endpoints(view.spec, record.owner, name))
+    target = max(serving, key=lambda name: balance.load_gain(record, view.siblings, name), default=None)
+    if target is None or balance.load_gain(record, view.siblings, target) <= 0:
+        return None
+    if view.now_s - view.ready_since_s.get(target, view.now_s) < balance.REBALANCE_AFTER_S:
+        return None
+    return Event(E.MOVE_WANTED, "spreading the shards evenly", target=target)
+
+
 def _deadline_passed(record: PoolRecord, view: PoolView, target: str | None, serving: bool = False) -> Event | None:
     """Return DeadlinePassed if the pool's state has timed out and every edge has been reachable for at least 1 s."""
     if record.deadline_s is None or view.now_s < record.deadline_s + view.grace_s or not all_edges_fresh(view):
@@ -245,6 +263,8 @@ def _addresses_changed(record: PoolRecord, spec: PoolSpec) -> bool:
 def _in_pending(record: PoolRecord, view: PoolView) -> Event | None:
     if hold_requested(record, view):
         return Event(E.HOLD_REQUESTED, _hold_cause(record))
+    if balance.awaits_siblings(record, view.siblings):
+        return None
     ready = candidates(record, view) if not view.contested else ()
     sent_to = {report.owner for report in view.edge_reports.values() if report.owner and not report.removed}
     if len(sent_to) == 1 and sent_to <= set(ready):
@@ -371,6 +391,8 @@ def _in_held(record: PoolRecord, view: PoolView) -> Event | None:
 
 
 def _in_terminating(record: PoolRecord, view: PoolView) -> Event | None:
+    if shard_index(record.name):
+        return Event(E.PATHS_REMOVED, "the pool's own command removes its routes")
     if record.epoch == 0 or view.is_removed(record):
         return Event(E.PATHS_REMOVED, "confirmed")
     return _deadline_passed(record, view, None)

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from fsm.health.gateway import GatewayView
 from fsm.health.local_traffic import is_all_local, sort_by_endpoints, unserved_services
 from fsm.placement import rank
+from fsm.pool.balance import least_loaded_first
 from fsm.pool.view import PoolView, may_split
 from fsm.records import PoolRecord
 from fsm.types import Health, Probe
@@ -122,17 +123,17 @@ def reachable_gateways(
 
 
 def _ranked(record: PoolRecord, view: PoolView, gateways: Iterable[str]) -> tuple[str, ...]:
-    """Order equally healthy gateways: by the pool's Local Services, its backend, then its placement."""
-    if view.affinity is None:
-        return sort_by_endpoints(view.spec, rank(record.name, gateways))
-    ranked = rank(view.affinity.placement_key, gateways)
-    used = (name for name in view.affinity.gateways if name in ranked)
-    return sort_by_endpoints(view.spec, tuple(dict.fromkeys((*used, *ranked))))
+    """Order equally healthy gateways: by the pool's Local Services, other shards, backend, then its placement."""
+    ranked = rank(view.affinity.placement_key if view.affinity else record.name, gateways)
+    if view.affinity is not None:
+        used = [name for name in view.affinity.gateways if name in ranked]
+        ranked = tuple(dict.fromkeys((*used, *ranked)))
+    return sort_by_endpoints(view.spec, least_loaded_first(record, view.siblings, ranked) if view.siblings else ranked)
 
 
 def preferred_gateway(record: PoolRecord, view: PoolView) -> str | None:
     """Return the gateway to which the pool returns by itself, if preemption is on."""
-    if view.group is None or not view.group.preempt:
+    if view.group is None or not view.group.preempt or view.siblings:
         return None
     return next(iter(rank(record.placement_key or record.name, view.group.gateways)), None)
 

@@ -7,6 +7,7 @@ from fsm.health.gateway import GatewayView, Liveness
 from fsm.pool.affinity import Affinity
 from fsm.pool.desired import egress_epoch
 from fsm.records import EdgeGatewaySpec, EdgePool, EdgePoolReport, NodePoolReport, PoolRecord, PoolSpec
+from fsm.shards import shard_index
 from fsm.types import Heartbeat
 
 MAX_WITHDRAWAL_WAITS = 2
@@ -40,6 +41,8 @@ class PoolView:
     affinity: Affinity | None = None
     affinity_ready_s: float = 0.0
     """For how long `affinity.gateway` has been ready for the pool, if the pool is elsewhere."""
+    siblings: tuple[PoolRecord, ...] = ()
+    """The other shards of an active-active pool."""
 
     # These methods are all that the state machine knows about the data plane.
 
@@ -63,14 +66,20 @@ class PoolView:
     def is_prepared(self, record: PoolRecord, gateway: str | None) -> bool:
         """Return whether `gateway` reports the pool's current epoch, with its return path and BGP export as desired."""
         report = self.node_reports.get(gateway or "")
-        if report is None or report.epoch != record.epoch or not report.answers:
+        if report is None or not report.answers:
+            return False
+        if report.epoch != record.epoch and not shard_index(record.name):  # gateways know only the epoch of shard 0
             return False
         egress = egress_epoch(record, self.spec, gateway) if self.spec else 0
         return report.announcing == record.announce and report.serves in (None, egress)
 
     def is_announced(self, record: PoolRecord) -> bool:
         """Whether every live edge receives the owner's BGP announcement."""
-        return self._confirmed(record, lambda r: record.owner in r.announced_by) is not None
+        return self._confirmed(record, lambda r: self.shows_announcement(r, record.owner)) is not None
+
+    def shows_announcement(self, report: EdgePoolReport, owner: str | None) -> bool:
+        """Whether an edge receives the owner's announcement. Of several gateways' it may report only the best."""
+        return owner in report.announced_by or bool(self.siblings and report.announced_by)
 
     def is_removed(self, record: PoolRecord) -> bool:
         """Return whether every edge has removed the deleted pool and no gateway's BGP withdrawal is still awaited."""

@@ -109,6 +109,15 @@ class EdgePool:
     """Translates the pool's outbound connections to a public address."""
     service_targets: tuple[ServiceTarget, ...] = ()
     """The Kubernetes Services to probe through `owner`."""
+    spread: int = 1
+    """In a pool's own command, the number of its shards."""
+    shard: int = 0
+    """The index of another shard. Its command names no prefixes: the edge gives it those of its pool."""
+
+    @property
+    def is_sharded(self) -> bool:
+        """Whether it routes only some of the prefixes' clients."""
+        return self.shard > 0 or self.spread > 1
 
     @property
     def mapped(self) -> str:

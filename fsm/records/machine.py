@@ -20,6 +20,7 @@ class Identity:
     lan_address: str = ""
     schema: int = SCHEMA
     sync_certificate: str = ""
+    supports_shards: bool = False
 
 
 @dataclass(frozen=True, slots=True)

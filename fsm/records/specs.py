@@ -186,6 +186,8 @@ class PoolSpec:
     """What the user calls the service, for display only."""
     backend_affinity: bool = True
     """Whether it uses the same gateway as other pools with the same backend."""
+    spread: int = 1
+    """Into how many shards its clients are divided; see `fsm.shards`."""
 
     def as_declared(self) -> "PoolSpec":
         """Return the spec without `services` and the port mappings that were derived from them."""

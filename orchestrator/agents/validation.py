@@ -27,6 +27,7 @@ from fsm.records.forwarding import (
 )
 from fsm.records.outbound import MAX_SOURCES, SourceNat
 from fsm.records.service_probes import INTERVAL_S, MAX_INTERVAL_S, MAX_TARGETS, ServiceTarget
+from fsm.shards import MAX_SPREAD
 
 MAX_EPOCH = 2**63 - 1
 _MAX_NAME = 200
@@ -138,7 +139,7 @@ def _valid_tunnels(
 
 def check_pool(pool: EdgePool | NodePool) -> None:
     """Raise ValueError if the pool is invalid. The caller adds the pool's name to the message."""
-    if not pool.prefixes:
+    if not pool.prefixes and not (isinstance(pool, EdgePool) and pool.shard):
         raise ValueError("it has no prefixes")
     inner = [x.to for x in pool.port_mappings] if isinstance(pool, EdgePool) else [x.address for x in pool.forwards]
     for address in inner:
@@ -174,6 +175,8 @@ def _is_within(text: str, prefix: str) -> bool:
 def _check_values(pool: EdgePool | NodePool) -> None:
     for prefix in pool.prefixes:
         canonical(prefix)
+    if isinstance(pool, EdgePool) and not (0 <= pool.shard < MAX_SPREAD and 0 < pool.spread <= MAX_SPREAD):
+        raise ValueError(f"shard {pool.shard} with spread {pool.spread}: a pool has 1 to {MAX_SPREAD} shards")
     if isinstance(pool, NodePool) and pool.locator:
         srv6.locator(pool.locator)
     if isinstance(pool, NodePool) and pool.health_check is not None:

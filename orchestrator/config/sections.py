@@ -246,7 +246,8 @@ class Marks(Section):
 
     mask: int = setting(
         0xFF00_0000,
-        "Bits of the packet mark that bgplb may use; each edge needs one value. Other bits are left alone. If this "
+        "Bits of the packet mark that bgplb may use: on a gateway one value per edge, on an edge one per shard. "
+        "Other bits are left alone. If this "
         "is not set, a gateway that finds Calico or Cilium uses 0x70 instead",
         allowed="1 to 16 bits in a row within 32 bits, such as 0xff000000",
         gt=0,
@@ -294,11 +295,16 @@ class Tables(Section):
     )
     first: int = setting(
         10077,
-        f"On a gateway: first of {MAX_EDGES + 1} consecutive tables: one return path per edge, and one more",
+        f"On a gateway: first of {MAX_EDGES + 1} consecutive tables: one return path per edge, and one more. "
+        "An edge uses them for shards",
         allowed="1 to 4294967231, and not a table of the kernel's own",
         ge=1,
         le=TOP - MAX_EDGES,
     )
+
+    def of_shard(self, shard: int) -> int:
+        """Return the table in which an edge routes this shard of all pools."""
+        return self.first + shard if shard else self.main
 
     @property
     def gateway_tables(self) -> range:

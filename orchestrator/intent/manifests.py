@@ -80,6 +80,7 @@ class EIPPool(Manifest):
             backend_affinity=spec.backend_affinity,
             outbound=spec.outbound_record(),
             label=spec.label,
+            spread=spec.spread,
         )
 
 

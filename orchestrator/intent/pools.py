@@ -8,6 +8,7 @@ from pydantic import ConfigDict, Field, JsonValue, model_validator
 from fsm.records import HealthCheck, LabelRequirement
 from fsm.records.forwarding import MAX_PROXIED_ADDRESSES
 from fsm.records.outbound import Outbound
+from fsm.shards import MAX_SPREAD
 from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting
 from orchestrator.config.sections import NAME_RULE
 from orchestrator.intent.addresses import Entry, PoolEntry, cel_range_bounds, prefixes_of
@@ -199,6 +200,7 @@ WITH_PATH = "given together with path: a TCP check sends no Host header"
 HTTPS_WITH_PATH = "HTTP unless path is given: a TCP check does not use TLS"
 WITH_HTTPS_AND_HOST = "false unless scheme is HTTPS and host names the certificate's subject"
 SINGLE_OWNER_RULE = "Automatic or Manual in a pool with sessionAddresses, which need all edges to use the same gateway"
+NO_SPREAD_RULE = "1 in a pool with sessionAddresses, which only one gateway can hold"
 _CEL_OVERLAPS = "(a != b && (cidr(a).containsCIDR(b) || cidr(b).containsCIDR(a)))"
 
 
@@ -291,6 +293,12 @@ RELATIONS: JsonValue = [
         "size(self.sessionAddresses) == 0",
         "message": SINGLE_OWNER_RULE,
         "fieldPath": ".failover",
+    },
+    {
+        "rule": "!has(self.spread) || self.spread <= 1 || !has(self.sessionAddresses) || "
+        "size(self.sessionAddresses) == 0",
+        "message": NO_SPREAD_RULE,
+        "fieldPath": ".spread",
     },
     OUTBOUND_RELATION,
     {
@@ -400,6 +408,9 @@ class EIPPoolSpec(Manifest):
     )
     hold: bool = flag(False, "Keep the pool where it is, also if its gateway dies; moves and drains are refused, too")
     backend_affinity: bool = flag(True, "Use the same gateway as other pools whose `forwards` go to the same host")
+    spread: int = ranged(
+        1, "Number of gateways among which the clients are divided; not with sessionAddresses or egress", 1, MAX_SPREAD
+    )
 
     @property
     def prefixes(self) -> list[tuple[int, str]]:
@@ -481,6 +492,8 @@ class EIPPoolSpec(Manifest):
             broken.append(("healthCheck.verifyCertificate", WITH_HTTPS_AND_HOST))
         if self.failover == "PerEdge" and self.session_addresses:
             broken.append(("failover", SINGLE_OWNER_RULE))
+        if self.spread > 1 and self.session_addresses:
+            broken.append(("spread", NO_SPREAD_RULE))
         for index, address in enumerate(reserved):
             if address in reserved[:index]:
                 broken.append((f"reservations.{index}.address", "an address that is not in the list already"))

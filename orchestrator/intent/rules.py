@@ -146,21 +146,25 @@ def _egress_gateways(gateways: Sequence[NetworkGateway], pools: Sequence[EIPPool
 
 
 def _egress_failover(objects: Sequence[Object]) -> Iterator[Violation]:
-    """Yield a violation for the newer of a NetworkGateway and its pool, if the pool has `failover: PerEdge`."""
+    """Yield a violation for the newer of a NetworkGateway and its pool, if that may use several gateways at once."""
     pools = {
         obj.metadata.name: (age, obj)
         for age, obj in enumerate(objects)
-        if isinstance(obj, EIPPool) and obj.spec.failover == "PerEdge"
+        if isinstance(obj, EIPPool) and (obj.spec.failover == "PerEdge" or obj.spec.spread > 1)
     }
-    reason = "egress needs all edges to use the same gateway"
     for age, gateway in enumerate(objects):
         if isinstance(gateway, NetworkGateway) and gateway.spec.pool_ref in pools:
             pool_age, pool = pools[gateway.spec.pool_ref]
-            if pool_age > age:
-                text = f"Automatic or Manual, because {reason} and this is the pool of {display_name(gateway)}"
-                yield Violation(object_ref(pool), "spec.failover", pool.spec.failover, text, object_ref(gateway))
+            if pool.spec.spread > 1:
+                field, value, allowed, reason = "spread", str(pool.spec.spread), "1", "egress needs a single gateway"
             else:
-                text = f"a pool without failover: PerEdge, because {reason}, unlike {display_name(pool)}"
+                field, value, allowed = "failover", pool.spec.failover, "Automatic or Manual"
+                reason = "egress needs all edges to use the same gateway"
+            if pool_age > age:
+                text = f"{allowed}, because {reason} and this is the pool of {display_name(gateway)}"
+                yield Violation(object_ref(pool), f"spec.{field}", value, text, object_ref(gateway))
+            else:
+                text = f"a pool without {field}: {value}, because {reason}, unlike {display_name(pool)}"
                 yield Violation(object_ref(gateway), "spec.poolRef", gateway.spec.pool_ref, text, object_ref(pool))
 
 

@@ -30,7 +30,7 @@ class AffinityTracker:
     def affinity(self, spec: PoolSpec) -> Affinity | None:
         if (backend := backend_of(spec)) is None:
             return None
-        if (specs := self._cache.pool_specs()) is not self._specs:
+        if (specs := self._cache.specs_of("pool")) is not self._specs:
             self._specs, self._pools, self._current = specs, pools_by_backend(specs.values()), set()
             self._affinities = {key: each for key, each in self._affinities.items() if key in self._pools}
             self._ready_since = {name: each for name, each in self._ready_since.items() if name in specs}

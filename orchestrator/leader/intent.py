@@ -22,6 +22,7 @@ from fsm.records import (
     PoolSpec,
     TunnelConfig,
 )
+from fsm.shards import SHARDS_CAPABILITY, shard_index
 from fsm.text import name_list, printable
 from fsm.types import PoolState
 from orchestrator.config.problems import Problem
@@ -359,10 +360,10 @@ def finished_deletions(cache: StoreCache) -> tuple[Write, ...]:
     needed: set[str] = set()
     for type_, kind in KINDS.items():
         for name, spec in cache.specs_of(type_).items():
-            if spec.deleted and name not in cache.records[type_]:
-                done.append(SpecKey(kind.spec_kind, name))
-            else:
+            if not spec.deleted or name in cache.records[type_]:
                 needed.add(spec.gateway_ref)
+            elif not shard_index(name):
+                done.append(SpecKey(kind.spec_kind, name))
     unused_groups = [name for name, group in cache.groups().items() if group.deleted and name not in needed]
     return tuple(Write(key, None) for key in (*done, *(SpecKey(EDGE_GATEWAY_KIND, name) for name in unused_groups)))
 
@@ -373,6 +374,7 @@ def identity_writes(cache: StoreCache) -> tuple[Write, ...]:
     writes: list[Write] = []
     for (role, name), agent in cache.agents.items():
         identity = Identity(role, name, agent.public_key, agent.lan_address, sync_certificate=agent.sync_certificate)
+        identity = replace(identity, supports_shards=SHARDS_CAPABILITY in agent.capabilities)
         if agent.public_key and before.get((role, name)) != identity:
             writes.append(Write(SpecKey(IDENTITY_KIND, f"{role}.{name}"), identity))
     return tuple(writes)

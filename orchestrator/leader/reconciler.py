@@ -8,6 +8,7 @@ from fsm.keys import DesiredKey, MachineId, MachineKey
 from fsm.kinds import KINDS
 from fsm.pool import core
 from fsm.pool.conditions import update_status, with_known_edges
+from fsm.pool.desired import with_shard_announcements
 from fsm.pool.effects import Write
 from fsm.pool.evaluate import next_event
 from fsm.pool.events import Event, PoolEvent
@@ -15,6 +16,7 @@ from fsm.pool.outages import Coverage, track_outages
 from fsm.pool.service_history import with_service_change
 from fsm.pool.view import PoolView
 from fsm.records import EdgePool, NodePool, PoolRecord
+from fsm.shards import pool_name
 from fsm.types import Instant, PoolState
 from orchestrator.leader import deleted_pools
 from orchestrator.leader.writes import Batch
@@ -108,8 +110,8 @@ class PoolReconciler:
         """
         if view.spec is None:
             return False
-        index = self._cache.prefix_index()
-        return any(index.holders(prefix) - {machine} for prefix in view.spec.addresses)
+        index, own = self._cache.prefix_index(), MachineId(machine.type, pool_name(machine.name))
+        return any(index.holders(prefix) - {own} for prefix in view.spec.addresses)
 
     def _desired_writes(self, machine: MachineId, record: PoolRecord | None, view: PoolView) -> list[Write]:
         """Return the etcd writes that update the agents' desired state for a pool.
@@ -118,6 +120,8 @@ class PoolReconciler:
         """
         stored, spec, group = self._cache.desired(machine), view.spec, view.group
         desired = KINDS[machine.type].desired(record, spec, group) if record and spec and group else {}
+        if view.siblings:
+            desired = with_shard_announcements(desired, view.siblings)
         changed = (agent for agent, value in desired.items() if stored.get(agent) != value)
         writes = [Write(DesiredKey(*agent, *machine), desired[agent]) for agent in changed]
         writes += [Write(DesiredKey(*agent, *machine), None) for agent in stored if agent not in desired]

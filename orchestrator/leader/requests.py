@@ -78,7 +78,7 @@ def _followers(cache: StoreCache, record: PoolRecord, view: PoolView) -> list[st
     """Return the pools that share this one's backend and gateway, and that may move by themselves."""
     if view.spec is None or view.spec.manual or (backend := backend_of(view.spec)) is None:
         return []
-    specs = cache.pool_specs()
+    specs = cache.specs_of("pool")
     beside = (x.name for x in cache.pools.values() if x.owner == record.owner and x.state in STABLE and x is not record)
     return [name for name in beside if name in specs and backend_of(specs[name]) == backend and not specs[name].manual]
 

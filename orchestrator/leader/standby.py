@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from fsm.health.redundancy import absent_on
 from fsm.health.standby import not_ready_reason
 from fsm.keys import DesiredKey, MachineId
+from fsm.pool.desired import announcers
 from fsm.pool.effects import Write
 from fsm.pool.handover import handover_obstacle
 from fsm.pool.view import PoolView
@@ -48,7 +49,8 @@ class StandbyResponder:
         reason = ""
         for record in self._cache.pools.values():
             command = self._cache.desired(record.id).get(("node", gateway))
-            if isinstance(command, NodePool) and command.announce:
+            is_sharded = bool(self._cache.shards_of([record.id]))
+            if gateway in announcers(record) if is_sharded else isinstance(command, NodePool) and command.announce:
                 try:
                     obstacle = handover_obstacle(record, views[record.id]) if record.owner == gateway else ""
                 except Exception:  # noqa: BLE001 - reconciling the pool reports it

@@ -18,6 +18,7 @@ from orchestrator.leader.backlog import Backlog, Priority
 from orchestrator.leader.deadlines import Deadlines
 from orchestrator.leader.epochs import highest_reported, was_allocated
 from orchestrator.leader.gateway_health import HealthTracker
+from orchestrator.leader.shards import ShardTracker
 from orchestrator.store.cache import Job, StoreCache, WorkItems
 from orchestrator.store.rate_limit import RateLimiter
 
@@ -45,6 +46,7 @@ class ViewBuilder:
         """The pools that `next_batch` was given and has not returned yet."""
         self._deadlines = Deadlines(cache.timed, cache.pools)
         self._affinities = AffinityTracker(cache)
+        self._shards = ShardTracker(cache)
         self._refreshed_s = 0.0
         self._synced_s = 0.0
         """When the store cache was last known to be current, as of the last pass."""
@@ -52,6 +54,7 @@ class ViewBuilder:
     def reset(self) -> None:
         """Reset the record of how long each gateway has been ready and reachable, when this replica becomes leader."""
         self._affinities = AffinityTracker(self._cache)
+        self._shards = ShardTracker(self._cache)
         for trackers in self._trackers.values():
             for tracker in trackers.values():
                 tracker.ready_since_s.clear()
@@ -164,6 +167,7 @@ class ViewBuilder:
             intent_missing=machine in missing,
             grace_s=self._deadlines.grace_s,
         )
+        view = self._shards.extended(view, spec)
         if machine.type != "pool" or (affinity := self._affinities.affinity(spec)) is None:
             return view
         ready_s = self._affinities.ready_for_s(record, affinity, gateways, now) if record else 0.0

@@ -51,6 +51,7 @@ from fsm.records import (
     StandbyAnswer,
     TunnelConfig,
 )
+from fsm.shards import SHARDS_CAPABILITY, pool_name, shard_index
 from fsm.types import Heartbeat
 from orchestrator.store.idle import IDLE_HEARTBEAT_S
 from orchestrator.store.port import Change
@@ -69,6 +70,7 @@ from orchestrator.store.schema.keys import (
 )
 from orchestrator.store.schema.records import RecordError
 from orchestrator.store.session.heartbeat import decode_beat
+from orchestrator.store.shards import ShardIndex, index_shards
 
 V = TypeVar("V")
 ManifestSpec = PoolSpec | EdgeGatewaySpec | NetworkGatewaySpec | EgressPolicySpec
@@ -120,6 +122,8 @@ class StoreCache:
         self.problems: dict[str, str] = {}
         self._specs_by_kind: dict[str, Mapping[str, object]] = {}
         """Specs by kind and name, built on demand and invalidated when one of that kind changes."""
+        self._shards: ShardIndex | None = None
+        self._recorded_shards: set[str] = set()
         self.tunnel_configs: dict[DesiredKey, TunnelConfig] = {}
         """Each agent's tunnel and BGP configuration, per EdgeGateway."""
         self.egress: dict[DesiredKey, GatewayEgress | EgressRoute] = {}
@@ -294,6 +298,7 @@ class StoreCache:
                     return _put(self.specs, (kind, name), value, set())  # informational only
                 if kind in (NETWORK_GATEWAY_KIND, EGRESS_POLICY_KIND, DELETED_POOL_KIND):
                     return _put(self.specs, (kind, name), value, {Job.CONFIG})
+                self._shards = None
                 return _put(self.specs, (kind, name), value, {Job.CONFIG, machine_of(kind, name) or Job.ALL_POOLS})
             case CounterKey():
                 self.epoch_counter = value if isinstance(value, int) else 0
@@ -308,6 +313,8 @@ class StoreCache:
                 if isinstance(value, PoolRecord):
                     epochs = (value.epoch, *(plan.epoch for plan in value.plan))
                     self.highest_recorded = max(self.highest_recorded, *epochs)
+                if type_ == "pool" and shard_index(name) and (value is None) == (name in self._recorded_shards):
+                    self._shards, self._recorded_shards = None, self._recorded_shards ^ {name}
                 timed = isinstance(value, PoolRecord) and (value.deadline_s is not None or value.backoff_ms)
                 _put(self.timed, machine, value if timed else None, set())
                 return _put(self.records[type_], name, value, {machine})
@@ -402,12 +409,24 @@ class StoreCache:
 
     def pool_specs(self) -> Mapping[str, PoolSpec]:
         """Return the accepted EIPPool specs by name, including those being deleted."""
-        return self.specs_of("pool")
+        return self._specs(POOL_KIND, PoolSpec)
 
     def specs_of(self, type_: str) -> Mapping[str, PoolSpec]:
-        """Return the specs of a type in `fsm.kinds` by name, including those being deleted. Empty for other types."""
+        """Return the specs of a type in `fsm.kinds` by name, including shards and those being deleted."""
+        if type_ == "pool":
+            return self._shard_index().specs
         kind = KINDS.get(type_)
         return self._specs(kind.spec_kind, PoolSpec) if kind is not None else {}
+
+    def _shard_index(self) -> ShardIndex:
+        if self._shards is None:
+            self._shards = index_shards(self.pool_specs(), self._recorded_shards, self.groups(), self.identities())
+        return self._shards
+
+    def shards_of(self, machines: Iterable[MachineId]) -> set[MachineId]:
+        """Return all shards of the active-active pools that `machines` belong to."""
+        index = self._shard_index().machines
+        return {shard for each in machines for shard in index.get(pool_name(each.name), ())} if index else set()
 
     def deleted_pools(self) -> Mapping[str, DeletedPool]:
         """Return the tombstones of deleted pools, by the last segment of their etcd key."""
@@ -510,6 +529,8 @@ class StoreCache:
         return {edge: report for edge, report in reports.items() if isinstance(report, EdgePoolReport)}
 
     def gateway_pool_reports(self, machine: MachineId, gateways: Iterable[str]) -> dict[str, NodePoolReport]:
+        if shard_index(machine.name):
+            machine = MachineId(machine.type, pool_name(machine.name))
         reports = {gateway: self.pool_reports.get(("node", gateway, machine)) for gateway in gateways}
         return {gateway: report for gateway, report in reports.items() if isinstance(report, NodePoolReport)}
 
@@ -525,9 +546,11 @@ class StoreCache:
         return self._prefix_index
 
 
-def _significant_fields(agent: object | None) -> tuple[str, ...] | None:
+def _significant_fields(agent: object | None) -> tuple[object, ...] | None:
     """Return the fields of an agent's registration whose change triggers reconciliation; None if unregistered."""
-    return (agent.public_key, agent.lan_address, agent.incarnation) if isinstance(agent, AgentRecord) else None
+    if not isinstance(agent, AgentRecord):
+        return None
+    return agent.public_key, agent.lan_address, agent.incarnation, SHARDS_CAPABILITY in agent.capabilities
 
 
 def _path_mtus(report: object | None) -> Mapping[str, int]:

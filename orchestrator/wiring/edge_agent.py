@@ -10,12 +10,14 @@ from dataplane.nft.counters import PrefixCounters, edge_counts
 from dataplane.wireguard.keys import parking_key
 from fsm.health.features import PER_FAMILY_HEALTH
 from fsm.records import AgentRecord
+from fsm.shards import SHARDS_CAPABILITY
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.journal import EdgeJournal, journal_path
 from orchestrator.agents.edge.owner_notices import OwnerNotices
 from orchestrator.agents.edge.port_mappings import PortMappings
 from orchestrator.agents.edge.service_probes import ServiceProbes
+from orchestrator.agents.edge.spread import ClientSpreader
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.edge.tunnel_filter import EdgeTunnelFilter
 from orchestrator.agents.metrics import CountingLog
@@ -73,7 +75,7 @@ async def edge_main(config: EdgeAgentConfig) -> int:
     inspector = Inspector(clock, edge=True)
     path_controller = PathController(runtime, inspector, lambda: pools.state, partial(layout.edge_layout, config))
     runtime.controllers = (pools, OwnerNotices(config, pools), PortMappings(config, pools), path_controller)
-    runtime.controllers += (EdgeTunnelFilter(config, pools), ServiceProbes(pools))
+    runtime.controllers += (EdgeTunnelFilter(config, pools), ServiceProbes(pools), ClientSpreader(config, pools))
     runtime.controllers += _edge_telemetry(config, pools)
     store = open_store(config.etcd, clock)
     host = HostMonitor(config, wall_ms, store.status, more=lambda: inspector.warnings)
@@ -82,7 +84,7 @@ async def edge_main(config: EdgeAgentConfig) -> int:
         highest = pools.readings().fence.reserved_epoch
         record = AgentRecord(config.name, "edge", parts.instance.id, VERSION, parts.public_key, highest_epoch=highest)
         expiry_ms = certificate_expiry_ms(config.etcd)
-        return replace(record, capabilities=(PER_FAMILY_HEALTH,), certificate_ends_ms=expiry_ms)
+        return replace(record, capabilities=(PER_FAMILY_HEALTH, SHARDS_CAPABILITY), certificate_ends_ms=expiry_ms)
 
     attach_store_session(
         config, store, clock, describe, runtime, lambda: not pools.state.fence.floor, host, runtime.pace
@@ -95,7 +97,7 @@ async def edge_main(config: EdgeAgentConfig) -> int:
 def _edge_telemetry(config: EdgeAgentConfig, controller: EdgePoolController) -> tuple[Controller, ...]:
 
     def pools() -> Iterator[tuple[str, Sequence[str]]]:
-        accepted = dict(controller.state.fence.pools)
+        accepted = {name: each for name, each in controller.state.fence.pools.items() if not each.command.shard}
         return ((name, entry.command.prefixes) for name, entry in accepted.items() if not entry.command.deleted)
 
     meter = Meter(PrefixCounters(edge_counts(config.wireguard.interface_prefix)), controller.runtime.clock)

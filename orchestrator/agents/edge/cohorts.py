@@ -20,6 +20,7 @@ MIN_COVER_PREFIXES = 500
 class Cohort:
     pools: dict[str, AcceptedCommand] = field(default_factory=dict)
     prefixes: set[str] = field(default_factory=set)
+    """The prefixes that move as a whole. Those of shards do not."""
 
 
 class CohortIndex:
@@ -53,7 +54,7 @@ class CohortIndex:
                 key = self._keys[name] = command.owner, targets, family_of(command.prefixes)
                 cohort = self.by_key.setdefault(key, Cohort())
                 cohort.pools[name] = pools[name]
-                cohort.prefixes.update(command.prefixes)
+                cohort.prefixes.update(() if command.is_sharded else command.prefixes)
 
     def prepare_cover(self, key: CohortKey) -> None:
         """Aggregate all that a large cohort's first standby will own after the failover, if that halves the work.

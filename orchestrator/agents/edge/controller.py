@@ -20,8 +20,10 @@ from collections.abc import Callable, Collection, Iterable
 from birdctl.commands import Bird
 from dataplane.rtnetlink.events import RouteChange, RouteEvents
 from dataplane.wireguard.port import WireGuard
+from fsm.fence import spread_pools
 from fsm.keys import DesiredKey
 from fsm.records import EdgePool, TunnelConfig
+from fsm.shards import shard_index
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.edge.bgp_sessions import BgpSessions
 from orchestrator.agents.edge.commands import TICK_S, CommandQueue
@@ -72,7 +74,8 @@ class EdgePoolController(Controller):
         self.runtime, self._config, self._problems, clock = runtime, config, runtime.problems, runtime.clock
         self.persisted = PersistedState(validate_state(runtime, config, state), save, runtime.problems)
         self._tasks = Tasks(runtime)
-        steering = Steering(wireguard, runtime.kernel.netlink, clock, config.tables.main, state.parking_key)
+        netlink, tables = runtime.kernel.netlink, config.tables
+        steering = Steering(wireguard, netlink, clock, tables.main, state.parking_key, tables.of_shard)
         self.route_events = RouteEvents(config.tables.signal, self._on_route, self._report_all)
         self.sessions = BgpSessions(session_reader, clock, self._on_session, runtime.pace)
         self.health = HealthMonitor(config, clock, self.sessions, self.observe, runtime.pace)
@@ -164,6 +167,8 @@ class EdgePoolController(Controller):
             return
         command = decode(change.value, EdgePool, change.key)
         check_pool(command)
+        if command.shard != shard_index(key.name):
+            raise ValueError(f"it is for shard {command.shard}, unlike its key")
         if key.name not in self.state.fence.pools:
             self.check_new_pool(command)
         self.command_queue.add(key.name, command, change.mod_revision)
@@ -184,7 +189,10 @@ class EdgePoolController(Controller):
 
     async def _apply_commands(self) -> bool:
         """Apply the queued pool routing commands and report the results. Returns False if any must be retried."""
+        before = spread_pools(self.state.fence)
         pools, failed = await self.command_queue.apply()
+        if spread_pools(self.state.fence) != before:
+            self.runtime.wake.set()
         self.failovers.start_due(self.health.observations(self.tunnels.links))  # the new owner may be dead too
         self._on_moved(pools, ok=not failed)
         return not failed and not self.persisted.error

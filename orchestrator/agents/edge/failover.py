@@ -12,7 +12,6 @@ from dataclasses import replace
 from functools import partial
 
 from dataplane.errors import DataplaneError
-from dataplane.model import ROUTE_PROTOCOL
 from fsm import fence
 from fsm.fence import AcceptedCommand
 from fsm.records import GatewayObservation
@@ -93,7 +92,7 @@ class FailoverExecutor:
                 moved = self.record_executed(plans, observations)
                 updates = [PoolUpdate(pool, self._pools[pool].command, before[pool].command) for pool in moved]
                 self._begin_moves(updates, began_s)
-                # Read the kernel back, and repeat the moves that are not in force.
+                # Read the kernel back, and make the moves that are not in force, such as those of shards.
                 remaining = await self._moves.confirm(updates, phases) if phases and updates else updates
                 # "peer_move" is the time in ms until AllowedIPs and routes pointed to the new gateway.
                 switched_s = switching_s + phases.get("peer_move", 0.0) / 1000
@@ -144,10 +143,13 @@ class FailoverExecutor:
 
     async def recover(self, config: EdgeAgentConfig) -> None:
         """Find in the kernel's routes the failovers that were executed, but not saved, before the agent restarted."""
-        routes = await self._runtime.kernel.netlink.routes(config.tables.main, ROUTE_PROTOCOL)
-        state, routed = self._persisted.state, {route.prefix: route.device for route in routes}
+        state, executed = self._persisted.state, dict[str, int]()
         devices = {tunnel.name: device_name(config, tunnel) for tunnel in state.base.tunnels}
-        if recovered := self.record_executed(executed_plans(state.fence.pools, routed, devices)):
+        for shard in {accepted.command.shard for accepted in state.fence.pools.values()}:
+            routed = {prefix: route.device for prefix, route in (await self._steering.routes_of(shard).read()).items()}
+            pools = {name: each for name, each in state.fence.pools.items() if each.command.shard == shard}
+            executed |= executed_plans(pools, routed, devices)
+        if recovered := self.record_executed(executed):
             self._persisted.save_async(self._persisted.state)
         for pool in recovered:
             self._runtime.log("plan found carried out", **failover_log_fields(pool, self._pools[pool]))

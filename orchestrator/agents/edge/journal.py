@@ -13,7 +13,7 @@ from pathlib import Path
 from zlib import crc32
 
 from dataplane.host import atomic_file
-from fsm.fence import AcceptedCommand, FenceState
+from fsm.fence import AcceptedCommand
 from fsm.records import TunnelConfig
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.daemon.state_file import DamagedStateError, StateFileError, parse, read, write
@@ -35,13 +35,18 @@ class Delta:
     base: TunnelConfig | None = None
     endpoints: Mapping[str, str] | None = None
     schema: int = 1
+    shard_floor: Mapping[str, int] = field(default_factory=dict)
 
 
 def delta_between(old: EdgeState, new: EdgeState) -> Delta | None:
     """Return the delta from `old` to `new`, or None if a `Delta` cannot express it."""
     floor, before = new.fence.floor, old.fence.floor
     others = replace(new, base=old.base, endpoints=old.endpoints, fence=old.fence)  # the fields that a delta lacks
-    if others != old or not before.keys() <= floor.keys():
+    if (
+        others != old
+        or not before.keys() <= floor.keys()
+        or old.fence.shard_floor.keys() - new.fence.shard_floor.keys()
+    ):
         return None
     accepted, known = new.fence.pools, old.fence.pools
     # Records are immutable, so the identity check saves most comparisons.
@@ -52,13 +57,14 @@ def delta_between(old: EdgeState, new: EdgeState) -> Delta | None:
     return Delta(
         pools=pools,
         floor={prefix: epoch for prefix, epoch in floor.items() if before.get(prefix) != epoch},
+        shard_floor=dict(new.fence.shard_floor.items() - old.fence.shard_floor.items()),
         base=new.base if new.base != old.base else None,
         endpoints=new.endpoints if new.endpoints != old.endpoints else None,
     )
 
 
 def apply_deltas(state: EdgeState, deltas: list[Delta]) -> EdgeState:
-    pools, floor = dict(state.fence.pools), dict(state.fence.floor)
+    pools, floor, shard_floor = dict(state.fence.pools), dict(state.fence.floor), dict(state.fence.shard_floor)
     tunnel_config, endpoints = state.base, state.endpoints
     for delta in deltas:
         for name, accepted in delta.pools.items():
@@ -67,9 +73,11 @@ def apply_deltas(state: EdgeState, deltas: list[Delta]) -> EdgeState:
             else:
                 pools[name] = accepted
         floor |= delta.floor
+        shard_floor |= delta.shard_floor
         tunnel_config = delta.base if delta.base is not None else tunnel_config
         endpoints = delta.endpoints if delta.endpoints is not None else endpoints
-    return replace(state, base=tunnel_config, endpoints=endpoints, fence=FenceState(pools, floor, state.fence.schema))
+    fence = replace(state.fence, pools=pools, floor=floor, shard_floor=shard_floor)
+    return replace(state, base=tunnel_config, endpoints=endpoints, fence=fence)
 
 
 class EdgeJournal:

@@ -95,7 +95,9 @@ class PoolMover:
         `probes` and `down_at_s` give each gateway's probe state and the time its session went down.
         """
         self._max_rtt_s = max((p.stats.round_trip_s or 0.0 for p in probes.values() if p), default=0.0)
+        self._steering.shared.update(self._state().fence)
         for update in updates:
+            self._steering.shared.begin_move(update.previous, update.command, self._linger_s())
             entry = self.entry_for(update.pool)
             if update.previous != update.command and not self._is_already_applied(update):
                 entry.forwarding = None
@@ -110,6 +112,8 @@ class PoolMover:
         """
         new, old, entry = update.command, update.previous, self.entry_for(update.pool)
         if old is None or old == new or (old.owner, old.prefixes) != (new.owner, new.prefixes) or entry.error:
+            return False
+        if new.is_sharded or old.is_sharded:
             return False
         forwarding = entry.forwarding
         return forwarding is not None and forwarding.installed and forwarding.accepts_from == {new.owner}
@@ -139,7 +143,7 @@ class PoolMover:
     async def apply(self, updates: Sequence[PoolUpdate]) -> set[str]:
         """Apply pool commands to routes and AllowedIPs, read the result back, and return the pools to retry."""
         failed: set[str] = set()
-        routable: list[PoolUpdate] = []
+        by_shard: dict[int, list[PoolUpdate]] = {}
         for update in updates:
             self.draining.pop(update.pool, None)
             owner = update.command.owner
@@ -147,8 +151,10 @@ class PoolMover:
                 self.entry_for(update.pool).error = f"no tunnel to {owner}"
                 failed.add(update.pool)
             elif not self._is_already_applied(update):
-                routable.append(update)
-        return failed | await self._apply_batch(routable)
+                by_shard.setdefault(update.command.shard, []).append(update)
+        for shard in sorted(by_shard, reverse=True):  # shard 0 last, so that it reads back what removed ones revoked
+            failed |= await self._apply_batch(by_shard[shard])
+        return failed
 
     async def confirm(self, updates: Sequence[PoolUpdate], phases: Mapping[str, float]) -> list[PoolUpdate]:
         """Read back a failover that `Steering.fail_over` has applied, and return the commands that are not in force."""
@@ -197,7 +203,10 @@ class PoolMover:
         state, links = self._state(), self._tunnels.links
         gone = {p for u in updates if u.previous for p in u.previous.prefixes if p not in u.command.prefixes}
         if gone:
-            gone -= {prefix for command in edge_state.commands(state).values() for prefix in command.prefixes}
+            same_table = (
+                each for each in edge_state.commands(state).values() if each.shard == updates[0].command.shard
+            )
+            gone -= {prefix for command in same_table for prefix in command.prefixes}
         read_backs = await self._steering.apply(
             [update.command for update in updates], gone, links, state.base.route_mtu
         )
@@ -209,11 +218,15 @@ class PoolMover:
             self.draining |= planned
             self._spawn(self._drain(planned), f"linger of {len(planned)} pools")
 
-    async def _drain(self, commands: Mapping[str, EdgePool]) -> None:
+    def _linger_s(self) -> float:
         # The reply to the last request sent to the old gateway needs a round trip before the service's own time counts.
-        await self._clock.sleep(self._state().base.drain_linger_ms / 1000 + min(self._max_rtt_s, MAX_RTT_S))
+        return self._state().base.drain_linger_ms / 1000 + min(self._max_rtt_s, MAX_RTT_S)
+
+    async def _drain(self, commands: Mapping[str, EdgePool]) -> None:
+        await self._clock.sleep(self._linger_s())
         async with self._kernel_lock:
             ended = {pool: command for pool, command in commands.items() if self.draining.get(pool) is command}
+            self._steering.shared.end_moves(ended.values())
             ok = not ended or await self._park(ended)
             for pool in ended:
                 self.draining.pop(pool, None)
@@ -236,6 +249,7 @@ class PoolMover:
     async def audit(self, commands: Mapping[str, EdgePool]) -> None:
         """Reapply each pool routing command for which the kernel's routes or AllowedIPs do not match the owner."""
         links = self._tunnels.links
+        self._steering.shared.update(self._state().fence)
         checkable: dict[str, EdgePool] = {}
         for pool, command in commands.items():
             if not command.prefixes and not command.deleted:

@@ -11,6 +11,7 @@ from functools import partial
 from fsm import fence
 from fsm.ports import Clock
 from fsm.records import EdgePool
+from fsm.shards import shard_index
 from orchestrator.agents.edge.commands import CommandQueue
 from orchestrator.agents.edge.moves import PoolMover
 from orchestrator.agents.edge.state import EdgeState, commands
@@ -31,7 +32,7 @@ class PoolRemover:
 
     def on_key_deleted(self, pool: str) -> None:
         """Note a deleted key. It removes a pool only after an explicit delete command."""
-        if (accepted := self._persisted.state.fence.pools.get(pool)) is None or accepted.command.deleted:
+        if (accepted := self._persisted.state.fence.pools.get(pool)) is None or _has_ended(pool, accepted.command):
             self._deleted.append(pool)
 
     def on_batch_end(self) -> None:
@@ -44,7 +45,7 @@ class PoolRemover:
         if runtime.store_session is None or not runtime.store_session.mirror.ready.is_set():
             return
         mirror, key = runtime.store_session.mirror, partial(runtime.keys.desired, "edge", runtime.name, "pool")
-        deleted = (pool for pool, command in commands(persisted.state).items() if command.deleted)
+        deleted = (pool for pool, command in commands(persisted.state).items() if _has_ended(pool, command))
         self._remove([p for p in deleted if p not in self._queue.pending and mirror.get(key(p)) is None])
         state, deletions = self._orphans.find(persisted.state, lambda pool: mirror.get(key(pool)) is not None)
         if state is not persisted.state:
@@ -62,6 +63,11 @@ class PoolRemover:
             self._queue.pending.pop(pool, None)
             self._moves.forget(pool)
             self._runtime.publish(None, "pool", pool)
+
+
+def _has_ended(name: str, command: EdgePool) -> bool:
+    """A shard gets no delete command. It ends when its pool's command takes the prefixes from it."""
+    return command.deleted or (not command.prefixes and bool(shard_index(name)))
 
 
 class OrphanDetector:
@@ -85,6 +91,7 @@ class OrphanDetector:
             for pool in state.doubtful
             if pool in accepted
             and not accepted[pool].command.deleted
+            and not shard_index(pool)
             and not is_listed(pool)
             # A missing command alone proves nothing: the tunnel config lists the prefixes of all existing pools.
             and in_use.isdisjoint(accepted[pool].command.prefixes)

@@ -15,7 +15,9 @@ _FAMILIES = ("", Feature.IPV4, Feature.IPV6)
 
 def next_plans(command: EdgePool) -> tuple[Plan, ...]:
     """Return the failover plans in a pool's command that can still be executed."""
-    return () if command.deleted or command.owner is None else plan_chain(command.plan, command.epoch)
+    if command.deleted or command.owner is None or (command.shard and not command.prefixes):
+        return ()
+    return plan_chain(command.plan, command.epoch)
 
 
 def is_dead(gateway: GatewayObservation) -> bool:

@@ -32,6 +32,7 @@ from dataplane.nft.forwarding import mapping_rules
 from dataplane.nft.rules import joined
 from dataplane.rtnetlink.lookup import Hop, RouteLookup
 from dataplane.rtnetlink.proxies import Proxy, ensure_proxies
+from fsm.fence import spread_pools
 from fsm.health.causes import tunnel_conflict
 from fsm.overlap import intersects, span
 from fsm.records import EdgePool, PathFault
@@ -122,7 +123,7 @@ class PortMappings(Controller):
 
     def _pools(self) -> dict[str, EdgePool]:
         commands = edge_state.commands(self._controller.state).items()
-        return {n: c for n, c in commands if c.mapped and c.owner and not c.deleted}
+        return {n: c for n, c in commands if (c.mapped or c.spread > 1) and c.owner and not c.deleted}
 
     def observe(self) -> None:
         """Request a reconcile pass if the pools' settings have changed, or `rp_filter` and the leak guard now clash."""
@@ -172,9 +173,10 @@ class PortMappings(Controller):
 
     def _leak_guard(self, source_nat: Sequence[SourceNat]) -> KernelState:
         tunnels = sorted(link.device for link in self._controller.tunnels.links.values())
-        self._guards_ipv4 = any(each.version == 4 for each in source_nat) and self._can_guard_ipv4()
+        guarded = [*(each.source for each in source_nat), *spread_pools(self._controller.state.fence)]
+        self._guards_ipv4 = any(":" not in prefix for prefix in guarded) and self._can_guard_ipv4()
         has_ipv6 = any(":" in address for address in self._host.tunnel_addresses)
-        prefixes = [each.source for each in source_nat if (self._guards_ipv4 if each.version == 4 else has_ipv6)]
+        prefixes = [prefix for prefix in guarded if (has_ipv6 if ":" in prefix else self._guards_ipv4)]
         return leak_guard(prefixes, tunnels, self._config.tables.first)
 
     def _can_guard_ipv4(self) -> bool:

@@ -5,6 +5,7 @@ from functools import partial
 
 from dataplane.rtnetlink.events import RouteEvents
 from fsm.records import TunnelConfig
+from fsm.shards import shard_index
 from orchestrator.agents.controller import DesiredState
 from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge.bgp_sessions import BgpSessions
@@ -97,7 +98,8 @@ class EdgeReconciler:
             return DesiredState(is_complete=False)
         kernel, bird = self._desired.kernel(state, frozenset(self.tunnels.links)), self._desired.bird(state.base)
         is_complete = self._applied_config is state.base and not self.tunnels.problems
-        tables, pending = frozenset({self.config.tables.main}), self.queue.prefixes()
+        shards = {0, *map(shard_index, state.fence.shard_floor)}
+        tables, pending = frozenset(map(self.config.tables.of_shard, shards)), self.queue.prefixes()
         return DesiredState(kernel, tables, bird, pending_prefixes=pending, is_complete=is_complete)
 
     def after_apply(self) -> None:

@@ -13,6 +13,7 @@ from dataplane.rtnetlink.events import RouteEvents
 from fsm.fence import AcceptedCommand, FenceState
 from fsm.records import EdgePool, EdgeReport, GatewayObservation
 from fsm.records.service_probes import ServiceProbeResult
+from fsm.shards import pool_name
 from orchestrator.agents.edge.announcements import AnnouncementBatcher, announcers
 from orchestrator.agents.edge.backlog import BATCH_SIZE, Backlog
 from orchestrator.agents.edge.health import HealthMonitor, as_reported
@@ -116,8 +117,8 @@ class Reporter:
                 continue
             report = entry.report(accepted, announcers(accepted.command.prefixes if accepted else (), of_prefix))
             probe = self.service_probe(pool, accepted.command if accepted else None)
-            if probe or pool in self.mapped:
-                report = replace(report, mapped=self.mapped.get(pool, ""), service_probe=probe)
+            if (mapped := self.mapped.get(pool_name(pool), "")) or probe:
+                report = replace(report, mapped=mapped, service_probe=probe)
             self.runtime.publish(report, "pool", pool)
 
 

@@ -21,6 +21,9 @@ MIN_SHARED_ROUTES = 32
 ROUTE_BATCH_SIZE = 100
 """`assign_nexthops` checks whether something more urgent is waiting after this many routes."""
 
+REVERSE_PATH_METRIC = 8192
+"""Routes from this metric on steer nothing; see `orchestrator.agents.edge.spread`."""
+
 Targets = Mapping[str, AbstractSet[str]]
 """Prefixes by the interface or gateway that they go to."""
 
@@ -61,7 +64,8 @@ class PoolRoutes:
         """Read bgplb's routes from the kernel and return the one with the lowest metric for each prefix."""
         dump = await self._netlink.routes(self._table, ROUTE_PROTOCOL)
         if dump is not self._dump:
-            self._by_prefix = {r.prefix: r for r in sorted(dump, key=lambda r: r.metric or 0, reverse=True)}
+            steering = (route for route in dump if (route.metric or 0) < REVERSE_PATH_METRIC)
+            self._by_prefix = {r.prefix: r for r in sorted(steering, key=lambda r: r.metric or 0, reverse=True)}
             users: dict[int, list[Route]] = {}
             for route in self._by_prefix.values():
                 if route.nexthop:

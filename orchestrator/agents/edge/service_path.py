@@ -50,6 +50,10 @@ class ServicePath:
         """Whether it has missed, but not yet often enough for a result."""
         return 0 < self._misses < len(self.targets) + EXTRA_MISSES
 
+    @property
+    def is_admitted(self) -> bool:
+        return self._admits(self.target) and not self._misses
+
     def configure(self, owner: str, targets: tuple[ServiceTarget, ...], now_s: float) -> bool:
         """Return whether the path is due at once. Otherwise its probes go on, so that churn cannot hide a fault."""
         restart = owner != self.owner or not set(map(_key, targets)) & set(map(_key, self.targets))
@@ -67,9 +71,14 @@ class ServicePath:
         self.result, self.due_s = PENDING if self.result.outcome == Outcome.FAILING else self.result, now_s
         return True
 
-    def needs_probe(self, client_s: float, now_s: float) -> bool:
-        """Note when the pool last answered a client. If that replaces the due probe, postpone it and return False."""
-        if client_s > self._owned_s + SETTLE_S:
+    def needs_probe(self, client_s: float | None, now_s: float) -> bool:
+        """Note when the pool last answered a client. If that replaces the due probe, postpone it and return False.
+
+        None means that its clients prove nothing about this path.
+        """
+        if client_s is None:
+            self._client_s, self._serves_only_clients = -inf, False
+        elif client_s > self._owned_s + SETTLE_S:
             self._client_s = client_s
         due_s = self._client_s + self.target.interval_s
         if due_s <= now_s or self._misses or not self._admits(self.target):

@@ -10,6 +10,7 @@ from contextlib import suppress
 from heapq import heappop, heappush
 from itertools import count
 from math import inf
+from operator import attrgetter
 
 from dataplane.errors import DataplaneError
 from dataplane.nft.handshakes import answered_addresses
@@ -17,6 +18,7 @@ from dataplane.probe.connect import Rejected, handshake
 from fsm.overlap import PrefixIndex
 from fsm.records import EdgePool
 from fsm.records.service_probes import ServiceProbeResult, ServiceTarget
+from fsm.shards import MAX_SPREAD, pool_name, shard_name
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge.controller import EdgePoolController
@@ -31,6 +33,9 @@ CLIENTS_INTERVAL_S = 2.0
 
 _Queue = list[tuple[float, int, ServicePath]]
 """A heap by due time. An entry is void once its path's `due_s` differs."""
+
+
+_probed = attrgetter("owner", "service_targets", "prefixes")
 
 
 class ServiceProbes(Controller):
@@ -55,7 +60,7 @@ class ServiceProbes(Controller):
             self._forget(pool)
             return None
         before, self._commands[pool] = self._commands.get(pool), command
-        if before is None or (before.owner, before.service_targets) != (command.owner, command.service_targets):
+        if before is None or _probed(before) != _probed(command):
             self._configure(pool, command.owner, valid_service_targets(command.service_targets, command.prefixes))
         return max((path.result for path in self._paths[pool].values()), key=lambda result: result.rank, default=None)
 
@@ -112,10 +117,18 @@ class ServiceProbes(Controller):
                 prefixes = (p for p in self._commands[path.pool].prefixes if (":" in p) == (path.target.version == 6))
                 client_s = max((time_s for p in prefixes for time_s in self._clients.holders(p)), default=-inf)
                 before = path.result
-                if path.needs_probe(client_s, now_s):
+                if path.needs_probe(None if self._shares_clients(path) else client_s, now_s):
                     yield path
                 else:
                     self._finish(path, before)
+
+    def _shares_clients(self, path: ServicePath) -> bool:
+        """Whether answered clients may be those of another shard, which also shows that no filter stops the probe."""
+        if not self._commands[path.pool].is_sharded:
+            return False
+        names = (shard_name(pool_name(path.pool), index) for index in range(MAX_SPREAD))
+        others = (self._paths.get(name, {}).get(path.target.version) for name in names if name != path.pool)
+        return any(other is not None and other.is_admitted for other in others)
 
     async def _probe(self, path: ServicePath, due_s: float) -> None:
         sent_s, target, before = self._clock.now(), path.target, path.result

@@ -112,9 +112,9 @@ def by_prefix(pools: Mapping[str, AcceptedCommand]) -> dict[str, list[str]]:
     return index
 
 
-def steering_route(config: EdgeAgentConfig, prefix: str, tunnel: Tunnel, mtu: int) -> Route:
+def steering_route(config: EdgeAgentConfig, prefix: str, tunnel: Tunnel, mtu: int, shard: int = 0) -> Route:
     """The route that sends a pool prefix into its owner's tunnel."""
-    return _route(prefix, config.tables.main, device_name(config, tunnel), mtu)
+    return _route(prefix, config.tables.of_shard(shard), device_name(config, tunnel), mtu)
 
 
 @lru_cache(maxsize=65536)  # any command makes the agent compute the routes of all pools again
@@ -171,7 +171,7 @@ def kernel_state(config: EdgeAgentConfig, state: EdgeState, pools: Mapping[str, 
     for command in pools.values():
         owner = tunnels.get(command.owner or "")
         if owner is not None:
-            routes |= {steering_route(config, prefix, owner, mtu) for prefix in command.prefixes}
+            routes |= {steering_route(config, prefix, owner, mtu, command.shard) for prefix in command.prefixes}
     return KernelState(frozenset(links), frozenset(addresses), frozenset(routes), sysctls=sysctls)
 
 

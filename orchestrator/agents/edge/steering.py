@@ -9,7 +9,7 @@ aggregated. Once the traffic has moved, the pools' own prefixes replace it.
 
 import asyncio
 import errno
-from collections.abc import Collection, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -20,7 +20,9 @@ from dataplane.rtnetlink.netlink import Netlink
 from dataplane.wireguard.port import PeerState, PeerUpdate, WireGuard
 from fsm.ports import Clock
 from fsm.records import EdgePool
+from fsm.shards import MAX_SPREAD
 from orchestrator.agents.edge.routes import PoolRoutes, Targets
+from orchestrator.agents.edge.shared_prefixes import SharedPrefixes
 
 REVOKE_TIMEOUT_S = 0.1
 """How long a move waits for the old gateway's AllowedIPs to be revoked. That normally takes a millisecond."""
@@ -61,13 +63,27 @@ class Steering:
     After a DataplaneError their contents are unknown and must be read again.
     """
 
-    def __init__(self, wireguard: WireGuard, netlink: Netlink, clock: Clock, table: int, parking_key: str) -> None:
+    def __init__(
+        self,
+        wireguard: WireGuard,
+        netlink: Netlink,
+        clock: Clock,
+        table: int,
+        parking_key: str,
+        shard_table: Callable[[int], int] | None = None,
+    ) -> None:
+        """`shard_table` returns the routing table of a shard other than 0."""
         self._wireguard, self._clock, self._parking_key = wireguard, clock, parking_key
         self.routes = PoolRoutes(netlink, table)
+        self._shard_routes = {n: PoolRoutes(netlink, shard_table(n)) for n in range(1, MAX_SPREAD) if shard_table}
+        self.shared = SharedPrefixes(clock)
         self._allowed: dict[str, set[str]] = {}
         """By tunnel interface, the pool prefixes in its gateway's AllowedIPs."""
         self._covered: dict[str, tuple[AbstractSet[str], AbstractSet[str]]] = {}
         """By tunnel interface, the aggregates of a cover that may be in force, and the prefixes that it stands for."""
+
+    def routes_of(self, shard: int) -> PoolRoutes:
+        return self._shard_routes[shard] if shard else self.routes
 
     async def sync_allowed_ips(self, links: Mapping[str, TunnelLink], held: frozenset[str]) -> None:
         """Read each tunnel's AllowedIPs into the cache, and revoke those not in `held`, the current pool prefixes.
@@ -105,8 +121,8 @@ class Steering:
         """Apply pool commands to AllowedIPs and routes in one batch, and return each pool's resulting state.
 
         `gone` lists prefixes that no pool has any more. In a planned move, the old gateway keeps its AllowedIPs until
-        the caller revokes them with `park`. No two commands may share a prefix. An error may leave the batch partly
-        applied.
+        the caller revokes them with `park`. All commands must be for the same shard index, and no two may share a
+        prefix. An error may leave the batch partly applied.
 
         Rerouting waits at most REVOKE_TIMEOUT_S for the old AllowedIPs to be revoked. A hung userspace WireGuard
         process forwards nothing anyway, and must not keep pools on a dead gateway.
@@ -116,11 +132,12 @@ class Steering:
         for command in commands:
             (targets.setdefault(command.owner, set()) if command.owner else ownerless).update(command.prefixes)
         removed = ownerless.difference(*targets.values())
+        routes = self.routes_of(commands[0].shard if commands else 0)
         if removed:
-            await self.routes.remove(removed)
+            await routes.remove(removed)
         unplanned = [c for c in commands if not c.planned or c.owner is None]
         revocation = self.park(unplanned, links, gone=removed)
-        phases = await self._switch(revocation, targets, {}, links, mtu, await_revocation=True)
+        phases = await self._switch(revocation, routes, targets, {}, links, mtu, await_revocation=True)
         return await self.read_back([(c, phases if c.owner is not None else {}) for c in commands], links)
 
     async def fail_over(
@@ -133,7 +150,7 @@ class Steering:
         the gateways.
         """
         revocation = self._revoke(targets, links, dead=True)
-        phases = await self._switch(revocation, targets, covers, links, mtu, await_revocation=False)
+        phases = await self._switch(revocation, self.routes, targets, covers, links, mtu, await_revocation=False)
         for gateway in covers:
             await self._replace_cover(links[gateway])
         return phases
@@ -141,6 +158,7 @@ class Steering:
     async def _switch(
         self,
         revocation: Coroutine[None, None, None],
+        routes: PoolRoutes,
         targets: Targets,
         covers: Targets,
         links: Mapping[str, TunnelLink],
@@ -157,7 +175,7 @@ class Steering:
             withdrawn = self._clock.now()
             for gateway, prefixes in targets.items():
                 await self._grant(links[gateway], prefixes, covers.get(gateway))
-            await self.routes.steer({links[gateway].device: prefixes for gateway, prefixes in targets.items()}, mtu)
+            await routes.steer({links[gateway].device: prefixes for gateway, prefixes in targets.items()}, mtu)
             moved = self._clock.now()
             if not await_revocation and not revoke_task.done():
                 raise KernelTimeout("revoke AllowedIPs", REVOKE_TIMEOUT_S)
@@ -220,6 +238,8 @@ class Steering:
         allowed = self._allowed.get(tunnel.device, set())
         contained = any(allowed <= prefixes for prefixes in others)  # the usual case, which needs no copy
         revoked = allowed if contained else set[str]().union(*(allowed & prefixes for prefixes in others))
+        if needed := self.shared.needed_by(tunnel.gateway):
+            revoked = revoked - needed
         if not revoked:
             return
         revokes_all = len(revoked) == len(allowed)
@@ -247,7 +267,8 @@ class Steering:
 
         Each command is paired with the phase durations of its move, which are copied into the result.
         """
-        routes = await self.routes.read()
+        by_shard = {n: await self.routes_of(n).read() for n in {0, *(command.shard for command, _ in commands)}}
+        routes = by_shard[0]
         allowed: dict[str, frozenset[str]] = {}
         for tunnel in links.values():
             peer = (await self._peers(tunnel)).get(tunnel.public_key)
@@ -258,7 +279,10 @@ class Steering:
         results = []
         for command, phases in commands:
             found = exclusive.get(command.owner or "")
-            if command.prefixes and found and found[0].issuperset(command.prefixes):
+            if command.is_sharded:
+                own = {name: self.shared.allowed_for(command, name, prefixes) for name, prefixes in allowed.items()}
+                results.append(_read_back(command, links, by_shard[command.shard], own, phases))
+            elif command.prefixes and found and found[0].issuperset(command.prefixes):
                 results.append(ForwardingState(found[1], found[2], withdrawn=True, installed=True, phases_ms=phases))
             else:
                 results.append(_read_back(command, links, routes, allowed, phases))

@@ -85,7 +85,7 @@ class Layout:
 def edge_layout(config: EdgeAgentConfig, state: edge_state.EdgeState) -> Layout:
     """Return the tunnels, pool prefixes and listening ports that the forwarding checks examine on an edge."""
     devices = {tunnel.name: edge_state.device_name(config, tunnel) for tunnel in state.base.tunnels}
-    pools = [pool for pool in edge_state.commands(state).values() if not pool.deleted]
+    pools = [pool for pool in edge_state.commands(state).values() if not pool.deleted and not pool.shard]
     prefixes = {prefix: devices.get(pool.owner or "", "") for pool in pools for prefix in pool.prefixes}
     ports = []
     if bird := edge_state.bird_config(config, state.base):

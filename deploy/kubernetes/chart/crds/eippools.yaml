@@ -755,6 +755,14 @@ spec:
                 description: 'Use the same gateway as other pools whose `forwards` go to the same host. Allowed: true or false.
                   Default: true.'
                 type: boolean
+              spread:
+                description: 'Number of gateways among which the clients are divided; not with sessionAddresses or egress.
+                  Allowed: 1 to 16. Default: 1.'
+                type: integer
+                format: int64
+                x-kubernetes-validations:
+                - rule: self >= 1 && self <= 16
+                  message: 1 to 16
             required:
             - addresses
             - gatewayRef
@@ -837,6 +845,10 @@ spec:
               message: Automatic or Manual in a pool with sessionAddresses, which need all edges to use the same gateway
               rule: '!has(self.failover) || self.failover != ''PerEdge'' || !has(self.sessionAddresses) || size(self.sessionAddresses)
                 == 0'
+            - fieldPath: .spread
+              message: 1 in a pool with sessionAddresses, which only one gateway can hold
+              rule: '!has(self.spread) || self.spread <= 1 || !has(self.sessionAddresses) || size(self.sessionAddresses) ==
+                0'
             - fieldPath: .outbound
               message: left out unless the pool has sessionAddresses, through which the sources are routed
               rule: '!has(self.outbound) || (has(self.sessionAddresses) && size(self.sessionAddresses) > 0)'

@@ -1,0 +1,56 @@
+"""The shards of an active-active pool: one state machine for each share of its clients.
+
+Shard 0 is the pool's own state machine, so it serves all clients wherever the others are unknown, as in an earlier
+release. The others are named POOL.INDEX, which no manifest can be. Their specs are derived and never stored.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+
+from fsm.records import EdgeGatewaySpec, Identity, PoolSpec
+
+MAX_SPREAD = 16
+SHARDS_CAPABILITY = "shards"
+"""The capability of an edge agent that can divide a pool's clients."""
+
+_INDICES = {str(index): index for index in range(1, MAX_SPREAD)}
+
+
+def shard_name(pool: str, index: int) -> str:
+    """Return the name of a shard's state machine."""
+    return f"{pool}.{index}" if index else pool
+
+
+def shard_index(name: str) -> int:
+    """Return the shard that the state machine `name` stands for; 0 for a pool's own."""
+    return _INDICES.get(name.rpartition(".")[2], 0) if "." in name else 0
+
+
+def pool_name(name: str) -> str:
+    """Return the pool that the state machine `name` belongs to."""
+    return name.rpartition(".")[0] if shard_index(name) else name
+
+
+def shard_names(spec: PoolSpec) -> list[str]:
+    """Return the state machines of the pool that `spec` belongs to, by index."""
+    return [shard_name(pool_name(spec.name), index) for index in range(spec.spread)]
+
+
+def outdated_edges(group: EdgeGatewaySpec | None, identities: Mapping[tuple[str, str], Identity]) -> list[str]:
+    """Return the group's edges whose agents could not divide clients when they were last seen."""
+    known = (identities.get(("edge", edge.name)) for edge in (group.edges if group else ()))
+    return [edge.name for edge in known if edge is not None and not edge.supports_shards]
+
+
+def shard_specs(pool: PoolSpec, existing: Iterable[str], *, supported: bool) -> Iterator[PoolSpec]:
+    """Yield a spec for each shard, with the `spread` that is in force. Surplus `existing` ones are marked as deleted.
+
+    A pool is not spread unless all its edges support that, since they must agree on each client's gateway.
+    """
+    needs_one_owner = pool.session_addresses or pool.locator
+    first = replace(pool, spread=min(pool.spread, MAX_SPREAD) if supported and not needs_one_owner else 1)
+    names = shard_names(first)
+    yield from (replace(first, name=name) for name in names)
+    for name in existing:
+        if name not in names:
+            yield replace(first, name=name, deleted=True, deleted_by=f"spread is {first.spread}")

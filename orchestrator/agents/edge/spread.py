@@ -1,0 +1,62 @@
+"""The edge controller that divides the clients of active-active pools among their shards.
+
+nftables marks each packet with its client's shard, and a policy rule leads from the mark to that shard's routing table.
+A failover changes only a route there. Shard 0 has no mark and uses the main table, as does a shard without a route.
+"""
+
+from collections.abc import Mapping, Sequence
+
+from dataplane.model import KernelState, Route, Rule, canonical
+from dataplane.nft.spread import spread_rules
+from fsm.fence import spread_pools
+from fsm.records import Tunnel
+from orchestrator.agents.controller import Controller, DesiredState
+from orchestrator.agents.edge.controller import EdgePoolController
+from orchestrator.agents.edge.routes import REVERSE_PATH_METRIC
+from orchestrator.agents.edge.state import device_name
+from orchestrator.config.edge_agent import EdgeAgentConfig
+
+SHARD_RULE = 10077
+
+
+class ClientSpreader(Controller):
+    """Derives the rules from the edge's saved state, so that they also work without etcd."""
+
+    def __init__(self, config: EdgeAgentConfig, pools: EdgePoolController) -> None:
+        self._config, self._pools = config, pools
+        self._inputs: tuple[Mapping[str, int], list[Tunnel]] = {}, []
+        self._desired = DesiredState()
+
+    def desired_state(self) -> DesiredState:
+        state, marks = self._pools.state, self._config.marks
+        spread = spread_pools(state.fence)
+        tunnels = [tunnel for tunnel in state.base.tunnels if spread and tunnel.name in self._pools.tunnels.links]
+        if (spread, tunnels) != self._inputs:
+            self._inputs, most = (spread, tunnels), (marks.mask >> marks.shift) + 1
+            possible = {prefix: min(count, most) for prefix, count in spread.items()}
+            error = f"marks.mask {marks.mask:#x} has room for only {most} shards; give it four bits"
+            self._pools.runtime.problems.set_or_clear("spread", error if possible != spread else "")
+            self._desired = DesiredState(spread_state(self._config, possible, tunnels) if spread else KernelState())
+        return self._desired
+
+
+def spread_state(config: EdgeAgentConfig, spread: Mapping[str, int], tunnels: Sequence[Tunnel]) -> KernelState:
+    """Return what the kernel needs apart from the shards' routes. `spread` has the number of shards by prefix.
+
+    An IPv6 prefix also gets a route of last resort into every tunnel. Without one, a Service probe that is bound to the
+    tunnel could not be sent, and a firewall's reverse path filter would drop its reply.
+    """
+    mask, shift = config.marks.mask, config.marks.shift
+    rules = frozenset(
+        Rule(canonical(prefix)[1], SHARD_RULE, config.tables.of_shard(shard), fwmark=shard << shift, fwmask=mask)
+        for prefix, count in spread.items()
+        for shard in range(1, count)
+    )
+    routes = frozenset(
+        Route(prefix, config.tables.main, device_name(config, tunnel), metric=REVERSE_PATH_METRIC + tunnel.slot)
+        for prefix in spread
+        for tunnel in tunnels
+        if ":" in prefix and tunnel.edge_ipv6
+    )
+    devices = sorted(device_name(config, tunnel) for tunnel in tunnels)
+    return KernelState(routes=routes, rules=rules, nft=spread_rules(spread, mask, devices))
