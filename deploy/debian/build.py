@@ -39,6 +39,7 @@ ROLES = {"bgplb-orchestrator": "orchestrator", "bgplb-edge": "edge-agent", "bgpl
 UNITS = {
     **{f"bgplb-{daemon}": package for package, daemon in ROLES.items()},
     "bgplb-join": "bgplb-orchestrator",
+    "bgplb-sync": "bgplb-orchestrator",
     "etcd": "bgplb-orchestrator",
 }
 """The package of each unit. The other units are needed by several roles, and are in `bgplb`."""

@@ -18,6 +18,7 @@ from fsm.ports import Clock
 from fsm.records.host import MAX_WARNINGS, HostWarning
 from orchestrator.config.sections import DaemonConfig
 from orchestrator.daemon.certificates import expiry_warning, renewal_units
+from orchestrator.intent.shared import ENABLED_FILE
 from orchestrator.store.port import Status, StoreError
 
 CHECK_INTERVAL_S, RENEWAL_INTERVAL_S = 10.0, 60.0
@@ -29,6 +30,11 @@ LOW_BYTES, CRITICAL_BYTES, LOW_INODES = 2**30, 256 * 2**20, 1000
 """On small file systems these shrink to 10 % and 5 % of the size. etcd allocates its log in files of 64 MB."""
 DEFAULT_QUOTA_BYTES = 2 * 2**30
 ETCD_DEFAULTS = Path("/etc/default/etcd")
+
+
+async def _is_off(unit: str) -> bool:
+    states = await run("systemctl", "show", "--value", "--property=ActiveState,UnitFileState", unit)
+    return not {"active", "enabled"} <= set(states.split())
 
 
 class HostMonitor:
@@ -109,11 +115,13 @@ class HostMonitor:
     async def _check_renewal(self) -> list[HostWarning]:
         warnings = []
         for unit in renewal_units(self._config.etcd):
-            states = (await run("systemctl", "show", "--value", "--property=ActiveState,UnitFileState", unit)).split()
-            if not {"active", "enabled"} <= set(states):
+            if await _is_off(unit):
                 whose = "this host's" if unit.endswith(".timer") else "the gateways'"
                 detail = f"{unit} is off, so {whose} certificates are not renewed"
                 warnings.append(HostWarning("renewal", detail, f"systemctl enable --now {unit}"))
+        if self._has_file(ENABLED_FILE) and await _is_off("bgplb-sync"):
+            detail = "bgplb-sync is off, so this server's manifests are not updated, and edits of them are not applied"
+            warnings.append(HostWarning("shared-files", detail, "systemctl enable --now bgplb-sync"))
         return warnings
 
     def _conntrack(self) -> Iterator[HostWarning]:

@@ -70,6 +70,8 @@ class IntentReconciler:
         self._missing_cache: tuple[Mapping[str, object], tuple[ObjectId, ...]] | None = None
         self._valid = False
         self.problems: tuple[str, ...] = ()
+        self.outdated = False
+        """Set while the source is known to have newer manifests. The loaded ones then change nothing."""
 
     def submit(self, intent: Intent) -> None:
         """Adopt newly loaded manifests, unless they are invalid as a whole. A rejected object keeps its stored spec."""
@@ -100,6 +102,7 @@ class IntentReconciler:
     def clear(self) -> None:
         """Discard the loaded manifests because their source is unavailable. The specs in etcd stay unchanged."""
         self._intent, self.problems, self._valid = None, (), False
+        self.outdated = False
         self._retained, self._suspect_removals = {}, {}
         self._pools, self._pool_ids, self._other_ids = {}, set(), set()
         self.reset_term()
@@ -107,7 +110,7 @@ class IntentReconciler:
     @property
     def is_loaded(self) -> bool:
         """Whether manifests are loaded and the latest load was valid."""
-        return self._intent is not None and self._valid
+        return self._intent is not None and self._valid and not self.outdated
 
     def prune(self, cache: StoreCache, now_ms: int = 0, *, cause: str = "pruned") -> tuple[Write, ...]:
         """Return the writes that delete stored objects missing from the manifests, for `manifests apply --prune`."""
@@ -214,7 +217,7 @@ class IntentReconciler:
 
     def writes(self, cache: StoreCache, now_ms: int = 0) -> tuple[Write, ...]:
         """Return the writes that make the specs in etcd match the loaded manifests."""
-        if self._intent is None:
+        if self._intent is None or self.outdated:
             return tuple(egress.spec_writes(cache, (), (), now_ms=now_ms))  # policies still follow their nodes
         writes: list[Write] = []
         groups, pools = cache.groups(), cache.pool_specs()

@@ -17,6 +17,7 @@ HEADER = "# Installed by bgplb, which may replace or remove this file. Use 'syst
 DROP_IN = "bgplb-site.conf"
 JOIN_SOCKET, JOIN_SERVICE, JOIN_USER = "bgplb-join.socket", "bgplb-join.service", "bgplb-join"
 RENEW_TIMER, RENEW_SERVICE = "bgplb-renew.timer", "bgplb-renew.service"
+SYNC_SERVICE = "bgplb-sync.service"
 FIREWALL_SERVICE = "bgplb-firewall.service"
 AGENT_UNITS = ("bgplb-node-agent", "bgplb-edge-agent", "bgplb-bird")
 TIMEOUT_S = 60.0

@@ -36,6 +36,7 @@ from orchestrator.store.connect import open_store
 from orchestrator.store.port import Refused, Store, StoreChanged
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.election import ROLE
+from orchestrator.wiring.manifest_source import sync_warnings
 from orchestrator.wiring.page_switch import PageSwitch
 from orchestrator.wiring.replica import Replica
 from orchestrator.wiring.sender_process import run_jobs
@@ -199,10 +200,10 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
     store, keys, registry = open_store(config.etcd, clock), Keys(config.etcd.prefix), CollectorRegistry()
     interpreter = InstrumentedWriter(store, keys, clock, registry)
     store_identity = load_store_identity(config.state_dir, keys, keys.meta)
-    host = HostMonitor(config, wall_ms, store.status, forwards=False)
+    host = HostMonitor(config, wall_ms, store.status, forwards=False, more=sync_warnings)
 
     def new_replica() -> Replica:
-        replica = Replica(config, store, clock, instance.id, interpreter, store_identity)
+        replica = Replica(config, store, clock, instance.id, interpreter, store_identity, folder)
         replica.registration.host_warnings = lambda: host.warnings
         return replica
 

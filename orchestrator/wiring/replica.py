@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import structlog
@@ -46,6 +47,7 @@ from orchestrator.store.session.heartbeat import HeartbeatWriter
 from orchestrator.store.session.lease import LeaseSession
 from orchestrator.store.session.registration import Registration, wait_until_accepted
 from orchestrator.store.session.renewals import Renewals
+from orchestrator.wiring.manifest_source import ManifestSource
 
 if TYPE_CHECKING:
     from orchestrator.kube.controller import Controller
@@ -69,6 +71,7 @@ class Replica:
         instance: str,
         interpreter: TransactionWriter,
         store_identity: StoreIdentity,
+        etc: Path | None = None,
     ) -> None:
         self.config, self.store, self.clock = config, store, clock
         self.log = structlog.get_logger()
@@ -88,6 +91,7 @@ class Replica:
         self.gaps = self._gap_recorder()
         self.loop = self._leader_loop(interpreter)
         self.loop.pacer.pace = self.pace
+        self._manifests = ManifestSource(etc, self.keys.shared_files, self.loop.intent)
         self._idle = self._idle_coordinator()
         self.registration = self._registration(instance)
         self._adoptions = 0
@@ -277,6 +281,7 @@ class Replica:
         self.store_identity.check_changes(changes)
         self.store_identity.observe_revision(self.mirror.revision)
         self.migrator.on_changes(changes)
+        self._manifests.on_changes(changes)
         self.loop.on_changes(changes)
         self._idle.on_changes(changes)
         self._renewals.on_changes(changes, self.clock.now())
@@ -339,16 +344,19 @@ class Replica:
         if self.config.manifests is None:
             await asyncio.Event().wait()
             return
-        async for intent in IntentFolder(self.config.manifests, self.clock, self.config.lease.ttl_ms).changes():
-            for problem in intent.problems:
-                self.log.warning("manifests refused", problem=str(problem))
-            if intent.notes:
-                self.log.info("manifests skipped", notes=limit_problems(intent.notes))
-            self.manifests_digest = intent.digest()
-            self._pools_in_folder = len(intent.pools)
-            self.loop.intent.submit(intent)
-            self.loop.wake()
-            await self.registration.refresh()  # `doctor --all` takes a missing or old digest for a bad folder
+        folder = IntentFolder(self.config.manifests, self.clock, self.config.lease.ttl_ms)
+        await self._manifests.run(folder, self.mirror.ready, self._submit)
+
+    async def _submit(self, intent: Intent) -> None:
+        for problem in intent.problems:
+            self.log.warning("manifests refused", problem=str(problem))
+        if intent.notes:
+            self.log.info("manifests skipped", notes=limit_problems(intent.notes))
+        self.manifests_digest = intent.digest()
+        self._pools_in_folder = len(intent.pools)
+        self.loop.intent.submit(intent)
+        self.loop.wake()
+        await self.registration.refresh()  # `doctor --all` takes a missing or old digest for a bad folder
 
     # Admin socket and HTTP handlers
 

@@ -99,6 +99,7 @@ HOST_SETUP = (
     "reset",
     "gateway remove",
     "site serve",
+    "site sync",
     "token create",
     "token list",
     "token revoke",

@@ -203,7 +203,7 @@ def list_(
       bgplb expose list -o json
     """
     env = environment(ctx)
-    with locked(locate(env, manifests)) as folder:
+    with locked(locate(env, manifests), read_only=True) as folder:
         pools = [pool for pool in folder.intent.pools if pool.port_mappings or pool.outbound_sources]
     try:
         status = fetch_status(env, None, config, None) if pools else None

@@ -51,7 +51,10 @@ def range_(
             print(f"warning: {entry} may not be on the gateways' LAN ({name_list(gateways.values())})", file=sys.stderr)
     target = workflow.Target(manifests, group, config)
     done = workflow.apply(
-        env, target, lambda folder, edges, *_: adding.plan_existing(folder, edges) if existing else []
+        env,
+        target,
+        lambda folder, edges, *_: adding.plan_existing(folder, edges) if existing else [],
+        dry_run=not existing,
     )
     taken = [address for spec in done.specs for address in spec.session_addresses]
     free = sum(1 for _ in session_range.free_addresses(done.folder.intent, done.group, taken))
@@ -76,7 +79,7 @@ def routes(
     Examples:
       bgplb expose routes 192.168.1.20
     """
-    with user_input(), locked(locate(environment(ctx), manifests)) as folder:
+    with user_input(), locked(locate(environment(ctx), manifests), read_only=True) as folder:
         edges = folder.group(group)
         pools = folder.intent.pools_of(edges)
         print(host_script.script(host_routes(exposures.parse_address("HOST", host), pools, edges.device_mtu)), end="")

@@ -10,6 +10,7 @@ import typer
 
 from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.run.join_endpoint import serve
+from orchestrator.cli.run.sync import sync
 from orchestrator.cli.setup.common import reporting
 from orchestrator.cli.setup.site_join import join
 from orchestrator.cli.show.status import wait_until_ok
@@ -24,6 +25,7 @@ HEALTHY_TIMEOUT_S = 60
 app = command_group("Set up all hosts from one site file: run 'apply' on the file, then 'join' on each host.")
 app.command("join")(join)
 app.command("serve")(serve)
+app.command("sync")(sync)
 
 
 @app.command()

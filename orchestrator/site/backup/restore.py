@@ -80,7 +80,7 @@ def write_files(etc: Path, backup: Backup) -> None:
         elif name != PROGRESS:
             atomic_file.write(path, entry.data, mode=entry.mode, owner=_ids(entry))
     (etc / REGISTRY_DIR).mkdir(mode=0o700, exist_ok=True)
-    with (registry := Registry(etc / REGISTRY_DIR)).locked() as records:
+    with (registry := Registry(etc / REGISTRY_DIR)).locked(offline=True) as records:
         for token in records.tokens.values():
             token.revoked = True
         registry.save(records)

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 
 import yaml
@@ -11,17 +11,18 @@ from dataplane.host import atomic_file
 from dataplane.host.folder_lock import locked_folder
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.text import name_list
-from orchestrator.client.environment import Environment
+from orchestrator.client.environment import Environment, silence_grpc
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.files import load
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.problems import ConfigError
 from orchestrator.config.yaml_text import documents
-from orchestrator.intent import skipped
+from orchestrator.intent import shared, skipped
 from orchestrator.intent.exposures import Json, is_editable
 from orchestrator.intent.folder import FolderUnreadable, read_files
 from orchestrator.intent.loader import Intent, ParseCache, read_intent
 from orchestrator.site.server import SITE_FILE, read_server
+from orchestrator.store.port import StoreError
 
 HEADER = "# Written by 'bgplb expose'. You may edit this file, or delete it to close the ports.\n"
 
@@ -49,10 +50,13 @@ def locate(env: Environment, given: Path | None) -> Path:
 
 
 @contextmanager
-def locked(path: Path) -> Iterator["Folder"]:
-    """Read the folder under a lock, so that two commands cannot take the same port or pool address."""
+def locked(path: Path, *, read_only: bool = False) -> Iterator["Folder"]:
+    """Read the folder under a lock, so that two commands cannot take the same port or pool address.
+
+    With several servers, the lock and the changes extend to all of them. That needs etcd, unless `read_only` is set.
+    """
     try:
-        with locked_folder(path):
+        with nullcontext() if read_only else _on_all_servers(path.absolute()), locked_folder(path):
             yield Folder(path)
     except PermissionError as error:
         raise BgplbError(ExitCode.PREREQUISITE, f"{error.filename}: {error.strerror}; run this as root") from error
@@ -60,6 +64,23 @@ def locked(path: Path) -> Iterator["Folder"]:
         raise BgplbError(ExitCode.BAD_INPUT, f"{error.filename}: {error.strerror}") from error
     except FolderUnreadable as error:
         raise BgplbError(ExitCode.BAD_INPUT, f"{path}: {error}") from error
+
+
+@contextmanager
+def _on_all_servers(path: Path) -> Iterator[None]:
+    if path.name != shared.MANIFESTS or not shared.is_enabled(path.parent):
+        yield
+        return
+    silence_grpc()
+    from orchestrator.site.shared.transaction import transaction
+
+    try:
+        with transaction(path.parent):
+            yield
+    except StoreError as error:
+        raise BgplbError(ExitCode.UNREACHABLE, str(error)) from error
+    except ConfigError as error:
+        raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
 
 
 def render(document: Json) -> str:

@@ -51,7 +51,7 @@ def apply(
     env: SetupEnv, target: Target, plan: Planner, *, dry_run: bool = False, open_firewall: bool = False
 ) -> Planned:
     """Plan the changes and, unless `dry_run`, save them. Raises BgplbError, and ValueError for bad input."""
-    with locked(locate(env, target.manifests)) as folder:
+    with locked(locate(env, target.manifests), read_only=dry_run) as folder:
         group, own = folder.group(target.group), server.edge_addresses(env)
         in_use = partial(site_networks, env, target.config, group.gateways, on_edge=bool(own))
         planned = Planned(folder, group, own, plan(folder, group, own, in_use))

@@ -30,7 +30,7 @@ class Admission:
 
     def __init__(self, etc: Path, ca: bytes, ca_key: bytes, clock: Clock, utc_now: Callable[[], datetime]) -> None:
         self._etc, self._ca, self._clock, self._utc_now = etc, (ca, ca_key), clock, utc_now
-        self._registry = Registry(etc / REGISTRY_DIR)
+        self._registry = Registry(etc / REGISTRY_DIR, ca_key)
         self._lock = asyncio.Lock()
 
     async def process(self, request: JoinRequest) -> JoinReply:

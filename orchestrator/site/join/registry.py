@@ -3,7 +3,7 @@
 import errno
 import hmac
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from hashlib import sha256
@@ -13,6 +13,7 @@ import msgspec
 
 from dataplane.host import atomic_file
 from dataplane.host.folder_lock import locked_folder
+from orchestrator.intent.shared import is_enabled
 from orchestrator.pki.authority import LIFETIME
 from orchestrator.site.join.protocol import Denied, Token, user_of
 from orchestrator.store.auth import NAME_PREFIX
@@ -133,14 +134,30 @@ class Registry:
     It is shared by CLI commands, which run as root, and the unprivileged service that answers join requests.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self._folder, self._file = folder, folder / FILE
+    def __init__(self, folder: Path, ca_key: bytes | None = None) -> None:
+        """`ca_key` is for a caller that cannot read the key's file."""
+        self._folder, self._file, self._ca_key = folder, folder / FILE, ca_key
+        self._publish: Callable[[], None] | None = None
 
     @contextmanager
-    def locked(self) -> Iterator[Records]:
-        """Yield the token and gateway records under an exclusive file lock."""
-        with locked_folder(self._folder):
-            yield self.read()
+    def locked(self, *, offline: bool = False) -> Iterator[Records]:
+        """Yield the token and gateway records under an exclusive lock.
+
+        With several servers, the block is a `shared.transaction` and raises as that does. An `offline` block needs no
+        etcd: it sees this server's copy, and its changes are published later.
+        """
+        if offline or not is_enabled(self._folder.parent):
+            with locked_folder(self._folder):
+                yield self.read()
+            return
+        from orchestrator.site.shared.transaction import transaction  # it loads gRPC
+
+        outer = self._publish
+        try:
+            with transaction(self._folder.parent, self._ca_key) as self._publish:
+                yield self.read()
+        finally:
+            self._publish = outer
 
     def read(self) -> Records:
         """Read the token and gateway records, which are empty if the file does not exist."""
@@ -155,3 +172,5 @@ class Registry:
         """Atomically write the token and gateway records. Call it within `locked`."""
         folder, text = self._folder.stat(), msgspec.json.format(msgspec.json.encode(records))
         atomic_file.write(self._file, text + b"\n", owner=(folder.st_uid, folder.st_gid) if os.geteuid() == 0 else None)
+        if self._publish is not None:
+            self._publish()

@@ -16,6 +16,7 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.daemon import log
 from orchestrator.daemon.container import GUIDE, RESET, in_container
 from orchestrator.daemon.network_lock import LOCK_FILE
+from orchestrator.intent.shared import ENABLED_FILE
 from orchestrator.notify import receivers
 from orchestrator.site import firewall, install, systemd
 from orchestrator.site.environment import SetupEnv
@@ -74,6 +75,7 @@ def _forwarding_enabled() -> set[str]:
 async def _stop(env: SetupEnv, has_etcd: bool, cleanup: Cleanup) -> None:
     """Stop the services, and remove their kernel state, the added firewall rules and the installed units."""
     units = [systemd.JOIN_SOCKET, systemd.JOIN_SERVICE, systemd.RENEW_TIMER, systemd.RENEW_SERVICE]
+    units += [systemd.SYNC_SERVICE]
     units += [systemd.FIREWALL_SERVICE, *systemd.AGENT_UNITS, "bgplb-orchestrator", *["etcd"] * has_etcd]
     loaded = await systemd.loaded_units(units)
     for unit in loaded:  # in order: a node agent needs BIRD and etcd to hand its pools over
@@ -103,6 +105,6 @@ def _delete(env: SetupEnv, has_etcd: bool, is_server: bool) -> None:
     for folder in folders:
         with suppress(FileNotFoundError):
             shutil.rmtree(folder)
-    for file in (LOCK_FILE, env.etc / receivers.FILE, env.etc / page.FILE):
+    for file in (LOCK_FILE, env.etc / receivers.FILE, env.etc / page.FILE, env.etc / ENABLED_FILE):
         file.unlink(missing_ok=True)
     install.uninstall(env.etc)

@@ -270,6 +270,16 @@ class Keys:
         return f"{self.specs_prefix}gaps"
 
     @property
+    def shared_files(self) -> str:
+        """Key of the manifests and join records of a site with several servers, placed like `notifications`."""
+        return f"{self.specs_prefix}files"
+
+    @property
+    def shared_files_lock(self) -> str:
+        """Key that exists while a command changes the `shared_files`."""
+        return f"{self.specs_prefix}files-lock"
+
+    @property
     def requests_prefix(self) -> str:
         return self.prefix_of(RequestKey)
 

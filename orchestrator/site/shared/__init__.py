@@ -1,0 +1,1 @@
+"""Keeps the manifests and the join records the same on all servers of a site, through etcd."""
