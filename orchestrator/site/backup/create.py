@@ -15,6 +15,7 @@ from dataplane.host.atomic_file import NO_LINK
 from fsm.keys import HistoryKey
 from fsm.text import printable
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.intent import shared
 from orchestrator.site import firewall
 from orchestrator.site.backup import archive
 from orchestrator.site.backup.archive import FORMAT, MAX_BYTES, Backup, Entry, EtcdContent, Header, manifest_problem
@@ -27,13 +28,23 @@ from orchestrator.site.join.access import KEYS, EtcdAccess
 from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import REGISTRY_DIR, Server
 from orchestrator.site.setup.host import require_server, setup_lock, utc_now
+from orchestrator.site.shared.folders import BASE_FILE
+from orchestrator.site.shared.replicator import SNAPSHOT_FILE
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.identity.generation import read_meta
 from orchestrator.store.identity.revisions import entry_revision
 from orchestrator.store.port import KeyValue, Refused
 from orchestrator.version import build_version
 
-HOST_FILES = (firewall.ADDED_FILE, firewall.CLOSED_FILE, "suspended", PROGRESS)
+_SHARING = (shared.ENABLED_FILE, *(f"{folder}/{BASE_FILE}" for folder in (shared.MANIFESTS, shared.RECORDS)))
+HOST_FILES = (
+    *_SHARING,
+    f"{shared.RECORDS}/{SNAPSHOT_FILE}",
+    firewall.ADDED_FILE,
+    firewall.CLOSED_FILE,
+    "suspended",
+    PROGRESS,
+)
 """These describe what was done to this host, and would be wrong on another."""
 MAX_DEPTH = 16
 READ_TIMEOUT_S = 60.0
@@ -89,7 +100,7 @@ async def collect(etc: Path, server: Server, access: EtcdAccess, now: datetime, 
 
 def durable_keys(items: Iterable[KeyValue]) -> dict[str, bytes]:
     """Return the keys that outlive the daemons. Agents write their registrations and reports again."""
-    transient = KEYS.agents_prefix, KEYS.heartbeats_prefix, KEYS.observed_all_prefix
+    transient = KEYS.agents_prefix, KEYS.heartbeats_prefix, KEYS.observed_all_prefix, KEYS.shared_files
     return {kv.key: kv.value for kv in items if not (kv.lease or kv.key.startswith(transient)) and kv.key.isprintable()}
 
 

@@ -11,11 +11,9 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from dataplane.host import atomic_file
 from orchestrator.client.environment import Environment
-from orchestrator.config.servers import read_servers
 from orchestrator.intent.folder import FolderUnreadable
 from orchestrator.intent.shared import SIGNATURE_BYTES, Snapshot, pack, unpack
 from orchestrator.pki.authority import CA, Authority
-from orchestrator.site.description import ControlHost
 from orchestrator.site.etcd.settings import endpoints_from
 from orchestrator.site.join.access import KEYS
 from orchestrator.site.server import SITE_FILE, read_server
@@ -43,9 +41,7 @@ def connect(env: Environment, ca_key: bytes) -> Store:
     ca, now = (env.etc / "ca.pem").read_bytes(), datetime.fromtimestamp(env.wall_ms() / 1000, UTC)
     root = Authority(CA, now, 1, (ca, ca_key)).issue(ROOT, ROOT)
     tls = Tls(ca, root[f"{ROOT}.pem"].encode(), root[f"{ROOT}.key"].encode())
-    voters = sorted((each for each in read_servers(env.etc) if each.voter), key=lambda each: each.name != server.name)
-    hosts = [ControlHost.model_construct(name=each.name, address=each.address, endpoint=each.public) for each in voters]
-    endpoints = list(endpoints_from(server.name, hosts or server.site.orchestrators).values())
+    endpoints = list(endpoints_from(server.name, server.etcd_hosts).values())
     return EtcdStore(endpoints, env.clock, tls, attempt_timeout_s=ATTEMPT_TIMEOUT_S, call_timeout_s=CALL_TIMEOUT_S)
 
 
@@ -117,7 +113,7 @@ class Replicator:
 
     async def publish(self, contents: Mapping[str, Files], guards: Sequence[Guard] = ()) -> None:
         """Share the `contents` of up-to-date folders, by name, in one step. Raises ValueError if they are invalid."""
-        files = {}
+        files: dict[str, bytes] = {}
         for folder in self.folders:
             shared = self.agreed.folder(folder.name)
             if contents.get(folder.name, shared) != shared:
