@@ -148,11 +148,11 @@ def _holder(entry: HistoryEntry) -> str | None:
     return entry.target if entry.to_state in TARGET_STATES else entry.owner
 
 
-def check_plan_chain(command: EdgePool) -> list[str]:
+def check_plan_chain(command: EdgePool, *, rotating: bool = False) -> list[str]:
     """Check the pre-authorised failovers in an edge's routing command, and return the violations of invariant S2.
 
     Each must start from the preceding epoch, set a higher one, and target a gateway that is neither the owner nor an
-    earlier target.
+    earlier target. In a `rotating` chain, it need only differ from the one before.
     """
     violations: list[str] = []
     base, used = command.epoch, {command.owner}
@@ -164,7 +164,7 @@ def check_plan_chain(command: EdgePool) -> list[str]:
             violations.append(f"{where} is not above {plan.base}")
         if plan.target in used:
             violations.append(f"{where} names a gateway that had its turn")
-        base, used = plan.epoch, used | {plan.target}
+        base, used = plan.epoch, {plan.target} if rotating else used | {plan.target}
     return violations
 
 

@@ -12,20 +12,23 @@ from fsm.health.local_traffic import endpoint_conditions
 from fsm.health.service import with_service
 from fsm.health.shared_ports import claim_faults, refusal_conditions
 from fsm.pool.split import with_partial_paths
-from fsm.records import Condition, EdgePoolReport, NodePoolReport, PathFault, PoolSpec
+from fsm.records import Condition, EdgeGatewaySpec, EdgePoolReport, NodePoolReport, PathFault, PoolSpec
 from fsm.records.forwarding import digest
 from fsm.types import EDGE_DOWN, FAMILY_DOWN, NOT_MAPPED, PATH_BLOCKED, Health, NotReady
 
 
 def health_for_pool(
-    gateways: Mapping[str, GatewayView], spec: PoolSpec, reports: Mapping[str, NodePoolReport]
+    gateways: Mapping[str, GatewayView],
+    spec: PoolSpec,
+    reports: Mapping[str, NodePoolReport],
+    group: EdgeGatewaySpec | None = None,
 ) -> Mapping[str, GatewayView]:
     """Return each gateway's health, adjusted for the pool's health check results and for forwarding faults.
 
     A gateway with a forwarding fault keeps the pool, but is not ready as a standby unless all gateways have such a
     fault.
     """
-    gateways = with_service(with_partial_paths(gateways, spec), spec, reports)
+    gateways = with_service(with_partial_paths(gateways, spec, group), spec, reports)
     faulty = [view for view in gateways.values() if view.faults and any(blocks(f, spec.addresses) for f in view.faults)]
     if len(faulty) in (0, len(gateways)):
         return gateways

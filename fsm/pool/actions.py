@@ -118,11 +118,12 @@ def arm_plans(draft: PoolDraft) -> None:
     """Pre-authorise the edge to fail the pool over to each of the event's gateways in turn, reserving an epoch each."""
     plans: list[Plan] = []
     base = draft.record.epoch
-    for target in draft.event.targets:
+    for target in (*draft.event.targets, *draft.event.reserve):
         draft.epoch_counter += 1
         plans.append(Plan(target, draft.epoch_counter, base))
         base = draft.epoch_counter
-    draft.update(plan=tuple(plans))
+    count = len(draft.event.targets)
+    draft.update(plan=tuple(plans[:count]), reserve=tuple(plans[count:]))
 
 
 def supersede_epoch(draft: PoolDraft) -> None:

@@ -123,7 +123,7 @@ def _traffic_conditions(
     conditions += limit_conditions(spec, owner.replacement, len(view.edges))
     if all(each.type != FLOWS_UNPROTECTED for each in conditions):
         conditions += sync_conditions(spec, owner, view.gateways)
-    conditions += split_conditions(record, spec, view.edge_reports)
+    conditions += split_conditions(record, spec, view.edge_reports, view.group)
     return conditions
 
 

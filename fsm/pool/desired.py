@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_network
 
+from fsm.fence import plan_chain
 from fsm.health.features import needs_conntrack_sync
 from fsm.health.local_traffic import local_services
 from fsm.records import (
@@ -115,7 +116,9 @@ def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> 
         command = edge_pool(record, spec)
         if len(group.edges) > 1 and not spec.may_split_in(group):
             command = replace(command, plan=())  # edges acting on their own could disagree
-        elif spec.session_addresses:
+        elif group.independent_edges and record.state in ARMED:
+            command = replace(command, plan=plan_chain((*record.plan, *record.reserve), record.epoch))
+        if spec.session_addresses and (len(group.edges) == 1 or group.independent_edges):
             command = replace(command, notify=True)
         for edge in group.edges:
             desired[EDGE, edge.name] = command
@@ -285,4 +288,5 @@ def _tunnel_config(
         on_store_loss=group.on_store_loss,
         accept=accept,
         lan_peers=lan_peers,
+        independent_edges=group.edges if group.independent_edges else (),
     )

@@ -10,6 +10,7 @@ addresses, then the function of the pool's state, which lists its checks in orde
 from collections.abc import Callable
 from dataclasses import replace
 
+from fsm.fence import plan_chain
 from fsm.health.gateway import GatewayView
 from fsm.health.local_traffic import gained_services, gains_endpoints, is_all_local, loses_endpoints
 from fsm.pool import balance, edge_epochs, selection, split
@@ -189,7 +190,9 @@ def _partial_path_move(record: PoolRecord, view: PoolView, owner: GatewayView) -
 
 
 def _rejoin_move(record: PoolRecord, view: PoolView) -> Event | None:
-    """Return MoveWanted, with the owner as target, if the edges that failed over by themselves can return to it."""
+    """Return MoveWanted if a split can end: on the owner, unless edges left that while the leader was away."""
+    if may_split(view) and (chosen := split.chosen_in_absence(record, view)):
+        return Event(E.MOVE_WANTED, "following a failover without the leader", chosen.name) if chosen.ready else None
     edges = split.rejoining_edges(record, view, is_damped(record, view.now_s)) if may_split(view) else ()
     cause = f"the owner is reachable again from {', '.join(edges)}"
     return Event(E.MOVE_WANTED, cause, record.owner) if edges else None
@@ -244,10 +247,11 @@ def _plan_outdated(record: PoolRecord, view: PoolView) -> Event | None:
     if not (fresh_edges(view) if may_split(view) else all_edges_fresh(view)) or view.control_plane_degraded:
         return None
     targets = plan_targets(record, view)
-    is_current = not record.plan or record.plan[0].base == record.epoch
-    if is_current and targets == tuple(plan.target for plan in record.plan):
+    reserve, armed = split.reserve_targets(record, view, targets), (*record.plan, *record.reserve)
+    is_current = plan_chain(armed, record.epoch) == armed
+    if is_current and (*targets, *reserve) == tuple(plan.target for plan in armed):
         return None
-    return Event(E.PLAN_OUTDATED, f"next: {', '.join(targets) or 'none'}", targets=targets)
+    return Event(E.PLAN_OUTDATED, f"next: {', '.join(targets) or 'none'}", targets=targets, reserve=reserve)
 
 
 def _addresses_changed(record: PoolRecord, spec: PoolSpec) -> bool:

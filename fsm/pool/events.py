@@ -59,6 +59,7 @@ class Event:
     `sent`: an edge may already be routing to the target.
     `addresses`: the pool's current prefixes.
     `targets`: the gateways for new failover plans, in order, or the edges that lost their state.
+    `reserve`: the gateways for the plans after those of `targets`.
     `phases_ms`: durations, each measured on a single host's clock.
     """
 
@@ -74,3 +75,4 @@ class Event:
     evidence: Mapping[str, str] = field(default_factory=dict)
     phases_ms: Mapping[str, float] = field(default_factory=dict)
     reason: MoveReason = MoveReason.OTHER
+    reserve: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""Reconciles the edges of a pool with `failover: PerEdge`, each of which executes the failover plans by itself.
+"""Reconciles the edges that each execute a pool's plans by themselves: with `PerEdge`, or `decidedBy: edges`.
 
 All edges hold the same plans, so an epoch names the same gateway everywhere. The pool's record follows the edge with
 the lowest epoch. An edge with a higher one is *ahead*: it rejects commands until the pool gets a new epoch. The pool is
@@ -7,18 +7,53 @@ the lowest epoch. An edge with a higher one is *ahead*: it rejects commands unti
 
 from collections.abc import Mapping
 from dataclasses import replace
+from itertools import cycle, islice
 
 from fsm.health.gateway import FORWARDING, UNREACHABLE, GatewayView
 from fsm.health.local_traffic import loses_endpoints
-from fsm.pool.view import PoolView, fresh_edges
-from fsm.records import Condition, EdgePoolReport, PoolRecord, PoolSpec
+from fsm.pool.view import PoolView, fresh_edges, may_split
+from fsm.records import Condition, EdgeGatewaySpec, EdgePoolReport, PoolRecord, PoolSpec
 
 EDGES_SPLIT = "EdgesSplit"
+RESERVE_PLANS, RESERVE_GATEWAYS = 30, 4
+RECONNECTED_S = 30.0
+"""A split that the leader finds this soon after it regained contact with the gateways arose in its absence."""
 
 
-def with_partial_paths(gateways: Mapping[str, GatewayView], spec: PoolSpec) -> Mapping[str, GatewayView]:
+def reserve_targets(record: PoolRecord, view: PoolView, targets: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the gateways for the plans after those for `targets`, which carry an edge through a long loss of etcd.
+
+    They take turns, including the owner and those that are down now. The edge skips any that does not reply.
+    """
+    if view.group is None or not view.group.independent_edges or not may_split(view) or record.owner is None:
+        return ()
+    others = sorted(name for name, gateway in view.gateways.items() if not gateway.drained and name != record.owner)
+    standbys = tuple(dict.fromkeys((*targets, *others)))[: RESERVE_GATEWAYS - 1]
+    turns = cycle((*standbys, record.owner) if standbys else ())
+    return tuple(islice(turns, len(targets), len(targets) + RESERVE_PLANS))
+
+
+def chosen_in_absence(record: PoolRecord, view: PoolView) -> GatewayView | None:
+    """Return the gateway to which edges failed the pool over while the leader was away, if all could use it.
+
+    The clients are on that gateway, whereas an edge that was away with the leader has none.
+    """
+    if view.in_contact_s >= RECONNECTED_S:
+        return None
+    latest = max(edges_ahead(record, view).values(), key=lambda report: report.epoch, default=None)
+    gateway = view.gateways.get(latest.owner or "") if latest and latest.owner != record.owner else None
+    return (
+        None
+        if gateway is None or gateway.drained or loses_endpoints(view.spec, record.owner, gateway.name)
+        else gateway
+    )
+
+
+def with_partial_paths(
+    gateways: Mapping[str, GatewayView], spec: PoolSpec, group: EdgeGatewaySpec | None = None
+) -> Mapping[str, GatewayView]:
     """Return the gateways' health, in which for a `PerEdge` pool one that only some edges reach counts as answering."""
-    if not spec.may_split:
+    if not spec.may_split_in(group):
         return gateways
     partial = (g for g in gateways.values() if g.unreachable_from and any(j in FORWARDING for j in g.by_edge.values()))
     return {**gateways, **{gateway.name: replace(gateway, reachable=True) for gateway in partial}}
@@ -74,13 +109,17 @@ def rejoining_edges(record: PoolRecord, view: PoolView, damped: bool) -> tuple[s
     # An edge's report on the pool may overtake the one on the owner's failure, so one must confirm the owner itself.
     if record.announce and all(owner.name not in reports[edge].announced_by for edge in found):
         return ()
+    if view.spec is not None and view.spec.session_addresses:
+        return tuple(found)  # only one of the gateways has them
     usable = {n for n, g in view.gateways.items() if g.usable and not loses_endpoints(view.spec, owner.name, n)}
     return () if damped and usable.issuperset(found.values()) else tuple(found)
 
 
-def split_conditions(record: PoolRecord, spec: PoolSpec, reports: Mapping[str, EdgePoolReport]) -> list[Condition]:
+def split_conditions(
+    record: PoolRecord, spec: PoolSpec, reports: Mapping[str, EdgePoolReport], group: EdgeGatewaySpec | None = None
+) -> list[Condition]:
     """Return a condition if the pool's edges route to different gateways because some failed over by themselves."""
-    if not spec.may_split or not detours(record, reports) or len({r.owner for r in reports.values()}) < 2:
+    if not spec.may_split_in(group) or not detours(record, reports) or len({r.owner for r in reports.values()}) < 2:
         return []
     routes = ", ".join(f"{edge} uses {report.owner}" for edge, report in reports.items() if report.owner)
     return [Condition(EDGES_SPLIT, "FailedOverAtSomeEdges", f"{routes}; a connection that changes its edge breaks")]

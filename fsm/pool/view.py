@@ -2,7 +2,9 @@
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from math import inf
 
+from fsm.health.edges import dead_edges
 from fsm.health.gateway import GatewayView, Liveness
 from fsm.pool.affinity import Affinity
 from fsm.pool.desired import egress_epoch
@@ -43,6 +45,8 @@ class PoolView:
     """For how long `affinity.gateway` has been ready for the pool, if the pool is elsewhere."""
     siblings: tuple[PoolRecord, ...] = ()
     """The other shards of an active-active pool."""
+    in_contact_s: float = inf
+    """With independent edges: for how long the leader has heard some gateway without a break."""
 
     # These methods are all that the state machine knows about the data plane.
 
@@ -83,7 +87,7 @@ class PoolView:
 
     def is_removed(self, record: PoolRecord) -> bool:
         """Return whether every edge has removed the deleted pool and no gateway's BGP withdrawal is still awaited."""
-        edges = [self.edge_reports.get(name) for name in self.edges]
+        edges = [self.edge_reports.get(name) for name in awaited_edges(self)]
         return bool(edges) and all(r is not None and r.removed for r in edges) and not still_announcing(record, self)
 
     def _confirmed(self, record: PoolRecord, check: Callable[[EdgePoolReport], bool]) -> list[EdgePoolReport] | None:
@@ -102,13 +106,19 @@ def fresh_edges(view: PoolView) -> list[str]:
     return [name for name, liveness in view.edges.items() if liveness.heartbeat is Heartbeat.FRESH]
 
 
+def awaited_edges(view: PoolView) -> list[str]:
+    """Return the edges whose silence suspends deletions and deadlines."""
+    dead = dead_edges(view.group, view.gateways.values())
+    return [name for name in view.edges if name not in dead]
+
+
 def may_split(view: PoolView) -> bool:
     """Whether the pool has several edges that fail over independently; see `fsm.pool.split`."""
     return len(view.edges) > 1 and view.spec is not None and view.spec.may_split_in(view.group)
 
 
 def all_edges_fresh(view: PoolView) -> bool:
-    return bool(view.edges) and len(fresh_edges(view)) == len(view.edges)
+    return bool(view.edges) and set(fresh_edges(view)).issuperset(awaited_edges(view))
 
 
 def phase_durations(reports: Iterable[EdgePoolReport], *names: str) -> dict[str, float]:

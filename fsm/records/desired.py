@@ -8,7 +8,7 @@ from fsm.records.forwarding import Forward, PortMapping, digest
 from fsm.records.outbound import SourceNat
 from fsm.records.schema import SCHEMA
 from fsm.records.service_probes import ServiceTarget
-from fsm.records.specs import HealthCheck
+from fsm.records.specs import EdgeSpec, HealthCheck
 from fsm.records.sync import SyncPeer
 
 
@@ -74,6 +74,8 @@ class TunnelConfig:
     max_mtu: int = 0
     path_mtu: int = 0
     """The MTU above `mtu` that probes may try, and the one that they have proven; otherwise 0."""
+    independent_edges: tuple[EdgeSpec, ...] = ()
+    """All edges of the group, if each fails over by itself (`EdgeGatewaySpec.independent_edges`)."""
 
     @property
     def device_mtu(self) -> int:

@@ -144,6 +144,8 @@ class PoolRecord:
     """What it shares with the other pools of its backend, once it has been with them; see `fsm.pool.affinity`."""
     placement_host: str = ""
     """The host of that backend. After a change of target it is the old one, until the pool has joined the others."""
+    reserve: tuple[Plan, ...] = ()
+    """Plans that continue `plan`, for independent edges. They count only as far as they follow from `epoch`."""
 
     @property
     def id(self) -> MachineId:

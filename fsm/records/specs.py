@@ -81,7 +81,7 @@ class EdgeGatewaySpec:
 
     @property
     def independent_edges(self) -> bool:
-        """Whether it has several edges that each fail over by themselves, and none waits for a silent one."""
+        """Whether it has several edges that each fail over by themselves, and a dead one holds nothing up."""
         return self.decided_by == "edges" and len(self.edges) > 1
 
     def edge_index(self, edge: str) -> int:

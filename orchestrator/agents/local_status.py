@@ -14,7 +14,7 @@ from fsm.health.gateway import assess, evidence_of, not_ready_at_edge
 from fsm.health.service_probe import unreachable_conditions
 from fsm.records import EdgePoolReport, EdgeReport, GatewayObservation, NodePoolReport, NodeReport
 from fsm.types import PATH_BLOCKED, Health, Heartbeat, NotReady, family_of
-from orchestrator.agents.edge.plans import next_plans
+from orchestrator.agents.edge.plans import choose_plan, next_plans
 from orchestrator.status.document import SCHEMA, EdgeStatus, GatewayStatus, MoveStatus, PoolStatus, RawStatus
 
 
@@ -50,6 +50,16 @@ def edge_status(
         ],
         "edges": [edge],
     }
+
+
+def mark_independent(status: RawStatus, host_report: EdgeReport | None, held: Mapping[str, AcceptedCommand]) -> None:
+    """Add to an independent edge's status what it can still do by itself. Its plans also name dead gateways."""
+    status["edges"][0]["independent"] = True
+    for pool in status["pools"]:
+        plans = next_plans(held[pool["name"]].command)
+        away = tuple(plan for plan in plans if plan.target != pool["owner"])
+        plan = choose_plan(away, host_report.gateways if host_report else {})
+        pool["standby"], pool["plans_left"] = plan.target if plan else None, len(plans)
 
 
 def _with_health(pool: PoolStatus, observed: EdgeReport | None) -> PoolStatus:

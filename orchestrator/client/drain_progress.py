@@ -4,9 +4,10 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import TypeVar
 
+from fsm.health.edges import unheard_edges
 from fsm.keys import ObservedKey
 from fsm.pool.handover import DRAIN_PENDING, NO_HANDOVER
-from fsm.records import EdgeGatewaySpec, EdgePoolReport, PoolRecord, PoolSpec
+from fsm.records import EdgeGatewaySpec, EdgePoolReport, NodeReport, PoolRecord, PoolSpec
 from fsm.text import name_list
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -84,7 +85,7 @@ def format_remaining(reasons: Mapping[str, str]) -> str:
 async def remaining_pools(store: Store, keys: Keys, gateway: str) -> dict[str, str]:
     """Return the pools whose traffic may still pass through `gateway`, each mapped to the reason why.
 
-    A pool is also included if an edge has not reported where it routes that pool.
+    A pool is also included if an edge has not reported where it routes that pool, unless it is known to be dead.
     """
     specs = await _records(store, f"{keys.specs_prefix}{EDGE_GATEWAY_KIND}/", EdgeGatewaySpec)
     groups = {name: spec for name, spec in specs.items() if gateway in spec.gateways}
@@ -92,17 +93,28 @@ async def remaining_pools(store: Store, keys: Keys, gateway: str) -> dict[str, s
     records = await _records(store, f"{keys.machines_prefix}pool/", PoolRecord)
     edges = {edge.name for group in groups.values() for edge in group.edges}
     edge_reports = {edge: await _reports(store, keys, edge) for edge in sorted(edges)}
+    unheard = {name: await _unheard_edges(store, keys, group) for name, group in groups.items()}
     remaining: dict[str, str] = {}
     for name, pool in sorted(pools.items()):
         group, record = groups.get(pool.gateway_ref), records.get(name)
         if group is None or record is None or not record.epoch:
             continue  # never assigned to a gateway
         reports = {edge.name: edge_reports[edge.name].get(name) for edge in group.edges}
-        unreported = [edge for edge, report in reports.items() if report is None]
+        unreported = [edge for edge, report in reports.items() if report is None and edge not in unheard[group.name]]
         in_use = gateway in (record.owner, record.target) or any(r and _sends_to(r, gateway) for r in reports.values())
         if in_use or unreported:
             remaining[name] = _reason(record, unreported)
     return remaining
+
+
+async def _unheard_edges(store: Store, keys: Keys, group: EdgeGatewaySpec) -> frozenset[str]:
+    silent = []
+    for gateway in group.gateways if group.independent_edges else ():
+        if kv := await store.get(f"{keys.observed_prefix('node', gateway)}base"):
+            with suppress(RecordError):
+                if isinstance(report := admit(keys.parse(kv.key), kv.key, kv.value), NodeReport):
+                    silent.append(report.silent_edges)
+    return unheard_edges(group, silent)
 
 
 async def _records(store: Store, prefix: str, type_: type[T]) -> dict[str, T]:

@@ -40,15 +40,19 @@ def fetch_document(
     async def run(store: "Store", cli: "CliConfig") -> Json:
         import asyncio
 
+        from orchestrator.store.discovery import voter_names
         from orchestrator.store.identity.generation import check_format
         from orchestrator.store.schema.keys import Keys
 
         silent = asyncio.ensure_future(store.silent_members())
         try:
             await check_format(store, Keys(cli.etcd.prefix))
-            return require_readable(await read(store, cli))
+            found = require_readable(await read(store, cli))
         finally:
             health["etcd"] = {"members": len(cli.etcd.endpoints), "silent": list(await silent)}
+        if any(edge.get("independent") for edge in found.get("edges", ())):
+            health["etcd"]["voters"] = await voter_names(store)
+        return found
 
     try:
         document = with_store(env, config, run, check=False)

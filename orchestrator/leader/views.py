@@ -148,7 +148,7 @@ class ViewBuilder:
         record = self._cache.records[machine.type].get(machine.name)
         required, gateways = gateways_for(
             requirements_of(spec),
-            lambda required: health_for_pool(self._tracker_for(group, required, now).views, spec, reports),
+            lambda required: health_for_pool(self._tracker_for(group, required, now).views, spec, reports, group),
             record.owner if record else None,
         )
         tracker = self._tracker_for(group, required, now)
@@ -168,10 +168,16 @@ class ViewBuilder:
             grace_s=self._deadlines.grace_s,
         )
         view = self._shards.extended(view, spec)
+        if group.independent_edges:
+            view = replace(view, in_contact_s=self._in_contact_s(group, now))
         if machine.type != "pool" or (affinity := self._affinities.affinity(spec)) is None:
             return view
         ready_s = self._affinities.ready_for_s(record, affinity, gateways, now) if record else 0.0
         return replace(view, affinity=affinity, affinity_ready_s=ready_s)
+
+    def _in_contact_s(self, group: EdgeGatewaySpec, now: float) -> float:
+        nodes = (self._cache.liveness("node", name, self._synced_s) for name in group.gateways)
+        return now - min((each.fresh_since_s for each in nodes if each.heartbeat is Heartbeat.FRESH), default=now)
 
     def _edge_reports(self, machine: MachineId, edges: Sequence[str], now: float) -> dict[str, EdgePoolReport]:
         """Return each edge's report on a pool, omitting reports with epochs that were never allocated.

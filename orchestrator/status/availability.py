@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from msgspec import to_builtins
 
-from fsm.health.availability import health_for_pool, is_observed, kubernetes_conditions, path_conditions
+from fsm.health.availability import blocks, health_for_pool, is_observed, kubernetes_conditions, path_conditions
 from fsm.health.features import Requirements, filter_snapshot, gateways_for, requirements_of
 from fsm.health.gateway import GatewayView, HealthSnapshot, assess_gateway
 from fsm.health.local_traffic import ENDPOINTS_MISSING
@@ -47,7 +47,7 @@ class Availability:
         reports = self._cache.gateway_pool_reports(record.id, group.gateways) if spec.has_service_check else {}
         _, gateways = gateways_for(
             requirements_of(spec),
-            lambda required: health_for_pool(self._gateways(group, required), spec, reports),
+            lambda required: health_for_pool(self._gateways(group, required), spec, reports, group),
             record.owner,
         )
         owner = gateways[record.owner]
@@ -62,7 +62,7 @@ class Availability:
             *kubernetes_conditions(spec, owner),
             *unreachable_conditions(owner.name, probes, owner.replacement),
             *unchecked_conditions(spec, owner.name, probes),
-            *split_conditions(record, spec, edge_reports),
+            *split_conditions(record, spec, edge_reports, group),
             *(each for each in record.conditions if each.type not in _DERIVED),
         ]
         health: PoolHealth = {
@@ -70,6 +70,8 @@ class Availability:
             "owner_judgement": str(owner.health),
             "observed": is_observed(owner),
         }
+        if group.independent_edges:
+            health["blocked_at"] = sorted({edge for edge, fault in owner.edge_faults if blocks(fault, spec.addresses)})
         if spec.services is not None and (spec.services.targets or spec.services.unprobed):
             health["service_probe"] = pool_outcome(probes)
         if spec.session_addresses:

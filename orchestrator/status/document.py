@@ -146,6 +146,10 @@ class PoolHealth(TypedDict, total=False):
     health_check: str
     service_probe: str
     service_expected_on: list[str]
+    blocked_at: NotRequired[list[str]]
+    """The independent edges at which a fault blocks the pool."""
+    plans_left: NotRequired[int]
+    """Only in the local status of an independent edge."""
     service_lost_on: list[str]
     client_address_needs: str
     label: str
@@ -264,6 +268,10 @@ class EdgeStatus(HostStatus):
     mtu: NotRequired[int]
     path_mtu: NotRequired[int]
     endpoint: NotRequired[str]
+    independent: NotRequired[bool]
+    """It is one of several edges that each fail over by themselves."""
+    dead: NotRequired[bool]
+    """With `independent`: it sends no heartbeat, and no gateway hears it."""
     gateways: dict[str, ObservationStatus]
     problems: list[str]
     tunnels: NotRequired[dict[str, TunnelStatus]]
@@ -331,6 +339,8 @@ class EtcdStatus(TypedDict):
 
     members: int
     silent: list[str]
+    voters: NotRequired[list[str]]
+    """With several servers, the names of the voting members according to etcd."""
 
 
 class RawStatus(TypedDict):
@@ -368,6 +378,15 @@ class IncidentStatus(TypedDict):
     consequences: list[str]
 
 
+class Survival(TypedDict):
+    """What is sure to outlast the loss of any one server: `everything`, `traffic`, `nothing`, or `unknown`."""
+
+    survives: str
+    text: str
+    needed_for_traffic: list[str]
+    needed_for_changes: list[str]
+
+
 class Verdict(TypedDict):
     """The site's overall health. `reason_codes` has a `ReasonCode` or a pool condition's type for each of `reasons`."""
 
@@ -378,6 +397,7 @@ class Verdict(TypedDict):
     reason_codes: list[str]
     incidents: list[IncidentStatus]
     notes: list[str]
+    survival: NotRequired[Survival]
 
 
 class Status(RawStatus):

@@ -18,13 +18,19 @@ def exposures(status: RawStatus) -> list[dict[str, str]]:
 
 
 def _with_endpoint(status: RawStatus, pool: PoolStatus) -> list[PortRuleStatus]:
-    """Return the pool's port mappings. One without an address gets that of the only edge, if the IP versions match."""
-    endpoints = [edge.get("endpoint", "") for edge in status.get("edges", ()) if edge["group"] == pool["group"]]
-    public = endpoints[0] if len(endpoints) == 1 else ""
+    """Return the pool's port mappings. One without an address gets that of each server, if the IP versions match."""
+    edges = [edge for edge in status.get("edges", ()) if edge["group"] == pool["group"]]
+    endpoints = [edge.get("endpoint", "") for edge in edges if len(edges) == 1 or edge.get("independent")]
     return [
-        each | {"address": public} if not each["address"] and (":" in public) == (":" in each["to"]) else each
+        each | {"address": address}
         for each in pool.get("port_mappings", ())
+        for address in public_addresses(each["address"], endpoints, ipv6=":" in each["to"])
     ]
+
+
+def public_addresses(address: str, endpoints: Sequence[str], *, ipv6: bool) -> list[str]:
+    """Return where clients reach a port mapping of `address`. "" stands for edges whose address is not known."""
+    return list(dict.fromkeys(address or (each if (":" in each) == ipv6 else "") for each in endpoints or [""]))
 
 
 def _paths(mappings: Sequence[PortRuleStatus], forwards: Sequence[ForwardStatus]) -> Iterator[tuple[str, str]]:

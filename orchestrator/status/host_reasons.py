@@ -205,6 +205,7 @@ def _daemon_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[R
         if silent := edge["agent"] != "fresh":
             outages = _outages([x for x in lost if x["group"] == edge["group"] and has_condition(x, EDGE_DOWN)])
             text = f"edge {name}: its agent is {edge['agent']}"
+            text = f"server {name} is down: no gateway hears it" if edge.get("dead") else text
             code = ReasonCode.EDGE_NOT_REPORTING
             yield Reason(Layer.EDGE, code, text, "", name, bool(outages), [agent, *outages], follows=refused)
         breaks = [(Part.ALL_TUNNELS, name)] if edge.get("bird") != "up" else []
@@ -214,7 +215,9 @@ def _daemon_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[R
     leader = [(Part.LEADER, None)] if status["leader"] is None and "machine" not in status else []
     for name in (each["name"] for each in status.get("orchestrators", []) if each["agent"] != "fresh"):
         text = f"orchestrator {name} is not reporting"
-        yield Reason(Layer.ORCHESTRATOR, ReasonCode.ORCHESTRATOR_NOT_REPORTING, text, breaks=leader, follows=refused)
+        dead = [[(Part.EDGE_AGENT, x["group"])] for x in status["edges"] if x["name"] == name and x.get("dead")]
+        code = ReasonCode.ORCHESTRATOR_NOT_REPORTING
+        yield Reason(Layer.ORCHESTRATOR, code, text, breaks=leader, follows=dead or refused)
     if leader:
         text = "no leader: edges can fail over only by their armed plans"
         yield Reason(Layer.ORCHESTRATOR, ReasonCode.NO_LEADER, text, "no leader", breaks=leader, follows=[leader])

@@ -34,6 +34,7 @@ from orchestrator.status.host_reasons import has_blocking_fault, has_condition, 
 from orchestrator.status.incidents import Effect, Incident, Layer, Part, Reason, fold
 from orchestrator.status.labels import full_names, labels_of, short_names
 from orchestrator.status.service_probe import is_unproven, service_probe_reasons
+from orchestrator.status.survival import survival
 from orchestrator.status.units import count, duration
 
 
@@ -105,7 +106,7 @@ def verdict(status: RawStatus) -> Verdict:
         text = f"{cause}; {text}" if cause else text
     if _is_stale(status):
         text = f"As of {duration(status['store']['age_ms'] // 1000 * 1000)} ago: {text}"
-    return {
+    result: Verdict = {
         "word": str(level),
         "text": text,
         "cause": cause,
@@ -117,6 +118,9 @@ def verdict(status: RawStatus) -> Verdict:
         ],
         "notes": notes,
     }
+    if outlook := survival(status, live=is_live(status)):
+        result["survival"] = outlook
+    return result
 
 
 def _shortened(text: str) -> str:

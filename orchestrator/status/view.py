@@ -11,6 +11,7 @@ from typing import Any, cast
 from msgspec import json, to_builtins
 
 from fsm.health.causes import Shutdown
+from fsm.health.edges import dead_edges
 from fsm.health.gateway import GatewayView, HealthSnapshot, assess_gateway, mark_flapping
 from fsm.keys import MachineKey, SpecKey
 from fsm.kinds import KINDS
@@ -454,7 +455,7 @@ def _gateway(
 
 def _edge(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot, path_mtu: int) -> EdgeStatus:
     report = snapshot.edge_reports.get(name)
-    return {
+    result: EdgeStatus = {
         "name": name,
         "group": group.name,
         "agent": str(snapshot.edges[name].heartbeat),
@@ -467,6 +468,10 @@ def _edge(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot, path_mtu:
         "problems": list(report.problems) if report is not None else ["no report from its agent"],
         "faults": _faults(report),
     }
+    if group.independent_edges:
+        gateways = (assess_gateway(gateway, group, snapshot) for gateway in group.gateways)
+        result["independent"], result["dead"] = True, name in dead_edges(group, gateways)
+    return result
 
 
 def _faults(report: EdgeReport | NodeReport | None) -> list[FaultStatus]:

@@ -1,5 +1,6 @@
 """Lets an agent use etcd members that were added after it was configured (`etcd.discover`)."""
 
+import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -8,11 +9,21 @@ from dataplane.host import atomic_file
 from fsm.ports import Clock
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.idle import IDLE_REREAD_S, Pace
-from orchestrator.store.port import StoreError
+from orchestrator.store.port import Store, StoreError
 
 FILE = "etcd-members"
 """The file in the state directory with the members' client URLs, one per line."""
 INTERVAL_S = 30.0
+VOTERS_TIMEOUT_S = 1.5
+
+
+async def voter_names(store: Store) -> list[str]:
+    """Return the names of etcd's voting members, or none if it does not answer in time."""
+    if isinstance(store, EtcdStore):
+        with suppress(StoreError, TimeoutError):
+            members = await asyncio.wait_for(store.cluster.members(), VOTERS_TIMEOUT_S)
+            return sorted(member.name for member in members if not member.learner)
+    return []
 
 
 async def follow_members(

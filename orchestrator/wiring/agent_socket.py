@@ -49,8 +49,9 @@ def agent_socket(
         reasons = reasons.split("; ") if isinstance(reasons, str) else reasons
         problems = [text for text in (*reasons, _etcd_problem(runtime)) if text]
         if runtime.role == "edge":
-            commands = cast("EdgePoolController", pools).readings().fence.pools
-            return partial(_edge, config.name, reports, commands, problems)
+            edge = cast("EdgePoolController", pools)
+            independent = bool(edge.state.base.independent_edges)
+            return partial(_edge, config.name, reports, edge.readings().fence.pools, problems, independent)
         return partial(_gateway, config.name, reports, problems)
 
     async def status(_request: Mapping[str, Any]) -> object:
@@ -79,9 +80,12 @@ def _etcd_problem(runtime: AgentRuntime) -> str:
     return f"etcd has not answered for {age_s:.0f} s" if age_s > UNRESPONSIVE_AFTER_S else ""
 
 
-def _edge(name: str, reports: Mapping[str, bytes], commands: Any, problems: list[str]) -> RawStatus:
+def _edge(name: str, reports: Mapping[str, bytes], commands: Any, problems: list[str], independent: bool) -> RawStatus:
     report = decode(reports["base"], EdgeReport) if "base" in reports else None
-    return local_status.edge_status(name, report, _pools(reports, EdgePoolReport), commands, problems)
+    status = local_status.edge_status(name, report, _pools(reports, EdgePoolReport), commands, problems)
+    if independent:
+        local_status.mark_independent(status, report, commands)
+    return status
 
 
 def _gateway(name: str, reports: Mapping[str, bytes], problems: list[str]) -> RawStatus:

@@ -29,10 +29,11 @@ from orchestrator.daemon.store_identity import load_store_identity
 from orchestrator.leader.metrics import InstrumentedWriter
 from orchestrator.notify import receivers, state
 from orchestrator.notify.notifier import Notifier
-from orchestrator.status.document import SCHEMA, Status
+from orchestrator.status.document import SCHEMA, EtcdStatus, Status
 from orchestrator.status.mute import MAX_MUTE_S
 from orchestrator.status.verdict import STALE_CACHE_MS
 from orchestrator.store.connect import open_store
+from orchestrator.store.discovery import voter_names
 from orchestrator.store.port import Refused, Store, StoreChanged
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.election import ROLE
@@ -105,15 +106,18 @@ class ReplicaSupervisor:
 
     async def page(self) -> bytes:
         """Return the encoded data for the live status web page: the cluster status and recent history."""
-        return await self.serving.page(self.error)
+        return await self.serving.page(self.error, await self.etcd({}) if self.serving.sees_several_servers() else None)
 
     async def addresses(self, request: Mapping[str, Any]) -> object:
         return await self._readable().addresses(request)
 
-    async def etcd(self, _request: Mapping[str, Any]) -> object:
+    async def etcd(self, _request: Mapping[str, Any]) -> EtcdStatus:
         """Count etcd's members and name the silent ones. Not part of `status`: detecting a dead member takes 0.7 s."""
-        silent = await self.serving.store.silent_members()
-        return {"members": len(self.serving.config.etcd.endpoints), "silent": list(silent)}
+        store, members = self.serving.store, len(self.serving.config.etcd.endpoints)
+        if not self.serving.sees_several_servers():
+            return {"members": members, "silent": list(await store.silent_members())}
+        silent, voters = await asyncio.gather(store.silent_members(), voter_names(store))
+        return {"members": members, "silent": list(silent), "voters": voters}
 
     async def version(self, _request: Mapping[str, Any]) -> object:
         return {"schema": SCHEMA, "version": VERSION, "role": ROLE, "name": self.serving.config.name}

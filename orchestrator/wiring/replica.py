@@ -412,7 +412,12 @@ class Replica:
         leader = Reader({stored.key: stored}, self.keys).one(stored.key, dict) if stored is not None else None
         return None if leader is None else leader.get("name")
 
-    async def page(self, problem: str) -> bytes:
+    def sees_several_servers(self) -> bool:
+        """Return whether the cached etcd state is current, and has independent edges."""
+        self.loop.catch_up()
+        return self._is_live() and any(group.independent_edges for group in self.cache.groups().values())
+
+    async def page(self, problem: str, etcd: EtcdStatus | None = None) -> bytes:
         """Return the encoded data for the live status web page: the cluster status and recent history."""
         await self.loop.catch_up_fully()
         build_status, items = self._status_builder(problem), self.mirror.snapshot()
@@ -424,7 +429,10 @@ class Replica:
                 self.history.events(items, records, now_ms),
                 self.history.availability(items, records, now_ms),
             )
-            return page.encode_status(build_status(), events, self.config.name, now_ms, pools)
+            status = build_status()
+            if etcd is not None:
+                status["etcd"] = etcd
+            return page.encode_status(status, events, self.config.name, now_ms, pools)
 
         return await asyncio.to_thread(encode)
 

@@ -127,7 +127,7 @@ class InvariantChecker:
         commands = self._commands.setdefault(pool, {})
         commands[edge] = command
         self.report(check_single_command(commands))
-        self.report(check_plan_chain(command))
+        self.report(check_plan_chain(command, rotating=self._world.group.decided_by == "edges"))
         known = self._plans.setdefault(incarnation, {})
         self.report(check_reserved_epochs([*known.values(), *command.plan], ()))
         known |= {plan.epoch: plan for plan in command.plan}
@@ -156,7 +156,7 @@ class InvariantChecker:
         assert agent is not None
         commands = (each.command for each in agent.state.fence.pools.values() if prefix in each.command.prefixes)
         plans = (plan for command in commands for plan in plan_chain(command.plan, command.epoch))
-        plan = next((plan for plan in plans if at.sends_to == (plan.target,)), None)
+        plan = next((plan for plan in plans if at.sends_to == (plan.target,) != (at.owner,)), None)
         return replace(at, epoch=plan.epoch, owner=plan.target) if plan and agent.failovers.running else at
 
     def _snapshots(self, edge: EdgeHost) -> dict[str, PrefixSnapshot]:

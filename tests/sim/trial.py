@@ -156,6 +156,7 @@ class Trial:
         if size["edges"] > 1 and not self.task.steps:
             random = Random(f"{self.seed} per edge")
             world.change({name: replace(spec, per_edge=random.random() < 0.4) for name, spec in world.pools.items()})
+            world.change(decided_by=random.choice(("leader", "edges")))
         return world
 
     def _inject_faults(self) -> None:

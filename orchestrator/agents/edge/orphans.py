@@ -1,7 +1,8 @@
 """Removes deleted pools from an edge, including orphans: those deleted while the edge was outside their group.
 
 An edge that is removed from a group keeps its routes (docs/decisions/0022). On joining a group it receives a command
-for every existing pool, but no delete command for a pool that no longer exists.
+for every existing pool, but no delete command for a pool that no longer exists. Nor does an independent edge that was
+dead during the deletion, so it checks all its pools.
 """
 
 from collections.abc import Callable, Collection
@@ -51,7 +52,7 @@ class PoolRemover:
         if state is not persisted.state:
             persisted.save_async(state)
         for pool, (command, revision) in deletions.items():
-            runtime.log("removing a pool deleted while this edge was outside its group", pool=pool)
+            runtime.log("removing a pool deleted in this edge's absence", pool=pool)
             self._queue.add(pool, command, revision)
 
     def _remove(self, pools: Collection[str]) -> None:
@@ -88,7 +89,7 @@ class OrphanDetector:
         accepted, in_use = state.fence.pools, frozenset(state.base.accept)
         suspects = {
             pool
-            for pool in state.doubtful
+            for pool in (accepted if state.base.independent_edges else state.doubtful)
             if pool in accepted
             and not accepted[pool].command.deleted
             and not shard_index(pool)

@@ -32,6 +32,7 @@ from dataplane.nft.forwarding import mapping_rules
 from dataplane.nft.rules import joined
 from dataplane.rtnetlink.lookup import Hop, RouteLookup
 from dataplane.rtnetlink.proxies import Proxy, ensure_proxies
+from dataplane.wireguard.resolver import Resolver, host_name
 from fsm.fence import spread_pools
 from fsm.health.causes import tunnel_conflict
 from fsm.overlap import intersects, span
@@ -106,6 +107,8 @@ class PortMappings(Controller):
         self._faults: list[PathFault] = []
         self._may_have_proxies = True
         self._guards_ipv4 = False
+        self._resolver = Resolver(self._runtime.clock)
+        self._elsewhere: set[str] = set()
         controller.check_new_pool = self._refuse_own_networks
 
     def _refuse_own_networks(self, pool: EdgePool) -> None:
@@ -129,6 +132,18 @@ class PortMappings(Controller):
         """Request a reconcile pass if the pools' settings have changed, or `rp_filter` and the leak guard now clash."""
         if _digests(self._pools()) != self._digests or (self._guards_ipv4 and not self._can_guard_ipv4()):
             self._runtime.reconcile_soon = True
+        if self._proxied and not self._proxied.isdisjoint(self._other_edges()):
+            self._runtime.reconcile_soon = True
+
+    def _other_edges(self) -> set[str]:
+        """Return the addresses of the other independent edges. Claiming one would cut this host off from it."""
+        edges = self._controller.state.base.independent_edges
+        endpoints = [f"{edge.endpoint}:0" for edge in edges if edge.name != self._config.name]
+        self._resolver.retain(endpoints)
+        numeric = (
+            x for each in endpoints for x in ([each] if host_name(each) is None else self._resolver.poll(each, False))
+        )
+        return {str(ip_address(each.rpartition(":")[0].strip("[]"))) for each in numeric}
 
     async def prepare(self) -> None:
         """Install the NAT rules and allow-lists, and compute the routes and the addresses for proxy ARP and NDP."""
@@ -142,8 +157,10 @@ class PortMappings(Controller):
         self._digests, self._faults, self._active = _digests(pools), [], []
         for mapping in sorted(stated, key=lambda each: not each.address):  # one address takes precedence over all
             self._active.extend(self._usable(mapping))
+        self._elsewhere = self._other_edges() - host.addresses
         source_nat = [self._resolved(each) for _, pool in sorted(pools.items()) for each in _source_nat(pool)]
         extra = {*(each.address for each in self._active), *(each.to for each in source_nat)} - {"", *host.addresses}
+        extra -= self._elsewhere
         prefixes = (ip_network(prefix) for pool in pools.values() if pool.proxy_neighbors for prefix in pool.prefixes)
         self._proxied = extra.union(str(address) for net in prefixes for address in net) - host.addresses - host.routers
         reachable = [address for address in host.addresses if _is_reachable(address, ip_address(address).version)]
@@ -211,6 +228,8 @@ class PortMappings(Controller):
 
     def _resolved(self, rule: SourceNat) -> SourceNat:
         """Return `rule` with the public address to use. If there is none, `to` is empty and a fault is recorded."""
+        if rule.to in self._elsewhere:
+            return replace(rule, to="")  # no fault: the gateways send it here only while that edge is down
         if rule.to:
             if (problem := self._unusable(rule.to)) is None:
                 return rule

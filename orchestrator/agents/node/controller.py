@@ -356,7 +356,7 @@ class GatewayPoolController(Controller):
     def uplink(self) -> Uplink | None:
         """Return the routing table and tunnel interfaces for egress through an edge; None without a tunnel."""
         tunnel_config = self.state.base
-        for tunnel in node_state.default_tunnel(tunnel_config, self.tunnels.silent):
+        for tunnel in node_state.default_tunnel(tunnel_config, self.tunnels.avoided()):
             return Uplink(node_state.reply_table(self._config, tunnel), self.devices())
         return None
 

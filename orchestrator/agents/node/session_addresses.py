@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from ipaddress import ip_address, ip_network
 
 from dataplane.conntrack.fence import HUNG_AFTER_S
@@ -90,7 +91,7 @@ class SessionAddresses(Controller):
         self._own_addresses: tuple[str, ...] = ()
         self._desired = DesiredState()
         self._announcer: Announcer | None = None
-        self._channel: Channel | None = None
+        self._channels: dict[tuple[str, str, str], Channel] = {}
         self._keepalive_s = self._notice_s = self._tick_s = self._clock.now()
         self._conflicts: dict[str, tuple[str, float, float]] = {}
         """Addresses that another host announces although the edge routes here: its MAC, first and last time."""
@@ -296,7 +297,7 @@ class SessionAddresses(Controller):
         if not self._pools or self._device is None:
             self._close_sockets()
             return
-        self._ensure_channel()
+        self._ensure_channels()
         if self._announcer is not None and not self._announcer.is_bound_to(self._device):
             self._close_sockets()
         if self._announcer is None:
@@ -320,35 +321,40 @@ class SessionAddresses(Controller):
     def _on_probe_reply(self, address: str, mac: str) -> None:
         self._lan_conflicts.on_reply(address, mac, self._clock.now())
 
-    def _ensure_channel(self) -> None:
-        """Maintain the UDP channel on which the edge tells this gateway which pools it routes here.
+    def _ensure_channels(self) -> None:
+        """Maintain the UDP channels on which the edges tell this gateway which pools they route here.
 
-        The channel is open only with exactly one edge, since several edges never move a pool without the leader.
+        Several edges need them only if they are independent: others never move such a pool without the leader.
         """
-        now = self._clock.now()
-        ends = [(device_name(self._config, t), t.gateway_ipv4, t.edge_ipv4) for t in self._gateway.state.base.tunnels]
-        if self._channel is not None and [self._channel.ends] != ends:
-            self._channel.close()
-            self._channel = None
-        if self._channel is None or self._channel.refused or self._gateway.is_isolated():
+        now, base = self._clock.now(), self._gateway.state.base
+        tunnels = base.tunnels if len(base.tunnels) == 1 or base.independent_edges else ()
+        wanted = {(device_name(self._config, t), t.gateway_ipv4, t.edge_ipv4) for t in tunnels}
+        for ends in self._channels.keys() - wanted:
+            self._channels.pop(ends).close()
+        if all(channel.refused for channel in self._channels.values()) or self._gateway.is_isolated():
             self._notice_s = now  # none is expected
-        if self._channel is None and len(ends) == 1:
-            self._channel = Channel(*ends[0], self._on_notice)
-        if self._channel is not None and now >= self._keepalive_s:
+        for ends in wanted - self._channels.keys():
+            self._channels[ends] = Channel(*ends, partial(self._on_notice, ends[0]))
+        if self._channels and now >= self._keepalive_s:
             self._keepalive_s = now + KEEPALIVE_S
-            self._channel.send()
+            for channel in self._channels.values():
+                channel.send()
 
     def _close_sockets(self) -> None:
-        for sock in (self._announcer, self._channel):
-            if sock is not None:
-                sock.close()
-        self._announcer = self._channel = None
+        for channel in self._channels.values():
+            channel.close()
+        if self._announcer is not None:
+            self._announcer.close()
+        self._announcer, self._channels = None, {}
 
-    def _on_notice(self, notice: Notice) -> None:
+    def _on_notice(self, tunnel: str, notice: Notice) -> None:
         if pool := self._pools.get(notice.pool):
             now = self._notice_s = self._clock.now()
             before = pool.claim.holds(now)
-            pool.claim.on_notice(notice.epoch, notice.owner, now)
+            if len(self._channels) > 1:
+                pool.claim.on_vote(tunnel, len(self._channels), notice.epoch, notice.owner, now)
+            else:
+                pool.claim.on_notice(notice.epoch, notice.owner, now)
             if pool.claim.holds(now) != before:
                 self._wake.set()
 
@@ -389,7 +395,7 @@ class SessionAddresses(Controller):
     def _find_faults(self) -> Iterator[PathFault]:
         now = self._clock.now()
         yield from self._audit.faults(self._held_since())
-        if self._channel is not None and now - self._notice_s > NOTICES_MISSING_S:
+        if self._channels and now - self._notice_s > NOTICES_MISSING_S:
             yield warning(
                 "owner-notices-missing",
                 "connections will not survive a failover without a leader: no owner notices arrive from the edge",

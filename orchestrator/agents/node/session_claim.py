@@ -5,17 +5,28 @@ addresses belong where the traffic goes. Otherwise the last notice or the leader
 higher epoch. Either may be out of date, so a gateway gives up the addresses (is fenced) when it has lost all edges or
 sees another host announce one.
 
+Independent edges may disagree, and a gateway cannot tell a dead edge from one that only it has lost. One edge's word
+therefore counts only while no other host announces the addresses. Taking them from such a host needs the word of all
+edges, or a new assignment by the leader.
+
 No I/O; times are seconds on one clock.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import inf
+from typing import NamedTuple
 
 NOTICE_VALID_S = 1.0
 HOLD_DOWN_S = 2.5
 """How long a fence lasts without new confirmation: time for two of another holder's periodic announcements."""
 HANDOVER_GRACE_S = 0.5
 """This soon after a handover, an announcement is the previous holder's last one and no sign of a takeover."""
+
+
+class _Vote(NamedTuple):
+    epoch: int
+    owner: bool
+    at_s: float
 
 
 @dataclass(slots=True)
@@ -35,11 +46,18 @@ class Claim:
     granted_s: float = -inf
     """When either source last changed in this gateway's favour."""
     fenced_s: float = -inf
+    votes: dict[str, _Vote] = field(default_factory=dict)
+    """The last notice of each independent edge."""
+    confirmed_s: float = -inf
+    """When all of them, or the leader, last gave the pool to this gateway."""
+    contested_s: float = -inf
+    """Since then, the last time that another host may have had the addresses."""
 
     def assign(self, epoch: int, owner: bool, now: float) -> None:
         """Record whether the leader has made this gateway the pool's owner in `epoch`."""
         if owner and not self.assigned and self.assigned_epoch >= 0:
             self.granted_s = now
+            self._confirm(now)
         elif owner and not self.assigned and not self._has_fresh_notice(now):
             self.fenced_s = now  # after a boot: the edge may have moved the pool with no leader to record it
         self.assigned, self.assigned_epoch = owner, epoch
@@ -51,8 +69,28 @@ class Claim:
 
     def on_notice(self, epoch: int, owner: bool, now: float) -> None:
         """Record whether the edge routes the pool here, unless a higher `epoch` arrived within NOTICE_VALID_S."""
-        if epoch < self.routed_epoch and self._has_fresh_notice(now):
-            return
+        self.votes.clear()
+        if epoch >= self.routed_epoch or not self._has_fresh_notice(now):
+            self._route(epoch, owner, now)
+
+    def on_vote(self, edge: str, edges: int, epoch: int, owner: bool, now: float) -> None:
+        """Record the notice of one of several `edges`. An edge that lags behind the leader has no say."""
+        if not self.votes and not self.holds(now):
+            self.contested_s = now  # it has not listened to the LAN yet
+        self.votes = {name: vote for name, vote in self.votes.items() if now - vote.at_s < NOTICE_VALID_S}
+        if edge not in self.votes or epoch >= self.votes[edge].epoch:
+            self.votes[edge] = _Vote(epoch, owner, now)
+        current = [vote for vote in self.votes.values() if vote.epoch >= self.assigned_epoch]
+        in_favour = [vote for vote in current if vote.owner]
+        if len(in_favour) >= edges:
+            self._confirm(now)
+        if current:
+            self._route(max(vote.epoch for vote in in_favour or current), bool(in_favour), now)
+
+    def _confirm(self, now: float) -> None:
+        self.confirmed_s, self.contested_s = now, -inf
+
+    def _route(self, epoch: int, owner: bool, now: float) -> None:
         if owner and not self.routed:
             self.granted_s = now
         self.routed, self.routed_epoch, self.notice_s = owner, epoch, now
@@ -64,6 +102,8 @@ class Claim:
         """
         if now - self.granted_s > HANDOVER_GRACE_S:
             self.fenced_s = now
+        if now - self.confirmed_s > HANDOVER_GRACE_S:
+            self.contested_s = now
 
     def isolate(self, now: float) -> None:
         """Give up the pool's session addresses for now, because no tunnel of this gateway receives traffic.
@@ -76,6 +116,8 @@ class Claim:
     def holds(self, now: float) -> bool:
         """Return whether the pool's session addresses should be configured on this gateway at time `now`."""
         if self.fenced_s >= max(self.notice_s, self.granted_s, now - HOLD_DOWN_S):
+            return False
+        if self.votes and now - self.contested_s < HOLD_DOWN_S:
             return False
         by_edge = self._has_fresh_notice(now) or self.routed_epoch >= max(self.assigned_epoch, 0)
         return self.routed if by_edge else self.assigned

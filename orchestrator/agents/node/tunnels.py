@@ -7,6 +7,7 @@ from dataplane.wireguard.port import ANY_PORT, PeerState, PeerUpdate, WireGuard
 from dataplane.wireguard.resolver import without_name
 from fsm.records import Tunnel, TunnelConfig
 from orchestrator.agents.node import state as node_state
+from orchestrator.agents.node.outbound_edge import AvoidedEdges
 from orchestrator.agents.node.state import NodeState
 from orchestrator.agents.node.tunnel_reset import TunnelResetter
 from orchestrator.agents.persistence import PersistedState
@@ -26,8 +27,13 @@ class Tunnels:
     ) -> None:
         self._runtime, self._config, self._wireguard, self._persisted = runtime, config, wireguard, persisted
         self._resetter = TunnelResetter(wireguard, runtime.clock, self.change_port)
+        self._avoided = AvoidedEdges()
         self.silent: frozenset[str] = frozenset()
         """Edges whose tunnels currently receive nothing."""
+
+    def avoided(self) -> frozenset[str]:
+        """Return the edges that outbound traffic should not use."""
+        return self._avoided.names if self._persisted.state.base.independent_edges else self.silent
 
     def by_device(self) -> dict[str, Tunnel]:
         return {node_state.device_name(self._config, tunnel): tunnel for tunnel in self._persisted.state.base.tunnels}
@@ -67,6 +73,10 @@ class Tunnels:
                     self._runtime.log("silent edges changed", silent=sorted(silent), of=len(self.by_device()))
                     self.silent = silent
                     on_change()
+                if (base := self._persisted.state.base).independent_edges:
+                    edges = [tunnel.name for tunnel in base.tunnels]
+                    if self._avoided.update(edges, silent, self._runtime.clock.now()):
+                        on_change()
 
     async def _reset_silent(self) -> frozenset[str]:
         devices, keepalive_s = self.by_device(), self._persisted.state.base.keepalive_s

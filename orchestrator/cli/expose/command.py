@@ -252,7 +252,8 @@ def remove(
     selector = removal.Selector(ports if is_name else None, ranges, group, public, versions)
     done = removal.remove(env, config, path, selector, waits=bool(wait))
     if wait:
-        removal.await_removal(env, config, done, poll_status(env, config, wait), wait)
+        if dead := removal.await_removal(env, config, done, poll_status(env, config, wait), wait):
+            print(f"note: {name_list(dead)} is down, and closes the ports after its return", file=sys.stderr)
         print(f"{ports} is {'no longer' if done.deleted else 'not'} exposed")
     else:
         print(f"no manifest exposes {ports}; not checked whether the edge has closed it")

@@ -16,7 +16,7 @@ from orchestrator.site.expose import host_script
 from orchestrator.site.expose.host_routes import host_routes
 from orchestrator.site.expose.progress import Outcome, State, check_text
 from orchestrator.site.expose.workflow import Planned
-from orchestrator.status.exposures import outbound_sources
+from orchestrator.status.exposures import outbound_sources, public_addresses
 
 _LOCKOUT_WARNING = "so a few failed logins lock out everyone"
 _TRUST_WARNING = "which the service may trust as part of its LAN"
@@ -69,7 +69,12 @@ def _print_served(
 ) -> None:
     unchecked = forward.check == NO_CHECK and spec.health_check is None
     verb = "forwarded" if unchecked or (result.unproven and forward.protocol == "udp") else "served"
-    print(f"{_route(mapping, forward, group)} is {verb} by {result.owner}; standby: {result.standby or 'none'}")
+    route = _route(mapping, forward, group, result.left_out)
+    print(f"{route} is {verb} by {result.owner}; standby: {result.standby or 'none'}")
+    if mapping.address and group.independent_edges:
+        print(f"Only the server that receives {mapping.address} serves it; without --address, all would.")
+    elif result.left_out:
+        print(f"It is not served on {name_list(result.left_out)} at present.")
     if mapping.sources:
         print(f"Only these clients may connect: {name_list(mapping.sources)}.")
     if result.absent:
@@ -100,7 +105,7 @@ def report_outbound(source: str, spec: PoolSpec, result: Outcome, group: EdgeGat
         code = ExitCode.CHECK_FAILED if unrouted or result.state is State.DOWN else ExitCode.TIMED_OUT
         raise BgplbError(code, "\n".join([f"{source} does not leave from the public address yet:", *result.reasons]))
     (row,) = (row for row in outbound_rows(spec, result) if row["source"] == source)
-    endpoint = group.edges[0].endpoint
+    endpoint = next((x for x in group.edges if x.name not in result.left_out), group.edges[0]).endpoint
     own = endpoint if ":" not in source and ":" not in endpoint else "the server's address"
     public = row["public_address"] or own
     print(f"{source} leaves from {public}, through {result.owner}; standby: {result.standby or 'none'}")
@@ -167,11 +172,10 @@ def shared_source_warning(spec: PoolSpec) -> str:
     return ""
 
 
-def _route(mapping: PortMapping, forward: Forward, group: EdgeGatewaySpec) -> str:
-    endpoint = group.edges[0].endpoint
-    if not mapping.address and (":" in endpoint) == (mapping.version == 6):
-        mapping = replace(mapping, address=endpoint)
-    return f"{mapping.label} -> {forward.target}"
+def _route(mapping: PortMapping, forward: Forward, group: EdgeGatewaySpec, left_out: Collection[str] = ()) -> str:
+    endpoints = [edge.endpoint for edge in group.edges if edge.name not in left_out]
+    addresses = public_addresses(mapping.address, endpoints, ipv6=mapping.version == 6)
+    return f"{', '.join(replace(mapping, address=each).label for each in addresses)} -> {forward.target}"
 
 
 def _failure(spec: PoolSpec, group: EdgeGatewaySpec, result: Outcome) -> Iterator[str]:

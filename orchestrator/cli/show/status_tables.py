@@ -54,6 +54,7 @@ def _print_verdict(status: Status, *, wide: bool) -> None:
         consequences = _capped(incident["consequences"], wide=wide, limit=MAX_CONSEQUENCES)
         lines += [incident["text"], *(f"  - {text}" for text in consequences)]
     _print_lines(_capped(lines, wide=wide))
+    _print_lines([verdict["survival"]["text"]] if "survival" in verdict else [])
     _print_lines(f"note: {note}" for note in _capped(verdict["notes"], wide=wide))
 
 

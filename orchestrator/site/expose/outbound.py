@@ -32,6 +32,9 @@ def plan(
 ) -> list[Change]:
     """Return the change that has the prefix `source` leave from `public`, or from the edge's own address if empty."""
     version, public = ip_network(source).version, server.mapping_address(public, group, own)
+    if group.independent_edges and public in {edge.endpoint for edge in group.edges[1:]}:
+        text = f"outbound traffic leaves through the first server, {group.edges[0].name}, which does not have {public}"
+        raise BgplbError(ExitCode.REFUSED, f"{text}; leave --address out")
     pools = folder.intent.pools_of(group)
     listed = listing_pool(folder, group, source)
     pool = next((x for x in ([listed] if listed else pools) if _leaves_from(x, version, public)), None)

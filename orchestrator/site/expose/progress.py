@@ -16,7 +16,8 @@ from fsm.types import CHECK_BACKED_OFF, SERVICE_ABSENT, SERVICE_UNPROVEN, NotRea
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
-from orchestrator.status.document import FaultStatus, HostStatus, PoolStatus, PortRuleStatus, Status
+from orchestrator.status.document import EdgeStatus, FaultStatus, HostStatus, PoolStatus, PortRuleStatus, Status
+from orchestrator.status.survival import reaches_a_gateway
 from orchestrator.status.verdict import UNCHECKED, UNPROVEN, Level, gateway_problem, verdict
 
 _SESSION_FAULTS = ("session-address-taken", "session-address-refused", "session-address-conflict")
@@ -54,6 +55,8 @@ class Outcome:
     """It counts as served, although a UDP port has not replied."""
     notes: tuple[str, ...] = ()
     """What limits the health check."""
+    left_out: frozenset[str] = frozenset()
+    """The servers that do not serve it, although others do."""
 
 
 def find_pool(status: Status, name: str) -> PoolStatus | None:
@@ -72,8 +75,10 @@ def outcome(status: Status, spec: PoolSpec) -> Outcome:
     hosts: list[HostStatus] = [*edges, *gateways]
     faults = tuple((host["name"], fault) for host in hosts for fault in host["faults"])
     check = pool.get("health_check", Probe.UNKNOWN if spec.has_service_check else Probe.PASSING)
+    left_out = _left_out(edges, spec)
+    edges = [edge for edge in edges if edge["name"] not in left_out]
     on_path = {pool["owner"], *(edge["name"] for edge in edges)}
-    if check == Probe.FAILING or any(h in on_path and (f["certain"] or f["kind"] == "dropped") for h, f in faults):
+    if check == Probe.FAILING or any(h in on_path and _is_fatal(f) for h, f in faults):
         state = State.DOWN
     else:
         confirmed = check in (Probe.PASSING, UNCHECKED, UNPROVEN) and all(edge["agent"] == "fresh" for edge in edges)
@@ -90,8 +95,33 @@ def outcome(status: Status, spec: PoolSpec) -> Outcome:
     notes = tuple(x["message"] for x in pool["conditions"] if x["type"] in (SERVICE_UNPROVEN, CHECK_BACKED_OFF))
     failing, unproven = check == Probe.FAILING, check == UNPROVEN
     return Outcome(
-        state, reasons, pool["owner"], pool["standby"], faults, failing, absent, settling, keeps, unproven, notes
+        state,
+        reasons,
+        pool["owner"],
+        pool["standby"],
+        faults,
+        failing,
+        absent,
+        settling,
+        keeps,
+        unproven,
+        notes,
+        left_out,
     )
+
+
+def _is_fatal(fault: FaultStatus) -> bool:
+    return fault["certain"] or fault["kind"] == "dropped"
+
+
+def _left_out(edges: Sequence[EdgeStatus], spec: PoolSpec) -> frozenset[str]:
+    """Return the servers that cannot serve the pool, if it works without them. `edges` have only the pool's faults."""
+    addresses = {*(each.address for each in spec.port_mappings), *(each.to for each in spec.source_nat)} - {""}
+    optional = [edge for edge in edges if edge.get("independent") and edge.get("endpoint") not in addresses]
+    names = {x["name"] for x in optional if x.get("dead") or (x["agent"] == "fresh" and not reaches_a_gateway(x))}
+    if not (addresses or spec.outbound_sources):  # those depend on one server, which may be the faulty one
+        names |= {edge["name"] for edge in optional if any(map(_is_fatal, edge["faults"]))}
+    return frozenset(names if len(names) < len(edges) else ())
 
 
 def _routes(pool: PoolStatus, spec: PoolSpec) -> bool:

@@ -174,10 +174,11 @@ def _delete(env: SetupEnv, folder: Folder, pools: Sequence[PoolSpec], edited: di
 
 def await_removal(
     env: Environment, config: Path | None, removal: Removal, statuses: Iterable[Status], wait_s: int
-) -> None:
+) -> set[str]:
     """Return once one of `statuses`, which last `wait_s`, shows the pools gone and the ports closed. Raises BgplbError.
 
     If the leader missed the deletion, it is asked to prune the pools, unless that would delete other objects too.
+    The result names the dead servers, which were not waited for.
     """
     names, request, reasons = removal.names, removal.request, list[str]()
     for status in statuses:
@@ -188,7 +189,7 @@ def await_removal(
         changed = (x for pool in status["pools"] if pool["name"] in removal.edited for x in pool["conditions"])
         reasons += [condition["message"] for condition in changed if condition["reason"] == NOT_MAPPED]
         if not remaining and not reasons:
-            return
+            return _dead_edges(status)
         if any(condition["type"] == "IntentMissing" for pool in remaining for condition in pool["conditions"]):
             missing = with_store(env, config, partial(_without_manifest, removal.path))
             if others := missing - {f"EIPPool/{name}" for name in names}:  # pruning deletes all that is missing
@@ -199,6 +200,10 @@ def await_removal(
         reasons += [f"the pool {pool['name']} remains" for pool in remaining] + status["verdict"]["reasons"]
     text = f"the manifest is deleted, but the ports may still be open after {wait_s} s"
     raise BgplbError(ExitCode.TIMED_OUT, "\n".join([text, *reasons]))
+
+
+def _dead_edges(status: Status) -> set[str]:
+    return {edge["name"] for edge in status.get("edges", ()) if edge.get("dead")}
 
 
 def _unconfirmed_reasons(status: Status, names: Collection[str], edges: Collection[str]) -> Iterator[str]:
@@ -213,7 +218,7 @@ def _unconfirmed_reasons(status: Status, names: Collection[str], edges: Collecti
         yield f"the record of {name} cannot be read"
     agents = (agent for agent in status["agents"] if agent["role"] == "edge")
     in_sync = {agent["name"] for agent in agents if agent["agent"] == "fresh" and not agent.get("refuses")}
-    for edge in sorted(set(edges) - in_sync):
+    for edge in sorted(set(edges) - in_sync - _dead_edges(status)):
         yield f"the edge {edge} has not confirmed it"
 
 

@@ -39,7 +39,10 @@ def mapping_address(address: str, group: EdgeGatewaySpec, local_addresses: set[s
     NAT rewrites the destination, so a rule for the public address would never match. `local_addresses` holds this
     host's interface addresses, and is empty unless this host is an edge.
     """
-    return "" if local_addresses and address in {edge.endpoint for edge in group.edges} - local_addresses else address
+    endpoints = {edge.endpoint for edge in group.edges}
+    if group.independent_edges and endpoints & local_addresses:
+        return address  # this server is not behind NAT, so any other endpoint is another server's
+    return "" if local_addresses and address in endpoints - local_addresses else address
 
 
 def require_free(mapping: PortMapping, own: set[str], groups: Iterable[EdgeGatewaySpec] = ()) -> None:

@@ -1,0 +1,18 @@
+"""On virtual time: a site with several servers serves, fails over and can be changed while one is gone."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.sim.batches import REPOSITORY
+from tests.sim.servers import STORIES
+
+
+@pytest.mark.many
+@pytest.mark.system
+@pytest.mark.parametrize("story", [story.__name__ for story in STORIES])
+def test_a_site_with_several_servers_makes_no_needless_move(tmp_path, story):
+    command = [sys.executable, "-m", "tests.sim.servers", str(tmp_path), story]
+    done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr.partition("Exception ignored")[0]
