@@ -7,7 +7,8 @@ the same port, so that a stateful firewall on either takes what arrives for a re
 
 import socket
 import struct
-from collections.abc import Callable, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from hashlib import blake2s
 from typing import NamedTuple
@@ -38,29 +39,26 @@ def pool_id(name: str) -> bytes:
     return blake2s(name.encode(), digest_size=8).digest()
 
 
-class Channel:
-    """A UDP endpoint for the pool ownership notices that an edge sends to a gateway through their tunnel.
+class TunnelSocket(ABC):
+    """A UDP socket between the two ends of a tunnel. It reopens if the interface is recreated."""
 
-    Received notices go to `on_notice`, or are discarded without it. The socket reopens if the interface is recreated.
-    """
-
-    def __init__(self, device: str, local: str, remote: str, on_notice: Callable[[Notice], None] | None = None) -> None:
-        self.ends, self._on_notice = (device, local, remote), on_notice
+    def __init__(self, device: str, local: str, remote: str, port: int) -> None:
+        self.ends, self._port = (device, local, remote), port
         self._socket: socket.socket | None = None
         self._cleanup = ExitStack()
         self.refused = False
         """The peer's port is closed: its agent is down or of an older release. The next notice resets this."""
 
-    def send(self, notices: Sequence[Notice] = ()) -> None:
-        """Send pool ownership notices to the other end of the tunnel, or a keepalive if `notices` is empty.
+    @abstractmethod
+    def _receive(self, data: bytes) -> None:
+        """Handle a datagram from the other end itself."""
 
-        Errors are treated as packet loss and not raised: the gateway reports when notices stop arriving.
-        """
+    def _send(self, datagrams: Iterable[bytes]) -> None:
         try:
             sock = self._socket or self._open()
             sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)  # a pending ICMP error would fail this send
-            for first in range(0, len(notices) or 1, _PER_DATAGRAM):
-                sock.send(_MAGIC + b"".join(_RECORD.pack(*notice) for notice in notices[first : first + _PER_DATAGRAM]))
+            for data in datagrams:
+                sock.send(data)
         except (OSError, KernelRefused):
             self.close()
 
@@ -76,20 +74,40 @@ class Channel:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())
         sock.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, _TTL)
         sock.setsockopt(socket.IPPROTO_IP, _IP_RECVTTL, 1)
-        sock.bind((local, PORT))
-        sock.connect((remote, PORT))
+        sock.bind((local, self._port))
+        sock.connect((remote, self._port))
         self._cleanup.callback(Readable(sock.fileno(), lambda: self._read(sock)).close)
         return sock
 
     def _read(self, sock: socket.socket) -> None:
         for _ in range(_READ_LIMIT):
             try:
-                data, ttl, _flags, _sender = sock.recvmsg(2048, socket.CMSG_SPACE(4))
+                data, ttl, _flags, _sender = sock.recvmsg(8192, socket.CMSG_SPACE(4))
             except OSError as error:
                 self.refused |= isinstance(error, ConnectionRefusedError)
                 return
-            magic, records = data[: len(_MAGIC)], data[len(_MAGIC) :]
-            if self._on_notice and ttl == _NOT_FORWARDED and magic == _MAGIC and not len(records) % _RECORD.size:
-                self.refused = False
-                for fields in _RECORD.iter_unpack(records):
-                    self._on_notice(Notice(*fields))
+            if ttl == _NOT_FORWARDED:
+                self._receive(data)
+
+
+class Channel(TunnelSocket):
+    """Carries the notices of one tunnel. Received ones go to `on_notice`, or are discarded without it."""
+
+    def __init__(self, device: str, local: str, remote: str, on_notice: Callable[[Notice], None] | None = None) -> None:
+        super().__init__(device, local, remote, PORT)
+        self._on_notice = on_notice
+
+    def send(self, notices: Sequence[Notice] = ()) -> None:
+        """Send pool ownership notices to the other end of the tunnel, or a keepalive if `notices` is empty.
+
+        Errors are treated as packet loss and not raised: the gateway reports when notices stop arriving.
+        """
+        batches = (notices[first : first + _PER_DATAGRAM] for first in range(0, len(notices) or 1, _PER_DATAGRAM))
+        self._send(_MAGIC + b"".join(_RECORD.pack(*notice) for notice in batch) for batch in batches)
+
+    def _receive(self, data: bytes) -> None:
+        magic, records = data[: len(_MAGIC)], data[len(_MAGIC) :]
+        if self._on_notice and magic == _MAGIC and not len(records) % _RECORD.size:
+            self.refused = False
+            for fields in _RECORD.iter_unpack(records):
+                self._on_notice(Notice(*fields))

@@ -18,6 +18,7 @@ COMMON_FROM = 4
 
 OPTIONS_OF = {
     "bgplb container": "bgplb join",
+    "bgplb dns": "bgplb dns set",
     "bgplb notify": "bgplb notify add",
     "bgplb page off": "bgplb page on",
     "bgplb pki issue": "bgplb etcd bootstrap-auth",

@@ -22,12 +22,17 @@ OVERDUE_S = 5.0
 """A lookup that takes longer is reported. Its answer is still used when it comes."""
 
 
+def host_of(endpoint: str) -> str:
+    """The host of `HOST:PORT`, without brackets."""
+    return endpoint.rpartition(":")[0].strip("[]")
+
+
 @lru_cache(maxsize=256)
 def host_name(endpoint: str | None) -> str | None:
     """The host of `HOST:PORT` if it is a name, None if it is an IP address."""
     if endpoint is None:
         return None
-    host = endpoint.rpartition(":")[0].strip("[]")
+    host = host_of(endpoint)
     try:
         ip_address(host)
     except ValueError:
@@ -61,6 +66,11 @@ def _start_lookup(endpoint: str) -> Future[tuple[str, ...]]:
 
     threading.Thread(target=look_up, name=f"resolve {host}", daemon=True).start()
     return result
+
+
+async def addresses_of(host: str) -> list[str]:
+    """Resolve a host name or an address, in a way that can be cancelled. Raises OSError."""
+    return [host_of(each) for each in await asyncio.wrap_future(_start_lookup(f"{host}:0"))]
 
 
 async def resolved(update: PeerUpdate, deadline_s: float) -> PeerUpdate:

@@ -44,6 +44,10 @@ class Tunnel:
     probe_ipv6: str = ""
     """All three IPv6 addresses are empty if no pool of the group has an IPv6 prefix."""
 
+    def edge_device(self, interface_prefix: str) -> str:
+        """Return the name of the tunnel's interface on the edge."""
+        return f"{interface_prefix}g{self.slot}"
+
 
 @dataclass(frozen=True, slots=True)
 class TunnelConfig:

@@ -201,6 +201,14 @@ class Precondition:
 
 
 @dataclass(frozen=True, slots=True)
+class EdgeView:
+    """The edges that a gateway reaches, and those that it has lost although its own uplink works."""
+
+    reached: tuple[str, ...] = ()
+    lost: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class NodeReport:
     """A gateway's self-reported health.
 
@@ -240,6 +248,8 @@ class NodeReport:
     """What it has instead of kube-proxy; None in the same cases."""
     too_big: tuple[str, ...] = ()
     """As in `EdgeReport`."""
+    edges: EdgeView | None = None
+    """None with one edge, and from versions that do not report it."""
 
 
 @dataclass(frozen=True, slots=True)

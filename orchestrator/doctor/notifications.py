@@ -1,4 +1,4 @@
-"""Checks that the orchestrator can deliver its notifications."""
+"""Checks that the orchestrator can deliver its notifications and DNS updates."""
 
 import asyncio
 
@@ -28,3 +28,13 @@ async def check_notifications(config: DaemonConfig) -> list[Finding]:
     if report["receivers"] and not findings:
         return [ok(PART, f"{count(len(report['receivers']), 'receiver')}, no failed delivery")]
     return findings
+
+
+async def check_dns(config: DaemonConfig) -> list[Finding]:
+    """Warn of DNS updates and server events that fail, and of settings that only other orchestrators have."""
+    try:
+        report = await asyncio.to_thread(query_admin, config.admin_socket, {"cmd": "dns"})
+    except (AdminError, CommandRefused):
+        return []
+    findings = [warn(each["kind"], each["detail"], each["fix"]) for each in report["warnings"]]
+    return findings or [ok("dns", f"{x['name']} follows the live servers") for x in report["names"] if not x["error"]]

@@ -12,9 +12,12 @@ HTTP_TIMEOUT_S = (10, 20)
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One thing to do with a URL: `send` it the message, `ping` it, or only `check` that it can work."""
+    """One thing to do with a URL: `send` it the message, `ping` it, or only `check` that it can work.
 
-    action: Literal["send", "ping", "check"]
+    `post` sends the message if the URL is a JSON webhook, and otherwise succeeds without doing anything.
+    """
+
+    action: Literal["send", "post", "ping", "check"]
     receiver: str
     url: str = field(repr=False)
     message: dict[str, Any] = field(default_factory=dict)

@@ -1,6 +1,7 @@
 """Watches the verdict, logs its settled changes, and delivers them and the heartbeats to the receivers.
 
-The leader reports. While there is none, as when etcd is down, the orchestrator that reported last carries on.
+The leader reports. While there is none, as when etcd is down, the orchestrator that reported last carries on,
+or the first live server if that one is down.
 """
 
 import asyncio
@@ -13,19 +14,17 @@ import structlog
 
 from fsm.ports import Clock
 from fsm.text import name_list
-from orchestrator.config.problems import ConfigError
-from orchestrator.config.yaml_text import MAX_BYTES
 from orchestrator.daemon.clock import iso
 from orchestrator.notify import events, receivers
 from orchestrator.notify.backlog import combined_message
 from orchestrator.notify.changes import FLAP_WINDOW_MS, SETTLE_S, Debouncer, Observation, hold_down_s, observe
 from orchestrator.notify.jobs import TIMEOUT_S, Job, Result, Transport
 from orchestrator.notify.receivers import Receiver
+from orchestrator.notify.secret_file import SecretFile
 from orchestrator.notify.state import Delivery, QueuedEvent, Recipient, SharedState, State
 from orchestrator.status.document import Status
 from orchestrator.status.mute import Mute
 from orchestrator.status.verdict import Level
-from orchestrator.store.secret_files import read_secret
 
 TICK_S = 1.0
 POOLS_PER_TICK = 100
@@ -105,16 +104,16 @@ class Notifier:
         wall_ms: Callable[[], int],
         new_id: Callable[[], str],
     ) -> None:
-        self._name, self._file, self._site, self._state, self._transport = name, file, site, state, transport
+        self._name, self._site, self._state, self._transport = name, site, state, transport
         self._clock, self._wall_ms, self._new_id = clock, wall_ms, new_id
         self._log = structlog.get_logger()
         self._receivers: dict[Receiver, _Progress] = {}
-        self._content: bytes | None = None
-        self._problem = ""
-        """Why the receivers file was rejected. The last good one stays in force."""
+        self._file = SecretFile(file, receivers.parse, "receivers refused")
         self._debouncer = Debouncer(clock.now())
         self._leader_seen_s = self._next_poll_s = clock.now()
         self._healthy = self._stopping = False
+        self.succeeds: Callable[[str], bool] = lambda _sender: False
+        """Returns whether an orchestrator's server is down, and this one is to report in its place."""
         self._batches: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
@@ -162,27 +161,18 @@ class Notifier:
         if self._site.leads() or self._site.follows():
             self._leader_seen_s = self._clock.now()
             return self._site.leads()
-        return self._state.value.sender == self._name and self._clock.now() - self._leader_seen_s >= LEADERLESS_S
+        sender = self._state.value.sender
+        return (
+            sender == self._name or self.succeeds(sender)
+        ) and self._clock.now() - self._leader_seen_s >= LEADERLESS_S
 
     def _reload(self) -> None:
-        problem = ""
-        try:
-            try:
-                content = read_secret(self._file, max_bytes=MAX_BYTES + 1)
-            except FileNotFoundError:
-                content = b""
-            if content == self._content:
-                return
-            self._content = content
-            loaded = receivers.parse(content, self._file)
-            self._receivers = {receiver: self._receivers.get(receiver, _Progress()) for receiver in loaded}
-        except OSError as error:
-            self._content, problem = None, f"{self._file}: {error.strerror}"
-        except ConfigError as error:
-            problem = str(error)
-        if problem and problem != self._problem:
-            self._log.warning("receivers refused", problem=problem)
-        self._problem = problem
+        self._file.reload()
+        self._receivers = {receiver: self._receivers.get(receiver) or _Progress() for receiver in self._file.value}
+
+    def message_receivers(self) -> list[Receiver]:
+        """Return the receivers that are not heartbeats."""
+        return [receiver for receiver in self._receivers if receiver.heartbeat_s is None]
 
     async def _poll_site(self) -> None:
         """Queue a message if a change has settled. A site without receivers only logs it, and stores nothing."""
@@ -193,7 +183,7 @@ class Notifier:
             self._next_poll_s = self._clock.now() + self._poll_delay_s(observation)
             self._healthy = observation.snapshot.verdict == Level.OK
         state, now_ms = replace(self._state.value, sender=self._name), self._wall_ms()
-        names = tuple(receiver.name for receiver in self._receivers if receiver.heartbeat_s is None)
+        names = tuple(receiver.name for receiver in self.message_receivers())
         if 0 < state.mute.until_ms <= now_ms:
             self._state.set_mute(Mute(state.mute.serial + 1))
             state = replace(state, mute=self._state.value.mute)
@@ -201,7 +191,7 @@ class Notifier:
             state = replace(state, before_mute=state.reported)
         if observation is not None:
             state = self._with_observation(state, observation, names, now_ms)
-        still_queued = {name for each in state.queue for name in each.receivers} if self._problem else set()
+        still_queued = {name for each in state.queue for name in each.receivers} if self._file.problem else set()
         self._state.update(state.pruned({*names, *still_queued}, now_ms), durable=bool(names or state.version))
 
     def _with_observation(self, state: State, observation: Observation, names: tuple[str, ...], now_ms: int) -> State:
@@ -339,7 +329,7 @@ class Notifier:
             rows.append(row)
         return {
             "sender": state.sender or None,
-            "problem": self._problem or None,
+            "problem": self._file.problem or None,
             "receivers": rows,
             "unchecked": [each.name for each, progress in self._receivers.items() if not progress.recipients],
             "muted_until": iso(state.mute.until_ms) if state.mute.is_active(self._wall_ms()) else None,

@@ -76,13 +76,18 @@ class ReceiversFile(Section):
 
 def parse(data: bytes, file: Path) -> tuple[Receiver, ...]:
     """Parse the receivers file. Raises ConfigError, which quotes nothing from it: a URL may be in any field."""
+    return validate(secret_document(data, file), file)
+
+
+def secret_document(data: bytes, file: Path) -> object:
+    """Decode a file's only YAML document. Raises ConfigError, which quotes nothing from it."""
     try:
         parsed = documents(data, yes_no=False)
     except YamlError as error:
         raise ConfigError([Problem(f"{file}:{error.line}", "", "", "", error.redacted)]) from None
     if len(parsed) > 1:
         raise ConfigError([Problem(f"{file}:{parsed[1].line}", "", "", "", "a second document; one is allowed")])
-    return validate(parsed[0].value if parsed else {}, file)
+    return parsed[0].value if parsed else {}
 
 
 def validate(content: object, file: Path) -> tuple[Receiver, ...]:

@@ -44,12 +44,14 @@ def run(job: Job) -> Result:
 
 
 def _send(job: Job) -> Result:
-    from orchestrator.notify.services import UnusableUrl, resolve  # a ping needs no Apprise
+    from orchestrator.notify.services import WEBHOOK, UnusableUrl, resolve  # a ping needs no Apprise
 
     try:
         service = resolve(job.url)
     except UnusableUrl as error:
-        return Result(job.receiver, str(error), recipients=1)
+        return Result(job.receiver, str(error), rejected=job.action == "post", recipients=1)
+    if job.action == "post" and service.name != WEBHOOK:
+        return Result(job.receiver)
     result = Result(job.receiver, service.defect, service.name, recipients=len(service.recipients))
     if job.action == "check":
         return result

@@ -22,12 +22,17 @@ def read(file: Path) -> tuple[Receiver, ...]:
 
 
 def write(file: Path, receivers: Sequence[Receiver], config: OrchestratorConfig) -> None:
-    """Replace the file, so that only the orchestrator's user can read it. Without receivers it is removed."""
-    if not receivers:
-        file.unlink(missing_ok=True)
-        return
+    """Replace the file, or remove it if there are no receivers."""
     validate({"receivers": [receiver.model_dump() for receiver in receivers]}, file)
-    atomic_file.write(file, as_text(receivers).encode(), owner=_owner(config) if os.geteuid() == 0 else None)
+    write_secret(file, as_text(receivers) if receivers else "", config)
+
+
+def write_secret(file: Path, text: str, config: OrchestratorConfig) -> None:
+    """Replace a file so that only the orchestrator's user can read it, or remove it if `text` is empty."""
+    if text:
+        atomic_file.write(file, text.encode(), owner=_owner(config) if os.geteuid() == 0 else None)
+    else:
+        file.unlink(missing_ok=True)
 
 
 def _owner(config: OrchestratorConfig) -> tuple[int, int] | None:

@@ -15,7 +15,7 @@ from orchestrator.config.yaml_text import YamlError, decode
 from orchestrator.intent.folder import read_files
 from orchestrator.intent.loader import read_intent
 from orchestrator.pki.folder import Folder
-from orchestrator.site import install
+from orchestrator.site import dns_names, install
 from orchestrator.site.description import ControlHost
 from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT, member_name, url
 from orchestrator.site.gateway_lists import compose
@@ -34,7 +34,8 @@ def relocate(etc: Path, old: Server, new: ControlHost, now: datetime, days: int)
     before any change, if the manifests would become invalid.
     """
     site = etc / SITE_FILE
-    texts = {**_manifests(old, new), **_edited_configuration(etc, old, new), site: _site_text(site, new)}
+    texts = dns_names.after_move(etc, old.endpoint) if new.public != old.endpoint else {}
+    texts |= {**_manifests(old, new), **_edited_configuration(etc, old, new), site: _site_text(site, new)}
     if record := install.read_record(etc):
         units = {unit for name, unit in _RESTARTS.items() if etc / name in texts}
         install.write_record(etc, replace(record, restart=tuple(sorted({*record.restart, *units}))))

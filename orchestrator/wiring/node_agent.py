@@ -27,6 +27,7 @@ from orchestrator.agents.node.cluster import ClusterChecks
 from orchestrator.agents.node.conntrack_sync import ConntrackSyncController
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.drill import Drill
+from orchestrator.agents.node.edge_views import EdgeViews
 from orchestrator.agents.node.egress import TenantEgress
 from orchestrator.agents.node.egress_reload import AttachmentReloader
 from orchestrator.agents.node.egress_state import EgressState
@@ -98,6 +99,7 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     runtime.controllers = (pools, *_extra_controllers(config, runtime, pools, parts.bird, sync, log), standby)
     runtime.controllers += (ClusterChecks(runtime, KubeProxy(), PodProbe(clock), pools.report),)
     runtime.controllers += (_gateway_telemetry(config, pools), OneWayTunnels(runtime, pools.tunnels, parts.bird))
+    runtime.controllers += (EdgeViews(clock, pools.tunnels, pools.report),)
     store = open_store(config.etcd, clock)
     host = HostMonitor(config, wall_ms, store.status)
 

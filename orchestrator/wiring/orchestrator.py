@@ -13,6 +13,8 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.core import Metric
 
 from fsm.ports import Clock
+from fsm.records import AgentRecord
+from fsm.records.host import MAX_WARNINGS, HostWarning
 from orchestrator.config import page
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.daemon.admin import AdminServer, Command
@@ -29,9 +31,11 @@ from orchestrator.daemon.store_identity import load_store_identity
 from orchestrator.leader.metrics import InstrumentedWriter
 from orchestrator.notify import receivers, state
 from orchestrator.notify.notifier import Notifier
+from orchestrator.notify.servers.watch import ServerWatch
 from orchestrator.status.document import SCHEMA, EtcdStatus, Status
 from orchestrator.status.mute import MAX_MUTE_S
 from orchestrator.status.verdict import STALE_CACHE_MS
+from orchestrator.store.cache import StoreCache
 from orchestrator.store.connect import open_store
 from orchestrator.store.discovery import voter_names
 from orchestrator.store.port import Refused, Store, StoreChanged
@@ -41,6 +45,7 @@ from orchestrator.wiring.manifest_source import sync_warnings
 from orchestrator.wiring.page_switch import PageSwitch
 from orchestrator.wiring.replica import Replica
 from orchestrator.wiring.sender_process import run_jobs
+from orchestrator.wiring.server_watch import server_watch
 
 REFUSED_RETRY_S = 2.0
 MEMBERS_INTERVAL_S = 3.0
@@ -148,6 +153,17 @@ class _WatchedSite:
         usable = not self._supervisor.unready_reason() and replica.store_identity.unsupported is None
         return usable and replica.mirror.age(replica.clock.now()) * 1000 <= STALE_CACHE_MS
 
+    def current_cache(self) -> StoreCache | None:
+        replica = self._supervisor.serving
+        if not self.store_is_current():
+            return None
+        replica.loop.catch_up()
+        return None if replica.cache.has_deferred else replica.cache
+
+    def registered(self) -> Iterable[AgentRecord]:
+        self._supervisor.serving.loop.catch_up()
+        return self._supervisor.serving.cache.agents.values()
+
     async def assessed(self) -> Status:
         replica = self._supervisor.serving
         members = len(replica.config.etcd.endpoints)
@@ -205,10 +221,15 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
     interpreter = InstrumentedWriter(store, keys, clock, registry)
     store_identity = load_store_identity(config.state_dir, keys, keys.meta)
     host = HostMonitor(config, wall_ms, store.status, forwards=False, more=sync_warnings)
+    servers: ServerWatch | None = None
+
+    def warnings() -> tuple[HostWarning, ...]:
+        return (*host.warnings, *(servers.warnings() if servers else ()))[:MAX_WARNINGS]
 
     def new_replica() -> Replica:
         replica = Replica(config, store, clock, instance.id, interpreter, store_identity, folder)
-        replica.registration.host_warnings = lambda: host.warnings
+        replica.registration.host_warnings = warnings
+        replica.registration.configured = lambda: servers.capabilities() if servers else ()
         return replica
 
     supervisor = ReplicaSupervisor(new_replica)
@@ -222,7 +243,11 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
         "version": supervisor.version,
         "page": site.reload,
     }
-    if notifier is not None:
+    if folder is not None and notifier is not None:
+        watched = _WatchedSite(supervisor)
+        servers = server_watch(config, folder, watched.current_cache, watched.registered, notifier, clock)
+        notifier.succeeds = servers.succeeds
+        handlers["dns"] = servers.report
         handlers["notify"] = partial(_notify_command, notifier)
         handlers["mute"] = partial(_mute_command, notifier)
     admin = AdminServer(config.admin_socket, handlers)
@@ -244,6 +269,7 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
             asyncio.create_task(host.run(clock), name="host warnings"),
             *([asyncio.create_task(site.run(), name="page")] if folder is not None else []),
             *([asyncio.create_task(notifier.run(), name="notifier")] if notifier is not None else []),
+            *([asyncio.create_task(servers.run(), name="servers")] if servers is not None else []),
         )
     finally:
         await supervisor.current.resign()

@@ -41,7 +41,7 @@ orchestrators: 3
 # With `server`: merged into the orchestrators' configuration.
 orchestratorConfig: {}
 
-# Name of a Secret in this namespace whose entry notifications.yaml lists the receivers of notifications.
+# Name of a Secret in this namespace with the entry notifications.yaml (receivers), dns.yaml (DNS names), or both.
 notificationsSecret: ""
 
 # Without `server`: issue the gateways' certificates for etcd in the cluster; needs the Secret `enroller`.

@@ -275,6 +275,7 @@ IMPORTS: dict[str, str] = {
     "orchestrator.leader.transactions": "fsm.keys:CounterPlace,HistoryPlace,MachinePlace fsm.pool.effects:Done fsm.records:AgentBase orchestrator.store.port:KeyValue",
     "orchestrator.leader.views": "fsm.health.availability:for_pool fsm.health.features:Needs,needs_of fsm.health.gateway:GatewayView,IS_DOWN,World,restless,view_gateway fsm.types:FLAP_MOVE_AFTER_MS,Judgement,PARTIAL_AFTER_MS,SUSPECT_MOVE_AFTER_MS orchestrator.leader.epochs:named,was_given orchestrator.leader.gateway_health:GatewayHealth orchestrator.store.cache:BASES,Knowledge,Touched orchestrator.store.rate_limit:Pace",
     "orchestrator.leader.writes": "fsm.keys:CounterPlace,MachinePlace",
+    "orchestrator.notify.notifier": "orchestrator.config.problems:ConfigError orchestrator.config.yaml_text:MAX_BYTES orchestrator.store.secret_files:read_secret",
     "orchestrator.notify.sender": "orchestrator.notify.jobs:is_http",
     "orchestrator.site.description": "orchestrator.config.problems:refuse",
     "orchestrator.site.etcd.growth": "orchestrator.site.description:Decider orchestrator.store.etcd.cluster:serves orchestrator.store.etcd.login:Login",

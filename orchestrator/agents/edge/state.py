@@ -71,7 +71,7 @@ def _owners(state: EdgeState) -> set[str | None]:
 
 
 def device_name(config: EdgeAgentConfig, tunnel: Tunnel) -> str:
-    return f"{config.wireguard.interface_prefix}g{tunnel.slot}"
+    return tunnel.edge_device(config.wireguard.interface_prefix)
 
 
 def probe_source(tunnel: Tunnel) -> str:

@@ -11,6 +11,7 @@ from fsm.records import NodePool, NodePoolReport, NodeReport, Precondition, Sync
 from fsm.records.checks import PLAIN, CheckBasis
 from fsm.records.cluster import ClusterReport
 from fsm.records.replacement import ReplacementReport
+from fsm.records.reports import EdgeView
 from fsm.types import Feature, Probe, family_of
 from orchestrator.agents.node.service_checks import ServiceChecks
 from orchestrator.agents.runtime import MAX_FAULTS, RECONCILIATION, AgentRuntime
@@ -57,6 +58,7 @@ def node_report(
         sync=next((each for each in sections if isinstance(each, SyncReport)), None),
         cluster=next((each for each in sections if isinstance(each, ClusterReport)), None),
         replacement=next((each for each in sections if isinstance(each, ReplacementReport)), None),
+        edges=next((each for each in sections if isinstance(each, EdgeView)), None),
         silent_edges=tuple(sorted(silent_edges)),
         handshakes_ms={edge: int(at_s * 1000) for edge, at_s in handshakes_s.items() if at_s},
     )

@@ -15,6 +15,7 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.files import load
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.problems import ConfigError
+from orchestrator.config.servers import read_servers
 from orchestrator.daemon.admin_client import AdminError, CommandRefused, query_admin
 
 OrchestratorOption = Annotated[
@@ -47,6 +48,11 @@ class LocalOrchestrator:
         except CommandRefused as error:
             text = "an earlier version of the orchestrator is running: systemctl restart bgplb-orchestrator"
             raise BgplbError(ExitCode.REFUSED, text) from error
+
+    def note_other_hosts(self) -> None:
+        """Say how a change of a file with secrets reaches the other orchestrators, if there are any."""
+        if len(self.config.etcd.endpoints) > 1 or len(read_servers(self.folder)) > 1:
+            print("make the same change on every orchestrator's host")
 
     def locked(self) -> AbstractContextManager[None]:
         """Return the lock that keeps other commands from changing the folder."""

@@ -139,8 +139,7 @@ def _check_applied(local: LocalOrchestrator) -> None:
         print(f"{NOT_RUNNING}; the change applies when it starts")
     elif report["problem"]:
         raise BgplbError(ExitCode.CHECK_FAILED, f"the orchestrator cannot use the file: {report['problem']}")
-    if len(local.config.etcd.endpoints) > 1:
-        print("only the leader sends: make the same change on every orchestrator's host")
+    local.note_other_hosts()
 
 
 @app.command("list")

@@ -204,7 +204,7 @@ def _passed(findings: Iterable[Finding]) -> bool:
 
 async def _check_daemon(role: str, config: DaemonConfig) -> AsyncIterator[Iterable[Finding]]:
     from orchestrator.doctor import conflicts, daemons, host, network
-    from orchestrator.doctor.notifications import check_notifications
+    from orchestrator.doctor.notifications import check_dns, check_notifications
 
     yield host.check_disk(config)
     if isinstance(config, AgentConfig):
@@ -220,6 +220,7 @@ async def _check_daemon(role: str, config: DaemonConfig) -> AsyncIterator[Iterab
     yield await daemons.check_daemon(role, config)
     if not isinstance(config, AgentConfig):
         yield await check_notifications(config)
+        yield await check_dns(config)
 
 
 async def _check_cluster(env: Environment, kubeconfig: Path | None, settings: Kubernetes) -> Iterable[Finding]:

@@ -18,6 +18,7 @@ from orchestrator.daemon.container import GUIDE, RESET, in_container
 from orchestrator.daemon.network_lock import LOCK_FILE
 from orchestrator.intent.shared import ENABLED_FILE
 from orchestrator.notify import receivers
+from orchestrator.notify.servers import settings as dns_settings
 from orchestrator.site import firewall, install, systemd
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
@@ -105,6 +106,6 @@ def _delete(env: SetupEnv, has_etcd: bool, is_server: bool) -> None:
     for folder in folders:
         with suppress(FileNotFoundError):
             shutil.rmtree(folder)
-    for file in (LOCK_FILE, env.etc / receivers.FILE, env.etc / page.FILE, env.etc / ENABLED_FILE):
+    for file in (LOCK_FILE, *(env.etc / name for name in (receivers.FILE, dns_settings.FILE, page.FILE, ENABLED_FILE))):
         file.unlink(missing_ok=True)
     install.uninstall(env.etc)

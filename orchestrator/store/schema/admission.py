@@ -38,7 +38,7 @@ from fsm.records.cluster import MAX_PODS, ClusterReport
 from fsm.records.host import MAX_WARNINGS, HostWarning
 from fsm.records.outages import Checkpoint, Gaps, Outage
 from fsm.records.replacement import ReplacementReport
-from fsm.records.reports import DuplicateReport
+from fsm.records.reports import DuplicateReport, EdgeView
 from fsm.records.service_probes import Outcome, ServiceProbeResult
 from fsm.records.sync import MAX_IPVS_POOLS
 from fsm.records.telemetry import (
@@ -340,9 +340,11 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "cluster": nested(ClusterReport),
         "replacement": nested(ReplacementReport),
         "handshakes_ms": mapping_of(timestamp, 64),
+        "edges": nested(EdgeView),
         "silent_edges": tuple_of(name, 64),
         "faults": tuple_of(nested(PathFault), 16),
     },
+    EdgeView: {"reached": tuple_of(name, 64), "lost": tuple_of(name, 64)},
     ClusterReport: {
         "kube_proxy": unchecked,
         "reached": tuple_of(address, MAX_PODS),

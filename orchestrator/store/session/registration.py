@@ -33,8 +33,8 @@ RECHECK_INTERVAL_S = 1.0
 """Interval at which a rejected store is checked again."""
 
 Log = Callable[..., None]
-MutableFields = tuple[int, str, str, tuple[HostWarning, ...]]
-"""The registration fields that change at run time: certificate expiry, warnings, manifest digest and LAN address."""
+MutableFields = tuple[int, str, str, tuple[HostWarning, ...], tuple[str, ...]]
+"""The registration fields that change at run time; see `_mutable_fields`."""
 
 
 class NameTaken(Exception):
@@ -68,17 +68,19 @@ class Registration:
         self._role, self._name, self._record, self.log = role, name, describe, log
         self.host_warnings: Callable[[], tuple[HostWarning, ...]] = tuple
         """Returns the warnings that the registration carries."""
+        self.configured: Callable[[], tuple[str, ...]] = tuple
+        """Returns the capabilities that depend on files which can change."""
         self.store_identity = store_identity or StoreIdentity(keys, keys.agent(role, name))
         self._revision = self._lease = 0
         """Revision and lease of the last registration written."""
-        self._mutable_fields: MutableFields = (0, "", "", ())
+        self._mutable_fields: MutableFields = (0, "", "", (), ())
         self.waits_for_expiry = False
         """Whether the next registration waits for the present one to end, which may be another host's."""
 
     def _describe(self) -> AgentRecord:
         record = self._record()
         capabilities = (*record.capabilities, IDLE_CAPABILITY) if self._pace else record.capabilities
-        return replace(record, warnings=self.host_warnings(), capabilities=capabilities)
+        return replace(record, warnings=self.host_warnings(), capabilities=(*capabilities, *self.configured()))
 
     async def maintain(self, on_registered: Callable[[], None]) -> None:
         """Whenever the lease is lost, register under a new one and call `on_registered`. Runs until cancelled."""
@@ -215,7 +217,7 @@ class Registration:
 
 
 def _mutable_fields(record: AgentRecord) -> MutableFields:
-    return record.certificate_ends_ms, record.manifests, record.lan_address, record.warnings
+    return record.certificate_ends_ms, record.manifests, record.lan_address, record.warnings, record.capabilities
 
 
 async def wait_until_accepted(

@@ -79,7 +79,7 @@ spec:
                     - {key: {{ $file }}, path: {{ $file }}}
                     {{- end }}
               {{- with .Values.notificationsSecret }}
-              - secret: {name: {{ quote . }}, optional: true, items: [{key: notifications.yaml, path: notifications.yaml}]}
+              - secret: {name: {{ quote . }}, optional: true, items: [{key: notifications.yaml, path: notifications.yaml}, {key: dns.yaml, path: dns.yaml}]}
               {{- end }}
       {{- else }}
             - {name: state, mountPath: /var/lib/bgplb}
@@ -91,7 +91,7 @@ spec:
             defaultMode: 0440
             sources:
               - secret: {name: orchestrators}
-              - secret: {name: {{ quote . }}, optional: true, items: [{key: notifications.yaml, path: notifications.yaml}]}
+              - secret: {name: {{ quote . }}, optional: true, items: [{key: notifications.yaml, path: notifications.yaml}, {key: dns.yaml, path: dns.yaml}]}
           {{- else }}
           secret: {secretName: orchestrators, defaultMode: 0440}
           {{- end }}

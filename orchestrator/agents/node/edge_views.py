@@ -1,0 +1,52 @@
+"""Reports which of several edges this gateway reaches: in etcd, and through each tunnel for when etcd is down."""
+
+from collections.abc import Callable, Sequence
+
+from dataplane.edge_views import INTERVAL_S, ViewChannel
+from fsm.health.servers import Witness
+from fsm.ports import Clock
+from fsm.records.reports import EdgeView
+from orchestrator.agents.controller import Controller
+from orchestrator.agents.node.tunnels import POLL_INTERVAL_S, Tunnels
+
+ONE_EDGE_INTERVAL_S = 2.0
+
+
+class EdgeViews(Controller):
+    """Does nothing while there is only one edge. `on_change` publishes the gateway's report."""
+
+    def __init__(self, clock: Clock, tunnels: Tunnels, on_change: Callable[[], None]) -> None:
+        self._clock, self._tunnels, self._on_change = clock, tunnels, on_change
+        self._witness = Witness()
+        self._view: EdgeView | None = None
+        self._channels: dict[tuple[str, str, str], ViewChannel] = {}
+        self._due_s = 0.0
+
+    async def run(self) -> None:
+        while True:
+            self._update(self._clock.now())
+            await self._clock.sleep(POLL_INTERVAL_S if self._view else ONE_EDGE_INTERVAL_S)
+
+    def _update(self, now_s: float) -> None:
+        edges, before = {tunnel.name for tunnel in self._tunnels.by_device().values()}, self._view
+        self._view = self._witness.update(edges, self._tunnels.silent, now_s) if len(edges) > 1 else None
+        if self._view != before or now_s >= self._due_s:
+            self._due_s = now_s + INTERVAL_S
+            self._send()
+        if self._view != before:
+            self._on_change()
+
+    def _send(self) -> None:
+        tunnels = self._tunnels.by_device() if self._view else {}
+        wanted = {(device, tunnel.gateway_ipv4, tunnel.edge_ipv4) for device, tunnel in tunnels.items()}
+        for ends in self._channels.keys() - wanted:
+            self._channels.pop(ends).close()
+        for ends in wanted:
+            self._channels.setdefault(ends, ViewChannel(*ends)).send(self._view)
+
+    def report_sections(self) -> Sequence[object]:
+        return (self._view,) if self._view else ()
+
+    async def close(self) -> None:
+        for channel in self._channels.values():
+            channel.close()

@@ -1,0 +1,113 @@
+"""Collects what is known about the servers: from etcd while it answers, and from the gateways through the tunnels."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from ipaddress import ip_address
+
+from dataplane.edge_views import INTERVAL_S, ViewChannel
+from dataplane.wireguard.resolver import Resolver, host_name, host_of
+from fsm.health.servers import Damper, ServerState, is_reached
+from fsm.ports import Clock
+from fsm.records import EdgeReport, EdgeSpec, NodeReport
+from fsm.records.reports import EdgeView
+from fsm.types import Heartbeat
+from orchestrator.store.cache import StoreCache
+
+MAX_VIEW_AGE_S = 3.5 * INTERVAL_S
+Ends = tuple[str, str, str]
+"""A tunnel's interface, and its local and remote address."""
+
+
+@dataclass(frozen=True, slots=True)
+class Server:
+    """An edge. `addresses` are those of its `endpoint`."""
+
+    name: str
+    group: str
+    endpoint: str
+    addresses: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """What must be remembered to work without etcd. `gateways` are by group, and this host's `tunnels` by gateway."""
+
+    servers: tuple[Server, ...] = ()
+    gateways: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    tunnels: Mapping[str, Ends] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class LocalEdge:
+    """The edge on the orchestrator's own host."""
+
+    name: str
+    interface_prefix: str
+
+
+class Evidence:
+    """Judges the servers of `layout`, which follows etcd. `local_edge` is needed only with several edges."""
+
+    def __init__(self, layout: Layout, local_edge: Callable[[], LocalEdge], clock: Clock) -> None:
+        self.layout, self._local_edge, self._clock = layout, local_edge, clock
+        self._resolver, self._damper = Resolver(clock), Damper()
+        self._channels: dict[tuple[str, Ends], ViewChannel] = {}
+        self._received: dict[str, tuple[float, EdgeView]] = {}
+
+    def states(self, cache: StoreCache | None) -> dict[str, ServerState]:
+        """Return the state of each server. `cache` is None unless it is current."""
+        now_s, reports = self._clock.now(), {}
+        if cache is not None:
+            self.layout = self.read_layout(cache)
+            fresh = (agent for agent in cache.reports if cache.liveness(*agent, now_s).heartbeat == Heartbeat.FRESH)
+            reports = {agent: cache.reports[agent] for agent in fresh}
+        own = {name: each for (_, name), each in reports.items() if isinstance(each, EdgeReport)}
+        views = {name: each.edges for (_, name), each in reports.items() if isinstance(each, NodeReport) and each.edges}
+        views |= self._tunnel_views(now_s)
+        reached = {}
+        for server in self.layout.servers:
+            witnesses = {name: views[name] for name in self.layout.gateways[server.group] if name in views}
+            reached[server.name] = is_reached(server.name, witnesses, own.get(server.name))
+        return self._damper.update(reached, now_s)
+
+    def read_layout(self, cache: StoreCache) -> Layout:
+        groups = [group for _, group in sorted(cache.groups().items())]
+        servers = tuple(Server(e.name, g.name, e.endpoint, self._addresses(e)) for g in groups for e in g.edges)
+        tunnels = {}
+        if any(len(group.edges) > 1 for group in groups):
+            edge = self._local_edge()
+            configs = (
+                each for key, each in cache.tunnel_configs.items() if (key.role, key.agent) == ("edge", edge.name)
+            )
+            tunnels = {
+                t.name: (t.edge_device(edge.interface_prefix), t.edge_ipv4, t.gateway_ipv4)
+                for each in configs
+                for t in each.tunnels
+            }
+        return Layout(servers, {group.name: group.gateways for group in groups}, tunnels)
+
+    def _addresses(self, edge: EdgeSpec) -> tuple[str, ...]:
+        """Return an endpoint's addresses. A host name keeps the last ones while it does not resolve."""
+        if host_name(endpoint := f"{edge.endpoint}:0") is None:
+            return (edge.endpoint,)
+        resolved = (ip_address(host_of(each)) for each in self._resolver.poll(endpoint, urgent=False))
+        usable = sorted(str(each) for each in resolved if not (each.is_loopback or each.is_link_local))  # /etc/hosts
+        return tuple(usable) or next((each.addresses for each in self.layout.servers if each.name == edge.name), ())
+
+    def _tunnel_views(self, now_s: float) -> dict[str, EdgeView]:
+        """Return the views that have just arrived, and open the way for the missing ones."""
+        for key in self._channels.keys() - self.layout.tunnels.items():
+            self._channels.pop(key).close()
+        views = {gateway: view for gateway, (at_s, view) in self._received.items() if now_s - at_s < MAX_VIEW_AGE_S}
+        for gateway, ends in self.layout.tunnels.items():
+            if gateway not in views:
+                self._channels.setdefault((gateway, ends), ViewChannel(*ends, partial(self._on_view, gateway))).send()
+        return views
+
+    def _on_view(self, gateway: str, view: EdgeView) -> None:
+        self._received[gateway] = self._clock.now(), view
+
+    def close(self) -> None:
+        while self._channels:
+            self._channels.popitem()[1].close()

@@ -1,0 +1,128 @@
+"""Keeps the records of one name in step with the servers' states."""
+
+import asyncio
+from collections.abc import Collection, Mapping, Sequence, Set
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+import structlog
+
+from fsm.health.servers import ServerState, next_records
+from fsm.ports import Clock
+from fsm.records.host import HostWarning
+from fsm.text import name_list
+from orchestrator.notify.servers.evidence import Server
+from orchestrator.notify.servers.settings import DnsName
+
+if TYPE_CHECKING:
+    from orchestrator.notify.servers.rfc2136 import NameServer
+
+REPAIR_INTERVAL_S, CHECK_INTERVAL_S = 30.0, 3600.0
+"""How often the records are read, and how often the permission to change them is tested."""
+RETRY_S, MAX_RETRY_S = 0.5, 10.0
+WARN_AFTER = 3
+"""Failed attempts in a row."""
+_WORST_FIRST = (ServerState.DOWN, ServerState.UNKNOWN, ServerState.SETTLING, ServerState.UP)
+
+
+def addresses_for(settings: DnsName, server: Server) -> list[str]:
+    """Return the addresses under which a name lists a server."""
+    given = settings.addresses.get(server.name, ())
+    families = {":" in address for address in given}
+    return [*(address for address in server.addresses if (":" in address) not in families), *given]
+
+
+def mismatch(settings: DnsName, servers: Sequence[Server]) -> str:
+    """Return why a name cannot be kept for a site with these servers, or an empty string."""
+    groups = {server.group for server in servers}
+    if groups and settings.group not in groups and (settings.group or len(groups) > 1):
+        return f"its group must be one of the EdgeGateways {name_list(groups)}"
+    if named := [server.name for server in servers if server.endpoint == settings.name]:
+        return f"gateways find the server {named[0]} by this name, so clients need another"
+    return ""
+
+
+class RecordKeeper:
+    """`own` are the addresses that are or were a server's and may have a record. The caller saves them."""
+
+    def __init__(self, settings: DnsName, own: Collection[str], clock: Clock) -> None:
+        self.settings, self.own, self._clock = settings, {*own, *settings.retired}, clock
+        self._log = structlog.get_logger().bind(dns_name=settings.name)
+        self._client: NameServer | None = None
+        self._servers: dict[str, str] = {}
+        self._states: dict[str, ServerState] = {}
+        """Both by address."""
+        self._present: Set[str] | None = None
+        self._error = self._mismatch = ""
+        self._failures, self._due_s, self._check_due_s = 0, 0.0, 0.0
+        self.busy = False
+
+    def observe(self, servers: Sequence[Server], states: Mapping[str, ServerState]) -> bool:
+        """Take the servers' states, and return whether `reconcile` is due."""
+        self._mismatch = mismatch(self.settings, servers)
+        chosen = [each for each in servers if self.settings.group in (None, each.group) and not self._mismatch]
+        chosen.sort(key=lambda server: _WORST_FIRST.index(states[server.name]))  # a shared address gets the best state
+        self._servers = {address: each.name for each in chosen for address in addresses_for(self.settings, each)}
+        before, self._states = self._states, {address: states[name] for address, name in self._servers.items()}
+        self.own.update(self._states)
+        if self._states != before:
+            self._due_s = 0.0
+        return not self.busy and self._clock.now() >= self._due_s
+
+    async def reconcile(self) -> None:
+        """Read the records, and correct them."""
+        self.busy, self._due_s = True, self._clock.now() + REPAIR_INTERVAL_S
+        try:
+            error = await self._converge()
+        finally:
+            self.busy = False
+        if error:
+            delay_s = min(RETRY_S * 2 ** min(self._failures, 10), MAX_RETRY_S)
+            self._due_s = min(self._due_s, self._clock.now() + delay_s)
+            if error != self._error:
+                self._log.warning("DNS update failed; retrying", reason=error)
+        self._error, self._failures = error, self._failures + 1 if error else 0
+
+    async def _converge(self) -> str:
+        await asyncio.to_thread(import_module, f"{__package__}.rfc2136")  # too slow for the leader's event loop
+        from orchestrator.notify.servers.rfc2136 import DnsError, NameServer
+
+        self._client = self._client or NameServer(self.settings)
+        try:
+            old, new = await self._client.converge(self._decide, self._states.keys())
+            self._present, self.own = new, self.own & {*new, *self._states}
+            if old != new:
+                self._log.info("DNS records changed", added=sorted(new - old), removed=sorted(old - new))
+            if self._error or self._clock.now() >= self._check_due_s:
+                await self._client.check()
+                self._check_due_s = self._clock.now() + CHECK_INTERVAL_S
+        except DnsError as error:
+            return str(error)
+        return ""
+
+    def _decide(self, present: Set[str]) -> set[str]:
+        self._present = present
+        return next_records(present, self._states, self.own)
+
+    def warning(self) -> HostWarning | None:
+        """Return the warning about a lasting failure. It is urgent unless the records were right when last read."""
+        if not self._mismatch and self._failures < WARN_AFTER:
+            return None
+        is_right = self._present is not None and next_records(self._present, self._states, self.own) == self._present
+        detail = f"the DNS records of {self.settings.name} cannot be updated: {self._mismatch or self._error}"
+        return HostWarning(
+            "dns", detail, "correct that, or repeat 'bgplb dns set'", bool(self._mismatch) or not is_right
+        )
+
+    def report(self) -> dict[str, Any]:
+        """Return the name's entry for `bgplb dns show`."""
+        records = [
+            {
+                "address": address,
+                "server": self._servers.get(address),
+                "state": self._states.get(address, "removed" if address in self.own else "foreign"),
+                "in_dns": None if self._present is None else address in self._present,
+            }
+            for address in sorted({*self._states, *(self._present or ())})
+        ]
+        return {"name": self.settings.name, "records": records, "error": self._mismatch or self._error or None}

@@ -1,0 +1,151 @@
+"""Reads and changes one name's address records at its primary name server, over TCP and signed with TSIG.
+
+This is the only module that imports dnspython, and it is imported only once a name is set.
+"""
+
+import asyncio
+from collections.abc import Callable, Set
+from typing import NamedTuple
+
+import dns.asyncquery
+import dns.exception
+import dns.flags
+import dns.message
+import dns.name
+import dns.tsig
+from dns.rcode import Rcode
+from dns.rdatatype import RdataType
+from dns.update import UpdateMessage
+
+from dataplane.wireguard.resolver import addresses_of
+from orchestrator.notify.servers.settings import DnsName
+
+TIMEOUT_S = 3.0
+ATTEMPTS = 4
+_TYPES = (RdataType.A, RdataType.AAAA)
+_FAILED_PREREQUISITES = (Rcode.NXRRSET, Rcode.YXRRSET, Rcode.YXDOMAIN)
+_NO_ADDRESS = "0.0.0.0"  # noqa: S104 - no record has it
+
+
+class DnsError(Exception):
+    """The name server did not do what was asked. The text has no secret, and is the same for the same cause."""
+
+
+class Records(NamedTuple):
+    addresses: frozenset[str] = frozenset()
+    with_other_ttl: frozenset[str] = frozenset()
+
+
+class NameServer:
+    """The client for one name. All methods raise DnsError."""
+
+    def __init__(self, settings: DnsName) -> None:
+        self.settings, self._name = settings, dns.name.from_text(settings.name)
+        self._key = dns.tsig.Key(settings.key.name, settings.key.secret, settings.key.algorithm)
+        self._zone: dns.name.Name | None = None
+        self._address = ""
+        """The name server's address that answered last."""
+
+    async def check(self) -> None:
+        """Prove that the key may update the name, by deleting a record that does not exist."""
+        update = await self._new_update()
+        update.delete(self._name, RdataType.A, _NO_ADDRESS)
+        await self._commit(update)
+
+    async def converge(self, decide: Callable[[Set[str]], Set[str]], own: Set[str]) -> tuple[Set[str], Set[str]]:
+        """Replace the name's addresses with `decide(addresses)`, and repair the TTL of `own`. Returns (old, new)."""
+        for attempt in range(ATTEMPTS):
+            # The answer for an unused name may come from a wildcard, and then fails as a prerequisite.
+            records = Records() if attempt and await self._is_unused() else await self.read()
+            wanted = decide(records.addresses)
+            add, remove = wanted - (records.addresses - (records.with_other_ttl & own)), records.addresses - wanted
+            if not (add or remove) or await self.swap(records.addresses, add, remove):
+                return records.addresses, wanted
+        raise DnsError("the records keep changing, or this is not the primary name server")
+
+    async def read(self) -> Records:
+        """Return the name's A and AAAA records."""
+        ttls: dict[str, int] = {}
+        for type_ in _TYPES:
+            for rrset in (await self._query(self._name, type_)).answer:
+                if rrset.rdtype == RdataType.CNAME:
+                    if await self._is_unused():
+                        return Records()
+                    raise DnsError("the name is an alias (CNAME); use the name that it points to")
+                if rrset.rdtype == type_:
+                    ttls |= {record.to_text(): rrset.ttl for record in rrset}
+        return Records(frozenset(ttls), frozenset(each for each, ttl in ttls.items() if ttl != self.settings.ttl_s))
+
+    async def swap(self, expected: Set[str], add: Set[str], remove: Set[str]) -> bool:
+        """Change the records if they are exactly `expected`, so that two updaters cannot each remove the other's."""
+        update = await self._new_update()
+        for type_ in set(_TYPES) - set(map(_type_of, expected)):
+            update.absent(self._name, type_)
+        for address in sorted(expected):
+            update.present(self._name, _type_of(address), address)
+        for address in sorted(remove | (add & expected)):
+            update.delete(self._name, _type_of(address), address)
+        for address in sorted(add):
+            update.add(self._name, self.settings.ttl_s, _type_of(address), address)
+        return await self._commit(update)
+
+    async def _is_unused(self) -> bool:
+        update = await self._new_update()
+        update.absent(self._name)
+        return await self._commit(update)
+
+    async def _new_update(self) -> UpdateMessage:
+        name = self._name
+        while self._zone is None and name != dns.name.root:
+            answer = (await self._query(name, RdataType.SOA)).answer
+            if any(rrset.rdtype == RdataType.SOA and rrset.name == name for rrset in answer):
+                self._zone = name
+            name = name.parent()
+        return UpdateMessage(self._zone or name)
+
+    async def _commit(self, update: UpdateMessage) -> bool:
+        """Send an update; returns False if a prerequisite does not hold."""
+        code = (await self._exchange(update)).rcode()
+        if code not in (Rcode.NOERROR, *_FAILED_PREREQUISITES):
+            self._zone = None
+            raise DnsError(
+                f"the update was refused ({Rcode.to_text(code)}); allow the key to change A and AAAA records"
+            )
+        return code == Rcode.NOERROR
+
+    async def _query(self, name: dns.name.Name, type_: RdataType) -> dns.message.Message:
+        response = await self._exchange(dns.message.make_query(name, type_, flags=0))
+        if not response.flags & dns.flags.AA or response.rcode() not in (Rcode.NOERROR, Rcode.NXDOMAIN):
+            raise DnsError(f"the name server does not serve the name's zone ({Rcode.to_text(response.rcode())})")
+        return response
+
+    async def _exchange(self, request: dns.message.Message) -> dns.message.Message:
+        request.use_tsig(self._key)
+        try:
+            response = await self._send(request)
+        except (dns.tsig.PeerBadTime, dns.tsig.BadTime):
+            raise DnsError("the name server's clock and this host's differ too much") from None
+        except dns.tsig.PeerError:
+            raise DnsError("the name server rejects the key, or does not allow it for this name") from None
+        except (OSError, EOFError, dns.exception.Timeout):
+            raise DnsError(f"no name server answers at {self.settings.server}, TCP port {self.settings.port}") from None
+        except dns.exception.DNSException as error:
+            raise DnsError(f"invalid answer ({type(error).__name__}); does the name server have this zone?") from None
+        if not response.had_tsig and response.rcode() in (Rcode.NOERROR, Rcode.NXDOMAIN):
+            raise DnsError("the name server's answer is not signed")
+        return response
+
+    async def _send(self, request: dns.message.Message) -> dns.message.Message:
+        async with asyncio.timeout(TIMEOUT_S):
+            candidates = [self._address] if self._address else await addresses_of(self.settings.server)
+        for address in candidates:
+            self._address = address
+            try:
+                return await dns.asyncquery.tcp(request, address, TIMEOUT_S, self.settings.port)
+            except (OSError, dns.exception.Timeout):
+                self._address = ""
+        raise ConnectionError
+
+
+def _type_of(address: str) -> RdataType:
+    return RdataType.AAAA if ":" in address else RdataType.A

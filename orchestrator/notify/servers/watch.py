@@ -1,0 +1,184 @@
+"""The loop that passes the servers' states to name servers and webhooks. Without either, it only looks for its file."""
+
+import asyncio
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import structlog
+
+from fsm.health.servers import REACHED, ServerState
+from fsm.ports import Clock
+from fsm.records import AgentRecord
+from fsm.records.host import HostWarning
+from fsm.text import name_list
+from orchestrator.daemon import state_file
+from orchestrator.notify.events import Event
+from orchestrator.notify.jobs import Transport
+from orchestrator.notify.receivers import Receiver
+from orchestrator.notify.secret_file import SecretFile
+from orchestrator.notify.servers import settings
+from orchestrator.notify.servers.evidence import Evidence, Layout, LocalEdge, Server
+from orchestrator.notify.servers.records import RecordKeeper, addresses_for
+from orchestrator.notify.servers.webhooks import ServerEvents
+from orchestrator.store.cache import StoreCache
+from orchestrator.store.session.election import ROLE
+
+STATE_FILE = "servers.json"
+TICK_S, SLOW_TICK_S = 0.5, 3.0
+"""The second applies with one server, or with nobody to tell."""
+REPORT_WAIT_S = 4.0
+HAS_DNS, HAS_RECEIVERS = "dns:", "receivers"
+"""Capabilities in an orchestrator's registration, by which the others notice what they lack."""
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """The state file. `own` has the `RecordKeeper.own` of each name."""
+
+    layout: Layout = field(default_factory=Layout)
+    own: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    announced: tuple[Server, ...] = ()
+    schema: int = 1
+
+
+class ServerWatch:
+    """`cache` returns the cached etcd state if it is current, and `receivers` those that may be webhooks."""
+
+    def __init__(
+        self,
+        *,
+        name: str,
+        folder: Path,
+        state_dir: Path,
+        cache: Callable[[], StoreCache | None],
+        registered: Callable[[], Iterable[AgentRecord]],
+        local_edge: Callable[[], LocalEdge],
+        receivers: Callable[[], Collection[Receiver]],
+        transport: Transport,
+        clock: Clock,
+        new_event: Callable[[], Event],
+    ) -> None:
+        self._name, self._cache, self._receivers, self._clock = name, cache, receivers, clock
+        self._registered = registered
+        self._log, self._state_file = structlog.get_logger(), state_dir / STATE_FILE
+        self._file = SecretFile(folder / settings.FILE, settings.parse, "DNS settings refused")
+        try:
+            self._saved = state_file.load(self._state_file, Saved, Saved())
+        except state_file.StateFileError as error:
+            self._log.warning("server state ignored", reason=str(error))
+            self._saved = Saved()
+        self._evidence = Evidence(self._saved.layout, local_edge, clock)
+        self._events = ServerEvents(self._saved.announced, transport, clock, new_event)
+        self._keepers: dict[str, RecordKeeper] = {}
+        self._states: dict[str, ServerState] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._lock = asyncio.Lock()
+        self._last_error = ""
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        try:
+            while True:
+                await self._guarded(self.tick())
+                is_needed = self._is_used() and len(self._evidence.layout.servers) > 1
+                await self._clock.sleep(TICK_S if is_needed else SLOW_TICK_S)
+        finally:
+            self._evidence.close()
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _guarded(self, work: Coroutine[None, None, None]) -> None:
+        try:
+            await work
+        except Exception as error:  # noqa: BLE001 - it must not end the orchestrator
+            if self._last_error != repr(error):
+                self._last_error = repr(error)
+                self._log.exception("internal error")
+
+    def _is_used(self) -> bool:
+        return bool(self._keepers or self._receivers())
+
+    async def tick(self) -> None:
+        """Judge the servers, and start the updates and deliveries that are due."""
+        async with self._lock:
+            self._reload()
+            if not self._is_used():
+                self._evidence.close()
+                return
+            states = self._states = self._evidence.states(self._cache())
+            servers = self._evidence.layout.servers
+            work = [keeper.reconcile() for keeper in self._keepers.values() if keeper.observe(servers, states)]
+            if due := self._events.observe(list(map(self._as_published, servers)), states, self._receivers()):
+                work.append(self._events.deliver(due))
+            for each in work:
+                task = asyncio.create_task(self._guarded(each), name="servers")
+                self._tasks.add(task)
+                task.add_done_callback(self._tasks.discard)
+            await self._save()
+
+    def _reload(self) -> None:
+        self._file.reload()
+        before, self._keepers = self._keepers, {}
+        for each in self._file.value:
+            keeper = before.get(each.name)
+            if keeper is None or keeper.settings != each:
+                keeper = RecordKeeper(each, self._saved.own.get(each.name, ()), self._clock)
+            self._keepers[each.name] = keeper
+
+    def _as_published(self, server: Server) -> Server:
+        addresses = dict.fromkeys(address for each in self._file.value for address in addresses_for(each, server))
+        return replace(server, addresses=tuple(addresses) or server.addresses)
+
+    async def _save(self) -> None:
+        own = {name: tuple(sorted(keeper.own)) for name, keeper in self._keepers.items()}
+        own = {**self._saved.own, **own} if self._file.problem else own
+        if (saved := Saved(self._evidence.layout, own, self._events.announced)) != self._saved:
+            self._saved = saved
+            try:
+                await asyncio.to_thread(state_file.save, self._state_file, saved)
+            except state_file.StateFileError as error:
+                self._log.warning("server state not saved", reason=str(error))
+
+    def succeeds(self, server: str) -> bool:
+        """Return whether `server` is down, and this host is the first of the live ones."""
+        first = next((name for name, state in self._states.items() if state in REACHED), None)
+        return self._states.get(server) == ServerState.DOWN and first == self._name
+
+    def capabilities(self) -> tuple[str, ...]:
+        names = (HAS_DNS + settings.digest(self._file.value),) if self._file.value else ()
+        return (*names, HAS_RECEIVERS) if self._receivers() else names
+
+    def warnings(self) -> list[HostWarning]:
+        """Return the warnings for `bgplb status` and `bgplb doctor`."""
+        found = [HostWarning("dns", self._file.problem, "correct the file")] if self._file.problem else []
+        found += filter(None, (keeper.warning() for keeper in self._keepers.values()))
+        return [*found, *self._differences(), *(self._events.warnings() if self._receivers() else ())]
+
+    def _differences(self) -> Iterator[HostWarning]:
+        own = self.capabilities()
+        others = (agent for agent in self._registered() if agent.role == ROLE and agent.name != self._name)
+        lacking = [(agent.name, each) for agent in others for each in agent.capabilities if each not in own]
+        if hosts := [name for name, each in lacking if each.startswith(HAS_DNS)]:
+            detail = f"it lacks the DNS settings and key of {name_list(hosts)}, so it cannot update records"
+            detail = f"its DNS settings differ from those of {name_list(hosts)}" if self._keepers else detail
+            yield HostWarning("dns", detail, "run the same 'bgplb dns set' on each host")
+        if hosts := [name for name, each in lacking if each == HAS_RECEIVERS]:
+            detail = f"it lacks the receivers of {name_list(hosts)}, so it cannot report a failure"
+            yield HostWarning("notifications", detail, "run the same 'bgplb notify add' on each host")
+
+    async def report(self, request: Mapping[str, Any]) -> dict[str, Any]:
+        """Answer the admin socket's `dns` command. With `{"wait": true}`, updates under way may finish first."""
+        await self.tick()
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=REPORT_WAIT_S if request.get("wait") else 0)
+        cache = self._cache()
+        layout = self._evidence.read_layout(cache) if cache else self._evidence.layout
+        return {
+            "names": [keeper.report() for keeper in self._keepers.values()],
+            "servers": msgspec.to_builtins(layout.servers),
+            "warnings": msgspec.to_builtins(self.warnings()),
+        }

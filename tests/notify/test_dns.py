@@ -1,0 +1,286 @@
+"""DNS records at a real name server, and server events. The site and the time are simulated."""
+
+import asyncio
+from itertools import count
+
+import pytest
+from typer.testing import CliRunner
+
+from fsm.health.gateway import Liveness
+from fsm.records import AgentRecord, EdgeGatewaySpec, EdgeSpec, NodeReport
+from fsm.records.reports import EdgeView
+from fsm.types import Heartbeat
+from orchestrator.cli.main import app
+from orchestrator.client.environment import Environment
+from orchestrator.notify.events import Event
+from orchestrator.notify.jobs import Job, Result
+from orchestrator.notify.receivers import Receiver
+from orchestrator.notify.sender import run
+from orchestrator.notify.servers.evidence import LocalEdge
+from orchestrator.notify.servers.rfc2136 import NameServer
+from orchestrator.notify.servers.settings import DnsName, Key, as_text, parse_key
+from orchestrator.notify.servers.watch import ServerWatch
+from orchestrator.site import dns_names
+from tests.dns import private_dns
+from tests.name_server import KEY_FILE, NAME, SECRET, Knot
+from tests.notify.receivers import HttpReceiver
+
+pytestmark = pytest.mark.servers
+
+A, B, C, FOREIGN = (f"203.0.113.{number}" for number in (1, 2, 3, 99))
+KEY = Key(name="bgplb", secret=SECRET)
+
+
+@pytest.fixture
+def knot(tmp_path):
+    with Knot(tmp_path) as server:
+        yield server
+
+
+def settings(knot, **fields):
+    return DnsName(**{"name": NAME, "server": knot.address, "port": knot.port, "key": KEY} | fields)
+
+
+class Site:
+    """The clock, etcd's cache and the webhook of one orchestrator."""
+
+    def __init__(self, folder, knot):
+        self.folder, self.knot, self.now_s, self.ids = folder, knot, 0.0, count()
+        self.edges, self.agents, self.tunnel_configs, self.reports = {"a": A, "b": B, "c": C}, {}, {}, {}
+        self.has_etcd, self.heartbeat, self.events, self.webhook_error = True, Heartbeat.FRESH, [], ""
+        self.configure()
+        self.restart()
+
+    def configure(self, **fields):
+        (self.folder / "dns.yaml").touch(0o600)
+        (self.folder / "dns.yaml").write_text(as_text([settings(self.knot, **fields)]))
+
+    def restart(self):
+        self.watch = ServerWatch(
+            name="b",
+            folder=self.folder,
+            state_dir=self.folder,
+            cache=lambda: self if self.has_etcd else None,
+            registered=self.agents.values,
+            local_edge=lambda: LocalEdge("b", "bgplb-"),
+            receivers=lambda: [Receiver(name="hook", url="http://127.0.0.1/")],
+            transport=self.post,
+            clock=self,
+            new_event=lambda: Event(str(next(self.ids)), "servers", "", "b", "", "", ""),
+        )
+
+    def now(self):
+        return self.now_s
+
+    def groups(self):
+        return {"g": EdgeGatewaySpec("g", tuple(EdgeSpec(*each, 1) for each in self.edges.items()), ("gw",), 2)}
+
+    def liveness(self, *_):
+        return Liveness(self.heartbeat)
+
+    async def post(self, jobs, _timeout_s):
+        self.events.append(jobs[0].message["event"])
+        yield Result("hook", self.webhook_error)
+
+    async def run(self, seconds=1, lost="", witness="gw"):
+        view = EdgeView(tuple(self.edges.keys() - set(lost)), tuple(lost))
+        self.reports = {("node", witness): NodeReport("i", True, edges=view)}
+        for _ in range(seconds):
+            self.now_s += 1
+            self.report = await self.watch.report({"wait": True})
+
+    def summaries(self):
+        return [event["summary"] for event in self.events]
+
+
+@pytest.fixture
+async def site(tmp_path, knot):
+    made = Site(tmp_path, knot)
+    await made.run(31)
+    assert knot.addresses() == {A, B, C} and not made.events
+    return made
+
+
+async def test_a_dead_server_goes_at_once_and_returns_damped_beside_a_foreign_record(site, knot):
+    knot.edit(f"set www 30 A {FOREIGN}")
+    site.configure(addresses={"a": ["2001:db8::1"], "b": ["2001:db8::2"]})
+    await site.run(2)
+    everything, site.events = knot.addresses(), []
+    await site.run(lost="a")
+    assert knot.addresses() == {B, C, FOREIGN, "2001:db8::2"} and site.watch.succeeds("a")
+    assert site.events[0]["down_servers"] == [{"name": "a", "group": "g", "addresses": [A, "2001:db8::1"]}]
+    await site.run(30)
+    assert A not in knot.addresses() and not site.watch.succeeds("a")
+    await site.run()
+    assert knot.addresses() == everything and len(everything) == 6
+    assert site.summaries() == ["down: a; live: b, c", "up: a; live: a, b, c"]
+
+
+async def test_stale_evidence_and_gateways_of_other_groups_remove_nothing(site, knot):
+    await site.run(5, lost="a", witness="other")
+    site.heartbeat = Heartbeat.STALE
+    await site.run(5, lost="a")
+    site.has_etcd, site.heartbeat = False, Heartbeat.FRESH
+    await site.run(40, lost="a")
+    assert knot.addresses() == {A, B, C} and not site.events
+
+
+async def test_drift_is_repaired(site, knot):
+    for records in ([A], [A, B, C]):
+        knot.edit("unset www A", *(f"set www 3600 A {each}" for each in records))
+        await site.run(30)
+        assert knot.ttls() == {A: 30, B: 30, C: 30}
+
+
+async def test_a_server_removed_during_a_restart_loses_its_record_once(site, knot):
+    del site.edges["c"]
+    site.restart()
+    await site.run()
+    assert knot.addresses() == {A, B} and site.summaries() == ["down: c; live: a, b"]
+    knot.edit(f"set www 30 A {C}")
+    await site.run(60)
+    assert C in knot.addresses()
+
+
+async def test_a_restore_at_another_address_removes_the_old_record(site, knot):
+    assert not dns_names.after_move(site.folder, "vps.example.net")
+    for file, text in dns_names.after_move(site.folder, A).items():
+        file.write_text(text)
+    (site.folder / "servers.json").unlink()
+    site.edges = {"a": FOREIGN}
+    site.restart()
+    await site.run()
+    assert knot.addresses() == {FOREIGN, B, C}
+
+
+async def test_an_endpoints_host_name_is_resolved_and_its_failure_removes_nothing(site, knot):
+    with private_dns() as resolver:
+        resolver.records = {"c.example.net": [FOREIGN, "127.0.1.1"], knot.address: [knot.address]}
+        site.edges["c"] = "c.example.net"
+        while FOREIGN not in knot.addresses():
+            await site.run()
+        del resolver.records["c.example.net"]
+        site.restart()
+        await site.run(5)
+    assert knot.addresses() == {A, B, FOREIGN} and not site.report["warnings"]
+
+
+async def test_a_failing_update_is_urgent_once_the_records_are_wrong(site, knot):
+    knot.stop()
+    await site.run(40)
+    assert [each.urgent for each in site.watch.warnings()] == [False]
+    await site.run(lost="a")
+    (warning,) = site.watch.warnings()
+    assert warning.urgent and "no name server answers" in warning.detail and site.events
+    knot.start()
+    await site.run(10, lost="a")
+    assert knot.addresses() == {B, C} and not site.watch.warnings()
+
+
+async def test_a_webhook_is_retried_with_only_the_present_state(site):
+    site.webhook_error = "timed out"
+    await site.run(4, lost="a")
+    assert [event["id"] for event in site.events] == ["0"] * 3 and "timed out" in site.watch.warnings()[0].detail
+    await site.run(31)
+    site.events, site.webhook_error = [], ""
+    await site.run(60)
+    assert site.summaries() == ["live: a, b, c"] and not site.watch.warnings()
+
+
+def test_only_webhooks_get_server_events():
+    document = {"title": "t", "message": "m", "type": "warning", "event": {"kind": "servers"}}
+    with HttpReceiver() as web:
+        for scheme in ("http", "json", "ntfy"):
+            assert not run(Job("post", "r", f"{scheme}://127.0.0.1:{web.port}/topic", document)).error
+        assert web.events() == [{"kind": "servers"}] * 2
+
+
+@pytest.mark.parametrize("text", [f"names: [{SECRET}]", f"{SECRET}: 1", f'names: ["{SECRET}'])
+async def test_a_bad_file_keeps_the_last_settings_and_shows_no_key(site, knot, text):
+    (site.folder / "dns.yaml").write_text(text)
+    await site.run(lost="a")
+    assert knot.addresses() == {B, C}
+    assert "dns.yaml" in site.watch.warnings()[0].detail and SECRET[:20] not in str(site.report)
+
+
+async def test_an_orchestrator_says_that_it_lacks_the_settings_of_another(site):
+    site.agents["orchestrator", "a"] = AgentRecord("a", "orchestrator", "", "", capabilities=site.watch.capabilities())
+    assert not site.watch.warnings()
+    site.configure(ttl_s=5)
+    await site.run()
+    assert "differ from those of a" in site.watch.warnings()[0].detail
+    (site.folder / "dns.yaml").unlink()
+    await site.run()
+    assert "lacks the DNS settings and key of a" in site.watch.warnings()[0].detail
+
+
+async def test_the_name_by_which_gateways_find_a_server_is_left_alone(site, knot):
+    with private_dns():
+        site.edges["a"] = NAME
+        await site.run(lost="a")
+    assert knot.addresses() == {A, B, C} and site.watch.warnings()[0].urgent
+
+
+async def test_two_racing_updaters_cannot_remove_the_last_record(knot):
+    clients = {address: NameServer(settings(knot)) for address in (A, B)}
+    for _ in range(10):
+        await clients[A].converge(lambda _: {A, B}, set())
+        done = await asyncio.gather(*(client.swap({A, B}, set(), {each}) for each, client in clients.items()))
+        assert sorted(done) == [False, True] and len(knot.addresses()) == 1
+
+
+@pytest.mark.parametrize("wildcard", [f"A {FOREIGN}", "CNAME ns"])
+async def test_a_name_below_a_wildcard_gets_its_own_records(knot, wildcard):
+    knot.edit(f"set * 30 {wildcard}")
+    await NameServer(settings(knot)).converge(lambda present: present | {A}, {A})
+    assert knot.addresses() == {A}
+
+
+@pytest.mark.parametrize(
+    "text", [KEY_FILE, f"# hmac-sha256:bgplb:{SECRET}\nkey:\n", f"HMAC-SHA256:bgplb.:{SECRET}\r\n"]
+)
+def test_key_formats(text):
+    assert parse_key(text, "file") == KEY and SECRET not in repr(KEY)
+
+
+@pytest.fixture
+def bgplb(tmp_path, knot, monkeypatch):
+    monkeypatch.delenv("BGPLB_CONFIG", raising=False)
+    config = f"{{name: a, run_dir: {tmp_path}, etcd: {{endpoints: ['http://127.0.0.1:{knot.port}']}}}}"
+    (tmp_path / "orchestrator.yaml").write_text(config)
+
+    def invoke(line, key=KEY_FILE):
+        line += f" --server {knot.address} --port {knot.port} --key-file -" * line.startswith("set")
+        done = CliRunner().invoke(app, f"dns {line}", input=key, obj=Environment(etc=tmp_path), catch_exceptions=False)
+        assert SECRET[4:] not in done.output
+        return done
+
+    return invoke
+
+
+def test_set_show_and_remove(bgplb, tmp_path):
+    names = ["WWW.example.net.", "*.example.net", "example.net"]
+    assert [bgplb(f"set {name}").exit_code for name in (*names, NAME)] == [0] * 4
+    assert len(dns_names.read(tmp_path)) == 3 and (tmp_path / "dns.yaml").stat().st_mode & 0o777 == 0o600
+    assert "not running" in bgplb("show -o json").output and bgplb("show").exit_code == 1
+    assert [bool(bgplb(f"remove {name}").exit_code) for name in (*names, NAME)] == [False] * 3 + [True]
+    assert not (tmp_path / "dns.yaml").exists()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "key", "message"),
+    [
+        (NAME, KEY_FILE.replace(SECRET[:4], "AAAA"), "rejects the key"),
+        (NAME, KEY_FILE.replace("sha256", "md5"), "algorithm: value hidden: must be one of"),
+        (NAME, SECRET, "must hold one key"),
+        ("mail.example.net", KEY_FILE, "allow"),
+        ("www.example.org", KEY_FILE, "zone"),
+        ("example..net", KEY_FILE, "NAME: value 'example..net': must be"),
+        (f"{NAME} --address a=b", KEY_FILE, "--address: value 'b': must be an IPv4"),
+        (NAME, KEY_FILE, "alias"),
+    ],
+)
+def test_set_saves_nothing_that_cannot_work(bgplb, knot, tmp_path, arguments, key, message):
+    knot.edit("set www 30 CNAME ns")
+    done = bgplb(f"set {arguments}", key)
+    assert done.exit_code and message in done.output and not (tmp_path / "dns.yaml").exists()
