@@ -4,10 +4,14 @@ Shard 0 is the pool's own state machine, so it serves all clients wherever the o
 release. The others are named POOL.INDEX, which no manifest can be. Their specs are derived and never stored.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
-from fsm.records import EdgeGatewaySpec, Identity, PoolSpec
+if TYPE_CHECKING:  # `bgplb status` imports this module, and the records are slow to load
+    from fsm.records import EdgeGatewaySpec, Identity, PoolSpec
 
 MAX_SPREAD = 16
 SHARDS_CAPABILITY = "shards"
@@ -27,8 +31,23 @@ def shard_index(name: str) -> int:
 
 
 def pool_name(name: str) -> str:
-    """Return the pool that the state machine `name` belongs to."""
-    return name.rpartition(".")[0] if shard_index(name) else name
+    """Return the pool that a state machine or a `shard_label` belongs to."""
+    return name.rpartition(".")[0] if shard_index(name) else machine_name(name)
+
+
+def shard_label(name: str) -> str:
+    """Return what users call the state machine `name` of an active-active pool: shard 0 is POOL.0."""
+    return name if shard_index(name) else f"{name}.0"
+
+
+def machine_name(label: str) -> str:
+    """Undo `shard_label`."""
+    return label.removesuffix(".0")
+
+
+def selects(subject: str | None, name: str) -> bool:
+    """Whether a user who names this pool or shard, or none, means the state machine `name`."""
+    return subject is None or subject in (name, pool_name(name), shard_label(name))
 
 
 def shard_names(spec: PoolSpec) -> list[str]:

@@ -5,10 +5,11 @@ docs/reference/python.md describes it. The calls block their thread, including a
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NotRequired
 
 from fsm.policy.table import POLICY
 from fsm.pool.table import POOL
+from fsm.shards import selects
 from fsm.table import Table
 from fsm.types import SETTLED, PoolState
 from orchestrator.client.environment import Environment, run_blocking
@@ -17,6 +18,7 @@ from orchestrator.client.history import whole_history
 from orchestrator.client.requests import send_request
 from orchestrator.client.status import fetch_status, wait_for_pool
 from orchestrator.status.document import EdgeStatus, GatewayStatus, PoolStatus, ReasonCode, Status, Transition, Verdict
+from orchestrator.status.shards import shard_keys
 
 __all__ = [
     "EGRESS_POLICY_FSM",
@@ -37,9 +39,10 @@ __all__ = [
 
 
 class PoolTransition(Transition):
-    """A transition in the history of the pool named `pool`."""
+    """A transition in the history of the pool named `pool`, or of its `shard` if it is active-active."""
 
     pool: str
+    shard: NotRequired[int]
 
 
 class Client:
@@ -58,7 +61,7 @@ class Client:
     def move(self, pool: str, *, to: str, reason: str, timeout_s: float = 60.0, alone: bool = False) -> PoolStatus:
         """Move a pool to the gateway `to`, and return its status once it is there. A timeout does not stop the move.
 
-        The other pools of its backend follow, unless `alone` is set.
+        The other pools of its backend follow, unless `alone` is set. Of an active-active pool, name a shard.
         """
         send_request(self._env, self._config, "move", pool, reason, to, alone=alone)
 
@@ -89,9 +92,9 @@ class Client:
         """Return the transitions after the site revision `after`, and the revision up to which that is complete."""
         dump = whole_history(self._env, self._config, pool)
         found: list[PoolTransition] = [
-            entry | {"pool": machine["name"]}
+            entry | (shard_keys(machine["name"]) if "shard" in machine else {"pool": machine["name"]})
             for machine in (*dump.get("deleted", ()), *dump["machines"])
-            if machine["type"] == "pool" and pool in (None, machine["name"])
+            if machine["type"] == "pool" and selects(pool, machine["name"])
             for entry in machine["history"]
             if after < entry["revision"] <= dump["revision"]
         ]

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from fsm.fence import FenceState, Refusal, accept_all, execute_plans, remove_pools
 from fsm.records import EdgePool, EdgePoolReport, GatewayObservation, NodePool, NodePoolReport
+from fsm.shards import pool_name
 from fsm.types import PROBE_UNFIT_AFTER
 from orchestrator.agents.edge.plans import due_plans, next_plans
 
@@ -212,7 +213,9 @@ class FakeEdge:
             installed=done and own and command.owner is not None and owner == command.owner,
             removed=done and command.deleted,
             needs_above=max(accepted.outbid, needs_above),
-            announced_by=tuple(g.name for g in gateways if pool in g.announcing and observed[g.name].session == "up"),
+            announced_by=tuple(
+                g.name for g in gateways if pool_name(pool) in g.announcing and observed[g.name].session == "up"
+            ),
             executed_plan=command.epoch if accepted.executed else None,
             armed_plan=next((plan.epoch for plan in next_plans(command)), None),
             carried_out=accepted.carried_out,

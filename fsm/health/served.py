@@ -5,10 +5,11 @@ Only the Prometheus alert BgplbOutage does not: it reads the edge's probes, so t
 `bgplb status` imports this module, so it must not import the records, which are slow to load.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from fsm.types import NO_ANSWER, UNSERVED_CONDITIONS, Health, PoolState
+from fsm.shards import shard_index
+from fsm.types import NO_ANSWER, SETTLED, UNSERVED_CONDITIONS, Health, PoolState
 
 if TYPE_CHECKING:
     from fsm.records import PoolRecord
@@ -64,3 +65,18 @@ def doubt_about(record: "PoolRecord", owner_confirmed: bool) -> str:
 def owner_is_down(health: str, last_resort: bool) -> bool:
     """Return whether an owner with this health carries nothing. One chosen as a last resort counts until it is dead."""
     return health == Health.DEAD or (health == Health.UNFIT and not last_resort)
+
+
+def is_unplaced(name: str, state: str, owner: str | None) -> bool:
+    """Whether this is a new shard without a route. That is no outage: its clients still use shard 0."""
+    return owner is None and state != PoolState.STRANDED and shard_index(name) > 0
+
+
+def placed_shards(shards: "Iterable[PoolRecord]") -> "list[PoolRecord]":
+    """Return the shards that must all be served for their pool to be."""
+    return [each for each in shards if not is_unplaced(each.name, each.state, each.owner)]
+
+
+def overall_state(states: Sequence[str]) -> str:
+    """Return the worst of the states of a pool's shards."""
+    return max(states, key=lambda x: (x == PoolState.STRANDED, x in UNSERVED, x not in SETTLED, x == PoolState.HELD))

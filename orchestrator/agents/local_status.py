@@ -13,9 +13,11 @@ from fsm.health.availability import blocks
 from fsm.health.gateway import assess, evidence_of, not_ready_at_edge
 from fsm.health.service_probe import unreachable_conditions
 from fsm.records import EdgePoolReport, EdgeReport, GatewayObservation, NodePoolReport, NodeReport
+from fsm.shards import machine_name
 from fsm.types import PATH_BLOCKED, Health, Heartbeat, NotReady, family_of
 from orchestrator.agents.edge.plans import choose_plan, next_plans
 from orchestrator.status.document import SCHEMA, EdgeStatus, GatewayStatus, MoveStatus, PoolStatus, RawStatus
+from orchestrator.status.shards import nest_shards, shard_keys
 
 
 def edge_status(
@@ -39,7 +41,7 @@ def edge_status(
         "problems": [],
         "faults": to_builtins(list(host_report.faults)) if host_report is not None else [],
     }
-    return {
+    status: RawStatus = {
         **_envelope("edge", name, problems),
         "pools": [
             _with_health(_edge_pool(name, pool, active[pool], pools.get(pool)), host_report) for pool in sorted(active)
@@ -50,13 +52,14 @@ def edge_status(
         ],
         "edges": [edge],
     }
+    return nest_shards(status)
 
 
 def mark_independent(status: RawStatus, host_report: EdgeReport | None, held: Mapping[str, AcceptedCommand]) -> None:
     """Add to an independent edge's status what it can still do by itself. Its plans also name dead gateways."""
     status["edges"][0]["independent"] = True
-    for pool in status["pools"]:
-        plans = next_plans(held[pool["name"]].command)
+    for pool in (each for whole in status["pools"] for each in (whole, *whole.get("shards", ()))):
+        plans = next_plans(held[machine_name(pool["name"])].command)
         away = tuple(plan for plan in plans if plan.target != pool["owner"])
         plan = choose_plan(away, host_report.gateways if host_report else {})
         pool["standby"], pool["plans_left"] = plan.target if plan else None, len(plans)
@@ -190,8 +193,10 @@ def dump(status: RawStatus) -> dict[str, Any]:
             "evidence": (pool["last_move"] or {}).get("evidence", {}),
             "edges": pool["edges"],
             "history": [],
+            **({"name": machine_name(pool["name"]), **shard_keys(pool["name"])} if "shards" in whole else {}),
         }
-        for pool in status["pools"]
+        for whole in status["pools"]
+        for pool in whole.get("shards", [whole])
     ]
     envelope = {key: value for key, value in status.items() if key in ("schema", "machine", "problems")}
     return {**envelope, "revision": None, "age_ms": 0, "machines": machines}

@@ -8,9 +8,11 @@ from fsm.health.edges import unheard_edges
 from fsm.keys import ObservedKey
 from fsm.pool.handover import DRAIN_PENDING, NO_HANDOVER
 from fsm.records import EdgeGatewaySpec, EdgePoolReport, NodeReport, PoolRecord, PoolSpec
+from fsm.shards import machine_name, pool_name, shard_label
 from fsm.text import name_list
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.status.shards import spread_pools
 from orchestrator.store.port import Store
 from orchestrator.store.schema.admission import admit
 from orchestrator.store.schema.keys import DRAIN_KIND, EDGE_GATEWAY_KIND, POOL_KIND, Keys
@@ -64,7 +66,7 @@ async def wait_until_drained(
 
 async def _are_stuck(store: Store, keys: Keys, pools: Iterable[str]) -> bool:
     for pool in pools:
-        kv = await store.get(keys.machine("pool", pool))
+        kv = await store.get(keys.machine("pool", machine_name(pool)))
         if kv is None or not _obstacle(decode(kv.value, PoolRecord, kv.key)):
             return False
     return True
@@ -95,15 +97,17 @@ async def remaining_pools(store: Store, keys: Keys, gateway: str) -> dict[str, s
     edge_reports = {edge: await _reports(store, keys, edge) for edge in sorted(edges)}
     unheard = {name: await _unheard_edges(store, keys, group) for name, group in groups.items()}
     remaining: dict[str, str] = {}
-    for name, pool in sorted(pools.items()):
-        group, record = groups.get(pool.gateway_ref), records.get(name)
-        if group is None or record is None or not record.epoch:
+    spread = spread_pools(records)
+    for name, record in sorted(records.items()):
+        pool = pools.get(pool_name(name))
+        group = groups.get(pool.gateway_ref) if pool else None
+        if group is None or not record.epoch:
             continue  # never assigned to a gateway
         reports = {edge.name: edge_reports[edge.name].get(name) for edge in group.edges}
         unreported = [edge for edge, report in reports.items() if report is None and edge not in unheard[group.name]]
         in_use = gateway in (record.owner, record.target) or any(r and _sends_to(r, gateway) for r in reports.values())
         if in_use or unreported:
-            remaining[name] = _reason(record, unreported)
+            remaining[shard_label(name) if name in spread else name] = _reason(record, unreported)
     return remaining
 
 
@@ -145,7 +149,7 @@ def _sends_to(report: EdgePoolReport, gateway: str) -> bool:
 
 def _reason(record: PoolRecord, silent: list[str]) -> str:
     if record.state == "Held":
-        return f"it is held ('bgplb pool release {record.name}' ends the hold)"
+        return f"it is held ('bgplb pool release {pool_name(record.name)}' ends the hold)"
     if silent:
         return f"{name_list(silent)} does not report where it sends the pool"
     causes = ("NoStandby", DRAIN_PENDING, "SingleGateway", "ServiceAbsent")

@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fsm.shards import selects
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.sources import fetch_document, read_keys
@@ -47,7 +48,7 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig", pool: str | 
     items: dict[str, KeyValue] = {kv.key: kv for kv in snapshot.items}
     for key in list(items) if history else ():
         parsed = keys.parse(key)
-        if isinstance(parsed, MachineKey) and pool in (None, parsed.name):
+        if isinstance(parsed, MachineKey) and selects(pool, parsed.name):
             items |= await read_keys(store, keys.history_prefix(parsed.type, parsed.name))
     items |= await read_keys(store, keys.specs_prefix, *([keys.requests_prefix] if history else []))
     if any(key.startswith(f"{keys.specs_prefix}{EGRESS_POLICY_KIND}/") for key in items):
@@ -55,12 +56,13 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig", pool: str | 
     tombstones = keys.prefix_of(SpecKey, DELETED_POOL_KIND)
     deleted = {key.removeprefix(tombstones).rpartition(".")[0] for key in items if key.startswith(tombstones)}
     for name in deleted if history else ():
-        if name and pool in (None, name):
+        if name and selects(pool, name):
             items |= await read_keys(store, keys.history_prefix("pool", name))
     if history and pool is None:
         items |= await read_keys(store, keys.prefix_of(HistoryKey, OUTAGE_TYPE))
     elif history and pool and "/" not in pool:
-        items |= await read_keys(store, keys.history_prefix(OUTAGE_TYPE, pool))
+        names = deleted | {kv.key.rpartition("/")[2] for kv in snapshot.items}
+        items |= await read_keys(store, *(keys.history_prefix(OUTAGE_TYPE, x) for x in names if selects(pool, x)))
     if meta := await store.get(keys.meta):
         items[meta.key] = meta
     age_ms = round((env.clock.now() - began) * 1000)

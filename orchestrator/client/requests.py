@@ -4,6 +4,7 @@ import uuid
 from pathlib import Path
 
 from fsm.records import EdgeGatewaySpec, Request
+from fsm.shards import pool_name
 from fsm.text import name_list
 from fsm.types import GATEWAY_VERBS, POOL_VERBS
 from orchestrator.client.environment import Environment, with_store
@@ -67,7 +68,7 @@ async def _check_names(store: Store, keys: Keys, verb: str, subject: str, target
     if verb in GATEWAY_VERBS:
         _require_known(subject, gateways, "gateway")
     else:
-        _require_known(subject, pools, "pool")
+        _require_known(pool_name(subject), pools, "pool")
     if target is not None:
         _require_known(target, gateways, "gateway")
 

@@ -6,11 +6,13 @@ from itertools import compress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fsm.shards import machine_name
 from orchestrator.client.environment import Environment, run_blocking
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.sources import fetch_document, read_keys, require_readable
 from orchestrator.status.document import PoolStatus, RawStatus, Status
 from orchestrator.status.legacy import upgraded
+from orchestrator.status.shards import by_shard
 from orchestrator.status.verdict import with_verdict
 
 if TYPE_CHECKING:
@@ -44,13 +46,18 @@ def wait_for_pool(
 
 
 def _filter_to_pool(document: RawStatus, name: str) -> None:
-    """Filter the status in place to one pool and its edges and gateways. Raises BgplbError for an unknown pool."""
-    pools = [pool for pool in document["pools"] if pool["name"] == name]
+    """Filter the status in place to one pool or shard and its hosts. Raises BgplbError if there is none."""
+    shards = [shard for shard in by_shard(document["pools"]) if shard["name"] == name]
+    pools = shards or [pool for pool in document["pools"] if _has_name(pool, name)]
     if not pools:
         raise BgplbError(ExitCode.NOT_FOUND, f"there is no pool '{name}'; 'bgplb status' lists all")
     document["pools"] = pools
     document["gateways"] = [each for each in document["gateways"] if each["group"] == pools[0]["group"]]
     document["edges"] = [each for each in document["edges"] if each["group"] == pools[0]["group"]]
+
+
+def _has_name(pool: PoolStatus, name: str) -> bool:
+    return pool["name"] == machine_name(name) or any(each["name"] == name for each in pool.get("shards", ()))
 
 
 async def _read(env: Environment, store: "Store", cli: "CliConfig") -> dict[str, Any]:

@@ -15,6 +15,7 @@ from orchestrator.doctor.finding import Finding, Severity, fail, ok, skipped, wa
 from orchestrator.doctor.network import path_faults, tunnel_advice
 from orchestrator.status.document import RawStatus, ReasonCode
 from orchestrator.status.legacy import upgraded
+from orchestrator.status.shards import by_shard
 from orchestrator.status.shared_faults import shared_reasons
 from orchestrator.status.verdict import problem_reasons
 
@@ -104,7 +105,7 @@ def _edge_findings(role: str, status: RawStatus) -> Iterator[Finding]:
     if role != "edge-agent":
         return
     pools = status["pools"]
-    missing = [f"{pool['name']} to {pool['owner']}" for pool in pools if pool["state"] != "installed" and pool["owner"]]
+    missing = [f"{x['name']} to {x['owner']}" for x in by_shard(pools) if x["state"] != "installed" and x["owner"]]
     if missing:
         text = f"the kernel has no bgplb route for {', '.join(missing)}"
         yield fail("routes", text, "journalctl -u bgplb-edge-agent shows why")

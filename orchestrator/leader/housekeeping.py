@@ -10,6 +10,7 @@ from fsm.pool.desired import AgentId, tunnel_configs, tunnel_inputs
 from fsm.pool.effects import Write
 from fsm.pool.view import PoolView
 from fsm.records import EdgeReport, Request, TunnelConfig
+from fsm.shards import machine_name, pool_name
 from orchestrator.leader import deleted_pools, egress
 from orchestrator.leader.backoff import Backoff
 from orchestrator.leader.epochs import last_epoch
@@ -132,10 +133,10 @@ class Housekeeping:
                 if old and newer >= MIN_RETAINED_REQUESTS:
                     batches.append(Batch((Write(RequestKey(request.id), None),)))
                 continue
-            if request.subject in subjects or len(subjects) == REQUEST_BATCH_SIZE:
+            if pool_name(request.subject) in subjects or len(subjects) == REQUEST_BATCH_SIZE:
                 waiting = True
                 continue
-            subjects.add(request.subject)
+            subjects.add(pool_name(request.subject))
             if request.verb == PRUNE:
                 pruned, more = self._prune(request)
                 batches.append(pruned)
@@ -157,17 +158,17 @@ class Housekeeping:
     ) -> tuple[Batch, int]:
         """Execute an operator's request. Returns its etcd writes, including the reply, and the new epoch counter."""
         decision = decide(request, self._cache, views)
-        if decision.more:
-            return Batch(decision.writes, more=True), counter
         batch: Batch | None = None
         if decision.event or decision.record:
-            pool = MachineId("pool", request.subject)
+            pool = decision.record.id if decision.record else MachineId("pool", machine_name(request.subject))
             view = views[pool]
             batch, counter = self._reconciler.reconcile(pool, view, now, counter, decision.event, decision.record)
             if batch is None:
                 decision = refuse(f"pool {request.subject}: nothing to do")
         answer = _reply_write(request, decision.answer, decision.accepted)
         body = batch or Batch(())
+        if decision.more:
+            return replace(body, writes=(*body.writes, *decision.writes), more=True), counter
         return replace(body, writes=(*body.writes, *decision.writes, answer)), counter
 
     def _prune(self, request: Request) -> tuple[Batch, bool]:

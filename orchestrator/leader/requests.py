@@ -1,6 +1,6 @@
 """Validates operator requests against the current state and turns them into pool events or store writes."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from fsm.health.local_traffic import gained_services, gains_endpoints, service_names, unserved_services
@@ -14,6 +14,7 @@ from fsm.pool.handover import handover_obstacle
 from fsm.pool.selection import candidates, is_automatic, reachable_gateways
 from fsm.pool.view import PoolView
 from fsm.records import FailureDrill, GatewayDrain, PoolRecord, Request
+from fsm.shards import machine_name, pool_name, shard_label
 from fsm.text import name_list
 from fsm.types import MANUAL, POOL_VERBS, STABLE, PoolState, Probe
 from orchestrator.leader import egress
@@ -32,7 +33,7 @@ DRILL_DURATION_MS = 5000
 class Decision:
     """The reply to an operator's request and, if it is accepted, its effects.
 
-    `event` and `record` apply to the pool named in the request; `writes` holds any other changes.
+    `event` and `record` apply to one state machine, by default the request's; `writes` holds any other changes.
     """
 
     accepted: bool
@@ -60,18 +61,44 @@ def decide(request: Request, cache: StoreCache, views: Mapping[MachineId, PoolVi
         return _forget_node(request, cache)
     if request.verb not in POOL_VERBS:
         return refuse(f"unknown request {request.verb!r}")
-    record, view = cache.pools.get(request.subject), views.get(MachineId("pool", request.subject))
+    name, pool = machine_name(request.subject), pool_name(request.subject)
+    record, view = cache.pools.get(name), views.get(MachineId("pool", name))
+    shards = cache.shard_records(pool)
+    labels = name_list(shard_label(each.name) for each in shards)
     if record is None or view is None:
-        return refuse(f"no pool {request.subject}; there are: {name_list(cache.pools)}")
-    if record.state == PoolState.TERMINATING:
-        return refuse(f"pool {record.name} is being deleted")
+        known = labels if shards else name_list(set(map(pool_name, cache.pools)))
+        return refuse(f"no {'shard' if shards else 'pool'} {request.subject}; there are: {known}")
+    if record.state == PoolState.TERMINATING or record not in shards:
+        return refuse(f"{_title(record, view)} is being deleted")
     if request.verb in ("drain", "move"):
+        if len(shards) > 1 and request.subject == pool:
+            return refuse(f"pool {pool} is spread over several gateways; {request.verb} one of its shards: {labels}")
         return _already_followed(request, record, view) or _move(request, record, view, _followers(cache, record, view))
+    if len(shards) > 1 and request.subject != pool:
+        return refuse(f"{request.verb} applies to all shards of a pool; name {pool} instead")
+    return _next_change([_for_shard(request, each, views[each.id]) for each in shards])
+
+
+def _for_shard(request: Request, record: PoolRecord, view: PoolView) -> Decision:
     if request.verb == "hold":
         return _hold(request, record)
     if request.verb == "accept":
         return _accept_loss(record, view)
     return _release(request, record, view)
+
+
+def _next_change(decisions: list[Decision]) -> Decision:
+    """Return the decision for the first shard that is still to be changed. The reply is committed with the last."""
+    changes = [each for each in decisions if each.record]
+    return replace(changes[0], more=len(changes) > 1) if changes else decisions[0]
+
+
+def _title(record: PoolRecord, view: PoolView) -> str:
+    return f"shard {shard_label(record.name)}" if view.siblings else f"pool {record.name}"
+
+
+def _labels(cache: StoreCache, records: Iterable[PoolRecord]) -> list[str]:
+    return [shard_label(each.name) if cache.shards_of([each.id]) else each.name for each in records]
 
 
 def _followers(cache: StoreCache, record: PoolRecord, view: PoolView) -> list[str]:
@@ -90,7 +117,7 @@ def _already_followed(request: Request, record: PoolRecord, view: PoolView) -> D
         return None
     recent = bool(record.moves_s) and view.now_s - record.moves_s[-1] < FOLLOWED_S
     if request.target == gateway or (request.target is None and recent):
-        return Decision(True, f"pool {record.name} has followed the other pools of its backend to {gateway}")
+        return Decision(True, f"{_title(record, view)} has followed the other pools of its backend to {gateway}")
     return None
 
 
@@ -99,24 +126,24 @@ def _move(request: Request, record: PoolRecord, view: PoolView, followers: list[
     if record.state not in STABLE and not manual_failover:
         hints = {PoolState.HELD: "release it first", PoolState.STRANDED: "it fails over once a gateway is ready"}
         hint = hints.get(PoolState(record.state), "wait for it to settle")
-        return refuse(f"pool {record.name} is {record.state}: {hint}")
+        return refuse(f"{_title(record, view)} is {record.state}: {hint}")
     # If the owner is dead, allow every target that automatic failover would, including degraded ones.
     ready = (reachable_gateways if manual_failover else candidates)(record, view, (record.owner,))
     if request.target == record.owner:
-        return refuse(f"pool {record.name} is on {record.owner} already")
+        return refuse(f"{_title(record, view)} is on {record.owner} already")
     if request.target is not None and request.target not in view.gateways:
         return refuse(f"no gateway {request.target}; there are: {name_list(view.gateways)}")
     if request.target is not None and request.target not in ready:
         reasons = ", ".join(view.gateways[request.target].not_ready)
         return refuse(f"{request.target} is not ready: {reasons or view.gateways[request.target].health}")
     if not ready:
-        return refuse(f"no other gateway is ready to take pool {record.name}; see 'bgplb status'")
+        return refuse(f"no other gateway is ready to take {_title(record, view)}; see 'bgplb status'")
     target = request.target or ready[0]
     owner, missing = view.gateways.get(record.owner or ""), unserved_services(view.spec, target)
     if owner is not None and owner.ready and gains_endpoints(view.spec, target, owner.name):
         lacks = f"{target} has no ready endpoint of {gained_services(view.spec, target, owner.name)}"
         return refuse(f"{lacks} (externalTrafficPolicy: Local); run a pod there, or drain {owner.name} first")
-    answer = f"pool {record.name} moves from {record.owner} to {target}"
+    answer = f"{_title(record, view)} moves from {record.owner} to {target}"
     if missing:
         answer += f"; warning: {target} has no ready endpoint of {service_names(missing)}, so clients get nothing"
     if followers and not request.alone:
@@ -129,41 +156,43 @@ def _move(request: Request, record: PoolRecord, view: PoolView, followers: list[
 
 def _hold(request: Request, record: PoolRecord) -> Decision:
     if record.hold_request or record.state == PoolState.HELD:
-        return refuse(f"pool {record.name} is held already: {record.hold_request or 'by its manifest'}")
+        return refuse(f"pool {pool_name(record.name)} is held already: {record.hold_request or 'by its manifest'}")
     held = replace(record, hold_request=_cause(request))
     stable = record.state in (*STABLE, PoolState.PENDING, PoolState.STRANDED)
     when = "now" if stable else "at the end of the move that is under way"
-    return Decision(True, f"pool {record.name} is held {when}", record=held)
+    return Decision(True, f"pool {pool_name(record.name)} is held {when}", record=held)
 
 
 def _release(request: Request, record: PoolRecord, view: PoolView) -> Decision:
     if not record.hold_request:
         if view.spec is not None and view.spec.hold:
-            return refuse(f"pool {record.name} is held by its manifest: set hold to false there")
-        return refuse(f"pool {record.name} is not held")
+            return refuse(f"pool {pool_name(record.name)} is held by its manifest: set hold to false there")
+        return refuse(f"pool {pool_name(record.name)} is not held")
     by_manifest = view.spec is not None and view.spec.hold
     suffix = "; its manifest still holds it" if by_manifest else ""
     ends = record.state == PoolState.HELD and not by_manifest
     event = Event(PoolEvent.HOLD_RELEASED, _cause(request)) if ends else None
-    return Decision(True, f"pool {record.name} is released{suffix}", event, replace(record, hold_request=""))
+    return Decision(True, f"pool {pool_name(record.name)} is released{suffix}", event, replace(record, hold_request=""))
 
 
 def _accept_loss(record: PoolRecord, view: PoolView) -> Decision:
     """Stop expecting the standbys that the pool has lost. One that returns is expected again."""
     if view.group is not None and lost_node(record, view.group):
-        answer = f"pool {record.name} no longer expects a second gateway"
+        answer = f"pool {pool_name(record.name)} no longer expects a second gateway"
         return Decision(True, answer, record=replace(record, had_second_node=False))
     lost = lost_on(record, view.spec, view.gateways) if view.spec is not None else ()
     if lost:
         remaining = tuple(name for name in record.service_passed_on if name not in lost)
-        answer = f"pool {record.name} no longer expects its service on {name_list(lost)}"
+        answer = f"pool {pool_name(record.name)} no longer expects its service on {name_list(lost)}"
         return Decision(True, answer, record=replace(record, service_passed_on=remaining))
     owner = view.gateways.get(record.owner or "")
     if owner is None or owner.service in (Probe.FAILING, Probe.DOUBTFUL, Probe.UNKNOWN):
-        return refuse(f"pool {record.name} has no owner on which its health check passes; see 'bgplb status'")
+        return refuse(
+            f"pool {pool_name(record.name)} has no owner on which its health check passes; see 'bgplb status'"
+        )
     if gone := [name for name, gateway in view.gateways.items() if not gateway.heartbeat_fresh]:
         return refuse(f"{name_list(gone)} is not reporting; if it is gone for good, see 'bgplb gateway remove --help'")
-    return Decision(True, f"pool {record.name} has not lost its service on any gateway; nothing changed")
+    return Decision(True, f"pool {pool_name(record.name)} has not lost its service on any gateway; nothing changed")
 
 
 def _drain_or_undrain(request: Request, cache: StoreCache, views: Mapping[MachineId, PoolView]) -> Decision:
@@ -174,13 +203,13 @@ def _drain_or_undrain(request: Request, cache: StoreCache, views: Mapping[Machin
     if request.verb == "gateway-drain":
         drain = GatewayDrain(request.subject, request.reason, request.by)
         owned = [record for record in cache.pools.values() if record.owner == request.subject]
-        names = name_list((record.name for record in owned), "no pool")
+        names = name_list(_labels(cache, owned), "no pool")
         if owned and all(len(x.gateways) == 1 for x in cache.groups().values() if request.subject in x.gateways):
             text = f"{request.subject} is the only gateway, so no other can take {names}; nothing was changed"
             return refuse(f"{text}. Add a gateway, or reboot without a drain: clients are cut off until it is back")
         answer = f"gateway {request.subject} takes no new pools; it has {names} to hand over"
-        if stuck := [each.name for each in owned if each.id in views and handover_obstacle(each, views[each.id])]:
-            answer += f"; the drain cannot finish while {name_list(stuck)} cannot move"
+        if stuck := [each for each in owned if each.id in views and handover_obstacle(each, views[each.id])]:
+            answer += f"; the drain cannot finish while {name_list(_labels(cache, stuck))} cannot move"
         return Decision(True, answer, writes=() if drained else (Write(key, drain),))
     cordon = next(filter(None, (group.cordoned.get(request.subject) for group in cache.groups().values())), "")
     if cordon:
@@ -204,7 +233,7 @@ def _drill(request: Request, cache: StoreCache) -> Decision:
                 state = "has no automatic failover (failover: Manual)"
             return refuse(f"pool {record.name} {state}: a drill would cause an outage; see 'bgplb status'")
     key = DesiredKey("node", gateway, "drill", "silence")
-    names, seconds = name_list(record.name for record in owned), DRILL_DURATION_MS // 1000
+    names, seconds = name_list(_labels(cache, owned)), DRILL_DURATION_MS // 1000
     answer = f"gateway {gateway} simulates a failure for {seconds} s; it carries {names}"
     return Decision(True, answer, writes=(Write(key, FailureDrill(DRILL_DURATION_MS)),))
 

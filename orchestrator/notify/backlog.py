@@ -24,6 +24,6 @@ def combined_message(waiting: Sequence[Event]) -> dict[str, Any]:
 
 def _latest_moves(events: Sequence[Event]) -> tuple[Move, ...]:
     moves = [move for event in events for move in event.moves]
-    latest = {pool: index for index, move in enumerate(moves) for pool in move.pools}
-    kept = (replace(move, pools=tuple(p for p in move.pools if latest[p] == index)) for index, move in enumerate(moves))
+    latest = {pool: index for index, move in enumerate(moves) for pool in move.subjects}
+    kept = (move.of([p for p in move.subjects if latest[p] == index]) for index, move in enumerate(moves))
     return tuple(move for move in kept if move.pools)

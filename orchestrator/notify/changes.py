@@ -5,8 +5,11 @@ from dataclasses import dataclass, field, replace
 from math import inf
 
 from fsm.health.service import SERVICE_DEGRADED
+from fsm.shards import machine_name, pool_name
 from fsm.types import Health, NotReady, PoolState
 from orchestrator.status.document import Status
+from orchestrator.status.labels import labels_of, whole_pools
+from orchestrator.status.shards import by_shard
 from orchestrator.status.verdict import STALE_CACHE_MS, Level, gateway_problem, unserved_pools
 
 SETTLE_S = 4.0
@@ -32,7 +35,9 @@ class Snapshot:
 
     verdict: str = str(Level.OK)
     owners: Mapping[str, str] = field(default_factory=dict)
+    """By state machine."""
     unserved: tuple[str, ...] = ()
+    """Pools, and the shards of those that are partly served."""
     failed_gateways: tuple[str, ...] = ()
     store_down: bool = False
 
@@ -47,12 +52,16 @@ class Snapshot:
 
     def is_worse_than(self, before: "Snapshot") -> bool:
         """Whether this is bad news since `before`. The outage of another pool is, even if others have recovered."""
-        return self.severity > before.severity or not set(self.unserved) <= set(before.unserved)
+        return self.severity > before.severity or bool(self.lost_since(before))
+
+    def lost_since(self, before: "Snapshot") -> set[str]:
+        """Return the pools with an outage that `before` does not have."""
+        return set(map(pool_name, set(self.unserved).difference(before.unserved))).difference(before.unserved)
 
     @property
     def severity(self) -> tuple[int, int, int]:
         """A sort key, from best to worst."""
-        return _RANK.get(self.verdict, 0), len(self.unserved), len(self.failed_gateways)
+        return _RANK.get(self.verdict, 0), len(set(map(pool_name, self.unserved))), len(self.failed_gateways)
 
 
 _RANK = {str(level): rank for rank, level in enumerate(Level)}
@@ -75,9 +84,10 @@ def observe(status: Status, reported: Snapshot, at_ms: int) -> Observation:
     if status.get("unrenewed"):
         return Observation(replace(reported, verdict=level), status, at_ms)
     failed = () if level == Level.OK else sorted({each["name"] for each in status["gateways"] if gateway_problem(each)})
-    pools = (pool for pool in status["pools"] if pool["state"] != PoolState.TERMINATING)
-    owners = {pool["name"]: pool["owner"] for pool in pools if pool["owner"]}
-    return Observation(Snapshot(level, owners, tuple(sorted(unserved_pools(status))), tuple(failed)), status, at_ms)
+    pools = (pool for pool in by_shard(status["pools"]) if pool["state"] != PoolState.TERMINATING)
+    owners = {machine_name(pool["name"]): pool["owner"] for pool in pools if pool["owner"]}
+    unserved = tuple(sorted(whole_pools(unserved_pools(status), labels_of(status))))
+    return Observation(Snapshot(level, owners, unserved, tuple(failed)), status, at_ms)
 
 
 def hold_down_s(sent_ms: Sequence[int], now_ms: int) -> float:
@@ -137,7 +147,7 @@ class _Grace:
             return False
         joining = {name for name, until_s in self._joining_until_s.items() if now_s < until_s}
         failed = set(current.failed_gateways).difference(reported.failed_gateways, joining)
-        lost = set(current.unserved).difference(reported.unserved) & reported.owners.keys()
+        lost = current.lost_since(reported) & reported.owners.keys()
         return now_s < self._stall_until_s or (bool(joining) and not (failed or lost or current.moves_since(reported)))
 
 

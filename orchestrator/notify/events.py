@@ -1,17 +1,19 @@
 """The event that describes a settled change, and its text. The fields of `Event` are the webhook's interface."""
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import msgspec
 
+from fsm.shards import machine_name, pool_name
 from fsm.text import name_list, printable
 from orchestrator.daemon.clock import iso
 from orchestrator.notify.changes import Observation, Snapshot
 from orchestrator.status.document import MoveStatus
 from orchestrator.status.history import format_reason
-from orchestrator.status.labels import full_names, labels_of, short_names
+from orchestrator.status.labels import full_names, labels_of, short_names, title_of
+from orchestrator.status.shards import by_shard, with_shards
 from orchestrator.status.units import count, duration
 from orchestrator.status.verdict import REFUSED, Level
 
@@ -30,6 +32,16 @@ class Move:
     owner: str
     cause: str
     pools: tuple[str, ...]
+    shards: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """Which shards of the active-active `pools` moved."""
+
+    @property
+    def subjects(self) -> list[str]:
+        return with_shards(self.pools, self.shards or ())
+
+    def of(self, subjects: Sequence[str]) -> "Move":
+        """Return the same move of these pools and shards."""
+        return replace(self, pools=_pools(subjects), shards=_shards(subjects) or msgspec.UNSET)
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +70,16 @@ class Event:
     """The labels of the pools that the event names."""
     outage_ms: int | None = None
     """The longest outage of the `recovered_pools`, if the leader has recorded one."""
+    unserved_shards: tuple[str, ...] = ()
+    """The unserved shards of those `unserved_pools` that are partly served."""
+
+
+def _pools(subjects: Iterable[str]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(map(pool_name, subjects)))
+
+
+def _shards(subjects: Iterable[str]) -> tuple[str, ...]:
+    return tuple(name for name in subjects if name != pool_name(name))
 
 
 def change_event(observation: Observation, before: Snapshot, id_: str, orchestrator: str, hold_down_s: float) -> Event:
@@ -66,17 +88,19 @@ def change_event(observation: Observation, before: Snapshot, id_: str, orchestra
     store_silent = now.store_down and verdict.get("cause") != REFUSED
     reasons = [STORE_DOWN_MESSAGE] if store_silent else verdict["reasons"]
     more = [f"and {len(reasons) - MAX_REASONS} more: 'bgplb status -o wide'"] * (len(reasons) > MAX_REASONS)
+    machines = {machine_name(each["name"]): each for each in by_shard(observation.status["pools"])}
     groups: dict[tuple[str, str], list[str]] = {}
     for pool, owners in sorted(now.moves_since(before).items()):
-        groups.setdefault(owners, []).append(pool)
-    last_moves = {pool["name"]: pool["last_move"] or {} for pool in observation.status["pools"]}
+        groups.setdefault(owners, []).append(machines[pool]["name"])
+    last_moves = {pool["name"]: pool["last_move"] or {} for pool in machines.values()}
     ready = [gateway["name"] for gateway in observation.status["gateways"] if gateway["ready"]]
     no_longer_failed = set(before.failed_gateways).difference(now.failed_gateways)
     consequences = {text for incident in verdict.get("incidents", ()) for text in incident["consequences"]}
-    named = {*now.unserved, *before.unserved}.union(*groups.values())
-    recovered = set(before.unserved).difference(now.unserved) & now.owners.keys()
-    recorded = observation.status["pools"] if observation.status.get("leader") else ()
-    outages_ms = [pool.get("last_outage_ms", 0) for pool in recorded if pool["name"] in recovered]
+    named = set(_pools({*now.unserved, *before.unserved}.union(*groups.values())))
+    recovered = set(_pools(before.unserved)).difference(_pools(now.unserved)) & now.owners.keys()
+    recorded = machines.values() if observation.status.get("leader") else ()
+    ended = {name for name in before.unserved if pool_name(name) in recovered}
+    outages_ms = [x.get("last_outage_ms", 0) for x in recorded if ended & {x["name"], pool_name(x["name"])}]
     return Event(
         id=id_,
         kind="change",
@@ -86,8 +110,9 @@ def change_event(observation: Observation, before: Snapshot, id_: str, orchestra
         previous_verdict=before.verdict,
         summary=printable(verdict["text"]),
         reasons=(*map(printable, reasons[:MAX_REASONS]), *more),
-        moves=tuple(Move(*owners, _cause(last_moves[pools[0]]), tuple(pools)) for owners, pools in groups.items()),
-        unserved_pools=now.unserved,
+        moves=tuple(Move(*owners, _cause(last_moves[pools[0]]), ()).of(pools) for owners, pools in groups.items()),
+        unserved_pools=_pools(now.unserved),
+        unserved_shards=_shards(now.unserved),
         failed_gateways=now.failed_gateways,
         recovered_pools=tuple(sorted(recovered)),
         recovered_gateways=tuple(name for name in ready if name in no_longer_failed),
@@ -111,7 +136,7 @@ def build_test_event(id_: str, orchestrator: str, now_ms: int) -> Event:
 def message(event: Event) -> dict[str, Any]:
     """Return what a receiver gets: a one-line `title`, a plain-text `message`, Apprise's `type`, and the `event`."""
     moves = [
-        f"{full_names(move.pools, event.labels)} moved from {move.previous_owner} to {move.owner}: {move.cause}"
+        f"{full_names(move.subjects, event.labels)} moved from {move.previous_owner} to {move.owner}: {move.cause}"
         for move in event.moves
     ]
     if len(moves) > MAX_MOVES_SHOWN:
@@ -145,10 +170,12 @@ def _headline(event: Event) -> str:
 
 def _effect(event: Event) -> str:
     if event.unserved_pools:
-        return f"nobody serves {short_names(event.unserved_pools, event.labels)}"
+        return f"nobody serves {short_names(with_shards(event.unserved_pools, event.unserved_shards), event.labels)}"
     if not event.moves:
         return ""
-    pools = [pool for move in event.moves for pool in move.pools]
-    names = {event.labels.get(pool, pool) for pool in pools}
-    subject = names.pop() if len(names) == 1 else count(len(pools), "pool")
+    pools = [pool for move in event.moves for pool in move.subjects]
+    names = {title_of(pool, event.labels) for pool in pools}
+    subject = (
+        names.pop() if len(names) == 1 else count(len(pools), "shard" if _shards(pools) == tuple(pools) else "pool")
+    )
     return f"{subject} moved to {name_list({move.owner for move in event.moves})}"

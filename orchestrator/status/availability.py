@@ -40,7 +40,7 @@ class Availability:
         one. The service is expected on the gateways in `service_expected_on`, and has stopped working on the standbys
         in `service_lost_on`. It sees clients' addresses only if the pool moves to `client_address_needs`.
         """
-        spec = self._cache.pool_specs().get(record.name)
+        spec = self._cache.specs_of("pool").get(record.name)
         group = self._cache.groups().get(spec.gateway_ref) if spec is not None else None
         if spec is None or group is None or record.owner is None or record.owner not in group.gateways:
             return {"conditions": to_builtins(list(record.conditions)), "owner_judgement": None, "observed": True}

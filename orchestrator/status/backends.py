@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from fsm.pool.affinity import affinity_of, pools_by_backend
 from fsm.records import PoolRecord, PoolSpec
 from fsm.records.forwarding import HOST
+from fsm.shards import shard_label
 from fsm.text import name_list
 
 _EFFECT = "which breaks protocols that pair connections, such as passive FTP"
@@ -17,12 +18,23 @@ def split_notes(specs: Iterable[PoolSpec], records: Mapping[str, PoolRecord]) ->
         if len({record.owner for record in placed}) < 2 or any(record.target for record in placed):
             continue
         target = affinity_of(pools, records).gateway
-        apart = sorted(record.name for record in placed if record.owner != target)
+        names = {spec.name: shard_label(spec.name) if spec.spread > 1 else spec.name for spec in pools}
+        apart = sorted(names[record.name] for record in placed if record.owner != target)
         yield (
             f"the ports of {backend.host or 'the service on the gateways'} use different gateways, {_EFFECT}; "
             f"not on {target}: {name_list(apart)}. "
             f"If it works there, run: bgplb pool move {apart[0]} --to {target} --reason TEXT"
         )
+
+
+def uneven_spread_notes(specs: Iterable[PoolSpec]) -> Iterator[str]:
+    """Yield a note for each backend whose pools divide their clients differently."""
+    for backend, pools in sorted(pools_by_backend(specs).items()):
+        if len({spec.spread for spec in pools}) > 1:
+            yield (
+                f"the ports of {backend.host or 'the service on the gateways'} differ in their spread, so one client "
+                f"may use several gateways, {_EFFECT}: {name_list(f'{x.name} has {x.spread}' for x in pools)}"
+            )
 
 
 def session_address_notes(specs: Iterable[PoolSpec]) -> Iterator[str]:

@@ -157,7 +157,11 @@ class PoolHealth(TypedDict, total=False):
 
 
 class PoolStatus(PoolHealth):
-    """One pool. An agent's own status has no `group`, and its `state` describes only that host."""
+    """One pool. An agent's own status has no `group`, and its `state` describes only that host.
+
+    An active-active pool has `shards`, named POOL.0, POOL.1 and so on. Its `state` is their worst, `conditions` has
+    each type that any of them has, and the other keys that they have too are those of shard 0.
+    """
 
     name: str
     group: str | None
@@ -175,6 +179,11 @@ class PoolStatus(PoolHealth):
     port_mappings: NotRequired[list[PortRuleStatus]]
     forwards: NotRequired[list[ForwardStatus]]
     outbound: NotRequired[list[OutboundStatus]]
+    spread: NotRequired[int]
+    """The number of shards that its manifest asks for, unless that is 1."""
+    shards: NotRequired[list["PoolStatus"]]
+    outdated_edges: NotRequired[list[str]]
+    """The edges whose agents keep it from being spread."""
     traffic: NotRequired[TrafficStatus | None]
 
 
@@ -228,6 +237,8 @@ class GatewayStatus(HostStatus):
     """After a clean shutdown `stopped`, and then `starting` until an edge reaches it."""
     conntrack_sync: NotRequired[SyncStatus | None]
     carries: list[str]
+    shards: NotRequired[list[str]]
+    """Its shards of the active-active pools in `carries`."""
 
 
 class ObservationStatus(TypedDict):

@@ -1,9 +1,12 @@
 """Formats a pool's history. An episode is the sequence of transitions that make up one move, hold or deletion."""
 
 from bisect import bisect_left, bisect_right
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
 from typing import Any
 
+from fsm.shards import pool_name, shard_index, shard_label
 from fsm.types import NOT_OBSERVED, RESTORED, SERVER_DOWN, SERVICE_DOWN, PoolState
 from orchestrator.status.document import Transition
 from orchestrator.status.units import duration
@@ -11,6 +14,7 @@ from orchestrator.status.verdict import failing_signals
 
 BOOKKEEPING = frozenset({"PlanOutdated"})
 """Events that only update an edge's failover plan and do not affect traffic."""
+_AT_ONCE = timedelta(seconds=10)
 _GAPS = {SERVER_DOWN: "server down", RESTORED: "restored", NOT_OBSERVED: "not observed"}
 
 
@@ -21,7 +25,7 @@ def format_reason(cause: str, evidence: Mapping[str, str]) -> str:
     return f"{', '.join([*failing, *seen])} ({cause})" if failing else cause
 
 
-def format_history(history: Sequence[Transition], *, wide: bool) -> list[str]:
+def format_history(history: Sequence[Transition], *, wide: bool, name: str = "") -> list[str]:
     """Format a pool's state transitions as lines, oldest first, with a heading for each move or hold.
 
     `wide` adds sequence numbers, epochs, etcd revisions and failover plan updates.
@@ -30,7 +34,7 @@ def format_history(history: Sequence[Transition], *, wide: bool) -> list[str]:
     for episode in _group_transitions(history):
         first = episode[0]
         reason = format_reason(first["cause"], first["evidence"])
-        lines.append(f"{format_time(first)}  {_headline(episode)}{_outage(episode)}: {reason}")
+        lines.append(f"{format_time(first)}  {_headline(episode, name)}{_outage(episode)}: {reason}")
         steps = episode if wide else [entry for entry in episode if entry["event"] not in BOOKKEEPING]
         lines += [_format_step(entry, first=entry is first, wide=wide) for entry in steps]
     return lines
@@ -49,7 +53,7 @@ def summaries(machines: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
                 {
                     "at": first["at"],
                     "machine": machine["name"],
-                    "what": _headline(episode),
+                    "what": _headline(episode, machine["name"]),
                     "moved": bool(first["owner"]) and _destination(episode) not in (None, first["owner"]),
                     "outage_ms": _longest_ms(episode) or None,
                     "why": format_reason(first["cause"], first["evidence"]),
@@ -94,6 +98,29 @@ def with_outages(rows: Iterable[Mapping[str, Any]], outages: Iterable[Mapping[st
     for row, start in backdated:  # only now, because the searches need sorted rows
         row["at"] = start
     return sorted(merged, key=_time)
+
+
+def with_shard_labels(rows: Iterable[dict[str, Any]], machines: Iterable[str]) -> list[dict[str, Any]]:
+    """Name the shards in sorted `rows` as users do. What befell all shards of a pool at once gets only its row."""
+    sizes = Counter(map(pool_name, machines))
+    result: list[dict[str, Any]] = []
+    recent: dict[tuple[str, str], dict[str, dict[str, Any]]] = {}
+    for row in rows:
+        pool = pool_name(row["machine"])
+        result.append(row | {"machine": shard_label(row["machine"])} if sizes[pool] > 1 else row)
+        if sizes[pool] < 2 or row["first_state"] or not row["at"]:
+            continue
+        since = datetime.fromisoformat(row["at"]) - _AT_ONCE
+        earlier = recent.pop((pool, row["what"]), {}).items()
+        same = {name: x for name, x in earlier if datetime.fromisoformat(x["at"]) >= since}
+        same[row["machine"]] = result[-1]
+        if len(same) < sizes[pool]:
+            recent[pool, row["what"]] = same
+            continue
+        longest = max(same.values(), key=lambda each: (each.get("until", "") is None, each["outage_ms"] or 0))
+        for each in same.values():
+            each["machine"] = pool if each is longest else None
+    return [row for row in result if row["machine"] is not None]
 
 
 def _time(row: Mapping[str, Any]) -> str:
@@ -160,10 +187,11 @@ def _destination(episode: Sequence[Transition]) -> str | None:
     return gateway if gateway != episode[0]["owner"] else None
 
 
-def _headline(episode: Sequence[Transition]) -> str:
+def _headline(episode: Sequence[Transition], machine: str) -> str:
     owner = episode[0]["owner"] or "nobody"
     if episode[0]["event"] == "DeleteRequested":
-        return "deleted" if episode[-1]["event"] == "PathsRemoved" else f"Terminating, owner {owner}"
+        fate = "shard removed" if shard_index(machine) else "deleted"
+        return fate if episode[-1]["event"] == "PathsRemoved" else f"Terminating, owner {owner}"
     if destination := _destination(episode):
         return f"{owner} -> {destination}"
     return f"{episode[0]['to']}, owner {owner}"

@@ -8,6 +8,7 @@ from fsm.overlap import intersects, span
 from fsm.types import EDGE_DOWN, PATH_BLOCKED, SERVICE_ABSENT, UNSERVED_CONDITIONS, Health, NotReady, PoolState
 from orchestrator.status.document import FaultStatus, GatewayStatus, HostStatus, PoolStatus, RawStatus, ReasonCode
 from orchestrator.status.incidents import Effect, Layer, Part, Reason
+from orchestrator.status.shards import by_shard
 from orchestrator.status.shared_faults import is_shut_down, shared_reasons
 
 HEALTHY_SIGNALS = frozenset({"up", "passing", "fresh", "unseen"})
@@ -137,7 +138,7 @@ def _explains_outage(pool: PoolStatus, gateway: GatewayStatus) -> bool:
 
 def _affected(status: RawStatus, host: HostStatus, fault: FaultStatus) -> list[PoolStatus]:
     spans = [span(prefix) for prefix in fault.get("prefixes", ())]
-    pools = (pool for pool in status["pools"] if pool["group"] == host["group"])
+    pools = (pool for pool in by_shard(status["pools"]) if pool["group"] == host["group"])
     return [x for x in pools if not spans or any(intersects(span(p), each) for p in x["prefixes"] for each in spans)]
 
 

@@ -6,6 +6,7 @@ from typing import Any
 from fsm.health.uptime import totals
 from fsm.records import PoolRecord
 from fsm.records.outages import MAX_OUTAGES, NOT_OBSERVED, OUTAGE_TYPE, OVERDUE_MS, Checkpoint, Gaps, Outage
+from fsm.shards import pool_name
 from orchestrator.daemon.clock import iso
 from orchestrator.status.records import Reader
 
@@ -34,7 +35,10 @@ class OutageReport:
         return sorted(found, key=lambda entry: entry["start"] or "")
 
     def availability(self, records: Iterable[PoolRecord]) -> list[Json]:
-        """Return each pool's totals, worst first. `percent` is the served share of the observed time, rounded down."""
+        """Return each pool's totals, worst first. `percent` is the served share of the observed time, rounded down.
+
+        An active-active pool has those of its worst shard.
+        """
         rows: list[Json] = []
         gaps = (*self._finished, *self._ongoing)
         for record in records:
@@ -42,8 +46,11 @@ class OutageReport:
                 since_ms, served_ms, down_ms, unobserved_ms = totals(record.uptime, gaps, self._now_ms)
                 percent = served_ms * 100_000 // (served_ms + down_ms) / 1000 if served_ms + down_ms else None
                 times = {"served_ms": served_ms, "down_ms": down_ms, "unobserved_ms": unobserved_ms}
-                rows.append({"pool": record.name, "since": iso(since_ms), "percent": percent, **times})
-        return sorted(rows, key=lambda row: (row["percent"] or 0, row["pool"]))
+                rows.append({"pool": pool_name(record.name), "since": iso(since_ms), "percent": percent, **times})
+        worst: dict[str, Json] = {}
+        for row in sorted(rows, key=lambda row: (row["percent"] or 0, row["pool"], row["since"] or "")):
+            worst.setdefault(row["pool"], row)
+        return list(worst.values())
 
     def _stored(self, pool: str) -> Iterator[Outage]:
         for slot in range(MAX_OUTAGES):

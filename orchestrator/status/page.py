@@ -25,11 +25,12 @@ from orchestrator.daemon.http import TEXT, Reply
 from orchestrator.daemon.response_cache import ResponseCache
 from orchestrator.status.document import RawStatus
 from orchestrator.status.exposures import exposures
-from orchestrator.status.history import summaries, with_outages
+from orchestrator.status.history import summaries, with_outages, with_shard_labels
 from orchestrator.status.host_reasons import gateway_problems
 from orchestrator.status.outages import OutageReport
 from orchestrator.status.records import Reader
 from orchestrator.status.service_history import service_changes
+from orchestrator.status.shards import by_shard
 from orchestrator.status.verdict import displayed_states, unconfirmed_pools, unserved_pools, verdict
 from orchestrator.status.view import episodes
 from orchestrator.store.port import KeyValue
@@ -64,7 +65,8 @@ class HistoryCache:
         seen = [record.uptime for record in last], now_ms // OUTAGE_REFRESH_MS
         if seen != self._outages[0]:
             self._outages = seen, OutageReport(Reader(items, self._keys), now_ms).outages(last)[-MAX_EPISODES:]
-        return with_outages(self.episodes(items, last), self._outages[1])[-MAX_EPISODES:]
+        rows = with_outages(self.episodes(items, last), self._outages[1])[-MAX_EPISODES:]
+        return with_shard_labels(rows, (record.name for record in records if record.type == "pool"))
 
     def availability(self, items: Mapping[str, KeyValue], records: Collection[PoolRecord], now_ms: int) -> list[Json]:
         """Return each pool's availability, worst first."""
@@ -123,7 +125,7 @@ def encode_status(
         "lost": unserved_pools(status),
         "unconfirmed": [
             *unconfirmed_pools(status),
-            *(x["name"] for x in status["pools"] if not x.get("observed", True)),
+            *(x["name"] for x in by_shard(status["pools"]) if not x.get("observed", True)),
         ],
         "troubles": gateway_problems(status),
         "told_by": served_by,

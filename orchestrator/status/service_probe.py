@@ -2,6 +2,8 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 
+from fsm.shards import pool_name
+from fsm.text import name_list
 from fsm.types import SERVICE_UNREACHABLE
 from orchestrator.status.document import PoolStatus, ReasonCode
 from orchestrator.status.incidents import Layer, Part, Reason
@@ -18,14 +20,19 @@ def is_unproven(pool: PoolStatus) -> bool:
 def service_probe_reasons(
     pools: Iterable[PoolStatus], labels: Mapping[str, str], *, decisive: bool
 ) -> Iterator[Reason]:
-    """Yield one reason for each gateway and outcome, however many pools it concerns."""
-    grouped: dict[tuple[str | None, bool, bool], dict[str, str]] = {}
+    """Yield one reason for each gateway and outcome, however many pools it concerns. A pool's shards share one."""
+    by_pool: dict[tuple[str, bool, bool], list[tuple[PoolStatus, str]]] = {}
     for pool in pools:
         message = next((each["message"] for each in pool["conditions"] if each["type"] == SERVICE_UNREACHABLE), "")
         if message or is_unproven(pool):
-            grouped.setdefault((pool["owner"], not message, is_unproven(pool)), {})[pool["name"]] = message
-    for (owner, pending, everywhere), messages in sorted(grouped.items(), key=lambda item: item[0][1]):
-        names, follows = short_names(messages, labels), [[(part, owner) for part in _GATEWAY_PARTS]]
+            by_pool.setdefault((pool_name(pool["name"]), not message, is_unproven(pool)), []).append((pool, message))
+    grouped: dict[tuple[tuple[str, ...], bool, bool], dict[str, str]] = {}
+    for (_, pending, everywhere), shards in by_pool.items():
+        owners = tuple(sorted({str(each["owner"]) for each, _ in shards}))
+        grouped.setdefault((owners, pending, everywhere), {}).update((each["name"], text) for each, text in shards)
+    for (owners, pending, everywhere), messages in sorted(grouped.items(), key=lambda item: item[0][1]):
+        names, owner = short_names(messages, labels), name_list(owners)
+        follows = [[(part, each) for part in _GATEWAY_PARTS] for each in owners]
         if pending:
             text = f"no Service of {names} has answered through {owner} yet"
             yield Reason(Layer.PROBE, ReasonCode.PATH_UNPROVEN, text, decisive=decisive, follows=follows)

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from fsm.text import name_list
 from orchestrator.status.document import EdgeStatus, PoolStatus, RawStatus, Survival
+from orchestrator.status.shards import by_shard
 
 _FROZEN = "nothing can be changed, and a pool leaves only a dead gateway"
 
@@ -50,7 +51,7 @@ def _unknown(text: str) -> Survival:
 
 
 def _alone(status: RawStatus) -> str:
-    plans = min((pool.get("plans_left", 0) for pool in status["pools"]), default=None)
+    plans = min((pool.get("plans_left", 0) for pool in by_shard(status["pools"])), default=None)
     left = "" if plans is None else f" (failover plans left: {plans})"
     return f"{status['machine']['name']} serves its own address and fails over by itself{left}; without etcd {_FROZEN}"
 

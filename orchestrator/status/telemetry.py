@@ -9,6 +9,7 @@ from fsm.records.telemetry import FlowStats, PoolTraffic, TrafficReport, Tunnels
 from fsm.types import Heartbeat
 from orchestrator.status.document import FlowStatus, HostStatus, RawStatus, TrafficStatus
 from orchestrator.status.records import Reader
+from orchestrator.status.shards import owners_of
 from orchestrator.status.verdict import STALE_CACHE_MS
 from orchestrator.store.schema.admission import admit_as
 from orchestrator.store.schema.records import RecordError
@@ -43,6 +44,9 @@ def add_telemetry(status: RawStatus, reader: Reader) -> None:
     for pool in status["pools"]:
         listed = [each.pools.get(pool["name"]) if each else None for each in edges.get(pool["group"], ())]
         pool["traffic"] = _pool_traffic(listed, gateways.get(pool["owner"], {}).get(pool["name"]))
+        if "shards" in pool and pool["traffic"]:
+            counted = [gateways.get(owner, {}).get(pool["name"]) for owner in owners_of(pool)]
+            pool["traffic"]["owner"] = _pool_traffic(counted, None) if None not in counted else None
 
 
 def add_local_telemetry(

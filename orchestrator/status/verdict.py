@@ -8,6 +8,7 @@ from enum import StrEnum
 from itertools import zip_longest
 
 from fsm.health.served import OWNER_DOWN, OWNER_UNFIT, UNSERVED, Availability, availability
+from fsm.shards import pool_name
 from fsm.text import name_list
 from fsm.types import (
     ANSWERS_ONLY_CLIENTS,
@@ -34,6 +35,7 @@ from orchestrator.status.host_reasons import has_blocking_fault, has_condition, 
 from orchestrator.status.incidents import Effect, Incident, Layer, Part, Reason, fold
 from orchestrator.status.labels import full_names, labels_of, short_names
 from orchestrator.status.service_probe import is_unproven, service_probe_reasons
+from orchestrator.status.shards import by_shard, spread_notes
 from orchestrator.status.survival import survival
 from orchestrator.status.units import count, duration
 
@@ -142,7 +144,7 @@ def on_gateway(status: RawStatus) -> bool:
 
 
 def _pools(status: RawStatus) -> list[PoolStatus]:
-    return [pool for pool in status["pools"] if pool["state"] != PoolState.TERMINATING]
+    return [pool for pool in by_shard(status["pools"]) if pool["state"] != PoolState.TERMINATING]
 
 
 def _summary(status: RawStatus, level: Level) -> tuple[Level, str]:
@@ -155,7 +157,9 @@ def _summary(status: RawStatus, level: Level) -> tuple[Level, str]:
     unseen = {pool["name"] for pool in pools if not (pool.get("observed", True) or _is_stale(status))} - set(lost)
     unconfirmed = unconfirmed_pools(status)
     unreadable = status.get("unreadable_pools", ())
-    text = f"{len(pools) - len({*lost, *unseen, *unconfirmed})} of {len(pools) + len(unreadable)} pools served"
+    names = set(map(pool_name, (*(pool["name"] for pool in pools), *unreadable)))
+    served = names.difference(map(pool_name, (*lost, *unseen, *unconfirmed, *unreadable)))
+    text = f"{len(served)} of {len(names)} pools served"
     if unreadable:
         level, text = Level.UNKNOWN, f"{text}, this version can't read {name_list(unreadable)}"
     if unconfirmed:
@@ -178,6 +182,9 @@ def pool_notes(status: RawStatus) -> list[str]:
     if on_gateway(status):
         notes.append("a gateway does not know the standby; 'bgplb status' on an orchestrator's host shows it")
     names: dict[str, list[str]] = {}
+    for pool in status["pools"]:
+        for text in spread_notes(pool):
+            names.setdefault(text, []).append(pool["name"])
     for pool in _pools(status):
         for condition in pool["conditions"]:
             if condition["type"] == SINGLE_GATEWAY:
@@ -186,13 +193,13 @@ def pool_notes(status: RawStatus) -> list[str]:
                 names.setdefault(condition["message"], []).append(pool["name"])
         if pool.get("health_check") == UNCHECKED:
             names.setdefault("the service is not checked", []).append(pool["name"])
-        if host := pool.get("client_address_needs"):
+        if (host := pool.get("client_address_needs")) and "spread" not in pool:
             notes.append(
                 f"{pool['name']}: the service on {host} sees the address of {pool['owner']} instead of its clients'; "
                 f"to change that, run: bgplb pool move {pool['name']} --to {host} --reason TEXT"
             )
         if gone := pool.get("service_lost_on"):
-            command = f"bgplb pool accept {pool['name']} --reason TEXT"
+            command = f"bgplb pool accept {pool_name(pool['name'])} --reason TEXT"
             notes.append(f"if the service was removed from {name_list(gone)} on purpose, run: {command}")
     for gateway, fault in unused_ports(status):
         notes.append(f"gateway {gateway}: {fault['detail']}; to use it as a standby: {fault['fix']}")
@@ -217,7 +224,7 @@ def incidents(status: RawStatus) -> list[Incident]:
         return fold(reasons or [Reason(Layer.ETCD, ReasonCode.STORE_STALE, NO_DATA)])
     reasons = [reason for reason in reasons if reason.text != status["store"].get("refusal")]
     unserved = set() if on_gateway(status) else set(unserved_pools(status))
-    lost = [pool for pool in status["pools"] if pool["name"] in unserved]
+    lost = [pool for pool in _pools(status) if pool["name"] in unserved]
     if (unrenewed := status.get("unrenewed")) and not _is_stale(status) and "refusal" not in status["store"]:
         brief = "waiting for new heartbeats after a start or stall"
         text = f"{brief}: {name_list(unrenewed)}"
@@ -265,14 +272,16 @@ def _doubts(status: RawStatus, *, decisive: bool) -> Iterator[Reason]:
 
 def displayed_states(status: RawStatus) -> dict[str, str]:
     """Map each pool to its state for display. If it looks healthy but is not served, the fault takes its place."""
-    states = {pool["name"]: pool["state"] for pool in status["pools"]}
+    states = {each["name"]: each["state"] for pool in status["pools"] for each in (pool, *pool.get("shards", ()))}
     answers = {} if on_gateway(status) else _availabilities(status)
-    unseen = {pool["name"] for pool in status["pools"] if not pool.get("observed", True)}
+    unseen = {pool["name"] for pool in _pools(status) if not pool.get("observed", True)}
     shown = {name: "Unconfirmed" if each.served and name in unseen else each.reason for name, each in answers.items()}
-    return states | {name: state for name, state in shown.items() if states[name] == PoolState.ACTIVE_HEALTHY}
+    shown |= {pool_name(name): state for name, state in shown.items() if state != PoolState.ACTIVE_HEALTHY}
+    return states | {name: state for name, state in shown.items() if states.get(name) == PoolState.ACTIVE_HEALTHY}
 
 
 def unserved_pools(status: RawStatus) -> list[str]:
+    """Return the pools that are not served, and of an active-active pool the shards."""
     return [name for name, answer in _availabilities(status).items() if not answer.served]
 
 
@@ -340,9 +349,9 @@ def _failover_outlook(pools: Sequence[PoolStatus], status: RawStatus) -> list[st
         if len(pairs) == 1:
             messages = [f"If {owner} fails, {standby} takes over" for owner, standby in pairs]
     if held:
-        messages.append(f"No failover of {name_list(held)} until 'bgplb pool release'")
+        messages.append(f"No failover of {name_list(set(map(pool_name, held)))} until 'bgplb pool release'")
     if manual:
-        messages.append(f"No failover of {name_list(manual)} except by 'bgplb pool move'")
+        messages.append(f"No failover of {name_list(set(map(pool_name, manual)))} except by 'bgplb pool move'")
     return messages
 
 
@@ -363,12 +372,14 @@ def _pool_reasons(status: RawStatus) -> Iterator[Reason]:
     host), and a missing standby when the unready gateways are listed.
     """
     grouped: dict[tuple[str, str], list[PoolStatus]] = {}
+    common = _common_messages(status)
     unready = any(map(gateway_problem, status["gateways"]))
     omitted = {*INFORMATIONAL_CONDITIONS, PATH_BLOCKED, SERVICE_UNREACHABLE} | ({"NoStandby"} if unready else set())
     for pool in _pools(status):
         for condition in pool["conditions"]:
             if condition["type"] not in omitted or condition["reason"] == NOT_MAPPED:
-                grouped.setdefault((condition["type"], condition["message"] or condition["reason"]), []).append(pool)
+                message = common.get((pool_name(pool["name"]), condition["type"]), condition["message"])
+                grouped.setdefault((condition["type"], message or condition["reason"]), []).append(pool)
         if pool["state"] == PoolState.HELD:
             grouped.setdefault((ReasonCode.POOL_HELD, pool["cause"]), []).append(pool)
     labels, briefs = labels_of(status), dict(_BRIEF)
@@ -392,6 +403,16 @@ def _pool_reasons(status: RawStatus) -> Iterator[Reason]:
             follows=[_explanations(kind, pool, status["gateways"]) for pool in pools],
             fix="let the service admit the gateways' checks, or change the check: docs/health.md" if overruled else "",
         )
+
+
+def _common_messages(status: RawStatus) -> dict[tuple[str, str], str]:
+    """Return one message, by pool and type, for each fault that all shards of a pool have, whatever their owners."""
+    return {
+        (pool["name"], each["type"]): each["message"]
+        for pool in status["pools"]
+        for each in (pool["conditions"] if "shards" in pool else ())
+        if each["type"] not in _ABOUT_OWNER and all(has_condition(x, each["type"]) for x in by_shard([pool]))
+    }
 
 
 def _explanations(kind: str, pool: PoolStatus, gateways: Sequence[GatewayStatus]) -> list[Effect]:

@@ -27,11 +27,12 @@ from fsm.records import (
     PoolSpec,
     Request,
 )
+from fsm.shards import outdated_edges, pool_name, selects, shard_index
 from fsm.text import limit_problems, name_list
 from fsm.types import GATEWAY_VERBS, PROFILES, SETTLED, STALE_AFTER_MS, PoolState
 from orchestrator.daemon.clock import iso
 from orchestrator.status.availability import Availability
-from orchestrator.status.backends import session_address_notes, split_notes
+from orchestrator.status.backends import session_address_notes, split_notes, uneven_spread_notes
 from orchestrator.status.document import (
     SCHEMA,
     DaemonStatus,
@@ -55,6 +56,7 @@ from orchestrator.status.mute import mute_notes
 from orchestrator.status.outages import OutageReport
 from orchestrator.status.records import Reader
 from orchestrator.status.service_history import service_changes
+from orchestrator.status.shards import nest_shards, shard_keys, spread_pools
 from orchestrator.status.telemetry import add_telemetry
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.identity.generation import Meta
@@ -97,14 +99,17 @@ def dump(
     `age_ms` describe the snapshot. `pool` restricts the dump to one pool. Availability is as of the Unix time `now_ms`.
     """
     reader = Reader(items, keys)
-    found = (record for type_ in KINDS for record in reader.all(keys.prefix_of(MachineKey, type_), PoolRecord).values())
-    records = [record for record in found if pool in (None, record.name)]
+    found = [record for type_ in KINDS for record in reader.all(keys.prefix_of(MachineKey, type_), PoolRecord).values()]
+    records = [record for record in found if selects(pool, record.name)]
+    spread = spread_pools(record.name for record in found)
     machines = [
         {**machine_json(record), "history": _history(reader, record, history), **service_changes(record, history)}
         for record in records
     ]
     specs = reader.all(f"{keys.specs_prefix}{POOL_KIND}/", PoolSpec)
     for machine in machines:
+        if pool_name(machine["name"]) in spread:
+            machine |= shard_keys(machine["name"])
         if (spec := specs.get(machine["name"])) and spec.outbound_sources:
             machine["outbound"] = outbound_sources(spec)
     revision = site_revision(reader.one(keys.meta, Meta), revision)
@@ -179,7 +184,7 @@ def _requests(reader: Reader, pool: str | None) -> list[Json]:
             "answer": request.answer,
         }
         for request in ordered
-        if pool is None or request.subject == pool or request.verb in GATEWAY_VERBS
+        if pool is None or pool_name(request.subject) == pool_name(pool) or request.verb in GATEWAY_VERBS
     ]
 
 
@@ -203,14 +208,15 @@ def _deleted_pools(reader: Reader, pool: str | None, limit: int) -> Iterator[Jso
     """Yield the histories of deleted pools, or only those of the pools that were named `pool`."""
     prefix = reader.keys.prefix_of(SpecKey, DELETED_POOL_KIND)
     for key, tombstone in reader.all(prefix, DeletedPool).items():
-        if pool in (None, tombstone.name):
+        if selects(pool, tombstone.name):
             entries = _history(reader, PoolRecord(tombstone.name, PoolState.TERMINATING, seq=tombstone.seq), limit)
             # Later entries belong to a pool that an earlier version recreated during a rollback.
             stored = (
                 (each, reader.items[reader.keys.history("pool", tombstone.name, each["seq"])]) for each in entries
             )
             own = [entry for entry, kv in stored if kv.mod_revision <= reader.items[prefix + key].mod_revision]
-            yield {"type": "pool", "name": tombstone.name, "kept_until": iso(tombstone.expires_ms), "history": own}
+            found = {"type": "pool", "name": tombstone.name, "kept_until": iso(tombstone.expires_ms), "history": own}
+            yield found | shard_keys(tombstone.name) if shard_index(tombstone.name) else found
 
 
 def episodes(reader: Reader, record: PoolRecord) -> Iterator[list[Transition]]:
@@ -273,7 +279,7 @@ def status(
     errors that are not in the store, such as rejected manifests. `unrenewed` is the result of `Renewals.pending`.
     """
     reader, leader_status, snapshot = Reader(items, keys), cache.leader_status(), cache.health_snapshot(now_s)
-    groups, specs = sorted(cache.groups().values(), key=lambda group: group.name), cache.pool_specs()
+    groups, specs = sorted(cache.groups().values(), key=lambda group: group.name), cache.specs_of("pool")
     records, availability = dict(sorted(cache.pools.items())), Availability(cache, snapshot)
     gateways, edges = list[GatewayStatus](), list[EdgeStatus]()
     for group in groups:
@@ -301,6 +307,7 @@ def status(
         "tenants": summary(cache),
     }
     _mark_unrenewed(document, cache, unrenewed)
+    _add_spread(nest_shards(document), cache)
     if refusal:
         document["store"]["refusal"] = refusal
     add_telemetry(document, reader)
@@ -312,15 +319,25 @@ def status(
     all_problems += duplicate_problems(reader, cache.agents)
     if unreadable := _unreadable_pools({key: items[key] for key in cache.problems if key in items}, keys):
         document["unreadable_pools"] = unreadable
-    if waiting := specs.keys() - records.keys() - set(unreadable):
+    if waiting := cache.pool_specs().keys() - records.keys() - set(unreadable):
         all_problems.append(f"accepted, waiting for a leader: pool {name_list(waiting)}")
     if all_problems:
         document["problems"] = limit_problems(all_problems)
-    on_pools = [*split_notes(specs.values(), records), *session_address_notes(specs.values())]
+    on_pools = [*split_notes(specs.values(), records), *session_address_notes(cache.pool_specs().values())]
+    on_pools += uneven_spread_notes(cache.pool_specs().values())
     on_pools += too_big_notes(cache, snapshot)
     if notes := [*mute_notes(items.get(keys.notifications)), *limit_problems(on_pools)]:
         document["notes"] = notes
     return add_host_warnings(document, ((name, agent.warnings) for (_, name), agent in sorted(cache.agents.items())))
+
+
+def _add_spread(document: RawStatus, cache: StoreCache) -> None:
+    specs, identities = cache.pool_specs(), cache.identities()
+    for pool in document["pools"]:
+        if (spec := specs.get(pool["name"])) and spec.spread > 1:
+            pool["spread"] = spec.spread
+            if edges := outdated_edges(cache.groups().get(spec.gateway_ref), identities):
+                pool["outdated_edges"] = edges
 
 
 def _mark_unrenewed(document: RawStatus, cache: StoreCache, unrenewed: Sequence[str]) -> None:
@@ -338,7 +355,7 @@ def _mark_unrenewed(document: RawStatus, cache: StoreCache, unrenewed: Sequence[
 def _unreadable_pools(items: Mapping[str, KeyValue], keys: Keys, pool: str | None = None) -> list[str]:
     reader, prefix = Reader(items, keys), keys.prefix_of(MachineKey, "pool")
     stored = {key.removeprefix(prefix) for key in items if key.startswith(prefix)}
-    return sorted(name for name in stored - reader.all(prefix, PoolRecord).keys() if pool in (None, name))
+    return sorted(name for name in stored - reader.all(prefix, PoolRecord).keys() if selects(pool, name))
 
 
 def _orchestrators(cache: StoreCache, now_s: float) -> list[OrchestratorStatus]:

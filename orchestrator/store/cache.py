@@ -51,7 +51,7 @@ from fsm.records import (
     StandbyAnswer,
     TunnelConfig,
 )
-from fsm.shards import SHARDS_CAPABILITY, pool_name, shard_index
+from fsm.shards import SHARDS_CAPABILITY, pool_name, shard_index, shard_names
 from fsm.types import Heartbeat
 from orchestrator.store.idle import IDLE_HEARTBEAT_S
 from orchestrator.store.port import Change
@@ -427,6 +427,11 @@ class StoreCache:
         """Return all shards of the active-active pools that `machines` belong to."""
         index = self._shard_index().machines
         return {shard for each in machines for shard in index.get(pool_name(each.name), ())} if index else set()
+
+    def shard_records(self, pool: str) -> list[PoolRecord]:
+        """Return the records of a pool's shards by index, without surplus ones. An ordinary pool has one."""
+        spec = self.specs_of("pool").get(pool)
+        return [self.pools[name] for name in (shard_names(spec) if spec else [pool]) if name in self.pools]
 
     def deleted_pools(self) -> Mapping[str, DeletedPool]:
         """Return the tombstones of deleted pools, by the last segment of their etcd key."""

@@ -308,3 +308,14 @@ def test_http_check_of_several_ports_skips_the_port_of_the_other_scheme(folder, 
     expose(folder, f"80,443,8000 --to gateway {option} /")
     texts = {port: (folder / f"expose-tcp-{port}.yaml").read_text() for port in (80, 443, 8000)}
     assert {port for port, text in texts.items() if "healthCheck" in text} == checked
+
+
+def test_the_spread_stays_until_it_is_changed_and_its_limits_are_noted(folder):
+    assert "note" not in expose(folder, f"{WEB} --spread 2")
+    assert "unchanged" in expose(folder, WEB)
+    assert "the spread is 5, but the site has 2 gateways" in expose(folder, f"{WEB} --spread 5")
+    assert "expose-tcp-443 has 5, expose-tcp-80 has 1" in expose(folder, "80/tcp --to 192.168.1.20")
+    env = Environment(etc=folder.parent, run=folder.parent)
+    assert "SPREAD" in CliRunner().invoke(app, ["expose", "list"], obj=env).output
+    assert "spread is 1, no longer 5" in expose(folder, f"{WEB} --spread 1")
+    assert "spread" not in files(folder)["expose-tcp-443.yaml"]

@@ -8,6 +8,7 @@ import pytest
 from typer.testing import CliRunner
 
 from orchestrator.cli.main import app
+from orchestrator.client.errors import ExitCode
 from orchestrator.intent.folder import read_folder
 from tests.cli.test_expose import environment, expose, files, folder
 
@@ -194,3 +195,18 @@ def test_a_bad_outbound_host_changes_nothing(folder, words):
     run(folder, RANGE)
     assert "HOST" in expose(folder, f"outbound {words}", 3)
     assert not pools(folder)
+
+
+def test_a_spread_exposure_never_gets_a_session_address(folder):
+    run(folder, RANGE)
+    expose(folder, f"80 --to {HOST} --spread 2")
+    expose(folder, f"25 --to {HOST} --keep-client-address")
+    before = files(folder)
+    run(folder, "range --existing")
+    for option in ("--keep-connections", "--keep-client-address"):
+        assert f"{option} needs a session address" in expose(folder, f"80 --to {HOST} {option}", ExitCode.BAD_INPUT)
+    fix = "--no-keep-connections --no-keep-client-address"
+    assert f"add {fix}" in expose(folder, f"25 --to {HOST} --spread 2", ExitCode.BAD_INPUT)
+    assert files(folder) == before
+    expose(folder, f"25 --to {HOST} --spread 2 {fix}")
+    assert not any(session_addresses(folder).values())

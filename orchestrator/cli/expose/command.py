@@ -11,12 +11,14 @@ from typer.core import TyperGroup
 
 from fsm.records.forwarding import MAX_CHECK_INTERVAL_S
 from fsm.records.return_routes import return_routes
+from fsm.shards import MAX_SPREAD
 from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.expose import lan
 from orchestrator.cli.expose.options import Address, DryRun, Group, Ipv6, Manifests, Wait, user_input
 from orchestrator.cli.expose.report import (
     http_check_warning,
+    notes_on_spread,
     outbound_rows,
     print_list,
     print_route_hints,
@@ -108,6 +110,10 @@ def add(
     share_pool: Annotated[
         bool, typer.Option("--share-pool", help="Put new ports in one pool with the host's others, to save addresses.")
     ] = False,
+    spread: Annotated[
+        int | None,
+        typer.Option(metavar="N", min=1, max=MAX_SPREAD, help="Divide the clients among N gateways. 1 ends that."),
+    ] = None,
     check: Annotated[
         Check | None,
         typer.Option(metavar="WHAT", help="What must pass: every-port (default), first-port, connect, host or none."),
@@ -152,6 +158,7 @@ def add(
     Examples:
       bgplb expose 443/tcp --to 192.168.1.20:443
       bgplb expose 80,443/tcp --to 192.168.1.20:8080,8443 --label nextcloud
+      bgplb expose 443/tcp --to 192.168.1.20 --spread 3
       bgplb expose 53/tcp+udp --to 192.168.1.53
       bgplb expose 80/tcp --to gateway:8080 --http-path /healthz
       bgplb expose 443/tcp --to 192.168.1.20 --https-path / --http-host www.example.com
@@ -175,7 +182,7 @@ def add(
         label = label and exposures.parse_label(label)
     if suggestion := exposures.bracketed_form(to):
         print(f"note: --to {to} is an address without a port; for a port, write {suggestion}", file=sys.stderr)
-    options = adding.Options(keep_connections, keep_client_address, share_pool, sources, label)
+    options = adding.Options(keep_connections, keep_client_address, share_pool, sources, label, spread)
     plan = partial(adding.plan_exposures, requested, adding.Addresses(version, public, private), options)
     with user_input():
         planned = workflow.apply(env, target, plan, dry_run=dry_run, open_firewall=open_firewall)
@@ -183,6 +190,8 @@ def add(
         filter(None, map(http_check_warning, planned.specs)) if dry_run else warnings(planned)
     ):
         print(f"warning: {warning}", file=sys.stderr)
+    for note in notes_on_spread(planned):
+        print(f"note: {note}", file=sys.stderr)
     if dry_run:
         print("---\n".join(render(each.document) for each in planned.changes), end="")
         return

@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import asdict, replace
 from ipaddress import ip_network
 
+from fsm.pool.affinity import backend_of
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records.forwarding import HOST, NO_CHECK, Forward, PortMapping
 from fsm.records.return_routes import CHECK_SOURCES, OUTBOUND_ROUTE, RETURN_ROUTE, return_routes
@@ -16,7 +17,9 @@ from orchestrator.site.expose import host_script
 from orchestrator.site.expose.host_routes import host_routes
 from orchestrator.site.expose.progress import Outcome, State, check_text
 from orchestrator.site.expose.workflow import Planned
+from orchestrator.status.backends import uneven_spread_notes
 from orchestrator.status.exposures import outbound_sources, public_addresses
+from orchestrator.status.units import count
 
 _LOCKOUT_WARNING = "so a few failed logins lock out everyone"
 _TRUST_WARNING = "which the service may trust as part of its LAN"
@@ -70,7 +73,7 @@ def _print_served(
     unchecked = forward.check == NO_CHECK and spec.health_check is None
     verb = "forwarded" if unchecked or (result.unproven and forward.protocol == "udp") else "served"
     route = _route(mapping, forward, group, result.left_out)
-    print(f"{route} is {verb} by {result.owner}; standby: {result.standby or 'none'}")
+    print(f"{route} is {verb} by {_carriers(result)}")
     if mapping.address and group.independent_edges:
         print(f"Only the server that receives {mapping.address} serves it; without --address, all would.")
     elif result.left_out:
@@ -151,6 +154,21 @@ def warnings(planned: Planned) -> Iterator[str]:
                 yield f"{other.label} is still open to everyone over IPv{other.version}"
 
 
+def notes_on_spread(planned: Planned) -> Iterator[str]:
+    """Yield what limits the use of the changed exposures' spread."""
+    spread, gateways = max(spec.spread for spec in planned.specs), len(planned.group.gateways)
+    if spread > max(gateways, 1):
+        yield f"the spread is {spread}, but the site has {count(gateways, 'gateway')}, so some shards share one"
+    backends = set(map(backend_of, planned.specs))
+    yield from uneven_spread_notes(pool for pool in planned.pools if backend_of(pool) in backends)
+
+
+def _carriers(result: Outcome) -> str:
+    if result.shards:
+        return f"{name_list(set(result.shards))}, in {len(result.shards)} shards"
+    return f"{result.owner}; standby: {result.standby or 'none'}"
+
+
 def http_check_warning(spec: PoolSpec) -> str:
     """Return a warning if the HTTP check's scheme does not suit its port, or if the operator asked for no check."""
     if (check := spec.health_check) is None or not check.path:
@@ -194,7 +212,10 @@ def print_list(exposures: Sequence[Json], sources: Sequence[Json]) -> None:
     columns = ["ports", "target", "state", "gateway", "pool"]
     if any(row.get("label") for row in exposures):
         columns.append("label")
-    cells = [[*(row[column] for column in columns), _kept(row), _allowed(row), row["check"]] for row in exposures]
+    if any(row.get("spread", 1) > 1 for row in exposures):
+        columns.insert(4, "spread")
+    shown = (row | {"gateway": ",".join(sorted(set(row["shards"])))} if row.get("shards") else row for row in exposures)
+    cells = [[*(row[column] for column in columns), _kept(row), _allowed(row), row["check"]] for row in shown]
     table([column.upper() for column in (*columns, "keeps", "allow", "check")], cells, "nothing is exposed")
     if sources:
         cells = [[x["source"], _public(x), x["state"], x["gateway"], x["pool"], _kept(x)] for x in sources]
@@ -244,6 +265,8 @@ def rows(pool: PoolSpec, result: Outcome) -> Iterator[Json]:
             "gateway": result.owner,
             "pool": pool.name,
             "label": pool.label,
+            "spread": pool.spread,
+            "shards": list(result.shards),
             "check": "; ".join(check_text(pool, forward) for forward in forwards),
             "reasons": list(result.reasons),
             "notes": list(result.notes),

@@ -17,6 +17,7 @@ app = command_group(
 )
 
 Pool = Annotated[str, typer.Argument(metavar="POOL", help="Name of the EIPPool.")]
+Movable = Annotated[str, typer.Argument(metavar="POOL", help="Name of the EIPPool, or POOL.N for a shard.")]
 ReasonOption = Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason; kept in the history.")]
 AloneOption = Annotated[bool, typer.Option("--alone", help="Leave the other pools of the same backend where they are.")]
 
@@ -24,7 +25,7 @@ AloneOption = Annotated[bool, typer.Option("--alone", help="Leave the other pool
 @app.command()
 def drain(
     ctx: typer.Context,
-    pool: Pool,
+    pool: Movable,
     reason: ReasonOption,
     to: Annotated[
         str | None, typer.Option("--to", metavar="GATEWAY", help="Target gateway. Default: the best one that is ready.")
@@ -47,7 +48,7 @@ def drain(
 @app.command()
 def move(
     ctx: typer.Context,
-    pool: Pool,
+    pool: Movable,
     to: Annotated[str, typer.Option("--to", metavar="GATEWAY", help="Target gateway.")],
     reason: ReasonOption,
     config: ConfigOption = None,

@@ -9,6 +9,7 @@ import typer
 from fsm import diagram
 from fsm.policy.table import POLICY
 from fsm.pool.table import POOL
+from fsm.shards import selects, shard_label
 from fsm.table import Table
 from orchestrator.cli.environment import ConfigOption, SocketOption, command_group, environment
 from orchestrator.cli.operate import egress
@@ -84,9 +85,9 @@ def dump(
     document = require_readable(fetch_dump(env, history, pool, config, socket), pool)
     machines: list[dict[str, Any]] = document["machines"]
     if pool is not None:
-        machines = document["machines"] = [machine for machine in machines if machine["name"] == pool]
+        machines = document["machines"] = [machine for machine in machines if selects(pool, machine["name"])]
         if "deleted" in document:
-            document["deleted"] = [each for each in document["deleted"] if each["name"] == pool]
+            document["deleted"] = [each for each in document["deleted"] if selects(pool, each["name"])]
     if pool is not None and not machines and not document.get("deleted"):
         raise BgplbError(ExitCode.NOT_FOUND, f"there is no pool '{pool}'; 'bgplb fsm dump' lists all")
     if output in (DumpFormat.MERMAID, DumpFormat.DOT):
@@ -162,6 +163,10 @@ def _show_source(document: dict[str, Any]) -> None:
         print(f"store revision {document['revision']}, seen {format_age(document['age_ms'])} ago\n")
 
 
+def _name(machine: dict[str, Any]) -> str:
+    return shard_label(machine["name"]) if "shard" in machine else str(machine["name"])
+
+
 def _show(document: dict[str, Any], *, wide: bool) -> None:
     _show_source(document)
     columns = ["NAME", "STATE", "OWNER", "TARGET", "EPOCH", "PLAN"]
@@ -169,7 +174,7 @@ def _show(document: dict[str, Any], *, wide: bool) -> None:
         columns += ["SINCE", "CAUSE", "CONDITIONS", "EDGES", "EVIDENCE"]
     rows = []
     for machine in document["machines"]:
-        name = machine["name"] if machine["type"] == "pool" else f"{machine['type']} {machine['name']}"
+        name = _name(machine) if machine["type"] == "pool" else f"{machine['type']} {machine['name']}"
         row: list[object] = [name, *(machine[key] for key in ("state", "owner", "target", "epoch"))]
         row.append([f"{step['target']}@{step['epoch']}" for step in machine["plan"]])
         if wide:
@@ -187,11 +192,12 @@ def _show(document: dict[str, Any], *, wide: bool) -> None:
         egress.show(document, wide=wide)
     for machine in document["machines"]:
         if machine["history"]:
-            title = f"{machine['type']}/{machine['name']}, times in UTC"
+            title = f"{machine['type']}/{_name(machine)}, times in UTC"
             print("", title, *format_history(machine["history"], wide=wide), sep="\n")
     for pool in document.get("deleted", ()):
-        title = f"pool/{pool['name']} (deleted, history kept until {pool['kept_until'][:10]}), times in UTC"
-        print("", title, *format_history(pool["history"], wide=wide), sep="\n")
+        fate = "shard removed" if "shard" in pool else "deleted"
+        title = f"pool/{pool['name']} ({fate}, history kept until {pool['kept_until'][:10]}), times in UTC"
+        print("", title, *format_history(pool["history"], wide=wide, name=pool["name"]), sep="\n")
     if document.get("orders"):
         print("\nrequests, times in UTC", *map(format_request, document["orders"]), sep="\n")
     for problem in document.get("problems", []):

@@ -8,6 +8,7 @@ import typer
 from pydantic import ValidationError
 
 from fsm.health.uptime import WINDOW_DAYS
+from fsm.shards import selects
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.operate.egress import show_history
 from orchestrator.cli.output import Format, OutputOption, print_structured, table
@@ -17,7 +18,7 @@ from orchestrator.client.history import MAX_HISTORY, whole_history
 from orchestrator.client.status import fetch_status
 from orchestrator.config.problems import problems_of
 from orchestrator.status import history_check
-from orchestrator.status.history import format_time, summaries, with_outages
+from orchestrator.status.history import format_time, summaries, with_outages, with_shard_labels
 from orchestrator.status.units import duration
 
 app = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
@@ -105,8 +106,9 @@ def explain(
       bgplb history explain external-ip-pool-1
     """
     dump = whole_history(environment(ctx), config)
-    moves = [each for each in _summaries(dump) if each["moved"] and pool in (None, each["machine"])]
-    names = (pool, None) if any(each["name"] == pool for each in dump["machines"]) else (pool,)
+    moves = [each for each in _summaries(dump) if each["moved"] and selects(pool, each["machine"])]
+    existing = [each["name"] for each in dump["machines"] if selects(pool, each["name"])]
+    names = (*existing, None) if existing else (pool,)
     outages = [x for x in dump.get("outages", ()) if x["observed"] and (pool is None or x["pool"] in names)]
     if not moves and not outages:
         subject = "no pool has" if pool is None else f"pool {pool!r} has not"
@@ -141,7 +143,8 @@ OUTAGE_PHASE = "outage_estimate"
 
 
 def _summaries(dump: dict[str, Any]) -> list[dict[str, Any]]:
-    return with_outages(summaries([*dump.get("deleted", ()), *dump["machines"]]), dump.get("outages", ()))
+    rows = with_outages(summaries([*dump.get("deleted", ()), *dump["machines"]]), dump.get("outages", ()))
+    return with_shard_labels(rows, (each["name"] for each in dump["machines"] if "shard" in each))
 
 
 def _outage(outage_ms: float | None) -> str:

@@ -20,6 +20,7 @@ from orchestrator.status.document import (
 )
 from orchestrator.status.history import format_reason
 from orchestrator.status.outbound_text import outbound_lines
+from orchestrator.status.shards import carried_by, owners_of
 from orchestrator.status.units import duration
 from orchestrator.status.verdict import displayed_states, on_gateway
 
@@ -79,7 +80,7 @@ def _print_pools(status: Status, now_ms: int, *, wide: bool) -> None:
         columns += ["FROM", "CAUSE", "SUPERSEDED PLAN"]
     labelled = any("label" in pool for pool in status["pools"])
     rows = []
-    for pool in status["pools"]:
+    for pool in (each for whole in status["pools"] for each in (whole, *whole.get("shards", ()))):
         row: list[object] = [pool["name"], states[pool["name"]], pool["owner"], pool["standby"] or no_standby]
         if wide:
             row += [pool["epoch"], pool["prefixes"], edge_texts(pool["edges"])]
@@ -88,6 +89,8 @@ def _print_pools(status: Status, now_ms: int, *, wide: bool) -> None:
             move = pool["last_move"] or {}
             row += [move.get("from"), format_reason(move.get("cause", ""), move.get("evidence", {}))]
             row.append(plan_text(pool["superseded"]))
+        if "shards" in pool:
+            row[2:] = [",".join(owners_of(pool)), *[None] * (len(row) - 3)]
         rows.append([*row, pool.get("label")] if labelled else row)
     table([*columns, "LABEL"] if labelled else columns, rows, "no pools")
     _print_lines(line for pool in status["pools"] for line in outbound_lines(pool["name"], pool.get("outbound", ())))
@@ -101,15 +104,15 @@ def _print_gateways(gateways: Sequence[GatewayStatus], *, wide: bool) -> None:
     for gateway in gateways:
         row = [gateway["name"], gateway["ready"], gateway["agent"], gateway["session"], gateway["probe"]]
         health = gateway.get("shutdown", gateway["judgement"])
-        extra = [gateway["carries"], gateway["group"], health, gateway["not_ready"]]
+        extra = [carried_by(gateway), gateway["group"], health, gateway["not_ready"]]
         rows.append([*row, *extra] if wide else [*row, _pools_cell(gateway)])
     table(columns, rows, "no gateways")
 
 
 def _pools_cell(gateway: GatewayStatus) -> str:
     state = "drained" if gateway["drained"] else "shutting down" if gateway["leaving"] else ""
-    names = gateway["carries"]
-    served = f"{len(names)} pools" if len(names) > 2 else ", ".join(names)
+    pools = gateway["carries"]
+    served = f"{len(pools)} pools" if len(pools) > 2 else name_list(carried_by(gateway), "")
     return ", ".join(filter(None, (state, served)))
 
 

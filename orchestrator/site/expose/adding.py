@@ -50,6 +50,7 @@ class Options:
     """The prefixes that may connect; empty for everyone."""
     label: str | None = None
     """The label of the ports' pools; empty for none."""
+    spread: int | None = None
 
 
 @dataclass(frozen=True)
@@ -76,6 +77,8 @@ class Change:
                 return f"updated: {mapping.label} goes to {new.target}, no longer to {old.target}"
         if self.before.label not in ("", self.spec.label):
             return f"updated: no longer labelled {self.before.label}"
+        if self.before.spread != self.spec.spread:
+            return f"updated: spread is {self.spec.spread}, no longer {self.before.spread}"
         return "updated"
 
 
@@ -196,6 +199,8 @@ class _Planner:
             document = exposures.with_allow_list(document, index, self.options.allow)
         if self.options.label is not None:
             document = exposures.with_fields(document, {"label": self.options.label or None})
+        if spread := self.options.spread:
+            document = exposures.with_fields(document, {"spread": spread if spread > 1 else None})
         self.manifests[document["metadata"]["name"]] = self._with_session_address(document, host, is_new=is_new)
 
     def _document(self, pool: PoolSpec) -> Json:
@@ -237,6 +242,9 @@ class _Planner:
             return exposures.with_fields(document, {"sessionAddresses": None})
         if not host and options.keep_connections:
             raise ValueError("--keep-connections: a connection to a service on the gateways ends with its gateway")
+        if (spec.get("spread") or 1) > 1:
+            _refuse_session_address(document, options, host)
+            return document
         by_default = is_new and len(spec["forwards"]) == 1 and session_range.has_range(self.group, version)
         wanted = options.keep_connections or options.keep_client_address or by_default
         if not host or not wanted or any((":" in x) == (version == 6) for x in spec.get("sessionAddresses") or ()):
@@ -245,13 +253,24 @@ class _Planner:
         return exposures.with_fields(document, {"sessionAddresses": [*(spec.get("sessionAddresses") or ()), address]})
 
 
+def _refuse_session_address(document: Json, options: Options, host: str) -> None:
+    """Raise ValueError if an active-active pool has a session address, or the options need one."""
+    spec, reason = document["spec"], "a session address, which only one gateway can hold"
+    if options.keep_connections or (options.keep_client_address and host):
+        option = "--keep-connections" if options.keep_connections else "--keep-client-address"
+        raise ValueError(f"{option} needs {reason}, but the spread is {spec['spread']}; drop it, or give --spread 1")
+    if spec.get("sessionAddresses"):
+        also = " --no-keep-client-address" * any(each.get("masquerade") is False for each in spec["forwards"])
+        raise ValueError(f"--spread: {document['metadata']['name']} has {reason}; add --no-keep-connections{also}")
+
+
 def lacks_session_address(pool: PoolSpec, group: EdgeGatewaySpec) -> bool:
     """Return whether the pool exposes a LAN host without keeping connections, although the group has a range for it.
 
     One that keeps client addresses in its own way would need a new route, and does not count.
     """
     forwards = pool.forwards if exposures.is_editable(pool) and not (pool.session_addresses or pool.per_edge) else ()
-    on_lan = bool(forwards) and all(each.to and each.masquerade for each in forwards)
+    on_lan = bool(forwards) and pool.spread == 1 and all(each.to and each.masquerade for each in forwards)
     return on_lan and pool.gateway_ref == group.name and session_range.has_range(group, forwards[0].version)
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 
@@ -12,11 +12,12 @@ from fsm.health.availability import blocks
 from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
 from fsm.records import PathFault, PoolSpec
 from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, PortRule
-from fsm.types import CHECK_BACKED_OFF, SERVICE_ABSENT, SERVICE_UNPROVEN, NotReady, Probe
+from fsm.types import CHECK_BACKED_OFF, SERVICE_ABSENT, SERVICE_UNPROVEN, NotReady, PoolState, Probe
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
 from orchestrator.status.document import EdgeStatus, FaultStatus, HostStatus, PoolStatus, PortRuleStatus, Status
+from orchestrator.status.shards import by_shard, spread_notes
 from orchestrator.status.survival import reaches_a_gateway
 from orchestrator.status.verdict import UNCHECKED, UNPROVEN, Level, gateway_problem, verdict
 
@@ -54,9 +55,11 @@ class Outcome:
     unproven: bool = False
     """It counts as served, although a UDP port has not replied."""
     notes: tuple[str, ...] = ()
-    """What limits the health check."""
+    """What limits the health check or the spread."""
     left_out: frozenset[str] = frozenset()
     """The servers that do not serve it, although others do."""
+    shards: tuple[str, ...] = ()
+    """The owner of each placed shard of an active-active pool."""
 
 
 def find_pool(status: Status, name: str) -> PoolStatus | None:
@@ -67,11 +70,25 @@ def outcome(status: Status, spec: PoolSpec) -> Outcome:
     """Determine from the site's status whether the pool's port forward works. Other pools' faults are ignored."""
     pool = find_pool(status, spec.name)
     mapped = pool is not None and _matches_rules(pool.get("port_mappings", []), spec.port_mappings)
+    mapped &= pool is not None and pool.get("spread", 1) == spec.spread
     if pool is None or not (mapped and _matches_rules(pool.get("forwards", []), spec.forwards) and _routes(pool, spec)):
         return Outcome(State.PENDING, ("the leader has not accepted the manifest", *status.get("problems", ())))
+    shards = by_shard([pool])
+    results = [_shard_outcome(status, pool, shard, spec) for shard in shards]
+    worst = max(results, key=lambda each: (each.state is State.DOWN, each.state is not State.SERVED, each.unproven))
+    expected = 1 if "outdated_edges" in pool else spec.spread
+    if worst.state is State.SERVED and len(shards) != expected and pool["state"] != PoolState.HELD:
+        worst = replace(worst, state=State.PENDING, reasons=(f"{len(shards)} of {expected} shards are placed",))
+    owners = tuple(each["owner"] for each in shards if each["owner"]) if "shards" in pool else ()
+    notes = (*worst.notes, *spread_notes(pool))
+    return replace(worst, owner=pool["owner"], standby=pool["standby"], shards=owners, notes=notes)
+
+
+def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: PoolSpec) -> Outcome:
+    """Return the outcome for the clients of `pool`, which is either `whole` or one of its shards."""
     edges = [x | {"faults": _faults(x, spec)} for x in status["edges"] if x["group"] == spec.gateway_ref]
     gateways = [x | {"faults": _faults(x, spec)} for x in status["gateways"] if x["group"] == spec.gateway_ref]
-    overall = verdict(status | {"pools": [pool], "edges": edges, "gateways": gateways})
+    overall = verdict(status | {"pools": [whole], "edges": edges, "gateways": gateways})
     hosts: list[HostStatus] = [*edges, *gateways]
     faults = tuple((host["name"], fault) for host in hosts for fault in host["faults"])
     check = pool.get("health_check", Probe.UNKNOWN if spec.has_service_check else Probe.PASSING)

@@ -30,6 +30,7 @@ from orchestrator.site.join.registry import Login, Records, Registry
 from orchestrator.site.server import GATEWAY_LABEL, REGISTRY_DIR, ROOT_LOGIN, SITE_FILE
 from orchestrator.site.setup.host import require_server, utc_now
 from orchestrator.site.waiting import wait_until
+from orchestrator.status.shards import by_shard
 from orchestrator.store.auth import NAME_PREFIX
 from orchestrator.store.port import Store
 from orchestrator.store.schema.keys import Keys
@@ -98,7 +99,7 @@ class _GatewayRemoval:
     def drain(self, timeout_s: float) -> None:
         """Move the gateway's pools without packet loss. Raises BgplbError if they have nowhere to go."""
         env, gateway = self._env, self._gateway
-        pools = [pool for pool in self._status()["pools"] if gateway in (pool["owner"], pool["target"])]
+        pools = [pool for pool in by_shard(self._status()["pools"]) if gateway in (pool["owner"], pool["target"])]
         fix = "its access is not revoked; --force removes it anyway"
         if stuck := ", ".join(pool["name"] for pool in pools if not pool["standby"] and not pool["target"]):
             raise BgplbError(ExitCode.REFUSED, f"no other gateway is ready to take {stuck} from {gateway}, so {fix}")

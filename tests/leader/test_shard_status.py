@@ -1,0 +1,208 @@
+"""An active-active pool is one object in the status, the history, notifications and operators' requests."""
+
+from dataclasses import replace
+
+import pytest
+
+from fsm.records import AgentRecord, HealthCheck
+from fsm.shards import SHARDS_CAPABILITY
+from orchestrator.cli.show.status_tables import show
+from orchestrator.client.drain_progress import remaining_pools
+from orchestrator.notify.backlog import combined_message
+from orchestrator.notify.changes import Snapshot, observe
+from orchestrator.notify.events import change_event, message
+from orchestrator.site.expose.progress import State, outcome
+from orchestrator.status import history_check, view
+from orchestrator.status.history import summaries
+from orchestrator.status.page import HistoryCache
+from orchestrator.status.verdict import displayed_states, with_verdict
+from tests.leader.model import KEYS, World, group, pool
+
+GATEWAYS = ("gw-a", "gw-b", "gw-c")
+MACHINES = ("web", "web.1", "web.2")
+WEB = pool("web", "192.0.2.0/28", spread=3)
+
+
+def register_edge(world, capabilities=(SHARDS_CAPABILITY,)):
+    key = KEYS.agent("edge", "edge-1")
+    world.put(key, replace(world.read(key, AgentRecord), capabilities=capabilities))
+
+
+class Site(World):
+    def __init__(self):
+        super().__init__(GATEWAYS)
+        register_edge(self)
+        self.replica = self.leader()
+        self.put(KEYS.leader, {"name": self.replica.name})
+
+    async def settle(self, *specs):
+        if specs:
+            self.replica.offer(group(*GATEWAYS), *specs)
+        await self.round(self.replica, ticks=12)
+        self.replica.sync()
+        return self
+
+    async def request(self, *words):
+        name = self.submit(*words)
+        await self.settle()
+        return self.answer(name)
+
+    def owners(self):
+        return [self.machine(name).owner for name in MACHINES]
+
+    def status(self):
+        cache = self.replica.cache
+        return with_verdict(view.status(self.server.items, KEYS, cache, now_s=self.clock.now(), revision=0, age_ms=0))
+
+    def dump(self, name=None):
+        return view.dump(self.server.items, KEYS, revision=0, age_ms=0, history=20, pool=name)
+
+    def snapshot(self):
+        return observe(self.status(), Snapshot(), 0).snapshot
+
+    def event(self, before):
+        return change_event(observe(self.status(), before, 0), before, "id", "orch-1", 0)
+
+    async def lose_shard(self, name):
+        await self.request("hold", "web")
+        self.power_cut(self.machine(name).owner)
+        await self.settle()
+
+
+@pytest.fixture
+async def site():
+    return await Site().settle(WEB)
+
+
+async def test_status_has_one_pool_with_its_shards(site, capsys):
+    status, owners = site.status(), site.owners()
+    (web,) = status["pools"]
+    assert (web["name"], web["owner"], web["spread"]) == ("web", owners[0], 3)
+    assert {x["name"]: x["owner"] for x in web["shards"]} == {f"web.{n}": x for n, x in enumerate(owners)}
+    assert [status["verdict"][key] for key in ("word", "text", "notes")] == ["OK", "1 of 1 pools served.", []]
+    for gateway in status["gateways"]:
+        assert (gateway["carries"], gateway["shards"]) == (["web"], [f"web.{owners.index(gateway['name'])}"])
+    show(status, 0, wide=True)
+    rows = [line.split()[:3] for line in capsys.readouterr().out.splitlines()]
+    assert ["web", "ActiveHealthy", "gw-a,gw-b,gw-c"] in rows
+    assert ["web.2", "ActiveHealthy", owners[2]] in rows
+
+
+@pytest.mark.parametrize("index", range(3))
+async def test_one_unserved_shard_is_an_outage(site, index):
+    before = site.snapshot()
+    await site.lose_shard(MACHINES[index])
+    verdict, event, during = site.status()["verdict"], site.event(before), site.snapshot()
+    assert (verdict["word"], verdict["cause"]) == ("OUTAGE", f"gateway {site.owners()[index]} is dead")
+    assert f"0 of 1 pools served, nobody serves web.{index}." in verdict["text"]
+    assert outcome(site.status(), WEB).state is not State.SERVED
+    assert (event.unserved_pools, event.unserved_shards) == (("web",), (f"web.{index}",))
+    assert message(event)["title"].endswith(f"nobody serves web.{index}")
+    (availability,) = site.dump()["availability"]
+    assert availability["pool"] == "web"
+
+    await site.request("release", "web")
+    event = site.event(during)
+    assert event.recovered_pools == ("web",)
+    assert [(move.pools, move.shards) for move in event.moves] == [(("web",), (f"web.{index}",))]
+    assert site.status()["verdict"]["notes"] == [f"web: 2 of 3 shards share {site.owners()[index]}"]
+
+
+async def test_a_dead_service_is_reported_once():
+    site = await Site().settle(replace(WEB, label="shop", health_check=HealthCheck("192.0.2.1", 80)))
+    before = site.snapshot()
+    assert before.verdict == "OK"
+    for gateway in site.gateways.values():
+        gateway.service = "failing"
+    await site.settle()
+    status, event = site.status(), site.event(before)
+    assert [each for each in status["verdict"]["reason_codes"] if each == "ServiceDown"] == ["ServiceDown"]
+    assert message(event)["title"] == "bgplb OUTAGE: the service of shop is down; nobody serves shop"
+    assert "web." not in message(event)["message"]
+    assert displayed_states(status)["web"] == "ServiceDown"
+    rows = HistoryCache(KEYS).events(site.server.items, site.replica.cache.pools.values(), 0)
+    assert [row["machine"] for row in rows if row["what"] == "service down"] == ["web"]
+
+
+async def test_an_outdated_edge_is_named(site):
+    register_edge(site, ())
+    status = (await site.settle()).status()
+    assert "shards" not in status["pools"][0]
+    assert status["verdict"]["notes"] == ["web: not spread until the agent of edge edge-1 is upgraded"]
+    assert outcome(status, WEB).state is State.SERVED
+
+
+async def test_a_shard_that_waits_for_a_hold_to_end_is_no_outage(site):
+    await site.request("hold", "web")
+    verdict = (await site.settle(replace(WEB, spread=4))).status()["verdict"]
+    assert (verdict["word"], verdict["cause"]) == ("DEGRADED", "web is held")
+    assert "only 3 of 4 shards are placed" in verdict["notes"][0]
+
+
+async def test_expose_waits_for_the_new_spread_and_all_shards(site):
+    status = site.status()
+    assert (outcome(status, WEB).state, outcome(status, WEB).shards) == (State.SERVED, tuple(site.owners()))
+    assert outcome(status, replace(WEB, spread=1)).state is State.PENDING
+    status["pools"][0]["shards"][2] |= {"state": "Pending", "owner": None}
+    assert outcome(status, WEB).state is State.PENDING
+
+
+async def test_a_removed_shard_is_neither_news_nor_a_deleted_pool(site):
+    before = site.snapshot()
+    assert [(x["pool"], x["shard"]) for x in site.dump("web")["machines"]] == [("web", n) for n in range(3)]
+    assert [x["name"] for x in site.dump("web.0")["machines"]] == ["web"]
+    assert not history_check.violations(history_check.read(site.dump()))
+    await site.settle(replace(WEB, spread=1))
+    assert not site.snapshot().differs_from(before)
+    events = [row["what"] for row in summaries(site.dump("web")["deleted"])]
+    assert (events.count("shard removed"), events.count("deleted")) == (2, 0)
+
+
+async def test_hold_and_release_apply_to_all_shards_in_the_order_of_the_requests(site):
+    assert (await site.request("hold", "web")).answer == "pool web is held now"
+    assert {site.machine(name).state for name in MACHINES} == {"Held"}
+    names = [site.submit(verb, "web") for verb in ("hold", "release", "hold", "release")]
+    await site.settle()
+    assert [site.answer(name).accepted for name in names] == [False, True, True, True]
+    assert {site.machine(name).state for name in MACHINES} == {"ActiveHealthy"}
+
+
+async def test_accept_applies_to_all_shards():
+    site = await Site().settle(replace(WEB, health_check=HealthCheck("192.0.2.1", 80)))
+    site.gateways["gw-c"].service = "failing"
+    await site.round(site.replica, ticks=20, step_s=0.5)
+    assert site.status()["verdict"]["word"] == "DEGRADED"
+    assert (await site.request("accept", "web")).accepted
+    assert site.status()["verdict"]["word"] == "OK"
+
+
+async def test_a_move_takes_one_shard(site):
+    (first, second, third), events = site.owners(), []
+    for shard, owners in (("web.0", [second, second, third]), ("web.2", [second] * 3)):
+        before = site.snapshot()
+        assert (await site.request("move", shard, second)).answer.startswith(f"shard {shard} moves")
+        assert site.owners() == owners
+        events.append(site.event(before))
+    assert [move["previous_owner"] for move in combined_message(events)["event"]["moves"]] == [first, third]
+
+
+@pytest.mark.parametrize(
+    ("verb", "subject", "hint"),
+    [
+        ("move", "web", "move one of its shards: web.0, web.1, web.2"),
+        ("drain", "web.3", "no shard web.3; there are: web.0, web.1, web.2"),
+        ("hold", "web.0", "name web instead"),
+        ("hold", "mail", "no pool mail; there are: web"),
+    ],
+)
+async def test_a_request_for_the_wrong_subject_gets_a_hint(site, verb, subject, hint):
+    reply = await site.request(verb, subject)
+    assert not reply.accepted
+    assert reply.answer.endswith(hint)
+
+
+async def test_a_gateway_is_not_drained_while_it_has_a_shard(site):
+    store, owner = site.server.client(), site.owners()[2]
+    assert list(await remaining_pools(store, KEYS, owner)) == ["web.2"]
+    await site.request("gateway-drain", owner)
+    assert not await remaining_pools(store, KEYS, owner)
