@@ -21,6 +21,7 @@ Program = Literal[
     "systemctl",
     "systemd-sysusers",
     "etcd",
+    "etcdctl",
     "ufw",
     "firewall-cmd",
     "iptables",
@@ -37,6 +38,7 @@ PACKAGES: dict[Program, str] = {
     # Only setup commands start these, never a daemon.
     "systemd-sysusers": "systemd",
     "etcd": "etcd-server",
+    "etcdctl": "etcd-client",
     "ufw": "ufw",
     "firewall-cmd": "firewalld",
     "iptables": "iptables",

@@ -40,6 +40,7 @@ UNITS = {
     **{f"bgplb-{daemon}": package for package, daemon in ROLES.items()},
     "bgplb-join": "bgplb-orchestrator",
     "bgplb-sync": "bgplb-orchestrator",
+    "bgplb-server": "bgplb-orchestrator",
     "etcd": "bgplb-orchestrator",
 }
 """The package of each unit. The other units are needed by several roles, and are in `bgplb`."""

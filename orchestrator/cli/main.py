@@ -36,6 +36,7 @@ COMMANDS = {
     "etcd": "orchestrator.cli.setup.etcd:app",
     "site": "orchestrator.cli.setup.site:app",
     "token": "orchestrator.cli.setup.token:app",
+    "server": "orchestrator.cli.setup.server:app",
     "cluster": "orchestrator.cli.setup.cluster:app",
     "renew": "orchestrator.cli.setup.renew:renew",
     "backup": "orchestrator.cli.setup.backup:backup",
@@ -56,7 +57,7 @@ COMPLETE_VAR = "_BGPLB_COMPLETE"
 
 SHORT_HELP = {
     "init": "Make this host the server of a new site.",
-    "join": "Make this host a gateway of a server.",
+    "join": "Make this host a gateway, or another server.",
     "orchestrator": "Run an orchestrator: it decides which gateway owns each pool.",
     "edge-agent": "Run an edge agent: it sends each pool to one gateway.",
     "node-agent": "Run a node agent: it makes this host a gateway.",
@@ -78,6 +79,7 @@ SHORT_HELP = {
     "etcd": "Create users and roles in etcd.",
     "site": "Set up all hosts from one site file.",
     "token": "Create, list and revoke join tokens.",
+    "server": "List and remove servers.",
     "cluster": "Connect or cut off a Kubernetes cluster.",
     "renew": "Renew this host's certificates.",
     "backup": "Save this server in one file.",

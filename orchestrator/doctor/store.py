@@ -1,18 +1,29 @@
 """Checks of etcd's health as seen from this host."""
 
 from collections.abc import Callable
+from typing import TypeVar
 
 from fsm.ports import Clock
-from orchestrator.config.sections import Etcd
+from orchestrator.config.sections import DaemonConfig, Etcd
 from orchestrator.doctor.finding import Finding, fail, ok, warn
 from orchestrator.store.etcd_faults import tls_fault
 from orchestrator.store.identity.generation import require_format
+from orchestrator.store.known_members import KnownMembers
 from orchestrator.store.port import Store, StoreError, Unavailable
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import UnsupportedFormat
 
+_Config = TypeVar("_Config")
 SLOW_READ_MS = 100
 """Read latency that triggers a warning. At a few hundred ms, renewals of a 3 s lease start to be late."""
+
+
+def with_discovered_members(config: _Config) -> _Config:
+    """Return a configuration with the endpoints that its agent uses now."""
+    if not isinstance(config, DaemonConfig) or not config.etcd.discover:
+        return config
+    endpoints = KnownMembers.read(config.state_dir).endpoints(config.etcd.endpoints)
+    return config.model_copy(update={"etcd": config.etcd.model_copy(update={"endpoints": endpoints})})
 
 
 async def check_etcd(

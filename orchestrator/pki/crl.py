@@ -31,6 +31,13 @@ def read_crl(pki: Path) -> str:
     return text.decode()
 
 
+def revoked_serials(pki: Path) -> set[int]:
+    """Return the serial numbers in the CRL. Raises OSError and ValueError."""
+    return (
+        {entry.serial_number for entry in x509.load_pem_x509_crl(text.encode())} if (text := read_crl(pki)) else set()
+    )
+
+
 def update_crl(pki: Path, now: datetime, *, add: Iterable[int] = (), drop: Iterable[int] = ()) -> str:
     """Add and drop serial numbers, creating the CRL if there is none, and return it. Raises OSError and ValueError.
 

@@ -35,6 +35,12 @@ def edit_group(folder: Path, group: str, gateway: str, *, member: bool, dry_run:
     _edit_spec(folder, group, edit, dry_run)
 
 
+def edit_edges(folder: Path, group: str, edge: str, fields: Mapping[str, Any] | None) -> None:
+    """Add an edge with these `fields` to an EdgeGateway, or remove it if they are None. Raises as `edit_group` does."""
+    new = "" if fields is None else json.dumps({"name": edge, **fields})
+    _edit_spec(folder, group, lambda text, spec, _: _edit_list(text, spec, "edges", edge, new), False)
+
+
 def set_tunnel(folder: Path, group: str, fields: Mapping[str, Any]) -> None:
     """Merge `fields` into `spec.tunnel` of the EdgeGateway manifest named `group`. Raises as `edit_group` does."""
     set_fields(folder, group, {"tunnel": fields})
@@ -113,15 +119,20 @@ def _specs(objects: Iterable[yaml.Node], group: str) -> Iterator[yaml.Node]:
 
 def _edit_gateway_list(text: str, parent: yaml.Node, name: str, member: bool, *, quote: bool = False) -> str:
     """Return `text` with `name` present in, or absent from, the list `gateways` of the mapping `parent`."""
-    key, items = next((key, value) for key, value in parent.value if key.value == "gateways")
-    existing = next((item for item in items.value if name in (item.value, _field(item, "name").value)), None)
-    if member == (existing is not None):
-        return text
     plain = name[0].isalpha() and len(name) > 1 and yaml.safe_load(name) == name  # not a number, date or boolean
     new = name if plain and not quote else json.dumps(name)
+    return _edit_list(text, parent, "gateways", name, new if member else "")
+
+
+def _edit_list(text: str, parent: yaml.Node, field: str, name: str, new: str) -> str:
+    """Add the item `new` to a list unless it has one called `name`. If `new` is empty, remove that one."""
+    key, items = next((key, value) for key, value in parent.value if key.value == field)
+    existing = next((item for item in items.value if name in (item.value, _field(item, "name").value)), None)
+    if bool(new) == (existing is not None):
+        return text
     remaining = [text[item.start_mark.index : _end(item)] for item in items.value if item is not existing]
     if items.flow_style or not remaining:
-        names = ", ".join([*remaining, new] if member else remaining)
+        names = ", ".join([*remaining, new] if new else remaining)
         return f"{text[: key.end_mark.index]}: [{names}]{text[_end(items) :]}"
     text = text.removesuffix("\n") + "\n"
     after = text.index("\n", _end(existing or items)) + 1

@@ -8,6 +8,7 @@ from pathlib import Path
 from dataplane.host import atomic_file
 from orchestrator.config.files import load
 from orchestrator.config.problems import ConfigError, Problem, quoted
+from orchestrator.config.servers import ListedServer, read_servers
 from orchestrator.config.yaml_text import MAX_BYTES, decode, escaped
 from orchestrator.intent.folder import read_files, read_folder
 from orchestrator.intent.loader import Intent
@@ -38,6 +39,8 @@ class SitePlan:
     """Edges and gateways that no manifest names yet."""
     notes: tuple[str, ...] = ()
     """Files and objects in the manifest folder that are skipped."""
+    servers: tuple[ListedServer, ...] = ()
+    """All servers, if the site file describes only one of several."""
 
     def roles(self) -> Iterator[tuple[str, Role]]:
         """Yield (host name, role) for each host in the order of installation: orchestrators, edges, then gateways."""
@@ -97,8 +100,9 @@ class SitePlan:
 def read(file: Path) -> SitePlan:
     """Load and validate a site file and its manifests. Raises ConfigError listing every problem."""
     site = load(file, Site)
+    servers = read_servers(file.absolute().parent.parent) if site.join else ()
     if site.kubernetes:
-        return SitePlan(site, {}, ())
+        return SitePlan(site, {}, (), servers=servers)
     folder = file.parent / site.manifests
     intent = read_folder(folder)
     if not intent.ok:
@@ -114,7 +118,7 @@ def read(file: Path) -> SitePlan:
         )
         for field, pairs in referenced.items()
         for name, group in pairs
-        if name not in declared[field] and not (site.join and field == "gateways")  # those may have joined by token
+        if name not in declared[field] and not (servers or (site.join and field == "gateways"))  # joined by token
     ]
     for index, name in enumerate(declared["gateways"]):
         if (revoked := revoked_certificate(file, name)).exists():
@@ -133,7 +137,7 @@ def read(file: Path) -> SitePlan:
     if problems:
         raise ConfigError(problems)
     idle = [name for field, names in declared.items() for name in names if name not in dict(referenced[field])]
-    return SitePlan(site, {name: decode(data) for name, data in files.items()}, tuple(idle), intent.notes)
+    return SitePlan(site, {name: decode(data) for name, data in files.items()}, tuple(idle), intent.notes, servers)
 
 
 def revoked_certificate(file: Path, gateway: str) -> Path:

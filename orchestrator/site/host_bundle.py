@@ -4,7 +4,7 @@ It contains no paths, owners or file modes. This module derives them, so a tampe
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, Self
 
@@ -14,12 +14,14 @@ from pydantic import Field, model_validator
 from orchestrator.config.node_agent import Lan
 from orchestrator.config.problems import raise_if_invalid, setting
 from orchestrator.config.sections import NODE_NAME, NODE_NAME_RULE, Section
+from orchestrator.config.servers import ListedServer
 from orchestrator.pki.crl import as_der
-from orchestrator.site.description import ControlHost, Name
+from orchestrator.site.description import ControlHost, Name, host_of, voters_for
 from orchestrator.site.etcd.settings import (
     CRL_FILE,
     ENV_FILE,
     MemberOptions,
+    endpoints_from,
     etcd_section,
     member_environment,
     member_name,
@@ -183,8 +185,13 @@ def crl_file(pem: str) -> File:
     return File(pem, unit="etcd", der=as_der(pem))
 
 
-def bundle_files(bundle: HostBundle, etc: Path) -> dict[str, File]:
-    """Return the files to install for a bundle, by path relative to `etc`."""
+def bundle_files(bundle: HostBundle, etc: Path, servers: Sequence[ListedServer] = ()) -> dict[str, File]:
+    """Return the files to install for a bundle, by path relative to `etc`.
+
+    `servers`, if the site has several, take the place of the bundle's orchestrators.
+    """
+    members = tuple(map(host_of, servers)) or bundle.orchestrators
+    voters = voters_for(bundle.name, servers) or bundle.orchestrators
     owners = {"login": "bgplb" if bundle.role == "orchestrator" else "root", "member": "etcd"}
     files = {"ca.pem": File(bundle.ca)}
     for field, name, pair in bundle.pairs():
@@ -193,13 +200,18 @@ def bundle_files(bundle: HostBundle, etc: Path) -> dict[str, File]:
     if bundle.role == "orchestrator":
         if bundle.etcd is not None and bundle.etcd.crl:  # before the setting that names it
             files[CRL_FILE] = crl_file(bundle.etcd.crl)
-        files[ENV_FILE] = File(member_environment(bundle.name, bundle.orchestrators, etc, bundle.etcd), unit="etcd")
+        settings = member_environment(bundle.name, members, etc, bundle.etcd, wan=bool(servers))
+        files[ENV_FILE] = File(settings, unit="etcd")
         files |= {f"{MANIFESTS}/{name}": File(text) for name, text in bundle.manifests.items()}
     if bundle.operator is not None:
         user = f"{NAME_PREFIX}operator-{bundle.operator.name}"
-        files["cli.yaml"] = File(as_yaml({"etcd": etcd_section(bundle.orchestrators, etc, user, bundle.name)}))
+        files["cli.yaml"] = File(as_yaml({"etcd": etcd_section(voters, etc, user, bundle.name)}))
     for role in bundle.roles:
-        files[f"{role}.yaml"] = File(as_yaml(_configuration(bundle, role, etc)), unit=f"bgplb-{role}")
+        config = _configuration(bundle.model_copy(update={"orchestrators": voters}), role, etc)
+        if servers and role != "orchestrator":  # an agent is not restarted when a learner becomes a voter
+            urls = endpoints_from(bundle.name, (*voters, *members))
+            config["etcd"] |= {"endpoints": list(urls.values()), "discover": True}
+        files[f"{role}.yaml"] = File(as_yaml(config), unit=f"bgplb-{role}")
     return files
 
 

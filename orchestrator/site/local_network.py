@@ -59,3 +59,13 @@ async def accepts_connections(address: str, port: int, timeout_s: float) -> bool
             (await asyncio.open_connection(address, port))[1].close()
             return True
     return False
+
+
+async def closes_connections(address: str, port: int, timeout_s: float) -> bool:
+    """Return whether the port accepts a TCP connection, and closes it in time without sending anything."""
+    with suppress(OSError):
+        async with asyncio.timeout(timeout_s):
+            reader, writer = await asyncio.open_connection(address, port)
+            with closing(writer):
+                return not await reader.read(1)
+    return False

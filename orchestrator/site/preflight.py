@@ -125,6 +125,17 @@ def check_gateway(env: SetupEnv, ranges: dict[str, str]) -> None:
         env.report(f"warning: {text}")
 
 
+def check_added_edge(ranges: dict[str, str], port_base: int) -> None:
+    """Raise BgplbError if this host uses a part of the site's `ranges`, or one of its WireGuard ports."""
+    ports = range(port_base, port_base + address_plan.PORT_BLOCK)
+    owners = {port: host_conflicts.foreign_port_owner("udp", port) for port in ports}
+    _refuse(
+        *(f"{text} of this host" for text in address_plan.overlaps(ranges, host_networks())),
+        *(f"{owner} has UDP port {port}, which the site's tunnels use" for port, owner in owners.items() if owner),
+        *host_conflicts.routing_port_conflicts(edge=True),
+    )
+
+
 def _refuse(*problems: str) -> None:
     if problems:
         raise BgplbError(ExitCode.REFUSED, f"{'; '.join(problems)}. Nothing was changed: free that, and run this again")

@@ -15,6 +15,8 @@ from orchestrator.site.host_bundle import MANIFESTS, as_yaml
 SITE_FILE, REGISTRY_DIR, GROUP_FILE = "site/site.yaml", "join", f"{MANIFESTS}/gateways.yaml"
 PKI = "site/pki"
 """Paths within the configuration directory."""
+REMOVED_FILE = "site/removed"
+"""Marks a server that was removed from its site. etcd.service does not start while it exists."""
 ROOT_LOGIN = "etcd-root.yaml"
 """The configuration that logs in to etcd as root, next to the site file."""
 DISTRIBUTE_MANIFESTS = (
@@ -22,6 +24,8 @@ DISTRIBUTE_MANIFESTS = (
     "then 'bgplb site join' on each of them"
 )
 GATEWAY_LABEL = f"{GROUP}/gateway"
+HELM_UPGRADE = "helm upgrade bgplb deploy/kubernetes/chart --namespace bgplb-system --reuse-values"
+EDGE_ASN = 64512
 LABEL_COMMAND = f"kubectl label node NODE {GATEWAY_LABEL}=true"
 
 
@@ -94,7 +98,7 @@ def group_manifest(server: Server, tunnel: dict[str, Any] | None = None) -> dict
     """Return the EdgeGateway manifest of a new server. `tunnel` has the tunnel settings that are not the default."""
     members: dict[str, Any] = {"nodeSelector": {GATEWAY_LABEL: "true"}} if server.kubernetes else {"gateways": []}
     spec = {
-        "edges": [{"name": server.name, "endpoint": server.endpoint, "asn": 64512}],
+        "edges": [{"name": server.name, "endpoint": server.endpoint, "asn": EDGE_ASN}],
         **members,
         "gatewayASN": 64513,
         **({"tunnel": tunnel} if tunnel else {}),

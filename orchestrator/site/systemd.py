@@ -19,6 +19,7 @@ JOIN_SOCKET, JOIN_SERVICE, JOIN_USER = "bgplb-join.socket", "bgplb-join.service"
 RENEW_TIMER, RENEW_SERVICE = "bgplb-renew.timer", "bgplb-renew.service"
 SYNC_SERVICE = "bgplb-sync.service"
 FIREWALL_SERVICE = "bgplb-firewall.service"
+SERVER_SERVICE = "bgplb-server.service"
 AGENT_UNITS = ("bgplb-node-agent", "bgplb-edge-agent", "bgplb-bird")
 TIMEOUT_S = 60.0
 _HIDDEN_DIRS = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108

@@ -1,19 +1,19 @@
-"""Lets an agent use etcd members that were added after it was configured (`etcd.discover`)."""
+"""Lets an agent follow the changes of etcd's members since it was configured (`etcd.discover`)."""
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from dataplane.host import atomic_file
 from fsm.ports import Clock
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.idle import IDLE_REREAD_S, Pace
+from orchestrator.store.known_members import FILE as FILE
+from orchestrator.store.known_members import KnownMembers
 from orchestrator.store.port import Store, StoreError
 
-FILE = "etcd-members"
-"""The file in the state directory with the members' client URLs, one per line."""
-INTERVAL_S = 30.0
+INTERVAL_S = 5.0
+"""Shorter than a server's join, after which the only other server may be removed."""
 VOTERS_TIMEOUT_S = 1.5
 
 
@@ -27,32 +27,32 @@ async def voter_names(store: Store) -> list[str]:
 
 
 async def follow_members(
-    store: EtcdStore, state_dir: Path, clock: Clock, log: Callable[..., object], pace: Pace | None = None
+    store: EtcdStore, state_dir: Path, clock: Clock, log: Callable[..., object], pace: Pace | None = None, own: str = ""
 ) -> None:
-    """Add each voting member to the store's endpoints, until cancelled.
+    """Keep the store's endpoints equal to etcd's members, until cancelled.
 
-    The list is saved, so that an agent can start while its configured members are down.
+    The list is saved, so that an agent can start while its configured members are down. It includes learners, from
+    which a site may continue. A removed member is dropped, because it may come back with outdated data. `own` names a
+    member on this host, which keeps its configured URL: behind NAT, the advertised one may not work from here.
     """
 
-    def use(urls: Iterable[str]) -> None:
-        for url in urls:
+    def use(known: KnownMembers) -> None:
+        for url in sorted(known.current):
             with suppress(ValueError):  # malformed, or http where https is configured
                 store.add_endpoint(url)
+        for url in known.removed:
+            store.drop_endpoint(url)
 
-    path, saved = state_dir / FILE, list[str]()
-    with suppress(OSError, ValueError):
-        saved = atomic_file.read(path).decode().split()
-    use(saved)
+    use(saved := KnownMembers.read(state_dir))
     while True:
         try:
-            voters = [member for member in await store.cluster.members() if not member.learner]
-            # A sole member is the configured one. Behind NAT, its advertised URL may not work from its own host.
-            urls = sorted(url for member in voters for url in member.client_urls) if len(voters) > 1 else []
-            if urls != saved:
-                use(urls)
-                atomic_file.write(path, "".join(f"{url}\n" for url in urls).encode())
-                saved = urls
-                log("etcd members changed", endpoints=urls)
+            members = await store.cluster.members()
+            known = saved.updated(url for member in members if member.name != own for url in member.client_urls)
+            if known != saved and (len(members) > 1 or saved.current):  # a sole member is the configured one
+                use(known)
+                known.save(state_dir)
+                saved = known
+                log("etcd members changed", endpoints=sorted(known.current))
         except StoreError:
             pass  # the agent's session reports an unreachable etcd
         except OSError as error:

@@ -222,7 +222,8 @@ async def serve(
     running = [asyncio.create_task(run_unless_duplicate(runtime, config, store), name="agent")]
     running.append(asyncio.create_task(monitor.run(runtime.clock), name="host warnings"))
     if config.etcd.discover:
-        discovery = follow_members(store, config.state_dir, runtime.clock, structlog.get_logger().info, runtime.pace)
+        own, info = f"etcd-{config.name}", structlog.get_logger().info
+        discovery = follow_members(store, config.state_dir, runtime.clock, info, runtime.pace, own)
         running.append(asyncio.create_task(discovery, name="etcd discovery"))
     try:
         try:

@@ -122,7 +122,7 @@ class FirstStart:
         """Return the settings for forming a new cluster, or for joining a running one once it lists this member.
 
         While it waits, it accepts and closes connections on the client port. That tells `site apply` that this host is
-        installed and reaches the cluster.
+        installed and reaches the cluster. One of several servers does the same on the peer port.
         """
         joining = self._settings.get("ETCD_INITIAL_CLUSTER_STATE") == "existing"
         announced = False
@@ -133,15 +133,20 @@ class FirstStart:
                 members = await self._members()
                 own = next((each for each in members if self._peer_url in each.peer_urls), None)
                 founder = own is not None and own.name and not own.learner  # an added member has no name yet
+                if founder and joining and "BGPLB_SERVERS" in self._settings:  # the member that it was before
+                    founder, own = False, None
                 if founder or not (joining or members):
                     return {"ETCD_INITIAL_CLUSTER_STATE": "new"}
                 if own is not None:
                     break
                 if members and not announced:
-                    listen = urlsplit(self._settings["ETCD_LISTEN_CLIENT_URLS"])
-                    server = await asyncio.start_server(lambda _, out: out.close(), listen.hostname, listen.port)
-                    stack.callback(server.close)
-                    self._print_line("waiting for 'bgplb site apply' to add this member to the cluster")
+                    is_server = "BGPLB_SERVERS" in self._settings
+                    for kind in ("CLIENT", "PEER") if is_server else ("CLIENT",):
+                        listen = urlsplit(self._settings[f"ETCD_LISTEN_{kind}_URLS"])
+                        server = await asyncio.start_server(lambda _, out: out.close(), listen.hostname, listen.port)
+                        stack.callback(server.close)
+                    adder = "another server" if is_server else "'bgplb site apply'"
+                    self._print_line(f"waiting for {adder} to add this member to the cluster")
                     joining = announced = True
                 await self._clock.sleep(RETRY_S)
         names = {each.id: each.name or f"{each.id:x}" for each in members} | {own.id: self._settings["ETCD_NAME"]}

@@ -4,6 +4,7 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from enum import StrEnum
 from functools import partial
 from typing import Annotated
 
@@ -38,3 +39,10 @@ def as_root(env: Environment, action: str = "run this command") -> Iterator[Setu
             yield reporting(env)
     finally:
         os.umask(umask)
+
+
+class Role(StrEnum):
+    """What a host joins as."""
+
+    GATEWAY = "gateway"
+    SERVER = "server"

@@ -16,11 +16,9 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.fields import ENDPOINT_RULE, Endpoint
 from orchestrator.site.firewall import Opening
 from orchestrator.site.join.client import JoinClient
-from orchestrator.site.server import LABEL_COMMAND, Server
+from orchestrator.site.server import HELM_UPGRADE, LABEL_COMMAND, Server
 from orchestrator.site.setup.host import parse_unicast
 from orchestrator.site.setup.tokens import has_cluster
-
-HELM_UPGRADE = "helm upgrade bgplb deploy/kubernetes/chart --namespace bgplb-system --reuse-values"
 
 LocalAddressOption = Annotated[
     str | None,

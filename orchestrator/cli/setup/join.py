@@ -1,4 +1,4 @@
-"""`bgplb join`: make this host a gateway of a server, with a token."""
+"""`bgplb join`: make this host a gateway or another server of a site, with a token."""
 
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
@@ -7,9 +7,11 @@ import typer
 
 from fsm.targets import Target
 from orchestrator.cli.environment import environment
-from orchestrator.cli.setup.common import OpenFirewallOption, as_root
+from orchestrator.cli.setup.common import OpenFirewallOption, Role, as_root
+from orchestrator.cli.setup.init import LocalAddressOption, parse_endpoint, running_message
 from orchestrator.cli.show.doctor import failed_checks
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.site.environment import SetupEnv
 from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.protocol import Token
 from orchestrator.site.setup.host import parse_unicast
@@ -26,7 +28,7 @@ TokenOption = Annotated[
     typer.Option("--token", envvar=TOKEN_VARIABLE, metavar="TOKEN", help="From 'bgplb init' or 'bgplb token create'."),
 ]
 NameOption = Annotated[
-    str | None, typer.Option("--name", metavar="NAME", help="Name of this gateway. Default: the host name.")
+    str | None, typer.Option("--name", metavar="NAME", help="Name of this host. Default: the host name.")
 ]
 LanAddressOption = Annotated[
     str | None,
@@ -58,6 +60,14 @@ def join(
     targets: TargetsOption = None,
     open_firewall: OpenFirewallOption = False,
     allowed_targets: AllowedTargetsOption = None,
+    role: Annotated[Role, typer.Option(help="What this host becomes. The token must be for it.")] = Role.GATEWAY,
+    address: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST", help="A server's public IP address or host name. Default: that of the default route."
+        ),
+    ] = None,
+    local_address: LocalAddressOption = None,
 ) -> None:
     """Make this host a gateway of the server that printed this command, and wait until its tunnel is up.
 
@@ -65,16 +75,38 @@ def join(
     it again needs no token: that completes an interrupted run and fetches etcd's current members. 'bgplb reset' undoes
     it.
 
+    With --role server, this host becomes another server: it gets the site's CA, and serves every exposure.
+
     \b
-    Example:
+    Examples:
       bgplb join 203.0.113.10 --token TOKEN --open-firewall
+      bgplb join 203.0.113.10 --token TOKEN --role server --open-firewall
     """
+    if role is Role.SERVER and (lan_address or targets or allowed_targets):
+        raise BgplbError(ExitCode.BAD_INPUT, "--lan-address, --target and --allow-target are for gateways")
+    if role is Role.GATEWAY and (address or local_address):
+        raise BgplbError(ExitCode.BAD_INPUT, "--address and --local-address need --role server")
     with as_root(environment(ctx)) as env:
         from orchestrator.site.setup.gateway import join_with_token
 
         options = parse_options(server, token, name, lan_address, targets, open_firewall, allowed_targets)
+        if role is Role.SERVER:
+            _join_as_server(env, options, address and parse_endpoint(address), local_address)
+            return
         name = join_with_token(env, options, partial(failed_checks, env))
     print(f"{name} has joined {options.server}. When all gateways have, run 'bgplb expose' on the server.")
+
+
+def _join_as_server(env: SetupEnv, given: "GatewayOptions", address: str | None, local_address: str | None) -> None:
+    from orchestrator.site.servers.edges import cluster_commands
+    from orchestrator.site.servers.joining import join_as_server
+    from orchestrator.site.setup.server import ServerOptions
+
+    options = ServerOptions(address, local_address, given.open_firewall, given.name)
+    done = join_as_server(env, given.server, given.token, options)
+    print(running_message(done.server, done.openings))
+    if done.server.kubernetes:
+        print(cluster_commands(done.server, done.server.servers))
 
 
 def parse_options(

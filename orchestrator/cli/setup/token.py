@@ -1,6 +1,7 @@
-"""`bgplb token`: create, list and revoke the tokens with which gateways join."""
+"""`bgplb token`: create, list and revoke the tokens with which gateways and servers join."""
 
 import shlex
+from dataclasses import replace
 from datetime import timedelta
 from typing import Annotated
 
@@ -9,10 +10,12 @@ import typer
 from orchestrator.cli.durations import parse_duration
 from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.output import Format, FormatOption, print_structured, table
-from orchestrator.cli.setup.common import as_root
+from orchestrator.cli.setup.common import Role, as_root
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.site.join.client import JoinClient
+from orchestrator.site.join.protocol import Token
+from orchestrator.site.server import Server
 from orchestrator.site.setup.host import host_name, require_server, utc_now
 from orchestrator.site.setup.tokens import create_token, has_cluster, revoke_token, server_registry
 
@@ -28,21 +31,31 @@ def create(
     ctx: typer.Context,
     ttl: Annotated[str, typer.Option(metavar="DURATION", help="Lifetime, such as 90s, 30m, 24h or 7d.")] = DEFAULT_TTL,
     uses: Annotated[
-        int | None, typer.Option(metavar="N", min=1, help="Number of gateways that may use it. Default: any.")
+        int | None,
+        typer.Option(metavar="N", min=1, help="Number of hosts that may use it. Default: any, or one server."),
     ] = None,
-    name: Annotated[
-        str | None, typer.Option("--name", metavar="NAME", help="Admit only a gateway of this name.")
-    ] = None,
+    name: Annotated[str | None, typer.Option("--name", metavar="NAME", help="Admit only a host of this name.")] = None,
+    role: Annotated[Role, typer.Option(help="What the token admits.")] = Role.GATEWAY,
 ) -> None:
     """Create a token, and print the join command with it. The server keeps only its digest.
 
     After 'bgplb init --kubernetes' it prints a helm command, and the token admits one cluster.
+
+    Whoever has a token for servers can get the key of the site's CA. The first such token restarts etcd, to open its
+    peer port. If this server was set up with --open-firewall, that port is opened in the firewall too.
 
     \b
     Example:
       bgplb token create --ttl 30m --uses 1
     """
     with as_root(environment(ctx)) as env:
+        if role is Role.SERVER:
+            from orchestrator.site.servers.invitation import invite_server
+
+            only = "" if name is None else host_name(name)
+            token = invite_server(replace(env, report=env.progress), parse_ttl(ttl), uses or 1, only)
+            print(_command_line(require_server(env), token, only), "--role server")
+            return
         if require_server(env).kubernetes and (uses or name):
             text = "--uses and --name are for gateways; this server's tokens admit one cluster"
             raise BgplbError(ExitCode.BAD_INPUT, text)
@@ -53,7 +66,7 @@ def create(
 
 @app.command("list")
 def list_tokens(ctx: typer.Context, output: FormatOption = Format.TABLE) -> None:
-    """List the tokens, and the gateways that have used them.
+    """List the tokens, and the hosts that have used them.
 
     \b
     Example:
@@ -68,11 +81,13 @@ def list_tokens(ctx: typer.Context, output: FormatOption = Format.TABLE) -> None
                 "max_uses": token.uses or None,
                 "name": token.name or None,
                 "used_by": token.used_by,
+                "role": token.role,
             }
             for id_, token in server_registry(env).read().tokens.items()
         ]
     if not print_structured({"tokens": rows}, output):
-        table(["ID", "STATE", "EXPIRES", "MAX USES", "NAME", "USED BY"], [[*row.values()] for row in rows], "no tokens")
+        columns = ["ID", "STATE", "EXPIRES", "MAX USES", "NAME", "USED BY", "ROLE"]
+        table(columns, [[*row.values()] for row in rows], "no tokens")
 
 
 @app.command()
@@ -101,5 +116,9 @@ def join_command(env: Environment, ttl: timedelta, uses: int = 0, name: str = ""
     if server.kubernetes:
         values = f"server={JoinClient(server.endpoint, server.port)}", f"token={token.text()}"
         return " ".join([HELM, *(f"--set {shlex.quote(value)}" for value in values)])
+    return _command_line(server, token, name)
+
+
+def _command_line(server: Server, token: Token, name: str) -> str:
     argv = ["bgplb", "join", str(JoinClient(server.endpoint, server.port)), "--token", token.text()]
     return shlex.join([*argv, "--name", name] if name else argv)

@@ -171,7 +171,8 @@ async def _run_checks(env: Environment, kubeconfig: Path | None, *, tunnels: boo
     yield etcd_exposure.check_revocation_list(env.etc)
     checked = list[object]()
     health: list[Finding] = []
-    for role, config in configurations.items():
+    for role, configured in configurations.items():
+        config = store.with_discovered_members(configured)
         login = list(files.check_login(role, config, env.wall_ms()))
         yield login
         if config.etcd not in checked and _passed(login):

@@ -8,6 +8,16 @@ def scratch_dir(data_dir: Path) -> Path:
     return data_dir.with_name(f"{data_dir.name}.prepare")
 
 
+def previous_dir(data_dir: Path) -> Path:
+    """Return the directory with the data of this server's previous member."""
+    return data_dir.with_name(f"{data_dir.name}.previous")
+
+
+def restored_dir(data_dir: Path) -> Path:
+    """Return the directory in which a takeover builds the next `data_dir`."""
+    return data_dir.with_name(f"{data_dir.name}.restored")
+
+
 def is_prepared(data_dir: Path) -> bool:
     """Return whether an etcd data directory holds a member that has completed its first start."""
     return any(data_dir.glob("member/wal/*.wal")) and not scratch_dir(data_dir).exists()

@@ -3,9 +3,11 @@
 import asyncio
 import ssl
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
+from operator import not_
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -13,8 +15,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from dataplane.errors import DataplaneError
 from dataplane.host import atomic_file
+from orchestrator.config.servers import read_servers
 from orchestrator.pki.authority import CA, serial_of
-from orchestrator.pki.crl import update_crl
+from orchestrator.pki.crl import revoked_serials, update_crl
 from orchestrator.pki.folder import Folder
 from orchestrator.pki.keys import key_pem
 from orchestrator.site import install, systemd
@@ -24,13 +27,19 @@ from orchestrator.site.etcd.members import START_TIMEOUT_S
 from orchestrator.site.etcd.settings import CRL_FILE, ENV_FILE, crl_setting
 from orchestrator.site.host_bundle import File, crl_file
 from orchestrator.site.join.access import EtcdAccess
+from orchestrator.site.server import SITE_FILE
+from orchestrator.site.servers.roster import StoredRoster
 from orchestrator.site.setup.host import setup_lock, utc_now
+from orchestrator.site.shared.transaction import read_ca_key
 from orchestrator.site.waiting import wait_until
 from orchestrator.store.auth import ROOT
 from orchestrator.store.etcd import advisories
 from orchestrator.store.etcd.cluster import is_healthy
 from orchestrator.store.etcd.login import Credentials
 from orchestrator.store.etcd.ports import server_version, tls_context
+from orchestrator.store.port import StoreError
+
+SERVER_TIMEOUT_S = 20.0
 
 
 @dataclass
@@ -67,13 +76,35 @@ def lock_out(env: SetupEnv, site_file: Path, access: EtcdAccess, certificates: C
     try:
         with Folder(pki).lock():
             crl = update_crl(pki, now, add={*certificates.serials, *map(serial_of, certificates.users)})
+        if site_file.resolve() == (env.etc / SITE_FILE).resolve() and read_servers(env.etc):
+            outcome.gaps += asyncio.run(_update_servers(env, pki, access))
+            if not outcome.gaps:
+                _check_members(env, site_file, access.endpoints, certificates.users, outcome)
+            return outcome
         with setup_lock(env):
             if reason := asyncio.run(_update_member(env, pki, access, crl)):
                 outcome.gaps.append(f"connections that are open stay open: {reason}")
         _check_members(env, site_file, access.endpoints, certificates.users, outcome)
-    except (OSError, ValueError, DataplaneError, install.InstallConflict) as error:
+    except (OSError, ValueError, DataplaneError, StoreError, install.InstallConflict) as error:
         outcome.gaps.append(f"etcd may still accept the certificates: {error}; see docs/etcd.md#revocation")
     return outcome
+
+
+async def _update_servers(env: SetupEnv, pki: Path, access: EtcdAccess) -> list[str]:
+    """Put the CRL's serial numbers in the roster, and wait until each server has applied them. Returns the gaps."""
+
+    async def pending() -> list[str]:
+        roster = await stored.read()
+        return [each.name for each in roster.servers if each.revocations < len(roster.revoked)]
+
+    serials = {f"{each:x}" for each in revoked_serials(pki)}
+    async with aclosing(access.store()) as store:
+        stored = StoredRoster(store, read_ca_key(env.etc))
+        servers = (await stored.change(lambda roster: roster.revoked.update(serials))).servers
+        env.progress("restarting etcd on one server after the other to end open connections; traffic continues")
+        late = await wait_until(env.clock, pending, not_, SERVER_TIMEOUT_S * len(servers), RETRY_S)
+    text = "each server refuses new ones while it is up, and ends the others once all voting members are up"
+    return [f"connections to etcd on {', '.join(late)} may still be open; {text}"] if late else []
 
 
 async def _update_member(env: SetupEnv, pki: Path, access: EtcdAccess, crl: str) -> str:

@@ -65,9 +65,12 @@ def crl_setting(etc: Path) -> str:
 
 
 def member_environment(
-    name: str, orchestrators: Sequence[ControlHost], etc: Path, options: MemberOptions | None
+    name: str, orchestrators: Sequence[ControlHost], etc: Path, options: MemberOptions | None, *, wan: bool = False
 ) -> str:
-    """Render the environment file of the etcd member on host `name`, which deploy/systemd/etcd.service.d loads."""
+    """Render the environment file of the etcd member on host `name`, which deploy/systemd/etcd.service.d loads.
+
+    `wan` is for one of several servers, whose peers are at other providers.
+    """
     own = next(each for each in orchestrators if each.name == name)
     listen, address = own.address, own.public
     stem = etc / member_name(name)
@@ -76,7 +79,7 @@ def member_environment(
         "DATA_DIR": str(DATA_DIR),
         "LISTEN_CLIENT_URLS": url(listen, CLIENT_PORT),
         "ADVERTISE_CLIENT_URLS": url(address, CLIENT_PORT),
-        "LISTEN_PEER_URLS": url(listen if len(orchestrators) > 1 else LOOPBACK, PEER_PORT),
+        "LISTEN_PEER_URLS": url(listen if wan or len(orchestrators) > 1 else LOOPBACK, PEER_PORT),
         "INITIAL_ADVERTISE_PEER_URLS": url(address, PEER_PORT),
         "INITIAL_CLUSTER": ",".join(f"{member_name(one.name)}={url(one.public, PEER_PORT)}" for one in orchestrators),
         # Serve gRPC only. The v2 API has separate access control, and the JSON gateway uses the member's certificate.
@@ -92,10 +95,16 @@ def member_environment(
     for prefix in ("", "PEER_"):
         settings |= {f"{prefix}CERT_FILE": f"{stem}.pem", f"{prefix}KEY_FILE": f"{stem}.key"}
         settings |= {f"{prefix}TRUSTED_CA_FILE": f"{etc}/ca.pem", f"{prefix}CLIENT_CERT_AUTH": "true"}
-    if options is not None and options.added:
+    if wan:
+        settings |= {"HEARTBEAT_INTERVAL": "150", "ELECTION_TIMEOUT": "1500"}
+        # A peer's source address need not be its public one. Its certificate's common name identifies it.
+        settings["EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION"] = "true"
+    if (options is not None and options.added) or (wan and len(orchestrators) > 1):
         settings["INITIAL_CLUSTER_STATE"] = "existing"
     if options is not None and options.restrict_peers:
         settings["PEER_CERT_ALLOWED_CN"] = MEMBER
     users = "" if options is None else f"BGPLB_ETCD_USERS={','.join(options.users)}\n"
     crl = crl_setting(etc) if options is not None and options.crl else ""  # last, where a revocation appends it
-    return "".join(f"ETCD_{key}={value}\n" for key, value in settings.items()) + users + crl
+    return (
+        "".join(f"ETCD_{key}={value}\n" for key, value in settings.items()) + users + "BGPLB_SERVERS=true\n" * wan + crl
+    )

@@ -1,7 +1,7 @@
 """Grants and revokes the access of gateways and of a cluster to etcd."""
 
 import re
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, replace
 
@@ -41,6 +41,18 @@ class EtcdAccess:
             if not etcd.enabled:
                 raise Refused("etcd's access control is off; 'bgplb init' or 'bgplb site apply' enables it")
             yield etcd
+
+    def store(self) -> EtcdStore:
+        """Return a client that waits out an election. The caller must close it."""
+        return EtcdStore(self.endpoints, self.clock, self.tls, attempt_timeout_s=1.5, call_timeout_s=10.0)
+
+    async def delete_users(self, users: Collection[str]) -> None:
+        """Delete users, and the roles that are named after them."""
+        async with self._connected() as etcd:
+            for user in users:
+                await etcd.apply(auth.DeleteRole(user), {})
+            for user in users:
+                await etcd.apply(auth.DeleteUser(user), {})
 
     async def users(self, gateway: str) -> list[str]:
         """Return the gateway's etcd users, whether it joined by token or by host bundle."""

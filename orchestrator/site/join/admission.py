@@ -18,9 +18,19 @@ from orchestrator.site.etcd.settings import etcd_section
 from orchestrator.site.gateway_lists import edit_group, set_tunnel, valid_manifests
 from orchestrator.site.join.access import EtcdAccess
 from orchestrator.site.join.cluster_admission import ClusterAdmission
-from orchestrator.site.join.protocol import KEY_ID_DIGITS, Applicant, Denied, JoinReply, JoinRequest, read_csr, user_of
+from orchestrator.site.join.protocol import (
+    KEY_ID_DIGITS,
+    ORCHESTRATORS,
+    Applicant,
+    Denied,
+    JoinReply,
+    JoinRequest,
+    read_csr,
+    user_of,
+)
 from orchestrator.site.join.registry import NEW_TOKEN_HINT, Member, Records, Registry
 from orchestrator.site.server import LABEL_COMMAND, REGISTRY_DIR, Server, read_server
+from orchestrator.site.servers.admission import admit_server
 from orchestrator.store.auth import ROOT
 from orchestrator.store.etcd.login import Tls
 
@@ -35,12 +45,14 @@ class Admission:
 
     async def process(self, request: JoinRequest) -> JoinReply:
         """Answer a request. Raises Denied; or ConfigError, OSError or StoreError for a fault of the server."""
-        applicant = read_csr(request.csr)
+        applicant = None if request.server else read_csr(request.csr)
         async with self._lock:
             with self._registry.locked() as records:
                 server = read_server(self._etc)
                 if server is None:
                     raise Denied("joining is turned off in the server's site.yaml")
+                if applicant is None:
+                    return await self._process_server(request, records, server)
                 if applicant.name and server.kubernetes:
                     raise Denied(f"this server's gateways are Kubernetes nodes; add one with: {LABEL_COMMAND}")
                 if applicant.name:
@@ -49,6 +61,19 @@ class Admission:
                     raise Denied("this server takes no cluster; set one up with 'bgplb init --kubernetes'")
                 cluster = ClusterAdmission(server, self._registry, records, self._utc_now())
                 return await cluster.process(request, applicant.key, self._access(server), self._authority())
+
+    async def _process_server(self, request: JoinRequest, records: Records, server: Server) -> JoinReply:
+        records.find_token(request.token_id, request.token_secret)
+        nodes = records.cluster.nodes if records.cluster else ()
+        taken = {*nodes, *ORCHESTRATORS} if server.kubernetes else {*records.gateways, *_names_in_use(server)}
+        roster = await admit_server(request, records, taken, self._access(server), self._ca[1], self._utc_now())
+        servers = [each.model_dump() for each in roster.listed()]
+        join = server.site.model_dump()["join"]
+        if request.dry_run:
+            return JoinReply([], ranges=_ranges(server, ())[0], servers=servers, join=join)
+        self._registry.save(records)
+        structlog.get_logger().info("server joined", server=request.server["name"])
+        return JoinReply([], servers=servers, join=join, ca_key=self._ca[1].decode())
 
     def _authority(self) -> Authority:
         return Authority(CA, self._utc_now(), LIFETIME.days, self._ca)
@@ -68,7 +93,7 @@ class Admission:
                 fix = f"choose another with --name, or run 'bgplb gateway remove {name}' on the server"
                 raise Denied(f"the name {name} is taken; {fix}")
             edit_group(server.manifests, server.group, name, member=True, dry_run=True)
-        hosts = [host.model_dump(exclude_defaults=True) for host in server.site.orchestrators]
+        hosts = [host.model_dump(exclude_defaults=True) for host in server.all_hosts]
         before, ranges = _ranges(server, request.avoid) if request.dry_run or token is not None else ({}, {})
         if request.dry_run:
             return JoinReply(hosts, ranges=ranges)
@@ -88,13 +113,14 @@ class Admission:
             member.listed = True
             self._registry.save(records)
         structlog.get_logger().info("gateway joined" if token else "certificate renewed", gateway=name)
-        return JoinReply(hosts, self._authority().certify(user_of(name, member.key), applicant.public_key))
+        certificate = self._authority().certify(user_of(name, member.key), applicant.public_key)
+        return JoinReply(hosts, certificate, servers=[each.model_dump() for each in server.servers])
 
     def _access(self, server: Server) -> EtcdAccess:
         """Return etcd access as root, with a certificate that exists only in memory."""
         root = Authority(CA, self._utc_now(), 1, self._ca).issue(ROOT, ROOT)
         tls = Tls(self._ca[0], root[f"{ROOT}.pem"].encode(), root[f"{ROOT}.key"].encode())
-        section = etcd_section(server.site.orchestrators, self._etc, ROOT, server.name)
+        section = etcd_section(server.etcd_hosts, self._etc, ROOT, server.name)
         return EtcdAccess(section["endpoints"], self._clock, tls)
 
 

@@ -6,6 +6,7 @@ No secret is sent until the server's certificate is verified against the CA whos
 import asyncio
 import os
 import ssl
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from ipaddress import ip_address
 from urllib.parse import urlsplit
@@ -109,6 +110,19 @@ class JoinClient:
             raise Denied(text)
         is_busy = response.status in (429, 503)
         raise Unreachable(f"{self}: {text if is_busy else f'HTTP status {response.status}; is it a bgplb server?'}")
+
+
+async def ask_any(servers: Iterable[JoinClient], ask: Callable[[JoinClient], Awaitable[JoinReply]]) -> JoinReply:
+    """Ask servers in turn, and return the first reply. Raises the first Denied, or else the first Unreachable."""
+    errors: list[Exception] = []
+    for server in (distinct := dict.fromkeys(servers)):
+        try:
+            if len(distinct) > 1:  # it gives up on a dead server sooner than a request
+                await connect(server.host, server.port)
+            return await ask(server)
+        except (Denied, Unreachable) as error:
+            errors.append(error)
+    raise max(errors, key=lambda error: isinstance(error, Denied))
 
 
 async def connect(host: str, port: int) -> str:

@@ -6,6 +6,7 @@ only the enroller reads it. `orchestrator-logins` is mounted by the orchestrator
 
 import base64
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import Never
 
@@ -20,7 +21,7 @@ from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.resources import GROUPS, Json, Resource
 from orchestrator.kube.enrolment.enroller import TemporaryFailure
 from orchestrator.pki.keys import InvalidRequest, build_csr, needs_renewal, new_key
-from orchestrator.site.join.client import JoinClient
+from orchestrator.site.join.client import JoinClient, ask_any
 from orchestrator.site.join.protocol import (
     CLUSTER,
     ORCHESTRATORS,
@@ -112,7 +113,8 @@ class ClusterMember:
             raise Denied(NO_TOKEN)
         token_id, secret = token or ("", "")
         request = JoinRequest(build_csr(CLUSTER, identity["cluster.key"]).decode(), token_id, secret, logins=logins)
-        return await self._server.join(identity["ca.pem"].decode(), request)
+        others = (replace(self._server, host=host) for host in identity.get("servers", b"").decode().split())
+        return await ask_any([self._server, *others], lambda each: each.join(identity["ca.pem"].decode(), request))
 
     async def _refresh_logins(self, identity: SecretData) -> None:
         saved = await self._read(LOGINS_SECRET)
@@ -120,6 +122,9 @@ class ClusterMember:
         keys = {name: reusable.get(f"{name}.key") or new_key() for name in ORCHESTRATORS}
         requests = [LoginRequest("orchestrator", name, build_csr(name, key).decode()) for name, key in keys.items()]
         reply = await self._request(identity, requests)
+        hosts = [each.get("endpoint") or each["address"] for each in reply.orchestrators]
+        if (servers := " ".join(sorted(hosts)).encode() if len(hosts) > 1 else None) != identity.get("servers"):
+            await self._write(IDENTITY_SECRET, {"servers": servers})
         if not saved:  # only on installation, so that the operator may replace or delete it
             await self._create_group(reply.group)
         fresh = {"ca.pem": identity["ca.pem"], "token-id": identity["token-id"]}

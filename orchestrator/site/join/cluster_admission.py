@@ -42,7 +42,7 @@ class ClusterAdmission:
         """Answer the cluster whose key has the digest `key`. Raises Denied, OSError and StoreError."""
         applicants = [(each.role, self._applicant(each)) for each in request.logins]
         cluster = self._cluster(request, key)
-        hosts = [each.model_dump(exclude_defaults=True) for each in self._server.site.orchestrators]
+        hosts = [each.model_dump(exclude_defaults=True) for each in self._server.all_hosts]
         if request.dry_run:
             return JoinReply(hosts)
         users = [self._user(cluster, role, applicant) for role, applicant in applicants]
@@ -75,7 +75,11 @@ class ClusterAdmission:
             _require(name in ORCHESTRATORS, name, f"one of {', '.join(ORCHESTRATORS)}")
         else:
             _require(len(name) <= 63 and bool(re.fullmatch(NODE_NAME, name)), name, NODE_NAME_RULE)
-            _require(name not in self._server.site.edges, name, "different from the edge's")
+            _require(
+                name not in (*self._server.site.edges, *(each.name for each in self._server.servers)),
+                name,
+                "different from the edge's",
+            )
         return read_key(login.csr, name)[0]
 
     def _user(self, cluster: Cluster, role: str, applicant: Applicant) -> str:

@@ -26,6 +26,8 @@ KEY_ID_DIGITS, MAX_NAME_LENGTH = 12, 40
 NAME_RULE = f"DNS labels of a-z, 0-9 and '-', joined by dots, {MAX_NAME_LENGTH} characters at most"
 CLUSTER = "bgplb-cluster"
 """The common name in the CSR by which a Kubernetes cluster proves its key."""
+SERVER = "bgplb-server"
+"""The same for a server. Releases without this role reject it, instead of admitting a gateway."""
 ORCHESTRATORS = ("orch-1", "orch-2", "orch-3")
 """The names of a cluster's orchestrators."""
 
@@ -77,6 +79,8 @@ class JoinRequest(msgspec.Struct, frozen=True):
     logins: Sequence[LoginRequest] = ()
     avoid: Sequence[str] = ()
     """Prefixes in use on a new gateway. The first gateway gets the server to choose other tunnel ranges."""
+    server: dict[str, str] = {}
+    """From a new server: its name and addresses, as in site.yaml."""
 
 
 class JoinReply(msgspec.Struct, frozen=True):
@@ -90,6 +94,12 @@ class JoinReply(msgspec.Struct, frozen=True):
     """For a cluster: the manifest of its first EdgeGateway."""
     ranges: dict[str, str] = {}
     """For a gateway: the tunnel and probe ranges once it has joined, by path under `spec.tunnel`."""
+    servers: list[dict[str, Any]] = []
+    """The content of servers.yaml, if the site has that file."""
+    join: dict[str, Any] = {}
+    """For a server: the section `join` of site.yaml."""
+    ca_key: str = ""
+    """For a server, unless the request was a dry run."""
 
 
 @dataclass(frozen=True, slots=True)

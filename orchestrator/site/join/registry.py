@@ -20,6 +20,8 @@ from orchestrator.store.auth import NAME_PREFIX
 
 FILE = "registry.json"
 EXPIRED_RETENTION = timedelta(days=30)
+_SERVER_MARK = "server:"
+"""Precedes the digest of a server's token. 0.4.0 would drop a new field, but keeps this and never matches it."""
 NEW_TOKEN_HINT = "run 'bgplb token create' on the server for a new one"  # noqa: S105
 
 
@@ -34,6 +36,11 @@ class TokenRecord(msgspec.Struct):
     used_by: list[str] = []
     cluster: bool = False
     """Whether it admits a Kubernetes cluster instead of gateways."""
+
+    @property
+    def role(self) -> str:
+        """What it admits: "server", "cluster" or "gateway"."""
+        return "server" if self.digest.startswith(_SERVER_MARK) else "cluster" if self.cluster else "gateway"
 
     def state(self, now: datetime) -> str:
         """Return "valid", "revoked", "expired" or "used up"."""
@@ -99,22 +106,37 @@ class Records(msgspec.Struct):
         return users
 
     def add_token(
-        self, token: Token, now: datetime, ttl: timedelta, uses: int = 0, name: str = "", *, cluster: bool = False
+        self,
+        token: Token,
+        now: datetime,
+        ttl: timedelta,
+        uses: int = 0,
+        name: str = "",
+        *,
+        cluster: bool = False,
+        server: bool = False,
     ) -> None:
         """Record a new token, and forget those that expired long ago."""
         self.tokens = {id_: each for id_, each in self.tokens.items() if each.expires + EXPIRED_RETENTION > now}
-        self.tokens[token.id] = TokenRecord(_digest(token.secret), now + ttl, uses, name, cluster=cluster)
+        digest = _SERVER_MARK * server + _digest(token.secret)
+        self.tokens[token.id] = TokenRecord(digest, now + ttl, uses, name, cluster=cluster)
 
     def find_token(self, id_: str, secret: str) -> TokenRecord:
         """Return the record of a token in any state. Raises Denied."""
         token = self.tokens.get(id_)
-        if token is None or not hmac.compare_digest(token.digest, _digest(secret)):
+        if token is None or not hmac.compare_digest(token.digest.removeprefix(_SERVER_MARK), _digest(secret)):
             raise Denied(f"the token is wrong: the server does not know it; {NEW_TOKEN_HINT}")
         return token
 
-    def authorise(self, id_: str, secret: str, name: str, now: datetime, *, cluster: bool = False) -> TokenRecord:
-        """Return the token's record if it admits a gateway called `name`, or else a `cluster`. Raises Denied."""
+    def authorise(
+        self, id_: str, secret: str, name: str, now: datetime, *, cluster: bool = False, server: bool = False
+    ) -> TokenRecord:
+        """Return the token's record if it admits a gateway or `server` called `name`, or a `cluster`. Raises Denied."""
         token = self.find_token(id_, secret)
+        if server and token.role != "server":
+            raise Denied(f"the token {id_} is not for servers; 'bgplb token create --role server' prints one")
+        if token.role == "server" and not server:
+            raise Denied(f"the token {id_} is for servers; give --role server, or {NEW_TOKEN_HINT}")
         if token.cluster != cluster:
             raise Denied(f"the token {id_} is for {'a cluster' if token.cluster else 'gateways'}; {NEW_TOKEN_HINT}")
         if (state := token.state(now)) != "valid":

@@ -59,6 +59,9 @@ def new_location(server: Server, public: str | None, local: str | None) -> Contr
     is_here = server.address in local_network.addresses()
     if public in (None, server.endpoint) and local in (None, server.address) and is_here:
         return None
+    if server.servers:
+        text = "a server cannot change its address while the site has other servers, or a valid token for one"
+        raise BgplbError(ExitCode.REFUSED, f"{text}; remove it and let it join again, or revoke the token")
     if len(server.site.orchestrators) > 1:
         text = "a site with several etcd members cannot change an address; see docs/operations.md#replacing-a-member"
         raise BgplbError(ExitCode.REFUSED, text)

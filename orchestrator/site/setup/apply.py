@@ -11,6 +11,7 @@ from orchestrator.client.status import fetch_status
 from orchestrator.pki.authority import CA, CA_DAYS
 from orchestrator.pki.folder import Folder
 from orchestrator.site import local_network
+from orchestrator.site.description import voters_for
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors, folder_errors
 from orchestrator.site.etcd.certificates import issue_certificates
@@ -55,11 +56,16 @@ def generate(env: SetupEnv, plan: SitePlan, description: Path, local: str = "") 
                     verb = "created" if before is None else "changed: copy it to its host and join again"
                     env.report(f"{path}: {verb}")
                 changed = True
-        local_addresses = local_network.addresses()
-        local_name = next((each.name for each in plan.site.orchestrators if each.address in local_addresses), "")
-        root = as_yaml({"etcd": etcd_section(plan.site.orchestrators, pki.absolute(), ROOT, local_name)})
-        atomic_file.write(description.with_name(ROOT_LOGIN), root.encode())
+        write_root_login(plan, description)
     return changed
+
+
+def write_root_login(plan: SitePlan, description: Path) -> None:
+    local_addresses, pki = local_network.addresses(), (description.parent / "pki").absolute()
+    local_name = next((each.name for each in plan.site.orchestrators if each.address in local_addresses), "")
+    hosts = voters_for(local_name, plan.servers) or plan.site.orchestrators
+    root = as_yaml({"etcd": etcd_section(hosts, pki, ROOT, local_name)})
+    atomic_file.write(description.with_name(ROOT_LOGIN), root.encode())
 
 
 def _issue_certificates(env: SetupEnv, plan: SitePlan, description: Path, pki: Path) -> None:
@@ -91,7 +97,7 @@ async def update_etcd(env: SetupEnv, plan: SitePlan, description: Path) -> str:
     users = [principal_of(Keys(section.prefix), name) for name in plan.certificates() if name.startswith(NAME_PREFIX)]
     changes = await bootstrap(env, section, users, {}, enable=True)
     env.report(f"etcd: access control enabled, users {'updated' if changes else 'up to date'}")
-    return await update_cluster(env, section, plan.site.orchestrators)
+    return "" if plan.servers else await update_cluster(env, section, plan.site.orchestrators)
 
 
 def _absent_hosts(env: SetupEnv, plan: SitePlan, description: Path) -> str:

@@ -11,6 +11,7 @@ from dataplane.errors import KernelError
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.files import parse
 from orchestrator.config.problems import ConfigError, Problem
+from orchestrator.config.servers import read_servers
 from orchestrator.config.yaml_text import MAX_BYTES
 from orchestrator.pki import crl
 from orchestrator.pki.keys import check_pair, expiry_of
@@ -113,7 +114,7 @@ async def install_and_start(env: SetupEnv, bundle: HostBundle, fill_etcd: FillEt
     if bundle.etcd is not None:  # an old bundle must not undo a revocation
         options = bundle.etcd.model_copy(update={"crl": crl.newest(bundle.etcd.crl, env.etc / CRL_FILE)})
         bundle = bundle.model_copy(update={"etcd": options})
-    restart = set(await install_files(env, bundle, bundle_files(bundle, env.etc)))
+    restart = set(await install_files(env, bundle, bundle_files(bundle, env.etc, read_servers(env.etc))))
     if bundle.role == "orchestrator":
         await systemd.separate_orchestrator(bundle.agent is not None)
         if await preflight.runs_other_etcd():  # also if no file changed, as when they were copied here

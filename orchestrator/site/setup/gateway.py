@@ -6,6 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import not_
+from pathlib import Path
 
 from birdctl.client import BirdClient
 from birdctl.commands import Bird
@@ -17,6 +18,7 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.files import load
 from orchestrator.config.node_agent import Lan, NodeAgentConfig
 from orchestrator.config.problems import ConfigError
+from orchestrator.config.servers import ListedServer
 from orchestrator.daemon.admin_client import pending_standby_reason
 from orchestrator.daemon.container import RESET, in_container
 from orchestrator.pki.keys import new_key
@@ -34,6 +36,7 @@ from orchestrator.site.setup.bundle import Failure, HealthCheck, install_files, 
 from orchestrator.site.setup.firewall_rules import check_firewall, sync_openings
 from orchestrator.site.setup.host import ca_pin, host_name, require_unconfigured, setup_lock
 from orchestrator.site.waiting import wait_until
+from orchestrator.store.known_members import KnownMembers
 
 _UNITS = (*UNITS["node-agent"], systemd.RENEW_TIMER)
 STANDBY_TIMEOUT_S, STANDBY_POLL_S = 15.0, 0.25
@@ -181,12 +184,12 @@ async def _enrol(
         if saved is None:
             install.uninstall(env.etc)
         raise
-    if saved is None and len(reply.orchestrators) > 1:
+    if saved is None and len(reply.orchestrators) > 1 and not reply.servers:
         env.report(f"next, on the server: {DISTRIBUTE_MANIFESTS}")
     fields = {"schema": 1, "name": member.name, "role": "node-agent", "orchestrators": reply.orchestrators, "lan": lan}
     login = {"cert": reply.certificate, "key": member.key}
     bundle = HostBundle.model_validate({**fields, "ca": member.ca, "login": login})
-    files = bundle_files(bundle, env.etc) | member.files()
+    files = bundle_files(bundle, env.etc, [*map(ListedServer.model_validate, reply.servers)]) | member.files()
     if extra := {**(more or {}), **({"allowed_targets": list(allowed_targets)} if allowed_targets else {})}:
         agent = files["node-agent.yaml"]
         files["node-agent.yaml"] = agent._replace(text=agent.text + as_yaml(extra))
@@ -196,7 +199,17 @@ async def _enrol(
         text = f"--allow-target has no effect, because {path} was modified locally"
         raise BgplbError(ExitCode.REFUSED, f"{text}; set allowed_targets there and restart bgplb-node-agent")
     env.report(f"{member.name}: LAN address {lan.address}, ping targets {', '.join(lan.targets) or 'none'}")
-    return restart
+    return (*restart, "bgplb-node-agent") if _forget_removals(path) else restart
+
+
+def _forget_removals(path: Path) -> bool:
+    """Let the agent use its configured members again, as after a removed server was restored. True if it had to."""
+    with suppress(ConfigError):
+        config = load(path, NodeAgentConfig)
+        if (known := KnownMembers.read(config.state_dir)).removed.issuperset(config.etcd.endpoints):
+            known.updated(config.etcd.endpoints).save(config.state_dir)
+            return True
+    return False
 
 
 async def _tunnel_failures(env: SetupEnv) -> list[Failure]:

@@ -14,7 +14,7 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.site import install, local_network
 from orchestrator.site.join import membership
 from orchestrator.site.join.protocol import MAX_NAME_LENGTH, NAME_RULE, is_name, pin_of
-from orchestrator.site.server import SITE_FILE, Server, read_server
+from orchestrator.site.server import REMOVED_FILE, SITE_FILE, Server, read_server
 
 
 def setup_lock(env: Environment) -> AbstractContextManager[None]:
@@ -31,6 +31,8 @@ def require_server(env: Environment) -> Server:
     """Return this server's settings. Raises BgplbError on any other host."""
     if (server := read_server(env.etc)) is None:
         raise BgplbError(ExitCode.NOT_FOUND, "this host is not a server: run this where you ran 'bgplb init'")
+    if (env.etc / REMOVED_FILE).exists():
+        raise BgplbError(ExitCode.REFUSED, "this server was removed from its site; 'bgplb reset' cleans it up")
     return server
 
 

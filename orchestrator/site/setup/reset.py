@@ -9,7 +9,7 @@ from tempfile import mkdtemp
 from typing import Protocol
 
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.config import page
+from orchestrator.config import page, servers
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.files import load
 from orchestrator.config.node_agent import NodeAgentConfig
@@ -22,7 +22,7 @@ from orchestrator.notify.servers import settings as dns_settings
 from orchestrator.site import firewall, install, systemd
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
-from orchestrator.site.etcd.data_dir import scratch_dir
+from orchestrator.site.etcd.data_dir import previous_dir, restored_dir, scratch_dir
 from orchestrator.site.etcd.settings import DATA_DIR
 from orchestrator.site.host_bundle import MANIFESTS
 from orchestrator.site.server import REGISTRY_DIR, SITE_FILE, read_server
@@ -53,6 +53,8 @@ def reset_host(env: SetupEnv, confirm: Callable[[str], bool], cleanup: Cleanup) 
     has_etcd = "etcd.env" in installed
     lost = "the site's CA and data" if is_server else "its keys and etcd data" if has_etcd else "its keys"
     question = f"this stops bgplb on this host and deletes {lost}"
+    if record and len(servers.read_servers(env.etc)) > 1:
+        env.report(f"note: on a server that stays, unless you have already: bgplb server remove {record.machine}")
     if not confirm(question):
         raise BgplbError(ExitCode.REFUSED, f"{question}; confirm with --yes")
     forwarding = _forwarding_enabled()
@@ -75,8 +77,8 @@ def _forwarding_enabled() -> set[str]:
 
 async def _stop(env: SetupEnv, has_etcd: bool, cleanup: Cleanup) -> None:
     """Stop the services, and remove their kernel state, the added firewall rules and the installed units."""
-    units = [systemd.JOIN_SOCKET, systemd.JOIN_SERVICE, systemd.RENEW_TIMER, systemd.RENEW_SERVICE]
-    units += [systemd.SYNC_SERVICE]
+    units = [systemd.SERVER_SERVICE, systemd.SYNC_SERVICE]
+    units += [systemd.JOIN_SOCKET, systemd.JOIN_SERVICE, systemd.RENEW_TIMER, systemd.RENEW_SERVICE]
     units += [systemd.FIREWALL_SERVICE, *systemd.AGENT_UNITS, "bgplb-orchestrator", *["etcd"] * has_etcd]
     loaded = await systemd.loaded_units(units)
     for unit in loaded:  # in order: a node agent needs BIRD and etcd to hand its pools over
@@ -95,7 +97,8 @@ async def _stop(env: SetupEnv, has_etcd: bool, cleanup: Cleanup) -> None:
 
 def _delete(env: SetupEnv, has_etcd: bool, is_server: bool) -> None:
     """Delete state and files. The install record goes last, so that an interrupted reset can be repeated."""
-    folders = [*STATE_DIRS, env.etc / SUSPENDED, *[DATA_DIR, scratch_dir(DATA_DIR)] * has_etcd]
+    data = [DATA_DIR, scratch_dir(DATA_DIR), previous_dir(DATA_DIR), restored_dir(DATA_DIR)]
+    folders = [*STATE_DIRS, env.etc / SUSPENDED, *data * has_etcd]
     manifests, site = env.etc / MANIFESTS, (env.etc / SITE_FILE).parent
     if is_server:
         folders += [env.etc / REGISTRY_DIR, site / "pki", site / "machines", site]
@@ -106,6 +109,7 @@ def _delete(env: SetupEnv, has_etcd: bool, is_server: bool) -> None:
     for folder in folders:
         with suppress(FileNotFoundError):
             shutil.rmtree(folder)
-    for file in (LOCK_FILE, *(env.etc / name for name in (receivers.FILE, dns_settings.FILE, page.FILE, ENABLED_FILE))):
+    names = receivers.FILE, dns_settings.FILE, page.FILE, servers.FILE, ENABLED_FILE
+    for file in (LOCK_FILE, *(env.etc / name for name in names)):
         file.unlink(missing_ok=True)
     install.uninstall(env.etc)

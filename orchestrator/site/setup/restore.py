@@ -22,6 +22,8 @@ from orchestrator.site.etcd.users import root_access
 from orchestrator.site.gateway_lists import valid_manifests
 from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import PKI, REGISTRY_DIR, Server, server_of
+from orchestrator.site.servers.edges import remove_edges
+from orchestrator.site.servers.local import write_servers
 from orchestrator.site.setup.addresses import move_server, new_location
 from orchestrator.site.setup.host import require_server, require_unconfigured, setup_lock, utc_now
 from orchestrator.site.setup.server import RunningServer, ServerOptions, finish, set_up
@@ -92,6 +94,13 @@ def _write_files(env: SetupEnv, backup: archive.Backup, digest: str) -> None:
     asyncio.run(systemd.create_users(UNIT_USER, systemd.JOIN_USER))
     Progress(digest).save(env.etc)
     write_files(env.etc, backup)
+    server = require_server(env)
+    if others := [each.name for each in server.servers if each.name != server.name]:
+        remove_edges(server, others)
+        env.report(
+            f"note: this is the only server now; run 'bgplb reset' on {name_list(others)} before they join again"
+        )
+    write_servers(env, ())
     with folder_errors(pki := env.etc / PKI):
         list(renew_folder(pki, utc_now(env), LEAF_DAYS))
     Progress(digest, "services").save(env.etc)

@@ -18,7 +18,7 @@ from orchestrator.site.description import JOIN_PORT, ControlHost, Join
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
 from orchestrator.site.etcd.members import await_member
-from orchestrator.site.etcd.settings import CLIENT_PORT
+from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT
 from orchestrator.site.etcd.users import root_access
 from orchestrator.site.firewall import BFD, BGP, Opening
 from orchestrator.site.gateway_lists import valid_manifests
@@ -120,25 +120,33 @@ def set_up(env: SetupEnv, server: Server, units: dict[str, str], fill_etcd: Fill
 
 async def _start_daemons(env: SetupEnv, server: Server, units: dict[str, str], fill_etcd: FillEtcd | None) -> SitePlan:
     await systemd.create_users(UNIT_USER, systemd.JOIN_USER)
-    _prepare_folders(env, server)
+    prepare_folders(env, server)
     plan = read(file := env.etc / SITE_FILE)
     generate(env, plan, file, local=server.name)
     listen = f"[Socket]\nListenStream=\nListenStream={server.port}\n"
     await systemd.install_units(units | {f"{systemd.JOIN_SOCKET}.d/{systemd.DROP_IN}": listen})
     bundle = plan.bundle(server.name, "orchestrator", env.etc / PKI)
     await install_and_start(env, bundle, fill_etcd)
-    if step := await await_member(env, bundle):
+    if server.servers:
+        await start_follower()
+    elif step := await await_member(env, bundle):
         raise BgplbError(ExitCode.UNREACHABLE, f"etcd has no quorum; next: {step}")
     return plan
 
 
-def _prepare_folders(env: SetupEnv, server: Server) -> None:
+async def start_follower() -> None:
+    await systemd.install_units(await systemd.missing_units([systemd.SERVER_SERVICE]))
+    await systemd.systemctl("enable", "--quiet", systemd.SERVER_SERVICE)
+    await systemd.systemctl("restart", systemd.SERVER_SERVICE)
+
+
+def prepare_folders(env: SetupEnv, server: Server) -> None:
     """Create the manifest folder with the first EdgeGateway, and the join records. The join endpoint writes both."""
     records, group = env.etc / REGISTRY_DIR, env.etc / GROUP_FILE
     server.manifests.mkdir(exist_ok=True)
     shutil.chown(server.manifests, group=systemd.JOIN_USER)
     server.manifests.chmod(0o775)
-    needs_group = not (server.kubernetes or group.exists())
+    needs_group = not (server.kubernetes or server.servers or group.exists())
     if needs_group and not (records.exists() and valid_manifests(server.manifests).edge_gateways):
         text = group_text(server, address_plan.new_tunnel(server.tunnel_port))
         atomic_file.write(group, text.encode(), mode=0o644)
@@ -168,6 +176,8 @@ def _readiness_failures(env: SetupEnv, server: Server) -> list[Failure]:
         return [("orchestrator", "no orchestrator leads yet", "journalctl -u bgplb-orchestrator shows why")]
     agents = (agent for agent in status.get("agents", ()) if agent["role"] == "edge")
     edges = agents if server.kubernetes else status["edges"]  # until a cluster has joined, no EdgeGateway lists it
+    if server.servers:  # a joining server is listed last
+        edges = (agent for agent in agents if agent["name"] == server.name)
     if not any(edge["agent"] == "fresh" for edge in edges):
         return [("edge", "the edge agent has not registered yet", "journalctl -u bgplb-edge-agent shows why")]
     return []
@@ -195,4 +205,5 @@ def _openings(env: SetupEnv, server: Server) -> list[Opening]:
         for first, gateways in groups
     ]
     routing = (replace(each, tunnel_range=inside) for each in (BGP, BFD))
-    return [*(Opening("tcp", port, version=version) for port in (server.port, CLIENT_PORT)), *tunnels, *routing]
+    ports = (server.port, CLIENT_PORT, *[PEER_PORT] * bool(server.servers))
+    return [*(Opening("tcp", port, version=version) for port in ports), *tunnels, *routing]

@@ -21,11 +21,12 @@ def has_cluster(env: Environment) -> bool:
     return server_registry(env).read().cluster is not None
 
 
-def create_token(env: Environment, ttl: timedelta, uses: int, name: str) -> Token:
+def create_token(env: Environment, ttl: timedelta, uses: int, name: str, *, for_servers: bool = False) -> Token:
     """Record a new token and return it. A cluster's token can be used once."""
-    cluster, token = require_server(env).kubernetes, Token(secrets.token_hex(4), secrets.token_hex(16), ca_pin(env))
+    cluster = require_server(env).kubernetes and not for_servers
+    token = Token(secrets.token_hex(4), secrets.token_hex(16), ca_pin(env))
     with (registry := server_registry(env)).locked() as records:
-        records.add_token(token, utc_now(env), ttl, 1 if cluster else uses, name, cluster=cluster)
+        records.add_token(token, utc_now(env), ttl, 1 if cluster else uses, name, cluster=cluster, server=for_servers)
         registry.save(records)
     return token
 

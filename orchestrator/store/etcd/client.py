@@ -78,6 +78,10 @@ class EtcdStore:
         """Also fail over to this member. Raises ValueError if the endpoint is invalid."""
         self._members.add(endpoint)
 
+    def drop_endpoint(self, endpoint: str) -> None:
+        """Stop using this member, unless it is the only one."""
+        self._members.drop(endpoint)
+
     async def get(self, key: str) -> KeyValue | None:
         response = await self._range(f"read of {key}", pb.RangeRequest(key=key.encode()))
         return _key_value(response.kvs[0]) if response.kvs else None

@@ -54,6 +54,16 @@ class EtcdCluster:
         request = pb.MemberPromoteRequest(ID=learner.id)
         await self._members.send(f"promotion of {learner.name}", lambda m: m.cluster.MemberPromote, request)
 
+    async def remove(self, member: ClusterMember) -> None:
+        """Remove a member. etcd refuses if the remaining voters that are up would be no majority."""
+        request = pb.MemberRemoveRequest(ID=member.id)
+        await self._members.send(f"removal of {member.name}", lambda m: m.cluster.MemberRemove, request)
+
+    async def move_leader(self, voter: ClusterMember) -> None:
+        """Hand the leadership to `voter`. Only the leader accepts this request."""
+        request = pb.MoveLeaderRequest(targetID=voter.id)
+        await self._members.send(f"handover to {voter.name}", lambda m: m.maintenance.MoveLeader, request)
+
     async def may_read(self, key: str, *, local: bool = False) -> bool:
         """Return whether this login may read `key`. Unless `local` is set, an answer needs a quorum."""
         request = pb.RangeRequest(key=key.encode(), serializable=local, count_only=True)

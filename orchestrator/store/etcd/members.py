@@ -122,6 +122,10 @@ class Member:
             raise NotConnected(f"{self.endpoint}: no connection after {timeout_s:.1f} s") from error
 
 
+def _target(endpoint: str) -> str:
+    return endpoint.rpartition("://")[2].rstrip("/")
+
+
 def needs_new_token(error: grpc.aio.AioRpcError) -> bool:
     details = error.details() or ""
     return error.code() is grpc.StatusCode.UNAUTHENTICATED or any(text in details for text in _TOKEN_TEXTS)
@@ -186,6 +190,8 @@ class MemberPool:
         """Members at which a try has timed out since the last reply."""
         self.clock = clock
         self._members = [Member(endpoint, credentials.tls) for endpoint in endpoints]
+        self._dropped: dict[str, Member] = {}
+        """Their channels stay open, because closing one would cancel the tasks that use it."""
         self._current = 0
         self._authenticator = Authenticator(credentials, clock, attempt_timeout_s, reload)
 
@@ -199,8 +205,19 @@ class MemberPool:
 
     def add(self, endpoint: str) -> None:
         """Add an endpoint to the rotation, unless it is known. Raises ValueError if it is invalid."""
-        if all(member.endpoint != endpoint.rpartition("://")[2].rstrip("/") for member in self._members):
-            self._members.append(Member(endpoint, self._authenticator.credentials.tls))
+        target = _target(endpoint)
+        if all(member.endpoint != target for member in self._members):
+            tls = self._authenticator.credentials.tls
+            self._members.append(self._dropped.pop(target) if target in self._dropped else Member(endpoint, tls))
+
+    def drop(self, endpoint: str) -> None:
+        """Take an endpoint out of the rotation, unless it is the last."""
+        current, member = self.current, next((m for m in self._members if m.endpoint == _target(endpoint)), None)
+        if member is not None and len(self._members) > 1:
+            self._members.remove(member)
+            self._timed_out.discard(member)
+            self._dropped[member.endpoint] = member
+            self._current = 0 if current is member else self._members.index(current)
 
     def _scale(self, scale: float) -> None:
         scale = min(max(scale, 1.0), _MAX_TIMEOUT_SCALE)
@@ -272,6 +289,7 @@ class MemberPool:
         last = "no try was made"
         connecting: list[Member] = []
         while (left_s := end - self.clock.now()) > 0:
+            connecting = [each for each in connecting if each in self._members]
             # On a long path a connection takes more than one try's time: use it, rather than begin yet another.
             if late := next((m for m in connecting if m.channel.get_state() is grpc.ChannelConnectivity.READY), None):
                 self._current, connecting = self._members.index(late), []
@@ -344,4 +362,4 @@ class MemberPool:
     async def close(self) -> None:
         """Close all channels; calls under way end with an error."""
         await self._authenticator.close()
-        await asyncio.gather(*(member.close() for member in self._members))
+        await asyncio.gather(*(member.close() for member in (*self._members, *self._dropped.values())))

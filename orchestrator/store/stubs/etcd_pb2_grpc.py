@@ -551,6 +551,11 @@ class MaintenanceStub:
         Args:
             channel: A grpc.Channel.
         """
+        self.MoveLeader = channel.unary_unary(
+                '/etcdserverpb.Maintenance/MoveLeader',
+                request_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MoveLeaderRequest.SerializeToString,
+                response_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MoveLeaderResponse.FromString,
+                _registered_method=True)
         self.Status = channel.unary_unary(
                 '/etcdserverpb.Maintenance/Status',
                 request_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.StatusRequest.SerializeToString,
@@ -561,6 +566,12 @@ class MaintenanceStub:
 class MaintenanceServicer:
     """Missing associated documentation comment in .proto file."""
 
+    def MoveLeader(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Status(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -570,6 +581,11 @@ class MaintenanceServicer:
 
 def add_MaintenanceServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'MoveLeader': grpc.unary_unary_rpc_method_handler(
+                    servicer.MoveLeader,
+                    request_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MoveLeaderRequest.FromString,
+                    response_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MoveLeaderResponse.SerializeToString,
+            ),
             'Status': grpc.unary_unary_rpc_method_handler(
                     servicer.Status,
                     request_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.StatusRequest.FromString,
@@ -585,6 +601,33 @@ def add_MaintenanceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class Maintenance:
     """Missing associated documentation comment in .proto file."""
+
+    @staticmethod
+    def MoveLeader(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/etcdserverpb.Maintenance/MoveLeader',
+            orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MoveLeaderRequest.SerializeToString,
+            orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MoveLeaderResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
     @staticmethod
     def Status(request,
@@ -623,6 +666,11 @@ class ClusterStub:
         Args:
             channel: A grpc.Channel.
         """
+        self.MemberRemove = channel.unary_unary(
+                '/etcdserverpb.Cluster/MemberRemove',
+                request_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberRemoveRequest.SerializeToString,
+                response_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberRemoveResponse.FromString,
+                _registered_method=True)
         self.MemberList = channel.unary_unary(
                 '/etcdserverpb.Cluster/MemberList',
                 request_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberListRequest.SerializeToString,
@@ -647,6 +695,12 @@ class ClusterStub:
 
 class ClusterServicer:
     """Missing associated documentation comment in .proto file."""
+
+    def MemberRemove(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
 
     def MemberList(self, request, context):
         """Missing associated documentation comment in .proto file."""
@@ -675,6 +729,11 @@ class ClusterServicer:
 
 def add_ClusterServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'MemberRemove': grpc.unary_unary_rpc_method_handler(
+                    servicer.MemberRemove,
+                    request_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberRemoveRequest.FromString,
+                    response_serializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberRemoveResponse.SerializeToString,
+            ),
             'MemberList': grpc.unary_unary_rpc_method_handler(
                     servicer.MemberList,
                     request_deserializer=orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberListRequest.FromString,
@@ -705,6 +764,33 @@ def add_ClusterServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class Cluster:
     """Missing associated documentation comment in .proto file."""
+
+    @staticmethod
+    def MemberRemove(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/etcdserverpb.Cluster/MemberRemove',
+            orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberRemoveRequest.SerializeToString,
+            orchestrator_dot_store_dot_stubs_dot_etcd__pb2.MemberRemoveResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
     @staticmethod
     def MemberList(request,

@@ -166,14 +166,23 @@ class MaintenanceStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> MaintenanceAsyncStub: ...
+    MoveLeader: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.MoveLeaderRequest, _etcd_pb2.MoveLeaderResponse]
     Status: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.StatusRequest, _etcd_pb2.StatusResponse]
 
 @_typing.type_check_only
 class MaintenanceAsyncStub(MaintenanceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
+    MoveLeader: _aio.UnaryUnaryMultiCallable[_etcd_pb2.MoveLeaderRequest, _etcd_pb2.MoveLeaderResponse]  # type: ignore[assignment]
     Status: _aio.UnaryUnaryMultiCallable[_etcd_pb2.StatusRequest, _etcd_pb2.StatusResponse]  # type: ignore[assignment]
 
 class MaintenanceServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
+    def MoveLeader(
+        self,
+        request: _etcd_pb2.MoveLeaderRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_etcd_pb2.MoveLeaderResponse, _abc.Awaitable[_etcd_pb2.MoveLeaderResponse]]: ...
+
     @_abc_1.abstractmethod
     def Status(
         self,
@@ -188,6 +197,7 @@ class ClusterStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ClusterAsyncStub: ...
+    MemberRemove: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.MemberRemoveRequest, _etcd_pb2.MemberRemoveResponse]
     MemberList: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.MemberListRequest, _etcd_pb2.MemberListResponse]
     MemberAdd: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.MemberAddRequest, _etcd_pb2.MemberAddResponse]
     MemberUpdate: _grpc.UnaryUnaryMultiCallable[_etcd_pb2.MemberUpdateRequest, _etcd_pb2.MemberUpdateResponse]
@@ -196,12 +206,20 @@ class ClusterStub:
 @_typing.type_check_only
 class ClusterAsyncStub(ClusterStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
+    MemberRemove: _aio.UnaryUnaryMultiCallable[_etcd_pb2.MemberRemoveRequest, _etcd_pb2.MemberRemoveResponse]  # type: ignore[assignment]
     MemberList: _aio.UnaryUnaryMultiCallable[_etcd_pb2.MemberListRequest, _etcd_pb2.MemberListResponse]  # type: ignore[assignment]
     MemberAdd: _aio.UnaryUnaryMultiCallable[_etcd_pb2.MemberAddRequest, _etcd_pb2.MemberAddResponse]  # type: ignore[assignment]
     MemberUpdate: _aio.UnaryUnaryMultiCallable[_etcd_pb2.MemberUpdateRequest, _etcd_pb2.MemberUpdateResponse]  # type: ignore[assignment]
     MemberPromote: _aio.UnaryUnaryMultiCallable[_etcd_pb2.MemberPromoteRequest, _etcd_pb2.MemberPromoteResponse]  # type: ignore[assignment]
 
 class ClusterServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
+    def MemberRemove(
+        self,
+        request: _etcd_pb2.MemberRemoveRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_etcd_pb2.MemberRemoveResponse, _abc.Awaitable[_etcd_pb2.MemberRemoveResponse]]: ...
+
     @_abc_1.abstractmethod
     def MemberList(
         self,

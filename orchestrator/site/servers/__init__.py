@@ -1,0 +1,1 @@
+"""A site with several servers: their roster, their etcd members, and how a server joins and leaves."""

@@ -1,0 +1,68 @@
+"""Continues a site from this server's copy of etcd's data, when all other servers are lost.
+
+etcd cannot force a learner to form a cluster, so the copy is restored as a new cluster with one member.
+"""
+
+import os
+import pwd
+import shutil
+from dataclasses import replace
+
+from dataplane.host.programs import path_of, run
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.site import systemd
+from orchestrator.site.backup.restore import EPOCHS_SKIPPED
+from orchestrator.site.environment import SetupEnv
+from orchestrator.site.etcd.data_dir import is_prepared, previous_dir, restored_dir
+from orchestrator.site.etcd.settings import DATA_DIR, PEER_PORT, member_name, url
+from orchestrator.site.join.access import KEYS
+from orchestrator.site.server import Server
+from orchestrator.site.servers import local
+from orchestrator.site.servers.roster import Entry, Roster
+from orchestrator.site.servers.survey import Leader
+from orchestrator.site.setup.host import utc_now
+from orchestrator.store.identity.recovery import read_state
+from orchestrator.store.identity.revisions import continued_after
+from orchestrator.store.port import Put
+from orchestrator.store.schema.records import encode
+
+RESTORE_TIMEOUT_S = 300.0
+
+
+async def rebuild_member(server: Server, generation: str) -> None:
+    """Replace this server's member with the only member of a new cluster, which has the same keys and users."""
+    source, target = next(filter(is_prepared, (DATA_DIR, previous_dir(DATA_DIR))), None), restored_dir(DATA_DIR)
+    if source is None:
+        raise BgplbError(ExitCode.REFUSED, "this server has no copy of etcd's data; use 'bgplb restore --force FILE'")
+    path_of("etcdctl")
+    await systemd.systemctl("stop", "etcd")
+    shutil.rmtree(target, ignore_errors=True)
+    name, peer_url = member_name(server.name), url(server.endpoint, PEER_PORT)
+    await run(
+        "etcdctl",
+        *("snapshot", "restore", str(source / "member/snap/db"), "--skip-hash-check", f"--data-dir={target}"),
+        *(f"--name={name}", f"--initial-cluster={name}={peer_url}", f"--initial-advertise-peer-urls={peer_url}"),
+        f"--initial-cluster-token={generation}",
+        deadline_s=RESTORE_TIMEOUT_S,
+    )
+    for path in (*target.rglob("*"), target):
+        os.chown(path, *pwd.getpwnam("etcd")[2:4], follow_symlinks=False)
+    local.set_data_aside()
+    target.rename(DATA_DIR)
+    await systemd.systemctl("start", "etcd")
+
+
+async def adopt_cluster(env: SetupEnv, server: Server, leader: Leader, generation: str) -> None:
+    """Give the new cluster an identity that the daemons accept, and that makes them reject the old cluster.
+
+    The copy may lack the last changes, so epochs are skipped as after a restore.
+    """
+    store, revoked = leader.store, leader.roster.revoked
+    own = Entry(server.name, server.address, server.endpoint, voter=True, revocations=len(revoked))
+    puts = [leader.stored.put(Roster([own], revoked, leader.cluster_id))]
+    if (state := await read_state(store, KEYS)).meta is not None:
+        meta = state.next_meta(generation, f"{utc_now(env):%Y-%m-%dT%H:%M:%SZ}")
+        meta = replace(meta, restored_ms=max(env.wall_ms(), meta.restored_ms + 1))
+        meta = continued_after(meta, (await store.status()).revision, env.wall_ms())
+        puts += [Put(KEYS.meta, encode(meta)), Put(KEYS.epoch_counter, encode(state.highest_epoch() + EPOCHS_SKIPPED))]
+    await store.txn((), puts)

@@ -1,0 +1,94 @@
+"""Who gets the CA key from the join endpoint, with a real etcd."""
+
+from contextlib import aclosing
+from datetime import timedelta
+from hashlib import sha256
+
+import pytest
+from msgspec.structs import replace
+
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import ExitCode
+from orchestrator.pki.keys import build_csr, new_key
+from orchestrator.site.etcd.users import root_access
+from orchestrator.site.join.protocol import SERVER, Denied, JoinRequest, read_csr
+from orchestrator.site.join.registry import Registry
+from orchestrator.site.servers.roster import KEY, Entry, Roster, StoredRoster
+from orchestrator.site.setup.tokens import create_token
+from orchestrator.store.port import Refused
+from tests.contract.auth import test_join
+
+server_files, site = test_join.server_files, test_join.site
+
+
+@pytest.fixture(autouse=True)
+async def store(site):
+    async with aclosing(root_access(Environment(etc=site.etc)).store()) as made:
+        await made.txn((), [StoredRoster(made, site.key).put(Roster([Entry("first", "192.0.2.1", "192.0.2.1")]))])
+        yield made
+
+
+def server_token(site, hours=1):
+    return create_token(Environment(etc=site.etc), timedelta(hours=hours), 1, "", for_servers=True)
+
+
+def request(token, name="new", address="192.0.2.9"):
+    csr = build_csr(SERVER, new_key()).decode()
+    return JoinRequest(csr, token.id, token.secret, server={"name": name, "address": address})
+
+
+async def test_only_the_host_that_redeemed_a_server_token_gets_the_ca_key(site, store):
+    token, ca = server_token(site), site.ca.decode()
+    first = request(token, "second", "192.0.2.2")
+    assert not (await site.client.join(ca, replace(first, dry_run=True))).ca_key
+    for _ in range(2):
+        reply = await site.client.join(ca, first)
+        assert (reply.ca_key, [each["name"] for each in reply.servers]) == (site.key.decode(), ["first", "second"])
+    gateway = await site.token()
+    for refused, message in (
+        (request(token, "second", "192.0.2.2"), "used up"),
+        (request(gateway), "not for servers"),
+        (replace(first, token_id=gateway.id, token_secret=gateway.secret), "not for servers"),
+        (replace(first, token_secret=""), "token is wrong"),
+        (request(server_token(site, -1)), "expired"),
+        (request(server_token(site), address="192.0.2.2"), "has the server second"),
+        (request(server_token(site), "server"), "taken"),
+        (request(server_token(site), address="192.0.2.3\nETCD_X=1"), "an IP address"),
+    ):
+        with pytest.raises(Denied, match=message):
+            await site.client.join(ca, refused)
+    await site.run(f"token revoke {token.id}")
+    with pytest.raises(Denied, match="revoked"):
+        await site.client.join(ca, first)
+    assert site.key.splitlines()[1] not in (await store.get(KEY)).value
+
+
+async def test_a_gateway_can_use_neither_a_server_token_nor_the_roster(site):
+    with pytest.raises(Denied, match="is for servers"):
+        await (host := site.host("gw")).request(server_token(site))
+    reply = await host.request(await site.token())
+    assert not reply.ca_key
+    with pytest.raises(Refused):
+        await site.store(reply.certificate, host.key).put(KEY, b"{}")
+
+
+async def test_the_checks_of_earlier_releases_accept_neither_token_nor_request(site):
+    token = server_token(site)
+    assert Registry(site.etc / "join").read().tokens[token.id].digest != sha256(token.secret.encode()).hexdigest()
+    with pytest.raises(Denied):
+        read_csr(request(token).csr)
+
+
+async def test_bad_arguments_change_nothing(site):
+    before = site.files()
+    assert "is this server" in await site.run("server remove server", ExitCode.REFUSED)
+    assert "not a server of this site" in await site.run("server remove other", ExitCode.NOT_FOUND)
+    assert "must be" in await site.run("server remove A/b", ExitCode.BAD_INPUT)
+    assert "--role server" in await site.run(f"join {site.client} --address 192.0.2.1", ExitCode.BAD_INPUT)
+    assert "bgplb reset" in await site.run(f"join {site.client} --role server", ExitCode.REFUSED)
+    assert site.files() == before
+
+
+async def test_a_roster_that_no_server_signed_is_ignored(site, store):
+    await store.put(KEY, (await store.get(KEY)).value.replace(b"first", b"other"))
+    assert await StoredRoster(store, site.key).read() == Roster()

@@ -1,0 +1,111 @@
+"""A HomeSite with more rented servers, and clients that count their lost packets at each."""
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+from tests.packages.home_site import FETCH, GATEWAYS, ONE_TO_ONE_NAT, PRIVATE, PUBLIC, SERVER, SERVICE, first_hop, ip
+from tests.packages.quick_start import PRINTED_JOIN, QuickStart, join_command
+from tests.trust.small_internet import NetworkNamespace
+
+SECOND, THIRD = "server-2", "server-3"
+ADDRESSES = {SERVER: PUBLIC, SECOND: "203.0.113.11", THIRD: "192.0.2.13"}
+"""The public addresses. THIRD is behind 1:1 NAT."""
+ECHO = """
+import socket
+server = socket.socket(type=socket.SOCK_DGRAM)
+server.bind(("", 7000))
+while True:
+    server.sendto(*server.recvfrom(100))
+"""
+COUNT = """
+import select, socket, sys
+client, sent, answered = socket.socket(type=socket.SOCK_DGRAM), 0, set()
+def receive(timeout_s):
+    while len(answered) < sent and select.select([client], [], [], timeout_s)[0]:
+        answered.add(client.recv(100))
+print(flush=True)
+while not select.select([sys.stdin], [], [], 0.02)[0]:
+    client.sendto(b"%d" % (sent := sent + 1), (sys.argv[1], 7000))
+    receive(0)
+receive(2)
+print(sent, sent - len(answered))
+"""
+
+
+class SeveralServers(QuickStart):
+    """`asked` is the server that answers for the site's status."""
+
+    asked = SERVER
+
+    def _switch(self, address: str) -> tuple[NetworkNamespace, str]:
+        return (self.internet, "provider") if address == PRIVATE else super()._switch(address)
+
+    def boot(self, *servers: str) -> None:
+        """Boot more servers, and install the packages everywhere."""
+        ip(self.internet, "link add provider up address 02:00:00:00:00:01 type bridge forward_delay 0")
+        ip(self.internet, f"address add {first_hop(PRIVATE)}/24 dev provider")
+        self.internet.run("nft", ONE_TO_ONE_NAT.replace(PUBLIC, ADDRESSES[THIRD]).replace("cloud", "provider"))
+        self.add_hosts({name: PRIVATE if name == THIRD else ADDRESSES[name] for name in servers})
+        self.install_packages()
+
+    def set_up_first(self) -> None:
+        """Set up a site with one server, both gateways, and a TCP and a UDP port."""
+        self._start(self.service, "-c", ECHO)
+        self.enter(SERVER, "bgplb init --open-firewall")
+        self.in_parallel(lambda host: self.enter(host.name, f"{PRINTED_JOIN} --open-firewall"), GATEWAYS)
+        self.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE}")
+        self.enter(SERVER, f"bgplb expose 7000/udp --to {SERVICE} --check host")
+        self.wait_healthy()
+
+    def invitation(self, name: str) -> str:
+        """Return the command that makes `name` a server."""
+        command = join_command(self.enter(self.asked, "bgplb token create --role server"))
+        return f"{command} --role server --address {ADDRESSES[name]}"
+
+    def add_server(self, name: str) -> None:
+        self.enter(name, f"{self.invitation(name)} --open-firewall")
+        self.wait_served(name)
+        self.wait_healthy()
+
+    def status(self) -> dict[str, Any]:
+        return json.loads(self[self.asked].ask("bgplb", "status", "-o", "json").stdout)
+
+    def wait_healthy(self) -> None:
+        self.enter(self.asked, "bgplb status --wait 60")
+
+    def wait_served(self, *servers: str, port: int = 443) -> float:
+        def answers(name: str) -> bool:
+            return "service" in self.client.run(sys.executable, "-I", "-S", "-c", FETCH, ADDRESSES[name], str(port))
+
+        return self.wait(lambda: all(map(answers, servers)), f"an answer through {servers}", 30)
+
+    def members(self, voter: str) -> tuple[int, int]:
+        """Return the numbers of voters and learners, as etcd itself lists them."""
+        login = f"--endpoints https://{self.addresses[voter]}:2379 --cacert ca.pem --cert root.pem --key root.key"
+        listed = json.loads(self[voter].type(f"etcdctl {login} member list -w json", "/etc/bgplb/site/pki"))["members"]
+        learners = sum(each.get("isLearner", False) for each in listed)
+        return len(listed) - learners, learners
+
+    def wait_stopped(self, name: str, *units: str) -> None:
+        def stopped(unit: str) -> bool:
+            return set(self[name].property(unit, "MainPID,UnitFileState").split()) == {"0", "disabled"}
+
+        self.wait(lambda: all(map(stopped, units)), f"{name} to stop {units}")
+
+    @contextmanager
+    def no_loss(self, *servers: str) -> Iterator[None]:
+        """Send a datagram through each server every 20 ms during the block, and require all replies."""
+        command = ["nsenter", f"--target={self.client.pid}", "--net", sys.executable, "-I", "-S", "-c", COUNT]
+        with ExitStack() as stack:
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+            clients = {x: stack.enter_context(subprocess.Popen([*command, ADDRESSES[x]], **pipes)) for x in servers}
+            for client in clients.values():
+                client.stdout.readline()
+            yield
+            counts = {name: [*map(int, client.communicate()[0].split())] for name, client in clients.items()}
+        print(f"datagrams sent and lost: {counts}")
+        assert all(sent and not lost for sent, lost in counts.values()), counts

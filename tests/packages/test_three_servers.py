@@ -1,0 +1,65 @@
+"""A site from the packages grows to three servers, and loses the first for good. The tests run in order."""
+
+import pytest
+
+from orchestrator.client.errors import ExitCode
+from tests.packages.home_site import SERVER, SERVICE
+from tests.packages.quick_start import join_command
+from tests.packages.several_servers import SECOND, THIRD, SeveralServers
+
+pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with SeveralServers(tmp_path_factory.mktemp("three")) as made:
+        made.boot(SECOND, THIRD)
+        made.set_up_first()
+        yield made
+
+
+def test_the_site_grows_under_traffic(site):
+    with site.no_loss(SERVER):
+        site.add_server(SECOND)
+    site.asked = SECOND
+    with site.no_loss(SERVER, SECOND):
+        site.add_server(THIRD)
+    assert site.members(THIRD) == (3, 0)
+    assert site.status()["verdict"]["survival"]["survives"] == "everything"
+    site.enter(THIRD, "bgplb doctor")
+
+
+def test_a_revocation_reaches_every_member(site):
+    assert "its access revoked" in site.enter(THIRD, "bgplb gateway remove gw-b")
+    site.enter("gw-b", "bgplb reset --yes")
+
+
+def test_the_others_lose_nothing_with_the_first_server(site):
+    with site.no_loss(SECOND, THIRD):
+        site.power_off(SERVER)
+        site.wait(lambda: (site.status().get("leader") or {}).get("name") in (SECOND, THIRD), "a leader")
+        site.enter("gw-b", f"{join_command(site.enter(THIRD, 'bgplb token create'))} --open-firewall")
+        site.enter("gw-a", "bgplb renew --force")
+
+
+def test_expose_and_failover_work_without_the_first_server(site):
+    site.listen(site.service, 8080)
+    site.enter(THIRD, f"bgplb expose 8080/tcp --to {SERVICE}")
+    site.wait_served(SECOND, THIRD, port=8080)
+    site.power_off("gw-a")
+    site.wait_served(SECOND, THIRD)
+    site.power_on("gw-a")  # its configuration names only the first server
+
+
+def test_the_dead_server_is_removed_before_a_running_one(site):
+    assert f"down on {SERVER}" in site.enter(SECOND, f"bgplb server remove {THIRD}", ExitCode.REFUSED)
+    with site.no_loss(SECOND, THIRD):
+        site.enter(SECOND, f"bgplb server remove {SERVER}")
+        site.wait_healthy()
+    (voter,) = (row.split()[0] for row in site.enter(SECOND, "bgplb server list").splitlines() if "voter" in row)
+    assert site.members(voter) == (1, 1)
+    site.asked = THIRD
+    with site.no_loss(THIRD):
+        site.enter(THIRD, f"bgplb server remove {SECOND}")
+        site.wait_healthy()
+    assert site.members(THIRD) == (1, 0)

@@ -1,0 +1,88 @@
+"""Two servers from the packages: each is lost in turn, and the second continues alone. The tests run in order."""
+
+import pytest
+
+from orchestrator.client.errors import ExitCode
+from tests.packages.home_site import GATEWAYS, SERVER
+from tests.packages.quick_start import PRINTED_JOIN
+from tests.packages.several_servers import SECOND, SeveralServers
+
+pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with SeveralServers(tmp_path_factory.mktemp("two")) as made:
+        made.boot(SECOND)
+        made.set_up_first()
+        yield made
+
+
+def test_a_join_that_stops_half_way_changes_no_member_and_is_resumed(site):
+    with site.no_loss(SERVER):
+        assert "not for servers" in site.enter(SECOND, f"{PRINTED_JOIN} --role server", ExitCode.REFUSED)
+        command = site.invitation(SECOND)
+        assert "2380" in site.enter(SECOND, command, ExitCode.CHECK_FAILED)
+        assert site.members(SERVER) == (1, 0)
+        site.enter(SECOND, f"{command} --open-firewall")
+        site.wait_served(SECOND)
+        site.wait_healthy()
+    assert site.members(SERVER) == (1, 1)
+    assert site.status()["verdict"]["survival"]["survives"] == "traffic"
+    site.enter(SECOND, "bgplb server list; bgplb renew --force; bgplb doctor; bgplb backup /root/site.backup")
+
+
+@pytest.mark.parametrize(("lost", "other"), [(SECOND, SERVER), (SERVER, SECOND)])
+def test_either_server_fails_over_while_the_other_is_gone(site, lost, other):
+    owner = next(pool["owner"] for pool in site.status()["pools"] if "443" in pool["name"])
+    with site.no_loss(other):
+        site.power_off(lost)
+        site.wait(lambda: site[other].ask("bgplb", "status").returncode, "the loss to show")
+    site.power_off(owner)
+    site.wait_served(other)
+    for name in (lost, owner):
+        site.power_on(name)
+    site.wait_healthy()
+    site.wait_served(lost, other)
+
+
+def test_the_second_server_continues_from_its_copy(site):
+    site.asked = SECOND
+    with site.no_loss(SECOND):
+        site.power_off(SERVER)
+        site.enter(SECOND, f"systemctl restart --no-block etcd; bgplb server remove {SERVER}")
+        site.wait_healthy()
+    assert site.members(SECOND) == (1, 0)
+    site.wait_stopped(SECOND, "bgplb-server", "bgplb-sync")
+
+
+def test_the_removed_server_stops_when_it_comes_back(site):
+    with site.no_loss(SECOND):
+        site.power_on(SERVER)
+        site.wait_stopped(SERVER, "bgplb-orchestrator", "bgplb-edge-agent", "bgplb-server")
+    site.enter(SERVER, "systemctl start etcd; bgplb token create", ExitCode.REFUSED)
+    assert not site[SERVER].main_pid("etcd")
+    site.enter(GATEWAYS[0], "bgplb renew --force; systemctl restart bgplb-node-agent")
+    site.wait_healthy()
+    site.enter(GATEWAYS[0], "bgplb doctor")
+
+
+def test_the_only_voter_is_removed_while_it_runs(site):
+    site.enter(SERVER, "bgplb reset --yes")
+    site.add_server(SERVER)
+    site.asked = SERVER
+    with site.no_loss(SERVER):
+        site.enter(SERVER, f"bgplb server remove {SECOND}")
+        site.wait_healthy()
+    assert site.members(SERVER) == (1, 0)
+    site.wait_stopped(SECOND, "bgplb-server")
+
+
+def test_the_backup_of_one_of_two_servers_restores_a_single_server(site):
+    site.power_off(SERVER)
+    site.asked = SECOND
+    site.enter(SECOND, "bgplb restore --force /root/site.backup")
+    site.in_parallel(lambda host: site.enter(host.name, f"bgplb join {site.addresses[SECOND]}"), GATEWAYS)
+    site.wait_healthy()
+    site.wait_served(SECOND)
+    assert [edge["name"] for edge in site.status()["edges"]] == [SECOND]
