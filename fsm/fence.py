@@ -203,9 +203,12 @@ def remove_pools(state: FenceState, *pools: str) -> FenceState:
 
 
 def spread_pools(state: FenceState) -> dict[str, int]:
-    """Return the number of shards by prefix, for the pools of which the edge has seen more than one."""
-    commands = (state.pools[pool].command for pool in map(pool_name, state.shard_floor) if pool in state.pools)
-    return {p: each.spread for each in commands if each.spread > 1 and not each.deleted for p in each.prefixes}
+    """Return the number of shards by prefix, for the pools that have several.
+
+    A new shard counts only once it has a command. Until then its clients stay with the shards that they had.
+    """
+    shards = (state.pools[name].command for name in state.shard_floor if name in state.pools)
+    return {prefix: each.shard + 1 for each in sorted(shards, key=lambda each: each.shard) for prefix in each.prefixes}
 
 
 def plan_chain(plans: Iterable[Plan], epoch: int) -> tuple[Plan, ...]:

@@ -13,8 +13,9 @@ from fsm.records import EdgePool, HistoryEntry, Plan
 from fsm.types import PoolState
 
 STATEMENTS = {
-    "S1": "For each prefix an edge sends to at most one gateway, the owner of the highest epoch it accepted, and "
-    "accepts the prefix as a source from that gateway only; for a while after a planned move from its predecessor too.",
+    "S1": "For each prefix and shard an edge sends to at most one gateway, the owner of the highest epoch it accepted "
+    "for that shard. It accepts the prefix as a source only from the owners of its shards, and for a while after a "
+    "planned move from the predecessor. A change to one shard takes neither route nor source from another.",
     "S2": "No two owners share an epoch; no agent applies a command whose epoch is below one it has accepted.",
     "S3": "Nothing foreign is changed or deleted.",
     "S4": "When all is quiet the system equals the desired state exactly: nothing missing, nothing left over.",
@@ -54,25 +55,58 @@ class EdgeSnapshot:
 
     name: str
     prefixes: Mapping[str, PrefixSnapshot] = field(default_factory=dict)
+    """Shard 0, which is all that a pool without `spread` has."""
+    shards: Mapping[int, Mapping[str, PrefixSnapshot]] = field(default_factory=dict)
+    """The other shards, by index and prefix."""
+
+    def paths(self) -> list[tuple[str, int, PrefixSnapshot]]:
+        """Return (prefix, shard, snapshot) for every shard of every prefix."""
+        tables = {0: self.prefixes, **self.shards}
+        return [(prefix, shard, at) for shard, table in tables.items() for prefix, at in table.items()]
+
+
+def path_name(prefix: str, shard: int) -> str:
+    return f"shard {shard} of {prefix}" if shard else prefix
 
 
 def check_single_path(edge: EdgeSnapshot) -> list[str]:
-    """Return violations of S1: an edge routes each prefix to, and accepts it from, its owning gateway only.
+    """Return violations of S1: an edge routes each shard to its owner, and accepts a prefix only from such owners.
 
     The previous owner is still accepted briefly after a planned move. A missing route is an outage, not a violation.
     """
     violations: list[str] = []
-    for prefix, at in edge.prefixes.items():
-        where = f"S1: {edge.name}: {prefix} (epoch {at.epoch}, owner {at.owner})"
+    senders: dict[str, set[str | None]] = {}
+    for prefix, _, at in edge.paths():
+        senders.setdefault(prefix, set()).update(_entitled(at))
+    for prefix, shard, at in edge.paths():
+        where = f"S1: {edge.name}: {path_name(prefix, shard)} (epoch {at.epoch}, owner {at.owner})"
         if len(set(at.sends_to)) > 1:
             violations.append(f"{where} is sent to {', '.join(sorted(set(at.sends_to)))}")
         violations += [
             f"{where} is sent to {g}" for g in sorted(set(at.sends_to) - {at.owner}) if len(at.sends_to) == 1
         ]
-        lingering = {at.predecessor} if at.linger_left_ms > 0 else set()
-        unexpected = set(at.accepts_from) - {at.owner} - lingering
-        violations += [f"{where} is accepted from {g}" for g in sorted(unexpected)]
+        violations += [f"{where} is accepted from {g}" for g in sorted(set(at.accepts_from) - senders[prefix])]
     return violations
+
+
+def check_shards_undisturbed(
+    edge: EdgeSnapshot, unrouted: Collection[tuple[str, int]] = (), revoked: Collection[tuple[str, str]] = ()
+) -> list[str]:
+    """Return violations of S1: one change to an edge's kernel took nothing that a shard still needs.
+
+    It deleted the routes `unrouted`, each (prefix, shard), and the AllowedIPs `revoked`, each (prefix, gateway).
+    """
+    violations: list[str] = []
+    for prefix, shard, at in edge.paths():
+        where = f"S1: {edge.name}: {path_name(prefix, shard)} (epoch {at.epoch}, owner {at.owner})"
+        if at.owner is not None and (prefix, shard) in unrouted:
+            violations.append(f"{where} lost its route")
+        violations += [f"{where} lost the replies of {g}" for g in _entitled(at) if (prefix, g) in revoked]
+    return violations
+
+
+def _entitled(at: PrefixSnapshot) -> tuple[str | None, ...]:
+    return (at.owner, at.predecessor) if at.linger_left_ms > 0 else (at.owner,)
 
 
 def check_single_command(commands: Mapping[str, EdgePool]) -> list[str]:
@@ -231,6 +265,13 @@ def check_converged(desired: Mapping[str, object], actual: Mapping[str, object])
         for name in desired
         if name in actual and actual[name] != desired[name]
     ]
+
+
+def check_shards_even(pool: str, owners: Sequence[str | None], gateways: Iterable[str]) -> list[str]:
+    """Return violations of S4: the `gateways` that may take a pool's shards differ by at most one shard."""
+    load = {gateway: owners.count(gateway) for gateway in gateways}
+    is_even = not load or max(load.values()) - min(load.values()) <= 1
+    return [] if is_even else [f"S4: the shards of {pool} are uneven: {load}"]
 
 
 # ---- S5: one leader ----------------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from fsm.fence import FenceState, Refusal, accept_all, execute_plans, remove_poo
 from fsm.records import EdgePool, EdgePoolReport, GatewayObservation, NodePool, NodePoolReport
 from fsm.shards import pool_name
 from fsm.types import PROBE_UNFIT_AFTER
+from orchestrator.agents.edge.orphans import _has_ended
 from orchestrator.agents.edge.plans import due_plans, next_plans
 
 SETTLE_S = 2.5
@@ -166,7 +167,8 @@ class FakeEdge:
 
     def drop(self, commanded: Iterable[str]) -> None:
         """Forget removed pools that are no longer in the desired state."""
-        gone = [pool for pool, a in self.fence.pools.items() if a.command.deleted and pool not in set(commanded)]
+        ended = (pool for pool, accepted in self.fence.pools.items() if _has_ended(pool, accepted.command))
+        gone = [pool for pool in ended if pool not in set(commanded)]
         self.fence = remove_pools(self.fence, *gone)
 
     def _switch_route(self, pool: str, observed: Mapping[str, GatewayObservation], now_s: float) -> None:

@@ -9,9 +9,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from fsm.pool.balance import arrival, crowding
 from fsm.pool.events import MoveReason
 from fsm.records import PoolRecord, PoolSpec
-from fsm.shards import shard_index
+from fsm.shards import shard_index, shard_names
 from fsm.types import PoolState
 
 REJOIN_AFTER_S = 30.0
@@ -23,7 +24,8 @@ class BackendId(NamedTuple):
     host: str
     """Empty for a service on the gateways."""
     shard: int = 0
-    """Pools with the same `spread` put a client into the same shard."""
+    spread: int = 1
+    """Only pools with the same `spread` put a client into the same shard."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +40,8 @@ class Affinity:
     requested_from: str = ""
     requested_epoch: int = 0
     """If an operator moved the anchor: from where, and under which epoch."""
+    crowding: int = 0
+    """If the anchor is a shard: how unevenly its pool is divided."""
 
     @property
     def gateway(self) -> str | None:
@@ -51,7 +55,7 @@ def backend_of(spec: PoolSpec) -> BackendId | None:
         return None
     host, *others = {forward.to for forward in spec.forwards}
     sees_gateway = not spec.session_addresses and any(forward.masquerade for forward in spec.forwards)
-    backend = BackendId(spec.gateway_ref, host, shard_index(spec.name))
+    backend = BackendId(spec.gateway_ref, host, shard_index(spec.name), spec.spread)
     return backend if not others and (sees_gateway or not host) else None
 
 
@@ -68,22 +72,33 @@ def affinity_of(pools: Iterable[PoolSpec], records: Mapping[str, PoolRecord]) ->
 
     The anchor is the pool that an operator moved last, or else the one that has been in place longest. So a pool that
     leaves because of its own health check takes no other along, and one that could not fail over calls none back.
+
+    Shards follow the most even of their pools. With anchors in different pools, they could undo each other's balance.
     """
 
-    def precedence(spec: PoolSpec) -> tuple[bool, bool, bool, int, str]:
+    def precedence(spec: PoolSpec) -> tuple[bool, bool, bool, tuple[int, ...], str]:
         if (record := records.get(spec.name)) is None or not (record.owner or record.target):
-            return True, True, True, 0, spec.name
+            return True, True, True, (), spec.name
         pinned, epoch = spec.manual or record.state == PoolState.HELD, move_epoch(record)
         retargeted = bool(record.placement_key) and record.placement_host != spec.forwards[0].to
-        return False, retargeted, pinned, -epoch if _was_requested(record) else epoch, spec.name
+        seniority: tuple[int, ...] = (epoch,)
+        if shards := _placed_shards(spec, records):
+            seniority = (spec.spread - len(shards), crowding(shards), *max(map(arrival, shards)))
+        return False, retargeted, pinned, (-epoch,) if _was_requested(record) else seniority, spec.name
 
-    names = [spec.name for spec in sorted(pools, key=precedence)]
+    specs = sorted(pools, key=precedence)
+    names = [spec.name for spec in specs]
     used = (records[name].owner or records[name].target for name in names if name in records)
     gateways, anchor = tuple(dict.fromkeys(filter(None, used))), records.get(names[0])
     key = anchor.placement_key if anchor and anchor.placement_key else names[0]
     if anchor is None or not _was_requested(anchor):
-        return Affinity(names[0], key, gateways)
+        return Affinity(names[0], key, gateways, crowding=crowding(_placed_shards(specs[0], records)))
     return Affinity(names[0], key, gateways, str(anchor.last_move.get("from", "")), move_epoch(anchor))
+
+
+def _placed_shards(spec: PoolSpec, records: Mapping[str, PoolRecord]) -> list[PoolRecord]:
+    shards = map(records.get, shard_names(spec) if spec.spread > 1 else ())
+    return [each for each in shards if each is not None and (each.owner or each.target)]
 
 
 def move_epoch(record: PoolRecord) -> int:

@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Sequence
 
-from fsm.pool.affinity import move_epoch
 from fsm.pool.events import MoveReason
 from fsm.records import PoolRecord
 from fsm.shards import shard_index
@@ -16,6 +15,16 @@ REBALANCE_AFTER_S = 30.0
 def shards_per_gateway(shards: Sequence[PoolRecord]) -> Counter[str | None]:
     """Count the shards that each gateway has, or is about to get."""
     return Counter(shard.target or shard.owner for shard in shards)
+
+
+def crowding(shards: Sequence[PoolRecord]) -> int:
+    """Return a number that falls with every move that divides the shards more evenly."""
+    return sum(count * count for count in shards_per_gateway(shards).values())
+
+
+def arrival(record: PoolRecord) -> tuple[int, ...]:
+    """Return a sort key for when a shard last moved. The epoch alone will not do: a plan's is reserved in advance."""
+    return tuple(value if isinstance(value := record.last_move.get(key), int) else 0 for key in ("started_ms", "epoch"))
 
 
 def least_loaded_first(record: PoolRecord, siblings: Sequence[PoolRecord], gateways: Sequence[str]) -> tuple[str, ...]:
@@ -44,12 +53,12 @@ def is_next_to_move(record: PoolRecord, siblings: Sequence[PoolRecord]) -> bool:
 
     The shards that a failure did not touch thus keep their connections. What an operator has placed stays.
     """
-    shards = sorted((record, *siblings), key=move_epoch)
+    shards = sorted((record, *siblings), key=arrival)
     if any(each.state not in SETTLED for each in shards):
         return False
     load, latest = shards_per_gateway(shards), {each.owner: each for each in shards}
     movable = (each for each in latest.values() if not _is_pinned(each))
-    return max(movable, key=lambda each: (load[each.owner], move_epoch(each)), default=None) is record
+    return max(movable, key=lambda each: (load[each.owner], arrival(each)), default=None) is record
 
 
 def _is_pinned(record: PoolRecord) -> bool:

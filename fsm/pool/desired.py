@@ -59,6 +59,8 @@ def edge_pool(record: PoolRecord, spec: PoolSpec) -> EdgePool:
         source_nat=spec.source_nat,
         service_targets=spec.service_targets,
         spread=spec.spread,
+        # A leader that knows no shards cannot fail them over. This makes it rewrite the command, which ends them.
+        notify=spec.spread > 1,
     )
 
 

@@ -107,8 +107,6 @@ def _affinity_move(record: PoolRecord, view: PoolView) -> Event | None:
     if record.owner == selection.preferred_gateway(record, view) or loses_endpoints(view.spec, record.owner, target):
         return None  # it would only move back
     requested = record.owner == affinity.requested_from and move_epoch(record) < affinity.requested_epoch
-    if not requested and balance.load_gain(record, view.siblings, target) < 0:
-        return None
     may_return = record.placement_key and record.move_reason != MoveReason.REQUESTED_ALONE
     if requested or (may_return and view.affinity_ready_s >= REJOIN_AFTER_S and not is_damped(record, view.now_s)):
         cause = f"following {affinity.anchor}, which has the same backend"
@@ -218,6 +216,9 @@ def _rebalance_move(record: PoolRecord, view: PoolView) -> Event | None:
     """Return MoveWanted if a gateway that has been ready for a while has at least two shards fewer than the owner."""
     if not view.siblings or not balance.is_next_to_move(record, view.siblings):
         return None
+    anchored = view.affinity if view.affinity and view.affinity.gateway == record.owner else None
+    if anchored and (anchored.requested_epoch or anchored.crowding < balance.crowding((record, *view.siblings))):
+        return None  # it would only move back
     ready = candidates(record, view, (record.owner, *selection.unproven(record, view)))
     serving = (name for name in ready if not loses_endpoints(view.spec, record.owner, name))
     target = max(serving, key=lambda name: balance.load_gain(record, view.siblings, name), default=None)

@@ -128,7 +128,10 @@ def _ranked(record: PoolRecord, view: PoolView, gateways: Iterable[str]) -> tupl
     if view.affinity is not None:
         used = [name for name in view.affinity.gateways if name in ranked]
         ranked = tuple(dict.fromkeys((*used, *ranked)))
-    return sort_by_endpoints(view.spec, least_loaded_first(record, view.siblings, ranked) if view.siblings else ranked)
+    joins_backend = record.owner is None and view.affinity is not None and view.affinity.gateway in ranked
+    if view.siblings and not joins_backend:
+        ranked = least_loaded_first(record, view.siblings, ranked)
+    return sort_by_endpoints(view.spec, ranked)
 
 
 def preferred_gateway(record: PoolRecord, view: PoolView) -> str | None:

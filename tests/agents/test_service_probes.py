@@ -231,3 +231,18 @@ async def test_thousands_of_pools_keep_to_the_budget_and_a_shared_fault_still_sh
     edge.controller.failovers.running = ["gw-a"]
     await edge.after(3)
     assert edge.sent == []
+
+
+@pytest.mark.parametrize(("silent", "outcomes"), [("b", ["passing", "failing"]), ("ab", ["passing", "passing"])])
+async def test_clients_prove_a_shards_path_only_if_no_shard_answers_probes(edge, silent, outcomes):
+    edge.clients, edge.answers = ["192.0.2.10"], lambda *_: edge.sent[-1][3][-1] not in silent
+    edge.commands["web"] = EdgePool(PREFIXES, "gw-a", 1, service_targets=(SHOP,), spread=2)
+    edge.commands["web.1"] = EdgePool(PREFIXES, "gw-b", 2, service_targets=(SHOP,), shard=1)
+    edge.report(edge.commands)
+    await edge.after(30)
+    assert [result.outcome for result in edge.results.values()] == outcomes
+    edge.answers = lambda *_: True
+    await edge.after(90)
+    edge.answers = lambda *_: edge.sent[-1][3] == "to-gw-b"
+    await edge.after(15)
+    assert [result.outcome for result in edge.results.values()] == ["failing", "passing"]

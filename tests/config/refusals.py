@@ -72,6 +72,13 @@ ONE = [
         f"{FIRST}: spec.failover: value 'PerEdge': must be Automatic or Manual in a pool with sessionAddresses",
     ),
     (
+        "spread with session addresses",
+        POOL + "  spread: 2\n  sessionAddresses: [10.10.0.200]\n",
+        f"{FIRST}: spec.spread: value '2': must be 1 in a pool with sessionAddresses",
+    ),
+    ("spread of zero", POOL + "  spread: 0\n", f"{FIRST}: spec.spread: value '0': must be 1 to 16"),
+    ("spread above the limit", POOL + "  spread: 17\n", f"{FIRST}: spec.spread: value '17': must be 1 to 16"),
+    (
         "unknown field",
         POOL + "  colour: red\n",
         f"{FIRST}: spec.colour: value 'red': unknown field; known here: aggregate",

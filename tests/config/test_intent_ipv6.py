@@ -83,3 +83,15 @@ def test_the_newer_of_a_per_edge_pool_and_its_network_gateway_is_rejected(file, 
     )
     (problem,) = read(dict(sorted(files.items()))).problems
     assert problem.field == field and "egress needs all edges to use the same gateway" in str(problem)
+
+
+@pytest.mark.parametrize(("file", "field"), [("b.yaml", "spec.spread"), ("d.yaml", "spec.poolRef")])
+def test_the_newer_of_a_spread_pool_and_its_network_gateway_is_rejected(file, field):
+    files = {"a.yaml": EDGE_GATEWAY, "c.yaml": POOL.replace("/26", "/32") + "  spread: 16\n"}
+    assert [pool.spread for pool in read(files).pools] == [16]
+    files[file] = (
+        "apiVersion: networking.example.net/v1alpha1\nkind: NetworkGateway\nmetadata: {name: out}\n"
+        "spec: {poolRef: external-ip-pool-1, egressSID: 'fd50::/48'}\n"
+    )
+    (problem,) = read(dict(sorted(files.items()))).problems
+    assert problem.field == field and "egress needs a single gateway" in str(problem)

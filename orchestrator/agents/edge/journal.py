@@ -36,6 +36,8 @@ class Delta:
     endpoints: Mapping[str, str] | None = None
     schema: int = 1
     shard_floor: Mapping[str, int] = field(default_factory=dict)
+    shards: Mapping[str, AcceptedCommand | None] = field(default_factory=dict)
+    """Apart from `pools`, for the same reason as `EdgeState.saved_shards`."""
 
 
 def delta_between(old: EdgeState, new: EdgeState) -> Delta | None:
@@ -54,8 +56,10 @@ def delta_between(old: EdgeState, new: EdgeState) -> Delta | None:
         name: now for name, now in accepted.items() if (was := known.get(name)) is not now and was != now
     }
     pools |= {name: None for name in known if name not in accepted}
+    shards = {name: pools.pop(name) for name in new.fence.shard_floor if name in pools}
     return Delta(
         pools=pools,
+        shards=shards,
         floor={prefix: epoch for prefix, epoch in floor.items() if before.get(prefix) != epoch},
         shard_floor=dict(new.fence.shard_floor.items() - old.fence.shard_floor.items()),
         base=new.base if new.base != old.base else None,
@@ -64,10 +68,11 @@ def delta_between(old: EdgeState, new: EdgeState) -> Delta | None:
 
 
 def apply_deltas(state: EdgeState, deltas: list[Delta]) -> EdgeState:
-    pools, floor, shard_floor = dict(state.fence.pools), dict(state.fence.floor), dict(state.fence.shard_floor)
+    pools = {**state.fence.pools, **state.saved_shards}
+    floor, shard_floor = dict(state.fence.floor), dict(state.fence.shard_floor)
     tunnel_config, endpoints = state.base, state.endpoints
     for delta in deltas:
-        for name, accepted in delta.pools.items():
+        for name, accepted in (*delta.pools.items(), *delta.shards.items()):
             if accepted is None:
                 pools.pop(name, None)
             else:
@@ -77,7 +82,13 @@ def apply_deltas(state: EdgeState, deltas: list[Delta]) -> EdgeState:
         tunnel_config = delta.base if delta.base is not None else tunnel_config
         endpoints = delta.endpoints if delta.endpoints is not None else endpoints
     fence = replace(state.fence, pools=pools, floor=floor, shard_floor=shard_floor)
-    return replace(state, base=tunnel_config, endpoints=endpoints, fence=fence)
+    return replace(state, base=tunnel_config, endpoints=endpoints, fence=fence, saved_shards={})
+
+
+def _as_snapshot(state: EdgeState) -> EdgeState:
+    pools = dict(state.fence.pools)
+    shards = {name: pools.pop(name) for name in state.fence.shard_floor if name in pools}
+    return replace(state, fence=replace(state.fence, pools=pools), saved_shards=shards)
 
 
 class EdgeJournal:
@@ -103,7 +114,7 @@ class EdgeJournal:
         state = parse(data, EdgeState, str(self.path))
         log = read(self.log_path) or b""
         deltas, appendable = self._read(log, data)
-        state = apply_deltas(state, deltas) if deltas else state
+        state = apply_deltas(state, deltas) if deltas or state.saved_shards else state
         self._snapshot_bytes, self._log_bytes = len(data), len(log)
         self._saved = state if appendable else None
         return state
@@ -129,7 +140,7 @@ class EdgeJournal:
         saved, self._saved = self._saved, None
         delta = delta_between(saved, state) if saved is not None else None
         if delta is None or self._log_bytes > max(COMPACT_AFTER_BYTES, self._snapshot_bytes):
-            data = encode(state)
+            data = encode(_as_snapshot(state))
             write(self.path, data)
             write(self.log_path, _header(data) + b"\n")
             self._snapshot_bytes, self._log_bytes = len(data), 0

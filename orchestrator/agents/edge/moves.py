@@ -82,6 +82,7 @@ class PoolMover:
     def forget(self, pool: str) -> None:
         self.pools.pop(pool, None)
         self.draining.pop(pool, None)
+        self._steering.shared.end_moves([pool])
 
     def begin(
         self,
@@ -97,7 +98,7 @@ class PoolMover:
         self._max_rtt_s = max((p.stats.round_trip_s or 0.0 for p in probes.values() if p), default=0.0)
         self._steering.shared.update(self._state().fence)
         for update in updates:
-            self._steering.shared.begin_move(update.previous, update.command, self._linger_s())
+            self._steering.shared.begin_move(update.pool, update.previous, update.command)
             entry = self.entry_for(update.pool)
             if update.previous != update.command and not self._is_already_applied(update):
                 entry.forwarding = None
@@ -226,7 +227,7 @@ class PoolMover:
         await self._clock.sleep(self._linger_s())
         async with self._kernel_lock:
             ended = {pool: command for pool, command in commands.items() if self.draining.get(pool) is command}
-            self._steering.shared.end_moves(ended.values())
+            self._steering.shared.end_moves(ended)
             ok = not ended or await self._park(ended)
             for pool in ended:
                 self.draining.pop(pool, None)
@@ -250,6 +251,7 @@ class PoolMover:
         """Reapply each pool routing command for which the kernel's routes or AllowedIPs do not match the owner."""
         links = self._tunnels.links
         self._steering.shared.update(self._state().fence)
+        self._steering.shared.end_moves(commands)
         checkable: dict[str, EdgePool] = {}
         for pool, command in commands.items():
             if not command.prefixes and not command.deleted:

@@ -28,7 +28,7 @@ class OwnerNotices(Controller):
 
     def _send(self) -> None:
         state, moves = self._pools.state, self._pools.moves
-        commands = {name: accepted.command for name, accepted in state.fence.pools.items() if accepted.command.notify}
+        commands = {n: a.command for n, a in state.fence.pools.items() if a.command.notify and not a.command.is_sharded}
         tunnels = state.base.tunnels if commands else ()
         gateways = {(device_name(self._config, t), t.edge_ipv4, t.gateway_ipv4): t.name for t in tunnels}
         for ends in self._channels.keys() - gateways.keys():

@@ -5,7 +5,7 @@ from functools import partial
 
 from dataplane.rtnetlink.events import RouteEvents
 from fsm.records import TunnelConfig
-from fsm.shards import shard_index
+from fsm.shards import MAX_SPREAD, shard_index
 from orchestrator.agents.controller import DesiredState
 from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge.bgp_sessions import BgpSessions
@@ -55,6 +55,8 @@ class EdgeReconciler:
         self._applied_config: TunnelConfig | None = None
         self._synced = False
         """Whether a tunnel config has arrived from the store. Without any desired state, nothing may be removed."""
+        self._sweeping = self._swept = False
+        """Whether this pass, and an earlier one, clears all shards' tables of routes from a state that was lost."""
 
     def on_tunnel_config(self, received: TunnelConfig) -> None:
         """Persist the valid part of a tunnel config from the store, and request a pass."""
@@ -98,12 +100,14 @@ class EdgeReconciler:
             return DesiredState(is_complete=False)
         kernel, bird = self._desired.kernel(state, frozenset(self.tunnels.links)), self._desired.bird(state.base)
         is_complete = self._applied_config is state.base and not self.tunnels.problems
-        shards = {0, *map(shard_index, state.fence.shard_floor)}
+        self._sweeping = is_complete and not self.queue.pending
+        shards = {0, *map(shard_index, state.fence.shard_floor)} if self._swept else range(MAX_SPREAD)
         tables, pending = frozenset(map(self.config.tables.of_shard, shards)), self.queue.prefixes()
         return DesiredState(kernel, tables, bird, pending_prefixes=pending, is_complete=is_complete)
 
     def after_apply(self) -> None:
         """Update the set of monitored gateways."""
+        self._swept |= self._sweeping and not self.runtime.problems.has_retryable
         tunnel_config = self.persisted.state.base
         self.sessions.set_tunnels(tunnel_config.tunnels, self.route_events.routes)
         self.health.configure(tunnel_config)

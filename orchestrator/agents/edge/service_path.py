@@ -52,7 +52,8 @@ class ServicePath:
 
     @property
     def is_admitted(self) -> bool:
-        return self._admits(self.target) and not self._misses
+        """Whether its probe is being answered, and no filter may yet come into force."""
+        return self._answers[_key(self.target)] > 0 and not self._may_refuse(self.target) and not self._misses
 
     def configure(self, owner: str, targets: tuple[ServiceTarget, ...], now_s: float) -> bool:
         """Return whether the path is due at once. Otherwise its probes go on, so that churn cannot hide a fault."""

@@ -40,6 +40,8 @@ class EdgeState:
     doubtful: frozenset[str] = frozenset()
     """Possible orphans: the pools that the edge had on joining a group, which may have been deleted in its absence."""
     schema: int = 1
+    saved_shards: Mapping[str, AcceptedCommand] = field(default_factory=dict)
+    """Only in the file: the fence's shards other than 0, which an earlier release would take for competing pools."""
 
 
 def with_tunnel_config(state: EdgeState, tunnel_config: TunnelConfig, groups: frozenset[str]) -> EdgeState:

@@ -76,7 +76,7 @@ class Steering:
         self._wireguard, self._clock, self._parking_key = wireguard, clock, parking_key
         self.routes = PoolRoutes(netlink, table)
         self._shard_routes = {n: PoolRoutes(netlink, shard_table(n)) for n in range(1, MAX_SPREAD) if shard_table}
-        self.shared = SharedPrefixes(clock)
+        self.shared = SharedPrefixes()
         self._allowed: dict[str, set[str]] = {}
         """By tunnel interface, the pool prefixes in its gateway's AllowedIPs."""
         self._covered: dict[str, tuple[AbstractSet[str], AbstractSet[str]]] = {}
@@ -238,7 +238,7 @@ class Steering:
         allowed = self._allowed.get(tunnel.device, set())
         contained = any(allowed <= prefixes for prefixes in others)  # the usual case, which needs no copy
         revoked = allowed if contained else set[str]().union(*(allowed & prefixes for prefixes in others))
-        if needed := self.shared.needed_by(tunnel.gateway):
+        if revoked and not dead and (needed := self.shared.needed_by(tunnel.gateway)):  # `fail_over` moves no shard
             revoked = revoked - needed
         if not revoked:
             return

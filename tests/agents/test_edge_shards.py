@@ -1,0 +1,138 @@
+"""An edge moves each shard of an active-active pool without disturbing the others."""
+
+import errno
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+import pytest
+
+from dataplane.errors import KernelRefused
+from fsm.records import EdgePool, Plan
+from orchestrator.agents.edge.journal import EdgeJournal
+from orchestrator.agents.edge.owner_notices import OwnerNotices
+from tests.agents.edge_world import EdgeWorld, command, serving
+from tests.agents.fakes import MAIL, WEB, eventually
+from tests.agents.test_edge_plans import armed, die
+
+PREFIX, BOTH = WEB[0], {"gw-a", "gw-b"}
+POOL = command("gw-a", 1, spread=3, notify=True)
+
+
+def shard(index, owner, epoch, **fields):
+    return f"web.{index}", EdgePool((), owner, epoch, shard=index, **fields)
+
+
+def routes(world, prefix=PREFIX):
+    """The gateway of each shard that has a route, such as "aba"."""
+    found = sorted((route.table, route.device) for route in world.kernel.state.routes if route.prefix == prefix)
+    return "".join("ab"[int(device[-1])] for _, device in found)
+
+
+async def apply(world, *commands):
+    world.deliver(*commands)
+    await world.idle()
+
+
+def record_senders(world):
+    """Return a list that gets the prefix's senders after every change to WireGuard."""
+    seen, update = [], world.wireguard.update
+
+    async def recorded(*arguments):
+        await update(*arguments)
+        seen.append(world.senders(PREFIX))
+
+    world.wireguard.update = recorded
+    return seen
+
+
+@pytest.fixture
+def world(tmp_path):
+    return EdgeWorld(tmp_path)
+
+
+@asynccontextmanager
+async def spread(world):
+    async with armed(world, POOL) as agent:
+        await apply(world, shard(1, "gw-b", 2, plan=(Plan("gw-a", 3, 2),)), shard(2, "gw-a", 4))
+        assert (routes(world), world.senders(PREFIX)) == ("aba", BOTH)
+        yield agent
+
+
+async def test_a_gateway_may_send_until_its_last_shard_has_left(world):
+    async with spread(world):
+        seen = record_senders(world)
+        await apply(world, shard(2, "gw-b", 5))
+        assert (routes(world), seen, world.report("web.2").installed) == ("abb", [BOTH], True)
+        await apply(world, ("web", replace(POOL, owner="gw-b", epoch=6)))
+        assert (routes(world), seen[1]) == ("bbb", {"gw-b"})
+
+
+@pytest.mark.parametrize("saved", [True, False])
+async def test_a_shards_failover_survives_a_restart_and_fences_the_old_command(world, saved):
+    async with spread(world) as agent:
+        before = agent.state
+        die(world, "gw-b")
+        await world.confirmed(command("gw-a", 3), "web.1")
+        await agent.persisted.flush()
+        assert world._load().fence == agent.state.fence
+        assert b"shard_floor" in world.journal.log_path.read_bytes()
+    if not saved:
+        EdgeJournal(world.journal.path).save(before)
+    async with world.running() as agent:
+        await apply(world, shard(1, "gw-b", 2))
+        assert (routes(world), world.senders(PREFIX), agent.state.fence.shard_floor["web.1"]) == ("aaa", {"gw-a"}, 3)
+
+
+async def test_a_drain_outlasts_a_refused_route_and_the_commands_of_other_shards(world):
+    async with spread(world) as agent:
+        agent.moves._linger_s = lambda: 0.0
+        with world.lingering():
+            world.kernel.failing = KernelRefused(errno.ENOBUFS, "any change")
+            world.deliver(shard(1, "gw-a", 5, planned=True))
+            await eventually(lambda: world.report("web.1").error, "the refusal")
+            await agent.audit()
+            assert (routes(world), world.senders(PREFIX)) == ("aba", BOTH)
+            world.kernel.failing = None
+            await apply(world, shard(2, "gw-a", 6))
+            assert (routes(world), world.senders(PREFIX)) == ("aaa", BOTH)
+            assert (world.report("web.1").lingering, world.report("web.2").lingering) == (True, False)
+        await eventually(lambda: world.senders(PREFIX) == {"gw-a"}, "the end of the drain")
+
+
+async def test_ending_the_spread_never_revokes_the_pools_owner_and_leaves_nothing(world):
+    async with spread(world) as agent:
+        seen = record_senders(world)
+        await apply(world, ("web", command("gw-a", 1)))
+        await apply(world, ("web.1", None), ("web.2", None))
+        assert seen and all(senders == {"gw-a"} for senders in seen)
+        assert (routes(world), list(agent.state.fence.pools), world.report("web.1")) == ("a", ["web"], None)
+
+
+async def test_shards_follow_their_pools_addresses_and_deletion_but_not_a_deleted_key(world):
+    async with spread(world):
+        await apply(world, ("web.1", None), ("web", replace(POOL, prefixes=MAIL, epoch=5)))
+        assert (routes(world), world.senders(PREFIX), routes(world, MAIL[0])) == ("", set(), "aba")
+        await apply(world, ("web", command(None, 6, MAIL, deleted=True)))
+        assert (routes(world, MAIL[0]), world.senders(MAIL[0]), world.report().removed) == ("", set(), True)
+
+
+async def test_an_edge_that_lost_its_state_removes_the_routes_of_former_shards(world):
+    async with spread(world):
+        pass
+    world.journal.path.unlink()
+    async with serving(world, epoch=9) as agent:
+        await agent.runtime.reconcile()
+        assert (routes(world), len(agent.desired_state().tables)) == ("a", 1)
+
+
+async def test_invalid_shard_commands_change_nothing(world):
+    async with spread(world) as agent:
+        before = agent.state.fence
+        await apply(world, ("web.2", shard(1, "gw-b", 9)[1]), shard(16, "gw-b", 9), ("web", replace(POOL, spread=17)))
+        assert agent.state.fence == before
+
+
+async def test_a_spread_pool_sends_no_owner_notices(world, monkeypatch):
+    monkeypatch.setattr("orchestrator.agents.edge.owner_notices.Channel", lambda *_: pytest.fail("opened a channel"))
+    async with spread(world) as agent:
+        OwnerNotices(world.config, agent)._send()
