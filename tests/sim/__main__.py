@@ -57,6 +57,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--partitions", action="store_true", help="trials that cut single edge-gateway links")
     parser.add_argument("--shared-faults", action="store_true", help="trials with pauses and faults of all gateways")
     parser.add_argument("--idle", action="store_true", help="trials whose faults hit an idle site")
+    parser.add_argument("--shards", action="store_true", help="trials with active-active pools")
     return parser.parse_args()
 
 
@@ -66,7 +67,8 @@ def task_for_plant(plant: str, seed: int) -> Task:
         return replace(partition_task(seed), plant=plant)
     if PLANTED[plant].shared_faults:
         return replace(shared_fault_task(seed), plant=plant, only=PLANTED[plant].shared_faults)
-    return Task(seed, steps=PLANTED[plant].steps, edges=PLANTED[plant].edges, plant=plant, egress=PLANTED[plant].egress)
+    bug = PLANTED[plant]
+    return Task(seed, steps=bug.steps, edges=bug.edges, plant=plant, egress=bug.egress, shards=bug.shards)
 
 
 def search_for_plant(plant: str, seeds: range) -> int:
@@ -87,7 +89,11 @@ def search_for_plant(plant: str, seeds: range) -> int:
 def main() -> int:
     asked, tally, began_s = options(), Tally(), time.monotonic()
     install_patches(capture_logs=asked.seed is not None)
-    task = partial(network_task, asked.network) if asked.network else partial(Task, egress=asked.egress)
+    task = (
+        partial(network_task, asked.network)
+        if asked.network
+        else partial(Task, egress=asked.egress, shards=asked.shards)
+    )
     task = partition_task if asked.partitions else shared_fault_task if asked.shared_faults else task
     task = idle_task if asked.idle else task
     if asked.seed is not None:

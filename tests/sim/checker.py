@@ -4,7 +4,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from dataplane.model import ROUTE_PROTOCOL, TABLE_MAIN
+from dataplane.diff import Op
+from dataplane.model import ROUTE_PROTOCOL, TABLE_MAIN, Route
 from fsm.fence import plan_chain
 from fsm.invariants import (
     AppliedEpoch,
@@ -21,11 +22,13 @@ from fsm.invariants import (
     check_reserved_epochs,
     check_single_command,
     check_single_path,
+    path_name,
 )
 from fsm.keys import DesiredKey, HistoryKey, MachineKey
 from fsm.pool.events import PoolEvent
-from fsm.records import EdgePool, HistoryEntry, Plan, PoolRecord
+from fsm.records import EdgePool, HistoryEntry, Plan, PoolRecord, PoolSpec
 from fsm.types import PoolState
+from orchestrator.config.sections import Tables
 from orchestrator.store.port import Change, CreatedAt, Guard
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import decode
@@ -35,7 +38,7 @@ from tests.sim.virtual_time import BEGIN_S, VirtualLoop
 if TYPE_CHECKING:
     from tests.sim.installation import Installation
 
-KEYS = Keys()
+KEYS, TABLES = Keys(), Tables()
 LEADER_PREFIXES = (
     KEYS.machines_prefix,
     KEYS.histories_prefix,
@@ -134,39 +137,53 @@ class InvariantChecker:
 
     # ---- the edges: S1, S2, S3 ---------------------------------------------------------------------------------------
 
-    def routed(self, edge: EdgeHost, prefixes: Iterable[str]) -> None:
+    def routed(self, edge: EdgeHost, routes: Sequence[Route]) -> None:
         """An agent has just written routes: each leads to the owner of the highest epoch that it accepted."""
         if edge.agent is None:
             return
-        snapshots = self._snapshots(edge)
-        known = {prefix: self._with_plan(edge, prefix, snapshots[prefix]) for prefix in prefixes if prefix in snapshots}
-        for prefix, at in known.items():
-            edge.applied.append(AppliedEpoch(edge.name, prefix, at.epoch))
-            if (first := self._routed.setdefault((prefix, at.epoch), at.owner)) != at.owner:
-                self.report([f"S2: epoch {at.epoch} of {prefix} is {at.owner} at {edge.name}, and {first} elsewhere"])
+        written = {(route.prefix, route.table) for route in routes}
+        for prefix, shard, found in self._snapshot(edge).paths():
+            if (prefix, TABLES.of_shard(shard)) not in written:
+                continue
+            name, at = path_name(prefix, shard), self._with_plan(edge, prefix, found)
+            edge.applied.append(AppliedEpoch(edge.name, self._fenced_as(edge, prefix, shard), at.epoch))
+            if (first := self._routed.setdefault((name, at.epoch), at.owner)) != at.owner:
+                self.report([f"S2: epoch {at.epoch} of {name} is {at.owner} at {edge.name}, and {first} elsewhere"])
+            self.report(check_single_path(EdgeSnapshot(edge.name, {name: replace(at, accepts_from=())})))
         self.report(check_applied_epochs(edge.applied))
-        bare = {p: PrefixSnapshot(at.sends_to, (), at.epoch, at.owner) for p, at in known.items()}
-        self.report(check_single_path(EdgeSnapshot(edge.name, bare)))
         if self._world.on_route is not None:
             self._world.on_route()
+
+    def applied(self, edge: EdgeHost, op: Op) -> None:
+        """An agent has just changed the kernel, in a move or in a reconcile pass."""
+
+    def allowed(self, edge: EdgeHost, key: str, before: frozenset[str], after: frozenset[str]) -> None:
+        """An agent has just changed a peer's AllowedIPs."""
+
+    def _fenced_as(self, edge: EdgeHost, prefix: str, shard: int) -> str:
+        """The name under which a route's epoch must never fall."""
+        return prefix
 
     def _with_plan(self, edge: EdgeHost, prefix: str, at: PrefixSnapshot) -> PrefixSnapshot:
         """A failover changes the kernel before the fence: from then on, the plan's epoch counts as applied."""
         agent = edge.agent
         assert agent is not None
         commands = (each.command for each in agent.state.fence.pools.values() if prefix in each.command.prefixes)
-        plans = (plan for command in commands for plan in plan_chain(command.plan, command.epoch))
+        plans = (plan for each in commands if not each.is_sharded for plan in plan_chain(each.plan, each.epoch))
         plan = next((plan for plan in plans if at.sends_to == (plan.target,) != (at.owner,)), None)
         return replace(at, epoch=plan.epoch, owner=plan.target) if plan and agent.failovers.running else at
 
-    def _snapshots(self, edge: EdgeHost) -> dict[str, PrefixSnapshot]:
+    def _snapshot(self, edge: EdgeHost) -> EdgeSnapshot:
+        return EdgeSnapshot(edge.name, self._snapshots(edge))
+
+    def _snapshots(self, edge: EdgeHost, shard: int = 0) -> dict[str, PrefixSnapshot]:
         """For each pool prefix on an edge, the kernel's state and the command that the agent accepted."""
         agent = edge.agent
         assert agent is not None
         names = {f"bgplb-g{tunnel.slot}": tunnel.name for tunnel in agent.state.base.tunnels}
         routes: dict[str, list[str]] = {}
         for route in edge.kernel.state.routes:
-            if route.table == TABLE_MAIN and route.protocol == ROUTE_PROTOCOL:
+            if route.table == TABLES.of_shard(shard) and route.protocol == ROUTE_PROTOCOL:
                 routes.setdefault(route.prefix, []).append(names.get(route.device or "", route.device or ""))
         allowed = {
             names.get(device, device): peer.allowed_ips
@@ -177,7 +194,7 @@ class InvariantChecker:
         found = {}
         for pool, accepted in agent.state.fence.pools.items():
             command, lingers = accepted.command, pool in agent.moves.draining
-            for prefix in command.prefixes:
+            for prefix in command.prefixes if command.shard == shard else ():
                 senders = tuple(name for name, prefixes in allowed.items() if prefix in prefixes)
                 before = next((name for name in senders if name != command.owner), None) if lingers else None
                 sends_to = tuple(routes.get(prefix, ()))
@@ -197,7 +214,7 @@ class InvariantChecker:
                 and not agent.command_queue.pending
                 and not agent.runtime.kernel_lock.locked()
             ):
-                wrong |= set(check_single_path(EdgeSnapshot(edge.name, self._snapshots(edge))))
+                wrong |= set(check_single_path(self._snapshot(edge)))
             if (
                 agent is not None
                 and agent.runtime.store_session
@@ -220,25 +237,30 @@ class InvariantChecker:
 
     def unsettled(self) -> list[str]:
         """The differences from the converged state, for use after all faults are healed."""
-        world = self._world
+        world, specs = self._world, self._specs()
         records = {
             key.name: decode(kv.value, PoolRecord)
             for kv in world.etcd.items.values()
             if kv.key.startswith(KEYS.machines_prefix) and isinstance(key := KEYS.parse(kv.key), MachineKey)
         }
-        found = [
-            f"L1: pool {name} was deleted, and is {r.state}" for name, r in records.items() if name not in world.pools
-        ]
+        found = [f"L1: pool {name} was deleted, and is {r.state}" for name, r in records.items() if name not in specs]
         agents = (KEYS.agent(host.role, name) for name, host in world.hosts.items() if host.powered)
         found += [f"L1: {key} is not registered" for key in agents if key not in world.etcd.items]
-        for name, spec in world.pools.items():
+        for name, spec in specs.items():
             record = records.get(name)
             if record is None or record.state != PoolState.ACTIVE_HEALTHY:
                 found.append(f"L1: pool {name} is {record.state if record else 'unknown'}")
             elif record.addresses != spec.addresses:
                 found.append(f"L1: pool {name} has {record.addresses}, its manifest says {spec.addresses}")
+        return found or self._differences(records)
+
+    def _specs(self) -> Mapping[str, PoolSpec]:
+        """The state machines that should exist, each with its manifest."""
+        return self._world.pools
+
+    def _differences(self, records: Mapping[str, PoolRecord]) -> list[str]:
         owners = {prefix: r.owner for r in records.values() for prefix in r.addresses}
-        return found or check_converged(self._desired(owners), self._actual())
+        return check_converged(self._desired(owners), self._actual())
 
     def _desired(self, owners: Mapping[str, str | None]) -> dict[str, object]:
         edges = [edge.name for edge in self._world.group.edges]

@@ -193,7 +193,7 @@ class AgentHost(Host):
     def _last_handshake_s(self, public_key: str) -> float | None:
         return self.loop.now if self.wires.can_receive(self, public_key) else None
 
-    def routed(self, prefixes: Sequence[str]) -> None:
+    def routed(self, routes: Sequence[Route]) -> None:
         """Called after the agent has written routes."""
 
     def machine(self) -> agents.HostResources:
@@ -227,6 +227,8 @@ class EdgeHost(AgentHost):
 
     def boot(self) -> None:
         super().boot()
+        self.kernel.on_applied = lambda op: self.world.checker.applied(self, op)
+        self.tunnels.on_allowed = lambda *change: self.world.checker.allowed(self, *change)
         self.signal_table: dict[str, str] = {}
         self.signals: SimRouteEvents | None = None
         self.probes: list[Probe] = []
@@ -247,8 +249,8 @@ class EdgeHost(AgentHost):
         super().wipe_disk()
         self.applied = []
 
-    def routed(self, prefixes: Sequence[str]) -> None:
-        self.world.checker.routed(self, prefixes)
+    def routed(self, routes: Sequence[Route]) -> None:
+        self.world.checker.routed(self, routes)
 
 
 class GatewayHost(AgentHost):

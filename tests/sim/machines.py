@@ -29,9 +29,10 @@ def _session(address: str) -> BfdSession:
 class Kernel(fakes.Netlink):
     """A kernel that delays each change by `pause()` and reports route writes to `routed`."""
 
-    def __init__(self, lan: str, pause: Callable[[], float], routed: Callable[[Sequence[str]], None]) -> None:
+    def __init__(self, lan: str, pause: Callable[[], float], routed: Callable[[Sequence[Route]], None]) -> None:
         super().__init__([])
         self._pause, self._routed = pause, routed
+        self.on_applied: Callable[[Op], None] = lambda op: None
         self.nft, self.sysctls = fakes.FakeNft(self), fakes.FakeSysctls(self)  # type: ignore[assignment]
         devices = [f"bgplb-{kind}{number}" for kind in "ge" for number in range(MAX_TUNNELS)]
         sysctls = {"net.ipv4.ip_forward": "0"}
@@ -49,9 +50,14 @@ class Kernel(fakes.Netlink):
     async def change_routes(self, ops: Iterable[Op]) -> None:
         ops = tuple(ops)
         await super().change_routes(ops)
-        written = [op.route.prefix for op in ops if isinstance(op, AddRoute | ReplaceRoute)]
+        written = [op.route for op in ops if isinstance(op, AddRoute | ReplaceRoute)]
         if written:
             self._routed(written)
+
+    async def apply(self, ops: Iterable[Op]) -> None:
+        for op in ops:
+            await super().apply([op])
+            self.on_applied(op)
 
     def remove_routes(self, routes: Iterable[Route]) -> None:
         """Remove routes behind the agent's back."""
@@ -71,6 +77,8 @@ class Tunnels(fakes.RecordingWireGuard):
         super().__init__(kernel.kernel, [])
         self._pause, self._heard, self._changed = pause, heard, changed
         self._links, self._names = frozenset[Link](), set[str]()
+        self.on_allowed: Callable[[str, frozenset[str], frozenset[str]], None] = lambda key, before, after: None
+        """Called with a peer's key when its AllowedIPs have changed."""
 
     @property
     def devices(self) -> dict[str, DeviceState]:
@@ -91,7 +99,11 @@ class Tunnels(fakes.RecordingWireGuard):
     async def update(self, name: str, peers: Sequence[PeerUpdate]) -> None:
         if (seconds := self._pause()) > 0:
             await asyncio.sleep(seconds)
+        before = dict(self._devices[name].peers) if name in self._devices else {}
         await super().update(name, peers)
+        for key, peer in self._devices[name].peers.items():
+            if key in before and before[key].allowed_ips != peer.allowed_ips:
+                self.on_allowed(key, before[key].allowed_ips, peer.allowed_ips)
         self._changed()
 
     async def read(self, name: str) -> Any:

@@ -15,16 +15,18 @@ from fsm.kinds import KINDS
 from fsm.placement import rank
 from fsm.policy import core as policy_core
 from fsm.pool import actions as pool_acts
-from fsm.pool import desired, edge_epochs, evaluate, split
+from fsm.pool import balance, desired, edge_epochs, evaluate, split
+from fsm.pool.affinity import move_epoch
 from fsm.pool.events import Event, PoolEvent
 from fsm.records import Plan, PoolSpec
 from fsm.types import PoolState
-from orchestrator.agents.edge import health, shared_outage
+from orchestrator.agents.edge import health, reconciler, shared_outage
 from orchestrator.agents.edge.bgp_sessions import BgpSessions
 from orchestrator.agents.edge.commands import CommandQueue
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.failover import FailoverExecutor
 from orchestrator.agents.edge.moves import PoolMover
+from orchestrator.agents.edge.shared_prefixes import SharedPrefixes
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.edge.steering import Steering
 from orchestrator.agents.node.egress import TenantEgress
@@ -38,6 +40,7 @@ from orchestrator.store.session.lease import LeaseSession
 from orchestrator.store.session.registration import Registration
 from tests.sim.checker import KEYS
 from tests.sim.row_coverage import SUPERSEDED_MID_MOVE, Step
+from tests.sim.shards import LONE_POWER_CUT
 
 TRUE_GUARD = ModifiedAt("/nothing", 0)
 """A guard that is true."""
@@ -53,6 +56,7 @@ class Planted:
     edges: int = 1
     egress: bool = False
     partitions: bool = False
+    shards: bool = False
     shared_faults: tuple[int, ...] = ()
     """The phases of `tests.sim.shared_faults` that expose it."""
 
@@ -194,6 +198,15 @@ def _plans_differ_by_edge():
     KINDS["pool"] = replace(KINDS["pool"], desired=changed)
 
 
+def _unfenced_shard(accept):
+    def changed(pools, floor, name, new):
+        pools.pop(name, None)
+        floor.pop(name, None)
+        return accept(pools, floor, name, new)
+
+    return changed
+
+
 PLANTED: dict[str, Planted] = {
     "a stale command is applied": Planted(
         _returns(fence, "_refusal"), ("S1", "S2"), (NO_LEADER, OWNER_DIES, Step("kill_agent", 1.0, "edge"))
@@ -295,6 +308,31 @@ PLANTED: dict[str, Planted] = {
     ),
     "a dead owner is awaited for long": Planted(_patch(shared_outage, "MAX_GRACE_S", 60), ("M2",), shared_faults=(9,)),
     "a split is not reported": Planted(_patch(split, "EDGES_SPLIT", "Other"), ("P4",), partitions=True),
+    "a shard's stale command is applied": Planted(
+        _wrapped(fence, "_accept_shard", _unfenced_shard), ("S1", "S2"),
+        (NO_LEADER, OWNER_DIES, Step("kill_agent", 1.0, "edge")), shards=True,
+    ),
+    "a shard revokes the owners of the others": Planted(
+        _returns(SharedPrefixes, "needed_by", frozenset()), ("S1",), (OWNER_DIES,), shards=True
+    ),
+    "a shard cuts the drain of another short": Planted(
+        _returns(SharedPrefixes, "begin_move"), ("S1",),
+        (Step("kernel_slow"), Step("drain_gateway", 0.1, "owner")), shards=True,
+    ),
+    "a gateway may send after its last shard has left": Planted(
+        _returns(SharedPrefixes, "end_moves"), ("S1",), (Step("drain_gateway", 0.0, "owner"),), shards=True
+    ),
+    "a shard writes the route of another": Planted(
+        _patch(Steering, "routes_of", lambda self, _: self.routes), ("S1",), (OWNER_DIES,), shards=True
+    ),
+    "shards never return": Planted(_returns(evaluate, "_rebalance_move"), ("S4",), (LONE_POWER_CUT,), shards=True),
+    "the shard with the highest epoch evens the load": Planted(
+        _patch(balance, "arrival", move_epoch), ("B1",), (LONE_POWER_CUT,), shards=True
+    ),
+    "the routes of forgotten shards stay": Planted(
+        _patch(reconciler, "MAX_SPREAD", 1), ("S4",),
+        (Step("store_cut", 0.0, "edge"), Step("unspread", 0.1), Step("edge_state_lost", 0.2)), shards=True,
+    ),
     "a policy's gateway is chosen again on every pass": Planted(
         _wrapped(policy_core, "settle", _ranks_again), ("S6",), (Step("add_network_gateway"),), egress=True
     ),

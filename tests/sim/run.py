@@ -13,6 +13,7 @@ from types import FrameType
 from tests.sim.idle import IdleTrial
 from tests.sim.partitions import PartitionTrial
 from tests.sim.planted import PLANTED
+from tests.sim.shards import ShardTrial
 from tests.sim.shared_faults import SharedFaultTrial
 from tests.sim.trial import Task, Trial, TrialResult
 
@@ -57,7 +58,7 @@ def start(task: Task) -> RunningTrial:
         if task.plant:
             PLANTED[task.plant].plant()
         trial = PartitionTrial if task.partitions else SharedFaultTrial if task.shared_faults else Trial
-        verdict = (IdleTrial if task.idle else trial)(task).run()
+        verdict = (IdleTrial if task.idle else ShardTrial if task.shards else trial)(task).run()
     except BaseException:  # noqa: BLE001 - a fault of the simulation itself is reported, too
         verdict = TrialResult(task.seed, [], [f"simulation: {traceback.format_exc()[-1500:]}"])
     with os.fdopen(write, "wb") as stream:
@@ -105,7 +106,7 @@ def format_failure(verdict: TrialResult) -> str:
     found, fault_lines = "\n".join(verdict.findings[:5]), "\n".join(f"  {fault}" for fault in verdict.faults)
     numbers = ",".join(fault.partition(":")[0] for fault in verdict.faults)
     again = f"again: make sim SEED={verdict.seed} ONLY={numbers}"
-    for kind in ("egress", "partitions", "shared_faults", "idle"):
+    for kind in ("egress", "partitions", "shared_faults", "idle", "shards"):
         if getattr(verdict, kind):
             again = f"again: python -m tests.sim --{kind.replace('_', '-')} --seed {verdict.seed} --only {numbers}"
     return f"seed {verdict.seed} ({verdict.size}): {found}\nafter\n{fault_lines}\n{again}"

@@ -14,6 +14,7 @@ IN_CI = (
     "a write without the leader's guard",
     "an epoch is allocated twice",
     "commands are applied before they are saved",
+    "a shard revokes the owners of the others",
 )
 """`make test-system` plants these and the faults of egress, `make chaos` the others."""
 

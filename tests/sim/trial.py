@@ -50,6 +50,7 @@ class TrialResult:
     partitions: bool = False
     shared_faults: bool = False
     idle: bool = False
+    shards: bool = False
 
 
 @dataclass(frozen=True)
@@ -77,6 +78,8 @@ class Task:
     """Whether it is a trial of `tests.sim.shared_faults`."""
     idle: bool = False
     """Whether it is a trial of `tests.sim.idle`."""
+    shards: bool = False
+    """Whether it is a trial of `tests.sim.shards`."""
 
 
 def draw(task: Task) -> tuple[dict[str, int], list[Step]]:
@@ -128,6 +131,8 @@ def _random_step(random: Random, kinds: Sequence[str]) -> Step:
 
 class Trial:
     """One execution of a `Task`."""
+
+    STEPS = FAULTS | OPERATOR_ACTIONS | EGRESS_STEPS
 
     def __init__(self, task: Task) -> None:
         self.task, self.seed = task, task.seed
@@ -186,6 +191,7 @@ class Trial:
             time.process_time() - began_s,
             world.etcd.revision, self.size, [f"{at:9.4f} {name:7} {event}" for at, name, event in world.logged],
             isinstance(world, EgressInstallation), self.task.partitions, self.task.shared_faults, self.task.idle,
+            self.task.shards,
         )  # fmt: skip
 
     def _count_moves(self) -> None:
@@ -225,7 +231,7 @@ class Trial:
         context = FaultContext(
             self.world, Random(f"{self.seed} {number} {seed_key(step.kind)}"), pool, step.victim, step.duration_scale
         )
-        (FAULTS | OPERATOR_ACTIONS | EGRESS_STEPS)[step.kind](context)
+        self.STEPS[step.kind](context)
 
     def _heal(self) -> None:
         """Wait for the faults to end, and undo holds, drains and membership changes."""
