@@ -43,6 +43,8 @@ MEASUREMENTS = {
     "tenants": f"{BENCH} tenants --runs 3",
     "tenants-real-time": f"{BENCH} tenants --real-time --profile wan --runs 3",
     "connections": f"{TEST} tests/lab/test_lab_connections.py -k 'every_placement or hung_owner'",
+    "spread": f"{TEST} tests/lab/test_lab_spread.py -k 'thousand or fragments or narrow or power_cut'",
+    "spread-uplinks": f"{TEST} tests/lab/test_lab_spread_paths.py -k uplinks",
     "upgrade": f"{TEST} tests/lab/test_lab_upgrade.py -k 'not kubernetes'",
     "quick-start": "pytest -q -s -m system tests/lab/test_lab_quick_start.py",
     "one-server": "python -m tests.packages.figures --seconds 480",

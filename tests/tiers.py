@@ -86,6 +86,7 @@ AREAS = {
     "failover": _labs("busy failover gateway_losses long_path lost_and_frozen manual outside_ipv6 stalled_tunnel"),
     "server": _labs("server_faults"),
     "edges": _labs("edge_paths edges"),
+    "spread": _labs("spread spread_paths"),
     "control-plane": _labs("clocks control_plane_losses leadership withdraw"),
     "health": _labs("gray_failure ipv6 pool_health telemetry"),
     "connections": _labs("connections conntrack_sync"),

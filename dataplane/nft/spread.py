@@ -17,6 +17,7 @@ _BEFORE_RPFILTER, _AFTER_DNAT = -310, 290
 _ERRORS = {4: ("icmp", [3, 11, 12]), 6: ("icmpv6", [1, 2, 3, 4])}
 _QUOTED_DESTINATION = {4: {"offset": 192, "len": 32}, 6: {"offset": 256, "len": 128}}
 """Where an ICMP error has the destination of the packet that caused it, in bits."""
+_RETURN: Json = {"return": None}
 
 Rule = list[Json]
 
@@ -29,48 +30,69 @@ def spread_rules(spread: Mapping[str, int], mask: int, tunnels: Sequence[str]) -
     groups: dict[tuple[int, int], list[str]] = {}
     for prefix, count in spread.items():
         groups.setdefault((6 if ":" in prefix else 4, count), []).append(prefix)
-    names, listed = ["spread_resets"], rules("spread_resets", list(_foreign_resets(tunnels)))
+    hooks = {
+        "spread_replies": ("filter", "prerouting", _BEFORE_RPFILTER),
+        "spread": ("filter", "prerouting", _AFTER_DNAT),
+        "spread_output": ("route", "output", MANGLE),
+    }
+    chains = {"spread_resets": list(_foreign_resets(tunnels))}
     for (version, count), prefixes in sorted(groups.items()):
-        pools, (icmp, types) = one_of([prefix_of(each) for each in aggregate(prefixes)]), _ERRORS[version]
-        source, destination = address(version, "saddr"), address(version, "daddr")
-        quoted = {"payload": {"base": "th", **_QUOTED_DESTINATION[version]}}
-        request, error, reply = (f"spread{count}_{kind}{version}" for kind in ("request", "error", "reply"))
-        for name, client in ((request, source), (error, quoted), (reply, destination)):
-            names.append(name)
-            listed += rules(name, list(_choose_shard(client, count, mask)))
-        errors = [is_(destination, pools), is_(port(icmp, "type"), one_of(types)), _goto(error)]
-        listed += rules("spread", [errors, [is_(destination, pools), _goto(request)]])
-        listed += rules("spread_output", [errors])
-        is_reset = is_({"&": [port("tcp", "flags"), "rst"]}, "rst")
-        resets = [is_reset, is_(source, pools), {"jump": {"target": reply}}]
-        listed += rules("spread_replies", [resets, [*resets[:2], _goto("spread_resets")]])
-        listed += rules("spread_replies", [[is_(source, pools), _goto(reply)]])
-    hooks = [
-        chain("spread_replies", "filter", "prerouting", _BEFORE_RPFILTER),
-        chain("spread", "filter", "prerouting", _AFTER_DNAT),
-        chain("spread_output", "route", "output", MANGLE),
+        for name, listed in _chains(version, count, prefixes, mask).items():
+            chains.setdefault(name, []).extend(listed)
+    return ruleset_of(
+        [*(chain(name, *hook) for name, hook in hooks.items()), *regular_chains(*sorted(chains.keys() - hooks.keys()))],
+        [rule for name, listed in chains.items() for rule in rules(name, listed)],
+    )
+
+
+def _chains(version: int, count: int, prefixes: Sequence[str], mask: int) -> dict[str, list[Rule]]:
+    """Return the rules, by chain, for the prefixes of one IP version that have `count` shards."""
+    pools, (icmp, types) = one_of([prefix_of(each) for each in aggregate(prefixes)]), _ERRORS[version]
+    source, destination = address(version, "saddr"), address(version, "daddr")
+    request, error, reply, local = (f"spread{count}_{kind}{version}" for kind in ("request", "error", "reply", "local"))
+    errors = [is_(destination, pools), is_(port(icmp, "type"), one_of(types)), _goto(error)]
+    resets = [
+        is_({"&": [port("tcp", "flags"), "rst"]}, "rst"),
+        is_(source, pools),
+        _is_local("!="),
+        _goto("spread_resets"),
     ]
-    return ruleset_of([*hooks, *regular_chains(*names)], listed)
+    return {
+        "spread": [errors, [is_(destination, pools), _goto(request)]],
+        "spread_output": [errors],
+        "spread_replies": [[is_(source, pools), {"jump": {"target": reply}}], resets],
+        request: list(_choose_shard(source, count, mask)),
+        error: list(_choose_shard({"payload": {"base": "th", **_QUOTED_DESTINATION[version]}}, count, mask)),
+        reply: [[_is_local(), _goto(local)], *_choose_shard(destination, count, mask)],
+        local: list(_shard_of_tunnel(count, mask)),
+    }
 
 
 def _choose_shard(client: Json, count: int, mask: int) -> Iterator[Rule]:
-    unmarked = {"&": [meta("mark"), ~mask & 0xFFFFFFFF]}
     for shard in range(count - 1, 0, -1):
-        chosen = is_({"jhash": {"mod": shard + 1, "seed": shard, "expr": client}}, 0)
-        yield [chosen, _set_mark({"|": [unmarked, shard * (mask & -mask)]}), {"return": None}]
-    yield [_set_mark(unmarked)]
+        yield [is_({"jhash": {"mod": shard + 1, "seed": shard, "expr": client}}, 0), _mark(shard, mask), _RETURN]
+    yield [_mark(0, mask)]
+
+
+def _shard_of_tunnel(count: int, mask: int) -> Iterator[Rule]:
+    """Mark a reply to the edge itself, whose requests are not hashed, with a shard of the gateway that sent it."""
+    leads_back = is_({"fib": {"result": "oif", "flags": ["saddr", "mark", "iif"]}}, True)
+    return ([_mark(shard, mask), leads_back, _RETURN] for shard in range(count))
 
 
 def _foreign_resets(tunnels: Sequence[str]) -> Iterator[Rule]:
     """Drop resets for the clients of another gateway. Shard 0 sends them after a moment without these rules."""
-    yield [is_({"fib": {"result": "type", "flags": ["daddr"]}}, "local"), {"accept": None}]
     owner = {"fib": {"result": "oifname", "flags": ["saddr", "mark"]}}
-    for tunnel in tunnels:
-        yield [is_(meta("iifname"), tunnel), is_(owner, tunnel, "!="), {"drop": None}]
+    return ([is_(meta("iifname"), tunnel), is_(owner, tunnel, "!="), {"drop": None}] for tunnel in tunnels)
 
 
-def _set_mark(value: Json) -> Json:
-    return {"mangle": {"key": meta("mark"), "value": value}}
+def _is_local(operator: str = "==") -> Json:
+    return is_({"fib": {"result": "type", "flags": ["daddr"]}}, "local", operator)
+
+
+def _mark(shard: int, mask: int) -> Json:
+    cleared = {"&": [meta("mark"), ~mask & 0xFFFFFFFF]}
+    return {"mangle": {"key": meta("mark"), "value": {"|": [cleared, shard * (mask & -mask)]} if shard else cleared}}
 
 
 def _goto(target: str) -> Json:

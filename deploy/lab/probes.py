@@ -74,10 +74,12 @@ class Prober:
         services: Mapping[str, str] | None = None,
         interval_us: int = INTERVAL_US,
         loaded: bool = False,
+        source: str = "::",
     ) -> None:
         """Start probing `services`, by default all service addresses. With `count` 0, run until `stop`.
 
-        Returns once it is sending. `loaded`: time in the uplink's queues does not make a reply late.
+        Returns once it is sending. `loaded`: time in the uplink's queues does not make a reply late. `source`: the
+        address to send from, which limits the probes to its IP version.
         """
         self.lab, self.host, self.count, self.interval_us = lab, host, count, interval_us
         self.services = services or lab.topology.services
@@ -87,7 +89,7 @@ class Prober:
         arguments = (*numbers, f"{FOLDER}/{self.name}", *self.services.values())
         self.late_after_ms = lab.topology.network.late_after_ms(loaded)
         delay = f"PATH_DELAY_S={(self.late_after_ms - counting.LATE_AFTER_MS) / 1000}"
-        argv = ("env", delay, "nice", "-n", "-10", *lab.programs.script("prober", *arguments))
+        argv = ("env", delay, f"SOURCE={source}", "nice", "-n", "-10", *lab.programs.script("prober", *arguments))
         service = {"name": self.name, "argv": argv, "restart_after_s": None}
         lab.command(host, {"cmd": "add", "service": service})
         start = self.read_file(".start", "the prober to start", START_TIMEOUT_S)

@@ -2,7 +2,7 @@
 
 Run on the client as `python -I -S prober.py PORT INTERVAL_US COUNT OUT ADDRESS...`; COUNT 0 means until SIGTERM. Each
 probe goes to every address under one timestamp. Timestamps are CLOCK_MONOTONIC in ns, which all lab hosts share. The
-environment variable PATH_DELAY_S extends the wait for the last replies.
+environment variable PATH_DELAY_S extends the wait for the last replies, and SOURCE sets the source address.
 
 `OUT.start` (text) holds the time at which probe 0 is due, and is written before it is sent. `OUT.sent` holds the send
 times by sequence number, and `OUT.answers` holds (address index, sequence number, arrival time) triples, both as native
@@ -25,6 +25,7 @@ from pathlib import Path
 
 LEAD_NS = 50_000_000
 GRACE_S = 0.5
+IP_FREEBIND = 15
 SO_RCVBUFFORCE = 33  # socket(7); lets root exceed rmem_max
 RCVBUF_BYTES = 1 << 22
 """Receive buffer for several seconds of replies, in case the receiver stalls."""
@@ -106,7 +107,9 @@ def main() -> None:
     with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as connection:
         connection.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         connection.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, RCVBUF_BYTES)
-        connection.bind(("::", 0))
+        connection.setsockopt(socket.SOL_IP, IP_FREEBIND, 1)
+        source = os.environ.get("SOURCE", "::")
+        connection.bind((source if ":" in source else f"::ffff:{source}", 0))
         parent = os.getpid()
         receiver = os.fork()
         if receiver == 0:

@@ -16,7 +16,8 @@ from orchestrator.agents.edge.routes import REVERSE_PATH_METRIC
 from orchestrator.agents.edge.state import device_name
 from orchestrator.config.edge_agent import EdgeAgentConfig
 
-SHARD_RULE = 10077
+SHARD_RULE = 10099
+"""At the end of the reset guard, whose jumps would skip an earlier rule in a reverse path lookup."""
 
 
 class ClientSpreader(Controller):
@@ -44,7 +45,7 @@ def spread_state(config: EdgeAgentConfig, spread: Mapping[str, int], tunnels: Se
     """Return what the kernel needs apart from the shards' routes. `spread` has the number of shards by prefix.
 
     An IPv6 prefix also gets a route of last resort into every tunnel. Without one, a Service probe that is bound to the
-    tunnel could not be sent, and a firewall's reverse path filter would drop its reply.
+    tunnel could not be sent.
     """
     mask, shift = config.marks.mask, config.marks.shift
     rules = frozenset(
