@@ -9,6 +9,7 @@ from dataplane.nft.return_routes import return_route_rules
 from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel
 from dataplane.nft.service_check import with_checks
 from dataplane.nft.sessions import SessionNat, SessionRules
+from dataplane.nft.spread import spread_rules
 from dataplane.nft.table import Nft
 from fsm.records.cluster import Backend
 from fsm.records.forwarding import Forward, PortMapping
@@ -36,6 +37,7 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     yield EdgeRules(TUNNELS, 1280).ruleset()
     yield forwarding.mapping_rules(mappings, PREFIX, source_nat, [public], [22, 443])
     yield forwarding.marking_rules(prefixes)
+    yield spread_rules(dict.fromkeys(prefixes, 3), MASK, TUNNELS)
     yield forwarding.forward_rules(forwards)
     yield forwarding.forward_rules(forwards, local=forwards)
     yield tunnel_filter.gateway_filter(ends, prefixes)

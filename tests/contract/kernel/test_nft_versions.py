@@ -14,6 +14,7 @@ from dataplane.nft.foreign import MarkUsage
 from dataplane.nft.forwarding import forward_rules
 from dataplane.nft.named_maps import has_maps
 from dataplane.nft.rules import transaction
+from dataplane.nft.spread import spread_rules
 from dataplane.nft.table import Nft
 from fsm.records.forwarding import Forward
 from orchestrator.doctor.network import check_unreadable_rules
@@ -172,3 +173,13 @@ async def test_named_maps_mean_the_same_and_a_changed_element_is_repaired(make_n
     assert not await Nft(ours).ensure(SHIFTED), "a restarted agent keeps its table"
     nft(NEW, ours, "delete element inet bgplb map0 { 5001 }")
     assert await Nft(ours).ensure(SHIFTED)
+
+
+@pytest.mark.parametrize("version", [OLD, NEW])
+async def test_a_saved_listing_of_the_shards_rules_can_be_loaded_again(namespace, use, version, tmp_path):
+    use(version)
+    await Nft(namespace).apply(spread_rules({"192.0.2.0/28": 16, "2001:db8::/64": 2}, 0xFF000000, ["bgplb-g0"]))
+    (saved := tmp_path / "nftables.conf").write_text(nft(version, namespace, "list ruleset"))
+    nft(version, namespace, "flush ruleset")
+    nft(version, namespace, "-f", str(saved))
+    assert nft(version, namespace, "list ruleset") == saved.read_text()
