@@ -47,6 +47,7 @@ MEASUREMENTS = {
     "spread-uplinks": f"{TEST} tests/lab/test_lab_spread_paths.py -k uplinks",
     "upgrade": f"{TEST} tests/lab/test_lab_upgrade.py -k 'not kubernetes'",
     "quick-start": "pytest -q -s -m system tests/lab/test_lab_quick_start.py",
+    "dns": f"{TEST} tests/packages/test_dns.py",
     "one-server": "python -m tests.packages.figures --seconds 480",
     "leader-cpu": "python -m tests.leader.cost",
     "cli": "python -m tests.cli.figures",

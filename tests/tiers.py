@@ -108,7 +108,7 @@ AREAS = {
     "container": _labs("container"),
     "restore": _files("packages", "restore"),
     "reboot": _files("packages", "reboot"),
-    "servers": _files("packages", "three_servers two_servers"),
+    "servers": _files("packages", "dns three_servers two_servers"),
     "upgrades": (*_labs("upgrade"), *_files("packages", "upgrade")),
     "releases": _folders("compat"),
     "tooling": (*_folders("docs style"), *_labs("cli demos evidence itself rivals soak tutorial")),

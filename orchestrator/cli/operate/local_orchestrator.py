@@ -51,7 +51,9 @@ class LocalOrchestrator:
 
     def note_other_hosts(self) -> None:
         """Say how a change of a file with secrets reaches the other orchestrators, if there are any."""
-        if len(self.config.etcd.endpoints) > 1 or len(read_servers(self.folder)) > 1:
+        if len(read_servers(self.folder)) > 1:
+            print("the other servers get this change within seconds, or when they are back")
+        elif len(self.config.etcd.endpoints) > 1:
             print("make the same change on every orchestrator's host")
 
     def locked(self) -> AbstractContextManager[None]:

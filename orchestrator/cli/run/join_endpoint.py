@@ -33,6 +33,7 @@ def serve(ctx: typer.Context) -> None:
     from orchestrator.site.join.admission import Admission
     from orchestrator.site.join.endpoint import Endpoint, server_context
     from orchestrator.site.setup.host import utc_now
+    from orchestrator.site.shared.secret_files import Inbox
 
     env = environment(ctx)
     hardening.harden(hardening.Privileges())
@@ -44,4 +45,4 @@ def serve(ctx: typer.Context) -> None:
         raise BgplbError(ExitCode.BAD_INPUT, f"cannot load the site's CA: {error}") from error
     admission = Admission(env.etc, ca, key, env.clock, partial(utc_now, env))
     with socket.socket(fileno=LISTEN_FD) as listener:
-        uvloop.run(Endpoint(admission.process, ca, tls, env.clock).serve(listener))
+        uvloop.run(Endpoint(admission.process, ca, tls, env.clock, Inbox(env.etc, key).put).serve(listener))

@@ -70,5 +70,7 @@ def follow(ctx: typer.Context) -> None:
     """
     with as_root(environment(ctx)) as env:
         from orchestrator.site.servers.follower import Follower
+        from orchestrator.site.shared.secret_files import share
+        from orchestrator.store.tasks import run_until_first_exit
 
-        asyncio.run(Follower(env).run())
+        asyncio.run(run_until_first_exit({"roster": Follower(env).run(), "secrets": share(env)}))

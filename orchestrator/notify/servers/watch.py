@@ -32,6 +32,7 @@ TICK_S, SLOW_TICK_S = 0.5, 3.0
 REPORT_WAIT_S = 4.0
 HAS_DNS, HAS_RECEIVERS = "dns:", "receivers"
 """Capabilities in an orchestrator's registration, by which the others notice what they lack."""
+_FIX = "if this lasts, run the same 'bgplb {}' on each host"
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,10 +166,10 @@ class ServerWatch:
         if hosts := [name for name, each in lacking if each.startswith(HAS_DNS)]:
             detail = f"it lacks the DNS settings and key of {name_list(hosts)}, so it cannot update records"
             detail = f"its DNS settings differ from those of {name_list(hosts)}" if self._keepers else detail
-            yield HostWarning("dns", detail, "run the same 'bgplb dns set' on each host")
+            yield HostWarning("dns", detail, _FIX.format("dns set"))
         if hosts := [name for name, each in lacking if each == HAS_RECEIVERS]:
             detail = f"it lacks the receivers of {name_list(hosts)}, so it cannot report a failure"
-            yield HostWarning("notifications", detail, "run the same 'bgplb notify add' on each host")
+            yield HostWarning("notifications", detail, _FIX.format("notify add"))
 
     async def report(self, request: Mapping[str, Any]) -> dict[str, Any]:
         """Answer the admin socket's `dns` command. With `{"wait": true}`, updates under way may finish first."""

@@ -25,6 +25,7 @@ from orchestrator.site.join.protocol import (
     CA_PATH,
     JOIN_PATH,
     MAX_BODY_BYTES,
+    SEALED_PATH,
     SERVER_NAME,
     Denied,
     JoinReply,
@@ -75,14 +76,15 @@ class JoinClient:
 
     async def join(self, ca: str, request: JoinRequest) -> JoinReply:
         """Send a join request over TLS, verifying the server against the CA certificate `ca`, and return the reply."""
-        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        tls.minimum_version, tls.hostname_checks_common_name = ssl.TLSVersion.TLSv1_3, False
-        tls.load_verify_locations(cadata=ca)
-        data = await self._request("POST", JOIN_PATH, msgspec.json.encode(request), tls)
+        data = await self._request("POST", JOIN_PATH, msgspec.json.encode(request), _verifying(ca))
         try:
             return msgspec.json.decode(data, type=JoinReply)
         except msgspec.DecodeError as error:
             raise Unreachable(f"{self} sent an unknown reply; install the server's version of bgplb") from error
+
+    async def send_sealed(self, ca: str, sealed: bytes) -> None:
+        """Give another server a message of `orchestrator.site.shared.secret_files`."""
+        await self._request("POST", SEALED_PATH, sealed, _verifying(ca))
 
     async def _request(self, method: str, path: str, body: bytes | None, tls: ssl.SSLContext | bool) -> bytes:
         url, data = f"https://{self._authority}{path}", b""
@@ -123,6 +125,13 @@ async def ask_any(servers: Iterable[JoinClient], ask: Callable[[JoinClient], Awa
         except (Denied, Unreachable) as error:
             errors.append(error)
     raise max(errors, key=lambda error: isinstance(error, Denied))
+
+
+def _verifying(ca: str) -> ssl.SSLContext:
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.minimum_version, tls.hostname_checks_common_name = ssl.TLSVersion.TLSv1_3, False
+    tls.load_verify_locations(cadata=ca)
+    return tls
 
 
 async def connect(host: str, port: int) -> str:

@@ -22,6 +22,8 @@ from orchestrator.site.join.protocol import (
     CA_PATH,
     JOIN_PATH,
     MAX_BODY_BYTES,
+    MAX_SEALED_BYTES,
+    SEALED_PATH,
     SERVER_NAME,
     Denied,
     JoinReply,
@@ -61,8 +63,15 @@ class Endpoint:
     """Serves the CA certificate and passes join requests to `process`, one request per connection."""
 
     def __init__(
-        self, process: Callable[[JoinRequest], Awaitable[JoinReply]], ca: bytes, tls: ssl.SSLContext, clock: Clock
+        self,
+        process: Callable[[JoinRequest], Awaitable[JoinReply]],
+        ca: bytes,
+        tls: ssl.SSLContext,
+        clock: Clock,
+        on_sealed: Callable[[bytes], None] | None = None,
     ) -> None:
+        self._on_sealed = on_sealed
+        """Takes the files that another server sends."""
         self._process, self._ca, self._tls, self._clock = process, ca, tls, clock
         self._request_counts, self._window_start_s = Counter[str](), clock.now()
         self._open: dict[socket.socket, str] = {}
@@ -115,7 +124,8 @@ class Endpoint:
                     transport.abort()
 
     async def _handle(self, request: web.BaseRequest) -> web.Response:
-        response = await self._respond(request.clone(client_max_size=MAX_BODY_BYTES))
+        limit = MAX_SEALED_BYTES if request.path == SEALED_PATH else MAX_BODY_BYTES
+        response = await self._respond(request.clone(client_max_size=limit))
         response.force_close()
         return response
 
@@ -124,6 +134,8 @@ class Endpoint:
             return web.Response(status=429, text=f"too many requests from this address; wait {WINDOW_S:.0f} s")
         if (request.method, request.path) == ("GET", CA_PATH):
             return web.Response(body=self._ca, content_type="application/x-pem-file")
+        if (request.method, request.path) == ("POST", SEALED_PATH) and self._on_sealed:
+            return await _take_sealed(request, self._on_sealed)
         if (request.method, request.path) != ("POST", JOIN_PATH):
             return web.Response(status=404, text="not found")
         try:
@@ -142,6 +154,18 @@ class Endpoint:
             part = "etcd" if isinstance(error, StoreError) else "manifests or files"
             text = f"the server has a problem with its {part}; 'journalctl -u bgplb-join' there names it"
             return web.Response(status=503, text=text)
+
+
+async def _take_sealed(request: web.BaseRequest, on_sealed: Callable[[bytes], None]) -> web.Response:
+    try:
+        on_sealed(await request.read())
+    except web.HTTPRequestEntityTooLarge:
+        return web.Response(status=413, text=f"the request is larger than {MAX_SEALED_BYTES} bytes")
+    except Denied as error:
+        return web.Response(status=403, text=str(error))
+    except (ConfigError, OSError, web.RequestPayloadError):
+        return web.Response(status=503, text="the server could not store the files; is its disk full?")
+    return web.Response()
 
 
 async def _accept(listener: socket.socket) -> tuple[socket.socket, str]:

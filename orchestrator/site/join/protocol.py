@@ -20,6 +20,8 @@ from orchestrator.pki.keys import USER, node_csr
 SERVER_NAME = "join.bgplb.invalid"
 """The DNS name in the endpoint's certificate. No other certificate has it, so no member can pose as the endpoint."""
 CA_PATH, JOIN_PATH = "/v1/ca", "/v1/join"
+SEALED_PATH, MAX_SEALED_BYTES = "/v1/sealed", 256 * 1024
+"""Where servers post their files with secrets to each other."""
 MAX_BODY_BYTES = 8192
 KEY_ID_DIGITS, MAX_NAME_LENGTH = 12, 40
 """With the prefix of the user name they fill the 64 characters of an X.509 common name."""

@@ -45,14 +45,19 @@ def connect(env: Environment, ca_key: bytes) -> Store:
     return EtcdStore(endpoints, env.clock, tls, attempt_timeout_s=ATTEMPT_TIMEOUT_S, call_timeout_s=CALL_TIMEOUT_S)
 
 
+def derived_key(ca_key: bytes, purpose: bytes) -> bytes:
+    """Return a key of 32 bytes that only the site's servers can compute."""
+    secret = serialization.load_pem_private_key(ca_key, None).private_bytes(
+        serialization.Encoding.DER, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    return HKDF(hashes.SHA256(), SIGNATURE_BYTES, None, purpose).derive(secret)
+
+
 class Signer:
     """Authenticates snapshots with a key that is derived from the CA's, because they decide who may join."""
 
     def __init__(self, ca_key: bytes) -> None:
-        secret = serialization.load_pem_private_key(ca_key, None).private_bytes(
-            serialization.Encoding.DER, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-        )
-        self._key = HKDF(hashes.SHA256(), SIGNATURE_BYTES, None, b"bgplb shared files").derive(secret)
+        self._key = derived_key(ca_key, b"bgplb shared files")
 
     def sign(self, snapshot: Snapshot) -> bytes:
         """Return the value for etcd. Raises ValueError if it is too large."""
