@@ -29,10 +29,13 @@ def split_notes(specs: Iterable[PoolSpec], records: Mapping[str, PoolRecord]) ->
 
 def uneven_spread_notes(specs: Iterable[PoolSpec]) -> Iterator[str]:
     """Yield a note for each backend whose pools divide their clients differently."""
-    for backend, pools in sorted(pools_by_backend(specs).items()):
+    by_host: dict[tuple[str, str], list[PoolSpec]] = {}
+    for backend, pools in pools_by_backend(specs).items():
+        by_host.setdefault((backend.group, backend.host), []).extend(pools)
+    for (_, host), pools in sorted(by_host.items()):
         if len({spec.spread for spec in pools}) > 1:
             yield (
-                f"the ports of {backend.host or 'the service on the gateways'} differ in their spread, so one client "
+                f"the ports of {host or 'the service on the gateways'} differ in their spread, so one client "
                 f"may use several gateways, {_EFFECT}: {name_list(f'{x.name} has {x.spread}' for x in pools)}"
             )
 

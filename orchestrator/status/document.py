@@ -154,6 +154,11 @@ class PoolHealth(TypedDict, total=False):
     client_address_needs: str
     label: str
     last_outage_ms: int
+    spread: int
+    """The number of shards that its manifest asks for, unless that is 1."""
+    shards: list["PoolStatus"]
+    outdated_edges: list[str]
+    """The edges whose agents keep it from being spread."""
 
 
 class PoolStatus(PoolHealth):
@@ -179,11 +184,6 @@ class PoolStatus(PoolHealth):
     port_mappings: NotRequired[list[PortRuleStatus]]
     forwards: NotRequired[list[ForwardStatus]]
     outbound: NotRequired[list[OutboundStatus]]
-    spread: NotRequired[int]
-    """The number of shards that its manifest asks for, unless that is 1."""
-    shards: NotRequired[list["PoolStatus"]]
-    outdated_edges: NotRequired[list[str]]
-    """The edges whose agents keep it from being spread."""
     traffic: NotRequired[TrafficStatus | None]
 
 

@@ -5,7 +5,6 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import asdict, replace
 from ipaddress import ip_network
 
-from fsm.pool.affinity import backend_of
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records.forwarding import HOST, NO_CHECK, Forward, PortMapping
 from fsm.records.return_routes import CHECK_SOURCES, OUTBOUND_ROUTE, RETURN_ROUTE, return_routes
@@ -159,8 +158,8 @@ def notes_on_spread(planned: Planned) -> Iterator[str]:
     spread, gateways = max(spec.spread for spec in planned.specs), len(planned.group.gateways)
     if spread > max(gateways, 1):
         yield f"the spread is {spread}, but the site has {count(gateways, 'gateway')}, so some shards share one"
-    backends = set(map(backend_of, planned.specs))
-    yield from uneven_spread_notes(pool for pool in planned.pools if backend_of(pool) in backends)
+    hosts = {each.to for spec in planned.specs for each in spec.forwards}
+    yield from uneven_spread_notes(pool for pool in planned.pools if any(each.to in hosts for each in pool.forwards))
 
 
 def _carriers(result: Outcome) -> str:
