@@ -12,6 +12,7 @@ from dataplane.host.networks import host_networks
 from fsm.overlap import aggregate
 from fsm.ports import Clock
 from orchestrator.intent.folder import read_folder
+from orchestrator.intent.shared import is_enabled
 from orchestrator.pki.authority import CA, LIFETIME, Authority
 from orchestrator.site import address_plan
 from orchestrator.site.etcd.settings import etcd_section
@@ -31,6 +32,7 @@ from orchestrator.site.join.protocol import (
 from orchestrator.site.join.registry import NEW_TOKEN_HINT, Member, Records, Registry
 from orchestrator.site.server import LABEL_COMMAND, REGISTRY_DIR, Server, read_server
 from orchestrator.site.servers.admission import admit_server
+from orchestrator.site.shared.transaction import latest_records
 from orchestrator.store.auth import ROOT
 from orchestrator.store.etcd.login import Tls
 
@@ -46,6 +48,8 @@ class Admission:
     async def process(self, request: JoinRequest) -> JoinReply:
         """Answer a request. Raises Denied; or ConfigError, OSError or StoreError for a fault of the server."""
         applicant = None if request.server else read_csr(request.csr)
+        if is_enabled(self._etc):  # a stranger must not get the lock for which all servers wait
+            _deny_stranger(request, applicant, await latest_records(self._etc, self._ca[1]))
         async with self._lock:
             with self._registry.locked() as records:
                 server = read_server(self._etc)
@@ -83,7 +87,7 @@ class Admission:
         if any(key.startswith(applicant.key[:KEY_ID_DIGITS]) for key in records.revoked):
             raise Denied(f"{name} was removed from the site; to join again, run 'bgplb reset' on it first")
         if member is None and not request.token_id:
-            raise Denied(f"the server does not know {name}, as after a restore from an older backup; {NEW_TOKEN_HINT}")
+            raise _unknown(name)
         if member is None or member.key != applicant.key:
             token = records.authorise(request.token_id, request.token_secret, name, self._utc_now())
             member = Member(applicant.key, unlisted_until=self._utc_now())
@@ -122,6 +126,21 @@ class Admission:
         tls = Tls(self._ca[0], root[f"{ROOT}.pem"].encode(), root[f"{ROOT}.key"].encode())
         section = etcd_section(server.etcd_hosts, self._etc, ROOT, server.name)
         return EtcdAccess(section["endpoints"], self._clock, tls)
+
+
+def _deny_stranger(request: JoinRequest, applicant: Applicant | None, records: Records) -> None:
+    """Raise Denied unless the records have the request's key or its token, in any state."""
+    if applicant is not None:
+        holder = records.gateways.get(applicant.name) if applicant.name else records.cluster
+        if applicant.key in records.revoked or (holder and holder.key == applicant.key):
+            return
+        if applicant.name and holder is None and not request.token_id:
+            raise _unknown(applicant.name)
+    records.find_token(request.token_id, request.token_secret)
+
+
+def _unknown(name: str) -> Denied:
+    return Denied(f"the server does not know {name}, as after a restore from an older backup; {NEW_TOKEN_HINT}")
 
 
 def _ranges(server: Server, avoid: Sequence[str]) -> tuple[dict[str, str], dict[str, str]]:

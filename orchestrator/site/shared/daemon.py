@@ -46,7 +46,7 @@ class SyncDaemon:
                     self._log.warning("etcd does not answer", error=str(error))
                 self._reachable = False
             except (StoreError, ConfigError, OSError, ValueError) as error:
-                fix = "correct that; 'bgplb init' restores the folders and their owners"
+                fix = "correct that; see docs/server-files.md"
                 self._report([_warning(f"the shared files are not kept up to date: {error}", fix)])
             await self._env.clock.sleep(POLL_MS / 1000)
 
@@ -109,7 +109,7 @@ class SyncDaemon:
 def _warnings_of(files: Replicator) -> Iterator[HostWarning]:
     for folder in files.folders:
         if problem := files.problems.get(folder.name):
-            yield _warning(f"the edits in {folder.path} are not applied: {problem}", "correct or undo them")
+            yield _warning(f"the edits in {folder.path} are not applied: {problem}", "see docs/server-files.md")
         if copies := sorted(path.name for path in folder.path.glob(CONFLICTS)):
             detail = f"edits in {folder.path} conflicted with the other servers' and are kept in {name_list(copies)}"
             yield _warning(detail, "copy what you need to the current files, then delete these")

@@ -101,6 +101,11 @@ class Replicator:
             except (ValueError, FolderUnreadable) as error:
                 self.problems[folder.name] = str(error)
 
+    async def peek(self) -> Snapshot:
+        """Return the snapshot that `fetch` would arrive at. It writes nothing, and needs no lock."""
+        stored = await self.store.get(KEYS.shared_files)
+        return history.merged(self._saved(), self._signer.verified(stored.value if stored else b""))[0]
+
     async def fetch(self, guards: Sequence[Guard] = ()) -> None:
         """Read etcd's snapshot, and write back the changes that it has lost."""
         stored = await self.store.get(KEYS.shared_files)

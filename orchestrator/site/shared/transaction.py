@@ -11,15 +11,19 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from dataplane.host import atomic_file
 from dataplane.host.folder_lock import locked_folder
 from orchestrator.client.environment import Environment
 from orchestrator.config.problems import ConfigError, Problem
 from orchestrator.intent.folder import FolderUnreadable
 from orchestrator.site.join.access import KEYS
+from orchestrator.site.join.registry import Records
 from orchestrator.site.server import PKI, REGISTRY_DIR
 from orchestrator.site.shared import replicator
 from orchestrator.site.shared.folders import Files
+from orchestrator.site.shared.history import REGISTRY
 from orchestrator.store.port import CreatedAt, Indeterminate, Put, StoreError, Unavailable
 
 LOCK_TTL_S, LOCK_WAIT_S, LOCK_POLL_S = 15, 25.0, 0.1
@@ -30,6 +34,16 @@ _commit = ContextVar[Callable[[], None] | None]("commit", default=None)
 
 def read_ca_key(etc: Path) -> bytes:
     return atomic_file.read(etc / PKI / "ca.key")
+
+
+async def latest_records(etc: Path, ca_key: bytes) -> Records:
+    """Return the site's join records without locking or writing anything. Raises as `transaction` does."""
+    store = replicator.connect(Environment(etc=etc), ca_key)
+    try:
+        file = (await replicator.Replicator(etc, store, ca_key).peek()).files.get(REGISTRY)
+    finally:
+        await store.close()
+    return msgspec.json.decode(file.data, type=Records) if file else Records()
 
 
 @contextmanager

@@ -200,6 +200,13 @@ def test_a_single_use_token_admits_one_gateway_which_renews_on_any_server(server
     assert token.secret.encode() not in zlib.decompress(servers[0].value()[shared.SIGNATURE_BYTES :])
 
 
+def test_a_request_without_a_known_key_or_token_takes_no_lock(servers: Servers) -> None:
+    a, before = servers[0], servers[0].etcd(lambda store: store.status()).revision
+    assert "does not know gw-x" in a.join("gw-x", None)
+    assert "the token is wrong" in a.join("gw-x", Token("0" * 8, "0" * 32, ""))
+    assert a.etcd(lambda store: store.status()).revision == before
+
+
 def test_a_command_that_has_lost_its_lock_is_undone(servers: Servers) -> None:
     a, b, _ = servers
     with pytest.raises(BgplbError, match="the change was undone"), locked(a.manifests):
