@@ -11,7 +11,7 @@ from dataplane.host.sockets import Listener
 from dataplane.nft.forwarding import mapping_rules
 from dataplane.rtnetlink.lookup import Hop
 from fsm.fence import AcceptedCommand, FenceState
-from fsm.records import EdgePool, NodePool
+from fsm.records import EdgePool, EdgeSpec, NodePool
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
 from orchestrator.agents.edge.leak_guard import is_diverting
@@ -44,13 +44,15 @@ async def prepared(tmp_path):
     controller = PortMappings(EdgeWorld(tmp_path).config, steering)
     controller._lookup.read_rules, steering.runtime.kernel.sysctls.read = tuple, lambda names: {}
 
-    async def prepare(command, sshd="0.0.0.0", more=()):
+    async def prepare(command, sshd="0.0.0.0", more=(), edges=()):
         subnets = dict.fromkeys((f"{OWN}/24", f"{SECOND}/24", *more), 2)
         host = _HostNetwork(subnets, {4: Hop(2, 254, ROUTER)}, [Listener("tcp", sshd, 22)], {4: OWN})
         host = replace(host, ipv4_devices={2: "eth0"})
         controller._read_host = AsyncMock(return_value=host)
         steering.state = EdgeState(
-            "key", make_tunnel_config("edge", "edge-1"), FenceState({"web": AcceptedCommand(command, 1)})
+            "key",
+            replace(make_tunnel_config("edge", "edge-1"), independent_edges=edges),
+            FenceState({"web": AcceptedCommand(command, 1)}),
         )
         await controller.prepare()
         return controller
@@ -200,3 +202,9 @@ def test_agent_rejects_an_invalid_allow_list_or_outbound_setting(invalid, error)
     check_pool(GATEWAY)
     with pytest.raises(ValueError, match=error):
         check_pool(invalid)
+
+
+@pytest.mark.parametrize(("endpoint", "claimed"), [(EXTRA, set()), ("2001:db8::9", {EXTRA})])
+async def test_an_edge_does_not_claim_the_address_of_another_server(prepared, endpoint, claimed):
+    edge = await prepared(pool(mapping(EXTRA, 443)), edges=(EdgeSpec("edge-2", endpoint, 64512),))
+    assert (edge._proxied, edge.faults()) == (claimed, [])

@@ -62,3 +62,49 @@ def test_first_session_address_assignment_applies_at_once_only_after_a_restart(r
     assert claim.holds(0) == restart
     claim.assign(5, True, 1)
     assert (claim.holds(1), claim.holds(1.1 + HOLD_DOWN_S)) == (restart, True)
+
+
+def holders(claims, heard, start_s, seconds):
+    """Return who holds in each quarter second. `heard` has each gateway's {edge: (epoch, owner)} of two edges."""
+    found = []
+    for now in (start_s + tick / 4 for tick in range(4 * seconds)):
+        for name, notices in heard.items():
+            for edge, (epoch, owner) in notices.items():
+                claims[name].on_vote(edge, 2, epoch, owner == name, now)
+        found.append("".join(name for name in heard if claims[name].holds(now)))
+        for name in heard:
+            if now.is_integer() and found[-1].replace(name, ""):
+                claims[name].on_conflict(now)
+    return found
+
+
+OLD, NEW = (5, "a"), (6, "b")
+
+
+@pytest.fixture
+def claims():
+    both = {"a": gateway(True), "b": gateway(False)}
+    assert set(holders(both, {name: {1: OLD, 2: OLD} for name in both}, 100, 5)) == {"a"}
+    return both
+
+
+@pytest.mark.parametrize("at_a", [{1: OLD}, {1: OLD, 2: NEW}])
+@pytest.mark.parametrize("at_b", [{2: NEW}, {1: OLD, 2: NEW}])
+def test_session_addresses_stay_with_their_holder_while_edges_disagree(claims, at_a, at_b):
+    assert set(holders(claims, {"a": at_a, "b": at_b}, 105, 20)) == {"a"}
+
+
+def test_session_addresses_move_at_once_if_all_edges_agree(claims):
+    assert set(holders(claims, {"b": {1: NEW, 2: NEW}}, 105, 5)) == {"b"}
+
+
+def test_one_edge_moves_session_addresses_on_a_quiet_lan_and_a_stale_one_cannot_take_them_back(claims):
+    assert holders(claims, {"b": {2: NEW}}, 105, 3) == [""] * 6 + ["b"] * 6
+    claims["a"] = Claim()
+    assert set(holders(claims, {"a": {1: OLD}, "b": {1: OLD, 2: NEW}}, 108, 20)) == {"b"}
+
+
+def test_the_leader_overrules_an_edge_that_lags_behind_it(claims):
+    for name, claim in claims.items():
+        claim.assign(6, name == "b", 105)
+    assert set(holders(claims, {name: {1: OLD, 2: NEW} for name in claims}, 105, 5)) == {"b"}

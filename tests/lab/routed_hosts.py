@@ -89,7 +89,7 @@ for _ in sys.stdin:
 """
 
 
-def _with_ipv6(topology):
+def with_ipv6(topology):
     hosts = dict(topology.machines)
     for name in (*GATEWAYS, SERVICE_HOST):
         (port,) = hosts[name].ports
@@ -127,7 +127,7 @@ def enable_gateway_ufw(lab, gateway, folder: Path):
 @contextmanager
 def ufw_lab(lab_id, folder: Path):
     need("ufw")
-    with home_lab(lab_id, _with_ipv6) as lab:
+    with home_lab(lab_id, with_ipv6) as lab:
         _enable_ufw(lab, EDGE, folder, [firewall.BFD, firewall.BGP, firewall.Opening("udp", 51820, 2)])
         for gateway in GATEWAYS:
             enable_gateway_ufw(lab, gateway, folder)
