@@ -18,7 +18,6 @@ from fsm.ports import Clock
 from fsm.records.host import MAX_WARNINGS, HostWarning
 from orchestrator.config.sections import DaemonConfig
 from orchestrator.daemon.certificates import expiry_warning, renewal_units
-from orchestrator.intent.shared import ENABLED_FILE
 from orchestrator.store.port import Status, StoreError
 
 CHECK_INTERVAL_S, RENEWAL_INTERVAL_S = 10.0, 60.0
@@ -119,7 +118,7 @@ class HostMonitor:
                 whose = "this host's" if unit.endswith(".timer") else "the gateways'"
                 detail = f"{unit} is off, so {whose} certificates are not renewed"
                 warnings.append(HostWarning("renewal", detail, f"systemctl enable --now {unit}"))
-        if self._has_file(ENABLED_FILE) and await _is_off("bgplb-sync"):
+        if self._has_file("sync.enabled") and await _is_off("bgplb-sync"):
             detail = "bgplb-sync is off, so this server's manifests are not updated, and edits of them are not applied"
             warnings.append(HostWarning("shared-files", detail, "systemctl enable --now bgplb-sync"))
         return warnings
