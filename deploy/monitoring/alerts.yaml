@@ -63,8 +63,12 @@ groups:
         annotations:
           summary: "{{ $labels.pool }} has lost its standby: the next failure is an outage"
       - alert: BgplbNoPlan
+        # An edge reports the shards of an active-active pool as POOL, POOL.1 and so on.
         expr: >-
-          bgplb_edge_pool_plan_armed == 0 and on (pool) max by (pool) (bgplb_pool_state{state="ActiveHealthy"}) == 1
+          min without (shard) (label_replace(
+            label_replace(bgplb_edge_pool_plan_armed, "shard", "$1", "pool", ".+[.](.+)"), "pool", "$1", "pool", "(.+)[.].+"
+          )) == 0
+          and on (pool) max by (pool) (bgplb_pool_state{state="ActiveHealthy"}) == 1
           unless on (pool) max by (pool) (bgplb_pool_condition{type=~"ManualFailover|SingleGateway"}) == 1
         for: 1m
         labels: {severity: ticket}

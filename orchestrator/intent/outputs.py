@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from fsm.shards import MAX_SPREAD
 from orchestrator.config.problems import setting
 from orchestrator.config.sections import NAME_RULE, NODE_NAME_RULE
 from orchestrator.intent.fields import Keyed, Manifest, Name, NodeName
@@ -77,11 +78,28 @@ class OutboundStatus(Manifest):
     )
 
 
+_SHARD_NAME = setting(..., "Name of the shard", allowed="POOL.INDEX", max_length=66)
+_OWNERS = setting(
+    None, "With `spread`: the gateways of all shards", allowed="names, separated by commas", max_length=4096
+)
+_SHARDS = setting((), "With `spread`: each share of the clients", allowed="a list with name", max_length=MAX_SPREAD)
+
+
+class PoolShard(Manifest):
+    """One share of the clients of an active-active pool."""
+
+    name: str = _SHARD_NAME
+    state: str | None = setting(None, "Its state, or the fault that stops it", allowed="a word", max_length=64)
+    owner: NodeName | None = setting(None, "Gateway that carries it now", allowed=NODE_NAME_RULE)
+
+
 class EIPPoolStatus(Manifest):
     """Observed state of the pool."""
 
     observed_generation: int | None = _GENERATION
-    owner: NodeName | None = setting(None, "Gateway that carries the pool now", allowed=NODE_NAME_RULE)
+    owner: NodeName | None = setting(None, "Gateway that carries the pool now, or its shard 0", allowed=NODE_NAME_RULE)
+    owners: str | None = _OWNERS
+    shards: Annotated[tuple[PoolShard, ...], Field(strict=False), Keyed("name")] = _SHARDS
     addresses_used: int | None = setting(None, "Addresses of the pool that Services use", allowed="a number")
     addresses_free: int | None = setting(
         None, "Free addresses; an IPv6 prefix counts as 2^53 at most", allowed="a number"
@@ -236,19 +254,32 @@ class LastMove(Manifest):
     )
 
 
-class RouteAdvertisementStatus(Manifest):
-    """The pool's active gateway and next hops."""
+class _Route(Manifest):
+    """The active gateway and next hops of a pool or shard."""
 
     state: str | None = setting(None, "State of the pool", allowed="ActiveHealthy and the others", max_length=64)
     active_peer: NodeName | None = setting(None, "Gateway that carries the pool", allowed=NODE_NAME_RULE)
     standby_peer: NodeName | None = setting(None, "Gateway that would take over", allowed=NODE_NAME_RULE)
     epoch: int | None = setting(None, "Epoch of the last change of owner", allowed="a number")
-    prefixes: Annotated[tuple[Annotated[str, Field(max_length=43)], ...], Field(strict=False), Keyed()] = setting(
-        (), "Prefixes that the edges send to the active gateway", allowed="a list of prefixes", max_length=64
-    )
     next_hops: Annotated[tuple[NextHop, ...], Field(strict=False), Keyed("edge")] = setting(
         (), "Next hop on each edge", allowed="a list with edge and address", max_length=64
     )
-    mtu: int | None = setting(None, "MTU of the path, in bytes", allowed="a number")
     last_move: LastMove | None = setting(None, "The last change of gateway", allowed="a mapping")
+
+
+class ShardRoute(_Route):
+    """The route of one share of the clients of an active-active pool."""
+
+    name: str = _SHARD_NAME
+
+
+class RouteAdvertisementStatus(_Route):
+    """The pool's active gateway and next hops. With `spread` they are those of shard 0, and `state` is the worst."""
+
+    prefixes: Annotated[tuple[Annotated[str, Field(max_length=43)], ...], Field(strict=False), Keyed()] = setting(
+        (), "Prefixes that the edges send to the active gateway", allowed="a list of prefixes", max_length=64
+    )
+    mtu: int | None = setting(None, "MTU of the path, in bytes", allowed="a number")
+    active_peers: str | None = _OWNERS
+    shards: Annotated[tuple[ShardRoute, ...], Field(strict=False), Keyed("name")] = _SHARDS
     conditions: Conditions = _CONDITIONS

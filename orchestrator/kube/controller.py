@@ -15,6 +15,7 @@ from msgspec.json import Decoder
 
 from fsm.keys import Key
 from fsm.ports import Clock
+from fsm.shards import pool_name
 from orchestrator.config.orchestrator import Kubernetes
 from orchestrator.daemon.process import wait_first
 from orchestrator.kube.api.client import Api
@@ -230,7 +231,7 @@ class Term:
         """Queue every EIPPool for a status update when a MetalLB advertisement is added, changed or deleted."""
         if old is None or new is None or old.spec != new.spec:
             for name in self._cache.pools:
-                self._enqueue((POOLS.kind, name))
+                self._enqueue((POOLS.kind, pool_name(name)))
 
     def _node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
         if old is None or new is None or old.metadata.labels != new.metadata.labels:

@@ -77,12 +77,12 @@ KINDS = (
         "EIPPool",
         "eippools",
         "eip",
-        "A pool of public addresses that one gateway carries as a whole.",
+        "A pool of public addresses that one gateway carries, or with `spread` several.",
         EIPPoolSpec,
         EIPPoolStatus,
         (
             ("Addresses", ".spec.addresses", "string"),
-            ("Gateway", ".status.owner", "string"),
+            ("Gateway", ".status['owners','owner']", "string"),
             ("Used", ".status.addressesUsed", "integer"),
             ("Free", ".status['freeByFamily','addressesFree']", "string"),  # the first that is set
             READY,
@@ -173,7 +173,7 @@ KINDS = (
         RouteAdvertisementStatus,
         (
             ("State", ".status.state", "string"),
-            ("Active", ".status.activePeer", "string"),
+            ("Active", ".status['activePeers','activePeer']", "string"),
             ("Standby", ".status.standbyPeer", "string"),
             ("Epoch", ".status.epoch", "integer"),
             READY,

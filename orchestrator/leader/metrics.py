@@ -4,15 +4,17 @@ from collections import Counter as Counted
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 from prometheus_client import CollectorRegistry, Counter, Histogram
 from prometheus_client.core import Metric
 
-from fsm.health.served import availability_of, doubt_about
+from fsm.health.served import availability_of, doubt_about, overall_state, placed_shards
 from fsm.policy.table import PolicyState
 from fsm.pool.effects import Committed, Outcome
 from fsm.ports import Clock
 from fsm.records import HistoryEntry, PoolRecord, Request
+from fsm.shards import pool_name, shard_index
 from fsm.types import PoolState
 from orchestrator.daemon.metric_families import counter, gauge, in_batches
 from orchestrator.leader.transactions import TransactionWriter
@@ -105,29 +107,68 @@ def replica_metrics(source: ReplicaSnapshot) -> Iterator[Metric]:
         yield gauge("tenant_info", text, ("inner", "policy", "vpc", "attachment", "node"), samples)
 
 
+class _Pool(NamedTuple):
+    """A pool's own record, those of its shards that have clients, and their worst state."""
+
+    record: PoolRecord
+    shards: Sequence[PoolRecord]
+    state: str
+
+
+def _whole_pools(records: Mapping[str, PoolRecord]) -> Iterator[tuple[str, _Pool]]:
+    others: dict[str, list[PoolRecord]] = {}
+    for record in placed_shards(each for name, each in records.items() if shard_index(name)):
+        others.setdefault(pool_name(record.name), []).append(record)
+    for name, record in sorted(records.items()):
+        if not shard_index(name):
+            shards = [record, *others.get(name, ())]
+            yield (
+                name,
+                _Pool(record, shards, overall_state([x.state for x in shards]) if name in others else record.state),
+            )
+
+
 def _pools(source: ReplicaSnapshot) -> Iterator[Metric]:
-    counts = Counted(record.state for record in source.pools.values())
+    whole = list(_whole_pools(source.pools))
+    counts = Counted(pool.state for _, pool in whole)
     states = [*map(str, PoolState), *sorted(counts.keys() - set(PoolState))]
     yield gauge("pools", "Number of pools in each state", ("state",), [((state,), counts[state]) for state in states])
-    for pools in in_batches(sorted(source.pools.items()), CHUNK_SIZE):
+    for pools in in_batches(whole, CHUNK_SIZE):
         yield from _pool_metrics(pools, source.wall_ms(), source.confirmed_gateways)
+        yield from _shard_metrics(pools, source.confirmed_gateways)
 
 
-def _pool_metrics(
-    pools: Sequence[tuple[str, PoolRecord]], wall_ms: int, confirmed: Collection[str]
-) -> Iterator[Metric]:
-    states = [((name, record.state), 1) for name, record in pools]
+def _pool_metrics(pools: Sequence[tuple[str, _Pool]], wall_ms: int, confirmed: Collection[str]) -> Iterator[Metric]:
+    states = [((name, pool.state), 1) for name, pool in pools]
     yield gauge("pool_state", "1 for the current state of a pool", ("pool", "state"), states)
-    ages = [((name,), max(0, wall_ms - record.since_ms) / 1000) for name, record in pools]
+    since = ((name, max(each.since_ms for each in pool.shards if each.state == pool.state)) for name, pool in pools)
+    ages = [((name,), max(0, wall_ms - since_ms) / 1000) for name, since_ms in since]
     yield gauge("pool_state_age_seconds", "Time since the pool entered its current state", ("pool",), ages)
-    epochs = [((name,), record.epoch) for name, record in pools]
+    epochs = [((name,), pool.record.epoch) for name, pool in pools]
     yield gauge("pool_epoch", "Epoch of the pool's last change of owner", ("pool",), epochs)
     text = "1 for the gateway that should carry the pool, as the leader decided"
-    yield gauge("pool_owner", text, ("pool", "gateway"), [((name, r.owner), 1) for name, r in pools if r.owner])
-    conditions = [((name, type_), 1) for name, r in pools for type_ in sorted({each.type for each in r.conditions})]
+    yield gauge("pool_owner", text, ("pool", "gateway"), [((n, p.record.owner), 1) for n, p in pools if p.record.owner])
+    types = {(name, each.type) for name, pool in pools for shard in pool.shards for each in shard.conditions}
+    conditions = [(labels, 1) for labels in sorted(types)]
     yield gauge("pool_condition", "1 for each condition of the pool that is true", ("pool", "type"), conditions)
-    answers = [(name, r, availability_of(r)) for name, r in pools if r.state != PoolState.TERMINATING]
-    unserved = [((name, answer.reason), 1) for name, _, answer in answers if not answer.served]
+    live = [(name, pool.shards) for name, pool in pools if pool.state != PoolState.TERMINATING]
+    causes = {(name, each.reason) for name, shards in live for each in map(availability_of, shards) if not each.served}
+    unserved = [(labels, 1) for labels in sorted(causes)]
     yield gauge("pool_unserved", "1 while a pool is not served; `type` is the cause", ("pool", "type"), unserved)
-    served = [((name,), answer.served and not doubt_about(r, r.owner in confirmed)) for name, r, answer in answers]
+    served = [((name,), all(_is_served(each, confirmed) for each in shards)) for name, shards in live]
     yield gauge("pool_served", "1 if live reports show that a pool is served; 0 if not, or unknown", ("pool",), served)
+
+
+def _shard_metrics(pools: Sequence[tuple[str, _Pool]], confirmed: Collection[str]) -> Iterator[Metric]:
+    shards = [
+        ((name, str(shard_index(x.name))), x) for name, pool in pools if len(pool.shards) > 1 for x in pool.shards
+    ]
+    owners = [((*labels, each.owner), 1) for labels, each in shards if each.owner]
+    text = "1 for the gateway that should carry a shard of an active-active pool"
+    yield gauge("shard_owner", text, ("pool", "shard", "gateway"), owners)
+    served = [(labels, _is_served(each, confirmed)) for labels, each in shards]
+    yield gauge("shard_served", "1 if live reports show that a shard is served", ("pool", "shard"), served)
+
+
+def _is_served(record: PoolRecord, confirmed: Collection[str]) -> bool:
+    return availability_of(record).served and not doubt_about(record, record.owner in confirmed)

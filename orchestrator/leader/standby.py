@@ -11,6 +11,7 @@ from fsm.pool.handover import handover_obstacle
 from fsm.pool.view import PoolView
 from fsm.records import NodePool, NodeReport, StandbyAnswer
 from fsm.records.desired import HANDOVER
+from fsm.shards import pool_name
 from fsm.text import printable
 from orchestrator.leader.writes import Batch
 from orchestrator.store.cache import StoreCache
@@ -57,7 +58,7 @@ class StandbyResponder:
                     return ""
                 if not obstacle:
                     return ""
-                reason = reason or printable(f"pool {record.name}: {obstacle}")
+                reason = reason or printable(f"pool {pool_name(record.name)}: {obstacle}")
         return reason
 
     def _not_ready_reason(self, gateway: str, views: Mapping[MachineId, PoolView]) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any
 
-from fsm.shards import pool_name, shard_index, shard_label
+from fsm.shards import pool_name, shard_index, shard_label, shard_name
 from fsm.types import NOT_OBSERVED, RESTORED, SERVER_DOWN, SERVICE_DOWN, PoolState
 from orchestrator.status.document import Transition
 from orchestrator.status.units import duration
@@ -76,7 +76,7 @@ def with_outages(rows: Iterable[Mapping[str, Any]], outages: Iterable[Mapping[st
         by_pool.setdefault(row["machine"], []).append(row)
     backdated = []
     for outage in outages:
-        own = by_pool.get(outage["pool"], []) if outage["observed"] else []
+        own = by_pool.get(outage_machine(outage), []) if outage["observed"] else []
         end = bisect_right(own, outage["end"], key=_time) if outage["end"] else len(own)
         during = own[bisect_left(own, outage["start"] or "", key=_time) : end]
         for row in during:
@@ -123,6 +123,11 @@ def with_shard_labels(rows: Iterable[dict[str, Any]], machines: Iterable[str]) -
     return [row for row in result if row["machine"] is not None]
 
 
+def outage_machine(outage: Mapping[str, Any]) -> str:
+    """Return the state machine that had an outage of `fsm dump`, or "" for a gap of the whole site."""
+    return shard_name(outage["pool"] or "", outage.get("shard", 0))
+
+
 def _time(row: Mapping[str, Any]) -> str:
     return row["at"] or ""
 
@@ -131,7 +136,7 @@ def _outage_summary(outage: Mapping[str, Any]) -> dict[str, Any]:
     return {
         "at": outage["start"],
         "until": outage["end"],
-        "machine": outage["pool"] or "",
+        "machine": outage_machine(outage),
         "what": "outage" if outage["pool"] and outage["observed"] else _GAPS.get(outage["code"], outage["code"]),
         "moved": False,
         "outage_ms": outage["duration_ms"] if outage["observed"] else None,

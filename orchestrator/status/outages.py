@@ -6,9 +6,10 @@ from typing import Any
 from fsm.health.uptime import totals
 from fsm.records import PoolRecord
 from fsm.records.outages import MAX_OUTAGES, NOT_OBSERVED, OUTAGE_TYPE, OVERDUE_MS, Checkpoint, Gaps, Outage
-from fsm.shards import pool_name
+from fsm.shards import pool_name, shard_index
 from orchestrator.daemon.clock import iso
 from orchestrator.status.records import Reader
+from orchestrator.status.shards import shard_keys, spread_pools
 
 Json = dict[str, Any]
 
@@ -32,6 +33,9 @@ class OutageReport:
         found += [self._entry(None, gap) | {"end": None} for gap in self._ongoing if current]
         found += [self._entry(pool, each) for pool in sorted({*current, *deleted}) for each in self._stored(pool)]
         found += [self._entry(pool, outage) for pool, outage in current.items() if outage]
+        spread = spread_pools(current)
+        for entry in (x for x in found if x["pool"] in spread or shard_index(x["pool"] or "")):
+            entry.update(shard_keys(entry["pool"]))
         return sorted(found, key=lambda entry: entry["start"] or "")
 
     def availability(self, records: Iterable[PoolRecord]) -> list[Json]:

@@ -4,17 +4,19 @@ import asyncio
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import median
 from xml.etree import ElementTree
 
 from dataplane.host.programs import start_script
+from fsm.shards import pool_name
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.requests import send_request
 from orchestrator.client.status import fetch_status, wait_for_pool
 from orchestrator.status.document import PoolStatus
+from orchestrator.status.shards import by_shard
 from orchestrator.verify import loss, tcp_connect
 from orchestrator.verify.application import Reply, Result
 from orchestrator.verify.picture import Chart, Point, draw
@@ -143,6 +145,7 @@ class Drill:
             hint = "if it speaks another protocol, give --protocol"
             raise BgplbError(ExitCode.REFUSED, f"pool {self.pool}: {first_reply.text}: test not started; {hint}")
         self._record_reply(original, first_reply, required=False)
+        siblings = self._siblings()
         try:
             self.planned_move(original, standby)
             if self.probe_application and first_reply:
@@ -153,13 +156,35 @@ class Drill:
                 self.planned_move(standby, original)
         finally:
             self.restore(original)
+            for shard in siblings:  # a simulated failure also moves those on that gateway
+                self._await_gateway(str(shard["owner"]))
+                replace(self, pool=shard["name"]).restore(str(shard["owner"]))
+        if siblings and answered:
+            self.gaps.append(f"the test's client uses only one shard of {pool_name(self.pool)}")
         self.record_step("after", f"owner {original}, standby {self.fetch_pool()['standby']}")
+
+    def _siblings(self) -> list[PoolStatus]:
+        """Return the pool's other shards, if the drill is about one."""
+        if self.pool == pool_name(self.pool):
+            return []
+        shards = by_shard(fetch_status(self.env, pool_name(self.pool), self.config, None)["pools"])
+        return [each for each in shards if each["name"] != self.pool]
+
+    def _await_gateway(self, name: str) -> None:
+        """Wait for a limited time until a gateway is ready."""
+        deadline_s = self.env.clock.now() + SETTLE_TIMEOUT_S
+        while self.env.clock.now() < deadline_s:
+            gateways = fetch_status(self.env, self.pool, self.config, None)["gateways"]
+            if any(each["name"] == name and each["ready"] for each in gateways):
+                return
+            self.pause()
 
     def _record_reply(self, gateway: str, reply: Reply | None, *, required: bool) -> None:
         """Record the application's reply through `gateway` as a step. It fails if a `required` answer is missing."""
         if reply is not None:
             ok = reply.result is Result.ANSWERED or (reply.result is Result.UNPROVEN and not required)
-            self.record_step("service", f"through {gateway}: {reply.text}", ok)
+            where = f"through {gateway}" if self.pool == pool_name(self.pool) else f"with {self.pool} on {gateway}"
+            self.record_step("service", f"{where}: {reply.text}", ok)
             if reply.result is Result.UNPROVEN:
                 self.gaps.append(f"only TCP handshakes with {self.pool}, no answer from the application")
 

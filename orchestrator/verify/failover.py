@@ -5,9 +5,11 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from fsm.shards import pool_name
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError
 from orchestrator.status.document import EdgeStatus, PoolStatus
+from orchestrator.status.shards import by_shard
 from orchestrator.verify import clients, drill
 from orchestrator.verify.application import Protocol
 
@@ -37,15 +39,16 @@ class FailoverTest:
 
         `refresh` is given if the user named no pool. It returns a pool's status once the previous drill has settled.
         """
+        pools = by_shard(pools)
         for listed in pools:
             name = listed["name"]
-            if refresh:
+            if refresh or len(pools) > 1:
                 self.report(f"{'pool':<11}{name}")
             pool = refresh(name) if refresh else listed
             with ExitStack() as stack:
                 attempts, gap = self._start_client(stack, pool)
                 if attempts.log_file is None and refresh:
-                    gap = f"no connections to {name}"
+                    gap = f"no connections to {pool_name(name)}"
                 run = drill.Drill(self.env, self.config, name, attempts, self._show)
                 run.probe_application = clients.application_probe(pool, attempts, self.protocol)
                 run.replies_via_session_address = clients.replies_via_session_address(pool)

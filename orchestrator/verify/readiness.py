@@ -5,6 +5,7 @@ from enum import Enum, auto
 
 from fsm.types import MANUAL, SERVICE_ABSENT, SINGLE_GATEWAY, Health, PoolState
 from orchestrator.status.document import GatewayStatus, PoolStatus
+from orchestrator.status.shards import by_shard
 from orchestrator.status.verdict import pool_availability
 
 
@@ -28,6 +29,8 @@ class Obstacle:
 
 def find_obstacle(pool: PoolStatus, gateways: list[GatewayStatus]) -> Obstacle | None:
     """Return why the pool's failover cannot be tested now, or None if it can."""
+    if "shards" in pool:
+        return next(filter(None, (find_obstacle(shard, gateways) for shard in by_shard([pool]))), None)
     conditions = {each["type"]: each["message"] for each in pool["conditions"]}
     answer = pool_availability(pool, gateways)
     if answer.reason != pool["state"]:  # an outage that is due to the pool's state may be over soon

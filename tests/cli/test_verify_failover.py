@@ -77,6 +77,14 @@ def test_verify_failover_skips_a_pool_set_up_without_a_standby(bgplb, site):
     assert "PARTLY TESTED (no failover of dns; " in result.stdout
 
 
+def test_verify_failover_moves_each_shard_unless_one_has_a_fault(bgplb, site):
+    site.pools = lambda: [pool(shards=[pool("dns.0"), pool("dns.1", "ServiceDown")])]
+    assert bgplb("verify", "failover", "dns").exit_code == command.ExitCode.REFUSED
+    site.pools = lambda: [pool(shards=[pool("dns.0"), pool("dns.1")])]
+    bgplb("verify", "failover", "dns")
+    assert site.tested == ["dns.0", "dns.1"]
+
+
 def test_verify_failover_without_a_terminal_warns_and_continues(bgplb, site):
     assert "resets open connections to dns" in bgplb("verify", "failover").stderr
     assert site.tested == ["dns"]

@@ -33,6 +33,7 @@ from tests.kubernetes.kubectl import EVERY, GROUP, METALLB, OURS, WEB, Operator,
 from tests.kubernetes.proxy import proxied
 from tests.leader.model import KEYS, other
 from tests.leader.test_notes import KEY as STATUS_KEY
+from tests.leader.test_shard_status import register_edge
 from tests.wiring.test_replicas import Orchestrators
 
 
@@ -180,6 +181,36 @@ async def test_failover_is_published_to_the_pool_status(operator: Operator) -> N
     operator.orchestrators.world.power_cut(owner or "")
     found = await operator.until(POOLS, "web", lambda found: found["status"]["owner"] == other(owner), "it has moved")
     assert ready(found)
+
+
+@pytest.mark.parametrize("config", ["real"], indirect=True)
+async def test_spread_pool_is_one_object_that_is_ready_only_with_all_shards(operator: Operator) -> None:
+    async def listed(path: str) -> Any:
+        return json.loads(await operator.api.call("GET", path))["items"]
+
+    register_edge(world := operator.orchestrators.world)
+    await operator.serving()
+    await operator.apply(POOLS, "web", WEB | {"spread": 2})
+    pool = await operator.until(POOLS, "web", lambda x: x["status"].get("owners") == "gw-a,gw-b", "it is spread")
+    first = pool["status"]["owner"]
+    assert {x["name"]: x["owner"] for x in pool["status"]["shards"]} == {"web.0": first, "web.1": other(first)}
+    assert [each["metadata"]["name"] for each in await listed(ROUTES.path)] == ["web"]
+
+    await operator.apply(POOLS, "web", WEB | {"spread": 2, "hold": True})
+    await operator.until(POOLS, "web", lambda x: {y["state"] for y in x["status"]["shards"]} == {"Held"}, "it is held")
+    world.power_cut(other(first))
+    for resource in (POOLS, ROUTES):
+        found = await operator.until(resource, "web", lambda x: "False" in condition_of(x, "Ready"), "it is not ready")
+        assert "web.1: " in str(found["status"]["conditions"])
+    await operator.apply(POOLS, "web", WEB | {"spread": 2})
+    await operator.until(ROUTES, "web", lambda x: ready(x) and x["status"]["activePeers"] == first, "the shard moved")
+    async with asyncio.timeout(30):
+        while f"web.1 from {other(first)} to {first}" not in str(await listed("/apis/events.k8s.io/v1/events")):
+            await asyncio.sleep(0.05)
+
+    await operator.delete(POOLS, "web")
+    await operator.until(POOLS, "web", lambda found: found is None, "it is gone")
+    assert not world.keys_under("machines")
 
 
 def condition_of(found: Any, type_: str) -> str:

@@ -1,13 +1,16 @@
 """A cluster's Services behind the real daemons; and troubles of its API server, which no failover may feel."""
 
 import json
+import select
+import socket
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
 from bgplb_lab import cluster, control, kubectl, observe
-from bgplb_lab.addresses import SERVICE, TCP_PORT
+from bgplb_lab.addresses import SERVICE, TCP_PORT, UDP_PORT
 from bgplb_lab.demo import EDGE, MOVE_TIMEOUT_S, OWNER, cut_and_return, move_pool
 from bgplb_lab.errors import LabError
 from bgplb_lab.faults import catalog as faults
@@ -15,6 +18,7 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.pods import events
 from bgplb_lab.probes import RouteWatch
 
+from dataplane.host.namespace import in_namespace
 from fsm.health.cluster import NO_KUBE_PROXY
 from orchestrator.status.verdict import verdict
 from tests import speed
@@ -191,3 +195,81 @@ def test_status_is_not_ok_while_only_the_services_packets_are_lost(whole_lab: La
         events.patch(lab, service, {"loadBalancerSourceRanges": None})
     wait_for_status("passing", "OK")
     assert observe.pool(lab)["epoch"] == healthy["epoch"]
+
+
+LOCAL_SERVICE, CLIENTS = "192.0.2.34", [f"198.51.100.{n}" for n in range(100, 116)]
+
+
+def udp_socket(lab: Lab, stack: ExitStack, host: str, address: str, port: int = 0) -> socket.socket:
+    with in_namespace(f"/proc/{lab.pid(host)}/ns/net"):
+        sock = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+    sock.bind((address, port))
+    return sock
+
+
+def apply_local_service(lab: Lab, nodes: dict[str, str]) -> str:
+    """Give a Local Service an endpoint at each of these node addresses, and return the manifests."""
+    service = cluster.service(3, (LOCAL_SERVICE,))
+    service["spec"] |= {"externalTrafficPolicy": "Local", "ipFamilyPolicy": "SingleStack", "selector": None}
+    service["spec"]["ports"] = ports = service["spec"]["ports"][:1]
+    name = service["metadata"]["name"]
+    endpoints = {
+        "apiVersion": "discovery.k8s.io/v1",
+        "kind": "EndpointSlice",
+        "metadata": {"name": name, "namespace": cluster.NAMESPACE, "labels": {"kubernetes.io/service-name": name}},
+        "addressType": "IPv4",
+        "ports": ports,
+        "endpoints": [{"addresses": [x], "nodeName": node, "conditions": {"ready": True}} for x, node in nodes.items()],
+    }
+    kubectl.apply(lab, manifests := cluster.serialise([service, endpoints]))
+    return manifests
+
+
+def gateway_address(lab: Lab, client: str, service: str, endpoints: list[socket.socket]) -> str | None:
+    """Return the LAN address of the gateway that serves `client`: the source that the pod sees, or the endpoint."""
+    with ExitStack() as stack:
+        sock = udp_socket(lab, stack, "client", client)
+        sock.connect((service, UDP_PORT))
+        sock.send(b"who")
+        while readable := select.select([sock, *endpoints], [], [], 0.5)[0]:
+            try:
+                data, peer = readable[0].recvfrom(100)
+            except OSError:  # kube-proxy does not know the Service yet
+                return None
+            if readable[0] is sock:
+                return data.decode()
+            assert peer[0] in CLIENTS, "a Local Service sees its clients"
+            readable[0].sendto(readable[0].getsockname()[0].encode(), peer)
+    return None
+
+
+def test_spread_pool_divides_the_clients_of_cluster_and_local_services(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+    lab, pool = whole_lab, f"eippool/{whole_lab.topology.pool}"
+    nodes = {x["status"]["addresses"][0]["address"]: x["metadata"]["name"] for x in cluster.nodes(lab.topology)}
+    gateways = {address: name for address, name in nodes.items() if name in (OWNER, OTHER)}
+
+    def wait_for_gateways(service: str, *names: str) -> list[str | None]:
+        def reached() -> list[str | None] | None:
+            used = [gateways.get(gateway_address(lab, client, service, endpoints)) for client in CLIENTS]
+            word = verdict(observe.query_orchestrator(lab, {"cmd": "status"}))["word"]
+            print(service, word, used)
+            return used if set(used) == set(names) and (word == "OK" or len(names) == 1) else None
+
+        return control.wait_for(f"{names} to serve all clients of {service}", reached, 60, 0.5)
+
+    with ExitStack() as stack:
+        for client in CLIENTS:
+            lab.run_on("client", "ip", "address", "add", f"{client}/24", "dev", "eth0")
+            stack.callback(lab.run_on, "client", "ip", "address", "del", f"{client}/24", "dev", "eth0")
+        endpoints = [udp_socket(lab, stack, name, address, UDP_PORT) for address, name in gateways.items()]
+        stack.callback(events.patch, lab, pool, {"spread": None})
+        events.patch(lab, pool, {"spread": 2})
+        wait_for_gateways(SERVICE, OWNER, OTHER)
+        kubectl.kubectl(lab, "wait", "--for=jsonpath={.status.shards[1].state}=ActiveHealthy", pool)
+        assert f"{OWNER},{OTHER}" in kubectl.kubectl(lab, "get", pool)
+        divided = wait_for_gateways(SERVICE, OWNER, OTHER)
+
+        stack.callback(kubectl.kubectl, lab, "delete", "--filename=-", given=apply_local_service(lab, gateways))
+        assert wait_for_gateways(LOCAL_SERVICE, OWNER, OTHER) == divided
+        apply_local_service(lab, {address: name for address, name in gateways.items() if name == OWNER})
+        wait_for_gateways(LOCAL_SERVICE, OWNER)

@@ -4,10 +4,18 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.records import AgentRecord, HealthCheck
+from fsm.fence import FenceState, accept_all
+from fsm.records import AgentRecord, EdgePool, HealthCheck
+from fsm.records.forwarding import Forward, PortMapping
 from fsm.shards import SHARDS_CAPABILITY
+from orchestrator.agents import local_status
+from orchestrator.cli.expose import report
 from orchestrator.cli.show.status_tables import show
 from orchestrator.client.drain_progress import remaining_pools
+from orchestrator.kube.api.resources import BasicMetadata
+from orchestrator.kube.services.service import Service
+from orchestrator.kube.status.service_status import served_condition
+from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
 from orchestrator.notify.backlog import combined_message
 from orchestrator.notify.changes import Snapshot, observe
 from orchestrator.notify.events import change_event, message
@@ -100,6 +108,7 @@ async def test_one_unserved_shard_is_an_outage(site, index):
     assert message(event)["title"].endswith(f"nobody serves web.{index}")
     (availability,) = site.dump()["availability"]
     assert availability["pool"] == "web"
+    assert [(each["pool"], each["shard"]) for each in site.dump()["outages"]] == [("web", index)]
 
     await site.request("release", "web")
     event = site.event(during)
@@ -145,6 +154,15 @@ async def test_expose_waits_for_the_new_spread_and_all_shards(site):
     assert outcome(status, replace(WEB, spread=1)).state is State.PENDING
     status["pools"][0]["shards"][2] |= {"state": "Pending", "owner": None}
     assert outcome(status, WEB).state is State.PENDING
+
+
+async def test_expose_names_the_gateways_of_all_shards(site, capsys):
+    mapping, forward = PortMapping("", "tcp", 80, 80, "192.0.2.1"), Forward("192.0.2.1", "tcp", 80, 80, "", 80)
+    spec, result = replace(WEB, port_mappings=(mapping,), forwards=(forward,)), outcome(site.status(), WEB)
+    report.report([(spec, result)], group(*GATEWAYS), ())
+    report.print_list(list(report.rows(spec, result)), ())
+    text = capsys.readouterr().out
+    assert "is served by gw-a, gw-b, gw-c, in 3 shards" in text and "gw-a,gw-b,gw-c  3" in text
 
 
 async def test_a_removed_shard_is_neither_news_nor_a_deleted_pool(site):
@@ -206,3 +224,27 @@ async def test_a_gateway_is_not_drained_while_it_has_a_shard(site):
     assert list(await remaining_pools(store, KEYS, owner)) == ["web.2"]
     await site.request("gateway-drain", owner)
     assert not await remaining_pools(store, KEYS, owner)
+
+
+async def test_metrics_and_services_count_one_unserved_shard_against_the_pool(site):
+    await site.lose_shard("web.2")
+    cache = site.replica.cache
+    metrics = replica_metrics(ReplicaSnapshot(pools=cache.pools, confirmed_gateways=GATEWAYS))
+    samples = {(x.name, *x.labels.values()): x.value for metric in metrics for x in metric.samples}
+    assert (samples["bgplb_pools", "Held"], samples["bgplb_pool_served", "web"]) == (1, 0)
+    assert [samples["bgplb_shard_served", "web", index] for index in "012"] == [1, 1, 0]
+    assert not any("web.2" in labels for labels in samples)
+    served = served_condition(Service(BasicMetadata("shop", "team")), "web", (), cache)
+    assert served.message.startswith("EIPPool web, shard web.2: ")
+
+
+def test_an_edge_shows_its_shards_as_one_pool():
+    commands = [EdgePool(WEB.addresses, "gw-a", 1, spread=2), *(EdgePool((), "gw-b", 1 + n, shard=n) for n in (1, 2))]
+    fence, _ = accept_all(FenceState(), [(name, each, 1) for name, each in zip(MACHINES, commands, strict=True)])
+    status = local_status.edge_status("edge-1", None, {}, fence.pools, ())
+    local_status.mark_independent(status, None, fence.pools)
+    assert [[each["name"] for each in web["shards"]] for web in status["pools"]] == [["web.0", "web.1"]]
+    assert [(each["name"], each["shard"]) for each in local_status.dump(status)["machines"]] == [
+        ("web", 0),
+        ("web.1", 1),
+    ]

@@ -36,7 +36,8 @@ BgplbNoStandby:
 BgplbNoPlan:
   at: 3m
   fires:
-    'bgplb_edge_pool_plan_armed{instance="edge-1",pool="web"}': '0x10'
+    'bgplb_edge_pool_plan_armed{instance="edge-1",pool="web"}': '1x10'
+    'bgplb_edge_pool_plan_armed{instance="edge-1",pool="web.1"}': '0x10'
     'bgplb_pool_state{pool="web",state="ActiveHealthy"}': '1x10'
   quiet:
     'bgplb_edge_pool_plan_armed{instance="edge-1",pool="web"}': '0x10'

@@ -131,7 +131,7 @@ def expected(alert: str, fires: bool, series: dict[str, str]) -> list[dict[str, 
         return []
     rule = RULES[alert]
     labels = dict(re.findall(r'(\w+)="(.*?)"', next(iter(series))))
-    if "by (pool)" in rule["expr"] and not rule["expr"].startswith("bgplb"):
+    if "by (pool)" in rule["expr"] and not rule["expr"].startswith(("bgplb", "min without")):
         labels = {"pool": labels["pool"]}
     elif "sum(" in rule["expr"] or rule["expr"].startswith("max("):
         labels = {}

@@ -27,6 +27,7 @@ from orchestrator.store.schema.records import encode
 from tests.agents.fakes import RealClock
 from tests.contract.store.cluster import EtcdCluster, free_ports, running
 from tests.leader.model import WEB, group, settled
+from tests.leader.test_shard_status import Site
 from tests.wiring.box import BGPLB, REPOSITORY
 from tests.wiring.browser import Page, browser
 from tests.wiring.fake_agents import KEYS, FakeAgents
@@ -209,6 +210,15 @@ async def shows_a_dead_service(page: Page, folder: Path) -> None:
     assert HOSTILE in await page.run("byId('reasons').innerText")
 
 
+async def shows_shards(page: Page, folder: Path) -> None:
+    site = await Site().settle(replace(WEB, spread=3))
+    await site.lose_shard("web.1")
+    await page.run(f"show({gzip.decompress(encode_status(site.status(), [], 'orch-1', wall_ms())).decode()})")
+    (folder / "shards.png").write_bytes(await page.screenshot(1280, 800))
+    text = " ".join((await page.run("document.body.innerText")).split())
+    assert f"web.2 Held {site.owners()[2]}" in text and "web.1 lost" in text and "serves web.0" in text
+
+
 async def assert_no_script_injection(deployment: Deployment, page: Page) -> None:
     """The page renders untrusted input as text, and the browser would also refuse to execute it."""
     order = Request("r1", "hold", "web", None, HOSTILE, "mallory", at_ms=1)
@@ -241,5 +251,6 @@ async def test_status_page_updates_escapes_markup_and_shows_staleness(etcd: Etcd
             assert "No update from orch-1 for " in shown and "s ago: DEGRADED: " in shown
             assert "; 3 of 3 pools served" in shown
             await shows_a_dead_service(page, tmp_path)
+            await shows_shards(page, tmp_path)
     finally:
         await store.close()

@@ -609,7 +609,7 @@ spec:
     schema:
       openAPIV3Schema:
         type: object
-        description: A pool of public addresses that one gateway carries as a whole.
+        description: A pool of public addresses that one gateway carries, or with `spread` several.
         required:
         - spec
         properties:
@@ -1449,13 +1449,46 @@ spec:
                 type: integer
                 format: int64
               owner:
-                description: 'Gateway that carries the pool now. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'',
-                  joined by dots, 63 characters at most.'
+                description: 'Gateway that carries the pool now, or its shard 0. Allowed: a node''s name: DNS labels of a-z,
+                  0-9 and ''-'', joined by dots, 63 characters at most.'
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
                 - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
+              owners:
+                description: 'With `spread`: the gateways of all shards. Allowed: names, separated by commas.'
+                type: string
+                maxLength: 4096
+              shards:
+                description: 'With `spread`: each share of the clients. Allowed: a list with name.'
+                type: array
+                maxItems: 16
+                x-kubernetes-list-map-keys:
+                - name
+                x-kubernetes-list-type: map
+                items:
+                  description: One share of the clients of an active-active pool.
+                  type: object
+                  properties:
+                    name:
+                      description: 'Name of the shard. Allowed: POOL.INDEX.'
+                      type: string
+                      maxLength: 66
+                    state:
+                      description: 'Its state, or the fault that stops it. Allowed: a word.'
+                      type: string
+                      maxLength: 64
+                    owner:
+                      description: 'Gateway that carries it now. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'',
+                        joined by dots, 63 characters at most.'
+                      type: string
+                      maxLength: 63
+                      x-kubernetes-validations:
+                      - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                        rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
+                  required:
+                  - name
               addressesUsed:
                 description: 'Addresses of the pool that Services use. Allowed: a number.'
                 type: integer
@@ -1600,7 +1633,7 @@ spec:
       jsonPath: .spec.addresses
     - name: Gateway
       type: string
-      jsonPath: .status.owner
+      jsonPath: .status['owners','owner']
     - name: Used
       type: integer
       jsonPath: .status.addressesUsed
@@ -2107,7 +2140,8 @@ spec:
             - poolRef
             - gatewayRef
           status:
-            description: The pool's active gateway and next hops.
+            description: The pool's active gateway and next hops. With `spread` they are those of shard 0, and `state` is
+              the worst.
             type: object
             properties:
               state:
@@ -2134,14 +2168,6 @@ spec:
                 description: 'Epoch of the last change of owner. Allowed: a number.'
                 type: integer
                 format: int64
-              prefixes:
-                description: 'Prefixes that the edges send to the active gateway. Allowed: a list of prefixes.'
-                type: array
-                maxItems: 64
-                x-kubernetes-list-type: set
-                items:
-                  type: string
-                  maxLength: 43
               nextHops:
                 description: 'Next hop on each edge. Allowed: a list with edge and address.'
                 type: array
@@ -2168,10 +2194,6 @@ spec:
                   required:
                   - edge
                   - address
-              mtu:
-                description: 'MTU of the path, in bytes. Allowed: a number.'
-                type: integer
-                format: int64
               lastMove:
                 description: 'The last change of gateway. Allowed: a mapping.'
                 type: object
@@ -2207,6 +2229,125 @@ spec:
                     additionalProperties:
                       type: integer
                       format: int64
+              prefixes:
+                description: 'Prefixes that the edges send to the active gateway. Allowed: a list of prefixes.'
+                type: array
+                maxItems: 64
+                x-kubernetes-list-type: set
+                items:
+                  type: string
+                  maxLength: 43
+              mtu:
+                description: 'MTU of the path, in bytes. Allowed: a number.'
+                type: integer
+                format: int64
+              activePeers:
+                description: 'With `spread`: the gateways of all shards. Allowed: names, separated by commas.'
+                type: string
+                maxLength: 4096
+              shards:
+                description: 'With `spread`: each share of the clients. Allowed: a list with name.'
+                type: array
+                maxItems: 16
+                x-kubernetes-list-map-keys:
+                - name
+                x-kubernetes-list-type: map
+                items:
+                  description: The route of one share of the clients of an active-active pool.
+                  type: object
+                  properties:
+                    state:
+                      description: 'State of the pool. Allowed: ActiveHealthy and the others.'
+                      type: string
+                      maxLength: 64
+                    activePeer:
+                      description: 'Gateway that carries the pool. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'',
+                        joined by dots, 63 characters at most.'
+                      type: string
+                      maxLength: 63
+                      x-kubernetes-validations:
+                      - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                        rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
+                    standbyPeer:
+                      description: 'Gateway that would take over. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'',
+                        joined by dots, 63 characters at most.'
+                      type: string
+                      maxLength: 63
+                      x-kubernetes-validations:
+                      - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                        rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
+                    epoch:
+                      description: 'Epoch of the last change of owner. Allowed: a number.'
+                      type: integer
+                      format: int64
+                    nextHops:
+                      description: 'Next hop on each edge. Allowed: a list with edge and address.'
+                      type: array
+                      maxItems: 64
+                      x-kubernetes-list-map-keys:
+                      - edge
+                      x-kubernetes-list-type: map
+                      items:
+                        description: Where one edge sends the pool's packets.
+                        type: object
+                        properties:
+                          edge:
+                            description: 'Name of the edge. Allowed: a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning
+                              or ending with ''-'' (RFC 1123).'
+                            type: string
+                            maxLength: 63
+                            x-kubernetes-validations:
+                            - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC
+                                1123)'
+                              rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
+                          address:
+                            description: 'The active gateway''s address in the tunnel. Allowed: an address.'
+                            type: string
+                            maxLength: 43
+                        required:
+                        - edge
+                        - address
+                    lastMove:
+                      description: 'The last change of gateway. Allowed: a mapping.'
+                      type: object
+                      properties:
+                        from:
+                          description: 'Previous gateway. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined
+                            by dots, 63 characters at most.'
+                          type: string
+                          maxLength: 63
+                          x-kubernetes-validations:
+                          - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                            rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
+                        to:
+                          description: 'New gateway. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by
+                            dots, 63 characters at most.'
+                          type: string
+                          maxLength: 63
+                          x-kubernetes-validations:
+                          - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                            rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
+                        at:
+                          description: 'Time at which the move finished. Allowed: a date and time.'
+                          type: string
+                          format: date-time
+                        cause:
+                          description: 'Cause, as one word. Allowed: a word.'
+                          type: string
+                          maxLength: 64
+                        phasesMilliseconds:
+                          description: 'Duration of each phase. Allowed: a mapping of numbers.'
+                          type: object
+                          maxProperties: 16
+                          additionalProperties:
+                            type: integer
+                            format: int64
+                    name:
+                      description: 'Name of the shard. Allowed: POOL.INDEX.'
+                      type: string
+                      maxLength: 66
+                  required:
+                  - name
               conditions:
                 description: 'Conditions of the object. Allowed: a list with type and status.'
                 type: array
@@ -2266,7 +2407,7 @@ spec:
       jsonPath: .status.state
     - name: Active
       type: string
-      jsonPath: .status.activePeer
+      jsonPath: .status['activePeers','activePeer']
     - name: Standby
       type: string
       jsonPath: .status.standbyPeer

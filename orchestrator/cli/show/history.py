@@ -18,7 +18,7 @@ from orchestrator.client.history import MAX_HISTORY, whole_history
 from orchestrator.client.status import fetch_status
 from orchestrator.config.problems import problems_of
 from orchestrator.status import history_check
-from orchestrator.status.history import format_time, summaries, with_outages, with_shard_labels
+from orchestrator.status.history import format_time, outage_machine, summaries, with_outages, with_shard_labels
 from orchestrator.status.units import duration
 
 app = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
@@ -108,8 +108,8 @@ def explain(
     dump = whole_history(environment(ctx), config)
     moves = [each for each in _summaries(dump) if each["moved"] and selects(pool, each["machine"])]
     existing = [each["name"] for each in dump["machines"] if selects(pool, each["name"])]
-    names = (*existing, None) if existing else (pool,)
-    outages = [x for x in dump.get("outages", ()) if x["observed"] and (pool is None or x["pool"] in names)]
+    names = (*existing, "") if existing else (pool,)
+    outages = [x for x in dump.get("outages", ()) if x["observed"] and (pool is None or outage_machine(x) in names)]
     if not moves and not outages:
         subject = "no pool has" if pool is None else f"pool {pool!r} has not"
         raise BgplbError(ExitCode.NOT_FOUND, f"{subject} moved yet")
@@ -124,7 +124,8 @@ def explain(
 
 
 def _explain_outage(outage: dict[str, Any]) -> None:
-    subject = f"{outage['pool']} was not" if outage["pool"] else "No pool was"
+    name = f"{outage['pool']}.{outage['shard']}" if "shard" in outage else outage["pool"]
+    subject = f"{name} was not" if outage["pool"] else "No pool was"
     period = f"{format_time({'at': outage['start']})} UTC ({_until(outage['start'], outage['end'])})"
     print(f"{subject} served for about {duration(outage['duration_ms'])} from {period}.")
     print(f"Why    {outage['cause']}")

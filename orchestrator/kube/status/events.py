@@ -36,16 +36,20 @@ def egress_events(obj: Object, status: Json, resource: Resource, types: Collecti
 
 
 def move_events(pool: Object | None, route: Object | None, status: Json) -> Iterator[Json]:
-    """Yield a Moved Event if the pool changed gateways and its RouteAdvertisement does not show that yet.
+    """Yield a Moved Event for each move of the pool or a shard that its RouteAdvertisement does not show yet.
 
     The pool's first assignment to a gateway is not a move.
     """
-    move = status.get("lastMove", {})
-    if pool is None or route is None or "from" not in move or move["from"] == move.get("to"):
+    if pool is None or route is None or not route.status.get("state"):
         return
-    before = route.status.get("lastMove", {})
-    if route.status.get("state") and before.get("at") != move.get("at"):
-        yield event(pool, "Normal", "Moved", f"from {move['from']} to {move.get('to')}: {move.get('cause')}")
+    shown = {each.get("name"): each for each in route.status.get("shards", ())}
+    for index, shard in enumerate(status.get("shards", [status])):
+        move, before = shard.get("lastMove", {}), shown.get(shard["name"], {}) if index else route.status
+        if "from" in move and move["from"] != move.get("to") and before.get("lastMove", {}).get("at") != move.get("at"):
+            subject = f"{shard['name']} " if "name" in shard else ""
+            yield event(
+                pool, "Normal", "Moved", f"{subject}from {move['from']} to {move.get('to')}: {move.get('cause')}"
+            )
 
 
 def event(obj: Object | Service, kind: str, reason: str, note: str, resource: Resource = POOLS) -> Json:

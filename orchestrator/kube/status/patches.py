@@ -4,6 +4,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from fsm.keys import MachineId
 from fsm.records import PoolSpec
 from fsm.text import name_list
 from orchestrator.kube.api.client import MANAGER
@@ -124,7 +125,7 @@ def for_pool(name: str, cache: StoreCache, objects: ClusterObjects, context: Sta
     """Yield an EIPPool's API writes in the required order: finalizer, IPAddressPools, RouteAdvertisement, status."""
     obj, pool = objects.pools.get(name), objects.address_pools.get(name)
     record, spec = cache.pools.get(name), cache.pool_specs().get(name)
-    cleaned_up = record is None and spec is None
+    cleaned_up = record is None and spec is None and not cache.shards_of([MachineId("pool", name)])
     managed = [each for each in _pool_names(name) if (at := objects.address_pools.get(each)) and _is_managed(at)]
     if obj is not None:
         yield from _finalizer(POOLS, obj, cleaned_up and not managed)
@@ -140,7 +141,8 @@ def for_pool(name: str, cache: StoreCache, objects: ClusterObjects, context: Sta
         if spec is not None and spec.locator:
             metallb = condition("Allocatable", False, "EgressPool", "a NetworkGateway uses it for SNAT")
         status = pool_status(cache, name, context.observed_generation(obj), problems, context.used, metallb)
-        mark_unconfirmed(status, record, context.unconfirmed)
+        for shard in cache.shard_records(name):
+            mark_unconfirmed(status, shard, context.unconfirmed)
         if context.free_by_family and spec and context.used is not None and (free := free_text(spec, context.used)):
             status[FREE_BY_FAMILY] = free
         status["released"] = list(context.released)
@@ -213,7 +215,8 @@ def _route(name: str, cache: StoreCache, cluster: ClusterObjects, context: Statu
             yield Write(ROUTES, name, None, uid=obj.metadata.uid)
         return
     desired, status = route_advertisement(cache, record, spec)
-    mark_unconfirmed(status, record, context.unconfirmed)
+    for shard in cache.shard_records(name):
+        mark_unconfirmed(status, shard, context.unconfirmed)
     events = tuple(move_events(cluster.pools.get(name), obj, status))
     yield from _derived_object(ROUTES, name, obj, desired, status, context.now, events)
 

@@ -8,10 +8,11 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from fsm.health.gateway import GatewayView, assess_gateway
 from fsm.health.redundancy import lost_node
-from fsm.health.served import availability_of, doubt_about
+from fsm.health.served import availability_of, doubt_about, overall_state, placed_shards
 from fsm.keys import DesiredKey
 from fsm.overlap import span
 from fsm.records import EdgeGatewaySpec, GatewayObservation, LabelRequirement, PoolRecord, PoolSpec, Tunnel
+from fsm.shards import shard_label
 from fsm.text import name_list
 from fsm.types import (
     FRAGMENTS_DROPPED,
@@ -27,6 +28,7 @@ from orchestrator.daemon.clock import iso
 from orchestrator.kube.api.resources import Json
 from orchestrator.kube.metallb.address_ranges import allocatable_ranges, free_count, reserved_prefixes
 from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.kube.status.shards import combined_conditions, owners_text, pool_shard
 from orchestrator.store.cache import StoreCache
 
 S = PoolState
@@ -76,6 +78,13 @@ def _pool_conditions(record: PoolRecord, generation: int) -> list[Json]:
     ]
 
 
+def _conditions_of(shards: Sequence[PoolRecord], generation: int) -> list[Json]:
+    if len(shards) == 1:
+        return _pool_conditions(shards[0], generation)
+    by_shard = {each.name: _pool_conditions(each, generation) for each in placed_shards(shards)}
+    return combined_conditions(by_shard, owners_text(shards))
+
+
 def _with_problems(conditions: list[Json], problems: Sequence[str], generation: int) -> list[Json]:
     """Return `conditions` with the validation errors `problems`, if any, reported in the Degraded condition.
 
@@ -111,13 +120,16 @@ def pool_status(
 ) -> Json:
     """Build an EIPPool's `status`. `used` is None until Services are listed; `metallb` is the Allocatable condition."""
     record, spec = cache.pools.get(name), cache.pool_specs().get(name)
+    shards = cache.shard_records(name)
     if record is None:
         conditions = [] if problems else [condition("Ready", False, "Pending", "waiting for the leader", generation)]
     else:
-        conditions = _pool_conditions(record, generation)
+        conditions = _conditions_of(shards, generation)
     status: Json = {"observedGeneration": generation}
     if record is not None and record.owner:
         status["owner"] = record.owner
+    if len(shards) > 1:
+        status |= {"owners": owners_text(shards), "shards": list(map(pool_shard, shards))}
     if spec is not None and used is not None:
         status["addressesUsed"] = sum(used.count(span(prefix)) for prefix in spec.addresses)
         status["addressesFree"] = min(free_count(spec, used, 4) + free_count(spec, used, 6), MAX_FREE)
@@ -210,20 +222,31 @@ def _tunnel(cache: StoreCache, group: EdgeGatewaySpec, edge: str, gateway: str) 
 def route_advertisement(cache: StoreCache, record: PoolRecord, spec: PoolSpec) -> tuple[Json, Json]:
     """Return the `spec` and `status` of the RouteAdvertisement that shows a pool's gateways, prefixes and next hops."""
     group = cache.groups().get(spec.gateway_ref)
-    status: Json = {"state": record.state, "epoch": record.epoch, "conditions": _pool_conditions(record, 0)}
+    shards = [record, *cache.shard_records(record.name)[1:]]
+    status = _route_of(cache, record, group) | {"conditions": _conditions_of(shards, 0)}
     status["prefixes"] = list(record.addresses or spec.addresses)
+    if group is not None:
+        status["mtu"] = group.mtu
+    if len(shards) > 1:
+        status["state"] = overall_state([each.state for each in placed_shards(shards)])
+        status["activePeers"] = owners_text(shards)
+        status["shards"] = [{"name": shard_label(each.name), **_route_of(cache, each, group)} for each in shards]
+    return {"poolRef": record.name, "gatewayRef": spec.gateway_ref}, status
+
+
+def _route_of(cache: StoreCache, record: PoolRecord, group: EdgeGatewaySpec | None) -> Json:
+    status: Json = {"state": record.state, "epoch": record.epoch}
     if record.owner:
         status["activePeer"] = record.owner
     if record.standby:
         status["standbyPeer"] = record.standby
     if group is not None:
-        status["mtu"] = group.mtu
         tunnels = {edge.name: _tunnel(cache, group, edge.name, record.owner or "") for edge in group.edges}
         hops = [{"edge": name, "address": tunnel.gateway_ipv4} for name, tunnel in tunnels.items() if tunnel]
         status |= {"nextHops": hops} if hops else {}
     if record.last_move:
         status["lastMove"] = _last_move(record)
-    return {"poolRef": record.name, "gatewayRef": spec.gateway_ref}, status
+    return status
 
 
 def _last_move(record: PoolRecord) -> Json:

@@ -4,10 +4,11 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from fsm.health.local_traffic import NOT_ON_OWNER, ON_NO_GATEWAY, local_services, unserved_services
 from fsm.health.replacement import limits_of_service, plugin_of
-from fsm.health.served import availability_of, doubt_about
+from fsm.health.served import availability_of, doubt_about, placed_shards
 from fsm.health.shared_ports import claim_faults
 from fsm.records import EdgeGatewaySpec, NodeReport, PoolRecord, PoolSpec
 from fsm.records.services import OUTBOUND_PODS
+from fsm.shards import shard_label
 from fsm.text import name_list
 from fsm.types import NO_ENDPOINTS, PoolState
 from orchestrator.kube.services.service import MAX_MESSAGE_LENGTH, Served, Service
@@ -34,7 +35,7 @@ def served_condition(
     group = cache.groups().get(spec.gateway_ref) if spec is not None else None
     if spec is None or group is None or record is None:
         return None
-    key = service.key
+    key, shards = service.key, placed_shards(cache.shard_records(pool))
     reports = ((edge.name, cache.reports.get(("edge", edge.name))) for edge in group.edges)
     faults = [(edge, fault) for edge, report in reports if report is not None for fault in report.faults]
     declined = [(claim, edge, fault) for claim, edge, fault in claim_faults(spec, faults) if claim.service == key]
@@ -44,14 +45,15 @@ def served_condition(
     reasons = [
         *refused,
         *((_DECLINED.get(fault.kind, "PortInUse"), f"on {edge}, {fault.detail}") for _, edge, fault in declined),
-        *_without_endpoint(key, spec, record),
+        *(reason for shard in shards for reason in _without_endpoint(key, spec, shard)),
         *(_outbound_faults(group, cache) if service.outbound is not None else ()),
     ]
     # Source ranges alone give a Service no condition, which every failover would have to rewrite.
     if reasons or not service.restricted or spec.shared_ports or service.local or service.outbound is not None:
-        reasons += _pool_down(record)
-    if isinstance(owner := cache.reports.get(("node", record.owner or "")), NodeReport):
-        reasons += limits_of_service(key, spec, plugin_of(owner), len(group.edges))
+        reasons += _pool_down(shards)
+    for shard in shards:
+        if isinstance(owner := cache.reports.get(("node", shard.owner or "")), NodeReport):
+            reasons += limits_of_service(key, spec, plugin_of(owner), len(group.edges))
     if reasons:
         message = "; ".join(dict.fromkeys(message for _, message in reasons))
         return Served(reasons[0][0], message[:MAX_MESSAGE_LENGTH], address)
@@ -60,7 +62,8 @@ def served_condition(
     texts = [f"clients connect to {address} on {name_list(ports)}"] if ports else []
     texts += ["the gateway of its pool has an endpoint"] if service.local and not ports else []
     texts += ["its pods reach the internet from its address"] if service.outbound is not None else []
-    if texts and (doubt := doubt_about(record, record.owner not in unconfirmed)):
+    doubts = (doubt_about(shard, shard.owner not in unconfirmed) for shard in shards)
+    if texts and (doubt := next(filter(None, doubts), "")):
         return Served(UNCONFIRMED, doubt, address)
     return Served(SERVED_REASON, "; ".join(texts)[:MAX_MESSAGE_LENGTH], address) if texts else None
 
@@ -88,6 +91,9 @@ def _without_endpoint(key: str, spec: PoolSpec, record: PoolRecord) -> Iterator[
         yield NOT_ON_OWNER, f"{start} endpoints only on {name_list(each.gateways)}; {stays}"
 
 
-def _pool_down(record: PoolRecord) -> Iterable[Reason]:
-    pool = availability_of(record, ignoring=NO_ENDPOINTS)  # `_without_endpoint` explains that for each Service
-    return [] if pool.served else [("PoolDown", f"EIPPool {record.name}: {pool.message}")]
+def _pool_down(shards: Sequence[PoolRecord]) -> Iterable[Reason]:
+    # `_without_endpoint` explains NO_ENDPOINTS for each Service.
+    answers = {shard_label(each.name): availability_of(each, ignoring=NO_ENDPOINTS) for each in shards}
+    down = {name: answer.message for name, answer in answers.items() if not answer.served}
+    part = f", shard {name_list(down)}" if len(down) < len(shards) else ""
+    return [("PoolDown", f"EIPPool {shards[0].name}{part}: {next(iter(down.values()))}")] if down else []

@@ -7,6 +7,7 @@ from typing import Any
 
 from fsm.keys import AgentKey, DesiredKey, Key, MachineKey, ObservedKey, SpecKey
 from fsm.ports import Clock
+from fsm.shards import pool_name
 from orchestrator.daemon.clock import iso
 from orchestrator.kube import egress_controller
 from orchestrator.kube.api.client import Api, ApiError
@@ -78,7 +79,7 @@ class StatusWriter:
             if available != before:
                 self._feed.wake.set()
                 for name in self._cache.pools:
-                    self.queue.add((POOLS.kind, name))
+                    self.queue.add((POOLS.kind, pool_name(name)))
             accepted = False
             for key in changed_keys():
                 if (subject := _affected_object(key)) is not None:
@@ -125,7 +126,7 @@ class StatusWriter:
         before, self._unconfirmed = self._unconfirmed, self._views.keys() - self._confirmed_s.keys()
         if changed := before ^ self._unconfirmed:
             for name in (name for name, record in self._cache.pools.items() if record.owner in changed):
-                self.queue.add((POOLS.kind, name))
+                self.queue.add((POOLS.kind, pool_name(name)))
                 self._watched.egress.on_key_changed(MachineKey("pool", name))
 
     def _status_writes(self, subject: WorkItem) -> Iterable[patches.Write]:
@@ -196,7 +197,7 @@ class StatusWriter:
 def _affected_object(key: Key) -> WorkItem | None:
     match key:
         case MachineKey("pool", name) | SpecKey("EIPPool", name) | ObservedKey(_, _, "pool", name):
-            return POOLS.kind, name
+            return POOLS.kind, pool_name(name)
         case SpecKey("EdgeGateway", name) | DesiredKey(_, _, "group", name):
             return GROUPS.kind, name
         case SpecKey("NetworkGateway" | "NetworkEgressPolicy" as kind, name):

@@ -24,7 +24,7 @@ spec:
     schema:
       openAPIV3Schema:
         type: object
-        description: A pool of public addresses that one gateway carries as a whole.
+        description: A pool of public addresses that one gateway carries, or with `spread` several.
         required:
         - spec
         properties:
@@ -864,13 +864,46 @@ spec:
                 type: integer
                 format: int64
               owner:
-                description: 'Gateway that carries the pool now. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'',
-                  joined by dots, 63 characters at most.'
+                description: 'Gateway that carries the pool now, or its shard 0. Allowed: a node''s name: DNS labels of a-z,
+                  0-9 and ''-'', joined by dots, 63 characters at most.'
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
                 - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
+              owners:
+                description: 'With `spread`: the gateways of all shards. Allowed: names, separated by commas.'
+                type: string
+                maxLength: 4096
+              shards:
+                description: 'With `spread`: each share of the clients. Allowed: a list with name.'
+                type: array
+                maxItems: 16
+                x-kubernetes-list-map-keys:
+                - name
+                x-kubernetes-list-type: map
+                items:
+                  description: One share of the clients of an active-active pool.
+                  type: object
+                  properties:
+                    name:
+                      description: 'Name of the shard. Allowed: POOL.INDEX.'
+                      type: string
+                      maxLength: 66
+                    state:
+                      description: 'Its state, or the fault that stops it. Allowed: a word.'
+                      type: string
+                      maxLength: 64
+                    owner:
+                      description: 'Gateway that carries it now. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'',
+                        joined by dots, 63 characters at most.'
+                      type: string
+                      maxLength: 63
+                      x-kubernetes-validations:
+                      - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                        rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
+                  required:
+                  - name
               addressesUsed:
                 description: 'Addresses of the pool that Services use. Allowed: a number.'
                 type: integer
@@ -1015,7 +1048,7 @@ spec:
       jsonPath: .spec.addresses
     - name: Gateway
       type: string
-      jsonPath: .status.owner
+      jsonPath: .status['owners','owner']
     - name: Used
       type: integer
       jsonPath: .status.addressesUsed
