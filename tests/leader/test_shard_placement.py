@@ -184,6 +184,19 @@ async def test_ports_rejoin_shard_by_shard_after_separate_failures(failing):  # 
     await assert_at_rest(world, leader)
 
 
+async def test_ports_whose_shards_are_crossed_rejoin():
+    world, leader = await site(port(1, spread=2), port(2, spread=2), gateways=TWO)
+    before = owners(world, "p2")
+    for shard in ("p1.0", "p1.1"):
+        await request(world, leader, "drain", shard, alone=True)
+    assert owners(world, "p1") == before[::-1]
+    for record in shards(world, "p1"):  # as if failures had put them there
+        world.put(KEYS.machine("pool", record.name), replace(record, move_reason=""))
+    await wait(world, leader)
+    assert owners(world, "p1") == owners(world, "p2") == before
+    await assert_at_rest(world, leader)
+
+
 async def test_ports_follow_a_shard_that_an_operator_moved_and_stay():
     world, leader = await site(port(1, spread=2), port(2, spread=2), gateways=TWO)
     first = owners(world, "p1")[0]

@@ -326,8 +326,8 @@ PLANTED: dict[str, Planted] = {
         _patch(Steering, "routes_of", lambda self, _: self.routes), ("S1",), (OWNER_DIES,), shards=True
     ),
     "shards never return": Planted(_returns(evaluate, "_rebalance_move"), ("S4",), (LONE_POWER_CUT,), shards=True),
-    "the shard with the highest epoch evens the load": Planted(
-        _patch(balance, "arrival", move_epoch), ("B1",), (LONE_POWER_CUT,), shards=True
+    "the first shard to arrive evens the load": Planted(
+        _patch(balance, "arrival", lambda record: -move_epoch(record)), ("B1",), (LONE_POWER_CUT,), shards=True
     ),
     "the routes of forgotten shards stay": Planted(
         _patch(reconciler, "MAX_SPREAD", 1), ("S4",),

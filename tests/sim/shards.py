@@ -24,17 +24,14 @@ AROUND_A_CHANGE = (
 """One of these comes just before each change of `spread`."""
 
 
-def _set_spread(context, spread):
-    if spec := context.world.pools.get(context.pool):
-        context.world.change({**context.world.pools, spec.name: replace(spec, spread=spread)})
-
-
 def respread(context):
-    _set_spread(context, context.random.randint(1, MOST_SHARDS))
+    if spec := context.world.pools.get(context.pool):
+        changed = replace(spec, spread=context.random.randint(1, MOST_SHARDS))
+        context.world.change({**context.world.pools, spec.name: changed})
 
 
 def unspread(context):
-    _set_spread(context, 1)
+    context.world.change({name: replace(spec, spread=1) for name, spec in context.world.pools.items()})
 
 
 def lone_power_cut(context):
