@@ -1,6 +1,7 @@
 """DNS records at a real name server, and server events. The site and the time are simulated."""
 
 import asyncio
+import shutil
 from itertools import count
 
 import pytest
@@ -258,6 +259,18 @@ def bgplb(tmp_path, knot, monkeypatch):
     return invoke
 
 
+def test_set_notices_a_name_server_that_cannot_save_although_the_records_are_right(bgplb, knot):
+    knot.edit(f"set www 30 A {A}")
+    assert bgplb(f"set {NAME}").exit_code == 0 and knot.ttls() == {A: 30}
+    knot.stop()
+    shutil.rmtree(knot.folder / "journal")
+    (knot.folder / "journal").symlink_to("missing/journal")
+    (knot.folder / "example.net.zone").write_text(f"@ 30 SOA ns admin 9 60 60 600 30\n@ 30 NS ns\nwww 30 A {A}\n")
+    knot.start()
+    done = bgplb(f"set {NAME}")
+    assert done.exit_code and "journal" in done.output
+
+
 def test_set_show_and_remove(bgplb, tmp_path):
     names = ["WWW.example.net.", "*.example.net", "example.net"]
     assert [bgplb(f"set {name}").exit_code for name in (*names, NAME)] == [0] * 4
@@ -275,12 +288,13 @@ def test_set_show_and_remove(bgplb, tmp_path):
         (NAME, SECRET, "must hold one key"),
         ("mail.example.net", KEY_FILE, "allow"),
         ("www.example.org", KEY_FILE, "zone"),
+        ("www.lab.example.net", KEY_FILE, "lab.example.net. is delegated"),
         ("example..net", KEY_FILE, "NAME: value 'example..net': must be"),
         (f"{NAME} --address a=b", KEY_FILE, "--address: value 'b': must be an IPv4"),
         (NAME, KEY_FILE, "alias"),
     ],
 )
 def test_set_saves_nothing_that_cannot_work(bgplb, knot, tmp_path, arguments, key, message):
-    knot.edit("set www 30 CNAME ns")
+    knot.edit("set www 30 CNAME ns", "set lab 30 NS ns.example.org.")
     done = bgplb(f"set {arguments}", key)
     assert done.exit_code and message in done.output and not (tmp_path / "dns.yaml").exists()

@@ -136,6 +136,7 @@ def _check_name_server(settings: DnsName) -> None:
     try:
         asyncio.run(client.read())
         asyncio.run(client.check())
+        asyncio.run(client.check_storage())
     except DnsError as error:
         raise BgplbError(ExitCode.CHECK_FAILED, f"{settings.name}: {error}; nothing was changed") from error
 

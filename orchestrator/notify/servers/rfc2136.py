@@ -52,6 +52,16 @@ class NameServer:
         update.delete(self._name, RdataType.A, _NO_ADDRESS)
         await self._commit(update)
 
+    async def check_storage(self) -> None:
+        """Prove that a change can be saved, by raising the TTL by a second and back. `check` writes nothing.
+
+        Only records that are already right need this. For others, the first `converge` makes a change.
+        """
+        records = await self.read()
+        if right := records.addresses - records.with_other_ttl:
+            for extra_ttl_s in (1, 0):
+                await self.swap(records.addresses, right, set(), extra_ttl_s)
+
     async def converge(self, decide: Callable[[Set[str]], Set[str]], own: Set[str]) -> tuple[Set[str], Set[str]]:
         """Replace the name's addresses with `decide(addresses)`, and repair the TTL of `own`. Returns (old, new)."""
         for attempt in range(ATTEMPTS):
@@ -76,7 +86,7 @@ class NameServer:
                     ttls |= {record.to_text(): rrset.ttl for record in rrset}
         return Records(frozenset(ttls), frozenset(each for each, ttl in ttls.items() if ttl != self.settings.ttl_s))
 
-    async def swap(self, expected: Set[str], add: Set[str], remove: Set[str]) -> bool:
+    async def swap(self, expected: Set[str], add: Set[str], remove: Set[str], extra_ttl_s: int = 0) -> bool:
         """Change the records if they are exactly `expected`, so that two updaters cannot each remove the other's."""
         update = await self._new_update()
         for type_ in set(_TYPES) - set(map(_type_of, expected)):
@@ -86,7 +96,7 @@ class NameServer:
         for address in sorted(remove | (add & expected)):
             update.delete(self._name, _type_of(address), address)
         for address in sorted(add):
-            update.add(self._name, self.settings.ttl_s, _type_of(address), address)
+            update.add(self._name, self.settings.ttl_s + extra_ttl_s, _type_of(address), address)
         return await self._commit(update)
 
     async def _is_unused(self) -> bool:
@@ -106,6 +116,10 @@ class NameServer:
     async def _commit(self, update: UpdateMessage) -> bool:
         """Send an update; returns False if a prerequisite does not hold."""
         code = (await self._exchange(update)).rcode()
+        if code == Rcode.SERVFAIL:
+            raise DnsError(
+                "the name server failed (SERVFAIL); see its log, and whether it may write the zone's journal"
+            )
         if code not in (Rcode.NOERROR, *_FAILED_PREREQUISITES):
             self._zone = None
             raise DnsError(
@@ -115,6 +129,9 @@ class NameServer:
 
     async def _query(self, name: dns.name.Name, type_: RdataType) -> dns.message.Message:
         response = await self._exchange(dns.message.make_query(name, type_, flags=0))
+        for rrset in () if response.flags & dns.flags.AA else response.authority:
+            if rrset.rdtype == RdataType.NS and rrset.name != dns.name.root:
+                raise DnsError(f"the zone {rrset.name} is delegated to another name server; use its primary")
         if not response.flags & dns.flags.AA or response.rcode() not in (Rcode.NOERROR, Rcode.NXDOMAIN):
             raise DnsError(f"the name server does not serve the name's zone ({Rcode.to_text(response.rcode())})")
         return response
