@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import aclosing
 from dataclasses import replace
+from functools import partial
+from operator import not_
 
 from msgspec import structs
 
@@ -26,14 +28,16 @@ from orchestrator.site.join.protocol import SERVER, Denied, JoinReply, JoinReque
 from orchestrator.site.server import PKI, SITE_FILE, Server, read_server, site_text
 from orchestrator.site.servers.edges import add_edge
 from orchestrator.site.servers.local import write_servers
+from orchestrator.site.servers.members import START_S
 from orchestrator.site.servers.quorum import voter_count
 from orchestrator.site.servers.survey import Surveyor
 from orchestrator.site.setup.addresses import describe_host
-from orchestrator.site.setup.bundle import Failure, wait_until_healthy
+from orchestrator.site.setup.bundle import POLL_INTERVAL_S, Failure, wait_until_healthy
 from orchestrator.site.setup.host import ca_pin, require_server, require_unconfigured, setup_lock, utc_now
 from orchestrator.site.setup.server import RunningServer, ServerOptions, finish, prepare_folders, set_up
 from orchestrator.site.setup.tokens import server_registry
 from orchestrator.site.shared import service as sharing
+from orchestrator.site.waiting import wait_until
 from orchestrator.store.secret_files import read_secret
 
 KEY_FILE = "joining.key"
@@ -112,11 +116,20 @@ async def _check_host(env: SetupEnv, host: ControlHost, reply: JoinReply) -> Non
     await preflight.check_server(env, join.port, join.kubernetes)
     preflight.check_added_edge(reply.ranges, join.tunnel_port)
     for other in (each for each in servers if each.name != host.name):
-        try:
-            for port in (CLIENT_PORT, PEER_PORT):
-                await connect(other.public, port)
-        except Unreachable as error:
-            raise Unreachable(f"{error}. If that server is gone, run 'bgplb server remove {other.name}'") from error
+        if (error := await _path_error(other)) and not other.voter:
+            env.progress(f"waiting for {other.name}, which may be joining too")
+            error = await wait_until(env.clock, partial(_path_error, other), not_, START_S, POLL_INTERVAL_S)
+        if error:
+            raise Unreachable(f"{error}. If that server is gone, run 'bgplb server remove {other.name}'")
+
+
+async def _path_error(server: ListedServer) -> str:
+    try:
+        for port in (CLIENT_PORT, PEER_PORT):
+            await connect(server.public, port)
+    except Unreachable as error:
+        return str(error)
+    return ""
 
 
 async def _member_failures(env: SetupEnv, name: str) -> list[Failure]:

@@ -1,8 +1,12 @@
 """Who gets the CA key from the join endpoint, with a real etcd."""
 
+import asyncio
+import socket
 from contextlib import aclosing
 from datetime import timedelta
 from hashlib import sha256
+from itertools import count
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -10,13 +14,16 @@ from msgspec.structs import replace
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import ExitCode
 from orchestrator.pki.keys import build_csr, new_key
+from orchestrator.site.description import ControlHost
 from orchestrator.site.etcd.users import root_access
-from orchestrator.site.join.protocol import SERVER, Denied, JoinRequest, read_csr
+from orchestrator.site.join.protocol import SERVER, Denied, JoinRequest, Unreachable, read_csr
 from orchestrator.site.join.registry import Registry
+from orchestrator.site.servers import joining
 from orchestrator.site.servers.roster import KEY, Entry, Roster, StoredRoster
 from orchestrator.site.setup.tokens import create_token
 from orchestrator.store.port import Refused
 from tests.contract.auth import test_join
+from tests.contract.store.cluster import free_ports
 
 server_files, site = test_join.server_files, test_join.site
 
@@ -77,6 +84,19 @@ async def test_the_checks_of_earlier_releases_accept_neither_token_nor_request(s
     assert Registry(site.etc / "join").read().tokens[token.id].digest != sha256(token.secret.encode()).hexdigest()
     with pytest.raises(Denied):
         read_csr(request(token).csr)
+
+
+async def test_a_join_waits_for_a_server_that_is_joining_too_but_not_forever(site, store, tmp_path, monkeypatch):
+    await store.txn((), [StoredRoster(store, site.key).put(Roster([Entry("second", test_join.HOST, test_join.HOST)]))])
+    reply = await site.client.join(site.ca.decode(), replace(request(server_token(site)), dry_run=True))
+    (port,), host = free_ports(1), ControlHost(name="new", address="192.0.2.9")
+    for name, value in {"CLIENT_PORT": port, "PEER_PORT": port, "preflight": Mock(check_server=AsyncMock())}.items():
+        monkeypatch.setattr(joining, name, value)
+    env = Mock(etc=tmp_path, clock=Mock(now=count().__next__, sleep=AsyncMock()))
+    with pytest.raises(Unreachable, match="server remove second"):
+        await asyncio.to_thread(asyncio.run, joining._check_host(env, host, reply))
+    env.clock.sleep.side_effect = lambda _: site.enter_context(socket.create_server((test_join.HOST, port)))
+    await asyncio.to_thread(asyncio.run, joining._check_host(env, host, reply))
 
 
 async def test_bad_arguments_change_nothing(site):
