@@ -46,6 +46,8 @@ class Packets:
     """Whether the route to the source leads through another interface than `iif`."""
     ordinary: bool = False
     """Whether an unknown address or port is one that no rule singles out, as a ban or a container's opening does."""
+    needs_mark: bool = False
+    """Whether the route to the source leads through `iif` only with the packet's mark."""
 
     def replies(self) -> "Packets":
         """Return the packet class of the reply direction, with interfaces, addresses and ports swapped."""
@@ -222,6 +224,7 @@ class _Evaluator:
             "nfproto": f"ipv{packets.version}" in values,
             "state": _unanimous(state in values for state in self._states),
             "fib": packets.asymmetric,
+            "unmarked_fib": packets.needs_mark or packets.asymmetric,
             "status": packets.dnat if values == ("dnat",) else None,
             "direction": ("reply" if packets.reply else "original") in values,
             "type": ("echo-reply" if packets.reply else "echo-request") in values,

@@ -156,7 +156,8 @@ def _rules(line: str) -> Iterator[FilterRule]:
     rule = FilterRule(handle, " ".join(tokens))
     while tokens:
         if found := STRICT_RPF.match(" ".join(tokens)):
-            rule, tokens = _with(rule, Match("fib", ("missing",))), tokens[len(found[0].split()) :]
+            match = Match("fib" if found[1] else "unmarked_fib", ("missing",))
+            rule, tokens = _with(rule, match), tokens[len(found[0].split()) :]
         if found := _SYN.match(" ".join(tokens)):
             rule = _with(_with(rule, Match("meta l4proto", ("tcp",))), Match("ct direction", ("original",)))
             tokens = tokens[len(found[0].split()) :]

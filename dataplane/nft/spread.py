@@ -25,13 +25,15 @@ Rule = list[Json]
 def spread_rules(spread: Mapping[str, int], mask: int, tunnels: Sequence[str]) -> str:
     """Render the rules. `spread` has the number of shards by prefix, and `mask` the mark bits for the shard's index.
 
-    Replies are marked too, so that a reverse path check finds the route of their shard.
+    Replies are marked too, so that a reverse path check finds the route of their shard. That happens again after the
+    mangle chains, where Tailscale and wg-quick overwrite the whole mark with the connection's.
     """
     groups: dict[tuple[int, int], list[str]] = {}
     for prefix, count in spread.items():
         groups.setdefault((6 if ":" in prefix else 4, count), []).append(prefix)
     hooks = {
         "spread_replies": ("filter", "prerouting", _BEFORE_RPFILTER),
+        "spread_replies_again": ("filter", "prerouting", MANGLE + 1),
         "spread": ("filter", "prerouting", _AFTER_DNAT),
         "spread_output": ("route", "output", MANGLE),
     }
@@ -61,6 +63,7 @@ def _chains(version: int, count: int, prefixes: Sequence[str], mask: int) -> dic
         "spread": [errors, [is_(destination, pools), _goto(request)]],
         "spread_output": [errors],
         "spread_replies": [[is_(source, pools), {"jump": {"target": reply}}], resets],
+        "spread_replies_again": [[is_(source, pools), _goto(reply)]],
         request: list(_choose_shard(source, count, mask)),
         error: list(_choose_shard({"payload": {"base": "th", **_QUOTED_DESTINATION[version]}}, count, mask)),
         reply: [[_is_local(), _goto(local)], *_choose_shard(destination, count, mask)],

@@ -13,11 +13,8 @@ from fsm.records import Tunnel
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.routes import REVERSE_PATH_METRIC
-from orchestrator.agents.edge.state import device_name
+from orchestrator.agents.edge.state import SHARD_RULE, device_name
 from orchestrator.config.edge_agent import EdgeAgentConfig
-
-SHARD_RULE = 10099
-"""At the end of the reset guard, whose jumps would skip an earlier rule in a reverse path lookup."""
 
 
 class ClientSpreader(Controller):

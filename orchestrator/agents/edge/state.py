@@ -19,6 +19,9 @@ MAX_SIGNALLED_PREFIXES = 100
 """The most pool prefixes in the signal table. BIRD deletes a failed session's routes one by one and in hash order, so
 thousands would delay the probe route, and take the CPU from the failover."""
 
+SHARD_RULE = 10099
+"""At the end of the reset guard, whose jumps would skip an earlier rule in a reverse path lookup."""
+
 
 @dataclass(frozen=True, slots=True)
 class EdgeState:

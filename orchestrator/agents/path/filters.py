@@ -8,6 +8,7 @@ from itertools import groupby
 from dataplane.nft.advice import allow_forwarding, allow_input
 from dataplane.nft.firewall import Drop, Firewall, Packets, is_private
 from dataplane.nft.host_rules import manager
+from dataplane.nft.listing import STRICT_RPF
 from dataplane.probe import connect
 from fsm.health.availability import blocks
 from fsm.overlap import span
@@ -67,7 +68,7 @@ def edge_faults(firewall: Firewall, layout: Layout, clients: Packets, *, certain
         for tunnel in layout.tunnels:
             requests = replace(clients, oif=(tunnel,), dnat=None if private else False)
             for what, drop, blocked in _blocked(firewall, requests, prefixes, hooks, hooks):
-                if owned := [prefix for prefix in blocked if layout.prefixes[prefix] == tunnel]:
+                if owned := [prefix for prefix in blocked if tunnel in layout.owners(prefix)]:
                     current.setdefault((what, drop), []).extend(owned)
                 elif len(blocked) == len(layout.families[clients.version]):  # else it may be of another group
                     after_failover[f"{what} through {tunnel}", drop] = blocked
@@ -77,6 +78,23 @@ def edge_faults(firewall: Firewall, layout: Layout, clients: Packets, *, certain
     for mapping in layout.mappings:
         if mapping.version == clients.version and explained.isdisjoint(layout.index.holders(mapping.to)):
             yield from _blocked_mapping(firewall, layout, clients, mapping, certain=certain)
+    yield from _blocked_shards(firewall, layout, clients, certain=certain)
+
+
+def _blocked_shards(firewall: Firewall, layout: Layout, clients: Packets, *, certain: bool) -> Iterator[PathFault]:
+    """Yield a fault for a strict reverse path filter that ignores marks, and so accepts only the gateway of shard 0."""
+    blocked: dict[Drop, list[str]] = {}
+    for prefix in (each for each in layout.families[clients.version] if each in layout.shards):
+        for tunnel in sorted(layout.owners(prefix) - {layout.prefixes[prefix]}):
+            replies = replace(clients.replies(), iif=(tunnel,), saddr=span(prefix), needs_mark=True)
+            drop = firewall.evaluate(replies, "prerouting", "forward").blocked
+            if drop and drop.rule and STRICT_RPF.search(drop.rule.text):
+                blocked.setdefault(drop, []).append(prefix)
+    for drop, prefixes in blocked.items():
+        fault = drop_fault(
+            layout, f"IPv{clients.version} replies of shards other than 0", drop, prefixes, certain=certain
+        )
+        yield replace(fault, fix="make that rule use the mark: 'fib saddr . mark . iif', or '-m rpfilter --validmark'")
 
 
 def public_client_faults(firewall: Firewall, layout: Layout, clients: Packets) -> Iterator[PathFault]:
@@ -92,7 +110,7 @@ def public_client_faults(firewall: Firewall, layout: Layout, clients: Packets) -
 def _blocked_mapping(
     firewall: Firewall, layout: Layout, clients: Packets, mapping: PortRule, *, certain: bool
 ) -> Iterator[PathFault]:
-    owners = {layout.prefixes[prefix] for prefix in layout.index.holders(mapping.to)}
+    owners = {tunnel for prefix in layout.index.holders(mapping.to) for tunnel in layout.owners(prefix)}
     for tunnel in sorted(layout.tunnels, key=lambda tunnel: tunnel not in owners):
         if found := _blocked_port(firewall, replace(clients, oif=(tunnel,)), mapping, "forward"):
             what = f"packets for port {found[0]}/{mapping.protocol} through {tunnel}"

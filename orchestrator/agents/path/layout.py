@@ -1,7 +1,7 @@
 """The input of the path checks: a host's tunnels, pool prefixes and ports, derived from its agent's state. Pure."""
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 
 from dataplane.conntrack.control import GROUP as SYNC_GROUP
@@ -53,6 +53,12 @@ class Layout:
     silent_lan: tuple[str, ...] = ()
     """The hosts that a gateway probes on its LAN, while none of them answers."""
     mtu: int = 0
+    shards: Mapping[str, Mapping[int, str]] = field(default_factory=dict)
+    """By prefix, the mark and tunnel of each shard on an edge, except shard 0."""
+
+    def owners(self, prefix: str) -> set[str]:
+        """Return the tunnels into which an edge sends the clients of a prefix."""
+        return {self.prefixes[prefix], *self.shards.get(prefix, {}).values()}
 
     @cached_property
     def families(self) -> dict[int, list[str]]:
@@ -96,9 +102,19 @@ def edge_layout(config: EdgeAgentConfig, state: edge_state.EdgeState) -> Layout:
             ports += [Port("BGP", "tcp", bird.bgp_port, *inside), Port("BFD", "udp", BFD_PORT, *inside)]
     tunnels = dict.fromkeys(devices.values(), 0)
     mappings = tuple(mapping for pool in pools for mapping in pool.port_mappings)
-    return Layout(
-        config.wireguard.interface_prefix, tunnels, prefixes, tuple(ports), mappings=mappings, mtu=state.base.route_mtu
-    )
+    prefix, shards = config.wireguard.interface_prefix, _shards(config, state, devices)
+    return Layout(prefix, tunnels, prefixes, tuple(ports), mappings=mappings, mtu=state.base.route_mtu, shards=shards)
+
+
+def _shards(
+    config: EdgeAgentConfig, state: edge_state.EdgeState, devices: Mapping[str, str]
+) -> dict[str, dict[int, str]]:
+    shards: dict[str, dict[int, str]] = {}
+    for pool in edge_state.commands(state).values():
+        if pool.shard and not pool.deleted and pool.owner in devices:
+            for prefix in pool.prefixes:
+                shards.setdefault(prefix, {})[pool.shard << config.marks.shift] = devices[pool.owner]
+    return shards
 
 
 def gateway_layout(

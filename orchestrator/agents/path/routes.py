@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface, ip_network
+from itertools import islice
 
 from dataplane.host.sysctl import Sysctls
 from dataplane.model import TABLE_MAIN, Link, Rule
@@ -11,6 +12,7 @@ from fsm.overlap import intersects, span
 from fsm.records import PathFault
 from fsm.text import name_list
 from orchestrator.agents.edge.leak_guard import is_diverting
+from orchestrator.agents.edge.state import SHARD_RULE
 from orchestrator.agents.node.state import MARK_RULE
 from orchestrator.agents.path.layout import DEFAULT_PREFIX, MAX_PREFIXES, RESPONDER, Layout
 
@@ -169,8 +171,10 @@ class EdgeRoutes:
             before = [rule.priority for rule in routes.rules() if hop and rule.table == hop.table != TABLE_MAIN]
             fix = f"remove the conflicting route or rule: {routes.ip} route show table all match {_sample(prefix)}"
             if before:
-                fix = f"{routes.ip} rule add priority {before[0] - 1} to {prefix} lookup main"
+                fix = _bypass(routes, before[0], prefix)
             yield layout.fault("misrouted", detail, self._misrouted, fix, certain=bool(before), subject=prefix)
+        if not self._misrouted:
+            yield from islice(_hidden_shards(routes, client, uplink), 1)
 
     def _on_link(self, routes: Routes, hop: Hop, subnet: str, own: Mapping[str, str]) -> Iterator[PathFault]:
         """Yield a fault for pool prefixes in the uplink's subnet for which this host does no proxy ARP or NDP."""
@@ -192,6 +196,27 @@ class EdgeRoutes:
             fix = f"{routes.ip} neigh add proxy {_sample(min(inside))} dev {device}"
             fix += "  # for each address in use, or set proxyNeighbors in the pool"
             yield layout.fault("on-link", detail, inside, fix if ipv4 else f"sysctl {names[0]}=1; {fix}", certain=False)
+
+
+def _hidden_shards(routes: Routes, client: str, uplink: int) -> Iterator[PathFault]:
+    """Yield faults for shards whose clients an earlier rule takes, as wg-quick's `lookup main` does."""
+    layout = routes.layout
+    earlier = [rule for rule in routes.rules() if rule.priority <= SHARD_RULE] if layout.shards else []
+    spread = (prefix for prefix in layout.families[routes.version] if prefix in layout.shards)
+    for prefix in islice(spread, PREFIXES_PER_ROUND if earlier else 0):
+        for mark, tunnel in layout.shards[prefix].items():
+            hop = routes.lookup.route(client, _sample(prefix), uplink, mark)
+            rule = next((each for each in earlier if hop and each.table == hop.table), None)
+            if hop and rule and not hop.local and (device := routes.device(hop)) != tunnel:
+                detail = f"a shard's requests to {prefix} {routes.describe(hop)} instead of entering {tunnel}"
+                fix, certain = _bypass(routes, rule.priority, prefix), device not in layout.tunnels
+                yield layout.fault("misrouted", detail, [prefix], fix, certain=certain, subject=prefix)
+
+
+def _bypass(routes: Routes, priority: int, prefix: str) -> str:
+    """Return the command that leads requests to a pool past the foreign rule with this priority."""
+    action = f"goto {SHARD_RULE}" if prefix in routes.layout.shards and priority <= SHARD_RULE else "lookup main"
+    return f"{routes.ip} rule add priority {priority - 1} to {prefix} {action}"
 
 
 def _own_addresses(layout: Layout, own_addresses: Mapping[str, str]) -> Iterator[PathFault]:
