@@ -86,3 +86,15 @@ def test_the_backup_of_one_of_two_servers_restores_a_single_server(site):
     site.wait_healthy()
     site.wait_served(SECOND)
     assert [edge["name"] for edge in site.status()["edges"]] == [SECOND]
+
+
+def test_a_server_for_kubernetes_gets_a_second_one(site):
+    site.power_on(SERVER)
+    site.wait(lambda: site[SERVER].main_pid("bgplb-orchestrator"), "the boot")
+    site.in_parallel(lambda host: site.enter(host.name, "bgplb reset --yes"), (SERVER, SECOND))
+    site[SECOND].type("bgplb init --kubernetes --open-firewall")
+    printed = site.enter(SERVER, f"{site.invitation(SERVER)} --open-firewall")
+    assert f'"name": "{SERVER}"' in printed
+    assert site.members(SECOND) == (1, 1)
+    printed = site.enter(SERVER, f"bgplb server remove {SECOND}")
+    assert f"etcdEndpoints={{https://{site.addresses[SERVER]}:2379}}" in printed

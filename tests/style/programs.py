@@ -15,6 +15,7 @@ ALLOWED = frozenset(
         "systemctl",
         "systemd-sysusers",
         "etcd",
+        "etcdctl",
         "ufw",
         "firewall-cmd",
         "iptables",

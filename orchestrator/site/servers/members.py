@@ -41,11 +41,12 @@ class MemberReconciler:
         now, name = self._clock.now(), entry.name
         if (member := leader.member(name)) is None:
             may_try = now >= self._retry_s.get(entry.key, now) or not any(each.learner for each in leader.members)
-            return Seat(name, "none", "waiting" if may_try and await _is_waiting(entry) else "down", entry.leaving)
+            is_waiting = may_try and not entry.leaving and await _is_waiting(entry)
+            return Seat(name, "none", "waiting" if is_waiting else "down", entry.leaving)
         if name in up or member.id not in self._seen_s:
             self._seen_s[member.id] = now
         state: State = "up" if name in up else "starting" if now - self._seen_s[member.id] < START_S else "down"
-        if name not in up and not member.learner and await _is_waiting(entry):
+        if name not in up and not (member.learner or entry.leaving) and await _is_waiting(entry):
             state = "waiting"
         if member.learner:
             return Seat(name, "learner", state, entry.leaving)
