@@ -111,7 +111,7 @@ def _shards(
 ) -> dict[str, dict[int, str]]:
     shards: dict[str, dict[int, str]] = {}
     for pool in edge_state.commands(state).values():
-        if pool.shard and not pool.deleted and pool.owner in devices:
+        if pool.shard and not pool.deleted and pool.owner and pool.owner in devices:
             for prefix in pool.prefixes:
                 shards.setdefault(prefix, {})[pool.shard << config.marks.shift] = devices[pool.owner]
     return shards
