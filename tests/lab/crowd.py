@@ -148,14 +148,16 @@ class Crowd(ExitStack):
 
         return self._each(exchange, pause_s)
 
-    def download_mbit(self, warm_up_s=3, seconds=8):
+    def download_mbit(self, seconds=15):
+        """Count from the start: after a warm-up, data that waited for a retransmission would inflate the rate."""
+
         async def exchange(loop, sock):
-            received, start_s = 0, loop.time() + warm_up_s
+            received = 0
             await loop.sock_sendall(sock, b"B")
             with suppress(TimeoutError):
-                async with asyncio.timeout(warm_up_s + seconds):
+                async with asyncio.timeout(seconds):
                     while part := await loop.sock_recv(sock, 65536):
-                        received += len(part) if loop.time() > start_s else 0
+                        received += len(part)
             return received
 
         return sum(self._each(exchange, 0)) * 8 / seconds / 1e6
