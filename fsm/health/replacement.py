@@ -44,7 +44,7 @@ def find_impairments(own: NodeReport | None, others: Iterable[NodeReport]) -> di
     return {NOT_ATTACHED: Impairment.NO_KUBE_PROXY} if does_better else {}
 
 
-def limit_conditions(spec: PoolSpec, plugin: str, edges: int) -> list[Condition]:
+def limit_conditions(spec: PoolSpec, plugin: str, edges: int, *, may_split: bool = False) -> list[Condition]:
     """Return the conditions that name what `plugin`, on the pool's owner, cannot do for a pool with so many edges."""
     if plugin not in NAMES or spec.deleted or spec.locator or spec.forwards:
         return []
@@ -53,8 +53,9 @@ def limit_conditions(spec: PoolSpec, plugin: str, edges: int) -> list[Condition]
         text = f"a move would break connections: sessionAddresses have no effect with {NAMES[plugin]}; {_PAGE}"
         conditions.append(Condition("FlowsUnprotected", "TranslatedInBpf", text))
     limits = [(reason, f"{name_list(names)}: {text}") for names, reason, text in _service_limits(spec, plugin, edges)]
-    if plugin == Replacement.CILIUM and edges > 1 and spec.per_edge:
-        limits.append((_ONE_EDGE, "Cilium sends all replies to one edge, so the failover PerEdge may lose them"))
+    if plugin == Replacement.CILIUM and edges > 1 and (spec.per_edge or may_split):
+        setting = "the failover PerEdge" if spec.per_edge else "failover.decidedBy: edges"
+        limits.append((_ONE_EDGE, f"Cilium sends all replies to one edge, so {setting} may lose them"))
     if limits:
         conditions.append(Condition(UNSUPPORTED, limits[0][0], "; ".join([*(text for _, text in limits), _PAGE])))
     if plugin == Replacement.CALICO:

@@ -18,7 +18,7 @@ from fsm.pool.evaluate import hold_requested, is_damped
 from fsm.pool.handover import DRAIN_PENDING, NO_HANDOVER, handover_obstacle
 from fsm.pool.selection import best_reachable, candidates, is_automatic
 from fsm.pool.split import detours, split_conditions
-from fsm.pool.view import PoolView, all_edges_fresh, fresh_edges, still_announcing
+from fsm.pool.view import PoolView, all_edges_fresh, fresh_edges, may_split, still_announcing
 from fsm.records import Condition, EdgePoolReport, EdgeView, PoolRecord, PoolSpec
 from fsm.text import printable
 from fsm.types import MANUAL, SINGLE_GATEWAY, STABLE, Health, Heartbeat, PoolState
@@ -120,7 +120,7 @@ def _traffic_conditions(
         conditions.append(Condition(DRAIN_PENDING, NO_HANDOVER, obstacle))
     else:
         conditions += drain_conditions(spec, owner, view.gateways)
-    conditions += limit_conditions(spec, owner.replacement, len(view.edges))
+    conditions += limit_conditions(spec, owner.replacement, len(view.edges), may_split=may_split(view))
     if all(each.type != FLOWS_UNPROTECTED for each in conditions):
         conditions += sync_conditions(spec, owner, view.gateways)
     conditions += split_conditions(record, spec, view.edge_reports, view.group)
