@@ -59,7 +59,7 @@ _numbers = count(1)
 
 
 @contextmanager
-def spread_lab(**options):
+def spread_lab(decided_by="leader", **options):
     need_machine()
     topology = standard.topology(replace(lab_options(gateways=3), **options))
     hosts = {name: host for name, host in topology.machines.items() if name not in ("orch-2", "orch-3")}
@@ -71,6 +71,7 @@ def spread_lab(**options):
     hosts["transit"] = replace(hosts["transit"], routes=tuple(f"{CLIENTS[v]} via {NEXT_HOPS[v]}" for v in CLIENTS))
     group, pool = map(yaml.safe_load, topology.manifests.values())
     group["spec"]["tunnel"] = {"mtu": 1400}
+    group["spec"]["failover"]["decidedBy"] = decided_by
     ports = [{"protocol": protocol, "port": PORT} for protocol in ("TCP", "UDP")]
     pool["spec"]["forwards"] = [x | {"address": to} for x in ports for to in (*ROUTED, *addresses.SECOND_SERVICES)]
     pool["spec"]["portMappings"] = [x | {"to": to} for x in ports for to in ROUTED]

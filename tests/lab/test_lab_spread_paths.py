@@ -12,9 +12,9 @@ from tests.lab.crowd import ROUTED, Crowd, set_spread, spread_lab
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(300)]
 
 
-@pytest.mark.parametrize("per_edge", [False, True])
-def test_two_edges_agree_on_each_clients_gateway_before_and_after_a_failover(per_edge):
-    with spread_lab(edges=2, per_edge=per_edge) as lab:
+@pytest.mark.parametrize("decided_by", ["leader", "edges"])
+def test_two_edges_agree_on_each_clients_gateway_before_and_after_a_failover(decided_by):
+    with spread_lab(decided_by, edges=2) as lab:
         set_spread(lab, 3)
         clients = []
         for first, second in zip(ROUTED, addresses.SECOND_SERVICES, strict=True):
@@ -30,7 +30,7 @@ def test_two_edges_agree_on_each_clients_gateway_before_and_after_a_failover(per
             return None if any(None in pair for pair in pairs) else pairs
 
         assert replacements() == {(gateway, gateway) for gateway in lab.topology.gateways}
-        if per_edge:
+        if decided_by == "edges":
             faults.inject(lab, "etcd-stop", "all")
         faults.inject(lab, "power-cut", "gw-b")
         moved = control.wait_for("the failover", replacements, 30) - {("gw-a", "gw-a"), ("gw-c", "gw-c")}
