@@ -10,6 +10,7 @@ from fsm.records.host import HostWarning
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.daemon import host_warnings
 from orchestrator.daemon.host_warnings import HostMonitor
+from orchestrator.intent.shared import ENABLED_FILE
 from orchestrator.pki.folder import Folder
 from orchestrator.status.host_warnings import add_host_warnings
 
@@ -109,6 +110,12 @@ async def test_disabled_certificate_renewal_units_raise_a_warning_only_where_joi
     (host.etc / "join").mkdir()
     fixes = [each.fix for each in await host.monitor.check()]
     assert fixes == [f"systemctl enable --now {unit}" for unit in ("bgplb-renew.timer", "bgplb-join.socket")]
+
+
+async def test_a_stopped_sync_service_raises_a_warning_on_a_server_that_shares_its_files(host):
+    host.units = "inactive\nenabled"
+    (host.etc / ENABLED_FILE).touch()
+    assert [each.fix for each in await host.monitor.check()] == ["systemctl enable --now bgplb-sync"]
 
 
 def test_status_lists_a_hosts_warning_once_with_its_fix():

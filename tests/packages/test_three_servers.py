@@ -7,6 +7,8 @@ from tests.packages.home_site import SERVER, SERVICE
 from tests.packages.quick_start import join_command
 from tests.packages.several_servers import SECOND, THIRD, SeveralServers
 
+MANIFESTS = "/etc/bgplb/manifests"
+
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
 
 
@@ -27,6 +29,39 @@ def test_the_site_grows_under_traffic(site):
     assert site.members(THIRD) == (3, 0)
     assert site.status()["verdict"]["survival"]["survives"] == "everything"
     site.enter(THIRD, "bgplb doctor")
+
+
+def same_manifests(site) -> bool:
+    digests = (site[name].ask("sh", "-c", f"sha256sum {MANIFESTS}/*.yaml").stdout for name in (SERVER, SECOND, THIRD))
+    return len(set(digests)) == 1
+
+
+def test_a_leader_with_an_outdated_folder_applies_the_others_changes(site):
+    leader = site.status()["leader"]["name"]
+    ports = dict(zip(sorted({SERVER, SECOND, THIRD} - {leader}), (8001, 8002), strict=True))
+    for port in ports.values():
+        site.listen(site.service, port)
+    site.enter(leader, f"systemctl stop bgplb-sync; echo '# late' >> {MANIFESTS}/gateways.yaml")
+    site.in_parallel(lambda host: site.enter(host.name, f"bgplb expose {ports[host.name]}/tcp --to {SERVICE}"), ports)
+    site.wait_served(SERVER, SECOND, THIRD, port=8002)
+    site.enter(min(ports), f"bgplb expose remove 8002/tcp && cd {MANIFESTS} && echo '# early' >> gateways.yaml")
+    site.enter(min(ports), f"rm {MANIFESTS}/*8001*")
+    site.wait(lambda: not any("8001" in pool["name"] for pool in site.status()["pools"]), "the deletion")
+    site.enter(leader, "systemctl start bgplb-sync")
+    site.wait(lambda: "gateways.yaml.conflict-" in str(site.status()["verdict"]), "the report of the conflict")
+    assert same_manifests(site)
+    site.enter(leader, f"grep '# late' {MANIFESTS}/*.orig && rm {MANIFESTS}/*.orig")
+    site.wait_healthy()
+
+
+def test_a_deleted_manifest_folder_is_filled_again(site):
+    with site.no_loss(SECOND):
+        site.enter(SECOND, f"rm -r {MANIFESTS} && install -d -m 775 -g bgplb-join {MANIFESTS}")
+        site.wait(lambda: same_manifests(site), "the manifests")
+        site.wait_healthy()
+    for name in (SERVER, SECOND, THIRD):
+        log = site.enter(name, "journalctl -u bgplb-sync -u bgplb-join")
+        assert "Traceback" not in log and "PRIVATE KEY" not in log
 
 
 def test_a_revocation_reaches_every_member(site):
