@@ -3,13 +3,15 @@
 import errno
 import fcntl
 import os
+from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from orchestrator.site.join.protocol import Denied, Token
-from orchestrator.site.join.registry import Cluster, Login, Member, Records, Registry
+from orchestrator.site.join.records import Cluster, Login, Member, Records
+from orchestrator.site.join.registry import Registry
 
 NOW, TTL = datetime(2030, 1, 1, tzinfo=UTC), timedelta(hours=1)
 TOKEN = Token("a" * 8, "b" * 32, "c" * 64)
@@ -138,6 +140,18 @@ def test_join_registry_lock_is_exclusive(tmp_path):
             fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
     finally:
         os.close(other)
+
+
+def test_a_shared_join_registry_publishes_each_save_at_once_unless_it_is_offline(tmp_path, monkeypatch):
+    (tmp_path / "sync.enabled").touch()
+    (tmp_path / "join").mkdir()
+    registry, published = Registry(tmp_path / "join", b"key"), []
+    target = "orchestrator.site.shared.transaction.transaction"
+    monkeypatch.setattr(target, lambda *arguments: nullcontext(lambda: published.append(arguments)))
+    for lock in (registry.locked(), registry.locked(offline=True)):
+        with lock as records:
+            registry.save(records)
+            assert published == [(tmp_path, b"key")]
 
 
 @pytest.mark.parametrize("uid", [0, 1000])

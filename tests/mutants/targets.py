@@ -21,7 +21,13 @@ GROUPS = {
         },
         ("tests/agents/test_plan_choice.py", "tests/fsm/test_arming.py"),
     ),
-    "tokens": Group({"orchestrator/site/join/registry.py": ()}, ("tests/cli/test_join_tokens.py",)),
+    "tokens": Group(
+        {
+            "orchestrator/site/join/records.py": (),
+            "orchestrator/site/join/registry.py": (),
+        },
+        ("tests/cli/test_join_tokens.py",),
+    ),
     "ports": Group(
         {
             "orchestrator/kube/services/port_claims.py": (),

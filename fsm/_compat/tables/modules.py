@@ -309,6 +309,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
         "orchestrator.intent.pools",
     ),
     "orchestrator.kube.controller": ("orchestrator.kube.status.status_writer",),
+    "orchestrator.site.join.registry": ("orchestrator.site.join.records",),
     "orchestrator.site.expose.adding": ("orchestrator._compat.expose",),
     "orchestrator.status.view": ("orchestrator.status.records", "orchestrator.daemon.clock"),
     "orchestrator.store.schema.records": ("orchestrator.store.schema.keys",),

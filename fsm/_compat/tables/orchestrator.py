@@ -1096,7 +1096,7 @@ NAMES: dict[str, dict[str, str]] = {
     "orchestrator.site.join.protocol": {
         "MAX_NAME": "MAX_NAME_LENGTH",
     },
-    "orchestrator.site.join.registry": {
+    "orchestrator.site.join.records": {
         "KEEP_EXPIRED": "EXPIRED_RETENTION",
         "NEW_TOKEN": "NEW_TOKEN_HINT",
     },

@@ -27,8 +27,8 @@ from orchestrator.site.description import Site
 from orchestrator.site.host_bundle import MANIFESTS
 from orchestrator.site.install import RECORD_FILE, InstallRecord
 from orchestrator.site.join.access import KEYS, principal_for
-from orchestrator.site.join.registry import FILE as REGISTRY
-from orchestrator.site.join.registry import Records
+from orchestrator.site.join.records import FILE as REGISTRY
+from orchestrator.site.join.records import Records
 from orchestrator.site.server import REGISTRY_DIR, SITE_FILE
 from orchestrator.store.identity.generation import Meta, read_meta
 from orchestrator.store.schema.records import RecordError, UnsupportedFormat, decode, require_supported

@@ -29,7 +29,8 @@ from orchestrator.site.join.protocol import (
     read_csr,
     user_of,
 )
-from orchestrator.site.join.registry import NEW_TOKEN_HINT, Member, Records, Registry
+from orchestrator.site.join.records import NEW_TOKEN_HINT, Member, Records
+from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import LABEL_COMMAND, REGISTRY_DIR, Server, read_server
 from orchestrator.site.servers.admission import admit_server
 from orchestrator.site.shared.transaction import latest_records

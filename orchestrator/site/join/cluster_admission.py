@@ -25,7 +25,8 @@ from orchestrator.site.join.protocol import (
     LoginRequest,
     read_key,
 )
-from orchestrator.site.join.registry import Cluster, Login, Records, Registry
+from orchestrator.site.join.records import Cluster, Login, Records
+from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import Server, group_manifest
 from orchestrator.store.auth import NAME_PREFIX
 

@@ -1,12 +1,9 @@
-"""The server's record of join tokens, joined gateways and revoked keys. It holds digests only, no secrets."""
+"""Reads, locks and saves a server's join records."""
 
 import errno
-import hmac
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import datetime, timedelta
-from hashlib import sha256
 from pathlib import Path
 
 import msgspec
@@ -14,140 +11,7 @@ import msgspec
 from dataplane.host import atomic_file
 from dataplane.host.folder_lock import locked_folder
 from orchestrator.intent.shared import is_enabled
-from orchestrator.pki.authority import LIFETIME
-from orchestrator.site.join.protocol import Denied, Token, user_of
-from orchestrator.store.auth import NAME_PREFIX
-
-FILE = "registry.json"
-EXPIRED_RETENTION = timedelta(days=30)
-_SERVER_MARK = "server:"
-"""Precedes the digest of a server's token. 0.4.0 would drop a new field, but keeps this and never matches it."""
-NEW_TOKEN_HINT = "run 'bgplb token create' on the server for a new one"  # noqa: S105
-
-
-class TokenRecord(msgspec.Struct):
-    """An issued token. `uses` limits the number of gateways and `name` their name; 0 and "" mean no limit."""
-
-    digest: str
-    expires: datetime
-    uses: int = 0
-    name: str = ""
-    revoked: bool = False
-    used_by: list[str] = []
-    cluster: bool = False
-    """Whether it admits a Kubernetes cluster instead of gateways."""
-
-    @property
-    def role(self) -> str:
-        """What it admits: "server", "cluster" or "gateway"."""
-        return "server" if self.digest.startswith(_SERVER_MARK) else "cluster" if self.cluster else "gateway"
-
-    def state(self, now: datetime) -> str:
-        """Return "valid", "revoked", "expired" or "used up"."""
-        if self.revoked:
-            return "revoked"
-        if now >= self.expires:
-            return "expired"
-        return "used up" if 0 < self.uses <= len(self.used_by) else "valid"
-
-
-class Member(msgspec.Struct):
-    """A joined gateway: the digest of its public key, and whether it has been added to the EdgeGateway manifest."""
-
-    key: str
-    listed: bool = False
-    unlisted_until: datetime | None = None
-    """When the last certificate with a random serial number, from 0.4.0 or earlier, expires. None is unknown."""
-
-
-class Login(msgspec.Struct):
-    """A daemon in the cluster: the digest of its public key, and its etcd user."""
-
-    key: str
-    user: str
-    unlisted_until: datetime | None = None
-    """As for a `Member`."""
-
-
-class Cluster(msgspec.Struct):
-    """The joined Kubernetes cluster: the digest of its public key, and its daemons by name."""
-
-    key: str
-    orchestrators: dict[str, Login] = {}
-    nodes: dict[str, Login] = {}
-    replaced: list[Login] = []
-    """Logins that a new key has replaced. Only root can revoke their certificates, which the next removal does."""
-
-    def retire(self, login: Login, now: datetime) -> None:
-        """Remember a login that gets no further certificate."""
-        self.replaced.append(Login(login.key, login.user, login.unlisted_until or now + LIFETIME))
-
-    def users(self) -> dict[str, tuple[str, str]]:
-        """Map each etcd user to its daemon's role and name."""
-        roles = {"orchestrator": self.orchestrators, "node": self.nodes}
-        return {login.user: (role, name) for role, logins in roles.items() for name, login in logins.items()}
-
-
-class Records(msgspec.Struct):
-    """Tokens by ID, gateways by name, the key digests of removed gateways and clusters, and the cluster."""
-
-    tokens: dict[str, TokenRecord] = {}
-    gateways: dict[str, Member] = {}
-    revoked: list[str] = []
-    cluster: Cluster | None = None
-
-    def etcd_users(self) -> dict[str, str]:
-        """Map the etcd user of each joined gateway, and of the cluster's daemons, to its etcd role."""
-        joined = ((name, gateway.key) for name, gateway in self.gateways.items() if gateway.key not in self.revoked)
-        users = {user_of(name, key): f"{NAME_PREFIX}node-{name}" for name, key in joined}
-        if self.cluster is not None and self.cluster.key not in self.revoked:
-            users |= {login.user: f"{NAME_PREFIX}orchestrator" for login in self.cluster.orchestrators.values()}
-            users |= {login.user: f"{NAME_PREFIX}node-{name}" for name, login in self.cluster.nodes.items()}
-        return users
-
-    def add_token(
-        self,
-        token: Token,
-        now: datetime,
-        ttl: timedelta,
-        uses: int = 0,
-        name: str = "",
-        *,
-        cluster: bool = False,
-        server: bool = False,
-    ) -> None:
-        """Record a new token, and forget those that expired long ago."""
-        self.tokens = {id_: each for id_, each in self.tokens.items() if each.expires + EXPIRED_RETENTION > now}
-        digest = _SERVER_MARK * server + _digest(token.secret)
-        self.tokens[token.id] = TokenRecord(digest, now + ttl, uses, name, cluster=cluster)
-
-    def find_token(self, id_: str, secret: str) -> TokenRecord:
-        """Return the record of a token in any state. Raises Denied."""
-        token = self.tokens.get(id_)
-        if token is None or not hmac.compare_digest(token.digest.removeprefix(_SERVER_MARK), _digest(secret)):
-            raise Denied(f"the token is wrong: the server does not know it; {NEW_TOKEN_HINT}")
-        return token
-
-    def authorise(
-        self, id_: str, secret: str, name: str, now: datetime, *, cluster: bool = False, server: bool = False
-    ) -> TokenRecord:
-        """Return the token's record if it admits a gateway or `server` called `name`, or a `cluster`. Raises Denied."""
-        token = self.find_token(id_, secret)
-        if server and token.role != "server":
-            raise Denied(f"the token {id_} is not for servers; 'bgplb token create --role server' prints one")
-        if token.role == "server" and not server:
-            raise Denied(f"the token {id_} is for servers; give --role server, or {NEW_TOKEN_HINT}")
-        if token.cluster != cluster:
-            raise Denied(f"the token {id_} is for {'a cluster' if token.cluster else 'gateways'}; {NEW_TOKEN_HINT}")
-        if (state := token.state(now)) != "valid":
-            raise Denied(f"the token {id_} {'has' if state == 'expired' else 'is'} {state}; {NEW_TOKEN_HINT}")
-        if token.name not in ("", name):
-            raise Denied(f"the token {id_} is for the name {token.name}, not {name}; use --name {token.name}")
-        return token
-
-
-def _digest(secret: str) -> str:
-    return sha256(secret.encode()).hexdigest()
+from orchestrator.site.join.records import FILE, Records
 
 
 class Registry:

@@ -7,7 +7,7 @@ from datetime import datetime
 from orchestrator.site.description import MAX_MEMBERS, ControlHost
 from orchestrator.site.join.access import KEYS, EtcdAccess
 from orchestrator.site.join.protocol import SERVER, Denied, JoinRequest, is_name, read_key
-from orchestrator.site.join.registry import Records
+from orchestrator.site.join.records import Records
 from orchestrator.site.servers.roster import Entry, Roster, StoredRoster
 from orchestrator.store import auth
 

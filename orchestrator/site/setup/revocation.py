@@ -26,7 +26,8 @@ from orchestrator.site.etcd.users import root_access
 from orchestrator.site.gateway_lists import edit_group, remove_from_site, valid_manifests
 from orchestrator.site.generate import revoked_certificate
 from orchestrator.site.join.protocol import user_of
-from orchestrator.site.join.registry import Login, Records, Registry
+from orchestrator.site.join.records import Login, Records
+from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import GATEWAY_LABEL, REGISTRY_DIR, ROOT_LOGIN, SITE_FILE
 from orchestrator.site.setup.host import require_server, utc_now
 from orchestrator.site.waiting import wait_until

@@ -15,7 +15,7 @@ from orchestrator.intent.folder import read_files
 from orchestrator.intent.loader import Intent, ParseCache, read_intent
 from orchestrator.intent.objects import is_foreign
 from orchestrator.intent.shared import MANIFESTS, PATH, RECORDS
-from orchestrator.site.join.registry import FILE, Records
+from orchestrator.site.join.records import FILE, Records
 from orchestrator.site.shared.history import united_records
 
 BASE_FILE = "..shared"

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from orchestrator.intent.shared import RECORDS, ChangeId, SharedFile, Snapshot
-from orchestrator.site.join.registry import FILE
+from orchestrator.site.join.records import FILE
 
 REGISTRY = f"{RECORDS}/{FILE}"
 MAX_HISTORY = 1000

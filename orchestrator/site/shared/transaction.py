@@ -19,7 +19,7 @@ from orchestrator.client.environment import Environment
 from orchestrator.config.problems import ConfigError, Problem
 from orchestrator.intent.folder import FolderUnreadable
 from orchestrator.site.join.access import KEYS
-from orchestrator.site.join.registry import Records
+from orchestrator.site.join.records import Records
 from orchestrator.site.server import PKI, REGISTRY_DIR
 from orchestrator.site.shared import replicator
 from orchestrator.site.shared.folders import Files

@@ -27,8 +27,9 @@ from orchestrator.site.install import InstallConflict
 from orchestrator.site.join.access import KEYS
 from orchestrator.site.join.admission import Admission
 from orchestrator.site.join.protocol import Denied, JoinRequest, Token, make_csr
-from orchestrator.site.join.registry import Cluster, Records, Registry
-from orchestrator.site.join.registry import Login as ClusterLogin
+from orchestrator.site.join.records import Cluster, Records
+from orchestrator.site.join.records import Login as ClusterLogin
+from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import SITE_FILE, read_server
 from orchestrator.site.setup.apply import generate
 from orchestrator.store.etcd.auth import EtcdAuth
