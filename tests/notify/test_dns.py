@@ -12,6 +12,7 @@ from fsm.records import AgentRecord, EdgeGatewaySpec, EdgeSpec, NodeReport
 from fsm.records.reports import EdgeView
 from fsm.types import Heartbeat
 from orchestrator.cli.main import app
+from orchestrator.cli.operate.dns import _read_key
 from orchestrator.client.environment import Environment
 from orchestrator.notify.events import Event
 from orchestrator.notify.jobs import Job, Result
@@ -196,12 +197,21 @@ def test_only_webhooks_get_server_events():
         assert web.events() == [{"kind": "servers"}] * 2
 
 
-@pytest.mark.parametrize("text", [f"names: [{SECRET}]", f"{SECRET}: 1", f'names: ["{SECRET}'])
+BIND_KEY = f'key "{KEY.name}" {{ algorithm {KEY.algorithm}; secret "{SECRET}"; }};'
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_key_file_saved_on_windows_is_read(tmp_path, encoding):
+    (file := tmp_path / "bgplb.key").write_text(BIND_KEY, encoding=encoding)
+    assert _read_key(file) == KEY
+
+
+@pytest.mark.parametrize("text", [BIND_KEY, f"names: [{SECRET}]", f"{SECRET}: 1", f'names: ["{SECRET}'])
 async def test_a_bad_file_keeps_the_last_settings_and_shows_no_key(site, knot, text):
     (site.folder / "dns.yaml").write_text(text)
     await site.run(lost="a")
     assert knot.addresses() == {B, C}
-    assert "dns.yaml" in site.watch.warnings()[0].detail and SECRET[:20] not in str(site.report)
+    assert "dns.yaml" in site.watch.warnings()[0].detail and SECRET[:6] not in str(site.report)
 
 
 async def test_an_orchestrator_says_that_it_lacks_the_settings_of_another(site):

@@ -17,6 +17,7 @@ from orchestrator.cli.operate.local_orchestrator import LocalOrchestrator, Orche
 from orchestrator.cli.output import Format, OutputOption, print_structured, table
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.problems import ConfigError, problems_of
+from orchestrator.config.yaml_text import decode
 from orchestrator.notify.servers.settings import DEFAULT_PORT, DEFAULT_TTL_S, DnsName, Key, parse_key
 from orchestrator.site import dns_names
 
@@ -92,10 +93,10 @@ def _canonical(name: str) -> str:
 
 def _read_key(file: Path) -> Key:
     if str(file) == "-":
-        return parse_key(sys.stdin.buffer.read(MAX_KEY_FILE_BYTES).decode(errors="replace"), "standard input")
+        return parse_key(decode(sys.stdin.buffer.read(MAX_KEY_FILE_BYTES), "replace"), "standard input")
     try:
-        with file.open(errors="replace") as stream:
-            return parse_key(stream.read(MAX_KEY_FILE_BYTES), str(file))
+        with file.open("rb") as stream:
+            return parse_key(decode(stream.read(MAX_KEY_FILE_BYTES), "replace"), str(file))
     except OSError as error:  # the path is not repeated, because it may be the key itself
         raise BgplbError(ExitCode.BAD_INPUT, f"--key-file cannot be read: {error.strerror}") from None
 

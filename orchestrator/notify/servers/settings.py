@@ -22,7 +22,8 @@ Algorithm = Literal["hmac-sha1", "hmac-sha224", "hmac-sha256", "hmac-sha384", "h
 Addresses = Annotated[tuple[IpAddress, ...], Field(strict=False)]
 _LABEL = "[-a-z0-9_]{1,63}"
 _BASE64 = "^([A-Za-z0-9+/]{4})+([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"
-_MAYBE_SECRET = re.compile("[A-Za-z0-9+/]{20,}=*")
+_MAYBE_SECRET = re.compile(r"[A-Za-z0-9+/]{20,}=*|[A-Za-z0-9+/]+(?=\.\.\.)")
+"""A long word, or one that was cut off."""
 _HEADER = "# Changed by 'bgplb dns'. Edits apply at once. The keys are secrets.\n"
 
 
