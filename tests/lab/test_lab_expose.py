@@ -298,3 +298,17 @@ def test_exposed_port_survives_failover_and_an_edge_reboot_without_a_leader(lab)
     expose(lab, f"remove 80/tcp --address {ON_LINK} --wait 0")
     service(lab, "orch-1", "start", "orchestrator")
     expose(lab, f"remove 80/tcp --address {ON_LINK}")
+
+
+def test_spread_is_added_changed_and_removed(lab):
+    for spread, text in (
+        (2, "by gw-a, gw-b, in 2 shards"),
+        (3, "2 of 3 shards share"),
+        (1, "standby"),
+        (2, "2 shards"),
+    ):
+        assert text in expose(lab, f"8099/tcp --to gateway:8081 --spread {spread}")
+        assert ask(lab, SHARED, 8099).endswith(f"8081 {CLIENT}")
+    assert "gw-a,gw-b" in expose(lab, "list")
+    expose(lab, "remove 8099/tcp")
+    assert ask(lab, SHARED, 8099) == REFUSED
