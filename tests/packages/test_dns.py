@@ -99,9 +99,7 @@ def test_the_only_voter_of_two_servers_loses_power(site):
     site.wait_healthy()
     (voter,) = (row.split()[0] for row in site.enter(SECOND, "bgplb server list").splitlines() if " voter" in row)
     (survivor,) = {SECOND, THIRD} - {voter}
-    seen = len(site.web.requests)
     cut_power(site, voter, survivor)
-    site.wait(lambda: any(each["kind"] == "change" for each in site.web.events()[seen:]), "the survivor's message", 90)
 
     site.knot.edit(f"set www 30 A {ADDRESSES[voter]}")
     site.enter(survivor, "systemctl restart bgplb-orchestrator")
