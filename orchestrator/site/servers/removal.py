@@ -32,7 +32,7 @@ from orchestrator.store.port import Delete, DeletePrefix, ModifiedAt, Put, Store
 from orchestrator.store.schema.keys import LEADER_STATUS_KIND
 from orchestrator.store.schema.records import decode, encode
 
-ELECTION_TIMEOUT_S, MEMBERS_TIMEOUT_S, STOP_TIMEOUT_S, POLL_S = 10.0, 120.0, 15.0, 0.5
+ELECTION_TIMEOUT_S, MEMBERS_TIMEOUT_S, STOP_TIMEOUT_S, POLL_S = 10.0, 180.0, 15.0, 0.5
 
 
 @expected_errors()
@@ -123,6 +123,7 @@ async def _remove_members(env: SetupEnv, server: Server, names: Collection[str])
         staying = [each for each in server.servers if each.name not in names]
         was_up = (await surveyor.survey(staying)).up
         await StoredRoster(store, read_ca_key(env.etc)).change(mark)
+        env.progress("waiting for etcd's members to take their new roles, which may take a minute; traffic continues")
         if remaining := await wait_until(env.clock, settled, bool, MEMBERS_TIMEOUT_S, POLL_S):
             return remaining
     fix = "see 'journalctl -u bgplb-server' on each server, and run this again"
