@@ -5,7 +5,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from orchestrator.config.files import load
+from orchestrator.config.files import load, parse
 from orchestrator.config.problems import setting
 from orchestrator.config.sections import DNS_LABEL, NAME_RULE, IpAddress, Section
 
@@ -32,3 +32,8 @@ class _ServersFile(Section):
 def read_servers(etc: Path) -> tuple[ListedServer, ...]:
     """Return all servers, including this one; none before the site's first server token. Raises ConfigError."""
     return load(etc / FILE, _ServersFile).servers if (etc / FILE).exists() else ()
+
+
+def parse_servers(data: bytes) -> tuple[ListedServer, ...]:
+    """Like `read_servers`, for the file's content."""
+    return parse(data, _ServersFile, FILE).servers

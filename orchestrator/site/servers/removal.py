@@ -50,7 +50,7 @@ def remove_servers(env: SetupEnv, names: Collection[str], generation: str) -> tu
     own = ListedServer(name=server.name, address=server.address, public=server.endpoint, voter=True)
     remaining = asyncio.run(_remove_members(env, server, names)) if server.servers else (own,)
     for name in names:
-        asyncio.run(_forget_daemons(env, name))
+        asyncio.run(forget_daemons(env, name))
     return remaining
 
 
@@ -130,7 +130,7 @@ async def _remove_members(env: SetupEnv, server: Server, names: Collection[str])
     raise BgplbError(ExitCode.TIMED_OUT, f"etcd's members have not settled after {MEMBERS_TIMEOUT_S:.0f} s; {fix}")
 
 
-async def _forget_daemons(env: SetupEnv, name: str) -> None:
+async def forget_daemons(env: SetupEnv, name: str) -> None:
     """Give a running server the time to hand over its leadership, then delete its users and records."""
     async with aclosing((access := root_access(env)).store()) as store:
         await wait_until(env.clock, partial(store.get, KEYS.agent("orchestrator", name)), not_, STOP_TIMEOUT_S, POLL_S)

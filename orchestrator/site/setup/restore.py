@@ -9,6 +9,7 @@ from typing import BinaryIO
 
 from fsm.text import name_list, printable
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config import servers
 from orchestrator.config.sections import UNIT_USER
 from orchestrator.pki.authority import LEAF_DAYS
 from orchestrator.pki.folder import renew_folder
@@ -24,6 +25,7 @@ from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import PKI, REGISTRY_DIR, Server, server_of
 from orchestrator.site.servers.edges import remove_edges
 from orchestrator.site.servers.local import write_servers
+from orchestrator.site.servers.removal import forget_daemons
 from orchestrator.site.setup.addresses import move_server, new_location
 from orchestrator.site.setup.host import require_server, require_unconfigured, setup_lock, utc_now
 from orchestrator.site.setup.server import RunningServer, ServerOptions, finish, set_up
@@ -67,6 +69,9 @@ def restore_server(
 
     async def fill_etcd() -> None:
         await load_etcd(backup, root_access(env), generation, utc_now(env))
+        for each in servers.parse_servers(backup.read(servers.FILE)) if servers.FILE in backup.files else ():
+            if each.name != saved.name:
+                await forget_daemons(env, each.name)
 
     with setup_lock(env):
         made = f"{saved.name}'s backup of {backup.header.created:%Y-%m-%d %H:%M} UTC"
