@@ -109,12 +109,8 @@ class HomeSite(ExitStack):
             # Without an address of its own, a bridge changes it as ports come and go.
             ip(router, f"link add {bridge} up address 02:00:00:00:00:01 type bridge forward_delay 0")
             ip(router, f"address add {first_hop(address)}/24 dev {bridge}", "link set lo up")
-        # The emulator creates both taps; one then becomes the router's uplink.
-        self._start(self.internet, link_emulator.__file__, str(RTT_MS), "0", "0", "0", "home", "far")
-        wait_for("the link emulator", lambda: "far:" in self.internet.run("ip", "link") or None, 20)
-        ip(self.internet, f"link set far netns {self.router.pid} name out")
+        self._add_long_link("home", self.router, RTT_MS)
         for router, device, address in ((self.internet, "home", "100.64.0.1"), (self.router, "out", "100.64.0.2")):
-            ip(router, f"link set {device} addrgenmode none", f"link set {device} up")
             ip(router, f"address add {address}/30 dev {device}")
         ip(self.router, "route add default via 100.64.0.1")
         self.router.run("nft", MASQUERADE)
@@ -123,6 +119,14 @@ class HomeSite(ExitStack):
         self._connect(self.client, CLIENT)
         self._connect(self.service, SERVICE)
         self.listen(self.service, 443)
+
+    def _add_long_link(self, name: str, router: NetworkNamespace, rtt_ms: int) -> None:
+        """Connect the internet's new interface `name` to `out` on `router`."""
+        self._start(self.internet, link_emulator.__file__, str(rtt_ms), "0", "0", "0", name, "far")
+        wait_for("the link emulator", lambda: "far:" in self.internet.run("ip", "link") or None, 20)
+        ip(self.internet, f"link set far netns {router.pid} name out")
+        for host, device in ((self.internet, name), (router, "out")):
+            ip(host, f"link set {device} addrgenmode none", f"link set {device} up")
 
     def _switch(self, address: str) -> tuple[NetworkNamespace, str]:
         if first_hop(address) == first_hop(SERVICE):

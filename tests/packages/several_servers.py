@@ -4,7 +4,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 
 from tests.packages.home_site import FETCH, GATEWAYS, ONE_TO_ONE_NAT, PRIVATE, PUBLIC, SERVER, SERVICE, first_hop, ip
@@ -14,6 +14,8 @@ from tests.trust.small_internet import NetworkNamespace
 SECOND, THIRD = "server-2", "server-3"
 ADDRESSES = {SERVER: PUBLIC, SECOND: "203.0.113.11", THIRD: "192.0.2.13"}
 """The public addresses. THIRD is behind 1:1 NAT."""
+SECOND_RTT_MS = 80
+"""The distance of SECOND from the other servers and the client."""
 ECHO = """
 import socket
 server = socket.socket(type=socket.SOCK_DGRAM)
@@ -42,10 +44,16 @@ class SeveralServers(QuickStart):
     asked = SERVER
 
     def _switch(self, address: str) -> tuple[NetworkNamespace, str]:
+        if address == ADDRESSES[SECOND]:
+            return self.abroad, "cloud"
         return (self.internet, "provider") if address == PRIVATE else super()._switch(address)
 
     def boot(self, *servers: str) -> None:
         """Boot more servers, and install the packages everywhere."""
+        self.abroad = self.enter_context(closing(NetworkNamespace("abroad")))
+        self._add_long_link("abroad", self.abroad, SECOND_RTT_MS)
+        ip(self.abroad, "link add cloud up type bridge forward_delay 0", "link set out master cloud")
+        ip(self.internet, "link set abroad master cloud")
         ip(self.internet, "link add provider up address 02:00:00:00:00:01 type bridge forward_delay 0")
         ip(self.internet, f"address add {first_hop(PRIVATE)}/24 dev provider")
         self.internet.run("nft", ONE_TO_ONE_NAT.replace(PUBLIC, ADDRESSES[THIRD]).replace("cloud", "provider"))
