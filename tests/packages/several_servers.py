@@ -39,9 +39,14 @@ print(sent, sent - len(answered))
 
 
 class SeveralServers(QuickStart):
-    """`asked` is the server that answers for the site's status."""
+    """`asked` is the server that answers for the site's status. `printed` is the output of all commands."""
 
-    asked = SERVER
+    asked, printed = SERVER, ""
+
+    def enter(self, host: str, command: str, exit_code: int = 0) -> str:
+        output = super().enter(host, command, exit_code)
+        self.printed += output
+        return output
 
     def _switch(self, address: str) -> tuple[NetworkNamespace, str]:
         if address == ADDRESSES[SECOND]:

@@ -13,6 +13,7 @@ from bgplb_lab import standard
 
 from tests.contract.auth.guarded import PRINCIPAL_FLAGS, REPOSITORY, Login, SecuredEtcd
 from tests.every_command import NON_LAB_COMMANDS
+from tests.name_server import KEY_FILE, NAME, SECRET, Knot
 from tests.wiring.box import BGPLB, PYTHON, Box, Daemon, need
 from tests.wiring.test_daemons import write_saved_state
 
@@ -30,6 +31,8 @@ DAEMONS = ("orchestrator", *AGENTS)
 COMMANDS: dict[str, tuple[str, ...]] = {
     "config check": tuple(f"{role} {{{role}}}" for role in DAEMONS),
     "config example": (*DAEMONS, "cli"),
+    "dns set": ("{dns_name} --server 127.0.0.1 --key-file {dns_key} --config {orchestrator}",),
+    "dns show": ("--config {orchestrator}", "-o json --config {orchestrator}"),
     "doctor": ("", "-o json", "--all --bundle {bundle}"),
     "egress forget": ("node-1 {why} {cli}",),
     "egress reassign": ("team/web --to egress-1 {why} {cli}",),
@@ -72,6 +75,7 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     "store accept": ("{cli}", "{root}"),
     "store init": ("{cli}", "{root}"),
     "version": ("",),
+    "dns remove": ("{dns_name} --config {orchestrator}",),  # last, so that the others run beside its key
 }
 """Each command's arguments, as the operator ({cli}) or as root; some are refused, and say why."""
 SITE = """\
@@ -98,16 +102,14 @@ HOST_SETUP = (
     "renew",
     "reset",
     "gateway remove",
-    "server follow",
-    "server list",
-    "server remove",
     "site serve",
-    "site sync",
     "token create",
     "token list",
     "token revoke",
 )
 """They change their host, so `test_init_join.py`, `test_restore.py` and `test_lab_container.py` search their output."""
+SERVERS = ("server follow", "server list", "server remove", "site sync")
+"""They need several servers, so `test_three_servers.py` searches their output."""
 WRONG_USAGE = 2
 METRICS = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().decode())"
 
@@ -139,6 +141,7 @@ class Deployment:
             "wireguard": HALF_KEY,
             "wireguard, hex": RAW_KEY.hex(),
             "raw": RAW_MARKER,
+            "TSIG key": SECRET,
         }
         found |= {f"password of {user}": word for user, word in self.store.passwords.items()}
         for path in sorted((*self.store.folder.glob("*.key"), *self.box.folder.glob("site/pki/*.key"))):
@@ -271,7 +274,10 @@ def every_command(deployment: Deployment) -> None:
     site = deployment.box.folder / "site"
     site.mkdir()
     (site / "site.yaml").write_text(SITE)
+    (site / "tsig.key").write_text(KEY_FILE)
     result = {
+        "dns_name": NAME,
+        "dns_key": str(site / "tsig.key"),
         "cli": f"--config {deployment.write({'etcd': deployment.store.section('bgplb-operator-alice')})}",
         "root": f"--config {deployment.write({'etcd': deployment.store.section('root')})}",
         "pki": f"--folder {deployment.box.folder}/pki",
@@ -287,6 +293,7 @@ def every_command(deployment: Deployment) -> None:
         for line in lines:
             code = deployment.run(f"{name} {line}", *name.split(), *line.format(**result).split())
             assert code != WRONG_USAGE, deployment.outputs[f"{name} {line}"]
+    assert NAME in deployment.outputs["dns show --config {orchestrator}"]
     assert "gw-a.yaml is for gw-a" in deployment.outputs["site join {machine}"]
     with tarfile.open(result["bundle"]) as tar:
         for member in tar:
@@ -398,7 +405,7 @@ def test_daemons_leak_no_secret_at_work_or_on_errors(deployment: Deployment) -> 
 def test_secret_leak_tests_cover_every_command() -> None:
     """Add a new command to COMMANDS. `tests/lab/test_lab_secrets.py` covers the lab's commands."""
     cleanups = (f"{role} cleanup" for role in AGENTS)
-    assert {*COMMANDS, *ENROLMENT, *IN_PODS, *FIREWALL, *HOST_SETUP, *DAEMONS, *cleanups} == NON_LAB_COMMANDS
+    assert {*COMMANDS, *ENROLMENT, *IN_PODS, *FIREWALL, *HOST_SETUP, *SERVERS, *DAEMONS, *cleanups} == NON_LAB_COMMANDS
 
 
 @pytest.mark.chaos
@@ -406,7 +413,8 @@ def test_secret_leak_tests_cover_every_command() -> None:
 def test_no_secret_comes_out_of_any_command_or_fault(deployment: Deployment) -> None:
     start_site(deployment)
     collect_outputs(deployment)
-    every_command(deployment)
+    with Knot(deployment.box.folder, pid=deployment.box._holder.pid):
+        every_command(deployment)
     inject_faults(deployment)
     collect_outputs(deployment)
     clean_up(deployment)
