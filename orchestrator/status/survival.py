@@ -1,6 +1,6 @@
 """Says what a site with several servers survives, from its live edges and orchestrators and etcd's voting members.
 
-A server is an independent edge. An orchestrator or etcd member of the same name runs on it.
+A server is an independent edge. An orchestrator or etcd member of its name runs on it, as does the member etcd-NAME.
 """
 
 from collections.abc import Iterator
@@ -77,6 +77,8 @@ def _needed_for_changes(status: RawStatus, servers: set[str], up: set[str]) -> s
     """Return the hosts without which there is no quorum or no leader; None if etcd's members are unknown."""
     if "etcd" not in status or not (voters := set(status["etcd"].get("voters", ()))):
         return None
+    hosts = {f"etcd-{name}": name for name in (*servers, *(each["name"] for each in status.get("orchestrators", ())))}
+    voters = {hosts.get(name, name) for name in voters}
     alive = voters - (servers - up)
     votes = min(len(alive), len(voters) - len(status["etcd"]["silent"]))
     leaders = {each["name"] for each in status.get("orchestrators", ()) if each["agent"] == "fresh"}

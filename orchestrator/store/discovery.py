@@ -18,11 +18,11 @@ VOTERS_TIMEOUT_S = 1.5
 
 
 async def voter_names(store: Store) -> list[str]:
-    """Return the host names of etcd's voting members, or none if it does not answer in time."""
+    """Return the names of etcd's voting members, or none if it does not answer in time."""
     if isinstance(store, EtcdStore):
         with suppress(StoreError, TimeoutError):
             members = await asyncio.wait_for(store.cluster.members(), VOTERS_TIMEOUT_S)
-            return sorted(member.name.removeprefix("etcd-") for member in members if not member.learner)
+            return sorted(member.name for member in members if not member.learner)
     return []
 
 

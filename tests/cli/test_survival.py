@@ -18,7 +18,7 @@ def site(cli_site):
         assert "survival" not in status["verdict"]
         agents = [{"name": name, "agent": "expired" if name in dead else "fresh"} for name in servers]
         edges = [status["edges"][0] | x | {"independent": True, "dead": x["name"] in dead} for x in agents]
-        etcd = {"members": len(voters), "silent": list(silent), "voters": list(voters)}
+        etcd = {"members": len(voters), "silent": list(silent), "voters": [f"etcd-{name}" for name in voters]}
         return status | {"edges": edges, "orchestrators": agents, "etcd": etcd}
 
     return build
@@ -28,6 +28,7 @@ def site(cli_site):
     ("servers", "voters", "dead", "silent", "survives", "needed"),
     [
         ("ab", "a", "", "", "traffic", "a"),
+        ("ab", "1", "", "", "traffic", ["etcd-1"]),
         ("ab", "a", "b", "", "nothing", "a"),
         ("abc", "abc", "", "", "everything", ""),
         ("abc", "a", "", "", "traffic", "a"),

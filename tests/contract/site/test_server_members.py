@@ -105,4 +105,4 @@ async def test_servers_join_and_each_leader_leaves(site, monkeypatch):
                 await asyncio.sleep(0.2)
         following.cancel()
         assert await agent.silent_members() == ()
-        assert await discovery.voter_names(agent) == [f"orch-{leader}"]
+        assert await discovery.voter_names(agent) == [f"etcd-orch-{leader}"]
