@@ -139,5 +139,5 @@ def test_chart_mounts_the_notification_secret_in_the_orchestrators_config_volume
     assert volume["sources"][-1]["secret"] == {
         "name": "mine",
         "optional": True,
-        "items": [{"key": receivers.FILE, "path": receivers.FILE}],
+        "items": [{"key": file, "path": file} for file in (receivers.FILE, "dns.yaml")],
     }
