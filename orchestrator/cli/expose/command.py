@@ -16,16 +16,7 @@ from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.expose import lan
 from orchestrator.cli.expose.options import Address, DryRun, Group, Ipv6, Manifests, Wait, user_input
-from orchestrator.cli.expose.report import (
-    http_check_warning,
-    notes_on_spread,
-    outbound_rows,
-    print_list,
-    print_route_hints,
-    report,
-    rows,
-    warnings,
-)
+from orchestrator.cli.expose.report import outbound_rows, print_list, print_route_hints, print_warnings, report, rows
 from orchestrator.cli.output import Format, OutputOption, print_structured
 from orchestrator.cli.setup.common import OpenFirewallOption, reporting
 from orchestrator.client.errors import BgplbError
@@ -186,12 +177,7 @@ def add(
     plan = partial(adding.plan_exposures, requested, adding.Addresses(version, public, private), options)
     with user_input():
         planned = workflow.apply(env, target, plan, dry_run=dry_run, open_firewall=open_firewall)
-    for warning in dict.fromkeys(
-        filter(None, map(http_check_warning, planned.specs)) if dry_run else warnings(planned)
-    ):
-        print(f"warning: {warning}", file=sys.stderr)
-    for note in notes_on_spread(planned):
-        print(f"note: {note}", file=sys.stderr)
+    print_warnings(planned, dry_run=dry_run)
     if dry_run:
         print("---\n".join(render(each.document) for each in planned.changes), end="")
         return

@@ -133,6 +133,15 @@ def print_route_hints(planned: Planned) -> None:
             print(host_script.script(needed), flush=True)
 
 
+def print_warnings(planned: Planned, *, dry_run: bool) -> None:
+    """Print the warnings and notes on the changed exposures. A dry run warns only of their checks."""
+    found = filter(None, map(http_check_warning, planned.specs)) if dry_run else warnings(planned)
+    for warning in dict.fromkeys(found):
+        print(f"warning: {warning}", file=sys.stderr)
+    for note in _notes_on_spread(planned):
+        print(f"note: {note}", file=sys.stderr)
+
+
 def warnings(planned: Planned) -> Iterator[str]:
     """Yield what the changed exposures may do that their user does not expect."""
     yield from filter(None, map(shared_source_warning, planned.specs))
@@ -153,7 +162,7 @@ def warnings(planned: Planned) -> Iterator[str]:
                 yield f"{other.label} is still open to everyone over IPv{other.version}"
 
 
-def notes_on_spread(planned: Planned) -> Iterator[str]:
+def _notes_on_spread(planned: Planned) -> Iterator[str]:
     """Yield what limits the use of the changed exposures' spread."""
     spread, gateways = max(spec.spread for spec in planned.specs), len(planned.group.gateways)
     if spread > max(gateways, 1):
