@@ -14,7 +14,6 @@ from orchestrator.intent.folder import read_files, read_folder
 from orchestrator.intent.loader import Intent
 from orchestrator.pki.authority import CA
 from orchestrator.site.description import Site
-from orchestrator.site.etcd.settings import member_name
 from orchestrator.site.etcd.state import member_options
 from orchestrator.site.host_bundle import (
     MANIFEST_NAME,
@@ -27,6 +26,7 @@ from orchestrator.site.host_bundle import (
     as_yaml,
 )
 from orchestrator.store.auth import NAME_PREFIX, ROOT
+from orchestrator.store.known_members import member_name
 
 
 @dataclass(frozen=True)

@@ -24,9 +24,9 @@ from orchestrator.site.etcd.settings import (
     endpoints_from,
     etcd_section,
     member_environment,
-    member_name,
 )
 from orchestrator.store.auth import NAME_PREFIX
+from orchestrator.store.known_members import member_name
 
 Role = Literal["orchestrator", "edge-agent", "node-agent"]
 USERS: Mapping[Role, str] = {"orchestrator": "orchestrator", "edge-agent": "edge", "node-agent": "node"}

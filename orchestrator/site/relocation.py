@@ -17,9 +17,10 @@ from orchestrator.intent.loader import read_intent
 from orchestrator.pki.folder import Folder
 from orchestrator.site import dns_names, install
 from orchestrator.site.description import ControlHost
-from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT, member_name, url
+from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT, url
 from orchestrator.site.gateway_lists import compose
 from orchestrator.site.server import PKI, SITE_FILE, Server
+from orchestrator.store.known_members import member_name
 
 _RESTARTS = {"etcd.env": "etcd", "orchestrator.yaml": "bgplb-orchestrator", "edge-agent.yaml": "bgplb-edge-agent"}
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from fsm.text import name_list
 from orchestrator.status.document import EdgeStatus, PoolStatus, RawStatus, Survival
 from orchestrator.status.shards import by_shard
+from orchestrator.store.known_members import member_name
 
 _FROZEN = "nothing can be changed, and a pool leaves only a dead gateway"
 
@@ -77,7 +78,8 @@ def _needed_for_changes(status: RawStatus, servers: set[str], up: set[str]) -> s
     """Return the hosts without which there is no quorum or no leader; None if etcd's members are unknown."""
     if "etcd" not in status or not (voters := set(status["etcd"].get("voters", ()))):
         return None
-    hosts = {f"etcd-{name}": name for name in (*servers, *(each["name"] for each in status.get("orchestrators", ())))}
+    orchestrators = (each["name"] for each in status.get("orchestrators", ()))
+    hosts = {member_name(name): name for name in (*servers, *orchestrators)}
     voters = {hosts.get(name, name) for name in voters}
     alive = voters - (servers - up)
     votes = min(len(alive), len(voters) - len(status["etcd"]["silent"]))

@@ -1,4 +1,4 @@
-"""The etcd members that an agent has discovered, as files in its state directory with one client URL per line."""
+"""The names of a site's etcd members, and those that an agent has discovered."""
 
 from collections.abc import Iterable
 from contextlib import suppress
@@ -8,6 +8,12 @@ from typing import NamedTuple
 from dataplane.host import atomic_file
 
 FILE, REMOVED_FILE = "etcd-members", "etcd-members-removed"
+"""In an agent's state directory, with one client URL per line."""
+
+
+def member_name(orchestrator: str) -> str:
+    """Return the etcd member name for an orchestrator host. It cannot collide with a user name."""
+    return f"etcd-{orchestrator}"
 
 
 class KnownMembers(NamedTuple):

@@ -49,6 +49,7 @@ from orchestrator.store.connect import slow_watch
 from orchestrator.store.discovery import follow_members
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.idle import Pace
+from orchestrator.store.known_members import member_name
 from orchestrator.store.port import Store
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.heartbeat import HeartbeatWriter
@@ -222,7 +223,7 @@ async def serve(
     running = [asyncio.create_task(run_unless_duplicate(runtime, config, store), name="agent")]
     running.append(asyncio.create_task(monitor.run(runtime.clock), name="host warnings"))
     if config.etcd.discover:
-        own, info = f"etcd-{config.name}", structlog.get_logger().info
+        own, info = member_name(config.name), structlog.get_logger().info
         discovery = follow_members(store, config.state_dir, runtime.clock, info, runtime.pace, own)
         running.append(asyncio.create_task(discovery, name="etcd discovery"))
     try:

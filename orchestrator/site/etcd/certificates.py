@@ -9,9 +9,10 @@ from orchestrator.pki.authority import CA, LEAF_DAYS, serial_of
 from orchestrator.pki.crl import update_crl
 from orchestrator.pki.folder import Folder
 from orchestrator.pki.keys import is_member
-from orchestrator.site.etcd.settings import CLIENT_PORT, member_name, url
+from orchestrator.site.etcd.settings import CLIENT_PORT, url
 from orchestrator.site.etcd.state import check_members, members_of, next_state, read_state, write_state
 from orchestrator.store.etcd.ports import presented_certificate, tls_context
+from orchestrator.store.known_members import member_name
 
 
 def issue_certificates(

@@ -6,10 +6,11 @@ from operator import not_
 
 from fsm.ports import Clock
 from orchestrator.site.description import ControlHost
-from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT, member_name, url
+from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT, url
 from orchestrator.site.waiting import wait_until
 from orchestrator.store.etcd.cluster import ClusterMember, is_healthy, open_cluster
 from orchestrator.store.etcd.login import Credentials
+from orchestrator.store.known_members import member_name
 from orchestrator.store.port import StoreError
 
 ADD_TIMEOUT_S, RETRY_S = 90.0, 0.25

@@ -11,6 +11,7 @@ from orchestrator.config.sections import Section
 from orchestrator.pki.keys import MEMBER
 from orchestrator.site.description import ControlHost
 from orchestrator.store.auth import NAME_PREFIX
+from orchestrator.store.known_members import member_name
 
 CLIENT_PORT, PEER_PORT = 2379, 2380
 LOOPBACK = "127.0.0.1"
@@ -30,11 +31,6 @@ class MemberOptions(Section):
     added: bool = setting(False, "The member joins a running cluster", allowed="true or false")
     restrict_peers: bool = setting(False, "The peer port accepts only members", allowed="true or false")
     crl: str = setting("", "The revoked client certificates", allowed="a PEM-encoded certificate revocation list")
-
-
-def member_name(orchestrator: str) -> str:
-    """Return the etcd member name for an orchestrator host. It cannot collide with a user name."""
-    return f"etcd-{orchestrator}"
 
 
 def url(address: str, port: int) -> str:

@@ -11,8 +11,9 @@ from dataplane.host import atomic_file
 from orchestrator.config.problems import ConfigError, Problem, quoted
 from orchestrator.pki.crl import read_crl
 from orchestrator.pki.folder import Issued
-from orchestrator.site.etcd.settings import USER, MemberOptions, member_name
+from orchestrator.site.etcd.settings import USER, MemberOptions
 from orchestrator.store.auth import ROOT
+from orchestrator.store.known_members import member_name
 
 FILE = "etcd.json"
 

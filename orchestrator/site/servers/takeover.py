@@ -14,7 +14,7 @@ from orchestrator.site import systemd
 from orchestrator.site.backup.restore import EPOCHS_SKIPPED
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.etcd.data_dir import is_prepared, previous_dir, restored_dir
-from orchestrator.site.etcd.settings import DATA_DIR, PEER_PORT, member_name, url
+from orchestrator.site.etcd.settings import DATA_DIR, PEER_PORT, url
 from orchestrator.site.join.access import KEYS
 from orchestrator.site.server import Server
 from orchestrator.site.servers import local
@@ -23,6 +23,7 @@ from orchestrator.site.servers.survey import Leader
 from orchestrator.site.setup.host import utc_now
 from orchestrator.store.identity.recovery import read_state
 from orchestrator.store.identity.revisions import continued_after
+from orchestrator.store.known_members import member_name
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import encode
 
