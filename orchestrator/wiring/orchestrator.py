@@ -230,6 +230,7 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
         replica = Replica(config, store, clock, instance.id, interpreter, store_identity, folder)
         replica.registration.host_warnings = warnings
         replica.registration.configured = lambda: servers.capabilities() if servers else ()
+        replica.loop.on_step_up = lambda cache: servers.learn_servers(cache) if servers else None
         return replica
 
     supervisor = ReplicaSupervisor(new_replica)

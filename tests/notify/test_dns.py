@@ -144,6 +144,15 @@ async def test_a_server_removed_during_a_restart_loses_its_record_once(site, kno
     assert C in knot.addresses()
 
 
+async def test_a_new_pod_that_removes_a_server_in_its_first_pass_removes_its_record(site, knot):
+    (site.folder / "servers.json").unlink()
+    site.restart()
+    site.watch.learn_servers(site)
+    del site.edges["c"]
+    await site.run()
+    assert knot.addresses() == {A, B} and site.summaries() == ["down: c; live: a, b"]
+
+
 async def test_a_restore_at_another_address_removes_the_old_record(site, knot):
     assert not dns_names.after_move(site.folder, "vps.example.net")
     for file, text in dns_names.after_move(site.folder, A).items():

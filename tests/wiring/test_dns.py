@@ -1,49 +1,54 @@
-"""An orchestrator process that starts without etcd, with loopback as the tunnel to its gateway."""
+"""`bgplb dns` with an orchestrator process, a real etcd and a real name server on loopback."""
 
-import asyncio
-from contextlib import closing
-from types import SimpleNamespace
+import json
+import shutil
+import subprocess
 
-import pytest
+import yaml
 
-from dataplane.edge_views import ViewChannel
-from fsm.records.reports import EdgeView
-from orchestrator.daemon import state_file
-from orchestrator.notify import state
-from orchestrator.notify.servers import evidence, watch
-from tests.contract.store.cluster import free_ports
-from tests.name_server import KEY_FILE, NAME, SECRET, Knot
-from tests.notify.receivers import HttpReceiver
-from tests.wiring.test_notify import Server
+from tests.contract.store.cluster import running
+from tests.name_server import NAME, SECRET, Knot
+from tests.wiring.test_notify import Server, wait
 
-ADDRESSES = {"dead": "203.0.113.1", "vps": "203.0.113.2"}
+EDGES = {"a": "203.0.113.1", "b": "203.0.113.2"}
 
 
-@pytest.mark.timeout(240)
-async def test_a_restarted_survivor_removes_the_record_and_reports_in_the_dead_servers_place(tmp_path, monkeypatch):
+def write_edges(folder, *names):
+    edges = [{"name": name, "endpoint": EDGES[name], "asn": 64512} for name in names]
+    head = {"apiVersion": "networking.example.net/v1alpha1", "kind": "EdgeGateway", "metadata": {"name": "default"}}
+    (folder / "gateways.yaml").write_text(
+        yaml.safe_dump(head | {"spec": {"edges": edges, "gateways": ["gw-a"], "gatewayASN": 64513}})
+    )
+
+
+def test_a_leader_without_a_state_file_knows_the_record_of_a_server_that_it_removes(tmp_path, monkeypatch):
+    """As in a pod that starts after `server remove`, and finds the patched EdgeGateway."""
     monkeypatch.delenv("BGPLB_CONFIG", raising=False)
-    with Knot(tmp_path) as knot, HttpReceiver() as web:
-        edge, gateway = (f"127.{knot.port // 256}.{knot.port % 256}.{end}" for end in (1, 2))
-        servers = tuple(evidence.Server(name, "g", address, (address,)) for name, address in ADDRESSES.items())
-        layout = evidence.Layout(servers, {"g": ("gw",)}, {"gw": ("lo", edge, gateway)})
-        state_file.save(tmp_path / "state" / watch.STATE_FILE, watch.Saved(layout))
-        state_file.save(tmp_path / "state" / state.FILE, state.State(1, sender="dead"))
-        knot.edit(*(f"set www 30 A {address}" for address in ADDRESSES.values()))
-        server = Server(tmp_path, SimpleNamespace(endpoints=[f"http://127.0.0.1:{free_ports(1)[0]}"]), web)
-        for line in (
-            f"notify add {web.url}",
-            f"dns set {NAME} --server {knot.address} --port {knot.port} --key-file -",
-        ):
-            await asyncio.to_thread(server.bgplb, *line.split(), stdin=KEY_FILE)
+    (manifests := tmp_path / "manifests").mkdir()
+    write_edges(manifests, "a", "b")
+    with running(1) as etcd, Knot(tmp_path) as knot:
+        knot.edit(*(f"set www 30 A {address}" for address in EDGES.values()))
+        server = Server(tmp_path, etcd, None)
+        server.config.write_text(json.dumps(json.loads(server.config.read_text()) | {"manifests": str(manifests)}))
+
+        def records():
+            (name,) = json.loads(server.bgplb("dns", "show", "-o", "json"))["names"]
+            return {each["address"]: each["server"] or each["state"] for each in name["records"]}
+
         try:
             server.start()
-            with closing(ViewChannel("lo", gateway, edge)) as channel:
-                while len(web.events()) < 2:
-                    channel.send(EdgeView(reached=("vps",), lost=("dead",)))
-                    await asyncio.sleep(0.5)
+            options = "--server", knot.address, "--port", str(knot.port), "--key-file", "-"
+            server.bgplb("dns", "set", NAME, *options, stdin=f"hmac-sha256:bgplb:{SECRET}")
+            wait(lambda: set(records().values()) == {"a", "b"}, "both servers")
+            assert server.daemon.terminate()[0] == 0
+            shutil.rmtree(tmp_path / "state")
+            write_edges(manifests, "b")
+            server.start()
+            # Ask etcd, since `dns show` would make the orchestrator look at the servers.
+            stored = ["etcdctl", "--endpoints", etcd.endpoints[0], "get", "/bgplb/v1/spec/EdgeGateway/default"]
+            wait(lambda: EDGES["a"] not in subprocess.check_output(stored, text=True), "the removal")
+            wait(lambda: EDGES["a"] in records(), "a reading of the records")
+            assert records() == {EDGES["a"]: "removed", EDGES["b"]: "b"}
         finally:
             server.daemon.process.kill()
             server.daemon.end()
-        assert knot.addresses() == {ADDRESSES["vps"]}
-        assert [event["kind"] for event in web.events()] == ["servers", "change"]
-        assert SECRET not in server.daemon.log.read_text() and not server.daemon.events("internal error")

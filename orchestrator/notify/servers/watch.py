@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -93,8 +94,13 @@ class ServerWatch:
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def _guarded(self, work: Coroutine[None, None, None]) -> None:
-        try:
+        with self._logging_errors():
             await work
+
+    @contextmanager
+    def _logging_errors(self) -> Iterator[None]:
+        try:
+            yield
         except Exception as error:  # noqa: BLE001 - it must not end the orchestrator
             if self._last_error != repr(error):
                 self._last_error = repr(error)
@@ -120,6 +126,21 @@ class ServerWatch:
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
             await self._save()
+
+    def learn_servers(self, cache: StoreCache) -> None:
+        """Learn the servers at once if none is known yet, as in a new pod, which has no state file.
+
+        A new leader calls this before it applies its manifests. A server that they remove would otherwise be gone by
+        the next tick, and its records would stay as foreign ones.
+        """
+        if self._evidence.layout.servers:
+            return
+        with self._logging_errors():
+            self._reload()
+            servers = self._evidence.read_layout(cache).servers if self._is_used() else ()
+            for keeper in self._keepers.values():
+                keeper.observe(servers, {server.name: ServerState.UNKNOWN for server in servers})
+            self._events.assume_live(map(self._as_published, servers))
 
     def _reload(self) -> None:
         self._file.reload()

@@ -4,7 +4,7 @@ These events steer clients, so unlike messages they do not wait for a leader, a 
 There is no queue either: a receiver that was away gets only the present state.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -62,6 +62,11 @@ class ServerEvents:
         self._transport, self._clock, self._new_event = transport, clock, new_event
         self._progress: dict[Receiver, _Progress] = {}
         self._log = structlog.get_logger()
+
+    def assume_live(self, servers: Iterable[Server]) -> None:
+        """Take these servers as known to the receivers, unless there are such already."""
+        if not self.announced:
+            self.announced = self._live = tuple(servers)
 
     def observe(
         self, servers: Sequence[Server], states: Mapping[str, ServerState], receivers: Collection[Receiver]
