@@ -12,7 +12,7 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.pod import CERTIFICATES, NodeFiles
 from orchestrator.daemon.network_lock import lock_network
 from orchestrator.daemon.process import DONE, run
-from orchestrator.store import discovery
+from orchestrator.store import known_members
 from orchestrator.wiring import cleanup
 
 
@@ -43,7 +43,8 @@ def remove_all(node: NodeFiles) -> int:
         config = load(node.saved_config, NodeAgentConfig)
         if (code := run(cleanup.node(config))) != DONE:
             return code
-        for path in (config.wireguard.private_key_file, node.state / discovery.FILE, node.state / "instance"):
+        state_files = (node.state / name for name in (known_members.FILE, known_members.REMOVED_FILE, "instance"))
+        for path in (config.wireguard.private_key_file, *state_files):
             path.unlink(missing_ok=True)
         node.saved_config.unlink()
     if not any(node.certificates.glob("*.yaml")):  # otherwise an orchestrator or the CLI on the host may use them

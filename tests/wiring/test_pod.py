@@ -14,6 +14,7 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.pod import NodeFiles
 from orchestrator.daemon.instance import InstanceError
 from orchestrator.daemon.state_file import save
+from orchestrator.store.known_members import KnownMembers
 from orchestrator.wiring.pod import run_agent
 from orchestrator.wiring.pod_cleanup import CERTIFICATES, purge
 from tests.agents.fakes import WEB, make_tunnel_config
@@ -109,6 +110,7 @@ def test_gateway_pod_starts_and_purge_restores_the_host(box: Box, node: NodeFile
     assert sysctls(box) != before
 
     keys = [(node.state / "wireguard.key").read_text().strip(), (node.certificates / "etcd.key").read_text().split()[4]]
+    KnownMembers(frozenset({"https://203.0.113.11:2379"}), frozenset({"https://203.0.113.10:2379"})).save(node.state)
     cleanup = container(box, node, "+net_admin", "purge")
     assert cleanup.end() == 0
     assert not [key for key in keys if key in pod.log.read_text() + cleanup.log.read_text()]
