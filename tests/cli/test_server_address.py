@@ -76,6 +76,7 @@ def test_instructions_to_repoint_gateways_are_given_only_if_the_servers_public_a
     assert "update the DNS records" in move_instructions(server(OLD), server(NEW))
     for_cluster = move_instructions(server(OLD, kubernetes=True), server(NEW, kubernetes=True))
     assert f"--set server={NEW}\n" in for_cluster
+    assert f"gateways.etcdEndpoints={{https://{NEW}:2379}}" in for_cluster, "a second server may have set the old one"
     assert f'"value": "{NEW}"' in for_cluster
 
 

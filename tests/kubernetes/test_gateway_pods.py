@@ -2,7 +2,9 @@
 
 import asyncio
 import json
+import shlex
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -10,9 +12,12 @@ import trustme
 from structlog.testing import capture_logs
 
 from orchestrator.config.pod import PORT, NodeFiles, node_config
+from orchestrator.config.servers import ListedServer
 from orchestrator.daemon.clock import BootClock
 from orchestrator.kube.api.client import Api
 from orchestrator.kube.uninstall import Uninstall
+from orchestrator.site.server import HELM_UPGRADE
+from orchestrator.site.servers.edges import cluster_commands
 from tests.kubernetes.chart import CHART, helm, objects
 from tests.kubernetes.cluster import ControlPlane
 
@@ -95,6 +100,24 @@ def test_chart_values_give_a_valid_gateway_config_and_changing_them_restarts_the
     _, config = node_config(shared, HOST, "gw-a", "10.10.0.11", (), public=False)
     assert (config.etcd.endpoints, config.marks.mask) == (("https://203.0.113.10:2379",), 0xF000_0000)
     assert chart_object("DaemonSet", "gateway", f"-f{values}")["spec"] != chart_object("DaemonSet", "gateway")["spec"]
+
+
+def test_the_command_that_a_joining_server_prints_restarts_no_gateway_pod() -> None:
+    addresses = [f"203.0.113.{10 + number}" for number in range(3)]
+    servers = [ListedServer(name=f"s{n}", address=each, public=each, voter=True) for n, each in enumerate(addresses)]
+
+    def printed(listed: list[ListedServer]) -> list[str]:
+        text = cluster_commands(SimpleNamespace(port=8443, group="default"), listed)
+        return shlex.split(text.partition(HELM_UPGRADE)[2].splitlines()[0])
+
+    pods = chart_object("DaemonSet", "gateway")
+    for voters in (servers[:1], servers):
+        assert chart_object("DaemonSet", "gateway", *printed(voters)) == pods
+        etcd = json.loads(chart_object("ConfigMap", "gateway", *printed(voters))["data"]["shared.yaml"])["etcd"]
+        assert etcd == {"discover": True, "endpoints": [f"https://{each.public}:2379" for each in voters]}
+    assert chart_object("DaemonSet", "gateway", *printed(servers[1:])) != pods, "as after a restore elsewhere"
+    by_hand = [f"--set=gateways.etcdEndpoints[0]=https://{each}:2379" for each in addresses[:2]]
+    assert chart_object("DaemonSet", "gateway", by_hand[0]) != chart_object("DaemonSet", "gateway", by_hand[1])
 
 
 def test_gateway_pods_readiness_probe_targets_the_metrics_listen_address() -> None:

@@ -96,5 +96,8 @@ def test_a_server_for_kubernetes_gets_a_second_one(site):
     printed = site.enter(SERVER, f"{site.invitation(SERVER)} --open-firewall")
     assert f'"name": "{SERVER}"' in printed
     assert site.members(SECOND) == (1, 1)
-    printed = site.enter(SERVER, f"bgplb server remove {SECOND}")
-    assert f"etcdEndpoints={{https://{site.addresses[SERVER]}:2379}}" in printed
+    site.enter(SERVER, "bgplb backup /root/cluster.backup")
+    for command in (f"bgplb server remove {SECOND}", "bgplb restore --force /root/cluster.backup"):
+        helm, patch = site.enter(SERVER, command).splitlines()[-2:]
+        assert f"etcdEndpoints={{https://{site.addresses[SERVER]}:2379}}" in helm
+        assert f'"name": "{SERVER}"' in patch and SECOND not in patch

@@ -16,7 +16,7 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.fields import ENDPOINT_RULE, Endpoint
 from orchestrator.site.firewall import Opening
 from orchestrator.site.join.client import JoinClient
-from orchestrator.site.server import HELM_UPGRADE, LABEL_COMMAND, Server
+from orchestrator.site.server import LABEL_COMMAND, Server
 from orchestrator.site.setup.host import parse_unicast
 from orchestrator.site.setup.tokens import has_cluster
 
@@ -103,9 +103,11 @@ def move_instructions(before: Server, server: Server) -> str:
     moved = f"The address was {before.endpoint}; update the DNS records that lead to it."
     if not server.kubernetes:
         return f"{moved} Run this on each gateway:\n\n    bgplb join {target}"
+    from orchestrator.site.servers.edges import helm_command
+
     patch = f'''[{{"op": "replace", "path": "/spec/edges/0/endpoint", "value": "{server.endpoint}"}}]'''
     return (
         f"{moved} Run this for the cluster:\n\n"
-        f"    {HELM_UPGRADE} --set server={target}\n"
+        f"    {helm_command(target, [server.endpoint])}\n"
         f"    kubectl patch edgegateway {server.group} --type json --patch '{patch}'"
     )

@@ -13,6 +13,7 @@ from orchestrator.cli.setup.common import OpenFirewallOption, as_root
 from orchestrator.cli.setup.init import LocalAddressOption, move_instructions, parse_endpoint, running_message
 from orchestrator.cli.setup.reset import reset
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config.servers import ListedServer
 from orchestrator.site.server import Server
 
 
@@ -44,7 +45,7 @@ def restore(
       bgplb restore bgplb.tar.gz --address edge.example.net
     """
     with as_root(environment(ctx)) as env:
-        from orchestrator.site.setup.restore import notes_after_restore, read_backup, restore_server
+        from orchestrator.site.setup.restore import notes_after_restore, read_backup, restore_server, saved_servers
         from orchestrator.site.setup.server import ServerOptions
 
         if file == STANDARD_STREAM and sys.stdin.isatty():
@@ -54,10 +55,21 @@ def restore(
         reset_first = partial(reset, ctx, yes=True) if force else None
         done = restore_server(env, backup, digest, options, str(uuid.uuid4()), reset_first)
         print(running_message(done.server, done.openings), *notes_after_restore(env, done.server), sep="\n")
-    print(move_instructions(done.before, done.server) or _reconnect_message(done.server))
+    if done.server.kubernetes and len(saved_servers(backup)) > 1:
+        print(_as_only_server(done.server))
+    else:
+        print(move_instructions(done.before, done.server) or _reconnect_message(done.server))
     if not done.passable:
         text = "restored, but no client is served until you add the firewall rules above"
         raise BgplbError(ExitCode.CHECK_FAILED, text)
+
+
+def _as_only_server(server: Server) -> str:
+    """Return the commands for a cluster that still lists the backup's other servers."""
+    from orchestrator.site.servers.edges import cluster_commands
+
+    own = ListedServer(name=server.name, address=server.address, public=server.endpoint, voter=True)
+    return cluster_commands(server, [own])
 
 
 def _reconnect_message(server: Server) -> str:

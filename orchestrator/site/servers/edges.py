@@ -2,7 +2,7 @@
 
 import json
 import shlex
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from orchestrator.config.servers import ListedServer
 from orchestrator.site.etcd.settings import CLIENT_PORT, url
@@ -29,14 +29,22 @@ def remove_edges(server: Server, names: Collection[str]) -> None:
             edit_edges(server.manifests, group.name, name, None)
 
 
+def helm_command(target: JoinClient, voters: Iterable[str]) -> str:
+    """Return the command that points a cluster's release at the join endpoint `target` and the etcd of `voters`."""
+    values = (
+        f"gateways.etcdEndpoints={{{','.join(url(each, CLIENT_PORT) for each in voters)}}}",
+        "gateways.config.etcd.discover=true",  # the list alone would end discovery, and restart the gateways' pods
+        f"server={target}",
+    )
+    return " ".join([HELM_UPGRADE, *(f"--set {shlex.quote(each)}" for each in values)])
+
+
 def cluster_commands(server: Server, servers: Sequence[ListedServer]) -> str:
     """Return the commands that tell a Kubernetes cluster about its servers, which have no access to it."""
-    endpoints = ",".join(url(each.public, CLIENT_PORT) for each in servers if each.voter)
-    values = f"server={JoinClient(servers[0].public, server.port)}", f"gateways.etcdEndpoints={{{endpoints}}}"
+    helm = helm_command(JoinClient(servers[0].public, server.port), (each.public for each in servers if each.voter))
     edges = [{"name": each.name, "endpoint": each.public, "asn": EDGE_ASN} for each in servers]
     patch = json.dumps({"spec": {"edges": edges, **_FAILOVER}})
     return (
-        "Run this for the cluster:\n\n"
-        f"    {HELM_UPGRADE} {' '.join(f'--set {shlex.quote(each)}' for each in values)}\n"
+        f"Run this for the cluster:\n\n    {helm}\n"
         f"    kubectl patch edgegateway {server.group} --type merge --patch {shlex.quote(patch)}"
     )

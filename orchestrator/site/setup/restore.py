@@ -42,6 +42,11 @@ def read_backup(file: str, stream: BinaryIO | None) -> tuple[archive.Backup, str
         raise BgplbError(ExitCode.BAD_INPUT, f"{file}: {reason}; nothing was changed") from error
 
 
+def saved_servers(backup: archive.Backup) -> tuple[servers.ListedServer, ...]:
+    """Return the servers that the backup lists; none for a site with one."""
+    return servers.parse_servers(backup.read(servers.FILE)) if servers.FILE in backup.files else ()
+
+
 @expected_errors()
 def restore_server(
     env: SetupEnv,
@@ -69,7 +74,7 @@ def restore_server(
 
     async def fill_etcd() -> None:
         await load_etcd(backup, root_access(env), generation, utc_now(env))
-        for each in servers.parse_servers(backup.read(servers.FILE)) if servers.FILE in backup.files else ():
+        for each in saved_servers(backup):
             if each.name != saved.name:
                 await forget_daemons(env, each.name)
 

@@ -3,12 +3,13 @@
 {{- $values := include "bgplb.values" . | fromYaml }}
 {{- $gateways := $values.gateways }}
 {{- $monitored := dig "podMonitor" "enabled" false $values }}
-{{- $endpoints := $gateways.etcdEndpoints }}
-{{- if and (not $endpoints) .Values.server }}
-{{- $endpoints = list (printf "https://%s:2379" (include "bgplb.serverHost" .)) }}
-{{- end }}
+{{- $onServer := ternary (list (printf "https://%s:2379" (include "bgplb.serverHost" .))) list (not (empty .Values.server)) }}
+{{- $endpoints := $gateways.etcdEndpoints | default $onServer }}
 {{- $config := mergeOverwrite (dict "etcd" (dict "endpoints" $endpoints "discover" (not $gateways.etcdEndpoints))) ($gateways.config | default dict) }}
 {{- if not $config.etcd.endpoints }}{{ fail "gateways.inPods needs `server` or `gateways.etcdEndpoints`" }}{{ end }}
+{{- /* Running agents that discover etcd's members need no restart for a new `etcdEndpoints`, which would move every pool. */}}
+{{- $restartFor := deepCopy $config }}
+{{- if and $onServer $config.etcd.discover (deepEqual $config.etcd.endpoints $endpoints) }}{{ $_ := set $restartFor.etcd "endpoints" $onServer }}{{ end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -39,7 +40,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: bgplb-gateway, app.kubernetes.io/part-of: bgplb}
       annotations:
-        checksum/config: {{ print (toJson $config) ($gateways.healthCheckCA | default "") | sha256sum | quote }}
+        checksum/config: {{ print (toJson $restartFor) ($gateways.healthCheckCA | default "") | sha256sum | quote }}
         kubectl.kubernetes.io/default-container: agent
     spec:
       hostNetwork: true
