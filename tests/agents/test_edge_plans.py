@@ -115,6 +115,18 @@ async def test_hung_plan_does_not_block_the_health_report(world: EdgeWorld, monk
         await world.confirmed(command("gw-b", 4))
 
 
+async def test_a_failover_that_waited_for_the_kernel_lock_looks_at_the_gateways_again(world: EdgeWorld) -> None:
+    async with armed(world) as agent:
+        async with agent.runtime.kernel_lock:
+            die(world)
+            assert agent.failovers.running
+            await asyncio.sleep(2 * failover.MAX_OBSERVATION_AGE_S)
+            agent.failovers.start_due = lambda observations: None  # as if the reply still waited in its socket
+            world.reply("gw-a", passes=True)
+        await eventually(lambda: not agent.failovers.running, "the decision")
+        assert world.kernel.routes_to(PREFIX) == ["bgplb-g0"]
+
+
 async def test_edge_executes_its_plan_without_the_store(world: EdgeWorld) -> None:
     async with armed(world):
         pass

@@ -83,6 +83,25 @@ async def test_a_shards_failover_survives_a_restart_and_fences_the_old_command(w
         assert (routes(world), world.senders(PREFIX), agent.state.fence.shard_floor["web.1"]) == ("aaa", {"gw-a"}, 3)
 
 
+async def test_a_shard_fails_over_to_the_owner_of_another_before_any_call_to_wireguard(world):
+    async with spread(world):
+        mark = len(world.operations)
+        die(world, "gw-b")
+        await world.confirmed(command("gw-a", 3), "web.1")
+        assert [kind for kind, _ in world.since(mark)][:2] == ["kernel", "wireguard"]
+        assert (routes(world), world.senders(PREFIX)) == ("aaa", {"gw-a"})
+
+
+async def test_a_shard_reaches_a_gateway_without_one_only_after_the_revocation_and_the_grant(world):
+    async with armed(world, replace(POOL, plan=(Plan("gw-b", 4, 1),))):
+        await apply(world, shard(1, "gw-a", 2, plan=(Plan("gw-b", 5, 2),)))
+        mark, seen = len(world.operations), record_senders(world)
+        die(world)
+        await world.confirmed(command("gw-b", 5), "web.1")
+        assert [kind for kind, _ in world.since(mark)][:3] == ["wireguard", "wireguard", "kernel"]
+        assert (routes(world), seen[:2]) == ("bb", [set(), {"gw-b"}])
+
+
 async def test_a_drain_outlasts_a_refused_route_and_the_commands_of_other_shards(world):
     async with spread(world) as agent:
         agent.moves._linger_s = lambda: 0.0

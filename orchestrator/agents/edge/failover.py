@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from math import inf
 
 from dataplane.errors import DataplaneError
 from fsm import fence
@@ -30,6 +31,8 @@ from orchestrator.config.edge_agent import EdgeAgentConfig
 
 REPORT_DELAY_S, REPORT_DELAY_PER_POOL_S = 0.1, 0.0003
 """The longest that a health report is held back for running failovers, and how that grows with the pools."""
+MAX_OBSERVATION_AGE_S = 0.005
+"""A failover decides on observations up to this old. New ones cost a millisecond of the outage, or more under load."""
 
 
 class FailoverExecutor:
@@ -53,6 +56,8 @@ class FailoverExecutor:
         """The version of the cohorts that the kernel's nexthop objects match."""
         self._refused: set[tuple[str, int]] = set()
         """The pools and epochs of the plans that the fence refused in the latest failover."""
+        self._observed: tuple[float, Mapping[str, GatewayObservation]] = -inf, {}
+        """The latest observations, and their time."""
         self.running: set[CohortKey] = set()
         self.since_s = 0.0
         """When the latest failover started."""
@@ -63,6 +68,7 @@ class FailoverExecutor:
 
     def start_due(self, observations: Mapping[str, GatewayObservation]) -> None:
         """Start one task that fails over all pools whose gateway is dead in `observations` and that have a standby."""
+        self._observed = self._runtime.clock.now(), observations
         if due := self._due(observations).keys() - self.running:
             self.running |= due
             self.since_s = self._runtime.clock.now()
@@ -83,7 +89,7 @@ class FailoverExecutor:
         try:
             async with self._runtime.kernel_lock:
                 # Decide again, since the lock may have taken time, and redirect the traffic.
-                observations = self._health.observations(self._tunnels.links)
+                observations = self._recent_observations()
                 due, switching_s = self._due(observations), self._runtime.clock.now()
                 phases = await self._switch(due)
                 # Record each pool's new owner.
@@ -91,8 +97,10 @@ class FailoverExecutor:
                 plans = due_plans(before, observations)
                 moved = self.record_executed(plans, observations)
                 updates = [PoolUpdate(pool, self._pools[pool].command, before[pool].command) for pool in moved]
+                rerouted, rerouted_s = await self._reroute_shards(updates), self._runtime.clock.now()
                 self._begin_moves(updates, began_s)
-                # Read the kernel back, and make the moves that are not in force, such as those of shards.
+                self._moves.finish(rerouted, rerouted_s)
+                # Read the kernel back, and make the moves that are not in force, such as the shards' revocations.
                 remaining = await self._moves.confirm(updates, phases) if phases and updates else updates
                 # "peer_move" is the time in ms until AllowedIPs and routes pointed to the new gateway.
                 switched_s = switching_s + phases.get("peer_move", 0.0) / 1000
@@ -109,6 +117,22 @@ class FailoverExecutor:
             self._refused = refused
         finally:
             self.running -= keys
+
+    def _recent_observations(self) -> Mapping[str, GatewayObservation]:
+        observed_s, observations = self._observed
+        if self._runtime.clock.now() - observed_s <= MAX_OBSERVATION_AGE_S:
+            return observations
+        return self._health.observations(self._tunnels.links)
+
+    async def _reroute_shards(self, updates: Iterable[PoolUpdate]) -> list[str]:
+        """Redirect the shards whose new gateway has another one already, and so needs no grant. Returns their names."""
+        links, mtu = self._tunnels.links, self._persisted.state.base.route_mtu
+        ready = [u for u in updates if u.command.is_sharded and self._steering.is_granted(u.command, links)]
+        if ready:
+            with suppress(DataplaneError):  # the caller repeats the move, and finds the shard at fault
+                await self._steering.reroute([update.command for update in ready], links, mtu)
+                return [update.pool for update in ready]
+        return []
 
     def _begin_moves(self, updates: Iterable[PoolUpdate], began_s: float) -> None:
         self._moves.begin(updates, began_s, self._health.probes(self._tunnels.links), self._health.sessions.down_at_s)

@@ -1,7 +1,8 @@
 """Points pools at gateways: AllowedIPs decide which gateway may send, and the route decides which one receives.
 
 A failover revokes the old gateway's AllowedIPs, grants the new one's and replaces the route. A planned move grants and
-reroutes first, and revokes only after in-flight replies have drained.
+reroutes first, and revokes only after in-flight replies have drained. A shard that fails over to the owner of
+another is rerouted first too, since that lets no further gateway send.
 
 WireGuard takes microseconds for each prefix. A mass failover therefore grants a *cover* first: the same addresses,
 aggregated. Once the traffic has moved, the pools' own prefixes replace it.
@@ -154,6 +155,20 @@ class Steering:
         for gateway in covers:
             await self._replace_cover(links[gateway])
         return phases
+
+    def is_granted(self, command: EdgePool, links: Mapping[str, TunnelLink]) -> bool:
+        """Whether the command's owner was last seen with all its prefixes in its AllowedIPs."""
+        tunnel = links.get(command.owner or "")
+        return tunnel is not None and self._allowed.get(tunnel.device, set()).issuperset(command.prefixes)
+
+    async def reroute(self, commands: Iterable[EdgePool], links: Mapping[str, TunnelLink], mtu: int) -> None:
+        """Write only the routes of commands for which `is_granted` holds. Nothing waits for WireGuard."""
+        by_shard: dict[int, dict[str, set[str]]] = {}
+        for command in commands:
+            device = links[command.owner or ""].device
+            by_shard.setdefault(command.shard, {}).setdefault(device, set()).update(command.prefixes)
+        for shard, targets in by_shard.items():
+            await self.routes_of(shard).steer(targets, mtu)
 
     async def _switch(
         self,
