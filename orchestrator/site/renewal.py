@@ -3,13 +3,9 @@
 import asyncio
 from dataclasses import replace
 from pathlib import Path
-from urllib.parse import urlsplit
 
 from dataplane.host import atomic_file
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.config.files import load
-from orchestrator.config.node_agent import NodeAgentConfig
-from orchestrator.config.problems import ConfigError
 from orchestrator.daemon import state_file
 from orchestrator.pki.authority import LEAF_DAYS
 from orchestrator.pki.folder import Folder, read_certificate, renew_folder
@@ -18,12 +14,11 @@ from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors, folder_errors
 from orchestrator.site.host_bundle import File
 from orchestrator.site.install import replace_files
-from orchestrator.site.join.client import JoinClient, ask_any
-from orchestrator.site.join.membership import FILE, Membership
+from orchestrator.site.join.client import ask_any
+from orchestrator.site.join.membership import FILE, Membership, known_servers
 from orchestrator.site.server import PKI, SITE_FILE
 from orchestrator.site.setup.host import setup_lock, utc_now
 from orchestrator.store.auth import ROOT
-from orchestrator.store.known_members import KnownMembers
 
 
 @expected_errors()
@@ -48,18 +43,9 @@ def _from_server(env: SetupEnv, force: bool) -> dict[str, File]:
     due = force or needs_renewal(state_file.read(env.etc / name) or b"", member.key.encode(), utc_now(env))
     if not due:
         return {}
-    reply = asyncio.run(ask_any(_servers(env, member.server), lambda each: replace(member, server=each).request()))
+    servers = known_servers(env.etc, member.server)
+    reply = asyncio.run(ask_any(servers, lambda each: replace(member, server=each).request()))
     return {name: File(reply.certificate)}
-
-
-def _servers(env: SetupEnv, joined: JoinClient) -> list[JoinClient]:
-    """Return the server that this gateway joined, and the hosts of its etcd members, which use the same join port."""
-    try:
-        config = load(env.etc / "node-agent.yaml", NodeAgentConfig)
-    except ConfigError:
-        return [joined]
-    urls = KnownMembers.read(config.state_dir).endpoints(config.etcd.endpoints)
-    return [joined, *(replace(joined, host=host) for url in urls if (host := urlsplit(url).hostname))]
 
 
 def _from_own_ca(env: SetupEnv, force: bool) -> dict[str, File]:

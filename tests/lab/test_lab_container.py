@@ -21,8 +21,9 @@ from orchestrator.version import RELEASE
 from tests.contract.kernel.test_ufw import DOCKER
 from tests.docs.pages import read_page
 from tests.packages import built
-from tests.packages.home_site import CLIENT, GATEWAYS, GREET, PUBLIC, SERVER, SERVICE, download
-from tests.packages.quick_start import QuickStart
+from tests.packages.home_site import CLIENT, FETCH, GATEWAYS, GREET, PUBLIC, SERVER, SERVICE, download
+from tests.packages.quick_start import QuickStart, join_command
+from tests.packages.several_servers import ADDRESSES, SECOND
 from tests.pinned import outside_time_limit
 from tests.style.sources import REPOSITORY
 
@@ -249,6 +250,23 @@ def test_services_of_the_host_and_of_another_container_are_served(site):
     site.enter("gw-a", f"podman run -d -p 8090:8000 --entrypoint {python} {IMAGE} -c {shlex.quote(GREET)} web 8000")
     site.enter(SERVER, "bgplb expose 80,81/tcp --to gateway:8080,8090")
     assert [site.fetch(80), site.fetch(81)] == [["gw-a", CLIENT], ["web", CLIENT]]
+
+
+def test_a_container_starts_through_another_server_while_its_own_is_gone(site):
+    site.add_hosts({SECOND: ADDRESSES[SECOND]})
+    site[SECOND].receive((built.packages()[0].parent / "server").glob("*.deb"), "/root/server")
+    site[SECOND].type("apt-get install ./server/*.deb")
+    invitation = join_command(site.enter(SERVER, "bgplb token create --role server"))
+    site.enter(SECOND, f"{invitation} --role server --open-firewall")
+    site.wait(lambda: ADDRESSES[SECOND] in site["gw-a"].ask("cat", f"{VOLUME}/state/etcd-members").stdout, "discovery")
+    site.power_off(SERVER)
+    site.enter(SECOND, f"bgplb server remove {SERVER}")
+    warnings = site.log("gw-a").count("saved settings")
+    site.enter("gw-a", "podman restart bgplb-gateway")
+    site.wait(lambda: PUBLIC not in site["gw-a"].read(f"{VOLUME}/node-agent.yaml"), "the new settings")
+    site.enter(SECOND, "bgplb status --wait 100")
+    assert "service" in site.client.run(sys.executable, "-ISc", FETCH, ADDRESSES[SECOND], "443")
+    assert site.log("gw-a").count("saved settings") == warnings
 
 
 def test_removal_leaves_nothing_but_the_forwarding_that_another_container_needs(site):

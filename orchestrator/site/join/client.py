@@ -7,6 +7,7 @@ import asyncio
 import os
 import ssl
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
 from urllib.parse import urlsplit
@@ -36,6 +37,7 @@ from orchestrator.site.join.protocol import (
 
 CONNECT_TIMEOUT_S, REQUEST_TIMEOUT_S = 10.0, 60.0
 """Timeouts of the TCP connect, and of a whole request, which includes the start of the socket-activated server."""
+HEAD_START_S = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +127,26 @@ async def ask_any(servers: Iterable[JoinClient], ask: Callable[[JoinClient], Awa
         except (Denied, Unreachable) as error:
             errors.append(error)
     raise max(errors, key=lambda error: isinstance(error, Denied))
+
+
+async def first_reachable(servers: Iterable[JoinClient]) -> JoinClient:
+    """Return the first server to accept a connection, with a head start for earlier ones. Raises the first's error."""
+
+    async def attempt(index: int, server: JoinClient) -> JoinClient:
+        await asyncio.sleep(index * HEAD_START_S)
+        await connect(server.host, server.port)
+        return server
+
+    attempts = [asyncio.create_task(attempt(*each)) for each in enumerate(dict.fromkeys(servers))]
+    try:
+        for finished in asyncio.as_completed(attempts):
+            with suppress(Unreachable):
+                return await finished
+        return attempts[0].result()
+    finally:
+        for task in attempts:
+            task.cancel()
+        await asyncio.gather(*attempts, return_exceptions=True)
 
 
 def _verifying(ca: str) -> ssl.SSLContext:

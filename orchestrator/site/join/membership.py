@@ -1,12 +1,14 @@
 """What a gateway that joined by token keeps: the server's address, its name, its key and the site's CA."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from dataplane.host import atomic_file
 from orchestrator.config.files import load
-from orchestrator.config.problems import setting
+from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.config.problems import ConfigError, setting
 from orchestrator.config.sections import NODE_NAME, Section
 from orchestrator.intent.fields import Endpoint
 from orchestrator.pki.keys import USER, check_pair
@@ -22,6 +24,7 @@ from orchestrator.site.join.protocol import (
     make_csr,
     user_for_key,
 )
+from orchestrator.store.known_members import KnownMembers
 from orchestrator.store.secret_files import read_secret
 
 FILE = "membership.yaml"
@@ -76,3 +79,13 @@ class Membership:
             except ValueError as error:
                 raise Denied(f"{self.server} did not send {error}") from error
         return reply
+
+
+def known_servers(etc: Path, joined: JoinClient) -> list[JoinClient]:
+    """Return the server that this gateway joined, and the hosts of its etcd members, which use the same join port."""
+    try:
+        config = load(etc / "node-agent.yaml", NodeAgentConfig)
+    except ConfigError:
+        return [joined]
+    urls = KnownMembers.read(config.state_dir).endpoints(config.etcd.endpoints)
+    return [joined, *(replace(joined, host=host) for url in urls if (host := urlsplit(url).hostname))]

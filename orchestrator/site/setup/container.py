@@ -15,6 +15,8 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.site import firewall
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
+from orchestrator.site.join.client import first_reachable
+from orchestrator.site.join.membership import known_servers
 from orchestrator.site.setup.firewall_rules import check_firewall, report_legacy_firewall, sync_openings
 from orchestrator.site.setup.gateway import GatewayOptions, enrol_only
 from orchestrator.site.setup.host import setup_lock
@@ -58,7 +60,7 @@ def _last_join(env: SetupEnv) -> _LastJoin:
 
 
 async def _join(env: SetupEnv, options: GatewayOptions, settings: Mapping[str, object]) -> str:
-    """Join, and return the tunnel range. Only the first start and changed options need the server."""
+    """Join, and return the tunnel range. Only the first start and changed options need a server."""
     last, lists = _last_join(env), map(" ".join, (options.targets, options.allowed_targets))
     given = (str(options.server), options.name or "", options.lan_address or "", *lists)
     wanted = replace(last, options=given, pin=options.token.pin if options.token else last.pin)
@@ -66,6 +68,8 @@ async def _join(env: SetupEnv, options: GatewayOptions, settings: Mapping[str, o
     try:
         async with asyncio.timeout(REFRESH_TIMEOUT_S if optional else None):
             with expected_errors():
+                if last.options[:1] == given[:1]:  # SERVER is unchanged, so any server of that site will do
+                    options = replace(options, server=await first_reachable(known_servers(env.etc, options.server)))
                 wanted = replace(wanted, tunnel_range=await enrol_only(env, options, settings))
                 atomic_file.write(env.etc / FILE, msgspec.json.encode(wanted))
     except (BgplbError, TimeoutError) as error:

@@ -28,7 +28,7 @@ from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
 from orchestrator.site.etcd import settings
 from orchestrator.site.host_bundle import UNITS, HostBundle, as_yaml, bundle_files
-from orchestrator.site.join.client import JoinClient, connect
+from orchestrator.site.join.client import JoinClient, connect, first_reachable
 from orchestrator.site.join.membership import Membership
 from orchestrator.site.join.protocol import Denied, Token
 from orchestrator.site.server import DISTRIBUTE_MANIFESTS
@@ -138,10 +138,7 @@ async def _check_with_server(env: SetupEnv, member: Membership, token: Token | N
     if not (env.etc / "node-agent.yaml").exists():
         preflight.check_gateway(env, reply.ranges)
     hosts = [ControlHost.model_validate(each) for each in reply.orchestrators]
-    attempts = (connect(each.public, settings.CLIENT_PORT) for each in hosts)
-    results = await asyncio.gather(*attempts, return_exceptions=True)
-    if len(errors := [each for each in results if isinstance(each, BaseException)]) == len(hosts):
-        raise errors[0]
+    await first_reachable(JoinClient(each.public, settings.CLIENT_PORT) for each in hosts)
     return reply.ranges.get("ipv4", "")
 
 
