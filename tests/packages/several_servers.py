@@ -1,12 +1,14 @@
 """A HomeSite with more rented servers, and clients that count their lost packets at each."""
 
 import json
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 
+from dataplane.host.namespace import in_namespace
 from tests.packages.home_site import FETCH, GATEWAYS, ONE_TO_ONE_NAT, PRIVATE, PUBLIC, SERVER, SERVICE, first_hop, ip
 from tests.packages.quick_start import PRINTED_JOIN, QuickStart, join_command
 from tests.trust.small_internet import NetworkNamespace
@@ -22,6 +24,15 @@ server = socket.socket(type=socket.SOCK_DGRAM)
 server.bind(("", 7000))
 while True:
     server.sendto(*server.recvfrom(100))
+"""
+TELL_SOURCE = """
+import contextlib, socketserver, sys
+class Handler(socketserver.BaseRequestHandler):
+    def handle(self):
+        with contextlib.suppress(OSError):
+            while self.request.recv(1):
+                self.request.sendall(self.client_address[0].encode())
+socketserver.ThreadingTCPServer(("", int(sys.argv[1])), Handler).serve_forever()
 """
 COUNT = """
 import select, socket, sys
@@ -73,6 +84,14 @@ class SeveralServers(QuickStart):
         self.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE}")
         self.enter(SERVER, f"bgplb expose 7000/udp --to {SERVICE} --check host")
         self.wait_healthy()
+
+    def tell_sources(self, port: int) -> None:
+        """Start a TCP service on the LAN that answers each byte with its client's address."""
+        self._start(self.service, "-c", TELL_SOURCE, str(port))
+
+    def connect(self, server: str, port: int) -> socket.socket:
+        with in_namespace(f"/proc/{self.client.pid}/ns/net"):
+            return socket.create_connection((ADDRESSES[server], port), 30)
 
     def invitation(self, name: str) -> str:
         """Return the command that makes `name` a server."""

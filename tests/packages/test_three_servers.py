@@ -1,5 +1,7 @@
 """A site from the packages grows to three servers, and loses the first for good. The tests run in order."""
 
+import json
+
 import pytest
 
 from orchestrator.client.errors import ExitCode
@@ -8,6 +10,7 @@ from tests.packages.quick_start import join_command
 from tests.packages.several_servers import SECOND, THIRD, SeveralServers
 
 MANIFESTS = "/etc/bgplb/manifests"
+KEPT_PORT, SESSION_ADDRESS = 7001, "192.168.1.240"
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
 
@@ -64,6 +67,21 @@ def test_a_deleted_manifest_folder_is_filled_again(site):
         assert "Traceback" not in log and "PRIVATE KEY" not in log
 
 
+def seen_as(connection) -> str:
+    connection.sendall(b"?")
+    return connection.recv(100).decode()
+
+
+def test_every_server_serves_an_exposure_with_a_session_address(site):
+    site.tell_sources(KEPT_PORT)
+    site.enter(SERVER, f"bgplb expose range {SESSION_ADDRESS}")
+    site.enter(SECOND, f"bgplb expose {KEPT_PORT}/tcp --to {SERVICE} --keep-connections")
+    site.wait_healthy()
+    for name in (SERVER, SECOND, THIRD):
+        with site.connect(name, KEPT_PORT) as connection:
+            assert seen_as(connection) == SESSION_ADDRESS
+
+
 def test_a_revocation_reaches_every_member(site):
     assert "its access revoked" in site.enter(THIRD, "bgplb gateway remove gw-b")
     site.enter("gw-b", "bgplb reset --yes")
@@ -77,12 +95,21 @@ def test_the_others_lose_nothing_with_the_first_server(site):
         site.enter("gw-a", "bgplb renew --force")
 
 
-def test_expose_and_failover_work_without_the_first_server(site):
+def keeps_connections(site) -> tuple[str, bool]:
+    rows = json.loads(site[THIRD].run("bgplb", "expose", "list", "-o", "json"))["exposures"]
+    return next((row["gateway"], row["keeps_connections"]) for row in rows if str(KEPT_PORT) in row["pool"])
+
+
+def test_expose_failover_and_kept_connections_work_without_the_first_server(site):
     site.listen(site.service, 8080)
     site.enter(THIRD, f"bgplb expose 8080/tcp --to {SERVICE}")
     site.wait_served(SECOND, THIRD, port=8080)
-    site.power_off("gw-a")
-    site.wait_served(SECOND, THIRD)
+    with site.connect(SECOND, KEPT_PORT) as second, site.connect(THIRD, KEPT_PORT) as third:
+        site.wait(lambda: keeps_connections(site) == ("gw-a", True), "conntrack sync")
+        assert [seen_as(second), seen_as(third)] == [SESSION_ADDRESS] * 2
+        site.power_off("gw-a")
+        site.wait_served(SECOND, THIRD)
+        assert [seen_as(second), seen_as(third)] == [SESSION_ADDRESS] * 2
     site.power_on("gw-a")  # its configuration names only the first server
 
 
