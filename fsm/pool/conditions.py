@@ -99,7 +99,8 @@ def pool_conditions(record: PoolRecord, view: PoolView) -> tuple[Condition, ...]
         text = "its manifest is missing; restore it, or delete the pool with 'bgplb manifests apply DIR --prune'"
         conditions.append(Condition("IntentMissing", "NotInFolder", text))
     if is_damped(record, view.now_s):
-        conditions.append(Condition("Damped", "TooManyMoves", f"{len(record.moves_s)} moves within a minute"))
+        text = f"it has moved repeatedly, so flap damping lasts {record.backoff_ms / 1000:g} s from its last move"
+        conditions.append(Condition("Damped", "TooManyMoves", text))
     errors = [f"{name}: {r.error}" for name, r in view.edge_reports.items() if r.error]
     errors += [f"{name}: {r.error}" for name, r in view.node_reports.items() if r.error]
     if errors:
