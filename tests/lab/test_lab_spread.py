@@ -190,6 +190,8 @@ def test_changing_the_spread_moves_only_the_last_shards_clients(lab, connections
 @pytest.mark.parametrize(("target", "etcd"), [(ROUTED[0], "running"), (ROUTED[1], "stopped")])
 def test_a_power_cut_touches_only_that_gateways_shard_which_later_returns(lab, connections, target, etcd, cut):
     ask, before = connections
+    if speed.BENCHMARK:  # a new leader ends flap damping, which each repetition would double
+        replace_daemon(lab, "orch-1", lab.programs.bgplb)
     watch = RouteWatch(lab, EDGE)
     if etcd == "stopped":
         faults.inject(lab, "etcd-stop", "all")
