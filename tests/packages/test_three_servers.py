@@ -74,7 +74,7 @@ def seen_as(connection) -> str:
 
 def test_every_server_serves_an_exposure_with_a_session_address(site):
     site.tell_sources(KEPT_PORT)
-    site.enter(SERVER, f"bgplb expose range {SESSION_ADDRESS}")
+    site.enter(SERVER, f"bgplb expose range {SESSION_ADDRESS}-241")
     site.enter(SECOND, f"bgplb expose {KEPT_PORT}/tcp --to {SERVICE} --keep-connections")
     site.wait_healthy()
     for name in (SERVER, SECOND, THIRD):
