@@ -97,6 +97,7 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "orchestrator.cli.setup.init": {
         "GATEWAY_PORTS": "orchestrator.site.setup.server:GATEWAY_PORTS",
+        "HELM_UPGRADE": "orchestrator.site.server:HELM_UPGRADE",
     },
     "orchestrator.cli.setup.pki": {
         "AUTHORITY_DAYS": "orchestrator.pki.authority:CA_DAYS",
