@@ -5,6 +5,7 @@ No secret is sent until the server's certificate is verified against the CA whos
 
 import asyncio
 import os
+import socket
 import ssl
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
@@ -12,6 +13,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
+import aiohappyeyeballs
 import aiohttp
 import msgspec
 from cryptography import x509
@@ -133,11 +135,13 @@ async def first_reachable(servers: Iterable[JoinClient]) -> JoinClient:
     """Return the first server to accept a connection, with a head start for earlier ones. Raises the first's error."""
 
     async def attempt(index: int, server: JoinClient) -> JoinClient:
-        await asyncio.sleep(index * HEAD_START_S)
+        if index:  # no need to wait once all earlier ones have failed
+            await asyncio.wait(attempts[:index], timeout=index * HEAD_START_S)
         await connect(server.host, server.port)
         return server
 
-    attempts = [asyncio.create_task(attempt(*each)) for each in enumerate(dict.fromkeys(servers))]
+    distinct = enumerate(dict.fromkeys(servers))
+    attempts: list[asyncio.Task[JoinClient]] = [asyncio.create_task(attempt(*each)) for each in distinct]
     try:
         for finished in asyncio.as_completed(attempts):
             with suppress(Unreachable):
@@ -160,12 +164,13 @@ async def connect(host: str, port: int) -> str:
     """Test a TCP connection and return the server's IP address. Raises Unreachable."""
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            _, writer = await asyncio.open_connection(host, port, happy_eyeballs_delay=0.25)
+            addresses = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            # Not the event loop's own option: the daemons run on uvloop, which lacks it.
+            with await aiohappyeyeballs.start_connection(addresses, happy_eyeballs_delay=0.25) as connection:
+                return str(connection.getpeername()[0])
     except OSError as error:
         fix = "check the address, and that the firewalls of the server and its provider allow that port"
         raise Unreachable(f"cannot reach {host} on TCP port {port} ({describe_error(error)}); {fix}") from error
-    writer.close()
-    return str(writer.get_extra_info("peername")[0])
 
 
 def describe_error(error: Exception) -> str:
