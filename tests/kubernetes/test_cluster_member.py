@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import json
 import socket
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
@@ -132,6 +133,17 @@ async def test_enroller_recovers_and_renews_without_the_join_token(
     assert {name for name in first if first[name] != renewed[name]} == {"orch-1.pem", "orch-2.pem", "orch-3.pem"}
     assert (await site.may_lead(first), await site.may_lead(renewed)) == (True, True)
     assert site.cluster.run("get", "eg", "default").returncode != 0, "the operator has deleted it"
+
+
+async def test_enroller_renews_through_another_server_while_its_own_is_gone(site: Installed) -> None:
+    await site.member(await new_token(site)).refresh()
+    first = site.logins()
+    patch = json.dumps({"stringData": {"servers": site.client.host}})
+    site.cluster.kubectl("--namespace", NAMESPACE, "patch", "secret", joining.IDENTITY_SECRET, "--patch", patch)
+    closed = site.enter_context(socket.socket())
+    closed.bind(("127.0.0.2", site.client.port))
+    await site.member(None, days=46, server=JoinClient(*closed.getsockname())).refresh()
+    assert site.logins() != first and await site.may_lead(site.logins())
 
 
 async def test_a_removed_cluster_returns_only_with_a_new_token_and_new_keys(site: Installed) -> None:
