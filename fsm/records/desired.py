@@ -191,7 +191,10 @@ class GatewayEgress:
     tenants: Mapping[str, str] = field(default_factory=dict)
     schema: int = SCHEMA
     holders: Mapping[str, str] = field(default_factory=dict)
-    """By inner address, `NAMESPACE/NAME VPC/ATTACHMENT NODE` of the policy that has it. Empty from an older leader."""
+    """By inner address, `NAMESPACE/NAME VPC/ATTACHMENT NODE` of the policy that has it.
+
+    Empty from an older leader, and incomplete in a record that would otherwise be too large.
+    """
     probes: tuple[str, ...] = ()
     direct_probes: tuple[str, ...] = ()
     """The addresses in `tenants` that belong to path probes; see `PathProbe`."""

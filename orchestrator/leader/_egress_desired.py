@@ -15,8 +15,12 @@ from fsm.records import EdgeGatewaySpec, EgressRoute, GatewayEgress, NetworkGate
 from fsm.records._egress import EGRESS_CHECKS, PathProbe, ProbedGateway
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.egress import policy_view
+from orchestrator.store.schema.records import encode
 
 Desired = dict[DesiredKey, GatewayEgress | EgressRoute]
+
+MAX_RECORD_BYTES = 1_000_000
+"""A backup takes values of up to 1 MiB, and etcd requests of up to 1.5 MiB."""
 
 
 def desired_state(cache: StoreCache) -> Desired:
@@ -55,7 +59,19 @@ def desired_state(cache: StoreCache) -> Desired:
         snat = _with_probes(snat, probes)
         desired |= {DesiredKey("node", node, "egress", gateway.name): snat for node in group.gateways}
     desired |= dict(_with_releases(cache, desired))
-    return desired
+    return {key: _fitted(value) if isinstance(value, GatewayEgress) else value for key, value in desired.items()}
+
+
+def _fitted(snat: GatewayEgress) -> GatewayEgress:
+    """Return `snat` with as many of its holders' names as fit. Forwarding and isolation do not need them."""
+    excess = len(encode(snat)) - MAX_RECORD_BYTES
+    if excess <= 0:
+        return snat
+    holders = dict(snat.holders)
+    while holders and excess > 0:
+        address, holder = holders.popitem()
+        excess -= len(f'"{address}":"{holder}",')
+    return replace(snat, holders=holders)
 
 
 def _probes(

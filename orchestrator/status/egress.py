@@ -9,7 +9,7 @@ from fsm.policy._limits import SETTING, limit_condition
 from fsm.policy.core import current_state
 from fsm.policy.table import CONFIRMED, SERVED
 from fsm.policy.view import PolicyView, display_name
-from fsm.records import EgressPolicySpec, NetworkGatewaySpec, PolicyTransition, PoolRecord, PoolSpec
+from fsm.records import EgressPolicySpec, GatewayEgress, NetworkGatewaySpec, PolicyTransition, PoolRecord, PoolSpec
 from fsm.text import name_list
 from orchestrator.daemon.clock import iso
 from orchestrator.status.document import EgressStatus, PolicyGroup
@@ -136,6 +136,17 @@ def egress_notes(cache: StoreCache) -> Iterator[str]:
         yield f"the path from {name_list(nodes)} through NetworkGateway {gateway} is not probed: {causes}"
     if unlimited := [x.name for x in view.gateways.values() if x.connection_limit and not x.limit_enforced]:
         yield f"one tenant can use up the ports of NetworkGateway {name_list(unlimited)}: set {SETTING}"
+    if full := {key.name for key, x in cache.egress.items() if isinstance(x, GatewayEgress) and _lacks_names(x)}:
+        yield (
+            f"NetworkGateway {name_list(full)} has too many attachments for 'bgplb egress lookup' to name all tenants: "
+            "reassign some policies to another"
+        )
+
+
+def _lacks_names(snat: GatewayEgress) -> bool:
+    probes = len(snat.probes) + len(snat.direct_probes)
+    is_current = bool(snat.holders or probes or snat.connection_limit)  # an older leader writes none of them
+    return is_current and len(snat.holders) + probes < len(snat.tenants)
 
 
 def inner_addresses(cache: StoreCache) -> list[tuple[str, ...]]:
