@@ -23,6 +23,7 @@ from tests.trust.small_internet import NetworkNamespace, wire
 from tests.trust.systemd_machine import SystemdMachine
 
 PAGE = read_page("docs/egress.md").section("Set it up")
+ABUSE = read_page("docs/egress.md").section("Answer an abuse report")
 SERVER, GATEWAYS, NODE = "server", ("gw-a", "gw-b"), "node-1"
 UPLINKS = {SERVER: "203.0.113.10", "gw-a": "192.168.1.11", "gw-b": "192.168.1.12", NODE: "192.168.2.11"}
 FABRIC = {"gw-a": "2001:db8:f0::a", "gw-b": "2001:db8:f0::b", NODE: "2001:db8:f1::c1"}
@@ -195,6 +196,8 @@ def set_up(site: Site) -> str:
     site.enter(*repeated)
     site.enter(new[0], new[1].replace(f"bgplb join {UPLINKS[SERVER]}", PRINTED_JOIN))
 
+    enable_translation_log(site)
+
     section = PAGE.section("3. The compute nodes")
     node.write("/etc/systemd/system/tenant-networks.service", *section.blocks("ini"))
     pristine = node.type(FOOTPRINT)
@@ -228,6 +231,22 @@ def check_compute_node(site: Site) -> None:
     before = node.read(certificate)
     site.enter(NODE, "systemctl is-active bgplb-renew.timer; bgplb renew --force")
     assert node.read(certificate) != before
+
+
+def enable_translation_log(site: Site) -> None:
+    file, (settings,) = "/etc/bgplb/node-agent.yaml", ABUSE.blocks("yaml")
+    for name in GATEWAYS:
+        site.hosts[name].write(file, site.hosts[name].read(file).replace("\negress:\n", f"\n{settings}"))
+        site.enter(name, "systemctl restart bgplb-node-agent")
+
+
+def answer_abuse_report(site: Site) -> None:
+    """Ask the surviving gateway about a connection that began on the dead one."""
+    peers = site.client.run("ss", "-Htn", "state", "established", "sport = :443")
+    port = re.findall(r"192\.0\.2\.200\]?:(\d+)", peers)[0]
+    found = site.enter(site.owner(), 'bgplb egress lookup 192.0.2.200 --at "$(date -Is)"')
+    assert re.search(rf"team-a/internet +vpc-1/lan +{NODE} .* tcp +{port} ", found)
+    assert "icmp" not in found, "probes and spot checks are no tenant's connections"
 
 
 def fail_over(site: Site) -> None:
@@ -265,6 +284,7 @@ def main(systems: Path) -> None:
             pristine = set_up(site)
             check_compute_node(site)
             fail_over(site)
+            answer_abuse_report(site)
             reboot_compute_node(site)
             remove_compute_node(site, pristine)
         except (AssertionError, TimedOut, subprocess.TimeoutExpired):
